@@ -113,7 +113,7 @@ mod tests {
         use super::*;
 
         #[tokio::test]
-        async fn three_servers_hold_one_limit_under_wrk() {
+        async fn three_servers_enforce_one_limit_under_wrk() {
             if Command::new("wrk").arg("-v").output().await.is_err() {
                 return skip::skip("wrk is not installed");
             }

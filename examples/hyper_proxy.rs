@@ -229,7 +229,7 @@ impl Proxy {
 
         tokio::select! {
             _ = connection.as_mut() => return,
-            () = progress.stalled() => {}
+            () = progress.wait_for_stall() => {}
             _ = is_stopping.wait_for(|is_stopping| *is_stopping) => {}
         }
 
@@ -331,7 +331,7 @@ impl Progress {
     }
 
     /// Returns after a full period without progress.
-    async fn stalled(&self) {
+    async fn wait_for_stall(&self) {
         sleep(STALL_TIMEOUT).await;
         while self.0.swap(false, Relaxed) {
             sleep(STALL_TIMEOUT).await;

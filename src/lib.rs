@@ -238,7 +238,7 @@ pub mod for_command {
     #[cfg(feature = "agent")]
     pub use crate::{
         driver::discovery::srv::records as dns,
-        lb::checks::{BackendCheck, CheckPlan, Probing, no_result, run_checks},
+        lb::checks::{BackendCheck, CheckPlan, ProbeFuture, no_result, run_checks},
         lb::{drain::log::log_active_drains, fleet::Names, table::changes::follow},
     };
 

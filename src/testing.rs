@@ -456,7 +456,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_first_node_rejoins_the_others_instead_of_founding_a_cluster() {
+    async fn the_first_node_rejoins_the_others_instead_of_bootstrapping_a_cluster() {
         let mut cluster = TestCluster::start(3).await.unwrap();
         cluster.crash(0);
         cluster[1].broadcast("routes", "web", "backend-3").unwrap();

@@ -156,7 +156,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     timeline.wait_for(step, || all_see_all(&nodes)).await?;
     print_round_trips(&timeline, &nodes[0], &nodes[1..]);
 
-    spread_a_route(&timeline, &nodes).await?;
+    broadcast_a_route(&timeline, &nodes).await?;
     partition(&timeline, &network, &nodes).await?;
     heal(&timeline, &network, &nodes).await?;
 
@@ -175,7 +175,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
 }
 
 /// Writes a record in one zone, and waits for it there and then in all zones.
-async fn spread_a_route(timeline: &Timeline, nodes: &[Node]) -> Result<(), Box<dyn Error>> {
+async fn broadcast_a_route(timeline: &Timeline, nodes: &[Node]) -> Result<(), Box<dyn Error>> {
     let writer = &nodes[0];
     writer.cluster.broadcast("routes", "/api", "v1")?;
     let has_route = |node: &Node| node.has_route("/api", "v1");

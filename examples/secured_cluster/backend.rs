@@ -11,7 +11,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use crate::{BoxError, notes::now, story::STEP_TIMEOUT};
+use crate::{BoxError, demo::STEP_TIMEOUT, messages::now};
 
 pub(crate) const REQUEST: &str = "hello\n";
 pub(crate) const ANSWER: &str = "ok\n";

@@ -24,9 +24,9 @@ use tokio::{
 use crate::{
     BoxError,
     backend::{ANSWER, REQUEST},
+    demo::STEP_TIMEOUT,
+    messages::NodeMessage,
     node::Emitter,
-    notes::NodeMessage,
-    story::STEP_TIMEOUT,
 };
 
 pub(crate) const POOL: &str = "web";

@@ -10,10 +10,10 @@ use phalanx::{
 use crate::{
     BoxError,
     certificates::Certificates,
+    demo::{Demo, STEP_TIMEOUT},
     fleet::Journal,
-    notes::{format_elapsed, format_optional_elapsed, now},
+    messages::{format_elapsed, format_optional_elapsed, now},
     report::Check,
-    story::{Demo, STEP_TIMEOUT},
 };
 
 const ISSUER: &str = "issuer";

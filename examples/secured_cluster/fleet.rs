@@ -20,7 +20,7 @@ use tokio::{
 
 use crate::{
     BoxError,
-    notes::{NodeMessage, TimedMessage, now},
+    messages::{NodeMessage, TimedMessage, now},
 };
 
 pub(crate) struct Fleet {

@@ -12,22 +12,22 @@
 //!
 //! Where to look: `node.rs` is a complete program around a [`phalanx::Cluster`], and `balancer.rs`
 //! adds a [`phalanx::lb::pool::Pool`] to it. `certificates.rs` makes the authority, the identities
-//! and the configuration files. `story.rs`, `trials.rs`, `enrolment.rs` and `traffic.rs` are the
-//! demo's phases, and `backend.rs` is the server behind the pool. The rest (`fleet.rs`, `notes.rs`,
+//! and the configuration files. `demo.rs`, `intruders.rs`, `enrolment.rs` and `traffic.rs` are the
+//! demo's phases, and `backend.rs` is the server behind the pool. The rest (`fleet.rs`, `messages.rs`,
 //! `report.rs`, `options.rs`) starts processes, reads their output and prints the results.
 
 mod backend;
 mod balancer;
 mod certificates;
+mod demo;
 mod enrolment;
 mod fleet;
+mod intruders;
+mod messages;
 mod node;
-mod notes;
 mod options;
 mod report;
-mod story;
 mod traffic;
-mod trials;
 
 use std::{
     fs, io,
@@ -40,9 +40,9 @@ use std::{
 
 use crate::{
     certificates::Certificates,
+    demo::Demo,
     options::{FIRST_PORT, Task, USAGE},
     report::Report,
-    story::Demo,
 };
 
 /// The time after which the demo is cancelled.

@@ -22,7 +22,7 @@ use tracing_subscriber::EnvFilter;
 
 use crate::{
     balancer::Balancer,
-    notes::{NodeMessage, Record, TimedMessage, now},
+    messages::{NodeMessage, Record, TimedMessage, now},
     report,
 };
 
@@ -318,7 +318,7 @@ impl Emitter {
 fn format_message(message: &NodeMessage) -> String {
     match message {
         NodeMessage::Serves { address } => format!("serves at {address}"),
-        NodeMessage::Started { alive } => format!("started; alive: {}", list(alive)),
+        NodeMessage::Started { alive } => format!("started; alive: {}", format_names(alive)),
         NodeMessage::Failed { error } => format!("failed: {error}"),
         NodeMessage::Member {
             kind,
@@ -326,7 +326,7 @@ fn format_message(message: &NodeMessage) -> String {
             cause,
             alive,
         } => {
-            format!("{kind} {about}: {cause}; alive: {}", list(alive))
+            format!("{kind} {about}: {cause}; alive: {}", format_names(alive))
         }
         NodeMessage::Record {
             record,
@@ -361,7 +361,7 @@ fn format_message(message: &NodeMessage) -> String {
     }
 }
 
-fn list(ids: &BTreeSet<String>) -> String {
+fn format_names(ids: &BTreeSet<String>) -> String {
     let names: Vec<_> = ids.iter().map(String::as_str).collect();
     names.join(" ")
 }

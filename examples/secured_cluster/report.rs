@@ -8,7 +8,7 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-use crate::notes::{format_elapsed, now};
+use crate::messages::{format_elapsed, now};
 
 /// The width of a line's text, which precedes a detail such as a measured time.
 const TEXT_WIDTH: usize = 68;
@@ -33,7 +33,7 @@ pub(crate) enum Check {
     HundredBroadcasts,
     Suspected,
     Dead,
-    Returned,
+    Rejoined,
     CaughtUp,
     Left,
     Stranger,
@@ -72,7 +72,7 @@ impl Check {
             "the rest see the killed node's death, and only its",
         ),
         (
-            Self::Returned,
+            Self::Rejoined,
             "the killed node comes back with the same certificate",
         ),
         (

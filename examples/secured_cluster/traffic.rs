@@ -5,10 +5,10 @@ use crate::{
     BoxError,
     backend::Backend,
     balancer::{BACKENDS, POOL},
+    demo::{Demo, STEP_TIMEOUT},
     fleet::{Journal, JournalPosition},
-    notes::{NodeMessage, format_elapsed, now},
+    messages::{NodeMessage, format_elapsed, now},
     report::Check,
-    story::{Demo, STEP_TIMEOUT},
 };
 
 /// The number of requests for each balancer that web-2 must receive before a stage ends.

@@ -30,7 +30,7 @@ impl Cluster {
         state_type: &StateType,
         key: &str,
     ) -> Result<(), Error> {
-        let Some(other) = self.read(|core| core.other_kind(state_type)) else {
+        let Some(other) = self.read(|core| core.type_of_other_kind(state_type)) else {
             return Ok(());
         };
 

@@ -100,7 +100,7 @@ impl Cluster {
     ) -> Result<Option<SyncableState>, Error> {
         let mut other_kind = None;
         let result = self.driver().command(|protocol, now| {
-            other_kind = protocol.other_kind(state_type);
+            other_kind = protocol.type_of_other_kind(state_type);
             protocol.broadcast(state_type, key, value, options, now)
         });
 
@@ -186,7 +186,7 @@ impl Cluster {
         let mut other_kind = None;
         let driver = self.driver();
         let result = driver.write_and_confirm(state_type, key, timeout, |protocol, now| {
-            other_kind = protocol.other_kind(state_type);
+            other_kind = protocol.type_of_other_kind(state_type);
             protocol.broadcast(state_type, key, value, Options::default(), now)
         });
 
@@ -391,8 +391,12 @@ impl Cluster {
     /// Returns the current record under `key`. For a per-node type, that is this node's record.
     #[must_use]
     pub fn get(&self, state_type: &StateType, key: &str) -> Option<SyncableState> {
-        let (record, other_kind) =
-            self.read(|core| (core.get(state_type, key), core.other_kind(state_type)));
+        let (record, other_kind) = self.read(|core| {
+            (
+                core.get(state_type, key),
+                core.type_of_other_kind(state_type),
+            )
+        });
         self.warn_wrong_kind(other_kind);
         record
     }
@@ -439,12 +443,12 @@ impl Cluster {
     /// # }
     /// ```
     pub fn for_each(&self, state_type: &StateType, mut visit: impl FnMut(SyncableState)) {
-        let other_kind = self.read(|core| core.other_kind(state_type));
+        let other_kind = self.read(|core| core.type_of_other_kind(state_type));
         self.warn_wrong_kind(other_kind);
 
         let mut cursor = Some(0);
         while let Some(start) = cursor {
-            let (page, next_start) = self.read(|core| core.states_from(state_type, start));
+            let (page, next_start) = self.read(|core| core.visible_page(state_type, start));
             for record in page {
                 visit(record);
             }
@@ -492,7 +496,7 @@ impl Cluster {
     /// # Ok::<(), phalanx::Error>(())
     /// ```
     pub fn watch(&self, state_type: &StateType) -> StateStream {
-        let other_kind = self.read(|core| core.other_kind(state_type));
+        let other_kind = self.read(|core| core.type_of_other_kind(state_type));
         self.warn_wrong_kind(other_kind);
 
         self.driver().watch(state_type)

@@ -15,7 +15,7 @@ pub(crate) fn add_unreported(errors: &mut Vec<ConfigFault>, candidates: Vec<Conf
 }
 
 fn is_reported(reported: &[ConfigFault], error: &ConfigFault) -> bool {
-    let variable = keys::variable(&error.key);
+    let variable = keys::variable_for(&error.key);
 
     reported.iter().any(|other| {
         let is_same_setting = other.key == error.key || other.key == variable;

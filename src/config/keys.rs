@@ -208,7 +208,7 @@ pub(super) enum RawSetting {
 }
 
 /// The environment variable of a key.
-pub(super) fn variable(key: &str) -> String {
+pub(super) fn variable_for(key: &str) -> String {
     let suffix = key.to_ascii_uppercase().replace(['-', '.'], "_");
     format!("PHALANX_{suffix}")
 }

@@ -12,7 +12,7 @@ use super::{
     Config, enrolment,
     errors::{ConfigErrors, add_unreported},
     file::read_bounded,
-    keys::{ConfigField, PROFILE, RawSetting, field_for, file_keys, unquoted, variable},
+    keys::{ConfigField, PROFILE, RawSetting, field_for, file_keys, unquoted, variable_for},
     misplaced,
     suggestions::{distance, nearest},
     syntax::{self, Source, line_number_at},
@@ -117,7 +117,7 @@ impl Config {
         // The profile is applied before the file's keys, even if a variable names it.
         let (profile_variables, variables): (Vec<_>, Vec<_>) = variables
             .into_iter()
-            .partition(|(name, _)| *name == *variable(PROFILE));
+            .partition(|(name, _)| *name == *variable_for(PROFILE));
         let has_profile_variable = profile_variables
             .iter()
             .any(|(_, value)| !unquoted(&value.to_string_lossy()).is_empty());
@@ -318,7 +318,7 @@ fn read_variables(
     // The environment has no order of its own. The profile comes first, since it presets other
     // keys.
     variables.cold_sort();
-    variables.cold_sort_by_key(|(name, _)| *name != *variable(PROFILE));
+    variables.cold_sort_by_key(|(name, _)| *name != *variable_for(PROFILE));
 
     let mut applied = Vec::new();
     let mut empty_names = Vec::new();
@@ -336,7 +336,7 @@ fn read_variables(
             continue;
         }
 
-        let Some(key) = file_keys().find(|key| variable(key) == name) else {
+        let Some(key) = file_keys().find(|key| variable_for(key) == name) else {
             report_unknown_variable(&name, &text, config, errors, &mut kubernetes_names);
             continue;
         };
@@ -394,7 +394,7 @@ fn report_unknown_variable(
     errors: &mut ConfigErrors,
     kubernetes_names: &mut Vec<String>,
 ) {
-    let suggestion = nearest(name.trim_start_matches("PHALANX_"), &all_keys()).map(variable);
+    let suggestion = nearest(name.trim_start_matches("PHALANX_"), &all_keys()).map(variable_for);
 
     if is_misspelt(name, value) {
         let remedy = unknown_name_remedy(suggestion.as_deref());
@@ -438,7 +438,7 @@ fn similar_key(name: &str) -> Option<&'static str> {
     let max_edits = letters.len() / 4;
 
     file_keys().find(|key| {
-        let edits = distance(&letters, variable(key).trim_start_matches("PHALANX_"));
+        let edits = distance(&letters, variable_for(key).trim_start_matches("PHALANX_"));
         edits <= max_edits
     })
 }

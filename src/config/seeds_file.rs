@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn seeds_are_read_however_the_file_was_written() {
+    fn seeds_are_read_with_any_separator_and_encoding() {
         let expected: Vec<_> = ["a:1", "b:2", "[::1]:3"]
             .iter()
             .map(|seed| Ok(Seed::parse(seed).unwrap()))

@@ -56,7 +56,7 @@ pub(super) fn line_number_at(text: &[u8], offset: usize) -> usize {
 
 /// The reason and remedy for a document that is recognisably in another format.
 pub(super) fn other_format(text: &str) -> Option<(&'static str, &'static str)> {
-    const AS_TOML: &str =
+    const TOML_REMEDY: &str =
         "write it as [cluster], and below it a line for each setting: zone = \"fra\"";
 
     let mut lines = text
@@ -75,13 +75,13 @@ pub(super) fn other_format(text: &str) -> Option<(&'static str, &'static str)> {
         return Some(("it is base64, not TOML", "name the configuration file"));
     }
     if first_line.starts_with('{') {
-        return Some(("it is JSON, not TOML", AS_TOML));
+        return Some(("it is JSON, not TOML", TOML_REMEDY));
     }
     if first_line.starts_with('<') {
         return Some(("it is XML or HTML, not TOML", "name the configuration file"));
     }
     if first_line == "---" || is_yaml_pair(first_line) {
-        return Some(("it is YAML, not TOML", AS_TOML));
+        return Some(("it is YAML, not TOML", TOML_REMEDY));
     }
 
     None
@@ -121,10 +121,10 @@ impl SyntaxErrorKind {
 
 /// The remedy for a line with a syntax error.
 pub(super) fn remedy(line: &str, kind: SyntaxErrorKind) -> String {
-    const INVISIBLE: [char; 6] = [
+    const INVISIBLE_CHARS: [char; 6] = [
         '\u{feff}', '\u{a0}', '\u{200b}', '\u{200c}', '\u{200d}', '\u{2060}',
     ];
-    const CURLY: [char; 9] = ['“', '”', '„', '‟', '«', '»', '‘', '’', '´'];
+    const CURLY_QUOTES: [char; 9] = ['“', '”', '„', '‟', '«', '»', '‘', '’', '´'];
 
     let uncommented = line.split(" #").next().unwrap_or(line).trim();
     let (key, value) = match uncommented.split_once('=') {
@@ -134,9 +134,9 @@ pub(super) fn remedy(line: &str, kind: SyntaxErrorKind) -> String {
 
     let remedy = if uncommented.contains('\r') {
         "save it with line ends of Unix or Windows: each line ends in CR alone"
-    } else if line.contains(CURLY) {
+    } else if line.contains(CURLY_QUOTES) {
         "use straight quotes: \""
-    } else if line.contains(INVISIBLE) {
+    } else if line.contains(INVISIBLE_CHARS) {
         "type the line again: it has a character that cannot be seen"
     } else if kind == SyntaxErrorKind::DuplicateKey {
         "leave one of the two out; each key and table may appear only once"

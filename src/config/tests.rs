@@ -36,7 +36,7 @@ fn the_defaults_are_valid() {
 }
 
 #[test]
-fn a_config_survives_toml_and_json() {
+fn a_config_round_trips_through_toml_and_json() {
     let mut config = Config {
         enabled: true,
         ..Config::default()

@@ -114,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_builder_reaches_every_setting() {
+    fn the_builder_can_set_every_setting() {
         let watch_interval = Duration::from_secs(1);
         let options = TlsOptions::from_files("ca", "cert", "key")
             .with_crl("crl")

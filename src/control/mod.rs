@@ -245,10 +245,10 @@ impl Control {
     /// Serves on a socket that is already open.
     #[doc(hidden)]
     pub fn serve_at(self, socket: ControlSocket) -> Serving {
-        let shared = Shared {
+        let shared = ServiceState {
             control: self,
             socket: socket.path().into(),
-            open_connections: BalancerReportCache::default(),
+            balancer_reports: BalancerReportCache::default(),
             pools: PoolCache::default(),
             apply_permit: Semaphore::new(1),
         };
@@ -350,13 +350,13 @@ impl fmt::Debug for Serving {
 #[doc(hidden)]
 #[derive(Clone)]
 pub struct Service {
-    shared: Arc<Shared>,
+    shared: Arc<ServiceState>,
 }
 
-struct Shared {
+struct ServiceState {
     control: Control,
     socket: PathBuf,
-    open_connections: BalancerReportCache,
+    balancer_reports: BalancerReportCache,
     pools: PoolCache,
     /// Admits one `apply` at a time, so that each plans with the result of the last.
     apply_permit: Semaphore,
@@ -410,11 +410,11 @@ impl Service {
             return true;
         }
 
-        fleet.has_synced() && !fleet.is_frozen() && self.reaches_half()
+        fleet.has_synced() && !fleet.is_frozen() && self.is_half_alive()
     }
 
     /// Whether at least half of the members that have not left are alive.
-    fn reaches_half(&self) -> bool {
+    fn is_half_alive(&self) -> bool {
         let nodes = self.cluster().all_nodes();
         let count = |status| nodes.values().filter(|node| node.status == status).count();
         count(NodeStatus::Alive) >= count(NodeStatus::Dead) + count(NodeStatus::Suspect)

@@ -9,8 +9,8 @@
 //! # Lock order
 //! A lock may be taken only while holding locks of earlier lines. None is held across `.await`.
 //! 1. `updating`
-//! 2. `sources`, `background`, `writing`, the slot in `transport_host`
-//! 3. `reported`
+//! 2. `seed_sources`, `background`, `state_file_lock`, the slot in `transport_host`
+//! 3. `reporting`
 //! 4. `settings`
 //! 5. `Running::core`
 //! 6. The transport's locks; the maps of subscribers, watchers, providers and channels; `Threads`
@@ -124,10 +124,10 @@ pub(crate) struct Driver {
     subscribers: Arc<Subscribers<ClusterEvent>>,
     /// The built-in types that this node does not share.
     disabled_types: RwLock<BTreeSet<StateType>>,
-    sources: Mutex<SeedSources>,
+    seed_sources: Mutex<SeedSources>,
     peers: Arc<KnownPeers>,
     /// Held while the state file is written.
-    writing: Arc<Mutex<()>>,
+    state_file_lock: Arc<Mutex<()>>,
     tables: Mutex<BTreeMap<StateType, RecordCheck>>,
     watchers: Arc<Watchers>,
     arrivals: Arc<ArrivalTimes>,
@@ -139,14 +139,14 @@ pub(crate) struct Driver {
     settings: Mutex<Settings>,
     lifecycle: Lifecycle,
     /// The version clock, which also ticks while the node is stopped.
-    versions: Lamport,
+    version_clock: Lamport,
     #[cfg(feature = "testing")]
     test_clocks: Option<Arc<test_clocks::TestClocks>>,
     created_at: SystemTime,
     #[cfg(feature = "authority")]
     enrolment: identity::enrolment::EnrolmentState,
     #[cfg(feature = "metrics")]
-    reported: Mutex<monitoring::metrics_report::ReportingState>,
+    reporting: Mutex<monitoring::metrics_report::ReportingState>,
 }
 
 /// Settings that can change at run time and carry over to the next start.
@@ -196,9 +196,9 @@ impl Driver {
 
         Ok(Arc::new(Self {
             disabled_types: RwLock::new(lifecycle::reconfigure::disabled_types(&config)),
-            sources: Mutex::default(),
+            seed_sources: Mutex::default(),
             peers: Arc::default(),
-            writing: Arc::default(),
+            state_file_lock: Arc::default(),
             node_id: checked.node_id.clone(),
             batch_len: Arc::new(AtomicUsize::new(config.max_batch_size)),
             setup: RwLock::new(Arc::new(Setup::new(config, checked))),
@@ -216,14 +216,14 @@ impl Driver {
             threads,
             settings: Mutex::new(settings),
             lifecycle,
-            versions: version_clock,
+            version_clock,
             #[cfg(feature = "testing")]
             test_clocks,
             created_at: clock::wall_now(),
             #[cfg(feature = "authority")]
             enrolment: identity::enrolment::EnrolmentState::default(),
             #[cfg(feature = "metrics")]
-            reported: Mutex::default(),
+            reporting: Mutex::default(),
         }))
     }
 
@@ -332,7 +332,7 @@ impl Driver {
 
     pub(crate) fn next_version(&self) -> u64 {
         let wall_ms = proto::time::wall_ms(clock::wall_now());
-        self.versions.tick_for_application(wall_ms)
+        self.version_clock.tick_for_application(wall_ms)
     }
 
     pub(crate) fn set_tags(&self, tags: BTreeMap<String, String>) {

@@ -73,14 +73,14 @@ pub(super) struct SaveProgress {
     /// The saved state had all of the cluster's records.
     pub(super) was_complete: AtomicBool,
     /// A state file exists that this run could not read.
-    pub(super) is_unread: AtomicBool,
+    pub(super) has_unreadable_file: AtomicBool,
     pub(super) lists: UnsavedLists,
     /// The reason why the last write has failed.
     pub(super) last_error: Mutex<Option<String>>,
 }
 
 pub(crate) struct Running {
-    pub(super) this: Weak<Self>,
+    pub(super) weak_self: Weak<Self>,
     driver: Weak<Driver>,
     pub(super) run_id: u64,
     pub(super) clock: CoreClock,
@@ -88,7 +88,7 @@ pub(crate) struct Running {
     pub(super) work_budget: WorkBudget,
     /// No type of records is signed. That cannot change during a run.
     pub(super) signs_nothing: bool,
-    pub(super) last_stream: AtomicU64,
+    pub(super) last_stream_id: AtomicU64,
     pub(super) peers: Arc<KnownPeers>,
     pub(super) seed_wakers: Mutex<SeedWakers>,
     pub(super) seed_tracker: Mutex<SeedTracker>,
@@ -113,7 +113,7 @@ pub(crate) struct Running {
     pub(super) crypto: Arc<IdentityCrypto>,
     /// Revocation lists from peers, which are too slow to verify under the lock.
     unverified_lists: mpsc::Sender<(NodeId, List)>,
-    pub(super) history: Mutex<SmallMap<NodeId, LinkHistory>>,
+    pub(super) link_histories: Mutex<SmallMap<NodeId, LinkHistory>>,
     /// The address of another live process with this node's id, according to a seed.
     duplicate_address: Mutex<Option<String>>,
     /// A seed has admitted this node.
@@ -143,7 +143,7 @@ struct Core {
     /// The membership revision that tables were last notified of.
     presence_revision: u64,
     /// The senders for the results of confirmations, by ticket.
-    tickets: HashMap<u64, oneshot::Sender<Holders>>,
+    pending_confirmations: HashMap<u64, oneshot::Sender<Holders>>,
     last_ticket: u64,
     /// A hand-over is in progress, so commands would be lost.
     is_sealed: bool,
@@ -282,7 +282,7 @@ impl Running {
 
     /// The name, length and peak since the last call of each protocol and transport queue.
     #[cfg(feature = "metrics")]
-    pub(super) fn queues(&self) -> Vec<(&'static str, usize, usize)> {
+    pub(super) fn queue_lengths(&self) -> Vec<(&'static str, usize, usize)> {
         let mut slot = self.core.lock();
         let Some(core) = slot.as_mut() else {
             return Vec::new();

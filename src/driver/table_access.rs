@@ -40,7 +40,7 @@ impl MemberValues {
 
         let mut next_page = Some(0);
         while let Some(page_start) = next_page {
-            let (records, next_start) = protocol.states_from(state_type, page_start);
+            let (records, next_start) = protocol.visible_page(state_type, page_start);
             for record in records.into_iter().filter(|record| record.key == key) {
                 let writer = protocol.node(&record.source_node);
                 if writer.is_some_and(|node| node.reached_through.is_some()) {
@@ -102,7 +102,7 @@ impl Driver {
 
     /// Drops the changes of this node's own registers that a later write has undone: puts of
     /// records that the store no longer has, and removals of records that it has again.
-    pub(crate) fn drop_undone_echoes(&self, changes: &mut Vec<(StateChange, u64)>) {
+    pub(crate) fn drop_undone_local_changes(&self, changes: &mut Vec<(StateChange, u64)>) {
         let has_local_change = changes
             .iter()
             .any(|(change, _)| self.own_register(change).is_some());
@@ -112,19 +112,19 @@ impl Driver {
 
         let was_read = self.read_core(|core| {
             let store = core.as_store();
-            self.retain_current_echoes(changes, |record| {
+            self.retain_current_local_changes(changes, |record| {
                 store.is_live(&record.state_type, &record.key, &record.source_node)
             });
         });
 
         // A node that is not running stores nothing.
         if was_read.is_none() {
-            self.retain_current_echoes(changes, |_| false);
+            self.retain_current_local_changes(changes, |_| false);
         }
     }
 
     /// Keeps a change of this node's registers only if it agrees with the store.
-    fn retain_current_echoes(
+    fn retain_current_local_changes(
         &self,
         changes: &mut Vec<(StateChange, u64)>,
         is_stored: impl Fn(&SyncableState) -> bool,

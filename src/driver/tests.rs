@@ -52,7 +52,7 @@ fn test_env(conditions: LinkConditions) -> TestEnv {
 impl TestEnv {
     async fn node(&self, number: u8) -> Cluster {
         let seeds: Vec<_> = (1..number.min(3)).collect();
-        started(self.config(&format!("n{number}"), number, &seeds)).await
+        start_node(self.config(&format!("n{number}"), number, &seeds)).await
     }
 
     fn config(&self, name: &str, host_number: u8, seeds: &[u8]) -> Config {
@@ -80,7 +80,7 @@ impl TestEnv {
     }
 }
 
-pub(super) async fn started(config: Config) -> Cluster {
+pub(super) async fn start_node(config: Config) -> Cluster {
     let cluster = Cluster::new(config).unwrap();
     cluster.start().await.unwrap().expect("the node is enabled");
     cluster
@@ -176,7 +176,7 @@ async fn an_epoch_exceeds_the_saved_one_unless_peers_would_refuse_that() {
 
 /// Two runs in one epoch would reuse dots, and lose a write.
 #[tokio::test(start_paused = true)]
-async fn runs_that_start_from_one_file_with_an_epoch_ahead_of_the_clock_draw_their_epochs() {
+async fn runs_that_start_from_one_saved_epoch_ahead_of_the_clock_get_random_epochs() {
     let node = test_env(LinkConditions::default()).node(1).await;
     let saved_epoch = crate::proto::time::wall_ms(clock::wall_now()) + 3_600_000;
 
@@ -252,9 +252,9 @@ async fn paused_time_does_not_advance_while_a_handler_works() {
 #[tokio::test(start_paused = true)]
 async fn a_duplicate_id_fails_the_start_only_if_no_seed_admits_the_node() {
     let env = test_env(LinkConditions::default());
-    let _first_owner = started(env.config("x", 1, &[])).await;
-    let good = started(env.config("good", 2, &[])).await;
-    let x = started(env.config("x", 3, &[1, 2])).await;
+    let _first_owner = start_node(env.config("x", 1, &[])).await;
+    let good = start_node(env.config("good", 2, &[])).await;
+    let x = start_node(env.config("x", 3, &[1, 2])).await;
     assert!(good.is_alive(&id("x")));
     assert!(x.is_alive(&id("good")));
 
@@ -270,7 +270,7 @@ async fn a_duplicate_id_fails_the_start_only_if_no_seed_admits_the_node() {
         seeds_file: Some(seeds_file),
         ..env.config("x", 5, &[])
     };
-    let _x = started(config).await;
+    let _x = start_node(config).await;
 
     for seeds in [&[1][..], &[1, 99]] {
         let started_at = clock::monotonic();
@@ -416,7 +416,7 @@ async fn a_node_does_not_start_in_another_zone_than_its_certificate_pins() {
         zone: Some("fra".into()),
         ..env.config("a", 1, &[])
     };
-    let cluster = started(config.clone()).await;
+    let cluster = start_node(config.clone()).await;
 
     env.authority.pin_zone(&id("a"), Some("fra")).unwrap();
     let pinned = env.authority.issue(&id("a")).unwrap();

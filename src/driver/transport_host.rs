@@ -273,7 +273,7 @@ impl TransportHost for RunHost {
             return StreamId(0);
         };
 
-        StreamId(run.last_stream.fetch_add(2, Relaxed) + 2)
+        StreamId(run.last_stream_id.fetch_add(2, Relaxed) + 2)
     }
 
     fn conflict(&self, node: &NodeId, reason: &str) {

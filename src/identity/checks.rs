@@ -3,8 +3,8 @@
 use std::time::SystemTime;
 
 use super::{
-    ALLOW_ISSUERS, ActiveCrl, Identity, Policy, Rejection, RejectionKind, Role, Trust, constraints,
-    crl,
+    ALLOW_ISSUERS_REMEDY, ActiveCrl, Identity, Policy, Rejection, RejectionKind, Role, Trust,
+    constraints, crl,
     file::identity_error,
     invalid_intermediate,
     x509::{self, ParsedCertificate},
@@ -102,8 +102,8 @@ impl Identity {
             return Err(identity_error(label, reason, remedy));
         }
 
-        if now < self.own.not_before {
-            let start = x509::format_time(self.own.not_before);
+        if now < self.certificate.not_before {
+            let start = x509::format_time(self.certificate.not_before);
             let reason = format!("it is valid from {start} on; the clock says {now_text}");
             let remedy = "set the clock, or issue a new one";
             return Err(identity_error(self.certificate_label(), reason, remedy));
@@ -121,7 +121,7 @@ impl Identity {
 
     /// The label of the node's certificate in error messages.
     fn certificate_label(&self) -> String {
-        format!("certificate of {}", self.own.name)
+        format!("certificate of {}", self.certificate.name)
     }
 
     fn remedy_for(&self, rejection: &Rejection) -> String {
@@ -137,7 +137,7 @@ impl Identity {
                 "add its issuer's list to tls.crl, or turn tls.crl-required off"
             }
             RejectionKind::UnknownIssuer => return self.remedy_for_unknown_issuer(),
-            RejectionKind::Malformed if self.is_enrolled() => ALLOW_ISSUERS,
+            RejectionKind::Malformed if self.is_enrolled() => ALLOW_ISSUERS_REMEDY,
             RejectionKind::Purpose => {
                 "name a certificate that the CA file's authority issued for serverAuth and clientAuth"
             }
@@ -193,23 +193,27 @@ impl Identity {
 
     /// Whether this identity has a later certificate or other roots than `current`.
     pub(crate) fn is_renewal_of(&self, current: &Self) -> bool {
-        self.own.not_before > current.own.not_before || self.roots != current.roots
+        self.certificate.not_before > current.certificate.not_before || self.roots != current.roots
     }
 
     pub(crate) fn check_same_node(&self, current: &Self) -> Result<(), Error> {
-        if self.own.rule != current.own.rule {
+        if self.certificate.rule != current.certificate.rule {
             let reason = "it was read by another tls.names";
             let remedy = "load it with the rule that the node runs with, or restart the node";
             return Err(identity_error("new certificate", reason, remedy));
         }
 
-        if self.own.name.is_same_node(&current.own.name) {
+        if self
+            .certificate
+            .name
+            .is_same_node(&current.certificate.name)
+        {
             return Ok(());
         }
 
         let reason = format!(
             "it names {}, but this node runs as {}",
-            self.own.name, current.own.name
+            self.certificate.name, current.certificate.name
         );
         let remedy = "issue one for this node; the old one stays in use";
         Err(identity_error("new certificate", reason, remedy))

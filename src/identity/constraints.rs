@@ -12,8 +12,8 @@ use super::{
 pub(super) const REMEDY: &str = "use a certificate of an authority that may issue it";
 
 /// The DER tags of `excludedSubtrees` and of a URI name.
-const EXCLUDED: u8 = 0xa1;
-const URI: u8 = 0x86;
+const TAG_EXCLUDED_SUBTREES: u8 = 0xa1;
+const TAG_URI: u8 = 0x86;
 
 /// The hosts whose URIs an authority may certify. A leading dot matches all subdomains.
 #[derive(Debug, Default)]
@@ -27,7 +27,7 @@ impl UriConstraints {
     /// them.
     pub(super) fn take_from(anchor: &mut TrustAnchor<'static>) -> Self {
         let name_constraints = anchor.name_constraints.as_deref();
-        let Some((uri_constraints, others)) = name_constraints.and_then(split) else {
+        let Some((uri_constraints, others)) = name_constraints.and_then(split_constraints) else {
             return Self::default();
         };
 
@@ -60,7 +60,7 @@ impl UriConstraints {
 
 /// Splits name constraints into those on URIs and the rest, in webpki's form without the outer
 /// sequence.
-fn split(mut constraints: &[u8]) -> Option<(UriConstraints, Vec<u8>)> {
+fn split_constraints(mut constraints: &[u8]) -> Option<(UriConstraints, Vec<u8>)> {
     let mut uri_constraints = UriConstraints::default();
     let mut others = Vec::new();
     while !constraints.is_empty() {
@@ -70,8 +70,8 @@ fn split(mut constraints: &[u8]) -> Option<(UriConstraints, Vec<u8>)> {
         let mut other_subtrees = Vec::new();
         while !subtrees.is_empty() {
             let (_, base, after) = split_element(subtrees)?;
-            if let (URI, host, []) = split_element(base)? {
-                let hosts = if list_tag == EXCLUDED {
+            if let (TAG_URI, host, []) = split_element(base)? {
+                let hosts = if list_tag == TAG_EXCLUDED_SUBTREES {
                     &mut uri_constraints.excluded
                 } else {
                     &mut uri_constraints.permitted
@@ -235,16 +235,16 @@ mod tests {
     #[test]
     fn splitting_constraints_keeps_other_names_and_refuses_truncated_input() {
         let long_dns_name = encode_der(0x30, &encode_der(0x82, &[b'x'; 300]));
-        let edge_uri = encode_der(0x30, &encode_der(URI, b"edge"));
+        let edge_uri = encode_der(0x30, &encode_der(TAG_URI, b"edge"));
         let encoded = encode_der(0xa0, &[long_dns_name.as_slice(), &edge_uri].concat());
 
-        let (constraints, others) = split(&encoded).unwrap();
+        let (constraints, others) = split_constraints(&encoded).unwrap();
         assert_eq!(constraints.permitted, ["edge"]);
         assert_eq!(others, encode_der(0xa0, &long_dns_name));
 
         for len in 1..encoded.len() {
-            assert!(split(&encoded[..len]).is_none(), "{len}");
+            assert!(split_constraints(&encoded[..len]).is_none(), "{len}");
         }
-        assert!(split(&[]).is_some_and(|(_, others)| others.is_empty()));
+        assert!(split_constraints(&[]).is_some_and(|(_, others)| others.is_empty()));
     }
 }

@@ -14,7 +14,7 @@ pub(crate) struct Credentials {
     pub(crate) identity: Identity,
     pub(crate) trust: Trust,
     pub(crate) signer: Signer,
-    pub(crate) certified: Arc<CertifiedKey>,
+    pub(crate) certified_key: Arc<CertifiedKey>,
 }
 
 impl Credentials {
@@ -34,7 +34,7 @@ impl Credentials {
             identity: identity.clone(),
             trust,
             signer: Signer::new(identity),
-            certified: Arc::new(certified_key),
+            certified_key: Arc::new(certified_key),
         }))
     }
 }

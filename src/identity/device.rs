@@ -31,11 +31,11 @@ const SIGN_TIMEOUT: Duration = Duration::from_secs(4);
 const QUEUE_DELAY_MAX: Duration = Duration::from_millis(250);
 /// The maximum number of requests queued for each purpose. Each handshake among them occupies a
 /// thread.
-const WAITING_MAX: usize = 32;
+const QUEUED_JOBS_MAX: usize = 32;
 /// The maximum number of signatures made while a record waits. Handshakes go first, since a node
 /// without connections is suspected. But anyone can start a handshake, so their priority needs a
 /// limit.
-const OVERTAKEN_MAX: u32 = 4;
+const RECORD_OVERTAKES_MAX: u32 = 4;
 
 pub(super) type SignResult = Result<Vec<u8>, String>;
 type SignFn = dyn Fn(&[u8]) -> SignResult + Send + Sync;
@@ -90,13 +90,13 @@ impl Device {
     /// long.
     pub(crate) fn try_permit(&self) -> Option<KeyPermit> {
         let mut queue = lock(&self.queue);
-        let handshakes_ahead = queue.permits.max(queue.handshakes());
+        let handshakes_ahead = queue.permits.max(queue.pending_handshakes());
 
         // Half of the queue stays free for this node's own dials.
-        if handshakes_ahead >= WAITING_MAX / 2 {
+        if handshakes_ahead >= QUEUED_JOBS_MAX / 2 {
             return None;
         }
-        if queue.time_for(handshakes_ahead) > QUEUE_DELAY_MAX {
+        if queue.estimate_signing_time(handshakes_ahead) > QUEUE_DELAY_MAX {
             return None;
         }
 
@@ -138,7 +138,7 @@ impl Device {
         };
 
         let mut queue = lock(&self.queue);
-        if queue.waiting(usage) >= WAITING_MAX {
+        if queue.queued_count(usage) >= QUEUED_JOBS_MAX {
             return Err("too many signatures wait for it".into());
         }
 
@@ -226,7 +226,7 @@ struct Queue {
     latest_use: Option<KeyUse>,
     is_busy: bool,
     /// The number of signatures made since a record began to wait.
-    overtaken: u32,
+    record_overtakes: u32,
     /// The duration of the last signature.
     signing_time: Duration,
     /// The number of live `KeyPermit`s.
@@ -234,16 +234,16 @@ struct Queue {
 }
 
 impl Queue {
-    fn waiting(&self, usage: KeyUse) -> usize {
+    fn queued_count(&self, usage: KeyUse) -> usize {
         self.jobs.iter().filter(|job| job.usage == usage).count()
     }
 
-    fn handshakes(&self) -> usize {
+    fn pending_handshakes(&self) -> usize {
         let is_signing_handshake = self.is_busy && self.latest_use == Some(KeyUse::Handshake);
-        self.waiting(KeyUse::Handshake) + usize::from(is_signing_handshake)
+        self.queued_count(KeyUse::Handshake) + usize::from(is_signing_handshake)
     }
 
-    fn time_for(&self, signatures: usize) -> Duration {
+    fn estimate_signing_time(&self, signatures: usize) -> Duration {
         let count = u32::try_from(signatures).unwrap_or(u32::MAX);
         self.signing_time.saturating_mul(count)
     }
@@ -251,7 +251,7 @@ impl Queue {
     /// Whether one more handshake would time out, given that claims and records take some of the
     /// time.
     fn is_overloaded(&self) -> bool {
-        self.time_for(self.handshakes()) > SIGN_TIMEOUT / 2
+        self.estimate_signing_time(self.pending_handshakes()) > SIGN_TIMEOUT / 2
     }
 
     /// Removes the next job from the queue, and marks the key as busy with it.
@@ -259,9 +259,9 @@ impl Queue {
         let index = (0..self.jobs.len()).min_by_key(|&index| self.rank(self.jobs[index].usage))?;
         let job = self.jobs.remove(index)?;
 
-        let overtakes_record = job.usage != KeyUse::Record && self.waiting(KeyUse::Record) > 0;
-        self.overtaken = if overtakes_record {
-            self.overtaken + 1
+        let overtakes_record = job.usage != KeyUse::Record && self.queued_count(KeyUse::Record) > 0;
+        self.record_overtakes = if overtakes_record {
+            self.record_overtakes + 1
         } else {
             0
         };
@@ -276,7 +276,7 @@ impl Queue {
     fn rank(&self, usage: KeyUse) -> u8 {
         match usage {
             KeyUse::Claim if self.latest_use != Some(KeyUse::Claim) => 0,
-            KeyUse::Record if self.overtaken >= OVERTAKEN_MAX => 1,
+            KeyUse::Record if self.record_overtakes >= RECORD_OVERTAKES_MAX => 1,
             KeyUse::Handshake => 2,
             KeyUse::Record => 3,
             KeyUse::Claim => 4,
@@ -324,7 +324,7 @@ mod tests {
     }
 
     /// The order of signatures if each purpose submits a new job as soon as it is served.
-    fn order<const N: usize>(uses: &[KeyUse]) -> [KeyUse; N] {
+    fn signing_order<const N: usize>(uses: &[KeyUse]) -> [KeyUse; N] {
         let mut queue = Queue {
             jobs: uses.iter().copied().map(job).collect(),
             ..Queue::default()
@@ -339,14 +339,14 @@ mod tests {
     #[test]
     fn claims_go_first_and_no_use_of_the_key_starves_another() {
         assert_eq!(
-            order(&[Record, Handshake, Claim]),
+            signing_order(&[Record, Handshake, Claim]),
             [Claim, Handshake, Claim, Handshake, Claim, Record]
         );
 
         let expected = [
             Handshake, Handshake, Handshake, Handshake, Record, Handshake,
         ];
-        assert_eq!(order(&[Record, Handshake]), expected);
+        assert_eq!(signing_order(&[Record, Handshake]), expected);
     }
 
     #[test]

@@ -67,7 +67,7 @@ pub(super) fn file_label(label: &str, path: &Path) -> String {
 
 fn open(path: &Path, label: &str) -> Result<(File, Metadata), Error> {
     // Checked before opening, because opening a device can have side effects.
-    let metadata = fs::metadata(path).map_err(|source| unreadable(path, source))?;
+    let metadata = fs::metadata(path).map_err(|source| read_error(path, source))?;
     check_regular_file(path, label, &metadata)?;
 
     let mut options = File::options();
@@ -78,9 +78,9 @@ fn open(path: &Path, label: &str) -> Result<(File, Metadata), Error> {
     std::os::unix::fs::OpenOptionsExt::custom_flags(&mut options, libc::O_NONBLOCK);
     let file = options
         .open(path)
-        .map_err(|source| unreadable(path, source))?;
+        .map_err(|source| read_error(path, source))?;
 
-    let metadata = file.metadata().map_err(|source| unreadable(path, source))?;
+    let metadata = file.metadata().map_err(|source| read_error(path, source))?;
     check_regular_file(path, label, &metadata)?;
     Ok((file, metadata))
 }
@@ -94,7 +94,7 @@ fn read_bounded(
 ) -> Result<Vec<u8>, Error> {
     file.take(len_max + 1)
         .read_to_end(&mut bytes)
-        .map_err(|source| unreadable(path, source))?;
+        .map_err(|source| read_error(path, source))?;
 
     if bytes.len() as u64 > len_max {
         let reason = format!("it has more than {len_max} bytes");
@@ -119,7 +119,7 @@ fn check_regular_file(path: &Path, label: &str, metadata: &Metadata) -> Result<(
     Err(identity_error(file_label(label, path), reason, remedy))
 }
 
-fn unreadable(path: &Path, source: io::Error) -> Error {
+fn read_error(path: &Path, source: io::Error) -> Error {
     let remedy = match source.kind() {
         io::ErrorKind::NotFound => {
             "check the path; relative paths are relative to the configuration file"
@@ -195,18 +195,18 @@ pub(super) fn write_all(
 
     let mut staged = Vec::with_capacity(pending_files.len());
     for (path, file) in paths.iter().zip(pending_files) {
-        let replacement = stage(path, file).map_err(|source| unwritable(path, source))?;
+        let replacement = stage(path, file).map_err(|source| write_error(path, source))?;
         staged.push(replacement);
     }
 
     for (path, replacement) in paths.iter().zip(staged) {
         replacement
             .publish()
-            .map_err(|source| unfinished(path, source))?;
+            .map_err(|source| partial_write_error(path, source))?;
         crash_point();
     }
 
-    files::sync_dir(dir).map_err(|source| unfinished(dir, source))?;
+    files::sync_dir(dir).map_err(|source| partial_write_error(dir, source))?;
     Ok(paths)
 }
 
@@ -242,13 +242,13 @@ pub(super) fn write(
 
 /// Creates `dir` if it is missing, and refuses it if anyone may replace its files.
 fn prepare_dir(dir: &Path) -> Result<(), Error> {
-    files::create_dir(dir).map_err(|source| unwritable(dir, source))?;
+    files::create_dir(dir).map_err(|source| write_error(dir, source))?;
 
     #[cfg(unix)]
     {
         use std::os::unix::fs::MetadataExt;
 
-        let metadata = fs::metadata(dir).map_err(|source| unwritable(dir, source))?;
+        let metadata = fs::metadata(dir).map_err(|source| write_error(dir, source))?;
         let mode = metadata.mode() & 0o7777;
         let is_world_writable = mode & 0o002 != 0;
         // With the sticky bit, as in /tmp, nobody else can replace what we put there.
@@ -263,14 +263,14 @@ fn prepare_dir(dir: &Path) -> Result<(), Error> {
     Ok(())
 }
 
-fn unwritable(path: &Path, source: io::Error) -> Error {
+fn write_error(path: &Path, source: io::Error) -> Error {
     let remedy =
         "check the directory, its owner and the free space; existing files were left as they were";
     Error::file("write", path, source, remedy)
 }
 
 /// The error for a failure after renaming has begun, when some files may have been replaced.
-fn unfinished(path: &Path, source: io::Error) -> Error {
+fn partial_write_error(path: &Path, source: io::Error) -> Error {
     let remedy =
         "check the directory, its owner and the free space; some files may have been replaced";
     Error::file("write", path, source, remedy)
@@ -302,12 +302,12 @@ pub(super) mod killed {
     use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
 
     /// The exit code of such a process.
-    pub(in super::super) const CODE: i32 = 87;
+    pub(in super::super) const EXIT_CODE: i32 = 87;
     /// The number of steps until the process exits; 0 means never.
     static STEPS_REMAINING: AtomicU32 = AtomicU32::new(0);
 
     /// Makes the process exit at that step without running destructors, as if killed.
-    pub(in super::super) fn die_at(step: u32) {
+    pub(in super::super) fn exit_at_step(step: u32) {
         STEPS_REMAINING.store(step, SeqCst);
     }
 
@@ -318,7 +318,7 @@ pub(super) mod killed {
 
         let was_last = STEPS_REMAINING.fetch_sub(1, SeqCst) == 1;
         if was_last {
-            std::process::exit(CODE);
+            std::process::exit(EXIT_CODE);
         }
     }
 }
@@ -380,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn an_irregular_file_is_refused_without_waiting() {
+    fn a_special_missing_or_oversized_file_is_refused_without_blocking() {
         let dir = tempfile::tempdir().unwrap();
         let fifo = dir.path().join("fifo");
         let status = std::process::Command::new("mkfifo").arg(&fifo).status();

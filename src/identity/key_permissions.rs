@@ -56,7 +56,7 @@ fn is_read_only_in(mounts: &str, path: &Path) -> bool {
         };
         let superblock_options = fields[fields.len() - 1];
 
-        let mount_point = unescaped(mount_point);
+        let mount_point = unescape(mount_point);
         let depth = mount_point.components().count();
         // A later mount hides an earlier one at the same point.
         if path.starts_with(&mount_point) && depth >= max_depth {
@@ -74,7 +74,7 @@ fn has_read_only_option(options: &str) -> bool {
 }
 
 /// Decodes the octal escapes of mountinfo, such as `\040` for a space.
-fn unescaped(text: &str) -> PathBuf {
+fn unescape(text: &str) -> PathBuf {
     const ESCAPES: [(&str, &str); 4] = [
         (r"\040", " "),
         (r"\011", "\t"),

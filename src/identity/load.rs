@@ -189,7 +189,7 @@ impl Identity {
         let certificate = NodeCertificate::new(chain, key, &roots, rule, labels)?;
 
         Ok(Self {
-            own: Arc::new(certificate),
+            certificate: Arc::new(certificate),
             roots: roots.into(),
             crls: Arc::new([]),
             peer_intermediates: Arc::new([]),

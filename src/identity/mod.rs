@@ -87,7 +87,8 @@ use crate::NodeId;
 const CHAIN_MAX: usize = 7;
 /// The longest chain in bytes: it must fit into a claim.
 const CHAIN_LEN_MAX: usize = 16 * 1024;
-const ALLOW_ISSUERS: &str = "run phalanx ca allow-issuers, and give its ca.pem to every node";
+const ALLOW_ISSUERS_REMEDY: &str =
+    "run phalanx ca allow-issuers, and give its ca.pem to every node";
 
 /// A node's certificate chain and private key, with the trust roots and revocation lists for
 /// checking peers.
@@ -110,7 +111,7 @@ const ALLOW_ISSUERS: &str = "run phalanx ca allow-issuers, and give its ca.pem t
 /// ```
 #[derive(Clone)]
 pub struct Identity {
-    own: Arc<NodeCertificate>,
+    certificate: Arc<NodeCertificate>,
     roots: Arc<[CertificateDer<'static>]>,
     /// The newest list of each issuer and scope. A list of an unknown issuer applies once a peer
     /// presents that issuer.
@@ -142,7 +143,7 @@ impl Identity {
     /// See [`Identity`].
     #[must_use]
     pub fn node_id(&self) -> Option<NodeId> {
-        self.own.name.node.clone()
+        self.certificate.name.node.clone()
     }
 
     /// Returns the zone that the certificate pins, if any. Peers refuse the node in any other zone.
@@ -151,7 +152,7 @@ impl Identity {
     /// See [`Authority::pin_zone`].
     #[must_use]
     pub fn zone(&self) -> Option<&str> {
-        self.own.name.zone.as_deref()
+        self.certificate.name.zone.as_deref()
     }
 
     /// Returns the cluster that the certificate names.
@@ -160,7 +161,7 @@ impl Identity {
     /// See [`Identity`].
     #[must_use]
     pub fn cluster_name(&self) -> &str {
-        &self.own.name.cluster
+        &self.certificate.name.cluster
     }
 
     /// Returns the serial number of the node's certificate, in hexadecimal without leading zeros.
@@ -176,7 +177,7 @@ impl Identity {
     /// ```
     #[must_use]
     pub fn serial(&self) -> &str {
-        &self.own.serial
+        &self.certificate.serial
     }
 
     /// Returns the earliest expiry of the certificate and its issuers. Peers then close their
@@ -195,50 +196,50 @@ impl Identity {
     /// ```
     #[must_use]
     pub fn not_after(&self) -> SystemTime {
-        self.own.not_after
+        self.certificate.not_after
     }
 
     pub(crate) fn name_rule(&self) -> Option<&NameRule> {
-        self.own.rule.as_ref()
+        self.certificate.rule.as_ref()
     }
 
     /// Whether the certificate comes from an enrolment issuer, in which case the node renews it.
     pub(crate) fn is_enrolled(&self) -> bool {
-        let leaf = x509::parse_certificate(&self.own.chain[0]);
+        let leaf = x509::parse_certificate(&self.certificate.chain[0]);
         leaf.is_ok_and(|leaf| leaf.attributes.enrolment_origin().is_some())
     }
 
     /// The certificates whose expiry limits the identity.
     pub(crate) fn expiries(&self) -> &[CertificateExpiry] {
-        &self.own.expiries
+        &self.certificate.expiries
     }
 
     /// The time by which the certificate or its authority should have been renewed.
     pub(crate) fn renew_by(&self) -> SystemTime {
-        self.own
+        self.certificate
             .expiries
             .iter()
             .map(|expiry| expiry.validity.renew_by())
             .min()
-            .unwrap_or(self.own.not_after)
+            .unwrap_or(self.certificate.not_after)
     }
 
     /// The node's certificate first, then its issuers below the root.
     pub(crate) fn chain(&self) -> &[CertificateDer<'static>] {
-        &self.own.chain
+        &self.certificate.chain
     }
 
     pub(crate) fn signing_key(&self) -> &Arc<dyn rustls::sign::SigningKey> {
-        self.own.key.signing_key()
+        self.certificate.key.signing_key()
     }
 
     pub(crate) fn device(&self) -> Option<&Device> {
-        self.own.key.device()
+        self.certificate.key.device()
     }
 
     /// The key's bytes, unless the key is in an external device.
     pub(crate) fn secret(&self) -> Option<&PrivateKeyDer<'static>> {
-        self.own.key.secret()
+        self.certificate.key.secret()
     }
 
     #[cfg(all(test, feature = "authority"))]
@@ -272,11 +273,11 @@ impl Identity {
 
 impl fmt::Debug for Identity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let not_after = x509::format_time(self.own.not_after);
+        let not_after = x509::format_time(self.certificate.not_after);
 
         f.debug_struct("Identity")
-            .field("name", &format_args!("{}", self.own.name))
-            .field("serial", &format_args!("{}", self.own.serial))
+            .field("name", &format_args!("{}", self.certificate.name))
+            .field("serial", &format_args!("{}", self.certificate.serial))
             .field("not_after", &format_args!("{not_after}"))
             .field("roots", &self.roots.len())
             .field("crls", &self.crls.len())

@@ -18,7 +18,7 @@ use crate::{
 const REMEDY: &str = "use a DNS pattern such as \"*.lb.example.com\", or a SPIFFE prefix such as \
                       \"spiffe://example.com/ns/edge/sa\"";
 /// The maximum number of a refused certificate's names that a message lists.
-const LISTED_MAX: usize = 3;
+const LISTED_NAMES_MAX: usize = 3;
 
 /// The names that count as members, in place of `spiffe://<cluster>/node/<id>`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -194,7 +194,7 @@ impl fmt::Display for NameRule {
 fn list_names(names: &[String]) -> String {
     let quoted: Vec<_> = names
         .iter()
-        .take(LISTED_MAX)
+        .take(LISTED_NAMES_MAX)
         .map(|name| display::quoted(name))
         .collect();
     quoted.join(", ")

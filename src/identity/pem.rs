@@ -18,8 +18,8 @@ use crate::Error;
 enum Kind {
     Certificate,
     /// A certificate with OpenSSL's trust settings.
-    Trusted,
-    List,
+    TrustedCertificate,
+    RevocationList,
     Request,
     Key,
     /// A key that a password protects.
@@ -38,9 +38,9 @@ const LABELS: [(&str, Kind); 24] = [
     ("CERTIFICATE", Kind::Certificate),
     ("X509 CERTIFICATE", Kind::Certificate),
     ("X.509 CERTIFICATE", Kind::Certificate),
-    ("TRUSTED CERTIFICATE", Kind::Trusted),
-    ("X509 CRL", Kind::List),
-    ("CRL", Kind::List),
+    ("TRUSTED CERTIFICATE", Kind::TrustedCertificate),
+    ("X509 CRL", Kind::RevocationList),
+    ("CRL", Kind::RevocationList),
     ("CERTIFICATE REQUEST", Kind::Request),
     ("NEW CERTIFICATE REQUEST", Kind::Request),
     ("PRIVATE KEY", Kind::Key),
@@ -77,7 +77,7 @@ pub(super) struct ExpectedBlocks {
 
 pub(super) const CERTIFICATES: ExpectedBlocks = ExpectedBlocks {
     missing_message: "it holds no certificate, but",
-    kinds: &[Kind::Certificate, Kind::Trusted],
+    kinds: &[Kind::Certificate, Kind::TrustedCertificate],
     unreadable: &[Kind::Pkcs7],
     remedy: "name a PEM certificate file",
     command: "openssl x509",
@@ -93,7 +93,7 @@ pub(super) const KEYS: ExpectedBlocks = ExpectedBlocks {
 };
 pub(super) const LISTS: ExpectedBlocks = ExpectedBlocks {
     missing_message: "it holds no revocation list, but",
-    kinds: &[Kind::List],
+    kinds: &[Kind::RevocationList],
     unreadable: &[Kind::Pkcs7],
     remedy: "name a PEM file of CRLs",
     command: "openssl crl",
@@ -113,8 +113,8 @@ const ANY_BLOCKS: ExpectedBlocks = ExpectedBlocks {
     missing_message: "nothing in it can be shown, it holds",
     kinds: &[
         Kind::Certificate,
-        Kind::Trusted,
-        Kind::List,
+        Kind::TrustedCertificate,
+        Kind::RevocationList,
         Kind::Request,
         Kind::Key,
     ],
@@ -337,8 +337,8 @@ fn block_to_report<'a>(
 impl Kind {
     const fn name(self) -> &'static str {
         match self {
-            Self::Certificate | Self::Trusted => "a certificate",
-            Self::List => "a revocation list",
+            Self::Certificate | Self::TrustedCertificate => "a certificate",
+            Self::RevocationList => "a revocation list",
             Self::Request => "a signing request",
             Self::Key => "a private key",
             Self::EncryptedKey => "an encrypted private key",
@@ -371,8 +371,8 @@ fn decode(block: &RawBlock) -> Result<Item, (&'static str, &'static str)> {
     const COPY_AGAIN: &str = "copy the file again";
 
     let label = match block.kind() {
-        Kind::Certificate | Kind::Trusted => "CERTIFICATE",
-        Kind::List => "X509 CRL",
+        Kind::Certificate | Kind::TrustedCertificate => "CERTIFICATE",
+        Kind::RevocationList => "X509 CRL",
         Kind::Request => "CERTIFICATE REQUEST",
         _ if matches!(block.label.as_str(), "RSA PRIVATE KEY" | "EC PRIVATE KEY") => &block.label,
         _ => "PRIVATE KEY",
@@ -402,7 +402,7 @@ fn decode(block: &RawBlock) -> Result<Item, (&'static str, &'static str)> {
         return Ok(item);
     }
 
-    if block.kind() != Kind::Trusted {
+    if block.kind() != Kind::TrustedCertificate {
         return Err(("extra data follows the first item", COPY_AGAIN));
     }
 

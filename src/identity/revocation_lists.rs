@@ -197,9 +197,9 @@ impl Identity {
         let keeps_all_roots = current.roots.iter().all(|root| self.roots.contains(root));
         if keeps_all_roots {
             let mut former_issuers =
-                [&current.own.chain[1..], &current.peer_intermediates].concat();
+                [&current.certificate.chain[1..], &current.peer_intermediates].concat();
             former_issuers.retain(|issuer| !self.signer_ders().contains(&issuer));
-            former_issuers.retain(|issuer| current.has_list_by(issuer));
+            former_issuers.retain(|issuer| current.has_list_issued_by(issuer));
             self = self.with_authorities(former_issuers);
         }
 
@@ -215,7 +215,7 @@ impl Identity {
         self
     }
 
-    fn has_list_by(&self, issuer: &CertificateDer<'_>) -> bool {
+    fn has_list_issued_by(&self, issuer: &CertificateDer<'_>) -> bool {
         let Ok(issuer) = x509::parse_certificate(issuer) else {
             return false;
         };
@@ -227,7 +227,7 @@ impl Identity {
     fn signer_ders(&self) -> Vec<&CertificateDer<'static>> {
         self.roots
             .iter()
-            .chain(&self.own.chain[1..])
+            .chain(&self.certificate.chain[1..])
             .chain(&*self.peer_intermediates)
             .collect()
     }

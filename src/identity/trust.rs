@@ -278,7 +278,7 @@ impl Trust {
             }
             Err(error) if may_be_in_intermediate(&error) => {
                 let error = ChainError::from_webpki(error, role);
-                return Err(self.blame_intermediates(error, &leaf, issuers, role, now));
+                return Err(self.attribute_to_intermediates(error, &leaf, issuers, role, now));
             }
             Err(error) => return Err(ChainError::from_webpki(error, role)),
         };
@@ -325,7 +325,7 @@ impl Trust {
     }
 
     /// Attributes a handshake's error to the intermediates, if the leaf is valid.
-    fn blame_intermediates(
+    fn attribute_to_intermediates(
         &self,
         error: ChainError,
         leaf: &EndEntityCert<'_>,

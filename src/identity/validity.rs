@@ -157,7 +157,10 @@ impl Identity {
             return issuer_remedy(issuer);
         }
 
-        let lifetime = self.own.not_after.duration_since(self.own.not_before);
+        let lifetime = self
+            .certificate
+            .not_after
+            .duration_since(self.certificate.not_before);
         let lifetime = lifetime.unwrap_or_default();
 
         // The authority shortens each lifetime at random. Round up, or every renewal would be
@@ -182,7 +185,7 @@ impl Identity {
         let uri = x509::only_uri(issuer).ok()?;
         let (_, name) = uri.split_once("/issuer/")?;
 
-        if x509::parse_certificate(issuer).ok()?.not_after > self.own.not_after {
+        if x509::parse_certificate(issuer).ok()?.not_after > self.certificate.not_after {
             return None;
         }
         Some(name.escape_debug().to_string())

@@ -291,7 +291,7 @@ pub(super) fn parse_crl(der: &[u8]) -> Result<ParsedCrl, String> {
                 return Err(reason.into());
             }
             (OID_CRL_NUMBER, ParsedExtension::CRLNumber(value))
-                if value.bits() <= NUMBER_BITS_MAX =>
+                if value.bits() <= CRL_NUMBER_BITS_MAX =>
             {
                 number = value.to_bytes_be();
             }
@@ -339,7 +339,7 @@ fn check_entry_extensions(entry: &RevokedCertificate<'_>) -> Result<(), String> 
 
         match extension.oid.to_id_string().as_str() {
             OID_REASON_CODE | OID_INVALIDITY_DATE => {} // irrelevant here
-            OID_CERTIFICATE_ISSUER => return Err(INDIRECT.into()),
+            OID_CERTIFICATE_ISSUER => return Err(INDIRECT_LIST_REASON.into()),
             name => {
                 let reason = "an entry of it has the critical extension";
                 return Err(format!("{reason} {name}, which is not known here"));
@@ -376,9 +376,10 @@ const OID_ISSUING_DISTRIBUTION_POINT: &str = "2.5.29.28";
 const OID_CERTIFICATE_ISSUER: &str = "2.5.29.29";
 
 /// The maximum size of a CRL number (RFC 5280 §5.2.3).
-const NUMBER_BITS_MAX: u64 = 20 * 8;
+const CRL_NUMBER_BITS_MAX: u64 = 20 * 8;
 /// The reason for refusing an indirect list.
-const INDIRECT: &str = "it revokes certificates of several authorities (an indirect list)";
+const INDIRECT_LIST_REASON: &str =
+    "it revokes certificates of several authorities (an indirect list)";
 
 impl Scope {
     /// Parses `issuingDistributionPoint`, since `x509_parser` skips what it does not understand.
@@ -426,7 +427,7 @@ impl Scope {
             only_attributes,
         ] = is_set;
         if is_indirect {
-            return Err(INDIRECT.into());
+            return Err(INDIRECT_LIST_REASON.into());
         }
         if only_attributes || (only_nodes && only_authorities) {
             return Err("it is about no certificate of a node or an authority".into());

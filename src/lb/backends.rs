@@ -165,7 +165,7 @@ impl Backend {
 
         self.check_pools()?;
         self.labels.check()?;
-        self.check()
+        self.check_stored()
     }
 
     /// Refuses a pool or a zone whose name is clearly mistyped. The error has the field's key and a
@@ -229,7 +229,7 @@ impl Backend {
         self
     }
 
-    fn check(&self) -> Result<(), Error> {
+    fn check_stored(&self) -> Result<(), Error> {
         if let Some(address) = &self.address
             && !is_address(address)
         {
@@ -340,7 +340,7 @@ impl<'de> Deserialize<'de> for Backend {
         }
 
         let backend = deserializer.deserialize_any(BackendVisitor)?;
-        backend.check().map_err(de::Error::custom)?;
+        backend.check_stored().map_err(de::Error::custom)?;
         Ok(backend)
     }
 }
@@ -412,8 +412,8 @@ impl Backends {
         Self::check_name(name)?;
         backend.check_new()?;
 
-        if self.0.is_private() {
-            self.0.set_private(name, Some(backend.normalised()));
+        if self.0.is_local_only() {
+            self.0.set_local_only(name, Some(backend.normalised()));
             return Ok(());
         }
 

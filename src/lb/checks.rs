@@ -39,7 +39,7 @@ pub struct BackendCheck {
 }
 
 /// A running check of one address.
-pub type Probing<'a> = Pin<Box<dyn Future<Output = Health> + Send + 'a>>;
+pub type ProbeFuture<'a> = Pin<Box<dyn Future<Output = Health> + Send + 'a>>;
 
 /// Decides which backends to check, and how.
 pub trait CheckPlan: Send + Sync {
@@ -55,7 +55,7 @@ pub trait CheckPlan: Send + Sync {
         name: &'a str,
         check: &'a BackendCheck,
         address: SocketAddr,
-    ) -> Probing<'a>;
+    ) -> ProbeFuture<'a>;
 }
 
 /// Keeps one task for each backend, so that a backend that hangs delays no other. The tasks end

@@ -5,8 +5,8 @@ use std::fmt;
 use super::Order;
 
 // User names have no spaces, so none begins with these prefixes.
-const ROLL: &str = "roll ";
-const SOURCE: &str = "source ";
+const ROLL_PREFIX: &str = "roll ";
+const SOURCE_PREFIX: &str = "source ";
 
 /// The author of a drain, which decides who may end it. It displays as the order's `who`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,7 +25,7 @@ impl<'a> DrainAuthor<'a> {
     }
 
     fn parse(author: &'a str) -> Self {
-        if let Some(roll) = author.strip_prefix(ROLL) {
+        if let Some(roll) = author.strip_prefix(ROLL_PREFIX) {
             let (id, rest) = roll.split_once(' ').unwrap_or((roll, ""));
             return Self::Roll {
                 id,
@@ -33,7 +33,7 @@ impl<'a> DrainAuthor<'a> {
             };
         }
 
-        match author.strip_prefix(SOURCE) {
+        match author.strip_prefix(SOURCE_PREFIX) {
             Some(name) => Self::Source(name),
             None => Self::Other(author),
         }
@@ -43,9 +43,9 @@ impl<'a> DrainAuthor<'a> {
 impl fmt::Display for DrainAuthor<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Roll { id, user: "" } => write!(f, "{ROLL}{id}"),
-            Self::Roll { id, user } => write!(f, "{ROLL}{id} of {user}"),
-            Self::Source(name) => write!(f, "{SOURCE}{name}"),
+            Self::Roll { id, user: "" } => write!(f, "{ROLL_PREFIX}{id}"),
+            Self::Roll { id, user } => write!(f, "{ROLL_PREFIX}{id} of {user}"),
+            Self::Source(name) => write!(f, "{SOURCE_PREFIX}{name}"),
             Self::Other(author) => f.write_str(author),
         }
     }

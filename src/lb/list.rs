@@ -60,21 +60,21 @@ impl<V: ListEntry> AttachedTable<SharedList<V>> {
     }
 
     /// Whether the cluster is switched off, so that the list is local to this process.
-    pub(super) fn is_private(&self) -> bool {
+    pub(super) fn is_local_only(&self) -> bool {
         self.driver().is_some_and(|driver| !driver.is_enabled())
     }
 
     /// Sets or removes an entry of a list that is local to this process. Returns whether it was
     /// listed.
-    pub(super) fn set_private(&self, name: &str, entry: Option<V>) -> bool {
+    pub(super) fn set_local_only(&self, name: &str, entry: Option<V>) -> bool {
         self.host.handle(&FeedInput::Synced); // without a cluster there is nothing to wait for
-        self.update(|logic, _, changes| logic.set_private(name, entry, changes))
+        self.update(|logic, _, changes| logic.set_local_only(name, entry, changes))
     }
 
     /// Removes an entry. Returns whether it was listed.
     pub(super) fn remove(&self, name: &str) -> Result<bool, Error> {
-        if self.is_private() {
-            return Ok(self.set_private(name, None));
+        if self.is_local_only() {
+            return Ok(self.set_local_only(name, None));
         }
 
         let driver = self.driver().ok_or(Error::NotRunning)?;
@@ -231,7 +231,7 @@ impl<V: ListEntry> SharedList<V> {
 
     /// Stores an entry that has no record. If the node is switched on later, the cluster's list
     /// replaces all such entries.
-    fn set_private(&mut self, name: &str, entry: Option<V>, changes: &mut Changes<V>) -> bool {
+    fn set_local_only(&mut self, name: &str, entry: Option<V>, changes: &mut Changes<V>) -> bool {
         let key = shared_key(&self.stored, name);
         let was_listed = self.views.get(&key).is_some();
 

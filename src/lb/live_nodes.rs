@@ -130,7 +130,7 @@ impl LiveNodes {
                 liveness,
                 is_recent,
                 epoch: presence.epoch,
-                return_count: presence.returns,
+                return_count: presence.revivals,
                 zone: presence.zone,
             };
             nodes.insert(id, node);
@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn a_doubtful_death_becomes_certain_after_the_grace_period() {
+    fn a_dead_node_that_may_be_alive_counts_as_unreachable_until_the_grace_period_ends() {
         use Liveness::{Alive, Dead, Unreachable};
 
         let (liveness, next_change) = liveness_at(10);
@@ -354,7 +354,7 @@ mod tests {
             may_be_alive,
             since: crate::proto::Time::ZERO,
             epoch: 1,
-            returns: 0,
+            revivals: 0,
             zone: None,
         };
         (id(number), presence, Duration::from_secs(grace_seconds))

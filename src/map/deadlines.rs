@@ -23,8 +23,8 @@ impl<T> Default for Deadlines<T> {
 impl<T> Deadlines<T> {
     /// Replaces a key's deadline. Returns whether it is now the earliest.
     pub(super) fn set(&mut self, key: &str, deadline: MonoTime, payload: T) -> bool {
-        self.clear(key);
-        let is_earliest = self.next().is_none_or(|earliest| deadline < earliest);
+        self.remove(key);
+        let is_earliest = self.earliest().is_none_or(|earliest| deadline < earliest);
 
         let key = SmolStr::new(key);
         self.by_time.insert((deadline, key.clone()), payload);
@@ -32,7 +32,7 @@ impl<T> Deadlines<T> {
         is_earliest
     }
 
-    pub(super) fn clear(&mut self, key: &str) -> Option<T> {
+    pub(super) fn remove(&mut self, key: &str) -> Option<T> {
         // Unlike `remove_entry`, `get` does not hash the key if the table is empty.
         self.get(key)?;
 
@@ -44,7 +44,7 @@ impl<T> Deadlines<T> {
         self.by_key.get(key).copied()
     }
 
-    pub(super) fn next(&self) -> Option<MonoTime> {
+    pub(super) fn earliest(&self) -> Option<MonoTime> {
         let ((deadline, _), _) = self.by_time.first_key_value()?;
         Some(*deadline)
     }

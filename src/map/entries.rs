@@ -47,7 +47,7 @@ pub(super) trait TypedEntries: Any + Send + Sync {
     /// Shows and hides entries according to the current members.
     fn refresh_members(&self) {}
 
-    fn unreadable_entries(&self) -> usize;
+    fn count_unreadable(&self) -> usize;
 
     /// Whether there is no entry, not even a hidden or unreadable one.
     fn is_empty(&self) -> bool;
@@ -58,7 +58,7 @@ pub(super) trait TypedEntries: Any + Send + Sync {
 
 pub(super) struct MapEntries<V> {
     rows: Rows<V>,
-    unreadable: AtomicUsize,
+    unreadable_count: AtomicUsize,
     /// Locked while `rows` changes, so that a stream sees both or neither. Boxed, to keep it off
     /// the cache line of `rows`.
     streams: Box<Mutex<Streams>>,
@@ -99,7 +99,7 @@ impl<V> Default for MapEntries<V> {
     fn default() -> Self {
         Self {
             rows: Rows::default(),
-            unreadable: AtomicUsize::new(0),
+            unreadable_count: AtomicUsize::new(0),
             streams: Box::default(),
         }
     }
@@ -124,7 +124,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> TypedEntries for MapEntries<T>
         }
     }
 
-    fn unreadable_entries(&self) -> usize {
+    fn count_unreadable(&self) -> usize {
         self.unreadable_count()
     }
 
@@ -143,14 +143,14 @@ impl<V> MapEntries<V> {
     }
 
     pub(super) fn unreadable_count(&self) -> usize {
-        self.unreadable.load(Relaxed)
+        self.unreadable_count.load(Relaxed)
     }
 
     pub(super) fn update_unreadable_count(&self, was_unreadable: bool, is_unreadable: bool) {
         if is_unreadable && !was_unreadable {
-            self.unreadable.fetch_add(1, Relaxed);
+            self.unreadable_count.fetch_add(1, Relaxed);
         } else if was_unreadable && !is_unreadable {
-            self.unreadable.fetch_sub(1, Relaxed);
+            self.unreadable_count.fetch_sub(1, Relaxed);
         }
     }
 

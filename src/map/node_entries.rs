@@ -199,7 +199,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> TypedEntries for NodeEntries<T
             stored.epoch = epoch;
             stored.row.swap_if_later(&mut row, source);
             self.update_visibility(node, key, stored, &writers.members);
-            if !stored.row.leaves_row(source) {
+            if !stored.row.must_keep(source) {
                 writers.remove(node, key);
             }
         }
@@ -223,7 +223,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> TypedEntries for NodeEntries<T
         self.refresh(0);
     }
 
-    fn unreadable_entries(&self) -> usize {
+    fn count_unreadable(&self) -> usize {
         self.visible.unreadable_count()
     }
 

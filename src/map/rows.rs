@@ -31,7 +31,7 @@ pub(super) struct Expiry(u64);
 impl Expiry {
     pub(super) const NEVER: Self = Self(u64::MAX);
 
-    pub(super) fn at(time: MonoTime) -> Self {
+    pub(super) fn from_time(time: MonoTime) -> Self {
         u64::try_from(time.as_micros()).map_or(Self::NEVER, Self)
     }
 
@@ -82,7 +82,7 @@ impl<V: ?Sized> MapRow<V> {
     }
 
     /// Whether the map must keep this row after it has applied the change.
-    pub(super) fn leaves_row(&self, source: RowSource) -> bool {
+    pub(super) fn must_keep(&self, source: RowSource) -> bool {
         self.hash.is_some() || source == RowSource::Application
     }
 }
@@ -201,7 +201,7 @@ impl<V> Rows<V> {
     pub(super) fn swap_if_later(&self, key: &str, row: &mut MapRow<V>, source: RowSource) -> bool {
         let (hash, shard) = self.0.locate(key);
         let shard = &mut *write(shard);
-        let must_keep = row.leaves_row(source);
+        let must_keep = row.must_keep(source);
 
         let (head, indexed, expiries) = shard.find_or_add(hash, key);
         let head_index = indexed.head_index as usize;

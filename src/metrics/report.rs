@@ -176,7 +176,7 @@ impl Reporter {
         let mut members = SmallMap::<_, usize>::new();
         let mut unreachable_zones = SmallMap::<_, bool>::new();
         for (zone, zone_stats) in &stats.membership.zones {
-            let zone = self.zones.admit(zone);
+            let zone = self.zones.label_for(zone);
             let counts = [
                 (NodeStatus::Alive, zone_stats.alive_count),
                 (NodeStatus::Suspect, zone_stats.suspected_count),
@@ -328,7 +328,7 @@ impl Reporter {
                 continue;
             }
 
-            let label = self.types.admit(state_type.as_str());
+            let label = self.types.label_for(state_type.as_str());
             *totals.entry(("phalanx_records", label)).or_default() += size.records;
             *totals.entry(("phalanx_tombstones", label)).or_default() += size.tombstones;
             *totals.entry(("phalanx_stored_bytes", label)).or_default() += size.bytes;
@@ -339,7 +339,7 @@ impl Reporter {
         }
 
         for (state_type, count) in &values.unreadable {
-            let label = self.types.admit(state_type.as_str());
+            let label = self.types.label_for(state_type.as_str());
             let series = ("phalanx_unreadable_entries", label);
             *totals.entry(series).or_default() += count;
         }
@@ -422,7 +422,7 @@ struct LabelValues(BTreeSet<String>);
 
 impl LabelValues {
     /// Returns `name`, or `OTHER` if it is new and the limit has been reached.
-    fn admit<'a>(&mut self, name: &'a str) -> &'a str {
+    fn label_for<'a>(&mut self, name: &'a str) -> &'a str {
         if !self.0.contains(name) {
             if self.0.len() >= LABEL_VALUES_MAX {
                 return OTHER;

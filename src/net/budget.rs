@@ -359,7 +359,7 @@ mod tests {
     };
 
     #[test]
-    fn a_bucket_gives_its_burst_and_then_its_rate() {
+    fn a_bucket_allows_its_burst_and_then_its_rate() {
         let now = clock::monotonic();
         let mut bucket = Bucket::new(10, 3, now);
 
@@ -402,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn a_debt_of_records_is_paid_however_long_it_goes_on() {
+    fn a_peer_that_stays_over_its_record_budget_is_limited_to_the_rate() {
         let mut now = clock::monotonic();
         let started_at = clock::monotonic();
         let mut budgets = Budgets::new(now);
@@ -443,7 +443,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_with_a_network_of_addresses_has_no_more_than_the_share_of_one_network() {
+    fn the_addresses_of_an_ipv6_network_share_one_budget() {
         let now = clock::monotonic();
         let mut gate = HandshakeGate::new(HANDSHAKE_RATE, 500, now);
         let address = |network, host| IpAddr::from([0x2001, 0xdb8, 0, network, 0, 0, 0, host]);
@@ -456,7 +456,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_has_one_share_whether_it_was_validated_before_or_by_the_handshake() {
+    fn an_address_has_one_budget_whether_validated_before_or_by_the_handshake() {
         let now = clock::monotonic();
         let address = IpAddr::V4(Ipv4Addr::LOCALHOST);
         let mut gate = HandshakeGate::new(HANDSHAKE_RATE, 500, now);
@@ -509,7 +509,7 @@ mod tests {
         }
 
         #[test]
-        fn one_address_does_not_use_up_anothers_share() {
+        fn one_address_does_not_use_up_the_budget_of_another() {
             let now = clock::monotonic();
             let mut gate = HandshakeGate::new(HANDSHAKE_RATE, 500, now);
             let address = |host: u32| IpAddr::V4(Ipv4Addr::from(host));

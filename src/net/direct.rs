@@ -21,7 +21,7 @@ use crate::{
     net::{
         Shared, close,
         conn::{Conn, InFlight},
-        endpoint::{STREAMS_WIDE, STREAMS_WITH_DIRECT},
+        endpoint::{STREAMS_EXTENDED, STREAMS_WITH_DIRECT},
         frame::{DIRECT, FrameError, WIDEN, read_body, read_len, with_timeout, write_kind},
         pool::ConnectionLookup,
         progress::write_long,
@@ -177,7 +177,7 @@ async fn request_more_streams(conn: Arc<Conn>) {
 
 /// Answers `request_more_streams`.
 pub(super) fn grant_more_streams(conn: &Conn, send: &mut SendStream) {
-    grant_streams(conn, STREAMS_WIDE);
+    grant_streams(conn, STREAMS_EXTENDED);
     let _ = send.finish();
 }
 

@@ -40,7 +40,7 @@ const WINDOW_UNADMITTED: u32 = 64 * 1024;
 const STREAMS: u32 = stream_limit(STREAMS_OPEN_MAX + 1);
 pub(super) const STREAMS_WITH_DIRECT: u32 = stream_limit(STREAMS_OPEN_MAX + DIRECT_OPEN_MAX);
 /// The stream limit of a peer that has used all of `STREAMS_WITH_DIRECT`, and requested more.
-pub(super) const STREAMS_WIDE: u32 = stream_limit(STREAMS_OPEN_MAX + DIRECT_WIDE_MAX);
+pub(super) const STREAMS_EXTENDED: u32 = stream_limit(STREAMS_OPEN_MAX + DIRECT_WIDE_MAX);
 
 /// The limit that keeps `streams` available, given that quinn only returns credit once over an
 /// eighth is free.

@@ -159,7 +159,7 @@ impl FarDials {
 
     /// The time that a dial waits for its answer, given the time that suits a near host.
     pub(super) fn answer_timeout(&self, address: SocketAddr, near_timeout: Duration) -> Duration {
-        if self.is_slow(address, near_timeout) {
+        if self.expects_long_rtt(address, near_timeout) {
             near_timeout.max(FAR_ANSWER_TIMEOUT)
         } else {
             near_timeout
@@ -167,7 +167,7 @@ impl FarDials {
     }
 
     /// Whether a handshake must allow for a long round trip.
-    pub(super) fn is_slow(&self, address: SocketAddr, timeout: Duration) -> bool {
+    pub(super) fn expects_long_rtt(&self, address: SocketAddr, timeout: Duration) -> bool {
         let is_silent = lock(&self.unanswered)
             .get(&canonical(address))
             .is_some_and(UnansweredDials::is_silent);
@@ -313,12 +313,12 @@ mod tests {
 
         tokio::time::sleep(SILENCE_TIMEOUT / 2).await;
         dials.on_dial(address(1));
-        assert!(!dials.is_slow(address(1), FIRST_RESPONSE_TIMEOUT));
+        assert!(!dials.expects_long_rtt(address(1), FIRST_RESPONSE_TIMEOUT));
         assert_eq!(starts(), [None; 3]);
 
         tokio::time::sleep(SILENCE_TIMEOUT / 2).await;
         let now = clock::monotonic();
-        assert!(dials.is_slow(address(1), FIRST_RESPONSE_TIMEOUT));
+        assert!(dials.expects_long_rtt(address(1), FIRST_RESPONSE_TIMEOUT));
         assert_eq!(
             starts(),
             [
@@ -329,7 +329,7 @@ mod tests {
         );
 
         dials.on_answer(address(1));
-        assert!(!dials.is_slow(address(1), FIRST_RESPONSE_TIMEOUT));
+        assert!(!dials.expects_long_rtt(address(1), FIRST_RESPONSE_TIMEOUT));
         assert_eq!(starts(), [None; 3]);
     }
 
@@ -338,10 +338,10 @@ mod tests {
         let dials = dials_after_an_outage();
 
         tokio::time::sleep(SILENCE_TIMEOUT).await;
-        assert!(!dials.is_slow(address(1), FIRST_RESPONSE_TIMEOUT));
+        assert!(!dials.expects_long_rtt(address(1), FIRST_RESPONSE_TIMEOUT));
 
         dials.on_dial(address(1));
-        assert!(!dials.is_slow(address(1), FIRST_RESPONSE_TIMEOUT));
+        assert!(!dials.expects_long_rtt(address(1), FIRST_RESPONSE_TIMEOUT));
     }
 
     #[test]
@@ -349,18 +349,18 @@ mod tests {
         let dials = FarDials::new(false);
 
         dials.on_connected(address(1), FAR_RTT_MIN / 10, CONGESTED_RTT);
-        assert!(dials.is_slow(address(1), FIRST_RESPONSE_TIMEOUT));
+        assert!(dials.expects_long_rtt(address(1), FIRST_RESPONSE_TIMEOUT));
 
         dials.on_connected(address(1), FAR_RTT_MIN / 10, CONGESTED_RTT / 2);
-        assert!(!dials.is_slow(address(1), FIRST_RESPONSE_TIMEOUT));
+        assert!(!dials.expects_long_rtt(address(1), FIRST_RESPONSE_TIMEOUT));
     }
 
     #[test]
     fn a_zone_alone_slows_neither_brief_dials_nor_those_to_a_loopback() {
         let dials = FarDials::new(true);
 
-        assert!(dials.is_slow(address(1), HANDSHAKE_TIMEOUT));
-        assert!(!dials.is_slow(address(1), FIRST_RESPONSE_TIMEOUT));
-        assert!(!dials.is_slow(([127, 0, 0, 1], 7946).into(), HANDSHAKE_TIMEOUT));
+        assert!(dials.expects_long_rtt(address(1), HANDSHAKE_TIMEOUT));
+        assert!(!dials.expects_long_rtt(address(1), FIRST_RESPONSE_TIMEOUT));
+        assert!(!dials.expects_long_rtt(([127, 0, 0, 1], 7946).into(), HANDSHAKE_TIMEOUT));
     }
 }

@@ -43,7 +43,7 @@ pub(super) async fn accept(shared: &Shared, incoming: Incoming) -> HandshakeResu
     let configs = shared.sessions.configs();
     let expects_long_rtt = shared
         .far_dials
-        .is_slow(incoming.remote_address(), HANDSHAKE_TIMEOUT);
+        .expects_long_rtt(incoming.remote_address(), HANDSHAKE_TIMEOUT);
     let config = if expects_long_rtt {
         Arc::clone(&configs.far_server)
     } else {
@@ -81,7 +81,7 @@ pub(super) fn connect(
 ) -> Result<impl Future<Output = HandshakeResult> + use<>, ConnectError> {
     let configs = shared.sessions.configs();
 
-    let config = if shared.far_dials.is_slow(address, answer_timeout) {
+    let config = if shared.far_dials.expects_long_rtt(address, answer_timeout) {
         &configs.far_client
     } else if is_brief(answer_timeout) {
         &configs.brief_client

@@ -390,7 +390,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_closed_socket_is_free_though_somebody_waits_to_write() {
+    async fn a_closed_socket_frees_its_port_while_a_task_waits_to_write() {
         let socket = ClosableSocket::bind((std::net::Ipv4Addr::LOCALHOST, 0).into()).unwrap();
         let address = socket.address;
         let mut cx = Context::from_waker(std::task::Waker::noop());

@@ -650,6 +650,6 @@ pub(crate) async fn request_echo(connection: &quinn::Connection) -> Option<(Node
 
     let answer = read_frame(&mut recv, HEADER_TIMEOUT, 256).await.ok()??;
     let (epoch, node) = answer.split_first_chunk::<8>()?;
-    let node = NodeId::new(codec::last_name(node)?).ok()?;
+    let node = NodeId::new(codec::trailing_name(node)?).ok()?;
     Some((node, u64::from_be_bytes(*epoch)))
 }

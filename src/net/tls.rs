@@ -147,7 +147,7 @@ pub(super) trait HandshakeSide: Send + Sync {
 
 impl HandshakeSide for Tls {
     fn certified_key(&self) -> Arc<CertifiedKey> {
-        Arc::clone(&self.credentials.get().certified)
+        Arc::clone(&self.credentials.get().certified_key)
     }
 
     fn check(

@@ -67,10 +67,10 @@ pub(crate) use self::{
 use self::{
     dissemination::{Disseminator, confirm::Confirms, gossip::Gossip},
     hooks::MemberChange,
-    membership::{Swim, links::seeds::Answer, wrong_clocks::WrongClocks},
+    membership::{Swim, links::seeds::SeedAnswer, wrong_clocks::WrongClocks},
     push_pull::{PushPull, bootstrap::Bootstrap},
     records::{
-        Restored, cleanup, renewal::Renewal, retirement::Retirement, roles::OrderGuard,
+        RestoredState, cleanup, renewal::Renewal, retirement::Retirement, roles::OrderGuard,
         signatures::Signatures,
     },
     revocation_lists::Lists,
@@ -109,7 +109,7 @@ pub(crate) struct Protocol {
     signatures: Signatures,
     renewal: Renewal,
     guard: OrderGuard,
-    restored: Restored,
+    restored: RestoredState,
     unknown_roots: UnknownRoots,
     disseminator: Disseminator,
     gossip: Gossip,
@@ -173,7 +173,7 @@ impl Protocol {
             signatures: Signatures::default(),
             renewal: Renewal::default(),
             guard: OrderGuard::default(),
-            restored: Restored::default(),
+            restored: RestoredState::default(),
             unknown_roots: UnknownRoots::default(),
             #[cfg(feature = "metrics")]
             samples: Vec::new(),
@@ -217,7 +217,7 @@ impl Protocol {
             Timer::ProbeEnd(seq) => self.end_probe(seq, paths),
             Timer::HelpNack(ping) => self.swim.prober.send_nack(&mut self.cx, ping),
             Timer::HelpEnd(ping) => self.swim.prober.end_indirect_ping(ping),
-            Timer::SolicitEnd(ping) => self.end_solicited(ping, paths),
+            Timer::SolicitEnd(ping) => self.end_solicited_ping(ping, paths),
             Timer::Suspicion(id) => self.begin_check(&id),
             Timer::EarlyCheck(id) => self.check_early(&id),
             Timer::CheckEnd(id) => self.end_check(&id, paths),
@@ -227,7 +227,7 @@ impl Protocol {
                 swim.port_tests
                     .test_next(&mut self.cx, &mut swim.port_checks);
             }
-            Timer::WarmUpEnd(id) => self.cx.members.forget_slow_start(&id),
+            Timer::WarmUpEnd(id) => self.cx.members.reset_rtt_after_warm_up(&id),
             Timer::ReportDeath(id) => self.report_death(&id),
             Timer::Refute => self.refute_now(),
             Timer::Sign => self.retry_signing(),
@@ -269,7 +269,7 @@ impl Protocol {
     }
 
     /// Handles the result of an `Output::ContactSeed`.
-    pub(crate) fn seed_answered(&mut self, number: u64, answer: Answer, now: Now) {
+    pub(crate) fn handle_seed_answer(&mut self, number: u64, answer: SeedAnswer, now: Now) {
         self.enter(now);
         self.on_seed_answer(number, answer);
         self.check_synced();
@@ -301,7 +301,7 @@ impl Protocol {
 
         self.store.collect_guarded(now);
         cleanup::collect_page(&mut self.cx, &mut self.store, &mut self.restored.writes);
-        records::forgotten::drop_ordered(self);
+        records::forgotten::apply_orders(self);
         self.retire_epochs();
         self.renewal.find_outdated(&mut self.cx, &self.store);
 

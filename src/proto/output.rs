@@ -39,7 +39,7 @@ pub(crate) enum Output {
         address: SocketAddr,
         probe: u64,
     },
-    /// Contact a seed, then call `seed_answered`.
+    /// Contact a seed, then call `handle_seed_answer`.
     ContactSeed { number: u64 },
     /// A peer sees this node at an address other than the advertised one.
     SeenAt { by: NodeId, address: SocketAddr },

@@ -68,7 +68,7 @@ struct ListRequest {
     last_progress: Option<Time>,
     attempts: u32,
     /// The request has replaced a request to the same peer, whose answer may still come.
-    follows_another: bool,
+    replaces_earlier_request: bool,
     /// The number of pieces received, and their bytes. Each piece renews the request.
     pieces: u32,
     bytes: Vec<u8>,
@@ -82,7 +82,7 @@ impl ListRequest {
             last_sent: now.time,
             last_progress: None,
             attempts: 1,
-            follows_another: false,
+            replaces_earlier_request: false,
             pieces: 0,
             bytes: Vec::new(),
         }
@@ -126,9 +126,9 @@ struct ServedPiece {
 pub(super) struct Lists {
     current: SmallMap<u64, List>,
     requests: SmallMap<(u64, NodeId), ListRequest>,
-    distrusted: SmallMap<NodeId, Time>,
+    distrusted_peers: SmallMap<NodeId, Time>,
     /// By issuer and peer.
-    served: SmallMap<(u64, NodeId), ServedPiece>,
+    served_pieces: SmallMap<(u64, NodeId), ServedPiece>,
     /// Remaining gossip ticks that repeat the advertisement, in case it was lost.
     repeats_left: u32,
 }
@@ -267,7 +267,7 @@ impl Lists {
             index,
             sent_at: cx.now.time,
         };
-        self.served.insert(key, served);
+        self.served_pieces.insert(key, served);
         if index == 0 {
             cx.io.counters.lists_served += 1;
         }
@@ -296,7 +296,7 @@ impl Lists {
 
     /// Whether a peer has just been sent this piece of the list, or a later one.
     fn is_repeated_request(&self, key: &(u64, NodeId), list: &List, index: u32, now: Time) -> bool {
-        let Some(served) = self.served.get(key) else {
+        let Some(served) = self.served_pieces.get(key) else {
             return false;
         };
 
@@ -345,7 +345,7 @@ impl Lists {
         }
 
         let request = ListRequest {
-            follows_another: self.requests.contains_key(&key),
+            replaces_earlier_request: self.requests.contains_key(&key),
             ..ListRequest::new(head.age.clone(), cx.now)
         };
         self.requests.insert(key, request);
@@ -359,7 +359,7 @@ impl Lists {
     fn may_request(&self, key: &(u64, NodeId), now: Time) -> bool {
         let (issuer, peer) = key;
 
-        let distrusted_since = self.distrusted.get(peer);
+        let distrusted_since = self.distrusted_peers.get(peer);
         if distrusted_since.is_some_and(|since| now.since(*since) < DISTRUST_TTL) {
             return false;
         }
@@ -505,7 +505,9 @@ impl Lists {
             return false;
         };
 
-        request.follows_another && current.age < request.advertised_age && matches_answer(current)
+        request.replaces_earlier_request
+            && current.age < request.advertised_age
+            && matches_answer(current)
     }
 
     fn pass_to_host(&self, cx: &mut Context, peer: &NodeId, issuer: u64, age: Bytes, bytes: Bytes) {
@@ -537,20 +539,20 @@ impl Lists {
     fn distrust(&mut self, cx: &mut Context, peer: &NodeId) {
         cx.io.counters.lists_bad += 1;
         if cx.members.get(peer).is_some() {
-            self.distrusted.insert(peer.clone(), cx.now.time);
+            self.distrusted_peers.insert(peer.clone(), cx.now.time);
         }
     }
 
     pub(super) fn sweep(&mut self, now: Now) {
         self.requests.retain(|_, request| request.is_open(now));
-        self.distrusted
+        self.distrusted_peers
             .retain(|_, since| now.time.since(*since) < DISTRUST_TTL);
-        self.served
+        self.served_pieces
             .retain(|_, served| now.time.since(served.sent_at) < SERVE_INTERVAL_MIN);
     }
 
     #[cfg(any(test, feature = "sim", feature = "fuzzing", feature = "metrics"))]
     pub(super) fn queue_len(&self) -> usize {
-        self.requests.len() + self.distrusted.len()
+        self.requests.len() + self.distrusted_peers.len()
     }
 }

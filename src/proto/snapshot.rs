@@ -23,7 +23,7 @@ pub(crate) struct SnapshotProgress {
     chains: BTreeSet<(NodeId, u64)>,
     /// The `records_bygone` counter at the first slice: the number of records dropped without a
     /// tombstone.
-    bygone: Option<u64>,
+    dropped_at_start: Option<u64>,
 }
 
 /// The next part of a type's snapshot.
@@ -39,7 +39,7 @@ pub(crate) enum Slice {
 /// The parts of a snapshot that could not be restored.
 #[derive(Default)]
 pub(crate) struct RestoreFailures {
-    dots: BTreeMap<EntryKey, Ranges>,
+    refused_dots: BTreeMap<EntryKey, Ranges>,
     /// A slice was unreadable. A later version vector may cover its records, which would then count
     /// as deleted.
     is_incomplete: bool,
@@ -80,7 +80,7 @@ impl RestoreFailures {
         refused_seqs.extend(outcome.refused);
 
         if !refused_seqs.is_empty() {
-            let dots = self.dots.entry(batch.entry_key()).or_default();
+            let dots = self.refused_dots.entry(batch.entry_key()).or_default();
             dots.union(&refused_seqs.into_iter().collect());
         }
 
@@ -98,7 +98,7 @@ impl RestoreFailures {
         // The records of an epoch in the future may exist on no peer. If their type's vector were
         // restored, the records that they superseded would count as deleted.
         let skipped_types: BTreeSet<_> = self
-            .dots
+            .refused_dots
             .keys()
             .filter(|(.., epoch)| is_future(*epoch, now.wall_ms))
             .map(|(state_type, ..)| state_type.clone())
@@ -112,7 +112,7 @@ impl RestoreFailures {
                 continue;
             }
 
-            if let Some(refused) = self.dots.get(&dots.entry_key()) {
+            if let Some(refused) = self.refused_dots.get(&dots.entry_key()) {
                 covered = covered.minus(refused);
             }
 
@@ -189,7 +189,7 @@ impl Protocol {
         now: Now,
     ) -> Slice {
         let dropped_count = self.cx.io.counters.records_bygone;
-        let dropped_at_start = *progress.bygone.get_or_insert(dropped_count);
+        let dropped_at_start = *progress.dropped_at_start.get_or_insert(dropped_count);
         if dropped_count != dropped_at_start || self.sync_state.is_purging(state_type) {
             return Slice::Invalid;
         }
@@ -234,7 +234,7 @@ impl Protocol {
         }
 
         let file = &self.restored.file;
-        let retired = file.retired(&self.cx.io, &self.store, &self.sync_state, now);
+        let retired = file.retired_message(&self.cx.io, &self.store, &self.sync_state, now);
         packet.push(kind::RETIRED, &retired);
 
         packet.into_bytes()
@@ -418,7 +418,7 @@ mod tests {
     }
 
     #[test]
-    fn orphans_from_the_state_file_are_published_before_the_next_periodic_review() {
+    fn restored_orders_without_a_signer_are_published_before_the_next_periodic_review() {
         let mut original = core("a");
         write(&mut original, "k", "unsigned", 1);
         let mut restored = core_with("b", |config| {

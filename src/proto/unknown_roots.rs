@@ -22,9 +22,9 @@ pub(super) struct UnknownRoots {
     /// When each chain last arrived, by node and hash.
     chains: SmallMap<(NodeId, u64), Time>,
     /// The dots of the refused records that have been counted.
-    counted: BTreeMap<EntryKey, Ranges>,
+    counted_dots: BTreeMap<EntryKey, Ranges>,
     /// Refused records by sender, so that one peer cannot block the genuine records from another.
-    refused: BTreeMap<(NodeId, EntryKey), RefusedRecords>,
+    refused_records: BTreeMap<(NodeId, EntryKey), RefusedRecords>,
 }
 
 #[derive(Clone, Debug)]
@@ -52,7 +52,9 @@ impl UnknownRoots {
         if crypto.has_unknown_root(id, claim.chain) && is_signed() {
             let is_new = self.track_chain((id.clone(), claim.signed.chain_hash), now.time);
             io.counters.claims_unknown += u64::from(is_new);
-        } else if crypto.crl_refusal(claim.chain).is_some() && claim.was_signed(crypto) {
+        } else if crypto.crl_refusal(claim.chain).is_some()
+            && claim.is_signed_ignoring_validity(crypto)
+        {
             io.counters.claims_refused += 1;
         } else {
             io.counters.claims_forged += 1;
@@ -85,8 +87,10 @@ impl UnknownRoots {
         now: Time,
     ) -> bool {
         let sender_key = (peer.clone(), key.clone());
-        if self.refused.len() < REMEMBERED_MAX || self.refused.contains_key(&sender_key) {
-            let entry = self.refused.entry(sender_key);
+        if self.refused_records.len() < REMEMBERED_MAX
+            || self.refused_records.contains_key(&sender_key)
+        {
+            let entry = self.refused_records.entry(sender_key);
             let refused = entry.or_insert_with(|| RefusedRecords {
                 dots: Ranges::default(),
                 since: now,
@@ -96,11 +100,11 @@ impl UnknownRoots {
             refused.dots.truncate(RANGES_MAX);
         }
 
-        if self.counted.len() >= REMEMBERED_MAX && !self.counted.contains_key(&key) {
+        if self.counted_dots.len() >= REMEMBERED_MAX && !self.counted_dots.contains_key(&key) {
             return true;
         }
 
-        let counted = self.counted.entry(key).or_default();
+        let counted = self.counted_dots.entry(key).or_default();
         let is_new = counted.insert(seq);
         counted.truncate(RANGES_MAX);
         is_new
@@ -112,7 +116,7 @@ impl UnknownRoots {
         &self,
         peer: &NodeId,
     ) -> impl Iterator<Item = (&EntryKey, &Ranges, u64)> {
-        self.refused
+        self.refused_records
             .iter()
             .filter(move |((sender, _), _)| sender == peer)
             .filter_map(|((_, key), refused)| Some((key, &refused.dots, refused.permanent_hash?)))
@@ -120,20 +124,20 @@ impl UnknownRoots {
 
     /// Stores the peer's record hashes.
     pub(super) fn store_permanent_hashes(&mut self, peer: &NodeId, wants: &Wants) {
-        if self.refused.is_empty() {
+        if self.refused_records.is_empty() {
             return;
         }
 
         for (dots, hash) in wants.vectors.iter().zip(&wants.stays) {
             let key = dots.entry_key();
-            if let Some(refused) = self.refused.get_mut(&(peer.clone(), key)) {
+            if let Some(refused) = self.refused_records.get_mut(&(peer.clone(), key)) {
                 refused.permanent_hash = Some(*hash);
             }
         }
     }
 
     pub(super) fn sweep(&mut self, now: Time) {
-        self.refused
+        self.refused_records
             .retain(|_, refused| now.since(refused.since) < REFUSAL_TTL);
     }
 }

@@ -8,7 +8,7 @@ use super::error::Error;
 use crate::{util::display, wire::limits::TYPE_LEN_MAX};
 
 const OPERATOR: &str = "operator";
-const WRITES: &str = "writes:";
+const WRITES_PREFIX: &str = "writes:";
 const NONE: &str = "none";
 
 /// The guarded types that a node may write.
@@ -67,7 +67,7 @@ impl Grants {
     /// comma, and no space at either end.
     pub fn writes(type_name: &str) -> Result<Self, Error> {
         if !is_valid_type_name(type_name) {
-            let word = format!("{WRITES}{type_name}");
+            let word = format!("{WRITES_PREFIX}{type_name}");
             let remedy =
                 "use 1 to 64 bytes without control characters, commas, or spaces at either end";
             return Err(invalid_grant(&word, "its type's name is invalid", remedy));
@@ -139,7 +139,7 @@ impl Grants {
 
         self.types
             .iter()
-            .map(|name| format!("{WRITES}{name}"))
+            .map(|name| format!("{WRITES_PREFIX}{name}"))
             .collect()
     }
 
@@ -152,7 +152,7 @@ impl Grants {
     }
 
     fn from_word(word: &str) -> Result<Self, Error> {
-        match word.strip_prefix(WRITES) {
+        match word.strip_prefix(WRITES_PREFIX) {
             Some(type_name) => Self::writes(type_name),
             None if word == OPERATOR => Ok(Self::operator()),
             None => {

@@ -26,11 +26,11 @@ pub(crate) struct MemberSnapshot {
 pub(crate) enum JobOwnership {
     /// The node does not run, or may not know all members yet.
     #[default]
-    Nothing,
+    NoJobs,
     /// The node is synced, and has this id.
     OwnedBy(NodeId),
     /// The node has `enabled = false`.
-    All,
+    AllJobs,
 }
 
 /// A member that is alive or suspect.
@@ -169,9 +169,9 @@ impl Membership {
     ) -> bool {
         let can_work = |member: &LiveMember| !member.is_in_unreachable_zone && is_eligible(member);
         match &self.jobs {
-            JobOwnership::Nothing => false,
+            JobOwnership::NoJobs => false,
             JobOwnership::OwnedBy(local_id) => self.owner_where(job, can_work) == Some(local_id),
-            JobOwnership::All => true,
+            JobOwnership::AllJobs => true,
         }
     }
 
@@ -235,7 +235,7 @@ mod tests {
     fn members(count: usize) -> Membership {
         let snapshot = MemberSnapshot {
             members: (1..=count).map(member).collect(),
-            jobs: JobOwnership::Nothing,
+            jobs: JobOwnership::NoJobs,
         };
         let (_, receiver) = watch::channel(snapshot);
         Membership::new(receiver)

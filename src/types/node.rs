@@ -450,7 +450,7 @@ mod tests {
     }
 
     #[test]
-    fn serde_checks_what_new_checks() {
+    fn deserialising_validates_an_id() {
         assert!(serde_json::from_str::<NodeId>("\"..\"").is_err());
 
         let id: NodeId = serde_json::from_str("\"a\"").unwrap();

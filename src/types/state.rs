@@ -296,7 +296,7 @@ impl Value {
         let mut serializer = rmp_serde::Serializer::new(&mut writer).with_struct_map();
         let result = value.serialize(&mut serializer);
 
-        Self::from_sink(writer, result)?.unwrap_if_value::<T>()
+        Self::from_writer(writer, result)?.unwrap_if_value::<T>()
     }
 
     /// Like `encode`, in serde's human-readable forms, where an address is text. Only those can be
@@ -308,12 +308,12 @@ impl Value {
             .with_human_readable();
         let result = value.serialize(&mut serializer);
 
-        Self::from_sink(writer, result)?.unwrap_if_value::<T>()
+        Self::from_writer(writer, result)?.unwrap_if_value::<T>()
     }
 
     /// Builds the value from a serialiser's output. An exceeded limit is reported in preference to
     /// the serialiser's error.
-    fn from_sink(
+    fn from_writer(
         writer: limits::CappedWriter,
         result: Result<(), rmp_serde::encode::Error>,
     ) -> Result<Self, Error> {

@@ -410,7 +410,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_in_hexadecimal_or_as_a_jwk_is_never_shown() {
+    fn a_key_in_hexadecimal_or_as_a_jwk_is_redacted() {
         let mut rng = fastrand::Rng::with_seed(2);
 
         for (_, prefix) in KEY_PREFIXES.iter().cycle().take(70) {
@@ -450,7 +450,7 @@ mod tests {
     }
 
     #[test]
-    fn names_and_paths_are_shown() {
+    fn names_and_paths_are_not_redacted() {
         let texts = [
             "/nix/store/3l1zmxyvs7r1hvqs3cf1qkxbyw3ysbqk-phalanx-0.1.0/bin/phalanx",
             "/var/lib/kubelet/pods/0f1f5fbc-5c1e-4d5e-8a54-2d0e2ac1c9a4/volumes/kubernetes.io~secret/tls/..2026_12_22/tls.key",
@@ -470,14 +470,14 @@ mod tests {
     }
 
     #[test]
-    fn a_value_is_shown_on_one_line_of_bounded_length() {
+    fn a_value_is_formatted_as_one_line_of_bounded_length() {
         assert_eq!(quoted("a\n\u{1b}[31m"), r#""a\n\u{1b}[31m""#);
         assert_eq!(path(Path::new("a\r\n/é")), "a\\r\\n/é");
         assert!(quoted(&"x".repeat(10_000)).len() < 200);
     }
 
     #[test]
-    fn a_reason_ends_in_an_ellipsis_only_if_it_was_cut() {
+    fn a_reason_ends_in_an_ellipsis_only_if_it_was_truncated() {
         let longest = "x".repeat(REASON_LEN_MAX);
         assert_eq!(one_line(&longest), longest);
         assert_eq!(one_line(&format!("{longest}y")), format!("{longest}…"));
@@ -487,7 +487,7 @@ mod tests {
         use super::*;
 
         #[test]
-        fn a_key_is_never_shown_however_it_is_written() {
+        fn a_key_is_redacted_in_every_encoding() {
             let mut rng = fastrand::Rng::with_seed(1);
 
             for (name, prefix) in KEY_PREFIXES.iter().cycle().take(1_000) {

@@ -452,7 +452,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_replacement_that_is_dropped_or_finds_a_file_changes_nothing() {
+    fn a_dropped_or_refused_replacement_leaves_the_file_unchanged() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("f");
         replace(&path, b"old").unwrap();

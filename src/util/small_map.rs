@@ -22,7 +22,7 @@ pub(crate) struct SmallMap<K, V>(Vec<(K, V)>);
 
 /// An iterator over the keys, the values or both. An `impl Iterator` would borrow the map until the
 /// end of its scope.
-type Parts<'a, K, V, Part> = iter::Map<slice::Iter<'a, (K, V)>, fn(&'a (K, V)) -> Part>;
+type ProjectedIter<'a, K, V, Part> = iter::Map<slice::Iter<'a, (K, V)>, fn(&'a (K, V)) -> Part>;
 
 impl<K, V> SmallMap<K, V> {
     pub(crate) const fn new() -> Self {
@@ -54,7 +54,7 @@ impl<K, V> SmallMap<K, V> {
         }
     }
 
-    pub(crate) fn iter(&self) -> Parts<'_, K, V, (&K, &V)> {
+    pub(crate) fn iter(&self) -> ProjectedIter<'_, K, V, (&K, &V)> {
         self.0.iter().map(|(key, value)| (key, value))
     }
 
@@ -62,11 +62,11 @@ impl<K, V> SmallMap<K, V> {
         self.0.iter_mut().map(|(key, value)| (&*key, value))
     }
 
-    pub(crate) fn keys(&self) -> Parts<'_, K, V, &K> {
+    pub(crate) fn keys(&self) -> ProjectedIter<'_, K, V, &K> {
         self.0.iter().map(|(key, _)| key)
     }
 
-    pub(crate) fn values(&self) -> Parts<'_, K, V, &V> {
+    pub(crate) fn values(&self) -> ProjectedIter<'_, K, V, &V> {
         self.0.iter().map(|(_, value)| value)
     }
 

@@ -155,7 +155,7 @@ fn check_bounds(bytes: &[u8]) -> Result<(), Malformed> {
 
 /// Returns the name at the end of a frame, without the fields that a later version may add after a
 /// zero byte.
-pub(crate) fn last_name(bytes: &[u8]) -> Option<&str> {
+pub(crate) fn trailing_name(bytes: &[u8]) -> Option<&str> {
     let name = bytes.split(|byte| *byte == 0).next()?;
     str::from_utf8(name).ok()
 }

@@ -32,7 +32,7 @@ impl Head {
             _ => return None,
         };
 
-        let channel = codec::last_name(channel).filter(|name| is_channel(name))?;
+        let channel = codec::trailing_name(channel).filter(|name| is_channel(name))?;
         Some(Self {
             channel: channel.into(),
             wants_answer,

@@ -68,7 +68,7 @@ mod tests {
     };
 
     #[test]
-    fn the_bytes_of_version_1_stay() {
+    fn the_bytes_of_version_1_are_unchanged() {
         let request = EnrolRequest {
             csr: "r".into(),
             is_trial: false,

@@ -299,7 +299,7 @@ fn later_replication_samples() -> Vec<Sample> {
 
     vec![
         ("pull", packet(kind::PULL, &pull)),
-        ("ask-held", packet(kind::ASK_HELD, &ask_held())),
+        ("ask-held", packet(kind::ASK_HELD, &poll())),
         ("held", packet(kind::HELD, &Held { ticket: 1 })),
         ("need-chain", packet(kind::NEED_CHAIN, &need_chain)),
         ("chain", packet(kind::CHAIN, &chain)),
@@ -334,7 +334,7 @@ fn optional_samples() -> Vec<Sample> {
 
     let forwarded_poll = AskHeldOf {
         target: id("lb-2"),
-        ask: ask_held(),
+        ask: poll(),
     };
     let forwarded_answer = HeldBy {
         ticket: 1,
@@ -406,7 +406,7 @@ fn dots() -> Dots {
     }
 }
 
-fn ask_held() -> AskHeld {
+fn poll() -> AskHeld {
     AskHeld {
         ticket: 1,
         state_type: per_node_type(),

@@ -218,7 +218,7 @@ pub(crate) fn check_tags(tags: &BTreeMap<String, String>) -> Result<(), Error> {
 
 /// Finds the first control, line-separator or bidirectional character in `name`. Names are logged
 /// unescaped.
-pub(crate) fn find_disruptive(name: &str) -> Option<char> {
+pub(crate) fn find_disruptive_char(name: &str) -> Option<char> {
     name.chars().find(|c| c.is_control() || alters_layout(*c))
 }
 

@@ -505,13 +505,13 @@ fn a_missing_field_and_a_longer_tuple_are_refused() {
 fn a_claim_shows_its_wire_version_and_version_1_reads_it() {
     proptest!(|(body in claim_body(), signed in signed_claim(), version in 1..4_u16)| {
         let signed = SignedClaim { body: body.encode(version), ..signed };
-        prop_assert_eq!(version_1::is_later_claim(&signed.body), version >= 2);
+        prop_assert_eq!(version_1::is_from_version_2_or_later(&signed.body), version >= 2);
         prop_assert_eq!(rmp_serde::from_slice::<ClaimBody>(&signed.body).unwrap(), body);
     });
 }
 
 #[test]
-fn a_packet_cut_within_a_part_is_refused_and_the_parts_of_a_damaged_one_are_within_it() {
+fn a_truncated_part_is_refused_and_damaged_parts_are_no_larger_than_their_packet() {
     let body_len = prop_oneof![Just(0), Just(127), Just(128), 0..20_usize, Just(16_384)];
     let part = (any::<u8>(), body_len);
 

@@ -37,7 +37,7 @@ impl ClaimBody {
 }
 
 /// Whether the signer of an encoded claim body speaks wire version 2 or later.
-pub(crate) fn is_later_claim(body: &[u8]) -> bool {
+pub(crate) fn is_from_version_2_or_later(body: &[u8]) -> bool {
     body.first().is_some_and(|marker| *marker != SEVEN_FIELDS)
 }
 

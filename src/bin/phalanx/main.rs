@@ -37,7 +37,7 @@ fn main() -> ExitCode {
         return code;
     }
 
-    let (options, name) = match options() {
+    let (options, name) = match parse_options() {
         Ok(parsed) => parsed,
         Err(code) => return code,
     };
@@ -49,7 +49,7 @@ fn main() -> ExitCode {
 /// Parses the arguments, and returns them with the command's name.
 ///
 /// Refuses key material, except as shared state, because error messages quote arguments.
-fn options() -> Result<(Cli, String), ExitCode> {
+fn parse_options() -> Result<(Cli, String), ExitCode> {
     let parsed = parse_arguments();
 
     // The executable's path is skipped, because a hash in it may look like a key.

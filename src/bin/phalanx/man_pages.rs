@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// The end of `phalanx(1)`, in roff.
-const FILES: &str = "\
+const FILES_SECTION: &str = "\
 .SH FILES
 .TP
 /etc/phalanx/agent.toml
@@ -36,7 +36,7 @@ pub(crate) fn write(out: &Path) -> Result<Report, Failure> {
     command.build(); // gives each subcommand its full name
 
     let count = files::create_dir(out)
-        .and_then(|()| write_pages(&command, FILES, out))
+        .and_then(|()| write_pages(&command, FILES_SECTION, out))
         .map_err(|error| unwritable_dir(out, &error))?;
 
     let report = Report::new(format!("wrote {count} manual pages to {}", out.display()))

@@ -29,7 +29,7 @@ pub(crate) struct Report {
     /// The first line says what was done.
     lines: Vec<String>,
     /// The commands to run next, or the steps to take by hand.
-    next: Vec<String>,
+    next_steps: Vec<String>,
     fields: Map<String, Value>,
     warning: Option<String>,
     /// The only text for standard output, if any. The lines then go to standard error.
@@ -44,7 +44,7 @@ impl Report {
         let lines = vec![summary.into()];
         Self {
             lines,
-            next: Vec::new(),
+            next_steps: Vec::new(),
             fields: Map::new(),
             warning: None,
             payload: None,
@@ -64,7 +64,7 @@ impl Report {
     }
 
     pub(crate) fn next(mut self, command: impl Into<String>) -> Self {
-        self.next.push(command.into());
+        self.next_steps.push(command.into());
         self
     }
 
@@ -112,7 +112,7 @@ impl Report {
     pub(crate) fn with_socket(mut self, socket: Option<&Path>) -> Self {
         let Some(socket) = socket else { return self };
 
-        for next in &mut self.next {
+        for next in &mut self.next_steps {
             if !next.starts_with("phalanx ") {
                 continue;
             }
@@ -148,7 +148,7 @@ impl Report {
         object.insert("command".into(), command.into());
         object.insert("ok".into(), (!self.is_negative).into());
         object.insert("message".into(), self.lines[0].clone().into());
-        object.insert("next".into(), self.next.into());
+        object.insert("next".into(), self.next_steps.into());
         if let Some(warning) = self.warning {
             object.insert("warning".into(), warning.into());
         }
@@ -185,7 +185,7 @@ impl Report {
 
     fn into_text(self) -> String {
         let mut text = self.lines.join("\n");
-        for (index, next) in self.next.iter().enumerate() {
+        for (index, next) in self.next_steps.iter().enumerate() {
             text += if index == 0 { "\nnext: " } else { "\n      " };
             text += next;
         }

@@ -25,10 +25,10 @@ use crate::display;
 /// The time limit of a command that has no setting for it.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The maximum number of bytes of a failed command's output that are logged.
-const OUTPUT_MAX: u64 = 1_000;
+const OUTPUT_LEN_MAX: u64 = 1_000;
 /// The name under which this executable starts itself to run a command in a new session.
 const NEW_SESSION_ARG0: &str = "phalanx (new session)";
-const OWN_PROGRAM: &str = "/proc/self/exe";
+const OWN_EXECUTABLE: &str = "/proc/self/exe";
 
 /// The reason why a command has no exit status.
 #[derive(Debug, thiserror::Error)]
@@ -89,8 +89,8 @@ impl ShellCommand {
         }
 
         // The link in `/proc` still leads to this executable after a deploy has replaced its file.
-        let program = if Path::new(OWN_PROGRAM).exists() {
-            OWN_PROGRAM.into()
+        let program = if Path::new(OWN_EXECUTABLE).exists() {
+            OWN_EXECUTABLE.into()
         } else {
             env::current_exe()?
         };
@@ -298,7 +298,7 @@ async fn status_and_output(
 
     let mut text = Vec::new();
     file.rewind()?;
-    file.take(OUTPUT_MAX).read_to_end(&mut text)?;
+    file.take(OUTPUT_LEN_MAX).read_to_end(&mut text)?;
     Ok((status, text))
 }
 

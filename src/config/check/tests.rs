@@ -496,7 +496,7 @@ mod with_an_authority {
     }
 
     #[test]
-    fn auto_takes_the_id_of_the_certificate() {
+    fn the_node_id_auto_uses_the_id_of_the_certificate() {
         let checked = enabled_config(Some(identity_for("lb-1"))).check().unwrap();
         assert_eq!(checked.node_id.as_str(), "lb-1");
         assert!(checked.identity.is_some());
@@ -537,7 +537,7 @@ mod with_an_authority {
     }
 
     #[test]
-    fn a_shared_certificate_needs_the_switch_and_makes_an_id() {
+    fn a_shared_certificate_must_be_allowed_and_gets_a_random_id() {
         let shared = Authority::generate("edge").unwrap().issue_shared().unwrap();
         let mut config = enabled_config(Some(shared));
         let error = only_error(&config);
@@ -590,7 +590,7 @@ mod with_an_authority {
     }
 
     #[test]
-    fn neither_debug_nor_serde_shows_the_key() {
+    fn neither_debug_nor_serde_reveals_the_private_key() {
         let identity = identity_for("lb-1");
         let dir = tempfile::tempdir().unwrap();
         identity.write_to(dir.path()).unwrap();

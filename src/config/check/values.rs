@@ -179,7 +179,7 @@ fn validate_zone(zone: &str, errors: &mut ConfigErrors) {
         let reason = format!("it has {} bytes", zone.len());
         let remedy = format!("use at most {} bytes", limits::ZONE_LEN_MAX);
         errors.add("zone", display::quoted(zone), reason, remedy);
-    } else if let Some(invalid) = limits::find_disruptive(zone) {
+    } else if let Some(invalid) = limits::find_disruptive_char(zone) {
         let reason = format!("{invalid:?} is not allowed");
         errors.add("zone", display::quoted(zone), reason, "leave it out");
     }

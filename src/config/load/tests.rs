@@ -145,7 +145,7 @@ fn every_key_sets_its_own_field() {
             serde_json::Value::Object(_) => "rack=r1".into(),
             other => other.to_string(),
         };
-        pairs.push((OsString::from(variable(key)), OsString::from(text)));
+        pairs.push((OsString::from(variable_for(key)), OsString::from(text)));
     }
 
     // The values are out of bounds for `check`, which is not called here.
@@ -435,7 +435,7 @@ fn tags(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
 }
 
 #[test]
-fn a_bad_variable_is_named() {
+fn an_invalid_variable_is_reported_by_name() {
     for (name, value, expected) in [
         (
             "PHALANX_BIND_PROT",
@@ -555,7 +555,7 @@ fn whitespace_and_quotes_around_a_value_are_stripped() {
 }
 
 #[test]
-fn a_tilde_is_the_home_directory_unless_there_is_one_of_that_name() {
+fn a_tilde_is_the_home_directory_unless_the_literal_path_exists() {
     let home = std::env::home_dir().unwrap();
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("lb.toml");
@@ -669,7 +669,7 @@ fn a_private_key_is_refused_as_a_value_and_never_displayed() {
 
 #[cfg(unix)]
 #[test]
-fn a_variable_that_is_not_utf8_is_named() {
+fn a_variable_that_is_not_utf8_is_refused_unless_it_is_a_path() {
     use std::os::unix::ffi::OsStringExt;
 
     let bytes = OsString::from_vec(vec![b'a', 0xff]);

@@ -239,7 +239,7 @@ fn check_may_write(cluster: &Cluster, state_type: &str) -> Result<(), String> {
     roles::check_order_is_accepted(cluster, state_type)
 }
 
-fn mistake(index: usize, (key, reason): DeclarationError) -> Refusal {
+fn invalid_declaration(index: usize, (key, reason): DeclarationError) -> Refusal {
     Refusal::InvalidDeclaration(DeclaredMistake {
         index,
         key: key.into(),
@@ -252,7 +252,7 @@ fn duplicate_name(index: usize, name: &str) -> Refusal {
         "the name {} is declared twice; remove or rename one",
         display::quoted(name)
     );
-    mistake(index, ("name", reason))
+    invalid_declaration(index, ("name", reason))
 }
 
 fn plan_backends(
@@ -284,7 +284,7 @@ fn plan_backends(
                 "source {} keeps this backend; take it out of the file",
                 display::escaped(source)
             );
-            return Err(mistake(index, ("name", reason)));
+            return Err(invalid_declaration(index, ("name", reason)));
         }
 
         let write = list_plan::declare(
@@ -302,13 +302,15 @@ fn plan_backends(
             declared
                 .check()
                 .and(declared.entry().check_user_input())
-                .map_err(|error| mistake(index, error))?;
+                .map_err(|error| invalid_declaration(index, error))?;
         }
 
         match &write {
             None => changes.unchanged += 1,
             Some(write) if list_plan::is_declared(&old) => {
-                changes.changed.insert(name.clone(), differences(write));
+                changes
+                    .changed
+                    .insert(name.clone(), describe_changes(write));
             }
             Some(_) => changes.added.push(name.clone()),
         }
@@ -360,7 +362,7 @@ fn plan_rules(
         }
 
         let new = limits::rule_from_declaration(declared, old.as_ref())
-            .map_err(|error| mistake(index, error))?;
+            .map_err(|error| invalid_declaration(index, error))?;
         match old {
             Some(old) if old == new => {
                 changes.unchanged += 1;
@@ -433,7 +435,7 @@ fn declared_fields(entry: &Backend) -> [(&'static str, String); 5] {
     fields.map(|(key, text)| (key, text.unwrap_or_else(|| "none".into())))
 }
 
-fn differences(EntryWrite { old, new, .. }: &EntryWrite) -> String {
+fn describe_changes(EntryWrite { old, new, .. }: &EntryWrite) -> String {
     let pairs = declared_fields(&old.entry)
         .into_iter()
         .zip(declared_fields(&new.entry))
@@ -483,7 +485,7 @@ fn write(
 
     if request.below_floor {
         for write in &mut writes {
-            if write.switches_off() {
+            if write.disables() {
                 write.new.entry.below_floor = true;
                 write.fields.push(EntryField::BelowFloor);
             } else if write.removes_from_a_pool() {

@@ -276,7 +276,7 @@ fn row(node: &NodeInfo, name: &str, status: BalancerStatus) -> BalancerRow {
 /// older agents have no record, but answer the query.
 pub(in crate::control) async fn list(service: &Service) -> Result<BalancerList, Refusal> {
     let fleet = service.fleet()?;
-    let reports = service.shared.open_connections.get_or_query(fleet).await?;
+    let reports = service.shared.balancer_reports.get_or_query(fleet).await?;
 
     // A script may stop this agent as soon as it reads `stopped`. An outdated record would leave
     // the balancer `unattended`.

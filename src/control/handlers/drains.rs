@@ -313,7 +313,7 @@ fn issue_order(fleet: &Fleet, target: &str, mut drain: Drain) -> Result<(), Refu
     let mut others = fleet.drains().status(target).orders;
     drain.below_floor |= others.iter().any(|order| order.drain.below_floor);
     let mut replaced: Vec<_> = others
-        .extract_if(.., |order| sources::has_given(order))
+        .extract_if(.., |order| sources::is_source_order(order))
         .collect();
 
     let repeated_index = others
@@ -407,7 +407,7 @@ pub(super) async fn undrain(
         });
     }
 
-    service.shared.open_connections.clear().await;
+    service.shared.balancer_reports.clear().await;
 
     let records = BalancerRecords::collect(service.cluster(), fleet);
     let ignored_by = ignoring_nodes(&records, service.cluster(), fleet);

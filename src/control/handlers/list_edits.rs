@@ -50,7 +50,7 @@ pub(super) enum EntryOrder {
 impl EntryEdit {
     pub(super) fn switches_off(&self, fleet: &Fleet, name: &str) -> bool {
         self.write_for(fleet, name)
-            .is_ok_and(|write| write.switches_off())
+            .is_ok_and(|write| write.disables())
     }
 
     fn write_for(&self, fleet: &Fleet, name: &str) -> Result<EntryWrite, Refusal> {
@@ -204,7 +204,7 @@ pub(super) async fn edit(
     let switched_off = targets
         .iter()
         .zip(&writes)
-        .filter(|(_, write)| write.switches_off())
+        .filter(|(_, write)| write.disables())
         .map(|(target, _)| target);
     change.excluded = targets::take_out_change(switched_off).excluded;
     let floor_outcome = floor::check(service, &change, floors, edit.below_floor).await?;
@@ -260,7 +260,7 @@ async fn obeying_balancers(
     fleet: &Fleet,
     ignored_by: &IgnoringNodes,
 ) -> Result<BTreeMap<NodeId, BTreeMap<String, BalancerView>>, Refusal> {
-    let cache = &service.shared.open_connections;
+    let cache = &service.shared.balancer_reports;
     let mut nodes = cache.get_or_query(fleet).await?.nodes.clone();
     nodes.retain(|node, _| {
         !ignored_by.observing.contains(node) && !ignored_by.frozen.contains(node)
@@ -323,7 +323,7 @@ fn operator_notes(service: &Service, fleet: &Fleet, write: &EntryWrite) -> Vec<S
 }
 
 /// Applies the limits of the list to a record of `phalanx set`.
-pub(super) fn check_room_for_record(
+pub(super) fn check_capacity_for_record(
     service: &Service,
     name: &str,
     value: &serde_json::Value,
@@ -412,7 +412,7 @@ fn not_listed(fleet: &Fleet, name: &str) -> Refusal {
 
 /// Fails if a backend that is missing from the list is a server of a balancer's own configuration.
 async fn check_not_configured(service: &Service, fleet: &Fleet, name: &str) -> Result<(), Refusal> {
-    let reports = service.shared.open_connections.get_or_query(fleet).await?;
+    let reports = service.shared.balancer_reports.get_or_query(fleet).await?;
     let owners = reports
         .balancers()
         .filter(|(.., view)| has_server(view, name));

@@ -63,7 +63,7 @@ impl<'a> PlainWrite<'a> {
 pub(in crate::control) struct Pipeline {
     /// Whether the core has refused the last write. Until it accepts one, a batch has a single
     /// request. Otherwise each refusal would cost the decoding of all requests behind it.
-    is_refused: bool,
+    was_last_write_refused: bool,
 }
 
 impl Pipeline {
@@ -75,7 +75,11 @@ impl Pipeline {
         input: &[u8],
         answers: &mut LineBuffer,
     ) -> usize {
-        let batch_len = if self.is_refused { 1 } else { BATCH_MAX };
+        let batch_len = if self.was_last_write_refused {
+            1
+        } else {
+            BATCH_MAX
+        };
         let Some((state_type, writes)) = decode_batch(cluster, input, batch_len) else {
             return 0;
         };
@@ -92,7 +96,7 @@ impl Pipeline {
                 consumed += write.len;
             }
         });
-        self.is_refused = records.len() < requested;
+        self.was_last_write_refused = records.len() < requested;
 
         for record in &records {
             answers.push_written(record);

@@ -19,7 +19,7 @@ pub(super) async fn set(
     wait: Option<Duration>,
 ) -> Result<RecordWritten, Refusal> {
     if state_type.as_str() == BACKENDS {
-        list_edits::check_room_for_record(service, &key, &value)?;
+        list_edits::check_capacity_for_record(service, &key, &value)?;
     }
     if wait.is_some() && options != Options::default() {
         return Err(Refusal::Failed(

@@ -439,7 +439,7 @@ fn covers(
 
     // The list's own entry without a pool represents the servers that follow it.
     let is_list_entry = other.server.pool.is_empty() && same_name.len() > 1;
-    is_list_entry && matched.may_be_machine_of(other)
+    is_list_entry && matched.may_be_same_machine(other)
 }
 
 /// Refuses a new order for a selector that matches different machines, unless the order is forced.
@@ -473,7 +473,7 @@ fn distinguishing_scope(known_server: &KnownServer, servers: &[&KnownServer]) ->
     let is_one_machine = servers
         .iter()
         .filter(|other| other.server.pool == known_server.server.pool)
-        .all(|other| known_server.may_be_machine_of(other));
+        .all(|other| known_server.may_be_same_machine(other));
 
     if is_one_machine {
         known_server.server.scopes().next()
@@ -493,7 +493,7 @@ pub(super) async fn find_scope_unaware_balancer(
     }
 
     let fleet = service.fleet().ok()?;
-    let cache = &service.shared.open_connections;
+    let cache = &service.shared.balancer_reports;
     let reports = cache.get_or_query(fleet).await.ok()?;
 
     for (node, balancer, view) in reports.balancers() {
@@ -536,7 +536,7 @@ pub(in crate::control) async fn check_known(
             // The server may have just been added, so the cached reports will not do.
             names.extend(BalancerReports::query(fleet).await?.backend_names());
         } else {
-            let reports = service.shared.open_connections.get_or_query(fleet).await?;
+            let reports = service.shared.balancer_reports.get_or_query(fleet).await?;
             names.extend(reports.backend_names());
         }
     }

@@ -135,9 +135,9 @@ impl DeclaredBackend {
 /// # Errors
 /// If the value is neither.
 pub fn one_or_more<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<String>, D::Error> {
-    struct Names;
+    struct NamesVisitor;
 
-    impl<'de> de::Visitor<'de> for Names {
+    impl<'de> de::Visitor<'de> for NamesVisitor {
         type Value = Vec<String>;
 
         fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -153,7 +153,7 @@ pub fn one_or_more<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Str
         }
     }
 
-    deserializer.deserialize_any(Names)
+    deserializer.deserialize_any(NamesVisitor)
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -145,8 +145,8 @@ pub(in crate::control) fn event_row(event: &ClusterEvent) -> EventRow {
 /// `{"$extension": [type, "00ff"]}`, NaN and infinities their names, and non-string keys their JSON
 /// text.
 pub fn of_value(value: &crate::Value) -> Value {
-    match value.decode_compact::<Decoded>() {
-        Ok(Decoded(decoded)) => decoded,
+    match value.decode_compact::<DecodedJson>() {
+        Ok(DecodedJson(decoded)) => decoded,
         // Values are validated on arrival. If one still cannot be converted, its bytes are
         // displayed.
         Err(_) => json!({ "$messagepack": hex(value.as_bytes()) }),
@@ -163,17 +163,17 @@ fn hex(bytes: &[u8]) -> String {
     text
 }
 
-struct Decoded(Value);
+struct DecodedJson(Value);
 
-impl<'de> Deserialize<'de> for Decoded {
+impl<'de> Deserialize<'de> for DecodedJson {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_any(AnyValue).map(Self)
+        deserializer.deserialize_any(AnyValueVisitor).map(Self)
     }
 }
 
-struct AnyValue;
+struct AnyValueVisitor;
 
-impl<'de> Visitor<'de> for AnyValue {
+impl<'de> Visitor<'de> for AnyValueVisitor {
     type Value = Value;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -218,7 +218,7 @@ impl<'de> Visitor<'de> for AnyValue {
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Value, A::Error> {
         let mut array = Vec::new();
-        while let Some(Decoded(item)) = items.next_element()? {
+        while let Some(DecodedJson(item)) = items.next_element()? {
             array.push(item);
         }
         Ok(array.into())
@@ -226,7 +226,7 @@ impl<'de> Visitor<'de> for AnyValue {
 
     fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<Value, A::Error> {
         let mut object = Map::new();
-        while let Some((Decoded(key), Decoded(value))) = entries.next_entry()? {
+        while let Some((DecodedJson(key), DecodedJson(value))) = entries.next_entry()? {
             let Some(key) = object_key(key) else {
                 return Err(A::Error::custom("a key nests too deep"));
             };
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn a_short_value_stays_short_however_its_keys_nest() {
+    fn nested_keys_do_not_inflate_the_json_of_a_short_value() {
         // A map whose key is a map whose key is a map …
         let nested = [&[0x81; 31][..], &[0xc0; 32]].concat();
         assert!(decoded(&nested).to_string().len() < 1_000);

@@ -136,14 +136,14 @@ impl KnownServer {
     }
 
     /// Whether both servers have the same address, and so are one process.
-    pub(super) fn has_address_of(&self, other: &Self) -> bool {
+    pub(super) fn has_same_address(&self, other: &Self) -> bool {
         let is_same_text = self.address.is_some() && self.address == other.address;
         let is_same_socket =
             self.server.address.is_some() && self.server.address == other.server.address;
         is_same_text || is_same_socket
     }
 
-    pub(super) fn is_on_host_of(&self, other: &Self) -> bool {
+    pub(super) fn has_same_host(&self, other: &Self) -> bool {
         let ip = self.server.address.map(|address| address.ip());
         let is_same_ip = ip.is_some() && ip == other.server.address.map(|address| address.ip());
         is_same_ip || (self.server.host.is_some() && self.server.host == other.server.host)
@@ -151,7 +151,7 @@ impl KnownServer {
 
     /// Whether both servers may be the same machine. One machine may serve several pools on
     /// different ports. Within a pool, another port is another backend.
-    pub(super) fn may_be_machine_of(&self, other: &Self) -> bool {
+    pub(super) fn may_be_same_machine(&self, other: &Self) -> bool {
         let (Some(address), Some(other_address)) = (self.server.address, other.server.address)
         else {
             return true;
@@ -159,7 +159,7 @@ impl KnownServer {
 
         let are_ports_compatible =
             self.server.pool != other.server.pool || address.port() == other_address.port();
-        self.is_on_host_of(other) && are_ports_compatible
+        self.has_same_host(other) && are_ports_compatible
     }
 }
 
@@ -217,7 +217,9 @@ pub(super) fn server_without_address(pool: &str, name: &str) -> PoolServer {
 }
 
 pub(super) fn are_several_machines(servers: &[&KnownServer]) -> bool {
-    servers
-        .iter()
-        .any(|server| servers.iter().any(|other| !server.may_be_machine_of(other)))
+    servers.iter().any(|server| {
+        servers
+            .iter()
+            .any(|other| !server.may_be_same_machine(other))
+    })
 }

@@ -49,7 +49,7 @@ impl ClientSlots {
     pub(super) async fn acquire(&mut self, access: ClientAccess) -> Result<ClientSlot, String> {
         if access == ClientAccess::ReadOnly {
             let permit = self.read_only.acquire().await;
-            let permit = permit.ok_or_else(|| too_many(READERS_MAX, "readers"))?;
+            let permit = permit.ok_or_else(|| too_many_message(READERS_MAX, "readers"))?;
             return Ok(ClientSlot::new(permit, false));
         }
 
@@ -87,10 +87,10 @@ impl ClientSlot {
 }
 
 pub(super) fn too_many_clients() -> String {
-    too_many(CLIENTS_MAX, "clients")
+    too_many_message(CLIENTS_MAX, "clients")
 }
 
-fn too_many(max: usize, kind: &str) -> String {
+fn too_many_message(max: usize, kind: &str) -> String {
     format!("{max} {kind} are connected; end one, or try again")
 }
 

@@ -74,7 +74,7 @@ impl SourceFollower {
     /// A backend that keeps vanishing from the answers and returning, if there is one.
     #[must_use]
     pub fn returning(&self) -> Option<&str> {
-        self.vanished.returning()
+        self.vanished.flapping_backend()
     }
 
     /// The reasons why the last step could not follow the answer; empty if there were none.

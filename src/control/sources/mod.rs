@@ -12,6 +12,6 @@ pub use self::{claims::SourceCandidate, follower::SourceFollower};
 use crate::lb::{Order, drain_author::DrainAuthor};
 
 /// Whether a source has given a drain, and so will cancel it.
-pub(super) fn has_given(order: &Order) -> bool {
+pub(super) fn is_source_order(order: &Order) -> bool {
     matches!(DrainAuthor::from_order(order), DrainAuthor::Source(_))
 }

@@ -72,7 +72,7 @@ impl VanishedBackends {
     }
 
     /// A backend that keeps returning after its hold, if there is one.
-    pub(super) fn returning(&self) -> Option<&str> {
+    pub(super) fn flapping_backend(&self) -> Option<&str> {
         let mut expired = self.expired.iter();
         let (name, _) = expired.find(|(_, absences)| absences.returns >= RETURNS_TO_WARN)?;
         Some(name)
@@ -109,7 +109,7 @@ mod tests {
                 vanished.on_answer(&[].into(), &["a".into()], now);
             }
 
-            let symbol = match vanished.returning() {
+            let symbol = match vanished.flapping_backend() {
                 Some(_) => '!',
                 None if vanished.is_held("a", now) => 'h',
                 None => '.',

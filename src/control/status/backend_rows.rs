@@ -31,7 +31,7 @@ pub(in crate::control) async fn list(
     only_backend: Option<&str>,
 ) -> Result<BackendList, Refusal> {
     let fleet = service.fleet()?;
-    let reports = service.shared.open_connections.get_or_query(fleet).await?;
+    let reports = service.shared.balancer_reports.get_or_query(fleet).await?;
     let records = BalancerRecords::collect(service.cluster(), fleet);
     let unused = records.unused();
 
@@ -44,7 +44,7 @@ pub(in crate::control) async fn list(
     };
 
     let pools = pools_by_backend(&reports);
-    let uses_reported_verdicts = records.replace_verdicts_of(fleet);
+    let uses_reported_verdicts = records.overrides_local_verdicts(fleet);
 
     let mut backends = Vec::new();
     for name in &names {

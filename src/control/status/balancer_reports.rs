@@ -9,7 +9,7 @@ use crate::{
     control::messages::answers::{AtBalancer, UnreadBalancer},
     lb::{
         BalancerView, Carried, DrainView, Fleet, PoolServer, external::Unused,
-        steering::hold_of_all_drains,
+        steering::drain_hold_for_condition,
     },
     util::{clock, compact_sort::ColdSort as _},
 };
@@ -86,7 +86,7 @@ impl BalancerReports {
     /// record may lag behind this.
     pub(in crate::control) fn reason_for_ignoring(&self, node: &NodeId) -> Option<String> {
         let mut statuses = self.nodes.get(node)?.values().map(BalancerView::status);
-        statuses.find_map(|status| hold_of_all_drains(status.condition))
+        statuses.find_map(|status| drain_hold_for_condition(status.condition))
     }
 
     pub(in crate::control) fn unread(&self) -> impl Iterator<Item = UnreadBalancer> {

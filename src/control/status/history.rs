@@ -147,7 +147,7 @@ mod tests {
     use super::*;
     use crate::control::messages::events::EventSubject;
 
-    fn numbered(number: usize) -> EventRow {
+    fn numbered_event(number: usize) -> EventRow {
         let detail = EventDetail::Cluster {
             node_id: None,
             data: EventSubject::Other("none".into()),
@@ -168,13 +168,13 @@ mod tests {
     }
 
     #[test]
-    fn recent_events_are_retained_and_a_follower_gets_each_once() {
+    fn recent_events_are_retained_and_a_reader_gets_each_once() {
         let history = History {
             buffer: SharedBuffer::default(),
             subscriptions: Vec::new(),
         };
         for number in 0..EVENTS_MAX + 3 {
-            history.add(numbered(number));
+            history.add(numbered_event(number));
         }
 
         let (offset, events) = history.after(0);
@@ -186,7 +186,7 @@ mod tests {
         assert_eq!(count, offset);
         assert!(events.is_empty());
 
-        history.add(numbered(0));
+        history.add(numbered_event(0));
         let (count, events) = history.after(offset);
         assert_eq!(count, offset + 1);
         assert_eq!(numbers(&events), [0]);

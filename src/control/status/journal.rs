@@ -163,7 +163,7 @@ pub(in crate::control) async fn log_orders(service: &Service) {
 
         let origin = find_origin(cluster, &line, queued_at, started_at, &mut used_records).await;
 
-        let predates_start = unix_millis(origin.given_at) < unix_millis(started_at);
+        let predates_start = unix_millis(origin.ordered_at) < unix_millis(started_at);
         if predates_start && !has_initial_state(service, started_at) {
             continue;
         }
@@ -187,7 +187,7 @@ struct OrderOrigin {
     /// Empty if the author is not known.
     author: String,
     node: Option<NodeId>,
-    given_at: SystemTime,
+    ordered_at: SystemTime,
 }
 
 /// Finds the origin of an order. `used_records` has the time of each author record that an earlier
@@ -207,14 +207,14 @@ async fn find_origin(
             return OrderOrigin {
                 author: name.clone(),
                 node: Some(node.clone()),
-                given_at: line.given_at,
+                ordered_at: line.ordered_at,
             };
         }
-        OrderAuthor::Nobody => {
+        OrderAuthor::Expiry => {
             return OrderOrigin {
                 author: String::new(),
                 node: None,
-                given_at: line.given_at,
+                ordered_at: line.ordered_at,
             };
         }
         OrderAuthor::Pending(state_type, key) => (StateType::shared(*state_type), key),
@@ -242,7 +242,7 @@ async fn find_origin(
             if is_unused && (is_recent || is_overdue) {
                 used_records.insert(author_key, author.at_ms);
                 return OrderOrigin {
-                    given_at: author.time(),
+                    ordered_at: author.time(),
                     author: author.who,
                     node: Some(stored.source_node),
                 };
@@ -257,12 +257,12 @@ async fn find_origin(
 
     let (writer, ordered_at) = match order_record {
         Some(record) => (Some(record.source_node), record.timestamp),
-        None => (None, line.given_at),
+        None => (None, line.ordered_at),
     };
     OrderOrigin {
         author: String::new(),
         node: signer.cloned().or(writer),
-        given_at: ordered_at,
+        ordered_at,
     }
 }
 
@@ -271,7 +271,7 @@ fn log_order(line: OrderLine, origin: OrderOrigin) -> EventRow {
     let OrderOrigin {
         author,
         node,
-        given_at: ordered_at,
+        ordered_at,
     } = origin;
     let reason = without_author(&line.reason, &author);
 

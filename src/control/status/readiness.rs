@@ -319,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn an_outage_is_described_no_wider_than_it_was_observed() {
+    fn an_outage_names_only_the_pools_and_nodes_that_it_affects() {
         use Readiness::{Down, Out, PartlyDown, Ready};
 
         let empty_at = BTreeMap::from([("web".into(), [NodeId::new("lb-7").unwrap()].into())]);

@@ -58,7 +58,7 @@ struct SummaryInput {
     /// The progress of each running roll.
     rolls: Vec<String>,
     /// The backends that a stopped roll has left drained, each with that roll.
-    left_by_rolls: Vec<String>,
+    abandoned_drains: Vec<String>,
     certificates: Vec<(Level, String)>,
     /// The reasons why this node may not see all of its cluster.
     visibility_warnings: Vec<String>,
@@ -189,7 +189,7 @@ impl SummaryInput {
 
     fn add_fleet(&mut self, cluster: &Cluster, fleet: &Fleet) {
         let records = BalancerRecords::collect(cluster, fleet);
-        let uses_reported_verdicts = records.replace_verdicts_of(fleet);
+        let uses_reported_verdicts = records.overrides_local_verdicts(fleet);
         self.reported = ReportedExceptions::from_records(&records);
 
         for (name, mut view) in fleet.peek_all() {
@@ -223,7 +223,7 @@ impl SummaryInput {
 
         for (backend, roll) in roll::abandoned_drains(cluster, fleet) {
             let roll = display::truncated(&roll, CAUSE_LEN_MAX);
-            self.left_by_rolls.push(format!("{backend} ({roll})"));
+            self.abandoned_drains.push(format!("{backend} ({roll})"));
         }
     }
 
@@ -432,7 +432,7 @@ impl SummaryInput {
         }
 
         let label = "left drained by a stopped roll";
-        line.add_named(Level::Warn, "backend", label, self.left_by_rolls.iter());
+        line.add_named(Level::Warn, "backend", label, self.abandoned_drains.iter());
     }
 
     fn backends_in(&self, state: BackendState) -> impl Iterator<Item = &String> {
@@ -448,7 +448,11 @@ impl SummaryInput {
             .backends
             .iter()
             .any(|(_, state)| Readiness::from_state(*state) == Readiness::Down);
-        let has_health_hold = self.local.held_for(HoldCause::Health).next().is_some();
+        let has_health_hold = self
+            .local
+            .backends_with_hold(HoldCause::Health)
+            .next()
+            .is_some();
         let has_reported_failure =
             !self.reported.failing.is_empty() || !self.reported.kept_by_floor.is_empty();
 
@@ -611,21 +615,21 @@ impl LocalExceptions {
             line.add(Level::Warn, "this node only observes".into());
         }
 
-        kept_by_floor.extend(self.held_for(HoldCause::Health).cloned());
+        kept_by_floor.extend(self.backends_with_hold(HoldCause::Health).cloned());
         let label = "failing, but kept by the floor";
         line.add_named(Level::Bad, "backend", label, kept_by_floor.iter());
 
-        let orders = self.held_for(HoldCause::Order);
-        let removals = self.held_for(HoldCause::Removal);
+        let orders = self.backends_with_hold(HoldCause::Order);
+        let removals = self.backends_with_hold(HoldCause::Removal);
         let label = "with an order held by the floor";
         line.add_named(Level::Warn, "backend", label, orders.chain(removals));
 
-        let refused = self.held_for(HoldCause::Address);
+        let refused = self.backends_with_hold(HoldCause::Address);
         line.add_named(Level::Bad, "backend", "with a refused address", refused);
     }
 
     /// The backends that have a hold with this cause.
-    fn held_for(&self, cause: HoldCause) -> impl Iterator<Item = &String> {
+    fn backends_with_hold(&self, cause: HoldCause) -> impl Iterator<Item = &String> {
         self.holds
             .iter()
             .filter(move |(_, hold_cause)| *hold_cause == cause)

@@ -58,7 +58,7 @@ impl Hub {
     /// Writes and disseminates a record. Returns the number of hand-offs.
     pub fn write(&mut self) -> usize {
         let value = record_value(self.record_number);
-        self.advance_time();
+        self.advance();
 
         let number = self.record_number;
         broadcast(&mut self.core, &self.state_type, number, value, self.now_ms);
@@ -75,7 +75,7 @@ impl Hub {
     /// If a write produces no message.
     pub fn message(&mut self) -> Bytes {
         let value = record_value(self.record_number);
-        self.advance_time();
+        self.advance();
 
         let number = self.record_number;
         broadcast(&mut self.peer, &self.state_type, number, value, self.now_ms);
@@ -109,7 +109,7 @@ impl Hub {
 
     /// Answers a ping. Returns the number of outputs.
     pub fn ping(&mut self) -> usize {
-        self.advance_time();
+        self.advance();
 
         let digests = Digests {
             state: 0,
@@ -138,7 +138,7 @@ impl Hub {
 
     /// Advances the time and the record number, so that the next write is not batched with the
     /// last.
-    fn advance_time(&mut self) {
+    fn advance(&mut self) {
         self.now_ms += 2;
         self.record_number += 1;
     }

@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_of_the_first_format_are_read() {
+    fn messages_in_the_first_format_can_be_decoded() {
         for message in messages() {
             assert!(KeeperMessage::decode(&message).is_some());
         }

@@ -98,7 +98,7 @@ impl World {
             0..=3 => self.advance_time(index, input),
             4 => self.connect_cores(),
             5 => self.disconnect_cores(input),
-            6..=8 => self.exchange(input),
+            6..=8 => self.exchange_outputs(input),
             9 | 10 => self.connect_fake_peer(index, input),
             11 => self.disconnect_fake_peer(index, input),
             12..=16 => self.deliver_message(index, input),
@@ -233,7 +233,7 @@ impl World {
     }
 
     /// Delivers or loses the outputs in flight between the two real cores.
-    fn exchange(&mut self, input: &mut FuzzInput<'_>) {
+    fn exchange_outputs(&mut self, input: &mut FuzzInput<'_>) {
         let rounds = 1 + input.below(6);
         let loss_mask = input.byte();
 
@@ -277,7 +277,7 @@ impl World {
                 return;
             }
             Output::OpenStream { stream, .. } => {
-                let receiver_stream = receiver.next_inbound();
+                let receiver_stream = receiver.allocate_inbound_stream();
                 receiver.remote_stream_ids.insert(receiver_stream, stream);
                 sender.remote_stream_ids.insert(stream, receiver_stream);
                 (stream, StreamEvent::Opened)
@@ -381,7 +381,7 @@ impl World {
         }
 
         let peer = input.peer_of(&node_id_at(index));
-        let stream = endpoint.next_inbound();
+        let stream = endpoint.allocate_inbound_stream();
 
         let node = &mut endpoint.node;
         node.handle_stream(&peer, stream, StreamEvent::Opened, self.now);
@@ -399,7 +399,7 @@ impl World {
 
         let mut page = 0;
         loop {
-            let (records, next) = core.states_from(&state_type, page);
+            let (records, next) = core.visible_page(&state_type, page);
             for record in &records {
                 let has_slot = core.slot_of(record).is_some();
                 assert!(has_slot, "{record:?} is listed but has no slot");
@@ -496,7 +496,7 @@ impl Endpoint {
     }
 
     /// Allocates the id of a stream that a peer opens.
-    fn next_inbound(&mut self) -> StreamId {
+    fn allocate_inbound_stream(&mut self) -> StreamId {
         let stream = StreamId(self.next_inbound_number);
         self.next_inbound_number += 2;
         stream

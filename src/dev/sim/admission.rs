@@ -12,7 +12,7 @@ use crate::{
         network::{KEEP_ALIVE_INTERVAL, RETRY_INTERVAL},
         process::CoreInput,
     },
-    proto::membership::links::seeds::Answer,
+    proto::membership::links::seeds::SeedAnswer,
     wire::{AdmissionDecision, CloseCode, hello::Introduction},
 };
 
@@ -245,7 +245,7 @@ impl World {
         self.conns[conn].ends[0] = EndState::Open;
         let peer = welcome.node_id.clone();
         self.establish_end(conn, 0, *welcome);
-        self.answer_seed(number, Answer::Member(peer));
+        self.answer_seed(number, SeedAnswer::Member(peer));
     }
 
     /// Closes the dialler's end of a connection, and sends a close frame to the acceptor.
@@ -329,7 +329,7 @@ impl World {
         }
 
         let peer = self.procs[target].id.clone();
-        self.answer_seed(number, Answer::Member(peer));
+        self.answer_seed(number, SeedAnswer::Member(peer));
     }
 
     fn refuse_dial(&mut self, number: usize, code: CloseCode) {
@@ -364,9 +364,9 @@ impl World {
             }
             DialReason::Seed(_) => {
                 let answer = if refused.is_some() {
-                    Answer::Refused
+                    SeedAnswer::Refused
                 } else {
-                    Answer::Silence
+                    SeedAnswer::Silence
                 };
                 self.answer_seed(number, answer);
             }
@@ -374,7 +374,7 @@ impl World {
     }
 
     /// Reports the result to the dialler, if it dialled a seed.
-    fn answer_seed(&mut self, dial_number: usize, answer: Answer) {
+    fn answer_seed(&mut self, dial_number: usize, answer: SeedAnswer) {
         let dial = &self.dials[dial_number];
         if let DialReason::Seed(number) = dial.reason {
             self.schedule_input(dial.from, CoreInput::Seed { number, answer });

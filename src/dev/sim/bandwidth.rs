@@ -71,9 +71,9 @@ struct Backlog {
     /// The number of bytes that have not passed the throttle yet.
     len: usize,
     /// The bytes of the first chunk that have passed.
-    passed: usize,
+    passed_len: usize,
     /// The number of frames whose `Sent` waits for space in the stream's window.
-    unreported: usize,
+    unreported_frames: usize,
     /// When the receiver last learnt of progress.
     receiver_notified_at: u64,
     /// When the sender last learnt of progress.
@@ -93,9 +93,9 @@ impl Backlog {
     fn take_complete_chunks(&mut self) -> Vec<StreamChunk> {
         let mut chunks = Vec::new();
         while let Some(first) = self.chunks.front()
-            && first.len() <= self.passed
+            && first.len() <= self.passed_len
         {
-            self.passed -= first.len();
+            self.passed_len -= first.len();
             chunks.extend(self.chunks.pop_front());
         }
 
@@ -208,7 +208,7 @@ impl World {
 
         backlog.len += chunk.len();
         if matches!(chunk, StreamChunk::Frame(_)) {
-            backlog.unreported += 1;
+            backlog.unreported_frames += 1;
         }
         backlog.chunks.push_back(chunk);
 
@@ -240,8 +240,8 @@ impl World {
         chunks.push_back(StreamChunk::Reset);
 
         backlog.len = chunks.len();
-        backlog.passed = 0;
-        backlog.unreported = 0;
+        backlog.passed_len = 0;
+        backlog.unreported_frames = 0;
     }
 
     /// Sends one packet of the next stream in a throttle's round robin.
@@ -281,7 +281,7 @@ impl World {
 
         let len = backlog.len.min(DATAGRAM_MAX);
         backlog.len -= len;
-        backlog.passed += len;
+        backlog.passed_len += len;
         let mut chunks = backlog.take_complete_chunks();
         if !chunks.is_empty() {
             backlog.receiver_notified_at = self.now;
@@ -291,7 +291,7 @@ impl World {
         let interval = micros(limits::PROGRESS_INTERVAL);
         if self.now >= backlog.receiver_notified_at + interval {
             backlog.receiver_notified_at = self.now;
-            chunks.push(StreamChunk::Part(backlog.passed));
+            chunks.push(StreamChunk::Part(backlog.passed_len));
         }
         let notifies_sender = self.now >= backlog.sender_notified_at + interval;
         if notifies_sender {
@@ -323,7 +323,7 @@ impl World {
             return;
         }
 
-        let frame_count = std::mem::take(&mut backlog.unreported);
+        let frame_count = std::mem::take(&mut backlog.unreported_frames);
         for _ in 0..frame_count {
             self.report_to_sender(lane_key, StreamEvent::Sent);
         }

@@ -108,7 +108,7 @@ impl World {
     }
 
     /// Captures the input of the adversary's core.
-    pub(super) fn capture(&mut self, pid: Pid, input: &CoreInput) {
+    pub(super) fn capture_input(&mut self, pid: Pid, input: &CoreInput) {
         let Some(adversary) = &mut self.adversary else {
             return;
         };

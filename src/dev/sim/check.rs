@@ -122,7 +122,7 @@ pub(crate) struct Checker {
     removed_at: HashMap<(StateType, String), u64>,
     /// Types that a process has disabled and enabled again, so that their records are delivered
     /// again.
-    relearning: HashSet<(Pid, StateType)>,
+    relearnt_types: HashSet<(Pid, StateType)>,
     write_count: u64,
     /// Each process's own writes, by version and timestamp.
     own_writes: HashSet<(Pid, WriteKey, u64, SystemTime)>,
@@ -136,7 +136,7 @@ pub(crate) struct Checker {
     forgotten: BTreeSet<NodeId>,
     /// Nodes that have begun an epoch years in the future. A peer that accepted such an epoch
     /// republishes the node's shared writes with the next version, and drops its registers.
-    years_ahead: BTreeSet<NodeId>,
+    nodes_years_ahead: BTreeSet<NodeId>,
     /// How each stopped node ended.
     exits: HashMap<NodeId, Exit>,
     adversary: Option<AdversaryModel>,
@@ -259,7 +259,7 @@ impl Checker {
         let (epoch, _) = incarnation;
         self.epochs.insert(pid, epoch);
         if epoch > WALL_BASE_MS + YEAR_MS {
-            self.years_ahead.insert(node.clone());
+            self.nodes_years_ahead.insert(node.clone());
         }
 
         self.on_signed_claim(node, incarnation);
@@ -319,7 +319,7 @@ impl Checker {
 
     /// Records that a process drops a type and will receive it again.
     pub(crate) fn on_relearn(&mut self, observer: Pid, state_type: &StateType) {
-        self.relearning.insert((observer, state_type.clone()));
+        self.relearnt_types.insert((observer, state_type.clone()));
     }
 
     /// Allows a node that left to be declared dead.
@@ -378,7 +378,9 @@ impl Checker {
         // The record must be applied only once.
         let register = register_key(observer, record);
         let is_republished = state_type.is_per_node() && self.is_republished(&register, write);
-        let is_relearning = self.relearning.contains(&(observer, state_type.clone()));
+        let is_relearning = self
+            .relearnt_types
+            .contains(&(observer, state_type.clone()));
         let may_apply_again = may_repeat || may_be_dropped || is_republished || is_relearning;
         let is_new = self.applied.insert(applied_key(observer, record));
         if !is_new && !may_apply_again {
@@ -406,13 +408,13 @@ impl Checker {
     /// The user's write that produced `record`.
     fn originating_write(&self, record: &SyncableState) -> Option<Write> {
         self.find_write(record, &record.source_node, record.version)
-            .or_else(|| self.repeated_write(record))
-            .or_else(|| self.rewritten_write(record))
+            .or_else(|| self.adopted_write(record))
+            .or_else(|| self.reissued_write(record))
     }
 
     /// Whether a node may drop `record` although nobody has removed it.
     fn may_be_dropped(&self, record: &SyncableState) -> bool {
-        let is_years_ahead = self.years_ahead.contains(&record.source_node);
+        let is_years_ahead = self.nodes_years_ahead.contains(&record.source_node);
         (record.state_type.is_per_node() && is_years_ahead) || self.may_be_retired(record)
     }
 
@@ -521,20 +523,20 @@ impl Checker {
 
     /// The write from an epoch years in the future that the record's source has republished as its
     /// own, with the next version.
-    fn repeated_write(&self, record: &SyncableState) -> Option<Write> {
+    fn adopted_write(&self, record: &SyncableState) -> Option<Write> {
         if record.state_type.is_per_node() {
             return None;
         }
 
         let version = record.version.checked_sub(1)?;
-        self.years_ahead
+        self.nodes_years_ahead
             .iter()
             .find_map(|writer| self.find_write(record, writer, version))
     }
 
     /// The write that the record's source has repeated with a higher version, to supersede a write
     /// of its previous process.
-    fn rewritten_write(&self, record: &SyncableState) -> Option<Write> {
+    fn reissued_write(&self, record: &SyncableState) -> Option<Write> {
         if record.deleted {
             return None;
         }
@@ -542,7 +544,9 @@ impl Checker {
         let written = self.written.get(&write_key(record))?;
         value_writes(written)
             .filter(|((value, _), _)| value[..] == *record.value.as_bytes())
-            .filter(|((_, version), write)| is_outranked(written, *write, *version..record.version))
+            .filter(|((_, version), write)| {
+                has_earlier_write_in(written, *write, *version..record.version)
+            })
             .map(|(_, write)| write)
             .max_by_key(|write| write.number)
     }
@@ -737,7 +741,7 @@ fn value_writes(written: &KeyWrites) -> impl Iterator<Item = (&VersionedValue, W
 }
 
 /// Whether another process wrote one of `versions` before `write` was made.
-fn is_outranked(written: &KeyWrites, write: Write, versions: Range<u64>) -> bool {
+fn has_earlier_write_in(written: &KeyWrites, write: Write, versions: Range<u64>) -> bool {
     value_writes(written)
         .filter(|(_, other)| other.writer != write.writer && other.number < write.number)
         .any(|((_, version), _)| versions.contains(version))

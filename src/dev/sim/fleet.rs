@@ -2,16 +2,16 @@
 //! drains, restarts, pauses, partitions and mass deaths, and compares the tables with the ground
 //! truth.
 //!
-//! `tables` and `balancer` make up one node. `plans` injects events, and `ground_truth` gathers
+//! `tables` and `balancer` make up one node. `events` injects events, and `ground_truth` gathers
 //! the inputs of the invariants in `check`. `circuit` opens circuits and checks them.
 
 mod balancer;
 mod check;
 mod circuit;
+mod events;
 mod ground_truth;
 #[cfg(test)]
 mod known_faults;
-mod plans;
 mod tables;
 #[cfg(test)]
 mod tests;
@@ -24,7 +24,7 @@ use std::{
 #[cfg(test)]
 use self::balancer::Defect;
 pub(crate) use self::tables::Tables;
-use self::{balancer::SimBalancer, circuit::OpenedCircuit, plans::FleetEvent};
+use self::{balancer::SimBalancer, circuit::OpenedCircuit, events::FleetEvent};
 use crate::{
     NodeId,
     dev::sim::{LinkSettings, World, Zones, micros},
@@ -254,7 +254,7 @@ impl SimFleet {
     }
 
     #[cfg(test)]
-    fn inject(&mut self, host: usize, defect: Defect) {
+    fn inject_defect(&mut self, host: usize, defect: Defect) {
         let host = &mut self.hosts[host];
         let balancer = host.balancer.as_mut().expect("the host has a balancer");
         balancer.defect = Some(defect);
@@ -270,9 +270,9 @@ impl SimFleet {
 
             let pid = world.pid_of(&host.id);
             if let Some(balancer) = &mut host.balancer
-                && balancer.restarts_in_place
+                && balancer.restarts_in_process
             {
-                balancer.restarts_in_place = false;
+                balancer.restarts_in_process = false;
                 balancer.check_results.clear();
                 balancer.tables.start(pid, now);
             }

@@ -21,7 +21,7 @@ use crate::{
     },
     proto::{
         Now, Output, Protocol, ProtocolConfig, Time,
-        membership::links::seeds::Answer,
+        membership::links::seeds::SeedAnswer,
         revocation_lists::{List, ListVerdict},
         time,
     },
@@ -153,7 +153,7 @@ impl World {
             return;
         }
 
-        if !process.is_behind() {
+        if !process.must_queue_inputs() {
             return self.deliver_input(pid, input);
         }
 
@@ -179,7 +179,7 @@ impl World {
     }
 
     /// Lets a slow process handle the next input in its inbox.
-    pub(super) fn work(&mut self, pid: Pid) {
+    pub(super) fn handle_queued_input(&mut self, pid: Pid) {
         let process = &mut self.procs[pid];
         process.has_work_scheduled = false;
         if !process.running || process.paused {
@@ -194,7 +194,7 @@ impl World {
 
     /// Passes an input to a core, traces it, and performs the resulting outputs.
     fn deliver_input(&mut self, pid: Pid, input: CoreInput) {
-        self.capture(pid, &input);
+        self.capture_input(pid, &input);
 
         let now = self.process_now(pid);
         let process = &mut self.procs[pid];
@@ -270,7 +270,7 @@ impl World {
             }
             CoreInput::Seed { number, answer } => {
                 let line = TraceLine::Text(format!("{name}: seed {number}: {answer:?}"));
-                core.seed_answered(number, answer, now);
+                core.handle_seed_answer(number, answer, now);
                 line
             }
         };
@@ -425,7 +425,7 @@ impl World {
                 }
             }
             Output::Mapped(_) => unreachable!("no simulated node has a map"),
-            Output::NodeFailed(node) => log.failed.push(node),
+            Output::NodeFailed(node) => log.failed_nodes.push(node),
             Output::PollProviders => log.provider_requests += 1,
             Output::Confirmed { ticket, holders } => {
                 log.holders.insert(ticket, holders.clone());
@@ -436,8 +436,8 @@ impl World {
                 );
             }
             Output::Synced { peers } => {
-                assert!(log.synced.is_none(), "{name}: synced twice");
-                log.synced = Some(peers);
+                assert!(log.synced_peers.is_none(), "{name}: synced twice");
+                log.synced_peers = Some(peers);
 
                 let result = self.check_sync_report(pid);
                 self.require(name.as_str(), result);
@@ -550,13 +550,13 @@ impl World {
         let index = usize::try_from(number).unwrap_or(0) % process.seeds.len().max(1);
         let seed = process.seeds.get(index).copied();
         let Some(address) = seed.filter(|seed| *seed != process.address) else {
-            let answer = Answer::NoNewNodes;
+            let answer = SeedAnswer::NoNewNodes;
             return self.feed(pid, CoreInput::Seed { number, answer });
         };
 
         match self.known_member_at(pid, address) {
             Some(peer) => {
-                let answer = Answer::Member(peer);
+                let answer = SeedAnswer::Member(peer);
                 self.feed(pid, CoreInput::Seed { number, answer });
             }
             None => self.begin_dial(pid, DialReason::Seed(number), address),

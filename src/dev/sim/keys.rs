@@ -24,7 +24,7 @@ const LARGE_VALUE_LEN: usize = 40_000;
 const REFUSED_EPOCH_OFFSET_MS: u64 = 365 * 86_400_000;
 /// A clock that is behind by more than this limit is corrected at the end. Otherwise its difference
 /// from a node that booted 12 h ahead would exceed the day by which clocks may differ.
-const BEHIND_MAX_MS: i64 = 8 * 3_600_000;
+const CLOCK_LAG_MAX_MS: i64 = 8 * 3_600_000;
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(300);
 /// The kinds of faults that are excluded when the day is short. They make a node republish its
 /// records under new dots, or leave clocks many simulated days apart. During a partition that
@@ -139,7 +139,7 @@ pub(crate) fn run_key_scenario(world: &mut World, nodes: usize, duration: Durati
 
     world.run(Duration::from_secs(10)); // until the last clock is set back
     for (node, offset) in world.wall_offsets.clone() {
-        if offset < -BEHIND_MAX_MS {
+        if offset < -CLOCK_LAG_MAX_MS {
             world.jump_clock(&node, -offset);
         }
     }

@@ -216,7 +216,7 @@ impl World {
     /// Lets virtual time pass.
     pub(crate) fn run(&mut self, duration: Duration) {
         let end = self.now + micros(duration);
-        while self.step_before(end) {}
+        while self.run_next_step(end) {}
         self.now = end;
     }
 
@@ -242,7 +242,7 @@ impl World {
                 next_poll = self.now + poll_interval;
             }
 
-            if !self.step_before(deadline) {
+            if !self.run_next_step(deadline) {
                 break;
             }
         }
@@ -258,8 +258,8 @@ impl World {
     }
 
     /// Executes the next step that is due by `end`. Returns whether there was one.
-    fn step_before(&mut self, end: u64) -> bool {
-        let Some((time, step)) = self.queue.pop_by(end) else {
+    fn run_next_step(&mut self, end: u64) -> bool {
+        let Some((time, step)) = self.queue.pop_due(end) else {
             return false;
         };
 
@@ -285,7 +285,7 @@ impl World {
                 }
             }
             Step::Resume(pid) => self.resume(pid),
-            Step::Work(pid) => self.work(pid),
+            Step::Work(pid) => self.handle_queued_input(pid),
             Step::Input(pid, input) => self.feed(pid, input),
             Step::ContactSeed(pid, number) => self.contact_seed(pid, number),
             Step::Datagram { conn, to, bytes } => self.datagram_arrives(conn, to, bytes),
@@ -294,7 +294,7 @@ impl World {
             Step::Dial(dial) => self.dial_arrives(dial),
             Step::Welcome(dial) => self.welcome_arrives(dial),
             Step::Closed { conn, end, code } => self.close_arrives(conn, end, code),
-            Step::StatelessReset { conn, end } => self.lose_end(conn, end),
+            Step::StatelessReset { conn, end } => self.close_lost_end(conn, end),
             Step::KeepAlive(conn) => self.keep_alive(conn),
             Step::Fault(action) => self.run_fault_action(action),
             Step::Lie => self.send_lies(),

@@ -524,7 +524,7 @@ impl World {
     }
 
     /// Closes one end after a time-out or a stateless reset.
-    pub(super) fn lose_end(&mut self, conn: usize, end: usize) {
+    pub(super) fn close_lost_end(&mut self, conn: usize, end: usize) {
         self.end_connection(conn, end, CloseCode::UNSPECIFIED, false);
     }
 
@@ -589,7 +589,7 @@ impl World {
             }
 
             if self.now >= self.conns[conn].last_heard[end] + micros(IDLE_TIMEOUT) {
-                self.lose_end(conn, end);
+                self.close_lost_end(conn, end);
             }
         }
 

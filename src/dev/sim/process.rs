@@ -11,7 +11,7 @@ use bytes::Bytes;
 use crate::{
     ClusterEvent, Holders, NodeId, Spread, StateChange, SyncableState,
     dev::sim::clock::DriftClock,
-    proto::{Protocol, Time, membership::links::seeds::Answer},
+    proto::{Protocol, Time, membership::links::seeds::SeedAnswer},
     wire::{CloseCode, StreamEvent, StreamId, hello::Introduction},
 };
 
@@ -61,7 +61,7 @@ pub(crate) enum CoreInput {
     },
     Seed {
         number: u64,
-        answer: Answer,
+        answer: SeedAnswer,
     },
 }
 
@@ -74,7 +74,7 @@ pub(crate) struct OutputLog {
     pub(crate) changes: Vec<StateChange>,
     /// Changes for the `lb` tables, if there are any, each with its record's epoch.
     pub(crate) stored: Vec<(StateChange, u64)>,
-    pub(crate) failed: Vec<NodeId>,
+    pub(crate) failed_nodes: Vec<NodeId>,
     pub(crate) nodes_with_wrong_clock: Vec<NodeId>,
     pub(crate) has_old_state: bool,
     pub(crate) provider_requests: u64,
@@ -83,7 +83,7 @@ pub(crate) struct OutputLog {
     /// The answers to each confirmed write in detail.
     pub(crate) holders: BTreeMap<u64, Holders>,
     /// The number of peers that the core reported when it became synced.
-    pub(crate) synced: Option<usize>,
+    pub(crate) synced_peers: Option<usize>,
     pub(crate) leave_spread: bool,
     pub(crate) closes: Vec<(NodeId, CloseCode, &'static str)>,
 }
@@ -130,7 +130,7 @@ impl Process {
     }
 
     /// Whether the process cannot handle an input immediately.
-    pub(super) fn is_behind(&self) -> bool {
+    pub(super) fn must_queue_inputs(&self) -> bool {
         self.paused || !self.input_cost.is_zero() || !self.inbox.is_empty()
     }
 

@@ -100,7 +100,7 @@ impl StepQueue {
     }
 
     /// Removes and returns the next step, if it is due by `end`.
-    pub(crate) fn pop_by(&mut self, end: u64) -> Option<(u64, Step)> {
+    pub(crate) fn pop_due(&mut self, end: u64) -> Option<(u64, Step)> {
         let next_in_heap = self.heap.peek().map(|Reverse(entry)| *entry);
         let next_regular = self.regular.front().copied();
         let next = next_in_heap.into_iter().chain(next_regular).min()?;

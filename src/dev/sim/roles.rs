@@ -38,7 +38,7 @@ pub(crate) struct RolesOutcome {
     pub(crate) orders: u64,
     pub(crate) revocations: u64,
     /// The longest time from the end of a round's faults to agreement.
-    pub(crate) slowest: Duration,
+    pub(crate) slowest_agreement: Duration,
 }
 
 /// The orders that operators have given.
@@ -212,7 +212,7 @@ struct RolesRun<'a> {
     /// Old orders, which the adversary replays.
     captured_orders: Vec<RecordBatch>,
     /// The nodes that have lost their state in this round, or were revoked in it.
-    exempt: BTreeSet<NodeId>,
+    exempt_nodes: BTreeSet<NodeId>,
     ledger: OrderLedger,
     outcome: RolesOutcome,
 }
@@ -251,7 +251,7 @@ pub(crate) fn run_roles_scenario(world: &mut World, duration: Duration) -> Roles
         compromised: vec![adversary.clone()],
         adversary,
         captured_orders: Vec::new(),
-        exempt: BTreeSet::new(),
+        exempt_nodes: BTreeSet::new(),
         ledger: OrderLedger::default(),
         outcome: RolesOutcome::default(),
     };
@@ -285,7 +285,7 @@ impl RolesRun<'_> {
         if revokes_second {
             let member = self.draw_plain_member();
             self.world.revoke_at(&second, &member);
-            self.exempt.insert(second.clone());
+            self.exempt_nodes.insert(second.clone());
             self.outcome.revocations += 1;
         }
         self.issue_random_orders();
@@ -338,7 +338,7 @@ impl RolesRun<'_> {
 
         let replacement = self.world.start_with_grants(Grants::operator());
         self.operators.push(replacement.clone());
-        self.exempt.insert(replacement);
+        self.exempt_nodes.insert(replacement);
     }
 
     fn restart(&mut self, node: &NodeId) {
@@ -347,7 +347,7 @@ impl RolesRun<'_> {
             self.world.restart_from(node, &file);
         } else {
             self.world.restart(node);
-            self.exempt.insert(node.clone());
+            self.exempt_nodes.insert(node.clone());
         }
 
         self.world.install_revocations(node);
@@ -419,7 +419,7 @@ impl RolesRun<'_> {
 
         for node in self.honest_nodes() {
             let view = self.world.orders_at(&node);
-            let is_complete = !self.exempt.contains(&node);
+            let is_complete = !self.exempt_nodes.contains(&node);
             let result = self.ledger.check(&view, is_complete, self.world.now);
             self.world.require(node.as_str(), result);
         }
@@ -475,13 +475,13 @@ impl RolesRun<'_> {
         for (key, (writer, value)) in std::mem::take(&mut self.ledger.written) {
             let is_stored = view.get(&key) == value.as_ref();
             assert!(
-                is_stored || self.exempt.contains(&writer),
+                is_stored || self.exempt_nodes.contains(&writer),
                 "the order of {writer} for {key} is lost"
             );
         }
 
         self.ledger.agreed = view;
-        self.exempt.clear();
+        self.exempt_nodes.clear();
     }
 
     fn wait_for_agreement(&mut self, nodes: &[NodeId]) {
@@ -490,7 +490,7 @@ impl RolesRun<'_> {
             self.advance(Duration::from_secs(1));
 
             let elapsed = Duration::from_micros(self.world.now - started_at);
-            self.outcome.slowest = self.outcome.slowest.max(elapsed);
+            self.outcome.slowest_agreement = self.outcome.slowest_agreement.max(elapsed);
             if self.world.agree_on_orders(nodes) {
                 return;
             }

@@ -46,7 +46,7 @@ pub(crate) struct RolloutOutcome {
     pub(crate) choice: SeedChoice,
     pub(crate) acknowledged: usize,
     /// The time from each restart until the node and all others saw one another as alive.
-    pub(crate) met_after: Vec<Duration>,
+    pub(crate) rejoined_after: Vec<Duration>,
     /// The time from each restart until the node was synced as well.
     pub(crate) synced_after: Vec<Duration>,
 }
@@ -71,8 +71,8 @@ struct Rollout<'a> {
     outcome: RolloutOutcome,
     /// Mean interval between writes, in milliseconds.
     write_interval_ms: u64,
-    next_write: u64,
-    written: u64,
+    next_write_at: u64,
+    write_count: u64,
     /// Nodes that are not synced yet.
     restarted: Vec<RestartedNode>,
     pending: Vec<UnacknowledgedWrite>,
@@ -101,7 +101,7 @@ pub(crate) fn roll_out(world: &mut World, nodes: usize, duration: Duration) -> R
     let outcome = RolloutOutcome {
         choice,
         acknowledged: 0,
-        met_after: Vec::new(),
+        rejoined_after: Vec::new(),
         synced_after: Vec::new(),
     };
     let next_write = world.now;
@@ -110,8 +110,8 @@ pub(crate) fn roll_out(world: &mut World, nodes: usize, duration: Duration) -> R
         world,
         outcome,
         write_interval_ms,
-        next_write,
-        written: 0,
+        next_write_at: next_write,
+        write_count: 0,
         restarted: Vec::new(),
         pending: Vec::new(),
         acknowledged: BTreeMap::new(),
@@ -149,7 +149,7 @@ impl Rollout<'_> {
         }
 
         for id in names {
-            let downtime = self.downtime();
+            let downtime = self.draw_downtime();
             self.write_for(downtime);
 
             let seeds = self.seeds_of(&id);
@@ -202,7 +202,7 @@ impl Rollout<'_> {
             let elapsed = Duration::from_micros(world.now - node.restarted_at);
             if !node.has_rejoined && world.has_rejoined(&node.id) {
                 node.has_rejoined = true;
-                outcome.met_after.push(elapsed);
+                outcome.rejoined_after.push(elapsed);
             }
 
             let is_done = node.has_rejoined && world.is_in_sync(&node.id);
@@ -214,7 +214,7 @@ impl Rollout<'_> {
     }
 
     /// Draws a downtime: usually that of a process start, sometimes that of a slow upgrade.
-    fn downtime(&mut self) -> Duration {
+    fn draw_downtime(&mut self) -> Duration {
         let max_ms = match self.world.rng.u32(..10) {
             0 => 300_000,
             1 => 20_000,
@@ -245,7 +245,7 @@ impl Rollout<'_> {
     fn write_for(&mut self, duration: Duration) {
         let end = self.world.now + micros(duration);
         while self.world.now < end {
-            let mut stop_at = end.min(self.next_write);
+            let mut stop_at = end.min(self.next_write_at);
             if !self.restarted.is_empty() {
                 stop_at = stop_at.min(self.world.now + POLL_INTERVAL);
             }
@@ -253,10 +253,10 @@ impl Rollout<'_> {
             self.world.run(step);
 
             self.poll_restarted_nodes();
-            if self.world.now >= self.next_write {
+            if self.world.now >= self.next_write_at {
                 self.write();
                 let delay_ms = self.world.rng.u64(1..2 * self.write_interval_ms);
-                self.next_write = self.world.now + delay_ms * 1_000;
+                self.next_write_at = self.world.now + delay_ms * 1_000;
             }
         }
     }
@@ -266,12 +266,12 @@ impl Rollout<'_> {
 
         let live = self.world.live();
         let writer = live[self.world.rng.usize(..live.len())].clone();
-        self.written += 1;
-        let key = format!("w{}", self.written);
+        self.write_count += 1;
+        let key = format!("w{}", self.write_count);
         self.world.broadcast(&writer, &STATE_TYPE, &key, "on");
 
         let pid = self.world.pid_of(&writer);
-        let ticket = self.written;
+        let ticket = self.write_count;
         self.world.command(pid, |core, now| {
             core.confirm(&STATE_TYPE, &key, CONFIRM_TIMEOUT, ticket, now);
         });
@@ -310,7 +310,7 @@ impl Rollout<'_> {
 
 impl World {
     pub(crate) fn is_in_sync(&self, id: &NodeId) -> bool {
-        self.is_up(id) && self.process(id).outputs.synced.is_some()
+        self.is_up(id) && self.process(id).outputs.synced_peers.is_some()
     }
 
     /// Whether a node and all other live nodes see one another alive in their current epochs.

@@ -163,7 +163,7 @@ impl World {
     }
 
     /// The number of the revocation list that `node` has from `issuer`.
-    pub(crate) fn list_at(&self, node: &NodeId, issuer: u64) -> Option<u64> {
+    pub(crate) fn list_number_at(&self, node: &NodeId, issuer: u64) -> Option<u64> {
         let lists = self.process(node).core.lists();
         let list = lists.iter().find(|list| list.issuer == issuer)?;
         Some(u64::from_be_bytes(*list.bytes.first_chunk()?))
@@ -262,11 +262,11 @@ impl World {
     }
 
     pub(crate) fn all_agree(&self) -> bool {
-        self.seem_to_agree() && self.disagreement().is_none()
+        self.have_same_hashes_and_statuses() && self.disagreement().is_none()
     }
 
     /// A cheap test for convergence, by hashes and statuses.
-    fn seem_to_agree(&self) -> bool {
+    fn have_same_hashes_and_statuses(&self) -> bool {
         let live = self.live();
         let Some(first) = live.first() else {
             return true;
@@ -286,7 +286,7 @@ impl World {
     pub(crate) fn run_to_agreement(&mut self, limit: Duration) -> Duration {
         let mut next_comparison = self.now;
         self.run_until(limit, |world| {
-            if world.now < next_comparison || !world.seem_to_agree() {
+            if world.now < next_comparison || !world.have_same_hashes_and_statuses() {
                 return false;
             }
 

@@ -69,7 +69,7 @@ pub(crate) fn run_days(world: &mut World, nodes: usize, days: usize) -> Vec<DayS
         match day % CYCLE_DAYS {
             2 => old_state_file = Some(pods.save(nodes - 1)),
             22 => pods.replace(nodes - 1, old_state_file.as_ref()),
-            6 | 33 => pods.cut(3),
+            6 | 33 => pods.run_partitioned(3),
             12 => pods.lose_power(DAY * 5 / 2),
             _ => {}
         }
@@ -216,7 +216,7 @@ impl Pods<'_> {
 
     /// Partitions a third of the hosts from the others for some days, during which both sides keep
     /// working.
-    fn cut(&mut self, days: usize) {
+    fn run_partitioned(&mut self, days: usize) {
         let mut small_side = Vec::new();
         let mut large_side = Vec::new();
         for host in 0..self.hosts.len() {

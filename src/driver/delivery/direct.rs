@@ -170,7 +170,7 @@ impl Driver {
         let request = (head.encode(), message);
         let reply = transport.send_direct(to.clone(), peer.address, request, Arc::clone(was_sent));
 
-        let span = log::message(&self.node_id, &peer);
+        let span = log::message_span(&self.node_id, &peer);
         Ok(Ok(Box::pin(reply.instrument(span))))
     }
 }
@@ -196,7 +196,7 @@ pub(in crate::driver) struct Channels {
     panics: Arc<AtomicU64>,
     threads: Arc<Threads>,
     /// The permits, per channel, for this node's messages to itself.
-    local_lanes: ChannelPermits,
+    local_permits: ChannelPermits,
 }
 
 struct Channel {
@@ -252,7 +252,7 @@ impl Channels {
             last_id: AtomicU64::new(0),
             panics: Arc::default(),
             threads,
-            local_lanes: ChannelPermits::default(),
+            local_permits: ChannelPermits::default(),
         }
     }
 
@@ -265,7 +265,7 @@ impl Channels {
         was_sent: Arc<AtomicBool>,
     ) -> Result<Reply, DirectFault> {
         let encoded = head.encode();
-        let _permit = self.local_lanes.acquire(&encoded).await;
+        let _permit = self.local_permits.acquire(&encoded).await;
 
         let quota = read(&self.readers)
             .get(&head.channel)

@@ -130,7 +130,7 @@ impl MapQueue {
 
     /// Runs the map's own write, under the core's lock, without queueing the change for the map.
     /// Returns its result and its number.
-    pub(crate) fn without_echo<R>(&self, write: impl FnOnce() -> R) -> (R, u64) {
+    pub(crate) fn run_muted<R>(&self, write: impl FnOnce() -> R) -> (R, u64) {
         lock(&self.waiting).is_muted = true;
         let result = write();
 

@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_queue_is_no_longer_than_there_are_keys() {
+    fn a_long_queue_keeps_one_record_per_key() {
         let mut queue = ProviderQueue::default();
         for version in 1..=100_000_u64 {
             let key = usize::try_from(version % 5_000).unwrap();

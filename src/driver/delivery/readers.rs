@@ -81,7 +81,7 @@ impl Driver {
     }
 
     pub(in crate::driver) fn publish(&self, event: ClusterEvent) {
-        log::event(&self.node_id, &event);
+        log::log_event(&self.node_id, &event);
 
         match &event.data {
             EventData::Started { .. } => self.watchers.notify_tables(&TableInput::Reset),

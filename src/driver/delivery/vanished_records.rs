@@ -63,7 +63,7 @@ impl Driver {
         for state_type in types {
             let mut next_page = Some(0);
             while let Some(page_start) = next_page {
-                let (page, next_start) = core.states_from(&state_type, page_start);
+                let (page, next_start) = core.visible_page(&state_type, page_start);
                 lock(&self.last_seen).extend(page);
                 next_page = next_start;
             }

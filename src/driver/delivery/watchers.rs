@@ -262,10 +262,10 @@ impl StateStream {
         page_start: u32,
     ) -> (Vec<(SyncableState, u64)>, Option<u32>) {
         if self.is_for_table {
-            return core.stored_from(&self.key.0, page_start);
+            return core.stored_page(&self.key.0, page_start);
         }
 
-        let (records, next_start) = core.states_from(&self.key.0, page_start);
+        let (records, next_start) = core.visible_page(&self.key.0, page_start);
         let page = records.into_iter().map(|record| (record, 0)).collect();
         (page, next_start)
     }
@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dropped_stream_is_forgotten() {
+    fn dropping_a_stream_removes_its_watcher() {
         let driver = Driver::new(crate::Config::default()).unwrap();
         drop(driver.watch(&StateType::HEALTH));
         assert!(read(&driver.watchers.queues).is_empty());

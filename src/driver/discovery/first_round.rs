@@ -24,7 +24,7 @@ pub(in crate::driver) struct SeedSources {
 
 impl Driver {
     pub(crate) fn add_seed_source(&self, source: Arc<dyn SeedSource>) {
-        let mut sources = lock(&self.sources);
+        let mut sources = lock(&self.seed_sources);
         sources.registered.push(Arc::clone(&source));
 
         // Checked under the lock: a concurrent start has either read the list already or will see
@@ -50,7 +50,7 @@ impl Driver {
         run.wait_for_first_claim().await?;
 
         let mut origins: Vec<_> = {
-            let mut sources = lock(&self.sources);
+            let mut sources = lock(&self.seed_sources);
             sources.queried_by_run = run.run_id;
             let registered = sources.registered.iter().cloned();
             registered.map(SeedOrigin::Source).collect()

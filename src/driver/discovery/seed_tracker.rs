@@ -121,7 +121,7 @@ impl SeedTracker {
         };
         self.count_members_as_answered(core);
 
-        let is_blocked = may_block && self.silent_half().is_some();
+        let is_blocked = may_block && self.silent_if_half_or_more().is_some();
         core.set_founding_forbidden(is_blocked);
 
         self.stage = match self.stage {
@@ -153,9 +153,9 @@ impl SeedTracker {
     pub(super) fn silent_seeds(&self) -> Option<SilentSeeds> {
         match self.stage {
             FoundingStage::Blocked { since } if since.elapsed() >= BLOCKED_WARNING_DELAY => {
-                self.silent_half()
+                self.silent_if_half_or_more()
             }
-            FoundingStage::Founded => self.silent_half(),
+            FoundingStage::Founded => self.silent_if_half_or_more(),
             _ => None,
         }
     }
@@ -177,13 +177,13 @@ impl SeedTracker {
             }
         }
 
-        if self.stage == FoundingStage::Founded && self.silent_half().is_none() {
+        if self.stage == FoundingStage::Founded && self.silent_if_half_or_more().is_none() {
             self.finish();
         }
     }
 
     /// The seeds that have never answered, if they are half of all or more.
-    fn silent_half(&self) -> Option<SilentSeeds> {
+    fn silent_if_half_or_more(&self) -> Option<SilentSeeds> {
         let counts = || self.by_seed.values();
         let answered: BTreeSet<_> = counts().flat_map(|count| &count.answered).collect();
         let silent = counts()

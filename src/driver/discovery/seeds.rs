@@ -28,7 +28,7 @@ use crate::{
     Error, NodeId, SeedSource,
     config::{SEEDS_FILE_LEN_MAX, Seed, parse_seeds_file, read_bounded},
     driver::running::{Running, admission::duplicate_address},
-    proto::{Protocol, membership::links::seeds::Answer},
+    proto::{Protocol, membership::links::seeds::SeedAnswer},
     types::error::OneLine,
     util::{
         clock, display,
@@ -88,17 +88,17 @@ pub(in crate::driver) enum SeedOutcome {
 
 impl SeedOutcome {
     /// The outcome for the core. A list of addresses is not identified with any one member.
-    fn answer(&self, origin: &SeedOrigin) -> Answer {
+    fn answer(&self, origin: &SeedOrigin) -> SeedAnswer {
         match self {
             Self::Joined(node) if matches!(origin, SeedOrigin::Seed(_)) => {
-                Answer::Member(node.clone())
+                SeedAnswer::Member(node.clone())
             }
-            Self::Joined(_) | Self::AlreadyKnown => Answer::NoNewNodes,
+            Self::Joined(_) | Self::AlreadyKnown => SeedAnswer::NoNewNodes,
             Self::Failed(Error::Refused { code, .. }) if *code != CloseCode::LEFT.0 => {
-                Answer::Refused
+                SeedAnswer::Refused
             }
             // One address that refuses must not delay the retries of the others by its back-off.
-            Self::Failed(_) | Self::Partial(_) => Answer::Silence,
+            Self::Failed(_) | Self::Partial(_) => SeedAnswer::Silence,
         }
     }
 
@@ -214,11 +214,11 @@ pub(in crate::driver) async fn contact(
         let is_abandoned = is_overdue && has_live_peers(&running);
 
         let answer = if is_overdue {
-            Answer::NoNewNodes
+            SeedAnswer::NoNewNodes
         } else {
             outcome.answer(&seed)
         };
-        running.step(|protocol, now| protocol.seed_answered(registration.number, answer, now));
+        running.step(|protocol, now| protocol.handle_seed_answer(registration.number, answer, now));
         drop(running);
 
         if !is_known_peers

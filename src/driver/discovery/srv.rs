@@ -47,7 +47,7 @@ pub(super) const HOSTS_MAX: usize = 16;
 pub(super) const ALL_HOSTS_MAX: usize = 256;
 /// The number of targets that are drawn without regard to priority and weight, so that every target
 /// is tried eventually.
-const HOSTS_AT_RANDOM: usize = 4;
+const RANDOM_HOSTS: usize = 4;
 /// The maximum number of addresses of one host, for each family.
 const ADDRESSES_MAX: usize = 8;
 const FILE_LEN_MAX: u64 = 1 << 16;
@@ -101,7 +101,7 @@ impl Resolver {
 
         Self {
             search: Arc::new(SearchList::parse(&text)),
-            ..Self::new(&servers_in(&text))
+            ..Self::new(&parse_name_servers(&text))
         }
     }
 
@@ -330,16 +330,16 @@ fn select_targets(targets: Vec<Target>, count: usize) -> impl Iterator<Item = Ta
     });
 
     if drawn.len() > count {
-        random.shuffle(&mut drawn[count - HOSTS_AT_RANDOM..]);
+        random.shuffle(&mut drawn[count - RANDOM_HOSTS..]);
     }
     drawn.into_iter().map(|(_, target)| target).take(count)
 }
 
 /// The name servers in a resolv.conf, or localhost if there are none.
-fn servers_in(text: &str) -> Vec<SocketAddr> {
+fn parse_name_servers(text: &str) -> Vec<SocketAddr> {
     let servers: Vec<_> = text
         .lines()
-        .filter_map(server_in)
+        .filter_map(parse_name_server)
         .take(SERVERS_MAX)
         .collect();
     if servers.is_empty() {
@@ -350,7 +350,7 @@ fn servers_in(text: &str) -> Vec<SocketAddr> {
 }
 
 /// The name server that a line of a resolv.conf names, if any.
-fn server_in(line: &str) -> Option<SocketAddr> {
+fn parse_name_server(line: &str) -> Option<SocketAddr> {
     let mut words = line.split_whitespace();
     if words.next()? != "nameserver" {
         return None;

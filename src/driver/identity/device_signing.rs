@@ -39,7 +39,7 @@ impl Running {
 
     /// Returns whether `handler` will be called.
     fn submit(&self, key_use: KeyUse, message: Vec<u8>, handler: SignatureHandler) -> bool {
-        let run = self.this.clone();
+        let run = self.weak_self.clone();
         let generation = self.crypto.generation();
         let on_signed = move |result| {
             if let Some(run) = run.upgrade() {

@@ -22,7 +22,7 @@ use crate::{
 };
 
 #[derive(Clone, Debug, PartialEq)]
-enum Task {
+enum BackgroundTask {
     Seed(Seed),
     SeedsFile(PathBuf),
     Advertise(Option<Advertise>),
@@ -33,26 +33,31 @@ enum Task {
 pub(in crate::driver) struct BackgroundTasks {
     /// The id of the run that started the tasks.
     run_id: u64,
-    running: Vec<(Task, AbortHandle)>,
+    running: Vec<(BackgroundTask, AbortHandle)>,
 }
 
 impl Setup {
-    fn background_tasks(&self) -> Vec<Task> {
-        let mut tasks = vec![Task::Advertise(self.checked.advertise.clone())];
-        for seed in self.checked.seeds.iter().cloned().map(Task::Seed) {
+    fn background_tasks(&self) -> Vec<BackgroundTask> {
+        let mut tasks = vec![BackgroundTask::Advertise(self.checked.advertise.clone())];
+        for seed in self.checked.seeds.iter().cloned().map(BackgroundTask::Seed) {
             if !tasks.contains(&seed) {
                 tasks.push(seed);
             }
         }
 
-        tasks.extend(self.config.seeds_file.clone().map(Task::SeedsFile));
+        tasks.extend(
+            self.config
+                .seeds_file
+                .clone()
+                .map(BackgroundTask::SeedsFile),
+        );
 
         let tls = &self.config.tls;
         if tls.watch
             && self.config.identity.is_none()
             && let Some(files) = tls.files()
         {
-            tasks.push(Task::Watch(files, tls.watch_interval));
+            tasks.push(BackgroundTask::Watch(files, tls.watch_interval));
         }
 
         tasks
@@ -114,28 +119,30 @@ impl Driver {
     fn spawn_background_task(
         self: &Arc<Self>,
         run: &Arc<Running>,
-        kind: &Task,
+        kind: &BackgroundTask,
         first_outcome: &mpsc::Sender<SeedOutcome>,
     ) -> AbortHandle {
         let weak_run = Arc::downgrade(run);
         let first_outcome = first_outcome.clone();
 
         match kind.clone() {
-            Task::Seed(seed) => {
+            BackgroundTask::Seed(seed) => {
                 let origin = SeedOrigin::Seed(seed);
                 run.spawn(seeds::contact(weak_run, origin, first_outcome))
             }
-            Task::SeedsFile(path) => {
+            BackgroundTask::SeedsFile(path) => {
                 let origin = SeedOrigin::File(path);
                 run.spawn(seeds::contact(weak_run, origin, first_outcome))
             }
-            Task::Watch(files, interval) => {
+            BackgroundTask::Watch(files, interval) => {
                 run.spawn(file_polling::watch(Arc::downgrade(self), files, interval))
             }
-            Task::Advertise(Some(address)) => {
+            BackgroundTask::Advertise(Some(address)) => {
                 run.spawn(advertise::follow_configured_address(weak_run, address))
             }
-            Task::Advertise(None) => run.spawn(advertise::follow_detected_address(weak_run)),
+            BackgroundTask::Advertise(None) => {
+                run.spawn(advertise::follow_detected_address(weak_run))
+            }
         }
     }
 }

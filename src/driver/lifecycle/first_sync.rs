@@ -28,7 +28,7 @@ impl Running {
 
         let providers = Arc::clone(&driver.providers);
         let synced = Arc::clone(&self.synced);
-        let run = self.this.clone();
+        let run = self.weak_self.clone();
         let ready = driver.request_from_participant(LifecycleRequest::BecomeReady);
 
         self.spawn(async move {
@@ -52,7 +52,7 @@ impl Running {
         let feed_barrier = queue_feed_barrier(driver);
         let providers = Arc::clone(&driver.providers);
         let synced = Arc::clone(&self.synced);
-        let run = self.this.clone();
+        let run = self.weak_self.clone();
 
         self.spawn(async move {
             await_readers(feed_barrier, &providers).await;

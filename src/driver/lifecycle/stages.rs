@@ -50,14 +50,14 @@ impl Stage {
 
     fn jobs(&self) -> JobOwnership {
         if self.is_disabled {
-            return JobOwnership::All;
+            return JobOwnership::AllJobs;
         }
 
         match &self.synced_as {
             Some(node_id) if self.is_in(self.run_id, Status::Running) => {
                 JobOwnership::OwnedBy(node_id.clone())
             }
-            _ => JobOwnership::Nothing,
+            _ => JobOwnership::NoJobs,
         }
     }
 

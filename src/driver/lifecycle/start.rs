@@ -43,9 +43,7 @@ impl Driver {
         }
 
         let is_inherited = initial.is_some();
-        let is_resuming = initial
-            .as_ref()
-            .is_some_and(|initial| initial.is_taken_back);
+        let is_resuming = initial.as_ref().is_some_and(|initial| initial.is_resuming);
         let run_id = loop {
             match self.lifecycle.begin_start(is_resuming) {
                 StartDecision::Granted(run_id) => break run_id,

@@ -109,7 +109,7 @@ impl Driver {
 
         // A writer of the state file finishes first or finds the run ended: the file never changes
         // after a stop.
-        let writing = state_file::lock_with_timeout(&self.writing, QUIESCE_TIMEOUT);
+        let writing = state_file::lock_with_timeout(&self.state_file_lock, QUIESCE_TIMEOUT);
         run.kill();
         drop(writing);
 

@@ -214,7 +214,7 @@ fn expect_line(stream: &mut BufReader<UnixStream>, expected: &str) -> io::Result
 struct UpgradeSocket {
     listener: UnixListener,
     path: PathBuf,
-    is_passed_on: Arc<AtomicBool>,
+    is_handed_over: Arc<AtomicBool>,
     user: u32,
 }
 
@@ -243,7 +243,7 @@ impl UpgradeSocket {
         Ok(Self {
             listener,
             path: path.into(),
-            is_passed_on: Arc::default(),
+            is_handed_over: Arc::default(),
             user,
         })
     }
@@ -294,7 +294,7 @@ fn is_stale_socket(path: &Path) -> io::Result<bool> {
 
 impl Drop for UpgradeSocket {
     fn drop(&mut self) {
-        if !self.is_passed_on.load(SeqCst) {
+        if !self.is_handed_over.load(SeqCst) {
             let _ = files::remove(&self.path); // the next process replaces it
         }
     }
@@ -308,7 +308,7 @@ async fn accept_successors(listener: UpgradeSocket, run: Weak<Running>, driver: 
         };
 
         let socket = listener.path.clone();
-        let is_handed_over = Arc::clone(&listener.is_passed_on);
+        let is_handed_over = Arc::clone(&listener.is_handed_over);
 
         // On a thread, because this task ends with the run.
         let thread = std::thread::Builder::new()
@@ -473,7 +473,7 @@ impl Driver {
                     advice = "read the new process's log, and start it again",
                     "hand-over failed; this process keeps the node"
                 );
-                self.take_back(run, socket);
+                self.resume_after_failed_hand_over(run, socket);
             }
         }
     }
@@ -524,7 +524,7 @@ impl Driver {
 
         // Wait for a write of the state file in progress: from now on the file belongs to the new
         // process.
-        let writing = state_file::lock_with_timeout(&self.writing, QUIESCE_TIMEOUT);
+        let writing = state_file::lock_with_timeout(&self.state_file_lock, QUIESCE_TIMEOUT);
         let reuses_port = requested_port == 0 || requested_port == port;
         run.retire(reuses_port);
         drop(writing);
@@ -542,7 +542,7 @@ impl Driver {
     }
 
     /// Restarts the node from its state after a failed hand-over, unless it was stopped meanwhile.
-    fn take_back(self: &Arc<Self>, run: &Arc<Running>, socket: PathBuf) {
+    fn resume_after_failed_hand_over(self: &Arc<Self>, run: &Arc<Running>, socket: PathBuf) {
         if self.lifecycle.is_stop_waiting() && !run.has_retired() {
             self.stop_gracefully(run.run_id, Arc::clone(run)); // it can still announce a leave
             return;
@@ -556,7 +556,7 @@ impl Driver {
             read_error: None,
             advertised: Some(run.advertised().ip()),
             port: Some(run.bound_address.port()),
-            is_taken_back: true,
+            is_resuming: true,
         };
 
         self.end(run.run_id);

@@ -20,7 +20,10 @@ impl Running {
         let link = self
             .transport()
             .and_then(|transport| transport.connection_info(node));
-        let link_history = lock(&self.history).get(node).cloned().unwrap_or_default();
+        let link_history = lock(&self.link_histories)
+            .get(node)
+            .cloned()
+            .unwrap_or_default();
 
         let connection = link.map(|link| ConnectionInfo {
             // The certificate may have been renewed since the handshake.
@@ -41,7 +44,7 @@ impl Running {
         node: &NodeId,
         update: impl FnOnce(&mut LinkHistory),
     ) {
-        let mut history = lock(&self.history);
+        let mut history = lock(&self.link_histories);
         if history.len() >= HISTORY_MAX && !history.contains_key(node) {
             history.pop_first();
         }
@@ -51,7 +54,7 @@ impl Running {
 
     /// The error and end time of the last unanswered dial, unless there was a connection since.
     pub(in crate::driver) fn unanswered_dial(&self, node: &NodeId) -> Option<(String, SystemTime)> {
-        let history = lock(&self.history);
+        let history = lock(&self.link_histories);
         let link_history = history.get(node)?;
         link_history
             .dial_error

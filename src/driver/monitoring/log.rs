@@ -12,7 +12,7 @@ use crate::{
 };
 
 /// Logs a probe that has ended.
-pub(in crate::driver) fn probe(
+pub(in crate::driver) fn log_probe(
     node: &NodeId,
     peer: &NodeId,
     zone: Option<&str>,
@@ -38,7 +38,7 @@ pub(in crate::driver) fn probe(
     );
 }
 
-pub(in crate::driver) fn event(node: &NodeId, event: &ClusterEvent) {
+pub(in crate::driver) fn log_event(node: &NodeId, event: &ClusterEvent) {
     use EventKind::{ClusterHandedOver, ClusterStarted, ClusterStopped};
 
     // These events have their own, more detailed log lines.
@@ -69,7 +69,7 @@ pub(in crate::driver) fn event(node: &NodeId, event: &ClusterEvent) {
     );
 }
 
-pub(in crate::driver) fn wrong_clock(
+pub(in crate::driver) fn warn_of_wrong_clock(
     node: &NodeId,
     peer: &NodeId,
     offset: Duration,
@@ -93,7 +93,7 @@ pub(in crate::driver) fn wrong_clock(
     );
 }
 
-pub(in crate::driver) fn orders(node: &NodeId, decision: &OrderDecision) {
+pub(in crate::driver) fn log_order_decision(node: &NodeId, decision: &OrderDecision) {
     match decision {
         OrderDecision::Adopted(ReviewedOrder {
             state_type,
@@ -142,13 +142,13 @@ pub(in crate::driver) fn orders(node: &NodeId, decision: &OrderDecision) {
 }
 
 /// The span of a direct message, from sending to the reply.
-pub(in crate::driver) fn message(node: &NodeId, peer: &NodeInfo) -> Span {
+pub(in crate::driver) fn message_span(node: &NodeId, peer: &NodeInfo) -> Span {
     let zone = peer.zone.as_deref();
     let peer = &peer.node_id;
     tracing::debug_span!(target: "phalanx::net", "message", %node, %peer, zone)
 }
 
-pub(in crate::driver) fn old_state(node: &NodeId, age: Duration) {
+pub(in crate::driver) fn warn_of_old_state(node: &NodeId, age: Duration) {
     tracing::warn!(
         target: "phalanx::driver::log",
         %node,

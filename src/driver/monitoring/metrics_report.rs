@@ -76,12 +76,12 @@ impl Driver {
         table: &'static str,
         report: impl Fn() + Send + Sync + 'static,
     ) {
-        lock(&self.reported).tables.insert(table, Arc::new(report));
+        lock(&self.reporting).tables.insert(table, Arc::new(report));
     }
 
     /// Runs the tables' reports. The caller must hold no lock, since the tables take theirs.
     pub(crate) fn report_tables(&self) {
-        let tables = lock(&self.reported).tables.clone();
+        let tables = lock(&self.reporting).tables.clone();
         for report in tables.values() {
             report();
         }
@@ -89,7 +89,7 @@ impl Driver {
 
     pub(crate) fn report_metrics(&self) {
         // Lock first, so that the later of two reports cannot carry older numbers.
-        let mut reporting = lock(&self.reported);
+        let mut reporting = lock(&self.reporting);
 
         let gauges = self.read_core(|protocol| GaugeValues {
             sizes: protocol.as_store().sizes(),
@@ -108,7 +108,7 @@ impl Driver {
             reporter, peaks, ..
         } = &mut *reporting;
         peaks.advance_window(clock::monotonic());
-        for queue in self.queues() {
+        for queue in self.queue_lengths() {
             gauges.queues.push(peaks.track(queue));
         }
 
@@ -117,8 +117,11 @@ impl Driver {
 
     /// Each queue's name, length and peak since the last call; the maximum where there is one per
     /// reader.
-    fn queues(&self) -> Vec<(&'static str, usize, usize)> {
-        let mut queues = self.run().map(|run| run.queues()).unwrap_or_default();
+    fn queue_lengths(&self) -> Vec<(&'static str, usize, usize)> {
+        let mut queues = self
+            .run()
+            .map(|run| run.queue_lengths())
+            .unwrap_or_default();
 
         for (name, lengths) in [
             ("events to a subscriber", self.subscribers.take_lengths()),

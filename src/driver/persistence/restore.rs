@@ -15,7 +15,7 @@ impl Driver {
             dir,
             &self.node_id,
             config.persist_state,
-            &self.writing,
+            &self.state_file_lock,
         ))
     }
 
@@ -60,7 +60,7 @@ impl Driver {
         };
 
         let is_unreadable = matches!(read_error, Some(StateReadError::LeftInPlace(_)));
-        run.saving.is_unread.store(is_unreadable, SeqCst);
+        run.saving.has_unreadable_file.store(is_unreadable, SeqCst);
 
         if let Some(error) = read_error {
             let (StateReadError::LeftInPlace(reason) | StateReadError::Quarantined(reason)) = error;

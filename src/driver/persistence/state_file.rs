@@ -58,7 +58,7 @@ pub(in crate::driver) struct InitialState {
     /// The port of the previous process.
     pub(in crate::driver) port: Option<u16>,
     /// This process resumes the node after a failed hand-over.
-    pub(in crate::driver) is_taken_back: bool,
+    pub(in crate::driver) is_resuming: bool,
 }
 
 /// The reason why a node starts without its state file.
@@ -74,7 +74,7 @@ pub(in crate::driver) enum StateReadError {
 pub(in crate::driver) struct StateFile {
     path: PathBuf,
     with_records: bool,
-    writing: Arc<Mutex<()>>,
+    write_lock: Arc<Mutex<()>>,
 }
 
 impl StateFile {
@@ -87,7 +87,7 @@ impl StateFile {
         Self {
             path: dir.join(format!("{node}.state")),
             with_records,
-            writing: Arc::clone(write_lock),
+            write_lock: Arc::clone(write_lock),
         }
     }
 
@@ -172,18 +172,18 @@ impl StateFile {
     }
 
     fn write(&self, run: &Running) -> io::Result<()> {
-        let _guard = lock(&self.writing);
+        let _guard = lock(&self.write_lock);
         files::create_dir(self.path.parent().unwrap_or(Path::new(".")))?;
 
         let lists_result = run.saving.lists.save(|bytes| self.write_lists(bytes));
 
         // A file that could not be read is never replaced, until the operator has removed it.
-        if run.saving.is_unread.load(SeqCst) {
+        if run.saving.has_unreadable_file.load(SeqCst) {
             let is_removed = matches!(self.path.try_exists(), Ok(false));
             if !is_removed {
                 return lists_result;
             }
-            run.saving.is_unread.store(false, SeqCst);
+            run.saving.has_unreadable_file.store(false, SeqCst);
         }
 
         replace(&self.path, |out| write_to(out, run, self.with_records))?;
@@ -414,7 +414,8 @@ pub(in crate::driver) async fn write_periodically(run: Weak<Running>, driver: We
         let contents = (members_hash, records);
         let is_saved = last_write
             .is_some_and(|(saved, written_at)| saved == contents && !is_outdated(written_at, now));
-        let has_error = run.saving.is_unread.load(SeqCst) || lock(&run.saving.last_error).is_some();
+        let has_error =
+            run.saving.has_unreadable_file.load(SeqCst) || lock(&run.saving.last_error).is_some();
         if is_saved && run.saving.lists.is_empty() && !has_error {
             continue;
         }
@@ -546,7 +547,7 @@ impl Driver {
         let file = self.state_file().filter(|file| file.with_records)?;
         let run = self.run()?;
 
-        if run.saving.is_unread.load(SeqCst) {
+        if run.saving.has_unreadable_file.load(SeqCst) {
             return Some(format!(
                 "{} could not be read, and so is not replaced",
                 file.path.display()

@@ -70,7 +70,7 @@ impl Core {
         timeout: Duration,
         now: Now,
     ) -> Result<oneshot::Receiver<Holders>, Error> {
-        if self.tickets.len() >= CONFIRMS_MAX {
+        if self.pending_confirmations.len() >= CONFIRMS_MAX {
             return Err(Error::TooManyConfirmations {
                 limit: CONFIRMS_MAX,
             });
@@ -79,7 +79,7 @@ impl Core {
         let (sender, receiver) = oneshot::channel();
         self.last_ticket += 1;
         let ticket = self.last_ticket;
-        self.tickets.insert(ticket, sender);
+        self.pending_confirmations.insert(ticket, sender);
 
         self.protocol.confirm(state_type, key, timeout, ticket, now);
         Ok(receiver)

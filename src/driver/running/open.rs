@@ -104,7 +104,7 @@ impl Running {
             timer: Box::pin(sleep_until(clock::monotonic())),
             timer_deadline: None,
             presence_revision: 0,
-            tickets: HashMap::new(),
+            pending_confirmations: HashMap::new(),
             last_ticket: 0,
             is_sealed: false,
             #[cfg(feature = "metrics")]
@@ -112,14 +112,14 @@ impl Running {
         };
 
         let run = Arc::new_cyclic(|this| Self {
-            this: this.clone(),
+            weak_self: this.clone(),
             driver: Arc::downgrade(driver),
             run_id,
             clock,
             core: StepLock::new(Some(core)),
             work_budget: WorkBudget::default(),
             signs_nothing,
-            last_stream: AtomicU64::new(0),
+            last_stream_id: AtomicU64::new(0),
             peers: Arc::clone(&driver.peers),
             seed_wakers: Mutex::default(),
             seed_tracker: Mutex::default(),
@@ -137,7 +137,7 @@ impl Running {
             oldest_unsent: watch::Sender::new(u64::MAX),
             crypto,
             unverified_lists: list_sender,
-            history: Mutex::default(),
+            link_histories: Mutex::default(),
             duplicate_address: Mutex::default(),
             is_admitted: AtomicBool::new(false),
             is_connected: watch::Sender::new(false),
@@ -185,7 +185,7 @@ fn prepare_core(protocol: &mut Protocol, driver: &Driver, identity: &Identity, n
     driver.map_queues().notify_new_store();
     protocol.set_listeners(driver.record_listeners());
 
-    protocol.set_clock(driver.versions.share());
+    protocol.set_clock(driver.version_clock.share());
     #[cfg(feature = "testing")]
     if let Some(clocks) = &driver.test_clocks {
         protocol.schedule_probes_from(clocks.age_ms());

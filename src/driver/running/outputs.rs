@@ -129,11 +129,14 @@ impl Running {
                 is_ahead,
             } => {
                 let node_id = &self.node_id;
-                after_unlock.push(move || log::wrong_clock(node_id, &node, difference, is_ahead));
+                after_unlock
+                    .push(move || log::warn_of_wrong_clock(node_id, &node, difference, is_ahead));
             }
-            Output::OldState(age) => after_unlock.push(move || log::old_state(&self.node_id, age)),
+            Output::OldState(age) => {
+                after_unlock.push(move || log::warn_of_old_state(&self.node_id, age));
+            }
             Output::Orders(decision) => {
-                after_unlock.push(move || log::orders(&self.node_id, &decision));
+                after_unlock.push(move || log::log_order_decision(&self.node_id, &decision));
             }
             Output::Decided(decision) => {
                 if debug_log::is_on() {
@@ -161,13 +164,13 @@ impl Running {
                     let zone = core.protocol.node(&peer).and_then(|node| node.zone);
                     let node_id = &self.node_id;
                     after_unlock.push(move || {
-                        log::probe(node_id, &peer, zone.as_deref(), probe, elapsed, outcome);
+                        log::log_probe(node_id, &peer, zone.as_deref(), probe, elapsed, outcome);
                     });
                 }
             }
             Output::Event(event) => {
                 let logged = event.clone();
-                after_unlock.push(move || log::event(&self.node_id, &logged));
+                after_unlock.push(move || log::log_event(&self.node_id, &logged));
                 driver.subscribers.publish(event);
             }
             Output::Apply(delivery) => {
@@ -203,11 +206,11 @@ impl Running {
             }
             Output::NodeFailed(node) => driver.providers.queue_node_failure(&node),
             Output::Forgotten(node) => after_unlock.push(move || {
-                lock(&self.history).remove(&node);
+                lock(&self.link_histories).remove(&node);
             }),
             Output::PollProviders => driver.providers.request_changed_records(),
             Output::Confirmed { ticket, holders } => {
-                if let Some(sender) = core.tickets.remove(&ticket) {
+                if let Some(sender) = core.pending_confirmations.remove(&ticket) {
                     let _ = sender.send(holders); // the caller may be gone
                 }
             }

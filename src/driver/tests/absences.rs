@@ -13,7 +13,7 @@ async fn fleet_with_short_reclaim(env: &TestEnv, size: u8) -> Vec<Cluster> {
             dead_node_reclaim: Duration::from_secs(60),
             ..env.config(&format!("n{number}"), number, &[seed])
         };
-        fleet.push(started(config).await);
+        fleet.push(start_node(config).await);
     }
 
     let is_converged = || fleet.iter().all(|node| node.cluster_size() == fleet.len());
@@ -84,7 +84,7 @@ mod slow {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn the_dead_are_forgotten_although_the_others_restart_in_turn() {
+    async fn a_dead_node_is_forgotten_although_its_peers_restart_in_turn() {
         let env = test_env(LinkConditions::default());
         let mut fleet = fleet_with_short_reclaim(&env, 3).await;
 

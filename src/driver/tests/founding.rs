@@ -8,7 +8,7 @@ use std::{path::Path, time::Duration};
 use futures_util::future::join_all;
 use tokio::time::sleep;
 
-use super::{TestEnv, address, started, test_env, until};
+use super::{TestEnv, address, start_node, test_env, until};
 use crate::net::memory::LinkConditions;
 use crate::{Cluster, Config};
 
@@ -18,33 +18,33 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(40);
 
 #[derive(Clone, Copy)]
 struct Setup<'a> {
-    is_required: bool,
+    requires_most_seeds: bool,
     /// The only seed is `SERVICE_NAME`, instead of the six addresses.
-    has_name: bool,
+    uses_service_name: bool,
     state_dir: Option<&'a Path>,
 }
 
-const REQUIRED: Setup<'_> = Setup {
-    is_required: true,
-    has_name: false,
+const MOST_SEEDS_REQUIRED: Setup<'_> = Setup {
+    requires_most_seeds: true,
+    uses_service_name: false,
     state_dir: None,
 };
 
 impl Setup<'_> {
     async fn start(self, env: &TestEnv, numbers: RangeInclusive<u8>) -> Vec<Cluster> {
         let configs = numbers.map(|number| self.config(env, number));
-        join_all(configs.map(started)).await
+        join_all(configs.map(start_node)).await
     }
 
     fn config(self, env: &TestEnv, number: u8) -> Config {
         let mut config = env.config(&format!("n{number}"), number, &[1, 2, 3, 4, 5, 6]);
-        if self.has_name {
+        if self.uses_service_name {
             config.seeds = vec![SERVICE_NAME.into()];
         }
 
         Config {
             zone: Some(format!("z{}", number.div_ceil(2))),
-            require_most_seeds: self.is_required,
+            require_most_seeds: self.requires_most_seeds,
             persist_state: self.state_dir.is_some(),
             state_dir: self.state_dir.map(Into::into),
             ..config
@@ -52,13 +52,13 @@ impl Setup<'_> {
     }
 }
 
-fn network() -> TestEnv {
+fn env_with_service_name() -> TestEnv {
     let env = test_env(LinkConditions::default());
-    publish(&env, 1..=6);
+    set_service_addresses(&env, 1..=6);
     env
 }
 
-fn publish(env: &TestEnv, numbers: RangeInclusive<u8>) {
+fn set_service_addresses(env: &TestEnv, numbers: RangeInclusive<u8>) {
     let addresses = numbers.map(address).collect();
     env.network.set_name(SERVICE_NAME, vec![addresses]);
 }
@@ -71,7 +71,7 @@ fn set_firewall(env: &TestEnv, is_closed: bool) {
 }
 
 /// Waits until the nodes are synced, and returns the number of silent seeds that each reports.
-async fn silent_seeds(nodes: &[Cluster]) -> Vec<usize> {
+async fn sync_and_count_silent_seeds(nodes: &[Cluster]) -> Vec<usize> {
     let results = join_all(nodes.iter().map(|node| node.wait_synced(SYNC_TIMEOUT))).await;
     results
         .into_iter()
@@ -88,45 +88,45 @@ mod slow {
 
     #[tokio::test(start_paused = true)]
     async fn by_default_a_new_site_founds_a_cluster_and_reports_it_until_its_seeds_answer() {
-        let env = network();
+        let env = env_with_service_name();
         let setup = Setup {
-            is_required: false,
-            ..REQUIRED
+            requires_most_seeds: false,
+            ..MOST_SEEDS_REQUIRED
         };
         set_firewall(&env, true);
 
         let old_sites = setup.start(&env, 1..=4).await;
         let new_site = setup.start(&env, 5..=6).await;
-        assert_eq!(silent_seeds(&old_sites).await, [0; 4]);
-        assert_eq!(silent_seeds(&new_site).await, [4; 2]);
+        assert_eq!(sync_and_count_silent_seeds(&old_sites).await, [0; 4]);
+        assert_eq!(sync_and_count_silent_seeds(&new_site).await, [4; 2]);
 
         set_firewall(&env, false);
         sleep(SYNC_TIMEOUT / 4).await;
-        assert_eq!(silent_seeds(&new_site).await, [0; 2]);
+        assert_eq!(sync_and_count_silent_seeds(&new_site).await, [0; 2]);
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_node_that_joins_despite_silent_seeds_has_nothing_to_report() {
-        let env = network();
-        let first = started(env.config("n1", 1, &[])).await;
+        let env = env_with_service_name();
+        let first = start_node(env.config("n1", 1, &[])).await;
         first.wait_synced(SYNC_TIMEOUT).await.unwrap();
 
-        let joiner = REQUIRED.start(&env, 2..=2).await;
-        assert_eq!(silent_seeds(&joiner).await, [0]);
+        let joiner = MOST_SEEDS_REQUIRED.start(&env, 2..=2).await;
+        assert_eq!(sync_and_count_silent_seeds(&joiner).await, [0]);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn with_the_setting_a_new_site_waits_for_its_firewall() {
+    async fn with_require_most_seeds_a_new_site_waits_until_its_firewall_opens() {
         for uses_service_name in [false, true] {
-            let env = network();
+            let env = env_with_service_name();
             let setup = Setup {
-                has_name: uses_service_name,
-                ..REQUIRED
+                uses_service_name,
+                ..MOST_SEEDS_REQUIRED
             };
             set_firewall(&env, true);
 
             let old_sites = setup.start(&env, 1..=4).await;
-            silent_seeds(&old_sites).await;
+            sync_and_count_silent_seeds(&old_sites).await;
             old_sites[0].broadcast("bans", "client-7", &true).unwrap();
 
             let new_site = setup.start(&env, 5..=6).await;
@@ -134,22 +134,22 @@ mod slow {
             assert_eq!(new_site[1].driver().silent_seeds().unwrap().len(), 4);
 
             set_firewall(&env, false);
-            assert_eq!(silent_seeds(&new_site).await, [0; 2]);
+            assert_eq!(sync_and_count_silent_seeds(&new_site).await, [0; 2]);
             assert!(new_site.iter().all(has_ban));
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn with_the_setting_a_cold_start_needs_two_zones_of_three() {
+    async fn with_require_most_seeds_a_cold_start_needs_two_zones_of_three() {
         for uses_service_name in [false, true] {
-            let env = network();
+            let env = env_with_service_name();
             let setup = Setup {
-                has_name: uses_service_name,
-                ..REQUIRED
+                uses_service_name,
+                ..MOST_SEEDS_REQUIRED
             };
 
             let all_nodes = setup.start(&env, 1..=6).await;
-            assert_eq!(silent_seeds(&all_nodes).await, [0; 6]);
+            assert_eq!(sync_and_count_silent_seeds(&all_nodes).await, [0; 6]);
             join_all(all_nodes.iter().map(Cluster::stop)).await;
 
             // Half of the seeds are not a majority.
@@ -158,48 +158,48 @@ mod slow {
             assert!(!nodes.iter().any(Cluster::is_synced));
 
             nodes.extend(setup.start(&env, 4..=4).await);
-            assert_eq!(silent_seeds(&nodes).await, [0; 4]);
+            assert_eq!(sync_and_count_silent_seeds(&nodes).await, [0; 4]);
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn saved_state_lets_one_zone_start_alone_despite_the_setting() {
-        let env = network();
+    async fn saved_state_lets_one_zone_start_alone_despite_require_most_seeds() {
+        let env = env_with_service_name();
         let dir = tempfile::tempdir().unwrap();
         let setup = Setup {
             state_dir: Some(dir.path()),
-            ..REQUIRED
+            ..MOST_SEEDS_REQUIRED
         };
 
         let all_nodes = setup.start(&env, 1..=6).await;
-        silent_seeds(&all_nodes).await;
+        sync_and_count_silent_seeds(&all_nodes).await;
         all_nodes[0].broadcast("bans", "client-7", &true).unwrap();
         let is_replicated = || all_nodes.iter().all(has_ban);
         until("all nodes have the ban", is_replicated).await;
         join_all(all_nodes.iter().map(Cluster::stop)).await;
 
         let restarted = setup.start(&env, 1..=6).await;
-        assert_eq!(silent_seeds(&restarted).await, [0; 6]);
+        assert_eq!(sync_and_count_silent_seeds(&restarted).await, [0; 6]);
         join_all(restarted.iter().map(Cluster::stop)).await;
 
         let survivors = setup.start(&env, 1..=2).await;
-        assert_eq!(silent_seeds(&survivors).await, [4; 2]);
+        assert_eq!(sync_and_count_silent_seeds(&survivors).await, [4; 2]);
         assert!(survivors.iter().all(has_ban));
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_headless_service_counts_by_the_pods_that_it_lists_now() {
-        let env = network();
+        let env = env_with_service_name();
         let setup = Setup {
-            has_name: true,
-            ..REQUIRED
+            uses_service_name: true,
+            ..MOST_SEEDS_REQUIRED
         };
 
         let pods = setup.start(&env, 1..=2).await;
         sleep(SYNC_TIMEOUT).await;
         assert!(!pods.iter().any(Cluster::is_synced));
 
-        publish(&env, 1..=3);
-        assert_eq!(silent_seeds(&pods).await, [0; 2]);
+        set_service_addresses(&env, 1..=3);
+        assert_eq!(sync_and_count_silent_seeds(&pods).await, [0; 2]);
     }
 }

@@ -5,7 +5,7 @@ use std::{future::poll_fn, pin::pin, time::Duration};
 
 use futures_util::StreamExt as _;
 
-use super::{id, started, test_env, until};
+use super::{id, start_node, test_env, until};
 use crate::{
     Cluster, Config, Error, Sign, SyncableState, Value,
     driver::transport_host::verify_unlocked,
@@ -42,7 +42,7 @@ async fn start_signing_node(config: Config) -> Cluster {
         sign: Sign::All,
         ..config
     };
-    started(config).await
+    start_node(config).await
 }
 
 /// Watches the records in a task. Returns the maximum number that were stored but not yet read.

@@ -96,7 +96,7 @@ fn on_loopback(identity: Identity) -> Config {
     }
 }
 
-fn join(dialler: &Cluster, seed: &Cluster) -> tokio::task::JoinHandle<usize> {
+fn spawn_join(dialler: &Cluster, seed: &Cluster) -> tokio::task::JoinHandle<usize> {
     let dialler = dialler.clone();
     let seed = seed.local_node().address.to_string();
     tokio::spawn(async move { dialler.join(&[seed]).await.unwrap() })
@@ -133,10 +133,10 @@ impl Pair {
         let (identity, key) = gated_identity(&authority, "slow");
         let mut config = on_loopback(identity);
         change(&mut config);
-        let slow = started(config).await;
-        let peer = started(on_loopback(authority.issue(&id("peer")).unwrap())).await;
+        let slow = start_node(config).await;
+        let peer = start_node(on_loopback(authority.issue(&id("peer")).unwrap())).await;
 
-        assert_eq!(join(&peer, &slow).await.unwrap(), 1);
+        assert_eq!(spawn_join(&peer, &slow).await.unwrap(), 1);
         key.set(Gate::Closed);
 
         Self {
@@ -161,12 +161,12 @@ impl Pair {
 async fn a_node_serves_its_peers_while_a_handshake_in_either_direction_waits_for_the_key() {
     for is_dialler in [false, true] {
         let pair = Pair::new(|_| ()).await;
-        let newcomer = started(on_loopback(pair.authority.issue(&id("new")).unwrap())).await;
+        let newcomer = start_node(on_loopback(pair.authority.issue(&id("new")).unwrap())).await;
 
         let joining = if is_dialler {
-            join(&pair.slow, &newcomer)
+            spawn_join(&pair.slow, &newcomer)
         } else {
-            join(&newcomer, &pair.slow)
+            spawn_join(&newcomer, &pair.slow)
         };
         pair.key.wait_until_reached().await;
 
@@ -232,7 +232,7 @@ async fn a_reload_replaces_a_key_that_hangs() {
 }
 
 #[tokio::test]
-async fn a_start_awaits_its_first_claim_and_fails_with_the_key() {
+async fn a_start_awaits_its_first_claim_and_fails_if_the_key_fails() {
     let (identity, key) = gated_identity(&Authority::generate("edge").unwrap(), "slow");
     let slow = Cluster::new(on_loopback(identity)).unwrap();
 

@@ -20,7 +20,7 @@ use super::{
 use crate::{
     Error, Grants, NodeId,
     identity::{
-        ALLOW_ISSUERS,
+        ALLOW_ISSUERS_REMEDY,
         crl::{serial_for_node, serial_for_token_nodes},
         enrolment::{
             issuer::{Issuer, IssuerInfo, address_problem},
@@ -120,7 +120,7 @@ impl Authority {
         if !self.allows_issuers() {
             let label = "the authority's certificate";
             let reason = "it allows no issuer below it (pathlen:0)";
-            return Err(identity_error(label, reason, ALLOW_ISSUERS));
+            return Err(identity_error(label, reason, ALLOW_ISSUERS_REMEDY));
         }
 
         let params = self.issuer_params(name, address, validity)?;

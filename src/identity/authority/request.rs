@@ -43,7 +43,7 @@ use crate::{
 pub struct SigningRequest {
     key: KeyPair,
     /// Whether the key is new, and its file not there yet.
-    is_new: bool,
+    is_key_new: bool,
     der: Vec<u8>,
 }
 
@@ -102,7 +102,7 @@ impl SigningRequest {
 
         Ok(Self {
             key,
-            is_new: is_key_new,
+            is_key_new,
             der: request.der().to_vec(),
         })
     }
@@ -134,7 +134,7 @@ impl SigningRequest {
         };
 
         let mut files = Vec::new();
-        if self.is_new {
+        if self.is_key_new {
             // A dangling symbolic link counts too.
             if paths.key.symlink_metadata().is_ok() {
                 let remedy = "name a fresh directory and swap the files once the certificate is there, or \

@@ -35,7 +35,7 @@ impl Authority {
     /// # Examples
     /// See [`Identity::with_crl_pem`].
     pub fn revoke(&self, identity: &Identity) -> Result<(), Error> {
-        let label = format!("certificate of {}", identity.own.name);
+        let label = format!("certificate of {}", identity.certificate.name);
         self.revoke_leaf(&identity.chain()[0], &label)?;
         Ok(())
     }

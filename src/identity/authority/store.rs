@@ -130,7 +130,7 @@ impl Authority {
         file::crash_point();
 
         let stored = StoredAuthority::read(dir);
-        self.refuse_to_destroy(dir, &stored)?;
+        self.refuse_destructive_write(dir, &stored)?;
 
         format_marker::write_marker(dir)?;
         // A certificate is on record before anybody can have it.
@@ -205,7 +205,7 @@ impl Authority {
 
     /// Refuses a write that would undo a revocation or a rotation, or overwrite another authority's
     /// key.
-    fn refuse_to_destroy(&self, dir: &Path, stored: &StoredAuthority) -> Result<(), Error> {
+    fn refuse_destructive_write(&self, dir: &Path, stored: &StoredAuthority) -> Result<(), Error> {
         let label = || file_label("directory", dir);
         let refuse = |reason, remedy| Err(identity_error(label(), reason, remedy));
 

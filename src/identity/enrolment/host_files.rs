@@ -210,7 +210,7 @@ impl EnrollingHost {
         }
     }
 
-    pub(crate) fn applicant(&self) -> IssuerClient {
+    pub(crate) fn issuer_client(&self) -> IssuerClient {
         let cluster = self.token.info().cluster.clone();
         let roots = ExpectedRoots::Pinned(self.token.pins.clone());
         IssuerClient {
@@ -362,7 +362,7 @@ impl EnrollingHost {
             zone: info.zone.clone(),
             node: Some(self.node_id()),
         };
-        if identity.own.name != name || !identity.is_enrolled() {
+        if identity.certificate.name != name || !identity.is_enrolled() {
             return Err(invalid("it certifies another node than the token names"));
         }
         if identity.grants() != info.grants {

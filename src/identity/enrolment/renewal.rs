@@ -87,18 +87,22 @@ impl Identity {
     /// `jitter` picks. A certificate that ends with its issuer is counted from `received_at`, or it
     /// would be renewed continuously.
     pub(crate) fn renewal_time(&self, received_at: Option<SystemTime>, jitter: u16) -> SystemTime {
-        let not_before = self.own.not_before;
+        let not_before = self.certificate.not_before;
         let start = not_before.max(received_at.unwrap_or(not_before));
-        let lifetime = self.own.not_after.duration_since(start).unwrap_or_default();
+        let lifetime = self
+            .certificate
+            .not_after
+            .duration_since(start)
+            .unwrap_or_default();
 
         let jitter_step = lifetime / 6 / u32::from(u16::MAX);
         start + lifetime / 2 + jitter_step * u32::from(jitter)
     }
 
     pub(crate) fn lifetime(&self) -> Duration {
-        self.own
+        self.certificate
             .not_after
-            .duration_since(self.own.not_before)
+            .duration_since(self.certificate.not_before)
             .unwrap_or_default()
     }
 
@@ -131,16 +135,16 @@ impl Identity {
         let old = parse_leaf(self.chain()).ok_or_else(|| invalid("it has no certificate"))?;
         let new = parse_leaf(&chain).ok_or_else(|| invalid("it has no certificate"))?;
 
-        let key = self.own.key.clone();
+        let key = self.certificate.key.clone();
         let certificate = NodeCertificate::new(chain, key, &self.roots, None, &labels)?;
-        let is_same_node = certificate.name == self.own.name
+        let is_same_node = certificate.name == self.certificate.name
             && new.attributes.enrolment_origin() == old.attributes.enrolment_origin();
         if !is_same_node {
             return Err(invalid("it certifies another node"));
         }
 
         let renewed = Self {
-            own: Arc::new(certificate),
+            certificate: Arc::new(certificate),
             ..self.clone()
         };
         if renewed.grants() != self.grants() {

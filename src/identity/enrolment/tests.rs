@@ -161,7 +161,7 @@ impl Fixture {
         let origin = parsed.attributes.enrolment_origin().unwrap();
 
         let chain = self.issuers[issuer]
-            .certify(&key, &node.own.name, origin, grants, wall_now())
+            .certify(&key, &node.certificate.name, origin, grants, wall_now())
             .unwrap();
         to_bytes(&chain)
     }
@@ -345,7 +345,7 @@ fn a_new_token_for_an_id_replaces_its_key_and_no_token_replaces_another_node() {
 }
 
 #[test]
-fn a_revoked_node_of_a_group_gets_its_id_back_at_no_issuer() {
+fn no_issuer_gives_a_revoked_node_of_a_group_its_id_back() {
     let fixture = Fixture::new();
     let token = fixture.group_token(5);
     let revoked = fixture.enrol(0, &token, "a").unwrap();
@@ -434,7 +434,7 @@ fn revoking_an_issuer_revokes_its_nodes_unless_they_renewed_elsewhere() {
 }
 
 #[test]
-fn an_issuers_key_makes_no_token() {
+fn a_token_signed_by_an_issuer_is_refused() {
     let fixture = Fixture::new();
 
     let mut params = base_params(Validity::days(1)).unwrap();
@@ -461,7 +461,7 @@ fn an_issuers_key_makes_no_token() {
 }
 
 #[test]
-fn an_issuers_list_revokes_no_id() {
+fn an_issuers_revocation_list_cannot_revoke_a_node_id() {
     let fixture = Fixture::new();
     let node = fixture.enrol(0, &fixture.token("lb-4"), "a").unwrap();
 
@@ -502,7 +502,7 @@ fn neither_a_member_nor_another_clusters_issuer_passes_as_an_issuer() {
     with_our_root.extend_from_slice(member.roots());
 
     let node = fixture.enrol(0, &token, "a").unwrap();
-    for client in [host.applicant(), node.issuer_client()] {
+    for client in [host.issuer_client(), node.issuer_client()] {
         let check = |chain: &[_]| client.check_issuer(chain, unix_time(wall_now()));
 
         check(&server_chain(&fixture)).unwrap();
@@ -521,7 +521,7 @@ fn server_chain(fixture: &Fixture) -> Vec<CertificateDer<'static>> {
 }
 
 #[test]
-fn no_member_admits_a_token_or_an_issuers_port_as_a_node() {
+fn no_member_admits_a_token_or_an_issuers_server_certificate_as_a_node() {
     let fixture = Fixture::new();
     let member = fixture.member();
     let token = fixture.token("lb-4");
@@ -571,7 +571,7 @@ mod slow {
     use std::process::{Command, Stdio};
 
     use super::*;
-    use crate::identity::file::killed::{CODE, die_at};
+    use crate::identity::file::killed::{EXIT_CODE, exit_at_step};
 
     /// Loads the fixture from a directory, which a killed process and its parent share.
     fn load_fixture(dir: &Path) -> (Fixture, Token) {
@@ -598,7 +598,7 @@ mod slow {
         let killed_at = std::env::var("TEST_KILLED_AT");
         if let (Some(dir), Ok(step)) = (killed_dir, killed_at) {
             let (fixture, token) = load_fixture(Path::new(&dir));
-            die_at(step.parse().unwrap());
+            exit_at_step(step.parse().unwrap());
             fixture.enrol(0, &token, "host").unwrap();
             return;
         }
@@ -617,7 +617,10 @@ mod slow {
                 .env("TEST_KILLED_DIR", &original.dir)
                 .env("TEST_KILLED_AT", step.to_string());
             let status = child.stdout(Stdio::null()).status().unwrap();
-            assert!(status.success() || status.code() == Some(CODE), "{status}");
+            assert!(
+                status.success() || status.code() == Some(EXIT_CODE),
+                "{status}"
+            );
 
             let (fixture, token) = load_fixture(&original.dir);
             let node = fixture.enrol(0, &token, "host").unwrap();

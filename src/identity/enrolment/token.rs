@@ -43,7 +43,7 @@ const SUFFIX_BYTES: usize = 10;
 /// The maximum number of uses of a group token. An issuer counts them in one directory at each
 /// enrolment.
 const USES_MAX: u32 = 100_000;
-const COPY_AGAIN: &str = "copy the whole line that phalanx token printed, and nothing else";
+const COPY_AGAIN_REMEDY: &str = "copy the whole line that phalanx token printed, and nothing else";
 
 /// A secret with which a host gets its first certificate from an [`Issuer`](crate::Issuer).
 ///
@@ -386,9 +386,13 @@ impl Token {
     ) -> Result<Self, Error> {
         let key = Key::from_bytes(PrivateKeyDer::Pkcs8(key.into()), "the token's key")?;
         let (info, _) = TokenInfo::parse(&certificate)
-            .map_err(|reason| identity_error("token", reason, COPY_AGAIN))?;
+            .map_err(|reason| identity_error("token", reason, COPY_AGAIN_REMEDY))?;
         if addresses.is_empty() {
-            return Err(identity_error("token", "it names no issuer", COPY_AGAIN));
+            return Err(identity_error(
+                "token",
+                "it names no issuer",
+                COPY_AGAIN_REMEDY,
+            ));
         }
 
         Ok(Self {
@@ -439,7 +443,8 @@ impl Token {
     }
 
     pub(crate) fn decode(payload: &[u8], label: &str) -> Result<Self, Error> {
-        let unreadable = |_| identity_error(label, "its contents cannot be read", COPY_AGAIN);
+        let unreadable =
+            |_| identity_error(label, "its contents cannot be read", COPY_AGAIN_REMEDY);
         let (certificate, key, pins, addresses): (&[u8], &[u8], _, _) =
             rmp_serde::from_slice(payload).map_err(unreadable)?;
 
@@ -498,7 +503,7 @@ impl Token {
 
 /// The encoded part of a token's line. `Err` has the reason and its remedy.
 fn extract_payload(bytes: &[u8]) -> Result<&str, (&'static str, &'static str)> {
-    let damaged = |reason| Err((reason, COPY_AGAIN));
+    let damaged = |reason| Err((reason, COPY_AGAIN_REMEDY));
 
     if bytes.len() as u64 > LEN_MAX {
         return damaged("it is far too long");
@@ -539,7 +544,7 @@ fn extract_payload(bytes: &[u8]) -> Result<&str, (&'static str, &'static str)> {
 
 /// Checks the version and the checksum in the text after a token's prefix, and returns the payload.
 fn verify_fields(text: &str) -> Result<&str, (&'static str, &'static str)> {
-    let damaged = |reason| Err((reason, COPY_AGAIN));
+    let damaged = |reason| Err((reason, COPY_AGAIN_REMEDY));
 
     let (line, trailing) = text.split_once(char::is_whitespace).unwrap_or((text, ""));
     let mut fields = line.splitn(3, '.');

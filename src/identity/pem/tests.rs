@@ -262,7 +262,7 @@ fn an_unreadable_block_is_refused_with_its_line() {
 }
 
 #[test]
-fn each_wrong_file_is_refused_by_name() {
+fn the_error_for_a_wrong_file_says_what_it_contains() {
     let certificate = encode("CERTIFICATE", b"abc");
     let key = encode("PRIVATE KEY", b"abc");
     let base64: String = pem_block("PRIVATE KEY", 1)

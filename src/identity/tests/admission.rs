@@ -23,7 +23,7 @@ fn serial_numbers_and_keys_are_never_used_twice() {
     let a = authority.issue(&id("a")).unwrap();
     let b = authority.issue(&id("a")).unwrap();
 
-    assert_ne!(a.own.serial, b.own.serial);
+    assert_ne!(a.certificate.serial, b.certificate.serial);
     assert_ne!(a.key().secret_der(), b.key().secret_der());
 }
 
@@ -41,7 +41,7 @@ fn a_peer_without_a_certificate_is_refused() {
 }
 
 #[test]
-fn expired_and_not_yet_valid_certificates_are_refused_with_both_clocks() {
+fn expired_and_not_yet_valid_certificates_are_refused_with_their_validity_and_the_time() {
     let authority = authority();
     let now = clock::wall_now();
     let local = trust(&authority.issue(&id("a")).unwrap());
@@ -133,7 +133,7 @@ fn a_self_signed_certificate_is_refused() {
 }
 
 #[test]
-fn another_cluster_is_refused_by_both_names() {
+fn another_cluster_is_refused_with_both_cluster_names_in_the_reason() {
     let ca = TestCa::new("one");
 
     for other in ["core", "edge2", "edg", "edge.", "e"] {
@@ -291,7 +291,7 @@ fn a_certificate_serves_only_the_purposes_it_names() {
 }
 
 #[test]
-fn an_authoritys_certificate_is_refused_as_a_nodes() {
+fn a_ca_certificate_is_refused_as_a_leaf() {
     let ca = TestCa::new("one");
     let leaf = ca.leaf(|leaf| leaf.is_ca = IsCa::Ca(BasicConstraints::Unconstrained));
 
@@ -408,7 +408,7 @@ fn weak_keys_and_signatures_are_refused_and_named() {
 }
 
 #[test]
-fn a_chain_of_any_length_is_bounded() {
+fn a_chain_that_is_too_long_is_refused() {
     let ca = TestCa::new("one");
     let leaf = ca.leaf(|_| {});
 

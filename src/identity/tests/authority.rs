@@ -184,7 +184,7 @@ fn no_certificate_outlives_its_authority_however_it_is_made() {
 }
 
 #[test]
-fn a_renewal_ends_later_than_what_it_replaces() {
+fn a_renewal_expires_later_than_its_predecessor() {
     let authority = authority();
     let request = SigningRequest::generate(&id("a")).unwrap().csr_pem();
     let mut end = authority.issue(&id("a")).unwrap().not_after();

@@ -58,7 +58,7 @@ fn with_surplus(chain: &[u8], length: u16) -> Vec<u8> {
 
 #[test]
 #[cfg(feature = "aws-lc-rs")] // ring makes no RSA keys
-fn a_claim_is_signed_as_tls_1_3_signs() {
+fn a_claim_is_accepted_only_with_a_signature_scheme_of_tls_1_3() {
     use rustls::SignatureScheme;
 
     let ca = TestCa::new("one");
@@ -121,7 +121,7 @@ fn a_shared_certificate_signs_for_any_node_only_where_that_is_enabled() {
 }
 
 #[test]
-fn a_claim_of_another_zone_than_the_certificate_pins_is_refused() {
+fn a_claim_outside_the_pinned_zone_is_refused() {
     let authority = authority();
     let local = trust(&authority.issue(&id("b")).unwrap());
     authority.pin_zone(&id("a"), Some("fra")).unwrap();
@@ -204,7 +204,7 @@ fn no_bytes_make_parsing_or_validation_panic() {
 
 #[test]
 #[cfg(feature = "aws-lc-rs")]
-fn the_first_group_offered_is_the_post_quantum_one() {
+fn the_post_quantum_key_exchange_group_is_offered_first() {
     assert_eq!(
         provider().kx_groups[0].name(),
         rustls::NamedGroup::X25519MLKEM768

@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn an_identity_written_is_the_identity_read() {
+fn an_identity_is_unchanged_by_writing_and_reading_it() {
     let authority = authority();
     let revoked = authority.issue(&id("gone")).unwrap();
     authority.revoke(&revoked).unwrap();
@@ -276,7 +276,7 @@ fn credentials_are_replaced_only_by_a_usable_identity_of_the_same_node() {
 
     let credentials = handle.get();
     assert_eq!(
-        credentials.certified.cert,
+        credentials.certified_key.cert,
         renewed.chain(),
         "clones share the credentials"
     );

@@ -15,7 +15,7 @@ fn rights(trust: &Trust, node: &str, chain: &[CertificateDer<'_>]) -> Option<Sig
     trust.signer_rights(&id(node), &signer::encode_chain(chain))
 }
 
-fn with_unit(unit: impl Into<DnValue>) -> impl FnOnce(&mut CertificateParams) {
+fn with_organisational_unit(unit: impl Into<DnValue>) -> impl FnOnce(&mut CertificateParams) {
     |params| {
         let subject = &mut params.distinguished_name;
         subject.push(DnType::OrganizationalUnitName, unit);
@@ -29,7 +29,7 @@ fn expired_validity() -> Validity {
 /// The parameters of an intermediate, whose serial number is its name.
 fn intermediate_params(name: &str, unit: &str) -> CertificateParams {
     let mut params = ca_params(name);
-    with_unit(unit)(&mut params);
+    with_organisational_unit(unit)(&mut params);
     params.serial_number = Some(name.as_bytes().to_vec().into());
     params
 }
@@ -52,7 +52,7 @@ fn list_revoking(ca: &TestCa, serial: &str) -> String {
 }
 
 #[test]
-fn only_an_exact_unit_grants_whatever_its_type_of_string() {
+fn only_an_exact_organisational_unit_gives_a_grant_in_any_string_type() {
     let root = TestCa::new("root");
 
     for unit in [
@@ -62,7 +62,7 @@ fn only_an_exact_unit_grants_whatever_its_type_of_string() {
         DnValue::BmpString(OPERATOR.try_into().unwrap()),
         DnValue::UniversalString(OPERATOR.try_into().unwrap()),
     ] {
-        let node = root.identity(with_unit(unit.clone()));
+        let node = root.identity(with_organisational_unit(unit.clone()));
         assert!(node.grants().is_operator(), "{unit:?}");
     }
 
@@ -73,7 +73,12 @@ fn only_an_exact_unit_grants_whatever_its_type_of_string() {
         "phalanx:admin",
         "phalanx:writes:a,operator",
     ] {
-        assert!(root.identity(with_unit(unit)).grants().is_empty(), "{unit}");
+        assert!(
+            root.identity(with_organisational_unit(unit))
+                .grants()
+                .is_empty(),
+            "{unit}"
+        );
     }
 
     let node = root.identity(|leaf| leaf.distinguished_name.push(DnType::CommonName, OPERATOR));
@@ -95,7 +100,7 @@ fn every_intermediate_limits_the_grants_and_the_node_warns_of_a_lost_one() {
     ] {
         let upper = root.certify(intermediate_params("upper", upper), new_key());
         let lower = upper.certify(intermediate_params("lower", lower), new_key());
-        let (leaf, key) = lower.leaf_and_key(with_unit(leaf));
+        let (leaf, key) = lower.leaf_and_key(with_organisational_unit(leaf));
         let chain = [leaf, lower.der(), upper.der()];
 
         // An intermediate that acts as a root limits them too.
@@ -111,7 +116,7 @@ fn every_intermediate_limits_the_grants_and_the_node_warns_of_a_lost_one() {
 }
 
 #[test]
-fn several_paths_grant_the_same_in_any_order_and_an_ungranted_one_hides_no_revocation() {
+fn chain_order_does_not_affect_grants_and_a_path_without_grants_hides_no_revocation() {
     let root = TestCa::new("root");
     let mut granted_params = intermediate_params("granted", OPERATOR);
     granted_params.not_before = date_time_ymd(2020, 1, 1);
@@ -122,7 +127,7 @@ fn several_paths_grant_the_same_in_any_order_and_an_ungranted_one_hides_no_revoc
     let lower = granted.certify(intermediate_params("lower", OPERATOR), new_key());
     let lower_key = copy_key(lower.issuer.key());
     let cross_signed = plain.certify(intermediate_params("lower", OPERATOR), lower_key);
-    let leaf = lower.leaf(with_unit(OPERATOR));
+    let leaf = lower.leaf(with_organisational_unit(OPERATOR));
     let mut chain = [
         leaf,
         cross_signed.der(),
@@ -149,7 +154,7 @@ fn several_paths_grant_the_same_in_any_order_and_an_ungranted_one_hides_no_revoc
 #[test]
 fn a_foreign_chain_another_node_and_a_shared_certificate_have_no_rights() {
     let root = TestCa::new("root");
-    let operator = root.identity(with_unit(OPERATOR));
+    let operator = root.identity(with_organisational_unit(OPERATOR));
     let local = Trust::new(&root.identity(|_| {}), SHARED_POLICY).unwrap();
 
     assert!(rights(&local, "b", operator.chain()).is_none());
@@ -162,7 +167,7 @@ fn a_foreign_chain_another_node_and_a_shared_certificate_have_no_rights() {
     };
     let shared = root.identity(|params| {
         params.subject_alt_names = vec![uri(&name.to_string())];
-        with_unit(OPERATOR)(params);
+        with_organisational_unit(OPERATOR)(params);
     });
     assert!(rights(&local, "a", shared.chain()).is_none());
     assert!(shared.grants().is_empty());
@@ -224,7 +229,7 @@ fn renewals_and_a_rotation_keep_grants_and_a_revocation_ends_them() {
 fn a_signing_request_cannot_obtain_a_grant() {
     let authority = authority();
     let mut params = CertificateParams::default();
-    with_unit(OPERATOR)(&mut params);
+    with_organisational_unit(OPERATOR)(&mut params);
     let request = params.serialize_request(&new_key()).unwrap();
     let request = request.pem().unwrap();
 

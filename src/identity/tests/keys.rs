@@ -82,7 +82,7 @@ fn identity_with_device(behaviour: Behaviour) -> (Authority, Identity, Arc<MockD
 }
 
 #[test]
-fn a_node_whose_device_signs_is_accepted_as_any_other() {
+fn a_node_with_a_signing_device_is_accepted_like_any_other() {
     let (authority, identity, device) = identity_with_device(Behaviour::Signs);
     assert_eq!(identity.node_id(), Some(id("a")));
     assert_eq!(identity.cluster_name(), "edge");

@@ -7,7 +7,7 @@ use std::{
 };
 
 use super::*;
-use crate::identity::file::killed::{CODE, die_at};
+use crate::identity::file::killed::{EXIT_CODE, exit_at_step};
 
 const DIR_VARIABLE: &str = "TEST_KILLED_DIR";
 const STEP_VARIABLE: &str = "TEST_KILLED_AT";
@@ -16,7 +16,7 @@ const STEP_VARIABLE: &str = "TEST_KILLED_AT";
 fn arm_exit_if_child() -> Option<PathBuf> {
     let dir = std::env::var_os(DIR_VARIABLE)?;
     let step = std::env::var(STEP_VARIABLE).unwrap().parse().unwrap();
-    die_at(step);
+    exit_at_step(step);
     Some(dir.into())
 }
 
@@ -31,7 +31,10 @@ fn run_killed_at(test: &str, dir: &Path, step: u32) -> bool {
         .status()
         .unwrap();
 
-    assert!(status.success() || status.code() == Some(CODE), "{status}");
+    assert!(
+        status.success() || status.code() == Some(EXIT_CODE),
+        "{status}"
+    );
     !status.success()
 }
 
@@ -81,7 +84,7 @@ mod slow {
                 assert_usable(&loaded);
                 let is_old = loaded.serial() == old.serial();
                 assert!(is_old || loaded.serial() == next.serial());
-                assert_eq!(loaded.own.name, next.own.name);
+                assert_eq!(loaded.certificate.name, next.certificate.name);
                 is_old_by_step.push(is_old);
 
                 // The next writer completes the change.

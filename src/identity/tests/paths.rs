@@ -42,7 +42,7 @@ fn start_of_year(year: i32) -> SystemTime {
 }
 
 #[test]
-fn no_invented_or_revoked_intermediate_is_learned_from_a_signature() {
+fn no_forged_or_revoked_intermediate_is_learned_from_a_signature() {
     let root = TestCa::new("root");
     let list = revocation::list(&root, &[2]);
     let identity = root.identity_with_lists(&list);
@@ -150,7 +150,7 @@ fn an_intermediate_in_the_ca_file_expires_with_its_root_only_if_that_is_listed_t
 }
 
 #[test]
-fn two_authorities_that_certified_each_other_both_count() {
+fn two_cross_signed_authorities_are_both_trusted() {
     let first_key = new_key();
     let second_key = new_key();
     let first = root_with_key(&first_key, "one", |_| {});
@@ -165,7 +165,7 @@ fn two_authorities_that_certified_each_other_both_count() {
 }
 
 #[test]
-fn an_authority_issues_no_more_than_those_above_it_allow() {
+fn path_length_and_key_usage_limit_what_an_intermediate_may_issue() {
     let mut params = ca_params("r");
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     let root = TestCa::root(params, new_key());

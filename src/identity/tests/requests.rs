@@ -189,7 +189,7 @@ fn a_serial_number_is_accepted_in_several_spellings() {
 }
 
 #[test]
-fn a_fleets_certificates_end_within_the_last_tenth() {
+fn expiries_are_spread_over_the_last_tenth_of_the_lifetime() {
     let authority = authority();
     let expiries: Vec<_> = (0..20)
         .map(|index| id(&format!("n{index}")))
@@ -208,7 +208,7 @@ fn a_fleets_certificates_end_within_the_last_tenth() {
 }
 
 #[test]
-fn the_newest_of_many_issued_within_a_second_is_known() {
+fn a_renewal_uses_the_newest_key_even_among_certificates_of_the_same_second() {
     let authority = authority();
 
     for _ in 0..8 {

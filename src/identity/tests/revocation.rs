@@ -98,7 +98,7 @@ fn intermediate_below(root: &TestCa) -> TestCa {
 }
 
 #[test]
-fn a_list_counts_whichever_authorities_the_ca_file_has() {
+fn the_list_of_an_intermediate_in_the_ca_file_applies_in_any_order() {
     let root = TestCa::new("root");
     let intermediate = intermediate_below(&root);
     let (leaf, key) = root.leaf_and_key(with_serial(1));
@@ -292,7 +292,7 @@ fn a_list_with_an_unsupported_scope_is_refused_with_its_reason() {
 }
 
 #[test]
-fn the_list_of_an_issuer_below_the_root_counts() {
+fn the_list_of_an_intermediate_in_the_nodes_own_chain_applies() {
     let root = TestCa::new("root");
     let intermediate = intermediate_below(&root);
     let (leaf, key) = intermediate.leaf_and_key(with_serial(1));
@@ -385,7 +385,7 @@ fn distribution_point(uri: &str, scope: Option<CrlScope>) -> CrlIssuingDistribut
 }
 
 #[test]
-fn two_keys_of_one_authority_name_each_have_their_list() {
+fn authorities_with_the_same_name_and_different_keys_have_separate_lists() {
     let old = TestCa::new("one");
     let new = TestCa::new("one");
     let (leaf, key) = old.leaf_and_key(with_serial(9));

@@ -25,7 +25,7 @@ fn new_dir(root: &Path, name: &str) -> std::path::PathBuf {
 }
 
 #[test]
-fn old_and_new_admit_one_another_while_both_roots_are_trusted() {
+fn nodes_of_the_old_and_the_new_root_admit_each_other_while_both_are_trusted() {
     let mut authority = authority();
     let old = authority.issue(&id("before")).unwrap();
 
@@ -119,7 +119,7 @@ fn an_old_certificate_that_may_be_in_use_blocks_the_end_of_a_rotation() {
 }
 
 #[test]
-fn a_certificate_seen_under_the_old_root_counts_even_if_it_is_not_on_record() {
+fn a_presented_certificate_of_the_old_root_blocks_a_rotation_even_if_unrecorded() {
     let dir = tempfile::tempdir().unwrap();
     let first = authority();
     let unrecorded = first.issue(&id("u")).unwrap();

@@ -23,7 +23,7 @@ pub(crate) struct EntryWrite {
 }
 
 impl EntryWrite {
-    pub(crate) fn switches_off(&self) -> bool {
+    pub(crate) fn disables(&self) -> bool {
         self.new.is_disabled() && !self.old.is_disabled()
     }
 

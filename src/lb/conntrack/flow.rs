@@ -129,7 +129,7 @@ impl FlowKey {
             packed.push(&address.port().to_be_bytes());
         }
 
-        if usize::from(packed.len) == MIXED_LEN {
+        if usize::from(packed.len) == MIXED_KEY_LEN {
             // The last byte says which of the two addresses is IPv6.
             packed.push(&[self.src.is_ipv6().into()]);
         }
@@ -147,7 +147,7 @@ impl FlowKey {
         let (src_len, dst_len) = match bytes.len() {
             13 => (6, 6),
             37 => (18, 18),
-            len if len == MIXED_LEN + 1 => match rest.last()? {
+            len if len == MIXED_KEY_LEN + 1 => match rest.last()? {
                 0 => (6, 18),
                 1 => (18, 6),
                 _ => return None,
@@ -172,7 +172,7 @@ impl fmt::Display for FlowKey {
 }
 
 /// The length of a key with one address of each family, before the byte that says which is which.
-const MIXED_LEN: usize = 1 + 6 + 18;
+const MIXED_KEY_LEN: usize = 1 + 6 + 18;
 const KEY_LEN_MAX: usize = 1 + 18 + 18;
 
 /// A flow's canonical bytes, which take half the memory of a [`FlowKey`]. Rendezvous ranks use them
@@ -221,7 +221,8 @@ fn parse_address(bytes: &[u8]) -> Option<SocketAddr> {
 }
 
 /// The alphabet of base64url (RFC 4648 §5), which is used without padding.
-const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
+const BASE64URL_DIGITS: &[u8; 64] =
+    b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
 
 fn base64url(bytes: &[u8]) -> String {
     bytes.chunks(3).flat_map(encode_chunk).collect()
@@ -235,7 +236,7 @@ fn encode_chunk(chunk: &[u8]) -> impl Iterator<Item = char> {
 
     (0..=chunk.len()).map(move |index| {
         let value = word >> (18 - 6 * index) & 63;
-        char::from(DIGITS[value as usize])
+        char::from(BASE64URL_DIGITS[value as usize])
     })
 }
 
@@ -244,7 +245,7 @@ fn from_base64url(text: &str) -> Option<Vec<u8>> {
     for chunk in text.as_bytes().chunks(4) {
         let mut word = 0_u32;
         for index in 0..4 {
-            let digit = chunk.get(index).copied().unwrap_or(DIGITS[0]);
+            let digit = chunk.get(index).copied().unwrap_or(BASE64URL_DIGITS[0]);
             word = word << 6 | u32::from(digit_value(digit)?);
         }
 

@@ -134,7 +134,7 @@ impl CounterLogic {
         changes: &mut Changes<CounterView>,
     ) {
         self.windows.add(key, amount, span, now);
-        self.share_new(now, changes);
+        self.share_new_windows(now, changes);
     }
 
     pub(crate) fn withdraw(&mut self, key: &str, changes: &mut Changes<CounterView>) -> bool {
@@ -143,14 +143,14 @@ impl CounterLogic {
         had_part || had_window
     }
 
-    fn share_new(&mut self, now: MonoTime, changes: &mut Changes<CounterView>) {
+    fn share_new_windows(&mut self, now: MonoTime, changes: &mut Changes<CounterView>) {
         for key in self.windows.take_batch() {
-            self.share(key, now, changes);
+            self.share_window(key, now, changes);
         }
     }
 
     /// Shares a window's sum and schedules its next update, or withdraws a window that has emptied.
-    fn share(&mut self, key: Arc<str>, now: MonoTime, changes: &mut Changes<CounterView>) {
+    fn share_window(&mut self, key: Arc<str>, now: MonoTime, changes: &mut Changes<CounterView>) {
         let Some(update) = self.windows.slide(&key, self.observations.own(&key), now) else {
             return;
         };
@@ -179,18 +179,18 @@ impl CounterLogic {
         true
     }
 
-    fn share_due(&mut self, now: MonoTime, changes: &mut Changes<CounterView>) {
+    fn share_due_windows(&mut self, now: MonoTime, changes: &mut Changes<CounterView>) {
         while let Some((deadline, key)) = self.schedule.first()
             && *deadline <= now
         {
             let key = Arc::clone(key);
             self.schedule.pop_first();
-            self.share(key, now, changes);
+            self.share_window(key, now, changes);
         }
 
         let batch_deadline = self.windows.batch_deadline();
         if batch_deadline.is_some_and(|deadline| deadline <= now) {
-            self.share_new(now, changes);
+            self.share_new_windows(now, changes);
         }
     }
 }
@@ -206,7 +206,7 @@ impl TableLogic for CounterLogic {
 
     fn handle(&mut self, input: &FeedInput<'_>, now: MonoTime, changes: &mut Changes<CounterView>) {
         if matches!(input, FeedInput::Timeout) {
-            self.share_due(now, changes);
+            self.share_due_windows(now, changes);
         }
         self.observations.handle(input, now, changes);
     }
@@ -273,7 +273,7 @@ struct Inner {
 
 impl Drop for Inner {
     fn drop(&mut self) {
-        self.table.update(CounterLogic::share_new);
+        self.table.update(CounterLogic::share_new_windows);
         self.table.host.flush_all();
     }
 }

@@ -116,7 +116,7 @@ pub(crate) struct DrainLogic {
     served_targets: BTreeSet<Arc<str>>,
     /// A flag for each draining target, which is set when the application queries that target.
     query_flags: Arc<Views<AtomicBool>>,
-    pub(crate) locals: LocalDrainInputs,
+    pub(crate) local_inputs: LocalDrainInputs,
     /// The drains that this node does not obey, each with the reason.
     hold_reasons: BTreeMap<Arc<str>, String>,
     /// The draining targets whose local load may have changed.
@@ -132,7 +132,7 @@ pub(crate) struct DrainLogic {
     /// `None` unless an earlier process of this node is still running.
     earlier_load: Option<EarlierLoad>,
     /// This process's own progress with the targets whose reports include the load of earlier ones.
-    own_parts: BTreeMap<Arc<str>, Progress>,
+    process_progress: BTreeMap<Arc<str>, Progress>,
     /// The keys of the orders that were removed locally, until the store confirms the removal.
     removed_keys: BTreeSet<String>,
     /// The number of full reads of the store that have begun.
@@ -153,7 +153,7 @@ impl DrainLogic {
             usages: BTreeMap::new(),
             served_targets: BTreeSet::new(),
             query_flags: Arc::default(),
-            locals: LocalDrainInputs::default(),
+            local_inputs: LocalDrainInputs::default(),
             hold_reasons: BTreeMap::new(),
             dirty_targets: BTreeSet::new(),
             are_all_targets_dirty: false,
@@ -161,7 +161,7 @@ impl DrainLogic {
             next_count_at: None,
             next_sweep_at: None,
             earlier_load: None,
-            own_parts: BTreeMap::new(),
+            process_progress: BTreeMap::new(),
             removed_keys: BTreeSet::new(),
             read_generation: 0,
             unreadable: UnreadableValues::default(),

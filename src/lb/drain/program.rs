@@ -52,7 +52,7 @@ fn store_if_changed(flag: &AtomicBool, value: bool) {
 /// The load of the application that embeds the node, as opposed to that of external balancers.
 #[derive(Default)]
 pub(crate) struct ProgramLoad {
-    counts: Views<TargetCounter>,
+    counters: Views<TargetCounter>,
     /// The application counts its requests.
     is_counting: AtomicBool,
     /// The application has queried which targets take requests, so it may use any.
@@ -101,7 +101,7 @@ impl ProgramLoad {
     /// Counts a request. Returns the counter, and whether it was zero.
     pub(in crate::lb) fn open(&self, target: &str) -> (Arc<TargetCounter>, bool) {
         let mut was_idle = false;
-        let counters = &self.counts;
+        let counters = &self.counters;
         let counter = counters.get_or_insert_with(target, TargetCounter::new, |counter| {
             was_idle = counter.open.fetch_add(1, SeqCst) == 0;
             store_if_changed(&counter.was_used, true);
@@ -113,7 +113,7 @@ impl ProgramLoad {
     /// The counter of a listed backend, which stays for as long as the caller keeps it and the
     /// backend is listed.
     pub(in crate::lb) fn counter(&self, target: &str) -> Arc<TargetCounter> {
-        self.counts
+        self.counters
             .get_or_insert_with(target, TargetCounter::new, |counter| {
                 counter.is_removed.store(false, SeqCst);
             })
@@ -121,7 +121,7 @@ impl ProgramLoad {
 
     /// The number of open requests; `None` if the target has no counter.
     pub(in crate::lb) fn open_count(&self, target: &str) -> Option<u64> {
-        self.counts.with_view(target, |counter| {
+        self.counters.with_view(target, |counter| {
             let counter = counter?;
             Some(counter.open.load(SeqCst))
         })
@@ -135,7 +135,7 @@ impl ProgramLoad {
     }
 
     pub(in crate::lb) fn open_counts(&self) -> BTreeMap<String, u64> {
-        self.counts
+        self.counters
             .all()
             .into_iter()
             .map(|(target, counter)| (target, counter.open.load(SeqCst)))
@@ -144,7 +144,7 @@ impl ProgramLoad {
 
     /// Forgets a backend that has left the list, now or with its last request.
     pub(in crate::lb) fn on_unlisted(&self, target: &str) {
-        if let Some(counter) = self.counts.get(target) {
+        if let Some(counter) = self.counters.get(target) {
             counter.is_removed.store(true, SeqCst);
             self.forget_if_removed(&counter);
         }
@@ -155,7 +155,7 @@ impl ProgramLoad {
             return;
         }
 
-        self.counts.remove_if(&counter.target, |counter| {
+        self.counters.remove_if(&counter.target, |counter| {
             counter.is_removed.load(SeqCst) && counter.open.load(SeqCst) == 0
         });
     }
@@ -163,7 +163,7 @@ impl ProgramLoad {
     /// Forgets the counters that no request or pool refers to, and that were not used since the
     /// last call.
     pub(super) fn sweep(&self) {
-        self.counts.retain(|counter| {
+        self.counters.retain(|counter| {
             let was_used = counter.was_used.swap(false, SeqCst);
             was_used || Arc::strong_count(counter) > 1
         });

@@ -7,7 +7,7 @@ use super::own_record::BalancerRecord;
 use crate::lb::external::{BalancerCondition, Unused, UnusedCause};
 use crate::lb::{
     BackendState, BackendView, Hold, HoldCause, live_nodes::has_tables,
-    steering::hold_of_all_drains,
+    steering::drain_hold_for_condition,
 };
 use crate::{
     Cluster, NodeId, NodeInfo, NodeStatus, types::built_in::BuiltIn, util::small_map::SmallMap,
@@ -122,7 +122,7 @@ impl BalancerRecords {
     pub(crate) fn reason_for_ignoring_orders(&self, node: &NodeId) -> Option<String> {
         let record = self.0.get(node)?.last_record.as_ref()?;
         let mut statuses = record.balancers.values();
-        statuses.find_map(|status| hold_of_all_drains(status.condition))
+        statuses.find_map(|status| drain_hold_for_condition(status.condition))
     }
 
     /// The pools in which no backend takes requests at some live node.
@@ -203,7 +203,7 @@ impl BalancerRecords {
     }
 
     /// Whether the balancers' reports replace this node's own verdicts.
-    pub(crate) fn replace_verdicts_of(&self, fleet: &Fleet) -> bool {
+    pub(crate) fn overrides_local_verdicts(&self, fleet: &Fleet) -> bool {
         fleet.has_no_balancer()
             && self.live().all(|member| member.current_record().is_some())
             && self.current().any(|(_, record)| record.has_balancer)

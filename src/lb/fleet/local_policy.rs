@@ -9,7 +9,7 @@ use std::time::Duration;
 use super::{Fleet, Inner, state::FleetState};
 use crate::lb::drain::PROGRAM;
 use crate::lb::network;
-use crate::lb::steering::{BackendCounts, ExcludedBackend, Pools, Steering, SteeringInput};
+use crate::lb::steering::{BackendCounts, BalancerPools, ExcludedBackend, Steering, SteeringInput};
 use crate::lb::{
     Backend, BalancerCondition, BalancerStatus, BalancerView, Evidence, PoolMargin, PoolMember,
 };
@@ -103,7 +103,7 @@ impl Fleet {
 
     /// The listed pools that no balancer of this node has. An application may use any.
     pub(super) fn missing_pools(&self) -> BTreeSet<String> {
-        if self.0.local_rules.is_program {
+        if self.0.local_rules.is_embedded {
             return BTreeSet::new();
         }
 
@@ -169,7 +169,7 @@ impl Fleet {
         self.0.with_steering(|steering| {
             steering
                 .pool_sizes()
-                .map(|(pool, size)| (pool.clone(), (size, steering.in_use(pool).count())))
+                .map(|(pool, size)| (pool.clone(), (size, steering.backends_in_use(pool).count())))
                 .collect()
         })
     }
@@ -180,7 +180,7 @@ impl Fleet {
         self.0.with_steering(|steering| {
             let pools = steering.pool_sizes().map(|(pool, _)| pool);
             pools
-                .filter(|pool| steering.in_use(pool).next().is_none())
+                .filter(|pool| steering.backends_in_use(pool).next().is_none())
                 .cloned()
                 .collect()
         })
@@ -302,7 +302,7 @@ impl Fleet {
 }
 
 impl Inner {
-    pub(super) fn configure(&self, balancer: &str, pools: Pools) {
+    pub(super) fn configure(&self, balancer: &str, pools: BalancerPools) {
         if !self.with_steering(|steering| steering.is_configured(balancer, &pools)) {
             self.step(|state, now| state.steering.configure(balancer, pools, now));
         }

@@ -48,7 +48,7 @@ impl PoolChange {
         let mut change = Self::default();
         for write in writes {
             let EntryWrite { name, old, new, .. } = write;
-            if write.switches_off() {
+            if write.disables() {
                 change.excluded.push((name.clone(), None));
                 continue;
             }
@@ -306,14 +306,14 @@ impl Fleet {
 
                     let row = fleet.row(name);
                     let state = if listing.is_disabled() || row.drain.is_some() {
-                        StateInPool::OrderedOut
+                        StateInPool::ExcludedByOrder
                     } else if row.decision.is_first_check_pending {
                         StateInPool::Idle
                     } else {
                         StateInPool::Working
                     };
 
-                    let is_excluded = state != StateInPool::OrderedOut
+                    let is_excluded = state != StateInPool::ExcludedByOrder
                         && losses.contains(&(pool.into(), name.into()));
                     members.insert(name.into(), (state, is_excluded));
                 }
@@ -377,7 +377,7 @@ impl BalancerRecord {
             }
 
             if excluded != BackendCounts::default() {
-                margins.push(pool_counts.margin(pool, self.floor_of(pool), excluded));
+                margins.push(pool_counts.margin(pool, self.pool_floor(pool), excluded));
             }
         }
 

@@ -281,7 +281,7 @@ impl Fleet {
     /// cannot be read; any error of [`attach`](Self::attach).
     pub fn attach_with(cluster: &Cluster, rules: FleetRules) -> Result<Self, Error> {
         let inner = Arc::new(Inner::attach(cluster, rules)?);
-        inner.answer_queries(cluster)?;
+        inner.register_query_handlers(cluster)?;
 
         let weak_fleet = Arc::downgrade(&inner);
         let driver = cluster.driver();
@@ -299,8 +299,8 @@ impl Fleet {
 
         let fleet = Self(inner);
         #[cfg(feature = "metrics")]
-        if fleet.0.local_rules.is_program {
-            fleet.report_with(cluster);
+        if fleet.0.local_rules.is_embedded {
+            fleet.register_gauges(cluster);
         }
 
         Ok(fleet)
@@ -337,7 +337,7 @@ impl Fleet {
     #[must_use]
     pub fn view(&self, name: impl AsRef<str>) -> BackendView {
         let view = self.peek(name);
-        if self.0.local_rules.is_program {
+        if self.0.local_rules.is_embedded {
             self.0.mark_seen(&view);
         }
 
@@ -424,9 +424,9 @@ impl FleetRules {
         let mut steering = Steering::new(SteeringRules {
             floors: self.min_ready.clone(),
             networks: self.backend_networks.clone(),
-            first_check: self.first_check,
+            first_check_timeout: self.first_check,
             observe: self.observe,
-            is_program: !self.is_agent,
+            is_embedded: !self.is_agent,
             has_no_balancer: self.has_no_balancer,
         });
 
@@ -519,7 +519,7 @@ impl Inner {
     }
 
     fn reports(&self) -> BTreeMap<String, Arc<BalancerView>> {
-        self.with_state(|state| state.drains.locals.balancers.clone())
+        self.with_state(|state| state.drains.local_inputs.balancers.clone())
     }
 
     /// Applies a local input to the state, as one step.
@@ -532,7 +532,7 @@ impl Inner {
     fn update_drain_inputs<R>(&self, change: impl FnOnce(&mut drain::LocalDrainInputs) -> R) -> R {
         self.step(|state, _| {
             state.drains.mark_load_changed(None);
-            change(&mut state.drains.locals)
+            change(&mut state.drains.local_inputs)
         })
     }
 
@@ -567,7 +567,7 @@ impl Inner {
 
     /// Records that the application may steer by the views of all backends.
     fn mark_all_seen(&self) {
-        if self.local_rules.is_program {
+        if self.local_rules.is_embedded {
             self.requests.program.mark_queried();
         }
     }

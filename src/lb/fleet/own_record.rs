@@ -102,7 +102,7 @@ impl Exceptions {
         }
 
         for (name, pool) in &steering.pools {
-            if pool.unlisted != pool.all && pool.unlisted != BackendCounts::default() {
+            if pool.unlisted != pool.total && pool.unlisted != BackendCounts::default() {
                 exceptions.unlisted.insert(name.clone(), pool.unlisted);
             }
         }
@@ -112,7 +112,7 @@ impl Exceptions {
 }
 
 impl BalancerRecord {
-    pub(super) fn floor_of(&self, pool: &str) -> MinReady {
+    pub(super) fn pool_floor(&self, pool: &str) -> MinReady {
         self.pool_floors.get(pool).copied().unwrap_or(self.floor)
     }
 

@@ -29,7 +29,7 @@ pub(super) const FLOOR_CHANNEL: &str = "phalanx.floor";
 pub(super) const SERVERS_CHANNEL: &str = "phalanx.servers";
 /// The time by which the timeout of a whole query exceeds that of its slowest request, for a loaded
 /// machine.
-const BACKSTOP_DELAY: Duration = Duration::from_secs(1);
+const EXTRA_TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum number of a balancer's servers that are sent. The servers are only displayed, a few
 /// hundred at a time.
 const SERVERS_MAX: usize = 2_000;
@@ -71,8 +71,11 @@ fn decode<A: DeserializeOwned>(answer: &[u8]) -> Result<A, Error> {
 
 impl Inner {
     /// Registers the handlers for other nodes' queries.
-    pub(super) fn answer_queries(self: &Arc<Self>, cluster: &Cluster) -> Result<(), Error> {
-        self.answer_load(cluster)?;
+    pub(super) fn register_query_handlers(
+        self: &Arc<Self>,
+        cluster: &Cluster,
+    ) -> Result<(), Error> {
+        self.register_load_handler(cluster)?;
 
         self.register_handler(cluster, MARGINS_CHANNEL, Fleet::answer_legacy_margins)?;
         self.register_handler(cluster, FLOOR_CHANNEL, Fleet::answer_margins)?;
@@ -81,7 +84,7 @@ impl Inner {
         })
     }
 
-    fn answer_load(self: &Arc<Self>, cluster: &Cluster) -> Result<(), Error> {
+    fn register_load_handler(self: &Arc<Self>, cluster: &Cluster) -> Result<(), Error> {
         let fleet = Arc::downgrade(self);
         let handler = Box::new(move |_, _| load_answer(&fleet));
 
@@ -198,7 +201,7 @@ impl Fleet {
     /// names.
     pub(crate) fn own_servers(&self, selectors: &[String]) -> BTreeSet<PoolServer> {
         self.0
-            .with_state(|state| state.drains.locals.servers(selectors))
+            .with_state(|state| state.drains.local_inputs.servers(selectors))
     }
 
     /// Queries some nodes, each with its time limit. The result is empty once the node has stopped.
@@ -232,7 +235,7 @@ impl Fleet {
         };
 
         // Each request has its own timeout, so this one is only a safeguard.
-        let overall_timeout = max_limit.saturating_add(BACKSTOP_DELAY);
+        let overall_timeout = max_limit.saturating_add(EXTRA_TIMEOUT);
         match driver.wait_with_timeout(overall_timeout, all_answers).await {
             Ok(Some(answers)) => answers,
             Ok(None) | Err(_) => BTreeMap::new(),

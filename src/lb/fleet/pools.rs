@@ -44,7 +44,7 @@ impl Fleet {
 
         self.0.begin_counting();
         let backend_set = self.0.create_backend_set(pool);
-        self.keep_resolving();
+        self.ensure_resolver_runs();
         backend_set
     }
 
@@ -93,7 +93,7 @@ impl Fleet {
     }
 
     /// Starts the resolver unless it runs: on the node's runtime, or else on the caller's.
-    pub(in crate::lb) fn keep_resolving(&self) {
+    pub(in crate::lb) fn ensure_resolver_runs(&self) {
         let mut resolver = lock(&self.0.resolver);
         let task = resolver.task.as_ref();
         if task.is_some_and(|task| !task.is_finished()) {
@@ -108,7 +108,7 @@ impl Fleet {
         };
 
         if let Some(runtime) = node_runtime.or_else(|| Handle::try_current().ok()) {
-            let resolving = resolve(Arc::downgrade(&self.0), Names::new(self));
+            let resolving = run_resolver(Arc::downgrade(&self.0), Names::new(self));
             resolver.task = Some(runtime.spawn(boxed(resolving)).abort_handle());
         }
     }
@@ -137,11 +137,11 @@ impl Inner {
                 name: pool.into(),
                 zone,
                 may_be_emptied: fleet.state.steering.has_no_floor(pool),
-                program: Arc::clone(&self.requests.program),
-                reporter: self.reporter(),
+                application_load: Arc::clone(&self.requests.program),
+                reporter: self.end_reporter(),
             }));
 
-            for name in fleet.state.steering.members_of(pool) {
+            for name in fleet.state.steering.backends_in(pool) {
                 let row = fleet.state.row(name);
                 let status = row.status_in_pool(pool, self.local_rules.observe);
                 backend_set.update(name, row.decision.entry.as_ref(), status);
@@ -152,7 +152,7 @@ impl Inner {
         })
     }
 
-    fn reporter(self: &Arc<Self>) -> Arc<EndReporter> {
+    fn end_reporter(self: &Arc<Self>) -> Arc<EndReporter> {
         let fleet = Arc::downgrade(self);
 
         Arc::new(move |counter, request_end| {
@@ -175,12 +175,12 @@ impl Inner {
         };
 
         if !self.requests.backend_sets.all().is_empty() {
-            Fleet(Arc::clone(self)).keep_resolving();
+            Fleet(Arc::clone(self)).ensure_resolver_runs();
         }
     }
 }
 
-async fn resolve(fleet: Weak<Inner>, names: Names) {
+async fn run_resolver(fleet: Weak<Inner>, names: Names) {
     let new_host = match fleet.upgrade() {
         Some(fleet) => fleet.requests.backend_sets.lookup_needed(),
         None => return,
@@ -212,7 +212,7 @@ async fn resolve(fleet: Weak<Inner>, names: Names) {
 fn review_addresses(fleet: &Fleet, names: &Names) -> bool {
     let mut has_hosts = false;
     for backend_set in fleet.0.requests.backend_sets.all() {
-        for name in backend_set.with_host_names() {
+        for name in backend_set.backends_with_host_names() {
             has_hosts = true;
 
             let view = fleet.peek(&name);

@@ -43,7 +43,7 @@ impl PublishedViews {
 
         // After the last order on a balancer's own server, that server is ready, not gone.
         let is_balancer_server =
-            || old.is_some() && !had_address && state.drains.locals.has_target(name);
+            || old.is_some() && !had_address && state.drains.local_inputs.has_target(name);
         let is_known = row.is_known() || is_balancer_server();
         let mut new = is_known.then(|| Arc::new(row.view(name, state.health.evaluator())));
 

@@ -64,7 +64,7 @@ impl Fleet {
     /// The saved state that the node has fallen back on, once the tables have applied it.
     fn fallback(&self, driver: &Driver) -> Option<Fallback> {
         let is_applied =
-            self.0.local_rules.is_program && self.0.with_steering(Steering::has_complete_state);
+            self.0.local_rules.is_embedded && self.0.with_steering(Steering::has_complete_state);
         if is_applied { driver.fallback() } else { None }
     }
 }

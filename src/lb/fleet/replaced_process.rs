@@ -69,7 +69,7 @@ impl Drop for UpgradeState {
     }
 }
 
-fn has_ended(stop_signal: &mpsc::Receiver<()>) -> bool {
+fn must_stop(stop_signal: &mpsc::Receiver<()>) -> bool {
     stop_signal.try_recv() == Err(mpsc::TryRecvError::Disconnected)
 }
 
@@ -155,7 +155,7 @@ fn keep_querying(fleet: &Weak<Inner>, mut sockets: Vec<PathBuf>, stop_signal: &m
             fleet.set_earlier_load(Some(load));
 
             load = query_all(&mut sockets, drained);
-            if has_ended(stop_signal) {
+            if must_stop(stop_signal) {
                 return;
             }
             if sockets.is_empty() {
@@ -299,7 +299,7 @@ impl Inner {
 fn keep_answering(fleet: &Weak<Inner>, listener: &UnixListener, stop_signal: &mpsc::Receiver<()>) {
     loop {
         let accepted = listener.accept();
-        if has_ended(stop_signal) {
+        if must_stop(stop_signal) {
             return;
         }
 

@@ -9,7 +9,7 @@ use crate::lb::limits::rules;
 use crate::{Cluster, NodeId, util::sync::lock};
 
 impl Fleet {
-    pub(super) fn report_with(&self, cluster: &Cluster) {
+    pub(super) fn register_gauges(&self, cluster: &Cluster) {
         let fleet = Arc::downgrade(&self.0);
         let node = cluster.node_id();
         let series = Mutex::new(RecordedSeries::default());

@@ -128,7 +128,7 @@ impl FleetState {
             FeedInput::Synced => self.steering.on_synced(now),
             // An agent leaves its balancers unchanged until it is synced, since their state may be
             // newer than its saved one.
-            FeedInput::Restored if self.steering.rules.is_program => self.steering.on_synced(now),
+            FeedInput::Restored if self.steering.rules.is_embedded => self.steering.on_synced(now),
             FeedInput::Record(change, _) if input.is_for(&[Steering::WAIVERS]) => {
                 if let Some(record) = change.record() {
                     let is_waived = matches!(change, StateChange::Put { .. });
@@ -172,7 +172,7 @@ impl FleetState {
         for name in changed_backends {
             let row = self.current_row(&name, wall_now);
             self.health
-                .set_checked_here(&name, row.decision.is_checked_here);
+                .set_locally_checked(&name, row.decision.is_locally_checked);
             let hold_reason = row.decision.drain_hold.as_deref();
             self.drains.set_hold(&name, hold_reason);
             self.set_row(name, row, &mut effects.backends);
@@ -229,7 +229,7 @@ impl FleetState {
     }
 
     pub(super) fn snapshot(&self) -> FleetSnapshot {
-        let reports = self.drains.locals.balancers.values();
+        let reports = self.drains.local_inputs.balancers.values();
         FleetSnapshot {
             rows: self.rows.clone(),
             reports: reports.cloned().collect(),

@@ -83,7 +83,7 @@ impl Node {
 
         let health = health::HealthLogic::new(HealthRules::default(), id(number), Box::new(drop));
         let mut drains = DrainLogic::new(id(number), DrainRules::default());
-        drains.locals.is_fleet_attached = true;
+        drains.local_inputs.is_fleet_attached = true;
         let state = FleetState::new(id(number), health, CircuitRule::default(), drains, steering);
 
         let fleet = RunningFleet::new(&Driver::new(Config::default()).unwrap(), state);

@@ -15,7 +15,7 @@ impl Inner {
         change: impl FnOnce(&mut BTreeMap<String, Arc<BalancerView>>) -> R,
     ) -> R {
         self.step(|state, now| {
-            let result = change(&mut state.drains.locals.balancers);
+            let result = change(&mut state.drains.local_inputs.balancers);
             state.drains.mark_load_changed(None);
             state.update_unused(now);
             result
@@ -25,7 +25,7 @@ impl Inner {
 
 impl FleetState {
     fn update_unused(&mut self, now: MonoTime) {
-        let reports = self.drains.locals.balancers.values();
+        let reports = self.drains.local_inputs.balancers.values();
         let mut by_backend = BTreeMap::<Arc<str>, Vec<_>>::new();
         for (name, reasons) in reports.flat_map(|view| &view.unused) {
             for Unused { pool, cause, .. } in reasons {

@@ -63,7 +63,7 @@ pub(crate) struct HealthLogic {
     /// Until this time, nodes may still be taking over checks after the last change of the members.
     takeover_until: Option<MonoTime>,
     /// The targets that this node checks even if it is not assigned to them.
-    checked_here: BTreeSet<Arc<str>>,
+    locally_checked: BTreeSet<Arc<str>>,
     newly_assigned: Vec<Arc<str>>,
     sink: AssignmentSink,
     /// For targets whose latest checks contradict this node's report: the new status and its
@@ -82,7 +82,7 @@ impl HealthLogic {
             outdated_targets: BTreeSet::new(),
             outdated_since: MonoTime::ZERO,
             takeover_until: None,
-            checked_here: BTreeSet::new(),
+            locally_checked: BTreeSet::new(),
             newly_assigned: Vec::new(),
             sink,
             pending_statuses: BTreeMap::new(),
@@ -149,13 +149,13 @@ impl HealthLogic {
     }
 
     /// Sets whether this node checks a target even if it is not assigned to it.
-    pub(crate) fn set_checked_here(&mut self, target: &Arc<str>, is_enabled: bool) {
+    pub(crate) fn set_locally_checked(&mut self, target: &Arc<str>, is_enabled: bool) {
         if !is_enabled {
-            self.checked_here.remove(target);
+            self.locally_checked.remove(target);
             return;
         }
 
-        let is_new = self.checked_here.insert(Arc::clone(target));
+        let is_new = self.locally_checked.insert(Arc::clone(target));
         if is_new {
             (self.sink)(vec![Arc::clone(target)]);
         }
@@ -389,7 +389,7 @@ impl HealthLogic {
         now: MonoTime,
     ) -> CheckAssignment {
         let previous_start = waiting_since.take(); // it is set again only if the wait continues
-        if self.checked_here.contains(target) {
+        if self.locally_checked.contains(target) {
             return CheckAssignment::Check;
         }
 
@@ -543,7 +543,7 @@ impl HealthLogic {
     ) {
         let previous = &self.observations.live;
         let is_no_longer_recent = is_local_node_recent(previous) && !is_local_node_recent(&live);
-        let was_absent = local_node_returns(previous) < local_node_returns(&live);
+        let was_absent = local_return_count(previous) < local_return_count(&live);
 
         self.observations.apply_members(live, now, changes);
         if was_absent {
@@ -576,7 +576,7 @@ fn is_local_node_recent(live: &LiveNodes) -> bool {
 }
 
 /// The number of times that this node has returned after an absence.
-fn local_node_returns(live: &LiveNodes) -> u32 {
+fn local_return_count(live: &LiveNodes) -> u32 {
     live.get(&live.local_node)
         .map_or(0, |node| node.return_count)
 }

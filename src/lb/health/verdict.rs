@@ -123,7 +123,7 @@ impl HealthEvaluator {
         if known_opinions.is_empty() {
             return (HealthStatus::Unknown, "nobody has an opinion".into());
         }
-        if names_several_services(&known_opinions) {
+        if covers_several_services(&known_opinions) {
             let reason = "the reports are about different pools or addresses";
             return (HealthStatus::Unknown, reason.into());
         }
@@ -262,7 +262,7 @@ fn explain_vote(opinions: &[&Opinion], failures: usize) -> String {
 }
 
 /// Whether the reports that name a pool differ in their pools or addresses.
-fn names_several_services(opinions: &[&Opinion]) -> bool {
+fn covers_several_services(opinions: &[&Opinion]) -> bool {
     let mut services = opinions.iter().filter_map(|opinion| {
         let pool = opinion.health.pool.as_ref()?;
         Some((pool, opinion.health.address))

@@ -16,9 +16,9 @@ use super::{Charge, Decision, LimitRules, Limits, Rate, rules::NamedRule};
 #[cfg(feature = "metrics")]
 use crate::lb::limit_meter::{CheckOutcome, LimitMeter};
 
-const LIMIT: &str = "x-ratelimit-limit";
-const REMAINING: &str = "x-ratelimit-remaining";
-const RESET: &str = "x-ratelimit-reset";
+const LIMIT_HEADER: &str = "x-ratelimit-limit";
+const REMAINING_HEADER: &str = "x-ratelimit-remaining";
+const RESET_HEADER: &str = "x-ratelimit-reset";
 
 type KeyFn = dyn Fn(&Parts) -> Option<String> + Send + Sync;
 
@@ -46,7 +46,7 @@ type KeyFn = dyn Fn(&Parts) -> Option<String> + Send + Sync;
 #[must_use]
 pub struct LimitLayer {
     limits: Limits,
-    rates: Rates,
+    rates: RateSource,
     key: Arc<KeyFn>,
     wait: Option<Duration>,
     /// Created at the first request, when the application has installed its recorder.
@@ -55,7 +55,7 @@ pub struct LimitLayer {
 }
 
 #[derive(Clone, Debug)]
-enum Rates {
+enum RateSource {
     Fixed(Rate),
     ByRules(LimitRules),
 }
@@ -63,7 +63,7 @@ enum Rates {
 /// A response extension with the remaining requests that a layer has written in the response's
 /// headers.
 #[derive(Clone)]
-struct Reported(u64);
+struct ReportedRemaining(u64);
 
 impl LimitLayer {
     /// Limits each key to `rate`. A request for which `key` returns `None` is not limited.
@@ -72,7 +72,7 @@ impl LimitLayer {
         rate: Rate,
         key: impl Fn(&Parts) -> Option<String> + Send + Sync + 'static,
     ) -> Self {
-        Self::with(limits, Rates::Fixed(rate), Arc::new(key))
+        Self::with(limits, RateSource::Fixed(rate), Arc::new(key))
     }
 
     /// Limits each key by the fleet's [rules](LimitRules::applying), as an agent does, so that
@@ -95,7 +95,7 @@ impl LimitLayer {
         rules: LimitRules,
         key: impl Fn(&Parts) -> Option<String> + Send + Sync + 'static,
     ) -> Self {
-        Self::with(limits, Rates::ByRules(rules), Arc::new(key))
+        Self::with(limits, RateSource::ByRules(rules), Arc::new(key))
     }
 
     /// Sets how long a request may wait for its key's keeper; by default [`Limits::usual_wait`]. A
@@ -107,7 +107,7 @@ impl LimitLayer {
         }
     }
 
-    fn with(limits: Limits, rates: Rates, key: Arc<KeyFn>) -> Self {
+    fn with(limits: Limits, rates: RateSource, key: Arc<KeyFn>) -> Self {
         Self {
             limits,
             rates,
@@ -123,13 +123,13 @@ impl LimitLayer {
     async fn decide(&self, key: String) -> Option<(Rate, Decision)> {
         let wait = self.wait.unwrap_or_else(|| self.limits.usual_wait());
         let rules = match &self.rates {
-            Rates::Fixed(rate) => {
+            RateSource::Fixed(rate) => {
                 let decision = self.limits.check_within(key, *rate, 1, wait).await;
                 #[cfg(feature = "metrics")]
                 self.count([""], &[decision], CheckOutcome::Denied);
                 return Some((*rate, decision));
             }
-            Rates::ByRules(rules) => rules.applying(&key),
+            RateSource::ByRules(rules) => rules.applying(&key),
         };
 
         let enforced = charges(&rules, RuleKind::Enforced, &key);
@@ -326,22 +326,24 @@ fn denial_response<B: Default>(
 /// with no more requests left.
 fn write_limit_headers<B>(response: &mut Response<B>, rate: Rate, remaining: u64, reset: u64) {
     let may_write = match response.extensions().get() {
-        Some(Reported(inner_remaining)) => remaining < *inner_remaining,
+        Some(ReportedRemaining(inner_remaining)) => remaining < *inner_remaining,
         None => !has_limit_header(response.headers()),
     };
     if !may_write {
         return;
     }
 
-    response.extensions_mut().insert(Reported(remaining));
+    response
+        .extensions_mut()
+        .insert(ReportedRemaining(remaining));
     let headers = response.headers_mut();
-    headers.insert(LIMIT, rate.count().into());
-    headers.insert(REMAINING, remaining.into());
-    headers.insert(RESET, reset.into());
+    headers.insert(LIMIT_HEADER, rate.count().into());
+    headers.insert(REMAINING_HEADER, remaining.into());
+    headers.insert(RESET_HEADER, reset.into());
 }
 
 fn has_limit_header(headers: &HeaderMap) -> bool {
-    let names = [LIMIT, REMAINING, RESET];
+    let names = [LIMIT_HEADER, REMAINING_HEADER, RESET_HEADER];
     names.into_iter().any(|name| headers.contains_key(name))
 }
 

@@ -13,8 +13,8 @@ use crate::{
 };
 
 const KEY: &str = "keys";
-const PER_NODE_MAX: usize = 32;
-const LISTED_MAX: usize = 100;
+const KEYS_PER_NODE_MAX: usize = 32;
+const LISTED_KEYS_MAX: usize = 100;
 /// The time between a node's records.
 pub(super) const PUBLISH_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -47,7 +47,7 @@ pub(super) fn publish(driver: &Driver, mut keys: Vec<(u64, Arc<str>, Allowance)>
     keys.cold_sort_by(|a, b| b.cmp(a));
     let keys = keys
         .iter()
-        .take(PER_NODE_MAX)
+        .take(KEYS_PER_NODE_MAX)
         .map(|(denied, key, limit)| (key.to_string(), limit.to_string(), *denied))
         .collect();
 
@@ -72,7 +72,7 @@ pub(super) fn gather(cluster: &Cluster) -> Vec<Limited> {
             return;
         };
 
-        for (key, limit, denied) in report.keys.into_iter().take(PER_NODE_MAX) {
+        for (key, limit, denied) in report.keys.into_iter().take(KEYS_PER_NODE_MAX) {
             let (sum, nodes) = keys.entry((key, limit)).or_default();
             *sum = sum.saturating_add(denied);
             nodes.push(record.source_node.clone());
@@ -91,6 +91,6 @@ pub(super) fn gather(cluster: &Cluster) -> Vec<Limited> {
         })
         .collect();
     keys.cold_sort_by_key(|limited| Reverse(limited.denied));
-    keys.truncate(LISTED_MAX);
+    keys.truncate(LISTED_KEYS_MAX);
     keys
 }

@@ -42,7 +42,7 @@ use std::{fmt, time::Duration};
 
 use tokio::time::timeout;
 
-use self::keeper::store::{PendingDecision, UNDECIDED};
+use self::keeper::store::{NO_ANSWER_DENIAL, PendingDecision};
 use self::keeper::{message::BucketName, placement};
 #[cfg(feature = "tower")]
 pub use self::layer::{LimitLayer, RateLimited};
@@ -497,7 +497,7 @@ impl Limits {
             Some(decision) => decision,
             None if name.limit.mode == LimitMode::Strict && cost > 0 => {
                 state.unanswered.fetch_add(1, Relaxed);
-                UNDECIDED
+                NO_ANSWER_DENIAL
             }
             None => return state.store.decide(key, name, cost, state.clock.seconds()),
         };

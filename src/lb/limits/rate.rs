@@ -8,12 +8,12 @@ use crate::Error;
 use crate::util::display;
 use crate::util::parse::{UNITS, duration};
 
-const SECOND: u64 = 1_000;
-const MINUTE: u64 = 60 * SECOND;
-const HOUR: u64 = 60 * MINUTE;
-const DAY: u64 = 24 * HOUR;
+const SECOND_MS: u64 = 1_000;
+const MINUTE_MS: u64 = 60 * SECOND_MS;
+const HOUR_MS: u64 = 60 * MINUTE_MS;
+const DAY_MS: u64 = 24 * HOUR_MS;
 /// The longest period, and the longest wait that a denial reports.
-pub(super) const PERIOD_MAX: Duration = Duration::from_millis(366 * DAY);
+pub(super) const PERIOD_MAX: Duration = Duration::from_millis(366 * DAY_MS);
 
 /// Whether a limit allows or denies a request when it is in doubt. [`Limits`](super::Limits#bounds)
 /// states the bounds.
@@ -101,22 +101,22 @@ impl Rate {
 
     /// A limit of `count` a second.
     pub const fn per_second(count: u64) -> Self {
-        Self::per(count, SECOND)
+        Self::per(count, SECOND_MS)
     }
 
     /// A limit of `count` a minute.
     pub const fn per_minute(count: u64) -> Self {
-        Self::per(count, MINUTE)
+        Self::per(count, MINUTE_MS)
     }
 
     /// A limit of `count` an hour.
     pub const fn per_hour(count: u64) -> Self {
-        Self::per(count, HOUR)
+        Self::per(count, HOUR_MS)
     }
 
     /// A limit of `count` a day.
     pub const fn per_day(count: u64) -> Self {
-        Self::per(count, DAY)
+        Self::per(count, DAY_MS)
     }
 
     /// Sets the size of the bucket: the largest number of tokens that can be taken together, over

@@ -30,7 +30,7 @@ pub(super) const fn claim_type() -> StateType {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-struct Record {
+struct ClaimRecord {
     /// The node's epoch, so that the claim ends with its process even if the next one has no
     /// `Limits`.
     epoch: u64,
@@ -40,7 +40,7 @@ struct Record {
     candidacy: Option<Candidacy>,
 }
 
-impl Record {
+impl ClaimRecord {
     /// The id of the node's run. A handle that is stopped and started again keeps its node number,
     /// but has a new epoch.
     const fn run(&self) -> RunId {
@@ -62,7 +62,7 @@ pub(super) struct ClaimRegistry {
     claims: MemberClaims,
     nodes: SmallMap<NodeNumber, NodeId>,
     /// This node's epoch, and its record as the store has it; `None` while the node does not run.
-    local: Option<(u64, Option<Record>)>,
+    local: Option<(u64, Option<ClaimRecord>)>,
     candidates: Candidates,
     /// The silent (dead or unreachable) nodes that another node has replaced. They stay replaced if
     /// the fleet shrinks later.
@@ -132,7 +132,7 @@ impl ClaimRegistry {
             return;
         };
 
-        let record = Record {
+        let record = ClaimRecord {
             epoch,
             seat: claim,
             candidacy: Some(candidacy),
@@ -184,7 +184,7 @@ impl ClaimRegistry {
         for (node, member) in members {
             let record = values
                 .get(&node)
-                .and_then(|value| decode::<Record>(value).ok());
+                .and_then(|value| decode::<ClaimRecord>(value).ok());
             let record = record.filter(|record| record.epoch >= member.epoch);
 
             let is_live = match member.status {
@@ -220,7 +220,7 @@ impl ClaimRegistry {
 
     /// Reserves the share of each silent node, until the fleet is again as large as that node last
     /// saw it.
-    fn reserve_silent_shares(&mut self, silent: Vec<(Record, Option<Candidate>)>) {
+    fn reserve_silent_shares(&mut self, silent: Vec<(ClaimRecord, Option<Candidate>)>) {
         let already_replaced = std::mem::take(&mut self.replaced);
         let nodes = self.claims.live.len() + 1;
 

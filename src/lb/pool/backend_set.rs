@@ -73,7 +73,7 @@ impl BackendSets {
         snapshots
             .iter()
             .flat_map(|snapshot| snapshot.subsets[Subset::Ready as usize].slots())
-            .filter(|slot| slot.count.consecutive_errors.is_failing_for(None))
+            .filter(|slot| slot.counter.consecutive_errors.is_failing_for(None))
             .map(|slot| slot.name().to_owned())
             .collect()
     }
@@ -144,7 +144,7 @@ pub(in crate::lb) struct BackendSetParams {
     pub(in crate::lb) zone: Option<String>,
     /// Whether the rules have switched the pool's floor off.
     pub(in crate::lb) may_be_emptied: bool,
-    pub(in crate::lb) program: Arc<ProgramLoad>,
+    pub(in crate::lb) application_load: Arc<ProgramLoad>,
     pub(in crate::lb) reporter: Arc<EndReporter>,
 }
 
@@ -170,7 +170,7 @@ struct SetMember {
     info: BackendInfo,
     slot: Option<Arc<Slot>>,
     /// Shared by all slots of the backend until an order takes it out of the pool.
-    is_ordered_out: watch::Sender<bool>,
+    is_excluded_by_order: watch::Sender<bool>,
     /// The slot's chunk in each of the subsets that contain it.
     chunks: Vec<(Subset, usize)>,
 }
@@ -227,7 +227,7 @@ impl BackendSet {
         }
     }
 
-    pub(super) fn has_working(&self) -> bool {
+    pub(super) fn has_working_backend(&self) -> bool {
         let ready = &self.snapshot.load().subsets[Subset::Ready as usize];
         ready.slots().any(|slot| !slot.is_kept_by_floor)
     }
@@ -241,7 +241,7 @@ impl BackendSet {
         }
     }
 
-    pub(in crate::lb) fn with_host_names(&self) -> Vec<Arc<str>> {
+    pub(in crate::lb) fn backends_with_host_names(&self) -> Vec<Arc<str>> {
         lock(&self.members)
             .iter()
             .filter(|(_, member)| has_host_name(&member.info.entry))
@@ -314,7 +314,7 @@ impl BackendSet {
             self.remove_from(&mut snapshot, old);
         }
 
-        let is_excluded_by_order = info.as_ref().is_none_or(BackendInfo::is_ordered_out);
+        let is_excluded_by_order = info.as_ref().is_none_or(BackendInfo::is_excluded_by_order);
         if let Some(info) = info {
             let member = self.add_to(&mut snapshot, name, info, old.as_ref());
             members.insert(Arc::clone(name), member);
@@ -329,7 +329,7 @@ impl BackendSet {
             slot.close();
         }
         if is_excluded_by_order {
-            old.is_ordered_out.send_replace(true);
+            old.is_excluded_by_order.send_replace(true);
         }
     }
 
@@ -340,9 +340,9 @@ impl BackendSet {
         info: BackendInfo,
         old: Option<&SetMember>,
     ) -> SetMember {
-        let old = old.filter(|old| !old.info.is_ordered_out());
+        let old = old.filter(|old| !old.info.is_excluded_by_order());
         let is_excluded_by_order = old
-            .map(|old| old.is_ordered_out.clone())
+            .map(|old| old.is_excluded_by_order.clone())
             .unwrap_or_default();
 
         *info.counter_in(&mut snapshot.counts) += 1;
@@ -353,7 +353,7 @@ impl BackendSet {
         let mut member = SetMember {
             info,
             slot: None,
-            is_ordered_out: is_excluded_by_order,
+            is_excluded_by_order,
             chunks: Vec::new(),
         };
 
@@ -395,14 +395,14 @@ impl BackendSet {
         old: Option<&SetMember>,
     ) -> Slot {
         let info = &member.info;
-        let counter = self.params.program.counter(name);
+        let counter = self.params.application_load.counter(name);
         let reporter = Arc::clone(&self.params.reporter);
         info.adjust_errors(&counter.consecutive_errors, old.map(|old| &old.info));
 
         let mut slot = Slot::new(Arc::clone(&info.entry), address, counter, reporter);
         slot.is_kept_by_floor = info.status == PickStatus::KeptByFloor;
         slot.pool_successes = Arc::clone(&self.successes);
-        slot.is_ordered_out = member.is_ordered_out.clone();
+        slot.is_excluded_by_order = member.is_excluded_by_order.clone();
 
         #[cfg(feature = "tower")]
         if let Some(old_slot) = old.and_then(|old| old.slot.as_ref()) {
@@ -447,7 +447,7 @@ impl BackendInfo {
         info
     }
 
-    fn is_ordered_out(&self) -> bool {
+    fn is_excluded_by_order(&self) -> bool {
         let is_excluded = matches!(self.status, PickStatus::Drained | PickStatus::Disabled);
         is_excluded || weight_of(&self.entry) == 0
     }
@@ -517,20 +517,20 @@ impl Snapshot {
         // would get no trial.
         if key.is_some() {
             for slot in candidates.slots() {
-                if accept(slot) && slot.count.consecutive_errors.take_trial(1) {
+                if accept(slot) && slot.counter.consecutive_errors.take_trial(1) {
                     return Some(slot);
                 }
             }
         }
 
         let ejected = candidates.choose(key, accept)?;
-        ejected.count.consecutive_errors.clear_trial_delay();
+        ejected.counter.consecutive_errors.clear_trial_delay();
         Some(ejected)
     }
 
     #[inline]
     fn is_ejected(&self, candidates: &WeightedSet, slot: &Slot, key: Option<u64>) -> bool {
-        if !slot.count.consecutive_errors.is_failing() {
+        if !slot.counter.consecutive_errors.is_failing() {
             return false;
         }
 

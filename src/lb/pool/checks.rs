@@ -6,7 +6,7 @@ use tokio::{net::TcpStream, time::timeout};
 
 use super::error_chain::{io_kinds, is_unreachable};
 use crate::driver::core_clock;
-use crate::lb::checks::{BackendCheck, CheckPlan, Probing, run_checks};
+use crate::lb::checks::{BackendCheck, CheckPlan, ProbeFuture, run_checks};
 use crate::lb::{Backend, Fleet, Health, HealthStatus, fleet::Names, steering::pools_of};
 
 /// The numbers of consecutive checks that mark a backend up, and down. The agent has the same
@@ -25,7 +25,7 @@ pub(super) type Probe =
     dyn Fn(SocketAddr) -> Pin<Box<dyn Future<Output = ProbeResult> + Send>> + Send + Sync;
 
 pub(super) async fn run(fleet: Fleet, pool: Arc<str>, interval: Duration, probe: Box<Probe>) {
-    fleet.keep_resolving();
+    fleet.ensure_resolver_runs();
 
     let interval = interval.clamp(INTERVAL_MIN, INTERVAL_MAX);
     let plan = PoolChecks {
@@ -76,7 +76,7 @@ impl CheckPlan for PoolChecks {
         name: &'a str,
         check: &'a BackendCheck,
         address: SocketAddr,
-    ) -> Probing<'a> {
+    ) -> ProbeFuture<'a> {
         Box::pin(async move {
             let result = timeout(self.interval, self.run_probe(address)).await;
             let mut health = result.unwrap_or_else(|_| timed_out_and_unreachable(self.interval));
@@ -98,7 +98,7 @@ impl PoolChecks {
         let mut health = result.health;
 
         // The addresses of an in-memory cluster are not real, so no connection is tried.
-        if result.hides_cause && core_clock::paused_runtime().is_none() {
+        if result.is_cause_unknown && core_clock::paused_runtime().is_none() {
             let connection = TcpStream::connect(address).await;
             health.is_unreachable = connection.is_err_and(|error| is_unreachable(error.kind()));
         }
@@ -111,7 +111,7 @@ pub(super) struct ProbeResult {
     health: Health,
     /// Whether the check has failed with an error that does not show whether it had connected, such
     /// as a string or an `anyhow` error.
-    hides_cause: bool,
+    is_cause_unknown: bool,
 }
 
 impl ProbeResult {
@@ -123,7 +123,7 @@ impl ProbeResult {
         health.is_unreachable = kind.is_some_and(is_unreachable);
         Self {
             health,
-            hides_cause: is_cause_unknown,
+            is_cause_unknown,
         }
     }
 }

@@ -147,7 +147,7 @@ impl Pool {
     /// # Panics
     /// Outside a tokio runtime with timers.
     pub async fn wait_ready(&self, limit: Duration) -> Result<(), Error> {
-        self.fleet.keep_resolving();
+        self.fleet.ensure_resolver_runs();
 
         let ready = async {
             while !self.fleet.is_synced() || self.backend_set.has_pending_lookup() {
@@ -206,7 +206,7 @@ impl Pool {
     /// node's circuits count here; errors that a client can provoke do not.
     #[must_use]
     pub fn has_working(&self) -> bool {
-        self.backend_set.has_working()
+        self.backend_set.has_working_backend()
     }
 
     /// Like [`pick`](Self::pick), but chooses only among the backends for whose name and entry

@@ -18,7 +18,7 @@ pub(super) struct Outliers {
     /// Failing backends from this rank on stay in use; 0 if none does.
     first_retained_rank: AtomicU64,
     /// Whether some backend is not failing.
-    has_working: AtomicBool,
+    has_working_backend: AtomicBool,
     /// The weight of the ejected backends in this node's zone.
     ejected_local_weight: AtomicU64,
     recount_lock: Mutex<()>,
@@ -48,9 +48,9 @@ impl Outliers {
 
         let working_count = candidates
             .slots()
-            .filter(|slot| !slot.count.consecutive_errors.is_failing_for(None))
+            .filter(|slot| !slot.counter.consecutive_errors.is_failing_for(None))
             .count();
-        self.has_working.store(working_count > 0, Relaxed);
+        self.has_working_backend.store(working_count > 0, Relaxed);
 
         let rank = first_retained_rank(candidates, working_count).unwrap_or(0);
         self.first_retained_rank.store(rank, Relaxed);
@@ -63,10 +63,10 @@ impl Outliers {
     }
 
     pub(super) fn is_ejected(&self, slot: &Slot, key: Option<u64>) -> bool {
-        let errors = &slot.count.consecutive_errors;
+        let errors = &slot.counter.consecutive_errors;
         let first_retained_rank = self.first_retained_rank.load(Relaxed);
         let is_within_cap = first_retained_rank == 0 || errors.rank() < first_retained_rank;
-        let is_proven = errors.is_proven_faulty() && self.has_working.load(Relaxed);
+        let is_proven = errors.is_proven_faulty() && self.has_working_backend.load(Relaxed);
 
         errors.is_failing_for(key) && (is_within_cap || is_proven)
     }
@@ -97,7 +97,7 @@ fn first_retained_rank(candidates: &WeightedSet, working_count: usize) -> Option
 fn capped_ranks(candidates: &WeightedSet, working_count: usize) -> impl Iterator<Item = u64> {
     candidates
         .slots()
-        .map(|slot| &slot.count.consecutive_errors)
+        .map(|slot| &slot.counter.consecutive_errors)
         .filter(move |errors| {
             let is_proven = errors.is_proven_faulty() && working_count > 0;
             errors.is_failing_for(None) && errors.rank() > 0 && !is_proven

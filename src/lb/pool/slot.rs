@@ -27,7 +27,7 @@ pub(in crate::lb) type EndReporter = dyn Fn(&TargetCounter, RequestEnd) + Send +
 /// set creates a new one.
 #[repr(C)] // keeps the first two fields, which every pick reads, beside the `Arc`'s count
 pub(super) struct Slot {
-    pub(super) count: Arc<TargetCounter>,
+    pub(super) counter: Arc<TargetCounter>,
     is_open: AtomicBool,
     /// Whether the backend fails its checks, and only the floor keeps it in use.
     pub(super) is_kept_by_floor: bool,
@@ -37,7 +37,7 @@ pub(super) struct Slot {
     pub(super) hash: u64,
     pub(super) upstream: Upstream,
     /// Becomes true when an order takes the backend out of the pool. The channel outlives the slot.
-    pub(super) is_ordered_out: watch::Sender<bool>,
+    pub(super) is_excluded_by_order: watch::Sender<bool>,
     #[cfg(feature = "tower")]
     pub(super) clients: Arc<ClientCache>,
     /// The address as a URI's authority; `None` if it is not a valid one.
@@ -59,19 +59,19 @@ impl Slot {
             upstream: Upstream::new(Arc::clone(&counter.target), address, entry),
             is_kept_by_floor: false,
             pool_successes: Arc::default(),
-            is_ordered_out: watch::Sender::default(),
+            is_excluded_by_order: watch::Sender::default(),
             #[cfg(feature = "tower")]
             clients: Arc::default(),
             #[cfg(feature = "tower")]
             authority: address.to_string().parse().ok(),
-            count: counter,
+            counter,
             is_open: AtomicBool::new(true),
             reporter,
         }
     }
 
     pub(super) fn name(&self) -> &str {
-        &self.count.target
+        &self.counter.target
     }
 
     /// Reuses the clients of the previous slot, unless a field has changed that a client may
@@ -97,7 +97,7 @@ impl Slot {
     /// A drain closes the slot and then reads the count. This method increments the count and then
     /// reads whether the slot is open. So at least one of them sees the other's write.
     pub(super) fn enter(self: &Arc<Self>, key: Option<u64>) -> Option<Picked> {
-        self.count.open.fetch_add(1, SeqCst);
+        self.counter.open.fetch_add(1, SeqCst);
         let picked = Picked {
             slot: Arc::clone(self),
             key: key.and_then(NonZero::new),
@@ -154,7 +154,7 @@ impl Picked {
     /// # }
     /// ```
     pub fn draining(&self) -> impl Future<Output = ()> + Send + use<> {
-        let is_excluded = self.slot.is_ordered_out.clone();
+        let is_excluded = self.slot.is_excluded_by_order.clone();
         async move {
             // The wait cannot fail, since this future owns a sender.
             let _ = is_excluded.subscribe().wait_for(|value| *value).await;
@@ -163,13 +163,13 @@ impl Picked {
 
     /// Reports that the request succeeded.
     pub fn succeeded(&self) {
-        let has_recovered = self.slot.count.consecutive_errors.on_success();
+        let has_recovered = self.slot.counter.consecutive_errors.on_success();
         if has_recovered {
             self.log_recovery();
         }
 
         self.slot.pool_successes.increment();
-        self.slot.count.failures.track_success();
+        self.slot.counter.failures.track_success();
     }
 
     /// Reports that the request ended in an error, such as a 5xx status, a reset or a time-out.
@@ -188,17 +188,17 @@ impl Picked {
     }
 
     pub(super) fn report_error(&self, error: &dyn fmt::Display) {
-        self.count_head_error(self.request_as_origin(), error);
-        self.slot.count.failures.track_success(); // the backend has accepted the connection
+        self.count_head_error(self.request_origin(), error);
+        self.slot.counter.failures.track_success(); // the backend has accepted the connection
     }
 
     pub(super) fn report_unreachable(&self, error: &dyn fmt::Display) {
         self.count_head_error(ErrorOrigin::Backend, error);
         let end = RequestEnd::Unreachable(self.address());
-        (self.slot.reporter)(&self.slot.count, end);
+        (self.slot.reporter)(&self.slot.counter, end);
     }
 
-    pub(super) fn request_as_origin(&self) -> ErrorOrigin {
+    pub(super) fn request_origin(&self) -> ErrorOrigin {
         ErrorOrigin::Request(self.key.map(NonZero::get))
     }
 
@@ -206,13 +206,13 @@ impl Picked {
     /// way.
     pub(super) fn count_head_error(&self, origin: ErrorOrigin, error: &dyn fmt::Display) {
         #[cfg(feature = "tower")]
-        self.slot.count.consecutive_errors.on_failed_head();
+        self.slot.counter.consecutive_errors.on_failed_head();
         self.count_error(origin, error);
     }
 
     /// Counts an error, wherever in the response it was.
     pub(super) fn count_error(&self, origin: ErrorOrigin, error: &dyn fmt::Display) {
-        let errors = &self.slot.count.consecutive_errors;
+        let errors = &self.slot.counter.consecutive_errors;
         if !errors.is_failing() {
             self.slot.pool_successes.reset();
         } else if self.slot.pool_successes.has_enough() {
@@ -251,9 +251,9 @@ impl Picked {
 impl Drop for Picked {
     fn drop(&mut self) {
         let slot = &self.slot;
-        let was_last = slot.count.open.fetch_sub(1, SeqCst) == 1;
+        let was_last = slot.counter.open.fetch_sub(1, SeqCst) == 1;
         if was_last && !slot.is_open.load(SeqCst) {
-            (slot.reporter)(&slot.count, RequestEnd::Last);
+            (slot.reporter)(&slot.counter, RequestEnd::Last);
         }
     }
 }

@@ -19,7 +19,7 @@ const DRAWS_MAX: usize = 4;
 pub(super) struct WeightedSet {
     chunks: Vec<Arc<Chunk>>,
     /// The weight of each chunk and of all before it.
-    sums: Vec<u64>,
+    cumulative_weights: Vec<u64>,
     /// Built by the first choice by key after a change.
     rings: OnceLock<Arc<KeyRings>>,
 }
@@ -29,14 +29,14 @@ struct Chunk {
     slots: Vec<Arc<Slot>>,
     /// The slots' counters. In a large pool each pointer is a cache miss, and this way a counter
     /// need not wait for its slot.
-    counts: Vec<Arc<TargetCounter>>,
+    counters: Vec<Arc<TargetCounter>>,
     /// The weight of each slot and of all before it.
-    sums: Vec<u64>,
+    cumulative_weights: Vec<u64>,
 }
 
 impl Chunk {
     fn total_weight(&self) -> u64 {
-        self.sums.last().copied().unwrap_or(0)
+        self.cumulative_weights.last().copied().unwrap_or(0)
     }
 }
 
@@ -44,14 +44,14 @@ impl Chunk {
 #[derive(Clone, Copy)]
 struct DrawnBackend<'a> {
     slot: &'a Arc<Slot>,
-    count: &'a TargetCounter,
+    counter: &'a TargetCounter,
     start: u64,
     weight: u64,
 }
 
 impl<'a> DrawnBackend<'a> {
     fn open_requests(self) -> u64 {
-        self.count.open.load(Relaxed)
+        self.counter.open.load(Relaxed)
     }
 
     /// Keeps this backend, unless the second works and would have fewer open requests for its
@@ -73,7 +73,7 @@ impl<'a> DrawnBackend<'a> {
         let first_load = (self.open_requests() + 1).saturating_mul(second.weight);
 
         let is_better = is_as_healthy && self.open_requests() > 0 && second_load < first_load;
-        if is_better && !second.count.consecutive_errors.has_errors() {
+        if is_better && !second.counter.consecutive_errors.has_errors() {
             second.slot
         } else {
             self.slot
@@ -83,7 +83,7 @@ impl<'a> DrawnBackend<'a> {
 
 impl WeightedSet {
     pub(super) fn total_weight(&self) -> u64 {
-        self.sums.last().copied().unwrap_or(0)
+        self.cumulative_weights.last().copied().unwrap_or(0)
     }
 
     pub(super) fn slots(&self) -> impl Iterator<Item = &Arc<Slot>> {
@@ -103,7 +103,7 @@ impl WeightedSet {
         }
 
         let requests_per_draw = self.total_weight() / chosen.weight;
-        let errors = &chosen.count.consecutive_errors;
+        let errors = &chosen.counter.consecutive_errors;
         if errors.take_trial(requests_per_draw) {
             return Some(chosen);
         }
@@ -165,14 +165,14 @@ impl WeightedSet {
 
     /// The backend whose range contains `point`, which must be below the total weight.
     fn backend_at(&self, point: u64) -> DrawnBackend<'_> {
-        let (chunk_index, chunk_start) = find_range(&self.sums, point);
+        let (chunk_index, chunk_start) = find_range(&self.cumulative_weights, point);
         let chunk = &self.chunks[chunk_index];
-        let (index, start) = find_range(&chunk.sums, point - chunk_start);
-        let weight = chunk.sums[index] - start;
+        let (index, start) = find_range(&chunk.cumulative_weights, point - chunk_start);
+        let weight = chunk.cumulative_weights[index] - start;
 
         DrawnBackend {
             slot: &chunk.slots[index],
-            count: &chunk.counts[index],
+            counter: &chunk.counters[index],
             start: chunk_start + start,
             weight,
         }
@@ -188,7 +188,7 @@ impl WeightedSet {
         for slot in self.slots() {
             let drawn = DrawnBackend {
                 slot,
-                count: &slot.count,
+                counter: &slot.counter,
                 start,
                 weight: slot.weight,
             };
@@ -238,12 +238,12 @@ impl WeightedSet {
         let mut slots = self.chunks[chunk_index].slots.clone();
         edit(&mut slots);
 
-        let counters = slots.iter().map(|slot| Arc::clone(&slot.count)).collect();
+        let counters = slots.iter().map(|slot| Arc::clone(&slot.counter)).collect();
         let cumulative_weights = running_sums(slots.iter().map(|slot| slot.weight));
         self.chunks[chunk_index] = Arc::new(Chunk {
             slots,
-            counts: counters,
-            sums: cumulative_weights,
+            counters,
+            cumulative_weights,
         });
 
         // An empty chunk in the middle stays, so that the others keep their indexes.
@@ -254,7 +254,7 @@ impl WeightedSet {
         }
 
         let chunk_weights = self.chunks.iter().map(|chunk| chunk.total_weight());
-        self.sums = running_sums(chunk_weights);
+        self.cumulative_weights = running_sums(chunk_weights);
     }
 }
 

@@ -153,7 +153,7 @@ impl FloorRules {
         self.pools.get(pool).copied().or(default_floor)
     }
 
-    pub(super) fn holds_orders(&self) -> bool {
+    pub(super) fn can_hold_orders(&self) -> bool {
         self.orders.is_enabled() || self.pools.values().any(|floor| floor.is_enabled())
     }
 }
@@ -180,14 +180,18 @@ pub(crate) enum StateInPool {
     /// The backend does not work, although no order excludes it.
     Idle,
     /// An order excludes the backend, or the applied orders do not have it in the pool.
-    OrderedOut,
+    ExcludedByOrder,
 }
 
 impl BackendCounts {
     /// Adds a backend with a `delta` of 1, and removes it with -1.
     pub(crate) fn add(&mut self, state: StateInPool, delta: isize) {
         add_if(&mut self.size, state != StateInPool::Backup, delta);
-        add_if(&mut self.allowed, state != StateInPool::OrderedOut, delta);
+        add_if(
+            &mut self.allowed,
+            state != StateInPool::ExcludedByOrder,
+            delta,
+        );
         add_if(&mut self.working, state == StateInPool::Working, delta);
         add_if(&mut self.backups, state == StateInPool::Backup, delta);
     }

@@ -2,12 +2,12 @@
 //! allowed networks, and freezing. It is a state machine without clock or I/O, and changes nothing
 //! that is replicated.
 //!
-//! `input` is the input and `outcome` the result. `member` is one backend, `pool` has the counts,
+//! `input` is the input and `outcome` the result. `backend` is one backend, `pool` has the counts,
 //! `floor` has the rules, and `saved_state` is the state that survives a restart.
 
+mod backend;
 mod floor;
 mod input;
-mod member;
 mod outcome;
 mod pool;
 mod saved_state;
@@ -17,40 +17,40 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::{sync::Arc, time::Duration};
 
-pub(super) use self::member::pools_of;
+pub(super) use self::backend::pools_of;
 #[cfg(all(feature = "control", unix))]
-pub(crate) use self::outcome::hold_of_all_drains;
+pub(crate) use self::outcome::drain_hold_for_condition;
+pub use self::{
+    backend::PoolMember,
+    floor::{Evidence, FloorRules, MinReady},
+    outcome::{Hold, HoldCause, PoolMargin},
+};
+use self::{
+    backend::{Orders, SteeredBackend},
+    floor::{EvidenceCounts, HealthFloor},
+    pool::{PoolCounts, PoolEntry},
+};
 pub(crate) use self::{
     floor::{BackendCounts, StateInPool},
     input::SteeringInput,
     outcome::{ExcludedBackend, SteeringDecision},
     saved_state::SavedSteering,
 };
-pub use self::{
-    floor::{Evidence, FloorRules, MinReady},
-    member::PoolMember,
-    outcome::{Hold, HoldCause, PoolMargin},
-};
-use self::{
-    floor::{EvidenceCounts, HealthFloor},
-    member::{Orders, SteeredBackend},
-    pool::{PoolCounts, PoolEntry},
-};
 use super::{HealthStatus, IpNetwork, live_nodes::MonoTime};
 use crate::{StateType, types::built_in::BuiltIn, util::compact_sort::ColdSort as _};
 
 /// The backends in a balancer's own configuration, by pool and name.
-pub(crate) type Pools = BTreeMap<String, BTreeMap<String, PoolMember>>;
+pub(crate) type BalancerPools = BTreeMap<String, BTreeMap<String, PoolMember>>;
 
 /// The local part of [`FleetRules`](super::FleetRules).
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SteeringRules {
     pub(crate) floors: FloorRules,
     pub(crate) networks: Vec<IpNetwork>,
-    pub(crate) first_check: Option<Duration>,
+    pub(crate) first_check_timeout: Option<Duration>,
     pub(crate) observe: bool,
     /// Whether the node is embedded in an application, and is not the agent.
-    pub(crate) is_program: bool,
+    pub(crate) is_embedded: bool,
     /// Whether the node is an agent without a balancer. Such a node holds no order.
     pub(crate) has_no_balancer: bool,
 }
@@ -62,13 +62,13 @@ const PICKED_POOL_FLOOR: MinReady = MinReady::percent(50);
 #[derive(Default)]
 pub(crate) struct Steering {
     pub(crate) rules: SteeringRules,
-    members: BTreeMap<Arc<str>, Box<SteeredBackend>>,
+    backends: BTreeMap<Arc<str>, Box<SteeredBackend>>,
     pub(in crate::lb) pools: BTreeMap<String, PoolCounts>,
     /// The listed backends that do not work here, or that are also in a pool in which they are not
     /// listed.
     exceptions: BTreeSet<Arc<str>>,
     /// The last report of each balancer.
-    configured: BTreeMap<String, Pools>,
+    configured: BTreeMap<String, BalancerPools>,
     /// The pools that the application picks from.
     picked_pools: BTreeSet<String>,
     /// The pools whose counts have changed since they were last reconciled.
@@ -103,7 +103,7 @@ impl Steering {
 
     /// Whether this node may deviate from the fleet's orders.
     pub(crate) fn may_deviate(&self) -> bool {
-        let holds_orders = self.rules.floors.holds_orders() && !self.rules.has_no_balancer;
+        let holds_orders = self.rules.floors.can_hold_orders() && !self.rules.has_no_balancer;
         self.frozen.is_some() || holds_orders || !self.rules.networks.is_empty()
     }
 
@@ -124,7 +124,7 @@ impl Steering {
 
     pub(crate) fn handle_input(&mut self, name: &Arc<str>, input: SteeringInput, now: MonoTime) {
         let first_check_deadline = self.first_check_deadline(name, &input, now);
-        let backend = self.members.entry(Arc::clone(name)).or_default();
+        let backend = self.backends.entry(Arc::clone(name)).or_default();
         if let Some(deadline) = first_check_deadline {
             self.first_check_deadlines
                 .insert((deadline, Arc::clone(name)));
@@ -135,18 +135,18 @@ impl Steering {
             SteeringInput::Listed(entry, changed_at) => {
                 if let Some(new) = &entry {
                     // A waiver is for a removal, or for a move to other pools.
-                    let old = backend.listed.as_ref();
+                    let old = backend.listed_entry.as_ref();
                     let is_move = old.is_some_and(|old| old.pools().ne(new.pools()));
-                    backend.is_waived &= is_move;
+                    backend.has_floor_waiver &= is_move;
                 } else {
                     backend.first_check_deadline = None;
                 }
 
-                backend.listed = entry;
+                backend.listed_entry = entry;
                 backend.listed_at = Some(changed_at);
-                backend.resolved_outside = None;
+                backend.disallowed_resolved_address = None;
             }
-            SteeringInput::Waived(is_waived) => backend.is_waived = is_waived,
+            SteeringInput::Waived(is_waived) => backend.has_floor_waiver = is_waived,
             SteeringInput::Drain(drain) => backend.drain = drain,
             SteeringInput::Health(health) => backend.health = health,
             SteeringInput::PoolCheck(pool, Some(results)) => {
@@ -154,8 +154,8 @@ impl Steering {
             }
             SteeringInput::PoolCheck(pool, None) => _ = backend.pool_checks.remove(&pool),
             SteeringInput::Circuit(circuit) => backend.circuit = circuit,
-            SteeringInput::Resolved(address) => backend.resolved_outside = address,
-            SteeringInput::Unused(pools) => backend.unused = pools,
+            SteeringInput::Resolved(address) => backend.disallowed_resolved_address = address,
+            SteeringInput::Unused(pools) => backend.unused_pools = pools,
         }
 
         self.recompute(name, now);
@@ -173,10 +173,10 @@ impl Steering {
         let SteeringInput::Listed(Some(entry), _) = input else {
             return None;
         };
-        let timeout = self.rules.first_check?;
+        let timeout = self.rules.first_check_timeout?;
 
         let is_known = self
-            .members
+            .backends
             .get(name)
             .is_some_and(|backend| backend.is_known_to_balancers());
         let is_new = self.has_synced && entry.address.is_some() && !is_known;
@@ -189,7 +189,7 @@ impl Steering {
 
     /// Whether a backend passes the application's check in a pool other than this one.
     pub(crate) fn passes_other_pool(&self, pool: &str, name: &str) -> bool {
-        let Some(backend) = self.members.get(name) else {
+        let Some(backend) = self.backends.get(name) else {
             return false;
         };
 
@@ -198,7 +198,9 @@ impl Steering {
     }
 
     pub(crate) fn is_checked(&self, pool: &str) -> bool {
-        self.pools.get(pool).is_some_and(|pool| pool.verdicts > 0)
+        self.pools
+            .get(pool)
+            .is_some_and(|pool| pool.backends_with_verdict > 0)
     }
 
     #[cfg_attr(
@@ -207,13 +209,13 @@ impl Steering {
     )]
     pub(in crate::lb) fn exceptions(&self) -> impl Iterator<Item = (&Arc<str>, &[PoolEntry])> {
         self.exceptions.iter().filter_map(|name| {
-            let backend = self.members.get(name)?;
+            let backend = self.backends.get(name)?;
             Some((name, &*backend.pool_entries))
         })
     }
 
     /// Replaces the pools of a balancer's own configuration.
-    pub(crate) fn configure(&mut self, balancer: &str, new: Pools, now: MonoTime) {
+    pub(crate) fn configure(&mut self, balancer: &str, new: BalancerPools, now: MonoTime) {
         let old = self.configured.remove(balancer).unwrap_or_default();
         let entries = old
             .iter()
@@ -229,7 +231,7 @@ impl Steering {
 
             let name = Arc::from(name.as_str());
             let key = (pool.clone(), balancer.to_owned());
-            let backend = self.members.entry(Arc::clone(&name)).or_default();
+            let backend = self.backends.entry(Arc::clone(&name)).or_default();
             match state {
                 Some(state) => backend.configured.insert(key, state),
                 None => backend.configured.remove(&key),
@@ -241,7 +243,7 @@ impl Steering {
         self.recompute_many(changed_names.into_iter().collect(), now);
     }
 
-    pub(crate) fn is_configured(&self, balancer: &str, pools: &Pools) -> bool {
+    pub(crate) fn is_configured(&self, balancer: &str, pools: &BalancerPools) -> bool {
         self.configured
             .get(balancer)
             .map_or(pools.is_empty(), |stored| stored == pools)
@@ -259,11 +261,11 @@ impl Steering {
         self.reconcile_pools(now);
     }
 
-    pub(crate) fn members_of(&self, pool: &str) -> impl Iterator<Item = &Arc<str>> {
+    pub(crate) fn backends_in(&self, pool: &str) -> impl Iterator<Item = &Arc<str>> {
         self.pools
             .get(pool)
             .into_iter()
-            .flat_map(|pool| &pool.members)
+            .flat_map(|pool| &pool.backends)
     }
 
     /// Whether the rules let health empty a pool.
@@ -275,7 +277,7 @@ impl Steering {
         match self.rules.floors.for_health(pool) {
             Some(floor) => HealthFloor::Fixed(floor),
             None if self.picked_pools.contains(pool) => HealthFloor::Fixed(PICKED_POOL_FLOOR),
-            None if self.rules.is_program && !pool.is_empty() => HealthFloor::NoWorseThanAlone,
+            None if self.rules.is_embedded && !pool.is_empty() => HealthFloor::NoWorseThanAlone,
             None => HealthFloor::Fixed(MinReady::NONE),
         }
     }
@@ -290,7 +292,7 @@ impl Steering {
         // A node without saved state first puts all entries into their pools, so that the floor
         // applies to their orders.
         if self.follows_orders() && self.may_deviate() && !self.is_restored {
-            for backend in self.members.values_mut() {
+            for backend in self.backends.values_mut() {
                 let desired = backend.desired_orders(&self.rules.networks);
                 backend.applied = desired.without_exclusions(None);
             }
@@ -314,7 +316,7 @@ impl Steering {
 
     fn recompute_everything(&mut self, now: MonoTime) {
         self.dirty_pools.extend(self.pools.keys().cloned());
-        self.recompute_many(self.members.keys().cloned().collect(), now);
+        self.recompute_many(self.backends.keys().cloned().collect(), now);
     }
 
     /// Recounts all of these backends, and then recomputes them, oldest order first.
@@ -324,7 +326,7 @@ impl Steering {
         }
 
         names.cold_sort_by_cached_key(|name| {
-            self.members.get(name).map(|backend| backend.ordered_at())
+            self.backends.get(name).map(|backend| backend.ordered_at())
         });
         for name in &names {
             self.recompute(name, now);
@@ -340,7 +342,7 @@ impl Steering {
     /// Brings one backend up to date with its inputs. Its pools are left to
     /// [`Self::reconcile_pools`].
     fn recompute(&mut self, name: &Arc<str>, now: MonoTime) {
-        let Some(backend) = self.members.get_mut(name) else {
+        let Some(backend) = self.backends.get_mut(name) else {
             return;
         };
 
@@ -361,16 +363,16 @@ impl Steering {
         }
         self.changed.insert(Arc::clone(name));
 
-        if let Some(backend) = self.members.get(name)
+        if let Some(backend) = self.backends.get(name)
             && backend.is_empty()
         {
-            self.members.remove(name);
+            self.backends.remove(name);
         }
     }
 
     /// Applies a backend's orders as far as the floors allow. An applied order is never held again.
     fn apply_orders(&mut self, name: &Arc<str>) {
-        let Some(backend) = self.members.get(name) else {
+        let Some(backend) = self.backends.get(name) else {
             return;
         };
         let desired = backend.desired_orders(&self.rules.networks);
@@ -388,7 +390,7 @@ impl Steering {
         if applied != backend.applied {
             self.revision += 1;
         }
-        if let Some(backend) = self.members.get_mut(name) {
+        if let Some(backend) = self.backends.get_mut(name) {
             backend.held_by = held_by;
             backend.applied = applied;
         }
@@ -419,13 +421,13 @@ impl Steering {
         if is_removal {
             // Even without a floor, the last backend stays while its replacement awaits a check.
             let is_last_working =
-                pool_entry.state == StateInPool::Working && counts.all.working == 0;
+                pool_entry.state == StateInPool::Working && counts.total.working == 0;
             return is_last_working && (floor.is_enabled() || counts.new_backends > 0);
         }
 
         let mut excluded = BackendCounts::default();
         excluded.add(pool_entry.state, 1);
-        let margin = counts.all.margin("", floor, excluded);
+        let margin = counts.total.margin("", floor, excluded);
 
         // One failed check of the last backend must not turn a held order into an outage.
         let is_already_held = backend.held_by.as_deref() == Some(&pool_entry.pool);
@@ -434,7 +436,7 @@ impl Steering {
 
     /// Updates a backend's contribution to the counts of its pools.
     fn recount(&mut self, name: &Arc<str>) {
-        let Some(backend) = self.members.get_mut(name) else {
+        let Some(backend) = self.backends.get_mut(name) else {
             return;
         };
 
@@ -472,7 +474,7 @@ impl Steering {
 
         let has_changed = pool.update_trust(floor, is_frozen, now);
         if has_changed {
-            self.changed.extend(pool.members.iter().cloned());
+            self.changed.extend(pool.backends.iter().cloned());
         }
     }
 
@@ -483,7 +485,7 @@ impl Steering {
             self.apply_held_orders(&name, now);
 
             if let Some(pool) = self.pools.get(&name)
-                && pool.members.is_empty()
+                && pool.backends.is_empty()
             {
                 self.pools.remove(&name);
             }
@@ -560,6 +562,6 @@ impl Steering {
     }
 }
 
-fn configured_state(pools: &Pools, pool: &str, name: &str) -> Option<PoolMember> {
+fn configured_state(pools: &BalancerPools, pool: &str, name: &str) -> Option<PoolMember> {
     pools.get(pool)?.get(name).copied()
 }

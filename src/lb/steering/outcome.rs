@@ -6,7 +6,7 @@ use std::{fmt, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 
-use super::member::{Orders, SteeredBackend};
+use super::backend::{Orders, SteeredBackend};
 use super::{
     Steering,
     floor::{BackendCounts, StateInPool, TrustedSource},
@@ -132,7 +132,7 @@ pub(crate) struct SteeringDecision {
     /// The backend is new and has passed no check, whether or not the floor keeps it in use.
     pub(crate) is_first_check_pending: bool,
     /// This node checks the backend even if it is not assigned to it.
-    pub(crate) is_checked_here: bool,
+    pub(crate) is_locally_checked: bool,
     pub(crate) hold: Option<Hold>,
     /// The reason why this node must not confirm the backend's drain.
     pub(crate) drain_hold: Option<String>,
@@ -144,7 +144,7 @@ const OBSERVING_REASON: &str = "the balancer only observes";
 /// The reason that a balancer in this condition gives for holding any drain; `None` if it may apply
 /// drains.
 #[cfg(all(feature = "control", unix))]
-pub(crate) fn hold_of_all_drains(condition: crate::lb::BalancerCondition) -> Option<String> {
+pub(crate) fn drain_hold_for_condition(condition: crate::lb::BalancerCondition) -> Option<String> {
     use crate::lb::BalancerCondition::{Frozen, Observing};
 
     match condition {
@@ -164,7 +164,7 @@ fn describe_pool(pool: &str) -> String {
 
 impl Steering {
     pub(crate) fn decision(&self, name: &str) -> SteeringDecision {
-        let Some(backend) = self.members.get(name) else {
+        let Some(backend) = self.backends.get(name) else {
             return SteeringDecision::default();
         };
         let desired = backend.desired_orders(&self.rules.networks);
@@ -177,7 +177,7 @@ impl Steering {
         let deciding_pool = retaining_pools.first().or(excluding_pools.first());
         let deciding_pool = deciding_pool.copied().unwrap_or_default();
 
-        let trusted = self.trusted_in(backend, deciding_pool);
+        let trusted = self.trusted_source_in(backend, deciding_pool);
         let health = backend.health_in(deciding_pool);
         let is_new = backend.first_check_deadline.is_some();
         let is_down = trusted.excludes(health.evidence(is_new));
@@ -214,7 +214,7 @@ impl Steering {
             kept_by_floor_in,
             down_in,
             is_first_check_pending: is_new,
-            is_checked_here: is_new || self.is_any_checked_here(&pools),
+            is_locally_checked: is_new || self.is_any_locally_checked(&pools),
             hold,
             drain_hold,
         }
@@ -226,11 +226,11 @@ impl Steering {
         !self.is_frozen() && !self.follows_orders()
     }
 
-    fn is_any_checked_here(&self, pools: &[&str]) -> bool {
+    fn is_any_locally_checked(&self, pools: &[&str]) -> bool {
         pools
             .iter()
             .filter_map(|pool| self.pools.get(*pool))
-            .any(PoolCounts::is_checked_here)
+            .any(PoolCounts::is_locally_checked)
     }
 
     /// The reason why this node must not confirm the backend's drain, if there is one.
@@ -256,16 +256,16 @@ impl Steering {
         }
     }
 
-    fn trusted_in(&self, backend: &SteeredBackend, pool: &str) -> TrustedSource {
+    fn trusted_source_in(&self, backend: &SteeredBackend, pool: &str) -> TrustedSource {
         match self.pools.get(pool) {
-            Some(pool) if !backend.is_checked_by_balancers() => pool.trusted,
+            Some(pool) if !backend.is_checked_by_balancers() => pool.trusted_source,
             _ => TrustedSource::Fleet,
         }
     }
 
     /// Whether the results that count in a pool exclude the backend.
     fn fails_in(&self, backend: &SteeredBackend, pool: &str) -> bool {
-        let trusted = self.trusted_in(backend, pool);
+        let trusted = self.trusted_source_in(backend, pool);
         trusted.excludes(backend.evidence(pool))
     }
 
@@ -296,8 +296,8 @@ impl Steering {
             });
         }
 
-        let disallowed_address = backend.listed_outside(&self.rules.networks);
-        if let Some(address) = disallowed_address.or(backend.resolved_outside) {
+        let disallowed_address = backend.disallowed_listed_address(&self.rules.networks);
+        if let Some(address) = disallowed_address.or(backend.disallowed_resolved_address) {
             return Some(Hold {
                 cause: HoldCause::Address,
                 why: format!("the address {address} is outside backend-networks"),
@@ -322,7 +322,7 @@ impl Steering {
         let mut lost_states = BTreeMap::new();
         for (backends, is_removal) in [(excluded, false), (removed, true)] {
             for (name, only_pool) in backends {
-                let Some(backend) = self.members.get(name.as_str()) else {
+                let Some(backend) = self.backends.get(name.as_str()) else {
                     continue;
                 };
 
@@ -345,23 +345,26 @@ impl Steering {
         let mut margins = Vec::new();
         for (pool, lost_counts) in lost_by_pool {
             let floor = self.rules.floors.for_orders(pool);
-            margins.push(self.pools[pool].all.margin(pool, floor, lost_counts));
+            margins.push(self.pools[pool].total.margin(pool, floor, lost_counts));
         }
         margins
     }
 
     /// The backends that get requests in a pool, including failing ones that the floor keeps in
     /// use.
-    pub(crate) fn in_use<'a>(&'a self, pool: &'a str) -> impl Iterator<Item = &'a Arc<str>> {
-        self.members_of(pool)
-            .filter(move |name| self.is_in_use(&self.members[*name], pool))
+    pub(crate) fn backends_in_use<'a>(
+        &'a self,
+        pool: &'a str,
+    ) -> impl Iterator<Item = &'a Arc<str>> {
+        self.backends_in(pool)
+            .filter(move |name| self.is_in_use(&self.backends[*name], pool))
     }
 
     fn is_in_use(&self, backend: &SteeredBackend, pool: &str) -> bool {
         let is_allowed = backend.pool_entries.iter().any(|pool_entry| {
-            pool_entry.pool == pool && pool_entry.state != StateInPool::OrderedOut
+            pool_entry.pool == pool && pool_entry.state != StateInPool::ExcludedByOrder
         });
-        if !is_allowed || backend.unused.iter().any(|(name, _)| name == pool) {
+        if !is_allowed || backend.unused_pools.iter().any(|(name, _)| name == pool) {
             return false;
         }
 
@@ -382,7 +385,7 @@ impl Steering {
     pub(crate) fn pool_sizes(&self) -> impl Iterator<Item = (&String, usize)> {
         self.pools
             .iter()
-            .map(|(name, pool)| (name, pool.all.size + pool.all.backups))
+            .map(|(name, pool)| (name, pool.total.size + pool.total.backups))
             .filter(|(_, size)| *size > 0)
     }
 }

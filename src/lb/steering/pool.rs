@@ -38,23 +38,23 @@ pub(in crate::lb) struct PoolEntry {
 
 #[derive(Debug, Default)]
 pub(in crate::lb) struct PoolCounts {
-    pub(super) members: BTreeSet<Arc<str>>,
+    pub(super) backends: BTreeSet<Arc<str>>,
     /// The backends with held orders, oldest first.
     pub(super) held_orders: BTreeSet<(SystemTime, Arc<str>)>,
     /// The counts of all desired backends.
-    pub(in crate::lb) all: BackendCounts,
+    pub(in crate::lb) total: BackendCounts,
     /// The counts of the desired backends that only a balancer's own configuration has.
     pub(in crate::lb) unlisted: BackendCounts,
     pub(super) new_backends: usize,
-    pub(super) verdicts: usize,
-    pub(super) trusted: TrustedSource,
+    pub(super) backends_with_verdict: usize,
+    pub(super) trusted_source: TrustedSource,
     evidence: EvidenceCounts,
     pub(super) checks_until: Option<MonoTime>,
 }
 
 impl PoolCounts {
     pub(super) fn add(&mut self, name: &Arc<str>, pool_entry: &PoolEntry) {
-        self.members.insert(Arc::clone(name));
+        self.backends.insert(Arc::clone(name));
         if let Some(since) = pool_entry.held_since {
             self.held_orders.insert((since, Arc::clone(name)));
         }
@@ -62,7 +62,7 @@ impl PoolCounts {
     }
 
     pub(super) fn remove(&mut self, name: &Arc<str>, pool_entry: &PoolEntry) {
-        self.members.remove(name);
+        self.backends.remove(name);
         if let Some(since) = pool_entry.held_since {
             self.held_orders.remove(&(since, Arc::clone(name)));
         }
@@ -71,14 +71,18 @@ impl PoolCounts {
 
     fn update_counts(&mut self, pool_entry: &PoolEntry, delta: isize) {
         if pool_entry.is_desired {
-            self.all.add(pool_entry.state, delta);
+            self.total.add(pool_entry.state, delta);
         }
         if pool_entry.is_desired && !pool_entry.is_listed {
             self.unlisted.add(pool_entry.state, delta);
         }
 
         add_if(&mut self.new_backends, pool_entry.is_new, delta);
-        add_if(&mut self.verdicts, pool_entry.has_verdict, delta);
+        add_if(
+            &mut self.backends_with_verdict,
+            pool_entry.has_verdict,
+            delta,
+        );
         if let Some(evidence) = pool_entry.evidence {
             self.evidence.add(evidence, delta);
         }
@@ -92,21 +96,21 @@ impl PoolCounts {
         is_frozen: bool,
         now: MonoTime,
     ) -> bool {
-        let previous_source = self.trusted;
-        let was_locally_checked = self.is_checked_here();
+        let previous_source = self.trusted_source;
+        let was_locally_checked = self.is_locally_checked();
 
         let evidence = self.evidence;
-        self.trusted = evidence.trusted_source(floor, self.new_backends, is_frozen);
+        self.trusted_source = evidence.trusted_source(floor, self.new_backends, is_frozen);
 
-        if self.trusted == TrustedSource::Fleet && previous_source != TrustedSource::Fleet {
+        if self.trusted_source == TrustedSource::Fleet && previous_source != TrustedSource::Fleet {
             self.checks_until = Some(now + KEEP_CHECKING_TIMEOUT);
         }
         self.checks_until.take_if(|until| *until <= now);
 
-        self.trusted != previous_source || self.is_checked_here() != was_locally_checked
+        self.trusted_source != previous_source || self.is_locally_checked() != was_locally_checked
     }
 
-    pub(super) fn is_checked_here(&self) -> bool {
-        self.trusted != TrustedSource::Fleet || self.checks_until.is_some()
+    pub(super) fn is_locally_checked(&self) -> bool {
+        self.trusted_source != TrustedSource::Fleet || self.checks_until.is_some()
     }
 }

@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 
-use super::{Steering, member::Orders};
+use super::{Steering, backend::Orders};
 use crate::lb::live_nodes::MonoTime;
 use crate::util::compact_sort::CollectMap as _;
 use crate::wire::decoder;
@@ -50,7 +50,7 @@ impl Steering {
         self.revision()?;
 
         let applied_orders = self
-            .members
+            .backends
             .iter()
             .filter(|(_, backend)| backend.applied != Orders::default())
             .map(|(name, backend)| (name.to_string(), backend.applied.clone()))
@@ -73,17 +73,17 @@ impl Steering {
 
         self.is_restored = true;
         for (name, mut applied) in saved.obeyed {
-            let backend = self.members.entry(Arc::from(name)).or_default();
+            let backend = self.backends.entry(Arc::from(name)).or_default();
 
             // The networks may have been narrowed since, so the saved entry is validated like a
             // listed one.
-            backend.listed = applied.entry.take();
+            backend.listed_entry = applied.entry.take();
             applied.entry = backend.desired_orders(&self.rules.networks).entry;
-            backend.listed = None;
+            backend.listed_entry = None;
 
             backend.applied = applied;
         }
 
-        self.recompute_many(self.members.keys().cloned().collect(), now);
+        self.recompute_many(self.backends.keys().cloned().collect(), now);
     }
 }

@@ -40,7 +40,7 @@ fn rules() -> SteeringRules {
     };
     SteeringRules {
         floors,
-        first_check: Some(Duration::from_secs(10)),
+        first_check_timeout: Some(Duration::from_secs(10)),
         ..SteeringRules::default()
     }
 }
@@ -158,7 +158,7 @@ impl Node {
         self.input(name, SteeringInput::Health(UNREACHABLE));
     }
 
-    fn leave_unused(&mut self, name: char, state: StateInPool) {
+    fn mark_unused(&mut self, name: char, state: StateInPool) {
         self.input(name, SteeringInput::Unused(vec![("web".into(), state)]));
     }
 
@@ -178,7 +178,7 @@ impl Node {
     fn pool_sizes(&self) -> BTreeMap<String, (usize, usize)> {
         let mut sizes = BTreeMap::new();
         for (pool, size) in self.steering.pool_sizes() {
-            let in_use = self.steering.in_use(pool).count();
+            let in_use = self.steering.backends_in_use(pool).count();
             sizes.insert(pool.clone(), (size, in_use));
         }
         sizes
@@ -198,7 +198,7 @@ impl Node {
     }
 
     /// Whether an applied order excludes a backend.
-    fn is_ordered_out(&self, name: char) -> bool {
+    fn is_excluded_by_order(&self, name: char) -> bool {
         let decision = self.decision(name);
         decision.is_drained || decision.is_disabled
     }
@@ -211,16 +211,16 @@ fn is_ready(decision: &SteeringDecision) -> bool {
 }
 
 #[test]
-fn beyond_the_floor_a_node_checks_the_pool_and_follows_only_its_own_results() {
+fn below_the_floor_a_node_checks_the_pool_and_follows_only_its_own_results() {
     let mut node = Node::synced(rules(), "abcd");
 
     node.check_all("ab", Unhealthy, Unknown);
     assert_eq!(node.ready(), "cd");
-    assert!(!node.decision('d').is_checked_here);
+    assert!(!node.decision('d').is_locally_checked);
 
     node.check('c', Unhealthy, Unhealthy);
     assert_eq!(node.ready(), "abd");
-    assert!(node.decision('d').is_checked_here);
+    assert!(node.decision('d').is_locally_checked);
     assert_eq!(node.hold_cause('a'), Some(HoldCause::Health));
 
     node.check_all("abd", Unhealthy, Unhealthy);
@@ -232,14 +232,14 @@ fn beyond_the_floor_a_node_checks_the_pool_and_follows_only_its_own_results() {
 
     node.check_all("cd", Healthy, Healthy);
     assert_eq!(node.ready(), "cd");
-    assert!(node.decision('d').is_checked_here);
+    assert!(node.decision('d').is_locally_checked);
 
     node.wait(Duration::from_secs(60));
-    assert!(!node.decision('d').is_checked_here);
+    assert!(!node.decision('d').is_locally_checked);
 }
 
 #[test]
-fn below_the_floor_only_a_backend_without_a_connection_stays_out_while_another_is_left() {
+fn below_the_floor_only_unreachable_backends_are_excluded_unless_all_are() {
     let mut node = Node::synced(rules(), "abc");
 
     node.check_all("ab", Unhealthy, Unhealthy);
@@ -261,7 +261,7 @@ fn a_backend_that_does_not_work_neither_counts_for_the_floor_nor_is_held_by_it()
     let failures: [fn(&mut Node); 4] = [
         |node| node.check('b', Unhealthy, Unknown),
         |node| node.check('b', Healthy, Unhealthy),
-        |node| node.leave_unused('b', StateInPool::Idle),
+        |node| node.mark_unused('b', StateInPool::Idle),
         |node| node.input('b', SteeringInput::Circuit(OPENED_BY_PEER)),
     ];
 
@@ -295,7 +295,7 @@ fn failing_backends_that_the_floor_keeps_do_not_let_an_order_pass() {
 fn a_backup_counts_once_no_other_backend_would_work() {
     let mut node = Node::synced(rules(), "ab");
 
-    node.leave_unused('b', StateInPool::Backup);
+    node.mark_unused('b', StateInPool::Backup);
     assert!(!node.margin("a").crosses_floor);
     assert!(!node.margin("b").crosses_floor);
     assert!(node.margin("ab").crosses_floor);
@@ -509,7 +509,7 @@ fn an_order_is_held_by_any_pool_of_a_balancer() {
 }
 
 #[test]
-fn an_address_outside_the_networks_leaves_the_previous_one() {
+fn an_address_outside_the_networks_does_not_replace_the_previous_one() {
     let rules = SteeringRules {
         networks: vec!["10.0.0.0/8".parse().unwrap()],
         ..rules()
@@ -554,7 +554,7 @@ fn a_new_backend_of_a_checked_pool_waits_for_its_first_good_check() {
 
     node.list_all("bcd", "10.0.0.2:80");
     assert_eq!(node.ready(), "a");
-    assert!(node.decision('b').is_checked_here);
+    assert!(node.decision('b').is_locally_checked);
 
     node.check('b', Healthy, Healthy);
     node.check('c', Unhealthy, Unknown);
@@ -648,7 +648,7 @@ fn assert_floor_holds(node: &Node, models: [BackendModel; 5], was_excluded: [boo
     let mut ready_for_fleet = String::new();
     for (index, name) in NAMES.into_iter().enumerate() {
         let model = models[index];
-        let is_excluded = node.is_ordered_out(name);
+        let is_excluded = node.is_excluded_by_order(name);
 
         allowed += usize::from(!is_excluded);
         working += usize::from(!is_excluded && !model.is_failing);
@@ -684,12 +684,12 @@ proptest! {
     fn no_sequence_of_orders_and_verdicts_crosses_the_floor(
         steps in prop::collection::vec((0..5_usize, 0..7_u8), 0..60),
     ) {
-        let rules = SteeringRules { first_check: None, ..rules() };
+        let rules = SteeringRules { first_check_timeout: None, ..rules() };
         let mut node = Node::synced(rules, "abcde");
         let mut models = [BackendModel::default(); 5];
 
         for (index, action) in steps {
-            let was_excluded = NAMES.map(|name| node.is_ordered_out(name));
+            let was_excluded = NAMES.map(|name| node.is_excluded_by_order(name));
             models[index].perform(action, &mut node, NAMES[index]);
             assert_floor_holds(&node, models, was_excluded);
         }

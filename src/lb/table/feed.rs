@@ -413,7 +413,7 @@ impl Lane {
             self.start_reading(driver, host, false);
         }
 
-        if have_members_changed && !self.is_switched_off(driver) {
+        if have_members_changed && !self.has_disabled_type(driver) {
             // Membership first, so that a returning node is alive before its records are applied.
             self.update_members(driver, host);
         }
@@ -430,7 +430,7 @@ impl Lane {
             ..LaneProgress::default()
         };
 
-        if self.is_switched_off(driver) {
+        if self.has_disabled_type(driver) {
             // Other nodes' records get no more updates, so drop them.
             host.handle(&FeedInput::BeginReading {
                 state_type,
@@ -456,7 +456,7 @@ impl Lane {
         }
     }
 
-    fn is_switched_off(&self, driver: &Driver) -> bool {
+    fn has_disabled_type(&self, driver: &Driver) -> bool {
         self.types
             .iter()
             .any(|state_type| driver.disabling_key(state_type).is_some())
@@ -501,7 +501,7 @@ fn pass_records(driver: &Driver, host: &AnyHost, mut changes: Vec<(StateChange, 
 
     let mut after_unlock = AfterUnlock::default();
     let _no_writes = lock(&host.attached_types);
-    driver.drop_undone_echoes(&mut changes);
+    driver.drop_undone_local_changes(&mut changes);
 
     let mut state = write(&host.state);
     let now = host.link.now();

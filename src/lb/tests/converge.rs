@@ -34,7 +34,7 @@ const KEYS: u8 = 3;
 #[derive(Clone, Copy, Debug)]
 enum Step {
     /// The application calls the table of a node. `action` selects the call and its arguments.
-    Act {
+    Call {
         node: usize,
         action: u8,
         key: u8,
@@ -45,7 +45,7 @@ enum Step {
         to: usize,
         index: usize,
     },
-    Cut(usize),
+    CutOff(usize),
     Heal(usize),
     Restart(usize),
     Advance {
@@ -54,8 +54,8 @@ enum Step {
 }
 
 impl Step {
-    const fn act(node: usize, action: u8, key: u8) -> Self {
-        Self::Act { node, action, key }
+    const fn call(node: usize, action: u8, key: u8) -> Self {
+        Self::Call { node, action, key }
     }
 
     const fn deliver(from: usize, to: usize, index: usize) -> Self {
@@ -65,14 +65,14 @@ impl Step {
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
     let call = (0..NODES, any::<u8>(), 0..KEYS)
-        .prop_map(|(node, action, key)| Step::act(node, action, key));
+        .prop_map(|(node, action, key)| Step::call(node, action, key));
     let deliver = (0..NODES, 0..NODES, any::<usize>())
         .prop_map(|(from, to, index)| Step::deliver(from, to, index));
 
     let step = prop_oneof![
         6 => call,
         8 => deliver,
-        1 => (0..NODES).prop_map(Step::Cut),
+        1 => (0..NODES).prop_map(Step::CutOff),
         1 => (0..NODES).prop_map(Step::Heal),
         1 => (0..NODES).prop_map(Step::Restart),
         1 => (1_u64..5_000).prop_map(|ms| Step::Advance { ms }),
@@ -88,13 +88,13 @@ fn run_steps<H: TableLogic>(
 ) {
     for step in steps {
         match *step {
-            Step::Act { node, action, key } => {
+            Step::Call { node, action, key } => {
                 let now = cluster.now;
                 call_table(&mut cluster.nodes[node], action, key, now);
                 cluster.nodes[node].run_timers(now);
             }
             Step::Deliver { from, to, index } => cluster.deliver(from, to, index),
-            Step::Cut(node) => cluster.cut(node),
+            Step::CutOff(node) => cluster.cut_off(node),
             Step::Heal(node) => cluster.heal(node),
             Step::Restart(node) => cluster.restart(node),
             Step::Advance { ms } => cluster.advance(Duration::from_millis(ms)),
@@ -173,13 +173,13 @@ fn check_circuits_converge(rule: CircuitRule, steps: &[Step]) -> Result<(), Test
     let mut cluster = ModelCluster::new(NODES, move |node| {
         Observations::new(CircuitViewRule(rule), node)
     });
-    run_steps(&mut cluster, steps, act_on_circuit);
+    run_steps(&mut cluster, steps, call_circuit_table);
 
     agreed_view(&cluster, |logic| logic.views().all())?;
     Ok(())
 }
 
-fn act_on_circuit(
+fn call_circuit_table(
     node: &mut ModelNode<Observations<CircuitViewRule>>,
     action: u8,
     key: u8,
@@ -232,7 +232,7 @@ fn check_drains_converge(steps: &[Step]) -> Result<(), TestCaseError> {
     let mut history = OrderHistory::default();
 
     run_steps(&mut cluster, steps, |node, action, key, now| {
-        history.act(node, action, key, now);
+        history.call_drain_table(node, action, key, now);
     });
 
     let views = agreed_view(&cluster, |logic| {
@@ -263,7 +263,13 @@ struct OrderHistory {
 }
 
 impl OrderHistory {
-    fn act(&mut self, node: &mut ModelNode<DrainLogic>, action: u8, key: u8, now: MonoTime) {
+    fn call_drain_table(
+        &mut self,
+        node: &mut ModelNode<DrainLogic>,
+        action: u8,
+        key: u8,
+        now: MonoTime,
+    ) {
         let target = target_name(key);
         let is_done_or_unused = action >= 128;
 
@@ -309,7 +315,7 @@ impl OrderHistory {
 
 fn check_flows_converge(steps: &[Step]) -> Result<(), TestCaseError> {
     let mut cluster = flow_cluster();
-    run_steps(&mut cluster, steps, act_on_flow);
+    run_steps(&mut cluster, steps, call_flow_table);
 
     for key in (0..KEYS).map(flow_key) {
         check_single_owner(&cluster, &key)?;
@@ -325,7 +331,7 @@ fn check_flows_converge(steps: &[Step]) -> Result<(), TestCaseError> {
     Ok(())
 }
 
-fn act_on_flow(node: &mut ModelNode<Flows>, action: u8, key: u8, now: MonoTime) {
+fn call_flow_table(node: &mut ModelNode<Flows>, action: u8, key: u8, now: MonoTime) {
     let table = &mut node.logic;
     let key = flow_key(key);
     let count_packet = |flow: &mut Flow| flow.packets += 1;
@@ -429,10 +435,10 @@ fn flow_for(action: u8) -> Flow {
 #[test]
 fn a_restarted_node_resumes_its_latest_claim_in_any_arrival_order() {
     let steps = [
-        Step::act(1, 192, 0),
+        Step::call(1, 192, 0),
         Step::deliver(1, 0, 0),
-        Step::act(0, 92, 0),
-        Step::act(0, 51, 0),
+        Step::call(0, 92, 0),
+        Step::call(0, 51, 0),
         Step::deliver(0, 4, 1),
         Step::deliver(0, 1, 0),
         Step::Restart(0),
@@ -514,7 +520,7 @@ mod slow {
         cluster.repair();
 
         cluster.detects_isolation = true;
-        cluster.cut_all(dead_nodes);
+        cluster.cut_off_all(dead_nodes);
         cluster.repair();
 
         let mut owners = Vec::new();

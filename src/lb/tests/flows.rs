@@ -9,8 +9,8 @@ use super::{
     TableInputs as _,
     model::{ModelCluster, id},
     support::{
-        alive_nodes, changes, encode, flow_key, flow_table, open_claim, put, put_claim, secs,
-        timeout_until,
+        alive_nodes, changes, encode, flow_key, flow_table, next_timeout_by, open_claim, put,
+        put_claim, secs,
     },
 };
 use crate::{
@@ -53,7 +53,7 @@ fn count_packet(flow: &mut Flow) {
 /// Runs all timers up to `end`, and returns the number of writes.
 fn run_until(table: &mut Flows, end: MonoTime) -> usize {
     let mut write_count = 0;
-    while let Some(now) = timeout_until(table, end) {
+    while let Some(now) = next_timeout_by(table, end) {
         table.handle_timeout(now, &mut changes());
         write_count += table.take_writes(now).len();
     }
@@ -107,7 +107,7 @@ fn a_flow_that_ended_at_its_new_owner_does_not_come_back_through_the_old_one() {
     insert_flow(&mut cluster.nodes[2].logic, 1);
     cluster.repair();
 
-    cluster.cut(2);
+    cluster.cut_off(2);
     cluster.repair();
 
     let now = cluster.now;

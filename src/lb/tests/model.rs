@@ -31,7 +31,7 @@ pub(super) struct ModelWrite {
 }
 
 impl ModelWrite {
-    fn wins(&self, stored: &Self) -> bool {
+    fn wins_against(&self, stored: &Self) -> bool {
         let (_, _, node) = &self.name;
         if node.is_some() {
             return (self.epoch, self.version) > (stored.epoch, stored.version);
@@ -46,7 +46,7 @@ impl ModelWrite {
         (self.version, &self.source, is_tombstone, value)
     }
 
-    fn state(&self) -> SyncableState {
+    fn to_record(&self) -> SyncableState {
         let (state_type, key, _) = self.name.clone();
         let value = self.value.clone().unwrap_or_default();
         let timestamp = std::time::SystemTime::UNIX_EPOCH + Duration::from_secs(self.version);
@@ -101,15 +101,17 @@ impl<H: TableLogic> ModelNode<H> {
     fn merge(&mut self, record: &ModelWrite, now: MonoTime) {
         self.clock = self.clock.max(record.version);
         let stored = self.stored.get(&record.name);
-        if stored.is_some_and(|stored| !record.wins(stored)) {
+        if stored.is_some_and(|stored| !record.wins_against(stored)) {
             return;
         }
 
         let old = self.stored.insert(record.name.clone(), record.clone());
-        let old = old.filter(|old| old.value.is_some()).map(|old| old.state());
+        let old = old
+            .filter(|old| old.value.is_some())
+            .map(|old| old.to_record());
         let change = match (record.value.is_some(), old) {
             (true, old) => StateChange::Put {
-                new: record.state(),
+                new: record.to_record(),
                 old,
             },
             (false, Some(old)) => StateChange::Removed { old },
@@ -185,7 +187,7 @@ impl<H: TableLogic> ModelNode<H> {
     ) -> SyncableState {
         let per_node = state_type.is_per_node();
         let write = self.write(state_type, key.into(), value, per_node, now);
-        write.state()
+        write.to_record()
     }
 }
 
@@ -238,11 +240,11 @@ impl<H: TableLogic> ModelCluster<H> {
     }
 
     /// Cuts a node off, so that the others declare it dead.
-    pub(super) fn cut(&mut self, index: usize) {
-        self.cut_all(&BTreeSet::from([index]));
+    pub(super) fn cut_off(&mut self, index: usize) {
+        self.cut_off_all(&BTreeSet::from([index]));
     }
 
-    pub(super) fn cut_all(&mut self, nodes: &BTreeSet<usize>) {
+    pub(super) fn cut_off_all(&mut self, nodes: &BTreeSet<usize>) {
         self.absent.extend(nodes);
         self.update_members();
     }

@@ -6,7 +6,7 @@ use super::{
     TableInputs as _,
     model::id,
     support::{
-        alive_nodes, changes, flow_key, flow_table, open_claim, put_claim, secs, timeout_until,
+        alive_nodes, changes, flow_key, flow_table, next_timeout_by, open_claim, put_claim, secs,
     },
 };
 use crate::{
@@ -19,9 +19,9 @@ use crate::{
 };
 
 /// The number of flows, which fill more than a few pages.
-const FLOWS: u16 = 5_000;
+const FLOW_COUNT: u16 = 5_000;
 /// The limit for one call: one page of a scan and one of reviews.
-const STEP_MAX: u64 = 512;
+const FLOWS_PER_CALL_MAX: u64 = 512;
 
 /// The arrival of a flow's first claim. `n1` owns the even flows, and `n2` the odd ones.
 fn put_first_claim(number: u16) -> StateChange {
@@ -32,7 +32,7 @@ fn put_first_claim(number: u16) -> StateChange {
 /// A table at `n0` of three nodes, which knows the flows of `n1` and `n2`.
 fn filled_table() -> Flows {
     let mut table = flow_table(ConntrackRules::default());
-    for number in 0..FLOWS {
+    for number in 0..FLOW_COUNT {
         table.receive(&put_first_claim(number));
     }
     table
@@ -55,7 +55,7 @@ fn members(numbers: &[usize]) -> Arc<LiveNodes> {
 /// Runs all timers up to `end`. Returns the maximum number of takeovers or writes in one call.
 fn run_until(table: &mut Flows, end: MonoTime) -> u64 {
     let mut largest_batch = 0;
-    while let Some(now) = timeout_until(table, end) {
+    while let Some(now) = next_timeout_by(table, end) {
         let promoted_before = table.counts.promoted;
         table.handle_timeout(now, &mut changes());
         largest_batch = largest_batch.max(table.counts.promoted - promoted_before);
@@ -69,7 +69,7 @@ fn run_until(table: &mut Flows, end: MonoTime) -> u64 {
 }
 
 fn owners(table: &Flows) -> BTreeSet<NodeId> {
-    (0..FLOWS)
+    (0..FLOW_COUNT)
         .filter_map(|number| table.view(&flow_key(number)))
         .map(|view| view.owner)
         .collect()
@@ -116,7 +116,7 @@ fn the_second_successor_waits_while_the_first_takes_flows_over() {
 /// Passes the table a full read of a store that has only the flows that `is_stored` accepts.
 fn read_store(table: &mut Flows, is_stored: fn(u16) -> bool) {
     table.begin_reading(true, MonoTime::ZERO);
-    for number in (0..FLOWS).filter(|number| is_stored(*number)) {
+    for number in (0..FLOW_COUNT).filter(|number| is_stored(*number)) {
         table.receive_at(&put_first_claim(number), secs(1));
     }
     table.end_reading(secs(1), &mut changes());
@@ -128,7 +128,7 @@ fn claims_missing_from_a_full_read_are_dropped_page_by_page() {
 
     read_store(&mut table, |number| number % 4 != 0);
     assert!(
-        table.len() > usize::from(FLOWS) / 4 * 3,
+        table.len() > usize::from(FLOW_COUNT) / 4 * 3,
         "only one page is dropped"
     );
 
@@ -136,32 +136,32 @@ fn claims_missing_from_a_full_read_are_dropped_page_by_page() {
     read_store(&mut table, |number| number % 5 != 0);
     run_until(&mut table, secs(1));
 
-    let remaining: Vec<_> = (0..FLOWS)
+    let remaining: Vec<_> = (0..FLOW_COUNT)
         .filter(|number| table.view(&flow_key(*number)).is_some())
         .collect();
     assert!(remaining.iter().all(|number| number % 5 != 0));
-    assert_eq!(remaining.len(), usize::from(FLOWS) / 5 * 4);
+    assert_eq!(remaining.len(), usize::from(FLOW_COUNT) / 5 * 4);
 }
 
 #[test]
 fn own_claims_are_rewritten_page_by_page() {
     let mut table = flow_table(ConntrackRules::default());
     table.set_members(alive_nodes(0, 3));
-    for number in 0..FLOWS {
+    for number in 0..FLOW_COUNT {
         let key = flow_key(number);
         table.insert(key, Flow::new(None), MonoTime::ZERO, &mut changes());
     }
 
     table.begin_reading(true, secs(2));
     let mut written_keys = BTreeSet::new();
-    for _ in 0..FLOWS {
+    for _ in 0..FLOW_COUNT {
         table.handle_timeout(secs(2), &mut changes());
         let writes = table.take_writes(secs(2));
-        assert!(writes.len() as u64 <= STEP_MAX);
+        assert!(writes.len() as u64 <= FLOWS_PER_CALL_MAX);
         written_keys.extend(writes.into_iter().map(|write| write.key));
     }
 
-    assert_eq!(written_keys.len(), usize::from(FLOWS));
+    assert_eq!(written_keys.len(), usize::from(FLOW_COUNT));
 }
 
 mod slow {
@@ -178,10 +178,10 @@ mod slow {
         );
 
         let largest_batch = run_until(&mut table, secs(30));
-        assert_eq!(table.counts.promoted, u64::from(FLOWS));
+        assert_eq!(table.counts.promoted, u64::from(FLOW_COUNT));
         assert_eq!(owners(&table), [id(0)].into());
         assert!(
-            (1..=STEP_MAX).contains(&largest_batch),
+            (1..=FLOWS_PER_CALL_MAX).contains(&largest_batch),
             "{largest_batch} flows in one call"
         );
     }
@@ -202,7 +202,7 @@ mod slow {
 
         assert_eq!(
             table.counts.promoted,
-            u64::from(FLOWS) / 2,
+            u64::from(FLOW_COUNT) / 2,
             "only n2's flows"
         );
         assert_eq!(owners(&table), [id(0), id(1)].into());

@@ -135,6 +135,6 @@ pub(super) fn open_claim(generation: u32) -> Claim {
 }
 
 /// The table's next timeout, unless it is after `end`.
-pub(super) fn timeout_until(table: &impl TableLogic, end: MonoTime) -> Option<MonoTime> {
+pub(super) fn next_timeout_by(table: &impl TableLogic, end: MonoTime) -> Option<MonoTime> {
     table.next_timeout().filter(|timeout| *timeout <= end)
 }

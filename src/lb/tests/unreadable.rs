@@ -15,8 +15,8 @@ use super::{
     TableInputs as _,
     model::id,
     support::{
-        alive_nodes, changes, encode, flow_key, flow_table, open_claim, order_key, put, put_claim,
-        secs, timeout_until,
+        alive_nodes, changes, encode, flow_key, flow_table, next_timeout_by, open_claim, order_key,
+        put, put_claim, secs,
     },
 };
 use crate::{
@@ -280,7 +280,7 @@ fn an_unknown_field_is_ignored() {
 /// Runs all timers up to `end`, and returns the last claim that was written under each key.
 fn run_until(table: &mut Flows, end: MonoTime) -> BTreeMap<String, Claim> {
     let mut claims = BTreeMap::new();
-    while let Some(now) = timeout_until(table, end) {
+    while let Some(now) = next_timeout_by(table, end) {
         table.handle_timeout(now, &mut changes());
         for write in table.take_writes(now) {
             let claim = Claim::from_value(&write.value.unwrap()).unwrap();

@@ -31,9 +31,9 @@ const BYTES_PER_BUDGET_UNIT: usize = 1_024;
 #[derive(Default)]
 pub(super) struct QueueProgress {
     /// The batch that an earlier pass has left unfinished.
-    unfinished: Option<PartialBatch>,
+    unfinished_batch: Option<PartialBatch>,
     /// The sequence number at which the current read of the store started.
-    reading_since: Option<u64>,
+    read_start_sequence: Option<u64>,
     /// Whether changes were dropped since that read started, so that another read must follow.
     has_lagged: bool,
     /// Set from a restart until the sync.
@@ -75,7 +75,7 @@ impl MapReader for Replica {
 
     #[cfg(feature = "metrics")]
     fn unreadable(&self) -> usize {
-        self.entries.unreadable_entries()
+        self.entries.count_unreadable()
     }
 }
 
@@ -137,9 +137,9 @@ impl Replica {
     fn apply_queued(&self, driver: &Driver, progress: &mut QueueProgress) -> bool {
         let mut budget = RECORD_BUDGET;
         while budget > 0 {
-            if let Some(batch) = progress.unfinished.take() {
+            if let Some(batch) = progress.unfinished_batch.take() {
                 let weight = batch.record_weight();
-                let applied = self.apply(progress, batch, budget.div_ceil(weight));
+                let applied = self.apply_batch(progress, batch, budget.div_ceil(weight));
                 budget = budget.saturating_sub(applied * weight);
                 continue;
             }
@@ -165,7 +165,7 @@ impl Replica {
     ) {
         match input {
             MapInput::Changes(queued) => {
-                progress.unfinished = Some(PartialBatch {
+                progress.unfinished_batch = Some(PartialBatch {
                     sequence,
                     queued,
                     applied: 0,
@@ -188,24 +188,24 @@ impl Replica {
             MapInput::Barrier(barrier) if progress.has_lagged => {
                 progress.next_barriers.push(barrier);
             }
-            MapInput::Barrier(barrier) if progress.reading_since.is_some() => {
+            MapInput::Barrier(barrier) if progress.read_start_sequence.is_some() => {
                 progress.barriers.push(barrier);
             }
             MapInput::Barrier(_) => {}
         }
 
         // Dropped changes are recovered by reading the store again.
-        if progress.has_lagged && progress.reading_since.is_none() {
+        if progress.has_lagged && progress.read_start_sequence.is_none() {
             progress.has_lagged = false;
             progress.barriers.append(&mut progress.next_barriers);
-            progress.reading_since = Some(self.queue.resume());
+            progress.read_start_sequence = Some(self.queue.resume());
             self.read_page(driver, progress, 0);
         }
     }
 
     /// Drops the rows that a complete read of the store has not confirmed, and ends the read.
     fn on_last_page(&self, progress: &mut QueueProgress) {
-        if let Some(start_sequence) = progress.reading_since {
+        if let Some(start_sequence) = progress.read_start_sequence {
             match &mut progress.previous_run {
                 // An unsynced store does not prove that the previous run's entries were removed.
                 Some(run) => run.end_sequence = start_sequence.max(run.end_sequence),
@@ -224,7 +224,7 @@ impl Replica {
     }
 
     fn end_read(&self, progress: &mut QueueProgress) {
-        progress.reading_since = None;
+        progress.read_start_sequence = None;
         progress.barriers.clear();
         self.is_filled.store(true, SeqCst);
     }
@@ -236,9 +236,9 @@ impl Replica {
             return;
         };
 
-        match progress.reading_since {
+        match progress.read_start_sequence {
             Some(start_sequence) => {
-                progress.reading_since = Some(start_sequence.max(run.end_sequence));
+                progress.read_start_sequence = Some(start_sequence.max(run.end_sequence));
             }
             None => self.entries.drop_rows_below(run.end_sequence),
         }
@@ -246,7 +246,12 @@ impl Replica {
 
     /// Applies up to `max_count` further records of a batch, and returns their number. The rest of
     /// the batch is left in `progress`.
-    fn apply(&self, progress: &mut QueueProgress, batch: PartialBatch, max_count: usize) -> usize {
+    fn apply_batch(
+        &self,
+        progress: &mut QueueProgress,
+        batch: PartialBatch,
+        max_count: usize,
+    ) -> usize {
         let len = batch.queued.batch.records.len();
         let end = len.min(batch.applied + max_count);
         let changes: Vec<_> = (batch.applied..end)
@@ -277,7 +282,7 @@ impl Replica {
         }
 
         if end < len {
-            progress.unfinished = Some(PartialBatch {
+            progress.unfinished_batch = Some(PartialBatch {
                 applied: end,
                 ..batch
             });
@@ -293,7 +298,7 @@ impl Replica {
         let hash = value.map(|value| self.write_hash(version, value));
         let value = value.and_then(|value| self.decode_value(value));
         let expiry = match partial.queued.expiry(index) {
-            Some(expires_at) => Expiry::at(self.link.to_mono_time(expires_at)),
+            Some(expires_at) => Expiry::from_time(self.link.to_mono_time(expires_at)),
             None => Expiry::NEVER,
         };
         let row = MapRow {
@@ -328,7 +333,7 @@ impl Replica {
                 target: "phalanx::map",
                 map = %self.state_type,
                 key,
-                unreadable = self.entries.unreadable_entries(),
+                unreadable = self.entries.count_unreadable(),
                 advice = "look at it with `phalanx get` or `Cluster::states`; give new fields `#[serde(default)]`",
                 "an entry does not decode into the map's type, and counts as absent here"
             );

@@ -17,7 +17,7 @@ use std::sync::{Arc, Mutex, Weak};
 use self::handle::HandleCount;
 pub(super) use self::handle::ReplicaHandle;
 use self::inputs::QueueProgress;
-use self::writes::{LocalWrites, NEVER};
+use self::writes::{LocalWrites, NO_EXPIRY};
 use super::{entries::TypedEntries, feed::FeedLink};
 use crate::driver::{Core, Driver, MapQueue};
 use crate::{Error, NodeId, StateType};
@@ -30,7 +30,7 @@ pub(super) struct Replica {
     entries: Arc<dyn TypedEntries>,
     /// The hasher's key is secret, so that no peer can make two writes share a hash.
     hasher: RandomState,
-    /// The first expiry of a local entry in microseconds, or `NEVER`. Every read loads it.
+    /// The first expiry of a local entry in microseconds, or `NO_EXPIRY`. Every read loads it.
     next_expiry: AtomicU64,
     /// Whether the node's status is `Running`.
     is_running: Arc<AtomicBool>,
@@ -60,7 +60,7 @@ impl Replica {
             local_id: driver.node_id(),
             entries,
             hasher: RandomState::new(),
-            next_expiry: AtomicU64::new(NEVER),
+            next_expiry: AtomicU64::new(NO_EXPIRY),
             is_running: driver.running_flag(),
             is_filled: AtomicBool::new(false),
             handles: Box::default(),
@@ -112,7 +112,7 @@ impl Replica {
 
 /// Refuses a name whose records in the store are all of the other kind.
 pub(super) fn check_kind(core: &Core, state_type: &StateType) -> Result<(), Error> {
-    match core.other_kind(state_type) {
+    match core.type_of_other_kind(state_type) {
         Some(other) => Err(other.wrong_kind_error()),
         None => Ok(()),
     }

@@ -28,7 +28,7 @@ const RENEWAL_BATCH_LEN: usize = 128;
 /// The delay before retrying a renewal that the core has refused.
 const RENEWAL_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The value of `next_expiry` while no local entry expires.
-pub(super) const NEVER: u64 = u64::MAX;
+pub(super) const NO_EXPIRY: u64 = u64::MAX;
 
 #[derive(Default)]
 pub(super) struct LocalWrites {
@@ -65,7 +65,7 @@ impl Replica {
                 lease = Some(lease_ttl(&driver));
             }
             let ttl = options.ttl.or(lease);
-            self.store(&driver, key, value, Options { ttl, ..options })?
+            self.write_record(&driver, key, value, Options { ttl, ..options })?
         } else {
             let write = LocalWrite {
                 value,
@@ -77,7 +77,7 @@ impl Replica {
         };
 
         let expiry = match options.ttl {
-            Some(ttl) => Expiry::at(self.link.now().saturating_add(ttl)),
+            Some(ttl) => Expiry::from_time(self.link.now().saturating_add(ttl)),
             None => Expiry::NEVER,
         };
         let row = MapRow {
@@ -94,7 +94,7 @@ impl Replica {
             row,
         });
 
-        local_writes.renewals.clear(key);
+        local_writes.renewals.remove(key);
         if let Some(lease) = lease {
             let renew_at = self.link.now() + lease / RENEWALS_PER_LEASE;
             let is_earliest = local_writes.renewals.set(key, renew_at, write);
@@ -115,12 +115,12 @@ impl Replica {
 
         let mut local_writes = lock(&self.local_writes);
         let sequence = if driver.is_enabled() {
-            self.erase(&driver, key)?
+            self.write_tombstone(&driver, key)?
         } else {
             self.write_locally(&mut local_writes, key, None)
         };
 
-        local_writes.renewals.clear(key);
+        local_writes.renewals.remove(key);
         let replaced = self.clear_row(key, sequence, RowSource::Application);
         local_writes.empty_rows.push_back((sequence, key.into()));
         self.drop_empty_rows(&mut local_writes, 0);
@@ -197,7 +197,7 @@ impl Replica {
     }
 
     /// Writes a record to the store, and returns it with the sequence number of that change.
-    fn store(
+    fn write_record(
         &self,
         driver: &Driver,
         key: &str,
@@ -207,7 +207,7 @@ impl Replica {
         let result = driver.command(|core, now| {
             check_kind(core, &self.state_type)?;
             let broadcast = || core.broadcast(&self.state_type, key, value, options, now);
-            let (record, sequence) = self.queue.without_echo(broadcast);
+            let (record, sequence) = self.queue.run_muted(broadcast);
             let SyncableState { value, version, .. } = record?;
 
             let write = LocalWrite {
@@ -221,12 +221,12 @@ impl Replica {
     }
 
     /// Writes a tombstone to the store, and returns the sequence number of that change.
-    fn erase(&self, driver: &Driver, key: &str) -> Result<u64, Error> {
+    fn write_tombstone(&self, driver: &Driver, key: &str) -> Result<u64, Error> {
         let result = driver.command(|core, now| {
             check_kind(core, &self.state_type)?;
 
             let erase = || core.erase(&self.state_type, key, now);
-            let (result, sequence) = self.queue.without_echo(erase);
+            let (result, sequence) = self.queue.run_muted(erase);
             result.map(|()| sequence)
         });
         result.ok_or(Error::NotRunning)?
@@ -266,8 +266,8 @@ impl Replica {
         let mut local_writes = lock(&self.local_writes);
         self.renew_leases(driver, &mut local_writes.renewals);
 
-        let next_expiry = local_writes.expiries.next();
-        let next_renewal = local_writes.renewals.next();
+        let next_expiry = local_writes.expiries.earliest();
+        let next_renewal = local_writes.renewals.earliest();
         next_expiry.into_iter().chain(next_renewal).min()
     }
 
@@ -326,7 +326,7 @@ impl Replica {
     #[inline]
     pub(in crate::map) fn expire_local(&self) {
         let next_expiry = self.next_expiry.load(Relaxed);
-        if next_expiry != NEVER && next_expiry <= micros(self.link.now()) {
+        if next_expiry != NO_EXPIRY && next_expiry <= to_micros(self.link.now()) {
             self.remove_expired();
         }
     }
@@ -358,7 +358,7 @@ impl Replica {
     ) -> u64 {
         let sequence = self.queue.next_number();
 
-        local_writes.expiries.clear(key);
+        local_writes.expiries.remove(key);
         if let Some(ttl) = ttl {
             let expires_at = self.link.now().saturating_add(ttl);
             let is_earliest = local_writes.expiries.set(key, expires_at, sequence);
@@ -383,7 +383,7 @@ impl Replica {
             return;
         }
 
-        if let Some(sequence) = local_writes.expiries.clear(key) {
+        if let Some(sequence) = local_writes.expiries.remove(key) {
             let expires_at = now.saturating_add(ttl);
             local_writes.expiries.set(key, expires_at, sequence);
             self.publish_next_expiry(&local_writes);
@@ -391,7 +391,10 @@ impl Replica {
     }
 
     fn publish_next_expiry(&self, local_writes: &LocalWrites) {
-        let next_expiry = local_writes.expiries.next().map_or(NEVER, micros);
+        let next_expiry = local_writes
+            .expiries
+            .earliest()
+            .map_or(NO_EXPIRY, to_micros);
         self.next_expiry.store(next_expiry, Relaxed);
     }
 }
@@ -402,6 +405,6 @@ fn lease_ttl(driver: &Driver) -> Duration {
         .clamp(LEASE_TTL_MIN, LEASE_TTL_MAX)
 }
 
-fn micros(time: MonoTime) -> u64 {
-    u64::try_from(time.as_micros()).unwrap_or(NEVER)
+fn to_micros(time: MonoTime) -> u64 {
+    u64::try_from(time.as_micros()).unwrap_or(NO_EXPIRY)
 }

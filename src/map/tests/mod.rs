@@ -113,9 +113,9 @@ async fn a_record_that_is_being_decoded_does_not_replace_a_later_local_write() {
 
     #[derive(Serialize, Deserialize)]
     #[serde(from = "u32")]
-    struct Slow(u32);
+    struct SlowValue(u32);
 
-    impl From<u32> for Slow {
+    impl From<u32> for SlowValue {
         fn from(number: u32) -> Self {
             if number == 1 {
                 // The test makes its local write between the two waits.
@@ -130,7 +130,7 @@ async fn a_record_that_is_being_decoded_does_not_replace_a_later_local_write() {
     let driver = nodes[0].driver();
     let maps = OpenMaps::default();
     let (replica, entries) = maps
-        .open(driver, "slow".into(), MapEntries::<Slow>::default)
+        .open(driver, "slow".into(), MapEntries::<SlowValue>::default)
         .unwrap();
 
     for is_removal in [false, true] {

@@ -13,7 +13,7 @@ use crate::{
     WriteOptions,
 };
 
-const NODES: usize = 3;
+const NODE_COUNT: usize = 3;
 /// More keys than the queue of a `watch` holds.
 const BURST_LEN: u32 = 1_300;
 
@@ -29,7 +29,7 @@ enum Step {
     WriteUnreadable,
     Read { items: usize },
     Reopen,
-    CutOff,
+    Isolate,
     Heal,
     Crash,
     Stop,
@@ -48,13 +48,13 @@ fn steps() -> impl Strategy<Value = Vec<(usize, u32, Step)>> {
         1 => Just(Step::WriteUnreadable),
         4 => prop_oneof![1..10_usize, 1..2_000_usize].prop_map(|items| Step::Read { items }),
         1 => Just(Step::Reopen),
-        2 => Just(Step::CutOff),
+        2 => Just(Step::Isolate),
         1 => Just(Step::Heal),
         1 => Just(Step::Crash),
         1 => Just(Step::Stop),
         6 => prop_oneof![0..20_u64, 0..15_000_u64].prop_map(|millis| Step::Wait { millis }),
     ];
-    proptest::collection::vec((0..NODES, 0..8_u32, step), 25..40)
+    proptest::collection::vec((0..NODE_COUNT, 0..8_u32, step), 25..40)
 }
 
 /// A copy that a reader builds from `changes`.
@@ -242,7 +242,7 @@ fn write_at_random(node: &Cluster, seed: u64) {
 }
 
 async fn run(steps: Vec<(usize, u32, Step)>) {
-    let mut nodes = TestCluster::start(NODES).await.unwrap();
+    let mut nodes = TestCluster::start(NODE_COUNT).await.unwrap();
     let mut apps: Vec<_> = nodes.iter().map(Application::open).collect();
     let mut runs: BTreeMap<_, _> = nodes.iter().map(|node| (node.node_id(), 0)).collect();
 
@@ -282,7 +282,7 @@ async fn run(steps: Vec<(usize, u32, Step)>) {
                 drop(apps.remove(index));
                 apps.insert(index, Application::open(&node));
             }
-            Step::CutOff => nodes.partition(&[&[index]]),
+            Step::Isolate => nodes.partition(&[&[index]]),
             Step::Heal => nodes.heal(),
             Step::Crash => nodes.crash(index),
             Step::Stop => node.stop().await.unwrap(),
@@ -291,14 +291,15 @@ async fn run(steps: Vec<(usize, u32, Step)>) {
     }
 
     nodes.heal();
-    for index in 0..NODES {
+    for index in 0..NODE_COUNT {
         if !nodes[index].is_running() {
             runs.insert(nodes[index].node_id(), u32::MAX);
             nodes.restart(index).await.unwrap();
         }
     }
 
-    let is_converged = |nodes: &[Cluster]| nodes.iter().all(|node| node.cluster_size() == NODES);
+    let is_converged =
+        |nodes: &[Cluster]| nodes.iter().all(|node| node.cluster_size() == NODE_COUNT);
     nodes.until("membership converges", is_converged).await;
     sleep(Duration::from_secs(60)).await;
 
@@ -326,7 +327,7 @@ mod slow {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn maps_and_their_copies_equal_the_store_after_threads_have_raced() {
-        let nodes = start_real_nodes(NODES).await;
+        let nodes = start_real_nodes(NODE_COUNT).await;
         let mut apps: Vec<_> = nodes.iter().map(Application::open).collect();
         let runs = nodes.iter().map(|node| (node.node_id(), 0)).collect();
         let rounds = if crate::dev::cases::all() { 10 } else { 3 };

@@ -11,7 +11,7 @@ use crate::testing::TestCluster;
 use crate::{Cluster, Map, SyncableState, Value, WriteOptions};
 
 /// Enough keys that the allocations of one more handshake do not affect the result.
-const KEYS: u32 = 15_000;
+const KEY_COUNT: u32 = 15_000;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Counts the allocations for writing the keys, and for the sync of a restarted node.
@@ -31,7 +31,7 @@ fn count_allocations(has_map: bool) -> [u64; 2] {
     };
 
     let writing = allocation_counter::measure(|| {
-        for key in 0..KEYS {
+        for key in 0..KEY_COUNT {
             match maps.first() {
                 Some(map) => map.insert(&key.to_string(), &key).unwrap(),
                 None => _ = nodes[0].broadcast("users", key.to_string(), &key).unwrap(),
@@ -45,7 +45,7 @@ fn count_allocations(has_map: bool) -> [u64; 2] {
         runtime.block_on(nodes[1].wait_synced(TIMEOUT)).unwrap();
     });
 
-    assert!(maps.iter().all(|map| map.len() == KEYS as usize));
+    assert!(maps.iter().all(|map| map.len() == KEY_COUNT as usize));
     [writing.count_total, syncing.count_total]
 }
 
@@ -55,8 +55,10 @@ fn a_map_adds_under_two_allocations_for_each_key() {
     let counts_without_map = count_allocations(false);
 
     for (with_map, without_map) in counts_with_map.into_iter().zip(counts_without_map) {
-        println!("{KEYS} keys take {with_map} allocations with a map, and {without_map} without");
-        assert!(with_map < without_map + 2 * u64::from(KEYS));
+        println!(
+            "{KEY_COUNT} keys take {with_map} allocations with a map, and {without_map} without"
+        );
+        assert!(with_map < without_map + 2 * u64::from(KEY_COUNT));
     }
 }
 

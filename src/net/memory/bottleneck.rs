@@ -16,7 +16,7 @@ pub(crate) struct Bottleneck {
     bits_per_second: u64,
     queue_max: usize,
     /// The delay that cross traffic, sent with a fixed window, adds to each queue.
-    foreign_delay: Duration,
+    cross_traffic_delay: Duration,
     queues: BTreeMap<[Option<usize>; 2], RouterQueue>,
     /// The bytes that the links have carried into each zone.
     bytes_by_zone: BTreeMap<Option<usize>, usize>,
@@ -40,7 +40,7 @@ impl Bottleneck {
             zones,
             bits_per_second,
             queue_max,
-            foreign_delay: Duration::ZERO,
+            cross_traffic_delay: Duration::ZERO,
             queues: BTreeMap::new(),
             bytes_by_zone: BTreeMap::new(),
         }
@@ -48,9 +48,9 @@ impl Bottleneck {
 
     /// Adds cross traffic, which occupies each queue for the given time.
     #[cfg(test)]
-    pub(crate) fn shared_with(self, delay: Duration) -> Self {
+    pub(crate) fn with_cross_traffic(self, delay: Duration) -> Self {
         Self {
-            foreign_delay: delay,
+            cross_traffic_delay: delay,
             ..self
         }
     }
@@ -87,8 +87,8 @@ impl Bottleneck {
             .packets
             .back()
             .map_or(now, |(leaves_at, _)| *leaves_at);
-        if !self.foreign_delay.is_zero() {
-            starts_at = starts_at.max(now + self.foreign_delay + queue.transmit_time);
+        if !self.cross_traffic_delay.is_zero() {
+            starts_at = starts_at.max(now + self.cross_traffic_delay + queue.transmit_time);
         }
         let leaves_at = starts_at + transmit_time;
 

@@ -233,7 +233,7 @@ async fn a_node_does_not_connect_to_itself() {
 
 /// No reason text makes a node mistake a peer for itself.
 #[tokio::test(start_paused = true)]
-async fn a_peer_that_says_this_node_has_dialled_itself_has_refused_it() {
+async fn a_peers_claim_that_this_node_has_dialled_itself_is_an_ordinary_refusal() {
     let world = world(LinkConditions::default());
     let (bad, node) = (world.node("bad"), world.node("node"));
 

@@ -67,7 +67,7 @@ async fn a_dropped_transport_frees_its_port_and_ends_its_tasks() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_crash_is_known_as_soon_as_the_next_process_has_the_port() {
+async fn a_crash_is_detected_as_soon_as_the_next_process_has_the_port() {
     let authority = Authority::generate("edge").unwrap();
     let a = node_on_socket("a", &authority, (Ipv4Addr::LOCALHOST, 0).into());
     let identity = authority.issue(&id("b")).unwrap();

@@ -35,7 +35,7 @@ pub(super) struct Batcher {
     /// Encoded membership updates for the next batch.
     updates: VecDeque<Bytes>,
     urgent: bool,
-    number: u64,
+    last_number: u64,
     /// Local bulk batches, in flight until all their hand-offs end or one is reviewed.
     bulk_in_flight: Vec<Weak<Batch>>,
     /// The number of flushes that have signed records of the next bulk batch.
@@ -255,12 +255,12 @@ impl Protocol {
             batcher.signing_steps = 0;
         }
 
-        batcher.number += 1;
+        batcher.last_number += 1;
         self.cx.io.counters.batches_spread += 1;
         let batch = Arc::new(Batch {
             origin: self.me.clone(),
             epoch: self.cx.members.me().body.epoch,
-            number: batcher.number,
+            number: batcher.last_number,
             payload: payload.into_parts(),
             urgent,
             has_local_writes,

@@ -38,15 +38,15 @@ const REDUNDANT_MAX: usize = 64;
 ///
 /// Invariant: each has a `Timer::Confirm`.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Confirms(BTreeMap<u64, Confirm>);
+pub(crate) struct Confirms(BTreeMap<u64, PendingConfirm>);
 
 #[derive(Clone, Debug)]
-struct Confirm {
+struct PendingConfirm {
     request: AskHeld,
     state_type: StateType,
     confirmed: BTreeSet<NodeId>,
     /// The members polled through a helper, with that helper. No other second-hand answer counts.
-    forwarded: BTreeSet<(NodeId, NodeId)>,
+    forwarded_polls: BTreeSet<(NodeId, NodeId)>,
     /// The members of `confirmed` whose answer a helper passed on, with that helper.
     second_hand: BTreeMap<NodeId, NodeId>,
     /// Members that reported the record missing, with the number of the poll.
@@ -56,7 +56,7 @@ struct Confirm {
     poll_interval: Duration,
 }
 
-impl Confirm {
+impl PendingConfirm {
     /// Whether a node recently reported the record missing. An older report may be stale.
     fn has_reported_missing(&self, node: &NodeId) -> bool {
         self.reported_missing
@@ -118,7 +118,7 @@ impl Confirms {
         cx.send_bundled(&helper, kind::ASK_HELD_OF, &poll);
 
         if let Some(confirm) = self.0.get_mut(&request.ticket) {
-            confirm.forwarded.insert((poll.target, helper));
+            confirm.forwarded_polls.insert((poll.target, helper));
         }
     }
 }
@@ -158,11 +158,11 @@ impl Protocol {
             epoch,
             seq,
         };
-        let confirm = Confirm {
+        let confirm = PendingConfirm {
             request,
             state_type: state_type.clone(),
             confirmed: BTreeSet::from([self.me.clone()]),
-            forwarded: BTreeSet::new(),
+            forwarded_polls: BTreeSet::new(),
             second_hand: BTreeMap::new(),
             reported_missing: SmallMap::new(),
             polls_sent: 0,
@@ -201,7 +201,7 @@ impl Protocol {
         let request = confirm.request.clone();
         let poll_number = confirm.polls_sent;
         for node in self.members_to_poll(ticket) {
-            if !self.cx.is_meshed() && is_alive_but_unlinked(&self.cx.members, &node) {
+            if !self.cx.is_meshed() && is_alive_but_unconnected(&self.cx.members, &node) {
                 self.cx.dial(&node);
             }
             self.cx.send_bundled(&node, kind::ASK_HELD, &request);
@@ -210,7 +210,7 @@ impl Protocol {
                 self.confirms
                     .poll_through(&mut self.cx, helper, node, &request);
             } else if poll_number == LATE_POLL && self.swim.overlay.includes(&self.cx, &node) {
-                self.probe_silent(&node); // finds a helper if one is needed
+                self.probe_if_silent(&node); // finds a helper if one is needed
             }
         }
 
@@ -344,7 +344,10 @@ impl Protocol {
             node_id,
             holds,
         } = answer;
-        if !confirm.forwarded.contains(&(node_id.clone(), from.clone())) {
+        if !confirm
+            .forwarded_polls
+            .contains(&(node_id.clone(), from.clone()))
+        {
             self.cx.io.counters.answers_ignored += 1;
             return;
         }
@@ -367,7 +370,7 @@ impl Protocol {
     }
 }
 
-fn is_alive_but_unlinked(members: &Members, id: &NodeId) -> bool {
+fn is_alive_but_unconnected(members: &Members, id: &NodeId) -> bool {
     members
         .get(id)
         .is_some_and(|member| !member.is_connected && member.status == NodeStatus::Alive)

@@ -22,23 +22,23 @@ const HELP_REQUEST_TTL: Duration = Duration::from_secs(60);
 #[derive(Clone, Copy, Debug, Default)]
 pub(in crate::proto) struct HelpRequests {
     /// The latest `needs_help_until` of any member, which saves a look-up while nobody needs help.
-    until: Time,
+    expires_at: Time,
 }
 
 impl HelpRequests {
     pub(in crate::proto) fn on_request(&mut self, cx: &mut Context, from: &NodeId) {
-        self.until = cx.now.time + HELP_REQUEST_TTL;
+        self.expires_at = cx.now.time + HELP_REQUEST_TTL;
         cx.members.update_local(from, |member| {
-            member.details_mut().needs_help_until = self.until;
+            member.details_mut().needs_help_until = self.expires_at;
         });
     }
 
-    pub(super) fn is_any_recent(self, now: Now) -> bool {
-        now.time < self.until
+    pub(super) fn has_recent_request(self, now: Now) -> bool {
+        now.time < self.expires_at
     }
 
     pub(super) fn needs_help(self, cx: &Context, id: &NodeId) -> bool {
-        if !self.is_any_recent(cx.now) {
+        if !self.has_recent_request(cx.now) {
             return false;
         }
 
@@ -82,7 +82,7 @@ pub(super) fn route_through_helpers(
             let detour = Route {
                 to: helper,
                 span: route.span.clone(),
-                leaf: false,
+                is_leaf: false,
             };
             if !routes.contains(&detour) {
                 detours += 1;
@@ -103,13 +103,13 @@ impl Handoff {
         relay: &NodeId,
         helpers_into: impl Fn(&Span) -> Vec<NodeId>,
     ) -> Option<NodeId> {
-        if members.is_direct(relay) && !self.tried.contains(relay) {
+        if members.is_direct(relay) && !self.tried_relays.contains(relay) {
             return None;
         }
 
         helpers_into(&self.span)
             .into_iter()
-            .min_by_key(|helper| self.last_attempt_at(helper))
+            .min_by_key(|helper| self.last_attempt_index(helper))
     }
 }
 

@@ -27,7 +27,7 @@ const COOLDOWN_INTERVAL: Duration = Duration::from_secs(30);
 #[derive(Clone, Debug, Default)]
 pub(in crate::proto) struct InTransit {
     /// The time of the latest notice for each range, and for each zone that sends to it.
-    spans: SmallMap<(Span, Option<String>), Time>,
+    notices: SmallMap<(Span, Option<String>), Time>,
     /// The first and the latest notice of a series without a gap of `COOLDOWN_INTERVAL`.
     series: Option<(Time, Time)>,
 }
@@ -46,16 +46,16 @@ impl InTransit {
         };
 
         let link = (span, sender.body.zone.clone());
-        self.spans
+        self.notices
             .retain(|other, received_at| *other != link && now.since(*received_at) < NOTICE_TTL);
 
         let zone = link.0.zone.as_ref();
         let is_valid = zone.is_none_or(|zone| zone.len() <= limits::ZONE_LEN_MAX);
-        if self.spans.len() >= SPANS_MAX || !is_valid {
+        if self.notices.len() >= SPANS_MAX || !is_valid {
             return false;
         }
 
-        self.spans.insert(link, now);
+        self.notices.insert(link, now);
         self.extend_series(now);
         true
     }
@@ -81,13 +81,14 @@ impl InTransit {
         state_type: &StateType,
         peer: &NodeId,
     ) -> bool {
-        self.separates(cx, peer) && SendLane::for_write(state_type, false) != SendLane::Urgent
+        self.has_backlog_with(cx, peer)
+            && SendLane::for_write(state_type, false) != SendLane::Urgent
     }
 
     /// Whether the notices of a backlog to a far peer began so recently that it may have opened its
     /// exchange without knowing of them. Only the sender's side counts, since the receiving side
     /// must accept a `follow_up`.
-    pub(in crate::proto) fn has_just_separated(&self, cx: &Context, peer: &NodeId) -> bool {
+    pub(in crate::proto) fn has_new_backlog_to(&self, cx: &Context, peer: &NodeId) -> bool {
         let now = cx.now.time;
         let is_new = self
             .series
@@ -103,7 +104,7 @@ impl InTransit {
     }
 
     /// Whether records are in flight to only one of this node and a peer.
-    pub(in crate::proto) fn separates(&self, cx: &Context, peer: &NodeId) -> bool {
+    pub(in crate::proto) fn has_backlog_with(&self, cx: &Context, peer: &NodeId) -> bool {
         let me = cx.members.me();
         let now = cx.now.time;
 
@@ -121,7 +122,7 @@ impl InTransit {
 
     /// Whether a backlog is in flight from the zone of one member to another member.
     fn has_backlog_between(&self, from: &Member, to: &Member, now: Time) -> bool {
-        self.spans
+        self.notices
             .iter()
             .filter(|(_, received_at)| now.since(**received_at) < NOTICE_TTL)
             .any(|((span, zone), _)| {
@@ -135,7 +136,7 @@ impl Disseminator {
     /// to one slow relay.
     pub(super) fn announce_transit(&mut self, cx: &mut Context, span: &Span) {
         let link = (span.clone(), cx.members.my_zone().clone());
-        let last_notice = self.in_transit.spans.get(&link);
+        let last_notice = self.in_transit.notices.get(&link);
         if last_notice.is_some_and(|received_at| cx.now.time.since(*received_at) < NOTICE_INTERVAL)
         {
             return;

@@ -113,7 +113,7 @@ impl Protocol {
             // The ping bypasses the backlog. Its ack shows that the relay's core runs, and shows
             // QUIC what was lost.
             self.send_liveness_ping(&handoff.to);
-            self.probe_silent(&handoff.to);
+            self.probe_if_silent(&handoff.to);
             if path.is_none_or(|path| path.since_ack >= ping_interval) {
                 self.check_port(&handoff.to, PortProbeReason::MissedHandoff);
             }
@@ -142,7 +142,7 @@ fn stream_deadline(
     path: Option<PathReport>,
 ) -> Option<Time> {
     let stream = *disseminator.streams.containing(handoff)?;
-    if disseminator.backlogged >= BACKLOG_MAX {
+    if disseminator.backlog_count >= BACKLOG_MAX {
         return None;
     }
 

@@ -101,7 +101,7 @@ struct Route {
     to: NodeId,
     span: Span,
     /// A copy for a single suspect, which no other relay can take over.
-    leaf: bool,
+    is_leaf: bool,
 }
 
 /// An unacknowledged request to serve a range.
@@ -112,7 +112,7 @@ struct Handoff {
     span: Span,
     to: NodeId,
     /// The relays whose attempts have timed out, oldest first.
-    tried: Vec<NodeId>,
+    tried_relays: Vec<NodeId>,
     sent_at: Time,
     timeout: Duration,
     /// The time of the next check whether the hand-off is lost.
@@ -122,7 +122,7 @@ struct Handoff {
     /// The batch has waited in a stream for longer than a round trip.
     is_backlog: bool,
     /// A copy for a single suspect, which no other relay can take over.
-    leaf: bool,
+    is_leaf: bool,
     /// A relay outside the range may serve it.
     may_detour: bool,
     /// The timeout was already extended once because of an overload.
@@ -135,7 +135,7 @@ pub(super) struct Disseminator {
     last_handoff: u64,
     handoffs: BTreeMap<u64, Handoff>,
     /// The number of `handoffs` with `is_backlog`.
-    backlogged: usize,
+    backlog_count: usize,
     streams: RelayStreams,
     pub(super) in_transit: InTransit,
     second_copies: SecondCopies,
@@ -162,7 +162,7 @@ impl Disseminator {
     }
 
     pub(super) fn sweep(&mut self, now: Time) {
-        debug_assert_eq!(self.backlogged, self.count_backlog());
+        debug_assert_eq!(self.backlog_count, self.count_backlog());
 
         self.polls.sweep(now);
         self.retries.sweep(now);
@@ -195,18 +195,18 @@ impl Disseminator {
     /// The number of hand-offs that hold up new batches. The backlog of a low-bandwidth link must
     /// not delay the writes for other nodes.
     fn blocking_handoffs(&self) -> usize {
-        self.handoffs.len() - self.backlogged
+        self.handoffs.len() - self.backlog_count
     }
 
     fn await_ack(&mut self, io: &mut Io, number: u64, handoff: Handoff) {
         io.timers.set(Timer::Handoff(number), handoff.review_at);
-        self.backlogged += usize::from(handoff.is_backlog);
+        self.backlog_count += usize::from(handoff.is_backlog);
         self.handoffs.insert(number, handoff);
     }
 
     fn take_handoff(&mut self, number: u64) -> Option<Handoff> {
         let handoff = self.handoffs.remove(&number)?;
-        self.backlogged -= usize::from(handoff.is_backlog);
+        self.backlog_count -= usize::from(handoff.is_backlog);
         Some(handoff)
     }
 
@@ -214,7 +214,7 @@ impl Disseminator {
     /// backlog.
     fn on_far_bulk_sent(&mut self, cx: &mut Context, relay: &NodeId, span: &Span) {
         // New batches must not postpone the follow-up of overdue ones.
-        let has_pending_follow_up = self.backlogged > 0 && follow_up::keeps_pace(&cx.io, span);
+        let has_pending_follow_up = self.backlog_count > 0 && follow_up::keeps_pace(&cx.io, span);
         if span.zone != *cx.members.my_zone() && !has_pending_follow_up {
             follow_up::plan(cx, span);
         }
@@ -244,11 +244,7 @@ impl Disseminator {
 
 impl Protocol {
     fn hand_off(&mut self, batch: &Arc<Batch>, route: Route, may_detour: bool) {
-        let Route {
-            to,
-            span,
-            leaf: is_leaf,
-        } = route;
+        let Route { to, span, is_leaf } = route;
 
         self.disseminator.last_handoff += 1;
         let number = self.disseminator.last_handoff;
@@ -280,13 +276,13 @@ impl Protocol {
             batch: Arc::clone(batch),
             span,
             to,
-            tried: Vec::new(),
+            tried_relays: Vec::new(),
             sent_at,
             timeout,
             review_at,
             stream_end,
             is_backlog: false,
-            leaf: is_leaf,
+            is_leaf,
             may_detour,
             was_extended: false,
         };

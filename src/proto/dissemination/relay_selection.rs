@@ -30,7 +30,7 @@ struct Routing<'a> {
     has_second_copies: bool,
     routes: Vec<Route>,
     /// The routes that get the batch again, because there is no second relay.
-    repeated: Vec<Route>,
+    repeated_routes: Vec<Route>,
 }
 
 impl Protocol {
@@ -44,7 +44,7 @@ impl Protocol {
         let ring = self.cx.members.take_ring();
         let is_meshed = self.cx.is_meshed();
         if span.is_none() {
-            self.disseminator.remember_own(&self.cx, batch);
+            self.disseminator.remember_local_batch(&self.cx, batch);
         }
 
         let second_copies = &mut self.disseminator.second_copies;
@@ -62,7 +62,7 @@ impl Protocol {
             is_meshed,
             has_second_copies,
             routes: Vec::new(),
-            repeated: Vec::new(),
+            repeated_routes: Vec::new(),
         };
         match span {
             Some(span) => routing.cover_span(&mut self.cx, &ring, span, from),
@@ -70,7 +70,7 @@ impl Protocol {
         }
         let mut routes = routing.routes;
 
-        for route in routing.repeated {
+        for route in routing.repeated_routes {
             let copy = (Arc::clone(batch), route);
             self.disseminator.second_copies.waiting.push(copy);
 
@@ -89,7 +89,7 @@ impl Protocol {
 
         let may_detour = span.is_none_or(|span| self.cx.members.me().is_within(span));
         let excluded: Vec<_> = iter::once(&batch.origin).chain(from).cloned().collect();
-        for Route { to, span, .. } in routes.iter_mut().filter(|route| !route.leaf) {
+        for Route { to, span, .. } in routes.iter_mut().filter(|route| !route.is_leaf) {
             avoid_dial(&mut self.cx, &ring, span, &excluded, to, may_detour);
         }
 
@@ -169,7 +169,7 @@ impl Routing<'_> {
         self.routes.push(Route {
             to,
             span,
-            leaf: false,
+            is_leaf: false,
         });
     }
 
@@ -266,7 +266,7 @@ impl Routing<'_> {
             return;
         };
 
-        if self.is_reached_better_without(cx, &relay, nodes.len()) {
+        if self.should_bypass_relay(cx, &relay, nodes.len()) {
             self.serve_directly(&cx.members, nodes, &span);
             return;
         }
@@ -279,7 +279,7 @@ impl Routing<'_> {
         let may_dial = self.batch.urgent && self.is_meshed;
         let second = choose_relay(cx, nodes, std::slice::from_ref(&relay));
         let second = second.filter(|second| may_dial || cx.members.can_relay(second));
-        self.assign_among(&cx.members, relay, second, span);
+        self.assign_to_quicker(&cx.members, relay, second, span);
     }
 
     /// Gives each node of a range its own copy, with nothing to relay.
@@ -293,14 +293,14 @@ impl Routing<'_> {
             self.routes.push(Route {
                 to: node.node_id.clone(),
                 span,
-                leaf: true,
+                is_leaf: true,
             });
         }
     }
 
     /// Uses the quicker of two relays, so that a slow node relays little. The other gets any second
     /// copy.
-    fn assign_among(
+    fn assign_to_quicker(
         &mut self,
         members: &Members,
         mut relay: NodeId,
@@ -314,14 +314,14 @@ impl Routing<'_> {
             std::mem::swap(other, &mut relay);
         }
 
-        let gets_second_copy = self.crosses_twice(members, &relay, other.as_ref(), &span);
+        let gets_second_copy = self.gets_second_copy(members, &relay, other.as_ref(), &span);
         match other {
             Some(other) if self.batch.urgent || gets_second_copy => self.add(other, span.clone()),
             None if gets_second_copy && members.can_relay(&relay) => {
-                self.repeated.push(Route {
+                self.repeated_routes.push(Route {
                     to: relay.clone(),
                     span: span.clone(),
-                    leaf: false,
+                    is_leaf: false,
                 });
             }
             _ => {}
@@ -331,7 +331,7 @@ impl Routing<'_> {
     }
 
     /// Whether a range in another zone gets a second copy of the batch.
-    fn crosses_twice(
+    fn gets_second_copy(
         &self,
         members: &Members,
         relay: &NodeId,
@@ -353,7 +353,7 @@ impl Routing<'_> {
     }
 
     /// Whether to serve a range directly, because its relay would hand parts back.
-    fn is_reached_better_without(&self, cx: &Context, relay: &NodeId, node_count: usize) -> bool {
+    fn should_bypass_relay(&self, cx: &Context, relay: &NodeId, node_count: usize) -> bool {
         self.is_meshed && node_count > 1 && self.disseminator.help_requests.needs_help(cx, relay)
     }
 
@@ -440,7 +440,7 @@ fn route_greedily(
         hi: span.hi.saturating_add(my_distance),
     };
 
-    let nearest_relay = untried_within(ring, &vicinity, excluded)
+    let nearest_relay = candidates_within(ring, &vicinity, excluded)
         .filter(|node| distance_to(span, node.hash) < my_distance)
         .filter(|node| cx.members.can_relay(&node.node_id))
         .min_by_key(|node| distance_to(span, node.hash));
@@ -450,7 +450,7 @@ fn route_greedily(
         return;
     }
 
-    let nearest_inside = untried_within(ring, span, excluded)
+    let nearest_inside = candidates_within(ring, span, excluded)
         .filter(|node| is_alive(&cx.members, &node.node_id))
         .min_by_key(|node| node.hash.abs_diff(me.ring_position));
     if let Some(node) = nearest_inside {
@@ -465,7 +465,7 @@ fn distance_to(span: &Span, hash: u64) -> u64 {
     below.max(above)
 }
 
-fn untried_within<'a>(
+fn candidates_within<'a>(
     ring: &'a [RingPlace],
     span: &Span,
     excluded: &[NodeId],

@@ -60,8 +60,8 @@ impl Disseminator {
     /// Remembers a batch that this node originated, while parts of its range may be handed back.
     /// Any other batch in this node's name is forged, and this node would be blamed for relaying
     /// it.
-    pub(super) fn remember_own(&mut self, cx: &Context, batch: &Batch) {
-        if !self.help_requests.is_any_recent(cx.now) {
+    pub(super) fn remember_local_batch(&mut self, cx: &Context, batch: &Batch) {
+        if !self.help_requests.has_recent_request(cx.now) {
             return;
         }
 
@@ -136,7 +136,7 @@ impl Protocol {
         let served = self.disseminator.seen.served_spans(&key);
         let is_duplicate = !served.is_empty();
         let spans_served = if self.cx.is_meshed() { 0 } else { served.len() };
-        let is_redundant = self.is_needless_handoff(from, &head, served);
+        let is_redundant = self.is_redundant_handoff(from, &head, served);
 
         for notice in parts.extract_if(.., |part| matches!(part, Part::InTransit(_))) {
             // The notice concerns the origin's link, and not the relay's.
@@ -186,7 +186,7 @@ impl Protocol {
     }
 
     /// Whether a hand-off needs only an ack, given the ranges of its batch that were `served`.
-    fn is_needless_handoff(&self, from: &NodeId, head: &SpreadHead, served: &[Span]) -> bool {
+    fn is_redundant_handoff(&self, from: &NodeId, head: &SpreadHead, served: &[Span]) -> bool {
         let help_requests = self.disseminator.help_requests;
         if !served.is_empty() && help_requests.is_handed_back(&self.cx, from, &head.span) {
             return is_repeated(&head.span, served);

@@ -133,7 +133,7 @@ impl Disseminator {
     /// Ends an acknowledged hand-off, and returns it. Only a relay that was asked can acknowledge.
     fn end_handoff(&mut self, io: &mut Io, from: &NodeId, number: u64) -> Option<Handoff> {
         let handoff = self.handoffs.get(&number)?;
-        if handoff.to != *from && !handoff.tried.contains(from) {
+        if handoff.to != *from && !handoff.tried_relays.contains(from) {
             return None;
         }
 
@@ -152,9 +152,11 @@ impl Disseminator {
     /// Records that a hand-off has timed out. Fails with the reason if it gets no retry.
     fn time_out(&mut self, number: u64, handoff: &mut Handoff) -> Result<(), &'static str> {
         self.retries.track_timeout(number, handoff);
-        handoff.tried.push(handoff.to.clone());
+        handoff.tried_relays.push(handoff.to.clone());
 
-        if handoff.tried.len() >= TRIES_MAX || handoff.batch.spans_served >= RETRIED_SPANS_MAX {
+        if handoff.tried_relays.len() >= TRIES_MAX
+            || handoff.batch.spans_served >= RETRIED_SPANS_MAX
+        {
             return Err("it has had all its attempts");
         }
 
@@ -169,17 +171,17 @@ impl Disseminator {
 
 impl Handoff {
     /// The index of the latest attempt with a relay; `None` if it has not been tried.
-    pub(super) fn last_attempt_at(&self, relay: &NodeId) -> Option<usize> {
-        self.tried.iter().rposition(|other| other == relay)
+    pub(super) fn last_attempt_index(&self, relay: &NodeId) -> Option<usize> {
+        self.tried_relays.iter().rposition(|other| other == relay)
     }
 
     /// Cycles through relays already tried: the last may be dead, while the first only lost a
     /// packet.
     fn tried_longest_ago(&self, members: &Members) -> Option<NodeId> {
-        self.tried
+        self.tried_relays
             .iter()
             .filter(|id| is_alive(members, id))
-            .min_by_key(|id| self.last_attempt_at(id))
+            .min_by_key(|id| self.last_attempt_index(id))
             .cloned()
     }
 }
@@ -215,7 +217,7 @@ impl Protocol {
         };
 
         // A hand-off that has timed out before yields only a late sample.
-        if handoff.tried.is_empty() && !handoff.is_backlog {
+        if handoff.tried_relays.is_empty() && !handoff.is_backlog {
             let elapsed = now.since(handoff.sent_at);
             self.swim.timeouts.on_ack(&mut self.cx, from, elapsed);
         }
@@ -251,12 +253,12 @@ impl Protocol {
             }
         }
 
-        self.probe_silent(&silent_relay);
+        self.probe_if_silent(&silent_relay);
     }
 
     /// Sends a copy of a hand-off to the next relay if that can help, and waits again.
     fn retry(&mut self, number: u64, mut handoff: Handoff, reason: &'static str) {
-        let next = if handoff.leaf {
+        let next = if handoff.is_leaf {
             handoff.to.clone()
         } else {
             next_relay(&self.swim, &mut self.cx, &handoff)
@@ -292,7 +294,7 @@ impl Protocol {
                 &handoff.span,
             );
         } else {
-            self.probe_silent(&next);
+            self.probe_if_silent(&next);
         }
 
         let timeouts = self.swim.timeouts.before_retry(&self.cx);
@@ -306,12 +308,13 @@ impl Protocol {
 
     /// Probes a silent relay ahead of schedule, which finds a path that a NAT has dropped or that
     /// works only one way.
-    pub(super) fn probe_silent(&mut self, id: &NodeId) {
+    pub(super) fn probe_if_silent(&mut self, id: &NodeId) {
         let interval = self.cx.config.ping_interval;
         let now = self.cx.now.time;
 
         let member = self.cx.members.get(id);
-        let is_responsive = member.is_some_and(|member| member.is_heard_within(interval, now));
+        let is_responsive =
+            member.is_some_and(|member| member.was_heard_from_within(interval, now));
         if !is_responsive {
             self.probe_now(id);
         }
@@ -335,13 +338,13 @@ fn is_copy_useful(
     };
 
     let is_long = stream.backlog() >= LONG_LEN;
-    if handoff.tried.contains(next) {
+    if handoff.tried_relays.contains(next) {
         // The relay may have refused the batch.
         let has_responded = member.last_heard > Some(handoff.sent_at);
         return !member.is_connected || (!is_long && has_responded);
     }
 
-    let is_responsive = member.is_heard_within(cx.config.ping_interval, cx.now.time);
+    let is_responsive = member.was_heard_from_within(cx.config.ping_interval, cx.now.time);
     !is_long || is_responsive || !cx.members.is_far(next)
 }
 
@@ -349,7 +352,7 @@ fn next_relay(swim: &Swim, cx: &mut Context, handoff: &Handoff) -> NodeId {
     let ring = cx.members.take_ring();
     let candidates: Vec<_> = members::within(&ring, &handoff.span).iter().collect();
 
-    let mut excluded = handoff.tried.clone();
+    let mut excluded = handoff.tried_relays.clone();
     excluded.push(handoff.batch.origin.clone());
 
     let mut next = choose_relay(cx, &candidates, &excluded)

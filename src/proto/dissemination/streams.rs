@@ -18,9 +18,9 @@ pub(super) struct RelayStreams(SmallMap<NodeId, RelayStream>);
 /// Positions in one stream, in bytes of payload.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct RelayStream {
-    sent: u64,
+    sent_offset: u64,
     /// No hand-off up to this position is pending any more.
-    cleared: u64,
+    cleared_offset: u64,
     /// The number of hand-offs that refer to this stream. Without any, it has no backlog.
     pending_handoffs: usize,
     /// When the relay last acknowledged a hand-off, or the backlog began.
@@ -31,8 +31,8 @@ pub(super) struct RelayStream {
 
 impl RelayStream {
     pub(super) fn backlog(&self) -> usize {
-        debug_assert!(self.cleared <= self.sent);
-        usize::try_from(self.sent - self.cleared).unwrap_or(usize::MAX)
+        debug_assert!(self.cleared_offset <= self.sent_offset);
+        usize::try_from(self.sent_offset - self.cleared_offset).unwrap_or(usize::MAX)
     }
 }
 
@@ -45,8 +45,8 @@ impl RelayStreams {
         }
 
         stream.pending_handoffs += 1;
-        stream.sent += len as u64;
-        stream.sent
+        stream.sent_offset += len as u64;
+        stream.sent_offset
     }
 
     /// The stream in which a hand-off still waits, as far as this node knows.
@@ -54,7 +54,7 @@ impl RelayStreams {
         let end = handoff.stream_end?;
         self.0
             .get_mut(&handoff.to)
-            .filter(|stream| stream.cleared < end && end <= stream.sent)
+            .filter(|stream| stream.cleared_offset < end && end <= stream.sent_offset)
     }
 
     /// Records a ping to a hand-off's relay, unless there was a ping or an ack within `interval`.
@@ -81,7 +81,7 @@ impl RelayStreams {
     /// stream too.
     pub(super) fn on_ack(&mut self, handoff: &Handoff, now: Time) {
         if let Some((stream, end)) = self.containing(handoff).zip(handoff.stream_end) {
-            stream.cleared = end;
+            stream.cleared_offset = end;
             stream.progressed_at = now;
         }
     }
@@ -98,14 +98,14 @@ impl RelayStreams {
         // The relay may have been forgotten meanwhile.
         stream.pending_handoffs = stream.pending_handoffs.saturating_sub(1);
         if stream.pending_handoffs == 0 {
-            stream.cleared = stream.sent;
+            stream.cleared_offset = stream.sent_offset;
         }
     }
 
     /// Empties the stream of a connection that has ended.
     pub(super) fn clear(&mut self, relay: &NodeId) {
         if let Some(stream) = self.0.get_mut(relay) {
-            stream.cleared = stream.sent;
+            stream.cleared_offset = stream.sent_offset;
         }
     }
 

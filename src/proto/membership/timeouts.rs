@@ -134,7 +134,7 @@ impl Timeouts {
         };
 
         RetryWait {
-            review_by: cx.config.gossip_interval / 2,
+            review_delay_max: cx.config.gossip_interval / 2,
             overload_delay,
         }
     }
@@ -144,7 +144,7 @@ impl Timeouts {
 #[derive(Clone, Copy)]
 pub(in crate::proto) struct RetryWait {
     /// The longest time until a hand-off is first checked for progress.
-    review_by: Duration,
+    review_delay_max: Duration,
     /// The allowance for an overload.
     pub(in crate::proto) overload_delay: Duration,
 }
@@ -174,7 +174,7 @@ impl RetryWait {
         to: &NodeId,
         len: usize,
     ) -> Duration {
-        let review_delay = self.with_allowances(self.review_by, len);
+        let review_delay = self.with_allowances(self.review_delay_max, len);
         self.for_peer(members, to, len).min(review_delay)
     }
 }

@@ -46,7 +46,7 @@ pub(crate) struct Bootstrap {
     /// When the host started looking for peers.
     started_at: Option<Time>,
     /// Peers that completed an exchange, and whether each was synced.
-    exchanged: SmallMap<NodeId, bool>,
+    completed_peers: SmallMap<NodeId, bool>,
     /// A peer was synced at its first exchange, so the cluster is older than this node.
     has_joined: bool,
     /// The host forbids founding, because too few seeds have answered.
@@ -56,14 +56,14 @@ pub(crate) struct Bootstrap {
     /// Synced peers whose latest exchange had orders that this node must refuse, with the time of
     /// that exchange. A node that declared itself synced without those orders would take backends
     /// out of its balancer.
-    refused: SmallMap<NodeId, Time>,
+    refused_peers: SmallMap<NodeId, Time>,
 }
 
 impl Bootstrap {
     /// Records a completed exchange, and returns whether the peer or its sync status is new.
     pub(super) fn on_exchange_completed(&mut self, peer: NodeId, was_synced: bool) -> bool {
-        self.refused.remove(&peer);
-        let previous = self.exchanged.insert(peer, was_synced);
+        self.refused_peers.remove(&peer);
+        let previous = self.completed_peers.insert(peer, was_synced);
         self.has_joined |= was_synced && previous.is_none();
         previous != Some(was_synced)
     }
@@ -71,21 +71,21 @@ impl Bootstrap {
     /// Records an exchange in which orders were refused, and returns whether that is new for the
     /// peer.
     pub(super) fn on_orders_refused(&mut self, cx: &mut Context, peer: NodeId) -> bool {
-        self.exchanged.remove(&peer);
+        self.completed_peers.remove(&peer);
 
-        if self.refused.is_empty() {
+        if self.refused_peers.is_empty() {
             let event = Box::new(OrderDecision::Withheld(peer.clone()));
             cx.io.outputs.push_back(Output::Orders(event));
         }
 
-        let previous = self.refused.insert(peer, cx.now.time);
+        let previous = self.refused_peers.insert(peer, cx.now.time);
         previous.is_none()
     }
 
     /// The peers with which another exchange would bring nothing now.
     pub(super) fn peers_to_skip(&self, now: Now) -> BTreeSet<NodeId> {
         let recently_refused = self
-            .refused
+            .refused_peers
             .iter()
             .filter(|(_, refused_at)| now.time.since(**refused_at) < REFUSED_RETRY_DELAY)
             .map(|(peer, _)| peer);
@@ -98,14 +98,14 @@ impl Bootstrap {
 
     /// The peers that were synced when they completed an exchange.
     fn synced_peers(&self) -> impl Iterator<Item = &NodeId> {
-        self.exchanged
+        self.completed_peers
             .iter()
             .filter(|(_, was_synced)| **was_synced)
             .map(|(peer, _)| peer)
     }
 
     pub(super) fn has_exchanged(&self, peer: &NodeId) -> bool {
-        self.exchanged.contains_key(peer)
+        self.completed_peers.contains_key(peer)
     }
 
     /// The members of a small cluster that have yet to complete an exchange. Two synced peers may
@@ -120,7 +120,7 @@ impl Bootstrap {
         let mut remaining = members.ids_where(|member| {
             member.status == NodeStatus::Alive && member.failed_dials == 0 && !member.is_indirect
         });
-        remaining.retain(|id| !self.has_exchanged(id) && !self.refused.contains_key(id));
+        remaining.retain(|id| !self.has_exchanged(id) && !self.refused_peers.contains_key(id));
         remaining
     }
 
@@ -134,13 +134,13 @@ impl Bootstrap {
         let completed = self.synced_peers().count();
         let candidates = members
             .others()
-            .filter(|(id, _)| !self.refused.contains_key(*id))
+            .filter(|(id, _)| !self.refused_peers.contains_key(*id))
             .filter(|(id, member)| can_provide_state(member) && will_meet(id))
             .count();
 
         // After a mass start there is one founder, and querying every peer to find a second would
         // take long.
-        let needed = if self.exchanged.len() > FOUNDERS_NEEDED + 1 {
+        let needed = if self.completed_peers.len() > FOUNDERS_NEEDED + 1 {
             1
         } else {
             SYNCED_PEERS_NEEDED.min(candidates).max(1)
@@ -156,7 +156,10 @@ impl Bootstrap {
     }
 
     fn count_live_refused(&self, members: &Members) -> usize {
-        self.refused.keys().filter(|id| members.is_live(id)).count()
+        self.refused_peers
+            .keys()
+            .filter(|id| members.is_live(id))
+            .count()
     }
 
     /// Whether this node founds the cluster, alone or with others: no synced peer has appeared or
@@ -282,7 +285,7 @@ impl Protocol {
             }
         } else if bootstrap.is_founder(&self.cx, will_meet, &self.swim.seeds) {
             bootstrap.has_joined = false; // no synced peer remains
-            let peer_count = bootstrap.exchanged.len();
+            let peer_count = bootstrap.completed_peers.len();
             self.complete_initial_sync(peer_count, now);
         }
     }
@@ -298,7 +301,7 @@ impl Protocol {
         self.announce_synced_to_partners();
 
         self.write_deferred();
-        forgotten::drop_ordered(self);
+        forgotten::apply_orders(self);
 
         if !self.bootstrap.has_joined {
             self.cx.io.outputs.push_back(Output::Founded);
@@ -313,11 +316,11 @@ impl Protocol {
 
     /// Notifies the peers that have seen this node unsynced in an exchange, and forgets them.
     fn announce_synced_to_partners(&mut self) {
-        let refused = std::mem::take(&mut self.bootstrap.refused).into_keys();
-        let completed = self.bootstrap.exchanged.keys();
+        let refused = std::mem::take(&mut self.bootstrap.refused_peers).into_keys();
+        let completed = self.bootstrap.completed_peers.keys();
         let running = self.sync.partners();
         let partners: BTreeSet<_> = running.chain(completed).cloned().chain(refused).collect();
-        self.bootstrap.exchanged.clear();
+        self.bootstrap.completed_peers.clear();
 
         let status = SyncStatus { synced: true };
         for peer in partners {

@@ -90,7 +90,7 @@ impl Divergence {
 
     /// Returns whether to follow up an exchange that has revealed a divergence, and records the
     /// follow-up.
-    pub(super) fn claim_follow_up(&mut self, peer: &NodeId, now: Now) -> bool {
+    pub(super) fn try_begin_follow_up(&mut self, peer: &NodeId, now: Now) -> bool {
         let is_due = self.is_comparison_due(peer, now.time);
 
         // Follow-ups are rate-limited, since an exchange can end without a comparison while a
@@ -344,7 +344,9 @@ impl Protocol {
             self.queue_divergent_purges(delta, page.superseded);
 
             for batch in &mut page.batches {
-                self.restored.guesses.remove_from(&delta.state_type, batch);
+                self.restored
+                    .guesses
+                    .remove_guessed_from(&delta.state_type, batch);
             }
             page.batches.retain(|batch| !batch.records.is_empty());
             if page.batches.is_empty() {
@@ -425,7 +427,7 @@ impl Protocol {
         let has_reused_dot =
             records.any(|record| store.has_other_write_under_dot(&state_type, &batch, record));
         if has_reused_dot {
-            self.on_doubled_dot(peer, &batch);
+            self.on_reused_dot(peer, &batch);
         }
 
         let mut effects = Vec::new();
@@ -437,7 +439,7 @@ impl Protocol {
     }
 
     /// Handles a resent batch with a record that differs from the one stored under the same dot.
-    fn on_doubled_dot(&mut self, peer: &NodeId, batch: &RecordBatch) {
+    fn on_reused_dot(&mut self, peer: &NodeId, batch: &RecordBatch) {
         self.cx.io.counters.dots_doubled += 1;
 
         if batch.source == self.me {

@@ -35,7 +35,7 @@ use self::{
     deletions::Deletions, plan::Plan, scheduling::Transfer, send::SendWindow, wants::PeerWants,
 };
 use crate::NodeId;
-use crate::proto::records::{roles::disputes::RefusedOrders, stale_state_file::PeerMemory};
+use crate::proto::records::{roles::disputes::RefusedOrders, stale_state_file::PeerRetirements};
 use crate::proto::{Context, EntryKey, Io, Output, Protocol, Ranges, Time, Timer};
 use crate::util::backoff;
 use crate::util::small_map::SmallMap;
@@ -82,7 +82,7 @@ struct Exchange {
     announced_backlog: bool,
     /// Bytes received in complete frames.
     bytes_received: usize,
-    progress: Transfer,
+    transfer: Transfer,
     peer_wants: PeerWants,
     /// The peer's member rows so far.
     peer_rows: BTreeMap<NodeId, MemberRow>,
@@ -96,7 +96,7 @@ struct Exchange {
     deletions: Deletions,
     /// The vector entries that the peer has retired; `None` if it runs an earlier release, or is
     /// new and not synced.
-    peer_memory: Option<PeerMemory>,
+    peer_retirements: Option<PeerRetirements>,
     future_epochs: FutureEpochs,
     /// This side's opening listed its retired entries, which shows that the node is synced or has
     /// restored a state file.
@@ -188,7 +188,7 @@ impl Exchange {
             sent_rows: false,
             announced_backlog: false,
             bytes_received: 0,
-            progress: Transfer::default(),
+            transfer: Transfer::default(),
             peer_wants: PeerWants::default(),
             peer_rows: BTreeMap::new(),
             plan: None,
@@ -197,7 +197,7 @@ impl Exchange {
             refused_range_count: 0,
             refused_orders: RefusedOrders::default(),
             deletions: Deletions::default(),
-            peer_memory: None,
+            peer_retirements: None,
             future_epochs: FutureEpochs::default(),
             announced_history: false,
             comparison: Comparison::default(),
@@ -212,9 +212,9 @@ impl Exchange {
     }
 
     /// Whether the peer sends no records, because it has an old state file and this node is new.
-    fn is_withheld(&self) -> bool {
-        let retirements = self.peer_memory.as_ref();
-        !self.announced_history && retirements.is_some_and(PeerMemory::is_unchecked)
+    fn peer_withholds_records(&self) -> bool {
+        let retirements = self.peer_retirements.as_ref();
+        !self.announced_history && retirements.is_some_and(PeerRetirements::is_unchecked)
     }
 
     fn add_refused(&mut self, entry_key: EntryKey, dots: &Ranges) {
@@ -257,7 +257,12 @@ impl Protocol {
         };
 
         // An exchange would repeat the records that are in flight to only one of the two nodes.
-        if is_synced && self.disseminator.in_transit.separates(&self.cx, &peer) {
+        if is_synced
+            && self
+                .disseminator
+                .in_transit
+                .has_backlog_with(&self.cx, &peer)
+        {
             return;
         }
 
@@ -286,7 +291,12 @@ impl Protocol {
 
     /// Starts a push-pull if the digests differ although both sides have settled.
     pub(super) fn sync_if_digests_differ(&mut self, peer: &NodeId, remote: &Digests) {
-        if !remote.settled || self.disseminator.in_transit.separates(&self.cx, peer) {
+        if !remote.settled
+            || self
+                .disseminator
+                .in_transit
+                .has_backlog_with(&self.cx, peer)
+        {
             return;
         }
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::FRAME_LEN;
 use super::member_rows::{claims_for, forgets_for};
-use super::wants::{cut_into_frames, entries, lists_all_stored, to_dots};
+use super::wants::{cut_into_frames, keyed_entries, lists_all_stored, to_dots};
 use crate::proto::records::signing::SIGNED_PER_INPUT_MAX;
 use crate::proto::store::{BlockHashes, Cursor, Postponed, StoredDots, strip_tombstone_ttls};
 use crate::proto::{Members, Protocol, Store, Vector};
@@ -149,7 +149,8 @@ impl TypeDelta {
                 BygoneProgress::NotStarted => None,
                 BygoneProgress::UpTo(cursor) => Some(cursor),
             };
-            let (dots, next_cursor) = store.bygone(&self.state_type, &self.initial_vector, cursor);
+            let (dots, next_cursor) =
+                store.bygone_dots(&self.state_type, &self.initial_vector, cursor);
 
             self.bygone = next_cursor.map_or(BygoneProgress::Done, BygoneProgress::UpTo);
             if !dots.is_empty() {
@@ -167,7 +168,7 @@ impl TypeDelta {
             let peer_dots = self.initial_vector.get(entry);
             peer_dots.is_none_or(|peer_dots| !ranges.minus(peer_dots).is_empty())
         });
-        let entries = entries((self.state_type.clone(), vector));
+        let entries = keyed_entries((self.state_type.clone(), vector));
         let lists = entries.map(|(key, dots)| (key, dots.to_wire()));
 
         let mut packets = Vec::new();
@@ -196,7 +197,7 @@ impl Protocol {
         };
         let wants = exchange.peer_wants.take();
         let peer = exchange.peer.clone();
-        let peer_retirements = exchange.peer_memory.clone();
+        let peer_retirements = exchange.peer_retirements.clone();
         let is_peer_new = exchange.is_peer_unsynced && peer_retirements.is_none();
 
         let mut plan = Plan::default();
@@ -212,7 +213,7 @@ impl Protocol {
             }
 
             self.reconcile_rows(&peer, &rows);
-            self.probe_unwatched(&peer, |id| rows.contains_key(id));
+            self.probe_unlisted_member(&peer, |id| rows.contains_key(id));
         }
 
         let mut vectors = vectors_by_type(&self.store, &wants.vectors);

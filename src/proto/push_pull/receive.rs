@@ -8,7 +8,7 @@ use super::{Exchange, JOIN_RETRY_DELAY, PushPull, REFUSED_RANGES_MAX, restart_st
 use crate::proto::membership::table::claims::{ClaimOrigin, ClaimOutcome};
 use crate::proto::records::forgotten;
 use crate::proto::records::path::RecordPath;
-use crate::proto::records::{intake, stale_state_file::PeerMemory};
+use crate::proto::records::{intake, stale_state_file::PeerRetirements};
 use crate::proto::{Context, Members, Now, Output, Protocol, Time, Timer, Vector, inbox};
 use crate::wire::{
     Bygone, CloseCode, Covers, ExchangeOpen, Malformed, MoreTypes, ReadRecord, RecordBatch,
@@ -46,7 +46,7 @@ impl Protocol {
             }
             StreamEvent::Sending => {
                 if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
-                    exchange.progress.on_sending(now.time);
+                    exchange.transfer.on_sending(now.time);
                     restart_stall_timer(&mut self.cx, stream);
                 }
             }
@@ -54,7 +54,7 @@ impl Protocol {
                 if let Some(exchange) = self.sync.exchanges.get_mut(&stream)
                     && exchange.peer == *peer
                 {
-                    exchange.progress.on_partial_frame(len, now.time);
+                    exchange.transfer.on_partial_frame(len, now.time);
                     restart_stall_timer(&mut self.cx, stream);
                     self.on_direct_message(peer);
                 }
@@ -146,7 +146,7 @@ impl Protocol {
 
         if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
             exchange.bytes_received += frame.len();
-            exchange.progress.on_frame_received(frame.len(), now.time);
+            exchange.transfer.on_frame_received(frame.len(), now.time);
 
             if !exchange.is_peer_unsynced && parts.iter().any(|(kind, _)| carries_state(*kind)) {
                 self.sync_state.mark_members_known(); // claims precede state
@@ -159,7 +159,7 @@ impl Protocol {
                 kind::OPEN => self.on_open(stream, codec::decode(&body)?)?,
                 kind::MORE_TYPES => self.sync.add_types(stream, codec::decode(&body)?)?,
                 kind::WANTS => self.on_wants(stream, codec::decode(&body)?)?,
-                kind::CLAIM => self.on_synced_claim(peer, stream, &codec::decode(&body)?),
+                kind::CLAIM => self.on_claim_in_exchange(peer, stream, &codec::decode(&body)?),
                 kind::FORGET if self.cx.config.roles.is_enforcing() => {} // it has no signature
                 kind::FORGET => {
                     self.forget_member(&codec::decode(&body)?);
@@ -197,8 +197,8 @@ impl Protocol {
                     let state_file = &mut self.restored.file;
                     state_file.merge_peer_date(&self.store, &self.sync_state, &retired, now);
 
-                    let retirements = PeerMemory::read(&self.store, &retired);
-                    self.sync.set_peer_memory(stream, retirements);
+                    let retirements = PeerRetirements::from_wire(&self.store, &retired);
+                    self.sync.set_peer_retirements(stream, retirements);
                 }
                 kind::LEASES => {
                     let leases = codec::decode(&body)?;
@@ -212,7 +212,7 @@ impl Protocol {
                 kind::SYNCED => {
                     let status = codec::decode(&body)?;
                     let members = &mut self.cx.members;
-                    self.sync.on_opener_synced(members, stream, status);
+                    self.sync.on_peer_sync_status(members, stream, status);
                 }
                 kind::BACKLOG => {
                     let is_synced = self.sync_state.is_synced();
@@ -302,7 +302,7 @@ impl Protocol {
         let in_transit = &self.disseminator.in_transit;
         let has_records_in_transit = exchange.inbound
             && self.sync_state.is_synced()
-            && in_transit.has_just_separated(&self.cx, &exchange.peer);
+            && in_transit.has_new_backlog_to(&self.cx, &exchange.peer);
 
         if !exchange.is_peer_unsynced && (has_unannounced_backlog || has_records_in_transit) {
             self.sync.refuse(&mut self.cx.io, stream);
@@ -313,7 +313,7 @@ impl Protocol {
         Ok(())
     }
 
-    fn on_synced_claim(&mut self, peer: &NodeId, stream: StreamId, signed: &SignedClaim) {
+    fn on_claim_in_exchange(&mut self, peer: &NodeId, stream: StreamId, signed: &SignedClaim) {
         let Some(body) = signed.checked_body(self.cx.now) else {
             self.cx.io.counters.claims_refused += 1;
             return;
@@ -537,13 +537,13 @@ impl PushPull {
         }
     }
 
-    fn set_peer_memory(&mut self, stream: StreamId, retirements: PeerMemory) {
+    fn set_peer_retirements(&mut self, stream: StreamId, retirements: PeerRetirements) {
         if let Some(exchange) = self.exchanges.get_mut(&stream) {
-            exchange.peer_memory = Some(retirements);
+            exchange.peer_retirements = Some(retirements);
         }
     }
 
-    fn on_opener_synced(
+    fn on_peer_sync_status(
         &mut self,
         members: &mut Members,
         stream: StreamId,

@@ -71,7 +71,7 @@ impl Transfer {
         self.sending_at = Some(now);
     }
 
-    fn received(&self) -> usize {
+    fn bytes_received(&self) -> usize {
         self.complete_bytes + self.partial_bytes
     }
 }
@@ -123,7 +123,7 @@ impl PushPull {
 
     /// Whether a trial is running, or a peer delivers well enough that no other should be tried.
     fn is_fetch_in_progress(&self, slow_source: Option<&Exchange>, now: Time) -> bool {
-        let has_trial = slow_source.is_some_and(|source| self.rival_of(source).is_some());
+        let has_trial = slow_source.is_some_and(|source| self.trial_candidate(source).is_some());
         if has_trial {
             return true;
         }
@@ -142,7 +142,7 @@ impl PushPull {
     }
 
     /// The exchange that is being tried as an alternative to a slow one.
-    fn rival_of(&self, source: &Exchange) -> Option<&Exchange> {
+    fn trial_candidate(&self, source: &Exchange) -> Option<&Exchange> {
         self.exchanges
             .values()
             .filter(|other| other.stream != source.stream)
@@ -159,7 +159,7 @@ impl PushPull {
         let Some(source) = self.slow_source(now) else {
             return;
         };
-        let Some(candidate) = self.rival_of(source) else {
+        let Some(candidate) = self.trial_candidate(source) else {
             return;
         };
         if candidate.time_since_request(now) < TRIAL_TIMEOUT {
@@ -174,7 +174,7 @@ impl PushPull {
         if candidate.is_delivering(now) && (is_faster || age >= PRECEDENCE_TIMEOUT) {
             // An abort discards the source's partial frame, so the candidate must have received
             // more than that.
-            if candidate.progress.received() > source.progress.partial_bytes {
+            if candidate.transfer.bytes_received() > source.transfer.partial_bytes {
                 self.refuse(io, source_stream);
             }
             return;
@@ -184,7 +184,7 @@ impl PushPull {
         // its first packets.
         if let Some(source) = self.exchanges.get_mut(&source_stream) {
             let backoff = DELIVERY_TIMEOUT.min(age * TRIAL_BACKOFF_FACTOR);
-            source.progress.next_trial_at = Some(now + backoff);
+            source.transfer.next_trial_at = Some(now + backoff);
         }
         self.refuse(io, candidate_stream);
     }
@@ -202,14 +202,14 @@ impl PushPull {
         };
         exchange.is_peer_done = true;
 
-        let delta_len = exchange.progress.received();
+        let delta_len = exchange.transfer.bytes_received();
         if delta_len < TRANSFER_LEN_MIN || is_synced {
             return;
         }
 
         let slow_streams = self.streams_where(|other| {
             let is_slow = other.awaits_delta() && other.rate(cx.now.time) < DELIVERY_RATE_MIN;
-            is_slow && other.progress.partial_bytes < delta_len
+            is_slow && other.transfer.partial_bytes < delta_len
         });
         for slow_stream in slow_streams {
             self.refuse(&mut cx.io, slow_stream);
@@ -259,12 +259,12 @@ impl Exchange {
         let expected_ms = elapsed.saturating_sub(FIRST_BYTES_TIMEOUT).as_millis();
         let expected_bytes = u128::from(DELIVERY_RATE_MIN) * expected_ms / 1_000;
         let is_on_schedule =
-            elapsed < DELIVERY_TIMEOUT && self.progress.received() as u128 >= expected_bytes;
+            elapsed < DELIVERY_TIMEOUT && self.transfer.bytes_received() as u128 >= expected_bytes;
         is_on_schedule || self.has_won_trial(now)
     }
 
     fn has_won_trial(&self, now: Time) -> bool {
-        self.progress
+        self.transfer
             .next_trial_at
             .is_some_and(|next_trial_at| now < next_trial_at)
             && self.is_delivering(now)
@@ -274,13 +274,13 @@ impl Exchange {
     /// sharing its link with another.
     fn is_delivering(&self, now: Time) -> bool {
         let is_long =
-            self.progress.partial_bytes > 0 || self.progress.complete_bytes >= TRANSFER_LEN_MIN;
-        is_long && self.awaits_delta() && is_recent(self.progress.received_at, now)
+            self.transfer.partial_bytes > 0 || self.transfer.complete_bytes >= TRANSFER_LEN_MIN;
+        is_long && self.awaits_delta() && is_recent(self.transfer.received_at, now)
     }
 
     /// Whether a long delta is moving in either direction.
     fn is_transferring(&self, now: Time) -> bool {
-        self.is_delivering(now) || is_recent(self.progress.sending_at, now)
+        self.is_delivering(now) || is_recent(self.transfer.sending_at, now)
     }
 
     fn time_since_request(&self, now: Time) -> Duration {
@@ -292,7 +292,7 @@ impl Exchange {
 
     /// The bytes per second received since the wants were sent; 0 before.
     fn rate(&self, now: Time) -> u64 {
-        let received = self.progress.received() as u128;
+        let received = self.transfer.bytes_received() as u128;
         let elapsed_ms = self.time_since_request(now).as_millis();
         let rate = (received * 1_000).checked_div(elapsed_ms).unwrap_or(0);
         u64::try_from(rate).unwrap_or(u64::MAX)

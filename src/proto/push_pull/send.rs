@@ -160,7 +160,8 @@ impl Protocol {
         exchange.announced_history = self.restored.file.has_history(&self.sync_state);
         if exchange.announced_history {
             let state_file = &mut self.restored.file;
-            let retired = state_file.retired(&self.cx.io, &self.store, &self.sync_state, now);
+            let retired =
+                state_file.retired_message(&self.cx.io, &self.store, &self.sync_state, now);
             packet.push(kind::RETIRED, &retired);
         }
 
@@ -212,14 +213,17 @@ impl Protocol {
 
         self.drop_future_entries(&exchange);
 
-        let needs_follow_up = self.sync.divergence.claim_follow_up(&exchange.peer, now);
+        let needs_follow_up = self
+            .sync
+            .divergence
+            .try_begin_follow_up(&exchange.peer, now);
         if needs_follow_up {
             self.begin_exchange(&exchange.peer);
         }
 
-        let has_state = !exchange.is_withheld();
-        if has_state && let Some(retirements) = &exchange.peer_memory {
-            self.adopt_memory(retirements, |core, state_type| {
+        let has_state = !exchange.peer_withholds_records();
+        if has_state && let Some(retirements) = &exchange.peer_retirements {
+            self.adopt_retirements(retirements, |core, state_type| {
                 core.cx.agrees_on_signing(state_type, &exchange.peer)
                     && !exchange.has_refused(state_type)
             });

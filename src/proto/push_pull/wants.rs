@@ -87,7 +87,7 @@ impl Protocol {
         let store = &self.store;
         let now = self.cx.io.last_input;
         exchange.requested_at = Some(now);
-        exchange.progress.on_request_sent();
+        exchange.transfer.on_request_sent();
 
         let opening = exchange.peer_opening.as_ref();
         let members_differ = opening.is_some_and(|open| open.members != self.cx.members.hash());
@@ -105,7 +105,7 @@ impl Protocol {
             };
 
             if !is_enforced {
-                let guessed_dots = self.restored.guesses.dots(state_type);
+                let guessed_dots = self.restored.guesses.guessed_dots(state_type);
                 exchange.request_again(guessed_dots, state_type, &mut vector);
             }
 
@@ -221,7 +221,7 @@ impl Exchange {
         unknown_roots: &UnknownRoots,
         mut vectors: Vec<(StateType, Vector)>,
     ) {
-        let peer_hashes = self.present_refused_as_known(unknown_roots, &mut vectors);
+        let peer_hashes = self.report_refused_as_known(unknown_roots, &mut vectors);
 
         for vectors in frames_of_dots(vectors, 2 * ENTRIES_SENT_MAX) {
             let permanent_hashes = vectors
@@ -239,7 +239,7 @@ impl Exchange {
 
     /// Reports unverifiable records from this peer as known, under the peer's own hash, so that it
     /// does not resend them in every exchange. Locally they stay unknown. Returns those hashes.
-    fn present_refused_as_known(
+    fn report_refused_as_known(
         &mut self,
         unknown_roots: &UnknownRoots,
         vectors: &mut [(StateType, Vector)],
@@ -394,7 +394,7 @@ fn frames_of_dots(
 ) -> impl Iterator<Item = Vec<Dots>> {
     let lists = vectors
         .into_iter()
-        .flat_map(entries)
+        .flat_map(keyed_entries)
         .take(max_entries)
         .map(|(key, dots)| (key, dots.to_wire()));
 
@@ -408,7 +408,7 @@ fn frames_of_block_hashes(
 ) -> impl Iterator<Item = Vec<DotSums>> {
     let lists = block_hashes
         .into_iter()
-        .flat_map(entries)
+        .flat_map(keyed_entries)
         .map(|(key, blocks)| (key, blocks.into_iter().collect()));
 
     cut_into_frames(lists, RANGES_SENT_MAX, to_block_hashes)
@@ -444,7 +444,7 @@ pub(super) fn cut_into_frames<E>(
     frames
 }
 
-pub(super) fn entries<V>(
+pub(super) fn keyed_entries<V>(
     (state_type, by_source): (StateType, BTreeMap<(NodeId, u64), V>),
 ) -> impl Iterator<Item = (EntryKey, V)> {
     by_source

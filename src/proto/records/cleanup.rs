@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use super::deferred_writes::OldWrites;
+use super::deferred_writes::DeferredWrites;
 use crate::proto::{Context, Store, Timer, store::PAGE};
 
 /// The interval between two pages. Any delay moves the next page to another input, and a longer one
@@ -19,7 +19,11 @@ pub(in crate::proto) fn pace_expiry(cx: &mut Context, store: &Store) {
 }
 
 /// Collects a page of tombstones, and schedules the next if more may be due.
-pub(in crate::proto) fn collect_page(cx: &mut Context, store: &mut Store, writes: &mut OldWrites) {
+pub(in crate::proto) fn collect_page(
+    cx: &mut Context,
+    store: &mut Store,
+    writes: &mut DeferredWrites,
+) {
     let collected_count = store.collect_tombstones(cx.now);
     writes.track_collected(store, &cx.members);
 

@@ -32,15 +32,15 @@ const REMOVALS_MAX: usize = 65_536;
 const CLOCK_VERSIONS_FROM_MS: u64 = 1_735_689_600_000;
 
 #[derive(Clone, Debug, Default)]
-pub(crate) struct OldWrites {
+pub(crate) struct DeferredWrites {
     /// The latest deferred write of each key.
     deferred: BTreeMap<(StateType, String), SyncableState>,
     /// By bucket of types, the oldest epoch of which some node has collected a tombstone.
-    collected: SmallMap<u16, u64>,
+    oldest_collected: SmallMap<u16, u64>,
 }
 
 /// Local writes.
-impl OldWrites {
+impl DeferredWrites {
     /// Removes the records from a batch that are deleted, or may be. Returns how many were
     /// deferred.
     pub(super) fn filter_old_records(
@@ -105,7 +105,7 @@ impl OldWrites {
 
 /// Tracking of the types in which tombstones have been collected. This knowledge outlasts the
 /// version vector entries and the types themselves.
-impl OldWrites {
+impl DeferredWrites {
     /// Whether tombstones of an epoch up to `cutoff_ms` have been collected. A later epoch can only
     /// have lost the short-lived tombstones of expired records.
     fn has_forgotten_deletions(
@@ -114,7 +114,7 @@ impl OldWrites {
         state_type: &StateType,
         cutoff_ms: u64,
     ) -> bool {
-        self.collected
+        self.oldest_collected
             .get(&bucket_of(members, state_type))
             .is_some_and(|epoch| *epoch <= cutoff_ms)
     }
@@ -130,12 +130,12 @@ impl OldWrites {
     }
 
     pub(in crate::proto) fn add_collected(&self, packet: &mut Packet) {
-        if self.collected.is_empty() {
+        if self.oldest_collected.is_empty() {
             return;
         }
 
         let buckets = self
-            .collected
+            .oldest_collected
             .iter()
             .map(|(bucket, epoch)| (*bucket, *epoch))
             .collect();
@@ -149,7 +149,10 @@ impl OldWrites {
     }
 
     fn track_bucket(&mut self, bucket: u16, epoch: u64) {
-        let oldest = self.collected.entry(bucket % BUCKETS).or_insert(epoch);
+        let oldest = self
+            .oldest_collected
+            .entry(bucket % BUCKETS)
+            .or_insert(epoch);
         *oldest = epoch.min(*oldest);
     }
 }

@@ -87,7 +87,7 @@ impl ExpiryGuesses {
     }
 
     /// The guessed dots of a type, by source and epoch.
-    pub(in crate::proto) fn dots(&self, state_type: &StateType) -> Vector {
+    pub(in crate::proto) fn guessed_dots(&self, state_type: &StateType) -> Vector {
         self.saved
             .iter()
             .filter(|((saved_type, ..), _)| saved_type == state_type)
@@ -100,7 +100,11 @@ impl ExpiryGuesses {
 
     /// Removes the records whose times to live are guessed. A peer that no longer stores one may
     /// have seen it expire.
-    pub(in crate::proto) fn remove_from(&self, state_type: &StateType, batch: &mut RecordBatch) {
+    pub(in crate::proto) fn remove_guessed_from(
+        &self,
+        state_type: &StateType,
+        batch: &mut RecordBatch,
+    ) {
         let entry_key = (state_type.clone(), batch.source.clone(), batch.epoch);
         let Some(saved) = self.saved.get(&entry_key) else {
             return;

@@ -9,9 +9,9 @@ use crate::proto::{Members, Protocol, Store};
 use crate::wire::TypeName;
 use crate::{Error, NodeId, Options, StateType, Value, types::built_in::BuiltIn};
 
-static ORDERS: StateType = BuiltIn::Forget.state_type();
+static ORDER_TYPE: StateType = BuiltIn::Forget.state_type();
 /// Precedes the node's id in a key. No id has a slash, so releases up to 0.1.3 skip the record.
-const PREFIX: &str = "records/";
+const KEY_PREFIX: &str = "records/";
 
 /// The names of the types to drop, each with the node's last epoch in it.
 type LastEpochs = Vec<(String, u64)>;
@@ -38,23 +38,26 @@ pub(super) fn order_drop(core: &mut Protocol, node: &NodeId) -> Result<(), Error
         ttl: Some(core.cx.config.dead_node_reclaim),
         urgent: true,
     };
-    let key = format!("{PREFIX}{node}");
+    let key = format!("{KEY_PREFIX}{node}");
     let value = Value::encode(&types)?;
-    core.broadcast(&ORDERS, &key, value, options, now)?;
+    core.broadcast(&ORDER_TYPE, &key, value, options, now)?;
 
-    drop_ordered(core);
+    apply_orders(core);
     Ok(())
 }
 
 /// Applies the orders. A node that is not synced does not know who is a member.
-pub(in crate::proto) fn drop_ordered(core: &mut Protocol) {
+pub(in crate::proto) fn apply_orders(core: &mut Protocol) {
     if !core.sync_state.is_synced() {
         return;
     }
 
-    let keys = core.store.live_records(&ORDERS).map(|(order, _)| order.key);
+    let keys = core
+        .store
+        .live_records(&ORDER_TYPE)
+        .map(|(order, _)| order.key);
     let nodes: Vec<_> = keys
-        .filter_map(|key| NodeId::new(key.strip_prefix(PREFIX)?).ok())
+        .filter_map(|key| NodeId::new(key.strip_prefix(KEY_PREFIX)?).ok())
         .collect();
 
     for node in nodes {
@@ -90,6 +93,6 @@ fn order_for(members: &Members, store: &Store, node: &NodeId) -> Option<LastEpoc
         return None;
     }
 
-    let (.., order) = store.live_record(&ORDERS, &format!("{PREFIX}{node}"))?;
+    let (.., order) = store.live_record(&ORDER_TYPE, &format!("{KEY_PREFIX}{node}"))?;
     order.value.decode_compact().ok()
 }

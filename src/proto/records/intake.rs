@@ -98,7 +98,7 @@ impl Protocol {
 
         self.perform_effects(effects);
         if outcome.accepted > 0 && batch.state_type.name == BuiltIn::Forget.name() {
-            forgotten::drop_ordered(self);
+            forgotten::apply_orders(self);
         }
 
         if outcome.rewritten {

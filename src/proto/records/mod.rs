@@ -40,8 +40,8 @@ mod writes;
 /// The state that an earlier run or the application has stored, and that has yet to be checked
 /// against peers.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Restored {
-    pub(super) writes: deferred_writes::OldWrites,
-    pub(super) file: stale_state_file::OldFile,
+pub(super) struct RestoredState {
+    pub(super) writes: deferred_writes::DeferredWrites,
+    pub(super) file: stale_state_file::RestoredFile,
     pub(super) guesses: expiry_guesses::ExpiryGuesses,
 }

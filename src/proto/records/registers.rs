@@ -19,7 +19,7 @@ pub(crate) struct Presence {
     pub(crate) since: Time,
     pub(crate) epoch: u64,
     /// How often the member came back after being declared dead.
-    pub(crate) returns: u32,
+    pub(crate) revivals: u32,
     pub(crate) zone: Option<String>,
 }
 
@@ -161,7 +161,7 @@ impl Protocol {
 
     /// The type with this name and the other kind (shared or per-node), if that has records and the
     /// given type was never written.
-    pub(crate) fn other_kind(&self, state_type: &StateType) -> Option<StateType> {
+    pub(crate) fn type_of_other_kind(&self, state_type: &StateType) -> Option<StateType> {
         if self.store.has_type(state_type) {
             return None;
         }
@@ -192,7 +192,7 @@ impl Protocol {
     }
 
     /// Returns a page of visible records and the start of the next page.
-    pub(crate) fn states_from(
+    pub(crate) fn visible_page(
         &self,
         state_type: &StateType,
         first_slot: u32,
@@ -211,7 +211,7 @@ impl Protocol {
     }
 
     /// Returns a page of records with their epochs, including hidden ones.
-    pub(crate) fn stored_from(
+    pub(crate) fn stored_page(
         &self,
         state_type: &StateType,
         first_slot: u32,
@@ -307,7 +307,7 @@ impl Protocol {
             may_be_alive: is_in_lost_zone || self.swim.isolation.is_death_unverified(member),
             since: member.since,
             epoch: body.epoch,
-            returns: member.revivals,
+            revivals: member.revivals,
             zone: body.zone.clone(),
         }
     }

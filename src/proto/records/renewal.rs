@@ -9,7 +9,7 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
-use super::{path::RecordPath, signing::RecordKey, signing_queue::SigningQueue};
+use super::{path::RecordPath, signing::RecordSigningKey, signing_queue::SigningQueue};
 use crate::proto::{Context, Protocol, Store, Time, Timer, store::SourceCursor};
 use crate::util::backoff;
 use crate::wire::{DotList, Dots, kind, limits::PULL_MAX};
@@ -32,7 +32,7 @@ const DEPARTED_PULL_DELAY_MAX: Duration = Duration::from_secs(600);
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Renewal {
     /// Types of local records still to re-sign, each with the start of its next page.
-    unsent: VecDeque<(StateType, u32)>,
+    types_to_resend: VecDeque<(StateType, u32)>,
     /// The members of which this node stores records with old signatures.
     pending: SmallMap<NodeId, PendingRenewal>,
 }
@@ -85,17 +85,19 @@ impl Protocol {
     pub(in crate::proto) fn resend_page(&mut self) {
         let backlog = self.store.unsent_bytes() + self.signatures.queue.bytes();
         if backlog < RESEND_BACKLOG_MAX
-            && let Some((state_type, first_slot)) = self.renewal.unsent.pop_front()
+            && let Some((state_type, first_slot)) = self.renewal.types_to_resend.pop_front()
         {
-            let chain_hash = RecordKey::new(&self.cx, &*self.crypto).chain_hash();
+            let chain_hash = RecordSigningKey::new(&self.cx, &*self.crypto).chain_hash();
             let next_slot = self.store.resend_page(&state_type, first_slot, chain_hash);
             if let Some(next_slot) = next_slot {
-                self.renewal.unsent.push_front((state_type, next_slot));
+                self.renewal
+                    .types_to_resend
+                    .push_front((state_type, next_slot));
             }
             self.flush_soon();
         }
 
-        if !self.renewal.unsent.is_empty() {
+        if !self.renewal.types_to_resend.is_empty() {
             let next_page_at = self.cx.now.time + PAGE_INTERVAL;
             self.cx.io.timers.set(Timer::Resend, next_page_at);
         }
@@ -119,7 +121,7 @@ impl Protocol {
 impl Renewal {
     /// Restarts the re-signing of all local records at the given time.
     pub(super) fn restart(&mut self, cx: &mut Context, store: &Store, start_at: Time) {
-        self.unsent = store
+        self.types_to_resend = store
             .types()
             .into_iter()
             .filter(|state_type| cx.config.signs(state_type.as_str()))

@@ -30,13 +30,13 @@ pub(super) enum RecordError {
     Unreadable,
     Forged,
     /// The certificates are missing, or the sender is over its rate limit.
-    Unproved,
+    Unverifiable,
     /// The certificates lead to an untrusted root.
     UntrustedRoot,
     /// Sent as expired before its signed expiry time, or an order sent as live after it.
-    Mistimed,
+    ExpiryMismatch,
     /// An order's signer is missing the grant.
-    Ungranted,
+    MissingGrant,
     /// An order is dated after the end of its signer's certificate.
     Postdated,
     /// An order's signer is revoked.
@@ -47,7 +47,7 @@ pub(super) enum RecordError {
 
 impl RecordError {
     fn concerns_rights(self) -> bool {
-        matches!(self, Self::Ungranted | Self::Postdated | Self::Revoked)
+        matches!(self, Self::MissingGrant | Self::Postdated | Self::Revoked)
     }
 
     /// Whether `roles = "report"` stores the record nevertheless. Removes a proof that is not
@@ -63,7 +63,7 @@ impl RecordError {
         }
 
         record.proof = Bytes::new();
-        self != Self::Mistimed && !config.requires_signatures(state_type.as_str())
+        self != Self::ExpiryMismatch && !config.requires_signatures(state_type.as_str())
     }
 
     /// The reason for the log.
@@ -71,12 +71,12 @@ impl RecordError {
         match self {
             Self::Unsigned => "it has no signature",
             Self::Unreadable | Self::Forged => "its signature is invalid",
-            Self::Unproved => {
+            Self::Unverifiable => {
                 "its signer's certificate is missing, or the peer is over its rate limit"
             }
             Self::UntrustedRoot => "its signer's root is not trusted",
-            Self::Mistimed => "its signed expiry disagrees with this node's clock",
-            Self::Ungranted => "its signer lacks the grant",
+            Self::ExpiryMismatch => "its signed expiry disagrees with this node's clock",
+            Self::MissingGrant => "its signer lacks the grant",
             Self::Postdated => "it is dated after its signer's certificate has expired",
             Self::Revoked => "its signer is revoked",
             Self::Redundant => "it would change nothing",
@@ -89,7 +89,7 @@ impl RecordError {
         // `report_refusal` counts `UntrustedRoot` and `Revoked`, which an honest sender may store.
         match self {
             Self::UntrustedRoot | Self::Revoked | Self::Redundant => None,
-            Self::Ungranted => {
+            Self::MissingGrant => {
                 counters.records_forged += 1;
                 Some("whose signer lacks the grant")
             }
@@ -97,7 +97,7 @@ impl RecordError {
                 counters.records_forged += 1;
                 Some("dated after the end of its certificate")
             }
-            Self::Unproved | Self::Mistimed => {
+            Self::Unverifiable | Self::ExpiryMismatch => {
                 counters.records_unproved += 1;
                 None
             }
@@ -282,9 +282,9 @@ impl Protocol {
                     && path != RecordPath::Spread
                     && !self.cx.config.signed.covers(name) =>
             {
-                error = RecordError::Unproved;
+                error = RecordError::Unverifiable;
             }
-            RecordError::Unproved | RecordError::Mistimed => {}
+            RecordError::Unverifiable | RecordError::ExpiryMismatch => {}
             _ => self.cx.io.counters.orders_refused += u64::from(is_order),
         }
 
@@ -353,7 +353,7 @@ impl Protocol {
             rate_limit.has_token(from, now.time)
         };
         if !has_token {
-            return Err(RecordError::Unproved);
+            return Err(RecordError::Unverifiable);
         }
 
         // A forgery costs a token, which limits the verifications that a forger can waste.
@@ -372,7 +372,7 @@ impl Protocol {
             }
 
             chains.request(&mut self.cx, from, chain_key);
-            return Err(RecordError::Unproved);
+            return Err(RecordError::Unverifiable);
         };
 
         let cluster = &self.cx.config.cluster;
@@ -508,7 +508,7 @@ fn clamp_to_lease(record: &mut WireRecord, proof: &Proof, now: Now) -> Result<()
         let full_ttl_ms = lease.ends_ms.saturating_sub(record.timestamp_ms);
         record.ttl_ms = Some(ttl_ms.min(full_ttl_ms).max(remaining_ms));
     } else if remaining_ms > 0 {
-        return Err(RecordError::Mistimed); // accepted once the expiry has passed
+        return Err(RecordError::ExpiryMismatch); // accepted once the expiry has passed
     }
 
     Ok(())

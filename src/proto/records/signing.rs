@@ -29,7 +29,7 @@ impl Protocol {
             return true;
         }
 
-        let key = RecordKey::new(&self.cx, &*self.crypto);
+        let key = RecordSigningKey::new(&self.cx, &*self.crypto);
         if self.crypto.is_slow() {
             return self.signatures.queue.add(&self.cx, &key, batch, false);
         }
@@ -51,7 +51,7 @@ impl Protocol {
             return true;
         }
 
-        let key = RecordKey::new(&self.cx, &*self.crypto);
+        let key = RecordSigningKey::new(&self.cx, &*self.crypto);
         if self.crypto.is_slow() {
             self.signatures.queue.add(&self.cx, &key, batch, urgent);
             return !batch.records.is_empty();
@@ -92,7 +92,7 @@ pub(in crate::proto) fn sign_ahead(
         return false;
     }
 
-    let key = RecordKey::new(cx, &**crypto);
+    let key = RecordSigningKey::new(cx, &**crypto);
     let mut batches = store.next_to_sign(key.claimed_chain, max_bytes, max_records + 1, cx.now);
     if batches.len() <= max_records {
         return false;
@@ -135,7 +135,7 @@ pub(super) fn keeps_proof(
 }
 
 /// This node's key, with the certificate that its signatures name.
-pub(super) struct RecordKey<'a> {
+pub(super) struct RecordSigningKey<'a> {
     crypto: &'a dyn CoreCrypto,
     /// The hash of the chain in this node's claim.
     claimed_chain: u64,
@@ -144,7 +144,7 @@ pub(super) struct RecordKey<'a> {
     current_chain: u64,
 }
 
-impl<'a> RecordKey<'a> {
+impl<'a> RecordSigningKey<'a> {
     pub(super) fn new(cx: &Context, crypto: &'a dyn CoreCrypto) -> Self {
         let claimed_chain = cx.members.me().signed_claim.chain_hash;
         let current_chain = if cx.io.timers.deadline(&Timer::Sign).is_some() {
@@ -259,7 +259,7 @@ impl KeyBackoff {
 
     /// The time before which no record is signed: the key has failed, or the claim that announces
     /// it is unsigned.
-    pub(super) fn blocked_until(&self, key: &RecordKey<'_>, now: Now) -> Option<Time> {
+    pub(super) fn blocked_until(&self, key: &RecordSigningKey<'_>, now: Now) -> Option<Time> {
         if key.current_chain != key.claimed_chain {
             return Some(now.time + RETRY_DELAY);
         }

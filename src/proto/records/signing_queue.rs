@@ -10,7 +10,7 @@ use std::{collections::BTreeMap, time::Duration};
 use bytes::Bytes;
 
 use super::path::RecordPath;
-use super::signing::{RecordKey, attach_proof, keeps_proof};
+use super::signing::{RecordSigningKey, attach_proof, keeps_proof};
 use crate::proto::store::SendLane;
 use crate::proto::{Context, Now, Protocol, ProtocolConfig, Ranges, Store, Time, time::millis};
 use crate::wire::{Packet, Proof, RecordBatch, WireRecord, kind};
@@ -144,7 +144,7 @@ impl SigningQueue {
     pub(super) fn add(
         &mut self,
         cx: &Context,
-        key: &RecordKey<'_>,
+        key: &RecordSigningKey<'_>,
         batch: &mut RecordBatch,
         urgent: bool,
     ) -> bool {
@@ -177,7 +177,7 @@ impl SigningQueue {
     fn begin_signing(
         &mut self,
         cx: &Context,
-        key: &RecordKey<'_>,
+        key: &RecordSigningKey<'_>,
         store: &Store,
         me: &NodeId,
     ) -> Option<Vec<u8>> {
@@ -298,7 +298,7 @@ impl Protocol {
             return None;
         }
 
-        let key = RecordKey::new(&self.cx, &*self.crypto);
+        let key = RecordSigningKey::new(&self.cx, &*self.crypto);
         if self.signatures.backoff.blocked_until(&key, now).is_some() {
             return None;
         }

@@ -17,7 +17,7 @@ use crate::wire::{Retired, limits};
 use crate::{NodeId, StateType, util::small_map::SmallMap};
 
 #[derive(Clone, Debug, Default)]
-pub(in crate::proto) struct OldFile {
+pub(in crate::proto) struct RestoredFile {
     /// The time of the state: from the last exchange with a synced peer to the last record. For a
     /// restored state, it widens with the dates of other old files whose records arrive.
     as_of_ms: Option<(u64, u64)>,
@@ -29,14 +29,14 @@ pub(in crate::proto) struct OldFile {
 
 /// A peer's [`Retired`] message, validated: the times of its retired entries, by type.
 #[derive(Clone, Debug)]
-pub(in crate::proto) struct PeerMemory {
+pub(in crate::proto) struct PeerRetirements {
     types: SmallMap<StateType, Ranges>,
     /// The peer has restored an old state file, and is not synced yet.
     is_unchecked: bool,
 }
 
-impl PeerMemory {
-    pub(in crate::proto) fn read(store: &Store, retired: &Retired) -> Self {
+impl PeerRetirements {
+    pub(in crate::proto) fn from_wire(store: &Store, retired: &Retired) -> Self {
         let types = retired
             .types
             .iter()
@@ -55,7 +55,7 @@ impl PeerMemory {
     }
 }
 
-impl OldFile {
+impl RestoredFile {
     /// Marks the state as restored from a file of that date.
     pub(in crate::proto) fn mark_restored(&mut self, written_ms: u64) {
         self.written_ms = Some(written_ms);
@@ -67,13 +67,13 @@ impl OldFile {
         self.as_of_ms = Some(retired.as_of_ms);
         store.observe_cluster_time(retired.as_of_ms.1, now);
 
-        for (state_type, times) in PeerMemory::read(store, retired).types {
+        for (state_type, times) in PeerRetirements::from_wire(store, retired).types {
             store.adopt_retired(&state_type, &times, now);
         }
     }
 
     /// The entries that this node has retired, and the date of its state.
-    pub(in crate::proto) fn retired(
+    pub(in crate::proto) fn retired_message(
         &self,
         io: &Io,
         store: &Store,
@@ -109,7 +109,7 @@ impl OldFile {
         retired: &Retired,
         now: Now,
     ) {
-        self.has_met_recent_peer |= age_if_forgotten(store, retired.as_of_ms.0, now).is_none();
+        self.has_met_recent_peer |= age_if_stale(store, retired.as_of_ms.0, now).is_none();
 
         let is_peer_file_unchecked = retired.is_unchecked && !sync.is_synced();
         if is_peer_file_unchecked && let Some((_, last_ms)) = &mut self.as_of_ms {
@@ -132,7 +132,7 @@ impl OldFile {
         if self.has_met_recent_peer {
             None
         } else {
-            age_if_forgotten(store, as_of_ms, now)
+            age_if_stale(store, as_of_ms, now)
         }
     }
 
@@ -201,7 +201,7 @@ impl OldFile {
 }
 
 /// The age of a state, if others may have forgotten deletions that it is missing.
-fn age_if_forgotten(store: &Store, as_of_ms: u64, now: Now) -> Option<Duration> {
+fn age_if_stale(store: &Store, as_of_ms: u64, now: Now) -> Option<Duration> {
     let age = Duration::from_millis(store.cluster_time_ms(now).saturating_sub(as_of_ms));
     if age <= store.retirement_delay() {
         return None;
@@ -215,7 +215,7 @@ impl Protocol {
     pub(in crate::proto) fn drop_retired(
         &mut self,
         state_type: &StateType,
-        retirements: &PeerMemory,
+        retirements: &PeerRetirements,
         peer_vector: &Vector,
     ) {
         let state_file = &self.restored.file;
@@ -251,9 +251,9 @@ impl Protocol {
 
     /// Adopts a peer's retired entries after a complete exchange, for the types in which this node
     /// has caught up with the peer.
-    pub(in crate::proto) fn adopt_memory(
+    pub(in crate::proto) fn adopt_retirements(
         &mut self,
-        retirements: &PeerMemory,
+        retirements: &PeerRetirements,
         is_caught_up: impl Fn(&Self, &StateType) -> bool,
     ) {
         for (state_type, times) in &retirements.types {

@@ -73,7 +73,8 @@ impl Protocol {
         let mut effects = Vec::new();
         let versioned = (version, value.into_bytes());
         let store = &mut self.store;
-        let written = store.put_at((state_type, key), versioned, options, now, &mut effects);
+        let written =
+            store.put_with_version((state_type, key), versioned, options, now, &mut effects);
 
         self.on_local_write(state_type);
 
@@ -120,7 +121,7 @@ impl Protocol {
         let mut last_type = None;
         for record in states {
             let state_type = record.state_type.clone();
-            let has_won = self.store.put_as(record, now, &mut effects);
+            let has_won = self.store.put_state(record, now, &mut effects);
             if !has_won {
                 continue;
             }

@@ -411,7 +411,7 @@ impl Store {
 
     /// The next slice of dots that both sides know but that have no record here, and the cursor
     /// after it. All slices together scan every shared dot.
-    pub(crate) fn bygone(
+    pub(crate) fn bygone_dots(
         &self,
         state_type: &StateType,
         peer_vector: &Vector,

@@ -63,7 +63,7 @@ impl DotIndex {
     pub(super) fn insert(&mut self, seq: u64, slot: u32, hash: u64) {
         let block = match &mut self.newest {
             Some((newest, block)) if *newest == block_of(seq) => block,
-            _ => self.block_to_fill(block_of(seq)),
+            _ => self.ensure_block(block_of(seq)),
         };
 
         let new_dot = Dot::new(seq, slot);
@@ -79,7 +79,7 @@ impl DotIndex {
     }
 
     /// The block with this number, which is created if necessary.
-    fn block_to_fill(&mut self, number: u64) -> &mut Block {
+    fn ensure_block(&mut self, number: u64) -> &mut Block {
         let mut capacity = 0;
         let previous = self.newest.take_if(|(newest, _)| *newest < number);
         if let Some((previous_number, block)) = previous {

@@ -166,7 +166,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_bound_leaves_a_day_and_never_wraps() {
+    fn the_bound_is_a_day_ahead_and_never_overflows() {
         assert_eq!(bound(0), AHEAD_MAX_MS * BOUND_GROWTH_PER_MS);
         assert_eq!(bound(ORIGIN_MS), AHEAD_MAX_MS * BOUND_GROWTH_PER_MS);
         assert!(bound(ORIGIN_MS + 1) > bound(ORIGIN_MS));
@@ -201,14 +201,14 @@ mod tests {
     }
 
     #[test]
-    fn the_clock_returns_with_a_wall_clock_that_was_years_ahead() {
+    fn the_clock_goes_back_when_a_wall_clock_years_ahead_is_corrected() {
         let clock = Lamport::default();
         clock.tick(NOW_MS + TEN_YEARS_MS);
         assert_eq!(clock.tick(NOW_MS), min_version(NOW_MS));
     }
 
     #[test]
-    fn above_a_version_from_the_future_the_later_write_wins_however_many_came_before() {
+    fn the_latest_write_wins_over_a_future_version_despite_many_earlier_writes() {
         let future = min_version(NOW_MS + TEN_YEARS_MS);
         let stored_records = [
             (future, NOW_MS + TEN_YEARS_MS),

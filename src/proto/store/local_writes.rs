@@ -32,7 +32,7 @@ impl Store {
         effects: &mut Vec<Effect>,
     ) -> SyncableState {
         let version = self.next_version_for_key(state_type, key, now);
-        self.put_at((state_type, key), (version, value), options, now, effects)
+        self.put_with_version((state_type, key), (version, value), options, now, effects)
     }
 
     /// The version of the next write to a key.
@@ -73,7 +73,7 @@ impl Store {
     }
 
     /// Writes a record with a version that is above the stored one.
-    pub(crate) fn put_at(
+    pub(crate) fn put_with_version(
         &mut self,
         (state_type, key): (&StateType, &str),
         (version, value): (u64, Bytes),
@@ -116,7 +116,7 @@ impl Store {
     }
 
     /// Writes a record with its own version; `false`, and no change, if it loses.
-    pub(crate) fn put_as(
+    pub(crate) fn put_state(
         &mut self,
         mut state: SyncableState,
         now: Now,

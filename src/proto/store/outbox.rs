@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn a_short_queue_goes_first_and_long_ones_take_turns() {
+    fn a_short_queue_goes_first_and_long_ones_are_served_round_robin() {
         let mut outbox = Outbox::default();
         for (name, slots, size) in [("a", 0..3, 2_000), ("b", 10..12, 2_000), ("c", 20..21, 50)] {
             let state_type = StateType::shared(name);

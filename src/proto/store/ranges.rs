@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_can_send_no_ranges_that_break_the_set() {
+    fn invalid_ranges_are_refused_and_adjacent_ones_are_merged() {
         let invalid_lists = [
             &[(0, 1)][..],
             &[(2, 1)],
@@ -341,7 +341,7 @@ mod tests {
 
         /// A set of ranges, and a plain set that should have the same numbers.
         #[derive(Default)]
-        struct Modelled {
+        struct RangesWithModel {
             ranges: Ranges,
             model: BTreeSet<u64>,
         }
@@ -354,8 +354,8 @@ mod tests {
         }
 
         fn check_steps(base: u64, steps: Vec<(u8, u8, u8)>) -> Result<(), TestCaseError> {
-            let mut set = Modelled::default();
-            let mut other = Modelled::default();
+            let mut set = RangesWithModel::default();
+            let mut other = RangesWithModel::default();
 
             for (operation, offset, len) in steps {
                 let lo = base + u64::from(offset);
@@ -389,8 +389,8 @@ mod tests {
             Ok(())
         }
 
-        fn check_queries(set: &Modelled, lo: u64, hi: u64) -> Result<(), TestCaseError> {
-            let Modelled { ranges, model } = set;
+        fn check_queries(set: &RangesWithModel, lo: u64, hi: u64) -> Result<(), TestCaseError> {
+            let RangesWithModel { ranges, model } = set;
             assert_normalized(ranges);
             prop_assert_eq!(to_set(ranges), model.clone());
             for seq in [lo - 1, lo, hi, hi.saturating_add(1)] {
@@ -416,7 +416,10 @@ mod tests {
             Ok(())
         }
 
-        fn check_append(set: &Modelled, other: &Modelled) -> Result<(), TestCaseError> {
+        fn check_append(
+            set: &RangesWithModel,
+            other: &RangesWithModel,
+        ) -> Result<(), TestCaseError> {
             let other_min = other.ranges.min();
             let is_above = other_min.is_none() || set.ranges.max() < other_min;
 
@@ -432,7 +435,10 @@ mod tests {
             Ok(())
         }
 
-        fn check_set_operations(set: &Modelled, other: &Modelled) -> Result<(), TestCaseError> {
+        fn check_set_operations(
+            set: &RangesWithModel,
+            other: &RangesWithModel,
+        ) -> Result<(), TestCaseError> {
             let difference = set.ranges.minus(&other.ranges);
             assert_normalized(&difference);
             prop_assert_eq!(to_set(&difference), &set.model - &other.model);

@@ -29,7 +29,7 @@ fn write_during_outage(core: &mut Protocol, ms: u64) -> Vec<Bytes> {
 }
 
 #[test]
-fn a_flush_goes_on_at_the_first_timeout_of_a_silent_relay() {
+fn a_flush_continues_at_the_first_timeout_of_a_silent_relay() {
     let (mut a, _) = pair();
 
     write_during_outage(&mut a, 10);
@@ -39,7 +39,7 @@ fn a_flush_goes_on_at_the_first_timeout_of_a_silent_relay() {
 }
 
 #[test]
-fn an_outage_that_a_stream_outlasts_is_no_round_trip() {
+fn an_ack_delayed_by_an_outage_is_not_an_rtt_sample() {
     let (mut a, mut b) = pair();
     let queued = write_during_outage(&mut a, 100);
 

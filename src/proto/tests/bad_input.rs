@@ -145,7 +145,7 @@ fn messages_from_non_members_are_ignored() {
 }
 
 #[test]
-fn a_peer_has_one_exchange_here_at_a_time_and_all_peers_have_two() {
+fn incoming_exchanges_are_limited_to_one_per_peer_and_two_in_total() {
     let mut a = core("a");
     for peer in ["b", "c", "d"] {
         connect(&mut a, &mut core(peer), at(0));
@@ -166,7 +166,7 @@ fn a_peer_has_one_exchange_here_at_a_time_and_all_peers_have_two() {
 }
 
 #[test]
-fn an_exchange_that_stalls_is_given_up() {
+fn a_stalled_exchange_times_out() {
     let (mut a, _) = connected_pair();
 
     a.handle_stream(&id("b"), StreamId(2), StreamEvent::Opened, at(10));

@@ -57,7 +57,7 @@ fn a_peer_whose_packets_arrive_is_neither_accused_nor_redialled_until_its_grace_
 }
 
 #[test]
-fn a_hung_core_above_a_running_transport_dies() {
+fn a_peer_with_a_hung_core_and_a_running_transport_is_declared_dead() {
     let (mut a, _) = pair();
 
     let dead_at = run_until(&mut a, |_| Some(busy_path()), is_dead);
@@ -110,7 +110,7 @@ fn endless_notices_of_a_backlog_do_not_end_repairs() {
     let mut unblocked_seconds = Vec::new();
     for second in 1..=200 {
         a.handle_message(&id("b"), &notice, at(second * 1_000));
-        if !a.disseminator.in_transit.separates(&a.cx, &id("b")) {
+        if !a.disseminator.in_transit.has_backlog_with(&a.cx, &id("b")) {
             unblocked_seconds.push(second);
         }
     }
@@ -118,7 +118,7 @@ fn endless_notices_of_a_backlog_do_not_end_repairs() {
 
     a.cx.now = at(203_000);
     assert!(
-        !a.disseminator.in_transit.separates(&a.cx, &id("b")),
+        !a.disseminator.in_transit.has_backlog_with(&a.cx, &id("b")),
         "the last notice has expired"
     );
 }

@@ -21,7 +21,7 @@ use crate::{
 use super::member_fixtures::{accuse, claim, leave_claim, receive_claim_from, status};
 
 #[test]
-fn an_accusation_of_an_incarnation_that_never_was_moves_the_accused_by_one() {
+fn an_accusation_of_an_invented_incarnation_raises_the_incarnation_by_one() {
     let (mut b, mut c) = (core("b"), core("c"));
     connect(&mut b, &mut c, at(0));
 
@@ -53,7 +53,7 @@ fn accusations_from_one_sender_degrade_local_health_once() {
 }
 
 #[test]
-fn a_peer_that_remembers_an_epoch_at_the_bound_is_not_followed() {
+fn a_remembered_epoch_a_day_or_more_ahead_is_ignored() {
     let day_ms = 24 * 3_600 * 1_000;
     for (ahead_ms, is_followed) in [
         (day_ms - 1, true),
@@ -101,7 +101,7 @@ fn an_epoch_is_never_started_twice() {
 }
 
 #[test]
-fn two_processes_that_leave_one_epoch_pick_different_ones() {
+fn two_processes_that_raise_the_same_epoch_pick_different_ones() {
     // The second process never learns of the first.
     let mut epochs = BTreeSet::new();
     for seed in 0..20 {
@@ -209,7 +209,7 @@ fn suspect_count(core: &Protocol) -> usize {
 }
 
 #[test]
-fn a_zone_that_would_forge_lines_of_a_log_is_refused() {
+fn a_zone_name_that_could_forge_log_lines_is_refused() {
     let mut a = core("a");
     connect(&mut a, &mut core("c"), at(0));
 
@@ -428,7 +428,7 @@ fn a_batch_arrives_although_its_number_was_used_for_another() {
 }
 
 #[test]
-fn more_acknowledgements_than_a_message_can_call_for_are_refused() {
+fn a_message_with_too_many_acknowledgements_is_malformed() {
     let (mut a, mut b) = (core("a"), core("b"));
     connect(&mut a, &mut b, at(0));
 

@@ -421,7 +421,7 @@ fn a_node_below_an_epoch_that_left_is_sent_that_leave_claim() {
 }
 
 #[test]
-fn a_node_whose_clock_went_back_goes_beyond_the_epoch_that_peers_remember() {
+fn a_node_whose_clock_went_back_raises_its_epoch_above_the_remembered_one() {
     let mut a = a_knowing_b(0);
     let remembered = a.node(&id("b")).unwrap().epoch;
     let mut b = core_with("b", |config| config.epoch -= 5_000);
@@ -493,7 +493,7 @@ fn a_peer_is_admitted_or_refused_by_its_introduction() {
 }
 
 #[test]
-fn a_second_process_must_find_the_incumbent_silent_whatever_address_it_claims() {
+fn a_second_process_with_a_live_id_causes_a_check_of_the_incumbent_at_any_address() {
     let a = a_knowing_b(0);
     let incumbent = a.node(&id("b")).unwrap();
 

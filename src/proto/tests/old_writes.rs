@@ -64,7 +64,7 @@ fn after_a_deletion(keys: &[&str]) -> (Protocol, Vec<SyncableState>) {
 }
 
 #[test]
-fn a_provider_does_not_bring_back_what_was_deleted_while_its_node_was_off() {
+fn a_provider_does_not_restore_a_record_deleted_while_its_node_was_down() {
     let loaders: [fn(&mut SyncableState); 3] = [
         |_| (),
         |record| record.timestamp = at(LATER_MS).wall(),

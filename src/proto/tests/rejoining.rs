@@ -440,7 +440,7 @@ fn reconnect(a: &mut Protocol, number: u32) {
 }
 
 #[test]
-fn a_node_that_lost_the_others_is_no_longer_cut_off_once_half_are_back_or_all_are_forgotten() {
+fn an_isolation_ends_once_half_of_the_members_are_back_or_all_are_forgotten() {
     let mut a = isolated_node();
 
     for (number, is_isolated) in [(0, true), (1, true), (2, true), (3, false)] {

@@ -227,7 +227,7 @@ mod slow {
     }
 
     #[test]
-    fn a_range_that_a_silent_relay_was_handed_goes_to_another() {
+    fn the_range_of_a_silent_relay_is_handed_to_another() {
         let names: Vec<_> = (0..30).map(|number| id(&format!("n{number:02}"))).collect();
         for silent in names[1..].iter().step_by(2) {
             let mut fleet = fleet(&[0; 30], &BTreeSet::new());

@@ -560,7 +560,7 @@ fn bygone_dots_apply_only_when_the_peer_is_done() {
 }
 
 #[test]
-fn bygone_dots_that_do_not_ascend_and_claims_without_floors_are_malformed() {
+fn unordered_bygone_dots_and_a_wrong_number_of_floors_are_malformed() {
     let source = core("a");
     let bygone = |ranges: &[(u64, u64)]| bygone_frame(vec![dots(false, &source, ranges)]);
     let covers = |floors| covers_frame(dots(false, &source, &[(1, 1)]), floors);

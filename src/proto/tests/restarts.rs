@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::{
     EventKind, Spread, StateType,
-    proto::{Output, Protocol, membership::links::seeds::Answer, testing::support::*},
+    proto::{Output, Protocol, membership::links::seeds::SeedAnswer, testing::support::*},
     wire::CloseCode,
 };
 
@@ -41,13 +41,13 @@ fn a_node_is_the_first_only_if_no_peer_connects_and_no_seed_could_lead_to_one() 
     assert!((3_000..3_500).contains(&first), "{first}");
 
     for (answer, is_first) in [
-        (Answer::NoNewNodes, true),
-        (Answer::Silence, false),
-        (Answer::Refused, false),
-        (Answer::Member(id("a")), true),
+        (SeedAnswer::NoNewNodes, true),
+        (SeedAnswer::Silence, false),
+        (SeedAnswer::Refused, false),
+        (SeedAnswer::Member(id("a")), true),
     ] {
         let mut a = joining_core("a", 1);
-        a.seed_answered(0, answer.clone(), at(10));
+        a.handle_seed_answer(0, answer.clone(), at(10));
         assert_eq!(synced_at(&mut a, 10).is_some(), is_first, "{answer:?}");
     }
 
@@ -61,7 +61,7 @@ fn a_node_is_the_first_only_if_no_peer_connects_and_no_seed_could_lead_to_one() 
 }
 
 #[test]
-fn a_peer_that_is_not_in_sync_puts_nobody_in_sync() {
+fn an_exchange_with_an_unsynced_peer_does_not_sync_a_node() {
     let (mut a, mut b) = (joining_core("a", 0), joining_core("b", 0));
     connect(&mut a, &mut b, at(0));
 
@@ -245,14 +245,14 @@ fn in_a_large_cluster_each_node_seldom_dials_a_departed_member() {
 }
 
 /// The times at which a seed is contacted, if it always gives this answer immediately.
-fn seed_contact_times(answer: &Answer, seconds: u64) -> Vec<u64> {
+fn seed_contact_times(answer: &SeedAnswer, seconds: u64) -> Vec<u64> {
     let mut a = joining_core("a", 1);
     let mut times = Vec::new();
 
     for ms in (0..seconds * 1_000).step_by(10) {
         if contacts_seed(&run(&mut a, ms)) {
             times.push(ms);
-            a.seed_answered(0, answer.clone(), at(ms));
+            a.handle_seed_answer(0, answer.clone(), at(ms));
         }
     }
     times
@@ -266,13 +266,13 @@ fn contacts_seed(outputs: &[Output]) -> bool {
 
 #[test]
 fn a_silent_seed_is_contacted_every_second_and_a_refusing_one_with_backoff() {
-    let silent = seed_contact_times(&Answer::Silence, 60);
+    let silent = seed_contact_times(&SeedAnswer::Silence, 60);
     assert!(
         gaps(&silent).all(|gap| (1_000..=1_270).contains(&gap)),
         "{silent:?}"
     );
 
-    let refused = seed_contact_times(&Answer::Refused, 120);
+    let refused = seed_contact_times(&SeedAnswer::Refused, 120);
     assert!((6..=8).contains(&refused.len()), "{refused:?}");
 }
 
@@ -280,7 +280,7 @@ fn a_silent_seed_is_contacted_every_second_and_a_refusing_one_with_backoff() {
 fn a_seed_is_contacted_immediately_when_its_member_leaves() {
     let (mut a, mut b) = (joining_core("a", 1), core("b"));
     connect(&mut a, &mut b, at(0));
-    a.seed_answered(0, Answer::Member(id("b")), at(1));
+    a.handle_seed_answer(0, SeedAnswer::Member(id("b")), at(1));
     run(&mut a, 2);
 
     a.handle_disconnected(&id("b"), CloseCode::LEFT, true, at(500));
@@ -291,7 +291,7 @@ fn a_seed_is_contacted_immediately_when_its_member_leaves() {
 fn a_seeds_member_is_pinged_often_enough_to_detect_a_restart_quickly() {
     let (mut a, mut b) = (joining_core("a", 1), core("b"));
     connect(&mut a, &mut b, at(0));
-    a.seed_answered(0, Answer::Member(id("b")), at(1));
+    a.handle_seed_answer(0, SeedAnswer::Member(id("b")), at(1));
     run(&mut a, 1);
 
     let has_sent = |ms: &u64| !sent(&run(&mut a, *ms)).is_empty();
@@ -324,7 +324,7 @@ fn a_sole_survivor_dials_members_that_it_cannot_suspect_yet() {
 }
 
 #[test]
-fn a_node_that_leaves_before_its_first_dials_connects_to_say_so() {
+fn a_node_that_leaves_before_its_first_dials_connects_to_announce_the_leave() {
     let mut a = a_knowing_b(0);
     a.handle_disconnected(&id("c"), CloseCode::LEFT, true, at(1));
     drain(&mut a);

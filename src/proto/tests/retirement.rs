@@ -175,7 +175,7 @@ fn a_record_that_an_absent_node_may_have_deleted_is_not_adopted() {
 }
 
 #[test]
-fn observations_go_with_a_forgotten_node_unless_they_have_time_left_and_return_with_it() {
+fn a_forgotten_nodes_observations_are_dropped_after_any_ttl_and_return_with_it() {
     let mut cluster = cluster(2);
     cluster.write(1, &StateType::HEALTH, "web-1", Some(1));
     let now = cluster.now();

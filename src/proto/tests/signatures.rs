@@ -664,7 +664,7 @@ fn a_disabled_type_is_relayed_unverified_and_without_blame() {
 }
 
 #[test]
-fn a_key_that_refuses_for_a_while_delays_what_is_written_and_loses_nothing() {
+fn a_key_that_refuses_for_a_while_delays_writes_and_loses_none() {
     let (mut a, keys) = renewable("a", Signed::All);
     let mut b = signing_core("b");
     connect(&mut a, &mut b, at(0));
@@ -797,7 +797,7 @@ fn resend(b: &mut Protocol, batch: &RecordBatch, stream: u64) {
 }
 
 #[test]
-fn no_bytes_prove_a_record() {
+fn a_random_truncated_or_altered_proof_is_refused() {
     let (mut a, b, _) = signing_trio();
     let good = write_batch(&mut a, "x", 5, 10);
     let valid_proof = good.records[0].proof.clone();

@@ -50,7 +50,7 @@ fn every_shape_is_read_at_every_width_of_its_length() {
 }
 
 #[test]
-fn every_marker_means_what_it_means_to_rmp_serde() {
+fn every_marker_is_decoded_as_rmp_serde_decodes_it() {
     let byte = prop_oneof![0_u8..3, 0xa0_u8..0xa3, any::<u8>()];
     proptest!(|(rest in prop::collection::vec(byte, 0..16))| {
         for marker in 0..=u8::MAX {
@@ -103,7 +103,7 @@ fn appended_fields_are_skipped_and_reported() {
 }
 
 #[test]
-fn nesting_is_bounded_where_no_type_bounds_it() {
+fn the_nesting_of_untyped_values_is_bounded() {
     for (depth, is_accepted) in [(DEPTH_MAX, true), (DEPTH_MAX + 1, false), (500_000, false)] {
         let bytes = [vec![0x91; depth], vec![0]].concat();
         assert_eq!(from_slice::<Json>(&bytes).is_ok(), is_accepted, "{depth}");

@@ -172,21 +172,21 @@ fn read_length(bytes: &[u8], width: usize) -> Option<u64> {
 #[derive(Default)]
 struct DepthTracker {
     /// Values remaining in each open array or map.
-    open: Vec<u64>,
+    open_containers: Vec<u64>,
     /// The part of the current value's marker and length that has been written.
     head: Vec<u8>,
     /// Bytes remaining of the current value's body.
-    body: u64,
+    body_remaining: u64,
 }
 
 impl DepthTracker {
     /// Consumes `bytes`, and returns whether the depth is still within the limit.
     fn consume(&mut self, mut bytes: &[u8]) -> bool {
         while let Some((first, rest)) = bytes.split_first() {
-            if self.body > 0 {
-                let remaining = usize::try_from(self.body).unwrap_or(usize::MAX);
+            if self.body_remaining > 0 {
+                let remaining = usize::try_from(self.body_remaining).unwrap_or(usize::MAX);
                 let skipped = bytes.len().min(remaining);
-                self.body -= skipped as u64;
+                self.body_remaining -= skipped as u64;
                 bytes = &bytes[skipped..];
                 continue;
             }
@@ -197,20 +197,20 @@ impl DepthTracker {
                 continue;
             };
             self.head.clear();
-            self.body = body_len;
+            self.body_remaining = body_len;
 
-            while self.open.last() == Some(&0) {
-                self.open.pop();
+            while self.open_containers.last() == Some(&0) {
+                self.open_containers.pop();
             }
-            if let Some(remaining) = self.open.last_mut() {
+            if let Some(remaining) = self.open_containers.last_mut() {
                 *remaining -= 1;
             }
 
             if children > 0 {
-                if self.open.len() == VALUE_DEPTH_MAX {
+                if self.open_containers.len() == VALUE_DEPTH_MAX {
                     return false;
                 }
-                self.open.push(children);
+                self.open_containers.push(children);
             }
         }
 
@@ -349,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn depth_is_bounded_without_stack() {
+    fn depth_is_bounded_without_recursion() {
         let nested = |depth: usize| [vec![0x91; depth], vec![0xc0]].concat();
         assert!(check_value(&nested(32)).is_ok());
         assert!(check_value(&nested(33)).is_err());
@@ -386,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn a_claimed_count_over_what_follows_is_refused() {
+    fn a_length_beyond_the_end_of_the_input_is_refused() {
         let headers = [
             &b"\xdd\xff\xff\xff\xff\x00\x00"[..],
             b"\xdf\xff\xff\xff\xff",

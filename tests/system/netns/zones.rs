@@ -12,7 +12,7 @@ use phalanx::EventKind;
 use crate::{
     netns::{
         node::{Node, agree, assert_nobody_died, looks, until_seen},
-        relay::{LOST, ONE_WAY, OVERTAKEN, Relay},
+        relay::{LOST, ONE_WAY, REORDER_PER_MILLE, Relay},
     },
     support::{
         agents::Desk,
@@ -84,7 +84,7 @@ async fn a_data_centre_that_is_cut_off_and_returns_causes_no_death() {
     let (mut relay, mut nodes) = start(&mut net, &desk).await;
     let size = nodes.len();
     until_seen(&mut nodes, "all see all", |seen| agree(seen, size)).await;
-    let (each, place) = (f64::from(LOST) / 10.0, f64::from(OVERTAKEN) / 10.0);
+    let (each, place) = (f64::from(LOST) / 10.0, f64::from(REORDER_PER_MILLE) / 10.0);
     tell(&format!(
         "{} zones of {NODES_EACH} processes, {ONE_WAY:?} between them, {each} % lost, {place} % overtaken",
         LANS.len()

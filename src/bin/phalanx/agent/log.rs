@@ -116,7 +116,7 @@ struct Queue {
     sender: SyncSender<Item>,
     dropped: Arc<AtomicU64>,
     /// The journal's priority prefix for the notice of dropped lines; empty outside the journal.
-    priority: &'static str,
+    warning_prefix: &'static str,
 }
 
 impl Queue {
@@ -125,7 +125,7 @@ impl Queue {
         let queue = Self {
             sender,
             dropped: Arc::default(),
-            priority,
+            warning_prefix: priority,
         };
         (queue, lines)
     }
@@ -143,7 +143,7 @@ impl Queue {
     fn gap_notice(&self, dropped: u64) -> Item {
         let text = format!(
             "{}{dropped} lines are missing here: the log was not read in time\n",
-            self.priority
+            self.warning_prefix
         );
         Item::Line(text.into())
     }

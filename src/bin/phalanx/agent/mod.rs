@@ -209,7 +209,7 @@ async fn serve(
         settings: &settings.balancers,
         checks,
         shared_pools,
-        memory_file: &memory_file,
+        applied_file_prefix: &memory_file,
     };
     let balancers = Balancers::new(&cluster, &fleet, &names, setup, &shutdown).await;
     let stick_tables = bind_stick_tables(&cluster, settings).await?;
@@ -256,7 +256,7 @@ async fn serve(
 
     let will_restart = matches!(outcome, Ok(StopCause::NewId));
     if !will_restart {
-        notify::systemd("STOPPING=1");
+        notify::send_to_systemd("STOPPING=1");
     }
     drop(ready_file);
 
@@ -431,7 +431,7 @@ async fn notify_ready(files_written: impl Future<Output = ()>, started: &Started
     } = started;
 
     files_written.await;
-    notify::systemd(&format!("READY=1\nSTATUS={node_id} serves at {address}"));
+    notify::send_to_systemd(&format!("READY=1\nSTATUS={node_id} serves at {address}"));
     std::future::pending().await
 }
 

@@ -11,7 +11,7 @@ use std::{
 use phalanx::for_command::files::{self, Replacement};
 
 /// Sends a state such as `READY=1` to systemd, if it started the agent (`sd_notify(3)`).
-pub(super) fn systemd(state: &str) {
+pub(super) fn send_to_systemd(state: &str) {
     let address = std::env::var_os("NOTIFY_SOCKET").unwrap_or_default();
     if address.is_empty() {
         return;

@@ -15,7 +15,7 @@ use serde::{
 
 use crate::{
     client::{
-        options::web_address,
+        options::parse_web_address,
         protocol::{duration, located},
     },
     display,
@@ -102,7 +102,7 @@ pub(super) fn address<'de, T: From<SocketAddr>, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<T, D::Error> {
     let text = text(deserializer)?;
-    let address = web_address(&text).map_err(D::Error::custom)?;
+    let address = parse_web_address(&text).map_err(D::Error::custom)?;
     Ok(T::from(address))
 }
 

@@ -29,7 +29,7 @@ use crate::{
         web,
     },
     client::{
-        options::{AgentOptions, limits_wait},
+        options::{AgentOptions, parse_limits_wait},
         protocol::{default_sockets, me},
     },
     display,
@@ -112,7 +112,7 @@ fn name_or_number<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<S
 
 fn wait<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Duration>, D::Error> {
     let text = setting_values::text(deserializer)?;
-    limits_wait(&text).map(Some).map_err(D::Error::custom)
+    parse_limits_wait(&text).map(Some).map_err(D::Error::custom)
 }
 
 /// The tables that a configuration file can have.

@@ -45,7 +45,7 @@ pub(crate) fn begin(dir: &Path) -> Result<Report, Failure> {
     Ok(Report::new(summary)
         .line(bundle_line)
         .line(waiting_line)
-        .lines(old_tokens(&authority))
+        .lines(old_root_token_lines(&authority))
         .next(copy_step)
         .next(publish_step(dir))
         .next(node_step)
@@ -74,7 +74,7 @@ pub(crate) fn status(dir: &Path, evidence: &RotationEvidence) -> Result<Report, 
     };
     let step = next_step(&rotation, evidence, dir);
     let report = with_waiting(Report::new(summary), &rotation, in_use.len());
-    Ok(report.lines(old_tokens(&authority)).next(step))
+    Ok(report.lines(old_root_token_lines(&authority)).next(step))
 }
 
 pub(crate) fn finish(dir: &Path, evidence: &RotationEvidence) -> Result<Report, Failure> {
@@ -91,7 +91,7 @@ pub(crate) fn finish(dir: &Path, evidence: &RotationEvidence) -> Result<Report, 
         return Ok(report.next(step).negative());
     }
 
-    let token_lines = old_tokens(&authority);
+    let token_lines = old_root_token_lines(&authority);
     authority.finish_rotation(&in_use)?;
     authority.write_to(dir)?;
 
@@ -119,7 +119,7 @@ fn publish_step(dir: &Path) -> String {
     )
 }
 
-fn old_tokens(authority: &Authority) -> Vec<String> {
+fn old_root_token_lines(authority: &Authority) -> Vec<String> {
     let heading = "these tokens work at no issuer of the new root";
     token::affected_token_lines(authority, heading, |token| token.under_old_root)
 }

@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_kind_of_item_has_its_line_and_so_has_an_unknown_kind() {
+    fn known_and_unknown_kinds_of_item_are_formatted() {
         let time = "2026-01-02T03:04:05.678Z";
         let record = json!({ "state_type": "t", "key": "k", "value": 1, "source_node": "a", "timestamp": time });
         let removal = json!({ "state": { "record": record, "removed": true } });

@@ -36,7 +36,7 @@ pub(super) struct ListFile {
     name: String,
     text: String,
     /// The offset of each backend's table, and then of each rule's.
-    starts: Vec<usize>,
+    table_offsets: Vec<usize>,
 }
 
 impl ListFile {
@@ -66,7 +66,7 @@ impl ListFile {
         let mut file = Self {
             name,
             text,
-            starts: Vec::new(),
+            table_offsets: Vec::new(),
         };
         file.check_size_and_end()?;
 
@@ -77,7 +77,7 @@ impl ListFile {
 
         let backend_spans = backend.iter().map(Spanned::span);
         let spans = backend_spans.chain(limit.iter().map(Spanned::span));
-        file.starts = spans.map(|span| span.start).collect();
+        file.table_offsets = spans.map(|span| span.start).collect();
 
         let mut list = DeclaredList::default();
         list.backends = backend.into_iter().map(Spanned::into_inner).collect();
@@ -118,8 +118,16 @@ impl ListFile {
 
     /// Names the line of a mistake's key, or that of its table if the key has no line of its own.
     pub(super) fn locate(&self, mistake: &DeclaredMistake) -> String {
-        let start = self.starts.get(mistake.index).copied().unwrap_or_default();
-        let later_starts = self.starts.iter().copied().filter(|other| *other > start);
+        let start = self
+            .table_offsets
+            .get(mistake.index)
+            .copied()
+            .unwrap_or_default();
+        let later_starts = self
+            .table_offsets
+            .iter()
+            .copied()
+            .filter(|other| *other > start);
         let end = later_starts.min().unwrap_or(self.text.len());
         let table = &self.text[start..end];
 

@@ -30,20 +30,20 @@ pub(crate) struct AgentOptions {
     #[arg(long, value_name = "FILE")]
     pub(crate) ready_file: Option<PathBuf>,
     /// Serve Prometheus metrics under /metrics; a bare port listens on localhost
-    #[arg(long, value_name = "[IP:]PORT", value_parser = web_address)]
+    #[arg(long, value_name = "[IP:]PORT", value_parser = parse_web_address)]
     pub(crate) metrics: Option<SocketAddr>,
     /// Serve the live view; a bare port listens on localhost. May be the same as --metrics
-    #[arg(long, value_name = "[IP:]PORT", value_parser = web_address)]
+    #[arg(long, value_name = "[IP:]PORT", value_parser = parse_web_address)]
     pub(crate) ui: Option<SocketAddr>,
     /// Answer the rate limit checks of nginx, Traefik and Caddy; a bare port listens on localhost
-    #[arg(long, value_name = "[IP:]PORT", value_parser = web_address)]
+    #[arg(long, value_name = "[IP:]PORT", value_parser = parse_web_address)]
     pub(crate) limits_http: Option<SocketAddr>,
     /// Serve Envoy's rate limit service; a bare port listens on localhost
-    #[arg(long, value_name = "[IP:]PORT", value_parser = web_address)]
+    #[arg(long, value_name = "[IP:]PORT", value_parser = parse_web_address)]
     pub(crate) limits_envoy: Option<SocketAddr>,
     /// The longest time that a rate limit check waits for other nodes. Default: two round trips
     /// plus 50ms, at most 1s
-    #[arg(long, value_name = "TIME", value_parser = limits_wait)]
+    #[arg(long, value_name = "TIME", value_parser = parse_limits_wait)]
     pub(crate) limits_wait: Option<std::time::Duration>,
     /// Networks of proxies, such as a CDN's, whose X-Forwarded-For names the client
     #[arg(long, value_name = "NETWORK,...", value_delimiter = ',')]
@@ -645,7 +645,7 @@ fn parse_rule_rate(text: &str) -> Result<RuleRate, phalanx::Error> {
     Ok(RuleRate(Some(text.parse()?)))
 }
 
-pub(crate) fn limits_wait(text: &str) -> Result<std::time::Duration, String> {
+pub(crate) fn parse_limits_wait(text: &str) -> Result<std::time::Duration, String> {
     match parse_seconds_from_zero(text) {
         Ok(time) if time.as_millis() <= 5_000 => Ok(time),
         _ => Err("limits-wait: use a time from 0 to 5s, with a unit as in \"50ms\"".into()),
@@ -691,7 +691,7 @@ pub(crate) struct WatchInterval {
 }
 
 /// Parses `PORT` or `IP:PORT`. A port alone means localhost.
-pub(crate) fn web_address(text: &str) -> Result<SocketAddr, String> {
+pub(crate) fn parse_web_address(text: &str) -> Result<SocketAddr, String> {
     if let Ok(port) = text.parse::<u16>() {
         return Ok(([127, 0, 0, 1], port).into());
     }

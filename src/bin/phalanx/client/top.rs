@@ -87,7 +87,7 @@ pub(super) async fn top(socket: Option<PathBuf>, filter: String) -> Result<(), F
             Some(AnswerLine::Item(event)) = async { watch.as_mut()?.next().await.ok() } => {
                 view.push_event(&event);
             }
-            _ = ticks.tick() => view.add_silence(REFRESH_INTERVAL),
+            _ = ticks.tick() => view.advance_time(REFRESH_INTERVAL),
             Some(key) = keys.recv() => {
                 let flow = view.on_key(key);
                 if flow.is_break() {

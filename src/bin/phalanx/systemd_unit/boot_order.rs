@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn an_order_that_contradicts_the_units_own_is_found() {
+    fn a_drop_in_that_creates_an_ordering_cycle_is_reported() {
         let agent_drop_in = "phalanx-agent.service.d/order.conf";
         let cases = [
             (

@@ -41,7 +41,7 @@ impl CloseTimer {
     }
 
     /// Whether the balancers' reports matter yet. Each report makes them count their connections.
-    pub(super) fn is_near(&self) -> bool {
+    pub(super) fn is_expiry_near(&self) -> bool {
         self.ordered_at.elapsed() + GRACE_PERIOD >= self.close_after
     }
 
@@ -220,12 +220,12 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn short_requests_get_their_time_after_a_balancer_that_obeys_late() {
+    async fn the_grace_period_begins_when_the_last_balancer_applies_the_order() {
         let mut timer = CloseTimer::start(Duration::from_secs(10));
         let mut end_seconds = Vec::new();
 
         for second in 0..30 {
-            if timer.is_near() && timer.poll_expired(second >= 20) {
+            if timer.is_expiry_near() && timer.poll_expired(second >= 20) {
                 end_seconds.push(second);
             }
             tokio::time::advance(Duration::from_secs(1)).await;

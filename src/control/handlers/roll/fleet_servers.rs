@@ -79,7 +79,7 @@ impl ResolvedTurn {
 impl<'a> FleetServers<'a> {
     pub(super) async fn read(service: &'a Service) -> Result<Self, Refusal> {
         let fleet = service.fleet()?;
-        let reports = service.shared.open_connections.get_or_query(fleet).await?;
+        let reports = service.shared.balancer_reports.get_or_query(fleet).await?;
 
         let mut known_servers = KnownServers::default();
         for (name, entry) in fleet.backends().all() {
@@ -240,7 +240,7 @@ impl<'a> FleetServers<'a> {
     }
 
     /// Whether the list or a balancer still has a server of a turn.
-    pub(super) fn knows(&self, resolved: &ResolvedTurn) -> bool {
+    pub(super) fn has_server_of(&self, resolved: &ResolvedTurn) -> bool {
         resolved
             .servers
             .iter()
@@ -274,7 +274,7 @@ impl<'a> FleetServers<'a> {
         servers
             .iter()
             .flat_map(orders)
-            .any(|order| sources::has_given(&order))
+            .any(|order| sources::is_source_order(&order))
     }
 
     /// The balancers' use of a turn that was resolved earlier.
@@ -373,7 +373,7 @@ impl<'a> FleetServers<'a> {
         for known_server in self.servers.all() {
             let is_alias = matches
                 .iter()
-                .any(|matched| matched.has_address_of(known_server));
+                .any(|matched| matched.has_same_address(known_server));
             if !is_alias {
                 continue;
             }
@@ -403,7 +403,7 @@ impl<'a> FleetServers<'a> {
         let same_name = self.servers.with_name(&known_server.server.name);
         same_name
             .iter()
-            .all(|other| other.has_address_of(known_server))
+            .all(|other| other.has_same_address(known_server))
     }
 }
 

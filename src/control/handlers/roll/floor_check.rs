@@ -25,7 +25,7 @@ use crate::{
     },
 };
 
-const HALF: MinReady = MinReady::percent(50);
+const DEFAULT_MIN_READY: MinReady = MinReady::percent(50);
 /// The maximum number of turns that a plan tests. Each test may query all nodes.
 const TESTED_TURNS_MAX: usize = 16;
 const UNCOUNTED_MESSAGE: &str =
@@ -49,7 +49,10 @@ pub(super) async fn forecast(
 ) -> Result<FloorForecast, Refusal> {
     let mut kinds = SmallMap::new();
     for resolved in turns.iter().filter(|resolved| resolved.needs_floor_check()) {
-        let kind = (taken_by_pool(resolved), resolved.usage.backups.is_empty());
+        let kind = (
+            taken_out_per_pool(resolved),
+            resolved.usage.backups.is_empty(),
+        );
         kinds.entry(kind).or_insert(resolved);
     }
 
@@ -57,7 +60,7 @@ pub(super) async fn forecast(
     let returned_counts: Vec<_> = turns
         .iter()
         .filter(|resolved| returns_a_backend(resolved))
-        .map(taken_by_pool)
+        .map(taken_out_per_pool)
         .collect();
 
     let mut forecast = FloorForecast::Enough;
@@ -155,7 +158,7 @@ async fn margins(
 }
 
 fn floors(params: &RollTerms) -> FloorRules {
-    let orders = params.min_ready.unwrap_or(HALF);
+    let orders = params.min_ready.unwrap_or(DEFAULT_MIN_READY);
     FloorRules {
         orders,
         pools: params.min_ready_in.clone(),
@@ -171,7 +174,7 @@ fn is_uncounted(margins: &[PoolMargin], pools: &BTreeSet<String>, params: &RollT
 }
 
 /// The number of backends that a turn takes from each pool.
-fn taken_by_pool(resolved: &ResolvedTurn) -> BTreeMap<String, usize> {
+fn taken_out_per_pool(resolved: &ResolvedTurn) -> BTreeMap<String, usize> {
     let backends: BTreeSet<_> = resolved
         .servers
         .iter()

@@ -71,7 +71,7 @@ impl ServerSearch<'_> {
 
         servers.append(&mut answers.same_name_servers);
         SearchResult {
-            servers: self.with_list(servers, &names),
+            servers: self.with_listed_servers(servers, &names),
             silent,
             floors: answers.floors,
         }
@@ -109,7 +109,7 @@ impl ServerSearch<'_> {
         let reports = async {
             if targets.iter().any(|target| !target.servers.is_empty()) {
                 // Cached for `find_scope_unaware_balancer`.
-                let cache = &self.service.shared.open_connections;
+                let cache = &self.service.shared.balancer_reports;
                 let _ = cache.get_or_query(self.fleet).await;
             }
         };
@@ -129,7 +129,7 @@ impl ServerSearch<'_> {
             return Vec::new();
         }
 
-        let servers = self.with_list(servers.clone(), names);
+        let servers = self.with_listed_servers(servers.clone(), names);
         let mut targets = Vec::new();
         for selector in self.selectors {
             let selected = if names.contains(selector) {
@@ -174,7 +174,11 @@ impl ServerSearch<'_> {
     }
 
     /// Adds the listed servers of these names to those of the balancers.
-    fn with_list(&self, servers: BTreeSet<PoolServer>, names: &BTreeSet<String>) -> KnownServers {
+    fn with_listed_servers(
+        &self,
+        servers: BTreeSet<PoolServer>,
+        names: &BTreeSet<String>,
+    ) -> KnownServers {
         let mut known_servers = KnownServers::default();
         for server in servers {
             let entry = self.entry(&server.name);

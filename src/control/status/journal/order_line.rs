@@ -33,7 +33,7 @@ pub(in crate::control) struct OrderLine {
     /// The order as a command, without quotes.
     pub(super) command: String,
     pub(super) reason: String,
-    pub(super) given_at: SystemTime,
+    pub(super) ordered_at: SystemTime,
     pub(super) author: OrderAuthor,
     pub(super) signer: Option<OrderSigner>,
 }
@@ -48,7 +48,7 @@ pub(super) enum OrderAuthor {
     /// record of this type and key.
     Pending(&'static str, String),
     /// The order has expired, so its end has no author.
-    Nobody,
+    Expiry,
 }
 
 impl OrderLine {
@@ -56,17 +56,14 @@ impl OrderLine {
         Self {
             command,
             reason: String::new(),
-            given_at: clock::wall_now(),
+            ordered_at: clock::wall_now(),
             author: OrderAuthor::Pending(state_type, key.into()),
             signer: None,
         }
     }
 
     pub(in crate::control) fn with_time(self, ordered_at: SystemTime) -> Self {
-        Self {
-            given_at: ordered_at,
-            ..self
-        }
+        Self { ordered_at, ..self }
     }
 
     pub(in crate::control) fn undrain(name: &str) -> Self {
@@ -101,7 +98,7 @@ impl OrderLine {
         let mut line = Self::undrain(name);
         if has_expired {
             line.reason = "its time is over".into();
-            line.author = OrderAuthor::Nobody;
+            line.author = OrderAuthor::Expiry;
         } else {
             line.signer = OrderSigner::find::<Drain>(cluster, DRAINS, &drain_key(name, last), None);
         }
@@ -125,7 +122,7 @@ impl OrderLine {
         Self {
             command: drain_command(name, drain),
             reason: drain.why.clone(),
-            given_at: ordered_at,
+            ordered_at,
             author: OrderAuthor::Known {
                 name: drain.who.clone(),
                 node: order.given_through.clone(),
@@ -264,7 +261,7 @@ impl OrderLine {
             signer: OrderSigner::find(cluster, AUTHOR_RECORDS, &new.key, Some(&author)),
             command: new.key,
             reason: String::new(),
-            given_at: author.time(),
+            ordered_at: author.time(),
             author: OrderAuthor::Known {
                 name: author.who,
                 node: new.source_node,
@@ -282,7 +279,7 @@ impl OrderLine {
     pub(in crate::control) fn publish_author(&self, cluster: &Cluster, name: &str) {
         let author = Author {
             who: display::truncated(name, 120),
-            at_ms: unix_millis(self.given_at),
+            at_ms: unix_millis(self.ordered_at),
         };
         let options = Options {
             ttl: Some(AUTHOR_RECORD_TTL),

@@ -99,7 +99,7 @@ fn the_headline_is_the_worst_finding_without_its_detail() {
         ),
         (
             SummaryInput {
-                left_by_rolls,
+                abandoned_drains: left_by_rolls,
                 certificates: Vec::new(),
                 ..with_warning()
             },

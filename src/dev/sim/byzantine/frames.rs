@@ -16,7 +16,7 @@ use crate::{
 
 impl Forger<'_> {
     pub(super) fn exchange(&mut self, lie: Lie) -> Vec<Bytes> {
-        let mut frames = vec![self.open(), self.wants(lie)];
+        let mut frames = vec![self.open_frame(), self.wants_frame(lie)];
         for _ in 0..=self.rng.usize(..3) {
             frames.push(self.frame(lie));
         }
@@ -79,7 +79,7 @@ impl Forger<'_> {
         Covers { vectors, floors }
     }
 
-    fn open(&mut self) -> Bytes {
+    fn open_frame(&mut self) -> Bytes {
         let (state, members) = self.core.fingerprint();
         let clock = self.near(1_000);
         let members = self.near(members);
@@ -106,7 +106,7 @@ impl Forger<'_> {
     }
 
     /// Forges the adversary's version vectors and member table.
-    fn wants(&mut self, lie: Lie) -> Bytes {
+    fn wants_frame(&mut self, lie: Lie) -> Bytes {
         let is_about_members = matches!(
             lie,
             Lie::OwnClaims | Lie::TwoClaims | Lie::OthersClaims | Lie::Accusations

@@ -36,7 +36,7 @@ pub(crate) struct ByzantineOutcome {
     pub(crate) signed: bool,
     pub(crate) writes: u64,
     /// The longest time that a write needed to reach another node.
-    pub(crate) slowest: Duration,
+    pub(crate) slowest_propagation: Duration,
     /// The time from the adversary's revocation to agreement.
     pub(crate) agreed_after: Duration,
 }
@@ -81,7 +81,7 @@ pub(crate) fn run_with_adversary(
         lies,
         signed,
         writes,
-        slowest: slowest_propagation,
+        slowest_propagation,
         agreed_after,
     }
 }

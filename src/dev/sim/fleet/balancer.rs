@@ -97,7 +97,7 @@ pub(crate) struct SimBalancer {
     /// The load that was last reported to the table.
     reported_loads: [Option<Carried>; BACKENDS.len()],
     /// Whether the node has stopped, and will start again in the same process.
-    pub(super) restarts_in_place: bool,
+    pub(super) restarts_in_process: bool,
     /// The configured backends, each with the time of its next check.
     next_checks: Vec<(usize, u64)>,
     /// Whether the balancer reports a check's result only if it has changed.
@@ -132,7 +132,7 @@ impl SimBalancer {
             .collect();
 
         let counted_as = if tables.pid.is_multiple_of(2) {
-            Some(tables.fleet.drains.locals.add("proxy"))
+            Some(tables.fleet.drains.local_inputs.add("proxy"))
         } else {
             None
         };
@@ -142,7 +142,7 @@ impl SimBalancer {
             views: CachedViews::default(),
             counted_as,
             reported_loads: Default::default(),
-            restarts_in_place: false,
+            restarts_in_process: false,
             tables,
             next_checks,
             reports_only_changes,
@@ -187,7 +187,7 @@ impl SimBalancer {
         }
 
         self.running_checks.clear();
-        self.restarts_in_place = in_process;
+        self.restarts_in_process = in_process;
         self.tables.stop(Duration::from_micros(now));
     }
 
@@ -437,7 +437,7 @@ impl SimBalancer {
             self.report_drain_progress(backend, now);
         }
 
-        if !self.counts(&self.tables.live.local_node) {
+        if !self.counter_includes(&self.tables.live.local_node) {
             let mut changes = Changes::new(false);
             self.tables.counters.set(BALANCERS_COUNTER, 1, &mut changes);
             self.views = CachedViews::from_tables(&self.tables);
@@ -488,7 +488,7 @@ impl SimBalancer {
             report.carried.insert(BACKENDS[backend].into(), load);
         }
 
-        let balancers = &mut self.tables.fleet.drains.locals.balancers;
+        let balancers = &mut self.tables.fleet.drains.local_inputs.balancers;
         balancers.insert(name.clone(), Arc::new(report));
         self.tables
             .step(now, |fleet, _| fleet.drains.mark_load_changed(None));
@@ -540,7 +540,7 @@ impl SimBalancer {
     }
 
     /// Whether the balancer's counter includes the part of `other`.
-    pub(super) fn counts(&self, other: &NodeId) -> bool {
+    pub(super) fn counter_includes(&self, other: &NodeId) -> bool {
         self.views
             .counter
             .as_ref()

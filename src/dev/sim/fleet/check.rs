@@ -53,14 +53,14 @@ pub(crate) struct PoolUse {
     /// them. For a balancer with checks of its own, only the backends that pass them count.
     pub(crate) unused_without_reason: usize,
     /// Whether the balancer has applied an order to a working backend since the last observation.
-    pub(crate) has_lost_working: bool,
+    pub(crate) has_drained_working: bool,
     /// The allowed backends that have not failed at both of the last two observations.
     pub(crate) may_work: usize,
 }
 
 /// No order may leave fewer working backends than the floor.
 pub(crate) fn orders_respect_floor(pool: PoolUse) -> Result<(), String> {
-    if pool.has_lost_working && pool.may_work < pool.floor {
+    if pool.has_drained_working && pool.may_work < pool.floor {
         return Err(format!("an order has taken it below its floor: {pool:?}"));
     }
 

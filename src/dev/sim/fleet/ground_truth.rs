@@ -321,7 +321,7 @@ impl SimFleet {
     /// have reported.
     fn may_be_replacing_checker(&self, world: &World) -> bool {
         self.running_balancers().any(|(_, balancer)| {
-            let unchanged_for = world.now - micros(balancer.tables.live_since);
+            let unchanged_for = world.now - micros(balancer.tables.live_changed_at);
             unchanged_for <= micros(check::REPLACEMENT_TIMEOUT)
         })
     }
@@ -417,7 +417,7 @@ impl SimFleet {
         let started_at = self.hosts[host].since;
 
         for other in &self.hosts {
-            if other.is_up || !balancer.counts(&other.id) {
+            if other.is_up || !balancer.counter_includes(&other.id) {
                 continue;
             }
 
@@ -482,7 +482,7 @@ impl Host {
             return 0;
         };
 
-        let is_running = balancer.restarts_in_place || world.is_up(&self.id);
+        let is_running = balancer.restarts_in_process || world.is_up(&self.id);
         if is_running {
             balancer.connection_count(backend)
         } else {
@@ -513,7 +513,8 @@ fn observe_pool(
             .unwrap_or(current);
 
         let is_newly_drained = current.is_drained && !previous.is_drained;
-        pool_use.has_lost_working |= is_newly_drained && current.is_working && previous.is_working;
+        pool_use.has_drained_working |=
+            is_newly_drained && current.is_working && previous.is_working;
 
         let has_failed_twice = current.is_failing && previous.is_failing;
         if !current.is_drained && !has_failed_twice {

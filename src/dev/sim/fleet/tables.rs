@@ -19,7 +19,7 @@ use crate::{
         health::{HealthLogic, HealthRules},
         live_nodes::{ABSENCE_TIMEOUT, LiveNodes, MonoTime},
         registers::TableWrite,
-        steering::{Pools, SavedSteering, Steering, SteeringDecision, SteeringRules},
+        steering::{BalancerPools, SavedSteering, Steering, SteeringDecision, SteeringRules},
         table::{Changes, FeedInput, TableLogic},
     },
 };
@@ -41,8 +41,8 @@ pub(crate) struct Tables {
     revision: u64,
     pub(crate) live: Arc<LiveNodes>,
     /// When `live` last changed.
-    pub(super) live_since: MonoTime,
-    live_until: Option<MonoTime>,
+    pub(super) live_changed_at: MonoTime,
+    live_expires_at: Option<MonoTime>,
     /// The deadline for waiting to be synced. It is `None` once the process is synced.
     join_deadline: Option<MonoTime>,
     /// Set by every input, timer and write that may have changed a view.
@@ -65,7 +65,8 @@ impl Tables {
         let check_mailbox = Arc::clone(&requested_checks);
         let flow_mailbox = Arc::clone(&promoted_flows);
         let on_assigned = Box::new(move |targets: Vec<_>| deliver(&check_mailbox, targets));
-        let on_handover = Box::new(move |flows: Vec<_>| deliver(&flow_mailbox, taken_flows(flows)));
+        let on_handover =
+            Box::new(move |flows: Vec<_>| deliver(&flow_mailbox, taken_over_keys(flows)));
 
         let rules = ConntrackRules {
             ttl,
@@ -76,8 +77,8 @@ impl Tables {
             pid,
             revision: u64::MAX,
             live: Arc::new(LiveNodes::alone(id.clone())),
-            live_since: now,
-            live_until: None,
+            live_changed_at: now,
+            live_expires_at: None,
             join_deadline: Some(now + ABSENCE_TIMEOUT),
             may_have_changed: true,
             fleet: FleetState::new(
@@ -126,7 +127,7 @@ impl Tables {
         member: PoolMember,
         now: MonoTime,
     ) {
-        let mut pools = Pools::new();
+        let mut pools = BalancerPools::new();
         for backend in backends {
             let pool = pools.entry(POOLS[*backend].into()).or_default();
             pool.insert(BACKENDS[*backend].into(), member);
@@ -221,7 +222,7 @@ impl Tables {
     /// Skips pending membership changes.
     pub(super) fn skip_membership_changes(&mut self, process: &Process) {
         self.revision = process.core.presence_revision();
-        self.live_until = None;
+        self.live_expires_at = None;
     }
 
     /// Applies the core's new changes and returns the pending writes.
@@ -230,14 +231,14 @@ impl Tables {
         process: &mut Process,
         now: MonoTime,
     ) -> Vec<TableWrite> {
-        let is_ready = process.outputs.synced.is_some() || is_due(self.join_deadline, now);
+        let is_ready = process.outputs.synced_peers.is_some() || is_due(self.join_deadline, now);
         let has_joined = is_ready && self.join_deadline.is_some();
         if has_joined {
             self.join_deadline = None;
         }
 
         let revision = process.core.presence_revision();
-        if revision != self.revision || has_joined || is_due(self.live_until, now) {
+        if revision != self.revision || has_joined || is_due(self.live_expires_at, now) {
             let live = self.refresh_live(process, now);
             self.revision = revision;
             self.feed_each(now, |state_type| FeedInput::Members(state_type, &live));
@@ -287,8 +288,8 @@ impl Tables {
             live
         };
 
-        self.live_since = now;
-        self.live_until = until;
+        self.live_changed_at = now;
+        self.live_expires_at = until;
         self.live = Arc::new(live);
         Arc::clone(&self.live)
     }
@@ -304,7 +305,7 @@ fn deliver<T>(mailbox: &Mailbox<T>, items: impl IntoIterator<Item = T>) {
 }
 
 /// The keys of the flows that this node has taken over.
-fn taken_flows(handovers: Vec<(FlowKey, Handover)>) -> impl Iterator<Item = FlowKey> {
+fn taken_over_keys(handovers: Vec<(FlowKey, Handover)>) -> impl Iterator<Item = FlowKey> {
     handovers
         .into_iter()
         .filter(|(_, handover)| matches!(handover, Handover::Taken { .. }))

@@ -27,10 +27,10 @@ fn violation(defect: Defect, fault: Option<FleetFault>) -> String {
     let mut fleet = SimFleet::start_with_size(&mut world, 3, 1, FLOOR);
     fleet.run(&mut world, secs(30));
 
-    fleet.inject(1, defect);
+    fleet.inject_defect(1, defect);
     if defect == Defect::NeverChecks {
         for host in 0..3 {
-            fleet.inject(host, defect);
+            fleet.inject_defect(host, defect);
         }
     }
 
@@ -94,7 +94,7 @@ fn survivor_violation(floor: MinReady, defect: Option<Defect>) -> Option<String>
 }
 
 #[test]
-fn the_checker_of_the_floor_fires_when_the_floor_is_switched_off() {
+fn the_floor_checker_fires_when_the_floor_is_disabled() {
     assert_eq!(survivor_violation(FLOOR, None), None);
 
     let violation = survivor_violation(MinReady::NONE, None);
@@ -105,7 +105,7 @@ fn the_checker_of_the_floor_fires_when_the_floor_is_switched_off() {
 }
 
 #[test]
-fn the_checkers_of_the_floor_count_only_working_backends_and_failures_to_connect() {
+fn the_floor_checkers_count_only_working_backends_and_failures_to_connect() {
     let pool = PoolUse {
         floor: 2,
         allowed: 3,
@@ -114,7 +114,7 @@ fn the_checkers_of_the_floor_count_only_working_backends_and_failures_to_connect
         ..PoolUse::default()
     };
     let after_order = PoolUse {
-        has_lost_working: true,
+        has_drained_working: true,
         ..pool
     };
     assert!(check::orders_respect_floor(pool).is_ok());

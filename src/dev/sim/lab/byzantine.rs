@@ -99,7 +99,7 @@ fn run(args: &Args) -> Result<(), Failure> {
     let seeds: Vec<u64> = args.seeds()?.collect();
     let span = args.span("span")?;
     let trace = args.text("trace") == "yes";
-    let options = liar_options(args)?;
+    let options = parse_options(args)?;
     if seeds.is_empty() || options.nodes.is_some_and(|nodes| nodes < NODES_MIN) {
         return Err(format!("a run needs a seed and {NODES_MIN} nodes at least").into());
     }
@@ -119,7 +119,7 @@ fn run(args: &Args) -> Result<(), Failure> {
     parallel::report_failures(&command, &seeds, runs.iter().map(|run| &run.outcome))
 }
 
-fn liar_options(args: &Args) -> Result<ByzantineOptions, Failure> {
+fn parse_options(args: &Args) -> Result<ByzantineOptions, Failure> {
     let signed = match args.text("signed") {
         "drawn" => None,
         "yes" => Some(true),
@@ -184,7 +184,7 @@ fn totals_table(runs: &[Run], passed: &[&ByzantineOutcome], elapsed: Duration) -
 
     let signed_worlds = passed.iter().filter(|outcome| outcome.signed).count();
     let writes: u64 = passed.iter().map(|outcome| outcome.writes).sum();
-    let arrival = sorted_seconds(passed.iter().map(|outcome| outcome.slowest));
+    let arrival = sorted_seconds(passed.iter().map(|outcome| outcome.slowest_propagation));
     let agreement = sorted_seconds(passed.iter().map(|outcome| outcome.agreed_after));
 
     let mut table = Table::new(&["of all worlds", ""]);

@@ -91,9 +91,12 @@ fn summary_row(choice: Option<SeedChoice>, runs: &[&Run]) -> Vec<String> {
         .iter()
         .map(|run| run.virtual_time.as_secs_f64() / 3_600.0)
         .sum();
-    let restarts: usize = runs.iter().map(|run| run.outcome.met_after.len()).sum();
+    let restarts: usize = runs
+        .iter()
+        .map(|run| run.outcome.rejoined_after.len())
+        .sum();
     let writes: usize = runs.iter().map(|run| run.outcome.acknowledged).sum();
-    let rejoin_times = runs.iter().flat_map(|run| &run.outcome.met_after);
+    let rejoin_times = runs.iter().flat_map(|run| &run.outcome.rejoined_after);
     let sync_times = runs.iter().flat_map(|run| &run.outcome.synced_after);
 
     vec![

@@ -68,7 +68,7 @@ fn run_seed(seed: u64, span: Duration, trace: bool) -> Result<Run, String> {
 
     Ok(Run {
         micros: world.now,
-        slowest_agreement: outcome.slowest,
+        slowest_agreement: outcome.slowest_agreement,
         counts,
     })
 }

@@ -173,7 +173,7 @@ mod slow {
 
     /// A paused node receives nothing, and must not suspect its peers because of that.
     #[test]
-    fn a_node_that_pauses_for_long_declares_nobody_dead() {
+    fn a_long_paused_node_declares_nobody_dead() {
         seeds(0..4, |world| {
             let nodes = start_converged(world, 8);
 
@@ -192,7 +192,7 @@ mod slow {
 
     /// consul#5928: one member that loses most packets makes the others flap.
     #[test]
-    fn a_half_connected_member_causes_no_false_deaths_among_the_others() {
+    fn a_lossy_member_causes_no_false_deaths_among_the_others() {
         seeds(0..2, |world| {
             let nodes = start_converged(world, 16);
 
@@ -216,7 +216,7 @@ mod slow {
     }
 
     #[test]
-    fn the_last_checks_of_a_half_connected_member_do_not_pass_by_chance() {
+    fn the_last_checks_of_a_lossy_member_do_not_pass_by_chance() {
         seeds(0..16, |world| {
             world.settings.confirmations = 0;
             world.settings.suspicion = Some(ms(500));

@@ -22,11 +22,11 @@ mod slow {
 
     #[test]
     fn a_byzantine_run_replays_from_its_seed() {
-        assert_eq!(hash_of_run(3), hash_of_run(3));
-        assert_ne!(hash_of_run(3), hash_of_run(4));
+        assert_eq!(trace_hash_for_seed(3), trace_hash_for_seed(3));
+        assert_ne!(trace_hash_for_seed(3), trace_hash_for_seed(4));
     }
 
-    fn hash_of_run(seed: u64) -> u64 {
+    fn trace_hash_for_seed(seed: u64) -> u64 {
         let mut world = World::new(seed);
         run_with_adversary(&mut world, secs(20), &ByzantineOptions::default());
         world.trace_hash()

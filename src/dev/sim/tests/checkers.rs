@@ -27,7 +27,7 @@ fn id(name: &str) -> NodeId {
 }
 
 #[test]
-fn a_decreasing_epoch_is_found() {
+fn a_decreasing_epoch_is_detected() {
     let mut checker = Checker::default();
     assert!(checker.check_incarnation(0, &id("a"), (5, 3)).is_ok());
     assert!(checker.check_incarnation(0, &id("a"), (6, 0)).is_ok());
@@ -45,7 +45,7 @@ fn record(state_type: StateType, source: &str, version: u64) -> SyncableState {
 }
 
 #[test]
-fn a_version_applied_twice_is_found() {
+fn a_version_applied_twice_is_detected() {
     let mut checker = Checker::default();
     let mut record = record(StateType::DRAIN, "a", 1);
 
@@ -66,7 +66,7 @@ fn a_version_applied_twice_is_found() {
 }
 
 #[test]
-fn a_write_applied_out_of_order_is_found() {
+fn a_write_applied_out_of_order_is_detected() {
     let mut checker = Checker::default();
     let [from_a, from_b, from_c] =
         ["a", "b", "c"].map(|source| record(StateType::DRAIN, source, 7));
@@ -129,7 +129,7 @@ fn a_write_applied_out_of_order_is_found() {
 }
 
 #[test]
-fn a_record_that_nobody_wrote_is_found() {
+fn a_record_that_nobody_wrote_is_detected() {
     let mut checker = Checker::default();
     let written = record(StateType::DRAIN, "a", 1);
     checker.on_write(3, 5, &written, false);
@@ -162,7 +162,7 @@ fn a_record_that_nobody_wrote_is_found() {
 }
 
 #[test]
-fn a_record_that_comes_back_to_its_writer_is_found() {
+fn a_record_that_comes_back_to_its_writer_is_detected() {
     let mut checker = Checker::default();
     let written = record(StateType::DRAIN, "me", 1);
     checker.on_write(3, 5, &written, false);
@@ -175,7 +175,7 @@ fn a_record_that_comes_back_to_its_writer_is_found() {
 }
 
 #[test]
-fn an_incarnation_that_was_never_claimed_is_found() {
+fn an_incarnation_that_was_never_claimed_is_detected() {
     let mut checker = Checker::default();
     checker.on_own_claim(3, &id("a"), (5, 2));
 
@@ -184,7 +184,7 @@ fn an_incarnation_that_was_never_claimed_is_found() {
 }
 
 #[test]
-fn an_unbounded_queue_is_found() {
+fn an_unbounded_queue_is_detected() {
     assert!(Checker::check_queues(&[("pings", 1_000), ("exchanges", 16)]).is_ok());
     assert!(Checker::check_queues(&[("pings", 1_001)]).is_err());
     assert!(Checker::check_queues(&[("pings", 1), ("exchanges", 17)]).is_err());
@@ -201,7 +201,7 @@ fn accepts_all(checker: &mut Checker, kinds: &[EventKind]) -> bool {
 }
 
 #[test]
-fn a_left_member_declared_dead_is_found() {
+fn a_left_member_declared_dead_is_detected() {
     let sequence = [EventKind::NodeJoin, EventKind::NodeSuspect];
     let mut checker = Checker::default();
     assert!(accepts_all(&mut checker, &sequence));
@@ -214,7 +214,7 @@ fn a_left_member_declared_dead_is_found() {
 }
 
 #[test]
-fn events_out_of_order_are_found() {
+fn events_out_of_order_are_detected() {
     use EventKind::{NodeAlive, NodeDead, NodeJoin, NodeLeave, NodeSuspect, NodeUpdate};
 
     let legal: [&[EventKind]; 4] = [
@@ -262,7 +262,7 @@ fn events_out_of_order_are_found() {
 }
 
 #[test]
-fn overdue_timers_and_endless_loops_are_found() {
+fn overdue_timers_and_endless_loops_are_detected() {
     assert!(Checker::check_timers(Some(11), 10).is_ok());
     assert!(Checker::check_timers(None, 10).is_ok());
     assert!(Checker::check_timers(Some(10), 10).is_err());
@@ -323,7 +323,7 @@ fn a_node_whose_last_epoch_went_unnoticed_may_still_show_as_left() {
 }
 
 #[test]
-fn every_difference_is_found() {
+fn every_difference_between_views_is_detected() {
     let mutations: [fn(&mut NodeSnapshot); 9] = [
         |view| _ = view.members.insert(id("dead"), (NodeStatus::Left, 1, 1)),
         |view| _ = view.members.insert(id("a"), (NodeStatus::Suspect, 1, 0)),
@@ -352,7 +352,7 @@ fn every_difference_is_found() {
 }
 
 /// A checker for a world in which the adversary sends these kinds of lies.
-fn checker_with_liar(signed: &Signed, lies: &[Lie]) -> Checker {
+fn checker_with_adversary(signed: &Signed, lies: &[Lie]) -> Checker {
     let mut checker = Checker::default();
     let lies = lies.iter().copied().collect();
     checker.set_adversary(&id(ADVERSARY), signed, &lies, super::secs(30));
@@ -360,9 +360,9 @@ fn checker_with_liar(signed: &Signed, lies: &[Lie]) -> Checker {
 }
 
 #[test]
-fn an_honest_node_that_a_lie_makes_dead_or_left_is_found() {
+fn an_honest_node_that_a_lie_makes_dead_or_left_is_detected() {
     for kind in [EventKind::NodeDead, EventKind::NodeLeave] {
-        let mut checker = checker_with_liar(&Signed::None, &[]);
+        let mut checker = checker_with_adversary(&Signed::None, &[]);
         let sequence = [EventKind::NodeJoin, EventKind::NodeSuspect];
         assert!(accepts_all(&mut checker, &sequence));
         assert!(emit(&mut checker, kind).is_err(), "{kind:?}");
@@ -374,7 +374,7 @@ fn an_honest_node_that_a_lie_makes_dead_or_left_is_found() {
         );
     }
 
-    let mut checker = checker_with_liar(&Signed::None, &[]);
+    let mut checker = checker_with_adversary(&Signed::None, &[]);
     for kind in [
         EventKind::NodeJoin,
         EventKind::NodeSuspect,
@@ -389,8 +389,8 @@ fn an_honest_node_that_a_lie_makes_dead_or_left_is_found() {
 }
 
 #[test]
-fn a_connection_that_one_honest_node_closes_to_another_is_found() {
-    let checker = checker_with_liar(&Signed::None, &[]);
+fn a_connection_that_one_honest_node_closes_to_another_is_detected() {
+    let checker = checker_with_adversary(&Signed::None, &[]);
 
     let to_adversary =
         checker.check_close(&id(ADVERSARY), CloseCode::PROTOCOL_VIOLATION, "nonsense");
@@ -404,8 +404,8 @@ fn a_connection_that_one_honest_node_closes_to_another_is_found() {
 }
 
 #[test]
-fn a_member_that_a_liar_has_invented_is_found() {
-    let mut checker = checker_with_liar(&Signed::None, &[]);
+fn a_member_invented_by_an_adversary_is_detected() {
+    let mut checker = checker_with_adversary(&Signed::None, &[]);
     assert!(checker.check_incarnation(0, &id("ghost"), (5, 0)).is_err());
 
     checker.on_signed_claim(&id(ADVERSARY), (5, 1));
@@ -421,11 +421,11 @@ fn a_member_that_a_liar_has_invented_is_found() {
 }
 
 #[test]
-fn a_deleted_record_comes_back_only_with_a_liar_and_after_its_tombstone_is_collected() {
-    let before_collection = apply_after_removal(checker_with_liar(&Signed::All, &[]), 29);
+fn a_deleted_record_reappears_only_with_an_adversary_and_after_its_tombstone_is_collected() {
+    let before_collection = apply_after_removal(checker_with_adversary(&Signed::All, &[]), 29);
     assert!(before_collection.is_err());
 
-    let after_collection = apply_after_removal(checker_with_liar(&Signed::All, &[]), 30);
+    let after_collection = apply_after_removal(checker_with_adversary(&Signed::All, &[]), 30);
     assert!(
         after_collection.is_ok(),
         "the adversary may have retained the record"
@@ -447,7 +447,7 @@ fn apply_after_removal(mut checker: Checker, seconds: u64) -> Result<(), String>
 }
 
 #[test]
-fn a_record_that_a_liar_has_altered_is_found_where_records_are_signed() {
+fn a_record_altered_by_an_adversary_is_detected_if_records_are_signed() {
     let written = record(StateType::DRAIN, "a", 1);
     let altered = SyncableState {
         value: Value::encode("lies").unwrap(),
@@ -459,20 +459,20 @@ fn a_record_that_a_liar_has_altered_is_found_where_records_are_signed() {
         ..written.clone()
     };
 
-    let checker = checker_with_liar(&Signed::All, &[Lie::Bygone]);
+    let checker = checker_with_adversary(&Signed::All, &[Lie::Bygone]);
     assert!(apply_instead(&written, &altered, checker).is_err());
 
-    let checker = checker_with_liar(&Signed::None, &[]);
+    let checker = checker_with_adversary(&Signed::None, &[]);
     let result = apply_instead(&written, &altered, checker);
     assert!(
         result.is_ok(),
         "changes to unsigned records are undetectable"
     );
 
-    let checker = checker_with_liar(&Signed::All, &[]);
+    let checker = checker_with_adversary(&Signed::All, &[]);
     assert!(apply_instead(&written, &tombstone, checker).is_err());
 
-    let checker = checker_with_liar(&Signed::All, &[Lie::Bygone]);
+    let checker = checker_with_adversary(&Signed::All, &[Lie::Bygone]);
     let result = apply_instead(&written, &tombstone, checker);
     assert!(result.is_ok(), "any member may report an old deletion");
 
@@ -480,7 +480,7 @@ fn a_record_that_a_liar_has_altered_is_found_where_records_are_signed() {
         source_node: id(ADVERSARY),
         ..altered
     };
-    let checker = checker_with_liar(&Signed::All, &[]);
+    let checker = checker_with_adversary(&Signed::All, &[]);
     let result = apply_instead(&written, &adversary_record, checker);
     assert!(result.is_ok(), "the adversary may write its own records");
 }
@@ -496,7 +496,7 @@ fn apply_instead(
 }
 
 #[test]
-fn an_undelivered_write_is_found() {
+fn an_undelivered_write_is_detected() {
     let mut arrivals = Arrivals::default();
     let [first, second] = [5, 8].map(|version| record(StateType::CONNTRACK, "a", version));
     arrivals.on_write(100, &first);

@@ -31,7 +31,7 @@ fn assert_later_write_wins(world: &mut World, nodes: &[NodeId], key: &str) {
 }
 
 #[test]
-fn a_clock_that_was_years_ahead_is_named_and_later_writes_still_win() {
+fn a_clock_that_was_years_ahead_is_reported_and_later_writes_still_win() {
     seeds(0..10, |world| {
         let nodes = start_converged(world, 3);
 
@@ -109,7 +109,7 @@ fn a_rolling_restart_with_clocks_ahead_neither_ends_nor_shortens_a_time_to_live(
 }
 
 #[test]
-fn a_boot_with_the_clock_behind_prolongs_no_time_to_live() {
+fn a_boot_with_the_clock_behind_does_not_extend_a_time_to_live() {
     // After the longer downtime, the peers have collected the tombstone. With the first seed, a
     // peer compares all records before the node has learned of the expiry.
     for downtime_secs in [20, 60] {
@@ -136,7 +136,7 @@ fn a_boot_with_the_clock_behind_prolongs_no_time_to_live() {
 }
 
 #[test]
-fn a_cluster_that_boots_with_all_clocks_ahead_has_its_leases_once_they_are_set() {
+fn a_cluster_that_boots_with_all_clocks_ahead_regains_its_leases_once_a_clock_is_corrected() {
     seeds(0..5, |world| {
         let nodes = start_converged(world, 3);
         write_lease(world, &nodes[0], "lease", 3_600);
@@ -228,7 +228,7 @@ fn a_member_whose_epoch_was_accepted_by_a_wrong_clock_can_restart() {
 }
 
 #[test]
-fn a_wrong_epoch_of_a_member_that_never_returns_is_replaced_and_its_writes_stay() {
+fn a_wrong_epoch_of_a_member_that_never_returns_is_replaced_and_its_writes_survive() {
     seeds(0..5, |world| {
         let nodes = start_among_two_wrong_clocks(world);
 

@@ -26,7 +26,7 @@ fn assert_no_death(world: &World) {
 }
 
 #[test]
-fn a_killed_process_is_known_to_all_soon_after_the_first_missed_ping() {
+fn all_detect_a_killed_process_soon_after_the_first_missed_ping() {
     for count in [2, 3, 8] {
         seeds(0..4, |world| {
             let nodes = start_converged(world, count);
@@ -121,7 +121,7 @@ fn port_probes_can_be_turned_off() {
 }
 
 #[test]
-fn a_pause_is_no_death_even_behind_a_nat_that_refuses_probes() {
+fn a_pause_causes_no_death_even_behind_a_nat_that_refuses_probes() {
     seeds(0..4, |world| {
         let nodes = world.start(6);
         world.falsify_port(&nodes, &nodes[5], PortFault::Refusing);
@@ -256,7 +256,7 @@ fn neither_a_restart_within_100_ms_nor_a_slow_hand_over_is_a_death() {
 }
 
 #[test]
-fn quick_kills_and_restarts_are_no_isolation() {
+fn quick_kills_and_restarts_do_not_count_as_isolation() {
     seeds(0..4, |world| {
         let nodes = start_converged(world, 3);
 
@@ -275,7 +275,7 @@ mod slow {
     use super::*;
 
     #[test]
-    fn nodes_without_evidence_take_the_usual_time() {
+    fn detection_takes_the_usual_time_without_evidence_of_a_closed_port() {
         for (port_fault, affected_count) in [
             (PortFault::Filtered, 8),
             (PortFault::Answering, 8),

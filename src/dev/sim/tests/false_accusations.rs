@@ -13,7 +13,7 @@ use crate::{
 };
 
 #[test]
-fn a_liar_cannot_evict_a_healthy_node() {
+fn an_adversary_cannot_evict_a_healthy_node() {
     seeds(0..4, |world| {
         let nodes = start_converged(world, 6);
         let (adversary, victim) = (&nodes[1], &nodes[4]);

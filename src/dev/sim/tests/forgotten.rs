@@ -3,19 +3,19 @@
 use super::{record_count, secs, start_converged};
 use crate::{NodeId, StateType, dev::sim::World};
 
-fn notes_type() -> StateType {
+fn per_node_type() -> StateType {
     StateType::per_node("notes")
 }
 
 /// Starts four nodes, each with one per-node record. The checkers are disabled, since they expect
 /// every write to persist.
-fn start_with_notes() -> (World, Vec<NodeId>) {
+fn start_with_records() -> (World, Vec<NodeId>) {
     let mut world = World::for_counting(0);
     world.settings.dead_node_reclaim = secs(120);
     let nodes = start_converged(&mut world, 4);
 
     for node in &nodes {
-        world.broadcast(node, &notes_type(), "k", "v");
+        world.broadcast(node, &per_node_type(), "k", "v");
     }
     world.broadcast(&nodes[3], &StateType::shared("notes"), "k", "shared");
     world.run(secs(1));
@@ -29,55 +29,59 @@ fn forget(world: &mut World, operator: &NodeId, node: &NodeId) -> Result<(), cra
     })
 }
 
-fn all_store_note_count(world: &World, nodes: &[NodeId], count: usize) -> bool {
+fn all_have_record_count(world: &World, nodes: &[NodeId], count: usize) -> bool {
     nodes
         .iter()
-        .all(|node| record_count(world, node, &notes_type()) == count)
+        .all(|node| record_count(world, node, &per_node_type()) == count)
 }
 
 #[test]
-fn forget_drops_the_registers_also_at_a_node_that_was_away_and_keeps_shared_records() {
-    let (mut world, nodes) = start_with_notes();
+fn forget_drops_per_node_records_even_at_a_partitioned_node_and_keeps_shared_records() {
+    let (mut world, nodes) = start_with_records();
     world.leave(&nodes[3]);
     world.run(secs(3));
     world.partition(&[&nodes[..2], &nodes[2..3]]);
 
     forget(&mut world, &nodes[0], &nodes[3]).unwrap();
-    world.run_until(secs(1), |world| all_store_note_count(world, &nodes[..2], 3));
+    world.run_until(secs(1), |world| {
+        all_have_record_count(world, &nodes[..2], 3)
+    });
 
     world.run(secs(20));
     world.heal();
     world.run_until(secs(30), |world| {
         assert!(
-            all_store_note_count(world, &nodes[..2], 3),
+            all_have_record_count(world, &nodes[..2], 3),
             "the dropped record reappeared"
         );
-        all_store_note_count(world, &nodes[..3], 3)
+        all_have_record_count(world, &nodes[..3], 3)
     });
 
     world.run(secs(150));
     world.start(1);
     world.run_to_agreement(secs(30));
-    assert!(all_store_note_count(&world, &world.live(), 3));
+    assert!(all_have_record_count(&world, &world.live(), 3));
     assert!(world.all_read(&StateType::shared("notes"), "k", Some("shared")));
 }
 
 #[test]
-fn a_forgotten_node_that_was_only_cut_off_returns_with_its_registers() {
-    let (mut world, nodes) = start_with_notes();
+fn a_forgotten_node_that_was_only_cut_off_returns_with_its_records() {
+    let (mut world, nodes) = start_with_records();
     world.partition(&[&nodes[..3], &nodes[3..]]);
     world.run(secs(30));
 
     forget(&mut world, &nodes[0], &nodes[3]).unwrap();
-    world.run_until(secs(1), |world| all_store_note_count(world, &nodes[..3], 3));
+    world.run_until(secs(1), |world| {
+        all_have_record_count(world, &nodes[..3], 3)
+    });
 
     world.heal();
-    world.run_until(secs(15), |world| all_store_note_count(world, &nodes, 4));
+    world.run_until(secs(15), |world| all_have_record_count(world, &nodes, 4));
 }
 
 #[test]
-fn the_order_to_drop_records_has_the_key_and_the_bytes_of_0_1_4() {
-    let (mut world, nodes) = start_with_notes();
+fn the_order_to_drop_records_has_the_key_and_encoding_of_release_0_1_4() {
+    let (mut world, nodes) = start_with_records();
     let epoch = world.process(&nodes[3]).epoch;
     world.leave(&nodes[3]);
     world.run(secs(3));
@@ -93,15 +97,17 @@ fn the_order_to_drop_records_has_the_key_and_the_bytes_of_0_1_4() {
 }
 
 #[test]
-fn registers_outlast_their_member_until_an_operator_forgets_it() {
-    let (mut world, nodes) = start_with_notes();
+fn per_node_records_outlive_their_member_until_an_operator_forgets_it() {
+    let (mut world, nodes) = start_with_records();
     world.leave(&nodes[3]);
     world.run(secs(150));
     assert_eq!(world.status(&nodes[0], &nodes[3]), None);
-    assert!(all_store_note_count(&world, &nodes[..3], 4));
+    assert!(all_have_record_count(&world, &nodes[..3], 4));
 
     forget(&mut world, &nodes[0], &nodes[3]).unwrap();
-    world.run_until(secs(1), |world| all_store_note_count(world, &nodes[..3], 3));
+    world.run_until(secs(1), |world| {
+        all_have_record_count(world, &nodes[..3], 3)
+    });
 
     assert!(
         forget(&mut world, &nodes[0], &nodes[3]).is_err(),
@@ -114,8 +120,8 @@ fn registers_outlast_their_member_until_an_operator_forgets_it() {
 }
 
 #[test]
-fn a_node_that_restarts_from_its_state_file_is_synced_without_the_forgotten_registers() {
-    let (mut world, nodes) = start_with_notes();
+fn a_node_that_restarts_from_its_state_file_is_synced_without_the_forgotten_records() {
+    let (mut world, nodes) = start_with_records();
     let file = world.state_file(&nodes[2]);
     world.leave(&nodes[2]);
     world.leave(&nodes[3]);
@@ -126,5 +132,5 @@ fn a_node_that_restarts_from_its_state_file_is_synced_without_the_forgotten_regi
 
     world.restart_from(&nodes[2], &file);
     world.run_until(secs(10), |world| world.process(&nodes[2]).core.is_synced());
-    assert!(all_store_note_count(&world, &nodes[..3], 3));
+    assert!(all_have_record_count(&world, &nodes[..3], 3));
 }

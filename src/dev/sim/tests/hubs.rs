@@ -306,7 +306,7 @@ fn a_crash_in_another_spoke_is_a_death_and_not_the_loss_of_its_zone() {
 }
 
 #[test]
-fn a_liar_cannot_evict_a_member_that_is_reached_through_a_hub() {
+fn an_adversary_cannot_evict_a_member_that_is_reached_through_a_hub() {
     seeds(0..4, |world| {
         let star = Star::start_partitioned(world, 2, 2, false);
         let (source, target) = star.endpoints();
@@ -357,7 +357,7 @@ mod slow {
     use super::*;
 
     #[test]
-    fn a_hub_serves_the_ranges_that_its_relays_hand_back_and_then_does_without_them() {
+    fn a_hub_serves_the_ranges_that_its_relays_hand_back_and_then_bypasses_those_relays() {
         seeds(0..4, |world| {
             let star = Star::start_partitioned(world, 4, 5, false);
 
@@ -407,7 +407,7 @@ mod slow {
     }
 
     #[test]
-    fn a_zone_that_was_lost_with_the_hub_returns_with_it() {
+    fn a_zone_that_loses_the_hub_is_lost_until_it_reaches_the_hub_again() {
         seeds(0..4, |world| {
             let star = Star::start_partitioned(world, 2, 2, true);
             let (source, target) = star.endpoints();

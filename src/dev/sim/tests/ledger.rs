@@ -73,7 +73,7 @@ impl Ledger {
     }
 
     /// Writes while the first node does not replicate the type.
-    fn write_while_switched_off(&mut self, world: &mut World, nodes: &[NodeId]) {
+    fn write_while_sync_is_disabled(&mut self, world: &mut World, nodes: &[NodeId]) {
         let pid = world.pid_of(&nodes[0]);
         world.command(pid, |core, now| core.set_sync(&self.state_type, false, now));
 
@@ -112,7 +112,7 @@ mod slow {
     use super::*;
 
     #[test]
-    fn agreed_values_stay_and_replaced_ones_never_return_however_long_a_node_is_away() {
+    fn agreed_values_persist_and_replaced_ones_never_reappear_however_long_a_node_is_absent() {
         seeds(0..12, |world| {
             world.is_checked = false; // The checkers assume that nothing is learnt twice.
             world.settings.tombstone_ttl = secs(20);
@@ -141,7 +141,7 @@ mod slow {
                         world.run(secs(20));
                     }
                     1 if ledger.state_type == StateType::DRAIN => {
-                        ledger.write_while_switched_off(world, &nodes);
+                        ledger.write_while_sync_is_disabled(world, &nodes);
                     }
                     _ => ledger.write_in_partition(world, &nodes),
                 }

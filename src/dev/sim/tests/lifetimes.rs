@@ -67,7 +67,7 @@ fn assert_deletions_applied(world: &World, owner: &NodeId) {
 }
 
 #[test]
-fn a_deletion_reaches_a_node_that_was_away_for_longer_than_tombstones_are_kept() {
+fn a_deletion_reaches_a_node_that_was_absent_for_longer_than_the_tombstone_ttl() {
     seeds(0..6, |world| {
         let nodes = start_with_short_tombstone_ttl(world, 5);
         world.partition(&[&nodes[..4], &nodes[4..]]);
@@ -95,7 +95,7 @@ fn a_deletion_reaches_a_node_that_was_away_for_longer_than_tombstones_are_kept()
 }
 
 #[test]
-fn halves_that_were_partitioned_for_longer_than_tombstones_are_kept_agree() {
+fn halves_that_were_partitioned_for_longer_than_the_tombstone_ttl_agree() {
     seeds(0..6, |world| {
         let nodes = start_with_short_tombstone_ttl(world, 6);
         world.partition(&[&nodes[..3], &nodes[3..]]);

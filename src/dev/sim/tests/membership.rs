@@ -171,7 +171,7 @@ fn a_second_process_with_the_id_of_a_live_node_is_refused() {
 }
 
 #[test]
-fn a_forgotten_node_is_gone_everywhere_until_it_comes_back() {
+fn a_forgotten_node_is_unknown_everywhere_until_it_restarts() {
     seeds(0..4, |world| {
         let nodes = start_converged(world, 5);
         world.crash(&nodes[4]);
@@ -219,7 +219,7 @@ fn new_tags_reach_everybody() {
 
 /// The connections outlive the partition, so the halves must merge without a new dial.
 #[test]
-fn a_partition_shorter_than_its_connections_heals() {
+fn a_partition_heals_before_its_connections_time_out() {
     seeds(0..4, |world| {
         let nodes = start_converged(world, 6);
         let (first_half, second_half) = nodes.split_at(3);

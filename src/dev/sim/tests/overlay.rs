@@ -7,12 +7,12 @@ use crate::{
 };
 
 const NODES: usize = 24;
-const KEPT_CONNECTIONS: usize = 10;
+const OVERLAY_DEGREE: usize = 10;
 
 /// Starts a cluster, and waits until it has released the surplus connections that it opened while
 /// forming.
 fn start_overlay(world: &mut World) -> Vec<NodeId> {
-    world.settings.overlay_degree = KEPT_CONNECTIONS;
+    world.settings.overlay_degree = OVERLAY_DEGREE;
     let nodes = start_converged(world, NODES);
     world.run(secs(30));
 
@@ -113,7 +113,7 @@ mod slow {
 
     #[test]
     fn a_mass_start_ends_synced_with_few_handshakes_though_one_node_founds_the_cluster() {
-        for overlay_degree in [4, KEPT_CONNECTIONS] {
+        for overlay_degree in [4, OVERLAY_DEGREE] {
             seeds(0..3, |world| {
                 world.settings.overlay_degree = overlay_degree;
                 world.start(1);

@@ -73,7 +73,7 @@ fn a_kill_is_known_quickly_right_after_a_period_of_overload() {
 }
 
 #[test]
-fn members_that_heard_a_crashed_node_last_declare_it_dead_with_the_others() {
+fn the_last_members_to_hear_from_a_crashed_node_declare_it_dead_with_the_others() {
     seeds(0..8, |world| {
         let nodes = start_idle(world, 8);
 

@@ -50,7 +50,7 @@ fn a_synced_node_has_the_records_that_only_a_third_peer_has() {
 }
 
 #[test]
-fn nodes_that_were_down_for_long_and_know_only_each_other_are_back_within_a_second() {
+fn long_absent_nodes_that_know_only_each_other_rejoin_within_a_second() {
     seeds(0..4, |world| {
         let nodes = start_converged(world, 4);
         world.is_rollout = true;
@@ -106,7 +106,7 @@ fn a_lost_zone_does_not_keep_a_node_from_syncing_with_its_only_peer() {
 }
 
 #[test]
-fn a_premature_synced_is_found() {
+fn a_premature_report_of_being_synced_is_detected() {
     let peer = NodeId::new("n00").unwrap();
     let remote = write_times(&[("old", 1), ("new", 4_900_000)]);
 
@@ -128,7 +128,7 @@ fn write_times(writes: &[(&str, u64)]) -> BTreeMap<String, u64> {
 }
 
 #[test]
-fn an_acknowledged_write_that_is_lost_is_found() {
+fn a_lost_acknowledged_write_is_detected() {
     let written = write_times(&[("w1", 1), ("w2", 4_900_000)]);
 
     let without_recent = write_times(&[("w1", 1)]);

@@ -225,7 +225,7 @@ fn erasing_exchange(operator: &NodeId, dots: &Dots) -> Bytes {
 }
 
 #[test]
-fn an_order_that_is_dated_after_its_certificate_is_refused_and_earlier_ones_stay() {
+fn an_order_dated_after_its_certificate_expired_is_refused_and_earlier_ones_remain() {
     seeds(0..1, |world| {
         let operator_id = NodeId::new("n04").unwrap();
         let expires_at_ms = WALL_BASE_MS + 12_000;
@@ -338,7 +338,7 @@ fn holders_of_one_order_under_different_dots_vote_together() {
 }
 
 #[test]
-fn not_even_an_operator_overrules_an_order_that_counts() {
+fn not_even_an_operator_overrules_a_valid_order() {
     seeds(0..1, |world| {
         let (members, operator) = start_cluster(world, Roles::Enforce);
 
@@ -400,7 +400,7 @@ fn a_member_reports_only_in_its_own_name() {
 }
 
 #[test]
-fn only_an_operator_has_a_member_forgotten() {
+fn only_an_operator_can_order_a_member_to_be_forgotten() {
     seeds(0..2, |world| {
         let (members, operator) = start_cluster(world, Roles::Enforce);
         world.crash(&members[3]);
@@ -441,7 +441,7 @@ fn order_forget(world: &mut World, node: &NodeId, member: &NodeId) -> Result<(),
 }
 
 #[test]
-fn the_ledger_of_orders_finds_a_forged_an_overdue_and_a_lost_one() {
+fn the_order_ledger_detects_forged_overdue_and_lost_orders() {
     let orders = [
         (("a".into(), "order".into()), u64::MAX),
         (("b".into(), "lease".into()), 5),
@@ -465,7 +465,7 @@ mod slow {
     use super::*;
 
     #[test]
-    fn replicas_converge_with_a_liar_partitions_and_revoked_operators() {
+    fn replicas_converge_despite_an_adversary_partitions_and_revoked_operators() {
         seeds(0..4, |world| {
             assert!(run_roles_scenario(world, secs(400)).orders > 0);
         });

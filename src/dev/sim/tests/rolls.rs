@@ -98,7 +98,7 @@ impl Deploys {
                 }
 
                 self.attempts += 1;
-                client.begin(world, self.attempts)
+                client.start_attempt(world, self.attempts)
             }
             Phase::Confirming { ticket } => {
                 let holders = match world.procs[client.pid].outputs.holders.get(&ticket) {
@@ -141,7 +141,7 @@ impl Client {
         }
     }
 
-    fn begin(&mut self, world: &mut World, ticket: u64) -> Phase {
+    fn start_attempt(&mut self, world: &mut World, ticket: u64) -> Phase {
         self.claim.id = ticket.to_string();
         self.claim.is_running = false;
         self.write_claim(world);
@@ -238,7 +238,7 @@ mod slow {
     }
 
     #[test]
-    fn at_most_one_roll_of_a_pool_goes_on_after_a_partition() {
+    fn at_most_one_roll_of_a_pool_continues_after_a_partition() {
         seeds(0..20, |world| {
             let mut deploys = Deploys::new(world);
 

@@ -156,7 +156,7 @@ mod slow {
     }
 
     #[test]
-    fn without_signatures_the_same_relay_is_believed() {
+    fn without_signatures_altered_records_are_accepted() {
         seeds(0..2, |world| {
             let nodes = start_converged(world, NODES);
             make_altering_relay(world, &nodes[5]);

@@ -9,7 +9,7 @@ use crate::{
 };
 
 /// 128 kbit/s, in bytes per second.
-const SLOW_RATE: u64 = 16_000;
+const LOW_BANDWIDTH: u64 = 16_000;
 const LARGE_LEN: usize = 250_000;
 
 fn blobs() -> StateType {
@@ -31,7 +31,7 @@ fn start_with_blobs(world: &mut World, count: usize, len: usize, total: usize) -
     nodes
 }
 
-fn join(world: &mut World, rate: Option<u64>) -> NodeId {
+fn start_joiner(world: &mut World, rate: Option<u64>) -> NodeId {
     let joiner = world.start(1).remove(0);
     world.set_bandwidth(&joiner, rate);
     joiner
@@ -51,12 +51,12 @@ fn transfer_time(bytes: usize, rate: u64, percent: u64) -> Duration {
 }
 
 #[test]
-fn a_sender_waits_while_a_slow_link_empties_its_window() {
+fn a_sender_waits_while_a_low_bandwidth_link_empties_its_window() {
     seeds(0..3, |world| {
         let nodes = start_with_blobs(world, 1, LARGE_LEN, 2_000_000);
 
-        let joiner = join(world, Some(SLOW_RATE));
-        run_until_synced(world, &joiner, transfer_time(2_000_000, SLOW_RATE, 85));
+        let joiner = start_joiner(world, Some(LOW_BANDWIDTH));
+        run_until_synced(world, &joiner, transfer_time(2_000_000, LOW_BANDWIDTH, 85));
 
         assert_eq!(world.process(&nodes[0]).core.counters().records_synced, 0);
         assert_eq!(world.process(&joiner).core.counters().records_synced, 8);
@@ -67,24 +67,24 @@ fn a_sender_waits_while_a_slow_link_empties_its_window() {
 fn a_value_that_takes_longer_than_one_peers_time_slice_still_arrives() {
     seeds(0..3, |world| {
         start_with_blobs(world, 4, LARGE_LEN, LARGE_LEN);
-        let joiner = join(world, Some(2_500));
+        let joiner = start_joiner(world, Some(2_500));
         run_until_synced(world, &joiner, secs(400));
     });
 }
 
 #[test]
-fn a_slow_peer_does_not_hold_up_a_joiner_whose_other_peer_is_fast() {
+fn a_low_bandwidth_peer_does_not_delay_a_joiner_whose_other_peer_is_fast() {
     for (limited_peer, joiner_rate) in [
         (0, None),
         (1, None),
-        (0, Some(10 * SLOW_RATE)),
-        (1, Some(10 * SLOW_RATE)),
+        (0, Some(10 * LOW_BANDWIDTH)),
+        (1, Some(10 * LOW_BANDWIDTH)),
     ] {
         seeds(0..3, |world| {
             let nodes = start_with_blobs(world, 2, LARGE_LEN, 1_000_000);
-            world.set_bandwidth(&nodes[limited_peer], Some(SLOW_RATE));
+            world.set_bandwidth(&nodes[limited_peer], Some(LOW_BANDWIDTH));
 
-            let joiner = join(world, joiner_rate);
+            let joiner = start_joiner(world, joiner_rate);
             world.run_until(secs(10), |world| blob_count(world, &joiner) == 4);
             run_until_synced(world, &joiner, secs(10));
         });
@@ -92,12 +92,12 @@ fn a_slow_peer_does_not_hold_up_a_joiner_whose_other_peer_is_fast() {
 }
 
 #[test]
-fn a_slow_seed_does_not_hold_up_a_joiner_that_knows_no_other() {
+fn a_low_bandwidth_seed_does_not_delay_a_joiner_that_knows_no_other() {
     seeds(0..4, |world| {
         let nodes = start_with_blobs(world, 3, 8_000, 500_000);
-        world.set_bandwidth(&nodes[0], Some(SLOW_RATE));
+        world.set_bandwidth(&nodes[0], Some(LOW_BANDWIDTH));
 
-        let joiner = join(world, None);
+        let joiner = start_joiner(world, None);
         world.crash(&joiner);
         world.restart_with(&joiner, vec![world.address_of(&nodes[0])]);
         run_until_synced(world, &joiner, secs(8));
@@ -115,7 +115,7 @@ fn small_records_arrive_before_large_ones_of_any_type() {
         }
         world.run(secs(2));
 
-        let joiner = join(world, Some(SLOW_RATE));
+        let joiner = start_joiner(world, Some(LOW_BANDWIDTH));
         world.run_until(secs(1), |world| {
             has_key_in_all(world, &joiner, &types, "small")
         });
@@ -145,13 +145,13 @@ fn has_key_in_all(world: &World, node: &NodeId, types: &[StateType], key: &str) 
 }
 
 #[test]
-fn a_synced_node_behind_a_slow_link_receives_a_large_value_once() {
+fn a_synced_node_behind_a_low_bandwidth_link_receives_a_large_value_once() {
     seeds(0..3, |world| {
         let nodes = start_converged(world, 5);
-        world.set_bandwidth(&nodes[4], Some(SLOW_RATE));
+        world.set_bandwidth(&nodes[4], Some(LOW_BANDWIDTH));
 
         write_blobs(world, &nodes[0], LARGE_LEN, LARGE_LEN);
-        world.run_until(transfer_time(LARGE_LEN, SLOW_RATE, 75), |world| {
+        world.run_until(transfer_time(LARGE_LEN, LOW_BANDWIDTH, 75), |world| {
             blob_count(world, &nodes[4]) == 1
         });
 
@@ -162,14 +162,14 @@ fn a_synced_node_behind_a_slow_link_receives_a_large_value_once() {
 }
 
 #[test]
-fn a_node_behind_a_slow_link_sends_a_large_value() {
+fn a_node_behind_a_low_bandwidth_link_sends_a_large_value() {
     seeds(0..3, |world| {
         let nodes = start_converged(world, 3);
-        world.set_bandwidth(&nodes[2], Some(SLOW_RATE));
+        world.set_bandwidth(&nodes[2], Some(LOW_BANDWIDTH));
 
         write_blobs(world, &nodes[2], LARGE_LEN, LARGE_LEN);
         // Each peer gets the value from a hand-off.
-        world.run_to_agreement(transfer_time(2 * LARGE_LEN, SLOW_RATE, 75));
+        world.run_to_agreement(transfer_time(2 * LARGE_LEN, LOW_BANDWIDTH, 75));
 
         world.run(secs(60));
         let [_, sent] = world.bytes_transferred(&nodes[2]);
@@ -181,7 +181,7 @@ fn a_node_behind_a_slow_link_sends_a_large_value() {
 fn a_joiner_detects_a_crash_during_a_slow_sync_and_completes_it() {
     seeds(0..3, |world| {
         let nodes = start_with_blobs(world, 3, LARGE_LEN, 1_000_000);
-        let joiner = join(world, Some(SLOW_RATE));
+        let joiner = start_joiner(world, Some(LOW_BANDWIDTH));
         world.run(secs(10));
 
         world.crash(&nodes[2]);
@@ -197,7 +197,7 @@ fn a_joiner_detects_a_crash_during_a_slow_sync_and_completes_it() {
 fn a_transfer_speeds_up_when_the_limit_is_lifted() {
     seeds(0..3, |world| {
         start_with_blobs(world, 2, LARGE_LEN, 2_000_000);
-        let joiner = join(world, Some(SLOW_RATE));
+        let joiner = start_joiner(world, Some(LOW_BANDWIDTH));
         world.run(secs(5));
         assert_eq!(blob_count(world, &joiner), 0);
 
@@ -210,13 +210,13 @@ mod slow {
     use super::*;
 
     #[test]
-    fn a_joiner_behind_a_slow_link_uses_most_of_it_for_records() {
+    fn a_joiner_behind_a_low_bandwidth_link_uses_most_of_it_for_records() {
         for (peers, len) in [(1, LARGE_LEN), (2, 8_000), (5, LARGE_LEN)] {
             seeds(0..3, |world| {
                 start_with_blobs(world, peers, len, 1_000_000);
 
-                let joiner = join(world, Some(SLOW_RATE));
-                run_until_synced(world, &joiner, transfer_time(1_000_000, SLOW_RATE, 75));
+                let joiner = start_joiner(world, Some(LOW_BANDWIDTH));
+                run_until_synced(world, &joiner, transfer_time(1_000_000, LOW_BANDWIDTH, 75));
 
                 assert_eq!(blob_count(world, &joiner), 1_000_000 / len);
                 assert!(!world.any_emitted(EventKind::NodeSuspect, &joiner));

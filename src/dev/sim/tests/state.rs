@@ -76,7 +76,7 @@ fn a_removal_reaches_everybody_and_an_old_record_does_not_undo_it() {
 }
 
 #[test]
-fn each_node_has_a_register_of_its_own() {
+fn each_node_has_its_own_record_of_a_per_node_type() {
     seeds(0..4, |world| {
         let nodes = start_converged(world, 4);
 
@@ -121,7 +121,7 @@ fn all_store_key(world: &World, state_type: &StateType, key: &str) -> bool {
 const FLOW_VALUE: &str = "0123456789abcdef01234567";
 
 #[test]
-fn a_type_that_is_switched_off_and_on_comes_back_complete() {
+fn a_type_is_complete_again_after_its_sync_is_disabled_and_enabled() {
     const TYPES: [StateType; 3] = [StateType::HEALTH, StateType::DRAIN, StateType::CONNTRACK];
 
     seeds(0..12, |world| {
@@ -286,7 +286,7 @@ mod slow {
 
             let joiner = world.start(1).remove(0);
             world.run_until(secs(5), |world| {
-                world.process(&joiner).outputs.synced.is_some()
+                world.process(&joiner).outputs.synced_peers.is_some()
             });
 
             assert_eq!(record_count(world, &joiner, &StateType::CONNTRACK), 2_000);

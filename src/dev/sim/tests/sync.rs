@@ -165,7 +165,7 @@ mod slow {
     }
 
     #[test]
-    fn a_joiner_is_sent_each_record_once_whoever_begins() {
+    fn a_joiner_is_sent_each_record_once_whichever_side_starts_the_exchange() {
         const RECORDS: u32 = 20_000;
         for members in [1, 2, 4] {
             seeds(0..3, |world| {

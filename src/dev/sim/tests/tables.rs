@@ -249,7 +249,7 @@ mod slow {
     const FLOWS: u16 = 300;
 
     #[test]
-    fn after_any_faults_all_see_the_same_in_every_table() {
+    fn all_nodes_agree_on_every_table_after_any_faults() {
         seeds(0..6, |world| {
             world.has_tables = true;
             start_converged(world, 6);

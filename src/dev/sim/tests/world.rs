@@ -12,7 +12,7 @@ fn five_nodes_join_through_one_seed() {
         world.run(Duration::from_secs(4));
 
         for node in &world.names[1..] {
-            assert!(world.process(node).outputs.synced.is_some());
+            assert!(world.process(node).outputs.synced_peers.is_some());
         }
     });
 }
@@ -22,11 +22,11 @@ mod slow {
 
     #[test]
     fn the_same_seed_gives_the_same_trace() {
-        assert_eq!(hash_of_run(7), hash_of_run(7));
-        assert_ne!(hash_of_run(7), hash_of_run(8));
+        assert_eq!(trace_hash_for_seed(7), trace_hash_for_seed(7));
+        assert_ne!(trace_hash_for_seed(7), trace_hash_for_seed(8));
     }
 
-    fn hash_of_run(seed: u64) -> u64 {
+    fn trace_hash_for_seed(seed: u64) -> u64 {
         let mut world = World::new(seed);
         run_with_faults(&mut world, 8, Duration::from_secs(20), None);
         world.trace_hash()

@@ -178,7 +178,7 @@ fn a_node_that_restarts_while_a_zone_is_lost_suspects_it_and_syncs_with_its_one_
         let addresses = world.names.iter().map(|id| world.address_of(id)).collect();
         world.restart_with(&local_zone[0], addresses);
         world.run_until(secs(3), |world| {
-            world.process(&local_zone[0]).outputs.synced.is_some()
+            world.process(&local_zone[0]).outputs.synced_peers.is_some()
         });
         assert_suspects(world, &local_zone[0], &lost_nodes);
 

@@ -137,7 +137,7 @@ fn a_callback_that_panics_is_called_for_the_next_event() {
 }
 
 #[test]
-fn a_callback_that_blocks_misses_an_exact_number_and_harms_no_other() {
+fn a_blocked_callback_gets_the_number_of_missed_events_and_delays_no_other_reader() {
     let subscribers = subscribers();
     let entered = Arc::new(Barrier::new(2));
     let gate = Arc::new(Barrier::new(2));
@@ -220,7 +220,7 @@ fn a_stream_is_drained_before_it_ends_with_the_cluster() {
 }
 
 #[test]
-fn a_dropped_stream_is_forgotten() {
+fn dropping_a_stream_unsubscribes_it() {
     let subscribers = subscribers();
     drop(subscribers.stream(|_| true));
     assert!(read(&subscribers.readers).is_empty());
@@ -228,7 +228,7 @@ fn a_dropped_stream_is_forgotten() {
 
 #[cfg(all(feature = "control", unix))]
 #[test]
-fn a_subscriber_without_records_is_not_called_for_them() {
+fn a_subscriber_that_skips_records_is_not_called_for_record_changes() {
     let subscribers = Arc::new(Subscribers::<ClusterEvent>::new(threads()));
     let (sender, kinds) = mpsc::channel();
     subscribers

@@ -232,7 +232,7 @@ impl Worker {
             .records
             .retain(|record| !is_covered(core, record, page_start));
 
-        let (records, next_start) = core.states_from(&self.state_type, page_start);
+        let (records, next_start) = core.visible_page(&self.state_type, page_start);
         if queue.is_closed {
             (records, None)
         } else {

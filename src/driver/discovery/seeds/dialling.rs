@@ -222,7 +222,7 @@ impl SeedDialler {
     ) -> SeedOutcome {
         match result {
             Ok(Some(node)) => {
-                if let Some(epoch) = present_epoch(run, &node) {
+                if let Some(epoch) = epoch_if_connected(run, &node) {
                     self.responders.insert(address, (node.clone(), epoch));
                 }
                 self.log.on_joined(address, &node);
@@ -274,7 +274,7 @@ impl SeedDialler {
 
         self.own_addresses.clear();
         self.responders.retain(|address, (node, epoch)| {
-            listed.contains(address) && present_epoch(run, node) == Some(*epoch)
+            listed.contains(address) && epoch_if_connected(run, node) == Some(*epoch)
         });
 
         if self.last_dial_to.len() > listed.len() + UNLISTED_MAX {
@@ -326,7 +326,7 @@ fn is_reachable_family(run: &Running, address: SocketAddr) -> bool {
 
 /// The epoch of a live member that is connected. With an overlay it suffices that the member is
 /// alive, since its own neighbours watch it.
-fn present_epoch(run: &Running, node: &NodeId) -> Option<u64> {
+fn epoch_if_connected(run: &Running, node: &NodeId) -> Option<u64> {
     let (member, has_overlay) =
         run.read_core(|protocol| (protocol.node(node), protocol.has_overlay()))?;
     let member = member?;

@@ -41,7 +41,7 @@ impl SearchList {
             match words.next() {
                 Some("search") => domains = words.take(DOMAINS_MAX).collect(),
                 Some("domain") => domains = words.take(1).collect(),
-                Some("options") => ndots = words.filter_map(ndots_in).last().unwrap_or(ndots),
+                Some("options") => ndots = words.filter_map(parse_ndots).last().unwrap_or(ndots),
                 _ => {}
             }
         }
@@ -121,7 +121,7 @@ pub(super) fn not_found(message: String) -> Error {
     Error::new(ErrorKind::NotFound, message)
 }
 
-fn ndots_in(option: &str) -> Option<usize> {
+fn parse_ndots(option: &str) -> Option<usize> {
     let ndots: usize = option.strip_prefix("ndots:")?.parse().ok()?;
     Some(ndots.min(NDOTS_MAX))
 }
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_failed_query_leads_a_seed_to_the_next_domain_but_not_a_source() {
+    async fn after_a_failed_query_a_seed_tries_the_next_domain_but_a_source_does_not() {
         use AfterError::{NextDomain, NoFurtherDomain};
 
         for (after_error, kind, name, expected) in [

@@ -161,7 +161,7 @@ async fn enrol(
     issuers: &[String],
     policy: Policy,
 ) -> Result<Identity, Error> {
-    let applicant = Arc::new(host.applicant());
+    let applicant = Arc::new(host.issuer_client());
     let request = EnrolRequest {
         csr: host.request()?,
         is_trial: false,

@@ -40,7 +40,7 @@ use crate::{
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(600);
 /// The maximum delay between attempts while the certificate is unusable. An operator may then be
 /// waiting for a new token to take effect.
-const SHUT_OUT_RETRY_DELAY_MAX: Duration = Duration::from_secs(8);
+const UNUSABLE_RETRY_DELAY_MAX: Duration = Duration::from_secs(8);
 /// The maximum time between checks: the wall clock may jump, and a reload changes the certificate.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// The minimum time between two trial requests (revocation checks), which any member can provoke.
@@ -179,7 +179,7 @@ impl Schedule {
         }
 
         let max_delay = if driver.unusable_reason(identity).is_some() {
-            SHUT_OUT_RETRY_DELAY_MAX
+            UNUSABLE_RETRY_DELAY_MAX
         } else {
             RETRY_DELAY_MAX
         };

@@ -24,7 +24,7 @@ const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(1);
 /// The reason why a new host could not enrol now. Only a real request shows whether its token is
 /// used up.
 pub(crate) fn refusal_of_token(host: &EnrollingHost) -> Option<Error> {
-    let answers = run_trial(host.applicant(), host.issuers())?;
+    let answers = run_trial(host.issuer_client(), host.issuers())?;
 
     // A trial has an empty certificate request, which an issuer parses only after it has accepted
     // the token.

@@ -26,11 +26,11 @@ const END: [u8; 4] = [0; 4];
 const HASH_LEN: usize = 8;
 
 #[derive(Serialize)]
-struct FileHead<'a> {
+struct StateFileHeader<'a> {
     #[serde(flatten)]
     summary: &'a StateSummary,
     #[serde(flatten)]
-    additions: Additions,
+    additions: HeaderAdditions,
 }
 
 /// The fields of the header that every format has. Their names and order are stored.
@@ -48,7 +48,7 @@ pub(in crate::driver) struct StateSummary {
 /// The fields that format 2 adds to the header.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
-struct Additions {
+struct HeaderAdditions {
     format: u32,
     /// Ascending by slice and position.
     sections: Vec<OptionalPart>,
@@ -101,8 +101,8 @@ pub(in crate::driver) struct SavedState {
 pub(super) struct StateWriter<W> {
     out: W,
     hasher: SipHasher13,
-    slices: usize,
-    sections: Vec<OptionalPart>,
+    slice_count: usize,
+    optional_parts: Vec<OptionalPart>,
 }
 
 impl<W: Write> StateWriter<W> {
@@ -110,8 +110,8 @@ impl<W: Write> StateWriter<W> {
         let mut writer = Self {
             out,
             hasher: SipHasher13::new(),
-            slices: 0,
-            sections: Vec::new(),
+            slice_count: 0,
+            optional_parts: Vec::new(),
         };
         writer.write(MAGIC)?;
         Ok(writer)
@@ -127,8 +127,8 @@ impl<W: Write> StateWriter<W> {
             } else {
                 // Copied, or every slice would stay in memory until the end.
                 let body = Bytes::copy_from_slice(&body);
-                self.sections.push(OptionalPart {
-                    slice: self.slices,
+                self.optional_parts.push(OptionalPart {
+                    slice: self.slice_count,
                     position,
                     kind,
                     body,
@@ -136,22 +136,22 @@ impl<W: Write> StateWriter<W> {
             }
         }
 
-        self.slices += 1;
+        self.slice_count += 1;
         self.write_frame(&required.into_bytes())
     }
 
     pub(super) fn finish(mut self, summary: &StateSummary, origin: StateOrigin) -> io::Result<W> {
-        let additions = Additions {
+        let additions = HeaderAdditions {
             format: FORMAT,
-            sections: std::mem::take(&mut self.sections),
+            sections: std::mem::take(&mut self.optional_parts),
             basis: origin,
         };
-        let header = FileHead { summary, additions };
+        let header = StateFileHeader { summary, additions };
         let encoded = rmp_serde::to_vec_named(&header).map_err(io::Error::other)?;
-        self.finish_with_head(&encoded)
+        self.finish_with_header(&encoded)
     }
 
-    fn finish_with_head(mut self, header: &[u8]) -> io::Result<W> {
+    fn finish_with_header(mut self, header: &[u8]) -> io::Result<W> {
         self.write_frame(header)?;
         self.write(&END)?;
         self.out.write_all(&self.hasher.finish().to_be_bytes())?;
@@ -176,13 +176,13 @@ pub(in crate::driver) fn parse(file: &Bytes) -> Result<SavedState, &'static str>
         return Err("it is not a state file of this version");
     }
 
-    frames(file)
+    split_frames(file)
         .and_then(decode)
         .ok_or("it is damaged, or was cut short")
 }
 
 /// Checks the hash and splits the file.
-fn frames(file: &Bytes) -> Option<Vec<Bytes>> {
+fn split_frames(file: &Bytes) -> Option<Vec<Bytes>> {
     let (hashed, hash) = file.split_last_chunk::<HASH_LEN>()?;
     if SipHasher13::new().hash(hashed).to_be_bytes() != *hash {
         return None;
@@ -208,7 +208,7 @@ fn decode(mut frames: Vec<Bytes>) -> Option<SavedState> {
     let additions = if is_map {
         codec::decode(&header).ok()?
     } else {
-        Additions::default()
+        HeaderAdditions::default()
     };
 
     let by_slice = additions.sections.chunk_by(|a, b| a.slice == b.slice);
@@ -298,7 +298,7 @@ mod tests {
         let file = file(&slices);
         assert_eq!(parse(&file).unwrap().slices, slices);
 
-        let mut frames = frames(&file).unwrap();
+        let mut frames = split_frames(&file).unwrap();
         let header = frames.pop().unwrap();
         let decoded: StateSummary = rmp_serde::from_slice(&header).unwrap();
         assert_eq!(decoded, summary());
@@ -316,7 +316,7 @@ mod tests {
             let file = writer.finish(&summary(), origin).unwrap().into();
             assert_eq!(parse(&file).unwrap().origin, origin);
 
-            let header = frames(&file).unwrap().pop().unwrap();
+            let header = split_frames(&file).unwrap().pop().unwrap();
             let has_origin_field = header.windows(5).any(|word| word == b"basis");
             assert_eq!(has_origin_field, origin != StateOrigin::Synced);
 
@@ -326,14 +326,14 @@ mod tests {
     }
 
     #[test]
-    fn unknown_fields_of_the_head_are_skipped() {
+    fn unknown_fields_of_the_header_are_skipped() {
         let mut by_name = rmp_serde::to_vec_named(&summary()).unwrap();
         by_name[0] += 2;
         by_name.extend(b"\xa6format\x03\xa5later\x91\x01");
 
         for header in [by_name, with_more_fields(&summary())] {
             let writer = StateWriter::new(Vec::new()).unwrap();
-            let file = writer.finish_with_head(&header).unwrap();
+            let file = writer.finish_with_header(&header).unwrap();
             assert_eq!(parse(&file.into()).unwrap().summary, summary());
         }
     }

@@ -8,7 +8,7 @@ use tokio::time::{advance, sleep};
 use super::*;
 use crate::{
     Authority, Cluster, Config, Identity, WriteOptions,
-    driver::tests::{address, started, until},
+    driver::tests::{address, start_node, until},
     net::memory::{self, LinkConditions, Network},
     proto::testing::support::{at, core, id},
     wire::codec::Packet,
@@ -78,7 +78,7 @@ impl TestSite {
             persist_state: true,
             ..Config::default()
         };
-        started(config).await
+        start_node(config).await
     }
 
     /// Ends all nodes without a leave, and backdates their files by `downtime_ms`.
@@ -147,7 +147,7 @@ async fn the_file_of_an_idle_node_is_refreshed_hourly() {
 }
 
 #[test]
-fn the_file_is_dated_again_when_the_wall_clock_is_set() {
+fn the_file_is_outdated_once_the_wall_clock_is_set() {
     for (step_ms, expected) in [
         (0, false),
         (900, false),
@@ -198,7 +198,7 @@ fn a_file_of_0_1_0_is_restored_and_unknown_optional_parts_are_skipped() {
 }
 
 #[test]
-fn a_damaged_file_is_quarantined_and_one_of_another_cluster_too() {
+fn a_damaged_file_or_one_of_another_cluster_is_quarantined() {
     let dir = tempfile::tempdir().unwrap();
     let node_id = NodeId::new("lb-1").unwrap();
     let file = StateFile::new(dir.path(), &node_id, true, &Arc::default());

@@ -16,16 +16,16 @@ use crate::wire::path::FAR_RTT_MIN;
 
 /// The number of sim seeds that a test tries. The test ends at the first failure, so a change that
 /// only shifts the timing of a run does not look like a fix.
-const TRIES: u64 = 20;
+const SIM_SEED_COUNT: u64 = 20;
 
 /// Whether a known fault explains a violation in a random case.
-pub(super) fn explain_case_violation(case: &LinkCase, violation: &LinkViolation) -> bool {
+pub(super) fn explains_case_violation(case: &LinkCase, violation: &LinkViolation) -> bool {
     matches!(violation, LinkViolation::SyncedWithoutState { .. }) && case.kbit <= 512
 }
 
 /// Whether a known fault explains a violation in a random scene. All need a host below 2 Mbit/s.
-pub(super) fn explain_scene_violation(scene: &Scene, violation: &SceneViolation) -> bool {
-    let Some(FaultyHost::Slow(kbit @ ..2_000)) = scene.faulty_host else {
+pub(super) fn explains_scene_violation(scene: &Scene, violation: &SceneViolation) -> bool {
+    let Some(FaultyHost::LowBandwidth(kbit @ ..2_000)) = scene.faulty_host else {
         return false;
     };
 
@@ -51,9 +51,9 @@ pub(super) fn explain_scene_violation(scene: &Scene, violation: &SceneViolation)
 }
 
 /// A scene whose second zone has a host at 256 kbit/s, and whose load is eight values of 250 kB.
-fn with_slow_host(zones: &[usize], round_trip_ms: u64, sim_seed: u64) -> Scene {
+fn with_low_bandwidth_host(zones: &[usize], round_trip_ms: u64, sim_seed: u64) -> Scene {
     let mut scene = Scene::new(zones, ms(round_trip_ms));
-    scene.faulty_host = Some(FaultyHost::Slow(256));
+    scene.faulty_host = Some(FaultyHost::LowBandwidth(256));
     scene.links.burst = (8, 250_000);
     scene.links.sim_seed = sim_seed;
     scene
@@ -61,7 +61,7 @@ fn with_slow_host(zones: &[usize], round_trip_ms: u64, sim_seed: u64) -> Scene {
 
 /// Runs the updates of a scene and some loads, and panics with the violations of the first bad run.
 fn assert_no_violation(mut scene: Scene, loads: usize) {
-    for _ in 0..TRIES {
+    for _ in 0..SIM_SEED_COUNT {
         let run = async { Score::measure_writes(&mut scene.bed(), &scene, loads).await };
         let score = on_paused_time(run);
         let violations = violations(&scene, &score);
@@ -76,8 +76,8 @@ mod slow {
 
     #[test]
     #[should_panic(expected = "SyncedWithoutState")]
-    fn a_new_site_behind_a_slow_link_is_not_synced_without_the_state() {
-        for sim_seed in 16_733_746..16_733_746 + TRIES {
+    fn a_new_site_behind_a_low_bandwidth_link_is_not_synced_without_the_state() {
+        for sim_seed in 16_733_746..16_733_746 + SIM_SEED_COUNT {
             let case = LinkCase {
                 sim_seed,
                 zones: vec![3, 3],
@@ -94,8 +94,8 @@ mod slow {
 
     #[test]
     #[should_panic(expected = "FalseDeath")]
-    fn dials_to_dead_near_hosts_get_no_slow_host_declared_dead() {
-        let mut scene = with_slow_host(&[2, 3, 3], 4, 113);
+    fn dials_to_dead_near_hosts_get_no_low_bandwidth_host_declared_dead() {
+        let mut scene = with_low_bandwidth_host(&[2, 3, 3], 4, 113);
         scene.links.kbit = 10_000_000;
         scene.links.value_len = 700;
         scene.dead_zone_size = 12;
@@ -105,8 +105,8 @@ mod slow {
 
     #[test]
     #[should_panic(expected = "FalseDeath")]
-    fn large_values_get_no_slow_host_declared_dead() {
-        let mut scene = with_slow_host(&[2, 4, 2], 50, 4_181);
+    fn large_values_get_no_low_bandwidth_host_declared_dead() {
+        let mut scene = with_low_bandwidth_host(&[2, 4, 2], 50, 4_181);
         scene.jitter = ms(25);
 
         assert_no_violation(scene, 4);
@@ -114,8 +114,8 @@ mod slow {
 
     #[test]
     #[should_panic(expected = "P99")]
-    fn a_slow_host_on_a_lossy_network_delays_no_update_of_its_neighbours() {
-        let mut scene = with_slow_host(&[1, 4], 50, 2_378);
+    fn a_low_bandwidth_host_on_a_lossy_network_delays_no_update_of_its_neighbours() {
+        let mut scene = with_low_bandwidth_host(&[1, 4], 50, 2_378);
         scene.links.kbit = 10_000;
         scene.links.value_len = 2_000;
         scene.loss = 2;
@@ -125,8 +125,8 @@ mod slow {
 
     #[test]
     #[should_panic(expected = "WriteBesideLoad")]
-    fn a_slow_host_delays_no_small_write_beside_a_load() {
-        let mut scene = with_slow_host(&[2, 2], 20, 8_330);
+    fn a_low_bandwidth_host_delays_no_small_write_beside_a_load() {
+        let mut scene = with_low_bandwidth_host(&[2, 2], 20, 8_330);
         scene.links.kbit = 100_000;
         scene.loss = 2;
 

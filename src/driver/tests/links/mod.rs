@@ -52,7 +52,7 @@ mod slow {
     use super::{test_bed::TestBed, *};
 
     #[tokio::test(start_paused = true)]
-    async fn two_large_sites_reconnect_over_a_slow_link() {
+    async fn two_large_sites_reconnect_over_a_low_bandwidth_link() {
         let mut bed = TestBed::new(LinkCase {
             zones: vec![9, 9],
             round_trip: ms(80),
@@ -72,7 +72,7 @@ mod slow {
     }
 
     #[test]
-    fn a_near_node_behind_a_full_slow_link_returns_after_a_partition() {
+    fn a_near_node_behind_a_full_low_bandwidth_link_returns_after_a_partition() {
         // With sim seed 4, the peers' dials fill the link before the node's own get through.
         for sim_seed in seeds_from_env().unwrap_or(4..5) {
             assert!(
@@ -108,7 +108,7 @@ mod slow {
         for sim_seed in seeds_from_env().unwrap_or(0..4) {
             let case = LinkCase::random(sim_seed);
             let mut violations = phases::run_on_own_runtime(&case);
-            violations.retain(|violation| !known_faults::explain_case_violation(&case, violation));
+            violations.retain(|violation| !known_faults::explains_case_violation(&case, violation));
             if !violations.is_empty() {
                 println!("{case:?}\n    {violations:?}");
                 failed_seeds.push(sim_seed);

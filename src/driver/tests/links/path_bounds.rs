@@ -151,8 +151,10 @@ fn load_time(scene: &Scene) -> Duration {
     match scene.faulty_host {
         // From 2 Mbit/s on, the host's neighbours wait for its share of the load, which it sends to
         // each of them.
-        Some(FaultyHost::Slow(kbit @ 2_000..)) => time * 2 + secs(3) + ms(bytes as u64 * 8 / kbit),
-        Some(FaultyHost::Slow(_)) => time * 2 + secs(3), // its share crosses again
+        Some(FaultyHost::LowBandwidth(kbit @ 2_000..)) => {
+            time * 2 + secs(3) + ms(bytes as u64 * 8 / kbit)
+        }
+        Some(FaultyHost::LowBandwidth(_)) => time * 2 + secs(3), // its share crosses again
         _ => time,
     }
 }
@@ -196,7 +198,7 @@ mod slow {
             let scene = Scene::random(sim_seed);
             let mut violations = violations(&scene, &Score::run(&scene));
             violations
-                .retain(|violation| !known_faults::explain_scene_violation(&scene, violation));
+                .retain(|violation| !known_faults::explains_scene_violation(&scene, violation));
             if !violations.is_empty() {
                 println!("{scene:?}\n    {violations:?}");
                 failed_seeds.push(sim_seed);
@@ -227,7 +229,7 @@ mod slow {
     }
 
     #[test]
-    fn a_queue_of_other_programs_costs_an_update_only_its_delay_and_hides_no_death() {
+    fn cross_traffic_costs_an_update_only_its_queue_delay_and_hides_no_death() {
         assert!(run_and_check("backup").median < ms(300));
     }
 
@@ -237,7 +239,7 @@ mod slow {
     }
 
     #[test]
-    fn a_slow_node_does_not_delay_its_zone() {
+    fn a_low_bandwidth_node_does_not_delay_its_zone() {
         assert!(run_and_check("slow node").load < secs(3));
     }
 
@@ -253,14 +255,14 @@ mod slow {
     }
 
     #[test]
-    fn a_writer_fills_a_far_link_and_another_type_passes_its_backlog() {
+    fn a_writer_fills_a_far_link_and_another_type_overtakes_its_backlog() {
         let score = run_and_check("large load");
         assert!(score.load < ms(2_500), "{score:?}");
         assert!(score.write_beside_load < ms(500), "{score:?}");
     }
 
     #[test]
-    fn packets_that_change_their_order_do_not_count_as_lost() {
+    fn reordered_packets_do_not_count_as_lost() {
         assert!(run_and_check("jitter").load < secs(6));
     }
 

@@ -13,9 +13,9 @@ use crate::util::clock;
 /// The time limit for anything that only has to happen eventually.
 const LIVENESS_TIMEOUT: Duration = secs(90);
 /// The further time in which a low-bandwidth link must carry a burst and its copies.
-const SLOW_LINK_RECOVERY_TIMEOUT: Duration = secs(600);
+const LOW_BANDWIDTH_RECOVERY_TIMEOUT: Duration = secs(600);
 /// The overhead of one value, in bytes: its record, its hand-off, and their packet.
-const BYTES_PER_VALUE: usize = 200;
+const OVERHEAD_PER_VALUE: usize = 200;
 /// The bytes a second that pings, gossip and acks may bring into a zone, for each node of the
 /// cluster.
 const BYTES_PER_NODE: usize = 500;
@@ -132,7 +132,7 @@ pub(super) async fn burst(bed: &mut TestBed) -> Vec<LinkViolation> {
 
     let burst = bed.write(writer, case.burst);
     let (burst_count, burst_len) = case.burst;
-    let backlog = case.transfer_time(burst_count * (burst_len + BYTES_PER_VALUE));
+    let backlog = case.transfer_time(burst_count * (burst_len + OVERHEAD_PER_VALUE));
     write_steadily(bed, writer, backlog / 3).await;
 
     let operator = bed.rng.usize(..bed.nodes.len());
@@ -160,7 +160,7 @@ async fn check_recovery(bed: &mut TestBed, writer: usize, burst: usize) -> Optio
     let allowed = bed.case.round_trip + bed.case.transfer_time(bed.case.value_len) * 2 + ms(50);
     let mut deadline = clock::monotonic();
     if bed.case.is_low_bandwidth() {
-        deadline += SLOW_LINK_RECOVERY_TIMEOUT;
+        deadline += LOW_BANDWIDTH_RECOVERY_TIMEOUT;
     }
 
     loop {
@@ -287,9 +287,9 @@ fn check_copies(
     } else {
         0
     };
-    let second_copies = small_values * (bed.case.value_len + BYTES_PER_VALUE);
+    let second_copies = small_values * (bed.case.value_len + OVERHEAD_PER_VALUE);
     let allowed = bed.bytes_written * 13 / 10
-        + bed.values_written * BYTES_PER_VALUE
+        + bed.values_written * OVERHEAD_PER_VALUE
         + second_copies
         + seconds * bed.nodes.len() * BYTES_PER_NODE;
 

@@ -45,7 +45,7 @@ pub(super) enum FaultyHost {
     /// The host loses power during the updates.
     Dies,
     /// The host's own link has this rate, in kbit/s.
-    Slow(u64),
+    LowBandwidth(u64),
 }
 
 impl Scene {
@@ -96,7 +96,7 @@ impl Scene {
                 6 => scene.faulty_host = Some(FaultyHost::Dies),
                 _ => {
                     let kbit = one_of(rng, &[256, 1_000, 4_000]);
-                    scene.faulty_host = Some(FaultyHost::Slow(kbit));
+                    scene.faulty_host = Some(FaultyHost::LowBandwidth(kbit));
                 }
             }
         }
@@ -123,7 +123,7 @@ impl Scene {
 
     /// How often the load is written. Chance decides whether a low-bandwidth node relays it.
     pub(super) fn load_count(&self) -> usize {
-        if matches!(self.faulty_host, Some(FaultyHost::Slow(_))) {
+        if matches!(self.faulty_host, Some(FaultyHost::LowBandwidth(_))) {
             4
         } else {
             1
@@ -153,14 +153,17 @@ impl Scene {
 
         network.set_loss(f64::from(self.loss) / 100.0);
         network.set_far_jitter(self.jitter);
-        network.set_bottleneck(bed.zone_links().shared_with(self.cross_traffic_delay));
+        network.set_bottleneck(
+            bed.zone_links()
+                .with_cross_traffic(self.cross_traffic_delay),
+        );
 
         if !self.detour.is_zero() {
             bed.case.round_trip += self.detour;
             bed.set_latencies();
         }
 
-        if let Some(FaultyHost::Slow(kbit)) = self.faulty_host {
+        if let Some(FaultyHost::LowBandwidth(kbit)) = self.faulty_host {
             let host = [(address_of(self.faulty_node()), 0)].into();
             network.add_bottleneck(Bottleneck::new(host, kbit * 1_000, self.links.queue));
             bed.exempt.insert(self.faulty_node());

@@ -28,7 +28,7 @@ type Figures = [usize; COLUMNS.len()];
 
 pub(super) fn scenes() -> [(&'static str, Scene); 13] {
     let large_load = two_nodes(100).with(|scene| scene.links.burst.0 = 1_500);
-    let narrow_link = narrow_zones().with(|scene| scene.links.burst.0 = 500);
+    let narrow_link = zones_at_10_mbit().with(|scene| scene.links.burst.0 = 500);
 
     let loss = Scene {
         loss: 2,
@@ -43,7 +43,7 @@ pub(super) fn scenes() -> [(&'static str, Scene); 13] {
         ..three_zones()
     };
     let low_bandwidth_node = Scene {
-        faulty_host: Some(FaultyHost::Slow(1_000)),
+        faulty_host: Some(FaultyHost::LowBandwidth(1_000)),
         ..Scene::new(&[3, 3], ms(40))
     };
     let dead_zone = Scene {
@@ -51,7 +51,7 @@ pub(super) fn scenes() -> [(&'static str, Scene); 13] {
         ..Scene::new(&[2, 2], ms(80))
     };
 
-    let mut backup = narrow_zones();
+    let mut backup = zones_at_10_mbit();
     backup.cross_traffic_delay = ms(250);
     backup.links.value_len = 2_000;
 
@@ -93,7 +93,7 @@ fn two_nodes(round_trip_ms: u64) -> Scene {
 }
 
 /// Two zones on a link of 10 Mbit/s.
-fn narrow_zones() -> Scene {
+fn zones_at_10_mbit() -> Scene {
     Scene::new(&[2, 2], ms(20)).with(|scene| scene.links.kbit = 10_000)
 }
 

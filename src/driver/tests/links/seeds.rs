@@ -43,7 +43,7 @@ mod slow {
     use super::*;
 
     #[test]
-    fn the_handshakes_of_new_sites_do_not_keep_a_slow_link_full() {
+    fn the_handshakes_of_new_sites_do_not_keep_a_low_bandwidth_link_full() {
         for sim_seed in [132, 190] {
             let violations = phases::run_on_own_runtime(&LinkCase::random(sim_seed));
             assert!(violations.is_empty(), "sim seed {sim_seed}: {violations:?}");
@@ -90,7 +90,7 @@ mod slow {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_large_new_site_founds_no_cluster_while_the_state_crosses_a_slow_link() {
+    async fn a_large_new_site_founds_no_cluster_while_the_state_crosses_a_low_bandwidth_link() {
         let mut bed = TestBed::new(LinkCase {
             zones: vec![1, 10],
             kbit: 1_000,

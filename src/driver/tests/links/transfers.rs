@@ -43,7 +43,7 @@ async fn a_connection_that_carries_a_transfer_is_not_replaced_for_a_late_ack() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn orders_and_requests_pass_a_bulk_transfer() {
+async fn orders_and_requests_overtake_a_bulk_transfer() {
     let mut bed = started(LinkCase {
         zones: vec![1, 1],
         kbit: 2_000,
@@ -133,7 +133,7 @@ mod slow {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_megabyte_crosses_a_slow_link_once_and_causes_no_false_death() {
+    async fn a_megabyte_crosses_a_low_bandwidth_link_once_and_causes_no_false_death() {
         let mut bed = started(LinkCase {
             zones: vec![2, 1],
             kbit: 256,
@@ -154,7 +154,7 @@ mod slow {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_order_passes_a_flood_of_small_writes() {
+    async fn an_order_overtakes_a_flood_of_small_writes() {
         let mut bed = started(LinkCase {
             zones: vec![1, 1],
             kbit: 256,

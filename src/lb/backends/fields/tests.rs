@@ -31,7 +31,7 @@ fn node_with_disabled_entry() -> PriorEntry {
 }
 
 #[test]
-fn a_record_of_an_earlier_release_changes_only_what_its_command_named() {
+fn a_record_of_an_earlier_release_changes_only_the_field_of_its_command() {
     let cases = [
         (
             "enable",
@@ -95,7 +95,7 @@ fn a_whole_entry_replaces_all_fields_at_every_node() {
 }
 
 #[test]
-fn no_field_returns_from_before_a_removal() {
+fn no_field_reappears_from_before_a_removal() {
     let tombstone = SyncableState {
         deleted: true,
         ..record(&(), 40)
@@ -169,7 +169,7 @@ fn an_operators_weight_outranks_a_later_declaration_that_has_not_seen_it() {
 }
 
 #[test]
-fn an_entry_whose_new_fields_have_another_meaning_stays_readable() {
+fn an_entry_whose_new_fields_have_another_type_stays_readable() {
     let stored = serde_json::json!({
         "address": "a:1",
         "labels": ["x"],
@@ -230,7 +230,7 @@ proptest! {
 }
 
 #[test]
-fn the_author_of_an_order_merges_with_its_field_and_is_not_blamed_for_an_earlier_releases() {
+fn an_orders_author_is_retained_until_an_earlier_release_changes_the_field() {
     let bob = Some(Box::new(Author {
         who: "bob".into(),
         at_ms: 7,

@@ -194,8 +194,9 @@ impl DrainLogic {
 
     /// Updates the node's report on itself.
     fn report_on_node(&mut self, program: &ProgramLoad) {
-        let node_report = self.locals.node_report(program);
-        if self.locals.reports_on_itself && self.own_progress(NODE_REPORT_KEY) != node_report {
+        let node_report = self.local_inputs.node_report(program);
+        if self.local_inputs.reports_on_itself && self.own_progress(NODE_REPORT_KEY) != node_report
+        {
             self.progress.report(NODE_REPORT_KEY, &node_report, None);
         }
     }
@@ -214,7 +215,7 @@ impl DrainLogic {
         };
 
         let stored = &self.orders[target][&order];
-        let load = self.locals.progress(target, &stored.order, program);
+        let load = self.local_inputs.progress(target, &stored.order, program);
         let hold_reason = self.hold_reasons.get(target).cloned();
         let reported = self.own_progress(target);
 
@@ -383,9 +384,9 @@ impl DrainLogic {
     fn report(&mut self, target: &Arc<str>, own_progress: &Progress) {
         let progress = self.with_earlier_load(target, own_progress);
         if progress == *own_progress {
-            self.own_parts.remove(target);
+            self.process_progress.remove(target);
         } else {
-            self.own_parts
+            self.process_progress
                 .insert(Arc::clone(target), own_progress.clone());
         }
 
@@ -429,7 +430,7 @@ impl DrainLogic {
 
     /// This process's part of the node's progress report.
     fn own_progress(&self, target: &str) -> Progress {
-        match self.own_parts.get(target) {
+        match self.process_progress.get(target) {
             Some(part) => part.clone(),
             None => self.published_progress(target),
         }

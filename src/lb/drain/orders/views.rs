@@ -89,7 +89,7 @@ impl DrainLogic {
         }
 
         let view = self.views.get(target).unwrap_or_default();
-        let new = DrainWaits::new(&self.live.local_node, target, &view, &self.locals);
+        let new = DrainWaits::new(&self.live.local_node, target, &view, &self.local_inputs);
         if view.state != DrainState::Active {
             self.logged_waits.insert(Arc::clone(target), new.clone());
         }

@@ -47,9 +47,9 @@ pub struct LimitStats {
 
 /// Uses a fingerprint as its own hash.
 #[derive(Default)]
-struct Prehashed(u64);
+struct IdentityHasher(u64);
 
-impl Hasher for Prehashed {
+impl Hasher for IdentityHasher {
     fn write(&mut self, bytes: &[u8]) {
         self.0 = bytes.try_into().map_or(0, u64::from_ne_bytes);
     }
@@ -72,7 +72,7 @@ struct Shard {
     allocation: Arc<Allocation>,
     /// One table for each mode, since they overflow differently.
     cold: [ColdKeys; 2],
-    hot: HashMap<u64, HotEntry, BuildHasherDefault<Prehashed>>,
+    hot: HashMap<u64, HotEntry, BuildHasherDefault<IdentityHasher>>,
     allowed: u64,
     denied: u64,
     overflows: u64,

@@ -11,7 +11,7 @@ use crate::lb::limits::rate::LimitMode;
 /// The entries that fit in a table of 2,048 cells, a quarter of which stay empty.
 pub(super) const ENTRIES_MAX: usize = 1_536;
 /// The time between sweeps of a table that is full.
-const SWEEP_INTERVAL: f64 = 0.1;
+const SWEEP_INTERVAL_SECONDS: f64 = 0.1;
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Entry {
@@ -21,9 +21,9 @@ struct Entry {
     full_at: f64,
     /// The rounding error of `full_at`, which is worth whole tokens at a high rate after months of
     /// uptime.
-    residue: f32,
+    rounding_error: f32,
     /// The fraction of the bucket that was in use at the last request.
-    pressure: f32,
+    used_fraction: f32,
 }
 
 #[derive(Debug, Default)]
@@ -59,7 +59,7 @@ impl ColdKeys {
         };
 
         let entry = &self.cells[index];
-        let time_to_full = entry.full_at - now + f64::from(entry.residue);
+        let time_to_full = entry.full_at - now + f64::from(entry.rounding_error);
         time_to_full.max(0.0) * params.rate
     }
 
@@ -87,8 +87,8 @@ impl ColdKeys {
         let entry = Entry {
             fingerprint,
             full_at,
-            residue: rounding_error,
-            pressure: used_fraction,
+            rounding_error,
+            used_fraction,
         };
 
         if let Some(index) = self.find(fingerprint) {
@@ -141,13 +141,13 @@ impl ColdKeys {
         let mut retained = self.entries_in_use(now);
         if retained.len() > RETAINED_MAX && mode == LimitMode::Fair {
             retained.select_nth_unstable_by(RETAINED_MAX, |a, b| {
-                let by_use = b.pressure.total_cmp(&a.pressure);
+                let by_use = b.used_fraction.total_cmp(&a.used_fraction);
                 by_use.then(b.full_at.total_cmp(&a.full_at))
             });
             self.overflows += (retained.len() - RETAINED_MAX) as u64;
             retained.truncate(RETAINED_MAX);
         } else if retained.len() > RETAINED_MAX {
-            self.next_sweep = now + SWEEP_INTERVAL;
+            self.next_sweep = now + SWEEP_INTERVAL_SECONDS;
         }
 
         self.rebuild(retained);

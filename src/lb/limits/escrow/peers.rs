@@ -55,7 +55,7 @@ pub(super) struct PeerTotals {
     pub(super) open_leases: f64,
     pub(super) is_active: bool,
     /// Whether a peer denies or delays requests.
-    pub(super) is_short: bool,
+    pub(super) has_unserved_requests: bool,
     is_pending: bool,
 }
 
@@ -238,7 +238,7 @@ impl KeyPeers {
             totals.debt += peer.position.debt();
             totals.open_leases += peer.position.floor;
             totals.is_active |= peer.position.is_active();
-            totals.is_short |= peer.position.urgency != Urgency::Served;
+            totals.has_unserved_requests |= peer.position.urgency != Urgency::Served;
             totals.is_pending |= peer.is_pending;
         }
         self.totals = totals;

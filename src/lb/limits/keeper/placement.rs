@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn the_only_node_of_a_hub_has_deputies_in_the_spokes_unless_its_release_knows_none() {
+    fn the_only_node_of_a_hub_has_deputies_in_the_spokes_unless_it_is_of_format_1() {
         let mut fleet = fleet();
         for spoke in &mut fleet[1..] {
             spoke.candidacy.is_remote = true;

@@ -391,8 +391,8 @@ impl LimitRules {
         check_name(name.as_ref())?;
         check_pattern(&rule.keys)?;
 
-        if self.table.is_private() {
-            self.table.set_private(name.as_ref(), Some(rule));
+        if self.table.is_local_only() {
+            self.table.set_local_only(name.as_ref(), Some(rule));
             return Ok(());
         }
 

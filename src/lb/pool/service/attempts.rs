@@ -7,7 +7,7 @@ use http::uri::{PathAndQuery, Scheme};
 use http::{HeaderValue, Method, Response, StatusCode, Uri, request::Parts};
 use http_body::Body;
 
-use super::answer::{OpenResponse, PendingAttempt, grpc_server_error};
+use super::outcome::{OpenResponse, PendingAttempt, grpc_server_error};
 use super::{
     BoxError,
     body::PoolBody,
@@ -176,7 +176,7 @@ impl Attempts {
 }
 
 /// The host and port of a URI, as a `Host` header has them.
-pub(super) fn host_of(uri: &Uri) -> Option<HeaderValue> {
+pub(super) fn host_header(uri: &Uri) -> Option<HeaderValue> {
     let without_user = uri.authority()?.as_str().rsplit('@').next()?;
     HeaderValue::from_str(without_user).ok()
 }

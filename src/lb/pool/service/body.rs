@@ -10,7 +10,7 @@ use std::task::{Context, Poll, ready};
 use http_body::{Body, Frame, SizeHint};
 use pin_project_lite::pin_project;
 
-use super::answer::{OpenResponse, grpc_server_error};
+use super::outcome::{OpenResponse, grpc_server_error};
 use crate::lb::pool::slot::Picked;
 use crate::util::sync::lock;
 

@@ -14,14 +14,14 @@ use hyper_util::client::legacy;
 use tokio::{sync::Semaphore, time::timeout};
 use tower_service::Service;
 
-use super::attempts::{Attempts, host_of};
+use super::attempts::{Attempts, host_header};
 use super::call::BackendCall;
 use super::request_body::{RequestBody, Upload};
 use super::{
     BoxError,
-    answer::PendingAttempt,
     body::PoolBody,
     failure::{AnswerTimeout, AttemptFailure},
+    outcome::PendingAttempt,
 };
 use crate::lb::pool::{
     Pool, Upstream,
@@ -57,12 +57,12 @@ impl Pool {
         let clients = Clients {
             id,
             pool: self.clone(),
-            make: Box::new(make),
+            make_client: Box::new(make),
             dedicated_permits: Semaphore::new(DEDICATED_CLIENTS_MAX).into(),
         };
         let options = SendOptions {
             scheme: Scheme::HTTP,
-            key: None,
+            hash_key: None,
             answer_timeout: None,
         };
 
@@ -121,7 +121,7 @@ struct Sender<S> {
 #[derive(Clone)]
 struct SendOptions {
     scheme: Scheme,
-    key: Option<Arc<KeyHash>>,
+    hash_key: Option<Arc<KeyHash>>,
     answer_timeout: Option<Duration>,
 }
 
@@ -129,7 +129,7 @@ struct Clients<S> {
     /// Identifies this service's client among those of a backend.
     id: u64,
     pool: Pool,
-    make: Box<dyn Fn(&Upstream) -> S + Send + Sync>,
+    make_client: Box<dyn Fn(&Upstream) -> S + Send + Sync>,
     dedicated_permits: Arc<Semaphore>,
 }
 
@@ -150,7 +150,7 @@ impl<S> PoolClient<S> {
     ) -> Self {
         let hash = move |head: &Parts| Some(owner_hash(key(head)?.as_ref()));
         self.with_options(SendOptions {
-            key: Some(Arc::new(hash)),
+            hash_key: Some(Arc::new(hash)),
             ..self.0.options.clone()
         })
     }
@@ -192,9 +192,13 @@ where
     fn call(&mut self, request: Request<In>) -> Self::Future {
         let (mut head, body) = request.into_parts();
         convert_to_http1(&mut head);
-        announce_body(&mut head, &body);
+        mark_chunked_if_needed(&mut head, &body);
 
-        let SendOptions { scheme, key, .. } = &self.0.options;
+        let SendOptions {
+            scheme,
+            hash_key: key,
+            ..
+        } = &self.0.options;
         let key_hash = key.as_ref().and_then(|hash_key| hash_key(&head));
         let attempts = Attempts::new(&head, scheme.clone(), key_hash);
         let attempt = match attempts.pick(&self.0.clients.pool) {
@@ -233,7 +237,7 @@ where
 
         let clients = &*self.clients;
         let slot = attempt.picked().slot();
-        let make_client = || (clients.make)(&slot.upstream);
+        let make_client = || (clients.make_client)(&slot.upstream);
 
         // A request that cannot be repeated must not use an old connection, which its backend may
         // be closing.
@@ -346,7 +350,7 @@ async fn await_answer<T>(
 /// Gives a head the form that every client accepts: HTTP/1.1, with a `Host` and one `Cookie` (RFC
 /// 9113, 8.2.3 and 8.3.1).
 fn convert_to_http1(head: &mut Parts) {
-    if let Some(host) = host_of(&head.uri) {
+    if let Some(host) = host_header(&head.uri) {
         head.headers.insert(HOST, host);
     }
     if head.version >= Version::HTTP_2 {
@@ -371,7 +375,7 @@ fn join_cookies(headers: &mut HeaderMap) {
 
 /// Marks a GET whose body has no known length as chunked. Otherwise hyper would send it without its
 /// body.
-fn announce_body(head: &mut Parts, body: &impl Body) {
+fn mark_chunked_if_needed(head: &mut Parts, body: &impl Body) {
     let has_unknown_length = !body.is_end_stream() && body.size_hint().exact().is_none();
     if !has_unknown_length || head.method != Method::GET {
         return;

@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_head_is_large_by_its_fields_its_path_or_its_rare_bytes() {
+    fn the_size_class_depends_on_fields_path_and_huffman_expansion() {
         let with_cookie = |cookie: Vec<u8>| Request::get("/").header("cookie", cookie);
         let many_fields = (0..250).fold(Request::get("/"), |head, _| head.header("x", "1"));
 

@@ -9,9 +9,9 @@ use pin_project_lite::pin_project;
 use tower_layer::Layer;
 use tower_service::Service;
 
-use super::attempts::{Attempts, host_of};
+use super::attempts::{Attempts, host_header};
 use super::body::{PoolBody, SharedBody};
-use super::{BoxError, answer::PendingAttempt, failure::AttemptFailure};
+use super::{BoxError, failure::AttemptFailure, outcome::PendingAttempt};
 use crate::lb::Pool;
 
 impl Pool {
@@ -93,7 +93,7 @@ where
 
         // An HTTP/2 server may refuse a `Host` that differs from the authority.
         if head.version < Version::HTTP_2
-            && let Some(host) = host_of(&head.uri)
+            && let Some(host) = host_header(&head.uri)
         {
             head.headers.entry(HOST).or_insert(host);
         }

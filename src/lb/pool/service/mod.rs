@@ -1,11 +1,10 @@
 //! Tower services that send HTTP requests through a pool.
 //!
 //! `client` keeps a client for each backend, and `layer` wraps one for all. Both use `attempts`,
-//! which chooses backends and decides on retries, with `failure` and `head_copy`. `answer` reports
+//! which chooses backends and decides on retries, with `failure` and `head_copy`. `outcome` reports
 //! the result of a request. `request_body` and `body` carry the bodies, and `http2` is a client
 //! that keeps one connection for all hosts.
 
-mod answer;
 mod attempts;
 mod body;
 mod call;
@@ -17,6 +16,7 @@ mod http2_connection;
 mod http2_dial;
 mod large_head;
 mod layer;
+mod outcome;
 mod request_body;
 
 pub use self::{

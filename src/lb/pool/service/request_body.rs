@@ -26,7 +26,7 @@ pub struct RequestBody {
     recording: Option<Arc<Mutex<Recording>>>,
     attempt: usize,
     /// The number of frames that this attempt has read.
-    replayed: usize,
+    frames_read: usize,
 }
 
 /// A request's body across its attempts.
@@ -78,7 +78,7 @@ impl Upload {
         let mut body = RequestBody {
             recording: self.0.clone(),
             attempt: 0,
-            replayed: 0,
+            frames_read: 0,
         };
         let Some(recording) = &self.0 else {
             return Some(body);
@@ -159,8 +159,8 @@ impl Recording {
             return;
         };
 
-        frames.push(copy_of(frame));
-        if frames.len() > BUFFERED_FRAMES_MAX || len_of(frames) > BUFFERED_BYTES_MAX {
+        frames.push(copy_frame(frame));
+        if frames.len() > BUFFERED_FRAMES_MAX || data_len(frames) > BUFFERED_BYTES_MAX {
             self.buffered = None;
         }
     }
@@ -192,12 +192,12 @@ impl Body for RequestBody {
         }
 
         recording.was_accessed = true;
-        let frame = match recording.buffered_from(this.replayed).first() {
-            Some(frame) => Some(Ok(copy_of(frame))),
+        let frame = match recording.buffered_from(this.frames_read).first() {
+            Some(frame) => Some(Ok(copy_frame(frame))),
             None => ready!(recording.poll_source(cx)),
         };
 
-        this.replayed = this.replayed.saturating_add(1);
+        this.frames_read = this.frames_read.saturating_add(1);
         Poll::Ready(frame)
     }
 
@@ -212,7 +212,7 @@ impl Body for RequestBody {
         recording.was_accessed |= has_ended; // a client needs no more to send an empty body
 
         let is_current_attempt = recording.attempt == self.attempt;
-        has_ended && is_current_attempt && recording.buffered_from(self.replayed).is_empty()
+        has_ended && is_current_attempt && recording.buffered_from(self.frames_read).is_empty()
     }
 
     fn size_hint(&self) -> SizeHint {
@@ -223,7 +223,7 @@ impl Body for RequestBody {
         let mut recording = lock(recording);
         recording.was_accessed = true;
 
-        let buffered_len = len_of(recording.buffered_from(self.replayed)) as u64;
+        let buffered_len = data_len(recording.buffered_from(self.frames_read)) as u64;
         match recording.source_body.size_hint().exact() {
             Some(unread_len) => SizeHint::with_exact(buffered_len + unread_len),
             None => SizeHint::new(),
@@ -239,14 +239,14 @@ impl fmt::Debug for RequestBody {
     }
 }
 
-fn copy_of(frame: &Frame<Bytes>) -> Frame<Bytes> {
+fn copy_frame(frame: &Frame<Bytes>) -> Frame<Bytes> {
     match frame.trailers_ref() {
         Some(trailers) => Frame::trailers(trailers.clone()),
         None => Frame::data(frame.data_ref().cloned().unwrap_or_default()),
     }
 }
 
-fn len_of(frames: &[Frame<Bytes>]) -> usize {
+fn data_len(frames: &[Frame<Bytes>]) -> usize {
     frames
         .iter()
         .filter_map(Frame::data_ref)

@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn health_stays_within_its_bounds() {
+    fn the_score_stays_within_its_bounds() {
         let mut awareness = Awareness::default();
 
         awareness.improve();

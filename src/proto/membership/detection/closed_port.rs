@@ -60,7 +60,7 @@ pub(in crate::proto) enum PortProbeReason {
 pub(in crate::proto) struct PortChecks {
     running: SmallMap<NodeId, PortCheck>,
     budgets: [RateLimit; 3],
-    last_probe: u64,
+    last_probe_number: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -91,13 +91,13 @@ impl PortChecks {
         Self {
             running: SmallMap::new(),
             budgets,
-            last_probe: 0,
+            last_probe_number: 0,
         }
     }
 
-    pub(super) fn next_probe(&mut self) -> u64 {
-        self.last_probe += 1;
-        self.last_probe
+    pub(super) fn next_probe_number(&mut self) -> u64 {
+        self.last_probe_number += 1;
+        self.last_probe_number
     }
 
     pub(super) fn is_waiting_for_pings(&self, id: &NodeId, seq: u64) -> bool {
@@ -113,7 +113,7 @@ impl PortChecks {
             return;
         }
 
-        let probe_number = self.next_probe();
+        let probe_number = self.next_probe_number();
         let is_reported = reason == PortProbeReason::Report;
         let check = PortCheck {
             stage: Stage::FirstProbe,
@@ -285,7 +285,7 @@ impl Protocol {
             }
             Stage::Grace => {
                 check.stage = Stage::LastProbe;
-                check.probe_number = self.swim.port_checks.next_probe();
+                check.probe_number = self.swim.port_checks.next_probe_number();
                 probe_port(&mut self.cx, id, check.probe_number);
             }
             Stage::LastProbe => {

@@ -16,14 +16,14 @@ pub(in crate::proto) struct Isolation {
     last_heard: Time,
     deaths: VecDeque<(Time, NodeId)>,
     /// The current isolation, if any.
-    cut_off: Option<CutOff>,
+    disconnection: Option<Disconnection>,
     /// The member count in an `IsolationSuspected` event that no `IsolationEnded` has followed yet.
     reported_members: Option<usize>,
 }
 
 /// The state of the cluster when this node concluded that it is isolated.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct CutOff {
+pub(super) struct Disconnection {
     /// The number of live members before the isolation, and of those still known to be alive.
     live_before: usize,
     live_now: usize,
@@ -56,19 +56,21 @@ impl Isolation {
 
     /// Whether a member was declared dead during the current isolation.
     pub(in crate::proto) fn is_death_unverified(&self, member: &Member) -> bool {
-        member.status == NodeStatus::Dead && member.is_death_unverified && self.cut_off.is_some()
+        member.status == NodeStatus::Dead
+            && member.is_death_unverified
+            && self.disconnection.is_some()
     }
 
     /// Returns a new isolation if nothing has arrived for the maximum suspicion timeout. From then
     /// on unanswered probes count again, or a sole survivor would never declare the others dead.
-    pub(super) fn cut_off_by_silence(&self, cx: &Context) -> Option<CutOff> {
+    pub(super) fn disconnection_by_silence(&self, cx: &Context) -> Option<Disconnection> {
         let live_before = cx.members.live_count();
         let silence = cx.now.time.since(self.last_heard);
         if silence < suspicion::max_timeout(&cx.config, live_before) {
             return None;
         }
 
-        Some(CutOff {
+        Some(Disconnection {
             live_before,
             live_now: 0,
             since: self.last_heard,
@@ -89,7 +91,7 @@ impl Isolation {
 
     /// Counts a death. Returns an isolation if over half of the members died within the maximum
     /// suspicion timeout.
-    fn count_death(&mut self, cx: &Context, id: &NodeId) -> Option<CutOff> {
+    fn count_death(&mut self, cx: &Context, id: &NodeId) -> Option<Disconnection> {
         self.deaths.push_back((cx.now.time, id.clone()));
         self.drop_old_deaths(cx);
 
@@ -98,11 +100,11 @@ impl Isolation {
         let live_before = live_now + self.deaths.len();
 
         let has_lost_majority = self.deaths.len() * 2 > live_before;
-        if self.cut_off.is_some() || !has_lost_majority {
+        if self.disconnection.is_some() || !has_lost_majority {
             return None;
         }
 
-        Some(CutOff {
+        Some(Disconnection {
             live_before,
             live_now,
             since,
@@ -124,7 +126,7 @@ impl Isolation {
 
     /// Whether half of the members are back, or all missing ones have left or been forgotten.
     fn is_over(&self, cx: &Context) -> bool {
-        let Some(disconnection) = self.cut_off else {
+        let Some(disconnection) = self.disconnection else {
             return false;
         };
 
@@ -136,18 +138,18 @@ impl Isolation {
         }
 
         let is_alone = cx.members.live_count() == 1;
-        is_alone || self.cut_off_by_silence(cx).is_none()
+        is_alone || self.disconnection_by_silence(cx).is_none()
     }
 }
 
 impl Protocol {
     pub(crate) fn is_isolated(&self) -> bool {
-        self.swim.isolation.cut_off.is_some()
+        self.swim.isolation.disconnection.is_some()
     }
 
     /// Whether this node considers itself connected or isolated.
     pub(crate) fn view(&self) -> ClusterView {
-        let since_ms = match self.swim.isolation.cut_off {
+        let since_ms = match self.swim.isolation.disconnection {
             Some(disconnection) => Some(disconnection.wall_ms),
             None => self.swim.lost_zones.majority_since_ms(&self.cx.members),
         };
@@ -191,7 +193,7 @@ impl Protocol {
 
     /// Starts or ends an isolation, during which the registers of members whose deaths are
     /// unverified stay visible.
-    pub(super) fn set_isolated(&mut self, disconnection: Option<CutOff>) {
+    pub(super) fn set_isolated(&mut self, disconnection: Option<Disconnection>) {
         let members = &self.cx.members;
         let dead_ids = members.ids_where(|member| member.status == NodeStatus::Dead);
 
@@ -203,7 +205,7 @@ impl Protocol {
                     });
                 }
             }
-            core.swim.isolation.cut_off = disconnection;
+            core.swim.isolation.disconnection = disconnection;
         });
         self.cx.members.mark_changed();
 

@@ -35,28 +35,28 @@ const LOSSY_PINGS: usize = 3;
 
 /// The running checks, by suspect. Invariant: each has a `Timer::CheckEnd`.
 #[derive(Clone, Debug, Default)]
-pub(in crate::proto) struct LastChecks(SmallMap<NodeId, Check>);
+pub(in crate::proto) struct LastChecks(SmallMap<NodeId, LastCheck>);
 
 #[derive(Clone, Debug)]
-struct Check {
+struct LastCheck {
     started_at: Time,
     /// The size of the control group.
     group_size: usize,
-    pings_each: usize,
+    pings_per_member: usize,
     /// The number of acks from the control group.
     acks: usize,
     /// The number of members pinged in the suspect's zone, if that is remote.
-    neighbours: usize,
+    neighbour_count: usize,
     /// The control group and the members pinged in the suspect's zone.
     pinged_members: Vec<NodeId>,
 }
 
 /// The explanation for a suspect's silence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Silence {
+enum SilenceCause {
     Death,
     /// The whole zone is silent.
-    WholeZone,
+    ZoneUnreachable,
     /// Other members of the zone answer, and none accuses the suspect.
     Unconfirmed,
 }
@@ -102,7 +102,7 @@ impl LastChecks {
         late_ping.grant_grace(cx, suspect, paths(suspect))
     }
 
-    fn take(&mut self, io: &mut Io, prober: &mut Prober, suspect: &NodeId) -> Option<Check> {
+    fn take(&mut self, io: &mut Io, prober: &mut Prober, suspect: &NodeId) -> Option<LastCheck> {
         let check = self.0.remove(suspect)?;
 
         io.timers.clear(&Timer::CheckEnd(suspect.clone()));
@@ -125,7 +125,7 @@ impl Swim {
     }
 }
 
-impl Check {
+impl LastCheck {
     /// Whether the control group shows that the problem is not this node's.
     fn is_valid(&self, suspicion: &Suspicion, live_count: usize, now: Time) -> bool {
         if self.group_size == 0 {
@@ -135,8 +135,8 @@ impl Check {
         }
 
         // Two members must answer, and may miss one of their repeated pings.
-        let required_acks = self.group_size.min(2) * self.pings_each;
-        let tolerated_losses = usize::from(self.pings_each > 1);
+        let required_acks = self.group_size.min(2) * self.pings_per_member;
+        let tolerated_losses = usize::from(self.pings_per_member > 1);
         self.acks + tolerated_losses >= required_acks
     }
 
@@ -159,35 +159,35 @@ impl Check {
         lost_zones: &LostZones,
         suspect: &Member,
         has_helper: bool,
-    ) -> Silence {
-        if self.neighbours == 0 {
-            return Silence::Death; // in the local zone, or alone in its zone
+    ) -> SilenceCause {
+        if self.neighbour_count == 0 {
+            return SilenceCause::Death; // in the local zone, or alone in its zone
         }
 
         if lost_zones.contains(&suspect.body.zone) {
-            return Silence::Death; // the zone has been lost for `dead_node_reclaim`
+            return SilenceCause::Death; // the zone has been lost for `dead_node_reclaim`
         }
 
-        if !has_helper && !self.has_heard_zone(members, suspect) {
-            return Silence::WholeZone;
+        if !has_helper && !self.has_heard_from_zone(members, suspect) {
+            return SilenceCause::ZoneUnreachable;
         }
 
         let Some(suspicion) = &suspect.suspicion else {
-            return Silence::Unconfirmed;
+            return SilenceCause::Unconfirmed;
         };
 
         // A zone behind a helper cannot answer this node, so the helper's verdict replaces a
         // neighbour's.
-        let is_confirmed_by_helper = has_helper && suspicion.reported_dead;
-        if suspicion.by_neighbour || is_confirmed_by_helper {
-            Silence::Death
+        let is_confirmed_by_helper = has_helper && suspicion.is_reported_dead;
+        if suspicion.is_accused_by_neighbour || is_confirmed_by_helper {
+            SilenceCause::Death
         } else {
-            Silence::Unconfirmed
+            SilenceCause::Unconfirmed
         }
     }
 
     /// Whether a message from the suspect's zone has arrived during the check.
-    fn has_heard_zone(&self, members: &Members, suspect: &Member) -> bool {
+    fn has_heard_from_zone(&self, members: &Members, suspect: &Member) -> bool {
         members
             .others()
             .filter(|(_, other)| other.body.zone == suspect.body.zone)
@@ -263,12 +263,12 @@ impl Protocol {
             timeout = timeout.min(self.longest_ack_timeout(suspect, &control_group));
         }
 
-        let check = Check {
+        let check = LastCheck {
             started_at: now.time,
             group_size: control_group.len(),
-            pings_each: pings,
+            pings_per_member: pings,
             acks: 0,
-            neighbours: neighbours.len(),
+            neighbour_count: neighbours.len(),
             pinged_members: [control_group, neighbours].concat(),
         };
         self.swim.last_checks.0.insert(suspect.clone(), check);
@@ -312,7 +312,7 @@ impl Protocol {
         let is_connected = check.group_size == 0 || check.acks > 0;
 
         // Acks that are still queued could change either of these results.
-        let may_change = !is_valid || cause == Silence::WholeZone;
+        let may_change = !is_valid || cause == SilenceCause::ZoneUnreachable;
         let ack_deadline = check.ack_deadline(paths);
         if may_change && now.time < ack_deadline {
             set_check_timer(&mut self.cx, suspect, ack_deadline);
@@ -321,9 +321,9 @@ impl Protocol {
 
         self.swim.remove_last_check(&mut self.cx, suspect);
 
-        if cause == Silence::WholeZone && is_connected {
+        if cause == SilenceCause::ZoneUnreachable && is_connected {
             self.mark_zone_lost(suspect);
-        } else if is_valid && cause == Silence::Unconfirmed {
+        } else if is_valid && cause == SilenceCause::Unconfirmed {
             // A death in a remote zone needs a confirmation from that zone, so request one again.
             let timeout = suspicion::min_timeout(&self.cx.config, self.cx.members.live_count());
             self.cx.set_suspicion_timer(suspect, now.time + timeout);

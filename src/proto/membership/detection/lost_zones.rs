@@ -190,7 +190,7 @@ impl Protocol {
                 continue;
             };
 
-            if suspicion.by_neighbour {
+            if suspicion.is_accused_by_neighbour {
                 let delay = timeout + self.cx.io.jitter(timeout);
                 self.cx.set_suspicion_timer(id, self.cx.now.time + delay);
             } else {

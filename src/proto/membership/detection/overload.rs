@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn overload_takes_two_slow_peers_and_then_passes() {
+    fn an_overload_requires_two_slow_peers_and_expires() {
         let ms = Duration::from_millis;
         let mut overload = Overload::default();
 

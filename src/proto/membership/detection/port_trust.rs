@@ -63,7 +63,7 @@ impl PortTests {
                 continue;
             }
 
-            let probe_number = checks.next_probe();
+            let probe_number = checks.next_probe_number();
             closed_port::probe_port(cx, &id, probe_number);
             self.queue.push_back((id.clone(), attempts + 1));
             self.running = Some((id, probe_number));

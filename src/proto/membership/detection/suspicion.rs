@@ -27,9 +27,9 @@ pub(crate) struct Suspicion {
     max_timeout: Duration,
     confirmations_needed: usize,
     /// A peer reported the suspect dead, which starts the last check early.
-    pub(crate) reported_dead: bool,
+    pub(crate) is_reported_dead: bool,
     /// A member of the suspect's own zone is among the accusers.
-    pub(crate) by_neighbour: bool,
+    pub(crate) is_accused_by_neighbour: bool,
 }
 
 /// The minimum timeout: `suspicion-mult · max(1, log10 members) · ping-interval`.
@@ -73,8 +73,8 @@ impl Suspicion {
             min_timeout: min_timeout(config, member_count),
             max_timeout: max_timeout(config, member_count),
             confirmations_needed: confirmations_needed(config, member_count),
-            reported_dead: false,
-            by_neighbour: false,
+            is_reported_dead: false,
+            is_accused_by_neighbour: false,
         }
     }
 

@@ -258,7 +258,7 @@ impl Protocol {
         if old_path.is_none() {
             self.cx.members.mark_changed();
 
-            let targets = follow_ups(&self.cx, id, |member| self.is_missing_path(member));
+            let targets = follow_up_targets(&self.cx, id, |member| self.is_missing_path(member));
             for target in targets {
                 self.probe_now(&target);
             }
@@ -347,7 +347,11 @@ impl Protocol {
 
 /// The members to probe after a new path to `id`: quiet ones of its zone, which the same cause may
 /// affect. The schedule would take minutes to reach them.
-fn follow_ups(cx: &Context, id: &NodeId, is_missing_path: impl Fn(&Member) -> bool) -> Vec<NodeId> {
+fn follow_up_targets(
+    cx: &Context,
+    id: &NodeId,
+    is_missing_path: impl Fn(&Member) -> bool,
+) -> Vec<NodeId> {
     let Some(zone) = cx.members.get(id).map(|member| &member.body.zone) else {
         return Vec::new();
     };
@@ -356,7 +360,7 @@ fn follow_ups(cx: &Context, id: &NodeId, is_missing_path: impl Fn(&Member) -> bo
         .members
         .others()
         .filter(|(_, member)| member.body.zone == *zone && is_missing_path(member))
-        .filter(|(_, member)| !member.is_heard_within(cx.config.ping_interval, cx.now.time))
+        .filter(|(_, member)| !member.was_heard_from_within(cx.config.ping_interval, cx.now.time))
         .collect();
     quiet_members.cold_sort_by_key(|(_, member)| member.last_heard);
 

@@ -173,7 +173,7 @@ impl Protocol {
 
     /// Probes one of the alive members that a peer does not list. If the others have forgotten it,
     /// no neighbour probes it, and it would stay alive here indefinitely.
-    pub(in crate::proto) fn probe_unwatched(
+    pub(in crate::proto) fn probe_unlisted_member(
         &mut self,
         peer: &NodeId,
         is_listed: impl Fn(&NodeId) -> bool,

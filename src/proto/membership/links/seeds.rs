@@ -27,7 +27,7 @@ const WATCH_INTERVAL: Duration = Duration::from_millis(400);
 
 /// The result of contacting a seed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Answer {
+pub(crate) enum SeedAnswer {
     Member(NodeId),
     /// The seed resolves only to this node or to known members.
     NoNewNodes,
@@ -39,7 +39,7 @@ pub(crate) enum Answer {
 #[derive(Clone, Debug)]
 struct Seed {
     contacted_at: Time,
-    answer: Option<Answer>,
+    answer: Option<SeedAnswer>,
     /// When the kind of answer last changed.
     since: Time,
     /// The number of consecutive refusals.
@@ -49,8 +49,8 @@ struct Seed {
 }
 
 impl Seed {
-    fn on_answer(&mut self, answer: Answer, now: Time) {
-        self.refusals = if answer == Answer::Refused {
+    fn on_answer(&mut self, answer: SeedAnswer, now: Time) {
+        self.refusals = if answer == SeedAnswer::Refused {
             self.refusals.saturating_add(1)
         } else {
             0
@@ -68,7 +68,7 @@ impl Seed {
     /// The seed's member, if it is connected, or needs no connection because its neighbours in the
     /// overlay probe it.
     fn present_member(&self, members: &Members, overlay: &Overlay) -> Option<NodeId> {
-        let Some(Answer::Member(id)) = &self.answer else {
+        let Some(SeedAnswer::Member(id)) = &self.answer else {
             return None;
         };
         let member = members.get(id)?;
@@ -85,16 +85,16 @@ impl Seed {
     /// The interval between contacts while the seed leads to no present member.
     fn interval(&self, cx: &Context, sync_state: &SyncState) -> Duration {
         match self.answer {
-            Some(Answer::Member(_)) => SILENT_INTERVAL,
+            Some(SeedAnswer::Member(_)) => SILENT_INTERVAL,
             // When nodes start together, a name gains its addresses one by one.
-            Some(Answer::NoNewNodes) if !sync_state.is_synced() => SILENT_INTERVAL,
-            Some(Answer::NoNewNodes) => ANSWERED_INTERVAL,
-            Some(Answer::Refused) => backoff::after_doublings(
+            Some(SeedAnswer::NoNewNodes) if !sync_state.is_synced() => SILENT_INTERVAL,
+            Some(SeedAnswer::NoNewNodes) => ANSWERED_INTERVAL,
+            Some(SeedAnswer::Refused) => backoff::after_doublings(
                 self.refusals.saturating_sub(1),
                 REFUSAL_BACKOFF_MIN,
                 REFUSAL_BACKOFF_MAX,
             ),
-            Some(Answer::Silence) | None => {
+            Some(SeedAnswer::Silence) | None => {
                 let interval = if cx.now.time.since(self.since) < SILENCE_TIMEOUT {
                     SILENT_INTERVAL
                 } else {
@@ -113,9 +113,12 @@ pub(in crate::proto) struct Seeds(SmallMap<u64, Seed>);
 impl Seeds {
     /// Whether a seed may still lead to an unknown node.
     pub(in crate::proto) fn is_any_unanswered(&self) -> bool {
-        self.0
-            .values()
-            .any(|seed| matches!(seed.answer, None | Some(Answer::Refused | Answer::Silence)))
+        self.0.values().any(|seed| {
+            matches!(
+                seed.answer,
+                None | Some(SeedAnswer::Refused | SeedAnswer::Silence)
+            )
+        })
     }
 
     /// Whether the host is still dialling untried addresses of any seed.
@@ -163,7 +166,7 @@ impl Protocol {
         self.cx.io.timers.clear(&Timer::Seed(number));
     }
 
-    pub(in crate::proto) fn on_seed_answer(&mut self, number: u64, answer: Answer) {
+    pub(in crate::proto) fn on_seed_answer(&mut self, number: u64, answer: SeedAnswer) {
         let Some(seed) = self.swim.seeds.0.get_mut(&number) else {
             return;
         };
@@ -204,7 +207,7 @@ impl Protocol {
         let now = self.cx.now.time;
         if let Some(member) = self.cx.members.get(id)
             && member.is_connected
-            && !member.is_heard_within(WATCH_INTERVAL, now)
+            && !member.was_heard_from_within(WATCH_INTERVAL, now)
         {
             self.send_liveness_ping(id);
         }

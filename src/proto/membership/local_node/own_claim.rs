@@ -22,7 +22,7 @@ const SIGN_TIMEOUT: Duration = Duration::from_secs(3);
 /// The progress of signing the claim with a slow key. `Timer::Sign` is set for as long as the
 /// current claim is unsigned.
 #[derive(Clone, Debug, Default)]
-pub(in crate::proto) enum OwnClaim {
+pub(in crate::proto) enum ClaimSigning {
     #[default]
     Idle,
     NeedsSignature,
@@ -82,27 +82,27 @@ impl Protocol {
 
         let deadline = self.cx.now.time + SIGN_TIMEOUT;
         self.cx.io.timers.set_at_latest(Timer::Sign, deadline);
-        if matches!(self.swim.own_claim, OwnClaim::Idle) {
-            self.swim.own_claim = OwnClaim::NeedsSignature;
+        if matches!(self.swim.own_claim, ClaimSigning::Idle) {
+            self.swim.own_claim = ClaimSigning::NeedsSignature;
         }
     }
 
     /// Returns the claim for the host to sign, one at a time. The host answers with
     /// `on_claim_signed`.
     pub(crate) fn take_claim_to_sign(&mut self) -> Option<Vec<u8>> {
-        if !matches!(self.swim.own_claim, OwnClaim::NeedsSignature) {
+        if !matches!(self.swim.own_claim, ClaimSigning::NeedsSignature) {
             return None;
         }
 
         let body = &self.cx.members.me().body;
-        self.swim.own_claim = OwnClaim::Signing(Box::new(body.clone()));
+        self.swim.own_claim = ClaimSigning::Signing(Box::new(body.clone()));
         Some(claim_message(&self.cx.config, body))
     }
 
     /// Handles the signature for `take_claim_to_sign`; `None` if the key failed.
     pub(crate) fn on_claim_signed(&mut self, signature: Option<Bytes>, now: Now) {
         self.enter(now);
-        let OwnClaim::Signing(body) = std::mem::take(&mut self.swim.own_claim) else {
+        let ClaimSigning::Signing(body) = std::mem::take(&mut self.swim.own_claim) else {
             return;
         };
 
@@ -159,7 +159,7 @@ impl Protocol {
     }
 
     pub(in crate::proto) fn retry_signing(&mut self) {
-        if matches!(self.swim.own_claim, OwnClaim::Signing(_)) {
+        if matches!(self.swim.own_claim, ClaimSigning::Signing(_)) {
             self.cx.io.counters.sign_failures += 1;
         }
 
@@ -169,7 +169,7 @@ impl Protocol {
 
     /// Signs the claim again after a certificate change.
     pub(in crate::proto) fn re_sign_claim(&mut self) {
-        self.swim.own_claim = OwnClaim::Idle;
+        self.swim.own_claim = ClaimSigning::Idle;
         self.update_claim(|body| body.incarnation = body.incarnation.saturating_add(1));
     }
 

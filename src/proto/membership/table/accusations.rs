@@ -98,7 +98,7 @@ impl Protocol {
 
         // Direct contact outweighs a report, but the member should still refute it.
         let was_alive = member.status == NodeStatus::Alive;
-        if was_alive && member.is_heard_within(self.cx.config.ping_interval, now.time) {
+        if was_alive && member.was_heard_from_within(self.cx.config.ping_interval, now.time) {
             warn_accused(&mut self.cx, accusation);
             return;
         }
@@ -166,7 +166,7 @@ impl Protocol {
         };
 
         match &member.suspicion {
-            Some(suspicion) if suspicion.reported_dead => self.begin_check(id),
+            Some(suspicion) if suspicion.is_reported_dead => self.begin_check(id),
             Some(_) if member.is_connected => self.send_liveness_ping(id),
             _ => {}
         }
@@ -207,7 +207,7 @@ impl Protocol {
         }
 
         let is_neighbour = self.cx.members.is_neighbour(&self.me, member);
-        let is_first_neighbour = is_neighbour && !suspicion.by_neighbour;
+        let is_first_neighbour = is_neighbour && !suspicion.is_accused_by_neighbour;
         suspicion.is_confirmed() && !is_first_neighbour
     }
 
@@ -296,7 +296,7 @@ impl Protocol {
         };
 
         // Only the first node to declare a death spreads it, or every member would.
-        if !suspicion.reported_dead {
+        if !suspicion.is_reported_dead {
             self.spread(Packet::with_part(kind::ACCUSATION, &accusation), false);
         }
         self.swim.piggyback_accusation(&self.cx, &accusation);
@@ -369,8 +369,8 @@ fn new_suspicion(
 ) -> Suspicion {
     let accuser = accusation.accuser.clone();
     let mut suspicion = Suspicion::new(accuser, &cx.config, cx.members.live_count(), cx.now.time);
-    suspicion.reported_dead = accusation.dead;
-    suspicion.by_neighbour = by_neighbour;
+    suspicion.is_reported_dead = accusation.dead;
+    suspicion.is_accused_by_neighbour = by_neighbour;
 
     if let Some(warned_at) = member.details().warned_at
         && member.last_heard < Some(warned_at)
@@ -389,8 +389,8 @@ fn add_accuser(cx: &mut Context, accusation: &Accusation, by_neighbour: bool) ->
         let Some(suspicion) = &mut member.suspicion else {
             return;
         };
-        suspicion.reported_dead |= accusation.dead;
-        suspicion.by_neighbour |= by_neighbour;
+        suspicion.is_reported_dead |= accusation.dead;
+        suspicion.is_accused_by_neighbour |= by_neighbour;
 
         let is_shortened = suspicion.confirm(accusation.accuser.clone(), cx.now.time);
         if is_shortened {

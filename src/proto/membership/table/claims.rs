@@ -116,7 +116,7 @@ fn is_within_bounds(body: &ClaimBody, wall_ms: u64) -> bool {
 }
 
 fn is_valid_zone(zone: &str) -> bool {
-    zone.len() <= limits::ZONE_LEN_MAX && limits::find_disruptive(zone).is_none()
+    zone.len() <= limits::ZONE_LEN_MAX && limits::find_disruptive_char(zone).is_none()
 }
 
 impl SignedClaim {
@@ -161,7 +161,7 @@ impl ClaimCheck<'_> {
     }
 
     /// Whether the signature is valid if expiry, revocation and zone are ignored.
-    pub(in crate::proto) fn was_signed(&self, crypto: &dyn CoreCrypto) -> bool {
+    pub(in crate::proto) fn is_signed_ignoring_validity(&self, crypto: &dyn CoreCrypto) -> bool {
         self.names_chain()
             && crypto.has_issued(&self.body.node_id, self.chain)
             && self.is_signed_by_key(crypto)
@@ -237,7 +237,7 @@ impl Protocol {
 
         if !is_verified {
             if let ClaimOrigin::Row(row_status, age) = origin
-                && check.was_signed(crypto)
+                && check.is_signed_ignoring_validity(crypto)
             {
                 if !is_change {
                     return ClaimOutcome::Unchanged;

@@ -208,7 +208,7 @@ impl Member {
         self.signed_claim.speaks_v2()
     }
 
-    pub(crate) fn is_heard_within(&self, window: Duration, now: Time) -> bool {
+    pub(crate) fn was_heard_from_within(&self, window: Duration, now: Time) -> bool {
         self.last_heard
             .is_some_and(|last_heard| now.since(last_heard) < window)
     }

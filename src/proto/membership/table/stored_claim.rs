@@ -36,7 +36,7 @@ impl StoredClaim {
 
     /// Whether the signer speaks wire version 2 or later.
     pub(crate) fn speaks_v2(&self) -> bool {
-        version_1::is_later_claim(self.body())
+        version_1::is_from_version_2_or_later(self.body())
     }
 
     pub(crate) fn to_wire(&self, chain: Option<Bytes>) -> SignedClaim {

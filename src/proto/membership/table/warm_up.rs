@@ -25,7 +25,7 @@ fn is_warming_up(member: &Member, now: Now) -> bool {
 
 impl Members {
     /// Starts the estimate of a round trip again from the shortest one, if that lowers it.
-    pub(in crate::proto) fn forget_slow_start(&mut self, id: &NodeId) {
+    pub(in crate::proto) fn reset_rtt_after_warm_up(&mut self, id: &NodeId) {
         let Some(rtt) = self.get(id).and_then(Member::rtt) else {
             return;
         };

@@ -30,7 +30,7 @@ use crate::{
 
 /// The maximum bytes of refused orders retained per peer, some 5,000 orders. The rest follows once
 /// those are resolved.
-const OFFER_LEN_MAX: usize = 1 << 20;
+const REFUSED_BYTES_MAX: usize = 1 << 20;
 /// After this timeout, the answers of more than half of the members decide, so that a silent one
 /// cannot block a vote. It is three times the default back-off between early push-pulls.
 const VOTE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -47,7 +47,7 @@ type OrderHash = Bytes;
 pub(in crate::proto) struct RefusedOrders {
     /// Each batch has one record.
     orders: Vec<RecordBatch>,
-    len: usize,
+    total_bytes: usize,
     /// Readers would see a difference if these orders were accepted.
     is_visible: bool,
 }
@@ -79,8 +79,8 @@ impl RefusedOrders {
                 !record.deleted || store.is_live(&state_type, &record.key, &batch.source);
             self.is_visible |= changes_key && state_type.as_str() != BuiltIn::OrderAuthor.name();
 
-            if self.len < OFFER_LEN_MAX {
-                self.len += size_of_order(record);
+            if self.total_bytes < REFUSED_BYTES_MAX {
+                self.total_bytes += size_of_order(record);
                 let records = vec![copy_out_of_frame(record)];
                 let order = RecordBatch::new(&state_type, &batch.source, batch.epoch, records);
                 self.orders.push(order);
@@ -109,7 +109,7 @@ struct Dispute {
     opened_at: Time,
     /// The revocation of its signer is the order's only defect. No vote can make any other order
     /// count.
-    is_genuine: bool,
+    is_authentic: bool,
 }
 
 /// A peer's latest complete push-pull.
@@ -224,7 +224,7 @@ impl Disputes {
             .filter(|(hash, dispute)| {
                 let is_overdue = now.time.since(dispute.opened_at) >= VOTE_TIMEOUT;
                 let count = self.count_votes(hash, dispute, voters);
-                count.verdict(dispute.is_genuine, is_overdue) == Some(verdict)
+                count.verdict(dispute.is_authentic, is_overdue) == Some(verdict)
             })
             .take(DECIDED_PER_REVIEW_MAX)
             .map(|(hash, _)| hash.clone())
@@ -327,7 +327,7 @@ impl Protocol {
         let mut ballot = Ballot {
             requested_at,
             stored_orders: BTreeSet::new(),
-            is_complete: refused.len < OFFER_LEN_MAX,
+            is_complete: refused.total_bytes < REFUSED_BYTES_MAX,
             is_synced,
             skipped_types,
         };
@@ -359,7 +359,7 @@ impl Protocol {
         let mut record = batch.records.pop()?;
         let hash = order_hash(&*self.crypto, &batch, &record);
         let existing = self.guard.disputes.open.get(&hash);
-        if existing.is_some_and(|dispute| dispute.is_genuine) {
+        if existing.is_some_and(|dispute| dispute.is_authentic) {
             return Some(hash);
         }
         let opened_at = existing.map(|dispute| dispute.opened_at);
@@ -372,7 +372,7 @@ impl Protocol {
                 batch,
                 read_at: now.time,
                 opened_at: opened_at.unwrap_or(now.time),
-                is_genuine: is_authentic,
+                is_authentic,
             };
             self.guard.disputes.open.insert(hash.clone(), dispute);
         }

@@ -78,7 +78,7 @@ pub(super) fn clamp_to_signed_expiry(
         && let Some(lease) = &proof.lease
     {
         let remaining_ms = lease.ends_ms.checked_sub(now.wall_ms);
-        record.ttl_ms = Some(remaining_ms.ok_or(RecordError::Mistimed)?);
+        record.ttl_ms = Some(remaining_ms.ok_or(RecordError::ExpiryMismatch)?);
     }
 
     Ok(())

@@ -23,8 +23,8 @@ pub(super) fn validate(
     timestamp_ms: u64,
 ) -> Result<(), RecordError> {
     match rights {
-        None => Err(RecordError::Unproved),
-        Some(rights) if !permits(&rights.grants, name) => Err(RecordError::Ungranted),
+        None => Err(RecordError::Unverifiable),
+        Some(rights) if !permits(&rights.grants, name) => Err(RecordError::MissingGrant),
         Some(rights) if timestamp_ms > rights.not_after_ms => Err(RecordError::Postdated),
         Some(rights) if rights.is_revoked => Err(RecordError::Revoked),
         Some(_) => Ok(()),

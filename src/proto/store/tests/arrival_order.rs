@@ -102,7 +102,7 @@ fn apply(stores: &mut [Store], sent: &mut Vec<RecordBatch>, step: Step) {
             let value = Value::encode(&(version % 3)).unwrap();
             let source = id(NAMES[node]);
             let state = SyncableState::new(state_type, key.to_string(), value, version, source);
-            stores[node].put_as(state, now_at(0), &mut Vec::new());
+            stores[node].put_state(state, now_at(0), &mut Vec::new());
         }
         Step::Remove { node, key } => {
             stores[node].remove(&routes(), &key.to_string(), now_at(0), &mut Vec::new());

@@ -20,7 +20,7 @@ enum Step {
         key: u8,
         ttl_ms: Option<u64>,
     },
-    PutAs {
+    PutState {
         node: usize,
         per_node: bool,
         key: u8,
@@ -81,7 +81,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     let put_state_fields = (node(), any::<bool>(), key(), 1..12_u64, 0..3_u64, deleted);
     let put_state = put_state_fields.prop_map(|fields| {
         let (node, per_node, key, version, number, deleted) = fields;
-        Step::PutAs {
+        Step::PutState {
             node,
             per_node,
             key,
@@ -191,7 +191,7 @@ impl World {
             version,
             deleted,
             value,
-            expires,
+            expires_ms: expires,
         });
     }
 
@@ -274,7 +274,7 @@ impl World {
                 key,
                 ttl_ms,
             } => self.put(node, &type_for(per_node), key, ttl_ms),
-            Step::PutAs {
+            Step::PutState {
                 node,
                 per_node,
                 key,
@@ -283,7 +283,7 @@ impl World {
                 deleted,
             } => {
                 let content = (version, deleted, value(number));
-                self.put_as(node, &type_for(per_node), &key.to_string(), content);
+                self.put_state(node, &type_for(per_node), &key.to_string(), content);
             }
             Step::Remove {
                 node,
@@ -339,7 +339,7 @@ impl World {
         self.record_write(node, state_type, &key, content, expires);
     }
 
-    fn put_as(
+    fn put_state(
         &mut self,
         node: usize,
         state_type: &StateType,
@@ -361,13 +361,13 @@ impl World {
             Some(stored) if state_type.is_per_node() => version > stored.version,
             // An expiring record is not replaced at an equal version: nodes where it has
             // expired would disagree.
-            Some(stored) if stored.expires.is_some() && stored.dot.1 == source => {
+            Some(stored) if stored.expires_ms.is_some() && stored.dot.1 == source => {
                 version > stored.version
             }
             Some(stored) => (version, source.to_owned(), deleted, stored_value) > stored.content(),
         };
 
-        let has_won = self.stores[node].put_as(state, now, &mut Vec::new());
+        let has_won = self.stores[node].put_state(state, now, &mut Vec::new());
         assert_eq!(has_won, should_win);
 
         if has_won {
@@ -404,7 +404,7 @@ impl World {
         for record in own_records {
             let state_type = type_for(record.dot.0 == "owned");
             let content = (record.version, record.deleted, record.value);
-            self.record_write(node, &state_type, &record.key, content, record.expires);
+            self.record_write(node, &state_type, &record.key, content, record.expires_ms);
         }
     }
 
@@ -461,10 +461,10 @@ fn an_expiring_record_is_not_replaced_at_an_equal_version() {
 
     let other_value = Value::from_checked(value(2));
     let mut state = SyncableState::new(shared_type(), "x", other_value, expiring.version, id("a"));
-    assert!(!a.put_as(state.clone(), now_at(0), &mut Vec::new()));
+    assert!(!a.put_state(state.clone(), now_at(0), &mut Vec::new()));
 
     state.version += 1;
-    assert!(a.put_as(state, now_at(0), &mut Vec::new()));
+    assert!(a.put_state(state, now_at(0), &mut Vec::new()));
     batches.extend(a.take_unsent(usize::MAX, now_at(0)));
 
     // The first record expires before the second arrives.
@@ -509,7 +509,7 @@ mod slow {
     }
 
     #[test]
-    fn the_same_batches_in_any_order_and_any_number_make_the_same_store() {
+    fn reordered_and_repeated_batches_produce_the_same_store() {
         let shuffle = || prop::collection::vec(any::<u64>(), 64);
 
         proptest!(|(steps in steps(), first_order in shuffle(), second_order in shuffle())| {

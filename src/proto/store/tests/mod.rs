@@ -548,7 +548,7 @@ fn pages_list_each_surviving_record_once_despite_concurrent_writes() {
 }
 
 #[test]
-fn a_tombstone_is_forgotten_after_its_time_and_its_dot_is_not() {
+fn a_tombstone_is_collected_after_its_ttl_but_its_dot_stays_known() {
     let mut a = store("a");
     let mut b = store("b");
     put(&mut a, &routes(), "x", 1);
@@ -595,7 +595,7 @@ fn the_tombstone_of_an_expiring_record_is_collected_early() {
     let key = "removed after expiry";
     let mut removal = SyncableState::new(routes(), key, Value::NIL, a.clock() + 1, id("a"));
     removal.deleted = true;
-    a.put_as(removal, minutes(11), &mut Vec::new());
+    a.put_state(removal, minutes(11), &mut Vec::new());
     let (batch, _) = a.take_unsent(usize::MAX, minutes(11)).unwrap();
     b.merge(&batch, minutes(11), &mut Vec::new());
 
@@ -647,14 +647,14 @@ fn request_dots(store: &Store, range: (u64, u64)) -> (Option<Vec<u64>>, bool) {
 }
 
 #[test]
-fn put_as_stores_only_a_winning_record() {
+fn a_record_with_a_chosen_version_is_stored_only_if_it_wins() {
     let mut a = store("a");
     let mut effects = Vec::new();
 
-    assert!(a.put_as(state_with_version(5, 1), now_at(0), &mut effects));
-    assert!(!a.put_as(state_with_version(5, 1), now_at(0), &mut effects));
-    assert!(!a.put_as(state_with_version(4, 2), now_at(0), &mut effects));
-    assert!(a.put_as(state_with_version(6, 3), now_at(0), &mut effects));
+    assert!(a.put_state(state_with_version(5, 1), now_at(0), &mut effects));
+    assert!(!a.put_state(state_with_version(5, 1), now_at(0), &mut effects));
+    assert!(!a.put_state(state_with_version(4, 2), now_at(0), &mut effects));
+    assert!(a.put_state(state_with_version(6, 3), now_at(0), &mut effects));
 
     assert_eq!(effects.len(), 2);
     assert_eq!(read_number(&a, &routes(), "x"), Some(3));
@@ -670,7 +670,7 @@ fn batch_from_earlier_run(minutes: u64, version: u64, number: u64) -> RecordBatc
     });
 
     let state = state_with_version(version, number);
-    assert!(earlier.put_as(state, now_at(0), &mut Vec::new()));
+    assert!(earlier.put_state(state, now_at(0), &mut Vec::new()));
     take_batch(&mut earlier)
 }
 
@@ -705,7 +705,7 @@ fn a_persisted_record_does_not_supersede_a_later_write() {
     let mut a = store("a");
     let later_version = lamport::min_version(WALL_MS - 1_000);
     let persisted = state_with_version(later_version - 9, 1);
-    assert!(a.put_as(persisted, now_at(0), &mut Vec::new()));
+    assert!(a.put_state(persisted, now_at(0), &mut Vec::new()));
 
     let outcome = merge(&mut a, &batch_from_earlier_run(1, later_version, 2));
 

@@ -70,7 +70,7 @@ pub(super) struct ModelRecord {
     pub(super) deleted: bool,
     pub(super) value: Bytes,
     /// The time of expiry, in milliseconds since the start of the test.
-    pub(super) expires: Option<u64>,
+    pub(super) expires_ms: Option<u64>,
 }
 
 impl ModelRecord {
@@ -98,7 +98,7 @@ impl ModelRecord {
     }
 
     pub(super) fn is_live(&self, ms: u64) -> bool {
-        !self.deleted && self.expires.is_none_or(|expires| ms < expires)
+        !self.deleted && self.expires_ms.is_none_or(|expires| ms < expires)
     }
 }
 
@@ -267,7 +267,7 @@ impl ModelStore {
             } else {
                 wire.value.clone()
             },
-            expires: None,
+            expires_ms: None,
         };
         let previous = winners(&self.records)
             .into_iter()

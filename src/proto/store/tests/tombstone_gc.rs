@@ -79,7 +79,7 @@ struct Write {
     conflict_key: ConflictKey,
     rank: (u64, String),
     value: Option<Bytes>,
-    seen: BTreeSet<Bytes>,
+    known_values: BTreeSet<Bytes>,
 }
 
 pub(super) struct GcWorld {
@@ -160,7 +160,7 @@ impl GcWorld {
             conflict_key,
             rank,
             value,
-            seen: known_values,
+            known_values,
         });
         self.track_own_values(node);
     }
@@ -195,7 +195,8 @@ impl GcWorld {
     ) {
         let mut skipped_sources = BTreeSet::new();
         if self.stores[from].is_below_floor(state_type, peer_vector) {
-            let (bygone_dots, cursor) = self.stores[from].bygone(state_type, initial_vector, None);
+            let (bygone_dots, cursor) =
+                self.stores[from].bygone_dots(state_type, initial_vector, None);
             assert_eq!(cursor, None);
 
             for dots in bygone_dots {
@@ -373,7 +374,7 @@ mod slow {
         visible_values: &BTreeSet<Bytes>,
     ) -> Result<(), TestCaseError> {
         for write in writes {
-            let resurrected = write.seen.intersection(visible_values).next();
+            let resurrected = write.known_values.intersection(visible_values).next();
             prop_assert!(
                 resurrected.is_none(),
                 "{:?} is visible again, although {:?} replaced it",

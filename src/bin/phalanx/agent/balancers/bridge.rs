@@ -61,9 +61,9 @@ pub(super) struct Bridge {
     desired: DesiredState,
     queries: Option<LoadQueries>,
     /// Keeps a booting balancer from starting.
-    unwritten: Option<watch::Receiver<()>>,
+    files_pending: Option<watch::Receiver<()>>,
     start: StartPhase,
-    leaving: Option<watch::Receiver<()>>,
+    final_poll: Option<watch::Receiver<()>>,
     /// The node is leaving, so its peers will keep the next report.
     pub(super) is_final_poll: bool,
     /// The queries that the driver has not taken yet.
@@ -117,7 +117,7 @@ impl Bridge {
         let is_observing = node.fleet.is_observing();
         let is_steering = balancer.is_some() && !is_observing;
         let files_pending = if is_steering {
-            Some(node.unwritten.subscribe())
+            Some(node.files_pending.subscribe())
         } else {
             None
         };
@@ -137,9 +137,9 @@ impl Bridge {
             node: node.clone(),
             name: balancer.as_ref().map_or(name, Balancer::name).into(),
             queries: balancer.as_ref().map(Balancer::load_queries),
-            unwritten: files_pending,
+            files_pending,
             start: StartPhase::Resolving,
-            leaving: Some(node.leaving.subscribe()),
+            final_poll: Some(node.final_poll.subscribe()),
             is_final_poll: false,
             balancer,
             scopes: Scopes::default(),
@@ -218,7 +218,7 @@ impl Bridge {
             .retain_drains(|target| self.desired.is_ordered(target));
 
         let has_orders = self
-            .targets()
+            .desired_backends()
             .values()
             .any(|backend| backend.has_drain || (backend.is_listed && !backend.is_leaving));
         let is_intact = match &mut self.empty_state_guard {
@@ -247,19 +247,19 @@ impl Bridge {
     }
 
     /// The desired state as of the last [`Self::refresh`].
-    pub(super) const fn targets(&self) -> &DesiredBackends {
+    pub(super) const fn desired_backends(&self) -> &DesiredBackends {
         &self.desired.backends
     }
 
     /// The desired state for a balancer that takes all its backends from the shared list: each
     /// backend once for each of its pools. The backends that pass `balancer_has` get the orders on
     /// their scopes.
-    pub(super) fn listed_targets(
+    pub(super) fn listed_backends(
         &mut self,
         balancer_has: impl Fn(&DesiredBackend) -> bool,
     ) -> Vec<Arc<DesiredBackend>> {
         let mut backends: Vec<_> = self
-            .targets()
+            .desired_backends()
             .values()
             .flat_map(DesiredBackend::in_each_pool)
             .collect();
@@ -356,7 +356,7 @@ impl Bridge {
     }
 
     /// Whether the last report has left a drain waiting for this balancer.
-    pub(super) const fn holds_up_drain(&self) -> bool {
+    pub(super) const fn blocks_drain(&self) -> bool {
         self.pending_since.is_some()
     }
 
@@ -615,7 +615,7 @@ impl Bridge {
     /// Lets a booting balancer start, if the driver has had the desired state for its files.
     pub(super) fn allow_boot(&mut self) {
         if self.start == StartPhase::Done {
-            self.unwritten = None;
+            self.files_pending = None;
         }
     }
 
@@ -625,7 +625,7 @@ impl Bridge {
         self.allow_boot();
 
         if self.is_final_poll {
-            self.leaving = None;
+            self.final_poll = None;
         }
 
         let mut timer = std::pin::pin!(tokio::time::sleep(delay));
@@ -633,8 +633,8 @@ impl Bridge {
             tokio::select! {
                 biased;
                 // This branch is also taken if the sender was dropped.
-                _ = self.node.ended.wait_for(|ended| *ended) => return false,
-                Some(()) = async { self.leaving.as_mut()?.changed().await.ok() } => {
+                _ = self.node.shutdown.wait_for(|ended| *ended) => return false,
+                Some(()) = async { self.final_poll.as_mut()?.changed().await.ok() } => {
                     self.is_final_poll = true;
                     break;
                 }
@@ -644,7 +644,7 @@ impl Bridge {
                 }
                 () = self.inbox.wait_until_due(self.server_count) => break,
                 () = &mut timer => return true,
-                Ok(()) = self.node.resolved.changed() => self.inbox.on_lookup(),
+                Ok(()) = self.node.dns_changes.changed() => self.inbox.on_lookup(),
             }
         }
 

@@ -159,7 +159,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn sticky_clients_are_stopped_some_seconds_before_the_connections_are_ended() {
+    async fn sticky_clients_are_cut_off_some_seconds_before_connections_are_closed() {
         let order = json!({
             "id": "1", "given_through": "lb-1", "given_at": std::time::SystemTime::UNIX_EPOCH,
             "drain": { "proxy_name": "", "close_after_ms": 7_000 },

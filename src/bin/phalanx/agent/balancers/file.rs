@@ -248,7 +248,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_that_is_restored_after_a_failed_check_is_still_the_agents_own() {
+    fn a_file_that_is_restored_after_a_failed_check_does_not_count_as_foreign() {
         let dir = tempfile::tempdir().unwrap();
         let mut file = GeneratedFile::new(dir.path().join("f"));
         fs::write(file.path(), "by hand").unwrap();

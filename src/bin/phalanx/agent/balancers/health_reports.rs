@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn the_balancers_of_a_host_have_one_opinion() {
+    fn the_results_of_a_hosts_balancers_are_merged_by_majority() {
         assert_eq!(merge(&[]), None);
 
         let single = merge(&[("a", false)]).unwrap();

@@ -159,7 +159,7 @@ pub(super) struct BalancerSetup<'a> {
     pub(super) shared_pools: BTreeSet<String>,
     /// The path prefix of the file that stores the applied state of an HAProxy without a state
     /// file.
-    pub(super) memory_file: &'a Path,
+    pub(super) applied_file_prefix: &'a Path,
 }
 
 /// The timeout for the drivers' final poll. A pod's sidecar may have only two seconds in total.
@@ -190,10 +190,10 @@ impl Balancers {
             shared_pools: setup.shared_pools.into(),
             inboxes: Arc::default(),
             health_changes: Arc::default(),
-            resolved: names.changes(),
-            unwritten: watch::Sender::default(),
-            leaving: watch::Sender::default(),
-            ended: shutdown.clone(),
+            dns_changes: names.changes(),
+            files_pending: watch::Sender::default(),
+            final_poll: watch::Sender::default(),
+            shutdown: shutdown.clone(),
         };
 
         let inboxes = Arc::clone(&node.inboxes);
@@ -220,7 +220,7 @@ impl Balancers {
             let applied_file = if let Some(state_file) = &settings.state_file {
                 hidden_sibling(state_file, "notes")
             } else {
-                let prefix = setup.memory_file.display();
+                let prefix = setup.applied_file_prefix.display();
                 format!("{prefix}-haproxy-{}", index + 1).into()
             };
 
@@ -259,7 +259,7 @@ impl Balancers {
     pub(super) fn files_written(&self) -> impl Future<Output = ()> + use<> {
         let LocalNode {
             cluster,
-            unwritten: files_pending,
+            files_pending,
             ..
         } = self.node.clone();
 
@@ -272,7 +272,7 @@ impl Balancers {
         let LocalNode {
             cluster,
             fleet,
-            leaving: final_poll,
+            final_poll,
             ..
         } = self.node.clone();
 

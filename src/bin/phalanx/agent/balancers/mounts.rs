@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_mount_of_the_file_itself_counts_wherever_the_agent_has_its_directory() {
+    fn only_a_single_file_mount_counts_even_if_the_agent_sees_another_path() {
         let own_table = "1 0 0:9 / / rw\n2 1 8:1 /volumes/my\\040site /conf rw";
         let mount = |line: &str| find(line, own_table, Path::new("/conf/web.conf"));
 

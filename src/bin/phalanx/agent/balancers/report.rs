@@ -47,7 +47,7 @@ impl BalancerReport {
 
     /// Records why a listed backend is missing from the balancer's loaded configuration, unless an
     /// order excludes it.
-    pub(super) fn add_left_out(&mut self, backend: &DesiredBackend, pool: &str) {
+    pub(super) fn add_not_loaded(&mut self, backend: &DesiredBackend, pool: &str) {
         let (cause, reason) = match backend.state {
             BackendState::Ready => (UnusedCause::Pending, "it is not loaded yet"),
             BackendState::Broken => (UnusedCause::Failing, "its circuit is open"),

@@ -26,11 +26,11 @@ pub(super) struct LocalNode {
     /// inbox.
     pub(super) health_changes: Arc<AtomicU64>,
     /// Signals that a host name has been looked up.
-    pub(super) resolved: watch::Receiver<()>,
+    pub(super) dns_changes: watch::Receiver<()>,
     /// Each driver holds a receiver until its balancer's files have the fleet's state.
-    pub(super) unwritten: watch::Sender<()>,
+    pub(super) files_pending: watch::Sender<()>,
     /// Asks the drivers for their final poll. Each drops its receiver once it has reported.
-    pub(super) leaving: watch::Sender<()>,
+    pub(super) final_poll: watch::Sender<()>,
     /// Becomes true when the agent stops.
-    pub(super) ended: watch::Receiver<bool>,
+    pub(super) shutdown: watch::Receiver<bool>,
 }

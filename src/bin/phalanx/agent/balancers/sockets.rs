@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn a_repeated_row_counts_once_and_a_cut_table_is_read_as_far_as_it_goes() {
+    fn a_repeated_row_counts_once_and_a_truncated_row_is_skipped() {
         let text = "0: 0100007F:A411 0100007F:A412 01 0:0 0:0 0 0 0 7\n\
             1: 0000000000000000FFFF00000100007F:A411 0000000000000000FFFF00000100007F:A412 01 0:0 0:0 0 0 0 7";
 

@@ -17,7 +17,7 @@ use std::{
     time::Duration,
 };
 
-use phalanx::for_command::{BackendCheck, CheckPlan, Probing, run_checks};
+use phalanx::for_command::{BackendCheck, CheckPlan, ProbeFuture, run_checks};
 use phalanx::lb::{Backend, Fleet};
 use rustix::process::{Resource, getrlimit};
 use tokio::sync::watch;
@@ -142,7 +142,7 @@ impl CheckPlan for AgentChecks {
         name: &'a str,
         check: &'a BackendCheck,
         address: SocketAddr,
-    ) -> Probing<'a> {
+    ) -> ProbeFuture<'a> {
         let settings = &self.tables[check.group.0];
         Box::pin(async move {
             let (host, _) = split_address(&check.address);

@@ -504,7 +504,7 @@ mod tests {
     }
 
     #[test]
-    fn an_ipv6_address_without_a_port_is_not_cut() {
+    fn an_ipv6_address_without_a_port_is_not_split() {
         assert!(read("tcp = true\nport = 80\nbackends = { db = \"[::1]\" }").is_ok());
         assert_eq!(split_address("[::1]"), ("[::1]", None));
         assert_eq!(split_address("[::1]:80"), ("[::1]", Some(80)));

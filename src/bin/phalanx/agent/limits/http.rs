@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn the_client_is_the_last_forwarded_address_that_is_no_trusted_proxy() {
+    fn the_client_is_the_last_forwarded_address_that_is_not_a_trusted_proxy() {
         for (list, client) in [
             ("192.0.2.7", "192.0.2.7"),
             ("é, 198.51.100.1, 192.0.2.7", "192.0.2.7"),

@@ -56,7 +56,7 @@ struct BucketCharge {
     allows_debt: bool,
     charge: Charge,
     /// The indices of the request's keys that lead to this bucket.
-    keys: Vec<usize>,
+    key_indices: Vec<usize>,
 }
 
 impl Limiter {
@@ -114,7 +114,7 @@ impl Limiter {
 
     fn warn_if_short(&self, wait: Duration, now: Instant) {
         let round_trip = self.limits.round_trip();
-        if !is_short(wait, round_trip) {
+        if !is_wait_too_short(wait, round_trip) {
             return;
         }
 
@@ -185,10 +185,10 @@ impl Limiter {
                     is_dry_run: rule.dry_run,
                     allows_debt: rule.debt,
                     charge: charge.cost(0),
-                    keys: Vec::new(),
+                    key_indices: Vec::new(),
                 });
                 bucket.charge.cost = bucket.charge.cost.max(*cost);
-                bucket.keys.push(index);
+                bucket.key_indices.push(index);
             }
         }
 
@@ -243,7 +243,7 @@ fn strictest_per_key(
 ) -> Vec<Option<RuleDecision>> {
     let mut strictest: Vec<Option<RuleDecision>> = keys.iter().map(|_| None).collect();
     for (bucket, decision) in buckets.iter().zip(decisions) {
-        for &index in &bucket.keys {
+        for &index in &bucket.key_indices {
             let candidate = RuleDecision {
                 rule: Arc::clone(&bucket.rule),
                 rate: bucket.charge.rate,
@@ -272,7 +272,7 @@ fn effective_wait(
 
 /// Whether the keepers' answers may arrive after the wait has ended. A wait of zero is the
 /// operator's choice not to query keepers.
-fn is_short(wait: Duration, round_trip: Duration) -> bool {
+fn is_wait_too_short(wait: Duration, round_trip: Duration) -> bool {
     !wait.is_zero() && round_trip > wait / 4 * 3
 }
 
@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wait_is_short_from_a_round_trip_of_three_quarters_on() {
+    fn a_wait_is_too_short_if_the_round_trip_takes_over_three_quarters_of_it() {
         for (wait, round_trip, expected) in [
             (200, 140, false),
             (200, 160, true),
@@ -345,7 +345,7 @@ mod tests {
         ] {
             let wait = Duration::from_millis(wait);
             let round_trip = Duration::from_millis(round_trip);
-            assert_eq!(is_short(wait, round_trip), expected);
+            assert_eq!(is_wait_too_short(wait, round_trip), expected);
         }
     }
 

@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_last_line_of_long_errors_is_shown() {
+    async fn the_last_line_of_a_long_standard_error_is_quoted() {
         let errors = format!(
             "{}no such host\n",
             "trying again\n".repeat(STDERR_TAIL_LEN / 4)

@@ -197,7 +197,7 @@ async fn follow(
                 refetch.notify_one();
             }
 
-            log.report(claim, backend_count.err(), &difference);
+            log.report_state(claim, backend_count.err(), &difference);
             match (claim, &backends) {
                 // An answer from before the claim may be older than the previous writer's.
                 (Some(claimed_at), Ok(backends))
@@ -233,7 +233,7 @@ struct SourceLog<'a> {
 
 impl SourceLog<'_> {
     fn warn_of_flapping(&mut self, backend: Option<&str>) {
-        let should_warn = renew_warning(&mut self.flapping_warned_at, backend.is_some());
+        let should_warn = track_warning(&mut self.flapping_warned_at, backend.is_some());
         if should_warn {
             tracing::warn!(
                 source = self.source,
@@ -245,14 +245,14 @@ impl SourceLog<'_> {
         }
     }
 
-    fn report(&mut self, claim: Option<Instant>, error: Option<&str>, difference: &str) {
+    fn report_state(&mut self, claim: Option<Instant>, error: Option<&str>, difference: &str) {
         let source = self.source;
 
         if error.is_none() && self.failure_warned_at.is_some() {
             tracing::info!(source, "the source answers again");
         }
 
-        let should_warn = renew_warning(&mut self.failure_warned_at, error.is_some());
+        let should_warn = track_warning(&mut self.failure_warned_at, error.is_some());
         if should_warn {
             tracing::warn!(
                 source,
@@ -263,7 +263,7 @@ impl SourceLog<'_> {
             );
         }
 
-        let should_warn = renew_warning(&mut self.difference_warned_at, !difference.is_empty());
+        let should_warn = track_warning(&mut self.difference_warned_at, !difference.is_empty());
         if should_warn {
             tracing::warn!(
                 source,
@@ -301,7 +301,7 @@ impl SourceLog<'_> {
 }
 
 /// Tracks whether a condition is active. Returns whether to warn of it now.
-fn renew_warning(warned_at: &mut Option<Instant>, is_active: bool) -> bool {
+fn track_warning(warned_at: &mut Option<Instant>, is_active: bool) -> bool {
     if !is_active {
         *warned_at = None;
         return false;

@@ -9,7 +9,7 @@ use super::{
     codec::{EntryUpdate, PeerProtocolError},
     layout::{Millis, TableLayout},
     local::LocalTable,
-    queue::HEAD_START,
+    queue::LIVE_CHANGE_HEAD_START,
     records::{CLOCK_KEY, CLOCK_RENEWAL_INTERVAL, ClockReading, EntryPage, StickRecord},
     replicas::TableReplicas,
     session::{PeerSession, SessionEvent, TABLES_MAX},
@@ -24,7 +24,7 @@ const OVERLAP_TIMEOUT: Millis = 10_000;
 pub(super) struct Aggregator {
     node: NodeId,
     /// Identifies this start of the agent.
-    run: u64,
+    run_id: u64,
     max_keys: usize,
     /// The sessions, by an id that rises with each connection.
     sessions: BTreeMap<u64, PeerSession>,
@@ -49,7 +49,7 @@ impl Aggregator {
         let replicas = TableReplicas::new(node.clone());
         Self {
             node,
-            run: run_id,
+            run_id,
             max_keys,
             sessions: BTreeMap::new(),
             tables: BTreeMap::new(),
@@ -161,7 +161,7 @@ impl Aggregator {
 
     fn flush(&mut self, now: Millis) -> Vec<(String, Option<StickRecord>)> {
         let reading = ClockReading {
-            run: self.run,
+            run: self.run_id,
             time: now,
         };
 
@@ -196,7 +196,7 @@ impl Aggregator {
     fn replicate(&mut self, node: NodeId, key: String, record: Option<StickRecord>, now: Millis) {
         self.replicas.apply(node, key, record, now, |table, key| {
             for session in self.sessions.values_mut() {
-                session.queue(table, key, now - HEAD_START);
+                session.queue(table, key, now - LIVE_CHANGE_HEAD_START);
             }
         });
     }

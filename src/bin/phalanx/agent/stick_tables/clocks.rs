@@ -14,14 +14,14 @@ use super::{layout::Millis, records::ClockReading};
 /// have restarted without `[haproxy-peer]`.
 const SILENCE_TIMEOUT: Millis = 15_000;
 /// If an offset is corrected by more than this, the sums are sent again.
-const TOLERANCE: Millis = 100;
+const OFFSET_TOLERANCE: Millis = 100;
 
 #[derive(Default)]
 pub(super) struct AgentClocks(BTreeMap<NodeId, Estimate>);
 
 struct Estimate {
     /// Identifies the start of the agent that the estimate belongs to.
-    run: u64,
+    run_id: u64,
     /// Local time minus the agent's: the minimum seen, which includes the shortest delay.
     offset: Millis,
     last_heard: Millis,
@@ -42,7 +42,7 @@ impl AgentClocks {
     pub(super) fn renew(&mut self, node: &NodeId, reading: ClockReading, now: Millis) {
         let Some(estimate) = self.estimate_mut(node, reading.run) else {
             let estimate = Estimate {
-                run: reading.run,
+                run_id: reading.run,
                 offset: now.saturating_sub(reading.time),
                 last_heard: now,
                 is_counted: false,
@@ -69,20 +69,20 @@ impl AgentClocks {
         };
 
         let offset = now.saturating_sub(reading.time);
-        estimate.is_corrected |= offset.saturating_add(TOLERANCE) < estimate.offset;
+        estimate.is_corrected |= offset.saturating_add(OFFSET_TOLERANCE) < estimate.offset;
         estimate.offset = estimate.offset.min(offset);
     }
 
     fn estimate_mut(&mut self, node: &NodeId, run_id: u64) -> Option<&mut Estimate> {
         self.0
             .get_mut(node)
-            .filter(|estimate| estimate.run == run_id)
+            .filter(|estimate| estimate.run_id == run_id)
     }
 
     /// The time on the clock of a node's run, or `None` if the entries of that run do not count.
-    pub(super) fn time_at(&self, node: &NodeId, run_id: u64, now: Millis) -> Option<Millis> {
+    pub(super) fn remote_time(&self, node: &NodeId, run_id: u64, now: Millis) -> Option<Millis> {
         let estimate = self.0.get(node)?;
-        if !estimate.is_counted || estimate.run != run_id {
+        if !estimate.is_counted || estimate.run_id != run_id {
             return None;
         }
         Some(now.saturating_sub(estimate.offset))

@@ -5,12 +5,12 @@
 //! sender defined last.
 
 use super::layout::{
-    DATA_TYPES, ELEMENTS_MAX, SERVER_KEY, STRING, StickKey, StoredType, TableLayout,
+    DATA_TYPES, ELEMENTS_MAX, SERVER_KEY, STRING_KEY_TYPE, StickKey, StoredType, TableLayout,
 };
 
 /// HAProxy computes the length of a body in 16 bits.
-const BODY_MAX: usize = 65_535;
-const HELLO_MAX: usize = 1_024;
+const BODY_LEN_MAX: usize = 65_535;
+const HELLO_LEN_MAX: usize = 1_024;
 /// Two names must fit into the key of a record.
 const NAME_MAX: usize = 200;
 
@@ -90,10 +90,10 @@ pub(super) fn decode_hello(input: &mut &[u8]) -> Result<Option<String>, PeerProt
         return Err(PeerProtocolError::Hello);
     }
 
-    let head = &input[..input.len().min(HELLO_MAX)];
+    let head = &input[..input.len().min(HELLO_LEN_MAX)];
     let lines: Vec<_> = head.splitn(4, |byte| *byte == b'\n').collect();
     let [_version, _receiver, sender, rest] = lines[..] else {
-        return if head.len() < HELLO_MAX {
+        return if head.len() < HELLO_LEN_MAX {
             Ok(None)
         } else {
             Err(PeerProtocolError::Hello)
@@ -151,7 +151,7 @@ impl<'a> Reader<'a> {
     fn frame(&mut self) -> Result<(u8, u8, Self), PeerProtocolError> {
         let [class, kind] = self.array()?;
         let len = if kind < UPDATE { 0 } else { self.number()? };
-        if len > BODY_MAX {
+        if len > BODY_LEN_MAX {
             return Err(PeerProtocolError::Invalid);
         }
         Ok((class, kind, Self(self.bytes(len)?)))
@@ -217,7 +217,7 @@ impl<'a> Reader<'a> {
             None
         };
 
-        let key = if table.key_type == STRING {
+        let key = if table.key_type == STRING_KEY_TYPE {
             self.string()?
         } else {
             self.bytes(table.key_len)?
@@ -339,7 +339,7 @@ impl PeerWriter {
             body.0.extend(field.to_be_bytes());
         }
 
-        if table.key_type == STRING {
+        if table.key_type == STRING_KEY_TYPE {
             body.string(&update.key);
         } else {
             body.0.extend_from_slice(&update.key);

@@ -19,7 +19,7 @@ pub(super) const DATA_TYPES: u8 = 27;
 pub(super) const ELEMENTS_MAX: u8 = 100;
 
 /// The only key type of variable length.
-pub(super) const STRING: u8 = 6;
+pub(super) const STRING_KEY_TYPE: u8 = 6;
 
 /// The suffixes of the names of tables that receive sums: with and without the receiver's own
 /// counts.
@@ -126,7 +126,7 @@ impl TableLayout {
         TableFamily {
             name: self.source_name().unwrap_or(&self.name).into(),
             key_type: self.key_type,
-            key_len: (self.key_type != STRING).then_some(self.key_len),
+            key_len: (self.key_type != STRING_KEY_TYPE).then_some(self.key_len),
         }
     }
 

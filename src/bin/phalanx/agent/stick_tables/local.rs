@@ -12,7 +12,7 @@ use std::{
 use super::{
     codec::EntryUpdate,
     layout::{self, CONN_CUR, Millis, StickKey, StoredType, TableLayout},
-    queue::{HEAD_START, KeyQueue},
+    queue::{KeyQueue, LIVE_CHANGE_HEAD_START},
     records::{PAGE_RENEWAL_INTERVAL, StickEntry},
 };
 
@@ -20,7 +20,7 @@ const PAGE_ENTRIES_MAX: usize = 256;
 /// Half the limit on a record's value.
 const PAGE_BYTES_MAX: usize = 128 * 1_024;
 /// While there are fewer pages than this, changes always go to an empty page.
-const SPARSE_PAGES: usize = 256;
+const SPARSE_PAGES_MAX: usize = 256;
 /// Limits on the work of one flush. The rest waits, and further changes to a waiting entry cost
 /// nothing.
 const CHANGES_PER_FLUSH: usize = 2_048;
@@ -134,7 +134,11 @@ impl LocalTable {
         }
 
         let is_resync = update.lifetime.is_some();
-        let due_at = if is_resync { now } else { now - HEAD_START };
+        let due_at = if is_resync {
+            now
+        } else {
+            now - LIVE_CHANGE_HEAD_START
+        };
         self.changed.push(&key, due_at);
         self.expiry.insert((expires, key.clone()));
 
@@ -259,7 +263,7 @@ impl LocalTable {
     /// Finds or adds a page that is at most a quarter full, which bounds both resent entries and
     /// the number of pages.
     fn emptiest_page(&mut self, capacity: usize) -> usize {
-        let resent_max = if self.pages.len() < SPARSE_PAGES {
+        let resent_max = if self.pages.len() < SPARSE_PAGES_MAX {
             0
         } else {
             capacity / 4

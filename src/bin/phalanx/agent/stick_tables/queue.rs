@@ -6,7 +6,7 @@ use super::layout::{Millis, StickKey};
 
 /// Live changes are queued this far in the past, so that they overtake a resync without starving
 /// it.
-pub(super) const HEAD_START: Millis = 5_000;
+pub(super) const LIVE_CHANGE_HEAD_START: Millis = 5_000;
 
 #[derive(Default)]
 pub(super) struct KeyQueue {

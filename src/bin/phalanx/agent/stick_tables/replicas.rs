@@ -24,7 +24,7 @@ type Source = (NodeId, u64, String);
 type Index = HashMap<StickKey, (Arc<EntryPage>, usize)>;
 
 pub(super) struct TableReplicas {
-    local: NodeId,
+    local_id: NodeId,
     clocks: AgentClocks,
     /// The pages, by writer and record key.
     pages: BTreeMap<(NodeId, String), Arc<EntryPage>>,
@@ -35,7 +35,7 @@ pub(super) struct TableReplicas {
 impl TableReplicas {
     pub(super) fn new(local_id: NodeId) -> Self {
         Self {
-            local: local_id,
+            local_id,
             clocks: AgentClocks::default(),
             pages: BTreeMap::new(),
             replaced: VecDeque::new(),
@@ -115,14 +115,14 @@ impl TableReplicas {
     ) -> Vec<Summand<'_>> {
         let mut summands = Vec::new();
         for ((node, run_id, balancer), index) in self.tables.get(table).into_iter().flatten() {
-            if *node == self.local && except == Some(balancer.as_str()) {
+            if *node == self.local_id && except == Some(balancer.as_str()) {
                 continue;
             }
 
             let Some((page, position)) = index.get(key) else {
                 continue;
             };
-            let Some(remote_time) = self.clocks.time_at(node, *run_id, now) else {
+            let Some(remote_time) = self.clocks.remote_time(node, *run_id, now) else {
                 continue;
             };
 
@@ -180,7 +180,7 @@ impl TableReplicas {
             return;
         };
 
-        let remote_time = self.clocks.time_at(node, page.written.run, now);
+        let remote_time = self.clocks.remote_time(node, page.written.run, now);
         for StickEntry { key, expires, .. } in page.entries.iter().map(Arc::as_ref) {
             let is_newest = index
                 .get(key)

@@ -39,7 +39,7 @@ pub(super) struct PeerSession {
     unsent: PeerWriter,
     replies: Vec<PeerSignal>,
     /// The tables, by HAProxy's id, which the agent uses for its own messages too.
-    tables: BTreeMap<u64, Table>,
+    tables: BTreeMap<u64, SessionTable>,
     current_table: u64,
     /// The time at which the next request for a resync is due.
     resync_at: Option<Millis>,
@@ -50,15 +50,15 @@ pub(super) struct PeerSession {
     has_new_tables: bool,
 }
 
-struct Table {
+struct SessionTable {
     layout: TableLayout,
     last_update: u32,
     unacknowledged: Option<u32>,
-    sums: Option<Sums>,
+    sums: Option<OutgoingSums>,
 }
 
 /// The state of a table that receives sums.
-struct Sums {
+struct OutgoingSums {
     family: TableFamily,
     /// The table's layout without the data types that the agent does not write.
     layout: TableLayout,
@@ -249,11 +249,11 @@ impl PeerSession {
 
         self.has_new_tables = true;
         let sums = if layout.receives_sums() {
-            Some(Sums::new(layout.clone(), replicas, now))
+            Some(OutgoingSums::new(layout.clone(), replicas, now))
         } else {
             None
         };
-        let table = self.tables.entry(id).or_insert(Table {
+        let table = self.tables.entry(id).or_insert(SessionTable {
             layout,
             last_update: 0,
             unacknowledged: None,
@@ -284,7 +284,7 @@ impl PeerSession {
     }
 }
 
-impl Sums {
+impl OutgoingSums {
     fn new(layout: TableLayout, replicas: &TableReplicas, now: Millis) -> Self {
         let mut sums = Self {
             family: layout.family(),

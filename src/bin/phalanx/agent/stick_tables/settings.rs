@@ -7,7 +7,7 @@ use serde::Deserialize;
 use crate::agent::setting_values::address;
 
 /// Enough for a table of `size 200k`.
-const MAX_KEYS: usize = 250_000;
+const DEFAULT_MAX_KEYS: usize = 250_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
@@ -22,6 +22,6 @@ impl StickTableSettings {
     /// The maximum number of entries that are shared from each table. HAProxy reports neither a
     /// table's size nor its evictions.
     pub(super) fn max_keys(self) -> usize {
-        self.max_keys.map_or(MAX_KEYS, NonZeroUsize::get)
+        self.max_keys.map_or(DEFAULT_MAX_KEYS, NonZeroUsize::get)
     }
 }

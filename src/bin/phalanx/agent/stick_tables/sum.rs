@@ -11,7 +11,7 @@ use super::layout::{self, CONN_CUR, GPT0, StoredType, TableLayout};
 /// The lifetime of an entry without summands, in milliseconds. The protocol cannot delete an entry.
 const EMPTY_SUM_TTL: u64 = 1;
 /// Rates are added in these fractions of an event, so that rounding errors do not add up.
-const FRACTIONS: u128 = 1_024;
+const FRACTIONS_PER_EVENT: u128 = 1_024;
 
 /// One HAProxy's entry. Times are in milliseconds.
 pub(super) struct Summand<'a> {
@@ -114,7 +114,7 @@ impl EntrySum {
             let previous_at_end = rate.previous * u128::from(rate.remaining - remaining);
             let at_end = rate.current * source_period + previous_at_end;
             let period_squared = source_period * source_period;
-            let scale = FRACTIONS * target_period;
+            let scale = FRACTIONS_PER_EVENT * target_period;
             current += scale * at_end / period_squared;
             previous += scale * rate.previous * target_period / period_squared;
         }
@@ -181,7 +181,7 @@ impl Rate {
 }
 
 fn round_to_events(fractions: u128) -> u32 {
-    saturating_u32((fractions + FRACTIONS / 2) / FRACTIONS)
+    saturating_u32((fractions + FRACTIONS_PER_EVENT / 2) / FRACTIONS_PER_EVENT)
 }
 
 fn saturating_u32(number: impl TryInto<u32>) -> u32 {

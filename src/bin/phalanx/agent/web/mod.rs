@@ -55,7 +55,7 @@ const REQUEST_LEN_MAX: usize = 16 * 1024;
 /// as read, so the buffer is small: otherwise a quiet stream would keep a stalled client for an
 /// hour.
 const CLIENT_READ_TIMEOUT: Duration = Duration::from_secs(10);
-const SEND_BUFFER: usize = 64 * 1024;
+const SEND_BUFFER_LEN: usize = 64 * 1024;
 /// Time allowed at shutdown for responses in progress.
 const SHUTDOWN_GRACE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval between attempts to bind a port that is in use.
@@ -227,7 +227,7 @@ struct Client {
 
 impl Client {
     async fn serve(self, stream: TcpStream) {
-        let _ = SockRef::from(&stream).set_send_buffer_size(SEND_BUFFER); // best effort
+        let _ = SockRef::from(&stream).set_send_buffer_size(SEND_BUFFER_LEN); // best effort
         let (progress, mut progress_receiver) = watch::channel(());
 
         let service = self.service.clone();
@@ -305,7 +305,7 @@ impl Client {
         // Metrics on a public address may be scraped under any name.
         let is_metrics = request.uri.path() == metrics::PATH;
         let is_public = is_metrics && !self.site.address.ip().is_loopback();
-        if is_public || is_this_host(host.host()) {
+        if is_public || is_address_or_localhost(host.host()) {
             return Ok(());
         }
 
@@ -331,7 +331,7 @@ fn host_key(address: IpAddr) -> IpAddr {
     }
 }
 
-fn is_this_host(host: &str) -> bool {
+fn is_address_or_localhost(host: &str) -> bool {
     let address = host.trim_start_matches('[').trim_end_matches(']');
     host.eq_ignore_ascii_case("localhost") || address.parse::<IpAddr>().is_ok()
 }
@@ -348,8 +348,8 @@ mod tests {
             ("LocalHost", true),
             ("evil.example", false),
         ] {
-            assert_eq!(is_this_host(host), expected, "{host}");
+            assert_eq!(is_address_or_localhost(host), expected, "{host}");
         }
-        assert!(!is_this_host("127.0.0.1.evil.example"));
+        assert!(!is_address_or_localhost("127.0.0.1.evil.example"));
     }
 }

@@ -58,7 +58,7 @@ pub(super) fn message(mut list: BackendList, words: &[String]) -> Value {
         .count();
     let matching = list
         .backends
-        .partition_point(|backend| matches(backend, words));
+        .partition_point(|backend| matches_filter(backend, words));
     let pools = json!(count_by_pool(&list.backends, matching));
 
     list.backends.truncate(BACKENDS_MAX);
@@ -86,7 +86,7 @@ fn most_relevant_first(backends: Vec<BackendRow>, words: &[String]) -> Vec<Backe
     let mut ranked = Vec::new();
     for backend in backends {
         // `false` sorts first.
-        let is_filtered_out = !matches(&backend, words);
+        let is_filtered_out = !matches_filter(&backend, words);
         let class = (is_filtered_out, backend.is_ready(), !has_remark(&backend));
         let group = (class, backend.pools.first().cloned(), backend.condition());
 
@@ -100,7 +100,7 @@ fn most_relevant_first(backends: Vec<BackendRow>, words: &[String]) -> Vec<Backe
 }
 
 /// Whether each word is part of one of the backend's fields. `page/backends.js` has the same rule.
-fn matches(backend: &BackendRow, words: &[String]) -> bool {
+fn matches_filter(backend: &BackendRow, words: &[String]) -> bool {
     if words.is_empty() {
         return true;
     }

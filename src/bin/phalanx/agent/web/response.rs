@@ -13,7 +13,7 @@ use hyper::{
 };
 use tokio::sync::{mpsc, watch};
 
-const HEADERS: [(&str, &str); 5] = [
+const SECURITY_HEADERS: [(&str, &str); 5] = [
     (
         "content-security-policy",
         "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; \
@@ -54,7 +54,7 @@ impl HttpAnswer {
 
         let headers = response.headers_mut();
         headers.insert(CONTENT_TYPE, HeaderValue::from_static(self.content_type));
-        for (name, value) in HEADERS {
+        for (name, value) in SECURITY_HEADERS {
             let name = HeaderName::from_static(name);
             headers.insert(name, HeaderValue::from_static(value));
         }
@@ -129,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_chunk_that_hyper_has_not_taken_is_no_progress() {
+    fn a_chunk_counts_as_progress_only_once_hyper_takes_it() {
         let (sender, chunks) = mpsc::channel(1);
         let (progress, mut progress_receiver) = watch::channel(());
         let mut body = Content::Live { chunks, progress };

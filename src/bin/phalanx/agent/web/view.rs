@@ -34,7 +34,7 @@ use crate::{
 };
 
 /// The maximum number of concurrent streams. Each makes the node copy every record change.
-const READERS_MAX: usize = 16;
+const STREAMS_MAX: usize = 16;
 /// Messages buffered per stream. One message can list every node.
 const BUFFERED_MESSAGES_MAX: usize = 2;
 /// The longest delay before a status change is sent.
@@ -83,9 +83,9 @@ const SCRIPTS: [(&str, &str); 14] = [
 /// The live view's concurrency limits.
 #[derive(Clone)]
 pub(super) struct LiveView {
-    readers: Arc<Semaphore>,
+    stream_permits: Arc<Semaphore>,
     /// Limits full table scans.
-    tables: Arc<Semaphore>,
+    scan_permits: Arc<Semaphore>,
 }
 
 impl LiveView {
@@ -95,8 +95,8 @@ impl LiveView {
     )]
     pub(super) fn new() -> Result<Self, String> {
         Ok(Self {
-            readers: Arc::new(Semaphore::new(READERS_MAX)),
-            tables: Arc::new(Semaphore::new(1)),
+            stream_permits: Arc::new(Semaphore::new(STREAMS_MAX)),
+            scan_permits: Arc::new(Semaphore::new(1)),
         })
     }
 
@@ -115,8 +115,8 @@ impl LiveView {
             }
             "/icon.svg" => HttpAnswer::ok("image/svg+xml", include_str!("page/icon.svg")),
             "/state" => {
-                let permit = Arc::clone(&self.tables).acquire_owned().await.ok();
-                table(service, query, permit).await
+                let permit = Arc::clone(&self.scan_permits).acquire_owned().await.ok();
+                table_answer(service, query, permit).await
             }
             "/explain" => explain(service, query),
             "/live" => self.open_stream(service, query, progress),
@@ -136,8 +136,8 @@ impl LiveView {
         query: &str,
         progress: watch::Sender<()>,
     ) -> HttpAnswer {
-        let Ok(permit) = Arc::clone(&self.readers).try_acquire_owned() else {
-            let text = format!("{READERS_MAX} pages are already connected; close one.\n");
+        let Ok(permit) = Arc::clone(&self.stream_permits).try_acquire_owned() else {
+            let text = format!("{STREAMS_MAX} pages are already connected; close one.\n");
             return plain(StatusCode::SERVICE_UNAVAILABLE, &text);
         };
 
@@ -477,7 +477,11 @@ fn limits_message(service: &Service) -> Value {
 
 /// The first records of a type whose keys contain the filter. The scan holds `permit` even if the
 /// client disconnects.
-async fn table(service: &Service, query: &str, permit: Option<OwnedSemaphorePermit>) -> HttpAnswer {
+async fn table_answer(
+    service: &Service,
+    query: &str,
+    permit: Option<OwnedSemaphorePermit>,
+) -> HttpAnswer {
     let type_name = query_field(query, "type");
     let filter = query_field(query, "filter");
     let cluster = service.cluster.clone();

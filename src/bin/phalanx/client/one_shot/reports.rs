@@ -209,7 +209,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn json_output_keeps_unknown_fields_and_words_and_adds_none_to_a_member() {
+    fn json_output_keeps_unknown_fields_and_values_and_adds_no_defaults_to_a_member() {
         let members = json!([{ "node_id": "a", "status": "novel", "novel": 1 }]);
         let answer = json!({ "members": members, "summary": { "level": "novel", "text": "" } });
         let top = ClientCommand::Top {
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn records_are_a_table_for_people_only() {
+    fn records_are_tabulated_and_truncated_only_in_text_output() {
         let long = "x".repeat(70_000);
 
         let row = get_report(&long, false).text()[2].clone();

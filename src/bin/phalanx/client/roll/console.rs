@@ -216,7 +216,7 @@ fn step_lines(roll: &Roll, index: usize, steps: &[FinishedStep]) -> String {
     let line = format!("{}: {}", turn_label(roll, index), texts.join(", "));
 
     let mut lines = vec![sanitize(&line)];
-    for remark in steps.iter().flat_map(|step| &step.notes) {
+    for remark in steps.iter().flat_map(|step| &step.remarks) {
         lines.push(format!("  {}", sanitize(remark)));
     }
     lines.join("\n")
@@ -230,7 +230,7 @@ fn step_as_json(roll: &Roll, step: &FinishedStep) -> String {
         "step": step.name,
         "took": u64::try_from(step.elapsed.as_millis()).unwrap_or(u64::MAX),
         "message": step.text,
-        "notes": step.notes,
+        "notes": step.remarks,
     });
     object.to_string()
 }

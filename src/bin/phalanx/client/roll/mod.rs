@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep};
 use self::{
     commands::Commands,
     console::Console,
-    steps::{Action, Pace, Roll},
+    steps::{Action, Roll, RollSettings},
     turn::Stage,
 };
 use crate::{
@@ -96,7 +96,7 @@ pub(super) async fn roll(
         .await?;
 
     let default_timeout = DEFAULT_WAIT_TIMEOUT + options.then_close.unwrap_or_default();
-    let settings = Pace {
+    let settings = RollSettings {
         concurrency: options.at_once.map_or(1, usize::from),
         steady_period: options.steady.unwrap_or(DEFAULT_STEADY_PERIOD),
         step_timeout: options.wait.unwrap_or(default_timeout),
@@ -196,21 +196,23 @@ impl Runner {
 
             let action = roll.next(now);
             let running = &mut self.commands.running;
-            running.retain(|index, _| roll.turns[*index].is_busy);
+            running.retain(|index, _| roll.turns[*index].has_running_command);
             self.console.show(roll, now);
 
             match action {
                 Action::Request(index, step) => {
-                    let answer = self.take_step(step, &roll.turns[index].backend).await;
+                    let answer = self.request_step(step, &roll.turns[index].backend).await;
                     roll.on_answer(index, step, answer, self.started_at.elapsed());
                 }
                 Action::Renew => {
-                    let answer = self.take_step(RollStep::Renew, "").await;
+                    let answer = self.request_step(RollStep::Renew, "").await;
                     roll.on_renewal(answer, self.started_at.elapsed());
                 }
-                Action::Run(index, endpoint) => self.start(roll, index, &options.run, &endpoint),
+                Action::Run(index, endpoint) => {
+                    self.start_command(roll, index, &options.run, &endpoint);
+                }
                 Action::Check(index, endpoint) => {
-                    self.start(roll, index, &options.ready, &endpoint);
+                    self.start_command(roll, index, &options.ready, &endpoint);
                 }
                 Action::Wait => self.sleep(TICK_INTERVAL).await,
                 Action::End => return,
@@ -223,7 +225,7 @@ impl Runner {
         self.commands.forward_signals_during(sleep(duration)).await;
     }
 
-    async fn take_step(&mut self, step: RollStep, backend: &str) -> Result<RollAnswer, Failure> {
+    async fn request_step(&mut self, step: RollStep, backend: &str) -> Result<RollAnswer, Failure> {
         let backend = backend.into();
         self.request(&Request::RollStep { step, backend }).await
     }
@@ -244,7 +246,7 @@ impl Runner {
         answer
     }
 
-    fn start(
+    fn start_command(
         &mut self,
         roll: &mut Roll,
         index: usize,

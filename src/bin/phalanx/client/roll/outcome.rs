@@ -63,10 +63,10 @@ pub(super) fn final_report(
     options: &RollOptions,
     global_options: &[String],
 ) -> Result<Report, Failure> {
-    let done = backends_at(roll, Stage::Done);
-    let skipped = backends_at(roll, Stage::Skipped);
-    let out_of_use = backends_at(roll, Stage::OutOfUse);
-    let untouched = backends_at(roll, Stage::Untouched);
+    let done = backends_in_stage(roll, Stage::Done);
+    let skipped = backends_in_stage(roll, Stage::Skipped);
+    let out_of_use = backends_in_stage(roll, Stage::OutOfUse);
+    let untouched = backends_in_stage(roll, Stage::Untouched);
     let fields = serde_json::json!({
         "done": done, "skipped": skipped, "left_out": out_of_use, "untouched": untouched,
     });
@@ -108,7 +108,7 @@ pub(super) fn final_report(
     Err(failure.next(next_step).fields(fields))
 }
 
-fn backends_at(roll: &Roll, stage: Stage) -> Vec<&str> {
+fn backends_in_stage(roll: &Roll, stage: Stage) -> Vec<&str> {
     let turns = roll.turns.iter().filter(|turn| turn.stage == stage);
     turns.map(|turn| turn.backend.as_str()).collect()
 }

@@ -114,7 +114,7 @@ impl Runner {
         let reason = "--ready is asked about each backend";
         self.console.show_wait(reason, self.started_at.elapsed());
 
-        let answer = self.take_step(RollStep::Renew, "").await?;
+        let answer = self.request_step(RollStep::Renew, "").await?;
         if answer.verdict != RollVerdict::Passed {
             let message = format!("{}; nothing was changed", sanitize(&answer.why));
             return Err(Failure::negative(message));

@@ -28,7 +28,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 const UNCONFIRMED_STATUS: &str = "is undrained, but not known to work under traffic";
 
 #[derive(Clone, Copy)]
-pub(super) struct Pace {
+pub(super) struct RollSettings {
     pub(super) concurrency: usize,
     pub(super) steady_period: Duration,
     /// The timeout of each step.
@@ -54,7 +54,7 @@ pub(super) struct FinishedStep {
     pub(super) name: &'static str,
     pub(super) elapsed: Duration,
     pub(super) text: String,
-    pub(super) notes: Vec<String>,
+    pub(super) remarks: Vec<String>,
 }
 
 pub(super) struct Roll {
@@ -64,7 +64,7 @@ pub(super) struct Roll {
     /// The reasons for which the roll stops, and the status of each backend that it leaves out of
     /// use.
     pub(super) failures: Vec<Failure>,
-    pace: Pace,
+    settings: RollSettings,
     is_halted: bool,
     /// A backend has stayed ready in use.
     has_steady_backend: bool,
@@ -72,21 +72,21 @@ pub(super) struct Roll {
     pub(super) is_release_bad: bool,
     next_renewal_at: Duration,
     /// The answer to `in-use` of each turn, for an agent that cannot review.
-    first_use: BTreeMap<usize, RollAnswer>,
+    in_use_answers: BTreeMap<usize, RollAnswer>,
 }
 
 impl Roll {
-    pub(super) fn new(backends: impl Iterator<Item = String>, settings: Pace) -> Self {
+    pub(super) fn new(backends: impl Iterator<Item = String>, settings: RollSettings) -> Self {
         Self {
             turns: backends.map(Turn::new).collect(),
             finished: Vec::new(),
             failures: Vec::new(),
-            pace: settings,
+            settings,
             is_halted: false,
             has_steady_backend: false,
             is_release_bad: false,
             next_renewal_at: RENEWAL_INTERVAL,
-            first_use: BTreeMap::new(),
+            in_use_answers: BTreeMap::new(),
         }
     }
 
@@ -101,7 +101,7 @@ impl Roll {
         }
         self.begin_turn(now);
 
-        if self.active().next().is_none() {
+        if self.active_turns().next().is_none() {
             return Action::End;
         }
         if now >= self.next_renewal_at {
@@ -135,15 +135,15 @@ impl Roll {
 
         let answer = match answer {
             Ok(answer) => answer,
-            Err(failure) => return self.fail_step(index, step, failure, now),
+            Err(failure) => return self.on_step_failed(index, step, failure, now),
         };
 
         match answer.verdict {
             RollVerdict::Passed | RollVerdict::Waiting if step == RollStep::Addresses => {
                 self.on_addresses(index, answer, now);
             }
-            RollVerdict::Passed => self.pass(index, step, answer, now),
-            RollVerdict::Skipped => self.skip(index, step, &answer, now),
+            RollVerdict::Passed => self.on_step_passed(index, step, answer, now),
+            RollVerdict::Skipped => self.on_step_skipped(index, step, &answer, now),
             RollVerdict::Waiting => {
                 self.turns[index].blocker = answer.why;
                 self.turns[index].next_request_at = now + RETRY_DELAY;
@@ -153,7 +153,7 @@ impl Roll {
                 self.fail(Failure::negative(answer.why));
                 self.abandon_turn(index, "may have got requests before it was ready", now);
             }
-            _ => self.fail_step(index, step, Failure::negative(answer.why), now),
+            _ => self.on_step_failed(index, step, Failure::negative(answer.why), now),
         }
     }
 
@@ -169,22 +169,22 @@ impl Roll {
 
     /// Handles the end of a command. An error is the reason why it has failed.
     pub(super) fn on_exit(&mut self, index: usize, result: Result<(), String>, now: Duration) {
-        let was_busy = std::mem::take(&mut self.turns[index].is_busy);
+        let was_busy = std::mem::take(&mut self.turns[index].has_running_command);
         if !was_busy {
             return; // the turn has continued without this command
         }
 
         match (self.turns[index].stage, result) {
             (Stage::Run, Ok(())) => {
-                self.finish_timed(index, "run", "run", Vec::new(), now);
+                self.record_finished_step(index, "run", "run", Vec::new(), now);
                 self.turns[index].enter(Stage::Ready, now);
             }
             (Stage::Run, Err(reason)) => {
                 let status = format!("has failed: --run {reason}, and it stays drained");
                 self.abandon_turn(index, &status, now);
             }
-            (_, Ok(())) => self.pass_check(index, now),
-            (_, Err(reason)) => self.fail_check(index, &format!("--ready {reason}"), now),
+            (_, Ok(())) => self.on_check_passed(index, now),
+            (_, Err(reason)) => self.on_check_failed(index, &format!("--ready {reason}"), now),
         }
     }
 
@@ -192,7 +192,7 @@ impl Roll {
     pub(super) fn interrupt(&mut self) {
         self.halt(Failure::negative("the roll was interrupted"));
         for index in 0..self.turns.len() {
-            if self.turns[index].stage == Stage::Run && self.turns[index].is_busy {
+            if self.turns[index].stage == Stage::Run && self.turns[index].has_running_command {
                 self.warn_of_remote_command(index);
             }
         }
@@ -214,14 +214,14 @@ impl Roll {
         match action {
             TurnAction::Request(step) => Action::Request(index, step),
             TurnAction::Run(endpoint) => {
-                self.turns[index].is_busy = true;
+                self.turns[index].has_running_command = true;
                 Action::Run(index, endpoint)
             }
             TurnAction::Check(endpoint) => {
-                self.turns[index].is_busy = true;
+                self.turns[index].has_running_command = true;
                 Action::Check(index, endpoint)
             }
-            TurnAction::BeginRound if self.pace.can_review => {
+            TurnAction::BeginRound if self.settings.can_review => {
                 Action::Request(index, RollStep::Addresses)
             }
             TurnAction::BeginRound => {
@@ -231,7 +231,13 @@ impl Roll {
         }
     }
 
-    fn pass(&mut self, index: usize, step: RollStep, mut answer: RollAnswer, now: Duration) {
+    fn on_step_passed(
+        &mut self,
+        index: usize,
+        step: RollStep,
+        mut answer: RollAnswer,
+        now: Duration,
+    ) {
         let next_stage = match step {
             RollStep::Room => {
                 self.turns[index].endpoints = answer.turns.pop().unwrap_or_default().endpoints;
@@ -244,7 +250,7 @@ impl Roll {
                 } else {
                     "drained"
                 };
-                self.finish_timed(index, "drain", label, answer.notes, now);
+                self.record_finished_step(index, "drain", label, answer.notes, now);
                 Stage::Run
             }
             RollStep::Undrain => {
@@ -252,7 +258,7 @@ impl Roll {
                 Stage::Requesting(RollStep::InUse)
             }
             RollStep::InUse => {
-                self.first_use.insert(index, answer);
+                self.in_use_answers.insert(index, answer);
                 Stage::Steady
             }
             RollStep::Review => return self.end_trial(index, &answer, now),
@@ -262,7 +268,13 @@ impl Roll {
         self.turns[index].enter(next_stage, now);
     }
 
-    fn skip(&mut self, index: usize, step: RollStep, answer: &RollAnswer, now: Duration) {
+    fn on_step_skipped(
+        &mut self,
+        index: usize,
+        step: RollStep,
+        answer: &RollAnswer,
+        now: Duration,
+    ) {
         match step {
             RollStep::Room => {
                 let elapsed = self.turns[index].time_in_step(now);
@@ -272,7 +284,7 @@ impl Roll {
                     name: "skip",
                     elapsed,
                     text,
-                    notes: Vec::new(),
+                    remarks: Vec::new(),
                 });
                 self.turns[index].enter(Stage::Skipped, now);
             }
@@ -297,12 +309,12 @@ impl Roll {
             name,
             elapsed,
             text,
-            notes: answer.notes.clone(),
+            remarks: answer.notes.clone(),
         });
         self.recheck(index, &answer.turns, now);
     }
 
-    fn fail_step(&mut self, index: usize, step: RollStep, cause: Failure, now: Duration) {
+    fn on_step_failed(&mut self, index: usize, step: RollStep, cause: Failure, now: Duration) {
         self.fail(cause);
         match step {
             _ if self.turns[index].stage.is_on_trial() => {
@@ -321,7 +333,7 @@ impl Roll {
     fn enforce_timeout(&mut self, index: usize, now: Duration) {
         // The other turns have timeouts of their own, and will free capacity.
         let awaits_capacity = self.turns[index].stage == Stage::Requesting(RollStep::Room);
-        if awaits_capacity && self.active().count() > 1 {
+        if awaits_capacity && self.active_turns().count() > 1 {
             self.turns[index].stage_started_at = now;
         }
 
@@ -329,11 +341,11 @@ impl Roll {
         // A backend that passes `--ready` gets the time to prove steady. The timeout then only ends
         // a check that hangs.
         let timer_started_at = match (turn.stage, turn.steady_since) {
-            (Stage::Ready, Some(steady_since)) => steady_since + self.pace.steady_period,
-            (Stage::Steady, _) => turn.stage_started_at + self.pace.steady_period,
+            (Stage::Ready, Some(steady_since)) => steady_since + self.settings.steady_period,
+            (Stage::Steady, _) => turn.stage_started_at + self.settings.steady_period,
             _ => turn.stage_started_at,
         };
-        if !turn.is_active() || now < timer_started_at + self.pace.step_timeout {
+        if !turn.is_active() || now < timer_started_at + self.settings.step_timeout {
             return;
         }
 
@@ -342,16 +354,16 @@ impl Roll {
         } else {
             format!(" ({})", turn.blocker)
         };
-        let timeout = format_duration(self.pace.step_timeout);
+        let timeout = format_duration(self.settings.step_timeout);
 
         match turn.stage {
             Stage::Requesting(step @ RollStep::Room) => {
                 let failure = timeout_failure(&turn.backend, "has no room", &timeout, &blocker);
-                self.fail_step(index, step, failure, now);
+                self.on_step_failed(index, step, failure, now);
             }
             Stage::Requesting(step @ RollStep::Drained) => {
                 let failure = timeout_failure(&turn.backend, "is not drained", &timeout, &blocker);
-                self.fail_step(index, step, failure, now);
+                self.on_step_failed(index, step, failure, now);
             }
             Stage::Run => {
                 let status =
@@ -375,7 +387,7 @@ impl Roll {
             }
             Stage::Steady | Stage::Recheck => {
                 let reason = format!("--ready has not passed within {timeout}");
-                self.fail_check(index, &reason, now);
+                self.on_check_failed(index, &reason, now);
             }
             _ => {}
         }
@@ -384,7 +396,7 @@ impl Roll {
     /// After a failure, ends a turn as early as its stage allows.
     fn wind_down(&mut self, index: usize, now: Duration) {
         let turn = &mut self.turns[index];
-        if self.failures.is_empty() || turn.is_busy {
+        if self.failures.is_empty() || turn.has_running_command {
             return;
         }
 
@@ -410,13 +422,16 @@ impl Roll {
     fn begin_turn(&mut self, now: Duration) {
         // The first backend goes alone, so that a bad release affects only one.
         let concurrency = if self.has_steady_backend {
-            self.pace.concurrency
+            self.settings.concurrency
         } else {
             1
         };
 
-        let is_another_starting = self.is_any_at(RollStep::Room) || self.is_any_at(RollStep::Drain);
-        if !self.failures.is_empty() || is_another_starting || self.active().count() >= concurrency
+        let is_another_starting =
+            self.is_any_requesting(RollStep::Room) || self.is_any_requesting(RollStep::Drain);
+        if !self.failures.is_empty()
+            || is_another_starting
+            || self.active_turns().count() >= concurrency
         {
             return;
         }
@@ -427,17 +442,17 @@ impl Roll {
         }
     }
 
-    fn is_any_at(&self, step: RollStep) -> bool {
+    fn is_any_requesting(&self, step: RollStep) -> bool {
         self.turns
             .iter()
             .any(|turn| turn.stage == Stage::Requesting(step))
     }
 
-    fn active(&self) -> impl Iterator<Item = &Turn> {
+    fn active_turns(&self) -> impl Iterator<Item = &Turn> {
         self.turns.iter().filter(|turn| turn.is_active())
     }
 
-    fn finish_timed(
+    fn record_finished_step(
         &mut self,
         index: usize,
         name: &'static str,
@@ -452,7 +467,7 @@ impl Roll {
             name,
             elapsed,
             text,
-            notes: remarks,
+            remarks,
         });
     }
 

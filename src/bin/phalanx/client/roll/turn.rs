@@ -54,7 +54,7 @@ pub(super) struct Turn {
     pub(super) blocker: String,
     /// Whether a command of the turn is running. If this turns false before the command ends, the
     /// caller must kill the command.
-    pub(super) is_busy: bool,
+    pub(super) has_running_command: bool,
     pub(super) endpoints: Vec<RollEndpoint>,
     /// The time since which the current addresses have passed `--ready` in this stage.
     pub(super) steady_since: Option<Duration>,
@@ -75,7 +75,7 @@ impl Turn {
             stage: Stage::Untouched,
             stage_started_at: Duration::ZERO,
             blocker: String::new(),
-            is_busy: false,
+            has_running_command: false,
             endpoints: Vec::new(),
             steady_since: None,
             returned_at: Duration::ZERO,
@@ -108,14 +108,14 @@ impl Turn {
         };
 
         self.blocker.clear();
-        self.is_busy = false;
+        self.has_running_command = false;
         self.steady_since = (stage == Stage::Steady).then_some(now);
         self.checks.clear();
     }
 
     /// The next action with its time; `None` while a command runs, or if the turn is not active.
     pub(super) fn next_action(&self) -> Option<(Duration, TurnAction)> {
-        if self.is_busy {
+        if self.has_running_command {
             return None;
         }
         if let Some((_, endpoint)) = self.checks.front() {
@@ -148,14 +148,14 @@ impl Turn {
 
     /// Handles a check that has passed. If that ends the round, returns the time at which the round
     /// began.
-    pub(super) fn pass_check(&mut self) -> Option<Duration> {
+    pub(super) fn on_check_passed(&mut self) -> Option<Duration> {
         self.checks.pop_front();
         self.checks.is_empty().then_some(self.round_started_at)
     }
 
     /// Handles a check that has failed, which ends the round. Returns the index of the turn that
     /// owns the address.
-    pub(super) fn fail_check(&mut self) -> Option<usize> {
+    pub(super) fn on_check_failed(&mut self) -> Option<usize> {
         let (owner, _) = std::mem::take(&mut self.checks).pop_front()?;
         Some(owner)
     }

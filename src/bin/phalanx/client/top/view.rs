@@ -58,7 +58,7 @@ pub(super) struct TopView {
     /// The first section below the nodes.
     first_section: usize,
     /// Time since the agent's last answer.
-    silence: Duration,
+    since_last_answer: Duration,
 }
 
 impl TopView {
@@ -71,7 +71,7 @@ impl TopView {
     }
 
     pub(super) fn update(&mut self, snapshot: TopSnapshot) {
-        self.silence = Duration::ZERO;
+        self.since_last_answer = Duration::ZERO;
 
         if !snapshot.events.is_empty() {
             self.events = snapshot.events.iter().rev().map(format_item).collect();
@@ -99,14 +99,14 @@ impl TopView {
     }
 
     /// Adds to the time since the agent's last answer.
-    pub(super) fn add_silence(&mut self, elapsed: Duration) {
-        self.silence += elapsed;
+    pub(super) fn advance_time(&mut self, elapsed: Duration) {
+        self.since_last_answer += elapsed;
     }
 
     /// Handles a key press. Returns `Break` if the user quits.
     pub(super) fn on_key(&mut self, key: u8) -> ControlFlow<()> {
         match key {
-            _ if self.is_typing => self.type_key(key),
+            _ if self.is_typing => self.edit_filter(key),
             b'q' | b'Q' => return ControlFlow::Break(()),
             b'/' => {
                 self.is_typing = true;
@@ -119,7 +119,7 @@ impl TopView {
     }
 
     /// Edits the filter. Enter keeps the filter, and Escape clears it.
-    fn type_key(&mut self, key: u8) {
+    fn edit_filter(&mut self, key: u8) {
         match key {
             b'\n' | b'\r' => self.is_typing = false,
             0x1b => {
@@ -183,8 +183,8 @@ impl TopView {
         let counts = status_counts(&self.members.iter());
         lines.push(format!("{node} of cluster {cluster}: {counts}"));
 
-        if self.silence >= GREETING_TIMEOUT {
-            lines.push(stale_view_notice(self.silence));
+        if self.since_last_answer >= GREETING_TIMEOUT {
+            lines.push(stale_view_notice(self.since_last_answer));
         }
         lines
     }
@@ -541,7 +541,7 @@ mod tests {
 
     use super::*;
 
-    fn read<T: serde::de::DeserializeOwned>(value: Value) -> T {
+    fn from_json<T: serde::de::DeserializeOwned>(value: Value) -> T {
         serde_json::from_value(value).unwrap()
     }
 
@@ -553,15 +553,15 @@ mod tests {
         let latency = json!({ "node_id": "lb-2", "changes": 40, "median": 0, "p99": 12 });
 
         TopView {
-            info: read(json!({ "node_id": "lb-1", "cluster": "edge" })),
+            info: from_json(json!({ "node_id": "lb-1", "cluster": "edge" })),
             members: (1..=5).map(alive_member).collect(),
             state: vec![
                 type_records("notes", &["web-1"]),
                 type_records("routes", &["web-1", "web-2"]),
                 type_records("weights", &["pool"]),
             ],
-            backends: vec![read(backend)],
-            latencies: vec![read(latency)],
+            backends: vec![from_json(backend)],
+            latencies: vec![from_json(latency)],
             events: (0..9).map(|number| format!("event {number}")).collect(),
             ..TopView::default()
         }
@@ -569,15 +569,15 @@ mod tests {
 
     fn alive_member(number: u64) -> MemberPart {
         let zone = if number < 3 { "ams" } else { "fra" };
-        read(json!({ "node_id": format!("lb-{number}"), "status": "alive", "zone": zone }))
+        from_json(json!({ "node_id": format!("lb-{number}"), "status": "alive", "zone": zone }))
     }
 
     fn type_records(name: &str, keys: &[&str]) -> TypeRecords {
         let record =
             |key| json!({ "key": key, "source_node": "lb-2", "value": "up", "age": 1_000 });
         TypeRecords {
-            row: read(json!({ "state_type": name, "records": keys.len() })),
-            items: keys.iter().map(record).map(read).collect(),
+            row: from_json(json!({ "state_type": name, "records": keys.len() })),
+            items: keys.iter().map(record).map(from_json).collect(),
         }
     }
 
@@ -589,7 +589,7 @@ mod tests {
             _ => "alive",
         };
         let id = format!("lb-{number}");
-        read(json!({ "node_id": id, "status": status, "zone": "lon", "since_ago": 12_000 }))
+        from_json(json!({ "node_id": id, "status": status, "zone": "lon", "since_ago": 12_000 }))
     }
 
     fn group(name: &str, count: usize) -> Group {
@@ -653,7 +653,7 @@ mod tests {
     fn a_small_terminal_shows_the_whole_summary_and_the_worst_nodes_with_their_age() {
         let text = "Zone lon does not answer (10 nodes); 1 node dead: lb-30; 2 backends down: web-1, web-2";
         let view = TopView {
-            summary: read(json!({ "level": "bad", "text": text })),
+            summary: from_json(json!({ "level": "bad", "text": text })),
             members: (1..=30).map(member_during_outage).collect(),
             ..sample_view()
         };
@@ -673,7 +673,7 @@ mod tests {
     fn a_terminal_leads_with_the_headline_and_a_pipe_with_the_whole_summary() {
         let text = "1 node dead: lb-3; no backend takes requests";
         let summary =
-            read(json!({ "level": "bad", "text": text, "headline": "No backend is ready" }));
+            from_json(json!({ "level": "bad", "text": text, "headline": "No backend is ready" }));
         let view = TopView {
             summary,
             ..sample_view()

@@ -51,7 +51,7 @@ struct StartedTurn {
     resolved: ResolvedTurn,
     targets: Vec<OrderTarget>,
     phase: TurnPhase,
-    closing: Option<CloseTimer>,
+    close_timer: Option<CloseTimer>,
     /// The client has requested the addresses, so it will also request a review.
     has_read_addresses: bool,
     /// The value of `turns_started` when the client was last instructed to check the backend.
@@ -99,7 +99,7 @@ impl ClaimedRoll {
             // These steps change nothing that another roll could object to, so they need no valid
             // claim.
             (RollStep::Withdraw, _) => self.withdraw(selector)?,
-            (RollStep::InUse, _) => self.in_use(selector).await?,
+            (RollStep::InUse, _) => self.check_in_use(selector).await?,
             (RollStep::Review, _) => self.review(selector).await?,
             (_, Some(reason)) => RollAnswer::stopped(reason.clone()),
             (RollStep::Room, None) => self.start_turn(selector).await?,
@@ -124,7 +124,7 @@ impl ClaimedRoll {
         if let Some(reason) = fleet_servers.incomplete_reason(&self.claim.get().pools) {
             return Ok(RollAnswer::waiting(reason));
         }
-        if let Some(answer) = self.stop_for_failed(&fleet_servers) {
+        if let Some(answer) = self.stop_if_backend_failed(&fleet_servers) {
             return Ok(answer);
         }
 
@@ -157,7 +157,7 @@ impl ClaimedRoll {
             resolved,
             targets,
             phase: TurnPhase::TakenOut,
-            closing: None,
+            close_timer: None,
             has_read_addresses: false,
             checked_at_turn: self.turns_started,
         };
@@ -192,17 +192,17 @@ impl ClaimedRoll {
 
     /// Takes a backend out, for its deploy or because it has failed after its return.
     fn drain(&mut self, selector: &str) -> Result<RollAnswer, Refusal> {
-        self.give_orders(&self.turn(selector)?.targets)?;
+        self.issue_orders(&self.turn(selector)?.targets)?;
         let timer = self.close_after().map(CloseTimer::start);
 
         let turn = self.turn_mut(selector)?;
         turn.phase = TurnPhase::TakenOut;
-        turn.closing = timer;
+        turn.close_timer = timer;
         Ok(RollAnswer::passed())
     }
 
     /// Issues the roll's orders, replacing those that earlier rolls have left behind.
-    fn give_orders(&self, targets: &[OrderTarget]) -> Result<(), Refusal> {
+    fn issue_orders(&self, targets: &[OrderTarget]) -> Result<(), Refusal> {
         let fleet = self.service.fleet()?;
         for OrderTarget { key, pools, .. } in targets {
             let entry = fleet.backends().get(key);
@@ -285,12 +285,12 @@ impl ClaimedRoll {
         drains: Vec<(&str, &DrainView)>,
     ) -> Result<Option<Vec<String>>, Refusal> {
         let fleet = self.service.fleet()?;
-        let timer = self.turn(selector)?.closing.as_ref();
-        if !timer.is_some_and(CloseTimer::is_near) || !fleet.is_current() {
+        let timer = self.turn(selector)?.close_timer.as_ref();
+        if !timer.is_some_and(CloseTimer::is_expiry_near) || !fleet.is_current() {
             return Ok(None);
         }
 
-        let cache = &self.service.shared.open_connections;
+        let cache = &self.service.shared.balancer_reports;
         let reports = cache.get_or_query(fleet).await?;
         let is_strict = self.params.strict;
         let notes: Option<Vec<_>> = drains
@@ -298,7 +298,7 @@ impl ClaimedRoll {
             .map(|(key, view)| close_timer::open_connection_notes(key, view, &reports, is_strict))
             .collect();
 
-        let Some(timer) = &mut self.turn_mut(selector)?.closing else {
+        let Some(timer) = &mut self.turn_mut(selector)?.close_timer else {
             return Ok(None);
         };
         let has_expired = timer.poll_expired(notes.is_some());
@@ -322,9 +322,9 @@ impl ClaimedRoll {
         let timer = self.close_after().map(CloseTimer::start);
         let turn = self.turn_mut(selector)?;
         turn.targets.extend_from_slice(&new_targets);
-        turn.closing = timer;
+        turn.close_timer = timer;
 
-        self.give_orders(&new_targets)?;
+        self.issue_orders(&new_targets)?;
         Ok(true)
     }
 
@@ -337,7 +337,7 @@ impl ClaimedRoll {
         if !turn.has_read_addresses {
             turn.has_read_addresses = true;
             // The cached reports are from before the deploy.
-            self.service.shared.open_connections.clear().await;
+            self.service.shared.balancer_reports.clear().await;
         }
 
         let resolved = &self.turn(selector)?.resolved;
@@ -370,7 +370,7 @@ impl ClaimedRoll {
 
         self.end_orders(selector)?;
         self.turn_mut(selector)?.phase = TurnPhase::Undrained;
-        self.service.shared.open_connections.clear().await;
+        self.service.shared.balancer_reports.clear().await;
         Ok(RollAnswer::passed())
     }
 

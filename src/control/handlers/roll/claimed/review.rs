@@ -18,7 +18,7 @@ use crate::{
 const RECHECKED_MAX: usize = 8;
 
 impl ClaimedRoll {
-    pub(super) async fn in_use(&mut self, selector: &str) -> Result<RollAnswer, Refusal> {
+    pub(super) async fn check_in_use(&mut self, selector: &str) -> Result<RollAnswer, Refusal> {
         let service = self.service.clone();
         let fleet_servers = FleetServers::read(&service).await?;
 
@@ -36,7 +36,7 @@ impl ClaimedRoll {
         if let Some(reason) = fleet_servers.incomplete_reason(&self.claim.get().pools) {
             return Ok(RollAnswer::waiting(reason));
         }
-        if let Some(answer) = self.stop_for_failed(&fleet_servers) {
+        if let Some(answer) = self.stop_if_backend_failed(&fleet_servers) {
             return Ok(answer);
         }
 
@@ -48,7 +48,7 @@ impl ClaimedRoll {
     }
 
     /// The answer that stops the roll if a backend that was in use after its deploy is down now.
-    pub(super) fn stop_for_failed(
+    pub(super) fn stop_if_backend_failed(
         &mut self,
         fleet_servers: &FleetServers<'_>,
     ) -> Option<RollAnswer> {
@@ -182,7 +182,7 @@ fn down_reason(resolved: &ResolvedTurn, fleet_servers: &FleetServers<'_>) -> Opt
         return None;
     }
 
-    if !fleet_servers.knows(resolved) {
+    if !fleet_servers.has_server_of(resolved) {
         return Some(format!(
             "neither the shared list nor a balancer has {}",
             resolved.turn.backend

@@ -241,7 +241,7 @@ async fn only_a_sample_of_hundreds_of_records_is_looked_up() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn silence_ends_within_the_time_for_one_question() {
+async fn a_lookup_at_a_silent_server_ends_after_the_query_timeout() {
     let started_at = clock::monotonic();
     let silent = server(|_, _| Vec::new()).await;
 
@@ -304,7 +304,7 @@ fn the_systems_servers_are_read_as_resolvers_do() {
             .into_iter()
             .map(|server| server.parse().unwrap())
             .collect();
-        assert_eq!(servers_in(text), servers, "{text}");
+        assert_eq!(parse_name_servers(text), servers, "{text}");
     }
 }
 

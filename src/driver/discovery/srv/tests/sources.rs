@@ -98,7 +98,7 @@ async fn a_long_datagram_of_a_server_without_tcp_is_read_completely() {
 }
 
 #[tokio::test]
-async fn an_answer_counts_until_the_limit_although_the_question_was_repeated() {
+async fn a_late_answer_is_accepted_after_the_question_was_repeated() {
     let server = datagram_server(QUERY_TIMEOUT, |question| {
         encode(&reply(question, [a_record(1)]))
     })

@@ -116,7 +116,7 @@ impl HotKey {
             self.mark_plan_outdated();
         }
 
-        let decision = self.decide(cost, may_wait, false);
+        let decision = self.decide_or_wait(cost, may_wait, false);
         if decision.is_none() {
             self.search_rounds_left = SEARCH_ROUNDS_MAX;
         }
@@ -130,7 +130,7 @@ impl HotKey {
         let now = self.account.now();
         let has_rounds_left = self.search_rounds_left > 0 || self.peers.is_in_round(now);
         let is_searching = has_rounds_left && self.peers.totals().is_active;
-        self.decide(cost, may_wait, is_searching)
+        self.decide_or_wait(cost, may_wait, is_searching)
     }
 
     pub(super) fn abandon(&mut self, cost: u64) {
@@ -143,7 +143,7 @@ impl HotKey {
         self.track_leases();
     }
 
-    fn decide(
+    fn decide_or_wait(
         &mut self,
         integer_cost: u64,
         may_wait: bool,
@@ -289,7 +289,7 @@ impl HotKey {
     /// Marks the plan as outdated if the number of open leases has changed by enough.
     fn track_leases(&mut self) {
         let open_leases = self.account.used();
-        let tolerance = if self.peers.totals().is_short {
+        let tolerance = if self.peers.totals().has_unserved_requests {
             0.0
         } else {
             self.announced_leases / 8.0

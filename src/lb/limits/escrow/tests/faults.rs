@@ -13,7 +13,7 @@ fn partitioned_load(rate: Rate) -> SkewedLoad {
     let mut load = SkewedLoad::new(rate, 4_000, 1);
     load.run(300);
 
-    load.favourite = None;
+    load.busy_node = None;
     load.world.partition_mask = 0b1111;
     load
 }
@@ -59,7 +59,7 @@ fn a_dead_node_keeps_its_strict_home_share_until_it_is_forgotten_but_not_its_loa
     load.run(300);
 
     load.world.kill(0);
-    load.favourite = Some(1);
+    load.busy_node = Some(1);
     load.run(1_500);
     assert!((830..=900).contains(&load.run(1_000)));
 
@@ -142,7 +142,7 @@ fn check_rate_under_random_faults(seed: u64) {
         }
 
         let busy_node = world.rng.usize(..13);
-        load.favourite = (busy_node < 10).then_some(busy_node);
+        load.busy_node = (busy_node < 10).then_some(busy_node);
         load.demand = [0, 500, 2_000, 8_000][world.rng.usize(..4)];
         let duration_ms = world.rng.u64(..1_000);
         load.run(duration_ms);
@@ -158,7 +158,7 @@ fn check_rate_under_random_faults(seed: u64) {
     }
     load.world.idle(6_000);
 
-    load.favourite = Some(0);
+    load.busy_node = Some(0);
     load.demand = 4_000;
     load.cost_max = 1;
     load.run(200);

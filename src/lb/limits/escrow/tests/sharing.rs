@@ -22,7 +22,7 @@ fn a_steady_demand_needs_few_messages_and_none_once_it_ends() {
 #[test]
 fn a_key_within_the_home_shares_causes_no_message() {
     let mut load = SkewedLoad::new(Rate::per_second(1_000), 800, 1);
-    load.favourite = None;
+    load.busy_node = None;
 
     load.run(2_000);
 
@@ -106,7 +106,7 @@ fn nodes_that_compete_for_a_small_burst_leave_one_token_at_most_and_lose_none() 
 }
 
 #[test]
-fn a_request_passes_after_the_wait_that_its_denial_names() {
+fn a_denied_request_is_allowed_after_its_retry_after() {
     for mode in MODES {
         let mut world = EscrowWorld::new(8, 1);
         let limit = Rate::per_minute(5).with_mode(mode).0;
@@ -173,7 +173,7 @@ mod slow {
             let mut load = SkewedLoad::new(rate, demand, seed);
             load.run(1_000);
 
-            load.favourite = Some(5);
+            load.busy_node = Some(5);
             load.run(100);
 
             let used = load.run(500);

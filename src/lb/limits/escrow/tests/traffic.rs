@@ -44,7 +44,7 @@ pub(super) struct SkewedLoad {
     /// Requests a second.
     pub(super) demand: u32,
     /// The node that gets nine requests in ten.
-    pub(super) favourite: Option<usize>,
+    pub(super) busy_node: Option<usize>,
     pub(super) cost_max: u64,
     rate: Rate,
 }
@@ -57,7 +57,7 @@ impl SkewedLoad {
             bound: BoundChecker::new(rate),
             nodes: 8,
             demand,
-            favourite: Some(0),
+            busy_node: Some(0),
             cost_max: 1,
             rate,
         }
@@ -85,7 +85,7 @@ impl SkewedLoad {
 
     fn pick_node(&mut self) -> usize {
         let rng = &mut self.world.rng;
-        let Some(busy_node) = self.favourite else {
+        let Some(busy_node) = self.busy_node else {
             return rng.usize(..self.nodes);
         };
 

@@ -67,7 +67,7 @@ pub(crate) struct KeeperProtocol {
     /// The time of this node's sync, or of the last seed.
     seeded_at: MonoTime,
     /// The last time at which halves were needed; `None` unless the store may have some.
-    halved_at: Option<MonoTime>,
+    halves_needed_at: Option<MonoTime>,
 }
 
 impl KeeperProtocol {
@@ -80,7 +80,7 @@ impl KeeperProtocol {
             peers: SmallMap::new(),
             postponed: BTreeMap::new(),
             seeded_at: MonoTime::ZERO,
-            halved_at: None,
+            halves_needed_at: None,
         }
     }
 
@@ -124,14 +124,14 @@ impl KeeperProtocol {
     /// Drops the halves once a failure is over, so that the next one starts from the keys' own
     /// buckets.
     pub(crate) fn sweep(&mut self, now: MonoTime) {
-        let Some(halved_at) = self.halved_at else {
+        let Some(halved_at) = self.halves_needed_at else {
             return;
         };
 
         if self.needs_halves() {
-            self.halved_at = Some(now);
+            self.halves_needed_at = Some(now);
         } else if now > halved_at.max(self.seeded_at) + HALVES_TTL {
-            self.halved_at = None;
+            self.halves_needed_at = None;
             self.store.drop_halves();
         }
     }
@@ -416,7 +416,7 @@ impl KeeperProtocol {
 
         // The mean of both halves is what the key has used on both sides.
         if name.half > 0 {
-            self.halved_at = Some(now);
+            self.halves_needed_at = Some(now);
             let first_half = self.store.used(&name.half(1), now);
             let second_half = self.store.used(&name.half(2), now);
             let merged = BucketSnapshot {

@@ -88,7 +88,7 @@ impl KeeperProtocol {
             return self.store.apply_request(&doubled, Grant::Granted, now);
         }
 
-        self.halved_at = Some(now);
+        self.halves_needed_at = Some(now);
         let half_request = TokenRequest {
             name: request.name.half(half),
             spent: 2.0 * request.spent,
@@ -149,7 +149,8 @@ impl KeeperProtocol {
         } else if reply.grant == Grant::Granted {
             let is_abandoned = waiting.answer.send(decision).is_err();
             if is_abandoned {
-                self.store.keep_spare(&waiting.name, waiting.cost, now);
+                self.store
+                    .refund_abandoned(&waiting.name, waiting.cost, now);
             }
         }
     }

@@ -124,7 +124,7 @@ impl KeeperProtocol {
             slot.successor = successor;
 
             let route = match slot.decider.and_then(|run| self.peers.get_mut(&run)) {
-                _ if self.local_run.is_none() => SlotRoute::Closed,
+                _ if self.local_run.is_none() => SlotRoute::NotRunning,
                 Some(peer) => {
                     // The new decider needs the buckets that this node has kept for it meanwhile.
                     if was_substitute {
@@ -133,7 +133,7 @@ impl KeeperProtocol {
                     SlotRoute::Peer(peer.round_trip())
                 }
                 None if is_alone => SlotRoute::Alone,
-                None => SlotRoute::Here,
+                None => SlotRoute::Local,
             };
 
             if slot.route != Some((route, nodes)) {

@@ -14,7 +14,7 @@ const LIMITED_TTL_SECONDS: f64 = 5.0;
 /// The maximum number of limited keys that a shard lists.
 const LIMITED_MAX: usize = 32;
 
-struct Denials {
+struct KeyDenials {
     name: BucketName,
     key: Arc<str>,
     count: u64,
@@ -22,7 +22,7 @@ struct Denials {
 }
 
 #[derive(Default)]
-pub(super) struct DeniedKeys(HashTable<Denials>);
+pub(super) struct DeniedKeys(HashTable<KeyDenials>);
 
 impl DeniedKeys {
     pub(super) fn len(&self) -> usize {
@@ -51,7 +51,7 @@ impl DeniedKeys {
     /// Counts denials, and returns whether the key is listed.
     pub(super) fn count(&mut self, key: &str, name: &BucketName, count: u64, now: f64) -> bool {
         let matches_name =
-            |denials: &Denials| denials.name.key == name.key && denials.name.limit == name.limit;
+            |denials: &KeyDenials| denials.name.key == name.key && denials.name.limit == name.limit;
         if let Some(denials) = self.0.find_mut(hash(name), matches_name) {
             denials.count += count;
             denials.last_denied_at = now;
@@ -62,7 +62,7 @@ impl DeniedKeys {
             return false;
         }
 
-        self.insert(Denials {
+        self.insert(KeyDenials {
             name: *name,
             key: shortened(key).into(),
             count,
@@ -112,8 +112,8 @@ impl DeniedKeys {
         report
     }
 
-    fn insert(&mut self, denials: Denials) {
-        let rehash = |denials: &Denials| hash(&denials.name);
+    fn insert(&mut self, denials: KeyDenials) {
+        let rehash = |denials: &KeyDenials| hash(&denials.name);
         self.0.insert_unique(hash(&denials.name), denials, rehash);
     }
 }
@@ -132,7 +132,7 @@ mod tests {
     use crate::lb::limits::{Rate, keeper::message::BucketName};
 
     #[test]
-    fn every_denial_is_reported_once_and_a_quiet_key_is_forgotten() {
+    fn every_denial_is_reported_once_and_an_idle_key_is_forgotten() {
         let store = BucketStore::new(100, 1, Box::new(|| ()));
         let name = BucketName::new("key", Rate::per_hour(1).0, false);
         assert!(store.decide("key", &name, 1, 0.0).is_allowed());

@@ -24,7 +24,7 @@ use crate::util::sync::lock;
 /// The time for which requests far from their limit are collected for one report.
 const BATCH_DELAY: Duration = Duration::from_millis(100);
 /// The denial of a strict request that no bucket can decide.
-pub(crate) const UNDECIDED: Decision = Decision::Denied {
+pub(crate) const NO_ANSWER_DENIAL: Decision = Decision::Denied {
     retry_after: Duration::from_secs(1),
 };
 
@@ -33,11 +33,11 @@ pub(crate) const UNDECIDED: Decision = Decision::Denied {
 pub(crate) enum SlotRoute {
     /// The node does not run, and cannot know what others have allowed.
     #[default]
-    Closed,
+    NotRunning,
     /// The node is the whole fleet.
     Alone,
     /// The node is the keeper, or reaches none.
-    Here,
+    Local,
     /// Another node, with the round trip to it.
     Peer(Duration),
 }
@@ -155,7 +155,7 @@ impl BucketStore {
         bucket.refill(seconds);
         if needs_keeper(bucket, name, cost, wait, shard.routing, &shard.unconfirmed) {
             let (answer, receiver) = oneshot::channel();
-            if shard.routing.route != SlotRoute::Closed {
+            if shard.routing.route != SlotRoute::NotRunning {
                 let name = *name;
                 self.queue_task(KeeperTask::Request(WaitingRequest { name, cost, answer }));
             }
@@ -292,7 +292,7 @@ impl BucketStore {
         let now = || MonoTime::from_secs_f64(seconds.max(0.0));
         let unsent = f64::from(bucket.unsent);
 
-        if matches!(route, SlotRoute::Closed | SlotRoute::Alone) {
+        if matches!(route, SlotRoute::NotRunning | SlotRoute::Alone) {
             bucket.unsent = 0.0; // a later keeper is seeded with the whole bucket
             return;
         }
@@ -376,7 +376,7 @@ fn needs_keeper(
     match routing.route {
         SlotRoute::Alone => false,
         _ if name.limit.mode == LimitMode::Strict => true,
-        SlotRoute::Closed | SlotRoute::Here => false,
+        SlotRoute::NotRunning | SlotRoute::Local => false,
         SlotRoute::Peer(round_trip) if round_trip > wait => false,
         SlotRoute::Peer(_) => {
             let in_flight = unconfirmed.get(&name.key).copied().unwrap_or(0);
@@ -421,7 +421,7 @@ pub(super) fn decision_of(params: &BucketParams, used: f64, cost: u64) -> Decisi
 /// The decision for a key that gets no bucket, because the budget is used up.
 fn decision_without_bucket(limit: Allowance, cost: u64) -> Decision {
     if limit.mode == LimitMode::Strict && cost > 0 {
-        UNDECIDED
+        NO_ANSWER_DENIAL
     } else {
         decision_of(&BucketParams::new(limit), 0.0, cost)
     }

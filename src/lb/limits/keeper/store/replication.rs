@@ -16,7 +16,7 @@ use crate::util::sync::lock;
 
 /// The time for which a node keeps tokens that were granted after their strict request had timed
 /// out: a client retries after a second.
-const SPARE_TTL: Duration = Duration::from_millis(1_500);
+const PREPAID_TOKENS_TTL: Duration = Duration::from_millis(1_500);
 
 /// The unsent part of a bucket, taken out for a report or a copy.
 pub(crate) struct UnsentTokens {
@@ -184,9 +184,9 @@ impl BucketStore {
 
     /// Refunds tokens that were granted to a request that no longer waits. A strict retry may
     /// use them for a while.
-    pub(crate) fn keep_spare(&self, name: &BucketName, cost: u64, now: MonoTime) {
+    pub(crate) fn refund_abandoned(&self, name: &BucketName, cost: u64, now: MonoTime) {
         let delay = if name.limit.mode == LimitMode::Strict {
-            SPARE_TTL
+            PREPAID_TOKENS_TTL
         } else {
             Duration::ZERO
         };

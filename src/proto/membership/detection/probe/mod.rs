@@ -270,7 +270,7 @@ impl Protocol {
 
         let has_received_nothing = self.swim.isolation.last_heard() <= probe.started_at;
         if !probe.helpers.is_empty() && has_received_nothing {
-            let Some(disconnection) = self.swim.isolation.cut_off_by_silence(&self.cx) else {
+            let Some(disconnection) = self.swim.isolation.disconnection_by_silence(&self.cx) else {
                 // The problem is probably local.
                 probe.report(&mut self.cx, ProbeOutcome::Void);
                 self.swim.timeouts.awareness.degrade(1);

@@ -166,7 +166,7 @@ impl Protocol {
 
     /// Handles the timeout of a ping that a peer requested, and accuses its target unless that has
     /// more time.
-    pub(in crate::proto) fn end_solicited(&mut self, seq: u64, paths: PathReports<'_>) {
+    pub(in crate::proto) fn end_solicited_ping(&mut self, seq: u64, paths: PathReports<'_>) {
         let Some(ping) = self.swim.prober.pings.get(&seq) else {
             return;
         };

@@ -34,10 +34,10 @@ pub(in crate::proto) struct ProbeSlots {
 struct ProbeSlot {
     target: NodeId,
     /// When this node probes, from the start of the period.
-    probes_at: Duration,
+    probe_offset: Duration,
     prober: NodeId,
     /// When the prober probes this node, from the start of the period.
-    probed_at: Duration,
+    prober_offset: Duration,
 }
 
 impl ProbeSlots {
@@ -60,7 +60,7 @@ impl ProbeSlots {
         let periods = timeouts.awareness.period_factor();
         let period = period(cx) + u64::from(periods);
         let next_start = match self.timed_slot(cx, period) {
-            Some(slot) => start_of(cx, period) + slot.probes_at,
+            Some(slot) => start_of(cx, period) + slot.probe_offset,
             None => cx.now.time + cx.config.ping_interval * periods,
         };
         cx.io.timers.set(Timer::Period, next_start);
@@ -115,7 +115,7 @@ impl ProbeSlots {
             return;
         };
 
-        let expected_at = start_of(cx, period) + slot.probed_at;
+        let expected_at = start_of(cx, period) + slot.prober_offset;
         // One timeout is for the path, and one for the difference between the clocks.
         let deadline = expected_at + timeouts.for_ack(cx, &slot.prober) * 2;
         if deadline > cx.now.time {
@@ -154,9 +154,9 @@ impl ProbeSlots {
         let interval = cx.config.ping_interval;
         Some(ProbeSlot {
             target: target.node_id.clone(),
-            probes_at: schedule::offset(interval, (rank, my_place.hash), step, node_count),
+            probe_offset: schedule::offset(interval, (rank, my_place.hash), step, node_count),
             prober: prober.node_id.clone(),
-            probed_at: schedule::offset(interval, (prober_rank, prober.hash), step, node_count),
+            prober_offset: schedule::offset(interval, (prober_rank, prober.hash), step, node_count),
         })
     }
 }
@@ -225,7 +225,7 @@ mod tests {
     use crate::proto::{Now, testing::support::*};
 
     #[test]
-    fn a_wall_clock_that_stands_still_leaves_the_period_as_it_is() {
+    fn a_stopped_wall_clock_does_not_change_the_probe_interval() {
         let mut a = core("a");
         let mut b = core("b");
         connect(&mut a, &mut b, at(0));

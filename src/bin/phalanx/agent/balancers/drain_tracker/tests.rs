@@ -157,7 +157,7 @@ fn an_old_worker_is_excepted_after_30_s_without_a_connection_to_this_backend() {
 }
 
 #[test]
-fn a_worker_that_had_the_order_before_it_was_replaced_blocks_no_drain_until_that_ends() {
+fn a_worker_that_had_the_order_before_a_reload_blocks_only_later_drains() {
     let mut balancer = Model::new();
     assert_eq!(balancer.status(), "Drained");
 
@@ -198,7 +198,7 @@ fn time_without_a_snapshot_does_not_count_as_idle() {
 }
 
 #[test]
-fn a_connection_stays_its_backends_when_another_gets_the_address() {
+fn a_connection_keeps_its_backend_when_another_backend_gets_the_address() {
     let mut balancer = Model::new();
     balancer.open = vec![(1, 1)];
     balancer.list(&[(3, "web-1"), (1, "web-2")]);

@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_name_of_a_pool_leads_out_of_the_directory() {
+    fn a_pool_name_cannot_escape_the_directory() {
         let names = ["web", "a.b", ".", "..", "../x", "a b\n", "", "é"].map(file_name);
         let files = [
             "web", "a.b", "%2E", "%2E.", "%2E.%2Fx", "a%20b%0A", "", "%C3%A9",
@@ -129,7 +129,7 @@ mod tests {
         SocketAddr::from(([10, 0, 0, 1], port))
     }
 
-    fn target(weight: Option<u32>, zone: Option<&str>, port: u16) -> DesiredBackend {
+    fn backend(weight: Option<u32>, zone: Option<&str>, port: u16) -> DesiredBackend {
         DesiredBackend {
             weight,
             zone: zone.map(Into::into),
@@ -150,9 +150,9 @@ mod tests {
     #[test]
     fn endpoints_have_the_weight_and_zone_of_their_backend() {
         let backends = [
-            target(None, Some("fra"), 1),
-            target(Some(u32::MAX), Some("lon\"\n"), 3),
-            target(Some(7), None, 4),
+            backend(None, Some("fra"), 1),
+            backend(Some(u32::MAX), Some("lon\"\n"), 3),
+            backend(Some(7), None, 4),
         ];
         let draining = DrainingEndpoints::from([(address(2), Some("fra".into()))]);
 

@@ -33,7 +33,7 @@ pub(super) const NO_PROCESS_MESSAGE: &str =
 impl Envoy {
     /// Reports the evidence on each backend. `write_error` says why the files cannot be written.
     pub(super) fn report(&mut self, write_error: Option<&str>) {
-        if !self.is_steered {
+        if !self.has_fleet_state {
             self.bridge.report_unsteered();
             return;
         }
@@ -246,7 +246,7 @@ fn add_unused(report: &mut BalancerReport, file: &PoolFile, backend: &DesiredBac
         None if backend.address.is_none() => "its address is not known".into(),
         None if !file.pool.loaded.has_cluster => no_cluster_message(&file.name),
         None => {
-            report.add_left_out(backend, pool);
+            report.add_not_loaded(backend, pool);
             return;
         }
     };

@@ -78,9 +78,9 @@ struct Envoy {
     settings: EnvoySettings,
     pools: BTreeMap<String, PoolFile>,
     /// Whether the pools have received the fleet's state.
-    is_steered: bool,
+    has_fleet_state: bool,
     /// Whether the list or Envoy's endpoints may have changed since the files were rendered.
-    is_stale: bool,
+    needs_render: bool,
     gauges: ClusterGauges,
     /// When the endpoints were last read; `None` after an error.
     read_at: Option<Instant>,
@@ -143,8 +143,8 @@ impl Envoy {
             bridge,
             pools,
             settings,
-            is_steered: false,
-            is_stale: true,
+            has_fleet_state: false,
+            needs_render: true,
             gauges: ClusterGauges::default(),
             read_at: None,
             membership_at_read: String::new(),
@@ -210,7 +210,7 @@ impl Envoy {
         }
 
         // This flag stays set if a write fails, so that the next poll tries again.
-        let needed_render = std::mem::replace(&mut self.is_stale, true);
+        let needed_render = std::mem::replace(&mut self.needs_render, true);
 
         // Envoy's own counter is needed where the sockets cannot show an endpoint's requests.
         let sees_sockets = matches!(self.processes, EnvoyProcesses::Visible(_));
@@ -233,7 +233,7 @@ impl Envoy {
             file.difference = difference;
         }
 
-        self.is_stale = false;
+        self.needs_render = false;
         if has_status_changed {
             self.changed_at = clock::now();
         }
@@ -245,7 +245,7 @@ impl Envoy {
     fn assign_backends(&mut self) {
         let is_in_own_pool =
             |backend: &DesiredBackend| has_file(&self.settings, &self.pools, backend);
-        let mut backends = self.bridge.listed_targets(is_in_own_pool);
+        let mut backends = self.bridge.listed_backends(is_in_own_pool);
         backends.retain(|backend| is_in_own_pool(backend));
 
         self.track_addresses(&backends);
@@ -261,8 +261,8 @@ impl Envoy {
             }
         }
 
-        self.is_stale = true;
-        self.is_steered = true;
+        self.needs_render = true;
+        self.has_fleet_state = true;
     }
 
     /// Passes the backends' addresses to the ledger, and finds the addresses that have an order in
@@ -309,7 +309,7 @@ impl Envoy {
             for file in self.pools.values_mut() {
                 file.pool.forget_endpoints();
             }
-            self.is_stale = true;
+            self.needs_render = true;
         }
 
         match write_error {
@@ -317,7 +317,7 @@ impl Envoy {
                 let condition = BalancerCondition::Outdated;
                 self.bridge.report_silence(condition, reason);
             }
-            None if self.is_steered => self.bridge.report_stopped("Envoy does not run"),
+            None if self.has_fleet_state => self.bridge.report_stopped("Envoy does not run"),
             None => self.bridge.report_unsteered(),
         }
 
@@ -367,18 +367,18 @@ mod tests {
         let fleet = Fleet::attach(&cluster).unwrap();
         let names = Names::new(&fleet);
         let node = LocalNode {
-            unwritten: watch::Sender::default(),
-            leaving: watch::Sender::default(),
+            files_pending: watch::Sender::default(),
+            final_poll: watch::Sender::default(),
             cluster,
             fleet,
             check_results: BalancerChecks::default(),
-            resolved: names.changes(),
+            dns_changes: names.changes(),
             names,
             checks: Vec::new().into(),
             shared_pools: Arc::default(),
             inboxes: Arc::default(),
             health_changes: Arc::default(),
-            ended: watch::channel(false).1,
+            shutdown: watch::channel(false).1,
         };
 
         let settings = EnvoySettings {

@@ -54,7 +54,7 @@ impl Envoy {
         self.endpoint_count = loaded_pools.values().map(|pool| pool.endpoints.len()).sum();
         self.read_at = Some(clock::now());
         self.membership_at_read.clone_from(&self.gauges.membership);
-        self.is_stale = true;
+        self.needs_render = true;
 
         for file in self.pools.values_mut() {
             let loaded = loaded_pools.remove(&file.name).unwrap_or_default();
@@ -95,7 +95,7 @@ impl Envoy {
 
     /// The delay until the next poll.
     pub(super) fn poll_delay(&self) -> Duration {
-        if self.read_at.is_none() || !self.is_steered {
+        if self.read_at.is_none() || !self.has_fleet_state {
             return poll_interval(self.endpoint_count).max(GAUGES_INTERVAL_BASE / 4);
         }
 

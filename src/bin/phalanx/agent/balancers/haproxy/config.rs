@@ -103,7 +103,7 @@ pub(super) struct ConfigFiles {
     /// warn.
     pub(super) forbids_warnings: bool,
     /// The worker's command line has `-dW`.
-    has_flag_against_warnings: bool,
+    has_zero_warning_flag: bool,
 }
 
 impl ConfigFiles {
@@ -116,7 +116,7 @@ impl ConfigFiles {
         }
 
         let arguments = worker.map(HostProcess::arguments).unwrap_or_default();
-        self.has_flag_against_warnings = arguments.iter().any(|argument| argument == "-dW");
+        self.has_zero_warning_flag = arguments.iter().any(|argument| argument == "-dW");
 
         self.stamps = self.current_stamps();
         self.read_files();
@@ -192,8 +192,7 @@ impl ConfigFiles {
         let base = last_value(&lines, "server-state-base").unwrap_or("");
         let state_file = last_value(&lines, "server-state-file");
         self.state_file = state_file.map(|file| Path::new(base).join(file));
-        self.forbids_warnings =
-            self.has_flag_against_warnings || lines.contains(&vec!["zero-warning"]);
+        self.forbids_warnings = self.has_zero_warning_flag || lines.contains(&vec!["zero-warning"]);
 
         self.sections.clear();
         self.servers.clear();
@@ -412,7 +411,7 @@ mod tests {
     }
 
     #[test]
-    fn only_plain_lines_give_an_address() {
+    fn only_a_line_with_a_literal_host_and_port_gives_an_address() {
         let config = ConfigFiles::from_text(
             "listen web # the shop\r\n\tserver a 10.0.0.1:80 check\r\n server b [::1]:81\n server c \"${HOST}:82\"\n\
              server d 10.0.0.1:+5\n server e 10.0.0.1\n server f unix@/run/x:1\n# server g 10.0.0.1:80\n\

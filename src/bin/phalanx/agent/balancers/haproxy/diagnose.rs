@@ -15,7 +15,8 @@ use crate::agent::balancers::{
     BalancerDiagnosis, file::write_blocker, mounts, process::HostProcess, sockets::connections_of,
 };
 
-const FORGETS_DRAINS: &str = "so a reload or restart forgets drains until the agent has reached it";
+const FORGETS_DRAINS_MESSAGE: &str =
+    "so a reload or restart forgets drains until the agent has reached it";
 
 /// Finds each operation that the agent could not perform, and each requirement that is not met.
 pub(in crate::agent::balancers) async fn diagnose(settings: &HaProxySettings) -> BalancerDiagnosis {
@@ -115,7 +116,7 @@ fn check_state_file_access(worker: HostProcess, file: &Path, warnings: &mut Vec<
         && master.may_read(file) == Some(false)
     {
         warnings.push(format!(
-            "the mode of the state file {} keeps HAProxy's user out, {FORGETS_DRAINS}; run `chmod a+r` on it, and give \
+            "the mode of the state file {} keeps HAProxy's user out, {FORGETS_DRAINS_MESSAGE}; run `chmod a+r` on it, and give \
              the agent the umask 022",
             file.display()
         ));
@@ -147,7 +148,7 @@ fn unmet_requirements(
     }
 
     match (&settings.state_file, &config.state_file) {
-        (None, _) => warnings.push(format!("`state-file` is not set, {FORGETS_DRAINS}")),
+        (None, _) => warnings.push(format!("`state-file` is not set, {FORGETS_DRAINS_MESSAGE}")),
         (Some(agent_file), _) if config.forbids_warnings && !agent_file.exists() => {
             warnings.push(format!(
                 "{} is missing, so under `zero-warning` HAProxy 2.6 would not start",
@@ -157,7 +158,7 @@ fn unmet_requirements(
         (Some(agent_file), Some(haproxy_file)) if is_same_file(agent_file, haproxy_file) => {}
         (Some(agent_file), _) => {
             warnings.push(format!(
-                "its `server-state-file` is not {}, {FORGETS_DRAINS}",
+                "its `server-state-file` is not {}, {FORGETS_DRAINS_MESSAGE}",
                 agent_file.display()
             ));
         }
@@ -187,7 +188,7 @@ fn section_problems(
 
     if !section.loads_state {
         problems.push(format!(
-            "lacks `load-server-state-from-file global`, {FORGETS_DRAINS}"
+            "lacks `load-server-state-from-file global`, {FORGETS_DRAINS_MESSAGE}"
         ));
     }
     if section.persistence == Persistence::Forced {

@@ -28,7 +28,7 @@ impl HaProxy {
         let check_results = self.check_results.update(
             &self.runtime,
             &self.reconciler.slots,
-            self.bridge.targets(),
+            self.bridge.desired_backends(),
             &self.settings,
         );
         let mut report = BalancerReport {
@@ -99,7 +99,7 @@ impl HaProxy {
                 continue;
             }
 
-            let backend = self.bridge.targets().get(&name);
+            let backend = self.bridge.desired_backends().get(&name);
             if backend.is_none_or(|backend| backend.is_ready()) {
                 let unusable = &mut report.view.unusable;
                 append_note(unusable, &name, "HAProxy's own checks fail");
@@ -170,7 +170,7 @@ impl HaProxy {
             return Vec::new();
         };
 
-        let backends = self.bridge.targets();
+        let backends = self.bridge.desired_backends();
         counted
             .difference(current)
             .filter(|scope| {
@@ -221,7 +221,7 @@ impl HaProxy {
             .map(|row| (row.pool(), row.address()))
             .collect();
 
-        let backends = self.bridge.targets();
+        let backends = self.bridge.desired_backends();
         if !backends.values().any(|backend| backend.is_closing) {
             return;
         }

@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_that_haproxy_saw_is_saved_unless_the_server_is_edited_or_nothing_else_is_up() {
+    fn a_failed_check_is_saved_unless_the_server_is_edited_or_no_other_is_up() {
         let mut runtime = RuntimeState::parse(CHECKED_3_4);
         assert_eq!(
             saved_rows(&runtime, &[], CONFIG),

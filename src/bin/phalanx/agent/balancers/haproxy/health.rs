@@ -28,7 +28,7 @@ use crate::agent::balancers::{
 pub(super) struct SectionServer<'a> {
     pub(super) row: &'a Row,
     pub(super) traffic: &'a Traffic,
-    pub(super) target: Option<&'a DesiredBackend>,
+    pub(super) backend: Option<&'a DesiredBackend>,
     /// No other section has a server of this name.
     pub(super) is_unique: bool,
     /// An order or an operator has taken the server out.
@@ -45,7 +45,7 @@ impl SectionServer<'_> {
         evidence.is_unreachable = self.traffic.is_down;
 
         let verdict = self
-            .target
+            .backend
             .filter(|backend| self.is_subject_of(backend))
             .map(|backend| &backend.verdict);
         let is_selected = verdict.is_some_and(|verdict| verdict.is_selected);
@@ -92,7 +92,11 @@ impl SectionServer<'_> {
 
 /// Returns which servers of a section the fleet's verdicts take out. HAProxy alone decides on the
 /// servers that it checks, unless the section `is_shared` or a `[[check]]` selects them.
-pub(super) fn excluded(fleet: &Fleet, is_shared: bool, servers: &[SectionServer<'_>]) -> Vec<bool> {
+pub(super) fn excluded_servers(
+    fleet: &Fleet,
+    is_shared: bool,
+    servers: &[SectionServer<'_>],
+) -> Vec<bool> {
     let evidence: Vec<_> = servers
         .iter()
         .map(|server| server.evidence(fleet, is_shared))

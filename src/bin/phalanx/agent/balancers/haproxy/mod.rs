@@ -389,7 +389,7 @@ impl HaProxy {
             Vec::new()
         };
 
-        let backends = self.bridge.targets();
+        let backends = self.bridge.desired_backends();
         self.reconciler
             .fill_slots(&self.runtime, backends, &self.settings);
         if may_steer && !self.bridge.node.fleet.is_frozen() {
@@ -408,7 +408,7 @@ impl HaProxy {
 
         let Bridge { node, scopes, .. } = &self.bridge;
         let inputs = PlanInputs {
-            targets: self.bridge.targets(),
+            backends: self.bridge.desired_backends(),
             scopes,
             sticky_cut_off: &sticky_cut_off,
             settings: &self.settings,
@@ -599,7 +599,7 @@ fn excluded_by_fleet(node: &LocalNode, servers: &[SectionServer<'_>]) -> Vec<boo
         .first()
         .is_some_and(|server| node.shared_pools.contains(server.row.pool()));
 
-    health::excluded(&node.fleet, is_shared, servers)
+    health::excluded_servers(&node.fleet, is_shared, servers)
 }
 
 /// Whether a line of HAProxy's reply to a command is an error.

@@ -199,7 +199,7 @@ impl SpareServers {
             desired.truncate(staying_count.max(usable_count));
 
             let assigned_slots = self.update_table(pool, &slots, &desired, backends);
-            release_for_exchange(&mut slots, &assigned_slots);
+            release_for_swap(&mut slots, &assigned_slots);
 
             let reason = if usable_count == 0 {
                 UNRESOLVED_SLOTS_MESSAGE
@@ -389,7 +389,7 @@ impl<'a> SlotChoice<'a> {
 
 /// Lets the backends of a full section swap slots, at a moment when none of them has a
 /// connection or fails.
-fn release_for_exchange(slots: &mut [Slot<'_>], assigned_slots: &BTreeMap<String, usize>) {
+fn release_for_swap(slots: &mut [Slot<'_>], assigned_slots: &BTreeMap<String, usize>) {
     // The moves that are needed: from the index of a backend's current slot to that of its assigned
     // one.
     let mut moves = BTreeMap::new();

@@ -50,7 +50,7 @@ impl HaProxy {
     /// `used`.
     fn add_unusable(&self, report: &mut BalancerReport, used: &BTreeSet<(&str, &str)>) {
         for (name, reason) in &self.plan.unusable {
-            let Some(backend) = self.bridge.targets().get(name) else {
+            let Some(backend) = self.bridge.desired_backends().get(name) else {
                 continue;
             };
             if backend.is_ordered() {

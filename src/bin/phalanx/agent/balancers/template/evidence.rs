@@ -21,7 +21,7 @@ impl TemplateDriver {
     /// Takes a snapshot of the processes, and checks whether the balancer has loaded the offered
     /// file.
     pub(super) async fn inspect(&mut self) {
-        if self.targets.is_none() {
+        if self.backends.is_none() {
             return;
         }
 
@@ -99,7 +99,7 @@ impl TemplateDriver {
 
         if would_help
             && is_possible
-            && self.bridge.holds_up_drain()
+            && self.bridge.blocks_drain()
             && let Some(reason) = self.unverified_workers_reason()
             && let Ok(Some(contents)) = &self.contents
         {
@@ -137,7 +137,7 @@ impl TemplateDriver {
     /// The backends that the current contents let the balancer use. A backend that only fails its
     /// checks is included, because it may be a fallback.
     pub(super) fn usable_backends(&self) -> BTreeSet<String> {
-        self.targets
+        self.backends
             .iter()
             .flatten()
             .filter(|backend| !backend.is_ordered() || self.trials.ignores_drain(&backend.name))
@@ -148,7 +148,7 @@ impl TemplateDriver {
     pub(super) fn report(&mut self) {
         let outdated_reason = self.outdated_reason();
 
-        let Some(backends) = &self.targets else {
+        let Some(backends) = &self.backends else {
             match &self.contents {
                 Ok(_) => self.bridge.report_unsteered(),
                 Err(error) => {
@@ -177,7 +177,7 @@ impl TemplateDriver {
             let pool = backend.pool.as_deref().unwrap_or_default();
             let is_selected = is_pool_selected(pool, pools.as_ref());
             if is_selected && self.is_left_out(backend) && !self.bridge.is_observing() {
-                report.add_left_out(backend, pool);
+                report.add_not_loaded(backend, pool);
             }
 
             self.add_difference(&mut report, backend, outdated_reason.as_ref());
@@ -304,7 +304,7 @@ impl TemplateDriver {
             return Gate::Unknown(reason);
         }
 
-        if self.trials.without_address.contains(name) {
+        if self.trials.backends_without_address.contains(name) {
             return self.gate_without_address();
         }
 

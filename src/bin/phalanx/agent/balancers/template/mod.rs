@@ -65,7 +65,7 @@ pub(super) struct TemplateDriver {
     /// The reason why the file does not follow the fleet.
     difference: Option<String>,
     /// The backends that the file can mention; `None` until the node is synced.
-    targets: Option<Vec<DesiredBackend>>,
+    backends: Option<Vec<DesiredBackend>>,
     /// The result of rendering the backends; `None` while the fleet's state is unknown, or there is
     /// no template.
     contents: Result<Option<String>, String>,
@@ -92,7 +92,7 @@ impl TemplateDriver {
             finder: ProcessFinder::new(&settings),
             settings,
             difference: None,
-            targets: None,
+            backends: None,
             contents: Ok(None),
             rendered_at: clock::now(),
             trials: TrialRenderings::default(),
@@ -159,7 +159,7 @@ impl TemplateDriver {
         let backend_count = if self.load.is_in_progress() {
             0
         } else {
-            self.targets.as_ref().map_or(0, Vec::len)
+            self.backends.as_ref().map_or(0, Vec::len)
         };
 
         POLL_INTERVAL_MIN.max(poll_interval(backend_count))
@@ -266,7 +266,7 @@ impl TemplateDriver {
                     return true;
                 }
 
-                let mut written_backends = self.targets.iter().flatten();
+                let mut written_backends = self.backends.iter().flatten();
                 written_backends.any(|backend| self.has_recovered(backend))
             }
         }
@@ -278,7 +278,7 @@ impl TemplateDriver {
             return false;
         }
 
-        let current = self.bridge.targets().get(&written.name);
+        let current = self.bridge.desired_backends().get(&written.name);
         current.is_some_and(|backend| backend.is_ready())
     }
 
@@ -357,12 +357,12 @@ impl TemplateDriver {
     /// Describes the backends that must be listed before a file that phalanx did not write may be
     /// replaced; `None` if nothing is missing.
     fn takeover_precondition(&self) -> Option<String> {
-        let precondition = self.source.missing_backends(self.targets.as_deref()?)?;
+        let precondition = self.source.missing_backends(self.backends.as_deref()?)?;
         let is_foreign = self.file.is_foreign() && !self.pending_marker().exists();
         is_foreign.then_some(precondition)
     }
 
-    fn render_targets(&self, backends: &[DesiredBackend]) -> Result<Option<String>, String> {
+    fn render_backends(&self, backends: &[DesiredBackend]) -> Result<Option<String>, String> {
         let cluster = &self.bridge.node.cluster;
         let node = cluster.node_id();
         let zone = cluster.config().zone.unwrap_or_default();
@@ -395,10 +395,10 @@ impl TemplateDriver {
     fn render(&mut self) -> Result<Option<String>, String> {
         let named_backends = self.source.named_backends();
         let is_mentionable = |backend: &DesiredBackend| can_mention(backend, &named_backends);
-        let listed = self.bridge.listed_targets(is_mentionable);
+        let listed = self.bridge.listed_backends(is_mentionable);
         let mut backends: Vec<_> = listed.into_iter().map(Arc::unwrap_or_clone).collect();
 
-        let Some(contents) = self.render_targets(&backends)? else {
+        let Some(contents) = self.render_backends(&backends)? else {
             return Ok(None);
         };
         if self.may_write(&backends) {
@@ -408,12 +408,12 @@ impl TemplateDriver {
         // The template may name backends that the fleet does not know.
         backends.retain(is_mentionable);
         for name in &named_backends {
-            if !self.bridge.targets().contains_key(name) {
+            if !self.bridge.desired_backends().contains_key(name) {
                 backends.push(DesiredBackend::blank(name));
             }
         }
 
-        self.targets = Some(backends);
+        self.backends = Some(backends);
         self.update_addresses();
         self.load.add_live_backends(self.usable_backends());
 
@@ -438,7 +438,7 @@ impl TemplateDriver {
                 .iter()
                 .map(DesiredBackend::without_verdict)
                 .collect();
-            let rendered = self.render_targets(&without_verdicts)?;
+            let rendered = self.render_backends(&without_verdicts)?;
             neutral = rendered.filter(|neutral| neutral != contents);
         }
 

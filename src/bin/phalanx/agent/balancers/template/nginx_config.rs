@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pattern_includes_what_it_does_in_nginx() {
+    fn an_include_pattern_matches_the_same_files_as_in_nginx() {
         for (pattern, target, is_included) in [
             ("*/*.conf", "site/a.conf", true),
             ("*/*.conf", "site/a.bak", false),

@@ -53,7 +53,7 @@ pub(super) struct ProcessFinder {
     /// The processes of the last search, the oldest first.
     processes: Vec<HostProcess>,
     /// All processes of the same name when the balancer last ran.
-    last_same_name: Vec<HostProcess>,
+    last_same_name_processes: Vec<HostProcess>,
     /// The location of the configuration with which nginx last ran.
     config_location: Option<ConfigLocation>,
     workers: NginxWorkers,
@@ -116,7 +116,7 @@ impl ProcessFinder {
     pub(super) fn prepare_reload(&mut self) -> BTreeSet<u32> {
         self.search();
 
-        let accepting = self.with_title(nginx::WORKER_TITLE);
+        let accepting = self.processes_with_title(nginx::WORKER_TITLE);
         self.workers.on_reload(&accepting, &self.target);
         ids(&accepting)
     }
@@ -127,7 +127,7 @@ impl ProcessFinder {
         self.workers.forget_outdated(&self.target);
     }
 
-    fn with_title(&self, title: &str) -> BTreeSet<HostProcess> {
+    fn processes_with_title(&self, title: &str) -> BTreeSet<HostProcess> {
         self.processes
             .iter()
             .copied()
@@ -137,12 +137,12 @@ impl ProcessFinder {
 
     pub(super) fn take_snapshot(&mut self) -> ProcessSnapshot {
         self.search();
-        let accepting = self.with_title(nginx::WORKER_TITLE);
+        let accepting = self.processes_with_title(nginx::WORKER_TITLE);
         self.worker_config = self.classify_workers(&accepting);
 
         let mut snapshot = ProcessSnapshot {
             current: ids(&accepting),
-            old: ids(&self.with_title(nginx::OLD_WORKER_TITLE)),
+            old: ids(&self.processes_with_title(nginx::OLD_WORKER_TITLE)),
             ..ProcessSnapshot::default()
         };
 
@@ -311,12 +311,12 @@ impl ProcessFinder {
 
     /// Whether a process or its parent existed when the balancer last ran.
     fn was_seen(&self, process: HostProcess) -> bool {
-        if self.last_same_name.contains(&process) {
+        if self.last_same_name_processes.contains(&process) {
             return true;
         }
 
         let parent = process.parent();
-        parent.is_some_and(|parent| self.last_same_name.contains(&parent))
+        parent.is_some_and(|parent| self.last_same_name_processes.contains(&parent))
     }
 
     fn find_running(&mut self) {
@@ -336,7 +336,7 @@ impl ProcessFinder {
             if let Some(location) = nginx::config_location(*oldest) {
                 self.config_location = Some(location);
             }
-            self.last_same_name = same_name;
+            self.last_same_name_processes = same_name;
         } else if self.has_run && same_name.iter().any(|process| self.is_successor(*process)) {
             // An nginx that has restarted without the target must not count as stopped.
             let uncertainty = match self.pid_file {
@@ -356,7 +356,8 @@ impl ProcessFinder {
 
         // A container has another root after each restart. A container that ran beside nginx is not
         // its successor.
-        let is_new_container = self.pid_file.is_none() && !self.last_same_name.contains(&process);
+        let is_new_container =
+            self.pid_file.is_none() && !self.last_same_name_processes.contains(&process);
         location == *last || (is_new_container && location.main == last.main)
     }
 

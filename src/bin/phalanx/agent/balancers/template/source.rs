@@ -266,7 +266,7 @@ fn ends_in_hash(revision: &str) -> bool {
 
 /// The addresses that a backend's drain removes from a file. If it removes none, the addresses on
 /// the lines that it changes.
-pub(super) fn addresses_between<'a>(ready: &'a str, drained: &str) -> BTreeSet<&'a str> {
+pub(super) fn addresses_affected_by_drain<'a>(ready: &'a str, drained: &str) -> BTreeSet<&'a str> {
     let drained_lines: BTreeSet<_> = drained.lines().collect();
     let changed_lines = ready.lines().filter(|line| !drained_lines.contains(line));
     let changed = addresses_in(changed_lines);
@@ -321,7 +321,7 @@ mod tests {
     const LOOP: &str =
         "{% for b in backends if b.pool == \"web\" or b.pool==\"api\" %}{{ b.port }}{% endfor %}";
 
-    fn target(pool: &str) -> DesiredBackend {
+    fn backend_in(pool: &str) -> DesiredBackend {
         DesiredBackend {
             address: Some(([10, 0, 0, 1], 80).into()),
             pool: Some(pool.into()),
@@ -330,7 +330,10 @@ mod tests {
     }
 
     fn rendered(source: &TemplateSource) -> String {
-        source.render(&[target("web")], "", "").unwrap().unwrap()
+        source
+            .render(&[backend_in("web")], "", "")
+            .unwrap()
+            .unwrap()
     }
 
     /// The backends that are missing for a template with this text.
@@ -373,9 +376,12 @@ mod tests {
     fn a_template_needs_a_backend_in_each_pool_that_it_names() {
         assert!(missing_for("{{ backends | join(' ', 'address') }}", &[]).is_some());
 
-        let missing = missing_for(LOOP, &[target("web")]).unwrap();
+        let missing = missing_for(LOOP, &[backend_in("web")]).unwrap();
         assert!(missing.contains("\"api\""));
-        assert_eq!(missing_for(LOOP, &[target("web"), target("api")]), None);
+        assert_eq!(
+            missing_for(LOOP, &[backend_in("web"), backend_in("api")]),
+            None
+        );
 
         assert!(missing_for("{% for b in backends %}{% endfor %}", &[]).is_some());
         assert_eq!(missing_for("{{ backends[\"db\"].state }}", &[]), None);

@@ -12,7 +12,7 @@ use std::{
 use phalanx::for_command::compact_sort::ColdSort as _;
 use phalanx::lb::BackendState;
 
-use super::{TemplateDriver, source::addresses_between};
+use super::{TemplateDriver, source::addresses_affected_by_drain};
 use crate::agent::balancers::{address_ledger::Addresses, desired_backend::DesiredBackend};
 
 /// The maximum number of other backends in a trial. Without it, draining a zone would render the
@@ -26,32 +26,32 @@ pub(super) struct TrialRenderings {
     /// The addresses that the template itself has for the backends that it names.
     literal_addresses: Option<BTreeMap<String, BTreeSet<String>>>,
     /// Whether each draining backend appears in the file exactly as if it were ready.
-    is_drain_ignored: BTreeMap<String, bool>,
+    drain_ignored_by_backend: BTreeMap<String, bool>,
     /// The backends that neither the list nor the template has an address for.
-    pub(super) without_address: BTreeSet<String>,
+    pub(super) backends_without_address: BTreeSet<String>,
 }
 
 impl TrialRenderings {
     pub(super) fn ignores_drain(&self, backend: &str) -> bool {
-        self.is_drain_ignored.get(backend) == Some(&true)
+        self.drain_ignored_by_backend.get(backend) == Some(&true)
     }
 }
 
 impl TemplateDriver {
     /// Renders the template with one backend in another state, or without it; `None` if that fails.
-    fn render_with(&self, name: &str, state: Option<BackendState>) -> Option<String> {
-        self.render_among(OTHER_BACKENDS_MAX, name, state)
-            .or_else(|| self.render_among(usize::MAX, name, state))
+    fn render_trial(&self, name: &str, state: Option<BackendState>) -> Option<String> {
+        self.render_trial_among(OTHER_BACKENDS_MAX, name, state)
+            .or_else(|| self.render_trial_among(usize::MAX, name, state))
     }
 
-    /// Like `render_with`, with at most `others_max` other backends.
-    fn render_among(
+    /// Like `render_trial`, with at most `others_max` other backends.
+    fn render_trial_among(
         &self,
         others_max: usize,
         name: &str,
         state: Option<BackendState>,
     ) -> Option<String> {
-        let all_backends = self.targets.iter().flatten();
+        let all_backends = self.backends.iter().flatten();
         let mut backends: Vec<_> = all_backends
             .clone()
             .filter(|backend| backend.name != name)
@@ -87,12 +87,12 @@ impl TemplateDriver {
         }
 
         backends.cold_sort_by(|a, b| a.name.cmp(&b.name));
-        self.render_targets(&backends).ok().flatten()
+        self.render_backends(&backends).ok().flatten()
     }
 
     fn render_ready_and_drained(&self, name: &str) -> [Option<String>; 2] {
-        let ready = self.render_with(name, Some(BackendState::Ready));
-        let drained = self.render_with(name, Some(BackendState::Draining));
+        let ready = self.render_trial(name, Some(BackendState::Ready));
+        let drained = self.render_trial(name, Some(BackendState::Draining));
         [ready, drained]
     }
 
@@ -102,7 +102,7 @@ impl TemplateDriver {
         let ready = ready.unwrap_or_default();
         let drained = drained.unwrap_or_default();
 
-        let addresses = addresses_between(&ready, &drained);
+        let addresses = addresses_affected_by_drain(&ready, &drained);
         addresses.into_iter().map(Into::into).collect()
     }
 
@@ -114,7 +114,7 @@ impl TemplateDriver {
         }
 
         // If the file is also the same without the backend, then the template does not use it.
-        ready.is_none() || ready != self.render_with(name, None)
+        ready.is_none() || ready != self.render_trial(name, None)
     }
 
     fn update_trials(&mut self) {
@@ -126,12 +126,12 @@ impl TemplateDriver {
             self.trials.literal_addresses = Some(addresses);
         }
 
-        let previous = std::mem::take(&mut self.trials.is_drain_ignored);
+        let previous = std::mem::take(&mut self.trials.drain_ignored_by_backend);
         if self.settings.process.is_none() {
             return;
         }
 
-        let backends = self.targets.iter().flatten();
+        let backends = self.backends.iter().flatten();
         for backend in backends.filter(|backend| backend.is_ordered()) {
             let name = &backend.name;
             let is_ignored = match previous.get(name) {
@@ -139,7 +139,7 @@ impl TemplateDriver {
                 None => self.ignores_drain_of(name),
             };
             self.trials
-                .is_drain_ignored
+                .drain_ignored_by_backend
                 .insert(name.clone(), is_ignored);
         }
     }
@@ -150,11 +150,13 @@ impl TemplateDriver {
         self.update_trials();
 
         let mut listed = Addresses::new();
-        self.trials.without_address.clear();
-        for backend in self.targets.iter().flatten() {
+        self.trials.backends_without_address.clear();
+        for backend in self.backends.iter().flatten() {
             let addresses = self.addresses_of(backend);
             if addresses.is_empty() {
-                self.trials.without_address.insert(backend.name.clone());
+                self.trials
+                    .backends_without_address
+                    .insert(backend.name.clone());
             }
 
             for address in addresses {

@@ -7,7 +7,7 @@ use super::fleet::{HELLO, layout};
 use crate::agent::stick_tables::{
     aggregator::Aggregator,
     codec::{EntryUpdate, PeerMessage, PeerProtocolError, PeerWriter, decode, decode_hello},
-    layout::{DATA_TYPES, SERVER_KEY, STRING, StoredType, TableLayout},
+    layout::{DATA_TYPES, SERVER_KEY, STRING_KEY_TYPE, StoredType, TableLayout},
     session::TABLES_MAX,
 };
 
@@ -21,7 +21,7 @@ fn number() -> impl Strategy<Value = u64> {
 }
 
 fn table() -> impl Strategy<Value = TableLayout> {
-    let key = prop::sample::select(&[(2, 4), (4, 4), (5, 16), (STRING, 300), (7, 9)]);
+    let key = prop::sample::select(&[(2, 4), (4, 4), (5, 16), (STRING_KEY_TYPE, 300), (7, 9)]);
     (key, any::<[u32; 3]>(), 1..4_u8).prop_map(|(key, numbers, elements)| {
         let (key_type, key_len) = key;
         let [bits, expire, period] = numbers;
@@ -57,7 +57,7 @@ fn stored_type(id: u8, elements: u8, period: u32) -> StoredType {
 
 fn table_and_update() -> impl Strategy<Value = (TableLayout, EntryUpdate)> {
     table().prop_flat_map(|table| {
-        let key_len_min = if table.key_type == STRING {
+        let key_len_min = if table.key_type == STRING_KEY_TYPE {
             0
         } else {
             table.key_len

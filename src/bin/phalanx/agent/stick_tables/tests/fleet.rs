@@ -178,7 +178,7 @@ impl Simulation {
             self.write((host, key), record);
         }
 
-        self.hosts[host].read(self.now);
+        self.hosts[host].read_from_agent(self.now);
         self.deliver_from(host);
     }
 
@@ -213,7 +213,7 @@ impl Simulation {
 
 impl SimHost {
     /// Reports an entry whose requests have all just arrived.
-    pub(super) fn count(&mut self, key: u32, connections: u64, requests: u64) {
+    pub(super) fn report_counts(&mut self, key: u32, connections: u64, requests: u64) {
         self.send(|out| out.update(&layout("/t"), &entry(key, connections, requests)));
     }
 
@@ -239,7 +239,7 @@ impl SimHost {
         });
     }
 
-    fn read(&mut self, now: Millis) {
+    fn read_from_agent(&mut self, now: Millis) {
         let table = layout("/t_fleet");
         loop {
             let bytes = self.aggregator.transmit(self.session, self.clock);

@@ -10,8 +10,8 @@ use crate::agent::stick_tables::{
 /// Two hosts that have counted 100 and 30 requests for key 1.
 fn fleet_with_counts() -> Simulation {
     let mut fleet = Simulation::new(2, 1_000);
-    fleet.hosts[0].count(1, 0, 100);
-    fleet.hosts[1].count(1, 0, 30);
+    fleet.hosts[0].report_counts(1, 0, 100);
+    fleet.hosts[1].report_counts(1, 0, 30);
     fleet.advance(2 * TICK_INTERVAL);
     fleet
 }
@@ -25,9 +25,9 @@ fn every_haproxy_has_the_sum_after_two_ticks() {
 #[test]
 fn each_summand_decays_and_expires_at_its_own_time() {
     let mut fleet = Simulation::new(2, 10);
-    fleet.hosts[0].count(1, 0, 100);
+    fleet.hosts[0].report_counts(1, 0, 100);
     fleet.advance(5_000);
-    fleet.hosts[1].count(1, 0, 30);
+    fleet.hosts[1].report_counts(1, 0, 30);
 
     for (elapsed, requests, rate) in [
         (5_000, 130, 130),
@@ -59,12 +59,12 @@ fn a_rate_that_arrives_late_has_decayed() {
 #[test]
 fn open_connections_and_tables_without_expire_outlive_their_records() {
     let mut fleet = Simulation::new(2, 10);
-    fleet.hosts[0].count(1, 3, 1);
+    fleet.hosts[0].report_counts(1, 3, 1);
     fleet.hosts[1].reconnect(&TableLayout {
         expire: 0,
         ..layout("/t")
     });
-    fleet.hosts[1].count(1, 0, 5);
+    fleet.hosts[1].report_counts(1, 0, 5);
 
     fleet.advance(2 * PAGE_RENEWAL_INTERVAL + 2_000);
     assert_eq!([fleet.sums(0, 1), fleet.sums(1, 1)], [[3, 6, 0]; 2]);
@@ -73,11 +73,11 @@ fn open_connections_and_tables_without_expire_outlive_their_records() {
 #[test]
 fn a_node_that_joins_does_not_count_a_connection_that_has_closed() {
     let mut fleet = Simulation::new(2, 10);
-    fleet.hosts[0].count(1, 1, 1);
-    fleet.hosts[0].count(2, 1, 1); // keeps the first page in use
+    fleet.hosts[0].report_counts(1, 1, 1);
+    fleet.hosts[0].report_counts(2, 1, 1); // keeps the first page in use
     fleet.advance(TICK_INTERVAL);
 
-    fleet.hosts[0].count(1, 0, 1);
+    fleet.hosts[0].report_counts(1, 0, 1);
     fleet.advance(ENTRY_TTL + 10_000);
 
     fleet.restart_agent(1);
@@ -86,7 +86,7 @@ fn a_node_that_joins_does_not_count_a_connection_that_has_closed() {
 }
 
 #[test]
-fn a_dead_agent_leaves_the_sums_and_returns_if_it_was_only_cut_off() {
+fn a_dead_agents_counts_leave_the_sums_and_return_if_it_was_only_cut_off() {
     let mut fleet = fleet_with_counts();
     for (is_alive, elapsed, requests) in [
         (false, TICK_INTERVAL, 100),
@@ -102,12 +102,12 @@ fn a_dead_agent_leaves_the_sums_and_returns_if_it_was_only_cut_off() {
 #[test]
 fn a_restarted_agent_does_not_count_twice() {
     let mut fleet = fleet_with_counts();
-    fleet.hosts[1].count(2, 0, 7); // in a page that the next run does not overwrite
+    fleet.hosts[1].report_counts(2, 0, 7); // in a page that the next run does not overwrite
     fleet.advance(2 * TICK_INTERVAL);
 
     fleet.restart_agent(1);
-    fleet.hosts[1].count(1, 0, 31);
-    fleet.hosts[1].count(2, 0, 8);
+    fleet.hosts[1].report_counts(1, 0, 31);
+    fleet.hosts[1].report_counts(2, 0, 8);
     fleet.advance(2 * TICK_INTERVAL);
 
     for host in 0..2 {
@@ -165,7 +165,7 @@ fn a_sum_whose_summands_vanished_while_the_agent_was_down_is_reset() {
 }
 
 #[test]
-fn a_stopped_haproxy_leaves_the_sums_and_no_records() {
+fn a_stopped_haproxys_counts_and_records_are_removed() {
     let mut fleet = fleet_with_counts();
     fleet.hosts[1].disconnect();
 
@@ -192,7 +192,7 @@ fn sums_neither_fall_nor_overshoot_when_records_arrive_out_of_order() {
             let host = fleet.rng.usize(..3);
             let count = &mut counts[usize::from(key)][host];
             *count += 1;
-            fleet.hosts[host].count(key.into(), 0, *count);
+            fleet.hosts[host].report_counts(key.into(), 0, *count);
         }
 
         fleet.advance(TICK_INTERVAL);
@@ -216,7 +216,7 @@ fn a_full_table_drops_its_oldest_entries_but_no_open_connection() {
     let mut fleet = Simulation::new(1, 100);
     for key in 0..2_000 {
         let connections = u64::from(key == 0);
-        fleet.hosts[0].count(key, connections, 1);
+        fleet.hosts[0].report_counts(key, connections, 1);
         if key % 3 == 1 {
             fleet.advance(TICK_INTERVAL);
         }
@@ -242,7 +242,7 @@ fn a_live_change_overtakes_a_resync() {
         fleet.hosts[0].send(|out| out.update(&layout("/t"), &update));
     }
 
-    fleet.hosts[0].count(2_999, 0, 2);
+    fleet.hosts[0].report_counts(2_999, 0, 2);
     fleet.advance(TICK_INTERVAL);
     assert_eq!([fleet.sums(0, 2_998)[1], fleet.sums(0, 2_999)[1]], [0, 2]);
 }
@@ -254,7 +254,7 @@ mod slow {
     fn traffic_follows_the_changes_and_not_the_100_000_keys() {
         let mut fleet = Simulation::new(1, 100_000);
         for key in 0..100_000 {
-            fleet.hosts[0].count(key, 0, 1);
+            fleet.hosts[0].report_counts(key, 0, 1);
         }
         fleet.advance(1_000);
         assert!((0..100_000).all(|key| fleet.sums(0, key)[1] == 1));
@@ -265,7 +265,7 @@ mod slow {
 
         for _ in 0..100 {
             for _ in 0..100 {
-                fleet.hosts[0].count(fleet.rng.u32(..100_000), 0, 2);
+                fleet.hosts[0].report_counts(fleet.rng.u32(..100_000), 0, 2);
             }
             fleet.advance(TICK_INTERVAL);
         }

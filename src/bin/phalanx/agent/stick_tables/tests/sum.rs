@@ -59,7 +59,7 @@ fn a_rate_of_another_period_is_scaled() {
 }
 
 #[test]
-fn a_rate_whose_period_begins_in_a_moment_counts() {
+fn a_rate_with_a_slightly_negative_age_counts() {
     let sum = sum_of(RATE, RATE, &[([u32::MAX.into(), 3, 4], 0)]);
     assert_eq!(sum.numbers, [0, 3, 4]);
 }

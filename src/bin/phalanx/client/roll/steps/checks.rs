@@ -74,15 +74,15 @@ impl Roll {
         turn.begin_round(checks, now);
     }
 
-    pub(super) fn pass_check(&mut self, index: usize, now: Duration) {
-        let steady_period = self.pace.steady_period;
+    pub(super) fn on_check_passed(&mut self, index: usize, now: Duration) {
+        let steady_period = self.settings.steady_period;
         let turn = &mut self.turns[index];
         if turn.stage == Stage::Recheck {
             // The timeout applies to each check, because the last turn checks every backend.
             turn.stage_started_at = now;
         }
 
-        let Some(round_started_at) = turn.pass_check() else {
+        let Some(round_started_at) = turn.on_check_passed() else {
             return;
         };
 
@@ -95,7 +95,7 @@ impl Roll {
 
                 let steady_since = *turn.steady_since.get_or_insert(now);
                 if now >= steady_since + steady_period {
-                    self.finish_timed(index, "ready", "ready", Vec::new(), now);
+                    self.record_finished_step(index, "ready", "ready", Vec::new(), now);
                     self.turns[index].enter(Stage::Requesting(RollStep::Undrain), now);
                 }
             }
@@ -107,8 +107,8 @@ impl Roll {
                     return;
                 }
 
-                let in_use_answer = self.first_use.remove(&index).unwrap_or_default();
-                if self.pace.can_review {
+                let in_use_answer = self.in_use_answers.remove(&index).unwrap_or_default();
+                if self.settings.can_review {
                     turn.enter(Stage::Requesting(RollStep::Review), now);
                 } else {
                     self.end_trial(index, &in_use_answer, now);
@@ -119,9 +119,9 @@ impl Roll {
         }
     }
 
-    pub(super) fn fail_check(&mut self, index: usize, reason: &str, now: Duration) {
+    pub(super) fn on_check_failed(&mut self, index: usize, reason: &str, now: Duration) {
         let turn = &mut self.turns[index];
-        let owner = turn.fail_check().unwrap_or(index);
+        let owner = turn.on_check_failed().unwrap_or(index);
 
         match turn.stage {
             Stage::Ready => {

@@ -78,7 +78,7 @@ fn is_closed(pool: &EnvoyPool) -> bool {
 }
 
 #[test]
-fn a_drained_backend_leaves_the_file_immediately_and_is_closed_after_two_responses_without_it() {
+fn a_draining_backend_is_removed_immediately_and_closed_after_two_responses() {
     let mut pool = draining_pool();
     assert_eq!(write(&mut pool, false), [2]);
 

@@ -51,7 +51,7 @@ pub(super) struct ServerChanges {
 
 /// The inputs of a plan, besides HAProxy's runtime state.
 pub(super) struct PlanInputs<'a> {
-    pub(super) targets: &'a DesiredBackends,
+    pub(super) backends: &'a DesiredBackends,
     pub(super) scopes: &'a Scopes,
     /// The servers for which a drain means maintenance.
     pub(super) sticky_cut_off: &'a BTreeSet<ServerId>,
@@ -305,7 +305,7 @@ impl Reconciler {
             .collect();
         let mut trial = Self::new(applied);
         trial.slots.tables = std::mem::take(&mut self.slots.tables);
-        trial.fill_slots(runtime, inputs.targets, inputs.settings);
+        trial.fill_slots(runtime, inputs.backends, inputs.settings);
 
         let trial_inputs = PlanInputs {
             is_new: true,
@@ -334,7 +334,10 @@ impl Reconciler {
         let mut desired_servers = BTreeMap::new();
 
         for (pool, rows) in runtime.sections(inputs.settings) {
-            let scoped: Vec<_> = rows.iter().map(|row| self.target_of(row, inputs)).collect();
+            let scoped: Vec<_> = rows
+                .iter()
+                .map(|row| self.backend_for(row, inputs))
+                .collect();
             let backends: Vec<_> = scoped.iter().map(Option::as_deref).collect();
             let weights = backends
                 .iter()
@@ -356,7 +359,7 @@ impl Reconciler {
                     servers.push(SectionServer {
                         row,
                         traffic: runtime.traffic_of(row),
-                        target: backend,
+                        backend,
                         is_unique: desired.is_slot || name_counts[row.name()] == 1,
                         is_ordered: self.is_taken_out(row, &desired),
                     });
@@ -428,9 +431,13 @@ impl Reconciler {
     }
 
     /// The backend at a server, with the orders on its scopes applied.
-    fn target_of<'a>(&self, row: &Row, inputs: &PlanInputs<'a>) -> Option<Cow<'a, DesiredBackend>> {
+    fn backend_for<'a>(
+        &self,
+        row: &Row,
+        inputs: &PlanInputs<'a>,
+    ) -> Option<Cow<'a, DesiredBackend>> {
         let name = self.slots.backend_at(&row.id)?;
-        let backend = inputs.targets.get(name).map(|backend| &**backend);
+        let backend = inputs.backends.get(name).map(|backend| &**backend);
 
         let key = (row.pool().into(), name.into());
         let scoped = inputs.scopes.apply_orders(&key, backend);

@@ -14,7 +14,7 @@ fn settings() -> HaProxySettings {
     toml::from_str("socket = \"x\"").unwrap()
 }
 
-fn target(name: &str, state: BackendState) -> DesiredBackend {
+fn backend_in_state(name: &str, state: BackendState) -> DesiredBackend {
     DesiredBackend {
         name: name.into(),
         state,
@@ -24,7 +24,7 @@ fn target(name: &str, state: BackendState) -> DesiredBackend {
 
 /// A model of an HAProxy that accepts every command.
 struct Model {
-    report: RuntimeState,
+    runtime: RuntimeState,
     reconciler: Reconciler,
     config: ConfigFiles,
     may_close_connections: bool,
@@ -41,7 +41,7 @@ impl Model {
         report.traffic.clear();
 
         Self {
-            report,
+            runtime: report,
             reconciler: Reconciler::default(),
             config: ConfigFiles::from_text("backend web\nserver web-1 $ONE\nserver web-2 $TWO"),
             may_close_connections: false,
@@ -57,10 +57,10 @@ impl Model {
             .map(|backend| (backend.name.clone(), backend.clone().into()))
             .collect();
         self.reconciler
-            .fill_slots(&self.report, backends, &settings());
+            .fill_slots(&self.runtime, backends, &settings());
 
         let inputs = PlanInputs {
-            targets: backends,
+            backends,
             scopes: &Scopes::default(),
             sticky_cut_off: &BTreeSet::new(),
             settings: &settings(),
@@ -69,7 +69,7 @@ impl Model {
             is_new,
             excluded_by_health: &exclude_unhealthy,
         };
-        let plan = self.reconciler.reconcile(&mut self.report, &inputs);
+        let plan = self.reconciler.reconcile(&mut self.runtime, &inputs);
 
         let commands = plan.commands.iter().map(ToString::to_string).collect();
         let differences = plan
@@ -82,11 +82,15 @@ impl Model {
     }
 
     fn traffic(&mut self, server: &str) -> &mut runtime_state::Traffic {
-        self.report.traffic.entry(web_server(server)).or_default()
+        self.runtime.traffic.entry(web_server(server)).or_default()
     }
 
     fn set_state(&mut self, server: &str, state: AdminState) {
-        let row = self.report.rows.iter_mut().find(|row| row.name() == server);
+        let row = self
+            .runtime
+            .rows
+            .iter_mut()
+            .find(|row| row.name() == server);
         row.unwrap().set_admin_state(state);
     }
 }
@@ -95,7 +99,9 @@ impl Model {
 fn exclude_unhealthy(servers: &[SectionServer<'_>]) -> Vec<bool> {
     servers
         .iter()
-        .map(|server| !server.is_ordered && server.target.is_some_and(DesiredBackend::is_unhealthy))
+        .map(|server| {
+            !server.is_ordered && server.backend.is_some_and(DesiredBackend::is_unhealthy)
+        })
         .collect()
 }
 
@@ -120,7 +126,10 @@ fn an_order_is_sent_once_and_reverted_when_it_has_ended() {
         (BackendState::Down, "drain", "maint"),
         (BackendState::Broken, "drain", "maint"),
     ] {
-        let backends = [target("web-1", state), target("web-2", state)];
+        let backends = [
+            backend_in_state("web-1", state),
+            backend_in_state("web-2", state),
+        ];
         let checked_command = format!("web-1 state {checked}");
         let unchecked_command = format!("web-2 state {unchecked}");
         let expected = commands(&[&checked_command, &unchecked_command]);
@@ -153,7 +162,7 @@ fn a_server_past_its_sticky_cutoff_goes_to_maintenance_and_keeps_its_connections
 
     let cut_off = DesiredBackend {
         is_sticky_cut_off: true,
-        ..target("web-2", BackendState::Draining)
+        ..backend_in_state("web-2", BackendState::Draining)
     };
     assert_eq!(
         haproxy.reconcile(std::slice::from_ref(&cut_off)),
@@ -181,7 +190,7 @@ fn a_state_that_an_operator_sets_by_hand_is_reported_and_stays() {
     );
 
     haproxy.is_new = true; // HAProxy restarts, and keeps the state
-    let draining = [target("web-1", BackendState::Draining)];
+    let draining = [backend_in_state("web-1", BackendState::Draining)];
     assert_eq!(
         haproxy.reconcile(&draining),
         difference("is in maintenance by hand"),
@@ -212,7 +221,7 @@ fn a_state_that_an_operator_sets_by_hand_is_reported_and_stays() {
 #[test]
 fn an_order_applies_again_to_a_server_that_was_deleted_and_added() {
     let mut haproxy = Model::new();
-    let draining = [target("web-2", BackendState::Draining)];
+    let draining = [backend_in_state("web-2", BackendState::Draining)];
     haproxy.traffic("web-2").total = 9;
     haproxy.reconcile(&draining);
 
@@ -245,7 +254,7 @@ fn a_server_goes_to_maintenance_only_once_that_can_close_no_connection() {
     haproxy.reconcile(&[]);
     haproxy.may_close_connections = true;
 
-    let disabled = [target("web-1", BackendState::Disabled)];
+    let disabled = [backend_in_state("web-1", BackendState::Disabled)];
     assert_eq!(
         haproxy.reconcile(&disabled),
         commands(&["web-1 state drain"])
@@ -260,7 +269,7 @@ fn a_server_goes_to_maintenance_only_once_that_can_close_no_connection() {
         assert_eq!(haproxy.reconcile(&disabled), NO_CHANGES);
     }
 
-    haproxy.report.traffic.clear();
+    haproxy.runtime.traffic.clear();
     assert_eq!(
         haproxy.reconcile(&disabled),
         commands(&["web-1 state maint"])
@@ -268,10 +277,10 @@ fn a_server_goes_to_maintenance_only_once_that_can_close_no_connection() {
 }
 
 #[test]
-fn a_drain_that_starts_as_maintenance_under_zero_warning_is_the_agents() {
+fn maintenance_that_replaces_a_drain_under_zero_warning_does_not_count_as_manual() {
     let mut haproxy = Model::new();
     haproxy.config = ConfigFiles::from_text("zero-warning\nbackend web");
-    let draining = [target("web-2", BackendState::Draining)];
+    let draining = [backend_in_state("web-2", BackendState::Draining)];
     haproxy.reconcile(&draining);
 
     haproxy.set_state("web-2", AdminState::Maint);
@@ -301,7 +310,7 @@ fn a_restarted_agent_reverts_only_its_own_orders() {
 #[test]
 fn orders_are_repeated_after_a_restart_without_a_state_file() {
     let mut haproxy = Model::new();
-    let draining = [target("web-1", BackendState::Drained)];
+    let draining = [backend_in_state("web-1", BackendState::Drained)];
     haproxy.reconcile(&draining);
 
     haproxy.set_state("web-1", AdminState::Ready);
@@ -317,7 +326,7 @@ fn weights_and_addresses_of_the_shared_list_are_applied() {
     let mut haproxy = Model::new();
     haproxy.reconcile(&[]);
 
-    let mut listed = target("web-1", BackendState::Ready);
+    let mut listed = backend_in_state("web-1", BackendState::Ready);
     listed.weight = Some(50);
     listed.address = "10.0.0.1:80".parse().ok();
     let expected = commands(&["web-1 addr 10.0.0.1 port 80", "web-1 weight 50"]);
@@ -344,12 +353,12 @@ fn a_server_that_was_moved_begins_in_maintenance_until_it_is_moved_again() {
     haproxy.reconcile(&[]);
 
     let unmoved = DesiredBackend {
-        address: haproxy.report.rows[1].address(),
-        ..target("web-2", BackendState::Ready)
+        address: haproxy.runtime.rows[1].address(),
+        ..backend_in_state("web-2", BackendState::Ready)
     };
     let moved = DesiredBackend {
         address: "10.0.0.1:80".parse().ok(),
-        ..target("web-1", BackendState::Ready)
+        ..backend_in_state("web-1", BackendState::Ready)
     };
     let backends = [moved, unmoved];
 
@@ -367,7 +376,7 @@ fn a_server_that_was_moved_begins_in_maintenance_until_it_is_moved_again() {
     let restarted = Reconciler::new(applied);
     for reconciler in [running, restarted] {
         haproxy.reconciler = reconciler;
-        haproxy.report.rows[0].set_address("127.0.0.1:42001".parse().unwrap());
+        haproxy.runtime.rows[0].set_address("127.0.0.1:42001".parse().unwrap());
         haproxy.set_state("web-1", AdminState::Maint);
         haproxy.is_new = true;
 
@@ -379,7 +388,7 @@ fn a_server_that_was_moved_begins_in_maintenance_until_it_is_moved_again() {
 #[test]
 fn an_undrain_that_races_with_a_reload_is_repeated() {
     let mut haproxy = Model::new();
-    haproxy.reconcile(&[target("web-1", BackendState::Drained)]);
+    haproxy.reconcile(&[backend_in_state("web-1", BackendState::Drained)]);
     haproxy.reconcile(&[]);
 
     haproxy.set_state("web-1", AdminState::Drain);
@@ -393,7 +402,7 @@ fn a_manual_drain_outlasts_an_outage_of_the_backend() {
     haproxy.reconcile(&[]);
 
     haproxy.set_state("web-1", AdminState::Drain);
-    haproxy.reconcile(&[target("web-1", BackendState::Down)]);
+    haproxy.reconcile(&[backend_in_state("web-1", BackendState::Down)]);
 
     assert_eq!(
         haproxy.reconcile(&[]).1,

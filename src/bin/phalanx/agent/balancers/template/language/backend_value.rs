@@ -272,7 +272,7 @@ impl Object for BackendItem {
             ("pools", _) => self.pool_names(),
             _ if self.table.optional_fields.contains(field) => return None,
             // Undefined would be false in a condition, and a misspelt `.down` would hide a drain.
-            _ => Error::new(ErrorKind::InvalidOperation, unknown_field(field)).into(),
+            _ => Error::new(ErrorKind::InvalidOperation, unknown_field_message(field)).into(),
         };
 
         Some(value)
@@ -306,7 +306,7 @@ impl Object for LabelsValue {
     }
 }
 
-pub(super) fn unknown_field(name: &str) -> String {
+pub(super) fn unknown_field_message(name: &str) -> String {
     format!(
         "the field {name:?} is undefined; use one of .{}",
         FIELDS.join(", .")

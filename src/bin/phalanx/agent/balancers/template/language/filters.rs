@@ -70,10 +70,10 @@ pub(super) fn environment() -> Environment<'static> {
 
     environment.add_filter("__by_pool", by_pool);
     environment.add_filter("__charged", charge_value);
-    environment.add_filter("__filter", filter);
+    environment.add_filter("__filter", filter_hook);
     environment.add_filter("__in_pool", in_pool);
-    environment.add_filter("__once", once);
-    environment.add_filter("__percent", percent);
+    environment.add_filter("__once", pass_once);
+    environment.add_filter("__percent", percent_format);
     environment.add_filter("__slice_of", escape::preserve_safety);
     environment.add_filter("__timed", check_loop_time);
 
@@ -114,11 +114,11 @@ fn by_pool(list: &Value) -> Result<Vec<Value>, Error> {
 }
 
 /// Lets only the first of a backend's parts pass a loop's condition.
-fn once(part: &Value) -> bool {
+fn pass_once(part: &Value) -> bool {
     BackendItem::from_value(part).is_none_or(BackendItem::visit_once)
 }
 
-fn filter(
+fn filter_hook(
     state: &mut State<'_, '_>,
     input: &Value,
     name: &str,
@@ -201,7 +201,11 @@ fn in_pool(state: &State<'_, '_>, list: &Value, pool: &Value) -> Result<Value, E
 }
 
 /// Evaluates `"…" % values`, which minijinja does not support.
-fn percent(state: &mut State<'_, '_>, format: &Value, values: &Value) -> Result<Value, Error> {
+fn percent_format(
+    state: &mut State<'_, '_>,
+    format: &Value,
+    values: &Value,
+) -> Result<Value, Error> {
     let values = if values.is_tuple() {
         values.try_iter()?.collect()
     } else {

@@ -40,7 +40,7 @@ pub(super) struct PoolBackends {
 impl PoolBackends {
     pub(super) fn new(backends: Vec<Value>) -> Self {
         Self {
-            parts: split(&backends),
+            parts: split_into_parts(&backends),
             backends,
             by_pool: OnceLock::new(),
         }
@@ -135,7 +135,7 @@ fn apply_by_pool(
 
     let result = state.apply_filter(filter, &arguments)?;
     if matches!(filter, "selectattr" | "rejectattr") {
-        Ok(merge(items(&result)?).into())
+        Ok(merge_parts(items(&result)?).into())
     } else {
         Ok(result)
     }
@@ -195,7 +195,7 @@ pub(super) fn in_pool(list: &Value, pool: &str) -> Result<Value, Error> {
         .into_iter()
         .filter_map(|part| narrow(part, pool))
         .collect();
-    Ok(merge(narrowed).into())
+    Ok(merge_parts(narrowed).into())
 }
 
 fn is_selected_part(value: &Value) -> bool {
@@ -242,11 +242,11 @@ fn items(list: &Value) -> Result<Vec<Value>, Error> {
 fn parts(list: &Value) -> Result<Vec<Value>, Error> {
     match list.downcast_object_ref::<PoolBackends>() {
         Some(list) => Ok(list.parts.clone()),
-        None => Ok(split(&items(list)?)),
+        None => Ok(split_into_parts(&items(list)?)),
     }
 }
 
-fn split(items: &[Value]) -> Vec<Value> {
+fn split_into_parts(items: &[Value]) -> Vec<Value> {
     let mut parts = Vec::with_capacity(items.len());
     for value in items {
         match BackendItem::from_value(value).filter(|item| item.has_several_pools()) {
@@ -259,7 +259,7 @@ fn split(items: &[Value]) -> Vec<Value> {
 }
 
 /// Joins the adjacent parts of each backend.
-fn merge(parts: Vec<Value>) -> Vec<Value> {
+fn merge_parts(parts: Vec<Value>) -> Vec<Value> {
     let mut items = Vec::<Value>::new();
     for part in parts {
         if let Some(last) = items.last_mut()

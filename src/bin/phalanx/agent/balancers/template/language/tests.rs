@@ -61,7 +61,7 @@ fn render(text: &str, rows: Vec<TemplateRow>) -> Result<String, String> {
 }
 
 #[track_caller]
-fn assert_all(rows: &[TemplateRow], cases: &[(&str, &str)]) {
+fn assert_all_render(rows: &[TemplateRow], cases: &[(&str, &str)]) {
     for (text, expected) in cases {
         assert_renders(rows, text, expected);
     }
@@ -74,7 +74,7 @@ fn assert_renders(rows: &[TemplateRow], text: &str, expected: &str) {
 }
 
 /// Templates and their output in 0.1.0. Newer syntax elsewhere in a file does not change them.
-const UNCHANGED: &[(&str, &str)] = &[
+const COMPATIBLE_CASES: &[(&str, &str)] = &[
     (
         "a { {# c #}\r\n  {% for b in backends if b.pool == \"web\" %} {# c #}\r\n {{ b.name }}{% if b.down %} down{% endif %}\r\n\t{% endfor %}\r\n\r\n}\n",
         "a { \r\n w\r\n x%3B%0A%24 down\r\n\r\n}\n",
@@ -115,7 +115,7 @@ const UNCHANGED: &[(&str, &str)] = &[
 ];
 
 /// Templates and their output in 0.1.0, which Jinja would refuse or render differently.
-const CLASSIC: &[(&str, &str)] = &[
+const CLASSIC_CASES: &[(&str, &str)] = &[
     (
         r#"{{ "%}} \n\" }} {{ "-rf ../é" }} {{ ".." }} { } {"#,
         "%25%7D%7D%20%5Cn%5C %2Drf%20..%2F%C3%A9 %2E. { } {",
@@ -142,10 +142,10 @@ const CLASSIC: &[(&str, &str)] = &[
 
 #[test]
 fn templates_of_the_first_release_render_as_they_did() {
-    assert_all(&fleet(), UNCHANGED);
-    assert_all(&fleet(), CLASSIC);
+    assert_all_render(&fleet(), COMPATIBLE_CASES);
+    assert_all_render(&fleet(), CLASSIC_CASES);
 
-    for (text, expected) in UNCHANGED {
+    for (text, expected) in COMPATIBLE_CASES {
         let with_newer_syntax = format!("{{% set newer = 1 %}}\n{text}");
         assert_renders(&fleet(), &with_newer_syntax, expected);
     }
@@ -153,7 +153,7 @@ fn templates_of_the_first_release_render_as_they_did() {
 
 #[test]
 fn everyday_jinja_renders_as_its_users_expect() {
-    assert_all(
+    assert_all_render(
         &fleet(),
         &[
             (
@@ -291,7 +291,7 @@ fn a_backend_appears_for_each_pool_only_where_the_template_reads_pools() {
         assert_renders(&rows, &text, expected);
     }
 
-    assert_all(
+    assert_all_render(
         &rows,
         &[
             (
@@ -367,7 +367,7 @@ fn a_missing_label_is_false_in_any_condition() {
 }
 
 #[test]
-fn a_label_that_says_false_is_false_through_bool() {
+fn the_bool_filter_treats_labels_such_as_false_and_no_as_false() {
     for (label, expected) in [
         ("false", ""),
         ("No", ""),
@@ -393,8 +393,8 @@ fn a_label_that_says_false_is_false_through_bool() {
 }
 
 #[test]
-fn the_hooks_leave_the_rest_of_jinja_alone() {
-    assert_all(
+fn the_hooks_do_not_change_other_jinja_syntax() {
+    assert_all_render(
         &fleet(),
         &[
             (
@@ -522,7 +522,7 @@ fn repeated(step: &str) -> String {
 }
 
 #[test]
-fn endless_work_is_refused() {
+fn a_template_that_exceeds_a_limit_is_refused() {
     for (text, message) in [
         (
             repeated("{% for j in range(99999) %}{% endfor %}"),

@@ -11,7 +11,7 @@ use minijinja::{
 };
 
 use super::{
-    backend_value::{FIELDS, unknown_field},
+    backend_value::{FIELDS, unknown_field_message},
     filters::METHODS,
     tokens::{Tag, TagToken},
 };
@@ -166,7 +166,7 @@ impl<'a> DeclaredNames<'a> {
             return None;
         }
 
-        Some(unknown_field(name))
+        Some(unknown_field_message(name))
     }
 
     /// Fails at the first use of a name that minijinja finds undeclared, unless phalanx or the

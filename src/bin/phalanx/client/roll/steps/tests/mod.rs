@@ -14,7 +14,7 @@ fn all_backends() -> Vec<String> {
     NAMES.map(String::from).into()
 }
 
-fn at_stage(roll: &Roll, stages: &[Stage]) -> Vec<String> {
+fn backends_in_stages(roll: &Roll, stages: &[Stage]) -> Vec<String> {
     let turns = roll
         .turns
         .iter()
@@ -31,7 +31,7 @@ fn has_succeeded(roll: &Roll) -> bool {
 
 /// Asserts that success means that every rolled backend was last seen ready and in use, unless
 /// another order keeps it out.
-fn check_success(model: &Model, roll: &Roll, case: &str) {
+fn assert_success_is_justified(model: &Model, roll: &Roll, case: &str) {
     if !has_succeeded(roll) {
         return;
     }
@@ -81,7 +81,7 @@ fn backends_are_rolled_concurrently_as_far_as_the_floor_allows() {
         let mut model = Model::new();
         let roll = model.roll(&all_backends(), concurrency, None);
 
-        assert_eq!(at_stage(&roll, &[Stage::Done]), NAMES);
+        assert_eq!(backends_in_stages(&roll, &[Stage::Done]), NAMES);
         assert_eq!(model.max_out_of_use, 2);
     }
 }
@@ -94,11 +94,11 @@ fn interrupt_and_resume(concurrency: usize, action_number: usize, interruption: 
         concurrency,
         Some((action_number, interruption)),
     );
-    check_success(&model, &roll, &case);
+    assert_success_is_justified(&model, &roll, &case);
 
     let mut remaining = all_backends();
     if interruption != Interruption::ClientKilled {
-        let reported_out = at_stage(&roll, &[Stage::OutOfUse]);
+        let reported_out = backends_in_stages(&roll, &[Stage::OutOfUse]);
         let out_of_use = model.out_of_use();
         let all_are_reported = out_of_use.iter().all(|name| reported_out.contains(name));
         assert!(
@@ -106,7 +106,7 @@ fn interrupt_and_resume(concurrency: usize, action_number: usize, interruption: 
             "{case}: a backend is out of use, but not reported"
         );
 
-        for name in at_stage(&roll, &[Stage::Untouched]) {
+        for name in backends_in_stages(&roll, &[Stage::Untouched]) {
             assert_eq!(model.backends[&name].runs, 0, "{case}");
         }
 
@@ -117,7 +117,7 @@ fn interrupt_and_resume(concurrency: usize, action_number: usize, interruption: 
             assert!(all_have_run, "{case}: a drain is not withdrawn");
         }
 
-        remaining = at_stage(&roll, &[Stage::OutOfUse, Stage::Untouched]);
+        remaining = backends_in_stages(&roll, &[Stage::OutOfUse, Stage::Untouched]);
     }
 
     let second_roll = model.roll(&remaining, concurrency, None);
@@ -172,14 +172,14 @@ fn a_drain_that_does_not_end_is_withdrawn() {
         messages(&roll),
         ["web-1 is not drained within 20s (not yet)"]
     );
-    assert_eq!(at_stage(&roll, &[Stage::Untouched]), NAMES);
+    assert_eq!(backends_in_stages(&roll, &[Stage::Untouched]), NAMES);
     assert_eq!(model.out_of_use(), [""; 0]);
 }
 
 #[test]
 fn every_address_of_a_turn_must_pass_without_a_failure_for_the_steady_time() {
     // The timeout would expire during the steady period.
-    let settings = Pace {
+    let settings = RollSettings {
         concurrency: 1,
         steady_period: STEADY_PERIOD,
         step_timeout: SECOND * 3,
@@ -246,7 +246,7 @@ fn a_release_that_dies_later_stops_the_roll_within_a_turn_and_is_never_a_success
             model.has_checks = has_checks;
             let roll = model.roll(&all_backends(), concurrency, None);
 
-            check_success(&model, &roll, &case);
+            assert_success_is_justified(&model, &roll, &case);
             let first_death = model.backends["web-1"].dies_at.unwrap();
             assert_eq!(has_succeeded(&roll), first_death > model.now, "{case}");
             assert!(
@@ -267,7 +267,7 @@ fn a_backend_is_checked_at_the_address_that_it_has_after_its_deploy() {
         let roll = model.roll(&all_backends(), 1, None);
 
         assert_eq!(messages(&roll), [""; 0], "{moves_after:?}");
-        check_success(&model, &roll, &format!("{moves_after:?}"));
+        assert_success_is_justified(&model, &roll, &format!("{moves_after:?}"));
     }
 }
 
@@ -277,7 +277,7 @@ fn an_undrain_at_any_point_fails_the_roll_but_a_maintenance_drain_does_not() {
         let mut baseline = Model::new();
         baseline.roll(&all_backends(), concurrency, None);
 
-        for action_number in 0..baseline.actions {
+        for action_number in 0..baseline.action_count {
             let case = format!("at action {action_number}, {concurrency} at once");
             let mut model = Model::new();
             let undrain = Some((action_number, Interruption::Undrain));
@@ -295,7 +295,7 @@ fn an_undrain_at_any_point_fails_the_roll_but_a_maintenance_drain_does_not() {
             let roll = model.roll(&all_backends(), concurrency, maintenance);
 
             assert_eq!(messages(&roll), [""; 0], "{case}");
-            check_success(&model, &roll, &case);
+            assert_success_is_justified(&model, &roll, &case);
         }
     }
 }
@@ -305,7 +305,7 @@ fn with_an_older_agent_a_roll_succeeds_and_still_stops_a_bad_release() {
     let mut model = Model::new();
     model.is_agent_older = true;
     let roll = model.roll(&all_backends(), 1, None);
-    assert_eq!(at_stage(&roll, &[Stage::Done]), NAMES);
+    assert_eq!(backends_in_stages(&roll, &[Stage::Done]), NAMES);
 
     model.lifetime = Some(STEADY_PERIOD);
     let roll = model.roll(&all_backends(), 1, None);
@@ -321,7 +321,7 @@ fn a_signal_during_a_deploy_warns_of_its_remote_command() {
     let mut baseline = Model::new();
     baseline.roll(&all_backends(), 1, None);
 
-    for action_number in 0..baseline.actions {
+    for action_number in 0..baseline.action_count {
         let mut model = Model::new();
         let roll = model.roll(
             &all_backends(),
@@ -344,7 +344,7 @@ mod slow {
     use super::*;
 
     #[test]
-    fn after_an_interruption_at_any_point_the_named_backends_finish_the_job() {
+    fn after_an_interruption_at_any_point_a_roll_of_the_reported_backends_completes_the_deploy() {
         use Interruption::{AgentKilled, AnswerLost, ClientKilled, LostClaim, Signal};
 
         for concurrency in [1, 2] {
@@ -352,7 +352,7 @@ mod slow {
             baseline.roll(&all_backends(), concurrency, None);
 
             for interruption in [Signal, LostClaim, AgentKilled, AnswerLost, ClientKilled] {
-                for action_number in 0..baseline.actions {
+                for action_number in 0..baseline.action_count {
                     interrupt_and_resume(concurrency, action_number, interruption);
                 }
             }

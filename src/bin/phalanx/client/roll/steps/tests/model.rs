@@ -8,7 +8,7 @@ use std::{
 use crate::{
     client::{
         protocol::{RollAnswer, RollEndpoint, RollStep, RollTurn, RollVerdict},
-        roll::steps::{Action, Pace, Roll},
+        roll::steps::{Action, Roll, RollSettings},
     },
     report::Failure,
 };
@@ -97,7 +97,7 @@ pub(super) struct Model {
     pub(super) has_checks: bool,
     pub(super) is_agent_older: bool,
     pub(super) max_out_of_use: usize,
-    pub(super) actions: usize,
+    pub(super) action_count: usize,
 }
 
 impl Model {
@@ -119,7 +119,7 @@ impl Model {
     ) -> Roll {
         let mut names = names.to_vec();
         names.sort_by_key(|name| self.backends[name].drained_since.is_none());
-        let settings = Pace {
+        let settings = RollSettings {
             concurrency,
             steady_period: STEADY_PERIOD,
             step_timeout: STEP_TIMEOUT,
@@ -128,18 +128,18 @@ impl Model {
         let mut roll = Roll::new(names.into_iter(), settings);
 
         self.interruption = None;
-        self.actions = 0;
+        self.action_count = 0;
         for backend in self.backends.values_mut() {
             backend.is_returned = false;
         }
 
         loop {
             if let Some((number, interruption)) = planned_interruption
-                && number == self.actions
+                && number == self.action_count
             {
                 self.interrupt(&mut roll, interruption);
             }
-            self.actions += 1;
+            self.action_count += 1;
 
             let is_killed = self.interruption == Some(Interruption::ClientKilled);
             if is_killed {
@@ -207,7 +207,8 @@ impl Model {
         self.commands.retain(|_, (ends_at, _)| *ends_at > now);
 
         let action = roll.next(now);
-        self.commands.retain(|index, _| roll.turns[*index].is_busy);
+        self.commands
+            .retain(|index, _| roll.turns[*index].has_running_command);
 
         match action {
             Action::Request(index, step) => {

@@ -16,7 +16,7 @@ fn with_slots(count: usize) -> Model {
     }
 
     Model {
-        report: RuntimeState::parse(&reply),
+        runtime: RuntimeState::parse(&reply),
         ..Model::new()
     }
 }
@@ -27,7 +27,7 @@ fn listed(backends: &[(&str, u16)]) -> Vec<DesiredBackend> {
         .map(|(name, port)| DesiredBackend {
             is_listed: true,
             address: Some(([10, 0, 0, 9], *port).into()),
-            ..target(name, BackendState::Ready)
+            ..backend_in_state(name, BackendState::Ready)
         })
         .collect()
 }
@@ -56,12 +56,12 @@ impl Model {
     /// Plans once, after the checks of all open slots have passed. Returns the port that each slot
     /// serves, or 0.
     fn step(&mut self, backends: &[DesiredBackend]) -> Vec<u16> {
-        for row in self.report.rows.clone() {
+        for row in self.runtime.rows.clone() {
             self.traffic(row.name()).accepts_requests = row.admin_state() == AdminState::Ready;
         }
 
         self.reconcile(backends);
-        self.report.rows.iter().map(served_port).collect()
+        self.runtime.rows.iter().map(served_port).collect()
     }
 
     fn table(&mut self) -> &mut Vec<String> {
@@ -92,7 +92,7 @@ fn a_backend_gets_a_free_slot_through_drain_and_gives_it_back_once_nothing_is_op
 #[test]
 fn a_backend_that_is_in_a_slot_when_the_agent_starts_stays_there() {
     let mut haproxy = with_slots(3);
-    haproxy.report.rows[2].set_address(([10, 0, 0, 9], 1).into());
+    haproxy.runtime.rows[2].set_address(([10, 0, 0, 9], 1).into());
     haproxy.set_state("slot3", AdminState::Ready);
 
     assert_eq!(haproxy.step(&listed(&[("a", 1), ("b", 2)])), [2, 0, 1]);
@@ -114,7 +114,7 @@ fn a_later_balancer_gives_each_backend_the_slot_that_it_has_at_the_first() {
 }
 
 #[test]
-fn a_backend_gets_to_a_new_address_through_another_slot_and_serves_all_the_way() {
+fn a_backend_changes_address_through_another_slot_without_an_outage() {
     let mut haproxy = with_slots(2);
     haproxy.step(&listed(&[("a", 1)]));
 
@@ -125,7 +125,7 @@ fn a_backend_gets_to_a_new_address_through_another_slot_and_serves_all_the_way()
 }
 
 #[test]
-fn after_a_lost_write_of_the_table_the_backends_swap_slots_and_none_is_ever_out() {
+fn after_a_lost_write_of_the_table_the_backends_swap_slots_without_an_outage() {
     let backends = listed(&[("a", 1), ("b", 2), ("c", 3)]);
 
     for spare in 0..3 {

@@ -6,11 +6,11 @@ use std::collections::BTreeMap;
 use crate::{
     BoxError,
     certificates::{Certificates, seed_list},
+    demo::{Demo, STEP_TIMEOUT, is_death, is_member_event},
     fleet::{Journal, JournalPosition},
+    messages::{NodeMessage, format_optional_elapsed, now},
     node::WEIGHTS,
-    notes::{NodeMessage, format_optional_elapsed, now},
     report::Check,
-    story::{Demo, STEP_TIMEOUT, is_death, is_member_event},
 };
 
 const STRANGER: &str = "mallory";

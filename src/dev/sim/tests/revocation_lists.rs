@@ -12,7 +12,7 @@ fn all_have_list(world: &World, number: u64) -> bool {
     world
         .live()
         .iter()
-        .all(|node| world.list_at(node, 1) == Some(number))
+        .all(|node| world.list_number_at(node, 1) == Some(number))
 }
 
 /// The sum of a counter over the current processes of these nodes.
@@ -43,8 +43,8 @@ fn a_node_that_was_cut_off_or_joins_later_gets_the_newest_list() {
         world.install_list(&nodes[0], 1, 7);
         world.install_list(&nodes[5], 1, 6);
         world.run(secs(5));
-        assert_eq!(world.list_at(&nodes[3], 1), Some(7));
-        assert_eq!(world.list_at(&nodes[4], 1), Some(6));
+        assert_eq!(world.list_number_at(&nodes[3], 1), Some(7));
+        assert_eq!(world.list_number_at(&nodes[4], 1), Some(6));
 
         world.heal();
         world.run_until(secs(30), |world| all_have_list(world, 7));
@@ -52,12 +52,12 @@ fn a_node_that_was_cut_off_or_joins_later_gets_the_newest_list() {
         world.restart(&nodes[2]);
         let joiner = world.start(1).remove(0);
         world.run_until(secs(10), |world| all_have_list(world, 7));
-        assert_eq!(world.list_at(&joiner, 1), Some(7));
+        assert_eq!(world.list_number_at(&joiner, 1), Some(7));
     });
 }
 
 #[test]
-fn an_older_list_stays_where_it_was_given() {
+fn an_older_list_does_not_spread() {
     seeds(0..4, |world| {
         let nodes = start_converged(world, 5);
         world.install_list(&nodes[0], 1, 7);
@@ -79,7 +79,7 @@ mod slow {
     use super::*;
 
     #[test]
-    fn a_list_given_to_one_node_is_everywhere_within_a_gossip_round() {
+    fn a_list_installed_at_one_node_reaches_all_within_a_gossip_round() {
         seeds(0..8, |world| {
             let nodes = start_converged(world, 24);
 

@@ -22,8 +22,8 @@ pub(super) enum FleetEvent {
     BackendChange,
     /// A random host loses its route to all backends (`None`), or the given host gets it back.
     RouteChange(Option<usize>),
-    Order,
-    Cancel(usize),
+    OrderDrain,
+    CancelDrain(usize),
 }
 
 impl SimFleet {
@@ -33,7 +33,7 @@ impl SimFleet {
             FleetEvent::Fault,
             FleetEvent::BackendChange,
             FleetEvent::RouteChange(None),
-            FleetEvent::Order,
+            FleetEvent::OrderDrain,
         ] {
             self.schedule_within(world, 1..30_000, event);
         }
@@ -100,16 +100,16 @@ impl SimFleet {
                 };
                 self.schedule_within(world, delay_ms, FleetEvent::RouteChange(host_to_restore));
             }
-            FleetEvent::Order => {
+            FleetEvent::OrderDrain => {
                 let backend = world.rng.usize(..BACKENDS.len());
                 let is_ordered = self.order_drain(world, backend);
                 if is_ordered {
-                    self.schedule_within(world, 30_000..900_000, FleetEvent::Cancel(backend));
+                    self.schedule_within(world, 30_000..900_000, FleetEvent::CancelDrain(backend));
                 }
 
-                self.schedule_within(world, 30_000..400_000, FleetEvent::Order);
+                self.schedule_within(world, 30_000..400_000, FleetEvent::OrderDrain);
             }
-            FleetEvent::Cancel(backend) => self.cancel_drain(world, backend),
+            FleetEvent::CancelDrain(backend) => self.cancel_drain(world, backend),
         }
     }
 
@@ -188,7 +188,7 @@ impl SimFleet {
 
     fn cancel_drain(&mut self, world: &mut World, backend: usize) {
         let Some(host) = self.random_active_host(world) else {
-            self.schedule_within(world, 1_000..9_000, FleetEvent::Cancel(backend));
+            self.schedule_within(world, 1_000..9_000, FleetEvent::CancelDrain(backend));
             return;
         };
         let host = &mut self.hosts[host];

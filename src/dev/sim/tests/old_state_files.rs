@@ -64,7 +64,7 @@ fn assert_keys_converge(world: &mut World) {
 }
 
 #[test]
-fn a_backup_that_is_older_than_the_clusters_memory_revives_nothing() {
+fn a_backup_from_before_a_retired_vector_entry_revives_nothing() {
     for signed in [Signed::None, Signed::All] {
         seeds(0..5, |world| {
             world.settings.signed = signed.clone();
@@ -142,7 +142,7 @@ fn an_old_file_that_is_the_only_copy_is_copied_in_full_before_a_new_node_is_sync
             world.restart(node);
         }
         world.run_until(secs(30), |world| {
-            world.process(&nodes[0]).outputs.synced.is_some()
+            world.process(&nodes[0]).outputs.synced_peers.is_some()
         });
 
         assert!(world.text(&nodes[0], &routes(), "deleted").is_some());
@@ -187,7 +187,7 @@ fn nodes_that_sync_only_with_old_files_report_it_and_rejoin_safely_without_them(
 }
 
 #[test]
-fn a_write_that_only_an_absent_nodes_file_has_is_kept() {
+fn a_write_that_exists_only_in_an_absent_nodes_file_survives() {
     seeds(0..5, |world| {
         let (nodes, _) = start_with_backup(world);
 
@@ -210,7 +210,7 @@ fn a_write_that_only_an_absent_nodes_file_has_is_kept() {
 }
 
 #[test]
-fn a_lost_and_a_returned_key_are_detected() {
+fn a_lost_key_and_a_revived_key_are_detected() {
     let mut ledger = keys::KeyLedger::default();
     let stored = BTreeSet::from(["a".to_owned()]);
     assert_eq!(ledger.observe(stored.clone(), |_| false), Ok(()));
@@ -265,7 +265,7 @@ fn a_deleted_key_does_not_return_through_a_joiner_that_meets_a_stale_node_halfwa
         assert!(world.text(&joiner, &routes(), "deleted").is_some());
 
         world.run_until(secs(30), |world| {
-            world.process(&joiner).outputs.synced.is_some()
+            world.process(&joiner).outputs.synced_peers.is_some()
         });
         assert_eq!(world.text(&joiner, &routes(), "deleted"), None);
 

@@ -12,8 +12,8 @@ use crate::{
     BoxError,
     certificates::Certificates,
     fleet::{Fleet, Journal, JournalPosition},
+    messages::{NodeMessage, Record, format_elapsed, format_optional_elapsed, now},
     node::WEIGHTS,
-    notes::{NodeMessage, Record, format_elapsed, format_optional_elapsed, now},
     options::FIRST_PORT,
     report::{Check, Report},
 };
@@ -400,7 +400,7 @@ impl Demo {
             self.node_count
         );
         let detail = agreed_at.map(since_start).unwrap_or_default();
-        self.report.check(Check::Returned, passed, &text, &detail);
+        self.report.check(Check::Rejoined, passed, &text, &detail);
         if !passed {
             self.quote_failure(position, victim);
         }

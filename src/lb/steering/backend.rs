@@ -89,19 +89,19 @@ pub(in crate::lb) fn pools_of(entry: &Backend) -> impl Iterator<Item = &str> {
 
 #[derive(Debug, Default)]
 pub(super) struct SteeredBackend {
-    pub(super) listed: Option<Arc<Backend>>,
+    pub(super) listed_entry: Option<Arc<Backend>>,
     /// The time of the entry's last change, by this node's clock.
     pub(super) listed_at: Option<SystemTime>,
     pub(super) drain: Option<DrainOrder>,
     /// Whether the entry's removal was ordered below the floor.
-    pub(super) is_waived: bool,
+    pub(super) has_floor_waiver: bool,
     /// The listed host name has resolved only to addresses outside the networks; this is one of
     /// them.
-    pub(super) resolved_outside: Option<SocketAddr>,
+    pub(super) disallowed_resolved_address: Option<SocketAddr>,
     /// The pools in which this node's balancers have the backend configured, by pool and balancer.
     pub(super) configured: SmallMap<(String, String), PoolMember>,
     /// The pools in which a balancer does not use the backend, although no order excludes it.
-    pub(super) unused: Vec<(String, StateInPool)>,
+    pub(super) unused_pools: Vec<(String, StateInPool)>,
     pub(super) health: HealthResults,
     pub(super) pool_checks: SmallMap<String, HealthResults>,
     pub(super) circuit: HealthResults,
@@ -118,17 +118,17 @@ pub(super) struct SteeredBackend {
 
 impl SteeredBackend {
     /// The listed address, if it is an IP address outside the networks.
-    pub(super) fn listed_outside(&self, networks: &[IpNetwork]) -> Option<SocketAddr> {
-        let address: SocketAddr = self.listed.as_ref()?.address.as_ref()?.parse().ok()?;
+    pub(super) fn disallowed_listed_address(&self, networks: &[IpNetwork]) -> Option<SocketAddr> {
+        let address: SocketAddr = self.listed_entry.as_ref()?.address.as_ref()?.parse().ok()?;
         let is_allowed = network::allows(networks, address.ip());
         if is_allowed { None } else { Some(address) }
     }
 
     /// The fleet's orders, with the previous address in place of one outside the networks.
     pub(super) fn desired_orders(&self, networks: &[IpNetwork]) -> Orders {
-        let mut entry = self.listed.clone();
+        let mut entry = self.listed_entry.clone();
         if let Some(entry) = &mut entry
-            && self.listed_outside(networks).is_some()
+            && self.disallowed_listed_address(networks).is_some()
         {
             let applied_entry = self.applied.entry.as_ref();
             let previous_address = applied_entry.and_then(|entry| entry.address.clone());
@@ -166,7 +166,7 @@ impl SteeredBackend {
 
         let mut pools = self.served_pools(&self.applied);
         if desired.excludes() {
-            pools.retain(|pool| !self.is_ordered_out_of(pool));
+            pools.retain(|pool| !self.is_excluded_by_order_in(pool));
             return pools;
         }
 
@@ -179,7 +179,7 @@ impl SteeredBackend {
         !self.configured.is_empty() || self.applied.has_address()
     }
 
-    pub(super) fn is_ordered_out_of(&self, pool: &str) -> bool {
+    pub(super) fn is_excluded_by_order_in(&self, pool: &str) -> bool {
         self.configured
             .iter()
             .any(|((name, _), state)| name == pool && *state == PoolMember::Ordered)
@@ -194,7 +194,7 @@ impl SteeredBackend {
             return true;
         }
 
-        self.leaves_a_pool(desired) && self.is_waived
+        self.leaves_a_pool(desired) && self.has_floor_waiver
     }
 
     pub(super) fn ordered_at(&self) -> SystemTime {
@@ -292,11 +292,11 @@ impl SteeredBackend {
 
     fn state_in(&self, pool: &str) -> StateInPool {
         let is_served = self.served_pools(&self.applied).contains(pool);
-        if !is_served || self.applied.excludes() || self.is_ordered_out_of(pool) {
-            return StateInPool::OrderedOut;
+        if !is_served || self.applied.excludes() || self.is_excluded_by_order_in(pool) {
+            return StateInPool::ExcludedByOrder;
         }
 
-        if let Some((_, state)) = self.unused.iter().find(|(name, _)| name == pool) {
+        if let Some((_, state)) = self.unused_pools.iter().find(|(name, _)| name == pool) {
             return *state;
         }
 
@@ -337,7 +337,7 @@ impl SteeredBackend {
         let mut pools = &self.served_pools(&self.applied) | &desired_pools;
         pools.extend(&health_pools);
 
-        let listed_entry = self.listed.as_ref();
+        let listed_entry = self.listed_entry.as_ref();
         let has_address = listed_entry.is_some_and(|entry| entry.address.is_some());
         let has_verdict = self.health.fleet != HealthStatus::Unknown;
 
@@ -374,10 +374,10 @@ impl SteeredBackend {
     /// Whether no state remains that is worth storing.
     pub(super) fn is_empty(&self) -> bool {
         self.pool_entries.is_empty()
-            && self.listed.is_none()
+            && self.listed_entry.is_none()
             && self.drain.is_none()
-            && !self.is_waived
-            && self.unused.is_empty()
+            && !self.has_floor_waiver
+            && self.unused_pools.is_empty()
             && self.applied == Orders::default()
     }
 }

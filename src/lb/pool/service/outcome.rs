@@ -50,11 +50,11 @@ impl PendingAttempt {
                 if !is_unresponsive {
                     return;
                 }
-                picked.count_head_error(picked.request_as_origin(), error);
+                picked.count_head_error(picked.request_origin(), error);
             }
         }
 
-        if slot.count.consecutive_errors.is_failing() {
+        if slot.counter.consecutive_errors.is_failing() {
             slot.clients.evict_all();
         }
     }
@@ -85,7 +85,7 @@ impl OpenResponse {
         error: Option<&dyn Display>,
         stream: Option<StreamLease>,
     ) -> Self {
-        let counter = &picked.slot().count;
+        let counter = &picked.slot().counter;
         if let Some(error) = error {
             picked.report_error(error);
         } else if counter.consecutive_errors.on_good_head(started_at) {
@@ -110,7 +110,7 @@ impl OpenResponse {
     /// Reports that the body has ended successfully.
     pub(super) fn succeed(mut self) {
         let is_pending = self.errors_at_head.take().is_some();
-        let errors = &self.picked.slot().count.consecutive_errors;
+        let errors = &self.picked.slot().counter.consecutive_errors;
         if is_pending && errors.has_broken_body() {
             self.picked.succeeded();
         }
@@ -123,10 +123,10 @@ impl OpenResponse {
         };
 
         let picked = &self.picked;
-        let errors = &picked.slot().count.consecutive_errors;
+        let errors = &picked.slot().counter.consecutive_errors;
         let is_further_error = errors.on_broken_body(self.started_at, errors_at_head);
         if is_further_error {
-            picked.count_error(picked.request_as_origin(), error);
+            picked.count_error(picked.request_origin(), error);
         }
     }
 }
@@ -137,7 +137,7 @@ impl Drop for OpenResponse {
             return;
         }
 
-        let errors = &self.picked.slot().count.consecutive_errors;
+        let errors = &self.picked.slot().counter.consecutive_errors;
         let is_success = errors.on_dropped_body(self.started_at);
         if is_success {
             self.picked.succeeded();
