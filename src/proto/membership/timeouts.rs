@@ -174,8 +174,8 @@ impl RetryWait {
         to: &NodeId,
         len: usize,
     ) -> Duration {
-        let review_delay = self.with_allowances(self.review_delay_max, len);
-        self.for_peer(members, to, len).min(review_delay)
+        let progress_check_delay = self.with_allowances(self.review_delay_max, len);
+        self.for_peer(members, to, len).min(progress_check_delay)
     }
 }
 

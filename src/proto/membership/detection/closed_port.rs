@@ -342,12 +342,12 @@ impl Protocol {
             return;
         }
 
-        let grace = if helpers.len() > 1 {
+        let late_ack_delay = if helpers.len() > 1 {
             GRACE_DELAY
         } else {
             FEW_HELPERS_GRACE_DELAY
         };
-        let mut deadline = self.cx.now.time + grace;
+        let mut deadline = self.cx.now.time + late_ack_delay;
         if let Some(refused_at) = check.refused_at {
             deadline = deadline.max(refused_at + REOPEN_TIMEOUT);
         }
@@ -436,12 +436,13 @@ fn has_conclusive_nack(
 ) -> bool {
     let is_remote = member.body.zone != *members.my_zone();
     let mut live_peers = members.others().filter(|(_, peer)| peer.is_live());
-    let needs_neighbour = is_remote && live_peers.any(|(id, _)| members.is_neighbour(id, member));
+    let needs_nack_from_zone =
+        is_remote && live_peers.any(|(id, _)| members.is_neighbour(id, member));
 
     helpers
         .iter()
         .filter(|(_, has_nacked)| **has_nacked)
-        .any(|(helper, _)| !needs_neighbour || members.is_neighbour(helper, member))
+        .any(|(helper, _)| !needs_nack_from_zone || members.is_neighbour(helper, member))
 }
 
 /// The median of the shortest round trips to a member's zone. It is the estimate for a member

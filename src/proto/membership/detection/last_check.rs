@@ -243,7 +243,7 @@ impl Protocol {
         indirect_paths.request_refutation(&mut self.cx, suspect);
 
         let control_group = pick_control_group(&mut self.cx, suspect);
-        let neighbours = self.cx.pick_neighbours(suspect, CONTROL_GROUP_SIZE);
+        let zone_peers = self.cx.pick_neighbours(suspect, CONTROL_GROUP_SIZE);
         for _ in 0..pings {
             for peer in &control_group {
                 self.ping(peer, PingPurpose::CheckControl(suspect.clone()), None);
@@ -251,15 +251,15 @@ impl Protocol {
         }
 
         // These pings evaluate a whole zone, so one lost or late packet must not decide.
-        for neighbour in neighbours.iter().cycle().take(CONTROL_GROUP_SIZE) {
+        for zone_peer in zone_peers.iter().cycle().take(CONTROL_GROUP_SIZE) {
             let purpose = PingPurpose::CheckNeighbour(suspect.clone());
-            self.ping(neighbour, purpose, None);
+            self.ping(zone_peer, purpose, None);
         }
 
         // Measured paths need less than the ping timeout, which would add half a second to each
         // detection.
         let mut timeout = self.cx.config.ping_timeout;
-        if is_direct && !is_early && neighbours.is_empty() {
+        if is_direct && !is_early && zone_peers.is_empty() {
             timeout = timeout.min(self.longest_ack_timeout(suspect, &control_group));
         }
 
@@ -268,8 +268,8 @@ impl Protocol {
             group_size: control_group.len(),
             pings_per_member: pings,
             acks: 0,
-            neighbour_count: neighbours.len(),
-            pinged_members: [control_group, neighbours].concat(),
+            neighbour_count: zone_peers.len(),
+            pinged_members: [control_group, zone_peers].concat(),
         };
         self.swim.last_checks.0.insert(suspect.clone(), check);
 
@@ -309,7 +309,7 @@ impl Protocol {
         let is_valid = check.is_valid(suspicion, members.live_count(), now.time);
         let has_helper = self.zone_helper(suspect).is_some();
         let cause = check.interpret_silence(members, &self.swim.lost_zones, member, has_helper);
-        let is_connected = check.group_size == 0 || check.acks > 0;
+        let has_network = check.group_size == 0 || check.acks > 0;
 
         // Acks that are still queued could change either of these results.
         let may_change = !is_valid || cause == SilenceCause::ZoneUnreachable;
@@ -321,7 +321,7 @@ impl Protocol {
 
         self.swim.remove_last_check(&mut self.cx, suspect);
 
-        if cause == SilenceCause::ZoneUnreachable && is_connected {
+        if cause == SilenceCause::ZoneUnreachable && has_network {
             self.mark_zone_lost(suspect);
         } else if is_valid && cause == SilenceCause::Unconfirmed {
             // A death in a remote zone needs a confirmation from that zone, so request one again.

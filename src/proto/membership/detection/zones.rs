@@ -96,21 +96,21 @@ impl Context {
 
         let zone = member.body.zone.clone();
         let range = self.members.zone_range(&zone);
-        let mut neighbours: Vec<_> = self.members.ring()[range]
+        let mut zone_peers: Vec<_> = self.members.ring()[range]
             .iter()
             .map(|place| place.node_id.clone())
-            .filter(|neighbour| neighbour != id)
+            .filter(|peer| peer != id)
             .collect();
 
         // The sort is stable, so members of equal rank stay shuffled.
-        self.io.rng.shuffle(&mut neighbours);
-        neighbours.cold_sort_by_key(|id| {
+        self.io.rng.shuffle(&mut zone_peers);
+        zone_peers.cold_sort_by_key(|id| {
             let member = self.members.get(id)?;
             Some((member.status, !member.is_connected))
         });
 
-        neighbours.truncate(count);
-        neighbours
+        zone_peers.truncate(count);
+        zone_peers
     }
 }
 

@@ -122,7 +122,7 @@ impl Protocol {
         let Some(member) = self.cx.members.get(id).filter(|member| member.is_live()) else {
             return;
         };
-        let by_neighbour = self.cx.members.is_neighbour(&accusation.accuser, member);
+        let is_from_zone_peer = self.cx.members.is_neighbour(&accusation.accuser, member);
 
         // A check that must dial takes a ping timeout, so it begins that much earlier.
         let lead_time = if self.cx.needs_handshake(member) {
@@ -132,7 +132,7 @@ impl Protocol {
         };
 
         if member.status == NodeStatus::Alive {
-            let suspicion = new_suspicion(&self.cx, member, accusation, by_neighbour);
+            let suspicion = new_suspicion(&self.cx, member, accusation, is_from_zone_peer);
             let check_at = suspicion.deadline() - lead_time;
             self.cx.set_suspicion_timer(id, check_at.max(now.time));
 
@@ -142,7 +142,7 @@ impl Protocol {
             self.cx.io.counters.suspicions += 1;
             self.emit_member_event(EventKind::NodeSuspect, id, cause);
         } else {
-            let new_deadline = add_accuser(&mut self.cx, accusation, by_neighbour);
+            let new_deadline = add_accuser(&mut self.cx, accusation, is_from_zone_peer);
 
             // A running last check sets the timer itself when it ends.
             if let Some(deadline) = new_deadline
@@ -206,9 +206,9 @@ impl Protocol {
             return true;
         }
 
-        let is_neighbour = self.cx.members.is_neighbour(&self.me, member);
-        let is_first_neighbour = is_neighbour && !suspicion.is_accused_by_neighbour;
-        suspicion.is_confirmed() && !is_first_neighbour
+        let is_zone_peer = self.cx.members.is_neighbour(&self.me, member);
+        let is_first_from_zone = is_zone_peer && !suspicion.is_accused_by_neighbour;
+        suspicion.is_confirmed() && !is_first_from_zone
     }
 
     /// Requests that Lifeguard's K members, and two more, ping a suspect now, so that confirmations
@@ -365,12 +365,12 @@ fn new_suspicion(
     cx: &Context,
     member: &Member,
     accusation: &Accusation,
-    by_neighbour: bool,
+    is_from_zone_peer: bool,
 ) -> Suspicion {
     let accuser = accusation.accuser.clone();
     let mut suspicion = Suspicion::new(accuser, &cx.config, cx.members.live_count(), cx.now.time);
     suspicion.is_reported_dead = accusation.dead;
-    suspicion.is_accused_by_neighbour = by_neighbour;
+    suspicion.is_accused_by_neighbour = is_from_zone_peer;
 
     if let Some(warned_at) = member.details().warned_at
         && member.last_heard < Some(warned_at)
@@ -382,7 +382,7 @@ fn new_suspicion(
 }
 
 /// Adds an accusation to a running suspicion. Returns the new deadline, if it has moved.
-fn add_accuser(cx: &mut Context, accusation: &Accusation, by_neighbour: bool) -> Option<Time> {
+fn add_accuser(cx: &mut Context, accusation: &Accusation, is_from_zone_peer: bool) -> Option<Time> {
     let mut new_deadline = None;
 
     cx.members.update_local(&accusation.node_id, |member| {
@@ -390,7 +390,7 @@ fn add_accuser(cx: &mut Context, accusation: &Accusation, by_neighbour: bool) ->
             return;
         };
         suspicion.is_reported_dead |= accusation.dead;
-        suspicion.is_accused_by_neighbour |= by_neighbour;
+        suspicion.is_accused_by_neighbour |= is_from_zone_peer;
 
         let is_shortened = suspicion.confirm(accusation.accuser.clone(), cx.now.time);
         if is_shortened {

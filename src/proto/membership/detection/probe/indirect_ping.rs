@@ -94,7 +94,7 @@ impl Protocol {
         timers.set_at_latest(Timer::ProbeEnd(seq), deadline);
 
         let members = &self.cx.members;
-        let needs_help = members
+        let needs_forwarding = members
             .get(&target)
             .is_some_and(|member| member.is_indirect && member.body.zone == *members.my_zone());
 
@@ -108,7 +108,7 @@ impl Protocol {
             };
             let mut packet = Packet::new();
             packet.push(kind::PING_REQ, &request);
-            if needs_help {
+            if needs_forwarding {
                 packet.push_raw(kind::NEEDS_HELP, &[]);
             }
             self.cx.send(helper, packet);
