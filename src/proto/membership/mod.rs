@@ -99,7 +99,8 @@ impl Protocol {
         self.sweep_overlay();
         self.sweep_paths();
 
-        self.cx.members.sweep_forgotten(reclaim * 2, now.time);
+        let forgotten_ttl = reclaim * 2;
+        self.cx.members.sweep_forgotten(forgotten_ttl, now.time);
         self.swim.prober.sweep(now.time);
         self.swim.claim_requests.sweep(now.time);
         self.swim.unverified.sweep(&mut self.cx);

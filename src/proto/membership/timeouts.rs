@@ -36,7 +36,7 @@ pub(in crate::proto) struct Timeouts {
 
 /// Inputs that update several kinds of evidence.
 impl Timeouts {
-    /// Handles the round trip of a ping or a hand-off.
+    /// Handles the round trip of a ping or a hand-off (a broadcast for its receiver to relay).
     pub(in crate::proto) fn on_ack(&mut self, cx: &mut Context, from: &NodeId, elapsed: Duration) {
         let now = cx.io.last_input;
         self.overload.on_ack(&cx.members, from, elapsed, now);
@@ -72,7 +72,8 @@ impl Timeouts {
         let to_helper = helpers.iter().map(bound).max().unwrap_or_default();
         let helper_to_target = to_helper + bound(target);
 
-        let timeout = (to_helper + helper_to_target) * 2 * self.awareness.factor();
+        let round_trip = to_helper + helper_to_target;
+        let timeout = round_trip * 2 * self.awareness.factor();
         timeout.min(self.for_any_ack(&cx.config))
     }
 
@@ -108,7 +109,10 @@ impl Timeouts {
     /// The minimum wait after a ping that a peer requested. The ping may need a handshake, and so
     /// several round trips.
     pub(super) fn before_confirmation(&self, cx: &Context) -> Duration {
-        let timeout = cx.config.ping_timeout + self.overload.delay(cx.io.last_input) * 2;
+        // Allow for the handshake's round trip and for the ping's.
+        let round_trips = 2;
+        let overload_delay = self.overload.delay(cx.io.last_input) * round_trips;
+        let timeout = cx.config.ping_timeout + overload_delay;
         self.after_false_alarms(cx).max(timeout)
     }
 
@@ -154,7 +158,7 @@ impl RetryWait {
     pub(in crate::proto) fn for_peer(self, members: &Members, to: &NodeId, len: usize) -> Duration {
         let member = members.get(to).filter(|member| member.is_connected);
         let path_time = match member.and_then(Member::rtt) {
-            Some(rtt) => rtt.smoothed * 2 + rtt.variation * 4,
+            Some(rtt) => rtt.smoothed + rtt.bound(),
             None => UNMEASURED_RETRY_DELAY,
         };
         self.with_allowances(path_time, len)
@@ -167,7 +171,8 @@ impl RetryWait {
     }
 
     /// The time until a hand-off is first checked for progress. On a long path that is well before
-    /// its ack is due, since the batch must not occupy the bulk window while nearer relays wait.
+    /// its ack is due, since its bytes must not count against the limit of bulk data in flight
+    /// while nearer relays wait.
     pub(in crate::proto) fn until_review(
         self,
         members: &Members,

@@ -1,5 +1,5 @@
-//! Reports the nodes whose wall clocks differ from this node's, by their exchanges and the
-//! timestamps of their records.
+//! Reports the nodes whose wall clocks differ from this node's, as shown by their push-pull
+//! exchanges and the timestamps of their records.
 
 use std::time::Duration;
 

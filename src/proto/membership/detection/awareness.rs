@@ -8,7 +8,7 @@ const SCORE_MAX: u32 = 8;
 #[derive(Clone, Debug, Default)]
 pub(in crate::proto) struct Awareness {
     score: u32,
-    /// The score without late wake-ups.
+    /// The part of the score that is due to missed messages, and not to late timers.
     missed_score: u32,
 }
 
@@ -41,7 +41,7 @@ impl Awareness {
     }
 
     /// Counts signs of a local problem: missed nacks, refutations, and probes and checks that were
-    /// void because too few other members answered.
+    /// discarded because too few other members answered.
     pub(in crate::proto) fn degrade(&mut self, signs: u32) {
         self.score = self.score.saturating_add(signs).min(SCORE_MAX);
         self.missed_score = self.missed_score.saturating_add(signs).min(SCORE_MAX);

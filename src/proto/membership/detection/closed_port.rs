@@ -48,8 +48,8 @@ const CHECK_BURST: u32 = 16;
 pub(in crate::proto) enum PortProbeReason {
     /// The member missed a direct ping.
     MissedPing,
-    /// The member missed a hand-off. A host sends each peer a burst of only six ICMP errors, which
-    /// retries would use up before the next ping.
+    /// The member did not acknowledge a hand-off (a broadcast for it to relay). A host sends each
+    /// peer a burst of only six ICMP errors, which retries would use up before the next ping.
     MissedHandoff,
     /// A peer reported that the port is closed.
     Report,
@@ -59,6 +59,7 @@ pub(in crate::proto) enum PortProbeReason {
 #[derive(Clone, Debug)]
 pub(in crate::proto) struct PortChecks {
     running: SmallMap<NodeId, PortCheck>,
+    /// One budget for each `PortProbeReason`.
     budgets: [RateLimit; 3],
     last_probe_number: u64,
 }
@@ -225,6 +226,7 @@ impl Protocol {
 
         match check.stage {
             Stage::FirstProbe => {
+                // `continue_port_check` sends the pings, and replaces this sequence number.
                 check.stage = Stage::Pings(0);
                 check.attempts = 0;
                 check.refused_at = Some(now.time);
@@ -233,7 +235,8 @@ impl Protocol {
                     && let Some(member) = self.cx.members.get(id)
                 {
                     let report = member.solicitation();
-                    self.spread(Packet::with_part(kind::PORT_CLOSED, &report), true);
+                    let is_urgent = true;
+                    self.spread(Packet::with_part(kind::PORT_CLOSED, &report), is_urgent);
                 }
 
                 self.continue_port_check(id);
@@ -258,20 +261,22 @@ impl Protocol {
 
         check.attempts += 1;
 
-        // The path to a member outside the overlay is not measured, so its zone gives an estimate.
         let is_measured = !self.cx.needs_handshake(member);
         let min_rtt = if is_measured {
             member.rtt().map(|rtt| rtt.min)
         } else {
             zone_round_trip(&self.cx.members, member)
         };
-        let estimate = match min_rtt {
-            Some(min_rtt) if !is_measured => min_rtt * PING_ROUND_TRIPS,
-            _ => Duration::MAX,
-        };
 
-        let ack_timeout = self.swim.timeouts.for_ack(&self.cx, id);
-        let timeout = ack_timeout.min(estimate).max(ANSWER_TIMEOUT_MIN);
+        // The path to an unconnected member is not measured, so the round trip to its zone limits
+        // the wait.
+        let mut timeout = self.swim.timeouts.for_ack(&self.cx, id);
+        if !is_measured && let Some(zone_rtt) = min_rtt {
+            timeout = timeout.min(zone_rtt * PING_ROUND_TRIPS);
+        }
+        timeout = timeout.max(ANSWER_TIMEOUT_MIN);
+
+        // Each attempt waits longer.
         let mut deadline = self.cx.now.time + timeout * check.attempts;
 
         match check.stage {
@@ -327,8 +332,9 @@ impl Protocol {
 
     /// Handles the failure of a check's pings, given the helpers and whether each sent a nack.
     ///
-    /// The check proceeds only after a nack, which must come from the member's zone if that was
-    /// queried. Without one, a firewall may be refusing this node's packets to all of them.
+    /// The check proceeds only after a nack, which may have to come from the member's zone: see
+    /// `has_conclusive_nack`. Without one, a firewall may be refusing this node's packets to the
+    /// helpers too.
     pub(super) fn on_port_pings_failed(&mut self, id: &NodeId, helpers: &SmallMap<NodeId, bool>) {
         let Some(member) = self.cx.members.get(id) else {
             return;
@@ -360,7 +366,8 @@ impl Protocol {
         let checks = &mut self.swim.port_checks;
         checks.continue_at(&mut self.cx.io, id, check, deadline);
 
-        if let Some(accusation) = self.cx.members.accusation(id, false) {
+        let is_dead = false;
+        if let Some(accusation) = self.cx.members.accusation(id, is_dead) {
             self.suspect(&accusation, "its port is closed");
 
             // The accusation confirms peers' suspicions, in case the check ends without a death.
@@ -383,7 +390,9 @@ impl Protocol {
         let suspicion_timeout = suspicion::min_timeout(&self.cx.config, live_count);
         let mut delay = suspicion_timeout.saturating_sub(ping_timeout);
         if check.is_reported {
-            delay += ping_timeout / 4 + self.cx.io.jitter(ping_timeout);
+            // The first reporter goes first, so that its report can cancel this one.
+            let reporter_head_start = ping_timeout / 4;
+            delay += reporter_head_start + self.cx.io.jitter(ping_timeout);
         }
 
         let timer = Timer::ReportDeath(id.clone());
@@ -397,8 +406,10 @@ impl Protocol {
             return;
         }
 
-        if let Some(accusation) = self.cx.members.accusation(id, true) {
-            self.spread(Packet::with_part(kind::ACCUSATION, &accusation), false);
+        let is_dead = true;
+        if let Some(accusation) = self.cx.members.accusation(id, is_dead) {
+            let is_urgent = false;
+            self.spread(Packet::with_part(kind::ACCUSATION, &accusation), is_urgent);
             self.swim.piggyback_accusation(&self.cx, &accusation);
         }
     }
@@ -427,8 +438,8 @@ fn is_refusal_evidence(cx: &Context, lost_zones: &LostZones, id: &NodeId) -> boo
     member.is_live() && is_port_trusted && !lost_zones.contains(&member.body.zone)
 }
 
-/// Whether a helper has sent a nack. For a remote member with live neighbours, only a neighbour's
-/// nack counts.
+/// Whether a helper has sent a nack. If the member is in a remote zone that has other live members,
+/// only a nack from that zone counts.
 fn has_conclusive_nack(
     members: &Members,
     member: &Member,

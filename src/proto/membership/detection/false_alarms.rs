@@ -37,9 +37,12 @@ impl FalseAlarms {
     }
 
     pub(in crate::proto::membership) fn count_recent(&self, now: Time) -> u32 {
-        self.0
-            .iter()
-            .map(|(_, cleared_at)| u32::from(now.since(*cleared_at) < ALARM_TTL))
-            .sum()
+        let mut count = 0;
+        for &(_, cleared_at) in &self.0 {
+            if now.since(cleared_at) < ALARM_TTL {
+                count += 1;
+            }
+        }
+        count
     }
 }

@@ -47,7 +47,8 @@ impl LatePing {
         let mut deadline = self.sent_at + path.answer_timeout;
         let last_arrival = now - path.since_arrival;
         if last_arrival > self.counts_from {
-            let started_at = begin_grace(cx, id)?.min(self.sent_at);
+            let started_at = begin_grace(cx, id)?;
+            let started_at = started_at.min(self.sent_at);
             let grace_end = started_at + cx.config.ping_interval * GRACE_PERIODS_MAX;
             let excused_until = last_arrival + self.excuse_ttl.max(path.answer_timeout);
             deadline = deadline.max(excused_until.min(grace_end));
@@ -56,6 +57,7 @@ impl LatePing {
         if deadline <= now {
             return None;
         }
+        // Evaluate the member again after one ping timeout at the latest.
         Some(deadline.min(now + cx.config.ping_timeout))
     }
 }

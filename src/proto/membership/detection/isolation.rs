@@ -1,5 +1,5 @@
-//! Detects that this node is probably cut off, and keeps the records of unreachable members in
-//! effect meanwhile.
+//! Detects that this node has probably lost its network, and keeps the records of unreachable
+//! members in effect meanwhile.
 
 use std::collections::VecDeque;
 
@@ -14,6 +14,7 @@ const DEATHS_MAX: usize = 65_536;
 pub(in crate::proto) struct Isolation {
     /// When a message last arrived from any member.
     last_heard: Time,
+    /// The recent deaths and their times, oldest first.
     deaths: VecDeque<(Time, NodeId)>,
     /// The current isolation, if any.
     disconnection: Option<Disconnection>,
@@ -29,6 +30,7 @@ pub(super) struct Disconnection {
     live_now: usize,
     /// Deaths from this time on are unverified.
     since: Time,
+    /// The start of the isolation, in milliseconds since 1970.
     wall_ms: u64,
 }
 
@@ -95,6 +97,7 @@ impl Isolation {
         self.deaths.push_back((cx.now.time, id.clone()));
         self.drop_old_deaths(cx);
 
+        // The member table does not show this death yet.
         let live_now = cx.members.live_count().saturating_sub(1);
         let &(since, _) = self.deaths.front()?;
         let live_before = live_now + self.deaths.len();
@@ -137,6 +140,7 @@ impl Isolation {
             return false;
         }
 
+        // A node without live peers expects no messages, so silence proves nothing.
         let is_alone = cx.members.live_count() == 1;
         is_alone || self.disconnection_by_silence(cx).is_none()
     }
@@ -160,7 +164,7 @@ impl Protocol {
         }
     }
 
-    /// Counts a death. If most members die together, this node is more likely cut off, and keeps
+    /// Counts a death. If most members die together, this node is more likely isolated, and keeps
     /// its state as it is. Call this before the table shows the death, so that no register flaps.
     pub(in crate::proto) fn on_death(&mut self, id: &NodeId) {
         let disconnection = self.swim.isolation.count_death(&self.cx, id);

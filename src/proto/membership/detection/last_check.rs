@@ -28,6 +28,10 @@ const EARLY_PINGS: usize = 3;
 const DIAL_TIMEOUT_MAX: Duration = Duration::from_millis(2_500);
 /// The size of the control group. Two must answer, so one may have failed too.
 const CONTROL_GROUP_SIZE: usize = 3;
+/// The number of members of the control group that must answer.
+const CONTROL_ANSWERS_MIN: usize = 2;
+/// The largest cluster in which a check without a control group is valid immediately.
+const SMALL_CLUSTER_MAX: usize = 3;
 /// The number of pings to each member from a node that has been missing messages. Such a node
 /// repeats its checks, since the control group does not answer. With single pings, one check in 200
 /// would pass by chance if the node lost 80 % in each direction.
@@ -131,12 +135,16 @@ impl LastCheck {
         if self.group_size == 0 {
             // No control group: blame the suspect among two or three nodes, else wait for the
             // maximum timeout.
-            return live_count <= 3 || suspicion.latest_deadline() <= now;
+            return live_count <= SMALL_CLUSTER_MAX || suspicion.latest_deadline() <= now;
         }
 
-        // Two members must answer, and may miss one of their repeated pings.
-        let required_acks = self.group_size.min(2) * self.pings_per_member;
-        let tolerated_losses = usize::from(self.pings_per_member > 1);
+        let required_acks = self.group_size.min(CONTROL_ANSWERS_MIN) * self.pings_per_member;
+        if self.pings_per_member == 1 {
+            return self.acks >= required_acks;
+        }
+
+        // One of the repeated pings may be lost.
+        let tolerated_losses = 1;
         self.acks + tolerated_losses >= required_acks
     }
 
@@ -176,8 +184,8 @@ impl LastCheck {
             return SilenceCause::Unconfirmed;
         };
 
-        // A zone behind a helper cannot answer this node, so the helper's verdict replaces a
-        // neighbour's.
+        // A zone behind a helper cannot answer this node, so the helper's report replaces an
+        // accusation from that zone.
         let is_confirmed_by_helper = has_helper && suspicion.is_reported_dead;
         if suspicion.is_accused_by_neighbour || is_confirmed_by_helper {
             SilenceCause::Death
@@ -309,6 +317,7 @@ impl Protocol {
         let is_valid = check.is_valid(suspicion, members.live_count(), now.time);
         let has_helper = self.zone_helper(suspect).is_some();
         let cause = check.interpret_silence(members, &self.swim.lost_zones, member, has_helper);
+        // An ack from the control group, if there is one, shows that the local network works.
         let has_network = check.group_size == 0 || check.acks > 0;
 
         // Acks that are still queued could change either of these results.
@@ -368,7 +377,7 @@ fn pick_control_group(cx: &mut Context, suspect: &NodeId) -> Vec<NodeId> {
         members.pick_alive_within(rng, local_range.clone(), CONTROL_GROUP_SIZE, &except);
 
     let covers_ring = local_range.len() == members.ring().len();
-    if local_group.len() > 1 || covers_ring {
+    if local_group.len() >= CONTROL_ANSWERS_MIN || covers_ring {
         return local_group;
     }
 

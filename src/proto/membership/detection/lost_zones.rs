@@ -8,9 +8,17 @@ use super::zones::Zone;
 use crate::proto::{Context, Member, MemberChange, Members, Protocol, Time};
 use crate::{EventData, EventKind, NodeId, NodeStatus, util::small_map::SmallMap};
 
-/// Unreachable zones and when each was lost, in monotonic time and in milliseconds since 1970.
+/// The unreachable zones.
 #[derive(Clone, Debug, Default)]
-pub(in crate::proto) struct LostZones(SmallMap<Zone, (Time, u64)>);
+pub(in crate::proto) struct LostZones(SmallMap<Zone, ZoneLoss>);
+
+#[derive(Clone, Copy, Debug)]
+struct ZoneLoss {
+    /// The start of the zone's grace period, which lasts `dead_node_reclaim`.
+    lost_at: Time,
+    /// When this node marked the zone as lost, in milliseconds since 1970.
+    wall_ms: u64,
+}
 
 impl LostZones {
     pub(in crate::proto) fn contains(&self, zone: &Zone) -> bool {
@@ -26,13 +34,13 @@ impl LostZones {
     /// The earliest time at which a member of a lost zone can be declared dead.
     pub(super) fn excused_until(&self, cx: &Context, id: &NodeId) -> Option<Time> {
         let member = cx.members.get(id)?;
-        let &(lost_at, _) = self.0.get(&member.body.zone)?;
-        Some(lost_at + cx.config.dead_node_reclaim)
+        let loss = self.0.get(&member.body.zone)?;
+        Some(loss.lost_at + cx.config.dead_node_reclaim)
     }
 
     /// The time since which most live members have been in lost zones, in milliseconds since 1970.
     pub(super) fn majority_since_ms(&self, members: &Members) -> Option<u64> {
-        let latest_ms = self.0.values().map(|(_, wall_ms)| *wall_ms).max()?;
+        let latest_ms = self.0.values().map(|loss| loss.wall_ms).max()?;
         let is_majority_lost = self.count_live(members) * 2 > members.live_count();
         is_majority_lost.then_some(latest_ms)
     }
@@ -41,9 +49,9 @@ impl LostZones {
     /// member there is alive.
     pub(in crate::proto) fn renew(&mut self, cx: &Context, id: &NodeId) {
         if let Some(member) = cx.members.get(id)
-            && let Some((lost_at, _)) = self.0.get_mut(&member.body.zone)
+            && let Some(loss) = self.0.get_mut(&member.body.zone)
         {
-            *lost_at = cx.now.time;
+            loss.lost_at = cx.now.time;
         }
     }
 
@@ -70,7 +78,8 @@ impl LostZones {
     /// A node that is alone in its zone probes all members in turn, and up to nine periods apart if
     /// no messages arrive. The probes of a lost zone would hide a further death for over a minute.
     pub(super) fn pick_substitute(&self, cx: &mut Context, target: &NodeId) -> Option<NodeId> {
-        // Outside a mesh, most members are probed by others and would need a handshake.
+        // Unless every node connects to every other, most members are probed by others and would
+        // need a handshake.
         if !self.contains_member(&cx.members, target) || !cx.is_meshed() {
             return None;
         }
@@ -118,8 +127,11 @@ impl Protocol {
             .map(|member| silent_since(member, now.time))
             .max()
             .unwrap_or(now.time);
-        let lost_zones = &mut self.swim.lost_zones.0;
-        lost_zones.insert(zone.clone(), (lost_at, now.wall_ms));
+        let loss = ZoneLoss {
+            lost_at,
+            wall_ms: now.wall_ms,
+        };
+        self.swim.lost_zones.0.insert(zone.clone(), loss);
 
         for id in &zone_members {
             self.suspect_for_zone(id);
@@ -136,7 +148,8 @@ impl Protocol {
         let live_count = self.cx.members.live_count();
         let lost_count = self.swim.lost_zones.count_live(&self.cx.members);
         let is_majority = |count: usize| count * 2 > live_count;
-        if !self.is_isolated() && is_majority(lost_count) && !is_majority(lost_count - nodes) {
+        let completes_majority = is_majority(lost_count) && !is_majority(lost_count - nodes);
+        if completes_majority && !self.is_isolated() {
             let reachable_count = live_count - lost_count;
             let isolation = &mut self.swim.isolation;
             isolation.report(&mut self.cx, reachable_count, live_count);

@@ -16,6 +16,8 @@ const OVERLOAD_TTL_MIN: Duration = Duration::from_millis(750);
 const QUEUE_DELAY_MIN: Duration = Duration::from_millis(50);
 /// The maximum delay that slow acks can cause. Gossip repairs losses meanwhile.
 const OVERLOAD_DELAY_MAX: Duration = Duration::from_secs(4);
+/// The delay, as a multiple of the time that acks have waited in queues.
+const DELAY_PER_QUEUE_TIME: u32 = 4;
 
 #[derive(Clone, Debug, Default)]
 pub(in crate::proto) struct Overload {
@@ -41,7 +43,8 @@ impl Overload {
             return;
         };
 
-        if elapsed >= rtt.min * 2 + QUEUE_DELAY_MIN {
+        let slow_threshold = rtt.min * 2 + QUEUE_DELAY_MIN;
+        if elapsed >= slow_threshold {
             self.on_slow_ack(from, elapsed.saturating_sub(rtt.min), now);
         }
     }
@@ -54,8 +57,9 @@ impl Overload {
             return;
         };
 
-        if previous_sender != *from && now.since(arrived_at) < OVERLOAD_DELAY_MAX {
-            let delay = queue_time.min(previous_queue_time) * 4;
+        let is_previous_recent = now.since(arrived_at) < OVERLOAD_DELAY_MAX;
+        if previous_sender != *from && is_previous_recent {
+            let delay = queue_time.min(previous_queue_time) * DELAY_PER_QUEUE_TIME;
             self.raise(delay.min(OVERLOAD_DELAY_MAX), now);
         }
     }

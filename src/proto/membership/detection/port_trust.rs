@@ -44,7 +44,8 @@ impl PortTests {
         self.queue.iter().any(|(queued_id, _)| queued_id == id)
     }
 
-    /// Informs a peer of a hand-over that has begun, or the closed port would look like a kill.
+    /// Informs a peer if this node is passing its port to another process. Otherwise the closed
+    /// port would look like a kill.
     pub(in crate::proto) fn send_hand_over(&self, cx: &mut Context, peer: &NodeId) {
         if self.is_handing_over {
             let mut packet = Packet::new();

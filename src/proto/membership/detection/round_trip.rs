@@ -7,6 +7,12 @@ use crate::proto::Protocol;
 
 /// A round trip up to this length leaves the timeouts of pings at their minimum.
 const SHORT_RTT_MAX: Duration = Duration::from_millis(2);
+/// RFC 6298's 1/α: a sample contributes one part in this many to the smoothed round trip.
+const SMOOTHED_PARTS: u32 = 8;
+/// RFC 6298's 1/β: a sample's deviation contributes one part in this many to the variation.
+const VARIATION_PARTS: u32 = 4;
+/// RFC 6298's K: the number of variations by which the bound exceeds the smoothed round trip.
+const BOUND_VARIATIONS: u32 = 4;
 
 /// A path's round trip, smoothed (RFC 6298).
 #[derive(Clone, Copy, Debug)]
@@ -20,7 +26,8 @@ impl Rtt {
     /// Adds a sample to the `previous` estimate, or starts a new estimate.
     pub(crate) fn with_sample(previous: Option<Self>, sample: Duration) -> Self {
         // A sample far below all earlier ones shows that those measured a queue, or another path.
-        let previous = previous.filter(|rtt| rtt.min <= SHORT_RTT_MAX.max(sample * 2));
+        let max_plausible_min = SHORT_RTT_MAX.max(sample * 2);
+        let previous = previous.filter(|rtt| rtt.min <= max_plausible_min);
         let Some(previous) = previous else {
             return Self {
                 smoothed: sample,
@@ -31,16 +38,21 @@ impl Rtt {
 
         let deviation = previous.smoothed.abs_diff(sample);
         Self {
-            variation: (previous.variation * 3 + deviation) / 4,
-            smoothed: (previous.smoothed * 7 + sample) / 8,
+            variation: moving_average(previous.variation, deviation, VARIATION_PARTS),
+            smoothed: moving_average(previous.smoothed, sample, SMOOTHED_PARTS),
             min: previous.min.min(sample),
         }
     }
 
     /// The expected upper bound of a round trip.
     pub(in crate::proto) fn bound(self) -> Duration {
-        self.smoothed + self.variation * 4
+        self.smoothed + self.variation * BOUND_VARIATIONS
     }
+}
+
+/// Moves an average towards a sample, which gets a weight of one in `parts`.
+fn moving_average(average: Duration, sample: Duration, parts: u32) -> Duration {
+    (average * (parts - 1) + sample) / parts
 }
 
 impl Protocol {

@@ -5,6 +5,14 @@ use std::{hash::Hasher as _, time::Duration};
 
 use siphasher::sip::SipHasher13;
 
+/// The number of equal parts of a period, in which `offset` counts.
+const PERIOD_PARTS: u32 = 256;
+const HALF_PERIOD_PARTS: u32 = PERIOD_PARTS / 2;
+/// The parts at the start of each half in which no node probes.
+const MARGIN_PARTS: u32 = 16;
+/// The parts over which the probes of one half are spread.
+const STAGGER_PARTS: u8 = 32;
+
 #[derive(Clone, Debug)]
 pub(crate) struct Schedule {
     key: (u64, u64),
@@ -31,7 +39,11 @@ impl Schedule {
     /// The ring offset of the target in `period`, within `reach` on either side; `None` if this
     /// node is alone.
     pub(crate) fn step(&mut self, period: u64, nodes: usize, reach: usize) -> Option<usize> {
-        let others = nodes.checked_sub(1).filter(|others| *others > 0)?;
+        let others = nodes.saturating_sub(1);
+        if others == 0 {
+            return None;
+        }
+
         let reach = reach.clamp(1, others);
 
         let pass_len = others.min(2 * reach) as u64;
@@ -45,13 +57,18 @@ impl Schedule {
         }
 
         let pass = self.pass.as_ref()?;
-        let step = pass.steps.get(usize::try_from(index).ok()?)?;
+        let index = usize::try_from(index).ok()?;
+        let step = pass.steps.get(index)?;
         Some(*step as usize)
     }
 
     fn shuffle_pass(&self, number: u64, nodes: usize, reach: usize) -> Pass {
         let others = nodes - 1;
-        let is_in_reach = |step: &u32| *step as usize <= reach || nodes - *step as usize <= reach;
+        let is_in_reach = |step: &u32| {
+            let forwards = *step as usize;
+            let backwards = nodes - forwards;
+            forwards.min(backwards) <= reach
+        };
         let mut steps: Vec<u32> = (1..).take(others).filter(is_in_reach).collect();
 
         let mut hasher = SipHasher13::new_with_keys(self.key.0, self.key.1);
@@ -79,13 +96,17 @@ pub(crate) fn offset(
     step: usize,
     nodes: usize,
 ) -> Duration {
-    let block = rank / step.min(nodes - step);
-    let half = u32::from(block % 2 == 1);
+    let ring_distance = step.min(nodes - step);
+    let block = rank / ring_distance;
+    let half_start = if block.is_multiple_of(2) {
+        0
+    } else {
+        HALF_PERIOD_PARTS
+    };
 
-    // All parts are in 256ths of a period.
-    let margin = 16;
-    let stagger = u32::from(position.to_le_bytes()[0] % 32);
-    period * (margin + 128 * half + stagger) / 256
+    let low_byte = position.to_le_bytes()[0];
+    let stagger = u32::from(low_byte % STAGGER_PARTS);
+    period * (half_start + MARGIN_PARTS + stagger) / PERIOD_PARTS
 }
 
 /// The decimal logarithm, rounded up, and at least 1.

@@ -44,9 +44,11 @@ pub(crate) fn min_timeout(config: &ProtocolConfig, member_count: usize) -> Durat
     round_to_ms(base_timeout.mul_f64(scale))
 }
 
-/// Floats are rounded to whole milliseconds before they decide, so that a seed replays anywhere.
+/// Rounds to the nearest millisecond, so that a simulation gives the same result on machines whose
+/// floats differ.
 fn round_to_ms(span: Duration) -> Duration {
-    let ms = (span + Duration::from_micros(500)).as_millis();
+    let half_ms = Duration::from_micros(500);
+    let ms = (span + half_ms).as_millis();
     Duration::from_millis(u64::try_from(ms).unwrap_or(u64::MAX))
 }
 
@@ -56,7 +58,9 @@ pub(crate) fn max_timeout(config: &ProtocolConfig, member_count: usize) -> Durat
 
 /// Lifeguard's K, limited to the members other than the suspect and the first accuser.
 pub(crate) fn confirmations_needed(config: &ProtocolConfig, member_count: usize) -> usize {
-    member_count.saturating_sub(2).min(config.confirmations)
+    let suspect_and_accuser = 2;
+    let possible_confirmers = member_count.saturating_sub(suspect_and_accuser);
+    possible_confirmers.min(config.confirmations)
 }
 
 impl Suspicion {
@@ -136,14 +140,18 @@ impl Suspicion {
             return self.min_timeout; // no member could confirm
         }
 
-        let ln = |count: usize| f64::from(u32::try_from(count + 1).unwrap_or(u32::MAX)).ln();
         let confirmations = self.confirmations().min(self.confirmations_needed);
-        let share = ln(confirmations) / ln(self.confirmations_needed);
+        let share = ln_1p(confirmations) / ln_1p(self.confirmations_needed);
 
         let range = self.max_timeout.saturating_sub(self.min_timeout);
         let timeout = self.max_timeout.saturating_sub(range.mul_f64(share));
         round_to_ms(timeout).max(self.min_timeout)
     }
+}
+
+/// Returns `ln(count + 1)`.
+fn ln_1p(count: usize) -> f64 {
+    f64::from(u32::try_from(count + 1).unwrap_or(u32::MAX)).ln()
 }
 
 #[cfg(test)]

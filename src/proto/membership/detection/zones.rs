@@ -1,4 +1,4 @@
-//! Picks peers by zone. A member of a remote zone is declared dead only if its neighbours, the
+//! Picks peers by zone. A member of a remote zone is declared dead only if its *zone peers*, the
 //! other members of that zone, confirm it. This has no effect in a single zone.
 
 use std::ops::Range;
@@ -56,7 +56,7 @@ impl Members {
         }
     }
 
-    /// Whether the accuser is in the accused member's zone.
+    /// Whether the accuser is another member of the accused member's zone.
     pub(in crate::proto) fn is_neighbour(&self, accuser: &NodeId, member: &Member) -> bool {
         if *accuser == member.body.node_id {
             return false;
@@ -102,7 +102,8 @@ impl Context {
             .filter(|peer| peer != id)
             .collect();
 
-        // The sort is stable, so members of equal rank stay shuffled.
+        // Alive members come first, and among them the connected ones. The sort is stable, so
+        // members of equal rank stay shuffled.
         self.io.rng.shuffle(&mut zone_peers);
         zone_peers.cold_sort_by_key(|id| {
             let member = self.members.get(id)?;
@@ -117,6 +118,7 @@ impl Context {
 /// A period in which this node probes outside its zone. The nodes of a zone cover the remote
 /// members together.
 pub(super) struct RemoteProbeSlot {
+    /// The number of slots before this one.
     number: u64,
     /// The ring indexes of the local zone, and this node's rank in it.
     local_range: Range<usize>,
@@ -147,8 +149,9 @@ impl RemoteProbeSlot {
 
     /// The target among the remote members that belong to the overlay.
     pub(super) fn target_among(&self, partners: Vec<NodeId>) -> Option<NodeId> {
-        let index = (self.number + self.rank) % partners.len() as u64;
-        partners.into_iter().nth(usize::try_from(index).ok()?)
+        let position = (self.number + self.rank) % partners.len() as u64;
+        let index = usize::try_from(position).ok()?;
+        partners.into_iter().nth(index)
     }
 
     /// The target among all remote members.
@@ -156,12 +159,17 @@ impl RemoteProbeSlot {
         let ring = members.ring();
         let local_range = &self.local_range;
         let remote_count = (ring.len() - local_range.len()) as u64;
+        // The ring does not include this node.
         let local_count = local_range.len() as u64 + 1;
 
         // Rotate the pairs, so that a member is not always probed over the same bad path.
-        let rotation = self.number.wrapping_mul(HASH_MULTIPLIER) >> 32;
+        let slot_hash = self.number.wrapping_mul(HASH_MULTIPLIER);
+        let rotation = slot_hash >> u32::BITS; // the high half is the better mixed one
         let rank = (self.rank + rotation) % local_count;
-        let sequence = self.number.wrapping_mul(local_count).wrapping_add(rank);
+
+        // The zone's probes are numbered consecutively, and go round the remote members.
+        let earlier_probes = self.number.wrapping_mul(local_count);
+        let sequence = earlier_probes.wrapping_add(rank);
         let remote_index = usize::try_from(sequence % remote_count).ok()?;
 
         // Skip the local zone's part of the ring.

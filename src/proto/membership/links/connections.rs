@@ -24,6 +24,8 @@ const DIAL_BACKOFF: Duration = Duration::from_secs(1);
 /// The longest back-off after failed dials. It bounds how long a member that is reachable again
 /// stays unconnected.
 const DIAL_BACKOFF_MAX: Duration = Duration::from_secs(60);
+/// A back-off divided by this number gives its jitter.
+const BACKOFF_JITTER_DIVISOR: u32 = 4;
 
 /// The multiplier of Knuth's multiplicative hash, which mixes the bits of a sum.
 pub(crate) const HASH_MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
@@ -48,7 +50,9 @@ impl Dials {
     /// Drops a member that was removed from the table.
     pub(in crate::proto) fn forget(&mut self, member: &Member) {
         let id = &member.body.node_id;
-        self.connected_count -= usize::from(member.is_connected);
+        if member.is_connected {
+            self.connected_count -= 1;
+        }
         self.queue.retain(|queued_id| queued_id != id);
     }
 
@@ -88,7 +92,7 @@ impl Dials {
     }
 }
 
-/// Planned dials, which follow the overlay.
+/// Planned dials, which follow the overlay: the members to which this node keeps connections.
 impl Swim {
     /// Schedules a dial to a live member ahead of need, if the connection limit allows.
     pub(in crate::proto) fn plan_dial(&self, cx: &mut Context, id: &NodeId) {
@@ -107,7 +111,7 @@ impl Swim {
             0 => Duration::ZERO,
             failures => backoff::after_doublings(failures, DIAL_BACKOFF, DIAL_BACKOFF_MAX),
         };
-        let max_jitter = max_dial_jitter(cx).max(retry_delay / 4);
+        let max_jitter = max_dial_jitter(cx).max(retry_delay / BACKOFF_JITTER_DIVISOR);
         let dial_at = cx.now.time + retry_delay + cx.io.jitter(max_jitter);
         cx.io.timers.set(Timer::Dial(id.clone()), dial_at);
     }
@@ -134,7 +138,12 @@ impl Swim {
             return false;
         }
 
-        self.dials.is_pending(&cx.io, id) || cx.io.timers.deadline(&Timer::Overlay).is_some()
+        if self.dials.is_pending(&cx.io, id) {
+            return true;
+        }
+
+        // The overlay is about to be chosen again, which may plan the dial.
+        cx.io.timers.deadline(&Timer::Overlay).is_some()
     }
 
     /// Ends a planned dial, which lets the next one start.
@@ -241,7 +250,9 @@ impl Protocol {
         // A ping into a dead connection proves nothing: the peer may have reset it after a restart.
         self.swim.prober.cancel_probes_of(&mut self.cx.io, peer);
         if code == CloseCode::TOO_MANY_CONNECTIONS {
-            return; // released, or evicted: redialling would evict another peer
+            // The connection was closed as surplus, or to admit another. A redial would evict
+            // another peer.
+            return;
         }
 
         if code == CloseCode::RATE_LIMITED {
@@ -272,6 +283,8 @@ impl Protocol {
 
         self.swim.end_dial(&mut self.cx, peer);
         self.swim.plan_dial(&mut self.cx, peer);
+        // Without a refusal the dial got no answer, so the member may be reachable only through
+        // helpers.
         if close_code.is_none() {
             self.probe_for_path(peer);
         }

@@ -144,12 +144,15 @@ impl Protocol {
         let was_forgotten = self.cx.members.forgotten(peer).is_some();
         let outcome = self.on_claim(peer, &hello.claim, ClaimOrigin::Handshake);
 
-        // The peer has joined through this node, so the other members may not know it yet.
+        // A peer that knows no epoch of this node has joined through it, so the other members may
+        // not know the peer yet.
+        let is_joining = introduction.your_epoch == 0;
         if outcome == ClaimOutcome::Changed
-            && introduction.your_epoch == 0
+            && is_joining
             && let Some(claim) = self.cx.members.claim_with_chain(peer)
         {
-            self.spread(codec::Packet::with_part(kind::CLAIM, &claim), false);
+            let is_urgent = false;
+            self.spread(codec::Packet::with_part(kind::CLAIM, &claim), is_urgent);
         }
 
         if self.cx.members.get(peer).is_none() {
@@ -163,7 +166,8 @@ impl Protocol {
         }
 
         self.cx.members.update_local(peer, |member| {
-            member.wire_version = introduction.versions.1;
+            let (_, newest_version) = introduction.versions;
+            member.wire_version = newest_version;
 
             let details = member.details_mut();
             details.observed_address = None; // the peer reports it again

@@ -153,13 +153,17 @@ fn unconnected_partners_of(cx: &mut Context, target_place: &RingPlace) -> Vec<No
     let mut partners: Vec<_> = ring
         .chunk_by(|a, b| a.zone == b.zone)
         .filter(|zone| zone[0].zone != target_place.zone && zone.iter().any(can_relay))
-        .flat_map(|zone| overlay::places_around(zone, target_place.hash, 2))
+        .flat_map(|zone| {
+            overlay::places_around(zone, target_place.hash, overlay::PARTNERS_PER_ZONE)
+        })
         .collect();
 
     partners.retain(|partner| {
         let member = members.get(&partner.node_id);
         member.is_some_and(|member| !member.is_connected && !member.is_indirect)
     });
+
+    // Members of other zones come first.
     partners.cold_sort_by_key(|partner| partner.zone == *members.my_zone());
 
     let partner_ids = partners.into_iter().map(|partner| &partner.node_id);

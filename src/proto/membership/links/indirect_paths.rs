@@ -1,9 +1,9 @@
 //! Remembers which members answer only indirect pings, and through which helpers, as between sites
 //! that meet only at a hub.
 //!
-//! A path carries hand-offs and the polls of confirmed writes. It proves nothing: a helper's answer
-//! ends no suspicion. A direct ack or a handshake ends the path. Other messages do not, since they
-//! also arrive over a link that works one way.
+//! A path carries hand-offs (broadcasts for the receiver to relay) and the polls of confirmed
+//! writes. It proves nothing: a helper's answer ends no suspicion. A direct ack or a handshake ends
+//! the path. Other messages do not, since they also arrive over a link that works one way.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -24,8 +24,8 @@ const HELPERS_MAX: usize = 3;
 /// The maximum number of members that are probed after a new path is found, which bounds the burst
 /// of indirect pings.
 const FOLLOW_UPS_MAX: usize = 8;
-/// The number up to which the follow-up probes include members that this node has heard from
-/// before. It is low, because heavy packet loss also creates indirect paths.
+/// The number of follow-up probes, if fewer members than this have never been heard from. It is
+/// low, because heavy packet loss also creates indirect paths.
 const FOLLOW_UPS_MIN: usize = 2;
 /// The maximum number of polls per second that this node forwards for one peer, which bounds the
 /// traffic that a peer can cause.
@@ -364,6 +364,8 @@ fn follow_up_targets(
         .collect();
     quiet_members.cold_sort_by_key(|(_, member)| member.last_heard);
 
+    // Probe the members that have never been heard from, and then those that have been quiet the
+    // longest.
     let unheard_count = quiet_members.partition_point(|(_, member)| member.last_heard.is_none());
     let count = unheard_count.clamp(FOLLOW_UPS_MIN, FOLLOW_UPS_MAX);
     quiet_members

@@ -29,6 +29,14 @@ const JOIN_PROPAGATION_DELAY: Duration = Duration::from_secs(10);
 /// The time for which surplus connections stay open, which trades their memory for handshakes. A
 /// confirmed write needs a connection to every member, and another such write is likely to follow.
 const RETAIN_TTL: Duration = Duration::from_secs(300);
+/// A cluster is a full mesh up to this multiple of the configured degree.
+const MESH_SIZE_PER_DEGREE: usize = 2;
+/// The number of connections into each other zone.
+pub(super) const PARTNERS_PER_ZONE: usize = 2;
+/// The weight of a distance of 1. Weights are fixed-point numbers.
+const UNIT_WEIGHT: u64 = 1 << 24;
+/// A draw is a random fraction with this many bits.
+const DRAW_BITS: u32 = 32;
 
 #[derive(Clone, Debug, Default)]
 pub(in crate::proto) struct Overlay {
@@ -45,7 +53,8 @@ pub(in crate::proto) struct Overlay {
 impl Context {
     /// Whether every member stays connected to every other.
     pub(in crate::proto) fn is_meshed(&self) -> bool {
-        let max_mesh_size = (2 * self.config.overlay_degree).min(self.config.max_connections);
+        let mesh_size = MESH_SIZE_PER_DEGREE * self.config.overlay_degree;
+        let max_mesh_size = mesh_size.min(self.config.max_connections);
         self.members.live_count() <= max_mesh_size
     }
 
@@ -69,7 +78,11 @@ impl Context {
                 continue;
             }
 
-            let count = if is_meshed { zone.len() } else { 2 };
+            let count = if is_meshed {
+                zone.len()
+            } else {
+                PARTNERS_PER_ZONE
+            };
             let places = places_around(zone, my_place.hash, count);
             partners.extend(places.map(|place| place.node_id.clone()));
         }
@@ -172,7 +185,7 @@ impl Protocol {
     }
 
     /// Probes one of the alive members that a peer does not list. If the others have forgotten it,
-    /// no neighbour probes it, and it would stay alive here indefinitely.
+    /// none of its ring neighbours probes it, and it would stay alive here indefinitely.
     pub(in crate::proto) fn probe_unlisted_member(
         &mut self,
         peer: &NodeId,
@@ -228,7 +241,9 @@ pub(super) fn places_around(
     hash: u64,
     count: usize,
 ) -> impl Iterator<Item = &RingPlace> {
-    let start = zone.partition_point(|other| other.hash < hash) + zone.len() - 1;
+    // Adding the length lets the index before the first wrap round to the last.
+    let next_index = zone.partition_point(|other| other.hash < hash);
+    let start = next_index + zone.len() - 1;
     let end = start + count.min(zone.len());
     (start..end).map(|index| &zone[index % zone.len()])
 }
@@ -251,7 +266,8 @@ fn small_world<'a>(
         .filter(|distance| *distance > reach)
         .map(distance_weight)
         .sum();
-    let far_count = degree.saturating_sub(reach.saturating_mul(2)) as u64;
+    let near_count = reach.saturating_mul(2);
+    let far_count = degree.saturating_sub(near_count) as u64;
 
     let chosen_places = others.iter().enumerate().filter(move |(index, other)| {
         let distance = distance_to(*index);
@@ -259,14 +275,18 @@ fn small_world<'a>(
             return true;
         }
 
-        // The draw belongs to the pair, so it is the same at both ends, and a join changes few
-        // choices.
-        let pair_hash = my_hash.wrapping_add(other.hash);
-        let draw = pair_hash.wrapping_mul(HASH_MULTIPLIER) >> 32;
-        let scaled_draw = (draw * total_weight) >> 32;
+        // A far node is chosen with a chance of `far_count` times its share of the total weight.
+        let scaled_draw = (pair_draw(my_hash, other.hash) * total_weight) >> DRAW_BITS;
         scaled_draw < far_count * distance_weight(distance)
     });
     chosen_places.map(|(_, other)| &other.node_id)
+}
+
+/// A random fraction for a pair of nodes. It is the same at both ends, and a join changes few
+/// choices.
+fn pair_draw(my_hash: u64, other_hash: u64) -> u64 {
+    let pair_hash = my_hash.wrapping_add(other_hash);
+    pair_hash.wrapping_mul(HASH_MULTIPLIER) >> (u64::BITS - DRAW_BITS)
 }
 
 /// The shorter way round a ring of `nodes`, from the node of `rank` to the one at `index` among the
@@ -282,12 +302,15 @@ fn ring_distance(rank: usize, index: usize, nodes: usize) -> usize {
 
 /// The inverse of a distance, as a fixed-point number.
 fn distance_weight(distance: usize) -> u64 {
-    (1 << 24) / distance as u64
+    UNIT_WEIGHT / distance as u64
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    const REACH: usize = 3;
+    const DEGREE: usize = 16;
 
     fn ring(nodes: usize) -> Vec<RingPlace> {
         let mut random = fastrand::Rng::with_seed(1);
@@ -310,7 +333,7 @@ mod tests {
         let mut pairs = BTreeSet::new();
         for me in ring {
             let others: Vec<_> = ring.iter().filter(|other| *other != me).cloned().collect();
-            for peer in small_world(me, &others, 3, 16) {
+            for peer in small_world(me, &others, REACH, DEGREE) {
                 pairs.insert((me.node_id.clone(), peer.clone()));
             }
         }
@@ -326,7 +349,7 @@ mod tests {
                 assert!(pairs.contains(&(b.clone(), a.clone())));
             }
 
-            let expected_len = 15 * nodes..17 * nodes;
+            let expected_len = (DEGREE - 1) * nodes..(DEGREE + 1) * nodes;
             assert!(
                 expected_len.contains(&pairs.len()),
                 "{} of {nodes}",
@@ -334,7 +357,8 @@ mod tests {
             );
 
             let pairs_after_join = choices(&ring(nodes + 1));
-            assert!(pairs_after_join.difference(&pairs).count() < 4 * 16);
+            let max_new_pairs = 4 * DEGREE;
+            assert!(pairs_after_join.difference(&pairs).count() < max_new_pairs);
         }
     }
 }

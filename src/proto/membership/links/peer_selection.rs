@@ -9,6 +9,8 @@ use crate::{NodeId, NodeStatus};
 
 /// The number of random draws per requested member before falling back to a full scan.
 const DRAWS_PER_MEMBER: usize = 4;
+/// For a target in a remote zone, one in this many helpers comes from outside that zone.
+const OUTSIDE_HELPER_DIVISOR: usize = 3;
 
 impl Members {
     /// Picks up to `count` random alive members; only connected ones, if there are any.
@@ -87,8 +89,13 @@ impl Context {
 
         let zone_range = members.zone_range(&target_place.zone);
         let is_remote = target_place.zone != *members.my_zone();
-        let max_from_zone = if is_remote { count - count / 3 } else { count };
+        let max_from_zone = if is_remote {
+            count - count / OUTSIDE_HELPER_DIVISOR
+        } else {
+            count
+        };
 
+        // Start with the target's ring neighbours, unless every member is connected to it.
         let mut helpers = Vec::new();
         if reach < ring_len {
             let rank = members

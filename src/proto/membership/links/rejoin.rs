@@ -1,5 +1,5 @@
-//! Redials dead and departed members at their last address, since a node that restarts or was cut
-//! off may know no peer. A member revives only once a message arrives from it.
+//! Redials dead and departed members at their last address, since a node that restarts or was
+//! isolated may know no peer. A member revives only once a message arrives from it.
 
 use std::{cmp::Reverse, collections::BTreeSet, net::SocketAddr, time::Duration};
 
@@ -28,6 +28,8 @@ const ABSENT_PER_ROUND: usize = 4;
 /// The maximum number of absent members dialled, so that each is reached before it concludes that
 /// it is the first node.
 const ABSENT_MAX: usize = 2 * ABSENT_PER_ROUND;
+/// The number of attempts to heal a partition in each push-pull interval.
+const HEAL_ROUNDS_PER_PUSH_PULL: u32 = 4;
 
 impl Swim {
     /// Starts dialling a member that left, died or does not answer.
@@ -50,14 +52,16 @@ impl Swim {
 
         let absent_members = latest_absent(cx);
         let interval = REDIAL_INTERVAL.max(cx.config.ping_interval);
-        let rounds = if absent_members.len() > ABSENT_PER_ROUND {
-            2
+        // A round with more members takes longer, which keeps the rate of dials within its bound.
+        let round_interval = if absent_members.len() > ABSENT_PER_ROUND {
+            interval * 2
         } else {
-            1
+            interval
         };
-        let next_round_at = cx.now.time + interval * rounds;
+        let next_round_at = cx.now.time + round_interval;
         cx.io.timers.set(Timer::DialAbsent, next_round_at);
 
+        // If no messages arrive, this node cannot count on the successors to dial.
         let are_all_silent = cx.now.time.since(self.isolation.last_heard()) > interval;
         for (place, address) in absent_members {
             if are_all_silent || is_successor_of(&cx.members, &place) {
@@ -106,11 +110,11 @@ impl Protocol {
             });
         }
 
-        match status {
-            NodeStatus::Suspect => self.send_liveness_ping(id),
+        if status == NodeStatus::Suspect {
+            self.send_liveness_ping(id);
+        } else if status == NodeStatus::Dead && is_connected {
             // If the old process is alive after all, it refutes this.
-            NodeStatus::Dead if is_connected => self.cx.send_dead(id),
-            _ => {}
+            self.cx.send_dead(id);
         }
 
         let next_round_at = self.cx.now.time + shared_interval(&self.cx.members, REDIAL_INTERVAL);
@@ -121,7 +125,8 @@ impl Protocol {
     /// Contacts a random dead member, so that a healed partition merges. Includes members that left
     /// without a signed claim, or a false report of a leave could keep the halves apart.
     pub(in crate::proto) fn heal_partition(&mut self) {
-        let next_round_at = self.cx.now.time + self.cx.config.push_pull_interval / 4;
+        let interval = self.cx.config.push_pull_interval / HEAL_ROUNDS_PER_PUSH_PULL;
+        let next_round_at = self.cx.now.time + interval;
         self.cx.io.timers.set(Timer::HealPartition, next_round_at);
 
         let dead_ids = self.cx.members.ids_where(Member::is_dead_or_closed);

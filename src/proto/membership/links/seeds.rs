@@ -24,6 +24,8 @@ const REFUSAL_BACKOFF_MAX: Duration = Duration::from_secs(60);
 /// The time without a message after which a seed's member is pinged. If that member restarts and is
 /// its own only seed, only a packet to the new process reveals that it is back.
 const WATCH_INTERVAL: Duration = Duration::from_millis(400);
+/// An interval divided by this number gives its jitter.
+const JITTER_DIVISOR: u32 = 4;
 
 /// The result of contacting a seed.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -178,7 +180,8 @@ impl Protocol {
         }
 
         let interval = seed.interval(&self.cx, &self.sync_state);
-        let contact_at = seed.contacted_at + interval + self.cx.io.jitter(interval / 4);
+        let jitter = self.cx.io.jitter(interval / JITTER_DIVISOR);
+        let contact_at = seed.contacted_at + interval + jitter;
         let contact_at = contact_at.max(self.cx.now.time);
         self.cx.io.timers.set(Timer::Seed(number), contact_at);
     }

@@ -1,5 +1,8 @@
 //! Raises this node's epoch when the current one turns out to be in use, and limits how often peers
 //! can cause that. Lowers it only if it came from a wrong clock.
+//!
+//! A *dot* identifies a write by its node, epoch and sequence number, so two processes must never
+//! write in one epoch.
 
 use std::time::Duration;
 
@@ -59,13 +62,16 @@ impl EpochGuard {
 
     /// Allows a raise if the back-off is over, and then doubles the back-off.
     fn allow_for_report(&mut self, now: Time) -> bool {
-        let delay = match self.last_report_raise {
-            Some((raised_at, delay)) if now.since(raised_at) < delay => return false,
-            Some((raised_at, delay)) if now.since(raised_at) < BACKOFF_RESET_DELAY => {
-                backoff::doubled(delay, BACKOFF_MAX)
+        let mut delay = BACKOFF_MIN;
+        if let Some((raised_at, previous_delay)) = self.last_report_raise {
+            let elapsed = now.since(raised_at);
+            if elapsed < previous_delay {
+                return false;
             }
-            _ => BACKOFF_MIN,
-        };
+            if elapsed < BACKOFF_RESET_DELAY {
+                delay = backoff::doubled(previous_delay, BACKOFF_MAX);
+            }
+        }
 
         self.last_report_raise = Some((now, delay));
         true

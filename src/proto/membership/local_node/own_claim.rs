@@ -19,8 +19,8 @@ const SIGN_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// further timeout, and the request is not withdrawn.
 const SIGN_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The progress of signing the claim with a slow key. `Timer::Sign` is set for as long as the
-/// current claim is unsigned.
+/// The progress of signing the claim with a slow key: one that the host calls asynchronously.
+/// `Timer::Sign` is set for as long as the current claim is unsigned.
 #[derive(Clone, Debug, Default)]
 pub(in crate::proto) enum ClaimSigning {
     #[default]
@@ -47,6 +47,7 @@ impl Protocol {
 
         let chain = self.crypto.chain();
         let signed = if self.crypto.is_slow() {
+            // The claim has an empty signature until the key answers.
             self.publish_claim();
             with_signature(&self.cx.config, &body, Bytes::new(), &chain)
         } else {
@@ -155,7 +156,8 @@ impl Protocol {
         } else {
             signed
         };
-        self.spread(Packet::with_part(kind::CLAIM, &claim), body.left);
+        let is_urgent = body.left;
+        self.spread(Packet::with_part(kind::CLAIM, &claim), is_urgent);
     }
 
     pub(in crate::proto) fn retry_signing(&mut self) {
@@ -243,7 +245,7 @@ fn with_signature(
     chain: &[u8],
 ) -> SignedClaim {
     SignedClaim {
-        body: body.encode(config.versions.1),
+        body: encode_body(config, body),
         signature,
         chain_hash: chain_hash(chain),
         chain: None,
@@ -251,5 +253,10 @@ fn with_signature(
 }
 
 fn claim_message(config: &ProtocolConfig, body: &ClaimBody) -> Vec<u8> {
-    signed_message(&config.cluster, &body.encode(config.versions.1))
+    signed_message(&config.cluster, &encode_body(config, body))
+}
+
+fn encode_body(config: &ProtocolConfig, body: &ClaimBody) -> Bytes {
+    let (_, newest_version) = config.versions;
+    body.encode(newest_version)
 }

@@ -12,6 +12,7 @@ pub(in crate::proto) struct Refutation {
     last_refuted_at: Option<Time>,
     /// The sender of the latest accusation.
     sender: Option<NodeId>,
+    /// A new sender has accused this node since the last refutation.
     is_new_sender: bool,
 }
 
@@ -51,7 +52,7 @@ impl Protocol {
             return;
         }
 
-        // If the accuser has just returned, the accuser was cut off, and not this node.
+        // If the accuser has just returned, the accuser was isolated, and not this node.
         let was_absent = accusation.dead && !self.has_just_returned(&accusation.accuser);
         if was_absent {
             self.cx.members.count_revival(&self.me);

@@ -10,6 +10,11 @@ use crate::proto::{Context, Member, MemberChange, Members, Output, Protocol, Tim
 use crate::wire::{Accusation, Packet, RowStatus, kind};
 use crate::{EventKind, NodeId, NodeStatus};
 
+/// The number of members solicited beyond the confirmations that a suspicion needs.
+const SPARE_SOLICITS: usize = 2;
+/// The ping timeout divided by this number gives the longest delay of an early check.
+const EARLY_CHECK_JITTER_DIVISOR: u32 = 4;
+
 impl Members {
     /// Builds this node's accusation of a member's current incarnation.
     pub(in crate::proto) fn accusation(&self, id: &NodeId, is_dead: bool) -> Option<Accusation> {
@@ -27,7 +32,8 @@ impl Members {
 impl Context {
     /// Informs a member that this node considers it dead, so that it can refute.
     pub(in crate::proto) fn send_dead(&mut self, id: &NodeId) {
-        if let Some(accusation) = self.members.accusation(id, true) {
+        let is_dead = true;
+        if let Some(accusation) = self.members.accusation(id, is_dead) {
             self.send_part(id, kind::ACCUSATION, &accusation);
         }
     }
@@ -55,7 +61,8 @@ impl Protocol {
         let now = self.cx.now;
         let id = &accusation.node_id;
 
-        // An accusation that is out of bounds is not charged to the rate limit.
+        // An epoch or incarnation that is too far ahead of the clock is refused, and is not charged
+        // to the rate limit.
         let is_out_of_bounds = |version| is_future(version, now.wall_ms);
         if is_out_of_bounds(accusation.epoch) || is_out_of_bounds(accusation.incarnation) {
             self.cx.io.counters.accusations_ignored += 1;
@@ -165,10 +172,14 @@ impl Protocol {
             return;
         };
 
-        match &member.suspicion {
-            Some(suspicion) if suspicion.is_reported_dead => self.begin_check(id),
-            Some(_) if member.is_connected => self.send_liveness_ping(id),
-            _ => {}
+        let Some(suspicion) = &member.suspicion else {
+            return;
+        };
+
+        if suspicion.is_reported_dead {
+            self.begin_check(id);
+        } else if member.is_connected {
+            self.send_liveness_ping(id);
         }
     }
 
@@ -177,7 +188,8 @@ impl Protocol {
         let Some(member) = self.cx.members.get(id).filter(|member| member.is_live()) else {
             return;
         };
-        let Some(accusation) = self.cx.members.accusation(id, false) else {
+        let is_dead = false;
+        let Some(accusation) = self.cx.members.accusation(id, is_dead) else {
             return;
         };
 
@@ -188,7 +200,8 @@ impl Protocol {
             return;
         }
 
-        self.spread(Packet::with_part(kind::ACCUSATION, &accusation), false);
+        let is_urgent = false;
+        self.spread(Packet::with_part(kind::ACCUSATION, &accusation), is_urgent);
         self.swim.piggyback_accusation(&self.cx, &accusation);
         if is_first {
             self.solicit(id);
@@ -220,7 +233,7 @@ impl Protocol {
 
         let solicit = member.solicitation();
         let live_count = self.cx.members.live_count();
-        let count = suspicion::confirmations_needed(&self.cx.config, live_count) + 2;
+        let count = suspicion::confirmations_needed(&self.cx.config, live_count) + SPARE_SOLICITS;
         for peer in self.cx.pick_alive_near(id, count) {
             self.cx.send_part(&peer, kind::SOLICIT, &solicit);
         }
@@ -291,13 +304,15 @@ impl Protocol {
         );
         self.set_dead(id, &cause);
 
-        let Some(accusation) = self.cx.members.accusation(id, true) else {
+        let is_dead = true;
+        let Some(accusation) = self.cx.members.accusation(id, is_dead) else {
             return;
         };
 
         // Only the first node to declare a death spreads it, or every member would.
         if !suspicion.is_reported_dead {
-            self.spread(Packet::with_part(kind::ACCUSATION, &accusation), false);
+            let is_urgent = false;
+            self.spread(Packet::with_part(kind::ACCUSATION, &accusation), is_urgent);
         }
         self.swim.piggyback_accusation(&self.cx, &accusation);
     }
@@ -372,6 +387,8 @@ fn new_suspicion(
     suspicion.is_reported_dead = accusation.dead;
     suspicion.is_accused_by_neighbour = is_from_zone_peer;
 
+    // An earlier accusation counts if this node forwarded it to the member, which has been silent
+    // since.
     if let Some(warned_at) = member.details().warned_at
         && member.last_heard < Some(warned_at)
     {
@@ -437,7 +454,9 @@ fn try_record_warning(cx: &mut Context, id: &NodeId, interval: Duration) -> bool
 /// Schedules an early check, with jitter, because all members receive an accusation at the same
 /// time.
 fn schedule_early_check(cx: &mut Context, id: &NodeId) {
-    let jitter = cx.io.jitter(cx.config.ping_timeout / 4);
+    let jitter = cx
+        .io
+        .jitter(cx.config.ping_timeout / EARLY_CHECK_JITTER_DIVISOR);
     let timer = Timer::EarlyCheck(id.clone());
     cx.io.timers.set_at_latest(timer, cx.now.time + jitter);
 }

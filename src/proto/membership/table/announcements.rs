@@ -68,12 +68,14 @@ impl Protocol {
                 continue;
             }
 
+            // In a full mesh, a reachable member introduces itself to every other.
             if self.cx.is_meshed() && self.cx.members.is_connected(&id) {
                 continue;
             }
 
             if let Some(claim) = self.cx.members.claim_with_chain(&id) {
-                self.spread(Packet::with_part(kind::CLAIM, &claim), false);
+                let is_urgent = false;
+                self.spread(Packet::with_part(kind::CLAIM, &claim), is_urgent);
             }
         }
 

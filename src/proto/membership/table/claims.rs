@@ -62,15 +62,19 @@ pub(crate) enum ClaimOrigin {
     /// In its own node's handshake.
     Handshake,
     Relayed,
-    /// In a push-pull, with the member's status at the sender and the age of that status.
+    /// In a row of the member table that a peer sent in a push-pull, with the member's status at
+    /// the sender and the age of that status.
     Row(RowStatus, Duration),
 }
 
 impl ClaimOrigin {
     /// The member's status, if the claim or its sender reports it as dead or left.
     pub(super) fn departed_status(self, body: &ClaimBody) -> Option<NodeStatus> {
+        if body.left {
+            return Some(NodeStatus::Left);
+        }
+
         match self {
-            _ if body.left => Some(NodeStatus::Left),
             Self::Row(RowStatus::Dead, _) => Some(NodeStatus::Dead),
             Self::Row(RowStatus::Closed, _) => Some(NodeStatus::Left),
             _ => None,
@@ -196,6 +200,8 @@ impl Protocol {
         }
 
         let is_change = would_change(&self.cx, &body, &signed.body, origin);
+        // A conflicting claim that changes nothing is verified only if the conflict can be
+        // reported.
         let is_equivocation = self.cx.members.get(&body.node_id).is_some_and(|member| {
             let is_conflicting = member.conflicts_with(&body, &signed.body);
             is_conflicting && (is_change || member.may_report_equivocation(now))
@@ -209,8 +215,9 @@ impl Protocol {
             return ClaimOutcome::Unchanged;
         };
 
-        // Verifying a signature costs as much as a hundred pings. A push-pull carries a whole
-        // cluster's claims, so only its invalid ones are charged to the rate limit.
+        // Verifying a signature costs as much as a hundred pings, so relayed and conflicting claims
+        // are charged to the rate limit. A push-pull carries all of a cluster's claims, so only its
+        // invalid ones are charged. The limit never refuses a handshake's claim.
         let limit = &mut self.swim.report_limit;
         let is_allowed = if is_equivocation || origin == ClaimOrigin::Relayed {
             limit.take(sender, now.time)
@@ -236,6 +243,7 @@ impl Protocol {
         unverified_claims.on_claim(io, crypto, &check, origin, is_verified);
 
         if !is_verified {
+            // A push-pull may carry a genuine claim whose certificate is no longer valid.
             if let ClaimOrigin::Row(row_status, age) = origin
                 && check.is_signed_ignoring_validity(crypto)
             {
@@ -302,11 +310,8 @@ impl Protocol {
                 self.admit(body, signed, origin);
 
                 // This node has no evidence of its own, so it adopts the sender's suspicion.
-                if let ClaimOrigin::Row(RowStatus::Suspect, _) = origin
-                    && let Some(mut accusation) = self.cx.members.accusation(&id, false)
-                {
-                    accusation.accuser = sender.clone();
-                    self.suspect(&accusation, "a peer suspects it");
+                if let ClaimOrigin::Row(RowStatus::Suspect, _) = origin {
+                    self.adopt_suspicion(sender, &id);
                 }
             }
         }
@@ -314,6 +319,14 @@ impl Protocol {
         update_validity(&mut self.cx.members, &*self.crypto, &id);
         self.swim.overlay.replan(&mut self.cx);
         ClaimOutcome::Changed
+    }
+
+    fn adopt_suspicion(&mut self, accuser: &NodeId, id: &NodeId) {
+        let is_dead = false;
+        if let Some(mut accusation) = self.cx.members.accusation(id, is_dead) {
+            accusation.accuser = accuser.clone();
+            self.suspect(&accusation, "a peer suspects it");
+        }
     }
 
     /// Stores the last claim of a revoked node from a push-pull. This never revives the node, but
@@ -453,9 +466,10 @@ impl Protocol {
         self.change_member(&id, |core| {
             core.cx.members.update(&id, now.time, |member| {
                 if member.status != status || has_restarted {
+                    let was_already_gone = !has_restarted && !member.is_live();
                     member.since = match origin {
                         ClaimOrigin::Row(_, age) if has_left => now.time - age,
-                        _ if has_left && !has_restarted && !member.is_live() => member.since,
+                        _ if has_left && was_already_gone => member.since,
                         _ => now.time,
                     };
                     member.cause = cause.into();
@@ -565,11 +579,11 @@ fn describe_change(
         }
     };
 
-    let cause = match (has_restarted, old_status) {
-        (true, _) => "it restarted",
-        (false, NodeStatus::Dead) => "it refuted its death",
-        (false, NodeStatus::Suspect) => "it refuted the suspicion",
-        (false, _) => "it updated its membership data",
+    let cause = match old_status {
+        _ if has_restarted => "it restarted",
+        NodeStatus::Dead => "it refuted its death",
+        NodeStatus::Suspect => "it refuted the suspicion",
+        NodeStatus::Alive | NodeStatus::Left => "it updated its membership data",
     };
 
     (kind, cause)

@@ -139,7 +139,7 @@ impl Protocol {
 
         let may_raise = self.swim.epoch_guard.allow_for_claim(now.time);
         if may_raise {
-            // This includes equal epochs: only the epoch separates the dots of two processes.
+            // This includes equal epochs: only the epoch distinguishes the writes of two processes.
             self.raise_epoch(body.epoch);
         }
     }
@@ -154,7 +154,8 @@ impl Protocol {
             let conflict = Conflict {
                 node_id: node.clone(),
             };
-            self.spread(Packet::with_part(kind::CONFLICT, &conflict), false);
+            let is_urgent = false;
+            self.spread(Packet::with_part(kind::CONFLICT, &conflict), is_urgent);
         }
 
         was_emitted

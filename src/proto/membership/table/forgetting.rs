@@ -142,7 +142,8 @@ impl Protocol {
             incarnation: member.body.incarnation,
         };
         self.forget_member(&forget);
-        self.spread(Packet::with_part(kind::FORGET, &forget), false);
+        let is_urgent = false;
+        self.spread(Packet::with_part(kind::FORGET, &forget), is_urgent);
         Ok(())
     }
 }

@@ -1,5 +1,5 @@
-//! One row of the member table: a member's claim, its status, and this node's own observations of
-//! it.
+//! One row of the member table: a member's claim, its status, and the state that only this node
+//! keeps about it.
 
 use std::{borrow::Cow, collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -20,6 +20,7 @@ pub(crate) struct Member {
     pub(crate) status: NodeStatus,
     /// When the status last changed.
     pub(crate) since: Time,
+    /// The reason for the current status, for operators.
     pub(crate) cause: Cow<'static, str>,
     pub(crate) joined_ms: u64,
     /// When a message last arrived directly from the member.
@@ -60,14 +61,16 @@ pub(crate) struct Member {
 #[derive(Clone, Debug)]
 pub(crate) struct MemberDetails {
     pub(crate) rtt: Option<Rtt>,
-    /// How this node's last probe of it ended, and when.
+    /// The outcome of this node's last probe of the member, and its time in milliseconds since
+    /// 1970.
     pub(crate) last_probe: Option<(ProbeOutcome, u64)>,
     /// Types that the member does not replicate.
     pub(crate) disabled_types: BTreeSet<StateType>,
     pub(crate) signed_types: Signed,
     /// The time since which peers have suspected a member that this node has never heard from.
     pub(crate) suspected_since: Option<Time>,
-    /// When the arrival of its packets first excused a missing ack. A later message outdates it.
+    /// The start of the member's grace period, in which a missing ack is excused because the
+    /// transport still receives its packets. The value is stale if `last_heard` is not earlier.
     pub(crate) grace_started_at: Option<Time>,
     /// The address at which the member sees this node, if it reported a mismatch.
     pub(crate) observed_address: Option<SocketAddr>,
@@ -291,8 +294,11 @@ impl Member {
 
         if let Some(row) = previous
             && row.is_in_unreachable_zone == is_in_lost_zone
-            && (row.status, row.epoch, row.address) == (self.status, *epoch, *address)
-            && (&row.zone, &row.tags) == (zone, tags)
+            && row.status == self.status
+            && row.epoch == *epoch
+            && row.address == *address
+            && row.zone == *zone
+            && row.tags == *tags
         {
             return Arc::clone(row);
         }

@@ -54,6 +54,10 @@ pub(crate) struct Forgotten {
 const FORGOTTEN_MAX: usize = 4_096;
 /// The maximum size of the table, which certificates that name no node could otherwise fill.
 pub(crate) const MEMBERS_MAX: usize = 65_536;
+/// Unused certificate chains are dropped once there are this many chains for each member, plus
+/// `SPARE_CHAINS`.
+const CHAINS_PER_MEMBER: usize = 2;
+const SPARE_CHAINS: usize = 64;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Members {
@@ -67,6 +71,7 @@ pub(crate) struct Members {
     live_count: usize,
     forgotten: SmallMap<NodeId, Forgotten>,
     last_departure: Option<Time>,
+    /// The certificate chains that claims name, by hash.
     chains: Arc<BTreeMap<u64, Bytes>>,
     /// A member was removed since the last sweep, so its chain may be unused.
     has_shrunk: bool,
@@ -154,8 +159,8 @@ impl Members {
         self.get(id).is_some_and(Member::can_relay)
     }
 
-    /// Changes this node's own observations of a member: the fields that affect neither the hash
-    /// nor the ring.
+    /// Changes the fields of a member that only this node keeps, which affect neither the hash nor
+    /// the ring.
     pub(crate) fn update_local(&mut self, id: &NodeId, change: impl FnOnce(&mut Member)) {
         if let Some(member) = self.table.get_mut(id) {
             change(Arc::make_mut(member));
@@ -189,7 +194,9 @@ impl Members {
     pub(crate) fn insert(&mut self, member: Member, now: Time) {
         let id = member.body.node_id.clone();
         self.hash = self.hash.wrapping_add(self.row_hash(&id, &member));
-        self.live_count += usize::from(member.is_live());
+        if member.is_live() {
+            self.live_count += 1;
+        }
 
         if id != self.me
             && member.is_live()
@@ -228,7 +235,9 @@ impl Members {
 
     pub(crate) fn remove(&mut self, id: &NodeId, now: Time) -> Option<Member> {
         debug_assert_ne!(*id, self.me);
-        let member = Arc::unwrap_or_clone(self.table.remove(id)?);
+        let member = self.table.remove(id)?;
+        let member = Arc::unwrap_or_clone(member);
+
         self.has_shrunk = true;
         self.unindex(id, &member);
         self.changed_at = now;
@@ -246,7 +255,9 @@ impl Members {
     /// Removes a member from the hash, the live count and the ring.
     fn unindex(&mut self, id: &NodeId, member: &Member) {
         self.hash = self.hash.wrapping_sub(self.row_hash(id, member));
-        self.live_count -= usize::from(member.is_live());
+        if member.is_live() {
+            self.live_count -= 1;
+        }
 
         if *id != self.me
             && member.is_live()
@@ -272,7 +283,7 @@ impl Members {
 
         let mut hasher = SipHasher13::new_with_keys(self.hash_key.0, self.hash_key.1);
         hasher.write(id.as_str().as_bytes());
-        hasher.write_u8(0);
+        hasher.write_u8(0); // ends the id
         hasher.write(member.signed_claim.body());
         hasher.write_u8(status_tag);
         hasher.finish()
@@ -311,7 +322,7 @@ impl Members {
 
     /// Lends out the ring. The table must not change until [`Members::put_ring`] returns it.
     pub(crate) fn take_ring(&mut self) -> Vec<RingPlace> {
-        self.ring();
+        self.ring(); // builds the ring if there is none
         self.ring.take().unwrap_or_default()
     }
 
@@ -344,7 +355,8 @@ impl Members {
             return;
         }
 
-        if self.chains.len() >= 2 * self.table.len() + 64 {
+        let max_chains = CHAINS_PER_MEMBER * self.table.len() + SPARE_CHAINS;
+        if self.chains.len() >= max_chains {
             self.drop_unused_chains();
         }
         Arc::make_mut(&mut self.chains).insert(hash, chain.clone());

@@ -10,6 +10,8 @@ use crate::wire::{Packet, limits};
 
 /// The largest piggybacked update in bytes; with more, a ping would not fit in a datagram.
 const UPDATE_LEN_MAX: usize = 1_000;
+/// SWIM's λ: an update is sent this many times the decimal logarithm of the cluster's size.
+const RETRANSMIT_MULTIPLIER: u32 = 3;
 
 /// The latest encoded update about each member, and how many more times to send it (never 0).
 #[derive(Clone, Debug, Default)]
@@ -37,7 +39,8 @@ impl Piggyback {
             return; // left to the relays
         }
 
-        let remaining_sends = 3 * schedule::log10_ceil(members.live_count() + 1);
+        let remaining_sends =
+            RETRANSMIT_MULTIPLIER * schedule::log10_ceil(members.live_count() + 1);
         self.0.insert(id.clone(), (part, remaining_sends));
     }
 

@@ -102,7 +102,9 @@ mod tests {
     fn take_all(limit: &mut RateLimit, sender: &NodeId, now: Time) -> usize {
         let mut granted = 0;
         for _ in 0..9_999 {
-            granted += usize::from(limit.take(sender, now));
+            if limit.take(sender, now) {
+                granted += 1;
+            }
         }
         granted
     }

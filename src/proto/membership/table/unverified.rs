@@ -48,12 +48,13 @@ impl UnverifiedClaims {
             return;
         }
 
-        // Only a push-pull says that the node is live. A wrong signature is the sender's error.
+        // Only a push-pull says that the node is live.
         let is_listed = matches!(origin, ClaimOrigin::Row(..));
         let has_capacity = self.0.len() < NODES_MAX || self.0.contains_key(node);
         if !is_listed || !has_capacity {
             return;
         }
+        // A wrong signature is the sender's error, and says nothing about the node's certificate.
         if !claim.names_chain() || !claim.is_signed_by_key(crypto) {
             return;
         }

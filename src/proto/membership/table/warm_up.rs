@@ -2,7 +2,8 @@
 //! wait before they dial, and their first acks are slow, so peers forget those.
 //!
 //! Among 40 simulated nodes, waiting cuts each node's messages in a mass start from 241 to 97.
-//! Forgetting cuts the time until all know of a kill just after a restart from 1.28 s to 0.57 s.
+//! Forgetting the slow acks cuts the time until all know of a kill just after a restart from 1.28 s
+//! to 0.57 s.
 
 use std::time::Duration;
 
@@ -17,8 +18,8 @@ const WARM_UP_MS: u64 = 4_000;
 /// wastes handshakes on an overlay that still changes; more keeps the load on the seed.
 const STABLE_DELAY: Duration = Duration::from_secs(1);
 
-/// Whether a member has just started. An epoch far in the future was raised, and says nothing about
-/// the start.
+/// Whether a member has just started, which its epoch shows: that is normally its start time. An
+/// epoch far in the future was raised, and says nothing about the start.
 fn is_warming_up(member: &Member, now: Now) -> bool {
     now.wall_ms.abs_diff(member.body.epoch) < WARM_UP_MS
 }

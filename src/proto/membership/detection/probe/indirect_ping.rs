@@ -93,6 +93,8 @@ impl Protocol {
         let timers = &mut self.cx.io.timers;
         timers.set_at_latest(Timer::ProbeEnd(seq), deadline);
 
+        // `NEEDS_HELP` informs the helpers that this node cannot reach a member of its own zone
+        // directly.
         let members = &self.cx.members;
         let needs_forwarding = members
             .get(&target)
@@ -197,6 +199,6 @@ fn needs_indirect_path(member: &Member) -> bool {
 fn nack_delay_ms(cx: &Context, helper: &NodeId, timeout: Duration) -> u32 {
     let round_trip = timeouts::path_bound(cx, helper);
     let time_at_helper = timeout.saturating_sub(round_trip).max(timeout / 2);
-    let delay = time_at_helper * 4 / 5;
+    let delay = time_at_helper * 4 / 5; // 80 %
     u32::try_from(delay.as_millis()).unwrap_or(u32::MAX)
 }

@@ -194,6 +194,7 @@ impl Protocol {
 
         let local_target = self.swim.probe_slots.target(&mut self.cx);
         let remote_target = remote_target(&mut self.cx);
+        // A probe of an unreachable zone detects nothing, so another member is probed too.
         let substitute = match &local_target {
             Some(target) => self.swim.lost_zones.pick_substitute(&mut self.cx, target),
             None => None,
@@ -291,6 +292,8 @@ impl Protocol {
             return;
         }
 
+        // Lifeguard counts each missing nack as a sign of a local problem. Without helpers, the
+        // failed probe counts as one.
         let penalty = if probe.helpers.is_empty() {
             1
         } else {
@@ -312,8 +315,8 @@ impl Protocol {
             return false;
         };
 
-        // The nacks serve as a control: the short timeouts apply only while the paths are as quick
-        // as when they were measured.
+        // The short timeouts apply only while the paths are as quick as when they were measured. If
+        // most nacks are missing, they and the ack may be waiting in a queue.
         let may_be_queued = 2 * probe.missed_nacks() > probe.helpers.len();
         let timeouts = &self.swim.timeouts;
         let timeout = timeouts.before_accusation(&self.cx, may_be_queued);

@@ -26,7 +26,8 @@ impl Protocol {
         // cluster with them.
         let may_cause_refutation = !matches!(purpose, PingPurpose::Liveness);
         let own_accusation = if member.status == NodeStatus::Suspect && may_cause_refutation {
-            self.cx.members.accusation(to, false)
+            let is_dead = false;
+            self.cx.members.accusation(to, is_dead)
         } else {
             None
         };

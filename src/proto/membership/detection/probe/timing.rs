@@ -16,6 +16,9 @@ use crate::proto::time::millis;
 use crate::proto::{Context, Now, Protocol, ProtocolConfig, RingPlace, Time, Timer};
 use crate::{NodeId, NodeStatus};
 
+/// The clocks agree if they differ by at most the elapsed time divided by this number.
+const DRIFT_DIVISOR: u32 = 8;
+
 /// This node's slots in the schedule.
 #[derive(Clone, Debug)]
 pub(in crate::proto) struct ProbeSlots {
@@ -25,9 +28,16 @@ pub(in crate::proto) struct ProbeSlots {
     /// The wall clock has advanced with the monotonic clock since the previous period. It jumps
     /// when it is set, and stands still on paused time.
     is_clock_steady: bool,
-    /// The period, prober and time of the next ping. Invariant: `Timer::ExpectedPing` is set
-    /// exactly while it is `Some`.
-    expected_ping: Option<(u64, NodeId, Time)>,
+    /// Invariant: `Timer::ExpectedPing` is set exactly while this is `Some`.
+    expected_ping: Option<ExpectedPing>,
+}
+
+/// The next ping that the schedule has another node send to this one.
+#[derive(Clone, Debug)]
+struct ExpectedPing {
+    period: u64,
+    prober: NodeId,
+    expected_at: Time,
 }
 
 /// A node's target and prober in one period of the schedule.
@@ -82,8 +92,8 @@ impl ProbeSlots {
 
     /// The scheduled prober, if its ping has not arrived.
     fn missing_prober(&self, cx: &Context) -> Option<NodeId> {
-        let (_, prober, expected_at) = self.expected_ping.as_ref()?;
-        let member = cx.members.get(prober)?;
+        let ping = self.expected_ping.as_ref()?;
+        let member = cx.members.get(&ping.prober)?;
         if member.status != NodeStatus::Alive || !member.is_connected {
             return None;
         }
@@ -94,19 +104,20 @@ impl ProbeSlots {
         }
 
         // The ping may have come early, if the prober's clock is ahead.
-        let earliest_arrival = *expected_at - cx.config.ping_interval / 4;
+        let tolerated_skew = cx.config.ping_interval / 4;
+        let earliest_arrival = ping.expected_at - tolerated_skew;
         if member.last_heard >= Some(earliest_arrival) {
             return None;
         }
 
-        Some(prober.clone())
+        Some(ping.prober.clone())
     }
 
     /// Replaces the expected ping with the one that follows it.
     fn expect_next_ping(&mut self, cx: &mut Context, timeouts: &Timeouts) {
         let current_period = period(cx);
         let last_period = match self.expected_ping.take() {
-            Some((period, ..)) => period,
+            Some(ping) => ping.period,
             None => current_period,
         };
 
@@ -120,7 +131,11 @@ impl ProbeSlots {
         let deadline = expected_at + timeouts.for_ack(cx, &slot.prober) * 2;
         if deadline > cx.now.time {
             cx.io.timers.set(Timer::ExpectedPing, deadline);
-            self.expected_ping = Some((period, slot.prober, expected_at));
+            self.expected_ping = Some(ExpectedPing {
+                period,
+                prober: slot.prober,
+                expected_at,
+            });
         }
     }
 
@@ -146,10 +161,8 @@ impl ProbeSlots {
         let target_rank = (rank + step) % node_count;
         let prober_rank = (rank + node_count - step) % node_count;
 
-        // Ranks count this node, which `others` does not contain.
-        let place_at = |other_rank: usize| &others[other_rank - usize::from(other_rank > rank)];
-        let target = place_at(target_rank);
-        let prober = place_at(prober_rank);
+        let target = place_at(others, target_rank, rank);
+        let prober = place_at(others, prober_rank, rank);
 
         let interval = cx.config.ping_interval;
         Some(ProbeSlot {
@@ -183,6 +196,12 @@ impl Protocol {
     }
 }
 
+/// The ring place with this rank. Ranks count this node, which `others` does not contain.
+fn place_at(others: &[RingPlace], rank: usize, my_rank: usize) -> &RingPlace {
+    let index = if rank > my_rank { rank - 1 } else { rank };
+    &others[index]
+}
+
 /// The clocks by which probes are scheduled.
 fn schedule_clocks(cx: &Context) -> Now {
     let time = cx.now.time;
@@ -202,7 +221,7 @@ pub(super) fn period(cx: &Context) -> u64 {
 fn clocks_agree(before: Now, after: Now) -> bool {
     let wall_elapsed = Duration::from_millis(after.wall_ms.saturating_sub(before.wall_ms));
     let elapsed = after.time.since(before.time);
-    wall_elapsed.abs_diff(elapsed) <= elapsed / 8
+    wall_elapsed.abs_diff(elapsed) <= elapsed / DRIFT_DIVISOR
 }
 
 fn period_ms(config: &ProtocolConfig) -> u64 {
