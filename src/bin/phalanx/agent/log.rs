@@ -120,12 +120,12 @@ struct Queue {
 }
 
 impl Queue {
-    fn new(size: usize, priority: &'static str) -> (Self, Receiver<Item>) {
+    fn new(size: usize, warning_prefix: &'static str) -> (Self, Receiver<Item>) {
         let (sender, lines) = sync_channel(size);
         let queue = Self {
             sender,
             dropped: Arc::default(),
-            warning_prefix: priority,
+            warning_prefix,
         };
         (queue, lines)
     }

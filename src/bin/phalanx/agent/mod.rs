@@ -236,7 +236,7 @@ async fn serve(
     let mut services = spawn_services(&service, settings, names, balancers, stick_tables, sites);
 
     // This handle outlives the ports, so that stopping the node hands its buckets over.
-    let _keeper = limit_ports.as_ref().map(LimitPorts::limits);
+    let _limits = limit_ports.as_ref().map(LimitPorts::limits);
 
     let limit_tasks = limit_ports.map(LimitPorts::listen).transpose();
     let issuer_result = serve_issuer(&cluster, issuer);

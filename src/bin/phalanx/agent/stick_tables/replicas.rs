@@ -110,12 +110,12 @@ impl TableReplicas {
         &self,
         table: &TableFamily,
         key: &StickKey,
-        except: Option<&str>,
+        excluded_balancer: Option<&str>,
         now: Millis,
     ) -> Vec<Summand<'_>> {
         let mut summands = Vec::new();
         for ((node, run_id, balancer), index) in self.tables.get(table).into_iter().flatten() {
-            if *node == self.local_id && except == Some(balancer.as_str()) {
+            if *node == self.local_id && excluded_balancer == Some(balancer.as_str()) {
                 continue;
             }
 

@@ -339,7 +339,7 @@ impl OutgoingSums {
             return;
         }
 
-        let except = self.layout.omits_own_counts().then_some(balancer);
+        let excluded_balancer = self.layout.omits_own_counts().then_some(balancer);
         for written in 0..SUMS_PER_TRANSMIT {
             let Some(key) = self.waiting.pop_due(now) else {
                 return;
@@ -348,7 +348,7 @@ impl OutgoingSums {
                 out.define(id, &self.layout);
             }
 
-            let summands = replicas.summands(&self.family, &key, except, now);
+            let summands = replicas.summands(&self.family, &key, excluded_balancer, now);
             let sum = EntrySum::new(&self.layout, &summands);
             if let Some(valid_for) = sum.valid_for {
                 self.waiting
