@@ -12,6 +12,8 @@ use crate::{
     systemd_unit::boot_order,
 };
 
+const ROOT_USER_ID: u32 = 0;
+
 #[derive(Debug, Default)]
 pub(crate) struct AgentDiagnosis {
     /// The problems that keep the agent from starting.
@@ -59,7 +61,7 @@ pub(crate) fn diagnose(config: &Path) -> AgentDiagnosis {
     diagnosis.is_running = is_agent_running(config, &socket);
     diagnosis.check_node(config, &settings);
 
-    // Opening the socket creates its directory.
+    // A ready file beside the socket is not checked: opening the socket creates their directory.
     if let Some(path) = settings.ready_file()
         && path.parent() != socket.parent()
         && let Err(error) = ReadyFile::check(path)
@@ -68,7 +70,9 @@ pub(crate) fn diagnose(config: &Path) -> AgentDiagnosis {
     }
 
     diagnosis.errors.extend(settings.port_used_twice());
-    diagnosis.errors.extend(settings.socket_readers().err());
+    if let Err(error) = settings.socket_readers() {
+        diagnosis.errors.push(error);
+    }
     if !diagnosis.is_running {
         diagnosis.check_listeners(&socket, &settings);
     }
@@ -143,7 +147,7 @@ fn is_agent_running(config: &Path, socket: &Path) -> bool {
 
     // The systemd unit gives the agent root's default socket, which is not the default in a shell
     // of the service's user.
-    default_sockets(0)
+    default_sockets(ROOT_USER_ID)
         .iter()
         .any(|other| other != socket && client::is_started_with(config, other))
 }

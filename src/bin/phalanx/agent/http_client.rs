@@ -104,7 +104,8 @@ async fn handshake_and_send(
         return sender.send_request(request).await;
     }
 
-    let stream = TolerantStream::new(stream, mode == HttpMode::StatusOnly);
+    let is_status_only = mode == HttpMode::StatusOnly;
+    let stream = TolerantStream::new(stream, is_status_only);
     let (mut sender, connection) = http1::Builder::new()
         .title_case_headers(true)
         .allow_spaces_after_header_name_in_responses(true)

@@ -12,6 +12,9 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::{SignalAction, Signals};
 
+/// A shell reports a process that a signal has ended as this plus the signal's number.
+const SIGNAL_EXIT_BASE: i32 = 128;
+
 /// Runs this command again as a child, and returns its exit code.
 pub(crate) fn run_as_init() -> io::Result<ExitCode> {
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -26,7 +29,8 @@ async fn supervise_agent() -> io::Result<ExitCode> {
     let mut child_exits = signal(SignalKind::child())?;
 
     let arguments = env::args_os().skip(1);
-    let child = Command::new(env::current_exe()?).args(arguments).spawn()?;
+    let program = env::current_exe()?;
+    let child = Command::new(program).args(arguments).spawn()?;
     let agent = Pid::from_child(&child);
 
     loop {
@@ -48,11 +52,17 @@ async fn supervise_agent() -> io::Result<ExitCode> {
 /// Reaps the processes that have exited. If the agent is among them, returns its exit code as a
 /// shell reports it.
 fn reap(agent: Pid) -> Option<ExitCode> {
-    let mut exited = std::iter::from_fn(|| wait(WaitOptions::NOHANG).ok()?);
-    let (_, status) = exited.find(|(process, _)| *process == agent)?;
+    while let Ok(Some((process, status))) = wait(WaitOptions::NOHANG) {
+        if process != agent {
+            continue;
+        }
 
-    let exit_code = status
-        .exit_status()
-        .unwrap_or_else(|| 128 + status.terminating_signal().unwrap_or(0));
-    Some(u8::try_from(exit_code).map_or(ExitCode::FAILURE, ExitCode::from))
+        let exit_code = match status.exit_status() {
+            Some(code) => code,
+            None => SIGNAL_EXIT_BASE + status.terminating_signal().unwrap_or(0),
+        };
+        return Some(u8::try_from(exit_code).map_or(ExitCode::FAILURE, ExitCode::from));
+    }
+
+    None
 }

@@ -52,8 +52,10 @@ impl IssuerSettings {
 
     pub(super) fn bind(&self, issuer: &Issuer, host: IpAddr) -> Result<UdpSocket, String> {
         let info = issuer.info();
-        let port = info.address.rsplit(':').next();
-        let port = port.and_then(|port| port.parse().ok()).unwrap_or_default();
+        let port_text = info.address.rsplit(':').next();
+        let port = port_text
+            .and_then(|text| text.parse().ok())
+            .unwrap_or_default();
         let address = self.listen.unwrap_or(SocketAddr::new(host, port));
 
         UdpSocket::bind(address).map_err(|error| {

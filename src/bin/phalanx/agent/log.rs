@@ -159,6 +159,7 @@ impl Write for Queue {
         if dropped > 0 {
             let reported = self.sender.try_send(self.gap_notice(dropped));
             if reported.is_err() {
+                // The current line is dropped too.
                 self.dropped.fetch_add(dropped + 1, SeqCst);
                 return Ok(text.len());
             }
@@ -229,6 +230,7 @@ where
         mut writer: Writer<'_>,
         event: &Event<'_>,
     ) -> fmt::Result {
+        // The priorities of syslog.
         let priority = match *event.metadata().level() {
             Level::ERROR => 3,
             Level::WARN => 4,

@@ -134,7 +134,8 @@ async fn send_request<T>(
 /// Runs the agent until a signal or `phalanx leave` stops it.
 pub(crate) fn run(options: &AgentOptions, socket: Option<PathBuf>) -> Result<(), String> {
     let startup = StartupInput::new(options, socket)?;
-    let log = Log::install(startup.settings.log_filter()?)?;
+    let log_filter = startup.settings.log_filter()?;
+    let log = Log::install(log_filter)?;
 
     let thread_error = |error| format!("cannot start threads: {error}; raise the thread limit");
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -156,7 +157,10 @@ pub(crate) fn run(options: &AgentOptions, socket: Option<PathBuf>) -> Result<(),
 /// Replaces this process by a new run of its command. Returns only if that fails.
 fn restart() -> String {
     let error = match env::current_exe() {
-        Ok(program) => Command::new(program).args(env::args_os().skip(1)).exec(),
+        Ok(program) => {
+            let arguments = env::args_os().skip(1);
+            Command::new(program).args(arguments).exec()
+        }
         Err(error) => error,
     };
     format!(
@@ -193,8 +197,7 @@ async fn serve(
         .with_limit_rules(&rules);
 
     // Opened before the start, so that a duplicate agent fails without disturbing the cluster.
-    let socket = ControlSocket::open_with(&settings.socket(), settings.socket_readers()?)
-        .map_err(|error| error.to_string())?;
+    let socket = open_control_socket(settings)?;
     if let Some(path) = settings.ready_file() {
         ReadyFile::remove_stale(path, host)?;
     }
@@ -214,13 +217,16 @@ async fn serve(
     let balancers = Balancers::new(&cluster, &fleet, &names, setup, &shutdown).await;
     let stick_tables = bind_stick_tables(&cluster, settings).await?;
 
-    let started = match node.start(&cluster, signals.wait_for_stop()).await {
+    let start_result = node.start(&cluster, signals.wait_for_stop()).await;
+    let started = match start_result {
+        Ok(Some(started)) => started,
+        // A signal has interrupted the start.
+        Ok(None) => {
+            cluster.stop().await.map_err(|error| error.to_string())?;
+            return Ok(ExitAction::Exit);
+        }
         Err(_) if cluster.needs_new_handle() => return Ok(ExitAction::Restart),
-        started => started.map_err(|error| error.to_string())?,
-    };
-    let Some(started) = started else {
-        cluster.stop().await.map_err(|error| error.to_string())?;
-        return Ok(ExitAction::Exit);
+        Err(error) => return Err(error.to_string()),
     };
 
     let serving = control.with_watches_on(node.runtime()).serve_at(socket);
@@ -235,7 +241,7 @@ async fn serve(
     let final_update = balancers.final_poll();
     let mut services = spawn_services(&service, settings, names, balancers, stick_tables, sites);
 
-    // This handle outlives the ports, so that stopping the node hands its buckets over.
+    // This handle outlives the ports, so that stopping the node hands its rate limit buckets over.
     let _limits = limit_ports.as_ref().map(LimitPorts::limits);
 
     let limit_tasks = limit_ports.map(LimitPorts::listen).transpose();
@@ -261,7 +267,7 @@ async fn serve(
     drop(ready_file);
 
     if let Ok(Some(mut tasks)) = limit_tasks {
-        tasks.shutdown().await; // first, because a node that has left owns no share
+        tasks.shutdown().await; // first, because a node that has left has no share of any rate
     }
 
     final_update.await;
@@ -278,6 +284,12 @@ async fn serve(
     let _ = timeout(SHUTDOWN_GRACE_TIMEOUT, all_ended).await; // remaining tasks end with the runtime
 
     result
+}
+
+fn open_control_socket(settings: &AgentSettings) -> Result<ControlSocket, String> {
+    let path = settings.socket();
+    let readers = settings.socket_readers()?;
+    ControlSocket::open_with(&path, readers).map_err(|error| error.to_string())
 }
 
 async fn bind_stick_tables(
@@ -450,7 +462,8 @@ fn read_config(path: &Path, settings: &AgentSettings) -> Result<Config, String> 
 
     config.token_file = settings.token_file.clone().or(config.token_file);
     if let Some(issuer) = &settings.issuer {
-        let (tag, value) = issuer.load(&config)?.tag();
+        let loaded_issuer = issuer.load(&config)?;
+        let (tag, value) = loaded_issuer.tag();
         config.tags.insert(tag, value);
     }
 

@@ -32,7 +32,8 @@ fn send(address: &OsStr, state: &[u8]) -> io::Result<()> {
     #[cfg(target_os = "linux")]
     if let Some(name) = address.as_encoded_bytes().strip_prefix(b"@") {
         use std::os::{linux::net::SocketAddrExt, unix::net::SocketAddr};
-        socket.send_to_addr(state, &SocketAddr::from_abstract_name(name)?)?;
+        let abstract_address = SocketAddr::from_abstract_name(name)?;
+        socket.send_to_addr(state, &abstract_address)?;
         return Ok(());
     }
 
@@ -49,7 +50,8 @@ pub(super) struct ReadyFile {
 impl ReadyFile {
     /// Checks that the file can be written.
     pub(super) fn check(path: &Path) -> Result<(), String> {
-        Replacement::new(path, 0o666)
+        let mode = 0o666;
+        Replacement::new(path, mode)
             .map(drop)
             .map_err(|error| unwritable(path, &error))
     }

@@ -1,5 +1,5 @@
-//! The settings that decide how far this agent follows the fleet: the floor, the networks, and the
-//! rules of health.
+//! The settings that decide how far this agent follows the fleet: the floor (the minimum of a
+//! pool's backends that stay in service), the networks, and the rules of health.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -62,7 +62,11 @@ enum Rule {
 fn parse_share(value: &toml::Value) -> Option<f64> {
     let share = match value {
         toml::Value::Float(share) => *share,
-        toml::Value::String(text) => text.strip_suffix('%')?.trim().parse::<f64>().ok()? / 100.0,
+        toml::Value::String(text) => {
+            let digits = text.strip_suffix('%')?.trim();
+            let percent: f64 = digits.parse().ok()?;
+            percent / 100.0
+        }
         toml::Value::Integer(1) => 1.0,
         _ => return None,
     };
@@ -84,15 +88,15 @@ fn share<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<f64>, D::E
 impl<'de> Deserialize<'de> for Rule {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let value = toml::Value::deserialize(deserializer)?;
-        let rule = match (value.as_str(), value.as_integer()) {
-            (Some("any"), _) => Some(Self::Any),
-            (Some("majority"), _) => Some(Self::Majority),
-            (Some("latest"), _) => Some(Self::Latest),
-            (_, Some(count)) => usize::try_from(count)
+        let rule = match &value {
+            toml::Value::String(name) if name == "any" => Some(Self::Any),
+            toml::Value::String(name) if name == "majority" => Some(Self::Majority),
+            toml::Value::String(name) if name == "latest" => Some(Self::Latest),
+            toml::Value::Integer(count) => usize::try_from(*count)
                 .ok()
                 .filter(|count| *count > 0)
                 .map(Self::AtLeast),
-            _ => parse_share(&value).map(Self::Fraction),
+            other => parse_share(other).map(Self::Fraction),
         };
 
         rule.ok_or_else(|| {

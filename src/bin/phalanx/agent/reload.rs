@@ -37,15 +37,17 @@ fn apply(cluster: &Cluster, startup: &StartupInput<'_>, log: &Log) -> Result<Rel
     let (updated, mut needs_restart) = match cluster.update_config(config.clone()) {
         // A setting that needs a restart must not block a new certificate.
         Err(Error::NeedsRestart { changes }) => {
-            let mut needs_restart = describe(&changes);
             let reloadable = without_restart_only_changes(config.clone(), cluster);
             let running = cluster.config();
+            let mut needs_restart = describe(&changes);
+            // `persist-state` is held back together with a changed `state-dir`.
             if reloadable.persist_state != config.persist_state {
                 needs_restart.push(format!(
                     "persist-state: {} to {}",
                     running.persist_state, config.persist_state
                 ));
             }
+
             (cluster.update_config(reloadable), needs_restart)
         }
         updated => (updated, Vec::new()),
@@ -53,7 +55,8 @@ fn apply(cluster: &Cluster, startup: &StartupInput<'_>, log: &Log) -> Result<Rel
     let updated = updated.map_err(|error| error.to_string())?;
 
     let mut changes = describe(&updated.changes);
-    changes.extend(log.set_filter(targets)?);
+    let filter_change = log.set_filter(targets)?;
+    changes.extend(filter_change);
     needs_restart.extend(startup.settings.restart_only_changes_to(&settings));
     Ok(Reloaded::new(changes, needs_restart))
 }

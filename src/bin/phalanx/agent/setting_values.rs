@@ -140,11 +140,16 @@ pub(super) fn one_or_more<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
 
         fn visit_map<A: de::MapAccess<'de>>(self, table: A) -> Result<Vec<T>, A::Error> {
             let deserializer = de::value::MapAccessDeserializer::new(table);
-            Ok(vec![T::deserialize(deserializer)?])
+            let single = T::deserialize(deserializer)?;
+            Ok(vec![single])
         }
 
         fn visit_seq<A: de::SeqAccess<'de>>(self, mut tables: A) -> Result<Vec<T>, A::Error> {
-            std::iter::from_fn(|| tables.next_element().transpose()).collect()
+            let mut all = Vec::new();
+            while let Some(table) = tables.next_element()? {
+                all.push(table);
+            }
+            Ok(all)
         }
     }
 

@@ -163,13 +163,21 @@ impl AgentSettings {
 
     /// Reads the settings and validates the node's too. Reports all errors, the node's first.
     fn read_validated(path: &Path) -> Result<Self, String> {
-        match (Config::load(path), Self::read(path)) {
-            (Ok(_), result) => result,
-            (Err(node_error), Err(agent_error)) if Self::has_agent_table(path).is_some() => {
-                Err(format!("{node_error}\n  {agent_error}"))
-            }
-            (Err(node_error), _) => Err(node_error.to_string()),
+        let node_result = Config::load(path);
+        let agent_result = Self::read(path);
+        let Err(node_error) = node_result else {
+            return agent_result;
+        };
+
+        // If the file is unreadable or not TOML, both errors say the same.
+        let is_toml = || Self::has_agent_table(path).is_some();
+        if let Err(agent_error) = agent_result
+            && is_toml()
+        {
+            return Err(format!("{node_error}\n  {agent_error}"));
         }
+
+        Err(node_error.to_string())
     }
 
     /// Reads the settings. Missing tables mean defaults.
@@ -193,6 +201,7 @@ impl AgentSettings {
         let dir = path.parent().unwrap_or(Path::new(""));
         let settings = Self::from_file(file, dir).map_err(with_location)?;
 
+        // Parsed here only to report an invalid filter.
         settings.log_filter()?;
         settings.check_limit_ports()?;
         if settings.ui.is_some() {
@@ -278,8 +287,9 @@ impl AgentSettings {
         }
     }
 
-    /// The file in which the agent remembers that it is frozen, and which orders it has applied.
-    /// Without a state directory, it is placed next to a file that the agent writes anyway.
+    /// The file in which the agent remembers whether it is frozen, and which of the operator's
+    /// orders it has applied. Without a state directory, it is placed next to a file that the agent
+    /// writes anyway.
     pub(super) fn memory_file(&self, config: &Config) -> PathBuf {
         if let Some(dir) = &config.state_dir {
             return dir.join("steering");
@@ -352,7 +362,8 @@ impl AgentSettings {
         // message.
         for (protocol, address) in self.limit_ports() {
             let settings_at_address = self.ports().filter(|(_, other)| *other == address);
-            if address.port() != 0 && settings_at_address.count() > 1 {
+            let has_fixed_port = address.port() != 0;
+            if has_fixed_port && settings_at_address.count() > 1 {
                 return Err(format!(
                     "{}: another setting uses {address}; give it a port of its own",
                     protocol.setting()
@@ -458,6 +469,7 @@ impl AgentSettings {
     }
 
     fn restart_only_values(&self) -> [(&'static str, String); 9] {
+        // Every field is listed, so that a new setting cannot be forgotten here.
         let Self {
             socket: _,
             socket_readers,
@@ -539,8 +551,8 @@ fn check_tables(text: &str) -> Result<(), String> {
         .find(|(name, _)| !TABLES.contains(&name.as_str()));
     if let Some((name, value)) = unknown {
         let name = display::quoted(name);
-        let is_table = value.is_table() || value.get(0).is_some_and(toml::Value::is_table);
-        if is_table {
+        let is_array_of_tables = value.get(0).is_some_and(toml::Value::is_table);
+        if value.is_table() || is_array_of_tables {
             return Err(format!(
                 "an agent has no table {name}; use [{}]",
                 TABLES.join("], [")
@@ -566,7 +578,7 @@ fn check_tables(text: &str) -> Result<(), String> {
 /// Whether two sockets cannot both listen at these addresses.
 fn addresses_overlap(first: SocketAddr, second: SocketAddr) -> bool {
     let has_wildcard = first.ip().is_unspecified() || second.ip().is_unspecified();
-    let has_common_ip =
-        first.ip() == second.ip() || (has_wildcard && first.is_ipv4() == second.is_ipv4());
+    let is_same_family = first.is_ipv4() == second.is_ipv4();
+    let has_common_ip = first.ip() == second.ip() || (has_wildcard && is_same_family);
     has_common_ip && first.port() == second.port()
 }

@@ -4,6 +4,9 @@ use std::{fs, os::unix::fs::MetadataExt as _, path::Path, process::Command};
 
 use crate::display;
 
+const GROUP_EXECUTE: u32 = 0o010;
+const OTHERS_EXECUTE: u32 = 0o001;
+
 /// Returns the id of a group that is specified by name or number.
 pub(super) fn resolve_id(group: &str) -> Result<u32, String> {
     if let Ok(id) = group.parse() {
@@ -36,7 +39,11 @@ fn is_closed(dir: &Path, group: u32) -> bool {
         return false;
     };
 
-    let execute_bit = if dir.gid() == group { 0o010 } else { 0o001 };
+    let execute_bit = if dir.gid() == group {
+        GROUP_EXECUTE
+    } else {
+        OTHERS_EXECUTE
+    };
     dir.mode() & execute_bit == 0
 }
 
@@ -55,6 +62,7 @@ fn remote_id(group: &str) -> Option<u32> {
     find_id(&String::from_utf8_lossy(&output.stdout), group)
 }
 
+/// Finds a group's id in lines of the form `NAME:PASSWORD:ID:MEMBERS`.
 fn find_id(entries: &str, name: &str) -> Option<u32> {
     let entry = entries
         .lines()

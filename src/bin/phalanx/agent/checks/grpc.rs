@@ -13,6 +13,25 @@ const RESPONSE_LEN_MAX: usize = 4_096;
 /// The keys of field 1, as a string in the request and as a number in the response.
 const SERVICE_KEY: u8 = 0x0a;
 const STATUS_KEY: u64 = 0x08;
+/// The first byte of a message that is not compressed.
+const UNCOMPRESSED: &[u8] = &[0];
+
+// Values of `grpc-status`.
+const CALL_OK: u8 = 0;
+const CALL_NOT_FOUND: u8 = 5;
+const CALL_UNIMPLEMENTED: u8 = 12;
+
+// Values of the response's status field.
+const SERVING: u64 = 1;
+const NOT_SERVING: u64 = 2;
+const SERVICE_UNKNOWN: u64 = 3;
+
+// The wire types of protocol buffers, in the low bits of a field's key.
+const WIRE_TYPE_MASK: u64 = 0b111;
+const VARINT: u64 = 0;
+const FIXED_64: u64 = 1;
+const LENGTH_DELIMITED: u64 = 2;
+const FIXED_32: u64 = 5;
 
 /// Encodes the body of a request. An empty name queries the whole server.
 pub(super) fn request(service: &str) -> Bytes {
@@ -27,8 +46,7 @@ pub(super) fn request(service: &str) -> Bytes {
     message.extend(service.bytes());
 
     let length = u32::try_from(message.len()).unwrap_or(u32::MAX);
-    let uncompressed: &[u8] = &[0];
-    [uncompressed, &length.to_be_bytes(), &message]
+    [UNCOMPRESSED, &length.to_be_bytes(), &message]
         .concat()
         .into()
 }
@@ -52,29 +70,29 @@ pub(super) async fn validate_reply(mut reply: HttpReply) -> io::Result<()> {
         body.extend_from_slice(&frame.into_data().unwrap_or_default());
     }
 
-    // Call status: 0 is OK, 5 NOT_FOUND, 12 UNIMPLEMENTED. Serving status: 1 is SERVING, 2
-    // NOT_SERVING, 3 SERVICE_UNKNOWN.
     match (code, serving_status(&body)) {
-        (Some(0), Some(1)) => Ok(()),
-        (Some(0), Some(2)) => Err(invalid_data("gRPC health NOT_SERVING")),
-        (Some(0), Some(3)) | (Some(5), _) => {
+        (Some(CALL_OK), Some(SERVING)) => Ok(()),
+        (Some(CALL_OK), Some(NOT_SERVING)) => Err(invalid_data("gRPC health NOT_SERVING")),
+        (Some(CALL_OK), Some(SERVICE_UNKNOWN)) | (Some(CALL_NOT_FOUND), _) => {
             Err(invalid_data("gRPC health does not know the service"))
         }
-        (Some(0), Some(_)) => Err(invalid_data("gRPC health UNKNOWN")),
-        (Some(0) | None, _) => Err(invalid_data("the response is not gRPC")),
-        (Some(12), _) => Err(invalid_data("the server has no gRPC health service")),
+        (Some(CALL_OK), Some(_)) => Err(invalid_data("gRPC health UNKNOWN")),
+        (Some(CALL_OK) | None, _) => Err(invalid_data("the response is not gRPC")),
+        (Some(CALL_UNIMPLEMENTED), _) => Err(invalid_data("the server has no gRPC health service")),
         (Some(code), _) => Err(invalid_data(&format!("gRPC status {code}"))),
     }
 }
 
 fn grpc_status(headers: &HeaderMap) -> Option<u8> {
-    headers.get("grpc-status")?.to_str().ok()?.parse().ok()
+    let text = headers.get("grpc-status")?.to_str().ok()?;
+    text.parse().ok()
 }
 
 /// Decodes a body of exactly one uncompressed message. Skips the fields that later versions may
 /// add.
 fn serving_status(body: &[u8]) -> Option<u64> {
-    let (length, mut rest) = body.strip_prefix(&[0])?.split_first_chunk()?;
+    let message = body.strip_prefix(UNCOMPRESSED)?;
+    let (length, mut rest) = message.split_first_chunk()?;
     if u32::try_from(rest.len()) != Ok(u32::from_be_bytes(*length)) {
         return None;
     }
@@ -82,19 +100,20 @@ fn serving_status(body: &[u8]) -> Option<u64> {
     let mut status = 0;
     while !rest.is_empty() {
         let key = read_varint(&mut rest)?;
-        let wire_type = key & 7;
-        let skip_len = match wire_type {
-            0 if key == STATUS_KEY => {
-                status = read_varint(&mut rest)?;
-                0
+        let skip_len = match key & WIRE_TYPE_MASK {
+            VARINT => {
+                let value = read_varint(&mut rest)?;
+                if key == STATUS_KEY {
+                    status = value;
+                }
+                continue;
             }
-            0 => {
-                read_varint(&mut rest)?;
-                0
+            FIXED_64 => size_of::<u64>(),
+            FIXED_32 => size_of::<u32>(),
+            LENGTH_DELIMITED => {
+                let len = read_varint(&mut rest)?;
+                usize::try_from(len).ok()?
             }
-            1 => 8,
-            2 => read_varint(&mut rest)?.try_into().ok()?,
-            5 => 4,
             _ => return None,
         };
 

@@ -42,7 +42,8 @@ pub(super) fn read(table: Option<toml::Value>, host: Option<String>) -> Result<H
         };
         value.set_sensitive(true);
 
-        if headers.insert(&name, value).is_some() {
+        let previous = headers.insert(&name, value);
+        if previous.is_some() {
             return Err(format!("header {name}: it is given twice; keep one"));
         }
     }

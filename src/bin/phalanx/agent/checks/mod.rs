@@ -32,6 +32,8 @@ use crate::agent::{Names, sync::lock};
 /// The maximum and the minimum number of concurrent checks of one pool.
 const CONCURRENCY_MAX: usize = 256;
 const CONCURRENCY_MIN: usize = 2;
+/// The checks of all pools share the limit on file descriptors divided by this number.
+const DESCRIPTOR_SHARE_DIVISOR: usize = 4;
 /// The interval at which unused host names are forgotten.
 const NAME_SWEEP_INTERVAL: Duration = Duration::from_secs(600);
 
@@ -59,6 +61,7 @@ pub(super) async fn run(
     let sweeping = async {
         loop {
             tokio::time::sleep(NAME_SWEEP_INTERVAL).await;
+            // Every backend counts as listed, so only the unused names are dropped.
             names.retain(|_| true);
         }
     };
@@ -70,7 +73,8 @@ pub(super) async fn run(
     }
 }
 
-/// The backends that each `[[check]]` names with their addresses, as pools for the floor.
+/// Returns the backends that each `[[check]]` names with their addresses. Each table counts as one
+/// pool for the floor, the minimum of backends that stay in service.
 pub(super) fn pools(checks: &[CheckSettings]) -> Vec<(String, Vec<String>)> {
     let mut pools = Vec::new();
     for (index, settings) in checks.iter().enumerate() {
@@ -133,7 +137,7 @@ impl CheckPlan for AgentChecks {
             .and_then(|limit| usize::try_from(limit).ok())
             .unwrap_or(usize::MAX);
 
-        let share = descriptors / 4 / pools.max(1);
+        let share = descriptors / DESCRIPTOR_SHARE_DIVISOR / pools.max(1);
         share.clamp(CONCURRENCY_MIN, CONCURRENCY_MAX)
     }
 
@@ -143,18 +147,24 @@ impl CheckPlan for AgentChecks {
         check: &'a BackendCheck,
         address: SocketAddr,
     ) -> ProbeFuture<'a> {
-        let settings = &self.tables[check.group.0];
+        let (table_index, _pool) = &check.group;
+        let settings = &self.tables[*table_index];
         Box::pin(async move {
             let (host, _) = split_address(&check.address);
             let mut health = self.reachability.check(name, host, address, settings).await;
 
             // The port of the check need not be that of the service.
             let configured = configured_address(settings, name);
-            let knows_port = configured.is_none_or(|text| split_address(text).1.is_some());
+            let knows_port = configured.is_none_or(|text| has_port(text));
             health.address = knows_port.then_some(address);
             health
         })
     }
+}
+
+fn has_port(address: &str) -> bool {
+    let (_host, port) = split_address(address);
+    port.is_some()
 }
 
 /// A backend's address in a `[[check]]` table. The port may be missing.
@@ -173,7 +183,10 @@ fn check_from_table(
 ) -> Option<BackendCheck> {
     let configured = configured_address(settings, name);
     let address = match configured.map(|text| split_address(text)) {
-        Some((host, port)) => format!("{host}:{}", port.or(settings.port).unwrap_or_default()),
+        Some((host, own_port)) => {
+            let port = own_port.or(settings.port).unwrap_or_default();
+            format!("{host}:{port}")
+        }
         None => entry.address.clone()?,
     };
 
@@ -207,7 +220,8 @@ fn phase(name: &str, interval: Duration) -> Duration {
     name.hash(&mut hasher);
     std::process::id().hash(&mut hasher);
 
-    let position = u32::try_from(hasher.finish() >> 32).unwrap_or(0);
+    let high_half = hasher.finish() >> u32::BITS;
+    let position = u32::try_from(high_half).unwrap_or(0);
     let fraction = f64::from(position) / f64::from(u32::MAX);
     interval.mul_f64(fraction)
 }

@@ -36,7 +36,7 @@ pub(super) enum CheckFailure {
     Backend(String),
     /// The backend's host has refused the connection.
     Refused(String),
-    /// Nothing came back: the backend's host is down, or this one is cut off.
+    /// Nothing came back: the backend's host is down, or this host has lost its network.
     Silent(String),
     /// This host could not try: it has no free file descriptor, port or memory, or no valid
     /// certificate.
@@ -72,10 +72,9 @@ fn tls_client(
         return Ok(None);
     };
 
-    let name = settings
-        .server_name()
-        .unwrap_or_else(|| split_address(host).0);
-    let name = tls::server_name(name)?;
+    let (default_name, _port) = split_address(host);
+    let raw_name = settings.server_name().unwrap_or(default_name);
+    let name = tls::server_name(raw_name)?;
     let connector = tls.config()?.into();
     Ok(Some((connector, name)))
 }
@@ -85,7 +84,8 @@ fn build_request(
     host: &str,
     settings: &CheckSettings,
 ) -> hyper::http::Result<Request<Bytes>> {
-    // Servers refuse a `Host` that differs from the name in the handshake.
+    // Servers refuse a `Host` that differs from the name in the handshake. A name with a colon is
+    // an IPv6 address, which the handshake does not send.
     let name = settings.server_name().filter(|name| !name.contains(':'));
     let tls_host = name.map(|name| format!("{name}:{}", address.port()));
     let host = settings.host().or(tls_host.as_deref()).unwrap_or(host);
@@ -213,7 +213,7 @@ async fn validate_reply(
         if body.len() == BODY_LEN_MAX {
             return Err(invalid_data(&format!(
                 "the first {} KiB of the body lack the expected text",
-                BODY_LEN_MAX >> 10
+                BODY_LEN_MAX / 1_024
             )));
         }
     }

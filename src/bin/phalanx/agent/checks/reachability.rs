@@ -18,7 +18,7 @@ use crate::agent::{clock, sync::lock};
 /// backend from a lost route.
 const CONTROL_HOSTS_MAX: usize = 4;
 /// With more backends than this, the control hosts come from a cached sample of this size.
-/// Otherwise each check of a node that is cut off would walk all backends.
+/// Otherwise each check of a node that has lost its network would walk all backends.
 const SAMPLE_LEN: usize = 64;
 const SAMPLE_AGE_MAX: Duration = Duration::from_secs(1);
 
@@ -66,7 +66,7 @@ impl ReachabilityState {
     }
 
     /// The backends to try when one is silent. They are on other hosts if there are any, and spread
-    /// over all of them, because neighbours often fail together.
+    /// over all of them, because backends with adjacent names often fail together.
     fn control_addresses(&mut self, silent: SocketAddr) -> Vec<SocketAddr> {
         let mut others = self.current_sample().to_vec();
         others.retain(|other| *other != silent);
@@ -91,7 +91,9 @@ impl BackendReachability {
         let addresses = &mut lock(&self.0).addresses;
         let previous = addresses.remove(name).flatten();
         if let Some(address) = address {
-            addresses.insert(name.into(), address.parse().ok().or(previous));
+            // A host name keeps the address to which it last resolved.
+            let socket_address = address.parse().ok().or(previous);
+            addresses.insert(name.into(), socket_address);
         }
     }
 
@@ -115,7 +117,8 @@ impl BackendReachability {
             .map(|address| probe::connect(*address, settings.timeout))
             .collect();
         while let Some(answer) = answers.join_next().await {
-            if matches!(answer, Ok(Ok(_) | Err(CheckFailure::Refused(_)))) {
+            let has_answered = matches!(answer, Ok(Ok(_) | Err(CheckFailure::Refused(_))));
+            if has_answered {
                 lock(&self.0).last_answer_at = Some(clock::now());
                 return false;
             }
@@ -152,13 +155,16 @@ impl BackendReachability {
 
         match result {
             Ok(()) => Health::healthy(),
-            Err(CheckFailure::Silent(_)) if self.probe_for_lost_route(address, settings).await => {
-                no_result("it reaches no backend")
+            Err(CheckFailure::Silent(reason)) => {
+                let may_have_lost_route = self.probe_for_lost_route(address, settings).await;
+                if may_have_lost_route {
+                    no_result("it reaches no backend")
+                } else {
+                    mark_unreachable(Health::unhealthy(reason))
+                }
             }
             Err(CheckFailure::Backend(reason)) => Health::unhealthy(reason),
-            Err(CheckFailure::Refused(reason) | CheckFailure::Silent(reason)) => {
-                mark_unreachable(Health::unhealthy(reason))
-            }
+            Err(CheckFailure::Refused(reason)) => mark_unreachable(Health::unhealthy(reason)),
             Err(CheckFailure::NoRoute(reason)) => mark_unreachable(no_result(&reason)),
             Err(CheckFailure::Local(reason)) => no_result(&reason),
         }

@@ -27,7 +27,11 @@ use crate::{
 /// milliseconds: the unit of HAProxy and `[cluster]`.
 const SUSPICIOUS_DURATION_MIN: Duration = Duration::from_secs(100);
 /// The maximum number of bytes of a body that are searched for the expected text.
-pub(super) const BODY_LEN_MAX: usize = 64 << 10;
+pub(super) const BODY_LEN_MAX: usize = 64 * 1_024;
+const DEFAULT_INTERVAL: Duration = Duration::from_secs(2);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(1);
+const DEFAULT_RISE: u32 = 2;
+const DEFAULT_FALL: u32 = 3;
 const NO_PROTOCOL: &str =
     "a check needs either http = \"/health\", https = \"/health\", grpc = true or tcp = true";
 
@@ -135,25 +139,43 @@ impl Table {
             Some(Service::Named(name)) => Some(name),
         };
 
-        match (&self.http, &self.https, service, self.tcp) {
-            (Some(path), None, None, false) | (None, Some(path), None, false) => {
-                let key = if self.http.is_some() { "http" } else { "https" };
-                Ok(CheckProtocol::Http {
-                    path: parse_path(key, path)?,
-                    expected: expected_statuses(self.status.take())?,
-                    body: self.body.take().map(validate_body).transpose()?,
-                })
+        let http = match (&self.http, &self.https) {
+            (Some(_), Some(_)) => return Err(NO_PROTOCOL.into()),
+            (Some(path), None) => Some(("http", path)),
+            (None, Some(path)) => Some(("https", path)),
+            (None, None) => None,
+        };
+        if let Some((key, raw_path)) = http {
+            if service.is_some() || self.tcp {
+                return Err(NO_PROTOCOL.into());
             }
-            (None, None, ..) if self.status.is_some() || self.body.is_some() => {
-                Err("status and body belong to checks with http or https".into())
-            }
-            (None, None, Some(service), false) => Ok(CheckProtocol::Grpc { service }),
-            (None, None, None, true) if self.host.is_some() || self.headers.is_some() => {
-                Err("host and headers belong to checks with http, https or grpc".into())
-            }
-            (None, None, None, true) => Ok(CheckProtocol::Tcp),
-            _ => Err(NO_PROTOCOL.into()),
+
+            let path = parse_path(key, raw_path)?;
+            let expected = expected_statuses(self.status.take())?;
+            let body = self.body.take().map(validate_body).transpose()?;
+            return Ok(CheckProtocol::Http {
+                path,
+                expected,
+                body,
+            });
         }
+
+        if self.status.is_some() || self.body.is_some() {
+            return Err("status and body belong to checks with http or https".into());
+        }
+
+        let has_one_protocol = service.is_some() != self.tcp;
+        if !has_one_protocol {
+            return Err(NO_PROTOCOL.into());
+        }
+        if let Some(service) = service {
+            return Ok(CheckProtocol::Grpc { service });
+        }
+
+        if self.host.is_some() || self.headers.is_some() {
+            return Err("host and headers belong to checks with http, https or grpc".into());
+        }
+        Ok(CheckProtocol::Tcp)
     }
 
     fn take_tls(&mut self, protocol: &CheckProtocol) -> Result<Option<CheckTls>, String> {
@@ -186,8 +208,8 @@ impl TryFrom<Table> for CheckSettings {
         let host = table.host.map(validate_host).transpose()?;
         let headers = headers::read(table.headers, host)?;
 
-        let interval = parse_duration("interval", table.interval, Duration::from_secs(2))?;
-        let default_timeout = Duration::from_secs(1).min(interval);
+        let interval = parse_duration("interval", table.interval, DEFAULT_INTERVAL)?;
+        let default_timeout = DEFAULT_TIMEOUT.min(interval);
         let timeout = parse_duration("timeout", table.timeout, default_timeout)?;
         let durations = [("interval", table.interval), ("timeout", table.timeout)];
         let warnings = warnings(&selection, durations);
@@ -198,8 +220,8 @@ impl TryFrom<Table> for CheckSettings {
             ));
         }
 
-        let rise = parse_count("rise", table.rise, 2)?;
-        let fall = parse_count("fall", table.fall, 3)?;
+        let rise = parse_count("rise", table.rise, DEFAULT_RISE)?;
+        let fall = parse_count("fall", table.fall, DEFAULT_FALL)?;
         let port = table.port;
         if port == Some(0) {
             return Err("port 0 cannot be reached".into());
@@ -262,7 +284,8 @@ impl CheckSettings {
             return Some(name);
         }
 
-        let (host, _) = split_address(self.host()?);
+        let host_header = self.host()?;
+        let (host, _) = split_address(host_header);
         Some(host)
     }
 
@@ -303,7 +326,8 @@ fn parse_selection(
         (None, Some(Names::Addressed(names))) => {
             let mut addresses = BTreeMap::new();
             for (name, address) in names {
-                addresses.insert(name, Some(normalize_address(&address, port)?));
+                let address = normalize_address(&address, port)?;
+                addresses.insert(name, Some(address));
             }
             Ok(Selection::ByName(addresses))
         }
@@ -322,13 +346,24 @@ fn normalize_address(text: &str, port: Option<u16>) -> Result<String, String> {
         ));
     }
 
+    // An IPv6 address gets its missing brackets.
     let is_ipv6 = |host: &str| host.parse::<Ipv6Addr>().is_ok();
-    Ok(match (explicit_port, text.rsplit_once(':')) {
-        (Some(explicit_port), _) if is_ipv6(host) => format!("[{host}]:{explicit_port}"),
-        _ if is_ipv6(text) && port.is_some() => format!("[{text}]"),
-        (None, Some((host, _service))) if !text.ends_with(']') => host.into(), // `port` replaces it
-        _ => text.into(),
-    })
+    if let Some(explicit_port) = explicit_port
+        && is_ipv6(host)
+    {
+        return Ok(format!("[{host}]:{explicit_port}"));
+    }
+    if is_ipv6(text) && port.is_some() {
+        return Ok(format!("[{text}]"));
+    }
+
+    // `port` replaces a service name, as in `db:http`.
+    let may_name_service = explicit_port.is_none() && !text.ends_with(']');
+    if may_name_service && let Some((host, _service)) = text.rsplit_once(':') {
+        return Ok(host.into());
+    }
+
+    Ok(text.into())
 }
 
 fn parse_path(key: &str, path: &str) -> Result<PathAndQuery, String> {
@@ -414,7 +449,7 @@ fn warnings(
             && raw.duration >= SUSPICIOUS_DURATION_MIN
         {
             let seconds = raw.duration.as_secs();
-            let minutes = (seconds + 30) / 60;
+            let minutes = rounded_minutes(seconds);
             warnings.push(format!(
                 "[[check]] has {name} = {seconds}, which is seconds: {minutes} minutes; write \"{seconds}ms\" or \"{seconds}s\""
             ));
@@ -434,6 +469,11 @@ fn warnings(
     }
 
     warnings
+}
+
+const fn rounded_minutes(seconds: u64) -> u64 {
+    const SECONDS_PER_MINUTE: u64 = 60;
+    (seconds + SECONDS_PER_MINUTE / 2) / SECONDS_PER_MINUTE
 }
 
 fn parse_count(name: &str, raw: Option<u32>, default: u32) -> Result<u32, String> {

@@ -42,7 +42,8 @@ use crate::{
 const FILE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The system's roots are hundreds of files, so they are reloaded only at this age.
 const SYSTEM_ROOTS_AGE_MAX: Duration = Duration::from_secs(600);
-const FILE_LEN_MAX: u64 = 4 << 20;
+const MIB: u64 = 1_024 * 1_024;
+const FILE_LEN_MAX: u64 = 4 * MIB;
 const NO_CERTIFICATE: &str = "it has no certificate, or a damaged one; use PEM";
 const NO_SYSTEM_ROOTS: &str = "this system has no root certificates; install them, or set tls.ca";
 
@@ -132,6 +133,7 @@ impl CheckTls {
     /// Resolves the paths and reads the files.
     pub(super) fn load_files(&mut self, dir: &Path) -> Result<(), String> {
         resolve_paths(dir, [&mut self.ca, &mut self.cert, &mut self.key]);
+        // The configuration stays in the cache.
         self.config()?;
         Ok(())
     }
@@ -144,7 +146,8 @@ impl CheckTls {
             Some(loaded) => loaded,
             empty => {
                 let contents = self.read_files()?;
-                empty.insert(self.load(contents)?)
+                let loaded = self.load(contents)?;
+                empty.insert(loaded)
             }
         };
 
@@ -196,12 +199,12 @@ impl CheckTls {
         let [ca, cert, key] = &contents;
         let verifier = self.verifier(ca, &provider)?;
 
-        let client = if self.cert.is_some() {
-            Some(self.identity(cert, key, &provider)?)
+        let (identity, validity) = if self.cert.is_some() {
+            let (identity, validity) = self.identity(cert, key, &provider)?;
+            (Some(identity), Some(validity))
         } else {
-            None
+            (None, None)
         };
-        let (identity, validity) = client.unzip();
         self.check_validity(validity.as_ref())?;
 
         let builder = ClientConfig::builder_with_provider(provider)
@@ -320,7 +323,7 @@ fn read_file(key: &str, path: Option<&Path>) -> Result<Zeroizing<Vec<u8>>, Strin
     if let Ok(metadata) = fs::metadata(file)
         && (!metadata.is_file() || metadata.len() > FILE_LEN_MAX)
     {
-        let reason = format!("it is no regular file of up to {} MiB", FILE_LEN_MAX >> 20);
+        let reason = format!("it is no regular file of up to {} MiB", FILE_LEN_MAX / MIB);
         return Err(file_error(key, path, &reason));
     }
 
@@ -330,7 +333,7 @@ fn read_file(key: &str, path: Option<&Path>) -> Result<Zeroizing<Vec<u8>>, Strin
     })?;
 
     // PEM is ASCII, so this undoes byte order marks and UTF-16.
-    bytes.retain(|byte| (1..0x80).contains(byte));
+    bytes.retain(|byte| byte.is_ascii() && *byte != 0);
     Ok(bytes)
 }
 
@@ -339,7 +342,9 @@ fn certificates(pem: &[u8]) -> Option<Vec<CertificateDer<'static>>> {
     let mut certificates = Vec::new();
     for der in CertificateDer::pem_slice_iter(pem) {
         let der = der.ok()?;
-        parse_x509_certificate(&der).ok()?;
+        if parse_x509_certificate(&der).is_err() {
+            return None;
+        }
         certificates.push(der);
     }
 

@@ -73,7 +73,8 @@ impl ServerCertVerifier for BackendVerifier {
             && let Ok((_, parsed)) = parse_x509_certificate(presented)
             && is_valid_at(parsed.validity(), now)
         {
-            verify_server_name(&presented.try_into()?, name)?;
+            let certificate = presented.try_into()?;
+            verify_server_name(&certificate, name)?;
             return Ok(ServerCertVerified::assertion());
         }
 

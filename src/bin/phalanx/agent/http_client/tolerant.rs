@@ -5,6 +5,7 @@
 
 use std::{
     io,
+    ops::Range,
     pin::Pin,
     task::{Context, Poll, Waker, ready},
 };
@@ -14,6 +15,10 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// The maximum number of bytes read in search of the final status line.
 const HEAD_LEN_MAX: usize = 16 * 1024;
+const VERSION_PREFIX: &[u8] = b"HTTP/1.";
+/// The position of the code in a status line such as `HTTP/1.1 200 OK`.
+const CODE_RANGE: Range<usize> = 9..12;
+const END_OF_HEAD: &[u8] = b"\r\n\r\n";
 
 pub(super) struct TolerantStream<S> {
     stream: S,
@@ -81,7 +86,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for TolerantStream<S> {
                             *reading = ReadState::Substitute(response.into());
                         }
                         Ok(None) if chunk.filled().is_empty() => return Poll::Ready(Ok(())),
-                        Ok(None) if head.len() < HEAD_LEN_MAX => {}
+                        Ok(None) if head.len() < HEAD_LEN_MAX => {} // read more
                         _ => return Poll::Ready(Err(not_http())),
                     }
                 }
@@ -131,28 +136,33 @@ pub(super) fn not_http() -> io::Error {
 fn final_status(head: &[u8]) -> Result<Option<u16>, ()> {
     let mut rest = head;
     loop {
-        let prefix_len = rest.len().min(7);
-        if rest[..prefix_len] != b"HTTP/1."[..prefix_len] {
+        let prefix_len = rest.len().min(VERSION_PREFIX.len());
+        if rest[..prefix_len] != VERSION_PREFIX[..prefix_len] {
             return Err(());
         }
 
         let Some(end) = rest.iter().position(|byte| *byte == b'\n') else {
             return Ok(None);
         };
-        let code = rest[..end]
-            .get(9..12)
-            .and_then(|code| std::str::from_utf8(code).ok()?.parse().ok());
-        match code.ok_or(())? {
-            // An interim response precedes the final one.
-            100..=199 => {}
-            code => return Ok(Some(code)),
+        let code = status_code(&rest[..end]).ok_or(())?;
+        let is_interim = (100..=199).contains(&code);
+        if !is_interim {
+            return Ok(Some(code));
         }
 
-        let Some(end) = rest.windows(4).position(|window| window == b"\r\n\r\n") else {
+        // Skip the interim response, which precedes the final one.
+        let mut windows = rest.windows(END_OF_HEAD.len());
+        let Some(end) = windows.position(|window| window == END_OF_HEAD) else {
             return Ok(None);
         };
-        rest = &rest[end + 4..];
+        rest = &rest[end + END_OF_HEAD.len()..];
     }
+}
+
+fn status_code(line: &[u8]) -> Option<u16> {
+    let digits = line.get(CODE_RANGE)?;
+    let text = std::str::from_utf8(digits).ok()?;
+    text.parse().ok()
 }
 
 #[cfg(test)]

@@ -58,7 +58,8 @@ async fn handle(
     };
 
     let mut decisions = limiter.check(&[key_check], None).await;
-    build_response(decisions.pop().flatten(), denial_status)
+    let strictest = decisions.pop().flatten();
+    build_response(strictest, denial_status)
 }
 
 /// Parses the key to check, and the status of a denial.
@@ -81,7 +82,8 @@ fn parse(
     let mut denial_status = StatusCode::TOO_MANY_REQUESTS;
     for option in segments {
         let invalid = || format!("option {}: {USAGE}", display::quoted(option));
-        match option.split_once('=').ok_or_else(invalid)? {
+        let (option_name, argument) = option.split_once('=').ok_or_else(invalid)?;
+        match (option_name, argument) {
             ("header", name) => {
                 let name: HeaderName = name.parse().map_err(|_| invalid())?;
                 let value = only_value(headers, &name)?;
@@ -111,17 +113,20 @@ fn parse(
 
 fn parse_error_status(code: &str) -> Option<StatusCode> {
     let status: StatusCode = code.parse().ok()?;
-    (400..600).contains(&status.as_u16()).then_some(status)
+    let is_error = status.is_client_error() || status.is_server_error();
+    is_error.then_some(status)
 }
 
 /// A header's value, empty if it is missing. A repeated header is refused, because the backend
 /// might read the other value.
 fn only_value<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<&'a [u8], String> {
     let mut values = headers.get_all(name).iter().map(HeaderValue::as_bytes);
-    match (values.next(), values.next()) {
-        (value, None) => Ok(value.unwrap_or_default()),
-        _ => Err(format!("the header {name} is repeated; send it once")),
+    let value = values.next().unwrap_or_default();
+    if values.next().is_some() {
+        return Err(format!("the header {name} is repeated; send it once"));
     }
+
+    Ok(value)
 }
 
 /// The last address in `X-Forwarded-For` that is not a trusted proxy's. The balancer wrote the last

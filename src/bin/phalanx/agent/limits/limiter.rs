@@ -1,7 +1,6 @@
 //! Decides a request as a whole: it is charged to the buckets of all its keys, or to none.
 
 use std::{
-    cmp::Reverse,
     collections::BTreeMap,
     sync::{Arc, Mutex},
     time::Duration,
@@ -17,6 +16,8 @@ use crate::agent::{clock, sync::lock};
 const WARNING_INTERVAL: Duration = Duration::from_secs(600);
 /// Replaces the rule's name if the balancer supplies the rate.
 const OVERRIDE: &str = "(override)";
+/// The cost of a request that states none.
+const DEFAULT_COST: u64 = 1;
 
 pub(super) struct Limiter {
     limits: Limits,
@@ -130,10 +131,11 @@ impl Limiter {
         }
     }
 
-    /// Charges the costs of a denied request that may have been reported after its response.
+    /// Charges a denied request to the buckets whose rules allow debt. A cost above the default may
+    /// have been reported after the response, when the request can no longer be stopped.
     fn charge_debts(&self, buckets: &[BucketCharge]) {
         for bucket in buckets {
-            if bucket.allows_debt && bucket.charge.cost > 1 {
+            if bucket.allows_debt && bucket.charge.cost > DEFAULT_COST {
                 self.limits.spend(&bucket.charge);
             }
         }
@@ -142,7 +144,8 @@ impl Limiter {
     /// Gives the costs back to the keys' buckets.
     #[cfg(feature = "envoy-limits")]
     pub(super) fn refund(&self, keys: &[KeyCheck]) {
-        for BucketCharge { charge, .. } in self.bucket_charges(keys, |_, _| {}) {
+        let ignore_uncharged = |_: &str, _: Option<&str>| {};
+        for BucketCharge { charge, .. } in self.bucket_charges(keys, ignore_uncharged) {
             self.limits.refund(&charge.key, charge.rate, charge.cost);
         }
     }
@@ -227,6 +230,7 @@ impl Limiter {
                         *remaining = remaining.saturating_add(1);
                     }
                 }
+                // Another bucket has denied the request, so this one was not charged.
                 Decision::Allowed { .. } => {}
             }
         }
@@ -267,21 +271,31 @@ fn effective_wait(
     timeout: Option<Duration>,
 ) -> Duration {
     let wait = configured.unwrap_or(usual);
-    timeout.map_or(wait, |timeout| wait.min(timeout / 4 * 3))
+    match timeout {
+        Some(timeout) => wait.min(three_quarters(timeout)),
+        None => wait,
+    }
 }
 
-/// Whether the keepers' answers may arrive after the wait has ended. A wait of zero is the
-/// operator's choice not to query keepers.
+/// Whether the answers of the keepers, the nodes that manage a key's bucket, may arrive after the
+/// wait has ended. A wait of zero is the operator's choice not to query keepers.
 fn is_wait_too_short(wait: Duration, round_trip: Duration) -> bool {
-    !wait.is_zero() && round_trip > wait / 4 * 3
+    !wait.is_zero() && round_trip > three_quarters(wait)
+}
+
+fn three_quarters(duration: Duration) -> Duration {
+    duration / 4 * 3
 }
 
 impl RuleDecision {
     /// Whether this decision denies for longer, or else leaves fewer tokens.
     fn is_stricter_than(&self, other: &Self) -> bool {
-        let leniency = (Reverse(self.retry_after()), self.remaining());
-        let other_leniency = (Reverse(other.retry_after()), other.remaining());
-        leniency < other_leniency
+        // An allowed request has no `retry_after`, and `None` is less than any delay.
+        if self.retry_after() != other.retry_after() {
+            return self.retry_after() > other.retry_after();
+        }
+
+        self.remaining() < other.remaining()
     }
 
     pub(super) fn remaining(&self) -> u64 {
@@ -291,7 +305,7 @@ impl RuleDecision {
         }
     }
 
-    /// The `Retry-After` of a denial in seconds, rounded up so that a client that obeys is not
+    /// The `Retry-After` of a denial in seconds, rounded up so that a client does not retry too
     /// early.
     pub(super) fn retry_after(&self) -> Option<u64> {
         let Decision::Denied { retry_after } = self.decision else {
@@ -311,8 +325,12 @@ impl RuleDecision {
 }
 
 fn ceil_seconds(duration: Duration) -> u64 {
-    let has_fraction = duration.subsec_nanos() > 0;
-    duration.as_secs().saturating_add(u64::from(has_fraction))
+    let seconds = duration.as_secs();
+    if duration.subsec_nanos() > 0 {
+        seconds.saturating_add(1)
+    } else {
+        seconds
+    }
 }
 
 #[cfg(test)]

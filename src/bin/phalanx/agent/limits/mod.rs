@@ -103,7 +103,8 @@ pub(super) struct LimitPorts {
 }
 
 impl LimitPorts {
-    /// Returns `None` without ports: an agent that no balancer queries must not own a share.
+    /// Returns `None` without ports: an agent that no balancer queries must not take a share of any
+    /// rate.
     pub(super) fn bind(
         cluster: &Cluster,
         rules: &LimitRules,

@@ -13,10 +13,13 @@ use crate::{
     shell::{ShellCommand, ShellError},
 };
 
+const KIB: usize = 1_024;
+const MIB: usize = 1_024 * KIB;
+
 /// The longest output, in bytes: 400 for each backend of a full list.
-const OUTPUT_LEN_MAX: usize = 8 << 20;
+const OUTPUT_LEN_MAX: usize = 8 * MIB;
 /// The number of bytes retained from the end of the standard error.
-const STDERR_TAIL_LEN: usize = 16 << 10;
+const STDERR_TAIL_LEN: usize = 16 * KIB;
 /// The maximum number of characters that a message quotes from the last line.
 const ERROR_LINE_LEN_MAX: usize = 300;
 /// Once the command has exited, a pipe that stays silent for this timeout counts as closed. A child
@@ -37,8 +40,9 @@ pub(super) async fn run(line: &str, dir: &Path, timeout: Duration) -> Result<Vec
 
 async fn capture_output(line: &str, dir: &Path, timeout: Duration) -> Result<Vec<u8>, ShellError> {
     let mut command = ShellCommand::start(line, dir, Stdio::piped(), Stdio::piped())?;
-    let pipes = command.child.stdout.take().zip(command.child.stderr.take());
-    let Some((stdout, stderr)) = pipes else {
+    let stdout = command.child.stdout.take();
+    let stderr = command.child.stderr.take();
+    let (Some(stdout), Some(stderr)) = (stdout, stderr) else {
         return Err(ShellError::Io(io::ErrorKind::BrokenPipe.into()));
     };
 
@@ -67,7 +71,8 @@ async fn read_bounded(
         tokio::select! {
             biased;
             read = pipe.read_buf(&mut output) => {
-                if read? == 0 {
+                let len = read?;
+                if len == 0 {
                     return Ok(output);
                 }
             }
@@ -77,7 +82,7 @@ async fn read_bounded(
 
     Err(io::Error::other(format!(
         "it prints more than {} MiB",
-        OUTPUT_LEN_MAX >> 20
+        OUTPUT_LEN_MAX / MIB
     )))
 }
 

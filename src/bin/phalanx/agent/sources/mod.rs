@@ -86,7 +86,8 @@ async fn fetch(settings: &SourceSettings, tcp_history: &mut TcpHistory) -> Fetch
             match dns::look_up(name, *records, servers, only_tcp, settings.timeout).await {
                 Ok(answer) => {
                     fetched.backends = backends_from_dns(&answer, settings);
-                    fetched.may_be_shortened = !tcp_history.on_answer(answer.is_fallback);
+                    let is_complete = tcp_history.on_answer(answer.is_fallback);
+                    fetched.may_be_shortened = !is_complete;
                     fetched.v4_error = answer.v4_error;
                 }
                 Err(error) if only_tcp => fetched.backends = Err(format!("{error} (over TCP)")),
@@ -138,7 +139,8 @@ impl FetchResult {
 
         let answered: BTreeSet<SocketAddr> = backends
             .iter()
-            .filter_map(|backend| backend.address.as_ref()?.parse().ok())
+            .filter_map(|backend| backend.address.as_ref())
+            .filter_map(|address| address.parse().ok())
             .collect();
         let mut missing = follower.listed_addresses();
         missing.retain(|address| !answered.contains(address));
@@ -157,6 +159,8 @@ impl FetchResult {
     }
 }
 
+/// Applies each result to the backend list while this agent has the claim: the elected agent's
+/// right to write the source's backends, identified by the time at which it began.
 async fn follow(
     service: &Service,
     settings: &SourceSettings,
@@ -192,22 +196,22 @@ async fn follow(
             let difference = follower.trouble();
             let claim = candidate.update(backend_count, &difference);
 
+            // An answer from before the claim may be older than the previous writer's.
             let predates_claim = claim.is_some_and(|claimed_at| fetched.started_at < claimed_at);
-            if predates_claim && claim != log.claim {
+            let is_new_claim = claim != log.claim;
+            if predates_claim && is_new_claim {
                 refetch.notify_one();
             }
 
             log.report_state(claim, backend_count.err(), &difference);
-            match (claim, &backends) {
-                // An answer from before the claim may be older than the previous writer's.
-                (Some(claimed_at), Ok(backends))
-                    if needs_step && fetched.started_at >= claimed_at =>
-                {
-                    needs_step = follower.step(backends).await;
-                    log.warn_of_flapping(follower.returning());
-                }
-                (None, _) => follower.stand_by(),
-                _ => {}
+            if claim.is_none() {
+                follower.stand_by();
+            } else if needs_step
+                && !predates_claim
+                && let Ok(backends) = &backends
+            {
+                needs_step = follower.step(backends).await;
+                log.warn_of_flapping(follower.returning());
             }
 
             let next_result = timeout(POLL_INTERVAL, results.changed()).await;
@@ -274,21 +278,19 @@ impl SourceLog<'_> {
             );
         }
 
-        match (self.claim, claim) {
-            (None, Some(_)) => {
-                tracing::info!(source, "this agent now writes the source's backends");
-            }
-            (Some(_), None) => {
-                tracing::info!(source, "this agent no longer writes the source's backends");
-            }
-            _ => {}
+        let was_writer = self.claim.is_some();
+        let is_writer = claim.is_some();
+        if is_writer && !was_writer {
+            tracing::info!(source, "this agent now writes the source's backends");
+        } else if was_writer && !is_writer {
+            tracing::info!(source, "this agent no longer writes the source's backends");
         }
         self.claim = claim;
 
         let description = "1 while a source fails at this agent";
         self.set_gauge("phalanx_source_failing", description, error.is_some());
         let description = "1 while this agent writes a source's backends";
-        self.set_gauge("phalanx_source_writing", description, claim.is_some());
+        self.set_gauge("phalanx_source_writing", description, is_writer);
     }
 
     fn set_gauge(&self, name: &'static str, description: &'static str, value: bool) {

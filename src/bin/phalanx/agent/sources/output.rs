@@ -94,11 +94,15 @@ fn parse_backend(words: &[&str], settings: &SourceSettings) -> Result<DeclaredBa
     let mut labels = Vec::new();
     for pair in pairs {
         let invalid = |remedy| format!("{}: {remedy}", display::quoted(pair));
-        let key_and_value = pair.split_once('=');
-        match key_and_value.ok_or_else(|| invalid(LINE_FORMAT_ADVICE))? {
+        let Some((key, value)) = pair.split_once('=') else {
+            return Err(invalid(LINE_FORMAT_ADVICE));
+        };
+
+        match (key, value) {
             (_, "") => {} // a template has found no value
-            ("weight", weight) => {
-                backend.weight = Some(weight.parse().map_err(|_| invalid("use a whole number"))?);
+            ("weight", digits) => {
+                let weight = digits.parse().map_err(|_| invalid("use a whole number"))?;
+                backend.weight = Some(weight);
             }
             ("zone", zone) => backend.zone = Some(zone.into()),
             (label, text) => labels.push((label.into(), text.into())),

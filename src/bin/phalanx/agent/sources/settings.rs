@@ -24,6 +24,11 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(30);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(600);
 /// Long enough for a backend's name to contain a source's name and any host name.
 const NAME_LEN_MAX: usize = 200;
+const DURATION_MAX: Duration = Duration::from_secs(24 * 3_600);
+
+const DNS_LABEL_LEN_MAX: usize = 63;
+const DNS_NAME_LEN_MAX: usize = 253;
+const DNS_PORT: u16 = 53;
 
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "SourceTable")]
@@ -138,6 +143,7 @@ impl SourceTable {
 
         let record_type = self.r#type.as_deref().map(str::to_ascii_uppercase);
         let records = match record_type.as_deref() {
+            // Without a type, a name such as `_http._tcp.example.com` means SRV records.
             None if !name.starts_with('_') => DnsRecords::Addresses,
             None | Some("SRV") => DnsRecords::Srv,
             Some("A") => DnsRecords::A,
@@ -173,13 +179,15 @@ impl SourceTable {
 }
 
 fn is_dns_name(name: &str) -> bool {
-    let is_label = |label: &str| label.len() <= 63 && check_name(label).is_ok();
-    name.len() <= 253 && name.split('.').all(is_label) && name.parse::<IpAddr>().is_err()
+    let is_label = |label: &str| label.len() <= DNS_LABEL_LEN_MAX && check_name(label).is_ok();
+    name.len() <= DNS_NAME_LEN_MAX
+        && name.split('.').all(is_label)
+        && name.parse::<IpAddr>().is_err()
 }
 
 fn name_server(text: &str) -> Result<SocketAddr, String> {
     if let Ok(ip) = text.parse::<IpAddr>() {
-        return Ok(SocketAddr::new(ip, 53));
+        return Ok(SocketAddr::new(ip, DNS_PORT));
     }
     text.parse()
         .map_err(|_| format!("name-server = {}: use IP or IP:PORT", display::quoted(text)))
@@ -190,13 +198,13 @@ fn parse_duration(
     raw: Option<ConfiguredDuration>,
     default: Duration,
 ) -> Result<Duration, String> {
-    let range = Duration::from_millis(100)..=Duration::from_secs(24 * 3_600);
+    let range = Duration::from_millis(100)..=DURATION_MAX;
     value_in_range(range, raw, default)
         .map_err(|duration| format!("{key} of {duration:?}: use \"100ms\" to \"24h\""))
 }
 
 fn parse_hold_obsolete(raw: Option<ConfiguredDuration>) -> Result<Duration, String> {
-    let range = Duration::ZERO..=Duration::from_secs(24 * 3_600);
+    let range = Duration::ZERO..=DURATION_MAX;
     value_in_range(range, raw, Duration::ZERO)
         .map_err(|duration| format!("hold-obsolete of {duration:?}: use at most \"24h\""))
 }

@@ -17,7 +17,8 @@ pub(super) enum TcpHistory {
 impl TcpHistory {
     pub(super) const NEW: Self = Self::Failed { times: 0 };
 
-    /// Records a lookup that was answered. Returns whether its answer counts as complete.
+    /// Records a lookup that was answered; `is_fallback` means over UDP, after TCP has failed.
+    /// Returns whether its answer counts as complete.
     pub(super) fn on_answer(&mut self, is_fallback: bool) -> bool {
         if !is_fallback {
             *self = Self::Worked;

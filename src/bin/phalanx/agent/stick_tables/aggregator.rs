@@ -70,25 +70,12 @@ impl Aggregator {
         session.receive(bytes, &self.replicas, now, |balancer, event| {
             match event {
                 SessionEvent::Defined(layout) => {
-                    let names = (balancer.into(), layout.name.clone());
-                    if self.tables.len() == TABLES_MAX && !self.tables.contains_key(&names) {
-                        return Err(PeerProtocolError::TooManyTables);
-                    }
-
-                    let shared = self
-                        .tables
-                        .entry(names)
-                        .or_insert_with(|| SharedTable::new(layout, self.max_keys));
+                    let shared =
+                        find_or_add_table(&mut self.tables, balancer, layout, self.max_keys)?;
                     shared.attach(id, layout, now);
                 }
                 SessionEvent::Updated(layout, update) => {
-                    let shared = self
-                        .tables
-                        .values_mut()
-                        .find(|shared| shared.is_fed_by(id, layout));
-                    if let Some(shared) = shared {
-                        shared.update(id, update, now);
-                    }
+                    update_table(&mut self.tables, id, layout, update, now);
                 }
                 SessionEvent::Resynced => is_resynced = true,
             }
@@ -188,8 +175,7 @@ impl Aggregator {
             }
         }
 
-        self.tables
-            .retain(|_, shared| !shared.sessions.is_empty() || !shared.table.is_empty());
+        self.tables.retain(|_, shared| shared.is_in_use());
         records
     }
 
@@ -199,6 +185,38 @@ impl Aggregator {
                 session.queue(table, key, now - LIVE_CHANGE_HEAD_START);
             }
         });
+    }
+}
+
+fn find_or_add_table<'a>(
+    tables: &'a mut BTreeMap<(String, String), SharedTable>,
+    balancer: &str,
+    layout: &TableLayout,
+    max_keys: usize,
+) -> Result<&'a mut SharedTable, PeerProtocolError> {
+    let names = (balancer.into(), layout.name.clone());
+    if tables.len() == TABLES_MAX && !tables.contains_key(&names) {
+        return Err(PeerProtocolError::TooManyTables);
+    }
+
+    Ok(tables
+        .entry(names)
+        .or_insert_with(|| SharedTable::new(layout, max_keys)))
+}
+
+/// Passes an update to the table that `session` feeds, if there is one.
+fn update_table(
+    tables: &mut BTreeMap<(String, String), SharedTable>,
+    session: u64,
+    layout: &TableLayout,
+    update: EntryUpdate,
+    now: Millis,
+) {
+    let shared = tables
+        .values_mut()
+        .find(|shared| shared.is_fed_by(session, layout));
+    if let Some(shared) = shared {
+        shared.update(session, update, now);
     }
 }
 
@@ -216,10 +234,18 @@ impl SharedTable {
         self.table.layout() == layout && self.sessions.contains(&session)
     }
 
+    fn is_in_use(&self) -> bool {
+        !self.sessions.is_empty() || !self.table.is_empty()
+    }
+
+    fn is_newest_session(&self, session: u64) -> bool {
+        self.sessions.last() == Some(&session)
+    }
+
     fn attach(&mut self, session: u64, layout: &TableLayout, now: Millis) {
         self.sessions.insert(session);
         self.sessions_changed_at = Some(now);
-        if self.sessions.last() == Some(&session) {
+        if self.is_newest_session(session) {
             self.table.redefine(layout, now);
         }
     }
@@ -227,7 +253,7 @@ impl SharedTable {
     fn update(&mut self, session: u64, update: EntryUpdate, now: Millis) {
         // Only the newest session counts: in a reload, the old process may report a connection
         // whose end it will never report.
-        if self.sessions.last() == Some(&session) {
+        if self.is_newest_session(session) {
             self.table.update(session, update, now);
         }
 

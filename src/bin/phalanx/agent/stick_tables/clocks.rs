@@ -15,6 +15,8 @@ use super::{layout::Millis, records::ClockReading};
 const SILENCE_TIMEOUT: Millis = 15_000;
 /// If an offset is corrected by more than this, the sums are sent again.
 const OFFSET_TOLERANCE: Millis = 100;
+/// A clock record moves the estimated offset by its deviation divided by this number.
+const OFFSET_SMOOTHING_DIVISOR: Millis = 8;
 
 #[derive(Default)]
 pub(super) struct AgentClocks(BTreeMap<NodeId, Estimate>);
@@ -56,7 +58,9 @@ impl AgentClocks {
         // host.
         let offset = now.saturating_sub(reading.time);
         let excess = offset.saturating_sub(estimate.offset);
-        estimate.offset = estimate.offset.saturating_add(excess / 8);
+        estimate.offset = estimate
+            .offset
+            .saturating_add(excess / OFFSET_SMOOTHING_DIVISOR);
         estimate.last_heard = now;
 
         self.refine(node, reading, now);
@@ -69,7 +73,9 @@ impl AgentClocks {
         };
 
         let offset = now.saturating_sub(reading.time);
-        estimate.is_corrected |= offset.saturating_add(OFFSET_TOLERANCE) < estimate.offset;
+        if offset.saturating_add(OFFSET_TOLERANCE) < estimate.offset {
+            estimate.is_corrected = true;
+        }
         estimate.offset = estimate.offset.min(offset);
     }
 

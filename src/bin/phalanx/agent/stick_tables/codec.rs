@@ -28,6 +28,15 @@ const ACK: u8 = 132;
 const TIMED_UPDATE: u8 = 133;
 const NEXT_TIMED_UPDATE: u8 = 134;
 
+// A variable-length integer continues after a byte that reaches the threshold. Each byte shifts the
+// following ones by its number of bits.
+const FIRST_BYTE_THRESHOLD: u8 = 240;
+const FIRST_BYTE_BITS: usize = 4;
+const LATER_BYTE_THRESHOLD: u8 = 128;
+const LATER_BYTE_BITS: usize = 7;
+/// The greatest shift of a byte in a 64-bit integer.
+const SHIFT_MAX: usize = 60;
+
 /// A reason to close a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum PeerProtocolError {
@@ -125,11 +134,19 @@ pub(super) fn decode(
         (CONTROL, 3) => PeerMessage::Signal(PeerSignal::ResyncConfirm),
         (CONTROL, 4) => PeerMessage::Signal(PeerSignal::Heartbeat),
         (ERROR, _) => return Err(PeerProtocolError::Refused),
-        (TABLE, DEFINE) => PeerMessage::Define(body.number()?, body.layout()?),
-        (TABLE, SWITCH) => PeerMessage::Switch(body.number()?),
+        (TABLE, DEFINE) => {
+            let table_id = body.number()?;
+            let layout = body.layout()?;
+            PeerMessage::Define(table_id, layout)
+        }
+        (TABLE, SWITCH) => {
+            let table_id = body.number()?;
+            PeerMessage::Switch(table_id)
+        }
         (TABLE, UPDATE | NEXT_UPDATE | TIMED_UPDATE | NEXT_TIMED_UPDATE) => {
             let table = table.ok_or(PeerProtocolError::Invalid)?;
-            PeerMessage::Update(body.update(kind, table)?)
+            let update = body.update(kind, table)?;
+            PeerMessage::Update(update)
         }
         _ => PeerMessage::Other,
     };
@@ -150,15 +167,19 @@ struct Reader<'a>(&'a [u8]);
 impl<'a> Reader<'a> {
     fn frame(&mut self) -> Result<(u8, u8, Self), PeerProtocolError> {
         let [class, kind] = self.array()?;
-        let len = if kind < UPDATE { 0 } else { self.number()? };
+        let has_body = kind >= UPDATE;
+        let len = if has_body { self.number()? } else { 0 };
         if len > BODY_LEN_MAX {
             return Err(PeerProtocolError::Invalid);
         }
-        Ok((class, kind, Self(self.bytes(len)?)))
+
+        let body = self.bytes(len)?;
+        Ok((class, kind, Self(body)))
     }
 
     fn layout(&mut self) -> Result<TableLayout, PeerProtocolError> {
-        let name = parse_name(self.string()?)?;
+        let raw_name = self.string()?;
+        let name = parse_name(raw_name)?;
         let key_type = self.number()?;
         let key_len = self.number()?;
         let type_bits = self.number::<u64>()?;
@@ -231,7 +252,7 @@ impl<'a> Reader<'a> {
         for stored in &table.types {
             for _ in 0..stored.width() {
                 if stored.id == SERVER_KEY {
-                    self.string()?;
+                    let _skipped_server_name = self.string()?;
                     continue;
                 }
 
@@ -254,14 +275,21 @@ impl<'a> Reader<'a> {
     /// value.
     fn number<T: TryFrom<u128>>(&mut self) -> Result<T, PeerProtocolError> {
         let mut number = 0;
-        for shift in [0, 4, 11, 18, 25, 32, 39, 46, 53, 60] {
+        let mut threshold = FIRST_BYTE_THRESHOLD;
+        let mut bits = FIRST_BYTE_BITS;
+        let mut shift = 0;
+        while shift <= SHIFT_MAX {
             let [byte] = self.array()?;
             number += u128::from(byte) << shift;
-            let continuation = if shift == 0 { 240 } else { 128 };
-            if byte < continuation {
+            if byte < threshold {
                 return T::try_from(number).map_err(|_| PeerProtocolError::Invalid);
             }
+
+            shift += bits;
+            threshold = LATER_BYTE_THRESHOLD;
+            bits = LATER_BYTE_BITS;
         }
+
         Err(PeerProtocolError::Invalid)
     }
 
@@ -368,14 +396,17 @@ impl PeerWriter {
     }
 
     fn number(&mut self, mut number: u64) {
-        let mut continuation = 240;
-        let mut shift = 4;
-        while number >= u64::from(continuation) {
-            self.0.push(number.to_le_bytes()[0] | continuation);
-            number = (number - u64::from(continuation)) >> shift;
-            continuation = 128;
-            shift = 7;
+        let mut threshold = FIRST_BYTE_THRESHOLD;
+        let mut bits = FIRST_BYTE_BITS;
+        while number >= u64::from(threshold) {
+            let low_byte = number.to_le_bytes()[0];
+            self.0.push(low_byte | threshold);
+            number = (number - u64::from(threshold)) >> bits;
+
+            threshold = LATER_BYTE_THRESHOLD;
+            bits = LATER_BYTE_BITS;
         }
+
         self.0.push(number.to_le_bytes()[0]);
     }
 }

@@ -9,9 +9,11 @@ pub(super) type Millis = i64;
 pub(super) type StickKey = Arc<[u8]>;
 
 /// Data types, numbered as on the wire.
+const SERVER_ID: u8 = 0;
 pub(super) const GPT0: u8 = 1;
 pub(super) const CONN_CUR: u8 = 6;
 pub(super) const SERVER_KEY: u8 = 19;
+const GPT_ARRAY: u8 = 22;
 /// The number of data types in HAProxy 3.4. Later ones follow these in every message, so they can
 /// be left unread.
 pub(super) const DATA_TYPES: u8 = 27;
@@ -48,7 +50,7 @@ impl StoredType {
 
     /// Whether the type is added up. Servers and tags are not: their sum would mean nothing.
     pub(super) fn is_summed(self) -> bool {
-        !matches!(self.id, 0 | GPT0 | SERVER_KEY | 22) // 0 is server_id
+        !matches!(self.id, SERVER_ID | GPT0 | SERVER_KEY | GPT_ARRAY)
     }
 
     /// The greatest count that HAProxy stores without truncating it.
@@ -59,6 +61,8 @@ impl StoredType {
 
     /// The count of numbers that this type occupies in an entry.
     pub(super) fn width(self) -> usize {
+        // A rate has the age of its current period, and the counts of that period and the previous
+        // one.
         let numbers_per_element = if self.is_rate() { 3 } else { 1 };
         usize::from(self.elements) * numbers_per_element
     }

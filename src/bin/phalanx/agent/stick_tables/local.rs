@@ -2,7 +2,7 @@
 //!
 //! Changed entries move together to the emptiest page, as in a log-structured store. Traffic thus
 //! follows the rate of changes, whereas with a fixed page for each key every change would resend
-//! its unchanged neighbours.
+//! the unchanged entries of its page.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -31,6 +31,8 @@ const CLEANUP_DELAY: Millis = 5_000;
 /// The lifetime of an entry that does not expire: 35 years. Being finite, it keeps such entries in
 /// the order of use.
 const UNLIMITED_TTL: Millis = 1 << 40;
+/// The lifetime of an entry that an open connection tracks. A full table drops these entries last.
+const TRACKED_TTL: Millis = 2 * UNLIMITED_TTL;
 
 pub(super) struct LocalTable {
     layout: TableLayout,
@@ -199,7 +201,8 @@ impl LocalTable {
             let entries = page
                 .keys
                 .iter()
-                .filter_map(|key| Some(self.slots.get(key)?.entry.clone()))
+                .filter_map(|key| self.slots.get(key))
+                .map(|slot| slot.entry.clone())
                 .collect();
             pages.push((number, entries));
         }
@@ -210,7 +213,7 @@ impl LocalTable {
         // HAProxy keeps an entry as long as a connection tracks it.
         let connections = layout::find_numbers(CONN_CUR, &self.types, &update.numbers);
         if connections.is_some_and(|(_, open_count)| open_count != [0]) {
-            return now + 2 * UNLIMITED_TTL;
+            return now + TRACKED_TTL;
         }
 
         if self.layout.expire == 0 {
@@ -270,23 +273,29 @@ impl LocalTable {
         };
 
         let sizes = self.pages.iter().map(|page| page.keys.len());
-        let emptiest = sizes.zip(0..).min();
-        match emptiest {
-            Some((len, number)) if len <= resent_max => number,
-            _ => {
-                self.pages.push(Page::default());
-                self.pages.len() - 1
-            }
+        let emptiest = sizes.enumerate().min_by_key(|(_, len)| *len);
+        if let Some((number, len)) = emptiest
+            && len <= resent_max
+        {
+            return number;
         }
+
+        self.pages.push(Page::default());
+        self.pages.len() - 1
     }
 
     fn page_capacity(&self) -> usize {
+        // MessagePack's longest encodings.
+        const NUMBER_LEN_MAX: usize = 9;
+        const KEY_BYTE_LEN_MAX: usize = 2;
+        // An allowance for an entry's two times and its array headers.
+        const OVERHEAD_NUMBERS: usize = 3;
+
         let width: usize = self.types.iter().map(|stored| stored.width()).sum();
-        let numbers_per_entry = 3 + width;
+        let numbers_per_entry = OVERHEAD_NUMBERS + width;
         let key_len = self.layout.key_len.min(PAGE_BYTES_MAX);
 
-        // MessagePack needs up to 9 bytes for a number, and 2 for a byte of the key.
-        let entry_len_max = 9 * numbers_per_entry + 2 * key_len;
+        let entry_len_max = NUMBER_LEN_MAX * numbers_per_entry + KEY_BYTE_LEN_MAX * key_len;
         (PAGE_BYTES_MAX / entry_len_max).clamp(1, PAGE_ENTRIES_MAX)
     }
 
@@ -305,8 +314,9 @@ impl LocalTable {
 
         let Some(page) = *page else { return };
         self.leave_page(page, &entry.key, now);
+        // Other nodes drop an expired entry themselves; an earlier removal must be published.
         if entry.expires > now {
-            self.pages[page].schedule_rewrite(now + CLEANUP_DELAY); // an expiry needs no message
+            self.pages[page].schedule_rewrite(now + CLEANUP_DELAY);
         }
     }
 

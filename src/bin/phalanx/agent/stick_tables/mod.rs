@@ -71,6 +71,7 @@ const IO_TIMEOUT: Duration = Duration::from_secs(15);
 const SYNC_TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum number of connections. Further ones wait in the listen backlog.
 const CONNECTIONS_MAX: usize = 64;
+const READ_BUFFER_LEN: usize = 16 * 1_024;
 
 /// The agent's side of the peers protocol.
 pub(super) struct StickTables {
@@ -215,6 +216,7 @@ impl Shared {
         action(&mut aggregator, now)
     }
 
+    /// Serves one connection, and returns the protocol error that ended it, if any.
     async fn serve(self: Arc<Self>, id: u64, mut stream: TcpStream) -> Option<PeerProtocolError> {
         let _ = stream.set_nodelay(true); // only latency depends on it
         let (reader, writer) = stream.split();
@@ -226,11 +228,14 @@ impl Shared {
 
         self.with_aggregator(|aggregator, now| aggregator.close(id, now));
         tracing::debug!(ended = ?result, "a connection to [haproxy-peer] has ended");
-        result.err()?.downcast().ok()
+        match result {
+            Ok(()) => None,
+            Err(error) => error.downcast::<PeerProtocolError>().ok(),
+        }
     }
 
     async fn read_from(&self, id: u64, mut reader: ReadHalf<'_>) -> io::Result<()> {
-        let mut buffer = vec![0; 16 * 1_024];
+        let mut buffer = vec![0; READ_BUFFER_LEN];
         loop {
             let len = timeout(IO_TIMEOUT, reader.read(&mut buffer)).await??;
             if len == 0 {

@@ -21,11 +21,14 @@ impl KeyQueue {
 
     /// Queues the key for `due_at`, unless it is queued for an earlier time.
     pub(super) fn push(&mut self, key: &StickKey, due_at: Millis) {
-        if self.times.get(key).is_none_or(|queued| *queued > due_at) {
-            self.remove(key);
-            self.times.insert(key.clone(), due_at);
-            self.order.insert((due_at, key.clone()));
+        let is_queued_in_time = self.times.get(key).is_some_and(|queued| *queued <= due_at);
+        if is_queued_in_time {
+            return;
         }
+
+        self.remove(key);
+        self.times.insert(key.clone(), due_at);
+        self.order.insert((due_at, key.clone()));
     }
 
     pub(super) fn remove(&mut self, key: &StickKey) {

@@ -87,7 +87,10 @@ impl TableReplicas {
         }
 
         for node in self.clocks.take_changed_nodes(is_member, now) {
-            for (_, page) in self.pages.iter().filter(|((writer, _), _)| *writer == node) {
+            for ((writer, _), page) in &self.pages {
+                if *writer != node {
+                    continue;
+                }
                 for entry in &page.entries {
                     on_change(&page.table, &entry.key);
                 }
@@ -105,7 +108,7 @@ impl TableReplicas {
     }
 
     /// The entries that count for a key: at most one from each HAProxy, and none from the local
-    /// HAProxy named `except`.
+    /// HAProxy named `excluded_balancer`.
     pub(super) fn summands(
         &self,
         table: &TableFamily,
@@ -113,8 +116,12 @@ impl TableReplicas {
         excluded_balancer: Option<&str>,
         now: Millis,
     ) -> Vec<Summand<'_>> {
+        let Some(sources) = self.tables.get(table) else {
+            return Vec::new();
+        };
+
         let mut summands = Vec::new();
-        for ((node, run_id, balancer), index) in self.tables.get(table).into_iter().flatten() {
+        for ((node, run_id, balancer), index) in sources {
             if *node == self.local_id && excluded_balancer == Some(balancer.as_str()) {
                 continue;
             }
@@ -128,13 +135,11 @@ impl TableReplicas {
 
             let entry = &page.entries[*position];
             if entry.expires > remote_time {
+                let age = remote_time.saturating_sub(entry.received);
                 summands.push(Summand {
                     types: &page.types,
                     numbers: &entry.numbers,
-                    age: remote_time
-                        .saturating_sub(entry.received)
-                        .try_into()
-                        .unwrap_or(0),
+                    age: age.try_into().unwrap_or(0),
                     lifetime: entry.expires.abs_diff(remote_time),
                 });
             }
@@ -190,7 +195,8 @@ impl TableReplicas {
             }
 
             index.remove(key);
-            if remote_time.is_none_or(|time| time < *expires) {
+            let has_expired = remote_time.is_some_and(|time| time >= *expires);
+            if !has_expired {
                 on_change(&page.table, key);
             }
         }

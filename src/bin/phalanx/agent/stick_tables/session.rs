@@ -190,7 +190,8 @@ impl PeerSession {
                 None => self.is_resynced,
             };
 
-            if table.layout.stores(GPT0) && is_gpt0_free != sums.layout.stores(GPT0) {
+            let must_reassign = is_gpt0_free != sums.layout.stores(GPT0);
+            if table.layout.stores(GPT0) && must_reassign {
                 sums.configure(table.layout.clone(), is_gpt0_free, replicas, now);
             }
         }
@@ -270,7 +271,8 @@ impl PeerSession {
         update.id = Some(table.last_update);
 
         // The ids in a resync are not in order, and HAProxy would resume from an acknowledged one.
-        if update.lifetime.is_none() {
+        let is_resync = update.lifetime.is_some();
+        if !is_resync {
             table.unacknowledged = update.id;
         }
 
@@ -292,7 +294,9 @@ impl OutgoingSums {
             waiting: KeyQueue::default(),
             last_update: 0,
         };
-        sums.configure(layout, false, replicas, now);
+
+        let uses_gpt0 = false; // until `assign_gpt0` has seen the source table
+        sums.configure(layout, uses_gpt0, replicas, now);
         sums
     }
 
@@ -351,8 +355,9 @@ impl OutgoingSums {
             let summands = replicas.summands(&self.family, &key, excluded_balancer, now);
             let sum = EntrySum::new(&self.layout, &summands);
             if let Some(valid_for) = sum.valid_for {
-                self.waiting
-                    .push(&key, now + Millis::from(valid_for.max(1)));
+                // Without a delay, this loop would take the same key again.
+                let resend_delay = Millis::from(valid_for.max(1));
+                self.waiting.push(&key, now + resend_delay);
             }
 
             self.last_update = self.last_update.wrapping_add(1);

@@ -12,6 +12,8 @@ use super::layout::{self, CONN_CUR, GPT0, StoredType, TableLayout};
 const EMPTY_SUM_TTL: u64 = 1;
 /// Rates are added in these fractions of an event, so that rounding errors do not add up.
 const FRACTIONS_PER_EVENT: u128 = 1_024;
+/// The furthest below zero, in milliseconds, that a period's age is recognised as negative.
+const NEGATIVE_AGE_MAX: u32 = 1_000;
 
 /// One HAProxy's entry. Times are in milliseconds.
 pub(super) struct Summand<'a> {
@@ -31,7 +33,8 @@ impl Summand<'_> {
     fn rate(&self, id: u8, element: usize) -> Option<Rate> {
         let (stored, numbers) = layout::find_numbers(id, self.types, self.numbers)?;
         let (triples, _) = numbers.as_chunks();
-        Rate::after(self.age, *triples.get(element)?, stored.period)
+        let triple = *triples.get(element)?;
+        Rate::after(self.age, triple, stored.period)
     }
 }
 
@@ -57,12 +60,16 @@ impl EntrySum {
             valid_for: None,
         };
 
+        // The sum changes when a summand expires, unless HAProxy drops the entry at that time.
+        let never_expires = table.expire == 0;
         for summand in summands {
-            if summand.lifetime < longest_lifetime || table.expire == 0 {
+            if summand.lifetime < longest_lifetime || never_expires {
                 sum.limit_validity(summand.lifetime);
             }
         }
-        if table.expire != 0 && longest_lifetime > table.expire.into() {
+
+        // If the summands outlive the entry, it is renewed halfway through its lifetime.
+        if !never_expires && longest_lifetime > table.expire.into() {
             sum.limit_validity((table.expire / 2).into());
         }
 
@@ -74,8 +81,8 @@ impl EntrySum {
 
     /// Appends the sum of each element of one data type.
     fn push_type(&mut self, stored: StoredType, summands: &[Summand<'_>]) {
-        // HAProxy ignores a peer's conn_cur unless the table is `recv-only`, which needs version
-        // 3.2.
+        // The sum of `conn_cur` goes into `gpt0`: HAProxy ignores a peer's `conn_cur` unless the
+        // table is `recv-only`, which needs version 3.2.
         let id = if stored.id == GPT0 {
             CONN_CUR
         } else {
@@ -101,11 +108,13 @@ impl EntrySum {
 
     /// Appends the sum of `rates`, each scaled to `period`.
     fn push_rate(&mut self, period: u32, rates: &[Rate]) {
+        // The time until the first of the periods ends.
         let remaining = rates
             .iter()
             .map(|rate| rate.remaining)
             .fold(period, u32::min);
 
+        // `current` is the sum's value at that time, and `previous` is its fall over one period.
         let mut current = 0;
         let mut previous = 0;
         for rate in rates {
@@ -130,7 +139,11 @@ impl EntrySum {
         let triple = [period - remaining, current, previous.min(previous_max)];
         self.numbers.extend(triple.map(u64::from));
 
-        if rates.len() > 1 || rates.iter().any(|rate| rate.period != period) {
+        // One rate with the same period needs no correction: HAProxy lets it decay as its source
+        // does.
+        let is_combined = rates.len() > 1;
+        let is_rescaled = rates.iter().any(|rate| rate.period != period);
+        if is_combined || is_rescaled {
             self.limit_validity(remaining.into());
         }
     }
@@ -154,7 +167,7 @@ impl Rate {
     fn after(delay: u64, [age, current, previous]: [u64; 3], period: u32) -> Option<Self> {
         // The age is negative, in 32 bits, if the thread that sent it lags behind the one that
         // began the period.
-        let is_negative = age > u64::from(u32::MAX - 1_000);
+        let is_negative = age > u64::from(u32::MAX - NEGATIVE_AGE_MAX);
         let age = if is_negative {
             delay
         } else {

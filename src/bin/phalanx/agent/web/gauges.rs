@@ -46,8 +46,12 @@ pub(super) fn render(service: &Service) -> String {
         samples,
     );
 
-    let rule_count = [([], service.control.limits().rules.len())];
-    page.write_gauge("phalanx_limit_rules", "Rules of rate limits", rule_count);
+    let rule_count = service.control.limits().rules.len();
+    page.write_gauge(
+        "phalanx_limit_rules",
+        "Rules of rate limits",
+        [([], rule_count)],
+    );
 
     page.finish()
 }
@@ -87,11 +91,11 @@ fn write_balancers(page: &mut GaugePage, service: &Service) {
         .iter()
         .partition(|row| row.node_id == local_id.as_str());
 
-    let local: Vec<_> = local
+    let conditions: Vec<_> = local
         .iter()
         .map(|row| (row.balancer.as_str(), row.condition.to_string()))
         .collect();
-    let samples = local.iter().map(|(name, condition)| {
+    let samples = conditions.iter().map(|(name, condition)| {
         let labels = [("balancer", *name), ("condition", condition.as_str())];
         (labels, 1)
     });
@@ -145,7 +149,8 @@ impl GaugePage {
         }
     }
 
-    /// Appends a gauge with its first [`SERIES_MAX`] samples, and counts the rest.
+    /// Appends a gauge with its first [`SERIES_MAX`] samples, and counts the rest. A sample is a
+    /// list of labels and a value.
     fn write_gauge<'a, L: IntoIterator<Item = (&'static str, &'a str)>, V: Display>(
         &mut self,
         name: &str,
@@ -160,10 +165,10 @@ impl GaugePage {
 
         let mut samples = samples.into_iter();
         for (labels, value) in samples.by_ref().take(SERIES_MAX) {
-            let labels = labels
+            let label_pairs = labels
                 .into_iter()
                 .map(|(label, text)| format!(",{label}=\"{}\"", escaped(text)));
-            let labels = labels.collect::<Vec<_>>().concat();
+            let labels = label_pairs.collect::<Vec<_>>().concat();
 
             let node_id = &self.node_id;
             let _ = writeln!(self.text, "{name}{{node_id=\"{node_id}\"{labels}}} {value}");

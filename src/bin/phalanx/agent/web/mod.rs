@@ -61,6 +61,8 @@ const SHUTDOWN_GRACE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval between attempts to bind a port that is in use.
 const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// Selects the first 64 bits of an IPv6 address.
+const IPV6_PREFIX_MASK: u128 = u128::MAX << 64;
 
 /// A listening address and its endpoints.
 #[derive(Clone)]
@@ -77,18 +79,23 @@ pub(super) fn sites(
 ) -> Result<Vec<Site>, String> {
     let mut sites = Vec::new();
     if let Some(address) = exporter {
+        let recorder = Exporter::install()?;
         sites.push(Site {
             address,
-            exporter: Some(Exporter::install()?),
+            exporter: Some(recorder),
             view: None,
         });
     }
 
     if let Some(address) = view {
-        let view = Some(LiveView::new()?);
+        let live_view = LiveView::new()?;
+        let view = Some(live_view);
+
+        // Port 0 requests any free port, so two such addresses are distinct.
+        let has_fixed_port = address.port() != 0;
         let same_address = sites
             .iter_mut()
-            .find(|site| site.address == address && address.port() != 0);
+            .find(|site| site.address == address && has_fixed_port);
         match same_address {
             Some(site) => site.view = view,
             None => sites.push(Site {
@@ -127,6 +134,7 @@ impl Site {
         let mut hosts = BTreeMap::<IpAddr, Arc<Semaphore>>::new();
         let mut clients = JoinSet::new();
         loop {
+            // Forget the clients that have finished, and the hosts without a connection.
             while clients.try_join_next().is_some() {}
             hosts.retain(|_, host_permits| host_permits.available_permits() < CLIENTS_PER_HOST);
 
@@ -270,7 +278,9 @@ impl Client {
             return refusal;
         }
 
-        if let (metrics::PATH, Some(exporter)) = (request.uri.path(), &self.site.exporter) {
+        if request.uri.path() == metrics::PATH
+            && let Some(exporter) = &self.site.exporter
+        {
             return exporter.page(&self.service);
         }
 
@@ -291,10 +301,11 @@ impl Client {
             ));
         }
 
-        let host = request
+        let host_text = request
             .headers
             .get(HOST)
-            .and_then(|host| host.to_str().ok()?.parse::<Authority>().ok());
+            .and_then(|host| host.to_str().ok());
+        let host = host_text.and_then(|text| text.parse::<Authority>().ok());
         let Some(host) = host else {
             return Err(plain(
                 StatusCode::BAD_REQUEST,
@@ -324,7 +335,7 @@ impl Client {
 fn host_key(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => {
-            let prefix = address.to_bits() >> 64 << 64;
+            let prefix = address.to_bits() & IPV6_PREFIX_MASK;
             IpAddr::V6(prefix.into())
         }
         address @ IpAddr::V4(_) => address,

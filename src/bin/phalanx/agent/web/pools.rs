@@ -87,9 +87,11 @@ fn most_relevant_first(backends: Vec<BackendRow>, words: &[String]) -> Vec<Backe
     for backend in backends {
         // `false` sorts first.
         let is_filtered_out = !matches_filter(&backend, words);
-        let class = (is_filtered_out, backend.is_ready(), !has_remark(&backend));
+        let has_no_remark = !has_remark(&backend);
+        let class = (is_filtered_out, backend.is_ready(), has_no_remark);
         let group = (class, backend.pools.first().cloned(), backend.condition());
 
+        // Sorting by the position within a group interleaves the groups of a class.
         let rank = group_sizes.entry(group).or_default();
         *rank += 1;
         ranked.push((class, *rank, backend));
@@ -149,6 +151,7 @@ fn has_remark(backend: &BackendRow) -> bool {
 fn count_by_pool(backends: &[BackendRow], matching: usize) -> Vec<PoolCounts<'_>> {
     let mut pools = BTreeMap::<Option<&String>, PoolCounts<'_>>::new();
     for (index, backend) in backends.iter().enumerate() {
+        // A backend without a pool is counted under the name `None`.
         let no_pool = backend.pools.is_empty().then_some(None);
         let names = backend.pools.iter().map(Some).chain(no_pool);
         for name in names {
@@ -162,7 +165,9 @@ fn count_by_pool(backends: &[BackendRow], matching: usize) -> Vec<PoolCounts<'_>
                 ..PoolCounts::default()
             });
             pool.add(backend);
-            pool.matching += usize::from(index < matching);
+            if index < matching {
+                pool.matching += 1;
+            }
         }
     }
     pools.into_values().collect()
@@ -177,12 +182,17 @@ impl<'a> PoolCounts<'a> {
             *self.conditions.entry(backend.condition()).or_default() += 1;
         }
 
-        for balancer in backend.balancers.iter().filter(|balancer| !balancer.silent) {
+        for balancer in &backend.balancers {
+            if balancer.silent {
+                continue;
+            }
+
             let servers = &balancer.servers;
-            let is_in_other_pools = self
+            let has_no_server_in_pool = self
                 .name
                 .is_some_and(|pool| servers.iter().all(|server| server.pool != *pool));
-            if is_in_other_pools && !servers.is_empty() {
+            let is_only_in_other_pools = has_no_server_in_pool && !servers.is_empty();
+            if is_only_in_other_pools {
                 continue;
             }
 

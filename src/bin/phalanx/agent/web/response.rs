@@ -104,7 +104,8 @@ impl Body for Content {
                 chunk
             }
         };
-        next.map(|chunk| chunk.map(|chunk| Ok(Frame::data(chunk))))
+        let to_frame = |bytes| Ok(Frame::data(bytes));
+        next.map(|chunk| chunk.map(to_frame))
     }
 
     fn is_end_stream(&self) -> bool {

@@ -190,13 +190,16 @@ fn spawn_stream(
     receiver
 }
 
+/// The page has disconnected, or the node's events have ended.
+struct StreamEnded;
+
 /// Sends the backends and the balancers periodically. Runs separately from the snapshots, because
 /// it waits for other nodes.
 async fn send_backends(
     chunks: &mpsc::Sender<Bytes>,
     service: &Service,
     words: &[String],
-) -> Option<()> {
+) -> Result<(), StreamEnded> {
     loop {
         // Requested together, both lists are built from one query of the nodes.
         let (backend_list, balancer_list) =
@@ -234,8 +237,8 @@ struct PageStream {
 }
 
 impl PageStream {
-    /// Returns once the page has disconnected.
-    async fn run(mut self, service: &Service) -> Option<()> {
+    /// Runs until the page disconnects.
+    async fn run(mut self, service: &Service) -> Result<(), StreamEnded> {
         let mut events = service.cluster.events();
         let mut ticks = interval(TICK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -246,7 +249,7 @@ impl PageStream {
         loop {
             tokio::select! {
                 event = next_event(&mut events) => {
-                    let event = event?;
+                    let event = event.ok_or(StreamEnded)?;
                     match event.kind {
                         EventKind::StateChanged => self.send_change(&event).await?,
                         _ => ticks_waited = ticks_to_skip, // send a snapshot at the next tick
@@ -268,35 +271,35 @@ impl PageStream {
 
     /// Sends the node and backend events from `position` on, and returns the next position. They
     /// come from the history, which includes the events from before the page was opened.
-    async fn send_history(&self, service: &Service, position: usize) -> Option<usize> {
+    async fn send_history(&self, service: &Service, position: usize) -> Result<usize, StreamEnded> {
         let (next_position, events) = service.control.events_from(position);
         if next_position != position {
             let messages = events.iter().map(event_message).collect();
             send(&self.chunks, "events", &messages).await?;
         }
-        Some(next_position)
+        Ok(next_position)
     }
 
     /// Sends a snapshot of the cluster and its rate limits, and returns the number of nodes.
-    async fn send_snapshot(&mut self, service: &Service) -> Option<usize> {
+    async fn send_snapshot(&mut self, service: &Service) -> Result<usize, StreamEnded> {
         let nodes = service.cluster.all_nodes();
         let snapshot = snapshot(service, &nodes);
 
         self.send_omitted_count().await?;
         send(&self.chunks, "view", &snapshot).await?;
         send(&self.chunks, "limits", &limits_message(service)).await?;
-        Some(nodes.len())
+        Ok(nodes.len())
     }
 
-    async fn send_change(&mut self, event: &ClusterEvent) -> Option<()> {
+    async fn send_change(&mut self, event: &ClusterEvent) -> Result<(), StreamEnded> {
         let EventData::State { record, removed } = &event.data else {
-            return Some(());
+            return Ok(());
         };
 
         self.changes += 1;
         if self.changes > CHANGES_MAX {
             self.omitted += 1;
-            return Some(());
+            return Ok(());
         }
 
         let SyncableState {
@@ -316,12 +319,15 @@ impl PageStream {
         send(&self.chunks, "event", &message).await
     }
 
-    async fn send_omitted_count(&mut self) -> Option<()> {
+    /// Reports the changes that were not sent, and resets both counts for the next snapshot.
+    async fn send_omitted_count(&mut self) -> Result<(), StreamEnded> {
         self.changes = 0;
-        match std::mem::take(&mut self.omitted) {
-            0 => Some(()),
-            count => send(&self.chunks, "left-out", &json!({ "changes": count })).await,
+        let count = std::mem::take(&mut self.omitted);
+        if count == 0 {
+            return Ok(());
         }
+
+        send(&self.chunks, "left-out", &json!({ "changes": count })).await
     }
 }
 
@@ -330,9 +336,9 @@ fn ticks_per_snapshot(node_count: usize) -> usize {
     (TICKS_PER_SNAPSHOT * steps).min(TICKS_MAX)
 }
 
-async fn send(chunks: &mpsc::Sender<Bytes>, name: &str, data: &Value) -> Option<()> {
+async fn send(chunks: &mpsc::Sender<Bytes>, name: &str, data: &Value) -> Result<(), StreamEnded> {
     let chunk = format!("event: {name}\ndata: {data}\n\n");
-    chunks.send(chunk.into()).await.ok()
+    chunks.send(chunk.into()).await.map_err(|_| StreamEnded)
 }
 
 /// The fields of an event that the page uses.
@@ -552,19 +558,22 @@ fn query_field(query: &str, name: &str) -> String {
     let mut rest = value.as_str();
     while let Some((literal, encoded)) = rest.split_once('%') {
         bytes.extend_from_slice(literal.as_bytes());
-        let byte = encoded
-            .get(..2)
-            .and_then(|digits| u8::from_str_radix(digits, 16).ok());
-        bytes.push(byte.unwrap_or(b'%'));
-        rest = if byte.is_some() {
-            &encoded[2..]
+        if let Some(byte) = leading_hex_byte(encoded) {
+            bytes.push(byte);
+            rest = &encoded[2..];
         } else {
-            encoded
-        };
+            bytes.push(b'%');
+            rest = encoded;
+        }
     }
 
     bytes.extend_from_slice(rest.as_bytes());
     String::from_utf8_lossy(&bytes).into_owned()
+}
+
+fn leading_hex_byte(text: &str) -> Option<u8> {
+    let digits = text.get(..2)?;
+    u8::from_str_radix(digits, 16).ok()
 }
 
 #[cfg(test)]

@@ -57,7 +57,8 @@ const UNITS: [(LimitUnit, u64); 7] = [
 pub(super) async fn serve(stream: TcpStream, limiter: Arc<Limiter>) -> hyper::Result<()> {
     let service = service_fn(|request: hyper::Request<Incoming>| {
         let header = request.headers().get("grpc-timeout");
-        let timeout = header.and_then(|value| grpc_timeout(value.to_str().ok()?));
+        let header_text = header.and_then(|value| value.to_str().ok());
+        let timeout = header_text.and_then(grpc_timeout);
         let method = ShouldRateLimit {
             limiter: Arc::clone(&limiter),
             timeout,
@@ -90,8 +91,9 @@ async fn dispatch(
 
 /// Reads the header `grpc-timeout`: a number and a unit.
 fn grpc_timeout(text: &str) -> Option<Duration> {
-    let (count, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
-    let unit = match unit {
+    let unit_offset = text.len().checked_sub(1)?;
+    let (digits, suffix) = text.split_at_checked(unit_offset)?;
+    let unit = match suffix {
         "H" => Duration::from_secs(3_600),
         "M" => Duration::from_secs(60),
         "S" => Duration::from_secs(1),
@@ -100,7 +102,9 @@ fn grpc_timeout(text: &str) -> Option<Duration> {
         "n" => Duration::from_nanos(1),
         _ => return None,
     };
-    unit.checked_mul(count.parse().ok()?)
+
+    let count = digits.parse().ok()?;
+    unit.checked_mul(count)
 }
 
 struct ShouldRateLimit {
@@ -260,7 +264,8 @@ fn per_unit(rate: Rate) -> (u32, LimitUnit) {
     let shortest_unit = UNITS
         .into_iter()
         .find(|(_, seconds)| Duration::from_secs(*seconds) >= rate.period());
-    let (unit, seconds) = shortest_unit.unwrap_or(UNITS[UNITS.len() - 1]);
+    let [.., longest_unit] = UNITS;
+    let (unit, seconds) = shortest_unit.unwrap_or(longest_unit);
 
     let unit_nanos = Duration::from_secs(seconds).as_nanos();
     let period_nanos = rate.period().as_nanos().max(1);

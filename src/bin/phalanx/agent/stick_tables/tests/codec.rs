@@ -21,6 +21,7 @@ fn number() -> impl Strategy<Value = u64> {
 }
 
 fn table() -> impl Strategy<Value = TableLayout> {
+    // Each key type with its length: integer, IPv4, IPv6, string and binary.
     let key = prop::sample::select(&[(2, 4), (4, 4), (5, 16), (STRING_KEY_TYPE, 300), (7, 9)]);
     (key, any::<[u32; 3]>(), 1..4_u8).prop_map(|(key, numbers, elements)| {
         let (key_type, key_len) = key;
@@ -81,7 +82,9 @@ fn table_and_update() -> impl Strategy<Value = (TableLayout, EntryUpdate)> {
 }
 
 fn aggregator() -> Aggregator {
-    Aggregator::new(NodeId::new("lb-1").unwrap(), 1, 10)
+    let run_id = 1;
+    let max_keys = 10;
+    Aggregator::new(NodeId::new("lb-1").unwrap(), run_id, max_keys)
 }
 
 proptest! {
@@ -147,6 +150,7 @@ proptest! {
 
 #[test]
 fn servers_tags_and_unknown_data_types_are_skipped() {
+    // `server_id`, `gpt0`, `gpc0`, `server_key`, `http_fail_cnt`, and an unknown type.
     let types = [0, 1, 2, SERVER_KEY, 20, 40].map(|id| stored_type(id, 1, 0));
     let declared = TableLayout {
         types: types.into(),
@@ -158,6 +162,7 @@ fn servers_tags_and_unknown_data_types_are_skipped() {
         panic!("expected a definition")
     };
 
+    // An update of key 1 with a value for each type. Only `gpc0` and `http_fail_cnt` are summed.
     let bytes = [
         10, 129, 15, 0, 0, 0, 1, 8, 9, 0xf4, 0x94, 0x01, 3, 1, 1, b'a', 5, 77,
     ];

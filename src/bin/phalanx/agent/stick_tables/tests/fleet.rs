@@ -13,16 +13,21 @@ use crate::agent::stick_tables::{
 pub(super) const HELLO: &[u8] = b"HAProxyS 2.1\nphalanx\nhaproxy 4711 1\n";
 pub(super) const PERIOD: u64 = 10_000;
 pub(super) const RATE: StoredType = StoredType {
-    id: 10,
+    id: HTTP_REQ_RATE,
     elements: 1,
     period: 10_000,
 };
 pub(super) const ENTRY_TTL: Millis = 60_000;
 pub(super) const TICK_INTERVAL: Millis = 20;
 
+// Data types and a key type, numbered as on the wire.
+pub(super) const HTTP_REQ_CNT: u8 = 9;
+const HTTP_REQ_RATE: u8 = 10;
+const INTEGER_KEY_TYPE: u8 = 2;
+
 /// A table of integers with `conn_cur`, `http_req_cnt` and `http_req_rate`.
 pub(super) fn layout(name: &str) -> TableLayout {
-    let [connections, requests] = [CONN_CUR, 9].map(|id| StoredType {
+    let [connections, requests] = [CONN_CUR, HTTP_REQ_CNT].map(|id| StoredType {
         id,
         elements: 1,
         period: 0,
@@ -30,7 +35,7 @@ pub(super) fn layout(name: &str) -> TableLayout {
     let expire = ENTRY_TTL.try_into().unwrap();
     TableLayout {
         name: name.into(),
-        key_type: 2,
+        key_type: INTEGER_KEY_TYPE,
         key_len: 4,
         expire,
         types: vec![connections, requests, RATE],
@@ -39,9 +44,16 @@ pub(super) fn layout(name: &str) -> TableLayout {
 
 /// The value that HAProxy reads from a rate `delay` milliseconds after receiving it.
 pub(super) fn read_rate(rate: &[u64], delay: u64) -> u64 {
-    match rate[0] + delay {
-        age if age < PERIOD => rate[1] + rate[2] * (PERIOD - age) / PERIOD,
-        age => rate[1] * (2 * PERIOD).saturating_sub(age) / PERIOD,
+    let &[sent_age, current, previous, ..] = rate else {
+        panic!("a rate has three numbers")
+    };
+
+    let age = sent_age + delay;
+    if age < PERIOD {
+        current + previous * (PERIOD - age) / PERIOD
+    } else {
+        // The current period has become the previous one.
+        current * (2 * PERIOD).saturating_sub(age) / PERIOD
     }
 }
 
@@ -132,6 +144,11 @@ impl Simulation {
         } else {
             [numbers[0], numbers[1], read_rate(&numbers[2..], age)]
         }
+    }
+
+    pub(super) fn summed_requests(&self, host: usize, key: u32) -> u64 {
+        let [_connections, requests, _rate] = self.sums(host, key);
+        requests
     }
 
     pub(super) fn advance(&mut self, duration: Millis) {
@@ -262,7 +279,8 @@ impl SimHost {
 }
 
 pub(super) fn entry(key: u32, connections: u64, requests: u64) -> EntryUpdate {
-    let numbers = vec![connections, requests, 0, requests, 0];
+    let [rate_age, previous_count] = [0, 0];
+    let numbers = vec![connections, requests, rate_age, requests, previous_count];
     EntryUpdate {
         id: None,
         lifetime: None,

@@ -95,7 +95,7 @@ fn a_dead_agents_counts_leave_the_sums_and_return_if_it_was_only_cut_off() {
     ] {
         fleet.hosts[1].is_alive = is_alive;
         fleet.advance(elapsed);
-        assert_eq!(fleet.sums(0, 1)[1], requests);
+        assert_eq!(fleet.summed_requests(0, 1), requests);
     }
 }
 
@@ -111,7 +111,13 @@ fn a_restarted_agent_does_not_count_twice() {
     fleet.advance(2 * TICK_INTERVAL);
 
     for host in 0..2 {
-        assert_eq!([fleet.sums(host, 1)[1], fleet.sums(host, 2)[1]], [131, 8]);
+        assert_eq!(
+            [
+                fleet.summed_requests(host, 1),
+                fleet.summed_requests(host, 2)
+            ],
+            [131, 8]
+        );
     }
 }
 
@@ -127,7 +133,7 @@ fn a_partial_resync_is_repeated_and_only_a_finished_one_drops_entries() {
     ] {
         fleet.hosts[1].send(|out| out.signal(signal));
         fleet.advance(1_100);
-        assert_eq!(fleet.sums(0, 1)[1], requests);
+        assert_eq!(fleet.summed_requests(0, 1), requests);
         assert_eq!(fleet.hosts[1].resync_requests, 3);
     }
 }
@@ -146,7 +152,7 @@ fn an_update_that_is_repeated_after_a_resync_keeps_its_expiry() {
 
     for requests in [5, 0] {
         fleet.advance(600);
-        assert_eq!(fleet.sums(0, 1)[1], requests);
+        assert_eq!(fleet.summed_requests(0, 1), requests);
     }
 }
 
@@ -171,7 +177,7 @@ fn a_stopped_haproxys_counts_and_records_are_removed() {
 
     for requests in [130, 100] {
         fleet.advance(2_500);
-        assert_eq!(fleet.sums(0, 1)[1], requests);
+        assert_eq!(fleet.summed_requests(0, 1), requests);
     }
 
     assert!(fleet.records.keys().all(|(host, _)| *host == 0));
@@ -197,7 +203,7 @@ fn sums_neither_fall_nor_overshoot_when_records_arrive_out_of_order() {
 
         fleet.advance(TICK_INTERVAL);
         for (key, counts) in (0_u8..).zip(counts) {
-            let sum = fleet.sums(0, key.into())[1];
+            let sum = fleet.summed_requests(0, key.into());
             let last_sum = last_sums[usize::from(key)];
             let total = counts.iter().sum();
             assert!(
@@ -215,7 +221,10 @@ fn sums_neither_fall_nor_overshoot_when_records_arrive_out_of_order() {
 fn a_full_table_drops_its_oldest_entries_but_no_open_connection() {
     let mut fleet = Simulation::new(1, 100);
     for key in 0..2_000 {
-        let connections = u64::from(key == 0);
+        let connections = match key {
+            0 => 1,
+            _ => 0,
+        };
         fleet.hosts[0].report_counts(key, connections, 1);
         if key % 3 == 1 {
             fleet.advance(TICK_INTERVAL);
@@ -225,7 +234,7 @@ fn a_full_table_drops_its_oldest_entries_but_no_open_connection() {
 
     fleet.advance(7_000);
     let counted: Vec<_> = (0..2_000)
-        .filter(|key| fleet.sums(0, *key)[1] == 1)
+        .filter(|key| fleet.summed_requests(0, *key) == 1)
         .collect();
     let expected: Vec<_> = [0].into_iter().chain(1_901..2_000).collect();
     assert_eq!(counted, expected);
@@ -244,7 +253,13 @@ fn a_live_change_overtakes_a_resync() {
 
     fleet.hosts[0].report_counts(2_999, 0, 2);
     fleet.advance(TICK_INTERVAL);
-    assert_eq!([fleet.sums(0, 2_998)[1], fleet.sums(0, 2_999)[1]], [0, 2]);
+    assert_eq!(
+        [
+            fleet.summed_requests(0, 2_998),
+            fleet.summed_requests(0, 2_999)
+        ],
+        [0, 2]
+    );
 }
 
 mod slow {
@@ -257,7 +272,7 @@ mod slow {
             fleet.hosts[0].report_counts(key, 0, 1);
         }
         fleet.advance(1_000);
-        assert!((0..100_000).all(|key| fleet.sums(0, key)[1] == 1));
+        assert!((0..100_000).all(|key| fleet.summed_requests(0, key) == 1));
         let bytes_per_new_key = std::mem::take(&mut fleet.bytes_written) / 100_000;
 
         fleet.advance(10_000);

@@ -2,12 +2,15 @@
 
 use proptest::{collection::vec, prelude::*};
 
-use super::fleet::{PERIOD, RATE, layout, read_rate};
+use super::fleet::{HTTP_REQ_CNT, PERIOD, RATE, layout, read_rate};
 use crate::agent::stick_tables::{
     layout::{StoredType, TableLayout},
     sum::{EntrySum, Summand},
 };
 
+const BYTES_OUT_CNT: u8 = 15;
+
+/// Sums entries of the data type `from` into a table of `to`. Each entry has its numbers and age.
 fn sum_of<const N: usize>(
     from: StoredType,
     to: StoredType,
@@ -72,7 +75,7 @@ fn sums_saturate_where_haproxy_would_wrap_around() {
     let sum = sum_of(RATE, RATE, &[([0, large / 2, large / 2], 0); 2]);
     assert_eq!(read_rate(&sum.numbers, 0), max);
 
-    let [requests, bytes] = [9, 15].map(|id| StoredType {
+    let [requests, bytes] = [HTTP_REQ_CNT, BYTES_OUT_CNT].map(|id| StoredType {
         id,
         elements: 1,
         period: 0,
