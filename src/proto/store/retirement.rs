@@ -219,8 +219,13 @@ impl Store {
     }
 
     /// Adopts the dates of the spent entries among `vectors`, once they are covered.
-    pub(crate) fn apply_spent_dates(&mut self, vectors: &[Dots], dates: &SpentDates, now: Now) {
-        for (dots, wall_ms) in vectors.iter().zip(&dates.wall_ms) {
+    pub(crate) fn apply_spent_dates(
+        &mut self,
+        vectors: &[Dots],
+        spent_times: &SpentDates,
+        now: Now,
+    ) {
+        for (dots, wall_ms) in vectors.iter().zip(&spent_times.wall_ms) {
             if let Some(wall_ms) = wall_ms {
                 let state_type = StateType::from(&dots.state_type);
                 self.raise_spent_date(&state_type, (&dots.source, dots.epoch), *wall_ms, now);

@@ -222,8 +222,9 @@ impl World {
         }
 
         if !has_more {
-            let claims = self.stores[from].vector(&state_type);
-            let forged_epoch = self.stores[to].cover(&state_type, &claims, now_at(self.now_ms));
+            let covered_dots = self.stores[from].vector(&state_type);
+            let forged_epoch =
+                self.stores[to].cover(&state_type, &covered_dots, now_at(self.now_ms));
             assert_eq!(forged_epoch, None);
             self.exchanges.swap_remove(index);
         }

@@ -108,9 +108,15 @@ fn a_duplicate_dot_resends_one_block_and_not_the_whole_store() {
 
     let mut next_page = Some(0);
     let mut resent_count = 0;
-    while let Some(first) = next_page {
-        let page =
-            b.missing_despite_known_dots(&shared_type(), peer, None, first, usize::MAX, now_at(0));
+    while let Some(first_slot) = next_page {
+        let page = b.missing_despite_known_dots(
+            &shared_type(),
+            peer,
+            None,
+            first_slot,
+            usize::MAX,
+            now_at(0),
+        );
         for batch in page.batches {
             resent_count += batch.records.len();
             a.merge_known_dots(&batch, now_at(0), &mut Vec::new());

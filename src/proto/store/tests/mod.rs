@@ -340,8 +340,8 @@ fn a_record_of_a_later_own_epoch_is_refused() {
     assert_eq!(take_batch(&mut a).records.len(), 1);
 
     let dots = Ranges::from_wire(&[(1, 1)]).unwrap();
-    let claim = Vector::from([((id("a"), batch.epoch), dots)]);
-    let forged_epoch = a.cover(&StateType::HEALTH, &claim, now_at(0));
+    let peer_vector = Vector::from([((id("a"), batch.epoch), dots)]);
+    let forged_epoch = a.cover(&StateType::HEALTH, &peer_vector, now_at(0));
     assert_eq!(forged_epoch, Some(batch.epoch));
 }
 
@@ -768,8 +768,8 @@ mod slow {
 
         let even_dots: Vec<_> = (1..70_000).map(|half| (half * 2, half * 2)).collect();
         let gaps = Ranges::from_wire(&even_dots).unwrap();
-        let claim = Vector::from([((id("a"), EPOCH), gaps)]);
-        b.cover(&routes(), &claim, now_at(0));
+        let peer_vector = Vector::from([((id("a"), EPOCH), gaps)]);
+        b.cover(&routes(), &peer_vector, now_at(0));
         // One gap per stored record, plus as many as the bound allows.
         assert_eq!(b.ranges(&routes(), &id("a"), EPOCH).len(), 2 * RANGES_MAX);
         b.check();

@@ -213,11 +213,11 @@ impl GcWorld {
             }
         }
 
-        let mut claims = self.stores[from].vector(state_type);
-        claims.retain(|(source, _), _| !skipped_sources.contains(source));
-        self.stores[to].cover(state_type, &claims, now_at(0));
+        let mut covered_dots = self.stores[from].vector(state_type);
+        covered_dots.retain(|(source, _), _| !skipped_sources.contains(source));
+        self.stores[to].cover(state_type, &covered_dots, now_at(0));
 
-        for (source, epoch) in claims.keys() {
+        for (source, epoch) in covered_dots.keys() {
             let floor = self.stores[from].floor(state_type, source, *epoch);
             self.stores[to].raise_floor(state_type, source, *epoch, floor);
         }
