@@ -15,7 +15,8 @@ use crate::StateType;
 const EPOCHS_RETAINED: usize = 4;
 
 impl Store {
-    /// Adopts a page of records from epochs after `absence_ms`. Returns whether there were any.
+    /// Adopts (republishes) a page of records from epochs after `absence_ms`. Returns whether there
+    /// were any.
     pub(crate) fn adopt(&mut self, state_type: &StateType, absence_ms: u64) -> bool {
         if state_type.stops_counting_at_death() {
             return false;
@@ -33,17 +34,20 @@ impl Store {
         // Merging all but the largest, not only the smallest, lets the next few restarts adopt
         // nothing.
         epochs.sort_unstable();
-        let selected_epochs = epochs[..epochs.len() - 1]
-            .iter()
-            .enumerate()
-            .filter(|(rank, (record_count, _))| {
-                let is_surplus = rank + EPOCHS_RETAINED < epochs.len();
-                is_surplus || *record_count <= PAGE as usize
-            })
-            .map(|(_, (_, epoch))| *epoch);
+        let all_but_largest = &epochs[..epochs.len() - 1];
+        let surplus_count = epochs.len() - EPOCHS_RETAINED;
+        let selected_epochs =
+            all_but_largest
+                .iter()
+                .enumerate()
+                .filter_map(|(rank, &(record_count, epoch))| {
+                    let is_surplus = rank < surplus_count;
+                    let fits_in_page = record_count <= PAGE as usize;
+                    (is_surplus || fits_in_page).then_some(epoch)
+                });
 
         let records: Vec<_> = selected_epochs
-            .flat_map(|epoch| table.records_in_range(&self.config.local_id, epoch, 0, u64::MAX))
+            .flat_map(|epoch| table.records_in_epoch(&self.config.local_id, epoch))
             .filter(|stored| stored.lifetime() == Lifetime::Permanent)
             .take(PAGE as usize)
             .map(|stored| (stored.key().to_owned(), stored.to_record()))
@@ -51,7 +55,7 @@ impl Store {
 
         for (key, mut record) in records {
             record.proof = Bytes::new(); // the signature covers the dot
-            self.write(state_type, &key, record, false, &mut Vec::new());
+            self.write(state_type, &key, record, &mut Vec::new());
         }
 
         true

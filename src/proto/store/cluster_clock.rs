@@ -19,8 +19,7 @@ pub(super) struct ClusterClock {
 impl ClusterClock {
     pub(super) fn wall_ms(self, now: Now) -> u64 {
         // The lead may have been accepted while this node's own clock was wrong.
-        let is_credible = |lead: &Now| lead.wall_ms <= now.wall_ms.saturating_add(AHEAD_MAX_MS);
-        let Some(lead) = self.lead.filter(is_credible) else {
+        let Some(lead) = self.lead.filter(|lead| is_credible(lead.wall_ms, now)) else {
             return now.wall_ms;
         };
 
@@ -32,10 +31,14 @@ impl ClusterClock {
     /// Follows a peer that is ahead. A clock that is over a day ahead is wrong, and its lead would
     /// take years to decay.
     pub(super) fn observe(&mut self, wall_ms: u64, now: Now) {
-        if wall_ms > self.wall_ms(now) && wall_ms <= now.wall_ms.saturating_add(AHEAD_MAX_MS) {
+        if wall_ms > self.wall_ms(now) && is_credible(wall_ms, now) {
             self.lead = Some(Now { wall_ms, ..now });
         }
     }
+}
+
+fn is_credible(peer_wall_ms: u64, now: Now) -> bool {
+    peer_wall_ms <= now.wall_ms.saturating_add(AHEAD_MAX_MS)
 }
 
 #[cfg(test)]

@@ -10,8 +10,10 @@ use super::table::Incoming;
 use crate::proto::time::wall_time;
 use crate::{NodeId, StateType, SyncableState, Value};
 
-/// The bytes reserved for each key. Each value gets twice as many.
+/// The bytes reserved for each key.
 const TYPICAL_KEY_LEN: usize = 32;
+/// The bytes reserved for each value.
+const TYPICAL_VALUE_LEN: usize = 64;
 
 /// Records of one type and source, in the order of their acceptance.
 #[derive(Clone, Debug, PartialEq)]
@@ -71,7 +73,7 @@ impl Delivery {
         record_count: usize,
     ) -> Self {
         let keys = String::with_capacity(record_count * TYPICAL_KEY_LEN);
-        let values = Vec::with_capacity(record_count * 2 * TYPICAL_KEY_LEN);
+        let values = Vec::with_capacity(record_count * TYPICAL_VALUE_LEN);
         Self {
             state_type,
             source,

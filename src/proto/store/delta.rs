@@ -23,6 +23,10 @@ const SLICE_RANGES_MAX: usize = 2_048;
 /// A push-pull postpones larger records. Each leaves a gap in the receiver's vector meanwhile, so
 /// they must be few.
 const SMALL_RECORD_MAX: usize = 4 * 1024;
+/// The ratio between the record sizes of two consecutive size classes.
+const SIZE_CLASS_FACTOR: usize = 4;
+/// The size of a record for which a batch reserves capacity.
+const TYPICAL_RECORD_SIZE: usize = 2 * RECORD_OVERHEAD;
 
 /// The large records that a push-pull has skipped, to send them after all small ones.
 #[derive(Clone, Debug, Default)]
@@ -62,7 +66,7 @@ impl Postponed {
     #[cold]
     fn add(&mut self, record: RecordRef<'_>) {
         let (source, epoch, seq) = record.dot();
-        let class = record.size().ilog(4);
+        let class = record.size().ilog(SIZE_CLASS_FACTOR);
         self.dots.insert((class, source.clone(), epoch, seq));
         self.new_dots.push(((source.clone(), epoch), seq));
     }
@@ -281,7 +285,7 @@ impl Store {
                 None => local_dots.clone(),
             };
 
-            let fitting_count = bytes_max.saturating_sub(bytes) / (2 * RECORD_OVERHEAD);
+            let fitting_count = bytes_max.saturating_sub(bytes) / TYPICAL_RECORD_SIZE;
             let missing_count = usize::try_from(missing_dots.count()).unwrap_or(usize::MAX);
             let capacity = missing_count.min(fitting_count).min(SCANNED_RECORDS_MAX);
             let mut records = Vec::with_capacity(capacity);
@@ -345,8 +349,10 @@ impl Store {
         let mut buffer = BytesMut::new();
         for (lo, hi) in requested.iter() {
             for stored in table.records_in_range(source, epoch, lo, hi) {
-                // Several peers may be pulled concurrently, but only one is queried in a push-pull.
-                if bytes < bytes_max && stored.size() <= bytes_max.max(SMALL_RECORD_MAX) {
+                // Large records are left to a push-pull, which queries only one peer. Several peers
+                // may be pulled concurrently.
+                let size_max = bytes_max.max(SMALL_RECORD_MAX);
+                if bytes < bytes_max && stored.size() <= size_max {
                     bytes += stored.size();
                     records.push(to_wire(stored, &mut buffer, now));
                 }
@@ -495,7 +501,8 @@ fn first_seq_to_scan(cursor: Option<&Cursor>, source: &NodeId, epoch: u64) -> Op
 #[derive(Debug, Default)]
 pub(crate) struct MissingRecords {
     pub(crate) batches: Vec<RecordBatch>,
-    /// Records that the peer has superseded: registers of its own current epoch, and old records.
+    /// Records that the peer has superseded: per-node records of its own current epoch, and old
+    /// records.
     pub(crate) superseded: Vector,
     /// The start of the next page.
     pub(crate) next: Option<u32>,
@@ -569,25 +576,26 @@ impl Store {
             }
 
             let (source, epoch, seq) = record.dot();
-            let is_old = !record.is_deleted() && Some(record.timestamp_ms()) < deleted_if_before_ms;
-            let is_peers_register = state_type.is_per_node() && (source, epoch) == peer_entry;
-            if !is_stored_by_peer && (is_old || is_peers_register) {
+            let is_old = !record.is_deleted()
+                && deleted_if_before_ms.is_some_and(|cutoff_ms| record.timestamp_ms() < cutoff_ms);
+            let is_peers_own_record = state_type.is_per_node() && (source, epoch) == peer_entry;
+            if !is_stored_by_peer && (is_old || is_peers_own_record) {
                 let dots = page.superseded.entry((source.clone(), epoch)).or_default();
                 dots.insert(seq);
                 continue;
             }
 
             bytes += record.size();
-            let record = to_wire(record, &mut buffer, now);
-            match page.batches.last_mut() {
-                Some(batch) if batch.source == *source && batch.epoch == epoch => {
-                    batch.records.push(record);
-                }
-                _ => {
-                    bytes += header_size(state_type, source);
-                    let batch = RecordBatch::new(state_type, source, epoch, vec![record]);
-                    page.batches.push(batch);
-                }
+            let wire_record = to_wire(record, &mut buffer, now);
+            if let Some(batch) = page.batches.last_mut()
+                && batch.source == *source
+                && batch.epoch == epoch
+            {
+                batch.records.push(wire_record);
+            } else {
+                bytes += header_size(state_type, source);
+                let batch = RecordBatch::new(state_type, source, epoch, vec![wire_record]);
+                page.batches.push(batch);
             }
         }
 

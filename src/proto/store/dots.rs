@@ -1,4 +1,7 @@
 //! Indexes the records of one source epoch by sequence number, with a hash per block.
+//!
+//! A *dot* identifies a write: its source, epoch and sequence number. A *slot* is the position of a
+//! record in its table.
 
 use std::{collections::BTreeMap, ops::RangeInclusive};
 
@@ -6,6 +9,10 @@ use std::{collections::BTreeMap, ops::RangeInclusive};
 const DOTS_PER_BLOCK: u64 = 1 << u8::BITS;
 /// Blocks up to this capacity are never shrunk.
 const SHRINK_THRESHOLD: usize = 16;
+/// A block is shrunk when it uses less than its capacity divided by this number.
+const SPARSE_DIVISOR: usize = 4;
+/// The capacity of a shrunk block, as a multiple of its length.
+const HEADROOM_FACTOR: usize = 2;
 
 pub(super) fn block_of(seq: u64) -> u64 {
     seq / DOTS_PER_BLOCK
@@ -21,24 +28,31 @@ struct Block {
 impl Block {
     /// The dots in `lo..=hi` with their slots, given the block's first dot.
     fn range(&self, first_seq: u64, lo: u64, hi: u64) -> impl Iterator<Item = (u64, u32)> {
-        let seq = move |dot: &Dot| first_seq + u64::from(dot.0);
+        let seq = move |dot: &Dot| first_seq + u64::from(dot.offset);
         let start = self.dots.partition_point(|dot| seq(dot) < lo);
         let end = self.dots.partition_point(|dot| seq(dot) <= hi);
 
         self.dots[start..end]
             .iter()
-            .map(move |dot| (seq(dot), u32::from_be_bytes(dot.1)))
+            .map(move |dot| (seq(dot), u32::from_be_bytes(dot.slot)))
     }
 }
 
 /// An offset in a block, and a slot. The slot is in big-endian bytes, which sort like the number
 /// and need no padding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Dot(u8, [u8; 4]);
+struct Dot {
+    offset: u8,
+    slot: [u8; 4],
+}
 
 impl Dot {
     fn new(seq: u64, slot: u32) -> Self {
-        Self(seq.to_le_bytes()[0], slot.to_be_bytes())
+        let [low_byte, ..] = seq.to_le_bytes();
+        Self {
+            offset: low_byte,
+            slot: slot.to_be_bytes(),
+        }
     }
 }
 
@@ -67,7 +81,11 @@ impl DotIndex {
         };
 
         let new_dot = Dot::new(seq, slot);
-        if block.dots.last().is_none_or(|last| last.0 < new_dot.0) {
+        let is_in_order = block
+            .dots
+            .last()
+            .is_none_or(|last| last.offset < new_dot.offset);
+        if is_in_order {
             block.dots.push(new_dot);
         } else {
             let index = block.dots.partition_point(|dot| *dot < new_dot);
@@ -84,7 +102,8 @@ impl DotIndex {
         let previous = self.newest.take_if(|(newest, _)| *newest < number);
         if let Some((previous_number, block)) = previous {
             // After a full block another is likely, and growing it would take six reallocations.
-            if previous_number + 1 == number && block.dots.len() as u64 == DOTS_PER_BLOCK {
+            let is_full = block.dots.len() as u64 == DOTS_PER_BLOCK;
+            if previous_number + 1 == number && is_full {
                 capacity = block.dots.len();
             }
             self.older.insert(previous_number, block);
@@ -125,8 +144,9 @@ impl DotIndex {
         }
 
         let capacity = block.dots.capacity();
-        if capacity > SHRINK_THRESHOLD && block.dots.len() < capacity / 4 {
-            block.dots.shrink_to(block.dots.len() * 2);
+        let is_sparse = block.dots.len() < capacity / SPARSE_DIVISOR;
+        if capacity > SHRINK_THRESHOLD && is_sparse {
+            block.dots.shrink_to(block.dots.len() * HEADROOM_FACTOR);
         }
     }
 
@@ -157,10 +177,9 @@ impl DotIndex {
             .map(|(number, block)| (number, block.hash))
     }
 
-    pub(super) fn block_hash(&self, block: u64) -> Option<u64> {
-        self.blocks(block..=block)
-            .next()
-            .map(|(_, block)| block.hash)
+    pub(super) fn block_hash(&self, number: u64) -> Option<u64> {
+        let (_, block) = self.blocks(number..=number).next()?;
+        Some(block.hash)
     }
 
     fn blocks(&self, numbers: RangeInclusive<u64>) -> impl Iterator<Item = (u64, &Block)> {
@@ -194,8 +213,8 @@ mod tests {
     fn the_index_behaves_as_a_set() {
         let steps = prop::collection::vec((prop::bool::weighted(0.6), dots()), 0..200);
 
-        proptest!(|(steps in steps, lo in dots(), hi in dots())| {
-            check_against_model(steps, lo.0, hi.0)?;
+        proptest!(|(steps in steps, (lo, _) in dots(), (hi, _) in dots())| {
+            check_against_model(steps, lo, hi)?;
         });
     }
 
@@ -207,6 +226,7 @@ mod tests {
     ) -> Result<(), TestCaseError> {
         let mut dots = DotIndex::default();
         let mut model = BTreeSet::new();
+        // An arbitrary hash that is never 0.
         let hash = |(seq, slot): (u64, u32)| (seq + 1) * u64::from(slot + 7);
 
         for (should_insert, dot) in steps {
@@ -218,7 +238,9 @@ mod tests {
                 }
             } else {
                 let was_present = model.remove(&dot);
-                dots.remove(seq, slot, if was_present { hash(dot) } else { 99 });
+                // The hash of an absent dot must be ignored.
+                let wrong_hash = 99;
+                dots.remove(seq, slot, if was_present { hash(dot) } else { wrong_hash });
             }
         }
 
@@ -227,8 +249,8 @@ mod tests {
         prop_assert!(dots.range(lo, hi).eq(in_range.copied()));
 
         let mut block_hashes = BTreeMap::new();
-        for dot in model {
-            *block_hashes.entry(dot.0 / DOTS_PER_BLOCK).or_insert(0) += hash(dot);
+        for (seq, slot) in model {
+            *block_hashes.entry(seq / DOTS_PER_BLOCK).or_insert(0) += hash((seq, slot));
         }
         for (block, block_hash) in &block_hashes {
             prop_assert_eq!(dots.block_hash(*block), Some(*block_hash));
@@ -240,13 +262,14 @@ mod tests {
 
     #[test]
     fn a_sparse_block_shrinks() {
+        let (slot, hash) = (0, 0);
         let mut dots = DotIndex::default();
         for seq in 0..DOTS_PER_BLOCK {
-            dots.insert(seq, 0, 0);
+            dots.insert(seq, slot, hash);
         }
 
         for seq in 1..DOTS_PER_BLOCK {
-            dots.remove(seq, 0, 0);
+            dots.remove(seq, slot, hash);
         }
 
         let (_, block) = dots.newest.unwrap();

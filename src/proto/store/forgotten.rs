@@ -9,7 +9,7 @@ use crate::{NodeId, StateType, SyncableState};
 /// A built-in record whose time to live is at most this is left to expire instead of being dropped.
 /// A release up to 0.1.3 sends dropped records again in every exchange, and forgetting an ordinary
 /// agent must not cause that.
-const LEFT_TO_EXPIRE_TTL_MAX: Duration = Duration::from_secs(7 * 86_400);
+const LEFT_TO_EXPIRE_TTL_MAX: Duration = Duration::from_secs(7 * 24 * 3_600);
 
 impl Store {
     /// The names of the per-node types in which a node has records to drop, each with the last
@@ -26,7 +26,7 @@ impl Store {
                 .filter(|entry| entry.source == node)
                 .map(|entry| entry.epoch);
             let last_epoch = epochs.rfind(|epoch| {
-                let mut records = table.records_in_range(node, *epoch, 0, u64::MAX);
+                let mut records = table.records_in_epoch(node, *epoch);
                 records.any(|stored| is_long_lived(state_type, stored.lifetime(), now))
             });
             if let Some(last_epoch) = last_epoch {
@@ -70,7 +70,7 @@ impl Store {
 
 fn is_long_lived(state_type: &StateType, lifetime: Lifetime, now: Now) -> bool {
     match lifetime {
-        // Observations are retired with their node.
+        // Such a record ends with its node, and is removed when the node's epoch is retired.
         Lifetime::Permanent => !state_type.stops_counting_at_death(),
         Lifetime::Expires(expires_at) => {
             !state_type.is_built_in() || expires_at.since(now.time) > LEFT_TO_EXPIRE_TTL_MAX

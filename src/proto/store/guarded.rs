@@ -1,5 +1,7 @@
 //! Stores the types that roles guard. A signed tombstone is the only proof of a deletion that a
 //! member cannot fake, so their tombstones outlast `tombstone-ttl-ms`.
+//!
+//! An *order* is a record of such a type, and its *proof* is the writer's signature.
 
 use std::{mem::discriminant, time::Duration};
 
@@ -57,7 +59,8 @@ impl Store {
             // Nodes collect at different times, and would return old tombstones to each other
             // indefinitely.
             let collected_version = self.collected.get(state_type);
-            let is_collected = record.deleted && Some(&record.version) <= collected_version;
+            let is_collected = record.deleted
+                && collected_version.is_some_and(|&collected| record.version <= collected);
             return if is_collected {
                 Precedence::Redundant
             } else {
@@ -98,8 +101,11 @@ impl Store {
     }
 
     fn lifetime_of(&self, record: &WireRecord, now: Now) -> Lifetime {
+        if record.deleted {
+            return Lifetime::Tombstone(now.time + self.config.tombstone_ttl);
+        }
+
         match record.ttl_ms {
-            _ if record.deleted => Lifetime::Tombstone(now.time + self.config.tombstone_ttl),
             Some(ttl_ms) => Lifetime::Expires(now.time + Duration::from_millis(ttl_ms)),
             None => Lifetime::Permanent,
         }
@@ -174,7 +180,7 @@ impl Store {
         let timestamp_ms = record.timestamp_ms.min(now.wall_ms);
         let lifetime = self.lifetime_of(record, now);
         let local_record = self.new_local_record(version, timestamp_ms, lifetime, value);
-        self.write(state_type, &record.key, local_record, false, effects);
+        self.write(state_type, &record.key, local_record, effects);
     }
 
     /// Removes the tombstones of guarded types that are old enough and not among the latest.
@@ -195,7 +201,8 @@ impl Store {
             };
 
             let tombstones = tombstones_by_version(table);
-            let last_version = tombstones[last_surplus].0.min(max_collectable_version);
+            let (last_surplus_version, _) = tombstones[last_surplus];
+            let last_version = last_surplus_version.min(max_collectable_version);
             self.collected.insert(state_type.clone(), last_version);
 
             for (version, slot) in tombstones {

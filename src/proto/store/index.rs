@@ -9,10 +9,23 @@ const SHARDS: usize = 1 << SHARD_BITS;
 const SHARD_BITS: u32 = 6;
 /// Most probes end within this number of buckets, which may reach into the next cache line.
 const TYPICAL_PROBE_LEN: usize = 4;
+/// The size of a shard's first allocation.
+const BUCKETS_MIN: usize = 4;
+/// A shard grows when more than this fraction of its buckets is in use.
+const LOAD_MAX_NUMERATOR: usize = 5;
+const LOAD_MAX_DENOMINATOR: usize = 8;
 
 /// A key hash and a slot number.
-type Bucket = (u32, u32);
-const VACANT: Bucket = (0, u32::MAX);
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Bucket {
+    hash: u32,
+    slot: u32,
+}
+
+const VACANT: Bucket = Bucket {
+    hash: 0,
+    slot: u32::MAX,
+};
 
 /// Boxed, or a node of the tree of tables would take 26 kB.
 #[derive(Clone, Debug)]
@@ -43,7 +56,7 @@ impl Index {
     pub(super) fn find(&self, hash: u32, is_match: impl FnMut(u32) -> bool) -> Option<u32> {
         let shard = &self.0[shard_index(hash)];
         let index = shard.probe(hash, is_match).ok()?;
-        Some(shard.buckets[index].1)
+        Some(shard.buckets[index].slot)
     }
 
     /// Loads the buckets that probes for these hashes are likely to read. No branch depends on
@@ -63,11 +76,11 @@ impl Index {
     pub(super) fn insert(&mut self, hash: u32, slot: u32) {
         let shard = &mut self.0[shard_index(hash)];
         shard.len += 1;
-        if 8 * shard.len > 5 * shard.buckets.len() {
+        if LOAD_MAX_DENOMINATOR * shard.len > LOAD_MAX_NUMERATOR * shard.buckets.len() {
             shard.grow();
         }
 
-        shard.put((hash, slot));
+        shard.put(Bucket { hash, slot });
     }
 
     pub(super) fn remove(&mut self, hash: u32, slot: u32) {
@@ -83,12 +96,13 @@ impl Index {
     }
 
     #[cfg(test)]
-    fn iter(&self) -> impl Iterator<Item = Bucket> {
+    fn iter(&self) -> impl Iterator<Item = (u32, u32)> {
         self.0
             .iter()
             .flat_map(|shard| &shard.buckets)
             .copied()
             .filter(|bucket| *bucket != VACANT)
+            .map(|bucket| (bucket.hash, bucket.slot))
     }
 }
 
@@ -101,7 +115,7 @@ impl Shard {
     #[inline]
     fn hash_at(&self, index: usize) -> u32 {
         let bucket = self.buckets.get(self.wrap(index));
-        bucket.map_or(0, |bucket| bucket.0)
+        bucket.map_or(0, |bucket| bucket.hash)
     }
 
     /// The position of the matching entry, or else that of the first vacant bucket.
@@ -110,7 +124,7 @@ impl Shard {
         loop {
             match self.buckets.get(index) {
                 None | Some(&VACANT) => return Err(index),
-                Some(&(bucket_hash, slot)) if bucket_hash == hash && is_match(slot) => {
+                Some(bucket) if bucket.hash == hash && is_match(bucket.slot) => {
                     return Ok(index);
                 }
                 Some(_) => index = self.wrap(index + 1),
@@ -120,10 +134,11 @@ impl Shard {
 
     #[cold]
     fn grow(&mut self) {
-        let larger = vec![VACANT; (2 * self.buckets.len()).max(4)];
+        let larger = vec![VACANT; (2 * self.buckets.len()).max(BUCKETS_MIN)];
         let mut old_buckets = std::mem::replace(&mut self.buckets, larger);
 
-        // Packed without a branch, which would be mispredicted for every other bucket.
+        // The used buckets move to the front: each is copied, and only a used one advances `len`. A
+        // branch would be mispredicted for every other bucket.
         let mut len = 0;
         for index in 0..old_buckets.len() {
             old_buckets[len] = old_buckets[index];
@@ -136,7 +151,8 @@ impl Shard {
     }
 
     fn put(&mut self, bucket: Bucket) {
-        let (Ok(index) | Err(index)) = self.probe(bucket.0, |_| false);
+        // Nothing matches, so the probe ends at the first vacant bucket.
+        let (Ok(index) | Err(index)) = self.probe(bucket.hash, |_| false);
         self.buckets[index] = bucket;
     }
 
@@ -144,7 +160,7 @@ impl Shard {
     fn vacate(&mut self, mut gap: usize) {
         let mut index = self.wrap(gap + 1);
         while self.buckets[index] != VACANT {
-            let preferred = self.buckets[index].0 as usize;
+            let preferred = self.buckets[index].hash as usize;
             let displacement = self.wrap(index.wrapping_sub(preferred));
             let distance_to_gap = self.wrap(index.wrapping_sub(gap));
             if displacement >= distance_to_gap {

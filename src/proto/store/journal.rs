@@ -21,7 +21,7 @@ pub(crate) struct MapBatch {
 
 impl MapBatch {
     pub(crate) fn expiry(&self, index: usize) -> Option<Time> {
-        *self.expiries.get(index)?
+        self.expiries.get(index).copied().flatten()
     }
 
     /// Whether a change of this type, source and epoch can be added to the batch.
@@ -87,7 +87,8 @@ impl Store {
         key: &str,
     ) {
         if self.listeners.interest_in(state_type).map {
-            self.journal.append(state_type, writer, key, 0, None);
+            let version = 0; // no write has caused the removal
+            self.journal.append(state_type, writer, key, version, None);
         }
     }
 

@@ -11,13 +11,15 @@ use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
 /// 2020-01-01 in milliseconds since 1970: versions count from there.
 const ORIGIN_MS: u64 = 1_577_836_800_000;
-/// How far peers can advance the clock beyond the wall clock.
+/// The tolerance: how far peers can advance the clock beyond the wall clock.
 pub(super) const AHEAD_MAX_MS: u64 = 24 * 3_600 * 1_000;
 /// The bound's growth per millisecond: far above any write rate, so honest nodes never reach it.
 const BOUND_GROWTH_PER_MS: u64 = 1 << 20;
 /// Versions per wall-clock millisecond. Stays below 2^53 until 2089, so JSON readers with doubles
 /// are exact.
 pub(crate) const VERSIONS_PER_MS: u64 = 1 << 12;
+/// A clock that leads the wall clock by more versions than this, twice the tolerance, is reset.
+const LEAD_VERSIONS_MAX: u64 = 2 * AHEAD_MAX_MS * VERSIONS_PER_MS;
 /// The limit of the step above a record with a wrong timestamp: 50 days, which the clock passes in
 /// 17 minutes.
 const ELAPSED_MAX_MS: u64 = 1 << 32;
@@ -75,10 +77,10 @@ pub(crate) fn version_above(tick: u64, (version, timestamp_ms): (u64, u64), wall
 
     // Peers refuse a version beyond the bound, by clocks that may be behind.
     let max_accepted = bound(wall_ms.saturating_sub(AHEAD_MAX_MS));
-    version
-        .saturating_add(elapsed_ms)
-        .min(max_accepted)
-        .max(version.saturating_add(1))
+    let advanced = version.saturating_add(elapsed_ms).min(max_accepted);
+
+    // The write must win in any case.
+    advanced.max(version.saturating_add(1))
 }
 
 /// Issues versions. Shared by a handle and its successive cores.
@@ -135,14 +137,15 @@ impl Lamport {
         if version <= max_tolerated_version(wall_ms) {
             self.0.last.fetch_max(version, SeqCst);
         } else if timestamp_ms <= wall_ms.saturating_add(AHEAD_MAX_MS) {
-            self.0.max_chosen.fetch_max(version, SeqCst); // otherwise it came from a wrong clock
+            // The timestamp is plausible, so the version did not come from a wrong clock.
+            self.0.max_chosen.fetch_max(version, SeqCst);
         }
     }
 }
 
 /// The version that follows `last`, given the lowest version for the current wall time.
 fn next_version(last: u64, min_version: u64) -> u64 {
-    let is_far_ahead = last.saturating_sub(min_version) > 2 * AHEAD_MAX_MS * VERSIONS_PER_MS;
+    let is_far_ahead = last.saturating_sub(min_version) > LEAD_VERSIONS_MAX;
     if is_far_ahead {
         min_version
     } else {
@@ -183,7 +186,8 @@ mod tests {
             let version = bound(wall_ms);
             clock.observe(version, wall_ms);
 
-            assert!(version < version_above(clock.tick(wall_ms), (version, wall_ms), wall_ms));
+            let next_version = version_above(clock.tick(wall_ms), (version, wall_ms), wall_ms);
+            assert!(version < next_version);
         }
     }
 
@@ -220,10 +224,12 @@ mod tests {
             for step in 0..50 {
                 after_early_writes = overwrite(after_early_writes, NOW_MS + step);
             }
-            let after_late_write = overwrite(stored, NOW_MS + 100);
+            let (late_version, _) = overwrite(stored, NOW_MS + 100);
 
-            assert!(stored.0 < after_early_writes.0);
-            assert!(after_early_writes.0 < after_late_write.0);
+            let (stored_version, _) = stored;
+            let (early_version, _) = after_early_writes;
+            assert!(stored_version < early_version);
+            assert!(early_version < late_version);
         }
     }
 
@@ -237,7 +243,7 @@ mod tests {
     fn a_version_at_the_bound_advances_by_one() {
         let stored = (bound(NOW_MS), NOW_MS - AHEAD_MAX_MS);
         let version = version_above(min_version(NOW_MS), stored, NOW_MS);
-        assert_eq!(version, stored.0 + 1);
+        assert_eq!(version, bound(NOW_MS) + 1);
     }
 
     #[test]
@@ -259,13 +265,19 @@ mod tests {
     #[test]
     fn the_clock_is_never_behind_the_wall_clock_nor_goes_back_with_it() {
         let clock = Lamport::default();
-        assert_eq!(clock.tick(ORIGIN_MS + 1_000), 1_000 << 12);
-        assert_eq!(clock.tick(ORIGIN_MS + 1_000), (1_000 << 12) + 1);
-        assert_eq!(clock.tick(ORIGIN_MS + 900), (1_000 << 12) + 2);
-        assert_eq!(clock.tick(ORIGIN_MS + 1_001), 1_001 << 12);
+        let first_version = 1_000 * 4_096;
+        assert_eq!(clock.tick(ORIGIN_MS + 1_000), first_version);
+        assert_eq!(clock.tick(ORIGIN_MS + 1_000), first_version + 1);
+        assert_eq!(clock.tick(ORIGIN_MS + 900), first_version + 2);
+        assert_eq!(
+            clock.tick(ORIGIN_MS + 1_001),
+            first_version + VERSIONS_PER_MS
+        );
 
-        let year_2088 = ORIGIN_MS + 68 * 365 * 24 * 3_600 * 1_000;
-        assert!(min_version(year_2088) < 1 << 53);
+        let year_ms = 365 * 24 * 3_600 * 1_000;
+        let year_2088 = ORIGIN_MS + 68 * year_ms;
+        let exact_double_max = 1 << f64::MANTISSA_DIGITS;
+        assert!(min_version(year_2088) < exact_double_max);
         assert!(min_version(year_2088) < bound(year_2088));
     }
 

@@ -1,4 +1,7 @@
 //! Local writes: numbers them without gaps, stores them and queues them for sending.
+//!
+//! A *dot* identifies a write: its source, epoch and sequence number. A *lane* is the outbox's
+//! queue for one priority. A *run* is the lifetime of one process of this node.
 
 use bytes::{Bytes, BytesMut};
 use bytestring::ByteString;
@@ -16,6 +19,8 @@ use crate::{NodeId, Options, StateType, SyncableState};
 
 /// The buffer size for encoding many records.
 pub(super) const ENCODE_BUFFER_SIZE: usize = 16 * 1024;
+/// A longer value is shared with the store instead of being copied into the buffer.
+const COPIED_VALUE_LEN_MAX: usize = ENCODE_BUFFER_SIZE / 8;
 /// An application writes a record within this time of taking its version. A record with an older
 /// version is being repeated or restored.
 const RECENT_VERSION_AGE_MAX_MS: u64 = 60_000;
@@ -45,7 +50,8 @@ impl Store {
         let Some(stored) = self.stored(state_type, key, &self.config.local_id) else {
             return tick;
         };
-        lamport::version_above(tick, (stored.version(), stored.timestamp_ms()), now.wall_ms)
+        let stored_write = (stored.version(), stored.timestamp_ms());
+        lamport::version_above(tick, stored_write, now.wall_ms)
     }
 
     /// The version of an application's record. A version that the clock has just issued must win,
@@ -54,7 +60,8 @@ impl Store {
         let recent_since_ms = now.wall_ms.saturating_sub(RECENT_VERSION_AGE_MAX_MS);
         let last_issued = self.clock.last();
         let recent_versions = lamport::min_version(recent_since_ms)..=last_issued;
-        if self.max_version <= last_issued || !recent_versions.contains(&state.version) {
+        let has_version_ahead_of_clock = self.max_version > last_issued;
+        if !has_version_ahead_of_clock || !recent_versions.contains(&state.version) {
             return state.version;
         }
 
@@ -87,7 +94,7 @@ impl Store {
         };
         let record = self.new_local_record(version, now.wall_ms, lifetime, value);
         let state = record.to_state(state_type, key);
-        self.write(state_type, key, record, options.urgent, effects);
+        self.write_with_urgency(state_type, key, record, options.urgent, effects);
 
         // Such a record expires before it is sent, so the outbox needs its own copy of the value.
         if options.ttl.is_some_and(|ttl| ttl.is_zero())
@@ -142,7 +149,7 @@ impl Store {
         }
 
         self.clock.observe_chosen(chosen_write, now.wall_ms);
-        self.write(&state.state_type, &state.key, record, false, effects);
+        self.write(&state.state_type, &state.key, record, effects);
         true
     }
 
@@ -159,7 +166,7 @@ impl Store {
         let lifetime = self.tombstone_lifetime(state_type, key, &self.config.local_id, now);
         let version = self.next_version_for_key(state_type, key, now);
         let record = self.new_local_record(version, now.wall_ms, lifetime, Bytes::new());
-        self.write(state_type, key, record, false, effects);
+        self.write(state_type, key, record, effects);
 
         Some(old)
     }
@@ -177,7 +184,7 @@ impl Store {
         let version = next_version.max(self.version_beyond_prolonging(state_type, key));
 
         let record = self.new_local_record(version, now.wall_ms, lifetime, Bytes::new());
-        self.write(state_type, key, record, false, effects);
+        self.write(state_type, key, record, effects);
     }
 
     /// Rewrites a key written in this run if a record from an earlier run would beat it; returns
@@ -209,7 +216,7 @@ impl Store {
         let tick = self.clock.tick(now.wall_ms);
         record.head.version = lamport::version_above(tick, earlier_write, now.wall_ms);
         record.proof = Bytes::new();
-        self.write(state_type, key, record, false, effects);
+        self.write(state_type, key, record, effects);
 
         true
     }
@@ -258,8 +265,20 @@ impl Store {
         }
     }
 
-    /// Assigns a dot to a local record, stores it and queues it.
+    /// Assigns a dot to a local record, stores it and queues it as not urgent.
+    #[inline]
     pub(super) fn write(
+        &mut self,
+        state_type: &StateType,
+        key: &str,
+        record: OwnedRecord,
+        effects: &mut Vec<Effect>,
+    ) {
+        let urgent = false;
+        self.write_with_urgency(state_type, key, record, urgent, effects);
+    }
+
+    fn write_with_urgency(
         &mut self,
         state_type: &StateType,
         key: &str,
@@ -273,8 +292,9 @@ impl Store {
         record.head.seq = seq;
 
         let table = self.ensure_table(state_type);
+        let ranges_max = usize::MAX; // the limit applies only to the dots of peers
         table.insert_dots(&record.source, record.epoch, |inserter| {
-            inserter.add(seq, seq, usize::MAX)
+            inserter.add(seq, seq, ranges_max)
         });
 
         let size = key.len() + record.value.len() + RECORD_OVERHEAD + self.proof_size(state_type);
@@ -302,7 +322,8 @@ impl Store {
             return dots.is_empty();
         }
 
-        dots.max() <= self.seqs.get(state_type).copied()
+        let last_written_seq = self.seqs.get(state_type).copied();
+        dots.max() <= last_written_seq
     }
 
     fn next_seq(&mut self, state_type: &StateType) -> u64 {
@@ -345,7 +366,7 @@ impl Store {
             self.clock.observe(version, now.wall_ms);
 
             let record = self.new_local_record(version, head.timestamp_ms, head.lifetime, value);
-            self.write(state_type, &key, record, false, effects);
+            self.write(state_type, &key, record, effects);
         }
 
         has_records
@@ -380,7 +401,7 @@ impl Store {
                 record.proof = Bytes::new();
 
                 // The value is unchanged, so effects are discarded.
-                self.write(&state_type, &key, record, false, &mut Vec::new());
+                self.write(&state_type, &key, record, &mut Vec::new());
             }
         }
     }
@@ -493,7 +514,7 @@ impl Store {
 /// Copies of the records and tombstones of a source epoch, with their keys.
 fn copy_records(table: &RecordTable, source: &NodeId, epoch: u64) -> Vec<(String, OwnedRecord)> {
     table
-        .records_in_range(source, epoch, 0, u64::MAX)
+        .records_in_epoch(source, epoch)
         .map(|stored| (stored.key().to_owned(), stored.to_record()))
         .collect()
 }
@@ -520,7 +541,8 @@ fn loses(state_type: &StateType, record: &Incoming<'_>, stored: RecordRef<'_>) -
         && (stored.source(), stored.version()) == (record.source, record.head.version);
 
     // An equal version and value is no change, whatever the dot.
-    is_expiring_copy || !RecordTable::wins(false, record, stored)
+    let is_per_node = false;
+    is_expiring_copy || !RecordTable::wins(is_per_node, record, stored)
 }
 
 /// Removes the remaining time from tombstones. Wire version 1 ignores it, but in a signed type
@@ -557,8 +579,7 @@ pub(super) fn to_wire_borrowed(stored: RecordRef<'_>, now: Now) -> ReadRecord<'_
 
 /// A record's wire form, copied into `buffer` so that many records share one allocation.
 pub(super) fn to_wire(stored: RecordRef<'_>, buffer: &mut BytesMut, now: Now) -> WireRecord {
-    // A long value is shared instead of copied.
-    let is_long = stored.value().len() > ENCODE_BUFFER_SIZE / 8;
+    let is_long = stored.value().len() > COPIED_VALUE_LEN_MAX;
     let shared_value = is_long.then(|| stored.value_bytes());
     let shared_len = shared_value.as_ref().map_or(0, Bytes::len);
     buffer.reserve(stored.size() - shared_len);

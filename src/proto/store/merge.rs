@@ -35,7 +35,8 @@ impl BatchMerge<'_> {
         delivery.push(record);
 
         if delivery.len() >= self.delivery_len {
-            effects.extend(self.delivery.take().map(Effect::Apply));
+            let full_delivery = self.delivery.take();
+            effects.extend(full_delivery.map(Effect::Apply));
         }
     }
 
@@ -157,9 +158,9 @@ impl Store {
         effects: &mut Vec<Effect>,
     ) -> u64 {
         let state_type = StateType::from(&batch.state_type);
-        let is_own =
+        let is_own_per_node =
             state_type.is_per_node() && self.is_own_current_epoch(&batch.source, batch.epoch);
-        if self.config.disabled.contains(&state_type) || is_own {
+        if self.config.disabled.contains(&state_type) || is_own_per_node {
             return 0;
         }
 
@@ -235,14 +236,17 @@ impl Store {
         } = *merge;
         let key = record.key.as_ref();
 
-        let lifetime = match record.ttl_ms {
-            Some(ttl_ms) if record.deleted => {
-                let ttl = Duration::from_millis(ttl_ms).min(self.config.tombstone_ttl);
-                Lifetime::Tombstone(now.time + ttl)
+        let ttl = record.ttl_ms.map(Duration::from_millis);
+        let lifetime = if record.deleted {
+            match ttl {
+                Some(ttl) => Lifetime::Tombstone(now.time + ttl.min(self.config.tombstone_ttl)),
+                None => self.tombstone_lifetime(state_type, key, source, now),
             }
-            None if record.deleted => self.tombstone_lifetime(state_type, key, source, now),
-            None => Lifetime::Permanent,
-            Some(ttl_ms) => Lifetime::Expires(now.time + Duration::from_millis(ttl_ms)),
+        } else {
+            match ttl {
+                Some(ttl) => Lifetime::Expires(now.time + ttl),
+                None => Lifetime::Permanent,
+            }
         };
 
         let mut incoming = Incoming {
@@ -377,7 +381,8 @@ impl Store {
             let mut has_new = false;
             for (lo, hi) in dots.iter() {
                 if !inserter.contains(lo, hi) {
-                    has_new |= inserter.add(lo, hi, max_ranges);
+                    let was_added = inserter.add(lo, hi, max_ranges);
+                    has_new |= was_added;
                 }
             }
             has_new

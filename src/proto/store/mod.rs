@@ -233,8 +233,9 @@ impl Store {
         // The type was dropped while it was empty. Peers may still know its dots, so numbering
         // continues.
         if let Some(last_seq) = self.seqs.get(state_type) {
+            let ranges_max = usize::MAX;
             table.insert_dots(&config.local_id, config.epoch, |inserter| {
-                inserter.add(1, *last_seq, usize::MAX)
+                inserter.add(1, *last_seq, ranges_max)
             });
             table.raise_floor(&config.local_id, config.epoch, *last_seq);
         }
@@ -280,10 +281,11 @@ impl Store {
             self.max_own_version = self.max_own_version.max(record.head.version);
         }
 
-        // The same value under a new dot is a change only for observations, whose visibility
-        // depends on the epoch.
+        // The same value under a new dot is a change only for records that end with their node,
+        // whose visibility depends on the epoch.
         if interest.changes && (outcome.has_changed || state_type.stops_counting_at_death()) {
-            effects.extend(visible_change(state_type, record, old).map(Effect::Change));
+            let change = visible_change(state_type, record, old);
+            effects.extend(change.map(Effect::Change));
         }
 
         if interest.map {
@@ -349,7 +351,8 @@ impl Store {
         state_type: &StateType,
         key: &str,
     ) -> Option<(&NodeId, u64, u64)> {
-        Some(self.stored(state_type, key, &self.config.local_id)?.dot())
+        let stored = self.stored(state_type, key, &self.config.local_id)?;
+        Some(stored.dot())
     }
 
     /// Whether the last write to a key is a removal, or has expired.
@@ -478,7 +481,7 @@ impl Store {
             .collect()
     }
 
-    /// The epoch in which a register was written.
+    /// The epoch in which `source` wrote its register (a record of a per-node type).
     pub(crate) fn register_epoch(
         &self,
         state_type: &StateType,
@@ -525,8 +528,9 @@ impl Store {
 
     /// Decodes a version vector entry; `None` if it is invalid or its type is not replicated here.
     pub(crate) fn replicated_dots(&self, dots: &Dots) -> Option<(StateType, Ranges)> {
-        self.replicated_type(&dots.state_type)
-            .zip(Ranges::from_wire(&dots.ranges))
+        let state_type = self.replicated_type(&dots.state_type)?;
+        let ranges = Ranges::from_wire(&dots.ranges)?;
+        Some((state_type, ranges))
     }
 
     /// Enables or disables a type. This epoch's own records and dots stay, so that numbering can

@@ -15,7 +15,7 @@ use crate::util::{compact_sort::ColdSort as _, small_map::SmallMap};
 /// acknowledged.
 const BULK_THRESHOLD: usize = 1_800;
 
-/// A send priority. Membership updates have their own queue, ahead of all lanes.
+/// A *lane* is a send priority. Membership updates have their own queue, ahead of all lanes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum SendLane {
     /// Circuit breakers, drains, and writes marked urgent.
@@ -77,7 +77,7 @@ struct TypeQueue {
     waiting_since: u64,
 }
 
-/// The type with the lowest rank is sent next.
+/// The type with the lowest rank is sent next. The fields are compared in this order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct SendRank {
     lane: SendLane,
@@ -156,7 +156,9 @@ impl Outbox {
                 if queued.seq != seq {
                     queued.superseded.insert(queued.seq);
                 }
-                order_key.0 = order_key.0.min(lane);
+                // The entry keeps its number, and moves to the more urgent of the two lanes.
+                let (queued_lane, _) = order_key;
+                *queued_lane = lane.min(*queued_lane);
 
                 queued.seq = seq;
                 queued.urgent |= urgent;
@@ -206,7 +208,7 @@ impl Outbox {
     }
 
     pub(super) fn next_lane(&self) -> Option<SendLane> {
-        Some(self.next_rank()?.lane)
+        self.next_rank().map(|rank| rank.lane)
     }
 
     pub(super) fn is_next_bulk(&self) -> bool {
@@ -240,7 +242,7 @@ impl Outbox {
         };
 
         let next = queue.order.first_entry()?;
-        let lane = next.key().0;
+        let (lane, _) = *next.key();
         if filter.is_some_and(|(_, required_lane)| required_lane != lane) {
             return None;
         }
@@ -269,6 +271,13 @@ impl Outbox {
 mod tests {
     use super::*;
 
+    const NEW_KEY: bool = true;
+    const SAME_KEY: bool = false;
+    const URGENT: bool = true;
+    const NOT_URGENT: bool = false;
+    /// The size of a write in bytes.
+    const SIZE: usize = 10;
+
     /// The queued slots in send order, each with its dots.
     fn queued_dots(outbox: &Outbox) -> Vec<(u32, Vec<u64>)> {
         let mut outbox = outbox.clone();
@@ -287,13 +296,14 @@ mod tests {
         let mut outbox = Outbox::default();
         let state_type = StateType::shared("routes");
         for (slot, seq) in [(7, 1), (8, 2), (7, 3), (7, 4)] {
-            outbox.push(&state_type, (slot, false), seq, 10, false);
+            outbox.push(&state_type, (slot, SAME_KEY), seq, SIZE, NOT_URGENT);
         }
 
         assert_eq!(queued_dots(&outbox), [(7, vec![1, 3, 4]), (8, vec![2])]);
-        assert_eq!((outbox.bytes(), outbox.last(), outbox.oldest()), (20, 2, 1));
+        assert_eq!(outbox.bytes(), 2 * SIZE);
+        assert_eq!((outbox.last(), outbox.oldest()), (2, 1));
 
-        outbox.push(&state_type, (8, false), 5, 10, true);
+        outbox.push(&state_type, (8, SAME_KEY), 5, SIZE, URGENT);
         assert_eq!(outbox.next_lane(), Some(SendLane::Urgent));
         assert_eq!(queued_dots(&outbox)[0], (8, vec![2, 5]));
     }
@@ -304,7 +314,7 @@ mod tests {
         for (name, slots, size) in [("a", 0..3, 2_000), ("b", 10..12, 2_000), ("c", 20..21, 50)] {
             let state_type = StateType::shared(name);
             for slot in slots {
-                outbox.push(&state_type, (slot, true), slot.into(), size, false);
+                outbox.push(&state_type, (slot, NEW_KEY), slot.into(), size, NOT_URGENT);
             }
         }
 
@@ -326,11 +336,11 @@ mod tests {
     fn a_reused_slot_carries_no_earlier_dots() {
         let mut outbox = Outbox::default();
         let state_type = StateType::shared("routes");
-        outbox.push(&state_type, (7, true), 1, 10, false);
-        outbox.push(&state_type, (7, true), 2, 10, false);
+        outbox.push(&state_type, (7, NEW_KEY), 1, SIZE, NOT_URGENT);
+        outbox.push(&state_type, (7, NEW_KEY), 2, SIZE, NOT_URGENT);
 
         assert_eq!(queued_dots(&outbox), [(7, vec![2])]);
-        assert_eq!(outbox.bytes(), 10);
+        assert_eq!(outbox.bytes(), SIZE);
 
         assert!(outbox.pop(None).is_some());
         assert!(outbox.pop(None).is_none());

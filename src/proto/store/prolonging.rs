@@ -38,8 +38,12 @@ impl Store {
             return None;
         }
 
-        let elapsed_secs = (now.wall_ms / 1_000).saturating_sub(stored.timestamp_ms() / 1_000);
-        let step = elapsed_secs.min(ttl.as_secs()).max(1); // the timestamp may be wrong
+        let now_secs = now.wall_ms / 1_000;
+        let written_secs = stored.timestamp_ms() / 1_000;
+        let elapsed_secs = now_secs.saturating_sub(written_secs);
+
+        // The timestamp may be wrong, so the step is limited. The version must rise in any case.
+        let step = elapsed_secs.min(ttl.as_secs()).max(1);
         let version = stored.version().saturating_add(step);
 
         Some((version, Value::from_checked(stored.value_bytes())))
@@ -48,12 +52,14 @@ impl Store {
     /// The lowest version with which a removal wins over peers that prolong the record; 0 if none
     /// can prolong it.
     pub(super) fn version_beyond_prolonging(&self, state_type: &StateType, key: &str) -> u64 {
-        match self.stored(state_type, key, &self.config.local_id) {
-            // A key that is written and removed in a loop must not run away from the clock.
-            Some(stored) if matches!(stored.lifetime(), Lifetime::Expires(_)) => {
-                stored.version().min(self.clock.last()) + REMOVAL_LEAD
-            }
-            _ => 0,
+        let Some(stored) = self.stored(state_type, key, &self.config.local_id) else {
+            return 0;
+        };
+        if !matches!(stored.lifetime(), Lifetime::Expires(_)) {
+            return 0;
         }
+
+        // A key that is written and removed in a loop must not run away from the clock.
+        stored.version().min(self.clock.last()) + REMOVAL_LEAD
     }
 }

@@ -1,4 +1,6 @@
 //! Compares and replaces the signatures (proofs) stored with records. Does no cryptography.
+//!
+//! A *chain* is the certificate chain with which a proof was made, identified by its hash.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -34,12 +36,14 @@ pub(crate) struct OutdatedPage {
 
 /// Whether both are the same write, even if one copy has expired.
 fn is_same_write(stored: RecordRef<'_>, record: &WireRecord) -> bool {
-    let contents_agree = match (stored.lifetime(), record.deleted) {
-        (Lifetime::Expires(_), true) => true,
-        (Lifetime::Tombstone(_), deleted) => deleted || record.ttl_ms.is_some(),
+    let has_same_value = || stored.value() == &record.value[..];
+    let contents_agree = match stored.lifetime() {
         // Without a time to live, a deletion is a separate write with its own dot.
-        (Lifetime::Permanent, true) => false,
-        (Lifetime::Permanent | Lifetime::Expires(_), false) => stored.value() == &record.value[..],
+        Lifetime::Permanent => !record.deleted && has_same_value(),
+        // The received copy may have expired already.
+        Lifetime::Expires(_) => record.deleted || has_same_value(),
+        // The stored copy may have expired already.
+        Lifetime::Tombstone(_) => record.deleted || record.ttl_ms.is_some(),
     };
 
     contents_agree
@@ -258,8 +262,10 @@ impl Store {
             };
             if needs_signature {
                 let size = stored.size() + proof_size;
+                let is_new = false;
+                let urgent = false;
                 self.outbox
-                    .push(state_type, (slot, false), stored.seq(), size, false);
+                    .push(state_type, (slot, is_new), stored.seq(), size, urgent);
             }
         }
 
@@ -277,8 +283,10 @@ impl Store {
             && self.is_own_record(stored)
         {
             let size = stored.size() + self.proof_size(state_type);
+            let is_new = false;
+            let urgent = false;
             self.outbox
-                .push(state_type, (slot, false), stored.seq(), size, false);
+                .push(state_type, (slot, is_new), stored.seq(), size, urgent);
         }
     }
 }

@@ -22,7 +22,7 @@ impl Ranges {
 
             previous_hi = hi;
             match ranges.0.last_mut() {
-                Some(previous) if previous.1 + 1 == lo => previous.1 = hi,
+                Some((_, last)) if *last + 1 == lo => *last = hi,
                 _ => ranges.0.push((lo, hi)),
             }
         }
@@ -96,11 +96,13 @@ impl Ranges {
         debug_assert!(lo <= hi);
         let touching = self.touching_indexes(lo, hi);
 
-        let mut merged = (lo, hi);
+        let (mut merged_lo, mut merged_hi) = (lo, hi);
         for &(start, end) in &self.0[touching.clone()] {
-            merged = (merged.0.min(start), merged.1.max(end));
+            merged_lo = merged_lo.min(start);
+            merged_hi = merged_hi.max(end);
         }
 
+        let merged = (merged_lo, merged_hi);
         self.0.splice(touching, [merged]);
         merged
     }
@@ -170,7 +172,8 @@ impl Ranges {
     }
 
     pub(crate) fn intersection(&self, other: &Self) -> Self {
-        self.minus(&self.minus(other))
+        let only_here = self.minus(other);
+        self.minus(&only_here)
     }
 
     pub(crate) fn within(&self, lo: u64, hi: u64) -> Self {
@@ -182,7 +185,8 @@ impl Ranges {
 
     /// The last `max_ranges` ranges, in wire form.
     pub(crate) fn last(&self, max_ranges: usize) -> Vec<(u64, u64)> {
-        self.0[self.0.len().saturating_sub(max_ranges)..].to_vec()
+        let first_index = self.0.len().saturating_sub(max_ranges);
+        self.0[first_index..].to_vec()
     }
 
     /// Adds `other` only if it lies entirely above this set. Returns whether it did.
@@ -245,6 +249,10 @@ mod tests {
 
     use super::*;
 
+    /// The greatest generated gap, which `wire_ranges` turns into a step backwards.
+    const BACKWARDS_GAP: u64 = 11;
+    const STEP_BACK: u64 = 14;
+
     fn to_set(ranges: &Ranges) -> BTreeSet<u64> {
         ranges.iter().flat_map(|(lo, hi)| lo..=hi).collect()
     }
@@ -262,7 +270,10 @@ mod tests {
     #[test]
     fn received_ranges_must_ascend_without_overlapping() {
         // Mostly ascending, with an occasional invalid range.
-        let step = (0..12_u64, prop_oneof![8 => 0..6_u64, 1 => Just(u64::MAX)]);
+        let step = (
+            0..=BACKWARDS_GAP,
+            prop_oneof![8 => 0..6_u64, 1 => Just(u64::MAX)],
+        );
 
         proptest!(crate::dev::cases::proptest(1_024), |(
             steps in prop::collection::vec(step, 0..8),
@@ -272,12 +283,12 @@ mod tests {
         });
     }
 
-    /// Builds ranges from gaps and lengths. A gap of 11 steps backwards.
+    /// Builds ranges from gaps and lengths.
     fn wire_ranges(start: u64, steps: Vec<(u64, u64)>) -> Vec<(u64, u64)> {
         let mut next_seq = start;
         let mut wire = Vec::new();
         for (gap, len) in steps {
-            let step_back = u64::from(gap == 11) * 14;
+            let step_back = if gap == BACKWARDS_GAP { STEP_BACK } else { 0 };
             let lo = next_seq.wrapping_add(gap).wrapping_sub(step_back);
             let hi = lo.wrapping_add(len);
             wire.push((lo, hi));
@@ -290,7 +301,8 @@ mod tests {
     fn check_from_wire(wire: &[(u64, u64)]) -> Result<(), TestCaseError> {
         let bounds: Vec<u64> = wire.iter().flat_map(|(lo, hi)| [*lo, *hi]).collect();
         let are_well_formed = wire.iter().all(|(lo, hi)| *lo >= 1 && lo <= hi);
-        let are_ascending = wire.windows(2).all(|pair| pair[0].1 < pair[1].0);
+        let boundaries = || wire.windows(2).map(end_and_next_start);
+        let are_ascending = boundaries().all(|(end, next_start)| end < next_start);
         let is_valid = are_well_formed && are_ascending;
 
         let decoded = Ranges::from_wire(wire);
@@ -303,7 +315,7 @@ mod tests {
         let seq_count: u64 = wire.iter().map(|(lo, hi)| hi - lo + 1).sum();
         prop_assert_eq!(decoded.count(), seq_count);
 
-        let touching = wire.windows(2).filter(|pair| pair[0].1 + 1 == pair[1].0);
+        let touching = boundaries().filter(|(end, next_start)| end + 1 == *next_start);
         prop_assert_eq!(decoded.len(), wire.len() - touching.count());
 
         for bound in bounds {
@@ -314,6 +326,12 @@ mod tests {
         }
 
         Ok(())
+    }
+
+    fn end_and_next_start(pair: &[(u64, u64)]) -> (u64, u64) {
+        let (_, end) = pair[0];
+        let (next_start, _) = pair[1];
+        (end, next_start)
     }
 
     #[test]
@@ -339,6 +357,10 @@ mod tests {
     mod slow {
         use super::*;
 
+        const OPERATION_COUNT: u8 = 5;
+        /// The maximum number of sequence numbers in a generated range.
+        const RANGE_LEN_MAX: u8 = 9;
+
         /// A set of ranges, and a plain set that should have the same numbers.
         #[derive(Default)]
         struct RangesWithModel {
@@ -359,8 +381,8 @@ mod tests {
 
             for (operation, offset, len) in steps {
                 let lo = base + u64::from(offset);
-                let hi = lo.saturating_add(u64::from(len % 9));
-                match operation % 5 {
+                let hi = lo.saturating_add(u64::from(len % RANGE_LEN_MAX));
+                match operation % OPERATION_COUNT {
                     0 => prop_assert_eq!(set.ranges.insert(lo), set.model.insert(lo)),
                     1 => {
                         set.ranges.insert_range(lo, hi);

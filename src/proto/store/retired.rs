@@ -28,7 +28,8 @@ pub(super) fn add_times(
     spans.union(times);
 
     // Merge the oldest spans into one, so that at most `SPANS_MAX` remain.
-    let last_to_merge = spans.iter().nth(spans.len().saturating_sub(SPANS_MAX));
+    let excess_count = spans.len().saturating_sub(SPANS_MAX);
+    let last_to_merge = spans.iter().nth(excess_count);
     if let Some(first) = spans.min()
         && let Some((_, last)) = last_to_merge
     {
@@ -58,7 +59,8 @@ impl Store {
     /// all entries that the peer or file knew.
     pub(crate) fn adopt_retired(&mut self, state_type: &StateType, times: &Ranges, now: Now) {
         if !self.config.disabled.contains(state_type) {
-            let past_times = times.within(1, self.cluster_time_ms(now).max(1));
+            let latest_ms = self.cluster_time_ms(now).max(1); // ranges begin at 1
+            let past_times = times.within(1, latest_ms);
             add_times(&mut self.retired, state_type, &past_times);
         }
     }

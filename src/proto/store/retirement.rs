@@ -6,7 +6,7 @@
 //!
 //! Retiring only forgets. It never makes a peer drop a record, so a mistake cannot lose a write,
 //! and a node that retired an entry too early learns it again from its peers. All nodes decide by
-//! the same dates, or their digests would differ.
+//! the same timestamps, or their digests would differ.
 
 use std::collections::BTreeMap;
 use std::{cmp::Reverse, time::Duration};
@@ -23,8 +23,8 @@ use crate::{NodeId, StateType, SyncableState};
 /// The shortest retirement delay. The absence of a node must be detected well before the delay
 /// ends.
 const RETIREMENT_DELAY_MIN: Duration = Duration::from_secs(30);
-/// Dates are rounded down to this fraction of the delay, so that all nodes retire together, and
-/// seldom.
+/// Timestamps are rounded down to this fraction of the delay, so that all nodes retire together,
+/// and seldom.
 const ROUNDS_PER_DELAY: u64 = 4;
 /// The number of delays for which an entry stays that an absent node may need: a month by default.
 const DELAYS_FOR_ABSENT: u64 = 30;
@@ -78,7 +78,8 @@ impl Round {
         for (source, epoch) in entries {
             let spent_ms = table.spent_ms(source, *epoch).unwrap_or(self.started_ms);
             let end = spent_ms.saturating_add(self.delay_ms / ROUNDS_PER_DELAY);
-            times.insert_range((*epoch).clamp(1, end), end);
+            let start = (*epoch).clamp(1, end); // ranges begin at 1
+            times.insert_range(start, end);
         }
         times
     }
@@ -107,14 +108,16 @@ impl Store {
     fn round(&self, now: Now) -> Round {
         let delay_ms = millis(self.retirement_delay());
         let wall_ms = self.cluster_time_ms(now);
+        let round_ms = delay_ms / ROUNDS_PER_DELAY;
         Round {
-            started_ms: wall_ms - wall_ms % (delay_ms / ROUNDS_PER_DELAY),
+            started_ms: wall_ms - wall_ms % round_ms,
             delay_ms,
         }
     }
 
-    /// Retires the entries whose delay has passed. Returns the observations that were dropped with
-    /// them, each with its epoch.
+    /// Retires the entries whose delay has passed. Returns the records that were dropped with them,
+    /// each with its epoch. These are *observations*: records that stop counting when their node
+    /// dies.
     pub(crate) fn retire(
         &mut self,
         presence: &MemberPresence<'_>,
@@ -185,8 +188,8 @@ impl Store {
         self.tables.get(state_type)?.spent_ms(source, epoch)
     }
 
-    /// Adopts the date that a peer or the state file has for a spent entry, unless the local one is
-    /// later.
+    /// Adopts the timestamp that a peer or the state file has for a spent entry, unless the local
+    /// one is later.
     pub(crate) fn raise_spent_date(
         &mut self,
         state_type: &StateType,
@@ -200,8 +203,8 @@ impl Store {
         }
     }
 
-    /// Adds to a packet the dates of the spent entries among `vectors`. The frame that covers those
-    /// vectors must follow.
+    /// Adds to a packet the timestamps of the spent entries among `vectors`. The frame that covers
+    /// those vectors must follow.
     pub(crate) fn push_spent_dates(
         &self,
         state_type: &StateType,
@@ -218,7 +221,7 @@ impl Store {
         }
     }
 
-    /// Adopts the dates of the spent entries among `vectors`, once they are covered.
+    /// Adopts the timestamps of the spent entries among `vectors`, once they are covered.
     pub(crate) fn apply_spent_dates(
         &mut self,
         vectors: &[Dots],
@@ -261,12 +264,14 @@ fn entries_to_retire(
 
     // The tracked connections of an absent node expire by themselves.
     if *state_type == StateType::CONNTRACK {
-        return spent_entries_to_retire(table, 0, round);
+        let absence_ms = 0;
+        return spent_entries_to_retire(table, absence_ms, round);
     }
 
     keep_sentinels(table, state_type.is_per_node(), presence.absence_ms, round);
     let entries = spent_entries_to_retire(table, presence.absence_ms, round);
-    add_times(retired, state_type, &round.times_in_use(table, &entries));
+    let times = round.times_in_use(table, &entries);
+    add_times(retired, state_type, &times);
 
     entries
 }
@@ -280,22 +285,32 @@ fn entries_to_retire(
 fn keep_sentinels(table: &mut RecordTable, per_node: bool, absence_ms: u64, round: Round) {
     let mut groups = BTreeMap::<_, SentinelGroup<'_>>::new();
     for entry in table.summaries() {
-        let group = groups.entry(per_node.then_some(entry.source)).or_default();
-        group.needs_sentinel |= entry.spent_ms.is_none() || entry.epoch <= absence_ms;
-        if entry.spent_ms.is_some() {
+        let group_key = per_node.then_some(entry.source);
+        let group = groups.entry(group_key).or_default();
+
+        let is_spent = entry.spent_ms.is_some();
+        let absent_node_may_know = entry.epoch <= absence_ms;
+        if !is_spent || absent_node_may_know {
+            group.needs_sentinel = true;
+        }
+        if is_spent {
             group.latest_spent = group.latest_spent.max(Some((entry.epoch, entry.source)));
         }
     }
 
     // If all entries of a source are kept for absent nodes, a sentinel would represent none, and
     // the source must remain free to be retired.
-    let sentinels: Vec<_> = groups
-        .into_values()
-        .filter(|group| group.needs_sentinel)
-        .filter_map(|group| group.latest_spent)
-        .filter(|(epoch, _)| !per_node || *epoch > absence_ms)
-        .map(|(epoch, source)| (source.clone(), epoch))
-        .collect();
+    let mut sentinels = Vec::new();
+    for group in groups.into_values() {
+        let Some((epoch, source)) = group.latest_spent else {
+            continue;
+        };
+
+        let is_source_kept_for_absent = per_node && epoch <= absence_ms;
+        if group.needs_sentinel && !is_source_kept_for_absent {
+            sentinels.push((source.clone(), epoch));
+        }
+    }
 
     let has_collected = table.floors().next().is_some();
     for (source, epoch) in sentinels {
@@ -323,10 +338,14 @@ fn spent_entries_to_retire(
     absence_ms: u64,
     round: Round,
 ) -> Vec<(NodeId, u64)> {
-    let mut spent_entries: Vec<_> = table
-        .summaries()
-        .filter_map(|entry| Some((entry.spent_ms?, entry.epoch, entry.source)))
-        .collect();
+    let mut spent_entries = Vec::new();
+    for entry in table.summaries() {
+        if let Some(spent_ms) = entry.spent_ms {
+            spent_entries.push((spent_ms, entry.epoch, entry.source));
+        }
+    }
+
+    // The entries that were spent last come first, and so stay. Epoch and source break ties.
     spent_entries.sort_unstable_by_key(|entry| Reverse(*entry));
 
     let mut count_for_absent = 0;
@@ -369,10 +388,13 @@ fn observation_entries_to_retire(
         later_entry = Some(entry);
 
         let ended_ms = match (presence.member)(entry.source) {
+            // The node has restarted, so the epoch ended when the next known one began.
             Some((latest_epoch, _)) if entry.epoch < latest_epoch => {
                 successor.map_or(latest_epoch, |successor| successor.epoch.min(latest_epoch))
             }
+            // The node is forgotten, and only the start of its epoch is known.
             None if presence.is_complete => entry.epoch,
+            // The epoch may still be current.
             _ => continue,
         };
 
@@ -384,13 +406,14 @@ fn observation_entries_to_retire(
         }
     }
 
+    // Of too many waiting entries, those that ended last sort first, and stay.
     if waiting.len() > SPENT_MAX {
         waiting.sort_unstable();
         to_retire.extend(waiting.drain(SPENT_MAX..));
     }
 
     to_retire.retain(|(_, source, epoch)| {
-        let mut records = table.records_in_range(source, *epoch, 0, u64::MAX);
+        let mut records = table.records_in_epoch(source, *epoch);
         !records.any(|stored| matches!(stored.lifetime(), Lifetime::Expires(_)))
     });
 

@@ -155,7 +155,8 @@ impl<'a> SlotRef<'a> {
 
     /// The total length of key, proof and value.
     pub(super) fn len(self) -> usize {
-        usize::from(self.slot.key_len) + self.payload.len() - self.proof_range().start
+        let proof_and_value_len = self.payload.len() - self.proof_range().start;
+        usize::from(self.slot.key_len) + proof_and_value_len
     }
 
     pub(super) fn value(self) -> &'a [u8] {
@@ -170,7 +171,10 @@ impl<'a> SlotRef<'a> {
     pub(super) fn value_bytes(self) -> Bytes {
         match self.shared {
             None => Bytes::copy_from_slice(self.value()),
-            Some(payload) => Bytes::from_owner(Arc::clone(payload)).slice(self.proof_range().end..),
+            Some(payload) => {
+                let value_start = self.proof_range().end;
+                Bytes::from_owner(Arc::clone(payload)).slice(value_start..)
+            }
         }
     }
 
@@ -200,8 +204,9 @@ impl<'a> SlotRef<'a> {
 
     /// The position of the bytes whose length prefix is at `offset`.
     fn length_prefixed_range(self, offset: usize) -> Range<usize> {
+        let len = u16::from_le_bytes(self.chunk_at(offset));
         let start = offset + size_of::<u16>();
-        start..start + usize::from(u16::from_le_bytes(self.chunk_at(offset)))
+        start..start + usize::from(len)
     }
 
     fn chunk_at<const N: usize>(self, offset: usize) -> [u8; N] {
@@ -281,6 +286,7 @@ impl Slots {
     }
 
     fn resolve<'a>(&'a self, number: u32, slot: &'a RecordSlot) -> SlotRef<'a> {
+        // `PayloadLocation::LARGE` names no block.
         if let Some(block) = self.blocks.get(slot.location.block as usize) {
             return SlotRef {
                 slot,
@@ -299,7 +305,8 @@ impl Slots {
 
     #[inline]
     pub(super) fn get(&self, number: u32) -> Option<SlotRef<'_>> {
-        Some(self.resolve(number, self.slot(number)?))
+        let slot = self.slot(number)?;
+        Some(self.resolve(number, slot))
     }
 
     /// The slots in use from `first` on, with their numbers.
@@ -318,8 +325,8 @@ impl Slots {
     pub(super) fn are_worth_releasing(&self) -> bool {
         let last_chunk_len = self.chunks.last().map_or(0, Vec::len);
         let full_chunk_count = self.chunks.len().saturating_sub(1);
-        full_chunk_count > 0
-            && self.free.len() == full_chunk_count * SLOTS_PER_CHUNK + last_chunk_len
+        let allocated_count = full_chunk_count * SLOTS_PER_CHUNK + last_chunk_len;
+        full_chunk_count > 0 && self.free.len() == allocated_count
     }
 
     /// Allocates a slot number.
@@ -456,6 +463,7 @@ impl Slots {
             (Some(_), Some(_)) => Extras::Both,
         };
 
+        // An absent field becomes an empty slice.
         let time = time.as_slice().as_flattened();
         let timestamp = timestamp.as_slice().as_flattened();
         let proof_len = proof_len.as_slice().as_flattened();
@@ -552,7 +560,8 @@ impl Slots {
         // Otherwise a type of a few records would grow for hours, until it had filled two blocks
         // with garbage.
         if let [only_block] = &self.blocks[..]
-            && only_block.garbage >= GARBAGE_MIN.max(only_block.bytes.len() / 2)
+            && only_block.garbage >= GARBAGE_MIN
+            && only_block.garbage >= only_block.bytes.len() / 2
         {
             self.compact_only_block();
             return;
@@ -620,15 +629,15 @@ mod tests {
 
     use super::*;
 
-    const HEAD: (u32, RecordHead) = (
-        1,
-        RecordHead {
-            seq: 2,
-            version: 3,
-            timestamp_ms: 4,
-            lifetime: Lifetime::Permanent,
-        },
-    );
+    /// The index of the records' source epoch.
+    const ENTRY: u32 = 1;
+    const FIELDS: RecordHead = RecordHead {
+        seq: 2,
+        version: 3,
+        timestamp_ms: 4,
+        lifetime: Lifetime::Permanent,
+    };
+    const HEAD: (u32, RecordHead) = (ENTRY, FIELDS);
 
     #[test]
     fn a_slot_fits_in_32_bytes() {
@@ -673,7 +682,7 @@ mod tests {
         let head = RecordHead {
             version: lamport::min_version(wall_ms),
             timestamp_ms: wall_ms,
-            ..HEAD.1
+            ..FIELDS
         };
         let mut slots = Slots::default();
         for _ in 0..100 {
@@ -717,16 +726,16 @@ mod tests {
             let collect_at = Time::ZERO - std::time::Duration::from_secs(3);
             let head = RecordHead {
                 lifetime: Lifetime::Tombstone(collect_at),
-                ..HEAD.1
+                ..FIELDS
             };
-            let tombstone = (HEAD.0, head);
+            let tombstone = (ENTRY, head);
             slots.put(number, key, b"", b"proof", tombstone);
             let stored = slots.get(number).unwrap();
             assert_eq!(stored.key(), key);
             assert_eq!(stored.proof(), b"proof");
             assert!(stored.value().is_empty());
             assert_eq!(stored.lifetime(), Lifetime::Tombstone(collect_at));
-            assert_eq!(stored.len(), key.len() + 5);
+            assert_eq!(stored.len(), key.len() + "proof".len());
             assert!(slots.large.is_empty());
 
             slots.put(number, key, b"", b"", tombstone);
@@ -792,7 +801,8 @@ mod tests {
 
         for (index, (key, len)) in steps.into_iter().enumerate() {
             let name = key.to_string();
-            let value = len.map(|len| vec![index.to_le_bytes()[0]; len]);
+            let [fill_byte, ..] = index.to_le_bytes();
+            let value = len.map(|len| vec![fill_byte; len]);
             match (model.remove(&key), value) {
                 (None, None) => {}
                 (Some((number, _)), None) => slots.remove(number),

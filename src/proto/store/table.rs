@@ -3,6 +3,9 @@
 //!
 //! This file stores and indexes records. `record` has their forms, `vector` and `entries` the
 //! version vector, and `signers` the proofs. `verified_dots` is for enforced orders.
+//!
+//! A *dot* identifies a write: its source, epoch and sequence number. A *slot* is the position of a
+//! record in the table.
 
 #[cfg(any(test, feature = "fuzzing"))]
 mod check;
@@ -31,6 +34,8 @@ use crate::util::small_map::SmallMap;
 
 /// The number of keys of a batch that decide whether its stored records are prefetched.
 const SAMPLED_KEYS: usize = 2;
+/// Separates the source from the key in a hash. This byte never occurs in UTF-8.
+const KEY_SEPARATOR: u8 = 0xff;
 
 /// A version vector: the known dots of each source and epoch.
 pub(crate) type Vector = BTreeMap<(NodeId, u64), Ranges>;
@@ -145,7 +150,8 @@ impl RecordTable {
     }
 
     fn hash_digest_with(&self, name: &str) -> u64 {
-        let mut hasher = SipHasher13::new_with_keys(self.hash_key.0, self.hash_key.1);
+        let (key0, key1) = self.hash_key;
+        let mut hasher = SipHasher13::new_with_keys(key0, key1);
         hasher.write(name.as_bytes());
         hasher.write(&self.digest().to_le_bytes());
         hasher.finish()
@@ -453,12 +459,15 @@ impl RecordTable {
 
     #[inline]
     pub(super) fn key_hash(&self, key: &str, source: &NodeId) -> u32 {
-        let mut hasher = SipHasher13::new_with_keys(self.index_key.0, self.index_key.1);
+        let (key0, key1) = self.index_key;
+        let mut hasher = SipHasher13::new_with_keys(key0, key1);
         if self.per_node {
             hasher.write(source.as_str().as_bytes());
-            hasher.write_u8(0xff); // never occurs in UTF-8
+            hasher.write_u8(KEY_SEPARATOR);
         }
-        (hasher.hash(key.as_bytes()) >> 32) as u32
+
+        let hash = hasher.hash(key.as_bytes());
+        (hash >> u32::BITS) as u32
     }
 
     /// Prefetches the index entries of these keys, so that their cache misses overlap. Returns the
@@ -502,8 +511,10 @@ impl RecordTable {
 
     /// The slot of a key, if its record has this dot.
     pub(super) fn find_dot(&self, key: &str, dot: (&NodeId, u64, u64)) -> Option<u32> {
-        let slot = self.find(key, dot.0)?;
-        (self.record_in_slot(slot)?.dot() == dot).then_some(slot)
+        let (source, ..) = dot;
+        let slot = self.find(key, source)?;
+        let stored = self.record_in_slot(slot)?;
+        (stored.dot() == dot).then_some(slot)
     }
 
     #[inline]
@@ -532,7 +543,8 @@ impl RecordTable {
 
     /// The record that a record of `source` under `key` would have to beat.
     pub(super) fn get(&self, key: &str, source: &NodeId) -> Option<RecordRef<'_>> {
-        self.record_in_slot(self.find(key, source)?)
+        let slot = self.find(key, source)?;
+        self.record_in_slot(slot)
     }
 
     /// The records from `first_slot` on, with their slots.
@@ -543,6 +555,16 @@ impl RecordTable {
         self.slots
             .iter_from(first_slot)
             .map(|(slot, stored)| (slot, self.with_entry(stored)))
+    }
+
+    /// All records of a source's epoch, in the order of their dots.
+    #[inline]
+    pub(super) fn records_in_epoch(
+        &self,
+        source: &NodeId,
+        epoch: u64,
+    ) -> impl Iterator<Item = RecordRef<'_>> {
+        self.records_in_range(source, epoch, 0, u64::MAX)
     }
 
     /// The records of a source's epoch with these dots, in their order.
@@ -613,7 +635,9 @@ impl RecordTable {
         }
 
         self.bytes += record.key.len() + record.value.len();
-        self.live_count += usize::from(!record.is_deleted());
+        if !record.is_deleted() {
+            self.live_count += 1;
+        }
         if matches!(lifetime, Lifetime::Expires(_)) {
             self.lease_hash = self.lease_hash.wrapping_add(block_term);
         }
@@ -653,7 +677,9 @@ impl RecordTable {
             deadlines.remove(&(deadline, slot));
         }
 
-        self.live_count -= usize::from(!matches!(lifetime, Lifetime::Tombstone(_)));
+        if !matches!(lifetime, Lifetime::Tombstone(_)) {
+            self.live_count -= 1;
+        }
         if matches!(lifetime, Lifetime::Expires(_)) {
             self.lease_hash = self.lease_hash.wrapping_sub(block_term);
         }

@@ -89,6 +89,7 @@ impl Store {
             if was_live {
                 self.journal_expiry(&state_type, slot);
             } else if ttl_ms > 0 {
+                // The record has expired here, so its tombstone makes way for it.
                 table.remove(slot);
                 let hash = table.key_hash(&record.key, &batch.source);
                 self.accept(&mut merge, record, hash, now, effects);
@@ -207,7 +208,8 @@ impl Store {
         for (lo, hi) in dots.iter() {
             for stored in table.records_in_range(source, epoch, lo, hi) {
                 budget = budget.saturating_sub(1);
-                if with_tombstones || !stored.is_deleted() || budget == 0 {
+                let would_drop = with_tombstones || !stored.is_deleted();
+                if would_drop || budget == 0 {
                     return true;
                 }
             }
@@ -221,8 +223,9 @@ impl Store {
         false
     }
 
-    /// Drops a page of records in `range`, and with `with_tombstones` tombstones too. Returns the
-    /// live records and the dot to resume at.
+    /// Drops a page of records in `range`, and with `with_tombstones` tombstones too. Their dots
+    /// are *bygone*: a peer knows them, but has no records for them any more. Returns the live
+    /// records and the dot to resume at.
     pub(crate) fn drop_bygone(
         &mut self,
         state_type: &StateType,

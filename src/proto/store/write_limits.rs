@@ -10,6 +10,8 @@ use crate::{Error, StateType, SyncableState};
 /// Unsent bytes above which writes fail with `Error::Overloaded`. It bounds the backlog of a fast
 /// writer.
 const UNSENT_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// The lower limit for bulk writes, which leaves a quarter to the others.
+const UNSENT_BULK_BYTES_MAX: usize = UNSENT_BYTES_MAX / 4 * 3;
 
 impl Store {
     /// Validates records whose source and version the application has chosen.
@@ -86,13 +88,13 @@ impl Store {
         limits::TYPES_MAX.saturating_sub(user_defined.count())
     }
 
-    /// Refuses a write while too much is unsent. Urgent records are never refused, and the bulk
-    /// lane leaves some capacity to the others.
+    /// Refuses a write while too much is unsent. The limit depends on the write's lane (its
+    /// priority in the outbox). Urgent records are never refused.
     pub(crate) fn check_backlog(&self, lane: SendLane) -> Result<(), Error> {
         let limit = match lane {
             SendLane::Urgent => return Ok(()),
             SendLane::State => UNSENT_BYTES_MAX,
-            SendLane::Bulk => UNSENT_BYTES_MAX / 4 * 3,
+            SendLane::Bulk => UNSENT_BULK_BYTES_MAX,
         };
 
         let waiting = self.unsent_bytes();

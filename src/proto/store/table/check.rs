@@ -157,7 +157,9 @@ mod tests {
     };
 
     fn table() -> RecordTable {
-        let mut table = RecordTable::new(false, (1, 2), (3, 4));
+        let per_node = false;
+        let (hash_key, index_key) = ((1, 2), (3, 4));
+        let mut table = RecordTable::new(per_node, hash_key, index_key);
         let deadline = Time::from_micros(5);
         let lifetimes = [
             Lifetime::Permanent,
@@ -185,7 +187,9 @@ mod tests {
             };
 
             table.insert_dots(&source, 1, |inserter| inserter.add(seq, seq, usize::MAX));
-            table.insert(table.key_hash(&key, &source), &record, false);
+            let hash = table.key_hash(&key, &source);
+            let wants_old = false;
+            table.insert(hash, &record, wants_old);
         }
 
         table.check();

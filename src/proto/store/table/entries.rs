@@ -1,5 +1,5 @@
-//! Lists and removes a table's vector entries. `retirement` decides which to remove, and defines
-//! when an entry is *spent*.
+//! Lists and removes a table's vector entries. `retirement` decides which to remove. An entry is
+//! *spent* once its epoch has ended and it has no record or tombstone.
 
 use super::{OwnedRecord, RecordTable};
 use crate::NodeId;
@@ -48,7 +48,7 @@ impl RecordTable {
                 continue;
             }
 
-            // A later date came from a wrong clock.
+            // A later timestamp came from a wrong clock.
             let since_ms = entry.spent_ms.unwrap_or(wall_ms);
             entry.spent_ms = Some(since_ms.min(wall_ms));
         }
@@ -58,7 +58,7 @@ impl RecordTable {
         self.entry(source, epoch)?.spent_ms
     }
 
-    /// Marks an entry as spent at `wall_ms`, unless it has a later date.
+    /// Marks an entry as spent at `wall_ms`, unless it has a later timestamp.
     pub(in super::super) fn raise_spent_date(&mut self, source: &NodeId, epoch: u64, wall_ms: u64) {
         if let Some(entry) = self.entry_mut(source, epoch) {
             entry.spent_ms = entry.spent_ms.max(Some(wall_ms));
@@ -71,13 +71,17 @@ impl RecordTable {
         source: &NodeId,
         epoch: u64,
     ) -> Vec<(String, OwnedRecord)> {
-        let (dropped, _) = self.drop_page_by_dot((source, epoch), (0, u64::MAX), true, usize::MAX);
+        let all_dots = (0, u64::MAX);
+        let with_tombstones = true;
+        let max_records = usize::MAX;
+        let (dropped, _) =
+            self.drop_page_by_dot((source, epoch), all_dots, with_tombstones, max_records);
         self.clear_dots(source, epoch);
 
         if let Some(index) = self.entry_indexes.remove(&(source.clone(), epoch)) {
             self.unused_entries.push(index);
         }
-        self.cached_entry = u32::MAX;
+        self.cached_entry = u32::MAX; // no entry has this index
 
         dropped
     }

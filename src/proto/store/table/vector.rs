@@ -1,5 +1,8 @@
 //! A table's version vector: the known dots and the floor of each source epoch, and their terms in
 //! the digest.
+//!
+//! A *dot* identifies a write: its source, epoch and sequence number. The *floor* is the greatest
+//! dot whose tombstone was collected.
 
 use std::hash::Hasher as _;
 
@@ -9,6 +12,11 @@ use super::{RecordTable, SourceEpoch};
 use crate::NodeId;
 use crate::proto::store::{dots::DotIndex, ranges::Ranges};
 use crate::util::small_map::SmallMap;
+
+/// The byte after the source's name in the hash of a record.
+const RECORD_HASH_TAG: u8 = 1;
+/// The byte after the source's name in the hash of a range.
+const RANGE_HASH_TAG: u8 = 2;
 
 impl RecordTable {
     pub(in super::super) fn vector(&self) -> impl Iterator<Item = (&NodeId, u64, &Ranges)> {
@@ -90,7 +98,8 @@ impl RecordTable {
         let key = (source.clone(), epoch);
         let index = *self.entry_indexes.entry(key).or_insert(free_index);
 
-        if index == free_index {
+        let is_new = index == free_index;
+        if is_new {
             let entry = SourceEpoch::new(source, epoch, self.hash_key);
             match self.unused_entries.pop() {
                 Some(unused) => self.entries[unused as usize] = entry,
@@ -186,10 +195,11 @@ impl SourceEpoch {
     fn new(source: &NodeId, epoch: u64, hash_key: (u64, u64)) -> Self {
         // Pad to whole words, so that hashing a record needs no unaligned shifts.
         let mut name = source.as_str().as_bytes().to_vec();
-        name.push(1);
+        name.push(RECORD_HASH_TAG);
         name.resize(name.len().next_multiple_of(size_of::<u64>()), 0);
 
-        let mut hasher = SipHasher13::new_with_keys(hash_key.0, hash_key.1);
+        let (key0, key1) = hash_key;
+        let mut hasher = SipHasher13::new_with_keys(key0, key1);
         hasher.write(&name);
         hasher.write(&epoch.to_le_bytes());
 
@@ -229,7 +239,11 @@ impl DotInserter<'_> {
             return false;
         }
 
-        matches!(self.known.touching(lo, hi), [(first, last)] if *first <= lo && hi <= *last)
+        // Known dots without a gap form a single range.
+        let [(first, last)] = self.known.touching(lo, hi) else {
+            return false;
+        };
+        *first <= lo && hi <= *last
     }
 
     /// Adds `lo..=hi` unless that would exceed `max_ranges` ranges. Returns whether it did.
@@ -249,8 +263,10 @@ impl DotInserter<'_> {
 
     /// Adds a range that does not continue the latest one.
     fn add_separate_range(&mut self, lo: u64, hi: u64, max_ranges: usize) -> bool {
+        // The new range replaces those that it touches.
         let touching = self.known.touching(lo, hi);
-        if self.known.len() + 1 - touching.len() > max_ranges {
+        let new_range_count = self.known.len() + 1 - touching.len();
+        if new_range_count > max_ranges {
             return false;
         }
 
@@ -265,7 +281,8 @@ impl DotInserter<'_> {
         *self.digest = self.digest.wrapping_sub(replaced_hash);
 
         self.flush_pending_range();
-        self.pending_range = Some(self.known.insert_range(lo, hi));
+        let merged_range = self.known.insert_range(lo, hi);
+        self.pending_range = Some(merged_range);
         true
     }
 
@@ -281,9 +298,10 @@ pub(super) fn range_hash(
     (hash_key, source, epoch): ((u64, u64), &NodeId, u64),
     (lo, hi): (u64, u64),
 ) -> u64 {
-    let mut hasher = SipHasher13::new_with_keys(hash_key.0, hash_key.1);
+    let (key0, key1) = hash_key;
+    let mut hasher = SipHasher13::new_with_keys(key0, key1);
     hasher.write(source.as_str().as_bytes());
-    hasher.write_u8(2);
+    hasher.write_u8(RANGE_HASH_TAG);
     hasher.write(&epoch.to_le_bytes());
     hasher.write([lo, hi].map(u64::to_le_bytes).as_flattened());
     hasher.finish()

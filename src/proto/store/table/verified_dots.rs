@@ -57,14 +57,15 @@ impl RecordTable {
 
         for (source, epoch) in scattered_entries {
             let stored_seqs: Vec<_> = self
-                .records_in_range(&source, epoch, 0, u64::MAX)
+                .records_in_epoch(&source, epoch)
                 .map(|stored| stored.seq())
                 .collect();
 
             self.clear_dots(&source, epoch);
+            let max_ranges = usize::MAX;
             for seq in stored_seqs {
                 self.insert_dots(&source, epoch, |inserter| {
-                    inserter.add(seq, seq, usize::MAX)
+                    inserter.add(seq, seq, max_ranges)
                 });
             }
         }

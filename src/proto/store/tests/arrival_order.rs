@@ -11,6 +11,9 @@ use crate::wire::RecordBatch;
 use crate::{NodeId, StateType, SyncableState, Value};
 
 const NAMES: [&str; 4] = ["a", "b", "c", "d"];
+/// Byte limits so low that a few records are split over several batches or slices.
+const BATCH_BYTES_MAX: usize = 64;
+const SLICE_BYTES_MAX: usize = 40;
 
 #[derive(Clone, Debug)]
 enum Step {
@@ -108,7 +111,7 @@ fn apply(stores: &mut [Store], sent: &mut Vec<RecordBatch>, step: Step) {
             stores[node].remove(&routes(), &key.to_string(), now_at(0), &mut Vec::new());
         }
         Step::Spread { node, to } => {
-            while let Some((batch, _)) = stores[node].take_unsent(64, now_at(0)) {
+            while let Some((batch, _)) = stores[node].take_unsent(BATCH_BYTES_MAX, now_at(0)) {
                 for (other, is_receiver) in to.iter().enumerate() {
                     if *is_receiver && other != node {
                         merge(&mut stores[other], &batch);
@@ -125,10 +128,12 @@ fn apply(stores: &mut [Store], sent: &mut Vec<RecordBatch>, step: Step) {
             }
         }
         Step::AbortedSync { from, to } if from != to => {
-            // Records before the abort stay; the coverage never arrives.
+            // Records before the abort stay. The `Covers` frame, which lists the dots that the
+            // delta covers, never arrives.
             for state_type in stores[from].types() {
                 let peer_vector = stores[to].vector(&state_type);
-                let (batches, _) = stores[from].delta(&state_type, &peer_vector, 40, now_at(0));
+                let (batches, _) =
+                    stores[from].delta(&state_type, &peer_vector, SLICE_BYTES_MAX, now_at(0));
                 for batch in batches {
                     merge(&mut stores[to], &batch);
                 }

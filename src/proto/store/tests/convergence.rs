@@ -12,6 +12,9 @@ use crate::{
     wire::message::RecordBatch,
 };
 
+/// A byte limit so low that a few records are split over several batches or slices.
+const SMALL_BYTES_MAX: usize = 40;
+
 #[derive(Clone, Debug)]
 enum Step {
     Put {
@@ -51,8 +54,8 @@ enum Step {
         to: usize,
         per_node: bool,
     },
-    /// Advances an exchange by a slice, or ends it with its coverage. An unfinished one counts as
-    /// aborted.
+    /// Advances an exchange by a slice, or ends it by adding the dots that the delta covers. An
+    /// unfinished one counts as aborted.
     AdvanceExchange {
         exchange: prop::sample::Index,
     },
@@ -210,8 +213,12 @@ impl World {
         let state_type = exchange.state_type.clone();
 
         let sender = &self.stores[from];
-        let (batches, has_more) =
-            sender.delta(&state_type, &exchange.peer_vector, 40, now_at(self.now_ms));
+        let (batches, has_more) = sender.delta(
+            &state_type,
+            &exchange.peer_vector,
+            SMALL_BYTES_MAX,
+            now_at(self.now_ms),
+        );
         for batch in &batches {
             add_dots(&mut exchange.peer_vector, batch);
         }
@@ -336,7 +343,8 @@ impl World {
         );
 
         let expires = ttl_ms.map(|ttl| self.now_ms + ttl);
-        let content = (state.version, false, value);
+        let deleted = false;
+        let content = (state.version, deleted, value);
         self.record_write(node, state_type, &key, content, expires);
     }
 
@@ -362,7 +370,7 @@ impl World {
             Some(stored) if state_type.is_per_node() => version > stored.version,
             // An expiring record is not replaced at an equal version: nodes where it has
             // expired would disagree.
-            Some(stored) if stored.expires_ms.is_some() && stored.dot.1 == source => {
+            Some(stored) if stored.expires_ms.is_some() && stored.source() == source => {
                 version > stored.version
             }
             Some(stored) => (version, source.to_owned(), deleted, stored_value) > stored.content(),
@@ -386,7 +394,9 @@ impl World {
 
         if was_live {
             let version = self.stores[node].clock();
-            self.record_write(node, state_type, key, (version, true, Bytes::new()), None);
+            let deleted = true;
+            let content = (version, deleted, Bytes::new());
+            self.record_write(node, state_type, key, content, None);
         }
     }
 
@@ -395,7 +405,7 @@ impl World {
         let old_epoch = self.stores[node].config.epoch;
         let mut own_records: Vec<ModelRecord> = winners(self.known_writes(node))
             .into_iter()
-            .filter(|record| record.dot.1 == NAMES[node] && record.dot.2 == old_epoch)
+            .filter(|record| record.source() == NAMES[node] && record.epoch() == old_epoch)
             .cloned()
             .collect();
         own_records.sort_by_key(|record| record.dot.clone());
@@ -403,7 +413,8 @@ impl World {
         self.stores[node].new_epoch(old_epoch + 1, now);
 
         for record in own_records {
-            let state_type = type_for(record.dot.0 == "owned");
+            let (type_name, ..) = record.dot;
+            let state_type = type_for(type_name == "owned");
             let content = (record.version, record.deleted, record.value);
             self.record_write(node, &state_type, &record.key, content, record.expires_ms);
         }
@@ -411,7 +422,7 @@ impl World {
 
     fn spread(&mut self, node: usize, receiver_mask: u8) {
         let now = self.now();
-        while let Some((batch, _)) = self.stores[node].take_unsent(40, now) {
+        while let Some((batch, _)) = self.stores[node].take_unsent(SMALL_BYTES_MAX, now) {
             for receiver in nodes_in(receiver_mask) {
                 if receiver != node {
                     self.deliver(&batch, receiver);

@@ -11,6 +11,7 @@ use crate::{
 
 /// A batch from one of two malicious sources, and a bit mask of the stores that receive it.
 fn malicious_batch() -> impl Strategy<Value = (RecordBatch, u8)> {
+    // Whether the record is deleted, and its time to live. Permanent records are twice as likely.
     let lifetime = prop::sample::select(vec![
         (false, None),
         (false, None),
@@ -104,7 +105,9 @@ fn a_duplicate_dot_resends_one_block_and_not_the_whole_store() {
 
     let peer_vector = a.vector(&shared_type());
     let peer_stored = a.stored_dots_and_hashes(&shared_type());
-    let peer = (&peer_vector, &peer_stored, (&id("a"), 1));
+    let (peer_id, peer_epoch) = (id("a"), 1);
+    let peer = (&peer_vector, &peer_stored, (&peer_id, peer_epoch));
+    let deleted_if_before_ms = None;
 
     let mut next_page = Some(0);
     let mut resent_count = 0;
@@ -112,7 +115,7 @@ fn a_duplicate_dot_resends_one_block_and_not_the_whole_store() {
         let page = b.missing_despite_known_dots(
             &shared_type(),
             peer,
-            None,
+            deleted_if_before_ms,
             first_slot,
             usize::MAX,
             now_at(0),
@@ -218,10 +221,19 @@ fn successor(key: &str, ttl_ms: Option<u64>) -> WireRecord {
 fn repair(from: &Store, to: &mut Store) {
     let peer_vector = to.vector(&shared_type());
     let peer_stored = to.stored_dots_and_hashes(&shared_type());
-    let peer = (&peer_vector, &peer_stored, (&id("m"), 1));
+    let (peer_id, peer_epoch) = (id("m"), 1);
+    let peer = (&peer_vector, &peer_stored, (&peer_id, peer_epoch));
 
-    let page =
-        from.missing_despite_known_dots(&shared_type(), peer, None, 0, usize::MAX, now_at(0));
+    let deleted_if_before_ms = None;
+    let first_slot = 0;
+    let page = from.missing_despite_known_dots(
+        &shared_type(),
+        peer,
+        deleted_if_before_ms,
+        first_slot,
+        usize::MAX,
+        now_at(0),
+    );
     for batch in &page.batches {
         to.merge_known_dots(batch, now_at(0), &mut Vec::new());
     }

@@ -18,6 +18,9 @@ use crate::{
 
 const WALL_MS: u64 = 1_767_225_600_000;
 const EPOCH: u64 = WALL_MS;
+/// A byte limit so low that a few records are split over several slices.
+const SLICE_BYTES_MAX: usize = 40;
+const HOUR_MS: u64 = 3_600_000;
 
 fn now_at(ms: u64) -> Now {
     Now {
@@ -96,7 +99,8 @@ fn sync(from: &Store, to: &mut Store) {
     for state_type in from.types() {
         let mut peer_vector = to.vector(&state_type);
         loop {
-            let (batches, has_more) = from.delta(&state_type, &peer_vector, 40, now_at(0));
+            let (batches, has_more) =
+                from.delta(&state_type, &peer_vector, SLICE_BYTES_MAX, now_at(0));
             for batch in &batches {
                 merge(to, batch);
                 add_dots(&mut peer_vector, batch);
@@ -235,7 +239,7 @@ fn an_invalid_record_is_refused_and_its_dot_stays_unknown() {
             batch.records[0].key = "".into();
         }),
         ("an oversized key", |batch| {
-            batch.records[0].key = "k".repeat(513).into();
+            batch.records[0].key = "k".repeat(limits::KEY_LEN_MAX + 1).into();
         }),
         ("a value that is not MessagePack", |batch| {
             batch.records[0].value = Bytes::from_static(b"\xc1");
@@ -329,7 +333,7 @@ fn a_record_of_a_later_own_epoch_is_refused() {
     let mut a = store("a");
     put(&mut a, &StateType::HEALTH, "x", 1);
     let mut batch = take_batch(&mut a);
-    batch.epoch = EPOCH + 12 * 3_600_000;
+    batch.epoch = EPOCH + 12 * HOUR_MS;
     batch.records[0].value = value(666);
 
     assert!(merge(&mut a, &batch).forged);
@@ -403,7 +407,9 @@ fn a_truncated_reply_reports_that_records_were_omitted() {
     }
 
     let requested = Ranges::from_wire(&[(1, 5)]).unwrap();
-    let (batch, has_omitted) = a.records_at(&routes(), &id("a"), EPOCH, &requested, 1, now_at(0));
+    let bytes_max = 1;
+    let (batch, has_omitted) =
+        a.records_at(&routes(), &id("a"), EPOCH, &requested, bytes_max, now_at(0));
     assert_eq!((batch.unwrap().records.len(), has_omitted), (1, true));
 }
 
@@ -502,7 +508,8 @@ fn an_expired_record_does_not_return_under_a_new_dot() {
         long_lived.records[0].seq += 1;
         long_lived.records[0].ttl_ms = Some(u64::MAX);
         b.merge(&long_lived, now_at(5_000), &mut Vec::new());
-        assert_eq!(b.len(), u64::from(state_type.is_per_node()));
+        let has_returned = state_type.is_per_node();
+        assert_eq!(b.len(), u64::from(has_returned));
     }
 }
 
@@ -523,9 +530,11 @@ fn pages_list_each_surviving_record_once_despite_concurrent_writes() {
             *times_listed.entry(record.key).or_insert(0) += 1;
         }
 
-        // Overwrite, remove and add some records.
-        for key in (page_count * 7..2_000).step_by(13) {
-            if key % 3 == 0 {
+        // Overwrite, remove and add some records: others after each page.
+        let first_key = page_count * 7;
+        for key in (first_key..2_000).step_by(13) {
+            let should_remove = key % 3 == 0;
+            if should_remove {
                 a.remove(&routes(), &format!("k{key}"), now_at(0), &mut Vec::new());
             } else {
                 put(&mut a, &routes(), &format!("k{key}"), 1);

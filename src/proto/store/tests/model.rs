@@ -74,13 +74,24 @@ pub(super) struct ModelRecord {
 }
 
 impl ModelRecord {
-    /// The key under which records compete; includes the source for a per-node type.
-    pub(super) fn conflict_key(&self) -> (&'static str, String, Option<String>) {
-        let owner = (self.dot.0 == "owned").then(|| self.dot.1.clone());
-        (self.dot.0, self.key.clone(), owner)
+    pub(super) fn source(&self) -> &str {
+        let (_, source, ..) = &self.dot;
+        source
     }
 
-    /// Orders by version, source, deleted and value; a register by its dot.
+    pub(super) fn epoch(&self) -> u64 {
+        let (_, _, epoch, _) = self.dot;
+        epoch
+    }
+
+    /// The key under which records compete; includes the source for a per-node type.
+    pub(super) fn conflict_key(&self) -> (&'static str, String, Option<String>) {
+        let (type_name, ..) = self.dot;
+        let owner = (type_name == "owned").then(|| self.source().to_owned());
+        (type_name, self.key.clone(), owner)
+    }
+
+    /// Orders by version, source, deleted and value; a per-node record by its dot.
     pub(super) fn rank(&self) -> impl Ord + use<> {
         let (type_name, _, epoch, seq) = self.dot;
         let content = (type_name == "shared").then(|| self.content());
@@ -91,7 +102,7 @@ impl ModelRecord {
     pub(super) fn content(&self) -> (u64, String, bool, Bytes) {
         (
             self.version,
-            self.dot.1.clone(),
+            self.source().to_owned(),
             self.deleted,
             self.value.clone(),
         )
@@ -239,13 +250,16 @@ impl ModelStore {
                 outcome.known += 1;
             } else {
                 let is_renumbered = self.insert(dot, record, &mut outcome);
-                renumbered_count += u64::from(is_renumbered);
+                if is_renumbered {
+                    renumbered_count += 1;
+                }
             }
         }
 
         if !is_own && outcome.refused.is_empty() {
             for seq in batch.carried.iter().flat_map(|(lo, hi)| *lo..=*hi) {
-                outcome.new_dots |= self.dots.insert(dot_for(seq));
+                let is_new = self.dots.insert(dot_for(seq));
+                outcome.new_dots |= is_new;
             }
         }
 

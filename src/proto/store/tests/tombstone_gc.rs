@@ -10,6 +10,12 @@ use crate::{
     proto::{store::*, testing::support::id},
 };
 
+/// Byte limits so low that a few records are split over several batches or slices.
+const BATCH_BYTES_MAX: usize = 40;
+const SLICE_BYTES_MAX: usize = 30;
+/// Enough slices to complete any exchange.
+const ALL_SLICES: usize = 99;
+
 #[derive(Clone, Debug)]
 enum Step {
     Put {
@@ -50,7 +56,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
         key,
     });
 
-    let slices = prop_oneof![1 => 0..3_usize, 2 => Just(99)];
+    let slices = prop_oneof![1 => 0..3_usize, 2 => Just(ALL_SLICES)];
     let exchange_fields = (node(), node(), any::<bool>(), slices);
     let exchange = exchange_fields.prop_map(|(from, to, per_node, slices)| Step::Exchange {
         from,
@@ -125,7 +131,7 @@ impl GcWorld {
             };
 
             let type_name = name_of(&state_type);
-            let records = table.records_in_range(&source, epoch, 0, u64::MAX);
+            let records = table.records_in_epoch(&source, epoch);
             for stored in records.filter(|stored| !stored.is_deleted()) {
                 let conflict_key = (per_node, stored.key().to_owned(), per_node.then_some(node));
                 let dot = (type_name, NAMES[node].to_owned(), epoch, stored.seq());
@@ -165,14 +171,15 @@ impl GcWorld {
         self.track_own_values(node);
     }
 
-    /// Sends the delta in slices, then the bygone dots and the coverage.
+    /// Sends the delta in slices, then the bygone dots (those without a record) and the dots that
+    /// the delta covers.
     fn exchange(&mut self, from: usize, to: usize, state_type: &StateType, slices: usize) {
         let initial_vector = self.stores[to].vector(state_type);
         let mut peer_vector = initial_vector.clone();
 
         for _ in 0..slices {
             let (batches, has_more) =
-                self.stores[from].delta(state_type, &peer_vector, 30, now_at(0));
+                self.stores[from].delta(state_type, &peer_vector, SLICE_BYTES_MAX, now_at(0));
             for batch in batches {
                 add_dots(&mut peer_vector, &batch);
                 self.stores[to].merge(&batch, now_at(0), &mut Vec::new());
@@ -200,15 +207,16 @@ impl GcWorld {
             assert_eq!(cursor, None);
 
             for dots in bygone_dots {
-                // Only the owner reports on a register.
+                // Only the owner reports on a per-node record.
                 if state_type.is_per_node() && dots.source != id(NAMES[from]) {
                     skipped_sources.insert(dots.source);
                     continue;
                 }
 
                 let entry = (&dots.source, dots.epoch);
+                let with_tombstones = false;
                 for range in Ranges::from_wire(&dots.ranges).unwrap().iter() {
-                    self.stores[to].drop_bygone(state_type, entry, range, false);
+                    self.stores[to].drop_bygone(state_type, entry, range, with_tombstones);
                 }
             }
         }
@@ -236,12 +244,21 @@ impl GcWorld {
         let peer_stored = receiver.stored_dots_and_hashes(state_type);
         let peer_entry = (&id(NAMES[to]), receiver.config.epoch);
         let peer = (&peer_vector, &peer_stored, peer_entry);
-        let page =
-            sender.missing_despite_known_dots(state_type, peer, None, 0, usize::MAX, now_at(0));
+        let deleted_if_before_ms = None;
+        let first_slot = 0;
+        let page = sender.missing_despite_known_dots(
+            state_type,
+            peer,
+            deleted_if_before_ms,
+            first_slot,
+            usize::MAX,
+            now_at(0),
+        );
         assert_eq!(page.next, None);
 
+        let with_tombstones = true;
         for range in page.superseded.values().flat_map(Ranges::iter) {
-            self.stores[from].drop_bygone(state_type, peer_entry, range, true);
+            self.stores[from].drop_bygone(state_type, peer_entry, range, with_tombstones);
         }
         for batch in page.batches {
             self.stores[to].merge_known_dots(&batch, now_at(0), &mut Vec::new());
@@ -254,14 +271,19 @@ impl GcWorld {
                 node,
                 per_node,
                 key,
-            } => self.write(node, per_node, key, true),
-            Step::Remove {
+            }
+            | Step::Remove {
                 node,
                 per_node,
                 key,
-            } => self.write(node, per_node, key, false),
+            } => {
+                let is_put = matches!(step, Step::Put { .. });
+                self.write(node, per_node, key, is_put);
+            }
             Step::Spread { node, to } => {
-                while let Some((batch, _)) = self.stores[node].take_unsent(40, now_at(0)) {
+                while let Some((batch, _)) =
+                    self.stores[node].take_unsent(BATCH_BYTES_MAX, now_at(0))
+                {
                     for receiver in nodes_in(to).filter(|receiver| *receiver != node) {
                         self.stores[receiver].merge(&batch, now_at(0), &mut Vec::new());
                     }
@@ -278,7 +300,7 @@ impl GcWorld {
             Step::Exchange { .. } => {}
             Step::CollectTombstones { node } => {
                 for (from, per_node) in self.tombstone_writers(node) {
-                    self.exchange(from, node, &type_for(per_node), 99);
+                    self.exchange(from, node, &type_for(per_node), ALL_SLICES);
                 }
                 self.stores[node].collect_tombstones(now_at(0));
             }
@@ -319,7 +341,7 @@ impl GcWorld {
             }
 
             for state_type in [shared_type(), per_node_type()] {
-                self.exchange(from, to, &state_type, 99);
+                self.exchange(from, to, &state_type, ALL_SLICES);
                 self.repair(from, to, &state_type);
             }
         }
