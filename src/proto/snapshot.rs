@@ -198,9 +198,9 @@ impl Protocol {
         let mut packet = Packet::new();
         for batch in &batches {
             // Gaps below the last record were superseded by records in this snapshot.
-            let last = batch.records.last().map_or(1, |record| record.seq);
+            let last_seq = batch.records.last().map_or(1, |record| record.seq);
             let ranges = self.store.ranges(state_type, &batch.source, batch.epoch);
-            let covered = ranges.within(1, last);
+            let covered = ranges.within(1, last_seq);
             let key = (batch.source.clone(), batch.epoch);
             progress.dots.entry(key).or_default().union(&covered);
 

@@ -85,10 +85,10 @@ pub(super) fn neighbour_to_poll(cx: &mut Context, id: &NodeId) -> Option<NodeId>
         return None;
     }
 
-    let neighbours = cx
+    let zone_members = cx
         .members
         .ids_where(|other| other.body.zone == member.body.zone && other.can_relay());
-    cx.io.rng.choice(neighbours)
+    cx.io.rng.choice(zone_members)
 }
 
 impl Protocol {
