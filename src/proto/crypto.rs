@@ -19,11 +19,12 @@ pub(crate) enum CrlRefusal {
     NoList,
 }
 
-/// A current revocation list.
+/// A current certificate revocation list (CRL).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct List {
     pub(crate) issuer: u64,
-    /// The list's number and date. Among the lists of one issuer, a bytewise greater one is newer.
+    /// The list's number and timestamp. Among the lists of one issuer, a bytewise greater one is
+    /// newer.
     pub(crate) age: Bytes,
     pub(crate) bytes: Bytes,
     /// The list is also stored under another issuer id, and only that one is advertised.

@@ -41,7 +41,7 @@ impl Protocol {
             MemberChange::Removed => {
                 self.disseminator.forget(id);
                 self.gossip.forget(id);
-                forgotten::apply_orders(self); // the order may have come first
+                forgotten::apply_orders(self); // an order to forget it may have come first
             }
         }
     }

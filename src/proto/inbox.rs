@@ -114,7 +114,8 @@ pub(super) fn split_parts(
     config: &ProtocolConfig,
     packet: &Bytes,
 ) -> Result<Vec<(u8, Bytes)>, Malformed> {
-    let newest = u8::try_from(config.versions.1).unwrap_or(u8::MAX);
+    let (_, newest) = config.versions;
+    let newest = u8::try_from(newest).unwrap_or(u8::MAX);
     let parts = codec::parts_up_to(newest, packet)?;
     #[cfg(test)]
     let parts = super::testing::next_version::read(packet, parts);
@@ -249,8 +250,14 @@ impl Protocol {
                 let polls = &mut self.disseminator.pending_polls;
                 polls.on_poll(&mut self.cx, &self.store, from, request);
             }
-            Part::Held(answer) => self.on_poll_answer(from, answer, true),
-            Part::Lacked(answer) => self.on_poll_answer(from, answer, false),
+            Part::Held(answer) => {
+                let holds = true;
+                self.on_poll_answer(from, answer, holds);
+            }
+            Part::Lacked(answer) => {
+                let holds = false;
+                self.on_poll_answer(from, answer, holds);
+            }
             Part::AskHeldOf(request) => self.on_forward_request(from, request),
             Part::HeldBy(answer) => self.on_forwarded_answer(from, answer),
             Part::NeedsHelp => {
@@ -263,10 +270,14 @@ impl Protocol {
                 let chains = &mut self.signatures.chains;
                 chains.on_need_chain(&mut self.cx, from, request);
             }
-            Part::Chain(chain) => self.on_chain(from, &chain, false),
-            Part::SeenAt(report) => self
-                .cx
-                .on_seen_at(&mut self.swim.report_limit, from, report),
+            Part::Chain(chain) => {
+                let in_exchange = false;
+                self.on_chain(from, &chain, in_exchange);
+            }
+            Part::SeenAt(report) => {
+                let report_limit = &mut self.swim.report_limit;
+                self.cx.on_seen_at(report_limit, from, report);
+            }
             Part::Synced(status) => self.on_synced(from, status),
             Part::HandingOver => self.swim.distrust_port(&mut self.cx, from),
             Part::Lists(heads) => {

@@ -88,6 +88,13 @@ use self::{sync_state::SyncState, timers::Timer};
 
 /// The longest interval between sweeps for old members, tombstones and unanswered pings.
 const SWEEP_INTERVAL_MAX: Duration = Duration::from_secs(10);
+const SWEEP_INTERVAL_MIN: Duration = Duration::from_millis(100);
+/// The number of sweeps within the time for which dead members or tombstones are retained.
+const SWEEPS_PER_TTL: u32 = 8;
+/// The number of `Timer::HealPartition` ticks in one push-pull interval.
+const HEAL_TICKS_PER_PUSH_PULL: u32 = 4;
+/// The fixed half of the key of `salted_hash`: "phalanx" in ASCII, and the byte 1.
+const FIXED_HASH_KEY: u64 = 0x7068_616c_616e_7801;
 /// A wake-up later than this means that the process was paused.
 const WAKEUP_DELAY_MAX: Duration = Duration::from_millis(100);
 /// The capacity for outputs that is retained after a burst.
@@ -133,6 +140,7 @@ impl Protocol {
         let hash_key = derive_hash_key(&config.cluster);
 
         let rng = fastrand::Rng::with_seed(seed);
+        // The inverted seed gives a separate sequence, so these draws do not shift those of `rng`.
         let mut index_rng = fastrand::Rng::with_seed(!seed);
 
         let store = Store::new(StoreConfig {
@@ -482,14 +490,17 @@ impl ProtocolConfig {
             (Timer::Period, self.ping_interval),
             (Timer::Gossip, self.gossip_interval),
             (Timer::PushPull, self.push_pull_interval),
-            (Timer::HealPartition, self.push_pull_interval / 4),
+            (
+                Timer::HealPartition,
+                self.push_pull_interval / HEAL_TICKS_PER_PUSH_PULL,
+            ),
             (Timer::Sweep, self.sweep_interval()),
         ]
     }
 
     fn sweep_interval(&self) -> Duration {
-        let shortest = self.dead_node_reclaim.min(self.tombstone_ttl) / 8;
-        shortest.clamp(Duration::from_millis(100), SWEEP_INTERVAL_MAX)
+        let shortest_ttl = self.dead_node_reclaim.min(self.tombstone_ttl);
+        (shortest_ttl / SWEEPS_PER_TTL).clamp(SWEEP_INTERVAL_MIN, SWEEP_INTERVAL_MAX)
     }
 }
 
@@ -499,7 +510,7 @@ fn derive_hash_key(cluster: &str) -> (u64, u64) {
 }
 
 fn salted_hash(cluster: &str, salt: u8) -> u64 {
-    let mut hasher = SipHasher13::new_with_keys(u64::from(salt), 0x7068_616c_616e_7801);
+    let mut hasher = SipHasher13::new_with_keys(u64::from(salt), FIXED_HASH_KEY);
     hasher.write(cluster.as_bytes());
     hasher.finish()
 }

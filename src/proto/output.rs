@@ -59,7 +59,7 @@ pub(crate) enum Output {
     /// The node is synced with a restored state of this age. The state is older than deletions are
     /// remembered, and no peer has checked it.
     OldState(Duration),
-    /// Log a decision on orders.
+    /// Log a decision on orders, the records by which operators steer the load balancers.
     Orders(Box<OrderDecision>),
     /// Explain a decision in the debug log.
     Decided(CoreDecision),

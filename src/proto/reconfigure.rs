@@ -61,6 +61,7 @@ impl Protocol {
 
         retime_suspicions(&mut self.cx);
 
+        // No port was tested while port probes were off.
         if !old.port_probes {
             for id in self.cx.members.ids_where(|member| member.is_connected) {
                 self.swim.port_tests.schedule(&mut self.cx, &id);

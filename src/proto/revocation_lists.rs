@@ -1,9 +1,10 @@
 //! Distributes certificate revocation lists (CRLs) after a reload.
 //!
-//! A node advertises the *age* of each of its lists: the list's number and date, encoded so that a
-//! newer list compares greater. Peers request newer lists, so a list reaches each node once and is
-//! never pushed without a request. Lists are opaque here; the host verifies them. A list that does
-//! not fit a frame is fetched piece by piece.
+//! In this file, a *list* is a CRL. A node advertises the *head* of each of its lists: the issuer
+//! and the *age*, which is the list's number and timestamp, encoded so that a newer list compares
+//! greater. Peers request newer lists, so a list reaches each node once and is never pushed without
+//! a request. Lists are opaque here; the host verifies them. A list that does not fit a frame is
+//! fetched piece by piece.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -22,9 +23,11 @@ use crate::wire::{
 /// The fanout with which a new list is first advertised. A larger fanout needs fewer hops, but more
 /// messages.
 const FIRST_FANOUT: usize = 8;
+/// The number of repeated advertisements for each power of ten in the number of members.
+const REPEATS_PER_POWER_OF_TEN: u32 = 2;
 /// The maximum number of advertised issuers, and of requests in flight.
 const ISSUERS_MAX: usize = 64;
-/// A list's age is its number and its date; a number has at most 20 bytes (RFC 5280 §5.2.3).
+/// A list's age is its number and its timestamp; a number has at most 20 bytes (RFC 5280 §5.2.3).
 const AGE_LEN_MAX: usize = 64;
 /// The delay before a list is requested again, from any peer. With a shorter delay, more lists are
 /// fetched twice.
@@ -124,7 +127,9 @@ struct ServedPiece {
 /// The current lists and the requests for newer ones.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Lists {
+    /// By issuer.
     current: SmallMap<u64, List>,
+    /// By issuer and peer.
     requests: SmallMap<(u64, NodeId), ListRequest>,
     distrusted_peers: SmallMap<NodeId, Time>,
     /// By issuer and peer.
@@ -190,7 +195,8 @@ impl Lists {
 
     /// Sends the first advertisement, and plans its repeats.
     fn begin_advertising(&mut self, cx: &mut Context) {
-        self.repeats_left = 2 * log10_ceil(cx.members.live_count() + 1);
+        let powers_of_ten = log10_ceil(cx.members.live_count() + 1);
+        self.repeats_left = REPEATS_PER_POWER_OF_TEN * powers_of_ten;
         self.requests.retain(|_, request| request.is_open(cx.now));
 
         self.advertise(cx, FIRST_FANOUT);
@@ -316,18 +322,15 @@ impl Lists {
         crypto: &dyn CoreCrypto,
         advertisement: &ListHeads,
     ) -> Result<(), Malformed> {
-        let is_within_limits = advertisement.heads.len() <= ISSUERS_MAX
-            && advertisement
-                .heads
-                .iter()
-                .all(|head| head.age.len() <= AGE_LEN_MAX);
-        if !is_within_limits {
+        let heads = &advertisement.heads;
+        let has_long_age = |head: &ListHead| head.age.len() > AGE_LEN_MAX;
+        if heads.len() > ISSUERS_MAX || heads.iter().any(has_long_age) {
             return Err(Malformed(
                 "more revocation lists than a node may have, or one with too long a number",
             ));
         }
 
-        for head in &advertisement.heads {
+        for head in heads {
             if self.is_newer(head.issuer, &head.age) && crypto.trusts_issuer(head.issuer) {
                 self.request(cx, peer, head);
             }
@@ -444,6 +447,7 @@ impl Lists {
             return;
         }
 
+        // The download ends with the last piece, or once another peer has supplied the list.
         request.bytes.extend_from_slice(&piece.bytes);
         if piece.last || !self.is_newer(issuer, &request.advertised_age) {
             let age = request.advertised_age;
@@ -463,13 +467,18 @@ impl Lists {
 
     /// Whether another list may be fetched in pieces from a peer.
     fn has_download_capacity(&self, peer: &NodeId) -> bool {
-        let mut senders = self
-            .requests
-            .iter()
-            .filter(|(_, request)| request.pieces > 0)
-            .map(|((_, sender), _)| sender);
+        let mut download_count = 0;
+        for ((_, sender), request) in self.requests.iter() {
+            if request.pieces == 0 {
+                continue;
+            }
+            if sender == peer {
+                return false; // each peer gets one download at a time
+            }
+            download_count += 1;
+        }
 
-        senders.clone().count() < DOWNLOADS_MAX && senders.all(|sender| sender != peer)
+        download_count < DOWNLOADS_MAX
     }
 
     /// Passes a list to the host, but only if it was requested from this peer.

@@ -1,4 +1,5 @@
-//! The types that roles guard or sign, and the grant that each needs.
+//! The types that roles guard or sign, and the grant that each needs. A record of a *guarded* type
+//! is an *order*: its writer needs a grant for that type.
 
 use std::collections::BTreeSet;
 
@@ -68,10 +69,14 @@ impl RoleRules {
 
     /// Adds the types that roles sign.
     pub(crate) fn add_to(&self, signed: Signed) -> Signed {
+        if !self.is_on() {
+            return signed;
+        }
+
         let mut names = match signed {
-            Signed::None if self.is_on() => BTreeSet::new(),
-            Signed::Types(names) if self.is_on() => names,
-            signed => return signed,
+            Signed::None => BTreeSet::new(),
+            Signed::Types(names) => names,
+            Signed::All => return Signed::All,
         };
 
         let built_in = BuiltIn::ALL

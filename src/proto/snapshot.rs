@@ -14,6 +14,8 @@ use crate::{NodeId, StateType};
 
 /// Record bytes per slice; bounds how long a save or a restore blocks the core.
 const SLICE_LEN: usize = 64 * 1024;
+/// The sequence number of a writer's first record.
+const FIRST_SEQ: u64 = 1;
 
 /// Progress of one type's snapshot.
 #[derive(Default)]
@@ -60,8 +62,9 @@ impl RestoreFailures {
         let name = state_type.as_str();
         let mut refused_seqs: Vec<u64> = Vec::new();
 
-        // Peers would refuse records from before the type required signatures. Orders stay, to be
-        // adopted. Local records stay too, since they are signed when sent.
+        // Peers would refuse records from before the type required signatures. Orders (records that
+        // roles guard) stay, so that an authorised node can sign them as its own. Local records
+        // stay too, since they are signed when sent.
         if cx.config.requires_signatures(name) && !cx.config.roles.enforces(name) {
             batch.records.retain(|record| {
                 let is_acceptable = !record.proof.is_empty() || batch.source == cx.config.node_id;
@@ -198,9 +201,9 @@ impl Protocol {
         let mut packet = Packet::new();
         for batch in &batches {
             // Gaps below the last record were superseded by records in this snapshot.
-            let last_seq = batch.records.last().map_or(1, |record| record.seq);
+            let last_seq = batch.records.last().map_or(FIRST_SEQ, |record| record.seq);
             let ranges = self.store.ranges(state_type, &batch.source, batch.epoch);
-            let covered = ranges.within(1, last_seq);
+            let covered = ranges.within(FIRST_SEQ, last_seq);
             let key = (batch.source.clone(), batch.epoch);
             progress.dots.entry(key).or_default().union(&covered);
 
@@ -265,7 +268,9 @@ impl Protocol {
         }
 
         let result = self.restore_parts(slice, written_ms, failures);
-        failures.is_incomplete |= result.is_err();
+        if result.is_err() {
+            failures.is_incomplete = true;
+        }
         result
     }
 
@@ -288,7 +293,8 @@ impl Protocol {
                 }
                 kind::SPENT => spent_dates = codec::decode(&body)?,
                 kind::RECORDS | kind::LAPSED => {
-                    // In a `LAPSED` part, `ttl_ms` is the wall time of the record's expiry.
+                    // In a `LAPSED` part, `ttl_ms` is the wall time of the record's expiry, so it
+                    // counts from zero.
                     let written_ms = if kind == kind::LAPSED { 0 } else { written_ms };
                     let batch = codec::decode_records(&body)?;
 
@@ -300,6 +306,7 @@ impl Protocol {
                         self.perform_effects(effects);
                     }
                 }
+                // These parts would make the records of an unreadable slice count as deleted.
                 kind::COVERS | kind::RETIRED if failures.is_incomplete => {}
                 kind::COVERS => {
                     let covers = codec::decode(&body)?;
@@ -339,6 +346,11 @@ mod tests {
 
     fn string_value(string: &str) -> Value {
         Value::encode(string).unwrap()
+    }
+
+    fn store_hash(core: &Protocol) -> u64 {
+        let (_, store_hash) = core.fingerprint();
+        store_hash
     }
 
     fn write(core: &mut Protocol, key: &str, value: &str, ms: u64) {
@@ -384,8 +396,8 @@ mod tests {
 
         assert_eq!(restored.states(&"routes".into()).len(), 2_999);
         assert_eq!(
-            restored.fingerprint().1,
-            original.fingerprint().1,
+            store_hash(&restored),
+            store_hash(&original),
             "no peer would find a difference"
         );
 
@@ -408,7 +420,7 @@ mod tests {
 
         // The chains survive a second snapshot.
         copy_snapshot(&restored, &mut restored_again, 3);
-        assert_eq!(restored_again.fingerprint().1, original.fingerprint().1);
+        assert_eq!(store_hash(&restored_again), store_hash(&original));
 
         // Unsigned records of a signed type are not restored.
         let mut unsigned_core = core("d");
@@ -473,6 +485,6 @@ mod tests {
         }
 
         assert!(slice_count > 2, "{slice_count}");
-        assert_eq!(restored.fingerprint().1, original.fingerprint().1);
+        assert_eq!(store_hash(&restored), store_hash(&original));
     }
 }

@@ -107,7 +107,8 @@ impl Timers {
             let index = last_later.map_or(0, |index| index + 1);
             self.short_list.insert(index, entry);
         } else {
-            self.by_timer.insert(entry.1.clone(), deadline);
+            let (_, timer) = &entry;
+            self.by_timer.insert(timer.clone(), deadline);
             self.by_deadline.insert(entry);
         }
     }
@@ -129,10 +130,12 @@ impl Timers {
     }
 
     pub(crate) fn deadline(&self, timer: &Timer) -> Option<Time> {
-        match self.short_list_index(timer) {
-            Some(index) => Some(self.short_list[index].0),
-            None => self.by_timer.get(timer).copied(),
-        }
+        let Some(index) = self.short_list_index(timer) else {
+            return self.by_timer.get(timer).copied();
+        };
+
+        let (deadline, _) = self.short_list[index];
+        Some(deadline)
     }
 
     fn short_list_index(&self, timer: &Timer) -> Option<usize> {
@@ -150,10 +153,12 @@ impl Timers {
     }
 
     pub(crate) fn pop_due(&mut self, now: Time) -> Option<Timer> {
-        if self.next()? > now {
+        let earliest = self.next()?;
+        if earliest > now {
             return None;
         }
 
+        // The earliest timer is the short list's last, unless the tree has an earlier one.
         let tree_first = self.by_deadline.first();
         let from_list = self
             .short_list
@@ -211,13 +216,15 @@ mod tests {
         let mut timers = Timers::default();
         let mut model = BTreeMap::new();
         let mut rng = fastrand::Rng::with_seed(1);
+        let timer_count = 4 * SHORT_LIST_MAX as u64; // enough to overflow into the trees
 
         for _ in 0..5_000 {
-            let timer = Timer::Seed(rng.u64(..4 * SHORT_LIST_MAX as u64));
+            let timer = Timer::Seed(rng.u64(..timer_count));
             let deadline = ms(rng.u64(..20));
             assert_eq!(timers.deadline(&timer), model.get(&timer).copied());
 
-            if rng.u8(..3) > 0 {
+            let should_set = rng.u8(..3) > 0; // two steps in three
+            if should_set {
                 timers.set(timer.clone(), deadline);
                 model.insert(timer, deadline);
                 continue;

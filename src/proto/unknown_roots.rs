@@ -51,10 +51,14 @@ impl UnknownRoots {
 
         if crypto.has_unknown_root(id, claim.chain) && is_signed() {
             let is_new = self.track_chain((id.clone(), claim.signed.chain_hash), now.time);
-            io.counters.claims_unknown += u64::from(is_new);
-        } else if crypto.crl_refusal(claim.chain).is_some()
-            && claim.is_signed_ignoring_validity(crypto)
-        {
+            if is_new {
+                io.counters.claims_unknown += 1;
+            }
+            return;
+        }
+
+        let is_refused_by_crl = crypto.crl_refusal(claim.chain).is_some();
+        if is_refused_by_crl && claim.is_signed_ignoring_validity(crypto) {
             io.counters.claims_refused += 1;
         } else {
             io.counters.claims_forged += 1;
@@ -87,9 +91,8 @@ impl UnknownRoots {
         now: Time,
     ) -> bool {
         let sender_key = (peer.clone(), key.clone());
-        if self.refused_records.len() < REMEMBERED_MAX
-            || self.refused_records.contains_key(&sender_key)
-        {
+        let has_capacity = self.refused_records.len() < REMEMBERED_MAX;
+        if has_capacity || self.refused_records.contains_key(&sender_key) {
             let entry = self.refused_records.entry(sender_key);
             let refused = entry.or_insert_with(|| RefusedRecords {
                 dots: Ranges::default(),
@@ -119,7 +122,10 @@ impl UnknownRoots {
         self.refused_records
             .iter()
             .filter(move |((sender, _), _)| sender == peer)
-            .filter_map(|((_, key), refused)| Some((key, &refused.dots, refused.permanent_hash?)))
+            .filter_map(|((_, key), refused)| {
+                let hash = refused.permanent_hash?;
+                Some((key, &refused.dots, hash))
+            })
     }
 
     /// Stores the peer's record hashes.
@@ -174,7 +180,8 @@ mod tests {
     #[test]
     fn refused_records_are_suppressed_only_for_their_sender_and_for_a_time() {
         let mut roots = UnknownRoots::default();
-        let key = (StateType::shared("routes"), id("a"), 7);
+        let state_type = StateType::shared("routes");
+        let key = (state_type.clone(), id("a"), 7);
 
         let is_new = roots.track_record(&id("m"), key.clone(), 1, Time::ZERO);
         assert!(is_new, "the first arrival is counted");
@@ -186,7 +193,7 @@ mod tests {
         assert_eq!(suppressed(&roots, "m"), 0, "the peer has sent no hash yet");
 
         let dots = Dots {
-            state_type: (&key.0).into(),
+            state_type: (&state_type).into(),
             source: id("a"),
             epoch: 7,
             ranges: vec![(1, 1)],

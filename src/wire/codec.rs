@@ -21,6 +21,18 @@ pub(crate) const OPTIONAL_FROM: u8 = 128;
 const DEPTH_MAX: usize = 12;
 /// Enough for the head of a hand-off, which is encoded once for each relay.
 const USUAL_BODY_LEN: usize = 64;
+/// The initial capacity of a packet.
+const USUAL_PACKET_LEN: usize = 256;
+
+/// The bits of the value in each byte of a varint (LEB128).
+pub(super) const VARINT_BITS: usize = 7;
+pub(super) const VARINT_VALUE_MASK: u8 = 0x7f;
+/// Set in every byte of a varint but the last.
+pub(super) const VARINT_CONTINUES: u8 = 0x80;
+/// The maximum number of bytes in a length that is read.
+const VARINT_LEN_MAX: usize = 4;
+/// A zero padded to three bytes, into which `Packet::push_long` writes the length.
+const PADDED_ZERO: [u8; 3] = [VARINT_CONTINUES, VARINT_CONTINUES, 0];
 
 /// A decoding error. The text is static, so that it never repeats bytes that a peer chose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,7 +53,7 @@ impl AsRef<[u8]> for Packet {
 
 impl Packet {
     pub(crate) fn new() -> Self {
-        let mut bytes = Vec::with_capacity(256);
+        let mut bytes = Vec::with_capacity(USUAL_PACKET_LEN);
         bytes.push(PACKET_VERSION);
         Self { bytes }
     }
@@ -68,7 +80,8 @@ impl Packet {
     }
 
     pub(crate) fn push<T: Serialize>(&mut self, kind: u8, body: &T) {
-        self.bytes.extend_from_slice(&[kind, 0]);
+        let len_placeholder = 0;
+        self.bytes.extend_from_slice(&[kind, len_placeholder]);
         let start = self.bytes.len();
         encode_into(&mut self.bytes, body);
         self.set_body_len(start);
@@ -78,7 +91,9 @@ impl Packet {
     /// if the length needs more than one byte.
     fn set_body_len(&mut self, start: usize) {
         let len = self.bytes.len() - start;
-        if let Ok(short_len @ ..0x80) = u8::try_from(len) {
+        if let Ok(short_len) = u8::try_from(len)
+            && short_len < VARINT_CONTINUES
+        {
             self.bytes[start - 1] = short_len;
         } else {
             self.bytes.splice(start - 1..start, prefix(len));
@@ -89,15 +104,21 @@ impl Packet {
     /// that the body is allocated once and never moved.
     pub(crate) fn push_long<T: Serialize>(&mut self, kind: u8, body: &T, estimated_len: usize) {
         self.bytes.reserve(estimated_len);
-        self.bytes.extend_from_slice(&[kind, 0x80, 0x80, 0]);
+        self.bytes.push(kind);
+        self.bytes.extend_from_slice(&PADDED_ZERO);
 
         let start = self.bytes.len();
         encode_into(&mut self.bytes, body);
 
         let len = self.bytes.len() - start;
-        debug_assert!(len < 1 << 21, "a frame is shorter");
-        for (index, byte) in self.bytes[start - 3..start].iter_mut().enumerate() {
-            *byte |= (len >> (7 * index)).to_le_bytes()[0] & 0x7f;
+        debug_assert!(
+            len < 1 << (VARINT_BITS * PADDED_ZERO.len()),
+            "a frame is shorter"
+        );
+
+        let len_bytes = &mut self.bytes[start - PADDED_ZERO.len()..start];
+        for (index, byte) in len_bytes.iter_mut().enumerate() {
+            *byte |= low_byte(len >> (VARINT_BITS * index)) & VARINT_VALUE_MASK;
         }
     }
 
@@ -244,19 +265,24 @@ pub(crate) fn prefix(len: usize) -> Vec<u8> {
 
 /// LEB128, least significant seven bits first.
 fn put_varint(bytes: &mut Vec<u8>, mut value: usize) {
-    while value >= 0x80 {
-        bytes.push(value.to_le_bytes()[0] | 0x80);
-        value >>= 7;
+    while value >= usize::from(VARINT_CONTINUES) {
+        bytes.push(low_byte(value) | VARINT_CONTINUES);
+        value >>= VARINT_BITS;
     }
-    bytes.push(value.to_le_bytes()[0]);
+    bytes.push(low_byte(value));
+}
+
+#[inline]
+fn low_byte(value: usize) -> u8 {
+    value.to_le_bytes()[0]
 }
 
 /// Returns the value of a LEB128 number, and its length in bytes.
 fn read_varint(bytes: &[u8]) -> Result<(usize, usize), Malformed> {
     let mut value = 0_usize;
-    for (index, byte) in bytes.iter().take(4).enumerate() {
-        value |= usize::from(byte & 0x7f) << (7 * index);
-        if byte & 0x80 == 0 {
+    for (index, byte) in bytes.iter().take(VARINT_LEN_MAX).enumerate() {
+        value |= usize::from(byte & VARINT_VALUE_MASK) << (VARINT_BITS * index);
+        if byte & VARINT_CONTINUES == 0 {
             return Ok((value, index + 1));
         }
     }
@@ -290,6 +316,7 @@ mod tests {
 
     #[test]
     fn a_body_has_the_shortest_length_prefix() {
+        // The lengths around which the prefix grows to two bytes, and to three.
         for len in (120..135).chain(16_375..16_390) {
             let body = "x".repeat(len);
             let mut expected = Packet::new();

@@ -86,7 +86,8 @@ impl<'de> Decoder<'de> {
     /// was one. A variant without contents is only a name.
     fn take_variant_map(&mut self) -> Result<bool> {
         let start = self.rest;
-        let has_contents = matches!(self.token()?, WireToken::Map(1));
+        let token = self.token()?;
+        let has_contents = matches!(token, WireToken::Map(1));
 
         if !has_contents {
             self.rest = start;
@@ -345,7 +346,8 @@ impl<'de> VariantAccess<'de> for Variant<'_, 'de> {
     }
 
     fn newtype_variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<S::Value> {
-        seed.deserialize(self.contents()?)
+        let decoder = self.contents()?;
+        seed.deserialize(decoder)
     }
 
     fn tuple_variant<V: Visitor<'de>>(self, _: usize, visitor: V) -> Result<V::Value> {

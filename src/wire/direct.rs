@@ -126,7 +126,10 @@ mod tests {
     #[test]
     fn an_outcome_of_a_later_version_decodes_as_unknown() {
         for byte in 0..=u8::MAX {
-            assert_eq!(Outcome::decode(byte) as u8, byte.min(5));
+            assert_eq!(
+                Outcome::decode(byte) as u8,
+                byte.min(Outcome::Unknown as u8)
+            );
         }
     }
 }

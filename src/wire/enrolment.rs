@@ -12,7 +12,7 @@ pub(crate) const ALPN: &[u8] = b"phalanx-enrol/1";
 /// Ten times the length of a signing request with an RSA key of 4,096 bits.
 pub(crate) const REQUEST_LEN_MAX: usize = 16 * 1024;
 /// The longest revocation list, and a mebibyte for the rest.
-pub(crate) const ANSWER_LEN_MAX: usize = 17 << 20;
+pub(crate) const ANSWER_LEN_MAX: usize = 17 * 1024 * 1024;
 /// The time for a request and its answer, after the handshake.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -21,14 +21,14 @@ pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) struct EnrolRequest {
     /// A signing request (PKCS #10) in DER. Empty in a renewal, whose key the handshake has proved.
     pub(crate) csr: Bytes,
-    /// The client only wants to know whether it would be refused, so the issuer logs nothing. The
-    /// answer's chain then omits the client's certificate.
+    /// The request is a dry run: the client only wants to know whether it would be refused, so the
+    /// issuer logs nothing. The answer's chain then omits the client's certificate.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_trial: bool,
 }
 
 impl EnrolRequest {
-    /// A request that uses up no token, since it has no key.
+    /// A dry run, which uses up no token, since it has no key.
     pub(crate) fn trial() -> Self {
         Self {
             csr: Bytes::new(),

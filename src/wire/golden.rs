@@ -61,8 +61,9 @@ where
     let bytes = packet.into_bytes();
 
     let parts = codec::parts(&bytes).unwrap();
+    let (_, encoded_body) = &parts[0];
     assert_eq!(
-        codec::decode::<T>(&parts[0].1).as_ref(),
+        codec::decode::<T>(encoded_body).as_ref(),
         Ok(body),
         "round trip"
     );

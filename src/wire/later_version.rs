@@ -7,6 +7,9 @@ use crate::wire::{codec, limits::msgpack::scan_header};
 
 /// Two fields: a number, and a map that contains a string, bytes and nil.
 const EXTRA_FIELDS: &[u8] = b"\x2a\x81\xa1k\x93\xa1x\xc4\x01\xff\xc0";
+const EXTRA_FIELD_COUNT: u8 = 2;
+/// The marker of an array with a 16-bit length.
+const ARRAY_16: u8 = 0xdc;
 
 pub(crate) fn with_more_fields<T: Serialize>(value: &T) -> Vec<u8> {
     let compact = codec::encode(value);
@@ -40,15 +43,20 @@ fn extend(compact: &mut &[u8], named: &mut &[u8], out: &mut Vec<u8>) {
         extend(compact, named, &mut fields);
     }
 
-    // Only the last field can be omitted.
+    // Only the last field can be omitted. Its default must be written out before further fields
+    // follow: a record's empty proof, or a hello's `Signed::None`.
     let omitted_field: &[u8] = match keys[..] {
         [.., "ttl_ms", "value"] => b"\xc4\x00",
         ["claim", .., "disabled"] => b"\xa1n",
         _ => b"",
     };
 
-    let field_count = u8::try_from(children).unwrap() + u8::from(!omitted_field.is_empty()) + 2;
-    out.extend([0xdc, 0, field_count]);
+    let mut field_count = u8::try_from(children).unwrap() + EXTRA_FIELD_COUNT;
+    if !omitted_field.is_empty() {
+        field_count += 1;
+    }
+
+    out.extend([ARRAY_16, 0, field_count]);
     out.extend(fields);
     out.extend(omitted_field);
     out.extend(EXTRA_FIELDS);

@@ -111,11 +111,11 @@ pub(crate) const DIRECT_OPEN_MAX: u32 = 64;
 pub(crate) const DIRECT_WIDE_MAX: u32 = 8 * DIRECT_OPEN_MAX;
 /// Unacknowledged bytes of direct messages or replies to one peer: half the window that its streams
 /// share.
-pub(crate) const DIRECT_BYTES_SENT: usize = 2 << 20;
+pub(crate) const DIRECT_BYTES_SENT: usize = 2 * 1024 * 1024;
 /// Direct messages that are queued or being handled on one channel.
 pub(crate) const DIRECT_WAITING_MAX: usize = 1_024;
 /// The bytes of those messages.
-pub(crate) const DIRECT_WAITING_BYTES_MAX: usize = 16 << 20;
+pub(crate) const DIRECT_WAITING_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// One peer may use both limits divided by this number.
 pub(crate) const DIRECT_WAITING_SHARES: usize = 4;
 /// [`FRAME_TIMEOUT`] for direct messages and replies, of which long ones have the lowest priority.
@@ -127,7 +127,7 @@ pub(crate) const DIRECT_RUNNING_MAX: usize = 64;
 pub(crate) const EXCHANGES_MAX: usize = 2;
 /// The maximum number of bytes of hand-offs that wait in the stream to one relay. At 10 Mbit/s,
 /// even a full outbox stays below it. Push-pull delivers what exceeds it.
-pub(crate) const BACKLOG_LEN_MAX: usize = 8 << 20;
+pub(crate) const BACKLOG_LEN_MAX: usize = 8 * 1024 * 1024;
 /// The maximum number of hand-offs that wait in streams.
 pub(crate) const BACKLOG_MAX: usize = 16_384;
 /// Dots in one pull. A node that is missing more starts a push-pull.

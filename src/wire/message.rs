@@ -497,7 +497,7 @@ pub(crate) struct HeldBy {
 pub(crate) struct ListHead {
     /// A hash of the authority's name and key.
     pub(crate) issuer: u64,
-    /// The list's number and date, encoded so that a newer list compares greater.
+    /// The list's number and timestamp, encoded so that a newer list compares greater.
     pub(crate) age: Bytes,
 }
 

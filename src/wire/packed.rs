@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     NodeId,
     wire::{
-        codec::{self, Malformed, Packet},
+        codec::{self, Malformed, Packet, VARINT_BITS, VARINT_CONTINUES, VARINT_VALUE_MASK},
         message::{RecordBatch, TypeName, WireRecord, kind},
     },
 };
@@ -24,6 +24,15 @@ const RECORDS_MIN: usize = 16;
 /// Together they bound the memory that a sender can make a reader use.
 const PREFIX_MAX: u8 = 64;
 const MEAN_LEN_MIN: usize = 8;
+
+/// The typical length of a packed record, for sizing buffers.
+const USUAL_PACKED_LEN: usize = 64;
+/// The capacity that is reserved for a batch's fields other than its records.
+const BATCH_OVERHEAD_LEN: usize = 256;
+/// The reader first allocates for records of this multiple of `MEAN_LEN_MIN`.
+const EXPECTED_LEN_FACTOR: usize = 4;
+/// The bytes that begin each record: its flags, and the length of its key's shared prefix.
+const RECORD_HEADER_LEN: u64 = 2;
 
 /// A record's sequence number, version, timestamp, time to live, key length and value length.
 type Numbers = [u64; 6];
@@ -69,12 +78,12 @@ pub(crate) fn push<K: AsRef<str>, B: AsRef<[u8]>>(
         records: serde_bytes::Bytes::new(&bytes),
         carried: batch.carried.clone(),
     };
-    packet.push_long(kind::PACKED, &body, bytes.len() + 256);
+    packet.push_long(kind::PACKED, &body, bytes.len() + BATCH_OVERHEAD_LEN);
     true
 }
 
 fn pack<K: AsRef<str>, B: AsRef<[u8]>>(records: &[WireRecord<K, B>]) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(records.len() * 64);
+    let mut bytes = Vec::with_capacity(records.len() * USUAL_PACKED_LEN);
     let mut previous = Numbers::default();
     let mut previous_key: &[u8] = &[];
 
@@ -143,25 +152,38 @@ fn equal_prefix_len<T: PartialEq>(first: &[T], second: &[T]) -> usize {
 
 /// Zigzag and LEB128, so that a small step back is short too.
 fn put_step(bytes: &mut Vec<u8>, step: u64) {
-    let mut rest = (step << 1) ^ (step >> 63).wrapping_neg();
-    while rest >= 0x80 {
-        bytes.push(rest.to_le_bytes()[0] | 0x80);
-        rest >>= 7;
+    let mut rest = to_zigzag(step);
+    while rest >= u64::from(VARINT_CONTINUES) {
+        bytes.push(rest.to_le_bytes()[0] | VARINT_CONTINUES);
+        rest >>= VARINT_BITS;
     }
     bytes.push(rest.to_le_bytes()[0]);
 }
 
+/// Moves the sign of a two's complement number to the lowest bit: 0, -1, 1, -2 become 0, 1, 2, 3.
+#[inline]
+fn to_zigzag(step: u64) -> u64 {
+    let sign_bit = step >> (u64::BITS - 1);
+    (step << 1) ^ sign_bit.wrapping_neg()
+}
+
 fn take_step(bytes: &mut &[u8]) -> Result<u64, Malformed> {
     let mut zigzag = 0;
-    for shift in (0..u64::BITS).step_by(7) {
+    for shift in (0..u64::BITS).step_by(VARINT_BITS) {
         let byte = take(bytes, 1)?[0];
-        zigzag |= u64::from(byte & 0x7f) << shift;
-        if byte < 0x80 {
-            return Ok((zigzag >> 1) ^ (zigzag & 1).wrapping_neg());
+        zigzag |= u64::from(byte & VARINT_VALUE_MASK) << shift;
+        if byte < VARINT_CONTINUES {
+            return Ok(from_zigzag(zigzag));
         }
     }
 
     Err(Malformed("a packed number that never ends"))
+}
+
+#[inline]
+fn from_zigzag(zigzag: u64) -> u64 {
+    let sign_bit = zigzag & 1;
+    (zigzag >> 1) ^ sign_bit.wrapping_neg()
 }
 
 fn take<'a>(bytes: &mut &'a [u8], len: u64) -> Result<&'a [u8], Malformed> {
@@ -176,7 +198,7 @@ pub(crate) fn decode(body: &Bytes) -> Result<RecordBatch, Malformed> {
     let (batch, keys) = unpack(body)?;
     let keys = ByteString::from(keys);
 
-    let to_key = |range| Some(keys.slice_ref(keys.get(range)?));
+    let to_key = |range| keys.get(range).map(|key| keys.slice_ref(key));
     resolve(batch, to_key, |value| body.slice_ref(value))
 }
 
@@ -200,7 +222,7 @@ fn unpack(body: &[u8]) -> Result<(Unpacked<'_>, String), Malformed> {
     let mut rest: &[u8] = packed.records;
 
     let records_max = rest.len() / MEAN_LEN_MIN;
-    let mut records = Vec::with_capacity(records_max / 4);
+    let mut records = Vec::with_capacity(records_max / EXPECTED_LEN_FACTOR);
     let mut keys = Vec::with_capacity(rest.len());
     let mut numbers = Numbers::default();
     let mut previous_key = 0..0;
@@ -210,11 +232,13 @@ fn unpack(body: &[u8]) -> Result<(Unpacked<'_>, String), Malformed> {
             return Err(Malformed("more packed records than their size allows"));
         }
 
-        let &[flags, prefix] = take(&mut rest, 2)? else {
+        let header = take(&mut rest, RECORD_HEADER_LEN)?;
+        let &[flags, prefix] = header else {
             return Err(TRUNCATED);
         };
         for (index, number) in numbers.iter_mut().enumerate() {
-            let step = if flags & (1 << index) == 0 {
+            let has_usual_step = flags & (1 << index) == 0;
+            let step = if has_usual_step {
                 STEPS[index]
             } else {
                 take_step(&mut rest)?
@@ -393,7 +417,10 @@ mod tests {
         assert_eq!(packed_parts(&signed), None);
         assert_eq!(packed_parts(&short), None);
         assert_eq!(packed_parts(&tiny), None);
-        assert!(packed_parts(&sample_batch(32)).unwrap().len() < 100 * 36);
+
+        let packed_len = packed_parts(&sample_batch(32)).unwrap().len();
+        let record_len_max = 36; // a value of 32 bytes, and 4 for everything else
+        assert!(packed_len < 100 * record_len_max);
     }
 
     #[test]

@@ -16,6 +16,11 @@ use super::{
 };
 use crate::NodeId;
 
+/// The maximum number of optional fields that a decoded value gains when it is encoded again.
+const OMITTED_FIELDS_MAX: usize = 3;
+/// A part's kind, and a length of one byte.
+const PART_HEADER_LEN_MIN: usize = 2;
+
 /// Numbers at the borders of MessagePack's widths, and any other.
 fn number() -> impl Strategy<Value = u64> {
     prop_oneof![
@@ -441,7 +446,7 @@ where
     // A struct that came as a map may be missing its optional fields: one byte each.
     let encoded = codec::encode(&value);
     prop_assert!(
-        encoded.len() <= bytes.len() + 3,
+        encoded.len() <= bytes.len() + OMITTED_FIELDS_MAX,
         "{} bytes out of {}",
         encoded.len(),
         bytes.len()
@@ -540,10 +545,11 @@ fn a_truncated_part_is_refused_and_damaged_parts_are_no_larger_than_their_packet
 fn check_truncations(packet: &Bytes, parts: &[(u8, Bytes)]) -> Result<(), TestCaseError> {
     let is_valid_up_to = |len| codec::parts(&packet.slice(..len)).is_ok();
 
-    let mut end = 1;
+    let mut end = 1; // after the version byte
     for (_, body) in parts {
         prop_assert!(!is_valid_up_to(end + 1), "cut after its kind");
 
+        // The header is the kind, and a varint of the body's length.
         let header_len = match body.len() {
             0..128 => 2,
             128..16_384 => 3,
@@ -568,7 +574,7 @@ fn check_damaged_packet(bytes: &Bytes) -> Result<(), TestCaseError> {
     let mut rebuilt = Packet::new();
     let mut total = 0;
     for (kind, body) in &parts {
-        total += 2 + body.len();
+        total += PART_HEADER_LEN_MIN + body.len();
         rebuilt.push_raw(*kind, &[body]);
     }
 

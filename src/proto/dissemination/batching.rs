@@ -26,9 +26,13 @@ const FLUSH_RECORDS_MAX: u64 = 1_024;
 /// smallest records. Without a limit, keys that change faster than they are signed would never be
 /// sent.
 const SIGNING_STEPS_MAX: usize = 9;
+/// The first protocol version that has packed records.
+const PACKED_SINCE_VERSION: u16 = 2;
 /// The limit of unacknowledged hand-offs. Above it, new writes wait in the outbox, which keeps only
 /// a key's latest value.
 const PENDING_MAX: usize = 4_096;
+/// The higher limit of unacknowledged hand-offs for membership updates and urgent records.
+const URGENT_PENDING_MAX: usize = PENDING_MAX * 2;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Batcher {
@@ -61,12 +65,15 @@ impl Batcher {
     fn may_flush(&self, store: &Store, pending: usize) -> bool {
         // Membership and urgent updates do not wait for acks of ordinary ones.
         if self.has_updates() || store.next_lane() == Some(SendLane::Urgent) {
-            return pending <= PENDING_MAX * 2;
+            return pending <= URGENT_PENDING_MAX;
         }
 
-        store.has_unsent()
-            && pending <= PENDING_MAX
-            && !(store.is_next_bulk() && self.is_bulk_window_full())
+        if !store.has_unsent() || pending > PENDING_MAX {
+            return false;
+        }
+
+        let must_await_bulk_acks = store.is_next_bulk() && self.is_bulk_window_full();
+        !must_await_bulk_acks
     }
 
     /// Whether urgent records may go ahead of the flush, which they do at most once per
@@ -79,7 +86,7 @@ impl Batcher {
         let has_interval_passed = self
             .last_urgent_flush
             .is_none_or(|flushed_at| now.since(flushed_at) >= BATCH_INTERVAL);
-        has_interval_passed && pending <= PENDING_MAX * 2
+        has_interval_passed && pending <= URGENT_PENDING_MAX
     }
 
     /// Whether the next batch is bulk, and may wait for another flush.
@@ -87,6 +94,7 @@ impl Batcher {
         store.is_next_bulk() && !self.has_updates() && self.signing_steps < SIGNING_STEPS_MAX
     }
 
+    /// Whether another bulk batch could exceed the window.
     fn is_bulk_window_full(&self) -> bool {
         let in_flight: usize = self
             .bulk_in_flight
@@ -150,8 +158,10 @@ impl Protocol {
     }
 
     pub(in crate::proto) fn flush(&mut self) {
-        for (batch, route) in std::mem::take(&mut self.disseminator.second_copies.waiting) {
-            self.hand_off(&batch, route, true);
+        let second_copies = std::mem::take(&mut self.disseminator.second_copies.waiting);
+        let may_detour = true;
+        for (batch, route) in second_copies {
+            self.hand_off(&batch, route, may_detour);
         }
 
         let signed_before = self.cx.io.counters.records_signed;
@@ -202,14 +212,18 @@ impl Protocol {
         let has_urgent_records = self.store.next_lane() == Some(SendLane::Urgent);
         let may_wait = !has_urgent_records && payload.is_empty();
         let is_bulk = self.store.is_next_bulk();
-        let limit = match (is_bulk, payload.is_empty()) {
-            (true, true) => BULK_LEN,
-            (true, false) => 0, // keep membership updates in a datagram
-            (false, _) => BATCH_LEN,
+        let limit = if !is_bulk {
+            BATCH_LEN
+        } else if payload.is_empty() {
+            BULK_LEN
+        } else {
+            0 // add no bulk records, so that the membership updates stay in a datagram
         };
+        // A batch that is two thirds full takes no more records.
+        let full_enough_len = limit * 2 / 3;
 
         let mut has_local_writes = false;
-        while payload.len() < limit * 2 / 3 || payload.is_empty() {
+        while payload.len() < full_enough_len || payload.is_empty() {
             // Do not pad an urgent batch with ordinary records.
             if has_urgent_records && self.store.next_lane() != Some(SendLane::Urgent) {
                 break;
@@ -239,7 +253,8 @@ impl Protocol {
             has_local_writes = true;
             self.cx.io.counters.records_spread += batch.records.len() as u64;
 
-            let may_pack = is_bulk && self.cx.config.versions.1 >= 2;
+            let (_, newest_version) = self.cx.config.versions;
+            let may_pack = is_bulk && newest_version >= PACKED_SINCE_VERSION;
             let was_packed = may_pack && packed::push(&mut payload, &batch);
             if !was_packed {
                 payload.push(kind::RECORDS, &batch);

@@ -57,7 +57,8 @@ struct PendingConfirm {
 }
 
 impl PendingConfirm {
-    /// Whether a node recently reported the record missing. An older report may be stale.
+    /// Whether a node reported the record missing in the current or the previous poll. An older
+    /// report may be stale.
     fn has_reported_missing(&self, node: &NodeId) -> bool {
         self.reported_missing
             .get(node)
@@ -250,11 +251,16 @@ impl Protocol {
             self.cx.members.put_ring(ring);
         }
 
-        match helpers.len() {
-            0 if poll_number >= LATE_POLL => neighbour_to_poll(&mut self.cx, id),
-            0 => None,
-            count => Some(helpers.swap_remove((poll_number as usize - 1) % count)),
+        if helpers.is_empty() {
+            if poll_number < LATE_POLL {
+                return None;
+            }
+            return neighbour_to_poll(&mut self.cx, id);
         }
+
+        let earlier_polls = poll_number as usize - 1;
+        let helper_index = earlier_polls % helpers.len();
+        Some(helpers.swap_remove(helper_index))
     }
 
     fn end_confirm_if_complete(&mut self, ticket: u64) {
@@ -344,10 +350,8 @@ impl Protocol {
             node_id,
             holds,
         } = answer;
-        if !confirm
-            .forwarded_polls
-            .contains(&(node_id.clone(), from.clone()))
-        {
+        let target_and_helper = (node_id.clone(), from.clone());
+        if !confirm.forwarded_polls.contains(&target_and_helper) {
             self.cx.io.counters.answers_ignored += 1;
             return;
         }

@@ -31,6 +31,7 @@ pub(super) fn plan(cx: &mut Context, span: &Span) {
         .min()
         .unwrap_or_default();
 
+    // One more round trip brings the ack.
     let slow_start = rtt.min(ACK_INTERVAL_MAX) * (SLOW_START_ROUND_TRIPS + 1);
     let delay = ACK_INTERVAL_MAX.max(slow_start);
 
@@ -45,10 +46,13 @@ pub(super) fn on_ack(io: &mut Io, handoff: &Handoff) {
         return;
     };
 
-    let transfer_time = Duration::from_millis((handoff.batch.payload.len() / ORDINARY_RATE) as u64);
+    let transfer_millis = handoff.batch.payload.len() / ORDINARY_RATE;
+    let postponed = deadline + Duration::from_millis(transfer_millis as u64);
+
+    // An ack never brings the follow-up forward, nor postpones it beyond `ACK_INTERVAL_MAX` from
+    // now.
     let deadline_max = deadline.max(io.last_input + ACK_INTERVAL_MAX);
-    io.timers
-        .set(timer, deadline_max.min(deadline + transfer_time));
+    io.timers.set(timer, postponed.min(deadline_max));
 }
 
 /// Whether the range's zone keeps pace, so that its follow-up is still pending.

@@ -77,8 +77,9 @@ impl ForwardedPolls {
     }
 }
 
-/// Picks a connected neighbour of a member that is in another zone and not directly reachable,
-/// perhaps because of NAT. The neighbour forwards only to the member itself, so a poll cannot loop.
+/// Picks a connected member of the target's zone, if the target is in another zone and not directly
+/// reachable, perhaps because of NAT. That member forwards only to the target itself, so a poll
+/// cannot loop.
 pub(super) fn neighbour_to_poll(cx: &mut Context, id: &NodeId) -> Option<NodeId> {
     let member = cx.members.get(id)?;
     if member.is_direct() || member.body.zone == cx.members.me().body.zone {
@@ -110,10 +111,8 @@ impl Protocol {
             next_hop: next_hop.clone(),
             sent_at: self.cx.now.time,
         };
-        let query = AskHeld {
-            ticket: self.disseminator.polls.insert(&mut self.cx.io, poll),
-            ..query
-        };
+        let ticket = self.disseminator.polls.insert(&mut self.cx.io, poll);
+        let query = AskHeld { ticket, ..query };
 
         if next_hop != target {
             let request = AskHeldOf { target, ask: query };

@@ -42,7 +42,13 @@ pub(crate) struct Gossip {
     changes: BTreeMap<EntryKey, ChangedEntry>,
     /// The dots that far peers have announced and this node was missing, with the time to pull
     /// them.
-    far_pulls: SmallMap<NodeId, (Time, DotList)>,
+    far_pulls: SmallMap<NodeId, DeferredPull>,
+}
+
+#[derive(Clone, Debug)]
+struct DeferredPull {
+    pull_at: Time,
+    missing: DotList,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -75,7 +81,9 @@ impl Gossip {
             since: cx.now.time,
             was_repaired: false,
         });
-        entry.was_repaired |= path != RecordPath::Spread;
+        if path != RecordPath::Spread {
+            entry.was_repaired = true;
+        }
     }
 
     /// Stores a far peer's digest for later, unless an earlier one is waiting. A digest is only a
@@ -86,17 +94,20 @@ impl Gossip {
             return;
         }
 
-        let pull = (now + FAR_PULL_DELAY, missing);
+        let pull = DeferredPull {
+            pull_at: now + FAR_PULL_DELAY,
+            missing,
+        };
         self.far_pulls.entry(peer.clone()).or_insert(pull);
     }
 
     fn take_due_pull(&mut self, now: Time) -> Option<(NodeId, DotList)> {
         let mut pulls = self.far_pulls.iter();
-        let (peer, _) = pulls.find(|(_, (pull_at, _))| *pull_at <= now)?;
+        let (peer, _) = pulls.find(|(_, pull)| pull.pull_at <= now)?;
         let peer = peer.clone();
 
-        let (_, missing) = self.far_pulls.remove(&peer)?;
-        Some((peer, missing))
+        let pull = self.far_pulls.remove(&peer)?;
+        Some((peer, pull.missing))
     }
 
     fn send_digest(&mut self, cx: &mut Context, store: &Store) {
@@ -127,6 +138,8 @@ impl Gossip {
 
         let has_repairs = self.changes.values().any(|entry| entry.was_repaired);
         let mut count = cx.config.gossip_fanout;
+        // The opposite member replaces random peers only in the ordinary case: within the zone, and
+        // while the relays have missed nothing.
         if opposite.is_some() && !crosses_zones && !has_repairs {
             count = count.saturating_sub(OPPOSITE_COUNTS_AS);
         }

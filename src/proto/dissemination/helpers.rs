@@ -2,8 +2,8 @@
 //! peers.
 //!
 //! Between zones, that is one more hand-off. Sites that share a zone are mixed on the ring, so a
-//! relay among them hands parts of its range back. It reports that with `kind::NEEDS_HELP`, and its
-//! helpers then stop using it as a relay.
+//! relay among them *hands back* parts of its range: it gives them to a helper outside the range.
+//! It reports that with `kind::NEEDS_HELP`, and its helpers then stop using it as a relay.
 
 use std::time::Duration;
 
@@ -16,6 +16,8 @@ use crate::wire::Span;
 /// The time for which a peer counts as needing help. The peer repeats its request whenever it
 /// probes a path, at least every 40 s.
 const HELP_REQUEST_TTL: Duration = Duration::from_secs(60);
+/// The number of helpers that each get a copy of an urgent batch.
+const URGENT_COPIES: usize = 2;
 
 /// The peers' reports that they cannot reach some members of their own zone. Each is stored with
 /// its member.
@@ -77,7 +79,7 @@ pub(super) fn route_through_helpers(
         // An origin of an older version does not accept its own batch back, so it comes last.
         helpers.cold_sort_by_key(|helper| *helper == batch.origin);
 
-        let copies = if batch.urgent { 2 } else { 1 };
+        let copies = if batch.urgent { URGENT_COPIES } else { 1 };
         for helper in helpers.into_iter().take(copies) {
             let detour = Route {
                 to: helper,

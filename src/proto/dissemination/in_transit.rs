@@ -28,8 +28,14 @@ const COOLDOWN_INTERVAL: Duration = Duration::from_secs(30);
 pub(in crate::proto) struct InTransit {
     /// The time of the latest notice for each range, and for each zone that sends to it.
     notices: SmallMap<(Span, Option<String>), Time>,
-    /// The first and the latest notice of a series without a gap of `COOLDOWN_INTERVAL`.
-    series: Option<(Time, Time)>,
+    series: Option<NoticeSeries>,
+}
+
+/// A run of notices without a gap of `COOLDOWN_INTERVAL`.
+#[derive(Clone, Copy, Debug)]
+struct NoticeSeries {
+    first_at: Time,
+    last_at: Time,
 }
 
 impl InTransit {
@@ -46,10 +52,12 @@ impl InTransit {
         };
 
         let link = (span, sender.body.zone.clone());
+        // Drop the notice that this one replaces, and expired ones.
         self.notices
             .retain(|other, received_at| *other != link && now.since(*received_at) < NOTICE_TTL);
 
-        let zone = link.0.zone.as_ref();
+        let (span, _) = &link;
+        let zone = span.zone.as_ref();
         let is_valid = zone.is_none_or(|zone| zone.len() <= limits::ZONE_LEN_MAX);
         if self.notices.len() >= SPANS_MAX || !is_valid {
             return false;
@@ -62,15 +70,19 @@ impl InTransit {
 
     /// Adds a notice to the current series, or starts another if that one is over.
     fn extend_series(&mut self, now: Time) {
-        if let Some((first, last)) = &mut self.series {
-            let is_continuous = now.since(*last) < COOLDOWN_INTERVAL;
-            if is_continuous && now.since(*first) < SERIES_TTL + COOLDOWN_INTERVAL {
-                *last = now;
+        if let Some(series) = &mut self.series {
+            let is_continuous = now.since(series.last_at) < COOLDOWN_INTERVAL;
+            let is_cooldown_over = now.since(series.first_at) >= SERIES_TTL + COOLDOWN_INTERVAL;
+            if is_continuous && !is_cooldown_over {
+                series.last_at = now;
                 return;
             }
         }
 
-        self.series = Some((now, now));
+        self.series = Some(NoticeSeries {
+            first_at: now,
+            last_at: now,
+        });
     }
 
     /// Whether a peer and this node may differ in a type only by a backlog. Urgent records never
@@ -81,8 +93,12 @@ impl InTransit {
         state_type: &StateType,
         peer: &NodeId,
     ) -> bool {
-        self.has_backlog_with(cx, peer)
-            && SendLane::for_write(state_type, false) != SendLane::Urgent
+        if !self.has_backlog_with(cx, peer) {
+            return false;
+        }
+
+        let is_marked_urgent = false;
+        SendLane::for_write(state_type, is_marked_urgent) != SendLane::Urgent
     }
 
     /// Whether the notices of a backlog to a far peer began so recently that it may have opened its
@@ -92,7 +108,7 @@ impl InTransit {
         let now = cx.now.time;
         let is_new = self
             .series
-            .is_some_and(|(first, _)| now.since(first) < NOTICE_TTL);
+            .is_some_and(|series| now.since(series.first_at) < NOTICE_TTL);
         if !is_new || !cx.members.is_far(peer) {
             return false;
         }
@@ -110,7 +126,7 @@ impl InTransit {
 
         let is_honoured = self
             .series
-            .is_some_and(|(first, _)| now.since(first) < SERIES_TTL);
+            .is_some_and(|series| now.since(series.first_at) < SERIES_TTL);
         if !is_honoured {
             return false;
         }
@@ -124,16 +140,19 @@ impl InTransit {
     fn has_backlog_between(&self, from: &Member, to: &Member, now: Time) -> bool {
         self.notices
             .iter()
-            .filter(|(_, received_at)| now.since(**received_at) < NOTICE_TTL)
-            .any(|((span, zone), _)| {
-                to.is_within(span) && !from.is_within(span) && from.body.zone == *zone
+            .any(|((span, sender_zone), received_at)| {
+                let is_current = now.since(*received_at) < NOTICE_TTL;
+                is_current
+                    && to.is_within(span)
+                    && !from.is_within(span)
+                    && from.body.zone == *sender_zone
             })
     }
 }
 
 impl Disseminator {
-    /// Spreads a notice for a range, unless a neighbour has just done so, or the backlog may be due
-    /// to one slow relay.
+    /// Spreads a notice for a range, unless a member of this zone has just done so, or the backlog
+    /// may be due to one slow relay.
     pub(super) fn announce_transit(&mut self, cx: &mut Context, span: &Span) {
         let link = (span.clone(), cx.members.my_zone().clone());
         let last_notice = self.in_transit.notices.get(&link);
@@ -149,7 +168,8 @@ impl Disseminator {
         let sender = cx.members.my_id();
         let was_accepted = self.in_transit.add_notice(cx, span.clone(), sender);
         if was_accepted {
-            self.queue(Packet::with_part(kind::IN_TRANSIT, span), false);
+            let urgent = false;
+            self.queue(Packet::with_part(kind::IN_TRANSIT, span), urgent);
         }
     }
 

@@ -32,7 +32,8 @@ impl Protocol {
         // On a busy host the ack may be waiting unread, and a retry would add to the load.
         let timer_lag = now.since(handoff.review_at);
         let busy_time = self.swim.timeouts.before_retry(&self.cx).overload_delay;
-        let is_overloaded = timer_lag > handoff.timeout / 2 || busy_time > handoff.timeout;
+        let is_timer_late = timer_lag > handoff.timeout / 2;
+        let is_overloaded = is_timer_late || busy_time > handoff.timeout;
         if is_overloaded && !handoff.was_extended {
             handoff.was_extended = true;
             handoff.review_at = now + timer_lag.max(handoff.timeout).max(busy_time);
@@ -44,7 +45,8 @@ impl Protocol {
         self.disseminator.batcher.release(&handoff.batch);
 
         let path = paths(&handoff.to);
-        match self.extend_wait(number, &mut handoff, path) {
+        let next_review = self.extend_wait(number, &mut handoff, path);
+        match next_review {
             Some(review_at) => {
                 handoff.review_at = review_at;
                 self.disseminator
@@ -114,7 +116,8 @@ impl Protocol {
             // QUIC what was lost.
             self.send_liveness_ping(&handoff.to);
             self.probe_if_silent(&handoff.to);
-            if path.is_none_or(|path| path.since_ack >= ping_interval) {
+            let is_path_silent = path.is_none_or(|path| path.since_ack >= ping_interval);
+            if is_path_silent {
                 self.check_port(&handoff.to, PortProbeReason::MissedHandoff);
             }
         }
@@ -150,6 +153,7 @@ fn stream_deadline(
     let last_heard = relay.last_heard.unwrap_or(stream.progressed_at);
     let silent_since = last_heard.max(stream.progressed_at);
 
+    // The earliest of three deadlines applies, one for each kind of failure.
     // The connection delivers nothing.
     let delivered_at = match path {
         Some(path) => cx.now.time - path.since_delivery,

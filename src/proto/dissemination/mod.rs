@@ -74,7 +74,8 @@ struct Batch {
     payload: Bytes,
     urgent: bool,
     has_local_writes: bool,
-    /// The batch has only ordinary writes of this node, which orders and pings may overtake.
+    /// The batch has only ordinary writes of this node, which urgent records and pings may
+    /// overtake.
     may_wait: bool,
     /// The number of ranges of this batch that this node has served. Counted only in the overlay,
     /// whose trees are deep.
@@ -200,13 +201,17 @@ impl Disseminator {
 
     fn await_ack(&mut self, io: &mut Io, number: u64, handoff: Handoff) {
         io.timers.set(Timer::Handoff(number), handoff.review_at);
-        self.backlog_count += usize::from(handoff.is_backlog);
+        if handoff.is_backlog {
+            self.backlog_count += 1;
+        }
         self.handoffs.insert(number, handoff);
     }
 
     fn take_handoff(&mut self, number: u64) -> Option<Handoff> {
         let handoff = self.handoffs.remove(&number)?;
-        self.backlog_count -= usize::from(handoff.is_backlog);
+        if handoff.is_backlog {
+            self.backlog_count -= 1;
+        }
         Some(handoff)
     }
 
@@ -235,8 +240,8 @@ impl Disseminator {
             .sum()
     }
 
-    /// Whether so many datagrams are in flight to a range that further ones would delay pings
-    /// and orders.
+    /// Whether so many datagrams are in flight to a range that further ones would delay pings and
+    /// urgent records.
     fn is_congested(&self, span: &Span) -> bool {
         self.datagram_bytes(|handoff| handoff.span == *span) >= LONG_LEN
     }
@@ -309,7 +314,7 @@ fn send_handoff(
         cx.dial(to);
     }
 
-    // On a stream, ordinary writes do not delay the datagrams of pings and orders.
+    // On a stream, ordinary writes do not delay the datagrams of pings and urgent records.
     let may_use_stream = batch.may_wait && span.zone != *cx.members.my_zone();
     let prefers_stream = may_use_stream && disseminator.is_congested(span);
     if !batch.needs_stream() && !prefers_stream {

@@ -32,8 +32,11 @@ impl PendingPolls {
         request: AskHeld,
     ) {
         let ticket = request.ticket;
-        self.0
-            .retain(|poll| poll.request.ticket != ticket || poll.requester != *from);
+        // A repeated poll replaces the earlier one.
+        self.0.retain(|poll| {
+            let is_same_poll = poll.request.ticket == ticket && poll.requester == *from;
+            !is_same_poll
+        });
 
         let answer = Held { ticket };
         if has_record(store, &request) {
@@ -65,7 +68,8 @@ impl PendingPolls {
 
             // A later process of the requester uses the same tickets for other records.
             let member = cx.members.get(&poll.requester);
-            if member.is_some_and(|member| member.since <= poll.received_at) {
+            let is_same_process = member.is_some_and(|member| member.since <= poll.received_at);
+            if is_same_process {
                 let ticket = poll.request.ticket;
                 cx.send_bundled(&poll.requester, kind::HELD, &Held { ticket });
             }

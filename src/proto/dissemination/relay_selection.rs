@@ -87,10 +87,15 @@ impl Protocol {
             self.cx.io.counters.detours += detours;
         }
 
+        // A detour leads through a member outside the range. To prevent loops, only the origin or a
+        // node inside the range that it serves may start one.
         let may_detour = span.is_none_or(|span| self.cx.members.me().is_within(span));
         let excluded: Vec<_> = iter::once(&batch.origin).chain(from).cloned().collect();
-        for Route { to, span, .. } in routes.iter_mut().filter(|route| !route.is_leaf) {
-            avoid_dial(&mut self.cx, &ring, span, &excluded, to, may_detour);
+        for route in &mut routes {
+            if !route.is_leaf {
+                let Route { to, span, .. } = route;
+                avoid_dial(&mut self.cx, &ring, span, &excluded, to, may_detour);
+            }
         }
 
         // Members that still await their first dial catch up by push-pull. But in a small cluster,
@@ -200,12 +205,17 @@ impl Routing<'_> {
             let first_hash = nodes[start].hash;
 
             // The range lies between the holes on either side of its first node.
-            if let Some(hole_before) = holes.iter().rev().find(|hole| **hole < first_hash) {
-                lo = lo.max(hole_before.saturating_add(1));
-            }
+            let hole_before = holes.iter().rev().find(|hole| **hole < first_hash);
             let hole_after = holes.iter().find(|hole| **hole > first_hash).copied();
-            let stretch_end =
-                nodes.partition_point(|node| hole_after.is_none_or(|hole| node.hash < hole));
+            if let Some(hole) = hole_before {
+                lo = lo.max(hole.saturating_add(1));
+            }
+
+            // The stretch is the run of nodes up to the next hole. The range takes its first part.
+            let stretch_end = match hole_after {
+                Some(hole) => nodes.partition_point(|node| node.hash < hole),
+                None => nodes.len(),
+            };
             let stretch = &nodes[start..stretch_end];
             let end = start + self.first_range_len(&cx.members, stretch, ideal_len);
 
@@ -271,6 +281,7 @@ impl Routing<'_> {
             return;
         }
 
+        // An ordinary batch within this zone needs only one relay.
         if !self.batch.urgent && span.zone == *cx.members.my_zone() {
             self.add(relay, span);
             return;
@@ -315,16 +326,17 @@ impl Routing<'_> {
         }
 
         let gets_second_copy = self.gets_second_copy(members, &relay, other.as_ref(), &span);
-        match other {
-            Some(other) if self.batch.urgent || gets_second_copy => self.add(other, span.clone()),
-            None if gets_second_copy && members.can_relay(&relay) => {
-                self.repeated_routes.push(Route {
-                    to: relay.clone(),
-                    span: span.clone(),
-                    is_leaf: false,
-                });
+        if let Some(other) = other {
+            if self.batch.urgent || gets_second_copy {
+                self.add(other, span.clone());
             }
-            _ => {}
+        } else if gets_second_copy && members.can_relay(&relay) {
+            // There is no other relay, so the same one gets the second copy, at the next flush.
+            self.repeated_routes.push(Route {
+                to: relay.clone(),
+                span: span.clone(),
+                is_leaf: false,
+            });
         }
 
         self.add(relay, span);
@@ -352,7 +364,8 @@ impl Routing<'_> {
         relays.any(|relay| self.disseminator.has_capacity_for_copy(relay))
     }
 
-    /// Whether to serve a range directly, because its relay would hand parts back.
+    /// Whether this node sends to a range's members itself, because the relay has asked for help
+    /// with members that it cannot reach, and would return their ranges.
     fn should_bypass_relay(&self, cx: &Context, relay: &NodeId, node_count: usize) -> bool {
         self.is_meshed && node_count > 1 && self.disseminator.help_requests.needs_help(cx, relay)
     }
@@ -387,7 +400,8 @@ pub(super) fn choose_relay(
     // A few draws usually suffice and avoid a full scan.
     for _ in 0..nodes.len().min(DRAWS_MAX) {
         let node = nodes[cx.io.rng.usize(..nodes.len())];
-        if is_candidate(&cx.members, node, excluded, true) {
+        let is_direct = true;
+        if is_candidate(&cx.members, node, excluded, is_direct) {
             return Some(node.node_id.clone());
         }
     }

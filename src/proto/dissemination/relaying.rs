@@ -67,6 +67,8 @@ impl Disseminator {
 
         let hash = cx.members.hash_of(&batch.payload);
         let key = (batch.origin.clone(), batch.epoch, batch.number, hash);
+        // The range is empty, since `lo` exceeds `hi`: the batch counts as seen, but no range as
+        // served.
         let empty_span = Span {
             zone: None,
             lo: 1,
@@ -188,6 +190,7 @@ impl Protocol {
     /// Whether a hand-off needs only an ack, given the ranges of its batch that were `served`.
     fn is_redundant_handoff(&self, from: &NodeId, head: &SpreadHead, served: &[Span]) -> bool {
         let help_requests = self.disseminator.help_requests;
+        // A range that its relay could not reach is served again, even if this node is the origin.
         if !served.is_empty() && help_requests.is_handed_back(&self.cx, from, &head.span) {
             return is_repeated(&head.span, served);
         }
@@ -207,7 +210,9 @@ impl Protocol {
             match part {
                 Part::Records(mut batch) => {
                     let refused = self.verify_batch(from, &mut batch, RecordPath::Spread);
-                    is_all_valid &= refused.is_empty();
+                    if !refused.is_empty() {
+                        is_all_valid = false;
+                    }
                     parts.push(Part::Records(batch));
                 }
                 part => self.deliver(from, part),

@@ -26,6 +26,9 @@ const ACKS_MAX: usize = 1_024;
 const RETRIES_PER_MILLE: u32 = 500;
 /// The maximum number of retries that the budget accumulates.
 const SAVED_RETRIES_MAX: u32 = 200;
+/// The cost of one retry, since the budget counts in thousandths.
+const RETRY_COST: u32 = 1_000;
+const BUDGET_MAX: u32 = SAVED_RETRIES_MAX * RETRY_COST;
 /// The time for which a timed-out hand-off is remembered. A later ack says nothing about the path.
 const TIMED_OUT_TTL: Duration = Duration::from_secs(30);
 
@@ -34,14 +37,21 @@ const TIMED_OUT_TTL: Duration = Duration::from_secs(30);
 pub(super) struct Retries {
     /// In thousandths of a retry.
     budget: u32,
-    /// The send times of timed-out hand-offs, and whether each went on a stream.
-    timed_out: SmallMap<(u64, NodeId), (Time, bool)>,
+    /// By the hand-off's number and its relay.
+    timed_out: SmallMap<(u64, NodeId), TimedOutHandoff>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct TimedOutHandoff {
+    sent_at: Time,
+    /// The batch went on a stream.
+    is_streamed: bool,
 }
 
 impl Default for Retries {
     fn default() -> Self {
         Self {
-            budget: SAVED_RETRIES_MAX * 1_000,
+            budget: BUDGET_MAX,
             timed_out: SmallMap::new(),
         }
     }
@@ -50,17 +60,17 @@ impl Default for Retries {
 impl Retries {
     /// Adds a hand-off's share to the budget.
     pub(super) fn earn(&mut self) {
-        self.budget = (self.budget + RETRIES_PER_MILLE).min(SAVED_RETRIES_MAX * 1_000);
+        self.budget = (self.budget + RETRIES_PER_MILLE).min(BUDGET_MAX);
     }
 
     pub(super) fn sweep(&mut self, now: Time) {
         self.timed_out
-            .retain(|_, (sent_at, _)| now.since(*sent_at) < TIMED_OUT_TTL);
+            .retain(|_, handoff| now.since(handoff.sent_at) < TIMED_OUT_TTL);
     }
 
     /// Deducts a retry from the budget, and returns whether there was one.
     fn spend(&mut self) -> bool {
-        let Some(remaining) = self.budget.checked_sub(1_000) else {
+        let Some(remaining) = self.budget.checked_sub(RETRY_COST) else {
             return false;
         };
 
@@ -70,8 +80,11 @@ impl Retries {
 
     pub(super) fn track_timeout(&mut self, number: u64, handoff: &Handoff) {
         let key = (number, handoff.to.clone());
-        let is_streamed = handoff.stream_end.is_some();
-        self.timed_out.insert(key, (handoff.sent_at, is_streamed));
+        let entry = TimedOutHandoff {
+            sent_at: handoff.sent_at,
+            is_streamed: handoff.stream_end.is_some(),
+        };
+        self.timed_out.insert(key, entry);
 
         if self.timed_out.len() > TIMED_OUT_MAX {
             self.timed_out.pop_first(); // the oldest has the lowest number
@@ -88,12 +101,12 @@ impl Retries {
         ping_timeout: Duration,
         now: Time,
     ) -> Option<Duration> {
-        let (sent_at, is_streamed) = self.timed_out.remove(&(number, from.clone()))?;
+        let handoff = self.timed_out.remove(&(number, from.clone()))?;
 
         // A stream delivers even after an outage, whose length says nothing about the path (Karn's
         // rule).
-        let elapsed = now.since(sent_at);
-        let is_valid_sample = !is_streamed || elapsed < ping_timeout;
+        let elapsed = now.since(handoff.sent_at);
+        let is_valid_sample = !handoff.is_streamed || elapsed < ping_timeout;
         is_valid_sample.then_some(elapsed)
     }
 }
@@ -113,8 +126,8 @@ impl Disseminator {
         self.retries
             .timed_out
             .iter()
-            .filter(|((_, relay), (_, is_streamed))| *is_streamed && relay == peer)
-            .map(|(_, (sent_at, _))| *sent_at)
+            .filter(|((_, relay), handoff)| handoff.is_streamed && relay == peer)
+            .map(|(_, handoff)| handoff.sent_at)
             .min()
     }
 
@@ -238,11 +251,16 @@ impl Protocol {
         self.cx.io.counters.handoffs_lost += 1;
         self.check_port(&silent_relay, PortProbeReason::MissedHandoff);
 
-        match self.disseminator.time_out(number, &mut handoff) {
-            Ok(()) if self.cx.members.is_connected(&silent_relay) => {
-                self.retry(number, handoff, "the ack is overdue");
+        let outcome = self.disseminator.time_out(number, &mut handoff);
+        match outcome {
+            Ok(()) => {
+                let reason = if self.cx.members.is_connected(&silent_relay) {
+                    "the ack is overdue"
+                } else {
+                    "the relay is not connected"
+                };
+                self.retry(number, handoff, reason);
             }
-            Ok(()) => self.retry(number, handoff, "the relay is not connected"),
             Err(reason) => {
                 self.cx.io.counters.handoffs_given_up += 1;
                 self.cx.io.report_decision(CoreDecision::HandoffGivenUp {
@@ -322,8 +340,8 @@ impl Protocol {
 }
 
 /// Whether a copy may arrive before the batch that is still in a stream. A copy for the same relay
-/// would queue behind the batch. If a far relay's neighbours are silent too, their link is down,
-/// and would carry every copy when it returns.
+/// would queue behind the batch. If the other members of a far relay's zone are silent too, their
+/// link is down, and would carry every copy when it returns.
 fn is_copy_useful(
     disseminator: &mut Disseminator,
     cx: &Context,
@@ -339,9 +357,13 @@ fn is_copy_useful(
 
     let is_long = stream.backlog() >= LONG_LEN;
     if handoff.tried_relays.contains(next) {
+        if !member.is_connected {
+            return true; // a new connection has no backlog
+        }
+
         // The relay may have refused the batch.
         let has_responded = member.last_heard > Some(handoff.sent_at);
-        return !member.is_connected || (!is_long && has_responded);
+        return !is_long && has_responded;
     }
 
     let is_responsive = member.was_heard_from_within(cx.config.ping_interval, cx.now.time);

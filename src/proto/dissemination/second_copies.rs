@@ -33,9 +33,10 @@ impl SecondCopies {
             return false;
         }
 
-        let limit = now + LIGHT_LOAD_INTERVAL * BURST_MAX;
-        self.busy_until = (self.busy_until.max(now) + LIGHT_LOAD_INTERVAL).min(limit);
-        self.busy_until < limit
+        let burst_limit = now + LIGHT_LOAD_INTERVAL * BURST_MAX;
+        let with_this_batch = self.busy_until.max(now) + LIGHT_LOAD_INTERVAL;
+        self.busy_until = with_this_batch.min(burst_limit);
+        self.busy_until < burst_limit
     }
 }
 

@@ -80,7 +80,9 @@ impl RelayStreams {
     /// Handles the relay's ack of a hand-off, which shows that all earlier ones have left the
     /// stream too.
     pub(super) fn on_ack(&mut self, handoff: &Handoff, now: Time) {
-        if let Some((stream, end)) = self.containing(handoff).zip(handoff.stream_end) {
+        if let Some(end) = handoff.stream_end
+            && let Some(stream) = self.containing(handoff)
+        {
             stream.cleared_offset = end;
             stream.progressed_at = now;
         }
@@ -142,6 +144,8 @@ impl RelayStreams {
             .and_then(Member::rtt)
             .map_or(Duration::ZERO, |rtt| rtt.smoothed);
 
-        rtt + Duration::from_micros(self.backlog(relay) as u64) // at 8 Mbit/s
+        // The estimate assumes one byte per microsecond, which is 8 Mbit/s.
+        let backlog_time = Duration::from_micros(self.backlog(relay) as u64);
+        rtt + backlog_time
     }
 }

@@ -51,6 +51,7 @@ fn every_shape_is_read_at_every_width_of_its_length() {
 
 #[test]
 fn every_marker_is_decoded_as_rmp_serde_decodes_it() {
+    // Small numbers and short strings are frequent, so that lengths often fit the input.
     let byte = prop_oneof![0_u8..3, 0xa0_u8..0xa3, any::<u8>()];
     proptest!(|(rest in prop::collection::vec(byte, 0..16))| {
         for marker in 0..=u8::MAX {

@@ -7,6 +7,8 @@ use super::{VALUE_DEPTH_MAX, VALUE_LEN_MAX};
 use crate::Error;
 
 const TOO_DEEP: &str = "it nests deeper than 32 levels";
+/// The only marker that MessagePack does not use.
+const RESERVED_MARKER: u8 = 0xc1;
 
 /// Refuses bytes that are not exactly one MessagePack value of bounded size and depth.
 ///
@@ -21,7 +23,10 @@ pub(crate) fn check_value(bytes: &[u8]) -> Result<(), Error> {
         });
     }
 
-    if scan_header(bytes, 0) == Ok((bytes.len(), 0)) {
+    if let Ok((end, children)) = scan_header(bytes, 0)
+        && end == bytes.len()
+        && children == 0
+    {
         return Ok(()); // most values are scalars
     }
 
@@ -93,10 +98,15 @@ static FIXED_LENS: LazyLock<[u8; 256]> =
     LazyLock::new(|| std::array::from_fn(|marker| u8::try_from(marker).map_or(0, fixed_len)));
 
 fn fixed_len(marker: u8) -> u8 {
-    match decode_marker(marker, &[]) {
-        Some((0, body_len, 0)) if marker != 0xc1 => u8::try_from(1 + body_len).unwrap_or(0),
-        _ => 0,
+    // Without the following bytes, a marker that has a length field does not decode.
+    let Some((_, body_len, children)) = decode_marker(marker, &[]) else {
+        return 0;
+    };
+    if children > 0 || marker == RESERVED_MARKER {
+        return 0;
     }
+
+    u8::try_from(1 + body_len).unwrap_or(0)
 }
 
 /// Returns the end of the value at `offset`, excluding its children, and the number of children.
@@ -114,7 +124,7 @@ pub(in crate::wire) fn scan_header(
     if body_len > available || children > available {
         return Err((offset, "it claims more than follows"));
     }
-    if marker == 0xc1 {
+    if marker == RESERVED_MARKER {
         return Err((offset, "the marker 0xc1 is reserved"));
     }
 
@@ -135,26 +145,27 @@ pub(in crate::wire) fn scan_header(
 fn decode_marker(marker: u8, rest: &[u8]) -> Option<(usize, u64, u64)> {
     let length = |width| read_length(rest, width);
 
+    // A map has two children for each entry. The body of an extension begins with a type byte.
     Some(match marker {
-        0x80..=0x8f => (0, 0, u64::from(marker & 0x0f) * 2),
-        0x90..=0x9f => (0, 0, u64::from(marker & 0x0f)),
-        0xa0..=0xbf => (0, u64::from(marker & 0x1f), 0),
-        0xc4 | 0xd9 => (1, length(1)?, 0),
-        0xc5 | 0xda => (2, length(2)?, 0),
-        0xc6 | 0xdb => (4, length(4)?, 0),
-        0xc7 => (1, length(1)? + 1, 0),
-        0xc8 => (2, length(2)? + 1, 0),
-        0xc9 => (4, length(4)? + 1, 0),
-        0xcc | 0xd0 => (0, 1, 0),
-        0xcd | 0xd1 => (0, 2, 0),
-        0xca | 0xce | 0xd2 => (0, 4, 0),
-        0xcb | 0xcf | 0xd3 => (0, 8, 0),
-        0xd4..=0xd8 => (0, 1 + (1 << (marker - 0xd4)), 0),
-        0xdc => (2, 0, length(2)?),
-        0xdd => (4, 0, length(4)?),
-        0xde => (2, 0, length(2)? * 2),
-        0xdf => (4, 0, length(4)? * 2),
-        0x00..=0x7f | 0xc0..=0xc3 | 0xe0..=0xff => (0, 0, 0),
+        0x80..=0x8f => (0, 0, u64::from(marker & 0x0f) * 2), // fixmap
+        0x90..=0x9f => (0, 0, u64::from(marker & 0x0f)),     // fixarray
+        0xa0..=0xbf => (0, u64::from(marker & 0x1f), 0),     // fixstr
+        0xc4 | 0xd9 => (1, length(1)?, 0),                   // bin 8, str 8
+        0xc5 | 0xda => (2, length(2)?, 0),                   // bin 16, str 16
+        0xc6 | 0xdb => (4, length(4)?, 0),                   // bin 32, str 32
+        0xc7 => (1, length(1)? + 1, 0),                      // ext 8
+        0xc8 => (2, length(2)? + 1, 0),                      // ext 16
+        0xc9 => (4, length(4)? + 1, 0),                      // ext 32
+        0xcc | 0xd0 => (0, 1, 0),                            // 8-bit integers
+        0xcd | 0xd1 => (0, 2, 0),                            // 16-bit integers
+        0xca | 0xce | 0xd2 => (0, 4, 0),                     // 32-bit numbers
+        0xcb | 0xcf | 0xd3 => (0, 8, 0),                     // 64-bit numbers
+        0xd4..=0xd8 => (0, 1 + (1 << (marker - 0xd4)), 0),   // fixext 1, 2, 4, 8, 16
+        0xdc => (2, 0, length(2)?),                          // array 16
+        0xdd => (4, 0, length(4)?),                          // array 32
+        0xde => (2, 0, length(2)? * 2),                      // map 16
+        0xdf => (4, 0, length(4)? * 2),                      // map 32
+        0x00..=0x7f | 0xc0..=0xc3 | 0xe0..=0xff => (0, 0, 0), // fixint, nil, reserved, bool
     })
 }
 
@@ -199,6 +210,8 @@ impl DepthTracker {
             self.head.clear();
             self.body_remaining = body_len;
 
+            // Leave the containers that are complete, and count this value in the one that encloses
+            // it.
             while self.open_containers.last() == Some(&0) {
                 self.open_containers.pop();
             }
