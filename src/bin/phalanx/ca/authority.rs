@@ -89,22 +89,22 @@ pub(crate) fn publish(dir: &Path, out: &Path, with_issuers: bool) -> Result<Repo
     }
 
     let mut report = Report::new(format!("wrote the revocation list {}", out.display()));
-    let mut lists = Vec::new();
+    let mut crl_entries = Vec::new();
     for item in Inspected::read_file(out)? {
-        let Inspected::List(list) = item else {
+        let Inspected::List(crl) = item else {
             continue;
         };
 
-        let number = &list.number;
-        let revoked_count = list.revoked.len();
+        let number = &crl.number;
+        let revoked_count = crl.revoked.len();
         let line = format!(
             "  of {}: number {number}, {revoked_count} revoked",
-            list.issuer
+            crl.issuer
         );
         report = report.line(line);
 
-        lists.push(serde_json::json!({
-            "issuer": list.issuer, "number": number, "revoked": revoked_count, "this_update": utc(list.this_update),
+        crl_entries.push(serde_json::json!({
+            "issuer": crl.issuer, "number": number, "revoked": revoked_count, "this_update": utc(crl.this_update),
         }));
     }
 
@@ -125,7 +125,7 @@ pub(crate) fn publish(dir: &Path, out: &Path, with_issuers: bool) -> Result<Repo
     Ok(report
         .next(next_step)
         .field("file", out.display().to_string())
-        .field("lists", lists))
+        .field("lists", crl_entries))
 }
 
 pub(super) fn has_valid_issuer(authority: &Authority) -> bool {

@@ -92,7 +92,7 @@ fn describe_certificate(certificate: &InspectedCertificate) -> (Vec<String>, Val
     (lines, item)
 }
 
-fn describe_crl(list: &InspectedList) -> (Vec<String>, Value) {
+fn describe_crl(crl: &InspectedList) -> (Vec<String>, Value) {
     let InspectedList {
         issuer,
         number,
@@ -100,7 +100,7 @@ fn describe_crl(list: &InspectedList) -> (Vec<String>, Value) {
         next_update,
         revoked,
         ..
-    } = list;
+    } = crl;
 
     let issued_at = utc(*this_update);
     let mut lines = vec![

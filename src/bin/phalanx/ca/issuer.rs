@@ -294,7 +294,7 @@ pub(crate) fn list(dir: &Path) -> Result<Report, Failure> {
 pub(crate) fn revoke(options: &RevokeOptions, target: &str) -> Result<Report, Failure> {
     let dir = &options.home.dir;
     let authority = authority::load(dir)?;
-    let operators = OperatorsBefore::new(&authority);
+    let operators_before = OperatorsBefore::new(&authority);
 
     if matching_issuers(&authority, target).is_empty() {
         let target = crate::display::quoted(target);
@@ -314,7 +314,7 @@ pub(crate) fn revoke(options: &RevokeOptions, target: &str) -> Result<Report, Fa
         grants.extend(revoke_agent(&authority, &issuer)?);
     }
 
-    operators.store(&authority, options)?;
+    operators_before.store(&authority, options)?;
 
     let warning = "once the list is published, every node whose certificate comes from this issuer is shut out, until it \
                    enrols again with a valid token";

@@ -263,7 +263,7 @@ pub(crate) fn revoke(
 ) -> Result<Report, Failure> {
     let dir = &options.home.dir;
     let authority = authority::load(dir)?;
-    let operators = OperatorsBefore::new(&authority);
+    let operators_before = OperatorsBefore::new(&authority);
 
     let enrolled = match (target, cert) {
         (Some(target), None) => enrolled_id(&authority, target, force),
@@ -278,7 +278,7 @@ pub(crate) fn revoke(
     if let Some(id) = &enrolled {
         authority.revoke_id(id)?;
     }
-    operators.store(&authority, options)?;
+    operators_before.store(&authority, options)?;
 
     let group = enrolled
         .as_ref()

@@ -140,7 +140,7 @@ fn list(dir: &Path) -> Result<Report, Failure> {
 fn revoke(options: &RevokeOptions, target: &str, with_nodes: bool) -> Result<Report, Failure> {
     let dir = &options.home.dir;
     let authority = authority::load(dir)?;
-    let operators = OperatorsBefore::new(&authority);
+    let operators_before = OperatorsBefore::new(&authority);
 
     let same_name = authority
         .tokens()
@@ -159,7 +159,7 @@ fn revoke(options: &RevokeOptions, target: &str, with_nodes: bool) -> Result<Rep
             authority.revoke_token(serial)?;
         }
     }
-    operators.store(&authority, options)?;
+    operators_before.store(&authority, options)?;
 
     let mut revoked = authority.tokens();
     revoked.retain(|token| serials.contains(&token.serial) || !tokens_before.contains(token));

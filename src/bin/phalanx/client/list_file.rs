@@ -88,8 +88,8 @@ impl ListFile {
     /// Refuses a file that is cut off or has too many tables, without the cost of parsing it.
     fn check_size_and_end(&self) -> Result<(), String> {
         let first_lines = self.text.lines().filter(|line| line.trim() == FIRST_LINE);
-        let is_cut_off = first_lines.count() > self.count_lines_starting_with(LAST_LINE);
-        if is_cut_off {
+        let is_truncated = first_lines.count() > self.count_lines_starting_with(LAST_LINE);
+        if is_truncated {
             let reason = format!(
                 "the export is cut off; if it is whole, end it with the line {LAST_LINE:?}"
             );

@@ -264,10 +264,10 @@ fn drain_lines(wait_timeout: Option<Duration>, report: &DrainReport) -> Vec<Stri
     let progress = &report.progress;
     let backend = &report.progress.backend;
     let answer = report.answer();
-    let lost: Vec<_> = progress.unconfirmed.iter().map(NodeId::as_str).collect();
+    let unconfirmed: Vec<_> = progress.unconfirmed.iter().map(NodeId::as_str).collect();
 
     let headline = match (&answer, wait_timeout) {
-        (DrainAnswer::Drained, _) if !lost.is_empty() => {
+        (DrainAnswer::Drained, _) if !unconfirmed.is_empty() => {
             format!("{backend} is drained at every balancer that can be reached")
         }
         (DrainAnswer::Drained, _) if !progress.old_workers.is_empty() => {
@@ -315,8 +315,8 @@ fn drain_lines(wait_timeout: Option<Duration>, report: &DrainReport) -> Vec<Stri
         }
     }
 
-    if !lost.is_empty() {
-        let nodes = lost.join(", ");
+    if !unconfirmed.is_empty() {
+        let nodes = unconfirmed.join(", ");
         lines.push(format!(
             "  {nodes} never confirmed, and may still send it requests"
         ));
@@ -327,12 +327,12 @@ fn drain_lines(wait_timeout: Option<Duration>, report: &DrainReport) -> Vec<Stri
 
 /// Describes the effect of an incomplete drain on new requests.
 fn effect_of_drain(report: &DrainReport) -> &'static str {
-    let disobeying_count = report.progress.held_by.len();
-    if disobeying_count > 0 && disobeying_count == report.served_by {
+    let ignoring_count = report.progress.held_by.len();
+    if ignoring_count > 0 && ignoring_count == report.served_by {
         return "is ordered to drain, but no balancer obeys";
     }
 
-    if disobeying_count > 0 || matches!(report.answer(), DrainAnswer::Unknown { .. }) {
+    if ignoring_count > 0 || matches!(report.answer(), DrainAnswer::Unknown { .. }) {
         return "is ordered to drain, but not every balancer obeys";
     }
 

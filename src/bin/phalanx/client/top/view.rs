@@ -510,7 +510,7 @@ struct Group {
 
 /// Divides `max_rows` rows among the groups, and counts the rows that do not fit.
 fn fit_groups(groups: Vec<Group>, max_rows: usize) -> Vec<String> {
-    let share = max_rows / groups.len().max(1);
+    let rows_per_group = max_rows / groups.len().max(1);
     let mut lines = Vec::new();
     for group in groups {
         let Group {
@@ -520,10 +520,10 @@ fn fit_groups(groups: Vec<Group>, max_rows: usize) -> Vec<String> {
         } = group;
         lines.push(heading);
 
-        let allowed = if count < share {
+        let allowed = if count < rows_per_group {
             count
         } else {
-            share.saturating_sub(2).max(1)
+            rows_per_group.saturating_sub(2).max(1)
         };
         let visible = allowed.min(rows.len());
         lines.extend(rows.into_iter().take(visible));
