@@ -63,11 +63,15 @@ fn command_position(arguments: &[OsString]) -> Option<usize> {
 /// The arguments without `list`, if that follows a listing at this position.
 fn without_list(arguments: &[OsString], index: usize) -> Option<Vec<OsString>> {
     let is_listing = LISTINGS.iter().any(|name| arguments[index] == *name);
-    if !is_listing || arguments.get(index + 1)? != "list" {
+    let list_index = index + 1;
+    let is_followed_by_list = arguments.get(list_index).is_some_and(|word| word == "list");
+    if !is_listing || !is_followed_by_list {
         return None;
     }
 
-    Some([&arguments[..=index], &arguments[index + 2..]].concat())
+    let mut stripped_arguments = arguments.to_vec();
+    stripped_arguments.remove(list_index);
+    Some(stripped_arguments)
 }
 
 /// Replaces clap's tip, which is based on spelling, with one that is based on meaning.

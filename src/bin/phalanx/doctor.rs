@@ -169,10 +169,13 @@ fn running_address(path: &Path, diagnosis: &Diagnosis, has_agent: bool) -> Optio
     // Compares names, since the file may already have a renewed certificate.
     let der = fetch_certificate::certificate(&address.to_string()).ok()?;
     let (_, presented) = X509Certificate::from_der(&der).ok()?;
-    let extension = presented.subject_alternative_name().ok()??;
+    let Ok(Some(extension)) = presented.subject_alternative_name() else {
+        return None;
+    };
     let names = &extension.value.general_names;
 
-    let items = Inspected::read_file(config.tls.cert?).ok()?;
+    let cert_file = config.tls.cert?;
+    let items = Inspected::read_file(cert_file).ok()?;
     let own_name = items.into_iter().find_map(|item| match item {
         Inspected::Certificate(certificate) => certificate.name,
         _ => None,

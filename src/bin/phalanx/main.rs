@@ -28,7 +28,7 @@ use phalanx::for_command::{display, utc};
 use self::{
     ca::{authority, enrol, inspect, issuer, node, rotate, token},
     options::{Ca, Cli, CliCommand, Crl, IssuerCommand, NodeCommand, Rotate},
-    report::Failure,
+    report::{EXIT_USAGE, Failure},
 };
 
 fn main() -> ExitCode {
@@ -69,13 +69,13 @@ fn parse_options() -> Result<(Cli, String), ExitCode> {
         eprintln!(
             "error: an argument is a token, which other users can see there; put it in a file or in PHALANX_TOKEN"
         );
-        return Err(ExitCode::from(2));
+        return Err(ExitCode::from(EXIT_USAGE));
     }
     if has_key_material {
         eprintln!(
             "error: an argument is a key or certificate, or looks like one; pass the path of its file instead"
         );
-        return Err(ExitCode::from(2));
+        return Err(ExitCode::from(EXIT_USAGE));
     }
 
     match parsed {
@@ -125,9 +125,13 @@ fn run_agent_command(
 
     use client::options::AgentCommand;
 
+    /// The time limit for printing the agent's failure, in case nobody reads its output.
+    const PRINT_TIMEOUT: Duration = Duration::from_secs(1);
+
+    let is_init_process = std::process::id() == 1;
     match command {
         AgentCommand::Ask(command) => client::run(&command, name, socket, json),
-        AgentCommand::Agent(_) if std::process::id() == 1 => match agent::init::run_as_init() {
+        AgentCommand::Agent(_) if is_init_process => match agent::init::run_as_init() {
             Ok(code) => Ok(code),
             Err(error) => Err(Failure::new(format!(
                 "process 1 cannot start the agent: {error}; give the container an init process"
@@ -139,14 +143,15 @@ fn run_agent_command(
             let Err(error) = agent::run(&options, socket) else {
                 return Ok(ExitCode::SUCCESS);
             };
-            Ok(Failure::new(error).print_within(Duration::from_secs(1), name, json))
+            Ok(Failure::new(error).print_within(PRINT_TIMEOUT, name, json))
         }
         AgentCommand::Completions { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut Cli::command(), "phalanx", &mut script);
 
             let written = stdout().write_all(&script).and_then(|()| stdout().flush());
-            report::has_reader(written)?;
+            // A reader that has stopped early is not an error.
+            let _is_output_open = report::has_reader(written)?;
             Ok(ExitCode::SUCCESS)
         }
     }
@@ -224,5 +229,6 @@ fn run(options: Cli, name: &str) -> Result<ExitCode, Failure> {
         }
     };
 
-    Ok(report?.print(name, options.json))
+    let report = report?;
+    Ok(report.print(name, options.json))
 }

@@ -56,9 +56,10 @@ fn unwritable_dir(out: &Path, error: &io::Error) -> Failure {
 /// Writes the pages of a command and its subcommands, and returns their number.
 fn write_pages(command: &Command, footer: &str, out: &Path) -> io::Result<usize> {
     // `clap_mangen` would put the examples under the heading EXTRA.
-    let man = Man::new(command.clone().after_help(None::<&str>));
-    let man = man
-        .date("\"\"")
+    let without_examples = command.clone().after_help(None::<&str>);
+    let empty_date = "\"\"";
+    let man = Man::new(without_examples)
+        .date(empty_date)
         .source(concat!("phalanx ", env!("CARGO_PKG_VERSION")));
 
     let mut page = Vec::new();
@@ -85,6 +86,7 @@ fn sections(help: &str) -> String {
             continue;
         };
 
+        // `nh` and `na` turn off hyphenation and justification.
         roff.control("SH", [heading.to_uppercase().as_str()])
             .control("nh", [])
             .control("na", []);

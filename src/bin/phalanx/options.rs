@@ -531,10 +531,12 @@ mod tests {
         let mut quote = None;
 
         for character in line.chars() {
-            match (quote, character) {
-                (None, '|' | '&' | '<' | '>' | '#') => break,
-                (None, ' ') => words.push(String::new()),
-                (None, '"' | '\'') => quote = Some(character),
+            let is_quoted = quote.is_some();
+            match character {
+                // The command ends at an operator or a comment of the shell.
+                '|' | '&' | '<' | '>' | '#' if !is_quoted => break,
+                ' ' if !is_quoted => words.push(String::new()),
+                '"' | '\'' if !is_quoted => quote = Some(character),
                 _ if quote == Some(character) => quote = None,
                 _ => words.last_mut().unwrap().push(character),
             }

@@ -14,8 +14,11 @@ use serde_json::{Map, Value, json};
 
 pub(crate) use crate::utc::utc;
 
+const EXIT_SUCCESS: u8 = 0;
 /// Exit code of a negative answer, such as "not found".
 const EXIT_NEGATIVE: u8 = 1;
+/// Exit code of wrong arguments, which is also clap's.
+pub(crate) const EXIT_USAGE: u8 = 2;
 const EXIT_FAILED: u8 = 3;
 /// Exit code if no agent answers.
 #[cfg(feature = "agent")]
@@ -156,31 +159,37 @@ impl Report {
     }
 
     pub(crate) fn print(mut self, command: &str, json: bool) -> ExitCode {
-        let code = if self.is_negative { EXIT_NEGATIVE } else { 0 };
+        let code = if self.is_negative {
+            EXIT_NEGATIVE
+        } else {
+            EXIT_SUCCESS
+        };
         if let Some(warning) = &self.warning {
             let _ = writeln!(io::stderr(), "warning: {warning}"); // nowhere else to report it
         }
 
-        let text = match self.payload.take() {
-            _ if json => self.into_json(command).to_string(),
-            None if self.has_no_output => {
-                // A failed write is ignored, because the exit code carries the result.
-                let _ = writeln!(io::stderr(), "{}", self.into_text());
-                return ExitCode::from(code);
-            }
-            None => self.into_text(),
-            Some(payload) => {
-                // A failed write is ignored, because only the payload matters.
-                let _ = writeln!(io::stderr(), "{}", self.into_text());
-                payload
-            }
+        let text = if json {
+            self.into_json(command).to_string()
+        } else if let Some(payload) = self.payload.take() {
+            // A failed write is ignored, because only the payload matters.
+            let _ = writeln!(io::stderr(), "{}", self.into_text());
+            payload
+        } else if self.has_no_output {
+            // A failed write is ignored, because the exit code carries the result.
+            let _ = writeln!(io::stderr(), "{}", self.into_text());
+            return ExitCode::from(code);
+        } else {
+            self.into_text()
         };
 
-        match has_reader(writeln!(stdout(), "{text}")) {
-            Ok(_) => ExitCode::from(code),
-            // Standard output may hold part of an object.
-            Err(failure) => failure.print(command, false),
+        let written = writeln!(stdout(), "{text}");
+        if let Err(failure) = has_reader(written) {
+            // Standard output may hold part of an object, so no other one is written.
+            let as_json = false;
+            return failure.print(command, as_json);
         }
+
+        ExitCode::from(code)
     }
 
     fn into_text(self) -> String {
@@ -226,7 +235,7 @@ impl Failure {
     #[cfg(feature = "agent")]
     pub(crate) fn usage(error: impl Display) -> Self {
         Self {
-            code: 2,
+            code: EXIT_USAGE,
             ..Self::new(error)
         }
     }

@@ -29,6 +29,10 @@ const OUTPUT_LEN_MAX: u64 = 1_000;
 /// The name under which this executable starts itself to run a command in a new session.
 const NEW_SESSION_ARG0: &str = "phalanx (new session)";
 const OWN_EXECUTABLE: &str = "/proc/self/exe";
+/// The argument of `process_group` that makes the child the leader of a new group.
+const NEW_PROCESS_GROUP: i32 = 0;
+/// The exit code with which a shell reports that it cannot find a program.
+const EXIT_NOT_FOUND: u8 = 127;
 
 /// The reason why a command has no exit status.
 #[derive(Debug, thiserror::Error)]
@@ -67,7 +71,7 @@ impl ShellCommand {
         command
             .args(["-c", command_line])
             .current_dir(Path::new(".").join(dir))
-            .process_group(0);
+            .process_group(NEW_PROCESS_GROUP);
         Self::spawn(command, variables, stdout, stderr)
     }
 
@@ -111,8 +115,9 @@ impl ShellCommand {
         command.env_remove("NOTIFY_SOCKET"); // a daemon would report its own state as the agent's
         command.stdin(Stdio::null()).stdout(stdout).stderr(stderr);
 
+        let child = command.spawn()?;
         Ok(Self {
-            child: command.spawn()?,
+            child,
             has_ended: watch::Sender::new(false),
         })
     }
@@ -140,7 +145,8 @@ impl ShellCommand {
 
     /// Awaits the end of a command without pipes, with the default timeout.
     async fn status(self) -> Result<ExitStatus, ShellError> {
-        let (status, ()) = self.finish(DEFAULT_TIMEOUT, ready(Ok(()))).await?;
+        let nothing_to_read = ready(Ok(()));
+        let (status, ()) = self.finish(DEFAULT_TIMEOUT, nothing_to_read).await?;
         Ok(status)
     }
 
@@ -152,8 +158,8 @@ impl ShellCommand {
 
     /// Sends a signal to all processes of the command, unless its end has been awaited.
     pub(crate) fn signal(&self, signal: Signal) {
-        let id = self.child.id();
-        let Some(group) = id.and_then(|id| Pid::from_raw(id.try_into().ok()?)) else {
+        let raw_pid = self.child.id().and_then(|id| i32::try_from(id).ok());
+        let Some(group) = raw_pid.and_then(Pid::from_raw) else {
             return;
         };
 
@@ -183,7 +189,9 @@ pub(crate) fn has_terminal() -> bool {
 /// for that purpose. In that case it returns only on failure.
 pub(crate) fn exec_in_new_session_if_requested() -> Result<(), ExitCode> {
     let mut arguments = env::args_os();
-    if arguments.next().is_none_or(|name| name != NEW_SESSION_ARG0) {
+    let own_name = arguments.next();
+    let is_requested = own_name.is_some_and(|name| name == NEW_SESSION_ARG0);
+    if !is_requested {
         return Ok(());
     }
 
@@ -198,7 +206,7 @@ pub(crate) fn exec_in_new_session_if_requested() -> Result<(), ExitCode> {
     eprintln!(
         "error: sh cannot be run in a new session ({error}); check the PATH and this user's limits"
     );
-    Err(ExitCode::from(127))
+    Err(ExitCode::from(EXIT_NOT_FOUND))
 }
 
 /// Checks a command's syntax, and that its first program exists. Runs none of it.
@@ -206,20 +214,27 @@ pub(crate) async fn check(command_line: &str) -> Result<(), String> {
     let Some(program) = command_line.split_whitespace().next() else {
         return Err("it is empty; give a shell command".into());
     };
-    if !succeeds(r#"sh -n -c "$TEXT""#, command_line).await? {
+
+    let has_valid_syntax = succeeds(r#"sh -n -c "$TEXT""#, command_line).await?;
+    if !has_valid_syntax {
         return Err("the shell cannot read it; check its quotes and brackets".into());
     }
 
-    // Any other first word may be an assignment, or may be expanded.
+    // Only a plain word is looked up. Any other may be an assignment, or may be expanded.
     let is_plain = program
         .chars()
         .all(|c| c.is_ascii_alphanumeric() || "./_-".contains(c));
+    if !is_plain {
+        return Ok(());
+    }
+
     let lookup = if program.contains('/') {
         r#"test -x "$TEXT""#
     } else {
         r#"command -v -- "$TEXT""#
     };
-    if is_plain && !succeeds(lookup, program).await? {
+    let is_found = succeeds(lookup, program).await?;
+    if !is_found {
         return Err(format!(
             "there is no program {}; check its name, its mode and the PATH",
             display::quoted(program)
@@ -289,7 +304,8 @@ async fn status_and_output(
     output: &Path,
 ) -> Result<(ExitStatus, Vec<u8>), ShellError> {
     let _ = files::remove(output); // an earlier daemon may still write there
-    let mut file = files::create_new(output, 0o600)?;
+    let owner_only = 0o600;
+    let mut file = files::create_new(output, owner_only)?;
 
     let stdout = file.try_clone()?.into();
     let stderr = file.try_clone()?.into();

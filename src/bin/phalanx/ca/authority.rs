@@ -113,7 +113,9 @@ pub(crate) fn publish(dir: &Path, out: &Path, with_issuers: bool) -> Result<Repo
         report = report.line(line);
     }
 
-    if authority.rotation(&phalanx::Shown::default()).is_some() {
+    let no_evidence = phalanx::Shown::default();
+    let is_rotating = authority.rotation(&no_evidence).is_some();
+    if is_rotating {
         let line = "  a rotation is under way: give it only to nodes whose CA file has both roots";
         report = report.line(line);
     }

@@ -40,12 +40,12 @@ pub(crate) fn enrol(token_file: Option<&Path>, config: &Path) -> Result<Report, 
 
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
-        .build();
-    let runtime = runtime.map_err(|error| {
-        Failure::new(format!(
-            "cannot start threads: {error}; raise the thread limit"
-        ))
-    })?;
+        .build()
+        .map_err(|error| {
+            Failure::new(format!(
+                "cannot start threads: {error}; raise the thread limit"
+            ))
+        })?;
     let identity = runtime.block_on(token.enrol(dir))?;
 
     let is_new = !config.exists();
@@ -55,8 +55,8 @@ pub(crate) fn enrol(token_file: Option<&Path>, config: &Path) -> Result<Report, 
         write_new(config, &settings)?;
     }
 
-    let node = identity.node_id();
-    let node = node.as_ref().map_or("", NodeId::as_str);
+    let node_id = identity.node_id();
+    let node = node_id.as_ref().map_or("", NodeId::as_str);
     let expires_at = utc(identity.not_after());
 
     let summary = format!("enrolled {node} in cluster {}", identity.cluster_name());
@@ -68,12 +68,13 @@ pub(crate) fn enrol(token_file: Option<&Path>, config: &Path) -> Result<Report, 
         "  agent.toml  left as it was"
     };
 
+    let system_root = Path::new("/");
     Ok(Report::new(summary)
         .line(format!("  in {}", dir.display()))
         .line(certificate_line)
         .line("  key.pem     its key, which stays here")
         .line(config_line)
-        .next(start_command(config, Path::new("/")))
+        .next(start_command(config, system_root))
         .field("node_id", node)
         .field("cluster", identity.cluster_name())
         .field("zone", identity.zone())
@@ -101,26 +102,37 @@ pub(crate) fn enrol_if_unconfigured(
 ) -> Result<(), Failure> {
     let has_token =
         token_file.is_some() || env::var_os(TOKEN_VARIABLE).is_some_and(|token| !token.is_empty());
-    if has_token && config.symlink_metadata().is_err() {
-        enrol(token_file, config)?;
+    if !has_token {
+        return Ok(());
+    }
+
+    // A dangling symbolic link counts as a configuration.
+    let has_config = config.symlink_metadata().is_ok();
+    if !has_config {
+        let _report = enrol(token_file, config)?;
     }
 
     Ok(())
 }
 
 fn read_token(file: Option<&Path>) -> Result<Token, Failure> {
-    let text = match (file, env::var_os(TOKEN_VARIABLE)) {
-        (Some(file), _) if file != Path::new("-") => return Ok(Token::read_file(file)?),
-        (Some(_), _) => read_stdin()?,
-        (None, Some(text)) => text.to_string_lossy().into_owned(),
-        (None, None) => {
-            return Err(Failure::new(format!(
-                "there is no token; use --token-file FILE, or set {TOKEN_VARIABLE}"
-            )));
-        }
+    let text = match file {
+        Some(file) if file == Path::new("-") => read_stdin()?,
+        Some(file) => return Ok(Token::read_file(file)?),
+        None => read_token_variable()?,
     };
 
     Ok(text.parse()?)
+}
+
+fn read_token_variable() -> Result<String, Failure> {
+    let Some(text) = env::var_os(TOKEN_VARIABLE) else {
+        return Err(Failure::new(format!(
+            "there is no token; use --token-file FILE, or set {TOKEN_VARIABLE}"
+        )));
+    };
+
+    Ok(text.to_string_lossy().into_owned())
 }
 
 fn read_stdin() -> Result<String, Failure> {
@@ -145,7 +157,8 @@ pub(super) fn write_new(path: &Path, text: &str) -> Result<(), Failure> {
 }
 
 fn publish_new(path: &Path, text: &str) -> io::Result<()> {
-    let mut file = Replacement::without_inheriting(path, 0o666)?;
+    let mode_before_umask = 0o666;
+    let mut file = Replacement::without_inheriting(path, mode_before_umask)?;
     file.write_all(text.as_bytes())?;
     file.publish_if_absent()
 }

@@ -77,7 +77,8 @@ async fn presented_by(address: SocketAddr) -> Result<CertificateDer<'static>, St
     // The node refuses a client without a certificate, but only after presenting its own.
     let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, connecting).await;
     let presented = recorder.take_certificate();
-    endpoint.close(0_u32.into(), b"asked");
+    let no_error = quinn::VarInt::from_u32(0);
+    endpoint.close(no_error, b"asked");
 
     presented.ok_or_else(|| match handshake {
         Err(_) => format!("no answer within {HANDSHAKE_TIMEOUT:?}"),

@@ -25,13 +25,15 @@ impl OperatorsBefore {
         options: &RevokeOptions,
     ) -> Result<(), Failure> {
         let dir = &options.home.dir;
-        let revokes_last_operator = !self.0.is_empty() && authority.operators().is_empty();
+        let Self(operators_before) = self;
+        let revokes_last_operator =
+            !operators_before.is_empty() && authority.operators().is_empty();
         if revokes_last_operator && !options.last_operator {
             return Err(Failure::new(format!(
                 "this would revoke the last operator ({}), and nobody could adopt its orders; first make another and \
                  start its agent: phalanx node issue ID --grant operator --out DIR{}; or add --last-operator; nothing \
                  was revoked",
-                join_ids(&self.0),
+                join_ids(&operators_before),
                 dir_option(dir)
             )));
         }

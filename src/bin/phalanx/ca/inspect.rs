@@ -23,7 +23,7 @@ pub(crate) fn inspect(file: &Path) -> Result<Report, Failure> {
     for inspected in &contents {
         let (lines, item) = match inspected {
             Inspected::Certificate(certificate) => describe_certificate(certificate),
-            Inspected::List(list) => describe_crl(list),
+            Inspected::List(crl) => describe_crl(crl),
             Inspected::Request(request) => describe_request(request),
             Inspected::Key(key) => describe_key(key),
             _ => continue,
@@ -60,10 +60,12 @@ fn describe_certificate(certificate: &InspectedCertificate) -> (Vec<String>, Val
     let not_before = utc(*not_before);
     let not_after = utc(*not_after);
     let name_text = name.as_deref().unwrap_or("none that nodes know");
-    let kind = match name.as_deref().and_then(|name| name.split('/').nth(3)) {
-        _ if *is_authority => "an authority's certificate",
-        Some("token") => "a token, whose key is not shown",
-        _ => "a node's certificate",
+    let kind = if *is_authority {
+        "an authority's certificate"
+    } else if name.as_deref().is_some_and(is_token_name) {
+        "a token, whose key is not shown"
+    } else {
+        "a node's certificate"
     };
 
     let mut lines = vec![
@@ -90,6 +92,13 @@ fn describe_certificate(certificate: &InspectedCertificate) -> (Vec<String>, Val
         "public_key_sha256": public_key, "sha256": fingerprint, "fault": defect, "grants": grants,
     });
     (lines, item)
+}
+
+/// Whether a certificate's name, a URI of the form `spiffe://CLUSTER/KIND/ID`, is that of a token.
+fn is_token_name(name: &str) -> bool {
+    const KIND_INDEX: usize = 3;
+
+    name.split('/').nth(KIND_INDEX) == Some("token")
 }
 
 fn describe_crl(crl: &InspectedList) -> (Vec<String>, Value) {

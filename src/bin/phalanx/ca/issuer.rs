@@ -197,7 +197,8 @@ fn is_bound_to(token: &TokenInfo, issuers: &[IssuerInfo]) -> bool {
 fn refuse_ambiguous(name: &str, mut matches: Vec<IssuerInfo>, dir: &Path) -> Result<(), Failure> {
     matches.retain(|issuer| matches!(issuer.standing, Standing::Valid | Standing::Expired));
     let is_expired = |issuer: &IssuerInfo| issuer.standing == Standing::Expired;
-    if matches.len() < 2 || matches.iter().all(is_expired) {
+    let is_unique = matches.len() <= 1;
+    if is_unique || matches.iter().all(is_expired) {
         return Ok(());
     }
 
@@ -311,7 +312,8 @@ pub(crate) fn revoke(options: &RevokeOptions, target: &str) -> Result<Report, Fa
         .collect();
     for issuer in matching_issuers(&authority, target) {
         authority.revoke_issuer(&issuer.serial)?;
-        grants.extend(revoke_agent(&authority, &issuer)?);
+        let agent_grants = revoke_agent(&authority, &issuer)?;
+        grants.extend(agent_grants);
     }
 
     operators_before.store(&authority, options)?;
@@ -352,6 +354,8 @@ fn revoke_agent(authority: &Authority, issuer: &IssuerInfo) -> Result<Vec<Grants
     let node = agent_node_id(&issuer.name)?;
     let mut grants = Vec::new();
     for leaf in authority.issued() {
+        // An issuer and its agent's certificate expire together, which distinguishes this
+        // certificate from those of a predecessor or successor.
         let belongs_to_agent =
             leaf.node_id.as_ref() == Some(&node) && leaf.not_after == issuer.not_after;
         // The key of an expired operator can still backdate an order.

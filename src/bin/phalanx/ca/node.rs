@@ -108,11 +108,11 @@ fn apply_options(
 pub(crate) fn csr(id: &str, out: &Path, keep_key: bool) -> Result<Report, Failure> {
     let id = NodeId::new(id)?;
     let request = if keep_key {
-        SigningRequest::with_key_file(&id, out.join("key.pem"))
+        SigningRequest::with_key_file(&id, out.join("key.pem"))?
     } else {
-        SigningRequest::generate(&id)
+        SigningRequest::generate(&id)?
     };
-    let paths = request?.write_to(out)?;
+    let paths = request.write_to(out)?;
 
     let key_origin = if keep_key {
         "the key that was there"
@@ -265,14 +265,15 @@ pub(crate) fn revoke(
     let authority = authority::load(dir)?;
     let operators_before = OperatorsBefore::new(&authority);
 
-    let enrolled = match (target, cert) {
-        (Some(target), None) => enrolled_id(&authority, target, force),
-        _ => None,
-    };
-    let revoked = match (target, cert) {
-        (_, Some(cert)) => vec![authority.revoke_certificate_file(cert)?],
-        (Some(target), None) => revoke_id_or_serial(&authority, target, enrolled.is_some())?,
-        (None, None) => Vec::new(), // clap requires one of the two
+    let mut enrolled = None;
+    let revoked = if let Some(cert) = cert {
+        let leaf = authority.revoke_certificate_file(cert)?;
+        vec![leaf]
+    } else if let Some(target) = target {
+        enrolled = enrolled_id(&authority, target, force);
+        revoke_id_or_serial(&authority, target, enrolled.is_some())?
+    } else {
+        Vec::new() // clap requires one of the two
     };
 
     if let Some(id) = &enrolled {
@@ -285,17 +286,22 @@ pub(crate) fn revoke(
         .and_then(|id| enrolling_group(&authority, id));
 
     let target = target.unwrap_or_default();
-    let summary = match revoked.len() {
-        _ if group.is_some() => format!(
+    let summary = if group.is_some() {
+        format!(
             "revoked {target}: its certificates and their renewals; a new token readmits its host"
-        ),
-        _ if enrolled.is_some() => format!(
+        )
+    } else if enrolled.is_some() {
+        format!(
             "revoked {target}: its certificates, their renewals and its tokens; a new token readmits the id"
-        ),
-        0 => format!("{target}: no certificate of it is in force"),
-        1 => "revoked 1 certificate".into(),
-        count => format!("revoked {count} certificates"),
+        )
+    } else {
+        match revoked.len() {
+            0 => format!("{target}: no certificate of it is in force"),
+            1 => "revoked 1 certificate".into(),
+            count => format!("revoked {count} certificates"),
+        }
     };
+
     let certificate_lines = revoked
         .iter()
         .map(|leaf| format!("  {}  {}", leaf.serial, holder(leaf)));
@@ -324,17 +330,20 @@ fn revoke_id_or_serial(
     let is_node = node_ids.any(|id| id.as_str() == target);
 
     let Ok(id) = NodeId::new(target) else {
-        return Ok(vec![authority.revoke_serial(target)?]);
+        let leaf = authority.revoke_serial(target)?;
+        return Ok(vec![leaf]);
     };
     if is_node {
         return Ok(authority.revoke_node(&id)?);
     }
     if is_enrolled {
+        // An issuer has signed the node's certificates, so the caller revokes the id instead.
         return Ok(Vec::new());
     }
 
     match authority.revoke_serial(target) {
         Ok(leaf) => Ok(vec![leaf]),
+        // The user probably meant a node, so return the result for an id.
         Err(_) if !looks_like_serial(target) => Ok(authority.revoke_node(&id)?),
         Err(error) => Err(Failure::new(error)),
     }
@@ -404,8 +413,12 @@ fn keeps_grants(other: &Issued, revoked: &[Issued]) -> bool {
 }
 
 fn looks_like_serial(text: &str) -> bool {
+    /// Shorter hexadecimal strings are more probably ids.
+    const SERIAL_LEN_MIN: usize = 16;
+
+    // The `x` is that of a `0x` prefix.
     let is_serial_byte = |byte: u8| byte.is_ascii_hexdigit() || byte == b':' || byte == b'x';
-    text.len() >= 16 && text.bytes().all(is_serial_byte)
+    text.len() >= SERIAL_LEN_MIN && text.bytes().all(is_serial_byte)
 }
 
 pub(crate) fn list(dir: &Path) -> Result<Report, Failure> {
@@ -600,7 +613,8 @@ mod tests {
         authority.write_to(&authority_dir).unwrap();
 
         assert!(issue(&authority_dir, "lb-1", &first_dir, &options).is_ok());
-        assert!(csr("lb-2", &second_dir, false).is_ok());
+        let keep_key = false;
+        assert!(csr("lb-2", &second_dir, keep_key).is_ok());
 
         let request = second_dir.join("node.csr");
         let before = std::fs::read(first_dir.join("cert.pem")).unwrap();

@@ -19,8 +19,9 @@ pub(crate) fn begin(dir: &Path) -> Result<Report, Failure> {
 
     let bundle = dir.join("ca.pem");
     let expires_at = utc(authority.not_after());
+    let no_evidence = Shown::default();
     let waiting = authority
-        .rotation(&Shown::default())
+        .rotation(&no_evidence)
         .map_or(0, |rotation| rotation.waiting.len());
     let has_issuers = authority::has_valid_issuer(&authority);
 
@@ -137,6 +138,7 @@ fn collect_certificates(evidence: &RotationEvidence) -> Result<Shown, Failure> {
     Ok(in_use)
 }
 
+/// Adds the certificates of the old root that may be in use, for which the rotation is waiting.
 fn with_waiting(report: Report, rotation: &Rotation, presented_count: usize) -> Report {
     let totals = format!(
         "  {} certificates are under the new root; {presented_count} were shown",
@@ -159,15 +161,14 @@ fn waiting_line(leaf: &Waiting) -> String {
     let holder = node_id
         .or(leaf.issuer.as_deref())
         .unwrap_or("shared by nodes");
-    let status = match (leaf.seen, &leaf.renewed_as) {
-        _ if leaf.issuer.is_some() => {
-            "an issuer, whose nodes may not have renewed at a new one".to_owned()
-        }
-        (true, _) => "seen in use".to_owned(),
-        (false, Some(serial)) => {
-            format!("renewed as {serial}; nobody has seen the node with it")
-        }
-        (false, None) => "not renewed".to_owned(),
+    let status = if leaf.issuer.is_some() {
+        "an issuer, whose nodes may not have renewed at a new one".to_owned()
+    } else if leaf.seen {
+        "seen in use".to_owned()
+    } else if let Some(serial) = &leaf.renewed_as {
+        format!("renewed as {serial}; nobody has seen the node with it")
+    } else {
+        "not renewed".to_owned()
     };
 
     format!(
@@ -190,41 +191,43 @@ fn waiting_as_json(leaf: &Waiting) -> Value {
 
 fn next_step(rotation: &Rotation, evidence: &RotationEvidence, dir: &Path) -> String {
     let option = dir_option(dir);
-    let has_evidence = !evidence.shown.is_empty() || !evidence.ask.is_empty();
+    if rotation.waiting.is_empty() {
+        let has_evidence = !evidence.shown.is_empty() || !evidence.ask.is_empty();
+        return if has_evidence {
+            format!("phalanx ca rotate finish{option}, with the same --shown and --ask")
+        } else {
+            format!("phalanx ca rotate finish{option}")
+        };
+    }
+
     let unrenewed = rotation
         .waiting
         .iter()
         .find(|leaf| leaf.renewed_as.is_none());
-
-    match unrenewed {
-        Some(Waiting {
-            node_id: Some(id), ..
-        }) => match id.as_str().strip_prefix("issuer-") {
-            Some(issuer) => format!("phalanx issuer renew {issuer} --out {id}{option}"),
-            None => format!("phalanx node renew {id} --out certs/{id}{option}"),
-        },
-        Some(Waiting {
-            issuer: Some(_),
-            serial,
-            ..
-        }) => {
-            format!(
-                "phalanx issuer revoke {serial}{option}   (once its nodes have renewed at an issuer of the new root)"
-            )
-        }
-        Some(leaf) => format!(
-            "phalanx node revoke {}{option}   (once no node uses it)",
-            leaf.serial
-        ),
-        None if rotation.waiting.is_empty() && !has_evidence => {
-            format!("phalanx ca rotate finish{option}")
-        }
-        None if rotation.waiting.is_empty() => {
-            format!("phalanx ca rotate finish{option}, with the same --shown and --ask")
-        }
-        None => format!(
+    let Some(leaf) = unrenewed else {
+        return format!(
             "give the nodes their new files, reload them, then: phalanx ca rotate finish --ask HOST:PORT{option} \
              (each of them; --shown PATH for their files; or revoke what is not in use any more)"
-        ),
+        );
+    };
+
+    if let Some(id) = &leaf.node_id {
+        // An issuer's agent is renewed together with the issuer.
+        return match id.as_str().strip_prefix("issuer-") {
+            Some(issuer) => format!("phalanx issuer renew {issuer} --out {id}{option}"),
+            None => format!("phalanx node renew {id} --out certs/{id}{option}"),
+        };
     }
+
+    if leaf.issuer.is_some() {
+        let serial = &leaf.serial;
+        return format!(
+            "phalanx issuer revoke {serial}{option}   (once its nodes have renewed at an issuer of the new root)"
+        );
+    }
+
+    format!(
+        "phalanx node revoke {}{option}   (once no node uses it)",
+        leaf.serial
+    )
 }

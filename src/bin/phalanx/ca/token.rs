@@ -142,6 +142,7 @@ fn revoke(options: &RevokeOptions, target: &str, with_nodes: bool) -> Result<Rep
     let authority = authority::load(dir)?;
     let operators_before = OperatorsBefore::new(&authority);
 
+    // The target is the name of one or more tokens, or else a serial number.
     let same_name = authority
         .tokens()
         .into_iter()
@@ -161,8 +162,14 @@ fn revoke(options: &RevokeOptions, target: &str, with_nodes: bool) -> Result<Rep
     }
     operators_before.store(&authority, options)?;
 
+    // Report the tokens that the target names, even if they were revoked before, and any other
+    // token that this command has changed.
     let mut revoked = authority.tokens();
-    revoked.retain(|token| serials.contains(&token.serial) || !tokens_before.contains(token));
+    revoked.retain(|token| {
+        let is_target = serials.contains(&token.serial);
+        is_target || !tokens_before.contains(token)
+    });
+
     let advice = if with_nodes {
         adoption_advice(&authority, revoked.iter().map(|token| &token.grants))
     } else {

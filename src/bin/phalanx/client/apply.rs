@@ -20,9 +20,10 @@ use crate::{
     report::{Failure, Report},
 };
 
-/// The maximum number of bytes of declarations in one request. The rest of the request is reserved
-/// for the flags and the user's name.
-const PART_LEN_MAX: usize = REQUEST_LEN_MAX - 4_096;
+/// The bytes of a request that are reserved for the flags and the user's name.
+const REQUEST_OVERHEAD_LEN: usize = 4_096;
+/// The maximum number of bytes of declarations in one request.
+const PART_LEN_MAX: usize = REQUEST_LEN_MAX - REQUEST_OVERHEAD_LEN;
 
 pub(super) fn export_report(items: Vec<Value>, json: bool) -> Result<Report, Failure> {
     let mut list = DeclaredList::default();
@@ -86,7 +87,8 @@ pub(super) async fn apply(
         }
 
         if !has_more {
-            return Ok(apply_report(&parse_answer(answer)?));
+            let report = parse_answer(answer)?;
+            return Ok(apply_report(&report));
         }
         parts_sent += 1;
     }
@@ -101,7 +103,8 @@ fn take_fitting<T: Serialize>(
     let mut part = Vec::new();
     while let Some(item) = items.peek() {
         let is_first = *len == 0;
-        *len += serde_json::to_vec(item).map_or(0, |bytes| bytes.len()) + 1;
+        let item_len = serde_json::to_vec(item).map_or(0, |bytes| bytes.len());
+        *len += item_len + ",".len();
         if !is_first && *len > PART_LEN_MAX {
             break;
         }
@@ -112,10 +115,12 @@ fn take_fitting<T: Serialize>(
 }
 
 pub(super) fn apply_report(answer: &ApplyReport) -> Report {
-    let outcome = match (answer.changed, answer.dry_run) {
-        (false, _) => "nothing to change",
-        (true, true) => "dry run: nothing was changed",
-        (true, false) => "applied",
+    let outcome = if !answer.changed {
+        "nothing to change"
+    } else if answer.dry_run {
+        "dry run: nothing was changed"
+    } else {
+        "applied"
     };
 
     let mut lines = vec![outcome.to_owned()];
@@ -151,6 +156,7 @@ pub(super) fn apply_report(answer: &ApplyReport) -> Report {
 }
 
 pub(super) fn sources_report(answer: &SourceList) -> Report {
+    // A source has one row for each node that runs it.
     let count = answer
         .sources
         .chunk_by(|first, second| first.source == second.source)

@@ -39,7 +39,8 @@ pub(super) fn list(answer: &BackendList) -> Report {
     sort(&mut sorted);
 
     let state_text = |backend: &BackendRow| backend.state.to_string();
-    let table = rows(&sorted, state_text, usize::MAX, has_colours());
+    let unlimited_width = usize::MAX;
+    let table = rows(&sorted, state_text, unlimited_width, has_colours());
     report = report
         .lines(table)
         .lines(backends.iter().flat_map(differences));
@@ -81,6 +82,7 @@ fn remarks_on_ready(backends: &[BackendRow]) -> Vec<String> {
         remarks.push(format!("{kept_by_floor} down, but kept by the floor"));
     }
 
+    // `used_at` is set only for a backend that some balancer does not use.
     let partly_used = backends
         .iter()
         .filter(|backend| backend.state == BackendState::Ready && backend.used_at.is_some())
@@ -151,6 +153,11 @@ pub(super) fn rows(
     const HEADERS: [&str; 10] = [
         "BACKEND", "STATE", "FOR", "HEALTH", "ADDRESS", "WEIGHT", "ZONE", "POOL", "OPEN", "DETAIL",
     ];
+    /// BACKEND and STATE, which are shown even if they are empty.
+    const REQUIRED_COLUMNS: std::ops::Range<usize> = 0..2;
+    /// HEALTH to POOL.
+    const WIDE_ONLY_COLUMNS: std::ops::Range<usize> = 3..8;
+    const WIDE_TERMINAL_WIDTH: usize = 110;
 
     let rows: Vec<[String; 10]> = backends
         .iter()
@@ -160,9 +167,18 @@ pub(super) fn rows(
         return Vec::new();
     }
 
-    let fits = |column: &usize| terminal_width >= 110 || !(3..8).contains(column);
-    let is_needed = |&column: &usize| column < 2 || rows.iter().any(|row| row[column] != "-");
-    let visible: Vec<_> = (0..HEADERS.len()).filter(fits).filter(is_needed).collect();
+    let is_wide = terminal_width >= WIDE_TERMINAL_WIDTH;
+    let mut visible = Vec::new();
+    for column in 0..HEADERS.len() {
+        if !is_wide && WIDE_ONLY_COLUMNS.contains(&column) {
+            continue;
+        }
+
+        let is_required = REQUIRED_COLUMNS.contains(&column);
+        if is_required || rows.iter().any(|row| row[column] != "-") {
+            visible.push(column);
+        }
+    }
 
     let headers: Vec<_> = visible.iter().map(|&column| HEADERS[column]).collect();
     let cells = rows
@@ -186,13 +202,14 @@ fn row(backend: &BackendRow, state: String) -> [String; 10] {
         zone,
         ..
     } = backend.entry.clone();
-    let verdict = Some(backend.health.verdict.clone()).filter(|verdict| verdict != "unknown");
+    let verdict = &backend.health.verdict;
+    let known_verdict = (verdict != "unknown").then(|| verdict.clone());
 
     let cells = [
         Some(backend.name.clone()),
         Some(state),
         backend.since_ago.as_ref().map(|millis| ago(Some(millis))),
-        verdict,
+        known_verdict,
         address,
         weight.map(|weight| weight.to_string()),
         zone,
@@ -220,7 +237,8 @@ fn detail(backend: &BackendRow) -> String {
         return backend.why.clone();
     }
 
-    let listed = counts[..counts.len().min(BALANCERS_MAX)].join(", ");
+    let listed_count = counts.len().min(BALANCERS_MAX);
+    let listed = counts[..listed_count].join(", ");
     let more = match counts.len().saturating_sub(BALANCERS_MAX) {
         0 => String::new(),
         omitted => format!(" and {omitted} more"),
@@ -333,9 +351,10 @@ pub(super) fn entry_fields(entry: &Backend) -> impl Iterator<Item = (&'static st
         ("zone", zone),
     ];
 
-    fields
-        .into_iter()
-        .filter_map(|(name, value)| Some((name, sanitize(&value?))))
+    fields.into_iter().filter_map(|(name, value)| {
+        let value = value?;
+        Some((name, sanitize(&value)))
+    })
 }
 
 /// The report of `backends show`.

@@ -84,12 +84,14 @@ pub(super) fn rows(
     let lines = table(&headers, cells);
 
     // Neither the header nor a balancer without a problem gets a colour.
-    let levels = balancers.iter().map(|row| match row.level {
-        SummaryLevel::Ok => "",
+    let no_colour = "";
+    let row_levels = balancers.iter().map(|row| match row.level {
+        SummaryLevel::Ok => no_colour,
         _ => row.level.as_str(),
     });
-    std::iter::once("")
-        .chain(levels)
+    let line_levels = std::iter::once(no_colour).chain(row_levels);
+
+    line_levels
         .zip(lines)
         .map(|(level, line)| colourize(level, &line, use_colours))
         .collect()

@@ -15,10 +15,13 @@ use crate::{
 
 /// Returns whether the request may be sent, after asking the user where that is needed.
 pub(super) async fn ask_for_consent(agent: &mut Agent, request: &Request) -> Result<bool, Failure> {
-    if !(stdin().is_terminal() && stderr().is_terminal()) {
+    let is_interactive = stdin().is_terminal() && stderr().is_terminal();
+    if !is_interactive {
         return Ok(true);
     }
 
+    // Only these orders take backends out of service. With `below_floor` the user has consented
+    // already.
     let (backend, other_backends, zone) = match request.clone() {
         Request::Drain {
             backend,
@@ -78,10 +81,16 @@ pub(super) async fn ask_for_consent(agent: &mut Agent, request: &Request) -> Res
         .filter(|margin| margin.is_last)
         .map(pool_name)
         .collect();
-    if emptied.is_empty() || margins.iter().any(|margin| margin.crosses_floor) {
-        return Ok(true); // the agent refuses an order that crosses a floor
+    if emptied.is_empty() {
+        return Ok(true);
     }
 
+    // The agent refuses an order that crosses a floor, so there is nothing to confirm.
+    if margins.iter().any(|margin| margin.crosses_floor) {
+        return Ok(true);
+    }
+
+    // Nor is the user asked about an order that this client has no right to give.
     let state_type = match request {
         Request::Drain { .. } => DRAINS,
         _ => BACKENDS,

@@ -109,8 +109,10 @@ impl Agent {
             let stream = match UnixStream::connect(path).await {
                 Ok(stream) => stream,
                 Err(error) => {
-                    is_service_stopped |=
-                        indicates_stopped_service(path, error.kind(), Path::new("/"));
+                    let system_root = Path::new("/");
+                    if indicates_stopped_service(path, error.kind(), system_root) {
+                        is_service_stopped = true;
+                    }
 
                     let reason = connect_error_reason(path, &error);
                     errors.push(format!("{location}: {reason}"));
@@ -197,7 +199,8 @@ impl Agent {
                 let reason = format!("no answer within {} s", answer_timeout.as_secs());
                 return Err(connection_failure(&reason));
             };
-            match line? {
+            let line = line?;
+            match line {
                 AnswerLine::Item(item) => on_item(item),
                 AnswerLine::End(end) => return Ok(end),
             }
@@ -228,18 +231,18 @@ impl Agent {
         let mut line = fields.to_string().into_bytes();
         line.push(b'\n');
         match self.stream.write_all(&line).await {
+            Ok(()) => Ok(()),
             // A refusing agent closes early, and its reason can still be read.
-            Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
-                Err(connection_failure(&error))
-            }
-            _ => Ok(()),
+            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
+            Err(error) => Err(connection_failure(&error)),
         }
     }
 
     /// Reads the next line of the answer. Cancel safe.
     pub(super) async fn next(&mut self) -> Result<AnswerLine, Failure> {
-        let read = self.stream.read_until(b'\n', &mut self.line).await;
-        read.map_err(|error| connection_failure(&error))?;
+        if let Err(error) = self.stream.read_until(b'\n', &mut self.line).await {
+            return Err(connection_failure(&error));
+        }
 
         let line = std::mem::take(&mut self.line);
         if line.last() != Some(&b'\n') {
@@ -252,12 +255,15 @@ impl Agent {
             return Ok(AnswerLine::Item(item.take()));
         }
 
-        match RefusalLine::deserialize(&answer) {
-            // A refusal that names a mistake in a file goes to the caller, which alone can find its
-            // line.
-            Ok(refusal) if refusal.mistake.is_none() => Err(refusal.into_failure()),
-            _ => Ok(AnswerLine::End(answer)),
+        // A refusal that names a mistake in a file goes to the caller, which alone can find its
+        // line.
+        if let Ok(refusal) = RefusalLine::deserialize(&answer)
+            && refusal.mistake.is_none()
+        {
+            return Err(refusal.into_failure());
         }
+
+        Ok(AnswerLine::End(answer))
     }
 }
 

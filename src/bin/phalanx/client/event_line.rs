@@ -1,6 +1,8 @@
 //! Formats an event or an item of a watch on one line. The kind may be one that only a newer agent
 //! knows.
 
+use std::ops::Range;
+
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -8,6 +10,10 @@ use crate::client::{
     format::{sanitize, value},
     protocol::{EventSubject, RecordRow, if_readable},
 };
+
+// The parts of a timestamp such as `2026-01-02T03:04:05.678Z`.
+const DATE_BYTES: Range<usize> = 0..10;
+const TIME_OF_DAY_BYTES: Range<usize> = 11..19;
 
 /// The displayed fields of all kinds of event and item.
 #[derive(Default, Deserialize)]
@@ -42,7 +48,7 @@ pub(super) fn format_item(item: &Value) -> String {
 pub(super) fn format_dated_event(event: &Value) -> String {
     let event = EventLine::deserialize(event).unwrap_or_default();
     let timestamp = event.timestamp.as_deref();
-    let date = timestamp.and_then(|timestamp| timestamp.get(..10));
+    let date = timestamp.and_then(|timestamp| timestamp.get(DATE_BYTES));
     format!("{} {}", date.unwrap_or_default(), event.line())
 }
 
@@ -66,12 +72,21 @@ impl EventLine {
             return format!("{action:<7}  {}", record_text(record));
         }
 
-        match (self.kind.as_str(), &self.backend, &self.text) {
-            ("backend", Some(backend), _) => backend.description(),
-            ("gone", Some(backend), _) => format!("{} is no longer known", sanitize(&backend.name)),
-            ("complete", ..) => format!("complete; backends: {}", self.backends),
-            (.., Some(text)) => sanitize(text),
-            (.., None) => format!(
+        if let Some(backend) = &self.backend {
+            if self.kind == "backend" {
+                return backend.description();
+            }
+            if self.kind == "gone" {
+                return format!("{} is no longer known", sanitize(&backend.name));
+            }
+        }
+        if self.kind == "complete" {
+            return format!("complete; backends: {}", self.backends);
+        }
+
+        match &self.text {
+            Some(text) => sanitize(text),
+            None => format!(
                 "lagged: {} changes missed; all current records follow",
                 self.missed
             ),
@@ -90,7 +105,7 @@ impl WatchedBackend {
 }
 
 fn time_of_day(timestamp: &str) -> &str {
-    timestamp.get(11..19).unwrap_or(timestamp)
+    timestamp.get(TIME_OF_DAY_BYTES).unwrap_or(timestamp)
 }
 
 fn record_text(record: &RecordRow) -> String {

@@ -42,6 +42,7 @@ pub(super) async fn request_when_synced(
 
 fn is_empty(request: &Request, answer: &Value) -> bool {
     match request {
+        // These requests are answered with items, which the caller has found to be absent.
         Request::Get { .. }
         | Request::Keys {
             state_type: Some(_),

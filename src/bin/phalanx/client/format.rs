@@ -13,6 +13,8 @@ use crate::{client::protocol::MemberPart, report::Report};
 
 /// Maximum width of a value in a table. Names are never cut, because people copy them.
 const VALUE_COLUMNS_MAX: usize = 64;
+/// The spaces between two columns of a table.
+const COLUMN_GAP: usize = 2;
 
 /// Whether to use colours: <https://no-color.org>.
 pub(super) fn has_colours() -> bool {
@@ -60,6 +62,7 @@ pub(super) fn truncated_value(json: &Value) -> String {
         if width > VALUE_COLUMNS_MAX {
             return format!("{}…", &text[..end]);
         }
+        // Only a prefix that leaves a column for the ellipsis can be kept.
         if width < VALUE_COLUMNS_MAX {
             end = offset + c.len_utf8();
         }
@@ -97,7 +100,7 @@ pub(super) fn table<R: IntoIterator<Item = String>>(
         let mut line = String::new();
         for (cell, widest) in row.iter().zip(&widths) {
             line += cell;
-            line += &" ".repeat(widest - width(cell) + 2);
+            line += &" ".repeat(widest - width(cell) + COLUMN_GAP);
         }
         line += &row[last];
         lines.push(line.trim_end().to_owned());
@@ -160,22 +163,36 @@ fn rtt(member: &MemberPart) -> String {
 
 /// Formats an age, rounded to a readable unit.
 pub(super) fn ago(millis: Option<&Number>) -> String {
+    const MINUTE: f64 = 60.0;
+    const HOUR: f64 = 60.0 * MINUTE;
+    const DAY: f64 = 24.0 * HOUR;
+
     let seconds = millis.and_then(Number::as_f64).unwrap_or_default() / 1_000.0;
-    match seconds {
-        ..10.0 => format!("{seconds:.1} s"),
-        ..120.0 => format!("{seconds:.0} s"),
-        ..7_200.0 => format!("{:.0} min", seconds / 60.0),
-        ..172_800.0 => format!("{:.0} h", seconds / 3_600.0),
-        _ => format!("{:.0} days", seconds / 86_400.0),
+    if seconds < 10.0 {
+        format!("{seconds:.1} s")
+    } else if seconds < 2.0 * MINUTE {
+        format!("{seconds:.0} s")
+    } else if seconds < 2.0 * HOUR {
+        format!("{:.0} min", seconds / MINUTE)
+    } else if seconds < 2.0 * DAY {
+        format!("{:.0} h", seconds / HOUR)
+    } else {
+        format!("{:.0} days", seconds / DAY)
     }
 }
 
 /// Formats a duration exactly, as an option takes it: `10m`, `90s`, `500ms`.
 pub(super) fn format_duration(time: Duration) -> String {
-    match time.as_millis() {
-        millis if millis % 1_000 != 0 => format!("{millis}ms"),
-        millis if millis == 0 || millis % 60_000 != 0 => format!("{}s", millis / 1_000),
-        millis => format!("{}m", millis / 60_000),
+    const MILLIS_PER_SECOND: u128 = 1_000;
+    const MILLIS_PER_MINUTE: u128 = 60 * MILLIS_PER_SECOND;
+
+    let millis = time.as_millis();
+    if millis > 0 && millis.is_multiple_of(MILLIS_PER_MINUTE) {
+        format!("{}m", millis / MILLIS_PER_MINUTE)
+    } else if millis.is_multiple_of(MILLIS_PER_SECOND) {
+        format!("{}s", millis / MILLIS_PER_SECOND)
+    } else {
+        format!("{millis}ms")
     }
 }
 
@@ -196,6 +213,7 @@ pub(super) fn worst_first(state: &str, name: &str) -> impl Ord + use<> {
     ];
 
     let rank = ORDER.iter().position(|listed| state == *listed);
+    // Among names with the same stem, the shorter one has the smaller number.
     let stem = name.trim_end_matches(|c: char| c.is_ascii_digit());
     (rank, stem.to_owned(), name.len(), name.to_owned())
 }
@@ -215,11 +233,17 @@ pub(super) fn wrapped(list: &str, columns: usize) -> Vec<String> {
 
 /// Colours a line by summary level, node status or backend state.
 pub(super) fn colourize(status: &str, line: &str, has_colours: bool) -> String {
+    // ANSI codes of foreground colours.
+    const RED: u8 = 31;
+    const GREEN: u8 = 32;
+    const YELLOW: u8 = 33;
+    const GREY: u8 = 90;
+
     let colour = match status {
-        "ok" => 32,
-        "warn" | "suspect" | "draining" | "partly down" => 33,
-        "bad" | "dead" | "down" | "broken" | "failing" => 31,
-        "left" | "drained" | "disabled" => 90,
+        "ok" => GREEN,
+        "warn" | "suspect" | "draining" | "partly down" => YELLOW,
+        "bad" | "dead" | "down" | "broken" | "failing" => RED,
+        "left" | "drained" | "disabled" => GREY,
         _ => return line.into(),
     };
 
@@ -279,7 +303,12 @@ pub(super) fn counters(stats: &Value, previous: Option<&Value>) -> Vec<String> {
 fn add_counters(rows: &mut Vec<[String; 3]>, path: &str, value: &Value, previous: Option<&Value>) {
     match value {
         Value::Object(fields) => {
-            for (name, value) in fields.iter().filter(|(name, _)| *name != "config") {
+            for (name, value) in fields {
+                // The settings are numbers too, but not counters.
+                if name == "config" {
+                    continue;
+                }
+
                 let path = if path.is_empty() {
                     name.clone()
                 } else {
@@ -301,7 +330,9 @@ fn add_counters(rows: &mut Vec<[String; 3]>, path: &str, value: &Value, previous
 }
 
 fn increase_since(previous: &Value, current: &Value) -> Option<u64> {
-    current.as_u64()?.checked_sub(previous.as_u64()?)
+    let previous = previous.as_u64()?;
+    let current = current.as_u64()?;
+    current.checked_sub(previous)
 }
 
 #[cfg(test)]

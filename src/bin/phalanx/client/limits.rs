@@ -69,15 +69,30 @@ fn with_options(mut rate: Rate, burst: Option<u64>, is_strict: bool) -> Rate {
 }
 
 pub(super) fn report(command: Option<&LimitsCommand>, answer: Value) -> Result<Report, Failure> {
-    Ok(match command {
-        None | Some(LimitsCommand::List) => list(&parse_answer(answer)?),
-        Some(LimitsCommand::Set { name, .. }) => set_report(name, &parse_answer(answer)?),
-        Some(LimitsCommand::Show { .. }) => usage_report(&parse_answer(answer)?),
-        Some(LimitsCommand::Reset { rule, .. }) => {
-            reset_report(rule.as_deref(), &parse_answer(answer)?)
+    let report = match command {
+        None | Some(LimitsCommand::List) => {
+            let rules = parse_answer(answer)?;
+            list(&rules)
         }
-        Some(LimitsCommand::Remove { name }) => removal_report(name, &parse_answer(answer)?),
-    })
+        Some(LimitsCommand::Set { name, .. }) => {
+            let change = parse_answer(answer)?;
+            set_report(name, &change)
+        }
+        Some(LimitsCommand::Show { .. }) => {
+            let usage = parse_answer(answer)?;
+            usage_report(&usage)
+        }
+        Some(LimitsCommand::Reset { rule, .. }) => {
+            let usage = parse_answer(answer)?;
+            reset_report(rule.as_deref(), &usage)
+        }
+        Some(LimitsCommand::Remove { name }) => {
+            let removal = parse_answer(answer)?;
+            removal_report(name, &removal)
+        }
+    };
+
+    Ok(report)
 }
 
 fn set_report(name: &str, answer: &RuleChange) -> Report {
@@ -165,10 +180,16 @@ fn with_buckets(report: Report, answer: &KeyUsage) -> Report {
 }
 
 fn format_rounded_up(millis: u64) -> String {
-    match millis.div_ceil(1_000) {
-        seconds @ ..120 => format!("{seconds}s"),
-        seconds @ ..7_200 => format!("{}min", seconds.div_ceil(60)),
-        seconds => format!("{}h", seconds.div_ceil(3_600)),
+    const MINUTE: u64 = 60;
+    const HOUR: u64 = 60 * MINUTE;
+
+    let seconds = millis.div_ceil(1_000);
+    if seconds < 2 * MINUTE {
+        format!("{seconds}s")
+    } else if seconds < 2 * HOUR {
+        format!("{}min", seconds.div_ceil(MINUTE))
+    } else {
+        format!("{}h", seconds.div_ceil(HOUR))
     }
 }
 

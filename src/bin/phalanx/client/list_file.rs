@@ -17,10 +17,11 @@ use crate::{
     display,
 };
 
+const MIB: u64 = 1 << 20;
 /// The maximum length of a file, in bytes: 800 for each backend of a full list.
-const FILE_LEN_MAX: u64 = 16 << 20;
-/// TOML that is cut off between two lines is still valid, so an export marks its beginning and its
-/// end.
+const FILE_LEN_MAX: u64 = 16 * MIB;
+/// TOML that is truncated between two lines is still valid, so an export marks its beginning and
+/// its end.
 const FIRST_LINE: &str = "# phalanx export";
 const LAST_LINE: &str = "# end of export";
 
@@ -58,7 +59,7 @@ impl ListFile {
         if bytes.len() as u64 > FILE_LEN_MAX {
             return Err(format!(
                 "{name}: it has more than {} MiB, which is the limit",
-                FILE_LEN_MAX >> 20
+                FILE_LEN_MAX / MIB
             ));
         }
 
@@ -85,7 +86,7 @@ impl ListFile {
         Ok((file, list))
     }
 
-    /// Refuses a file that is cut off or has too many tables, without the cost of parsing it.
+    /// Refuses a file that is truncated or has too many tables, without the cost of parsing it.
     fn check_size_and_end(&self) -> Result<(), String> {
         let first_lines = self.text.lines().filter(|line| line.trim() == FIRST_LINE);
         let is_truncated = first_lines.count() > self.count_lines_starting_with(LAST_LINE);
@@ -189,28 +190,38 @@ fn reword_parse_error(message: &str) -> String {
 /// Decodes UTF-8, or the UTF-16 that a Windows shell writes. The error begins with the line number.
 pub(crate) fn decode_text(bytes: &[u8]) -> Result<String, String> {
     // The error of this step is a line number.
+    let first_line = 1;
     let text = match bytes {
-        [0xff, 0xfe, rest @ ..] => decode_utf16(rest, u16::from_le_bytes).ok_or(1),
-        [0xfe, 0xff, rest @ ..] => decode_utf16(rest, u16::from_be_bytes).ok_or(1),
-        [0, ..] | [_, 0, ..] => Err(1),
-        _ => match str::from_utf8(bytes) {
-            Ok(text) => Ok(text.trim_start_matches('\u{feff}').into()),
-            Err(error) => {
-                let valid = &bytes[..error.valid_up_to()];
-                Err(valid.split(|byte| *byte == b'\n').count())
-            }
-        },
+        // A byte order mark of UTF-16.
+        [0xff, 0xfe, rest @ ..] => decode_utf16(rest, u16::from_le_bytes).ok_or(first_line),
+        [0xfe, 0xff, rest @ ..] => decode_utf16(rest, u16::from_be_bytes).ok_or(first_line),
+        // UTF-16 without that mark: an ASCII character has a zero byte.
+        [0, ..] | [_, 0, ..] => Err(first_line),
+        _ => decode_utf8(bytes),
     };
 
     text.map_err(|line| format!("line {line}: it is not UTF-8; save it as UTF-8"))
 }
 
+/// Decodes UTF-8, and drops its byte order mark. The error is the number of the invalid line.
+fn decode_utf8(bytes: &[u8]) -> Result<String, usize> {
+    match str::from_utf8(bytes) {
+        Ok(text) => Ok(text.trim_start_matches('\u{feff}').into()),
+        Err(error) => {
+            let valid = &bytes[..error.valid_up_to()];
+            Err(valid.split(|byte| *byte == b'\n').count())
+        }
+    }
+}
+
 fn decode_utf16(bytes: &[u8], read_unit: fn([u8; 2]) -> u16) -> Option<String> {
-    let units: Option<Vec<_>> = bytes
-        .chunks(2)
-        .map(|pair| pair.try_into().ok().map(read_unit))
-        .collect();
-    String::from_utf16(&units?).ok()
+    let (pairs, odd_byte) = bytes.as_chunks::<2>();
+    if !odd_byte.is_empty() {
+        return None;
+    }
+
+    let units: Vec<_> = pairs.iter().copied().map(read_unit).collect();
+    String::from_utf16(&units).ok()
 }
 
 /// Writes a list with one line for each value, so that a change makes a small diff.

@@ -101,24 +101,26 @@ async fn dispatch(
         _ => None,
     };
 
-    match (command, watch_interval) {
-        (ClientCommand::Top { filter }, _) if !json => top::top(socket, filter.clone()).await?,
-        (ClientCommand::Watch { .. }, _) => {
+    match command {
+        ClientCommand::Top { filter } if !json => top::top(socket, filter.clone()).await?,
+        ClientCommand::Watch { .. } => {
             let request = one_shot::request(command, json)?;
             watch::watch(request, socket, json).await?;
         }
-        (ClientCommand::Apply(options), _) => {
+        ClientCommand::Apply(options) => {
             let report = apply::apply(options, socket).await?;
             return Ok(report.print(name, json));
         }
-        (ClientCommand::Roll(options), _) => {
+        ClientCommand::Roll(options) => {
             let report = roll::roll(options, socket, json).await?;
             return Ok(report.print(name, json));
         }
-        (_, Some(interval)) => watch::refresh(command, name, interval, socket, json).await?,
-        (_, None) => {
-            let report = one_shot::run_once(command, socket.clone(), json).await?;
-            return Ok(report.with_socket(socket.as_deref()).print(name, json));
+        _ => {
+            let Some(interval) = watch_interval else {
+                let report = one_shot::run_once(command, socket.clone(), json).await?;
+                return Ok(report.with_socket(socket.as_deref()).print(name, json));
+            };
+            watch::refresh(command, name, interval, socket, json).await?;
         }
     }
 

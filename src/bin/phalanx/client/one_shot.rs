@@ -35,8 +35,12 @@ pub(super) async fn run_once(
     if let ClientCommand::Forget { node } = command {
         return forget(&mut agent, command, &request, node, json).await;
     }
-    if !json && !confirm::ask_for_consent(&mut agent, &request).await? {
-        return Ok(Report::new("nothing was changed").negative());
+
+    if !json {
+        let has_consent = confirm::ask_for_consent(&mut agent, &request).await?;
+        if !has_consent {
+            return Ok(Report::new("nothing was changed").negative());
+        }
     }
 
     if let ClientCommand::Drain { wait: Some(_), .. } = command {
@@ -55,7 +59,8 @@ pub(super) async fn run_once(
     if let ClientCommand::Undrain { wait, .. } = command
         && let Some(timeout) = wait_timeout(*wait, None)
     {
-        return undrain_wait::wait(&mut agent, &parse_answer(answer)?, timeout).await;
+        let undrained = parse_answer(answer)?;
+        return undrain_wait::wait(&mut agent, &undrained, timeout).await;
     }
 
     let report = report(command, items, answer, None, json)?.warning(warning);
@@ -117,9 +122,10 @@ async fn with_backend_hint(agent: &mut Agent, name: &str, report: Report) -> Rep
     let request = Request::Backends {
         backend: Some(name.into()),
     };
-    let Ok(_) = agent.request(&request).await else {
+    let is_backend = agent.request(&request).await.is_ok();
+    if !is_backend {
         return report;
-    };
+    }
 
     let name = sanitize(name);
     let next_step = format!("phalanx backends show {}", shell_quoted(Path::new(&name)));
@@ -151,7 +157,8 @@ async fn missing_json_flag_warning(agent: &mut Agent, request: &Request) -> Opti
     };
     let (records, _) = agent.request(&get).await.ok()?;
 
-    let old_value = &records.first()?["value"];
+    let old_record = records.first()?;
+    let old_value = &old_record["value"];
     let warning = "the value is now a text, which readers of the old value may not understand; to store JSON, add --json";
     let was_structured = old_value.is_object() || old_value.is_array();
     was_structured.then(|| warning.into())

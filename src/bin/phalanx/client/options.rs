@@ -609,10 +609,8 @@ impl FromStr for PoolFloor {
             None => (None, text),
         };
 
-        Ok(Self {
-            pool,
-            floor: floor.parse()?,
-        })
+        let floor = floor.parse()?;
+        Ok(Self { pool, floor })
     }
 }
 
@@ -642,12 +640,16 @@ fn parse_rule_rate(text: &str) -> Result<RuleRate, phalanx::Error> {
     if text == "unlimited" {
         return Ok(RuleRate(None));
     }
-    Ok(RuleRate(Some(text.parse()?)))
+
+    let rate = text.parse()?;
+    Ok(RuleRate(Some(rate)))
 }
 
 pub(crate) fn parse_limits_wait(text: &str) -> Result<std::time::Duration, String> {
+    const WAIT_MILLIS_MAX: u128 = 5_000;
+
     match parse_seconds_from_zero(text) {
-        Ok(time) if time.as_millis() <= 5_000 => Ok(time),
+        Ok(time) if time.as_millis() <= WAIT_MILLIS_MAX => Ok(time),
         _ => Err("limits-wait: use a time from 0 to 5s, with a unit as in \"50ms\"".into()),
     }
 }
@@ -703,9 +705,11 @@ pub(crate) fn parse_web_address(text: &str) -> Result<SocketAddr, String> {
 }
 
 fn parse_seconds(text: &str) -> Result<std::time::Duration, String> {
+    const MILLIS_MIN: u128 = 100;
+
     let usage = "use a number of seconds, from 0.1 to a year, or a unit: 500ms, 30s, 10m, 2h";
     match parse_seconds_from_zero(text) {
-        Ok(time) if time.as_millis() >= 100 => Ok(time),
+        Ok(time) if time.as_millis() >= MILLIS_MIN => Ok(time),
         _ => Err(usage.into()),
     }
 }
@@ -713,9 +717,13 @@ fn parse_seconds(text: &str) -> Result<std::time::Duration, String> {
 fn parse_seconds_from_zero(text: &str) -> Result<std::time::Duration, String> {
     const SECONDS_PER_YEAR: u64 = 31_536_000;
 
-    let without_unit = || std::time::Duration::try_from_secs_f64(text.parse().ok()?).ok();
-    match duration(text).or_else(without_unit) {
+    match duration(text).or_else(|| seconds_without_unit(text)) {
         Some(time) if time.as_secs() <= SECONDS_PER_YEAR => Ok(time),
         _ => Err("use a number of seconds, up to a year, or a unit: 500ms, 30s, 10m, 2h".into()),
     }
+}
+
+fn seconds_without_unit(text: &str) -> Option<std::time::Duration> {
+    let seconds = text.parse().ok()?;
+    std::time::Duration::try_from_secs_f64(seconds).ok()
 }

@@ -148,6 +148,7 @@ pub(super) fn change_report(answer: &ForEach<EntryChange>) -> Report {
         let unchanged = if *changed { "" } else { " (unchanged)" };
         lines.push(format!("{backend}: {description}{unchanged}"));
 
+        // The description of a disabled backend shows its state already.
         if *state != BackendState::Ready && entry.disabled.is_none() {
             let effect = if answer.ignored_by.is_empty() {
                 "it takes no requests: "
@@ -224,21 +225,20 @@ pub(super) fn drain_report(
         report = report.field("balancers", Value::Null);
     }
 
-    let backends = shell_words(pending.iter().map(|report| &report.progress.backend));
-    let strict = if is_strict { " --strict" } else { "" };
-    match wait_timeout {
-        _ if pending.is_empty() => report,
-        None => {
-            let wait = format!("phalanx drain {backends} --wait 600   (returns once none is open)");
-            report.next(wait)
-        }
-        Some(_) => {
-            let keep_waiting =
-                format!("phalanx drain {backends} --wait 600{strict}   (keeps waiting)");
-            let undrain = format!("phalanx undrain {backends}");
-            report.next(keep_waiting).next(undrain).negative()
-        }
+    if pending.is_empty() {
+        return report;
     }
+
+    let backends = shell_words(pending.iter().map(|report| &report.progress.backend));
+    if wait_timeout.is_none() {
+        let wait = format!("phalanx drain {backends} --wait 600   (returns once none is open)");
+        return report.next(wait);
+    }
+
+    let strict = if is_strict { " --strict" } else { "" };
+    let keep_waiting = format!("phalanx drain {backends} --wait 600{strict}   (keeps waiting)");
+    let undrain = format!("phalanx undrain {backends}");
+    report.next(keep_waiting).next(undrain).negative()
 }
 
 /// The line on the hosts that have shut down cleanly, if there are any.
@@ -266,33 +266,22 @@ fn drain_lines(wait_timeout: Option<Duration>, report: &DrainReport) -> Vec<Stri
     let answer = report.answer();
     let unconfirmed: Vec<_> = progress.unconfirmed.iter().map(NodeId::as_str).collect();
 
-    let headline = match (&answer, wait_timeout) {
-        (DrainAnswer::Drained, _) if !unconfirmed.is_empty() => {
-            format!("{backend} is drained at every balancer that can be reached")
-        }
-        (DrainAnswer::Drained, _) if !progress.old_workers.is_empty() => {
-            format!("{backend} is drained at every process that could be told")
-        }
-        (DrainAnswer::Drained, _) if report.served_by == 0 => {
-            format!("{backend} is drained: no balancer has it")
-        }
-        // Scripts search for the usual sentence, so this one begins with it.
-        (DrainAnswer::Drained, _) if report.may_keep_idle => {
-            format!(
-                "{backend} is drained: no balancer has a connection left in use; a program may keep idle ones"
-            )
-        }
-        (DrainAnswer::Drained, _) => {
-            format!("{backend} is drained: no balancer has a connection left")
-        }
-        (DrainAnswer::Unknown { because, .. }, _) if progress.unknown.is_empty() => {
-            return vec![format!("{backend} is not known to be drained: {because}")];
-        }
-        (_, Some(timeout)) => format!(
+    // Without a node to name, the reason is all that there is to report.
+    if let DrainAnswer::Unknown { because, .. } = &answer
+        && progress.unknown.is_empty()
+    {
+        return vec![format!("{backend} is not known to be drained: {because}")];
+    }
+
+    let headline = if answer == DrainAnswer::Drained {
+        drained_headline(report)
+    } else if let Some(timeout) = wait_timeout {
+        format!(
             "{backend} is not drained within {} s",
             timeout.as_secs_f64()
-        ),
-        (_, None) => format!("{backend} {}", effect_of_drain(report)),
+        )
+    } else {
+        format!("{backend} {}", effect_of_drain(report))
     };
 
     let mut lines = vec![headline];
@@ -325,6 +314,27 @@ fn drain_lines(wait_timeout: Option<Duration>, report: &DrainReport) -> Vec<Stri
     lines
 }
 
+/// States that a backend is drained, with the most important reservation.
+fn drained_headline(report: &DrainReport) -> String {
+    let progress = &report.progress;
+    let backend = &progress.backend;
+
+    if !progress.unconfirmed.is_empty() {
+        format!("{backend} is drained at every balancer that can be reached")
+    } else if !progress.old_workers.is_empty() {
+        format!("{backend} is drained at every process that could be told")
+    } else if report.served_by == 0 {
+        format!("{backend} is drained: no balancer has it")
+    } else if report.may_keep_idle {
+        // Scripts search for the usual sentence, so this one begins with it.
+        format!(
+            "{backend} is drained: no balancer has a connection left in use; a program may keep idle ones"
+        )
+    } else {
+        format!("{backend} is drained: no balancer has a connection left")
+    }
+}
+
 /// Describes the effect of an incomplete drain on new requests.
 fn effect_of_drain(report: &DrainReport) -> &'static str {
     let ignoring_count = report.progress.held_by.len();
@@ -349,14 +359,17 @@ pub(super) fn undrain_report(answer: &ForEach<Undrained>) -> Report {
     let mut lines = Vec::new();
     for result in answer.all() {
         let backend = &result.backend;
-        lines.push(match result.state {
-            _ if !result.undrained => format!("{backend} was not drained"),
-            BackendState::Ready if answer.ignored_by.is_empty() => {
-                format!("{backend} takes requests again")
-            }
-            BackendState::Ready => format!("{backend} is undrained"),
-            state => format!("{backend} is undrained, but still {state}"),
-        });
+        let line = if !result.undrained {
+            format!("{backend} was not drained")
+        } else if result.state != BackendState::Ready {
+            let state = result.state;
+            format!("{backend} is undrained, but still {state}")
+        } else if answer.ignored_by.is_empty() {
+            format!("{backend} takes requests again")
+        } else {
+            format!("{backend} is undrained")
+        };
+        lines.push(line);
         lines.extend(ended_order_lines(result));
     }
 
@@ -371,10 +384,10 @@ pub(super) fn undrain_report(answer: &ForEach<Undrained>) -> Report {
         report = report.next(format!("phalanx backends show {backend}"));
     }
 
-    let unchanged_count = answer.all().filter(|result| !result.undrained).count();
+    let has_changed_all = answer.all().all(|result| result.undrained);
+    let has_changed_any = answer.all().any(|result| result.undrained);
     // Some of several backends may be ready already, which only a node in sync can know.
-    let is_partly_undrained = unchanged_count <= answer.others.len();
-    if unchanged_count == 0 || (is_partly_undrained && answer.current) {
+    if has_changed_all || (has_changed_any && answer.current) {
         return report;
     }
 

@@ -54,17 +54,21 @@ pub(super) fn list(
     json: bool,
 ) -> Report {
     let heading = count_heading(records.len(), "record", state_type, end);
-    let report = match (key, records) {
-        (Some(key), []) => {
-            let message = format!("{state_type}/{key}: there is no such record");
-            Report::new(sanitize(&message)).without_output().negative()
-        }
-        (Some(_), [record]) if !end.per_node => Report::new(plain_value(&record.value)),
-        _ if json || records.is_empty() => Report::new(heading),
-        _ => {
-            let rows = records.iter().map(row);
-            Report::new(heading).lines(table(&["KEY", "VALUE", "BY", "AGE"], rows))
-        }
+    let report = if let Some(key) = key
+        && records.is_empty()
+    {
+        let message = format!("{state_type}/{key}: there is no such record");
+        Report::new(sanitize(&message)).without_output().negative()
+    } else if let [record] = records
+        && key.is_some()
+        && !end.per_node
+    {
+        Report::new(plain_value(&record.value))
+    } else if json || records.is_empty() {
+        Report::new(heading)
+    } else {
+        let rows = records.iter().map(row);
+        Report::new(heading).lines(table(&["KEY", "VALUE", "BY", "AGE"], rows))
     };
 
     report
@@ -133,6 +137,7 @@ pub(super) fn write_report(name: &str, answer: &RecordWritten) -> Report {
         report = report.line(line).negative();
     }
 
+    // The agent lists itself as silent if it has not found its cluster yet.
     let writer = record.map(|record| record.source_node.as_str());
     if let Some(index) = silent.iter().position(|node| Some(*node) == writer) {
         let writer_id = silent.remove(index);

@@ -13,6 +13,10 @@ use crate::client::format;
 const DEFAULT_COLUMNS: usize = 80;
 const DEFAULT_ROWS: usize = 24;
 
+const CURSOR_HOME: &str = "\x1b[H";
+const CLEAR_TO_END_OF_LINE: &str = "\x1b[K";
+const CLEAR_TO_END_OF_SCREEN: &str = "\x1b[J";
+
 pub(super) struct Screen {
     is_terminal: bool,
     /// The terminal settings to restore.
@@ -62,13 +66,13 @@ impl Screen {
         let mut frame = String::new();
         if self.is_terminal {
             let (columns, rows) = Self::size();
-            frame += "\x1b[H"; // overwrite instead of clearing, to avoid flicker
+            frame += CURSOR_HOME; // overwrite instead of clearing, to avoid flicker
             for (number, line) in lines.iter().take(rows).enumerate() {
                 frame += if number == 0 { "" } else { "\r\n" };
                 frame += &clip(line, columns);
-                frame += "\x1b[K";
+                frame += CLEAR_TO_END_OF_LINE;
             }
-            frame += "\x1b[J";
+            frame += CLEAR_TO_END_OF_SCREEN;
         } else {
             frame += if self.has_drawn { "\n" } else { "" };
             for line in lines {
@@ -87,6 +91,7 @@ impl Screen {
 impl Drop for Screen {
     fn drop(&mut self) {
         if self.is_terminal {
+            // Show the cursor and leave the alternate screen.
             write("\x1b[?25h\x1b[?1049l");
         }
         if let Some(saved) = &self.saved_settings {
@@ -109,6 +114,7 @@ fn capture_keyboard() -> Option<Termios> {
     let mut settings = saved.clone();
     settings.local_modes -= LocalModes::ECHO | LocalModes::ICANON;
     settings.special_codes[SpecialCodeIndex::VSUSP] = 0;
+    // A read waits for one byte, without a timeout.
     settings.special_codes[SpecialCodeIndex::VMIN] = 1;
     settings.special_codes[SpecialCodeIndex::VTIME] = 0;
 
@@ -123,10 +129,13 @@ pub(super) fn clip(line: &str, columns: usize) -> String {
     let mut is_in_colour_code = false;
 
     for c in line.chars() {
-        is_in_colour_code |= c == '\x1b';
+        if c == '\x1b' {
+            is_in_colour_code = true;
+        }
+
         if is_in_colour_code {
             clipped.push(c);
-            is_in_colour_code = c != 'm';
+            is_in_colour_code = c != 'm'; // the last character of a code
         } else {
             width += format::columns(c);
             if width <= columns {

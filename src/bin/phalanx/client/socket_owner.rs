@@ -11,22 +11,24 @@ use crate::client::protocol::me;
 const LINKS_MAX: u8 = 8;
 const WRITABLE_BY_OTHERS: u32 = 0o022;
 const STICKY: u32 = 0o1000;
+const ROOT_UID: u32 = 0;
 
 /// Whether the user `listener_uid` may serve at `socket`.
 pub(super) fn is_trusted(socket: &Path, listener_uid: u32) -> bool {
-    me() == 0
+    me() == ROOT_UID
         || is_me_or_root(listener_uid)
         || is_reserved(socket, listener_uid, LINKS_MAX).unwrap_or(false)
 }
 
 fn is_me_or_root(user: u32) -> bool {
-    user == 0 || user == me()
+    user == ROOT_UID || user == me()
 }
 
 /// Whether every part of the path is protected, so that no other user can have claimed it first.
 fn is_reserved(path: &Path, listener_uid: u32, remaining_links: u8) -> io::Result<bool> {
     let path = std::path::absolute(path)?;
-    for (ancestor, parent) in path.ancestors().zip(path.ancestors().skip(1)) {
+    let parents = path.ancestors().skip(1);
+    for (ancestor, parent) in path.ancestors().zip(parents) {
         let entry = ancestor.symlink_metadata()?;
         let dir = parent.metadata()?;
 
@@ -49,8 +51,10 @@ fn is_reserved(path: &Path, listener_uid: u32, remaining_links: u8) -> io::Resul
                 return Ok(false);
             }
 
-            let target = parent.join(ancestor.read_link()?);
-            if !is_reserved(&target, listener_uid, remaining_links - 1)? {
+            let link = ancestor.read_link()?;
+            let target = parent.join(link);
+            let is_target_reserved = is_reserved(&target, listener_uid, remaining_links - 1)?;
+            if !is_target_reserved {
                 return Ok(false);
             }
         }

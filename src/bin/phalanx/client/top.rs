@@ -64,7 +64,8 @@ pub(super) async fn top(socket: Option<PathBuf>, filter: String) -> Result<(), F
     let (sender, mut answers) = mpsc::channel(1);
     tokio::spawn(boxed(poll_repeatedly(polling_agent, sender)));
     if let Some(snapshot) = answers.recv().await {
-        view.update(snapshot?);
+        let snapshot = snapshot?;
+        view.update(snapshot);
         view.select_initial_section();
     }
 
@@ -77,14 +78,18 @@ pub(super) async fn top(socket: Option<PathBuf>, filter: String) -> Result<(), F
     loop {
         let size = screen.is_terminal().then(Screen::size);
         let written = screen.draw(&view.lines(size, use_colours));
-        if !has_reader(written)? || !screen.is_terminal() {
+        let is_output_open = has_reader(written)?;
+        if !is_output_open || !screen.is_terminal() {
             return Ok(());
         }
 
         tokio::select! {
             // A separate task polls, so that a hung agent does not block the keys.
-            Some(answer) = answers.recv() => view.update(answer?),
-            Some(AnswerLine::Item(event)) = async { watch.as_mut()?.next().await.ok() } => {
+            Some(answer) = answers.recv() => {
+                let snapshot = answer?;
+                view.update(snapshot);
+            }
+            Some(AnswerLine::Item(event)) = next_line(watch.as_mut()) => {
                 view.push_event(&event);
             }
             _ = ticks.tick() => view.advance_time(REFRESH_INTERVAL),
@@ -97,6 +102,12 @@ pub(super) async fn top(socket: Option<PathBuf>, filter: String) -> Result<(), F
             () = &mut stop => return Ok(()),
         }
     }
+}
+
+/// The next line of the `watch` request, or `None` if there is no such request or it has failed.
+async fn next_line(watch: Option<&mut Agent>) -> Option<AnswerLine> {
+    let agent = watch?;
+    agent.next().await.ok()
 }
 
 async fn node_description(socket: Option<PathBuf>) -> Result<NodeDescription, Failure> {

@@ -42,8 +42,8 @@ pub(super) async fn wait(
     };
 
     // After a timeout, the report lists the last blockers.
-    if let Ok(polled) = timeout(wait_timeout, polling).await {
-        polled?;
+    if let Ok(Err(failure)) = timeout(wait_timeout, polling).await {
+        return Err(failure);
     }
 
     let blockers = blockers_in(&list, &keys);

@@ -33,7 +33,8 @@ pub(super) async fn watch(
     agent.send(&request).await?;
 
     loop {
-        let AnswerLine::Item(item) = agent.next().await? else {
+        let answer = agent.next().await?;
+        let AnswerLine::Item(item) = answer else {
             return Err(Failure::no_agent(
                 "the agent has ended; watch again once it is back",
             ));
@@ -44,7 +45,8 @@ pub(super) async fn watch(
         } else {
             format_item(&item)
         };
-        if !has_reader(writeln!(stdout(), "{line}"))? {
+        let written = writeln!(stdout(), "{line}");
+        if !has_reader(written)? {
             return Ok(());
         }
     }
@@ -94,7 +96,8 @@ pub(super) async fn refresh(
                         && !lines.is_empty()
                     {
                         let stale_view = [&lines[..], &[stale_view_notice(unanswered_for)]].concat();
-                        has_reader(screen.draw(&stale_view))?;
+                        // If the reader is gone, the next regular frame ends the loop.
+                        let _is_output_open = has_reader(screen.draw(&stale_view))?;
                     }
                 }
             }

@@ -33,8 +33,11 @@ pub(crate) fn ordering_cycles(root: &Path) -> Vec<String> {
 fn drop_ins(root: &Path, unit: &str) -> impl Iterator<Item = PathBuf> {
     let mut by_name = BTreeMap::new();
     for dir in UNIT_DIRS {
-        let entries = fs::read_dir(root.join(dir).join(format!("{unit}.d")));
-        for entry in entries.into_iter().flatten().flatten() {
+        let Ok(entries) = fs::read_dir(root.join(dir).join(format!("{unit}.d"))) else {
+            continue;
+        };
+
+        for entry in entries.filter_map(Result::ok) {
             by_name.entry(entry.file_name()).or_insert(entry.path());
         }
     }
@@ -55,6 +58,7 @@ fn ordered_units(root: &Path, unit: &str, key: &str) -> BTreeSet<String> {
 
     for file in files {
         let text = fs::read_to_string(file).unwrap_or_default();
+        // A backslash at the end of a line continues it.
         let joined = text.replace("\r\n", "\n").replace("\\\n", " ");
         for (name, value) in joined.lines().filter_map(|line| line.split_once('=')) {
             if name.trim() == key {

@@ -1,5 +1,6 @@
 //! Turns the agent's answer to a command into a report.
 
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::requests::wait_timeout;
@@ -33,64 +34,63 @@ pub(in crate::client) fn report(
     previous_stats: Option<&Value>,
     json: bool,
 ) -> Result<Report, Failure> {
-    Ok(match command {
-        ClientCommand::Balancers { .. } => balancers::list(&parse_answer(answer)?),
+    match command {
+        ClientCommand::Balancers { .. } => render(answer, balancers::list),
         ClientCommand::Members { .. } | ClientCommand::Top { .. } => {
-            members(parse_answer(answer)?)?
+            parse_answer(answer).and_then(members)
         }
-        ClientCommand::Info => info(&parse_answer(answer)?),
-        ClientCommand::Stats { .. } => stats(parse_answer(answer)?, previous_stats),
+        ClientCommand::Info => render(answer, info),
+        ClientCommand::Stats { .. } => {
+            parse_answer(answer).map(|answer| stats(answer, previous_stats))
+        }
         ClientCommand::Get {
             state_type, key, ..
         } => {
             let rows: Vec<RecordRow> = parse_items(items)?;
             let end = parse_answer(answer)?;
-            records::list(state_type, key.as_deref(), &rows, &end, json)
+            Ok(records::list(state_type, key.as_deref(), &rows, &end, json))
         }
         ClientCommand::Keys {
             state_type: None, ..
-        } => records::types(&parse_answer::<TypeList>(answer)?.types),
+        } => render(answer, |list: &TypeList| records::types(&list.types)),
         ClientCommand::Keys {
             state_type: Some(state_type),
             ..
-        } => records::keys(state_type, parse_items(items)?, &parse_answer(answer)?),
+        } => {
+            let keys = parse_items(items)?;
+            render(answer, |end| records::keys(state_type, keys, end))
+        }
         ClientCommand::Set {
             state_type, key, ..
-        } => records::write_report(&record_name(state_type, key), &parse_answer(answer)?),
+        } => {
+            let name = record_name(state_type, key);
+            render(answer, |written| records::write_report(&name, written))
+        }
         ClientCommand::Remove { state_type, key } => {
-            records::removal_report(&record_name(state_type, key), &parse_answer(answer)?)
+            let name = record_name(state_type, key);
+            render(answer, |removal| records::removal_report(&name, removal))
         }
-        ClientCommand::Explain { node } => explain_report(node, parse_answer(answer)?),
-        ClientCommand::Forget { node } => Report::new(format!("{node} is forgotten")),
-        ClientCommand::Join { addresses } => join_report(addresses.len(), &parse_answer(answer)?),
-        ClientCommand::Leave => Report::new("the node has left, and its agent ends"),
-        ClientCommand::Reload => reload_report(&parse_answer(answer)?),
+        ClientCommand::Explain { node } => {
+            parse_answer(answer).map(|answer| explain_report(node, answer))
+        }
+        ClientCommand::Forget { node } => Ok(Report::new(format!("{node} is forgotten"))),
+        ClientCommand::Join { addresses } => {
+            render(answer, |joined| join_report(addresses.len(), joined))
+        }
+        ClientCommand::Leave => Ok(Report::new("the node has left, and its agent ends")),
+        ClientCommand::Reload => render(answer, reload_report),
         ClientCommand::Watch { .. } | ClientCommand::Roll(_) => {
-            Report::new("it is shown as it happens")
+            Ok(Report::new("it is shown as it happens"))
         }
-        ClientCommand::Events { .. } => events(parse_answer(answer)?),
-        ClientCommand::Backends { about: None, .. } => backends::list(&parse_answer(answer)?),
-        ClientCommand::Backends {
-            about: Some(BackendsCommand::Show { .. }),
-            ..
-        } => backends::detailed_report(parse_answer(answer)?),
-        ClientCommand::Backends {
-            about: Some(BackendsCommand::Remove { .. }),
-            ..
-        } => orders::removal_report(&parse_answer(answer)?),
-        ClientCommand::Export => apply::export_report(items, json)?,
-        ClientCommand::Apply(_) => apply::apply_report(&parse_answer(answer)?),
-        ClientCommand::Sources => apply::sources_report(&parse_answer(answer)?),
-        ClientCommand::Freeze | ClientCommand::Thaw => {
-            orders::freeze_report(&parse_answer(answer)?)
-        }
-        ClientCommand::Backends {
-            about: Some(BackendsCommand::Add { .. }),
-            ..
-        }
-        | ClientCommand::Enable { .. }
+        ClientCommand::Events { .. } => parse_answer(answer).map(events),
+        ClientCommand::Backends { about, .. } => backends_report(about.as_ref(), answer),
+        ClientCommand::Export => apply::export_report(items, json),
+        ClientCommand::Apply(_) => render(answer, apply::apply_report),
+        ClientCommand::Sources => render(answer, apply::sources_report),
+        ClientCommand::Freeze | ClientCommand::Thaw => render(answer, orders::freeze_report),
+        ClientCommand::Enable { .. }
         | ClientCommand::Disable { .. }
-        | ClientCommand::Weight { .. } => orders::change_report(&parse_answer(answer)?),
+        | ClientCommand::Weight { .. } => render(answer, orders::change_report),
         ClientCommand::Drain {
             wait,
             then_close,
@@ -98,18 +98,40 @@ pub(in crate::client) fn report(
             ..
         } => {
             let timeout = wait_timeout(*wait, *then_close);
-            orders::drain_report(timeout, *strict, &parse_answer(answer)?)
+            render(answer, |drains| {
+                orders::drain_report(timeout, *strict, drains)
+            })
         }
         ClientCommand::Roles {
             adopt_from: Some(from),
             ..
-        } => roles::adoption_report(from, &parse_answer(answer)?),
-        ClientCommand::Roles { check, .. } => roles::status(&parse_answer(answer)?, *check),
-        ClientCommand::Undrain { .. } => orders::undrain_report(&parse_answer(answer)?),
+        } => render(answer, |adopted| roles::adoption_report(from, adopted)),
+        ClientCommand::Roles { check, .. } => {
+            render(answer, |status| roles::status(status, *check))
+        }
+        ClientCommand::Undrain { .. } => render(answer, orders::undrain_report),
         ClientCommand::Limits {
             about: subcommand, ..
-        } => limits::report(subcommand.as_ref(), answer)?,
-    })
+        } => limits::report(subcommand.as_ref(), answer),
+    }
+}
+
+fn backends_report(subcommand: Option<&BackendsCommand>, answer: Value) -> Result<Report, Failure> {
+    match subcommand {
+        None => render(answer, backends::list),
+        Some(BackendsCommand::Show { .. }) => parse_answer(answer).map(backends::detailed_report),
+        Some(BackendsCommand::Add { .. }) => render(answer, orders::change_report),
+        Some(BackendsCommand::Remove { .. }) => render(answer, orders::removal_report),
+    }
+}
+
+/// Parses an answer as the type that `to_report` takes, and returns its report.
+fn render<T: DeserializeOwned>(
+    answer: Value,
+    to_report: impl FnOnce(&T) -> Report,
+) -> Result<Report, Failure> {
+    let parsed = parse_answer(answer)?;
+    Ok(to_report(&parsed))
 }
 
 fn record_name(state_type: &str, key: &str) -> String {
@@ -215,11 +237,12 @@ mod tests {
         let top = ClientCommand::Top {
             filter: String::new(),
         };
-        let output = report(&top, Vec::new(), answer, None, true).ok().unwrap();
+        let json = true;
+        let output = report(&top, Vec::new(), answer, None, json).ok().unwrap();
         assert_eq!(output.into_json("top")["members"], members);
 
         let answer = json!({ "info": { "node_id": "a", "novel": 1 } });
-        let output = report(&ClientCommand::Info, Vec::new(), answer, None, true)
+        let output = report(&ClientCommand::Info, Vec::new(), answer, None, json)
             .ok()
             .unwrap();
         assert_eq!(output.into_json("info")["info"]["novel"], 1);
@@ -240,13 +263,14 @@ mod tests {
     #[test]
     fn records_are_tabulated_and_truncated_only_in_text_output() {
         let long = "x".repeat(70_000);
+        let (as_text, as_json) = (false, true);
 
-        let row = get_report(&long, false).text()[2].clone();
+        let row = get_report(&long, as_text).text()[2].clone();
         assert!(row.ends_with("x…  a   0.0 s"), "{row}");
         assert!(row.chars().count() < 100, "{row}");
 
-        assert_eq!(get_report(&long, true).text(), ["1 record of notes"]);
-        let object = get_report(&long, true).into_json("get");
+        assert_eq!(get_report(&long, as_json).text(), ["1 record of notes"]);
+        let object = get_report(&long, as_json).into_json("get");
         assert_eq!(object["records"][0]["value"], long);
     }
 }

@@ -161,6 +161,7 @@ pub(in crate::client) fn request(command: &ClientCommand, json: bool) -> Result<
             force,
             floor: FloorOverride { below_floor },
         } => {
+            // The last word is the weight, unless no backend would be left to give it to.
             let last_word = words.pop();
             let has_backends = !words.is_empty() || zone.is_some();
             let weight_word = if has_backends { last_word } else { None };
@@ -249,7 +250,9 @@ pub(super) fn wait_timeout(
     wait: Option<Option<Duration>>,
     then_close: Option<Duration>,
 ) -> Option<Duration> {
-    wait.map(|timeout| timeout.unwrap_or(DEFAULT_WAIT_TIMEOUT + then_close.unwrap_or_default()))
+    let explicit_timeout = wait?;
+    let default_timeout = DEFAULT_WAIT_TIMEOUT + then_close.unwrap_or_default();
+    Some(explicit_timeout.unwrap_or(default_timeout))
 }
 
 /// Reads the last word of `weight`; `None` represents `default`.
@@ -268,6 +271,9 @@ fn parse_weight(word: Option<&str>) -> Result<Option<u32>, Failure> {
 
 /// The value to write: the argument, or standard input for `-`.
 fn value_to_write(argument: &str, json: bool) -> Result<Value, Failure> {
+    /// The number of characters of an invalid value that the error quotes.
+    const QUOTED_CHARS_MAX: usize = 40;
+
     let text = if argument == "-" {
         read_stdin()?
     } else {
@@ -279,7 +285,7 @@ fn value_to_write(argument: &str, json: bool) -> Result<Value, Failure> {
     }
 
     serde_json::from_str(&text).map_err(|error| {
-        let text = text.chars().take(40).collect::<String>();
+        let text = text.chars().take(QUOTED_CHARS_MAX).collect::<String>();
         Failure::new(format!(
             "value {text:?}: not valid JSON ({error}); quote a string, or omit --json"
         ))
@@ -289,8 +295,11 @@ fn value_to_write(argument: &str, json: bool) -> Result<Value, Failure> {
 fn read_stdin() -> Result<String, Failure> {
     let max_len = REQUEST_LEN_MAX as u64;
     let mut text = String::new();
-    let read = stdin().take(max_len + 1).read_to_string(&mut text);
-    read.map_err(|error| Failure::new(format!("the standard input: {error}; give it as UTF-8")))?;
+    // One more byte shows that the input is too long.
+    stdin()
+        .take(max_len + 1)
+        .read_to_string(&mut text)
+        .map_err(|error| Failure::new(format!("the standard input: {error}; give it as UTF-8")))?;
 
     if text.len() as u64 > max_len {
         return Err(Failure::new(format!(

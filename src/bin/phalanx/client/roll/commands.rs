@@ -39,12 +39,12 @@ pub(super) struct Commands {
 
 impl Commands {
     pub(super) async fn new() -> io::Result<Self> {
-        let mut signals = vec![
-            (Signal::INT, signal(SignalKind::interrupt())?),
-            (Signal::TERM, signal(SignalKind::terminate())?),
-        ];
+        let interrupts = signal(SignalKind::interrupt())?;
+        let terminations = signal(SignalKind::terminate())?;
+        let mut signals = vec![(Signal::INT, interrupts), (Signal::TERM, terminations)];
         if !shell::ignores_hangups().await {
-            signals.push((Signal::HUP, signal(SignalKind::hangup())?));
+            let hangups = signal(SignalKind::hangup())?;
+            signals.push((Signal::HUP, hangups));
         }
 
         Ok(Self {

@@ -126,13 +126,17 @@ impl Console {
 impl Terminal {
     fn open() -> io::Result<Self> {
         let path = std::env::temp_dir().join(format!("phalanx-roll-{}", process::id()));
-        let output = files::create_new(&path, 0o600)?;
-        let output_reader = files::open(&path);
+        let owner_only = 0o600;
+        let output = files::create_new(&path, owner_only)?;
+
+        // The file is removed even if it cannot be opened for reading.
+        let opened = files::open(&path);
         files::remove(&path)?;
+        let output_reader = opened?;
 
         Ok(Self {
             output,
-            output_reader: output_reader?,
+            output_reader,
             finished_steps: BTreeMap::new(),
             status: String::new(),
             muted: None,
@@ -146,6 +150,7 @@ impl Terminal {
             self.finished_steps.entry(step.turn).or_default().push(step);
         }
 
+        // A turn's steps are printed on one line, once the turn has ended.
         for (index, steps) in std::mem::take(&mut self.finished_steps) {
             if roll.turns[index].is_active() {
                 self.finished_steps.insert(index, steps);
@@ -178,6 +183,7 @@ impl Terminal {
 
     fn set_status(&mut self, status: &str) {
         let (columns, _) = Screen::size();
+        // Some terminals wrap a line that fills the last column.
         let status = clip(&sanitize(status), columns.saturating_sub(1));
         if status != self.status {
             let _ = write!(stderr(), "{CLEAR_LINE}{status}");

@@ -38,6 +38,8 @@ use crate::{
 const DEFAULT_STEADY_PERIOD: Duration = Duration::from_secs(10);
 /// The interval at which commands are polled.
 const TICK_INTERVAL: Duration = Duration::from_millis(25);
+/// The wait before the first request is repeated.
+const BEGIN_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The longest wait before the first turn. The claim of a roll whose agent is lost has expired by
 /// then.
 const BEGIN_TIMEOUT: Duration = Duration::from_secs(45);
@@ -113,7 +115,8 @@ pub(super) async fn roll(
 pub(super) fn request(options: &RollOptions) -> Result<Request, Failure> {
     let mut floors = BTreeMap::<Option<String>, MinReady>::new();
     for PoolFloor { pool, floor } in &options.min_ready {
-        if floors.insert(pool.clone(), *floor).is_some() {
+        let previous = floors.insert(pool.clone(), *floor);
+        if previous.is_some() {
             return Err(Failure::usage(
                 "--min-ready is given twice for the same pools; give it once, and once for each POOL=COUNT",
             ));
@@ -124,10 +127,11 @@ pub(super) fn request(options: &RollOptions) -> Result<Request, Failure> {
     params.pool.clone_from(&options.pool);
     params.backends.clone_from(&options.backends);
     params.zone.clone_from(&options.zone);
+    // A floor without a pool applies to all pools.
     params.min_ready = floors.remove(&None);
     params.min_ready_in = floors
         .into_iter()
-        .filter_map(|(pool, floor)| Some((pool?, floor)))
+        .filter_map(|(pool, floor)| pool.map(|pool| (pool, floor)))
         .collect();
     params.strict = options.strict;
     params.then_close = options
@@ -158,15 +162,16 @@ impl Runner {
     async fn begin(&mut self, request: &Request) -> Result<RollAnswer, Failure> {
         loop {
             let answer = self.request(request).await?;
+            if self.commands.is_interrupted {
+                return Err(Failure::negative("interrupted; nothing was changed"));
+            }
+
             let reason = sanitize(&answer.why);
             match answer.verdict {
-                _ if self.commands.is_interrupted => {
-                    return Err(Failure::negative("interrupted; nothing was changed"));
-                }
                 RollVerdict::Passed => return Ok(answer),
                 RollVerdict::Waiting if self.started_at.elapsed() < BEGIN_TIMEOUT => {
                     self.console.show_wait(&reason, self.started_at.elapsed());
-                    self.sleep(TICK_INTERVAL * 4).await;
+                    self.sleep(BEGIN_RETRY_DELAY).await;
                 }
                 RollVerdict::Waiting => {
                     let timeout = format_duration(BEGIN_TIMEOUT);
@@ -195,6 +200,7 @@ impl Runner {
             }
 
             let action = roll.next(now);
+            // Dropping a command kills it.
             let running = &mut self.commands.running;
             running.retain(|index, _| roll.turns[*index].has_running_command);
             self.console.show(roll, now);
@@ -205,7 +211,7 @@ impl Runner {
                     roll.on_answer(index, step, answer, self.started_at.elapsed());
                 }
                 Action::Renew => {
-                    let answer = self.request_step(RollStep::Renew, "").await;
+                    let answer = self.request_renewal().await;
                     roll.on_renewal(answer, self.started_at.elapsed());
                 }
                 Action::Run(index, endpoint) => {
@@ -223,6 +229,12 @@ impl Runner {
     /// Sleeps, and passes the signals that arrive meanwhile to the commands.
     async fn sleep(&mut self, duration: Duration) {
         self.commands.forward_signals_during(sleep(duration)).await;
+    }
+
+    /// Renews the roll's claim, which concerns no single backend.
+    async fn request_renewal(&mut self) -> Result<RollAnswer, Failure> {
+        let no_backend = "";
+        self.request_step(RollStep::Renew, no_backend).await
     }
 
     async fn request_step(&mut self, step: RollStep, backend: &str) -> Result<RollAnswer, Failure> {

@@ -137,6 +137,7 @@ fn resume_command(backends: &[&str], options: &RollOptions, global_options: &[St
 
     for (option, value) in leading.into_iter().chain(floors).chain(trailing) {
         let Some(value) = value else { continue };
+        // Without `=`, a value that begins with a dash would be read as an option.
         let separator = if value.starts_with('-') { '=' } else { ' ' };
         words.push(format!("{option}{separator}{}", quoted(&value)));
     }

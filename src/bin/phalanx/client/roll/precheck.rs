@@ -16,7 +16,7 @@ use crate::{
     agent::clock,
     client::{
         format::sanitize,
-        protocol::{RollStep, RollTurn, RollVerdict, TurnStanding},
+        protocol::{RollTurn, RollVerdict, TurnStanding},
     },
     report::Failure,
 };
@@ -25,6 +25,14 @@ use crate::{
 const CONCURRENT_CHECKS_MAX: usize = 8;
 /// A check that takes longer counts as failed.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The groups of turns, in the order in which they are rolled.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum TurnRank {
+    NotWorking,
+    FailsCheck,
+    PassesCheck,
+}
 
 impl Runner {
     /// Moves the working turns that fail `--ready` in front of the other working ones.
@@ -43,9 +51,9 @@ impl Runner {
 
         let failing = self.find_failing(&working, ready_command).await?;
         turns.cold_sort_by_key(|turn| match turn.standing {
-            TurnStanding::Working if failing.contains(&turn.backend) => 1,
-            TurnStanding::Working => 2,
-            _ => 0,
+            TurnStanding::Working if failing.contains(&turn.backend) => TurnRank::FailsCheck,
+            TurnStanding::Working => TurnRank::PassesCheck,
+            _ => TurnRank::NotWorking,
         });
         Ok(())
     }
@@ -89,12 +97,15 @@ impl Runner {
             }
             for (number, (_, started_at)) in &running {
                 if started_at.elapsed() >= CHECK_TIMEOUT {
-                    results.push((*number, false));
+                    let has_passed = false;
+                    results.push((*number, has_passed));
                 }
             }
 
             for (number, has_passed) in results {
+                // This kills a command that has timed out.
                 self.commands.running.remove(&number);
+
                 let check = running.remove(&number);
                 if !has_passed && let Some((backend, _)) = check {
                     failing.insert(backend.clone());
@@ -114,7 +125,7 @@ impl Runner {
         let reason = "--ready is asked about each backend";
         self.console.show_wait(reason, self.started_at.elapsed());
 
-        let answer = self.request_step(RollStep::Renew, "").await?;
+        let answer = self.request_renewal().await?;
         if answer.verdict != RollVerdict::Passed {
             let message = format!("{}; nothing was changed", sanitize(&answer.why));
             return Err(Failure::negative(message));

@@ -48,6 +48,13 @@ pub(super) enum Action {
     End,
 }
 
+/// The next action of one turn, with its time.
+struct ScheduledAction {
+    turn: usize,
+    due_at: Duration,
+    action: TurnAction,
+}
+
 /// A step that has succeeded.
 pub(super) struct FinishedStep {
     pub(super) turn: usize,
@@ -108,17 +115,23 @@ impl Roll {
             return Action::Renew;
         }
 
-        let actions = self
-            .turns
-            .iter()
-            .enumerate()
-            .filter_map(|(index, turn)| Some((index, turn.next_action()?)));
-        match actions.min_by_key(|(_, (due_at, _))| *due_at) {
-            Some((index, (due_at, action))) if due_at <= now => {
-                self.start_action(index, action, now)
-            }
+        match self.earliest_action() {
+            Some(next) if next.due_at <= now => self.start_action(next.turn, next.action, now),
             _ => Action::Wait,
         }
+    }
+
+    /// The action that is due first. On a tie, the earlier turn wins.
+    fn earliest_action(&self) -> Option<ScheduledAction> {
+        let actions = self.turns.iter().enumerate().filter_map(|(index, turn)| {
+            let (due_at, action) = turn.next_action()?;
+            Some(ScheduledAction {
+                turn: index,
+                due_at,
+                action,
+            })
+        });
+        actions.min_by_key(|scheduled| scheduled.due_at)
     }
 
     pub(super) fn on_answer(
@@ -148,19 +161,35 @@ impl Roll {
                 self.turns[index].blocker = answer.why;
                 self.turns[index].next_request_at = now + RETRY_DELAY;
             }
-            _ if !answer.turns.is_empty() => self.on_down(&answer, now),
-            _ if answer.is_undrained && step != RollStep::Drained => {
-                self.fail(Failure::negative(answer.why));
-                self.abandon_turn(index, "may have got requests before it was ready", now);
-            }
-            _ => self.on_step_failed(index, step, Failure::negative(answer.why), now),
+            _ => self.on_step_refused(index, step, answer, now),
+        }
+    }
+
+    fn on_step_refused(&mut self, index: usize, step: RollStep, answer: RollAnswer, now: Duration) {
+        let names_down_backends = !answer.turns.is_empty();
+        if names_down_backends {
+            self.on_down(&answer, now);
+            return;
+        }
+
+        // During the step `Drained`, `--run` has not touched the backend yet.
+        let has_returned_early = answer.is_undrained && step != RollStep::Drained;
+        let cause = Failure::negative(answer.why);
+        if has_returned_early {
+            self.fail(cause);
+            self.abandon_turn(index, "may have got requests before it was ready", now);
+        } else {
+            self.on_step_failed(index, step, cause, now);
         }
     }
 
     pub(super) fn on_renewal(&mut self, answer: Result<RollAnswer, Failure>, now: Duration) {
         self.next_renewal_at = now + RENEWAL_INTERVAL;
+        if self.is_halted {
+            return;
+        }
+
         match answer {
-            _ if self.is_halted => {}
             Ok(answer) if answer.verdict == RollVerdict::Passed => {}
             Ok(answer) => self.halt(Failure::negative(answer.why)),
             Err(failure) => self.halt(failure),
@@ -296,13 +325,22 @@ impl Roll {
     /// Reports a backend that has proved steady, or that another order keeps out of use. The answer
     /// names the turns to check again.
     fn end_trial(&mut self, index: usize, answer: &RollAnswer, now: Duration) {
-        let (name, text) = match (answer.verdict, answer.balancers) {
-            (RollVerdict::Skipped, _) => ("keep", format!("kept out: {}", answer.why)),
-            (_, 0) => ("use", "returned, but no balancer sends it requests".into()),
-            (_, count) => ("use", format!("in use at {}", plural(count, "balancer"))),
+        let is_kept_out = answer.verdict == RollVerdict::Skipped;
+        let (name, text) = if is_kept_out {
+            ("keep", format!("kept out: {}", answer.why))
+        } else if answer.balancers == 0 {
+            ("use", "returned, but no balancer sends it requests".into())
+        } else {
+            (
+                "use",
+                format!("in use at {}", plural(answer.balancers, "balancer")),
+            )
         };
 
-        self.has_steady_backend |= answer.verdict != RollVerdict::Skipped;
+        if !is_kept_out {
+            self.has_steady_backend = true;
+        }
+
         let elapsed = now.saturating_sub(self.turns[index].returned_at);
         self.finished.push(FinishedStep {
             turn: index,
@@ -316,10 +354,12 @@ impl Roll {
 
     fn on_step_failed(&mut self, index: usize, step: RollStep, cause: Failure, now: Duration) {
         self.fail(cause);
+        if self.turns[index].stage.is_on_trial() {
+            self.abandon_turn(index, UNCONFIRMED_STATUS, now);
+            return;
+        }
+
         match step {
-            _ if self.turns[index].stage.is_on_trial() => {
-                self.abandon_turn(index, UNCONFIRMED_STATUS, now);
-            }
             RollStep::Room => self.turns[index].enter(Stage::Untouched, now),
             // An order may have been given although its answer is missing.
             RollStep::Drain | RollStep::Drained => {
@@ -427,12 +467,14 @@ impl Roll {
             1
         };
 
+        // Turns start one at a time, so that each request for capacity takes the previous drain
+        // into account.
         let is_another_starting =
             self.is_any_requesting(RollStep::Room) || self.is_any_requesting(RollStep::Drain);
-        if !self.failures.is_empty()
-            || is_another_starting
-            || self.active_turns().count() >= concurrency
-        {
+        if !self.failures.is_empty() || is_another_starting {
+            return;
+        }
+        if self.active_turns().count() >= concurrency {
             return;
         }
 

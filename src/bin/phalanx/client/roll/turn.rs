@@ -27,7 +27,8 @@ pub(super) enum Stage {
 }
 
 impl Stage {
-    /// Whether the backend is undrained, and has not proved steady yet.
+    /// Whether the backend is undrained, and has not proved steady yet. The roll calls this being
+    /// on trial.
     pub(super) const fn is_on_trial(self) -> bool {
         matches!(
             self,
@@ -101,6 +102,7 @@ impl Turn {
         self.stage = stage;
         self.stage_started_at = now;
         self.next_request_at = now;
+        // A stage that sends requests gives them one interval before the first round.
         self.next_round_at = if matches!(stage, Stage::Requesting(_)) {
             now + ROUND_INTERVAL
         } else {
@@ -123,12 +125,12 @@ impl Turn {
         }
 
         let round = (self.next_round_at, TurnAction::BeginRound);
+        let is_round_due_first = self.next_round_at < self.next_request_at;
         match self.stage {
             Stage::Ready | Stage::Steady => Some(round),
-            // The first balancer sends requests long before the last one may answer.
-            stage if stage.is_on_trial() && self.next_round_at < self.next_request_at => {
-                Some(round)
-            }
+            // Checks begin while the requests are still pending: the first balancer sends traffic
+            // long before the last one may answer.
+            stage if stage.is_on_trial() && is_round_due_first => Some(round),
             Stage::Requesting(step) => Some((self.next_request_at, TurnAction::Request(step))),
             Stage::Redrain => Some((self.next_request_at, TurnAction::Request(RollStep::Drain))),
             Stage::Run => {
@@ -156,7 +158,8 @@ impl Turn {
     /// Handles a check that has failed, which ends the round. Returns the index of the turn that
     /// owns the address.
     pub(super) fn on_check_failed(&mut self) -> Option<usize> {
-        let (owner, _) = std::mem::take(&mut self.checks).pop_front()?;
+        let mut abandoned = std::mem::take(&mut self.checks);
+        let (owner, _) = abandoned.pop_front()?;
         Some(owner)
     }
 }

@@ -24,12 +24,29 @@ use crate::client::{
     },
 };
 
-/// The number of sections below the nodes.
+// The sections below the nodes, in the order in which Tab selects them.
+const BACKENDS_SECTION: usize = 0;
+const EVENTS_SECTION: usize = 1;
+const STATE_SECTION: usize = 2;
+/// The number of sections. The last one shows the latencies.
 const SECTION_COUNT: usize = 4;
+
 /// The rows reserved for the first section.
 const SECTION_ROWS: usize = 8;
 /// Rows needed to start another section.
 const SECTION_ROWS_MIN: usize = 4;
+/// The counts by zone get one line for this number of the terminal's rows.
+const ROWS_PER_ZONE_LINE: usize = 8;
+/// The rows that a group needs besides its items: its heading, and "and N more".
+const GROUP_OVERHEAD_ROWS: usize = 2;
+/// A group shows at least one item.
+const GROUP_ROWS_MIN: usize = GROUP_OVERHEAD_ROWS + 1;
+
+const ESCAPE: u8 = 0x1b;
+const BACKSPACE: u8 = 0x08;
+/// Most terminals send this for the backspace key.
+const DELETE: u8 = 0x7f;
+
 /// Types of records that the table of backends shows.
 const BACKEND_TYPES: [BuiltIn; 4] = [
     BuiltIn::Backend,
@@ -90,7 +107,11 @@ impl TopView {
 
     /// Puts the backends first, or the events if there are no backends.
     pub(super) fn select_initial_section(&mut self) {
-        self.first_section = usize::from(self.backends.is_empty());
+        self.first_section = if self.backends.is_empty() {
+            EVENTS_SECTION
+        } else {
+            BACKENDS_SECTION
+        };
     }
 
     pub(super) fn push_event(&mut self, event: &Value) {
@@ -105,12 +126,16 @@ impl TopView {
 
     /// Handles a key press. Returns `Break` if the user quits.
     pub(super) fn on_key(&mut self, key: u8) -> ControlFlow<()> {
+        if self.is_typing {
+            self.edit_filter(key);
+            return ControlFlow::Continue(());
+        }
+
         match key {
-            _ if self.is_typing => self.edit_filter(key),
             b'q' | b'Q' => return ControlFlow::Break(()),
             b'/' => {
                 self.is_typing = true;
-                self.first_section = 0;
+                self.first_section = BACKENDS_SECTION;
             }
             b'\t' => self.first_section = (self.first_section + 1) % SECTION_COUNT,
             _ => {}
@@ -122,11 +147,11 @@ impl TopView {
     fn edit_filter(&mut self, key: u8) {
         match key {
             b'\n' | b'\r' => self.is_typing = false,
-            0x1b => {
+            ESCAPE => {
                 self.is_typing = false;
                 self.filter.clear();
             }
-            0x08 | 0x7f => {
+            BACKSPACE | DELETE => {
                 self.filter.pop();
             }
             b' '..=b'~' => self.filter.push(key.into()),
@@ -141,15 +166,17 @@ impl TopView {
 
         let mut lines = self.summary_lines(columns, size.is_some(), use_colours);
         let zone_lines = wrapped(&zones(&self.members), columns);
-        lines.extend(zone_lines.into_iter().take(rows / SECTION_ROWS));
+        let zone_rows = rows / ROWS_PER_ZONE_LINE;
+        lines.extend(zone_lines.into_iter().take(zone_rows));
 
-        let balancer_rows = body_rows.saturating_sub(lines.len()) / 4;
-        lines.extend(self.balancers(balancer_rows, use_colours));
+        let quarter_of_free_rows = body_rows.saturating_sub(lines.len()) / 4;
+        lines.extend(self.balancers(quarter_of_free_rows, use_colours));
 
         // Backends have priority over healthy nodes for the available rows.
         let mut node_rows = body_rows.saturating_sub(lines.len() + SECTION_ROWS);
         if self.backends.len() > SECTION_ROWS {
-            node_rows = node_rows.min(body_rows / 4);
+            let quarter_of_body = body_rows / 4;
+            node_rows = node_rows.min(quarter_of_body);
         }
         lines.extend(nodes(&self.members, node_rows, use_colours));
 
@@ -167,7 +194,8 @@ impl TopView {
         let summary = sanitize(&self.summary.text);
         let headline = sanitize(&self.summary.headline);
         let mut lines = wrapped(&summary, columns);
-        // Without a terminal the first line is the whole summary, which scripts read.
+        // A terminal leads with the headline. Without one the full summary stays the first line,
+        // which scripts read.
         if is_terminal && !summary.starts_with(&headline) {
             lines.insert(0, headline);
         }
@@ -205,8 +233,8 @@ impl TopView {
 
             // Leave half of the rows to later sections, if that fits one.
             let half = (free_rows / 2).max(SECTION_ROWS);
-            let is_last =
-                position + 1 == SECTION_COUNT || free_rows.saturating_sub(half) < SECTION_ROWS;
+            let has_space_for_next = free_rows.saturating_sub(half) >= SECTION_ROWS;
+            let is_last = position + 1 == SECTION_COUNT || !has_space_for_next;
             let share = if is_last { free_rows } else { half };
 
             // An empty line precedes each section.
@@ -214,9 +242,9 @@ impl TopView {
             let max_rows = share - 1;
 
             let section = match (self.first_section + position) % SECTION_COUNT {
-                0 => self.backends(columns, max_rows, use_colours),
-                1 => self.events(),
-                2 => self.state(max_rows),
+                BACKENDS_SECTION => self.backends(columns, max_rows, use_colours),
+                EVENTS_SECTION => self.events(),
+                STATE_SECTION => self.state(max_rows),
                 _ => self.latencies(),
             };
             lines.extend(section.into_iter().take(max_rows));
@@ -269,12 +297,14 @@ impl TopView {
             "Backends:"
         };
         let mut lines = vec![heading.to_owned()];
-        lines.extend(rows.next());
+        let column_headers = rows.next();
+        lines.extend(column_headers);
 
         // Each pool that is shown gets its heading, a row and the count of the rest.
         let free_rows = max_rows.saturating_sub(lines.len());
         let pool_count = pools.len();
-        pools.truncate((free_rows / 3).max(1));
+        let max_pools = (free_rows / GROUP_ROWS_MIN).max(1);
+        pools.truncate(max_pools);
         let omitted_pools = pool_count - pools.len();
 
         let mut groups = Vec::new();
@@ -315,6 +345,8 @@ impl TopView {
                 continue;
             }
 
+            // Backends that are not ready come first. The second sort is stable, so it keeps the
+            // usual order otherwise.
             backends::sort(&mut backends);
             backends.cold_sort_by_key(|backend| backend.is_ready());
 
@@ -377,7 +409,8 @@ impl TopView {
         });
         let mut rows = indented(table(&["KEY", "WRITER", "AGE", "VALUE"], cells));
         let mut lines = vec!["State, by type:".into()];
-        lines.extend(rows.next());
+        let column_headers = rows.next();
+        lines.extend(column_headers);
 
         let mut groups = Vec::new();
         for TypeRecords { row, items } in visible {
@@ -451,10 +484,11 @@ fn zones(members: &[MemberPart]) -> String {
         zones.entry(zone).or_default().push(member);
     }
 
-    let zones = zones
+    let descriptions: Vec<_> = zones
         .iter()
-        .map(|(zone, members)| format!("{zone}: {}", status_counts(&members.iter().copied())));
-    zones.collect::<Vec<_>>().join("; ")
+        .map(|(zone, members)| format!("{zone}: {}", status_counts(&members.iter().copied())))
+        .collect();
+    descriptions.join("; ")
 }
 
 /// The member table, worst status first, so that healthy nodes are the first to be cut.
@@ -462,7 +496,9 @@ fn nodes(members: &[MemberPart], max_rows: usize, use_colours: bool) -> Vec<Stri
     let mut members: Vec<_> = members.iter().collect();
     members.cold_sort_by_cached_key(|node| worst_first(&node.status, &node.node_id));
 
-    let headers = [&MEMBER_HEADERS[..2], &["FOR"], &MEMBER_HEADERS[2..]].concat();
+    // The usual member table, with one more column: how long the member has had its status.
+    let [node_header, status_header, other_headers @ ..] = MEMBER_HEADERS;
+    let headers = [&[node_header, status_header, "FOR"][..], &other_headers].concat();
     let cells = members.iter().map(|node| {
         let [node_id, status, rest @ ..] = member_cells(node);
         let since = if node.since_ago.is_none() {
@@ -520,12 +556,15 @@ fn fit_groups(groups: Vec<Group>, max_rows: usize) -> Vec<String> {
         } = group;
         lines.push(heading);
 
-        let allowed = if count < rows_per_group {
+        let fits_below_heading = count < rows_per_group;
+        let max_items = if fits_below_heading {
             count
         } else {
-            rows_per_group.saturating_sub(2).max(1)
+            // One item is shown even if that exceeds the group's rows.
+            rows_per_group.max(GROUP_ROWS_MIN) - GROUP_OVERHEAD_ROWS
         };
-        let visible = allowed.min(rows.len());
+
+        let visible = max_items.min(rows.len());
         lines.extend(rows.into_iter().take(visible));
         if count > visible {
             lines.push(format!("  and {} more", count - visible));

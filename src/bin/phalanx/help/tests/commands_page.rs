@@ -143,6 +143,7 @@ fn text(help: Option<&StyledStr>) -> String {
 /// hyphens as a dash.
 fn markdown(help: &str) -> String {
     let mut parts: Vec<_> = help.split('`').map(String::from).collect();
+    // The parts alternate between prose and code, beginning with prose.
     for prose in parts.iter_mut().step_by(2) {
         *prose = prose
             .split_inclusive(char::is_whitespace)

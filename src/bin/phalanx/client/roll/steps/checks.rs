@@ -102,8 +102,10 @@ impl Roll {
             Stage::Steady => {
                 // A check that began earlier could have missed a death at the end of the steady
                 // period.
-                let steady_until = turn.steady_since.map(|since| since + steady_period);
-                if steady_until.is_none_or(|until| round_started_at < until) {
+                let has_proved_steady = turn
+                    .steady_since
+                    .is_some_and(|since| round_started_at >= since + steady_period);
+                if !has_proved_steady {
                     return;
                 }
 
@@ -123,29 +125,34 @@ impl Roll {
         let turn = &mut self.turns[index];
         let owner = turn.on_check_failed().unwrap_or(index);
 
-        match turn.stage {
-            Stage::Ready => {
-                turn.blocker = reason.into();
-                turn.steady_since = None;
-            }
-            // The signal that has halted the roll has also ended the check.
-            Stage::Recheck if self.is_halted => turn.enter(Stage::Done, now),
-            _ if self.is_halted => self.abandon_turn(index, UNCONFIRMED_STATUS, now),
-            stage => {
-                if stage == Stage::Recheck {
-                    turn.enter(Stage::Done, now);
-                }
-
-                let turn = &self.turns[owner];
-                let seconds = now.saturating_sub(turn.returned_at).as_secs();
-                let message = format!(
-                    "the release seems bad: {} failed {seconds} s after its return ({reason})",
-                    turn.backend
-                );
-                self.fail(Failure::negative(message));
-                self.on_bad_release(owner, now);
-            }
+        if turn.stage == Stage::Ready {
+            turn.blocker = reason.into();
+            turn.steady_since = None;
+            return;
         }
+
+        // A recheck concerns earlier turns, so this one is done whatever the result.
+        let is_recheck = turn.stage == Stage::Recheck;
+        if is_recheck {
+            turn.enter(Stage::Done, now);
+        }
+
+        // The signal that has halted the roll has also ended the check, which thus proves nothing.
+        if self.is_halted {
+            if !is_recheck {
+                self.abandon_turn(index, UNCONFIRMED_STATUS, now);
+            }
+            return;
+        }
+
+        let failed_turn = &self.turns[owner];
+        let seconds = now.saturating_sub(failed_turn.returned_at).as_secs();
+        let message = format!(
+            "the release seems bad: {} failed {seconds} s after its return ({reason})",
+            failed_turn.backend
+        );
+        self.fail(Failure::negative(message));
+        self.on_bad_release(owner, now);
     }
 
     /// Handles an answer that names backends which are down after their return to use.
@@ -172,9 +179,9 @@ impl Roll {
         }
     }
 
-    /// Handles a backend that has failed after its return. Only a backend on trial is drained
-    /// again: the capacity that an earlier turn used has gone to later turns, and a fault that all
-    /// backends share would empty the pool.
+    /// Handles a backend that has failed after its return. Only a backend that has not proved
+    /// steady yet is drained again: the capacity that an earlier turn used has gone to later turns,
+    /// and a fault that all backends share would empty the pool.
     fn on_bad_release(&mut self, index: usize, now: Duration) {
         self.is_release_bad = true;
         match self.turns[index].stage {

@@ -4,14 +4,23 @@
 mod model;
 
 use self::model::{
-    Interruption, Model, NAMES, STEADY_PERIOD, STEP_DURATION, STEP_TIMEOUT, TICK_INTERVAL, endpoint,
+    Interruption, Model, NAMES, OUT_OF_USE_MAX, STEADY_PERIOD, STEP_DURATION, STEP_TIMEOUT,
+    TICK_INTERVAL, endpoint,
 };
 use super::*;
 
 const SECOND: Duration = Duration::from_secs(1);
+/// The concurrency of a roll that takes its turns in sequence.
+const ONE_AT_A_TIME: usize = 1;
 
 fn all_backends() -> Vec<String> {
     NAMES.map(String::from).into()
+}
+
+/// Rolls all backends without an interruption.
+fn roll_all(model: &mut Model, concurrency: usize) -> Roll {
+    let no_interruption = None;
+    model.roll(&all_backends(), concurrency, no_interruption)
 }
 
 fn backends_in_stages(roll: &Roll, stages: &[Stage]) -> Vec<String> {
@@ -61,7 +70,7 @@ fn messages(roll: &Roll) -> Vec<&str> {
 #[test]
 fn each_backend_is_drained_run_ready_and_in_use_in_this_order() {
     let mut model = Model::new();
-    let roll = model.roll(&all_backends(), 1, None);
+    let roll = roll_all(&mut model, ONE_AT_A_TIME);
 
     let steps: Vec<_> = roll
         .finished
@@ -79,10 +88,10 @@ fn each_backend_is_drained_run_ready_and_in_use_in_this_order() {
 fn backends_are_rolled_concurrently_as_far_as_the_floor_allows() {
     for concurrency in [2, 4] {
         let mut model = Model::new();
-        let roll = model.roll(&all_backends(), concurrency, None);
+        let roll = roll_all(&mut model, concurrency);
 
         assert_eq!(backends_in_stages(&roll, &[Stage::Done]), NAMES);
-        assert_eq!(model.max_out_of_use, 2);
+        assert_eq!(model.max_out_of_use, OUT_OF_USE_MAX);
     }
 }
 
@@ -127,14 +136,14 @@ fn interrupt_and_resume(concurrency: usize, action_number: usize, interruption: 
         model.runs().iter().all(|runs| (1..=2).contains(runs)),
         "{case}"
     );
-    assert!(model.max_out_of_use <= 2, "{case}");
+    assert!(model.max_out_of_use <= OUT_OF_USE_MAX, "{case}");
 }
 
 #[test]
 fn a_backend_that_never_becomes_ready_stays_drained_and_stops_the_roll() {
     let mut model = Model::new();
     model.never_ready = ["web-2"].into();
-    let roll = model.roll(&all_backends(), 1, None);
+    let roll = roll_all(&mut model, ONE_AT_A_TIME);
 
     assert_eq!(
         messages(&roll),
@@ -149,13 +158,14 @@ fn a_drain_that_an_earlier_roll_has_left_is_never_withdrawn() {
     let mut model = Model::new();
     model.failing_run = true;
     model.never_ready = NAMES.into();
-    model.roll(&all_backends(), 2, None);
+    let concurrency = 2;
+    roll_all(&mut model, concurrency);
     assert_eq!(model.runs(), [1, 0, 0, 0]);
 
     for action_number in 0..8 {
         model.roll(
             &all_backends(),
-            1,
+            ONE_AT_A_TIME,
             Some((action_number, Interruption::Signal)),
         );
         assert_eq!(model.out_of_use(), ["web-1"]);
@@ -166,7 +176,7 @@ fn a_drain_that_an_earlier_roll_has_left_is_never_withdrawn() {
 fn a_drain_that_does_not_end_is_withdrawn() {
     let mut model = Model::new();
     model.never_drained = true;
-    let roll = model.roll(&all_backends(), 1, None);
+    let roll = roll_all(&mut model, ONE_AT_A_TIME);
 
     assert_eq!(
         messages(&roll),
@@ -206,7 +216,9 @@ fn every_address_of_a_turn_must_pass_without_a_failure_for_the_steady_time() {
         }
     }
 
-    assert_eq!(now, SECOND * 2 + STEADY_PERIOD);
+    // The failure in the round at one second restarts the steady period with the next round.
+    let steady_since = SECOND * 2;
+    assert_eq!(now, steady_since + STEADY_PERIOD);
 }
 
 #[test]
@@ -217,7 +229,7 @@ fn a_release_that_dies_within_the_steady_time_takes_out_only_the_first_backend()
             let mut model = Model::new();
             model.lifetime = Some(lifetime);
             model.has_checks = has_checks;
-            let roll = model.roll(&all_backends(), concurrency, None);
+            let roll = roll_all(&mut model, concurrency);
 
             assert_eq!(model.runs(), [1, 0, 0, 0], "{case}");
             assert!(model.backends["web-1"].drained_since.is_some(), "{case}");
@@ -235,8 +247,9 @@ fn a_release_that_dies_within_the_steady_time_takes_out_only_the_first_backend()
 #[test]
 fn a_release_that_dies_later_stops_the_roll_within_a_turn_and_is_never_a_success() {
     let mut baseline = Model::new();
-    baseline.roll(&all_backends(), 1, None);
-    let turn_duration = baseline.now / 4;
+    roll_all(&mut baseline, ONE_AT_A_TIME);
+    let turn_count = u32::try_from(NAMES.len()).unwrap();
+    let turn_duration = baseline.now / turn_count;
 
     for (concurrency, has_checks) in [(1, false), (1, true), (2, false), (2, true)] {
         for lifetime in times_up_to(baseline.now) {
@@ -244,7 +257,7 @@ fn a_release_that_dies_later_stops_the_roll_within_a_turn_and_is_never_a_success
             let mut model = Model::new();
             model.lifetime = Some(lifetime);
             model.has_checks = has_checks;
-            let roll = model.roll(&all_backends(), concurrency, None);
+            let roll = roll_all(&mut model, concurrency);
 
             assert_success_is_justified(&model, &roll, &case);
             let first_death = model.backends["web-1"].dies_at.unwrap();
@@ -264,7 +277,7 @@ fn a_backend_is_checked_at_the_address_that_it_has_after_its_deploy() {
     for moves_after in times_up_to(STEP_TIMEOUT / 2) {
         let mut model = Model::new();
         model.moves_after = Some(moves_after);
-        let roll = model.roll(&all_backends(), 1, None);
+        let roll = roll_all(&mut model, ONE_AT_A_TIME);
 
         assert_eq!(messages(&roll), [""; 0], "{moves_after:?}");
         assert_success_is_justified(&model, &roll, &format!("{moves_after:?}"));
@@ -275,7 +288,7 @@ fn a_backend_is_checked_at_the_address_that_it_has_after_its_deploy() {
 fn an_undrain_at_any_point_fails_the_roll_but_a_maintenance_drain_does_not() {
     for concurrency in [1, 2] {
         let mut baseline = Model::new();
-        baseline.roll(&all_backends(), concurrency, None);
+        roll_all(&mut baseline, concurrency);
 
         for action_number in 0..baseline.action_count {
             let case = format!("at action {action_number}, {concurrency} at once");
@@ -304,11 +317,11 @@ fn an_undrain_at_any_point_fails_the_roll_but_a_maintenance_drain_does_not() {
 fn with_an_older_agent_a_roll_succeeds_and_still_stops_a_bad_release() {
     let mut model = Model::new();
     model.is_agent_older = true;
-    let roll = model.roll(&all_backends(), 1, None);
+    let roll = roll_all(&mut model, ONE_AT_A_TIME);
     assert_eq!(backends_in_stages(&roll, &[Stage::Done]), NAMES);
 
     model.lifetime = Some(STEADY_PERIOD);
-    let roll = model.roll(&all_backends(), 1, None);
+    let roll = roll_all(&mut model, ONE_AT_A_TIME);
     assert_eq!(model.runs(), [2, 1, 1, 1]);
     assert_eq!(
         messages(&roll)[1],
@@ -319,13 +332,13 @@ fn with_an_older_agent_a_roll_succeeds_and_still_stops_a_bad_release() {
 #[test]
 fn a_signal_during_a_deploy_warns_of_its_remote_command() {
     let mut baseline = Model::new();
-    baseline.roll(&all_backends(), 1, None);
+    roll_all(&mut baseline, ONE_AT_A_TIME);
 
     for action_number in 0..baseline.action_count {
         let mut model = Model::new();
         let roll = model.roll(
             &all_backends(),
-            1,
+            ONE_AT_A_TIME,
             Some((action_number, Interruption::Signal)),
         );
 
@@ -349,7 +362,7 @@ mod slow {
 
         for concurrency in [1, 2] {
             let mut baseline = Model::new();
-            baseline.roll(&all_backends(), concurrency, None);
+            roll_all(&mut baseline, concurrency);
 
             for interruption in [Signal, LostClaim, AgentKilled, AnswerLost, ClientKilled] {
                 for action_number in 0..baseline.action_count {

@@ -20,6 +20,8 @@ pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(20);
 /// The time of a drain, of `--run`, of a backend's start after that, and of its return to the last
 /// balancer.
 pub(super) const STEP_DURATION: Duration = Duration::from_secs(1);
+/// The number of backends that the floor allows to be out of use.
+pub(super) const OUT_OF_USE_MAX: usize = NAMES.len() / 2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Interruption {
@@ -186,7 +188,8 @@ impl Model {
             }
             Interruption::Undrain => {
                 for backend in self.backends.values_mut() {
-                    backend.was_undrained_by_other = backend.drained_since.take().is_some();
+                    let ended_drain = backend.drained_since.take();
+                    backend.was_undrained_by_other = ended_drain.is_some();
                 }
             }
             Interruption::Maintenance => {
@@ -259,7 +262,8 @@ impl Model {
         backend.works_from = if self.never_ready.contains(name) {
             Duration::MAX
         } else {
-            self.now + STEP_DURATION * 2
+            let run_ends_at = self.now + STEP_DURATION;
+            run_ends_at + STEP_DURATION // the backend's start
         };
         backend.moves_at = self.moves_after.map(|delay| self.now + delay);
         backend.passed_at = None;
@@ -320,7 +324,7 @@ impl Model {
         let now = self.now;
         let out_of_use = self.out_of_use();
         let others_out_of_use = out_of_use.iter().filter(|other| *other != name).count();
-        let has_capacity = others_out_of_use < NAMES.len() / 2;
+        let has_capacity = others_out_of_use < OUT_OF_USE_MAX;
 
         let mut answer = RollAnswer::passed();
         answer.turns = match step {
@@ -360,9 +364,12 @@ impl Model {
                 true
             }
             RollStep::Undrain => {
-                let moved_at = backend
-                    .moves_at
-                    .filter(|time| Some(*time) <= backend.passed_at);
+                // A move after the last check is one that the roll cannot know of.
+                let moved_at = backend.moves_at.filter(|&moves_at| {
+                    backend
+                        .passed_at
+                        .is_some_and(|passed_at| moves_at <= passed_at)
+                });
                 let since = backend.works_from.max(moved_at.unwrap_or_default());
                 assert!(
                     since.saturating_add(STEADY_PERIOD) <= now,
@@ -378,7 +385,9 @@ impl Model {
             RollStep::InUse | RollStep::Review => {
                 let is_known_dead = self.has_checks && backend.is_dead(now);
                 backend.is_seen_in_use = now >= backend.used_from && !is_known_dead;
-                backend.is_returned |= backend.is_seen_in_use;
+                if backend.is_seen_in_use {
+                    backend.is_returned = true;
+                }
                 backend.is_seen_in_use
             }
             _ => true,
