@@ -219,8 +219,8 @@ impl Protocol {
         peer_vector: &Vector,
     ) {
         let state_file = &self.restored.file;
-        let file_date = state_file.unchecked_since(&self.store, &self.sync_state, self.cx.now);
-        let Some((from_ms, to_ms)) = file_date else {
+        let file_period = state_file.unchecked_since(&self.store, &self.sync_state, self.cx.now);
+        let Some((from_ms, to_ms)) = file_period else {
             return;
         };
         let Some(retired_times) = retirements.types.get(state_type) else {
