@@ -1,5 +1,6 @@
 //! Decides when the initial sync is complete: after full exchanges with synced peers, or on
-//! evidence that none exist.
+//! evidence that none exist. In the second case the node *founds* the cluster: it declares its own
+//! state to be synced.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -24,8 +25,8 @@ const FOUNDING_DELAY: Duration = rejoin::REDIAL_INTERVAL.saturating_mul(3);
 const NEWCOMER_DELAY: Duration = Duration::from_secs(2);
 /// Caps the wait for newcomers: a fleet may take minutes to start.
 const NEWCOMER_DELAY_MAX: Duration = Duration::from_secs(10);
-/// How long a group waits for absent nodes. A lone node may be cut off itself, so it waits
-/// indefinitely.
+/// How long a group waits for absent nodes. A lone node may itself be partitioned from the others,
+/// so it waits indefinitely.
 const ABSENT_NODE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The number of unsynced peers with which a node must exchange before it founds a cluster. In a
 /// larger cluster, any existing state has spread through them.
@@ -64,7 +65,9 @@ impl Bootstrap {
     pub(super) fn on_exchange_completed(&mut self, peer: NodeId, was_synced: bool) -> bool {
         self.refused_peers.remove(&peer);
         let previous = self.completed_peers.insert(peer, was_synced);
-        self.has_joined |= was_synced && previous.is_none();
+        if was_synced && previous.is_none() {
+            self.has_joined = true;
+        }
         previous != Some(was_synced)
     }
 
@@ -112,11 +115,14 @@ impl Bootstrap {
     /// both be missing the records that a third member wrote before it rejoined, since no relay
     /// carried those.
     fn remaining_peers(&self, members: &Members) -> Vec<NodeId> {
-        let is_small_cluster = members.live_count() <= SMALL_CLUSTER_PEERS_MAX + 1;
-        if !is_small_cluster || self.synced_peers().next().is_none() {
+        let peer_count = members.live_count().saturating_sub(1); // without this node
+        let is_small_cluster = peer_count <= SMALL_CLUSTER_PEERS_MAX;
+        let has_synced_peer = self.synced_peers().next().is_some();
+        if !is_small_cluster || !has_synced_peer {
             return Vec::new();
         }
 
+        // Only members that can be dialled directly are waited for.
         let mut remaining = members.ids_where(|member| {
             member.status == NodeStatus::Alive && member.failed_dials == 0 && !member.is_indirect
         });
@@ -140,10 +146,11 @@ impl Bootstrap {
 
         // After a mass start there is one founder, and querying every peer to find a second would
         // take long.
-        let needed = if self.completed_peers.len() > FOUNDERS_NEEDED + 1 {
+        let has_tried_many_peers = self.completed_peers.len() > FOUNDERS_NEEDED + 1;
+        let needed = if has_tried_many_peers {
             1
         } else {
-            SYNCED_PEERS_NEEDED.min(candidates).max(1)
+            candidates.clamp(1, SYNCED_PEERS_NEEDED)
         };
 
         // One malicious peer must neither keep this node from being synced, nor outvote those that
@@ -173,7 +180,8 @@ impl Bootstrap {
         let mut unsynced_peers = 0;
         let mut oldest_age = Duration::ZERO;
         let mut newest_age = Duration::MAX;
-        for (id, member) in cx.members.others().filter(|(_, member)| member.is_live()) {
+        let live_peers = cx.members.others().filter(|(_, member)| member.is_live());
+        for (id, member) in live_peers {
             if self.has_exchanged(id) {
                 if !member.is_unsynced {
                     return false; // a synced peer exists
@@ -184,7 +192,10 @@ impl Bootstrap {
                 return false;
             }
 
-            expected_peers += usize::from(will_meet(id));
+            if will_meet(id) {
+                expected_peers += 1;
+            }
+
             let age = cx.now.time.since(member.since);
             oldest_age = oldest_age.max(age);
             newest_age = newest_age.min(age);
@@ -223,8 +234,9 @@ impl Bootstrap {
     fn may_return_with_state(&self, id: &NodeId, member: &Member, now: Now) -> bool {
         let may_return =
             member.is_dead_or_closed() || now.time.since(member.since) < REDIAL_TIMEOUT;
-        let has_exchanged = member.is_unsynced && self.has_exchanged(id);
-        !member.is_live() && may_return && !has_exchanged
+        // A member that was unsynced at its exchange has already sent all that it had.
+        let has_sent_its_state = member.is_unsynced && self.has_exchanged(id);
+        !member.is_live() && may_return && !has_sent_its_state
     }
 }
 
@@ -235,6 +247,7 @@ fn can_provide_state(member: &Member) -> bool {
 
 /// Whether a connected member started so long before this node that it may be synced.
 fn may_have_founded(member: &Member, members: &Members) -> bool {
+    // An epoch is the wall time of a node's start, in milliseconds.
     let lead_ms = members.me().body.epoch.saturating_sub(member.body.epoch);
     member.can_relay() && !member.is_unsynced && Duration::from_millis(lead_ms) >= FOUNDING_DELAY
 }

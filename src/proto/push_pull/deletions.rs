@@ -16,6 +16,8 @@ use crate::{NodeId, StateType};
 
 /// Above this number of ranges, only the dots of live local records are retained.
 const RANGES_MAX: usize = 1 << 18;
+/// Above this number of ranges in the queue of purges, further deletions wait for a later exchange.
+const QUEUED_RANGES_MAX: usize = 2 * RANGES_MAX;
 /// The maximum number of coverage ranges withheld; enough for millions of records in any write
 /// pattern.
 const WITHHELD_MAX: usize = 1 << 22;
@@ -81,8 +83,9 @@ impl Deletions {
         let range_count: usize = covers.vectors.iter().map(|dots| dots.ranges.len()).sum();
         self.withheld_entries += covers.vectors.len();
         self.withheld_ranges += range_count;
-        self.is_over_limit |=
-            self.withheld_entries > ENTRIES_MAX || self.withheld_ranges > WITHHELD_MAX;
+        if self.withheld_entries > ENTRIES_MAX || self.withheld_ranges > WITHHELD_MAX {
+            self.is_over_limit = true;
+        }
 
         if self.is_over_limit {
             self.withheld.clear();
@@ -98,7 +101,7 @@ impl Deletions {
         entry_key: EntryKey,
         ranges: &Ranges,
     ) -> Result<(), Malformed> {
-        let Some((first, last)) = ranges.min().zip(ranges.max()) else {
+        let (Some(first), Some(last)) = (ranges.min(), ranges.max()) else {
             return Ok(());
         };
 
@@ -113,7 +116,8 @@ impl Deletions {
         }
 
         self.range_count += ranges.len();
-        self.types.insert(entry_key.0.clone());
+        let (state_type, ..) = &entry_key;
+        self.types.insert(state_type.clone());
         self.dots.entry(entry_key).or_default().append(ranges);
 
         if self.range_count > RANGES_MAX {
@@ -211,12 +215,13 @@ impl Exchange {
         vector: &mut Vector,
     ) {
         for (entry, mut requested) in dots {
-            match vector.get_mut(&entry) {
-                Some(known_dots) if self.is_peer_unsynced => {
+            if let Some(known_dots) = vector.get_mut(&entry) {
+                if self.is_peer_unsynced {
+                    // The vector stays as it is, so the dots that it lists are not requested.
                     requested = requested.minus(known_dots);
+                } else {
+                    *known_dots = known_dots.minus(&requested);
                 }
-                Some(known_dots) => *known_dots = known_dots.minus(&requested),
-                None => {}
             }
 
             let (source, epoch) = entry;
@@ -249,7 +254,7 @@ impl Exchange {
         let mut queued_ranges: usize = queued.map(|(_, ranges)| ranges.len()).sum();
 
         for ((state_type, source, epoch), ranges) in dots {
-            if queued_ranges > 2 * RANGES_MAX {
+            if queued_ranges > QUEUED_RANGES_MAX {
                 types.insert(state_type.clone());
             }
             if types.contains(&state_type) {
@@ -281,9 +286,9 @@ impl Exchange {
 }
 
 impl SyncState {
-    /// Drops a peer's observations of the types that it has just listed as disabled. It removed
-    /// them when it switched the type off, and exchanges skip that type, so tombstones that were
-    /// lost would never come again.
+    /// Drops a peer's observations (registers that count only while their owner lives) of the types
+    /// that it has just listed as disabled. It removed them when it switched the type off, and
+    /// exchanges skip that type, so tombstones that were lost would never come again.
     pub(in crate::proto) fn purge_withdrawn(
         &mut self,
         cx: &mut Context,
@@ -372,7 +377,8 @@ impl Protocol {
         while work < PURGE_WORK_MAX
             && let Some((entry_key, ranges)) = self.sync_state.purges.pop_front()
         {
-            if let Some(next_dot) = self.purge_entry(&entry_key, &ranges, &mut work) {
+            let resume_at = self.purge_entry(&entry_key, &ranges, &mut work);
+            if let Some(next_dot) = resume_at {
                 let remaining = ranges.within(next_dot, u64::MAX);
                 self.sync_state.purges.push_front((entry_key, remaining));
             }
@@ -406,9 +412,12 @@ impl Protocol {
 
             let range = (first, last);
             let (dropped, next_dot) = self.store.drop_bygone(state_type, entry, range, has_owner);
-            *work += match next_dot {
-                Some(_) => PURGE_WORK_MAX,
-                None => 1 + dropped.len(),
+            let is_page_full = next_dot.is_some();
+            let range_cost = 1;
+            *work += if is_page_full {
+                PURGE_WORK_MAX
+            } else {
+                range_cost + dropped.len()
             };
 
             if !dropped.is_empty() {
@@ -417,7 +426,7 @@ impl Protocol {
             self.cx.io.counters.records_bygone += dropped.len() as u64;
             self.emit_deleted(dropped.into_iter().map(|record| (record, *epoch)));
 
-            if next_dot.is_some() {
+            if is_page_full {
                 return next_dot;
             }
         }

@@ -1,6 +1,9 @@
 //! Repairs replicas whose version vectors are equal but whose records differ. The node that notices
 //! lists its stored dots in the next exchange, and the peer resends the difference, or drops the
 //! records that the node has deleted.
+//!
+//! A lease is a shared record that expires. A bygone dot is one that a node knows, but for which it
+//! no longer has a record.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -26,7 +29,7 @@ const MISMATCH_TTL: Duration = Duration::from_secs(60);
 const MISMATCHES_MAX: usize = 4_096;
 /// Resent records are buffered until the peer's wants arrive, unless the exchange has received more
 /// bytes than this. The next comparison finds the rest.
-const BUFFERED_BYTES_MAX: usize = 4 << 20;
+const BUFFERED_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// A source epoch with equal dots on both sides, and its two differing record hashes.
 type Mismatch = (StateType, NodeId, u64, [u64; 2]);
@@ -177,8 +180,12 @@ impl PushPull {
                 continue;
             }
 
-            let local_hash = store.lease_hash(&state_type, cx.now.time + IN_FLIGHT_TIMEOUT);
-            if local_hash.is_none_or(|hash| hash == *remote_hash) {
+            // Leases that are about to expire may already be gone at the peer.
+            let alive_at = cx.now.time + IN_FLIGHT_TIMEOUT;
+            let Some(local_hash) = store.lease_hash(&state_type, alive_at) else {
+                continue;
+            };
+            if local_hash == *remote_hash {
                 continue;
             }
 
@@ -250,6 +257,7 @@ impl Protocol {
             exchange.comparison.lagging_types = Some(lagging_types);
         }
 
+        // `stays` has the peer's hash of each entry's records that never expire.
         for (dots, &remote_hash) in wants.vectors.iter().zip(&wants.stays) {
             let Some(state_type) = self.store.replicated_type(&dots.state_type) else {
                 continue;
@@ -375,7 +383,9 @@ impl Protocol {
 
         // A record that is still in flight to this node may have replaced them.
         let state_type = &delta.state_type;
-        if !state_type.is_per_node() && !self.store.knows_all(state_type, &delta.initial_vector) {
+        let may_miss_records =
+            !state_type.is_per_node() && !self.store.knows_all(state_type, &delta.initial_vector);
+        if may_miss_records {
             return;
         }
 
@@ -506,7 +516,8 @@ pub(super) fn add_lease_hashes(store: &Store, packet: &mut Packet, now: Now) {
             continue;
         }
 
-        if let Some(hash) = store.lease_hash(&state_type, now.time + IN_FLIGHT_TIMEOUT)
+        let alive_at = now.time + IN_FLIGHT_TIMEOUT;
+        if let Some(hash) = store.lease_hash(&state_type, alive_at)
             && hash != 0
         {
             types.push(((&state_type).into(), hash));
@@ -568,7 +579,8 @@ mod tests {
         // The lease returns on one node, which the digests do not show.
         let now = cluster.now();
         let store = &mut cluster.cores[1].store;
-        assert_eq!(store.merge_known_dots(&batches[0], now, &mut Vec::new()), 1);
+        let repaired_count = store.merge_known_dots(&batches[0], now, &mut Vec::new());
+        assert_eq!(repaired_count, 1);
         assert_eq!(
             cluster.cores[0].store.digest(&state_type),
             cluster.cores[1].store.digest(&state_type)

@@ -33,7 +33,8 @@ impl FutureEpochs {
                 continue;
             }
 
-            if !peer_vector.contains_key(&(source.clone(), epoch)) {
+            let is_known_to_peer = peer_vector.contains_key(&(source.clone(), epoch));
+            if !is_known_to_peer {
                 let entry_key = (state_type.clone(), source.clone(), epoch);
                 self.entries.push(entry_key);
             }

@@ -58,11 +58,13 @@ fn needs_claim(cx: &Context, member: &Member, row: Option<&MemberRow>) -> bool {
     };
 
     let local_rank = rank(&member.body);
-    let remote_rank = (row.epoch, row.incarnation, row.standing == RowStatus::Left);
+    let has_left = row.standing == RowStatus::Left;
+    let remote_rank = (row.epoch, row.incarnation, has_left);
     match local_rank.cmp(&remote_rank) {
         Ordering::Greater => true,
         // Differing claims under one incarnation are sent both ways.
         Ordering::Equal => row.claim != cx.members.hash_of(member.signed_claim.body()),
+        // The peer's claim ranks higher, but one from the future is invalid and must be replaced.
         Ordering::Less => is_future(row.epoch, cx.now.wall_ms),
     }
 }
@@ -94,9 +96,12 @@ impl Protocol {
     pub(super) fn reconcile_rows(&mut self, peer: &NodeId, rows: &BTreeMap<NodeId, MemberRow>) {
         self.cx.members.adopt_ages(rows.values(), self.cx.now);
 
+        // A random start gives every member a chance to be among the limited pings.
         let start = self.cx.io.rng.usize(..=rows.len());
+        let rotated_rows = rows.iter().cycle().skip(start).take(rows.len());
+
         let mut ping_count = 0;
-        for (id, row) in rows.iter().cycle().skip(start).take(rows.len()) {
+        for (id, row) in rotated_rows {
             let Some(member) = self.cx.members.get(id) else {
                 continue;
             };

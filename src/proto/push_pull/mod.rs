@@ -50,6 +50,8 @@ const EARLY_BACKOFF_MIN: Duration = Duration::from_secs(1);
 /// How soon a node that is not synced tries another peer. It trades the time to join against load
 /// on the seeds.
 const JOIN_RETRY_DELAY: Duration = Duration::from_millis(250);
+/// The periodic exchange varies at random within a window of its delay divided by this.
+const JITTER_DIVISOR: u32 = 8;
 /// The maximum number of vector entries accepted per exchange; no honest peer needs more.
 const ENTRIES_MAX: usize = 1 << 18;
 /// The maximum number of ranges of refused dots per exchange, which bounds their memory.
@@ -102,7 +104,7 @@ struct Exchange {
     /// restored a state file.
     announced_history: bool,
     comparison: Comparison,
-    /// The peer has sent vector entries.
+    /// The peer has sent version vector entries, as the coverage of its delta (`Covers`).
     has_received_coverage: bool,
     /// The peer's delta is complete.
     is_peer_done: bool,
@@ -118,6 +120,7 @@ impl PushPull {
             return None;
         }
 
+        // The ids of outbound streams are odd: 1, 3, 5 and so on.
         self.last_stream += 2;
         let stream = StreamId(self.last_stream - 1);
         cx.io.counters.exchanges_begun += 1;
@@ -126,7 +129,8 @@ impl PushPull {
             stream,
         });
 
-        let exchange = Exchange::new(stream, peer.clone(), false, cx.now.time);
+        let inbound = false;
+        let exchange = Exchange::new(stream, peer.clone(), inbound, cx.now.time);
         self.exchanges.insert(stream, exchange);
         Some(stream)
     }
@@ -213,8 +217,9 @@ impl Exchange {
 
     /// Whether the peer sends no records, because it has an old state file and this node is new.
     fn peer_withholds_records(&self) -> bool {
+        let is_this_node_new = !self.announced_history;
         let retirements = self.peer_retirements.as_ref();
-        !self.announced_history && retirements.is_some_and(PeerRetirements::is_unchecked)
+        is_this_node_new && retirements.is_some_and(PeerRetirements::is_unchecked)
     }
 
     fn add_refused(&mut self, entry_key: EntryKey, dots: &Ranges) {
@@ -240,8 +245,11 @@ impl Protocol {
         } else {
             JOIN_RETRY_DELAY.min(interval)
         };
-        let jitter = self.cx.io.jitter(delay / 8);
-        let next_at = self.cx.now.time + delay - delay / 16 + jitter;
+
+        // The window is centred on the delay.
+        let jitter_window = delay / JITTER_DIVISOR;
+        let jitter = self.cx.io.jitter(jitter_window);
+        let next_at = self.cx.now.time + delay - jitter_window / 2 + jitter;
         self.cx.io.timers.set(Timer::PushPull, next_at);
 
         if self.swim.leave.has_started() {
@@ -257,12 +265,8 @@ impl Protocol {
         };
 
         // An exchange would repeat the records that are in flight to only one of the two nodes.
-        if is_synced
-            && self
-                .disseminator
-                .in_transit
-                .has_backlog_with(&self.cx, &peer)
-        {
+        let in_transit = &self.disseminator.in_transit;
+        if is_synced && in_transit.has_backlog_with(&self.cx, &peer) {
             return;
         }
 
@@ -284,19 +288,16 @@ impl Protocol {
         };
 
         let Context { members, io, .. } = &mut self.cx;
+        let peer_count = 1;
         members
-            .pick_alive_within(&mut io.rng, ring_range, 1, &excluded)
+            .pick_alive_within(&mut io.rng, ring_range, peer_count, &excluded)
             .pop()
     }
 
     /// Starts a push-pull if the digests differ although both sides have settled.
     pub(super) fn sync_if_digests_differ(&mut self, peer: &NodeId, remote: &Digests) {
-        if !remote.settled
-            || self
-                .disseminator
-                .in_transit
-                .has_backlog_with(&self.cx, peer)
-        {
+        let in_transit = &self.disseminator.in_transit;
+        if !remote.settled || in_transit.has_backlog_with(&self.cx, peer) {
             return;
         }
 
@@ -305,8 +306,8 @@ impl Protocol {
 
         // A member digest of 0 means unsettled. Membership churns in a partition, and state repair
         // must not wait.
-        let members_differ =
-            local.members != remote.members && local.members != 0 && remote.members != 0;
+        let are_members_settled = local.members != 0 && remote.members != 0;
+        let members_differ = are_members_settled && local.members != remote.members;
         if local.settled && (local.state != remote.state || members_differ) {
             self.begin_early_exchange(peer);
         }
@@ -316,6 +317,7 @@ impl Protocol {
     /// one. On first contact, the node with the smaller id starts one. Two synced clusters that
     /// meet would otherwise wait for digests, which constant writes keep unsettled.
     pub(super) fn sync_on_connection(&mut self, peer: &NodeId, is_new: bool) {
+        // Without a full mesh, an early exchange may have dialled this connection.
         let is_requested = !self.cx.is_meshed() && self.has_early_backoff(peer);
         let initiates_first_contact = is_new && self.me < *peer;
 

@@ -1,5 +1,8 @@
 //! Plans the delta that answers a peer's wants, and builds it in slices: claims, then records, and
 //! their coverage last.
+//!
+//! A bygone dot is one that this node knows, but for which it no longer has a record. A peer needs
+//! those if its vector is below a floor, which marks the tombstones that were collected.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -16,9 +19,15 @@ use crate::{NodeId, StateType, util::compact_sort::CollectMap as _};
 
 /// About a hundred signed records, none of which the receiver merges before it has verified all.
 const SIGNED_FRAME_LEN: usize = FRAME_LEN / 4;
+/// The approximate length of a small record in a slice.
+const SMALL_RECORD_LEN: usize = 64;
 /// The length of a slice whose records this node may have to sign first: about
 /// `SIGNED_PER_INPUT_MAX` small ones.
-const SIGNING_FRAME_LEN: usize = 64 * SIGNED_PER_INPUT_MAX;
+const SIGNING_FRAME_LEN: usize = SMALL_RECORD_LEN * SIGNED_PER_INPUT_MAX;
+/// The first protocol version with packed records.
+const PACKED_SINCE_VERSION: u8 = 2;
+/// The first protocol version in which a signed tombstone may have a time to live.
+const TOMBSTONE_TTL_SINCE_VERSION: u8 = 2;
 
 /// The unsent part of the delta.
 #[derive(Clone, Debug, Default)]
@@ -91,6 +100,7 @@ impl TypeDelta {
         peer_dots: Option<StoredDots>,
         lists_all_stored: bool,
     ) -> Self {
+        let first_slot = 0;
         Self {
             state_type,
             initial_vector: peer_vector.clone(),
@@ -99,7 +109,7 @@ impl TypeDelta {
             postponed: Postponed::default(),
             bygone: BygoneProgress::NotStarted,
             is_complete: true,
-            peer_stored_dots: peer_dots.map(|dots| (dots, 0)),
+            peer_stored_dots: peer_dots.map(|dots| (dots, first_slot)),
             lists_all_stored,
         }
     }
@@ -107,7 +117,7 @@ impl TypeDelta {
     /// Adds a slice's records to the peer's vector, including the postponed ones.
     fn mark_sent<K, B>(&mut self, store: &Store, batches: &[RecordBatch<WireRecord<K, B>>]) {
         for batch in batches {
-            if let Some((first, last)) = batch.records.first().zip(batch.records.last()) {
+            if let (Some(first), Some(last)) = (batch.records.first(), batch.records.last()) {
                 let entry = (batch.source.clone(), batch.epoch);
                 self.mark_range_sent(store, entry, first.seq, last.seq);
             }
@@ -124,7 +134,8 @@ impl TypeDelta {
         let last_sent = self.last_sent.entry(entry.clone()).or_default();
         let (source, epoch) = &entry;
         let known_dots = store.ranges(&self.state_type, source, *epoch);
-        let sent_dots = known_dots.within(first.min(*last_sent + 1), last);
+        let first_unsent = *last_sent + 1;
+        let sent_dots = known_dots.within(first.min(first_unsent), last);
 
         *last_sent = last.max(*last_sent);
         self.peer_vector.entry(entry).or_default().union(&sent_dots);
@@ -138,14 +149,14 @@ impl TypeDelta {
     /// Adds the next bygone dots if the peer may have missed a collected tombstone. Returns whether
     /// it did.
     fn add_bygone(&mut self, store: &Store, packet: &mut Packet) -> bool {
+        let has_not_started = matches!(self.bygone, BygoneProgress::NotStarted);
+        if has_not_started && !store.is_below_floor(&self.state_type, &self.initial_vector) {
+            return false;
+        }
+
         loop {
             let cursor = match &self.bygone {
                 BygoneProgress::Done => return false,
-                BygoneProgress::NotStarted
-                    if !store.is_below_floor(&self.state_type, &self.initial_vector) =>
-                {
-                    return false;
-                }
                 BygoneProgress::NotStarted => None,
                 BygoneProgress::UpTo(cursor) => Some(cursor),
             };
@@ -160,9 +171,10 @@ impl TypeDelta {
         }
     }
 
-    /// Appends the coverage to the last slice. In each frame, the dates of spent entries precede
-    /// the entries themselves.
+    /// Appends the coverage to the last slice. In each frame, the entries are preceded by the wall
+    /// times at which they became spent (their epoch is over, and they have no records).
     fn add_covers(&self, store: &Store, last_slice: Packet) -> Vec<Packet> {
+        // Only the entries with dots that the peer did not know need coverage.
         let mut vector = store.vector(&self.state_type);
         vector.retain(|entry, ranges| {
             let peer_dots = self.initial_vector.get(entry);
@@ -173,7 +185,8 @@ impl TypeDelta {
 
         let mut packets = Vec::new();
         let mut packet = last_slice;
-        for vectors in cut_into_frames(lists, usize::MAX, to_dots) {
+        let max_ranges = usize::MAX;
+        for vectors in cut_into_frames(lists, max_ranges, to_dots) {
             store.push_spent_dates(&self.state_type, &vectors, &mut packet);
             let floors = vectors
                 .iter()
@@ -352,7 +365,12 @@ impl Protocol {
 
         let expected_len = if has_more { FRAME_LEN } else { 0 };
         for batch in &batches {
-            let was_packed = self.cx.version_with(peer) >= 2 && packed::push(packet, batch);
+            let peer_reads_packed = self.cx.version_with(peer) >= PACKED_SINCE_VERSION;
+            let was_packed = if peer_reads_packed {
+                packed::push(packet, batch)
+            } else {
+                false
+            };
             if !was_packed {
                 packet.push_long(kind::RECORDS, batch, expected_len);
             }
@@ -382,7 +400,7 @@ impl Protocol {
             store.slice(&delta.state_type, position, max_len, self.cx.now);
         delta.mark_sent(store, &batches);
 
-        if self.cx.version_with(peer) < 2 {
+        if self.cx.version_with(peer) < TOMBSTONE_TTL_SINCE_VERSION {
             for batch in &mut batches {
                 strip_tombstone_ttls(batch);
             }
@@ -397,11 +415,12 @@ impl Protocol {
             // The writer's current chain was sent with its claim. Orders cannot rely on that, since
             // the claim of a revoked operator is refused.
             let members = &self.cx.members;
-            let claimed_chain = match members.get(&batch.source) {
-                Some(writer) if !self.cx.config.roles.guards(delta.state_type.as_str()) => {
-                    Some(writer.signed_claim.chain_hash)
-                }
-                _ => None,
+            let writer = members.get(&batch.source);
+            let has_orders = self.cx.config.roles.guards(delta.state_type.as_str());
+            let claimed_chain = if has_orders {
+                None
+            } else {
+                writer.map(|writer| writer.signed_claim.chain_hash)
             };
 
             let chains = &self.signatures.chains;

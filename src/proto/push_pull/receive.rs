@@ -96,7 +96,8 @@ impl Protocol {
             return;
         }
 
-        let exchange = Exchange::new(stream, peer.clone(), true, self.cx.now.time);
+        let inbound = true;
+        let exchange = Exchange::new(stream, peer.clone(), inbound, self.cx.now.time);
         self.sync.exchanges.insert(stream, exchange);
         restart_stall_timer(&mut self.cx, stream);
     }
@@ -164,7 +165,10 @@ impl Protocol {
                 kind::FORGET => {
                     self.forget_member(&codec::decode(&body)?);
                 }
-                kind::CHAIN => self.on_chain(peer, &codec::decode(&body)?, true),
+                kind::CHAIN => {
+                    let in_exchange = true;
+                    self.on_chain(peer, &codec::decode(&body)?, in_exchange);
+                }
                 // Decoded without copying: a joiner may receive a million records.
                 kind::RECORDS => {
                     let batch: RecordBatch<ReadRecord<'_>> = codec::decode(&body)?;
@@ -233,6 +237,8 @@ impl Protocol {
         Ok(())
     }
 
+    /// Handles bygone dots: the peer knows them but has no record for them, so their records are
+    /// deleted.
     fn on_bygone(&mut self, stream: StreamId, bygone: &Bygone) -> Result<(), Malformed> {
         for dots in &bygone.dots {
             let Some((state_type, ranges)) = self.store.replicated_dots(dots) else {
@@ -295,8 +301,8 @@ impl Protocol {
         // queued since. The next opening announces them.
         let backlog_since = self.disseminator.backlog_since(&exchange.peer);
         let backlog_age = backlog_since.map(|since| self.cx.now.time.since(since));
-        let has_unannounced_backlog =
-            !exchange.announced_backlog && backlog_age > Some(self.cx.config.ping_timeout);
+        let is_backlog_old = backlog_age.is_some_and(|age| age > self.cx.config.ping_timeout);
+        let has_unannounced_backlog = is_backlog_old && !exchange.announced_backlog;
 
         // The delta would likewise repeat records that are in transit between the two nodes.
         let in_transit = &self.disseminator.in_transit;
@@ -319,6 +325,7 @@ impl Protocol {
             return;
         };
 
+        // The peer's member row supplies the status, if it is about the same incarnation.
         let exchange = self.sync.exchanges.get(&stream);
         let row = exchange
             .and_then(|exchange| exchange.peer_rows.get(&body.node_id))
@@ -386,7 +393,8 @@ impl Protocol {
         Ok(())
     }
 
-    /// Handles the coverage that follows a type's complete delta.
+    /// Handles the coverage that follows the complete delta of a type. `spent_dates` has, for each
+    /// entry, the wall time since which its epoch has been over and has had no records.
     fn on_covers(
         &mut self,
         peer: &NodeId,
@@ -408,7 +416,10 @@ impl Protocol {
         };
 
         exchange.deletions.infer_from_coverage(&self.store, &covers);
-        exchange.has_received_coverage |= !covers.vectors.is_empty();
+        if !covers.vectors.is_empty() {
+            exchange.has_received_coverage = true;
+        }
+        // Coverage that concerns pending deletions waits until those have been applied.
         if exchange.deletions.affects(&covers) {
             exchange.deletions.withhold(covers, spent_dates);
             return Ok(());
@@ -514,11 +525,14 @@ impl PushPull {
             UNSYNCED_BACKLOG_DELAY
         };
 
+        let Some(exchange) = self.exchanges.get_mut(&stream) else {
+            return;
+        };
+
         // Only the first announcement counts, so that a peer cannot postpone the wants
         // indefinitely.
-        if let Some(exchange) = self.exchanges.get_mut(&stream)
-            && exchange.request_not_before == exchange.started_at
-        {
+        let is_first_announcement = exchange.request_not_before == exchange.started_at;
+        if is_first_announcement {
             exchange.request_not_before = now + delay;
         }
     }

@@ -1,10 +1,10 @@
 //! Decides from which peer to request a delta, and which exchange must yield to another.
 //!
-//! A node requests from one peer at a time, so that missing records arrive only once. If they
-//! arrive slowly, the bottleneck is either the peer or this node's own link, and only a trial shows
-//! which: a second peer, the candidate, gets a request too. If the candidate is much faster, it
-//! takes over. Otherwise it only competes for the bandwidth, so it is stopped, and the next trial
-//! waits longer.
+//! A node requests from one peer at a time, so that missing records arrive only once. That peer is
+//! the *source*. If the records arrive slowly, the bottleneck is either the source or this node's
+//! own link. Only a *trial*, in which two exchanges race, shows which: a second peer, the
+//! *candidate*, gets a request too. If the candidate is much faster, it takes over. Otherwise it
+//! only competes for the bandwidth, so it is stopped, and the next trial waits longer.
 
 use std::time::Duration;
 
@@ -27,6 +27,8 @@ const TRIAL_TIMEOUT: Duration = Duration::from_secs(3);
 /// The back-off after a lost trial, as a multiple of the transfer's age. Trials thus take a falling
 /// share of the link.
 const TRIAL_BACKOFF_FACTOR: u32 = 4;
+/// The factor by which a candidate must exceed the source's rate to win a trial.
+const WINNING_SPEEDUP: u64 = 2;
 /// A transfer that moves no byte within this timeout counts as stopped.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Fewer bytes may be a mere opening with its wants, and are not a transfer.
@@ -37,6 +39,7 @@ const INBOUND_YIELD_TIMEOUT: Duration = Duration::from_secs(30);
 /// A slow transfer of this age loses its precedence, or a peer could occupy a node by sending
 /// useless bytes.
 const PRECEDENCE_TIMEOUT: Duration = Duration::from_secs(120);
+const MILLIS_PER_SECOND: u128 = 1_000;
 
 /// The progress of an exchange's data transfer.
 #[derive(Clone, Debug, Default)]
@@ -59,7 +62,8 @@ impl Transfer {
 
     pub(super) fn on_frame_received(&mut self, len: usize, now: Time) {
         self.complete_bytes += len;
-        self.on_partial_frame(0, now);
+        self.partial_bytes = 0;
+        self.received_at = Some(now);
     }
 
     pub(super) fn on_partial_frame(&mut self, len: usize, now: Time) {
@@ -100,6 +104,8 @@ impl PushPull {
             .exchanges
             .values()
             .filter(|exchange| exchange.is_request_pending());
+        // Other peers go before the source's peer, then the earliest goes first, then the lowest
+        // stream id.
         let (is_same_peer, not_before, stream) = waiting
             .map(|exchange| {
                 let not_before = exchange.request_not_before.max(now);
@@ -152,7 +158,8 @@ impl PushPull {
     /// Aborts one of two exchanges that fetch the same records, once the trial is over.
     fn end_trial(&mut self, io: &mut Io) {
         let now = io.last_input;
-        if self.exchanges.len() < 2 {
+        let has_two_exchanges = self.exchanges.len() >= 2;
+        if !has_two_exchanges {
             return;
         }
 
@@ -166,7 +173,9 @@ impl PushPull {
             return;
         }
 
-        let is_faster = candidate.rate(now) > DELIVERY_RATE_MIN.min(2 * source.rate(now));
+        // A candidate that exceeds the required rate wins even without the speed-up.
+        let winning_rate = DELIVERY_RATE_MIN.min(WINNING_SPEEDUP * source.rate(now));
+        let is_faster = candidate.rate(now) > winning_rate;
         let source_stream = source.stream;
         let candidate_stream = candidate.stream;
         let age = source.time_since_request(now);
@@ -209,6 +218,7 @@ impl PushPull {
 
         let slow_streams = self.streams_where(|other| {
             let is_slow = other.awaits_delta() && other.rate(cx.now.time) < DELIVERY_RATE_MIN;
+            // An abort discards the partial frame, which must not be worth more than the delta.
             is_slow && other.transfer.partial_bytes < delta_len
         });
         for slow_stream in slow_streams {
@@ -221,25 +231,22 @@ impl PushPull {
     /// still goes to a new peer.
     pub(super) fn abort_oldest_inbound(&mut self, cx: &mut Context) -> bool {
         let now = cx.now.time;
-        let inbound = self
-            .exchanges
-            .iter()
-            .filter(|(_, exchange)| exchange.inbound);
+        let inbound = self.exchanges.values().filter(|exchange| exchange.inbound);
 
         let exempt_stream = inbound
             .clone()
-            .filter(|(_, exchange)| exchange.is_transferring(now))
-            .min_by_key(|(_, exchange)| exchange.started_at)
-            .map(|(stream, _)| stream);
+            .filter(|exchange| exchange.is_transferring(now))
+            .min_by_key(|exchange| exchange.started_at)
+            .map(|exchange| exchange.stream);
         let oldest = inbound
-            .filter(|(stream, _)| Some(*stream) != exempt_stream)
-            .filter(|(_, exchange)| now.since(exchange.started_at) >= INBOUND_YIELD_TIMEOUT)
-            .min_by_key(|(_, exchange)| exchange.started_at);
-        let Some((&stream, _)) = oldest else {
+            .filter(|exchange| Some(exchange.stream) != exempt_stream)
+            .filter(|exchange| now.since(exchange.started_at) >= INBOUND_YIELD_TIMEOUT)
+            .min_by_key(|exchange| exchange.started_at);
+        let Some(oldest) = oldest else {
             return false;
         };
 
-        self.refuse(&mut cx.io, stream);
+        self.refuse(&mut cx.io, oldest.stream);
         true
     }
 }
@@ -257,17 +264,16 @@ impl Exchange {
 
         let elapsed = self.time_since_request(now);
         let expected_ms = elapsed.saturating_sub(FIRST_BYTES_TIMEOUT).as_millis();
-        let expected_bytes = u128::from(DELIVERY_RATE_MIN) * expected_ms / 1_000;
+        let expected_bytes = u128::from(DELIVERY_RATE_MIN) * expected_ms / MILLIS_PER_SECOND;
         let is_on_schedule =
             elapsed < DELIVERY_TIMEOUT && self.transfer.bytes_received() as u128 >= expected_bytes;
         is_on_schedule || self.has_won_trial(now)
     }
 
     fn has_won_trial(&self, now: Time) -> bool {
-        self.transfer
-            .next_trial_at
-            .is_some_and(|next_trial_at| now < next_trial_at)
-            && self.is_delivering(now)
+        let next_trial_at = self.transfer.next_trial_at;
+        let is_in_backoff = next_trial_at.is_some_and(|next_trial_at| now < next_trial_at);
+        is_in_backoff && self.is_delivering(now)
     }
 
     /// Whether a long delta is arriving. No minimum rate is required, since the exchange may be
@@ -294,7 +300,9 @@ impl Exchange {
     fn rate(&self, now: Time) -> u64 {
         let received = self.transfer.bytes_received() as u128;
         let elapsed_ms = self.time_since_request(now).as_millis();
-        let rate = (received * 1_000).checked_div(elapsed_ms).unwrap_or(0);
+        let rate = (received * MILLIS_PER_SECOND)
+            .checked_div(elapsed_ms)
+            .unwrap_or(0);
         u64::try_from(rate).unwrap_or(u64::MAX)
     }
 }

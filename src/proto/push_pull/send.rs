@@ -1,5 +1,5 @@
 //! The sending half of a push-pull: the opening, the window of frames in flight, and the end of an
-//! exchange.
+//! exchange. A side's wants are the version vectors with which it requests the peer's delta.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -8,10 +8,10 @@ use bytes::Bytes;
 use super::{
     Exchange, JOIN_RETRY_DELAY, PushPull, divergence::add_lease_hashes, restart_stall_timer,
 };
-use crate::StateType;
-use crate::proto::{Context, Io, Output, Protocol, Store, Timer};
+use crate::proto::{Context, Io, Now, Output, Protocol, Store, Timer};
 use crate::util::compact_sort::ColdSort as _;
 use crate::wire::{ExchangeOpen, MoreTypes, Packet, StreamId, SyncStatus, WallClock, kind, limits};
+use crate::{NodeId, StateType};
 
 /// The maximum number of frames in flight per exchange. It bounds what the transport buffers; the
 /// rest of a delta is not built yet.
@@ -121,7 +121,8 @@ impl Exchange {
 impl PushPull {
     /// Ends an exchange if both deltas are complete, and returns it.
     fn take_complete(&mut self, io: &mut Io, stream: StreamId) -> Option<Exchange> {
-        if !self.exchanges.get(&stream)?.is_complete() {
+        let exchange = self.exchanges.get(&stream)?;
+        if !exchange.is_complete() {
             return None;
         }
 
@@ -197,9 +198,10 @@ impl Protocol {
         self.end_if_complete(stream);
     }
 
+    /// Ends an exchange if both deltas are complete, and acts on its results.
     pub(super) fn end_if_complete(&mut self, stream: StreamId) {
         let now = self.cx.now;
-        let Some(mut exchange) = self.sync.take_complete(&mut self.cx.io, stream) else {
+        let Some(exchange) = self.sync.take_complete(&mut self.cx.io, stream) else {
             return;
         };
 
@@ -212,45 +214,46 @@ impl Protocol {
         .push_to(&mut self.samples);
 
         self.drop_future_entries(&exchange);
+        self.follow_up_on_divergence(&exchange.peer, now);
+        self.adopt_peer_retirements(&exchange);
+        self.update_sync_progress(exchange, now);
+    }
 
-        let needs_follow_up = self
-            .sync
-            .divergence
-            .try_begin_follow_up(&exchange.peer, now);
+    /// Starts another exchange if the repair of divergent records needs one.
+    fn follow_up_on_divergence(&mut self, peer: &NodeId, now: Now) {
+        let needs_follow_up = self.sync.divergence.try_begin_follow_up(peer, now);
         if needs_follow_up {
-            self.begin_exchange(&exchange.peer);
+            self.begin_exchange(peer);
         }
+    }
 
-        let has_state = !exchange.peer_withholds_records();
-        if has_state && let Some(retirements) = &exchange.peer_retirements {
-            self.adopt_retirements(retirements, |core, state_type| {
-                core.cx.agrees_on_signing(state_type, &exchange.peer)
-                    && !exchange.has_refused(state_type)
-            });
+    /// Retires the vector entries that the peer has retired, for the types whose records this node
+    /// has all accepted.
+    fn adopt_peer_retirements(&mut self, exchange: &Exchange) {
+        if exchange.peer_withholds_records() {
+            return;
         }
-
-        let is_peer_synced = !exchange.is_peer_unsynced;
-        let refused_orders = std::mem::take(&mut exchange.refused_orders);
-        let is_missing_orders = refused_orders.is_visible() && is_peer_synced;
-        if self.cx.config.roles.is_enforcing()
-            && let Some(requested_at) = exchange.requested_at
-        {
-            self.record_ballot(&exchange.peer, refused_orders, requested_at, is_peer_synced);
-        }
-
-        let bootstrap = &mut self.bootstrap;
-        let is_progress = if !has_state || self.sync_state.is_synced() {
-            false
-        } else if is_missing_orders {
-            bootstrap.on_orders_refused(&mut self.cx, exchange.peer)
-        } else {
-            bootstrap.on_exchange_completed(exchange.peer, is_peer_synced)
+        let Some(retirements) = &exchange.peer_retirements else {
+            return;
         };
+
+        self.adopt_retirements(retirements, |core, state_type| {
+            core.cx.agrees_on_signing(state_type, &exchange.peer)
+                && !exchange.has_refused(state_type)
+        });
+    }
+
+    /// Advances the initial sync, and whatever else waits for a completed exchange.
+    fn update_sync_progress(&mut self, exchange: Exchange, now: Now) {
+        let is_peer_synced = !exchange.is_peer_unsynced;
+        let has_received_vector_entries = exchange.has_received_coverage;
+
+        let is_progress = self.count_completed_exchange(exchange);
         self.check_synced();
 
-        if exchange.has_received_coverage {
-            // Otherwise this node and peers that retire later would send retired entries back and
-            // forth indefinitely.
+        // The peer may not have retired the same entries yet. Unless they are retired again here,
+        // the two nodes would send them back and forth indefinitely.
+        if has_received_vector_entries {
             self.retire_epochs();
         }
 
@@ -261,15 +264,49 @@ impl Protocol {
         }
 
         if !self.sync_state.is_synced() {
-            // Try new peers immediately, and the others later, when they may be synced.
-            let delay = if is_progress && self.has_untried_peer() {
-                Duration::ZERO
-            } else {
-                JOIN_RETRY_DELAY
-            };
-            let retry_at = now.time + delay;
-            self.cx.io.timers.set_at_latest(Timer::PushPull, retry_at);
+            self.schedule_join_retry(is_progress, now);
         }
+    }
+
+    /// Counts an exchange as the peer's vote on refused orders, and toward the initial sync.
+    /// Returns whether the initial sync has advanced.
+    fn count_completed_exchange(&mut self, exchange: Exchange) -> bool {
+        let is_peer_synced = !exchange.is_peer_unsynced;
+        let peer_withholds_records = exchange.peer_withholds_records();
+        let Exchange {
+            peer,
+            refused_orders,
+            requested_at,
+            ..
+        } = exchange;
+        let is_missing_orders = refused_orders.is_visible() && is_peer_synced;
+
+        if self.cx.config.roles.is_enforcing()
+            && let Some(requested_at) = requested_at
+        {
+            self.record_ballot(&peer, refused_orders, requested_at, is_peer_synced);
+        }
+
+        if peer_withholds_records || self.sync_state.is_synced() {
+            return false;
+        }
+        if is_missing_orders {
+            return self.bootstrap.on_orders_refused(&mut self.cx, peer);
+        }
+        self.bootstrap.on_exchange_completed(peer, is_peer_synced)
+    }
+
+    /// Schedules the next exchange of the initial sync.
+    fn schedule_join_retry(&mut self, is_progress: bool, now: Now) {
+        // Try new peers immediately, and the others later, when they may be synced.
+        let delay = if is_progress && self.has_untried_peer() {
+            Duration::ZERO
+        } else {
+            JOIN_RETRY_DELAY
+        };
+
+        let retry_at = now.time + delay;
+        self.cx.io.timers.set_at_latest(Timer::PushPull, retry_at);
     }
 
     /// Whether a live member has yet to complete an exchange for the initial sync.
@@ -283,7 +320,7 @@ impl Protocol {
 fn opening_packet(store: &Store, members_hash: u64) -> Packet {
     let mut stored_types = store.types();
     if stored_types.len() > limits::TYPES_MAX {
-        // Releases up to 0.1.3 read only the first list.
+        // Releases up to 0.1.3 read only the first list, so the built-in types go first.
         stored_types.cold_sort_by_key(|state_type| !state_type.is_built_in());
     }
 

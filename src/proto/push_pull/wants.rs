@@ -18,12 +18,19 @@ const RANGES_PER_FRAME: usize = 16_384;
 /// Longer entries are split, so that one more always fits in a nearly full frame.
 pub(super) const RANGES_PER_ENTRY: usize = 16_384;
 /// The maximum number of ranges and hashes accepted per exchange, in all its entries.
-const RANGES_MAX: usize = 3 << 19;
-/// A quarter of `ENTRIES_MAX`, less a margin for split entries. Vectors use two quarters; stored
-/// dots and their hashes use one each.
-const ENTRIES_SENT_MAX: usize = ENTRIES_MAX / 4 - 64;
+const RANGES_MAX: usize = 3 * RANGES_SENT_MAX;
+/// The entries that a sender leaves unused, since splitting a long entry adds more.
+const SPLIT_ENTRIES_MARGIN: usize = 64;
+/// A quarter of `ENTRIES_MAX`, less the margin. Vectors use two quarters; stored dots and their
+/// hashes use one each.
+const ENTRIES_SENT_MAX: usize = ENTRIES_MAX / 4 - SPLIT_ENTRIES_MARGIN;
+/// The two quarters that vectors use.
+const VECTOR_ENTRIES_SENT_MAX: usize = 2 * ENTRIES_SENT_MAX;
 /// A third of `RANGES_MAX` each for vectors, stored dots and their hashes.
-const RANGES_SENT_MAX: usize = RANGES_MAX / 3;
+const RANGES_SENT_MAX: usize = 512 * 1024;
+/// The part of an exchange's refused ranges that may be reported as known. The rest is left for the
+/// records that the exchange itself refuses.
+const REPORTED_REFUSED_RANGES_MAX: usize = REFUSED_RANGES_MAX / 2;
 
 /// The peer's wants so far.
 #[derive(Clone, Debug, Default)]
@@ -154,7 +161,8 @@ impl Protocol {
 
     /// Whether a type must be requested even if the digests are equal.
     fn is_digest_insufficient(&self, state_type: &StateType) -> bool {
-        // The peer may have a valid signature for an orphan.
+        // The peer may have a valid signature for an orphan: a stored order whose signer is not
+        // authorised.
         if self.guard.orphans.for_type(state_type).is_some() {
             return true;
         }
@@ -223,7 +231,7 @@ impl Exchange {
     ) {
         let peer_hashes = self.report_refused_as_known(unknown_roots, &mut vectors);
 
-        for vectors in frames_of_dots(vectors, 2 * ENTRIES_SENT_MAX) {
+        for vectors in frames_of_dots(vectors, VECTOR_ENTRIES_SENT_MAX) {
             let permanent_hashes = vectors
                 .iter()
                 .map(|dots| hash_to_send(store, &peer_hashes, dots))
@@ -248,7 +256,7 @@ impl Exchange {
 
         let peer = self.peer.clone();
         for (entry_key, dots, peer_hash) in unknown_roots.suppressed_dots(&peer) {
-            if self.refused_range_count + dots.len() > REFUSED_RANGES_MAX / 2 {
+            if self.refused_range_count + dots.len() > REPORTED_REFUSED_RANGES_MAX {
                 continue;
             }
 
@@ -282,6 +290,7 @@ impl Exchange {
         let mut total_entries = 0;
         let mut total_ranges = 0;
 
+        // Registers go first, since they must fit completely.
         compared_types.cold_sort_by_key(|state_type| !state_type.is_per_node());
         for state_type in std::mem::take(compared_types) {
             let stored = store.stored_dots_and_hashes(&state_type);

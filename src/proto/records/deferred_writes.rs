@@ -64,12 +64,15 @@ impl DeferredWrites {
             let state_type = &record.state_type;
             if !sync.is_synced() || sync.is_purging(state_type) {
                 let is_deferred = self.defer(record);
-                deferred_count += usize::from(is_deferred);
+                if is_deferred {
+                    deferred_count += 1;
+                }
                 continue;
             }
 
             let slot = store.slot_of(state_type, &record.key, &record.source_node);
-            if slot.is_none() && self.has_forgotten_deletions(&cx.members, state_type, cutoff_ms) {
+            let is_key_stored = slot.is_some();
+            if !is_key_stored && self.has_forgotten_deletions(&cx.members, state_type, cutoff_ms) {
                 cx.io.counters.records_bygone += 1;
                 let deletion = record.to_deletion();
                 cx.io.outputs.push_back(Output::Apply(deletion.into()));
@@ -176,11 +179,14 @@ fn may_have_been_deleted(record: &SyncableState, cutoff_ms: u64, now: Now) -> bo
 fn was_written_before(record: &SyncableState, cutoff_ms: u64, now: Now) -> bool {
     let first_clock_version = lamport::min_version(CLOCK_VERSIONS_FROM_MS);
     let first_future_version = lamport::min_version(now.wall_ms.saturating_add(1));
-    if (first_clock_version..first_future_version).contains(&record.version) {
-        record.version < lamport::min_version(cutoff_ms)
-    } else {
-        (1..cutoff_ms).contains(&wall_ms(record.timestamp)) // 0 is a placeholder
+    let is_clock_version = (first_clock_version..first_future_version).contains(&record.version);
+    if is_clock_version {
+        return record.version < lamport::min_version(cutoff_ms);
     }
+
+    let timestamp_ms = wall_ms(record.timestamp);
+    let is_placeholder = timestamp_ms == 0;
+    !is_placeholder && timestamp_ms < cutoff_ms
 }
 
 impl Protocol {
@@ -195,6 +201,7 @@ impl Protocol {
         let deferred = self.restored.writes.deferred.remove(&deferred_key);
         let removed = self.remove(state_type, key, now);
 
+        // A removal that replaces a deferred write takes no further space.
         let has_capacity = deferred.is_some() || self.restored.writes.deferred.len() < REMOVALS_MAX;
         if removed.is_none() && !self.sync_state.is_synced() && has_capacity {
             self.restored.writes.defer(SyncableState {
@@ -208,7 +215,8 @@ impl Protocol {
             });
         }
 
-        removed.or(deferred.filter(|record| !record.deleted))
+        let cancelled_write = deferred.filter(|record| !record.deleted);
+        removed.or(cancelled_write)
     }
 
     /// Performs a page of the deferred writes, once the node is synced.
@@ -219,8 +227,12 @@ impl Protocol {
             .map(|(_, record)| record)
             .collect();
         page.retain(|record| {
-            self.store.is_replicated(&record.state_type)
-                && (!record.deleted || is_key_live(&self.store, record))
+            if !self.store.is_replicated(&record.state_type) {
+                return false;
+            }
+
+            // A removal is needed only if the initial sync has brought a record for its key.
+            !record.deleted || is_key_live(&self.store, record)
         });
 
         for same_type in page.chunk_by(|a, b| a.state_type == b.state_type) {

@@ -114,8 +114,8 @@ impl ExpiryGuesses {
         records.retain(|record| record.deleted || !saved.contains_key(&record.seq));
     }
 
-    /// Forgets the guesses that a synced peer covers. It has sent their records, or they are
-    /// bygone.
+    /// Forgets the guesses that a synced peer covers. It has sent their records, or no longer has
+    /// them.
     pub(in crate::proto) fn forget_covered(&mut self, state_type: &StateType, covered: &Vector) {
         self.saved.retain(|(saved_type, source, epoch), records| {
             if saved_type == state_type
@@ -251,7 +251,8 @@ impl Protocol {
 
 /// Turns a saved record's time of expiry into a time to live; `None` if it has expired.
 fn with_remaining_ttl(saved: WireRecord, now: Now) -> Option<WireRecord> {
-    let ttl_ms = saved.ttl_ms?.checked_sub(now.wall_ms)?;
+    let expires_at_ms = saved.ttl_ms?;
+    let ttl_ms = expires_at_ms.checked_sub(now.wall_ms)?;
     Some(WireRecord {
         ttl_ms: Some(ttl_ms),
         ..saved

@@ -56,9 +56,7 @@ pub(in crate::proto) fn apply_orders(core: &mut Protocol) {
         .store
         .live_records(&ORDER_TYPE)
         .map(|(order, _)| order.key);
-    let nodes: Vec<_> = keys
-        .filter_map(|key| NodeId::new(key.strip_prefix(KEY_PREFIX)?).ok())
-        .collect();
+    let nodes: Vec<_> = keys.filter_map(|key| node_in_key(&key)).collect();
 
     for node in nodes {
         let order = order_for(&core.cx.members, &core.store, &node).unwrap_or_default();
@@ -68,6 +66,12 @@ pub(in crate::proto) fn apply_orders(core: &mut Protocol) {
             core.emit_deleted(dropped);
         }
     }
+}
+
+/// The node that an order's key names; `None` if the key has another form.
+fn node_in_key(key: &str) -> Option<NodeId> {
+    let name = key.strip_prefix(KEY_PREFIX)?;
+    NodeId::new(name).ok()
 }
 
 /// Whether an order covers a vector entry, which a peer that has not applied it yet must not bring
@@ -93,6 +97,7 @@ fn order_for(members: &Members, store: &Store, node: &NodeId) -> Option<LastEpoc
         return None;
     }
 
-    let (.., order) = store.live_record(&ORDER_TYPE, &format!("{KEY_PREFIX}{node}"))?;
+    let key = format!("{KEY_PREFIX}{node}");
+    let (.., order) = store.live_record(&ORDER_TYPE, &key)?;
     order.value.decode_compact().ok()
 }

@@ -68,6 +68,7 @@ impl Protocol {
             self.cx.io.counters.records_healed += repaired_count;
         }
 
+        // A timestamp in the future shows that the writer's clock or this node's is wrong.
         if let Some(written_ms) = outcome.written_ms
             && written_ms > now.wall_ms
         {

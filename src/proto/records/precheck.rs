@@ -37,23 +37,29 @@ impl SignedRecords {
     /// Decodes a packet; `None` if it has no signed record, or is malformed, which the core will
     /// report.
     pub(crate) fn find(packet: &Bytes) -> Option<Self> {
-        let mut records = Self::default();
-        for (kind, body) in codec::parts(packet).ok()? {
-            if kind != kind::SPREAD {
-                records.add(kind, &body).ok()?;
-                continue;
-            }
-
-            let (_, payload) = codec::head_and_rest(&body).ok()?;
-            for (kind, body) in codec::nested_parts(&payload).ok()? {
-                records.add(kind, &body).ok()?;
-            }
-        }
-
+        let records = Self::decode(packet).ok()?;
         if records.batches.is_empty() {
             return None;
         }
         Some(records)
+    }
+
+    /// Collects the records and chains of a packet, including those nested in a relayed part.
+    fn decode(packet: &Bytes) -> Result<Self, Malformed> {
+        let mut records = Self::default();
+        for (kind, body) in codec::parts(packet)? {
+            if kind != kind::SPREAD {
+                records.add(kind, &body)?;
+                continue;
+            }
+
+            let (_, payload) = codec::head_and_rest(&body)?;
+            for (kind, body) in codec::nested_parts(&payload)? {
+                records.add(kind, &body)?;
+            }
+        }
+
+        Ok(records)
     }
 
     /// Selects the signatures of new and renewed records. Does no cryptography for a record.
@@ -132,7 +138,7 @@ impl SignedRecords {
             return None;
         }
 
-        // A peer offers outdated and unauthorised orders in every exchange, and the core drops them
+        // A peer sends outdated and unauthorised orders in every exchange, and the core drops them
         // unverified.
         if cx.config.roles.enforces(state_type.as_str()) {
             if store.precedence(state_type, batch, record, now) != Precedence::Wins {
@@ -146,7 +152,10 @@ impl SignedRecords {
         }
 
         let cached_chain = signatures.chains.get(&cx.members, &signer);
-        let chain = cached_chain.or_else(|| self.chains.get(&proof.chain_hash).cloned())?;
+        let chain = match cached_chain {
+            Some(chain) => chain,
+            None => self.chains.get(&proof.chain_hash)?.clone(),
+        };
         Some(Precheck {
             batch,
             record,

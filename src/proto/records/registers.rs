@@ -1,5 +1,9 @@
 //! Reads of shared state, reports of its changes, and the visibility of a dead member's registers
 //! (per-node records).
+//!
+//! An observation is a register that reports what its owner currently sees, such as a backend's
+//! health or a counter (`stops_counting_at_death`). It is hidden from readers once its owner has
+//! died or restarted.
 
 use std::collections::BTreeMap;
 
@@ -47,20 +51,22 @@ impl Protocol {
 
     #[inline]
     fn emit_record_change(&mut self, change: StateChange) {
-        let mut is_visible = true;
-        if let Some(record) = change.record() {
-            let state_type = &record.state_type;
-            is_visible = self.store.is_replicated(state_type);
+        let Some(record) = change.record() else {
+            self.cx.io.outputs.push_back(Output::Change(change));
+            return;
+        };
+        let state_type = &record.state_type;
+        let is_replicated = self.store.is_replicated(state_type);
 
-            if state_type.stops_counting_at_death() {
-                let epoch = stored_epoch(&self.store, record);
-                let output = Output::Stored(change.clone(), epoch);
-                self.cx.io.outputs.push_back(output);
-                is_visible &= self.is_visible(state_type, &record.source_node, epoch);
-            }
+        let mut is_hidden_observation = false;
+        if state_type.stops_counting_at_death() {
+            let epoch = stored_epoch(&self.store, record);
+            let output = Output::Stored(change.clone(), epoch);
+            self.cx.io.outputs.push_back(output);
+            is_hidden_observation = !self.is_visible(state_type, &record.source_node, epoch);
         }
 
-        if is_visible {
+        if is_replicated && !is_hidden_observation {
             self.cx.io.outputs.push_back(Output::Change(change));
         }
     }
@@ -76,7 +82,7 @@ impl Protocol {
 impl Protocol {
     pub(in crate::proto) fn set_replicated(&mut self, state_type: &StateType, is_replicated: bool) {
         if is_replicated {
-            self.store.set_replicated(state_type, true);
+            self.store.set_replicated(state_type, is_replicated);
             for (new, epoch) in self.store.records_by_source(state_type, &self.me) {
                 if self.is_visible(state_type, &self.me, epoch) {
                     let change = StateChange::Put { new, old: None };
@@ -92,7 +98,7 @@ impl Protocol {
                 self.remove(state_type, &record.key, self.cx.now);
             }
         }
-        self.store.set_replicated(state_type, false);
+        self.store.set_replicated(state_type, is_replicated);
     }
 
     /// Drops a page of a disabled type and reports its records as removed. Returns the start of the
@@ -279,6 +285,7 @@ impl Protocol {
         let may_be_alive = match owner.status {
             NodeStatus::Alive | NodeStatus::Suspect => true,
             NodeStatus::Dead => self.swim.isolation.is_death_unverified(owner),
+            // A node that has left still shows its own observations.
             NodeStatus::Left => owner.body.node_id == self.me,
         };
         may_be_alive && epoch >= owner.body.epoch
@@ -356,11 +363,14 @@ fn stored_epoch(store: &Store, record: &SyncableState) -> u64 {
 /// The registers of a member that readers see, by type and key.
 fn visible_registers(core: &Protocol, id: &NodeId) -> BTreeMap<(StateType, String), SyncableState> {
     let built_in = StateType::BUILT_IN;
-    built_in
+    let observation_types = built_in
         .iter()
         .filter(|state_type| state_type.stops_counting_at_death())
-        .filter(|state_type| core.store.is_replicated(state_type))
-        .flat_map(|state_type| core.store.records_by_source(state_type, id))
+        .filter(|state_type| core.store.is_replicated(state_type));
+    let stored =
+        observation_types.flat_map(|state_type| core.store.records_by_source(state_type, id));
+
+    stored
         .filter(|(record, epoch)| core.is_visible(&record.state_type, id, *epoch))
         .map(|(record, _)| ((record.state_type.clone(), record.key.clone()), record))
         .collect_map()

@@ -108,7 +108,9 @@ impl Protocol {
         for Pull { mut peer, dots } in self.renewal.take_pulls(&mut self.cx, &self.store) {
             if peer.is_none() {
                 let Context { members, io, .. } = &mut self.cx;
-                peer = members.pick_alive(&mut io.rng, 1, &BTreeSet::new()).pop();
+                let peer_count = 1;
+                let excluded = BTreeSet::new();
+                peer = members.pick_alive(&mut io.rng, peer_count, &excluded).pop();
             }
 
             if let Some(peer) = peer {
@@ -121,11 +123,12 @@ impl Protocol {
 impl Renewal {
     /// Restarts the re-signing of all local records at the given time.
     pub(super) fn restart(&mut self, cx: &mut Context, store: &Store, start_at: Time) {
+        let first_slot = 0;
         self.types_to_resend = store
             .types()
             .into_iter()
             .filter(|state_type| cx.config.signs(state_type.as_str()))
-            .map(|state_type| (state_type, 0))
+            .map(|state_type| (state_type, first_slot))
             .collect();
         cx.io.timers.set(Timer::Resend, start_at);
     }
@@ -140,8 +143,10 @@ impl Renewal {
             if *writer == cx.config.node_id {
                 continue;
             }
-            let member = cx.members.get(writer);
-            if member.is_none_or(|member| member.signed_claim.chain_hash == chain_hash) {
+            let Some(member) = cx.members.get(writer) else {
+                continue;
+            };
+            if member.signed_claim.chain_hash == chain_hash {
                 continue;
             }
 
@@ -232,8 +237,11 @@ impl PendingRenewal {
 
         if page.dots.is_empty() {
             self.pull_at = cx.now.time + PAGE_INTERVAL;
-            // After the last page, the scan starts over.
-            return cursor.is_some() || self.cursor.is_some();
+
+            // Only a scan from the first page to the last proves that none remain. After the last
+            // page of a longer scan, it starts over.
+            let has_scanned_everything = cursor.is_none() && self.cursor.is_none();
+            return !has_scanned_everything;
         }
 
         self.pull_at = cx.now.time + self.delay;

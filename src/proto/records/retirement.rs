@@ -1,4 +1,6 @@
-//! Tracks which epochs an absent node may know, and has the store retire and adopt the others.
+//! Tracks which epochs an absent node may know, and has the store retire and adopt the others. To
+//! *retire* an ended epoch is to remove its version vector entry. To *adopt* its records is to
+//! write them again in this node's current epoch.
 //!
 //! Absent nodes are not listed, since pods never return and the list would grow. One wall time
 //! represents all of them: when the last one went away. It travels with every exchange, and the
@@ -12,10 +14,14 @@ use crate::proto::{
 use crate::wire::{Absence, Packet, kind};
 use crate::{NodeId, NodeStatus};
 
-/// After a start of the whole cluster, nodes that are not members yet keep their observations until
-/// this timeout. A longer one serves slower starts, and delays the first retirement of
-/// observations.
+/// After a start of the whole cluster, nodes that are not members yet keep their observations (the
+/// registers that count only while their owner lives) until this timeout. A longer one serves
+/// slower starts, and delays the first retirement of observations.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(600);
+/// An absence is long once it has lasted for the retirement delay divided by this.
+const LONG_ABSENCE_DIVISOR: u32 = 4;
+/// The margin for wrong clocks is the retirement delay divided by this.
+const CLOCK_MARGIN_DIVISOR: u32 = 8;
 
 #[derive(Clone, Debug)]
 pub(in crate::proto) struct Retirement {
@@ -46,8 +52,8 @@ impl Retirement {
         let previous = self.last_trusted_clock;
         let elapsed = now.time.since(previous.time);
         let wall_elapsed_ms = now.wall_ms.saturating_sub(previous.wall_ms);
-        let has_jumped =
-            Duration::from_millis(wall_elapsed_ms.saturating_sub(AHEAD_MAX_MS)) > elapsed;
+        let beyond_tolerance_ms = wall_elapsed_ms.saturating_sub(AHEAD_MAX_MS);
+        let has_jumped = Duration::from_millis(beyond_tolerance_ms) > elapsed;
         if has_jumped && elapsed < store.retirement_delay() {
             return false;
         }
@@ -59,18 +65,17 @@ impl Retirement {
     /// Updates and returns the time of the last departure. It counts the members that are
     /// forgotten, or have been away for a quarter of the retirement delay.
     fn update_absence(&mut self, cx: &Context, store: &Store) -> u64 {
-        let long_absence = store.retirement_delay() / 4;
-        let last_departure = cx
+        let long_absence = store.retirement_delay() / LONG_ABSENCE_DIVISOR;
+        let long_absent_since = cx
             .members
             .others()
             .filter(|(_, member)| member.status != NodeStatus::Alive)
             .map(|(_, member)| member.since)
-            .filter(|since| cx.now.time.since(*since) >= long_absence)
-            .chain(cx.members.last_departure())
-            .max();
+            .filter(|since| cx.now.time.since(*since) >= long_absence);
+        let last_departure = long_absent_since.chain(cx.members.last_departure()).max();
         let observed_ms = last_departure.map_or(0, |since| departure_wall_ms(store, since, cx.now));
 
-        // Without a peer's date, any node may have been a member until now.
+        // Without a time from a peer, any node may have been a member until now.
         if self.absence_ms.is_none() {
             self.founded_at = Some(cx.now.time);
         }
@@ -79,7 +84,7 @@ impl Retirement {
             None => store.cluster_time_ms(cx.now),
         };
 
-        // A later date came from a wrong clock.
+        // A later time came from a wrong clock.
         let latest_possible_ms = departure_wall_ms(store, cx.now.time, cx.now);
         let absence_ms = stored_ms.min(latest_possible_ms).max(observed_ms);
         self.absence_ms = Some(absence_ms);
@@ -107,7 +112,7 @@ impl Retirement {
 
 /// The wall time of a departure, with a margin for the clocks that chose the epochs.
 fn departure_wall_ms(store: &Store, since: Time, now: Now) -> u64 {
-    let margin = millis(store.retirement_delay() / 8);
+    let margin = millis(store.retirement_delay() / CLOCK_MARGIN_DIVISOR);
     store
         .cluster_time_ms(now)
         .saturating_add(margin)
@@ -173,7 +178,12 @@ impl Protocol {
         }
 
         let is_clock_trusted = self.retirement.accept_clock(&self.store, self.cx.now);
-        if !is_clock_trusted || self.store.has_unsent() || self.oldest_to_sign().is_some() {
+        if !is_clock_trusted {
+            return;
+        }
+
+        let has_pending_writes = self.store.has_unsent() || self.oldest_to_sign().is_some();
+        if has_pending_writes {
             return;
         }
 

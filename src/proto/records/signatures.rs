@@ -37,7 +37,7 @@ pub(super) enum RecordError {
     ExpiryMismatch,
     /// An order's signer is missing the grant.
     MissingGrant,
-    /// An order is dated after the end of its signer's certificate.
+    /// An order has a timestamp after the end of its signer's certificate.
     Postdated,
     /// An order's signer is revoked.
     Revoked,
@@ -132,9 +132,11 @@ impl VerifiedSignatures {
     }
 
     fn contains(&self, chain: &[u8], message: &[u8], signature: &[u8]) -> bool {
-        self.0
-            .get(signature)
-            .is_some_and(|(signer, signed)| signer == chain && signed == message)
+        let Some((signer_chain, signed_message)) = self.0.get(signature) else {
+            return false;
+        };
+
+        signer_chain == chain && signed_message == message
     }
 }
 
@@ -260,32 +262,24 @@ impl Protocol {
                 key: record.key.to_string(),
                 reason: error.reason(),
             });
-        }
 
-        match error {
-            RecordError::UntrustedRoot if !is_order => {
-                let entry_key = batch.entry_key();
-                let now = self.cx.now.time;
-                let unknown_roots = &mut self.unknown_roots;
-                let is_new = unknown_roots.track_record(from, entry_key, record.seq, now);
-                if is_new {
-                    self.cx.io.counters.records_unknown += 1;
-                    self.cx.io.outputs.push_back(Output::UnknownSigner {
-                        writer: source.clone(),
-                        state_type: state_type.clone(),
-                    });
-                }
+            // These errors count as `records_unproved` instead.
+            let is_unproved = matches!(
+                error,
+                RecordError::Unverifiable | RecordError::ExpiryMismatch
+            );
+            if !is_unproved {
+                self.cx.io.counters.orders_refused += 1;
             }
+        } else if error == RecordError::UntrustedRoot {
+            self.track_untrusted_record(from, batch, record, &state_type);
+        } else if error == RecordError::Unsigned {
             // Nodes with `roles = "report"` still store unsigned records from runs with roles off.
-            RecordError::Unsigned
-                if !is_order
-                    && path != RecordPath::Spread
-                    && !self.cx.config.signed.covers(name) =>
-            {
+            let may_be_from_earlier_run =
+                path != RecordPath::Spread && !self.cx.config.signed.covers(name);
+            if may_be_from_earlier_run {
                 error = RecordError::Unverifiable;
             }
-            RecordError::Unverifiable | RecordError::ExpiryMismatch => {}
-            _ => self.cx.io.counters.orders_refused += u64::from(is_order),
         }
 
         let Some(description) = error.count(&mut self.cx.io.counters) else {
@@ -302,6 +296,28 @@ impl Protocol {
                 record.key
             );
             self.signatures.report_forger(&mut self.cx, from, &offence);
+        }
+    }
+
+    /// Remembers a record whose signer's root is not trusted, and reports it if it is new.
+    fn track_untrusted_record(
+        &mut self,
+        from: &NodeId,
+        batch: &RecordBatch,
+        record: &WireRecord,
+        state_type: &StateType,
+    ) {
+        let entry_key = batch.entry_key();
+        let now = self.cx.now.time;
+        let unknown_roots = &mut self.unknown_roots;
+        let is_new = unknown_roots.track_record(from, entry_key, record.seq, now);
+
+        if is_new {
+            self.cx.io.counters.records_unknown += 1;
+            self.cx.io.outputs.push_back(Output::UnknownSigner {
+                writer: batch.source.clone(),
+                state_type: state_type.clone(),
+            });
         }
     }
 
@@ -380,8 +396,8 @@ impl Protocol {
         let verified_by_host = &self.signatures.verified;
         let is_verified = verified_by_host.contains(&chain, &message, &proof.signature);
         #[cfg(test)]
-        {
-            self.signatures.verified_in_core += u64::from(!is_verified);
+        if !is_verified {
+            self.signatures.verified_in_core += 1;
         }
         if !is_verified && !self.crypto.is_signed_by(&chain, &message, &proof.signature) {
             rate_limit.take(from, now.time);
@@ -449,7 +465,8 @@ pub(super) fn proof_to_verify(
     if record_match == RecordMatch::Identical {
         return Ok(None);
     }
-    if record.proof.is_empty() && is_known && path == RecordPath::Direct {
+    let is_skipped_if_known = path == RecordPath::Direct;
+    if record.proof.is_empty() && is_known && is_skipped_if_known {
         return Ok(None);
     }
 
@@ -458,15 +475,19 @@ pub(super) fn proof_to_verify(
         .get(&batch.source)
         .is_some_and(|member| member.signed_claim.chain_hash == proof.chain_hash);
 
-    let status = match record_match {
-        RecordMatch::ExceptProof(signer) if is_claimed && signer != proof.chain_hash => {
-            RecordStatus::Renewed
-        }
-        _ if !is_known => RecordStatus::New,
-        _ if path == RecordPath::Direct => return Ok(None),
-        _ => RecordStatus::Known,
-    };
-    Ok(Some((proof, status)))
+    let has_other_signer =
+        matches!(record_match, RecordMatch::ExceptProof(signer) if signer != proof.chain_hash);
+    if is_claimed && has_other_signer {
+        return Ok(Some((proof, RecordStatus::Renewed)));
+    }
+    if !is_known {
+        return Ok(Some((proof, RecordStatus::New)));
+    }
+    if is_skipped_if_known {
+        return Ok(None);
+    }
+
+    Ok(Some((proof, RecordStatus::Known)))
 }
 
 pub(super) fn read_proof(record: &WireRecord) -> Result<Proof, RecordError> {
@@ -477,20 +498,32 @@ pub(super) fn read_proof(record: &WireRecord) -> Result<Proof, RecordError> {
     codec::decode(&record.proof).map_err(|_| RecordError::Unreadable)
 }
 
-/// The digest of the value that a signature covers. A lease carries it, since an expired record has
-/// lost its value.
+/// The digest of the value that a signature covers; `None` if the record contradicts its proof. The
+/// proof of a record that expires has a lease, which carries the digest, since an expired record
+/// has lost its value.
 pub(super) fn signed_digest(
     crypto: &dyn CoreCrypto,
     record: &WireRecord,
     proof: &Proof,
 ) -> Option<Bytes> {
     let value_digest = crypto.digest(&record.value);
-    match &proof.lease {
-        None if record.deleted || record.ttl_ms.is_none() => Some(value_digest),
-        Some(lease) if record.deleted => Some(lease.value.clone()),
-        Some(lease) if record.ttl_ms.is_some() && lease.value == value_digest => Some(value_digest),
-        _ => None,
+    let has_ttl = record.ttl_ms.is_some();
+
+    let Some(lease) = &proof.lease else {
+        let needs_lease = has_ttl && !record.deleted;
+        if needs_lease {
+            return None;
+        }
+        return Some(value_digest);
+    };
+
+    if record.deleted {
+        return Some(lease.value.clone());
     }
+    if !has_ttl || lease.value != value_digest {
+        return None;
+    }
+    Some(value_digest)
 }
 
 /// Clamps a verified record to its signed expiry, which a relay must not change.

@@ -31,7 +31,8 @@ impl Protocol {
 
         let key = RecordSigningKey::new(&self.cx, &*self.crypto);
         if self.crypto.is_slow() {
-            return self.signatures.queue.add(&self.cx, &key, batch, false);
+            let urgent = false;
+            return self.signatures.queue.add(&self.cx, &key, batch, urgent);
         }
 
         key.resend_outdated(&mut self.cx, &mut self.store, batch);
@@ -93,7 +94,10 @@ pub(in crate::proto) fn sign_ahead(
     }
 
     let key = RecordSigningKey::new(cx, &**crypto);
-    let mut batches = store.next_to_sign(key.claimed_chain, max_bytes, max_records + 1, cx.now);
+
+    // One further record shows whether there are more than `max_records`.
+    let lookahead_count = max_records + 1;
+    let mut batches = store.next_to_sign(key.claimed_chain, max_bytes, lookahead_count, cx.now);
     if batches.len() <= max_records {
         return false;
     }
@@ -147,7 +151,8 @@ pub(super) struct RecordSigningKey<'a> {
 impl<'a> RecordSigningKey<'a> {
     pub(super) fn new(cx: &Context, crypto: &'a dyn CoreCrypto) -> Self {
         let claimed_chain = cx.members.me().signed_claim.chain_hash;
-        let current_chain = if cx.io.timers.deadline(&Timer::Sign).is_some() {
+        let is_claim_unsigned = cx.io.timers.deadline(&Timer::Sign).is_some();
+        let current_chain = if is_claim_unsigned {
             chain_hash(&crypto.chain())
         } else {
             claimed_chain
@@ -216,7 +221,7 @@ impl<'a> RecordSigningKey<'a> {
     ) -> (Proof, Vec<u8>) {
         let value_digest = self.crypto.digest(&record.value);
 
-        // A record that is signed again keeps its lease.
+        // A record that is signed again keeps its lease, which is its signed expiry time.
         let old_proof = codec::decode::<Proof>(&record.proof).ok();
         let mut lease = old_proof.and_then(|proof| proof.lease);
         if lease.is_none()

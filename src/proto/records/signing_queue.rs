@@ -24,7 +24,8 @@ const ENTRY_OVERHEAD: usize = 128;
 /// The maximum number of ranges of superseded dots sent with a record. A push-pull covers the rest.
 const SUPERSEDED_RANGES_MAX: usize = 32;
 
-/// Orders the queue: first signatures before renewed ones, then by lane, then by arrival.
+/// Orders the queue: first signatures before renewed ones, then by send priority (lane), then by
+/// arrival.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
     is_renewal: bool,
@@ -90,7 +91,9 @@ impl Entry {
         later.urgent |= earlier.urgent;
         if later.epoch == earlier.epoch {
             later.superseded.union(&earlier.superseded);
-            if earlier.dot() != later.dot() && earlier.record.proof.is_empty() {
+            // An earlier write without a signature was never sent, so peers learn its dot here.
+            let is_other_write = earlier.dot() != later.dot();
+            if is_other_write && earlier.record.proof.is_empty() {
                 later.superseded.insert(earlier.record.seq);
             }
             later.superseded.truncate(SUPERSEDED_RANGES_MAX);
@@ -229,6 +232,7 @@ impl SigningQueue {
             && let Some(queued) = self.entries.remove(&queued_rank)
         {
             self.bytes -= queued.size();
+            // The priority is the better of the two, and the place within it is the earlier.
             rank = Rank {
                 number: rank.number.min(queued_rank.number),
                 ..rank.min(queued_rank)
@@ -321,7 +325,14 @@ impl Protocol {
 
         let mut batch = entry.to_batch(&self.me, now);
         let proof = Proof { signature, ..proof };
-        attach_proof(&mut self.cx.io, &mut self.store, &mut batch, 0, &proof);
+        let record_index = 0;
+        attach_proof(
+            &mut self.cx.io,
+            &mut self.store,
+            &mut batch,
+            record_index,
+            &proof,
+        );
 
         self.cx.io.counters.records_spread += 1;
         let state_type = &entry.state_type;

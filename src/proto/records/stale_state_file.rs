@@ -16,12 +16,16 @@ use crate::proto::{AHEAD_MAX_MS, Io, Members, Now, Protocol, Ranges, Store, Sync
 use crate::wire::{Retired, limits};
 use crate::{NodeId, StateType, util::small_map::SmallMap};
 
+/// A restored state needs a check once it is older than the retirement delay divided by this.
+const UNCHECKED_AGE_DIVISOR: u32 = 2;
+
 #[derive(Clone, Debug, Default)]
 pub(in crate::proto) struct RestoredFile {
-    /// The time of the state: from the last exchange with a synced peer to the last record. For a
-    /// restored state, it widens with the dates of other old files whose records arrive.
+    /// The period that the state reflects: from the last exchange with a synced peer to the last
+    /// record. For a restored state, it widens with the periods of other old files whose records
+    /// arrive.
     as_of_ms: Option<(u64, u64)>,
-    /// The date of the state file that this run has restored, by the wall clock of its writer.
+    /// When the state file that this run has restored was written, by the wall clock of its writer.
     written_ms: Option<u64>,
     /// A peer whose state is recent has sent its retired entries.
     has_met_recent_peer: bool,
@@ -37,11 +41,13 @@ pub(in crate::proto) struct PeerRetirements {
 
 impl PeerRetirements {
     pub(in crate::proto) fn from_wire(store: &Store, retired: &Retired) -> Self {
-        let types = retired
-            .types
-            .iter()
-            .take(limits::ALL_TYPES_MAX)
-            .filter_map(|(name, times)| store.replicated_type(name).zip(Ranges::from_wire(times)))
+        let listed_types = retired.types.iter().take(limits::ALL_TYPES_MAX);
+        let types = listed_types
+            .filter_map(|(name, times)| {
+                let state_type = store.replicated_type(name)?;
+                let times = Ranges::from_wire(times)?;
+                Some((state_type, times))
+            })
             .collect();
 
         Self {
@@ -56,7 +62,7 @@ impl PeerRetirements {
 }
 
 impl RestoredFile {
-    /// Marks the state as restored from a file of that date.
+    /// Marks the state as restored from a file that was written at that time.
     pub(in crate::proto) fn mark_restored(&mut self, written_ms: u64) {
         self.written_ms = Some(written_ms);
         self.as_of_ms.get_or_insert((written_ms, written_ms));
@@ -65,14 +71,15 @@ impl RestoredFile {
     /// Restores the retired entries of the run that wrote the state file.
     pub(in crate::proto) fn restore(&mut self, store: &mut Store, retired: &Retired, now: Now) {
         self.as_of_ms = Some(retired.as_of_ms);
-        store.observe_cluster_time(retired.as_of_ms.1, now);
+        let (_, last_ms) = retired.as_of_ms;
+        store.observe_cluster_time(last_ms, now);
 
         for (state_type, times) in PeerRetirements::from_wire(store, retired).types {
             store.adopt_retired(&state_type, &times, now);
         }
     }
 
-    /// The entries that this node has retired, and the date of its state.
+    /// The entries that this node has retired, and the period that its state reflects.
     pub(in crate::proto) fn retired_message(
         &self,
         io: &Io,
@@ -100,7 +107,7 @@ impl RestoredFile {
         }
     }
 
-    /// Adds the date of a peer's old file to that of this node's, since its records need the same
+    /// Adds the period of a peer's old file to that of this node's, since its records need the same
     /// check.
     pub(in crate::proto) fn merge_peer_date(
         &mut self,
@@ -109,11 +116,15 @@ impl RestoredFile {
         retired: &Retired,
         now: Now,
     ) {
-        self.has_met_recent_peer |= age_if_stale(store, retired.as_of_ms.0, now).is_none();
+        let (peer_first_ms, peer_last_ms) = retired.as_of_ms;
+        let is_peer_recent = age_if_stale(store, peer_first_ms, now).is_none();
+        if is_peer_recent {
+            self.has_met_recent_peer = true;
+        }
 
         let is_peer_file_unchecked = retired.is_unchecked && !sync.is_synced();
         if is_peer_file_unchecked && let Some((_, last_ms)) = &mut self.as_of_ms {
-            *last_ms = retired.as_of_ms.1.max(*last_ms);
+            *last_ms = peer_last_ms.max(*last_ms);
         }
     }
 
@@ -152,7 +163,7 @@ impl RestoredFile {
         self.unchecked_since(store, sync, now).is_some()
     }
 
-    /// The date of the restored state; `None` once the node is synced, or if the state is too
+    /// The period of the restored state; `None` once the node is synced, or if the state is too
     /// recent for any entry to have been retired since.
     fn unchecked_since(&self, store: &Store, sync: &SyncState, now: Now) -> Option<(u64, u64)> {
         if sync.is_synced() {
@@ -162,7 +173,7 @@ impl RestoredFile {
         let (mut first_ms, last_ms) = self.as_of_ms?;
         let written_ms = self.written_ms?;
 
-        // A date in the future came from a wrong clock, so the file may have any age.
+        // A time in the future came from a wrong clock, so the file may have any age.
         if first_ms > now.wall_ms.saturating_add(AHEAD_MAX_MS) {
             first_ms = 0;
         }
@@ -172,7 +183,8 @@ impl RestoredFile {
         let cluster_age_ms = store.cluster_time_ms(now).saturating_sub(first_ms);
         let wall_age_ms = now.wall_ms.saturating_sub(written_ms);
         let age = Duration::from_millis(cluster_age_ms.max(wall_age_ms));
-        if age <= store.retirement_delay() / 2 {
+        let unchecked_age_min = store.retirement_delay() / UNCHECKED_AGE_DIVISOR;
+        if age <= unchecked_age_min {
             return None;
         }
 
@@ -227,20 +239,26 @@ impl Protocol {
             return;
         };
 
-        // The first range of retired times that overlaps the file's date.
-        let overlap = retired_times
-            .iter()
-            .find(|(start_ms, end_ms)| *start_ms <= to_ms && from_ms <= *end_ms);
+        // The first range of retired times that overlaps the file's period.
+        let overlap = retired_times.iter().find(|&(start_ms, end_ms)| {
+            let is_before_file = end_ms < from_ms;
+            let is_after_file = start_ms > to_ms;
+            !is_before_file && !is_after_file
+        });
         let Some((first_retired_ms, _)) = overlap else {
             return;
         };
 
         let members = &self.cx.members;
         let is_retired = |source: &NodeId, epoch| {
-            (first_retired_ms..=to_ms).contains(&epoch)
-                && retired_times.contains(epoch)
-                && !is_running(members, source, epoch)
-                && !peer_vector.contains_key(&(source.clone(), epoch))
+            let is_in_retired_period =
+                (first_retired_ms..=to_ms).contains(&epoch) && retired_times.contains(epoch);
+            if !is_in_retired_period || is_running(members, source, epoch) {
+                return false;
+            }
+
+            // An entry that the peer still lists has not been retired there.
+            !peer_vector.contains_key(&(source.clone(), epoch))
         };
         self.restored.guesses.forget(state_type, is_retired);
         let dropped = self.store.drop_entries(state_type, is_retired);

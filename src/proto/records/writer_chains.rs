@@ -20,16 +20,25 @@ const REQUEST_INTERVAL_MIN: Duration = Duration::from_millis(500);
 const REQUESTS_MAX: usize = 1_024;
 /// An unanswered request is forgotten after this time, and no longer counts against the limit.
 const REQUEST_TTL: Duration = Duration::from_secs(60);
+/// The cache drops unused chains once it exceeds this number per member, plus `SPARE_CHAINS`.
+const CHAINS_PER_MEMBER: usize = 2;
+const SPARE_CHAINS: usize = 64;
 
 /// Identifies a chain: its node and its hash.
 type ChainKey = (NodeId, u64);
 
 #[derive(Clone, Debug, Default)]
 pub(in crate::proto) struct WriterChains {
-    /// Each chain, and whether it was verified against the current roots.
-    chains: BTreeMap<ChainKey, (Bytes, bool)>,
+    chains: BTreeMap<ChainKey, CachedChain>,
     /// When each missing chain was last requested.
     requested: SmallMap<ChainKey, Time>,
+}
+
+#[derive(Clone, Debug)]
+struct CachedChain {
+    chain: Bytes,
+    /// The chain was verified against the current roots.
+    is_verified: bool,
 }
 
 /// The cache.
@@ -40,8 +49,8 @@ impl WriterChains {
 
     /// A chain from here or from the member table, verified or not.
     pub(super) fn get(&self, members: &Members, key: &ChainKey) -> Option<Bytes> {
-        if let Some((chain, _)) = self.chains.get(key) {
-            return Some(chain.clone());
+        if let Some(cached) = self.chains.get(key) {
+            return Some(cached.chain.clone());
         }
 
         let (_, chain_hash) = key;
@@ -56,8 +65,10 @@ impl WriterChains {
         members: &Members,
         key: &ChainKey,
     ) -> Option<Bytes> {
-        if let Some((chain, true)) = self.chains.get(key) {
-            return Some(chain.clone());
+        if let Some(cached) = self.chains.get(key)
+            && cached.is_verified
+        {
+            return Some(cached.chain.clone());
         }
 
         let (node_id, _) = key;
@@ -78,8 +89,14 @@ impl WriterChains {
         key: &ChainKey,
         chain: Bytes,
     ) {
-        self.chains.insert(key.clone(), (chain, true));
-        if self.chains.len() <= 2 * members.len() + 64 {
+        let cached = CachedChain {
+            chain,
+            is_verified: true,
+        };
+        self.chains.insert(key.clone(), cached);
+
+        let unpruned_max = CHAINS_PER_MEMBER * members.len() + SPARE_CHAINS;
+        if self.chains.len() <= unpruned_max {
             return;
         }
 
@@ -95,8 +112,8 @@ impl WriterChains {
     /// Marks each chain to be verified again before its next use, because the roots may have
     /// changed.
     pub(super) fn mark_all_unverified(&mut self) {
-        for (_, is_verified) in self.chains.values_mut() {
-            *is_verified = false;
+        for cached in self.chains.values_mut() {
+            cached.is_verified = false;
         }
     }
 }
@@ -156,7 +173,8 @@ impl WriterChains {
         packet: &mut Packet,
     ) {
         if cx.config.signs(&batch.state_type.name) {
-            self.add_except(None, &cx.members, batch, sent, packet);
+            let known_chain = None;
+            self.add_except(known_chain, &cx.members, batch, sent, packet);
         }
     }
 
@@ -174,7 +192,11 @@ impl WriterChains {
             .records
             .iter()
             .filter_map(|record| signer_of(&record.proof));
-        for signer in signers.filter(|signer| known_chain != Some(*signer)) {
+        for signer in signers {
+            if known_chain == Some(signer) {
+                continue;
+            }
+
             let key = (batch.source.clone(), signer);
             if !sent.contains(&key)
                 && let Some(chain) = self.get(members, &key)

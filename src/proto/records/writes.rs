@@ -1,4 +1,5 @@
 //! Local writes and removals: each is checked, stored, reported to readers and queued to be spread.
+//! A lane (`SendLane`) is the send priority of a write.
 
 use super::path::RecordPath;
 use crate::proto::store::SendLane;
@@ -107,15 +108,22 @@ impl Protocol {
         Ok(self.write_many(states, now))
     }
 
-    /// Writes validated records regardless of the backlog. Returns how many won.
+    /// Writes validated records regardless of the backlog. Returns how many were stored or
+    /// deferred.
     pub(crate) fn write_many(&mut self, mut states: Vec<SyncableState>, now: Now) -> usize {
         self.enter(now);
         self.store.prefetch(&states);
 
-        // Deferred records count as accepted.
-        let old_writes = &mut self.restored.writes;
-        let mut accepted_count =
-            old_writes.filter_old_records(&mut self.cx, &self.store, &self.sync_state, &mut states);
+        // After a restart, the filter takes out the records that must wait for the initial sync.
+        // Those count as accepted.
+        let deferred_writes = &mut self.restored.writes;
+        let deferred_count = deferred_writes.filter_old_records(
+            &mut self.cx,
+            &self.store,
+            &self.sync_state,
+            &mut states,
+        );
+        let mut stored_count = 0;
 
         let mut effects = Vec::new();
         let mut last_type = None;
@@ -126,7 +134,8 @@ impl Protocol {
                 continue;
             }
 
-            accepted_count += 1;
+            stored_count += 1;
+            // One notification covers a run of records of the same type.
             if last_type.as_ref() != Some(&state_type) {
                 self.on_local_write(&state_type);
                 last_type = Some(state_type);
@@ -136,18 +145,20 @@ impl Protocol {
         self.perform_effects(effects);
 
         self.flush_soon();
-        accepted_count
+        deferred_count + stored_count
     }
 
     /// Refuses a batch if the backlog is too large.
     pub(crate) fn check_backlog_for_many(&self, states: &[SyncableState]) -> Result<(), Error> {
+        let is_urgent = false;
         for record in states {
-            self.check_signing_backlog(&record.state_type, false)?;
+            self.check_signing_backlog(&record.state_type, is_urgent)?;
         }
 
+        // The record with the lowest priority decides. That is the greatest lane.
         let lanes = states
             .iter()
-            .map(|record| SendLane::for_write(&record.state_type, false));
+            .map(|record| SendLane::for_write(&record.state_type, is_urgent));
         let lane = lanes.max().unwrap_or(SendLane::Urgent);
         self.store.check_backlog(lane)
     }
@@ -176,7 +187,9 @@ impl Protocol {
         now: Now,
     ) -> Option<SyncableState> {
         self.enter(now);
-        self.check_grant(state_type, now).ok()?;
+        if self.check_grant(state_type, now).is_err() {
+            return None;
+        }
 
         let mut effects = Vec::new();
         let removed = self.store.remove(state_type, key, now, &mut effects);
@@ -207,8 +220,9 @@ impl Protocol {
         // refused.
         let is_stored = self.store.last_dot(state_type, key).is_some();
         if !is_stored {
+            let is_urgent = false;
             self.store.check_backlog(SendLane::State)?;
-            self.check_signing_backlog(state_type, false)?;
+            self.check_signing_backlog(state_type, is_urgent)?;
             self.store.check_types([state_type])?;
         }
 

@@ -1,10 +1,10 @@
-//! Resolves *disputes*: orphans that peers store, and that an enforcing operator is missing and
-//! must refuse.
+//! Resolves *disputes*: orphans (orders without an authorised signature) that peers store, and that
+//! an enforcing operator is missing and must refuse.
 //!
 //! The operator cannot distinguish an order that it missed from one that an attacker signs with the
 //! revoked key today. But honest members store only what they accepted before they knew of the
 //! revocation, so the operator counts the members that store the order (its holders). Each
-//! push-pull is a vote, because a peer offers every order that it stores and this node is missing.
+//! push-pull is a vote, because a peer sends every order that it stores and this node is missing.
 //! `tests/revocation_model.rs` shows that simpler rules fail.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,12 +30,14 @@ use crate::{
 
 /// The maximum bytes of refused orders retained per peer, some 5,000 orders. The rest follows once
 /// those are resolved.
-const REFUSED_BYTES_MAX: usize = 1 << 20;
+const REFUSED_BYTES_MAX: usize = 1024 * 1024;
 /// After this timeout, the answers of more than half of the members decide, so that a silent one
 /// cannot block a vote. It is three times the default back-off between early push-pulls.
 const VOTE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The maximum number of disputes decided in one review, which bounds its signatures and messages.
 const DECIDED_PER_REVIEW_MAX: usize = 256;
+/// The minimum number of holders for an adoption, so that one malicious member cannot decide it.
+const HOLDERS_MIN: usize = 2;
 
 /// The hash of an order without its proof and its dot, either of which would split the vote. A
 /// relay can encode the proof in other ways, and a writer that raises its epoch repeats its orders
@@ -74,10 +76,14 @@ impl RefusedOrders {
                 continue;
             }
 
-            // Records that name an order's author are read only for the log.
+            // A deletion of a key that is not live changes nothing. Records that name an order's
+            // author are read only for the log.
             let changes_key =
                 !record.deleted || store.is_live(&state_type, &record.key, &batch.source);
-            self.is_visible |= changes_key && state_type.as_str() != BuiltIn::OrderAuthor.name();
+            let is_author_record = state_type.as_str() == BuiltIn::OrderAuthor.name();
+            if changes_key && !is_author_record {
+                self.is_visible = true;
+            }
 
             if self.total_bytes < REFUSED_BYTES_MAX {
                 self.total_bytes += size_of_order(record);
@@ -141,6 +147,7 @@ struct VoteCount {
 
 impl VoteCount {
     fn verdict(mut self, is_authentic: bool, is_overdue: bool) -> Option<DisputeVerdict> {
+        // After the timeout, a silent minority is ignored.
         if is_overdue && self.holders + self.non_holders > self.silent {
             self.silent = 0;
         }
@@ -148,9 +155,13 @@ impl VoteCount {
         // The operator is missing the order too, and so breaks a tie among members that all know
         // the state.
         let operator_votes = self.non_holders > 0 && self.abstainers == 0;
-        let against = self.non_holders + usize::from(operator_votes);
+        let mut against = self.non_holders;
+        if operator_votes {
+            against += 1;
+        }
 
-        let has_majority = self.holders >= 2 && self.holders > self.non_holders + self.silent;
+        let has_majority =
+            self.holders >= HOLDERS_MIN && self.holders > self.non_holders + self.silent;
         if is_authentic && has_majority {
             Some(DisputeVerdict::Adopt)
         } else if against > self.holders + self.silent {
@@ -221,20 +232,30 @@ impl Disputes {
         let hashes: Vec<_> = self
             .open
             .iter()
-            .filter(|(hash, dispute)| {
-                let is_overdue = now.time.since(dispute.opened_at) >= VOTE_TIMEOUT;
-                let count = self.count_votes(hash, dispute, voters);
-                count.verdict(dispute.is_authentic, is_overdue) == Some(verdict)
-            })
+            .filter(|(hash, dispute)| self.verdict_on(hash, dispute, voters, now) == Some(verdict))
             .take(DECIDED_PER_REVIEW_MAX)
             .map(|(hash, _)| hash.clone())
             .collect();
 
         let mut decided = Vec::new();
         for hash in &hashes {
-            decided.extend(self.take(hash, now));
+            if let Some(dispute) = self.take(hash, now) {
+                decided.push(dispute);
+            }
         }
         decided
+    }
+
+    fn verdict_on(
+        &self,
+        hash: &OrderHash,
+        dispute: &Dispute,
+        voters: &[NodeId],
+        now: Now,
+    ) -> Option<DisputeVerdict> {
+        let is_overdue = now.time.since(dispute.opened_at) >= VOTE_TIMEOUT;
+        let count = self.count_votes(hash, dispute, voters);
+        count.verdict(dispute.is_authentic, is_overdue)
     }
 
     fn count_votes(&self, hash: &OrderHash, dispute: &Dispute, voters: &[NodeId]) -> VoteCount {
@@ -245,9 +266,11 @@ impl Disputes {
                 continue;
             };
 
+            // Only a complete answer from after the dispute began shows that the order is absent.
+            let is_conclusive = ballot.is_complete && ballot.requested_at >= dispute.opened_at;
             if ballot.stored_orders.contains(hash) {
                 count.holders += 1;
-            } else if ballot.requested_at < dispute.opened_at || !ballot.is_complete {
+            } else if !is_conclusive {
                 count.silent += 1;
             } else if ballot.is_synced && !ballot.skipped_types.contains(&dispute.state_type) {
                 count.non_holders += 1;
@@ -290,6 +313,7 @@ impl Disputes {
             .iter()
             .map(|(hash, dispute)| (hash, &dispute.batch, &dispute.batch.records[0]))
             .collect();
+        // Live orders go before deletions, so that the limit cuts the deletions first.
         open.cold_sort_by_key(|(_, batch, record)| {
             (record.deleted, &batch.state_type, &record.key)
         });
@@ -332,7 +356,8 @@ impl Protocol {
             skipped_types,
         };
         for order in refused.orders {
-            if let Some(hash) = self.open_dispute(peer, order, now) {
+            let disputed_hash = self.open_dispute(peer, order, now);
+            if let Some(hash) = disputed_hash {
                 ballot.stored_orders.insert(hash);
             }
         }
@@ -352,7 +377,8 @@ impl Protocol {
         now: Now,
     ) -> Option<OrderHash> {
         let state_type = StateType::from(&batch.state_type);
-        if !self.guard.may_adopt(&state_type, false, now) {
+        let is_own = false;
+        if !self.guard.may_adopt(&state_type, is_own, now) {
             return None;
         }
 
@@ -365,7 +391,8 @@ impl Protocol {
         let opened_at = existing.map(|dispute| dispute.opened_at);
 
         let is_authentic = self.verify_revoked_order(peer, &state_type, &batch, &mut record, now);
-        if is_authentic || opened_at.is_none() {
+        let is_new_dispute = opened_at.is_none();
+        if is_authentic || is_new_dispute {
             batch.records.push(record);
             let dispute = Dispute {
                 state_type,
@@ -404,7 +431,8 @@ impl Protocol {
             return false;
         }
 
-        let signature_check = self.verify_proof(peer, batch, record, &proof, true);
+        let is_charged = true;
+        let signature_check = self.verify_proof(peer, batch, record, &proof, is_charged);
         if signature_check.is_err() {
             return false;
         }
@@ -421,6 +449,7 @@ impl Protocol {
             .guarded_types()
             .any(|name| self.guard.has_grant(name, now));
         if !has_any_grant {
+            // This fails if roles are enforced, with the error that names the operators.
             self.check_grant(&BuiltIn::Backend.state_type(), now)?;
         }
 
@@ -525,10 +554,14 @@ mod tests {
                 silent,
             };
 
-            let verdicts = [false, true].map(|is_overdue| count.verdict(true, is_overdue));
+            let is_authentic = true;
+            let verdicts = [false, true].map(|is_overdue| count.verdict(is_authentic, is_overdue));
             assert_eq!(verdicts, expected, "{count:?}");
+
+            let is_authentic = false;
+            let is_overdue = true;
             assert_ne!(
-                count.verdict(false, true),
+                count.verdict(is_authentic, is_overdue),
                 Some(Adopt),
                 "an order that is not authentic must not be adopted"
             );

@@ -37,6 +37,8 @@ const LISTED_MAX: usize = 1_024;
 const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
 /// The wait for a review that has work to do. It bounds the share of time that reviews take.
 const EARLY_REVIEW_DELAY: Duration = Duration::from_millis(100);
+/// The size that is assumed for a proof, even if the order has none yet.
+const PROOF_LEN_MIN: usize = 128;
 
 #[derive(Clone, Debug, Default)]
 pub(in crate::proto) struct OrderGuard {
@@ -178,8 +180,8 @@ impl Protocol {
     }
 
     fn publish_role_setting(&mut self) {
-        let Some((state_type, key, value, options)) = self.guard.take_setting_to_publish(&self.cx)
-        else {
+        let setting = self.guard.take_setting_to_publish(&self.cx);
+        let Some((state_type, key, value, options)) = setting else {
             return;
         };
 
@@ -214,7 +216,7 @@ fn decode_forget(record: SyncableState) -> Option<Forget> {
 
 /// The approximate size of an order with its signature and its batch.
 fn size_of_order(record: &WireRecord) -> usize {
-    record.key.len() + record.value.len() + record.proof.len().max(128)
+    record.key.len() + record.value.len() + record.proof.len().max(PROOF_LEN_MIN)
 }
 
 fn to_reviewed_order(

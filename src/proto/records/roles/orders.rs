@@ -32,6 +32,7 @@ impl Protocol {
         } else {
             !store.knows_dot(state_type, &batch.source, batch.epoch, record.seq)
         };
+        // An order that is to be relayed is verified even if it changes nothing here.
         if !is_new && !restores_proof && path != RecordPath::Spread {
             return Err(RecordError::Redundant);
         }
@@ -43,15 +44,18 @@ impl Protocol {
         let rights = cache.for_signer(&*self.crypto, chains, &self.cx.members, &signer);
         let rights_check =
             signer_rights::validate(rights, state_type.as_str(), record.timestamp_ms);
-        if is_enforcing && rights.is_some() {
-            // The rights are checked before the signature, since a peer offers its orphans in every
-            // exchange.
-            rights_check?;
+        // The rights are checked before the signature, since a peer sends its orphans in every
+        // exchange.
+        if is_enforcing
+            && rights.is_some()
+            && let Err(error) = rights_check
+        {
+            return Err(error);
         }
 
         let is_charged = !is_new && !restores_proof;
         self.verify_proof(from, batch, record, &proof, is_charged)?;
-        rights_check?;
+        rights_check?; // reported only for a valid signature, unless it was refused above
 
         if is_enforcing {
             clamp_to_signed_expiry(record, &proof, self.cx.now)?;
@@ -77,8 +81,10 @@ pub(super) fn clamp_to_signed_expiry(
     if !record.deleted
         && let Some(lease) = &proof.lease
     {
-        let remaining_ms = lease.ends_ms.checked_sub(now.wall_ms);
-        record.ttl_ms = Some(remaining_ms.ok_or(RecordError::ExpiryMismatch)?);
+        let Some(remaining_ms) = lease.ends_ms.checked_sub(now.wall_ms) else {
+            return Err(RecordError::ExpiryMismatch);
+        };
+        record.ttl_ms = Some(remaining_ms);
     }
 
     Ok(())

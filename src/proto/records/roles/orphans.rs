@@ -109,14 +109,15 @@ impl OrderGuard {
                 continue;
             }
 
-            for seq in dots.iter().flat_map(|(first, last)| first..=last) {
+            let seqs = dots.iter().flat_map(|(first, last)| first..=last);
+            for seq in seqs {
                 if total_bytes >= ADOPTED_BYTES_PER_REVIEW {
                     return batches;
                 }
 
                 let dot = Ranges::from_iter([seq]);
-                let (batch, _) =
-                    store.records_at(state_type, source, *epoch, &dot, usize::MAX, now);
+                let max_len = usize::MAX;
+                let (batch, _) = store.records_at(state_type, source, *epoch, &dot, max_len, now);
                 if let Some(batch) = batch {
                     total_bytes += batch.records.iter().map(size_of_order).sum::<usize>();
                     batches.push(batch);
@@ -200,7 +201,9 @@ impl Protocol {
 
         self.guard.disputes.close_obsolete(&self.cx, &self.store);
         let orphans_since = self.guard.orphans.adoptable_since;
-        let Some(since) = orphans_since.max(self.guard.disputes.latest_opened_at()) else {
+        // Votes count from the later of the two times. Without either, nothing is left to resolve.
+        let latest_dispute_at = self.guard.disputes.latest_opened_at();
+        let Some(since) = orphans_since.max(latest_dispute_at) else {
             return;
         };
 
@@ -236,9 +239,8 @@ impl Protocol {
         let mut dropped = Vec::new();
         for (state_type, entry, dots) in self.guard.orphans.entries() {
             let (source, _) = entry;
-            if !state_type.is_per_node()
-                || self.guard.may_adopt(state_type, *source == self.me, now)
-            {
+            let is_own = *source == self.me;
+            if !state_type.is_per_node() || self.guard.may_adopt(state_type, is_own, now) {
                 continue;
             }
 
@@ -270,7 +272,8 @@ impl Protocol {
         }
 
         for batch in self.guard.next_orphans(&self.store, &self.me, now) {
-            self.adopt_orders(&batch, &BTreeSet::new());
+            let holders = BTreeSet::new();
+            self.adopt_orders(&batch, &holders);
         }
     }
 
@@ -370,9 +373,11 @@ fn drop_orphans(
     (source, epoch): &(NodeId, u64),
     dots: &Ranges,
 ) -> Vec<(SyncableState, u64)> {
+    let drops_tombstones = true;
+
     let mut dropped = Vec::new();
     for range in dots.iter().take(PAGE as usize) {
-        let (page, _) = store.drop_bygone(state_type, (source, *epoch), range, true);
+        let (page, _) = store.drop_bygone(state_type, (source, *epoch), range, drops_tombstones);
         dropped.extend(page);
     }
 

@@ -10,13 +10,13 @@ use crate::types::grants::SignerRights;
 
 /// The cache is emptied at this size, twice that of a full member table, since a peer can name
 /// signers at will.
-const CACHED_MAX: usize = 1 << 17;
+const CACHED_MAX: usize = 2 * 65_536;
 /// The number of members evaluated in one review. Each takes a signature check or two, so this
 /// blocks the core for about 10 ms.
 const MEMBERS_PER_REVIEW: usize = 64;
 
-/// Decides whether an order of that type and date is valid. Reads no clock, so that all replicas
-/// decide alike.
+/// Decides whether an order of that type and timestamp is valid. Reads no clock, so that all
+/// replicas decide alike.
 pub(super) fn validate(
     rights: Option<&SignerRights>,
     name: &str,
@@ -52,7 +52,8 @@ impl RightsCache {
             self.insert(signer.clone(), rights);
         }
 
-        self.0.get(signer)?.as_ref()
+        let cached = self.0.get(signer)?;
+        cached.as_ref()
     }
 
     /// The rights of the certificate that signed a member's claim.

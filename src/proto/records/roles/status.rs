@@ -13,10 +13,11 @@ use crate::{
 };
 
 const KEY: &str = "setting";
-/// The record lasts as long as a dead node is remembered, within these bounds. It is renewed after
-/// a third of that.
+/// The record lasts as long as a dead node is remembered, within these bounds.
 const SETTING_TTL_MIN: Duration = Duration::from_secs(30);
 const SETTING_TTL_MAX: Duration = Duration::from_secs(24 * 3_600);
+/// The number of renewals of the record within its time to live.
+const RENEWALS_PER_TTL: u32 = 3;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Setting {
@@ -48,7 +49,7 @@ impl OrderGuard {
         let ttl = reclaim_delay.clamp(SETTING_TTL_MIN, SETTING_TTL_MAX);
         if let Some((published_orphans, published_at)) = self.setting.0
             && published_orphans == orphans
-            && cx.now.time.since(published_at) < ttl / 3
+            && cx.now.time.since(published_at) < ttl / RENEWALS_PER_TTL
         {
             return None;
         }
@@ -153,11 +154,12 @@ impl Protocol {
                 let signer = (source.clone(), chain_hash);
                 self.signatures.chains.get(&self.cx.members, &signer)?
             }
+            // A local record is signed when it is sent, with the current chain.
             None if is_unsent => self.crypto.chain(),
             None => return None,
         };
 
-        let serial = self.crypto.signer_rights(&source, &chain)?.serial;
-        Some((source, serial))
+        let rights = self.crypto.signer_rights(&source, &chain)?;
+        Some((source, rights.serial))
     }
 }
