@@ -143,13 +143,13 @@ async fn dial_once(
         .map_err(Closed::lost)?
         .map_err(|error| Closed::from_quinn(&error))?;
 
-    let own_dial = if expected.is_none() {
+    let self_dial_check = if expected.is_none() {
         Some(shared.own_dials.begin(&connection))
     } else {
         None
     };
     let outcome = hello::greet(shared, &connection, own_certificate, expected).await;
-    if own_dial.is_some_and(|dial| dial.has_arrived()) {
+    if self_dial_check.is_some_and(|dial| dial.has_arrived()) {
         return Ok(shared.config.node_id.clone());
     }
 

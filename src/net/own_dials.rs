@@ -48,11 +48,11 @@ impl OwnDials {
         let Some(secret) = export_secret(connection) else {
             return false;
         };
-        let Some(has_arrived) = dials.get_mut(&secret) else {
+        let Some(has_reached_self) = dials.get_mut(&secret) else {
             return false;
         };
 
-        *has_arrived = true;
+        *has_reached_self = true;
         true
     }
 }

@@ -233,7 +233,7 @@ mod tests {
 
     #[test]
     fn a_sender_stays_near_the_rate_of_a_policer() {
-        let rates = simulate_rates(|offered| offered.min(16_000));
+        let rates = simulate_rates(|sent| sent.min(16_000));
 
         for rate in &rates[2..] {
             assert!((15_000..=20_000).contains(rate), "{rates:?}");
@@ -242,10 +242,10 @@ mod tests {
 
     #[test]
     fn random_loss_does_not_throttle_a_sender_permanently() {
-        let with_moderate_loss = simulate_rates(|offered| offered * 7 / 10);
+        let with_moderate_loss = simulate_rates(|sent| sent * 7 / 10);
         assert!(with_moderate_loss.iter().all(|rate| *rate == 100_000));
 
-        let rates = simulate_rates(|offered| offered / 2);
+        let rates = simulate_rates(|sent| sent / 2);
         assert!(rates.iter().all(|rate| *rate >= 12_500), "{rates:?}");
         assert!(rates[90..].contains(&100_000), "{rates:?}");
     }

@@ -107,8 +107,8 @@ pub(crate) async fn request_from_all(
     let mut answers = IssuerAnswers::default();
     let mut deadline: Instant = clock::monotonic() + 2 * (HANDSHAKE_TIMEOUT + REQUEST_TIMEOUT);
     while let Ok(Some(Ok((address, answer)))) = timeout_at(deadline, requests.join_next()).await {
-        if let Err(EnrolFailure::Revoked(lists)) = &answer
-            && let Some(proof) = applicant.proof_of_revocation(lists, clock::wall_now())
+        if let Err(EnrolFailure::Revoked(crls)) = &answer
+            && let Some(proof) = applicant.proof_of_revocation(crls, clock::wall_now())
         {
             answers.proof = Some(proof);
         }
