@@ -14,7 +14,11 @@ use crate::{
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The age of a connection at which `endpoint::establish_flow` is called.
+/// A longer time between two checks shows that the process was suspended.
+const CHECK_GAP_MAX: Duration = CHECK_INTERVAL.saturating_mul(2);
+
+/// The ages at which a connection counts as new: its NAT entry is extended with
+/// `endpoint::establish_flow`, and its round trip is reported.
 const ESTABLISH_FLOW_AGE: std::ops::Range<Duration> =
     Duration::from_secs(3)..Duration::from_secs(20);
 
@@ -33,7 +37,7 @@ pub(super) async fn watch(shared: Arc<Shared>) {
 
         let now = clock::monotonic();
         // If this process was suspended, answers may be waiting unread.
-        let was_suspended = now.saturating_duration_since(last_check) > 2 * CHECK_INTERVAL;
+        let was_suspended = now.saturating_duration_since(last_check) > CHECK_GAP_MAX;
         last_check = now;
 
         lock(&shared.peer_budgets).sweep(now);

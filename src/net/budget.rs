@@ -21,6 +21,8 @@ const ADDRESSES_MAX: usize = 4_096;
 /// The number of addresses whose budget an IPv6 /64 gets: it may belong to one host, or to a whole
 /// cluster.
 const ADDRESSES_PER_NETWORK: u32 = 5;
+/// The number of low bits that distinguish the addresses of an IPv6 /64.
+const IPV6_HOST_BITS: u32 = 64;
 /// The maximum number of peers tracked. At the limit, disconnected peers with full buckets are
 /// forgotten.
 const PEERS_MAX: usize = 4_096;
@@ -65,14 +67,16 @@ impl Bucket {
     pub(crate) fn take_on_credit(&mut self, amount: usize, now: Instant) -> Option<Instant> {
         self.refill(now);
 
-        self.tokens -= u32::try_from(amount).map_or(f64::from(u32::MAX), f64::from);
+        let amount = u32::try_from(amount).unwrap_or(u32::MAX);
+        self.tokens -= f64::from(amount);
 
-        let debt = Duration::from_secs_f64((-self.tokens).max(0.0) / self.per_second);
-        if debt.is_zero() {
+        let tokens_owed = (-self.tokens).max(0.0);
+        let repayment_time = Duration::from_secs_f64(tokens_owed / self.per_second);
+        if repayment_time.is_zero() {
             return None;
         }
 
-        Some(now + debt.max(READ_DELAY_MIN))
+        Some(now + repayment_time.max(READ_DELAY_MIN))
     }
 
     pub(super) fn is_full(&self, now: Instant) -> bool {
@@ -131,7 +135,8 @@ impl Budget {
 
     pub(crate) fn spend(&mut self, amount: usize, now: Instant) -> BudgetStatus {
         let resume_at = self.bucket.take_on_credit(amount, now);
-        if self.bucket.tokens >= self.bucket.burst / 2.0 {
+        let is_half_full = self.bucket.tokens >= self.bucket.burst / 2.0;
+        if is_half_full {
             self.empty_since = None;
         }
 
@@ -236,15 +241,22 @@ impl PeerBudgets {
     }
 }
 
-/// Peers disconnected for exceeding a budget: how often, and until when they are refused.
+/// The peers that were disconnected for exceeding a budget.
 #[derive(Default)]
-pub(crate) struct Bans(SmallMap<NodeId, (u32, Instant)>);
+pub(crate) struct Bans(SmallMap<NodeId, PeerBan>);
+
+struct PeerBan {
+    /// How often the peer has been banned. Each ban lasts twice as long as the previous one.
+    count: u32,
+    /// The peer is refused until this time.
+    until: Instant,
+}
 
 impl Bans {
     /// Forgets peers that have behaved for the length of the longest ban.
     pub(crate) fn sweep(&mut self, now: Instant) {
         self.0
-            .retain(|_, (_, until)| now < *until + limits::BAN_TTL_MAX);
+            .retain(|_, ban| now < ban.until + limits::BAN_TTL_MAX);
     }
 
     pub(crate) fn ban(&mut self, peer: &NodeId, now: Instant) {
@@ -255,21 +267,26 @@ impl Bans {
             self.0.remove(&evicted);
         }
 
-        let (count, until) = self.0.entry(peer.clone()).or_insert((0, now));
-        *until = now + backoff::after_doublings(*count, limits::BAN_TTL_MIN, limits::BAN_TTL_MAX);
-        *count += 1;
+        let never_banned = PeerBan {
+            count: 0,
+            until: now,
+        };
+        let ban = self.0.entry(peer.clone()).or_insert(never_banned);
+        let ttl = backoff::after_doublings(ban.count, limits::BAN_TTL_MIN, limits::BAN_TTL_MAX);
+        ban.until = now + ttl;
+        ban.count += 1;
     }
 
     /// The peer whose ban ends first.
     fn first_to_end(&self) -> Option<NodeId> {
-        let (peer, _) = self.0.iter().min_by_key(|(_, (_, until))| *until)?;
+        let (peer, _) = self.0.iter().min_by_key(|(_, ban)| ban.until)?;
         Some(peer.clone())
     }
 
     /// The remaining time of the peer's ban.
     pub(crate) fn remaining(&self, peer: &NodeId, now: Instant) -> Option<Duration> {
-        let (_, until) = self.0.get(peer)?;
-        until
+        let ban = self.0.get(peer)?;
+        ban.until
             .checked_duration_since(now)
             .filter(|remaining| !remaining.is_zero())
     }
@@ -324,11 +341,11 @@ impl HandshakeGate {
         self.addresses.retain(|_, bucket| !bucket.is_full(now));
     }
 
-    /// The bucket of an address, or `None` if too many addresses are tracked.
+    /// Finds or creates the bucket of an address. Returns `None` if too many addresses are tracked.
     fn bucket(&mut self, address: IpAddr, now: Instant) -> Option<&mut Bucket> {
         let (address, multiplier) = match address.to_canonical() {
             IpAddr::V6(ip) => {
-                let network = Ipv6Addr::from_bits(ip.to_bits() >> 64 << 64);
+                let network = Ipv6Addr::from_bits(ip.to_bits() & (u128::MAX << IPV6_HOST_BITS));
                 (network.into(), ADDRESSES_PER_NETWORK)
             }
             ip @ IpAddr::V4(_) => (ip, 1),
@@ -357,6 +374,7 @@ mod tests {
         per_second: 20,
         burst: 20,
     };
+    const TOTAL_PER_SECOND: u32 = 500;
 
     #[test]
     fn a_bucket_allows_its_burst_and_then_its_rate() {
@@ -407,14 +425,17 @@ mod tests {
         let started_at = clock::monotonic();
         let mut budgets = Budgets::new(now);
 
+        let seconds = 60;
+        let batch: u32 = 50_000;
         let mut charged = 0;
-        while now < started_at + Duration::from_secs(60) {
-            now = budgets.charge_records(50_000, now).unwrap_or(now);
-            charged += 50_000;
+        while now < started_at + Duration::from_secs(seconds.into()) {
+            now = budgets.charge_records(batch as usize, now).unwrap_or(now);
+            charged += batch;
         }
 
+        // The last batch is taken on credit.
         let RateBudget { per_second, burst } = limits::RECORDS;
-        assert!(charged <= 60 * per_second + burst + 50_000, "{charged}");
+        assert!(charged <= seconds * per_second + burst + batch, "{charged}");
     }
 
     #[test]
@@ -445,7 +466,7 @@ mod tests {
     #[test]
     fn the_addresses_of_an_ipv6_network_share_one_budget() {
         let now = clock::monotonic();
-        let mut gate = HandshakeGate::new(HANDSHAKE_RATE, 500, now);
+        let mut gate = HandshakeGate::new(HANDSHAKE_RATE, TOTAL_PER_SECOND, now);
         let address = |network, host| IpAddr::from([0x2001, 0xdb8, 0, network, 0, 0, 0, host]);
 
         let granted = (0..999)
@@ -459,7 +480,7 @@ mod tests {
     fn an_address_has_one_budget_whether_validated_before_or_by_the_handshake() {
         let now = clock::monotonic();
         let address = IpAddr::V4(Ipv4Addr::LOCALHOST);
-        let mut gate = HandshakeGate::new(HANDSHAKE_RATE, 500, now);
+        let mut gate = HandshakeGate::new(HANDSHAKE_RATE, TOTAL_PER_SECOND, now);
 
         assert_eq!((0..99).filter(|_| gate.take_unvalidated(now)).count(), 20);
         assert!(
@@ -511,7 +532,7 @@ mod tests {
         #[test]
         fn one_address_does_not_use_up_the_budget_of_another() {
             let now = clock::monotonic();
-            let mut gate = HandshakeGate::new(HANDSHAKE_RATE, 500, now);
+            let mut gate = HandshakeGate::new(HANDSHAKE_RATE, TOTAL_PER_SECOND, now);
             let address = |host: u32| IpAddr::V4(Ipv4Addr::from(host));
 
             assert_eq!((0..99).filter(|_| gate.take(address(1), now)).count(), 20);
@@ -520,6 +541,7 @@ mod tests {
             let granted = (10..10_000)
                 .filter(|host| gate.take(address(*host), now))
                 .count();
+            // The total budget, less the 21 tokens taken above.
             assert_eq!(granted, 479);
             assert!(gate.addresses.len() <= ADDRESSES_MAX);
         }

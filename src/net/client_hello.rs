@@ -104,7 +104,8 @@ impl Session for GatedSession {
         }
 
         self.withheld.extend_from_slice(bytes);
-        Ok(false)
+        let has_handshake_data = false;
+        Ok(has_handshake_data)
     }
 
     /// quinn calls this after every packet of the handshake.
@@ -114,6 +115,7 @@ impl Session for GatedSession {
                 return None;
             }
 
+            // If the key is busy, the hello stays withheld until the next packet.
             let _key_permit = gate.device.try_permit()?;
             let hello = std::mem::take(&mut self.withheld);
             if let Err(error) = self.tls.read_handshake(&hello) {

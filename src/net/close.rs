@@ -24,10 +24,14 @@ pub(crate) enum CloseCause {
 
 impl CloseCause {
     fn from_quic_code(code: u64) -> Self {
-        let alert = code
-            .checked_sub(TLS_ALERT)
-            .and_then(|alert| u8::try_from(alert).ok());
-        alert.map_or(Self::Lost, Self::Tls)
+        let Some(offset) = code.checked_sub(TLS_ALERT) else {
+            return Self::Lost;
+        };
+
+        match u8::try_from(offset) {
+            Ok(alert) => Self::Tls(alert),
+            Err(_) => Self::Lost,
+        }
     }
 
     /// The application code; `UNSPECIFIED` if there is none.
@@ -210,7 +214,9 @@ mod tests {
     #[test]
     fn a_peers_reason_stays_on_one_line() {
         assert_eq!(one_line("a\n\u{1b}[31mb"), "a\\n\\u{1b}[31mb");
-        assert!(one_line(&"\n".repeat(1 << 16)).len() <= 2 * crate::util::display::REASON_LEN_MAX);
+        let many_newlines = "\n".repeat(65_536);
+        let escaped_len_max = 2 * crate::util::display::REASON_LEN_MAX;
+        assert!(one_line(&many_newlines).len() <= escaped_len_max);
         assert_eq!(one_line("it is \"x\""), "it is \"x\"");
     }
 

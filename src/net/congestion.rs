@@ -12,8 +12,8 @@ use quinn_proto::RttEstimator;
 
 use crate::{net::path::AckHistory, util::clock};
 
-/// The number of probe delays after which a connection is idle, if it has neither filled its window
-/// nor lost a packet.
+/// The number of probe delays (see `Congestion::probe_delay`) after which a connection is idle, if
+/// it has neither filled its window nor lost a packet.
 const PROBE_DELAYS_UNTIL_IDLE: u32 = 2;
 /// A packet with a longer round trip does not widen the window. The queue of a low-bandwidth link
 /// can hold most of a minute without any loss, and pings would wait in it until nodes are
@@ -21,6 +21,8 @@ const PROBE_DELAYS_UNTIL_IDLE: u32 = 2;
 const GROWTH_RTT_MAX: Duration = Duration::from_millis(1_500);
 /// The shortest delay after which one packet may exceed the window.
 const PROBE_DELAY_MIN: Duration = Duration::from_millis(200);
+/// The probe delay in round trips.
+const PROBE_DELAY_ROUND_TRIPS: u32 = 2;
 
 #[derive(Default)]
 pub(super) struct CongestionFactory(Arc<CubicConfig>);
@@ -76,7 +78,8 @@ impl Congestion {
     /// an outage may measure the outage, so the lesser of two samples counts.
     fn probe_delay(&self) -> Duration {
         let [latest, previous] = self.recent_rtts;
-        PROBE_DELAY_MIN.max(latest.min(previous) * 2)
+        let rtt = latest.min(previous);
+        PROBE_DELAY_MIN.max(rtt * PROBE_DELAY_ROUND_TRIPS)
     }
 }
 
@@ -118,7 +121,8 @@ impl Controller for Congestion {
     ) {
         // An ack that confirms nothing in flight brings no round trip.
         if self.history.acked_at() == now {
-            self.recent_rtts = [self.history.latest_rtt(), self.recent_rtts[0]];
+            let [previous_rtt, _] = self.recent_rtts;
+            self.recent_rtts = [self.history.latest_rtt(), previous_rtt];
         }
 
         self.in_flight = in_flight;
@@ -150,6 +154,7 @@ impl Controller for Congestion {
             return self.cubic.window();
         }
 
+        // quinn sends a packet only if that leaves the bytes in flight below the window.
         self.in_flight + u64::from(self.mtu) + 1
     }
 
@@ -173,17 +178,22 @@ mod tests {
     #[test]
     fn losses_shrink_the_window_until_the_connection_has_been_idle() {
         let mut now = clock::monotonic().into_std();
-        let mut controller = Arc::new(CongestionFactory::default()).build(now, 1_200);
+        let mtu = 1_200;
+        let mut controller = Arc::new(CongestionFactory::default()).build(now, mtu);
+        let packet_len = 100;
+        let packet_number = 0;
+        let is_persistent = false;
 
         for _ in 0..20 {
             now += PROBE_DELAY_MIN;
-            controller.on_sent(now, 100, 0);
-            controller.on_congestion_event(now, now, false, 100);
+            controller.on_sent(now, packet_len, packet_number);
+            controller.on_congestion_event(now, now, is_persistent, packet_len);
         }
 
-        assert_eq!(controller.window(), 2_400);
+        assert_eq!(controller.window(), 2 * u64::from(mtu));
 
-        controller.on_sent(now + PROBE_DELAY_MIN * PROBE_DELAYS_UNTIL_IDLE, 100, 0);
+        let idle_at = now + PROBE_DELAY_MIN * PROBE_DELAYS_UNTIL_IDLE;
+        controller.on_sent(idle_at, packet_len, packet_number);
         assert_eq!(controller.window(), controller.initial_window());
     }
 }

@@ -42,7 +42,8 @@ pub(crate) struct Conn {
     pub(crate) connection: quinn::Connection,
     /// When the chain expires, given the current roots.
     pub(super) not_after: Mutex<SystemTime>,
-    /// The identity generation under which it was verified.
+    /// The generation of this node's credentials (each reload begins a new one) under which the
+    /// chain was verified.
     pub(crate) generation: u64,
     /// The certificate that was current when the handshake began.
     pub(super) own_certificate: OwnCertificate,
@@ -117,7 +118,9 @@ impl Conn {
             let retry_at = lock(&self.budgets)
                 .exchanges
                 .take_or_retry_at(clock::monotonic());
-            let Some(until) = retry_at else { return };
+            let Some(until) = retry_at else {
+                return;
+            };
 
             shared.counters.streams_paused.increment();
             sleep_until(until).await;
@@ -163,7 +166,8 @@ impl Conn {
 
 /// The peer's certificate chain. TLS keeps it for as long as the connection, so no copy is stored.
 pub(super) fn peer_chain(connection: &quinn::Connection) -> Option<Vec<CertificateDer<'static>>> {
-    let chain = connection.peer_identity()?.downcast().ok()?;
+    let identity = connection.peer_identity()?;
+    let chain = identity.downcast().ok()?;
     Some(*chain)
 }
 

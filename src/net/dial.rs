@@ -38,7 +38,8 @@ pub(super) async fn redial_if_silent(shared: Arc<Shared>, peer: NodeId, address:
     shared.dial(&peer, address);
 }
 
-/// The task of `Transport::dial_missing`.
+/// The task of `Transport::dial_missing`: dials until the peer is admitted, refuses for good, or
+/// the time is up.
 pub(super) async fn dial_with_retries(shared: Arc<Shared>, peer: NodeId, address: SocketAddr) {
     let deadline = clock::monotonic() + FIRST_RESPONSE_TIMEOUT;
 
@@ -53,7 +54,12 @@ pub(super) async fn dial_with_retries(shared: Arc<Shared>, peer: NodeId, address
             Error::Refused { code, .. } => *code == CloseCode::LEFT.0,
             _ => true,
         };
-        if !is_temporary || clock::monotonic() + MISSING_DIAL_RETRY_DELAY >= deadline {
+        if !is_temporary {
+            break Some(error);
+        }
+
+        let retry_at = clock::monotonic() + MISSING_DIAL_RETRY_DELAY;
+        if retry_at >= deadline {
             break Some(error);
         }
 
@@ -89,20 +95,26 @@ pub(crate) async fn dial(
     shared.counters.dials.increment();
     #[cfg(feature = "metrics")]
     let started_at = clock::monotonic();
-    let span = hello::handshake_span(shared, address, true);
+    let dialled = true;
+    let span = hello::handshake_span(shared, address, dialled);
 
     shared.far_dials.on_dial(address);
     let outcome = dial_once(shared, address, expected, answer_timeout).await;
-    let has_answered = outcome.as_ref().err().is_none_or(Closed::is_refusal);
+    let has_answered = match &outcome {
+        Ok(_) => true,
+        Err(closed) => closed.is_refusal(),
+    };
     if has_answered {
         shared.far_dials.on_answer(address);
     }
 
     hello::close_span(shared, &span, &outcome);
     #[cfg(feature = "metrics")]
-    shared
-        .host
-        .handshake(true, hello::outcome_label(&outcome), started_at.elapsed());
+    shared.host.handshake(
+        dialled,
+        hello::outcome_label(&outcome),
+        started_at.elapsed(),
+    );
 
     match outcome {
         Ok(peer) => {
@@ -138,11 +150,14 @@ async fn dial_once(
     let own_certificate = OwnCertificate::current(shared);
     let handshake = handshake::connect(shared, &endpoint, address, answer_timeout)
         .map_err(|error| Closed::lost(error.to_string()))?;
-    let connection = await_answer(shared, address, answer_timeout, handshake)
-        .await
-        .map_err(Closed::lost)?
-        .map_err(|error| Closed::from_quinn(&error))?;
+    let answer = await_answer(shared, address, answer_timeout, handshake).await;
+    let connection = match answer {
+        Ok(Ok(connection)) => connection,
+        Ok(Err(handshake_error)) => return Err(Closed::from_quinn(&handshake_error)),
+        Err(timeout_reason) => return Err(Closed::lost(timeout_reason)),
+    };
 
+    // With no peer expected, the address is a seed's, which may be this node's own.
     let self_dial_check = if expected.is_none() {
         Some(shared.own_dials.begin(&connection))
     } else {

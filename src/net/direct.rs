@@ -36,8 +36,9 @@ use crate::{
     },
 };
 
-/// A longer body yields to all other streams. A shorter one shares the connection with them, or the
-/// requests of a command and of a rate limit would wait for the end of a bulk transfer.
+/// A longer body gets a lower priority than all other streams. A shorter one shares the connection
+/// with them, or the requests of a command and of a rate limit would wait for the end of a bulk
+/// transfer.
 const SHORT_BODY_LEN_MAX: usize = 16 * 1024;
 /// Below all other streams, which have priority 0.
 const LOW_PRIORITY: i32 = -1;
@@ -84,7 +85,8 @@ pub(crate) async fn request(
     let mut reply = Err(LOST);
     for _ in 0..ATTEMPTS_MAX {
         reply = request_once(shared, peer, address, message.clone(), is_sent).await;
-        if reply != Err(LOST) || is_sent.load(Relaxed) {
+        let may_retry = reply == Err(LOST) && !is_sent.load(Relaxed);
+        if !may_retry {
             break;
         }
     }
@@ -168,7 +170,9 @@ async fn request_more_streams(conn: Arc<Conn>) {
     let _ = write_kind(&mut send, WIDEN).await; // a failure also fails the read
     let _ = send.finish();
 
-    let is_granted = recv.read_to_end(0).await.is_ok();
+    // The peer grants the request by finishing the stream without sending any bytes.
+    let answer_len_max = 0;
+    let is_granted = recv.read_to_end(answer_len_max).await.is_ok();
     if is_granted {
         let extra_streams = (DIRECT_WIDE_MAX - DIRECT_OPEN_MAX) as usize;
         conn.directs.stream_permits.add_permits(extra_streams);
@@ -216,9 +220,9 @@ pub(super) async fn read_reply(recv: &mut RecvStream) -> Result<Reply, DirectFau
 }
 
 async fn read_size(recv: &mut RecvStream, max: usize) -> Result<usize, FrameError> {
-    read_len(recv, DIRECT_FRAME_TIMEOUT, || DIRECT_FRAME_TIMEOUT, max)
-        .await?
-        .ok_or(FrameError::Lost)
+    let header_timeout = DIRECT_FRAME_TIMEOUT;
+    let size = read_len(recv, header_timeout, || header_timeout, max).await?;
+    size.ok_or(FrameError::Lost)
 }
 
 async fn read_bytes(recv: &mut RecvStream, size: usize) -> Result<Bytes, FrameError> {

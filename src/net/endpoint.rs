@@ -31,8 +31,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 /// drops a NAT entry.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(100);
 /// Receive windows per stream and per connection. A frame fits.
-const STREAM_WINDOW: u32 = 1 << 20;
-const CONNECTION_WINDOW: u32 = 4 << 20;
+const STREAM_WINDOW: u32 = 1024 * 1024;
+const CONNECTION_WINDOW: u32 = 4 * 1024 * 1024;
 /// The connection's receive window before admission: enough for a hello and echoes.
 const WINDOW_UNADMITTED: u32 = 64 * 1024;
 /// A peer's stream limit, before and after its first direct message. quinn preallocates for each
@@ -45,7 +45,9 @@ pub(super) const STREAMS_EXTENDED: u32 = stream_limit(STREAMS_OPEN_MAX + DIRECT_
 /// The limit that keeps `streams` available, given that quinn only returns credit once over an
 /// eighth is free.
 const fn stream_limit(streams: u32) -> u32 {
-    streams * 8 / 7 + 1
+    let usable_eighths = 7;
+    let rounded_down = streams * 8 / usable_eighths;
+    rounded_down + 1
 }
 
 /// Bytes of unread datagrams, beyond which quinn drops the oldest.
@@ -55,7 +57,7 @@ const DATAGRAM_RECEIVE_BUFFER: usize = 256 * 1024;
 const DATAGRAM_SEND_BUFFER: usize = 64 * 1024;
 /// Bytes that quinn buffers for handshakes not yet accepted, each and in total.
 pub(super) const INCOMING_BYTES: u64 = 64 * 1024;
-pub(super) const INCOMING_BYTES_TOTAL: u64 = 4 << 20;
+pub(super) const INCOMING_BYTES_TOTAL: u64 = 4 * 1024 * 1024;
 
 /// A lost first packet is resent after three times this, then with back-off. quinn's 333 ms would
 /// make that a second.
@@ -72,6 +74,12 @@ const FAR_INITIAL_RTT: Duration = Duration::from_millis(333);
 /// packet that more than 128 have overtaken.
 const LOST_AFTER_PACKETS: u32 = 128;
 const LOST_AFTER_RTTS: f32 = 1.5;
+
+/// The shortest time between two stateless resets. 20 ms, the default, would leave the last of 100
+/// peers waiting for its timeout.
+const RESET_INTERVAL_MIN: Duration = Duration::from_millis(1);
+/// The size of an HMAC-SHA256.
+const HMAC_LEN: usize = 32;
 
 fn transport_config(dialled: bool, initial_rtt: Duration) -> Arc<TransportConfig> {
     let mut config = TransportConfig::default();
@@ -110,10 +118,11 @@ pub(crate) fn establish_flow(connection: &Connection) {
 pub(crate) fn client_configs(tls: &Arc<Tls>) -> Result<[ClientConfig; 3], Error> {
     let tls = Arc::new(tls.client_config()?);
     let initial_rtts = [INITIAL_RTT, MISSING_PEER_INITIAL_RTT, FAR_INITIAL_RTT];
+    let dialled = true;
 
     Ok(initial_rtts.map(|initial_rtt| {
         let mut config = ClientConfig::new(Arc::clone(&tls) as _);
-        config.transport_config(transport_config(true, initial_rtt));
+        config.transport_config(transport_config(dialled, initial_rtt));
         config
     }))
 }
@@ -121,10 +130,11 @@ pub(crate) fn client_configs(tls: &Arc<Tls>) -> Result<[ClientConfig; 3], Error>
 pub(crate) fn server_config(tls: &Arc<Tls>) -> Result<ServerConfig, Error> {
     let filter = InitialFilter(Arc::new(tls.server_config()?));
     let mut config = ServerConfig::with_crypto(Arc::new(filter));
+    let dialled = false;
 
     // Allow migration, which quinn validates: a NAT may rebind, or a host change its address.
     config
-        .transport_config(transport_config(false, INITIAL_RTT))
+        .transport_config(transport_config(dialled, INITIAL_RTT))
         .migration(true)
         .max_incoming(UNWELCOMED_MAX)
         .incoming_buffer_size(INCOMING_BYTES)
@@ -143,8 +153,9 @@ impl TimeSource for WallClock {
 }
 
 pub(crate) fn for_far_clients(server: &ServerConfig) -> ServerConfig {
+    let dialled = false;
     let mut config = server.clone();
-    config.transport_config(transport_config(false, FAR_INITIAL_RTT));
+    config.transport_config(transport_config(dialled, FAR_INITIAL_RTT));
     config
 }
 
@@ -160,8 +171,7 @@ pub(crate) fn endpoint_config(identity: &Identity) -> EndpointConfig {
     let mut config = EndpointConfig::new(Arc::new(ResetKey(OkmBlock::new(&reset_key))));
     let key = u64::from_be_bytes(id_key);
     config.cid_generator(move || Box::new(HashedConnectionIdGenerator::from_key(key)));
-    // 20 ms, the default, would leave the last of 100 peers waiting for its timeout.
-    config.min_reset_interval(Duration::from_millis(1));
+    config.min_reset_interval(RESET_INTERVAL_MIN);
 
     // quinn draws the length of a transport parameter, and the packet numbers that it skips.
     #[cfg(test)]
@@ -195,9 +205,10 @@ fn derive(identity: &Identity, label: &[u8], output: &mut [u8]) {
     let random_secret = [clock::entropy(), clock::entropy()]
         .map(u64::to_be_bytes)
         .concat();
-    let secret = identity
-        .secret()
-        .map_or(&random_secret[..], |secret| secret.secret_der());
+    let secret = match identity.secret() {
+        Some(key) => key.secret_der(),
+        None => &random_secret[..],
+    };
 
     hkdf()
         .extract_from_secret(Some(b"phalanx v1"), secret)
@@ -213,7 +224,7 @@ impl HmacKey for ResetKey {
     }
 
     fn signature_len(&self) -> usize {
-        32
+        HMAC_LEN
     }
 
     fn verify(&self, data: &[u8], signature: &[u8]) -> Result<(), CryptoError> {

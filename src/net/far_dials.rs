@@ -31,8 +31,8 @@ const ENTRIES_MAX: usize = 4_096;
 /// From this smoothed round trip on, a near host counts as far. Quick dials would keep the queue of
 /// its low-bandwidth link full.
 const CONGESTED_RTT: Duration = Duration::from_millis(500);
-/// The timeout of a brief dial to a far host. Its first packets go out twice, so a series of such
-/// dials makes one attempt each second.
+/// The timeout of a brief dial (see `is_brief`) to a far host. Its first packets go out twice, so a
+/// series of such dials makes one attempt each second.
 const FAR_ANSWER_TIMEOUT: Duration = Duration::from_millis(1_950);
 /// The time that a full link gets to empty its queue.
 const FULL_LINK_DELAY: Duration = Duration::from_secs(8);
@@ -121,9 +121,12 @@ impl FarDials {
 
         let address = canonical(address);
         let now = clock::monotonic();
-        match unanswered.get_mut(&address) {
-            Some(dials) if !dials.has_ended() => dials.last_dial_at = now,
-            _ => _ = unanswered.insert(address, UnansweredDials::new(now)),
+        if let Some(dials) = unanswered.get_mut(&address)
+            && !dials.has_ended()
+        {
+            dials.last_dial_at = now;
+        } else {
+            unanswered.insert(address, UnansweredDials::new(now));
         }
     }
 
@@ -143,7 +146,7 @@ impl FarDials {
     }
 
     fn on_stalled(&self, address: SocketAddr) {
-        if self.is_far(address) == Some(false) {
+        if self.is_known_near(address) {
             return;
         }
 
@@ -182,7 +185,7 @@ impl FarDials {
         // Zones may be close together, so a zone alone does not slow the search for a node that is
         // starting.
         let may_be_far = self.has_zone && !is_brief(timeout);
-        may_be_far || self.end_of_delay(address).is_some()
+        may_be_far || self.are_dials_serial(address)
     }
 
     /// Reserves the start of a dial to a silent address. Returns `None` if the dial need not wait.
@@ -207,7 +210,9 @@ impl FarDials {
         &self,
         address: SocketAddr,
     ) -> Option<tokio::sync::MutexGuard<'_, ()>> {
-        self.end_of_delay(address)?;
+        if !self.are_dials_serial(address) {
+            return None;
+        }
 
         let permit = self.dial_lock.lock().await;
         let deadline = clock::monotonic() + FULL_LINK_DELAY_MAX;
@@ -220,16 +225,25 @@ impl FarDials {
         Some(permit)
     }
 
+    /// Whether dials to the address run one at a time, because a link was full recently.
+    fn are_dials_serial(&self, address: SocketAddr) -> bool {
+        self.end_of_delay(address).is_some()
+    }
+
     /// The end of the delay after a full link, or `None` unless dials to the address run one at a
     /// time.
     fn end_of_delay(&self, address: SocketAddr) -> Option<Instant> {
-        let end = (*lock(&self.full_at))? + FULL_LINK_DELAY;
-        if end.elapsed() >= SERIAL_DIALS_TTL {
+        let full_at = (*lock(&self.full_at))?;
+        let end = full_at + FULL_LINK_DELAY;
+        if end.elapsed() >= SERIAL_DIALS_TTL || self.is_known_near(address) {
             return None;
         }
 
-        let is_near = self.is_far(address) == Some(false);
-        if is_near { None } else { Some(end) }
+        Some(end)
+    }
+
+    fn is_known_near(&self, address: SocketAddr) -> bool {
+        self.is_far(address) == Some(false)
     }
 
     /// Whether the host was far when it was last connected, or `None` if it never was.
@@ -267,7 +281,8 @@ mod tests {
     /// The dials of a node that was connected to the near host 1, and to the far hosts 2 and 3. No
     /// host answers now.
     fn dials_after_an_outage() -> FarDials {
-        let dials = FarDials::new(false);
+        let has_zone = false;
+        let dials = FarDials::new(has_zone);
         dials.on_connected(address(1), FAR_RTT_MIN / 10, FAR_RTT_MIN);
         dials.on_connected(address(2), FAR_RTT_MIN, FAR_RTT_MIN);
         dials.on_connected(address(3), FAR_RTT_MIN, FAR_RTT_MIN);
@@ -282,6 +297,7 @@ mod tests {
         let dials = dials_after_an_outage();
         let must_wait = |host| dials.acquire_permit(address(host)).now_or_never().is_none();
 
+        // Only host 3 stalls: host 1 is near, and host 6 was not dialled.
         for host in [1, 3, 3, 6] {
             dials.on_failed_accept(address(host), HANDSHAKE_TIMEOUT);
         }
@@ -346,7 +362,8 @@ mod tests {
 
     #[test]
     fn a_near_host_counts_as_far_until_its_queue_is_short_again() {
-        let dials = FarDials::new(false);
+        let has_zone = false;
+        let dials = FarDials::new(has_zone);
 
         dials.on_connected(address(1), FAR_RTT_MIN / 10, CONGESTED_RTT);
         assert!(dials.expects_long_rtt(address(1), FIRST_RESPONSE_TIMEOUT));
@@ -357,7 +374,8 @@ mod tests {
 
     #[test]
     fn a_zone_alone_slows_neither_brief_dials_nor_those_to_a_loopback() {
-        let dials = FarDials::new(true);
+        let has_zone = true;
+        let dials = FarDials::new(has_zone);
 
         assert!(dials.expects_long_rtt(address(1), HANDSHAKE_TIMEOUT));
         assert!(!dials.expects_long_rtt(address(1), FIRST_RESPONSE_TIMEOUT));

@@ -21,6 +21,10 @@ pub(crate) const DIRECT: u8 = 4;
 pub(crate) const WIDEN: u8 = 5;
 /// The initial size of a frame's buffer.
 const BUFFER_LEN_MIN: usize = 16 * 1024;
+/// A full buffer grows by this multiple of its length.
+const BUFFER_GROWTH_FACTOR: usize = 3;
+/// The size of a frame's header, which is the length of its body.
+const HEADER_LEN: usize = size_of::<u32>();
 
 /// Why a stream cannot continue.
 #[derive(Debug, PartialEq, Eq)]
@@ -56,17 +60,17 @@ pub(crate) async fn read_len(
     rest_timeout: impl FnOnce() -> Duration,
     max: usize,
 ) -> Result<Option<usize>, FrameError> {
-    let mut header = [0; 4];
+    let mut header = [0; HEADER_LEN];
     let first_read = timeout(start_timeout, recv.read(&mut header))
         .await
         .map_err(|_| FrameError::Silent)?;
 
-    match first_read.map_err(|_| FrameError::Lost)? {
-        0 => return Ok(None),
-        4 => {}
-        received_len => {
-            with_timeout(rest_timeout(), recv.read_exact(&mut header[received_len..])).await?;
-        }
+    let received_len = first_read.map_err(|_| FrameError::Lost)?;
+    if received_len == 0 {
+        return Ok(None); // the end of the stream
+    }
+    if received_len < HEADER_LEN {
+        with_timeout(rest_timeout(), recv.read_exact(&mut header[received_len..])).await?;
     }
 
     let size = u32::from_be_bytes(header) as usize;
@@ -77,8 +81,8 @@ pub(crate) async fn read_len(
     }
 }
 
-/// Reads a frame's body, each step of which must arrive within `step_timeout`. Passes the length so
-/// far to `on_step`.
+/// Reads a frame's body in steps of `FRAME_STEP` bytes, each of which must arrive within
+/// `step_timeout`. Passes the length so far to `on_step`.
 pub(crate) async fn read_body(
     recv: &mut (impl AsyncRead + Unpin),
     size: usize,
@@ -91,9 +95,10 @@ pub(crate) async fn read_body(
             on_step(body.len())?;
         }
 
-        timeout(step_timeout, read_step(recv, &mut body, size))
-            .await
-            .map_err(|_| FrameError::TooSlow)??;
+        match timeout(step_timeout, read_step(recv, &mut body, size)).await {
+            Ok(outcome) => outcome?,
+            Err(_) => return Err(FrameError::TooSlow),
+        }
     }
 
     Ok(body.freeze())
@@ -110,7 +115,7 @@ async fn read_step(
     while body.len() < end {
         let remaining = size - body.len();
         if body.len() == body.capacity() {
-            let growth = BUFFER_LEN_MIN.max(3 * body.len());
+            let growth = BUFFER_LEN_MIN.max(BUFFER_GROWTH_FACTOR * body.len());
             body.reserve(remaining.min(growth));
         }
 
@@ -162,8 +167,9 @@ pub(super) async fn with_timeout<T, E>(
     time_limit: Duration,
     io: impl Future<Output = Result<T, E>>,
 ) -> Result<T, FrameError> {
-    timeout(time_limit, io)
-        .await
-        .map_err(|_| FrameError::TooSlow)?
-        .map_err(|_| FrameError::Lost)
+    match timeout(time_limit, io).await {
+        Ok(Ok(value)) => Ok(value),
+        Ok(Err(_)) => Err(FrameError::Lost),
+        Err(_) => Err(FrameError::TooSlow),
+    }
 }

@@ -31,6 +31,7 @@ use crate::{
     wire::limits::HANDSHAKE_TIMEOUT,
 };
 
+/// The outer error is a timeout; the inner one is a failure of the connection.
 type HandshakeResult = Result<Result<Connection, ConnectionError>, Elapsed>;
 
 tokio::task_local! {
@@ -137,9 +138,10 @@ async fn complete(
 
     // Like quinn's own task, it ends when the connection has drained.
     TokioRuntime.spawn(Box::pin(drive(driver, handshake)));
-    receiver
-        .await
-        .unwrap_or(Ok(Err(ConnectionError::LocallyClosed)))
+    match receiver.await {
+        Ok(result) => result,
+        Err(_) => Ok(Err(ConnectionError::LocallyClosed)), // the task has ended without a result
+    }
 }
 
 /// Drives a connection: on the blocking pool during its handshake, then as an ordinary task.
@@ -195,8 +197,9 @@ pub(super) struct InterceptingRuntime;
 
 impl Runtime for InterceptingRuntime {
     fn spawn(&self, task: BoxedTask) {
+        // `INTERCEPTED` is usually not set. The closure then does not run, and the task stays here.
         let mut task = Some(task);
-        let _ = INTERCEPTED.try_with(|slot| slot.set(task.take())); // usually not set
+        let _ = INTERCEPTED.try_with(|slot| slot.set(task.take()));
         if let Some(task) = task {
             TokioRuntime.spawn(task);
         }

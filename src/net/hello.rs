@@ -39,10 +39,11 @@ use crate::{
     },
 };
 
-/// How long an earlier process with the newcomer's id has to prove that it is alive.
+/// How long the incumbent, an earlier process with the id of a connecting peer, has to prove that
+/// it is alive.
 const INCUMBENT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Time limit for the welcome, including the peer's check for an incumbent.
-const WELCOME_TIMEOUT: Duration = Duration::from_millis(2_000 + 500);
+const WELCOME_TIMEOUT: Duration = HELLO_TIMEOUT.saturating_add(INCUMBENT_TIMEOUT);
 /// The maximum number of echo requests allowed before the hello.
 const ECHOES_MAX: usize = 4;
 
@@ -54,14 +55,15 @@ pub(crate) async fn accept(
 ) {
     let remote = incoming.remote_address();
     let started_at = clock::monotonic();
-    let span = handshake_span(&shared, remote, false);
+    let dialled = false;
+    let span = handshake_span(&shared, remote, dialled);
 
     let outcome = admit(&shared, incoming, unvalidated_permit).await;
     close_span(&shared, &span, &outcome);
     #[cfg(feature = "metrics")]
     shared
         .host
-        .handshake(false, outcome_label(&outcome), started_at.elapsed());
+        .handshake(dialled, outcome_label(&outcome), started_at.elapsed());
 
     if let Err(closed) = outcome {
         shared
@@ -79,11 +81,13 @@ async fn admit(
     unvalidated_permit: Option<OwnedSemaphorePermit>,
 ) -> Result<NodeId, Closed> {
     let own_certificate = OwnCertificate::current(shared);
-    let connection = handshake::accept(shared, incoming)
-        .await
-        .map_err(|_| Closed::local(CloseCode::TOO_SLOW, "the handshake did not end within 5 s"))?
-        .map_err(|error| Closed::from_quinn(&error))?;
+    let Ok(handshake_outcome) = handshake::accept(shared, incoming).await else {
+        let reason = "the handshake did not end within 5 s";
+        return Err(Closed::local(CloseCode::TOO_SLOW, reason));
+    };
+    let connection = handshake_outcome.map_err(|error| Closed::from_quinn(&error))?;
 
+    // The completed handshake has validated the address, which can now be charged.
     if unvalidated_permit.is_some() {
         lock(&shared.handshake_gate)
             .charge_validated(connection.remote_address().ip(), clock::monotonic());
@@ -137,9 +141,10 @@ async fn welcome(
     let (certificate, admission) = identify(shared, connection, Role::Dialler)?;
 
     let hello_timeout = with_recovery_time(HELLO_TIMEOUT, connection);
-    let (mut send, introduction) = timeout(hello_timeout, read_hello(shared, connection))
-        .await
-        .map_err(|_| Closed::local(CloseCode::TOO_SLOW, "no hello within 2 s"))??;
+    let Ok(hello) = timeout(hello_timeout, read_hello(shared, connection)).await else {
+        return Err(Closed::local(CloseCode::TOO_SLOW, "no hello within 2 s"));
+    };
+    let (mut send, introduction) = hello?;
 
     let node = certificate.node.as_ref().unwrap_or(&introduction.node_id);
     if let Some(closed) = shared.refusal_if_banned(node) {
@@ -153,12 +158,14 @@ async fn welcome(
 
     shared.host.before_hello(connection.remote_address());
     let answer = encode(&shared.host.introduce(Some(&introduction.node_id)))?;
+
+    let dialled = false;
     let conn = Conn::new(
         shared,
         admission,
         own_certificate,
         &introduction,
-        false,
+        dialled,
         connection.clone(),
     );
     shared.admit(&conn, introduction)?;
@@ -438,13 +445,17 @@ async fn probe_incumbent(
     let probe_connection = async {
         let old = old_conn?;
         let answer = stream::request_echo(&old.connection).await?;
-        is_answer_from(&answer, node, epoch).then(|| old.connection.remote_address())
+        if !is_answer_from(&answer, node, epoch) {
+            return None;
+        }
+        Some(old.connection.remote_address())
     };
     let probe_address = async {
         let answer = echo_on_new_connection(shared, node, address).await?;
         is_answer_from(&answer, node, epoch).then_some(address)
     };
 
+    // If the connection is the incumbent's, no second one is needed.
     tokio::select! {
         biased;
         Some(live_address) = probe_connection => Some(live_address),
@@ -516,9 +527,13 @@ pub(super) async fn greet(
     let known_id = certificate.node.as_ref().or(expected);
     let welcome_timeout = with_recovery_time(WELCOME_TIMEOUT, connection);
     let exchange = exchange_hello(shared, connection, known_id);
-    let introduction = timeout(welcome_timeout, exchange)
-        .await
-        .map_err(|_| Closed::local(CloseCode::TOO_SLOW, "no welcome within 2.5 s"))??;
+    let Ok(welcome) = timeout(welcome_timeout, exchange).await else {
+        return Err(Closed::local(
+            CloseCode::TOO_SLOW,
+            "no welcome within 2.5 s",
+        ));
+    };
+    let introduction = welcome?;
 
     let peer = introduction.node_id.clone();
     if let Some(expected) = expected
@@ -528,12 +543,14 @@ pub(super) async fn greet(
     }
 
     validate_introduction(shared, &certificate, &introduction, connection).await?;
+
+    let dialled = true;
     let conn = Conn::new(
         shared,
         admission,
         own_certificate,
         &introduction,
-        true,
+        dialled,
         connection.clone(),
     );
 

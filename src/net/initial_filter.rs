@@ -18,6 +18,13 @@ mod frame {
     pub(super) const CLOSE: u64 = 0x1c;
 }
 
+/// The two highest bits of a varint's first byte hold its width. The value begins in the others.
+const FIRST_BYTE_VALUE_BITS: u32 = 6;
+const FIRST_BYTE_VALUE_MASK: u8 = (1 << FIRST_BYTE_VALUE_BITS) - 1;
+/// The varints of an ack: a gap and a length for each range, and three ECN counts.
+const VARINTS_PER_RANGE: u64 = 2;
+const ECN_COUNTS: u64 = 3;
+
 /// Wraps the server's TLS configuration to apply the filter.
 pub(crate) struct InitialFilter(pub(crate) Arc<dyn ServerConfig>);
 
@@ -102,7 +109,8 @@ fn has_close_frame(mut frames: &[u8]) -> bool {
 fn skip_crypto(frames: &mut &[u8]) -> Option<()> {
     let _offset = read_varint(frames)?;
     let len = read_varint(frames)?;
-    *frames = frames.get(usize::try_from(len).ok()?..)?;
+    let len = usize::try_from(len).ok()?;
+    *frames = frames.get(len..)?;
     Some(())
 }
 
@@ -112,12 +120,17 @@ fn skip_ack(frames: &mut &[u8], kind: u64) -> Option<()> {
     let ranges = read_varint(frames)?;
     let _first = read_varint(frames)?;
 
-    let ecn_counts = if kind == frame::ACK_ECN { 3 } else { 0 };
-    let varint_count = ranges.checked_mul(2)?.checked_add(ecn_counts)?;
+    let ecn_counts = if kind == frame::ACK_ECN {
+        ECN_COUNTS
+    } else {
+        0
+    };
+    let range_varints = ranges.checked_mul(VARINTS_PER_RANGE)?;
+    let varint_count = range_varints.checked_add(ecn_counts)?;
 
     // Each varint takes at least a byte, so the packet's length bounds the loop.
     for _ in 0..varint_count {
-        read_varint(frames)?;
+        let _skipped = read_varint(frames)?;
     }
 
     Some(())
@@ -125,12 +138,12 @@ fn skip_ack(frames: &mut &[u8], kind: u64) -> Option<()> {
 
 /// Reads a QUIC variable-length integer.
 fn read_varint(bytes: &mut &[u8]) -> Option<u64> {
-    let width = 1_usize << (bytes.first()? >> 6);
+    let first_byte = *bytes.first()?;
+    let width = 1_usize << (first_byte >> FIRST_BYTE_VALUE_BITS);
     let (number, rest) = bytes.split_at_checked(width)?;
     *bytes = rest;
 
-    // The two highest bits hold the width.
-    let mut value = u64::from(number[0] & 0x3f);
+    let mut value = u64::from(first_byte & FIRST_BYTE_VALUE_MASK);
     for byte in &number[1..] {
         value = value << 8 | u64::from(*byte);
     }
@@ -144,15 +157,13 @@ mod tests {
     #[test]
     fn a_close_frame_is_found_after_any_allowed_frame() {
         let close = [0x1c, 0, 0, 0];
+        // A crypto frame at offset 0, whose 64 bytes of data all look like the type of a close.
         let crypto = [&[0x06, 0, 0x40, 0x40][..], &[0x1c; 64]].concat();
-        let prefixes: [&[u8]; 6] = [
-            b"",
-            b"\0\0\0",
-            b"\x01",
-            b"\x02\x05\0\x01\0\x01\x01",
-            b"\x03\x05\0\0\0\x01\x02\x03",
-            &crypto,
-        ];
+        let padding = b"\0\0\0";
+        let ping = b"\x01";
+        let ack = b"\x02\x05\0\x01\0\x01\x01";
+        let ack_with_ecn = b"\x03\x05\0\0\0\x01\x02\x03";
+        let prefixes: [&[u8]; 6] = [b"", padding, ping, ack, ack_with_ecn, &crypto];
 
         for prefix in prefixes {
             assert!(has_close_frame(&[prefix, &close].concat()), "{prefix:x?}");

@@ -27,6 +27,8 @@ use crate::util::{clock, sync::lock};
 
 /// The bytes of IPv4 and UDP around a packet.
 const HEADERS_LEN: usize = 28;
+/// A duplicated packet arrives twice.
+const COPIES_MAX: u64 = 2;
 
 /// The addresses of a name, in order of priority.
 #[cfg(test)]
@@ -49,7 +51,7 @@ pub(crate) fn enter(network: &Arc<Network>) {
 }
 
 pub(crate) fn leave(network: &Arc<Network>) {
-    // A thread that is ending has no list any more.
+    // A thread that is ending has dropped `ENTERED` already.
     let _ = ENTERED.try_with(|entered| {
         let mut entered = entered.borrow_mut();
         entered.retain(|other| !Arc::ptr_eq(other, network));
@@ -238,14 +240,14 @@ impl Network {
 
         let conditions = &state.conditions;
         let group = |address| state.groups.get(&address).copied().unwrap_or(0);
-        let is_blocked = group(from) != group(to) || bytes.len() + HEADERS_LEN > conditions.mtu;
+        let ip_packet_len = bytes.len() + HEADERS_LEN;
+        let is_blocked = group(from) != group(to) || ip_packet_len > conditions.mtu;
         let is_lost = is_blocked || state.rng.f64() < conditions.loss;
         if is_lost {
             state.lost += 1;
             return;
         }
 
-        let ip_packet_len = bytes.len() + HEADERS_LEN;
         let mut leaves_at = clock::monotonic();
         for bottleneck in &mut state.bottlenecks {
             let Some(passed_at) = bottleneck.enqueue(from, to, ip_packet_len, leaves_at) else {
@@ -256,7 +258,7 @@ impl Network {
         }
 
         let is_duplicated = state.rng.f64() < conditions.duplication;
-        let copies = 1 + u32::from(is_duplicated);
+        let copies = if is_duplicated { COPIES_MAX } else { 1 };
         let Some(inbox) = state.sockets.get(&to) else {
             return;
         };
@@ -267,7 +269,7 @@ impl Network {
         };
         for copy in 0..copies {
             let arrives_at = leaves_at + latency + jitter.mul_f64(state.rng.f64());
-            let sequence = state.sent * 2 + u64::from(copy);
+            let sequence = state.sent * COPIES_MAX + copy;
             let packet = (arrives_at, sequence, from, bytes.to_vec());
 
             let mut inbox = lock(inbox);

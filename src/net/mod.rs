@@ -151,7 +151,7 @@ pub(crate) trait TransportHost: Send + Sync + 'static {
 
     fn dial_failed(&self, peer: &NodeId, address: SocketAddr, error: &Error);
 
-    /// Reports the shortest round trip that QUIC has seen on a young connection.
+    /// Reports the shortest round trip that QUIC has seen on a new connection.
     fn round_trip(&self, _peer: &NodeId, _min_rtt: Duration) {}
 
     /// Reports the answer to a `Transport::probe_port`.
@@ -362,8 +362,8 @@ impl Transport {
         self.shared.spawn(task);
     }
 
-    /// Dials briefly to see whether a peer is back, regardless of other connections and dials. Ends
-    /// in `connected`, or in `dial_failed` if the peer refuses.
+    /// Dials briefly to see whether a member that has gone missing is back, regardless of other
+    /// connections and dials. Ends in `connected`, or in `dial_failed` if the peer refuses.
     pub(crate) fn dial_missing(&self, peer: &NodeId, address: SocketAddr) {
         let is_registered = lock(&self.shared.pool).begin_missing_dial(peer);
         if !is_registered {
@@ -403,10 +403,12 @@ impl Transport {
         bytes: Bytes,
     ) -> bool {
         let shared = &self.shared;
+        // The pool is unlocked before the message is sent.
         let routed = match lock(&shared.pool).route(peer) {
             pool::Route::Connection(conn) => Some((conn, bytes)),
             pool::Route::Queue(queue) => {
-                if let Some(count) = queue.push(bytes) {
+                let queue_len = queue.push(bytes); // `None` if the queue is full
+                if let Some(count) = queue_len {
                     shared.counters.messages_queued.increment();
                     shared.counters.messages_waiting.track(count);
                     return true;
@@ -460,7 +462,8 @@ impl Transport {
     }
 
     pub(crate) fn finish(&self, stream: StreamId) {
-        self.shared.streams.enqueue(stream, None);
+        let end_of_stream = None;
+        self.shared.streams.enqueue(stream, end_of_stream);
     }
 
     /// Resets a stream. No further events are reported for it.

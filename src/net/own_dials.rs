@@ -10,7 +10,7 @@ use crate::util::{small_map::SmallMap, sync::lock};
 /// Exported keying material (RFC 8446 §7.5).
 type Secret = [u8; 32];
 
-/// Seed dials in progress, and whether each arrived at this node.
+/// The seed dials in progress, and whether each has reached this node itself.
 #[derive(Default)]
 pub(super) struct OwnDials(Mutex<SmallMap<Secret, bool>>);
 
@@ -41,8 +41,7 @@ impl OwnDials {
         }
     }
 
-    /// Whether an incoming connection is one of this node's own dials, which is then marked as
-    /// arrived.
+    /// Returns whether this node itself dialled an incoming connection, and if so marks that dial.
     pub(super) fn mark_if_own(&self, connection: &Connection) -> bool {
         let mut dials = lock(&self.0);
         let Some(secret) = export_secret(connection) else {

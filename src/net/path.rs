@@ -16,6 +16,8 @@ const QUEUEING_DELAY_MIN: Duration = Duration::from_millis(50);
 const RTT_SAMPLE_TTL: Duration = Duration::from_secs(5);
 /// The maximum time that a peer gains by feigning long round trips.
 const ANSWER_TIMEOUT_MAX: Duration = Duration::from_secs(4);
+/// A round trip divided by this number is the allowance for jitter.
+const JITTER_DIVISOR: u32 = 8;
 
 /// The acks of one connection. quinn shows them only to the congestion controller, which therefore
 /// keeps this.
@@ -93,7 +95,8 @@ impl AckHistory {
         // The latest round trip includes the delay of its ack, and the smoothed one remembers old
         // queues.
         let rtt = smoothed_rtt.min(self.latest_rtt);
-        rtt + rtt.min(QUEUEING_DELAY_MIN + rtt / 8)
+        let margin = QUEUEING_DELAY_MIN + rtt / JITTER_DIVISOR;
+        rtt + margin.min(rtt)
     }
 }
 

@@ -147,7 +147,10 @@ impl ConnectionPool {
     /// Removes a closed connection. Returns whether it was the peer's last, or `None` if it is
     /// unknown.
     pub(super) fn remove(&mut self, conn: &Conn) -> Option<bool> {
-        self.all.remove(&conn.id)?;
+        if !self.all.contains_key(&conn.id) {
+            return None;
+        }
+        self.all.remove(&conn.id);
 
         let mut was_last = false;
         if let Some(slot) = self.slots.get_mut(&conn.peer)
@@ -326,7 +329,10 @@ impl ConnectionPool {
             .filter(|conn| conn.is_open() && Some(conn.id) != newest)
             .cloned()
             .collect();
-        oldest.cold_sort_by_key(|conn| (!conn.directs.is_idle(), conn.last_used.load(Relaxed)));
+        oldest.cold_sort_by_key(|conn| {
+            let is_busy = !conn.directs.is_idle();
+            (is_busy, conn.last_used.load(Relaxed))
+        });
         oldest.truncate(surplus);
         oldest
     }
@@ -356,5 +362,7 @@ fn replaces_duplicate(new: &Conn, old: &Conn, keeps_own_dial: bool) -> bool {
         return true;
     }
 
-    new.dialled == keeps_own_dial
+    // The dials were simultaneous. Both ends keep the one that the same node has dialled.
+    let is_own_dial = new.dialled;
+    is_own_dial == keeps_own_dial
 }

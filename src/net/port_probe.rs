@@ -19,6 +19,8 @@ use crate::{
 /// silence.
 pub(super) const IN_FLIGHT_MAX: usize = 16;
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
+/// Only the arrival of an answer matters, not its contents.
+const ANSWER_BUFFER_LEN: usize = 128;
 
 impl Transport {
     /// Probes a port in the background. Ends in `port_probed` if there is an answer.
@@ -51,7 +53,7 @@ async fn check_port(bind_ip: IpAddr, address: SocketAddr) -> Option<bool> {
     socket.send(&reachability::probe_packet()).ok()?;
 
     let socket = UdpSocket::from_std(socket).ok()?;
-    match socket.recv(&mut [0; 128]).await {
+    match socket.recv(&mut [0; ANSWER_BUFFER_LEN]).await {
         Ok(_) => Some(true),
         Err(error) => match error.kind() {
             // Windows reports a closed port as a reset.

@@ -29,7 +29,7 @@ use crate::{
 /// over `SLOW_REPORTS` reports of progress.
 const SLOW_RATE: u128 = 128 * 1024;
 const SLOW_REPORTS: u32 = 12;
-/// From this length on, a frame has its connection watched for a policer.
+/// From this length on, a frame has its connection watched for a policer: see `shaper`.
 const LONG_FRAME_LEN: usize = 8 * 1024;
 /// An upper bound on the stream data in one packet.
 const PACKET_LEN_MAX: u64 = 1_500;
@@ -107,7 +107,9 @@ impl ReceiveProgress {
         }
 
         let totals = std::mem::take(self);
-        let rate = (totals.bytes as u128 * 1_000).checked_div(totals.elapsed.as_millis())?;
+        let millis_per_second = 1_000;
+        let rate =
+            (totals.bytes as u128 * millis_per_second).checked_div(totals.elapsed.as_millis())?;
         (rate < SLOW_RATE).then_some(rate)
     }
 }
@@ -153,7 +155,7 @@ impl SendProgress {
         }
     }
 
-    /// Begins the next step, and returns `true`, if a step's worth of bytes has been delivered
+    /// Begins the next step, and returns `true`, if `FRAME_STEP` bytes have been delivered
     /// since this one began.
     pub(super) fn try_advance(&mut self, connection: &Connection) -> bool {
         let current = Self::sample(connection);
@@ -163,7 +165,8 @@ impl SendProgress {
         let stream_bytes_max = (current.frames - self.frames) * PACKET_LEN_MAX;
         let delivered = sent_bytes.min(stream_bytes_max);
 
-        let has_advanced = delivered >= FRAME_STEP as u64 && current.received > self.received;
+        let has_received_packet = current.received > self.received;
+        let has_advanced = delivered >= FRAME_STEP as u64 && has_received_packet;
         if has_advanced {
             *self = current;
         }
@@ -186,7 +189,8 @@ pub(super) async fn write_long(
     }
 
     let write = write_without_timeout(send, bytes);
-    while_delivering(&conn.connection, step_timeout, FRAME_LEN_MAX as u64, write).await
+    let bytes_ahead = FRAME_LEN_MAX as u64;
+    while_delivering(&conn.connection, step_timeout, bytes_ahead, write).await
 }
 
 /// Starts `shaper::watch` for a connection on a real socket, unless it is running.
@@ -220,7 +224,9 @@ pub(super) async fn while_delivering<T>(
     }
 
     let mut progress = SendProgress::sample(connection);
-    let last_step = bytes_ahead / EXCHANGE_RATE_MIN / step_timeout.as_secs().max(1);
+    let seconds_at_lowest_rate = bytes_ahead / EXCHANGE_RATE_MIN;
+    let seconds_per_step = step_timeout.as_secs().max(1);
+    let last_step = seconds_at_lowest_rate / seconds_per_step;
     for _ in 0..=last_step {
         if let Ok(result) = timeout(step_timeout, &mut write).await {
             return result;

@@ -13,6 +13,8 @@ use quinn::udp::UdpSocketState;
 const INITIAL_PACKET_LEN: usize = 1_200;
 /// How long to wait for an ICMP error, which takes one round trip.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
+/// Only the arrival of an answer matters, so its buffer may be too short for it.
+const ANSWER_BUFFER_LEN: usize = 64;
 
 /// The reason why an address is unreachable.
 #[derive(Debug)]
@@ -111,18 +113,27 @@ fn send_probe(bind_ip: IpAddr, address: SocketAddr) -> io::Result<UdpSocket> {
 
 /// A packet of a reserved QUIC version, which a listener answers statelessly (RFC 9000 §6.3).
 pub(super) fn probe_packet() -> [u8; INITIAL_PACKET_LEN] {
+    const LONG_HEADER: u8 = 0xc0;
+    const RESERVED_VERSION: [u8; 4] = [0x1a, 0x2a, 0x3a, 0x4a];
+    const ID_LEN: u8 = 8;
+    // The destination and source connection ids are all zeros. Each follows its length.
+    const DESTINATION_LEN_OFFSET: usize = 1 + RESERVED_VERSION.len();
+    const SOURCE_LEN_OFFSET: usize = DESTINATION_LEN_OFFSET + 1 + ID_LEN as usize;
+
     let mut packet = [0; INITIAL_PACKET_LEN];
-    // A long header, the version, and two connection ids of eight bytes.
-    packet[..6].copy_from_slice(&[0xc0, 0x1a, 0x2a, 0x3a, 0x4a, 8]);
-    packet[14] = 8;
+    packet[0] = LONG_HEADER;
+    packet[1..DESTINATION_LEN_OFFSET].copy_from_slice(&RESERVED_VERSION);
+    packet[DESTINATION_LEN_OFFSET] = ID_LEN;
+    packet[SOURCE_LEN_OFFSET] = ID_LEN;
     packet
 }
 
 /// Probes an address. Completes only if it turns out to be unreachable.
 pub(crate) async fn diagnose(bind_ip: IpAddr, address: SocketAddr) -> UnreachableReason {
     let probe = async {
-        let socket = tokio::net::UdpSocket::from_std(send_probe(bind_ip, address)?)?;
-        socket.recv(&mut [0; 64]).await
+        let socket = send_probe(bind_ip, address)?;
+        let socket = tokio::net::UdpSocket::from_std(socket)?;
+        socket.recv(&mut [0; ANSWER_BUFFER_LEN]).await
     };
     match probe.await {
         Err(error) => UnreachableReason::from_error(&error, address),
@@ -136,7 +147,10 @@ pub(crate) fn diagnose_blocking(bind_ip: IpAddr, address: SocketAddr) -> Option<
         return Some(reason);
     }
 
-    let error = await_answer(bind_ip, address).err()?;
+    let Err(error) = await_answer(bind_ip, address) else {
+        return None; // reachable
+    };
+
     let is_silence = matches!(
         error.kind(),
         io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut
@@ -153,7 +167,7 @@ fn await_answer(bind_ip: IpAddr, address: SocketAddr) -> io::Result<usize> {
     let socket = send_probe(bind_ip, address)?;
     socket.set_nonblocking(false)?;
     socket.set_read_timeout(Some(ANSWER_TIMEOUT))?;
-    socket.recv(&mut [0; 64])
+    socket.recv(&mut [0; ANSWER_BUFFER_LEN])
 }
 
 #[cfg(test)]

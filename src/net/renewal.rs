@@ -29,6 +29,8 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(600);
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
 /// The two ends of a connection admit it at most this far apart.
 const ADMISSION_DELAY_MAX: Duration = Duration::from_secs(1);
+/// A wait may take at most the certificate's remaining lifetime divided by this number.
+const REMAINING_LIFETIME_DIVISOR: u32 = 4;
 
 /// Starts to replace those connections that present an earlier certificate of this node.
 pub(super) fn replace_outdated(shared: &Arc<Shared>, conns: &[Arc<Conn>]) {
@@ -51,8 +53,10 @@ pub(super) fn replace_outdated(shared: &Arc<Shared>, conns: &[Arc<Conn>]) {
 /// Dials the peer at a random time within `jitter_max`, and again until the connection has ended. A
 /// failure changes nothing: the peer may not trust the new certificate yet.
 async fn replace(shared: Arc<Shared>, conn: Arc<Conn>, jitter_max: Duration) {
-    // Of two young connections in opposite directions, the pool may keep the older one.
-    if !conn.dialled && !shared.keeps_own_dial(&conn.peer) {
+    // The pool takes two recent connections in opposite directions for simultaneous dials. If it
+    // would then keep the peer's, wait until that one is too old for this rule.
+    let would_keep_old_conn = !conn.dialled && !shared.keeps_own_dial(&conn.peer);
+    if would_keep_old_conn {
         sleep_until(conn.admitted_at + DIAL_DURATION_MAX + ADMISSION_DELAY_MAX).await;
     }
 
@@ -97,9 +101,14 @@ async fn dial_if_in_use(shared: &Arc<Shared>, conn: &Conn) {
 
 /// The longest wait that leaves time for more dials before a certificate expires.
 fn delay_limit(certificate: OwnCertificate) -> Duration {
-    let remaining = certificate.not_after.duration_since(clock::wall_now());
-    match remaining.map(|remaining| remaining / 4) {
-        Ok(limit) if limit >= RETRY_DELAY_MIN => limit,
-        _ => Duration::MAX,
+    let Ok(remaining) = certificate.not_after.duration_since(clock::wall_now()) else {
+        return Duration::MAX; // expired already
+    };
+
+    let limit = remaining / REMAINING_LIFETIME_DIVISOR;
+    if limit < RETRY_DELAY_MIN {
+        return Duration::MAX;
     }
+
+    limit
 }

@@ -29,6 +29,8 @@ const LINGER_TIMEOUT: Duration = Duration::from_millis(500);
 const PEER_CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest extra wait for direct messages and exchanges in progress.
 const IN_PROGRESS_TIMEOUT: Duration = Duration::from_secs(60);
+/// The time between two checks of whether a replaced connection has become idle.
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long a replaced connection stays open.
 #[derive(Clone, Copy)]
@@ -47,8 +49,8 @@ struct ReplacedConn {
     linger: Linger,
 }
 
-/// Events queued for the host, and whether a task is delivering them. One task at a time keeps them
-/// in order.
+/// The events queued for the host. Only one task at a time delivers them, which keeps them in
+/// order.
 #[derive(Default)]
 pub(crate) struct HostEvents(Mutex<EventQueue>);
 
@@ -159,6 +161,7 @@ impl Shared {
                 self.counters.duplicates.increment();
                 let closed =
                     Closed::local(CloseCode::DUPLICATE_CONNECTION, "one connection is enough");
+                // The node whose dial is kept closes the duplicate. The other node waits for that.
                 let linger = if loser.has_other_certificates(conn) {
                     Linger::UntilIdle
                 } else if self.keeps_own_dial(&conn.peer) {
@@ -314,8 +317,9 @@ impl Shared {
         };
 
         let mut pool = lock(&self.pool);
-        let Some(was_last) = pool.remove(conn) else {
-            return;
+        let removed = pool.remove(conn);
+        let Some(was_last) = removed else {
+            return; // the pool has been stopped, or no longer has the connection
         };
         if was_last {
             let event = HostEvent::Disconnected(conn.peer.clone(), closed.clone());
@@ -354,8 +358,8 @@ fn close_older(peer_conns: &[Arc<Conn>], admitted: &Conn, current: Option<&Conn>
             continue;
         }
 
-        // A connection from before this node's renewal is still finishing its requests if both
-        // ends have dialled simultaneously.
+        // A connection from before this node's renewal stays open: if both ends have dialled
+        // simultaneously, it is still finishing its requests.
         if conn.own_certificate.is_same(admitted.own_certificate) {
             let closed = Closed::local(CloseCode::DUPLICATE_CONNECTION, "two newer ones stand");
             conn.close(closed);
@@ -365,7 +369,7 @@ fn close_older(peer_conns: &[Arc<Conn>], admitted: &Conn, current: Option<&Conn>
 
 async fn until_idle(conn: &Conn) {
     while !conn.directs.is_idle() && conn.is_open() {
-        sleep(LINGER_TIMEOUT).await;
+        sleep(IDLE_CHECK_INTERVAL).await;
     }
 }
 
@@ -397,7 +401,9 @@ async fn serve(shared: Arc<Shared>, conn: Arc<Conn>) {
             ConnectionInput::Datagram(Ok(bytes)) => {
                 datagrams_read += 1;
                 datagrams_resume_at = on_datagram(&shared, &conn, bytes).await;
-                was_over_budget |= datagrams_resume_at.is_some();
+                if datagrams_resume_at.is_some() {
+                    was_over_budget = true;
+                }
             }
             ConnectionInput::Stream(Ok((send, recv))) => {
                 accepting.set(conn.connection.accept_bi());
@@ -481,7 +487,8 @@ async fn on_datagram(shared: &Shared, conn: &Conn, bytes: Bytes) -> Option<Insta
         BudgetStatus::Available => resume_at,
         BudgetStatus::PausedUntil(until) => {
             shared.counters.reads_paused.increment();
-            resume_at.max(Some(until))
+            let later = resume_at.map_or(until, |records_until| records_until.max(until));
+            Some(later)
         }
         BudgetStatus::Exceeded => {
             let rate = limits::DATAGRAMS.per_second;

@@ -40,10 +40,10 @@ pub(super) struct Sessions {
 
 impl Sessions {
     pub(super) fn new(tls: &Arc<Tls>) -> Result<Self, Error> {
-        let current = Mutex::new(configure(tls, None)?);
+        let configs = configure(tls, None)?;
         Ok(Self {
             tls: Arc::clone(tls),
-            current,
+            current: Mutex::new(configs),
             name_hasher: RandomState::new(),
         })
     }

@@ -40,21 +40,37 @@ const HEAVY_LOSS_PERCENT: u64 = 15;
 const RATES: std::ops::Range<u64> = 4_000..256_000;
 /// Shorter packets, such as acks and pings, count against the rate but do not wait.
 const LONG_PACKET_LEN: usize = 300;
+/// The rate never falls below the first arrival rate divided by this number.
+const MIN_RATE_DIVISOR: u64 = 4;
+/// The growth of the rate, in percent per second, after a sample with no loss and with little loss.
+const LOSSLESS_GROWTH_PERCENT: u64 = 25;
+const LOSSY_GROWTH_PERCENT: u64 = 5;
+/// A longer sample raises the rate no more than one of this length.
+const GROWTH_MILLIS_MAX: u64 = 2_000;
+
+const MILLIS_PER_SECOND: u64 = 1_000;
+const MICROS_PER_SECOND: u64 = 1_000_000;
 
 thread_local! {
-    /// The time until which the packet that this thread has just offered must wait. quinn does not
-    /// pass the peer to a poller, but polls it next, on the same thread.
+    /// The time until which the packet that this thread has just tried to send must wait. quinn
+    /// does not pass the peer to a poller, but polls it next, on the same thread.
     static DELAYED_UNTIL: Cell<Option<Instant>> = const { Cell::new(None) };
 }
 
 /// The rates of the peers that are being shaped.
 #[derive(Default)]
 pub(super) struct Shapers {
-    /// Whether `peers` has any entry, so that other nodes take no lock for each packet.
+    /// Whether `peers` has any entry, so that a node without shaped peers takes no lock for each
+    /// packet.
     is_active: AtomicBool,
-    /// Each peer's rate, and the time at which the packets sent so far will have passed at that
-    /// rate.
-    peers: Mutex<SmallMap<SocketAddr, (u64, Instant)>>,
+    peers: Mutex<SmallMap<SocketAddr, ShapedPeer>>,
+}
+
+struct ShapedPeer {
+    /// Bytes per second.
+    rate: u64,
+    /// The time at which the packets sent so far will have passed at that rate.
+    free_at: Instant,
 }
 
 impl Shapers {
@@ -71,7 +87,7 @@ impl Shapers {
 
         let mut peers = lock(&self.peers);
         let now = clock::monotonic();
-        let Some((rate, free_at)) = peers.get_mut(&to) else {
+        let Some(ShapedPeer { rate, free_at }) = peers.get_mut(&to) else {
             return true;
         };
 
@@ -81,7 +97,7 @@ impl Shapers {
         }
 
         // Short packets must not run up a debt that stops the long ones.
-        let transmit_time = Duration::from_micros(len as u64 * 1_000_000 / *rate);
+        let transmit_time = Duration::from_micros(len as u64 * MICROS_PER_SECOND / *rate);
         let passed_at = now.max(*free_at) + transmit_time;
         *free_at = passed_at.min(now + SAMPLE_INTERVAL);
         true
@@ -90,8 +106,9 @@ impl Shapers {
     fn set_rate(&self, peer: SocketAddr, rate: Option<u64>) {
         let mut peers = lock(&self.peers);
         if let Some(rate) = rate {
-            let (stored_rate, _) = peers.entry(peer).or_insert((rate, clock::monotonic()));
-            *stored_rate = rate;
+            let free_at = clock::monotonic();
+            let shaped = peers.entry(peer).or_insert(ShapedPeer { rate, free_at });
+            shaped.rate = rate;
         } else {
             peers.remove(&peer);
         }
@@ -110,8 +127,15 @@ pub(super) fn take_delayed_until() -> Option<Instant> {
 #[derive(Default)]
 struct RateEstimator {
     was_policed: bool,
-    /// The rate and its minimum, while the connection is shaped.
-    shaped: Option<(u64, u64)>,
+    /// `None` while the connection is not shaped.
+    shaped: Option<ShapedRate>,
+}
+
+/// The current rate of a shaped connection and its minimum, in bytes per second.
+#[derive(Clone, Copy)]
+struct ShapedRate {
+    rate: u64,
+    min_rate: u64,
 }
 
 impl RateEstimator {
@@ -121,43 +145,61 @@ impl RateEstimator {
         let millis = u64::try_from(elapsed.as_millis())
             .unwrap_or(u64::MAX)
             .max(1);
-        let arrival_rate = sent.saturating_sub(lost) * 1_000 / millis;
+        let arrival_rate = sent.saturating_sub(lost) * MILLIS_PER_SECOND / millis;
 
         // The first sample includes the policer's burst.
         let is_policed = self.was_policed && loss_percent >= POLICED_LOSS_PERCENT;
         self.was_policed = loss_percent >= POLICED_LOSS_PERCENT;
 
         self.shaped = match self.shaped {
-            None if is_policed && !has_queue => {
-                let rate = arrival_rate.max(RATES.start);
-                let min_rate = RATES.start.max(arrival_rate / 4);
-                Some((rate, min_rate))
-            }
+            None if is_policed && !has_queue => Some(ShapedRate::starting_at(arrival_rate)),
             None => None,
-            Some((rate, min_rate)) if loss_percent >= HEAVY_LOSS_PERCENT => {
-                reduced_rate(rate, min_rate, arrival_rate).map(|rate| (rate, min_rate))
-            }
-            Some((rate, min_rate)) => {
-                let percent_per_second = if lost == 0 { 25 } else { 5 };
-                let increase = rate * percent_per_second * millis.min(2_000) / 100_000;
-                Some((rate + increase, min_rate))
-            }
+            Some(shaped) if loss_percent >= HEAVY_LOSS_PERCENT => shaped.reduced(arrival_rate),
+            Some(shaped) => Some(shaped.increased(lost, millis)),
         };
 
-        self.shaped = self.shaped.filter(|(rate, _)| *rate < RATES.end);
-        self.shaped.map(|(rate, _)| rate)
+        self.shaped = self.shaped.filter(|shaped| shaped.rate < RATES.end);
+        self.shaped.map(|shaped| shaped.rate)
     }
 }
 
-/// The rate after a sample with heavy loss, or `None` if shaping should stop.
-fn reduced_rate(rate: u64, min_rate: u64, arrival_rate: u64) -> Option<u64> {
-    // Loss that does not fall with the rate is not a policer's.
-    if rate == min_rate && min_rate > RATES.start {
-        return None;
+impl ShapedRate {
+    fn starting_at(arrival_rate: u64) -> Self {
+        Self {
+            rate: RATES.start.max(arrival_rate),
+            min_rate: RATES.start.max(arrival_rate / MIN_RATE_DIVISOR),
+        }
     }
 
-    let lower_bound = min_rate.max(rate / 2);
-    Some(arrival_rate.min(rate).max(lower_bound))
+    /// The rate after a sample with heavy loss, or `None` if shaping should stop.
+    fn reduced(self, arrival_rate: u64) -> Option<Self> {
+        // Loss that does not fall with the rate is not a policer's. That shows only at a minimum
+        // which `RATES` has not raised.
+        if self.rate == self.min_rate && self.min_rate > RATES.start {
+            return None;
+        }
+
+        // One sample halves the rate at most.
+        let lower_bound = self.min_rate.max(self.rate / 2);
+        let rate = arrival_rate.min(self.rate).max(lower_bound);
+        Some(Self { rate, ..self })
+    }
+
+    /// The rate after a sample of `millis` milliseconds without heavy loss.
+    fn increased(self, lost_bytes: u64, millis: u64) -> Self {
+        let percent_per_second = if lost_bytes == 0 {
+            LOSSLESS_GROWTH_PERCENT
+        } else {
+            LOSSY_GROWTH_PERCENT
+        };
+        let growth_millis = millis.min(GROWTH_MILLIS_MAX);
+        let increase = self.rate * percent_per_second * growth_millis / (100 * MILLIS_PER_SECOND);
+
+        Self {
+            rate: self.rate + increase,
+            ..self
+        }
+    }
 }
 
 /// Shapes a connection as needed, until it has sent no long packets for a while. Then clears
@@ -187,7 +229,8 @@ pub(super) async fn watch(
             continue;
         }
 
-        if sent / packets >= LONG_PACKET_LEN as u64 {
+        let mean_packet_len = sent / packets;
+        if mean_packet_len >= LONG_PACKET_LEN as u64 {
             let lost = stats
                 .path
                 .lost_bytes
@@ -215,17 +258,20 @@ pub(super) async fn watch(
 mod tests {
     use super::*;
 
-    /// The rates of a sender that offers 100 kB/s, on a path that delivers `delivered(rate)` of an
-    /// offered rate.
+    /// The sender's rate without shaping, in bytes per second.
+    const FULL_RATE: u64 = 100_000;
+
+    /// The successive rates of a sender on a path that delivers `delivered(rate)` of what it sends.
     fn simulate_rates(delivered: impl Fn(u64) -> u64) -> Vec<u64> {
         let mut estimator = RateEstimator::default();
-        let mut rate = 100_000;
+        let mut rate = FULL_RATE;
+        let has_queue = false;
 
         let mut rates = Vec::new();
         for _ in 0..100 {
             let lost = rate - delivered(rate);
-            let shaped = estimator.sample(rate, lost, Duration::from_secs(1), false);
-            rate = shaped.unwrap_or(100_000).min(100_000);
+            let shaped = estimator.sample(rate, lost, Duration::from_secs(1), has_queue);
+            rate = shaped.unwrap_or(FULL_RATE).min(FULL_RATE);
             rates.push(rate);
         }
         rates
@@ -243,19 +289,21 @@ mod tests {
     #[test]
     fn random_loss_does_not_throttle_a_sender_permanently() {
         let with_moderate_loss = simulate_rates(|sent| sent * 7 / 10);
-        assert!(with_moderate_loss.iter().all(|rate| *rate == 100_000));
+        assert!(with_moderate_loss.iter().all(|rate| *rate == FULL_RATE));
 
         let rates = simulate_rates(|sent| sent / 2);
         assert!(rates.iter().all(|rate| *rate >= 12_500), "{rates:?}");
-        assert!(rates[90..].contains(&100_000), "{rates:?}");
+        assert!(rates[90..].contains(&FULL_RATE), "{rates:?}");
     }
 
     #[test]
     fn an_overflowing_queue_is_not_mistaken_for_a_policer() {
         let mut estimator = RateEstimator::default();
+        let (sent, lost) = (20_000, 15_000);
+        let has_queue = true;
 
         for _ in 0..5 {
-            let rate = estimator.sample(20_000, 15_000, SAMPLE_INTERVAL, true);
+            let rate = estimator.sample(sent, lost, SAMPLE_INTERVAL, has_queue);
             assert!(rate.is_none());
         }
     }

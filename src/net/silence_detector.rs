@@ -53,6 +53,7 @@ mod tests {
         let started_at = clock::monotonic();
         let after = |seconds| started_at + Duration::from_secs(seconds);
 
+        // The arguments are the packets received and the frames sent so far.
         assert!(!silence.sample(5, 3, after(0)));
         assert!(!silence.sample(5, 3, after(3_600)), "nothing was sent");
 

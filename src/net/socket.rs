@@ -28,7 +28,7 @@ use crate::{
 
 /// The size of the socket's buffers, which must hold a burst of handshakes or of delegations. The
 /// system may cap it lower (`net.core.rmem_max`).
-const SOCKET_BUFFER: usize = 4 << 20;
+const SOCKET_BUFFER: usize = 4 * 1024 * 1024;
 /// Linux reports twice what programs may fill, since it counts its own overhead (socket(7)).
 const REPORTED_SIZE_FACTOR: usize = if cfg!(target_os = "linux") { 2 } else { 1 };
 /// Whether one system call receives a batch of packets.
@@ -44,6 +44,10 @@ const DOUBLINGS_MAX: usize = 3;
 /// The smallest frame that is sent with segmentation offload. quinn gives every connection that
 /// sends while offload is on a buffer of ten packets, and never shrinks it.
 const OFFLOAD_LEN_MIN: usize = 8 * 1024;
+/// Packet headers add at most a frame's length divided by this number.
+const HEADER_MARGIN_DIVISOR: usize = 16;
+/// The delay before the socket is read again after an error.
+const RECEIVE_RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// The node's UDP socket. Unlike quinn's own, it can be closed before connections have drained, and
 /// a receive error neither ends the endpoint nor causes a busy loop.
@@ -136,10 +140,13 @@ impl ClosableSocket {
 
     /// Turns segmentation offload on for a large frame, with a margin for packet headers.
     pub(crate) fn expect_frame(&self, len: usize) {
-        if len >= OFFLOAD_LEN_MIN {
-            let add = |bytes: usize| Some((bytes + len + len / 16).min(SOCKET_BUFFER));
-            let _ = self.offload_bytes.fetch_update(Relaxed, Relaxed, add); // never fails
+        if len < OFFLOAD_LEN_MIN {
+            return;
         }
+
+        let len_with_headers = len + len / HEADER_MARGIN_DIVISOR;
+        let add = |bytes: usize| Some((bytes + len_with_headers).min(SOCKET_BUFFER));
+        let _ = self.offload_bytes.fetch_update(Relaxed, Relaxed, add); // never fails
     }
 
     pub(crate) fn errors(&self) -> u64 {
@@ -178,6 +185,7 @@ impl ClosableSocket {
             };
             ready!(socket.io.poll_recv_ready(cx))?;
 
+            // The closure returns `WouldBlock` to make tokio clear the socket's readiness.
             // A partial batch means that the socket is drained, which saves a system call.
             let mut received = None;
             let result = socket.io.try_io(Interest::READABLE, || {
@@ -209,7 +217,7 @@ impl ClosableSocket {
                     // quinn would end the endpoint, and with it every connection.
                     self.count_receive_error(&error);
 
-                    let mut sleep = Box::pin(tokio::time::sleep(Duration::from_millis(10)));
+                    let mut sleep = Box::pin(tokio::time::sleep(RECEIVE_RETRY_DELAY));
                     let poll = sleep.as_mut().poll(cx);
                     if poll.is_pending() {
                         *retry_timer = Some(sleep);
@@ -273,8 +281,12 @@ impl AsyncUdpSocket for ClosableSocket {
             return Err(io::ErrorKind::WouldBlock.into());
         }
 
-        let subtract = |bytes: usize| (bytes > 0).then(|| bytes.saturating_sub(len));
-        let _ = self.offload_bytes.fetch_update(Relaxed, Relaxed, subtract); // offload is usually off
+        // `None` skips the store in the usual case, in which offload is off.
+        let subtract = |bytes: usize| match bytes {
+            0 => None,
+            _ => Some(bytes.saturating_sub(len)),
+        };
+        let _ = self.offload_bytes.fetch_update(Relaxed, Relaxed, subtract);
 
         // Some paths drop packets with ECN marks, and quinn stops marking only after an ack (RFC
         // 9000 §13.4.2).
@@ -301,7 +313,8 @@ impl AsyncUdpSocket for ClosableSocket {
     }
 
     fn max_transmit_segments(&self) -> usize {
-        // A policer would get a burst of ten packets.
+        // Offload stays off while any peer is shaped: its policer (see `shaper`) would get a burst
+        // of ten packets.
         if self.offload_bytes.load(Relaxed) == 0 || self.shapers.is_active() {
             return 1;
         }
@@ -479,8 +492,10 @@ mod tests {
         let mut buffers = [[0; 8]; 32];
         let mut meta = [RecvMeta::default(); 32];
         let mut bufs = buffers.each_mut().map(|buffer| IoSliceMut::new(buffer));
+        // Each case has the number of waiting packets, and the largest batch that they cause.
+        let packets_until_largest_batch = BATCHES_PER_DOUBLING * (4 + 8 + 16);
         let cases = [
-            (BATCHES_PER_DOUBLING * (4 + 8 + 16) + 40, 32),
+            (packets_until_largest_batch + 40, 32),
             (70, 8),
             (20, BATCH_LEN),
         ];
@@ -516,6 +531,7 @@ mod tests {
         socket.expect_frame(OFFLOAD_LEN_MIN);
         assert_eq!(socket.max_transmit_segments(), segments);
 
+        // Eight packets hold the frame, and a ninth uses up the margin for headers.
         let destination = socket.address;
         let contents = &[0; OFFLOAD_LEN_MIN / 8];
         for _ in 0..9 {

@@ -53,6 +53,8 @@ const SHORT_EXCHANGE_LEN: u64 = 12_000;
 /// Limits on a message stream's queue. A larger message is accepted if the queue is empty.
 const MESSAGES_MAX: usize = 256;
 const MESSAGE_BYTES_MAX: usize = 256 * 1024;
+/// The limit on the answer to an echo request, which holds an epoch and a node id.
+const ECHO_LEN_MAX: usize = 256;
 
 /// How long a task may process frames before it yields, so that pings are still answered.
 const YIELD_INTERVAL: Duration = Duration::from_millis(2);
@@ -79,10 +81,15 @@ impl YieldTimer {
 
 /// Returns `false` if the queue is full or the message exceeds a frame.
 pub(crate) fn send_message(shared: &Arc<Shared>, conn: &Arc<Conn>, bytes: Bytes) -> bool {
-    conn.messages.len() < MESSAGES_MAX && queue_message(shared, conn, bytes, MESSAGE_BYTES_MAX)
+    if conn.messages.len() >= MESSAGES_MAX {
+        return false;
+    }
+
+    queue_message(shared, conn, bytes, MESSAGE_BYTES_MAX)
 }
 
-/// Like `send_message`, with the limits of a backlog of hand-offs. No peer can request those.
+/// Like `send_message`, with the higher limits for a backlog of hand-offs. A peer cannot make this
+/// node queue such messages.
 pub(super) fn send_behind_backlog(shared: &Arc<Shared>, conn: &Arc<Conn>, bytes: Bytes) -> bool {
     queue_message(shared, conn, bytes, BACKLOG_LEN_MAX)
 }
@@ -147,7 +154,10 @@ async fn write_messages(shared: Arc<Shared>, conn: Arc<Conn>, mut messages: mpsc
     }
 
     messages.close(); // later senders count their own drops
-    let mut dropped = usize::from(is_writing);
+    let mut dropped = 0;
+    if is_writing {
+        dropped += 1; // the message whose write was interrupted
+    }
     while messages.try_recv().is_ok() {
         dropped += 1;
     }
@@ -331,6 +341,8 @@ fn report_lost(shared: &Shared, peer: &NodeId, stream: StreamId) {
 }
 
 impl Shared {
+    /// Announces a frame of `len` bytes to the socket, which may enable segmentation offload for
+    /// it.
     pub(super) fn expect_frame(&self, len: usize) {
         if let Some(socket) = &self.socket {
             socket.expect_frame(len);
@@ -418,6 +430,7 @@ impl<'a> Exchange<'a> {
                 }
                 report_lost(shared, &conn.peer, stream);
             }
+            // The handle was dropped: the exchange is cancelled, and needs no report.
             None => {
                 close::reset(&mut send, &mut recv, CloseCode::UNSPECIFIED);
                 shared.counters.streams_lost.increment();
@@ -474,7 +487,8 @@ impl<'a> Exchange<'a> {
             // can take.
             let age = clock::monotonic().saturating_duration_since(started_at);
             let has_advanced = progress.try_advance(&self.conn.connection);
-            let min_delivered = EXCHANGE_RATE_MIN * (age.as_secs() + 1);
+            let age_secs_rounded_up = age.as_secs() + 1;
+            let min_delivered = EXCHANGE_RATE_MIN * age_secs_rounded_up;
             if has_advanced && self.written.load(Relaxed) > min_delivered {
                 self.is_active.store(true, Relaxed);
                 self.report(StreamEvent::Sending);
@@ -537,9 +551,9 @@ impl<'a> Exchange<'a> {
         let age = clock::monotonic().saturating_duration_since(started_at);
         let transferred = self.transferred.load(Relaxed) + partial_len as u64;
 
-        let is_slow =
-            age > EXCHANGE_RATE_CHECK_DELAY && transferred < EXCHANGE_RATE_MIN * age.as_secs();
-        if is_slow {
+        let is_old_enough = age > EXCHANGE_RATE_CHECK_DELAY;
+        let min_transferred = EXCHANGE_RATE_MIN * age.as_secs();
+        if is_old_enough && transferred < min_transferred {
             Err(FrameError::TooSlow)
         } else {
             Ok(())
@@ -648,8 +662,12 @@ pub(crate) async fn request_echo(connection: &quinn::Connection) -> Option<(Node
     write_kind(&mut send, ECHO).await.ok()?;
     let _ = send.finish();
 
-    let answer = read_frame(&mut recv, HEADER_TIMEOUT, 256).await.ok()??;
-    let (epoch, node) = answer.split_first_chunk::<8>()?;
-    let node = NodeId::new(codec::trailing_name(node)?).ok()?;
+    let Ok(Some(answer)) = read_frame(&mut recv, HEADER_TIMEOUT, ECHO_LEN_MAX).await else {
+        return None;
+    };
+
+    let (epoch, name_bytes) = answer.split_first_chunk::<{ size_of::<u64>() }>()?;
+    let name = codec::trailing_name(name_bytes)?;
+    let node = NodeId::new(name).ok()?;
     Some((node, u64::from_be_bytes(*epoch)))
 }

@@ -32,9 +32,10 @@ use crate::{
 
 /// The wire version, as the handshake negotiates it.
 const ALPN: &[u8] = b"phalanx/1";
-/// The maximum number of session tickets stored in each role. A client's cache in rustls reserves
-/// eight entries for each server.
+/// The maximum number of session tickets stored in each role.
 const TICKETS_MAX: usize = 48;
+/// The entries that a client's cache in rustls reserves for each server.
+const CACHE_ENTRIES_PER_SERVER: usize = 8;
 /// A server name for tests. It is never checked: the certificate's own name identifies the peer.
 #[cfg(test)]
 pub(crate) const SERVER_NAME: &str = "phalanx.cluster";
@@ -107,24 +108,28 @@ impl Tls {
     }
 
     pub(crate) fn client_config(self: &Arc<Self>) -> Result<QuicClientConfig, Error> {
-        QuicClientConfig::try_from(self.client(&[ALPN])?).map_err(unusable_identity)
+        let config = self.client(&[ALPN])?;
+        QuicClientConfig::try_from(config).map_err(unusable_identity)
     }
 
     pub(super) fn client(self: &Arc<Self>, alpn: &[&[u8]]) -> Result<rustls::ClientConfig, Error> {
         let mut config = base_client_config(Arc::clone(self) as _, alpn)?;
         if self.resumes_sessions() {
-            config.resumption = Resumption::in_memory_sessions(8 * TICKETS_MAX);
+            config.resumption =
+                Resumption::in_memory_sessions(CACHE_ENTRIES_PER_SERVER * TICKETS_MAX);
         }
         Ok(config)
     }
 
     pub(crate) fn server_config(self: &Arc<Self>) -> Result<QuicServerConfig, Error> {
-        QuicServerConfig::try_from(self.server()?).map_err(unusable_identity)
+        let config = self.server()?;
+        QuicServerConfig::try_from(config).map_err(unusable_identity)
     }
 
     fn server(self: &Arc<Self>) -> Result<rustls::ServerConfig, Error> {
         let mut config = base_server_config(Arc::clone(self) as _, ALPN)?;
         config.session_storage = ServerSessionMemoryCache::new(TICKETS_MAX);
+        // One ticket follows each handshake, unless sessions are not resumed.
         config.send_tls13_tickets = usize::from(self.resumes_sessions());
         Ok(config)
     }

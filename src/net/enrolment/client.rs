@@ -41,6 +41,9 @@ const STAGGER_DELAY: Duration = Duration::from_millis(250);
 const ADDRESSES_MAX: usize = 4;
 /// The time allowed for sending the last packet, which frees the issuer's slot immediately.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(5);
+const RECEIVE_WINDOW: u32 = 1024 * 1024;
+/// The error codes in which QUIC carries TLS alerts.
+const TLS_ALERT_CODES: std::ops::Range<u64> = 0x100..0x200;
 
 /// The reason why one issuer gave no certificate.
 #[derive(Debug)]
@@ -72,8 +75,8 @@ pub(crate) struct IssuerAnswers {
 
 impl IssuerAnswers {
     /// Whether an issuer claims that the client is revoked, and no other contradicts it. A proof
-    /// outweighs all other answers, since their issuers may be missing the list. A claim without
-    /// proof does not, since its issuer may be compromised.
+    /// outweighs all other answers, since their issuers may be missing the revocation list. A claim
+    /// without proof does not, since its issuer may be compromised.
     pub(crate) fn indicates_revocation(&self) -> bool {
         let is_claimed = self
             .failures
@@ -105,8 +108,14 @@ pub(crate) async fn request_from_all(
     }
 
     let mut answers = IssuerAnswers::default();
-    let mut deadline: Instant = clock::monotonic() + 2 * (HANDSHAKE_TIMEOUT + REQUEST_TIMEOUT);
-    while let Ok(Some(Ok((address, answer)))) = timeout_at(deadline, requests.join_next()).await {
+    // Each request has its own timeouts, so this deadline is only a backstop.
+    let request_duration_max = HANDSHAKE_TIMEOUT + REQUEST_TIMEOUT;
+    let mut deadline: Instant = clock::monotonic() + 2 * request_duration_max;
+    while let Ok(joined) = timeout_at(deadline, requests.join_next()).await {
+        let Some(Ok((address, answer))) = joined else {
+            break; // all requests have ended, or a task has failed
+        };
+
         if let Err(EnrolFailure::Revoked(crls)) = &answer
             && let Some(proof) = applicant.proof_of_revocation(crls, clock::wall_now())
         {
@@ -182,11 +191,11 @@ async fn dial_with_timeout(
     applicant: Arc<IssuerClient>,
     address: &str,
 ) -> Result<(Endpoint, Connection), EnrolFailure> {
-    let dialled = timeout(HANDSHAKE_TIMEOUT, dial(applicant, address)).await;
-    dialled.unwrap_or_else(|_| {
+    let Ok(dialled) = timeout(HANDSHAKE_TIMEOUT, dial(applicant, address)).await else {
         let reason = format!("no answer within {HANDSHAKE_TIMEOUT:?}");
-        Err(EnrolFailure::Unavailable(reason))
-    })
+        return Err(EnrolFailure::Unavailable(reason));
+    };
+    dialled
 }
 
 /// Dials all addresses of a name concurrently, and returns the first connection.
@@ -226,7 +235,8 @@ async fn dial_one(
     let tls = tls::base_client_config(Arc::clone(&side) as _, &[ALPN]).map_err(unavailable)?;
     let tls = QuicClientConfig::try_from(tls).map_err(unavailable)?;
     let mut config = ClientConfig::new(Arc::new(tls));
-    config.transport_config(super::transport_config(0, 1 << 20));
+    let incoming_streams = 0;
+    config.transport_config(super::transport_config(incoming_streams, RECEIVE_WINDOW));
 
     let bind_address: SocketAddr = if address.is_ipv4() {
         (Ipv4Addr::UNSPECIFIED, 0).into()
@@ -288,10 +298,10 @@ fn failure_without_answer(connection: &Connection) -> EnrolFailure {
         return EnrolFailure::Lost("the answer was cut off".into());
     };
 
-    // A client's handshake ends before the server has checked its certificate. TLS alerts have
-    // these codes.
+    // A client's handshake ends before the server has checked its certificate, so the server's TLS
+    // alert arrives only now.
     if let quinn::ConnectionError::ConnectionClosed(close) = &error
-        && u64::from(close.error_code) >> 8 == 1
+        && TLS_ALERT_CODES.contains(&u64::from(close.error_code))
     {
         let reason = "the issuer does not trust its root".into();
         return EnrolFailure::Refused(IssuerRefusal::Other(reason));

@@ -45,6 +45,8 @@ const REQUEST_RATE: RateBudget = RateBudget {
 const CLIENTS_MAX: usize = 4_096;
 /// Twice the longest request, so that a longer one is refused immediately instead of stalling.
 const RECEIVE_WINDOW: u32 = 32 * 1024;
+/// A client may open one stream, for its one request.
+const INCOMING_STREAMS: u32 = 1;
 
 /// Answers the request of a client with that address and chain. May block.
 pub(crate) type Decide =
@@ -61,11 +63,12 @@ impl IssuerPort {
     ) -> Result<Self, Error> {
         let side = IssuerSide { key, credentials };
         let tls = tls::base_server_config(Arc::new(side), ALPN)?;
-        let tls = Arc::new(QuicServerConfig::try_from(tls).map_err(tls::unusable_identity)?);
+        let tls = QuicServerConfig::try_from(tls).map_err(tls::unusable_identity)?;
 
-        let mut config = ServerConfig::with_crypto(Arc::new(InitialFilter(tls)));
+        let filter = InitialFilter(Arc::new(tls));
+        let mut config = ServerConfig::with_crypto(Arc::new(filter));
         config
-            .transport_config(super::transport_config(1, RECEIVE_WINDOW))
+            .transport_config(super::transport_config(INCOMING_STREAMS, RECEIVE_WINDOW))
             .migration(false)
             .max_incoming(UNWELCOMED_MAX)
             .incoming_buffer_size(INCOMING_BYTES)
@@ -117,7 +120,9 @@ async fn serve_connection(
     clients: Arc<Mutex<ClientBudgets>>,
     decide: Arc<Decide>,
 ) -> Option<()> {
-    let connection = timeout(HANDSHAKE_TIMEOUT, incoming).await.ok()?.ok()?;
+    let Ok(Ok(connection)) = timeout(HANDSHAKE_TIMEOUT, incoming).await else {
+        return None;
+    };
     let remote = connection.remote_address();
     let chain = peer_chain(&connection)?;
 

@@ -9,6 +9,8 @@ use std::{
 
 use tokio::time::Instant;
 
+const NANOS_PER_SECOND: u64 = 1_000_000_000;
+
 /// The links between zones. Each pair of zones has one for each direction.
 pub(crate) struct Bottleneck {
     /// Addresses that are not listed form one more zone.
@@ -80,7 +82,8 @@ impl Bottleneck {
             return None;
         }
 
-        let nanos = (len as u64 * 8_000_000_000).checked_div(self.bits_per_second)?;
+        let bits = len as u64 * u64::from(u8::BITS);
+        let nanos = (bits * NANOS_PER_SECOND).checked_div(self.bits_per_second)?;
         let transmit_time = Duration::from_nanos(nanos);
 
         let mut starts_at = queue
@@ -112,7 +115,14 @@ mod tests {
     #[test]
     fn a_zone_shares_one_queue_that_drops_what_does_not_fit() {
         let [a, b, far] = [1, 2, 3].map(|host| SocketAddr::from(([10, 0, 0, host], 1)));
-        let mut links = Bottleneck::new(BTreeMap::from([(far, 0)]), 8_000, 2);
+        let far_zone = 0;
+        let bits_per_second = 8_000;
+        let queue_max = 2;
+        let mut links = Bottleneck::new(
+            BTreeMap::from([(far, far_zone)]),
+            bits_per_second,
+            queue_max,
+        );
         let now = clock::monotonic();
 
         let routes = [(a, far), (b, far), (a, far), (far, a), (a, b)];
@@ -122,6 +132,6 @@ mod tests {
         });
 
         assert_eq!(waits, [Some(100), Some(200), None, Some(100), Some(0)]);
-        assert_eq!(links.bytes_into(0), 200);
+        assert_eq!(links.bytes_into(far_zone), 200);
     }
 }

@@ -29,7 +29,9 @@ async fn send_raw_hello(bad: &Node, server: &Node, hello: &[u8]) -> Closed {
 
 /// Whether TLS refused a certificate for its CA. Two CAs of one name show as a bad signature.
 fn is_unknown_ca(error: &Error) -> bool {
-    matches!(error, Error::Refused { code, .. } if [0x130, 0x133].contains(code))
+    let unknown_ca = 0x130;
+    let decrypt_error = 0x133;
+    matches!(error, Error::Refused { code, .. } if [unknown_ca, decrypt_error].contains(code))
 }
 
 #[tokio::test(start_paused = true)]
@@ -252,6 +254,7 @@ async fn a_peers_claim_that_this_node_has_dialled_itself_is_an_ordinary_refusal(
 async fn bad_hellos_are_refused() {
     let world = world(LinkConditions::default());
     let server = world.node("server");
+    // Each case has a stream's bytes (its kind, a four-byte length and a body) and the refusal.
     let cases = [
         (&b""[..], "no hello within 2 s"),
         (b"\0\xff\xff\xff\xff", "the limit is 32768"),
@@ -298,7 +301,8 @@ async fn another_protocol_is_refused() {
             .unwrap()
             .await
             .unwrap_err();
-        assert_eq!(Closed::from_quinn(&error).cause, CloseCause::Tls(120));
+        let no_application_protocol = CloseCause::Tls(120);
+        assert_eq!(Closed::from_quinn(&error).cause, no_application_protocol);
     }
 
     let refused = server.transport.counters().refused;
@@ -328,7 +332,11 @@ async fn under_load_an_address_is_validated_first() {
     let world = world(LinkConditions::default());
     let server = world.node("server");
     let shared = &server.transport.shared;
-    let occupied_permits = shared.unvalidated_permits.try_acquire_many(64).unwrap();
+    let all_permits = u32::try_from(limits::UNVALIDATED_MAX).unwrap();
+    let occupied_permits = shared
+        .unvalidated_permits
+        .try_acquire_many(all_permits)
+        .unwrap();
 
     world.assert_serves(&server).await;
     assert!(server.transport.counters().handshakes_retried > 0);
@@ -352,7 +360,7 @@ async fn spoofed_handshakes_do_not_use_the_budget_of_their_source_address() {
         .map(|_| start_handshake(&forger, &server))
         .collect();
     sleep(Duration::from_millis(5)).await;
-    world.network.set_group(forger.address(), 1); // replies never reach the spoofed sources
+    world.network.set_group(forger.address(), ISOLATED_GROUP); // replies never reach the spoofed sources
     until(|| server.transport.counters().handshakes_seen >= 100).await;
 
     let mut gate = lock(&server.transport.shared.handshake_gate);

@@ -45,7 +45,7 @@ async fn a_dead_incumbent_is_replaced() {
     let world = world(LinkConditions::default());
     let (server, old) = (world.node("server"), world.node("x"));
     old.connect_to(&server).await;
-    world.network.set_group(old.address(), 9);
+    world.network.set_group(old.address(), ISOLATED_GROUP);
 
     let newer = world.node("x");
     lock(&newer.host.introduction).epoch = 2;
@@ -117,7 +117,7 @@ async fn a_silent_connection_is_closed_and_an_idle_one_stays() {
         "keep-alives hold an idle connection open"
     );
 
-    world.network.set_group(a.address(), 1);
+    world.network.set_group(a.address(), ISOLATED_GROUP);
     sleep(Duration::from_secs(40)).await;
     assert_eq!(
         (a.connection_count(), b.connection_count()),
@@ -137,7 +137,7 @@ async fn a_silent_connection_is_closed_and_an_idle_one_stays() {
     a.transport.dial(&id("b"), b.address());
     until_logged(&a, "dial-failed b 10.0.0.1:2 did not answer", 1).await;
 
-    world.network.set_group(a.address(), 0);
+    world.network.set_group(a.address(), MAIN_GROUP);
     a.transport.dial(&id("b"), b.address());
     until(|| a.host.count_logged("connected b 1") == 2).await;
 }
@@ -217,12 +217,12 @@ async fn a_peer_that_reconnects_in_the_same_epoch_stays_connected() {
     let (a, b) = (world.node("a"), world.node("b"));
     a.connect_to(&b).await;
 
-    world.network.set_group(a.address(), 1);
+    world.network.set_group(a.address(), ISOLATED_GROUP);
     a.transport
         .close(&id("b"), CloseCode::RATE_LIMITED, "unheard");
     sleep(Duration::from_secs(5)).await;
 
-    world.network.set_group(a.address(), 0);
+    world.network.set_group(a.address(), MAIN_GROUP);
     a.connect_to(&b).await;
     assert!(b.transport.send(&id("a"), Bytes::from_static(b"x")));
     until(|| lock(&a.host.messages).len() == 1).await;
@@ -291,6 +291,7 @@ async fn either_side_can_replace_a_silent_connection() {
             let old_conn_id = to.conn_to(from).id;
 
             from.transport.redial(&to.id(), to.address());
+            // The dialler has made the first connection too.
             let earlier_dials = u64::from(is_replaced_by_dialler);
             until(|| from.transport.counters().dials_admitted > earlier_dials).await;
             sleep(Duration::from_secs(10)).await;
@@ -343,7 +344,7 @@ async fn a_restart_with_the_clock_set_back_replaces_the_old_connection() {
     let old = node_with_epoch(5);
     old.connect_to(&server).await;
 
-    world.network.set_group(old.address(), 1);
+    world.network.set_group(old.address(), ISOLATED_GROUP);
     old.transport.halt();
     sleep(Duration::from_secs(1)).await;
     assert_eq!(
@@ -351,7 +352,7 @@ async fn a_restart_with_the_clock_set_back_replaces_the_old_connection() {
         1,
         "the server has not noticed the crash"
     );
-    world.network.set_group(old.address(), 0);
+    world.network.set_group(old.address(), MAIN_GROUP);
 
     // From another address, it may be another process.
     let error = node_with_epoch(3).dial_error(&server).await;
@@ -444,7 +445,10 @@ mod slow {
     #[tokio::test(start_paused = true)]
     async fn two_nodes_that_dial_simultaneously_end_with_one_connection() {
         for round in 0..50 {
-            let latency = Duration::from_millis(round % 7);
+            // The rounds combine each latency with each gap between the two dials.
+            let latency_count = 7;
+            let latency = Duration::from_millis(round % latency_count);
+            let dial_gap = Duration::from_millis(round / latency_count);
             let world = world(LinkConditions {
                 latency,
                 jitter: latency / 2,
@@ -453,7 +457,7 @@ mod slow {
             let (a, b) = (world.node("a"), world.node("b"));
 
             a.transport.dial(&id("b"), b.address());
-            sleep(Duration::from_millis(round / 7)).await;
+            sleep(dial_gap).await;
             b.transport.dial(&id("a"), a.address());
             until(|| {
                 a.host.count_logged("connected b") == 1 && b.host.count_logged("connected a") == 1
@@ -499,13 +503,13 @@ async fn an_ack_from_before_an_outage_does_not_silence_a_full_window() {
     sender.send_to(&receiver, b"its ack is lost");
     tokio::time::sleep(Duration::from_millis(10)).await;
 
-    world.network.set_group(receiver.address(), 9);
+    world.network.set_group(receiver.address(), ISOLATED_GROUP);
     for _ in 0..50 {
         sender.transport.send(&receiver.id(), vec![0; 1_000].into());
     }
     tokio::time::sleep(Duration::from_secs(10)).await;
 
-    world.network.set_group(receiver.address(), 0);
+    world.network.set_group(receiver.address(), MAIN_GROUP);
     receiver.send_to(&sender, b"it carries that ack");
 
     for _ in 0..5 {

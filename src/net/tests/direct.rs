@@ -30,14 +30,15 @@ async fn a_message_dials_if_it_must_and_is_answered_once() {
         request(&a, &b, "x", vec![1; 100_000]),
         request(&a, &b, "y", vec![])
     );
-    assert_eq!(large.unwrap().1.len(), 100_001);
-    assert_eq!(empty, Ok((1, Bytes::from_static(b"y"))));
+    let (_, large_echo) = large.unwrap();
+    assert_eq!(large_echo.len(), 100_001);
+    assert_eq!(empty, Ok((ANSWERED, Bytes::from_static(b"y"))));
     assert_eq!(b.host.count_logged("direct a x 100000"), 1);
     assert_eq!(b.host.count_logged("direct a"), 2);
     assert_eq!(a.transport.counters().dials, 1);
 
-    let refusal = request(&a, &b, "no", vec![0; 1 << 20]).await;
-    assert_eq!(refusal, Ok((3, Bytes::new())));
+    let refusal = request(&a, &b, "no", vec![0; 1024 * 1024]).await;
+    assert_eq!(refusal, Ok((REFUSED, Bytes::new())));
     assert_eq!(b.transport.counters().directs_refused, 1);
 }
 
@@ -68,13 +69,13 @@ async fn messages_that_nobody_answers_hold_up_no_exchange() {
     let exchanges = async {
         until(|| b.host.count_logged("direct a") == DIRECT_OPEN_MAX as usize).await;
         for number in 0..20 {
-            let stream = StreamId(1 + 2 * number);
+            let stream = opened_stream(number);
             a.transport.open_stream(&id("b"), stream);
             a.transport
                 .send_frame(stream, Bytes::from(vec![0; 500_000]));
             a.transport.finish(stream);
 
-            let remote_stream = StreamId(2 + 2 * number);
+            let remote_stream = accepted_stream(number);
             until(|| lock(&b.host.events).contains(&(remote_stream, StreamEvent::Finished))).await;
             b.transport.finish(remote_stream);
         }
@@ -108,7 +109,7 @@ async fn a_cancelled_message_frees_its_slot() {
     }
 
     let reply = request(&a, &b, "x", vec![]).await;
-    assert_eq!(reply, Ok((1, Bytes::from_static(b"x"))));
+    assert_eq!(reply, Ok((ANSWERED, Bytes::from_static(b"x"))));
 }
 
 #[tokio::test(start_paused = true)]
@@ -121,7 +122,8 @@ async fn a_peer_that_resets_the_stream_kind_is_reported_as_unsupported() {
     let conn = a.conn_to(&b);
     let remote_conn = b.conn_to(&a);
     let (mut send, mut recv) = conn.connection.open_bi().await.unwrap();
-    send.write_all(&[99]).await.unwrap();
+    let unknown_kind = 99;
+    send.write_all(&[unknown_kind]).await.unwrap();
 
     assert_eq!(
         crate::net::direct::read_reply(&mut recv).await,

@@ -122,6 +122,7 @@ async fn slow_and_oversized_frames_are_refused() {
     let conn = a.conn_to(&b);
 
     let (mut send, mut recv) = conn.connection.open_bi().await.unwrap();
+    // An exchange whose first frame stops in the middle of its header.
     send.write_all(b"\x02\0\0").await.unwrap();
     let stopped = timeout(Duration::from_secs(3), send.stopped()).await;
     let stopped = stopped.unwrap().unwrap();
@@ -130,6 +131,7 @@ async fn slow_and_oversized_frames_are_refused() {
     assert!(b.connection_count() == 1, "only the stream is lost");
 
     let (mut send, _recv) = conn.connection.open_bi().await.unwrap();
+    // An exchange whose first header announces `OVERSIZED_FRAME_LEN` bytes.
     send.write_all(b"\x02\0\x10\0\x01").await.unwrap();
     until_logged(&a, "disconnected b 0x22 a frame of 1048577 bytes", 1).await;
 }
@@ -158,7 +160,7 @@ async fn the_ninth_stream_waits() {
     a.connect_to(&b).await;
 
     for index in 0..20 {
-        a.transport.open_stream(&id("b"), StreamId(1 + 2 * index));
+        a.transport.open_stream(&id("b"), opened_stream(index));
     }
 
     let opened = || count_events(&b, &StreamEvent::Opened);
@@ -168,8 +170,8 @@ async fn the_ninth_stream_waits() {
     assert!(opened() <= 8);
 
     for index in 0..20 {
-        a.transport.finish(StreamId(1 + 2 * index));
-        b.transport.finish(StreamId(2 + 2 * index));
+        a.transport.finish(opened_stream(index));
+        b.transport.finish(accepted_stream(index));
     }
     until(|| opened() >= 14).await;
 }
@@ -248,9 +250,10 @@ async fn a_frame_may_take_minutes_while_its_bytes_arrive_but_may_not_trickle() {
 
         let counters = b.transport.counters();
         let received = counters.frames_received + counters.stream_messages_received;
+        let expected = if must_arrive { (1, 0) } else { (0, 1) };
         assert_eq!(
             (received, counters.streams_too_slow),
-            (must_arrive.into(), (!must_arrive).into()),
+            expected,
             "{kind}, {bytes_per_second}"
         );
 
@@ -352,10 +355,13 @@ async fn a_burst_that_the_peer_would_not_read_goes_on_the_stream() {
         (0, 1)
     );
     #[cfg(feature = "metrics")]
-    assert!(
-        a.transport.queues()[0].2 > 1,
-        "the queue's peak is still reported after the burst"
-    );
+    {
+        let [(_, _, message_peak), _] = a.transport.queues();
+        assert!(
+            message_peak > 1,
+            "the queue's peak is still reported after the burst"
+        );
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -420,7 +426,7 @@ async fn messages_that_wait_when_their_connection_ends_are_counted_as_dropped() 
     let world = world(LinkConditions::default());
     let (a, b) = (world.node("a"), world.node("b"));
     a.connect_to(&b).await;
-    world.network.set_group(b.address(), 1);
+    world.network.set_group(b.address(), ISOLATED_GROUP);
 
     let mut accepted = 0;
     while a.transport.send(&id("b"), Bytes::from(vec![0; 100_000])) {
@@ -432,6 +438,7 @@ async fn messages_that_wait_when_their_connection_ends_are_counted_as_dropped() 
 
     a.transport.close(&id("b"), CloseCode::UNSPECIFIED, "test");
     until(|| a.transport.counters().messages_dropped > 1).await;
+    // The loop's last message was dropped too.
     assert_eq!(a.transport.counters().messages_dropped, waiting + 1);
 }
 

@@ -25,6 +25,14 @@ use crate::{
     wire::limits,
 };
 
+/// The outcome bytes of `TestHost`'s replies to direct messages.
+const ANSWERED: u8 = 1;
+const REFUSED: u8 = 3;
+/// Groups of the in-memory network. Nodes of different groups do not reach each other.
+const MAIN_GROUP: u8 = 0;
+const ISOLATED_GROUP: u8 = 1;
+const NETWORK_SEED: u64 = 7;
+
 struct TestHost {
     introduction: Mutex<Introduction>,
     decision: Mutex<AdmissionDecision>,
@@ -95,12 +103,12 @@ impl TransportHost for TestHost {
         lock(&self.events).push((stream, event));
     }
 
-    /// Echoes head and body; refuses the head `no`.
+    /// Echoes head and body. Refuses the head `no`, and never answers the head `silence`.
     fn direct(&self, peer: &NodeId, head: &[u8], size: usize) -> Result<BodyHandler, Reply> {
         let head = String::from_utf8_lossy(head).into_owned();
         self.log_line(format!("direct {peer} {head} {size}"));
         if head == "no" {
-            return Err((3, Bytes::new()));
+            return Err((REFUSED, Bytes::new()));
         }
 
         Ok(Box::new(move |body| {
@@ -108,7 +116,8 @@ impl TransportHost for TestHost {
             if head == "silence" {
                 std::mem::forget(sender);
             } else {
-                let _ = sender.send((1, [head.as_bytes(), &body].concat().into()));
+                let echo = [head.as_bytes(), &body].concat();
+                let _ = sender.send((ANSWERED, echo.into()));
             }
             receiver
         }))
@@ -125,6 +134,16 @@ impl TransportHost for TestHost {
 
 fn id(name: &str) -> NodeId {
     NodeId::new(name).unwrap()
+}
+
+/// The id that a test gives to the stream that it opens as number `index`, counting from 0.
+fn opened_stream(index: u64) -> StreamId {
+    StreamId(1 + 2 * index)
+}
+
+/// The id that `TestHost` gives to the stream that it accepts as number `index`, counting from 0.
+fn accepted_stream(index: u64) -> StreamId {
+    StreamId(2 + 2 * index)
 }
 
 fn introduction(name: &str, epoch: u64) -> Introduction {
@@ -192,7 +211,7 @@ struct World {
 fn world(conditions: LinkConditions) -> World {
     let authority = Authority::generate("edge").unwrap();
     World {
-        network: Network::new(7, conditions),
+        network: Network::new(NETWORK_SEED, conditions),
         authority,
         next_port: std::cell::Cell::new(1),
     }
@@ -246,7 +265,9 @@ impl World {
     }
 
     fn node_as(&self, introduction: Introduction, config: NetConfig, identity: &Identity) -> Node {
-        let port = self.next_port.replace(self.next_port.get() + 1);
+        let port = self.next_port.get();
+        self.next_port.set(port + 1);
+
         let host = host(introduction);
         let socket = self.network.socket(address(port));
         let credentials = credentials(identity);
