@@ -279,8 +279,8 @@ where
             match decision {
                 Decision::Allowed { remaining } => {
                     let mut response = inner.call(request).await?;
-                    let reset = seconds_rounded_up(rate.time_to_fill(remaining));
-                    write_limit_headers(&mut response, rate, remaining, reset);
+                    let reset_seconds = seconds_rounded_up(rate.time_to_fill(remaining));
+                    write_limit_headers(&mut response, rate, remaining, reset_seconds);
                     Ok(response)
                 }
                 Decision::Denied { retry_after } => {
@@ -324,7 +324,12 @@ fn denial_response<B: Default>(
 
 /// Writes the headers, unless the service has set its own, or an inner layer has reported a limit
 /// with no more requests left.
-fn write_limit_headers<B>(response: &mut Response<B>, rate: Rate, remaining: u64, reset: u64) {
+fn write_limit_headers<B>(
+    response: &mut Response<B>,
+    rate: Rate,
+    remaining: u64,
+    reset_seconds: u64,
+) {
     let may_write = match response.extensions().get() {
         Some(ReportedRemaining(inner_remaining)) => remaining < *inner_remaining,
         None => !has_limit_header(response.headers()),
@@ -339,7 +344,7 @@ fn write_limit_headers<B>(response: &mut Response<B>, rate: Rate, remaining: u64
     let headers = response.headers_mut();
     headers.insert(LIMIT_HEADER, rate.count().into());
     headers.insert(REMAINING_HEADER, remaining.into());
-    headers.insert(RESET_HEADER, reset.into());
+    headers.insert(RESET_HEADER, reset_seconds.into());
 }
 
 fn has_limit_header(headers: &HeaderMap) -> bool {

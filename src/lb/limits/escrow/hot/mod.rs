@@ -190,8 +190,8 @@ impl HotKey {
     }
 
     fn allow(&mut self, cost: f64) -> Decision {
-        let is_pooled = self.is_pooled();
-        let level = if is_pooled {
+        let are_levels_equal = self.is_pooled();
+        let level = if are_levels_equal {
             self.account.level() / self.account.home()
         } else {
             self.fleet_level()
@@ -200,7 +200,7 @@ impl HotKey {
         self.account.spend(cost);
         self.track_leases();
         if is_low(self.account.level(), self.account.capacity(), cost) {
-            self.wants_tokens |= is_pooled || self.is_obtainable(cost);
+            self.wants_tokens |= are_levels_equal || self.is_obtainable(cost);
         }
 
         allowed(level - cost)

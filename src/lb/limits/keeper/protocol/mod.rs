@@ -124,13 +124,13 @@ impl KeeperProtocol {
     /// Drops the halves once a failure is over, so that the next one starts from the keys' own
     /// buckets.
     pub(crate) fn sweep(&mut self, now: MonoTime) {
-        let Some(halved_at) = self.halves_needed_at else {
+        let Some(last_needed_at) = self.halves_needed_at else {
             return;
         };
 
         if self.needs_halves() {
             self.halves_needed_at = Some(now);
-        } else if now > halved_at.max(self.seeded_at) + HALVES_TTL {
+        } else if now > last_needed_at.max(self.seeded_at) + HALVES_TTL {
             self.halves_needed_at = None;
             self.store.drop_halves();
         }

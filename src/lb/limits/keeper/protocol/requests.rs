@@ -119,8 +119,8 @@ impl KeeperProtocol {
             let replaces = is_latest && !is_deputy;
 
             let rate = BucketParams::new(request.name.limit).rate;
-            let refill = rate * round_trip.as_secs_f64() / 2.0;
-            let used = reply.used - refill;
+            let refill_in_transit = rate * round_trip.as_secs_f64() / 2.0;
+            let used = reply.used - refill_in_transit;
             self.store.merge(&request.name, used, replaces, now);
         }
 
@@ -135,12 +135,16 @@ impl KeeperProtocol {
     /// Sends a waiting request its decision, or postpones it. A request gets no answer if its
     /// bucket has the tokens but a failure withholds them.
     fn finish_request(&mut self, waiting: WaitingRequest, reply: TokenReply, now: MonoTime) {
-        let cost = if reply.grant == Grant::Granted {
+        let uncharged_cost = if reply.grant == Grant::Granted {
             0
         } else {
             waiting.cost
         };
-        let decision = decision_of(&BucketParams::new(waiting.name.limit), reply.used, cost);
+        let decision = decision_of(
+            &BucketParams::new(waiting.name.limit),
+            reply.used,
+            uncharged_cost,
+        );
 
         if reply.grant == Grant::Later {
             self.postpone(KeeperTask::Request(waiting), now + RETRY_DELAY, 1);
