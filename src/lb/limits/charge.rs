@@ -70,7 +70,7 @@ pub struct LimitUsage {
     pub keeper: NodeId,
 }
 
-/// Asks a bucket's keeper for its state, and has it refill the bucket afterwards if `resets`.
+/// Queries a bucket's keeper for its state, and has it refill the bucket afterwards if `resets`.
 pub(super) async fn inspect(
     cluster: &Cluster,
     charge: &Charge,
@@ -108,6 +108,7 @@ pub(super) async fn inspect(
     let params = BucketParams::new(charge.rate.0);
     let remaining = floor_tokens(params.size - used);
     let debt = floor_tokens((used - params.size).round());
+    // Subtracting the rounded-down remainder rounds the use up.
     let missing = floor_tokens(params.size)
         .saturating_sub(remaining)
         .saturating_add(debt);

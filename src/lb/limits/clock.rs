@@ -2,8 +2,8 @@
 //! system's clock.
 //!
 //! The counter drifts, and may jump or restart after a suspend or a migration. It therefore
-//! measures only the time since its thread last read the system's clock, and only for
-//! [`ANCHOR_TTL_NANOS`].
+//! measures only the time since the *anchor*, its thread's last reading of the system's clock, and
+//! only for [`ANCHOR_TTL_NANOS`].
 
 use std::{cell::Cell, sync::OnceLock};
 
@@ -18,6 +18,7 @@ use crate::util::clock::monotonic;
 /// The time for which a reading of the system's clock is used. A counter that is 500 ppm off errs
 /// by 5 µs within it.
 const ANCHOR_TTL_NANOS: u32 = 10_000_000;
+const SECONDS_PER_NANO: f64 = 1e-9;
 
 thread_local! {
     /// Each thread has its own anchor, so that checks share no cache line for it.
@@ -63,8 +64,11 @@ impl LimitClock {
         let started_at = monotonic();
         let zero = *ZERO.get_or_init(|| started_at);
 
-        // A test's runtime may have set the zero in the future.
-        let offset = (started_at - zero).as_secs_f64() - (zero - started_at).as_secs_f64();
+        // A test's runtime may have set the zero in the future. Both differences saturate at 0.
+        let after_zero = (started_at - zero).as_secs_f64();
+        let before_zero = (zero - started_at).as_secs_f64();
+        let offset = after_zero - before_zero;
+
         Self {
             started_at,
             source: TimeSource::Counter(counter, offset),
@@ -89,7 +93,7 @@ impl LimitClock {
             // A counter that has gone back gives 0.
             let elapsed = counter.delta_as_nanos(anchor.ticks, counter.raw());
             if let Ok(nanos @ 1..ANCHOR_TTL_NANOS) = u32::try_from(elapsed) {
-                return anchor.seconds - offset + f64::from(nanos) * 1e-9;
+                return anchor.seconds - offset + f64::from(nanos) * SECONDS_PER_NANO;
             }
         }
 

@@ -124,7 +124,8 @@ impl LimitLayer {
         let wait = self.wait.unwrap_or_else(|| self.limits.usual_wait());
         let rules = match &self.rates {
             RateSource::Fixed(rate) => {
-                let decision = self.limits.check_within(key, *rate, 1, wait).await;
+                let cost = 1;
+                let decision = self.limits.check_within(key, *rate, cost, wait).await;
                 #[cfg(feature = "metrics")]
                 self.count([""], &[decision], CheckOutcome::Denied);
                 return Some((*rate, decision));
@@ -158,6 +159,7 @@ impl LimitLayer {
             }
         }
 
+        // The response shows the denial that lasts longest, or else the limit with the least left.
         let outcomes = enforced.iter().map(|charge| charge.rate).zip(decisions);
         outcomes.min_by_key(|(_, decision)| match decision {
             Decision::Denied { retry_after } => (Reverse(Some(*retry_after)), 0),
@@ -203,6 +205,7 @@ impl LimitLayer {
             denial
         };
 
+        // A denied request counts only for the rules that denied it.
         for (rule, decision) in rules.into_iter().zip(decisions) {
             if decision.is_allowed() == is_allowed {
                 self.meter().count(rule, outcome);
@@ -297,11 +300,12 @@ fn denial_response<B: Default>(
     retry_after: Duration,
 ) -> Response<B> {
     let mut response = Response::default();
-    let retry_after = seconds_rounded_up(retry_after).max(1);
-    write_limit_headers(&mut response, rate, 0, retry_after);
+    let retry_seconds = seconds_rounded_up(retry_after).max(1);
+    let remaining = 0;
+    write_limit_headers(&mut response, rate, remaining, retry_seconds);
 
     let headers = response.headers_mut();
-    headers.insert(RETRY_AFTER, retry_after.into());
+    headers.insert(RETRY_AFTER, retry_seconds.into());
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
 
     let grpc_content_type = request_headers
@@ -312,7 +316,8 @@ fn denial_response<B: Default>(
         // status 200.
         Some(content_type) => {
             headers.insert(CONTENT_TYPE, content_type.clone());
-            headers.insert("grpc-status", HeaderValue::from_static("8"));
+            let resource_exhausted = HeaderValue::from_static("8");
+            headers.insert("grpc-status", resource_exhausted);
             let message = HeaderValue::from_static("rate limit exceeded");
             headers.insert("grpc-message", message);
         }
@@ -353,7 +358,9 @@ fn has_limit_header(headers: &HeaderMap) -> bool {
 }
 
 fn seconds_rounded_up(duration: Duration) -> u64 {
-    duration
-        .as_secs()
-        .saturating_add(u64::from(duration.subsec_nanos() > 0))
+    if duration.subsec_nanos() > 0 {
+        duration.as_secs().saturating_add(1)
+    } else {
+        duration.as_secs()
+    }
 }

@@ -44,6 +44,7 @@ pub(super) fn publish(driver: &Driver, mut keys: Vec<(u64, Arc<str>, Allowance)>
         return;
     }
 
+    // The most denied keys come first. The key and the limit break ties.
     keys.cold_sort_by(|a, b| b.cmp(a));
     let keys = keys
         .iter()

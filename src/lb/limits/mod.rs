@@ -7,7 +7,8 @@
 //! | let operators set the rate of each key | [`LimitRules`] |
 //! | apply those rules in a tower service | `LimitLayer`, with the feature `tower` |
 
-// `keeper` and `escrow` implement the protocols, and `service` runs them.
+// `keeper` and `escrow` implement the protocols, and `service` runs them. In the *escrow*, each
+// node owns a share of every limit, and borrows more from its peers.
 //
 // Tests in `tests/api/tables/limits` check the bounds that `Limits` states:
 //
@@ -60,6 +61,11 @@ use crate::{Cluster, Error, NodeId};
 
 /// The longest wait for a keeper. It is long enough to give up on two nodes that do not answer.
 const KEEPER_TIMEOUT: Duration = Duration::from_secs(2);
+/// The part of [`Limits::usual_wait`] that allows for a busy host.
+const BUSY_HOST_DELAY: Duration = Duration::from_millis(50);
+const USUAL_WAIT_MAX: Duration = Duration::from_secs(1);
+/// A lease takes one token.
+const LEASE_COST: u64 = 1;
 
 /// Rate and concurrency limits that hold over all nodes together.
 ///
@@ -184,7 +190,8 @@ impl Limits {
     /// Decides a request that takes `cost` tokens. A cost of 0 is always allowed, and shows how
     /// many remain.
     pub fn check_cost(&self, key: impl AsRef<str>, rate: Rate, cost: u64) -> Decision {
-        self.check_now(key.as_ref(), rate.0, false, cost)
+        let keeps_use = false;
+        self.check_now(key.as_ref(), rate.0, keeps_use, cost)
     }
 
     /// Decides a request, and waits up to `wait` for the key's keeper, but never more than 2 s. It
@@ -200,7 +207,8 @@ impl Limits {
         wait: Duration,
     ) -> Decision {
         let key = key.as_ref();
-        let name = BucketName::new(key, rate.0, false);
+        let keeps_use = false;
+        let name = BucketName::new(key, rate.0, keeps_use);
         let deadline = self.state().now().saturating_add(wait);
 
         let pending = self.begin_request(key, &name, cost, wait);
@@ -253,7 +261,8 @@ impl Limits {
     /// 50 ms for a busy host. It is never more than a second.
     #[must_use]
     pub fn usual_wait(&self) -> Duration {
-        (2 * self.round_trip() + Duration::from_millis(50)).min(Duration::from_secs(1))
+        let wait = 2 * self.round_trip() + BUSY_HOST_DELAY;
+        wait.min(USUAL_WAIT_MAX)
     }
 
     /// The measured round trip to the farthest keeper that answers.
@@ -298,7 +307,8 @@ impl Limits {
     /// # Errors
     /// [`Error::NoKeeper`]; [`Error::Direct`] if the keeper does not answer within 5 s.
     pub async fn usage(cluster: &Cluster, charge: &Charge) -> Result<LimitUsage, Error> {
-        charge::inspect(cluster, charge, false).await
+        let resets = false;
+        charge::inspect(cluster, charge, resets).await
     }
 
     /// Refills a charge's bucket at all nodes, and returns its previous state. This does not refill
@@ -309,14 +319,16 @@ impl Limits {
     /// rules.
     pub async fn reset(cluster: &Cluster, charge: &Charge) -> Result<LimitUsage, Error> {
         cluster.check_grant(&rules::TYPE)?;
-        charge::inspect(cluster, charge, true).await
+
+        let resets = true;
+        charge::inspect(cluster, charge, resets).await
     }
 
     /// Opens a lease, unless too many are open or this node's share is in use.
     #[must_use = "the lease ends when it is dropped"]
     pub fn acquire(&self, key: impl AsRef<str>, limit: Concurrency) -> Option<LimitLease> {
         let key = key.as_ref();
-        let decision = self.decide_in_escrow(key, limit.0, 1);
+        let decision = self.decide_in_escrow(key, limit.0, LEASE_COST);
         if !decision.is_allowed() {
             return None;
         }
@@ -337,7 +349,9 @@ impl Limits {
         wait: Duration,
     ) -> Option<LimitLease> {
         let key = key.as_ref();
-        let decision = self.decide_in_escrow_within(key, limit.0, 1, wait).await;
+        let decision = self
+            .decide_in_escrow_within(key, limit.0, LEASE_COST, wait)
+            .await;
         if !decision.is_allowed() {
             return None;
         }
@@ -489,6 +503,7 @@ impl Limits {
         answer.close(); // an answer after this is refunded
         let received = match result {
             Ok(Ok(decision)) => Some(decision),
+            // The answer may have arrived between the timeout and `close`.
             _ => answer.try_recv().ok(),
         };
 
@@ -531,13 +546,19 @@ impl Limits {
         let store = &self.state().store;
         let now = self.state().now();
         store.draw(name, cost as f64, now);
-        store.preview(name, 0, now)
+
+        // A preview that costs nothing shows how many tokens remain.
+        let cost = 0;
+        store.preview(name, cost, now)
     }
 
     fn decide_in_escrow(&self, key: &str, limit: Allowance, cost: u64) -> Decision {
         let state = self.state();
         let key = shortened(key);
-        let decision = state.escrow.request(&key, limit, cost, false, state.now());
+        let may_wait = false;
+        let decision = state
+            .escrow
+            .request(&key, limit, cost, may_wait, state.now());
         decision.expect("a request that may not wait is decided")
     }
 
@@ -566,7 +587,8 @@ impl Limits {
         };
         let deadline = started_at.saturating_add(wait);
         loop {
-            _ = timeout(deadline.saturating_sub(state.now()), progress).await;
+            let time_left = deadline.saturating_sub(state.now());
+            _ = timeout(time_left, progress).await;
             progress = state.progress.notified();
 
             let now = state.now();
@@ -649,6 +671,8 @@ impl Drop for LimitLease {
     fn drop(&mut self) {
         let state = self.limits.state();
         let now = state.now();
-        state.escrow.refund(self.fingerprint, self.limit.0, 1, now);
+        state
+            .escrow
+            .refund(self.fingerprint, self.limit.0, LEASE_COST, now);
     }
 }

@@ -1,4 +1,7 @@
 //! A limit in tokens and seconds, and the thresholds that follow from it.
+//!
+//! In the escrow, `home` is the *home share*: the fraction of a limit that a node owns before
+//! loans.
 
 #![expect(
     clippy::cast_precision_loss,
@@ -17,9 +20,17 @@ pub(super) const ROUNDING_TOLERANCE: f64 = 1e-6;
 /// The highest request rate, per second, at which a round of messages after each request is
 /// affordable.
 const POOLED_RATE_MAX: f64 = 25.0;
-/// The home share, in requests, below which a limit is pooled. Smaller shares would leave much of
-/// the bucket unusable, as fractions of tokens.
+/// The home share, in requests, below which the nodes equalise their buckets' levels. Smaller
+/// shares would leave much of the bucket unusable, as fractions of tokens.
 const POOLED_SHARE_MAX: f64 = 4.0;
+/// The fraction of its capacity below which a node's bucket is low.
+const LOW_FRACTION: f64 = 0.25;
+/// The shortest `retry_after` of a denial.
+const RETRY_SECONDS_MIN: f64 = 1e-3;
+const MILLIS_PER_SECOND: f64 = 1e3;
+const NANOS_PER_SECOND: f64 = 1e9;
+/// Added before a cast truncates, so that it rounds up.
+const ROUND_UP: f64 = 0.999;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct BucketParams {
@@ -33,7 +44,7 @@ pub(super) struct BucketParams {
 impl BucketParams {
     pub(super) fn new(limit: Allowance) -> Self {
         let rate = if limit.is_rate() {
-            limit.count as f64 * 1e3 / limit.period_ms as f64
+            limit.count as f64 * MILLIS_PER_SECOND / limit.period_ms as f64
         } else {
             0.0
         };
@@ -63,7 +74,7 @@ impl BucketParams {
         duration_from_secs(tokens / self.rate)
     }
 
-    /// The time for which a loan, and a peer's position, is valid.
+    /// The time for which a loan, and a peer's report of its level and demand, is valid.
     pub(super) fn loan_ttl(&self) -> Duration {
         (self.fill_time() / 2).clamp(LOAN_TTL_MIN, LOAN_TTL_MAX)
     }
@@ -78,6 +89,7 @@ impl BucketParams {
     /// the fleet's level, so any node can allow the next request of a limit as small as 5 a minute.
     pub(super) fn is_pooled(&self, home: f64, cost: f64) -> bool {
         let is_slow = self.is_rate() && self.rate <= POOLED_RATE_MAX * cost;
+        // Such a limit is slow, and a home share holds only a few requests.
         is_slow && self.may_overdraw(home, POOLED_SHARE_MAX * cost)
     }
 }
@@ -87,9 +99,9 @@ pub(super) fn covers(level: f64, cost: f64) -> bool {
     level + ROUNDING_TOLERANCE >= cost
 }
 
-/// Whether a node should ask for more now, so that the answer comes before it has to deny.
+/// Whether a node should request more now, so that the answer comes before it has to deny.
 pub(super) fn is_low(level: f64, capacity: f64, cost: f64) -> bool {
-    !covers(level, cost.max(capacity / 4.0))
+    !covers(level, cost.max(capacity * LOW_FRACTION))
 }
 
 #[inline]
@@ -113,7 +125,7 @@ pub(super) fn allowed(remaining: f64) -> Decision {
 #[inline]
 pub(super) fn denied(missing: f64, rate: f64) -> Decision {
     let retry_after = if rate > 0.0 {
-        duration_from_secs((missing / rate).max(1e-3))
+        duration_from_secs((missing / rate).max(RETRY_SECONDS_MIN))
     } else {
         LOAN_TTL_MIN
     };
@@ -128,7 +140,7 @@ pub(super) fn denied(missing: f64, rate: f64) -> Decision {
 )]
 fn duration_from_secs(seconds: f64) -> Duration {
     // A signed conversion takes fewer instructions, and every denial makes one.
-    let nanos = (seconds * 1e9 + 0.999) as i64;
+    let nanos = (seconds * NANOS_PER_SECOND + ROUND_UP) as i64;
     let nanos = nanos.clamp(0, PERIOD_MAX.as_nanos() as i64);
     Duration::from_nanos(nanos as u64)
 }

@@ -8,6 +8,7 @@ use crate::Error;
 use crate::util::display;
 use crate::util::parse::{UNITS, duration};
 
+const NANOS_PER_MS: u32 = 1_000_000;
 const SECOND_MS: u64 = 1_000;
 const MINUTE_MS: u64 = 60 * SECOND_MS;
 const HOUR_MS: u64 = 60 * MINUTE_MS;
@@ -90,13 +91,17 @@ impl Rate {
     ///
     /// The period is rounded up to whole milliseconds, and kept between 1 ms and 366 days.
     pub const fn new(count: u64, period: Duration) -> Self {
+        let requested_ms = period.as_nanos().div_ceil(NANOS_PER_MS as u128);
+        let period_ms = if requested_ms == 0 {
+            1
+        } else if requested_ms > PERIOD_MAX.as_millis() {
+            PERIOD_MAX.as_millis()
+        } else {
+            requested_ms
+        };
+
         #[expect(clippy::cast_possible_truncation, reason = "at most 366 days")]
-        let period_ms = match period.as_nanos().div_ceil(1_000_000) {
-            0 => 1,
-            ms if ms > PERIOD_MAX.as_millis() => PERIOD_MAX.as_millis(),
-            ms => ms,
-        } as u64;
-        Self::per(count, period_ms)
+        Self::per(count, period_ms as u64)
     }
 
     /// A limit of `count` a second.
@@ -175,7 +180,8 @@ impl Rate {
 
         let count = u128::from(self.0.count.max(1));
         let millis = (missing * u128::from(self.0.period_ms)).div_ceil(count);
-        Duration::from_millis(u64::try_from(millis).unwrap_or(u64::MAX)).min(PERIOD_MAX)
+        let millis = u64::try_from(millis).unwrap_or(u64::MAX);
+        Duration::from_millis(millis).min(PERIOD_MAX)
     }
 
     const fn per(count: u64, period_ms: u64) -> Self {
@@ -223,7 +229,8 @@ fn parse_rate(text: &str) -> Result<Rate, &'static str> {
         match word {
             "burst" if burst.is_none() => {
                 let size = words.next().and_then(|size| size.parse().ok());
-                burst = Some(size.ok_or("the burst is not a whole number")?);
+                let size = size.ok_or("the burst is not a whole number")?;
+                burst = Some(size);
             }
             "strict" if mode.is_none() => mode = Some(LimitMode::Strict),
             "fair" if mode.is_none() => mode = Some(LimitMode::Fair),
@@ -242,7 +249,7 @@ fn parse_period(text: &str) -> Result<Duration, &'static str> {
         period = duration(&format!("1{text}")); // a unit without a number, as in `100/s`
     }
 
-    let period = period.filter(|period| period.subsec_nanos().is_multiple_of(1_000_000));
+    let period = period.filter(|period| period.subsec_nanos().is_multiple_of(NANOS_PER_MS));
     let period = period.ok_or("the period is not a whole number of ms, s, min, h or d")?;
     if period.is_zero() || period > PERIOD_MAX {
         return Err("a period has 1 ms to 366 days");

@@ -87,19 +87,30 @@ impl ClaimRegistry {
         self.has_old_peers
     }
 
+    /// Whether this node reaches some of its peers only through others.
+    pub(super) const fn has_indirect_peers(&self) -> bool {
+        self.is_remote
+    }
+
     /// The id of this node's run; `None` while the node does not run.
     pub(super) fn run(&self, number: NodeNumber) -> Option<RunId> {
         self.local.map(|(epoch, _)| number ^ epoch)
     }
 
-    /// This node's candidacy, as the last reading found it.
+    /// This node's candidacy for keeping buckets, as the last reading found it. `is_seeded` is
+    /// whether the node has received its initial snapshots.
     pub(super) fn candidacy(&self, is_seeded: bool) -> Candidacy {
         Candidacy {
             is_seeded,
             is_remote: self.is_remote,
-            nodes: self.claims.live.len() + 1,
+            nodes: self.live_nodes(),
             format: FORMAT,
         }
+    }
+
+    /// The number of live nodes that have a claim, including this one.
+    fn live_nodes(&self) -> usize {
+        self.claims.live.len() + 1
     }
 
     pub(super) const fn next_timeout(&self) -> Option<MonoTime> {
@@ -185,6 +196,7 @@ impl ClaimRegistry {
             let record = values
                 .get(&node)
                 .and_then(|value| decode::<ClaimRecord>(value).ok());
+            // A claim of an earlier epoch has ended with its process.
             let record = record.filter(|record| record.epoch >= member.epoch);
 
             let is_live = match member.status {
@@ -193,26 +205,35 @@ impl ClaimRegistry {
                 _ => false,
             };
             let candidate = record.and_then(|record| record.candidate(&node, member.zone));
-            if is_live || node == *local_node {
+            let is_local = node == *local_node;
+            if is_live || is_local {
                 self.candidates.live.extend(candidate.clone());
             }
 
-            match record {
-                _ if node == *local_node => self.local = Some((member.epoch, record)),
-                _ if member.status == NodeStatus::Left => {}
-                Some(record) if is_live => {
-                    self.has_old_peers |= record.candidacy.is_none();
-                    self.is_remote |= indirect.contains(&node);
-                    self.claims.live.push(record.seat);
-                    self.nodes.insert(record.seat.node, node);
-                }
-                Some(record) => silent.push((record, candidate)),
-                None => {
-                    let should_have_claim = is_live && balancers.contains_key(&node);
-                    self.claims.without_claim += usize::from(should_have_claim);
-                }
-            }
             self.claims.members += 1;
+            if is_local {
+                self.local = Some((member.epoch, record));
+                continue;
+            }
+            if member.status == NodeStatus::Left {
+                continue;
+            }
+
+            let Some(record) = record else {
+                if is_live && balancers.contains_key(&node) {
+                    self.claims.without_claim += 1;
+                }
+                continue;
+            };
+
+            if is_live {
+                self.has_old_peers |= record.candidacy.is_none();
+                self.is_remote |= indirect.contains(&node);
+                self.claims.live.push(record.seat);
+                self.nodes.insert(record.seat.node, node);
+            } else {
+                silent.push((record, candidate));
+            }
         }
 
         self.reserve_silent_shares(silent);
@@ -222,7 +243,7 @@ impl ClaimRegistry {
     /// saw it.
     fn reserve_silent_shares(&mut self, silent: Vec<(ClaimRecord, Option<Candidate>)>) {
         let already_replaced = std::mem::take(&mut self.replaced);
-        let nodes = self.claims.live.len() + 1;
+        let nodes = self.live_nodes();
 
         for (record, candidate) in silent {
             let has_fleet_regrown = record

@@ -1,6 +1,9 @@
 //! Connects keepers and escrow to a cluster: share claims travel as records, and the rest as direct
 //! messages on two channels.
 //!
+//! A node that starts is *seeded* once its peers have sent it initial snapshots of the buckets that
+//! it is to keep.
+//!
 //! The service has a thread, so that a busy runtime does not delay its timers. On paused time it is
 //! a task.
 
@@ -41,16 +44,20 @@ pub(super) const CHANNEL: &str = "phalanx.limits.1";
 /// The indices of the two channels in a node's inbox.
 const LOAN_INBOX: usize = 0;
 const KEEPER_INBOX: usize = 1;
-/// The number of the escrow's shards. With so many, rebuilding one cold table delays few requests,
-/// and only briefly.
+/// The number of the escrow's shards. With so many, rebuilding one shard's table of rarely used
+/// keys delays few requests, and only briefly.
 const SHARDS: usize = 1_024;
 /// The delay between readings of the share claims, for each node: a change makes every node write
 /// its claim.
 const READ_DELAY_PER_NODE: Duration = Duration::from_millis(1);
-/// The extra delay between readings while the node waits for its peers and their seeds.
+/// The extra delay between readings while the node waits for its peers and their initial snapshots.
 const SEEDING_READ_DELAY: Duration = Duration::from_millis(100);
 /// The longest that a leave waits for the peers to get this node's buckets.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
+/// The capacity of the queue of changes to share claims and members.
+const CHANGES_QUEUED_MAX: usize = 1_024;
+/// The run of a node with clustering disabled, which has no epoch.
+const STANDALONE_RUN: RunId = 0;
 
 /// The state that requests and the service share.
 pub(super) struct LimitState {
@@ -105,10 +112,9 @@ impl LimitService {
     pub(super) fn attach(driver: &Arc<Driver>) -> Result<Self, Error> {
         let clock = LimitClock::new(core_clock::paused_runtime());
         driver.attach(&[claim_type()], ANY_RECORD)?;
-        let inbox = [
-            read_channel_or_detach(driver, CHANNEL)?,
-            read_channel_or_detach(driver, message::CHANNEL)?,
-        ];
+        let loan_channel = read_channel_or_detach(driver, CHANNEL)?;
+        let keeper_channel = read_channel_or_detach(driver, message::CHANNEL)?;
+        let inbox = [loan_channel, keeper_channel];
 
         let wake = Arc::new(Notify::new());
         let store = BucketStore::new(BUCKETS_MAX, clock::entropy(), waker(&wake));
@@ -190,7 +196,7 @@ struct Worker {
     /// Each message's lender, sequence number and answer.
     loan_answers: JoinSet<(NodeNumber, u64, LoanGrants)>,
     keeper: KeeperProtocol,
-    /// The run in which this node was seeded.
+    /// The run (from a start of the node to its stop) in which this node was seeded.
     seeded_run: Option<RunId>,
     keeper_replies: JoinSet<(PendingCall, Option<Vec<TokenReply>>)>,
     lifecycle_requests: LifecycleRequests,
@@ -203,7 +209,7 @@ struct Worker {
 impl Worker {
     fn new(state: Arc<LimitState>, driver: &Arc<Driver>) -> Self {
         let mut worker = Self {
-            changes: driver.watch_for_table(&claim_type(), 1_024),
+            changes: driver.watch_for_table(&claim_type(), CHANGES_QUEUED_MAX),
             has_changes: false,
             next_read_at: MonoTime::ZERO,
             next_report_at: limited_keys::PUBLISH_INTERVAL,
@@ -293,6 +299,7 @@ impl Worker {
             self.call_keeper(Arc::clone(driver), call);
         }
 
+        // Dropping a reply lets the node's sync or leave proceed.
         if self.is_seeded() {
             self.pending_sync = None;
         }
@@ -316,9 +323,8 @@ impl Worker {
     fn on_keeper_reply(&mut self, pending: PendingCall, replies: Option<Vec<TokenReply>>) {
         self.keeper.handle_reply(pending, replies, self.state.now());
 
-        let round_trip = self.keeper.round_trip().as_micros();
-        let round_trip = round_trip.try_into().unwrap_or(0);
-        self.state.round_trip.store(round_trip, Relaxed);
+        let round_trip_us = u64::try_from(self.keeper.round_trip().as_micros()).unwrap_or(0);
+        self.state.round_trip.store(round_trip_us, Relaxed);
     }
 
     fn on_lifecycle_request(&mut self, request: LifecycleRequest, reply: LifecycleReply) {
@@ -340,7 +346,8 @@ impl Worker {
             }
             LifecycleRequest::Import(bytes) => {
                 if let Some(message) = KeeperMessage::decode(&bytes) {
-                    self.keeper.answer(None, message, now);
+                    let sender = None;
+                    self.keeper.answer(sender, message, now);
                 }
             }
         }
@@ -355,8 +362,11 @@ impl Worker {
         let limited = [store.limited_keys(now), escrow.limited_keys(now)].concat();
         limited_keys::publish(driver, limited);
 
-        // No event reports that a path has become indirect, or direct again.
-        self.has_changes |= self.keeper.has_down_peer() || self.registry.candidacy(true).is_remote;
+        // No event reports that a path has become indirect, or direct again. So the claims are read
+        // again while a peer does not answer, or is reached only through others.
+        if self.keeper.has_down_peer() || self.registry.has_indirect_peers() {
+            self.has_changes = true;
+        }
     }
 
     fn run_id(&self) -> Option<RunId> {
@@ -424,7 +434,7 @@ impl Worker {
         let local_run = if config.enabled {
             self.run_id()
         } else {
-            Some(0)
+            Some(STANDALONE_RUN)
         };
         let candidacy = self.registry.candidacy(self.is_seeded());
 
@@ -480,7 +490,7 @@ impl Worker {
             .find(|candidate| candidate.node == *message.from())
             .map(|candidate| candidate.run);
         if from.is_none() && matches!(decoded, KeeperMessage::Snapshots { .. }) {
-            // Seeds from an unknown sender would not count.
+            // Initial snapshots count towards seeding only if their sender is known.
             message.refuse("the sender's seat has not arrived yet");
             return;
         }
@@ -488,7 +498,11 @@ impl Worker {
         let now = self.state.now();
         let replies = self.keeper.answer(from, decoded, now);
         message.answer(TokenReply::encode_all(&replies));
-        self.has_changes |= !self.is_seeded() && self.keeper.has_received_buckets(now);
+
+        // The next reading of the claims marks this node as seeded.
+        if !self.is_seeded() && self.keeper.has_received_buckets(now) {
+            self.has_changes = true;
+        }
     }
 
     fn send_loan_requests(&mut self, driver: Arc<Driver>, requests: LoanRequests) {
@@ -548,9 +562,9 @@ async fn request_grants(
     node: Option<NodeId>,
     requests: &LoanRequests,
 ) -> Option<LoanGrants> {
-    let bytes = rmp_serde::to_vec(requests).ok()?.into();
+    let bytes = rmp_serde::to_vec(requests).ok()?;
     let node = node?;
-    let request = driver.request(&node, CHANNEL, bytes, ANSWER_TIMEOUT);
+    let request = driver.request(&node, CHANNEL, bytes.into(), ANSWER_TIMEOUT);
     let answer = request.await.ok()?;
     decoder::from_slice(&answer).ok()
 }

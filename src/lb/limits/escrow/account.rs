@@ -8,6 +8,9 @@ use super::params::BucketParams;
 use crate::lb::live_nodes::MonoTime;
 use crate::util::small_map::SmallMap;
 
+/// The part of a loan's TTL for which the borrower uses it. The lender's clock may run 1 % faster.
+const BORROWER_TTL_PERCENT: u32 = 99;
+
 #[derive(Clone, Copy, Debug)]
 struct Loan {
     share: BucketShare,
@@ -241,7 +244,8 @@ impl Account {
 
         // After the home share has shrunk, less is renewed. The whole loan stays reserved until the
         // borrower confirms that.
-        (share.excess_over(lent.excess_over(home)), displaced)
+        let overdrawn = lent.excess_over(home);
+        (share.excess_over(overdrawn), displaced)
     }
 
     pub(super) fn snapshot(&self) -> AccountSnapshot {
@@ -261,11 +265,14 @@ impl Account {
         // The peer may also be a borrower from this node, whose loan expired before the request.
         let loan_to_peer = self.lent.get(&lender);
         if loan_to_peer.is_some_and(|loan| loan.expires_at <= snapshot.sent_at) {
-            self.take_back(lender, BucketShare::ZERO, grant.position.debt(), 0.0);
+            let retained = BucketShare::ZERO;
+            let returned_tokens = 0.0;
+            self.take_back(lender, retained, grant.position.debt(), returned_tokens);
         }
 
-        // The lender's TTL began later than this one, and its clock may run 1 % faster.
-        let expires_at = snapshot.sent_at + self.params.loan_ttl() * 99 / 100;
+        // The lender's TTL began later than this one, so the loan ends here first.
+        let ttl = self.params.loan_ttl() * BORROWER_TTL_PERCENT / 100;
+        let expires_at = snapshot.sent_at + ttl;
 
         let old_capacity = self.capacity();
         if expires_at > self.now {
@@ -343,10 +350,14 @@ impl Account {
         self.next_expiry = self.next_expiry.min(first_expiry(&self.lent));
         self.share = self.share.excess_over(BucketShare::ZERO);
 
-        let used = self.used + (self.capacity() - old_capacity);
-        self.inflow += (self.used - used.max(0.0)).max(0.0);
-        self.used = used.max(0.0);
-        (-used).max(0.0)
+        // Lost capacity comes out of the free capacity first, and only then displaces tokens.
+        let unclamped_used = self.used + (self.capacity() - old_capacity);
+        let used = unclamped_used.max(0.0);
+        let lost_free_capacity = (self.used - used).max(0.0);
+        self.inflow += lost_free_capacity;
+        self.used = used;
+
+        (-unclamped_used).max(0.0)
     }
 }
 

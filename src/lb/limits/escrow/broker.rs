@@ -54,9 +54,11 @@ impl Broker {
                 continue;
             }
 
-            let in_flight = peer.in_flight.take().into_iter().flat_map(|(_, keys)| keys);
-            for key in in_flight.chain(peer.queued.drain(..)) {
-                self.buckets.on_answer(key, *node, None, now);
+            let (_, in_flight_keys) = peer.in_flight.take().unwrap_or_default();
+            let queued_keys = peer.queued.drain(..);
+            for key in in_flight_keys.into_iter().chain(queued_keys) {
+                let grant = None;
+                self.buckets.on_answer(key, *node, grant, now);
             }
         }
 
@@ -159,12 +161,13 @@ impl Broker {
             return;
         };
 
-        if grants.0.is_empty() {
+        let LoanGrants(grants) = grants;
+        if grants.is_empty() {
             // The queued requests end too, so that their plans do not count on a silent peer.
             keys.extend(peer.queued.drain(..));
         }
 
-        let mut grants = grants.0.into_iter();
+        let mut grants = grants.into_iter();
         for key in keys {
             let grant = grants.next().flatten().filter(LoanGrant::is_valid);
             self.buckets.on_answer(key, lender, grant, now);

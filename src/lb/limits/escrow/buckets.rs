@@ -1,4 +1,9 @@
-//! A node's buckets, cold and hot, in shards that the threads of requests lock briefly.
+//! A node's buckets, in shards that the threads of requests lock briefly.
+//!
+//! A key is *cold* while the node's *home share* (its 1/n of the limit) is enough, and *hot* while
+//! it has leases, runs low or is being denied. A cold table counts use in tokens of the fleet's
+//! bucket, and a hot key's account in tokens of this node's share: local use = cold use × home
+//! share.
 //!
 //! A shard is locked before the timers, and never with another shard.
 
@@ -17,9 +22,12 @@ use crate::lb::limits::rate::{Allowance, Decision, PERIOD_MAX};
 use crate::lb::live_nodes::MonoTime;
 use crate::util::sync::lock;
 
-/// The maximum number of hot keys on up to 8 nodes. A larger fleet has fewer, since each key stores
-/// every peer's position.
+/// The maximum number of hot keys on up to [`SMALL_FLEET_NODES`] nodes. A larger fleet has fewer,
+/// since each key stores every peer's level and demand.
 pub(super) const HOT_KEYS_MAX: usize = 16_384;
+const SMALL_FLEET_NODES: usize = 8;
+/// The number of seconds in which the sweeps visit every shard once.
+const SWEEP_CYCLE_SECONDS: usize = 32;
 
 /// The counts of one node's [`Limits`](crate::lb::Limits).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
@@ -107,7 +115,8 @@ impl Buckets {
         let mut hasher = self.hasher;
         hasher.write_u64(limit.count);
         hasher.write_u64(limit.burst);
-        hasher.write_u64(limit.period_ms << 1 | limit.mode as u64);
+        let period_and_mode = limit.period_ms << 1 | limit.mode as u64;
+        hasher.write_u64(period_and_mode);
         hasher.write(key.as_bytes());
         hasher.finish().max(1)
     }
@@ -178,8 +187,9 @@ impl Buckets {
             let params = BucketParams::new(limit);
             let now = shard.now.as_secs_f64();
             let cold = &mut shard.cold[limit.mode as usize];
-            let used = cold.used(fingerprint, &params, now) - cost as f64 / home;
-            cold.store(fingerprint, &params, used, now);
+            let cold_refund = cost as f64 / home;
+            let cold_use = cold.used(fingerprint, &params, now) - cold_refund;
+            cold.store(fingerprint, &params, cold_use, now);
         }
     }
 
@@ -193,11 +203,10 @@ impl Buckets {
 
             let shard = lock(shard);
             let keys = shard.hot.values().map(|entry| &entry.key);
-            let denied_keys = keys.filter(|key| key.denials(now) > 0);
-            limited.extend(denied_keys.map(|key| {
+            for key in keys.filter(|key| key.denials(now) > 0) {
                 let limit = key.account().params().limit;
-                (key.denials(now), Arc::clone(key.key()), limit)
-            }));
+                limited.push((key.denials(now), Arc::clone(key.key()), limit));
+            }
         }
         limited
     }
@@ -216,7 +225,7 @@ impl Buckets {
     }
 
     fn lock_shard(&self, fingerprint: u64, now: MonoTime) -> MutexGuard<'_, Shard> {
-        // A shard's tables use the lowest and the highest bits.
+        // The middle bits choose the shard, since a shard's tables use the lowest and the highest.
         let index = (fingerprint >> 32) as usize & (self.shards.len() - 1);
         let mut shard = lock(&self.shards[index]);
         shard.now = shard.now.max(now);
@@ -225,8 +234,8 @@ impl Buckets {
 
     /// Whether another hot key can have a timer: see [`HOT_KEYS_MAX`].
     fn has_capacity(&self, allocation: &Allocation) -> bool {
-        let nodes = (allocation.live.len() + 1).max(8);
-        self.timer_count.load(Relaxed) * nodes < HOT_KEYS_MAX * 8
+        let nodes = (allocation.live.len() + 1).max(SMALL_FLEET_NODES);
+        self.timer_count.load(Relaxed) * nodes < HOT_KEYS_MAX * SMALL_FLEET_NODES
     }
 
     /// Updates a hot key and sets its timer. Returns `None` if the key is not hot.
@@ -353,7 +362,8 @@ impl Buckets {
         let may_remove = if home <= 0.0 {
             true
         } else {
-            cold.store(fingerprint, params, used / home, shard.now.as_secs_f64())
+            let cold_use = used / home;
+            cold.store(fingerprint, params, cold_use, shard.now.as_secs_f64())
         };
         if may_remove {
             shard.hot.remove(&fingerprint);
@@ -371,9 +381,10 @@ impl Buckets {
         now: MonoTime,
     ) -> Option<LoanRequest> {
         let shard = &mut *self.lock_shard(fingerprint, now);
-        self.update_hot_key(shard, fingerprint, |entry| {
+        let request = self.update_hot_key(shard, fingerprint, |entry| {
             entry.key.build_loan_request(lender)
-        })?
+        });
+        request.flatten()
     }
 
     pub(super) fn grant(
@@ -392,7 +403,8 @@ impl Buckets {
             }
 
             let account = shard.open_account(fingerprint, BucketParams::new(request.limit));
-            shard.insert(fingerprint, &request.key, account, 0.0);
+            let local_use = 0.0;
+            shard.insert(fingerprint, &request.key, account, local_use);
         }
 
         let local_node = shard.allocation.local_node;
@@ -418,10 +430,17 @@ impl Buckets {
         });
     }
 
-    /// Frees the full buckets of some shards. One call a second visits every shard in 32 seconds.
+    /// Frees the full buckets of some shards. It is called once a second: see
+    /// [`SWEEP_CYCLE_SECONDS`].
     pub(crate) fn sweep(&self, now: MonoTime) {
-        let first_index = (now.as_secs() % 32) as usize;
-        for shard in self.shards.iter().skip(first_index).step_by(32) {
+        let first_index = usize::try_from(now.as_secs()).unwrap_or(0) % SWEEP_CYCLE_SECONDS;
+        let due_shards = self
+            .shards
+            .iter()
+            .skip(first_index)
+            .step_by(SWEEP_CYCLE_SECONDS);
+
+        for shard in due_shards {
             let mut shard = lock(shard);
             for cold in &mut shard.cold {
                 cold.sweep(now.as_secs_f64());
@@ -448,11 +467,17 @@ impl Shard {
         let home = self.allocation.home(params.limit.mode);
         let now = self.now.as_secs_f64();
         let cold = &mut self.cold[params.limit.mode as usize];
-        let used = cold.used(fingerprint, params, now);
-        let level = (params.size - used) * home;
+        let cold_use = cold.used(fingerprint, params, now);
+        let level = (params.size - cold_use) * home;
 
-        let is_pooled = params.is_pooled(home, cost.max(1.0));
-        let fleet_used = if is_pooled { used } else { used * home };
+        // If the nodes keep their buckets equally full, this one shows the fleet's use. Otherwise
+        // only this node's own use is known.
+        let are_levels_equal = params.is_pooled(home, cost.max(1.0));
+        let fleet_used = if are_levels_equal {
+            cold_use
+        } else {
+            cold_use * home
+        };
         let remaining = params.size - cost - fleet_used;
         if cost <= 0.0 {
             return Some(allowed(remaining));
@@ -483,7 +508,8 @@ impl Shard {
             return Some(denied(needed - level, params.rate * home));
         }
 
-        let is_stored = cold.store(fingerprint, params, used + cost / home, now);
+        let cold_cost = cost / home;
+        let is_stored = cold.store(fingerprint, params, cold_use + cold_cost, now);
         if !is_stored {
             return Some(Decision::Denied {
                 retry_after: LOAN_TTL_MIN,
@@ -497,9 +523,11 @@ impl Shard {
     fn open_account(&mut self, fingerprint: u64, params: BucketParams) -> Account {
         let home = self.allocation.home(params.limit.mode);
         let cold = &mut self.cold[params.limit.mode as usize];
-        let used = cold.used(fingerprint, &params, self.now.as_secs_f64()) * home;
+        let cold_use = cold.used(fingerprint, &params, self.now.as_secs_f64());
         cold.remove(fingerprint);
-        Account::new(params, home, used, self.now)
+
+        let local_use = cold_use * home;
+        Account::new(params, home, local_use, self.now)
     }
 
     fn insert(&mut self, fingerprint: u64, key: &str, account: Account, local_use: f64) {
@@ -512,12 +540,16 @@ impl Shard {
     }
 
     fn count(&mut self, decision: Decision, cost: u64) -> Decision {
-        let counter = if decision.is_allowed() {
-            &mut self.allowed
+        // A request without a cost only reads the bucket.
+        if cost == 0 {
+            return decision;
+        }
+
+        if decision.is_allowed() {
+            self.allowed += 1;
         } else {
-            &mut self.denied
-        };
-        *counter += u64::from(cost > 0);
+            self.denied += 1;
+        }
         decision
     }
 }

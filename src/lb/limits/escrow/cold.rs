@@ -1,5 +1,5 @@
-//! The buckets of keys for which the home share is enough: a fingerprint, and the time at which the
-//! bucket is full again.
+//! The buckets of *cold* keys, for which the *home share* (this node's 1/n of a limit) is enough: a
+//! fingerprint, and the time at which the bucket is full again.
 //!
 //! A full bucket needs no entry. The time does not depend on the home share, so a change of
 //! membership touches nothing. The table probes linearly, since among a million keys the second
@@ -8,8 +8,13 @@
 use super::params::BucketParams;
 use crate::lb::limits::rate::LimitMode;
 
-/// The entries that fit in a table of 2,048 cells, a quarter of which stay empty.
-pub(super) const ENTRIES_MAX: usize = 1_536;
+/// The bounds on the number of a table's cells.
+const CELLS_MIN: usize = 16;
+const CELLS_MAX: usize = 2_048;
+/// The entries that fit in the largest table, a quarter of whose cells stay empty.
+pub(super) const ENTRIES_MAX: usize = CELLS_MAX * 3 / 4;
+/// The bits of a fingerprint that choose its first cell.
+const CELL_INDEX_MASK: u64 = 0xffff;
 /// The time between sweeps of a table that is full.
 const SWEEP_INTERVAL_SECONDS: f64 = 0.1;
 
@@ -140,6 +145,7 @@ impl ColdKeys {
 
         let mut retained = self.entries_in_use(now);
         if retained.len() > RETAINED_MAX && mode == LimitMode::Fair {
+            // The most used keys come first, and among equals those that are full again last.
             retained.select_nth_unstable_by(RETAINED_MAX, |a, b| {
                 let by_use = b.used_fraction.total_cmp(&a.used_fraction);
                 by_use.then(b.full_at.total_cmp(&a.full_at))
@@ -155,6 +161,7 @@ impl ColdKeys {
     }
 
     fn has_capacity(&self) -> bool {
+        // A quarter of the cells stay empty, so that probes are short.
         self.len < self.cells.len() * 3 / 4
     }
 
@@ -167,9 +174,10 @@ impl ColdKeys {
     }
 
     fn rebuild(&mut self, entries: Vec<Entry>) {
+        // The new table is at most half full, unless it has the maximum size.
         let len = (2 * entries.len())
             .next_power_of_two()
-            .clamp(16, ENTRIES_MAX * 4 / 3);
+            .clamp(CELLS_MIN, CELLS_MAX);
         self.cells = vec![Entry::default(); len].into();
         self.len = 0;
 
@@ -192,9 +200,12 @@ impl ColdKeys {
 
     /// The index of the cell that has the fingerprint, or else of the empty cell where it belongs.
     fn probe(&self, fingerprint: u64) -> Option<usize> {
-        let first = (fingerprint & 0xffff) as usize;
+        let first = (fingerprint & CELL_INDEX_MASK) as usize;
         let count = self.cells.len();
         let mut indices = (first..first + count).map(|index| index & (count - 1));
-        indices.find(|index| [fingerprint, 0].contains(&self.cells[*index].fingerprint))
+        indices.find(|index| {
+            let stored = self.cells[*index].fingerprint;
+            stored == fingerprint || stored == 0
+        })
     }
 }

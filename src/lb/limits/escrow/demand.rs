@@ -1,5 +1,5 @@
-//! Estimates a node's demand for a key. The figure announced to the peers follows a real change
-//! immediately, and ignores random variation.
+//! Estimates a node's demand for a key. The estimate that is announced to the peers follows a real
+//! change immediately, and ignores random variation.
 
 use std::time::Duration;
 
@@ -10,6 +10,11 @@ use crate::lb::live_nodes::MonoTime;
 const WINDOW_SECONDS_MIN: f64 = 0.02;
 /// The minimum number of requests, at the limit's rate, that the time constant must span.
 const WINDOW_REQUESTS: f64 = 16.0;
+/// The minimum fraction of the bucket whose refill the time constant must span.
+const WINDOW_BUCKET_FRACTION: f64 = 0.25;
+/// A change is significant above about four standard deviations. The variance of the count is half
+/// its mean (in requests), so this is 4² / 2.
+const SIGNIFICANCE_FACTOR: f64 = 8.0;
 /// The number of time constants over which a steady demand is averaged.
 const STEADY_WINDOWS: f64 = 16.0;
 /// The shortest and the longest time after its last request for which a node expects another.
@@ -72,7 +77,8 @@ impl Demand {
 
         if is_higher {
             self.cost = cost;
-            let tokens = (params.size / 4.0).max(WINDOW_REQUESTS * cost);
+            let bucket_tokens = params.size * WINDOW_BUCKET_FRACTION;
+            let tokens = bucket_tokens.max(WINDOW_REQUESTS * cost);
             self.window = (tokens / params.rate).max(WINDOW_SECONDS_MIN);
 
             self.announce(self.count, now);
@@ -102,16 +108,17 @@ impl Demand {
 
         let change = (self.count - self.announced).abs();
         let greater = self.count.max(self.announced);
-        // The variance of the count is half its mean, so this is about four standard deviations.
-        let is_significant = change * change > 8.0 * self.cost * greater;
-        if is_significant && change > greater / 3.0 {
+        let is_significant = change * change > SIGNIFICANCE_FACTOR * self.cost * greater;
+        let exceeds_a_third = change > greater / 3.0;
+        if is_significant && exceeds_a_third {
             self.announce(self.count, now);
             return true;
         }
 
         let elapsed = now.saturating_sub(self.announced_at).as_secs_f64();
         if elapsed >= STEADY_WINDOWS * self.window {
-            self.announce(self.tokens_since_announced * self.window / elapsed, now);
+            let mean_count = self.tokens_since_announced * self.window / elapsed;
+            self.announce(mean_count, now);
         }
         false
     }

@@ -11,6 +11,10 @@ use crate::lb::limits::rate::Allowance;
 pub(super) const REQUESTS_MAX: usize = 512;
 /// The longest key, in bytes.
 pub(crate) const KEY_LEN_MAX: usize = 512;
+/// The largest share that counts as a rounding error.
+const NEGLIGIBLE_SHARE: f64 = 1e-12;
+/// The bound on a peer's numbers, far from overflow.
+const AMOUNT_MAX: f64 = 1e40;
 
 /// A random number that names one attached `Limits`, so that a restarted process counts as another
 /// node in every loan.
@@ -52,7 +56,7 @@ impl BucketShare {
 
     /// Whether nothing but rounding errors is left.
     pub(super) fn is_zero(self) -> bool {
-        self.rate.abs() + self.size.abs() < 1e-12
+        self.rate.abs() + self.size.abs() < NEGLIGIBLE_SHARE
     }
 
     fn is_valid(self) -> bool {
@@ -80,7 +84,7 @@ impl Sub for BucketShare {
 /// does not answer.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Position {
-    /// The node's home share.
+    /// The node's home share: its fraction of the limit, before loans.
     pub(super) home: f64,
     /// The tokens in the node's bucket; negative for a debt.
     pub(super) level: f64,
@@ -132,7 +136,7 @@ pub(super) enum Urgency {
     Waiting,
 }
 
-/// The tokens that a lender is asked to give up.
+/// The tokens that a lender is requested to give up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Draw {
     /// Tokens that the lender does not need for its own next request.
@@ -154,7 +158,7 @@ pub(super) struct LoanRequest {
     pub(super) kept: BucketShare,
     /// The tokens that were in the part that the borrower gives back.
     pub(super) returned: f64,
-    /// The whole loan that the borrower requests.
+    /// The total loan that the borrower requests.
     pub(super) wanted: BucketShare,
     /// The maximum number of tokens that the borrower accepts, besides those that fit in a greater
     /// loan.
@@ -176,7 +180,7 @@ impl LoanRequest {
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(super) struct LoanGrant {
     pub(super) position: Position,
-    /// The whole loan, for one TTL from when the loan request was sent.
+    /// The total loan, for one TTL from when the loan request was sent.
     pub(super) loan: BucketShare,
     pub(super) tokens: f64,
 }
@@ -206,7 +210,7 @@ pub(crate) struct LoanGrants(pub(super) Vec<Option<LoanGrant>>);
 
 /// Whether a peer's number is safe to compute with: not negative, not NaN, and far from overflow.
 fn is_amount(amount: f64) -> bool {
-    (0.0..1e40).contains(&amount)
+    (0.0..AMOUNT_MAX).contains(&amount)
 }
 
 #[cfg(test)]

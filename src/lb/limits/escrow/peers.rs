@@ -1,5 +1,5 @@
-//! A hot key's knowledge of the peers: their positions, and the loan requests that they have not
-//! answered.
+//! A hot key's knowledge of the peers: their *positions* (share, level and demand), and the loan
+//! requests that they have not answered.
 
 use std::time::Duration;
 
@@ -105,11 +105,15 @@ impl KeyPeers {
                 last_heard: None,
                 is_pending: false,
             };
-            match self.entries.get_mut(index).filter(|peer| peer.node == node) {
-                Some(peer) if peer.is_fresh(loan_ttl, now) => {}
-                Some(_) if self.requests.contains_key(&node) => {}
-                Some(peer) => *peer = assumed,
-                None => self.entries.insert(index, assumed),
+            let existing = self.entries.get_mut(index).filter(|peer| peer.node == node);
+            let Some(peer) = existing else {
+                self.entries.insert(index, assumed);
+                continue;
+            };
+
+            // An old position stays while a loan request to that peer is open.
+            if !peer.is_fresh(loan_ttl, now) && !self.requests.contains_key(&node) {
+                *peer = assumed;
             }
         }
 
@@ -218,15 +222,19 @@ impl KeyPeers {
         if self.totals.is_pending {
             started_at + delay.max(ROUND_TIMEOUT)
         } else if started_at > self.round_ended_at {
+            // The last round had no answer to wait for, so it has no recorded end.
             started_at + delay.max(ROUND_DELAY_MIN)
         } else {
-            (started_at + delay).max(self.round_ended_at + delay.min(ROUND_DELAY_MIN))
+            let after_start = started_at + delay;
+            let after_end = self.round_ended_at + delay.min(ROUND_DELAY_MIN);
+            after_start.max(after_end)
         }
     }
 
     fn find(&mut self, node: NodeNumber) -> Option<&mut PeerEntry> {
         let search = self.entries.binary_search_by_key(&node, |peer| peer.node);
-        self.entries.get_mut(search.ok()?)
+        let index = search.ok()?;
+        self.entries.get_mut(index)
     }
 
     fn recompute_totals(&mut self) {

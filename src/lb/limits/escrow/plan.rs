@@ -1,4 +1,5 @@
-//! Divides a bucket by demand. Nodes that know the same positions compute the same plan.
+//! Divides a bucket by demand. Nodes that know the same *positions* (each node's report of its
+//! share, level and demand) compute the same plan.
 
 use std::{cmp::Reverse, ops::Mul as _};
 
@@ -11,6 +12,8 @@ const HEADROOM: f64 = 1.5;
 /// The requests for which a node with little demand keeps capacity, since they do not arrive
 /// evenly.
 const RESERVED_REQUESTS: f64 = 3.0;
+/// The multiple of the mean demand above which a node is busy.
+const BUSY_FACTOR: f64 = 1.5;
 
 struct NodePlan {
     node: NodeNumber,
@@ -106,10 +109,11 @@ fn ratio(amount: f64, total: f64) -> f64 {
 fn divide_rate(active: &mut [&mut NodePlan], total_share: f64, size: f64) {
     let active_count = active.len() as f64;
     let total_demand: f64 = active.iter().map(|plan| plan.position.demand).sum();
-    let is_busy = |position: &Position| position.demand * active_count > 1.5 * total_demand;
+    let is_busy = |position: &Position| position.demand * active_count > BUSY_FACTOR * total_demand;
 
-    // The order is otherwise fixed. If capacity followed the latest request, it would always lag
-    // behind a client that rotates among the nodes.
+    // Nodes with waiting requests come first, then busy ones. The order is otherwise fixed: if
+    // capacity followed the latest request, it would always lag behind a client that rotates among
+    // the nodes.
     active.cold_sort_by_key(|plan| {
         let is_waiting = plan.position.urgency == Urgency::Waiting;
         (!is_waiting, !is_busy(&plan.position), plan.node)
@@ -126,7 +130,8 @@ fn divide_rate(active: &mut [&mut NodePlan], total_share: f64, size: f64) {
         let desired_size = if is_busy(position) {
             (RESERVED_REQUESTS + 1.0) * size_min * position.demand.min(1.0)
         } else {
-            let size_max = total_share / active_count / 2.0;
+            let even_share = total_share / active_count;
+            let size_max = even_share / 2.0;
             (RESERVED_REQUESTS * size_min)
                 .min(size_max)
                 .min(position.home)
@@ -142,6 +147,8 @@ fn divide_rate(active: &mut [&mut NodePlan], total_share: f64, size: f64) {
         total_rate += need.rate;
     }
 
+    // Scale the rates down if they exceed the total, and give out the remaining capacity in
+    // proportion to them.
     for NodePlan { need, .. } in active {
         let fraction = need.rate / total_share.max(total_rate);
         *need = BucketShare {
@@ -169,6 +176,9 @@ fn divide_leases(active: &mut [&mut NodePlan], total_share: f64, size: f64) {
         let further_leases = position.demand.min(even_split);
         need.size = (position.floor + further_leases) / size;
         free_leases -= further_leases;
-        nodes_with_demand -= usize::from(position.demand > 0.0);
+
+        if position.demand > 0.0 {
+            nodes_with_demand -= 1;
+        }
     }
 }

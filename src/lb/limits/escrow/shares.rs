@@ -1,4 +1,4 @@
-//! Divides every limit into home shares.
+//! Divides every limit into *home shares*: the fractions that the nodes own before loans.
 //!
 //! A node with `Limits` publishes a *share claim*; members without one own nothing. The fair share
 //! is one divided by the number of live claims.
@@ -17,7 +17,7 @@ use siphasher::sip::SipHasher13;
 use super::{message::NodeNumber, params::LOAN_TTL_MIN};
 use crate::lb::{limits::rate::LimitMode, live_nodes::MonoTime};
 
-/// The share that is a whole limit. Shares are integers so that their sum is exact.
+/// The share that is an entire limit. Shares are integers so that their sum is exact.
 const FULL_SHARE: u64 = 1 << 52;
 /// The delay of a raise: one TTL for old loans to end, and a second in which the share's bucket
 /// would have filled.
@@ -186,18 +186,26 @@ impl ShareAllocator {
             self.pending_raise = None;
         }
 
+        // A node that has always been alone needs no agreement and no delay.
         self.active_share = if self.has_had_peers {
             self.active_share.min(share)
         } else {
             share
         };
 
-        self.pending_raise = match self.pending_raise {
-            Some((agreed_share, raise_at)) if agreed_share.min(share) > self.active_share => {
-                Some((agreed_share.min(share), raise_at))
+        // A pending raise keeps its time, but never exceeds the current claim.
+        if let Some((agreed_share, raise_at)) = self.pending_raise {
+            let raised_share = agreed_share.min(share);
+            if raised_share > self.active_share {
+                self.pending_raise = Some((raised_share, raise_at));
+                return;
             }
-            _ if is_agreed && share > self.active_share => Some((share, now + RAISE_DELAY)),
-            _ => None,
+        }
+
+        self.pending_raise = if is_agreed && share > self.active_share {
+            Some((share, now + RAISE_DELAY))
+        } else {
+            None
         };
     }
 }

@@ -32,8 +32,8 @@ pub(super) enum QueuedTask {
 pub(super) struct BucketFlags(u8);
 
 impl BucketFlags {
-    /// A node has allowed a request of this key without asking, and so should be notified when the
-    /// bucket is empty.
+    /// A node has allowed a request of this key without the keeper, and so should be notified when
+    /// the bucket is empty.
     pub(super) const NOTIFIES_WHEN_EMPTY: u8 = 1;
     /// Other nodes may believe that the bucket is empty, and so should be notified of a refund.
     pub(super) const NOTIFIES_OF_REFUNDS: u8 = 2;
@@ -44,7 +44,9 @@ impl BucketFlags {
     }
 
     pub(super) fn set_if(&mut self, flag: u8, is_needed: bool) {
-        self.0 |= flag * u8::from(is_needed);
+        if is_needed {
+            self.0 |= flag;
+        }
     }
 
     pub(super) fn remove(&mut self, flag: u8) {
@@ -94,7 +96,8 @@ impl LocalBucket {
     #[inline]
     pub(super) fn refill(&mut self, now: f64) -> f64 {
         // Threads read the clock before they get the lock, so `now` may be a little behind.
-        let missing = self.used - (now - self.refilled_at).max(0.0) * self.params.rate;
+        let elapsed = (now - self.refilled_at).max(0.0);
+        let missing = self.used - elapsed * self.params.rate;
         self.used = missing.max(0.0);
         self.refilled_at = self.refilled_at.max(now);
         self.used - missing
@@ -171,8 +174,10 @@ impl BucketBudget {
         Arc::clone(params)
     }
 
+    /// Whether a limit has as many buckets as are still free: see [`BUCKETS_MAX`].
     fn is_full_for(&self, params: &Arc<BucketParams>) -> bool {
-        Arc::strong_count(params) + self.len() >= self.buckets_max
+        let limit_buckets = Arc::strong_count(params);
+        limit_buckets + self.len() >= self.buckets_max
     }
 
     #[expect(
@@ -275,6 +280,7 @@ impl BucketTable {
             bucket.used > 0.0 || bucket.unsent != 0.0
         });
 
+        // A quarter more than is needed leaves space for new keys.
         let capacity = self.table.len() * 5 / 4;
         let rehash = |bucket: &LocalBucket| budget.table_hash(bucket.key);
         self.table.shrink_to(capacity, rehash);
@@ -305,7 +311,9 @@ impl BucketTable {
 
         self.retain(budget, |bucket| {
             let is_evicted = to_evict > 0 && has_this_limit(bucket) && bucket.used <= used_max;
-            to_evict -= usize::from(is_evicted);
+            if is_evicted {
+                to_evict -= 1;
+            }
             !is_evicted
         });
         true
@@ -337,8 +345,10 @@ mod tests {
     impl Fixture {
         /// Uses tokens of a key, and returns its total use; `None` if it gets no bucket.
         fn draw(&mut self, key: &str, rate: Rate, tokens: f64) -> Option<f64> {
-            let name = BucketName::new(key, rate.0, false);
-            let bucket = self.buckets.find_or_insert(&name, &self.budget, 0.0)?;
+            let keeps_use = false;
+            let now = 0.0;
+            let name = BucketName::new(key, rate.0, keeps_use);
+            let bucket = self.buckets.find_or_insert(&name, &self.budget, now)?;
             bucket.used += tokens;
             Some(bucket.used)
         }
@@ -358,7 +368,9 @@ mod tests {
             let mut admitted = 0;
             for key in 0..1_000 {
                 let used = node.draw(&key.to_string(), flooded_rate, 2.0);
-                admitted += usize::from(used.is_some());
+                if used.is_some() {
+                    admitted += 1;
+                }
             }
 
             assert_eq!(admitted == 1_000, flooded_rate.mode() == LimitMode::Fair);

@@ -12,6 +12,8 @@ use crate::lb::live_nodes::MonoTime;
 const SNAPSHOTS_TIMEOUT: Duration = Duration::from_secs(3);
 /// The additional timeout for each snapshot in a message, which suffices at 64 kbit/s.
 const TIMEOUT_PER_SNAPSHOT: Duration = Duration::from_millis(5);
+/// The maximum size of a message with snapshots, as a multiple of `ITEMS_MAX`.
+const OVERSIZE_FACTOR: usize = 4;
 
 /// A message to send. Its answer, or its absence, goes to `KeeperProtocol::handle_reply` with
 /// `pending`.
@@ -64,6 +66,7 @@ pub(super) fn pack_snapshots(
 ) -> KeeperCall {
     let items_max = if peer.is_down { 0 } else { ITEMS_MAX };
 
+    // Queue the initial snapshots of as many slots as fill one message.
     let mut slots = Vec::new();
     while peer.snapshots.len() < items_max {
         let Some((slot, only_empty)) = peer.seeds.pop_first() else {
@@ -71,8 +74,10 @@ pub(super) fn pack_snapshots(
         };
 
         for name in store.names(slot, only_empty, now) {
-            peer.queue_snapshot(name, false);
+            let is_lowered = false;
+            peer.queue_snapshot(name, is_lowered);
         }
+        // The slot's strict share goes only with all its buckets.
         if !only_empty && share_of(slot) != StrictShare::Nothing {
             slots.push(slot);
         }
@@ -81,17 +86,20 @@ pub(super) fn pack_snapshots(
     // The last slot is sent completely unless it is huge, so that its share does not arrive before
     // its buckets.
     let mut snapshots = Vec::new();
-    for _ in 0..4 * items_max {
+    for _ in 0..OVERSIZE_FACTOR * items_max {
         let Some((name, is_lowered)) = peer.snapshots.pop_first() else {
             break;
         };
         snapshots.extend(store.snapshot(name, is_lowered, now));
     }
 
-    let shares = slots
-        .iter()
-        .filter_map(|slot| Some((u16::try_from(*slot).ok()?, share_of(*slot))))
-        .collect();
+    let mut shares = Vec::new();
+    for &slot in &slots {
+        if let Ok(index) = u16::try_from(slot) {
+            shares.push((index, share_of(slot)));
+        }
+    }
+
     let is_last_batch = peer.seeds.is_empty() && peer.snapshots.is_empty();
     let ends_flush = peer.needs_flush && is_last_batch && peer.requests.is_empty();
     peer.on_snapshots_sent(now);

@@ -48,6 +48,7 @@ impl BucketName {
     /// both sides.
     pub(super) fn half(self, half: u8) -> Self {
         Self {
+            // The key has its half mixed in: this removes the old half, and mixes in the new one.
             key: self.key ^ u64::from(self.half ^ half),
             half,
             ..self
@@ -71,15 +72,18 @@ const fn is_zero(half: &u8) -> bool {
     *half == 0
 }
 
+/// The slot of a hashed key: its highest bits.
 pub(super) const fn slot_of(key: u64) -> usize {
-    (key >> 54) as usize
+    const SLOT_BITS: u32 = SLOTS.ilog2();
+
+    (key >> (u64::BITS - SLOT_BITS)) as usize
 }
 
 /// A node's request for tokens of one bucket, or its report of tokens that it has used.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct TokenRequest {
     pub(super) name: BucketName,
-    /// The tokens that the node has used without asking; negative for a refund.
+    /// The tokens that the node has used without the keeper; negative for a refund.
     pub(super) spent: f64,
     /// The seconds since the node used the first of them.
     pub(super) age: f32,
@@ -104,14 +108,14 @@ pub(crate) struct TokenReply {
 pub(crate) enum Grant {
     Granted,
     Refused,
-    /// The node cannot decide this strict request yet, and may be asked again.
+    /// The node cannot decide this strict request yet, so it may be repeated.
     Later,
     /// Another side of a partition may be using the tokens.
     Withheld,
 }
 
-/// A bucket for another node: a copy for the deputy, a seed for a new keeper, or the notification
-/// that a bucket is empty.
+/// A bucket for another node: a copy for the deputy, the initial state for a new keeper, or the
+/// notification that a bucket is empty.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct BucketSnapshot {
     pub(super) name: BucketName,

@@ -13,10 +13,11 @@
 //! 4. [`protocol`]: turns tasks and changes of placement into [`message`]s, and answers those of
 //!    the peers.
 //!
-//! Two copies of a bucket merge to the one with more tokens used. Any node can therefore seed a new
-//! keeper, and a message can be repeated. Only a refund or a reset lowers a copy, and its snapshot
-//! is marked as lowered. That merge would lose what one side of a partition has used, so each side
-//! counts a strict key in a [half](message::BucketName::half) of its own as well.
+//! Two copies of a bucket merge to the one with more tokens used. Any node can therefore *seed* a
+//! new keeper (send it initial snapshots of its buckets), and a message can be repeated. Only a
+//! refund or a reset lowers a copy, and its snapshot is marked as lowered. That merge would lose
+//! what one side of a partition has used, so each side counts a strict key in a
+//! [half](message::BucketName::half) of its own as well.
 
 #![expect(
     clippy::cast_precision_loss,

@@ -13,6 +13,10 @@ use crate::lb::live_nodes::MonoTime;
 const BATCH_DELAY_PER_MESSAGE: Duration = Duration::from_micros(125);
 /// The interval between messages for which no request waits, so that batches grow with the load.
 const SEND_INTERVAL: Duration = Duration::from_millis(5);
+/// The minimum time from a message with token requests to one that has only reports.
+const REPORT_INTERVAL: Duration = Duration::from_millis(1);
+/// The time beyond two round trips after which a peer is late in confirming snapshots.
+const LATE_MARGIN: Duration = SEND_INTERVAL.saturating_mul(4);
 /// The interval between attempts to reach a peer that does not answer.
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// The time beyond three round trips after which a peer counts as down. A busy host answers within
@@ -37,14 +41,17 @@ pub(super) struct KeeperPeer {
     /// The buckets whose snapshots the peer is to get, and whether each was lowered. The store's
     /// size bounds it.
     pub(super) snapshots: BTreeMap<BucketName, bool>,
-    /// The slots with which the peer is to be seeded, and whether only with their empty buckets.
+    /// The slots of which the peer is to get initial snapshots, and whether only of the buckets
+    /// that are out of tokens.
     pub(super) seeds: BTreeMap<usize, bool>,
     /// Whether a message with snapshots is due even if there are none: to notify the peer that it
-    /// is seeded, or to measure the round trip.
+    /// has all its initial snapshots, or to measure the round trip.
     pub(super) needs_ping: bool,
     /// Whether this node is leaving, and the peer has yet to confirm all that was queued for it.
     pub(super) needs_flush: bool,
+    /// Whether the peer has sent this node all its initial snapshots.
     pub(super) has_seeded_us: bool,
+    /// Whether the peer's format has [halves](BucketName::half).
     pub(super) knows_halves: bool,
     pub(super) is_down: bool,
     pub(super) requests_in_flight: u32,
@@ -84,7 +91,7 @@ impl KeeperPeer {
 
         if self.is_down || age > self.timeout() {
             PeerLag::Down
-        } else if age > 2 * self.round_trip() + 4 * SEND_INTERVAL {
+        } else if age > 2 * self.round_trip() + LATE_MARGIN {
             PeerLag::Late
         } else {
             PeerLag::OnTime
@@ -92,7 +99,8 @@ impl KeeperPeer {
     }
 
     pub(super) fn queue_snapshot(&mut self, name: BucketName, is_lowered: bool) {
-        if name.half == 0 || self.knows_halves {
+        let is_half = name.half != 0;
+        if !is_half || self.knows_halves {
             *self.snapshots.entry(name).or_default() |= is_lowered;
         }
     }
@@ -112,7 +120,7 @@ impl KeeperPeer {
             return None;
         }
 
-        Some(self.requests_sent_at + SEND_INTERVAL / 5)
+        Some(self.requests_sent_at + REPORT_INTERVAL)
     }
 
     fn has_waiting_request(&self) -> bool {

@@ -2,8 +2,8 @@
 //! use.
 //!
 //! A node that starts is a *learner* of the slots that it will hold, and takes its roles once it
-//! has been seeded. A node that reaches some peers only through others ranks below those that reach
-//! all.
+//! has been *seeded*: its peers have sent it initial snapshots of those slots' buckets. A node that
+//! reaches some peers only through others ranks below those that reach all.
 //!
 //! A silent node may be alive behind a partition, so the keeper and the deputy each own half of a
 //! slot's strict limits: one without the other uses half, and a node that was seeded by neither
@@ -101,15 +101,22 @@ impl SlotReplicas {
             .flatten()
             .any(|run| candidates.is_vacant(*run));
 
+        // A node loses its share when it stops being a replica. One that was no replica before
+        // either keeps a share that a peer has sent it, until all nodes are live.
         let are_all_live = candidates.are_all_live();
-        if !next.contains(local_run) && (self.contains(local_run) || are_all_live) {
-            return StrictShare::Nothing;
+        if !next.contains(local_run) {
+            let was_replica = self.contains(local_run);
+            if was_replica || are_all_live {
+                return StrictShare::Nothing;
+            }
         }
 
-        match share {
-            _ if are_all_live => StrictShare::Whole,
-            StrictShare::Whole if has_lost_partner => StrictShare::Half,
-            share => share,
+        if are_all_live {
+            StrictShare::Whole
+        } else if share == StrictShare::Whole && has_lost_partner {
+            StrictShare::Half
+        } else {
+            share
         }
     }
 }
@@ -179,7 +186,8 @@ fn highest_ranked<'a>(
     slot: usize,
 ) -> Option<&'a Candidate> {
     let highest = nodes.max_by_key(|(node_hash, candidate)| {
-        (!candidate.candidacy.is_remote, rank(*node_hash, slot))
+        let reaches_all_peers = !candidate.candidacy.is_remote;
+        (reaches_all_peers, rank(*node_hash, slot))
     });
     highest.map(|(_, candidate)| candidate)
 }
@@ -194,6 +202,8 @@ fn keeper_and_deputy<'a>(
         return [None; 2];
     };
 
+    // Prefer a node that reaches all peers, then another zone, then the higher rank. The run breaks
+    // ties.
     let deputy = nodes
         .filter(|(_, candidate)| may_be_deputy(candidate, keeper))
         .min_by_key(|(node_hash, candidate)| {
@@ -210,7 +220,8 @@ const fn may_be_deputy(candidate: &Candidate, keeper: &Candidate) -> bool {
         return false;
     }
 
-    // A keeper of format 1 that reaches all nodes has no remote deputy.
+    // A keeper of format 1 (which knows no halves) takes a deputy only from its own kind: both
+    // reach all peers, or neither does.
     keeper.knows_halves() || candidate.candidacy.is_remote == keeper.candidacy.is_remote
 }
 

@@ -7,6 +7,14 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 pub(super) const CLIENT_NAME: &str = "remote_address";
 /// An IPv6 host can use any address of its /64.
 const HOST_BITS: u32 = 64;
+/// The length of the prefix `::ffff:0:0/96`, under which IPv6 has the IPv4 addresses.
+const MAPPED_PREFIX_BITS: u32 = 96;
+/// The bits of an IPv4 octet and of an IPv6 group.
+const OCTET_BITS: u32 = 8;
+const GROUP_BITS: u32 = 16;
+/// The most octets or groups in a common prefix: all but the last octet, or the groups of a /64.
+const PREFIX_OCTETS_MAX: u32 = 3;
+const PREFIX_GROUPS_MAX: u32 = HOST_BITS / GROUP_BITS;
 
 /// A client's address as the agent writes it in a key: an IPv4 address, or the /64 of an IPv6
 /// address.
@@ -38,7 +46,8 @@ impl AddressBlock {
             return text.parse().ok().map(Self::single);
         };
 
-        let single = Self::single(address.parse().ok()?);
+        let address = address.parse().ok()?;
+        let single = Self::single(address);
         let bits = bits.parse().ok()?;
         if bits > single.bits {
             return None;
@@ -48,7 +57,11 @@ impl AddressBlock {
     }
 
     const fn single(first: IpAddr) -> Self {
-        let bits = if first.is_ipv4() { 32 } else { 128 };
+        let bits = if first.is_ipv4() {
+            Ipv4Addr::BITS
+        } else {
+            Ipv6Addr::BITS
+        };
         Self { first, bits }
     }
 
@@ -69,13 +82,14 @@ impl AddressBlock {
 
     /// The smallest block that covers this one and consists of whole clients.
     pub(super) fn to_client_block(self) -> Self {
-        match self.first.to_canonical() {
-            first @ IpAddr::V4(_) if self.first.is_ipv6() => Self {
-                first,
-                bits: self.bits - 96,
-            },
-            _ => self.widen_to(HOST_BITS),
+        let first = self.first.to_canonical();
+        let is_mapped_ipv4 = self.first.is_ipv6() && first.is_ipv4();
+        if !is_mapped_ipv4 {
+            return self.widen_to(HOST_BITS);
         }
+
+        let bits = self.bits - MAPPED_PREFIX_BITS;
+        Self { first, bits }
     }
 
     pub(super) const fn bits(self) -> u32 {
@@ -88,7 +102,11 @@ impl AddressBlock {
 
     /// Whether the block is one client or less.
     pub(super) const fn is_one_client(self) -> bool {
-        let client_bits = if self.is_ipv4() { 32 } else { HOST_BITS };
+        let client_bits = if self.is_ipv4() {
+            Ipv4Addr::BITS
+        } else {
+            HOST_BITS
+        };
         self.bits >= client_bits
     }
 
@@ -102,12 +120,12 @@ impl AddressBlock {
     pub(super) fn common_prefix(self) -> String {
         let parts: Vec<_> = match self.first {
             IpAddr::V4(address) => {
-                let count = (self.bits / 8).min(3) as usize;
+                let count = (self.bits / OCTET_BITS).min(PREFIX_OCTETS_MAX) as usize;
                 let octets = &address.octets()[..count];
                 octets.iter().map(|octet| format!("{octet}.")).collect()
             }
             IpAddr::V6(address) => {
-                let count = (self.bits / 16).min(4) as usize;
+                let count = (self.bits / GROUP_BITS).min(PREFIX_GROUPS_MAX) as usize;
                 let groups = &address.segments()[..count];
                 groups.iter().map(|group| format!("{group:x}:")).collect()
             }
@@ -117,7 +135,11 @@ impl AddressBlock {
 
     /// A string with `*` that matches the same clients, if there is one.
     pub(super) fn as_wildcard(self) -> Option<String> {
-        let part_bits = if self.is_ipv4() { 8 } else { 16 };
+        let part_bits = if self.is_ipv4() {
+            OCTET_BITS
+        } else {
+            GROUP_BITS
+        };
         if self.bits == 0 || self.is_one_client() || !self.bits.is_multiple_of(part_bits) {
             return None;
         }

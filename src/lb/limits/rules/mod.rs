@@ -243,7 +243,9 @@ struct IndexedRule {
 /// length of such a prefix.
 #[derive(Default)]
 pub(crate) struct RuleIndex {
+    /// The prefix of each rule, by the rule's name.
     prefixes: BTreeMap<Arc<str>, Vec<u8>>,
+    /// The rules by the length of their prefix, and then by the prefix.
     by_prefix: SmallMap<usize, BTreeMap<Vec<u8>, RulesByName>>,
 }
 
@@ -294,13 +296,21 @@ impl RuleIndex {
         let key_start = &key.as_bytes()[..key.len().min(TEXT_LEN_MAX)];
         let key_start = key_start.to_ascii_lowercase();
 
-        let mut rules: Vec<_> = self
-            .by_prefix
-            .iter()
-            .filter_map(|(len, prefixes)| prefixes.get(key_start.get(..*len)?))
-            .flatten()
-            .filter(|(_, indexed)| indexed.pattern.matches(&split_key))
-            .collect();
+        let mut rules = Vec::new();
+        for (&len, prefixes) in self.by_prefix.iter() {
+            let key_prefix = key_start.get(..len);
+            let Some(candidates) = key_prefix.and_then(|prefix| prefixes.get(prefix)) else {
+                continue;
+            };
+
+            for (name, indexed) in candidates {
+                if indexed.pattern.matches(&split_key) {
+                    rules.push((name, indexed));
+                }
+            }
+        }
+
+        // The most specific pattern comes first. The name breaks ties.
         rules.cold_sort_by_key(|(name, indexed)| (Reverse(indexed.specificity), *name));
 
         rules

@@ -34,7 +34,8 @@ pub(crate) fn warning(pattern: &str) -> Option<String> {
 
     let has_domain = !pattern.starts_with('/') && !domain_start.contains('=');
     let has_pairs = domain != pattern;
-    let wildcard_covers_pairs = pattern.contains('*') && before_wildcard.matches('/').count() < 2;
+    let slashes_before_wildcard = before_wildcard.matches('/').count();
+    let wildcard_covers_pairs = pattern.contains('*') && slashes_before_wildcard < 2;
     if has_domain && (has_pairs || wildcard_covers_pairs) {
         return None;
     }
@@ -64,12 +65,15 @@ fn normalise_pairs(
 ) -> Result<String, String> {
     let mut pairs: Vec<(&str, String)> = Vec::new();
     for (name, value) in segments(input.trim()) {
-        match pairs.as_mut_slice() {
-            // In `path=/find?q=1`, `find?q` is not a name.
-            [_, .., (_, last_value)] if name.contains(['?', '&', ';']) => {
-                last_value.extend(["/", name, "=", value]);
-            }
-            _ => pairs.push((name, value.into())),
+        // In `path=/find?q=1`, `find?q` is not a name, but continues the value before it.
+        let follows_a_pair = pairs.len() > 1;
+        if follows_a_pair
+            && name.contains(['?', '&', ';'])
+            && let Some((_, last_value)) = pairs.last_mut()
+        {
+            last_value.extend(["/", name, "=", value]);
+        } else {
+            pairs.push((name, value.into()));
         }
     }
 
@@ -158,7 +162,8 @@ fn is_address_part(part: &str, is_ipv6: bool) -> bool {
     } else {
         part.parse::<u8>().is_ok()
     };
-    is_number && (part == "0" || !part.starts_with('0'))
+    let has_leading_zero = part != "0" && part.starts_with('0');
+    is_number && !has_leading_zero
 }
 
 /// Escapes `=` and `%` as keys do, unless that was done already.

@@ -62,7 +62,9 @@ impl<'a> KeySegment<'a> {
 impl KeyPattern {
     pub(super) fn new(text: &str) -> Self {
         let mut pairs = segments(text);
-        if pairs.len() == 1 || pairs.iter().any(|(_, value)| value.contains('=')) {
+        let has_only_domain = pairs.len() == 1;
+        let has_stray_equals = pairs.iter().any(|(_, value)| value.contains('='));
+        if has_only_domain || has_stray_equals {
             pairs.clear();
         }
 
@@ -81,7 +83,8 @@ impl KeyPattern {
             return wildcard_matches(&self.text, key.text);
         }
 
-        self.matches_from(0, key, 0, &mut Vec::new())
+        let mut failed_positions = Vec::new();
+        self.matches_from(0, key, 0, &mut failed_positions)
     }
 
     /// Whether the segments from `index` on match those of the key from `key_index` on.
@@ -118,6 +121,7 @@ impl KeyPattern {
             return false;
         }
 
+        // The wildcard takes at least one further pair.
         for next_key_index in key_index + 2..=key.segments.len() {
             if failed_positions.contains(&[index, next_key_index]) {
                 continue;
@@ -146,11 +150,10 @@ impl KeyPattern {
         let text = self.replace_networks(|network| Some(specificity_text(network)));
         let literal_len = text.split('*').map(str::len).sum();
         let is_exact = !text.contains('*');
-        let network_bits = self
-            .segments
-            .iter()
-            .filter_map(|segment| Some(segment.network?.bits() + 1))
-            .sum();
+
+        // Each network counts one more than its bits, so that even a /0 outranks no network.
+        let networks = self.segments.iter().filter_map(|segment| segment.network);
+        let network_bits = networks.map(|network| network.bits() + 1).sum();
 
         (literal_len, is_exact, network_bits)
     }

@@ -1,7 +1,8 @@
 //! A key that needs more than a cold bucket: it runs low here or at a peer, is being denied, or has
 //! open leases.
 //!
-//! This file decides requests; [`rounds`] deals with the peers.
+//! This file decides requests; [`rounds`] deals with the peers. In a *round*, the node sends each
+//! peer a loan request, and both exchange their *positions*: share, level and demand.
 
 mod rounds;
 
@@ -20,6 +21,9 @@ const FETCH_RETRY_DELAY: Duration = Duration::from_millis(20);
 /// The rounds after which a waiting request gives up. One is too few: it misses tokens that travel
 /// between two peers.
 const SEARCH_ROUNDS_MAX: u8 = 3;
+/// The fraction by which the open leases may change without a new plan, while all peers serve
+/// their requests.
+const LEASE_CHANGE_TOLERANCE: f64 = 0.125;
 
 #[derive(Debug)]
 pub(super) struct HotKey {
@@ -116,7 +120,8 @@ impl HotKey {
             self.mark_plan_outdated();
         }
 
-        let decision = self.decide_or_wait(cost, may_wait, false);
+        let is_searching = false;
+        let decision = self.decide_or_wait(cost, may_wait, is_searching);
         if decision.is_none() {
             self.search_rounds_left = SEARCH_ROUNDS_MAX;
         }
@@ -161,7 +166,9 @@ impl HotKey {
 
         let showed_fleet_level = self.shows_fleet_level();
         let is_obtainable = is_searching || self.is_obtainable(cost - self.account.level());
-        self.wants_tokens |= is_obtainable && !self.peers.is_in_round(self.account.now());
+        if is_obtainable && !self.peers.is_in_round(self.account.now()) {
+            self.wants_tokens = true;
+        }
         if is_obtainable && may_wait {
             self.waiting_cost += u128::from(integer_cost);
             return None;
@@ -199,8 +206,9 @@ impl HotKey {
 
         self.account.spend(cost);
         self.track_leases();
-        if is_low(self.account.level(), self.account.capacity(), cost) {
-            self.wants_tokens |= are_levels_equal || self.is_obtainable(cost);
+        let has_run_low = is_low(self.account.level(), self.account.capacity(), cost);
+        if has_run_low && (are_levels_equal || self.is_obtainable(cost)) {
+            self.wants_tokens = true;
         }
 
         allowed(level - cost)
@@ -270,12 +278,14 @@ impl HotKey {
         (peers.level + refill).min(peer_capacity)
     }
 
+    /// Whether the nodes keep their buckets equally full instead of lending.
     fn is_pooled(&self) -> bool {
         let params = self.account.params();
         !self.account.has_loans() && params.is_pooled(self.account.home(), self.demand.cost())
     }
 
-    /// Whether this bucket shows the fleet's level: it is pooled, and no round is outstanding.
+    /// Whether this bucket shows the fleet's level: the nodes equalise their levels, and no round
+    /// is outstanding.
     fn shows_fleet_level(&self) -> bool {
         self.is_pooled() && !self.wants_tokens && !self.peers.is_in_round(self.account.now())
     }
@@ -292,7 +302,7 @@ impl HotKey {
         let tolerance = if self.peers.totals().has_unserved_requests {
             0.0
         } else {
-            self.announced_leases / 8.0
+            self.announced_leases * LEASE_CHANGE_TOLERANCE
         };
 
         let is_concurrency_limit = !self.account.params().is_rate();
@@ -305,7 +315,9 @@ impl HotKey {
     /// Marks the plan as outdated, so that the next round comes soon.
     fn mark_plan_outdated(&mut self) {
         self.revision = self.revision.wrapping_add(1);
-        self.has_demand_changed |= self.account.has_loans() || self.peers.totals().is_active;
         self.round_delay = ROUND_DELAY_MIN;
+
+        let concerns_peers = self.account.has_loans() || self.peers.totals().is_active;
+        self.has_demand_changed |= concerns_peers;
     }
 }

@@ -1,4 +1,6 @@
 //! The rounds of a hot key: when to start one, what to request, and what to grant.
+//!
+//! In a *round*, a node sends each peer a loan request with its [`Position`], and gets the peer's.
 
 use std::{sync::Arc, time::Duration};
 
@@ -23,6 +25,10 @@ const WORTHWHILE_FRACTION: f64 = 0.02;
 /// The seconds of its own demand for which a node keeps tokens. Without this, busy nodes pass the
 /// same tokens around.
 const RESERVE_SECONDS: f64 = 0.04;
+/// The factor by which the delay between rounds shrinks after a worthwhile round.
+const ROUND_SPEEDUP: u32 = 4;
+/// The interval between the ticks of a key that is in use but needs no round.
+const IDLE_TICK_INTERVAL: Duration = LOAN_TTL_MIN.checked_div(2).unwrap();
 
 impl HotKey {
     /// The time of the next round that requests need; `None` if they need none.
@@ -66,7 +72,7 @@ impl HotKey {
                 (lenders, Some(self.peers.next_round(self.round_delay)))
             }
             Some(deadline) => (Vec::new(), Some(deadline)),
-            None if self.is_in_use() => (Vec::new(), Some(now + LOAN_TTL_MIN / 2)),
+            None if self.is_in_use() => (Vec::new(), Some(now + IDLE_TICK_INTERVAL)),
             None => (Vec::new(), None),
         }
     }
@@ -80,9 +86,12 @@ impl HotKey {
             .filter(|node| !allocation.counts_leases_of(*node, mode))
             .collect();
 
-        let account = &mut self.account;
+        let retained = BucketShare::ZERO;
+        let debt = 0.0;
+        let returned_tokens = 0.0;
         for borrower in borrowers {
-            account.take_back(borrower, BucketShare::ZERO, 0.0, 0.0);
+            self.account
+                .take_back(borrower, retained, debt, returned_tokens);
         }
     }
 
@@ -163,10 +172,12 @@ impl HotKey {
         }
         let (loan, displaced) = self.account.lend(borrower, request.wanted, reserved);
 
-        let free_capacity = request.tokens + (capacity - self.account.capacity()) - displaced;
+        // The borrower has space for the tokens that it requested, and in the capacity just lent.
+        let lent_capacity = capacity - self.account.capacity();
+        let free_capacity = request.tokens + lent_capacity - displaced;
         let has_precedence = borrower < local_node;
-        let offered = self.tokens_for(request, has_precedence).min(free_capacity);
-        let withdrawn = self.account.withdraw(offered);
+        let tokens = self.tokens_for(request, has_precedence).min(free_capacity);
+        let withdrawn = self.account.withdraw(tokens);
 
         LoanGrant {
             position: self.position(),
@@ -180,7 +191,9 @@ impl HotKey {
     pub(crate) fn on_answer(&mut self, lender: NodeNumber, grant: Option<LoanGrant>) -> bool {
         let request = self.peers.close_request(lender, self.account.now());
         let snapshot = request.and_then(|request| request.snapshot);
-        if let Some((grant, snapshot)) = grant.zip(snapshot) {
+        if let Some(grant) = grant
+            && let Some(snapshot) = snapshot
+        {
             self.account.borrow(lender, &grant, snapshot);
             self.track_gain(grant.tokens);
         }
@@ -193,11 +206,14 @@ impl HotKey {
     /// Counts tokens that a round has brought, and shortens the delay once they make it worthwhile.
     fn track_gain(&mut self, tokens: f64) {
         let rate = self.account.params().rate;
+        // The delay has doubled since the round began, so half of it is the delay before the round.
         let threshold = WORTHWHILE_FRACTION * rate * self.round_delay.as_secs_f64() / 2.0;
         let threshold = threshold.max(self.demand.cost());
 
-        if self.tokens_gained <= threshold && self.tokens_gained + tokens > threshold {
-            self.round_delay = (self.round_delay / 4).max(ROUND_DELAY_MIN);
+        let was_worthwhile = self.tokens_gained > threshold;
+        let is_worthwhile = self.tokens_gained + tokens > threshold;
+        if is_worthwhile && !was_worthwhile {
+            self.round_delay = (self.round_delay / ROUND_SPEEDUP).max(ROUND_DELAY_MIN);
         }
 
         self.tokens_gained += tokens;
@@ -216,12 +232,13 @@ impl HotKey {
             .map(|(_, position)| spare_tokens(&position))
             .sum();
         let total_free = self.peers.totals().free.max(ROUNDING_TOLERANCE);
+        let is_spare_scarce = total_spare < 2.0 * missing;
 
         let mut requests = Vec::with_capacity(loans.len());
         for ((_, position), &(_, desired)) in self.peers.positions().zip(loans) {
             let (draw, tokens) = if self.is_pooled() {
                 (Draw::Even, free_capacity)
-            } else if self.waiting_cost > 0 && total_spare < 2.0 * missing {
+            } else if self.waiting_cost > 0 && is_spare_scarce {
                 let tokens = missing.min(free_capacity) * position.free_tokens() / total_free;
                 (Draw::Any, tokens)
             } else if self.wants_tokens {
@@ -274,19 +291,33 @@ impl HotKey {
             .min(self.account.capacity() / 2.0)
             .max(local.floor);
 
-        let serves_local_first = local.urgency == Urgency::Waiting && !has_precedence;
-        let fits_remote_request = covers(self.account.capacity(), remote.floor);
-        match request.draw {
-            Draw::Even => (local.level - remote.level) * local.home,
-            _ if serves_local_first => local.level - self.waiting_cost as f64,
-            Draw::Any => local.free_tokens(),
-            Draw::Spare if !fits_remote_request && !local.is_active() => local.level,
-            Draw::Spare if remote.urgency == Urgency::Served => {
-                local.level - remote.level.max(remote.floor).max(reserve)
-            }
-            Draw::Spare if local.is_active() => local.level - reserve.max(local.level / 2.0),
-            Draw::Spare => local.level,
+        if matches!(request.draw, Draw::Even) {
+            return (local.level - remote.level) * local.home;
         }
+
+        let serves_local_first = local.urgency == Urgency::Waiting && !has_precedence;
+        if serves_local_first {
+            return local.level - self.waiting_cost as f64;
+        }
+        if matches!(request.draw, Draw::Any) {
+            return local.free_tokens();
+        }
+
+        // The rest is `Draw::Spare`. An idle node gives all if it is too small for the peer's
+        // request.
+        let fits_remote_request = covers(self.account.capacity(), remote.floor);
+        if !fits_remote_request && !local.is_active() {
+            return local.level;
+        }
+
+        let retained = if remote.urgency == Urgency::Served {
+            remote.level.max(remote.floor).max(reserve)
+        } else if local.is_active() {
+            reserve.max(local.level / 2.0)
+        } else {
+            0.0
+        };
+        local.level - retained
     }
 
     fn update_plan(&mut self, local_node: NodeNumber) -> LoanPlan {
@@ -307,12 +338,14 @@ impl HotKey {
 
         let (floor, demand) = if !params.is_rate() {
             let open_leases = self.account.used();
+            // While requests are expected, a node wants half as many leases again, and one more.
             let further_leases = cost * (open_leases / 2.0 + 1.0).floor();
             (open_leases, further_leases.max(self.waiting_cost as f64))
         } else if cost <= 0.0 || self.is_pooled() {
             (0.0, 0.0)
         } else if params.may_overdraw(home, cost) {
-            (home * params.size / 4.0, self.demand.rate() / params.rate)
+            let quarter_of_share = home * params.size / 4.0;
+            (quarter_of_share, self.demand.rate() / params.rate)
         } else {
             (cost, self.demand.rate() / params.rate)
         };
@@ -334,6 +367,10 @@ impl HotKey {
     }
 
     fn urgency(&self) -> Urgency {
+        if self.waiting_cost > 0 {
+            return Urgency::Waiting;
+        }
+
         // A free lease has to stay here until the client tries again.
         let ttl = if self.account.params().is_rate() {
             SAVING_TTL
@@ -342,7 +379,6 @@ impl HotKey {
         };
 
         match self.denied_at {
-            _ if self.waiting_cost > 0 => Urgency::Waiting,
             Some(denied_at) if self.account.now() < denied_at + ttl => Urgency::Denying,
             _ => Urgency::Served,
         }

@@ -18,7 +18,9 @@ const NOW: Duration = Duration::from_secs(10);
 
 /// Creates a node of a fleet of two.
 fn new_node(local_node: NodeNumber, peer: NodeNumber) -> (Arc<Buckets>, Broker) {
-    let buckets = Arc::new(Buckets::new(16, [1, 2], Box::new(|| ())));
+    let shards = 16;
+    let secret = [1, 2];
+    let buckets = Arc::new(Buckets::new(shards, secret, Box::new(|| ())));
     let mut broker = Broker::new(Arc::clone(&buckets));
 
     let claims = MemberClaims {
@@ -42,18 +44,21 @@ fn endless_new_keys_take_bounded_memory_and_do_not_free_a_limited_key() {
         let mut cold = ColdKeys::default();
         let params = BucketParams::new(rate.0);
         let mut rng = fastrand::Rng::with_seed(1);
-        cold.store(7, &params, 100.0, 0.0);
+        let limited_key = 7;
+        cold.store(limited_key, &params, 100.0, 0.0);
 
         let mut stored = 0;
         for _ in 0..5_000 {
             let is_stored = cold.store(rng.u64(..), &params, 1.0, 0.0);
-            stored += usize::from(is_stored);
+            if is_stored {
+                stored += 1;
+            }
             assert!(cold.len() <= ENTRIES_MAX);
             assert!(cold.bytes() <= 64 * cold.len().max(14));
         }
 
         assert_eq!(stored, admitted);
-        assert!(cold.used(7, &params, 0.0) > 99.9);
+        assert!(cold.used(limited_key, &params, 0.0) > 99.9);
         assert!(cold.overflows() > 3_000);
 
         assert!(
@@ -80,14 +85,17 @@ fn a_key_beyond_the_hot_key_limit_gets_only_the_home_share() {
 }
 
 fn is_allowed(buckets: &Buckets, key: &str, cost: u64) -> bool {
-    let decision = buckets.request(key, Rate::per_hour(10).0, cost, true, NOW);
+    let may_wait = true;
+    let decision = buckets.request(key, Rate::per_hour(10).0, cost, may_wait, NOW);
     decision.unwrap().is_allowed()
 }
 
 #[test]
 fn a_repeated_misdirected_or_invalid_loan_request_gets_nothing() {
     let (buckets, mut borrower) = new_node(1, 2);
-    buckets.request("client", Rate::per_second(100).0, 40, false, NOW);
+    let cost = 40;
+    let may_wait = false;
+    buckets.request("client", Rate::per_second(100).0, cost, may_wait, NOW);
     let requests = borrower.poll(NOW).remove(0);
 
     let (_, mut lender) = new_node(2, 1);

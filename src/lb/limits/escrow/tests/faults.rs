@@ -8,7 +8,7 @@ use crate::lb::limits::rate::{Concurrency, Rate};
 
 const RATE: Rate = Rate::per_second(1_000).burst(100);
 
-/// A load with even demand, on a fleet in which half of the nodes are cut off.
+/// A load with even demand, on a fleet in which half of the nodes are behind a partition.
 fn partitioned_load(rate: Rate) -> SkewedLoad {
     let mut load = SkewedLoad::new(rate, 4_000, 1);
     load.run(300);
@@ -141,8 +141,9 @@ fn check_rate_under_random_faults(seed: u64) {
             _ => disturb_network(world),
         }
 
+        // Three times in thirteen, no node is busier than the others.
         let busy_node = world.rng.usize(..13);
-        load.busy_node = (busy_node < 10).then_some(busy_node);
+        load.busy_node = (busy_node < load.nodes).then_some(busy_node);
         load.demand = [0, 500, 2_000, 8_000][world.rng.usize(..4)];
         let duration_ms = world.rng.u64(..1_000);
         load.run(duration_ms);
@@ -189,7 +190,8 @@ fn check_leases_under_random_faults(seed: u64) {
                 world.rng.usize(..8)
             };
             if world.check(node, limit, 1) {
-                open_leases.push((node, world.now + world.rng.u64(..lease_ms_max)));
+                let ends_at = world.now + world.rng.u64(..lease_ms_max);
+                open_leases.push((node, ends_at));
             }
             peak = peak.max(open_leases.len() as u64);
 
@@ -204,8 +206,9 @@ fn check_leases_under_random_faults(seed: u64) {
         disturb_network(&mut world);
     }
 
+    let peak_min = (max * 9 / 10).max(1);
     assert!(
-        (max * 9 / 10..=max).contains(&peak) && peak > 0,
+        (peak_min..=max).contains(&peak),
         "seed {seed}: {peak} of {max} were open"
     );
 }

@@ -3,6 +3,10 @@
 use super::world::EscrowWorld;
 use crate::lb::limits::{params::BucketParams, rate::Rate};
 
+const MS_PER_SECOND: u32 = 1_000;
+/// The tokens by which rounding errors may exceed the bound.
+const BOUND_TOLERANCE: f64 = 1e-3;
+
 /// Checks that no interval allows more than `burst + rate × its length`: a single ideal bucket must
 /// be able to pay for all allowed requests.
 pub(crate) struct BoundChecker {
@@ -24,12 +28,12 @@ impl BoundChecker {
     }
 
     pub(crate) fn allow(&mut self, cost: u64, now: u64) {
-        let refill = (now - self.updated_at) as f64 * self.rate / 1e3;
+        let refill = (now - self.updated_at) as f64 * self.rate / f64::from(MS_PER_SECOND);
         self.used = (self.used - refill).max(0.0) + cost as f64;
         self.updated_at = now;
 
         assert!(
-            self.used <= self.burst + 1e-3,
+            self.used <= self.burst + BOUND_TOLERANCE,
             "over the bound by {} at {now} ms",
             self.used - self.burst
         );
@@ -69,7 +73,9 @@ impl SkewedLoad {
         for _ in 0..duration_ms {
             self.world.step();
 
-            let requests = (self.demand + self.world.rng.u32(..1_000)) / 1_000;
+            // Random rounding gives this millisecond the right number of requests on average.
+            let rounding = self.world.rng.u32(..MS_PER_SECOND);
+            let requests = (self.demand + rounding) / MS_PER_SECOND;
             for _ in 0..requests {
                 let node = self.pick_node();
                 let cost = self.world.rng.u64(1..=self.cost_max);

@@ -15,6 +15,14 @@ use crate::lb::limits::{
 
 /// Milliseconds of silence after which the quickest node declares a peer dead.
 pub(super) const DETECTION_TIMEOUT_MS: u64 = 1_500;
+/// The time by which each further node is slower to declare a peer dead.
+const DETECTION_STAGGER_MS: u64 = 40;
+/// The mean time between a node's exchanges of claims.
+const GOSSIP_INTERVAL_MS: u8 = 50;
+/// The longest step while nothing is due.
+const IDLE_STEP_MAX_MS: u64 = 200;
+/// The longest delay of a packet that is late.
+const LATE_DELAY_MAX_MS: u64 = 1_500;
 const KEY: &str = "client";
 
 struct Process {
@@ -80,7 +88,9 @@ impl EscrowWorld {
     pub(super) fn start(&mut self, node: usize) {
         self.kill(node);
 
-        let buckets = Arc::new(Buckets::new(1, [self.rng.u64(..), 0], Box::new(|| ())));
+        let shards = 1;
+        let secret = [self.rng.u64(..), 0];
+        let buckets = Arc::new(Buckets::new(shards, secret, Box::new(|| ())));
         let process = Process {
             broker: Broker::new(Arc::clone(&buckets)),
             buckets,
@@ -133,7 +143,8 @@ impl EscrowWorld {
         }
 
         let buckets = &self.nodes[&node].buckets;
-        let decision = buckets.request(KEY, limit, cost, false, self.time());
+        let may_wait = false;
+        let decision = buckets.request(KEY, limit, cost, may_wait, self.time());
         decision.unwrap().is_allowed()
     }
 
@@ -143,7 +154,8 @@ impl EscrowWorld {
         let fingerprint = buckets.fingerprint(KEY, limit);
         let deadline = self.now + 50;
 
-        let mut decision = buckets.request(KEY, limit, cost, true, self.time());
+        let may_wait = true;
+        let mut decision = buckets.request(KEY, limit, cost, may_wait, self.time());
         while decision.is_none() {
             self.step();
             decision = buckets.resume(fingerprint, cost, self.now < deadline, self.time());
@@ -156,7 +168,9 @@ impl EscrowWorld {
         let mut allowed = 0;
         for _ in 0..requests {
             let decision = self.check_waiting(node, limit, 1);
-            allowed += u64::from(decision.is_allowed());
+            if decision.is_allowed() {
+                allowed += 1;
+            }
         }
         allowed
     }
@@ -165,29 +179,32 @@ impl EscrowWorld {
     /// many are allowed.
     pub(super) fn compete(&mut self, nodes: impl Iterator<Item = usize>, limit: Allowance) -> u64 {
         let deadline = self.now + 200;
+        let cost = 1;
         let mut waiting = Vec::new();
-        let mut allowed = 0;
+        let mut decisions = Vec::new();
 
         for node in nodes {
             let buckets = &self.nodes[&node].buckets;
-            match buckets.request(KEY, limit, 1, true, self.time()) {
-                Some(decision) => allowed += u64::from(decision.is_allowed()),
+            let may_wait = true;
+            match buckets.request(KEY, limit, cost, may_wait, self.time()) {
+                Some(decision) => decisions.push(decision),
                 None => waiting.push(Arc::clone(buckets)),
             }
         }
 
         while !waiting.is_empty() {
             self.step();
+            let may_wait = self.now < deadline;
             for buckets in std::mem::take(&mut waiting) {
                 let fingerprint = buckets.fingerprint(KEY, limit);
-                match buckets.resume(fingerprint, 1, self.now < deadline, self.time()) {
-                    Some(decision) => allowed += u64::from(decision.is_allowed()),
+                match buckets.resume(fingerprint, cost, may_wait, self.time()) {
+                    Some(decision) => decisions.push(decision),
                     None => waiting.push(buckets),
                 }
             }
         }
 
-        allowed
+        decisions.into_iter().filter(Decision::is_allowed).count() as u64
     }
 
     pub(super) fn release(&self, node: usize, limit: Allowance) {
@@ -199,8 +216,8 @@ impl EscrowWorld {
     pub(super) fn idle(&mut self, duration_ms: u64) {
         let end = self.now + duration_ms;
         while self.now < end {
-            let next = self.next_event(end.min(self.now + 200));
-            if next >= self.now + 50 {
+            let next = self.next_event(end.min(self.now + IDLE_STEP_MAX_MS));
+            if next >= self.now + u64::from(GOSSIP_INTERVAL_MS) {
                 for node in self.running_nodes() {
                     self.gossip(node);
                 }
@@ -230,7 +247,7 @@ impl EscrowWorld {
 
         let now = self.time();
         for node in self.running_nodes() {
-            if self.rng.u8(..50) == 0 {
+            if self.rng.u8(..GOSSIP_INTERVAL_MS) == 0 {
                 self.gossip(node);
             }
 
@@ -273,6 +290,7 @@ impl EscrowWorld {
                 let grants = process.broker.answer(&requests, now);
                 self.send(to, from, answer_packet(&requests, grants));
             }
+            // The answer is for an earlier process of this node.
             Packet::LoanGrants { borrower, .. } if borrower != process.allocator.claim().node => {}
             Packet::LoanGrants {
                 lender,
@@ -296,7 +314,11 @@ impl EscrowWorld {
         }
 
         let is_late = self.rng.f64() < self.loss;
-        let delay_max = if is_late { 1_500 } else { self.delay_max };
+        let delay_max = if is_late {
+            LATE_DELAY_MAX_MS
+        } else {
+            self.delay_max
+        };
         let delay = self.rng.u64(1..=delay_max);
         self.schedule(self.now + delay, to, packet);
     }
@@ -326,7 +348,8 @@ impl EscrowWorld {
         );
     }
 
-    /// Merges the neighbours' own claims, and the view of the first neighbour, into a node's view.
+    /// Merges the reachable peers' own claims, and the view of the first of them, into a node's
+    /// view.
     fn update_view(&mut self, node: usize) {
         let mut updates: Vec<_> = self
             .neighbours(node)
@@ -354,7 +377,7 @@ impl EscrowWorld {
             ..MemberClaims::default()
         };
 
-        let detection_timeout = DETECTION_TIMEOUT_MS + 40 * node as u64;
+        let detection_timeout = DETECTION_TIMEOUT_MS + DETECTION_STAGGER_MS * node as u64;
         for (claim, last_heard) in view.values() {
             if self.now < last_heard + detection_timeout {
                 claims.live.push(*claim);

@@ -3,6 +3,8 @@
 //!
 //! This file sends and receives. [`routes`] follows the membership, and [`requests`] serves the
 //! requests that wait.
+//!
+//! To *seed* a node is to send it initial snapshots of the buckets that it is to keep.
 
 mod requests;
 mod routes;
@@ -21,12 +23,17 @@ use super::store::{BucketStore, KeeperTask, SlotRoute};
 use crate::lb::live_nodes::MonoTime;
 use crate::util::small_map::SmallMap;
 
-/// The time without a seed after which a new node stops waiting for a peer that answers.
+/// The time without an initial snapshot after which a new node stops waiting for a peer that
+/// answers.
 const SEEDING_TIMEOUT: Duration = Duration::from_secs(30);
-/// The time without a seed after which a new node stops waiting for a peer that is down.
+/// The time without an initial snapshot after which a new node stops waiting for a peer that is
+/// down.
 const DOWN_PEER_SEEDING_TIMEOUT: Duration = Duration::from_secs(3);
-/// The time for which halves outlast a failure, so that the halves of both sides can be merged.
+/// The time for which halves (a strict key's buckets for the two sides of a partition) outlast a
+/// failure, so that the halves of both sides can be merged.
 const HALVES_TTL: Duration = Duration::from_secs(5);
+/// The time within which postponed sends form one batch.
+const SEND_BATCH_INTERVAL_MS: u128 = 50;
 
 #[derive(Clone, Default)]
 struct SlotState {
@@ -64,7 +71,7 @@ pub(crate) struct KeeperProtocol {
     peers: SmallMap<RunId, KeeperPeer>,
     /// The tasks that wait, by the time at which they are due.
     postponed: BTreeMap<MonoTime, Vec<KeeperTask>>,
-    /// The time of this node's sync, or of the last seed.
+    /// The time of this node's sync, or of the last initial snapshot.
     seeded_at: MonoTime,
     /// The last time at which halves were needed; `None` unless the store may have some.
     halves_needed_at: Option<MonoTime>,
@@ -199,7 +206,7 @@ impl KeeperProtocol {
             match task {
                 KeeperTask::Request(waiting) => self.route_request(waiting, now),
                 KeeperTask::Send { deadline, .. } if deadline > now => {
-                    self.postpone(task, deadline, 50);
+                    self.postpone(task, deadline, SEND_BATCH_INTERVAL_MS);
                 }
                 KeeperTask::Send { name, since, .. } => self.send_unsent(name, since, now),
             }
@@ -223,7 +230,8 @@ impl KeeperProtocol {
                 shares,
                 seeded,
             } => {
-                if seeded.is_none() && !snapshots.is_empty() {
+                let has_more_to_come = seeded.is_none();
+                if has_more_to_come && !snapshots.is_empty() {
                     self.seeded_at = now;
                 }
 
@@ -255,7 +263,8 @@ impl KeeperProtocol {
     fn apply_shares(&mut self, shares: Vec<(u16, StrictShare)>) {
         for (index, share) in shares {
             let slot = &mut self.slots[usize::from(index)];
-            if slot.replicas.keeper != self.local_run || slot.share == StrictShare::Nothing {
+            let is_keeper = slot.replicas.keeper == self.local_run;
+            if !is_keeper || slot.share == StrictShare::Nothing {
                 slot.share = share;
             }
         }
@@ -263,10 +272,13 @@ impl KeeperProtocol {
 
     /// Refills a bucket and its halves, here and at all peers.
     fn reset(&mut self, name: BucketName, now: MonoTime) {
+        let is_lowered = true;
+
+        // Half 0 is the key's own bucket.
         for half in [0, 1, 2] {
             let name = name.half(half);
             self.store.reset(&name, now);
-            self.copy_to_all(name, true);
+            self.copy_to_all(name, is_lowered);
         }
     }
 
@@ -302,36 +314,31 @@ impl KeeperProtocol {
         let round_trip_ms = peer.round_trip().as_millis();
         let has_changed = peer.is_down != was_down || round_trip_ms != old_round_trip_ms;
 
-        match (contents, replies) {
-            (CallContents::Snapshots { ends_flush, .. }, Some(_)) => {
+        match contents {
+            CallContents::Snapshots {
+                snapshots,
+                slots,
+                ends_flush,
+            } => {
                 peer.snapshots_sent_at = None;
-                peer.needs_flush &= !ends_flush;
-            }
-            (
-                CallContents::Snapshots {
-                    snapshots, slots, ..
-                },
-                None,
-            ) => {
-                peer.snapshots_sent_at = None;
-                for snapshot in &snapshots {
-                    peer.queue_snapshot(snapshot.name, snapshot.is_lowered);
-                }
-                for slot in slots {
-                    peer.seeds.insert(slot, false);
+
+                if replies.is_none() {
+                    requeue_snapshots(peer, &snapshots, slots);
+                } else if ends_flush {
+                    peer.needs_flush = false;
                 }
             }
-            (CallContents::Requests(requests), Some(replies)) => {
+            CallContents::Requests(mut requests) => {
                 peer.requests_in_flight = peer.requests_in_flight.saturating_sub(1);
 
-                // A reply does not reflect the token requests that were sent after its own.
-                let is_latest = peer.requests_in_flight == 0 && peer.requests.is_empty();
-                self.apply_replies(requests, &replies, is_latest, round_trip, now);
-            }
-            (CallContents::Requests(mut requests), None) => {
-                peer.requests_in_flight = peer.requests_in_flight.saturating_sub(1);
-                requests.extend(peer.requests.drain(..));
-                self.reroute_requests(requests, now);
+                if let Some(replies) = replies {
+                    // A reply does not reflect the token requests that were sent after its own.
+                    let is_latest = peer.requests_in_flight == 0 && peer.requests.is_empty();
+                    self.apply_replies(requests, &replies, is_latest, round_trip, now);
+                } else {
+                    requests.extend(peer.requests.drain(..));
+                    self.reroute_requests(requests, now);
+                }
             }
         }
 
@@ -345,6 +352,7 @@ impl KeeperProtocol {
     fn postpone(&mut self, task: KeeperTask, deadline: MonoTime, step_ms: u128) {
         let rounded_ms = deadline.as_millis().next_multiple_of(step_ms);
         let rounded_ms = u64::try_from(rounded_ms).unwrap_or(u64::MAX);
+        // `as_millis` rounds down, so one more millisecond keeps the task from running early.
         let run_at = Duration::from_millis(rounded_ms + 1);
         self.postponed.entry(run_at).or_default().push(task);
     }
@@ -362,14 +370,16 @@ impl KeeperProtocol {
         let is_lowered = unsent.tokens < 0.0;
         let slot = &self.slots[name.slot()];
         if let Some(peer) = slot.decider.and_then(|run| self.peers.get_mut(&run)) {
-            let age = now.saturating_sub(since) + peer.round_trip() / 2;
+            let one_way_delay = peer.round_trip() / 2;
+            let age = now.saturating_sub(since) + one_way_delay;
             let report = TokenRequest {
                 name,
                 spent: unsent.tokens,
                 age: age.as_secs_f32(),
                 cost: None,
             };
-            peer.requests.push_back((report, None));
+            let waiter = None;
+            peer.requests.push_back((report, waiter));
         } else if unsent.needs_broadcast {
             self.copy_to_all(name, is_lowered);
         } else {
@@ -411,7 +421,8 @@ impl KeeperProtocol {
         }
 
         if self.slots[name.slot()].replicas.keeper == self.local_run {
-            self.copy_to_followers(name, false, from);
+            let is_lowered = false;
+            self.copy_to_followers(name, is_lowered, from);
         }
 
         // The mean of both halves is what the key has used on both sides.
@@ -426,5 +437,17 @@ impl KeeperProtocol {
             };
             self.apply_snapshot(&merged, None, now);
         }
+    }
+}
+
+/// Queues the contents of a message that the peer has not answered again.
+fn requeue_snapshots(peer: &mut KeeperPeer, snapshots: &[BucketSnapshot], slots: Vec<usize>) {
+    for snapshot in snapshots {
+        peer.queue_snapshot(snapshot.name, snapshot.is_lowered);
+    }
+
+    let only_empty = false;
+    for slot in slots {
+        peer.seeds.insert(slot, only_empty);
     }
 }

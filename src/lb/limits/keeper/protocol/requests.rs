@@ -1,8 +1,8 @@
 //! Serves the requests that wait for a keeper, at the node that asks and at the node that decides.
 //!
 //! A fair request whose keeper does not answer goes to the node with the next rank. That node
-//! decides by its own view, and reports to the keeper if it reaches it. A strict request is decided
-//! by the keeper alone.
+//! decides by its own copy of the bucket, and reports to the keeper if it reaches it. A strict
+//! request is decided by the keeper alone.
 
 use std::time::Duration;
 
@@ -16,6 +16,8 @@ use crate::lb::live_nodes::MonoTime;
 
 /// The delay before a request that could not be decided is tried again.
 const RETRY_DELAY: Duration = Duration::from_millis(5);
+/// The time within which postponed retries form one batch.
+const RETRY_BATCH_INTERVAL_MS: u128 = 1;
 
 impl KeeperProtocol {
     pub(super) fn route_request(&mut self, waiting: WaitingRequest, now: MonoTime) {
@@ -58,23 +60,32 @@ impl KeeperProtocol {
             half,
             ..
         } = &self.slots[request.name.slot()];
+        if request.name.limit.mode == LimitMode::Fair {
+            return self.store.apply_request(request, Grant::Granted, now);
+        }
+
+        // A strict request needs the keeper, and the keeper must know all nodes.
+        if replicas.keeper != self.local_run || !self.candidates.is_complete {
+            return self.store.apply_request(request, Grant::Later, now);
+        }
+        if *share == StrictShare::Nothing {
+            return self.store.apply_request(request, Grant::Withheld, now);
+        }
+
         let deputy = replicas.deputy.and_then(|run| self.peers.get(&run));
         let deputy_lag = deputy.map_or(PeerLag::OnTime, |peer| peer.lag(now));
-
-        let grant = match (share, deputy_lag) {
-            _ if request.name.limit.mode == LimitMode::Fair => Grant::Granted,
-            _ if replicas.keeper != self.local_run || !self.candidates.is_complete => Grant::Later,
-            (StrictShare::Nothing, _) => Grant::Withheld,
+        let grant = match deputy_lag {
             // The deputy could allow again the requests that it has not received.
-            (_, PeerLag::Late) => Grant::Later,
-            (StrictShare::Whole, PeerLag::OnTime) => Grant::Granted,
-            _ => return self.apply_to_half(request, *half, now),
+            PeerLag::Late => Grant::Later,
+            PeerLag::OnTime if *share == StrictShare::Whole => Grant::Granted,
+            PeerLag::OnTime | PeerLag::Down => return self.apply_to_half(request, *half, now),
         };
         self.store.apply_request(request, grant, now)
     }
 
-    /// Decides a strict request by this side's half of the limit, and charges its true cost to the
-    /// key.
+    /// Decides a strict request by the half of the limit that this side of a partition may use, and
+    /// charges its true cost to the key. The half is a bucket of full size, in which everything
+    /// costs double.
     fn apply_to_half(&mut self, request: &TokenRequest, half: u8, now: MonoTime) -> TokenReply {
         let doubled = TokenRequest {
             cost: request.cost.map(|cost| cost.saturating_mul(2)),
@@ -118,6 +129,7 @@ impl KeeperProtocol {
             let is_deputy = self.slots[request.name.slot()].replicas.deputy == self.local_run;
             let replaces = is_latest && !is_deputy;
 
+            // The bucket has refilled while the reply travelled, for half a round trip.
             let rate = BucketParams::new(request.name.limit).rate;
             let refill_in_transit = rate * round_trip.as_secs_f64() / 2.0;
             let used = reply.used - refill_in_transit;
@@ -135,6 +147,7 @@ impl KeeperProtocol {
     /// Sends a waiting request its decision, or postpones it. A request gets no answer if its
     /// bucket has the tokens but a failure withholds them.
     fn finish_request(&mut self, waiting: WaitingRequest, reply: TokenReply, now: MonoTime) {
+        // A granted request's cost is included in `reply.used`.
         let uncharged_cost = if reply.grant == Grant::Granted {
             0
         } else {
@@ -147,7 +160,8 @@ impl KeeperProtocol {
         );
 
         if reply.grant == Grant::Later {
-            self.postpone(KeeperTask::Request(waiting), now + RETRY_DELAY, 1);
+            let retry = KeeperTask::Request(waiting);
+            self.postpone(retry, now + RETRY_DELAY, RETRY_BATCH_INTERVAL_MS);
         } else if !decision.is_allowed() {
             let _ = waiting.answer.send(decision); // the caller may have given up
         } else if reply.grant == Grant::Granted {

@@ -1,5 +1,5 @@
-//! Follows the membership: the replicas of each slot, the seeds that they need, and the node that
-//! decides its requests.
+//! Follows the membership: the replicas of each slot, the initial snapshots that they need, and the
+//! node that decides its requests.
 
 use super::{KeeperProtocol, SlotState};
 use crate::lb::limits::keeper::placement::{Candidates, Ranking, RunId, SlotReplicas};
@@ -8,7 +8,7 @@ use crate::lb::live_nodes::MonoTime;
 use crate::util::small_map::SmallMap;
 
 impl KeeperProtocol {
-    /// Follows the membership, and seeds the nodes that get new roles.
+    /// Follows the membership, and queues initial snapshots for the nodes that get new roles.
     pub(crate) fn set_candidates(
         &mut self,
         local_run: Option<RunId>,
@@ -24,6 +24,7 @@ impl KeeperProtocol {
         if is_new_run {
             self.slots.fill(SlotState::default());
         }
+        // The timeout for initial snapshots runs only once this run knows all nodes.
         if is_new_run || !self.candidates.is_complete {
             self.seeded_at = now;
         }
@@ -63,7 +64,8 @@ impl KeeperProtocol {
         new_peers
     }
 
-    /// Recomputes each slot's replicas, share and half, and queues the seeds that the change needs.
+    /// Recomputes each slot's replicas, share and half, and queues the initial snapshots that the
+    /// change needs.
     fn update_replicas(&mut self, new_peers: &[RunId]) {
         let local_run = self.local_run.unwrap_or_default();
         let candidates = &self.candidates;
@@ -79,17 +81,22 @@ impl KeeperProtocol {
             let is_keeper_silent = full_ranking
                 .keeper(index)
                 .is_some_and(|keeper| candidates.is_vacant(keeper.run));
+            // Each side of a partition counts strict keys in its own half: see `SlotState::half`.
             slot.half = if is_keeper_silent { 2 } else { 1 };
 
             if new_replicas.keeper == Some(local_run) {
                 seed_new_followers(&mut self.peers, index, &old_replicas, new_replicas);
+
+                // Every new peer learns which buckets are empty, so that it denies their keys too.
+                let only_empty = true;
                 for to in new_peers {
-                    queue_seed(&mut self.peers, *to, index, true);
+                    queue_seed(&mut self.peers, *to, index, only_empty);
                 }
             } else if new_replicas.keeper != old_replicas.keeper
                 && let Some(keeper) = new_replicas.keeper
             {
-                queue_seed(&mut self.peers, keeper, index, false);
+                let only_empty = false;
+                queue_seed(&mut self.peers, keeper, index, only_empty);
             }
         }
     }
@@ -116,24 +123,27 @@ impl KeeperProtocol {
                 .map(|candidate| candidate.run)
                 .filter(|run| Some(*run) != slot.replicas.deputy);
 
+            let only_empty = false;
             if slot.successor != successor
                 && let Some(peer) = successor.and_then(|run| self.peers.get_mut(&run))
             {
-                peer.seeds.insert(index, false);
+                peer.seeds.insert(index, only_empty);
             }
             slot.successor = successor;
 
-            let route = match slot.decider.and_then(|run| self.peers.get_mut(&run)) {
-                _ if self.local_run.is_none() => SlotRoute::NotRunning,
-                Some(peer) => {
-                    // The new decider needs the buckets that this node has kept for it meanwhile.
-                    if was_substitute {
-                        peer.seeds.insert(index, false);
-                    }
-                    SlotRoute::Peer(peer.round_trip())
+            let deciding_peer = slot.decider.and_then(|run| self.peers.get_mut(&run));
+            let route = if self.local_run.is_none() {
+                SlotRoute::NotRunning
+            } else if let Some(peer) = deciding_peer {
+                // The new decider needs the buckets that this node has kept for it meanwhile.
+                if was_substitute {
+                    peer.seeds.insert(index, only_empty);
                 }
-                None if is_alone => SlotRoute::Alone,
-                None => SlotRoute::Local,
+                SlotRoute::Peer(peer.round_trip())
+            } else if is_alone {
+                SlotRoute::Alone
+            } else {
+                SlotRoute::Local
             };
 
             if slot.route != Some((route, nodes)) {
@@ -155,13 +165,14 @@ fn seed_new_followers(
     for to in new_replicas.followers() {
         let has_copies = is_same_keeper && old_replicas.followers().any(|run| run == to);
         if !has_copies {
-            queue_seed(peers, to, slot, false);
+            let only_empty = false;
+            queue_seed(peers, to, slot, only_empty);
         }
     }
 }
 
-/// Queues a slot's buckets for a peer. A seed with all buckets takes precedence over one with only
-/// the empty ones.
+/// Queues initial snapshots of a slot's buckets for a peer: of all, or only of those that are out
+/// of tokens. If both are queued, all are sent.
 fn queue_seed(peers: &mut SmallMap<RunId, KeeperPeer>, to: RunId, slot: usize, only_empty: bool) {
     if let Some(peer) = peers.get_mut(&to) {
         let is_only_empty = peer.seeds.entry(slot).or_insert(only_empty);

@@ -13,6 +13,10 @@ use crate::util::compact_sort::ColdSort as _;
 const LIMITED_TTL_SECONDS: f64 = 5.0;
 /// The maximum number of limited keys that a shard lists.
 const LIMITED_MAX: usize = 32;
+/// The values of `LocalBucket::denials` for a key that is not listed, and for a listed one whose
+/// denials are all counted. Each denial that is not yet counted adds one to the latter.
+const UNLISTED: u8 = 0;
+const LISTED: u8 = 1;
 
 struct KeyDenials {
     name: BucketName,
@@ -39,13 +43,18 @@ impl DeniedKeys {
         name: &BucketName,
         now: f64,
     ) {
-        if matches!(bucket.denials, 0 | u8::MAX) {
-            let new_denials = u64::from(bucket.denials.max(1));
-            let is_listed = self.count(key, name, new_denials, now);
-            bucket.denials = u8::from(is_listed);
-        } else {
-            bucket.denials += 1;
-        }
+        let new_denials = match bucket.denials {
+            UNLISTED => 1,
+            // The byte is full. The count includes this denial in place of `LISTED`.
+            u8::MAX => u64::from(u8::MAX),
+            _ => {
+                bucket.denials += 1;
+                return;
+            }
+        };
+
+        let is_listed = self.count(key, name, new_denials, now);
+        bucket.denials = if is_listed { LISTED } else { UNLISTED };
     }
 
     /// Counts denials, and returns whether the key is listed.
@@ -85,8 +94,8 @@ impl DeniedKeys {
             };
 
             let accumulated = std::mem::take(&mut bucket.denials);
-            if accumulated > 1 {
-                denials.count += u64::from(accumulated - 1);
+            if accumulated > LISTED {
+                denials.count += u64::from(accumulated - LISTED);
                 denials.last_denied_at = now;
             }
         }
@@ -134,7 +143,8 @@ mod tests {
     #[test]
     fn every_denial_is_reported_once_and_an_idle_key_is_forgotten() {
         let store = BucketStore::new(100, 1, Box::new(|| ()));
-        let name = BucketName::new("key", Rate::per_hour(1).0, false);
+        let keeps_use = false;
+        let name = BucketName::new("key", Rate::per_hour(1).0, keeps_use);
         assert!(store.decide("key", &name, 1, 0.0).is_allowed());
 
         let mut total = 0;
@@ -146,7 +156,8 @@ mod tests {
             }
 
             total += denials;
-            assert_eq!(store.limited_keys(now)[0].0, total);
+            let (reported, ..) = store.limited_keys(now)[0];
+            assert_eq!(reported, total);
         }
 
         assert!(store.limited_keys(Duration::from_secs(20)).is_empty());

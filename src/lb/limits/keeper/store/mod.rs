@@ -23,6 +23,19 @@ use crate::util::sync::lock;
 
 /// The time for which requests far from their limit are collected for one report.
 const BATCH_DELAY: Duration = Duration::from_millis(100);
+/// All nodes together use at most a quarter of what is left, before they report it or have it
+/// confirmed.
+const UNREPORTED_DIVISOR: f64 = 4.0;
+/// Requests that may wait are reported twice as early.
+const EARLY_REPORT_DIVISOR: f64 = 8.0;
+/// Unsent tokens wait for the sweep while those of all nodes are below a thousandth of the bucket's
+/// size.
+const NEGLIGIBLE_DIVISOR: f64 = 1_000.0;
+/// A limit is large if it has at least this burst or this rate for each node.
+const LARGE_BURST_PER_NODE: f64 = 20.0;
+const LARGE_RATE_PER_NODE: f64 = 4.0;
+/// The number of seconds in which the sweeps visit every shard once.
+const SWEEP_CYCLE_SECONDS: usize = 32;
 /// The denial of a strict request that no bucket can decide.
 pub(crate) const NO_ANSWER_DENIAL: Decision = Decision::Denied {
     retry_after: Duration::from_secs(1),
@@ -34,7 +47,7 @@ pub(crate) enum SlotRoute {
     /// The node does not run, and cannot know what others have allowed.
     #[default]
     NotRunning,
-    /// The node is the whole fleet.
+    /// The node is the fleet's only member.
     Alone,
     /// The node is the keeper, or reaches none.
     Local,
@@ -111,6 +124,7 @@ impl BucketStore {
     pub(crate) fn decide(&self, key: &str, name: &BucketName, cost: u64, seconds: f64) -> Decision {
         let mut guard = self.lock_shard(name);
         let shard = &mut *guard;
+        // The inlined `find` keeps the path of an existing bucket short.
         let bucket = match shard.buckets.find(name, &self.budget) {
             None => shard.buckets.find_or_insert(name, &self.budget, seconds),
             existing => existing,
@@ -155,6 +169,7 @@ impl BucketStore {
         bucket.refill(seconds);
         if needs_keeper(bucket, name, cost, wait, shard.routing, &shard.unconfirmed) {
             let (answer, receiver) = oneshot::channel();
+            // A node that does not run drops `answer`, so the caller decides without one.
             if shard.routing.route != SlotRoute::NotRunning {
                 let name = *name;
                 self.queue_task(KeeperTask::Request(WaitingRequest { name, cost, answer }));
@@ -167,7 +182,7 @@ impl BucketStore {
         // An early report brings the keeper's answer back before the next request needs it, and
         // keeps the copy of a bucket with a low rate up to date.
         let threshold = bucket.level().abs().min(bucket.params.rate);
-        if f64::from(bucket.unsent) * 8.0 * shard.routing.nodes > threshold {
+        if f64::from(bucket.unsent) * EARLY_REPORT_DIVISOR * shard.routing.nodes > threshold {
             self.queue_send(bucket, QueuedTask::Urgent, Duration::ZERO, now);
         }
 
@@ -219,7 +234,8 @@ impl BucketStore {
         keys
     }
 
-    /// Adds this store's counts to `stats`. Its keys that are not limited are the cold ones.
+    /// Adds this store's counts to `stats`. Its limited keys count as `hot_keys`, and the others as
+    /// `cold_keys`.
     pub(crate) fn add_stats_to(&self, stats: &mut LimitStats) {
         stats.cold_keys = self.budget.len() as u64;
         for shard in self.shards.iter().map(lock) {
@@ -232,13 +248,21 @@ impl BucketStore {
         }
     }
 
-    /// Frees the full buckets of some shards. One call a second visits every shard in 32 seconds.
+    /// Frees the full buckets of some shards. It is called once a second: see
+    /// [`SWEEP_CYCLE_SECONDS`].
     pub(crate) fn sweep(&self, now: MonoTime) {
-        let first_index = (now.as_secs() % 32) as usize;
-        for shard in self.shards.iter().skip(first_index).step_by(32) {
+        let first_index = usize::try_from(now.as_secs()).unwrap_or(0) % SWEEP_CYCLE_SECONDS;
+        let due_shards = self
+            .shards
+            .iter()
+            .skip(first_index)
+            .step_by(SWEEP_CYCLE_SECONDS);
+
+        for shard in due_shards {
             let mut shard = lock(shard);
             shard.buckets.sweep(&self.budget, now.as_secs_f64());
 
+            // A full bucket that has survived the sweep still has unsent tokens.
             for bucket in shard.buckets.iter_mut() {
                 if bucket.used <= 0.0 && bucket.queued == QueuedTask::None {
                     self.queue_send(bucket, QueuedTask::Batched, BATCH_DELAY, now);
@@ -293,18 +317,19 @@ impl BucketStore {
         let unsent = f64::from(bucket.unsent);
 
         if matches!(route, SlotRoute::NotRunning | SlotRoute::Alone) {
-            bucket.unsent = 0.0; // a later keeper is seeded with the whole bucket
+            bucket.unsent = 0.0; // a later keeper gets a snapshot of the bucket
             return;
         }
 
         let is_refund = unsent < 0.0;
-        if is_refund || unsent * 4.0 * nodes > bucket.level() {
+        let is_near_limit = unsent * UNREPORTED_DIVISOR * nodes > bucket.level();
+        if is_refund || is_near_limit {
             self.queue_send(bucket, QueuedTask::Urgent, Duration::ZERO, now());
             return;
         }
 
-        // Fewer unsent tokens than this wait for the sweep.
-        if bucket.queued == QueuedTask::None && unsent * 1_000.0 * nodes > bucket.params.size {
+        let is_worth_a_report = unsent * NEGLIGIBLE_DIVISOR * nodes > bucket.params.size;
+        if bucket.queued == QueuedTask::None && is_worth_a_report {
             self.queue_send(bucket, QueuedTask::Batched, BATCH_DELAY, now());
         }
     }
@@ -346,11 +371,11 @@ impl Shard {
         decision: Decision,
         now: f64,
     ) -> Decision {
-        if decision.is_allowed() {
-            self.allowed += u64::from(cost > 0);
-        } else {
+        if !decision.is_allowed() {
             self.denied += 1;
             self.denied_keys.count(key, name, 1, now);
+        } else if cost > 0 {
+            self.allowed += 1;
         }
         decision
     }
@@ -373,25 +398,34 @@ fn needs_keeper(
         return false;
     }
 
-    match routing.route {
-        SlotRoute::Alone => false,
-        _ if name.limit.mode == LimitMode::Strict => true,
-        SlotRoute::NotRunning | SlotRoute::Local => false,
-        SlotRoute::Peer(round_trip) if round_trip > wait => false,
-        SlotRoute::Peer(_) => {
-            let in_flight = unconfirmed.get(&name.key).copied().unwrap_or(0);
-            cost == 0 || unsent + in_flight as f64 > unconfirmed_max(bucket, routing.nodes)
-        }
+    if routing.route == SlotRoute::Alone {
+        return false;
     }
+    if name.limit.mode == LimitMode::Strict {
+        return true;
+    }
+
+    // A fair request goes only to a peer that can answer in time.
+    let SlotRoute::Peer(round_trip) = routing.route else {
+        return false;
+    };
+    if round_trip > wait {
+        return false;
+    }
+
+    // A request without a cost reads the keeper's count.
+    let in_flight = unconfirmed.get(&name.key).copied().unwrap_or(0);
+    cost == 0 || unsent + in_flight as f64 > unconfirmed_max(bucket, routing.nodes)
 }
 
 /// The tokens that a node may use of a fair limit before the keeper has confirmed them. All nodes
 /// together stay under a quarter of what is left. A limit with a small burst and a low rate stays
 /// exact.
 fn unconfirmed_max(bucket: &LocalBucket, nodes: f64) -> f64 {
-    let is_large = bucket.params.size >= 20.0 * nodes || bucket.params.rate >= 4.0 * nodes;
-    if is_large {
-        bucket.level() / (4.0 * nodes)
+    let has_large_burst = bucket.params.size >= LARGE_BURST_PER_NODE * nodes;
+    let has_high_rate = bucket.params.rate >= LARGE_RATE_PER_NODE * nodes;
+    if has_large_burst || has_high_rate {
+        bucket.level() / (UNREPORTED_DIVISOR * nodes)
     } else {
         0.0
     }
@@ -423,6 +457,7 @@ fn decision_without_bucket(limit: Allowance, cost: u64) -> Decision {
     if limit.mode == LimitMode::Strict && cost > 0 {
         NO_ANSWER_DENIAL
     } else {
-        decision_of(&BucketParams::new(limit), 0.0, cost)
+        let used = 0.0;
+        decision_of(&BucketParams::new(limit), used, cost)
     }
 }

@@ -17,6 +17,8 @@ use crate::util::sync::lock;
 /// The time for which a node keeps tokens that were granted after their strict request had timed
 /// out: a client retries after a second.
 const PREPAID_TOKENS_TTL: Duration = Duration::from_millis(1_500);
+/// The time that a broadcast is assumed to take.
+const BROADCAST_DELAY_SECONDS: f64 = 0.02;
 
 /// The unsent part of a bucket, taken out for a report or a copy.
 pub(crate) struct UnsentTokens {
@@ -42,8 +44,9 @@ impl BucketStore {
         bucket.queued = QueuedTask::None;
         let tokens = f64::from(std::mem::take(&mut bucket.unsent));
 
-        // A token that is refilled within 20 ms would come before the broadcast arrives.
-        let is_empty = !covers(bucket.level() + bucket.params.rate * 0.02, 1.0);
+        // The bucket does not count as empty if it gains a token before a broadcast would arrive.
+        let refill_in_transit = bucket.params.rate * BROADCAST_DELAY_SECONDS;
+        let is_empty = !covers(bucket.level() + refill_in_transit, 1.0);
         let notifies_when_empty = bucket.flags.has(BucketFlags::NOTIFIES_WHEN_EMPTY)
             || name.limit.mode == LimitMode::Strict;
         let needs_broadcast = if tokens < 0.0 {
@@ -108,7 +111,7 @@ impl BucketStore {
     /// Counts tokens as unsent again, after their report got no answer.
     #[expect(
         clippy::cast_possible_truncation,
-        reason = "the figure came from this field"
+        reason = "the value came from this field"
     )]
     pub(crate) fn restore_unsent(&self, name: &BucketName, tokens: f64, now: MonoTime) {
         self.with_bucket(name, now, |bucket, _| {
@@ -140,7 +143,8 @@ impl BucketStore {
         // for them.
         let overflow = bucket.refill(seconds);
         let overflow = overflow.min(f64::from(request.age) * bucket.params.rate);
-        bucket.draw(request.spent - overflow.min(request.spent.max(0.0)));
+        let paid_by_overflow = overflow.min(request.spent.max(0.0));
+        bucket.draw(request.spent - paid_by_overflow);
 
         let has_spent = request.spent > 0.0;
         bucket
@@ -148,15 +152,18 @@ impl BucketStore {
             .set_if(BucketFlags::NOTIFIES_WHEN_EMPTY, has_spent);
 
         let tokens = request.cost.unwrap_or(0) as f64;
-        let grant = match grant {
-            _ if tokens == 0.0 => Grant::Granted,
-            Grant::Granted if covers(bucket.level(), tokens) => {
-                bucket.draw(tokens);
-                Grant::Granted
-            }
-            Grant::Granted => Grant::Refused,
-            grant => grant,
+        let grant = if tokens == 0.0 {
+            Grant::Granted
+        } else if grant != Grant::Granted {
+            grant
+        } else if covers(bucket.level(), tokens) {
+            Grant::Granted
+        } else {
+            Grant::Refused
         };
+        if grant == Grant::Granted && tokens > 0.0 {
+            bucket.draw(tokens);
+        }
 
         if name.limit.mode == LimitMode::Strict && bucket.unsent > 0.0 {
             self.queue_send(bucket, QueuedTask::Urgent, Duration::ZERO, now);
@@ -240,10 +247,13 @@ impl BucketStore {
 
     /// All buckets, as one message.
     pub(crate) fn export(&self, now: MonoTime) -> KeeperMessage {
-        let names = (0..SLOTS).flat_map(|slot| self.names(slot, false, now));
-        let snapshots = names
-            .filter_map(|name| self.snapshot(name, false, now))
+        let only_empty = false;
+        let is_lowered = false;
+        let snapshots = (0..SLOTS)
+            .flat_map(|slot| self.names(slot, only_empty, now))
+            .filter_map(|name| self.snapshot(name, is_lowered, now))
             .collect();
+
         KeeperMessage::Snapshots {
             snapshots,
             shares: Vec::new(),
