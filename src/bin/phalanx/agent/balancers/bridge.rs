@@ -221,7 +221,7 @@ impl Bridge {
             .desired_backends()
             .values()
             .any(|backend| backend.has_drain || (backend.is_listed && !backend.is_leaving));
-        let is_intact = match &mut self.empty_state_guard {
+        let is_state_trusted = match &mut self.empty_state_guard {
             Some(guard) if !self.node.fleet.is_frozen() => {
                 guard.admit(&self.node.cluster, has_orders)
             }
@@ -234,7 +234,7 @@ impl Bridge {
             self.start = StartPhase::Resolved;
         }
 
-        if !is_intact || self.start == StartPhase::Resolving {
+        if !is_state_trusted || self.start == StartPhase::Resolving {
             return None;
         }
 
@@ -465,13 +465,13 @@ impl Bridge {
 
         // A server may be closed for another reason than an order, and open again at any time.
         let is_ordered = self.desired.is_ordered(&name);
-        let obeys = is_ordered && evidence.gate.is_closed();
+        let is_order_applied = is_ordered && evidence.gate.is_closed();
         let load = Carried {
             open: evidence.open,
-            obeys,
+            obeys: is_order_applied,
         };
         view.carried.insert(name.clone(), load);
-        if is_ordered && !obeys {
+        if is_ordered && !is_order_applied {
             view.unused.insert(name.clone(), vec![Unused::by_order()]);
         }
 

@@ -218,8 +218,8 @@ impl HaProxy {
 
     /// Reads the fleet's state and HAProxy's configuration, and returns whether either has changed.
     fn refresh_inputs(&mut self) -> bool {
-        let has_changed = self.bridge.refresh();
-        self.is_steerable = has_changed.is_some();
+        let fleet_refresh = self.bridge.refresh();
+        self.is_steerable = fleet_refresh.is_some();
 
         let LocalNode { cluster, fleet, .. } = &self.bridge.node;
         let have_slots_changed = if fleet.is_frozen() {
@@ -229,7 +229,7 @@ impl HaProxy {
         };
 
         let was_edited = self.config.refresh();
-        has_changed != Some(false) || have_slots_changed || was_edited
+        fleet_refresh != Some(false) || have_slots_changed || was_edited
     }
 
     async fn is_same_process(&self) -> bool {
@@ -379,11 +379,11 @@ impl HaProxy {
             return Vec::new();
         }
 
-        let is_new = !self.is_reconciled;
+        let is_fresh_start = !self.is_reconciled;
         self.is_reconciled = true;
         let may_steer = self.may_steer();
 
-        let mut commands = if is_new && may_steer {
+        let mut commands = if is_fresh_start && may_steer {
             self.restore_ports()
         } else {
             Vec::new()
@@ -402,7 +402,7 @@ impl HaProxy {
         let is_ordered_to_maint =
             |id: &ServerId| self.reconciler.applied_order(id) == Some(AdminState::Maint);
         let sticky_timeout = self.settings.sticky_timeout();
-        let sticky_cut_off =
+        let due_for_maint =
             self.sticky
                 .update_cut_off(&self.runtime, sticky_timeout, is_ordered_to_maint);
 
@@ -410,11 +410,11 @@ impl HaProxy {
         let inputs = PlanInputs {
             backends: self.bridge.desired_backends(),
             scopes,
-            sticky_cut_off: &sticky_cut_off,
+            sticky_cut_off: &due_for_maint,
             settings: &self.settings,
             config: &self.config,
             may_close_connections: self.sticky.may_maintenance_close_connections(),
-            is_new,
+            is_new: is_fresh_start,
             excluded_by_health: &|servers| excluded_by_fleet(node, servers),
         };
         self.plan = if may_steer {

@@ -52,7 +52,7 @@ impl StickyClients {
         is_ordered_to_maint: impl Fn(&ServerId) -> bool,
     ) -> BTreeSet<ServerId> {
         let previous = std::mem::take(&mut self.idle_since);
-        let mut cut_off = BTreeSet::new();
+        let mut due_for_maint = BTreeSet::new();
 
         for row in &runtime.rows {
             let is_ready = row.admin_state() == AdminState::Ready;
@@ -63,7 +63,7 @@ impl StickyClients {
             let server_id = row.server_id();
             if row.admin_state() == AdminState::Maint {
                 if is_ordered_to_maint(&server_id) {
-                    cut_off.insert(server_id);
+                    due_for_maint.insert(server_id);
                 }
                 continue;
             }
@@ -80,16 +80,16 @@ impl StickyClients {
             // apply.
             let expects_clients =
                 self.sections.contains_key(row.pool()) || traffic.has_cookie || self.has_tables;
-            let have_clients_left = !expects_clients || idle_since.elapsed() >= timeout;
-            if have_clients_left && !traffic.is_busy() {
-                cut_off.insert(server_id.clone());
+            let is_past_sticky_timeout = !expects_clients || idle_since.elapsed() >= timeout;
+            if is_past_sticky_timeout && !traffic.is_busy() {
+                due_for_maint.insert(server_id.clone());
             }
 
             self.idle_since
                 .insert(server_id, (traffic.total, idle_since));
         }
 
-        cut_off
+        due_for_maint
     }
 
     pub(super) fn gate(&self, row: &Row, traffic: &Traffic, timeout: Duration) -> Gate {

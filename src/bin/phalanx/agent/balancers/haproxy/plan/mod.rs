@@ -303,24 +303,24 @@ impl Reconciler {
             .applied_states()
             .map(|(id, state)| (id.clone(), state.clone()))
             .collect();
-        let mut trial = Self::new(applied);
-        trial.slots.tables = std::mem::take(&mut self.slots.tables);
-        trial.fill_slots(runtime, inputs.backends, inputs.settings);
+        let mut scratch = Self::new(applied);
+        scratch.slots.tables = std::mem::take(&mut self.slots.tables);
+        scratch.fill_slots(runtime, inputs.backends, inputs.settings);
 
-        let trial_inputs = PlanInputs {
+        let scratch_inputs = PlanInputs {
             is_new: true,
             ..*inputs
         };
-        let mut plan = trial.reconcile(&mut runtime.clone(), &trial_inputs);
+        let mut plan = scratch.reconcile(&mut runtime.clone(), &scratch_inputs);
 
         for command in plan.commands.drain(..) {
-            let backend = trial.slots.backend_at(&command.server_id);
+            let backend = scratch.slots.backend_at(&command.server_id);
             let name = backend.unwrap_or(&command.server_id.1);
             let message = format!("the agent would send `{command}`");
             append_note(&mut plan.differences, name, &message);
         }
 
-        self.slots = trial.slots;
+        self.slots = scratch.slots;
         plan
     }
 
@@ -391,9 +391,9 @@ impl Reconciler {
         let listed_address = listed.and_then(|backend| backend.address);
         let address = self.slots.address_for(&row.id, listed_address);
 
-        let is_sticky_cut_off = backend.is_some_and(|backend| backend.is_sticky_cut_off)
+        let is_due_for_maint = backend.is_some_and(|backend| backend.is_sticky_cut_off)
             || inputs.sticky_cut_off.contains(&row.id);
-        let order = backend.and_then(|backend| order_for(backend.state, is_sticky_cut_off));
+        let order = backend.and_then(|backend| order_for(backend.state, is_due_for_maint));
 
         // A slot without a backend is off, and one with a backend is on.
         let is_slot = self.slots.is_slot(&row.id);
@@ -502,9 +502,9 @@ fn drain_before_maintenance(
 }
 
 /// The server state that an order requires; `None` if there is no order.
-const fn order_for(state: BackendState, is_sticky_cut_off: bool) -> Option<AdminState> {
+const fn order_for(state: BackendState, is_due_for_maint: bool) -> Option<AdminState> {
     match state {
-        BackendState::Draining | BackendState::Drained if !is_sticky_cut_off => {
+        BackendState::Draining | BackendState::Drained if !is_due_for_maint => {
             Some(AdminState::Drain)
         }
         BackendState::Draining | BackendState::Drained | BackendState::Disabled => {

@@ -127,18 +127,18 @@ impl ManagedServer {
         row: &mut Row,
         request_total: u64,
         desired: &DesiredServer,
-        is_new: bool,
+        is_fresh_start: bool,
         commands: &mut Vec<SetServer>,
     ) -> Vec<String> {
         let is_added_again = request_total < self.request_total;
         let is_desired_state_new = self.desired.as_ref() != Some(desired);
-        let has_changed = is_desired_state_new || is_new || is_added_again;
+        let has_changed = is_desired_state_new || is_fresh_start || is_added_again;
         self.request_total = request_total;
         self.desired = Some(desired.clone());
 
         // Both values describe the server as it was found, before any command.
-        let owner = self.owner(row, desired, is_new);
-        let is_restored = is_new && self.was_in_service();
+        let owner = self.owner(row, desired, is_fresh_start);
+        let is_restored = is_fresh_start && self.was_in_service();
 
         let mut differences = Vec::new();
         // The address is set before the state, so that no request goes to the old one.
@@ -312,7 +312,7 @@ impl ManagedServer {
         applied_address.ip() != configured.ip() && row.host_name().is_none()
     }
 
-    fn owner(&self, row: &Row, desired: &DesiredServer, is_new: bool) -> StateOwner {
+    fn owner(&self, row: &Row, desired: &DesiredServer, is_fresh_start: bool) -> StateOwner {
         let current = row.admin_state();
         let applied = &self.applied;
         let desired_state = desired.order.unwrap_or_default();
@@ -332,7 +332,7 @@ impl ManagedServer {
             state == current && replaced_at.elapsed() < RELOAD_DURATION_MAX
         });
         let is_from_state_file = is_maint && (applied.is_held || applied.avoids_warning);
-        if is_new && (is_replaced_state || current == desired_state || is_from_state_file) {
+        if is_fresh_start && (is_replaced_state || current == desired_state || is_from_state_file) {
             return StateOwner::Agent;
         }
 

@@ -35,13 +35,13 @@ impl Model {
     /// Without orders: `web-1` has checks and `web-2` has none, `slot2` is free, and nothing is
     /// open.
     fn new() -> Self {
-        let mut report = RuntimeState::parse(REPLY_2_6);
-        report.rows[0].set_admin_state(AdminState::Ready);
-        report.rows[0].weight = 1;
-        report.traffic.clear();
+        let mut runtime = RuntimeState::parse(REPLY_2_6);
+        runtime.rows[0].set_admin_state(AdminState::Ready);
+        runtime.rows[0].weight = 1;
+        runtime.traffic.clear();
 
         Self {
-            runtime: report,
+            runtime,
             reconciler: Reconciler::default(),
             config: ConfigFiles::from_text("backend web\nserver web-1 $ONE\nserver web-2 $TWO"),
             may_close_connections: false,
@@ -51,7 +51,7 @@ impl Model {
 
     /// Plans once, and returns the commands and the differences.
     fn reconcile(&mut self, backends: &[DesiredBackend]) -> (Vec<String>, Vec<String>) {
-        let is_new = std::mem::take(&mut self.is_new);
+        let is_fresh_start = std::mem::take(&mut self.is_new);
         let backends = &backends
             .iter()
             .map(|backend| (backend.name.clone(), backend.clone().into()))
@@ -66,7 +66,7 @@ impl Model {
             settings: &settings(),
             config: &self.config,
             may_close_connections: self.may_close_connections,
-            is_new,
+            is_new: is_fresh_start,
             excluded_by_health: &exclude_unhealthy,
         };
         let plan = self.reconciler.reconcile(&mut self.runtime, &inputs);
@@ -160,18 +160,18 @@ fn a_server_past_its_sticky_cutoff_goes_to_maintenance_and_keeps_its_connections
     haproxy.reconcile(&[]);
     haproxy.traffic("web-2").open = 1;
 
-    let cut_off = DesiredBackend {
+    let past_sticky_time = DesiredBackend {
         is_sticky_cut_off: true,
         ..backend_in_state("web-2", BackendState::Draining)
     };
     assert_eq!(
-        haproxy.reconcile(std::slice::from_ref(&cut_off)),
+        haproxy.reconcile(std::slice::from_ref(&past_sticky_time)),
         commands(&["web-2 state maint"])
     );
 
     let closing = DesiredBackend {
         is_closing: true,
-        ..cut_off
+        ..past_sticky_time
     };
     let (sent, _) = haproxy.reconcile(&[closing]);
     assert_eq!(sent, ["shutdown sessions server web/web-2"]);
