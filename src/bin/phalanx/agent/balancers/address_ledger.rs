@@ -11,6 +11,8 @@ use std::{
 
 /// The format of [`AddressLedger::serialize`].
 const FORMAT: u8 = 1;
+/// The port of an address that matches every port of its host.
+const ANY_PORT: u16 = 0;
 
 /// Addresses, each with the name of a backend. Port 0 represents any port.
 pub(super) type Addresses = BTreeSet<(SocketAddr, String)>;
@@ -85,7 +87,7 @@ impl AddressLedger {
     }
 
     fn names_at(&self, remote: SocketAddr) -> BTreeSet<String> {
-        let any_port = SocketAddr::new(remote.ip(), 0);
+        let any_port = SocketAddr::new(remote.ip(), ANY_PORT);
 
         self.names_at_exactly(remote)
             .chain(self.names_at_exactly(any_port))
@@ -124,15 +126,21 @@ impl AddressLedger {
     /// The number of open connections to a backend or a scope. A connection does not show its pool,
     /// so `pool/name` counts all connections to that name.
     pub(super) fn open_count(&self, target: &str) -> u64 {
-        let by_name = self
-            .open_counts
-            .get(target)
-            .or_else(|| self.open_counts.get(target.split_once('/')?.1));
+        let by_name = self.open_count_by_name(target).unwrap_or_default();
         let by_address = target
             .parse()
             .map_or(0, |remote| self.open_count_at(remote));
 
-        by_name.copied().unwrap_or_default().max(by_address)
+        by_name.max(by_address)
+    }
+
+    fn open_count_by_name(&self, target: &str) -> Option<u64> {
+        if let Some(&count) = self.open_counts.get(target) {
+            return Some(count);
+        }
+
+        let (_pool, name) = target.split_once('/')?;
+        self.open_counts.get(name).copied()
     }
 
     fn open_count_at(&self, remote: SocketAddr) -> u64 {

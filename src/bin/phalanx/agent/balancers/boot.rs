@@ -22,10 +22,12 @@ pub(super) async fn files_written(cluster: &Cluster, files_pending: &watch::Send
     let started_at = clock::now();
     let mut deadline = started_at + PEER_TIMEOUT;
 
-    while timeout(POLL_INTERVAL, files_pending.closed())
-        .await
-        .is_err()
-    {
+    loop {
+        let result = timeout(POLL_INTERVAL, files_pending.closed()).await;
+        if result.is_ok() {
+            return;
+        }
+
         let now = clock::now();
         if is_syncing(cluster) {
             deadline = (now + PEER_TIMEOUT).min(started_at + SYNC_TIMEOUT);
@@ -42,5 +44,7 @@ pub(super) async fn files_written(cluster: &Cluster, files_pending: &watch::Send
 }
 
 fn is_syncing(cluster: &Cluster) -> bool {
-    !cluster.is_synced() && cluster.stats().membership.alive_count > 1
+    // The count of alive members includes this node.
+    let has_peer = || cluster.stats().membership.alive_count > 1;
+    !cluster.is_synced() && has_peer()
 }

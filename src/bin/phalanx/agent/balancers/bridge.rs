@@ -41,11 +41,14 @@ const POLL_INTERVAL_MAX: Duration = Duration::from_secs(1);
 /// process snapshot costs tens of milliseconds, because the kernel walks its whole table of
 /// sockets.
 const DRAIN_POLL_INTERVAL_MAX: Duration = Duration::from_millis(400);
+/// The delay between two polls for a drain is the time that it has waited, divided by this.
+const DRAIN_BACKOFF_DIVISOR: u32 = 4;
 
 /// The interval between two polls of a balancer with that many `backends`, while something waits
 /// for the result.
 pub(super) fn poll_interval(backends: usize) -> Duration {
-    (POLL_INTERVAL_BASE + multiply(POLL_INTERVAL_PER_BACKEND, backends)).min(POLL_INTERVAL_MAX)
+    let interval = POLL_INTERVAL_BASE + multiply(POLL_INTERVAL_PER_BACKEND, backends);
+    interval.min(POLL_INTERVAL_MAX)
 }
 
 pub(super) struct Bridge {
@@ -160,7 +163,8 @@ impl Bridge {
             logged_error: None,
         };
 
-        bridge.report_unread(None, Vec::new());
+        let unknown_pools = None;
+        bridge.report_unread(unknown_pools, Vec::new());
         bridge
     }
 
@@ -363,7 +367,8 @@ impl Bridge {
     /// The delay after the last report until a drain needs the next; `None` if no drain waits for
     /// this balancer.
     pub(super) fn drain_poll_delay(&self) -> Option<Duration> {
-        self.balancer.as_ref()?;
+        // No drain waits for a template that feeds no balancer.
+        let _balancer = self.balancer.as_ref()?;
 
         let mut orders = self.desired.draining.values();
         if orders.any(|order| !self.reported_orders.contains(order)) {
@@ -372,8 +377,9 @@ impl Bridge {
 
         // Back off as the drain goes on, and rest for at least as long as a poll takes.
         let waited = self.pending_since?.elapsed();
-        let backoff = DRAIN_POLL_INTERVAL_MAX.min(waited / 4);
-        Some(backoff.max(self.last_poll_duration?))
+        let poll_duration = self.last_poll_duration?;
+        let backoff = DRAIN_POLL_INTERVAL_MAX.min(waited / DRAIN_BACKOFF_DIVISOR);
+        Some(backoff.max(poll_duration))
     }
 
     /// Returns the queries for the balancer's load. The driver drops them once it has reported a
@@ -555,8 +561,10 @@ impl Bridge {
     /// Reports that a balancer which has answered before does not run. It has no connections, and
     /// starts from its files.
     pub(super) fn report_stopped(&mut self, reason: &str) {
+        let no_processes = ProcessSnapshot::default();
+        let is_loaded = true;
         self.drain_tracker
-            .on_snapshot(ProcessSnapshot::default(), true, clock::now());
+            .on_snapshot(no_processes, is_loaded, clock::now());
 
         let mut report = BalancerReport::default();
         report.view.fault = Some(BalancerStatus::new(BalancerCondition::Stopped, reason));

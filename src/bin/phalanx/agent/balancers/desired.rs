@@ -17,7 +17,8 @@ use super::{
 };
 use crate::agent::clock;
 
-/// The interval at which the volatile backends are read: a base, and an increment for each of them.
+/// The interval at which the volatile backends, which can change without a notification, are read:
+/// a base, and an increment for each of them.
 const VOLATILE_INTERVAL_BASE: Duration = Duration::from_secs(1);
 const VOLATILE_INTERVAL_PER_BACKEND: Duration = Duration::from_millis(1);
 /// Sticky clients are sent elsewhere ahead of the time at which `--then-close` ends the
@@ -119,7 +120,9 @@ impl DesiredState {
                 .insert(view.name.clone(), hold.why.clone());
         }
 
-        self.has_changed |= self.hold_reasons.get(&view.name) != previous_reason.as_ref();
+        if self.hold_reasons.get(&view.name) != previous_reason.as_ref() {
+            self.has_changed = true;
+        }
     }
 
     /// Tracks the backend's `--then-close`, and marks in `desired` which of its deadlines have
@@ -179,14 +182,19 @@ mod tests {
             };
             state.track_closing(&view, &mut desired);
 
-            timeline.push(match (desired.is_sticky_cut_off, desired.is_closing) {
-                (_, true) => 'c',
-                (true, _) => 's',
-                _ => '.',
-            });
+            let phase = if desired.is_closing {
+                'c'
+            } else if desired.is_sticky_cut_off {
+                's'
+            } else {
+                '.'
+            };
+            timeline.push(phase);
             tokio::time::advance(Duration::from_secs(1)).await;
         }
 
+        // One letter per second: `s` once sticky clients are sent elsewhere, `c` once connections
+        // are closed.
         assert_eq!(timeline, "..ssssscc");
     }
 }

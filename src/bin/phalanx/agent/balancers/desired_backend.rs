@@ -77,6 +77,7 @@ impl Verdict {
         let local_failure = failing.find(|report| report.node == *local_id && !report.is_past);
 
         let is_unhealthy = view.health.status == HealthStatus::Unhealthy;
+        // A node that probes an open circuit must still send requests to the backend.
         let is_broken =
             view.circuit.state != CircuitState::Closed && !view.circuit.probers.contains(local_id);
         let cannot_connect = local_failure.is_some_and(|report| report.health.is_unreachable);
@@ -107,7 +108,9 @@ impl DesiredBackend {
             .address
             .as_ref()
             .filter(|text| text.parse::<SocketAddr>().is_err());
-        let host = host_and_port.and_then(|text| Some(text.rsplit_once(':')?.0.into()));
+        let host = host_and_port
+            .and_then(|text| text.rsplit_once(':'))
+            .map(|(host, _port)| host.into());
 
         let hold = view.held.as_ref();
         let is_leaving = hold.is_some_and(|hold| hold.cause == HoldCause::Removal);
@@ -244,7 +247,8 @@ pub(super) const fn is_order(state: BackendState) -> bool {
 
 /// The id of the backend's latest drain.
 pub(super) fn order_id(view: &BackendView) -> Option<&String> {
-    Some(&view.drain.as_ref()?.orders.last()?.id)
+    let drain = view.drain.as_ref()?;
+    drain.orders.last().map(|order| &order.id)
 }
 
 /// Returns a function that scales weights proportionally so that none exceeds `limit`.
@@ -256,7 +260,7 @@ pub(super) fn weight_scaler(limit: u32, weights: impl Iterator<Item = u32>) -> i
         let scaled = u32::try_from(scaled).unwrap_or(limit);
 
         // A positive weight is never rounded down to 0.
-        scaled.max(weight.min(1))
+        if weight == 0 { 0 } else { scaled.max(1) }
     }
 }
 

@@ -18,6 +18,8 @@ use rustix::fs::Access;
 /// The maximum number of backups besides the latest. The first ones stay, since the user's original
 /// is among them.
 const BACKUPS_MAX: usize = 20;
+/// The mode of a hidden copy: only its owner may read and write it.
+const OWNER_ONLY_MODE: u32 = 0o600;
 
 /// A generated file and the contents that phalanx last wrote to it, of which a hidden copy outlives
 /// the agent.
@@ -208,7 +210,7 @@ impl GeneratedFile {
     fn write_hidden_copy(&self, contents: &[u8], suffix: &str) -> io::Result<PathBuf> {
         // The copy is published atomically, because the neutral copy may go live.
         let path = hidden_sibling(&self.path, suffix);
-        let mut copy = Replacement::without_inheriting(&path, 0o600)?;
+        let mut copy = Replacement::without_inheriting(&path, OWNER_ONLY_MODE)?;
         copy.write_all(contents)?;
 
         // An Envoy with `watched_directory` loads all its files again at each rename, but not for a
@@ -229,16 +231,18 @@ pub(super) fn write_blocker(path: &Path) -> Option<String> {
         .filter(|dir| !dir.as_os_str().is_empty())
         .unwrap_or(Path::new("."));
 
-    let Err(error) = rustix::fs::access(dir, Access::WRITE_OK | Access::EXEC_OK) else {
-        let error = files::check_links(path).err()?;
-        return Some(format!("{} cannot be written: {error}", path.display()));
-    };
+    if let Err(error) = rustix::fs::access(dir, Access::WRITE_OK | Access::EXEC_OK) {
+        let error = io::Error::from(error);
+        return Some(format!(
+            "{} cannot be written ({error}); create its directory, and let the agent write there",
+            path.display()
+        ));
+    }
 
-    let error = io::Error::from(error);
-    Some(format!(
-        "{} cannot be written ({error}); create its directory, and let the agent write there",
-        path.display()
-    ))
+    match files::check_links(path) {
+        Ok(()) => None,
+        Err(error) => Some(format!("{} cannot be written: {error}", path.display())),
+    }
 }
 
 #[cfg(test)]

@@ -70,7 +70,10 @@ impl BalancerChecks {
         for name in current.keys().chain(removed) {
             let target_results: Vec<_> = by_balancer
                 .iter()
-                .filter_map(|(balancer, results)| Some((balancer.as_str(), results.get(name)?)))
+                .filter_map(|(balancer, results)| {
+                    let result = results.get(name)?;
+                    Some((balancer.as_str(), result))
+                })
                 .collect();
             report(fleet, name, merge_results(&target_results));
         }
@@ -81,7 +84,8 @@ impl BalancerChecks {
 /// nodes.
 fn merge_results(results: &[(&str, &BalancerCheck)]) -> Option<Health> {
     let down_count = results.iter().filter(|(_, result)| !result.is_up).count();
-    let is_up = down_count * 2 <= results.len();
+    let up_count = results.len() - down_count;
+    let is_up = up_count >= down_count;
     let (balancer, result) = results.iter().find(|(_, result)| result.is_up == is_up)?;
 
     // The balancers may use one name for different services.
@@ -143,14 +147,16 @@ mod tests {
 
     /// Merges one result with an overlong reason for each balancer, given whether it is up.
     fn merge(balancers: &[(&str, bool)]) -> Option<Health> {
-        let down_and_up = [false, true].map(|is_up| BalancerCheck {
+        let result = |is_up| BalancerCheck {
             is_up,
             reason: "é".repeat(2_000),
             ..BalancerCheck::default()
-        });
+        };
+        let up = result(true);
+        let down = result(false);
         let results: Vec<_> = balancers
             .iter()
-            .map(|(balancer, is_up)| (*balancer, &down_and_up[usize::from(*is_up)]))
+            .map(|&(balancer, is_up)| (balancer, if is_up { &up } else { &down }))
             .collect();
 
         merge_results(&results)
@@ -163,7 +169,7 @@ mod tests {
         let single = merge(&[("a", false)]).unwrap();
         assert_eq!(single.status, HealthStatus::Unhealthy);
         assert!(single.reason.starts_with("found by a: é"));
-        assert!(single.reason.len() <= 1_024);
+        assert!(single.reason.len() <= REASON_LEN_MAX);
 
         let tie = merge(&[("a", false), ("b", true)]).unwrap();
         assert_eq!(tie.status, HealthStatus::Healthy);

@@ -15,7 +15,8 @@ use crate::agent::http_client::{self, HttpMode, invalid_data};
 const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The bounds on a complete response. Envoy's list of clusters can have tens of megabytes.
 const TOTAL_TIMEOUT: Duration = Duration::from_secs(10);
-const BODY_LEN_MAX: usize = 256 << 20;
+const BODY_LEN_MAX: usize = 256 * MIB;
+const MIB: usize = 1 << 20;
 
 /// Returns the body of a complete response with status 200.
 pub(super) async fn get(server: &str, path: &str) -> io::Result<Vec<u8>> {
@@ -30,7 +31,8 @@ pub(super) async fn get(server: &str, path: &str) -> io::Result<Vec<u8>> {
 }
 
 async fn fetch_body(server: &str, path: &str) -> io::Result<Vec<u8>> {
-    let request = Request::get(http_client::target(path)?)
+    let target = http_client::target(path)?;
+    let request = Request::get(target)
         .header(HOST, server)
         .header(CONNECTION, "close");
     let request = request.body(Bytes::new()).map_err(io::Error::other)?;
@@ -51,7 +53,7 @@ async fn fetch_body(server: &str, path: &str) -> io::Result<Vec<u8>> {
     while let Some(frame) = with_timeout(IDLE_TIMEOUT, reply.frame()).await? {
         body.extend_from_slice(&frame.into_data().unwrap_or_default());
         if body.len() > BODY_LEN_MAX {
-            let message = format!("it has more than {} MiB", BODY_LEN_MAX >> 20);
+            let message = format!("it has more than {} MiB", BODY_LEN_MAX / MIB);
             return Err(invalid_data(&message));
         }
     }
@@ -63,9 +65,10 @@ pub(super) async fn with_timeout<T>(
     limit: Duration,
     work: impl Future<Output = io::Result<T>>,
 ) -> io::Result<T> {
-    timeout(limit, work)
-        .await
-        .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+    match timeout(limit, work).await {
+        Ok(result) => result,
+        Err(_) => Err(io::ErrorKind::TimedOut.into()),
+    }
 }
 
 #[cfg(test)]
@@ -88,7 +91,8 @@ mod tests {
             stream
         };
 
-        tokio::join!(get(&address, "/a"), serve).0
+        let (result, _stream) = tokio::join!(get(&address, "/a"), serve);
+        result
     }
 
     #[tokio::test]
@@ -97,13 +101,14 @@ mod tests {
             b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n2;x\r\nde\r\n0\r\n\r\n";
         assert_eq!(get_from_mock(response).await.unwrap(), b"abcde");
 
-        for end in 0..response.len() - 4 {
+        let final_line_breaks_len = 4;
+        for end in 0..response.len() - final_line_breaks_len {
             let error = get_from_mock(&response[..end]).await.unwrap_err();
             assert_eq!(error.kind(), io::ErrorKind::InvalidData, "{end}");
         }
 
-        let large = [b"HTTP/1.0 200 OK\r\n\r\n".to_vec(), vec![0; 40 << 20]].concat();
-        assert_eq!(get_from_mock(&large).await.unwrap().len(), 40 << 20);
+        let large = [b"HTTP/1.0 200 OK\r\n\r\n".to_vec(), vec![0; 40 * MIB]].concat();
+        assert_eq!(get_from_mock(&large).await.unwrap().len(), 40 * MIB);
 
         let missing = get_from_mock(b"HTTP/1.1 404 Not Found\r\n\r\nabc")
             .await

@@ -20,6 +20,8 @@ const DEBOUNCE_DELAY_BASE: Duration = Duration::from_millis(10);
 const DEBOUNCE_DELAY_PER_BACKEND: Duration = Duration::from_micros(20);
 /// The maximum time for which a change waits.
 const DEBOUNCE_DELAY_MAX: Duration = Duration::from_secs(1);
+/// The name for a change that may concern any backend.
+const ALL_BACKENDS: Option<&String> = None;
 
 /// The backends that must be read again.
 #[derive(Default)]
@@ -53,14 +55,18 @@ impl UnreadChanges {
             return Some(first);
         }
 
-        Some((last + debounce).min(first + DEBOUNCE_DELAY_MAX))
+        let quiet_at = last + debounce;
+        let deadline = first + DEBOUNCE_DELAY_MAX;
+        Some(quiet_at.min(deadline))
     }
 }
 
 impl ChangeInbox {
     pub(super) fn on_change(&self, change: &Change<BackendView>) {
         let Change::Changed { key, old, new, .. } = change else {
-            self.add(None, true);
+            // The lost changes may include an order.
+            let is_order = true;
+            self.add(ALL_BACKENDS, is_order);
             return;
         };
 
@@ -69,7 +75,8 @@ impl ChangeInbox {
     }
 
     pub(super) fn on_lookup(&self) {
-        self.add(None, false);
+        let is_order = false;
+        self.add(ALL_BACKENDS, is_order);
     }
 
     /// Records a change of one backend, or of all if `name` is `None`.
@@ -151,8 +158,10 @@ mod tests {
         }
         assert_eq!(polls, 3);
 
-        inbox.add(None, true);
-        timeout(Duration::ZERO, inbox.wait_until_due(10_000))
+        let is_order = true;
+        let backend_count = 10_000;
+        inbox.add(ALL_BACKENDS, is_order);
+        timeout(Duration::ZERO, inbox.wait_until_due(backend_count))
             .await
             .unwrap();
     }

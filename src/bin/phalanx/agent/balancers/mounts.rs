@@ -35,7 +35,8 @@ struct Mount<'a> {
 pub(super) fn mounted_file(process: HostProcess, file: &Path) -> Option<MountedFile> {
     let own_table = fs::read_to_string("/proc/self/mountinfo").ok()?;
     let table = fs::read_to_string(process.path("mountinfo")).ok()?;
-    find(&table, &own_table, &file.canonicalize().ok()?)
+    let file = file.canonicalize().ok()?;
+    find(&table, &own_table, &file)
 }
 
 /// Describes the problem with a single-file mount, and the remedy.
@@ -71,6 +72,7 @@ fn find(table: &str, own_table: &str, file: &Path) -> Option<MountedFile> {
 }
 
 fn parse(line: &str) -> Option<Mount<'_>> {
+    // The first two fields are the ids of the mount and of its parent.
     let mut fields = line.split(' ').skip(2);
     let device = fields.next()?;
     let source = unescape(fields.next()?);

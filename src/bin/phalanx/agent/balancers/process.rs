@@ -29,6 +29,11 @@ const SINCE_BOOT: ClockId = ClockId::Monotonic;
 const FORKED_WITHOUT_EXEC: u32 = 0x40;
 /// A program forks at most twice to start a worker: into the background, and from the master.
 const FORKS_MAX: usize = 2;
+/// The bits of a file's mode that let its owner, its group and all others read it.
+const OWNER_READ: u32 = 0o400;
+const GROUP_READ: u32 = 0o040;
+const OTHERS_READ: u32 = 0o004;
+const ROOT_UID: u32 = 0;
 
 /// A running process. Its start time orders it, and distinguishes it from a later one with the same
 /// id.
@@ -67,8 +72,10 @@ pub(super) fn in_any_listing(
 /// Reads a field of `/proc/ID/stat`; `None` if the process has ended.
 fn stat_field<T: std::str::FromStr>(id: u32, index: usize) -> Option<T> {
     let stat = fs::read_to_string(format!("/proc/{id}/stat")).ok()?;
-    let fields: Vec<_> = stat.rsplit_once(") ")?.1.split(' ').collect();
-    if fields[STATE_FIELD] == "Z" {
+    let (_id_and_name, after_name) = stat.rsplit_once(") ")?;
+    let fields: Vec<_> = after_name.split(' ').collect();
+    let is_zombie = fields[STATE_FIELD] == "Z";
+    if is_zombie {
         return None;
     }
 
@@ -83,16 +90,18 @@ fn name_of(id: u32) -> String {
 impl HostProcess {
     /// `None` if the process has ended or is hidden from the agent.
     pub(super) fn from_id(id: u32) -> Option<Self> {
-        Some(Self {
-            id,
-            start_ticks: stat_field(id, START_TIME_FIELD)?,
-        })
+        let start_ticks = stat_field(id, START_TIME_FIELD)?;
+        Some(Self { start_ticks, id })
     }
 
     /// All processes whose name passes `matches_name`. Linux keeps 15 bytes of a name.
     pub(super) fn list_by_name(matches_name: impl Fn(&str) -> bool) -> Vec<Self> {
-        let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-        let ids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+        let Ok(entries) = fs::read_dir("/proc") else {
+            return Vec::new();
+        };
+        let ids = entries
+            .flatten()
+            .filter_map(|entry| entry.file_name().to_str()?.parse().ok());
 
         ids.filter(|id| matches_name(&name_of(*id)))
             .filter_map(Self::from_id)
@@ -111,7 +120,8 @@ impl HostProcess {
     }
 
     pub(super) fn parent(self) -> Option<Self> {
-        Self::from_id(stat_field(self.id, PARENT_FIELD)?)
+        let parent_id = stat_field(self.id, PARENT_FIELD)?;
+        Self::from_id(parent_id)
     }
 
     pub(super) fn group(self) -> Option<u32> {
@@ -149,14 +159,14 @@ impl HostProcess {
         let has_id = |field, id| status_has_id(&status, field, id);
 
         let read_bit = if has_id("Uid:", file.uid()) {
-            0o400
+            OWNER_READ
         } else if has_id("Gid:", file.gid()) || has_id("Groups:", file.gid()) {
-            0o040
+            GROUP_READ
         } else {
-            0o004
+            OTHERS_READ
         };
 
-        let is_root = has_id("Uid:", 0);
+        let is_root = has_id("Uid:", ROOT_UID);
         Some(is_root || file.mode() & read_bit != 0)
     }
 

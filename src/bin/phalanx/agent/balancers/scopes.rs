@@ -122,9 +122,10 @@ impl Scopes {
         backend: Option<&DesiredBackend>,
     ) -> Option<DesiredBackend> {
         let orders = self.orders.get(key)?;
+        let (_pool, name) = key;
         let mut backend = backend
             .cloned()
-            .unwrap_or_else(|| DesiredBackend::blank(&key.1));
+            .unwrap_or_else(|| DesiredBackend::blank(name));
 
         for order in orders {
             // An entry with an address is a real backend that is merely named like a scope, so its
@@ -134,6 +135,8 @@ impl Scopes {
             }
 
             if order.is_ordered() && self.excluded.contains(key) {
+                // An order that the backend has already gives way only to `Disabled`, which is
+                // stricter.
                 if !backend.is_ordered() || order.state == BackendState::Disabled {
                     backend.state = order.state;
                     backend.reason.clone_from(&order.reason);

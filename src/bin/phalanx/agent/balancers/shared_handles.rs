@@ -29,7 +29,7 @@ pub(super) struct LocalNode {
     pub(super) dns_changes: watch::Receiver<()>,
     /// Each driver holds a receiver until its balancer's files have the fleet's state.
     pub(super) files_pending: watch::Sender<()>,
-    /// Asks the drivers for their final poll. Each drops its receiver once it has reported.
+    /// Requests the drivers' final poll. Each drops its receiver once it has reported.
     pub(super) final_poll: watch::Sender<()>,
     /// Becomes true when the agent stops.
     pub(super) shutdown: watch::Receiver<bool>,

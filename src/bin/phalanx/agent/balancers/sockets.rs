@@ -14,6 +14,12 @@ use super::{address_ledger::UpstreamConnection, process::HostProcess};
 /// The kernel returns whole rows until its page of at least 4 kB is full, so a shorter read has
 /// reached the end of a table.
 const FULL_READ_MIN: usize = 3_500;
+const READ_BUFFER_LEN: usize = 128 * 1_024;
+/// A table is not a snapshot: while other sockets open and close, a read can repeat a row or miss
+/// one. So each table is read more than once.
+const READS_PER_TABLE: usize = 2;
+/// The hexadecimal digits of a 32-bit word.
+const WORD_DIGITS: usize = 8;
 
 /// The connections of these processes. Fails unless the agent runs as root or as their user.
 pub(super) fn connections_of(
@@ -72,9 +78,7 @@ fn read_tables(processes: &[HostProcess]) -> io::Result<BTreeSet<UpstreamConnect
 }
 
 fn read_namespace(process: HostProcess, open: &mut BTreeSet<UpstreamConnection>) -> io::Result<()> {
-    // A table is not a snapshot: while other sockets open and close, a read can repeat a row or
-    // miss one.
-    for _ in 0..2 {
+    for _ in 0..READS_PER_TABLE {
         // A system may have no IPv6, so errors are ignored here. This table is read first: if the
         // error means that the process has ended, the read of the IPv4 table fails too.
         let ipv6_rows = read_rows(&process.path("net/tcp6")).unwrap_or_default();
@@ -89,6 +93,7 @@ fn read_namespace(process: HostProcess, open: &mut BTreeSet<UpstreamConnection>)
 /// Parses a row, if a process has that connection open.
 fn parse_row(line: &str) -> Option<UpstreamConnection> {
     let mut fields = line.split_ascii_whitespace();
+    // The row's number and its local address come first.
     let remote = fields.nth(2)?;
     let state = fields.next()?;
 
@@ -98,12 +103,14 @@ fn parse_row(line: &str) -> Option<UpstreamConnection> {
         return None;
     }
 
-    // A closed socket has no inode.
-    let id = fields.nth(5)?.parse().ok().filter(|inode| *inode != 0)?;
-    Some(UpstreamConnection {
-        remote: parse_address(remote)?,
-        id,
-    })
+    // Five columns of queue lengths, timers and the owner precede the inode.
+    let inode = fields.nth(5)?.parse().ok()?;
+    if inode == 0 {
+        return None; // the socket is closed
+    }
+
+    let remote = parse_address(remote)?;
+    Some(UpstreamConnection { remote, id: inode })
 }
 
 /// Reads a table up to the first short read.
@@ -113,7 +120,7 @@ fn parse_row(line: &str) -> Option<UpstreamConnection> {
 /// came only after 50 s.
 fn read_rows(path: &Path) -> io::Result<String> {
     let mut file = fs::File::open(path)?;
-    let mut page = vec![0; 1 << 17];
+    let mut page = vec![0; READ_BUFFER_LEN];
     let mut text = Vec::new();
 
     loop {
@@ -167,8 +174,8 @@ fn parse_address(text: &str) -> Option<SocketAddr> {
     let port = u16::from_str_radix(port, 16).ok()?;
 
     let mut bytes = Vec::new();
-    for offset in (0..words.len()).step_by(8) {
-        let digits = words.get(offset..offset + 8)?;
+    for offset in (0..words.len()).step_by(WORD_DIGITS) {
+        let digits = words.get(offset..offset + WORD_DIGITS)?;
         let word = u32::from_str_radix(digits, 16).ok()?;
         bytes.extend(word.to_ne_bytes());
     }

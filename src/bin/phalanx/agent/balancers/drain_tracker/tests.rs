@@ -63,7 +63,8 @@ impl Model {
             error: self.error.clone(),
             hidden_reason: None,
         };
-        self.tracker.on_snapshot(snapshot, true, self.now);
+        let is_loaded = true;
+        self.tracker.on_snapshot(snapshot, is_loaded, self.now);
 
         let mut evidence = DrainEvidence {
             gate,

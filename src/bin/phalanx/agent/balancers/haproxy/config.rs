@@ -19,6 +19,9 @@ use phalanx::for_command::files::FileStamp;
 use super::runtime_state::{AdminState, Row, ServerId};
 use crate::agent::balancers::process::HostProcess;
 
+/// The key of the latest `defaults` section, which applies to the sections that name none.
+const LATEST_DEFAULTS: &str = "";
+
 /// The host and port of a `server` line.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ServerLine {
@@ -40,9 +43,10 @@ impl ServerLine {
             return None;
         }
 
+        let port = port.parse().ok()?;
         Some(Self {
             host: host.trim_matches(['[', ']']).into(),
-            port: port.parse().ok()?,
+            port,
         })
     }
 
@@ -161,7 +165,8 @@ impl ConfigFiles {
 
     /// Whether the files have the server's section, but no line for it.
     pub(super) fn is_missing_server(&self, server_id: &ServerId) -> bool {
-        self.sections.contains_key(&*server_id.0) && !self.servers.contains_key(server_id)
+        let (pool, _name) = server_id;
+        self.sections.contains_key(&**pool) && !self.servers.contains_key(server_id)
     }
 
     /// Whether the files are at least as old as a process with this `uptime`, which has therefore
@@ -176,10 +181,12 @@ impl ConfigFiles {
     /// row that enables a `disabled` server, and 2.6 of one with `drain`; no version warns of
     /// `maint`.
     pub(super) fn safe_start_state(&self, row: &Row, state: AdminState) -> AdminState {
-        let is_enabling = self.forbids_warnings && row.is_disabled();
-        let may_forbid = self.forbids_warnings || self.sections.is_empty();
+        let would_warn_of_enabling = self.forbids_warnings && row.is_disabled();
+        // A configuration that cannot be read may have `zero-warning`.
+        let may_forbid_warnings = self.forbids_warnings || self.sections.is_empty();
+        let may_warn_of_drain = may_forbid_warnings && state == AdminState::Drain;
 
-        if is_enabling || (may_forbid && state == AdminState::Drain) {
+        if would_warn_of_enabling || may_warn_of_drain {
             AdminState::Maint
         } else {
             state
@@ -203,7 +210,7 @@ impl ConfigFiles {
             let inherited = match header[..] {
                 [.., "from", name] => defaults.get(name),
                 ["defaults", ..] => None,
-                _ => defaults.get(""),
+                _ => defaults.get(LATEST_DEFAULTS),
             };
 
             let mut section = inherited.cloned().unwrap_or_default();
@@ -212,11 +219,10 @@ impl ConfigFiles {
             }
 
             match header[..] {
-                // The latest `defaults` applies to the sections that name none.
                 ["defaults", ..] => {
                     let name = header.get(1).copied().unwrap_or_default();
                     defaults.insert(name, section.clone());
-                    defaults.insert("", section);
+                    defaults.insert(LATEST_DEFAULTS, section);
                 }
                 ["backend" | "listen", pool, ..] => {
                     self.sections.insert(pool.into(), section);
@@ -280,7 +286,9 @@ fn files_at(path: &Path) -> Vec<PathBuf> {
 
 /// The time since a file was last modified.
 fn age_of(file: &Path) -> Option<Duration> {
-    fs::metadata(file).ok()?.modified().ok()?.elapsed().ok()
+    let metadata = fs::metadata(file).ok()?;
+    let modified_at = metadata.modified().ok()?;
+    modified_at.elapsed().ok()
 }
 
 /// The configuration files on a process's command line.
@@ -422,8 +430,10 @@ mod tests {
         let addresses: Vec<_> = config
             .servers
             .iter()
-            .filter_map(|((_, name), line)| Some((name, line.as_ref()?)))
-            .map(|(name, line)| format!("{name} {} {}", line.host, line.port))
+            .filter_map(|((_pool, name), line)| {
+                let line = line.as_ref()?;
+                Some(format!("{name} {} {}", line.host, line.port))
+            })
             .collect();
         assert_eq!(
             addresses,

@@ -71,7 +71,9 @@ pub(in crate::agent::balancers) async fn diagnose(settings: &HaProxySettings) ->
             warnings.push(warning.into());
         }
 
-        if let Some((worker, file)) = worker.zip(settings.state_file.as_deref()) {
+        if let Some(worker) = worker
+            && let Some(file) = &settings.state_file
+        {
             check_state_file_access(worker, file, &mut warnings);
         }
 
@@ -147,22 +149,7 @@ fn unmet_requirements(
         return warnings;
     }
 
-    match (&settings.state_file, &config.state_file) {
-        (None, _) => warnings.push(format!("`state-file` is not set, {FORGETS_DRAINS_MESSAGE}")),
-        (Some(agent_file), _) if config.forbids_warnings && !agent_file.exists() => {
-            warnings.push(format!(
-                "{} is missing, so under `zero-warning` HAProxy 2.6 would not start",
-                agent_file.display()
-            ));
-        }
-        (Some(agent_file), Some(haproxy_file)) if is_same_file(agent_file, haproxy_file) => {}
-        (Some(agent_file), _) => {
-            warnings.push(format!(
-                "its `server-state-file` is not {}, {FORGETS_DRAINS_MESSAGE}",
-                agent_file.display()
-            ));
-        }
-    }
+    warnings.extend(state_file_warning(settings, config));
 
     for (pool, rows) in sections {
         let Some(section) = config.sections.get(pool) else {
@@ -175,6 +162,31 @@ fn unmet_requirements(
     }
 
     warnings
+}
+
+/// A warning if the next HAProxy would not start from the agent's state file.
+fn state_file_warning(settings: &HaProxySettings, config: &ConfigFiles) -> Option<String> {
+    let Some(agent_file) = &settings.state_file else {
+        return Some(format!("`state-file` is not set, {FORGETS_DRAINS_MESSAGE}"));
+    };
+
+    if config.forbids_warnings && !agent_file.exists() {
+        return Some(format!(
+            "{} is missing, so under `zero-warning` HAProxy 2.6 would not start",
+            agent_file.display()
+        ));
+    }
+
+    if let Some(haproxy_file) = &config.state_file
+        && is_same_file(agent_file, haproxy_file)
+    {
+        return None;
+    }
+
+    Some(format!(
+        "its `server-state-file` is not {}, {FORGETS_DRAINS_MESSAGE}",
+        agent_file.display()
+    ))
 }
 
 /// The unmet requirements of one section, each worded to follow the section's name.
@@ -202,8 +214,9 @@ fn section_problems(
         problems.push(UNRESOLVED_SLOTS_MESSAGE.into());
     }
 
-    let has_slots = any_slot(|_| true);
-    if any_slot(|row| row.host_name().is_none()) || (section.forgets_slots && has_slots) {
+    let has_slots = slots.clone().next().is_some();
+    let has_slot_without_host_name = any_slot(|row| row.host_name().is_none());
+    if has_slot_without_host_name || (section.forgets_slots && has_slots) {
         problems.push(
             "has slots without a dummy host name and `init-addr last,127.0.0.1`, so a reload loses their addresses"
                 .into(),

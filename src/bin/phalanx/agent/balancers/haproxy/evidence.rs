@@ -71,7 +71,10 @@ impl HaProxy {
 
     pub(super) fn addresses(&self) -> Addresses {
         self.backends()
-            .filter_map(|(row, (_, name))| Some((row.address()?, name)))
+            .filter_map(|(row, (_pool, name))| {
+                let address = row.address()?;
+                Some((address, name))
+            })
             .collect()
     }
 
@@ -123,7 +126,9 @@ impl HaProxy {
         let problem = self.problem(row);
         let sticky_timeout = self.settings.sticky_timeout();
         let mut gate = self.sticky.gate(row, traffic, sticky_timeout);
-        if let (Gate::Open(_), Some(cause)) = (&gate, &problem) {
+        if matches!(gate, Gate::Open(_))
+            && let Some(cause) = &problem
+        {
             gate = Gate::Unknown(cause.clone());
         }
 
@@ -206,7 +211,8 @@ impl HaProxy {
 
         let tracker = &mut self.bridge.drain_tracker;
         tracker.ledger.set_listed(listed);
-        tracker.on_snapshot(snapshot, true, clock::now());
+        let is_loaded = true;
+        tracker.on_snapshot(snapshot, is_loaded, clock::now());
     }
 
     /// Ends the old workers' connections to the backends that are past `--then-close`. A reload may
@@ -217,7 +223,10 @@ impl HaProxy {
             .runtime
             .rows
             .iter()
-            .filter(|row| matches!(self.reconciler.desired_order(&row.id), Some((_, true))))
+            .filter(|row| {
+                let order = self.reconciler.desired_order(&row.id);
+                order.is_some_and(|(_state, is_closing)| is_closing)
+            })
             .map(|row| (row.pool(), row.address()))
             .collect();
 
@@ -228,10 +237,12 @@ impl HaProxy {
 
         let is_closing = |(pool, name): &ServerId, address: SocketAddr| {
             let has_closing_address = closing.contains(&(pool, Some(address)));
-            has_closing_address
-                || backends
+            let has_closing_name = || {
+                backends
                     .get(&**name)
                     .is_some_and(|backend| backend.is_closing)
+            };
+            has_closing_address || has_closing_name()
         };
         self.processes.close_connections(workers, is_closing).await;
     }

@@ -175,7 +175,8 @@ fn parse_saved(text: &str) -> (Vec<Row>, BTreeMap<ServerId, AppliedState>) {
         .collect();
     let applied = text
         .lines()
-        .filter_map(|line| serde_json::from_str(line.strip_prefix(APPLIED_PREFIX)?).ok())
+        .filter_map(|line| line.strip_prefix(APPLIED_PREFIX))
+        .filter_map(|json| serde_json::from_str(json).ok())
         .collect();
 
     (rows, applied)
@@ -205,7 +206,7 @@ fn state_rows(
         .traffic
         .iter()
         .filter(|(_, traffic)| traffic.accepts_requests)
-        .map(|((pool, _), _)| pool)
+        .map(|((pool, _name), _traffic)| &**pool)
         .collect();
     let nothing_applied = AppliedState::default();
 
@@ -214,6 +215,7 @@ fn state_rows(
         let applied = applied.get(&row.id).copied().unwrap_or(&nothing_applied);
         let state = config.safe_start_state(row, start_state(row, applied));
         let new_address = changed_address(applied);
+        // A weight is saved only if it is still in effect, and differs from the configured one.
         let weight = applied
             .weight
             .filter(|weight| *weight == row.weight && *weight != row.initial_weight);
@@ -224,7 +226,7 @@ fn state_rows(
         let is_moved_by_row = new_address.is_some() && !config.sections.is_empty();
         let is_down = has_failed_check
             && !config.forbids_warnings
-            && serving_sections.contains(&row.id.0)
+            && serving_sections.contains(row.pool())
             && (is_unedited(row, config) || is_moved_by_row);
 
         let configured_state = if row.is_disabled() {
@@ -272,7 +274,8 @@ fn changed_address(applied: &AppliedState) -> Option<SocketAddr> {
         .configured
         .is_some_and(|configured| configured != address);
 
-    (applied.is_held || differs_from_line).then_some(address)
+    let needs_address = applied.is_held || differs_from_line;
+    needs_address.then_some(address)
 }
 
 /// Whether the server's line has the host and the port with which it runs.

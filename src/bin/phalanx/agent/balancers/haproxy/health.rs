@@ -67,26 +67,37 @@ impl SectionServer<'_> {
     /// Whether the verdict on the backend of the server's name is about this service.
     fn is_subject_of(&self, backend: &DesiredBackend) -> bool {
         let pool = self.row.pool();
-        let address = self.row.address();
         let verdict = &backend.verdict;
 
-        let is_at_address = match (backend.address, verdict.address) {
-            // The agent gives the listed address to the servers of the listed pool.
-            (Some(_), _) => true,
-            (None, Some(checked_address)) if Some(checked_address) == address => true,
-            // A check of the agent may use a port of its own.
-            (None, Some(checked_address)) => {
-                let is_same_ip = Some(checked_address.ip()) == address.map(|address| address.ip());
-                verdict.pool.is_none() && self.is_unique && is_same_ip
-            }
-            (None, None) => self.is_unique || backend.pool.is_some(),
-        };
+        let is_at_address = self.is_at_checked_address(backend);
         let is_in_checked_pool = verdict
             .pool
             .as_ref()
             .is_none_or(|checked_pool| checked_pool == pool);
 
         backend.applies_in(pool) && is_in_checked_pool && is_at_address
+    }
+
+    /// Whether the server is at the address that the backend's verdict is about.
+    fn is_at_checked_address(&self, backend: &DesiredBackend) -> bool {
+        // The agent gives the listed address to the servers of the listed pool.
+        if backend.address.is_some() {
+            return true;
+        }
+
+        let Some(checked_address) = backend.verdict.address else {
+            return self.is_unique || backend.pool.is_some();
+        };
+        let Some(address) = self.row.address() else {
+            return false;
+        };
+        if address == checked_address {
+            return true;
+        }
+
+        // A check of the agent may use a port of its own.
+        let is_same_ip = address.ip() == checked_address.ip();
+        backend.verdict.pool.is_none() && self.is_unique && is_same_ip
     }
 }
 
@@ -105,6 +116,7 @@ pub(super) fn excluded_servers(
     let pool = servers.first().map_or("", |server| server.row.pool());
     let exclusions = fleet.excluded_by_health(pool, &evidence);
 
+    // A server that is down or under an order is out already, and needs no verdict.
     exclusions
         .into_iter()
         .zip(servers)

@@ -60,6 +60,8 @@ const STOPPED_MESSAGE: &str = "HAProxy does not run";
 /// The interval between two full polls, for each server. The polls then cost HAProxy about 1.5 % of
 /// a core.
 const FULL_POLL_INTERVAL_PER_SERVER: Duration = Duration::from_micros(750);
+/// A query gets its own poll once the last plan is older than the full interval divided by this.
+const QUERY_POLL_INTERVAL_DIVISOR: u32 = 10;
 /// The interval between two plans while nothing changes: a base, and an increment per server. These
 /// plans repeat failed writes of the files, and detect the exit of old workers.
 const IDLE_PLAN_INTERVAL_BASE: Duration = Duration::from_secs(1);
@@ -190,7 +192,8 @@ impl HaProxy {
         let has_changed = self.refresh_inputs();
         let full_poll_interval = multiply(FULL_POLL_INTERVAL_PER_SERVER, self.runtime.rows.len());
 
-        let is_query_due = !queries.is_empty() && plan_age >= full_poll_interval / 10;
+        let query_poll_interval = full_poll_interval / QUERY_POLL_INTERVAL_DIVISOR;
+        let is_query_due = !queries.is_empty() && plan_age >= query_poll_interval;
         let drain_delay = self.bridge.drain_poll_delay();
         let is_drain_due = drain_delay.is_some_and(|delay| plan_age >= delay);
         if has_changed || is_query_due || is_drain_due || !self.is_reconciled {
@@ -229,7 +232,9 @@ impl HaProxy {
         };
 
         let was_edited = self.config.refresh();
-        fleet_refresh != Some(false) || have_slots_changed || was_edited
+        // An unknown state of the fleet counts as a change.
+        let is_fleet_unchanged = fleet_refresh == Some(false);
+        !is_fleet_unchanged || have_slots_changed || was_edited
     }
 
     async fn is_same_process(&self) -> bool {
@@ -250,9 +255,13 @@ impl HaProxy {
             return false;
         }
 
+        if !self.may_steer() {
+            return true;
+        }
+
         // A deleted state file must be written again.
         let state_file = self.settings.state_file.as_ref();
-        !self.may_steer() || state_file.is_none_or(|file| file.exists())
+        state_file.is_none_or(|file| file.exists())
     }
 
     /// Reconciles HAProxy with the fleet from a fresh `runtime` state, and reports the result.
@@ -322,8 +331,12 @@ impl HaProxy {
             BTreeMap::new()
         };
 
-        let tables = send_command(&self.settings.socket, "show table").await;
-        self.sticky.has_tables = !tables.is_ok_and(|tables| tables.trim().is_empty());
+        // Without an answer, the process is assumed to have stick tables.
+        let reply = send_command(&self.settings.socket, "show table").await;
+        self.sticky.has_tables = match reply {
+            Ok(tables) => !tables.trim().is_empty(),
+            Err(_) => true,
+        };
     }
 
     /// Stores the commands that HAProxy has not carried out, with its `error`.
@@ -502,7 +515,7 @@ impl HaProxy {
         first_error
     }
 
-    /// Updates the files, so that a restarted HAProxy obeys from its first request.
+    /// Updates the files, so that a restarted HAProxy follows the orders from its first request.
     fn save(&mut self) -> Result<(), String> {
         if !self.may_steer() {
             return Ok(());
@@ -520,6 +533,8 @@ impl HaProxy {
         self.runtime.traffic = HashMap::new();
         self.runtime.uptime = Duration::MAX;
 
+        // The plan is made as for a new process, and sets the flag only if the fleet's state is
+        // known.
         self.is_reconciled = false;
         self.plan_commands();
         let is_planned = std::mem::take(&mut self.is_reconciled);
@@ -569,7 +584,9 @@ impl HaProxy {
             return false;
         }
 
-        super::process::HostProcess::list_by_name(|name| name.starts_with("haproxy")).is_empty()
+        let processes =
+            super::process::HostProcess::list_by_name(|name| name.starts_with("haproxy"));
+        processes.is_empty()
     }
 
     fn on_unreachable(&mut self, error: impl Display) {

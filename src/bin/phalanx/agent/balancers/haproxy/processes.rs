@@ -40,6 +40,13 @@ pub(super) const HIDDEN_PROCESSES_MESSAGE: &str = "the agent sees no process of 
 /// The servers of an old worker that have connections, each with its address and their number.
 type BusyServers = Vec<(ServerId, SocketAddr, u64)>;
 
+/// The process ids that a master lists in `show proc`.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct ListedWorkers {
+    serving: BTreeSet<u32>,
+    old: BTreeSet<u32>,
+}
+
 #[derive(Default)]
 pub(super) struct HaProxyProcesses {
     /// The master socket.
@@ -179,7 +186,8 @@ impl HaProxyProcesses {
             let is_child = has_parent_in(process, &related);
             let is_successor = worker.is_some() && predecessors(process).contains(&current);
             let is_earlier = lone_worker.is_some_and(|worker| is_earlier_run(process, worker));
-            if is_child || is_successor || is_earlier || replaced_ids.contains(&process.id) {
+            let is_replaced = replaced_ids.contains(&process.id);
+            if is_child || is_successor || is_earlier || is_replaced {
                 related.insert(process);
             }
         }
@@ -212,7 +220,9 @@ impl HaProxyProcesses {
     /// Takes a snapshot of the processes beside the worker whose `state` has just been read.
     pub(super) async fn snapshot(&mut self, state: &RuntimeState) -> ProcessSnapshot {
         let mut snapshot = ProcessSnapshot::default();
-        snapshot.error = self.fill_snapshot(state, &mut snapshot).await.err();
+        if let Err(error) = self.fill_snapshot(state, &mut snapshot).await {
+            snapshot.error = Some(error);
+        }
         snapshot
     }
 
@@ -240,15 +250,15 @@ impl HaProxyProcesses {
         // Only a master can report the old workers that the agent cannot see.
         let mut hidden = BTreeSet::new();
         if let Some(socket) = &self.master {
-            let Some([serving, old_ids]) = listed_workers(socket).await else {
+            let Some(workers) = listed_workers(socket).await else {
                 return Err(format!(
                     "its master does not answer at {}, as during a reload",
                     socket.display()
                 ));
             };
 
-            is_reloading |= serving.iter().any(|id| *id != current);
-            hidden = old_ids;
+            is_reloading |= workers.serving.iter().any(|id| *id != current);
+            hidden = workers.old;
             hidden.retain(|id| *id != current && !old.contains_key(id));
         } else if !self.visible.contains_key(&current) {
             snapshot.hidden_reason = Some(HIDDEN_PROCESSES_MESSAGE.into());
@@ -273,6 +283,7 @@ impl HaProxyProcesses {
         for worker in &snapshot.old {
             let servers = self.busy_servers(*worker).await?;
             for (_, remote, count) in servers {
+                // A worker reports only a count, so each connection gets a made-up, unique id.
                 let first_id = snapshot.open.len() as u64;
                 for id in first_id..first_id + count {
                     snapshot.open.insert(UpstreamConnection { remote, id });
@@ -407,27 +418,30 @@ fn parse_busy_servers(reply: &str) -> Option<BusyServers> {
     let busy_servers = servers
         .into_iter()
         .filter(|(_, traffic)| traffic.open > 0)
-        .filter_map(|(id, traffic)| Some((id, traffic.address?, traffic.open)))
+        .filter_map(|(id, traffic)| {
+            let address = traffic.address?;
+            Some((id, address, traffic.open))
+        })
         .collect();
     Some(busy_servers)
 }
 
 /// Queries a master for its current workers and its old ones; `None` if none answers.
-pub(super) async fn listed_workers(master: &Path) -> Option<[BTreeSet<u32>; 2]> {
+pub(super) async fn listed_workers(master: &Path) -> Option<ListedWorkers> {
     let reply = send_command(master, "show proc").await.ok()?;
     parse_workers(&reply)
 }
 
 /// Parses the output of `show proc`; `None` if it is not that of a master.
-fn parse_workers(output: &str) -> Option<[BTreeSet<u32>; 2]> {
+fn parse_workers(output: &str) -> Option<ListedWorkers> {
     if !output.contains("# workers") {
         return None;
     }
 
-    Some([
-        ids_under(output, "# workers"),
-        ids_under(output, "# old workers"),
-    ])
+    Some(ListedWorkers {
+        serving: ids_under(output, "# workers"),
+        old: ids_under(output, "# old workers"),
+    })
 }
 
 /// The process ids between a title of `show proc` and the next.
@@ -437,7 +451,8 @@ fn ids_under(output: &str, title: &str) -> BTreeSet<u32> {
         .skip_while(|line| !line.starts_with(title))
         .skip(1)
         .take_while(|line| !line.starts_with('#'))
-        .filter_map(|line| line.split_whitespace().next()?.parse().ok())
+        .filter_map(|line| line.split_whitespace().next())
+        .filter_map(|id| id.parse().ok())
         .collect()
 }
 
@@ -465,7 +480,11 @@ mod tests {
              29139           worker          1               0d00h00m06s     2.6.12-1+deb12u4\n\
              # programs\n\n";
 
-        assert_eq!(parse_workers(text), Some([[29456].into(), [29139].into()]));
+        let expected = ListedWorkers {
+            serving: [29456].into(),
+            old: [29139].into(),
+        };
+        assert_eq!(parse_workers(text), Some(expected));
         assert_eq!(parse_workers(""), None);
     }
 }

@@ -74,8 +74,10 @@ impl<'a> ReplyReader<'a> {
             text = rest;
 
             let (name, traffic) = parse_traffic(&line, columns);
+            // The statistics usually list the servers in the order of the rows.
             let template = self.state.rows.get(self.state.traffic.len());
-            let server_id = shared_id(template, line[0], name);
+            let pool = line[0];
+            let server_id = shared_id(template, pool, name);
             self.state.traffic.insert(server_id, traffic);
         }
 
@@ -151,9 +153,11 @@ fn shared_id(template: Option<&Row>, pool: &str, name: &str) -> ServerId {
         return (pool.into(), name.into());
     };
 
-    let pool = shared_str(&template.id.0, pool);
-    let name = shared_str(&template.id.1, name);
-    (pool, name)
+    let (template_pool, template_name) = &template.id;
+    (
+        shared_str(template_pool, pool),
+        shared_str(template_name, name),
+    )
 }
 
 fn shared_str(existing: &Arc<str>, text: &str) -> Arc<str> {
@@ -233,17 +237,26 @@ fn read_csv_line<'a>(text: &'a str, line: &mut Vec<&'a str>) -> Option<&'a str> 
     line.clear();
 
     for (offset, byte) in text.bytes().enumerate() {
-        match byte {
-            b'"' => is_quoted = !is_quoted,
-            b'\n' if !is_quoted && line.is_empty() => start = offset + 1,
-            b',' | b'\n' if !is_quoted => {
-                line.push(unquote(&text[start..offset]));
-                start = offset + 1;
-                if byte == b'\n' {
-                    return Some(&text[start..]);
-                }
-            }
-            _ => {}
+        if byte == b'"' {
+            is_quoted = !is_quoted;
+        }
+
+        let ends_line = byte == b'\n';
+        let is_separator = !is_quoted && (ends_line || byte == b',');
+        if !is_separator {
+            continue;
+        }
+
+        // A line without a comma, such as a blank one, is skipped.
+        if ends_line && line.is_empty() {
+            start = offset + 1;
+            continue;
+        }
+
+        line.push(unquote(&text[start..offset]));
+        start = offset + 1;
+        if ends_line {
+            return Some(&text[start..]);
         }
     }
 
@@ -265,7 +278,8 @@ mod tests {
     fn a_reply_reads_the_same_wherever_it_is_split() {
         let expected = RuntimeState::parse(REPLY_2_6);
 
-        for (first, second) in (0..REPLY_2_6.len()).map(|offset| REPLY_2_6.split_at(offset)) {
+        for offset in 0..REPLY_2_6.len() {
+            let (first, second) = REPLY_2_6.split_at(offset);
             let mut reader = ReplyReader::with_previous_rows(&expected.rows[1..]);
             let rest = reader.read(first).to_owned() + second;
             reader.read(&rest);

@@ -72,6 +72,25 @@ mod admin {
     pub(super) const UNRESOLVED: u32 = 0x20;
 }
 
+/// The positions of the fields in a line of `show servers state`, under HAProxy's names.
+mod column {
+    pub(super) const BE_ID: usize = 0;
+    pub(super) const BE_NAME: usize = 1;
+    pub(super) const SRV_ID: usize = 2;
+    pub(super) const SRV_NAME: usize = 3;
+    pub(super) const SRV_ADDR: usize = 4;
+    pub(super) const SRV_ADMIN_STATE: usize = 6;
+    pub(super) const SRV_UWEIGHT: usize = 7;
+    pub(super) const SRV_IWEIGHT: usize = 8;
+    pub(super) const SRV_CHECK_STATE: usize = 13;
+    pub(super) const SRV_AGENT_STATE: usize = 14;
+    pub(super) const BK_F_FORCED_ID: usize = 15;
+    pub(super) const SRV_F_FORCED_ID: usize = 16;
+    pub(super) const SRV_FQDN: usize = 17;
+    pub(super) const SRV_PORT: usize = 18;
+    pub(super) const SRVRECORD: usize = 19;
+}
+
 impl Row {
     pub(super) fn parse(line: &str) -> Option<Self> {
         if line.starts_with('#') {
@@ -88,18 +107,24 @@ impl Row {
         let text = |index: usize| optional_field(fields[index]);
 
         Some(Self {
-            id: (fields[1].into(), fields[3].into()),
-            numbers: [number(0), number(2)],
-            ip: fields[4].parse().ok(),
-            admin: number(6),
-            weight: number(7),
-            initial_weight: number(8),
-            check: number(13) & ENABLED,
-            agent: number(14),
-            forced_numbers: [number(15), number(16)],
-            host_name: text(17),
-            port: number(18),
-            srv_record: text(19),
+            id: (
+                fields[column::BE_NAME].into(),
+                fields[column::SRV_NAME].into(),
+            ),
+            numbers: [number(column::BE_ID), number(column::SRV_ID)],
+            ip: fields[column::SRV_ADDR].parse().ok(),
+            admin: number(column::SRV_ADMIN_STATE),
+            weight: number(column::SRV_UWEIGHT),
+            initial_weight: number(column::SRV_IWEIGHT),
+            check: number(column::SRV_CHECK_STATE) & ENABLED,
+            agent: number(column::SRV_AGENT_STATE),
+            forced_numbers: [
+                number(column::BK_F_FORCED_ID),
+                number(column::SRV_F_FORCED_ID),
+            ],
+            host_name: text(column::SRV_FQDN),
+            port: number(column::SRV_PORT),
+            srv_record: text(column::SRVRECORD),
         })
     }
 
@@ -140,7 +165,9 @@ impl Row {
     }
 
     pub(super) fn address(&self) -> Option<SocketAddr> {
-        Some(SocketAddr::new(self.ip?, self.port.try_into().ok()?))
+        let ip = self.ip?;
+        let port = self.port.try_into().ok()?;
+        Some(SocketAddr::new(ip, port))
     }
 
     /// The host name of the server's line. Without one, HAProxy restores only the port from the
@@ -193,7 +220,9 @@ impl Row {
 
     /// The row without the fields that change with every check.
     pub(super) fn stable_line(&self) -> String {
-        self.unchecked_line(false, self.check, self.agent & (CONFIGURED | ENABLED))
+        let is_down = false;
+        let agent = self.agent & (CONFIGURED | ENABLED);
+        self.unchecked_line(is_down, self.check, agent)
     }
 
     /// The row with these states of its check and its `agent-check`. Their other fields say "not
@@ -253,7 +282,8 @@ impl Row {
             self.has_agent_check() && !self.is_agent_check_on() && state != AdminState::Ready;
         let agent = if is_paused { CONFIGURED } else { 0 };
 
-        row.unchecked_line(is_down, 0, agent)
+        let check = 0; // no bit of the check's state is saved
+        row.unchecked_line(is_down, check, agent)
     }
 
     pub(super) fn set_admin_state(&mut self, state: AdminState) {

@@ -28,7 +28,10 @@ impl SlotTables {
 
         self.sections = records
             .iter()
-            .filter_map(|record| Some((record.key.clone(), record.value.decode().ok()?)))
+            .filter_map(|record| {
+                let table = record.value.decode().ok()?;
+                Some((record.key.clone(), table))
+            })
             .collect();
         self.records = records;
         true

@@ -42,8 +42,8 @@ struct Slot<'a> {
 }
 
 impl<'a> Slot<'a> {
-    /// An agent without an applied state recognises the assignments of its previous run
-    /// `by_address`.
+    /// An agent without an applied state finds the tenant from its previous run by the slot's
+    /// address, in `by_address`.
     fn new(
         row: &'a Row,
         traffic: &'a Traffic,
@@ -57,9 +57,9 @@ impl<'a> Slot<'a> {
             None => row.address(),
         };
 
-        let tenant = applied
-            .and_then(|applied| applied.tenant.as_ref())
-            .or(by_address.get(&applied_address).copied());
+        let recorded_tenant = applied.and_then(|applied| applied.tenant.as_ref());
+        let tenant_at_address = by_address.get(&applied_address).copied();
+        let tenant = recorded_tenant.or(tenant_at_address);
 
         // Until the slot is closed, a request may have begun since the runtime state was read.
         let is_released = applied_address.is_none() && is_closed && traffic.open == 0;
@@ -93,8 +93,8 @@ impl<'a> Slot<'a> {
     }
 
     fn is_set_up_for(&self, backend: &DesiredBackend) -> bool {
-        self.tenant.as_ref() == Some(&backend.name)
-            && self.applied_address.or(self.row.address()) == backend.address
+        let address = self.applied_address.or(self.row.address());
+        self.tenant.as_ref() == Some(&backend.name) && address == backend.address
     }
 
     /// The slot's backend, if it is one of the `names`.
@@ -111,9 +111,10 @@ impl SpareServers {
 
     /// The name of the backend at a server; `None` for a free slot.
     pub(super) fn backend_at<'a>(&'a self, server_id: &'a ServerId) -> Option<&'a str> {
+        let (_pool, server_name) = server_id;
         match self.tenants.get(server_id) {
             Some(tenant) => tenant.as_deref(),
-            None => Some(&server_id.1),
+            None => Some(server_name),
         }
     }
 
@@ -134,8 +135,10 @@ impl SpareServers {
     ) -> bool {
         let is_managed =
             applied.is_some_and(|applied| applied.order.is_some() && applied.address.is_some());
-        let is_off = row.is_disabled() && (row.admin_state() == AdminState::Maint || is_managed);
-        settings.is_slot_name(row.name()) && (row.is_dummy() || is_off)
+        let is_in_maint = row.admin_state() == AdminState::Maint;
+        // A slot that phalanx has filled is no longer in maintenance.
+        let is_disabled_slot = row.is_disabled() && (is_in_maint || is_managed);
+        settings.is_slot_name(row.name()) && (row.is_dummy() || is_disabled_slot)
     }
 
     /// Assigns slots to the listed backends that have no server of their own name. Returns those
@@ -159,10 +162,11 @@ impl SpareServers {
         };
 
         let mut listed: BTreeMap<&str, Vec<_>> = BTreeMap::new();
-        for backend in backends
-            .values()
-            .filter(|backend| backend.address.is_some())
-        {
+        for backend in backends.values() {
+            if backend.address.is_none() {
+                continue;
+            }
+
             let implied = if backend.pool.is_none() {
                 only_pool
             } else {
@@ -259,11 +263,11 @@ impl SpareServers {
             self.tables.edited.insert(pool.into());
         }
 
-        table
+        table[..slots.len()]
             .iter()
-            .cloned()
-            .zip(0..slots.len())
-            .filter(|(name, _)| names.contains(name))
+            .enumerate()
+            .filter(|(_, name)| names.contains(name))
+            .map(|(index, name)| (name.clone(), index))
             .collect()
     }
 
@@ -291,7 +295,9 @@ impl SpareServers {
             // Slots that still serve come first, and among them those with the right address.
             occupied.cold_sort_by_key(|&index| {
                 let slot = &slots[index];
-                (slot.applied_address.is_none(), !slot.is_set_up_for(backend))
+                let is_being_closed = slot.applied_address.is_none();
+                let needs_new_address = !slot.is_set_up_for(backend);
+                (is_being_closed, needs_new_address)
             });
 
             // A move would end a state that was set by hand, and gains nothing for a backend that
@@ -408,7 +414,9 @@ fn release_for_swap(slots: &mut [Slot<'_>], assigned_slots: &BTreeMap<String, us
 
     let can_all_move = moves.iter().all(|(&index, assigned)| {
         let traffic = slots[index].traffic;
-        traffic.accepts_requests && traffic.open == 0 && moves.contains_key(assigned)
+        let is_healthy_and_idle = traffic.accepts_requests && traffic.open == 0;
+        let is_target_being_vacated = moves.contains_key(assigned);
+        is_healthy_and_idle && is_target_being_vacated
     });
     if can_all_move {
         for index in moves.into_keys() {

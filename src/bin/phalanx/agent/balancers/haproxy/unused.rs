@@ -20,7 +20,7 @@ impl HaProxy {
             .map(Row::pool)
             .collect();
 
-        // The pools in which HAProxy uses a backend that is unusable in others.
+        // Pairs of pool and backend, where HAProxy uses a backend that is unusable in other pools.
         let mut used = BTreeSet::new();
         for (row, (pool, name)) in self.backends() {
             if self.reconciler.desired_order(&row.id).is_some() {
@@ -38,8 +38,8 @@ impl HaProxy {
 
             if let Some((cause, reason)) = explanation {
                 report.add_unused(&name, Unused::new(pool, cause, reason));
-            } else if let Some((name, _)) = self.plan.unusable.get_key_value(&name) {
-                used.insert((row.pool(), name.as_str()));
+            } else if let Some((unusable_name, _)) = self.plan.unusable.get_key_value(&name) {
+                used.insert((row.pool(), unusable_name.as_str()));
             }
         }
 

@@ -257,8 +257,9 @@ impl Reconciler {
         let server = self.servers.entry(server_id.clone()).or_default();
 
         // A server from `add server` may have been deleted and added again, which looks like a
-        // manual `ready`.
-        if inputs.config.is_missing_server(&server_id) && desired.order > Some(row.admin_state()) {
+        // manual `ready`. Forgetting its desired state makes the order apply again.
+        let is_more_open_than_ordered = desired.order > Some(row.admin_state());
+        if is_more_open_than_ordered && inputs.config.is_missing_server(&server_id) {
             server.desired = None;
         }
 
@@ -267,8 +268,9 @@ impl Reconciler {
 
         let state = row.admin_state();
         let applied = &mut server.applied;
+        let is_set_by_phalanx = applied.order == Some(state);
         applied.avoids_warning =
-            applied.order == Some(state) && inputs.config.safe_start_state(row, state) != state;
+            is_set_by_phalanx && inputs.config.safe_start_state(row, state) != state;
 
         let backend = self.slots.backend_at(&server_id);
         applied.tenant = if desired.is_slot {
@@ -282,12 +284,12 @@ impl Reconciler {
         }
 
         let Some(name) = backend else { return };
-        let (pool, server) = &server_id;
+        let (pool, server_name) = &server_id;
         if desired.is_slot && row.is_unresolved() {
             let message = format!("{pool} {UNRESOLVED_SLOTS_MESSAGE}");
             append_note(&mut plan.unusable, name, &message);
         } else if !differences.is_empty() {
-            let message = format!("{pool}/{server} {}", differences.join(" and "));
+            let message = format!("{pool}/{server_name} {}", differences.join(" and "));
             append_note(&mut plan.differences, name, &message);
         }
     }
@@ -315,7 +317,8 @@ impl Reconciler {
 
         for command in plan.commands.drain(..) {
             let backend = scratch.slots.backend_at(&command.server_id);
-            let name = backend.unwrap_or(&command.server_id.1);
+            let (_pool, server_name) = &command.server_id;
+            let name = backend.unwrap_or(server_name);
             let message = format!("the agent would send `{command}`");
             append_note(&mut plan.differences, name, &message);
         }
@@ -462,8 +465,9 @@ fn apply_health(
     excluded: &[bool],
     desired_servers: &mut BTreeMap<ServerId, DesiredServer>,
 ) {
-    for (SectionServer { row, traffic, .. }, is_excluded) in servers.iter().zip(excluded) {
-        if *is_excluded && let Some(desired) = desired_servers.get_mut(&row.id) {
+    for (server, &is_excluded) in servers.iter().zip(excluded) {
+        let SectionServer { row, traffic, .. } = server;
+        if is_excluded && let Some(desired) = desired_servers.get_mut(&row.id) {
             // `maint` also keeps sticky clients away, but stops HAProxy's checks. Forcing the
             // server's `health` down would be undone by those checks, and read back as their result
             // until then.

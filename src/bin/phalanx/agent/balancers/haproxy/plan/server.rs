@@ -120,8 +120,8 @@ impl ManagedServer {
         }
     }
 
-    /// Appends the commands for one server and returns its differences. `is_new` is true after a
-    /// start of HAProxy or the agent.
+    /// Appends the commands for one server and returns its differences. `is_fresh_start` is true
+    /// after a start of HAProxy or the agent.
     pub(super) fn reconcile(
         &mut self,
         row: &mut Row,
@@ -220,9 +220,10 @@ impl ManagedServer {
             PropertyAction::ReportDifference => Some(format!("is at {current}")),
         };
 
-        if desired.is_slot && applied.address.is_some() && row.host_name().is_some() {
-            // A slot needs its row, wherever it pointed before.
-            applied.configured = Some((Ipv4Addr::UNSPECIFIED, 0).into());
+        let is_filled_slot = desired.is_slot && applied.address.is_some();
+        if is_filled_slot && row.host_name().is_some() {
+            // A slot needs its row in the state file, wherever it pointed before.
+            applied.configured = Some(SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)));
         }
         if applied.address.is_none() && !desired.is_slot {
             applied.configured = None;
@@ -251,6 +252,7 @@ impl ManagedServer {
             commands.push(ServerChange::AgentCheck(must_enable).apply_to(row));
         }
 
+        // A check that was already off for another reason is not the agent's to switch on again.
         self.applied.pauses_agent_check = should_pause && (is_on || was_paused);
         should_pause
     }
@@ -318,7 +320,8 @@ impl ManagedServer {
         let desired_state = desired.order.unwrap_or_default();
         let is_maint = current == AdminState::Maint;
 
-        if is_maint && row.is_disabled() && !desired.is_slot && applied.order.is_none() {
+        let is_disabled_by_config = is_maint && row.is_disabled() && applied.order.is_none();
+        if is_disabled_by_config && !desired.is_slot {
             return StateOwner::Config;
         }
 
@@ -341,7 +344,8 @@ impl ManagedServer {
         let has_desired_address =
             applied.address == desired.address && row.address() == desired.address;
         let is_same_backend = !desired.is_slot || has_desired_address;
-        if is_same_backend && current != AdminState::Ready && current >= desired_state {
+        let is_strict_enough = current != AdminState::Ready && current >= desired_state;
+        if is_same_backend && is_strict_enough {
             StateOwner::StrictOperator
         } else {
             StateOwner::LaxOperator
@@ -363,8 +367,8 @@ impl ManagedServer {
 
         self.replaced = Some((row.admin_state(), clock::now()));
 
-        // HAProxy takes a server that leaves maintenance for healthy, even a replica in a section
-        // of primaries.
+        // HAProxy assumes that a server that leaves maintenance is healthy, even a replica in a
+        // section of primaries.
         if row.admin_state() == AdminState::Maint && row.has_checks() && !is_restored {
             commands.push(ServerChange::State(AdminState::Drain).apply_to(row));
             commands.push(ServerChange::Unchecked.apply_to(row));

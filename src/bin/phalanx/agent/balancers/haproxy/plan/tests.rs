@@ -404,8 +404,6 @@ fn a_manual_drain_outlasts_an_outage_of_the_backend() {
     haproxy.set_state("web-1", AdminState::Drain);
     haproxy.reconcile(&[backend_in_state("web-1", BackendState::Down)]);
 
-    assert_eq!(
-        haproxy.reconcile(&[]).1,
-        ["web-1: web/web-1 is drained by hand"]
-    );
+    let (_commands, differences) = haproxy.reconcile(&[]);
+    assert_eq!(differences, ["web-1: web/web-1 is drained by hand"]);
 }

@@ -79,11 +79,12 @@ fn a_backend_gets_a_free_slot_through_drain_and_gives_it_back_once_nothing_is_op
     // The runtime state shows no request, but one may have begun since it was read. So the slot is
     // closed before it is used again.
     let (closing, differences) = haproxy.reconcile(&next);
-    assert_eq!(closing, commands(&["slot1 state maint"]).0);
+    assert_eq!(closing, ["set server web/slot1 state maint"]);
     assert_eq!(differences, ["b\n: web has no free slot for it"]);
 
     haproxy.traffic("slot1").open = 1;
-    assert_eq!(haproxy.reconcile(&next).0, NO_CHANGES.0);
+    let (sent, _differences) = haproxy.reconcile(&next);
+    assert!(sent.is_empty(), "{sent:?}");
 
     haproxy.traffic("slot1").open = 0;
     assert_eq!(haproxy.reconcile(&next), opening_commands(2));
@@ -119,7 +120,7 @@ fn a_backend_changes_address_through_another_slot_without_an_outage() {
     haproxy.step(&listed(&[("a", 1)]));
 
     let moved = listed(&[("a", 2)]);
-    let steps = [(); 4].map(|()| haproxy.step(&moved));
+    let steps: [_; 4] = std::array::from_fn(|_| haproxy.step(&moved));
 
     assert_eq!(steps, [[1, 2], [0, 2], [2, 2], [2, 0]]);
 }
@@ -133,7 +134,7 @@ fn after_a_lost_write_of_the_table_the_backends_swap_slots_without_an_outage() {
         haproxy.step(&backends);
 
         haproxy.table()[..3].rotate_left(1);
-        let steps = [(); 9].map(|()| haproxy.step(&backends));
+        let steps: [_; 9] = std::array::from_fn(|_| haproxy.step(&backends));
 
         for ports in &steps {
             let serves_all = (1..=3).all(|port| ports.contains(&port));
