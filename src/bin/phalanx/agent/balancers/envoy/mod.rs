@@ -204,8 +204,8 @@ impl Envoy {
     }
 
     /// Renders the files that are out of date, and returns whether that has changed anything.
-    fn update_files(&mut self, has_changed: bool) -> io::Result<bool> {
-        if has_changed {
+    fn update_files(&mut self, has_fleet_changed: bool) -> io::Result<bool> {
+        if has_fleet_changed {
             self.assign_backends();
         }
 

@@ -111,16 +111,16 @@ impl TemplateDriver {
     /// Fails unless the balancer reads the target file itself, nginx's `accepting` workers are new,
     /// and the `loaded` URL shows the revision.
     async fn check_loaded(&self, accepting: &BTreeSet<u32>) -> Result<(), String> {
-        let Some(offer) = self.load.pending_offer() else {
+        let Some(request) = self.load.pending_offer() else {
             return Ok(());
         };
 
         self.finder.check_reads_target()?;
 
-        let mut is_confirmed = accepting.is_disjoint(&offer.workers);
+        let mut is_confirmed = accepting.is_disjoint(&request.workers);
         if let Some(url) = &self.settings.loaded {
             let body = url.get().await?;
-            let revision = revision_in(&offer.contents);
+            let revision = revision_in(&request.contents);
             is_confirmed &= revision.is_some_and(|revision| body.contains(revision));
         }
 

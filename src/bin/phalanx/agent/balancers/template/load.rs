@@ -61,8 +61,8 @@ impl FileLoad {
     pub(super) fn is_reload_due(&self, contents: &str, is_stale: bool, now: Instant) -> bool {
         // While nginx replaces its workers, the workers of a second reload could not be
         // distinguished from those of the first.
-        if let Stage::Offered(offer) = &self.stage {
-            return is_stale && offer.workers.is_empty();
+        if let Stage::Offered(request) = &self.stage {
+            return is_stale && request.workers.is_empty();
         }
 
         match &self.failure {
@@ -84,13 +84,13 @@ impl FileLoad {
     pub(super) fn offer(
         &mut self,
         contents: String,
-        workers: BTreeSet<u32>,
+        old_workers: BTreeSet<u32>,
         grace_period: Duration,
         now: Instant,
     ) {
         self.stage = Stage::Offered(Offer {
             contents,
-            workers,
+            workers: old_workers,
             offered_at: now,
             grace_period,
         });
@@ -116,7 +116,7 @@ impl FileLoad {
     /// The offer for which evidence is missing.
     pub(super) const fn pending_offer(&self) -> Option<&Offer> {
         match &self.stage {
-            Stage::Offered(offer) | Stage::Rejected(offer) => Some(offer),
+            Stage::Offered(request) | Stage::Rejected(request) => Some(request),
             _ => None,
         }
     }
@@ -125,15 +125,15 @@ impl FileLoad {
     /// it is missing.
     pub(super) fn on_inspection(&mut self, evidence: Result<(), String>, started_at: Instant) {
         self.stage = match (std::mem::take(&mut self.stage), evidence) {
-            (Stage::Offered(offer) | Stage::Rejected(offer), Ok(())) => {
+            (Stage::Offered(request) | Stage::Rejected(request), Ok(())) => {
                 self.failure = None;
-                Stage::Confirmed(offer.offered_at + offer.grace_period)
+                Stage::Confirmed(request.offered_at + request.grace_period)
             }
-            (Stage::Offered(offer), Err(reason))
-                if started_at >= offer.offered_at + LOAD_TIMEOUT =>
+            (Stage::Offered(request), Err(reason))
+                if started_at >= request.offered_at + LOAD_TIMEOUT =>
             {
-                self.on_failure(&offer.contents, reason, started_at);
-                Stage::Rejected(offer)
+                self.on_failure(&request.contents, reason, started_at);
+                Stage::Rejected(request)
             }
             (Stage::Confirmed(grace_end), _) if started_at >= grace_end => Stage::Loaded,
             (stage, _) => stage,
@@ -169,7 +169,7 @@ impl FileLoad {
         }
 
         self.pending_offer()
-            .is_none_or(|offer| offer.workers.is_empty())
+            .is_none_or(|request| request.workers.is_empty())
     }
 
     pub(super) fn failure_reason(&self) -> Option<&String> {

@@ -495,7 +495,7 @@ impl TemplateDriver {
         let grace_period = GRACE_PERIOD_MIN.max(check_started_at.elapsed() * 2);
 
         // The command only signals nginx: new workers are the evidence.
-        let workers = self.finder.prepare_reload();
+        let old_workers = self.finder.prepare_reload();
 
         // A command that tolerates a stopped nginx would succeed without reloading it.
         let is_nginx_starting =
@@ -518,7 +518,8 @@ impl TemplateDriver {
 
         tracing::info!(%target, "wrote the file and reloaded its program");
         let now = clock::now();
-        self.load.offer(contents.into(), workers, grace_period, now);
+        self.load
+            .offer(contents.into(), old_workers, grace_period, now);
 
         Ok(())
     }

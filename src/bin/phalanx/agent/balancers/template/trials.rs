@@ -59,11 +59,11 @@ impl TemplateDriver {
             .cloned()
             .collect();
 
-        for membership in all_backends.filter(|backend| backend.name == name) {
+        for entry in all_backends.filter(|backend| backend.name == name) {
             let normalised = DesiredBackend {
                 weight: Some(1),
                 reason: String::new(),
-                ..membership.clone()
+                ..entry.clone()
             };
 
             if let Some(state) = state {

@@ -188,8 +188,8 @@ fn selects_one_pool(field: &Value, test: &Value) -> bool {
 /// Narrows backends to a pool. A trial records the pool.
 fn in_pool(state: &State<'_, '_>, list: &Value, pool: &Value) -> Result<Value, Error> {
     let revision = state.lookup("revision");
-    let is_trial = revision.is_some_and(|revision| revision.as_str() == Some(SAMPLE));
-    if is_trial {
+    let is_dry_run = revision.is_some_and(|revision| revision.as_str() == Some(SAMPLE));
+    if is_dry_run {
         TemplateBackends::record_pools(state, pool);
     }
 
