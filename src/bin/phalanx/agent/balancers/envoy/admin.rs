@@ -11,9 +11,13 @@ use serde_json::Value;
 
 use crate::agent::balancers::http::get;
 
+/// The values of the gauge `server.state` once Envoy has started.
+const STATE_LIVE: u64 = 0;
+const STATE_DRAINING: u64 = 1;
+
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Endpoint {
-    /// Active requests and TCP-proxied connections. Idle pooled connections do not count.
+    /// Active requests and TCP-proxied connections. Idle keep-alive connections do not count.
     pub(super) open_requests: u64,
     pub(super) is_draining: bool,
     /// The endpoint is missing from the file, and Envoy keeps it for as long as its checks pass.
@@ -72,8 +76,9 @@ impl ClusterGauges {
     /// requests.
     pub(super) fn may_have_parent(&self) -> bool {
         let is_restarted = self.epoch > 0;
-        let has_started = matches!(self.state, Some(0 | 1));
-        is_restarted && (self.parent_connections != Some(0) || !has_started)
+        let has_started = matches!(self.state, Some(STATE_LIVE | STATE_DRAINING));
+        let is_parent_idle = has_started && self.parent_connections == Some(0);
+        is_restarted && !is_parent_idle
     }
 
     /// Whether these gauges come from the same process as the `earlier` ones.
@@ -203,7 +208,9 @@ fn parse_pools(
         let pool_name = service_name.unwrap_or(cluster.name);
         let pool = pools.entry(pool_name).or_default();
         pool.has_cluster = true;
-        pool.has_health_checks |= has_checks;
+        if has_checks {
+            pool.has_health_checks = true;
+        }
 
         for host in cluster.host_statuses {
             add_host(pool, host, has_checks);
@@ -233,12 +240,17 @@ fn add_host(pool: &mut LoadedPool, host: Host, has_checks: bool) {
     // The clusters load a file one after the other. The endpoint is draining only once all of them
     // show it so.
     let health = host.health_status;
-    endpoint.is_draining &= health.eds_health_status == "DRAINING";
-    endpoint.is_pending_removal |= health.pending_dynamic_removal;
+    if health.eds_health_status != "DRAINING" {
+        endpoint.is_draining = false;
+    }
+    if health.pending_dynamic_removal {
+        endpoint.is_pending_removal = true;
+    }
 
     if has_checks && !health.pending_active_hc {
-        let is_up = !health.failed_active_health_check;
-        endpoint.is_up = endpoint.is_up.max(Some(is_up));
+        // The endpoint is up if it passes the checks of any cluster.
+        let is_up_in_other_cluster = endpoint.is_up == Some(true);
+        endpoint.is_up = Some(is_up_in_other_cluster || !health.failed_active_health_check);
     }
 }
 

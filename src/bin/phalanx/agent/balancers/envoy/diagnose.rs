@@ -17,17 +17,20 @@ pub(in crate::agent::balancers) async fn diagnose(settings: &EnvoySettings) -> B
     let admin = &settings.admin;
     let mut diagnosis = BalancerDiagnosis::default();
 
-    match admin::read_cluster_configs(admin).await {
-        _ if admin.contains('/') => {
-            let warning = format!("admin = {admin:?} is a URL; write HOST:PORT");
-            diagnosis.warnings.push(warning);
+    let clusters = admin::read_cluster_configs(admin).await;
+    if admin.contains('/') {
+        let warning = format!("admin = {admin:?} is a URL; write HOST:PORT");
+        diagnosis.warnings.push(warning);
+    } else {
+        match clusters {
+            Ok(clusters) => diagnose_running(&mut diagnosis, settings, &clusters),
+            Err(error) => {
+                let warning = format!(
+                    "Envoy does not answer at {admin} ({error}); drains wait until it does"
+                );
+                diagnosis.warnings.push(warning);
+            }
         }
-        Err(error) => {
-            let warning =
-                format!("Envoy does not answer at {admin} ({error}); drains wait until it does");
-            diagnosis.warnings.push(warning);
-        }
-        Ok(clusters) => diagnose_running(&mut diagnosis, settings, &clusters),
     }
 
     // The agent creates missing directories, so it needs to write to the nearest one that exists.

@@ -163,12 +163,16 @@ mod tests {
         assert_eq!(resource["cluster_name"], "we\"b");
         assert_eq!(resource["endpoints"][2]["locality"]["zone"], "lon\"\n");
 
+        // The localities are sorted by zone: none, "fra", "lon". The weights are scaled so that
+        // their sum fits in 32 bits.
         assert_eq!(summary(resource, 0, 0), "4 \"HEALTHY\" 1");
         assert_eq!(summary(resource, 1, 0), "1 \"HEALTHY\" null");
         assert_eq!(summary(resource, 1, 1), "2 \"DRAINING\" null");
+        let endpoint_count = 4;
+        let weight_max = u32::MAX / endpoint_count;
         assert_eq!(
             summary(resource, 2, 0),
-            format!("3 \"HEALTHY\" {}", u32::MAX / 4)
+            format!("3 \"HEALTHY\" {weight_max}")
         );
     }
 }

@@ -1,4 +1,6 @@
 //! Gathers the evidence on each backend from Envoy's endpoints and its sockets.
+//!
+//! The result is the backend's `Gate`: whether a new request to it can begin.
 
 use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
@@ -177,6 +179,7 @@ impl Envoy {
             };
         }
 
+        // While Envoy has an endpoint at the address, its counters replace the sockets.
         let address = backend.and_then(|backend| backend.address);
         if sees_sockets && !address.is_some_and(|address| self.has_endpoint(address)) {
             Gate::Closed
@@ -240,15 +243,20 @@ fn add_unused(report: &mut BalancerReport, file: &PoolFile, backend: &DesiredBac
 
     let pool = backend.pool.as_deref().unwrap_or_default();
     let endpoint = file.pool.loaded_endpoint(backend);
-    let reason = match endpoint.filter(|endpoint| !endpoint.is_draining) {
-        Some(endpoint) if endpoint.is_up == Some(false) => "its checks fail".into(),
-        Some(_) => return,
-        None if backend.address.is_none() => "its address is not known".into(),
-        None if !file.pool.loaded.has_cluster => no_cluster_message(&file.name),
-        None => {
-            report.add_not_loaded(backend, pool);
+    let active_endpoint = endpoint.filter(|endpoint| !endpoint.is_draining);
+    let reason = if let Some(endpoint) = active_endpoint {
+        let fails_checks = endpoint.is_up == Some(false);
+        if !fails_checks {
             return;
         }
+        "its checks fail".into()
+    } else if backend.address.is_none() {
+        "its address is not known".into()
+    } else if !file.pool.loaded.has_cluster {
+        no_cluster_message(&file.name)
+    } else {
+        report.add_not_loaded(backend, pool);
+        return;
     };
 
     let unused = Unused::new(pool, UnusedCause::Failing, reason);

@@ -2,7 +2,10 @@
 //! connections.
 //!
 //! `pool` decides the contents of a file, `endpoints_file` writes it, `polling` queries Envoy, and
-//! `evidence` reports.
+//! `evidence` reports which backends Envoy may still use.
+//!
+//! A verdict is the fleet's decision that a backend is unhealthy. To lift the verdicts is to write
+//! the files as they would be without any.
 
 mod admin;
 mod diagnose;
@@ -106,7 +109,8 @@ pub(super) async fn run(bridge: Bridge, settings: EnvoySettings) {
 
     // Envoy is read before the first write. Otherwise a restart of the agent would briefly lift the
     // verdicts. If this read fails, the first poll reports the error.
-    envoy.has_responded = envoy.read_admin_port(false).await.is_ok();
+    let has_query = false;
+    envoy.has_responded = envoy.read_admin_port(has_query).await.is_ok();
     for file in envoy.pools.values_mut() {
         file.pool.adopt_loaded();
     }
@@ -210,7 +214,8 @@ impl Envoy {
         }
 
         // This flag stays set if a write fails, so that the next poll tries again.
-        let needed_render = std::mem::replace(&mut self.needs_render, true);
+        let needed_render = self.needs_render;
+        self.needs_render = true;
 
         // Envoy's own counter is needed where the sockets cannot show an endpoint's requests.
         let sees_sockets = matches!(self.processes, EnvoyProcesses::Visible(_));
@@ -390,15 +395,16 @@ mod tests {
 
         let mut envoy = Envoy::new(Bridge::new(&node, "envoy", None), settings);
         envoy.create_missing_files().unwrap();
-        envoy.update_files(false).unwrap();
+        let has_fleet_changed = false;
+        envoy.update_files(has_fleet_changed).unwrap();
 
         let path = dir.path().join(eds::file_name("web"));
         fs::remove_file(&path).unwrap();
         fs::create_dir(&path).unwrap();
 
-        assert!(envoy.update_files(false).is_err());
+        assert!(envoy.update_files(has_fleet_changed).is_err());
         assert!(
-            envoy.update_files(false).is_err(),
+            envoy.update_files(has_fleet_changed).is_err(),
             "the next poll tries again"
         );
     }

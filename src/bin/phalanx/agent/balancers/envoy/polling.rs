@@ -30,6 +30,14 @@ const READ_INTERVAL_PER_CLUSTER: Duration = Duration::from_millis(100);
 /// Flapping checks then cost Envoy 10 % at most.
 const FAST_READ_INTERVAL_PER_ENDPOINT: Duration = Duration::from_micros(220);
 
+/// While a pool is not stable, the interval between two reads of the endpoints is at most the time
+/// since the last change, divided by this number.
+const UNSTABLE_WAIT_DIVISOR: u32 = 8;
+
+/// Until the endpoints and the fleet's state are known, the agent polls this many times as often as
+/// it otherwise reads the gauges.
+const STARTUP_POLL_SPEEDUP: u32 = 4;
+
 impl Envoy {
     /// Reads the gauges, and the endpoints if their interval has passed. Returns whether it has
     /// read the endpoints.
@@ -39,6 +47,7 @@ impl Envoy {
         let is_same_process = gauges.is_same_process_as(&self.gauges);
         self.gauges = gauges;
 
+        // A query needs fresh counts. The gauges now appear changed, which shortens the interval.
         if has_query {
             self.membership_at_read.clear();
         }
@@ -90,18 +99,20 @@ impl Envoy {
         }
 
         // The interval grows with the wait, because a last request may take days.
-        interval.min(self.changed_at.elapsed() / 8)
+        interval.min(self.changed_at.elapsed() / UNSTABLE_WAIT_DIVISOR)
     }
 
     /// The delay until the next poll.
     pub(super) fn poll_delay(&self) -> Duration {
         if self.read_at.is_none() || !self.has_fleet_state {
-            return poll_interval(self.endpoint_count).max(GAUGES_INTERVAL_BASE / 4);
+            let startup_interval = GAUGES_INTERVAL_BASE / STARTUP_POLL_SPEEDUP;
+            return poll_interval(self.endpoint_count).max(startup_interval);
         }
 
         let idle_interval =
             GAUGES_INTERVAL_BASE + multiply(GAUGES_INTERVAL_PER_CLUSTER, self.pools.len());
         let delay = self.bridge.drain_poll_delay().unwrap_or(idle_interval);
-        delay.min(self.read_interval()).max(poll_interval(0))
+        let delay_min = poll_interval(0);
+        delay.min(self.read_interval()).max(delay_min)
     }
 }

@@ -62,8 +62,10 @@ impl EnvoyPool {
         let endpoint = self.loaded_endpoint(backend);
         let is_up = endpoint.and_then(|endpoint| endpoint.is_up);
 
-        let follows_fleet = is_unchecked || (shares_health && is_up != Some(false));
-        backend.is_unhealthy() && (follows_fleet || backend.verdict.is_selected)
+        let fails_envoy_checks = is_up == Some(false);
+        let follows_fleet = is_unchecked || (shares_health && !fails_envoy_checks);
+        let is_checked_by_agent = backend.verdict.is_selected;
+        backend.is_unhealthy() && (follows_fleet || is_checked_by_agent)
     }
 
     /// The backends that would take requests without any verdict.
@@ -180,7 +182,8 @@ impl EnvoyPool {
 
         let has_all = self.written.iter().all(|(address, is_serving)| {
             let endpoint = endpoints.get(address);
-            endpoint.is_some_and(|endpoint| endpoint.is_draining != *is_serving)
+            let should_be_draining = !is_serving;
+            endpoint.is_some_and(|endpoint| endpoint.is_draining == should_be_draining)
         });
         let has_no_other = endpoints
             .iter()
@@ -231,7 +234,8 @@ impl EnvoyPool {
 
     /// Envoy's endpoint at the address of a backend.
     pub(super) fn loaded_endpoint(&self, backend: &DesiredBackend) -> Option<&Endpoint> {
-        self.loaded.endpoints.get(&backend.address?)
+        let address = backend.address?;
+        self.loaded.endpoints.get(&address)
     }
 
     pub(super) fn lists_address(&self, address: SocketAddr) -> bool {

@@ -1,5 +1,7 @@
 //! Gathers the evidence on each backend from the file that the balancer has loaded, and from its
 //! processes.
+//!
+//! The result is the backend's `Gate`: whether a new request to it can begin.
 
 use std::collections::BTreeSet;
 
@@ -16,10 +18,12 @@ use crate::agent::{
 };
 
 const IN_OTHER_POOLS_MESSAGE: &str = "the backend stays in another pool, and a connection does not show its pool; drain it by its name";
+/// The open requests that are reported with a gate. The drain tracker counts connections instead.
+const NO_OPEN_REQUESTS: u64 = 0;
 
 impl TemplateDriver {
-    /// Takes a snapshot of the processes, and checks whether the balancer has loaded the offered
-    /// file.
+    /// Takes a snapshot of the processes, and checks whether the balancer has loaded the file of
+    /// the last reload.
     pub(super) async fn inspect(&mut self) {
         if self.backends.is_none() {
             return;
@@ -63,7 +67,7 @@ impl TemplateDriver {
         self.is_written && self.load.is_loaded() && self.unverified_workers_reason().is_none()
     }
 
-    /// The reason why nginx's workers may have a file that the agent has never offered.
+    /// The reason why nginx's workers may have a file that is not from one of the agent's reloads.
     fn unverified_workers_reason(&self) -> Option<String> {
         if self.finder.worker_config != WorkerConfig::Unverified {
             return self.not_loaded_reason();
@@ -117,14 +121,16 @@ impl TemplateDriver {
 
         self.finder.check_reads_target()?;
 
-        let mut is_confirmed = accepting.is_disjoint(&request.workers);
-        if let Some(url) = &self.settings.loaded {
-            let body = url.get().await?;
-            let revision = revision_in(&request.contents);
-            is_confirmed &= revision.is_some_and(|revision| body.contains(revision));
-        }
+        let are_workers_new = accepting.is_disjoint(&request.old_workers);
+        let shows_revision = match &self.settings.loaded {
+            Some(url) => {
+                let body = url.get().await?;
+                revision_in(&request.contents).is_some_and(|revision| body.contains(revision))
+            }
+            None => true,
+        };
 
-        if !is_confirmed {
+        if !are_workers_new || !shows_revision {
             let target = self.settings.target.display();
             return Err(format!(
                 "the program has not loaded {target}; see the balancer's error log"
@@ -199,7 +205,7 @@ impl TemplateDriver {
     ) {
         let backend = &memberships[0];
         let backend_gate = self.gate(&backend.name, outdated_reason);
-        report.count(&backend.name, 0, &backend_gate);
+        report.count(&backend.name, NO_OPEN_REQUESTS, &backend_gate);
 
         let is_partly_ordered = memberships
             .iter()
@@ -212,7 +218,7 @@ impl TemplateDriver {
 
         for server in memberships.iter().map(DesiredBackend::server_key) {
             for scope in self.bridge.scopes.names_for(&server) {
-                report.count(scope, 0, &scope_gate);
+                report.count(scope, NO_OPEN_REQUESTS, &scope_gate);
             }
         }
     }
@@ -235,11 +241,14 @@ impl TemplateDriver {
             return;
         }
 
-        // Either the backend is still used despite an order, or it has no order and is not used
-        // yet.
-        if let Some(reason) = outdated_reason
-            && backend.is_ordered() == self.load.is_live(&backend.name)
-        {
+        let Some(reason) = outdated_reason else {
+            return;
+        };
+
+        let is_live = self.load.is_live(&backend.name);
+        let is_used_despite_order = backend.is_ordered() && is_live;
+        let is_not_used_yet = !backend.is_ordered() && !is_live;
+        if is_used_despite_order || is_not_used_yet {
             let message = format!("it is out of date: {reason}");
             self.bridge.add_difference(report, backend, &message);
         }
@@ -308,7 +317,9 @@ impl TemplateDriver {
             return self.gate_without_address();
         }
 
-        if settings.process.is_none() && settings.command.is_none() && settings.loaded.is_none() {
+        let can_detect_load =
+            settings.process.is_some() || settings.command.is_some() || settings.loaded.is_some();
+        if !can_detect_load {
             let reason = "nothing tells whether a program has loaded the file; set `process`, `command` or `loaded`";
             return Gate::Unproven(reason.into());
         }

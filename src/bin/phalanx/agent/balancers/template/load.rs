@@ -1,4 +1,7 @@
 //! Tracks a generated file from its write until the balancer has loaded it. Does no I/O.
+//!
+//! Evidence is a sign that the balancer has the file, such as nginx's new workers. An inspection of
+//! the balancer's processes looks for it.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -29,6 +32,7 @@ enum Stage {
     /// The agent has just started, or its last command has failed.
     #[default]
     Unknown,
+    /// The balancer has been instructed to load a file, and the evidence has not arrived yet.
     Offered(Offer),
     /// The evidence is overdue, but may still arrive.
     Rejected(Offer),
@@ -42,10 +46,16 @@ enum Stage {
 pub(super) struct Offer {
     pub(super) contents: String,
     /// nginx's workers from before the reload.
-    pub(super) workers: BTreeSet<u32>,
+    pub(super) old_workers: BTreeSet<u32>,
     offered_at: Instant,
     /// The time for which the balancer may still use its old file, whatever the evidence.
     grace_period: Duration,
+}
+
+impl Offer {
+    fn is_overdue(&self, now: Instant) -> bool {
+        now >= self.offered_at + LOAD_TIMEOUT
+    }
 }
 
 struct Failure {
@@ -62,7 +72,7 @@ impl FileLoad {
         // While nginx replaces its workers, the workers of a second reload could not be
         // distinguished from those of the first.
         if let Stage::Offered(request) = &self.stage {
-            return is_stale && request.workers.is_empty();
+            return is_stale && request.old_workers.is_empty();
         }
 
         match &self.failure {
@@ -90,7 +100,7 @@ impl FileLoad {
     ) {
         self.stage = Stage::Offered(Offer {
             contents,
-            workers: old_workers,
+            old_workers,
             offered_at: now,
             grace_period,
         });
@@ -113,7 +123,7 @@ impl FileLoad {
         self.stage = Stage::Unknown;
     }
 
-    /// The offer for which evidence is missing.
+    /// The reload request for which evidence is missing.
     pub(super) const fn pending_offer(&self) -> Option<&Offer> {
         match &self.stage {
             Stage::Offered(request) | Stage::Rejected(request) => Some(request),
@@ -121,7 +131,7 @@ impl FileLoad {
         }
     }
 
-    /// Handles the result of an inspection: the evidence for the pending offer, or the reason why
+    /// Handles the result of an inspection: the evidence for the pending request, or the reason why
     /// it is missing.
     pub(super) fn on_inspection(&mut self, evidence: Result<(), String>, started_at: Instant) {
         self.stage = match (std::mem::take(&mut self.stage), evidence) {
@@ -129,26 +139,26 @@ impl FileLoad {
                 self.failure = None;
                 Stage::Confirmed(request.offered_at + request.grace_period)
             }
-            (Stage::Offered(request), Err(reason))
-                if started_at >= request.offered_at + LOAD_TIMEOUT =>
-            {
+            (Stage::Offered(request), Err(reason)) if request.is_overdue(started_at) => {
                 self.on_failure(&request.contents, reason, started_at);
                 Stage::Rejected(request)
             }
             (Stage::Confirmed(grace_end), _) if started_at >= grace_end => Stage::Loaded,
-            (stage, _) => stage,
+            (unchanged_stage, _) => unchanged_stage,
         };
     }
 
     /// Records the backends of the current file; `None` if someone else has written it.
     pub(super) fn set_file_backends(&mut self, backends: Option<BTreeSet<String>>) {
-        if backends.is_none() || self.is_loaded() {
+        // Until the file is loaded, the balancer may still use the backends of earlier files.
+        let may_use_any_backend = backends.is_none();
+        if may_use_any_backend || self.is_loaded() {
             self.live_backends = backends;
             self.unloaded_backends.clear();
         }
     }
 
-    /// Whether nothing has been offered or tried since the agent started.
+    /// Whether no reload has been requested or has failed since the agent started.
     pub(super) const fn is_untried(&self) -> bool {
         matches!(self.stage, Stage::Unknown) && self.failure.is_none()
     }
@@ -168,8 +178,11 @@ impl FileLoad {
             return false;
         }
 
-        self.pending_offer()
-            .is_none_or(|request| request.workers.is_empty())
+        match self.pending_offer() {
+            // While nginx's old workers are not yet replaced, it may still reject the file.
+            Some(request) => request.old_workers.is_empty(),
+            None => true,
+        }
     }
 
     pub(super) fn failure_reason(&self) -> Option<&String> {

@@ -2,7 +2,10 @@
 //! a reload command.
 //!
 //! `load` tracks each file until the balancer has loaded it, `process_finder` finds the balancer's
-//! processes, and `evidence` reports.
+//! processes, and `evidence` reports which backends the balancer may still use.
+//!
+//! A verdict is the fleet's decision that a backend is unhealthy. The neutral file is the file as
+//! it would be without verdicts.
 
 mod evidence;
 mod language;
@@ -48,6 +51,8 @@ const RELOAD_INTERVAL_MIN: Duration = Duration::from_millis(500);
 /// The minimum time for which a balancer may use its old file after a reload. The grace period is
 /// twice the duration of the check, if that is longer.
 const GRACE_PERIOD_MIN: Duration = Duration::from_secs(1);
+/// The minimum ratio of the grace period to the duration of the check.
+const GRACE_PERIOD_PER_CHECK_DURATION: u32 = 2;
 /// A rendering that has failed is repeated after this delay, even without a change: the host may
 /// have been busy.
 const RENDER_RETRY_DELAY: Duration = Duration::from_secs(10);
@@ -130,7 +135,8 @@ impl TemplateDriver {
     async fn poll(&mut self, last_inspection: &mut Range<Instant>) {
         let queries = self.bridge.take_queries();
         let refresh_result = self.source.refresh();
-        let was_rendered = self.render_if_changed(refresh_result == Ok(true));
+        let is_edited = refresh_result == Ok(true);
+        let was_rendered = self.render_if_changed(is_edited);
         let was_modified = self.file.take_modified();
         let has_changed = was_rendered || was_modified;
 
@@ -140,7 +146,8 @@ impl TemplateDriver {
         }
 
         let needs_report = has_changed || self.outdated_reason() != outdated_reason;
-        if needs_report || self.is_inspection_due(last_inspection, !queries.is_empty()) {
+        let has_query = !queries.is_empty();
+        if needs_report || self.is_inspection_due(last_inspection, has_query) {
             last_inspection.start = clock::now();
             self.inspect().await;
             self.report();
@@ -204,7 +211,8 @@ impl TemplateDriver {
         }
 
         let is_search_due = age >= PROCESS_SEARCH_INTERVAL;
-        if self.finder.is_missing() && (self.finder.has_run || is_search_due) {
+        let is_worth_searching = self.finder.has_run || is_search_due;
+        if self.finder.is_missing() && is_worth_searching {
             return true;
         }
         if self.missed_reload.is_some() && is_search_due {
@@ -245,8 +253,10 @@ impl TemplateDriver {
             Err(error) => Ok(Some(error)),
         };
 
-        if self.have_verdicts_expired() {
-            difference = self.lift_verdicts().await.and(difference);
+        if self.have_verdicts_expired()
+            && let Err(error) = self.lift_verdicts().await
+        {
+            difference = Err(error);
         }
 
         self.difference = match difference {
@@ -325,9 +335,9 @@ impl TemplateDriver {
 
         // At the agent's start, a file that needs no reload must still be confirmed as loaded.
         if self.load.is_untried() {
-            let now = clock::now();
+            let old_workers = BTreeSet::new();
             self.load
-                .offer(contents, BTreeSet::new(), GRACE_PERIOD_MIN, now);
+                .offer(contents, old_workers, GRACE_PERIOD_MIN, clock::now());
         }
 
         Ok(None)
@@ -341,7 +351,8 @@ impl TemplateDriver {
         self.next_reload_at = clock::now() + RELOAD_INTERVAL_MIN;
 
         self.bridge.flush_inbox();
-        self.render_if_changed(false);
+        let is_edited = false;
+        self.render_if_changed(is_edited);
 
         self.is_written = false;
         if let Ok(Some(contents)) = self.contents.clone()
@@ -357,7 +368,9 @@ impl TemplateDriver {
     /// Describes the backends that must be listed before a file that phalanx did not write may be
     /// replaced; `None` if nothing is missing.
     fn takeover_precondition(&self) -> Option<String> {
-        let precondition = self.source.missing_backends(self.backends.as_deref()?)?;
+        let backends = self.backends.as_deref()?;
+        let precondition = self.source.missing_backends(backends)?;
+
         let is_foreign = self.file.is_foreign() && !self.pending_marker().exists();
         is_foreign.then_some(precondition)
     }
@@ -383,8 +396,14 @@ impl TemplateDriver {
         }
 
         self.contents = match self.bridge.refresh() {
-            Some(false) if !is_edited && !is_retry_due => return false,
-            Some(_) => self.render(),
+            Some(has_fleet_changed) => {
+                let needs_rendering = has_fleet_changed || is_edited || is_retry_due;
+                if !needs_rendering {
+                    return false;
+                }
+                self.render()
+            }
+            // The fleet's state is unknown.
             None => Ok(None),
         };
         self.rendered_at = clock::now();
@@ -492,7 +511,8 @@ impl TemplateDriver {
             return self.file.restore(old_file);
         }
 
-        let grace_period = GRACE_PERIOD_MIN.max(check_started_at.elapsed() * 2);
+        let check_duration = check_started_at.elapsed();
+        let grace_period = GRACE_PERIOD_MIN.max(check_duration * GRACE_PERIOD_PER_CHECK_DURATION);
 
         // The command only signals nginx: new workers are the evidence.
         let old_workers = self.finder.prepare_reload();

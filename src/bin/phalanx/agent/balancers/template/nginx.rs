@@ -54,7 +54,8 @@ pub(super) fn config_location(process: HostProcess) -> Option<ConfigLocation> {
         return None;
     }
 
-    find_config(process, &process.arguments())?.into_location()
+    let config = find_config(process, &process.arguments())?;
+    config.into_location()
 }
 
 /// Whether a process is about to become a master, and may have read the target already.
@@ -63,7 +64,12 @@ pub(super) fn is_starting(process: HostProcess, target: &Path) -> bool {
     let is_one_shot = arguments
         .iter()
         .any(|argument| ONE_SHOT_OPTIONS.contains(&argument.as_str()));
-    if arguments.is_empty() || is_one_shot || arguments.join(" ").starts_with(TITLE_PREFIX) {
+    if arguments.is_empty() || is_one_shot {
+        return false;
+    }
+
+    let has_set_title = arguments.join(" ").starts_with(TITLE_PREFIX);
+    if has_set_title {
         return false;
     }
 

@@ -53,7 +53,7 @@ pub(super) struct IncludeChain {
     changes: Vec<SystemTime>,
 }
 
-/// Identifies a file's text, whatever its owner and dates.
+/// Identifies a file's text, whatever its owner and timestamps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ContentHash(u64);
 
@@ -99,6 +99,7 @@ impl NginxConfig {
         self.search(target).unwrap_or(Inclusion::Unreadable)
     }
 
+    /// Returns `None` if the answer depends on something that cannot be read, or on too many files.
     fn search(&self, target: &Path) -> Option<Inclusion> {
         let target = std::path::absolute(target).ok()?;
         let target_id = file_id(&target)?;
@@ -146,7 +147,9 @@ impl NginxConfig {
                 return self.read_versions(&chain, &target).map(Inclusion::Direct);
             }
 
-            has_copy |= !target_text.is_empty() && text.contains(&target_text);
+            if !target_text.is_empty() && text.contains(&target_text) {
+                has_copy = true;
+            }
 
             for pair in words.windows(2) {
                 let (directive, argument) = (pair[0], pair[1]);
@@ -190,7 +193,12 @@ impl NginxConfig {
 
                 // Creating a file in a directory sets both its change and modification times.
                 // Renaming the directory sets only the change time.
-                let was_renamed = entry.is_dir() && entry.modified().ok()? != change;
+                let was_renamed = if entry.is_dir() {
+                    let modified_at = entry.modified().ok()?;
+                    modified_at != change
+                } else {
+                    false
+                };
                 if entry.is_symlink() || was_renamed {
                     changes.push(change);
                 }
@@ -295,7 +303,7 @@ mod tests {
     use super::*;
 
     /// Searches for `target` in a directory that also has an `nginx.conf` with this text, and an
-    /// empty `other/snippet`.
+    /// empty `other/snippet`. Returns whether the target is included; `None` if that is unknown.
     fn search(text: &str, target: &str) -> Option<bool> {
         let dir = tempfile::tempdir().unwrap();
         for (name, text) in [("nginx.conf", text), ("other/snippet", ""), (target, "")] {

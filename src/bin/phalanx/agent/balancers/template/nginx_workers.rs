@@ -145,7 +145,7 @@ impl NginxWorkers {
 
     /// Whether a worker started after the last change of these files.
     fn started_after(&self, worker: HostProcess, chain: &IncludeChain) -> bool {
-        // This needs no clock, so a reload decides it even if a file has a date in the future.
+        // This needs no clock, so a reload decides it even if a file has a timestamp in the future.
         let follows_reload =
             self.offered_chains.contains(chain) && !self.replaced_workers.contains(&worker);
         follows_reload || !chain.has_changed_since(worker.started_at())

@@ -169,10 +169,12 @@ impl ProcessFinder {
         serving.retain(|process| !nginx::is_master(*process));
 
         // systemd's `ProcSubset=pid` hides `/proc/net`, and `ProtectProc` other users' processes.
-        match connections_of(&serving) {
-            Ok(connections) if !self.processes.is_empty() => Ok(connections),
-            _ => namespace_connections(&self.processes),
+        let process_connections = connections_of(&serving);
+        if process_connections.is_ok() && !self.processes.is_empty() {
+            return process_connections;
         }
+
+        namespace_connections(&self.processes)
     }
 
     fn classify_workers(&mut self, accepting: &BTreeSet<HostProcess>) -> WorkerConfig {
@@ -375,6 +377,7 @@ impl ProcessFinder {
                 continue;
             }
 
+            // With a pid file, only the process that it names is a master.
             if let Some(id) = &pid_text {
                 if id.trim().parse() == Ok(process.id) {
                     self.masters.insert(process, process.group());
@@ -384,7 +387,11 @@ impl ProcessFinder {
                     Inclusion::Direct(_) => {
                         self.masters.insert(process, process.group());
                     }
-                    Inclusion::Copy => is_target_missing |= self.name.is_some(),
+                    Inclusion::Copy => {
+                        if self.name.is_some() {
+                            is_target_missing = true;
+                        }
+                    }
                     Inclusion::Absent => is_target_missing = true,
                     Inclusion::Unreadable => unreadable.push(process),
                 }

@@ -11,6 +11,8 @@ use super::{
 };
 use crate::agent::balancers::{BalancerDiagnosis, file::write_blocker, http, mounts};
 
+const BYTE_ORDER_MARK: char = '\u{feff}';
+
 /// The keywords of the manual's recipes that a drain relies on: the balancer, the keyword, and the
 /// consequence of omitting it.
 const REQUIRED_KEYWORDS: [(&str, &str, &str); 3] = [
@@ -82,7 +84,8 @@ impl LoadedUrl {
 
         let (server, path) = rest.split_once('/').unwrap_or((rest, ""));
         let (_, port) = server.rsplit_once(':')?;
-        if port.parse::<u16>().is_err() || server.contains('@') {
+        let has_user_info = server.contains('@');
+        if port.parse::<u16>().is_err() || has_user_info {
             return None;
         }
 
@@ -207,7 +210,7 @@ impl TemplateSettings {
     }
 
     fn diagnose_files(&self, text: &str, warnings: &mut Vec<String>) {
-        if text.starts_with('\u{feff}') {
+        if text.starts_with(BYTE_ORDER_MARK) {
             warnings.push(format!(
                 "template {}: its byte order mark may reach the file; save it without one",
                 self.source.display()
@@ -220,8 +223,11 @@ impl TemplateSettings {
 
     fn diagnose_processes(&self, finder: &ProcessFinder, warnings: &mut Vec<String>) {
         warnings.extend(self.no_evidence_reason());
-        warnings.extend(finder.check_inclusion().err());
+        if let Err(error) = finder.check_inclusion() {
+            warnings.push(error);
+        }
 
+        // A missing `include` has its own warning, above.
         if finder.is_missing() && finder.uncertainty != Some(SearchUncertainty::NotIncluded) {
             let process = self.process.as_deref().unwrap_or_default();
             warnings.push(format!(

@@ -25,7 +25,10 @@ const EDIT_DEBOUNCE_DELAY: Duration = Duration::from_secs(1);
 /// The delay before a template that has reached a limit is tried again, so that it cannot keep a
 /// core busy.
 const LIMIT_RETRY_DELAY: Duration = Duration::from_secs(15);
-const TEXT_LEN_MAX: usize = 8 << 20;
+const MIB: usize = 1024 * 1024;
+const TEXT_LEN_MAX: usize = 8 * MIB;
+/// The number of hexadecimal digits in a revision, which is a 64-bit hash.
+const REVISION_DIGITS: usize = 16;
 
 pub(super) struct TemplateSource {
     path: PathBuf,
@@ -74,17 +77,17 @@ impl TemplateSource {
     /// but is never rendered.
     pub(super) fn read_usable(path: &Path) -> Result<String, String> {
         let text = read_text(path)?;
-        parse_non_empty(path, &text)?;
-        Ok(text)
+        parse_non_empty(path, &text).map(|_template| text)
     }
 
     /// Adopts an edit that has stopped changing, and returns whether there was one. After an error
     /// the previous text stays in use.
     pub(super) fn refresh(&mut self) -> Result<bool, String> {
         let latest = self.read_latest()?;
-        let usage = &latest.template.as_ref()?.usage;
+        let template = latest.template.as_ref()?;
 
-        if self.usage().is_some_and(BackendUsage::uses_backends) && !usage.uses_backends() {
+        let live_uses_backends = self.usage().is_some_and(BackendUsage::uses_backends);
+        if live_uses_backends && !template.usage.uses_backends() {
             let display = self.path.display();
             return Err(format!(
                 "template {display}: it no longer uses any backend; restart the agent if that is meant"
@@ -197,7 +200,8 @@ impl TemplateSource {
     }
 
     fn usage(&self) -> Option<&BackendUsage> {
-        let template = self.live.as_ref()?.template.as_ref().ok()?;
+        let live = self.live.as_ref()?;
+        let template = live.template.as_ref().ok()?;
         Some(&template.usage)
     }
 }
@@ -205,15 +209,17 @@ impl TemplateSource {
 fn read_text(path: &Path) -> Result<String, String> {
     let display = path.display();
 
+    // One byte beyond the limit shows that the file is too long.
+    let read_limit = TEXT_LEN_MAX as u64 + 1;
     let mut bytes = Vec::new();
     fs::File::open(path)
-        .and_then(|file| file.take(TEXT_LEN_MAX as u64 + 1).read_to_end(&mut bytes))
+        .and_then(|file| file.take(read_limit).read_to_end(&mut bytes))
         .map_err(|error| format!("template {display}: it cannot be read ({error})"))?;
 
     if bytes.len() > TEXT_LEN_MAX {
         return Err(format!(
             "template {display}: it has more than {} MiB; use loops",
-            TEXT_LEN_MAX >> 20
+            TEXT_LEN_MAX / MIB
         ));
     }
 
@@ -232,10 +238,9 @@ fn read_text(path: &Path) -> Result<String, String> {
 
 /// Whether a file starts with a byte order mark of UTF-16, or with two ASCII characters in UTF-16.
 const fn is_utf16(bytes: &[u8]) -> bool {
-    matches!(
-        bytes,
-        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [_, 0, _, 0, ..] | [0, _, 0, _, ..]
-    )
+    let has_byte_order_mark = matches!(bytes, [0xff, 0xfe, ..] | [0xfe, 0xff, ..]);
+    let has_ascii_pair = matches!(bytes, [_, 0, _, 0, ..] | [0, _, 0, _, ..]);
+    has_byte_order_mark || has_ascii_pair
 }
 
 fn parse_non_empty(path: &Path, text: &str) -> Result<Template, String> {
@@ -251,7 +256,7 @@ fn parse_non_empty(path: &Path, text: &str) -> Result<Template, String> {
 
 /// The value of `revision` in a rendered file, if the file contains it.
 pub(super) fn revision_in(contents: &str) -> Option<&str> {
-    let revision_len = REVISION_PREFIX.len() + 16;
+    let revision_len = REVISION_PREFIX.len() + REVISION_DIGITS;
 
     contents
         .match_indices(REVISION_PREFIX)
@@ -353,9 +358,10 @@ mod tests {
         for (partial, message) in [
             ("", "it is empty"),
             ("upstream web {\n", "any backend"),
-            (&LOOP[..LOOP.len() - 12], "endfor"),
+            (LOOP.strip_suffix("{% endfor %}").unwrap(), "endfor"),
         ] {
             fs::write(&file, partial).unwrap();
+            // The edit is rejected both before and after the debounce delay.
             for _ in 0..2 {
                 assert!(source.refresh().unwrap_err().contains(message), "{partial}");
                 tokio::time::advance(EDIT_DEBOUNCE_DELAY).await;

@@ -1,5 +1,6 @@
-//! Learns from trial renderings what a template does with a backend: whether it obeys a drain, and
-//! which addresses it has.
+//! Learns from dry runs what a template does with a backend: whether a drain changes the file, and
+//! which addresses the backend has. A dry run renders the template for a hypothetical state, and
+//! writes nothing.
 //!
 //! If a template names a backend that is not in the shared list, its address is taken from the
 //! lines that a drain changes.
@@ -15,7 +16,7 @@ use phalanx::lb::BackendState;
 use super::{TemplateDriver, source::addresses_affected_by_drain};
 use crate::agent::balancers::{address_ledger::Addresses, desired_backend::DesiredBackend};
 
-/// The maximum number of other backends in a trial. Without it, draining a zone would render the
+/// The maximum number of other backends in a dry run. Without it, draining a zone would render the
 /// whole list for each of its backends.
 const OTHER_BACKENDS_MAX: usize = 32;
 
@@ -40,8 +41,13 @@ impl TrialRenderings {
 impl TemplateDriver {
     /// Renders the template with one backend in another state, or without it; `None` if that fails.
     fn render_trial(&self, name: &str, state: Option<BackendState>) -> Option<String> {
-        self.render_trial_among(OTHER_BACKENDS_MAX, name, state)
-            .or_else(|| self.render_trial_among(usize::MAX, name, state))
+        if let Some(contents) = self.render_trial_among(OTHER_BACKENDS_MAX, name, state) {
+            return Some(contents);
+        }
+
+        // The template may fail without a backend that was left out.
+        let unlimited = usize::MAX;
+        self.render_trial_among(unlimited, name, state)
     }
 
     /// Like `render_trial`, with at most `others_max` other backends.
@@ -59,6 +65,7 @@ impl TemplateDriver {
             .cloned()
             .collect();
 
+        // The list has one entry for each pool that the backend is in.
         for entry in all_backends.filter(|backend| backend.name == name) {
             let normalised = DesiredBackend {
                 weight: Some(1),
@@ -73,8 +80,8 @@ impl TemplateDriver {
                 });
             }
 
-            // Two more backends in the pool keep `.only` false, so that it cannot make the files
-            // differ.
+            // Two more backends in the pool keep the template's `.only` false, so that it cannot
+            // make the files differ.
             for filler in ["~1", "~2"] {
                 let address = Some((Ipv4Addr::UNSPECIFIED, 0).into());
                 backends.push(DesiredBackend {
@@ -87,7 +94,7 @@ impl TemplateDriver {
         }
 
         backends.cold_sort_by(|a, b| a.name.cmp(&b.name));
-        self.render_backends(&backends).ok().flatten()
+        self.render_backends(&backends).unwrap_or_default()
     }
 
     fn render_ready_and_drained(&self, name: &str) -> [Option<String>; 2] {
@@ -113,8 +120,14 @@ impl TemplateDriver {
             return false;
         }
 
+        // A failed rendering does not show that the drain has an effect.
+        if ready.is_none() {
+            return true;
+        }
+
         // If the file is also the same without the backend, then the template does not use it.
-        ready.is_none() || ready != self.render_trial(name, None)
+        let without_backend = self.render_trial(name, None);
+        ready != without_backend
     }
 
     fn update_trials(&mut self) {
@@ -131,8 +144,9 @@ impl TemplateDriver {
             return;
         }
 
-        let backends = self.backends.iter().flatten();
-        for backend in backends.filter(|backend| backend.is_ordered()) {
+        let all_backends = self.backends.iter().flatten();
+        let backends_under_order = all_backends.filter(|backend| backend.is_ordered());
+        for backend in backends_under_order {
             let name = &backend.name;
             let is_ignored = match previous.get(name) {
                 Some(is_ignored) => *is_ignored,
@@ -144,8 +158,8 @@ impl TemplateDriver {
         }
     }
 
-    /// Brings the trials up to date, and passes the addresses of all the template's backends to the
-    /// drain tracker.
+    /// Brings the dry runs up to date, and passes the addresses of all the template's backends to
+    /// the drain tracker.
     pub(super) fn update_addresses(&mut self) {
         self.update_trials();
 

@@ -4,6 +4,13 @@ use phalanx::lb::BackendState::{self, Down, Draining, Ready};
 
 use super::*;
 
+/// The values of `needs_envoy_counter`: who can count an endpoint's requests.
+const ONLY_ENVOY_COUNTS: bool = true;
+const KERNEL_COUNTS: bool = false;
+/// The values of `shares_health`: whether the fleet's verdicts apply beside Envoy's own checks.
+const SHARED_HEALTH: bool = true;
+const LOCAL_HEALTH: bool = false;
+
 fn address(port: u16) -> SocketAddr {
     ([10, 0, 0, 1], port).into()
 }
@@ -22,7 +29,7 @@ fn set_listed(pool: &mut EnvoyPool, states: &[BackendState]) {
 
 /// Writes the file, and returns its ports: negative if they are draining.
 fn write(pool: &mut EnvoyPool, needs_envoy_counter: bool) -> Vec<i32> {
-    let serving = pool.serving_backends(true);
+    let serving = pool.serving_backends(SHARED_HEALTH);
     let draining = pool.draining_endpoints(&serving, |_| needs_envoy_counter);
     let serving = serving
         .iter()
@@ -62,11 +69,16 @@ fn first_endpoint(loaded: &mut LoadedPool) -> &mut Endpoint {
     loaded.endpoints.entry(address(1)).or_default()
 }
 
+/// Makes a response include the first backend, even if the file omits it.
+fn add_first_endpoint(loaded: &mut LoadedPool) {
+    loaded.endpoints.entry(address(1)).or_default();
+}
+
 /// A pool that Envoy has loaded with two backends. The first has since been ordered to drain.
 fn draining_pool() -> EnvoyPool {
     let mut pool = EnvoyPool::default();
     set_listed(&mut pool, &[Ready, Ready]);
-    write(&mut pool, false);
+    write(&mut pool, KERNEL_COUNTS);
     respond(&mut pool, |_| {});
 
     set_listed(&mut pool, &[Draining, Ready]);
@@ -80,10 +92,10 @@ fn is_closed(pool: &EnvoyPool) -> bool {
 #[test]
 fn a_draining_backend_is_removed_immediately_and_closed_after_two_responses() {
     let mut pool = draining_pool();
-    assert_eq!(write(&mut pool, false), [2]);
+    assert_eq!(write(&mut pool, KERNEL_COUNTS), [2]);
 
     // Envoy still has the endpoint in its first response.
-    respond(&mut pool, |loaded| _ = first_endpoint(loaded));
+    respond(&mut pool, add_first_endpoint);
     for _ in 0..2 {
         assert!(!is_closed(&pool));
         respond(&mut pool, |_| {});
@@ -92,13 +104,13 @@ fn a_draining_backend_is_removed_immediately_and_closed_after_two_responses() {
     assert!(pool.is_stable());
 
     set_listed(&mut pool, &[Draining, Ready, Ready]);
-    write(&mut pool, false);
+    write(&mut pool, KERNEL_COUNTS);
     assert!(
         is_closed(&pool),
         "an unrelated change leaves the backend closed"
     );
 
-    respond(&mut pool, |loaded| _ = first_endpoint(loaded));
+    respond(&mut pool, add_first_endpoint);
     assert!(!is_closed(&pool), "Envoy has the endpoint again");
 }
 
@@ -107,31 +119,31 @@ fn an_endpoint_that_only_envoy_can_count_stays_until_its_last_request_has_ended(
     let mut pool = draining_pool();
 
     for open_requests in [0, 1, 1, 0] {
-        assert_eq!(write(&mut pool, true), [-1, 2]);
+        assert_eq!(write(&mut pool, ONLY_ENVOY_COUNTS), [-1, 2]);
         respond(&mut pool, |loaded| {
             first_endpoint(loaded).open_requests = open_requests;
         });
         assert!(!is_closed(&pool));
     }
 
-    assert_eq!(write(&mut pool, true), [2]);
+    assert_eq!(write(&mut pool, ONLY_ENVOY_COUNTS), [2]);
 }
 
 #[test]
 fn an_endpoint_that_envoy_keeps_for_its_checks_is_marked_as_draining() {
     let mut pool = draining_pool();
-    write(&mut pool, false);
+    write(&mut pool, KERNEL_COUNTS);
     respond(&mut pool, |loaded| {
         first_endpoint(loaded).is_pending_removal = true;
     });
 
     for _ in 0..2 {
-        assert_eq!(write(&mut pool, false), [-1, 2]);
+        assert_eq!(write(&mut pool, KERNEL_COUNTS), [-1, 2]);
         respond(&mut pool, |_| {});
     }
 
     for _ in 0..2 {
-        assert_eq!(write(&mut pool, false), [2]);
+        assert_eq!(write(&mut pool, KERNEL_COUNTS), [2]);
         respond(&mut pool, |loaded| {
             *first_endpoint(loaded) = Endpoint {
                 is_pending_removal: true,
@@ -149,10 +161,10 @@ fn an_endpoint_that_envoy_keeps_for_its_checks_is_marked_as_draining() {
 fn failing_backends_are_left_out_unless_all_fail_or_envoy_checks_them_itself() {
     let mut pool = draining_pool();
     set_listed(&mut pool, &[Down, Ready, Down, Down]);
-    assert_eq!(write(&mut pool, false), [2]);
+    assert_eq!(write(&mut pool, KERNEL_COUNTS), [2]);
 
     set_listed(&mut pool, &[Down, Down]);
-    assert_eq!(write(&mut pool, false), [1, 2]);
+    assert_eq!(write(&mut pool, KERNEL_COUNTS), [1, 2]);
 
     set_listed(&mut pool, &[Down, Ready]);
     for (is_up, serving_with_shared_health) in [(false, 2), (true, 1)] {
@@ -161,9 +173,9 @@ fn failing_backends_are_left_out_unless_all_fail_or_envoy_checks_them_itself() {
             first_endpoint(loaded).is_up = Some(is_up);
         });
 
-        assert_eq!(pool.serving_backends(false).len(), 2);
+        assert_eq!(pool.serving_backends(LOCAL_HEALTH).len(), 2);
         assert_eq!(
-            pool.serving_backends(true).len(),
+            pool.serving_backends(SHARED_HEALTH).len(),
             serving_with_shared_health
         );
     }

@@ -51,10 +51,17 @@ impl BackendUsage {
             return None;
         }
 
-        let pools: Option<Vec<_>> = self.list_pools.iter().map(Option::as_ref).collect();
-        Some(pools?.into_iter().flatten().cloned().collect())
+        let mut all_pools = BTreeSet::new();
+        for pools in &self.list_pools {
+            // A single use without a limit may take backends from any pool.
+            let pools = pools.as_ref()?;
+            all_pools.extend(pools.iter().cloned());
+        }
+
+        Some(all_pools)
     }
 
+    /// Records the uses in one run: a sequence of tokens at the same depth of brackets.
     fn scan(&mut self, run: &[TagToken<'_>], for_tag: Option<&ForTag<'_, '_>>) {
         for (clause, _) in tokens::clauses(run) {
             if let Some(test) = PoolTest::parse(clause)
@@ -141,9 +148,12 @@ fn selected_pools(tokens: &[TagToken<'_>]) -> Option<BTreeSet<String>> {
         return None;
     };
 
-    match (field.literal()?, test.literal()?) {
-        ("pool", "==" | "eq" | "equalto") | ("pools", "contains") => literal_pools(pools, false),
-        ("pool", "in") => literal_pools(pools, true),
-        _ => None,
-    }
+    let field = field.literal()?;
+    let test = test.literal()?;
+    let is_list = match (field, test) {
+        ("pool", "==" | "eq" | "equalto") | ("pools", "contains") => false,
+        ("pool", "in") => true,
+        _ => return None,
+    };
+    literal_pools(pools, is_list)
 }

@@ -36,9 +36,10 @@ pub(super) const FIELDS: [&str; 14] = [
     "why",
     "zone",
 ];
-/// The placeholder for every name in a trial rendering, and the prefix of the sample's pool. No
+/// The placeholder for every name in a dry run, which renders a template when it is compiled. No
 /// real name contains it.
 pub(super) const SAMPLE: &str = "\0";
+/// The pool of the placeholder backend. It begins with `SAMPLE`.
 pub(super) const SAMPLE_POOL: &str = "\0pool";
 
 /// A backend in one of its pools. The default is a backend that the fleet does not know.
@@ -58,6 +59,7 @@ pub(in super::super) struct TemplateRow {
 }
 
 impl TemplateRow {
+    /// The only backend of a dry run. Its address is reserved for documentation.
     pub(super) fn sample() -> Self {
         Self {
             name: SAMPLE.into(),
@@ -214,12 +216,12 @@ impl BackendItem {
     /// The row that determines the item's state. A drain in one pool must not be hidden by the
     /// other pools.
     fn worst_row(&self) -> &TemplateRow {
-        self.rows
-            .iter()
-            .map(|row| &self.table.rows[*row])
-            .filter(|row| row.is_down)
-            .min_by_key(|row| row.is_unhealthy)
-            .unwrap_or_else(|| self.primary_row())
+        let rows = self.rows.iter().map(|row| &self.table.rows[*row]);
+        let down_rows = rows.filter(|row| row.is_down);
+
+        // A row that is down for another reason, such as a drain, outranks an unhealthy one.
+        let worst = down_rows.min_by_key(|row| row.is_unhealthy);
+        worst.unwrap_or_else(|| self.primary_row())
     }
 
     /// Whether the backend is the only one that takes requests in one of the item's pools.
@@ -247,7 +249,8 @@ impl BackendItem {
 
 impl Object for BackendItem {
     fn get_value(self: &Arc<Self>, key: &Value) -> Option<Value> {
-        self.get_value_by_str(key.as_str()?)
+        let field = key.as_str()?;
+        self.get_value_by_str(field)
     }
 
     fn get_value_by_str(self: &Arc<Self>, field: &str) -> Option<Value> {
@@ -267,7 +270,9 @@ impl Object for BackendItem {
             ("unhealthy", _) => self.worst_row().is_unhealthy.into(),
             ("state", _) => self.worst_row().state.to_string().into(),
             ("why", _) => self.worst_row().reason.as_str().into(),
-            ("labels", _) => Value::from_object(LabelsValue(Arc::clone(self))),
+            ("labels", _) => Value::from_object(LabelsValue {
+                item: Arc::clone(self),
+            }),
             ("only", _) => self.is_only_one_up().into(),
             ("pools", _) => self.pool_names(),
             _ if self.table.optional_fields.contains(field) => return None,
@@ -285,12 +290,15 @@ impl Object for BackendItem {
 
 /// A backend's `labels` as templates see them.
 #[derive(Debug)]
-struct LabelsValue(Arc<BackendItem>);
+struct LabelsValue {
+    item: Arc<BackendItem>,
+}
 
 impl Object for LabelsValue {
     fn get_value(self: &Arc<Self>, key: &Value) -> Option<Value> {
-        let item = &self.0;
-        let name = undo_marks(key.as_str()?);
+        let item = &self.item;
+        let marked_name = key.as_str()?;
+        let name = undo_marks(marked_name);
 
         let Some(label) = item.primary_row().labels.get(&name) else {
             *lock(&item.table.missing_label) = Some((item.first_row, key.clone()));
@@ -301,7 +309,7 @@ impl Object for LabelsValue {
     }
 
     fn enumerate(self: &Arc<Self>) -> Enumerator {
-        let names = self.0.primary_row().labels.keys();
+        let names = self.item.primary_row().labels.keys();
         Enumerator::Values(names.map(|name| name.as_str().into()).collect())
     }
 }

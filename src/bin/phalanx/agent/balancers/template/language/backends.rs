@@ -89,16 +89,21 @@ impl TemplateBackends {
             return;
         };
 
+        // A single name has no items, and a list is not a string, so only one of the two yields
+        // names.
         let list_items = pools.as_object().and_then(DynObject::try_iter);
-        let names = list_items
-            .into_iter()
-            .flatten()
-            .chain([pools.clone()])
-            .filter_map(|pool| pool.as_str().map(|name| undo_marks(name).into_owned()));
-        lock(&backends.lookups).pools.extend(names);
+        let candidates = list_items.into_iter().flatten().chain([pools.clone()]);
+
+        let mut lookups = lock(&backends.lookups);
+        for candidate in candidates {
+            if let Some(name) = candidate.as_str() {
+                lookups.pools.insert(undo_marks(name).into_owned());
+            }
+        }
     }
 
-    /// The names that a trial has looked up, without those that it derived from the sample.
+    /// The names that a dry run has looked up, without those that it derived from the placeholder
+    /// backend.
     pub(super) fn take_lookups(&self) -> TrialLookups {
         let mut lookups = std::mem::take(&mut *lock(&self.lookups));
         for names in [&mut lookups.names, &mut lookups.pools] {
@@ -130,10 +135,12 @@ impl Object for TemplateBackends {
     }
 
     fn get_value(self: &Arc<Self>, key: &Value) -> Option<Value> {
-        match key.as_str() {
-            Some(name) => Some(self.look_up(&undo_marks(name))),
-            None => self.list.backends().get(key.as_usize()?).cloned(),
+        if let Some(name) = key.as_str() {
+            return Some(self.look_up(&undo_marks(name)));
         }
+
+        let index = key.as_usize()?;
+        self.list.backends().get(index).cloned()
     }
 
     fn enumerate(self: &Arc<Self>) -> Enumerator {

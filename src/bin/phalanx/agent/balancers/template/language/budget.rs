@@ -13,7 +13,8 @@ use super::backend_value::BackendItem;
 use crate::agent::clock;
 
 const RENDER_TIMEOUT: Duration = Duration::from_secs(5);
-pub(super) const OUTPUT_MAX: usize = 64 << 20;
+pub(super) const MIB: usize = 1024 * 1024;
+pub(super) const OUTPUT_MAX: usize = 64 * MIB;
 /// The maximum nesting depth of a value. Printing, comparing and dropping recurse through all its
 /// levels.
 const DEPTH_MAX: usize = 32;
@@ -23,21 +24,25 @@ const FUEL_PER_ROW: u64 = 500;
 /// need not bound memory.
 pub(super) const CLASSIC_FUEL: u64 = 200_000_000;
 const BYTES_PER_FUEL: usize = 64;
+/// The minimum charge, so that no number of short values is free.
+const FUEL_PER_CHARGE: u64 = 1;
 
 /// The time of a rendering's first check.
 struct StartTime(Instant);
 
 /// The output of a rendering, which refuses to grow beyond its limit.
 #[derive(Default)]
-pub(super) struct BoundedOutput(pub(super) Vec<u8>);
+pub(super) struct BoundedOutput {
+    pub(super) bytes: Vec<u8>,
+}
 
 impl io::Write for BoundedOutput {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if self.0.len() + bytes.len() > OUTPUT_MAX {
+        if self.bytes.len() + bytes.len() > OUTPUT_MAX {
             return Err(io::ErrorKind::FileTooLarge.into());
         }
 
-        self.0.write(bytes)
+        self.bytes.write(bytes)
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -61,7 +66,8 @@ pub(super) fn check_time(state: &mut State<'_, '_>) -> Result<(), Error> {
 }
 
 pub(super) fn charge_bytes(state: &State<'_, '_>, bytes: usize) -> Result<(), Error> {
-    state.consume_fuel(1 + (bytes / BYTES_PER_FUEL) as u64)
+    let fuel_for_bytes = (bytes / BYTES_PER_FUEL) as u64;
+    state.consume_fuel(FUEL_PER_CHARGE + fuel_for_bytes)
 }
 
 /// Charges for a value and all that it contains, except for the fields of backends.
@@ -80,10 +86,17 @@ fn charge_nested(state: &State<'_, '_>, value: &Value, depth: usize) -> Result<(
         return Ok(());
     }
 
-    for part in value.try_iter().into_iter().flatten() {
-        charge_nested(state, &part, depth + 1)?;
+    let Ok(items) = value.try_iter() else {
+        return Ok(());
+    };
+
+    for item in items {
+        charge_nested(state, &item, depth + 1)?;
+
+        // The items of a map are its keys.
         if value.kind() == ValueKind::Map {
-            charge_nested(state, &value.get_item(&part)?, depth + 1)?;
+            let entry = value.get_item(&item)?;
+            charge_nested(state, &entry, depth + 1)?;
         }
     }
 

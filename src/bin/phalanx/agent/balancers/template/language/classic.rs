@@ -6,6 +6,8 @@
 
 use std::{collections::VecDeque, fmt::Write as _};
 
+use super::tokens::DELIMITER_LEN;
+
 const FIELDS: [&str; 12] = [
     "name",
     "address",
@@ -22,6 +24,8 @@ const FIELDS: [&str; 12] = [
 ];
 /// The maximum depth of the recursion. minijinja refuses expressions of this depth anyway.
 const DEPTH_MAX: usize = 200;
+/// The depth of an expression that is outside all brackets.
+const TOP_LEVEL: usize = 0;
 
 /// Returns `None` if the text has any other syntax, or a mistake.
 pub(super) fn translate(text: &str) -> Option<String> {
@@ -50,15 +54,19 @@ impl<'a> Translator<'a> {
 
         while let Some(start) = find_tag(rest) {
             let before = &rest[..start];
-            let open = &rest[start..start + 2];
-            let (tag, after) = self.translate_tag(open, &rest[start + 2..])?;
+            let open = &rest[start..start + DELIMITER_LEN];
+            let (tag, after) = self.translate_tag(open, &rest[start + DELIMITER_LEN..])?;
 
-            has_output |= !before.trim().is_empty() || open == "{{";
+            if !before.trim().is_empty() || open == "{{" {
+                has_output = true;
+            }
             translated.extend([before, &tag]);
             tags += &tag;
             rest = after;
         }
-        has_output |= !rest.trim().is_empty();
+        if !rest.trim().is_empty() {
+            has_output = true;
+        }
 
         // A line with only tags prints nothing. Its line break goes into a comment, which keeps the
         // line numbers.
@@ -74,11 +82,13 @@ impl<'a> Translator<'a> {
         match open {
             "{{" => {
                 let (inner, after) = split_at_close(text, "}}")?;
-                Some((self.translate_value_tag(inner)?, after))
+                let tag = self.translate_value_tag(inner)?;
+                Some((tag, after))
             }
             "{%" => {
                 let (inner, after) = split_at_close(text, "%}")?;
-                Some((self.translate_statement(inner)?, after))
+                let tag = self.translate_statement(inner)?;
+                Some((tag, after))
             }
             _ => {
                 let (_, after) = text.split_once("#}")?;
@@ -89,7 +99,7 @@ impl<'a> Translator<'a> {
 
     fn translate_value_tag(&mut self, text: &'a str) -> Option<String> {
         self.words = split_words(text)?;
-        let value = self.translate_expression(0)?;
+        let value = self.translate_expression(TOP_LEVEL)?;
         let filter = match self.words.make_contiguous() {
             [] => "|forceescape",
             ["|", "json"] => "|json",
@@ -101,18 +111,25 @@ impl<'a> Translator<'a> {
 
     fn translate_statement(&mut self, tag: &'a str) -> Option<String> {
         let is_in_condition = self.blocks.last() == Some(&None);
+        let expected_end = if is_in_condition { "endif" } else { "endfor" };
+
         let jinja = match tag.split_once(' ').unwrap_or((tag, "")) {
             ("if", condition) => {
                 self.blocks.push(None);
-                format!("if {}", self.translate_condition(condition)?)
+                let condition = self.translate_condition(condition)?;
+                format!("if {condition}")
             }
             ("elif", condition) if is_in_condition => {
-                format!("elif {}", self.translate_condition(condition)?)
+                let condition = self.translate_condition(condition)?;
+                format!("elif {condition}")
             }
             // Further branches may follow an `else`.
             ("else", "") if is_in_condition => "elif true".into(),
-            ("endif" | "endfor", "") if is_in_condition == (tag == "endif") => {
-                self.blocks.pop()?;
+            (keyword, "") if keyword == expected_end => {
+                if self.blocks.is_empty() {
+                    return None;
+                }
+                self.blocks.pop();
                 tag.into()
             }
             ("for", rest) => self.translate_loop(rest)?,
@@ -144,7 +161,7 @@ impl<'a> Translator<'a> {
 
     fn translate_condition(&mut self, text: &'a str) -> Option<String> {
         self.words = split_words(text)?;
-        let condition = self.translate_expression(0)?;
+        let condition = self.translate_expression(TOP_LEVEL)?;
 
         self.words.is_empty().then_some(condition)
     }
@@ -225,7 +242,8 @@ impl<'a> Translator<'a> {
 
     /// Consumes the next word if it is one of the `candidates`.
     fn take_one_of(&mut self, candidates: &[&str]) -> Option<&'a str> {
-        if candidates.contains(self.words.front()?) {
+        let next = self.words.front()?;
+        if candidates.contains(next) {
             self.words.pop_front()
         } else {
             None
@@ -235,7 +253,7 @@ impl<'a> Translator<'a> {
 
 /// The offset of the first opening delimiter.
 fn find_tag(text: &str) -> Option<usize> {
-    let mut pairs = text.as_bytes().windows(2);
+    let mut pairs = text.as_bytes().windows(DELIMITER_LEN);
     pairs.position(|pair| matches!(pair, b"{{" | b"{%" | b"{#"))
 }
 
@@ -243,7 +261,9 @@ fn find_tag(text: &str) -> Option<usize> {
 fn split_at_close<'a>(text: &'a str, close: &str) -> Option<(&'a str, &'a str)> {
     let mut is_quoted = false;
     for (offset, c) in text.char_indices() {
-        is_quoted ^= c == '"';
+        if c == '"' {
+            is_quoted = !is_quoted;
+        }
         if !is_quoted && let Some(after) = text[offset..].strip_prefix(close) {
             return Some((text[..offset].trim(), after));
         }
@@ -259,9 +279,12 @@ fn split_words(text: &str) -> Option<VecDeque<&str>> {
     while let Some(first) = rest.chars().next() {
         let is_name = |c: char| c.is_alphanumeric() || c == '_';
         let end = match first {
-            '"' => rest[1..].find('"')? + 2,
+            '"' => {
+                let contents_len = rest[1..].find('"')?;
+                contents_len + "\"\"".len()
+            }
             c if is_name(c) => rest.find(|c| !is_name(c)).unwrap_or(rest.len()),
-            '=' | '!' if rest[1..].starts_with('=') => 2,
+            '=' | '!' if rest[1..].starts_with('=') => "==".len(),
             c => c.len_utf8(),
         };
 

@@ -48,7 +48,11 @@ fn add_operator_test(
     );
 }
 
-/// Evaluates an operator. A trial records the values that the sample's pool is compared with.
+/// Evaluates an operator.
+///
+/// When a template is compiled, a dry run renders it for one placeholder backend. The values that
+/// the placeholder's pool is compared with are recorded, because they are the pools that the
+/// template selects.
 fn compare(
     state: &State<'_, '_>,
     left: &Value,
@@ -66,7 +70,7 @@ fn compare(
     evaluate(state, left, operator, right)
 }
 
-/// Whether a value is the sample's pool, or a list that begins with it.
+/// Whether a value is the placeholder backend's pool, or a list that begins with it.
 fn is_sample_pool(value: &Value) -> Result<bool, Error> {
     let pool = if value.kind() == ValueKind::Seq {
         value.get_item_by_index(0)?
@@ -84,20 +88,34 @@ fn evaluate(
     right: &Value,
 ) -> Result<bool, Error> {
     match operator {
-        "==" => return is_equal(state, left, right),
-        "!=" => return Ok(!is_equal(state, left, right)?),
-        "in" => return is_in(state, left, right),
-        "not in" => return Ok(!is_in(state, left, right)?),
-        _ if left.is_undefined() || right.is_undefined() => return Ok(false),
-        _ => {}
+        "==" => is_equal(state, left, right),
+        "!=" => Ok(!is_equal(state, left, right)?),
+        "in" => is_in(state, left, right),
+        "not in" => Ok(!is_in(state, left, right)?),
+        _ => evaluate_ordering(state, left, operator, right),
+    }
+}
+
+/// Evaluates `<`, `<=`, `>` or `>=`.
+fn evaluate_ordering(
+    state: &State<'_, '_>,
+    left: &Value,
+    operator: &str,
+    right: &Value,
+) -> Result<bool, Error> {
+    if left.is_undefined() || right.is_undefined() {
+        return Ok(false);
     }
 
     let left = unescaped(state, left)?;
     let right = unescaped(state, right)?;
+
+    let accepts_less = operator.starts_with('<');
+    let accepts_equal = operator.ends_with('=');
     Ok(match left.cmp(&right) {
-        Ordering::Less => operator.starts_with('<'),
-        Ordering::Equal => operator.ends_with('='),
-        Ordering::Greater => !operator.starts_with('<'),
+        Ordering::Less => accepts_less,
+        Ordering::Equal => accepts_equal,
+        Ordering::Greater => !accepts_less,
     })
 }
 
@@ -184,7 +202,8 @@ fn matches_any(
 
     let subject = plain_text(state, subject)?;
     if affixes.as_object().is_none() {
-        return Ok(has_affix(&subject, &plain_text(state, affixes)?));
+        let affix = plain_text(state, affixes)?;
+        return Ok(has_affix(&subject, &affix));
     }
 
     let affixes = unescaped(state, affixes)?;

@@ -1,5 +1,8 @@
 //! Escapes the values that a template prints. The template's own strings are *safe* in minijinja's
 //! terms, and stay as they are written.
+//!
+//! A *mark* replaces a byte that will be percent-encoded when the file is complete; see
+//! `percent_encoding`.
 
 use std::{borrow::Cow, fmt::Write as _};
 
@@ -35,11 +38,18 @@ pub(super) fn print(
 
 /// A value as it is printed, with marks.
 fn printed_text<'a>(state: &State<'_, '_>, value: &'a Value) -> Result<Cow<'a, str>, Error> {
-    match value.as_str() {
-        Some(text) if value.is_safe() => Ok(text.into()),
-        _ if value.is_number() => plain_text(state, value),
-        _ => Ok(add_marks(&plain_text(state, value)?).into()),
+    if let Some(text) = value.as_str()
+        && value.is_safe()
+    {
+        return Ok(text.into());
     }
+
+    let plain = plain_text(state, value)?;
+    if value.is_number() {
+        return Ok(plain);
+    }
+
+    Ok(add_marks(&plain).into())
 }
 
 /// A value as unescaped text. False is empty, as it was in 0.1.0.
@@ -47,12 +57,17 @@ pub(super) fn plain_text<'a>(
     state: &State<'_, '_>,
     value: &'a Value,
 ) -> Result<Cow<'a, str>, Error> {
-    Ok(match value.as_str() {
-        Some(text) => undo_marks(text),
-        None if value.kind() == ValueKind::Bool && value.is_true() => "true".into(),
-        None if value.kind() == ValueKind::Bool => "".into(),
-        None => unescaped(state, value)?.to_string().into(),
-    })
+    if let Some(text) = value.as_str() {
+        return Ok(undo_marks(text));
+    }
+
+    if value.kind() == ValueKind::Bool {
+        let text = if value.is_true() { "true" } else { "" };
+        return Ok(text.into());
+    }
+
+    let plain = unescaped(state, value)?;
+    Ok(plain.to_string().into())
 }
 
 /// A copy of a value in which no string has marks. Fails if any part is undefined.
@@ -78,7 +93,8 @@ fn without_marks(state: &State<'_, '_>, value: &Value) -> Result<Value, Error> {
             let mut pairs = Vec::new();
             for key in value.try_iter()? {
                 let plain_key = without_marks(state, &key)?;
-                let plain_value = without_marks(state, &value.get_item(&key)?)?;
+                let entry = value.get_item(&key)?;
+                let plain_value = without_marks(state, &entry)?;
                 pairs.push((plain_key, plain_value));
             }
             Ok(Value::from_pairs(pairs))
@@ -121,8 +137,10 @@ pub(super) fn join(
     attribute: Option<&str>,
     kwargs: Kwargs,
 ) -> Result<Value, Error> {
-    let separator = separator.or(kwargs.get("d")?);
-    let attribute = attribute.or(kwargs.get("attribute")?);
+    let separator_by_name = kwargs.get("d")?;
+    let attribute_by_name = kwargs.get("attribute")?;
+    let separator = separator.or(separator_by_name);
+    let attribute = attribute.or(attribute_by_name);
     kwargs.assert_all_used()?;
 
     let mut pieces = Vec::new();
@@ -162,7 +180,8 @@ pub(super) fn replace(
 
         if !pieces.is_empty() {
             pieces.push(new.clone());
-            rest = percent_encoding::split_at_plain(rest, old.len()).1;
+            let (_matched, after_match) = percent_encoding::split_at_plain(rest, old.len());
+            rest = after_match;
         }
 
         let (with_marks, after) = percent_encoding::split_at_plain(rest, piece.len());
@@ -191,7 +210,8 @@ pub(super) fn safe(text: &str) -> Value {
 }
 
 pub(super) fn force_escape(state: &State<'_, '_>, value: &Value) -> Result<Value, Error> {
-    let marked_text = add_marks(&plain_text(state, value)?);
+    let plain = plain_text(state, value)?;
+    let marked_text = add_marks(&plain);
     let encoded = percent_encoding::encode_marks(&marked_text);
     Ok(Value::from_safe_string(encoded))
 }
@@ -204,7 +224,8 @@ pub(super) fn json(state: &mut State<'_, '_>, value: &Value) -> Result<Value, Er
     }
 
     let is_plain = |c: char| c == ' ' || (c.is_ascii_graphic() && !"\"\\$`'<>&".contains(c));
-    let escaped = with_unicode_escapes(&plain_text(state, value)?, is_plain);
+    let text = plain_text(state, value)?;
+    let escaped = with_unicode_escapes(&text, is_plain);
     Ok(Value::from_safe_string(format!("\"{escaped}\"")))
 }
 
@@ -216,8 +237,11 @@ pub(super) fn tojson(
     indent: Option<Value>,
     kwargs: Kwargs,
 ) -> Result<Value, Error> {
-    let indent = indent.or(kwargs.get("indent")?);
-    if indent.as_ref().and_then(Value::as_usize) > Some(INDENT_MAX) {
+    let indent_by_name = kwargs.get("indent")?;
+    let indent = indent.or(indent_by_name);
+    if let Some(width) = indent.as_ref().and_then(Value::as_usize)
+        && width > INDENT_MAX
+    {
         let message = format!("indent by at most {INDENT_MAX}");
         return Err(Error::new(ErrorKind::InvalidOperation, message));
     }

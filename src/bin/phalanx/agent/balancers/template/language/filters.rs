@@ -102,7 +102,8 @@ fn default(value: Value, arguments: Rest<ValueOrKwargs>) -> Result<Value, Error>
 
     let is_empty_field = value.as_str() == Some("") && !value.is_safe();
     let is_missing = value.is_undefined() || is_empty_field;
-    if is_missing || (replaces_false && !value.is_true()) {
+    let is_replaced_as_false = replaces_false && !value.is_true();
+    if is_missing || is_replaced_as_false {
         return Ok(positional.first().cloned().unwrap_or_else(|| "".into()));
     }
 
@@ -113,9 +114,13 @@ fn by_pool(list: &Value) -> Result<Vec<Value>, Error> {
     pools::by_pool(&TemplateBackends::unwrap_list(list))
 }
 
-/// Lets only the first of a backend's parts pass a loop's condition.
+/// Lets only the first of a backend's parts pass a loop's condition. A backend has one part for
+/// each of its pools.
 fn pass_once(part: &Value) -> bool {
-    BackendItem::from_value(part).is_none_or(BackendItem::visit_once)
+    match BackendItem::from_value(part) {
+        Some(backend) => backend.visit_once(),
+        None => true,
+    }
 }
 
 fn filter_hook(
@@ -135,7 +140,8 @@ fn apply(
     input: &Value,
     arguments: &[Value],
 ) -> Result<Value, Error> {
-    if input.is_undefined() && !matches!(name, "bool" | "d" | "default") {
+    let accepts_undefined = matches!(name, "bool" | "d" | "default");
+    if input.is_undefined() && !accepts_undefined {
         return Ok(input.clone());
     }
 
@@ -167,8 +173,9 @@ fn apply(
     charge_value(state, result)
 }
 
-/// Undoes the marks of a string. If the string contained values, all of it then counts as a value,
-/// and is no longer safe.
+/// Undoes the marks of a string, which `percent_encoding` has put in place of the special
+/// characters of values. If the string contained values, all of it then counts as a value, and is
+/// no longer safe.
 fn without_marks(text: &str, string: &Value) -> Value {
     let plain = undo_marks(text);
     if plain == text {
@@ -179,13 +186,14 @@ fn without_marks(text: &str, string: &Value) -> Value {
 }
 
 fn selects_one_pool(field: &Value, test: &Value) -> bool {
-    matches!(
-        field.as_str().zip(test.as_str()),
-        Some(("pool", "==" | "eq" | "equalto") | ("pools", "contains"))
-    )
+    match field.as_str() {
+        Some("pool") => matches!(test.as_str(), Some("==" | "eq" | "equalto")),
+        Some("pools") => test.as_str() == Some("contains"),
+        _ => false,
+    }
 }
 
-/// Narrows backends to a pool. A trial records the pool.
+/// Narrows backends to a pool. The dry run that follows compilation records the pool.
 fn in_pool(state: &State<'_, '_>, list: &Value, pool: &Value) -> Result<Value, Error> {
     let revision = state.lookup("revision");
     let is_dry_run = revision.is_some_and(|revision| revision.as_str() == Some(SAMPLE));
@@ -257,7 +265,8 @@ fn call_method(
         (Map, "get", [key] | [key, _]) => {
             let entry = value.get_item(key)?;
             if entry.is_undefined() {
-                return Ok(arguments.get(1).cloned().into());
+                let default = arguments.get(1).cloned();
+                return Ok(default.into());
             }
             Ok(entry)
         }

@@ -11,31 +11,31 @@ use super::{
     tokens::{self, Tag, TagComparison, TagToken},
 };
 
-/// Joins the rewritten tags and the text between them.
+/// Joins the rewritten tags and the text between them. `gaps` has the range of the text before each
+/// tag, and after the last.
 pub(super) fn rewrite(
     text: &str,
     tags: &[Tag<'_>],
     gaps: &[Range<usize>],
     loops: &Loops<'_, '_>,
 ) -> String {
-    let mut writer = SourceWriter(text[gaps[0].clone()].into());
+    let leading_text = &text[gaps[0].clone()];
+    let mut writer = SourceWriter {
+        source: leading_text.into(),
+    };
 
-    for (tag_index, (tag, gap)) in tags.iter().zip(&gaps[1..]).enumerate() {
-        let start = writer.0.len();
+    for (tag_index, tag) in tags.iter().enumerate() {
+        let gap = &gaps[tag_index + 1];
+        let start = writer.source.len();
         writer.push(tag.open).push(" ");
-        match (tag.keyword(), loops.get(&tag_index)) {
-            (_, Some(for_tag)) => writer.push_for_tag(for_tag),
-            (Some("set"), _) => writer.push_set_tag(&tag.tokens[1..]),
-            (Some(keyword), _) => {
-                writer.push(keyword).push(" ");
-                writer.push_expression(&tag.tokens[1..])
-            }
-            (None, _) => writer.push_expression(&tag.tokens),
+        match loops.get(&tag_index) {
+            Some(for_tag) => writer.push_for_tag(for_tag),
+            None => writer.push_other_tag(tag),
         };
 
         // Restore the tag's own line breaks, and that of a line without output.
         let original_breaks = text[tag.span.start..gap.start].matches('\n').count();
-        let written_breaks = writer.0[start..].matches('\n').count();
+        let written_breaks = writer.source[start..].matches('\n').count();
         let missing_breaks = original_breaks.saturating_sub(written_breaks);
         writer.push(&"\n".repeat(missing_breaks));
 
@@ -43,14 +43,16 @@ pub(super) fn rewrite(
         writer.push(&text[gap.clone()]);
     }
 
-    writer.0
+    writer.source
 }
 
-struct SourceWriter(String);
+struct SourceWriter {
+    source: String,
+}
 
 impl SourceWriter {
     fn push(&mut self, text: &str) -> &mut Self {
-        self.0 += text;
+        self.source += text;
         self
     }
 
@@ -83,6 +85,18 @@ impl SourceWriter {
             self.push(" recursive");
         }
         self
+    }
+
+    /// Writes the contents of a tag that is not a loop.
+    fn push_other_tag(&mut self, tag: &Tag<'_>) -> &mut Self {
+        match tag.keyword() {
+            Some("set") => self.push_set_tag(&tag.tokens[1..]),
+            Some(keyword) => {
+                self.push(keyword).push(" ");
+                self.push_expression(&tag.tokens[1..])
+            }
+            None => self.push_expression(&tag.tokens),
+        }
     }
 
     /// Writes a `set` tag. Only assignments can build a value step by step, so each is charged for
@@ -160,6 +174,7 @@ impl SourceWriter {
     /// Writes the first token and those that belong to it. Returns the rest.
     fn push_first<'t, 'a>(&mut self, tokens: &'t [TagToken<'a>]) -> &'t [TagToken<'a>] {
         match tokens {
+            // A slice, as in `name[1:]`.
             [
                 subject @ (TagToken::Word(_) | TagToken::Text(_)),
                 slice @ TagToken::Group('[', bounds),
@@ -169,6 +184,7 @@ impl SourceWriter {
                 self.push("|__slice_of(").push_token(subject).push("))");
                 rest
             }
+            // A format, as in `"%s" % value`.
             [format @ TagToken::Text(_), TagToken::Sign("%"), rest @ ..] => {
                 // The operand ends at the next sign. Its first token may itself be a sign.
                 let next_sign = (1..rest.len()).find(|index| is_sign(&rest[*index]));
@@ -178,6 +194,7 @@ impl SourceWriter {
                 self.push("|__percent(").push_operand(values).push(")");
                 after
             }
+            // A filter with arguments.
             [
                 TagToken::Filter(name),
                 TagToken::Group('(', arguments),
@@ -202,7 +219,7 @@ impl SourceWriter {
             TagToken::Field(name) => self.push(".").push(name),
             TagToken::Filter(name) => self.push("|__filter('").push(name).push("')"),
             TagToken::Group(bracket, inner) => {
-                let _ = write!(self.0, "{bracket} ");
+                let _ = write!(self.source, "{bracket} ");
                 let close = tokens::closing_bracket(*bracket);
                 self.push_expression(inner).push(close)
             }

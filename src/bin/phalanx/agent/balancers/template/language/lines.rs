@@ -5,7 +5,7 @@
 
 use std::ops::Range;
 
-use super::tokens::Tag;
+use super::tokens::{DELIMITER_LEN, Tag};
 
 /// The line that is being read.
 struct Line {
@@ -40,8 +40,11 @@ pub(super) fn retained_gaps(text: &str, tags: &[Tag<'_>]) -> Vec<Range<usize>> {
         let gap_text = &text[gap.clone()];
 
         if let Some((head, _)) = gap_text.split_once('\n') {
-            line.is_retained |= !head.trim().is_empty();
-            line.finish(&mut gaps[..=index], gap.start + head.len() + 1);
+            if !head.trim().is_empty() {
+                line.is_retained = true;
+            }
+            let line_end = gap.start + head.len() + "\n".len();
+            line.finish(&mut gaps[..=index], line_end);
 
             let tail = gap_text.rsplit('\n').next().unwrap_or_default();
             line = Line {
@@ -49,14 +52,17 @@ pub(super) fn retained_gaps(text: &str, tags: &[Tag<'_>]) -> Vec<Range<usize>> {
                 start: gap.end - tail.len(),
                 is_retained: !tail.trim().is_empty(),
             };
-        } else {
-            line.is_retained |= !gap_text.trim().is_empty();
+        } else if !gap_text.trim().is_empty() {
+            line.is_retained = true;
         }
 
         if let Some(tag) = tag_after {
             let prints_value = tag.open.starts_with("{{");
-            let controls_white_space = tag.open.len() > 2 || tag.close.len() > 2;
-            line.is_retained |= prints_value || controls_white_space;
+            let controls_white_space =
+                tag.open.len() > DELIMITER_LEN || tag.close.len() > DELIMITER_LEN;
+            if prints_value || controls_white_space {
+                line.is_retained = true;
+            }
         }
     }
 

@@ -1,5 +1,7 @@
 //! Reads from a loop's own tags how it treats pools: which it selects, and whether its body reads
 //! them.
+//!
+//! A *run* is the sequence of a tag's tokens, or the sequence within one of its brackets.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -92,18 +94,24 @@ impl<'t, 'a> ForTag<'t, 'a> {
             "pools"
         };
 
-        conjuncts(self.condition)
+        let tests = conjuncts(self.condition)
             .into_iter()
-            .filter_map(PoolTest::parse)
-            .filter(|test| test.is_about(variable) && test.field == field && !test.is_list)
-            .map(|test| test.pools)
-            .find(|pool| is_loop_invariant(pool, variable))
+            .filter_map(PoolTest::parse);
+        for test in tests {
+            let names_single_pool = test.is_about(variable) && test.field == field && !test.is_list;
+            if names_single_pool && is_loop_invariant(test.pools, variable) {
+                return Some(test.pools);
+            }
+        }
+
+        None
     }
 
     /// The pools of which a backend must have one to pass the condition; `None` unless the
     /// condition names them explicitly.
     pub(super) fn possible_pools(&self) -> Option<BTreeSet<String>> {
-        possible_pools(self.condition, self.variable()?)
+        let variable = self.variable()?;
+        possible_pools(self.condition, variable)
     }
 }
 
@@ -129,6 +137,10 @@ pub(super) struct PoolTest<'t, 'a> {
 }
 
 impl<'t, 'a> PoolTest<'t, 'a> {
+    /// The values of `is_list`.
+    const ONE_NAME: bool = false;
+    const LIST: bool = true;
+
     pub(super) fn parse(clause: &'t [TagToken<'a>]) -> Option<Self> {
         let TagComparison {
             left,
@@ -137,10 +149,10 @@ impl<'t, 'a> PoolTest<'t, 'a> {
         } = TagComparison::parse(clause)?;
 
         match operator {
-            "==" => Self::from_operands(left, "pool", right, false)
-                .or_else(|| Self::from_operands(right, "pool", left, false)),
-            "in" => Self::from_operands(left, "pool", right, true)
-                .or_else(|| Self::from_operands(right, "pools", left, false)),
+            "==" => Self::from_operands(left, "pool", right, Self::ONE_NAME)
+                .or_else(|| Self::from_operands(right, "pool", left, Self::ONE_NAME)),
+            "in" => Self::from_operands(left, "pool", right, Self::LIST)
+                .or_else(|| Self::from_operands(right, "pools", left, Self::ONE_NAME)),
             _ => None,
         }
     }
@@ -236,10 +248,10 @@ fn conjuncts<'t, 'a>(condition: &'t [TagToken<'a>]) -> Vec<&'t [TagToken<'a>]> {
 
     let mut clauses = Vec::new();
     for part in condition.split(|token| *token == TagToken::Word("and")) {
-        match part {
-            [TagToken::Group('(', _)] => clauses.extend(conjuncts(part)),
-            _ if is_single_clause(part) => clauses.push(part),
-            _ => {}
+        if let [TagToken::Group('(', _)] = part {
+            clauses.extend(conjuncts(part));
+        } else if is_single_clause(part) {
+            clauses.push(part);
         }
     }
 
@@ -337,22 +349,36 @@ struct Block<'t, 'a> {
     body: &'t [Tag<'a>],
 }
 
+/// A block whose end tag has not been read yet.
+struct OpenBlock {
+    /// The index of its first tag.
+    start: usize,
+    /// The number of branches before it.
+    earlier_branch_count: usize,
+}
+
 fn find_blocks<'t, 'a>(tags: &'t [Tag<'a>]) -> Result<Vec<Block<'t, 'a>>, String> {
     let mut blocks = Vec::new();
-    // Each open block has the index of its first tag, and the number of branches before it.
-    let mut open_blocks = Vec::<(usize, usize)>::new();
+    let mut open_blocks = Vec::new();
     let mut branch_count = 0;
     let mut is_well_nested = true;
 
     for (index, tag) in tags.iter().enumerate() {
         match tag.keyword() {
-            Some("if" | "for" | "macro") => open_blocks.push((index, branch_count)),
+            Some("if" | "for" | "macro") => open_blocks.push(OpenBlock {
+                start: index,
+                earlier_branch_count: branch_count,
+            }),
             Some("elif") => branch_count += 1,
             Some(end @ ("endif" | "endfor" | "endmacro")) => {
                 let keyword = end.strip_prefix("end");
-                let closed = open_blocks.pop_if(|(start, _)| tags[*start].keyword() == keyword);
+                let closed = open_blocks.pop_if(|block| tags[block.start].keyword() == keyword);
 
-                if let Some((start, earlier_branch_count)) = closed {
+                if let Some(OpenBlock {
+                    start,
+                    earlier_branch_count,
+                }) = closed
+                {
                     blocks.push(Block {
                         tag_index: start,
                         head: &tags[start],
@@ -373,7 +399,7 @@ fn find_blocks<'t, 'a>(tags: &'t [Tag<'a>]) -> Result<Vec<Block<'t, 'a>>, String
 
     // minijinja reports the line of a wrong end tag. For a missing one, it reports only the end of
     // the file.
-    if is_well_nested && let Some(&(start, _)) = open_blocks.last() {
+    if is_well_nested && let Some(&OpenBlock { start, .. }) = open_blocks.last() {
         let block = tags[start].keyword().unwrap_or_default();
         return Err(format!(
             "line {}: {{% {block} %}} has no {{% end{block} %}}",

@@ -46,7 +46,8 @@ pub(super) const REVISION_PREFIX: &str = "rev";
 const TEMPLATE_NAME: &str = "template";
 /// The stack size of the compiler's thread. minijinja's compiler recurses once for each operator of
 /// a chain and for each `elif`, up to the bounds in `tokens`.
-const COMPILER_STACK_SIZE: usize = 256 << 20;
+const COMPILER_STACK_SIZE: usize = 256 * budget::MIB;
+const BYTE_ORDER_MARK: char = '\u{feff}';
 
 pub(super) struct Template {
     environment: Environment<'static>,
@@ -54,6 +55,14 @@ pub(super) struct Template {
     /// The fields that the template treats as optional, with `is defined` or `default`.
     optional_fields: BTreeSet<String>,
     pub(super) usage: BackendUsage,
+}
+
+/// The variables that a template has besides `backends`.
+#[derive(Clone, Copy)]
+struct RenderContext<'a> {
+    node: &'a str,
+    zone: &'a str,
+    revision: &'a str,
 }
 
 /// The reason why a template produced no file.
@@ -84,7 +93,7 @@ impl Template {
         let classic = classic::translate(text);
         let text = match &classic {
             Some(translation) => translation.as_str(),
-            None => text.trim_start_matches('\u{feff}'),
+            None => text.trim_start_matches(BYTE_ORDER_MARK),
         };
 
         let tags = tokens::find_tags(text)?;
@@ -107,7 +116,11 @@ impl Template {
         let compiled = environment
             .get_template(TEMPLATE_NAME)
             .map_err(|error| describe_with_line(&error))?;
-        let undeclared = compiled.undeclared_variables(false).into_iter().collect();
+        let includes_attributes = false;
+        let undeclared = compiled
+            .undeclared_variables(includes_attributes)
+            .into_iter()
+            .collect();
         declared.check_names(&tags, &undeclared)?;
 
         let optional_fields = declared.optional_names.into_iter().map(Into::into);
@@ -124,15 +137,21 @@ impl Template {
         Ok(template)
     }
 
-    /// Renders the template without backends, and with a sample backend. These trials find
+    /// Renders the template without backends, and with one placeholder backend. These dry runs find
     /// templates that exceed a limit, and the pools and names that the template computes.
     fn run_trials(&mut self) -> Result<(), String> {
+        let context = RenderContext {
+            node: SAMPLE,
+            zone: SAMPLE,
+            revision: SAMPLE,
+        };
+
         for rows in [Vec::new(), vec![TemplateRow::sample()]] {
             let backends = Arc::new(TemplateBackends::new(rows, self.optional_fields.clone()));
 
-            // Any error other than a limit may be due to the sample, which has no labels, for
+            // Any error other than a limit may be due to the placeholder, which has no labels, for
             // example.
-            if let Err(error) = self.run(&backends, [SAMPLE; 3])
+            if let Err(error) = self.run(&backends, context)
                 && error.has_reached_limit
             {
                 return Err(error.message);
@@ -166,7 +185,12 @@ impl Template {
         }
 
         let backends = Arc::new(TemplateBackends::new(rows, self.optional_fields.clone()));
-        let contents = self.run(&backends, [node, zone, ""])?;
+        let context = RenderContext {
+            node,
+            zone,
+            revision: "",
+        };
+        let contents = self.run(&backends, context)?;
         if !self.usage.reads_revision {
             return Ok(contents);
         }
@@ -175,13 +199,23 @@ impl Template {
         let mut hasher = DefaultHasher::new();
         contents.hash(&mut hasher);
         let revision = format!("{REVISION_PREFIX}{:016x}", hasher.finish());
-        self.run(&backends, [node, zone, &revision])
+        self.run(
+            &backends,
+            RenderContext {
+                revision: &revision,
+                ..context
+            },
+        )
     }
 
     fn run(
         &self,
         backends: &Arc<TemplateBackends>,
-        [node, zone, revision]: [&str; 3],
+        RenderContext {
+            node,
+            zone,
+            revision,
+        }: RenderContext<'_>,
     ) -> Result<String, RenderError> {
         let fuel = if self.is_classic {
             budget::CLASSIC_FUEL
@@ -201,7 +235,7 @@ impl Template {
             .render_captured_to(context, &mut output)
             .map_err(explain)?;
 
-        let marked = String::from_utf8_lossy(&output.0);
+        let marked = String::from_utf8_lossy(&output.bytes);
         Ok(percent_encoding::encode_marks(&marked))
     }
 }
@@ -258,7 +292,7 @@ fn explain_error(error: &Error, backends: &TemplateBackends) -> RenderError {
         RenderErrorKind::OutputTooLong => {
             format!(
                 "prints more than {} MiB; see the limits in docs/template-language.md",
-                budget::OUTPUT_MAX >> 20
+                budget::OUTPUT_MAX / budget::MIB
             )
         }
         RenderErrorKind::UndefinedValue => {

@@ -19,6 +19,7 @@ pub(super) fn add_marks(value: &str) -> String {
             b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'_' | b':' | b'[' | b']' => {
                 word.push(byte.into());
             }
+            // A leading dot or dash could begin a relative path or an option.
             b'.' | b'-' if !word.is_empty() => word.push(byte.into()),
             _ => word.extend(char::from_u32(FIRST_MARK + u32::from(byte))),
         }

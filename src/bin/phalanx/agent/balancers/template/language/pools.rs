@@ -79,7 +79,8 @@ impl Object for PoolBackends {
     }
 
     fn get_value(self: &Arc<Self>, key: &Value) -> Option<Value> {
-        self.backends.get(key.as_usize()?).cloned()
+        let index = key.as_usize()?;
+        self.backends.get(index).cloned()
     }
 
     fn enumerate(self: &Arc<Self>) -> Enumerator {
@@ -87,7 +88,7 @@ impl Object for PoolBackends {
     }
 }
 
-/// Applies one of minijinja's filters to its input and arguments.
+/// Applies one of minijinja's filters to its input, which is the first of `arguments`.
 pub(super) fn apply(
     state: &mut State<'_, '_>,
     filter: &str,
@@ -135,7 +136,8 @@ fn apply_by_pool(
 
     let result = state.apply_filter(filter, &arguments)?;
     if matches!(filter, "selectattr" | "rejectattr") {
-        Ok(merge_parts(items(&result)?).into())
+        let selected_parts = items(&result)?;
+        Ok(merge_parts(selected_parts).into())
     } else {
         Ok(result)
     }
@@ -159,12 +161,11 @@ fn uses_pool_field(filter: &str, arguments: &[Value]) -> bool {
     let kwargs = arguments.last().filter(|last| last.is_kwargs());
     let by_name = kwargs.and_then(|kwargs| kwargs.get_attr("attribute").ok());
 
-    positional
-        .into_iter()
-        .chain(&by_name)
+    let arguments_with_paths = positional.into_iter().chain(&by_name);
+    let mut paths = arguments_with_paths
         .filter_map(Value::as_str)
-        .flat_map(|paths| paths.split(','))
-        .any(|path| path.trim() == "pool")
+        .flat_map(|paths| paths.split(','));
+    paths.any(|path| path.trim() == "pool")
 }
 
 /// Makes a filter case-sensitive, unless the template sets `case_sensitive` itself: `Web` and `web`
@@ -185,6 +186,7 @@ fn set_case_sensitive(arguments: &mut Vec<Value>) -> Result<(), Error> {
 
 /// Narrows backends to their parts in a pool, ahead of a test for that pool.
 pub(super) fn in_pool(list: &Value, pool: &str) -> Result<Value, Error> {
+    // The index serves only for parts that no earlier test has selected.
     if let Some(list) = list.downcast_object_ref::<PoolBackends>()
         && !list.parts.first().is_some_and(is_selected_part)
     {
@@ -240,10 +242,12 @@ fn items(list: &Value) -> Result<Vec<Value>, Error> {
 }
 
 fn parts(list: &Value) -> Result<Vec<Value>, Error> {
-    match list.downcast_object_ref::<PoolBackends>() {
-        Some(list) => Ok(list.parts.clone()),
-        None => Ok(split_into_parts(&items(list)?)),
+    if let Some(list) = list.downcast_object_ref::<PoolBackends>() {
+        return Ok(list.parts.clone());
     }
+
+    let items = items(list)?;
+    Ok(split_into_parts(&items))
 }
 
 fn split_into_parts(items: &[Value]) -> Vec<Value> {

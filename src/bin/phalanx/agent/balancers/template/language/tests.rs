@@ -550,14 +550,16 @@ async fn a_rendering_ends_at_its_timeout() {
     let mut state = environment.empty_state();
     assert!(budget::check_time(&mut state).is_ok());
 
-    tokio::time::advance(std::time::Duration::from_secs(6)).await;
+    let past_timeout = std::time::Duration::from_secs(6);
+    tokio::time::advance(past_timeout).await;
     assert!(budget::check_time(&mut state).is_err());
 }
 
 #[tokio::test(start_paused = true)]
 async fn ten_thousand_backends_in_a_thousand_pools_are_within_the_limits() {
-    let rows = (0..10_000)
-        .map(|n| row(&format!("b{n}"), &format!("p{}", n % 1_000), n))
+    let (backend_count, pool_count) = (10_000, 1_000);
+    let rows = (0..backend_count)
+        .map(|n| row(&format!("b{n}"), &format!("p{}", n % pool_count), n))
         .collect();
     let text = "{% for p in backends | map(attribute='pool') | unique %}\n\
         {% for b in backends if b.pool == p %}\nserver {{ b.address }};\n{% endfor %}\n{% endfor %}";

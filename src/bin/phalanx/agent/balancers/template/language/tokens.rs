@@ -8,6 +8,12 @@ use std::ops::Range;
 pub(super) const CHAIN_MAX: usize = 10_000;
 /// The maximum number of open brackets or blocks. minijinja refuses more anyway.
 pub(super) const NESTING_MAX: usize = 150;
+/// The length of `{{`, `%}` or any other delimiter of a tag.
+pub(super) const DELIMITER_LEN: usize = 2;
+/// The markers for white space control, which may stand inside a delimiter.
+const TRIM_MARKERS: [char; 2] = ['-', '+'];
+/// The depth of the tokens that are outside all brackets.
+const TOP_LEVEL: usize = 0;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum TagToken<'a> {
@@ -138,6 +144,7 @@ impl<'t, 'a> TagComparison<'t, 'a> {
         use TagToken::{Sign, Word};
 
         let (left, operator) = match (&clause[..index], &clause[index]) {
+            // After `is`, the operator is the name of a test, as in `x is in xs`.
             ([.., Word("is")] | [.., Word("is"), Word("not")], _) => return None,
             (left, Sign(sign @ ("==" | "!=" | "<" | "<=" | ">" | ">="))) => (left, *sign),
             ([left @ .., Word("not")], Word("in")) => (left, "not in"),
@@ -225,13 +232,16 @@ impl<'a> Scanner<'a> {
         self.offset = start;
         self.token_count = 0;
 
-        let has_trim_marker = self.rest()[2..].starts_with(['-', '+']);
-        let open = self.take(if has_trim_marker { 3 } else { 2 });
+        let has_trim_marker = self.rest()[DELIMITER_LEN..].starts_with(TRIM_MARKERS);
+        let open = self.take(DELIMITER_LEN + trim_marker_len(has_trim_marker));
 
-        let (tokens, close) = match &open[..2] {
-            "{{" => self.read_tokens_until("}}", 0)?,
-            "{%" => self.read_tokens_until("%}", 0)?,
-            _ => (Vec::new(), self.read_comment_end()?),
+        let (tokens, close) = match &open[..DELIMITER_LEN] {
+            "{{" => self.read_tokens_until("}}", TOP_LEVEL)?,
+            "{%" => self.read_tokens_until("%}", TOP_LEVEL)?,
+            _ => {
+                let close = self.read_comment_end()?;
+                (Vec::new(), close)
+            }
         };
 
         Ok(Tag {
@@ -248,9 +258,9 @@ impl<'a> Scanner<'a> {
             return Err("syntax error: #} is missing".into());
         };
 
-        let marker_len = usize::from(comment.ends_with(['-', '+']));
+        let marker_len = trim_marker_len(comment.ends_with(TRIM_MARKERS));
         self.offset += comment.len() - marker_len;
-        Ok(self.take(marker_len + 2))
+        Ok(self.take(marker_len + DELIMITER_LEN))
     }
 
     /// Reads up to the end of a tag or a bracket. Returns the tokens, and that end as it is
@@ -264,10 +274,11 @@ impl<'a> Scanner<'a> {
         loop {
             self.take_while(char::is_whitespace);
 
-            let has_trim_marker = depth == 0 && self.rest().starts_with(['-', '+']);
-            let marker_len = usize::from(has_trim_marker);
+            let has_trim_marker = depth == TOP_LEVEL && self.rest().starts_with(TRIM_MARKERS);
+            let marker_len = trim_marker_len(has_trim_marker);
             if self.rest()[marker_len..].starts_with(close) {
-                return Ok((tokens, self.take(marker_len + close.len())));
+                let end = self.take(marker_len + close.len());
+                return Ok((tokens, end));
             }
 
             self.token_count += 1;
@@ -279,7 +290,10 @@ impl<'a> Scanner<'a> {
                 None | Some(')' | ']' | '}') => {
                     return Err(format!("syntax error: {close} is missing"));
                 }
-                Some(first) => tokens.push(self.read_token(first, depth)?),
+                Some(first) => {
+                    let token = self.read_token(first, depth)?;
+                    tokens.push(token);
+                }
             }
         }
     }
@@ -300,10 +314,7 @@ impl<'a> Scanner<'a> {
             '|' => TagToken::Filter(self.read_name_after_sign()),
             '0'..='9' => TagToken::Word(self.take(number_len(rest))),
             _ if is_name_char(first) => TagToken::Word(self.take_while(is_name_char)),
-            _ if matches!(rest.get(..2), Some("==" | "!=" | "<=" | ">=" | "**" | "//")) => {
-                TagToken::Sign(self.take(2))
-            }
-            _ => TagToken::Sign(self.take(first.len_utf8())),
+            _ => TagToken::Sign(self.take(sign_len(rest, first))),
         };
 
         Ok(token)
@@ -316,11 +327,24 @@ impl<'a> Scanner<'a> {
     }
 }
 
+const fn trim_marker_len(has_trim_marker: bool) -> usize {
+    if has_trim_marker { "-".len() } else { 0 }
+}
+
+/// The length of the operator or punctuation mark at the start of `text`, which begins with
+/// `first`.
+fn sign_len(text: &str, first: char) -> usize {
+    match text.get(..2) {
+        Some(operator @ ("==" | "!=" | "<=" | ">=" | "**" | "//")) => operator.len(),
+        _ => first.len_utf8(),
+    }
+}
+
 /// Whether a `{` that is followed by this text opens a tag.
 fn opens_tag(after_brace: &str, is_raw: bool) -> bool {
     match after_brace.split_at_checked(1) {
         Some(("%", inner)) if is_raw => {
-            let statement = inner.trim_start_matches(['-', '+']).trim_start();
+            let statement = inner.trim_start_matches(TRIM_MARKERS).trim_start();
             statement.starts_with("endraw")
         }
         Some(("{" | "%" | "#", _)) => !is_raw,
@@ -349,7 +373,10 @@ fn ends_number(bytes: &[u8], index: usize) -> bool {
 
     match bytes[index] {
         b'.' => !precedes_digit,
-        b'-' | b'+' => !precedes_digit || !matches!(bytes[index - 1], b'e' | b'E'),
+        b'-' | b'+' => {
+            let is_exponent_sign = precedes_digit && matches!(bytes[index - 1], b'e' | b'E');
+            !is_exponent_sign
+        }
         byte => !byte.is_ascii_alphanumeric() && byte != b'_',
     }
 }
@@ -360,15 +387,22 @@ fn strings_len(text: &str) -> Option<usize> {
     let mut quote = None;
     let mut bytes = text.bytes().enumerate();
     while let Some((offset, byte)) = bytes.next() {
-        match (quote, byte) {
-            (Some(_), b'\\') => _ = bytes.next(),
-            (Some(open), _) if byte == open => {
-                quote = None;
-                end = offset + 1;
+        let Some(open_quote) = quote else {
+            // Only white space may separate adjacent strings.
+            if matches!(byte, b'"' | b'\'') {
+                quote = Some(byte);
+            } else if !byte.is_ascii_whitespace() {
+                break;
             }
-            (None, b'"' | b'\'') => quote = Some(byte),
-            (None, _) if !byte.is_ascii_whitespace() => break,
-            _ => {}
+            continue;
+        };
+
+        if byte == b'\\' {
+            // Skip the escaped byte.
+            bytes.next();
+        } else if byte == open_quote {
+            quote = None;
+            end = offset + 1;
         }
     }
 

@@ -91,7 +91,9 @@ impl<'a> DeclaredNames<'a> {
 
         let is_indexed = matches!(rest.first(), Some(TagToken::Field(_) | Group('[', _)));
         let passes_all_labels = word == "labels" && !is_indexed;
-        self.has_any_key |= word == "dict" || passes_all_labels;
+        if word == "dict" || passes_all_labels {
+            self.has_any_key = true;
+        }
     }
 
     /// Fails at the first filter, test, method or field that does not exist.
@@ -135,8 +137,11 @@ impl<'a> DeclaredNames<'a> {
             (_, [Filter(name), ..]) if !is_public_filter(name, environment) => Some(format!(
                 "there is no filter {name:?}; see docs/template-language.md"
             )),
+            // A method call.
             (_, [Field(name), Group('(', _), ..]) => method_error(name),
+            // A label may have any name.
             ([.., labels], [Field(_), ..]) if labels.field() == Some("labels") => None,
+            // A field of the list itself, as in `backends.web`.
             ([.., Word("backends")], [Field(name), ..])
                 if !self.optional_names.contains(name) && !is_index(name) =>
             {
@@ -145,13 +150,17 @@ impl<'a> DeclaredNames<'a> {
                 ))
             }
             (_, [Field(name), ..]) => self.field_error(name),
+            // A field in a string, as in `selectattr("down")`.
             (_, [Filter(name), Group('(', arguments), ..]) if ATTRIBUTE_FILTERS.contains(name) => {
-                let path = arguments.first()?.literal()?;
+                let first_argument = arguments.first()?;
+                let path = first_argument.literal()?;
                 let field = path.split('.').next()?;
                 self.field_error(field)
             }
+            // A field in a named argument, as in `sort(attribute="name")`.
             ([.., Word("attribute"), Sign("=")], [paths, ..]) => {
-                let field = paths.literal()?.split(['.', ',']).next()?;
+                let paths = paths.literal()?;
+                let field = paths.split(['.', ',']).next()?;
                 self.field_error(field.trim())
             }
             _ => None,

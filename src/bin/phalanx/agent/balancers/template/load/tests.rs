@@ -3,6 +3,11 @@
 use super::*;
 
 const SECOND: Duration = Duration::from_secs(1);
+/// The process id of an nginx worker from before the reload.
+const OLD_WORKER: u32 = 7;
+/// The values of `is_stale`: whether the file on disk has other contents.
+const FILE_DIFFERS: bool = true;
+const FILE_MATCHES: bool = false;
 
 fn names(names: &[&str]) -> BTreeSet<String> {
     names.iter().map(|name| (*name).into()).collect()
@@ -29,7 +34,7 @@ fn loaded_file() -> (FileLoad, Instant) {
 fn a_backend_is_live_until_an_inspection_after_the_evidence_and_the_grace_period() {
     let (mut load, now) = loaded_file();
     load.add_live_backends(names(&["b", "c"]));
-    load.offer("bc".into(), [7].into(), SECOND, now);
+    load.offer("bc".into(), [OLD_WORKER].into(), SECOND, now);
 
     for (evidence, inspected_at) in [
         (Err(String::new()), now),
@@ -52,12 +57,12 @@ fn a_backend_is_live_until_an_inspection_after_the_evidence_and_the_grace_period
 #[test]
 fn no_second_reload_begins_while_nginx_replaces_its_workers() {
     let (mut load, now) = loaded_file();
-    load.offer("b".into(), [7].into(), SECOND, now);
-    assert!(!load.is_reload_due("c", true, now));
+    load.offer("b".into(), [OLD_WORKER].into(), SECOND, now);
+    assert!(!load.is_reload_due("c", FILE_DIFFERS, now));
     assert!(!load.needs_no_reload());
 
     load.on_inspection(Ok(()), now);
-    assert!(load.is_reload_due("c", true, now));
+    assert!(load.is_reload_due("c", FILE_DIFFERS, now));
     assert!(load.needs_no_reload());
 }
 
@@ -66,14 +71,14 @@ fn a_rejected_file_is_offered_again_and_stays_an_error_until_it_is_loaded() {
     let (mut load, mut now) = loaded_file();
 
     for backoff_secs in [1, 2, 4] {
-        load.offer("b".into(), [7].into(), SECOND, now);
+        load.offer("b".into(), [OLD_WORKER].into(), SECOND, now);
         now += LOAD_TIMEOUT;
         load.on_inspection(Err("rejected".into()), now);
         assert_eq!(load.failure_reason().unwrap(), "rejected");
 
         now += SECOND * backoff_secs;
-        assert!(!load.is_reload_due("b", false, now - SECOND / 2));
-        assert!(load.is_reload_due("b", false, now));
+        assert!(!load.is_reload_due("b", FILE_MATCHES, now - SECOND / 2));
+        assert!(load.is_reload_due("b", FILE_MATCHES, now));
     }
 
     load.on_inspection(Ok(()), now);
@@ -86,8 +91,8 @@ fn other_contents_do_not_wait_for_the_backoff_of_a_failed_command() {
 
     load.on_failure("b", "the check failed".into(), now);
 
-    assert!(!load.is_reload_due("b", true, now));
-    assert!(load.is_reload_due("ab", false, now));
+    assert!(!load.is_reload_due("b", FILE_DIFFERS, now));
+    assert!(load.is_reload_due("ab", FILE_MATCHES, now));
     assert!(!load.is_untried());
     assert!(!load.needs_no_reload());
 }
