@@ -489,8 +489,8 @@ mod recorded {
         assert_eq!(isolated_gauge(), 0);
 
         env.network.set_group(address(1), 1);
-        let is_cut_off = || fleet[0].view() != ClusterView::Connected;
-        until("n1 is isolated", is_cut_off).await;
+        let is_isolated = || fleet[0].view() != ClusterView::Connected;
+        until("n1 is isolated", is_isolated).await;
         assert_eq!(isolated_gauge(), 1);
 
         env.network.set_group(address(1), 0);

@@ -667,7 +667,7 @@ impl Responder {
     }
 
     fn reply(&mut self, outcome: Outcome, bytes: Bytes) {
-        let Some(reply) = self.0.take() else { return };
+        let Some(sender) = self.0.take() else { return };
 
         let size = bytes.len();
         let (outcome, bytes) = match outcome {
@@ -679,7 +679,7 @@ impl Responder {
             _ => (outcome, bytes),
         };
 
-        let _ = reply.send((outcome as u8, bytes)); // the sender may be gone
+        let _ = sender.send((outcome as u8, bytes)); // the sender may be gone
     }
 }
 

@@ -44,12 +44,12 @@ pub(in crate::driver) struct UnsavedLists {
 impl UnsavedLists {
     /// Schedules a save of the lists of `identity` that are missing from the operator's identity.
     pub(in crate::driver) fn set(&self, identity: &Identity, supplied_identity: Option<&Identity>) {
-        let supplied_lists = supplied_identity.map(Identity::lists).unwrap_or_default();
-        let lists = identity
+        let supplied_crls = supplied_identity.map(Identity::lists).unwrap_or_default();
+        let crls = identity
             .lists()
             .into_iter()
-            .filter(|list| !supplied_lists.contains(list))
-            .map(|list| list.der);
+            .filter(|crl| !supplied_crls.contains(crl))
+            .map(|crl| crl.der);
         let authorities = identity
             .peer_intermediates()
             .iter()
@@ -57,7 +57,7 @@ impl UnsavedLists {
 
         let saved = SavedLists {
             authorities: authorities.collect(),
-            lists: lists.collect(),
+            lists: crls.collect(),
         };
 
         let encoded = rmp_serde::to_vec_named(&saved).expect("byte strings can be encoded");
@@ -115,8 +115,8 @@ impl SavedLists {
 
         let mut identity = identity.with_authorities(authorities);
         let mut is_newer = false;
-        for list in &self.lists {
-            if let ListOutcome::Newer(newer) = identity.with_list_of_peer(list, &[]) {
+        for crl in &self.lists {
+            if let ListOutcome::Newer(newer) = identity.with_list_of_peer(crl, &[]) {
                 identity = *newer;
                 is_newer = true;
             }
@@ -145,7 +145,7 @@ impl Driver {
 
         match result {
             Ok(None) => {}
-            Ok(Some(with_lists)) => self.apply_saved_lists(&with_lists),
+            Ok(Some(with_crls)) => self.apply_saved_lists(&with_crls),
             Err(error) => {
                 let reason = format!("{}: {error}", file.lists_path().display());
                 tracing::warn!(

@@ -175,19 +175,19 @@ impl StateFile {
         let _guard = lock(&self.write_lock);
         files::create_dir(self.path.parent().unwrap_or(Path::new(".")))?;
 
-        let lists_result = run.saving.lists.save(|bytes| self.write_lists(bytes));
+        let crls_result = run.saving.lists.save(|bytes| self.write_lists(bytes));
 
         // A file that could not be read is never replaced, until the operator has removed it.
         if run.saving.has_unreadable_file.load(SeqCst) {
             let is_removed = matches!(self.path.try_exists(), Ok(false));
             if !is_removed {
-                return lists_result;
+                return crls_result;
             }
             run.saving.has_unreadable_file.store(false, SeqCst);
         }
 
         replace(&self.path, |out| write_to(out, run, self.with_records))?;
-        lists_result
+        crls_result
     }
 
     fn write_lists(&self, bytes: &[u8]) -> io::Result<()> {
@@ -382,7 +382,7 @@ pub(in crate::driver) async fn write_periodically(run: Weak<Running>, driver: We
     let Some(first_run) = run.upgrade() else {
         return;
     };
-    let new_lists = first_run.saving.lists.changes();
+    let new_crls = first_run.saving.lists.changes();
     let mut last_check = first_run.clock.now();
     drop(first_run); // do not keep the run alive while waiting
 
@@ -390,7 +390,7 @@ pub(in crate::driver) async fn write_periodically(run: Weak<Running>, driver: We
     let mut has_reported_error = false;
     let mut delay = Duration::ZERO;
     loop {
-        let _ = timeout(delay, new_lists.notified()).await;
+        let _ = timeout(delay, new_crls.notified()).await;
         delay = WRITE_INTERVAL;
 
         let Some(run) = run.upgrade() else { return };

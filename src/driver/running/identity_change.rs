@@ -46,12 +46,12 @@ impl Running {
 
         let credentials = &self.crypto.credentials;
         let successor = credentials.prepare_replacement(identity, policy, clock::wall_now())?;
-        let lists = reload::lists_to_announce(identity);
+        let crls = reload::lists_to_announce(identity);
 
         self.step(|protocol, now| {
             // In the same step, or a record signed in between would name the old certificate.
             credentials.replace(successor);
-            protocol.set_lists(lists, now);
+            protocol.set_lists(crls, now);
             after_switch(protocol, now);
         });
 

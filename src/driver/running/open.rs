@@ -96,7 +96,7 @@ impl Running {
         );
         prepare_core(&mut protocol, driver, identity, clock.now());
 
-        let (list_sender, list_receiver) = mpsc::channel(LISTS_WAITING_MAX);
+        let (crl_sender, crl_receiver) = mpsc::channel(LISTS_WAITING_MAX);
         let core = Core {
             protocol,
             transport,
@@ -136,7 +136,7 @@ impl Running {
             synced: Arc::new(watch::Sender::new(None)),
             oldest_unsent: watch::Sender::new(u64::MAX),
             crypto,
-            unverified_lists: list_sender,
+            unverified_lists: crl_sender,
             link_histories: Mutex::default(),
             duplicate_address: Mutex::default(),
             is_admitted: AtomicBool::new(false),
@@ -150,17 +150,17 @@ impl Running {
             epoch,
         });
 
-        run.spawn_initial_tasks(driver, list_receiver);
+        run.spawn_initial_tasks(driver, crl_receiver);
         Ok(run)
     }
 
     fn spawn_initial_tasks(
         self: &Arc<Self>,
         driver: &Arc<Driver>,
-        lists: mpsc::Receiver<(NodeId, List)>,
+        crls: mpsc::Receiver<(NodeId, List)>,
     ) {
         self.spawn(run_timer(RuntimeGuard(Arc::downgrade(self))));
-        self.spawn(reload::verify_peer_lists(Arc::downgrade(driver), lists));
+        self.spawn(reload::verify_peer_lists(Arc::downgrade(driver), crls));
 
         let authorities = Arc::clone(self.crypto.credentials.new_authorities());
         let task = reload::learn_authorities(Arc::downgrade(driver), authorities);

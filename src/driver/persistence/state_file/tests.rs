@@ -261,11 +261,11 @@ async fn a_file_that_cannot_be_read_is_kept_until_it_is_removed() {
 async fn a_revocation_list_from_a_peer_applies_after_a_restart_without_peers() {
     let site = TestSite::new();
     let mut fleet = vec![site.node(1, &[]).await, site.node(2, &[1]).await];
-    let without_list = site.identity(2);
+    let without_crl = site.identity(2);
 
     site.authority.revoke(&site.identity(3)).unwrap();
-    let with_list = site.identity(1).with_crl_pem(&site.authority.crl_pem());
-    fleet[0].reload_identity(with_list.unwrap()).unwrap();
+    let with_crl = site.identity(1).with_crl_pem(&site.authority.crl_pem());
+    fleet[0].reload_identity(with_crl.unwrap()).unwrap();
 
     let path = site.dir.path().join("n2.lists");
     let elapsed = until("the list is saved", || path.exists()).await;
@@ -276,13 +276,13 @@ async fn a_revocation_list_from_a_peer_applies_after_a_restart_without_peers() {
 
     fleet.clear();
     sleep(WRITE_INTERVAL).await;
-    let node = site.node_as(without_list.clone(), 2, &[]).await;
+    let node = site.node_as(without_crl.clone(), 2, &[]).await;
     assert_eq!(revoked_count(&node), 1);
     drop(node);
 
     sleep(WRITE_INTERVAL).await;
     fs::write(&path, "phalanx lists 1\ntorn").unwrap();
-    let node = site.node_as(without_list.clone(), 2, &[]).await;
+    let node = site.node_as(without_crl.clone(), 2, &[]).await;
     assert_eq!(
         revoked_count(&node),
         0,
