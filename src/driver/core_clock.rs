@@ -29,9 +29,13 @@ impl CoreClock {
 
     /// Converts the core's time to an `Instant`; `None` on overflow.
     pub(crate) fn instant(self, time: Time) -> Option<Instant> {
+        // `since` saturates, so at least one of these is zero.
+        let after_start = time.since(Time::ZERO);
+        let before_start = Time::ZERO.since(time);
+
         self.start
-            .checked_add(time.since(Time::ZERO))?
-            .checked_sub(Time::ZERO.since(time))
+            .checked_add(after_start)?
+            .checked_sub(before_start)
     }
 }
 

@@ -142,7 +142,8 @@ struct Core {
     timer_deadline: Option<Time>,
     /// The membership revision that tables were last notified of.
     presence_revision: u64,
-    /// The senders for the results of confirmations, by ticket.
+    /// The senders for the results of confirmations, by ticket: the number that identifies a
+    /// confirmation to the core.
     pending_confirmations: HashMap<u64, oneshot::Sender<Holders>>,
     last_ticket: u64,
     /// A hand-over is in progress, so commands would be lost.
@@ -223,6 +224,7 @@ impl Running {
 
         let now = core.now(self.clock);
         let result = input(core, now);
+        // Requests the pending signatures from the private key.
         self.submit_to_key(&mut core.protocol, now);
         let after_unlock = self.flush_outputs(core);
 

@@ -69,24 +69,14 @@ impl Driver {
 
     /// Whether the node is running, and knows no other member in any status.
     pub(crate) fn is_alone(&self) -> bool {
-        self.read_core(|protocol| protocol.nodes().len()) == Some(1)
+        let member_count = self.read_core(|protocol| protocol.nodes().len());
+        member_count == Some(1) // the count includes this node
     }
 
     /// The reason why no direct answer can come from a node, if the membership knows one.
     pub(crate) fn unreachable_reason(&self, node: &NodeId) -> Option<String> {
-        self.read_core(|protocol| {
-            let member = protocol.node(node)?;
-            if let Some(helper) = member.reached_through {
-                return Some(format!("it is reached only through {helper}"));
-            }
-
-            let is_zone_lost = member.status == NodeStatus::Suspect
-                && protocol.lost_zones().any(|zone| *zone == member.zone);
-            if is_zone_lost {
-                return Some("its zone does not answer".into());
-            }
-            None
-        })?
+        self.read_core(|protocol| unreachable_reason(protocol, node))
+            .flatten()
     }
 
     #[cfg(feature = "metrics")]
@@ -97,11 +87,13 @@ impl Driver {
     /// The record or the tombstone under a key.
     #[cfg(all(feature = "control", unix))]
     pub(crate) fn last_write(&self, state_type: &StateType, key: &str) -> Option<SyncableState> {
-        self.read_core(|protocol| protocol.as_store().last_write(state_type, key))?
+        self.read_core(|protocol| protocol.as_store().last_write(state_type, key))
+            .flatten()
     }
 
-    /// Drops the changes of this node's own registers that a later write has undone: puts of
-    /// records that the store no longer has, and removals of records that it has again.
+    /// Drops the changes of this node's own records in per-node types that a later write has
+    /// undone: puts of records that the store no longer has, and removals of records that it has
+    /// again.
     pub(crate) fn drop_undone_local_changes(&self, changes: &mut Vec<(StateChange, u64)>) {
         let has_local_change = changes
             .iter()
@@ -123,7 +115,7 @@ impl Driver {
         }
     }
 
-    /// Keeps a change of this node's registers only if it agrees with the store.
+    /// Keeps a change of this node's per-node records only if it agrees with the store.
     fn retain_current_local_changes(
         &self,
         changes: &mut Vec<(StateChange, u64)>,
@@ -153,6 +145,20 @@ impl Driver {
     ) -> Option<MemberValues> {
         self.read_core(|protocol| MemberValues::read(protocol, state_type, key, tags_match))
     }
+}
+
+fn unreachable_reason(protocol: &Protocol, node: &NodeId) -> Option<String> {
+    let member = protocol.node(node)?;
+    if let Some(helper) = member.reached_through {
+        return Some(format!("it is reached only through {helper}"));
+    }
+
+    let is_zone_lost = member.status == NodeStatus::Suspect
+        && protocol.lost_zones().any(|zone| *zone == member.zone);
+    if is_zone_lost {
+        return Some("its zone does not answer".into());
+    }
+    None
 }
 
 /// Writes.

@@ -42,7 +42,11 @@ impl TestClocks {
     }
 
     pub(super) fn current() -> Option<Arc<Self>> {
-        crate::net::memory::current().and(CURRENT.with_borrow(Weak::upgrade))
+        if crate::net::memory::current().is_some() {
+            CURRENT.with_borrow(Weak::upgrade)
+        } else {
+            None
+        }
     }
 
     /// The paused time since the cluster was created.

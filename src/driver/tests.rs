@@ -26,6 +26,14 @@ use crate::{
 };
 
 const PORT: u16 = 7946;
+const NETWORK_SEED: u64 = 7;
+/// The number of nodes, from `n1` on, that are the seeds of later nodes.
+const SEED_COUNT: u8 = 2;
+// Hosts in different groups of the network cannot reach each other.
+const MAIN_GROUP: u8 = 0;
+const PARTITIONED_GROUP: u8 = 1;
+const MINUTE_MS: u64 = 60_000;
+const HOUR_MS: u64 = 60 * MINUTE_MS;
 
 fn id(name: &str) -> NodeId {
     NodeId::new(name).unwrap()
@@ -41,7 +49,7 @@ struct TestEnv {
 }
 
 fn test_env(conditions: LinkConditions) -> TestEnv {
-    let network = Network::new(7, conditions);
+    let network = Network::new(NETWORK_SEED, conditions);
     memory::enter(&network);
     TestEnv {
         network,
@@ -51,7 +59,7 @@ fn test_env(conditions: LinkConditions) -> TestEnv {
 
 impl TestEnv {
     async fn node(&self, number: u8) -> Cluster {
-        let seeds: Vec<_> = (1..number.min(3)).collect();
+        let seeds: Vec<_> = (1..=SEED_COUNT).filter(|seed| *seed < number).collect();
         start_node(self.config(&format!("n{number}"), number, &seeds)).await
     }
 
@@ -116,15 +124,16 @@ async fn nodes_share_records_and_readmit_a_node_that_was_declared_dead() {
     let elapsed = until("every node has the record", || fleet.iter().all(has_record)).await;
     assert!(elapsed < Duration::from_millis(100), "{elapsed:?}");
 
-    // Cut n4 off. By default the suspicion timeout is at least three seconds, with four members.
-    env.network.set_group(address(4), 1);
+    // Partition n4 from the others. By default the suspicion timeout is at least three seconds,
+    // with four members.
+    env.network.set_group(address(4), PARTITIONED_GROUP);
     let sees_death = |node: &Cluster| has_status(node, "n4", NodeStatus::Dead);
     let elapsed = until("n4 is declared dead", || fleet[..3].iter().all(sees_death)).await;
     assert!((3..30).contains(&elapsed.as_secs()), "{elapsed:?}");
 
     // Reconnect it, after a write that it has missed.
     fleet[1].broadcast("routes", "y", "there").unwrap();
-    env.network.set_group(address(4), 0);
+    env.network.set_group(address(4), MAIN_GROUP);
     let sees_all = |node: &Cluster| node.cluster_size() == 4;
     until("n4 has rejoined", || fleet.iter().all(sees_all)).await;
     let has_caught_up = || fleet[3].get(&"routes".into(), "y").is_some();
@@ -156,20 +165,30 @@ async fn a_second_process_with_the_same_id_and_address_does_not_replace_a_live_n
     }
 }
 
+/// Begins an epoch as a start does that has read `saved_epoch` from the state file.
+fn next_epoch(node: &Cluster, saved_epoch: u64) -> u64 {
+    let (_identity, epoch) = node.driver().begin_epoch(saved_epoch).unwrap();
+    epoch
+}
+
 /// A host whose clock was set back must not begin with an epoch that its peers have seen.
 #[tokio::test(start_paused = true)]
 async fn an_epoch_exceeds_the_saved_one_unless_peers_would_refuse_that() {
     let node = test_env(LinkConditions::default()).node(1).await;
     let now = crate::proto::time::wall_ms(clock::wall_now());
-    let next_epoch = |saved_epoch| node.driver().begin_epoch(saved_epoch).unwrap().1;
+    let in_a_minute = now + MINUTE_MS;
+    let in_an_hour = now + HOUR_MS;
+    let in_two_days = now + 48 * HOUR_MS;
 
-    assert!(next_epoch(now + 48 * 3_600_000) < now + 60_000);
-    let epoch = next_epoch(now + 3_600_000);
-    assert!((now + 3_600_001..now + 3_602_000).contains(&epoch));
+    assert!(next_epoch(&node, in_two_days) < in_a_minute);
 
-    lock(&node.driver().settings).last_epoch = now + 48 * 3_600_000;
+    let step_ms = next_epoch(&node, in_an_hour) - in_an_hour;
+    assert!((1..2_000).contains(&step_ms));
+
+    lock(&node.driver().settings).last_epoch = in_two_days;
+    let no_saved_epoch = 0;
     assert!(
-        next_epoch(0) < now + 60_000,
+        next_epoch(&node, no_saved_epoch) < in_a_minute,
         "an earlier run of this handle had a wrong clock"
     );
 }
@@ -178,11 +197,11 @@ async fn an_epoch_exceeds_the_saved_one_unless_peers_would_refuse_that() {
 #[tokio::test(start_paused = true)]
 async fn runs_that_start_from_one_saved_epoch_ahead_of_the_clock_get_random_epochs() {
     let node = test_env(LinkConditions::default()).node(1).await;
-    let saved_epoch = crate::proto::time::wall_ms(clock::wall_now()) + 3_600_000;
+    let saved_epoch = crate::proto::time::wall_ms(clock::wall_now()) + HOUR_MS;
 
     let epochs = [(); 8].map(|()| {
         lock(&node.driver().settings).last_epoch = 0;
-        node.driver().begin_epoch(saved_epoch).unwrap().1
+        next_epoch(&node, saved_epoch)
     });
 
     assert!(epochs.iter().any(|epoch| *epoch != epochs[0]), "{epochs:?}");
@@ -194,7 +213,8 @@ fn apply_changes(
     copy: &mut BTreeMap<String, SyncableState>,
     max_changes: usize,
 ) {
-    for change in std::iter::from_fn(|| stream.next().now_or_never()).take(max_changes) {
+    let ready_changes = std::iter::from_fn(|| stream.next().now_or_never());
+    for change in ready_changes.take(max_changes) {
         match change.expect("the stream has not ended") {
             StateChange::Put { new, old } => {
                 let previous = copy.insert(new.key.clone(), new);
@@ -310,7 +330,9 @@ impl SigningKey for CallbackKey {
         let signer = self
             .key
             .choose_scheme(&[rustls::SignatureScheme::ECDSA_NISTP256_SHA256]);
-        Ok(signer.ok_or("no P-256 key")?.sign(message)?)
+        let signer = signer.ok_or("no P-256 key")?;
+        let signature = signer.sign(message)?;
+        Ok(signature)
     }
 }
 
@@ -488,12 +510,12 @@ mod recorded {
         let isolated_gauge = || gauge(&recorder, &fleet[0], r#"phalanx_isolated{node_id="n1""#);
         assert_eq!(isolated_gauge(), 0);
 
-        env.network.set_group(address(1), 1);
+        env.network.set_group(address(1), PARTITIONED_GROUP);
         let is_isolated = || fleet[0].view() != ClusterView::Connected;
         until("n1 is isolated", is_isolated).await;
         assert_eq!(isolated_gauge(), 1);
 
-        env.network.set_group(address(1), 0);
+        env.network.set_group(address(1), MAIN_GROUP);
         until("n1 has reconnected", || {
             fleet[0].view() == ClusterView::Connected
         })
@@ -566,9 +588,10 @@ mod slow {
         let env = test_env(conditions);
         let fleet = env.fleet(5).await;
 
+        let key_count = 7_u32;
         for round in 0..40_u32 {
-            let writer = &fleet[round as usize % 5];
-            let key = format!("k{}", round % 7);
+            let writer = &fleet[round as usize % fleet.len()];
+            let key = format!("k{}", round % key_count);
             writer.broadcast("routes", key, &round).unwrap();
             sleep(Duration::from_millis(500)).await;
         }
@@ -578,7 +601,7 @@ mod slow {
             fleet.iter().all(agrees)
         })
         .await;
-        assert_eq!(versions(&fleet[0]).len(), 7);
+        assert_eq!(versions(&fleet[0]).len(), key_count as usize);
 
         let deaths: u64 = fleet
             .iter()

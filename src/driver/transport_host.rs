@@ -24,18 +24,24 @@ use crate::{
 /// The length from which a packet counts as a step of a long job, and lets other threads take the
 /// core's lock first. For a shorter packet, waking another thread is not worth the wait.
 const BULK_LEN_MIN: usize = 2 * 1024;
+/// The distance between the ids that the transport gets. They are even, and the core's are odd.
+const STREAM_ID_STEP: u64 = 2;
 
 /// The transport's reference to the run; weak, because the run owns the transport.
-struct RunHost(Mutex<Option<Weak<Running>>>);
+struct RunHost {
+    slot: Mutex<Option<Weak<Running>>>,
+}
 
 /// Opens a run with a host that refers to it.
 pub(super) fn attach(
     open: impl FnOnce(Arc<dyn TransportHost>) -> Result<Arc<Running>, Error>,
 ) -> Result<Arc<Running>, Error> {
-    let host = Arc::new(RunHost(Mutex::new(None)));
+    let host = Arc::new(RunHost {
+        slot: Mutex::new(None),
+    });
 
     // Peers that connect before the run exists wait at this lock.
-    let mut slot = lock(&host.0);
+    let mut slot = lock(&host.slot);
     let run = open(Arc::clone(&host) as _)?;
     *slot = Some(Arc::downgrade(&run));
     Ok(run)
@@ -43,7 +49,7 @@ pub(super) fn attach(
 
 impl RunHost {
     fn run(&self) -> Option<Arc<Running>> {
-        let run = lock(&self.0).as_ref().and_then(Weak::upgrade);
+        let run = lock(&self.slot).as_ref().and_then(Weak::upgrade);
         run.filter(|run| !run.has_retired())
     }
 
@@ -113,10 +119,13 @@ impl TransportHost for RunHost {
     fn introduce(&self, peer: Option<&NodeId>) -> Introduction {
         // The transport briefly outlives its run. No peer admits this introduction.
         let Some(run) = self.run() else {
-            return minimal_introduction("", NodeId::random(), 0);
+            let cluster = "";
+            let epoch = 0;
+            return minimal_introduction(cluster, NodeId::random(), epoch);
         };
 
-        // A stopping node's socket closes before a peer can act on the fallback.
+        // A stopping node has no core. Its socket closes before a peer can act on the minimal
+        // introduction.
         run.read_core(|protocol| protocol.introduction(peer))
             .unwrap_or_else(|| minimal_introduction(&run.cluster, run.node_id.clone(), run.epoch))
     }
@@ -273,7 +282,8 @@ impl TransportHost for RunHost {
             return StreamId(0);
         };
 
-        StreamId(run.last_stream_id.fetch_add(2, Relaxed) + 2)
+        let previous_id = run.last_stream_id.fetch_add(STREAM_ID_STEP, Relaxed);
+        StreamId(previous_id + STREAM_ID_STEP)
     }
 
     fn conflict(&self, node: &NodeId, reason: &str) {

@@ -34,7 +34,8 @@ impl Driver {
             let peers = synced.wait_for(Option::is_some).await.ok()?;
             *peers
         };
-        match self.wait_with_timeout(time_limit, first_sync).await? {
+        let outcome = self.wait_with_timeout(time_limit, first_sync).await?;
+        match outcome {
             Some(Some(peers)) => Ok(Synced {
                 peers,
                 silent_seeds: self.silent_seeds().map_or(0, |seeds| seeds.len()),
@@ -74,7 +75,7 @@ impl Driver {
 
         let result = tokio::select! {
             biased;
-            result = &mut task.0 => result.map_err(|_| Error::NotRunning),
+            result = task.join() => result.map_err(|_| Error::NotRunning),
             () = self.lifecycle.stopping(run_id) => Err(Error::NotRunning),
         };
 
@@ -96,7 +97,7 @@ impl Driver {
                 let task = boxed(async move { sleep(time_limit).await });
                 let mut timer = AbortOnDrop(runtime.spawn(task));
 
-                let has_fired = (&mut timer.0).await.is_ok();
+                let has_fired = timer.join().await.is_ok();
                 if has_fired {
                     return;
                 }
@@ -112,12 +113,19 @@ impl Driver {
 
         let joining = runtime.spawn(async move { seeds::join(&run, seeds).await });
         let mut joining = AbortOnDrop(joining);
-        (&mut joining.0).await.map_err(|_| Error::NotRunning)
+        joining.join().await.map_err(|_| Error::NotRunning)
     }
 }
 
 /// Aborts the task when its waiter is dropped.
 struct AbortOnDrop<T>(tokio::task::JoinHandle<T>);
+
+impl<T> AbortOnDrop<T> {
+    /// The future of the task's result.
+    fn join(&mut self) -> &mut tokio::task::JoinHandle<T> {
+        &mut self.0
+    }
+}
 
 impl<T> Drop for AbortOnDrop<T> {
     fn drop(&mut self) {

@@ -35,13 +35,17 @@ impl Driver {
         // A million records under one lock would stall probes for seconds, and the node would be
         // declared dead.
         let samples = one_of_each_type(&states);
-        for slice in states.chunks(BATCH_LEN).chain([&samples[..]]) {
+        for slice in slices_to_validate(&states, &samples) {
             let validation = self.batch_command(|protocol, now| protocol.check_many(slice, now));
-            validation.unwrap_or(Ok(()))?;
+            if let Some(Err(error)) = validation {
+                return Err(error);
+            }
         }
 
         let admission = self.read_core(|protocol| protocol.check_backlog_for_many(&samples));
-        admission.unwrap_or(Ok(()))?;
+        if let Some(Err(error)) = admission {
+            return Err(error);
+        }
 
         let mut states = states.into_iter();
         let mut accepted = 0;
@@ -60,6 +64,8 @@ impl Driver {
         run.command(command)
     }
 
+    /// Writes records that a provider has supplied. Returns how many were accepted; `None` if the
+    /// node is not running.
     pub(super) fn offer(&self, records: Vec<SyncableState>) -> Option<Result<usize, Error>> {
         if let Some(record) = records.first()
             && self.disabling_key(&record.state_type).is_some()
@@ -77,9 +83,9 @@ impl Driver {
         timeout: Duration,
     ) -> Result<usize, Error> {
         let samples = one_of_each_type(&states);
-        for slice in states.chunks(BATCH_LEN).chain([&samples[..]]) {
+        for slice in slices_to_validate(&states, &samples) {
             let validation = self.batch_command(|protocol, now| protocol.check_many(slice, now));
-            validation.ok_or(Error::NotRunning)??;
+            validation.unwrap_or(Err(Error::NotRunning))?;
 
             if slice.len() == BATCH_LEN {
                 yield_now().await;
@@ -97,7 +103,8 @@ impl Driver {
         drop(run); // do not keep it alive while waiting
 
         let flushing = flush.run(states, samples);
-        if let Some(result) = self.wait_with_timeout(timeout, flushing).await? {
+        let outcome = self.wait_with_timeout(timeout, flushing).await?;
+        if let Some(result) = outcome {
             return result;
         }
 
@@ -153,6 +160,7 @@ impl Flush {
         let mut last_number = 0;
 
         while unwritten.len() > 0 {
+            // Marks the current value as seen, so that `await_progress` waits for a later one.
             self.oldest_unsent.borrow_and_update();
 
             match self.write_next_slice(&mut unwritten) {
@@ -194,10 +202,13 @@ impl Flush {
             let oldest_queued = self
                 .read_core(Protocol::oldest_to_sign)
                 .ok_or(Error::NotRunning)?;
-            match (oldest_queued, last_queued) {
-                (Some(oldest), Some(last)) if oldest <= last => self.await_progress().await?,
-                _ => return Ok(()),
+
+            let is_waiting =
+                last_queued.is_some_and(|last| oldest_queued.is_some_and(|oldest| oldest <= last));
+            if !is_waiting {
+                return Ok(());
             }
+            self.await_progress().await?;
         }
     }
 
@@ -219,6 +230,14 @@ fn one_of_each_type(states: &[SyncableState]) -> Vec<SyncableState> {
         samples.entry(&record.state_type).or_insert(record);
     }
     samples.into_values().cloned().collect()
+}
+
+/// The slices of a long batch, and then its `samples`, so that its types are also checked together.
+fn slices_to_validate<'a>(
+    states: &'a [SyncableState],
+    samples: &'a [SyncableState],
+) -> impl Iterator<Item = &'a [SyncableState]> {
+    states.chunks(BATCH_LEN).chain([samples])
 }
 
 /// Writes the next records, or leaves them in `unwritten` if they are refused. Returns how many

@@ -11,25 +11,28 @@ use tokio::task::yield_now;
 /// The work between two yields, in changes. A larger budget fills the queues of readers, and delays
 /// other tasks.
 const WORK_BUDGET: usize = 256;
+const VERIFICATIONS_PER_BUDGET: usize = 8;
 /// The work of verifying a signature.
-const VERIFICATION_COST: usize = WORK_BUDGET / 8;
+const VERIFICATION_COST: usize = WORK_BUDGET / VERIFICATIONS_PER_BUDGET;
 
 /// The work that a node's tasks have done since one of them yielded.
 #[derive(Default)]
-pub(super) struct WorkBudget(AtomicUsize);
+pub(super) struct WorkBudget {
+    spent: AtomicUsize,
+}
 
 impl WorkBudget {
     pub(super) fn charge_changes(&self, count: usize) {
-        self.0.fetch_add(count, Relaxed);
+        self.spent.fetch_add(count, Relaxed);
     }
 
     pub(super) fn charge_verification(&self) {
-        self.0.fetch_add(VERIFICATION_COST, Relaxed);
+        self.spent.fetch_add(VERIFICATION_COST, Relaxed);
     }
 
     pub(super) async fn yield_if_exhausted(&self) {
-        if self.0.load(Relaxed) >= WORK_BUDGET {
-            self.0.store(0, Relaxed);
+        if self.spent.load(Relaxed) >= WORK_BUDGET {
+            self.spent.store(0, Relaxed);
             yield_now().await;
         }
     }
@@ -37,20 +40,23 @@ impl WorkBudget {
 
 /// The number of items that a stream has produced since its reader's task last yielded.
 #[derive(Default)]
-pub(crate) struct StreamBudget(usize);
+pub(crate) struct StreamBudget {
+    spent: usize,
+}
 
 impl StreamBudget {
     /// Counts an item, or makes the reader's task yield first.
     pub(crate) fn poll_proceed(&mut self, cx: &Context<'_>) -> Poll<()> {
-        self.0 += 1;
+        self.spent += 1;
 
         // A waker without data belongs to no task. `now_or_never` has such a waker, and would
         // mistake `Pending` for the end of the ready items.
-        if self.0 <= WORK_BUDGET || cx.waker().data().is_null() {
+        let is_outside_task = cx.waker().data().is_null();
+        if self.spent <= WORK_BUDGET || is_outside_task {
             return Poll::Ready(());
         }
 
-        self.0 = 0;
+        self.spent = 0;
         cx.waker().wake_by_ref();
         Poll::Pending
     }

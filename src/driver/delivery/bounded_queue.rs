@@ -92,7 +92,9 @@ impl<T> BoundedQueue<T> {
         let was_empty = state.items.is_empty();
         state.items.push_back((Item::Next(item), priority));
         state.len += 1;
-        state.bulk_len += usize::from(priority == QueuePriority::Bulk);
+        if priority == QueuePriority::Bulk {
+            state.bulk_len += 1;
+        }
         self.peak_len.track(state.len);
 
         let waker = state.waker.take();
@@ -182,8 +184,13 @@ impl<T> State<T> {
 
     fn pop(&mut self) -> Option<Item<T>> {
         let (item, priority) = self.items.pop_front()?;
-        self.bulk_len -= usize::from(priority == QueuePriority::Bulk);
-        self.len -= usize::from(matches!(item, Item::Next(_)));
+        if priority == QueuePriority::Bulk {
+            self.bulk_len -= 1;
+        }
+        if matches!(item, Item::Next(_)) {
+            self.len -= 1;
+        }
+
         Some(item)
     }
 }
@@ -204,9 +211,9 @@ mod tests {
         queue.push(5_001);
 
         let remaining = queue.drain();
-        assert_eq!(remaining.len(), 1_023 + 1 + 1 + 1);
+        let items_before_gap = DEFAULT_QUEUE_CAPACITY - 1; // one was read
         assert_eq!(
-            remaining[1_023..],
+            remaining[items_before_gap..],
             [Item::Lagged(6), Item::Next(5_000), Item::Lagged(1)]
         );
         assert_eq!(queue.drain(), []);

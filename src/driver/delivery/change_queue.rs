@@ -11,6 +11,9 @@ use tokio::sync::mpsc;
 
 use crate::{NodeId, StateChange, SyncableState};
 
+/// The epoch of an input for which no reader needs one.
+pub(super) const NO_EPOCH: u64 = 0;
+
 /// An input to a table. Inputs arrive in the order in which they happened.
 #[derive(Clone, Debug)]
 #[expect(clippy::large_enum_variant, reason = "nearly all are records")]
@@ -24,7 +27,8 @@ pub(crate) enum TableInput {
     Synced,
     /// The node has started or stopped, or a type was switched off or on.
     Reset,
-    /// A barrier: the feed drops it once it has applied all earlier inputs.
+    /// A barrier: the table's feed (its reader of this queue) drops it once it has applied all
+    /// earlier inputs.
     Barrier(mpsc::Sender<()>),
 }
 
@@ -41,7 +45,8 @@ pub(in crate::driver) enum ChangeReader {
     Client,
 }
 
-/// A key and, for a per-node type, the source.
+/// Identifies a register, which holds one record at a time: a key and, for a per-node type, the
+/// source.
 type RegisterName = (String, Option<NodeId>);
 
 pub(in crate::driver) struct ChangeQueue {
@@ -133,7 +138,7 @@ impl ChangeQueue {
         if is_new && !matches!(change, StateChange::Put { .. }) {
             self.waiting.by_number.remove(&number);
             self.waiting.mergeable.remove(&name);
-            self.missed += 2;
+            self.missed += 2; // the insertion and the removal
             return;
         }
 
@@ -161,7 +166,8 @@ impl ChangeQueue {
         let may_report = self.reader == ChangeReader::Client || self.waiting.by_number.is_empty();
         if self.missed > 0 && may_report {
             let missed = std::mem::take(&mut self.missed);
-            return Poll::Ready(Some(TableInput::Record(StateChange::Lagged { missed }, 0)));
+            let lagged = StateChange::Lagged { missed };
+            return Poll::Ready(Some(TableInput::Record(lagged, NO_EPOCH)));
         }
 
         let next = self.waiting.next();
@@ -244,12 +250,14 @@ fn merged(earlier: &StateChange, mut later: StateChange) -> StateChange {
         removal => removal.record().cloned(),
     };
 
-    match (&mut later, replaced) {
-        (StateChange::Put { old, .. }, replaced) => *old = replaced,
-        (StateChange::Removed { old } | StateChange::Expired { old }, Some(replaced)) => {
-            *old = replaced;
+    match &mut later {
+        StateChange::Put { old, .. } => *old = replaced,
+        StateChange::Removed { old } | StateChange::Expired { old } => {
+            if let Some(replaced) = replaced {
+                *old = replaced;
+            }
         }
-        _ => {}
+        StateChange::Lagged { .. } => {}
     }
 
     later
@@ -263,6 +271,22 @@ mod tests {
     use crate::Value;
 
     type Records = BTreeMap<String, SyncableState>;
+
+    #[derive(Clone, Copy, Debug)]
+    enum Action {
+        Put,
+        Remove,
+        Read,
+    }
+
+    /// The actions to draw from. Repeated ones are drawn more often.
+    const ACTIONS: &[Action] = &[
+        Action::Put,
+        Action::Put,
+        Action::Remove,
+        Action::Read,
+        Action::Read,
+    ];
 
     fn record(key: u32, version: u64) -> SyncableState {
         let source = NodeId::new("a").unwrap();
@@ -289,7 +313,9 @@ mod tests {
 
     #[test]
     fn a_reader_of_any_speed_ends_with_the_records_and_accounts_for_every_change() {
-        proptest!(|(steps in proptest::collection::vec((0..5_u8, 0..6_u32), 1..200))| {
+        let step = (proptest::sample::select(ACTIONS), 0..6_u32);
+        proptest!(|(steps in proptest::collection::vec(step.clone(), 1..200))| {
+            let has_old_records = false;
             let mut queue = ChangeQueue::new(ChangeReader::Application, 3);
             let mut store = Records::new();
             let mut copy = Records::new();
@@ -299,16 +325,16 @@ mod tests {
             for (action, key) in steps {
                 let new = record(key, pushed);
                 let change = match action {
-                    0 | 1 => {
+                    Action::Put => {
                         let old = store.insert(new.key.clone(), new.clone());
                         Some(StateChange::Put { old, new })
                     }
-                    2 => store.remove(&new.key).map(|old| StateChange::Removed { old }),
-                    _ => None,
+                    Action::Remove => store.remove(&new.key).map(|old| StateChange::Removed { old }),
+                    Action::Read => None,
                 };
 
                 if let Some(change) = change {
-                    queue.push_change(&change, 0, false);
+                    queue.push_change(&change, NO_EPOCH, has_old_records);
                     pushed += 1;
                 } else {
                     accounted += apply_next(&mut queue, &mut copy).unwrap_or(0);
@@ -341,8 +367,8 @@ mod tests {
                 let removal = StateChange::Removed {
                     old: record(key, 1),
                 };
-                queue.push_change(&put, 0, has_old_records);
-                queue.push_change(&removal, 0, has_old_records);
+                queue.push_change(&put, NO_EPOCH, has_old_records);
+                queue.push_change(&removal, NO_EPOCH, has_old_records);
             }
 
             assert_eq!(queue.take_all().count(), len, "{reader:?}");

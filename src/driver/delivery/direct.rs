@@ -109,20 +109,41 @@ impl Driver {
         time_limit: Duration,
     ) -> Result<Bytes, Error> {
         let was_sent = Arc::new(AtomicBool::new(false));
-        let reply = match self.start_request(to, &head, message, &was_sent)? {
-            Ok(pending_reply) => match self.wait_with_timeout(time_limit, pending_reply).await {
-                // The node stopped meanwhile. A caller that retries must know that the message may
-                // have arrived.
-                Err(_) if was_sent.load(SeqCst) => Some(Err(DirectFault::Lost {
-                    may_have_arrived: true,
-                })),
-                reply => reply?,
-            },
-            Err(error) => Some(Err(error)),
+        let request = self.start_request(to, &head, message, &was_sent)?;
+        let answer = match request {
+            Ok(pending_reply) => {
+                self.await_answer(pending_reply, time_limit, &was_sent)
+                    .await?
+            }
+            Err(error) => Err(error),
         };
 
+        answer.map_err(|error| Error::Direct {
+            node_id: to.clone(),
+            channel: head.channel,
+            fault: error,
+        })
+    }
+
+    /// Waits for the reply to a request. The outer error means that this node stopped before the
+    /// message was sent.
+    async fn await_answer(
+        &self,
+        pending_reply: PendingReply,
+        time_limit: Duration,
+        was_sent: &AtomicBool,
+    ) -> Result<Result<Bytes, DirectFault>, Error> {
+        let wait_result = self.wait_with_timeout(time_limit, pending_reply).await;
         let may_have_arrived = was_sent.load(SeqCst);
-        let answer = match reply {
+
+        // The node stopped meanwhile. A caller that retries must know that the message may have
+        // arrived.
+        if wait_result.is_err() && may_have_arrived {
+            return Ok(Err(DirectFault::Lost { may_have_arrived }));
+        }
+
+        let reply = wait_result?;
+        Ok(match reply {
             None => Err(DirectFault::TimedOut {
                 limit: time_limit,
                 may_have_arrived,
@@ -130,12 +151,6 @@ impl Driver {
             Some(Err(DirectFault::Lost { .. })) => Err(DirectFault::Lost { may_have_arrived }),
             Some(Err(error)) => Err(error),
             Some(Ok(reply)) => decode_reply(reply),
-        };
-
-        answer.map_err(|error| Error::Direct {
-            node_id: to.clone(),
-            channel: head.channel,
-            fault: error,
         })
     }
 
@@ -223,7 +238,9 @@ impl Channel {
         let message = DirectMessage {
             from,
             bytes,
-            reply: Responder(answer_sender),
+            reply: Responder {
+                sender: answer_sender,
+            },
             _reservation: reservation,
         };
 
@@ -284,13 +301,16 @@ impl Channels {
             if rejection != empty_reply(Outcome::Busy) {
                 return Ok(rejection);
             }
-            if timeout(LOCAL_BUSY_TIMEOUT, freed).await.is_err() {
+
+            let is_freed = timeout(LOCAL_BUSY_TIMEOUT, freed).await.is_ok();
+            if !is_freed {
                 return Ok(rejection);
             }
         };
 
         was_sent.store(true, SeqCst);
-        body_handler(message).await.map_err(|_| DirectFault::Lost {
+        let reply = body_handler(message).await;
+        reply.map_err(|_| DirectFault::Lost {
             may_have_arrived: true,
         })
     }
@@ -408,7 +428,8 @@ fn run_on_own_runtime(threads: &Threads, task: BoxedTask) -> io::Result<Option<u
     let work = move || build_runtime_and_run(task, error_sender);
     let job = threads.run("phalanx-messages", work)?;
 
-    // Without a job id, the thread has started, and its runtime is about to be built.
+    // A job id means that the thread is deferred. Without one, the thread has started, and its
+    // runtime is about to be built.
     if job.is_none()
         && let Ok(error) = build_error.recv()
     {
@@ -571,7 +592,8 @@ impl Reservation {
         let mut usage = lock(&quota.usage);
 
         let previous = usage.by_peer.get(peer).copied().unwrap_or_default();
-        let total = usage.total.checked_add_message(bytes, 1)?;
+        let channel_shares = 1; // all peers together may use the channel's full limits
+        let total = usage.total.checked_add_message(bytes, channel_shares)?;
         let peer_backlog = previous.checked_add_message(bytes, DIRECT_WAITING_SHARES)?;
 
         usage.total = total;
@@ -628,12 +650,12 @@ impl DirectMessage {
     /// Returns whether the sender asked for an answer and is still waiting.
     #[must_use]
     pub fn wants_answer(&self) -> bool {
-        let sender = self.reply.0.as_ref();
+        let sender = self.reply.sender.as_ref();
         sender.is_some_and(|sender| !sender.is_closed())
     }
 
     fn is_abandoned(&self) -> bool {
-        let sender = self.reply.0.as_ref();
+        let sender = self.reply.sender.as_ref();
         sender.is_some_and(oneshot::Sender::is_closed)
     }
 
@@ -659,7 +681,10 @@ impl fmt::Debug for DirectMessage {
 }
 
 /// The reply channel of a request. Reports a failure if dropped unused.
-struct Responder(Option<oneshot::Sender<Reply>>);
+struct Responder {
+    /// `None` if no answer is wanted, or once it is sent.
+    sender: Option<oneshot::Sender<Reply>>,
+}
 
 impl Responder {
     fn send(mut self, outcome: Outcome, bytes: Bytes) {
@@ -667,7 +692,9 @@ impl Responder {
     }
 
     fn reply(&mut self, outcome: Outcome, bytes: Bytes) {
-        let Some(sender) = self.0.take() else { return };
+        let Some(sender) = self.sender.take() else {
+            return;
+        };
 
         let size = bytes.len();
         let (outcome, bytes) = match outcome {

@@ -120,10 +120,11 @@ impl<T: Publishable> Subscribers<T> {
                     subscriber.queue.push_with_priority(priority, event);
                     let _ = self.start_thread(subscriber); // `subscribe` has logged a failure
                 }
-                Reader::Stream { queue, filter, .. } if filter(&event) => {
-                    queue.push_with_priority(priority, Arc::clone(&event));
+                Reader::Stream { queue, filter, .. } => {
+                    if filter(&event) {
+                        queue.push_with_priority(priority, Arc::clone(&event));
+                    }
                 }
-                Reader::Stream { .. } => {}
             }
         }
     }
@@ -164,13 +165,15 @@ impl<T: Publishable> Subscribers<T> {
     }
 
     pub(crate) fn stream(self: &Arc<Self>, filter: fn(&T) -> bool) -> SubscriberStream<T> {
-        self.add_stream(filter, false)
+        let skips_records = false;
+        self.add_stream(filter, skips_records)
     }
 
     /// A stream of all items except record changes, which then need not be built.
     #[cfg(all(feature = "control", unix))]
     pub(crate) fn stream_without_records(self: &Arc<Self>) -> SubscriberStream<T> {
-        self.add_stream(|_| true, true)
+        let skips_records = true;
+        self.add_stream(|_| true, skips_records)
     }
 
     fn add_stream(

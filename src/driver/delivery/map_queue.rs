@@ -16,6 +16,8 @@ use crate::util::sync::{lock, read, write};
 
 /// The number of bytes that may be queued for a map, however small its type is.
 const QUEUE_BYTES_MIN: usize = 4 << 20;
+/// A queue may exceed that minimum by this multiple of its type's stored size.
+const QUEUE_SIZE_FACTOR: usize = 2;
 /// The bytes of a queued record besides its key and value.
 const RECORD_OVERHEAD: usize = 64;
 
@@ -52,7 +54,8 @@ pub(crate) struct QueuedBatch {
 impl QueuedBatch {
     /// The expiry of a record; `None` if it has none, or one beyond the clock's range.
     pub(crate) fn expiry(&self, index: usize) -> Option<Instant> {
-        self.clock.instant(self.batch.expiry(index)?)
+        let expiry = self.batch.expiry(index)?;
+        self.clock.instant(expiry)
     }
 }
 
@@ -98,8 +101,12 @@ impl WaitingInputs {
 
     fn push(&mut self, input: MapInput) {
         self.size += input.size();
-        self.unapplied += usize::from(matches!(input, MapInput::Changes(_)));
-        self.has_lagged |= matches!(input, MapInput::Lagged);
+        if matches!(input, MapInput::Changes(_)) {
+            self.unapplied += 1;
+        }
+        if matches!(input, MapInput::Lagged) {
+            self.has_lagged = true;
+        }
 
         let number = self.next_number();
         self.inputs.push_back((number, input));
@@ -172,13 +179,14 @@ impl MapQueue {
     fn push_changes(&self, batch: &Arc<QueuedBatch>, type_size: TypeSize) {
         let entries = type_size.records + type_size.tombstones;
         let stored_size = type_size.bytes + entries * RECORD_OVERHEAD;
+        let size_limit = QUEUE_BYTES_MIN + QUEUE_SIZE_FACTOR * stored_size;
 
         let mut waiting = lock(&self.waiting);
         if waiting.has_lagged {
             return;
         }
 
-        if waiting.size > QUEUE_BYTES_MIN + 2 * stored_size {
+        if waiting.size > size_limit {
             waiting.push(MapInput::Lagged);
         } else {
             waiting.push(MapInput::Changes(Arc::clone(batch)));

@@ -24,8 +24,8 @@ pub(in crate::driver) struct ProviderQueue {
     /// The number of records dequeued from `records` so far. A record's index is its sequence
     /// number minus this.
     dequeued: usize,
-    /// The sequence number of each register's newest record before `indexed_until`. The record may
-    /// have been dequeued.
+    /// The sequence number of the newest record before `indexed_until`, by `register_name`. The
+    /// record may have been dequeued.
     newest: HashMap<(String, Option<NodeId>), usize>,
     indexed_until: usize,
 }
@@ -86,19 +86,27 @@ impl ProviderQueue {
         };
         self.dequeued += len;
 
-        while let Some(next_len) = self.packed.front().map(Delivery::len)
-            && len + next_len <= max_len
-            && let Some(delivery) = self.packed.pop_front()
-        {
+        while let Some(delivery) = self.pop_packed(max_len - len) {
             len += delivery.len();
-            self.packed_len -= delivery.len();
             batch.packed.push(delivery);
         }
 
-        if self.newest.len() > 2 * self.len() {
-            self.drop_index(); // most of its entries are stale
+        let is_index_mostly_stale = self.newest.len() > 2 * self.len();
+        if is_index_mostly_stale {
+            self.drop_index();
         }
         batch
+    }
+
+    /// Removes the first packed delivery, if it has at most `max_len` records.
+    fn pop_packed(&mut self, max_len: usize) -> Option<Delivery> {
+        let first_len = self.packed.front()?.len();
+        if first_len > max_len {
+            return None;
+        }
+
+        self.packed_len -= first_len;
+        self.packed.pop_front()
     }
 
     fn unpack(&mut self) {
@@ -125,6 +133,7 @@ impl ProviderQueue {
     }
 }
 
+/// Identifies the register that holds `record`: its key and, for a per-node type, its source.
 fn register_name(record: &SyncableState) -> (String, Option<NodeId>) {
     let key = record.key.clone();
     if record.state_type.is_per_node() {
@@ -196,6 +205,12 @@ mod tests {
     mod slow {
         use super::*;
 
+        // Two primes, so that consecutive versions are scattered over all keys.
+        const KEY_COUNT: u64 = 6_007;
+        const KEY_STRIDE: u64 = 7_919;
+        /// One record in this number is queued unpacked.
+        const UNPACKED_ONE_IN: u64 = 97;
+
         #[test]
         fn the_newest_version_is_never_lost_nor_overtaken_by_an_older_one() {
             use proptest::prelude::*;
@@ -209,11 +224,11 @@ mod tests {
                 for (pushes, takes) in steps {
                     for _ in 0..pushes {
                         version += 1;
-                        let key = usize::try_from(version * 7_919 % 6_007).unwrap();
+                        let key = usize::try_from(version * KEY_STRIDE % KEY_COUNT).unwrap();
                         let new = record(key, version);
                         written.insert(new.key.clone(), version);
 
-                        if version % 97 == 0 {
+                        if version % UNPACKED_ONE_IN == 0 {
                             queue.push(new);
                         } else {
                             queue.add(new.into());

@@ -39,6 +39,7 @@ impl Providers {
             });
         }
 
+        // The thread begins by passing all of the provider's own records to the core.
         worker.enqueue(|queue| queue.offer = Some(OfferMode::Always));
         let worker = Arc::new(worker);
         workers.insert(state_type, Arc::clone(&worker));

@@ -57,7 +57,8 @@ impl Driver {
         check(&state_type)?;
 
         let worker = Worker::new(state_type, provider, self);
-        self.providers.register(worker)?.start_thread();
+        let worker = self.providers.register(worker)?;
+        worker.start_thread();
         Ok(())
     }
 
@@ -83,17 +84,13 @@ impl Driver {
     pub(in crate::driver) fn publish(&self, event: ClusterEvent) {
         log::log_event(&self.node_id, &event);
 
-        match &event.data {
-            EventData::Started { .. } => self.watchers.notify_tables(&TableInput::Reset),
-            EventData::Switched { state_type, .. } => {
-                let is_switched = |table_type: &StateType| table_type.as_str() == state_type;
-                self.watchers
-                    .notify_tables_of(&TableInput::Reset, is_switched);
-            }
-            _ if event.kind == EventKind::ClusterStopped => {
-                self.watchers.notify_tables(&TableInput::Reset);
-            }
-            _ => {}
+        let has_started = matches!(event.data, EventData::Started { .. });
+        if let EventData::Switched { state_type, .. } = &event.data {
+            let is_switched = |table_type: &StateType| table_type.as_str() == state_type;
+            self.watchers
+                .notify_tables_of(&TableInput::Reset, is_switched);
+        } else if has_started || event.kind == EventKind::ClusterStopped {
+            self.watchers.notify_tables(&TableInput::Reset);
         }
 
         self.subscribers.publish(event);
@@ -108,8 +105,12 @@ impl Driver {
         RecordListeners::new(move |state_type| {
             let has_provider = providers.contains(state_type);
             let has_readers = subscribers.has_record_readers() || watchers.is_watching(state_type);
+
+            // A provider learns of an operator's local writes through their changes.
+            let needs_operator_write = || has_provider && operator_writes::is_operator();
+
             ListenerInterest {
-                changes: has_readers || (has_provider && operator_writes::is_operator()),
+                changes: has_readers || needs_operator_write(),
                 records: has_provider,
                 map: watchers.maps.is_following(state_type),
             }

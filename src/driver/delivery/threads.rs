@@ -98,7 +98,9 @@ impl Threads {
 
         let mut failed_at = lock(&self.failed_at);
         let now = clock::monotonic();
-        if failed_at.is_some_and(|last| now.duration_since(last) < SPAWN_RETRY_DELAY) {
+        let has_failed_recently =
+            failed_at.is_some_and(|last| now.duration_since(last) < SPAWN_RETRY_DELAY);
+        if has_failed_recently {
             has_thread.store(false, SeqCst);
             return Err(io::ErrorKind::WouldBlock.into());
         }

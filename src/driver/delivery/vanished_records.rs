@@ -85,9 +85,13 @@ impl Driver {
         peer_count: usize,
     ) -> bool {
         let page = lock(&self.last_seen).take_page();
-        let is_full = page.len() == PAGE_LEN;
+        let may_have_more = page.len() == PAGE_LEN;
 
-        for old in page.into_iter().filter(|old| !core.is_key_visible(old)) {
+        for old in page {
+            if core.is_key_visible(&old) {
+                continue;
+            }
+
             // A node without peers has only lost its store. A provider may have the last copy, so
             // it keeps that.
             if peer_count > 0 {
@@ -100,7 +104,7 @@ impl Driver {
             }
         }
 
-        self.watchers.have_old_records.store(is_full, SeqCst);
-        is_full
+        self.watchers.have_old_records.store(may_have_more, SeqCst);
+        may_have_more
     }
 }

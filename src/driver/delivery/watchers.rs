@@ -15,7 +15,7 @@ use std::{
 
 use futures_core::Stream;
 
-use super::change_queue::{ChangeQueue, ChangeReader, TableInput};
+use super::change_queue::{ChangeQueue, ChangeReader, NO_EPOCH, TableInput};
 use super::map_queue::MapQueues;
 use crate::{
     StateChange, StateType, SyncableState,
@@ -44,8 +44,9 @@ pub(crate) struct Watchers {
 impl Watchers {
     /// Publishes a change of the visible records.
     pub(crate) fn publish(&self, change: &StateChange) {
-        // Tables get the changes of a type that is hidden at death from `publish_stored`.
-        self.publish_to(change, 0, |state_type, watcher| {
+        // Some types hide a node's records when it dies. Tables get their changes from
+        // `publish_stored` instead.
+        self.publish_to(change, NO_EPOCH, |state_type, watcher| {
             !watcher.is_for_table || !state_type.stops_counting_at_death()
         });
     }
@@ -57,7 +58,7 @@ impl Watchers {
 
     /// Publishes a change to the application's streams alone.
     pub(super) fn publish_to_streams(&self, change: &StateChange) {
-        self.publish_to(change, 0, |_, watcher| !watcher.is_for_table);
+        self.publish_to(change, NO_EPOCH, |_, watcher| !watcher.is_for_table);
     }
 
     /// The types that the application's streams follow.
@@ -167,6 +168,7 @@ fn key_range(state_type: &StateType) -> RangeInclusive<(StateType, u64)> {
 pub struct StateStream {
     driver: Weak<Driver>,
     watchers: Arc<Watchers>,
+    /// The watched type and the watcher's id, which are its key in `Watchers::queues`.
     key: (StateType, u64),
     queue: Arc<Mutex<ChangeQueue>>,
     is_for_table: bool,
@@ -200,6 +202,11 @@ impl StateStream {
 
         stream.read_page(); // immediately, however late the first poll comes
         stream
+    }
+
+    fn watched_type(&self) -> &StateType {
+        let (state_type, _id) = &self.key;
+        state_type
     }
 
     /// Replays all existing records.
@@ -241,6 +248,7 @@ impl StateStream {
             return;
         };
 
+        // In chunks, so that the core is never locked for long.
         let mut queued_inputs = queued_inputs.peekable();
         while queued_inputs.peek().is_some() {
             let mut chunk: Vec<_> = queued_inputs.by_ref().take(PAGE as usize).collect();
@@ -262,11 +270,14 @@ impl StateStream {
         page_start: u32,
     ) -> (Vec<(SyncableState, u64)>, Option<u32>) {
         if self.is_for_table {
-            return core.stored_page(&self.key.0, page_start);
+            return core.stored_page(self.watched_type(), page_start);
         }
 
-        let (records, next_start) = core.visible_page(&self.key.0, page_start);
-        let page = records.into_iter().map(|record| (record, 0)).collect();
+        let (records, next_start) = core.visible_page(self.watched_type(), page_start);
+        let page = records
+            .into_iter()
+            .map(|record| (record, NO_EPOCH))
+            .collect();
         (page, next_start)
     }
 
@@ -317,7 +328,7 @@ impl Drop for StateStream {
 impl fmt::Debug for StateStream {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("StateStream")
-            .field("state_type", &self.key.0)
+            .field("state_type", self.watched_type())
             .finish_non_exhaustive()
     }
 }

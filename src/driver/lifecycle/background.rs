@@ -45,13 +45,11 @@ impl Setup {
             }
         }
 
-        tasks.extend(
-            self.config
-                .seeds_file
-                .clone()
-                .map(BackgroundTask::SeedsFile),
-        );
+        if let Some(path) = &self.config.seeds_file {
+            tasks.push(BackgroundTask::SeedsFile(path.clone()));
+        }
 
+        // An identity that the application supplies has no files to watch.
         let tls = &self.config.tls;
         if tls.watch
             && self.config.identity.is_none()

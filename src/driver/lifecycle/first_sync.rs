@@ -15,7 +15,8 @@ use crate::driver::{
 
 /// How long the first sync waits for providers to apply the state.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long the first sync waits for the participant. A peer must not delay it indefinitely.
+/// How long the first sync waits for the participant (see `participant`), which may query peers. A
+/// peer must not delay the sync indefinitely.
 const PARTICIPANT_TIMEOUT: Duration = Duration::from_secs(600);
 
 impl Running {
@@ -33,9 +34,7 @@ impl Running {
 
         self.spawn(async move {
             if must_compare {
-                while report_vanished_page(&run, peer_count) == Some(true) {
-                    tokio::task::yield_now().await;
-                }
+                report_vanished_records(&run, peer_count).await;
             }
 
             await_readers(feed_barrier, &providers).await;
@@ -58,8 +57,20 @@ impl Running {
             await_readers(feed_barrier, &providers).await;
 
             mark_run_synced(&run);
-            synced.send_modify(|peer_count| *peer_count = peer_count.or(Some(0)));
+            // Synced with no peer, unless a real sync has already reported its count.
+            synced.send_modify(|peer_count| {
+                peer_count.get_or_insert(0);
+            });
         });
+    }
+}
+
+/// Reports the records that vanished while the node was stopped, and yields between pages.
+async fn report_vanished_records(run: &Weak<Running>, peer_count: usize) {
+    while let Some(may_have_more) = report_vanished_page(run, peer_count)
+        && may_have_more
+    {
+        tokio::task::yield_now().await;
     }
 }
 
@@ -85,8 +96,8 @@ fn queue_feed_barrier(driver: &Driver) -> mpsc::Receiver<()> {
     feed_barrier
 }
 
-/// Waits for the providers, within a timeout, and for the feeds however long they take: a synced
-/// node's maps are complete.
+/// Waits for the providers, within a timeout, and for the feeds that update maps and tables however
+/// long they take: a synced node's maps are complete.
 async fn await_readers(feed_barrier: mpsc::Receiver<()>, providers: &Providers) {
     let (barrier, provider_barrier) = mpsc::channel(1);
     providers.queue_barrier(&barrier);

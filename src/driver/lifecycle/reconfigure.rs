@@ -27,6 +27,17 @@ struct Switch {
     flag: fn(&mut Config) -> &mut bool,
 }
 
+impl Switch {
+    /// Reads the flag. The accessor also serves for writing, so it needs a mutable `config`.
+    fn is_on(&self, config: &mut Config) -> bool {
+        *(self.flag)(config)
+    }
+
+    fn set(&self, config: &mut Config, is_on: bool) {
+        *(self.flag)(config) = is_on;
+    }
+}
+
 const SWITCHES: [Switch; 4] = [
     Switch {
         key: "sync-health",
@@ -55,7 +66,7 @@ pub(in crate::driver) fn disabled_types(config: &Config) -> BTreeSet<StateType> 
     let mut config = config.clone();
     SWITCHES
         .iter()
-        .filter(|switch| !*(switch.flag)(&mut config))
+        .filter(|switch| !switch.is_on(&mut config))
         .flat_map(|switch| switch.types)
         .cloned()
         .collect()
@@ -130,11 +141,10 @@ impl Driver {
         }
 
         // The last step that can fail.
-        let identity_changes = self.update_identity(checked.identity.as_ref(), config.tls.policy());
-        if let Err(error) = &identity_changes {
-            self.report_failed_reload(error);
-        }
-        changes.extend(identity_changes?);
+        let identity_changes = self
+            .update_identity(checked.identity.as_ref(), config.tls.policy())
+            .inspect_err(|error| self.report_failed_reload(error))?;
+        changes.extend(identity_changes);
 
         for warning in &checked.warnings {
             tracing::warn!(target: "phalanx::driver::reconfigure", "{}", OneLine(warning));
@@ -153,7 +163,7 @@ impl Driver {
 
         self.set_tags_locked(setup.config.tags.clone());
         for switch in &SWITCHES {
-            let is_enabled = *(switch.flag)(&mut setup.config.clone());
+            let is_enabled = switch.is_on(&mut setup.config.clone());
             self.set_switch(switch, is_enabled);
         }
 
@@ -176,6 +186,7 @@ impl Driver {
             return Ok(());
         }
 
+        // A configuration that specifies no id accepts the one that the handle has.
         let identity = checked.identity.as_ref();
         let identity_has_id = identity.is_some_and(|identity| identity.node_id().is_some());
         let is_unspecified =
@@ -203,11 +214,14 @@ impl Driver {
         for switch in &SWITCHES {
             let mut types = switch.types.iter();
             let is_off = types.any(|state_type| read(&self.disabled_types).contains(state_type));
-            *(switch.flag)(&mut config) = !is_off;
+            switch.set(&mut config, !is_off);
         }
 
         config.tags.clone_from(&settings.tags);
-        config.identity = config.identity.and(settings.identity.clone());
+        if config.identity.is_some() {
+            config.identity.clone_from(&settings.identity);
+        }
+
         config
     }
 
@@ -326,7 +340,10 @@ impl Driver {
         while let Some(page_start) = next_page {
             let result =
                 self.command(|protocol, now| protocol.drop_page(state_type, page_start, now));
-            next_page = result.flatten();
+            let Some(next_start) = result else {
+                return; // the node is not running
+            };
+            next_page = next_start;
         }
     }
 }

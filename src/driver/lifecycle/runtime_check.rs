@@ -10,7 +10,9 @@ use crate::{Error, driver::core_clock};
 
 /// Fails unless a node can run on the current runtime.
 pub(in crate::driver) fn check() -> Result<(), Error> {
-    Handle::try_current().map_err(|_| Error::NoRuntime)?;
+    if Handle::try_current().is_err() {
+        return Err(Error::NoRuntime);
+    }
 
     let probed = catch_unwind(|| {
         drop(tokio::time::sleep(Duration::ZERO));

@@ -53,12 +53,12 @@ impl Stage {
             return JobOwnership::AllJobs;
         }
 
-        match &self.synced_as {
-            Some(node_id) if self.is_in(self.run_id, Status::Running) => {
-                JobOwnership::OwnedBy(node_id.clone())
-            }
-            _ => JobOwnership::NoJobs,
+        let is_running = self.is_in(self.run_id, Status::Running);
+        if is_running && let Some(node_id) = &self.synced_as {
+            return JobOwnership::OwnedBy(node_id.clone());
         }
+
+        JobOwnership::NoJobs
     }
 
     fn readable(&self) -> Option<&Arc<Running>> {
@@ -161,7 +161,8 @@ impl Lifecycle {
     /// or the next start would find the port in use.
     pub(in crate::driver) fn end(&self, run_id: u64, close: impl FnOnce(&Running)) -> bool {
         let mut stage = lock(&self.stage);
-        if stage.run_id != run_id || stage.status == Status::Stopped || stage.is_ending {
+        let has_ended = stage.run_id != run_id || stage.status == Status::Stopped;
+        if has_ended || stage.is_ending {
             return false;
         }
 

@@ -71,7 +71,10 @@ impl Driver {
         self.report_start(&run, epoch);
         run.spawn(certificate_expiry::watch(Arc::downgrade(&run)));
         #[cfg(feature = "authority")]
-        self.watch_enrolment(&run, saved.summary.epoch == 0);
+        {
+            let is_first_run = saved.summary.epoch == 0;
+            self.watch_enrolment(&run, is_first_run);
+        }
         #[cfg(feature = "metrics")]
         run.spawn(metrics_report::report_periodically(Arc::downgrade(self)));
         self.providers.request_all_records(|_| true);
@@ -189,8 +192,13 @@ impl Driver {
         // started. Two runs with the same epoch would share dots.
         let random_step =
             fastrand::Rng::with_seed(clock::entropy()).u64(1..=proto::EPOCH_STEP_MAX_MS);
-        let is_from_file = previous_epoch > settings.last_epoch && previous_epoch >= now;
-        let increment = if is_from_file { random_step } else { 1 };
+        let is_from_file = previous_epoch > settings.last_epoch;
+        let is_ahead_of_clock = previous_epoch >= now;
+        let increment = if is_from_file && is_ahead_of_clock {
+            random_step
+        } else {
+            1
+        };
         let epoch = now.max(previous_epoch.saturating_add(increment));
 
         settings.last_epoch = epoch;

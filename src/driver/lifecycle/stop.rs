@@ -22,11 +22,11 @@ impl Driver {
     pub(crate) async fn stop(self: &Arc<Self>) {
         // The participant flushes first, because direct messages end with the run. The stop goes on
         // even if this future is dropped meanwhile.
-        let mut pending_stop = PendingStop(Some(self));
+        let mut pending_stop = PendingStop { driver: Some(self) };
         if self.run().is_some() {
             let _ = self.request_from_participant(LifecycleRequest::Flush).await;
         }
-        pending_stop.0 = None;
+        pending_stop.disarm();
 
         let run_id = self.begin_stop();
         self.lifecycle.ended(run_id).await;
@@ -152,11 +152,20 @@ async fn save_state(run: &Arc<Running>, file: Option<state_file::StateFile>) {
 }
 
 /// A stop that waits for the participant. Dropping it begins the stop immediately.
-struct PendingStop<'a>(Option<&'a Arc<Driver>>);
+struct PendingStop<'a> {
+    driver: Option<&'a Arc<Driver>>,
+}
+
+impl PendingStop<'_> {
+    /// Leaves the stop to the caller.
+    fn disarm(&mut self) {
+        self.driver = None;
+    }
+}
 
 impl Drop for PendingStop<'_> {
     fn drop(&mut self) {
-        if let Some(driver) = self.0 {
+        if let Some(driver) = self.driver {
             driver.begin_stop();
         }
     }

@@ -59,12 +59,20 @@ const IO_TIMEOUT: Duration = Duration::from_secs(30);
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a port may take to be free after its socket was closed.
 const PORT_RELEASE_TIMEOUT: Duration = Duration::from_millis(500);
+const PORT_POLL_INTERVAL: Duration = Duration::from_millis(1);
+/// The port that a new process requests in order to get the old one's.
+const INHERIT_PORT: u16 = 0;
+const ROOT_USER: u32 = 0;
+/// The file mode that lets only the owner connect.
+const SOCKET_MODE: u32 = 0o600;
 const LINE_LEN_MAX: u64 = 1_024;
 /// The delay after a failed accept, for instance when file descriptors run out.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The connection to the old process, which resumes the node if this is dropped without `release`.
-struct Predecessor(BufReader<UnixStream>);
+struct Predecessor {
+    stream: BufReader<UnixStream>,
+}
 
 impl Predecessor {
     /// Requests the node from the process that listens at `socket`; `None` if there is none.
@@ -98,16 +106,16 @@ impl Predecessor {
         write_line(&mut stream, "ready")?;
         expect_line(&mut stream, "yours")?;
 
-        if bind.port() == 0 || bind.port() == port {
+        if wants_old_port(bind.port(), port) {
             await_port(SocketAddr::new(bind.ip(), port));
         }
-        Ok(Some((Self(stream), saved, port)))
+        Ok(Some((Self { stream }, saved, port)))
     }
 
     /// Confirms that this process serves. Returns the state of the old process's participant, if it
     /// has any.
     fn release(mut self) -> Option<Vec<u8>> {
-        if let Err(error) = write_line(&mut self.0, "serving") {
+        if let Err(error) = write_line(&mut self.stream, "serving") {
             tracing::warn!(
                 target: "phalanx::driver::upgrade",
                 error = %OneLine(&error),
@@ -118,16 +126,21 @@ impl Predecessor {
         }
 
         // macOS refuses this once the other end has closed, and the read then does not wait.
-        let _ = self.0.get_ref().set_read_timeout(Some(EXPORT_TIMEOUT));
+        let _ = self.stream.get_ref().set_read_timeout(Some(EXPORT_TIMEOUT));
 
         let mut exported = Vec::new();
-        self.0.read_to_end(&mut exported).ok()?;
-        if exported.is_empty() {
+        let read_result = self.stream.read_to_end(&mut exported);
+        if read_result.is_err() || exported.is_empty() {
             None
         } else {
             Some(exported)
         }
     }
+}
+
+/// Whether a new process that requests `requested_port` binds the port of the old process.
+fn wants_old_port(requested_port: u16, old_port: u16) -> bool {
+    requested_port == INHERIT_PORT || requested_port == old_port
 }
 
 fn is_nobody_listening(error: &io::Error) -> bool {
@@ -143,7 +156,10 @@ fn parse_state_header(line: &str) -> Option<(u64, u16)> {
     let ["state", length, port] = words[..] else {
         return None;
     };
-    Some((length.parse().ok()?, port.parse().ok()?))
+
+    let length = length.parse().ok()?;
+    let port = port.parse().ok()?;
+    Some((length, port))
 }
 
 /// Returns the connection if this user or root listens at its other end. Anybody else could have
@@ -170,7 +186,7 @@ fn require_trusted_listener(stream: UnixStream, socket: &Path) -> io::Result<Uni
 fn await_port(address: SocketAddr) {
     let started_at = clock::monotonic();
     while is_in_use(address) && started_at.elapsed() < PORT_RELEASE_TIMEOUT {
-        std::thread::park_timeout(Duration::from_millis(1));
+        std::thread::park_timeout(PORT_POLL_INTERVAL);
     }
 }
 
@@ -238,7 +254,7 @@ impl UpgradeSocket {
             result => result?,
         };
 
-        files::set_mode(path, 0o600)?;
+        files::set_mode(path, SOCKET_MODE)?;
         let user = fs::symlink_metadata(path)?.uid();
         Ok(Self {
             listener,
@@ -252,7 +268,7 @@ impl UpgradeSocket {
     async fn accept(&self) -> UnixStream {
         loop {
             match self.accept_any_user().await {
-                Ok((user, stream)) if user == self.user || user == 0 => return stream,
+                Ok((user, stream)) if user == self.user || user == ROOT_USER => return stream,
                 Ok((user, _)) => {
                     tracing::warn!(
                         target: "phalanx::driver::upgrade",
@@ -277,7 +293,8 @@ impl UpgradeSocket {
     async fn accept_any_user(&self) -> io::Result<(u32, UnixStream)> {
         let (stream, _) = self.listener.accept().await?;
         let user = stream.peer_cred()?.uid();
-        Ok((user, stream.into_std()?))
+        let stream = stream.into_std()?;
+        Ok((user, stream))
     }
 }
 
@@ -349,7 +366,8 @@ impl Driver {
         // Resolve first: a slow name server must not prolong the gap between the two processes.
         let advertised = self.advertised_ip().await;
 
-        let Some((predecessor, saved, port)) = self.request_from_predecessor(&socket).await? else {
+        let response = self.request_from_predecessor(&socket).await?;
+        let Some((predecessor, saved, port)) = response else {
             return self.start_and_listen(socket, None).await;
         };
 
@@ -414,7 +432,8 @@ impl Driver {
         socket: PathBuf,
         initial: Option<InitialState>,
     ) -> Result<Option<Started>, Error> {
-        let listener = UpgradeSocket::open(&socket, initial.is_some());
+        let is_inherited = initial.is_some();
+        let listener = UpgradeSocket::open(&socket, is_inherited);
         let listener = listener.map_err(|source| Error::System {
             action: "listen on the upgrade socket",
             source,
@@ -525,13 +544,16 @@ impl Driver {
         // Wait for a write of the state file in progress: from now on the file belongs to the new
         // process.
         let writing = state_file::lock_with_timeout(&self.state_file_lock, QUIESCE_TIMEOUT);
-        let reuses_port = requested_port == 0 || requested_port == port;
+        let reuses_port = wants_old_port(requested_port, port);
         run.retire(reuses_port);
         drop(writing);
 
         write_line(successor, "yours")?;
         expect_line(successor, "serving")?;
-        run.retire(true); // peers know the new address by now
+
+        // Peers know the new address by now.
+        let frees_port = true;
+        run.retire(frees_port);
 
         let export = self.request_from_participant(LifecycleRequest::Export);
         if let Ok(exported) = export.blocking_recv() {

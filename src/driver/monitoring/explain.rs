@@ -16,7 +16,9 @@ const HISTORY_MAX: usize = 4_096;
 
 impl Running {
     pub(in crate::driver) fn explain(&self, node: &NodeId) -> Option<Explanation> {
-        let (info, member) = self.read_core(|protocol| explain_member(protocol, node))??;
+        let explained = self.read_core(|protocol| explain_member(protocol, node));
+        let (info, member) = explained.flatten()?;
+
         let link = self
             .transport()
             .and_then(|transport| transport.connection_info(node));
@@ -56,10 +58,10 @@ impl Running {
     pub(in crate::driver) fn unanswered_dial(&self, node: &NodeId) -> Option<(String, SystemTime)> {
         let history = lock(&self.link_histories);
         let link_history = history.get(node)?;
-        link_history
-            .dial_error
-            .clone()
-            .zip(link_history.unanswered_at)
+
+        let error = link_history.dial_error.as_ref()?;
+        let ended_at = link_history.unanswered_at?;
+        Some((error.clone(), ended_at))
     }
 }
 

@@ -11,6 +11,11 @@ use crate::{
     SyncableState, types::error::OneLine,
 };
 
+const SECONDS_PER_MINUTE: u64 = 60;
+const MINUTES_PER_HOUR: u64 = 60;
+const MINUTES_PER_DAY: u64 = 24 * MINUTES_PER_HOUR;
+const SECONDS_PER_HOUR: u64 = MINUTES_PER_HOUR * SECONDS_PER_MINUTE;
+
 /// Logs a probe that has ended.
 pub(in crate::driver) fn log_probe(
     node: &NodeId,
@@ -75,11 +80,7 @@ pub(in crate::driver) fn warn_of_wrong_clock(
     offset: Duration,
     is_ahead: bool,
 ) {
-    let amount = match offset.as_secs() / 60 {
-        minutes @ ..120 => format!("{minutes} minutes"),
-        minutes @ ..2_880 => format!("{} hours", (minutes + 30) / 60),
-        minutes => format!("{} days", (minutes + 720) / 1_440),
-    };
+    let amount = describe_offset(offset);
     let direction = if is_ahead { "ahead of" } else { "behind" };
     let reason = format!("the clock of {peer} was {amount} {direction} that of {node}");
 
@@ -91,6 +92,24 @@ pub(in crate::driver) fn warn_of_wrong_clock(
         advice = "set the clock of the node that all others name, and do not restart it first",
         "the clocks of two nodes differ"
     );
+}
+
+/// Formats `offset` in the largest unit of which it contains at least two.
+fn describe_offset(offset: Duration) -> String {
+    let minutes = offset.as_secs() / SECONDS_PER_MINUTE;
+
+    if minutes < 2 * MINUTES_PER_HOUR {
+        format!("{minutes} minutes")
+    } else if minutes < 2 * MINUTES_PER_DAY {
+        format!("{} hours", divide_rounded(minutes, MINUTES_PER_HOUR))
+    } else {
+        format!("{} days", divide_rounded(minutes, MINUTES_PER_DAY))
+    }
+}
+
+/// Divides, and rounds to the nearest integer.
+fn divide_rounded(dividend: u64, divisor: u64) -> u64 {
+    (dividend + divisor / 2) / divisor
 }
 
 pub(in crate::driver) fn log_order_decision(node: &NodeId, decision: &OrderDecision) {
@@ -152,7 +171,7 @@ pub(in crate::driver) fn warn_of_old_state(node: &NodeId, age: Duration) {
     tracing::warn!(
         target: "phalanx::driver::log",
         %node,
-        hours = age.as_secs() / 3_600,
+        hours = age.as_secs() / SECONDS_PER_HOUR,
         advice = "if other nodes have run since, stop this one and remove its state file before it reaches them",
         "the restored state is older than deletions are remembered"
     );

@@ -59,11 +59,11 @@ impl Peaks {
         let peak = self.current.entry(name).or_default();
         *peak = length.max(peak_len).max(*peak);
 
-        let longest = self.previous.get(name).copied().unwrap_or(0).max(*peak);
+        let previous_peak = self.previous.get(name).copied().unwrap_or(0);
         QueueLength {
             name,
             length,
-            peak_length: longest,
+            peak_length: previous_peak.max(*peak),
         }
     }
 }

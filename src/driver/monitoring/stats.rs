@@ -50,6 +50,7 @@ impl Driver {
 
     fn net_stats(&self) -> Option<NetStats> {
         let run = self.run()?;
-        Some(run.transport()?.counters())
+        let transport = run.transport()?;
+        Some(transport.counters())
     }
 }

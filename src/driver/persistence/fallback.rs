@@ -27,7 +27,8 @@ pub(in crate::driver) async fn fall_back_when_alone(run: Weak<Running>, fallback
             return;
         }
 
-        if alive_count <= 1 {
+        let is_alone = alive_count <= 1; // the count includes this node
+        if is_alone {
             fall_back(&run, fallback);
             return;
         }

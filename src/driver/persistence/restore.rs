@@ -53,7 +53,13 @@ impl Driver {
         let new_run = Arc::clone(run);
         let restoring = spawn_blocking(move || {
             saved.restore(&new_run);
-            read_error.or_else(|| file?.check_access())
+
+            // A process that has inherited its state has not read the file, so it knows no error
+            // yet.
+            match read_error {
+                Some(error) => Some(error),
+                None => file.and_then(|file| file.check_access()),
+            }
         });
         let Ok(read_error) = restoring.await else {
             return;

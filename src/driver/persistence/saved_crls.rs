@@ -1,7 +1,7 @@
-//! Saves the revocation lists that came from peers, so that a node does not trust a revoked
+//! Saves the revocation lists (CRLs) that came from peers, so that a node does not trust a revoked
 //! certificate again after a restart.
 //!
-//! The file is `NODE.lists` beside the state file: a first line, then a MessagePack map. Each list
+//! The file is `NODE.lists` beside the state file: a first line, then a MessagePack map. Each CRL
 //! is verified again when it is loaded, as if a peer had sent it.
 
 use std::{
@@ -24,11 +24,11 @@ use crate::{
 
 const MAGIC: &[u8] = b"phalanx lists 1\n";
 
-/// Certificates and lists in DER.
+/// Certificates and CRLs in DER.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 struct SavedLists {
-    /// The intermediate CAs that peers have presented. Their lists cannot be verified with the
+    /// The intermediate CAs that peers have presented. Their CRLs cannot be verified with the
     /// roots alone.
     authorities: Vec<Bytes>,
     lists: Vec<Bytes>,
@@ -42,7 +42,7 @@ pub(in crate::driver) struct UnsavedLists {
 }
 
 impl UnsavedLists {
-    /// Schedules a save of the lists of `identity` that are missing from the operator's identity.
+    /// Schedules a save of the CRLs of `identity` that are missing from the operator's identity.
     pub(in crate::driver) fn set(&self, identity: &Identity, supplied_identity: Option<&Identity>) {
         let supplied_crls = supplied_identity.map(Identity::lists).unwrap_or_default();
         let crls = identity
@@ -104,7 +104,7 @@ fn read(path: &Path) -> io::Result<SavedLists> {
 }
 
 impl SavedLists {
-    /// Returns `identity` with the lists that are newer than its own, if there are any.
+    /// Returns `identity` with the CRLs that are newer than its own, if there are any.
     fn merge_into(self, identity: &Identity) -> Option<Identity> {
         let mut authorities: Vec<_> = self
             .authorities
@@ -126,7 +126,7 @@ impl SavedLists {
 }
 
 impl Driver {
-    /// Applies the saved lists. Call before the node accepts connections.
+    /// Applies the saved CRLs. Call before the node accepts connections.
     pub(in crate::driver) async fn restore_lists(self: &Arc<Self>) {
         let (Some(file), Some(identity)) = (self.state_file(), self.identity()) else {
             return;

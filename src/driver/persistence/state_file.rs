@@ -48,6 +48,10 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(3_600);
 /// The file is also written when the wall clock has been set by this much: its write time would
 /// misstate the downtime.
 const CLOCK_STEP_THRESHOLD: Duration = Duration::from_secs(10);
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(1);
+/// The file mode that lets only the owner read and write.
+const FILE_MODE: u32 = 0o600;
+const MS_PER_SECOND: u64 = 1_000;
 
 /// The state that a run starts from: read from disk, or handed over by another process.
 #[derive(Default)]
@@ -94,26 +98,32 @@ impl StateFile {
     /// Returns the saved state, or an empty one and the error. A damaged or foreign file is
     /// renamed.
     pub(in crate::driver) fn read(&self, cluster: &str) -> (SavedState, Option<StateReadError>) {
+        match self.load(cluster) {
+            Ok(saved) => (saved, None),
+            Err(read_error) => (SavedState::default(), Some(read_error)),
+        }
+    }
+
+    /// Returns the saved state, which is empty if there is no file.
+    fn load(&self, cluster: &str) -> Result<SavedState, StateReadError> {
         let contents = match fs::metadata(&self.path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                return (SavedState::default(), None);
+                return Ok(SavedState::default());
             }
             Ok(metadata) if !metadata.is_file() => {
                 Err(io::Error::other("it is not a regular file"))
             }
             _ => files::read(&self.path),
         };
+        let bytes = contents.map_err(|error| self.unreadable_error(&error))?;
 
-        let read_error = match contents.map(|bytes| parse(&bytes.into())) {
-            Err(error) => self.unreadable_error(&error),
-            Ok(Ok(saved)) if saved.summary.cluster == cluster => return (saved, None),
-            Ok(Ok(saved)) => {
-                let reason = format!("it belongs to cluster {:?}", saved.summary.cluster);
-                self.quarantine(&reason)
-            }
-            Ok(Err(reason)) => self.quarantine(reason),
-        };
-        (SavedState::default(), Some(read_error))
+        let saved = parse(&bytes.into()).map_err(|reason| self.quarantine(reason))?;
+        if saved.summary.cluster != cluster {
+            let reason = format!("it belongs to cluster {:?}", saved.summary.cluster);
+            return Err(self.quarantine(&reason));
+        }
+
+        Ok(saved)
     }
 
     pub(in crate::driver) fn unreadable_error(&self, cause: &dyn Display) -> StateReadError {
@@ -155,8 +165,10 @@ impl StateFile {
             return None;
         }
 
-        let error = files::open(&self.path).err()?;
-        Some(self.unreadable_error(&error))
+        match files::open(&self.path) {
+            Ok(_) => None,
+            Err(error) => Some(self.unreadable_error(&error)),
+        }
     }
 
     /// The file of the revocation lists from peers.
@@ -203,8 +215,9 @@ fn replace(
     path: &Path,
     fill: impl FnOnce(BufWriter<Replacement>) -> io::Result<BufWriter<Replacement>>,
 ) -> io::Result<()> {
-    let out = BufWriter::new(Replacement::new(path, 0o600)?);
-    let draft = fill(out)?.into_inner()?;
+    let replacement = Replacement::new(path, FILE_MODE)?;
+    let filled = fill(BufWriter::new(replacement))?;
+    let draft = filled.into_inner()?;
 
     let published = draft.publish()?;
     files::sync_name(&published)
@@ -213,10 +226,12 @@ fn replace(
 #[cfg(unix)]
 pub(in crate::driver) fn serialize_state(run: &Running) -> io::Result<Vec<u8>> {
     run.remember_peers();
+
+    let with_records = true;
     loop {
-        match write_to(Vec::new(), run, true) {
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            result => return result,
+        let result = write_to(Vec::new(), run, with_records);
+        if !is_interrupted(&result) {
+            return result;
         }
     }
 }
@@ -255,8 +270,10 @@ fn write_records<W: Write>(writer: &mut StateWriter<W>, run: &Running) -> io::Re
         write_type(writer, run, &state_type)?;
     }
 
-    let closing_slice = run.step(|protocol, now| protocol.closing_slice(now));
-    writer.write_slice(&closing_slice.ok_or_else(stopped_error)?)
+    let closing_slice = run
+        .step(|protocol, now| protocol.closing_slice(now))
+        .ok_or_else(stopped_error)?;
+    writer.write_slice(&closing_slice)
 }
 
 /// Writes the records of one type, taking the core's lock once for each slice.
@@ -268,10 +285,11 @@ fn write_type<W: Write>(
     let mut progress = SnapshotProgress::default();
     loop {
         run.yield_core_lock();
-        let slice =
-            run.step(|protocol, now| protocol.snapshot_slice(state_type, &mut progress, now));
+        let slice = run
+            .step(|protocol, now| protocol.snapshot_slice(state_type, &mut progress, now))
+            .ok_or_else(stopped_error)?;
 
-        match slice.ok_or_else(stopped_error)? {
+        match slice {
             Slice::Partial(slice) => writer.write_slice(&slice)?,
             Slice::Last(slice) => return writer.write_slice(&slice),
             Slice::Invalid => return Err(io::ErrorKind::Interrupted.into()),
@@ -284,7 +302,7 @@ fn peers_last_seen(run: &Running, now_ms: u64) -> Vec<(SocketAddr, u64)> {
     let peers = run.peers.all().into_iter();
     peers
         .map(|(peer, absence)| {
-            let absence_ms = absence.as_secs().saturating_mul(1_000);
+            let absence_ms = absence.as_secs().saturating_mul(MS_PER_SECOND);
             (peer, now_ms.saturating_sub(absence_ms))
         })
         .collect()
@@ -299,22 +317,23 @@ impl SavedState {
         self.slices.is_empty() && self.summary.peers.is_empty()
     }
 
-    /// The kind of fallback that this state offers while no peer answers; `None` if it has no
-    /// records, or only a part of the cluster's.
+    /// The kind of fallback that this state allows while no peer answers; `None` if it has no
+    /// records, or only a part of the cluster's. With `is_inherited`, the state comes from the
+    /// previous process and not from the disk.
     pub(in crate::driver) fn fallback(&self, is_inherited: bool) -> Option<Fallback> {
-        if self.slices.is_empty() {
+        if self.slices.is_empty() || self.origin == StateOrigin::Partial {
             return None;
         }
+        if !is_inherited {
+            return Some(Fallback::Saved);
+        }
 
-        match self.origin {
-            StateOrigin::Partial => None,
-            StateOrigin::Synced if is_inherited && self.summary.peers.is_empty() => {
-                Some(Fallback::Latest)
-            }
-            StateOrigin::Synced | StateOrigin::Restored if is_inherited => {
-                Some(Fallback::Inherited)
-            }
-            StateOrigin::Synced | StateOrigin::Restored => Some(Fallback::Saved),
+        // A synced process that knew no peer had the latest state that there is.
+        let was_alone = self.summary.peers.is_empty();
+        if self.origin == StateOrigin::Synced && was_alone {
+            Some(Fallback::Latest)
+        } else {
+            Some(Fallback::Inherited)
         }
     }
 
@@ -351,7 +370,7 @@ impl Running {
     }
 
     /// Remembers the current peers for the next run, and forgets those that left: they have no
-    /// state to offer.
+    /// state to sync from.
     pub(in crate::driver) fn remember_peers(&self) {
         let addresses = self.read_core(|core| (core.peer_addresses(), core.left_addresses()));
         let Some((peers, left_peers)) = addresses else {
@@ -390,6 +409,7 @@ pub(in crate::driver) async fn write_periodically(run: Weak<Running>, driver: We
     let mut has_reported_error = false;
     let mut delay = Duration::ZERO;
     loop {
+        // New revocation lists end the wait early.
         let _ = timeout(delay, new_crls.notified()).await;
         delay = WRITE_INTERVAL;
 
@@ -416,7 +436,8 @@ pub(in crate::driver) async fn write_periodically(run: Weak<Running>, driver: We
             .is_some_and(|(saved, written_at)| saved == contents && !is_outdated(written_at, now));
         let has_error =
             run.saving.has_unreadable_file.load(SeqCst) || lock(&run.saving.last_error).is_some();
-        if is_saved && run.saving.lists.is_empty() && !has_error {
+        let has_unsaved_crls = !run.saving.lists.is_empty();
+        if is_saved && !has_unsaved_crls && !has_error {
             continue;
         }
 
@@ -429,7 +450,8 @@ pub(in crate::driver) async fn write_periodically(run: Weak<Running>, driver: We
                 last_write = Some((contents, now));
                 has_reported_error = false;
             }
-            Err(error) if has_reported_error || error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {} // the next round repeats it
+            Err(_) if has_reported_error => {}
             Err(error) => {
                 has_reported_error = true;
                 if let Some(driver) = driver.upgrade() {
@@ -483,7 +505,7 @@ fn write_and_track_error(run: &Running, file: &StateFile) -> io::Result<()> {
 }
 
 /// Whether the write was abandoned because the records changed meanwhile, and must be repeated.
-fn is_interrupted(result: &io::Result<()>) -> bool {
+fn is_interrupted<T>(result: &io::Result<T>) -> bool {
     result
         .as_ref()
         .is_err_and(|error| error.kind() == io::ErrorKind::Interrupted)
@@ -500,7 +522,7 @@ pub(in crate::driver) fn lock_with_timeout(
             Ok(guard) => return Some(guard),
             Err(TryLockError::Poisoned(guard)) => return Some(guard.into_inner()),
             Err(TryLockError::WouldBlock) if started_at.elapsed() >= timeout => return None,
-            Err(TryLockError::WouldBlock) => std::thread::park_timeout(Duration::from_millis(1)),
+            Err(TryLockError::WouldBlock) => std::thread::park_timeout(LOCK_POLL_INTERVAL),
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Starts the core's confirmations, limits their number, and waits for their results.
+//! Starts the core's confirmations, limits their number, and waits for their results. A
+//! confirmation polls the peers to find out which of them store a write.
 
 use std::time::Duration;
 
@@ -94,7 +95,8 @@ impl Confirmation<'_> {
         }
 
         // Only a node with the tombstone is known not to have the record.
-        let Spread { reached, missing } = self.holders_of_last_write().await?.into();
+        let holders = self.holders_of_last_write().await?;
+        let Spread { reached, missing } = holders.into();
         Ok(Holders {
             lacking: reached,
             silent: missing,

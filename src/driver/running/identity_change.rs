@@ -25,7 +25,7 @@ impl Running {
         })
     }
 
-    /// Like `reload`, where only the trusted CAs, lists or policy have changed.
+    /// Like `reload`, where only the trusted CAs, CRLs or policy have changed.
     pub(in crate::driver) fn reload_trust(
         &self,
         identity: &Identity,

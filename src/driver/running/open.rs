@@ -42,6 +42,8 @@ use crate::{
 
 /// The maximum number of peers' revocation lists that wait for verification, at most 16 MiB each.
 const LISTS_WAITING_MAX: usize = 4;
+/// The number of the oldest unsent write while there is none.
+const NOTHING_UNSENT: u64 = u64::MAX;
 
 impl Running {
     /// Binds the socket and starts the core on the current runtime, which `runtime_check::check`
@@ -81,9 +83,12 @@ impl Running {
         let transport = Transport::bind(net_config.clone(), credentials, host)?;
         let bound_address = transport.local_address();
 
-        let advertised = match setup.checked.advertise.as_ref().zip(advertised) {
-            Some((advertise, ip)) => advertise.socket_address(ip, bound_address),
-            None => routes::initial_address(bound_address, &setup.checked.seeds),
+        let advertised = if let Some(advertise) = &setup.checked.advertise
+            && let Some(ip) = advertised
+        {
+            advertise.socket_address(ip, bound_address)
+        } else {
+            routes::initial_address(bound_address, &setup.checked.seeds)
         };
 
         let settings = driver.protocol_config(net_config.cluster.clone(), advertised, epoch);
@@ -134,7 +139,7 @@ impl Running {
             tasks: Mutex::new(Some(Vec::new())),
             leave_disseminated: watch::Sender::new(false),
             synced: Arc::new(watch::Sender::new(None)),
-            oldest_unsent: watch::Sender::new(u64::MAX),
+            oldest_unsent: watch::Sender::new(NOTHING_UNSENT),
             crypto,
             unverified_lists: crl_sender,
             link_histories: Mutex::default(),
@@ -159,7 +164,10 @@ impl Running {
         driver: &Arc<Driver>,
         crls: mpsc::Receiver<(NodeId, List)>,
     ) {
-        self.spawn(run_timer(RuntimeGuard(Arc::downgrade(self))));
+        let guard = RuntimeGuard {
+            run: Arc::downgrade(self),
+        };
+        self.spawn(run_timer(guard));
         self.spawn(reload::verify_peer_lists(Arc::downgrade(driver), crls));
 
         let authorities = Arc::clone(self.crypto.credentials.new_authorities());
@@ -180,7 +188,7 @@ fn bind_address(config: &Config, previous_port: Option<u16>) -> SocketAddr {
 }
 
 /// Gives a new core the state that outlasts a run: the listeners, the clocks, and the identity's
-/// lists and validity.
+/// CRLs and validity.
 fn prepare_core(protocol: &mut Protocol, driver: &Driver, identity: &Identity, now: Now) {
     driver.map_queues().notify_new_store();
     protocol.set_listeners(driver.record_listeners());

@@ -234,7 +234,7 @@ impl Running {
                 lock(&self.seed_tracker).on_synced();
                 self.finish_sync(driver, peers);
             }
-            // If the queue is full, the next announcement brings the list again.
+            // If the queue is full, the next announcement brings the CRL again.
             Output::List { from, list } => {
                 let _ = self.unverified_lists.try_send((from, list));
             }

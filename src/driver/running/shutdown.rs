@@ -70,9 +70,11 @@ impl Running {
     pub(in crate::driver) fn retire(&self, frees_port: bool) {
         self.has_retired.store(true, Relaxed);
 
-        for task in lock(&self.tasks).take().into_iter().flatten() {
+        let mut tasks = lock(&self.tasks);
+        for task in tasks.take().unwrap_or_default() {
             task.abort();
         }
+        drop(tasks);
 
         if let Some(transport) = self.transport()
             && frees_port

@@ -20,11 +20,15 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Ends the run when the runtime drops the timer task, even unpolled. A stop or kill ends the run
 /// itself.
-pub(super) struct RuntimeGuard(pub(super) Weak<Running>);
+pub(super) struct RuntimeGuard {
+    pub(super) run: Weak<Running>,
+}
 
 impl Drop for RuntimeGuard {
     fn drop(&mut self) {
-        let Some(run) = self.0.upgrade() else { return };
+        let Some(run) = self.run.upgrade() else {
+            return;
+        };
         let was_killed = lock(&run.tasks).is_none();
         if was_killed {
             return;
@@ -40,7 +44,7 @@ impl Drop for RuntimeGuard {
 
 /// The timer task.
 pub(super) async fn run_timer(guard: RuntimeGuard) {
-    while let Some(run) = guard.0.upgrade() {
+    while let Some(run) = guard.run.upgrade() {
         let has_fired = poll_fn(|cx| run.poll_timer(cx)).await;
         if !has_fired {
             return;

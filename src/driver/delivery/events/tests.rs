@@ -75,15 +75,20 @@ fn a_callback_gets_events_in_order_on_a_thread_of_its_own() {
 #[tokio::test(start_paused = true)]
 async fn spawning_is_retried_once_a_second_for_all_subscribers_together() {
     static SPAWN_ATTEMPTS: AtomicU64 = AtomicU64::new(0);
+    const FAILED_SPAWNS: u64 = 3;
+    const SUBSCRIBER_COUNT: usize = 10;
+    /// At ten events a second, these last one second for each failed spawn.
+    const EARLY_EVENTS: usize = 30;
+
     let threads = Threads::new(|_, job| match SPAWN_ATTEMPTS.fetch_add(1, SeqCst) {
-        ..3 => Err(io::Error::other("none left")),
+        ..FAILED_SPAWNS => Err(io::Error::other("none left")),
         _ => std::thread::Builder::new().spawn(job).map(drop),
     });
     threads.start().unwrap();
     let subscribers = Subscribers::<ClusterEvent>::new(Arc::new(threads));
 
     let (sender, received) = mpsc::channel();
-    for _ in 0..10 {
+    for _ in 0..SUBSCRIBER_COUNT {
         let sender = sender.clone();
         let subscriber = Subscriber {
             queue: BoundedQueue::with_capacity(DEFAULT_QUEUE_CAPACITY),
@@ -93,14 +98,15 @@ async fn spawning_is_retried_once_a_second_for_all_subscribers_together() {
         subscribers.add(Reader::Callback(Arc::new(subscriber)));
     }
 
-    for number in 0..30 {
+    for number in 0..EARLY_EVENTS {
         subscribers.publish(numbered_event(number));
         tokio::time::advance(Duration::from_millis(100)).await;
     }
-    assert_eq!(SPAWN_ATTEMPTS.load(SeqCst), 3);
+    assert_eq!(SPAWN_ATTEMPTS.load(SeqCst), FAILED_SPAWNS);
 
-    subscribers.publish(numbered_event(30));
-    for _ in 0..10 * 31 {
+    subscribers.publish(numbered_event(EARLY_EVENTS));
+    let event_count = EARLY_EVENTS + 1;
+    for _ in 0..SUBSCRIBER_COUNT * event_count {
         received.recv_timeout(RECV_TIMEOUT).unwrap();
     }
 }

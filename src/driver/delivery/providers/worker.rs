@@ -1,5 +1,7 @@
-//! The queue and the thread of one provider. The thread delivers records to the provider, and
-//! offers the provider's own records to the core.
+//! The queue and the thread of one provider. The thread delivers records to the provider.
+//!
+//! The thread also makes *offers*: it reads the provider's own records with `sync_state`, and
+//! passes them to the core.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap, VecDeque},
@@ -145,7 +147,8 @@ impl Worker {
         let mut queue = lock(&self.queue);
         let mut removals = std::mem::take(&mut queue.vanished);
 
-        let records = queue.records.take(usize::MAX).to_vec();
+        let max_len = usize::MAX;
+        let records = queue.records.take(max_len).to_vec();
         removals.extend(records.into_iter().filter(|record| record.deleted));
         removals
     }
@@ -428,7 +431,10 @@ impl Worker {
     /// local writes, so a remote record that waited in the queue would otherwise overwrite a newer
     /// value.
     fn queue_superseding(&self, delivered: &ProviderBatch) {
-        if self.state_type.is_per_node() && !delivered.has_source(&self.node_id) {
+        // In a per-node type, a local write can only supersede a record of this node.
+        let may_be_superseded =
+            !self.state_type.is_per_node() || delivered.has_source(&self.node_id);
+        if !may_be_superseded {
             return;
         }
 
@@ -512,10 +518,11 @@ impl Worker {
     fn offer_in_chunks(&self, records: &[SyncableState]) -> bool {
         let mut rejected = 0;
         for chunk in records.chunks(OFFER_LEN) {
-            match self.offer(chunk) {
-                Some(Ok(_)) => continue,
-                Some(Err(_)) => {}
-                None => return false,
+            let Some(chunk_result) = self.offer(chunk) else {
+                return false;
+            };
+            if chunk_result.is_ok() {
+                continue;
             }
 
             // One invalid record fails the entire chunk, so retry its records singly.
@@ -556,7 +563,7 @@ impl Worker {
     /// running.
     fn offer(&self, records: &[SyncableState]) -> Option<Result<usize, Error>> {
         loop {
-            let result = self.driver.upgrade()?.offer(records.to_vec())?;
+            let result = self.offer_once(records)?;
             if !matches!(result, Err(Error::Overloaded { .. })) {
                 return Some(result);
             }
@@ -570,6 +577,11 @@ impl Worker {
                 return None;
             }
         }
+    }
+
+    fn offer_once(&self, records: &[SyncableState]) -> Option<Result<usize, Error>> {
+        let driver = self.driver.upgrade()?;
+        driver.offer(records.to_vec())
     }
 
     /// Calls the provider; `None` if it panics.
@@ -590,8 +602,10 @@ impl Worker {
 
 /// Whether the page at `page_start`, or a later one, makes a queued record redundant.
 fn is_covered(core: &Protocol, record: &SyncableState, page_start: u32) -> bool {
-    let index = core.slot_of(record);
-    if index.is_none_or(|index| index < page_start) {
+    let is_in_remaining_pages = core
+        .slot_of(record)
+        .is_some_and(|index| index >= page_start);
+    if !is_in_remaining_pages {
         return false;
     }
 
@@ -615,6 +629,7 @@ pub(super) struct WorkerQueue {
     /// Removals that are delivered unless the store has the key by then.
     pub(super) vanished: Vec<SyncableState>,
     pub(super) failed_nodes: BTreeSet<NodeId>,
+    /// A pending request to pass the provider's own records to the core.
     pub(super) offer: Option<OfferMode>,
     /// Senders that are dropped when the queue is empty.
     pub(super) barriers: Vec<mpsc::Sender<()>>,

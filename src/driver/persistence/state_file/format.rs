@@ -24,6 +24,11 @@ const FORMAT: u32 = 2;
 /// The end marker: an empty frame, followed by a hash of everything before.
 const END: [u8; 4] = [0; 4];
 const HASH_LEN: usize = 8;
+// The first bytes of a MessagePack map, by its number of entries.
+const FIXMAP_FIRST: u8 = 0x80;
+const FIXMAP_LAST: u8 = 0x8f;
+const MAP_16: u8 = 0xde;
+const MAP_32: u8 = 0xdf;
 
 #[derive(Serialize)]
 struct StateFileHeader<'a> {
@@ -203,8 +208,10 @@ fn split_frames(file: &Bytes) -> Option<Vec<Bytes>> {
 
 fn decode(mut frames: Vec<Bytes>) -> Option<SavedState> {
     let header = frames.pop()?;
-    // The first byte of a MessagePack map. A header that is not a map has no additions.
-    let is_map = matches!(header.first()?, 0x80..=0x8f | 0xde | 0xdf);
+    let marker = *header.first()?;
+
+    // A header that is not a map has no additions.
+    let is_map = matches!(marker, FIXMAP_FIRST..=FIXMAP_LAST | MAP_16 | MAP_32);
     let additions = if is_map {
         codec::decode(&header).ok()?
     } else {
@@ -217,8 +224,9 @@ fn decode(mut frames: Vec<Bytes>) -> Option<SavedState> {
         *slice = with_optional_parts(slice, sections)?;
     }
 
+    let summary = codec::decode(&header).ok()?;
     Some(SavedState {
-        summary: codec::decode(&header).ok()?,
+        summary,
         slices: frames,
         origin: additions.basis,
     })
@@ -290,6 +298,7 @@ mod tests {
 
     #[test]
     fn optional_parts_keep_their_positions_and_are_hidden_from_readers_of_format_1() {
+        // Parts of the kinds from `OPTIONAL_FROM` on, here 200 to 204, are optional.
         let slices = [
             slice(&[200, 14, 201, 202, 34, 203]),
             slice(&[14]),
@@ -317,7 +326,10 @@ mod tests {
             assert_eq!(parse(&file).unwrap().origin, origin);
 
             let header = split_frames(&file).unwrap().pop().unwrap();
-            let has_origin_field = header.windows(5).any(|word| word == b"basis");
+            let field_name = b"basis";
+            let has_origin_field = header
+                .windows(field_name.len())
+                .any(|word| word == field_name);
             assert_eq!(has_origin_field, origin != StateOrigin::Synced);
 
             let decoded: StateSummary = rmp_serde::from_slice(&header).unwrap();
@@ -328,6 +340,7 @@ mod tests {
     #[test]
     fn unknown_fields_of_the_header_are_skipped() {
         let mut by_name = rmp_serde::to_vec_named(&summary()).unwrap();
+        // Adds two entries, `format: 3` and `later: [1]`. The map's first byte has their count.
         by_name[0] += 2;
         by_name.extend(b"\xa6format\x03\xa5later\x91\x01");
 

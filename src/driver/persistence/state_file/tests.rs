@@ -15,7 +15,10 @@ use crate::{
 };
 
 const HOUR: Duration = Duration::from_secs(3_600);
-const WEEKEND_MS: i64 = 60 * 3_600 * 1_000;
+const HOUR_MS: i64 = 3_600_000;
+const WEEKEND_MS: i64 = 60 * HOUR_MS;
+const NO_DOWNTIME_MS: i64 = 0;
+const NETWORK_SEED: u64 = 7;
 
 /// Three nodes with a state directory.
 struct TestSite {
@@ -26,7 +29,7 @@ struct TestSite {
 
 impl TestSite {
     fn new() -> Self {
-        let network = Network::new(7, LinkConditions::default());
+        let network = Network::new(NETWORK_SEED, LinkConditions::default());
         memory::enter(&network);
         Self {
             network,
@@ -97,6 +100,7 @@ impl TestSite {
 
     fn set_connected(&self, is_connected: bool) {
         for number in 1..=3 {
+            // Only hosts in the same group reach each other.
             let group = if is_connected { 0 } else { number };
             self.network.set_group(address(number), group);
         }
@@ -176,9 +180,12 @@ fn a_file_of_0_1_0_is_restored_and_unknown_optional_parts_are_skipped() {
         ..at(0)
     };
     for slice in &saved.slices {
+        let unknown_optional_kind = 255;
+        let parts = &slice[1..]; // without the packet's leading byte
+
         let mut extended = Packet::new();
-        extended.push(255, &"unknown");
-        extended.push_parts(&slice[1..]);
+        extended.push(unknown_optional_kind, &"unknown");
+        extended.push_parts(parts);
 
         let slice = extended.into_bytes();
         node.restore(&slice, now.wall_ms, &mut RestoreFailures::default(), now)
@@ -201,11 +208,10 @@ fn a_file_of_0_1_0_is_restored_and_unknown_optional_parts_are_skipped() {
 fn a_damaged_file_or_one_of_another_cluster_is_quarantined() {
     let dir = tempfile::tempdir().unwrap();
     let node_id = NodeId::new("lb-1").unwrap();
-    let file = StateFile::new(dir.path(), &node_id, true, &Arc::default());
-    assert!(
-        file.read("edge").1.is_none(),
-        "a missing file is not an error"
-    );
+    let with_records = true;
+    let file = StateFile::new(dir.path(), &node_id, with_records, &Arc::default());
+    let (_, error) = file.read("edge");
+    assert!(error.is_none(), "a missing file is not an error");
 
     let summary = StateSummary {
         cluster: "core".into(),
@@ -268,10 +274,10 @@ async fn a_revocation_list_from_a_peer_applies_after_a_restart_without_peers() {
     fleet[0].reload_identity(with_crl.unwrap()).unwrap();
 
     let path = site.dir.path().join("n2.lists");
-    let elapsed = until("the list is saved", || path.exists()).await;
+    let elapsed = until("the CRL is saved", || path.exists()).await;
     assert!(
         elapsed < WRITE_INTERVAL / 2,
-        "the list is saved before the next write of the state file: {elapsed:?}"
+        "the CRL is saved before the next write of the state file: {elapsed:?}"
     );
 
     fleet.clear();
@@ -296,10 +302,7 @@ mod slow {
     #[tokio::test(start_paused = true)]
     async fn a_cluster_without_power_for_a_weekend_forms_again_with_its_state() {
         // In the second case, the wall clock has gone backwards instead.
-        for (downtime_ms, expected) in [
-            (WEEKEND_MS, [true, false, false]),
-            (-WEEKEND_MS, [true, true, false]),
-        ] {
+        for (downtime_ms, has_lease) in [(WEEKEND_MS, false), (-WEEKEND_MS, true)] {
             let (site, fleet) = TestSite::with_records().await;
             site.cut_power(fleet, downtime_ms).await;
 
@@ -309,9 +312,10 @@ mod slow {
             for node in &fleet {
                 node.wait_synced(HOUR).await.unwrap();
 
-                let keys = ["kept", "lease", "deleted"];
-                let is_present = keys.map(|key| node.get(&"routes".into(), key).is_some());
-                assert_eq!(is_present, expected);
+                let has_key = |key| node.get(&"routes".into(), key).is_some();
+                assert!(has_key("kept"));
+                assert_eq!(has_key("lease"), has_lease);
+                assert!(!has_key("deleted"));
             }
         }
     }
@@ -320,7 +324,7 @@ mod slow {
     async fn nodes_that_are_alone_for_days_stop_waiting_for_their_peers_but_still_find_them() {
         for restarts in [false, true] {
             let (site, fleet) = TestSite::with_records().await;
-            site.cut_power(fleet, 0).await;
+            site.cut_power(fleet, NO_DOWNTIME_MS).await;
             site.set_connected(false);
 
             let mut fleet = site.start(&[]).await;
@@ -332,7 +336,7 @@ mod slow {
             advance(60 * HOUR).await;
             sleep(3 * WRITE_INTERVAL).await;
             if restarts {
-                site.cut_power(fleet, 0).await;
+                site.cut_power(fleet, NO_DOWNTIME_MS).await;
                 fleet = site.start(&[]).await;
             }
             fleet[0].wait_synced(2 * WRITE_INTERVAL).await.unwrap();
