@@ -119,13 +119,13 @@ impl Backend {
     /// The entry as a server of each of its pools; none if it has no address.
     #[cfg(all(feature = "control", unix))]
     pub(crate) fn servers(&self, name: &str) -> Vec<super::PoolServer> {
-        let Some(text) = &self.address else {
+        let Some(raw_address) = &self.address else {
             return Vec::new();
         };
 
-        let address = text.parse().ok();
+        let address = raw_address.parse().ok();
         let host = if address.is_none() {
-            text.rsplit_once(':').map(|(host, _)| host)
+            raw_address.rsplit_once(':').map(|(host, _)| host)
         } else {
             None
         };

@@ -308,8 +308,8 @@ fn report_failure(
         return false;
     }
 
-    let was_accessed = upload.end_attempt();
-    let failure = AttemptFailure::classify(&*error.source, was_accessed);
+    let was_body_accessed = upload.end_attempt();
+    let failure = AttemptFailure::classify(&*error.source, was_body_accessed);
 
     // Only HTTP/1 closes a connection without saying which requests it has accepted.
     let is_reset = failure == AttemptFailure::MaybeProcessed
