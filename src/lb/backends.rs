@@ -40,6 +40,8 @@ use crate::{
 pub(super) const TYPE: StateType = BuiltIn::Backend.state_type();
 /// The maximum number of pools that one backend is in.
 const POOLS_PER_BACKEND_MAX: usize = 16;
+/// The maximum length of a host name in DNS.
+const HOST_NAME_LEN_MAX: usize = 253;
 
 /// An entry of the shared backend list. For a missing field, each balancer keeps its configured
 /// value.
@@ -130,6 +132,7 @@ impl Backend {
             None
         };
 
+        // A backend without a pool is a server of the pool whose name is empty.
         let unnamed_pool = self.pool.is_none().then_some("");
         self.pools()
             .chain(unnamed_pool)
@@ -259,7 +262,7 @@ fn is_address(text: &str) -> bool {
 
 fn is_host_name(host: &str) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_');
-    (1..=253).contains(&host.len()) && host.bytes().all(is_allowed)
+    (1..=HOST_NAME_LEN_MAX).contains(&host.len()) && host.bytes().all(is_allowed)
 }
 
 /// Reads a field, or returns its default if it has another type. A record from before the field was

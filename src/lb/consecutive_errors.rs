@@ -1,5 +1,6 @@
 //! Counts a backend's consecutive errors at this node. After too many, pools eject the backend (the
-//! manual says "set aside"), and send it only trial requests.
+//! manual says "set aside"), and send it only trial requests: occasional requests that test whether
+//! it has recovered.
 //!
 //! None of this state is shared, so a client that provokes errors cannot affect another balancer.
 
@@ -40,6 +41,10 @@ const TRIAL_INTERVAL_MAX: Duration = Duration::from_secs(15);
 const PEER_CIRCUIT_TRIAL_DELAY: Duration = Duration::from_secs(1);
 /// The minimum time between two warnings about one backend, since clients can provoke them.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+/// The value of `sole_key` if the failed requests have different keys, or none.
+const NO_SOLE_KEY: u64 = 0;
+/// The rank of a backend whose errors no request can have provoked.
+pub(super) const UNPROVOKED_RANK: u64 = 0;
 
 /// Counts how often any backend was ejected or has returned. A backend does not know its pools, so
 /// they detect changes by this counter.
@@ -69,7 +74,7 @@ pub(super) struct ConsecutiveErrors {
 struct ErrorDetails {
     /// See [`ConsecutiveErrors::rank`].
     rank: AtomicU64,
-    /// The key that all failed requests have in common, or else 0.
+    /// The key that all failed requests have in common, or else `NO_SOLE_KEY`.
     sole_key: AtomicU64,
     /// See [`ConsecutiveErrors::is_proven_faulty`].
     is_proven_faulty: AtomicBool,
@@ -116,11 +121,11 @@ impl ConsecutiveErrors {
         }
 
         let sole_key = self.details.sole_key.load(Relaxed);
-        sole_key == 0 || Some(sole_key) == key
+        sole_key == NO_SOLE_KEY || Some(sole_key) == key
     }
 
-    /// Orders failing backends by when they began to fail. The rank is 0 if no request can have
-    /// provoked the errors.
+    /// Orders failing backends by when they began to fail. The rank is `UNPROVOKED_RANK` if no
+    /// request can have provoked the errors.
     pub(super) fn rank(&self) -> u64 {
         self.details.rank.load(Relaxed)
     }
@@ -162,9 +167,12 @@ impl ConsecutiveErrors {
     /// Handles an error. Returns whether the backend has reached the limit with it.
     pub(super) fn on_error(&self, origin: ErrorOrigin) -> bool {
         let increment = |errors: u32| Some(errors.saturating_add(1).min(CONSECUTIVE_ERRORS_MAX));
+        // `increment` never refuses, so both cases hold the previous count.
         let (Ok(previous_errors) | Err(previous_errors)) =
             self.errors.fetch_update(Relaxed, Relaxed, increment);
-        let has_other_key = self.track_key(origin, previous_errors == 0);
+
+        let is_first_error = previous_errors == 0;
+        let has_other_key = self.track_key(origin, is_first_error);
         if previous_errors < CONSECUTIVE_ERRORS_MAX - 1 {
             return false;
         }
@@ -175,10 +183,12 @@ impl ConsecutiveErrors {
         }
 
         let rank = match origin {
-            ErrorOrigin::Backend => 0,
+            ErrorOrigin::Backend => UNPROVOKED_RANK,
+            // The revision only grows, so it orders the backends by when they reached the limit.
             ErrorOrigin::Request(_) if reaches_limit => REVISION.fetch_add(1, Release) + 1,
             ErrorOrigin::Request(_) => self.rank(),
         };
+        // Setting the rank makes the pools recount, which a second key requires too.
         if reaches_limit || has_other_key || rank != self.rank() {
             self.set_rank(rank);
         }
@@ -191,7 +201,7 @@ impl ConsecutiveErrors {
     fn track_key(&self, origin: ErrorOrigin, is_first: bool) -> bool {
         let key = match origin {
             ErrorOrigin::Request(Some(key)) => key,
-            ErrorOrigin::Request(None) | ErrorOrigin::Backend => 0,
+            ErrorOrigin::Request(None) | ErrorOrigin::Backend => NO_SOLE_KEY,
         };
 
         let sole_key = &self.details.sole_key;
@@ -200,9 +210,9 @@ impl ConsecutiveErrors {
         }
 
         let stored_key = sole_key.load(Relaxed);
-        let is_other_key = stored_key != 0 && stored_key != key;
+        let is_other_key = stored_key != NO_SOLE_KEY && stored_key != key;
         if is_other_key {
-            sole_key.store(0, Relaxed);
+            sole_key.store(NO_SOLE_KEY, Relaxed);
         }
         is_other_key
     }
@@ -226,10 +236,13 @@ impl ConsecutiveErrors {
             return;
         }
 
-        self.schedule_trial(PEER_CIRCUIT_TRIAL_DELAY, 0);
+        let requests_before_trial = 0;
+        self.schedule_trial(PEER_CIRCUIT_TRIAL_DELAY, requests_before_trial);
         self.errors.store(PEER_CIRCUIT_MARKER, Relaxed);
-        self.track_key(ErrorOrigin::Backend, true);
-        self.set_rank(0);
+
+        let is_first_error = true;
+        self.track_key(ErrorOrigin::Backend, is_first_error);
+        self.set_rank(UNPROVOKED_RANK);
     }
 
     /// Undoes `on_peer_circuit_open`, unless a trial has failed.
@@ -309,7 +322,9 @@ impl ConsecutiveErrors {
 
     /// Lowers the error count to at most `errors`. Returns whether the backend was failing.
     fn lower_to(&self, errors: u32) -> bool {
-        let was_failing = self.errors.fetch_min(errors, Relaxed) >= CONSECUTIVE_ERRORS_MAX;
+        let previous_errors = self.errors.fetch_min(errors, Relaxed);
+        let was_failing = previous_errors >= CONSECUTIVE_ERRORS_MAX;
+
         #[cfg(feature = "tower")]
         if errors == 0 {
             lock(&self.details.body_errors).on_success();

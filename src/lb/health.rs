@@ -45,7 +45,7 @@ pub enum HealthStatus {
     Unknown,
 }
 
-/// How a target was observed.
+/// How a target was checked.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -135,6 +135,9 @@ mod address {
 /// normally expires first.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// The maximum number of characters of an error that become a reason. These fit in its 1,024 bytes.
+const ERROR_CHARS_MAX: usize = 256;
+
 const SERVICE_PREFIX: &str = "service:";
 
 /// Returns the target under which to report on one service, if one backend name represents several
@@ -151,10 +154,14 @@ pub fn service_target(pool: &str, address: SocketAddr) -> String {
 }
 
 pub(super) fn is_service(target: &str) -> bool {
-    let service = target
-        .strip_prefix(SERVICE_PREFIX)
-        .and_then(|service| service.rsplit_once('/'));
-    service.is_some_and(|(_, address)| address.parse::<SocketAddr>().is_ok())
+    let Some(service) = target.strip_prefix(SERVICE_PREFIX) else {
+        return false;
+    };
+    let Some((_pool, address)) = service.rsplit_once('/') else {
+        return false;
+    };
+
+    address.parse::<SocketAddr>().is_ok()
 }
 
 const fn unix_epoch() -> SystemTime {
@@ -162,7 +169,7 @@ const fn unix_epoch() -> SystemTime {
 }
 
 impl Health {
-    /// An observation by an active check, made now.
+    /// The result of an active check that was made just now.
     #[must_use]
     pub fn new(status: HealthStatus, reason: impl Into<String>) -> Self {
         Self {
@@ -196,8 +203,7 @@ impl Health {
         match result {
             Ok(_) => Self::healthy(),
             Err(error) => {
-                // 256 characters fit in the 1,024 bytes of a reason.
-                let reason: String = error.to_string().chars().take(256).collect();
+                let reason: String = error.to_string().chars().take(ERROR_CHARS_MAX).collect();
                 Self::unhealthy(reason)
             }
         }

@@ -23,6 +23,10 @@ pub(crate) struct EntryWrite {
 }
 
 impl EntryWrite {
+    fn is_removal(&self) -> bool {
+        self.fields.is_empty()
+    }
+
     pub(crate) fn disables(&self) -> bool {
         self.new.is_disabled() && !self.old.is_disabled()
     }
@@ -74,6 +78,7 @@ impl Backends {
         let mut backend_growth = 0_isize;
         let mut growth_by_pool = SmallMap::<&str, isize>::new();
 
+        // Each write takes its old listing out of the counts, and adds its new one.
         let listings = writes
             .iter()
             .flat_map(|write| [(&write.old, -1), (&write.new, 1)]);
@@ -93,7 +98,11 @@ impl Backends {
             for (pool, growth) in &growth_by_pool {
                 let old_size = pools.get(*pool).copied().unwrap_or(0);
                 let new_size = old_size.saturating_add_signed(*growth);
-                pool_growth += isize::from(new_size > 0) - isize::from(old_size > 0);
+                if old_size == 0 && new_size > 0 {
+                    pool_growth += 1;
+                } else if old_size > 0 && new_size == 0 {
+                    pool_growth -= 1;
+                }
             }
 
             let backends = list.index.backends;
@@ -132,16 +141,23 @@ impl Backends {
                 .collect()
         });
 
-        let records = driver
-            .edit_records(|editor| self.write_records(editor, writes, priors))
-            .ok_or(Error::NotRunning)??;
+        let Some(result) = driver.edit_records(|editor| self.write_records(editor, writes, priors))
+        else {
+            return Err(Error::NotRunning);
+        };
+        let records = result?;
 
         // The lock is taken once for each record, so that a drain does not wait for thousands.
         for (write, record) in writes.iter().zip(records) {
-            self.0.update(|list, _, changes| match record {
-                Some(record) if write.fields.is_empty() => list.remove(&record, false, changes),
-                Some(record) => list.put(&record, changes),
-                None => {}
+            self.0.update(|list, _, changes| {
+                let Some(record) = record else { return };
+
+                if write.is_removal() {
+                    let is_confirmed = false;
+                    list.remove(&record, is_confirmed, changes);
+                } else {
+                    list.put(&record, changes);
+                }
             });
         }
 
@@ -158,12 +174,12 @@ impl Backends {
         editor.check_grant(&TYPE)?;
 
         // A tombstone is never urgent, so urgent records would reach the peers before it.
-        let urgent = writes.iter().all(|write| !write.fields.is_empty());
+        let urgent = !writes.iter().any(EntryWrite::is_removal);
 
         let mut records = Vec::with_capacity(writes.len());
         for (write, prior) in writes.iter().zip(priors) {
             let name = &write.name;
-            if write.fields.is_empty() {
+            if write.is_removal() {
                 records.push(editor.remove(&TYPE, name));
                 continue;
             }

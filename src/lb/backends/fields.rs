@@ -98,6 +98,7 @@ impl Serialize for VersionedListing {
             disabled_by,
             weight_by,
         } = &self.listing;
+        // A declared weight and an author are written only with the field that they belong to.
         let bookkeeping = Bookkeeping {
             versions: Some(Versions {
                 base: self.base,
@@ -235,7 +236,8 @@ impl PriorEntry {
 
     /// Merges the record that has won. Returns whether it must be written again.
     fn merge(&mut self, record: &SyncableState, is_own: bool) -> Result<bool, Error> {
-        let mut new = VersionedListing::from_entry(record.value.decode_compact()?, record.version);
+        let entry = record.value.decode_compact()?;
+        let mut new = VersionedListing::from_entry(entry, record.version);
 
         let needs_repair = match record.value.decode_compact::<Bookkeeping>() {
             Ok(bookkeeping) if bookkeeping.versions.is_some() => {
@@ -259,7 +261,9 @@ impl PriorEntry {
         let mut has_changed = false;
         for field in EntryField::ALL {
             if previous.version(field) > new.version(field) {
-                has_changed |= field.differs(&previous.listing, &new.listing);
+                if field.differs(&previous.listing, &new.listing) {
+                    has_changed = true;
+                }
                 new.set_field(field, &previous.listing, previous.version(field));
             }
         }
@@ -282,10 +286,13 @@ impl PriorEntry {
         drops_unknown_fields || replaces_edit
     }
 
+    /// Stores the new listing, and remembers the old value of each field that it changes.
     fn replace(&mut self, mut new: VersionedListing) {
         let old = &self.merged.listing;
         for field in old.differences(&new.listing) {
-            if self.replaced.is_some() || field.differs(old, &Listing::default()) {
+            // A missing `replaced` represents default values, so those need no allocation.
+            let was_set = field.differs(old, &Listing::default());
+            if was_set || self.replaced.is_some() {
                 field.copy(old, self.replaced.get_or_insert_default());
             }
         }
@@ -367,7 +374,9 @@ impl PriorEntry {
                 EntryField::BelowFloor => new.listing.is_disabled(),
                 _ => !is_one_command && self.is_reverted(field, &new.listing),
             };
-            if !changed_fields.contains(&field) || previous.version(field) > record_version {
+            let is_unchanged = !changed_fields.contains(&field);
+            let is_later_than_record = previous.version(field) > record_version;
+            if is_unchanged || is_later_than_record {
                 new.set_field(field, &previous.listing, previous.version(field));
             } else if was_unseen_by_writer {
                 new.set_field(field, &previous.listing, record_version.saturating_add(1));
@@ -422,16 +431,23 @@ impl ListEntry for Backend {
     }
 
     fn update_index(sizes: &mut ListSizes, _: &Arc<str>, old: Option<&Self>, new: Option<&Self>) {
-        sizes.backends += usize::from(new.is_some());
-        sizes.backends -= usize::from(old.is_some());
+        if new.is_some() {
+            sizes.backends += 1;
+        }
+        if old.is_some() {
+            sizes.backends -= 1;
+        }
 
         for pool in new.into_iter().flat_map(Self::pools) {
             *sizes.pools.entry(pool.into()).or_default() += 1;
         }
         for pool in old.into_iter().flat_map(Self::pools) {
-            match sizes.pools.get_mut(pool) {
-                Some(size) if *size > 1 => *size -= 1,
-                _ => _ = sizes.pools.remove(pool),
+            if let Some(size) = sizes.pools.get_mut(pool)
+                && *size > 1
+            {
+                *size -= 1;
+            } else {
+                sizes.pools.remove(pool);
             }
         }
     }

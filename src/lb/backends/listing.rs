@@ -14,7 +14,7 @@ use super::Backend;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum EntryOwner {
-    /// Individual commands, or an application.
+    /// The entry is managed by hand: by individual commands, or by an application.
     #[default]
     Hand,
     /// `phalanx apply`.
@@ -95,6 +95,7 @@ impl Listing {
             return BTreeSet::new();
         }
 
+        // A backend without a pool serves the pool whose name is empty.
         let unnamed_pool = self.entry.pool.is_none().then_some("");
         self.entry.pools().chain(unnamed_pool).collect()
     }

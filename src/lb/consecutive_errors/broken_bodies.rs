@@ -18,6 +18,8 @@ const SUCCESS_AGE_MIN: Duration = Duration::from_secs(15);
 const SUCCESS_AGE_MAX: Duration = Duration::from_secs(120);
 /// The minimum age at which a response that its client drops counts as a success.
 const DROPPED_SUCCESS_AGE_MIN: Duration = Duration::from_secs(1);
+/// The multiple of the broken responses' age that a dropped response must outlive.
+const DROPPED_AGE_FACTOR: u32 = 2;
 /// Open responses that break within this time have the same cause.
 const SAME_CAUSE_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -50,7 +52,8 @@ impl BodyErrors {
 impl BrokenBodies {
     /// The age at which an open response counts as a success.
     fn success_age(&self) -> Duration {
-        let age_with_margin = self.min_age * 3 / 2;
+        let margin = self.min_age / 2;
+        let age_with_margin = self.min_age + margin;
         if age_with_margin > SUCCESS_AGE_MAX {
             return SUCCESS_AGE_MIN; // an age that high is not worth the wait
         }
@@ -58,8 +61,8 @@ impl BrokenBodies {
     }
 
     fn has_long_lived_response(&self) -> bool {
-        let age = self.open_since.map(|since| since.elapsed());
-        age >= Some(self.success_age())
+        self.open_since
+            .is_some_and(|since| since.elapsed() >= self.success_age())
     }
 }
 
@@ -77,7 +80,7 @@ impl ConsecutiveErrors {
         };
         bodies.open_since.get_or_insert(started_at);
 
-        // Trials whose bodies nobody reads neither break nor succeed.
+        // Trial requests whose bodies nobody reads neither break nor succeed.
         let is_expired = self.is_failing() && bodies.counted_at.elapsed() >= SUCCESS_AGE_MAX;
         is_expired || bodies.has_long_lived_response()
     }
@@ -104,9 +107,12 @@ impl ConsecutiveErrors {
         };
         bodies.open_since.take_if(|since| *since == started_at);
 
+        let age_with_margin = bodies.min_age * DROPPED_AGE_FACTOR + DROPPED_SUCCESS_AGE_MIN;
+        let required_age = age_with_margin.min(bodies.success_age());
+
         // A response that began before the break may be dead, without its reader having noticed.
-        let min_age = (bodies.min_age * 2 + DROPPED_SUCCESS_AGE_MIN).min(bodies.success_age());
-        started_at >= bodies.counted_at && started_at.elapsed() >= min_age
+        let began_after_break = started_at >= bodies.counted_at;
+        began_after_break && started_at.elapsed() >= required_age
     }
 
     /// Handles an error in a body, given the backend's errors when the head arrived. Returns
@@ -124,19 +130,23 @@ impl ConsecutiveErrors {
 
         let Some(bodies) = &mut errors.current else {
             // If errors in heads have followed, the backend is down, and those errors decide.
-            if !has_errors_since_head {
-                errors.current = Some(BrokenBodies {
-                    min_age: age,
-                    counted_at: now,
-                    open_since: None,
-                });
+            if has_errors_since_head {
+                return false;
             }
-            return !has_errors_since_head;
+
+            errors.current = Some(BrokenBodies {
+                min_age: age,
+                counted_at: now,
+                open_since: None,
+            });
+            return true;
         };
 
         bodies.min_age = bodies.min_age.min(age);
         bodies.open_since.take_if(|since| *since <= started_at);
-        if has_errors_since_head && now < bodies.counted_at + SAME_CAUSE_INTERVAL {
+
+        let has_same_cause = has_errors_since_head && now < bodies.counted_at + SAME_CAUSE_INTERVAL;
+        if has_same_cause {
             return false;
         }
 

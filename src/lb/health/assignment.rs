@@ -19,6 +19,10 @@ use crate::{NodeId, StateType};
 /// that they do not have it. The lower its own rank, the longer it waits, up to twice as long:
 /// otherwise all would check the target concurrently.
 const TAKEOVER_DELAY: Duration = Duration::from_secs(5);
+/// The time after a change of the members by which even the lowest-ranked node has taken over.
+const TAKEOVER_DELAY_MAX: Duration = TAKEOVER_DELAY.saturating_mul(2);
+/// The number of steps in which the wait grows from `TAKEOVER_DELAY` to `TAKEOVER_DELAY_MAX`.
+const STAGGER_STEPS: u32 = 1_000;
 /// An application that skips this number of intervals for a target is assumed to have dropped it.
 const MISSED_INTERVALS_MAX: u32 = 3;
 /// The maximum number of targets that are reassigned in one call.
@@ -260,7 +264,8 @@ impl HealthLogic {
             if health.status == HealthStatus::Healthy || matches!(rule, HealthRule::Latest) {
                 return true;
             }
-            if self.current_report(target, node).is_none() && !self.is_takeover_pending(target) {
+            let is_reporter_gone = self.current_report(target, node).is_none();
+            if is_reporter_gone && !self.is_takeover_pending(target) {
                 return true;
             }
         }
@@ -295,7 +300,7 @@ impl HealthLogic {
         if let Some((target, mut check)) = self.remove_check(target) {
             check.interval.get_or_insert(Duration::ZERO);
 
-            // The feeder reassigns the check, since its review is due now.
+            // The table's next timeout reassigns the check, since its review is due now.
             self.insert_check(target, check, CheckAssignment::CheckFrom(now));
         }
     }
@@ -408,7 +413,9 @@ impl HealthLogic {
             }
 
             reporters += 1;
-            if ranks_higher(node) && own_report.is_none_or(|own| can_replace(report, own)) {
+            let is_replacement =
+                ranks_higher(node) && own_report.is_none_or(|own| can_replace(report, own));
+            if is_replacement {
                 higher_reporters += 1;
             }
         }
@@ -438,8 +445,11 @@ impl HealthLogic {
 
         // Stagger by rank, or all nodes would start checking concurrently.
         let candidate_count = self.candidates(zone).count().max(1);
-        let per_mille = u32::try_from(position * 1_000 / candidate_count).unwrap_or(1_000);
-        let takeover_at = wait_start + TAKEOVER_DELAY + TAKEOVER_DELAY * per_mille / 1_000;
+        let step = position * STAGGER_STEPS as usize / candidate_count;
+        let step = u32::try_from(step).unwrap_or(STAGGER_STEPS);
+        let stagger_delay = TAKEOVER_DELAY * step / STAGGER_STEPS;
+
+        let takeover_at = wait_start + TAKEOVER_DELAY + stagger_delay;
         if now >= takeover_at {
             CheckAssignment::Check
         } else {
@@ -492,9 +502,8 @@ impl HealthLogic {
             return;
         };
 
-        if check
-            .expires_at()
-            .is_some_and(|expires_at| expires_at <= now)
+        if let Some(expires_at) = check.expires_at()
+            && expires_at <= now
         {
             self.pending_statuses.remove(&target);
             self.observations.withdraw(&target, changes);
@@ -565,11 +574,12 @@ impl HealthLogic {
 
         self.outdated_targets = self.checks.keys().cloned().collect();
         self.outdated_since = now;
-        self.takeover_until = Some(now + 2 * TAKEOVER_DELAY);
+        self.takeover_until = Some(now + TAKEOVER_DELAY_MAX);
         self.process_page(now, changes);
     }
 }
 
+/// Whether this node's reports from an earlier epoch are still within their grace period.
 fn is_local_node_recent(live: &LiveNodes) -> bool {
     live.get(&live.local_node)
         .is_some_and(|node| node.is_recent)
@@ -604,7 +614,8 @@ impl AssignedCheck {
 
     /// The time at which the check is dropped, unless the application queries it again.
     fn expires_at(&self) -> Option<MonoTime> {
-        let ttl = (self.interval? * MISSED_INTERVALS_MAX).max(ABSENCE_TIMEOUT);
+        let interval = self.interval?;
+        let ttl = (interval * MISSED_INTERVALS_MAX).max(ABSENCE_TIMEOUT);
         Some(self.queried_at + ttl)
     }
 }
@@ -635,6 +646,7 @@ impl TableLogic for HealthLogic {
 
     fn next_timeout(&self) -> Option<MonoTime> {
         let outdated_since = (!self.outdated_targets.is_empty()).then_some(self.outdated_since);
+        // A check that never expires has its review at `MonoTime::MAX`.
         let next_review_at = self
             .review_queue
             .first()

@@ -99,6 +99,8 @@ impl HealthEvaluator {
             .filter(|earlier| !is_contradicted(earlier, &known_opinions))
             .cloned()
             .collect();
+
+        // The latest report comes first. The node id breaks ties.
         substitutes.cold_sort_by(|a, b| (b.version, &b.node).cmp(&(a.version, &a.node)));
 
         let missing_checkers = if known_opinions.is_empty() {
@@ -162,10 +164,11 @@ impl HealthEvaluator {
             .share_checks(first.zone.as_deref(), second.zone.as_deref())
     }
 
-    /// Drops the reports of returned nodes that disagree with a current report, or with another
-    /// returned node's "unhealthy".
+    /// Drops the reports of returned nodes (which were away, and have not checked again) that
+    /// disagree with a current report, or with another returned node's "unhealthy".
     ///
     /// Marking a report as outdated gives it a new version, so versions cannot show that it is the
+    /// older one.
     /// older one.
     fn drop_overruled_returned(&self, opinions: &mut OpinionGroups) {
         if opinions.returned.is_empty() {
@@ -216,6 +219,7 @@ impl HealthEvaluator {
 
 /// The verdict of [`HealthRule::Latest`], and its reason.
 fn latest_verdict(opinions: &[&Opinion]) -> (HealthStatus, String) {
+    // The node id breaks ties between equal versions.
     let latest = opinions
         .iter()
         .max_by_key(|opinion| (opinion.version, &opinion.node));
@@ -296,10 +300,14 @@ pub(super) fn is_up_to_date(report: &Register<Health>, peer: &LiveNode) -> bool 
 
 /// Whether a past report may replace a checker that is missing.
 fn can_substitute(register: &Register<Health>, peer: &LiveNode) -> bool {
-    // A node that has not checked again may be the only one that has the target. A report from an
-    // earlier epoch counts only for the grace period, since the new process may not have the
+    // A node that has not checked again may be the only one that has the target.
+    if peer.may_be_alive() && register.is_from_current_epoch(peer) {
+        return true;
+    }
+
+    // Any other report counts only for the grace period, since a new process may not have the
     // target.
-    (peer.may_be_alive() && register.is_from_current_epoch(peer)) || peer.is_recent
+    peer.is_recent
 }
 
 /// The reports on a target that may count, grouped by the state of their nodes.
@@ -330,8 +338,8 @@ impl OpinionGroups {
                 is_past: !is_current,
             };
 
-            let has_returned = register.value.is_outdated
-                || (peer.is_present() && register.is_from_current_epoch(peer));
+            let is_same_process = peer.is_present() && register.is_from_current_epoch(peer);
+            let has_returned = register.value.is_outdated || is_same_process;
             if is_current {
                 groups.current.push(opinion);
             } else if has_returned {
@@ -405,9 +413,9 @@ impl ViewRule for HealthEvaluator {
 
 /// Updates a count after one target has begun or ceased to be part of it.
 fn update_count(count: &AtomicUsize, was_counted: bool, is_counted: bool) {
-    match (was_counted, is_counted) {
-        (false, true) => _ = count.fetch_add(1, SeqCst),
-        (true, false) => _ = count.fetch_sub(1, SeqCst),
-        _ => {}
+    if is_counted && !was_counted {
+        count.fetch_add(1, SeqCst);
+    } else if was_counted && !is_counted {
+        count.fetch_sub(1, SeqCst);
     }
 }

@@ -29,9 +29,10 @@ const SETS_PER_SWEEP: usize = 64;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::lb) enum PickStatus {
     Ready,
-    /// Only a peer's circuit excludes the backend, so it gets a trial request.
+    /// Only a peer's circuit excludes the backend, so it gets a trial request: one request that
+    /// tests whether it works from this node.
     OnTrial,
-    /// The backend fails, but the floor keeps it in use.
+    /// The backend fails, but the pool's floor (its minimum of backends in use) keeps it in use.
     KeptByFloor,
     Drained,
     Disabled,
@@ -99,7 +100,10 @@ impl BackendSets {
 
         let unused: Vec<_> = by_pool
             .values()
-            .filter(|set| Arc::strong_count(set) == 1 && set.is_empty())
+            .filter(|set| {
+                let has_handle = Arc::strong_count(set) > 1;
+                !has_handle && set.is_empty()
+            })
             .map(|set| Arc::clone(set.name()))
             .collect();
         for pool in &unused {
@@ -314,6 +318,7 @@ impl BackendSet {
             self.remove_from(&mut snapshot, old);
         }
 
+        // A removal counts as an exclusion too.
         let is_excluded_by_order = info.as_ref().is_none_or(BackendInfo::is_excluded_by_order);
         if let Some(info) = info {
             let member = self.add_to(&mut snapshot, name, info, old.as_ref());
@@ -340,13 +345,17 @@ impl BackendSet {
         info: BackendInfo,
         old: Option<&SetMember>,
     ) -> SetMember {
+        // Once an order has taken the backend out, it starts afresh, with a new flag and no
+        // clients.
         let old = old.filter(|old| !old.info.is_excluded_by_order());
         let is_excluded_by_order = old
             .map(|old| old.is_excluded_by_order.clone())
             .unwrap_or_default();
 
         *info.counter_in(&mut snapshot.counts) += 1;
-        snapshot.pending_lookups += usize::from(info.is_lookup_pending);
+        if info.is_lookup_pending {
+            snapshot.pending_lookups += 1;
+        }
         snapshot.zone_weight += self.weight_in_zone(&info.entry);
 
         let subsets = self.subsets_for(&info);
@@ -414,7 +423,9 @@ impl BackendSet {
 
     fn remove_from(&self, snapshot: &mut Snapshot, member: &SetMember) {
         *member.info.counter_in(&mut snapshot.counts) -= 1;
-        snapshot.pending_lookups -= usize::from(member.info.is_lookup_pending);
+        if member.info.is_lookup_pending {
+            snapshot.pending_lookups -= 1;
+        }
         snapshot.zone_weight -= self.weight_in_zone(&member.info.entry);
 
         let Some(slot) = &member.slot else { return };
@@ -440,8 +451,9 @@ impl BackendInfo {
 
         if has_host_name(entry) {
             info.address = old.and_then(|old| old.address);
-            info.is_lookup_pending =
-                old.is_none_or(|old| old.is_lookup_pending || old.entry.address != entry.address);
+            let has_looked_up_same_name =
+                old.is_some_and(|old| !old.is_lookup_pending && old.entry.address == entry.address);
+            info.is_lookup_pending = !has_looked_up_same_name;
         }
 
         info
@@ -514,7 +526,7 @@ impl Snapshot {
         }
 
         // All accepted backends are ejected. A key always selects the same backend, so the others
-        // would get no trial.
+        // would get no trial request.
         if key.is_some() {
             for slot in candidates.slots() {
                 if accept(slot) && slot.counter.consecutive_errors.take_trial(1) {

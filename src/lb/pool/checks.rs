@@ -16,6 +16,8 @@ const FALL: u32 = 3;
 /// The maximum number of concurrent checks of one pool. More could use up a process's 1,024 file
 /// descriptors, and fail for that reason.
 const CONCURRENT_MAX: usize = 256;
+/// The group of all checks of a pool, which thus share one limit of concurrent checks.
+const SOLE_GROUP: (usize, Option<String>) = (0, None);
 /// The resolution of tokio's timers.
 const INTERVAL_MIN: Duration = Duration::from_millis(1);
 /// A bound that can be added to an `Instant` on every platform.
@@ -54,15 +56,17 @@ impl CheckPlan for PoolChecks {
             return None;
         }
 
+        let address = entry.address.clone()?;
         let has_several_pools = entry.pools().count() > 1;
+
         Some(BackendCheck {
-            address: entry.address.clone()?,
+            address,
             is_listed: true,
             interval: self.interval,
             first_delay: self.interval,
             rise: RISE,
             fall: FALL,
-            group: (0, None),
+            group: SOLE_GROUP,
             own_pool: has_several_pools.then(|| Arc::clone(&self.pool)),
         })
     }
@@ -78,8 +82,10 @@ impl CheckPlan for PoolChecks {
         address: SocketAddr,
     ) -> ProbeFuture<'a> {
         Box::pin(async move {
-            let result = timeout(self.interval, self.run_probe(address)).await;
-            let mut health = result.unwrap_or_else(|_| timed_out_and_unreachable(self.interval));
+            let mut health = match timeout(self.interval, self.run_probe(address)).await {
+                Ok(health) => health,
+                Err(_) => timed_out_and_unreachable(self.interval),
+            };
             health.address = Some(address);
 
             if health.status == HealthStatus::Healthy {
@@ -98,7 +104,8 @@ impl PoolChecks {
         let mut health = result.health;
 
         // The addresses of an in-memory cluster are not real, so no connection is tried.
-        if result.is_cause_unknown && core_clock::paused_runtime().is_none() {
+        let has_real_addresses = || core_clock::paused_runtime().is_none();
+        if result.is_cause_unknown && has_real_addresses() {
             let connection = TcpStream::connect(address).await;
             health.is_unreachable = connection.is_err_and(|error| is_unreachable(error.kind()));
         }
@@ -116,7 +123,10 @@ pub(super) struct ProbeResult {
 
 impl ProbeResult {
     pub(super) fn from_result<T, E: fmt::Display + 'static>(result: Result<T, E>) -> Self {
-        let kind = result.as_ref().err().and_then(|error| io_kind_in(error));
+        let kind = match &result {
+            Ok(_) => None,
+            Err(error) => io_kind_in(error),
+        };
         let is_cause_unknown = result.is_err() && kind.is_none();
 
         let mut health = Health::from_result(result);

@@ -19,6 +19,10 @@ use crate::util::small_map::SmallMap;
 const RINGS: u32 = 512;
 /// Each interpolation step reduces the distance to a point to about its square root.
 const INTERPOLATION_STEPS: usize = 2;
+/// The number of bits of a point on a ring.
+const POINT_BITS: u32 = 32;
+/// The scale of an exponential distance before rounding, relative to the ring's points.
+const SCORE_SCALE: f64 = 4.0;
 
 /// The backends, grouped into classes whose weights differ by less than a factor of two. A search
 /// in each class then ends after a few points.
@@ -48,7 +52,8 @@ impl KeyRings {
             class.push(Arc::clone(slot));
         }
 
-        Self(classes.into_values().rev().map(WeightClass::new).collect())
+        let heaviest_first = classes.into_values().rev();
+        Self(heaviest_first.map(WeightClass::new).collect())
     }
 
     /// The best of the accepted backends for a key's hash.
@@ -58,6 +63,7 @@ impl KeyRings {
         let mut best = None::<Candidate<'_>>;
         for class in &self.0 {
             for (slot, distance) in class.by_distance(ring, point) {
+                // The rest of the class is at least this far away, and no heavier than its maximum.
                 if best.is_some_and(|best| best.beats(distance, class.max_weight)) {
                     break;
                 }
@@ -144,10 +150,11 @@ impl WeightClass {
 /// Returns the first of `len` positions whose point is not below `point`, or `len`. Points are
 /// uniform, so the search interpolates.
 fn search(len: usize, point: u32, point_at: impl Fn(usize) -> u32) -> usize {
-    let expected_position = |point: u32| ((u64::from(point) * len as u64) >> 32) as usize;
+    let expected_position = |point: u32| ((u64::from(point) * len as u64) >> POINT_BITS) as usize;
 
     let mut position = expected_position(point);
     for _ in 0..INTERPOLATION_STEPS {
+        // Move by the number of positions that are expected between the two points.
         let actual_point = point_at(position);
         position = (position + expected_position(point))
             .saturating_sub(expected_position(actual_point))
@@ -167,14 +174,16 @@ fn search(len: usize, point: u32, point_at: impl Fn(usize) -> u32) -> usize {
 /// The ring and the point of a key's hash.
 #[expect(clippy::cast_possible_truncation, reason = "the halves of the hash")]
 const fn locate_key(key: u64) -> (u32, u32) {
-    (key as u32 % RINGS, (key >> 32) as u32)
+    let ring = key as u32 % RINGS;
+    let point = (key >> POINT_BITS) as u32;
+    (ring, point)
 }
 
 fn point_of(backend_hash: u64, ring: u32) -> u32 {
     const GOLDEN_RATIO: u64 = 0x9e37_79b9_7f4a_7c15;
 
     let offset = GOLDEN_RATIO.wrapping_mul(ring.into());
-    (mix(backend_hash.wrapping_add(offset)) >> 32) as u32
+    (mix(backend_hash.wrapping_add(offset)) >> POINT_BITS) as u32
 }
 
 /// Turns a distance, which is uniform up to half of the ring, into an exponential one. Each backend
@@ -185,9 +194,9 @@ fn point_of(backend_hash: u64, ring: u32) -> u32 {
     reason = "rounds a positive number, and saturates"
 )]
 fn exponential_distance(distance: u32) -> u64 {
-    let half_ring = f64::from(1_u32 << 31);
+    let half_ring = f64::from(1_u32 << (POINT_BITS - 1));
     let exponential = -(1.0 - f64::from(distance) / half_ring).ln();
-    (exponential * half_ring * 4.0).round() as u64
+    (exponential * half_ring * SCORE_SCALE).round() as u64
 }
 
 #[cfg(test)]
@@ -197,9 +206,13 @@ mod tests {
     use super::*;
     use crate::lb::{drain::ProgramLoad, pool::weighted::tests::slot};
 
+    /// The weight from which a backend counts as heavy.
+    const HEAVY_WEIGHT: u32 = 20;
+
     #[test]
     fn a_search_finds_the_backend_that_a_scan_finds() {
-        let weights = proptest::collection::vec(prop_oneof![1..20_u32, Just(u32::MAX)], 1..200);
+        let weights =
+            proptest::collection::vec(prop_oneof![1..HEAVY_WEIGHT, Just(u32::MAX)], 1..200);
         let config = crate::dev::cases::proptest(256);
         proptest!(config, |(weights in weights, keys: [u64; 20], refused_quarters in 0..4_u64)| {
             let program = ProgramLoad::default();
@@ -221,7 +234,12 @@ mod tests {
     /// Refuses `refused_quarters` quarters of the hashes and, unless that is 0, the heavy backends
     /// too.
     fn is_accepted(slot: &Slot, refused_quarters: u64) -> bool {
-        refused_quarters == 0 || (slot.hash % 4 >= refused_quarters && slot.weight < 20)
+        if refused_quarters == 0 {
+            return true;
+        }
+
+        let quarter = slot.hash % 4;
+        quarter >= refused_quarters && slot.weight < u64::from(HEAVY_WEIGHT)
     }
 
     /// Finds the name of the best accepted backend by comparing all of them.

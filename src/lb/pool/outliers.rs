@@ -8,14 +8,14 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
 use super::{slot::Slot, weighted::WeightedSet};
-use crate::lb::consecutive_errors::{ConsecutiveErrors, revision};
+use crate::lb::consecutive_errors::{ConsecutiveErrors, UNPROVOKED_RANK, revision};
 
 /// A count of a pool's failing backends. A pick that needs it refreshes it after a change, and
 /// other picks use the old count in the meantime.
 #[derive(Default)]
 pub(super) struct Outliers {
     revision: AtomicU64,
-    /// Failing backends from this rank on stay in use; 0 if none does.
+    /// Failing backends from this [rank](ConsecutiveErrors::rank) on stay in use; 0 if none does.
     first_retained_rank: AtomicU64,
     /// Whether some backend is not failing.
     has_working_backend: AtomicBool,
@@ -90,7 +90,10 @@ fn first_retained_rank(candidates: &WeightedSet, working_count: usize) -> Option
 
     let mut ranks: Vec<_> = capped_ranks(candidates, working_count).collect();
     ranks.sort_unstable();
-    ranks.get(working_count.midpoint(ranks.len())).copied()
+
+    // Half of all these backends, working or failing, may be ejected.
+    let ejected_max = working_count.midpoint(ranks.len());
+    ranks.get(ejected_max).copied()
 }
 
 /// The ranks of the failing backends to which the cap applies.
@@ -100,7 +103,7 @@ fn capped_ranks(candidates: &WeightedSet, working_count: usize) -> impl Iterator
         .map(|slot| &slot.counter.consecutive_errors)
         .filter(move |errors| {
             let is_proven = errors.is_proven_faulty() && working_count > 0;
-            errors.is_failing_for(None) && errors.rank() > 0 && !is_proven
+            errors.is_failing_for(None) && errors.rank() != UNPROVOKED_RANK && !is_proven
         })
         .map(ConsecutiveErrors::rank)
 }

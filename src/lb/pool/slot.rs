@@ -1,4 +1,4 @@
-//! One backend as a pool offers it, and the guard of a request that has picked it.
+//! A backend that a pool can pick, and the guard of a request that has picked it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};

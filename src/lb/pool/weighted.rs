@@ -14,6 +14,9 @@ use crate::lb::drain::TargetCounter;
 const CHUNK_LEN: usize = 128;
 /// The number of draws that a filter may refuse before it is applied to all backends.
 const DRAWS_MAX: usize = 4;
+/// After a backend with most of the weight, a second one is drawn with this multiple of the others'
+/// share as its probability.
+const SECOND_DRAW_FACTOR: u64 = 2;
 
 #[derive(Clone, Default)]
 pub(super) struct WeightedSet {
@@ -66,9 +69,10 @@ impl<'a> DrawnBackend<'a> {
 
         // Read this first, so that in a large pool the cache misses of both slots overlap with
         // those of the counters.
-        let is_as_healthy = second.slot.is_kept_by_floor <= self.slot.is_kept_by_floor;
+        let is_as_healthy = second.slot.is_kept_by_floor <= self.slot.is_kept_by_floor; // `false` is healthier
 
-        // Each load is multiplied by the other's weight, which avoids a division.
+        // A load counts the new request too. Each is multiplied by the other's weight, which avoids
+        // a division.
         let second_load = (second.open_requests() + 1).saturating_mul(self.weight);
         let first_load = (self.open_requests() + 1).saturating_mul(second.weight);
 
@@ -90,7 +94,7 @@ impl WeightedSet {
         self.chunks.iter().flat_map(|chunk| &chunk.slots)
     }
 
-    /// Chooses an accepted backend, and skips an ejected one unless its trial is due.
+    /// Chooses an accepted backend, and skips an ejected one unless its trial request is due.
     pub(super) fn choose_working(
         &self,
         key: Option<u64>,
@@ -144,7 +148,8 @@ impl WeightedSet {
         // Beside one heavy backend, a canary would always be the second draw. Skipping some of
         // those draws keeps it within three times its share.
         let other_weight = total - first.weight;
-        if other_weight < first.weight && fastrand::u64(..total) >= 2 * other_weight {
+        let has_most_weight = first.weight > other_weight;
+        if has_most_weight && fastrand::u64(..total) >= SECOND_DRAW_FACTOR * other_weight {
             return Some(first.slot);
         }
 
@@ -197,10 +202,13 @@ impl WeightedSet {
                 continue;
             }
 
+            let exponential_draw = -(1.0 - fastrand::f64()).ln();
             #[expect(clippy::cast_precision_loss, reason = "a weight has 32 bits")]
-            let sort_key = -(1.0 - fastrand::f64()).ln() / slot.weight as f64;
+            let sort_key = exponential_draw / slot.weight as f64;
+
             if first.is_none_or(|(lowest, _)| sort_key < lowest) {
-                second = first.replace((sort_key, drawn));
+                second = first;
+                first = Some((sort_key, drawn));
             } else if second.is_none_or(|(lowest, _)| sort_key < lowest) {
                 second = Some((sort_key, drawn));
             }

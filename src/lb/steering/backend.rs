@@ -119,7 +119,9 @@ pub(super) struct SteeredBackend {
 impl SteeredBackend {
     /// The listed address, if it is an IP address outside the networks.
     pub(super) fn disallowed_listed_address(&self, networks: &[IpNetwork]) -> Option<SocketAddr> {
-        let address: SocketAddr = self.listed_entry.as_ref()?.address.as_ref()?.parse().ok()?;
+        let raw_address = self.listed_entry.as_ref()?.address.as_ref()?;
+        let address: SocketAddr = raw_address.parse().ok()?;
+
         let is_allowed = network::allows(networks, address.ip());
         if is_allowed { None } else { Some(address) }
     }
@@ -197,6 +199,7 @@ impl SteeredBackend {
         self.leaves_a_pool(desired) && self.has_floor_waiver
     }
 
+    /// The time of the drain, or else of the entry's last change.
     pub(super) fn ordered_at(&self) -> SystemTime {
         self.drain
             .map(|drain| drain.given_at)
@@ -242,7 +245,8 @@ impl SteeredBackend {
         }
     }
 
-    /// Whether only balancers with checks of their own have the backend. No floor overrules those.
+    /// Whether only balancers with checks of their own have the backend. No floor overrules their
+    /// checks.
     pub(super) fn is_checked_by_balancers(&self) -> bool {
         if self.applied.pools().next().is_some() || self.configured.is_empty() {
             return false;
@@ -263,7 +267,7 @@ impl SteeredBackend {
     pub(super) fn evidence(&self, pool: &str) -> Evidence {
         let is_new = self.first_check_deadline.is_some();
         let checks = self.health_in(pool).evidence(is_new);
-        let circuit = self.circuit.evidence(false);
+        let circuit = self.circuit_evidence();
 
         Evidence {
             is_ordered: self.applied.excludes(),
@@ -271,6 +275,12 @@ impl SteeredBackend {
             fails_here: checks.fails_here || circuit.fails_here,
             is_unreachable: checks.is_unreachable || circuit.is_unreachable,
         }
+    }
+
+    /// The evidence of the circuits alone, to which it makes no difference that a backend is new.
+    pub(super) fn circuit_evidence(&self) -> Evidence {
+        let is_new = false;
+        self.circuit.evidence(is_new)
     }
 
     /// Whether the backend has a failed verdict in a pool that this node's check does not
@@ -327,7 +337,8 @@ impl SteeredBackend {
             .configured
             .values()
             .any(|state| *state == PoolMember::Failing);
-        !fails || (is_unlisted && fails_in_other_pool)
+        let is_about_other_service = is_unlisted && fails_in_other_pool;
+        !fails || is_about_other_service
     }
 
     pub(super) fn current_pool_entries(&self, networks: &[IpNetwork]) -> Box<[PoolEntry]> {

@@ -49,7 +49,9 @@ impl MinReady {
     }
 
     pub(super) fn is_enabled(self) -> bool {
-        self.of(1) > 0
+        // Any floor keeps the backend of a pool that has only one.
+        let pool_size = 1;
+        self.of(pool_size) > 0
     }
 }
 
@@ -199,16 +201,20 @@ impl BackendCounts {
     /// The number of backends that would work without the `excluded` ones. By default HAProxy uses
     /// only one backup.
     fn remaining(self, excluded: Self) -> usize {
-        match self.working.saturating_sub(excluded.working) {
-            0 => usize::from(self.backups > excluded.backups),
-            working => working,
+        let working = self.working.saturating_sub(excluded.working);
+        let has_backup = self.backups > excluded.backups;
+        if working == 0 && has_backup {
+            return 1;
         }
+
+        working
     }
 
     /// Tests an order against the floor. Commands and balancers both use this test.
     pub(crate) fn margin(self, pool: &str, floor: MinReady, excluded: Self) -> PoolMargin {
         let remaining = self.remaining(excluded);
         let is_loss = remaining < self.remaining(Self::default());
+        let excludes_all_allowed = excluded.allowed == self.allowed;
 
         let mut margin = PoolMargin {
             pool: pool.into(),
@@ -216,7 +222,7 @@ impl BackendCounts {
             floor: 0,
             remaining,
             crosses_floor: false,
-            is_last: remaining == 0 && (is_loss || excluded.allowed == self.allowed),
+            is_last: remaining == 0 && (is_loss || excludes_all_allowed),
             loses_nothing: !is_loss,
         };
         margin.raise_floor(floor);
@@ -300,7 +306,7 @@ impl EvidenceCounts {
         let is_ready_here = is_allowed && !evidence.fails_here;
         let is_reachable = is_allowed && !evidence.is_unreachable;
 
-        add_if(&mut self.size, true, delta);
+        self.size = self.size.saturating_add_signed(delta);
         add_if(&mut self.allowed, is_allowed, delta);
         add_if(&mut self.ready_for_fleet, is_ready_for_fleet, delta);
         add_if(&mut self.ready_here, is_ready_here, delta);
@@ -317,13 +323,15 @@ impl EvidenceCounts {
     ) -> TrustedSource {
         let required = match floor {
             HealthFloor::Fixed(floor) if floor.is_enabled() => {
-                let min_ready = floor.of(self.size.saturating_sub(new_count)).max(1);
+                let established_count = self.size.saturating_sub(new_count);
+                let min_ready = floor.of(established_count).max(1);
 
                 // Orders may already have left less than the floor. A verdict may then exclude no
                 // further backend.
                 min_ready.min(self.allowed)
             }
             HealthFloor::Fixed(_) => 0,
+            // One backend must stay, unless this node's own results leave none.
             HealthFloor::NoWorseThanAlone => self.ready_here.min(1),
         };
 

@@ -105,7 +105,11 @@ impl SteeringInput {
     }
 
     pub(crate) fn from_drain(view: Option<&DrainView>) -> Self {
-        let orders = view.map_or(&[][..], |view| &view.orders);
+        let Some(view) = view else {
+            return Self::Drain(None);
+        };
+
+        let orders = &view.orders;
         let below_floor = orders.iter().any(|order| order.drain.below_floor);
         let given_at = orders.iter().map(|order| order.given_at).min();
 

@@ -2,6 +2,9 @@
 //! allowed networks, and freezing. It is a state machine without clock or I/O, and changes nothing
 //! that is replicated.
 //!
+//! A pool's floor is the minimum of its backends that stay in use. An order that would cross the
+//! floor is held: it is not applied until the pool can spare the backend.
+//!
 //! `input` is the input and `outcome` the result. `backend` is one backend, `pool` has the counts,
 //! `floor` has the rules, and `saved_state` is the state that survives a restart.
 
@@ -137,7 +140,9 @@ impl Steering {
                     // A waiver is for a removal, or for a move to other pools.
                     let old = backend.listed_entry.as_ref();
                     let is_move = old.is_some_and(|old| old.pools().ne(new.pools()));
-                    backend.has_floor_waiver &= is_move;
+                    if !is_move {
+                        backend.has_floor_waiver = false;
+                    }
                 } else {
                     backend.first_check_deadline = None;
                 }
@@ -244,9 +249,10 @@ impl Steering {
     }
 
     pub(crate) fn is_configured(&self, balancer: &str, pools: &BalancerPools) -> bool {
-        self.configured
-            .get(balancer)
-            .map_or(pools.is_empty(), |stored| stored == pools)
+        match self.configured.get(balancer) {
+            Some(stored) => stored == pools,
+            None => pools.is_empty(),
+        }
     }
 
     /// Sets whether the application picks from a pool, which gives the pool a floor for health.
@@ -335,6 +341,8 @@ impl Steering {
         self.reconcile_pools(now);
     }
 
+    /// Whether this node applies new orders now. A node that may deviate from them first needs the
+    /// cluster's complete state.
     fn follows_orders(&self) -> bool {
         !self.is_frozen() && (self.has_synced || !self.may_deviate())
     }
@@ -422,12 +430,14 @@ impl Steering {
             // Even without a floor, the last backend stays while its replacement awaits a check.
             let is_last_working =
                 pool_entry.state == StateInPool::Working && counts.total.working == 0;
-            return is_last_working && (floor.is_enabled() || counts.new_backends > 0);
+            let has_unchecked_replacement = counts.new_backends > 0;
+            return is_last_working && (floor.is_enabled() || has_unchecked_replacement);
         }
 
         let mut excluded = BackendCounts::default();
         excluded.add(pool_entry.state, 1);
-        let margin = counts.total.margin("", floor, excluded);
+        let pool_name = ""; // only the margin's flags are read
+        let margin = counts.total.margin(pool_name, floor, excluded);
 
         // One failed check of the last backend must not turn a held order into an outage.
         let is_already_held = backend.held_by.as_deref() == Some(&pool_entry.pool);
@@ -520,7 +530,8 @@ impl Steering {
             counts.add(*server, 1);
         }
 
-        let trusted = counts.trusted_source(self.health_floor(pool), 0, self.is_frozen());
+        let new_count = 0;
+        let trusted = counts.trusted_source(self.health_floor(pool), new_count, self.is_frozen());
         servers
             .iter()
             .map(|server| trusted.excludes(*server))

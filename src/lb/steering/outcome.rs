@@ -84,7 +84,10 @@ impl PoolMargin {
     pub(crate) fn raise_floor(&mut self, floor: super::MinReady) {
         let floor = floor.of(self.size);
         self.floor = self.floor.max(floor);
-        self.crosses_floor |= !self.loses_nothing && self.remaining < floor;
+
+        if !self.loses_nothing && self.remaining < floor {
+            self.crosses_floor = true;
+        }
     }
 }
 
@@ -119,7 +122,9 @@ pub(crate) struct SteeringDecision {
     pub(crate) entry: Option<Arc<Backend>>,
     pub(crate) is_drained: bool,
     pub(crate) is_disabled: bool,
+    /// Health checks exclude the backend.
     pub(crate) is_down: bool,
+    /// An open circuit excludes the backend.
     pub(crate) is_broken: bool,
     /// This node's own breaker is not closed.
     pub(crate) is_broken_here: bool,
@@ -181,10 +186,12 @@ impl Steering {
         let health = backend.health_in(deciding_pool);
         let is_new = backend.first_check_deadline.is_some();
         let is_down = trusted.excludes(health.evidence(is_new));
-        let is_broken = trusted.excludes(backend.circuit.evidence(false));
+        let is_broken = trusted.excludes(backend.circuit_evidence());
 
-        let fails_for_fleet = health.evidence(false).fails_for_fleet
-            || backend.circuit.evidence(false).fails_for_fleet;
+        // Only a real failure counts here, and not the wait for a first check.
+        let counts_as_new = false;
+        let fails_for_fleet = health.evidence(counts_as_new).fails_for_fleet
+            || backend.circuit_evidence().fails_for_fleet;
         let is_excluded = is_down || is_broken || backend.applied.excludes();
         let keeping_pool = (fails_for_fleet && !is_excluded).then_some(deciding_pool);
         let hold = self.hold(backend, &desired, keeping_pool);
@@ -277,7 +284,8 @@ impl Steering {
         desired: &Orders,
         keeping_pool: Option<&str>,
     ) -> Option<Hold> {
-        if self.is_frozen() && (*desired != backend.applied || keeping_pool.is_some()) {
+        let deviates = || *desired != backend.applied || keeping_pool.is_some();
+        if self.is_frozen() && deviates() {
             return Some(Hold {
                 cause: HoldCause::Frozen,
                 why: FROZEN_REASON.into(),
@@ -304,7 +312,8 @@ impl Steering {
             });
         }
 
-        let pool = describe_pool(keeping_pool?);
+        let keeping_pool = keeping_pool?;
+        let pool = describe_pool(keeping_pool);
         Some(Hold {
             cause: HoldCause::Health,
             why: format!("it fails, but is kept because too little of {pool} would remain"),
@@ -377,6 +386,8 @@ impl Steering {
             return !self.fails_in(backend, pool);
         }
 
+        // Health is not evaluated in this pool, so it is enough that any other pool uses the
+        // backend.
         let passes_in = |pool: &&str| !self.fails_in(backend, pool);
         health_pools.iter().any(passes_in)
     }

@@ -49,6 +49,7 @@ pub(in crate::lb) struct PoolCounts {
     pub(super) backends_with_verdict: usize,
     pub(super) trusted_source: TrustedSource,
     evidence: EvidenceCounts,
+    /// The time until which this node checks the pool itself, although it trusts the fleet again.
     pub(super) checks_until: Option<MonoTime>,
 }
 
@@ -107,7 +108,9 @@ impl PoolCounts {
         }
         self.checks_until.take_if(|until| *until <= now);
 
-        self.trusted_source != previous_source || self.is_locally_checked() != was_locally_checked
+        let has_new_source = self.trusted_source != previous_source;
+        let has_toggled_checks = self.is_locally_checked() != was_locally_checked;
+        has_new_source || has_toggled_checks
     }
 
     pub(super) fn is_locally_checked(&self) -> bool {

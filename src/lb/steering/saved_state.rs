@@ -17,6 +17,7 @@ const FORMAT: u32 = 1;
 pub(crate) struct SavedSteering {
     format: u32,
     frozen: Option<bool>,
+    /// The applied orders, by backend.
     obeyed: BTreeMap<String, Orders>,
     /// Always empty. 0.1.1 needs the field.
     sizes: BTreeMap<String, usize>,
@@ -42,12 +43,18 @@ impl SavedSteering {
 impl Steering {
     /// The revision number of the state to save; `None` if this node simply follows the fleet.
     pub(crate) fn revision(&self) -> Option<u64> {
+        self.has_state_to_save().then_some(self.revision)
+    }
+
+    fn has_state_to_save(&self) -> bool {
         let has_decided = self.has_synced || self.is_restored || self.is_frozen();
-        (self.may_deviate() && has_decided).then_some(self.revision)
+        self.may_deviate() && has_decided
     }
 
     pub(crate) fn saved_state(&self) -> Option<SavedSteering> {
-        self.revision()?;
+        if !self.has_state_to_save() {
+            return None;
+        }
 
         let applied_orders = self
             .backends

@@ -124,7 +124,17 @@ impl Node {
         }
     }
 
-    fn drain(&mut self, name: char, below_floor: bool) {
+    fn drain(&mut self, name: char) {
+        let below_floor = false;
+        self.order_drain(name, below_floor);
+    }
+
+    fn drain_below_floor(&mut self, name: char) {
+        let below_floor = true;
+        self.order_drain(name, below_floor);
+    }
+
+    fn order_drain(&mut self, name: char, below_floor: bool) {
         let order = DrainOrder {
             given_at: std::time::UNIX_EPOCH + self.now,
             below_floor,
@@ -135,7 +145,7 @@ impl Node {
     /// Drains the backends in this order, subject to the floor.
     fn drain_all(&mut self, names: &str) {
         for name in names.chars() {
-            self.drain(name, false);
+            self.drain(name);
         }
     }
 
@@ -351,7 +361,7 @@ fn held_orders_are_applied_oldest_first_when_the_floor_allows() {
     assert_eq!(node.ready(), "ab");
     assert_eq!(node.decision('c').drain_hold, None);
 
-    node.drain('a', true);
+    node.drain_below_floor('a');
     assert_eq!(node.ready(), "b", "the drain has `below_floor` set");
 }
 
@@ -359,8 +369,8 @@ fn held_orders_are_applied_oldest_first_when_the_floor_allows() {
 fn an_applied_order_stays_through_failures_and_a_restart() {
     let mut node = Node::synced(rules(), "ab");
 
-    node.drain('b', false);
-    node.drain('a', false);
+    node.drain('b');
+    node.drain('a');
     node.check('a', Unhealthy, Unhealthy);
     assert_eq!(node.ready(), "a");
 
@@ -388,7 +398,7 @@ fn an_order_on_a_backend_of_two_pools_is_held_by_the_floor_of_either() {
     let mut node = Node::synced(rules(), "abcd");
     node.list('a', Some(entry_in_web_and_api()));
 
-    node.drain('a', false);
+    node.drain('a');
     assert_eq!(
         node.decision('a').hold.as_ref().unwrap().why,
         "the order is held, because pool api is at its floor"
@@ -500,11 +510,11 @@ fn an_order_is_held_by_any_pool_of_a_balancer() {
     );
     assert!(!margins[1].crosses_floor);
 
-    node.drain('a', false);
+    node.drain('a');
     assert_eq!(node.ready(), "abcd");
     assert_eq!(node.pool_sizes()["api"], (1, 1));
 
-    node.drain('a', true);
+    node.drain_below_floor('a');
     assert_eq!(node.pool_sizes()["api"], (1, 0));
 }
 
@@ -527,7 +537,7 @@ fn an_address_outside_the_networks_does_not_replace_the_previous_one() {
 #[test]
 fn a_frozen_node_keeps_its_orders_and_follows_its_own_checks_across_a_restart() {
     let mut node = Node::synced(SteeringRules::default(), "abcd");
-    node.drain('a', false);
+    node.drain('a');
     let has_changed = node.update(|steering, now| steering.set_frozen(true, now));
     assert!(has_changed);
 
@@ -588,13 +598,38 @@ fn saved_state_of_another_format_is_refused() {
 
     let node = Node::synced(rules(), "a");
     let mut bytes = node.steering.saved_state().unwrap().encode();
-    bytes[8] = 2; // after the map's head and the name `format`
+    let format_offset = 8; // after the map's head and the name `format`
+    bytes[format_offset] = 2;
 
     let error = SavedSteering::decode(&bytes).unwrap_err();
     assert!(error.contains("format 2"));
 }
 
 const NAMES: [char; 5] = ['a', 'b', 'c', 'd', 'e'];
+
+/// The floor of a pool with all of `NAMES`: half, rounded up.
+const FLOOR: usize = 3;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Action {
+    Drain,
+    Undrain,
+    Disable,
+    Enable,
+    PassCheck,
+    FailCheck,
+}
+
+/// The actions from which a step is drawn. A check fails twice as often as it passes.
+const ACTIONS: [Action; 7] = [
+    Action::Drain,
+    Action::Undrain,
+    Action::Disable,
+    Action::Enable,
+    Action::PassCheck,
+    Action::FailCheck,
+    Action::FailCheck,
+];
 
 /// The fleet's orders and verdict on one backend.
 #[derive(Clone, Copy, Default)]
@@ -605,27 +640,27 @@ struct BackendModel {
 }
 
 impl BackendModel {
-    /// Performs one of seven actions on the model and on the node.
-    fn perform(&mut self, action: u8, node: &mut Node, name: char) {
+    /// Performs an action on the model and on the node.
+    fn perform(&mut self, action: Action, node: &mut Node, name: char) {
         match action {
-            0 => {
+            Action::Drain => {
                 self.is_drained = true;
-                node.drain(name, false);
+                node.drain(name);
             }
-            1 => {
+            Action::Undrain => {
                 self.is_drained = false;
                 node.input(name, SteeringInput::Drain(None));
             }
-            2 | 3 => {
-                self.is_disabled = action == 2;
+            Action::Disable | Action::Enable => {
+                self.is_disabled = action == Action::Disable;
                 let backend = Backend {
                     disabled: self.is_disabled.then(String::new),
                     ..entry("10.0.0.1:80")
                 };
                 node.list(name, Some(backend));
             }
-            _ => {
-                self.is_failing = action > 4;
+            Action::PassCheck | Action::FailCheck => {
+                self.is_failing = action == Action::FailCheck;
                 let verdict = if self.is_failing { Unhealthy } else { Healthy };
                 node.check(name, verdict, Unknown);
             }
@@ -650,9 +685,17 @@ fn assert_floor_holds(node: &Node, models: [BackendModel; 5], was_excluded: [boo
         let model = models[index];
         let is_excluded = node.is_excluded_by_order(name);
 
-        allowed += usize::from(!is_excluded);
-        working += usize::from(!is_excluded && !model.is_failing);
-        has_lost_working |= is_excluded && !was_excluded[index] && !model.is_failing;
+        if !is_excluded {
+            allowed += 1;
+        }
+        if !is_excluded && !model.is_failing {
+            working += 1;
+        }
+
+        let is_newly_excluded = is_excluded && !was_excluded[index];
+        if is_newly_excluded && !model.is_failing {
+            has_lost_working = true;
+        }
         if !model.has_order() && !model.is_failing {
             ready_for_fleet.push(name);
         }
@@ -664,17 +707,17 @@ fn assert_floor_holds(node: &Node, models: [BackendModel; 5], was_excluded: [boo
     }
 
     assert!(
-        !has_lost_working || working >= 3,
+        !has_lost_working || working >= FLOOR,
         "an order has crossed the floor: {ready}"
     );
     assert!(
-        ready.len() >= allowed.min(3),
+        ready.len() >= allowed.min(FLOOR),
         "health has crossed the floor: {ready}"
     );
-    assert_eq!(node.pool_sizes()["web"], (5, ready.len()));
+    assert_eq!(node.pool_sizes()["web"], (NAMES.len(), ready.len()));
 
     // Above the floor, the node agrees with the fleet.
-    if ready_for_fleet.len() >= 3 {
+    if ready_for_fleet.len() >= FLOOR {
         assert_eq!(ready_for_fleet, ready);
     }
 }
@@ -682,15 +725,15 @@ fn assert_floor_holds(node: &Node, models: [BackendModel; 5], was_excluded: [boo
 proptest! {
     #[test]
     fn no_sequence_of_orders_and_verdicts_crosses_the_floor(
-        steps in prop::collection::vec((0..5_usize, 0..7_u8), 0..60),
+        steps in prop::collection::vec((0..NAMES.len(), 0..ACTIONS.len()), 0..60),
     ) {
         let rules = SteeringRules { first_check_timeout: None, ..rules() };
         let mut node = Node::synced(rules, "abcde");
         let mut models = [BackendModel::default(); 5];
 
-        for (index, action) in steps {
+        for (index, action_index) in steps {
             let was_excluded = NAMES.map(|name| node.is_excluded_by_order(name));
-            models[index].perform(action, &mut node, NAMES[index]);
+            models[index].perform(ACTIONS[action_index], &mut node, NAMES[index]);
             assert_floor_holds(&node, models, was_excluded);
         }
     }

@@ -4,6 +4,10 @@ use proptest::prelude::*;
 
 use super::{EntryField::*, *};
 
+/// The values of `merge`'s parameter `is_own`.
+const FROM_THIS_NODE: bool = true;
+const FROM_PEER: bool = false;
+
 fn record(value: &impl Serialize, version: u64) -> SyncableState {
     let source = NodeId::new("lb-1").unwrap();
     let value = Value::encode(value).unwrap();
@@ -25,7 +29,7 @@ fn node_with_disabled_entry() -> PriorEntry {
 
     for (field, version) in [(Address, 10), (Weight, 20), (Disabled, 30)] {
         let edited = prior.merged.edited(&[field], &values, version);
-        prior.merge(&record(&edited, version), false).unwrap();
+        prior.merge(&record(&edited, version), FROM_PEER).unwrap();
     }
     prior
 }
@@ -68,7 +72,7 @@ fn a_record_of_an_earlier_release_changes_only_the_field_of_its_command() {
     for (label, written, version, expected) in cases {
         let mut prior = node_with_disabled_entry();
 
-        let needs_repair = prior.merge(&record(&written, version), false).unwrap();
+        let needs_repair = prior.merge(&record(&written, version), FROM_PEER).unwrap();
 
         assert_eq!(prior.merged.listing.effective(), expected, "{label}");
         assert_eq!(needs_repair, expected != written, "{label}");
@@ -80,14 +84,14 @@ fn a_whole_entry_replaces_all_fields_at_every_node() {
     let whole_entry = record(&Backend::at("b:1"), 40);
 
     let mut writer = node_with_disabled_entry();
-    assert!(writer.merge(&whole_entry, true).unwrap());
+    assert!(writer.merge(&whole_entry, FROM_THIS_NODE).unwrap());
 
     let mut peer = node_with_disabled_entry();
-    peer.merge(&whole_entry, false).unwrap();
-    peer.merge(&record(&writer.merged, 41), false).unwrap();
+    peer.merge(&whole_entry, FROM_PEER).unwrap();
+    peer.merge(&record(&writer.merged, 41), FROM_PEER).unwrap();
 
     let mut other_peer = node_with_disabled_entry();
-    other_peer.merge(&record(&"b:1", 40), false).unwrap();
+    other_peer.merge(&record(&"b:1", 40), FROM_PEER).unwrap();
 
     for node in [writer, peer, other_peer] {
         assert_eq!(node.merged.listing.effective(), Backend::at("b:1"));
@@ -104,7 +108,7 @@ fn no_field_reappears_from_before_a_removal() {
     let added = removed.edited(&[Address], &Backend::at("b:1").into(), 50);
 
     let mut absent_node = node_with_disabled_entry();
-    absent_node.merge(&record(&added, 50), false).unwrap();
+    absent_node.merge(&record(&added, 50), FROM_PEER).unwrap();
 
     assert_eq!(absent_node.merged.listing.effective(), Backend::at("b:1"));
 }
@@ -124,7 +128,7 @@ fn node_with_declared_entry() -> PriorEntry {
 
     let mut prior = PriorEntry::default();
     let edited = prior.merged.edited(&EntryField::ALL, &listing, 10);
-    prior.merge(&record(&edited, 10), false).unwrap();
+    prior.merge(&record(&edited, 10), FROM_PEER).unwrap();
 
     assert_eq!(prior.merged.listing, listing);
     prior
@@ -145,12 +149,12 @@ fn one_repair_restores_the_fields_that_an_earlier_release_drops() {
         // Only a node that knows the dropped fields repairs the record.
         let mut repairer = node_with_declared_entry();
         let mut newcomer = PriorEntry::default();
-        assert!(repairer.merge(&written, false).unwrap());
-        assert!(!newcomer.merge(&written, false).unwrap());
+        assert!(repairer.merge(&written, FROM_PEER).unwrap());
+        assert!(!newcomer.merge(&written, FROM_PEER).unwrap());
 
         let repair = record(&repairer.merged, 41);
         for mut node in [repairer, newcomer, node_with_declared_entry()] {
-            assert!(!node.merge(&repair, false).unwrap());
+            assert!(!node.merge(&repair, FROM_PEER).unwrap());
             assert_eq!(node.merged.listing, expected);
         }
     }
@@ -162,7 +166,9 @@ fn an_operators_weight_outranks_a_later_declaration_that_has_not_seen_it() {
     let values = entry("a:1", Some(8), None).into();
     let concurrent_edit = VersionedListing::default().edited(&[Weight], &values, 40);
 
-    prior.merge(&record(&concurrent_edit, 40), false).unwrap();
+    prior
+        .merge(&record(&concurrent_edit, 40), FROM_PEER)
+        .unwrap();
 
     assert_eq!(prior.merged.listing.weight(), Some(3));
     assert_eq!(prior.merged.listing.entry.weight, Some(8));
@@ -178,7 +184,7 @@ fn an_entry_whose_new_fields_have_another_type_stays_readable() {
     });
     let mut prior = PriorEntry::default();
 
-    let needs_repair = prior.merge(&record(&stored, 10), false).unwrap();
+    let needs_repair = prior.merge(&record(&stored, 10), FROM_PEER).unwrap();
 
     assert!(!needs_repair);
     assert_eq!(prior.merged.listing, Backend::at("a:1").into());
@@ -215,7 +221,7 @@ proptest! {
         for ((index, value), version) in &edits {
             let values = listing_with(*value);
             let edited = VersionedListing::default().edited(&[fields[*index]], &values, *version);
-            prior.merge(&record(&edited, 100), false).unwrap();
+            prior.merge(&record(&edited, 100), FROM_PEER).unwrap();
         }
 
         let mut sorted_edits = edits;
@@ -241,13 +247,13 @@ fn an_orders_author_is_retained_until_an_earlier_release_changes_the_field() {
     };
     let mut prior = PriorEntry::default();
     let edited = prior.merged.edited(&[Address, Disabled], &by_bob, 10);
-    prior.merge(&record(&edited, 10), false).unwrap();
+    prior.merge(&record(&edited, 10), FROM_PEER).unwrap();
 
     let same_reason = entry("a:1", Some(5), Some("disk"));
-    prior.merge(&record(&same_reason, 20), false).unwrap();
+    prior.merge(&record(&same_reason, 20), FROM_PEER).unwrap();
     assert_eq!(prior.merged.listing.disabled_by, bob);
 
     let other_reason = entry("a:1", Some(5), Some("fan"));
-    prior.merge(&record(&other_reason, 30), false).unwrap();
+    prior.merge(&record(&other_reason, 30), FROM_PEER).unwrap();
     assert_eq!(prior.merged.listing.disabled_by, None);
 }

@@ -158,13 +158,15 @@ impl Attempts {
         }
 
         let grpc_error = grpc_server_error(response.headers());
-        let error: Option<&dyn Display> = match &grpc_error {
-            _ if status.is_server_error() => Some(&status),
-            Some(error) => Some(error),
-            None => None,
+        let error: Option<&dyn Display> = if status.is_server_error() {
+            Some(&status)
+        } else if let Some(error) = &grpc_error {
+            Some(error)
+        } else {
+            None
         };
-        let stream = response.extensions_mut().remove();
-        let open_response = OpenResponse::new(picked, started_at, error, stream);
+        let stream_lease = response.extensions_mut().remove();
+        let open_response = OpenResponse::new(picked, started_at, error, stream_lease);
 
         if response.body().is_end_stream() {
             open_response.succeed();
@@ -177,6 +179,7 @@ impl Attempts {
 
 /// The host and port of a URI, as a `Host` header has them.
 pub(super) fn host_header(uri: &Uri) -> Option<HeaderValue> {
-    let without_user = uri.authority()?.as_str().rsplit('@').next()?;
+    let authority = uri.authority()?;
+    let without_user = authority.as_str().rsplit('@').next()?;
     HeaderValue::from_str(without_user).ok()
 }

@@ -148,7 +148,7 @@ impl<S> PoolClient<S> {
         self,
         key: impl Fn(&Parts) -> Option<K> + Send + Sync + 'static,
     ) -> Self {
-        let hash = move |head: &Parts| Some(owner_hash(key(head)?.as_ref()));
+        let hash = move |head: &Parts| key(head).map(|key| owner_hash(key.as_ref()));
         self.with_options(SendOptions {
             hash_key: Some(Arc::new(hash)),
             ..self.0.options.clone()
@@ -194,13 +194,12 @@ where
         convert_to_http1(&mut head);
         mark_chunked_if_needed(&mut head, &body);
 
-        let SendOptions {
-            scheme,
-            hash_key: key,
-            ..
-        } = &self.0.options;
-        let key_hash = key.as_ref().and_then(|hash_key| hash_key(&head));
-        let attempts = Attempts::new(&head, scheme.clone(), key_hash);
+        let options = &self.0.options;
+        let key_hash = match &options.hash_key {
+            Some(hash_key) => hash_key(&head),
+            None => None,
+        };
+        let attempts = Attempts::new(&head, options.scheme.clone(), key_hash);
         let attempt = match attempts.pick(&self.0.clients.pool) {
             Ok(attempt) => attempt,
             Err(error) => return Box::pin(async { Err(error.into()) }),
@@ -222,7 +221,7 @@ where
         + 'static,
     Out: Body + 'static,
 {
-    /// Hands a request to the client of an attempt's backend.
+    /// Passes a request to the client of an attempt's backend.
     fn begin(
         &self,
         attempts: &Attempts,
@@ -288,7 +287,11 @@ where
                 return Err(error.into());
             };
 
-            attempt = attempts.pick(&self.clients.pool).map_err(|_| error)?;
+            let Ok(next_attempt) = attempts.pick(&self.clients.pool) else {
+                // The backend's error says more than the absence of another backend.
+                return Err(error.into());
+            };
+            attempt = next_attempt;
             call = self.begin(&attempts, &attempt, None, body);
         }
     }

@@ -41,7 +41,10 @@ impl AttemptFailure {
         }
 
         for cause in causes(error) {
-            if is_refused_stream(cause) || (is_unsent && is_timeout_or_cancellation(cause)) {
+            if is_refused_stream(cause) {
+                return Self::Unprocessed;
+            }
+            if is_unsent && is_timeout_or_cancellation(cause) {
                 return Self::Unprocessed;
             }
         }

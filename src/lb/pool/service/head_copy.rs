@@ -9,6 +9,9 @@ use http::{Extensions, HeaderName, HeaderValue, Method, Request, Version, reques
 /// Separates the encoded fields. No path, header name or header value can contain it.
 const SEPARATOR: u8 = b'\n';
 
+/// The bytes that the encoding adds to each header: two separators, and one for its sensitivity.
+const HEADER_OVERHEAD: usize = 3;
+
 pub(super) struct HeadCopy {
     method: Method,
     version: Version,
@@ -21,11 +24,10 @@ pub(super) struct HeadCopy {
 impl HeadCopy {
     pub(super) fn new(head: &Parts) -> Self {
         let path = head.uri.path_and_query().map_or("/", PathAndQuery::as_str);
-        // Each header needs two separators and the byte for its sensitivity.
         let headers_len: usize = head
             .headers
             .iter()
-            .map(|(name, value)| name.as_str().len() + value.len() + 3)
+            .map(|(name, value)| name.as_str().len() + value.len() + HEADER_OVERHEAD)
             .sum();
 
         let mut encoded = Vec::with_capacity(path.len() + headers_len);
@@ -59,7 +61,11 @@ impl HeadCopy {
             .version(self.version)
             .uri(path);
 
-        while let Some((name, [is_sensitive, value @ ..])) = fields.next().zip(fields.next()) {
+        while let Some(name) = fields.next() {
+            let Some([is_sensitive, value @ ..]) = fields.next() else {
+                break;
+            };
+
             let mut value = HeaderValue::from_bytes(value)?;
             value.set_sensitive(*is_sensitive != 0);
             request = request.header(HeaderName::from_bytes(name)?, value);

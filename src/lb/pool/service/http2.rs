@@ -161,8 +161,10 @@ impl<C> ClientInner<C> {
         let streams_ahead = reserved_streams(&connections[index]);
         let lease = StreamLease(Arc::clone(&connections[index]));
 
-        // Once the peak of the load is over, close the idle connections.
-        if streams_ahead <= stream_capacity(&lease.0) / 2 {
+        // A connection that is at most half full shows that the peak of the load is over. The idle
+        // connections are then closed.
+        let is_peak_over = streams_ahead <= stream_capacity(&lease.0) / 2;
+        if is_peak_over {
             connections.retain(|dial| reserved_streams(dial) > 0);
         }
 
@@ -179,6 +181,7 @@ fn has_ended(dial: &Http2Dial) -> bool {
 }
 
 fn reserved_streams(dial: &Arc<Http2Dial>) -> usize {
+    // One reference is the list's, and the others are leases.
     Arc::strong_count(dial) - 1
 }
 
@@ -198,7 +201,8 @@ fn move_host_to_uri(request: &mut Request<RequestBody>) -> Result<(), BoxError> 
     };
 
     let mut uri = std::mem::take(request.uri_mut()).into_parts();
-    uri.authority = Some(host.as_bytes().try_into()?);
+    let authority = host.as_bytes().try_into()?;
+    uri.authority = Some(authority);
     *request.uri_mut() = Uri::from_parts(uri)?;
     Ok(())
 }

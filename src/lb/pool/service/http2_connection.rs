@@ -59,6 +59,7 @@ impl Http2Connection {
         let (sender, mut dispatcher) = builder.handshake(stream).await?;
 
         let (limit_sender, streams_max) = watch::channel(STREAMS_UNKNOWN);
+        // Each poll of the dispatcher also publishes the backend's current limit of streams.
         let dispatcher = poll_fn(move |cx| {
             let current_limit = dispatcher.current_max_send_streams();
             limit_sender.send_if_modified(|limit| {

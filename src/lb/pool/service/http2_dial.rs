@@ -55,10 +55,12 @@ async fn dial(
     connecting: impl Future<Output = Result<Http2Connection, BoxError>>,
     result: PendingResult,
 ) {
-    let connection = timeout(DIAL_TIMEOUT, connecting).await.unwrap_or_else(|_| {
+    let Ok(connection) = timeout(DIAL_TIMEOUT, connecting).await else {
         let reason = format!("no connection within {DIAL_TIMEOUT:?}");
-        Err(io::Error::new(io::ErrorKind::TimedOut, reason).into())
-    });
+        result.set(Err(io::Error::new(io::ErrorKind::TimedOut, reason).into()));
+        return;
+    };
+
     result.set(connection);
 }
 

@@ -42,10 +42,12 @@ fn head_len<B>(request: &Request<B>, len_of: impl Fn(&[u8]) -> usize) -> usize {
     PSEUDO_FIELDS_LEN + len_of(path.as_bytes()) + field_lens.sum::<usize>()
 }
 
+/// An upper bound on the length after Huffman coding, which does not expand the common bytes.
 fn max_encoded_len(bytes: &[u8]) -> usize {
     let is_common = |byte: &&u8| byte.is_ascii_alphanumeric() || b" %&*,-./:;=_".contains(byte);
     let common_count = bytes.iter().filter(is_common).count();
-    common_count + (bytes.len() - common_count) * EXPANSION_MAX
+    let rare_count = bytes.len() - common_count;
+    common_count + rare_count * EXPANSION_MAX
 }
 
 #[cfg(test)]
@@ -67,9 +69,9 @@ mod tests {
             (with_cookie(vec![b'x'; 700_000]), 5),
         ];
 
-        for (head, expected) in cases {
+        for (head, expected_class) in cases {
             let request = head.body(()).unwrap();
-            assert_eq!(size_class(&request), expected);
+            assert_eq!(size_class(&request), expected_class);
         }
     }
 }

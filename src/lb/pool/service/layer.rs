@@ -164,12 +164,14 @@ where
         loop {
             let mut answer = None;
             if let Some(sending) = this.sending.as_mut().as_pin_mut() {
-                answer = Some(ready!(sending.poll(cx)));
+                let result = ready!(sending.poll(cx));
+                answer = Some(result);
                 this.sending.set(None); // the future may still hold the body
             } else if matches!(exchange.stage, Stage::Waiting(..)) {
                 ready!(exchange.client.poll_ready(cx)).map_err(Into::into)?;
             }
 
+            // Only the stage `Sending` has an answer.
             let stage = std::mem::replace(&mut exchange.stage, Stage::Finished);
             match (stage, answer) {
                 (Stage::Sending(attempt, _), Some(Ok(response))) => {

@@ -124,7 +124,8 @@ impl Upload {
     }
 
     pub(super) fn last_read(&self) -> Option<Instant> {
-        lock(self.0.as_ref()?).last_read
+        let recording = self.0.as_ref()?;
+        lock(recording).last_read
     }
 }
 
@@ -209,7 +210,11 @@ impl Body for RequestBody {
         let mut recording = lock(recording);
         let has_ended =
             recording.source_state == SourceState::Ended || recording.source_body.is_end_stream();
-        recording.was_accessed |= has_ended; // a client needs no more to send an empty body
+
+        // A client needs no more to send an empty body.
+        if has_ended {
+            recording.was_accessed = true;
+        }
 
         let is_current_attempt = recording.attempt == self.attempt;
         has_ended && is_current_attempt && recording.buffered_from(self.frames_read).is_empty()
