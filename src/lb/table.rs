@@ -59,9 +59,9 @@ impl<H: TableLogic> AttachedTable<H> {
         feed: &mut Feed,
         check: RecordCheck,
     ) -> Result<Self, Error> {
-        let absence = host.with_state(|state| state.table().absence());
+        let absence_timeout = host.with_state(|state| state.table().absence());
         Ok(Self {
-            attachment: feed.attach(driver, H::TYPES, absence, check)?,
+            attachment: feed.attach(driver, H::TYPES, absence_timeout, check)?,
             subscribers: host.with_state(|state| Arc::clone(state.subscribers())),
             views: host.with_state(|state| state.table().views()),
             node: driver.node_id(),

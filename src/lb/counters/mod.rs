@@ -103,9 +103,9 @@ pub(crate) struct CounterLogic {
 }
 
 impl CounterLogic {
-    pub(crate) fn new(me: NodeId) -> Self {
+    pub(crate) fn new(local_node: NodeId) -> Self {
         Self {
-            observations: Observations::new(SumRule, me),
+            observations: Observations::new(SumRule, local_node),
             windows: Arc::default(),
             schedule: BTreeSet::new(),
         }
@@ -400,12 +400,13 @@ impl Counters {
     /// last.
     fn fold(&self, name: &str, combine: fn(u64, u64) -> u64) -> u64 {
         let views = self.0.table.views();
-        let me = self.0.table.node();
+        let local_node = self.0.table.node();
         let local_value = self.0.windows.part(name).map(|part| part.value);
 
         views.with_view(name, |view| {
             let parts = view.into_iter().flat_map(|view| &view.parts);
-            let shared_parts = parts.filter(|(node, _)| local_value.is_none() || *node != me);
+            let shared_parts =
+                parts.filter(|(node, _)| local_value.is_none() || *node != local_node);
             shared_parts
                 .map(|(_, part)| part.value)
                 .fold(local_value.unwrap_or(0), combine)

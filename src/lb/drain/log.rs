@@ -23,7 +23,7 @@ pub(super) struct DrainWaits {
 
 impl DrainWaits {
     pub(super) fn new(
-        me: &NodeId,
+        local_node: &NodeId,
         target: &str,
         view: &DrainView,
         inputs: &LocalDrainInputs,
@@ -44,22 +44,22 @@ impl DrainWaits {
 
         if view.state == DrainState::Draining && view.waiting_for.is_empty() {
             let reason = "the node has not synced, so it does not know all members";
-            waits.insert(me.to_string(), reason.into());
+            waits.insert(local_node.to_string(), reason.into());
         }
 
-        if view.waiting_for.contains(me)
+        if view.waiting_for.contains(local_node)
             && let Some(order) = view.orders.last()
         {
             for (balancer, report) in &inputs.balancers {
                 let answer = report.answer_on(target, order);
                 if let Some(reason) = answer.and_then(balancer_wait_reason) {
-                    waits.insert(format!("{me}/{balancer}"), reason);
+                    waits.insert(format!("{local_node}/{balancer}"), reason);
                 }
             }
 
             if inputs.disk_answer(&order.id) != DrainAnswer::Drained {
                 let reason = "the order is not saved yet";
-                waits.insert(format!("the state file of {me}"), reason.into());
+                waits.insert(format!("the state file of {local_node}"), reason.into());
             }
         }
 

@@ -145,9 +145,9 @@ pub(crate) struct DrainLogic {
 }
 
 impl DrainLogic {
-    pub(crate) fn new(me: NodeId, rules: DrainRules) -> Self {
+    pub(crate) fn new(local_node: NodeId, rules: DrainRules) -> Self {
         Self {
-            live: Arc::new(LiveNodes::alone(me.clone())),
+            live: Arc::new(LiveNodes::alone(local_node.clone())),
             rules,
             orders: BTreeMap::new(),
             usages: BTreeMap::new(),
@@ -165,7 +165,7 @@ impl DrainLogic {
             removed_keys: BTreeSet::new(),
             read_generation: 0,
             unreadable: UnreadableValues::default(),
-            progress: Registers::new(StateType::DRAIN_PROGRESS, me),
+            progress: Registers::new(StateType::DRAIN_PROGRESS, local_node),
             views: Arc::default(),
             logged_waits: BTreeMap::new(),
         }

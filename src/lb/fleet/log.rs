@@ -24,9 +24,9 @@ pub(super) fn queue_row_change(
         }
     }
 
-    let me = state.me.clone();
+    let local_node = state.me.clone();
     let observes = state.steering.rules.observe;
-    after_unlock.push(move || log_changes(&me, observes, &views[0], &views[1]));
+    after_unlock.push(move || log_changes(&local_node, observes, &views[0], &views[1]));
 }
 
 /// A changed reason alone is not logged, since reasons include counts.

@@ -336,11 +336,12 @@ impl Fleet {
         for (name, pool) in &change.added {
             let view = self.peek(name);
             let is_moved = removed.contains(&(name, Some(pool)));
-            let has_passed = view.health.verdict == HealthStatus::Healthy && !is_moved;
-            let works = has_passed || !self.0.with_steering(|steering| steering.is_checked(pool));
+            let has_passed_check = view.health.verdict == HealthStatus::Healthy && !is_moved;
+            let needs_no_more_checks =
+                has_passed_check || !self.0.with_steering(|steering| steering.is_checked(pool));
             let is_usable = matches!(view.state, BackendState::Ready | BackendState::Disabled);
 
-            if works && view.drain.is_none() && is_usable {
+            if needs_no_more_checks && view.drain.is_none() && is_usable {
                 *gains.entry(pool.as_str()).or_default() += 1;
             }
         }

@@ -586,8 +586,11 @@ impl Inner {
 
         // An application that has given the order reads the view to follow its progress. If that
         // counted as use, the application would wait for itself indefinitely.
-        let me = self.drains.table().node();
-        let is_ordered_here = drain.orders.iter().any(|order| order.given_through == *me);
+        let local_node = self.drains.table().node();
+        let is_ordered_here = drain
+            .orders
+            .iter()
+            .any(|order| order.given_through == *local_node);
         if !is_ordered_here && program.may_use(&view.name) {
             self.drains.mark_queried(&view.name);
         }

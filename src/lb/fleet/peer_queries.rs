@@ -211,7 +211,7 @@ impl Fleet {
         query: &impl Serialize,
         nodes: Vec<(NodeId, Duration)>,
     ) -> BTreeMap<NodeId, Result<A, Error>> {
-        let Some(max_limit) = nodes.iter().map(|(_, limit)| *limit).max() else {
+        let Some(max_timeout) = nodes.iter().map(|(_, timeout)| *timeout).max() else {
             return BTreeMap::new();
         };
         let Some(driver) = self.0.driver() else {
@@ -222,11 +222,11 @@ impl Fleet {
         let task_driver = Arc::clone(&driver);
         let all_answers = async move {
             let mut tasks = JoinSet::new();
-            for (node, limit) in nodes {
+            for (node, timeout) in nodes {
                 let driver = Arc::clone(&task_driver);
                 let query = query.clone();
                 tasks.spawn(async move {
-                    let answer = query_node(&driver, &node, channel, query, limit).await;
+                    let answer = query_node(&driver, &node, channel, query, timeout).await;
                     (node, answer)
                 });
             }
@@ -235,7 +235,7 @@ impl Fleet {
         };
 
         // Each request has its own timeout, so this one is only a safeguard.
-        let overall_timeout = max_limit.saturating_add(EXTRA_TIMEOUT);
+        let overall_timeout = max_timeout.saturating_add(EXTRA_TIMEOUT);
         match driver.wait_with_timeout(overall_timeout, all_answers).await {
             Ok(Some(answers)) => answers,
             Ok(None) | Err(_) => BTreeMap::new(),
@@ -248,7 +248,7 @@ async fn query_node<A: DeserializeOwned>(
     node: &NodeId,
     channel: &'static str,
     query: Bytes,
-    limit: Duration,
+    timeout: Duration,
 ) -> Result<A, Error> {
     // Every order would otherwise wait the whole limit for an answer that cannot come.
     if let Some(reason) = driver.unreachable_reason(node) {
@@ -259,7 +259,7 @@ async fn query_node<A: DeserializeOwned>(
         });
     }
 
-    let answer = driver.request(node, channel, query, limit).await?;
+    let answer = driver.request(node, channel, query, timeout).await?;
     decode(&answer)
 }
 

@@ -254,11 +254,14 @@ impl FleetRow {
             .filter(|opinion| opinion.breaker.state != CircuitState::Closed)
             .map(|opinion| opinion.node.as_str())
             .collect();
-        let rate = circuit.error_rate * 100.0;
+        let error_percent = circuit.error_rate * 100.0;
 
         StateSummary {
             state: BackendState::Broken,
-            reason: format!("{rate:.0} % of requests failed at {}", nodes.join(", ")),
+            reason: format!(
+                "{error_percent:.0} % of requests failed at {}",
+                nodes.join(", ")
+            ),
             since: self.since,
         }
     }

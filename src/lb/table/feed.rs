@@ -108,14 +108,14 @@ impl Feed {
         &mut self,
         driver: &Arc<Driver>,
         types: &'static [StateType],
-        absence: Duration,
+        absence_timeout: Duration,
         check: RecordCheck,
     ) -> Result<Attachment, Error> {
         driver.attach(types, check)?;
         let host = self.host();
         lock(&host.attached_types).extend_from_slice(types);
 
-        let lane_lock = Arc::default();
+        let feed_lock = Arc::default();
         let streams = types
             .iter()
             .map(|state_type| driver.watch_for_table(state_type, QUEUE_CAPACITY))
@@ -123,8 +123,8 @@ impl Feed {
         let mut lane = Lane {
             types,
             streams,
-            absence,
-            lock: Arc::clone(&lane_lock),
+            absence: absence_timeout,
+            lock: Arc::clone(&feed_lock),
             live: Arc::new(LiveNodes::alone(driver.node_id())),
             progress: LaneProgress::default(),
             barriers: Vec::new(),
@@ -135,7 +135,7 @@ impl Feed {
         Ok(Attachment {
             host,
             types,
-            lane_lock,
+            lane_lock: feed_lock,
         })
     }
 
@@ -188,7 +188,7 @@ impl Feed {
 
         self.lanes
             .iter()
-            .filter_map(|lane| lane.progress.next_timeout)
+            .filter_map(|table| table.progress.next_timeout)
             .chain(host_timeout)
             .chain(retry_timeout)
             .min()
@@ -201,8 +201,8 @@ impl Feed {
         };
 
         let mut progress = FeedProgress::Idle;
-        for lane in &mut self.lanes {
-            progress = progress.max(lane.run_pass(&driver, host, cx));
+        for table in &mut self.lanes {
+            progress = progress.max(table.run_pass(&driver, host, cx));
         }
         host.handle(&FeedInput::Timeout);
 
@@ -216,9 +216,9 @@ impl Feed {
             return progress.max(FeedProgress::Busy);
         }
 
-        for lane in &mut self.lanes {
-            if are_views_current && lane.progress.is_complete() {
-                lane.barriers.clear();
+        for table in &mut self.lanes {
+            if are_views_current && table.progress.is_complete() {
+                table.barriers.clear();
             }
         }
 
@@ -233,15 +233,15 @@ impl Feed {
             return;
         }
 
-        let mut lanes = self.lanes.iter().map(|lane| &lane.progress);
-        let are_all_complete = lanes
+        let mut table_progress = self.lanes.iter().map(|table| &table.progress);
+        let are_all_complete = table_progress
             .clone()
-            .all(|lane| lane.run == run && lane.is_complete());
+            .all(|progress| progress.run == run && progress.is_complete());
         if !are_all_complete {
             return;
         }
 
-        let is_sync_pending = lanes.any(|lane| lane.read_deadline.is_some());
+        let is_sync_pending = table_progress.any(|progress| progress.read_deadline.is_some());
         if is_sync_pending {
             host.handle(&FeedInput::Restored);
         } else {
@@ -323,19 +323,19 @@ impl Lane {
     /// Reads and applies one slice of changes.
     fn run_pass(&mut self, driver: &Driver, host: &AnyHost, cx: &mut Context<'_>) -> FeedProgress {
         self.progress.next_timeout = None;
-        let lane_lock = Arc::clone(&self.lock);
-        let Some(_guard) = try_lock(&lane_lock) else {
+        let feed_lock = Arc::clone(&self.lock);
+        let Some(_guard) = try_lock(&feed_lock) else {
             return FeedProgress::Idle;
         };
 
         // Checked first: the restored records are then in the streams already.
         let had_fallen_back = self.has_fallen_back(driver);
-        let Some(slice) = self.read_slice(cx) else {
+        let Some(batch) = self.read_slice(cx) else {
             return FeedProgress::Closed;
         };
 
-        let is_full = slice.len() >= SLICE_LEN_MAX;
-        self.apply(driver, host, slice);
+        let is_full = batch.len() >= SLICE_LEN_MAX;
+        self.apply(driver, host, batch);
         if self.streams.iter().any(StateStream::is_catching_up) {
             return FeedProgress::Busy;
         }
@@ -371,26 +371,26 @@ impl Lane {
     /// Reads the next changes; `None` once the cluster is gone. Registers the waker unless the
     /// slice is full.
     fn read_slice(&mut self, cx: &mut Context<'_>) -> Option<Vec<TableInput>> {
-        let mut slice = Vec::new();
+        let mut batch = Vec::new();
         for stream in &mut self.streams {
-            while slice.len() < SLICE_LEN_MAX
+            while batch.len() < SLICE_LEN_MAX
                 && let Poll::Ready(input) = stream.poll_input(cx)
             {
-                slice.push(input?);
+                batch.push(input?);
             }
         }
 
-        Some(slice)
+        Some(batch)
     }
 
-    fn apply(&mut self, driver: &Driver, host: &AnyHost, slice: Vec<TableInput>) {
+    fn apply(&mut self, driver: &Driver, host: &AnyHost, batch: Vec<TableInput>) {
         let members_expire_at = self.progress.members_expire_at;
         let mut have_members_changed =
             members_expire_at.is_some_and(|expiry| expiry <= host.link.now());
         let mut changes = Vec::new();
         let mut has_lagged = false;
 
-        for input in slice {
+        for input in batch {
             match input {
                 TableInput::Record(StateChange::Lagged { .. }, _) => has_lagged = true,
                 TableInput::Record(change, epoch) => changes.push((change, epoch)),

@@ -95,9 +95,9 @@ impl DrainLogic {
         }
 
         if new != old {
-            let me = self.live.local_node.clone();
+            let local_node = self.live.local_node.clone();
             let target = Arc::clone(target);
-            let log_changes = move || new.log_changes(&old, &me, &target, view.open);
+            let log_changes = move || new.log_changes(&old, &local_node, &target, view.open);
             changes.after_unlock.push(log_changes);
         }
     }
