@@ -60,8 +60,10 @@ impl<H: TableLogic> AttachedTable<H> {
         check: RecordCheck,
     ) -> Result<Self, Error> {
         let absence_timeout = host.with_state(|state| state.table().absence());
+        let attachment = feed.attach(driver, H::TYPES, absence_timeout, check)?;
+
         Ok(Self {
-            attachment: feed.attach(driver, H::TYPES, absence_timeout, check)?,
+            attachment,
             subscribers: host.with_state(|state| Arc::clone(state.subscribers())),
             views: host.with_state(|state| state.table().views()),
             node: driver.node_id(),
@@ -113,7 +115,8 @@ impl<H: TableLogic> AttachedTable<H> {
     }
 
     pub(super) fn changes(&self) -> ChangeStream<H::View> {
-        ChangeStream(self.subscribers.stream(|_| true))
+        let matches_all = |_: &Change<H::View>| true;
+        ChangeStream(self.subscribers.stream(matches_all))
     }
 
     pub(super) fn driver(&self) -> Option<Arc<Driver>> {

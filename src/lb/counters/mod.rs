@@ -405,8 +405,8 @@ impl Counters {
 
         views.with_view(name, |view| {
             let parts = view.into_iter().flat_map(|view| &view.parts);
-            let shared_parts =
-                parts.filter(|(node, _)| local_value.is_none() || *node != local_node);
+            let is_replaced_by_window = |node: &NodeId| local_value.is_some() && node == local_node;
+            let shared_parts = parts.filter(|(node, _)| !is_replaced_by_window(node));
             shared_parts
                 .map(|(_, part)| part.value)
                 .fold(local_value.unwrap_or(0), combine)

@@ -12,6 +12,7 @@ use crate::util::sync::lock;
 
 /// Buckets per window. The window slides, and changes are shared, once per bucket.
 const BUCKETS_PER_WINDOW: u32 = 10;
+const BUCKET_SPAN_MIN: Duration = Duration::from_millis(1);
 
 /// The time for which new windows are collected before they are shared.
 const BATCH_DELAY: Duration = Duration::from_millis(1);
@@ -31,7 +32,7 @@ struct Window {
 
 impl Window {
     fn bucket_span(&self) -> Duration {
-        (self.span / BUCKETS_PER_WINDOW).max(Duration::from_millis(1))
+        (self.span / BUCKETS_PER_WINDOW).max(BUCKET_SPAN_MIN)
     }
 
     const fn part(&self) -> CounterPart {
@@ -99,6 +100,7 @@ impl Windows {
 
         let key: Arc<str> = key.into();
         let window = shard.entry(Arc::clone(&key)).or_default();
+        // A window that has counts and was never shared is waiting in the batch already.
         let is_in_batch = window.shared_at.is_none() && !window.buckets.is_empty();
         *window = Window {
             span,
@@ -112,8 +114,9 @@ impl Windows {
         }
 
         let mut batch = lock(&self.batch);
+        let delay = BATCH_DELAY.min(span / BUCKETS_PER_WINDOW);
         let new_batch = Batch {
-            deadline: now + BATCH_DELAY.min(span / BUCKETS_PER_WINDOW),
+            deadline: now + delay,
             keys: Vec::new(),
         };
         let batch = batch.get_or_insert(new_batch);
@@ -169,9 +172,10 @@ impl Windows {
         }
 
         // The record expires after one window, so an unchanged sum is refreshed.
+        let refresh_interval = window.span / 2;
         let needs_refresh = window
             .shared_at
-            .is_none_or(|shared_at| now >= shared_at + window.span / 2);
+            .is_none_or(|shared_at| now >= shared_at + refresh_interval);
         let part = window.part();
         let must_share = needs_refresh || reported != Some(&part);
         if must_share {

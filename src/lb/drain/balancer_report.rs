@@ -86,7 +86,7 @@ impl fmt::Display for DrainAnswer {
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
 pub enum BalancerCondition {
-    /// The balancer answers, obeys and is up to date.
+    /// The balancer answers, applies orders and is up to date.
     #[default]
     Ok,
     /// The balancer's node has started, and does not have the fleet's state yet.
@@ -174,7 +174,10 @@ impl PoolServer {
             return true;
         }
 
-        self.address.is_some() && target.parse().ok() == self.address
+        let Some(address) = self.address else {
+            return false;
+        };
+        target.parse::<SocketAddr>() == Ok(address)
     }
 
     /// Whether a selector matches this server: its name, a scope, or its host with or without the
@@ -296,11 +299,11 @@ pub struct BalancerView {
     /// The drained backends for which the evidence proves less than usual, each with the reason.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub caveats: BTreeMap<String, String>,
-    /// A problem that affects the whole balancer.
+    /// A problem that affects the entire balancer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fault: Option<BalancerStatus>,
-    /// The balancer obeys orders for the [scopes](PoolServer::scopes) of its `servers`, and reports
-    /// on them in `carried`.
+    /// The balancer applies orders for the [scopes](PoolServer::scopes) of its `servers`, and
+    /// reports on them in `carried`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub knows_scopes: bool,
     /// The names of the backends in each pool of the balancer's own configuration.
@@ -362,7 +365,9 @@ impl BalancerView {
 
     /// Whether `target` is a scope of one of the balancer's servers.
     fn has_scope(&self, target: &str) -> bool {
-        target.contains(['/', ':']) && self.servers.iter().any(|server| server.has_scope(target))
+        // Only `pool/name` and an address with its port are scopes.
+        let may_be_scope = target.contains(['/', ':']);
+        may_be_scope && self.servers.iter().any(|server| server.has_scope(target))
     }
 
     /// Whether the balancer has never answered, so that its backends are not known.
@@ -391,13 +396,16 @@ impl BalancerView {
         let is_outdated =
             !self.is_silent && known_orders.is_some_and(|ids| !ids.contains(&order.id));
 
-        match self.answer(target) {
-            None | Some(DrainAnswer::Drained) if is_outdated => Some(DrainAnswer::Open {
+        let answer = self.answer(target);
+        let would_confirm = matches!(answer, None | Some(DrainAnswer::Drained));
+        if would_confirm && is_outdated {
+            return Some(DrainAnswer::Open {
                 count: 0,
                 why: None,
-            }),
-            answer => answer,
+            });
         }
+
+        answer
     }
 
     /// Replaces all data on the backends in `part.carried` with that of `part`.

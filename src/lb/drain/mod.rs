@@ -2,14 +2,14 @@
 //! ended.
 //!
 //! Take the [`Drains`] from [`Fleet::drains`](super::Fleet::drains), or attach them alone. A
-//! [`Pool`](super::Pool) obeys drains and reports its progress by itself.
+//! [`Pool`](super::Pool) applies drains and reports its progress by itself.
 //!
 //! | to | use |
 //! |---|---|
 //! | take a backend out | [`Drains::start`] with a [`Drain`] |
 //! | wait for its last request | [`Drains::wait_drained`] |
 //! | put it back | [`Drains::cancel`] |
-//! | obey drains without a fleet | [`Drains::is_active`], then [`Drains::complete`] |
+//! | apply drains without a fleet | [`Drains::is_active`], then [`Drains::complete`] |
 
 // `orders` has the logic. `open_counts` sums up this node's open requests, `program` counts those
 // of the application, and `balancer_report` is a balancer's report. `log` explains why a drain
@@ -80,7 +80,7 @@ pub struct Drain {
     /// through its [time to live](crate::state::WriteOptions::with_ttl).
     #[serde(default, rename = "deadline_ms", with = "super::ms_option")]
     pub deadline: Option<Duration>,
-    /// Balancers obey the order even if that takes a pool below its [floor](super::FloorRules).
+    /// Balancers apply the order even if that takes a pool below its [floor](super::FloorRules).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub below_floor: bool,
     /// Agents end the connections that are still open after this time, if their balancer can. An
@@ -243,7 +243,7 @@ pub struct NodeProgress {
     /// The node is gone, and may still have connections: see [`DrainRules::absence`].
     #[serde(default)]
     pub is_missing: bool,
-    /// The reason why the node does not obey the order: a pool is at its floor, or the node is
+    /// The reason why the node does not apply the order: a pool is at its floor, or the node is
     /// frozen or only observes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub held: Option<String>,

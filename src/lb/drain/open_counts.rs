@@ -63,7 +63,9 @@ impl LocalDrainInputs {
             if !balancer.follows_only_list {
                 return None;
             }
-            pools.extend(balancer.pools.clone()?);
+
+            let balancer_pools = balancer.pools.clone()?;
+            pools.extend(balancer_pools);
         }
 
         Some(pools)
@@ -144,7 +146,7 @@ impl LocalDrainInputs {
             Some(Err(reason)) => DrainAnswer::Unknown {
                 because: reason.clone(),
             },
-            _ => DrainAnswer::Drained,
+            Some(Ok(_)) | None => DrainAnswer::Drained,
         }
     }
 
@@ -178,9 +180,11 @@ impl LocalDrainInputs {
                     ..Progress::default()
                 });
             }
+            // The application is known to have no requests to the target.
             None if self.is_fleet_attached && program.known_open_count(target).is_some() => {
                 DrainAnswer::Drained
             }
+            // The application may have requests that it does not count.
             None => return None,
         };
 
@@ -235,7 +239,8 @@ fn balancer_answer(
     target: &str,
     order: &Order,
 ) -> Option<DrainAnswer> {
-    match balancer.answer_on(target, order)? {
+    let answer = balancer.answer_on(target, order)?;
+    match answer {
         DrainAnswer::Unknown { because } => Some(DrainAnswer::Unknown {
             because: format!("{name}: {because}"),
         }),

@@ -49,7 +49,7 @@ pub(crate) struct Progress {
     /// The load may continue after the node has left, as that of an agent's balancer does.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(super) outlasts: bool,
-    /// The reason why the node does not obey the order.
+    /// The reason why the node does not apply the order.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) held: Option<String>,
     /// A balancer whose answer is unknown, with the cause.
@@ -117,7 +117,7 @@ pub(crate) struct DrainLogic {
     /// A flag for each draining target, which is set when the application queries that target.
     query_flags: Arc<Views<AtomicBool>>,
     pub(crate) local_inputs: LocalDrainInputs,
-    /// The drains that this node does not obey, each with the reason.
+    /// The drains that this node does not apply, each with the reason.
     hold_reasons: BTreeMap<Arc<str>, String>,
     /// The draining targets whose local load may have changed.
     dirty_targets: BTreeSet<Arc<str>>,
@@ -229,7 +229,8 @@ impl DrainLogic {
         let target = shared_key(&self.orders, target);
         let orders = self.orders.entry(Arc::clone(&target)).or_default();
         let previous_expiry = orders.get(name).and_then(|stored| stored.expires_at);
-        let expires_at = previous_expiry.or(ttl.map(|ttl| now + ttl));
+        let new_expiry = ttl.map(|ttl| now + ttl);
+        let expires_at = previous_expiry.or(new_expiry);
         let stored = StoredOrder {
             order,
             version: record.version,
@@ -240,7 +241,8 @@ impl DrainLogic {
         self.schedule(expires_at);
 
         if !self.usages.contains_key(&target) {
-            self.query_flags.set(&target, Some(&Arc::default()));
+            let unset_flag = Arc::default();
+            self.query_flags.set(&target, Some(&unset_flag));
             self.set_usage(&target, self.initial_usage(&target, now));
         }
 
@@ -308,7 +310,8 @@ impl DrainLogic {
     }
 
     fn run_timers(&mut self, now: MonoTime, changes: &mut Changes<DrainView>) {
-        if self.next_deadline.is_none_or(|deadline| now < deadline) {
+        let is_due = self.next_deadline.is_some_and(|deadline| deadline <= now);
+        if !is_due {
             return;
         }
 
@@ -360,7 +363,8 @@ impl DrainLogic {
 
     /// Makes the timers run no later than `deadline`.
     fn schedule(&mut self, deadline: Option<MonoTime>) {
-        self.next_deadline = self.next_deadline.into_iter().chain(deadline).min();
+        let deadlines = [self.next_deadline, deadline];
+        self.next_deadline = deadlines.into_iter().flatten().min();
     }
 
     fn has_order(&self, target: &str, name: &str) -> bool {
@@ -369,6 +373,7 @@ impl DrainLogic {
             .is_some_and(|orders| orders.contains_key(name))
     }
 
+    /// The name of a target's order with the highest version. The greater name breaks a tie.
     fn newest_order_name(&self, target: &str) -> Option<String> {
         let orders = self.orders.get(target)?;
         orders
@@ -425,7 +430,8 @@ impl TableLogic for DrainLogic {
     }
 
     fn take_writes(&mut self, now: MonoTime) -> Vec<TableWrite> {
-        self.progress.take_writes(true, now)
+        let urgent = true;
+        self.progress.take_writes(urgent, now)
     }
 
     fn retry(&mut self, write: &TableWrite) {

@@ -73,7 +73,8 @@ impl ProgramLoad {
             return false; // without a write, since every request comes here
         }
 
-        !self.is_counting.swap(true, SeqCst)
+        let was_counting = self.is_counting.swap(true, SeqCst);
+        !was_counting
     }
 
     pub(in crate::lb) fn mark_queried(&self) {
@@ -165,7 +166,8 @@ impl ProgramLoad {
     pub(super) fn sweep(&self) {
         self.counters.retain(|counter| {
             let was_used = counter.was_used.swap(false, SeqCst);
-            was_used || Arc::strong_count(counter) > 1
+            let is_referenced_elsewhere = Arc::strong_count(counter) > 1;
+            was_used || is_referenced_elsewhere
         });
     }
 }

@@ -56,6 +56,7 @@ impl MemberRecord {
             return false;
         }
 
+        // A member without a current record may have a balancer that it does not report.
         self.current_record()
             .is_none_or(|record| record.has_balancer)
     }
@@ -118,7 +119,7 @@ impl BalancerRecords {
         serving_members.all(|member| member.is_known_to_omit(pool))
     }
 
-    /// Returns the reason why a node's balancers obey no order, if the node observes or is frozen.
+    /// Returns the reason why a node's balancers apply no order, if the node observes or is frozen.
     pub(crate) fn reason_for_ignoring_orders(&self, node: &NodeId) -> Option<String> {
         let record = self.0.get(node)?.last_record.as_ref()?;
         let mut statuses = record.balancers.values();
@@ -165,7 +166,9 @@ impl BalancerRecords {
 
         let hold_cause = view.held.as_ref().map(|hold| hold.cause);
         let fails_here = hold_cause == Some(HoldCause::Health) || view.state == BackendState::Down;
-        record.kept.contains(&view.name) || (fails_here && record.may_omit_retained())
+        let is_reported = record.kept.contains(&view.name);
+        let may_be_unreported = fails_here && record.may_omit_retained();
+        is_reported || may_be_unreported
     }
 
     /// Removes this node's own verdict from a view, and reports instead where a floor keeps the
@@ -202,7 +205,8 @@ impl BalancerRecords {
         view.since = None;
     }
 
-    /// Whether the balancers' reports replace this node's own verdicts.
+    /// Whether the balancers' reports replace this node's own verdicts: this node has no balancer,
+    /// every live member has a current record, and one of them has a balancer.
     pub(crate) fn overrides_local_verdicts(&self, fleet: &Fleet) -> bool {
         fleet.has_no_balancer()
             && self.live().all(|member| member.current_record().is_some())

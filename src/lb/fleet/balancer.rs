@@ -9,7 +9,7 @@ use crate::lb::{BalancerStatus, BalancerView, DrainAnswer, PoolMember};
 /// A handle for reporting an external balancer's load: see
 /// [`Fleet::balancer`](super::Fleet::balancer). Dropping it unregisters the balancer.
 ///
-/// A drain is complete at this node once all of its balancers obey it and none has anything open.
+/// A drain is complete at this node once all of its balancers apply it and none has anything open.
 /// While the node has a balancer, other nodes' drains wait for it after it has left, as if it had
 /// vanished.
 ///
@@ -59,7 +59,7 @@ impl Balancer {
         });
     }
 
-    /// Replaces the balancer's whole report, except its [pools](Self::report_pools), in one step.
+    /// Replaces the balancer's entire report, except its [pools](Self::report_pools), in one step.
     pub fn report_all(&self, view: BalancerView) {
         if self.is_last_report(&view) {
             return;
@@ -137,7 +137,7 @@ impl Balancer {
 
     /// Reports the backends of the balancer's own configuration, by pool and name, so that the
     /// [floor](crate::lb::FloorRules) protects these pools too. Report them before the node starts:
-    /// an order for a backend that is in no pool is obeyed immediately.
+    /// an order for a backend that is in no pool is applied immediately.
     pub fn report_pools(&self, pools: BTreeMap<String, BTreeMap<String, PoolMember>>) {
         self.fleet.configure(&self.name, pools);
     }

@@ -11,13 +11,15 @@ use crate::{Error, driver::Driver, driver::core_clock};
 
 impl CustomRuleRunner {
     pub(super) fn start(driver: &Driver, host: &Arc<TableHost<RunningFleet>>) -> Result<(), Error> {
+        // With a paused clock no time passes while the rule runs, so it needs no thread.
         if core_clock::paused_runtime().is_some() {
-            return Ok(()); // no time passes while the rule runs inline
+            return Ok(());
         }
 
         let fleet = Arc::downgrade(host);
         let rule_lock = Mutex::default();
         let evaluate = Arc::new(move || run_rule(&fleet, &rule_lock));
+        // One pending wake-up is enough, since an evaluation covers all pending reports.
         let (wake_sender, wake_receiver) = mpsc::sync_channel(1);
 
         host.update(|fleet, _, _| {

@@ -45,7 +45,8 @@ impl Fleet {
             fleet: self,
             subscription: Some(subscription),
         };
-        self.set_saved_orders(Some(Ok(BTreeSet::new())));
+        let nothing_saved = Ok(BTreeSet::new());
+        self.set_saved_orders(Some(nothing_saved));
 
         loop {
             let ids = self.active_order_ids();
@@ -56,7 +57,8 @@ impl Fleet {
             };
 
             let has_failed = result.is_err();
-            self.set_saved_orders(Some(result.map(|()| ids)));
+            let saved_ids = result.map(|()| ids);
+            self.set_saved_orders(Some(saved_ids));
 
             if has_failed {
                 sleep(RETRY_DELAY).await;
@@ -72,6 +74,8 @@ impl Fleet {
         orders.map(|order| order.id).collect()
     }
 
+    /// Sets the ids of the orders that are on the disk, or the write's error. With `None`, drains
+    /// do not wait for the disk.
     fn set_saved_orders(&self, saved_orders: Option<Result<BTreeSet<String>, String>>) {
         self.0
             .update_drain_inputs(|inputs| inputs.saved_orders = saved_orders);
@@ -86,6 +90,7 @@ fn has_new_order(change: &Change<DrainView>) -> bool {
             new: Some(new),
             ..
         } => old.orders != new.orders,
+        // A drain has begun, or changes were missed.
         _ => true,
     }
 }

@@ -70,8 +70,15 @@ impl FlowCounter {
     /// Whether the table has applied the state with which the node has synced.
     fn has_all_flows(&self) -> bool {
         let driver = self.fleet.0.driver();
-        self.fleet.is_synced()
-            && driver.is_some_and(|driver| driver.has_applied_sync() || !driver.is_synced())
+        if !self.fleet.is_synced() {
+            return false;
+        }
+        let Some(driver) = driver else {
+            return false;
+        };
+
+        // A node that has not synced has no such state to apply.
+        driver.has_applied_sync() || !driver.is_synced()
     }
 
     /// Counts the flows of each backend. The orders are read first, then the states and then the
@@ -100,8 +107,12 @@ impl FlowCounter {
                 .iter()
                 .map(|address| self.flows.count(*address))
                 .sum();
+
+            // A picked backend must not count as idle. Picks are not added, since they may have
+            // flows.
+            let open_min = pick_count.min(1);
             let load = Carried {
-                open: (flow_count as u64).max(pick_count.min(1)),
+                open: (flow_count as u64).max(open_min),
                 obeys: view.drain.is_some() && view.state != BackendState::Ready,
             };
             report.carried.insert(name.clone(), load);

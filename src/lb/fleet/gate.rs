@@ -40,10 +40,15 @@ impl RequestGate {
 
         if let Some(exclusion) = exclusion {
             let entry = (Arc::clone(name), exclusion);
-            excluded.insert_unique(hash, entry, |(stored, _)| self.0.locate(stored).0);
+            excluded.insert_unique(hash, entry, |(stored, _)| self.hash(stored));
         }
 
         shard.store(Arc::new(excluded));
+    }
+
+    fn hash(&self, name: &Arc<str>) -> u64 {
+        let (hash, _shard) = self.0.locate(name);
+        hash
     }
 
     /// The backends that are excluded for this reason.

@@ -86,8 +86,11 @@ impl Names {
         };
 
         let resolved = self.lookup(host_port);
-        let allowed = self.choose(view, host_port, resolved.as_deref().unwrap_or_default());
-        (allowed.first().copied(), resolved.is_none())
+        let is_pending = resolved.is_none();
+        let addresses = resolved.as_deref().unwrap_or_default();
+
+        let allowed = self.choose(view, host_port, addresses);
+        (allowed.first().copied(), is_pending)
     }
 
     /// Returns the allowed addresses of a listed backend, beginning with the one in use. Waits for
@@ -127,7 +130,8 @@ impl Names {
 
         self.mark_failed(&view.name, host_port, address);
 
-        let next_address = *self.choose(view, host_port, &resolved).first()?;
+        let allowed = self.choose(view, host_port, &resolved);
+        let next_address = *allowed.first()?;
         if next_address == address {
             return None;
         }
@@ -179,7 +183,8 @@ impl Names {
         };
         let healthy_addresses = healthy_addresses(view);
 
-        // Among equals the previous address stays, so that round-robin DNS causes no reloads.
+        // Addresses that have not failed come first, and then those that have passed a check. Among
+        // equals the previous address stays, so that round-robin DNS causes no reloads.
         let cache = &mut *lock(&self.cache);
         let previous = cache.chosen_addresses.get(&view.name).copied();
         allowed.cold_sort_by_key(|address| {
@@ -189,12 +194,14 @@ impl Names {
             (failure_rank, !has_passed_check, !is_previous)
         });
 
-        match allowed.first() {
-            Some(first) if Some(*first) != previous => {
-                cache.chosen_addresses.insert(view.name.clone(), *first);
-            }
-            Some(_) => {}
-            None => allowed.extend(previous),
+        let Some(&best) = allowed.first() else {
+            // No address is allowed, so the previous one stays in use.
+            allowed.extend(previous);
+            return allowed;
+        };
+
+        if previous != Some(best) {
+            cache.chosen_addresses.insert(view.name.clone(), best);
         }
 
         allowed
@@ -232,8 +239,10 @@ impl Names {
     }
 
     async fn run_lookup(self, host_port: String) {
-        let result = tokio::net::lookup_host(&host_port).await;
-        let resolved: BTreeSet<_> = result.into_iter().flatten().collect();
+        let resolved: BTreeSet<_> = match tokio::net::lookup_host(&host_port).await {
+            Ok(addresses) => addresses.collect(),
+            Err(_) => BTreeSet::new(),
+        };
         let resolved = Vec::from_iter(resolved);
 
         let lookups = &mut lock(&self.cache).lookups;

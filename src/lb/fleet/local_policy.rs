@@ -15,8 +15,8 @@ use crate::lb::{
 };
 use crate::{Error, Options, Value};
 
-/// The lifetime of a waiver of the floor. A node that is cut off for longer misses the waiver, and
-/// keeps a pool's last backend until that fails its checks.
+/// The lifetime of a waiver of the floor. A node that is partitioned for longer misses the waiver,
+/// and keeps a pool's last backend until that fails its checks.
 const WAIVER_TTL: Duration = Duration::from_secs(600);
 
 impl Fleet {
@@ -69,7 +69,10 @@ impl Fleet {
     /// is empty if the backend is in no pool, or is out of use by an order already.
     #[must_use]
     pub fn margins(&self, name: impl AsRef<str>) -> Vec<PoolMargin> {
-        self.margins_of(&[(name.as_ref().into(), None)], &[])
+        let in_all_pools = None;
+        let excluded = [(name.as_ref().into(), in_all_pools)];
+        let removed = [];
+        self.margins_of(&excluded, &removed)
     }
 
     /// The margins after some backends are excluded and others are removed, each from one pool or
@@ -169,7 +172,10 @@ impl Fleet {
         self.0.with_steering(|steering| {
             steering
                 .pool_sizes()
-                .map(|(pool, size)| (pool.clone(), (size, steering.backends_in_use(pool).count())))
+                .map(|(pool, size)| {
+                    let in_use = steering.backends_in_use(pool).count();
+                    (pool.clone(), (size, in_use))
+                })
                 .collect()
         })
     }
@@ -186,7 +192,7 @@ impl Fleet {
         })
     }
 
-    /// Removes a backend from the shared list, and instructs all nodes to obey that even below
+    /// Removes a backend from the shared list, and instructs all nodes to apply that even below
     /// their floor. Returns whether it was listed.
     ///
     /// # Errors
@@ -205,8 +211,10 @@ impl Fleet {
             urgent: true,
         };
 
-        let result = driver.write_record(&Steering::WAIVERS, name, value, options);
-        result.ok_or(Error::NotRunning)??;
+        let Some(result) = driver.write_record(&Steering::WAIVERS, name, value, options) else {
+            return Err(Error::NotRunning);
+        };
+        result?;
 
         let input = SteeringInput::Waived(true);
         self.0
@@ -259,9 +267,9 @@ impl Fleet {
     }
 
     /// Makes this node ignore the fleet until [`thaw`](Self::thaw). It keeps the entries and drains
-    /// that it has now, and follows only its own checks and breakers. A drain that it does not obey
-    /// shows this node as the cause of the wait. The call needs no network. Returns `false` if the
-    /// node was frozen already.
+    /// that it has now, and follows only its own checks and breakers. A drain that it does not
+    /// apply shows this node as the cause of the wait. The call needs no network. Returns `false`
+    /// if the node was frozen already.
     ///
     /// # Errors
     /// [`Error::File`] if the [memory file](super::FleetRules::memory_file) cannot be written. The

@@ -26,7 +26,10 @@ pub(super) fn queue_row_change(
 
     let local_node = state.me.clone();
     let observes = state.steering.rules.observe;
-    after_unlock.push(move || log_changes(&local_node, observes, &views[0], &views[1]));
+    after_unlock.push(move || {
+        let [old_view, new_view] = &views;
+        log_changes(&local_node, observes, old_view, new_view);
+    });
 }
 
 /// A changed reason alone is not logged, since reasons include counts.
@@ -42,6 +45,7 @@ fn log_changes(node: &NodeId, observes: bool, old: &BackendView, new: &BackendVi
 
 fn log_state(node: &NodeId, observes: bool, view: &BackendView) {
     let backend = &view.name;
+    // A field that is `None` is left out of the log line.
     let only_observes = observes.then_some(true);
 
     if view.state != BackendState::Ready {

@@ -1,6 +1,8 @@
 //! Tests an order against the floors of all balancers. Their records suffice for listed backends. A
 //! node is queried only if its record is not enough to decide, or would refuse the order: the
 //! record may be half a second old.
+//!
+//! A pool's *margin* compares the backends that would remain after an order with the pool's floor.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -49,7 +51,8 @@ impl PoolChange {
         for write in writes {
             let EntryWrite { name, old, new, .. } = write;
             if write.disables() {
-                change.excluded.push((name.clone(), None));
+                let in_all_pools = None;
+                change.excluded.push((name.clone(), in_all_pools));
                 continue;
             }
 
@@ -110,14 +113,15 @@ impl Fleet {
         change: &PoolChange,
         mut answers: FloorAnswers,
     ) -> (Vec<PoolMargin>, BTreeSet<NodeId>) {
-        if change.losses().next().is_none() {
+        let has_losses = change.losses().next().is_some();
+        if !has_losses {
             return Default::default();
         }
 
         let mut by_node = self.query_floors(cluster, change, &mut answers).await;
-        let (answers, mut silent_nodes) = partition_answers(answers.by_node);
+        let (queried_margins, mut silent_nodes) = partition_answers(answers.by_node);
         silent_nodes.retain(|node| !by_node.contains_key(node));
-        by_node.extend(answers);
+        by_node.extend(queried_margins);
 
         let mut margins: Vec<PoolMargin> = by_node.into_values().flatten().collect();
         if self.has_no_balancer() {
@@ -263,8 +267,12 @@ impl Fleet {
                 return true;
             };
 
-            let record_suffices = !record.has_balancer
-                || (are_listed && selectors.iter().all(|selector| record.covers(selector)));
+            if !record.has_balancer {
+                return false;
+            }
+
+            let record_suffices =
+                are_listed && selectors.iter().all(|selector| record.covers(selector));
             !record_suffices
         })
     }
@@ -377,7 +385,8 @@ impl BalancerRecord {
                 }
             }
 
-            if excluded != BackendCounts::default() {
+            let loses_backends = excluded != BackendCounts::default();
+            if loses_backends {
                 margins.push(pool_counts.margin(pool, self.pool_floor(pool), excluded));
             }
         }
@@ -449,7 +458,8 @@ fn crosses_any_floor(margins: &[PoolMargin], gains: &SmallMap<&str, usize>) -> b
 fn with_gains(mut margin: PoolMargin, gains: &SmallMap<&str, usize>) -> PoolMargin {
     if let Some(gain) = gains.get(margin.pool.as_str()) {
         margin.remaining = margin.remaining.saturating_add(*gain);
-        margin.crosses_floor &= margin.remaining < margin.floor;
+        let is_still_below_floor = margin.remaining < margin.floor;
+        margin.crosses_floor = margin.crosses_floor && is_still_below_floor;
         margin.is_last = false;
     }
 
@@ -458,6 +468,8 @@ fn with_gains(mut margin: PoolMargin, gains: &SmallMap<&str, usize>) -> PoolMarg
 
 /// Keeps only the tightest margin of each pool.
 fn tightest(mut margins: Vec<PoolMargin>) -> Vec<PoolMargin> {
+    // A margin is tighter if it crosses its floor, and then if it loses the last backend. Ties go
+    // to the higher floor, and then to fewer remaining backends.
     margins.cold_sort_by_key(|margin| {
         let scarcity = Reverse(margin.remaining);
         (margin.crosses_floor, margin.is_last, margin.floor, scarcity)

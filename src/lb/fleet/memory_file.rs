@@ -13,6 +13,8 @@ use crate::{Error, driver::Threads, types::error::OneLine};
 
 /// The delay before a failed write is repeated.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
+/// The revision of a state that was read from the file.
+const RESTORED_REVISION: u64 = 0;
 
 pub(super) struct MemoryFile {
     path: PathBuf,
@@ -52,9 +54,11 @@ async fn keep_saving(
     loop {
         let change = wait_for_change(&mut revisions, saved_revision);
         let next_revision = if has_failed {
-            timeout(RETRY_DELAY, change)
-                .await
-                .unwrap_or(Ok(saved_revision))
+            match timeout(RETRY_DELAY, change).await {
+                Ok(next_revision) => next_revision,
+                // Nothing has changed, so the failed write is repeated.
+                Err(_elapsed) => Ok(saved_revision),
+            }
         } else {
             change.await
         };
@@ -65,8 +69,10 @@ async fn keep_saving(
         };
         saved_revision = next_revision;
 
-        let saving = Threads::run_blocking(move || file.save().err());
-        let save_error = saving.await.flatten();
+        let save_error = match Threads::run_blocking(move || file.save()).await {
+            Some(Err(error)) => Some(error),
+            Some(Ok(())) | None => None,
+        };
         if let Some(error) = &save_error
             && !has_failed
         {
@@ -98,8 +104,7 @@ impl MemoryFile {
         threads: &Threads,
     ) -> Result<Arc<Self>, Error> {
         let revisions = host.with_state(|fleet| fleet.revisions.subscribe());
-        // A restored state has the revision 0.
-        let saved_revision = path.exists().then_some(0);
+        let saved_revision = path.exists().then_some(RESTORED_REVISION);
         let file = Arc::new(Self {
             path,
             host: Arc::clone(host),
@@ -120,7 +125,9 @@ impl MemoryFile {
             let steering = &fleet.state.steering;
             (steering.revision(), steering.saved_state())
         });
-        if revision.is_some() && revision == *saved_revision {
+        // Without a revision there is nothing to remember, and a file may remain to be removed.
+        let is_up_to_date = revision.is_some() && revision == *saved_revision;
+        if is_up_to_date {
             return Ok(());
         }
 

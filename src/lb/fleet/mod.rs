@@ -138,9 +138,9 @@ pub struct FleetRules {
     /// takes requests immediately.
     pub first_check: Option<Duration>,
     /// Whether this node only observes. Every backend then takes requests, the views show what the
-    /// fleet would do, and drains name this node as not obeying. Default: `false`.
+    /// fleet would do, and drains name this node as not applying them. Default: `false`.
     pub observe: bool,
-    /// The file in which this node remembers that it is frozen, and which orders it has obeyed and
+    /// The file in which this node remembers that it is frozen, and which orders it has applied and
     /// held. Without it, a restart thaws the node and applies the floor to all orders again.
     /// Default: `None`.
     pub memory_file: Option<PathBuf>,
@@ -229,6 +229,7 @@ struct Inner {
     circuits: CircuitBreakers,
     drains: Drains,
     backends: Backends,
+    /// Keeps the records of floor waivers attached, which have no table of their own.
     _waivers: Attachment,
     host: Arc<TableHost<RunningFleet>>,
     requests: Arc<RequestPath>,
@@ -396,13 +397,16 @@ impl Fleet {
     }
 
     pub(crate) fn peek_all(&self) -> BTreeMap<String, BackendView> {
-        self.0.views(self.0.with_state(FleetState::snapshot))
+        let snapshot = self.0.with_state(FleetState::snapshot);
+        self.0.views(snapshot)
     }
 
     pub(crate) fn peek_changes(&self) -> ChangeStream<BackendView> {
         self.0.host.catch_up();
 
         self.0.host.update(|fleet, _, _| {
+            // Views are not published while nobody reads them, so the first reader needs a
+            // baseline.
             if !self.0.subscribers.has_record_readers() {
                 let views = self.0.views(fleet.state.snapshot());
                 fleet.views.set_baseline(views);
@@ -478,6 +482,14 @@ impl Inner {
             CustomRuleRunner::start(driver, &host)?;
         }
 
+        let memory_file = match rules.memory_file {
+            Some(path) => {
+                let file = MemoryFile::start(path, &host, driver.threads())?;
+                Some(file)
+            }
+            None => None,
+        };
+
         Ok(Self {
             threads: Arc::clone(driver.threads()),
             health: into_health_table(health),
@@ -485,10 +497,7 @@ impl Inner {
             drains: Drains::new(drains, Arc::clone(&requests.program)),
             backends: Backends(Arc::new(list)),
             _waivers: waivers,
-            memory_file: match rules.memory_file {
-                Some(path) => Some(MemoryFile::start(path, &host, driver.threads())?),
-                None => None,
-            },
+            memory_file,
             host,
             requests,
             subscribers,
@@ -531,7 +540,8 @@ impl Inner {
 
     fn update_drain_inputs<R>(&self, change: impl FnOnce(&mut drain::LocalDrainInputs) -> R) -> R {
         self.step(|state, _| {
-            state.drains.mark_load_changed(None);
+            let all_backends = None;
+            state.drains.mark_load_changed(all_backends);
             change(&mut state.drains.local_inputs)
         })
     }
@@ -560,9 +570,13 @@ impl Inner {
     }
 
     fn views(&self, snapshot: FleetSnapshot) -> BTreeMap<String, BackendView> {
-        let rows = self.rows(snapshot).into_iter();
-        rows.map(|(name, row)| (name.clone(), row.view(&name, self.health.evaluator())))
-            .collect()
+        let mut views = BTreeMap::new();
+        for (name, row) in self.rows(snapshot) {
+            let view = row.view(&name, self.health.evaluator());
+            views.insert(name, view);
+        }
+
+        views
     }
 
     /// Records that the application may steer by the views of all backends.

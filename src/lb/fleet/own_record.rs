@@ -29,9 +29,11 @@ use crate::{
 /// The bounds of the time after which an unchanged record is written again.
 const REFRESH_INTERVAL_MIN: Duration = Duration::from_secs(5);
 const REFRESH_INTERVAL_MAX: Duration = Duration::from_secs(3_600);
+/// The number of refresh intervals by which a record outlasts the memory of a dead node.
+const TTL_EXTRA_INTERVALS: u32 = 2;
 const KEY: &str = "all";
 /// The maximum number of exceptions in a record. With more, a command queries the node. Each change
-/// sends the whole record to all nodes.
+/// sends the entire record to all nodes.
 const EXCEPTIONS_MAX: usize = 1_000;
 /// The maximum number of unused backends that a record names. The failing ones come first.
 const UNUSED_MAX: usize = 100;
@@ -84,7 +86,8 @@ pub(super) struct Exceptions {
 impl Exceptions {
     /// Collects the steering's exceptions; `None` if there are too many.
     fn from_steering(steering: &Steering) -> Option<Self> {
-        if steering.exceptions().nth(EXCEPTIONS_MAX).is_some() {
+        let has_too_many = steering.exceptions().nth(EXCEPTIONS_MAX).is_some();
+        if has_too_many {
             return None;
         }
 
@@ -102,7 +105,9 @@ impl Exceptions {
         }
 
         for (name, pool) in &steering.pools {
-            if pool.unlisted != pool.total && pool.unlisted != BackendCounts::default() {
+            let has_listed = pool.unlisted != pool.total;
+            let has_unlisted = pool.unlisted != BackendCounts::default();
+            if has_listed && has_unlisted {
                 exceptions.unlisted.insert(name.clone(), pool.unlisted);
             }
         }
@@ -166,13 +171,15 @@ impl Fleet {
         // The record lasts for as long as a dead node is remembered, and expires soon after.
         let dead_node_ttl = cluster.driver().dead_node_reclaim();
         let refresh_interval = dead_node_ttl.clamp(REFRESH_INTERVAL_MIN, REFRESH_INTERVAL_MAX);
-        let stored = stored
+        let fresh_record = stored
             .filter(|stored| is_younger_than(stored, refresh_interval))
             .and_then(|stored| stored.value.decode_compact::<BalancerRecord>().ok());
 
-        if stored.as_ref() != Some(&record) {
+        let is_up_to_date = fresh_record.as_ref() == Some(&record);
+        if !is_up_to_date {
+            let extra_ttl = TTL_EXTRA_INTERVALS * refresh_interval;
             let options = Options {
-                ttl: Some(dead_node_ttl.saturating_add(2 * refresh_interval)),
+                ttl: Some(dead_node_ttl.saturating_add(extra_ttl)),
                 urgent: false,
             };
             let _ = cluster.broadcast_with(&state_type, KEY, &record, options);
@@ -205,6 +212,8 @@ impl Fleet {
         });
 
         let mut unused = Vec::from_iter(self.unused());
+        // Failing backends sort first, so the first omitted one shows whether any of them is
+        // omitted.
         unused.cold_sort_by_key(|(_, unused)| unused.cause);
         let first_omitted = unused.get(UNUSED_MAX);
         record.omits_failing =
@@ -263,9 +272,8 @@ impl Fleet {
             let mut failing_backends = self.0.requests.gate.excluded_as(BackendState::Down);
             failing_backends.extend(self.0.requests.gate.excluded_as(BackendState::Broken));
             for name in failing_backends {
-                if program.open_count(&name).is_some()
-                    && let Some(unused) = self.unused_by_program(&name)
-                {
+                let is_used_by_application = program.open_count(&name).is_some();
+                if is_used_by_application && let Some(unused) = self.unused_by_program(&name) {
                     entries.push((name.to_string(), unused));
                 }
             }

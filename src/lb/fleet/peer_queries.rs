@@ -27,8 +27,8 @@ const LOAD_CHANNEL: &str = "phalanx.backends";
 pub(super) const MARGINS_CHANNEL: &str = "phalanx.margins";
 pub(super) const FLOOR_CHANNEL: &str = "phalanx.floor";
 pub(super) const SERVERS_CHANNEL: &str = "phalanx.servers";
-/// The time by which the timeout of a whole query exceeds that of its slowest request, for a loaded
-/// machine.
+/// The time by which the timeout of an entire query exceeds that of its slowest request, for a
+/// loaded machine.
 const EXTRA_TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum number of a balancer's servers that are sent. The servers are only displayed, a few
 /// hundred at a time.
@@ -108,12 +108,14 @@ impl Inner {
         let fleet = Arc::downgrade(self);
         let handler = Box::new(move |_, query: Bytes| -> HandlerFuture {
             let result = decode(&query).map(|query| {
-                let fleet = fleet.upgrade()?;
-                Some(answer(&Fleet(fleet), query))
+                let fleet = Fleet(fleet.upgrade()?);
+                Some(answer(&fleet, query))
             });
 
             Box::pin(async move {
-                let response = result?.unwrap_or_default();
+                // A fleet that is gone gives the empty answer.
+                let response: Option<A> = result?;
+                let response = response.unwrap_or_default();
                 Ok(rmp_serde::to_vec_named(&response)?.into())
             })
         });
@@ -139,9 +141,14 @@ impl Fleet {
 
 /// Requests fresh counts from the balancers, and returns a future that encodes their reports.
 fn load_answer(fleet: &Weak<Inner>) -> HandlerFuture {
-    let recount = fleet
-        .upgrade()
-        .and_then(|fleet| fleet.driver().zip(fleet.on_demand.request_counts()));
+    let recount = fleet.upgrade().and_then(|fleet| {
+        let driver = fleet.driver();
+        let fresh_reports = fleet.on_demand.request_counts();
+        match (driver, fresh_reports) {
+            (Some(driver), Some(fresh_reports)) => Some((driver, fresh_reports)),
+            _ => None,
+        }
+    });
     let fleet = fleet.clone();
 
     Box::pin(async move {
@@ -154,7 +161,11 @@ fn load_answer(fleet: &Weak<Inner>) -> HandlerFuture {
             let balancers = fleet.upgrade().map(|fleet| Fleet(fleet).balancers());
             encode_load(balancers.unwrap_or_default())
         });
-        let encoded = encoding.await.ok_or("the node is stopping")??;
+        let Some(result) = encoding.await else {
+            return Err("the node is stopping".into());
+        };
+
+        let encoded = result?;
         Ok(encoded.into())
     })
 }
@@ -204,7 +215,7 @@ impl Fleet {
             .with_state(|state| state.drains.local_inputs.servers(selectors))
     }
 
-    /// Queries some nodes, each with its time limit. The result is empty once the node has stopped.
+    /// Queries some nodes, each with its timeout. The result is empty once the node has stopped.
     pub(super) async fn query_each<A: DeserializeOwned + Send + 'static>(
         &self,
         channel: &'static str,
@@ -218,7 +229,8 @@ impl Fleet {
             return BTreeMap::new();
         };
 
-        let query = Bytes::from(rmp_serde::to_vec_named(query).expect("names can be encoded"));
+        let encoded = rmp_serde::to_vec_named(query).expect("names can be encoded");
+        let query = Bytes::from(encoded);
         let task_driver = Arc::clone(&driver);
         let all_answers = async move {
             let mut tasks = JoinSet::new();
@@ -250,7 +262,7 @@ async fn query_node<A: DeserializeOwned>(
     query: Bytes,
     timeout: Duration,
 ) -> Result<A, Error> {
-    // Every order would otherwise wait the whole limit for an answer that cannot come.
+    // Every order would otherwise wait the full timeout for an answer that cannot come.
     if let Some(reason) = driver.unreachable_reason(node) {
         return Err(Error::Direct {
             node_id: node.clone(),

@@ -109,7 +109,8 @@ impl Fleet {
 
         if let Some(runtime) = node_runtime.or_else(|| Handle::try_current().ok()) {
             let resolving = run_resolver(Arc::downgrade(&self.0), Names::new(self));
-            resolver.task = Some(runtime.spawn(boxed(resolving)).abort_handle());
+            let task = runtime.spawn(boxed(resolving));
+            resolver.task = Some(task.abort_handle());
         }
     }
 }
@@ -127,6 +128,7 @@ impl Inner {
             }
 
             fleet.step(now, after_unlock, |state, _| {
+                // The steering tracks from which pools the application picks backends.
                 for unused_pool in backend_sets.drop_unused() {
                     state.steering.set_picked(&unused_pool, false, now);
                 }

@@ -54,7 +54,9 @@ impl PublishedViews {
         let new_state = new.as_ref().map(|view| view.state);
         let was_disabled = had_address && old_state == Some(BackendState::Disabled);
         let is_ready = new_state == Some(BackendState::Ready);
-        if (was_removed || was_disabled) && is_ready && row.decision.entry.is_none() {
+        let has_no_entry = row.decision.entry.is_none();
+        let looks_like_return = (was_removed || was_disabled) && is_ready;
+        if looks_like_return && has_no_entry {
             self.removed_while_disabled.insert(Arc::clone(name));
             new = None;
         }

@@ -12,7 +12,7 @@ impl Fleet {
     /// The node must be running, and must have received the cluster's complete state. A frozen node
     /// must have had that state when it was frozen. If no peer answers for 2 s,
     /// [saved](crate::Config::persist_state) or [inherited](crate::Cluster::take_over) state is
-    /// enough. Unlike [`is_current`](Self::is_current), this stays true while the node is cut off.
+    /// enough. Unlike [`is_current`](Self::is_current), this stays true while the node is isolated.
     /// With `enabled = false` it is always true.
     #[must_use]
     pub fn is_synced(&self) -> bool {
@@ -43,6 +43,8 @@ impl Fleet {
         }
 
         if !driver.is_synced() {
+            // A node without peers cannot sync, so the latest saved state is as current as it can
+            // get.
             return driver.is_alone() && self.fallback(&driver) == Some(Fallback::Latest);
         }
 

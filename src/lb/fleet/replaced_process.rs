@@ -29,6 +29,10 @@ const FORMAT: u32 = 1;
 /// In a replaced process's socket name, this text stands between the upgrade socket's name and six
 /// digits.
 const SUFFIX: &str = ".old-";
+/// The number of digits that follow `SUFFIX`, and the count of such numbers.
+const SOCKET_NUMBER_DIGITS: usize = 6;
+const SOCKET_NUMBER_COUNT: u64 = 1_000_000;
+const OWNER_ONLY_MODE: u32 = 0o600;
 /// The interval between two queries. It delays the confirmation of a drain while an earlier process
 /// is running.
 const QUERY_INTERVAL: Duration = Duration::from_millis(100);
@@ -83,7 +87,7 @@ impl Inner {
     pub(super) fn query_predecessors(self: &Arc<Self>, upgrade_socket: &Path) {
         *lock(&self.upgrade_state) = UpgradeState::default();
 
-        // After a failed hand-over, this process runs the node again and obeys its own state.
+        // After a failed hand-over, this process runs the node again and applies its own state.
         self.step(|state, _| state.set_relayed_drains(None));
 
         let sockets = old_sockets(upgrade_socket);
@@ -118,7 +122,10 @@ fn old_sockets(upgrade_socket: &Path) -> Vec<PathBuf> {
     let socket_path = upgrade_socket.as_os_str().as_encoded_bytes();
     let prefix = [socket_path, SUFFIX.as_bytes()].concat();
 
-    let Some(Ok(entries)) = upgrade_socket.parent().map(fs::read_dir) else {
+    let Some(folder) = upgrade_socket.parent() else {
+        return Vec::new();
+    };
+    let Ok(entries) = fs::read_dir(folder) else {
         return Vec::new();
     };
 
@@ -133,10 +140,12 @@ fn owner(path: &Path) -> Option<u32> {
     fs::symlink_metadata(path).ok().map(|file| file.uid())
 }
 
-/// Whether a path consists of `prefix` and six digits.
+/// Whether a path consists of `prefix` and a number of `SOCKET_NUMBER_DIGITS` digits.
 fn is_numbered_socket(path: &Path, prefix: &[u8]) -> bool {
     let number = path.as_os_str().as_encoded_bytes().strip_prefix(prefix);
-    number.is_some_and(|number| number.len() == 6 && number.iter().all(u8::is_ascii_digit))
+    number.is_some_and(|number| {
+        number.len() == SOCKET_NUMBER_DIGITS && number.iter().all(u8::is_ascii_digit)
+    })
 }
 
 /// Queries the replaced processes until all are gone.
@@ -191,7 +200,9 @@ fn query_all(sockets: &mut Vec<PathBuf>, drained: BTreeSet<Arc<str>>) -> Earlier
                 let _ = files::remove(&socket); // its process may have removed it
                 continue;
             }
-            answer => answer.unwrap_or_default(),
+            // A process that does not answer has counted no backend.
+            Err(_) => EarlierLoad::new(),
+            Ok(open) => open,
         };
         sockets.push(socket);
 
@@ -215,7 +226,8 @@ fn has_process_exited(error: &io::Error) -> bool {
 fn query_process(socket: &Path, query: &DrainQuery) -> io::Result<EarlierLoad> {
     let stream = UnixStream::connect(socket)?;
     // Another user can bind the path only after the replaced process has exited.
-    if !files::is_trusted_user(fs::symlink_metadata(socket)?.uid()) {
+    let socket_owner = fs::symlink_metadata(socket)?.uid();
+    if !files::is_trusted_user(socket_owner) {
         return Err(ErrorKind::NotFound.into());
     }
 
@@ -242,7 +254,8 @@ impl Inner {
 
     fn listen(self: &Arc<Self>, upgrade_socket: &Path) -> io::Result<UpgradeState> {
         let mut path = upgrade_socket.as_os_str().to_owned();
-        path.push(format!("{SUFFIX}{:06}", clock::entropy() % 1_000_000));
+        let number = clock::entropy() % SOCKET_NUMBER_COUNT;
+        path.push(format!("{SUFFIX}{number:06}"));
         files::check_links(path.as_ref())?;
         let listener = UnixListener::bind(&path)?;
 
@@ -251,9 +264,9 @@ impl Inner {
             keep_alive: Some(keep_alive),
             socket: Some(path.clone().into()),
         };
-        files::set_mode(Path::new(&path), 0o600)?;
+        files::set_mode(Path::new(&path), OWNER_ONLY_MODE)?;
 
-        // Until now, the umask may have let other users connect.
+        // Until now, the umask may have let other users connect, so drop the waiting connections.
         listener.set_nonblocking(true)?;
         while listener.accept().is_ok() {}
         listener.set_nonblocking(false)?;

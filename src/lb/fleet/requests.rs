@@ -34,7 +34,7 @@ impl Fleet {
             return None;
         }
 
-        let (counter, _) = self.0.requests.program.open(name);
+        let (counter, _was_idle) = self.0.requests.program.open(name);
         let guard = Open {
             fleet: Arc::downgrade(&self.0),
             counter,
@@ -84,7 +84,8 @@ impl Inner {
     pub(super) fn begin_counting(&self) {
         let has_changed = self.requests.program.begin_counting();
         if has_changed {
-            self.step(|state, _| state.drains.mark_load_changed(None));
+            let all_backends = None;
+            self.step(|state, _| state.drains.mark_load_changed(all_backends));
         }
     }
 
@@ -128,7 +129,7 @@ impl Open {
     }
 
     /// Reports that the request failed. If four requests in a row fail, or half of the recent ones,
-    /// the backend's circuit opens in the whole zone for
+    /// the backend's circuit opens in the entire zone for
     /// [`FleetRules::open_for`](super::FleetRules::open_for). After that the first failure opens it
     /// again.
     ///

@@ -138,7 +138,8 @@ impl RunningFleet {
                 .backend_sets
                 .update(name, old_entry, new_entry, status_in, after_unlock);
 
-            if old_entry.is_some() && new_entry.is_none() {
+            let is_removed = old_entry.is_some() && new_entry.is_none();
+            if is_removed {
                 requests.program.on_unlisted(name);
             }
         }

@@ -35,6 +35,7 @@ pub(crate) struct FleetState {
     pub(crate) steering: Steering,
     /// The result of the last step. A backend of which nothing is known has no row.
     rows: BTreeMap<Arc<str>, Arc<FleetRow>>,
+    /// The last seen value of the health table's `fails_open`. A change of it affects every row.
     fails_open: bool,
     /// The pools in which a balancer does not use each backend, as the steering knows them.
     pub(super) unused: BTreeMap<Arc<str>, Vec<(String, StateInPool)>>,
@@ -130,18 +131,24 @@ impl FleetState {
             // newer than its saved one.
             FeedInput::Restored if self.steering.rules.is_embedded => self.steering.on_synced(now),
             FeedInput::Record(change, _) if input.is_for(&[Steering::WAIVERS]) => {
-                if let Some(record) = change.record() {
-                    let is_waived = matches!(change, StateChange::Put { .. });
-                    let name = record.key.as_str().into();
-                    let input = SteeringInput::Waived(is_waived);
-                    self.steering.handle_input(&name, input, now);
-                }
+                self.on_waiver_change(change, now);
             }
             _ => {}
         }
     }
 
-    /// Obeys the drains that the node's new process relays or, with `None`, this process's own
+    fn on_waiver_change(&mut self, change: &StateChange, now: MonoTime) {
+        let Some(record) = change.record() else {
+            return;
+        };
+
+        let is_waived = matches!(change, StateChange::Put { .. });
+        let name = record.key.as_str().into();
+        let input = SteeringInput::Waived(is_waived);
+        self.steering.handle_input(&name, input, now);
+    }
+
+    /// Applies the drains that the node's new process relays or, with `None`, this process's own
     /// state again.
     #[cfg(unix)]
     pub(super) fn set_relayed_drains(&mut self, drained: Option<BTreeSet<Arc<str>>>) {
@@ -164,8 +171,9 @@ impl FleetState {
         self.update_steering(now, wall_now, effects);
 
         let mut changed_backends = std::mem::take(&mut self.steering.changed);
-        if self.fails_open != self.health.evaluator().fails_open() {
-            self.fails_open = !self.fails_open;
+        let fails_open = self.health.evaluator().fails_open();
+        if self.fails_open != fails_open {
+            self.fails_open = fails_open;
             changed_backends.extend(self.rows.keys().cloned());
         }
 
@@ -253,9 +261,13 @@ impl FleetState {
             drain: self.drains.views().get(name),
             since: None,
         };
+
+        // An empty row must stay empty, so that it is dropped.
         row.fails_open = self.fails_open && row != FleetRow::default();
 
-        if row.exclusion_flags().contains(&true) && !self.steering.rules.observe {
+        // `since` stays for as long as the reasons for the exclusion do.
+        let is_excluded = row.exclusion_flags().contains(&true);
+        if is_excluded && !self.steering.rules.observe {
             row.since = match self.rows.get(name) {
                 Some(old) if old.exclusion_flags() == row.exclusion_flags() => old.since,
                 _ => Some(wall_now),
@@ -305,7 +317,10 @@ impl FleetState {
             self.list.has_writes(),
             self.health.has_writes(),
         ];
-        has_writes.into_iter().map(usize::from).sum()
+        has_writes
+            .into_iter()
+            .filter(|has_writes| *has_writes)
+            .count()
     }
 
     pub(crate) fn take_writes(&mut self, now: MonoTime) -> Vec<TableWrite> {
@@ -317,11 +332,15 @@ impl FleetState {
     }
 
     pub(crate) fn retry(&mut self, write: &TableWrite) {
-        match &write.state_type {
-            state_type if *state_type == StateType::HEALTH => self.health.retry(write),
-            state_type if *state_type == StateType::CIRCUIT_BREAKER => self.circuits.retry(write),
-            state_type if *state_type == StateType::DRAIN_PROGRESS => self.drains.retry(write),
-            _ => self.list.retry(write),
+        let state_type = &write.state_type;
+        if *state_type == StateType::HEALTH {
+            self.health.retry(write);
+        } else if *state_type == StateType::CIRCUIT_BREAKER {
+            self.circuits.retry(write);
+        } else if *state_type == StateType::DRAIN_PROGRESS {
+            self.drains.retry(write);
+        } else {
+            self.list.retry(write);
         }
     }
 }

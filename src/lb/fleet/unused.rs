@@ -16,7 +16,8 @@ impl Inner {
     ) -> R {
         self.step(|state, now| {
             let result = change(&mut state.drains.local_inputs.balancers);
-            state.drains.mark_load_changed(None);
+            let all_backends = None;
+            state.drains.mark_load_changed(all_backends);
             state.update_unused(now);
             result
         })
@@ -31,7 +32,7 @@ impl FleetState {
             for Unused { pool, cause, .. } in reasons {
                 let state = match cause {
                     // The balancer applies changes in sequence, so it uses this backend before it
-                    // obeys a later order.
+                    // applies a later order.
                     UnusedCause::Pending => continue,
                     UnusedCause::Backup => StateInPool::Backup,
                     UnusedCause::Failing | UnusedCause::SetAside => StateInPool::Idle,
@@ -42,7 +43,7 @@ impl FleetState {
             }
         }
 
-        // Newly unused backends are passed first, so that no held order is obeyed on a margin that
+        // Newly unused backends are passed first, so that no held order is applied on a margin that
         // no longer exists.
         for (name, pools) in &by_backend {
             if self.unused.get(name) != Some(pools) {

@@ -31,7 +31,7 @@ pub enum BackendState {
     Disabled,
     /// The checks find it unhealthy.
     Down,
-    /// The circuit is open, or half-open with another node chosen for the trial.
+    /// The circuit is open, or half-open with another node chosen for the test request.
     Broken,
 }
 
@@ -85,7 +85,7 @@ pub struct BackendView {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct FleetRow {
     pub(crate) decision: SteeringDecision,
-    /// This process obeys a drain. After a hand-over, the new process decides that instead of the
+    /// This process applies a drain. After a hand-over, the new process decides that instead of the
     /// steering.
     pub(super) is_drained: bool,
     /// The checks are ignored, because too many fail.
@@ -109,7 +109,7 @@ impl FleetRow {
         ]
     }
 
-    /// Whether the backend appears in a table or in an obeyed order.
+    /// Whether the backend appears in a table or in an applied order.
     pub(super) const fn is_known(&self) -> bool {
         let has_reports = self.health.is_some() || self.circuits.is_some();
         let is_ordered = self.decision.entry.is_some() || self.decision.is_drained;
@@ -135,6 +135,7 @@ impl FleetRow {
         let decision = &self.decision;
         let is_down = decision.is_down || decision.down_in.iter().any(|other| other == pool);
         let is_broken_here = decision.is_broken && decision.is_broken_here;
+        let is_excluded_as_down = is_down && !self.fails_open;
 
         if observes {
             PickStatus::Ready
@@ -142,11 +143,13 @@ impl FleetRow {
             PickStatus::Disabled
         } else if self.is_drained {
             PickStatus::Drained
-        } else if is_broken_here || (is_down && !self.fails_open) {
+        } else if is_broken_here || is_excluded_as_down {
             PickStatus::Down
         } else if is_down || decision.kept_by_floor_in.iter().any(|other| other == pool) {
+            // The backend fails, and stays in use because of a floor or because checks are ignored.
             PickStatus::KeptByFloor
         } else if decision.is_broken && !decision.passes_here {
+            // Only other nodes' circuits are open, so this node tests the backend with a request.
             PickStatus::OnTrial
         } else {
             PickStatus::Ready
@@ -197,7 +200,8 @@ impl FleetRow {
 
             // A frozen node keeps a drain that has ended, and a replaced process has no order for a
             // relayed one.
-            if view.held.is_some() || !decision.is_drained {
+            let is_relayed = !decision.is_drained;
+            if view.held.is_some() || is_relayed {
                 return StateSummary {
                     state: BackendState::Draining,
                     reason: hold_reason(view),
@@ -297,10 +301,12 @@ fn summarize_drain(drain: &DrainView) -> StateSummary {
 }
 
 fn describe_order(reason: &str, author: &str) -> String {
-    match (reason, author) {
-        (reason, "") => reason.into(),
-        ("", author) => format!("ordered by {author}"),
-        (reason, author) => format!("{reason} ({author})"),
+    if author.is_empty() {
+        reason.into()
+    } else if reason.is_empty() {
+        format!("ordered by {author}")
+    } else {
+        format!("{reason} ({author})")
     }
 }
 

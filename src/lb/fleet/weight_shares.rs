@@ -9,6 +9,9 @@ use crate::{
     util::{display, small_map::SmallMap},
 };
 
+/// The weight of a server for which neither the shared list nor its balancer gives one.
+const DEFAULT_WEIGHT: u32 = 1;
+
 impl Fleet {
     /// Describes the share of requests that the weight of the entry `key` gives: one line for each
     /// pool and share, with its balancers.
@@ -68,8 +71,7 @@ impl Fleet {
                 .sum();
             let total = weight + other_weights;
 
-            // Rounds to the nearest percent.
-            if let Some(percent) = (weight * 100 + total / 2).checked_div(total) {
+            if let Some(percent) = rounded_percent(weight, total) {
                 shares.push((server.pool.clone(), percent));
             }
         }
@@ -112,8 +114,17 @@ impl Fleet {
         } else {
             None
         };
-        listed_weight.or(server.weight).unwrap_or(1).into()
+        listed_weight
+            .or(server.weight)
+            .unwrap_or(DEFAULT_WEIGHT)
+            .into()
     }
+}
+
+/// `part` as a percentage of `total`, rounded to the nearest; `None` if `total` is zero.
+fn rounded_percent(part: u64, total: u64) -> Option<u64> {
+    let rounding = total / 2;
+    (part * 100 + rounding).checked_div(total)
 }
 
 /// Whether an entry applies in a pool. An entry that names no pool applies in all.

@@ -115,7 +115,8 @@ pub(crate) struct Changes<V> {
 
 impl<V> Default for Changes<V> {
     fn default() -> Self {
-        Self::new(true)
+        let is_collecting = true;
+        Self::new(is_collecting)
     }
 }
 

@@ -1,7 +1,9 @@
 //! Keeps a host up to date with the store and the membership, across restarts of the node.
 //!
-//! Each table has a *lane* in the feed. The lanes take turns, so that a drain does not wait behind
-//! a backlog of checks.
+//! Each table has its own queue of changes. The tables are served round-robin, so that a drain does
+//! not wait behind a backlog of checks.
+//!
+//! A *run* is the time from one start of the node to its stop.
 
 use std::sync::{Arc, Mutex, Weak, atomic::Ordering::SeqCst};
 use std::task::{Context, Poll, Waker};
@@ -16,11 +18,13 @@ use crate::map::feed::{FeedThread, MonoTime, NextWake};
 use crate::util::sync::{AfterUnlock, lock, try_lock, write};
 use crate::{Error, StateChange, StateStream, StateType};
 
-/// The maximum number of changes that are applied under one lock, so that readers and other lanes
+/// The maximum number of changes that are applied under one lock, so that readers and other tables
 /// never wait for long.
 const SLICE_LEN_MAX: usize = 128;
 /// The delay before a refused write is tried again.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
+/// The run number that is used while the node is stopped.
+const NO_RUN: u64 = 0;
 
 type AnyHost = TableHost<dyn HostedState>;
 
@@ -47,7 +51,7 @@ pub(in crate::lb) struct Attachment {
 }
 
 impl Attachment {
-    /// Locks the table's lane, so that no change of the store comes between a direct write and its
+    /// Pauses the table's feed, so that no change of the store comes between a direct write and its
     /// application to the logic.
     pub(in crate::lb) fn without_feed<R>(&self, write: impl FnOnce() -> R) -> R {
         let guard = lock(&self.lane_lock);
@@ -75,7 +79,7 @@ impl Drop for Attachment {
     }
 }
 
-/// The state after one pass over a lane. The feed's progress is the maximum over its lanes.
+/// The state after one pass over a table. The feed's progress is the maximum over its tables.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum FeedProgress {
     Idle,
@@ -102,8 +106,8 @@ impl Feed {
             .expect("the caller keeps the host alive until the feed starts")
     }
 
-    /// Adds a lane for the types of one table, which waits `absence` for a vanished node and for
-    /// the sync.
+    /// Adds the types of one table, which waits `absence_timeout` for a vanished node and for the
+    /// sync.
     pub(in crate::lb) fn attach(
         &mut self,
         driver: &Arc<Driver>,
@@ -120,7 +124,7 @@ impl Feed {
             .iter()
             .map(|state_type| driver.watch_for_table(state_type, QUEUE_CAPACITY))
             .collect();
-        let mut lane = Lane {
+        let mut table = Lane {
             types,
             streams,
             absence: absence_timeout,
@@ -129,8 +133,9 @@ impl Feed {
             progress: LaneProgress::default(),
             barriers: Vec::new(),
         };
-        lane.start_reading(driver, &host, true);
-        self.lanes.push(lane);
+        let is_new_store = true;
+        table.start_reading(driver, &host, is_new_store);
+        self.lanes.push(table);
 
         Ok(Attachment {
             host,
@@ -181,7 +186,7 @@ impl Feed {
         }
     }
 
-    /// The earliest timer of the lanes, the host and the refused writes.
+    /// The earliest timer of the tables, the host and the refused writes.
     fn next_timeout(&self, host: &AnyHost) -> Option<MonoTime> {
         let host_timeout = host.with_state(HostedState::next_timeout);
         let retry_timeout = self.retry.map(|retry| retry.retry_at);
@@ -194,7 +199,8 @@ impl Feed {
             .min()
     }
 
-    /// Applies one slice of each lane, runs the timers, and performs one batch of writes.
+    /// Applies one batch of each table's changes, runs the timers, and performs one batch of
+    /// writes.
     fn run_pass(&mut self, host: &AnyHost, cx: &mut Context<'_>) -> FeedProgress {
         let Some(driver) = host.link.driver() else {
             return FeedProgress::Closed;
@@ -225,10 +231,10 @@ impl Feed {
         progress
     }
 
-    /// Notifies the host once all lanes have read the state of a new run.
+    /// Notifies the host once all tables have read the state of a new run.
     fn announce_sync(&self, host: &AnyHost) {
         let run = self.lanes[0].progress.run;
-        let is_new_run = run != 0 && run != host.synced_run.load(SeqCst);
+        let is_new_run = run != NO_RUN && run != host.synced_run.load(SeqCst);
         if !is_new_run {
             return;
         }
@@ -280,6 +286,7 @@ impl Feed {
     }
 }
 
+/// The part of the feed that serves one table.
 struct Lane {
     types: &'static [StateType],
     streams: Vec<StateStream>,
@@ -292,10 +299,10 @@ struct Lane {
     barriers: Vec<mpsc::Sender<()>>,
 }
 
-/// The state of a lane since its last reset.
+/// The state of a table's feed since its last reset.
 #[derive(Default)]
 struct LaneProgress {
-    /// The number of the node's run; 0 while it is stopped.
+    /// The number of the node's run; `NO_RUN` while it is stopped.
     run: u64,
     /// When the table stops waiting for the sync. `None` once it has all the records that the
     /// synced store holds.
@@ -320,7 +327,7 @@ impl LaneProgress {
 }
 
 impl Lane {
-    /// Reads and applies one slice of changes.
+    /// Reads and applies one batch of changes.
     fn run_pass(&mut self, driver: &Driver, host: &AnyHost, cx: &mut Context<'_>) -> FeedProgress {
         self.progress.next_timeout = None;
         let feed_lock = Arc::clone(&self.lock);
@@ -357,26 +364,30 @@ impl Lane {
         progress.is_restored = had_fallen_back;
         progress.next_timeout = deadlines.into_iter().flatten().min();
 
-        if !had_fallen_back && self.has_fallen_back(driver) {
+        // The records of a fallback that began during this pass are still to be read.
+        let has_just_fallen_back = !had_fallen_back && self.has_fallen_back(driver);
+        if has_just_fallen_back {
             FeedProgress::Busy
         } else {
             FeedProgress::Idle
         }
     }
 
+    /// Whether the node has fallen back on its saved state while the table waits for the sync.
     fn has_fallen_back(&self, driver: &Driver) -> bool {
         self.progress.read_deadline.is_some() && driver.fallback().is_some()
     }
 
     /// Reads the next changes; `None` once the cluster is gone. Registers the waker unless the
-    /// slice is full.
+    /// batch is full.
     fn read_slice(&mut self, cx: &mut Context<'_>) -> Option<Vec<TableInput>> {
         let mut batch = Vec::new();
         for stream in &mut self.streams {
             while batch.len() < SLICE_LEN_MAX
                 && let Poll::Ready(input) = stream.poll_input(cx)
             {
-                batch.push(input?);
+                let input = input?;
+                batch.push(input);
             }
         }
 
@@ -403,14 +414,16 @@ impl Lane {
                 TableInput::Reset => {
                     // The changes so far belong to the previous run.
                     pass_records(driver, host, std::mem::take(&mut changes));
-                    self.start_reading(driver, host, true);
+                    let is_new_store = true;
+                    self.start_reading(driver, host, is_new_store);
                 }
                 TableInput::Barrier(barrier) => self.barriers.push(barrier),
             }
         }
 
         if has_lagged {
-            self.start_reading(driver, host, false);
+            let is_new_store = false;
+            self.start_reading(driver, host, is_new_store);
         }
 
         if have_members_changed && !self.has_disabled_type(driver) {
@@ -426,7 +439,7 @@ impl Lane {
     fn start_reading(&mut self, driver: &Driver, host: &AnyHost, is_new: bool) {
         let state_type = &self.types[0];
         self.progress = LaneProgress {
-            run: driver.run_id().unwrap_or(0),
+            run: driver.run_id().unwrap_or(NO_RUN),
             ..LaneProgress::default()
         };
 
@@ -438,7 +451,7 @@ impl Lane {
             });
             host.handle(&FeedInput::EndReading(state_type));
             self.set_live(host, LiveNodes::alone(driver.node_id()));
-        } else if self.progress.run == 0 {
+        } else if self.progress.run == NO_RUN {
             self.set_live(host, self.live.stopped());
         } else {
             self.progress.unsynced_streams = if driver.is_synced() {

@@ -85,7 +85,11 @@ impl<S: HostedState + ?Sized> TableHost<S> {
         let result = change(&mut state, self.link.now(), &mut after_unlock);
 
         let new_timeout = state.next_timeout();
-        let is_due_sooner = new_timeout.is_some_and(|new| old_timeout.is_none_or(|old| new < old));
+        let is_due_sooner = match (new_timeout, old_timeout) {
+            (Some(new), Some(old)) => new < old,
+            (Some(_), None) => true,
+            (None, _) => false,
+        };
         // If a table's writes were already pending, their flush includes the new ones.
         let must_flush = state.tables_with_writes() > old_tables_with_writes;
         drop(state);
@@ -176,7 +180,7 @@ impl<H: TableLogic> HostedState for StandaloneTable<H> {
     }
 
     fn tables_with_writes(&self) -> usize {
-        self.logic.has_writes().into()
+        usize::from(self.logic.has_writes())
     }
 
     fn take_writes(&mut self, now: MonoTime) -> Vec<TableWrite> {

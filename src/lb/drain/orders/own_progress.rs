@@ -112,7 +112,7 @@ impl DrainLogic {
         }
     }
 
-    /// Stores the reason why this node does not obey a target's drain; `None` if it obeys.
+    /// Stores the reason why this node does not apply a target's drain; `None` if it does.
     pub(crate) fn set_hold(&mut self, target: &Arc<str>, reason: Option<&str>) {
         let old_reason = match reason {
             Some(reason) => self.hold_reasons.insert(Arc::clone(target), reason.into()),
@@ -195,8 +195,11 @@ impl DrainLogic {
     /// Updates the node's report on itself.
     fn report_on_node(&mut self, program: &ProgramLoad) {
         let node_report = self.local_inputs.node_report(program);
-        if self.local_inputs.reports_on_itself && self.own_progress(NODE_REPORT_KEY) != node_report
-        {
+        if !self.local_inputs.reports_on_itself {
+            return;
+        }
+
+        if self.own_progress(NODE_REPORT_KEY) != node_report {
             self.progress.report(NODE_REPORT_KEY, &node_report, None);
         }
     }
@@ -219,31 +222,33 @@ impl DrainLogic {
         let hold_reason = self.hold_reasons.get(target).cloned();
         let reported = self.own_progress(target);
 
-        let (progress, usage) = match load {
-            Some(load) => progress_from_load(order, load, hold_reason),
+        let (progress, usage) = if let Some(load) = load {
+            progress_from_load(order, load, hold_reason)
+        } else if reported.apart {
+            // The node has reported that it does not use the target.
+            return false;
+        } else if hold_reason.is_some() {
             // The application reports for itself, so only a hold can change the report.
-            None if reported.apart => return false,
-            None if hold_reason.is_some() => {
-                let progress = Progress {
-                    order: Some(order),
-                    held: hold_reason,
-                    open: reported.open,
-                    ..Progress::default()
-                };
-                (progress, TargetUsage::Used)
-            }
+            let progress = Progress {
+                order: Some(order),
+                held: hold_reason,
+                open: reported.open,
+                ..Progress::default()
+            };
+            (progress, TargetUsage::Used)
+        } else if reported.held.is_some() {
             // The hold has ended. The application now reports for itself, or shows that it does not
             // use the target.
-            None if reported.held.is_some() => {
-                (Progress::default(), self.initial_usage(target, now))
-            }
-            None => return false,
+            (Progress::default(), self.initial_usage(target, now))
+        } else {
+            return false;
         };
         self.set_usage(target, usage);
 
         // Requests to a held target continue, and nothing signals a change of their count.
         let is_count_change = differs_only_in_count(&reported, &progress);
-        if progress.open > 0 || is_count_change || progress.held.is_some() {
+        let may_count_change = progress.open > 0 || progress.held.is_some();
+        if is_count_change || may_count_change {
             self.next_count_at.get_or_insert(now + COUNT_INTERVAL);
         }
 
@@ -298,8 +303,14 @@ impl DrainLogic {
         if self.served_targets.contains(target) {
             TargetUsage::Used
         } else {
-            TargetUsage::New(now + self.rules.absence / 2)
+            TargetUsage::New(now + self.usage_period())
         }
+    }
+
+    /// The duration of each of the two periods, `New` and `Watched`, which together last as long as
+    /// the wait for a vanished node.
+    fn usage_period(&self) -> Duration {
+        self.rules.absence / 2
     }
 
     pub(super) fn set_usage(&mut self, target: &Arc<str>, usage: TargetUsage) {
@@ -319,7 +330,7 @@ impl DrainLogic {
         for (target, old_usage) in expired_usages {
             let was_queried = self.take_query_flag(&target);
             let usage = if matches!(old_usage, TargetUsage::New(_)) {
-                TargetUsage::Watched(now + self.rules.absence / 2)
+                TargetUsage::Watched(now + self.usage_period())
             } else if was_queried || self.own_progress(&target) != Progress::default() {
                 TargetUsage::Used
             } else {
@@ -438,12 +449,17 @@ impl DrainLogic {
 
     /// This node's progress report in its current epoch.
     fn published_progress(&self, target: &str) -> Progress {
-        let me = self.live.get(&self.live.local_node);
-        match self.progress.own(target) {
-            Some(register) if me.is_none_or(|me| register.is_from_current_epoch(me)) => {
-                register.value.clone()
-            }
-            _ => Progress::default(),
+        let local_node = self.live.get(&self.live.local_node);
+        let Some(register) = self.progress.own(target) else {
+            return Progress::default();
+        };
+
+        if let Some(local_node) = local_node
+            && !register.is_from_current_epoch(local_node)
+        {
+            return Progress::default();
         }
+
+        register.value.clone()
     }
 }

@@ -103,6 +103,7 @@ impl DrainLogic {
     }
 }
 
+/// The orders by version. The name breaks a tie.
 fn oldest_first(orders: &BTreeMap<String, StoredOrder>) -> Vec<Order> {
     let mut sorted: Vec<_> = orders.iter().collect();
     sorted.cold_sort_by_key(|(name, stored)| (stored.version, *name));
