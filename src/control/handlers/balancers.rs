@@ -42,8 +42,8 @@ pub(in crate::control) async fn keep_record_shared(service: &Service) {
             sleep(SHARE_INTERVAL).await;
 
             loop {
-                let stepped = timeout(IDLE_SHARE_INTERVAL, fleet.next_step()).await;
-                if stepped.is_ok() {
+                let fleet_change = timeout(IDLE_SHARE_INTERVAL, fleet.next_step()).await;
+                if fleet_change.is_ok() {
                     break;
                 }
                 fleet.share_record(service.cluster());

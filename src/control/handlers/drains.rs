@@ -273,14 +273,15 @@ impl IssuedOrders {
         purpose: Purpose,
     ) -> Result<(), Refusal> {
         let fleet = service.fleet()?;
-        let takes_out = |key: &str| fleet.drains().status(key).orders.is_empty();
+        let has_no_order = |key: &str| fleet.drains().status(key).orders.is_empty();
         let (mut targets, floors) =
-            targets::resolve_with_floors(service, &request.selection, purpose, &takes_out).await?;
+            targets::resolve_with_floors(service, &request.selection, purpose, &has_no_order)
+                .await?;
 
         let existing_keys: BTreeSet<_> = self.targets.iter().map(|target| &target.key).collect();
         targets.retain(|target| !existing_keys.contains(&target.key));
 
-        let newly_drained = targets.iter().filter(|target| takes_out(&target.key));
+        let newly_drained = targets.iter().filter(|target| has_no_order(&target.key));
         let change = targets::take_out_change(newly_drained);
         let mut outcome = floor::check(service, &change, floors, request.drain.below_floor).await?;
         self.floor_outcome.emptied.append(&mut outcome.emptied);

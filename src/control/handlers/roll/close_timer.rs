@@ -169,12 +169,12 @@ mod tests {
             drain: Drain::default(),
         });
 
-        let obeying = json!({
+        let order_applied = json!({
             "carried": { "a": { "open": 1, "obeys": true } },
             "is_silent": false,
             "differs": {},
         });
-        let report = serde_json::from_value(merged(obeying, report)).unwrap();
+        let report = serde_json::from_value(merged(order_applied, report)).unwrap();
         let reports = BalancerReports {
             nodes: [(node, [("nginx".into(), report)].into())].into(),
             silent: Vec::new(),
