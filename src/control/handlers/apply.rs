@@ -177,7 +177,8 @@ async fn apply(service: &Service, mut request: ApplyRequest) -> Result<ApplyRepo
     request.backends = Vec::new(); // frees memory for the writes
     fleet.backends().check_capacity(&writes)?;
 
-    let change = PoolChange::from_writes(&writes, true);
+    let new_address_replaces_backend = true;
+    let change = PoolChange::from_writes(&writes, new_address_replaces_backend);
     let outcome = floor::check(
         service,
         &change,
@@ -200,8 +201,8 @@ async fn apply(service: &Service, mut request: ApplyRequest) -> Result<ApplyRepo
     Ok(report)
 }
 
-/// Checks that this node may write the record types that change, and that others would obey it. A
-/// dry run only adds a note.
+/// Checks that this node may write the record types that change, and that others would accept them.
+/// A dry run only adds a note.
 fn check_write_access(
     service: &Service,
     request: &ApplyRequest,
@@ -223,9 +224,10 @@ fn check_write_access(
 
     for (state_type, is_needed) in checks {
         match check_may_write(service.cluster(), state_type) {
-            Err(reason) if is_needed && request.dry_run => report.notes.push(reason),
-            Err(reason) if is_needed => return Err(reason.into()),
-            _ => {}
+            Ok(()) => {}
+            Err(_) if !is_needed => {}
+            Err(reason) if request.dry_run => report.notes.push(reason),
+            Err(reason) => return Err(reason.into()),
         }
     }
 
@@ -340,10 +342,12 @@ fn plan_rules(
     request: &ApplyRequest,
     report: &mut ApplyReport,
 ) -> Result<Vec<RuleWrite>, Refusal> {
-    let mut stored = match service.limit_rules() {
-        Err(_) if request.limits.is_empty() => return Ok(Vec::new()),
-        rules => rules?.all(),
-    };
+    // A node without limit rules can still apply a file that declares none.
+    let table = service.limit_rules();
+    if table.is_err() && request.limits.is_empty() {
+        return Ok(Vec::new());
+    }
+    let mut stored = table?.all();
 
     let mut names = BTreeSet::new();
     let mut writes = Vec::new();
@@ -401,11 +405,16 @@ fn check_not_empty(request: &ApplyRequest, report: &ApplyReport) -> Result<(), S
         return Ok(());
     }
 
-    let (label, count) = match (report.backends.removed.len(), report.limits.removed.len()) {
-        (count @ 1.., _) => ("backend", count),
-        (0, count @ 1..) if request.limits.is_empty() => ("limit rule", count),
-        _ => return Ok(()),
+    let removed_backends = report.backends.removed.len();
+    let removed_rules = report.limits.removed.len();
+    let (label, count) = if removed_backends > 0 {
+        ("backend", removed_backends)
+    } else if removed_rules > 0 && request.limits.is_empty() {
+        ("limit rule", removed_rules)
+    } else {
+        return Ok(());
     };
+
     Err(format!(
         "the file has no {label}, so --prune would remove all {count}; nothing was changed (--allow-empty confirms that)"
     ))
@@ -435,16 +444,18 @@ fn declared_fields(entry: &Backend) -> [(&'static str, String); 5] {
     fields.map(|(key, text)| (key, text.unwrap_or_else(|| "none".into())))
 }
 
-fn describe_changes(EntryWrite { old, new, .. }: &EntryWrite) -> String {
-    let pairs = declared_fields(&old.entry)
-        .into_iter()
-        .zip(declared_fields(&new.entry))
-        .filter(|(old, new)| old != new);
-    let mut parts: Vec<_> = pairs
-        .map(|((key, old), (_, new))| format!("{key} {old} to {new}"))
-        .collect();
+fn describe_changes(write: &EntryWrite) -> String {
+    let old_fields = declared_fields(&write.old.entry);
+    let new_fields = declared_fields(&write.new.entry);
 
-    if let EntryOwner::Source(source) = &old.owner {
+    let mut parts = Vec::new();
+    for ((key, old), (_, new)) in old_fields.into_iter().zip(new_fields) {
+        if old != new {
+            parts.push(format!("{key} {old} to {new}"));
+        }
+    }
+
+    if let EntryOwner::Source(source) = &write.old.owner {
         parts.push(format!("taken over from source {source}"));
     }
 

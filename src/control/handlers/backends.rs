@@ -45,6 +45,13 @@ struct SentBackend {
     fields: Value,
 }
 
+/// The mode that `freeze` or `thaw` puts this node in.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Steering {
+    Frozen,
+    Thawed,
+}
+
 /// Answers a request about backends. Returns `None` if the client has disconnected.
 #[expect(clippy::too_many_lines, reason = "one arm for each request")]
 pub(super) async fn answer(
@@ -192,8 +199,8 @@ pub(super) async fn answer(
             also,
             zone,
         } => to_answer(margins(service, &BackendSelection::new(backend, also, zone)).await),
-        Request::Freeze {} => to_answer(set_frozen(service, true)),
-        Request::Thaw {} => to_answer(set_frozen(service, false)),
+        Request::Freeze {} => to_answer(set_frozen(service, Steering::Frozen)),
+        Request::Thaw {} => to_answer(set_frozen(service, Steering::Thawed)),
         Request::Watch { .. } => match service.fleet() {
             Ok(fleet) => return watch(service, fleet, client).await.map(|()| None),
             Err(error) => Err(error.into()),
@@ -216,9 +223,11 @@ async fn edit_selected(
 }
 
 async fn margins(service: &Service, selection: &BackendSelection) -> Result<MarginList, Refusal> {
+    // This only queries, so unknown and ambiguous names pass.
     let purpose = Purpose::Issue { force: true };
+    let takes_everything_out = |_: &str| true;
     let (targets, floors) =
-        targets::resolve_with_floors(service, selection, purpose, &|_| true).await?;
+        targets::resolve_with_floors(service, selection, purpose, &takes_everything_out).await?;
 
     let fleet = service.fleet()?;
     let change = targets::take_out_change(&targets);
@@ -230,15 +239,18 @@ async fn margins(service: &Service, selection: &BackendSelection) -> Result<Marg
 
 /// The reason that a `disable` stores, which ends in its author.
 fn disable_reason(text: String, who: &str) -> String {
-    match (text.is_empty(), who.is_empty()) {
-        (_, true) => text,
-        (true, false) => format!("by {who}"),
-        (false, false) => format!("{text} ({who})"),
+    if who.is_empty() {
+        text
+    } else if text.is_empty() {
+        format!("by {who}")
+    } else {
+        format!("{text} ({who})")
     }
 }
 
-fn set_frozen(service: &Service, frozen: bool) -> Result<FreezeState, Refusal> {
+fn set_frozen(service: &Service, mode: Steering) -> Result<FreezeState, Refusal> {
     let fleet = service.fleet()?;
+    let frozen = mode == Steering::Frozen;
     let state = if frozen { "frozen" } else { "thawed" };
     let saved = if frozen { fleet.freeze() } else { fleet.thaw() };
     let changed = saved
@@ -320,7 +332,8 @@ async fn send_change(
     let timestamp = moment(clock::wall_now());
 
     let Some(view) = view else {
-        if sent.remove(&name).is_none() {
+        let was_sent = sent.remove(&name).is_some();
+        if !was_sent {
             return Ok(());
         }
 

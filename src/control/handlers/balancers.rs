@@ -225,7 +225,7 @@ pub(in crate::control) fn empty_pools_message<'a>(
     format!("no backend takes requests in pool {}", short_list(pools))
 }
 
-/// Whether a node's records arrive although it cannot be queried.
+/// Whether a node's records arrive through another member (a hub), although it cannot be queried.
 pub(super) fn is_behind_hub(node: &NodeInfo) -> bool {
     node.status == NodeStatus::Alive && node.reached_through.is_some()
 }
@@ -311,7 +311,10 @@ pub(in crate::control) async fn list(service: &Service) -> Result<BalancerList, 
     }
 
     balancers.cold_sort_by(|a, b| {
-        (b.level, &a.node_id, &a.balancer).cmp(&(a.level, &b.node_id, &b.balancer))
+        let worst_level_first = b.level.cmp(&a.level);
+        worst_level_first
+            .then_with(|| a.node_id.cmp(&b.node_id))
+            .then_with(|| a.balancer.cmp(&b.balancer))
     });
     balancers.extend(departed_rows(&records));
     Ok(BalancerList { balancers })
@@ -326,10 +329,7 @@ fn mark_silent_rows(
     let silent_nodes: Vec<_> = reports
         .silent
         .iter()
-        .filter(|node| {
-            let member = records.0.get(*node);
-            member.is_none_or(|member| !is_behind_hub(&member.info))
-        })
+        .filter(|node| is_expected_to_answer(records, node))
         .map(NodeId::as_str)
         .collect();
 
@@ -339,5 +339,12 @@ fn mark_silent_rows(
             row.level = SummaryLevel::Warn;
             row.why = "its agent does not answer".into();
         }
+    }
+}
+
+fn is_expected_to_answer(records: &BalancerRecords, node: &NodeId) -> bool {
+    match records.0.get(node) {
+        Some(member) => !is_behind_hub(&member.info),
+        None => true,
     }
 }

@@ -326,6 +326,7 @@ async fn reload(service: &Service) -> Result<ReloadAnswer, Refusal> {
 }
 
 fn adopt_orders(cluster: &Cluster, from: &str) -> Result<AdoptedOrders, Refusal> {
-    let count = cluster.adopt_orders(&NodeId::new(from)?)?;
+    let node = NodeId::new(from)?;
+    let count = cluster.adopt_orders(&node)?;
     Ok(AdoptedOrders { count })
 }

@@ -128,7 +128,10 @@ fn notes_by_node(
 ) -> BTreeMap<NodeId, String> {
     view.nodes
         .iter()
-        .filter_map(|(node, progress)| Some((node.clone(), field(progress).clone()?)))
+        .filter_map(|(node, progress)| {
+            let note = field(progress).as_ref()?;
+            Some((node.clone(), note.clone()))
+        })
         .collect_map()
 }
 
@@ -141,8 +144,12 @@ fn mark_silent_nodes(
 ) {
     let nodes = service.cluster().all_nodes();
     for node in &reports.silent {
+        if !view.waiting_for.contains(node) {
+            continue;
+        }
+
         // A node behind a hub answers no query, but its records are current.
-        if !view.waiting_for.contains(node) || nodes.get(node).is_some_and(is_behind_hub) {
+        if nodes.get(node).is_some_and(is_behind_hub) {
             continue;
         }
 
@@ -158,7 +165,7 @@ async fn unproven_reason(
     target: &OrderTarget,
     view: &DrainView,
 ) -> Option<String> {
-    // The table waits for the first sync only for `DrainRules::absence`.
+    // A drain waits for this node's first sync only as long as `DrainRules::absence` allows.
     if service.is_joining() {
         return Some("this node has not joined its cluster; check its seeds and its log".into());
     }

@@ -135,7 +135,7 @@ fn is_small_fleet(fleet: &Fleet) -> bool {
 }
 
 /// Adds the nodes that the order has not reached yet, but whose reports or records show that they
-/// will not obey it.
+/// will ignore it.
 fn add_ignoring_nodes(
     report: &mut DrainReport,
     view: &DrainView,
@@ -143,7 +143,8 @@ fn add_ignoring_nodes(
     records: &BalancerRecords,
 ) {
     for (node, progress) in &view.nodes {
-        if !progress.serves || progress.open.is_some() {
+        let is_awaiting_order = progress.serves && progress.open.is_none();
+        if !is_awaiting_order {
             continue;
         }
 
@@ -171,6 +172,7 @@ async fn wait(
 
     loop {
         let views = orders.views(fleet);
+        // A backend is active only while it has no order.
         let cancelled_index = views
             .iter()
             .position(|view| view.state == DrainState::Active);
@@ -179,13 +181,17 @@ async fn wait(
             return Err(format!("the order to drain {key} was cancelled or has expired").into());
         }
 
-        let Some(index) = views.iter().position(|view| is_pending(view, request)) else {
-            // The operator has selected a machine, which may have gained another backend meanwhile.
+        let pending_index = views.iter().position(|view| is_pending(view, request));
+        let Some(index) = pending_index else {
+            // Every target is drained. But the operator may have selected a machine, which may have
+            // gained another backend meanwhile.
             orders.extend(service, request, Purpose::Extend).await?;
-            if orders.targets.len() == views.len() {
-                return Ok(views);
+            let has_new_targets = orders.targets.len() != views.len();
+            if has_new_targets {
+                continue;
             }
-            continue;
+
+            return Ok(views);
         };
 
         if has_timed_out {
@@ -214,6 +220,7 @@ async fn wait(
                     last_sent = progress;
                 }
 
+                // A selector other than a backend's key can match more backends by now.
                 if !request.selection.has_only_keys_of(&orders.targets) {
                     orders.extend(service, request, Purpose::Extend).await?;
                 }
@@ -312,7 +319,10 @@ fn issue_order(fleet: &Fleet, target: &str, mut drain: Drain) -> Result<(), Refu
     drain.proxy_name = entry.and_then(|entry| entry.pool).unwrap_or_default();
 
     let mut others = fleet.drains().status(target).orders;
-    drain.below_floor |= others.iter().any(|order| order.drain.below_floor);
+    if others.iter().any(|order| order.drain.below_floor) {
+        drain.below_floor = true;
+    }
+
     let mut replaced: Vec<_> = others
         .extract_if(.., |order| sources::is_source_order(order))
         .collect();
@@ -322,10 +332,7 @@ fn issue_order(fleet: &Fleet, target: &str, mut drain: Drain) -> Result<(), Refu
         .rposition(|order| is_repeated_by(order, &drain));
     if let Some(index) = repeated_index {
         // Checked first, because the new order may inherit the earlier one's time limit.
-        let remaining = remaining_time(&others[index]);
-        let is_shorter = drain
-            .deadline
-            .is_some_and(|deadline| remaining.is_none_or(|remaining| deadline < remaining));
+        let is_shorter = expires_before(&drain, &others[index]);
 
         inherit_settings(&mut drain, &others[index]);
         if !is_shorter {
@@ -355,6 +362,15 @@ fn is_repeated_by(earlier: &Order, drain: &Drain) -> bool {
     earlier.drain.who == drain.who && (drain.why.is_empty() || earlier.drain.why == drain.why)
 }
 
+/// Whether `drain` would expire while an earlier order is still active.
+fn expires_before(drain: &Drain, earlier: &Order) -> bool {
+    match (drain.deadline, remaining_time(earlier)) {
+        (Some(time_limit), Some(remaining)) => time_limit < remaining,
+        (Some(_), None) => true,
+        (None, _) => false,
+    }
+}
+
 /// The time until an order expires, if it has a time limit.
 fn remaining_time(order: &Order) -> Option<Duration> {
     let deadline = order.drain.deadline?;
@@ -366,8 +382,10 @@ fn remaining_time(order: &Order) -> Option<Duration> {
 fn inherit_settings(drain: &mut Drain, earlier: &Order) {
     drain.close_after = drain.close_after.or(earlier.drain.close_after);
 
-    // An order that is repeated only to wait, or to add a flag, keeps its time limit.
-    if drain.deadline.is_none() && (drain.why.is_empty() || earlier.drain.deadline.is_none()) {
+    // An order that is repeated only to wait, or to add a flag, keeps its time limit. One that
+    // gives a reason but no time limit has none, so it continues only an order that has none.
+    let keeps_time_limit = drain.why.is_empty() || earlier.drain.deadline.is_none();
+    if drain.deadline.is_none() && keeps_time_limit {
         drain.deadline = earlier.drain.deadline;
         drain.repeats = Some(unix_millis(earlier.given_at));
     }
@@ -385,8 +403,10 @@ pub(super) async fn undrain(
 ) -> Result<ForEach<Undrained>, Refusal> {
     let fleet = service.fleet()?;
 
+    let targets = targets::resolve(service, selection, Purpose::Undrain).await?;
+
     let mut answers = Vec::new();
-    for OrderTarget { key, .. } in targets::resolve(service, selection, Purpose::Undrain).await? {
+    for OrderTarget { key, .. } in targets {
         let line = OrderLine::undrain(&key);
         let active_orders = fleet.drains().status(&key).orders;
         let mut rolls = running.to_vec();

@@ -35,20 +35,25 @@ pub(in crate::control) struct RawRule {
 
 impl RawRule {
     fn validate(&self) -> Result<LimitRule, String> {
-        self.with_pattern(limit_input::pattern(&self.keys)?)
+        let pattern = limit_input::pattern(&self.keys)?;
+        self.with_pattern(pattern)
     }
 
     fn with_pattern(&self, keys: String) -> Result<LimitRule, String> {
-        let mut rule = match (self.rate, self.unlimited) {
-            (Some(rate), false) => LimitRule::new(keys, rate),
-            (None, true) if !(self.shared || self.dry_run || self.debt) => {
-                LimitRule::unlimited(keys)
-            }
-            (None, true) => {
-                let reason = "an unlimited rule counts nothing; leave out shared, dry_run and debt";
-                return Err(reason.into());
-            }
-            _ => return Err("give either a rate or unlimited".into()),
+        let has_rate = self.rate.is_some();
+        if has_rate == self.unlimited {
+            return Err("give either a rate or unlimited".into());
+        }
+
+        let has_counting_flag = self.shared || self.dry_run || self.debt;
+        if self.unlimited && has_counting_flag {
+            let reason = "an unlimited rule counts nothing; leave out shared, dry_run and debt";
+            return Err(reason.into());
+        }
+
+        let mut rule = match self.rate {
+            Some(rate) => LimitRule::new(keys, rate),
+            None => LimitRule::unlimited(keys),
         };
 
         rule.shared = self.shared;
@@ -102,8 +107,10 @@ pub(super) fn rule_from_declaration(
     let rate = if unlimited {
         None
     } else {
-        let parsed = rate.parse::<Rate>();
-        Some(parsed.map_err(|error| ("rate", error.to_string()))?)
+        let parsed_rate = rate
+            .parse::<Rate>()
+            .map_err(|error| ("rate", error.to_string()))?;
+        Some(parsed_rate)
     };
 
     let raw = RawRule {
@@ -262,7 +269,8 @@ async fn usage(service: &Service, key: String) -> Result<KeyUsage, Refusal> {
         let usage = if rule.is_unlimited() {
             None
         } else {
-            Some(Limits::usage(service.cluster(), &rule.charge(&name, &key)).await?)
+            let usage = Limits::usage(service.cluster(), &rule.charge(&name, &key)).await?;
+            Some(usage)
         };
         rules.push(rule_usage(&name, &rule, usage.as_ref()));
     }

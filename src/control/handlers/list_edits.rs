@@ -32,6 +32,8 @@ use crate::{
 /// The time that a node that has just started waits to learn an entry before it writes a new one.
 /// If only agents of an earlier release store the entry, no node could merge the two.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(2);
+/// The maximum length of the author's name in an entry.
+const AUTHOR_LENGTH_MAX: usize = 120;
 
 pub(super) struct EntryEdit {
     pub(super) order: EntryOrder,
@@ -76,7 +78,7 @@ impl EntryEdit {
 
     fn set_author(&self, write: &mut EntryWrite) {
         let author = Author {
-            who: display::truncated(&self.who, 120),
+            who: display::truncated(&self.who, AUTHOR_LENGTH_MAX),
             at_ms: unix_millis(clock::wall_now()),
         };
 
@@ -117,8 +119,10 @@ fn set_weight(write: &mut EntryWrite, weight: Option<u32>, fleet: &Fleet) {
         return;
     }
 
-    // Only the weight of a file or a source outlasts `default`.
-    if write.new.owner.is_hand() || fleet.backends().has_weight_of_unknown_origin(&write.name) {
+    // Resetting the operator's weight also clears the declared one, unless a file or a source is
+    // known to have declared it.
+    let is_manual_entry = write.new.owner.is_hand();
+    if is_manual_entry || fleet.backends().has_weight_of_unknown_origin(&write.name) {
         write.new.entry.weight = None;
         write.fields.push(EntryField::Weight);
     }
@@ -129,30 +133,28 @@ fn add(
     values: &Backend,
     labels: &BTreeMap<String, Option<String>>,
 ) -> Result<(), Refusal> {
+    // The entry as the command describes it. Only the fields that it sets are copied below.
     let mut requested = write.old.clone();
+    let stored_labels = requested.entry.labels;
     requested.entry = Backend {
-        labels: requested.entry.labels,
+        labels: stored_labels,
         ..values.clone()
     };
 
-    let new_labels = labels
-        .iter()
-        .filter_map(|(name, text)| Some((name.clone(), text.clone()?)));
+    // A label with a value replaces the stored one. A label without a value is removed.
     let merged_labels = &mut requested.entry.labels;
     merged_labels.retain(|name| !labels.contains_key(name));
-    merged_labels.extend(new_labels);
+    merged_labels.extend(labels_with_values(labels));
 
     requested.entry.check_new()?;
     values.check_user_input().map_err(|(_, reason)| reason)?;
 
-    // A file or a source would overwrite a declared weight.
-    requested.operator_weight = if requested.owner.is_hand() {
-        None
-    } else {
-        values.weight
-    };
+    // A file or a source would overwrite a declared weight, so their entries get an operator's
+    // weight instead.
+    let is_manual_entry = requested.owner.is_hand();
+    requested.operator_weight = if is_manual_entry { None } else { values.weight };
 
-    let declares_weight = values.weight.is_some() && requested.owner.is_hand();
+    let declares_weight = values.weight.is_some() && is_manual_entry;
     let fields = [
         (EntryField::Address, values.address.is_some()),
         (EntryField::Weight, declares_weight),
@@ -175,6 +177,15 @@ fn add(
     }
 
     Ok(())
+}
+
+fn labels_with_values(
+    labels: &BTreeMap<String, Option<String>>,
+) -> impl Iterator<Item = (String, String)> {
+    labels.iter().filter_map(|(name, value)| {
+        let value = value.as_ref()?;
+        Some((name.clone(), value.clone()))
+    })
 }
 
 /// Writes the fields even if this node has these values already: it may have missed a later order.
@@ -200,7 +211,8 @@ pub(super) async fn edit(
         fleet.backends().check_capacity(&writes)?;
     }
 
-    let mut change = PoolChange::from_writes(&writes, false);
+    let new_address_replaces_backend = false;
+    let mut change = PoolChange::from_writes(&writes, new_address_replaces_backend);
     let switched_off = targets
         .iter()
         .zip(&writes)
@@ -358,7 +370,9 @@ pub(super) async fn remove(
     let entry = fleet.backends().get(name);
     if entry.is_none() {
         // A balancer may still hold an entry that is no longer listed.
-        let is_retained = below_floor && targets::check_known(service, name, false).await.is_ok();
+        let is_order = false;
+        let is_retained =
+            below_floor && targets::check_known(service, name, is_order).await.is_ok();
         if !is_retained {
             check_not_configured(service, fleet, name).await?;
             targets::check_not_a_node(service, name)?;

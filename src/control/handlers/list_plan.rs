@@ -27,7 +27,9 @@ pub(in crate::control) fn is_declared(listing: &Listing) -> bool {
     } = &listing.entry;
 
     let has_location = address.is_some() || zone.is_some() || pool.is_some();
-    has_location || !labels.is_empty() || (weight.is_some() && !listing.owner.is_hand())
+    // In a manual entry, a weight alone is an operator's order.
+    let has_declared_weight = weight.is_some() && !listing.owner.is_hand();
+    has_location || !labels.is_empty() || has_declared_weight
 }
 
 /// The write that gives an entry its declared fields, unless it has them.
@@ -43,7 +45,9 @@ pub(in crate::control) fn declare(
         below_floor: old.entry.below_floor,
         ..entry
     };
-    let has_same_owner = old.owner == *owner || (old.owner.is_hand() && *owner == EntryOwner::File);
+    // A file does not take over a manual entry that already has the declared fields.
+    let is_manual_entry_in_file = old.owner.is_hand() && *owner == EntryOwner::File;
+    let has_same_owner = old.owner == *owner || is_manual_entry_in_file;
     if entry == old.entry && has_same_owner {
         return None;
     }
@@ -62,7 +66,9 @@ pub(in crate::control) fn declare(
         owner: owner.clone(),
         ..old.clone()
     };
-    new.entry.below_floor &= new.is_disabled();
+    if !new.is_disabled() {
+        new.entry.below_floor = false;
+    }
 
     Some(EntryWrite {
         name: name.into(),
@@ -80,7 +86,8 @@ pub(in crate::control) fn withdraw(name: &str, old: Listing) -> EntryWrite {
         owner: EntryOwner::Hand,
         ..old.clone()
     };
-    if new.operator_weight != Some(0) {
+    let is_switched_off_by_weight = new.operator_weight == Some(0);
+    if !is_switched_off_by_weight {
         new.operator_weight = None;
     }
     new.entry.disabled.clone_from(&old.entry.disabled);

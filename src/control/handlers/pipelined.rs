@@ -39,16 +39,24 @@ struct PlainWrite<'a> {
 
 impl<'a> PlainWrite<'a> {
     fn parse(line: &'a str) -> Option<Self> {
-        let set: PlainSet<'_> = serde_json::from_str(line.strip_suffix('\n')?).ok()?;
-        if set.command != "set" || !line.starts_with('{') {
+        let json = line.strip_suffix('\n')?;
+        let set: PlainSet<'_> = serde_json::from_str(json).ok()?;
+
+        // Serde would also accept an array of the fields.
+        let is_object = line.starts_with('{');
+        if set.command != "set" || !is_object {
             return None;
         }
-        crate::cluster::check_key(set.key).ok()?;
+        if crate::cluster::check_key(set.key).is_err() {
+            return None;
+        }
+
+        let value = Value::encode(&set.value).ok()?;
 
         Some(Self {
             state_type: set.state_type,
             key: set.key,
-            value: Value::encode(&set.value).ok()?,
+            value,
             options: Options {
                 urgent: set.urgent,
                 ttl: set.ttl.map(Duration::from_millis),
@@ -112,17 +120,23 @@ fn decode_batch<'a>(
     input: &'a [u8],
     max: usize,
 ) -> Option<(StateType, Vec<PlainWrite<'a>>)> {
-    let text = str::from_utf8(input).or_else(|error| str::from_utf8(&input[..error.valid_up_to()]));
-    let lines = text.ok()?.split_inclusive('\n').take(max);
+    let text = match str::from_utf8(input) {
+        Ok(text) => text,
+        // The requests before an invalid or incomplete character can still be answered.
+        Err(error) => str::from_utf8(&input[..error.valid_up_to()]).ok()?,
+    };
+    let lines = text.split_inclusive('\n').take(max);
     let mut writes = lines.map_while(PlainWrite::parse).peekable();
 
-    let state_type = plain_type(cluster, writes.peek()?)?;
+    let first_write = writes.peek()?;
+    let state_type = plain_type(cluster, first_write)?;
     let writes = writes
         .take_while(|write| write.state_type == state_type.as_str())
         .collect();
     Some((state_type, writes))
 }
 
+/// The type of a batch's first write, if it is user-defined and passes the checks for a write.
 fn plain_type(cluster: &Cluster, first: &PlainWrite<'_>) -> Option<StateType> {
     let state_type = type_by_name(cluster, first.state_type);
     let (state_type, ..) = cluster

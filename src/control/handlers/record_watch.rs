@@ -17,7 +17,7 @@ const STATE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(super) struct RecordWatch {
     name: String,
-    /// Empty until the list begins.
+    /// Empty until the listing of the existing records begins.
     streams: Vec<(StateType, StateStream)>,
     /// Whether the client has requested a marker at the end of each list.
     marks_end: bool,
@@ -67,7 +67,8 @@ impl RecordWatch {
         cluster: &Cluster,
         context: &mut Context<'_>,
     ) -> Poll<Option<StateChange>> {
-        if self.take_end_of_list() {
+        let has_list_ended = self.take_end_of_list();
+        if has_list_ended {
             return Poll::Ready(None);
         }
 
@@ -84,8 +85,9 @@ impl RecordWatch {
             return Poll::Ready(Some(change));
         }
 
-        // The last pages may have had no record.
-        if self.take_end_of_list() {
+        // Polling may have ended the listing without yielding a record.
+        let has_list_ended = self.take_end_of_list();
+        if has_list_ended {
             return Poll::Ready(None);
         }
         Poll::Pending

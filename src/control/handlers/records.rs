@@ -131,7 +131,9 @@ pub(super) async fn keys(
 ) -> io::Result<()> {
     let mut sent_keys = BTreeSet::new(); // a per-node type repeats a key for each node
     let to_line = move |record: SyncableState| {
-        if !record.key.starts_with(&prefix) || sent_keys.len() > limit {
+        // One key beyond the limit shows the scan that there are more.
+        let has_enough_keys = sent_keys.len() > limit;
+        if has_enough_keys || !record.key.starts_with(&prefix) {
             return None;
         }
 

@@ -70,7 +70,8 @@ fn encode(
                 "the record is stored, but {reader} cannot read it ({reason}), so balancers treat it as removed; \
                  if it is meant for them, write {expected}"
             );
-            Ok((Value::encode(value)?, Some(warning)))
+            let encoded = Value::encode(value)?;
+            Ok((encoded, Some(warning)))
         }
         Err(error @ Error::Unreadable { .. }) if !value.is_object() => {
             Err(format!("{error}; give one with --json").into())

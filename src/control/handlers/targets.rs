@@ -2,9 +2,9 @@
 //! that its selectors or its zone match.
 //!
 //! An order is written for a backend's name wherever that selects the same servers, because every
-//! balancer understands names. Only otherwise is it written for a [scope](PoolServer::scopes).
-//! Unknown names are refused with a suggestion, because an order for a misspelt name would silently
-//! do nothing.
+//! balancer understands names. Only otherwise is it written for a [scope](PoolServer::scopes):
+//! `POOL/NAME` or an address. Unknown names are refused with a suggestion, because an order for a
+//! misspelt name would silently do nothing.
 
 mod search;
 
@@ -28,6 +28,10 @@ use crate::{
 
 /// The maximum number of selectors of one order. Each is compared with every server.
 pub(super) const SELECTORS_MAX: usize = 1_000;
+/// The number of characters of a name that the search for a typo compares.
+const COMPARED_CHARS_MAX: usize = 64;
+/// The number of characters of a name for each difference that still counts as a typo.
+const CHARS_PER_TYPO: usize = 3;
 
 /// A test of whether an order takes the target with this key out of use, so that floors apply.
 type TakesOutOfUse<'a> = &'a (dyn Fn(&str) -> bool + Sync);
@@ -44,10 +48,14 @@ impl BackendSelection {
         also: Vec<String>,
         zone: Option<String>,
     ) -> Self {
+        // A request for a zone alone leaves `backend` empty.
+        let has_only_zone = backend.is_empty() && zone.is_some();
+
         let mut selectors = also;
-        if !backend.is_empty() || zone.is_none() {
+        if !has_only_zone {
             selectors.insert(0, backend);
         }
+
         Self { selectors, zone }
     }
 
@@ -162,7 +170,8 @@ pub(super) async fn resolve(
     selection: &BackendSelection,
     purpose: Purpose,
 ) -> Result<Vec<OrderTarget>, Refusal> {
-    let (targets, _) = resolve_with_floors(service, selection, purpose, &|_| false).await?;
+    let takes_nothing_out = |_: &str| false;
+    let (targets, _) = resolve_with_floors(service, selection, purpose, &takes_nothing_out).await?;
     Ok(targets)
 }
 
@@ -199,8 +208,10 @@ async fn resolve_once(
     let mut selectors = selection.selectors.clone();
     if let Some(zone) = &selection.zone {
         match backends_in_zone(fleet, zone) {
-            Err(refusal) if purpose != Purpose::Extend => return Err(refusal),
-            result => selectors.extend(result.unwrap_or_default()),
+            Ok(names) => selectors.extend(names),
+            // The zone may have lost its backends since the order was issued.
+            Err(_) if purpose == Purpose::Extend => {}
+            Err(refusal) => return Err(refusal),
         }
     }
 
@@ -223,7 +234,8 @@ async fn resolve_once(
     let mut targets = Vec::new();
     let mut keys = BTreeSet::new();
     for selector in &selectors {
-        for target in resolve_selector(service, fleet, selector, &servers, purpose).await? {
+        let selected = resolve_selector(service, fleet, selector, &servers, purpose).await?;
+        for target in selected {
             let is_new = keys.insert(target.key.clone());
             if is_new {
                 targets.push(target);
@@ -255,9 +267,14 @@ async fn resolve_selector(
 ) -> Result<Vec<OrderTarget>, Refusal> {
     let has_order = |key: &str| purpose.ends_order_of(fleet, key);
     let mut targets = targets_to_cancel(selector, servers, has_order)?;
-    if targets.is_empty() && (purpose.issues_order() || fleet.backends().get(selector).is_none()) {
-        targets = targets_of(selector, servers, purpose)?;
+    if targets.is_empty() {
+        // A request that ends orders takes a listed backend's name literally.
+        let matches_servers = purpose.issues_order() || fleet.backends().get(selector).is_none();
+        if matches_servers {
+            targets = targets_of(selector, servers, purpose)?;
+        }
     }
+
     if !targets.is_empty() || purpose == Purpose::Extend {
         return Ok(targets);
     }
@@ -295,7 +312,8 @@ fn aliases(fleet: &Fleet, names: &BTreeSet<String>) -> Vec<String> {
     }
 
     fleet.backends().select(|name, listing| {
-        let address_pools = pools_by_address.get(listing.entry.address.as_ref()?)?;
+        let address = listing.entry.address.as_ref()?;
+        let address_pools = pools_by_address.get(address)?;
         let is_alias = !names.contains(name)
             && pools_of(&listing.entry).any(|pool| address_pools.contains(&pool));
         is_alias.then(|| name.to_owned())
@@ -303,7 +321,9 @@ fn aliases(fleet: &Fleet, names: &BTreeSet<String>) -> Vec<String> {
 }
 
 fn pools_of(entry: &Backend) -> impl Iterator<Item = String> {
-    entry.servers("").into_iter().map(|server| server.pool)
+    // The name has no effect on the pools.
+    let no_name = "";
+    entry.servers(no_name).into_iter().map(|server| server.pool)
 }
 
 /// The names of the listed backends of a zone.
@@ -351,6 +371,7 @@ fn targets_to_cancel(
         .filter(|scope| has_order(scope))
         .collect();
 
+    // If several machines have the name, it ends only its own order, and none of a scope.
     if !keys.is_empty() && are_several_machines(&same_name) {
         if !has_order(selector) {
             return Err(Refusal::Ambiguous {
@@ -383,7 +404,7 @@ fn targets_of(
     }
 
     let is_pool_scope = matches.iter().all(|known_server| {
-        let pool_scope = known_server.server.scopes().next();
+        let pool_scope = widest_scope(&known_server.server);
         pool_scope.is_some_and(|scope| scope == selector)
     });
     if selector.contains('/') && is_pool_scope {
@@ -407,9 +428,9 @@ fn targets_of(
             .iter()
             .filter(|other| other.server.pool == server.pool);
         let scope = if has_usable_name && in_pool.all(is_covered) {
-            server.scopes().next()
+            widest_scope(server)
         } else {
-            server.scopes().last()
+            narrowest_scope(server)
         };
         let key = scope.unwrap_or_else(|| server.name.clone());
         servers_by_key.entry(key).or_default().push(server.clone());
@@ -423,6 +444,16 @@ fn targets_of(
         }
     });
     Ok(targets.collect())
+}
+
+/// A server's `POOL/NAME`, or its address if it has no pool.
+pub(super) fn widest_scope(server: &PoolServer) -> Option<String> {
+    server.scopes().next()
+}
+
+/// A server's address, or its `POOL/NAME` if it has no address.
+pub(super) fn narrowest_scope(server: &PoolServer) -> Option<String> {
+    server.scopes().last()
 }
 
 /// Whether a selector that matches the server `matched` also covers `other`, which has the same
@@ -476,9 +507,9 @@ fn distinguishing_scope(known_server: &KnownServer, servers: &[&KnownServer]) ->
         .all(|other| known_server.may_be_same_machine(other));
 
     if is_one_machine {
-        known_server.server.scopes().next()
+        widest_scope(&known_server.server)
     } else {
-        known_server.server.scopes().last()
+        narrowest_scope(&known_server.server)
     }
 }
 
@@ -515,7 +546,7 @@ pub(super) async fn find_scope_unaware_balancer(
 }
 
 /// Fails unless some node knows the backend. For an order, the nodes are queried again, and the
-/// refusal offers `--force`.
+/// refusal suggests `--force`.
 pub(in crate::control) async fn check_known(
     service: &Service,
     name: &str,
@@ -534,7 +565,8 @@ pub(in crate::control) async fn check_known(
         // A backend without checks or orders is known only to the balancers that use it.
         if is_order {
             // The server may have just been added, so the cached reports will not do.
-            names.extend(BalancerReports::query(fleet).await?.backend_names());
+            let reports = BalancerReports::query(fleet).await?;
+            names.extend(reports.backend_names());
         } else {
             let reports = service.shared.balancer_reports.get_or_query(fleet).await?;
             names.extend(reports.backend_names());
@@ -581,13 +613,13 @@ pub(in crate::control) fn closest_name<'a>(
     name: &str,
     names: impl IntoIterator<Item = &'a String>,
 ) -> Option<String> {
-    let letters: Vec<char> = name.chars().take(64).collect();
+    let letters: Vec<char> = name.chars().take(COMPARED_CHARS_MAX).collect();
     let (distance, closest) = names
         .into_iter()
         .map(|candidate| (config::distance(&letters, candidate), candidate))
         .min()?;
 
-    let is_close = distance <= letters.len().div_ceil(3);
+    let is_close = distance <= letters.len().div_ceil(CHARS_PER_TYPO);
     is_close.then(|| closest.clone())
 }
 

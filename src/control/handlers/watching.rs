@@ -45,6 +45,7 @@ pub(in crate::control) struct ClientWatch {
 
 impl ClientWatch {
     pub(super) fn new(cluster: &Cluster, records: Option<RecordWatch>, node_events: bool) -> Self {
+        // A watch that names nothing gets all events.
         let events = if node_events || records.is_none() {
             vec![cluster.events()]
         } else {
@@ -63,13 +64,15 @@ impl ClientWatch {
         client: ControlClient,
         service: &Service,
     ) -> io::Result<()> {
-        let socket = WatchSocket(client.into_std()?);
+        let stream = client.into_std()?;
+        let socket = WatchSocket(stream);
         let watch_runtime = service.shared.control.watch_runtime.clone();
         let runtime = watch_runtime.unwrap_or_else(Handle::current);
 
         let mut task = JoinSet::new();
         task.spawn_on(self.stream(socket, service.clone()), &runtime);
-        task.join_next().await.expect("the set has a task")?
+        let joined = task.join_next().await.expect("the set has a task");
+        joined?
     }
 
     async fn stream(mut self, socket: WatchSocket, service: Service) -> io::Result<()> {
@@ -119,6 +122,7 @@ impl ClientWatch {
             }
 
             lines = watched.add_to(lines);
+            // Continue only with an item that is ready now, and only while the batch has space.
             watched = tokio::select! {
                 biased;
                 next = self.next_item(service), if lines.bytes.len() < BATCH_LEN => next,
@@ -131,16 +135,26 @@ impl ClientWatch {
         loop {
             tokio::select! {
                 (_, event) = next(&mut self.events) => {
-                    if !self.skips_record_events || event.kind != EventKind::StateChanged {
+                    let is_record_event = event.kind == EventKind::StateChanged;
+                    let is_skipped = self.skips_record_events && is_record_event;
+                    if !is_skipped {
                         return WatchedItem::Event(event);
                     }
                 }
-                Some(change) = async { Some(self.records.as_mut()?.next(service).await) } => {
-                    return change.map_or(WatchedItem::EndOfList, WatchedItem::Change);
-                }
+                Some(item) = next_record_item(self.records.as_mut(), service) => return item,
             }
         }
     }
+}
+
+/// The next change or end of a list. Returns `None` immediately if no records are watched.
+async fn next_record_item(
+    records: Option<&mut RecordWatch>,
+    service: &Service,
+) -> Option<WatchedItem> {
+    let records = records?;
+    let change = records.next(service).await;
+    Some(change.map_or(WatchedItem::EndOfList, WatchedItem::Change))
 }
 
 enum WatchedItem {
@@ -202,10 +216,14 @@ impl WatchSocket {
             input.readable().await?;
         }
 
-        while !self.writable().await?.is_write_closed() {
+        loop {
+            let readiness = self.writable().await?;
+            if readiness.is_write_closed() {
+                return Ok(());
+            }
+
             sleep(DISCONNECT_POLL_INTERVAL).await;
         }
-        Ok(())
     }
 
     async fn writable(&self) -> io::Result<Ready> {

@@ -108,12 +108,11 @@ impl KnownServer {
             };
         }
 
-        let address = match (&server.host, server.address) {
-            (Some(host), Some(address)) if !server.is_dynamic => {
-                Some(format!("{host}:{}", address.port()))
-            }
-            (_, address) => address.map(|address| address.to_string()),
-        };
+        let address = server.address.map(|address| match &server.host {
+            // A name from DNS may have several machines.
+            Some(host) if !server.is_dynamic => format!("{host}:{}", address.port()),
+            _ => address.to_string(),
+        });
         Self {
             server,
             address,
@@ -146,7 +145,8 @@ impl KnownServer {
     pub(super) fn has_same_host(&self, other: &Self) -> bool {
         let ip = self.server.address.map(|address| address.ip());
         let is_same_ip = ip.is_some() && ip == other.server.address.map(|address| address.ip());
-        is_same_ip || (self.server.host.is_some() && self.server.host == other.server.host)
+        let is_same_name = self.server.host.is_some() && self.server.host == other.server.host;
+        is_same_ip || is_same_name
     }
 
     /// Whether both servers may be the same machine. One machine may serve several pools on

@@ -23,7 +23,7 @@ pub struct ServerUsage {
     pub set_aside: Vec<String>,
     /// The balancers at which a server fails.
     pub failing: Vec<String>,
-    /// The balancers that still obey an order, have not loaded a server yet, or do not answer.
+    /// The balancers that still apply an order, have not loaded a server yet, or do not answer.
     pub pending: Vec<String>,
     /// Some balancer has one of the servers, in whatever state.
     pub has_balancer: bool,
@@ -120,10 +120,13 @@ impl ServerUsage {
     /// Adds one balancer's use of a backend in some pools. In other pools the name may be another
     /// machine.
     fn add_balancer(&mut self, name: &str, pools: &BTreeSet<&str>, balancer: &AtBalancer) {
+        // The pool without a name represents any pool, on either side.
         let is_selected =
             |pool: &str| pool.is_empty() || pools.contains("") || pools.contains(pool);
         let servers = &balancer.servers;
-        if !servers.is_empty() && !servers.iter().any(|server| is_selected(&server.pool)) {
+        let has_only_other_pools =
+            !servers.is_empty() && !servers.iter().any(|server| is_selected(&server.pool));
+        if has_only_other_pools {
             return;
         }
 

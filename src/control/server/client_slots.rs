@@ -50,23 +50,30 @@ impl ClientSlots {
         if access == ClientAccess::ReadOnly {
             let permit = self.read_only.acquire().await;
             let permit = permit.ok_or_else(|| too_many_message(READERS_MAX, "readers"))?;
-            return Ok(ClientSlot::new(permit, false));
+            return Ok(ClientSlot::regular(permit));
         }
 
         if let Some(permit) = self.full.acquire().await {
-            return Ok(ClientSlot::new(permit, false));
+            return Ok(ClientSlot::regular(permit));
         }
 
         let permit = self.spare.acquire().await.ok_or_else(too_many_clients)?;
-        Ok(ClientSlot::new(permit, true))
+        Ok(ClientSlot::spare(permit))
     }
 }
 
 impl ClientSlot {
-    const fn new(permit: OwnedSemaphorePermit, is_spare: bool) -> Self {
+    const fn regular(permit: OwnedSemaphorePermit) -> Self {
         Self {
             _permit: permit,
-            is_spare,
+            is_spare: false,
+        }
+    }
+
+    const fn spare(permit: OwnedSemaphorePermit) -> Self {
+        Self {
+            _permit: permit,
+            is_spare: true,
         }
     }
 
@@ -107,8 +114,10 @@ impl SlotPool {
         let permit = if self.is_exhausted {
             permits.try_acquire_owned().ok()
         } else {
-            let acquired = timeout(SLOT_TIMEOUT, permits.acquire_owned()).await;
-            acquired.ok().and_then(Result::ok)
+            match timeout(SLOT_TIMEOUT, permits.acquire_owned()).await {
+                Ok(acquired) => acquired.ok(),
+                Err(_timed_out) => None,
+            }
         };
 
         self.is_exhausted = permit.is_none();

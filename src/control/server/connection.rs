@@ -68,7 +68,8 @@ impl ControlClient {
         let consumed = answer(self.0.buffer(), &mut answers);
         self.0.consume(consumed);
 
-        timeout(ANSWER_TIMEOUT, self.0.write_all(&answers.bytes)).await??;
+        let write_result = timeout(ANSWER_TIMEOUT, self.0.write_all(&answers.bytes)).await?;
+        write_result?;
         Ok(consumed > 0)
     }
 
@@ -86,7 +87,10 @@ impl ControlClient {
 
             let end = part.iter().position(|byte| *byte == b'\n');
             let consumed = end.map_or(part.len(), |end| end + 1);
-            is_too_long |= line.len() + consumed > REQUEST_LEN_MAX;
+            if line.len() + consumed > REQUEST_LEN_MAX {
+                is_too_long = true;
+            }
+
             if is_too_long {
                 line = Vec::new();
             } else {

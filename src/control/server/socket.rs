@@ -46,10 +46,15 @@ use crate::{
 const BACKLOG: i32 = i32::MAX;
 /// The id that Linux reports for every user whom a user namespace does not map.
 const OVERFLOW_USER: u32 = 65_534;
+const ROOT_USER: u32 = 0;
+/// The mode of a directory that every user may pass through, and only its owner list.
+const TRAVERSABLE_DIR_MODE: u32 = 0o711;
+const OWNER_AND_GROUP_MODE: u32 = 0o660;
+const OWNER_ONLY_MODE: u32 = 0o600;
 /// Time allowed for a complete request before the connection is closed.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
-/// The time in which a spare connection must send its first request. Otherwise silent clients would
-/// occupy them all.
+/// The time in which a spare connection (one beyond the regular limit) must send its first request.
+/// Otherwise silent clients would occupy them all.
 const SPARE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The delay after a failed `accept`, as when file descriptors run out.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -182,7 +187,7 @@ impl ControlSocket {
     fn access_of(&self, stream: &UnixStream) -> Result<ClientAccess, String> {
         let own_uid = me();
         match stream.peer_cred() {
-            Ok(peer) if peer.uid() == own_uid || peer.uid() == 0 => Ok(ClientAccess::Full),
+            Ok(peer) if peer.uid() == own_uid || peer.uid() == ROOT_USER => Ok(ClientAccess::Full),
             // The credentials do not include supplementary groups, but the kernel has checked those
             // against the file.
             Ok(_) if self.has_readers => Ok(ClientAccess::ReadOnly),
@@ -197,7 +202,9 @@ impl ControlSocket {
 
 impl Drop for ControlSocket {
     fn drop(&mut self) {
-        if fs::symlink_metadata(&self.path).is_ok_and(|file| file.ino() == self.inode) {
+        let is_own_file =
+            fs::symlink_metadata(&self.path).is_ok_and(|file| file.ino() == self.inode);
+        if is_own_file {
             let _ = files::remove(&self.path); // the next agent replaces it
         }
     }
@@ -233,7 +240,7 @@ fn bind(path: &Path, readers: Option<u32>) -> Result<(Socket, PathLock), Error> 
         let mut result = files::create_private_dir(dir);
         if result.is_ok() && readers.is_some() {
             // A second call, because the umask applies to the first.
-            result = files::set_mode(dir, 0o711);
+            result = files::set_mode(dir, TRAVERSABLE_DIR_MODE);
         }
 
         // Another agent may have made the directory meanwhile.
@@ -286,7 +293,11 @@ fn set_access(path: &Path, readers: Option<u32>) -> Result<u64, Error> {
         set_group(path, group)?;
     }
 
-    let mode = if readers.is_some() { 0o660 } else { 0o600 };
+    let mode = if readers.is_some() {
+        OWNER_AND_GROUP_MODE
+    } else {
+        OWNER_ONLY_MODE
+    };
     files::set_mode(path, mode).map_err(mode_error)?;
     Ok(file.ino())
 }
@@ -400,12 +411,13 @@ async fn serve_client(
             () = &mut stopped => return Ok(()),
         };
 
-        let Ok(request) = read else {
+        let Ok(read_result) = read else {
             let reason = format!("no complete request within {REQUEST_TIMEOUT:?}; connect again");
             return client.send(&failure(&reason)).await;
         };
+        let parsed_request = read_result?;
 
-        match request? {
+        match parsed_request {
             Ok(request) if !slot.serves(&request) => {
                 return client.send(&failure(&too_many_clients())).await;
             }

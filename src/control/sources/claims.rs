@@ -90,9 +90,12 @@ impl SourceCandidate {
         }
 
         let claimed_at = self.claimed_at?;
-        let may_write =
-            claimed_at.elapsed() >= FIRST_WRITE_DELAY || self.service.cluster().cluster_size() == 1;
+        let may_write = claimed_at.elapsed() >= FIRST_WRITE_DELAY || self.is_alone();
         may_write.then_some(claimed_at)
+    }
+
+    fn is_alone(&self) -> bool {
+        self.service.cluster().cluster_size() == 1
     }
 
     fn needs_sharing(&self, record: &SourceRecord) -> bool {
@@ -163,10 +166,13 @@ fn outranks(row: &SourceRow, local_id: &NodeId, has_claim: bool) -> bool {
         return false;
     }
 
-    // A smaller rank wins: a claim first, then the lower id.
-    let rival_rank = (row.state != SourceState::Writing, &row.node_id);
-    let local_rank = (!has_claim, local_id);
-    rival_rank < local_rank
+    // A node with a claim goes before one without. Otherwise the lower id does.
+    let rival_has_claim = row.state == SourceState::Writing;
+    if rival_has_claim == has_claim {
+        row.node_id < *local_id
+    } else {
+        rival_has_claim
+    }
 }
 
 fn may_write_backends(roles: &RolesStatus, node: &NodeId) -> bool {

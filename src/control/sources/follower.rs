@@ -22,7 +22,7 @@ use crate::{
         status::journal::{OrderLine, drain_key},
     },
     lb::{
-        BackendState, Drain, DrainState, Fleet,
+        BackendState, Drain, DrainState, Fleet, PoolMargin,
         backends::EntryOwner,
         drain_author::DrainAuthor,
         fleet::{FloorAnswers, PoolChange},
@@ -94,7 +94,8 @@ impl SourceFollower {
             if listing.owner != self.owner {
                 return None;
             }
-            listing.entry.address.as_ref()?.parse().ok()
+            let address = listing.entry.address.as_ref()?;
+            address.parse().ok()
         })
     }
 
@@ -151,8 +152,9 @@ impl SourceFollower {
         in_use.retain(|name| !self.vanished.is_held(name, now));
 
         self.remove(fleet, &draining)?;
-        let has_drained = self.drain(fleet, in_use, answer.is_empty()).await?;
-        Ok(has_drained || !draining.is_empty() || !self.lingering.is_empty())
+        let has_started_drains = self.drain(fleet, in_use, answer.is_empty()).await?;
+        let has_unfinished_drains = !draining.is_empty() || !self.lingering.is_empty();
+        Ok(has_started_drains || has_unfinished_drains)
     }
 
     /// Lists the new backends, and updates the others. Returns whether it wrote, or `None` if the
@@ -215,7 +217,9 @@ impl SourceFollower {
                     // stay.
                     cluster.remove(StateType::DRAIN, drain_key(&name, order))?;
                     OrderLine::undrain(&name).publish_author(cluster, &self.author);
-                    has_returned |= is_desired;
+                    if is_desired {
+                        has_returned = true;
+                    }
                 } else {
                     self.lingering.insert(name.clone(), since);
                 }
@@ -282,9 +286,10 @@ impl SourceFollower {
             .margins_everywhere(self.service.cluster(), &change, FloorAnswers::default())
             .await;
 
+        let must_keep_a_backend = |margin: &PoolMargin| margin.floor > 0 || !is_answer_empty;
         let empties_a_pool = margins
             .iter()
-            .any(|margin| margin.is_last && (margin.floor > 0 || !is_answer_empty));
+            .any(|margin| margin.is_last && must_keep_a_backend(margin));
         if empties_a_pool {
             self.add_problem("gone, but kept by the floor", &ready);
             ready.clear();
@@ -301,10 +306,11 @@ impl SourceFollower {
             let pools = entry.pools().map(Into::into).collect();
             let first_pool = entry.pool.unwrap_or_default();
 
-            // The floor does not bound a removal. But a backend that fails here may be all that
-            // works elsewhere.
+            // A removal is not subject to the floor, so the drain of a working backend waives it.
+            // The drain of one that fails here does not: it may be the last that works elsewhere.
+            let is_ready_here = ready.binary_search(name).is_ok();
             let drain = Drain {
-                below_floor: ready.binary_search(name).is_ok(),
+                below_floor: is_ready_here,
                 pools,
                 ..Drain::new(first_pool, &self.author, "it has left its source")
             };
@@ -313,7 +319,7 @@ impl SourceFollower {
             self.draining.remove(name);
         }
 
-        Ok(!(ready.is_empty() && unused.is_empty()))
+        Ok(!ready.is_empty() || !unused.is_empty())
     }
 
     fn add_problem(&mut self, problem: &str, names: &[String]) {

@@ -133,7 +133,9 @@ mod tests {
 
     #[test]
     fn the_warning_ends_once_the_backend_has_stayed() {
-        let answers = format!("-+-+-{}", "+".repeat(601));
+        let seconds_present = usize::try_from(RETURNS_TTL.as_secs()).unwrap() + 1;
+        let answers = format!("-+-+-{}", "+".repeat(seconds_present));
+
         assert!(follow(Duration::ZERO, &answers).ends_with("!."));
     }
 }

@@ -17,6 +17,10 @@ use crate::{
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(3);
 /// The maximum delay between attempts, not counting the allowance for round trips.
 const RETRY_DELAY_MAX: Duration = Duration::from_millis(200);
+/// The delay between attempts may grow by this multiple of the time that the last attempt took.
+const ATTEMPT_TIME_FACTOR: u32 = 4;
+/// A slower attempt lengthens the delay no further.
+const ATTEMPT_TIME_MAX: Duration = RETRY_DELAY_MAX.saturating_mul(4);
 
 /// A claim that this node has written. Dropping it withdraws the claim.
 pub(super) struct WrittenClaim {
@@ -28,7 +32,8 @@ pub(super) struct WrittenClaim {
 impl WrittenClaim {
     /// Writes a claim under a new id.
     pub(super) fn write(cluster: &Cluster, mut claim: RollClaim) -> Result<Self, Error> {
-        claim.id = format!("{:08x}", clock::entropy() >> 32);
+        let random_id = clock::entropy() >> u32::BITS;
+        claim.id = format!("{random_id:08x}");
         claim.node_id = cluster.node_id().to_string();
 
         let mut written_claim = Self {
@@ -59,7 +64,8 @@ impl WrittenClaim {
     /// Withdraws the claim, and waits for a random time, so that two contenders do not collide
     /// again.
     pub(super) async fn back_off(self) {
-        let round_trip_allowance = self.written_at.elapsed().min(RETRY_DELAY_MAX * 4) * 4;
+        let attempt_time = self.written_at.elapsed().min(ATTEMPT_TIME_MAX);
+        let round_trip_allowance = attempt_time * ATTEMPT_TIME_FACTOR;
         let max_delay = RETRY_DELAY_MAX + round_trip_allowance;
         drop(self);
 
@@ -96,7 +102,9 @@ impl WrittenClaim {
         let record = self
             .cluster
             .broadcast_with(state_type, &claim.id, &claim, OPTIONS)?;
-        record.ok_or(Error::NotRunning)?;
+        if record.is_none() {
+            return Err(Error::NotRunning);
+        }
 
         self.claim = claim;
         self.written_at = clock::monotonic();
@@ -144,12 +152,14 @@ pub(in crate::control) fn abandoned_drains(
 
 /// Refuses a roll at a node that enforces roles, and is not an operator.
 pub(super) fn check_operator(cluster: &Cluster) -> Result<(), String> {
-    match enforced_roles(cluster) {
-        Some(roles) if !is_operator(&roles, cluster.node_id().as_str()) => {
-            Err("only an operator may roll; run the command at one; nothing was changed".into())
-        }
-        _ => Ok(()),
+    let Some(roles) = enforced_roles(cluster) else {
+        return Ok(());
+    };
+    if is_operator(&roles, cluster.node_id().as_str()) {
+        return Ok(());
     }
+
+    Err("only an operator may roll; run the command at one; nothing was changed".into())
 }
 
 fn active_claims(cluster: &Cluster) -> Vec<RollClaim> {

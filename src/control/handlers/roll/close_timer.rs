@@ -54,7 +54,9 @@ impl CloseTimer {
 
         let applied_since = self.applied_since.get_or_insert_with(clock::monotonic);
         let is_grace_over = applied_since.elapsed() >= self.close_after.min(GRACE_PERIOD);
-        is_grace_over && self.ordered_at.elapsed() >= self.close_after.saturating_add(CLOSE_TIMEOUT)
+        let is_closing_over =
+            self.ordered_at.elapsed() >= self.close_after.saturating_add(CLOSE_TIMEOUT);
+        is_grace_over && is_closing_over
     }
 }
 
@@ -80,7 +82,9 @@ pub(super) fn open_connection_notes(
     for node in &view.waiting_for {
         let progress = view.nodes.get(node)?;
         let open = progress.open?; // the node has not reported on this order
-        if progress.is_missing || progress.held.is_some() || !reports.nodes.contains_key(node) {
+        let has_answered = !progress.is_missing && reports.nodes.contains_key(node);
+        let withholds_order = progress.held.is_some();
+        if !has_answered || withholds_order {
             return None;
         }
 
@@ -196,12 +200,15 @@ mod tests {
         let old_worker = json!({ "unknown": { "a": "why" }, "old_workers": { "a": "why" } });
         let open = "lb-1/nginx cannot close connections: 1 connection still open";
 
-        assert_eq!(notes(&unchanged, &unchanged, true).unwrap(), [open]);
+        let strict = true;
+        let lenient = false;
+
+        assert_eq!(notes(&unchanged, &unchanged, strict).unwrap(), [open]);
         assert_eq!(
-            notes(&uncertain, &old_worker, false).unwrap(),
+            notes(&uncertain, &old_worker, lenient).unwrap(),
             [format!("{open}, and an old worker still runs")]
         );
-        assert_eq!(notes(&uncertain, &old_worker, true), None);
+        assert_eq!(notes(&uncertain, &old_worker, strict), None);
 
         for (progress, report) in [
             (&json!({ "open": null }), &unchanged),
@@ -215,7 +222,11 @@ mod tests {
                 &json!({ "carried": { "a": { "open": 1, "obeys": false } } }),
             ),
         ] {
-            assert_eq!(notes(progress, report, false), None, "{progress} {report}");
+            assert_eq!(
+                notes(progress, report, lenient),
+                None,
+                "{progress} {report}"
+            );
         }
     }
 
@@ -223,14 +234,16 @@ mod tests {
     async fn the_grace_period_begins_when_the_last_balancer_applies_the_order() {
         let mut timer = CloseTimer::start(Duration::from_secs(10));
         let mut end_seconds = Vec::new();
+        let applied_at_second = 20;
 
         for second in 0..30 {
-            if timer.is_expiry_near() && timer.poll_expired(second >= 20) {
+            let is_applied = second >= applied_at_second;
+            if timer.is_expiry_near() && timer.poll_expired(is_applied) {
                 end_seconds.push(second);
             }
             tokio::time::advance(Duration::from_secs(1)).await;
         }
 
-        assert_eq!(end_seconds[0], 25);
+        assert_eq!(end_seconds[0], applied_at_second + GRACE_PERIOD.as_secs());
     }
 }

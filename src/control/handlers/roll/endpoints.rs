@@ -33,8 +33,9 @@ pub(super) struct RollScope {
 impl RollScope {
     pub(super) fn new(fleet: &Fleet, pool: Option<String>) -> Self {
         let pools = fleet.backends().select(|_, listing| {
-            listing.entry.address.as_ref()?;
-            Some(listing.entry.pools().map(str::to_owned).collect::<Vec<_>>())
+            let entry = &listing.entry;
+            let has_address = entry.address.is_some();
+            has_address.then(|| entry.pools().map(str::to_owned).collect::<Vec<_>>())
         });
 
         Self {
@@ -106,9 +107,12 @@ impl TurnEndpoints {
             if known_server.origin == AddressOrigin::List {
                 listed_hosts.insert(endpoint.host.clone());
             }
-            ranked.push((!scope.contains(known_server), known_server.origin, endpoint));
+            let is_in_other_pool = !scope.contains(known_server);
+            ranked.push((is_in_other_pool, known_server.origin, endpoint));
         }
 
+        // The roll's own pool comes first. Ties go by the origin of the address, the shared list
+        // first.
         ranked.cold_sort();
         let has_own_pool = ranked
             .first()
@@ -197,10 +201,12 @@ fn endpoint_of(known_server: &KnownServer) -> Option<RollEndpoint> {
 
 /// The host of `HOST:PORT`.
 pub(super) fn host_of(address: &str) -> Option<String> {
-    match address.parse::<SocketAddr>() {
-        Ok(address) => Some(address.ip().to_string()),
-        Err(_) => Some(address.rsplit_once(':')?.0.to_owned()),
+    if let Ok(address) = address.parse::<SocketAddr>() {
+        return Some(address.ip().to_string());
     }
+
+    let (host, _port) = address.rsplit_once(':')?;
+    Some(host.to_owned())
 }
 
 /// Refuses characters that a shell would interpret. Any member may have written a name, and `ssh`
@@ -234,8 +240,8 @@ mod tests {
         lb::{Backend, FleetRules, PoolServer},
     };
 
-    /// The accepted addresses of the name `a`, which is listed in pool web, and which balancers
-    /// report as `POOL ADDRESS [HOST]`.
+    /// The accepted addresses of the name `a`, and the number of refused ones. The name is listed
+    /// in pool web, and balancers report it as `POOL ADDRESS [HOST]`.
     fn accepted(listed: &str, reported: &[&str], pool: Option<&str>) -> (String, usize) {
         let backend_networks = vec!["10.0.0.0/8".parse().unwrap()];
         let rules = FleetRules {

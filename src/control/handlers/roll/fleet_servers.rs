@@ -10,7 +10,10 @@ use super::{
 use crate::{
     control::{
         Service,
-        handlers::{balancers::is_behind_hub, targets::closest_name},
+        handlers::{
+            balancers::is_behind_hub,
+            targets::{closest_name, narrowest_scope, widest_scope},
+        },
         messages::refusal::Refusal,
         selection::{
             KnownServer, KnownServers, are_several_machines, server_without_address,
@@ -58,7 +61,8 @@ impl ResolvedTurn {
     pub(super) fn needs_floor_check(&self) -> bool {
         match self.turn.standing {
             TurnStanding::Inherited => !self.usage.users.is_empty(),
-            _ => self.turn.standing == TurnStanding::Working,
+            TurnStanding::Working => true,
+            TurnStanding::Down | TurnStanding::Skipped { .. } => false,
         }
     }
 
@@ -71,7 +75,8 @@ impl ResolvedTurn {
 
     /// The reason why the turn's addresses are not known yet.
     pub(super) fn incomplete_reason(&self) -> Option<String> {
-        let host = display::escaped(self.unresolved.as_ref()?);
+        let host = self.unresolved.as_ref()?;
+        let host = display::escaped(host);
         Some(format!("the lookup of {host} has not ended"))
     }
 }
@@ -86,11 +91,15 @@ impl<'a> FleetServers<'a> {
             known_servers.add_listed(&name, &entry);
         }
 
-        for server in reports.balancers().flat_map(|(.., view)| servers_of(view)) {
-            if !server.is_dynamic || server.address.is_some() {
-                let entry = fleet.backends().get(&server.name).unwrap_or_default();
-                known_servers.add(server, &entry);
+        let reported_servers = reports.balancers().flat_map(|(.., view)| servers_of(view));
+        for server in reported_servers {
+            // Only its address identifies a server from DNS.
+            if server.is_dynamic && server.address.is_none() {
+                continue;
             }
+
+            let entry = fleet.backends().get(&server.name).unwrap_or_default();
+            known_servers.add(server, &entry);
         }
 
         Ok(Self {
@@ -110,9 +119,10 @@ impl<'a> FleetServers<'a> {
 
         // A node behind a hub never answers a query.
         let nodes = self.service.cluster().all_nodes();
-        let mut silent = self.reports.silent.iter();
-        if let Some(node) = silent.find(|node| !nodes.get(*node).is_some_and(is_behind_hub)) {
-            return Some(format!("{node} does not answer"));
+        for node in &self.reports.silent {
+            if !nodes.get(node).is_some_and(is_behind_hub) {
+                return Some(format!("{node} does not answer"));
+            }
         }
 
         self.reports
@@ -171,7 +181,8 @@ impl<'a> FleetServers<'a> {
             unresolved,
         } = TurnEndpoints::new(&matches, scope, self.fleet)?;
 
-        if accepted.is_empty() && refused.is_empty() && unresolved.is_none() {
+        let has_no_address = accepted.is_empty() && refused.is_empty() && unresolved.is_none();
+        if has_no_address {
             let name = display::escaped(&first.server.name);
             let reason = format!("the address of {name} is not known; add it to the shared list");
             return Err(reason.into());
@@ -389,11 +400,11 @@ impl<'a> FleetServers<'a> {
     fn selector_for(&self, known_server: &KnownServer) -> String {
         let server = &known_server.server;
         let scope = if server.is_dynamic {
-            server.scopes().last()
+            narrowest_scope(server)
         } else if self.has_one_address(known_server) {
             None
         } else {
-            server.scopes().next()
+            widest_scope(server)
         };
         scope.unwrap_or_else(|| server.name.clone())
     }

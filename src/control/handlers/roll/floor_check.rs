@@ -49,10 +49,8 @@ pub(super) async fn forecast(
 ) -> Result<FloorForecast, Refusal> {
     let mut kinds = SmallMap::new();
     for resolved in turns.iter().filter(|resolved| resolved.needs_floor_check()) {
-        let kind = (
-            taken_out_per_pool(resolved),
-            resolved.usage.backups.is_empty(),
-        );
+        let has_no_backups = resolved.usage.backups.is_empty();
+        let kind = (taken_out_per_pool(resolved), has_no_backups);
         kinds.entry(kind).or_insert(resolved);
     }
 
@@ -76,6 +74,7 @@ pub(super) async fn forecast(
 
         for margin in margins.iter().filter(|margin| margin.crosses_floor) {
             let pool = &margin.pool;
+            // A turn takes at least one backend from a pool whose floor it crosses.
             let taken_count = taken_out.get(pool).copied().unwrap_or(1);
             let size_without_turn = margin.size.saturating_sub(taken_count);
             let best_case = size_without_turn.max(margin.remaining);

@@ -34,21 +34,22 @@ pub struct RollTerms {
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
 pub enum RollStep {
-    /// Asks whether the floor allows the backend to be taken out.
+    /// Checks whether the floor allows the backend to be taken out.
     Room,
     Drain,
-    /// Asks whether the backend is drained everywhere.
+    /// Checks whether the backend is drained everywhere.
     Drained,
     Undrain,
-    /// Asks whether every balancer uses the backend.
+    /// Checks whether every balancer uses the backend.
     InUse,
     /// Ends the drain before the command has run, unless an earlier roll has left it.
     Withdraw,
     /// Only keeps the claim, and names no backend.
     Renew,
-    /// Asks for the backend's current addresses.
+    /// Requests the backend's current addresses.
     Addresses,
-    /// Asks whether the backend is still in use, and no backend that the roll has returned is down.
+    /// Checks whether the backend is still in use, and no backend that the roll has returned is
+    /// down.
     Review,
 }
 

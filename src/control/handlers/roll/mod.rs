@@ -42,7 +42,8 @@ const WHO_MAX: usize = 120;
 
 /// Answers `plan-roll`. Its notes name the rolls that would keep this one out.
 pub(super) async fn plan(service: &Service, params: &RollTerms) -> Result<RollAnswer, Refusal> {
-    let scope = RollScope::new(service.fleet()?, params.pool.clone());
+    let fleet = service.fleet()?;
+    let scope = RollScope::new(fleet, params.pool.clone());
     let (answer, pools) = build_plan(service, params, &scope).await?;
 
     let rivals = running(service.cluster())
@@ -61,7 +62,9 @@ pub(super) async fn claim(
     claimed: &mut Option<ClaimedRoll>,
 ) -> Result<RollAnswer, Refusal> {
     claim::check_operator(service.cluster())?;
-    let scope = RollScope::new(service.fleet()?, params.pool.clone());
+
+    let fleet = service.fleet()?;
+    let scope = RollScope::new(fleet, params.pool.clone());
     let (answer, pools) = build_plan(service, &params, &scope).await?;
     if answer.verdict != RollVerdict::Passed {
         return Ok(answer);
@@ -79,7 +82,8 @@ pub(super) async fn claim(
 
     match claim.contest().await? {
         ClaimAttempt::Won => {
-            *claimed = Some(ClaimedRoll::begin(service, params, scope, claim)?);
+            let roll = ClaimedRoll::begin(service, params, scope, claim)?;
+            *claimed = Some(roll);
             Ok(answer)
         }
         ClaimAttempt::Undecided(reason) => {
@@ -113,7 +117,9 @@ async fn build_plan(
     params: &RollTerms,
     scope: &RollScope,
 ) -> Result<(RollAnswer, BTreeSet<String>), Refusal> {
-    Drain::new("", "", &params.why).check()?;
+    // The roll's reason must be valid in a drain order.
+    let sample_drain = Drain::new("", "", &params.why);
+    sample_drain.check()?;
 
     // A node that is not in sync may be missing a listed pool, which the scope would then leave to
     // the balancers.
@@ -125,7 +131,8 @@ async fn build_plan(
         Err(_) => [params.pool.clone().unwrap_or_default()].into(),
     };
 
-    let mut planned_turns = resolved.iter().flatten();
+    // An incomplete view may be the cause of an error, so the error is returned only further down.
+    let mut planned_turns = resolved.as_deref().unwrap_or_default().iter();
     let blocker = fleet_servers
         .incomplete_reason(&pools)
         .or_else(|| planned_turns.find_map(ResolvedTurn::incomplete_reason));

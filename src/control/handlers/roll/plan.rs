@@ -30,14 +30,18 @@ pub(super) async fn turns(
     let pool = params.pool.as_deref();
     let mut selectors = params.backends.clone();
     if let Some(zone) = &params.zone {
-        selectors.extend(targets::backends_in_zone(service.fleet()?, zone)?);
+        let fleet = service.fleet()?;
+        let zone_backends = targets::backends_in_zone(fleet, zone)?;
+        selectors.extend(zone_backends);
     }
 
-    let pool_selectors = pool
-        .map(|pool| fleet_servers.selectors_of(pool))
-        .transpose()?;
+    // An unknown pool is refused even if the request names its backends.
+    let pool_selectors = match pool {
+        Some(pool) => fleet_servers.selectors_of(pool)?,
+        None => BTreeSet::new(),
+    };
     if selectors.is_empty() {
-        selectors.extend(pool_selectors.into_iter().flatten());
+        selectors.extend(pool_selectors);
         selectors.cold_sort_by_cached_key(|selector| natural_sort_key(selector));
     }
 
@@ -77,6 +81,7 @@ pub(super) async fn turns(
         });
     }
 
+    // Backends that are out or down go first, because their return helps the floors.
     turns.cold_sort_by_key(|resolved| match resolved.turn.standing {
         TurnStanding::Skipped { .. } => 0,
         TurnStanding::Inherited => 1,
@@ -207,10 +212,14 @@ fn assign_servers(
 }
 
 async fn unknown_selector(service: &Service, selector: &str, pool: Option<&str>) -> Refusal {
-    let backend = match (targets::check_known(service, selector, false).await, pool) {
-        (Err(refusal), _) => return refusal,
-        (Ok(()), Some(pool)) => format!("{selector} in pool {pool}"),
-        (Ok(()), None) => format!("{selector} with an address"),
+    let is_order = false;
+    if let Err(refusal) = targets::check_known(service, selector, is_order).await {
+        return refusal;
+    }
+
+    let backend = match pool {
+        Some(pool) => format!("{selector} in pool {pool}"),
+        None => format!("{selector} with an address"),
     };
 
     Refusal::Unknown {
@@ -220,7 +229,8 @@ async fn unknown_selector(service: &Service, selector: &str, pool: Option<&str>)
     }
 }
 
-/// The key by which `web-9` comes before `web-10`.
+/// The key by which `web-9` comes before `web-10`: the text before the number, then the length (a
+/// longer number is greater), then the digits.
 fn natural_sort_key(selector: &str) -> (String, usize, String) {
     let prefix = selector.trim_end_matches(|c: char| c.is_ascii_digit());
     (prefix.into(), selector.len(), selector.into())

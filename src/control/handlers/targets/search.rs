@@ -106,8 +106,9 @@ impl ServerSearch<'_> {
                 self.fleet.query_floors(cluster, &change, floors).await;
             }
         };
+        let has_scope_target = targets.iter().any(|target| !target.servers.is_empty());
         let reports = async {
-            if targets.iter().any(|target| !target.servers.is_empty()) {
+            if has_scope_target {
                 // Cached for `find_scope_unaware_balancer`.
                 let cache = &self.service.shared.balancer_reports;
                 let _ = cache.get_or_query(self.fleet).await;

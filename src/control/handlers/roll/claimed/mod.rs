@@ -58,6 +58,13 @@ struct StartedTurn {
     checked_at_turn: usize,
 }
 
+/// A target of a turn whose drain is not complete.
+struct PendingDrain {
+    key: String,
+    view: DrainView,
+    reason: String,
+}
+
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum TurnPhase {
     /// The backend has the roll's drain, or is about to get it.
@@ -138,7 +145,9 @@ impl ClaimedRoll {
             return Ok(self.skip(reason));
         }
 
-        if let Some(pool) = resolved.pools().difference(&self.claim.get().pools).next() {
+        let pools = resolved.pools();
+        let unclaimed_pool = pools.difference(&self.claim.get().pools).next();
+        if let Some(pool) = unclaimed_pool {
             let reason = format!("{selector} has joined pool {pool} since the roll began");
             return Ok(RollAnswer::stopped(reason));
         }
@@ -192,7 +201,8 @@ impl ClaimedRoll {
 
     /// Takes a backend out, for its deploy or because it has failed after its return.
     fn drain(&mut self, selector: &str) -> Result<RollAnswer, Refusal> {
-        self.issue_orders(&self.turn(selector)?.targets)?;
+        let turn = self.turn(selector)?;
+        self.issue_orders(&turn.targets)?;
         let timer = self.close_after().map(CloseTimer::start);
 
         let turn = self.turn_mut(selector)?;
@@ -240,30 +250,28 @@ impl ClaimedRoll {
 
             let report = drain_report::build(&self.service, strictness, target, &view, None).await;
             answer.notes.extend(report.progress.notes());
-            match report.answer() {
-                DrainAnswer::Drained => {}
-                DrainAnswer::Unknown { because } => {
-                    open_drains.push((target.key.clone(), view, because));
-                }
-                DrainAnswer::Open { .. } => {
-                    let reason = report.progress.still_open() + self.advice_on(&view);
-                    open_drains.push((target.key.clone(), view, reason));
-                }
-            }
+            let reason = match report.answer() {
+                DrainAnswer::Drained => continue,
+                DrainAnswer::Unknown { because } => because,
+                DrainAnswer::Open { .. } => report.progress.still_open() + self.advice_on(&view),
+            };
+            open_drains.push(PendingDrain {
+                key: target.key.clone(),
+                view,
+                reason,
+            });
         }
 
-        if let Some((.., reason)) = open_drains.first() {
-            let drains = open_drains
-                .iter()
-                .map(|(key, view, _)| (key.as_str(), view));
-            let Some(notes) = self.try_cut_short(selector, drains.collect()).await? else {
-                return Ok(RollAnswer::waiting(reason));
+        if let Some(first_drain) = open_drains.first() {
+            let Some(notes) = self.try_cut_short(selector, &open_drains).await? else {
+                return Ok(RollAnswer::waiting(&first_drain.reason));
             };
             answer.is_cut_short = !notes.is_empty();
             answer.notes.extend(notes);
         }
 
-        if self.extend_drain(selector).await? {
+        let has_new_backends = self.extend_drain(selector).await?;
+        if has_new_backends {
             return Ok(RollAnswer::waiting("it has got another backend"));
         }
         Ok(answer)
@@ -282,7 +290,7 @@ impl ClaimedRoll {
     async fn try_cut_short(
         &mut self,
         selector: &str,
-        drains: Vec<(&str, &DrainView)>,
+        drains: &[PendingDrain],
     ) -> Result<Option<Vec<String>>, Refusal> {
         let fleet = self.service.fleet()?;
         let timer = self.turn(selector)?.close_timer.as_ref();
@@ -295,13 +303,18 @@ impl ClaimedRoll {
         let is_strict = self.params.strict;
         let notes: Option<Vec<_>> = drains
             .iter()
-            .map(|(key, view)| close_timer::open_connection_notes(key, view, &reports, is_strict))
+            .map(|drain| {
+                close_timer::open_connection_notes(&drain.key, &drain.view, &reports, is_strict)
+            })
             .collect();
 
-        let Some(timer) = &mut self.turn_mut(selector)?.close_timer else {
+        let turn = self.turn_mut(selector)?;
+        let Some(timer) = &mut turn.close_timer else {
             return Ok(None);
         };
-        let has_expired = timer.poll_expired(notes.is_some());
+
+        let is_applied_everywhere = notes.is_some();
+        let has_expired = timer.poll_expired(is_applied_everywhere);
         if !has_expired {
             return Ok(None);
         }
@@ -375,7 +388,8 @@ impl ClaimedRoll {
     }
 
     fn withdraw(&mut self, selector: &str) -> Result<RollAnswer, Refusal> {
-        if self.turn(selector)?.resolved.turn.standing == TurnStanding::Inherited {
+        let turn = self.turn(selector)?;
+        if turn.resolved.turn.standing == TurnStanding::Inherited {
             let reason = "an earlier roll has left it drained";
             return Ok(RollAnswer::new(RollVerdict::Skipped, reason));
         }
@@ -410,7 +424,8 @@ impl ClaimedRoll {
         for OrderTarget { key, .. } in &self.turn(selector)?.targets {
             let line = OrderLine::undrain(key);
             let fleet = self.service.fleet()?;
-            fleet.drains().cancel_orders(&self.own_order_keys(key)?)?;
+            let order_keys = self.own_order_keys(key)?;
+            fleet.drains().cancel_orders(&order_keys)?;
             line.publish_author(self.service.cluster(), &self.claim.get().author());
         }
         Ok(())

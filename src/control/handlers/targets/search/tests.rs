@@ -23,6 +23,9 @@ use crate::{
 };
 
 const ROUND_TRIP: Duration = Duration::from_millis(300);
+const NODES_PER_ZONE: usize = 2;
+/// The nodes of the zone in which the orders are given.
+const NEAR_NODES: &[usize] = &[0, 1];
 const SERVERS: &[&str] = &[
     "web/a 10.0.0.1:80",
     "web/b 10.0.0.2:80",
@@ -34,18 +37,26 @@ const SERVERS: &[&str] = &[
 /// floor of half.
 struct TwoZones {
     nodes: TestCluster,
-    agents: Vec<(Fleet, Serving, Balancer)>,
+    agents: Vec<TestAgent>,
     _sockets: TempDir,
+}
+
+struct TestAgent {
+    fleet: Fleet,
+    serving: Serving,
+    _balancer: Balancer,
 }
 
 impl TwoZones {
     async fn start(near: &[&str], far: &[&str]) -> Self {
         let in_zone = |number, config| Config {
-            zone: Some(format!("z{}", number / 2)),
+            zone: Some(format!("z{}", number / NODES_PER_ZONE)),
             ..config
         };
-        let nodes = TestCluster::start_with(4, in_zone).await.unwrap();
-        nodes.delay(&[&[0, 1]], ROUND_TRIP / 2);
+        let nodes = TestCluster::start_with(2 * NODES_PER_ZONE, in_zone)
+            .await
+            .unwrap();
+        nodes.delay(&[NEAR_NODES], ROUND_TRIP / 2);
 
         let sockets = tempfile::tempdir().unwrap();
         let mut rules = FleetRules::default();
@@ -62,7 +73,11 @@ impl TwoZones {
             let socket = sockets.path().join(node.node_id().as_str());
             let control = Control::new(node).with_fleet(&fleet);
             let serving = control.serve(socket).await.unwrap();
-            agents.push((fleet, serving, balancer));
+            agents.push(TestAgent {
+                fleet,
+                serving,
+                _balancer: balancer,
+            });
         }
 
         sleep(Duration::from_secs(20)).await;
@@ -82,14 +97,14 @@ impl TwoZones {
 
         let (stream, _other_end) = UnixStream::pair().unwrap();
         let mut client = ControlClient::new(stream);
-        let service = self.agents[0].1.service();
+        let service = self.agents[0].serving.service();
         let answer = backends::answer(request, service, &mut client).await;
         answer.unwrap().unwrap()
     }
 
     /// The number of full round trips that pass before an order is written under `key`.
     async fn round_trips(&self, command: &str, selector: &str, key: &str) -> u128 {
-        let fleet = &self.agents[0].0;
+        let fleet = &self.agents[0].fleet;
         let is_written =
             || !fleet.drains().status(key).orders.is_empty() || fleet.backends().get(key).is_some();
         let (answer, elapsed) = tokio::join!(
@@ -151,7 +166,7 @@ mod slow {
     #[tokio::test(start_paused = true)]
     async fn an_order_names_the_nodes_of_a_lost_zone_and_does_not_wait_for_them() {
         let zones = TwoZones::start(SERVERS, SERVERS).await;
-        zones.nodes.partition(&[&[0, 1]]);
+        zones.nodes.partition(&[NEAR_NODES]);
         let zone_lost = zones.nodes.until("the zone is lost", |nodes| {
             nodes[0].stats().gossip.counters.zones_lost > 0
         });
