@@ -33,18 +33,18 @@ pub enum Profile {
 
 impl Profile {
     pub(super) fn apply_to(self, config: &mut Config) {
-        let (gossip, fanout, push_pull, ping, timeout, mult) = match self {
+        let (gossip_ms, fanout, push_pull_ms, ping_ms, timeout_ms, mult) = match self {
             Self::Local => (100, 2, 10_000, 500, 200, 3),
             Self::Lan => (200, 2, 10_000, 1_000, 500, 3),
             Self::Wan => (500, 3, 30_000, 2_000, 1_000, 4),
         };
 
         config.profile = self;
-        config.gossip_interval = Duration::from_millis(gossip);
+        config.gossip_interval = Duration::from_millis(gossip_ms);
         config.gossip_fanout = fanout;
-        config.push_pull_interval = Duration::from_millis(push_pull);
-        config.ping_interval = Duration::from_millis(ping);
-        config.ping_timeout = Duration::from_millis(timeout);
+        config.push_pull_interval = Duration::from_millis(push_pull_ms);
+        config.ping_interval = Duration::from_millis(ping_ms);
+        config.ping_timeout = Duration::from_millis(timeout_ms);
         config.suspicion_mult = mult;
     }
 }

@@ -38,16 +38,31 @@ impl Config {
     }
 
     fn validate_intervals(&self, errors: &mut ConfigErrors) {
-        let day = "at most 86400000 (a day)";
-        let year = "at most 31536000000 (a year)";
+        let day_text = "at most 86400000 (a day)";
+        let year_text = "at most 31536000000 (a year)";
         for (key, interval, max, limit_text) in [
-            ("gossip-interval-ms", self.gossip_interval, DAY, day),
-            ("push-pull-interval-ms", self.push_pull_interval, DAY, day),
-            ("ping-interval-ms", self.ping_interval, DAY, day),
-            ("ping-timeout-ms", self.ping_timeout, DAY, day),
-            ("dead-node-reclaim-ms", self.dead_node_reclaim, YEAR, year),
-            ("tombstone-ttl-ms", self.tombstone_ttl, YEAR, year),
-            ("tls.watch-interval-ms", self.tls.watch_interval, DAY, day),
+            ("gossip-interval-ms", self.gossip_interval, DAY, day_text),
+            (
+                "push-pull-interval-ms",
+                self.push_pull_interval,
+                DAY,
+                day_text,
+            ),
+            ("ping-interval-ms", self.ping_interval, DAY, day_text),
+            ("ping-timeout-ms", self.ping_timeout, DAY, day_text),
+            (
+                "dead-node-reclaim-ms",
+                self.dead_node_reclaim,
+                YEAR,
+                year_text,
+            ),
+            ("tombstone-ttl-ms", self.tombstone_ttl, YEAR, year_text),
+            (
+                "tls.watch-interval-ms",
+                self.tls.watch_interval,
+                DAY,
+                day_text,
+            ),
         ] {
             let reason = if interval.is_zero() {
                 "it is zero"
@@ -75,12 +90,12 @@ impl Config {
     }
 
     fn validate_numbers(&self, errors: &mut ConfigErrors) {
-        let mult = usize::try_from(self.suspicion_mult).unwrap_or(usize::MAX);
+        let suspicion_mult = usize::try_from(self.suspicion_mult).unwrap_or(usize::MAX);
         for (key, number, min, max) in [
             ("gossip-fanout", self.gossip_fanout, 1, 64),
             ("max-batch-size", self.max_batch_size, 1, 10_000),
             ("ping-req-count", self.ping_req_count, 0, 64),
-            ("suspicion-mult", mult, 1, 100),
+            ("suspicion-mult", suspicion_mult, 1, 100),
             ("max-connections", self.max_connections, 1, 65_536),
             ("kept-connections", self.kept_connections, 4, 65_536),
         ] {

@@ -241,12 +241,12 @@ fn reports_failure(balancer: &AtBalancer) -> bool {
 fn detailed_row(view: &BackendView) -> BackendRow {
     let mut row: BackendRow = readable_as(view);
 
-    let parts = row.health.opinions.iter_mut().flatten();
-    for (part, opinion) in parts.zip(&view.health.opinions) {
+    let row_opinions = row.health.opinions.iter_mut().flatten();
+    for (row_opinion, opinion) in row_opinions.zip(&view.health.opinions) {
         // Records store this time as a number.
         let checked_at = opinion.health.last_check;
-        part.health.last_check = moment(checked_at).into();
-        part.health.checked_ago = Some(millis(checked_at.elapsed().unwrap_or_default()));
+        row_opinion.health.last_check = moment(checked_at).into();
+        row_opinion.health.checked_ago = Some(millis(checked_at.elapsed().unwrap_or_default()));
     }
 
     row

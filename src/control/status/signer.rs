@@ -22,7 +22,7 @@ impl OrderSigner {
         let SyncableState {
             source_node,
             deleted,
-            value: stored,
+            value: encoded,
             ..
         } = cluster.driver().last_write(&state_type, key)?;
 
@@ -30,7 +30,7 @@ impl OrderSigner {
         let stored = if deleted {
             None
         } else {
-            stored.decode_compact::<V>().ok()
+            encoded.decode_compact::<V>().ok()
         };
 
         let is_same_write = source_node == node_id && stored.as_ref() == value;

@@ -112,7 +112,7 @@ impl OrderLine {
         // it as an amendment.
         let is_amendment = old
             .iter()
-            .any(|old| drain.repeats == Some(unix_millis(old.given_at)));
+            .any(|old_order| drain.repeats == Some(unix_millis(old_order.given_at)));
         let ordered_at = if is_amendment {
             clock::wall_now()
         } else {
