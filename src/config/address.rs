@@ -5,6 +5,11 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use crate::util::display;
 
 const SEED_REMEDY: &str = "use ip:port, [ipv6]:port or host:port";
+/// The maximum length of a DNS name, and of each of its labels.
+const HOST_NAME_LEN_MAX: usize = 253;
+const LABEL_LEN_MAX: usize = 63;
+/// The maximum length of a network interface's name.
+const INTERFACE_LEN_MAX: usize = 15;
 
 /// A node to contact for joining the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -153,8 +158,10 @@ fn looks_like_unbracketed_ipv6(text: &str) -> bool {
 }
 
 fn split_host_and_port(text: &str) -> Result<(&str, u16), (String, String)> {
+    // In `[::1]` the last colon is a part of the address.
+    let is_bracketed_address = text.ends_with(']');
     let (host, raw_port) = match text.rsplit_once(':') {
-        Some(parts) if !text.ends_with(']') => parts,
+        Some(parts) if !is_bracketed_address => parts,
         _ => {
             let remedy = format!("write it as {}:7946", display::escaped(text));
             return Err(("it has no port".into(), remedy));
@@ -178,8 +185,8 @@ fn is_ipv6_with_interface(text: &str) -> bool {
         return false;
     };
 
-    let is_valid_interface =
-        (1..16).contains(&interface.len()) && interface.bytes().all(|byte| byte.is_ascii_graphic());
+    let is_valid_interface = (1..=INTERFACE_LEN_MAX).contains(&interface.len())
+        && interface.bytes().all(|byte| byte.is_ascii_graphic());
     is_valid_interface && ip.parse::<Ipv6Addr>().is_ok()
 }
 
@@ -189,7 +196,7 @@ fn host_name_error(host: &str) -> Option<String> {
     if name.is_empty() {
         return Some("it has no host".into());
     }
-    if name.len() > 253 {
+    if name.len() > HOST_NAME_LEN_MAX {
         return Some(format!(
             "the host name has {} characters, more than 253",
             name.len()
@@ -202,7 +209,7 @@ fn host_name_error(host: &str) -> Option<String> {
     }
 
     let mut labels = name.split('.');
-    if labels.any(|label| label.is_empty() || label.len() > 63) {
+    if labels.any(|label| label.is_empty() || label.len() > LABEL_LEN_MAX) {
         return Some("a part of the host name is empty or longer than 63 characters".into());
     }
 
@@ -268,15 +275,18 @@ impl Advertise {
     ) -> Option<IpAddr> {
         candidates.min_by_key(|ip| {
             let is_other_family = ip.is_ipv4() != bound.is_ipv4();
+            // A socket that is bound to `::` receives both families.
             let is_unreachable = is_other_family && bound != Ipv6Addr::UNSPECIFIED;
             let is_link_local = matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
             let is_other_scope = is_loopback(*ip) != is_loopback(bound);
+            let is_not_current = Some(*ip) != current;
 
+            // `false` sorts first.
             (
                 is_unreachable,
                 is_link_local,
                 is_other_scope,
-                Some(*ip) != current,
+                is_not_current,
                 is_other_family,
             )
         })
@@ -393,7 +403,8 @@ mod tests {
             ("https://lb-1:7946/x", "write it as lb-1:7946"),
             ("a:1,b:2", "write each by itself: \"a:1\", \"b:2\""),
         ] {
-            assert_eq!(Seed::parse(text).unwrap_err().1, remedy);
+            let (_, actual_remedy) = Seed::parse(text).unwrap_err();
+            assert_eq!(actual_remedy, remedy);
         }
     }
 

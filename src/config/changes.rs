@@ -34,12 +34,14 @@ impl Config {
         let old_values = keys::toml_values(self);
         let new_values = keys::toml_values(new);
 
-        old_values
-            .into_iter()
-            .zip(new_values)
-            .filter(|((_, old), (_, new))| old != new)
-            .map(|((key, old), (_, new))| ConfigChange::new(key, old, new))
-            .collect()
+        // Both lists have the same keys in the same order.
+        let mut changes = Vec::new();
+        for ((key, old_value), (_, new_value)) in old_values.into_iter().zip(new_values) {
+            if old_value != new_value {
+                changes.push(ConfigChange::new(key, old_value, new_value));
+            }
+        }
+        changes
     }
 }
 

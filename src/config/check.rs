@@ -51,18 +51,23 @@ impl Config {
         let mut errors = ConfigErrors::default();
         self.validate(&mut errors);
 
-        let (identity, enrolment) = match self.pending_enrolment() {
-            // An application that is not configured needs no certificate files.
-            Ok(None) if self.enabled || self.identity.is_some() => {
-                (self.resolve_identity(&mut errors), None)
+        // An application that is not configured needs no certificate files.
+        let needs_identity = self.enabled || self.identity.is_some();
+
+        let mut identity = None;
+        let mut enrolment = None;
+        match self.pending_enrolment() {
+            Ok(Some(pending)) => enrolment = Some(pending),
+            Ok(None) => {
+                if needs_identity {
+                    identity = self.resolve_identity(&mut errors);
+                }
             }
-            Ok(enrolment) => (None, enrolment),
             Err(error) => {
                 let (key, value) = self.token_setting();
                 errors.add_error(key, value, &error);
-                (None, None)
             }
-        };
+        }
 
         let node_id = self.resolve_node_id(identity.as_ref(), enrolment.as_ref(), &mut errors);
         let zone = self.resolve_zone(identity.as_ref(), enrolment.as_ref(), &mut errors);

@@ -1,6 +1,7 @@
 //! The settings of a node that enrols: where its token is, where its files go, and whether it needs
 //! the token now.
 
+use std::path::Path;
 #[cfg(feature = "authority")]
 use std::sync::Arc;
 
@@ -56,18 +57,31 @@ impl Config {
 
     /// The key and value under which errors in the token are reported.
     pub(crate) fn token_setting(&self) -> (&'static str, String) {
-        match (&self.token, &self.token_file) {
-            (None, Some(path)) => ("tls.token-file", crate::util::display::path(path)),
-            _ => (TOKEN_VARIABLE, "…".into()),
+        match self.token_file_in_use() {
+            Some(path) => ("tls.token-file", crate::util::display::path(path)),
+            None => (TOKEN_VARIABLE, "…".into()),
         }
+    }
+
+    /// The token's file, unless the environment holds a token, which takes precedence.
+    fn token_file_in_use(&self) -> Option<&Path> {
+        if self.token.is_some() {
+            return None;
+        }
+        self.token_file.as_deref()
     }
 
     #[cfg(feature = "authority")]
     pub(crate) fn read_token(&self) -> Result<Token, Error> {
-        match (&self.token, &self.token_file) {
-            (None, Some(path)) => Token::read_file(path),
-            (text, _) => Token::parse(text.as_ref().map_or(&[], |text| text), "token"),
+        if let Some(path) = self.token_file_in_use() {
+            return Token::read_file(path);
         }
+
+        let text: &[u8] = match &self.token {
+            Some(text) => text,
+            None => &[],
+        };
+        Token::parse(text, "token")
     }
 
     #[cfg(feature = "authority")]
@@ -79,12 +93,12 @@ impl Config {
     /// Explains how a node whose certificate is unusable gets a new one.
     #[cfg(feature = "authority")]
     pub(crate) fn new_token_remedy(&self) -> String {
-        let instruction = match (&self.token, &self.token_file) {
-            (None, Some(path)) => format!("put it into {}", crate::util::display::path(path)),
-            (Some(_), _) => format!("restart the node with it in {TOKEN_VARIABLE}"),
-            (None, None) => {
-                "restart the node with its file as tls.token-file or --token-file".into()
-            }
+        let instruction = if self.token.is_some() {
+            format!("restart the node with it in {TOKEN_VARIABLE}")
+        } else if let Some(path) = &self.token_file {
+            format!("put it into {}", crate::util::display::path(path))
+        } else {
+            "restart the node with its file as tls.token-file or --token-file".into()
         };
         format!("make a new token with phalanx token, and {instruction}")
     }

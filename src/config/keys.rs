@@ -221,10 +221,15 @@ pub(super) fn field_for(name: &str) -> Option<ConfigField> {
 
 /// Every key that a file may set, with its value in `config`.
 pub(super) fn toml_values(config: &Config) -> Vec<(&'static str, String)> {
+    // The accessors of `ConfigField` need a mutable config, even to read it.
     let mut config = config.clone();
-    KEYS.iter()
-        .filter_map(|(key, field)| Some((*key, field.toml_value(&mut config)?)))
-        .collect()
+    let mut values = Vec::new();
+    for (key, field) in KEYS {
+        if let Some(value) = field.toml_value(&mut config) {
+            values.push((key, value));
+        }
+    }
+    values
 }
 
 /// The keys that a file may set.
@@ -334,7 +339,7 @@ impl ConfigField {
         }
     }
 
-    /// The field's value in TOML notation; `None` if a file cannot set it.
+    /// The field's value in TOML notation; `None` if a file cannot set it. `config` is not changed.
     fn toml_value(self, config: &mut Config) -> Option<String> {
         let optional = |value: Option<String>| value.unwrap_or_else(|| "none".into());
 

@@ -26,6 +26,17 @@ use crate::{
 const FILE_LEN_MAX: u64 = 1 << 20;
 /// The maximum number of syntax errors reported for a file: later ones often follow from the first.
 const SYNTAX_ERRORS_MAX: usize = 10;
+/// The number of leading characters of a variable's name that are compared with the keys. No key has
+/// as many, and the edit distance of a long name is costly.
+const COMPARED_NAME_LEN_MAX: usize = 48;
+/// A misspelt variable has at most one edit for this number of letters.
+const LETTERS_PER_EDIT: usize = 4;
+/// The maximum number of characters of a number that an error quotes.
+const DISPLAYED_NUMBER_LEN_MAX: usize = 40;
+/// A longer key is quoted in errors.
+const PLAIN_KEY_LEN_MAX: usize = 64;
+/// The byte order marks of UTF-16: little-endian and big-endian.
+const UTF16_BYTE_ORDER_MARKS: [[u8; 2]; 2] = [[0xff, 0xfe], [0xfe, 0xff]];
 
 impl Config {
     /// Reads the `[cluster]` table of a TOML string. It ignores other tables and the environment,
@@ -163,9 +174,13 @@ fn decode_utf8<'a>(path: &Path, bytes: &'a [u8]) -> Result<&'a str, Error> {
     };
 
     let line = line_number_at(bytes, offset);
-    let reason = match bytes {
-        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => "it is UTF-16".into(),
-        _ => format!("line {line} is not UTF-8 (byte {offset})"),
+    let is_utf16 = UTF16_BYTE_ORDER_MARKS
+        .iter()
+        .any(|mark| bytes.starts_with(mark));
+    let reason = if is_utf16 {
+        "it is UTF-16".into()
+    } else {
+        format!("line {line} is not UTF-8 (byte {offset})")
     };
     let source = std::io::Error::new(std::io::ErrorKind::InvalidData, reason);
     Err(Error::file("read", path, source, "save it as UTF-8"))
@@ -254,41 +269,44 @@ fn read_table(
     // The profile comes first, since it presets other keys. The rest keep the order of the file,
     // and so do their errors.
     let mut entries: Vec<_> = table.iter().collect();
-    entries.cold_sort_by_key(|(key, _)| (key.get_ref() != PROFILE, key.span().start));
+    entries.cold_sort_by_key(|(key, _)| {
+        let is_other_key = key.get_ref() != PROFILE;
+        (is_other_key, key.span().start)
+    });
 
     for (key, value) in entries {
         let name = format!("{prefix}{}", key.get_ref());
         let offset = key.span().start;
+        let value = value.get_ref();
 
-        match (field_for(&name), value.get_ref()) {
-            (Some(field), value) => {
-                let result = field.set(config, RawSetting::from_toml(value), directory);
-                if let Err((reason, remedy)) = result {
-                    let misplaced_setting = misplaced::setting_in_tags_error(field, value);
-                    let (reason, remedy) = misplaced_setting.unwrap_or((reason, remedy.into()));
-                    let reason = format!("{reason} ({})", source.location(offset));
-                    errors.add(name, display_value(value), reason, remedy);
-                } else if let (ConfigField::Profile, Some(profile)) = (field, source.profile) {
-                    // The environment's profile overrides the file's.
-                    profile.apply_to(config);
-                }
+        if let Some(field) = field_for(&name) {
+            let result = field.set(config, RawSetting::from_toml(value), directory);
+            if let Err((reason, remedy)) = result {
+                let misplaced_setting = misplaced::setting_in_tags_error(field, value);
+                let (reason, remedy) = misplaced_setting.unwrap_or((reason, remedy.into()));
+                let reason = format!("{reason} ({})", source.location(offset));
+                errors.add(name, display_value(value), reason, remedy);
+            } else if matches!(field, ConfigField::Profile)
+                && let Some(profile) = source.profile
+            {
+                // The environment's profile overrides the file's.
+                profile.apply_to(config);
             }
-            (None, DeValue::Table(table)) if name == "tls" => {
+        } else if name == "tls" {
+            if let DeValue::Table(table) = value {
                 read_table(source, "tls.", table, config, errors);
-            }
-            (None, value) if name == "tls" => {
+            } else {
                 let reason = not_a_table_reason(value, &source.location(offset));
                 let remedy = "set tls.ca, tls.cert and tls.key";
                 errors.add(name, display_value(value), reason, remedy);
             }
-            (None, value) => {
-                let reason = format!("there is no such key ({})", source.location(offset));
-                let remedy = match misplaced::remedy(&name) {
-                    Some(remedy) => remedy,
-                    None => unknown_name_remedy(nearest(&name, &all_keys())),
-                };
-                errors.add(display_key(&name), display_value(value), reason, remedy);
-            }
+        } else {
+            let reason = format!("there is no such key ({})", source.location(offset));
+            let remedy = match misplaced::remedy(&name) {
+                Some(remedy) => remedy,
+                None => unknown_name_remedy(nearest(&name, &all_keys())),
+            };
+            errors.add(display_key(&name), display_value(value), reason, remedy);
         }
     }
 }
@@ -342,14 +360,17 @@ fn read_variables(
         };
 
         let field = field_for(key).unwrap_or(ConfigField::CodeOnly);
-        let raw = match (field, value.to_str().map(unquoted)) {
-            (_, Some("")) => {
+        let raw = match value.to_str().map(unquoted) {
+            Some("") => {
                 empty_names.push(name.into_owned());
                 continue;
             }
-            (_, Some(text)) => RawSetting::from_text(text, field),
-            (ConfigField::File(_), None) => Ok(RawSetting::Path(PathBuf::from(&value))),
-            (_, None) => Err(("it is not UTF-8".into(), "correct the variable")),
+            Some(text) => RawSetting::from_text(text, field),
+            // Only a path need not be UTF-8.
+            None if matches!(field, ConfigField::File(_)) => {
+                Ok(RawSetting::Path(PathBuf::from(&value)))
+            }
+            None => Err(("it is not UTF-8".into(), "correct the variable")),
         };
 
         let result = raw.and_then(|raw| field.set(config, raw, None));
@@ -434,8 +455,8 @@ fn is_misspelt(name: &str, value: &str) -> bool {
 /// The first key whose variable differs from `name` in at most a quarter of its letters.
 fn similar_key(name: &str) -> Option<&'static str> {
     let suffix = name.trim_start_matches("PHALANX_");
-    let letters: Vec<char> = suffix.chars().take(48).collect();
-    let max_edits = letters.len() / 4;
+    let letters: Vec<char> = suffix.chars().take(COMPARED_NAME_LEN_MAX).collect();
+    let max_edits = letters.len() / LETTERS_PER_EDIT;
 
     file_keys().find(|key| {
         let edits = distance(&letters, variable_for(key).trim_start_matches("PHALANX_"));
@@ -464,8 +485,16 @@ fn is_kubernetes_variable(name: &str, value: &str) -> bool {
 fn display_value(value: &DeValue<'_>) -> String {
     match value {
         DeValue::String(text) => display::quoted(text),
-        DeValue::Integer(number) => number.to_string().chars().take(40).collect(),
-        DeValue::Float(number) => number.to_string().chars().take(40).collect(),
+        DeValue::Integer(number) => number
+            .to_string()
+            .chars()
+            .take(DISPLAYED_NUMBER_LEN_MAX)
+            .collect(),
+        DeValue::Float(number) => number
+            .to_string()
+            .chars()
+            .take(DISPLAYED_NUMBER_LEN_MAX)
+            .collect(),
         DeValue::Boolean(flag) => flag.to_string(),
         DeValue::Datetime(date) => date.to_string(),
         DeValue::Array(list) => format!("[{} items]", list.len()),
@@ -476,7 +505,7 @@ fn display_value(value: &DeValue<'_>) -> String {
 /// Formats a key, quoted and escaped unless it is plain.
 fn display_key(key: &str) -> String {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.');
-    if key.len() <= 64 && key.bytes().all(is_plain) {
+    if key.len() <= PLAIN_KEY_LEN_MAX && key.bytes().all(is_plain) {
         key.into()
     } else {
         display::quoted(key)

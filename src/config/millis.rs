@@ -9,7 +9,8 @@ pub(super) fn serialize<S: Serializer>(
     serializer: S,
 ) -> Result<S::Ok, S::Error> {
     // TOML and JSON readers accept 64 bits, and `check` refuses a longer interval anyway.
-    let millis = u64::try_from(interval.as_millis()).unwrap_or(i64::MAX.unsigned_abs());
+    let largest_toml_integer = i64::MAX.unsigned_abs();
+    let millis = u64::try_from(interval.as_millis()).unwrap_or(largest_toml_integer);
     serializer.serialize_u64(millis)
 }
 

@@ -90,7 +90,7 @@ fn is_misspelt_cluster(name: &str, table: &DeTable<'_>) -> bool {
 
 /// The keys of a top-level table that are missing from the table of the same name in `[cluster]`.
 fn ignored_keys(name: &str, table: &DeTable<'_>, cluster: &DeTable<'_>) -> Vec<String> {
-    let nested = cluster
+    let table_in_cluster = cluster
         .get(name)
         .and_then(|value| value.get_ref().as_table());
 
@@ -99,10 +99,11 @@ fn ignored_keys(name: &str, table: &DeTable<'_>, cluster: &DeTable<'_>) -> Vec<S
         let key: &str = key.get_ref().as_ref();
         let is_ignored = match name {
             "tls" => {
-                is_setting(&format!("tls.{key}"))
-                    && nested.is_none_or(|nested| !nested.contains_key(key))
+                let is_set_in_cluster =
+                    table_in_cluster.is_some_and(|table| table.contains_key(key));
+                is_setting(&format!("tls.{key}")) && !is_set_in_cluster
             }
-            "tags" => nested.is_none(),
+            "tags" => table_in_cluster.is_none(),
             _ => false,
         };
         if is_ignored {
@@ -146,6 +147,7 @@ pub(super) fn setting_in_tags_error(
         return None;
     };
 
+    // A tag's value is a string, so a setting's name with any other value is no tag.
     let (name, _) = tags
         .iter()
         .find(|(name, value)| is_setting(name.get_ref()) && value.get_ref().as_str().is_none())?;
@@ -178,10 +180,11 @@ pub(super) fn remedy(name: &str) -> Option<String> {
 
 /// The remedy for a document without `[cluster]`.
 pub(super) fn remedy_without_table(source: &Source<'_>, document: &DeTable<'_>) -> String {
-    let mut tables = document
-        .iter()
-        .filter(|(_, value)| value.get_ref().as_table().is_some());
-    let Some((name, _)) = tables.find(|(name, _)| may_mean_cluster(name.get_ref())) else {
+    let similar_table = document.iter().find(|(name, value)| {
+        let is_table = value.get_ref().as_table().is_some();
+        is_table && may_mean_cluster(name.get_ref())
+    });
+    let Some((name, _)) = similar_table else {
         return "put the settings under [cluster]".into();
     };
 

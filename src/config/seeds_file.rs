@@ -5,21 +5,25 @@ use crate::util::display;
 
 /// The longest file that is read, in bytes.
 pub(crate) const SEEDS_FILE_LEN_MAX: u64 = 1 << 20;
+/// The DER tag of an integer, which precedes a private key's version.
+const DER_INTEGER_TAG: char = '\u{2}';
+const NO_BREAK_SPACE: char = '\u{a0}';
+const BYTE_ORDER_MARK: char = '\u{feff}';
 
 /// Parses seeds separated by newlines, commas or spaces. `#` starts a comment. Each error names its
 /// line.
 pub(crate) fn parse_seeds_file(bytes: &[u8]) -> Vec<Result<Seed, String>> {
     let text = decode(bytes).replace("\r\n", "\n");
 
-    // If the file may be a private key, no line of it is quoted. The byte 2 is the DER tag of a
-    // key's version.
-    let may_be_key = display::may_be_key(&text) || text.contains('\u{2}');
+    // If the file may be a private key, no line of it is quoted.
+    let may_be_key = display::may_be_key(&text) || text.contains(DER_INTEGER_TAG);
 
     let mut seeds = Vec::new();
     for (line_number, line) in (1_usize..).zip(text.split(['\n', '\r'])) {
         let line = line.split('#').next().unwrap_or(line);
         for entry in line.split([',', ';', ' ', '\t']) {
-            let entry = entry.trim_matches(['"', '\'', '\u{a0}']);
+            let entry = entry.trim_matches(['"', '\'', NO_BREAK_SPACE]);
+            // A dash is the bullet of a YAML list.
             if matches!(entry, "" | "-") {
                 continue;
             }
@@ -52,12 +56,13 @@ fn decode_utf16(bytes: &[u8], unit_from_bytes: fn([u8; 2]) -> u16) -> String {
 
 /// Decodes UTF-8 or UTF-16, dropping byte order marks.
 fn decode(bytes: &[u8]) -> String {
+    // The byte order mark identifies UTF-16.
     let text = match bytes {
         [0xff, 0xfe, ..] => decode_utf16(bytes, u16::from_le_bytes),
         [0xfe, 0xff, ..] => decode_utf16(bytes, u16::from_be_bytes),
         _ => String::from_utf8_lossy(bytes).into_owned(),
     };
-    text.replace('\u{feff}', "")
+    text.replace(BYTE_ORDER_MARK, "")
 }
 
 #[cfg(test)]

@@ -1,5 +1,11 @@
 //! Suggests the setting that an unknown name probably means.
 
+/// The number of leading characters of a name that are compared. No key has as many, and the edit
+/// distance of a long name is costly.
+const COMPARED_NAME_LEN_MAX: usize = 48;
+/// A misspelt name has at most one edit for this number of letters.
+const LETTERS_PER_EDIT: usize = 3;
+
 /// Names that other systems use for a setting. Partial names need no entry.
 const ALIASES: [(&str, &str); 28] = [
     ("host", "bind-address"),
@@ -34,8 +40,7 @@ const ALIASES: [(&str, &str); 28] = [
 
 /// The key closest to `name`, if any is close.
 pub(super) fn nearest<'a>(name: &str, keys: &[&'a str]) -> Option<&'a str> {
-    // No key has 48 characters, and the edit distance of a long name is costly.
-    let truncated: String = name.chars().take(48).collect();
+    let truncated: String = name.chars().take(COMPARED_NAME_LEN_MAX).collect();
     let name = truncated.to_ascii_lowercase().replace(['_', '.', ' '], "-");
 
     let file_stem = name
@@ -96,7 +101,7 @@ fn by_spelling<'a>(name: &str, keys: &[&'a str]) -> Option<&'a str> {
         .map(|key| (distance(&letters, &dashed(key)), key));
     let (edits, key) = distances.min_by_key(|(edits, _)| *edits)?;
 
-    (edits <= letters.len() / 3).then_some(key)
+    (edits <= letters.len() / LETTERS_PER_EDIT).then_some(key)
 }
 
 /// The edit distance, counting insertions, deletions, substitutions and adjacent swaps.
@@ -174,7 +179,8 @@ mod tests {
             assert_eq!(nearest(name, &KEYS), Some(key), "{name}");
         }
 
-        for name in ["version", "workers", "a\nb", "x", "", &"x".repeat(1 << 20)] {
+        let very_long_name = "x".repeat(1 << 20);
+        for name in ["version", "workers", "a\nb", "x", "", &very_long_name] {
             assert_eq!(nearest(name, &KEYS), None, "{name}");
         }
     }

@@ -5,6 +5,9 @@ use std::path::Path;
 use super::Profile;
 use crate::util::display;
 
+/// A shorter first line may be an ordinary word, and is not taken for base64.
+const BASE64_LINE_LEN_MIN: usize = 32;
+
 /// A TOML document and where it came from.
 pub(super) struct Source<'a> {
     pub(super) text: &'a str,
@@ -71,7 +74,7 @@ pub(super) fn other_format(text: &str) -> Option<(&'static str, &'static str)> {
             "name the configuration file; tls.ca, tls.cert and tls.key in it name PEM files",
         ));
     }
-    if first_line.len() >= 32 && is_base64(first_line) && lines.all(is_base64) {
+    if first_line.len() >= BASE64_LINE_LEN_MIN && is_base64(first_line) && lines.all(is_base64) {
         return Some(("it is base64, not TOML", "name the configuration file"));
     }
     if first_line.starts_with('{') {
@@ -132,6 +135,11 @@ pub(super) fn remedy(line: &str, kind: SyntaxErrorKind) -> String {
         None => (uncommented, ""),
     };
 
+    let has_trailing_separator =
+        uncommented.ends_with([',', ';']) && !value.starts_with(['[', '{']);
+    let is_unquoted_list = value.starts_with('[') && !value.contains(['"', '\'']);
+    let is_unquoted_string = !value.is_empty() && !value.contains(['"', '\'', '[', '{']);
+
     let remedy = if uncommented.contains('\r') {
         "save it with line ends of Unix or Windows: each line ends in CR alone"
     } else if line.contains(CURLY_QUOTES) {
@@ -142,7 +150,7 @@ pub(super) fn remedy(line: &str, kind: SyntaxErrorKind) -> String {
         "leave one of the two out; each key and table may appear only once"
     } else if value.is_empty() && key.contains(':') {
         "write = between a setting and its value"
-    } else if uncommented.ends_with([',', ';']) && !value.starts_with(['[', '{']) {
+    } else if has_trailing_separator {
         "leave out what follows the value"
     } else if value.contains('\\') {
         "write a value with \\ in single quotes: 'C:\\certs\\ca.pem'"
@@ -150,9 +158,9 @@ pub(super) fn remedy(line: &str, kind: SyntaxErrorKind) -> String {
         "write true or false, in lower case"
     } else if key.ends_with("-ms") && crate::util::parse::duration(value).is_none() {
         "use a whole number of milliseconds, or a duration in quotes: \"2s\""
-    } else if value.starts_with('[') && !value.contains(['"', '\'']) {
+    } else if is_unquoted_list {
         "put each item in quotes: [\"lb-1:7946\", \"lb-2:7946\"]"
-    } else if !value.is_empty() && !value.contains(['"', '\'', '[', '{']) {
+    } else if is_unquoted_string {
         return format!(
             "put the value in quotes: {} = \"{}\"",
             display::escaped(key),

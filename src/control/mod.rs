@@ -120,6 +120,7 @@ pub struct Control {
     fleet: Option<Fleet>,
     limit_rules: Option<LimitRules>,
     config_file: Option<PathBuf>,
+    /// The id of the group that may connect for reading.
     readers: Option<u32>,
     watch_runtime: Option<Handle>,
     reload: Option<Callback<Result<Reloaded, String>>>,
@@ -223,14 +224,18 @@ impl Control {
     /// See [`serve`].
     pub async fn serve(self, path: impl AsRef<Path>) -> Result<Serving, Error> {
         let path = path.as_ref();
-        Handle::try_current().map_err(|_| Error::NoRuntime)?;
+        if Handle::try_current().is_err() {
+            return Err(Error::NoRuntime);
+        }
 
         // A predecessor may still have the socket open.
         let opening = timeout(HAND_OVER_TIMEOUT, open_when_free(path, self.readers));
-        match opening.await {
-            Ok(socket) => Ok(self.serve_at(socket?)),
-            Err(_) => Err(Error::SocketTaken { path: path.into() }),
-        }
+        let Ok(open_result) = opening.await else {
+            return Err(Error::SocketTaken { path: path.into() });
+        };
+
+        let socket = open_result?;
+        Ok(self.serve_at(socket))
     }
 
     /// Serves watches of records and events on the node's runtime, so that a change wakes no second
@@ -400,8 +405,9 @@ impl Service {
         !self.cluster().driver().is_synced() && !self.fleet().is_ok_and(Fleet::is_current)
     }
 
-    /// Whether this node has received the complete shared list, and is not cut off in a minority.
-    /// The survivor of two nodes counts as isolated, but no other node could maintain its list.
+    /// Whether this node has received the complete shared list of backends, and is not isolated in
+    /// a minority. The survivor of two nodes counts as isolated, but no other node could maintain
+    /// its list.
     fn has_complete_list(&self) -> bool {
         let Ok(fleet) = self.fleet() else {
             return false;

@@ -65,9 +65,9 @@ impl Config {
         errors: &mut ConfigErrors,
     ) -> NodeId {
         let configured = (self.node_id != AUTO).then_some(self.node_id.as_str());
-        let certified = identity
-            .and_then(Identity::node_id)
-            .or(enrolment.map(|enrolment| enrolment.node_id.clone()));
+        let id_in_certificate = identity.and_then(Identity::node_id);
+        let id_in_token = enrolment.map(|enrolment| enrolment.node_id.clone());
+        let certified = id_in_certificate.or(id_in_token);
 
         if let Some(certified) = certified {
             if let Some(id) = configured
@@ -89,7 +89,12 @@ impl Config {
         if identity.is_some() && !self.tls.shared_certificate {
             let reason = "the certificate names no node";
             let remedy = "give the node a certificate of its own, or set it to true on every node";
-            errors.add("tls.shared-certificate", false, reason, remedy);
+            errors.add(
+                "tls.shared-certificate",
+                self.tls.shared_certificate,
+                reason,
+                remedy,
+            );
         }
 
         // An invalid id is reported with the other invalid values.
@@ -104,10 +109,11 @@ impl Config {
         enrolment: Option<&PendingEnrolment>,
         errors: &mut ConfigErrors,
     ) -> Option<String> {
-        let token_zone = match (identity, enrolment) {
-            (Some(identity), _) if identity.is_enrolled() => identity.zone(),
-            (Some(_), _) => None,
-            (None, enrolment) => enrolment.and_then(|enrolment| enrolment.zone.as_deref()),
+        // A certificate that was obtained by enrolment carries the zone of its token.
+        let token_zone = match identity {
+            Some(identity) if identity.is_enrolled() => identity.zone(),
+            Some(_) => None,
+            None => enrolment.and_then(|enrolment| enrolment.zone.as_deref()),
         };
         let zone = self.zone.as_deref().or(token_zone);
 
@@ -148,38 +154,41 @@ impl TlsConfig {
             }
         }
 
-        match (present.as_slice(), self.crl.is_some()) {
-            ([], _) if enabled && has_token => errors.add(
-                "tls",
-                "none",
-                "the node has a token, but no place for its certificate",
-                "set state-dir, or tls.ca, tls.cert and tls.key",
-            ),
-            ([], false) if self.watch => errors.add(
-                "tls.watch",
-                true,
-                "there are no files to be watched",
-                "set tls.ca, tls.cert and tls.key, or leave it out",
-            ),
-            ([], false) if enabled => errors.add(
-                "tls",
-                "none",
-                "the node has no certificate",
-                "set tls.ca, tls.cert and tls.key, or give the config an identity",
-            ),
-            ([], false) | ([_, _, _], _) => {}
-            (present, _) => {
-                let present = if present.is_empty() {
-                    "tls.crl".into()
-                } else {
-                    present.join(" and ")
-                };
-                for key in missing {
-                    let reason = format!("it is required with {present}");
-                    let remedy = "tls.ca, tls.cert and tls.key belong together";
-                    errors.add(key, "none", reason, remedy);
-                }
-            }
+        if present.is_empty() && enabled && has_token {
+            let reason = "the node has a token, but no place for its certificate";
+            let remedy = "set state-dir, or tls.ca, tls.cert and tls.key";
+            errors.add("tls", "none", reason, remedy);
+            return;
+        }
+        if present.is_empty() && self.crl.is_none() {
+            self.validate_without_files(enabled, errors);
+            return;
+        }
+        if missing.is_empty() {
+            return;
+        }
+
+        let present_keys = if present.is_empty() {
+            "tls.crl".into()
+        } else {
+            present.join(" and ")
+        };
+        for key in missing {
+            let reason = format!("it is required with {present_keys}");
+            let remedy = "tls.ca, tls.cert and tls.key belong together";
+            errors.add(key, "none", reason, remedy);
+        }
+    }
+
+    fn validate_without_files(&self, enabled: bool, errors: &mut ConfigErrors) {
+        if self.watch {
+            let reason = "there are no files to be watched";
+            let remedy = "set tls.ca, tls.cert and tls.key, or leave it out";
+            errors.add("tls.watch", self.watch, reason, remedy);
+        } else if enabled {
+            let reason = "the node has no certificate";
+            let remedy = "set tls.ca, tls.cert and tls.key, or give the config an identity";
+            errors.add("tls", "none", reason, remedy);
         }
     }
 }

@@ -10,6 +10,10 @@ use crate::{
     wire::limits,
 };
 
+/// Each guarded type counts permanently against the cluster's limit of types, so guarded types may
+/// take only half of it.
+const GUARDED_TYPES_MAX: usize = limits::TYPES_MAX / 2;
+
 impl Config {
     pub(super) fn validate_combinations(&self, errors: &mut ConfigErrors) {
         if self.ping_timeout >= self.ping_interval {
@@ -25,7 +29,7 @@ impl Config {
         if self.persist_state && self.state_dir.is_none() {
             let reason = "there is no directory to write to";
             let remedy = "set state-dir, or leave it out";
-            errors.add("persist-state", true, reason, remedy);
+            errors.add("persist-state", self.persist_state, reason, remedy);
         }
 
         // Assigning the `profile` field in code does not apply the profile's presets.
@@ -106,23 +110,25 @@ impl Config {
     }
 
     pub(super) fn validate_roles(&self, errors: &mut ConfigErrors) {
-        // Each guarded type counts permanently against the cluster's limit of types.
         let count = self.guard_types.len();
-        let max = limits::TYPES_MAX / 2;
-        if count > max {
+        if count > GUARDED_TYPES_MAX {
             errors.add(
                 "guard-types",
                 format_args!("{count} types"),
                 "there are too many",
-                format!("use at most {max}"),
+                format!("use at most {GUARDED_TYPES_MAX}"),
             );
         }
 
         for name in &self.guard_types {
+            // Of the built-in types, only limit rules may be listed.
             if name == BuiltIn::LimitRule.name() {
                 continue;
             }
-            if name.starts_with("lb-") || StateType::shared(name.clone()).is_per_node() {
+
+            let is_built_in =
+                name.starts_with("lb-") || StateType::shared(name.clone()).is_per_node();
+            if is_built_in {
                 errors.add(
                     "guard-types",
                     display::quoted(name),

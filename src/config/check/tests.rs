@@ -634,5 +634,6 @@ fn a_pipe_is_refused_without_waiting_for_its_writer() {
 
     let (reason, _) = regular_file_error(&pipe).unwrap();
     assert_eq!(reason, "it is not a regular file");
-    assert!(read_bounded(&pipe, 10).is_err());
+    let len_max = 10;
+    assert!(read_bounded(&pipe, len_max).is_err());
 }

@@ -19,6 +19,8 @@ use crate::{
 
 pub(super) const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 pub(super) const YEAR: Duration = Duration::from_secs(365 * 24 * 60 * 60);
+/// The shortest value of any interval.
+const INTERVAL_MIN: Duration = Duration::from_millis(1);
 /// The shortest interval for watching files.
 const WATCH_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
@@ -66,7 +68,7 @@ impl Config {
         ] {
             let reason = if interval.is_zero() {
                 "it is zero"
-            } else if interval < Duration::from_millis(1) {
+            } else if interval < INTERVAL_MIN {
                 "it is under a millisecond"
             } else if interval > max {
                 "it is too long"
@@ -79,7 +81,7 @@ impl Config {
 
         // An interval under a millisecond has been reported above.
         let watch_interval = self.tls.watch_interval;
-        if watch_interval >= Duration::from_millis(1) && watch_interval < WATCH_INTERVAL_MIN {
+        if (INTERVAL_MIN..WATCH_INTERVAL_MIN).contains(&watch_interval) {
             errors.add(
                 "tls.watch-interval-ms",
                 watch_interval.as_millis(),
@@ -100,10 +102,12 @@ impl Config {
             ("kept-connections", self.kept_connections, 4, 65_536),
         ] {
             if !(min..=max).contains(&number) {
-                let reason = match number {
-                    0 => "it is zero",
-                    _ if number < min => "it is too small",
-                    _ => "it is too large",
+                let reason = if number == 0 {
+                    "it is zero"
+                } else if number < min {
+                    "it is too small"
+                } else {
+                    "it is too large"
                 };
                 errors.add(key, number, reason, format!("use {min} to {max}"));
             }

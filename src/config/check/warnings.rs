@@ -19,6 +19,7 @@ impl Config {
         if let Some(identity) = identity {
             warnings.extend(identity.warnings());
         }
+        // The files are read only by an enabled node to which the application gave no identity.
         if self.enabled
             && self.identity.is_none()
             && let Some(files) = self.tls.files()

@@ -646,6 +646,8 @@ fn a_private_key_is_refused_as_a_value_and_never_displayed() {
     let key = "MC4CAQAwBQYDK2VwBCIEIJ1hsZ3v/VpguoRK9JLsLMREScVpezJpGXA7rAMcrn9g";
     let pem = format!("-----BEGIN PRIVATE KEY-----\n{key}\n-----END PRIVATE KEY-----\n");
 
+    let key_fragment = &key[20..30];
+
     for text in [key, &pem, &pem.replace('\n', " ")] {
         for line in [
             "tls.key = '''KEY'''",
@@ -661,7 +663,7 @@ fn a_private_key_is_refused_as_a_value_and_never_displayed() {
             let document = format!("[cluster]\n{}", line.replace("KEY", text));
             let messages = error_messages(Config::from_toml(&document));
             for message in &messages {
-                assert!(!message.contains(&key[20..30]), "{line}: {messages:?}");
+                assert!(!message.contains(key_fragment), "{line}: {messages:?}");
             }
         }
     }
@@ -703,14 +705,18 @@ fn files_that_cannot_be_read_are_refused_with_the_reason() {
     assert!(error.contains("lb.toml"), "{error}");
 
     let file = std::fs::File::create(&path).unwrap();
-    file.set_len(100 << 20).unwrap();
+    let hundred_mebibytes = 100 << 20;
+    file.set_len(hundred_mebibytes).unwrap();
     let error = load(&path);
     assert!(
         error.contains("it has 104857600 bytes, more than 1048576"),
         "{error}"
     );
 
-    let longest = [b"[cluster]\n#".to_vec(), vec![b'x'; (1 << 20) - 11]].concat();
+    // A comment pads the file to the longest allowed length.
+    let one_mebibyte = 1 << 20;
+    let mut longest = b"[cluster]\n#".to_vec();
+    longest.resize(one_mebibyte, b'x');
     std::fs::write(&path, longest).unwrap();
     assert!(Config::load_with(&path, []).is_ok());
 }

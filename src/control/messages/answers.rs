@@ -65,6 +65,7 @@ pub struct BackendList {
     pub backends: Vec<BackendRow>,
     /// The nodes that have not answered.
     pub silent: Vec<NodeId>,
+    /// The node is in sync with its cluster.
     pub current: bool,
     pub frozen: bool,
     pub observing: bool,
@@ -208,7 +209,9 @@ pub struct AtBalancer {
     pub node_id: String,
     pub balancer: String,
     pub open: u64,
+    /// The balancer has applied the backend's drain, if any, and sends it nothing new.
     pub obeys: bool,
+    /// The balancer or its node does not answer.
     pub silent: bool,
     pub differs: Option<String>,
     pub unusable: Option<String>,
@@ -337,14 +340,16 @@ impl IgnoringNodes {
             (&self.frozen, "are frozen"),
         ];
 
-        causes
-            .into_iter()
-            .filter(|(nodes, _)| !nodes.is_empty())
-            .map(|(nodes, cause)| {
+        let mut sentences = Vec::new();
+        for (nodes, cause) in causes {
+            if !nodes.is_empty() {
                 let nodes = crate::util::display::short_list(nodes.iter().map(NodeId::as_str));
-                format!("nothing changes at {nodes}: the balancers there {cause}")
-            })
-            .collect()
+                sentences.push(format!(
+                    "nothing changes at {nodes}: the balancers there {cause}"
+                ));
+            }
+        }
+        sentences
     }
 }
 
@@ -466,10 +471,12 @@ impl DrainProgress {
         for (reason, nodes) in groups {
             let pending = self.waiting_for.iter().map(NodeId::as_str);
             let covers_all_pending = pending.eq(nodes.iter().copied());
-            let location = match nodes[..] {
-                [node] => node.into(),
-                _ if covers_all_pending => "each of them".into(),
-                _ => format!("each of {}", nodes.join(", ")),
+            let location = if let [node] = nodes[..] {
+                node.into()
+            } else if covers_all_pending {
+                "each of them".into()
+            } else {
+                format!("each of {}", nodes.join(", "))
             };
             text.extend(["; at ", &location, ", ", reason]);
         }

@@ -18,6 +18,8 @@ use super::{
 };
 use crate::{ClusterEvent, EventData, SyncableState, util::utc::utc};
 
+const MICROS_PER_MILLI: u16 = 1_000;
+
 /// Serializes a value, with times in UTC (RFC 3339) and durations in milliseconds.
 pub fn plain(value: &impl Serialize) -> Value {
     with_readable_times(serde_json::to_value(value).unwrap_or_default())
@@ -83,12 +85,12 @@ fn duration_in(
 #[must_use]
 pub fn millis(duration: Duration) -> Number {
     let micros = u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
-    if micros.is_multiple_of(1_000) {
-        return (micros / 1_000).into();
+    if micros.is_multiple_of(u64::from(MICROS_PER_MILLI)) {
+        return (micros / u64::from(MICROS_PER_MILLI)).into();
     }
 
     #[expect(clippy::cast_precision_loss, reason = "285 years are exact")]
-    let fractional = micros as f64 / 1_000.0;
+    let fractional = micros as f64 / f64::from(MICROS_PER_MILLI);
     Number::from_f64(fractional).unwrap_or_else(|| 0_u64.into()) // it is finite
 }
 
@@ -270,29 +272,33 @@ mod tests {
             document
         );
 
-        assert_eq!(decoded(&[0xc4, 2, 0, 0xff]), json!({ "$bytes": "00ff" }));
+        let two_bytes = [0xc4, 2, 0, 0xff];
+        assert_eq!(decoded(&two_bytes), json!({ "$bytes": "00ff" }));
+
+        let extension = [0xd4, 7, 0xab];
+        assert_eq!(decoded(&extension), json!({ "$extension": [7, "ab"] }));
+
+        let map_without_string_keys = [0x82, 1, 0xa1, b'a', 0xc3, 0xc0];
         assert_eq!(
-            decoded(&[0xd4, 7, 0xab]),
-            json!({ "$extension": [7, "ab"] })
-        );
-        assert_eq!(
-            decoded(&[0x82, 1, 0xa1, b'a', 0xc3, 0xc0]),
+            decoded(&map_without_string_keys),
             json!({ "1": "a", "true": null })
         );
-        assert_eq!(
-            of_value(&crate::Value::encode(&f64::NAN).unwrap()),
-            json!("NaN")
-        );
-        assert_eq!(
-            decoded(&[0xcf, 255, 255, 255, 255, 255, 255, 255, 255]),
-            json!(u64::MAX)
-        );
+
+        let not_a_number = crate::Value::encode(&f64::NAN).unwrap();
+        assert_eq!(of_value(&not_a_number), json!("NaN"));
+
+        let largest_integer = [0xcf, 255, 255, 255, 255, 255, 255, 255, 255];
+        assert_eq!(decoded(&largest_integer), json!(u64::MAX));
     }
 
     #[test]
     fn nested_keys_do_not_inflate_the_json_of_a_short_value() {
-        // A map whose key is a map whose key is a map …
-        let nested = [&[0x81; 31][..], &[0xc0; 32]].concat();
+        const MAP_OF_ONE_ENTRY: u8 = 0x81;
+        const NIL: u8 = 0xc0;
+        const DEPTH: usize = 31;
+
+        // A map whose key is a map whose key is a map … The innermost key and all values are nil.
+        let nested = [&[MAP_OF_ONE_ENTRY; DEPTH][..], &[NIL; DEPTH + 1]].concat();
         assert!(decoded(&nested).to_string().len() < 1_000);
     }
 

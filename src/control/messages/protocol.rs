@@ -18,6 +18,7 @@ use crate::{lb::Rate, types::built_in::BuiltIn};
 pub const REQUEST_LEN_MAX: usize = 1 << 20;
 /// The default `limit` of a request.
 pub const LIMIT: usize = 1_000;
+const ROOT_USER_ID: u32 = 0;
 
 /// The type of record that edits of the shared list write.
 pub const BACKENDS: &str = BuiltIn::Backend.name();
@@ -272,7 +273,8 @@ pub enum Request {
     Export {},
     Apply(ApplyRequest),
     Sources {},
-    /// Requests the turns of a roll, in their order.
+    /// Requests the turns of a roll, in their order. A roll drains the backends group by group, and
+    /// each group is a turn.
     PlanRoll(RollTerms),
     /// Plans a roll, and tries to claim its pools for this connection.
     ClaimRoll(RollTerms),
@@ -299,7 +301,7 @@ pub fn default_sockets(user: u32) -> Vec<PathBuf> {
     }
 
     let system_socket = PathBuf::from("/run/phalanx/agent.sock");
-    if user == 0 {
+    if user == ROOT_USER_ID {
         return vec![system_socket];
     }
 

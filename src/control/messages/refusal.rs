@@ -20,6 +20,7 @@ pub(in crate::control) enum Refusal {
     /// No node knows a backend of this name.
     Unknown {
         backend: String,
+        /// A known backend with a similar name.
         near: Option<String>,
         can_force: bool,
     },
@@ -39,7 +40,7 @@ pub(in crate::control) enum Refusal {
     },
     /// These nodes may know a name as another machine, and have not answered.
     Unanswered(BTreeSet<NodeId>),
-    /// The order would take these pools below their floor.
+    /// The order would take these pools below their floor: the minimum of backends in use.
     Floor {
         backends: BTreeSet<String>,
         margins: Vec<PoolMargin>,

@@ -36,7 +36,8 @@ pub(in crate::control) async fn list(
     let unused = records.unused();
 
     let names: BTreeSet<String> = if let Some(name) = only_backend {
-        targets::check_known(service, name, false).await?;
+        let is_order = false;
+        targets::check_known(service, name, is_order).await?;
         [name.to_owned()].into()
     } else {
         let local_names = fleet.peek_all().into_keys();
@@ -54,9 +55,10 @@ pub(in crate::control) async fn list(
         let open = open_counts.reduce(u64::saturating_add);
 
         // A node that does not answer still lists its unused backends in its record.
-        for &(node, unused) in unused.get(name).into_iter().flatten() {
+        let unused_by_node = unused.get(name).into_iter().flatten();
+        for &(node, report) in unused_by_node {
             if reports.silent.contains(node) {
-                balancers.push(silent_balancer(node, unused));
+                balancers.push(silent_balancer(node, report));
             }
         }
 
@@ -64,7 +66,8 @@ pub(in crate::control) async fn list(
             records.replace_verdict(&mut view);
         }
 
-        let mut row = local_row(view, fleet.backends().listing(name), only_backend.is_some());
+        let has_detail = only_backend.is_some();
+        let mut row = local_row(view, fleet.backends().listing(name), has_detail);
         if let Some(pools) = pools.get(name.as_str()) {
             row.pools.extend(pools.iter().cloned());
         }
@@ -112,15 +115,17 @@ fn pool_missing_everywhere<'a>(row: &'a BackendRow, records: &BalancerRecords) -
 /// The pools in which the balancers have each backend.
 fn pools_by_backend(reports: &BalancerReports) -> BTreeMap<&str, BTreeSet<String>> {
     let mut pools = BTreeMap::<&str, BTreeSet<String>>::new();
-    for (pool, members) in reports.balancers().flat_map(|(.., view)| &view.members) {
-        for name in members {
-            pools.entry(name).or_default().insert(pool.clone());
+    for (.., view) in reports.balancers() {
+        for (pool, members) in &view.members {
+            for name in members {
+                pools.entry(name).or_default().insert(pool.clone());
+            }
         }
     }
     pools
 }
 
-/// A backend at each balancer that has reported it.
+/// One entry for each balancer that has reported the backend.
 fn reporting_balancers(
     name: &str,
     view: &BackendView,
@@ -129,6 +134,7 @@ fn reporting_balancers(
 ) -> Vec<AtBalancer> {
     let mut balancers = reports.for_backend(name, view.drain.as_ref());
     for balancer in &mut balancers {
+        // A balancer sets `obeys` if it sends the backend no new requests because of an order.
         let is_in_use = !balancer.obeys && balancer.why_unused().is_none();
         balancer.kept = is_in_use && records.is_retained_by_floor_at(&balancer.node_id, view);
     }
@@ -148,6 +154,7 @@ fn silent_balancer(node: &NodeId, unused: &Unused) -> AtBalancer {
 /// A backend's row as this node knows it.
 fn local_row(mut view: BackendView, listing: Listing, has_detail: bool) -> BackendRow {
     let mut authors = BTreeMap::new();
+    // An author counts only while the field that the author wrote is still set.
     let disabled_by = listing.entry.disabled.and(listing.disabled_by);
     let weight_by = listing.operator_weight.and(listing.weight_by);
 
@@ -156,7 +163,8 @@ fn local_row(mut view: BackendView, listing: Listing, has_detail: bool) -> Backe
         let ordered_at = author.time();
 
         // The view's time is when this node learnt of the order, which may be the node's own start.
-        // The author's time is used instead.
+        // The author's time is used instead. A weight explains the disabled state only if the entry
+        // is not disabled explicitly.
         let caused_state = field == "disabled" || view.entry.disabled.is_none();
         if view.state == BackendState::Disabled && caused_state {
             view.since = Some(ordered_at);
@@ -213,7 +221,8 @@ fn add_usage(row: &mut BackendRow) {
         .count();
     row.used_at = Some(used_count);
 
-    if used_count == 0 && row.balancers.iter().all(reports_failure) {
+    let fails_everywhere = used_count == 0 && row.balancers.iter().all(reports_failure);
+    if fails_everywhere {
         if row.state == BackendState::Ready {
             row.state = BackendState::Down;
             row.why = short_list(locations_by_reason.keys());
@@ -237,7 +246,7 @@ fn reports_failure(balancer: &AtBalancer) -> bool {
     balancer.unusable.is_some() || causes.any(|cause| cause == UnusedCause::Failing)
 }
 
-/// A backend with each node's observation.
+/// A backend's row with each node's health check result.
 fn detailed_row(view: &BackendView) -> BackendRow {
     let mut row: BackendRow = readable_as(view);
 

@@ -29,7 +29,7 @@ pub(in crate::control) struct BalancerReports {
 }
 
 impl BalancerReportCache {
-    /// Drops the cached result, which predates an order.
+    /// Drops the cached result, which does not yet reflect a new order, such as a drain.
     pub(in crate::control) async fn clear(&self) {
         *self.0.lock().await = None;
     }
@@ -54,7 +54,8 @@ impl BalancerReportCache {
 impl BalancerReports {
     pub(in crate::control) async fn query(fleet: &Fleet) -> Result<Self, Error> {
         let mut reports = Self::default();
-        for (node, balancers) in fleet.everywhere(QUERY_TIMEOUT).await? {
+        let answers = fleet.everywhere(QUERY_TIMEOUT).await?;
+        for (node, balancers) in answers {
             match balancers {
                 Ok(mut balancers) => {
                     for view in balancers.values_mut() {
@@ -89,6 +90,7 @@ impl BalancerReports {
         statuses.find_map(|status| drain_hold_for_condition(status.condition))
     }
 
+    /// The balancers that have never answered their agent, so that their backends are unknown.
     pub(in crate::control) fn unread(&self) -> impl Iterator<Item = UnreadBalancer> {
         self.balancers()
             .filter(|(.., view)| view.has_never_answered())
@@ -105,8 +107,8 @@ impl BalancerReports {
             .flat_map(|(.., view)| view.carried.keys().cloned())
     }
 
-    /// The balancers that have a backend. If a `drain` is passed, each has its answer to the drain,
-    /// and the balancers that may have the backend are included too.
+    /// The balancers that have a backend. If a `drain` is passed, each entry has the balancer's
+    /// answer to the drain, and the balancers that may have the backend are included too.
     pub(in crate::control) fn for_backend(
         &self,
         backend: &str,
@@ -131,8 +133,12 @@ impl BalancerReports {
             };
 
             let mut unused = view.unused.get(backend).cloned().unwrap_or_default();
-            // Only an agent reports `obeys` as false when there is no order.
-            if load.obeys && view.knows_scopes && drain.is_none() {
+            // An agent sets `obeys` only while an order keeps new requests from the backend. An
+            // embedded balancer may set it without any order. Agents are recognised by
+            // `knows_scopes`. A drain needs no entry here, since `answer` reports on it.
+            let is_from_agent = view.knows_scopes;
+            let is_out_by_other_order = is_from_agent && load.obeys && drain.is_none();
+            if is_out_by_other_order {
                 unused.push(Unused::by_order());
             }
 
@@ -155,6 +161,7 @@ impl BalancerReports {
     }
 }
 
+/// The balancer's servers with this name. `query` has sorted the servers by name.
 fn servers_named<'a>(
     view: &'a BalancerView,
     name: &'a str,

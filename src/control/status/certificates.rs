@@ -70,8 +70,9 @@ fn issuer_findings(cluster: &Cluster) -> Vec<(Level, String)> {
         .collect()
 }
 
-/// Describes a notice. Any member can write one, so the description quotes none of its text, and
-/// names the node.
+/// Describes an issuer's notice, which reports that the issuer expires soon, or that enrolled hosts
+/// have not joined. Any member can write one, so the description quotes none of its text, and names
+/// the node.
 #[cfg(feature = "authority")]
 fn describe_notice(notice: &IssuerNotice, node: &NodeId, local_node: &NodeId) -> Vec<String> {
     let mut texts = Vec::new();

@@ -75,9 +75,15 @@ impl History {
         let buffer = lock(&self.buffer);
         let mut events: Vec<_> = buffer.events.iter().cloned().collect();
 
-        // An order is added once its author is known, and belongs before its effects.
-        events.cold_sort_by_cached_key(|event| (event.timestamp.clone(), event.kind != "order"));
-        events.split_off(events.len().saturating_sub(limit))
+        // An order is added once its author is known, and belongs before its effects. So among
+        // events with the same timestamp, orders sort first.
+        events.cold_sort_by_cached_key(|event| {
+            let is_effect = event.kind != "order";
+            (event.timestamp.clone(), is_effect)
+        });
+
+        let first = events.len().saturating_sub(limit);
+        events.split_off(first)
     }
 
     pub(in crate::control) fn add(&self, event: EventRow) {
@@ -173,13 +179,14 @@ mod tests {
             buffer: SharedBuffer::default(),
             subscriptions: Vec::new(),
         };
-        for number in 0..EVENTS_MAX + 3 {
+        let evicted_count = 3;
+        for number in 0..EVENTS_MAX + evicted_count {
             history.add(numbered_event(number));
         }
 
         let (offset, events) = history.after(0);
         assert_eq!(events.len(), EVENTS_MAX);
-        assert_eq!(numbers(&events)[0], 3);
+        assert_eq!(numbers(&events)[0], evicted_count);
         assert_eq!(numbers(&history.last(2)), [EVENTS_MAX + 1, EVENTS_MAX + 2]);
 
         let (count, events) = history.after(offset);

@@ -1,5 +1,5 @@
 //! Logs every order and its end once, and adds it to the history with its command, author, node and
-//! reason.
+//! reason. An order is an operator's change to the fleet, such as a drain or a new weight.
 //!
 //! A line is made from the change of a table, so the orders of applications and older agents have
 //! one too. Only a drain names its author. For other orders the command writes a short-lived author
@@ -191,7 +191,8 @@ struct OrderOrigin {
 }
 
 /// Finds the origin of an order. `used_records` has the time of each author record that an earlier
-/// line has used. The version cannot identify a record, because an adoption changes it.
+/// line has used. The version cannot identify a record, because it changes when another node adopts
+/// the record.
 ///
 /// An author record from before `started_at` may be that of an earlier, equal order. It is used
 /// only if no newer one arrives in time.
@@ -225,6 +226,7 @@ async fn find_origin(
     let order_record = cluster.get(&order_type, order_key);
     let signer = line.signer.as_ref().map(|signer| &signer.node_id);
 
+    // The map is cleared when it is full, to bound its memory.
     if used_records.len() >= QUEUED_LINES_MAX {
         used_records.clear();
     }
@@ -239,7 +241,8 @@ async fn find_origin(
         {
             let is_unused = used_records.get(&author_key) != Some(&author.at_ms);
             let is_recent = author.at_ms >= unix_millis(started_at);
-            if is_unused && (is_recent || is_overdue) {
+            let is_acceptable = is_recent || is_overdue;
+            if is_unused && is_acceptable {
                 used_records.insert(author_key, author.at_ms);
                 return OrderOrigin {
                     ordered_at: author.time(),
@@ -255,6 +258,7 @@ async fn find_origin(
         sleep(AUTHOR_POLL_INTERVAL).await;
     }
 
+    // No author record has arrived, so the node and the time come from the order's own record.
     let (writer, ordered_at) = match order_record {
         Some(record) => (Some(record.source_node), record.timestamp),
         None => (None, line.ordered_at),
@@ -300,6 +304,7 @@ fn log_order(line: OrderLine, origin: OrderOrigin) -> EventRow {
 
     EventRow {
         kind: "order".into(),
+        // The author's clock may be ahead of this node's.
         timestamp: moment(ordered_at.min(clock::wall_now())),
         text: signer_prefix + &text,
         detail: EventDetail::Order {
@@ -312,7 +317,8 @@ fn log_order(line: OrderLine, origin: OrderOrigin) -> EventRow {
     }
 }
 
-/// Removes the author from the reason of a `disable`, which ends in its author.
+/// Removes the author from the reason of a `disable`, which has the form `REASON (AUTHOR)`, or
+/// `by AUTHOR` if no reason was given.
 fn without_author<'a>(reason: &'a str, author: &str) -> &'a str {
     let suffix = format!(" ({author})");
     let reason = reason.strip_suffix(&suffix).unwrap_or(reason);

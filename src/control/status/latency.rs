@@ -42,9 +42,12 @@ pub(in crate::control) fn rows(
 fn row(writer: &NodeId, mut latencies: Vec<Duration>) -> LatencyRow {
     latencies.cold_sort();
 
-    // The nearest-rank method.
+    // The nearest-rank method, whose ranks begin at 1.
     let count = latencies.len();
-    let percentile = |percent: usize| millis(latencies[(count * percent).div_ceil(100) - 1]);
+    let percentile = |percent: usize| {
+        let rank = (count * percent).div_ceil(100);
+        millis(latencies[rank - 1])
+    };
 
     LatencyRow {
         node_id: writer.as_str().into(),

@@ -1,8 +1,8 @@
 //! Decides which backends count as ready, for the summary, the live view and `phalanx top` alike.
 //!
-//! A backend is ready if no order keeps it out, and it fails at no balancer. Its state does not say
-//! that: a floor leaves a dead backend in the state `ready`, and so does a failure at only some
-//! balancers.
+//! A backend is ready if no operator's order keeps it out, and it fails at no balancer. Its state
+//! does not say that: a floor (a pool's minimum of backends in use) leaves a dead backend in the
+//! state `ready`, and so does a failure at only some balancers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -174,19 +174,20 @@ impl ReadinessTotals {
             return Some("no backend is ready".into());
         }
 
-        // Orders may have emptied a pool that no balancer needs, which is not an outage.
-        let failed_pools = self
-            .pools
-            .iter()
-            .filter(|(pool, counts)| counts.down > 0 || empty_at.contains_key(*pool))
-            .filter(|(_, counts)| !counts.has_working())
-            .map(|(pool, _)| pool);
+        let mut failed_pools = Vec::new();
+        for (pool, counts) in &self.pools {
+            // Orders may have emptied a pool that no balancer needs, which is not an outage.
+            let has_failure = counts.down > 0 || empty_at.contains_key(pool);
+            if has_failure && !counts.has_working() {
+                failed_pools.push(pool);
+            }
+        }
         if let Some(pools) = name_or_count("pool", failed_pools) {
             return Some(format!("no backend is ready in {pools}"));
         }
 
-        let empty_pools = empty_at.keys().filter(|pool| !pool.is_empty());
-        let pools = name_or_count("pool", empty_pools)?;
+        let named_empty_pools = empty_at.keys().filter(|pool| !pool.is_empty());
+        let pools = name_or_count("pool", named_empty_pools)?;
         let nodes: BTreeSet<_> = empty_at.values().flatten().map(NodeId::as_str).collect();
         let nodes = name_or_count("node", nodes)?;
         Some(format!("no backend is ready in {pools} at {nodes}"))

@@ -49,8 +49,8 @@ pub(in crate::control) fn check_order_is_accepted(
     ))
 }
 
-/// Whether a member that only reports signs its own orders of this type, and adopts those of
-/// others.
+/// Whether a member has `roles = "report"` and the grant for this type. Such a member signs its own
+/// orders, and adopts those of others.
 fn signs_orders(member: &MemberRole, state_type: &str) -> bool {
     member.roles == Some(Roles::Report) && member.grants.may_write(state_type)
 }
@@ -71,7 +71,8 @@ pub(super) fn nodes_without_roles(cluster: &Cluster) -> Vec<NodeId> {
 
     // The setting of a member that has just started may not have arrived yet.
     let mut members = Vec::new();
-    for node in live_members_with(&status, |roles| roles <= Some(Roles::Off)) {
+    for node in live_members_with(&status, is_off_or_unknown) {
+        // A node's epoch is the time of its start, in Unix milliseconds.
         let started_at = nodes
             .get(node)
             .map(|info| UNIX_EPOCH + Duration::from_millis(info.epoch));
@@ -81,6 +82,10 @@ pub(super) fn nodes_without_roles(cluster: &Cluster) -> Vec<NodeId> {
         }
     }
     members
+}
+
+fn is_off_or_unknown(roles: Option<Roles>) -> bool {
+    roles.is_none_or(|roles| roles <= Roles::Off)
 }
 
 /// The node's status of roles, if a live member enforces them.

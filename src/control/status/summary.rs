@@ -85,7 +85,8 @@ struct ReportedExceptions {
     excluded: Vec<String>,
     /// A node has more failing backends than it names.
     is_partial: bool,
-    /// The failing backends that a floor keeps in use.
+    /// The failing backends that stay in use because of a floor: a pool's minimum of backends in
+    /// use.
     kept_by_floor: BTreeSet<String>,
     /// The nodes that cannot save their orders, each with the error.
     save_errors: Vec<String>,
@@ -110,8 +111,8 @@ pub(in crate::control) fn from_replica(cluster: &Cluster, fleet: Option<&Fleet>)
     summarise(cluster, fleet, None)
 }
 
-/// Summarises with the counts of a list of all backends, so that the two agree when they are
-/// displayed together.
+/// Summarises with the totals taken from `backends`, the list of all backends, so that the summary
+/// and the list agree when they are displayed together.
 pub(super) fn from_backend_rows(
     cluster: &Cluster,
     fleet: &Fleet,
@@ -307,10 +308,12 @@ impl SummaryInput {
     fn describe_counts(&self) -> String {
         let total = self.nodes.len();
         let alive = self.nodes_with(NodeStatus::Alive).count();
-        let nodes = match (alive == total, total) {
-            (true, 1) => "1 node alive, and no other is known".into(),
-            (true, _) => format!("all {total} nodes alive"),
-            (false, _) => format!("{alive} of {total} nodes alive"),
+        let nodes = if alive < total {
+            format!("{alive} of {total} nodes alive")
+        } else if total == 1 {
+            "1 node alive, and no other is known".into()
+        } else {
+            format!("all {total} nodes alive")
         };
         if self.totals.total() == 0 {
             return nodes;
@@ -320,7 +323,8 @@ impl SummaryInput {
         format!("{nodes}, {} of {backends} ready", self.totals.ready())
     }
 
-    /// Describes whether this node is cut off, and which zones do not answer.
+    /// Describes whether this node is isolated from most of its cluster, and which zones do not
+    /// answer.
     fn partitions(&self) -> Vec<String> {
         let mut texts = Vec::new();
         if self.is_isolated {
@@ -479,6 +483,7 @@ impl SummaryInput {
 
     fn report_balancers(&self, line: &mut SummaryLine) {
         let conditions: BTreeSet<_> = self.balancers.iter().map(|row| row.condition).collect();
+        // The conditions are reported in descending order.
         for condition in conditions.into_iter().rev() {
             if condition != BalancerCondition::Ok {
                 self.report_condition(condition, line);
@@ -503,14 +508,16 @@ impl SummaryInput {
             .map(|row| format!("{}/{}", row.node_id, row.balancer));
         let names = short_list(names);
 
+        let first = rows[0];
+
         // Only the first clause is quoted: a remedy may follow it, and a semicolon separates the
         // parts of the summary.
-        let cause = rows[0].why.split("; ").next().unwrap_or_default();
+        let cause = first.why.split("; ").next().unwrap_or_default();
         let cause = display::truncated(cause, CAUSE_LEN_MAX);
 
         let is_outage =
             condition == BalancerCondition::Stopped && self.reported.is_every_balancer_stopped;
-        let level = if is_outage { Level::Bad } else { rows[0].level };
+        let level = if is_outage { Level::Bad } else { first.level };
 
         let balancers = plural(rows.len(), "balancer");
         line.add(level, format!("{balancers} {condition}: {names} ({cause})"));
@@ -530,7 +537,7 @@ impl ReportedExceptions {
         let mut exceptions = Self::default();
 
         for (name, mut reports) in records.unused() {
-            // Only the reports with a backend's worst cause are described.
+            // Only the reports with a backend's worst cause, which sorts first, are described.
             reports.cold_sort_by_key(|(_, unused)| unused.cause);
             let (_, worst) = reports[0];
             reports.retain(|(_, unused)| unused.cause == worst.cause);
@@ -564,7 +571,9 @@ impl ReportedExceptions {
     /// How widely a backend fails, if some record says so. The records do not say which balancers
     /// are missing a backend, so it is down only if it fails at every node with a balancer.
     fn failure(&self, view: &BackendView, records: &BalancerRecords) -> Option<Readiness> {
-        if !self.is_kept_by_floor(view, records) && !self.failing.contains_key(&view.name) {
+        let is_failing =
+            self.is_kept_by_floor(view, records) || self.failing.contains_key(&view.name);
+        if !is_failing {
             return None;
         }
 
@@ -593,15 +602,23 @@ impl ReportedExceptions {
 /// Applies the rule of [`BackendRow::is_ready`] to a backend of the replica, with the `failure`
 /// that the records report.
 fn readiness(view: &BackendView, failure: Option<Readiness>) -> Readiness {
+    let by_state = Readiness::from_state(view.state);
+    if by_state != Readiness::Ready {
+        return by_state;
+    }
+    if let Some(failure) = failure {
+        return failure;
+    }
+
+    // A health hold keeps a failing backend in use, so its state is still `Ready`.
     let has_health_hold = view
         .held
         .as_ref()
         .is_some_and(|hold| hold.cause == HoldCause::Health);
-
-    match (Readiness::from_state(view.state), failure) {
-        (Readiness::Ready, Some(failure)) => failure,
-        (Readiness::Ready, None) if has_health_hold => Readiness::Down,
-        (by_state, _) => by_state,
+    if has_health_hold {
+        Readiness::Down
+    } else {
+        Readiness::Ready
     }
 }
 

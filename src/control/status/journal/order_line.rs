@@ -19,15 +19,23 @@ use crate::{
 
 /// The type of the records that name the author of an order.
 pub(super) const AUTHOR_RECORDS: &str = BuiltIn::OrderAuthor.name();
-/// The lifetime of an author record. A node that is cut off for longer logs the order without its
-/// author.
+/// The lifetime of an author record. A node that is unreachable for longer logs the order without
+/// its author.
 const AUTHOR_RECORD_TTL: Duration = Duration::from_secs(3_600);
+/// The maximum length of an author record's key.
+const AUTHOR_KEY_LEN_MAX: usize = 120;
+/// The maximum length of the name in an author record.
+const AUTHOR_NAME_LEN_MAX: usize = 120;
+/// Nodes expire an order by their own clocks, which differ a little from its author's. A drain that
+/// ends within this margin before its deadline counts as expired.
+const CLOCK_SKEW_MARGIN: Duration = Duration::from_secs(1);
 /// The length of a drain's random id.
 const DRAIN_ID_LEN: usize = 32;
 const RESET_PREFIX: &str = "limits reset ";
 const APPLY_PREFIX: &str = "apply: ";
 const FORGET_PREFIX: &str = "forget ";
 
+/// A line of the log that describes an order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(in crate::control) struct OrderLine {
     /// The order as a command, without quotes.
@@ -79,7 +87,9 @@ impl OrderLine {
         let old = orders_in(old);
         let new = orders_in(new);
 
-        if let (Some(last), []) = (old.last(), new) {
+        if new.is_empty()
+            && let Some(last) = old.last()
+        {
             return vec![Self::for_ended_drain(cluster, name, last)];
         }
 
@@ -91,8 +101,7 @@ impl OrderLine {
 
     /// The line for the end of a backend's `last` drain order.
     fn for_ended_drain(cluster: &Cluster, name: &str, last: &Order) -> Self {
-        // Nodes expire an order by their own clocks, which differ a little from its author's.
-        let elapsed = last.given_at.elapsed().unwrap_or_default() + Duration::from_secs(1);
+        let elapsed = last.given_at.elapsed().unwrap_or_default() + CLOCK_SKEW_MARGIN;
         let has_expired = last.drain.deadline.is_some_and(|ttl| elapsed >= ttl);
 
         let mut line = Self::undrain(name);
@@ -172,13 +181,14 @@ impl OrderLine {
             lines.push(line(format!("weight {name} {weight}")));
         }
 
-        match &new.disabled {
-            _ if old.disabled == new.disabled => {}
-            Some(reason) => lines.push(Self {
-                reason: reason.clone(),
-                ..line(format!("disable {name}"))
-            }),
-            None => lines.push(line(format!("enable {name}"))),
+        if old.disabled != new.disabled {
+            lines.push(match &new.disabled {
+                Some(reason) => Self {
+                    reason: reason.clone(),
+                    ..line(format!("disable {name}"))
+                },
+                None => line(format!("enable {name}")),
+            });
         }
 
         lines
@@ -227,11 +237,11 @@ impl OrderLine {
 
     pub(in crate::control) fn for_apply(changes: usize) -> Self {
         let command = format!("{APPLY_PREFIX}{changes} of the backends and limit rules changed");
-        Self::new(command, AUTHOR_RECORDS, "")
+        Self::without_record(command)
     }
 
     pub(in crate::control) fn for_forget(node: &NodeId) -> Self {
-        Self::new(format!("{FORGET_PREFIX}{node}"), AUTHOR_RECORDS, "")
+        Self::without_record(format!("{FORGET_PREFIX}{node}"))
     }
 
     pub(in crate::control) fn for_reset(key: &str, rule: Option<&str>) -> Self {
@@ -239,7 +249,13 @@ impl OrderLine {
             Some(rule) => format!("{RESET_PREFIX}{key} --rule {rule}"),
             None => format!("{RESET_PREFIX}{key}"),
         };
-        Self::new(display::one_line(&command), AUTHOR_RECORDS, "")
+        Self::without_record(display::one_line(&command))
+    }
+
+    /// A line for an order that has no record of its own, only an author record.
+    fn without_record(command: String) -> Self {
+        let no_key = "";
+        Self::new(command, AUTHOR_RECORDS, no_key)
     }
 
     /// The line of a reset, `forget` or `apply`, if the change is the author record of one.
@@ -248,6 +264,7 @@ impl OrderLine {
             return None;
         };
 
+        // A node that adopts a record writes the same value again, which is no new order.
         let is_adoption = old.is_some_and(|old| old.value == new.value);
         let needs_own_line = [RESET_PREFIX, APPLY_PREFIX, FORGET_PREFIX]
             .iter()
@@ -271,14 +288,14 @@ impl OrderLine {
 
     /// The key of the order's author record.
     pub(super) fn author_key(&self) -> String {
-        display::truncated(&self.command, 120)
+        display::truncated(&self.command, AUTHOR_KEY_LEN_MAX)
     }
 
     /// Broadcasts the author of the order. It is called after the order is written, so that the
     /// author record of a later order has a later version.
     pub(in crate::control) fn publish_author(&self, cluster: &Cluster, name: &str) {
         let author = Author {
-            who: display::truncated(name, 120),
+            who: display::truncated(name, AUTHOR_NAME_LEN_MAX),
             at_ms: unix_millis(self.ordered_at),
         };
         let options = Options {
@@ -330,8 +347,8 @@ fn is_same_order(old: &Order, new: &Order) -> bool {
     is_plain_record(old) && is_plain_record(new) && is_adopted
 }
 
-/// Whether a drain was written as a plain record. Its id is then its version, which is shorter than
-/// a random id.
+/// Whether a drain was written as a plain record, whose key is the backend's name alone. Its id is
+/// then its version, which is shorter than a random id.
 fn is_plain_record(order: &Order) -> bool {
     order.id.len() < DRAIN_ID_LEN
 }
