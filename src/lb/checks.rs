@@ -76,8 +76,9 @@ pub async fn run_checks(fleet: Fleet, plan: Arc<dyn CheckPlan>) {
         tokio::select! {
             biased;
             Some(change) = entry_changes.recv() => checkers.on_entry_change(change),
-            Some(targets) = assignments.recv() => {
-                for name in targets.0.iter() {
+            Some(assigned) = assignments.recv() => {
+                let backend_names = &assigned.0;
+                for name in backend_names.iter() {
                     checkers.wake(name);
                 }
             }
@@ -159,7 +160,8 @@ impl Checkers {
                 name,
                 check,
             };
-            self.start(Arc::new(checker), None);
+            let start_at = None; // immediately
+            self.start(Arc::new(checker), start_at);
         }
     }
 
@@ -259,8 +261,8 @@ impl BackendChecker {
                     None => false,
                 };
 
-                // The shared report is about the backend as a whole, which is healthy while it
-                // passes the check of any of its pools.
+                // The shared report covers all of the backend's pools. The backend is healthy while
+                // it passes the check of any of its pools.
                 let is_healthy = health.status == HealthStatus::Healthy;
                 if is_assigned && (is_healthy || !passes_other_pool) {
                     self.publish(health);
@@ -345,8 +347,9 @@ impl PoolCheckResult<'_> {
         };
 
         self.contradictions += 1;
-        let agrees = self.status.is_none_or(|status| status == health.status);
-        if agrees || self.contradictions >= threshold {
+        let is_first_check = self.status.is_none();
+        let agrees = self.status == Some(health.status);
+        if is_first_check || agrees || self.contradictions >= threshold {
             self.status = Some(health.status);
             self.contradictions = 0;
             fleet.set_pool_check(self.pool, name, Some(health));

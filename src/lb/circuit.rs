@@ -1,14 +1,18 @@
 //! Shared circuit breakers: a circuit that one balancer opens is open in its whole zone.
 //!
-//! A [`Pool`](super::Pool) opens and obeys circuits by itself. For a breaker of your own, take the
-//! [`CircuitBreakers`] from [`Fleet::circuits`](super::Fleet::circuits), or attach them alone.
+//! A [`Pool`](super::Pool) opens circuits by itself, and sends no requests through open ones. For a
+//! breaker of your own, take the [`CircuitBreakers`] from
+//! [`Fleet::circuits`](super::Fleet::circuits), or attach them alone.
 //!
 //! | to | use |
 //! |---|---|
 //! | stop the requests to a target for a time | [`CircuitBreakers::open`] |
 //! | let one node try it again | [`CircuitBreakers::half_open`], then [`CircuitBreakers::recovered`] |
-//! | ask whether a request may be sent | [`CircuitBreakers::may_pass`] |
+//! | check whether a request may be sent | [`CircuitBreakers::may_pass`] |
 //! | require several balancers to agree | [`CircuitRule`] |
+//!
+//! A *trial* is a request that one node sends through a half-open circuit, to find out whether the
+//! target has recovered.
 
 use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
@@ -217,7 +221,11 @@ fn choose_prober<'a>(
     live: &'a LiveNodes,
 ) -> Option<&'a NodeId> {
     let candidates = live.alive_in(live.local_zone());
-    candidates.max_by_key(|node| (has_half_opened(opinions, node), rank(node, key.as_bytes())))
+    candidates.max_by_key(|node| {
+        // The rendezvous hash breaks ties, so that all nodes choose the same one.
+        let tie_break = rank(node, key.as_bytes());
+        (has_half_opened(opinions, node), tie_break)
+    })
 }
 
 fn has_half_opened(opinions: &[BreakerOpinion], node: &NodeId) -> bool {
@@ -469,7 +477,10 @@ impl CircuitBreakers {
     pub fn recovered(&self, target: impl AsRef<str>) -> bool {
         self.0.update(|logic, now, changes| {
             let target = target.as_ref();
-            let Some(ttl) = logic.views().with_view(target, |view| view?.recovery_ttl()) else {
+            let recovery_ttl = logic
+                .views()
+                .with_view(target, |view| view.and_then(CircuitView::recovery_ttl));
+            let Some(ttl) = recovery_ttl else {
                 return false;
             };
 

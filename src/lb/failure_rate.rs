@@ -26,9 +26,11 @@ impl FailureRate {
     /// Returns the rate if it reaches the threshold. The stored rate then stays just below, so that
     /// one more failure reopens the circuit.
     pub(super) fn track_failure(&self) -> Option<f64> {
-        let (Ok(previous) | Err(previous)) = self.0.fetch_update(Relaxed, Relaxed, |rate| {
+        let update = self.0.fetch_update(Relaxed, Relaxed, |rate| {
             Some(after_failure(rate).min(OPEN_THRESHOLD - 1))
         });
+        // The closure never refuses, and both variants hold the previous rate.
+        let (Ok(previous) | Err(previous)) = update;
 
         let rate = after_failure(previous);
         if rate < OPEN_THRESHOLD {

@@ -39,6 +39,11 @@ impl FleetGauge {
         }
     }
 
+    /// A gauge that is 1 while a condition holds, and otherwise 0.
+    fn flag(name: &'static str, description: &'static str, is_set: bool) -> Self {
+        Self::single(name, description, usize::from(is_set))
+    }
+
     fn by_label(
         label: &'static str,
         name: &'static str,
@@ -64,15 +69,15 @@ impl FleetGauge {
 #[must_use]
 pub fn fleet_gauges(fleet: &Fleet) -> Vec<FleetGauge> {
     let mut gauges = vec![
-        FleetGauge::single(
+        FleetGauge::flag(
             "phalanx_frozen",
             "1 while this node is frozen",
-            fleet.is_frozen().into(),
+            fleet.is_frozen(),
         ),
-        FleetGauge::single(
+        FleetGauge::flag(
             "phalanx_observing",
             "1 if this node only observes",
-            fleet.is_observing().into(),
+            fleet.is_observing(),
         ),
         FleetGauge::single(
             "phalanx_pools_empty",
@@ -124,10 +129,10 @@ fn backend_gauges(backends: &BTreeMap<String, BackendView>) -> [FleetGauge; 2] {
 /// The gauges of pools, from each pool's numbers of backends and of ready backends.
 #[must_use]
 pub fn pool_gauges(sizes: BTreeMap<String, (usize, usize)>) -> [FleetGauge; 2] {
-    // The pools with the smallest ready share come first, so that `SERIES_MAX` cuts off the pools
+    // The pools with the smallest ready share come first, so that `SERIES_MAX` omits the pools
     // that need no alert.
     let mut pools: Vec<_> = sizes.into_iter().collect();
-    pools.cold_sort_by_key(|(_, (size, ready))| ready.saturating_mul(1_000).checked_div(*size));
+    pools.cold_sort_by_key(|(_, (size, ready))| ready_per_mille(*ready, *size));
 
     let sizes = pools.iter().map(|(pool, (size, _))| (pool, *size));
     let ready = pools.iter().map(|(pool, (_, ready))| (pool, *ready));
@@ -141,6 +146,13 @@ pub fn pool_gauges(sizes: BTreeMap<String, (usize, usize)>) -> [FleetGauge; 2] {
             ready,
         ),
     ]
+}
+
+/// A pool's share of ready backends, in thousandths. An empty pool has `None`, which sorts first.
+const fn ready_per_mille(ready: usize, size: usize) -> Option<usize> {
+    const PER_MILLE: usize = 1_000;
+
+    ready.saturating_mul(PER_MILLE).checked_div(size)
 }
 
 /// The gauge of the backends that an application's pools have ejected.
@@ -194,6 +206,7 @@ fn active_drains(
 fn oldest_drain(drains: &BTreeMap<String, DrainView>) -> Option<(String, u64)> {
     let orders = active_drains(drains)
         .flat_map(|(name, drain)| drain.orders.iter().map(move |order| (order.given_at, name)));
+    // Among orders of the same time, the first name wins.
     let (ordered_at, name) = orders.min()?;
 
     let since_epoch = ordered_at

@@ -58,11 +58,8 @@ impl LimitMeter {
     /// Counts a check under a rule.
     pub fn count(&self, rule: &str, outcome: CheckOutcome) {
         let mut rules = lock(&self.rules);
-        let rule = if rules.len() < RULES_MAX || rules.contains_key(rule) {
-            rule
-        } else {
-            "other"
-        };
+        let has_own_series = rules.len() < RULES_MAX || rules.contains_key(rule);
+        let rule = if has_own_series { rule } else { "other" };
 
         if !rules.contains_key(rule) {
             let outcomes = ["allowed", "denied", "would_deny"];

@@ -52,8 +52,10 @@ impl<V: ListEntry> AttachedTable<SharedList<V>> {
             ttl: None,
             urgent: true,
         };
-        let written = driver.write_record(&V::TYPE, name, value, options);
-        let record = written.ok_or(Error::NotRunning)??;
+        let Some(written) = driver.write_record(&V::TYPE, name, value, options) else {
+            return Err(Error::NotRunning);
+        };
+        let record = written?;
 
         self.update(|logic, _, changes| logic.put(&record, changes));
         Ok(())
@@ -74,22 +76,26 @@ impl<V: ListEntry> AttachedTable<SharedList<V>> {
     /// Removes an entry. Returns whether it was listed.
     pub(super) fn remove(&self, name: &str) -> Result<bool, Error> {
         if self.is_local_only() {
-            return Ok(self.set_local_only(name, None));
+            let was_listed = self.set_local_only(name, None);
+            return Ok(was_listed);
         }
 
         let driver = self.driver().ok_or(Error::NotRunning)?;
-        let removed = driver
-            .remove_record(&V::TYPE, name)
-            .ok_or(Error::NotRunning)??;
+        let Some(result) = driver.remove_record(&V::TYPE, name) else {
+            return Err(Error::NotRunning);
+        };
+        let removed = result?;
 
         if let Some(record) = &removed {
-            self.update(|logic, _, changes| logic.remove(record, false, changes));
+            let is_confirmed = false;
+            self.update(|logic, _, changes| logic.remove(record, is_confirmed, changes));
         }
         Ok(removed.is_some())
     }
 }
 
 struct StoredRecord<V: ListEntry> {
+    /// The record's version and its source node, which breaks ties.
     version: (u64, NodeId),
     /// Removed locally, and not yet confirmed by the store.
     is_removed: bool,
@@ -290,7 +296,8 @@ impl<V: ListEntry> TableLogic for SharedList<V> {
         match *input {
             FeedInput::Record(StateChange::Put { new, .. }, _) => self.put(new, changes),
             FeedInput::Record(StateChange::Removed { old } | StateChange::Expired { old }, _) => {
-                self.remove(old, true, changes);
+                let is_confirmed = true;
+                self.remove(old, is_confirmed, changes);
             }
             FeedInput::BeginReading { .. } => self.read_number += 1,
             FeedInput::EndReading(_) => self.drop_unseen(changes),
@@ -354,14 +361,16 @@ mod tests {
     fn an_entry_that_has_vanished_is_not_repaired() {
         let node = NodeId::new("lb-1").unwrap();
         let mut list = SharedList::<IncompleteEntry>::new(node.clone());
-        let mut changes = Changes::new(false);
+        let is_collecting = false;
+        let mut changes = Changes::new(is_collecting);
         let value = Value::encode(&1_u8).unwrap();
         let record = SyncableState::new("backend", "web-1", value, 1, node);
 
         list.put(&record, &mut changes);
         assert!(list.has_writes());
 
-        list.begin_reading(false, MonoTime::ZERO);
+        let is_new_store = false;
+        list.begin_reading(is_new_store, MonoTime::ZERO);
         list.end_reading(MonoTime::ZERO, &mut changes);
         assert!(!list.has_writes());
     }

@@ -21,7 +21,8 @@ use crate::{NodeId, NodeStatus, util::small_map::SmallMap};
 pub const ONLOOKER: (&str, &str) = ("lb", "none");
 
 pub(crate) fn has_tables(tags: &BTreeMap<String, String>) -> bool {
-    tags.get(ONLOOKER.0).is_none_or(|value| value != ONLOOKER.1)
+    let (tag, onlooker_value) = ONLOOKER;
+    tags.get(tag).is_none_or(|value| value != onlooker_value)
 }
 
 /// The grace period after a node is gone: its checks count until others replace them, drains wait
@@ -117,14 +118,10 @@ impl LiveNodes {
                 next_change = Some(grace_ends_at);
             }
 
-            let liveness = match presence.status {
-                _ if id == local_node => Liveness::Alive,
-                NodeStatus::Suspect if presence.may_be_alive => Liveness::Unreachable,
-                NodeStatus::Dead if presence.may_be_alive && is_recent => Liveness::Unreachable,
-                NodeStatus::Alive => Liveness::Alive,
-                NodeStatus::Suspect => Liveness::Suspected,
-                NodeStatus::Dead => Liveness::Dead,
-                NodeStatus::Left => Liveness::Left,
+            let liveness = if id == local_node {
+                Liveness::Alive
+            } else {
+                peer_liveness(&presence, is_recent)
             };
             let node = LiveNode {
                 liveness,
@@ -208,6 +205,19 @@ impl LiveNodes {
     }
 }
 
+/// Another node's liveness. A dead node that may be alive counts as unreachable only during its
+/// grace period.
+const fn peer_liveness(presence: &Presence, is_recent: bool) -> Liveness {
+    match presence.status {
+        NodeStatus::Alive => Liveness::Alive,
+        NodeStatus::Suspect if presence.may_be_alive => Liveness::Unreachable,
+        NodeStatus::Suspect => Liveness::Suspected,
+        NodeStatus::Dead if presence.may_be_alive && is_recent => Liveness::Unreachable,
+        NodeStatus::Dead => Liveness::Dead,
+        NodeStatus::Left => Liveness::Left,
+    }
+}
+
 /// The `count` nodes with the highest ranks for `key`, the highest first.
 pub(super) fn highest_ranked<'a>(
     nodes: impl Iterator<Item = &'a NodeId>,
@@ -225,9 +235,13 @@ pub(super) fn highest_ranked<'a>(
 }
 
 /// A node's rendezvous rank for a key (Thaler and Ravishankar, 1998). A join or leave moves only
-/// the keys for which that node ranks first.
+/// the keys for which that node ranks first. The node's id breaks ties between hashes.
 pub(super) fn rank<'a>(node: &'a NodeId, key: &[u8]) -> (u64, &'a NodeId) {
-    let mut hasher = SipHasher13::new_with_keys(0x7068_616c_616e_7801, 0x6c62);
+    // All nodes must use the same hash keys. In ASCII, these are "phalanx\x01" and "lb".
+    const HASH_KEY_0: u64 = 0x7068_616c_616e_7801;
+    const HASH_KEY_1: u64 = 0x6c62;
+
+    let mut hasher = SipHasher13::new_with_keys(HASH_KEY_0, HASH_KEY_1);
 
     // `write_usize` differs between machines.
     hasher.write(&(node.as_str().len() as u64).to_le_bytes());
@@ -330,11 +344,14 @@ mod tests {
 
     /// The liveness of four members at a time in seconds, and the time of its next change.
     fn liveness_at(seconds: u64) -> (Vec<Liveness>, Option<MonoTime>) {
+        let may_be_alive = true;
+        let cannot_be_alive = false;
         let members = [
-            member(0, NodeStatus::Left, false, 0), // this node, which is leaving
-            member(1, NodeStatus::Dead, true, 60),
-            member(2, NodeStatus::Dead, false, 70),
-            member(3, NodeStatus::Suspect, true, 50), // its zone cannot be reached
+            // The last argument is the end of the grace period, in seconds.
+            member(0, NodeStatus::Left, cannot_be_alive, 0), // this node, which is leaving
+            member(1, NodeStatus::Dead, may_be_alive, 60),
+            member(2, NodeStatus::Dead, cannot_be_alive, 70),
+            member(3, NodeStatus::Suspect, may_be_alive, 50), // its zone cannot be reached
         ];
 
         let now = Duration::from_secs(seconds);

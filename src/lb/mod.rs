@@ -32,17 +32,18 @@
 //! | take it out while its checks fail | [`Pool::check_every`], or [`HealthTable::report`] for a check of your own | adds a report to the verdict, which the [floor](FloorRules) may overrule |
 //! | take it out while connections fail | [`Picked::unreachable`], or [`Open::failed`] | opens its circuit after four failures in a row |
 //! | take it out by a breaker of your own | [`CircuitBreakers::open`] | opens its circuit for a time that you give |
-//! | **ask whether a backend is in use** | [`Fleet::takes_requests`] | combines all of the above, and counts no request |
-//! | ask why it is not | [`Fleet::view`] | gives the reasons, but is too slow to call for each request |
-//! | ask one table alone | [`Drains::is_active`], [`HealthTable::is_usable`], [`CircuitBreakers::may_pass`] | answers for an application without a `Fleet`, and applies no floor |
+//! | **check whether a backend is in use** | [`Fleet::takes_requests`] | combines all of the above, and counts no request |
+//! | find out why it is not | [`Fleet::view`] | gives the reasons, but is too slow to call for each request |
+//! | query one table alone | [`Drains::is_active`], [`HealthTable::is_usable`], [`CircuitBreakers::may_pass`] | answers for an application without a `Fleet`, and applies no floor |
 //!
 //! # The tables
 //!
 //! All nodes converge on the same view, whatever the order in which records arrive. Each node
-//! stores its *observations* in its own register, and the view is computed from all registers and
-//! the membership ([`HealthTable`], [`CircuitBreakers`], [`Counters`]). An operator's *orders*
-//! outlive the node through which they were given ([`Drains`], [`Backends`]). A node's
-//! *connections* pass to other nodes when it dies ([`Conntrack`]).
+//! stores its *observations*, such as the results of its checks, in its own register, and the view
+//! is computed from all registers and the membership ([`HealthTable`], [`CircuitBreakers`],
+//! [`Counters`]). An operator's *orders* outlive the node through which they were given
+//! ([`Drains`], [`Backends`]). A node's *connections* pass to other nodes when it dies
+//! ([`Conntrack`]).
 //!
 //! A value that a table cannot decode is skipped, counted, logged once per source node, and still
 //! replicated unchanged.
@@ -54,7 +55,7 @@
 //!
 //! Whether a node's reports still count depends on how that node has gone away.
 //!
-//! | report | while the node runs | after it leaves or restarts | after it hangs, is cut off or dies | when it returns |
+//! | report | while the node runs | after it leaves or restarts | after it hangs, is partitioned away or dies | when it returns |
 //! |---|---|---|---|---|
 //! | **A health check** | counts in its zone | counts until others have checked, for a minute at most | as after a restart | counts once the node has checked again |
 //! | **An open circuit** | is open in its zone until its period ends | stays open until its period ends | stays open until its period ends, or the node is forgotten | nothing changes |
@@ -64,12 +65,12 @@
 //!
 //! Three situations change these rules:
 //!
-//! - **The node is isolated.** A node that loses over half of the members at once may itself be cut
-//!   off. For a minute it treats them as alive: its drains wait for them, and it takes over only
-//!   the connections whose packets it gets. Then it goes on without them. It keeps all its state,
-//!   and a balancer should keep its backends too. The last node alive is isolated as well. The
-//!   isolation ends when half of the members are back, or the missing ones are forgotten. Until
-//!   then [`Cluster::view`](crate::Cluster::view) returns `Isolated`.
+//! - **The node is isolated.** A node that loses over half of the members at once may itself be
+//!   separated from them by a partition. For a minute it treats them as alive: its drains wait for
+//!   them, and it takes over only the connections whose packets it gets. Then it goes on without
+//!   them. It keeps all its state, and a balancer should keep its backends too. The last node alive
+//!   is isolated as well. The isolation ends when half of the members are back, or the missing ones
+//!   are forgotten. Until then [`Cluster::view`](crate::Cluster::view) returns `Isolated`.
 //! - **A whole zone is unreachable.** Its nodes stay suspect for `dead-node-reclaim-ms`. Their
 //!   parts of counters still count. So do their checks of backends that no other balancer checks.
 //! - **The node is stopped, or not synced yet.** Its tables keep their last view. They are up to
@@ -242,7 +243,8 @@ mod ms {
         duration: &Duration,
         serializer: S,
     ) -> Result<S::Ok, S::Error> {
-        serializer.serialize_u64(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
+        let ms = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+        serializer.serialize_u64(ms)
     }
 
     pub(super) fn deserialize<'de, D: Deserializer<'de>>(

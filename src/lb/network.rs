@@ -7,6 +7,9 @@ use serde::Deserialize;
 use crate::lb::validate;
 use crate::{Error, util::display};
 
+/// The length of the prefix `::ffff:0:0/96` of IPv4-mapped IPv6 addresses.
+const IPV4_MAPPED_PREFIX_LEN: u32 = 96;
+
 /// An IP network such as `10.0.0.0/8` or `fd00::/8`, or a single address.
 ///
 /// # Examples
@@ -25,8 +28,8 @@ pub struct IpNetwork {
 /// An address as a number, and its length in bits.
 fn bits(address: IpAddr) -> (u128, u32) {
     match address {
-        IpAddr::V4(address) => (address.to_bits().into(), 32),
-        IpAddr::V6(address) => (address.to_bits(), 128),
+        IpAddr::V4(address) => (address.to_bits().into(), u32::BITS),
+        IpAddr::V6(address) => (address.to_bits(), u128::BITS),
     }
 }
 
@@ -62,10 +65,11 @@ impl IpNetwork {
 
         // A network of IPv4-mapped addresses is that IPv4 network.
         let canonical = address.to_canonical();
-        if address.is_ipv6() && canonical.is_ipv4() && prefix >= 96 {
+        let is_ipv4_mapped = address.is_ipv6() && canonical.is_ipv4();
+        if is_ipv4_mapped && prefix >= IPV4_MAPPED_PREFIX_LEN {
             return Some(Self {
                 address: canonical,
-                prefix: prefix - 96,
+                prefix: prefix - IPV4_MAPPED_PREFIX_LEN,
             });
         }
 

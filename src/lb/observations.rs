@@ -1,5 +1,6 @@
-//! Generic logic for tables of per-node observations: each key has one register per node, and a
-//! rule computes the view.
+//! Generic logic for tables in which every node reports on a key, such as a backend's health. Each
+//! key has one register per node, which holds that node's latest report (its observation). A rule
+//! combines the reports into the view that readers see.
 
 use std::collections::BTreeSet;
 use std::{sync::Arc, time::Duration};
@@ -64,7 +65,8 @@ pub(crate) struct Observations<R: ViewRule> {
     /// The keys whose views are older than the current view of the members.
     outdated: BTreeSet<Arc<str>>,
     outdated_since: MonoTime,
-    /// The keys that wait for their views, if the caller computes the views.
+    /// The keys that wait for their views, if the caller computes the views. `None` if they are
+    /// computed immediately.
     deferred: Option<BTreeSet<Arc<str>>>,
     /// The caller is computing the deferred views.
     is_computing: bool,
@@ -133,9 +135,10 @@ impl<R: ViewRule> Observations<R> {
     /// Recomputes a key's view.
     fn update_view(&mut self, key: &Arc<str>, changes: &mut Changes<R::View>) {
         let reports = self.registers.get(key);
-        if let Some(deferred) = &mut self.deferred
-            && (reports.is_some() || self.is_computing)
-        {
+        // A key without reports needs no computation, so its view is removed immediately, unless a
+        // computation in progress could publish an older view afterwards.
+        let can_remove_now = reports.is_none() && !self.is_computing;
+        if !can_remove_now && let Some(deferred) = &mut self.deferred {
             deferred.insert(Arc::clone(key));
             return;
         }
@@ -159,8 +162,11 @@ impl<R: ViewRule> Observations<R> {
         &mut self,
     ) -> impl FnOnce(&mut AfterUnlock<'_>) -> KeyViews<R::View> + use<R> {
         self.is_computing = true;
-        let keys = self.deferred.replace(BTreeSet::new()).into_iter().flatten();
-        let inputs: Vec<_> = keys
+        let deferred_keys = self.deferred.take().unwrap_or_default();
+        self.deferred = Some(BTreeSet::new());
+
+        let inputs: Vec<_> = deferred_keys
+            .into_iter()
             .map(|key| (self.registers.get(&key).cloned(), key))
             .collect();
 

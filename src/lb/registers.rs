@@ -271,7 +271,10 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
 
     pub(super) fn remove(&mut self, key: &str, node: &NodeId) -> Option<Arc<str>> {
         let registers = self.keys.get_mut(key)?;
-        registers.remove(node)?;
+        let was_present = registers.remove(node).is_some();
+        if !was_present {
+            return None;
+        }
 
         if registers.is_empty() {
             return self.keys.remove_entry(key).map(|(key, _)| key);
@@ -315,6 +318,7 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
             let len_before = registers.len();
             registers.retain(|node, register| {
                 let was_seen = register.last_seen_read == self.read_number;
+                // A report that was made here may not have reached the store yet.
                 was_seen || (node == local_node && self.own.contains_key(key))
             });
             if registers.len() != len_before {
@@ -345,7 +349,9 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
 
         // Store the decoded value, so that times are rounded as on other nodes.
         // The report counts as the latest until the store has given it a version.
-        let key = self.insert(key, self.local_node.clone(), decoded, u64::MAX, u64::MAX);
+        let version = u64::MAX;
+        let epoch = u64::MAX;
+        let key = self.insert(key, self.local_node.clone(), decoded, version, epoch);
 
         self.remove_own_report(&key);
         self.withdrawn.remove(&key);
@@ -431,7 +437,9 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
             if self.has_store {
                 self.withdrawn.insert(Arc::clone(&key));
             }
-            expired.extend(self.remove(&key, &self.local_node.clone()));
+            if let Some(key) = self.remove(&key, &self.local_node.clone()) {
+                expired.push(key);
+            }
         }
 
         expired

@@ -1,5 +1,5 @@
-//! The claim of a rolling deploy on its pools, and the rule by which at most one of two rolls
-//! starts.
+//! The claim of a roll (a rolling deploy) on its pools, and the rule by which at most one of two
+//! rolls starts.
 //!
 //! A roll writes its claim, waits until every live node has it, and only then checks for rivals. Of
 //! two rolls, the one that checks later therefore sees the other. A roll that sees a rival
@@ -98,7 +98,9 @@ impl RollClaim {
 
     /// Whether the claim's node has left or restarted since it wrote the claim.
     fn has_ended_at(&self, node: &NodeInfo) -> bool {
-        node.epoch > self.epoch || (node.epoch == self.epoch && node.status == NodeStatus::Left)
+        let has_restarted = node.epoch > self.epoch;
+        let has_left = node.epoch == self.epoch && node.status == NodeStatus::Left;
+        has_restarted || has_left
     }
 
     /// Decides an attempt. `claims` must have been read after the `holders` of this claim were
@@ -137,8 +139,8 @@ impl RollClaim {
             .any(|node| node.as_str() == self.node_id)
     }
 
-    /// The rival that stops this running roll. Both can have started only while their nodes were
-    /// cut off from each other.
+    /// The rival that stops this running roll. Both can have started only while a network partition
+    /// separated their nodes.
     pub(crate) fn running_rival<'a>(&'a self, claims: &'a [Self]) -> Option<&'a Self> {
         self.rivals(claims).find(|rival| rival.is_running)
     }

@@ -71,7 +71,8 @@ impl<V> Views<V> {
     pub(crate) fn remove_if(&self, key: &str, is_obsolete: impl FnOnce(&V) -> bool) {
         let (hash, shard) = self.shards.locate(key);
         if let Ok(entry) = write(shard).find_entry(hash, has_key(key))
-            && is_obsolete(&entry.get().1)
+            && let (_, view) = entry.get()
+            && is_obsolete(view)
         {
             entry.remove();
         }
@@ -87,7 +88,8 @@ impl<V> Views<V> {
     /// Replaces a key's view, or removes it.
     pub(crate) fn set(&self, key: &Arc<str>, view: Option<&Arc<V>>) {
         let Some(view) = view else {
-            return self.remove_if(key, |_| true);
+            self.remove_if(key, |_| true);
+            return;
         };
 
         let (hash, shard) = self.shards.locate(key);
@@ -119,7 +121,8 @@ impl<V> Views<V> {
     }
 
     fn row_hash(&self, (key, _): &Row<V>) -> u64 {
-        self.shards.locate(key).0
+        let (hash, _) = self.shards.locate(key);
+        hash
     }
 }
 

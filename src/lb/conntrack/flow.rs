@@ -70,16 +70,19 @@ impl Hash for FlowKey {
             return;
         };
 
-        let src = pack_ipv4(src);
-        let dst = pack_ipv4(dst);
-        state.write_u128(src << 56 | dst << 8 | u128::from(self.protocol.0));
+        let src = pack_ipv4(src) << (PACKED_IPV4_BITS + u8::BITS);
+        let dst = pack_ipv4(dst) << u8::BITS;
+        let protocol = u128::from(self.protocol.0);
+        state.write_u128(src | dst | protocol);
     }
 }
+
+const PACKED_IPV4_BITS: u32 = u32::BITS + u16::BITS;
 
 /// An IPv4 address and its port in 48 bits.
 #[inline]
 fn pack_ipv4(address: SocketAddrV4) -> u128 {
-    u128::from(address.ip().to_bits()) << 16 | u128::from(address.port())
+    u128::from(address.ip().to_bits()) << u16::BITS | u128::from(address.port())
 }
 
 impl FlowKey {
@@ -130,33 +133,40 @@ impl FlowKey {
         }
 
         if usize::from(packed.len) == MIXED_KEY_LEN {
-            // The last byte says which of the two addresses is IPv6.
-            packed.push(&[self.src.is_ipv6().into()]);
+            let marker = if self.src.is_ipv6() {
+                SRC_IS_IPV6
+            } else {
+                DST_IS_IPV6
+            };
+            packed.push(&[marker]);
         }
         packed
     }
 
     /// Parses a record's key.
     pub(crate) fn from_key(key: &str) -> Option<Self> {
-        Self::from_bytes(&from_base64url(key)?)
+        let bytes = from_base64url(key)?;
+        Self::from_bytes(&bytes)
     }
 
     fn from_bytes(bytes: &[u8]) -> Option<Self> {
         let (protocol, rest) = bytes.split_first()?;
-        // The length gives the address families: an address with its port has 6 or 18 bytes.
+        // The length gives the address families.
         let (src_len, dst_len) = match bytes.len() {
-            13 => (6, 6),
-            37 => (18, 18),
-            len if len == MIXED_KEY_LEN + 1 => match rest.last()? {
-                0 => (6, 18),
-                1 => (18, 6),
+            IPV4_KEY_LEN => (IPV4_ADDRESS_LEN, IPV4_ADDRESS_LEN),
+            IPV6_KEY_LEN => (IPV6_ADDRESS_LEN, IPV6_ADDRESS_LEN),
+            MARKED_KEY_LEN => match rest.last() {
+                Some(&DST_IS_IPV6) => (IPV4_ADDRESS_LEN, IPV6_ADDRESS_LEN),
+                Some(&SRC_IS_IPV6) => (IPV6_ADDRESS_LEN, IPV4_ADDRESS_LEN),
                 _ => return None,
             },
             _ => return None,
         };
 
-        let src = parse_address(rest.get(..src_len)?)?;
-        let dst = parse_address(rest.get(src_len..src_len + dst_len)?)?;
+        let src = rest.get(..src_len).and_then(parse_address)?;
+        let dst = rest
+            .get(src_len..src_len + dst_len)
+            .and_then(parse_address)?;
         Some(Self {
             src,
             dst,
@@ -171,9 +181,25 @@ impl fmt::Display for FlowKey {
     }
 }
 
-/// The length of a key with one address of each family, before the byte that says which is which.
-const MIXED_KEY_LEN: usize = 1 + 6 + 18;
-const KEY_LEN_MAX: usize = 1 + 18 + 18;
+const PROTOCOL_LEN: usize = 1;
+/// The length of an IPv4 address with its port.
+const IPV4_ADDRESS_LEN: usize = 6;
+/// The length of an IPv6 address with its port.
+const IPV6_ADDRESS_LEN: usize = 18;
+
+const IPV4_KEY_LEN: usize = PROTOCOL_LEN + 2 * IPV4_ADDRESS_LEN;
+const IPV6_KEY_LEN: usize = PROTOCOL_LEN + 2 * IPV6_ADDRESS_LEN;
+const KEY_LEN_MAX: usize = IPV6_KEY_LEN;
+
+/// The length of a key with one address of each family, before the marker byte that says which is
+/// which.
+const MIXED_KEY_LEN: usize = PROTOCOL_LEN + IPV4_ADDRESS_LEN + IPV6_ADDRESS_LEN;
+/// The length of such a key with its marker byte.
+const MARKED_KEY_LEN: usize = MIXED_KEY_LEN + 1;
+
+/// The values of the marker byte.
+const DST_IS_IPV6: u8 = 0;
+const SRC_IS_IPV6: u8 = 1;
 
 /// A flow's canonical bytes, which take half the memory of a [`FlowKey`]. Rendezvous ranks use them
 /// too.
@@ -197,7 +223,8 @@ impl PackedKey {
         reason = "a key has at most 37 bytes"
     )]
     fn push<const LEN: usize>(&mut self, part: &[u8; LEN]) {
-        self.bytes[self.len.into()..][..LEN].copy_from_slice(part);
+        let unused = &mut self.bytes[self.len.into()..];
+        unused[..LEN].copy_from_slice(part);
         self.len += LEN as u8;
     }
 }
@@ -212,10 +239,11 @@ fn put_address(bytes: &mut Vec<u8>, address: SocketAddr) {
 
 fn parse_address(bytes: &[u8]) -> Option<SocketAddr> {
     let (ip, port) = bytes.split_last_chunk::<2>()?;
-    let ip = match ip.len() {
-        4 => IpAddr::from(<[u8; 4]>::try_from(ip).ok()?),
-        16 => IpAddr::from(<[u8; 16]>::try_from(ip).ok()?),
-        _ => return None,
+    let ip = if let Ok(octets) = <[u8; 4]>::try_from(ip) {
+        IpAddr::from(octets)
+    } else {
+        let octets = <[u8; 16]>::try_from(ip).ok()?;
+        IpAddr::from(octets)
     };
     Some(SocketAddr::new(ip, u16::from_be_bytes(*port)))
 }
@@ -223,9 +251,14 @@ fn parse_address(bytes: &[u8]) -> Option<SocketAddr> {
 /// The alphabet of base64url (RFC 4648 §5), which is used without padding.
 const BASE64URL_DIGITS: &[u8; 64] =
     b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
+const DIGIT_BITS: usize = 6;
+const DIGIT_MASK: u32 = (1 << DIGIT_BITS) - 1;
+/// Base64 encodes each chunk of three bytes as four digits.
+const CHUNK_BYTES: usize = 3;
+const CHUNK_DIGITS: usize = 4;
 
 fn base64url(bytes: &[u8]) -> String {
-    bytes.chunks(3).flat_map(encode_chunk).collect()
+    bytes.chunks(CHUNK_BYTES).flat_map(encode_chunk).collect()
 }
 
 /// Encodes one to three bytes as two to four digits.
@@ -235,34 +268,42 @@ fn encode_chunk(chunk: &[u8]) -> impl Iterator<Item = char> {
     let word = byte(0) << 16 | byte(1) << 8 | byte(2);
 
     (0..=chunk.len()).map(move |index| {
-        let value = word >> (18 - 6 * index) & 63;
+        let later_digits = CHUNK_DIGITS - 1 - index;
+        let value = (word >> (DIGIT_BITS * later_digits)) & DIGIT_MASK;
         char::from(BASE64URL_DIGITS[value as usize])
     })
 }
 
 fn from_base64url(text: &str) -> Option<Vec<u8>> {
-    let mut bytes = Vec::with_capacity(text.len() * 3 / 4);
-    for chunk in text.as_bytes().chunks(4) {
+    let mut bytes = Vec::with_capacity(text.len() * CHUNK_BYTES / CHUNK_DIGITS);
+    for chunk in text.as_bytes().chunks(CHUNK_DIGITS) {
         let mut word = 0_u32;
-        for index in 0..4 {
+        for index in 0..CHUNK_DIGITS {
             let digit = chunk.get(index).copied().unwrap_or(BASE64URL_DIGITS[0]);
-            word = word << 6 | u32::from(digit_value(digit)?);
+            let value = digit_value(digit)?;
+            word = word << DIGIT_BITS | u32::from(value);
         }
 
-        let word_bytes = word.to_be_bytes();
-        let count = chunk.len().checked_sub(1).filter(|count| *count > 0)?;
+        // Two to four digits encode one to three bytes. A single digit is invalid.
+        let byte_count = chunk.len() - 1;
+        if byte_count == 0 {
+            return None;
+        }
+
+        let [_, chunk_bytes @ ..] = word.to_be_bytes();
+        let (decoded, padding) = chunk_bytes.split_at(byte_count);
 
         // Padding bits must be zero, or one flow would have several keys.
-        let padding = &word_bytes[1 + count..];
         if padding.iter().any(|byte| *byte != 0) {
             return None;
         }
 
-        bytes.extend(&word_bytes[1..=count]);
+        bytes.extend(decoded);
     }
     Some(bytes)
 }
 
+/// The position of a digit in `BASE64URL_DIGITS`.
 fn digit_value(digit: u8) -> Option<u8> {
     match digit {
         b'A'..=b'Z' => Some(digit - b'A'),
@@ -405,7 +446,8 @@ impl Claim {
             return None;
         }
 
-        let generation = u32::try_from(take_varint(&mut bytes)?).ok()?;
+        let generation = take_varint(&mut bytes)?;
+        let generation = u32::try_from(generation).ok()?;
         let created = take_varint(&mut bytes)?;
         let age = take_varint(&mut bytes)?;
         let last_seen = created.checked_add(age)?;
@@ -414,8 +456,14 @@ impl Claim {
 
         let nat = match flags & (NAT_V4 | NAT_V6) {
             0 => None,
-            NAT_V4 => Some(parse_address(bytes.split_off(..6)?)?),
-            NAT_V6 => Some(parse_address(bytes.split_off(..18)?)?),
+            NAT_V4 => {
+                let address = bytes.split_off(..IPV4_ADDRESS_LEN)?;
+                parse_address(address)
+            }
+            NAT_V6 => {
+                let address = bytes.split_off(..IPV6_ADDRESS_LEN)?;
+                parse_address(address)
+            }
             _ => return None,
         };
 
@@ -449,28 +497,37 @@ fn from_unix_seconds(seconds: u64) -> Option<SystemTime> {
     SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(seconds))
 }
 
-/// Appends a number in LEB128: seven bits per byte, the lowest first, with the highest bit set on
-/// all bytes but the last.
+/// The number of a value's bits in each byte of a varint.
+const VARINT_BITS: usize = 7;
+const VARINT_MASK: u8 = 0x7f;
+/// The flag that is set on all bytes of a varint but the last.
+const VARINT_CONTINUES: u8 = 0x80;
+const VARINT_LEN_MAX: usize = 10;
+
+/// Appends a number in LEB128: seven bits per byte, the lowest first.
 fn put_varint(bytes: &mut Vec<u8>, mut number: u64) {
-    while number > 0x7f {
-        bytes.push((number & 0x7f) as u8 | 0x80);
-        number >>= 7;
+    while number > u64::from(VARINT_MASK) {
+        let [low_byte, ..] = number.to_le_bytes();
+        bytes.push(low_byte | VARINT_CONTINUES);
+        number >>= VARINT_BITS;
     }
-    bytes.push((number & 0x7f) as u8);
+
+    let [last_byte, ..] = number.to_le_bytes();
+    bytes.push(last_byte);
 }
 
 fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
     let mut number = 0_u64;
-    for index in 0..10 {
+    for index in 0..VARINT_LEN_MAX {
         let byte = bytes.split_off_first()?;
-        let part = u64::from(byte & 0x7f);
+        let part = u64::from(byte & VARINT_MASK);
         // The tenth byte holds only bit 63.
-        if index == 9 && part > 1 {
+        if index == VARINT_LEN_MAX - 1 && part > 1 {
             return None;
         }
 
-        number |= part << (7 * index);
-        if byte & 0x80 == 0 {
+        number |= part << (VARINT_BITS * index);
+        if byte & VARINT_CONTINUES == 0 {
             return Some(number);
         }
     }

@@ -303,11 +303,13 @@ impl Conntrack {
     #[must_use]
     pub fn route(&self, key: &FlowKey, bytes: u64) -> Option<SocketAddr> {
         let Inner { table, leases, .. } = &*self.0;
-        if let Some(lease) = leases.count(key, 1, bytes, table.host.link.now()) {
+        let packets = 1;
+        let lease = leases.count(key, packets, bytes, table.host.link.now());
+        if let Some(lease) = lease {
             return lease.backend();
         }
 
-        let count_packets = |flow: &mut Flow| flow.count_packets(1, bytes);
+        let count_packets = |flow: &mut Flow| flow.count_packets(packets, bytes);
         table.update(|logic, now, changes| {
             logic.route(&key.normalized(), now, changes, count_packets)
         })
@@ -332,7 +334,7 @@ impl Conntrack {
     pub fn insert(&self, key: FlowKey, mut flow: Flow) -> bool {
         let key = key.normalized();
         self.0.table.update(|logic, now, changes| {
-            // The owner would contest a copy whose last packet is old.
+            // The current owner would take the flow back from a claim whose last packet is old.
             if logic.would_redirect(&key, &flow) {
                 flow.last_seen = flow.last_seen.max(clock::wall_now());
             }

@@ -10,6 +10,11 @@ use super::flow::{FlowKey, PackedKey};
 /// scan. Empty shards take 130 kB in total.
 pub(super) const SHARDS: usize = 4_096;
 
+/// A shard shrinks when fewer than one in this number of its rows are in use.
+const SHRINK_RATIO: usize = 8;
+/// The capacity of a shard after it has shrunk, as a multiple of the rows in use.
+const SHRUNK_CAPACITY_FACTOR: usize = 2;
+
 /// A key with its hash, which finds both its shard and its row there.
 pub(super) struct HashedKey {
     packed: PackedKey,
@@ -20,7 +25,8 @@ impl HashedKey {
     /// The key's shard among `count`. It comes from the middle bits of the hash, because a shard's
     /// own table uses the highest and the lowest.
     pub(super) const fn shard_index(&self, count: usize) -> usize {
-        (self.hash >> 32) as usize % count
+        let upper_half = (self.hash >> u32::BITS) as usize;
+        upper_half % count
     }
 }
 
@@ -56,12 +62,14 @@ impl<T> Default for FlowRows<T> {
 
 impl<T> FlowRows<T> {
     pub(super) fn get(&self, key: &HashedKey) -> Option<&T> {
-        let (_, value) = self.0.find(key.hash, |row| row.0 == key.packed)?;
+        let (_, value) = self.0.find(key.hash, |(packed, _)| *packed == key.packed)?;
         Some(value)
     }
 
     pub(super) fn get_mut(&mut self, key: &HashedKey) -> Option<&mut T> {
-        let (_, value) = self.0.find_mut(key.hash, |row| row.0 == key.packed)?;
+        let (_, value) = self
+            .0
+            .find_mut(key.hash, |(packed, _)| *packed == key.packed)?;
         Some(value)
     }
 
@@ -71,19 +79,23 @@ impl<T> FlowRows<T> {
         hasher: &KeyHasher,
         make: impl FnOnce() -> T,
     ) -> &mut T {
-        let has_key = |row: &(PackedKey, T)| row.0 == key.packed;
+        let has_key = |(packed, _): &(PackedKey, T)| *packed == key.packed;
         let entry = self.0.entry(key.hash, has_key, |row| hasher.hash_row(row));
         let (_, value) = entry.or_insert_with(|| (key.packed, make())).into_mut();
         value
     }
 
     pub(super) fn remove(&mut self, key: &HashedKey, hasher: &KeyHasher) -> Option<T> {
-        let entry = self.0.find_entry(key.hash, |row| row.0 == key.packed);
-        let ((_, value), _) = entry.ok()?.remove();
+        let entry = self
+            .0
+            .find_entry(key.hash, |(packed, _)| *packed == key.packed)
+            .ok()?;
+        let (row, _vacant_entry) = entry.remove();
+        let (_, value) = row;
 
         // Release the memory that a burst of flows has left.
-        if self.0.len() < self.0.capacity() / 8 {
-            let capacity = self.0.len() * 2;
+        if self.0.len() < self.0.capacity() / SHRINK_RATIO {
+            let capacity = self.0.len() * SHRUNK_CAPACITY_FACTOR;
             self.0.shrink_to(capacity, |row| hasher.hash_row(row));
         }
         Some(value)

@@ -1,4 +1,4 @@
-//! The queue of pending work on flows, handed out in pages so that the table's lock is never held
+//! The queue of pending work on flows, processed in pages so that the table's lock is never held
 //! for long.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -24,6 +24,7 @@ pub(super) enum FlowTask {
     TableWrite,
 }
 
+/// One queue for each `FlowTask`, in the order of its variants. Each has its flows by due time.
 #[derive(Default)]
 pub(super) struct WorkQueue([BTreeMap<MonoTime, VecDeque<PackedKey>>; 3]);
 

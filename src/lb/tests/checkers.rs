@@ -8,14 +8,15 @@ use std::{
 use super::{
     TableInputs as _,
     model::id,
-    support::{alive_nodes, changes, put_health, secs, with_liveness},
+    support::{AFTER_ONE_CHECK, RECENTLY, alive_nodes, changes, put_health, secs, with_liveness},
 };
 use crate::lb::{
     health::{Health, HealthLogic, HealthRules, HealthStatus},
     live_nodes::{LiveNodes, Liveness, highest_ranked},
 };
 
-/// A table at `n0`, and the targets that it asks its application to check.
+/// A table at `n0`, and the targets of which it has notified its application, because it is to
+/// check them.
 fn health_table(checkers: usize, node_count: usize) -> (HealthLogic, Arc<Mutex<Vec<String>>>) {
     let notifications: Arc<Mutex<Vec<String>>> = Arc::default();
     let recorded = Arc::clone(&notifications);
@@ -46,7 +47,8 @@ fn target_with_ranking(ranking: &[usize], node_count: usize) -> String {
     target.unwrap()
 }
 
-/// Asks the table, at a time in seconds, whether its node is to check the target.
+/// Calls `should_check` at a time in seconds. Returns whether the table's node is to check the
+/// target.
 fn request_check(table: &mut HealthLogic, target: &str, seconds: u64) -> bool {
     table.should_check(target, secs(seconds), &mut changes())
 }
@@ -57,7 +59,7 @@ fn a_checker_withdraws_its_report_only_once_others_check() {
     let target = target_with_ranking(&[1, 2, 0], 3);
     let healthy = Health::healthy();
     assert!(request_check(&mut table, &target, 0));
-    table.report(&target, Health::healthy(), 1, &mut changes());
+    table.report(&target, Health::healthy(), AFTER_ONE_CHECK, &mut changes());
 
     table.set_members_at(alive_nodes(0, 3), secs(1));
     let is_assigned = request_check(&mut table, &target, 2);
@@ -84,7 +86,8 @@ fn a_checker_withdraws_its_report_only_once_others_check() {
 
 #[test]
 fn a_target_that_few_nodes_have_gets_the_required_number_of_checkers() {
-    // The two highest-ranked nodes do not have the target. The nodes that do ask every second.
+    // The two highest-ranked nodes do not have the target. The nodes that have it call
+    // `should_check` every second.
     let nodes = [3, 4, 5, 6];
     let target = target_with_ranking(&[1, 2], 7);
     let mut tables = nodes.map(|node| {
@@ -103,7 +106,12 @@ fn a_target_that_few_nodes_have_gets_the_required_number_of_checkers() {
             }
 
             checkers.insert(node);
-            tables[index].report(&target, Health::unhealthy("down"), 1, &mut changes());
+            tables[index].report(
+                &target,
+                Health::unhealthy("down"),
+                AFTER_ONE_CHECK,
+                &mut changes(),
+            );
 
             version += 1;
             let report = put_health(&target, &Health::unhealthy("down"), version, node);
@@ -113,7 +121,10 @@ fn a_target_that_few_nodes_have_gets_the_required_number_of_checkers() {
         }
 
         assert!(checkers.len() <= 2, "{checkers:?} at {now} s");
-        assert!(now < 10 || checkers.len() == 2, "{checkers:?} at {now} s");
+        let has_converged = now >= 10;
+        if has_converged {
+            assert_eq!(checkers.len(), 2, "{checkers:?} at {now} s");
+        }
     }
 
     for table in &tables {
@@ -129,10 +140,10 @@ fn a_new_checker_is_notified() {
     table.receive_at(&put_health(&target, &Health::healthy(), 1, 1), secs(1));
     assert!(notifications.lock().unwrap().is_empty());
 
-    let n1_left = with_liveness(&alive_nodes(0, 3), &[1], Liveness::Left, true);
+    let n1_left = with_liveness(&alive_nodes(0, 3), &[1], Liveness::Left, RECENTLY);
     table.set_members_at(Arc::clone(&n1_left), secs(2));
     assert_eq!(*notifications.lock().unwrap(), [target.as_str()]);
-    table.report(&target, Health::healthy(), 1, &mut changes());
+    table.report(&target, Health::healthy(), AFTER_ONE_CHECK, &mut changes());
 
     // The node is notified again after its own absence.
     let mut after_return = LiveNodes::clone(&n1_left);
@@ -141,7 +152,7 @@ fn a_new_checker_is_notified() {
     assert_eq!(notifications.lock().unwrap().len(), 2);
     assert_eq!(table.reported(&target), None, "the node must report again");
 
-    // An application that reports only changes confirms its report by asking again.
+    // An application that reports only changes confirms its report by calling `should_check` again.
     assert!(request_check(&mut table, &target, 4));
     assert!(table.reported(&target).is_none());
     assert!(request_check(&mut table, &target, 9));
@@ -152,16 +163,17 @@ fn a_new_checker_is_notified() {
 fn a_report_is_withdrawn_when_the_application_stops_requesting_checks() {
     let (mut table, _) = health_table(1, 1);
     for now in [0, 40, 80] {
-        // The application asks only about `b`, but reports on `c` too.
+        // The application calls `should_check` only for `b`, but reports on `c` too.
         assert!(request_check(&mut table, "b", now));
-        table.report("b", Health::healthy(), 1, &mut changes());
-        table.report("c", Health::healthy(), 1, &mut changes());
+        table.report("b", Health::healthy(), AFTER_ONE_CHECK, &mut changes());
+        table.report("c", Health::healthy(), AFTER_ONE_CHECK, &mut changes());
     }
 
-    table.handle_timeout(secs(80 + 119), &mut changes());
+    let withdrawn_at = secs(80) + secs(120); // two minutes after the last call
+    table.handle_timeout(withdrawn_at.saturating_sub(secs(1)), &mut changes());
     assert!(table.reported("b").is_some());
 
-    table.handle_timeout(secs(80 + 120), &mut changes());
+    table.handle_timeout(withdrawn_at, &mut changes());
     assert!(table.reported("b").is_none());
     assert!(table.reported("c").is_some());
 }

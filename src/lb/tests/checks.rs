@@ -4,7 +4,10 @@ use std::sync::Arc;
 
 use super::{
     TableInputs as _,
-    support::{alive_nodes, changes, put, put_health, secs, with_liveness, zoned_nodes},
+    support::{
+        AFTER_ONE_CHECK, NEW_STORE, RECENTLY, alive_nodes, changes, put, put_health, secs,
+        with_liveness, zoned_nodes,
+    },
 };
 use crate::{
     StateType,
@@ -30,7 +33,7 @@ fn health_table(rule: HealthRule, live: Arc<LiveNodes>) -> HealthLogic {
 
 fn health_table_with(rules: HealthRules, live: Arc<LiveNodes>) -> HealthLogic {
     let mut table = HealthLogic::new(rules, live.local_node.clone(), Box::new(drop));
-    table.begin_reading(true, MonoTime::ZERO);
+    table.begin_reading(NEW_STORE, MonoTime::ZERO);
     table.set_members(live);
     table
 }
@@ -50,7 +53,7 @@ fn report_status(table: &mut HealthLogic, status: HealthStatus, threshold: u32) 
 
 /// Reports a check, and returns the writes that it causes.
 fn report_and_write(table: &mut HealthLogic, health: Health) -> Vec<TableWrite> {
-    table.report("b", health, 1, &mut changes());
+    table.report("b", health, AFTER_ONE_CHECK, &mut changes());
     table.take_writes(MonoTime::ZERO)
 }
 
@@ -124,7 +127,7 @@ fn an_unchanged_result_supersedes_a_later_report_of_a_departed_node() {
     assert_eq!(table.status("b").status, Healthy);
 
     table.receive(&put_health("b", &Health::unhealthy("no answer"), 2, 1));
-    let n1_left = with_liveness(&all_alive, &[1], Liveness::Left, true);
+    let n1_left = with_liveness(&all_alive, &[1], Liveness::Left, RECENTLY);
     table.set_members_at(n1_left, secs(1));
     let status = table.status("b").status;
     assert_eq!(status, Unhealthy, "n1's report counts until others check");
@@ -157,26 +160,42 @@ fn two_checkers_that_disagree_cause_at_most_one_more_write() {
     assert!(write_count <= 3, "{write_count} writes for 40 checks");
 }
 
+const ZONES: usize = 2;
+const BACKENDS: usize = 10;
+const CHECK_INTERVAL_SECS: usize = 5;
+
 /// The minimum and maximum number of checks of a backend in the second minute, with two zones and
 /// ten backends checked every 5 s. With `per_zone`, each zone is counted separately.
 fn check_count_range(nodes_per_zone: usize, per_zone: bool) -> (usize, usize) {
-    let node_count = 2 * nodes_per_zone;
+    let node_count = ZONES * nodes_per_zone;
     let rules = HealthRules {
         per_zone,
         ..HealthRules::default()
     };
     let mut tables: Vec<_> = (0..node_count)
-        .map(|node| health_table_with(rules.clone(), zoned_nodes(node, node_count, 2)))
+        .map(|node| health_table_with(rules.clone(), zoned_nodes(node, node_count, ZONES)))
         .collect();
 
-    let groups = if per_zone { 2 } else { 1 };
-    let mut counts = vec![0; 10 * groups];
+    let groups = if per_zone { ZONES } else { 1 };
+    let mut counts = vec![[0; BACKENDS]; groups];
     let mut version = 0;
     for second in 0..120 {
         let now = secs(second as u64);
-        for node in (0..node_count).filter(|node| (second + node) % 5 == 0) {
-            for backend in check_assigned_backends(&mut tables[node], now) {
-                counts[backend * groups + node % groups] += usize::from(second >= 60);
+        let is_second_minute = second >= 60;
+
+        for node in 0..node_count {
+            // The nodes check at different times within the interval.
+            let is_due = (second + node) % CHECK_INTERVAL_SECS == 0;
+            if !is_due {
+                continue;
+            }
+
+            let checked_backends = check_assigned_backends(&mut tables[node], now);
+            if is_second_minute {
+                let group = node % groups;
+                for backend in checked_backends {
+                    counts[group][backend] += 1;
+                }
             }
 
             for write in tables[node].take_writes(now) {
@@ -190,19 +209,19 @@ fn check_count_range(nodes_per_zone: usize, per_zone: bool) -> (usize, usize) {
         }
     }
 
-    let min = counts.iter().min().unwrap();
-    let max = counts.iter().max().unwrap();
+    let min = counts.iter().flatten().min().unwrap();
+    let max = counts.iter().flatten().max().unwrap();
     (*min, *max)
 }
 
 /// Checks each of ten backends that is assigned to the table's node, and returns their numbers.
 fn check_assigned_backends(table: &mut HealthLogic, now: MonoTime) -> Vec<usize> {
     let mut checked = Vec::new();
-    for backend in 0..10 {
+    for backend in 0..BACKENDS {
         let name = format!("web-{backend}");
         let is_assigned = table.should_check(&name, now, &mut changes());
         if is_assigned {
-            table.report(&name, Health::healthy(), 1, &mut changes());
+            table.report(&name, Health::healthy(), AFTER_ONE_CHECK, &mut changes());
             checked.push(backend);
         }
     }
@@ -211,7 +230,8 @@ fn check_assigned_backends(table: &mut HealthLogic, now: MonoTime) -> Vec<usize>
 
 #[test]
 fn without_per_zone_two_nodes_of_the_whole_cluster_check_a_backend() {
-    assert_eq!(check_count_range(3, false), (24, 24));
+    let per_zone = false;
+    assert_eq!(check_count_range(3, per_zone), (24, 24));
 }
 
 mod slow {
@@ -220,7 +240,8 @@ mod slow {
     #[test]
     fn fifty_balancers_check_a_backend_as_often_as_four_from_each_of_their_zones() {
         // Two nodes of each zone check it, twelve times a minute.
-        assert_eq!(check_count_range(2, true), (24, 24));
-        assert_eq!(check_count_range(25, true), (24, 24));
+        let per_zone = true;
+        assert_eq!(check_count_range(2, per_zone), (24, 24));
+        assert_eq!(check_count_range(25, per_zone), (24, 24));
     }
 }

@@ -1,11 +1,14 @@
-//! Tests of the rules of circuit breakers.
+//! Tests of the rules of circuit breakers. A node half-opens its breaker to send a *trial* request,
+//! which shows whether the target has recovered.
 
 use std::{sync::Arc, time::Duration};
 
 use super::{
     TableInputs as _,
     model::id,
-    support::{alive_nodes, changes, encode, put, secs, with_liveness, zoned_nodes},
+    support::{
+        LONG_AGO, NEW_STORE, alive_nodes, changes, encode, put, secs, with_liveness, zoned_nodes,
+    },
 };
 use crate::{
     StateChange, StateType, Value,
@@ -96,7 +99,7 @@ fn a_circuit_opens_only_with_the_required_number_or_share_of_breakers() {
 #[test]
 fn a_late_record_does_not_reopen_an_expired_breaker() {
     let mut table = circuit_table(0);
-    table.begin_reading(true, MonoTime::ZERO);
+    table.begin_reading(NEW_STORE, MonoTime::ZERO);
     let open = Breaker {
         period: secs(5),
         ..breaker(Open)
@@ -157,7 +160,7 @@ fn a_circuit_is_open_only_in_its_zone_even_after_its_node_is_gone() {
     assert_eq!(states, [Closed, Closed, Open]);
 
     for liveness in [Liveness::Left, Liveness::Dead, Liveness::Unreachable] {
-        let live = with_liveness(&zoned_nodes(2, 9, 3), &[5], liveness, false);
+        let live = with_liveness(&zoned_nodes(2, 9, 3), &[5], liveness, LONG_AGO);
         assert_eq!(state_after_n5_opened(live), Open, "{liveness:?}");
     }
 
@@ -184,7 +187,7 @@ fn the_node_that_half_opened_a_circuit_sends_the_trial() {
 fn a_successful_trial_closes_only_earlier_breakers() {
     let mut table = circuit_table(0);
     table.set_members(alive_nodes(0, 4));
-    table.begin_reading(true, MonoTime::ZERO);
+    table.begin_reading(NEW_STORE, MonoTime::ZERO);
 
     let trial = Breaker {
         state: HalfOpen,

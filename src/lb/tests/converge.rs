@@ -11,7 +11,7 @@ use proptest::prelude::*;
 
 use super::{
     model::{ModelCluster, ModelNode, id},
-    support::{changes, encode, order_key},
+    support::{AFTER_ONE_CHECK, changes, encode, order_key},
 };
 use crate::{
     NodeId, StateType,
@@ -30,6 +30,10 @@ use crate::{
 const NODES: usize = 5;
 /// The number of targets, counters or flows on which the steps act.
 const KEYS: u8 = 3;
+/// An action's remainder by this number selects the call. Its quotient varies the arguments.
+const CALL_KINDS: u8 = 4;
+/// The number of backends that flows have.
+const BACKENDS: u8 = 2;
 
 #[derive(Clone, Copy, Debug)]
 enum Step {
@@ -143,7 +147,9 @@ fn check_health_converges(rule: &HealthRule, steps: &[Step]) -> Result<(), TestC
     run_steps(&mut cluster, steps, |node, action, key, _| {
         let target = target_name(key);
         match health_for(action) {
-            Some(health) => node.logic.report(&target, health, 1, &mut changes()),
+            Some(health) => node
+                .logic
+                .report(&target, health, AFTER_ONE_CHECK, &mut changes()),
             None => _ = node.logic.withdraw(&target, &mut changes()),
         }
     });
@@ -157,14 +163,14 @@ fn check_health_converges(rule: &HealthRule, steps: &[Step]) -> Result<(), TestC
 
 /// The report that an action selects. `None` withdraws the report.
 fn health_for(action: u8) -> Option<Health> {
-    let status = match action % 4 {
+    let status = match action % CALL_KINDS {
         0 => HealthStatus::Healthy,
         1 => HealthStatus::Unhealthy,
         2 => HealthStatus::Unknown,
         _ => return None,
     };
 
-    let mut health = Health::new(status, format!("reason {}", action / 4));
+    let mut health = Health::new(status, format!("reason {}", action / CALL_KINDS));
     health.last_check = SystemTime::UNIX_EPOCH;
     Some(health)
 }
@@ -187,7 +193,7 @@ fn call_circuit_table(
 ) {
     let target = target_name(key);
     let period = Duration::from_secs(100_000);
-    let (state, expires_at) = match action % 4 {
+    let (state, expires_at) = match action % CALL_KINDS {
         0 => (CircuitState::Open, Some(now + period)),
         1 => (CircuitState::HalfOpen, None),
         2 => (CircuitState::Closed, Some(now + period)),
@@ -197,9 +203,10 @@ fn call_circuit_table(
         }
     };
 
+    let action_count = f64::from(u8::MAX) + 1.0;
     let breaker = Breaker {
         state,
-        error_rate: f64::from(action) / 256.0,
+        error_rate: f64::from(action) / action_count,
         period,
         recovered: state == CircuitState::Closed,
     };
@@ -213,7 +220,8 @@ fn check_counters_converge(steps: &[Step]) -> Result<(), TestCaseError> {
 
     run_steps(&mut cluster, steps, |node, action, key, _| {
         let name = counter_name(key);
-        if action % 5 == 0 {
+        let withdraws = action % 5 == 0;
+        if withdraws {
             node.logic.withdraw(&name, &mut changes());
         } else {
             node.logic.set(&name, action.into(), &mut changes());
@@ -271,9 +279,9 @@ impl OrderHistory {
         now: MonoTime,
     ) {
         let target = target_name(key);
-        let is_done_or_unused = action >= 128;
+        let is_done_or_unused = action > u8::MAX / 2;
 
-        match action % 4 {
+        match action % CALL_KINDS {
             0 => {
                 let replaced_keys = node.logic.keys(&target);
                 self.issue(node, &target, now);
@@ -322,7 +330,7 @@ fn check_flows_converge(steps: &[Step]) -> Result<(), TestCaseError> {
     }
 
     for node in &cluster.nodes {
-        for backend in (0..2).map(backend_address) {
+        for backend in (0..BACKENDS).map(backend_address) {
             let views = (0..KEYS).filter_map(|key| node.logic.view(&flow_key(key)));
             let count = views.filter(|view| view.flow.nat == Some(backend)).count();
             prop_assert_eq!(node.logic.count(backend), count);
@@ -336,11 +344,12 @@ fn call_flow_table(node: &mut ModelNode<Flows>, action: u8, key: u8, now: MonoTi
     let key = flow_key(key);
     let count_packet = |flow: &mut Flow| flow.packets += 1;
 
-    match action % 4 {
+    match action % CALL_KINDS {
         0 => _ = table.insert(key, busy_flow(), now, &mut changes()),
         1 => {
             // Without a subscriber, so that the flow gets a lease.
-            let changes = &mut Changes::new(false);
+            let is_collecting = false;
+            let changes = &mut Changes::new(is_collecting);
             table.route(&key, now, changes, count_packet);
             if table.view(&key).is_none() {
                 table.insert(key, flow_for(action), now, changes);
@@ -370,7 +379,12 @@ fn check_single_owner(cluster: &ModelCluster<Flows>, key: &FlowKey) -> Result<()
         .as_ref()
         .is_some_and(|ownership| ownership.is_orphaned);
     prop_assert!(!is_orphaned, "{:?}", first);
-    prop_assert_eq!(carrier_count, usize::from(first.is_some()));
+
+    let expected_count = match first {
+        Some(_) => 1,
+        None => 0,
+    };
+    prop_assert_eq!(carrier_count, expected_count);
     Ok(())
 }
 
@@ -422,10 +436,13 @@ fn busy_flow() -> Flow {
 
 /// A flow to one of two backends, whose last packet is up to half a minute later than another's.
 fn flow_for(action: u8) -> Flow {
+    let variant = action / CALL_KINDS;
+    let backend = backend_address(variant % BACKENDS);
+    let age = Duration::from_secs((variant / BACKENDS).into());
+
     let created = SystemTime::UNIX_EPOCH;
-    let age = Duration::from_secs((action / 8).into());
     Flow {
-        nat: Some(backend_address(action / 4 % 2)),
+        nat: Some(backend),
         created,
         last_seen: created + age,
         ..busy_flow()
@@ -434,6 +451,7 @@ fn flow_for(action: u8) -> Flow {
 
 #[test]
 fn a_restarted_node_resumes_its_latest_claim_in_any_arrival_order() {
+    // `n1` inserts a flow, and `n0` takes it over, ends it and restarts.
     let steps = [
         Step::call(1, 192, 0),
         Step::deliver(1, 0, 0),
@@ -504,7 +522,7 @@ mod slow {
         }
     }
 
-    /// Cuts some nodes off, and checks that each of their flows passes to one survivor. With
+    /// Isolates some nodes, and checks that each of their flows passes to one survivor. With
     /// `heals`, the nodes return, and must not take their flows back.
     fn check_takeovers(
         flow_count: u8,

@@ -5,14 +5,14 @@ use std::time::Duration;
 use super::{
     TableInputs as _,
     model::id,
-    support::{changes, secs},
+    support::{NEW_STORE, changes, secs},
 };
 use crate::lb::{counters::CounterLogic, live_nodes::MonoTime, table::TableLogic};
 
 #[test]
 fn a_window_slides_and_a_steady_rate_stays_visible() {
     let mut table = CounterLogic::new(id(0));
-    table.begin_reading(true, MonoTime::ZERO);
+    table.begin_reading(NEW_STORE, MonoTime::ZERO);
     let mut now = MonoTime::ZERO;
     let mut write_count: u32 = 0;
 

@@ -5,7 +5,10 @@ use std::sync::{Arc, atomic::Ordering::SeqCst};
 use super::{
     TableInputs as _,
     model::id,
-    support::{alive_nodes, changes, encode, order_key, put, secs, with_liveness},
+    support::{
+        LONG_AGO, NEW_STORE, RECENTLY, SAME_STORE, alive_nodes, changes, encode, order_key, put,
+        secs, with_liveness,
+    },
 };
 use crate::{
     StateChange, StateType,
@@ -16,10 +19,14 @@ use crate::{
     types::drain_key::order_name,
 };
 
+/// For `report_progress`: whether the node has completed the drain.
+const DONE: bool = true;
+const NOT_DONE: bool = false;
+
 /// A table of drains at `n0`, in a cluster of three nodes.
 fn drain_table() -> DrainLogic {
     let mut table = DrainLogic::new(id(0), DrainRules::default());
-    table.begin_reading(true, MonoTime::ZERO);
+    table.begin_reading(NEW_STORE, MonoTime::ZERO);
     table.set_members(alive_nodes(0, 3));
     table
 }
@@ -69,7 +76,7 @@ fn a_target_is_drained_only_when_all_live_nodes_confirm_an_active_order() {
     // n2 reports on an order that is not active.
     table.receive(&put_completion(1, 1, 2));
     table.receive(&put_completion(9, 2, 3));
-    assert!(table.report_progress("b", 0, true, &mut changes()));
+    assert!(table.report_progress("b", 0, DONE, &mut changes()));
     assert_eq!(table.view("b").unwrap().waiting_for, [id(2)].into());
 
     table.receive(&put_completion(1, 2, 4));
@@ -82,11 +89,11 @@ fn a_target_is_drained_only_when_all_live_nodes_confirm_an_active_order() {
 
     // The drain waits a minute for a member that has vanished, but not for one that has left.
     let cases = [
-        (Liveness::Left, true, DrainState::Drained),
-        (Liveness::Dead, true, DrainState::Draining),
-        (Liveness::Dead, false, DrainState::Drained),
-        (Liveness::Unreachable, true, DrainState::Draining),
-        (Liveness::Unreachable, false, DrainState::Drained),
+        (Liveness::Left, RECENTLY, DrainState::Drained),
+        (Liveness::Dead, RECENTLY, DrainState::Draining),
+        (Liveness::Dead, LONG_AGO, DrainState::Drained),
+        (Liveness::Unreachable, RECENTLY, DrainState::Draining),
+        (Liveness::Unreachable, LONG_AGO, DrainState::Drained),
     ];
     for (liveness, is_recent, expected) in cases {
         table.set_members(with_liveness(&all_alive, &[3], liveness, is_recent));
@@ -122,7 +129,7 @@ fn serves_after_a_minute(each_second: impl Fn(&mut DrainLogic, u64)) -> bool {
     table.view("b").unwrap().nodes[&id(0)].serves
 }
 
-/// Marks the target as queried, as the application does when it asks for the target's state.
+/// Marks the target as queried, as the application does when it reads the target's state.
 fn mark_queried(table: &DrainLogic) {
     let flags = table.query_flags();
     flags.with_view("b", |flag| flag.unwrap().store(true, SeqCst));
@@ -145,14 +152,15 @@ fn a_node_that_does_not_serve_a_target_reports_that_after_a_minute() {
 
     let serves = serves_after_a_minute(|table, second| {
         if second == 1 {
-            assert!(table.report_progress("b", 7, false, &mut changes()));
+            assert!(table.report_progress("b", 7, NOT_DONE, &mut changes()));
         }
     });
     assert!(serves);
 
     let serves = serves_after_a_minute(|table, second| {
         if second == 1 {
-            table.set_unused("b", false, &mut changes());
+            let is_unused = false;
+            table.set_unused("b", is_unused, &mut changes());
         }
     });
     assert!(serves);
@@ -163,7 +171,7 @@ fn a_node_that_does_not_serve_a_target_reports_that_after_a_minute() {
     for second in 0..=60 {
         table.handle_timeout(secs(second), &mut changes());
     }
-    assert!(table.report_progress("b", 7, false, &mut changes()));
+    assert!(table.report_progress("b", 7, NOT_DONE, &mut changes()));
     let view = table.view("b").unwrap();
     assert!(view.waiting_for.contains(&id(0)), "n0 serves the target");
 }
@@ -173,7 +181,7 @@ fn completion_stays_valid_while_the_target_drains_without_a_break() {
     let mut table = drain_table();
     table.set_members(alive_nodes(0, 1));
     table.receive(&put_order(1, 1));
-    assert!(table.report_progress("b", 0, true, &mut changes()));
+    assert!(table.report_progress("b", 0, DONE, &mut changes()));
 
     table.receive(&put_order(2, 2));
     table.receive(&remove_order(1));
@@ -197,7 +205,7 @@ fn completion_stays_valid_while_the_target_drains_without_a_break() {
 #[test]
 fn a_report_on_balancers_missing_from_a_full_read_no_longer_counts() {
     let mut table = drain_table();
-    let n1_left = with_liveness(&alive_nodes(0, 2), &[1], Liveness::Left, true);
+    let n1_left = with_liveness(&alive_nodes(0, 2), &[1], Liveness::Left, RECENTLY);
     table.set_members(n1_left);
 
     let outlasts = encode(&serde_json::json!({ "outlasts": true }));
@@ -206,7 +214,7 @@ fn a_report_on_balancers_missing_from_a_full_read_no_longer_counts() {
     table.receive(&report);
     assert_eq!(table.view("b").unwrap().waiting_for, [id(0), id(1)].into());
 
-    table.begin_reading(false, MonoTime::ZERO);
+    table.begin_reading(SAME_STORE, MonoTime::ZERO);
     table.receive(&put_order(1, 1));
     table.end_reading(MonoTime::ZERO, &mut changes());
     assert_eq!(table.view("b").unwrap().waiting_for, [id(0)].into());

@@ -9,8 +9,8 @@ use super::{
     TableInputs as _,
     model::{ModelCluster, id},
     support::{
-        alive_nodes, changes, encode, flow_key, flow_table, next_timeout_by, open_claim, put,
-        put_claim, secs,
+        NEW_STORE, OVERSIZED_CLAIM_LEN, alive_nodes, changes, encode, flow_key, flow_table,
+        next_timeout_by, open_claim, put, put_claim, secs,
     },
 };
 use crate::{
@@ -87,8 +87,9 @@ fn a_flow_is_shared_once_old_or_busy_and_then_refreshed_rarely() {
 
     // A thousand packets in one time to live cost a few writes.
     let mut write_count = 0;
-    for packet in 0..1_000_u64 {
-        let now = secs(3) + Duration::from_millis(packet * 60);
+    let packet_interval = Duration::from_millis(60);
+    for packet in 0..1_000_u32 {
+        let now = secs(3) + packet_interval * packet;
         write_count += run_until(&mut table, now);
         table.update(&busy_key, now, &mut changes(), count_packet);
     }
@@ -112,7 +113,12 @@ fn a_flow_that_ended_at_its_new_owner_does_not_come_back_through_the_old_one() {
 
     let now = cluster.now;
     let owner = cluster.nodes[0].logic.view(&key).unwrap().owner;
-    let owner_index = usize::from(owner == id(1));
+    let owner_index = cluster
+        .nodes
+        .iter()
+        .position(|node| node.id == owner)
+        .unwrap();
+    assert_ne!(owner_index, 2, "a survivor has taken the flow over");
     let owner_table = &mut cluster.nodes[owner_index].logic;
     assert!(owner_table.remove(&key, now, &mut changes()));
     cluster.repair();
@@ -154,7 +160,7 @@ fn a_node_that_yields_a_flow_is_notified() {
 #[test]
 fn a_restarted_process_is_notified_of_its_own_flows() {
     let (mut table, handovers) = table_with_handover_log();
-    table.begin_reading(true, MonoTime::ZERO);
+    table.begin_reading(NEW_STORE, MonoTime::ZERO);
     table.set_members(alive_nodes(0, 3));
 
     for (number, closed) in [(1, false), (2, true)] {
@@ -209,12 +215,14 @@ fn an_invalid_flow_is_skipped_and_counted() {
     let binary = |bytes: &[u8]| encode(serde_bytes::Bytes::new(bytes));
     let valid_key = flow_key(1).to_key();
 
+    let unknown_flags = binary(&[0xff, 0, 0, 0, 0, 0]);
+    let too_many_extra_bytes = binary(&[0; OVERSIZED_CLAIM_LEN]);
     let invalid_records = [
         ("no-flow", binary(&[0, 0, 0, 0, 0, 0])),
         (valid_key.as_str(), encode("text")),
         (valid_key.as_str(), binary(&[])),
-        (valid_key.as_str(), binary(&[0xff, 0, 0, 0, 0, 0])),
-        (valid_key.as_str(), binary(&[0; 6 + 65])),
+        (valid_key.as_str(), unknown_flags),
+        (valid_key.as_str(), too_many_extra_bytes),
     ];
     for (key, value) in invalid_records {
         table.receive(&put(StateType::CONNTRACK, key, value, 1, 1));

@@ -58,7 +58,8 @@ pub(super) trait TableInputs: TableLogic {
     }
 
     fn receive_at(&mut self, change: &StateChange, now: MonoTime) {
-        self.on_change(change, 0, now, &mut support::changes());
+        let epoch = 0;
+        self.on_change(change, epoch, now, &mut support::changes());
     }
 
     /// Passes the membership at time zero.

@@ -17,6 +17,11 @@ use crate::{
     util::small_map::SmallMap,
 };
 
+/// The tables compute their changes, as they do for a subscriber.
+const IS_COLLECTING: bool = true;
+/// A node of the model always starts with an empty store.
+const IS_NEW_STORE: bool = true;
+
 /// A register's name; includes the node only for per-node types.
 type RegisterName = (StateType, String, Option<NodeId>);
 
@@ -33,13 +38,16 @@ pub(super) struct ModelWrite {
 impl ModelWrite {
     fn wins_against(&self, stored: &Self) -> bool {
         let (_, _, node) = &self.name;
-        if node.is_some() {
+        let is_per_node = node.is_some();
+        if is_per_node {
+            // The later epoch wins, and within an epoch the later version.
             return (self.epoch, self.version) > (stored.epoch, stored.version);
         }
         self.rank() > stored.rank()
     }
 
-    /// The order of the records of a register that all nodes share.
+    /// The order of the records of a register that all nodes share: by version, then by source. On
+    /// a tie a tombstone wins, and then the greater value.
     fn rank(&self) -> (u64, &NodeId, bool, Value) {
         let is_tombstone = self.value.is_none();
         let value = self.value.clone().unwrap_or_default();
@@ -74,9 +82,9 @@ pub(super) struct ModelCluster<H: TableLogic> {
     pub(super) nodes: Vec<ModelNode<H>>,
     new_logic: Box<dyn Fn(NodeId) -> H>,
     pub(super) now: MonoTime,
-    /// The nodes that are down or cut off.
+    /// The nodes that are down or isolated.
     absent: BTreeSet<usize>,
-    /// Whether a node that is cut off suspects isolation, as the core does, or declares all others
+    /// Whether an isolated node suspects its isolation, as the core does, or declares all others
     /// dead.
     pub(super) detects_isolation: bool,
 }
@@ -109,17 +117,17 @@ impl<H: TableLogic> ModelNode<H> {
         let old = old
             .filter(|old| old.value.is_some())
             .map(|old| old.to_record());
-        let change = match (record.value.is_some(), old) {
-            (true, old) => StateChange::Put {
-                new: record.to_record(),
-                old,
-            },
-            (false, Some(old)) => StateChange::Removed { old },
-            (false, None) => return,
+        let change = if record.value.is_some() {
+            let new = record.to_record();
+            StateChange::Put { new, old }
+        } else if let Some(old) = old {
+            StateChange::Removed { old }
+        } else {
+            return;
         };
 
-        let changes = &mut Changes::new(true);
-        self.logic.on_change(&change, record.epoch, now, changes);
+        self.logic
+            .on_change(&change, record.epoch, now, &mut Changes::new(IS_COLLECTING));
     }
 
     /// Marks these nodes as alive, each in the given epoch, and all others as long dead.
@@ -145,7 +153,8 @@ impl<H: TableLogic> ModelNode<H> {
 
     /// Runs the table's timers, and performs its writes.
     pub(super) fn run_timers(&mut self, now: MonoTime) {
-        self.logic.handle_timeout(now, &mut Changes::new(true));
+        self.logic
+            .handle_timeout(now, &mut Changes::new(IS_COLLECTING));
         for write in self.logic.take_writes(now) {
             let per_node = write.state_type.is_per_node();
             self.write(write.state_type, write.key, write.value, per_node, now);
@@ -206,8 +215,9 @@ impl<H: TableLogic> ModelCluster<H> {
 
         let now = cluster.now;
         for node in &mut cluster.nodes {
-            node.logic.begin_reading(true, now);
-            node.logic.end_reading(now, &mut Changes::new(true));
+            node.logic.begin_reading(IS_NEW_STORE, now);
+            node.logic
+                .end_reading(now, &mut Changes::new(IS_COLLECTING));
         }
 
         cluster.update_members();
@@ -239,7 +249,7 @@ impl<H: TableLogic> ModelCluster<H> {
             .collect()
     }
 
-    /// Cuts a node off, so that the others declare it dead.
+    /// Isolates a node, so that the others declare it dead.
     pub(super) fn cut_off(&mut self, index: usize) {
         self.cut_off_all(&BTreeSet::from([index]));
     }
@@ -263,8 +273,9 @@ impl<H: TableLogic> ModelCluster<H> {
         node.peers.clear();
 
         node.logic = (self.new_logic)(node.id.clone());
-        node.logic.begin_reading(true, self.now);
-        node.logic.end_reading(self.now, &mut Changes::new(true));
+        node.logic.begin_reading(IS_NEW_STORE, self.now);
+        node.logic
+            .end_reading(self.now, &mut Changes::new(IS_COLLECTING));
 
         self.absent.remove(&index);
         self.update_members();
@@ -277,10 +288,13 @@ impl<H: TableLogic> ModelCluster<H> {
         }
 
         let sent = &self.nodes[from].sent;
-        if let Some(record) = sent.get(index % sent.len().max(1)).cloned() {
-            self.nodes[to].merge(&record, self.now);
-            self.nodes[to].run_timers(self.now);
+        if sent.is_empty() {
+            return;
         }
+
+        let record = sent[index % sent.len()].clone();
+        self.nodes[to].merge(&record, self.now);
+        self.nodes[to].run_timers(self.now);
     }
 
     /// Advances the time, and runs the timers of all nodes.
@@ -294,11 +308,14 @@ impl<H: TableLogic> ModelCluster<H> {
     /// Exchanges all records among present nodes until nothing has changed for longer than any
     /// takeover delay.
     pub(super) fn repair(&mut self) {
+        const ROUND_INTERVAL: Duration = Duration::from_millis(500);
+        const STABLE_ROUNDS_MIN: u32 = 24;
+
         let mut stable_rounds = 0;
-        while stable_rounds < 24 {
+        while stable_rounds < STABLE_ROUNDS_MIN {
             let before: Vec<_> = self.nodes.iter().map(|node| node.stored.clone()).collect();
             self.exchange_records();
-            self.advance(Duration::from_millis(500));
+            self.advance(ROUND_INTERVAL);
 
             let is_unchanged = self.nodes.iter().map(|node| &node.stored).eq(&before);
             stable_rounds = if is_unchanged { stable_rounds + 1 } else { 0 };

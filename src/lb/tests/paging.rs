@@ -6,7 +6,8 @@ use super::{
     TableInputs as _,
     model::id,
     support::{
-        alive_nodes, changes, flow_key, flow_table, next_timeout_by, open_claim, put_claim, secs,
+        NEW_STORE, alive_nodes, changes, flow_key, flow_table, next_timeout_by, open_claim,
+        put_claim, secs,
     },
 };
 use crate::{
@@ -25,7 +26,7 @@ const FLOWS_PER_CALL_MAX: u64 = 512;
 
 /// The arrival of a flow's first claim. `n1` owns the even flows, and `n2` the odd ones.
 fn put_first_claim(number: u16) -> StateChange {
-    let owner = 1 + usize::from(number % 2);
+    let owner = if number.is_multiple_of(2) { 1 } else { 2 };
     put_claim(number, &open_claim(0), 1, owner)
 }
 
@@ -115,7 +116,7 @@ fn the_second_successor_waits_while_the_first_takes_flows_over() {
 
 /// Passes the table a full read of a store that has only the flows that `is_stored` accepts.
 fn read_store(table: &mut Flows, is_stored: fn(u16) -> bool) {
-    table.begin_reading(true, MonoTime::ZERO);
+    table.begin_reading(NEW_STORE, MonoTime::ZERO);
     for number in (0..FLOW_COUNT).filter(|number| is_stored(*number)) {
         table.receive_at(&put_first_claim(number), secs(1));
     }
@@ -127,10 +128,8 @@ fn claims_missing_from_a_full_read_are_dropped_page_by_page() {
     let mut table = filled_table();
 
     read_store(&mut table, |number| number % 4 != 0);
-    assert!(
-        table.len() > usize::from(FLOW_COUNT) / 4 * 3,
-        "only one page is dropped"
-    );
+    let stored_count = usize::from(FLOW_COUNT) / 4 * 3;
+    assert!(table.len() > stored_count, "only one page is dropped");
 
     // A second full read starts before the scan ends: only the last read counts.
     read_store(&mut table, |number| number % 5 != 0);
@@ -140,7 +139,8 @@ fn claims_missing_from_a_full_read_are_dropped_page_by_page() {
         .filter(|number| table.view(&flow_key(*number)).is_some())
         .collect();
     assert!(remaining.iter().all(|number| number % 5 != 0));
-    assert_eq!(remaining.len(), usize::from(FLOW_COUNT) / 5 * 4);
+    let stored_count = usize::from(FLOW_COUNT) / 5 * 4;
+    assert_eq!(remaining.len(), stored_count);
 }
 
 #[test]
@@ -152,7 +152,7 @@ fn own_claims_are_rewritten_page_by_page() {
         table.insert(key, Flow::new(None), MonoTime::ZERO, &mut changes());
     }
 
-    table.begin_reading(true, secs(2));
+    table.begin_reading(NEW_STORE, secs(2));
     let mut written_keys = BTreeSet::new();
     for _ in 0..FLOW_COUNT {
         table.handle_timeout(secs(2), &mut changes());

@@ -22,8 +22,10 @@ fn error_message(
     value: &impl serde::Serialize,
 ) -> Option<String> {
     let value = Value::encode(value).unwrap();
-    let error = check_write(state_type, key, &value).err()?;
-    Some(error.to_string())
+    match check_write(state_type, key, &value) {
+        Ok(()) => None,
+        Err(error) => Some(error.to_string()),
+    }
 }
 
 #[test]

@@ -16,13 +16,28 @@ use crate::{
     types::drain_key::{self, order_name},
 };
 
+/// For `with_liveness`: the node's status has changed within the grace period.
+pub(super) const RECENTLY: bool = true;
+/// For `with_liveness`: the node's grace period has ended.
+pub(super) const LONG_AGO: bool = false;
+/// For `begin_reading`: the store has none of the table's earlier writes.
+pub(super) const NEW_STORE: bool = true;
+/// For `begin_reading`: the table has read this store before.
+pub(super) const SAME_STORE: bool = false;
+/// For a health table's `report`: one check is enough to change the report.
+pub(super) const AFTER_ONE_CHECK: u32 = 1;
+
+/// The shortest claim has 6 bytes, and at most 64 bytes of unknown fields may follow it.
+pub(super) const OVERSIZED_CLAIM_LEN: usize = 6 + 64 + 1;
+
 pub(super) const fn secs(secs: u64) -> Duration {
     Duration::from_secs(secs)
 }
 
 /// A collector of changes that the test does not read. The table computes them nevertheless.
 pub(super) fn changes<V>() -> Changes<V> {
-    Changes::new(true)
+    let is_collecting = true;
+    Changes::new(is_collecting)
 }
 
 pub(super) fn encode(value: &(impl Serialize + ?Sized)) -> Value {
@@ -113,7 +128,7 @@ pub(super) fn order_key(target: &str, number: usize) -> String {
 /// A table of flows at `n0`, in a cluster of three nodes.
 pub(super) fn flow_table(rules: ConntrackRules) -> Flows {
     let mut table = Flows::new(rules, id(0), Box::new(drop));
-    table.begin_reading(true, MonoTime::ZERO);
+    table.begin_reading(NEW_STORE, MonoTime::ZERO);
     table.end_reading(MonoTime::ZERO, &mut changes());
     table.set_members(alive_nodes(0, 3));
     table

@@ -15,8 +15,8 @@ use super::{
     TableInputs as _,
     model::id,
     support::{
-        alive_nodes, changes, encode, flow_key, flow_table, next_timeout_by, open_claim, order_key,
-        put, put_claim, secs,
+        OVERSIZED_CLAIM_LEN, alive_nodes, changes, encode, flow_key, flow_table, next_timeout_by,
+        open_claim, order_key, put, put_claim, secs,
     },
 };
 use crate::{
@@ -81,9 +81,10 @@ fn assert_skips_invalid<H: TableLogic>(
         assert_eq!(table.unreadable(), 0);
 
         let mut count = 0;
-        for (round, source) in (0..).zip([1, 2, 1]) {
-            for (index, value) in (0..).zip(invalid) {
-                let version = 2 + 100 * round + index;
+        let mut version = 1;
+        for source in [1, 2, 1] {
+            for value in invalid {
+                version += 1;
                 let change = put(state_type.clone(), key, value.clone(), version, source);
                 table.receive(&change);
 
@@ -227,12 +228,16 @@ fn unreadable_flows_are_skipped_counted_and_logged_once_per_node() {
     let valid = open_claim(0).to_value().unwrap();
 
     let binary = |bytes: &[u8]| encode(serde_bytes::Bytes::new(bytes));
+    let unknown_flags = binary(&[0xff, 0, 0, 0, 0, 0]);
+    let too_many_extra_bytes = binary(&[0; OVERSIZED_CLAIM_LEN]);
+    let all_continuation_bits = binary(&[0x80; 40]);
+
     let mut invalid = malformed_values();
     invalid.extend([
         binary(&[]),
-        binary(&[0xff, 0, 0, 0, 0, 0]),
-        binary(&[0; 6 + 65]),
-        binary(&[0x80; 40]),
+        unknown_flags,
+        too_many_extra_bytes,
+        all_continuation_bits,
     ]);
 
     let key = flow_key(1).to_key();

@@ -5,7 +5,10 @@ use std::sync::Arc;
 use super::{
     TableInputs as _,
     model::id,
-    support::{alive_nodes, changes, put_health, with_liveness, zoned_nodes},
+    support::{
+        AFTER_ONE_CHECK, LONG_AGO, RECENTLY, alive_nodes, changes, put_health, with_liveness,
+        zoned_nodes,
+    },
 };
 use crate::lb::{
     health::{
@@ -61,14 +64,14 @@ fn a_departed_nodes_report_counts_until_others_check_or_a_minute_passes() {
     let all_alive = alive_nodes(0, 5);
 
     for liveness in [Liveness::Left, Liveness::Dead] {
-        let n1_gone = with_liveness(&all_alive, &[1], liveness, true);
+        let n1_gone = with_liveness(&all_alive, &[1], liveness, RECENTLY);
         assert_eq!(verdict(&any_of(1), &[(1, Unhealthy)], &n1_gone), Unhealthy);
 
         let reports = [(1, Unhealthy), (2, Unhealthy)];
         let status = verdict(&both_of_two, &reports, &n1_gone);
         assert_eq!(status, Unhealthy, "one of two checkers is gone");
 
-        let both_gone = with_liveness(&all_alive, &[1, 2], liveness, true);
+        let both_gone = with_liveness(&all_alive, &[1, 2], liveness, RECENTLY);
         let status = verdict(&both_of_two, &reports, &both_gone);
         assert_eq!(status, Unhealthy, "both checkers are gone");
 
@@ -84,11 +87,11 @@ fn a_departed_nodes_report_counts_until_others_check_or_a_minute_passes() {
         let reports = [(1, Healthy), (2, Unhealthy)];
         assert_eq!(verdict(&majority_of_two, &reports, &n1_gone), Unhealthy);
 
-        let long_gone = with_liveness(&all_alive, &[1], liveness, false);
+        let long_gone = with_liveness(&all_alive, &[1], liveness, LONG_AGO);
         assert_eq!(verdict(&any_of(1), &[(1, Unhealthy)], &long_gone), Unknown);
     }
 
-    let unreachable = with_liveness(&all_alive, &[1], Liveness::Unreachable, false);
+    let unreachable = with_liveness(&all_alive, &[1], Liveness::Unreachable, LONG_AGO);
     let status = verdict(&any_of(1), &[(1, Unhealthy)], &unreachable);
     assert_eq!(
         status, Unhealthy,
@@ -107,7 +110,7 @@ fn a_report_from_before_an_absence_does_not_outvote_a_later_check() {
     table.receive(&put_health("b", &Health::healthy(), 1, 1));
     assert_eq!(table.status("b").status, Healthy);
 
-    table.set_members(with_liveness(&all_alive, &[1], Liveness::Dead, true));
+    table.set_members(with_liveness(&all_alive, &[1], Liveness::Dead, RECENTLY));
     table.receive(&put_health("b", &Health::unhealthy("down"), 2, 2));
     assert_eq!(table.status("b").status, Unhealthy);
 
@@ -141,9 +144,14 @@ fn a_returning_node_keeps_a_target_unhealthy_until_it_has_checked_again() {
     table.set_members(Arc::clone(&all_alive));
     table.receive(&put_health("b", &Health::healthy(), 1, 1));
 
-    let partitioned = with_liveness(&all_alive, &[1], Liveness::Dead, true);
+    let partitioned = with_liveness(&all_alive, &[1], Liveness::Dead, RECENTLY);
     table.set_members(Arc::clone(&partitioned));
-    table.report("b", Health::unhealthy("down"), 1, &mut changes());
+    table.report(
+        "b",
+        Health::unhealthy("down"),
+        AFTER_ONE_CHECK,
+        &mut changes(),
+    );
     assert_eq!(table.status("b").status, Unhealthy);
 
     // The node learns that it was declared dead before it hears from the other checker.
@@ -153,7 +161,7 @@ fn a_returning_node_keeps_a_target_unhealthy_until_it_has_checked_again() {
     assert!(table.reported("b").is_none());
     assert_eq!(table.status("b").status, Unhealthy);
 
-    table.report("b", Health::healthy(), 1, &mut changes());
+    table.report("b", Health::healthy(), AFTER_ONE_CHECK, &mut changes());
     assert_eq!(table.status("b").status, Healthy);
 }
 
@@ -233,15 +241,25 @@ fn a_table_with_too_many_unhealthy_targets_fails_open_with_a_reason() {
         ..HealthRules::default()
     });
     for target in ["a", "b"] {
-        table.report(target, Health::unhealthy("down"), 1, &mut changes());
+        table.report(
+            target,
+            Health::unhealthy("down"),
+            AFTER_ONE_CHECK,
+            &mut changes(),
+        );
     }
     for target in ["c", "d"] {
-        table.report(target, Health::healthy(), 1, &mut changes());
+        table.report(target, Health::healthy(), AFTER_ONE_CHECK, &mut changes());
     }
     let status = table.status("a").status;
     assert_eq!(status, Unhealthy, "half of the targets may be unhealthy");
 
-    table.report("c", Health::unhealthy("down"), 1, &mut changes());
+    table.report(
+        "c",
+        Health::unhealthy("down"),
+        AFTER_ONE_CHECK,
+        &mut changes(),
+    );
     let view = table.status("a");
     assert_eq!(view.status, Healthy);
     assert_eq!(view.verdict, Unhealthy);
@@ -250,6 +268,6 @@ fn a_table_with_too_many_unhealthy_targets_fails_open_with_a_reason() {
     assert!(view.reason.starts_with(expected), "{}", view.reason);
 
     table.withdraw("c", &mut changes());
-    table.report("b", Health::healthy(), 1, &mut changes());
+    table.report("b", Health::healthy(), AFTER_ONE_CHECK, &mut changes());
     assert!(!table.status("a").fails_open);
 }

@@ -19,7 +19,8 @@ pub(super) struct FlowEntry {
     pub(super) own: Option<Box<LocalClaim>>,
     /// The time since which the highest claim has belonged to a node that is gone.
     pub(super) orphaned_since: Option<CompactTime>,
-    /// The time of the next review. Queue entries with other times are stale.
+    /// The time of the next review, which checks the flow's timers. Queue entries with other times
+    /// are stale.
     pub(super) review_at: Option<CompactTime>,
     /// A packet has come here while another node carried the flow.
     pub(super) needs_takeover: bool,
@@ -52,7 +53,7 @@ pub(super) struct LocalClaim {
     /// The time of the last packet.
     pub(super) last_packet_at: CompactTime,
     pub(super) sharing: ShareState,
-    /// A lease may have counted further packets.
+    /// A lease, which counts packets without the table's lock, may have counted further ones.
     pub(super) has_lease: bool,
 }
 
@@ -83,10 +84,10 @@ impl LocalClaim {
     }
 
     pub(super) const fn is_stored(&self) -> bool {
-        !matches!(
-            self.sharing,
-            ShareState::Local { is_stored: false } | ShareState::Queued { is_stored: false }
-        )
+        match self.sharing {
+            ShareState::Local { is_stored } | ShareState::Queued { is_stored } => is_stored,
+            ShareState::Written(_) | ShareState::Resumed(_) => true,
+        }
     }
 
     pub(super) const fn is_resumed(&self) -> bool {
@@ -152,6 +153,7 @@ impl FlowEntry {
         self.claims = claims.into();
     }
 
+    /// The claim that wins: the latest generation, and among equals the highest rendezvous rank.
     pub(super) fn highest(&self, key: &FlowKey) -> Option<&NodeClaim> {
         if let [only] = &self.claims[..] {
             return Some(only);

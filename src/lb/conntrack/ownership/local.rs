@@ -121,9 +121,9 @@ impl Flows {
             own.sharing = ShareState::Written(shared_at);
         }
 
-        let ttl = self.rules.ttl;
+        let refresh_interval = self.rules.ttl / REFRESHES_PER_TTL;
         let needs_write = match own.shared_at() {
-            Some(shared_at) => has_new_backend || now >= shared_at + ttl / REFRESHES_PER_TTL,
+            Some(shared_at) => has_new_backend || now >= shared_at + refresh_interval,
             None => is_busy,
         };
         if needs_write {
@@ -164,7 +164,8 @@ impl Flows {
 
         let own_claim = entry.claim_of(&local_node);
         let is_first_owner = own_claim.is_some_and(|claim| claim.generation == 0);
-        if entry.claims.len() == 1 && is_first_owner {
+        let is_only_claim = entry.claims.len() == 1;
+        if is_only_claim && is_first_owner {
             self.withdraw(key, now, changes);
             return true;
         }
@@ -196,8 +197,9 @@ impl Flows {
 
         // A takeover is shared immediately, and so is a flow that replaces one that the peers still
         // have. Any other flow waits until it is old or busy enough.
-        let is_urgent =
-            claim.generation > 0 || is_stored || claim.flow.packets >= self.rules.min_packets;
+        let is_takeover = claim.generation > 0;
+        let is_busy = claim.flow.packets >= self.rules.min_packets;
+        let is_urgent = is_takeover || is_stored || is_busy;
 
         self.put_own(&key, claim, ShareState::Local { is_stored }, now, changes);
         if let Some(entry) = self.entries.get_mut(&key) {
@@ -234,7 +236,9 @@ impl Flows {
             is_new = entry.own.is_none();
             entry.own = Some(LocalClaim::new(now, sharing).into());
         });
-        self.counts.own += usize::from(is_new);
+        if is_new {
+            self.counts.own += 1;
+        }
     }
 
     pub(super) fn withdraw(
@@ -285,6 +289,7 @@ impl Flows {
         }
     }
 
+    /// Schedules a check of the flow's timers, unless an earlier one is scheduled.
     pub(super) fn schedule_review(&mut self, key: FlowKey, review_at: MonoTime) {
         let review_at = round_up_to_batch(review_at);
         let Some(entry) = self.entries.get_mut(&key) else {

@@ -57,11 +57,12 @@ pub(crate) struct Flows {
 
 impl Flows {
     pub(crate) fn new(rules: ConntrackRules, local_node: NodeId, sink: HandoverSink) -> Self {
+        let salt = 0; // until `with_salt` replaces it
         Self {
             rules,
             live: Arc::new(LiveNodes::alone(local_node)),
-            entries: Shards::new(0),
-            leases: FlowLeases::new(0).into(),
+            entries: Shards::new(salt),
+            leases: FlowLeases::new(salt).into(),
             backends: FlowsByBackend::default(),
             scan: Scan::default(),
             claim_counts: SmallMap::new(),
@@ -105,7 +106,8 @@ impl Flows {
     }
 
     pub(crate) fn view(&self, key: &FlowKey) -> Option<FlowView> {
-        self.entry_view(key, self.entries.get(key)?)
+        let entry = self.entries.get(key)?;
+        self.entry_view(key, entry)
     }
 
     /// The flows of one of the `SHARDS`.
@@ -147,9 +149,13 @@ impl Flows {
             }
 
             let lease = self.revoke_lease(key);
-            self.local_claim_mut(key)?.sharing = ShareState::Written(now.into());
-            let claim = self.entries.get(key)?.claim_of(&self.live.local_node)?;
+            let own = self.local_claim_mut(key)?;
+            own.sharing = ShareState::Written(now.into());
+
+            let entry = self.entries.get(key)?;
+            let claim = entry.claim_of(&self.live.local_node)?;
             value = claim.to_value().ok();
+
             if lease != RevokedLease::Absent {
                 self.grant_lease(key, now);
             }
@@ -247,10 +253,20 @@ impl Flows {
     }
 }
 
-/// Whether a node takes part, and whether it may be alive. `None` if it is unknown.
-fn availability(live: &LiveNodes, node: &NodeId) -> Option<(bool, bool)> {
+/// The facts about a node that decide whether its flows pass to another.
+#[derive(PartialEq)]
+struct Availability {
+    is_present: bool,
+    may_be_alive: bool,
+}
+
+/// Returns a node's availability, or `None` if the node is unknown.
+fn availability(live: &LiveNodes, node: &NodeId) -> Option<Availability> {
     let peer = live.get(node)?;
-    Some((peer.is_present(), peer.may_be_alive()))
+    Some(Availability {
+        is_present: peer.is_present(),
+        may_be_alive: peer.may_be_alive(),
+    })
 }
 
 impl TableLogic for Flows {
@@ -297,7 +313,9 @@ impl TableLogic for Flows {
             let Some((_, key)) = self.work.pop(FlowTask::TableWrite, now) else {
                 break;
             };
-            writes.extend(self.take_write(&key, now));
+            if let Some(write) = self.take_write(&key, now) {
+                writes.push(write);
+            }
         }
         writes
     }

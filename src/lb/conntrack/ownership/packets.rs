@@ -97,11 +97,13 @@ impl Flows {
         let packets_until_busy = self.rules.min_packets.saturating_sub(flow.packets);
         let Some(own) = &mut entry.own else { return };
 
-        // A review collects the packets at every refresh. So if a flow has packets during the
-        // lease, its record is written again before it expires.
+        // Every refresh collects the lease's packets. So if a flow has packets during the lease,
+        // its record is written again before it expires.
         let refresh_interval = self.rules.ttl / REFRESHES_PER_TTL;
         let shared_at = own.shared_at().unwrap_or(now);
-        let expires_at = shared_at + refresh_interval + refresh_interval / 2;
+        let next_refresh_at = shared_at + refresh_interval;
+        let margin = refresh_interval / 2;
+        let expires_at = next_refresh_at + margin;
 
         // The packet that makes an unshared flow busy must reach the state machine, which then
         // shares the flow.

@@ -91,11 +91,13 @@ impl Flows {
         }
 
         self.put_own(&key, claim, ShareState::Resumed(now.into()), now, changes);
-        self.schedule_review(key, now + self.rules.ttl / REFRESHES_PER_TTL);
+        let refresh_interval = self.rules.ttl / REFRESHES_PER_TTL;
+        self.schedule_review(key, now + refresh_interval);
         self.resolve_owner(&key, now, changes);
 
         // A restarted process does not forward the flow yet, so it is notified as after a takeover.
-        if own.is_none()
+        let is_first_resumption = own.is_none();
+        if is_first_resumption
             && let Some(entry) = self.entries.get(&key)
             && entry.is_carried_by(&self.live.local_node, &key)
             && let Some(claim) = entry.claim_of(&self.live.local_node)

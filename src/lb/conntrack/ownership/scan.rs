@@ -87,10 +87,12 @@ impl Flows {
         self.scan.rewrites_own_claims && own.is_some_and(|own| self.should_share(own, now))
     }
 
+    /// Whether this is another node's claim that the last full read did not include.
     fn is_stale(&self, stored: &NodeClaim) -> bool {
         stored.node != self.live.local_node && stored.last_seen_read != self.read_number
     }
 
+    /// Whether this node's claim has been shared before, or is old enough to be shared.
     fn should_share(&self, own: &LocalClaim, now: MonoTime) -> bool {
         let is_local = matches!(own.sharing, ShareState::Local { .. });
         !is_local || now >= own.claimed_at.get() + self.rules.min_age
@@ -125,6 +127,7 @@ impl Flows {
         }
     }
 
+    /// Checks the timers of one page of the flows that are due for it.
     pub(super) fn run_due_reviews(&mut self, now: MonoTime, changes: &mut Changes<FlowView>) {
         for _ in 0..FLOWS_PER_PAGE {
             let Some((review_at, key)) = self.work.pop(FlowTask::Review, now) else {

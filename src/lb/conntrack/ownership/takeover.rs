@@ -1,5 +1,8 @@
 //! Resolves competing claims, takes over the flows of nodes that are gone, and runs each flow's
 //! timers.
+//!
+//! An *orphan* is a flow whose owner is gone. Its *successors* are the live nodes, in the order of
+//! their rendezvous ranks for the flow.
 
 use std::{sync::Arc, time::Duration};
 
@@ -85,7 +88,9 @@ impl Flows {
         }
 
         // Another node's claim is valid if it has ended the flow, or if that node may be alive.
-        if highest.claim.closed || self.live.get(owner).is_some_and(LiveNode::may_be_alive) {
+        let is_valid =
+            highest.claim.closed || self.live.get(owner).is_some_and(LiveNode::may_be_alive);
+        if is_valid {
             let must_yield = entry.own.is_some();
             let was_orphaned = entry.orphaned_since.is_some();
             if !must_yield && !was_orphaned {
@@ -107,8 +112,8 @@ impl Flows {
 
         // The flow is an orphan.
         let claim = highest.claim.next_generation();
-        let orphaned_since = entry.orphaned_since.get_or_insert(now.into()).get();
-        let takeover_at = self.takeover_time(key, orphaned_since);
+        let orphaned_since = *entry.orphaned_since.get_or_insert(now.into());
+        let takeover_at = self.takeover_time(key, orphaned_since.get());
         if takeover_at > now {
             self.schedule_review(*key, takeover_at);
         } else {
@@ -139,13 +144,16 @@ impl Flows {
         let differs = rival.closed || rival.flow.nat != own.flow.nat;
         let lead = own.flow.last_seen.duration_since(rival.flow.last_seen);
         let is_outdated = lead.is_ok_and(|lead| lead >= LAST_SEEN_TOLERANCE);
-        let was_absent = !self.is_alive(&highest.node) || self.live.get(&highest.node)?.is_recent;
+        let rival_node = self.live.get(&highest.node);
+        let was_absent =
+            !self.is_alive(&highest.node) || rival_node.is_some_and(|node| node.is_recent);
         if !(differs && is_outdated && was_absent) {
             return None;
         }
 
+        let generation = rival.generation.checked_add(1)?;
         Some(Claim {
-            generation: rival.generation.checked_add(1)?,
+            generation,
             ..own.clone()
         })
     }
@@ -246,7 +254,8 @@ impl Flows {
 
     pub(super) fn publish_handovers(&mut self) {
         if !self.handovers.is_empty() {
-            (self.sink)(std::mem::take(&mut self.handovers));
+            let batch = std::mem::take(&mut self.handovers);
+            (self.sink)(batch);
         }
     }
 
@@ -292,6 +301,7 @@ impl Flows {
         };
         self.schedule_review(*key, review_at.min(expires_at));
 
+        // Renew a lease that was in use, unless a subscriber must be notified of each packet.
         if lease == RevokedLease::Used && !changes.is_collecting() {
             self.grant_lease(key, now);
         }
