@@ -151,12 +151,16 @@ mod tests {
 
             // A quarter of the burst may pass without a query to the keeper, and on a busy host the
             // answers to all 24 connections may be late. Three separate limits would allow 1,200.
+            let burst = 100.0;
             let refill = 100.0 * started_at.elapsed().as_secs_f64();
-            let allowed_max = 100.0 + 25.0 + 24.0 + refill;
+            let allowed_without_query = burst / 4.0;
+            let late_answers = 24.0;
+            let allowed_max = burst + allowed_without_query + late_answers + refill;
+
             let allowed = f64::from(sent - denied);
             println!("{allowed} of {sent} allowed; at most {allowed_max:.0}");
             assert!(denied > 0);
-            assert!((200.0..=allowed_max).contains(&allowed));
+            assert!((2.0 * burst..=allowed_max).contains(&allowed));
         }
     }
 }

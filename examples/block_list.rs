@@ -48,7 +48,7 @@ async fn start_proxy(config: Config, ban_time: Duration) -> Result<Proxy, Error>
     };
 
     cluster.start().await?;
-    cluster.wait_synced(WAIT_TIMEOUT).await?; // so that the first request already meets every ban
+    cluster.wait_synced(WAIT_TIMEOUT).await?; // so that every ban applies to the first request
 
     let upstream = async || "hello\n"; // a real proxy forwards the request here
     let app = Router::new()
@@ -70,7 +70,7 @@ async fn guard(
     request: Request,
     next: Next,
 ) -> Response {
-    let client = client_key(peer.ip()); // an IPv6 client counts with its whole /64
+    let client = client_key(peer.ip()); // all addresses of an IPv6 /64 count as one client
     if let Some(ban) = list.bans.get(&client) {
         let body = format!("banned: {}\n", ban.why);
         return (StatusCode::FORBIDDEN, body).into_response();
@@ -111,8 +111,7 @@ async fn run_scenario(ban_time: Duration) -> Result<(), Error> {
     assert_eq!(get(&proxy_1, "/").await?, StatusCode::FORBIDDEN);
     println!("the client asks proxy-1 for /.env, and is banned for {ban_time:?}");
 
-    let refusal = wait_for_status(&proxy_2, StatusCode::FORBIDDEN);
-    timeout(WAIT_TIMEOUT, refusal).await??;
+    wait_for_status(&proxy_2, StatusCode::FORBIDDEN).await?;
     println!("proxy-2 refuses it too");
 
     let config_3 = local_config(&authority, "proxy-3", Some(&proxy_2))?;
@@ -121,7 +120,7 @@ async fn run_scenario(ban_time: Duration) -> Result<(), Error> {
     println!("proxy-3 joins, and refuses its first request; waiting for the ban to end");
 
     for proxy in [proxy_1, proxy_2, proxy_3] {
-        timeout(WAIT_TIMEOUT, wait_for_status(&proxy, StatusCode::OK)).await??;
+        wait_for_status(&proxy, StatusCode::OK).await?;
         println!("{} serves the client again", proxy.cluster.node_id());
         proxy.cluster.stop().await?;
     }
@@ -131,7 +130,8 @@ async fn run_scenario(ban_time: Duration) -> Result<(), Error> {
 
 /// Configures a node on a free port of this host. A real proxy uses `Config::load`.
 fn local_config(authority: &Authority, name: &str, seed: Option<&Proxy>) -> Result<Config, Error> {
-    let identity = authority.issue(&NodeId::new(name)?)?;
+    let node_id = NodeId::new(name)?;
+    let identity = authority.issue(&node_id)?;
     let mut config = Config::with_identity(identity);
     config.bind_address = Ipv4Addr::LOCALHOST.into();
     config.bind_port = 0;
@@ -152,6 +152,10 @@ async fn get(proxy: &Proxy, path: &str) -> Result<StatusCode, Error> {
 }
 
 async fn wait_for_status(proxy: &Proxy, status: StatusCode) -> Result<(), Error> {
+    timeout(WAIT_TIMEOUT, poll_until_status(proxy, status)).await?
+}
+
+async fn poll_until_status(proxy: &Proxy, status: StatusCode) -> Result<(), Error> {
     while get(proxy, "/").await? != status {
         sleep(Duration::from_millis(50)).await;
     }

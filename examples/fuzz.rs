@@ -14,6 +14,9 @@ use phalanx::fuzzing::{Mutator, TARGETS, seeds, target};
 /// The number of executions between two readings of the clock.
 const BATCH_SIZE: u16 = 16;
 
+const FNV_OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
+const FNV_PRIME: u64 = 0x0000_0100_0000_01b3;
+
 const HELP: &str = "\
 fuzz run [--seconds N] [--seed N] [--target NAME]   runs kept inputs, changed at random; 60 s by default
 fuzz replay NAME FILE…                              runs one target on files
@@ -47,8 +50,10 @@ fn folder(kind: &str, target: &str) -> PathBuf {
 }
 
 fn load_corpus(name: &str) -> Vec<Vec<u8>> {
-    let entries = fs::read_dir(folder("corpus", name)).into_iter().flatten();
-    let mut paths: Vec<_> = entries.flatten().map(|entry| entry.path()).collect();
+    let mut paths = Vec::new();
+    if let Ok(entries) = fs::read_dir(folder("corpus", name)) {
+        paths.extend(entries.filter_map(Result::ok).map(|entry| entry.path()));
+    }
     paths.sort(); // a seed must select the same inputs on every file system
 
     let mut inputs: Vec<_> = paths
@@ -75,17 +80,18 @@ fn run(options: &[&str]) -> Result<(), String> {
     }
 
     let mut mutator = Mutator::new(seed, load_corpus);
-    let targets: Vec<_> = TARGETS
-        .iter()
-        .enumerate()
-        .filter(|(_, (name, _))| selected_name.is_none_or(|selected| selected == *name))
-        .collect();
+    let mut targets = Vec::new();
+    for (index, (name, _)) in TARGETS.iter().enumerate() {
+        if selected_name.is_none_or(|selected| selected == *name) {
+            targets.push((index, name));
+        }
+    }
 
     let total_time = Duration::try_from_secs_f64(seconds).map_err(|error| error.to_string())?;
     let time_per_target = total_time / u32::try_from(targets.len()).unwrap_or(1);
 
     let mut total_runs = 0_u64;
-    for (index, (name, _)) in targets {
+    for (index, name) in targets {
         let started_at = now();
         let mut runs = 0_u64;
         while started_at.elapsed() < time_per_target {
@@ -103,7 +109,8 @@ fn run(options: &[&str]) -> Result<(), String> {
         }
 
         total_runs += runs;
-        let rate = u128::from(runs) * 1_000 / started_at.elapsed().as_millis().max(1);
+        let elapsed_millis = started_at.elapsed().as_millis().max(1); // never divide by zero
+        let rate = u128::from(runs) * 1_000 / elapsed_millis;
         println!("{name}: {runs} executions, {rate} a second");
     }
 
@@ -130,8 +137,8 @@ fn save_crash(name: &str, input: &[u8]) -> std::io::Result<PathBuf> {
 
 /// Computes the FNV-1a hash that names an input's file.
 fn hash(bytes: &[u8]) -> u64 {
-    bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
-        (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3)
+    bytes.iter().fold(FNV_OFFSET_BASIS, |hash, byte| {
+        (hash ^ u64::from(*byte)).wrapping_mul(FNV_PRIME)
     })
 }
 
@@ -147,6 +154,7 @@ fn replay(name: &str, files: &[&str]) -> Result<(), String> {
     Ok(())
 }
 
+/// Writes each target's built-in inputs, its seeds, into its corpus.
 fn write_seeds() -> Result<(), String> {
     for (name, _) in TARGETS {
         let folder = folder("corpus", name);

@@ -95,9 +95,12 @@ pub(crate) fn channel(
 /// Returns the timeout that the caller has set with `set_timeout`.
 fn grpc_timeout(request: &Request<Body>) -> Option<Duration> {
     let text = request.headers().get("grpc-timeout")?.to_str().ok()?;
-    let (count, unit) = text.split_at(text.len().checked_sub(1)?);
 
-    let unit = match unit {
+    // The header is a number and one letter for the unit, such as `60S`.
+    let unit_offset = text.len().checked_sub(1)?;
+    let (digits, unit_letter) = text.split_at(unit_offset);
+
+    let unit = match unit_letter {
         "H" => Duration::from_secs(3_600),
         "M" => Duration::from_secs(60),
         "S" => Duration::from_secs(1),
@@ -107,5 +110,6 @@ fn grpc_timeout(request: &Request<Body>) -> Option<Duration> {
         _ => return None,
     };
 
-    unit.checked_mul(count.parse().ok()?)
+    let count = digits.parse().ok()?;
+    unit.checked_mul(count)
 }

@@ -43,6 +43,10 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(3_600);
 const TUNNEL_TTL: Duration = Duration::from_secs(3_600);
 /// The time that open requests have to finish when their connection shuts down.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30);
+/// The interval between the health checks of a backend, and the timeout of each.
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// The longest time for which the metrics recorder goes without upkeep.
+const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The headers that concern only one connection (RFC 9110, 7.6.1).
 const HOP_BY_HOP: [&str; 7] = [
@@ -136,7 +140,7 @@ async fn open_pool(fleet: &Fleet, name: &str) -> Result<(Pool, Upstreams), BoxEr
     let check_path = env::var("CHECK_PATH");
     let check_path: PathAndQuery = check_path.as_deref().unwrap_or("/health").parse()?;
     let check_backend = move |address| check_health(address, check_path.clone(), is_http2);
-    tokio::spawn(pool.check_every(Duration::from_secs(2), check_backend));
+    tokio::spawn(pool.check_every(CHECK_INTERVAL, check_backend));
     pool.wait_ready(Duration::from_secs(30)).await?;
 
     let mut connector = HttpConnector::new();
@@ -277,8 +281,10 @@ impl Proxy {
         remove_hop_by_hop(response.headers_mut());
         *response.version_mut() = hyper::Version::HTTP_11;
 
+        // Only a response that switches protocols carries its `Picked`. A drain of the backend
+        // waits until that is dropped.
         let picked = response.extensions_mut().remove::<Arc<Picked>>();
-        if let Some((client_upgrade, picked)) = client_upgrade.zip(picked) {
+        if let (Some(client_upgrade), Some(picked)) = (client_upgrade, picked) {
             add_upgrade_headers(response.headers_mut());
             let upgrades = [client_upgrade, hyper::upgrade::on(&mut response)];
             tokio::spawn(tunnel(upgrades, picked, self.is_stopping.subscribe()));
@@ -313,17 +319,20 @@ async fn tunnel(
     tokio::select! {
         _ = tokio::io::copy_bidirectional(&mut client, &mut backend) => {}
         () = picked.draining() => {}
-        _ = timeout(TUNNEL_TTL, shutdown) => {}
+        _ = shutdown => {}
+        () = sleep(TUNNEL_TTL) => {}
     }
 }
 
 /// Whether a connection's responses have made progress since the last check.
 #[derive(Clone, Default)]
-struct Progress(Arc<AtomicBool>);
+struct Progress {
+    has_progressed: Arc<AtomicBool>,
+}
 
 impl Progress {
     fn track(self, body: PoolBody<Incoming>) -> TrackedBody {
-        self.0.store(true, Relaxed);
+        self.has_progressed.store(true, Relaxed);
         TrackedBody {
             body,
             progress: self,
@@ -333,7 +342,7 @@ impl Progress {
     /// Returns after a full period without progress.
     async fn wait_for_stall(&self) {
         sleep(STALL_TIMEOUT).await;
-        while self.0.swap(false, Relaxed) {
+        while self.has_progressed.swap(false, Relaxed) {
             sleep(STALL_TIMEOUT).await;
         }
     }
@@ -354,7 +363,7 @@ impl Body for TrackedBody {
         cx: &mut Context<'_>,
     ) -> Poll<Option<hyper::Result<Frame<Bytes>>>> {
         let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
-        self.progress.0.store(true, Relaxed);
+        self.progress.has_progressed.store(true, Relaxed);
         Poll::Ready(frame)
     }
 
@@ -425,7 +434,7 @@ async fn serve_metrics(listener: TcpListener, recorder: PrometheusHandle) {
     loop {
         recorder.run_upkeep(); // or samples would pile up while nobody scrapes
 
-        let Ok((stream, _)) = timeout(Duration::from_secs(5), accept(&listener)).await else {
+        let Ok((stream, _)) = timeout(UPKEEP_INTERVAL, accept(&listener)).await else {
             continue;
         };
 

@@ -30,6 +30,8 @@ use phalanx::{
     },
 };
 
+const FLOW_COUNT: u16 = 500;
+
 /// A balancer: a node and its tables.
 struct Balancer {
     cluster: Cluster,
@@ -46,7 +48,8 @@ impl Balancer {
         authority: &Authority,
         seed: Option<&Self>,
     ) -> Result<Self, phalanx::Error> {
-        let identity = authority.issue(&NodeId::new(name)?)?;
+        let node_id = NodeId::new(name)?;
+        let identity = authority.issue(&node_id)?;
         let mut config = Config::with_identity(identity);
         config.bind_address = Ipv4Addr::LOCALHOST.into();
         config.bind_port = 0;
@@ -75,7 +78,9 @@ impl Balancer {
 }
 
 /// Waits for each step and prints it with the elapsed time.
-struct Timeline(Instant);
+struct Timeline {
+    started_at: Instant,
+}
 
 impl Timeline {
     async fn wait_for(
@@ -91,14 +96,19 @@ impl Timeline {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
 
-        println!("{:6.2} s  ✓ {description}", self.0.elapsed().as_secs_f64());
+        println!(
+            "{:6.2} s  ✓ {description}",
+            self.started_at.elapsed().as_secs_f64()
+        );
         Ok(())
     }
 }
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
-    let timeline = Timeline(Instant::now());
+    let timeline = Timeline {
+        started_at: Instant::now(),
+    };
     let authority = Authority::generate("edge")?;
     let lb_1 = Balancer::start("lb-1", &authority, None).await?;
     let lb_2 = Balancer::start("lb-2", &authority, Some(&lb_1)).await?;
@@ -156,14 +166,17 @@ async fn share_health(
     Ok(())
 }
 
-/// One balancer opens a circuit for all, and only one may send the trial request.
+/// One balancer opens a circuit for all. Once the circuit is half-open, only one balancer may send
+/// a request to test the backend.
 async fn share_a_circuit_breaker(
     timeline: &Timeline,
     balancers: [&Balancer; 3],
 ) -> Result<(), Box<dyn Error>> {
     let [_, lb_2, _] = balancers;
 
-    lb_2.circuits.open("web-2", 0.7, Duration::from_secs(60))?;
+    let error_rate = 0.7;
+    let open_duration = Duration::from_secs(60);
+    lb_2.circuits.open("web-2", error_rate, open_duration)?;
 
     let step = "lb-2 sees 70 % of errors from web-2 and opens the circuit: open for all";
     let is_open = |lb: &&Balancer| lb.circuits.state("web-2") == CircuitState::Open;
@@ -174,8 +187,8 @@ async fn share_a_circuit_breaker(
 
     let step = "it half-opens: one of the three may try, and all agree which";
     let may_try = |lb: &&Balancer| lb.circuits.may_pass("web-2");
-    let has_one_trial = || balancers.into_iter().filter(may_try).count() == 1;
-    timeline.wait_for(step, has_one_trial).await
+    let only_one_may_try = || balancers.into_iter().filter(may_try).count() == 1;
+    timeline.wait_for(step, only_one_may_try).await
 }
 
 /// Each balancer sets its own count, and all read the sum.
@@ -211,14 +224,14 @@ async fn share_flows(timeline: &Timeline, balancers: [&Balancer; 3]) -> Result<(
 
     let service = ([203, 0, 113, 1], 443).into();
     let backend = "10.0.0.3:8080".parse()?;
-    for port in 1..=500 {
+    for port in 1..=FLOW_COUNT {
         let client = ([198, 51, 100, 9], port).into();
         let key = FlowKey::tcp(client, service);
         lb_3.flows.insert(key, Flow::new(Some(backend)));
     }
 
     let step = "lb-3 carries 500 flows; the others know them";
-    let has_copies = |lb: &Balancer| lb.flows.stats().shadows == 500;
+    let has_copies = |lb: &Balancer| lb.flows.stats().shadows == usize::from(FLOW_COUNT);
     let are_shared = || has_copies(lb_1) && has_copies(lb_2);
     timeline.wait_for(step, are_shared).await
 }
@@ -252,7 +265,8 @@ async fn observe_the_failover(
 
     let step = "each of its flows is carried by one of them, which was told";
     let owned_flows = || lb_1.flows.stats().own + lb_2.flows.stats().own;
-    let are_taken_over = || owned_flows() == 500 && promotions.load(SeqCst) == 500;
+    let flow_count = usize::from(FLOW_COUNT);
+    let are_taken_over = || owned_flows() == flow_count && promotions.load(SeqCst) == flow_count;
     timeline.wait_for(step, are_taken_over).await?;
 
     println!(
@@ -287,7 +301,9 @@ async fn end_the_drain(
     timeline.wait_for(step, is_waiting).await?;
 
     println!("            alice knows that it is dead, and has the cluster forget it");
-    lb_1.cluster.forget(&NodeId::new("lb-3")?)?;
+    let dead_node = NodeId::new("lb-3")?;
+    lb_1.cluster.forget(&dead_node)?;
+
     let timeout = Duration::from_secs(30);
     let view = lb_1.drains.wait_drained("web-3", timeout).await?;
 

@@ -19,6 +19,9 @@ use phalanx::{
 /// The time that any step may take before the run fails.
 const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 const BROADCASTS: usize = 100;
+const DEFAULT_NODE_COUNT: usize = 64;
+/// The exit code for a wrong command line.
+const EXIT_USAGE: u8 = 2;
 
 type Error = Box<dyn std::error::Error>;
 
@@ -33,11 +36,11 @@ async fn main() -> ExitCode {
 
     let node_count = match std::env::args().nth(1) {
         Some(argument) => argument.parse(),
-        None => Ok(64),
+        None => Ok(DEFAULT_NODE_COUNT),
     };
     let Ok(nodes @ 2..=512) = node_count else {
         eprintln!("usage: loopback [NODES], 2 to 512; default 64");
-        return ExitCode::from(2);
+        return ExitCode::from(EXIT_USAGE);
     };
 
     match run(nodes).await {
@@ -64,7 +67,8 @@ async fn run(nodes: usize) -> Result<(), Error> {
     let mut times = Vec::new();
     for round in 0..BROADCASTS {
         let source = &clusters[round % nodes];
-        times.push(broadcast(source, round, &receipts, nodes)?);
+        let elapsed = broadcast(source, round, &receipts, nodes)?;
+        times.push(elapsed);
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 
@@ -89,7 +93,8 @@ async fn run(nodes: usize) -> Result<(), Error> {
         stops.push(tokio::spawn(async move { cluster.stop().await }));
     }
     for stop in stops {
-        stop.await??;
+        let stop_result = stop.await?;
+        stop_result?;
     }
 
     Ok(())
@@ -112,7 +117,8 @@ async fn start(nodes: usize) -> Result<(Vec<Cluster>, Receiver<Receipt>), Error>
 
     for number in 0..nodes {
         let node_id = NodeId::new(format!("node-{number:03}"))?;
-        let mut config = Config::with_identity(authority.issue(&node_id)?);
+        let identity = authority.issue(&node_id)?;
+        let mut config = Config::with_identity(identity);
         config.bind_address = Ipv4Addr::LOCALHOST.into();
         config.bind_port = 0;
         config.seeds.clone_from(&seeds);
@@ -166,6 +172,7 @@ async fn wait_for_full_mesh(clusters: &[Cluster]) {
     println!("connected pairwise after {:.2?} more", started_at.elapsed());
 }
 
+/// Whether the node has a round-trip time for every member but itself.
 fn is_connected_to_all(cluster: &Cluster) -> bool {
     cluster
         .all_nodes()
@@ -186,11 +193,13 @@ fn broadcast(
 
     let mut last_received_at = started_at;
     for reached_count in 0..nodes {
-        let (_, _, received_at) = receipts.recv_timeout(STEP_TIMEOUT).map_err(|_| {
-            format!(
+        let Ok((_node, _key, received_at)) = receipts.recv_timeout(STEP_TIMEOUT) else {
+            let message = format!(
                 "broadcast {round} reached {reached_count} of {nodes} nodes within {STEP_TIMEOUT:?}"
-            )
-        })?;
+            );
+            return Err(message.into());
+        };
+
         last_received_at = last_received_at.max(received_at);
     }
 

@@ -22,11 +22,19 @@ use tokio::{runtime::Builder, time::sleep};
 type Fallible<T> = Result<T, Box<dyn Error>>;
 
 const NODES: u64 = 3;
+/// The number of peers of each node.
+const PEERS: u64 = NODES - 1;
+const FIRST_CLIENT_IP: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 0);
+const CLIENT_PORT: u16 = 40_000;
+const PACKET_BYTES: u64 = 100;
+const BYTES_PER_MEGABYTE: u64 = 1_000_000;
 const BACKEND: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::new(192, 0, 2, 2)), 53);
 const STEP_INTERVAL: Duration = Duration::from_millis(100);
 const STEPS_PER_SECOND: u32 = 10;
 /// The number of flows that the `open` command starts each second.
 const OPEN_RATE: u32 = 25_000;
+/// The time to live of the `open` command's flows, which must not expire during the run.
+const OPEN_FLOW_TTL: Duration = Duration::from_secs(1_800);
 /// The age in steps at which the `churn` command removes half of its flows. The others expire.
 const FLOW_LIFETIME_STEPS: u32 = 20;
 
@@ -37,14 +45,17 @@ fn main() -> Fallible<()> {
     match args[..] {
         ["open", flows] => {
             let runtime = Builder::new_multi_thread().enable_all().build()?;
-            runtime.block_on(open(flows.parse()?))
+            let flow_count = flows.parse()?;
+            runtime.block_on(open(flow_count))
         }
         ["churn", rate, minutes] => {
             let runtime = Builder::new_current_thread()
                 .enable_all()
                 .start_paused(true)
                 .build()?;
-            runtime.block_on(churn(rate.parse()?, minutes.parse()?))
+            let rate = rate.parse()?;
+            let minutes = minutes.parse()?;
+            runtime.block_on(churn(rate, minutes))
         }
         _ => Err("usage: many_flows open FLOWS | churn RATE MINUTES".into()),
     }
@@ -52,12 +63,13 @@ fn main() -> Fallible<()> {
 
 async fn open(count: u32) -> Fallible<()> {
     let nodes = start_on_loopback().await?;
-    let tables = attach(&nodes, Duration::from_secs(1_800))?;
+    let tables = attach(&nodes, OPEN_FLOW_TTL)?;
     let baseline = resident_bytes()?;
 
+    let flows_per_step = OPEN_RATE / STEPS_PER_SECOND;
     for number in 0..count {
         tables[0].insert(flow_key(number), Flow::new(Some(BACKEND)));
-        if number % (OPEN_RATE / STEPS_PER_SECOND) == 0 {
+        if number % flows_per_step == 0 {
             sleep(STEP_INTERVAL).await;
         }
     }
@@ -65,12 +77,14 @@ async fn open(count: u32) -> Fallible<()> {
     let has_all_flows = |table: &Conntrack| table.count(BACKEND) == count as usize;
     wait_until(|| tables.iter().all(has_all_flows)).await;
 
-    let sent_bytes = bytes_sent(&nodes) / u64::from(count) / (NODES - 1);
+    let sent_bytes = bytes_sent(&nodes) / u64::from(count) / PEERS;
     let idle_bytes = (resident_bytes()? - baseline) / u64::from(count) / NODES;
 
     for number in 0..count {
-        let backend = tables[0].route(&flow_key(number), 100);
-        backend.ok_or("a flow is missing")?;
+        let backend = tables[0].route(&flow_key(number), PACKET_BYTES);
+        if backend.is_none() {
+            return Err("a flow is missing".into());
+        }
     }
 
     let busy_bytes = (resident_bytes()? - baseline) / u64::from(count) / NODES;
@@ -114,9 +128,9 @@ async fn churn(rate: u32, minutes: u32) -> Fallible<()> {
         if (step + 1) % steps_per_minute == 0 {
             let minute = (step + 1) / steps_per_minute;
             let peer_flows = tables[1].count(BACKEND);
-            let megabytes = (resident_bytes()? - baseline) / NODES / 1_000_000;
+            let megabytes = (resident_bytes()? - baseline) / NODES / BYTES_PER_MEGABYTE;
             let total_flows = u64::from(flows_in_step(step).end);
-            let sent_bytes = bytes_sent(&nodes) / total_flows / (NODES - 1);
+            let sent_bytes = bytes_sent(&nodes) / total_flows / PEERS;
             println!(
                 "minute {minute}: a peer knows {peer_flows} flows; {megabytes} MB for each node; {sent_bytes} bytes sent for each flow and peer"
             );
@@ -132,7 +146,8 @@ async fn start_on_loopback() -> Fallible<Vec<Cluster>> {
 
     for number in 0..NODES {
         let node_id = NodeId::new(format!("lb-{number}"))?;
-        let mut config = Config::with_identity(authority.issue(&node_id)?);
+        let identity = authority.issue(&node_id)?;
+        let mut config = Config::with_identity(identity);
         config.bind_address = Ipv4Addr::LOCALHOST.into();
         config.bind_port = 0;
         config.seeds = nodes
@@ -161,8 +176,10 @@ fn attach(nodes: &[Cluster], ttl: Duration) -> Result<Vec<Conntrack>, phalanx::E
 }
 
 fn flow_key(number: u32) -> FlowKey {
-    let source = SocketAddr::from((Ipv4Addr::from(0x0a00_0000 + number), 40_000));
-    FlowKey::udp(source, ([192, 0, 2, 1], 53).into())
+    let client_ip = Ipv4Addr::from(u32::from(FIRST_CLIENT_IP) + number);
+    let client = SocketAddr::from((client_ip, CLIENT_PORT));
+    let service = SocketAddr::from(([192, 0, 2, 1], 53));
+    FlowKey::udp(client, service)
 }
 
 async fn wait_until(condition: impl Fn() -> bool) {

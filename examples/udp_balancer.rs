@@ -36,8 +36,9 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) async fn main() -> Result<(), BoxError> {
     let address: SocketAddr = env_or("LISTEN", "127.0.0.1:5300").parse()?;
     let service = env_or("SERVICE", &address.to_string()).parse()?;
+    let idle_seconds = env_or("IDLE_SECONDS", "60").parse()?;
     let mut rules = ConntrackRules::default();
-    rules.ttl = Duration::from_secs(env_or("IDLE_SECONDS", "60").parse()?);
+    rules.ttl = Duration::from_secs(idle_seconds);
 
     let cluster = Cluster::new(Config::load("cluster.toml")?)?;
     let fleet = Fleet::attach(&cluster)?;
@@ -122,7 +123,10 @@ async fn connect(backend: SocketAddr) -> io::Result<UdpSocket> {
 async fn check_health(backend: SocketAddr) -> io::Result<usize> {
     let socket = connect(backend).await?;
     socket.send(env_or("CHECK", "ping").as_bytes()).await?;
-    socket.recv(&mut [0; 1]).await
+
+    // Any answer passes the check, so its first byte is enough.
+    let mut first_byte = [0; 1];
+    socket.recv(&mut first_byte).await
 }
 
 struct Balancer {
@@ -206,7 +210,8 @@ impl Balancer {
         })
     }
 
-    /// Returns the backend of a packet, with its pick if the flow is new.
+    /// Returns the backend of a packet. A new flow also gets the pool's `Picked`, through which the
+    /// relay reports whether the backend has answered.
     fn choose_backend(
         &self,
         key: FlowKey,
@@ -216,7 +221,8 @@ impl Balancer {
             return Ok((backend, None));
         }
 
-        // Every balancer picks the same backend, so even a flow that is not shared yet can move.
+        // Every balancer picks the same backend, so a flow keeps its backend even if its packets
+        // reach another balancer before the flow is shared.
         let picked = self.pool.pick_by(key.src.to_string())?;
         self.flows.insert(key, Flow::new(Some(picked.address())));
         Ok((picked.address(), Some(picked)))
@@ -227,7 +233,8 @@ impl Balancer {
         let backends = self.fleet.all().into_values();
         let down_backends: HashSet<SocketAddr> = backends
             .filter(|view| view.state == BackendState::Down)
-            .filter_map(|view| view.entry.address?.parse().ok())
+            .filter_map(|view| view.entry.address)
+            .filter_map(|address| address.parse().ok())
             .collect();
 
         self.relays.retain(|key, relay| {
@@ -254,7 +261,8 @@ async fn relay_replies(
             picked.succeeded();
         }
 
-        flows.seen(&key, 1, reply.len() as u64);
+        let packet_count = 1;
+        flows.seen(&key, packet_count, reply.len() as u64);
         let _ = listener.send_to(&reply, key.src).await; // UDP may lose it anyway
         reply.clear();
     }

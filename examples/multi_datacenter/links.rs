@@ -15,6 +15,7 @@ pub(crate) const PACKET_MAX: usize = 65_536;
 const IN_FLIGHT_MAX: usize = 4_096;
 /// Extra delay of a reordered packet.
 const REORDER_DELAY: Duration = Duration::from_millis(5);
+const MICROS_PER_MILLI: u32 = 1_000;
 
 /// Packets that would queue for longer are dropped, as in a router.
 const QUEUE_DELAY_MAX: Duration = Duration::from_millis(200);
@@ -29,18 +30,23 @@ pub(crate) struct Links {
     pub(crate) reorder_per_mille: u32,
     /// Bandwidth in bytes per millisecond; 0 is unlimited.
     pub(crate) rate: u32,
-    /// The time until which each link is busy.
+    /// The time until which each link is busy, by its source and destination site.
     pub(crate) busy_until: Mutex<BTreeMap<(u8, u8), Instant>>,
-    /// A site that is cut off in both directions.
+    /// A site whose packets to and from other sites are all dropped.
     pub(crate) isolated_site: Mutex<Option<u8>>,
     pub(crate) rng: Mutex<fastrand::Rng>,
 }
 
-/// A packet's arrival time, whether it is reordered, and its bytes.
-type ScheduledPacket = (Instant, bool, Vec<u8>);
+struct ScheduledPacket {
+    arrival: Instant,
+    is_reordered: bool,
+    bytes: Vec<u8>,
+}
 
 /// The packets in flight in one direction.
-pub(crate) struct PacketPath(Sender<ScheduledPacket>);
+pub(crate) struct PacketPath {
+    in_flight: Sender<ScheduledPacket>,
+}
 
 impl Links {
     pub(crate) fn new(one_way_delay: Duration) -> Self {
@@ -58,10 +64,13 @@ impl Links {
     /// Reserves the link for a packet. Returns its queueing and transmission delay, or `None` if
     /// the queue is full.
     fn reserve_link(&self, sites: (u8, u8), bytes: usize) -> Option<Duration> {
-        let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
-        let Some(micros) = bytes.saturating_mul(1_000).checked_div(self.rate) else {
+        let is_unlimited = self.rate == 0;
+        if is_unlimited {
             return Some(Duration::ZERO);
-        };
+        }
+
+        let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
+        let transmission_micros = bytes.saturating_mul(MICROS_PER_MILLI) / self.rate;
 
         let now = Instant::now();
         let mut busy_until = self
@@ -74,7 +83,7 @@ impl Links {
             return None;
         }
 
-        *idle_at = starts_at + Duration::from_micros(micros.into());
+        *idle_at = starts_at + Duration::from_micros(transmission_micros.into());
         Some(*idle_at - now)
     }
 
@@ -105,17 +114,21 @@ impl Links {
             is_reordered = rng.u32(..1_000) < self.reorder_per_mille;
         }
 
-        let scheduled = (Instant::now() + delay, is_reordered, packet.to_vec());
-        let _ = path.0.try_send(scheduled); // a full path drops the packet
+        let scheduled = ScheduledPacket {
+            arrival: Instant::now() + delay,
+            is_reordered,
+            bytes: packet.to_vec(),
+        };
+        let _ = path.in_flight.try_send(scheduled); // a full path drops the packet
     }
 }
 
 impl PacketPath {
     /// Creates a path that delivers through `send`. Send errors count as packet loss.
     pub(crate) fn new(send: impl Fn(&[u8]) -> io::Result<()> + Send + Sync + 'static) -> Self {
-        let (path, packets) = channel(IN_FLIGHT_MAX);
+        let (in_flight, packets) = channel(IN_FLIGHT_MAX);
         tokio::spawn(deliver(packets, Arc::new(send)));
-        Self(path)
+        Self { in_flight }
     }
 }
 
@@ -124,17 +137,17 @@ async fn deliver(
     mut packets: Receiver<ScheduledPacket>,
     send: Arc<impl Fn(&[u8]) -> io::Result<()> + Send + Sync + 'static>,
 ) {
-    while let Some((arrival, is_reordered, packet)) = packets.recv().await {
-        if is_reordered {
+    while let Some(packet) = packets.recv().await {
+        if packet.is_reordered {
             let send = Arc::clone(&send);
             tokio::spawn(async move {
-                tokio::time::sleep_until((arrival + REORDER_DELAY).into()).await;
-                let _ = send(&packet);
+                tokio::time::sleep_until((packet.arrival + REORDER_DELAY).into()).await;
+                let _ = send(&packet.bytes);
             });
             continue;
         }
 
-        tokio::time::sleep_until(arrival.into()).await;
-        let _ = send(&packet);
+        tokio::time::sleep_until(packet.arrival.into()).await;
+        let _ = send(&packet.bytes);
     }
 }

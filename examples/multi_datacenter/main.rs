@@ -1,4 +1,4 @@
-//! One cluster across three data centres 80 ms apart, one of which is cut off and reconnected.
+//! One cluster across three data centres 80 ms apart, one of which is disconnected and reconnected.
 //! `cargo run --release --example multi_datacenter`
 //!
 //! Six nodes run in this process, with all packets passing through a relay. Each step is printed
@@ -28,6 +28,9 @@ use tokio::net::UdpSocket;
 use self::{links::Links, relay::Network};
 
 const ZONES: [&str; 3] = ["fra", "nyc", "sin"];
+/// The site of nyc. Each zone is one site of the relay, numbered from 1 in the order of `ZONES`.
+const NYC_SITE: u8 = 2;
+const ONE_WAY_DELAY: Duration = Duration::from_millis(40);
 const NODES_PER_ZONE: u8 = 2;
 const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -50,7 +53,8 @@ impl Node {
         let address = front_socket.local_addr()?;
         let name = format!("{}-{number}", ZONES[zone]);
 
-        let identity = authority.issue(&NodeId::new(&*name)?)?;
+        let node_id = NodeId::new(&*name)?;
+        let identity = authority.issue(&node_id)?;
         let mut config = Config::with_identity(identity);
         config.zone = Some(ZONES[zone].into());
         config.bind_address = Ipv4Addr::LOCALHOST.into();
@@ -70,7 +74,8 @@ impl Node {
         });
 
         let started = cluster.start().await?.ok_or("it is enabled")?;
-        network.attach(started.address, u8::try_from(zone + 1)?, front_socket);
+        let site = u8::try_from(zone + 1)?;
+        network.attach(started.address, site, front_socket);
 
         // A real node has `config.seeds`. This one can dial only now that the relays know its port.
         if let Some(seed) = seed {
@@ -104,7 +109,9 @@ impl Node {
 }
 
 /// Prints each step with the elapsed time.
-struct Timeline(Instant);
+struct Timeline {
+    started_at: Instant,
+}
 
 impl Timeline {
     /// Waits for a condition, and returns the time taken.
@@ -125,28 +132,34 @@ impl Timeline {
 
         println!(
             "{:6.2} s  ✓ {description}, after {:.1?}",
-            self.0.elapsed().as_secs_f64(),
+            self.started_at.elapsed().as_secs_f64(),
             started_at.elapsed()
         );
         Ok(started_at.elapsed())
     }
 
     fn print(&self, description: &str) {
-        println!("{:6.2} s    {description}", self.0.elapsed().as_secs_f64());
+        println!(
+            "{:6.2} s    {description}",
+            self.started_at.elapsed().as_secs_f64()
+        );
     }
 }
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
-    let timeline = Timeline(Instant::now());
+    let timeline = Timeline {
+        started_at: Instant::now(),
+    };
     let authority = Authority::generate("edge")?;
-    let network = Network::new(Links::new(Duration::from_millis(40)));
+    let network = Network::new(Links::new(ONE_WAY_DELAY));
 
     let mut nodes = Vec::new();
     let mut seed = None;
     for zone in 0..ZONES.len() {
         for number in 1..=NODES_PER_ZONE {
             let (node, address) = Node::start(&authority, &network, (zone, number), seed).await?;
+            // The first node is the seed of all others.
             seed.get_or_insert(address);
             nodes.push(node);
         }
@@ -191,13 +204,13 @@ async fn broadcast_a_route(timeline: &Timeline, nodes: &[Node]) -> Result<(), Bo
     Ok(())
 }
 
-/// Cuts off one zone, and writes a record on each side.
+/// Disconnects one zone from the others, and writes a record on each side.
 async fn partition(
     timeline: &Timeline,
     network: &Network,
     nodes: &[Node],
 ) -> Result<(), Box<dyn Error>> {
-    set_isolated_site(network, Some(2));
+    set_isolated_site(network, Some(NYC_SITE));
     timeline.print("the links of nyc are cut");
     let (minority, majority): (Vec<_>, Vec<_>) = nodes.iter().partition(|node| node.zone == "nyc");
 

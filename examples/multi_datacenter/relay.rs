@@ -49,13 +49,14 @@ impl Network {
             let (len, client) = receive(&front_socket, &mut packet).await?;
 
             // Like a firewall, the relay admits only the nodes' own ports.
-            let Some((from, to)) = self.site_of(client).zip(self.site_of(node)) else {
+            let (Some(from), Some(to)) = (self.site_of(client), self.site_of(node)) else {
                 continue;
             };
 
             if let Entry::Vacant(entry) = clients.entry(client) {
+                let reply_sites = (to, from);
                 let path = self
-                    .open_path(&front_socket, client, node, (to, from))
+                    .open_path(&front_socket, client, node, reply_sites)
                     .await?;
                 entry.insert(path);
             }

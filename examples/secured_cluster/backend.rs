@@ -58,11 +58,11 @@ impl Backend {
         let mut state = self.state.subscribe();
 
         let arrivals = state.wait_for(|state| state.arrival_times.len() >= total);
-        let Ok(result) = timeout(STEP_TIMEOUT, arrivals).await else {
-            return Err(format!("{} gets too few requests", self.name).into());
-        };
-        result?;
-        Ok(())
+        match timeout(STEP_TIMEOUT, arrivals).await {
+            Ok(Ok(_)) => Ok(()),
+            Ok(Err(error)) => Err(error.into()),
+            Err(_elapsed) => Err(format!("{} gets too few requests", self.name).into()),
+        }
     }
 
     /// Delays all answers until [`resume`](Self::resume).
@@ -74,7 +74,7 @@ impl Backend {
         self.state.send_modify(|state| state.is_stalled = false);
     }
 
-    /// Closes the port and cuts every open connection.
+    /// Closes the port and aborts every open connection.
     pub(crate) async fn shut_down(&mut self) {
         self.server.shutdown().await;
     }

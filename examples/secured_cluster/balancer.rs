@@ -162,7 +162,9 @@ async fn exchange(stream: &mut TcpStream) -> Result<(), BoxError> {
     stream.write_all(REQUEST.as_bytes()).await?;
 
     let mut answer = String::new();
-    timeout(STEP_TIMEOUT * 2, stream.read_to_string(&mut answer)).await??;
+    let read_result = timeout(STEP_TIMEOUT * 2, stream.read_to_string(&mut answer)).await?;
+    read_result?;
+
     if answer != ANSWER {
         return Err(format!("the backend answered {answer:?}").into());
     }

@@ -13,6 +13,10 @@ use crate::BoxError;
 
 /// The authority's folder, below the cluster's. Real nodes never see it.
 const AUTHORITY: &str = "authority";
+/// The number of nodes, from the first on, that are the seeds of all.
+pub(crate) const SEED_COUNT: usize = 2;
+/// Makes the operating system choose a free port.
+const ANY_PORT: u16 = 0;
 
 pub(crate) struct Certificates {
     dir: PathBuf,
@@ -66,7 +70,8 @@ impl Certificates {
         let seeds = seed_list(nodes);
         let mut configs = BTreeMap::new();
         for (id, port) in nodes {
-            let path = self.write_config(id, id, *port, &seeds)?;
+            let claimed_id = id;
+            let path = self.write_config(id, claimed_id, *port, &seeds)?;
             configs.insert(id.clone(), path);
         }
 
@@ -79,7 +84,8 @@ impl Certificates {
         let mut identities = Vec::new();
         for id in ids {
             let node_id = NodeId::new(*id)?;
-            identities.push(self.authority.issue(&node_id)?);
+            let identity = self.authority.issue(&node_id)?;
+            identities.push(identity);
         }
 
         self.authority.write_to(self.authority_dir())?;
@@ -96,13 +102,16 @@ impl Certificates {
     /// refuse it.
     pub(crate) fn make_stranger(&self, id: &str) -> Result<PathBuf, BoxError> {
         let other_authority = Authority::generate(self.authority.cluster_name())?;
-        let identity = other_authority.issue(&NodeId::new(id)?)?;
+        let node_id = NodeId::new(id)?;
+        let identity = other_authority.issue(&node_id)?;
         let paths = identity.write_to(self.dir.join(id))?;
 
         let both_roots = [other_authority.ca_pem(), self.authority.ca_pem()].concat();
         fs::write(paths.ca, both_roots)?;
 
-        self.write_config(id, id, 0, "")
+        let claimed_id = id;
+        let no_seeds = "";
+        self.write_config(id, claimed_id, ANY_PORT, no_seeds)
     }
 
     /// Writes the files of an impostor, which has a certificate from the cluster's own authority
@@ -114,7 +123,7 @@ impl Certificates {
         seeds: &str,
     ) -> Result<PathBuf, BoxError> {
         self.issue(&[id])?;
-        self.write_config(id, claimed_id, 0, seeds)
+        self.write_config(id, claimed_id, ANY_PORT, seeds)
     }
 
     fn write_config(
@@ -149,7 +158,7 @@ tls.key = \"{id}/key.pem\"
 pub(crate) fn seed_list(nodes: &[(String, u16)]) -> String {
     let seeds: Vec<_> = nodes
         .iter()
-        .take(2)
+        .take(SEED_COUNT)
         .map(|(_, port)| format!("\"127.0.0.1:{port}\""))
         .collect();
     seeds.join(", ")

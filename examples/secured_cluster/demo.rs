@@ -1,5 +1,5 @@
 //! The demo's main phases: joining, sharing state, a crash, a restart and a graceful leave. The
-//! intruders are in `trials`, a new host in `enrolment`, and a drain under traffic in `traffic`.
+//! intruders are in `intruders`, a new host in `enrolment`, and a drain under traffic in `traffic`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,7 +10,7 @@ use std::{
 
 use crate::{
     BoxError,
-    certificates::Certificates,
+    certificates::{Certificates, SEED_COUNT},
     fleet::{Fleet, Journal, JournalPosition},
     messages::{NodeMessage, Record, format_elapsed, format_optional_elapsed, now},
     node::WEIGHTS,
@@ -26,6 +26,10 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time within which a death must be confirmed. With default settings a suspect has from 3 to
 /// 18 s to refute the suspicion.
 const DEATH_TIMEOUT: Duration = Duration::from_secs(22);
+/// The number of times that a wait queries the nodes before it gives up.
+pub(crate) const POLL_ATTEMPTS: u32 = 20;
+/// The number of ports, from `FIRST_PORT` on, among which the demo looks for free ones.
+const PORTS_SEARCHED: u16 = 4_000;
 
 /// A record that the demo broadcasts, as a sample of its type.
 struct Sample {
@@ -68,6 +72,7 @@ pub(crate) struct Demo {
     pub(crate) report: Report,
     pub(crate) fleet: Fleet,
     pub(crate) dir: PathBuf,
+    /// The name and port of each node.
     pub(crate) nodes: Vec<(String, u16)>,
     configs: BTreeMap<String, PathBuf>,
     /// The nodes that should be alive now.
@@ -127,7 +132,7 @@ impl Demo {
     /// Finds a free port for each node. The returned sockets reserve the ports until the nodes
     /// start.
     fn reserve_ports(&mut self) -> Result<Vec<UdpSocket>, BoxError> {
-        let sockets: Vec<_> = (FIRST_PORT..FIRST_PORT + 4_000)
+        let sockets: Vec<_> = (FIRST_PORT..FIRST_PORT + PORTS_SEARCHED)
             .filter_map(|port| UdpSocket::bind(("127.0.0.1", port)).ok())
             .take(self.node_count)
             .collect();
@@ -152,8 +157,8 @@ impl Demo {
 
         for (index, (name, socket)) in names.iter().zip(sockets).enumerate() {
             // A node that dials the two seeds before they listen has to retry a second later.
-            if index == 2 {
-                self.wait_for_seeds(position, &names[..2]).await;
+            if index == SEED_COUNT {
+                self.wait_for_seeds(position, &names[..SEED_COUNT]).await;
             }
 
             drop(socket);
@@ -235,7 +240,7 @@ impl Demo {
         self.report.heading("State is shared");
 
         for sample in SAMPLES {
-            let origin = self.nodes[sample.origin].0.clone();
+            let origin = self.node_name(sample.origin);
             let members = self.alive.clone();
             let result = self.broadcast(&origin, sample.record, &members).await;
             let elapsed = result.map(|(elapsed, _)| elapsed);
@@ -245,6 +250,11 @@ impl Demo {
             let detail = format_optional_elapsed(0, elapsed);
             self.report.check(sample.check, passed, &text, &detail);
         }
+    }
+
+    pub(crate) fn node_name(&self, index: usize) -> String {
+        let (name, _port) = &self.nodes[index];
+        name.clone()
     }
 
     /// Has a node write `TYPE KEY VALUE`, and waits until all `members` have received it. For the
@@ -292,8 +302,8 @@ impl Demo {
 
     async fn crash_and_restart(&mut self) -> Result<(), BoxError> {
         self.report.heading("A node crashes, and comes back");
-        let victim = self.nodes[self.node_count - 1].0.clone();
-        let origin = self.nodes[0].0.clone();
+        let victim = self.node_name(self.node_count - 1);
+        let origin = self.node_name(0);
 
         let position = self.fleet.journal.position();
         let killed_at = self.fleet.kill(&victim)?;
@@ -306,13 +316,17 @@ impl Demo {
         // written after it is declared dead.
         let mut missed_records = Vec::new();
         let weights = format!("{WEIGHTS} pool-c 50");
-        missed_records.extend(self.write_during_outage(&origin, &weights).await);
+        if let Some(record) = self.write_during_outage(&origin, &weights).await {
+            missed_records.push(record);
+        }
 
         self.check_suspicion(position, killed_at, &victim).await;
         self.check_death(position, killed_at, &victim).await;
 
         let drain = r#"drain backend-9 {"proxy_name":"web","who":"alice","why":"update"}"#;
-        missed_records.extend(self.write_during_outage(&origin, drain).await);
+        if let Some(record) = self.write_during_outage(&origin, drain).await {
+            missed_records.push(record);
+        }
 
         self.restart(&victim, &missed_records).await
     }
@@ -425,7 +439,7 @@ impl Demo {
     /// Queries all nodes for their records until these are equal. Returns the number of records, or
     /// `None` if they stay different or there are none.
     pub(crate) async fn wait_for_equal_records(&mut self) -> Option<usize> {
-        for _ in 0..20 {
+        for _ in 0..POLL_ATTEMPTS {
             let position = self.fleet.journal.position();
             for name in &self.alive {
                 self.fleet.send_command(name, "records").await;
@@ -437,7 +451,7 @@ impl Demo {
                 return answers.first().map(Vec::len).filter(|count| *count > 0);
             }
 
-            tokio::time::sleep(STEP_TIMEOUT / 20).await;
+            tokio::time::sleep(STEP_TIMEOUT / POLL_ATTEMPTS).await;
         }
 
         None
@@ -445,7 +459,8 @@ impl Demo {
 
     async fn leave(&mut self) {
         self.report.heading("A node leaves");
-        let leaver = self.nodes[self.node_count - 2].0.clone();
+        // The last node is the one that has crashed.
+        let leaver = self.node_name(self.node_count - 2);
         self.alive.remove(&leaver);
 
         let position = self.fleet.journal.position();
@@ -582,10 +597,16 @@ fn broadcast_result(
         receivers.remove(origin);
 
         let is_applied = |message: &NodeMessage| reports_applied(message, &written);
-        journal.times_at_all_nodes(position, &receivers, is_applied)?;
+        let is_applied_by_all = journal
+            .times_at_all_nodes(position, &receivers, is_applied)
+            .is_some();
+        if !is_applied_by_all {
+            return None;
+        }
     }
 
-    let elapsed = times.last()?.saturating_sub(started_at);
+    let last_stored_at = times.last()?;
+    let elapsed = last_stored_at.saturating_sub(started_at);
     Some((elapsed, written))
 }
 

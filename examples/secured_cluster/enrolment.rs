@@ -9,7 +9,7 @@ use phalanx::{
 
 use crate::{
     BoxError,
-    certificates::Certificates,
+    certificates::{Certificates, SEED_COUNT},
     demo::{Demo, STEP_TIMEOUT},
     fleet::Journal,
     messages::{format_elapsed, format_optional_elapsed, now},
@@ -38,7 +38,8 @@ impl Demo {
         let issuer = self.start_issuer(certificates).await?;
 
         let authority = &certificates.authority;
-        let params = TokenTerms::for_node(NodeId::new(NEW_NODE)?);
+        let node_id = NodeId::new(NEW_NODE)?;
+        let params = TokenTerms::for_node(node_id);
         let token = authority.create_token(&params)?;
         authority.write_to(certificates.authority_dir())?;
         token.write_to(self.dir.join("lb-new.token"))?;
@@ -81,7 +82,8 @@ impl Demo {
         let address = socket.local_addr()?.to_string();
         let issuer = authority.create_issuer("local", &address, Validity::days(400))?;
 
-        let identity = authority.issue(&NodeId::new(ISSUER)?)?;
+        let node_id = NodeId::new(ISSUER)?;
+        let identity = authority.issue(&node_id)?;
         let identity = identity.with_crl_pem(&authority.crl_pem())?;
 
         let members = self
@@ -94,7 +96,7 @@ impl Demo {
         config.bind_address = [127, 0, 0, 1].into();
         config.bind_port = 0;
         config.seeds = members
-            .take(2)
+            .take(SEED_COUNT)
             .map(|(_, port)| format!("127.0.0.1:{port}"))
             .collect();
         config.identity = Some(identity);

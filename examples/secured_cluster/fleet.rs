@@ -28,7 +28,7 @@ pub(crate) struct Fleet {
     sender: mpsc::Sender<(String, TimedMessage)>,
     inbox: mpsc::Receiver<(String, TimedMessage)>,
     pub(crate) journal: Journal,
-    /// Builds the command that runs a node with a configuration file. A test has its own.
+    /// Builds the command that runs a node with a configuration file. Tests replace it.
     pub(crate) node_command: fn(&Path) -> io::Result<Command>,
 }
 
@@ -153,7 +153,7 @@ impl Fleet {
             }
         };
 
-        timeout(max_wait, search).await.ok()?
+        timeout(max_wait, search).await.unwrap_or(None)
     }
 }
 

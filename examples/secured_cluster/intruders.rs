@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use crate::{
     BoxError,
     certificates::{Certificates, seed_list},
-    demo::{Demo, STEP_TIMEOUT, is_death, is_member_event},
+    demo::{Demo, POLL_ATTEMPTS, STEP_TIMEOUT, is_death, is_member_event},
     fleet::{Journal, JournalPosition},
     messages::{NodeMessage, format_optional_elapsed, now},
     node::WEIGHTS,
@@ -56,7 +56,9 @@ impl Demo {
         let member_log = self.logged_refusal(position, &member);
         let stranger_log = self.logged_refusal(position, STRANGER);
 
-        let passed = answered == Some(0) && !refusals.is_empty() && member_log.is_some();
+        let was_admitted_by_none = answered == Some(0);
+        let was_counted = !refusals.is_empty();
+        let passed = was_admitted_by_none && was_counted && member_log.is_some();
         let text =
             format!("{STRANGER}, certified by another authority, dials {member} and is refused");
         let detail = format_optional_elapsed(started_at, finished_at);
@@ -67,7 +69,7 @@ impl Demo {
             self.report.quote(node, line);
         }
 
-        if !refusals.is_empty() {
+        if was_counted {
             let counts: Vec<_> = refusals
                 .iter()
                 .map(|(cause, count)| format!("{cause} × {count}"))
@@ -83,13 +85,14 @@ impl Demo {
 
     /// Starts a node under a member's name, with a certificate that names another node.
     async fn refuse_impostor(&mut self, certificates: &Certificates) -> Result<(), BoxError> {
-        let member = self.nodes[0].0.clone();
+        let member = self.node_name(0);
         let config = certificates.make_impostor(IMPOSTOR, &member, &seed_list(&self.nodes))?;
 
         let position = self.fleet.journal.position();
         let started_at = self.fleet.start(IMPOSTOR, &config)?;
         let failure = |journal: &Journal| journal.find_first(position, IMPOSTOR, start_error);
-        let (failed_at, error) = self.fleet.wait_for(STEP_TIMEOUT, failure).await.unzip();
+        let outcome = self.fleet.wait_for(STEP_TIMEOUT, failure).await;
+        let (failed_at, error) = outcome.unzip();
         let exited_cleanly = self.fleet.wait_for_exit(IMPOSTOR, STEP_TIMEOUT).await;
 
         let is_name_mismatch = error
@@ -116,7 +119,7 @@ impl Demo {
         }
 
         let members = self.alive.clone();
-        let origin = self.nodes[0].0.clone();
+        let origin = self.node_name(0);
         let record = format!("{WEIGHTS} pool-a 100");
         let result = self.broadcast(&origin, &record, &members).await;
         let elapsed = result.map(|(elapsed, _)| elapsed);
@@ -203,7 +206,7 @@ impl Demo {
         &mut self,
         earlier_refusals: &BTreeMap<String, u64>,
     ) -> BTreeMap<String, u64> {
-        for _ in 0..20 {
+        for _ in 0..POLL_ATTEMPTS {
             let mut refusals = self.count_refusals().await;
             for (cause, count) in &mut refusals {
                 let earlier_count = earlier_refusals.get(cause).copied().unwrap_or(0);
@@ -215,7 +218,7 @@ impl Demo {
                 return refusals;
             }
 
-            tokio::time::sleep(STEP_TIMEOUT / 20).await;
+            tokio::time::sleep(STEP_TIMEOUT / POLL_ATTEMPTS).await;
         }
 
         BTreeMap::new()

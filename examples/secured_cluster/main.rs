@@ -13,8 +13,9 @@
 //! Where to look: `node.rs` is a complete program around a [`phalanx::Cluster`], and `balancer.rs`
 //! adds a [`phalanx::lb::pool::Pool`] to it. `certificates.rs` makes the authority, the identities
 //! and the configuration files. `demo.rs`, `intruders.rs`, `enrolment.rs` and `traffic.rs` are the
-//! demo's phases, and `backend.rs` is the server behind the pool. The rest (`fleet.rs`, `messages.rs`,
-//! `report.rs`, `options.rs`) starts processes, reads their output and prints the results.
+//! demo's phases, and `backend.rs` is the server behind the pool. The rest (`fleet.rs`,
+//! `messages.rs`, `report.rs`, `options.rs`) starts processes, reads their output and prints the
+//! results.
 
 mod backend;
 mod balancer;
@@ -50,6 +51,11 @@ const DEMO_TIMEOUT: Duration = Duration::from_secs(56);
 /// The time after which the process exits, even if it hangs.
 const WATCHDOG_TIMEOUT: Duration = Duration::from_secs(59);
 
+/// The exit code for a wrong command line.
+const EXIT_USAGE: u8 = 2;
+/// The exit code that shells report for Ctrl-C.
+const EXIT_INTERRUPTED: u8 = 130;
+
 /// An error that is only printed.
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
@@ -58,7 +64,7 @@ fn main() -> ExitCode {
         Ok(task) => task,
         Err(error) => {
             eprintln!("{error}\n\n{USAGE}");
-            return ExitCode::from(2);
+            return ExitCode::from(EXIT_USAGE);
         }
     };
 
@@ -79,7 +85,8 @@ fn main() -> ExitCode {
 }
 
 fn run_node(config: &Path, is_child: bool) -> Result<ExitCode, BoxError> {
-    Ok(runtime()?.block_on(node::run(config, is_child)))
+    let runtime = runtime()?;
+    Ok(runtime.block_on(node::run(config, is_child)))
 }
 
 fn runtime() -> io::Result<tokio::runtime::Runtime> {
@@ -123,7 +130,8 @@ fn run_demo(nodes: usize, certs: Option<PathBuf>) -> Result<ExitCode, BoxError> 
     let temp_path = temp_dir.as_ref().map(|dir| dir.path().to_path_buf());
     let dir = certs.or_else(|| temp_path.clone()).unwrap_or_default();
 
-    let report = Report::new(nodes, &dir, temp_dir.is_none());
+    let keeps_files = temp_dir.is_none();
+    let report = Report::new(nodes, &dir, keeps_files);
     let watchdog = spawn_watchdog(report.clone(), temp_path);
 
     let code = runtime()?.block_on(async {
@@ -140,7 +148,7 @@ fn run_demo(nodes: usize, certs: Option<PathBuf>) -> Result<ExitCode, BoxError> 
             }
             () = node::shutdown_signal() => {
                 eprintln!("interrupted; every process it started is ended");
-                ExitCode::from(130)
+                ExitCode::from(EXIT_INTERRUPTED)
             }
         }
     });

@@ -129,9 +129,11 @@ pub(crate) fn now() -> u64 {
 /// Formats the time between two timestamps: `0.84 ms`, `183 ms`, `7.21 s`.
 pub(crate) fn format_elapsed(from: u64, to: u64) -> String {
     let elapsed = Duration::from_micros(to.saturating_sub(from));
-    match elapsed.as_micros() {
-        0..10_000 => format!("{:.2} ms", elapsed.as_secs_f64() * 1e3),
-        10_000..1_000_000 => format!("{:.0} ms", elapsed.as_secs_f64() * 1e3),
+    let millis = elapsed.as_secs_f64() * 1e3;
+
+    match elapsed.as_millis() {
+        0..10 => format!("{millis:.2} ms"),
+        10..1_000 => format!("{millis:.0} ms"),
         _ => format!("{:.2} s", elapsed.as_secs_f64()),
     }
 }

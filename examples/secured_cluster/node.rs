@@ -73,10 +73,12 @@ async fn serve(config: &Path, emitter: Emitter) -> Result<(), Error> {
         tokio::select! {
             started = &mut start, if is_starting => {
                 is_starting = false;
-                if started?.is_none() {
+                let is_enabled = started?.is_some();
+                if !is_enabled {
                     eprintln!("enabled = false: this node takes no part");
                     return Ok(());
                 }
+
                 let alive = alive_names(&cluster);
                 emitter.emit(NodeMessage::Started { alive });
             }
@@ -111,24 +113,29 @@ fn handle_command(
 ) -> Result<(), Error> {
     if let Some(command) = line.strip_prefix("pool ") {
         // The earlier phases write plain records, so a node has no fleet until it needs one.
-        let balancer = match balancer {
-            Some(balancer) => balancer,
-            None => balancer.insert(Balancer::attach(cluster, emitter)?),
+        let balancer = if let Some(balancer) = balancer {
+            balancer
+        } else {
+            let new_balancer = Balancer::attach(cluster, emitter)?;
+            balancer.insert(new_balancer)
         };
+
         return balancer.handle_command(command);
     }
 
-    let mut words = line.splitn(4, ' ').map(str::trim);
-    let command = words.next().unwrap_or("");
-    match (command, words.next(), words.next(), words.next()) {
-        ("broadcast", Some(state_type), Some(key), Some(value)) => {
+    // The fourth word is the rest of the line, so a value may contain spaces.
+    let words: Vec<_> = line.splitn(4, ' ').map(str::trim).collect();
+    match words[..] {
+        ["broadcast", state_type, key, value] => {
             let value = parse_value(value);
             let time = now();
             let state = cluster.broadcast(state_type, key, &value)?;
-            let record = Record::from(&state.ok_or(Error::NotRunning)?);
+            let state = state.ok_or(Error::NotRunning)?;
+
+            let record = Record::from(&state);
             emitter.emit_at(time, NodeMessage::Wrote { record });
         }
-        ("members", None, ..) => {
+        ["members"] => {
             for id in cluster.all_nodes().keys() {
                 let text = match cluster.explain(id) {
                     Some(explanation) => explanation.to_string(),
@@ -137,11 +144,11 @@ fn handle_command(
                 emitter.emit(NodeMessage::Event { text });
             }
         }
-        ("records", None, ..) => {
+        ["records"] => {
             let records = records(cluster);
             emitter.emit(NodeMessage::Records { records });
         }
-        ("refused", None, ..) => {
+        ["refused"] => {
             let counts = cluster.stats().net.refused;
             let refused = counts
                 .iter()
@@ -149,11 +156,11 @@ fn handle_command(
                 .collect();
             emitter.emit(NodeMessage::Counted { refused });
         }
-        ("join", Some(address), None, _) => {
+        ["join", address] => {
             // A join waits for an answer, and must not block the event loop.
             tokio::spawn(join(cluster.clone(), address.to_owned(), emitter));
         }
-        ("", ..) => {}
+        ["", ..] => {}
         _ => emitter.emit(NodeMessage::Event { text: HELP.into() }),
     }
 
@@ -306,6 +313,7 @@ impl Emitter {
             serde_json::to_string(&timed_message).unwrap_or_default()
         } else {
             let millis = time.saturating_sub(self.started_at) / 1_000;
+            // Further lines are indented by the width of the timestamp.
             let text = format_message(&message).replace('\n', "\n              ");
             format!("{:>6}.{:03} s  {text}", millis / 1_000, millis % 1_000)
         };

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 /// The port of the first node. The other nodes use the next ports, all below the ephemeral range.
 pub(crate) const FIRST_PORT: u16 = 7946;
+const DEFAULT_NODE_COUNT: usize = 5;
 
 pub(crate) const USAGE: &str = "\
 usage:
@@ -62,7 +63,10 @@ pub(crate) fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Task,
             "--node" => raw.node = true,
             // A hidden option: the node prints JSON lines, and exits at the end of its input.
             "--control" => raw.control = true,
-            "--nodes" => raw.nodes = Some(parse_node_count(&value()?)?),
+            "--nodes" => {
+                let text = value()?;
+                raw.nodes = Some(parse_node_count(&text)?);
+            }
             "--certs" => raw.certs = Some(value()?.into()),
             "--config" => raw.config = Some(value()?.into()),
             "--make-certs" => raw.make_certs = Some(value()?.into()),
@@ -84,78 +88,53 @@ fn parse_node_count(text: &str) -> Result<usize, String> {
 
 impl RawOptions {
     fn into_task(self) -> Result<Task, String> {
-        let task = match self {
-            Self { help: true, .. } => Task::Help,
+        if self.help {
+            return Ok(Task::Help);
+        }
+        if self.node && self.config.is_none() {
+            return Err("--node wants --config FILE".into());
+        }
+        if self.make_certs.is_none() && !self.ids.is_empty() {
+            let ids = self.ids.join(" ");
+            return Err(format!("{ids}: the ids of nodes go with --make-certs DIR"));
+        }
 
-            Self {
-                node: true,
-                config: Some(config),
-                control,
-                nodes: None,
-                certs: None,
-                make_certs: None,
-                cluster: None,
-                ids,
-                ..
-            } if ids.is_empty() => Task::Node { config, control },
+        // Each option belongs to one task.
+        let has_node_option = self.node || self.control || self.config.is_some();
+        let has_certs_option = self.make_certs.is_some() || self.cluster.is_some();
+        let has_demo_option = self.nodes.is_some() || self.certs.is_some();
 
-            Self {
-                node: true,
-                config: None,
-                ..
-            } => return Err("--node wants --config FILE".into()),
+        if !has_node_option && !has_certs_option {
+            return Ok(Task::Demo {
+                nodes: self.nodes.unwrap_or(DEFAULT_NODE_COUNT),
+                certs: self.certs,
+            });
+        }
 
-            Self {
-                node: false,
-                control: false,
-                nodes: None,
-                certs: None,
-                config: None,
-                make_certs: Some(dir),
-                cluster,
-                ids,
-                ..
-            } => {
-                if ids.is_empty() {
-                    return Err("--make-certs wants the ids of the nodes".into());
-                }
+        let has_only_node_options = !has_certs_option && !has_demo_option;
+        if has_only_node_options
+            && self.node
+            && let Some(config) = self.config
+        {
+            return Ok(Task::Node {
+                config,
+                control: self.control,
+            });
+        }
 
-                Task::MakeCerts {
-                    dir,
-                    cluster: cluster.unwrap_or_else(|| "edge".into()),
-                    ids,
-                }
+        let has_only_certs_options = !has_node_option && !has_demo_option;
+        if has_only_certs_options && let Some(dir) = self.make_certs {
+            if self.ids.is_empty() {
+                return Err("--make-certs wants the ids of the nodes".into());
             }
 
-            Self {
-                node: false,
-                control: false,
-                nodes,
-                certs,
-                config: None,
-                make_certs: None,
-                cluster: None,
-                ids,
-                ..
-            } if ids.is_empty() => Task::Demo {
-                nodes: nodes.unwrap_or(5),
-                certs,
-            },
+            return Ok(Task::MakeCerts {
+                dir,
+                cluster: self.cluster.unwrap_or_else(|| "edge".into()),
+                ids: self.ids,
+            });
+        }
 
-            Self {
-                make_certs: None,
-                ids,
-                ..
-            } if !ids.is_empty() => {
-                return Err(format!(
-                    "{}: the ids of nodes go with --make-certs DIR",
-                    ids.join(" ")
-                ));
-            }
-
-            _ => return Err("these arguments do not belong together".into()),
-        };
-
-        Ok(task)
+        Err("these arguments do not belong together".into())
     }
 }

@@ -12,6 +12,9 @@ use crate::messages::{format_elapsed, now};
 
 /// The width of a line's text, which precedes a detail such as a measured time.
 const TEXT_WIDTH: usize = 68;
+/// The width at which quoted text is wrapped.
+const QUOTE_WIDTH: usize = 96;
+const MICROS_PER_CENTISECOND: u64 = 10_000;
 
 // The ANSI codes of the text styles.
 const BOLD: &str = "1";
@@ -22,7 +25,7 @@ const CYAN: &str = "36";
 const BOLD_RED: &str = "1;31";
 const BOLD_GREEN: &str = "1;32";
 
-/// An observation that the demo must make in order to succeed.
+/// An outcome that the demo must see in order to succeed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Check {
     Joined,
@@ -173,14 +176,14 @@ impl Report {
 
     /// Prints text from another source, such as a node's reason or error.
     pub(crate) fn quote(&self, source: &str, text: &str) {
-        for line in wrap_lines(text, 96) {
+        for line in wrap_lines(text, QUOTE_WIDTH) {
             let line = self.paint(DIM, &format!("{source:>8} │ {line}"));
             print(&format!("{:11}{line}\n", ""));
         }
     }
 
     fn print_line(&self, mark: &str, text: &str, detail: &str) {
-        let centis = now().saturating_sub(self.started_at) / 10_000;
+        let centis = now().saturating_sub(self.started_at) / MICROS_PER_CENTISECOND;
         let time = self.paint(DIM, &format!("{:>3}.{:02} s", centis / 100, centis % 100));
         let detail = if detail.is_empty() {
             String::new()
@@ -239,9 +242,13 @@ impl Report {
     }
 }
 
-/// Whether to use colours: only on a terminal, and unless `NO_COLOR` is set.
+/// Whether to use colours: only on a terminal, and only if `NO_COLOR` is unset or empty.
 pub(crate) fn has_colour(out: &impl IsTerminal) -> bool {
-    out.is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty())
+    if !out.is_terminal() {
+        return false;
+    }
+
+    std::env::var_os("NO_COLOR").unwrap_or_default().is_empty()
 }
 
 /// Prints without panicking on a closed output, which must not leave processes behind.

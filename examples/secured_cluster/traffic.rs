@@ -11,7 +11,8 @@ use crate::{
     report::Check,
 };
 
-/// The number of requests for each balancer that web-2 must receive before a stage ends.
+/// The number of requests for each balancer that web-2 must receive before a stage ends. The three
+/// stages are: before the drain, after the drain, and after the shutdown.
 const STAGE_REQUESTS: usize = 10;
 
 /// The request counts of this phase.
@@ -90,7 +91,10 @@ impl Demo {
         let all_reply =
             |journal: &Journal| journal.times_at_all_nodes(position, &self.alive, is_reply);
         let reply_times = self.fleet.wait_for(STEP_TIMEOUT, all_reply).await;
-        reply_times.ok_or_else(|| format!("a node has not replied to `{command}`"))?;
+        if reply_times.is_none() {
+            return Err(format!("a node has not replied to `{command}`").into());
+        }
+
         Ok(())
     }
 
@@ -107,7 +111,9 @@ impl Demo {
         let all_have_order =
             |journal: &Journal| journal.times_at_all_nodes(position, &self.alive, is_drain_order);
         let order_times = self.fleet.wait_for(STEP_TIMEOUT, all_have_order).await;
-        order_times.ok_or("the order to drain web-1 has not reached every node")?;
+        if order_times.is_none() {
+            return Err("the order to drain web-1 has not reached every node".into());
+        }
 
         let open_requests = web_1.open_requests();
         let text =
@@ -121,8 +127,11 @@ impl Demo {
         let confirmations = outcome?;
 
         let (arrived, _) = web_1.count_requests_around(confirmed_at);
-        let has_waited = open_requests > 0 && web_1.count_answers_by(confirmed_at) == arrived;
-        let passed = has_waited && confirmations == self.alive.len();
+        let has_answered_all = web_1.count_answers_by(confirmed_at) == arrived;
+        // Without an open request, the drain had nothing to wait for.
+        let has_drain_waited = open_requests > 0 && has_answered_all;
+
+        let passed = has_drain_waited && confirmations == self.alive.len();
         let text = format!("web-1 has answered them, and {confirmations} nodes confirm the drain");
         let detail = format!(
             "{} after the order",
@@ -140,7 +149,8 @@ impl Demo {
         backends: [&Backend; 3],
         confirmed_at: u64,
     ) -> Counts {
-        let (_, late) = backends[0].count_requests_around(confirmed_at);
+        let [web_1, ..] = backends;
+        let (_, late) = web_1.count_requests_around(confirmed_at);
         let mut counts = Counts {
             sent: 0,
             arrived: 0,
@@ -225,26 +235,31 @@ mod tests {
     use crate::{node, report::Report, runtime};
 
     const NODE_CONFIG: &str = "DEMO_NODE_CONFIG";
+    const NODE_COUNT: usize = 3;
+    const STAGE_COUNT: usize = 3;
 
     #[test]
     fn a_drained_backend_is_shut_down_and_no_request_is_lost() -> Result<(), BoxError> {
         // This process is one of the nodes if the variable is set: see `this_test_as_a_node`.
         if let Some(config) = env::var_os(NODE_CONFIG) {
-            runtime()?.block_on(node::run(config.as_ref(), true));
+            let is_child = true;
+            runtime()?.block_on(node::run(config.as_ref(), is_child));
             return Ok(());
         }
 
         let dir = tempfile::tempdir()?;
-        let report = Report::new(3, dir.path(), false);
+        let keeps_files = false;
+        let report = Report::new(NODE_COUNT, dir.path(), keeps_files);
         let counts = runtime()?.block_on(async {
-            let mut demo = Demo::new(report.clone(), 3, dir.path().into());
+            let mut demo = Demo::new(report.clone(), NODE_COUNT, dir.path().into());
             demo.fleet.node_command = this_test_as_a_node;
             demo.start_cluster().await?;
             demo.drain_under_traffic().await
         })?;
 
         assert!(report.has_passed(Check::DrainConfirmed));
-        assert!(counts.sent >= 3 * 3 * STAGE_REQUESTS, "{counts:?}");
+        let sent_min = STAGE_COUNT * NODE_COUNT * STAGE_REQUESTS;
+        assert!(counts.sent >= sent_min, "{counts:?}");
         assert_eq!(counts.arrived, counts.sent);
         assert_eq!(counts.late, 0);
         assert_eq!(counts.lost, 0);

@@ -50,7 +50,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let authority = Authority::generate("edge")?;
     let mut fleet: Vec<Cluster> = Vec::new();
     for name in ["lb-1", "lb-2", "lb-3"] {
-        let identity = authority.issue(&NodeId::new(name)?)?;
+        let node_id = NodeId::new(name)?;
+        let identity = authority.issue(&node_id)?;
         let mut config = Config::with_identity(identity);
         config.bind_address = [127, 0, 0, 1].into();
         config.bind_port = 0;

@@ -24,6 +24,10 @@ use tower::{Service, service_fn};
 
 const ROUNDS: usize = 101;
 const CHOICES: u32 = 10_000;
+/// The maximum number of backends that Pingora's `select` considers for one choice.
+const SELECT_ITERATIONS_MAX: usize = 256;
+/// The number of open requests for each listed backend while all are busy.
+const OPEN_REQUESTS_PER_BACKEND: u32 = 4;
 
 type Fallible<T = ()> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
 type Choice<'a> = &'a (dyn Fn() -> bool + Sync);
@@ -44,7 +48,7 @@ async fn main() -> Fallible {
         let tower = Mutex::new(build_tower(size));
         let choices: [Choice<'_>; 3] = [
             &|| black_box(pool.pick()).is_ok(),
-            &|| black_box(pingora.select(b"", 256)).is_some(),
+            &|| black_box(pingora.select(b"", SELECT_ITERATIONS_MAX)).is_some(),
             &|| call_tower(&tower),
         ];
 
@@ -53,7 +57,8 @@ async fn main() -> Fallible {
 
             // The pool draws a second backend only if the first is busy. Pingora and tower do the
             // same work at any load.
-            let open_requests: Vec<_> = (0..u32::from(size) * 4).map(|_| pool.pick()).collect();
+            let request_count = u32::from(size) * OPEN_REQUESTS_PER_BACKEND;
+            let open_requests: Vec<_> = (0..request_count).map(|_| pool.pick()).collect();
             let busy_cells = compare(&choices, threads);
             println!("| {size} | {threads} | {idle_cells} | {busy_cells} |");
             drop(open_requests);
@@ -77,12 +82,12 @@ async fn compare_by_key(size: u16) -> Fallible {
         Some(picked.address().port())
     });
     let ketama_spread = key_spread(size, |key| {
-        let backend = ketama.select(key, 256)?;
+        let backend = ketama.select(key, SELECT_ITERATIONS_MAX)?;
         Some(backend.addr.as_inet()?.port())
     });
 
     let pool_choice = || black_box(pool.pick_by(next_key())).is_ok();
-    let ketama_choice = || black_box(ketama.select(&next_key(), 256)).is_some();
+    let ketama_choice = || black_box(ketama.select(&next_key(), SELECT_ITERATIONS_MAX)).is_some();
     let choices: [Choice<'_>; 2] = [&pool_choice, &ketama_choice];
 
     for threads in [1, 2] {
@@ -94,8 +99,12 @@ async fn compare_by_key(size: u16) -> Fallible {
 
 /// Returns a key that no earlier round has brought into the cache.
 fn next_key() -> [u8; 16] {
-    thread_local!(static LAST: Cell<u128> = Cell::new(RandomState::new().hash_one(0).into()));
-    LAST.replace(LAST.get() + 1).to_le_bytes()
+    // Each thread counts up from a random number of its own.
+    thread_local!(static NEXT: Cell<u128> = Cell::new(RandomState::new().hash_one(0).into()));
+
+    let key = NEXT.get();
+    NEXT.set(key + 1);
+    key.to_le_bytes()
 }
 
 /// The standard deviation of the backends' numbers of keys, in percent of their mean.
@@ -110,7 +119,8 @@ fn key_spread(size: u16, port_of: impl Fn(&[u8]) -> Option<u16>) -> f64 {
 
     let mean = f64::from(KEYS) / f64::from(size);
     let squares: f64 = counts.values().map(|count| (count - mean).powi(2)).sum();
-    (squares / f64::from(size)).sqrt() / mean * 100.0
+    let standard_deviation = (squares / f64::from(size)).sqrt();
+    standard_deviation / mean * 100.0
 }
 
 fn address(number: u16) -> String {
@@ -128,7 +138,9 @@ async fn build_pool(size: u16, is_drained: fn(u16) -> bool) -> Fallible<(Cluster
     config.bind_port = 0;
 
     let authority = Authority::generate("bench")?;
-    config.identity = Some(authority.issue(&NodeId::new("lb-1")?)?);
+    let node_id = NodeId::new("lb-1")?;
+    let identity = authority.issue(&node_id)?;
+    config.identity = Some(identity);
 
     let cluster = Cluster::new(config)?;
     let fleet = Fleet::attach(&cluster)?;

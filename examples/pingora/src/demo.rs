@@ -13,6 +13,13 @@ use tokio::{net::TcpSocket, signal::unix, task::JoinSet, time::Duration, time::s
 use crate::{Fallible, proxy};
 
 const SECOND: Duration = Duration::from_secs(1);
+const VISITOR_COUNT: usize = 20;
+/// The maximum number of idle connections that a visitor keeps open.
+const IDLE_CONNECTIONS_MAX: usize = 8;
+/// The cookie of a visitor that has no session yet.
+const NO_COOKIE: &str = "";
+/// The argument of `report` for an event that no visitor may notice.
+const NOTHING_REMOVED: &str = "";
 
 /// A backend that answers with its name. A download takes one second.
 struct Site(String);
@@ -65,7 +72,7 @@ impl Visitor {
     fn new(cookie: &str) -> Self {
         let options = ConnectorOptions {
             ca_file: Some("operator/site.pem".into()),
-            ..ConnectorOptions::new(8)
+            ..ConnectorOptions::new(IDLE_CONNECTIONS_MAX)
         };
 
         Self {
@@ -76,7 +83,8 @@ impl Visitor {
 
     /// Requests a page over HTTP/2 and returns the name of the backend.
     async fn get(&mut self, balancer: &str, path: &str) -> Fallible<String> {
-        let mut peer = HttpPeer::new(balancer, true, "localhost".into());
+        let uses_tls = true;
+        let mut peer = HttpPeer::new(balancer, uses_tls, "localhost".into());
         peer.options.alpn = ALPN::H2;
 
         let mut request = RequestHeader::build("GET", path.as_bytes(), None)?;
@@ -105,7 +113,8 @@ impl Visitor {
         }
     }
 
-    /// Requests pages indefinitely. A failed request is retried at the other balancer.
+    /// Requests pages indefinitely, at first from the balancer at `index`. A failed request is
+    /// retried at the other balancer.
     async fn visit(mut self, balancers: [String; 2], mut index: usize) {
         let mut session_backend = None;
 
@@ -150,7 +159,8 @@ impl Process {
         }
 
         let pid = fs::read_to_string(format!("{name}/pid"))?;
-        Ok(Self(Pid::from_raw(pid.trim().parse()?)))
+        let pid = pid.trim().parse()?;
+        Ok(Self(Pid::from_raw(pid)))
     }
 }
 
@@ -208,7 +218,8 @@ async fn run_scenario() -> Fallible {
     let credentials = Credentials::generate()?;
 
     // This process is a node, too: it sees what the balancers see, and gives an operator's orders.
-    let cluster = Cluster::new(credentials.prepare_dir("operator", &[])?)?;
+    let config = credentials.prepare_dir("operator", &[])?;
+    let cluster = Cluster::new(config)?;
     let fleet = Fleet::attach(&cluster)?;
     let started = cluster.start().await?.ok_or("it is enabled")?;
     let seeds = [started.address.to_string()];
@@ -226,11 +237,12 @@ async fn run_scenario() -> Fallible {
     wait_until_listening(&balancers).await;
 
     let mut visitors = JoinSet::new();
-    for number in 0..20 {
-        visitors.spawn(Visitor::new("").visit(balancers.clone(), number % 2));
+    for number in 0..VISITOR_COUNT {
+        let first_balancer = number % balancers.len();
+        visitors.spawn(Visitor::new(NO_COOKIE).visit(balancers.clone(), first_balancer));
     }
     let event = "2 balancers and 3 backends serve 20 visitors, by TLS and HTTP/2.";
-    report(event, "").await?;
+    report(event, NOTHING_REMOVED).await?;
 
     drop(lb_1);
     let event = "lb-1 is killed: lb-2 sends its visitors to the backends that know them.";
@@ -251,7 +263,7 @@ async fn run_scenario() -> Fallible {
     let downloaders = (0..8).map(|_| Visitor::new("backend=web-3"));
     hang_up(downloaders, &balancers[0]).await?;
     let event = "8 clients hang up on a download: that does not count against the backend.";
-    report(event, "").await?;
+    report(event, NOTHING_REMOVED).await?;
 
     let mut downloader = Visitor::new("backend=web-2");
     let balancer = balancers[1].clone();
@@ -283,7 +295,7 @@ async fn run_scenario() -> Fallible {
     report(event, "lb-2").await?;
 
     visitors.shutdown().await;
-    check_shared_limit(&cluster, Visitor::new(""), &balancers).await
+    check_shared_limit(&cluster, Visitor::new(NO_COOKIE), &balancers).await
 }
 
 /// The cluster's authority, and the certificate and key that the balancers present to visitors.
@@ -307,7 +319,9 @@ impl Credentials {
 
     /// Writes the directory of one process, and returns the configuration of its node.
     fn prepare_dir(&self, name: &str, seeds: &[String]) -> Fallible<Config> {
-        self.authority.issue(&NodeId::new(name)?)?.write_to(name)?;
+        let node_id = NodeId::new(name)?;
+        let identity = self.authority.issue(&node_id)?;
+        identity.write_to(name)?;
 
         let dir = fs::canonicalize(name)?;
         let files =
@@ -347,6 +361,7 @@ fn reserve_address() -> Fallible<String> {
     Ok(socket.local_addr()?.to_string())
 }
 
+/// Starts a proxy in the background. `option` is `-u` to replace the running one, or else empty.
 fn start_balancer(name: &str, address: &str, option: &str) -> Fallible<Process> {
     Process::start(name, &["serve", address, "-d", option])
 }
@@ -356,7 +371,7 @@ async fn wait_until_listening(balancers: &[String; 2]) {
     let started_at = Instant::now();
     for balancer in balancers {
         loop {
-            let has_answered = Visitor::new("").get(balancer, "/").await.is_ok();
+            let has_answered = Visitor::new(NO_COOKIE).get(balancer, "/").await.is_ok();
             if has_answered || started_at.elapsed() >= 30 * SECOND {
                 break;
             }
@@ -379,7 +394,12 @@ async fn hang_up(visitors: impl Iterator<Item = Visitor>, balancer: &str) -> Fal
         downloads.spawn(async move { visitor.get(&balancer, "/download").await });
     }
 
-    while !fs::exists("web-3/downloading")? && downloads.try_join_next().is_none() {
+    while !fs::exists("web-3/downloading")? {
+        let has_download_ended = downloads.try_join_next().is_some();
+        if has_download_ended {
+            break;
+        }
+
         sleep(SECOND / 100).await;
     }
 
@@ -397,10 +417,12 @@ async fn check_shared_limit(
     LimitRules::attach(cluster)?.set("per-client", rule)?;
     sleep(SECOND).await;
 
-    let mut served = 0;
+    let mut served = 0_u32;
     for request in 0..60 {
         let result = visitor.get(&balancers[request % 2], "/").await;
-        served += u32::from(result.is_ok());
+        if result.is_ok() {
+            served += 1;
+        }
     }
 
     println!(

@@ -53,6 +53,8 @@ impl ProxyHttp for Proxy {
         Ctx::default()
     }
 
+    /// Applies the rate limits. Returns whether the request was answered here, and so must not be
+    /// forwarded.
     async fn request_filter(&self, session: &mut Session, _: &mut Ctx) -> Result<bool> {
         let Self { rules, limits, .. } = self;
         let Some(client) = session.client_addr().and_then(|address| address.as_inet()) else {
@@ -93,7 +95,9 @@ impl ProxyHttp for Proxy {
         let picked = picked.or_err(HTTPStatus(503), "no backend is ready")?;
         let picked = ctx.picked.insert(picked);
 
-        let mut peer = HttpPeer::new(picked.address(), false, String::new());
+        let uses_tls = false;
+        let server_name = String::new();
+        let mut peer = HttpPeer::new(picked.address(), uses_tls, server_name);
         peer.options.connection_timeout = Some(Duration::from_secs(1));
         // Without these, a backend that hangs would never fail a request, and so never be ejected.
         peer.options.read_timeout = Some(Duration::from_secs(60));
@@ -132,13 +136,15 @@ impl ProxyHttp for Proxy {
         ctx: &mut Ctx,
         _: bool,
     ) -> BError {
-        let has_started = session.response_written().is_some() || session.retry_buffer_truncated();
+        let has_begun_response = session.response_written().is_some();
+        // Pingora can send a request's body again only if all of it is still buffered.
+        let can_replay = !has_begun_response && !session.retry_buffer_truncated();
         let is_upstream = error.esource == ErrorSource::Upstream;
         let is_idempotent = session.req_header().method.is_idempotent();
 
         // A request is retried only once, so that a request that crashes its backend cannot crash
         // all of them.
-        let is_safe = !has_started && is_upstream && is_idempotent && !ctx.may_have_arrived;
+        let is_safe = can_replay && is_upstream && is_idempotent && !ctx.may_have_arrived;
         ctx.may_have_arrived = true;
 
         // A client that disconnects does not count against the backend.
@@ -163,7 +169,9 @@ impl ProxyHttp for Proxy {
         };
 
         if head.status == 101 {
-            picked.succeeded(); // a trial request must not last as long as the WebSocket
+            // If this request tests a recovering backend, the test must not last as long as the
+            // WebSocket.
+            picked.succeeded();
             end_at_drain(picked);
         }
 
@@ -181,7 +189,7 @@ impl ProxyHttp for Proxy {
 
     /// Reports a request's outcome at its end, since a backend can also fail within the body.
     async fn logging(&self, session: &mut Session, error: Option<&Error>, ctx: &mut Ctx) {
-        let Some((picked, head)) = ctx.picked.as_ref().zip(session.response_written()) else {
+        let (Some(picked), Some(head)) = (&ctx.picked, session.response_written()) else {
             return;
         };
 
@@ -202,10 +210,16 @@ impl Proxy {
 
 /// Answers a client that is over its limit.
 async fn refuse(session: &mut Session, retry_after: Duration) -> Result<()> {
+    let seconds_rounded_up = retry_after.as_secs() + 1;
+
     let mut head = ResponseHeader::build(429, None)?;
-    head.insert_header("Retry-After", retry_after.as_secs() + 1)?;
+    head.insert_header("Retry-After", seconds_rounded_up)?;
     head.insert_header("Content-Length", 0)?;
-    session.write_response_header(Box::new(head), true).await
+
+    let ends_response = true;
+    session
+        .write_response_header(Box::new(head), ends_response)
+        .await
 }
 
 /// Returns the backend that has the client's session. It is in a cookie, so every process knows it.
@@ -261,7 +275,9 @@ impl BackgroundService for Node {
 
 /// Runs Pingora's own health check. Two processes of each zone run it, and share the result.
 fn run_health_checks(pool: &Pool) -> impl Future<Output = ()> + use<> {
-    let check = Arc::new(HttpHealthCheck::new("localhost", false));
+    let uses_tls = false;
+    let check = Arc::new(HttpHealthCheck::new("localhost", uses_tls));
+
     pool.check_every(Duration::from_secs(1), move |address| {
         let check = Arc::clone(&check);
         async move {

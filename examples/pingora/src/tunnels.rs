@@ -1,4 +1,4 @@
-//! Ends a WebSocket when its backend is drained. Pingora calls no filter while one is quiet, so
+//! Ends a WebSocket when its backend is drained. Pingora calls no filter while one is idle, so
 //! this wraps the connection.
 
 use std::{pin::Pin, sync::Arc};
@@ -31,15 +31,16 @@ impl<A: ServerApp + Send + Sync> ServerApp for Drainable<A> {
         shutdown: &ShutdownWatch,
     ) -> Option<Stream> {
         let (sender, mut drains) = mpsc::channel(1);
-        let drained = async {
+        let drain_start = async {
             let draining = drains.recv().await?;
             draining.await;
             Some(())
         };
 
+        // A connection that a drain has ended leaves no stream to reuse.
         tokio::select! {
             reusable = DRAINS.scope(sender, self.0.process_new(stream, shutdown)) => reusable,
-            Some(()) = drained => None,
+            Some(()) = drain_start => None,
         }
     }
 
