@@ -22,7 +22,7 @@ pub(super) fn grants_in(subject: &X509Name<'_>) -> Grants {
 
 /// Decodes a `DirectoryString` (RFC 5280 §4.1.2.4).
 fn decode_string(unit: &AttributeTypeAndValue<'_>) -> Option<String> {
-    let width = match unit.attr_value().tag() {
+    let bytes_per_char = match unit.attr_value().tag() {
         Tag::T61String => 1, // Latin-1 in practice
         Tag::BmpString => 2,
         Tag::UniversalString => 4,
@@ -30,8 +30,8 @@ fn decode_string(unit: &AttributeTypeAndValue<'_>) -> Option<String> {
     };
 
     let mut text = String::new();
-    for bytes in unit.as_slice().chunks(width) {
-        if bytes.len() != width {
+    for bytes in unit.as_slice().chunks(bytes_per_char) {
+        if bytes.len() != bytes_per_char {
             return None;
         }
         let code = bytes

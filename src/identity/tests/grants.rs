@@ -90,7 +90,7 @@ fn every_intermediate_limits_the_grants_and_the_node_warns_of_a_lost_one() {
     let root = TestCa::new("root");
     let writes = "phalanx:writes:a";
 
-    for (upper, lower, leaf, effective, warnings) in [
+    for (upper_unit, lower_unit, leaf_unit, effective, warning_count) in [
         (OPERATOR, OPERATOR, OPERATOR, "operator", 0),
         (OPERATOR, OPERATOR, "sales", "none", 0),
         (OPERATOR, "sales", OPERATOR, "none", 1),
@@ -98,16 +98,16 @@ fn every_intermediate_limits_the_grants_and_the_node_warns_of_a_lost_one() {
         (writes, OPERATOR, OPERATOR, "writes:a", 1),
         (OPERATOR, writes, writes, "writes:a", 0),
     ] {
-        let upper = root.certify(intermediate_params("upper", upper), new_key());
-        let lower = upper.certify(intermediate_params("lower", lower), new_key());
-        let (leaf, key) = lower.leaf_and_key(with_organisational_unit(leaf));
+        let upper = root.certify(intermediate_params("upper", upper_unit), new_key());
+        let lower = upper.certify(intermediate_params("lower", lower_unit), new_key());
+        let (leaf, key) = lower.leaf_and_key(with_organisational_unit(leaf_unit));
         let chain = [leaf, lower.der(), upper.der()];
 
         // An intermediate that acts as a root limits them too.
         for ca in [root.pem(), upper.pem()] {
             let node = load_identity(&ca, &chain, &key);
             assert_eq!(node.grants(), grants(effective));
-            assert_eq!(node.warnings().len(), warnings);
+            assert_eq!(node.warnings().len(), warning_count);
 
             let signer = rights(&trust(&node), "a", &chain).unwrap();
             assert_eq!(signer.grants, grants(effective));
