@@ -1,6 +1,8 @@
 //! The authorities of a CA file, and the path validation that webpki leaves out because its trust
 //! anchors are only a name and a key (RFC 5280 §6.1.1): the root's validity and path length limit,
 //! and revocation of every certificate on the path.
+//!
+//! A "list" is a certificate revocation list (CRL).
 
 use std::{
     sync::{Arc, Mutex},
@@ -27,6 +29,9 @@ use crate::{
 
 /// The maximum number of intermediate authorities learned from peers: far more than a cluster has.
 pub(super) const PEER_INTERMEDIATES_MAX: usize = 64;
+
+/// The bytes that precede each certificate in a chain's wire form, and hold its length.
+const LENGTH_PREFIX_LEN: usize = 2;
 
 /// The authorities that a node trusts.
 pub(super) struct Authorities {
@@ -172,9 +177,10 @@ impl Authorities {
 
         let mut certificates = parse_path(path)?;
         let leaf = &certificates[0];
+        let intermediates = &certificates[1..];
         check_links(&certificates, root, rules)?;
         check_enrolment_revoked(leaf, root, rules)?;
-        check_path_len(&certificates[1..], root, rules)?;
+        check_path_len(intermediates, root, rules)?;
         if let Some(now) = rules.now {
             check_root_validity(root, now)?;
         }
@@ -183,7 +189,8 @@ impl Authorities {
             .iter()
             .map(|certificate| certificate.not_after)
             .fold(root.not_after, SystemTime::min);
-        // Expiry does not matter for claims, so any path will do.
+        // A path without a time to check is that of a signed claim. Expiry does not matter there,
+        // so any path will do.
         let is_longest = not_after == leaf.not_after || rules.now.is_none();
         let grants = grants_of_path(&certificates, root);
 
@@ -230,9 +237,11 @@ fn check_uri_constraints(
 fn parse_path(path: &VerifiedPath<'_>) -> Result<Vec<ParsedCertificate>, webpki::Error> {
     let parse = |der| x509::parse_certificate(&der).map_err(|_| webpki::Error::BadDer);
 
-    let mut certificates = vec![parse(path.end_entity().der())?];
+    let leaf = parse(path.end_entity().der())?;
+    let mut certificates = vec![leaf];
     for issuer in path.intermediate_certificates() {
-        certificates.push(parse(issuer.der())?);
+        let intermediate = parse(issuer.der())?;
+        certificates.push(intermediate);
     }
     Ok(certificates)
 }
@@ -253,7 +262,9 @@ fn check_links(
         }
 
         // A claim's validity must not change with time, so its authority may have expired since.
-        if rules.now.is_none() && issuer.not_after < certificate.not_before {
+        // The authority must not have expired before the certificate became valid, though.
+        let expired_before_issuing = issuer.not_after < certificate.not_before;
+        if rules.now.is_none() && expired_before_issuing {
             return Err(webpki::Error::UnknownIssuer);
         }
     }
@@ -347,7 +358,8 @@ fn check_revoked(
         has_list = true;
     }
 
-    if rules.needs_list && !is_authority && !has_list {
+    let is_list_required = rules.needs_list && !is_authority;
+    if is_list_required && !has_list {
         return Err(webpki::Error::UnknownRevocationStatus);
     }
 
@@ -401,15 +413,18 @@ fn missing_issuer<'a>(
             continue;
         };
 
-        if is_missing_link(&issuer, &parsed_chain) && !has_issued(&issuer, &issuer) {
+        let is_root = || has_issued(&issuer, &issuer);
+        if is_missing_link(&issuer, &parsed_chain) && !is_root() {
             candidates.push((der, issuer));
         }
     }
 
-    // The CA file may still list an intermediate next to its renewal.
-    let (best, _) = candidates
-        .into_iter()
-        .max_by_key(|(_, issuer)| (issuer.not_before <= now, issuer.not_after))?;
+    // The CA file may still list an intermediate next to its renewal. Prefer one that is valid
+    // already, and then the one that expires last.
+    let (best, _) = candidates.into_iter().max_by_key(|(_, issuer)| {
+        let has_started = issuer.not_before <= now;
+        (has_started, issuer.not_after)
+    })?;
     Some(best)
 }
 
@@ -430,7 +445,8 @@ fn is_below_a_root(index: usize, certificates: &[ParsedCertificate]) -> bool {
         let issuers: Vec<_> = (0..certificates.len())
             .filter(|&other| other != current && has_issued(&certificates[other], certificate))
             .collect();
-        if issuers.is_empty() || has_issued(certificate, certificate) {
+        let acts_as_root = issuers.is_empty() || has_issued(certificate, certificate);
+        if acts_as_root {
             return current != index;
         }
 
@@ -452,7 +468,10 @@ pub(super) fn has_issued(issuer: &ParsedCertificate, certificate: &ParsedCertifi
 
 /// The length of a chain's wire form.
 pub(super) fn encoded_len(chain: &[CertificateDer<'_>]) -> usize {
-    chain.iter().map(|certificate| 2 + certificate.len()).sum()
+    chain
+        .iter()
+        .map(|certificate| LENGTH_PREFIX_LEN + certificate.len())
+        .sum()
 }
 
 /// Parses the certificate authorities of a CA file, and drops duplicates.
@@ -476,10 +495,12 @@ pub(super) fn parse_ca_file(
 }
 
 fn check_authority(certificate: &CertificateDer<'_>) -> Result<(), String> {
-    if !x509::parse_certificate(certificate)?.is_ca {
+    let parsed = x509::parse_certificate(certificate)?;
+    if !parsed.is_ca {
         return Err("it is not a certificate authority's".into());
     }
 
+    // Only the error matters: webpki must be able to use the certificate as an anchor.
     webpki::anchor_from_trusted_cert(certificate).map_err(|error| error.to_string())?;
     Ok(())
 }

@@ -59,7 +59,8 @@ impl<'a> Files<'a> {
         let crl = self.crl.as_deref().unwrap_or_default();
         let parts: [&[u8]; 4] = [&self.ca, &self.cert, &self.key, crl];
 
-        let mut hasher = SipHasher13::new_with_keys(secret.0, secret.1);
+        let (key0, key1) = secret;
+        let mut hasher = SipHasher13::new_with_keys(key0, key1);
         for part in parts {
             hasher.write(&(part.len() as u64).to_be_bytes());
             hasher.write(part);
@@ -77,8 +78,8 @@ impl<'a> Files<'a> {
 
         let identity = Identity::assemble(&self.ca, &self.cert, &self.key, rule, &labels)?;
         match (&self.crl, crl) {
-            (Some(list), Some(path)) => {
-                identity.with_crl(list, &file_label("revocation list", path))
+            (Some(crl_bytes), Some(path)) => {
+                identity.with_crl(crl_bytes, &file_label("revocation list", path))
             }
             _ => Ok(identity),
         }

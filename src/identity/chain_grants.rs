@@ -22,7 +22,7 @@ use crate::util::compact_sort::ColdSort as _;
 #[derive(Default)]
 pub(super) struct ChainGrants {
     pub(super) all: Grants,
-    /// The grants of the paths that no list revokes; `None` if there is no such path.
+    /// The grants of the paths that no revocation list revokes; `None` if there is no such path.
     pub(super) unrevoked: Option<Grants>,
 }
 
@@ -41,7 +41,8 @@ impl Identity {
         let Ok(authorities) = Authorities::new(self.roots()) else {
             return Grants::default();
         };
-        ChainGrants::new(self.chain(), &authorities, &[]).all
+        let no_revocation_lists = &[];
+        ChainGrants::new(self.chain(), &authorities, no_revocation_lists).all
     }
 
     /// A warning if the certificate names a grant that is not effective.
@@ -81,7 +82,8 @@ impl ChainGrants {
             return Self::default();
         };
         let end_entity = EndEntityCert::try_from(leaf);
-        let (Ok(end_entity), Ok(leaf)) = (end_entity, x509::parse_certificate(leaf)) else {
+        let parsed_leaf = x509::parse_certificate(leaf);
+        let (Ok(end_entity), Ok(leaf)) = (end_entity, parsed_leaf) else {
             return Self::default();
         };
 
@@ -106,6 +108,8 @@ impl ChainGrants {
 
         let algorithms = provider().signature_verification_algorithms.all;
         let anchors = authorities.anchors();
+        // `on_path` checks revocation, so webpki need not.
+        let revocation_options = None;
         for time in candidate_times(&leaf, &issuers).into_iter().map(unix_time) {
             for usage in [KeyUsage::server_auth(), KeyUsage::client_auth()] {
                 let result = end_entity.verify_for_usage(
@@ -114,7 +118,7 @@ impl ChainGrants {
                     &issuers,
                     time,
                     usage,
-                    None,
+                    revocation_options,
                     Some(&on_path),
                 );
                 if result.is_ok() {

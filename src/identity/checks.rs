@@ -12,7 +12,7 @@ use super::{
 use crate::Error;
 
 impl Identity {
-    /// A warning for each list whose issuer is unknown, and for grants without effect.
+    /// A warning for each revocation list whose issuer is unknown, and for grants without effect.
     pub(crate) fn warnings(&self) -> Vec<String> {
         let signers = self.parsed_signers();
 
@@ -20,7 +20,8 @@ impl Identity {
         for list in &*self.crls {
             // The issuers of enrolled nodes are expected to be unknown, until one of their nodes
             // connects.
-            if list.is_from_enrolment_issuer() || ActiveCrl::new(list, &signers).is_some() {
+            let is_issuer_known = || ActiveCrl::new(list, &signers).is_some();
+            if list.is_from_enrolment_issuer() || is_issuer_known() {
                 continue;
             }
 
@@ -125,8 +126,11 @@ impl Identity {
     }
 
     fn remedy_for(&self, rejection: &Rejection) -> String {
+        if rejection.is_in_intermediate {
+            return invalid_intermediate::REMEDY.into();
+        }
+
         let remedy = match rejection.kind {
-            _ if rejection.is_in_intermediate => invalid_intermediate::REMEDY,
             RejectionKind::Constraints => constraints::REMEDY,
             RejectionKind::Revoked if self.is_enrolled() => "enrol again with a new token",
             RejectionKind::Revoked => "issue a new certificate, with a new key",
@@ -146,7 +150,8 @@ impl Identity {
         remedy.into()
     }
 
-    /// Whether one of the identity's own lists revokes its certificate, or an authority above it.
+    /// Whether one of the identity's own revocation lists revokes its certificate, or an authority
+    /// above it.
     pub(crate) fn is_revoked(&self, now: SystemTime) -> bool {
         Trust::new(self, Policy::default()).is_ok_and(|trust| trust.has_revoked(self.chain(), now))
     }
@@ -203,11 +208,8 @@ impl Identity {
             return Err(identity_error("new certificate", reason, remedy));
         }
 
-        if self
-            .certificate
-            .name
-            .is_same_node(&current.certificate.name)
-        {
+        let name = &self.certificate.name;
+        if name.is_same_node(&current.certificate.name) {
             return Ok(());
         }
 

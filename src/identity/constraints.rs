@@ -15,6 +15,10 @@ pub(super) const REMEDY: &str = "use a certificate of an authority that may issu
 const TAG_EXCLUDED_SUBTREES: u8 = 0xa1;
 const TAG_URI: u8 = 0x86;
 
+/// The first byte of a DER length is the length itself up to this value. Above it, these bits
+/// count the bytes of the length that follow.
+const SHORT_LENGTH_MAX: u8 = 0x7f;
+
 /// The hosts whose URIs an authority may certify. A leading dot matches all subdomains.
 #[derive(Debug, Default)]
 pub(super) struct UriConstraints {
@@ -69,14 +73,18 @@ fn split_constraints(mut constraints: &[u8]) -> Option<(UriConstraints, Vec<u8>)
 
         let mut other_subtrees = Vec::new();
         while !subtrees.is_empty() {
-            let (_, base, after) = split_element(subtrees)?;
-            if let (TAG_URI, host, []) = split_element(base)? {
+            let (_tag, subtree, after) = split_element(subtrees)?;
+            let (name_tag, name, distance_limits) = split_element(subtree)?;
+
+            // RFC 5280 allows no `minimum` or `maximum`, so a subtree with one is left to webpki.
+            if name_tag == TAG_URI && distance_limits.is_empty() {
+                let host = str::from_utf8(name).ok()?;
                 let hosts = if list_tag == TAG_EXCLUDED_SUBTREES {
                     &mut uri_constraints.excluded
                 } else {
                     &mut uri_constraints.permitted
                 };
-                hosts.push(str::from_utf8(host).ok()?.to_ascii_lowercase());
+                hosts.push(host.to_ascii_lowercase());
             } else {
                 let subtree_len = subtrees.len() - after.len();
                 other_subtrees.extend(&subtrees[..subtree_len]);
@@ -97,9 +105,11 @@ fn split_constraints(mut constraints: &[u8]) -> Option<(UriConstraints, Vec<u8>)
 fn split_element(der: &[u8]) -> Option<(u8, &[u8], &[u8])> {
     let (&[tag, length], rest) = der.split_first_chunk::<2>()?;
     let (length, rest) = match length {
-        0..=0x7f => (usize::from(length), rest),
+        0..=SHORT_LENGTH_MAX => (usize::from(length), rest),
+        // The long form, with one to three big-endian bytes.
         0x81..=0x83 => {
-            let (bytes, rest) = rest.split_at_checked(usize::from(length & 0x7f))?;
+            let byte_count = usize::from(length & SHORT_LENGTH_MAX);
+            let (bytes, rest) = rest.split_at_checked(byte_count)?;
             let length = bytes
                 .iter()
                 .fold(0, |length, byte| length << 8 | usize::from(*byte));
@@ -180,14 +190,10 @@ fn has_uri_constraints(issuer: &CertificateDer<'_>) -> bool {
         let ParsedExtension::NameConstraints(constraints) = extension.parsed_extension() else {
             return false;
         };
-        let subtrees = [
-            &constraints.permitted_subtrees,
-            &constraints.excluded_subtrees,
-        ];
-        subtrees
-            .into_iter()
-            .flatten()
-            .flatten()
+        let permitted = constraints.permitted_subtrees.iter().flatten();
+        let excluded = constraints.excluded_subtrees.iter().flatten();
+        permitted
+            .chain(excluded)
             .any(|subtree| matches!(subtree.base, GeneralName::URI(_)))
     })
 }
@@ -195,6 +201,10 @@ fn has_uri_constraints(issuer: &CertificateDer<'_>) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    const TAG_SEQUENCE: u8 = 0x30;
+    const TAG_DNS_NAME: u8 = 0x82;
+    const TAG_PERMITTED_SUBTREES: u8 = 0xa0;
 
     fn uri_constraints(permitted: &[&str], excluded: &[&str]) -> UriConstraints {
         UriConstraints {
@@ -234,13 +244,14 @@ mod tests {
 
     #[test]
     fn splitting_constraints_keeps_other_names_and_refuses_truncated_input() {
-        let long_dns_name = encode_der(0x30, &encode_der(0x82, &[b'x'; 300]));
-        let edge_uri = encode_der(0x30, &encode_der(TAG_URI, b"edge"));
-        let encoded = encode_der(0xa0, &[long_dns_name.as_slice(), &edge_uri].concat());
+        let long_dns_name = encode_der(TAG_SEQUENCE, &encode_der(TAG_DNS_NAME, &[b'x'; 300]));
+        let edge_uri = encode_der(TAG_SEQUENCE, &encode_der(TAG_URI, b"edge"));
+        let subtrees = [long_dns_name.as_slice(), &edge_uri].concat();
+        let encoded = encode_der(TAG_PERMITTED_SUBTREES, &subtrees);
 
         let (constraints, others) = split_constraints(&encoded).unwrap();
         assert_eq!(constraints.permitted, ["edge"]);
-        assert_eq!(others, encode_der(0xa0, &long_dns_name));
+        assert_eq!(others, encode_der(TAG_PERMITTED_SUBTREES, &long_dns_name));
 
         for len in 1..encoded.len() {
             assert!(split_constraints(&encoded[..len]).is_none(), "{len}");

@@ -1,4 +1,7 @@
 //! Parses revocation lists, matches them to their issuers, and keeps the newest of each scope.
+//!
+//! A "list" is a certificate revocation list (CRL). Its "scope" is the set of its issuer's
+//! certificates that it covers.
 
 use std::{
     collections::BTreeMap,
@@ -158,9 +161,14 @@ impl RevocationList {
 
     /// Whether both lists have the same issuer and scope, so that one supersedes the other.
     fn has_same_issuer_and_scope(&self, other: &Self, signers: &[ParsedCertificate]) -> bool {
-        let has_same_issuer = match (self.signer_index(signers), other.signer_index(signers)) {
-            (None, None) => self.issuer == other.issuer && self.key_id == other.key_id,
-            (index, other_index) => index == other_index,
+        let signer = self.signer_index(signers);
+        let other_signer = other.signer_index(signers);
+
+        let are_both_unverified = signer.is_none() && other_signer.is_none();
+        let has_same_issuer = if are_both_unverified {
+            self.issuer == other.issuer && self.key_id == other.key_id
+        } else {
+            signer == other_signer
         };
         has_same_issuer && self.scope == other.scope
     }
@@ -217,7 +225,11 @@ pub(super) fn serial_for_token_nodes(token: &str) -> Vec<u8> {
 /// The number has seventeen bytes, is positive and has no leading zero. The authority's real serial
 /// numbers have sixteen bytes.
 fn synthetic_serial(name: &str) -> Vec<u8> {
-    [&[1], &digest(name.as_bytes())[..16]].concat()
+    const PREFIX: u8 = 1;
+    const HASH_LEN: usize = 16;
+
+    let hash = digest(name.as_bytes());
+    [&[PREFIX], &hash[..HASH_LEN]].concat()
 }
 
 /// Merges lists, keeping the newest of each issuer and scope. Refuses one that is older than the
@@ -253,10 +265,13 @@ fn newest_of_each_scope(
         let existing = newest
             .iter_mut()
             .find(|other| other.has_same_issuer_and_scope(&list, signers));
-        match existing {
-            Some(other) if other.recency < list.recency => *other = list,
-            Some(_) => {}
-            None => newest.push(list),
+        let Some(existing) = existing else {
+            newest.push(list);
+            continue;
+        };
+
+        if existing.recency < list.recency {
+            *existing = list;
         }
     }
     newest
@@ -294,7 +309,8 @@ pub(super) fn issuer_id(signer: &ParsedCertificate) -> u64 {
 
 /// Whether `list_id` belongs to the authority with `issuer_id`, in any scope.
 pub(super) fn belongs_to_issuer(list_id: u64, issuer_id: u64) -> bool {
-    list_id == issuer_id || (list_id ^ issuer_id) & !SCOPE_MASK == 0
+    let differing_bits = list_id ^ issuer_id;
+    differing_bits & !SCOPE_MASK == 0
 }
 
 /// A list that is in use, as reported to operators and peers.
@@ -317,12 +333,14 @@ pub(crate) struct ActiveCrl {
 impl ActiveCrl {
     /// Returns `None` if none of `signers` issued the list.
     pub(super) fn new(list: &RevocationList, signers: &[ParsedCertificate]) -> Option<Self> {
-        let signer = &signers[list.signer_index(signers)?];
+        let signer_index = list.signer_index(signers)?;
+        let signer = &signers[signer_index];
         let issuer = issuer_id(signer);
 
         let mut scope_hasher = SipHasher13::new();
         scope_hasher.write(&list.scope.distribution_point);
-        let scope_id = (issuer & !SCOPE_MASK) | (scope_hasher.finish() & SCOPE_MASK);
+        let scope_bits = scope_hasher.finish() & SCOPE_MASK;
+        let scope_id = (issuer & !SCOPE_MASK) | scope_bits;
 
         let is_legacy_compatible = list.scope.covers_nodes
             && list.issuer == signer.subject
@@ -347,10 +365,12 @@ fn is_readable_by_webpki(der: &[u8]) -> bool {
 
 /// Encodes `ParsedCrl::recency`, preserving its order.
 fn encode_recency(parsed_list: &ParsedCrl) -> Vec<u8> {
-    let (len, number, time) = &parsed_list.recency;
-    let len = u16::try_from(*len).unwrap_or(u16::MAX).to_be_bytes();
-    // Flipping the sign bit sorts times before 1970 first.
-    let time = (time.cast_unsigned() ^ (1 << 63)).to_be_bytes();
+    const SIGN_BIT: u64 = 1 << 63;
 
-    [&len[..], number, &time[..]].concat()
+    let (number_len, number, time) = &parsed_list.recency;
+    let len_bytes = u16::try_from(*number_len).unwrap_or(u16::MAX).to_be_bytes();
+    // Flipping the sign bit sorts times before 1970 first.
+    let time_bytes = (time.cast_unsigned() ^ SIGN_BIT).to_be_bytes();
+
+    [&len_bytes[..], number, &time_bytes[..]].concat()
 }

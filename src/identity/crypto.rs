@@ -64,6 +64,9 @@ pub(super) fn is_accepted(algorithm: &[u8]) -> bool {
 
 /// Describes an unsupported signature algorithm, by name if it is a common one.
 pub(super) fn describe_unsupported_algorithm(identifier: &[u8]) -> String {
+    /// The maximum number of bytes of an unknown identifier that are shown.
+    const DISPLAY_LEN_MAX: usize = 32;
+    /// Object identifiers in DER, with their names.
     const NAMES: [(&[u8], &str); 6] = [
         (
             &[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x01, 0x0a],
@@ -95,7 +98,7 @@ pub(super) fn describe_unsupported_algorithm(identifier: &[u8]) -> String {
     let name = if let Some((_, name)) = NAMES.iter().find(|(oid, _)| contains(oid)) {
         (*name).to_owned()
     } else {
-        let prefix = &identifier[..identifier.len().min(32)];
+        let prefix = &identifier[..identifier.len().min(DISPLAY_LEN_MAX)];
         format!("the algorithm {}", x509::hex(prefix))
     };
     format!("{name}, which is not accepted")

@@ -49,9 +49,9 @@ pub(crate) struct CurrentCredentials {
 impl CurrentCredentials {
     pub(crate) fn new(identity: &Identity, policy: Policy) -> Result<Self, Error> {
         let new_authorities = Arc::default();
-        let credentials = ArcSwap::new(Credentials::new(identity, policy, &new_authorities)?);
+        let credentials = Credentials::new(identity, policy, &new_authorities)?;
         Ok(Self {
-            credentials: Arc::new(credentials),
+            credentials: Arc::new(ArcSwap::new(credentials)),
             new_authorities,
         })
     }

@@ -32,6 +32,8 @@ const QUEUE_DELAY_MAX: Duration = Duration::from_millis(250);
 /// The maximum number of requests queued for each purpose. Each handshake among them occupies a
 /// thread.
 const QUEUED_JOBS_MAX: usize = 32;
+/// Incoming handshakes get only half of the queue. The rest stays free for this node's own dials.
+const INCOMING_HANDSHAKES_MAX: usize = QUEUED_JOBS_MAX / 2;
 /// The maximum number of signatures made while a record waits. Handshakes go first, since a node
 /// without connections is suspected. But anyone can start a handshake, so their priority needs a
 /// limit.
@@ -52,7 +54,8 @@ pub(crate) enum KeyUse {
 /// handle.
 #[derive(Clone)]
 pub(crate) struct Device {
-    scheme: (SignatureScheme, SignatureAlgorithm),
+    scheme: SignatureScheme,
+    algorithm: SignatureAlgorithm,
     key: Arc<SignFn>,
     queue: Arc<Mutex<Queue>>,
     worker: Arc<Mutex<Option<Worker>>>,
@@ -73,9 +76,13 @@ impl Drop for KeyPermit {
 }
 
 impl Device {
-    pub(super) fn new(scheme: (SignatureScheme, SignatureAlgorithm), key: Arc<SignFn>) -> Self {
+    pub(super) fn new(
+        (scheme, algorithm): (SignatureScheme, SignatureAlgorithm),
+        key: Arc<SignFn>,
+    ) -> Self {
         Self {
             scheme,
+            algorithm,
             key,
             queue: Arc::default(),
             worker: Arc::default(),
@@ -83,7 +90,7 @@ impl Device {
     }
 
     pub(super) fn scheme(&self) -> SignatureScheme {
-        self.scheme.0
+        self.scheme
     }
 
     /// Returns a permit for an incoming handshake, unless its signature would have to wait too
@@ -92,8 +99,7 @@ impl Device {
         let mut queue = lock(&self.queue);
         let handshakes_ahead = queue.permits.max(queue.pending_handshakes());
 
-        // Half of the queue stays free for this node's own dials.
-        if handshakes_ahead >= QUEUED_JOBS_MAX / 2 {
+        if handshakes_ahead >= INCOMING_HANDSHAKES_MAX {
             return None;
         }
         if queue.estimate_signing_time(handshakes_ahead) > QUEUE_DELAY_MAX {
@@ -134,7 +140,10 @@ impl Device {
         let mut worker = lock(&self.worker);
         let worker = match &mut *worker {
             Some(worker) => worker,
-            vacant => vacant.insert(self.start_thread()?),
+            vacant => {
+                let new_worker = self.start_thread()?;
+                vacant.insert(new_worker)
+            }
         };
 
         let mut queue = lock(&self.queue);
@@ -182,21 +191,21 @@ impl Device {
 impl fmt::Debug for Device {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Device")
-            .field("scheme", &self.scheme.0)
+            .field("scheme", &self.scheme)
             .finish_non_exhaustive()
     }
 }
 
 impl TlsKey for Device {
     fn choose_scheme(&self, offered: &[SignatureScheme]) -> Option<Box<dyn Signer>> {
-        if !offered.contains(&self.scheme.0) {
+        if !offered.contains(&self.scheme) {
             return None;
         }
         Some(Box::new(self.clone()))
     }
 
     fn algorithm(&self) -> SignatureAlgorithm {
-        self.scheme.1
+        self.algorithm
     }
 }
 
@@ -207,7 +216,7 @@ impl Signer for Device {
     }
 
     fn scheme(&self) -> SignatureScheme {
-        self.scheme.0
+        self.scheme
     }
 }
 
@@ -240,7 +249,12 @@ impl Queue {
 
     fn pending_handshakes(&self) -> usize {
         let is_signing_handshake = self.is_busy && self.latest_use == Some(KeyUse::Handshake);
-        self.queued_count(KeyUse::Handshake) + usize::from(is_signing_handshake)
+        let queued = self.queued_count(KeyUse::Handshake);
+        if is_signing_handshake {
+            queued + 1
+        } else {
+            queued
+        }
     }
 
     fn estimate_signing_time(&self, signatures: usize) -> Duration {
@@ -251,7 +265,8 @@ impl Queue {
     /// Whether one more handshake would time out, given that claims and records take some of the
     /// time.
     fn is_overloaded(&self) -> bool {
-        self.estimate_signing_time(self.pending_handshakes()) > SIGN_TIMEOUT / 2
+        let time_for_handshakes = SIGN_TIMEOUT / 2;
+        self.estimate_signing_time(self.pending_handshakes()) > time_for_handshakes
     }
 
     /// Removes the next job from the queue, and marks the key as busy with it.

@@ -41,7 +41,9 @@ pub(crate) fn ignored_block_warnings(paths: &FilePaths) -> Vec<String> {
             .collect();
 
         // Read errors were reported when the file was loaded.
-        let text = Zeroizing::new(file::read(path, "file", CRL_LEN_MAX).unwrap_or_default());
+        // Revocation lists have the greatest size limit of all these files.
+        let contents = file::read(path, "file", CRL_LEN_MAX).unwrap_or_default();
+        let text = Zeroizing::new(contents);
         for (line, block) in pem::unexpected_blocks(&text, &expected_kinds) {
             warnings.push(format!(
                 "{setting} = {}: {block} in line {line} is not read there",
@@ -73,7 +75,10 @@ pub(crate) fn diagnose_certificate(path: &Path, rule: Option<&NameRule>) -> Opti
     }
 
     let reason = match x509::parse_certificate(&chain[0]) {
-        Ok(leaf) => format!("its key is {}", leaf.weakness?),
+        Ok(leaf) => {
+            let weakness = leaf.weakness?;
+            format!("its key is {weakness}")
+        }
         Err(reason) => reason,
     };
     Some(identity_error(label, reason, "issue a new one"))
@@ -133,7 +138,10 @@ pub(crate) fn diagnose_key(path: &Path) -> Option<Error> {
         Err(error) => return Some(error),
     };
 
-    let error = provider().key_provider.load_private_key(key).err()?;
+    let Err(error) = provider().key_provider.load_private_key(key) else {
+        return None;
+    };
+
     let reason = format!("it cannot be used ({error})");
     let remedy = "use a key for ECDSA on P-256";
     Some(identity_error(label, reason, remedy))

@@ -24,7 +24,7 @@ pub(super) const PEM_LEN_MAX: u64 = 1 << 20;
 /// The longest revocation list, in bytes: some 200,000 entries.
 pub(super) const CRL_LEN_MAX: u64 = 16 << 20;
 
-/// An error about the certificate, key or list with this `label`.
+/// An error about the certificate, key or revocation list with this `label`.
 pub(crate) fn identity_error(
     label: impl Into<String>,
     reason: impl Into<String>,
@@ -54,8 +54,10 @@ pub(super) fn read_secret(
     // The mode of the opened file counts, so for a symbolic link that of its target.
     check_key_mode(path, label, &metadata)?;
 
-    // The buffer is allocated once: a growing one leaves copies of the secret behind.
-    let capacity = usize::try_from(metadata.len().min(len_max) + 1).unwrap_or(0);
+    // The buffer is allocated once: a growing one leaves copies of the secret behind. The extra
+    // byte is for the read that finds the end of the file, or finds it too long.
+    let expected_len = metadata.len().min(len_max);
+    let capacity = usize::try_from(expected_len + 1).unwrap_or(0);
     let buffer = Vec::with_capacity(capacity);
     read_bounded(file, path, label, len_max, buffer).map(Zeroizing::new)
 }
@@ -92,6 +94,7 @@ fn read_bounded(
     len_max: u64,
     mut bytes: Vec<u8>,
 ) -> Result<Vec<u8>, Error> {
+    // One byte beyond the limit shows that the file is too long.
     file.take(len_max + 1)
         .read_to_end(&mut bytes)
         .map_err(|source| read_error(path, source))?;
@@ -157,9 +160,18 @@ fn check_key_mode(_: &Path, _: &str, _: &Metadata) -> Result<(), Error> {
 /// 0440), as secret stores hand out keys to services that way.
 #[cfg(unix)]
 fn mode_problem(mode: u32, uid: u32) -> Option<String> {
-    let allowed = if uid == 0 { 0o740 } else { 0o700 };
+    const OWNER_ACCESS: u32 = 0o700;
+    const GROUP_READ: u32 = 0o040;
+
+    let is_owned_by_root = uid == 0;
+    let allowed = if is_owned_by_root {
+        OWNER_ACCESS | GROUP_READ
+    } else {
+        OWNER_ACCESS
+    };
     let permissions = mode & 0o777;
-    if permissions & !allowed == 0 {
+    let excess_permissions = permissions & !allowed;
+    if excess_permissions == 0 {
         return None;
     }
     Some(format!("other users have access (mode {permissions:04o})"))
@@ -329,11 +341,21 @@ mod tests {
 
     use super::*;
 
-    fn pending_file<'a>(name: &'a str, text: &str, is_secret: bool) -> PendingFile<'a> {
+    const LEN_MAX: u64 = 10;
+
+    fn public_file<'a>(name: &'a str, text: &str) -> PendingFile<'a> {
         PendingFile {
             name,
             bytes: text.into(),
-            is_secret,
+            is_secret: false,
+        }
+    }
+
+    fn secret_file<'a>(name: &'a str, text: &str) -> PendingFile<'a> {
+        PendingFile {
+            name,
+            bytes: text.into(),
+            is_secret: true,
         }
     }
 
@@ -369,14 +391,14 @@ mod tests {
         symlink(&key, &link).unwrap();
 
         set_mode(&key, 0o644);
-        let error = read_secret(&link, "private key", 10)
+        let error = read_secret(&link, "private key", LEN_MAX)
             .unwrap_err()
             .to_string();
         assert!(error.contains("mode 0644"), "{error}");
         assert!(error.contains("run: chmod 600"), "{error}");
 
         set_mode(&key, 0o600);
-        assert_eq!(**read_secret(&link, "private key", 10).unwrap(), *b"x");
+        assert_eq!(**read_secret(&link, "private key", LEN_MAX).unwrap(), *b"x");
     }
 
     #[test]
@@ -392,14 +414,16 @@ mod tests {
             (Path::new("/dev/zero"), "it is not a regular file"),
             (&dir.path().join("none"), "check the path"),
         ] {
-            let error = read(path, "certificate", 10).unwrap_err().to_string();
+            let error = read(path, "certificate", LEN_MAX).unwrap_err().to_string();
             assert!(error.contains(expected), "{error}");
             assert!(error.contains(&path.display().to_string()), "{error}");
         }
 
         let oversized = dir.path().join("long");
         fs::write(&oversized, "12345678901").unwrap();
-        let error = read(&oversized, "certificate", 10).unwrap_err().to_string();
+        let error = read(&oversized, "certificate", LEN_MAX)
+            .unwrap_err()
+            .to_string();
         assert!(error.contains("more than 10 bytes"), "{error}");
     }
 
@@ -409,8 +433,8 @@ mod tests {
         let subdir = dir.path().join("a/b");
 
         for text in ["old", "new"] {
-            let ca = pending_file("ca.pem", text, false);
-            let key = pending_file("key.pem", text, true);
+            let ca = public_file("ca.pem", text);
+            let key = secret_file("key.pem", text);
 
             let paths = write_all(&subdir, &[ca, key]).unwrap();
 
@@ -429,7 +453,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("ca.pem"), "old").unwrap();
         fs::create_dir(dir.path().join("key.pem")).unwrap(); // a rename over a directory fails
-        let files = ["key.pem", "ca.pem"].map(|name| pending_file(name, "new", true));
+        let files = ["key.pem", "ca.pem"].map(|name| secret_file(name, "new"));
 
         let error = write_all(dir.path(), &files).unwrap_err().to_string();
 
@@ -443,7 +467,7 @@ mod tests {
     fn a_write_that_fails_halfway_does_not_claim_that_nothing_changed() {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir(dir.path().join("key.pem")).unwrap(); // a rename over a directory fails
-        let files = ["ca.pem", "key.pem"].map(|name| pending_file(name, "new", true));
+        let files = ["ca.pem", "key.pem"].map(|name| secret_file(name, "new"));
 
         let error = write_all(dir.path(), &files).unwrap_err().to_string();
 

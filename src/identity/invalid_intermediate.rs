@@ -23,7 +23,17 @@ pub(super) fn intermediates_above_valid_leaf(
         .filter_map(|issuer| webpki::anchor_from_trusted_cert(issuer).ok())
         .collect();
     let algorithms = provider().signature_verification_algorithms.all;
-    let path = leaf.verify_for_usage(algorithms, &anchors, &[], now, usage, None, None);
+    // Each intermediate is an anchor here, so only the leaf's own link is checked.
+    let no_intermediates = &[];
+    let path = leaf.verify_for_usage(
+        algorithms,
+        &anchors,
+        no_intermediates,
+        now,
+        usage,
+        None,
+        None,
+    );
     if path.is_err() {
         return None;
     }

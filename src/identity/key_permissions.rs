@@ -16,13 +16,14 @@ pub(super) fn remedy(path: &Path, owner: u32) -> String {
     }
 
     let file = path.display();
-    match rustix::process::geteuid().as_raw() {
-        // `chmod` alone would lock this process out as well.
-        uid if uid != owner && uid != 0 => {
-            format!("run as root: chown {uid} {file} && chmod 600 {file}")
-        }
-        _ => format!("run: chmod 600 {file}"),
+    let process_uid = rustix::process::geteuid().as_raw();
+    let is_root = process_uid == 0;
+    if process_uid == owner || is_root {
+        return format!("run: chmod 600 {file}");
     }
+
+    // `chmod` alone would lock this process out as well.
+    format!("run as root: chown {process_uid} {file} && chmod 600 {file}")
 }
 
 pub(super) fn remedy_for_unreadable(path: &Path) -> &'static str {

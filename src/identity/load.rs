@@ -171,11 +171,13 @@ impl Identity {
             let key = Key::from_bytes(der, &labels.key)?;
             Self::from_key(roots.clone(), chain.clone(), key, rule, labels)
         };
-        match (load_with_key(first_key), second_key) {
-            // An interrupted `write_to` leaves two keys, one of which matches.
-            (Err(error), Some(second_key)) => load_with_key(second_key).map_err(|_| error),
-            (result, _) => result,
-        }
+        let first_result = load_with_key(first_key);
+
+        // An interrupted `write_to` leaves two keys, one of which matches.
+        let Some(second_key) = second_key else {
+            return first_result;
+        };
+        first_result.or_else(|first_error| load_with_key(second_key).map_err(|_| first_error))
     }
 
     pub(super) fn from_key(

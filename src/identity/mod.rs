@@ -93,7 +93,7 @@ const ALLOW_ISSUERS_REMEDY: &str =
 /// A node's certificate chain and private key, with the trust roots and revocation lists for
 /// checking peers.
 ///
-/// Clones are cheap. `Debug` shows names and dates, never the key.
+/// Clones are cheap. `Debug` shows names and the expiry time, never the key.
 ///
 /// # Examples
 /// ```
@@ -113,10 +113,10 @@ const ALLOW_ISSUERS_REMEDY: &str =
 pub struct Identity {
     certificate: Arc<NodeCertificate>,
     roots: Arc<[CertificateDer<'static>]>,
-    /// The newest list of each issuer and scope. A list of an unknown issuer applies once a peer
-    /// presents that issuer.
+    /// The newest revocation list of each issuer and scope. A list of an unknown issuer applies
+    /// once a peer presents that issuer.
     crls: Arc<[Arc<RevocationList>]>,
-    /// Intermediates that peers presented, whose lists apply as well.
+    /// Intermediates that peers presented, whose revocation lists apply as well.
     peer_intermediates: Arc<[CertificateDer<'static>]>,
 }
 

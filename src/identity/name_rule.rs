@@ -115,15 +115,16 @@ impl NameRule {
         nodes.cold_sort();
         nodes.dedup();
 
+        if names.is_empty() {
+            return Err(format!("it has no DNS name, and tls.names asks for {rule}"));
+        }
+
         match nodes.as_slice() {
-            [MatchedNode(node)] => Ok(SpiffeName {
+            [matched] => Ok(SpiffeName {
                 cluster: rule.cluster().into(),
                 zone: None,
-                node: node.clone(),
+                node: matched.node_id(),
             }),
-            [] if names.is_empty() => {
-                Err(format!("it has no DNS name, and tls.names asks for {rule}"))
-            }
             [] => Err(format!(
                 "it names {}, which is outside of tls.names = {rule}",
                 list_names(&names)
@@ -153,29 +154,45 @@ impl NameRule {
                     .strip_suffix(suffix.as_str())?;
                 match wildcard {
                     "" => return None,
-                    "*" => return Some(MatchedNode(None)),
+                    "*" => return Some(MatchedNode::Shared),
                     _ => label,
                 }
             }
             Self::Spiffe { domain, path } => {
-                let rest = name
+                let after_domain = name
                     .strip_prefix("spiffe://")?
                     .strip_prefix(domain.as_str())?;
-                match rest.strip_prefix(path.as_str())? {
-                    "" if !path.is_empty() => return Some(MatchedNode(None)),
-                    rest => rest.strip_prefix('/')?,
+                let after_path = after_domain.strip_prefix(path.as_str())?;
+
+                // The rule's own path is the shared name. A bare trust domain names nothing.
+                if after_path.is_empty() && !path.is_empty() {
+                    return Some(MatchedNode::Shared);
                 }
+                after_path.strip_prefix('/')?
             }
         };
 
         // An id has no slash, so that two names never yield the same one.
-        NodeId::new(id).ok().map(|id| MatchedNode(Some(id)))
+        NodeId::new(id).ok().map(MatchedNode::Single)
     }
 }
 
-/// The node of a name within the rule. `None` if the name is the rule itself, which replicas share.
+/// The node that a name within the rule identifies.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct MatchedNode(Option<NodeId>);
+enum MatchedNode {
+    /// The name is the rule itself, which replicas share.
+    Shared,
+    Single(NodeId),
+}
+
+impl MatchedNode {
+    fn node_id(&self) -> Option<NodeId> {
+        match self {
+            Self::Shared => None,
+            Self::Single(id) => Some(id.clone()),
+        }
+    }
+}
 
 impl fmt::Display for NameRule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -279,8 +296,8 @@ mod tests {
         ] {
             let actual = match NameRule::parse(rule).unwrap().node_of(name) {
                 None => outside.into(),
-                Some(MatchedNode(None)) => shared.into(),
-                Some(MatchedNode(Some(node))) => node.to_string(),
+                Some(MatchedNode::Shared) => shared.into(),
+                Some(MatchedNode::Single(node)) => node.to_string(),
             };
             assert_eq!(actual, expected, "{name} by {rule}");
         }

@@ -95,7 +95,8 @@ impl Identity {
             .map(|der| RevocationList::parse(der, &signers, label))
             .collect::<Result<_, _>>()?;
 
-        self.crls = crl::merge(&self.crls, added, &signers, label)?.into();
+        let merged = crl::merge(&self.crls, added, &signers, label)?;
+        self.crls = merged.into();
         Ok(self)
     }
 
@@ -176,6 +177,8 @@ impl Identity {
             if authority.not_after < now {
                 return false;
             }
+
+            // `insert` returns false for a known authority, and for a second copy.
             known_ids.insert(crl::issuer_id(&authority))
         });
 
@@ -196,8 +199,8 @@ impl Identity {
         // intermediates stay known, since peers may still have certificates from them.
         let keeps_all_roots = current.roots.iter().all(|root| self.roots.contains(root));
         if keeps_all_roots {
-            let mut former_issuers =
-                [&current.certificate.chain[1..], &current.peer_intermediates].concat();
+            let own_issuers = &current.certificate.chain[1..];
+            let mut former_issuers = [own_issuers, &current.peer_intermediates].concat();
             former_issuers.retain(|issuer| !self.signer_ders().contains(&issuer));
             former_issuers.retain(|issuer| current.has_list_issued_by(issuer));
             self = self.with_authorities(former_issuers);

@@ -74,10 +74,11 @@ impl Identity {
         };
 
         let files = Files::read(&paths).ok()?;
-        files
-            .load(self.name_rule())
-            .or_else(|_| files.load(None))
-            .ok()
+        let identity = files.load(self.name_rule()).or_else(|_| {
+            let no_name_rule = None;
+            files.load(no_name_rule)
+        });
+        identity.ok()
     }
 
     /// The files in the order of writing. The key and roots of `previous` stay until its

@@ -21,8 +21,10 @@ use super::{
 };
 use crate::{Error, NodeId, types::grants::SignerRights};
 
+/// The length of the signature scheme that precedes each signature, in bytes.
+const SCHEME_LEN: usize = 2;
 /// The longest signature, in bytes, its scheme included: RSA of 8192 bits.
-const SIGNATURE_LEN_MAX: usize = 2 + 1024;
+const SIGNATURE_LEN_MAX: usize = SCHEME_LEN + 8192 / 8;
 
 /// The schemes that TLS 1.3 allows in handshakes (RFC 8446 §4.2.3), in order of preference.
 const SCHEMES: [SignatureScheme; 7] = [
@@ -72,7 +74,8 @@ impl Signer {
 
     /// The expiry and renewal deadline of a peer's validated chain.
     pub(crate) fn expiry_of(&self, chain: &[u8]) -> Option<(SystemTime, SystemTime)> {
-        let chain: Vec<ParsedCertificate> = decode_chain(chain)?
+        let certificates = decode_chain(chain)?;
+        let chain: Vec<ParsedCertificate> = certificates
             .iter()
             .map(x509::parse_certificate)
             .collect::<Result<_, _>>()
@@ -96,7 +99,8 @@ impl Signer {
     /// are not logged here, because the caller may hold a lock.
     pub(crate) fn sign(&self, message: &[u8]) -> Result<Bytes, String> {
         if let Some((device, leaf)) = &self.device {
-            return verify_device_signature(leaf, message, device.scheme(), device.sign(message));
+            let result = device.sign(message);
+            return verify_device_signature(leaf, message, device.scheme(), result);
         }
 
         let signer = self
@@ -136,7 +140,8 @@ fn verify_device_signature(
     scheme: SignatureScheme,
     result: SignResult,
 ) -> Result<Bytes, String> {
-    let signature = encode_signature(scheme, &result?);
+    let raw_signature = result?;
+    let signature = encode_signature(scheme, &raw_signature);
     if !verify_signature(leaf, message, &signature) {
         return Err(SIGNATURE_MISMATCH.into());
     }
@@ -145,7 +150,7 @@ fn verify_device_signature(
 }
 
 fn encode_signature(scheme: SignatureScheme, signature: &[u8]) -> Bytes {
-    let mut bytes = BytesMut::with_capacity(2 + signature.len());
+    let mut bytes = BytesMut::with_capacity(SCHEME_LEN + signature.len());
     bytes.put_u16(u16::from(scheme));
     bytes.put_slice(signature);
     bytes.freeze()
@@ -190,8 +195,10 @@ impl Trust {
     /// The kind of rejection with which `verify_claim` refuses a readable chain.
     pub(crate) fn rejection_of_claim(&self, chain: &[u8]) -> Option<RejectionKind> {
         let chain = decode_chain(chain)?;
-        let rejection = self.authenticate(&chain, Role::Signer, ANY_TIME).err()?;
-        Some(rejection.kind)
+        match self.authenticate(&chain, Role::Signer, ANY_TIME) {
+            Ok(_) => None,
+            Err(rejection) => Some(rejection.kind),
+        }
     }
 
     /// Whether `chain` leads to the roots and names `node`, which a shared certificate never does.
@@ -277,7 +284,7 @@ pub(super) fn check_external_key(
 }
 
 fn verify_signature(leaf: &CertificateDer<'_>, message: &[u8], signature: &[u8]) -> bool {
-    let Some((scheme, signature)) = signature.split_first_chunk::<2>() else {
+    let Some((scheme, signature)) = signature.split_first_chunk::<SCHEME_LEN>() else {
         return false;
     };
     let Ok(leaf) = EndEntityCert::try_from(leaf) else {
@@ -285,7 +292,7 @@ fn verify_signature(leaf: &CertificateDer<'_>, message: &[u8], signature: &[u8])
     };
 
     let scheme = SignatureScheme::from(u16::from_be_bytes(*scheme));
-    if !SCHEMES.contains(&scheme) || signature.len() + 2 > SIGNATURE_LEN_MAX {
+    if !SCHEMES.contains(&scheme) || signature.len() + SCHEME_LEN > SIGNATURE_LEN_MAX {
         return false;
     }
 

@@ -28,7 +28,8 @@ pub(crate) struct SpiffeName {
 impl SpiffeName {
     /// Reads the name from the certificate's only URI. `Err` is a one-line reason.
     pub(crate) fn from_certificate(der: &CertificateDer<'_>) -> Result<Self, String> {
-        Self::parse(&x509::only_uri(der)?)
+        let uri = x509::only_uri(der)?;
+        Self::parse(&uri)
     }
 
     pub(crate) fn parse(uri: &str) -> Result<Self, String> {
@@ -50,13 +51,14 @@ impl SpiffeName {
             return Err(error(&format!("has a zone that is invalid: {problem}")));
         }
 
-        let node = match path.strip_prefix("node/") {
-            Some(id) => Some(NodeId::new(id).map_err(|_| error("has a node id that is invalid"))?),
-            None if path == "shared" && zone.is_none() => None,
-            None => {
-                let reason = "is neither /node/<id>, nor /zone/<zone>/node/<id>, nor /shared";
-                return Err(error(reason));
-            }
+        let node = if let Some(raw_id) = path.strip_prefix("node/") {
+            let id = NodeId::new(raw_id).map_err(|_| error("has a node id that is invalid"))?;
+            Some(id)
+        } else if path == "shared" && zone.is_none() {
+            None
+        } else {
+            let reason = "is neither /node/<id>, nor /zone/<zone>/node/<id>, nor /shared";
+            return Err(error(reason));
         };
 
         Ok(Self {

@@ -16,8 +16,9 @@ pub(super) struct EnrolmentOrigin<'a> {
     pub(super) node: &'a str,
     /// The token's serial number.
     pub(super) token: &'a str,
-    /// The token's creation time, in seconds since 1970. The root's clock dates revocations too,
-    /// and an issuer that is missing a revocation cannot give a node a later date.
+    /// The token's creation time, in seconds since 1970. The root's clock sets this time and the
+    /// times of revocations, so an issuer that is missing a revocation cannot give a node a later
+    /// time.
     pub(super) token_created_at: i64,
 }
 
@@ -51,10 +52,14 @@ impl SubjectAttributes {
     }
 
     pub(super) fn enrolment_origin(&self) -> Option<EnrolmentOrigin<'_>> {
+        let token = self.get("token")?;
+        let node = self.get("node")?;
+        let token_created_at = self.get("since")?.parse().ok()?;
+
         Some(EnrolmentOrigin {
-            token: self.get("token")?,
-            node: self.get("node")?,
-            token_created_at: self.get("since")?.parse().ok()?,
+            node,
+            token,
+            token_created_at,
         })
     }
 }

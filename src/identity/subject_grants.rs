@@ -10,8 +10,8 @@ use crate::Grants;
 
 pub(super) const PREFIX: &str = "phalanx:";
 
-/// The grants that a subject names, whether its units have one relative name each or share one, as
-/// Go writes them.
+/// The grants that a subject names. Each organisational unit may be a relative distinguished name
+/// of its own, or all may share one, as Go writes them.
 pub(super) fn grants_in(subject: &X509Name<'_>) -> Grants {
     let words = subject
         .iter_organizational_unit()
@@ -37,7 +37,8 @@ fn decode_string(unit: &AttributeTypeAndValue<'_>) -> Option<String> {
         let code = bytes
             .iter()
             .fold(0, |code, byte| code << 8 | u32::from(*byte));
-        text.push(char::from_u32(code)?);
+        let character = char::from_u32(code)?;
+        text.push(character);
     }
     Some(text)
 }

@@ -1,5 +1,7 @@
 //! Validates a peer's certificate chain: path, validity, purpose, revocation and name. Reads no
 //! clock.
+//!
+//! A "list" is a certificate revocation list (CRL).
 
 mod chain_error;
 
@@ -149,6 +151,7 @@ impl Trust {
         new_authorities: Arc<NewAuthorities>,
     ) -> Result<Self, Error> {
         let signers = identity.parsed_signers();
+        let roots_only = Self::from_roots(identity.roots(), identity.cluster_name())?;
 
         Ok(Self {
             lists: identity.crls().to_vec(),
@@ -156,7 +159,7 @@ impl Trust {
             new_authorities,
             rule: identity.name_rule().cloned(),
             policy,
-            ..Self::from_roots(identity.roots(), identity.cluster_name())?
+            ..roots_only
         })
     }
 
@@ -197,7 +200,8 @@ impl Trust {
 
     /// Whether a list revokes a certificate of `chain`, whether or not it has expired.
     pub(crate) fn has_revoked(&self, chain: &[CertificateDer<'_>], now: SystemTime) -> bool {
-        let path = self.validate(chain, Role::Signer, x509::unix_time(now), None);
+        let name_for_messages = None;
+        let path = self.validate(chain, Role::Signer, x509::unix_time(now), name_for_messages);
         path.is_err_and(|rejection| rejection.kind == RejectionKind::Revoked)
     }
 
@@ -208,15 +212,16 @@ impl Trust {
         role: Role,
         now: UnixTime,
     ) -> Result<Peer, Rejection> {
-        let name = match chain.first() {
+        let parsed_name = match chain.first() {
             Some(leaf) => self.name_in(leaf),
             None => Err(String::new()), // `validate` refuses an empty chain first
         };
-        let path = self.validate(chain, role, now, name.as_ref().ok())?;
+        let name_for_messages = parsed_name.as_ref().ok();
+        let path = self.validate(chain, role, now, name_for_messages)?;
 
         let name = self
-            .check_name(&name)
-            .map_err(|error| error.into_rejection(name.as_ref().ok()))?;
+            .check_name(&parsed_name)
+            .map_err(|error| error.into_rejection(name_for_messages))?;
 
         Ok(Peer {
             cluster: name.cluster,
@@ -368,19 +373,26 @@ impl Trust {
         let algorithms = self.provider.signature_verification_algorithms.all;
         let anchors = self.authorities.anchors();
         let issuers = self.authorities.with_intermediates(issuers);
+        // `on_path` checks revocation, so webpki need not.
+        let revocation_options = None;
         let result = leaf.verify_for_usage(
             algorithms,
             anchors,
             &issuers,
             time,
             usage,
-            None,
+            revocation_options,
             Some(&on_path),
         );
 
-        match longest.take() {
-            Some(path) => Ok(path),
-            None => Err(result.err().unwrap_or(webpki::Error::UnknownIssuer)),
+        // webpki may report an error even though a path was valid: see `consider_path`.
+        if let Some(path) = longest.take() {
+            return Ok(path);
+        }
+
+        match result {
+            Err(error) => Err(error),
+            Ok(_) => Err(webpki::Error::UnknownIssuer),
         }
     }
 

@@ -10,6 +10,11 @@ use super::{
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
+/// A warning gives the remaining time in hours from this many minutes on.
+const SHOW_HOURS_FROM_MINUTES: u64 = 120;
+/// The usual lifetimes of certificates in days, in ascending order.
+const USUAL_LIFETIME_DAYS: [u64; 2] = [90, 400];
+
 /// The time remaining at each of the three warnings: a divisor of the lifetime, and a cap.
 ///
 /// Automatic renewal comes before the first warning: cert-manager and `step ca renew` act with a
@@ -50,9 +55,8 @@ impl ParsedCertificate {
 impl ValidityPeriod {
     /// The time of the first warning.
     pub(crate) fn renew_by(&self) -> SystemTime {
-        self.end
-            .checked_sub(self.warning_thresholds()[0])
-            .unwrap_or(self.end)
+        let [first_threshold, ..] = self.warning_thresholds();
+        self.end.checked_sub(first_threshold).unwrap_or(self.end)
     }
 
     fn warning_thresholds(&self) -> [Duration; 3] {
@@ -104,7 +108,9 @@ impl CertificateExpiry {
         let end = x509::format_time(self.validity.end);
         let remaining = self.validity.end.duration_since(now);
         let when = match remaining.map(|remaining| remaining.as_secs() / 60) {
-            Ok(minutes @ 120..) => format!("ends at {end}, in {} hours", minutes / 60),
+            Ok(minutes @ SHOW_HOURS_FROM_MINUTES..) => {
+                format!("ends at {end}, in {} hours", minutes / 60)
+            }
             Ok(minutes) => format!("ends at {end}, in {minutes} minutes"),
             Err(_) => format!("expired at {end}"),
         };
@@ -166,7 +172,7 @@ impl Identity {
         // The authority shortens each lifetime at random. Round up, or every renewal would be
         // shorter than the last.
         let days = lifetime.as_secs() / DAY.as_secs();
-        let days = [90, 400]
+        let days = USUAL_LIFETIME_DAYS
             .into_iter()
             .find(|usual_days| days <= *usual_days)
             .unwrap_or(days);
@@ -185,7 +191,8 @@ impl Identity {
         let uri = x509::only_uri(issuer).ok()?;
         let (_, name) = uri.split_once("/issuer/")?;
 
-        if x509::parse_certificate(issuer).ok()?.not_after > self.certificate.not_after {
+        let issuer_not_after = x509::parse_certificate(issuer).ok()?.not_after;
+        if issuer_not_after > self.certificate.not_after {
             return None;
         }
         Some(name.escape_debug().to_string())
@@ -201,7 +208,8 @@ pub(super) fn path_to_root<'a>(
 ) -> Vec<&'a ParsedCertificate> {
     let mut path: Vec<_> = chain.first().into_iter().collect();
     while let Some(&last) = path.last() {
-        if has_issued(last, last) || path.len() > CHAIN_MAX {
+        let is_root = has_issued(last, last);
+        if is_root || path.len() > CHAIN_MAX {
             break;
         }
 
@@ -254,6 +262,7 @@ pub(super) fn expiries(path: &[&ParsedCertificate]) -> Vec<CertificateExpiry> {
 mod tests {
     use super::*;
 
+    const MINUTE: Duration = Duration::from_secs(60);
     const HOUR: Duration = Duration::from_secs(3_600);
 
     fn period(lifetime: Duration) -> ValidityPeriod {
@@ -269,7 +278,7 @@ mod tests {
         for (lifetime, thresholds) in [
             (3_650 * DAY, [30 * DAY, 7 * DAY, DAY]),
             (90 * DAY, [6 * DAY, 36 * HOUR, 6 * HOUR]),
-            (DAY, [96 * HOUR / 60, 24 * HOUR / 60, 4 * HOUR / 60]),
+            (DAY, [96 * MINUTE, 24 * MINUTE, 4 * MINUTE]),
         ] {
             let validity = period(lifetime);
             let millisecond = Duration::from_millis(1);
@@ -289,7 +298,8 @@ mod tests {
                     (phase, Some(millisecond))
                 );
                 phase = ExpiryPhase::Expiring(index + 1);
-                assert_eq!(phase_with(threshold).0, phase);
+                let (phase_at_threshold, _) = phase_with(threshold);
+                assert_eq!(phase_at_threshold, phase);
             }
 
             let last_phase = (ExpiryPhase::Expiring(3), Some(Duration::ZERO));
@@ -327,6 +337,7 @@ mod tests {
         };
 
         assert_eq!(backwards.renew_by(), now);
-        assert_eq!(backwards.phase(now).0, ExpiryPhase::Expiring(3));
+        let (phase, _) = backwards.phase(now);
+        assert_eq!(phase, ExpiryPhase::Expiring(3));
     }
 }

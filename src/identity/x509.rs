@@ -1,6 +1,8 @@
 //! Parses the fields of certificates and revocation lists that webpki does not expose. Apart from
 //! its name, a peer's chain is parsed here only after webpki has verified a trusted signature on
 //! its leaf.
+//!
+//! A "list" is a certificate revocation list (CRL).
 
 use std::{
     fmt::Write,
@@ -110,16 +112,17 @@ fn subject_key_id(certificate: &X509Certificate<'_>) -> Option<Vec<u8>> {
     None
 }
 
-/// Strips leading zeros from a serial number, since issuers differ in writing them.
-pub(super) fn strip_leading_zeros(serial: &[u8]) -> &[u8] {
-    let zeros = serial.iter().take_while(|byte| **byte == 0).count();
-    &serial[zeros..]
+/// Strips leading zeros from a big-endian number. Issuers differ in writing them in serial numbers.
+pub(super) fn strip_leading_zeros(number: &[u8]) -> &[u8] {
+    let zeros = number.iter().take_while(|byte| **byte == 0).count();
+    &number[zeros..]
 }
 
 /// A certificate's public key with its algorithm, in DER (`SubjectPublicKeyInfo`).
 #[cfg(feature = "authority")]
 pub(super) fn key_info(der: &CertificateDer<'_>) -> Result<Vec<u8>, String> {
-    Ok(decode(der)?.public_key().raw.to_vec())
+    let certificate = decode(der)?;
+    Ok(certificate.public_key().raw.to_vec())
 }
 
 /// The URIs among a certificate's names, and whether any name is of a form that cannot be read.
@@ -131,7 +134,10 @@ pub(super) fn uris(der: &CertificateDer<'_>) -> Result<(Vec<String>, bool), Stri
     let names = certificate
         .subject_alternative_name()
         .map_err(|error| format!("its alternative names cannot be read ({error})"))?;
-    let names = names.map_or(&[][..], |names| &names.value.general_names);
+    let names: &[_] = match names {
+        Some(extension) => &extension.value.general_names,
+        None => &[],
+    };
 
     let mut uris = Vec::new();
     let mut has_unreadable_name = false;
@@ -165,7 +171,8 @@ pub(super) fn only_uri(der: &CertificateDer<'_>) -> Result<String, String> {
     };
 
     // Two parsers read these untrusted bytes, and must agree.
-    if certificate.valid_uri_names().collect::<Vec<_>>() != [uri.as_str()] {
+    let webpki_uris: Vec<_> = certificate.valid_uri_names().collect();
+    if webpki_uris != [uri.as_str()] {
         return Err("its alternative names read differently by two parsers".into());
     }
 
@@ -184,6 +191,7 @@ pub(super) fn decode<'a>(der: &'a CertificateDer<'_>) -> Result<X509Certificate<
 pub(super) fn key_weakness(info: &SubjectPublicKeyInfo<'_>) -> Option<String> {
     const P224: &str = "1.3.132.0.33";
     const P192: &str = "1.2.840.10045.3.1.1";
+    const RSA_BITS_MIN: usize = 2048;
 
     let parameters = info.algorithm.parameters.as_ref();
     let curve = parameters
@@ -193,7 +201,7 @@ pub(super) fn key_weakness(info: &SubjectPublicKeyInfo<'_>) -> Option<String> {
     match (info.parsed(), curve.as_deref()) {
         (Ok(PublicKey::RSA(key)), _) => {
             let bits = strip_leading_zeros(key.modulus).len() * 8;
-            if bits >= 2048 {
+            if bits >= RSA_BITS_MIN {
                 return None;
             }
             Some(format!("RSA of {bits} bits; at least 2048 are needed"))
@@ -238,7 +246,7 @@ impl ParsedCrl {
     #[cfg(feature = "authority")]
     pub(super) fn number_u64(&self) -> Option<u64> {
         let (len, bytes, _) = &self.recency;
-        if *len > 8 {
+        if *len > size_of::<u64>() {
             return None;
         }
 
@@ -268,12 +276,12 @@ pub(super) fn parse_crl(der: &[u8]) -> Result<ParsedCrl, String> {
 
     // Unsigned fields are checked too, or a relaying peer could alter a list so that others refuse
     // it.
-    let algorithm = match signature_algorithms(der) {
-        Some([outside, inside]) if outside == inside && list.signature_value.unused_bits == 0 => {
-            inside.to_vec()
-        }
-        _ => return Err("its signature is not described as in the signed part".into()),
-    };
+    let mismatch = "its signature is not described as in the signed part";
+    let [outside, inside] = signature_algorithms(der).ok_or(mismatch)?;
+    let has_unused_bits = list.signature_value.unused_bits != 0;
+    if outside != inside || has_unused_bits {
+        return Err(mismatch.into());
+    }
 
     let mut scope = Scope {
         distribution_point: Vec::new(),
@@ -290,14 +298,7 @@ pub(super) fn parse_crl(der: &[u8]) -> Result<ParsedCrl, String> {
                 let reason = "it only has what has changed since another list (a delta list)";
                 return Err(reason.into());
             }
-            (OID_CRL_NUMBER, ParsedExtension::CRLNumber(value))
-                if value.bits() <= CRL_NUMBER_BITS_MAX =>
-            {
-                number = value.to_bytes_be();
-            }
-            (OID_CRL_NUMBER, _) => {
-                return Err("its number cannot be read, or has more than 20 bytes".into());
-            }
+            (OID_CRL_NUMBER, parsed) => number = crl_number(parsed)?,
             (_, ParsedExtension::AuthorityKeyIdentifier(value)) => {
                 key_id = value.key_identifier.as_ref().map(|id| id.0.to_vec());
             }
@@ -306,7 +307,7 @@ pub(super) fn parse_crl(der: &[u8]) -> Result<ParsedCrl, String> {
                     "it has the critical extension {name}, which is not known here"
                 ));
             }
-            _ => {}
+            _ => {} // an extension that is not critical may be ignored
         }
     }
 
@@ -325,9 +326,20 @@ pub(super) fn parse_crl(der: &[u8]) -> Result<ParsedCrl, String> {
         key_id,
         signed_part: list.tbs_cert_list.as_ref().to_vec(),
         signature: list.signature_value.data.to_vec(),
-        algorithm,
+        algorithm: inside.to_vec(),
         revoked,
     })
+}
+
+/// The big-endian bytes of a CRL number.
+fn crl_number(extension: &ParsedExtension<'_>) -> Result<Vec<u8>, String> {
+    if let ParsedExtension::CRLNumber(number) = extension
+        && number.bits() <= CRL_NUMBER_BITS_MAX
+    {
+        return Ok(number.to_bytes_be());
+    }
+
+    Err("its number cannot be read, or has more than 20 bytes".into())
 }
 
 /// Refuses a list entry with a critical extension that is not supported.
@@ -360,7 +372,8 @@ fn signature_algorithms(list: &[u8]) -> Option<[&[u8]; 2]> {
     // The version comes first, if there is one.
     let (rest, first) = next_element(signed_part.data)?;
     let inside = if first.tag() == Tag::Integer {
-        next_element(rest)?.1
+        let (_, second) = next_element(rest)?;
+        second
     } else {
         first
     };
@@ -380,6 +393,14 @@ const CRL_NUMBER_BITS_MAX: u64 = 20 * 8;
 /// The reason for refusing an indirect list.
 const INDIRECT_LIST_REASON: &str =
     "it revokes certificates of several authorities (an indirect list)";
+
+// The tags of the fields of `issuingDistributionPoint` (RFC 5280 §5.2.5).
+const TAG_DISTRIBUTION_POINT: u32 = 0;
+const TAG_ONLY_USER_CERTS: u32 = 1;
+const TAG_ONLY_CA_CERTS: u32 = 2;
+const TAG_ONLY_SOME_REASONS: u32 = 3;
+const TAG_INDIRECT_CRL: u32 = 4;
+const TAG_ONLY_ATTRIBUTE_CERTS: u32 = 5;
 
 impl Scope {
     /// Parses `issuingDistributionPoint`, since `x509_parser` skips what it does not understand.
@@ -404,28 +425,17 @@ impl Scope {
                 return Err(unreadable());
             }
 
-            let is_constructed = field.header.is_constructed();
-            let value = match (field.class(), tag, is_constructed, field.data) {
-                (Class::ContextSpecific, 1 | 2 | 4 | 5, false, [flag @ (0 | 0xff)]) => *flag != 0,
-                // A bit string has the count of unused bits, then at least one byte of reasons.
-                (Class::ContextSpecific, 0, true, _)
-                | (Class::ContextSpecific, 3, false, [0..=7, _, ..]) => true,
-                _ => return Err(unreadable()),
-            };
-
+            let value = scope_field_value(&field).ok_or_else(unreadable)?;
             is_set[tag as usize] = value;
             rest = after;
             last_tag = Some(tag);
         }
 
-        let [
-            _,
-            only_nodes,
-            only_authorities,
-            _,
-            is_indirect,
-            only_attributes,
-        ] = is_set;
+        let only_nodes = is_set[TAG_ONLY_USER_CERTS as usize];
+        let only_authorities = is_set[TAG_ONLY_CA_CERTS as usize];
+        let only_attributes = is_set[TAG_ONLY_ATTRIBUTE_CERTS as usize];
+        let is_indirect = is_set[TAG_INDIRECT_CRL as usize];
+
         if is_indirect {
             return Err(INDIRECT_LIST_REASON.into());
         }
@@ -441,16 +451,54 @@ impl Scope {
     }
 }
 
+/// Reads a field of `issuingDistributionPoint`: the value of a boolean, or `true` for any other
+/// field. Returns `None` if the field is unknown or malformed.
+fn scope_field_value(field: &Any<'_>) -> Option<bool> {
+    if field.class() != Class::ContextSpecific {
+        return None;
+    }
+
+    let tag = field.tag().0;
+    let must_be_constructed = tag == TAG_DISTRIBUTION_POINT;
+    if field.header.is_constructed() != must_be_constructed {
+        return None;
+    }
+
+    match tag {
+        TAG_DISTRIBUTION_POINT => Some(true),
+        // A bit string has the count of unused bits, then at least one byte of reasons.
+        TAG_ONLY_SOME_REASONS => matches!(field.data, [0..=7, _, ..]).then_some(true),
+        TAG_ONLY_USER_CERTS | TAG_ONLY_CA_CERTS | TAG_INDIRECT_CRL | TAG_ONLY_ATTRIBUTE_CERTS => {
+            der_boolean(field.data)
+        }
+        _ => None,
+    }
+}
+
+fn der_boolean(content: &[u8]) -> Option<bool> {
+    match content {
+        [0] => Some(false),
+        [0xff] => Some(true),
+        _ => None,
+    }
+}
+
 /// Encodes one DER element: the tag, the length and the content.
 pub(super) fn encode_der(tag: u8, content: &[u8]) -> Vec<u8> {
+    /// Marks a length of the long form, whose first byte counts the bytes that follow.
+    const LONG_FORM: u8 = 0x80;
+
     let mut der = vec![tag];
-    if let Ok(length @ ..0x80) = u8::try_from(content.len()) {
+    if let Ok(length) = u8::try_from(content.len())
+        && length < LONG_FORM
+    {
         der.push(length);
     } else {
-        let length = content.len().to_be_bytes();
-        let length: Vec<_> = length.into_iter().skip_while(|byte| *byte == 0).collect();
-        der.push(0x80 | u8::try_from(length.len()).unwrap_or(0)); // eight at most
-        der.extend(length);
+        let padded_length = content.len().to_be_bytes();
+        let length_bytes = strip_leading_zeros(&padded_length);
+        let byte_count = u8::try_from(length_bytes.len()).unwrap_or(0); // eight at most
+        der.push(LONG_FORM | byte_count);
+        der.extend(length_bytes);
     }
 
     der.extend(content);

@@ -2,6 +2,16 @@
 
 use super::*;
 
+// The DER tags of a sequence, and of the kinds of `GeneralName` (RFC 5280 §4.2.1.6).
+const SEQUENCE: u8 = 0x30;
+const DNS: u8 = 0x82;
+const URI: u8 = 0x86;
+const DIRECTORY_NAME: u8 = 0xa4;
+const UNKNOWN_NAME_KIND: u8 = 0xa9;
+
+const OID_SUBJECT_ALT_NAME: &[u64] = &[2, 5, 29, 17];
+const OID_NAME_CONSTRAINTS: &[u64] = &[2, 5, 29, 30];
+
 #[test]
 fn an_issued_certificate_is_admitted_in_both_roles() {
     let authority = authority();
@@ -198,14 +208,14 @@ fn a_second_name_cannot_hide_behind_bytes_that_one_parser_skips() {
     let hidden = b"spiffe://edge/node/\xff".to_vec();
 
     for (tag, expected) in [
-        (0x86, "cannot be read"),
-        (0x82, "cannot be read"),
-        (0xa9, ""),
+        (URI, "cannot be read"),
+        (DNS, "cannot be read"),
+        (UNKNOWN_NAME_KIND, ""),
     ] {
-        let mut names = x509::encode_der(0x86, b"spiffe://edge/node/a");
+        let mut names = x509::encode_der(URI, b"spiffe://edge/node/a");
         names.extend(x509::encode_der(tag, &hidden));
-        let content = x509::encode_der(0x30, &names);
-        let extension = CustomExtension::from_oid_content(&[2, 5, 29, 17], content);
+        let content = x509::encode_der(SEQUENCE, &names);
+        let extension = CustomExtension::from_oid_content(OID_SUBJECT_ALT_NAME, content);
         let leaf = ca.leaf(|leaf| {
             leaf.subject_alt_names.clear();
             leaf.custom_extensions = vec![extension];
@@ -307,12 +317,15 @@ fn a_ca_certificate_is_refused_as_a_leaf() {
 fn constrained_ca(list_tag: u8, subtrees: &[(u8, &[u8])]) -> TestCa {
     let subtrees: Vec<_> = subtrees
         .iter()
-        .map(|(tag, base)| wrap(0x30, &wrap(*tag, base)))
+        .map(|(tag, base)| wrap(SEQUENCE, &wrap(*tag, base)))
         .collect();
-    let content = wrap(0x30, &wrap(list_tag, &subtrees.concat()));
+    let content = wrap(SEQUENCE, &wrap(list_tag, &subtrees.concat()));
 
     let mut params = ca_params("limited");
-    params.custom_extensions = vec![CustomExtension::from_oid_content(&[2, 5, 29, 30], content)];
+    params.custom_extensions = vec![CustomExtension::from_oid_content(
+        OID_NAME_CONSTRAINTS,
+        content,
+    )];
     TestCa::root(params, new_key())
 }
 
@@ -326,8 +339,6 @@ fn wrap(tag: u8, content: &[u8]) -> Vec<u8> {
 fn a_name_constraint_violation_is_refused_with_its_cause() {
     const PERMITTED: u8 = 0xa0;
     const EXCLUDED: u8 = 0xa1;
-    const URI: u8 = 0x86;
-    const DNS: u8 = 0x82;
 
     for (authority, expected) in [
         (
@@ -339,7 +350,7 @@ fn a_name_constraint_violation_is_refused_with_its_cause() {
             r#"may certify no URIs of ["edge"]"#,
         ),
         (
-            constrained_ca(PERMITTED, &[(0xa4, &[0x30, 0])]),
+            constrained_ca(PERMITTED, &[(DIRECTORY_NAME, &[SEQUENCE, 0])]),
             "on directory names, which cannot be checked",
         ),
     ] {

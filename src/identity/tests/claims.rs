@@ -17,7 +17,8 @@ fn a_claim_is_accepted_only_from_the_node_that_signed_it() {
     let accepts =
         |chain: &[u8], signature: &[u8]| accepts_claim(&local, "a", chain, message, signature);
 
-    assert_eq!(signature[..2], [0x04, 0x03]); // ecdsa_secp256r1_sha256
+    let ecdsa_p256_sha256 = [0x04, 0x03];
+    assert_eq!(signature[..2], ecdsa_p256_sha256);
     assert!(accepts(&chain, &signature));
 
     // Another node, message or chain.
@@ -33,7 +34,8 @@ fn a_claim_is_accepted_only_from_the_node_that_signed_it() {
         assert!(!accepts(&chain, &signature[..len]));
     }
 
-    let other_scheme = [&[0x08, 0x07], &signature[2..]].concat();
+    let ed25519 = [0x08, 0x07];
+    let other_scheme = [&ed25519, &signature[2..]].concat();
     assert!(!accepts(&chain, &other_scheme));
 
     let foreign = foreign_trust();
@@ -41,7 +43,8 @@ fn a_claim_is_accepted_only_from_the_node_that_signed_it() {
 
     // Surplus certificates are ignored, but count towards the length.
     assert!(accepts(&with_surplus(&chain, 10), &signature));
-    assert!(!accepts(&with_surplus(&chain, 16 * 1024), &signature));
+    let too_long = u16::try_from(CHAIN_LEN_MAX).unwrap();
+    assert!(!accepts(&with_surplus(&chain, too_long), &signature));
     assert!(!accepts(&vec![0; 20_000], &signature));
 }
 
@@ -81,7 +84,8 @@ fn a_claim_is_accepted_only_with_a_signature_scheme_of_tls_1_3() {
         .choose_scheme(&[legacy_scheme])
         .unwrap();
     let signature = legacy_signer.sign(b"m").unwrap();
-    let signature = [&u16::from(legacy_scheme).to_be_bytes()[..], &signature].concat();
+    let scheme_bytes = u16::from(legacy_scheme).to_be_bytes();
+    let signature = [&scheme_bytes[..], &signature].concat();
     assert!(!accepts_claim(&local, "a", &chain, b"m", &signature));
 }
 

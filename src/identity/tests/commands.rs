@@ -103,7 +103,8 @@ fn the_openssl_commands_grant_by_the_subject_that_they_set_and_never_by_the_requ
     assert_ne!(requesting_grant, node_script);
     assert_eq!(grants_after(dir.path(), &requesting_grant, "lb-1"), "none");
 
-    let openssl_commands = &node_script[node_script.find("openssl").unwrap()..];
+    let commands_start = node_script.find("openssl").unwrap();
+    let openssl_commands = &node_script[commands_start..];
     let operator_script = format!("{operator_script}{openssl_commands}");
     assert_eq!(
         grants_after(dir.path(), &operator_script, "ops-1"),

@@ -73,12 +73,8 @@ fn only_an_exact_organisational_unit_gives_a_grant_in_any_string_type() {
         "phalanx:admin",
         "phalanx:writes:a,operator",
     ] {
-        assert!(
-            root.identity(with_organisational_unit(unit))
-                .grants()
-                .is_empty(),
-            "{unit}"
-        );
+        let node = root.identity(with_organisational_unit(unit));
+        assert!(node.grants().is_empty(), "{unit}");
     }
 
     let node = root.identity(|leaf| leaf.distinguished_name.push(DnType::CommonName, OPERATOR));
@@ -136,6 +132,7 @@ fn chain_order_does_not_affect_grants_and_a_path_without_grants_hides_no_revocat
         lower.der(),
     ];
 
+    // Without the last certificate, the only path leads through `plain`.
     let through_plain = rights(&root.trust(), "a", &chain[..4]).unwrap();
     assert!(through_plain.grants.is_empty());
 

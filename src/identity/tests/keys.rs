@@ -35,17 +35,24 @@ impl SigningKey for MockDevice {
     }
 
     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, Box<dyn std::error::Error + Send + Sync>> {
+        // The first call is the check at loading, which must succeed.
         let is_first_call = self.calls.fetch_add(1, SeqCst) == 0;
+        let behaviour = if is_first_call {
+            &Behaviour::Signs
+        } else {
+            &self.behaviour
+        };
 
-        let mut key = &self.key;
-        match &self.behaviour {
-            _ if is_first_call => {}
-            Behaviour::Signs => {}
+        let key = match behaviour {
+            Behaviour::Signs => &self.key,
             Behaviour::Fails => return Err("the token was pulled out".into()),
             Behaviour::Panics => panic!("on purpose"),
-            Behaviour::Blocks(released) => drop(released.lock().unwrap().recv()),
-            Behaviour::UsesOtherKey(other) => key = other,
-        }
+            Behaviour::Blocks(released) => {
+                let _ = released.lock().unwrap().recv();
+                &self.key
+            }
+            Behaviour::UsesOtherKey(other) => other,
+        };
 
         let signer = key.choose_scheme(P256).ok_or("no P-256 key")?;
         Ok(signer.sign(message)?)

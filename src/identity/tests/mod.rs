@@ -241,7 +241,8 @@ impl TestCa {
     }
 
     fn leaf(&self, change: impl FnOnce(&mut CertificateParams)) -> CertificateDer<'static> {
-        self.leaf_and_key(change).0
+        let (leaf, _key) = self.leaf_and_key(change);
+        leaf
     }
 
     fn leaf_and_key(

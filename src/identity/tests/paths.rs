@@ -4,6 +4,10 @@ use rcgen::{PKCS_ECDSA_P256_SHA256, SigningKey as _, date_time_ymd};
 
 use super::*;
 
+// The DER tags of a bit string and of a sequence.
+const BIT_STRING: u8 = 0x03;
+const SEQUENCE: u8 = 0x30;
+
 /// A customised root with the given key.
 fn root_with_key(key: &KeyPair, name: &str, change: impl FnOnce(&mut CertificateParams)) -> TestCa {
     TestCa::root(customised_params(name, change), copy_key(key))
@@ -58,6 +62,7 @@ fn no_forged_or_revoked_intermediate_is_learned_from_a_signature() {
     let local = Trust::reporting_to(&identity, policy, new_authorities.clone()).unwrap();
     for issuer in [&forged, &revoked, &current] {
         let chain = signer::encode_chain(&issuer.chain(|_| {}));
+        // Only the effect matters: checking the chain reports its intermediate.
         local.verify_claim((&id("a"), None), &chain, b"claim", b"");
     }
 
@@ -217,12 +222,18 @@ fn a_claim_outlives_its_root_unless_its_certificate_starts_after_the_root_expire
 
 /// The lengths of a DER element's header and of its contents.
 fn element_lengths(der: &[u8]) -> (usize, usize) {
-    if der[1] < 0x80 {
-        return (2, usize::from(der[1]));
+    /// Marks a length of the long form, whose first byte counts the bytes that follow.
+    const LONG_FORM: u8 = 0x80;
+    /// The tag and the first byte of the length.
+    const SHORT_HEADER_LEN: usize = 2;
+
+    let length_byte = der[1];
+    if length_byte < LONG_FORM {
+        return (SHORT_HEADER_LEN, usize::from(length_byte));
     }
 
-    let header_len = 2 + usize::from(der[1] & 0x7f);
-    let content_len = der[2..header_len]
+    let header_len = SHORT_HEADER_LEN + usize::from(length_byte - LONG_FORM);
+    let content_len = der[SHORT_HEADER_LEN..header_len]
         .iter()
         .fold(0, |length, byte| length << 8 | usize::from(*byte));
     (header_len, content_len)
@@ -253,11 +264,12 @@ fn sign_subset(der: &[u8], field_indices: &[usize], key: &KeyPair) -> Vec<u8> {
         .iter()
         .flat_map(|index| fields[*index].clone())
         .collect();
-    let signed_part = x509::encode_der(0x30, &subset);
+    let signed_part = x509::encode_der(SEQUENCE, &subset);
 
-    let signature = [&[0][..], &key.sign(&signed_part).unwrap()].concat();
-    let signature = x509::encode_der(0x03, &signature);
-    x509::encode_der(0x30, &[signed_part, algorithm, signature].concat())
+    let unused_bit_count = [0];
+    let signature = key.sign(&signed_part).unwrap();
+    let bit_string = x509::encode_der(BIT_STRING, &[&unused_bit_count[..], &signature].concat());
+    x509::encode_der(SEQUENCE, &[signed_part, algorithm, bit_string].concat())
 }
 
 #[test]

@@ -41,7 +41,8 @@ fn every_supported_kind_of_key_is_certified() {
 #[test]
 fn a_request_with_unknown_extensions_is_signed_without_them() {
     let unknown_oid = [1, 3, 6, 1, 4, 1, 99999, 1];
-    let mut unknown_extension = CustomExtension::from_oid_content(&unknown_oid, vec![5, 0]);
+    let der_null = vec![5, 0];
+    let mut unknown_extension = CustomExtension::from_oid_content(&unknown_oid, der_null);
     unknown_extension.set_criticality(true);
 
     let mut params = CertificateParams::default();
@@ -100,7 +101,8 @@ fn a_changed_or_truncated_request_is_refused_and_never_panics() {
         prop_assert!(sign(&bytes).is_err());
     });
 
-    let oversized = vec![b' '; (1 << 20) + 1];
+    let len_max = 1 << 20;
+    let oversized = vec![b' '; len_max + 1];
     let error = error_text(authority.sign_csr(&oversized, &id("a")));
     assert!(error.contains("more than 1048576 bytes"), "{error}");
 }
@@ -199,8 +201,10 @@ fn expiries_are_spread_over_the_last_tenth_of_the_lifetime() {
     let now = clock::wall_now();
     let earliest = expiries.iter().min().unwrap();
     let latest = expiries.iter().max().unwrap();
-    assert!(*earliest >= now + 81 * DAY - HOUR);
-    assert!(*latest <= now + 90 * DAY);
+    let lifetime = 90 * DAY;
+    let shortest_lifetime = lifetime * 9 / 10;
+    assert!(*earliest >= now + shortest_lifetime - HOUR);
+    assert!(*latest <= now + lifetime);
     assert!(
         latest.duration_since(*earliest).unwrap() > HOUR,
         "twenty random expiries are spread over nine days"

@@ -1,4 +1,4 @@
-//! Tests of revocation lists: their effect, scope and precedence.
+//! Tests of certificate revocation lists ("lists" below): their effect, scope and precedence.
 
 use std::collections::BTreeSet;
 
@@ -6,6 +6,11 @@ use bytes::Bytes;
 use rcgen::{CrlIssuingDistributionPoint, CrlScope};
 
 use super::*;
+
+/// The serial number of the authority that `intermediate_below` creates.
+const INTERMEDIATE_SERIAL: u8 = 5;
+/// The CRL number of a list whose age does not matter.
+const CRL_NUMBER: u64 = 7;
 
 /// A copy of `identity` with the revocation lists in `text` added.
 fn with_lists(identity: &Identity, text: impl AsRef<[u8]>) -> Identity {
@@ -89,11 +94,11 @@ fn an_authority_without_a_list_revokes_nothing_while_another_has_one() {
     assert!(authenticate(&local, valid.chain()).is_ok());
 }
 
-/// An intermediate authority below `root`, with the serial number 5.
+/// An intermediate authority below `root`, with `INTERMEDIATE_SERIAL`.
 fn intermediate_below(root: &TestCa) -> TestCa {
     let mut params = ca_params("below");
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    params.serial_number = Some(vec![5].into());
+    params.serial_number = Some(vec![INTERMEDIATE_SERIAL].into());
     root.certify(params, new_key())
 }
 
@@ -124,7 +129,9 @@ fn no_peer_is_admitted_below_a_revoked_authority() {
     let local = root.identity(|_| {});
     assert!(authenticate(&trust(&local), &chain).is_ok());
 
-    let local = local.with_crl_pem(list(&root, &[5]).as_bytes()).unwrap();
+    let local = local
+        .with_crl_pem(list(&root, &[INTERMEDIATE_SERIAL]).as_bytes())
+        .unwrap();
     assert_revoked(&trust(&local), &chain);
 
     // Only the leaf's issuer is required to have a list.
@@ -140,7 +147,12 @@ fn a_list_scoped_to_authorities_applies_alongside_the_list_for_nodes() {
     let via_intermediate = intermediate.chain(with_serial(3));
     let node_list = list(&root, &[2]);
     let scope = distribution_point("http://ca.example/cas", Some(CrlScope::CaCertsOnly));
-    let authority_list = build_list(&root, 9, &[5, 7], Some(scope));
+    let authority_list = build_list(
+        &root,
+        CRL_NUMBER + 2,
+        &[INTERMEDIATE_SERIAL, 7],
+        Some(scope),
+    );
 
     for lists in [[&node_list, &authority_list], [&authority_list, &node_list]] {
         let local = root.identity_with_lists(&lists.map(String::as_str).concat());
@@ -186,7 +198,7 @@ fn a_list_applies_regardless_of_distribution_points() {
         Some("ldap://dir.example/cn=edge"),
     ] {
         let scope = list_point.map(|uri| distribution_point(uri, None));
-        let list = build_list(&ca, 7, &[2], scope);
+        let list = build_list(&ca, CRL_NUMBER, &[2], scope);
         let local = ca.identity_with_lists(&list);
 
         for leaf_point in [
@@ -259,7 +271,7 @@ fn load_with_scope_field(ca: &TestCa, field: [u8; 3]) -> Result<Identity, Error>
     const ONLY_USER_CERTS: [u8; 3] = [0x81, 0x01, 0xff];
 
     let scope = distribution_point("http://x/", Some(CrlScope::UserCertsOnly));
-    let mut der = first_crl(build_list(ca, 7, &[], Some(scope)).as_bytes());
+    let mut der = first_crl(build_list(ca, CRL_NUMBER, &[], Some(scope)).as_bytes());
     let offset = der
         .windows(3)
         .position(|part| part == ONLY_USER_CERTS)
@@ -274,17 +286,17 @@ fn load_with_scope_field(ca: &TestCa, field: [u8; 3]) -> Result<Identity, Error>
 fn a_list_with_an_unsupported_scope_is_refused_with_its_reason() {
     let ca = TestCa::new("one");
 
+    let indirect_crl = [0x84, 0x01, 0xff];
+    let only_attribute_certs = [0x85, 0x01, 0xff];
+    let invalid_boolean = [0x81, 0x01, 0x07];
+    let unknown_field = [0x86, 0x01, 0xff];
+    let unreadable = "its scope (issuingDistributionPoint) cannot be read";
+
     for (field, expected) in [
-        ([0x84, 0x01, 0xff], "an indirect list"),
-        ([0x85, 0x01, 0xff], "about no certificate of a node"),
-        (
-            [0x81, 0x01, 0x07],
-            "its scope (issuingDistributionPoint) cannot be read",
-        ),
-        (
-            [0x86, 0x01, 0xff],
-            "its scope (issuingDistributionPoint) cannot be read",
-        ),
+        (indirect_crl, "an indirect list"),
+        (only_attribute_certs, "about no certificate of a node"),
+        (invalid_boolean, unreadable),
+        (unknown_field, unreadable),
     ] {
         let error = error_text(load_with_scope_field(&ca, field));
         assert!(error.contains(expected), "{error}");
@@ -333,7 +345,7 @@ fn the_list_of_the_former_intermediate_stays_active_after_renewals_under_another
     );
     assert_revoked(&trust(&renewed), &former.chain(with_serial(2)));
 
-    let updated = with_lists(&first, build_list(&former, 8, &[3], None));
+    let updated = with_lists(&first, build_list(&former, CRL_NUMBER + 1, &[3], None));
     let newer = &updated.lists()[0];
     let outcome = renewed.with_list_of_peer(&newer.der, &newer.recency);
     assert!(matches!(outcome, ListOutcome::Newer(_)));
@@ -345,7 +357,7 @@ fn with_serial(number: u8) -> impl FnOnce(&mut CertificateParams) {
 
 /// A revocation list with one entry.
 pub(super) fn list(ca: &TestCa, serial: &[u8]) -> String {
-    build_list(ca, 7, serial, None)
+    build_list(ca, CRL_NUMBER, serial, None)
 }
 
 fn build_list(
@@ -392,8 +404,9 @@ fn authorities_with_the_same_name_and_different_keys_have_separate_lists() {
     let ca = [old.pem(), new.pem()].concat();
     let local = load_identity(&ca, &[leaf], &key);
 
-    let lists = [list(&old, &[1]), list(&new, &[2])];
-    for lists in [lists.concat(), lists.iter().rev().cloned().collect()] {
+    let old_first = [list(&old, &[1]), list(&new, &[2])];
+    let new_first = [old_first[1].as_str(), &old_first[0]];
+    for lists in [old_first.concat(), new_first.concat()] {
         let local = local.clone().with_crl_pem(lists.as_bytes()).unwrap();
         assert_eq!(local.crls().len(), 2);
 
@@ -461,6 +474,10 @@ fn load_der(identity: &Identity, der: &[u8]) -> Result<Identity, Error> {
 
 #[test]
 fn a_list_that_cannot_be_used_is_refused_at_loading() {
+    /// The tag and the length of a `UTCTime`: twelve digits and a `Z`.
+    const UTC_TIME_HEADER: [u8; 2] = [0x17, 13];
+    const DIGIT_COUNT: usize = 12;
+
     let authority = authority();
     let a = authority.issue(&id("a")).unwrap();
     let valid = first_crl(&authority.crl_pem());
@@ -483,10 +500,11 @@ fn a_list_that_cannot_be_used_is_refused_at_loading() {
     // day.
     let time_offset = valid
         .windows(2)
-        .position(|head| head == [0x17, 13])
+        .position(|head| head == UTC_TIME_HEADER)
         .unwrap();
+    let last_digit_offset = time_offset + UTC_TIME_HEADER.len() + DIGIT_COUNT - 1;
     let mut changed = valid.clone();
-    changed[time_offset + 13] ^= 1;
+    changed[last_digit_offset] ^= 1;
     let error = error_text(load(&changed));
     assert!(
         error.contains("it was changed since its authority signed it"),
@@ -495,7 +513,8 @@ fn a_list_that_cannot_be_used_is_refused_at_loading() {
 
     assert!(load(&valid).is_ok());
 
-    let oversized = vec![b' '; (16 << 20) + 1];
+    let len_max = usize::try_from(file::CRL_LEN_MAX).unwrap();
+    let oversized = vec![b' '; len_max + 1];
     let error = error_text(a.clone().with_crl_pem(&oversized));
     assert!(error.contains("more than 16777216 bytes"), "{error}");
 }
@@ -552,7 +571,7 @@ fn where_a_list_is_required_an_authority_without_one_is_not_trusted() {
     assert!(authenticate(&both_trust, other_peer.chain()).is_ok());
 }
 
-/// Hands `identity` a list from a peer that has announced no sort key.
+/// Gives `identity` a list from a peer that has announced no sort key.
 fn receive(identity: &Identity, der: &[u8]) -> ListOutcome {
     identity.with_list_of_peer(der, &[])
 }

@@ -56,7 +56,7 @@ fn nodes_of_the_old_and_the_new_root_admit_each_other_while_both_are_trusted() {
     assert!(authenticate(&local, a.chain()).is_ok());
 }
 
-/// The nodes whose old certificates block the end of the rotation.
+/// The nodes whose old certificates block the end of the rotation. `None` is a shared certificate.
 fn waiting_nodes(authority: &Authority, presented: &Shown) -> Vec<Option<NodeId>> {
     let rotation = authority.rotation(presented).unwrap();
     rotation
@@ -223,11 +223,15 @@ fn an_authority_that_was_killed_at_any_step_loads() {
             // The authority is complete, in the old state or the new one: it issues usable
             // identities.
             let root_count = pem::certificates(&loaded.ca_pem(), "x").unwrap().len();
-            let expected = match (name, files_done) {
-                ("begun", 0..=3) => 1,
-                ("begun", _) | (_, 0) => 2,
-                _ => 1,
+
+            // `ca.pem` has both roots from the last write of `begin_order` until the first write of
+            // `finish_order`.
+            let has_both_roots = if name == "begun" {
+                files_done == order.len()
+            } else {
+                files_done == 0
             };
+            let expected = if has_both_roots { 2 } else { 1 };
             assert_eq!(root_count, expected, "{name} {files_done}");
             assert_usable(&loaded.issue(&id("n")).unwrap());
 

@@ -214,9 +214,12 @@ fn validity_reason(relation: &str, limit: UnixTime, now: UnixTime) -> String {
 }
 
 fn key_purpose(oid: &[usize]) -> ExtendedKeyPurpose {
+    const OID_SERVER_AUTH: &[usize] = &[1, 3, 6, 1, 5, 5, 7, 3, 1];
+    const OID_CLIENT_AUTH: &[usize] = &[1, 3, 6, 1, 5, 5, 7, 3, 2];
+
     match oid {
-        [1, 3, 6, 1, 5, 5, 7, 3, 1] => ExtendedKeyPurpose::ServerAuth,
-        [1, 3, 6, 1, 5, 5, 7, 3, 2] => ExtendedKeyPurpose::ClientAuth,
+        OID_SERVER_AUTH => ExtendedKeyPurpose::ServerAuth,
+        OID_CLIENT_AUTH => ExtendedKeyPurpose::ClientAuth,
         _ => ExtendedKeyPurpose::Other(oid.to_vec()),
     }
 }
