@@ -231,24 +231,24 @@ impl Reporter {
     }
 
     fn report_revocation_lists(&mut self, stats: &Stats) {
-        let lists = &stats.identity.revocation_lists;
-        let stale = lists.iter().filter(|list| list.stale).count();
-        let entries = lists.iter().map(|list| list.entries).sum();
+        let crls = &stats.identity.revocation_lists;
+        let stale_count = crls.iter().filter(|crl| crl.stale).count();
+        let revoked_count = crls.iter().map(|crl| crl.entries).sum();
         let gauges = [
             (
                 "phalanx_revocation_lists",
                 "Revocation lists in force.",
-                lists.len(),
+                crls.len(),
             ),
             (
                 "phalanx_revocation_lists_stale",
                 "Revocation lists overdue for an update.",
-                stale,
+                stale_count,
             ),
             (
                 "phalanx_revoked_certificates",
                 "Certificates on the revocation lists.",
-                entries,
+                revoked_count,
             ),
         ];
 
