@@ -134,7 +134,7 @@ pub struct ListStats {
     pub number: String,
     /// How many certificates are on it.
     pub entries: usize,
-    /// When the next list is due, if stated.
+    /// When the next revocation list is due, if stated.
     pub next_update: Option<SystemTime>,
     /// Whether the next list is overdue. This one still applies, but may be missing recent
     /// revocations.
@@ -185,7 +185,7 @@ pub struct ProviderStats {
     pub applied: u64,
     /// Records whose conflict with local state it resolved.
     pub conflicts: u64,
-    /// Records it refused, and invalid records it offered.
+    /// Records it refused, and invalid records it supplied.
     pub rejected: u64,
     /// Calls that panicked.
     pub panics: u64,

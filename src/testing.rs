@@ -56,6 +56,12 @@ use crate::{
 };
 
 const PORT: u16 = 7946;
+/// The seed of the random numbers that decide the network's faults.
+const NETWORK_RNG_SEED: u64 = 7;
+/// The maximum number of other nodes that a node has as its seeds.
+const SEED_COUNT: usize = 2;
+/// The partition of a node that is listed in no other.
+const DEFAULT_PARTITION: u8 = 0;
 /// The maximum number of packets that wait for a limited link: the usual length of a queue on
 /// Linux.
 const LINK_QUEUE_LEN: usize = 1_000;
@@ -85,7 +91,7 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(15);
 pub struct TestCluster {
     network: Arc<Network>,
     nodes: Vec<Cluster>,
-    /// The partition of each node, running or not; 0 by default.
+    /// The partition of each node, running or not; `DEFAULT_PARTITION` if it has no entry.
     partitions: Mutex<BTreeMap<usize, u8>>,
 }
 
@@ -122,7 +128,7 @@ impl TestCluster {
         );
 
         let authority = Authority::generate("test")?;
-        let network = Network::new(7, LinkConditions::default());
+        let network = Network::new(NETWORK_RNG_SEED, LinkConditions::default());
         memory::enter(&network);
         // The nodes keep these clocks after the guard is dropped.
         let _clocks = TestClocks::enter();
@@ -154,7 +160,8 @@ impl TestCluster {
     /// Partitions the network by node index. Nodes that are not listed form one more partition.
     pub fn partition(&self, partitions: &[&[usize]]) {
         let mut partition_by_node = BTreeMap::new();
-        for (partition, nodes) in (1_u8..).zip(partitions) {
+        let partition_numbers = (DEFAULT_PARTITION + 1)..;
+        for (partition, nodes) in partition_numbers.zip(partitions) {
             for index in *nodes {
                 partition_by_node.insert(*index, partition);
             }
@@ -171,7 +178,7 @@ impl TestCluster {
     fn set_partitions(&self, partitions: BTreeMap<usize, u8>) {
         for (index, node) in self.nodes.iter().enumerate() {
             if node.is_running() {
-                let partition = partitions.get(&index).copied().unwrap_or(0);
+                let partition = partitions.get(&index).copied().unwrap_or(DEFAULT_PARTITION);
                 self.network.set_group(address(index), partition);
             }
         }
@@ -221,7 +228,8 @@ impl TestCluster {
 
     /// Sets the packet loss, in percent.
     pub fn lose(&self, percent: u8) {
-        self.network.set_loss(f64::from(percent.min(100)) / 100.0);
+        let loss_fraction = f64::from(percent.min(100)) / 100.0;
+        self.network.set_loss(loss_fraction);
     }
 
     /// Stops a node as if its host had lost power, without notice to its peers.
@@ -236,7 +244,10 @@ impl TestCluster {
     /// Fails like [`Cluster::start`].
     pub async fn restart(&mut self, index: usize) -> Result<(), Error> {
         memory::enter(&self.network);
-        let partition = lock(&self.partitions).get(&index).copied().unwrap_or(0);
+        let partition = lock(&self.partitions)
+            .get(&index)
+            .copied()
+            .unwrap_or(DEFAULT_PARTITION);
         self.network.set_group(address(index), partition);
 
         let node = &self.nodes[index];
@@ -245,7 +256,7 @@ impl TestCluster {
             // The first node has no seeds, and would bootstrap a new cluster without them.
             let others = (0..self.nodes.len()).filter(|other| *other != index);
             config.seeds = others
-                .take(2)
+                .take(SEED_COUNT)
                 .map(|other| address(other).to_string())
                 .collect();
             node.update_config(config)?;
@@ -292,17 +303,18 @@ impl Deref for TestCluster {
 
 /// The configuration of the node with this index. The first two nodes are the seeds.
 fn default_config(index: usize, authority: &Authority) -> Result<Config, Error> {
-    let seeds = (0..index.min(2))
+    let seeds = (0..index.min(SEED_COUNT))
         .map(|seed| address(seed).to_string())
         .collect();
     let node_id = NodeId::new(format!("n{index}"))?;
+    let identity = authority.issue(&node_id)?;
 
     Ok(Config {
         enabled: true,
         bind_address: address(index).ip(),
         bind_port: PORT,
         seeds,
-        identity: Some(authority.issue(&node_id)?),
+        identity: Some(identity),
         ..Config::default()
     })
 }
@@ -361,8 +373,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_limited_rate_delays_a_value_only_between_zones() {
         let cluster = TestCluster::start(3).await.unwrap();
-        cluster.limit_rate(&[&[2]], 800_000);
+        let bits_per_second = 800_000;
+        cluster.limit_rate(&[&[2]], bits_per_second);
 
+        // At that rate, the value takes two seconds.
         let value = "x".repeat(200_000);
         cluster[0].broadcast("routes", "large", &value).unwrap();
         let same_zone = until_has_route(&cluster, 1, "large").await;
@@ -376,7 +390,8 @@ mod tests {
     /// That survivor's local health score (Lifeguard) would worsen.
     #[tokio::test(start_paused = true)]
     async fn a_crash_is_detected_as_quickly_as_in_a_real_cluster() {
-        for victim in (0..3).cycle().take(24) {
+        let run_count = 24;
+        for victim in (0..3).cycle().take(run_count) {
             let mut cluster = TestCluster::start(3).await.unwrap();
             let id = cluster[victim].node_id();
             cluster.crash(victim);

@@ -75,7 +75,8 @@ impl Cluster {
         message: impl Into<Bytes>,
     ) -> Result<(), Error> {
         let message = message.into();
-        self.deliver(to, channel, false, message, SEND_TIMEOUT)
+        let wants_answer = false;
+        self.deliver(to, channel, wants_answer, message, SEND_TIMEOUT)
             .await?;
         Ok(())
     }
@@ -122,7 +123,9 @@ impl Cluster {
         timeout: Duration,
     ) -> Result<Bytes, Error> {
         let message = message.into();
-        self.deliver(to, channel, true, message, timeout).await
+        let wants_answer = true;
+        self.deliver(to, channel, wants_answer, message, timeout)
+            .await
     }
 
     /// Serialises a value, and sends it to an [`on_value`](Self::on_value) handler as
@@ -241,7 +244,8 @@ impl Cluster {
             async move {
                 let value = Value::from_bytes(bytes)?.decode()?;
                 let answer = handler(from, value).await?;
-                Ok(Value::encode(&answer)?.into_bytes())
+                let encoded = Value::encode(&answer)?;
+                Ok(encoded.into_bytes())
             }
         })
     }

@@ -26,6 +26,8 @@ use crate::{driver::identity::enrolment::trial, identity::enrolment::contacts::C
 const SEEDS_MAX: usize = 32;
 /// The time limit of each check that resolves names.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(3);
+/// The permissions of the file that tests whether a directory is writable.
+const OWNER_ONLY_MODE: u32 = 0o600;
 
 /// The errors and warnings of a configuration file.
 ///
@@ -61,7 +63,7 @@ impl Diagnosis {
     /// Runs the checks of [`Config::load`], `Cluster::new` and `Cluster::start` on a file and the
     /// `PHALANX_*` environment variables, continuing past the first failure.
     ///
-    /// This method asks a node's issuers whether they would accept its token or renew its
+    /// This method checks with a node's issuers whether they would accept its token or renew its
     /// certificate, which can take five seconds. Only a real start shows whether seeds answer, and
     /// whether another node uses the same id.
     ///
@@ -88,7 +90,8 @@ impl Diagnosis {
         } = checked;
 
         if !is_fully_parsed {
-            // A key that is reported as missing may be the misspelt one.
+            // A key whose value is reported as "none" is missing, perhaps only because it is
+            // misspelt.
             setting_errors.retain(|error| error.value != "none");
         }
         add_unreported(&mut errors, setting_errors);
@@ -119,6 +122,7 @@ impl Diagnosis {
                     .into(),
             );
         } else if identity.is_none() && config.enabled && !errors.iter().any(is_token_error) {
+            // No token error explains the missing identity, so look for the cause in the files.
             diagnose_tls_files(&config, &mut errors);
         }
         if let Some(identity) = &identity {
@@ -228,7 +232,7 @@ fn diagnose_tls_files(config: &Config, errors: &mut Vec<ConfigFault>) {
     }
 }
 
-/// Checks an enrolled node against its issuers' saved answers, and asks them whether they would
+/// Checks an enrolled node against its issuers' saved answers, and checks whether they would
 /// renew its certificate.
 #[cfg(feature = "authority")]
 fn diagnose_issuers(
@@ -263,7 +267,10 @@ fn expiry_warnings(identity: &Identity) -> Vec<String> {
     identity
         .expiries()
         .iter()
-        .filter(|expiry| expiry.validity.phase(now).0 != ExpiryPhase::Valid)
+        .filter(|expiry| {
+            let (phase, _) = expiry.validity.phase(now);
+            phase != ExpiryPhase::Valid
+        })
         .map(|expiry| expiry.explain(identity, now))
         .collect()
 }
@@ -275,7 +282,9 @@ fn is_token_error(error: &ConfigFault) -> bool {
 
 /// Warns if an enrolled node could not replace its certificate's file.
 fn renewal_warning(cert: &Path) -> Option<String> {
-    let error = try_writing(&cert.with_file_name("doctor.new")).err()?;
+    let Err(error) = try_writing(&cert.with_file_name("doctor.new")) else {
+        return None;
+    };
 
     Some(format!(
         "tls.cert = {}: the node cannot save its renewals there ({error})",
@@ -285,7 +294,9 @@ fn renewal_warning(cert: &Path) -> Option<String> {
 
 /// Warns if the state directory exists but is not writable.
 fn state_dir_warning(dir: &Path) -> Option<String> {
-    let error = try_writing(&dir.join("doctor.new")).err()?;
+    let Err(error) = try_writing(&dir.join("doctor.new")) else {
+        return None;
+    };
     if !dir.exists() {
         return None;
     }
@@ -298,7 +309,7 @@ fn state_dir_warning(dir: &Path) -> Option<String> {
 
 /// Creates an empty file with a new name beside `path`, and removes it.
 fn try_writing(path: &Path) -> std::io::Result<()> {
-    Replacement::without_inheriting(path, 0o600).map(drop)
+    Replacement::without_inheriting(path, OWNER_ONLY_MODE).map(drop)
 }
 
 /// Warns of invalid entries in the seeds file. A missing file is only a warning too: it may be
@@ -320,7 +331,10 @@ fn seeds_file_warnings(path: &Path) -> Vec<String> {
 
 /// Binds the address briefly, and returns the error if that fails.
 fn bind_error(address: SocketAddr) -> Option<ConfigFault> {
-    let source = UdpSocket::bind(address).err()?;
+    let Err(source) = UdpSocket::bind(address) else {
+        return None;
+    };
+
     let (key, value, remedy) = match source.kind() {
         std::io::ErrorKind::AddrInUse => (
             "bind-port",
@@ -379,10 +393,9 @@ fn seed_route_warning(seed: &str, bind_address: IpAddr) -> Option<String> {
         .map(|address| reachability::diagnose_blocking(bind_address, address))
         .collect();
 
-    let may_be_reachable = blockers.iter().any(|blocker| {
-        blocker
-            .as_ref()
-            .is_none_or(|blocker| blocker.is_port_closed)
+    let may_be_reachable = blockers.iter().any(|blocker| match blocker {
+        Some(blocker) => blocker.is_port_closed,
+        None => true,
     });
     if may_be_reachable {
         return None;
@@ -433,6 +446,7 @@ fn unintended_loopback(
     seeds: &[Seed],
     has_seeds_file: bool,
 ) -> Option<IpAddr> {
+    // An address or "localhost" is a loopback on purpose. Another name may be one by accident.
     let (ip, is_deliberate) = match host {
         Host::Ip(ip) => (*ip, true),
         Host::Name(name) => {
@@ -466,7 +480,8 @@ fn is_loopback_seed(seed: &Seed) -> bool {
 }
 
 fn resolve(name: &str) -> impl Iterator<Item = IpAddr> {
-    (name, 0)
+    let any_port = 0;
+    (name, any_port)
         .to_socket_addrs()
         .into_iter()
         .flatten()

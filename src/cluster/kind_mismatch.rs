@@ -18,10 +18,14 @@ impl Cluster {
 
     /// Refuses a type that differs from a provider's or a map's only in its kind.
     pub(super) fn check_kind(&self, state_type: &StateType) -> Result<(), Error> {
-        match self.declared_type(state_type.as_str()) {
-            Some(declared) if declared != *state_type => Err(declared.wrong_kind_error()),
-            _ => Ok(()),
+        let Some(declared) = self.declared_type(state_type.as_str()) else {
+            return Ok(());
+        };
+
+        if declared != *state_type {
+            return Err(declared.wrong_kind_error());
         }
+        Ok(())
     }
 
     /// Refuses a call about a record that exists, but only under the other kind.

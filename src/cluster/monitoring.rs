@@ -35,7 +35,7 @@ impl Cluster {
         self.driver().explain(node)
     }
 
-    /// Returns whether this node is connected to its cluster or cut off from most of it. While
+    /// Returns whether this node is connected to its cluster or partitioned from most of it. While
     /// isolated, an application can keep using its state but should be slower to act on it. A
     /// stopped node reports `Connected`.
     ///

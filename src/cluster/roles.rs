@@ -1,4 +1,5 @@
-//! The methods of `Cluster` for roles: which nodes may give orders, and what blocks enforcement.
+//! The methods of `Cluster` for roles: which nodes may write *orders*, the records of guarded
+//! types, and what blocks enforcement.
 
 use crate::{Cluster, Error, NodeId, RolesStatus, StateType, driver::Core};
 
@@ -39,9 +40,13 @@ impl Cluster {
     /// # Ok::<(), phalanx::Error>(())
     /// ```
     pub fn check_grant(&self, state_type: &StateType) -> Result<(), Error> {
-        self.driver()
-            .command(|protocol, now| protocol.check_grant(state_type, now))
-            .unwrap_or(Ok(()))
+        let result = self
+            .driver()
+            .command(|protocol, now| protocol.check_grant(state_type, now));
+        match result {
+            Some(grant_check) => grant_check,
+            None => Ok(()), // the node is not running
+        }
     }
 
     /// Adopts a peer's [disputed](RolesStatus::disputed) orders, writes them again in this node's

@@ -49,8 +49,8 @@ impl Cluster {
     /// Replaces the certificate, trust roots and revocation lists without a restart.
     ///
     /// New handshakes use them immediately, and peers that fail verification are disconnected. A
-    /// trusted CA's current list is kept if `identity` has none. This node's signed records
-    /// ([`Config::sign`]) are signed and sent again, with unchanged versions.
+    /// trusted CA's current revocation list is kept if `identity` has none. This node's signed
+    /// records ([`Config::sign`]) are signed and sent again, with unchanged versions.
     ///
     /// # Errors
     /// Returns [`Error::Identity`] if the identity names another node, is not currently valid, or

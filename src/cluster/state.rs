@@ -194,12 +194,13 @@ impl Cluster {
         result
     }
 
-    /// Asks every alive node that shares the type whether it stores the record under `key`, until
+    /// Checks whether every alive node that shares the type stores the record under `key`, until
     /// all do or `timeout` is over. For a per-node type this means the local node's record.
     ///
     /// If the record was removed, the nodes that confirm the removal are listed in `lacking`, and
-    /// the others count as silent. If this node knows nothing of the key, it cannot ask. It then
-    /// reports immediately that it is missing the record itself, and that the others are silent.
+    /// the others count as silent. If this node knows nothing of the key, it sends no query. It
+    /// then reports immediately that it is missing the record itself, and that the others are
+    /// silent.
     ///
     /// # Errors
     /// - [`Error::NotRunning`] if the node is not running or stops during the wait.
@@ -392,11 +393,11 @@ impl Cluster {
     #[must_use]
     pub fn get(&self, state_type: &StateType, key: &str) -> Option<SyncableState> {
         let (record, other_kind) = self.read(|core| {
-            (
-                core.get(state_type, key),
-                core.type_of_other_kind(state_type),
-            )
+            let record = core.get(state_type, key);
+            let other_kind = core.type_of_other_kind(state_type);
+            (record, other_kind)
         });
+
         self.warn_wrong_kind(other_kind);
         record
     }
@@ -506,8 +507,8 @@ impl Cluster {
     /// after `start`.
     ///
     /// The provider first receives the known records of its type. They include this node's own
-    /// records, unless the provider has them already. It is then asked for its records. All calls
-    /// run on the provider's own thread.
+    /// records, unless the provider has them already. The node then reads the provider's records.
+    /// All calls run on the provider's own thread.
     ///
     /// # Errors
     /// - [`Error::ProviderExists`] if the type has a provider.
@@ -531,9 +532,9 @@ impl Cluster {
     /// `sync-*` settings. Returns whether anything changed, in which case an event is published.
     /// The setting lasts across restarts.
     ///
-    /// Turning a type off withdraws this node's observations everywhere and drops the local copies;
-    /// peers keep its drain orders and flows. Turning it on fetches the records from the peers and
-    /// delivers them to the provider again.
+    /// Turning a type off withdraws this node's per-node records everywhere and drops the local
+    /// copies; peers keep its drain orders and flows. Turning it on fetches the records from the
+    /// peers and delivers them to the provider again.
     ///
     /// # Errors
     /// Returns [`Error::NotSwitchable`] for any other type.

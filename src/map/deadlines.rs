@@ -33,8 +33,10 @@ impl<T> Deadlines<T> {
     }
 
     pub(super) fn remove(&mut self, key: &str) -> Option<T> {
-        // Unlike `remove_entry`, `get` does not hash the key if the table is empty.
-        self.get(key)?;
+        // Unlike `remove_entry`, `contains_key` does not hash the key if the table is empty.
+        if !self.by_key.contains_key(key) {
+            return None;
+        }
 
         let (key, deadline) = self.by_key.remove_entry(key)?;
         self.by_time.remove(&(deadline, key))

@@ -107,7 +107,8 @@ impl<V> Default for MapEntries<V> {
 
 impl<T: DeserializeOwned + Send + Sync + 'static> TypedEntries for MapEntries<T> {
     fn decode(&self, value: &[u8]) -> Result<AnyEntry, Error> {
-        Ok(Arc::new(Value::decode_readable::<T>(value)?))
+        let entry = Value::decode_readable::<T>(value)?;
+        Ok(Arc::new(entry))
     }
 
     fn apply(&self, change: RowChange<'_>) -> Option<AnyEntry> {
@@ -180,14 +181,19 @@ impl<V> MapEntries<V> {
 
         // `row` now contains the previous row.
         let was_present = row.value.is_some();
-        streams.entry_count += usize::from(is_present);
-        streams.entry_count -= usize::from(was_present);
+        if is_present && !was_present {
+            streams.entry_count += 1;
+        } else if was_present && !is_present {
+            streams.entry_count -= 1;
+        }
         self.update_unreadable_count(row.is_unreadable(), is_unreadable);
 
+        // A stream reports nothing for a key that has a value neither before nor after.
+        let is_visible_change = was_present || is_present;
         for stream in streams.by_id.values_mut() {
             let has_listed_all = stream.next_shard == SHARDS;
             let is_listed = has_listed_all || self.rows.shard_of(key) < stream.next_shard;
-            if is_listed && (was_present || is_present) {
+            if is_listed && is_visible_change {
                 stream.on_change(key, was_present, is_present);
             }
         }
@@ -241,25 +247,26 @@ impl<V> MapEntries<V> {
 
 impl StreamBacklog {
     fn on_change(&mut self, key: &str, was_present: bool, is_present: bool) {
-        match self.pending_changes.get(key) {
-            // The key was added and removed before the reader saw it. Forgetting it bounds the
-            // memory of a reader that has stalled.
-            Some(change) if !change.was_present && !is_present => self.forget(key),
-            Some(_) => {}
-            None => {
-                self.last_position += 1;
-                let position = self.last_position;
-                let change = PendingChange {
-                    position,
-                    was_present,
-                };
-
-                let key = SmolStr::new(key);
-                self.pending_changes.insert(key.clone(), change);
-                self.keys_by_position.insert(position, key);
-                self.wake();
+        if let Some(pending) = self.pending_changes.get(key) {
+            // A key that was added and removed before the reader saw it is forgotten. This bounds
+            // the memory of a reader that has stalled.
+            if !pending.was_present && !is_present {
+                self.forget(key);
             }
+            return;
         }
+
+        self.last_position += 1;
+        let position = self.last_position;
+        let change = PendingChange {
+            position,
+            was_present,
+        };
+
+        let key = SmolStr::new(key);
+        self.pending_changes.insert(key.clone(), change);
+        self.keys_by_position.insert(position, key);
+        self.wake();
     }
 
     fn forget(&mut self, key: &str) {
@@ -269,8 +276,9 @@ impl StreamBacklog {
     }
 
     fn list_keys<V>(&mut self, rows: &Rows<V>) {
+        let no_sequence_limit = u64::MAX;
         while self.next_shard < SHARDS && self.initial_keys.len() < LIST_BATCH_LEN {
-            let keys = rows.keys_in(self.next_shard, u64::MAX);
+            let keys = rows.keys_in(self.next_shard, no_sequence_limit);
             self.initial_keys.extend(keys);
             self.next_shard += 1;
         }

@@ -81,11 +81,13 @@ impl FeedLink {
 
     /// Calls `work` in the background whenever it is due, until it returns `Break`.
     pub(crate) fn spawn(&self, thread: FeedThread, work: Box<FeedWork>) -> Result<(), Error> {
-        let result = match thread {
-            FeedThread::Dedicated(name) if self.paused_runtime.is_none() => {
-                self.threads.run(name, || run_on_thread(work))
-            }
-            _ => self.threads.run_task(boxed(run_as_task(work))),
+        let is_time_paused = self.paused_runtime.is_some();
+        let result = if let FeedThread::Dedicated(name) = thread
+            && !is_time_paused
+        {
+            self.threads.run(name, || run_on_thread(work))
+        } else {
+            self.threads.run_task(boxed(run_as_task(work)))
         };
 
         let job_id = result.map_err(|source| Error::NoThread { source })?;
@@ -102,7 +104,7 @@ impl FeedLink {
         self.waker.set(cx.waker().clone()).is_ok()
     }
 
-    /// Wakes the feed, so that it asks the follower again for its work and its next timeout.
+    /// Wakes the feed, so that it checks the follower again for work and for its next timeout.
     pub(crate) fn wake(&self) {
         if let Some(waker) = self.waker.get() {
             waker.wake_by_ref();
@@ -134,7 +136,12 @@ fn run_on_thread(mut work: Box<FeedWork>) {
 }
 
 async fn run_as_task(mut work: Box<FeedWork>) {
-    while let ControlFlow::Continue(delay) = poll_fn(|cx| Poll::Ready(work(cx))).await {
+    loop {
+        let next_wake = poll_fn(|cx| Poll::Ready(work(cx))).await;
+        let ControlFlow::Continue(delay) = next_wake else {
+            return;
+        };
+
         // The future is pending once. The task is polled again only after it was woken.
         let mut first_poll = Some(Poll::Pending);
         let woken = poll_fn(|_| first_poll.take().unwrap_or(Poll::Ready(())));

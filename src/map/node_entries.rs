@@ -113,7 +113,8 @@ impl<T: Send + Sync + 'static> NodeEntries<T> {
         };
         let visible_values = self.visible.rows().get(key);
         let values = visible_values.unwrap_or_else(|| Arc::clone(&self.no_values));
-        if values.get(node).map(Arc::as_ptr) == value.map(Arc::as_ptr) {
+        let is_unchanged = values.get(node).map(Arc::as_ptr) == value.map(Arc::as_ptr);
+        if is_unchanged {
             return;
         }
 
@@ -171,7 +172,8 @@ impl<T: Send + Sync + 'static> NodeEntries<T> {
 
 impl<T: DeserializeOwned + Send + Sync + 'static> TypedEntries for NodeEntries<T> {
     fn decode(&self, value: &[u8]) -> Result<AnyEntry, Error> {
-        Ok(Arc::new(Value::decode_readable::<T>(value)?))
+        let entry = Value::decode_readable::<T>(value)?;
+        Ok(Arc::new(entry))
     }
 
     fn apply(&self, change: RowChange<'_>) -> Option<AnyEntry> {
@@ -204,7 +206,9 @@ impl<T: DeserializeOwned + Send + Sync + 'static> TypedEntries for NodeEntries<T
             }
         }
 
-        Some(row.value?)
+        // `row` is now the row that lost: the previous one, or the change itself.
+        let superseded = row.value?;
+        Some(superseded)
     }
 
     fn drop_rows_below(&self, sequence: u64) {
@@ -220,7 +224,9 @@ impl<T: DeserializeOwned + Send + Sync + 'static> TypedEntries for NodeEntries<T
     }
 
     fn refresh_members(&self) {
-        self.refresh(0);
+        // No row is below this sequence number, so none is dropped.
+        let min_sequence = 0;
+        self.refresh(min_sequence);
     }
 
     fn count_unreadable(&self) -> usize {

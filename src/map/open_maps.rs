@@ -43,7 +43,8 @@ impl OpenMaps {
         new_entries: impl Fn() -> E,
     ) -> Result<(ReplicaHandle, Arc<E>), Error> {
         let id = (state_type, TypeId::of::<E>());
-        let replica = self.find_or_add(driver, id, &|| Arc::new(new_entries()))?;
+        let new_erased_entries = || -> Arc<dyn TypedEntries> { Arc::new(new_entries()) };
+        let replica = self.find_or_add(driver, id, &new_erased_entries)?;
         replica.fill(driver);
 
         let erased: Arc<dyn Any + Send + Sync> = replica.entries().clone();
@@ -75,9 +76,11 @@ impl OpenMaps {
             return Ok(ReplicaHandle::new(&map.replica));
         }
 
-        let state_type = id.0.clone();
+        let (state_type, _entries_type) = id.clone();
         let kind_check = driver.read_core(|core| check_kind(core, &state_type));
-        kind_check.transpose()?;
+        if let Some(Err(error)) = kind_check {
+            return Err(error);
+        }
 
         let link = self.start_thread(driver)?;
 
@@ -134,12 +137,13 @@ fn close_idle(driver: &Driver, replicas: &mut Replicas) {
         .filter(|map| map.replica.is_idle())
         .map(|map| map.sequence)
         .collect();
-    let Some(&last_closed) = idle.iter().nth_back(IDLE_MAX) else {
+    // Counted from the newest, this is the first idle map beyond the limit.
+    let Some(&newest_to_close) = idle.iter().nth_back(IDLE_MAX) else {
         return;
     };
 
     replicas.retain(|_, map| {
-        let should_close = map.sequence <= last_closed && idle.contains(&map.sequence);
+        let should_close = map.sequence <= newest_to_close && idle.contains(&map.sequence);
         if should_close {
             map.replica.close(driver);
         }

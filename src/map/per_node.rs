@@ -14,7 +14,7 @@ use crate::{Error, Spread, StateType, Value, WriteOptions, driver::Driver};
 ///
 /// The map shows the entries that the [members](crate::Cluster::members) have written since they
 /// last started. A node's entries vanish when it dies, leaves or restarts, and return if it was
-/// only cut off. So an application writes its entries again after each start,
+/// only unreachable. So an application writes its entries again after each start,
 /// [`take_over`](crate::Cluster::take_over) included. The map of a stopped node is empty.
 ///
 /// An entry without a time to live is stored as a lease, so that the records of departed nodes do

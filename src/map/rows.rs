@@ -11,6 +11,11 @@ use super::feed::MonoTime;
 use super::sharded::{Sharded, shard_index};
 use crate::util::sync::{read, write};
 
+/// The ratio of capacity to rows above which a shard shrinks.
+const SPARSE_CAPACITY_FACTOR: usize = 8;
+/// The ratio of capacity to rows after a shard has shrunk.
+const SHRUNK_CAPACITY_FACTOR: usize = 2;
+
 /// The state of one record in a map.
 pub(super) struct MapRow<V: ?Sized> {
     /// The sequence number of the change that created this row. The higher number wins.
@@ -37,13 +42,17 @@ impl Expiry {
 
     #[inline]
     pub(super) fn time(self) -> Option<MonoTime> {
-        (self != Self::NEVER).then(|| MonoTime::from_micros(self.0))
+        if self == Self::NEVER {
+            return None;
+        }
+        Some(MonoTime::from_micros(self.0))
     }
 }
 
 /// The path by which a change has reached a map.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum RowSource {
+    /// The driver's queue of the store's changes.
     Queue,
     /// The application's write overtakes the queue, so a removal leaves an empty row until the
     /// queue has passed it.
@@ -70,8 +79,10 @@ impl<V: ?Sized> MapRow<V> {
             return false;
         }
 
+        // The queue repeats a write that this row has already decoded, which is not a change.
         let is_same_write = other.hash.is_some() && self.hash == other.hash;
-        if is_same_write && self.value.is_some() && source == RowSource::Queue {
+        let is_decoded = self.value.is_some();
+        if is_same_write && is_decoded && source == RowSource::Queue {
             self.sequence = other.sequence;
             self.expiry = other.expiry;
             return false;
@@ -83,7 +94,8 @@ impl<V: ?Sized> MapRow<V> {
 
     /// Whether the map must keep this row after it has applied the change.
     pub(super) fn must_keep(&self, source: RowSource) -> bool {
-        self.hash.is_some() || source == RowSource::Application
+        let is_removal = self.hash.is_none();
+        !is_removal || source == RowSource::Application
     }
 }
 
@@ -213,7 +225,7 @@ impl<V> Rows<V> {
         };
 
         let is_swapped = stored.swap_if_later(row, source);
-        let has_value = stored.value.is_some();
+        let is_present = stored.value.is_some();
         head.sequence = stored.sequence;
         head.hash = stored.hash;
         indexed.value = stored.value;
@@ -223,10 +235,16 @@ impl<V> Rows<V> {
             return false;
         }
 
-        shard.value_count += usize::from(has_value);
-        shard.value_count -= usize::from(row.value.is_some());
+        // `row` now contains the previous row.
+        let was_present = row.value.is_some();
+        if is_present && !was_present {
+            shard.value_count += 1;
+        } else if was_present && !is_present {
+            shard.value_count -= 1;
+        }
+
         if !must_keep {
-            shard.remove(head_index, |key| self.0.locate(key).0);
+            shard.remove(head_index, |key| self.hash_key(key));
         }
         true
     }
@@ -248,7 +266,13 @@ impl<V> Rows<V> {
     }
 
     pub(super) fn shard_of(&self, key: &str) -> usize {
-        shard_index(self.0.locate(key).0)
+        shard_index(self.hash_key(key))
+    }
+
+    #[inline]
+    fn hash_key(&self, key: &str) -> u64 {
+        let (hash, _shard) = self.0.locate(key);
+        hash
     }
 
     /// The keys of a shard's rows whose sequence numbers are below a limit.
@@ -287,7 +311,8 @@ impl<V> RowShard<V> {
             .iter()
             .filter_map(|indexed| {
                 let head = &self.heads[indexed.head_index as usize];
-                Some((head.key.clone(), indexed.value.clone()?))
+                let value = indexed.value.clone()?;
+                Some((head.key.clone(), value))
             })
             .collect()
     }
@@ -314,7 +339,8 @@ impl<V> RowShard<V> {
             value: None,
         };
         let indexed = entry.or_insert(vacant_row).into_mut();
-        if indexed.head_index as usize == self.heads.len() {
+        let is_new_row = indexed.head_index as usize == self.heads.len();
+        if is_new_row {
             self.heads.push(RowHead {
                 key: key.into(),
                 sequence: 0,
@@ -347,8 +373,8 @@ impl<V> RowShard<V> {
             }
         }
 
-        if len < self.heads.capacity() / 8 {
-            let capacity = 2 * len;
+        if len < self.heads.capacity() / SPARSE_CAPACITY_FACTOR {
+            let capacity = SHRUNK_CAPACITY_FACTOR * len;
             self.heads.shrink_to(capacity);
             self.expiries.0.shrink_to(capacity);
 
@@ -361,5 +387,6 @@ impl<V> RowShard<V> {
 /// Repeats a short hash in both halves, because a hash table uses the highest and the lowest bits.
 #[inline]
 fn table_hash(short_hash: u32) -> u64 {
-    u64::from(short_hash) << 32 | u64::from(short_hash)
+    let half = u64::from(short_hash);
+    (half << u32::BITS) | half
 }

@@ -18,7 +18,9 @@ pub(crate) struct Sharded<T> {
 impl<T: Default> Default for Sharded<T> {
     fn default() -> Self {
         let random = RandomState::new();
-        let hasher = SipHasher13::new_with_keys(random.hash_one(0), random.hash_one(1));
+        let first_key = random.hash_one(0);
+        let second_key = random.hash_one(1);
+        let hasher = SipHasher13::new_with_keys(first_key, second_key);
 
         Self {
             shards: std::iter::repeat_with(T::default).take(SHARDS).collect(),
@@ -36,7 +38,8 @@ impl<T> Sharded<T> {
     }
 
     pub(crate) fn shard_for(&self, key: &str) -> &T {
-        self.locate(key).1
+        let (_hash, shard) = self.locate(key);
+        shard
     }
 
     pub(crate) fn all(&self) -> &[T] {
@@ -44,7 +47,9 @@ impl<T> Sharded<T> {
     }
 }
 
-/// The shard of a hash. A hash table within the shard uses the highest and the lowest bits.
+/// The shard of a hash. It depends on the middle bits, because a hash table within the shard uses
+/// the highest and the lowest bits.
 pub(super) const fn shard_index(hash: u64) -> usize {
-    (hash >> 32) as usize % SHARDS
+    let upper_half = (hash >> u32::BITS) as usize;
+    upper_half % SHARDS
 }

@@ -188,7 +188,7 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Map<T> {
     ///
     /// Unlike an insert, this loses to a removal or a newer value that has not arrived here yet. A
     /// removal is remembered until ten minutes after the entry would have expired. A node that is
-    /// cut off for longer, and goes on prolonging the entry, brings it back.
+    /// partitioned for longer, and goes on prolonging the entry, brings it back.
     ///
     /// # Errors
     /// Returns the errors of [`insert`](Self::insert) that are not about the value.

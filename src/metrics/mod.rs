@@ -186,7 +186,7 @@ impl Meter {
     }
 
     /// Records the duration of a merge. `path` says whether the records arrived in a message or in
-    /// an exchange.
+    /// a push-pull.
     pub(crate) fn record_apply(&self, path: &'static str, elapsed: Duration) {
         histogram!(APPLY, "node_id" => self.node_id.clone(), "way" => path).record(elapsed);
     }

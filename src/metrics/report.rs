@@ -186,7 +186,12 @@ impl Reporter {
             for (status, count) in counts {
                 *members.entry((zone, status.as_str())).or_default() += count;
             }
-            *unreachable_zones.entry(zone).or_default() |= zone_stats.unreachable;
+
+            // A label counts as unreachable if any of its zones is.
+            let is_unreachable = unreachable_zones.entry(zone).or_default();
+            if zone_stats.unreachable {
+                *is_unreachable = true;
+            }
         }
 
         for ((zone, status), count) in members {
@@ -383,7 +388,9 @@ impl Reporter {
     }
 
     fn set_gauge(&mut self, name: &str, labels: Labels<'_>, value: usize) {
-        self.gauges.insert(series(name, labels), true);
+        let was_set = true;
+        self.gauges.insert(series(name, labels), was_set);
+
         #[expect(
             clippy::cast_precision_loss,
             reason = "a gauge's value; exact up to 2^53"
@@ -395,6 +402,7 @@ impl Reporter {
     fn reset_stale_gauges(&mut self) {
         for ((name, labels), was_set) in std::mem::take(&mut self.gauges) {
             if was_set {
+                // The next update must set the gauge again, or it is reset then.
                 self.gauges.insert((name, labels), false);
             } else {
                 let labels: Vec<_> = labels
@@ -421,7 +429,8 @@ impl Reporter {
 struct LabelValues(BTreeSet<String>);
 
 impl LabelValues {
-    /// Returns `name`, or `OTHER` if it is new and the limit has been reached.
+    /// Remembers `name` and returns it as the label's value. Returns `OTHER` instead if `name` is
+    /// new and the limit has been reached.
     fn label_for<'a>(&mut self, name: &'a str) -> &'a str {
         if !self.0.contains(name) {
             if self.0.len() >= LABEL_VALUES_MAX {
@@ -467,8 +476,8 @@ fn describe_gauge(name: &'static str, unit: Unit, description: &'static str) {
 }
 
 fn unix_seconds(time: SystemTime) -> usize {
-    time.duration_since(UNIX_EPOCH)
-        .ok()
-        .and_then(|since_epoch| since_epoch.as_secs().try_into().ok())
-        .unwrap_or(0)
+    let Ok(since_epoch) = time.duration_since(UNIX_EPOCH) else {
+        return 0;
+    };
+    usize::try_from(since_epoch.as_secs()).unwrap_or(0)
 }

@@ -109,8 +109,10 @@ fn collect_numbers(value: &Value, path: &str, numbers_by_path: &mut BTreeMap<Str
             numbers_by_path.insert(path.to_owned(), number.as_u64().unwrap());
         }
         Value::Object(fields) => {
-            for (name, value) in fields.iter().filter(|(name, _)| *name != "config") {
-                collect_numbers(value, &format!("{path}.{name}"), numbers_by_path);
+            for (name, value) in fields {
+                if name != "config" {
+                    collect_numbers(value, &format!("{path}.{name}"), numbers_by_path);
+                }
             }
         }
         Value::Array(items) => {
@@ -221,7 +223,10 @@ fn stale_gauges_fall_to_zero_and_label_values_are_bounded() {
     let counts: Vec<u64> = page
         .lines()
         .filter(|line| line.starts_with("phalanx_members{") && line.contains("alive"))
-        .map(|line| line.rsplit(' ').next().unwrap().parse().unwrap())
+        .map(|line| {
+            let (_series, value) = line.rsplit_once(' ').unwrap();
+            value.parse().unwrap()
+        })
         .collect();
     assert_eq!(counts.len(), 65); // 64 zones, and `other`
     assert_eq!(counts.into_iter().sum::<u64>(), 2 * zone.alive_count as u64);
@@ -319,7 +324,8 @@ fn render_tables() -> String {
 
         let node_id = &stats.membership.node_id;
         let meter = Meter::new(node_id);
-        meter.record_handshake(true, "admitted", Duration::ZERO);
+        let is_outbound = true;
+        meter.record_handshake(is_outbound, "admitted", Duration::ZERO);
         meter.record_apply("message", Duration::ZERO);
         record_provider_apply(node_id, &StateType::HEALTH, Duration::ZERO);
     });

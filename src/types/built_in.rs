@@ -24,7 +24,7 @@ pub(crate) enum Writer {
     Member,
     /// Operators, and nodes with the grant for this type.
     Granted,
-    /// Nodes that may write any of these types, whose orders the records accompany.
+    /// Nodes that may write any of these types. The records accompany the records of those types.
     GrantedFor(&'static [BuiltIn]),
     Operator,
 }
@@ -146,7 +146,7 @@ impl BuiltIn {
         self.row().writer
     }
 
-    /// Whether the records are orders once roles are on.
+    /// Whether the records are *orders* once roles are on: only a node with a grant may write them.
     pub(crate) const fn is_guarded(self) -> bool {
         !matches!(self.writer(), Member)
     }

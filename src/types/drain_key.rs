@@ -6,11 +6,12 @@ use crate::wire::limits;
 /// Separates target and order name in a key.
 const SEPARATOR: char = '#';
 
-/// An order's name is 128 random bits, so that a restarted node does not reuse one.
+/// The length of an order's name in hexadecimal digits. It has 128 random bits, so that a restarted
+/// node does not reuse one.
 const NAME_LEN: usize = 32;
 
 /// The maximum length of a target's name, so that its orders' keys are within the key limit.
-pub(crate) const TARGET_LEN_MAX: usize = limits::KEY_LEN_MAX - NAME_LEN - 1;
+pub(crate) const TARGET_LEN_MAX: usize = limits::KEY_LEN_MAX - SEPARATOR.len_utf8() - NAME_LEN;
 
 pub(crate) fn order_name(random_bits: (u64, u64)) -> String {
     format!("{:016x}{:016x}", random_bits.0, random_bits.1)
@@ -37,5 +38,6 @@ fn is_order_name(name: &str) -> bool {
 /// target.
 pub(crate) fn is_order_for(target: &str, key: &str) -> bool {
     let (key_target, _) = split_key(key);
-    key != target && key_target == target
+    let has_order_name = key != target;
+    has_order_name && key_target == target
 }

@@ -179,7 +179,8 @@ pub enum Error {
         /// The type.
         state_type: String,
     },
-    /// No keeper could be asked about a key's rate limit. Nothing was changed.
+    /// The key's keeper, the node that holds its rate limit's bucket, could not be queried. Nothing
+    /// was changed.
     #[error("the key has no keeper: {reason}")]
     #[non_exhaustive]
     NoKeeper {
@@ -669,11 +670,13 @@ struct EscapingWriter<'a, 'b>(&'a mut fmt::Formatter<'b>);
 impl fmt::Write for EscapingWriter<'_, '_> {
     fn write_str(&mut self, text: &str) -> fmt::Result {
         for piece in text.split_inclusive(needs_escape) {
-            match piece.char_indices().next_back() {
-                Some((offset, last)) if needs_escape(last) => {
-                    write!(self.0, "{}{}", &piece[..offset], last.escape_default())?;
-                }
-                _ => self.0.write_str(piece)?,
+            // Only the last character of a piece can need escaping.
+            if let Some((offset, last)) = piece.char_indices().next_back()
+                && needs_escape(last)
+            {
+                write!(self.0, "{}{}", &piece[..offset], last.escape_default())?;
+            } else {
+                self.0.write_str(piece)?;
             }
         }
         Ok(())

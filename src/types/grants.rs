@@ -122,13 +122,16 @@ impl Grants {
 
     /// The grants that both sides cover.
     pub(crate) fn intersection(&self, other: &Self) -> Self {
-        match (self.is_operator, other.is_operator) {
-            (true, _) => other.clone(),
-            (_, true) => self.clone(),
-            _ => Self {
-                is_operator: false,
-                types: &self.types & &other.types,
-            },
+        if self.is_operator {
+            return other.clone();
+        }
+        if other.is_operator {
+            return self.clone();
+        }
+
+        Self {
+            is_operator: false,
+            types: &self.types & &other.types,
         }
     }
 
@@ -152,14 +155,15 @@ impl Grants {
     }
 
     fn from_word(word: &str) -> Result<Self, Error> {
-        match word.strip_prefix(WRITES_PREFIX) {
-            Some(type_name) => Self::writes(type_name),
-            None if word == OPERATOR => Ok(Self::operator()),
-            None => {
-                let remedy = "use operator, or writes:TYPE";
-                Err(invalid_grant(word, "it is unknown", remedy))
-            }
+        if let Some(type_name) = word.strip_prefix(WRITES_PREFIX) {
+            return Self::writes(type_name);
         }
+        if word == OPERATOR {
+            return Ok(Self::operator());
+        }
+
+        let remedy = "use operator, or writes:TYPE";
+        Err(invalid_grant(word, "it is unknown", remedy))
     }
 }
 
@@ -312,6 +316,6 @@ mod tests {
         }
 
         assert!(Grants::writes("a, operator").is_err());
-        assert!(Grants::writes(&"a".repeat(65)).is_err());
+        assert!(Grants::writes(&"a".repeat(TYPE_LEN_MAX + 1)).is_err());
     }
 }

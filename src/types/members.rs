@@ -139,9 +139,11 @@ impl Membership {
         mut is_eligible: impl FnMut(&LiveMember) -> bool,
     ) -> Option<&NodeId> {
         let key_hash = owner_hash(key.as_ref());
+        let rendezvous_weight = |member: &&LiveMember| mix(member.hash.wrapping_add(key_hash));
+
         self.iter()
             .filter(|member| is_eligible(member))
-            .max_by_key(|member| mix(member.hash.wrapping_add(key_hash)))
+            .max_by_key(rendezvous_weight)
             .map(|member| &member.node_id)
     }
 
@@ -180,12 +182,15 @@ impl Membership {
     /// can be awaited on any executor.
     pub async fn changed(&self) -> Option<Self> {
         let mut latest = self.latest.clone();
-        latest.changed().await.ok()?;
+        if latest.changed().await.is_err() {
+            return None;
+        }
         Some(Self::new(latest))
     }
 
     /// Returns the latest snapshot, or `None` if this one is still current.
     pub(crate) fn newer_snapshot(&self) -> Option<Self> {
+        // The call fails once the sender is dropped, which may have sent a last snapshot.
         let has_changed = self.latest.has_changed().unwrap_or(true);
         if !has_changed {
             return None;
@@ -273,13 +278,15 @@ mod tests {
 
     #[test]
     fn a_join_moves_an_even_share_of_the_keys_and_only_to_the_new_member() {
-        let before = owners(&members(8), 18_000);
-        let after = owners(&members(9), 18_000);
+        let key_count = 18_000;
+        let before = owners(&members(8), key_count);
+        let after = owners(&members(9), key_count);
 
         for (old, new) in before.iter().zip(&after) {
             assert!(old == new || new == "lb-9");
         }
 
+        // An even share is 2,000 keys.
         for member in &members(9) {
             let share = after
                 .iter()

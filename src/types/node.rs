@@ -30,6 +30,7 @@ pub struct NodeId {
 const NODE_ID_LEN_MAX: usize = 128;
 /// The number of characters in `prefix`.
 const PREFIX_LEN: usize = size_of::<u64>();
+const SECONDS_PER_DAY: u64 = 86_400;
 
 impl NodeId {
     /// Checks `id` and wraps it.
@@ -316,7 +317,8 @@ impl NodeInfo {
     /// ```
     #[must_use]
     pub fn days_left(&self, now: SystemTime) -> Option<i64> {
-        Some(days_left(self.certificate_end?, now))
+        let certificate_end = self.certificate_end?;
+        Some(days_left(certificate_end, now))
     }
 
     /// Returns whether renewal is overdue at `now`: less than a fifteenth of the lifetime is left,
@@ -340,11 +342,15 @@ impl NodeInfo {
 
 /// Whole days from `now` to `end`: 0 on the last day, -1 on the first day after it.
 pub(crate) fn days_left(end: SystemTime, now: SystemTime) -> i64 {
-    let days = |span: Duration| i64::try_from(span.as_secs() / 86_400).unwrap_or(i64::MAX - 1);
     match end.duration_since(now) {
-        Ok(remaining) => days(remaining),
-        Err(overdue) => -1 - days(overdue.duration()),
+        Ok(remaining) => full_days(remaining),
+        Err(overdue) => -1 - full_days(overdue.duration()),
     }
+}
+
+fn full_days(span: Duration) -> i64 {
+    let days = span.as_secs() / SECONDS_PER_DAY;
+    i64::try_from(days).unwrap_or(i64::MAX - 1)
 }
 
 /// The lifecycle state of a [`Cluster`](crate::Cluster).
@@ -433,8 +439,8 @@ mod tests {
 
     #[test]
     fn days_left_is_zero_on_the_last_day_and_negative_after_it() {
-        let end = SystemTime::UNIX_EPOCH + Duration::from_secs(1_000 * 86_400);
-        let day = Duration::from_secs(86_400);
+        let day = Duration::from_secs(SECONDS_PER_DAY);
+        let end = SystemTime::UNIX_EPOCH + 1_000 * day;
 
         let cases = [
             (end - 30 * day, 30),

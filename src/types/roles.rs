@@ -116,7 +116,8 @@ impl RolesStatus {
     /// Fills `obstacles` with the problems in the members' roles, as the node `local_id` sees them.
     pub(crate) fn find_blockers(&mut self, local_id: &NodeId, is_synced: bool) {
         let local_types = self.members.get(local_id).map(|local| &local.guard_types);
-        let has_roles_on = |member: &MemberRole| member.roles > Some(Roles::Off);
+        let has_roles_on =
+            |member: &MemberRole| member.roles.is_some_and(|roles| roles != Roles::Off);
 
         let mut blockers = Vec::new();
         if !is_synced {

@@ -15,6 +15,13 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use super::built_in::BuiltIn;
 use crate::{Error, NodeId, wire::limits};
 
+/// The MessagePack marker of nil.
+const NIL_MARKER: u8 = 0xc0;
+/// The MessagePack markers of byte strings whose lengths have 8, 16 and 32 bits.
+const BIN_8_MARKER: u8 = 0xc4;
+const BIN_16_MARKER: u8 = 0xc5;
+const BIN_32_MARKER: u8 = 0xc6;
+
 /// A named kind of state, either shared or per-node.
 ///
 /// A *shared* type has one record for each key in the whole cluster. The write with the greater
@@ -82,7 +89,8 @@ impl StateType {
     /// The name of one of the constants gives that constant, even if it is per-node.
     #[must_use]
     pub fn shared(name: impl Into<String>) -> Self {
-        Self::with_kind(name.into(), false)
+        let per_node = false;
+        Self::with_kind(name.into(), per_node)
     }
 
     /// Returns a type with one record per key and node. A node's records stay when it dies.
@@ -90,7 +98,8 @@ impl StateType {
     /// The name of one of the constants gives that constant, even if it is shared.
     #[must_use]
     pub fn per_node(name: impl Into<String>) -> Self {
-        Self::with_kind(name.into(), true)
+        let per_node = true;
+        Self::with_kind(name.into(), per_node)
     }
 
     fn with_kind(name: String, per_node: bool) -> Self {
@@ -147,7 +156,7 @@ impl StateType {
         }
     }
 
-    /// Whether a dead node's registers are ignored.
+    /// Whether a dead node's records of this type are ignored.
     pub(crate) fn stops_counting_at_death(&self) -> bool {
         let types = [
             Self::HEALTH,
@@ -191,7 +200,8 @@ impl Serialize for Name {
 
 impl<'de> Deserialize<'de> for Name {
     fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        Ok(Self::Owned(String::deserialize(deserializer)?.into()))
+        let name = String::deserialize(deserializer)?;
+        Ok(Self::Owned(name.into()))
     }
 }
 
@@ -346,13 +356,15 @@ impl Value {
 
     /// The contents, if the value is a MessagePack `bin`.
     fn byte_string(&self) -> Option<Bytes> {
-        // The markers of `bin 8`, `bin 16` and `bin 32` are followed by the length.
-        let header_len = match self.0.first()? {
-            0xc4 => 2,
-            0xc5 => 3,
-            0xc6 => 5,
+        let marker = *self.0.first()?;
+        let length_field_len = match marker {
+            BIN_8_MARKER => size_of::<u8>(),
+            BIN_16_MARKER => size_of::<u16>(),
+            BIN_32_MARKER => size_of::<u32>(),
             _ => return None,
         };
+
+        let header_len = size_of_val(&marker) + length_field_len;
         Some(self.0.slice(header_len..))
     }
 
@@ -374,7 +386,7 @@ impl Value {
     }
 
     /// The value of a removal: nil.
-    pub(crate) const NIL: Self = Self(Bytes::from_static(&[0xc0]));
+    pub(crate) const NIL: Self = Self(Bytes::from_static(&[NIL_MARKER]));
 
     pub(crate) fn into_bytes(self) -> Bytes {
         self.0
@@ -387,6 +399,7 @@ impl Value {
     /// Returns [`Error::Decode`] if the bytes are not a `T`.
     pub fn decode<T: DeserializeOwned>(&self) -> Result<T, Error> {
         let decoded = if is_value::<T>() && !self.is_wrapped_value() {
+            // A `Value` deserialises from a byte string, so its bytes are wrapped in one first.
             let wrapped = rmp_serde::to_vec(self).map_err(|source| Error::Encode {
                 source: source.into(),
             })?;
@@ -419,6 +432,7 @@ impl Value {
             return Self(Bytes::copy_from_slice(bytes)).decode();
         }
 
+        // If both forms fail, the first error is reported.
         let decoded = Self::deserialize_readable(bytes)
             .or_else(|first_error| rmp_serde::from_slice(bytes).map_err(|_| first_error));
         decoded.map_err(decode_error)
@@ -662,7 +676,7 @@ pub struct Holders {
     pub confirmed: BTreeSet<NodeId>,
     /// The nodes that answered that they do not have it yet.
     pub lacking: BTreeSet<NodeId>,
-    /// The nodes that did not answer or could not be asked, and may have it. A node of an older
+    /// The nodes that did not answer or could not be queried, and may have it. A node of an older
     /// version does not answer while it is missing the record. The set includes this node while it
     /// does not know its peers yet, since it may have the only copy.
     pub silent: BTreeSet<NodeId>,

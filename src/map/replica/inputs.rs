@@ -17,7 +17,6 @@ use crate::map::rows::{Expiry, MapRow, RowSource};
 use crate::util::sync::{call_user_code, lock, try_lock};
 use crate::util::{clock, log_backoff::LogBackoff};
 
-/// How long a restarted node shows the entries of its previous run while it waits for the sync.
 /// How long a restarted node shows the entries of its previous run while it waits for the sync. The
 /// tables of `lb` use the same timeout.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(60);
@@ -45,6 +44,20 @@ pub(super) struct QueueProgress {
     warnings: LogBackoff,
 }
 
+impl QueueProgress {
+    /// Keeps a barrier until the map has applied the changes that came before it. Dropping a
+    /// barrier releases the caller that waits for it.
+    fn on_barrier(&mut self, barrier: mpsc::Sender<()>) {
+        if self.has_lagged {
+            self.next_barriers.push(barrier);
+        } else if self.read_start_sequence.is_some() {
+            self.barriers.push(barrier);
+        } else {
+            drop(barrier);
+        }
+    }
+}
+
 /// The rows that remain from before the node's restart.
 struct PreviousRun {
     /// Rows with a lower sequence number belong to the previous run.
@@ -64,7 +77,9 @@ impl PartialBatch {
     /// The part of the budget that an average record costs. No batch is empty.
     fn record_weight(&self) -> usize {
         let records = &self.queued.batch.records;
-        1 + records.bytes() / records.len() / BYTES_PER_BUDGET_UNIT
+        let average_bytes = records.bytes() / records.len();
+        let extra_units = average_bytes / BYTES_PER_BUDGET_UNIT;
+        1 + extra_units
     }
 }
 
@@ -139,7 +154,8 @@ impl Replica {
         while budget > 0 {
             if let Some(batch) = progress.unfinished_batch.take() {
                 let weight = batch.record_weight();
-                let applied = self.apply_batch(progress, batch, budget.div_ceil(weight));
+                let max_count = budget.div_ceil(weight);
+                let applied = self.apply_batch(progress, batch, max_count);
                 budget = budget.saturating_sub(applied * weight);
                 continue;
             }
@@ -148,6 +164,7 @@ impl Replica {
                 return false;
             };
 
+            // A batch is charged for its records above, when they are applied.
             if !matches!(input, MapInput::Changes(_)) {
                 budget -= 1;
             }
@@ -185,13 +202,7 @@ impl Replica {
             }
             MapInput::Synced => self.drop_previous_run(progress),
             MapInput::Members => self.entries.refresh_members(),
-            MapInput::Barrier(barrier) if progress.has_lagged => {
-                progress.next_barriers.push(barrier);
-            }
-            MapInput::Barrier(barrier) if progress.read_start_sequence.is_some() => {
-                progress.barriers.push(barrier);
-            }
-            MapInput::Barrier(_) => {}
+            MapInput::Barrier(barrier) => progress.on_barrier(barrier),
         }
 
         // Dropped changes are recovered by reading the store again.
@@ -199,7 +210,8 @@ impl Replica {
             progress.has_lagged = false;
             progress.barriers.append(&mut progress.next_barriers);
             progress.read_start_sequence = Some(self.queue.resume());
-            self.read_page(driver, progress, 0);
+            let first_page = 0;
+            self.read_page(driver, progress, first_page);
         }
     }
 
@@ -327,8 +339,8 @@ impl Replica {
 
     /// Warns of an unreadable entry. The decoder's error is left out, because it quotes the value.
     fn warn_unreadable(&self, progress: &mut QueueProgress, key: &str) {
-        let repeats = progress.warnings.record(clock::monotonic());
-        if repeats.is_some() {
+        let should_log = progress.warnings.record(clock::monotonic()).is_some();
+        if should_log {
             tracing::warn!(
                 target: "phalanx::map",
                 map = %self.state_type,

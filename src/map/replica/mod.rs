@@ -106,11 +106,15 @@ impl Replica {
         } else {
             version
         };
-        NonZeroU64::MIN | self.hasher.hash_one((version, value))
+        let hash = self.hasher.hash_one((version, value));
+
+        // Setting the lowest bit makes the hash nonzero.
+        NonZeroU64::MIN | hash
     }
 }
 
-/// Refuses a name whose records in the store are all of the other kind.
+/// Refuses a name whose records in the store are all of the other kind: shared instead of per-node,
+/// or the reverse.
 pub(super) fn check_kind(core: &Core, state_type: &StateType) -> Result<(), Error> {
     match core.type_of_other_kind(state_type) {
         Some(other) => Err(other.wrong_kind_error()),

@@ -123,7 +123,8 @@ impl Replica {
         local_writes.renewals.remove(key);
         let replaced = self.clear_row(key, sequence, RowSource::Application);
         local_writes.empty_rows.push_back((sequence, key.into()));
-        self.drop_empty_rows(&mut local_writes, 0);
+        let no_applied_batch = 0;
+        self.drop_empty_rows(&mut local_writes, no_applied_batch);
 
         drop(local_writes);
         drop(replaced);
@@ -144,6 +145,7 @@ impl Replica {
             let remaining = expires_at.saturating_sub(self.link.now());
             is_worth_prolonging(remaining, ttl)
         });
+        // On a node that is not running, `prolong` handles a local entry or reports the error.
         if !is_due && self.is_running.load(Relaxed) {
             return Ok(());
         }
@@ -245,6 +247,7 @@ impl Replica {
     /// Drops the rows of removals that the queue has passed, given the sequence number of the batch
     /// that was just applied.
     pub(super) fn drop_empty_rows(&self, local_writes: &mut LocalWrites, applied_sequence: u64) {
+        // A queue with nothing left to apply has passed every removal.
         let queue_position = if self.queue.has_unapplied() {
             applied_sequence
         } else {
@@ -326,7 +329,8 @@ impl Replica {
     #[inline]
     pub(in crate::map) fn expire_local(&self) {
         let next_expiry = self.next_expiry.load(Relaxed);
-        if next_expiry != NO_EXPIRY && next_expiry <= to_micros(self.link.now()) {
+        let has_expiry = next_expiry != NO_EXPIRY;
+        if has_expiry && next_expiry <= to_micros(self.link.now()) {
             self.remove_expired();
         }
     }

@@ -66,7 +66,8 @@ async fn a_stream_keeps_its_map_open_and_a_closed_map_opens_with_the_stored_entr
     nodes[1].map("routes").unwrap().insert("/", &1).unwrap();
     sleep(Duration::from_secs(1)).await;
 
-    let (key, _) = online.next().now_or_never().flatten().unwrap();
+    let ready_item = online.next().now_or_never().unwrap();
+    let (key, _) = ready_item.unwrap();
     assert_eq!(key, "alice");
     assert!(nodes[0].map::<u32>("routes").unwrap().contains_key("/"));
 }

@@ -74,7 +74,13 @@ async fn maps_and_members_are_read_while_the_core_is_locked() {
             });
             answers.recv_timeout(Duration::from_secs(60))
         });
-        assert_eq!(answer, Some(Ok(([1; 3], 1, true))));
+
+        let expected_sizes = [1, 1, 1];
+        let expected_alive_count = 1;
+        assert_eq!(
+            answer,
+            Some(Ok((expected_sizes, expected_alive_count, true)))
+        );
     });
 }
 
@@ -152,7 +158,8 @@ async fn a_record_that_is_being_decoded_does_not_replace_a_later_local_write() {
     }
 
     let shard = entries.rows().shard_of("k");
-    let keys = entries.rows().keys_in(shard, u64::MAX);
+    let no_sequence_limit = u64::MAX;
+    let keys = entries.rows().keys_in(shard, no_sequence_limit);
     assert!(keys.is_empty(), "the empty row was dropped");
 }
 

@@ -16,6 +16,12 @@ use crate::{
 const NODE_COUNT: usize = 3;
 /// More keys than the queue of a `watch` holds.
 const BURST_LEN: u32 = 1_300;
+/// The number of adjacent keys among which a racing thread chooses.
+const KEY_WINDOW_LEN: u32 = 4;
+/// The number of operations after which that window moves on by one key.
+const OPERATIONS_PER_WINDOW: u32 = 8;
+/// The distance between the first random seeds of two rounds. It exceeds the number of threads.
+const RNG_SEEDS_PER_ROUND: u64 = 10;
 
 /// The number of the writer's run, and a value.
 type Session = (u32, u32);
@@ -41,6 +47,7 @@ fn steps() -> impl Strategy<Value = Vec<(usize, u32, Step)>> {
     let keys = || prop_oneof![7 => 1..5_u32, 1 => Just(BURST_LEN)];
     let insert = (keys(), proptest::option::of(0..20_u64))
         .prop_map(|(keys, ttl)| Step::Insert { keys, ttl });
+
     let step = prop_oneof![
         8 => insert,
         4 => keys().prop_map(|keys| Step::Remove { keys }),
@@ -54,6 +61,7 @@ fn steps() -> impl Strategy<Value = Vec<(usize, u32, Step)>> {
         1 => Just(Step::Stop),
         6 => prop_oneof![0..20_u64, 0..15_000_u64].prop_map(|millis| Step::Wait { millis }),
     ];
+
     proptest::collection::vec((0..NODE_COUNT, 0..8_u32, step), 25..40)
 }
 
@@ -118,12 +126,13 @@ impl Application {
             Some(ttl) => WriteOptions::new().with_ttl(Duration::from_secs(ttl)),
             None => WriteOptions::new(),
         };
+        let (_run, price) = session;
         self.prices
-            .insert_with(key, &session.1, options.clone())
+            .insert_with(key, &price, options.clone())
             .unwrap();
         self.online.insert_with(key, &session, options).unwrap();
 
-        assert_eq!(self.prices.get(key).as_deref(), Some(&session.1));
+        assert_eq!(self.prices.get(key).as_deref(), Some(&price));
         assert_eq!(*self.online.get(key)[&node.node_id()], session);
     }
 
@@ -163,7 +172,10 @@ impl Application {
         let stored = node.states(&"prices".into());
         let prices: BTreeMap<_, _> = stored
             .iter()
-            .filter_map(|record| Some((record.key.clone(), record.value.decode().ok()?)))
+            .filter_map(|record| {
+                let price = record.value.decode().ok()?;
+                Some((record.key.clone(), price))
+            })
             .collect();
         let unreadable = stored.len() - prices.len();
         let versions: BTreeMap<_, _> = stored
@@ -216,7 +228,8 @@ fn write_at_random(node: &Cluster, seed: u64) {
     let private_key = format!("own-{seed}");
 
     for number in 0..400 {
-        let key = rng.u32(number / 8..number / 8 + 4).to_string();
+        let first_key = number / OPERATIONS_PER_WINDOW;
+        let key = rng.u32(first_key..first_key + KEY_WINDOW_LEN).to_string();
         let ttl = Duration::from_millis(rng.u64(..50));
         match rng.u8(..10) {
             0 => app.prices.insert(&key, &number).unwrap(),
@@ -293,7 +306,8 @@ async fn run(steps: Vec<(usize, u32, Step)>) {
     nodes.heal();
     for index in 0..NODE_COUNT {
         if !nodes[index].is_running() {
-            runs.insert(nodes[index].node_id(), u32::MAX);
+            let final_run = u32::MAX;
+            runs.insert(nodes[index].node_id(), final_run);
             nodes.restart(index).await.unwrap();
         }
     }
@@ -335,7 +349,9 @@ mod slow {
         for round in 0..rounds {
             std::thread::scope(|scope| {
                 // Each node gets two threads.
-                for (seed, node) in (round * 10..).zip(nodes.iter().chain(&nodes)) {
+                let node_by_thread = nodes.iter().chain(&nodes);
+                let rng_seeds = (round * RNG_SEEDS_PER_ROUND)..;
+                for (seed, node) in rng_seeds.zip(node_by_thread) {
                     scope.spawn(move || write_at_random(node, seed));
                 }
             });

@@ -13,6 +13,7 @@ use crate::{Cluster, Map, SyncableState, Value, WriteOptions};
 /// Enough keys that the allocations of one more handshake do not affect the result.
 const KEY_COUNT: u32 = 15_000;
 const TIMEOUT: Duration = Duration::from_secs(60);
+const MIB: i64 = 1 << 20;
 
 /// Counts the allocations for writing the keys, and for the sync of a restarted node.
 fn count_allocations(has_map: bool) -> [u64; 2] {
@@ -51,8 +52,10 @@ fn count_allocations(has_map: bool) -> [u64; 2] {
 
 #[test]
 fn a_map_adds_under_two_allocations_for_each_key() {
-    let counts_with_map = count_allocations(true);
-    let counts_without_map = count_allocations(false);
+    let has_map = true;
+    let counts_with_map = count_allocations(has_map);
+    let has_map = false;
+    let counts_without_map = count_allocations(has_map);
 
     for (with_map, without_map) in counts_with_map.into_iter().zip(counts_without_map) {
         println!(
@@ -76,7 +79,7 @@ async fn a_map_that_falls_far_behind_has_a_bounded_queue_and_reads_the_store_aga
             node.broadcast("pages", "0", &"x".repeat(len)).unwrap();
         }
     });
-    assert!(memory.bytes_current < 8 << 20, "{memory:?}");
+    assert!(memory.bytes_current < 8 * MIB, "{memory:?}");
 
     node.remove("pages", "1").unwrap();
     pages.remove("2").unwrap();
@@ -101,7 +104,11 @@ async fn only_the_tombstones_of_permanent_and_absent_keys_last_for_a_day() {
     for key in keys.repeat(2) {
         sessions.remove(key).unwrap();
     }
-    sleep(TIMEOUT * 13).await;
+
+    // The tombstone of "brief" lasts until ten minutes after the entry would have expired.
+    let tombstone_ttl = TIMEOUT + Duration::from_secs(600);
+    let margin = Duration::from_secs(120);
+    sleep(tombstone_ttl + margin).await;
 
     for node in nodes.iter() {
         let has_tombstones = keys.map(|key| has_last_write(node, key));
@@ -140,6 +147,7 @@ async fn a_pass_applies_as_many_records_of_one_batch_as_of_many_batches() {
         node.broadcast("many", key.to_string(), &key).unwrap();
     }
 
+    // Each pass applies a budget of 256 records.
     for len in [256, 512, 768, 1_000] {
         single_batch.run_once(driver);
         many_batches.run_once(driver);
@@ -162,6 +170,7 @@ async fn a_pass_applies_few_large_records() {
         nodes[0].broadcast("pages", key.to_string(), &page).unwrap();
     }
 
+    // Each page costs 98 of the budget's 256 units.
     replica.run_once(driver);
     assert_eq!(pages.rows().len(), 3);
 }
