@@ -129,18 +129,18 @@ struct Registration {
 impl Registration {
     fn new(run: &Arc<Running>) -> Self {
         let wake_up = Arc::new(Notify::new());
-        let number = {
+        let seed_number = {
             let mut registry = lock(&run.seed_wakers);
             registry.last_id += 1;
-            let number = registry.last_id;
-            registry.wakers.insert(number, Arc::clone(&wake_up));
-            number
+            let seed_number = registry.last_id;
+            registry.wakers.insert(seed_number, Arc::clone(&wake_up));
+            seed_number
         };
-        run.step(|protocol, now| protocol.add_seed(number, now));
+        run.step(|protocol, now| protocol.add_seed(seed_number, now));
 
         Self {
             run: Arc::downgrade(run),
-            number,
+            number: seed_number,
             wake_up,
         }
     }

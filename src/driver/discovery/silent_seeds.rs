@@ -9,13 +9,13 @@ use crate::util::sync::lock;
 impl Running {
     /// Replaces a seed's count, or with `None` drops it. Call it before the core gets the seed's
     /// answer, which may let it found a cluster.
-    pub(super) fn set_seed_count(&self, number: u64, count: Option<SeedCount>) {
+    pub(super) fn set_seed_count(&self, seed_number: u64, count: Option<SeedCount>) {
         let is_required = self
             .driver()
             .is_some_and(|driver| driver.setup().config.require_most_seeds);
         let may_block = is_required && !self.saving.was_complete.load(SeqCst);
 
-        self.step(|core, _| lock(&self.seed_tracker).update(core, number, count, may_block));
+        self.step(|core, _| lock(&self.seed_tracker).update(core, seed_number, count, may_block));
     }
 
     /// Repeats the warning of silent seeds, if one is due.

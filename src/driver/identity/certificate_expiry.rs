@@ -22,7 +22,7 @@ const TIMER_SLACK_DELAY: Duration = Duration::from_millis(10);
 
 pub(in crate::driver) async fn watch(run: Weak<Running>) {
     let mut reported_expiries = Vec::new();
-    let mut reported_lists = Vec::new();
+    let mut reported_crls = Vec::new();
     loop {
         let Some(driver) = run.upgrade().and_then(|run| run.driver()) else {
             return;
@@ -34,13 +34,13 @@ pub(in crate::driver) async fn watch(run: Weak<Running>) {
             wait = check_expiries(&driver, &identity, now, &mut reported_expiries);
         }
 
-        let stale_lists = lock(&driver.settings).renewals.stale_lists(now);
-        for list in &stale_lists {
-            if !reported_lists.contains(list) {
-                warn_of_stale_list(&driver, list);
+        let stale_crls = lock(&driver.settings).renewals.stale_lists(now);
+        for crl in &stale_crls {
+            if !reported_crls.contains(crl) {
+                warn_of_stale_list(&driver, crl);
             }
         }
-        reported_lists = stale_lists;
+        reported_crls = stale_crls;
 
         drop(driver); // do not keep it alive while waiting
         sleep(wait).await;
@@ -98,12 +98,12 @@ fn warn_of_expiry(driver: &Driver, expiry: &CertificateExpiry, reason: String) {
     driver.publish_local_event(EventKind::IdentityExpiring, EventData::Reason(reason));
 }
 
-fn warn_of_stale_list(driver: &Driver, list: &ListStats) {
-    let since = list
+fn warn_of_stale_list(driver: &Driver, crl: &ListStats) {
+    let since = crl
         .next_update
         .map(identity::format_time)
         .unwrap_or_default();
-    let number = &list.number;
+    let number = &crl.number;
     let reason = format!(
         "the list with the number {number} was due for an update at {since}, so any later revocation \
          is unknown here; it applies until reload_identity supplies a newer one"

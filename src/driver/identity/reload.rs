@@ -53,8 +53,8 @@ impl Renewals {
 
     /// The lists whose successors are overdue.
     pub(super) fn stale_lists(&self, now: SystemTime) -> Vec<ListStats> {
-        let lists = self.lists.iter().map(|list| list.evaluated_at(now));
-        lists.filter(|list| list.stale).collect()
+        let crls = self.lists.iter().map(|crl| crl.evaluated_at(now));
+        crls.filter(|crl| crl.stale).collect()
     }
 }
 
@@ -75,9 +75,9 @@ impl Settings {
             return;
         };
 
-        let with_new_lists = current.with_lists_of(refused);
-        if with_new_lists.is_revoked(clock::wall_now()) {
-            self.mark_revoked(&with_new_lists);
+        let with_new_crls = current.with_lists_of(refused);
+        if with_new_crls.is_revoked(clock::wall_now()) {
+            self.mark_revoked(&with_new_crls);
         }
     }
 }
@@ -86,7 +86,7 @@ fn list_stats(identity: &Identity) -> Vec<ListStats> {
     identity
         .lists()
         .into_iter()
-        .map(|list| ListStats::new(list.number, list.entries, list.next_update))
+        .map(|crl| ListStats::new(crl.number, crl.entries, crl.next_update))
         .collect()
 }
 
@@ -103,7 +103,7 @@ impl Reloaded {
         let Self {
             identity,
             closed_connections,
-            outdated_list,
+            outdated_list: outdated_crl,
         } = self;
         tracing::info!(
             target: "phalanx::driver::identity_reload",
@@ -112,7 +112,7 @@ impl Reloaded {
             "a new identity is in force"
         );
 
-        if let Some(error) = outdated_list {
+        if let Some(error) = outdated_crl {
             tracing::warn!(
                 target: "phalanx::driver::identity_reload",
                 error = %OneLine(error),
@@ -216,12 +216,12 @@ impl Driver {
         new: Identity,
         policy: Policy,
     ) -> Result<Reloaded, Error> {
-        let mut outdated_list = None;
+        let mut outdated_crl = None;
         if let Some(supplied) = &settings.supplied_identity {
             new.check_same_node(supplied)?;
             // An outdated list never becomes active, so it need not block a renewal.
             match new.check_replacement(supplied) {
-                Err(error) if new.is_renewal_of(supplied) => outdated_list = Some(error),
+                Err(error) if new.is_renewal_of(supplied) => outdated_crl = Some(error),
                 checked => checked?,
             }
         }
@@ -254,7 +254,7 @@ impl Driver {
         Ok(Reloaded {
             identity,
             closed_connections,
-            outdated_list,
+            outdated_list: outdated_crl,
         })
     }
 
@@ -275,7 +275,7 @@ impl Driver {
             revocation_lists: renewals
                 .lists
                 .iter()
-                .map(|list| list.evaluated_at(now))
+                .map(|crl| crl.evaluated_at(now))
                 .collect(),
         }
     }
@@ -336,7 +336,7 @@ impl Driver {
     }
 
     /// Verifies a revocation list from a peer, and applies it if it is newer.
-    fn apply_peer_list(&self, from: &NodeId, list: &List) {
+    fn apply_peer_list(&self, from: &NodeId, crl: &List) {
         let Some(run) = self.run() else { return };
         let mut log = AfterUnlock::default();
         let has_state_dir = self.state_file().is_some();
@@ -346,7 +346,7 @@ impl Driver {
             return;
         };
 
-        let (verdict, failure) = match current.with_list_of_peer(&list.bytes, &list.age) {
+        let (verdict, failure) = match current.with_list_of_peer(&crl.bytes, &crl.age) {
             ListOutcome::NotNewer => (ListVerdict::Known, None),
             ListOutcome::Invalid(error) => {
                 log.push(move || {
@@ -380,8 +380,8 @@ impl Driver {
                 // The list revokes this node. All peers will refuse it, so report why.
                 Err(error) => {
                     settings.mark_if_revoked_by(&identity);
-                    let is_new = settings.renewals.refused_list.as_ref() != Some(&list.bytes);
-                    settings.renewals.refused_list = Some(list.bytes.clone());
+                    let is_new = settings.renewals.refused_list.as_ref() != Some(&crl.bytes);
+                    settings.renewals.refused_list = Some(crl.bytes.clone());
                     (ListVerdict::Known, is_new.then_some(error))
                 }
             },
@@ -429,13 +429,13 @@ pub(in crate::driver) async fn learn_authorities(
 /// slow.
 pub(in crate::driver) async fn verify_peer_lists(
     driver: Weak<Driver>,
-    mut lists: mpsc::Receiver<(NodeId, List)>,
+    mut crls: mpsc::Receiver<(NodeId, List)>,
 ) {
-    while let Some((from, list)) = lists.recv().await {
+    while let Some((from, crl)) = crls.recv().await {
         let driver = driver.clone();
         let verifying = spawn_blocking(move || {
             if let Some(driver) = driver.upgrade() {
-                driver.apply_peer_list(&from, &list);
+                driver.apply_peer_list(&from, &crl);
             }
         });
         if verifying.await.is_err() {
@@ -447,27 +447,27 @@ pub(in crate::driver) async fn verify_peer_lists(
 /// The current lists for the core, each under its partition's id. A CA's newest list also goes
 /// under the CA's id, the only one that version 0.1 knows.
 pub(in crate::driver) fn lists_to_announce(identity: &Identity) -> Vec<List> {
-    let lists = identity.lists();
+    let crls = identity.lists();
     let mut announced = Vec::new();
-    for list in &lists {
-        let legacy_lists_of_issuer = lists
+    for crl in &crls {
+        let legacy_crls_of_issuer = crls
             .iter()
-            .filter(|other| other.is_legacy_compatible && other.issuer == list.issuer);
-        let is_newest = legacy_lists_of_issuer.max_by_key(|other| &other.recency) == Some(list);
+            .filter(|other| other.is_legacy_compatible && other.issuer == crl.issuer);
+        let is_newest = legacy_crls_of_issuer.max_by_key(|other| &other.recency) == Some(crl);
 
         let under_partition = List {
-            issuer: list.scope_id,
-            age: list.recency.clone(),
-            bytes: list.der.clone(),
+            issuer: crl.scope_id,
+            age: crl.recency.clone(),
+            bytes: crl.der.clone(),
             is_alias: is_newest,
         };
         announced.push(under_partition);
 
         if is_newest {
             let under_issuer = List {
-                issuer: list.issuer,
-                age: list.recency.clone(),
-                bytes: list.der.clone(),
+                issuer: crl.issuer,
+                age: crl.recency.clone(),
+                bytes: crl.der.clone(),
                 is_alias: false,
             };
             announced.push(under_issuer);

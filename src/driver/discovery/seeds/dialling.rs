@@ -54,7 +54,7 @@ pub(super) struct SeedDialler {
 impl SeedDialler {
     pub(super) fn new(
         node: NodeId,
-        number: u64,
+        seed_number: u64,
         origin: &SeedOrigin,
         first_outcome: mpsc::Sender<SeedOutcome>,
     ) -> Self {
@@ -64,7 +64,7 @@ impl SeedDialler {
         };
 
         Self {
-            number,
+            number: seed_number,
             needs_member: matches!(origin, SeedOrigin::Seed(_)),
             first_outcome: Some(first_outcome),
             responders: SmallMap::new(),

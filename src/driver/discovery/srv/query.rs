@@ -173,14 +173,15 @@ impl Query {
     /// Parses a response, and fails unless it answers this query.
     pub(super) fn parse_response<'b>(&self, bytes: &'b [u8]) -> Result<Packet<'b>> {
         let packet = Packet::parse(bytes).map_err(invalid_answer)?;
-        let repeats_question = match packet.questions.as_slice() {
+        let is_for_this_question = match packet.questions.as_slice() {
             // A server that refuses need not repeat the question.
             [] => !matches!(packet.rcode(), RCODE::NoError | RCODE::NameError),
             [question] => self.matches(question),
             _ => false,
         };
 
-        if packet.id() == self.id && packet.has_flags(PacketFlag::RESPONSE) && repeats_question {
+        if packet.id() == self.id && packet.has_flags(PacketFlag::RESPONSE) && is_for_this_question
+        {
             Ok(packet)
         } else {
             Err(Error::new(

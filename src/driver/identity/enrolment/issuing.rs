@@ -119,13 +119,13 @@ impl Driver {
 
     /// Activates the issuer's empty list, if `tls.crl` was published without it.
     fn add_own_list(&self, run: &Running, issuer: &Issuer) -> Result<(), Error> {
-        let list = issuer.empty_list()?;
+        let crl = issuer.empty_list()?;
         let mut settings = lock(&self.settings);
         let Some(current) = &settings.identity else {
             return Ok(());
         };
 
-        if let ListOutcome::Newer(identity) = current.with_list_of_peer(&list, &[]) {
+        if let ListOutcome::Newer(identity) = current.with_list_of_peer(&crl, &[]) {
             run.reload_trust(&identity, settings.policy)?;
             settings.set_identity(*identity);
         }
@@ -153,13 +153,13 @@ impl IssuerService {
         let granted = match self.decide(&credentials.trust, chain, request) {
             Ok(granted) => granted,
             Err(error) => {
-                let lists = if error.is_revocation() {
+                let crls = if error.is_revocation() {
                     credentials.identity.list_ders()
                 } else {
                     Vec::new()
                 };
                 return EnrolAnswer {
-                    lists,
+                    lists: crls,
                     ..self.refuse(remote, request, error)
                 };
             }
@@ -194,8 +194,8 @@ impl IssuerService {
                 %remote,
                 "a node's certificate was renewed"
             );
-            let lists = credentials.identity.list_ders();
-            answer.lists = lists_signed_by(self.issuer.certificate(), &lists);
+            let crls = credentials.identity.list_ders();
+            answer.lists = lists_signed_by(self.issuer.certificate(), &crls);
         }
 
         answer

@@ -161,7 +161,7 @@ async fn enrol(
     issuers: &[String],
     policy: Policy,
 ) -> Result<Identity, Error> {
-    let applicant = Arc::new(host.issuer_client());
+    let client = Arc::new(host.issuer_client());
     let request = EnrolRequest {
         csr: host.request()?,
         is_trial: false,
@@ -170,22 +170,22 @@ async fn enrol(
 
     let stored_key = host.store_key()?;
     let started_at = clock::monotonic();
-    let mut may_be_recorded = false;
+    let mut may_have_used_token = false;
     let mut delay = RETRY_DELAY;
     loop {
-        let failures = match request_in_sequence(&applicant, issuers, &request, complete).await {
+        let failures = match request_in_sequence(&client, issuers, &request, complete).await {
             Ok(identity) => return Ok(identity),
             Err(failures) => failures,
         };
 
-        may_be_recorded |= failures
+        may_have_used_token |= failures
             .iter()
             .any(|(_, failure)| may_have_been_granted(failure));
 
         let can_retry = failures.iter().any(|(_, failure)| is_temporary(failure))
             && !failures.iter().any(|(_, failure)| is_final(failure));
         if !can_retry || started_at.elapsed() + delay > ENROL_TIMEOUT {
-            if !may_be_recorded {
+            if !may_have_used_token {
                 stored_key.remove_all();
             }
 

@@ -114,8 +114,8 @@ impl Schedule {
         if driver.is_revocation_check_due(&identity) {
             let now = clock::monotonic();
             if now < self.next_trial {
-                let until_trial = self.next_trial - now;
-                return until_trial.min(until_renewal.unwrap_or(TRIAL_INTERVAL_MIN));
+                let until_check = self.next_trial - now;
+                return until_check.min(until_renewal.unwrap_or(TRIAL_INTERVAL_MIN));
             }
 
             self.next_trial = now + TRIAL_INTERVAL_MIN;
@@ -238,19 +238,19 @@ impl Driver {
         self.enrolment.needs_revocation_check.store(false, SeqCst);
 
         let driver = Arc::clone(self);
-        let trial = run_on_own_runtime(move || async move {
+        let check = run_on_own_runtime(move || async move {
             let request = EnrolRequest::trial();
             Ok(driver.query_issuers(&identity, &request).await)
         });
-        let _ = trial.await; // the next refusal prompts another check
+        let _ = check.await; // the next refusal prompts another check
     }
 
     /// Queries all known issuers, and records a revocation. Blocks on the disk.
     async fn query_issuers(&self, identity: &Identity, request: &EnrolRequest) -> IssuerAnswers {
         let issuers = self.learn_contacts(&[]).issuers;
         let straggler_timeout = STRAGGLER_TIMEOUT.min(identity.lifetime() / 20);
-        let applicant = Arc::new(identity.issuer_client());
-        let answers = request_from_all(&applicant, &issuers, request, straggler_timeout).await;
+        let client = Arc::new(identity.issuer_client());
+        let answers = request_from_all(&client, &issuers, request, straggler_timeout).await;
 
         let mut settings = lock(&self.settings);
         if answers.proof.is_some() {
@@ -330,12 +330,12 @@ impl Driver {
         let mut renewed = supplied.with_chain(&answer.chain)?;
         if policy.crl_required {
             // An issuer of 0.1.2 or earlier sends no list, but peers may have sent it.
-            let current_lists = self
+            let current_crls = self
                 .identity()
                 .map(|identity| identity.list_ders())
                 .unwrap_or_default();
-            let lists = [answer.lists.clone(), current_lists].concat();
-            renewed = renewed.with_issuers_list(&lists)?;
+            let crls = [answer.lists.clone(), current_crls].concat();
+            renewed = renewed.with_issuers_list(&crls)?;
         }
 
         // The check uses only the lists in the files, as the next start will.
@@ -363,10 +363,10 @@ impl Driver {
         {
             // The list comes first: with `crl-required`, a certificate without it would fail the
             // next start.
-            if let Some(crl) = &tls.crl
+            if let Some(crl_path) = &tls.crl
                 && tls.crl_required
             {
-                renewed.write_issuers_list(crl)?;
+                renewed.write_issuers_list(crl_path)?;
             }
             let other_files = [&tls.ca, &tls.key, &tls.crl].map(Option::as_deref);
             renewed.write_chain(cert, other_files)?;

@@ -62,7 +62,7 @@ pub(crate) fn refusal_of_certificate(
 
 /// Queries the issuers on a thread of its own, since the caller may be inside a runtime. `None` if
 /// the thread cannot be started.
-fn run_trial(applicant: IssuerClient, issuers: &[String]) -> Option<IssuerAnswers> {
+fn run_trial(client: IssuerClient, issuers: &[String]) -> Option<IssuerAnswers> {
     let issuers = issuers.to_vec();
     let thread = thread::Builder::new().spawn(move || {
         let runtime = runtime::Builder::new_current_thread()
@@ -70,9 +70,9 @@ fn run_trial(applicant: IssuerClient, issuers: &[String]) -> Option<IssuerAnswer
             .build()
             .ok()?;
 
-        let applicant = Arc::new(applicant);
+        let client = Arc::new(client);
         let request = EnrolRequest::trial();
-        let requests = request_from_all(&applicant, &issuers, &request, STRAGGLER_TIMEOUT);
+        let requests = request_from_all(&client, &issuers, &request, STRAGGLER_TIMEOUT);
         let answers = runtime.block_on(requests);
 
         runtime.shutdown_background(); // a name server may never answer

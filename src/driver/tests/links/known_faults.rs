@@ -30,13 +30,15 @@ pub(super) fn explains_scene_violation(scene: &Scene, violation: &SceneViolation
     };
 
     let (count, len) = scene.links.burst;
-    let has_large_load = count * len >= 1_000_000;
+    let has_large_burst = count * len >= 1_000_000;
 
     match violation {
         SceneViolation::FalseDeath { victim, .. } => {
             let has_dead_near_hosts =
                 scene.dead_zone_size > 0 && scene.links.round_trip < FAR_RTT_MIN;
-            *victim == scene.faulty_node() && kbit <= 256 && (has_dead_near_hosts || has_large_load)
+            *victim == scene.faulty_node()
+                && kbit <= 256
+                && (has_dead_near_hosts || has_large_burst)
         }
         SceneViolation::Time {
             figure: Figure::P99,
@@ -45,7 +47,7 @@ pub(super) fn explains_scene_violation(scene: &Scene, violation: &SceneViolation
         SceneViolation::Time {
             figure: Figure::WriteBesideLoad,
             ..
-        } => has_large_load,
+        } => has_large_burst,
         SceneViolation::Time { .. } => false,
     }
 }
@@ -60,9 +62,9 @@ fn with_low_bandwidth_host(zones: &[usize], round_trip_ms: u64, sim_seed: u64) -
 }
 
 /// Runs the updates of a scene and some loads, and panics with the violations of the first bad run.
-fn assert_no_violation(mut scene: Scene, loads: usize) {
+fn assert_no_violation(mut scene: Scene, bursts: usize) {
     for _ in 0..SIM_SEED_COUNT {
-        let run = async { Score::measure_writes(&mut scene.bed(), &scene, loads).await };
+        let run = async { Score::measure_writes(&mut scene.bed(), &scene, bursts).await };
         let score = on_paused_time(run);
         let violations = violations(&scene, &score);
         assert!(violations.is_empty(), "{violations:?}");

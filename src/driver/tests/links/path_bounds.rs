@@ -65,10 +65,10 @@ pub(super) fn violations(scene: &Scene, score: &Score) -> Vec<SceneViolation> {
     ];
 
     let mut violations = Vec::new();
-    for (figure, elapsed, allowed) in times {
+    for (metric, elapsed, allowed) in times {
         if elapsed > allowed {
             violations.push(SceneViolation::Time {
-                figure,
+                figure: metric,
                 elapsed,
                 allowed,
             });
@@ -138,14 +138,14 @@ fn load_time(scene: &Scene) -> Duration {
     let bytes = load_bytes(scene);
     let packets = u32::try_from(bytes / PACKET_PAYLOAD).unwrap();
 
-    let window = if scene.loss > 0 {
+    let window_packets = if scene.loss > 0 {
         5 // TCP averages nine packets at 2 % loss
     } else if scene.jitter.is_zero() {
         700
     } else {
         40 // quinn drops a packet that 128 others have overtaken
     };
-    let round_trips = (scene.round_trip() + ms(5)) * (10 + packets / window);
+    let round_trips = (scene.round_trip() + ms(5)) * (10 + packets / window_packets);
     let time = scene.links.transfer_time(bytes) * 3 / 2 + round_trips + ms(300);
 
     match scene.faulty_host {

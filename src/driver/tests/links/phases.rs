@@ -132,14 +132,14 @@ pub(super) async fn burst(bed: &mut TestBed) -> Vec<LinkViolation> {
 
     let burst = bed.write(writer, case.burst);
     let (burst_count, burst_len) = case.burst;
-    let backlog = case.transfer_time(burst_count * (burst_len + OVERHEAD_PER_VALUE));
-    write_steadily(bed, writer, backlog / 3).await;
+    let backlog_time = case.transfer_time(burst_count * (burst_len + OVERHEAD_PER_VALUE));
+    write_steadily(bed, writer, backlog_time / 3).await;
 
     let operator = bed.rng.usize(..bed.nodes.len());
     let order = bed.write_order(operator);
     // The steady writes and the headers leave a third of the link. QUIC needs round trips to find
     // its rate.
-    write_steadily(bed, writer, backlog * 3 + case.round_trip * 30).await;
+    write_steadily(bed, writer, backlog_time * 3 + case.round_trip * 30).await;
 
     let mut violations = Vec::from_iter(check_recovery(bed, writer, burst).await);
     violations.extend(converge(bed).await);
@@ -196,9 +196,9 @@ async fn partition(bed: &mut TestBed) -> Vec<LinkViolation> {
     let mut violations = Vec::from_iter(converge(bed).await);
     if bed.case.partition_duration > secs(1) {
         // A long partition makes each side declare the other dead, which is no false death.
-        let is_cut_off = |node: usize| bed.zones[node] == zone;
+        let is_isolated = |node: usize| bed.zones[node] == zone;
         bed.deaths
-            .retain(|&(declared_by, victim)| is_cut_off(declared_by) == is_cut_off(victim));
+            .retain(|&(declared_by, victim)| is_isolated(declared_by) == is_isolated(victim));
     }
     violations.extend(take_false_death(bed));
     violations.extend(check_confirmation(bed).await);

@@ -55,12 +55,12 @@ impl Score {
     }
 
     /// Runs the first phases of a scene: the updates, and a number of loads.
-    pub(super) async fn measure_writes(bed: &mut TestBed, scene: &Scene, loads: usize) -> Self {
+    pub(super) async fn measure_writes(bed: &mut TestBed, scene: &Scene, bursts: usize) -> Self {
         scene.start(bed).await;
 
         let mut score = Self::default();
         score.measure_updates(bed, scene).await;
-        for _ in 0..loads {
+        for _ in 0..bursts {
             score.measure_load(bed).await;
         }
 
@@ -94,12 +94,12 @@ impl Score {
         let before = bed.bytes_into_zones()[1];
         let (count, len) = bed.case.burst;
 
-        let load = bed.write(0, (count, len));
+        let burst = bed.write(0, (count, len));
         bed.run(UPDATE_INTERVAL).await;
         let small_write = bed.write_other_type(0);
         time_until(bed, TestBed::has_all_writes).await;
 
-        self.load = self.load.max(bed.latency(load));
+        self.load = self.load.max(bed.latency(burst));
         self.write_beside_load = self.write_beside_load.max(bed.latency(small_write));
 
         catch_up(bed).await;
@@ -123,8 +123,9 @@ fn route_count(node: &Cluster) -> Option<usize> {
 
 async fn time_to_heal(bed: &mut TestBed) -> Duration {
     bed.cut_off(Some(1));
-    let phase = ms(bed.rng.u64(..1_000));
-    bed.run(bed.case.partition_duration / 2 + phase).await;
+    let random_offset = ms(bed.rng.u64(..1_000));
+    bed.run(bed.case.partition_duration / 2 + random_offset)
+        .await;
 
     bed.write_other_type(0);
     bed.write_other_type(bed.nodes_in(1)[0]);

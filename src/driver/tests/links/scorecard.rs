@@ -27,7 +27,7 @@ const COLUMNS: [(&str, usize); 8] = [
 type Figures = [usize; COLUMNS.len()];
 
 pub(super) fn scenes() -> [(&'static str, Scene); 13] {
-    let large_load = two_nodes(100).with(|scene| scene.links.burst.0 = 1_500);
+    let large_burst = two_nodes(100).with(|scene| scene.links.burst.0 = 1_500);
     let narrow_link = zones_at_10_mbit().with(|scene| scene.links.burst.0 = 500);
 
     let loss = Scene {
@@ -75,7 +75,7 @@ pub(super) fn scenes() -> [(&'static str, Scene); 13] {
         ("dying relay", dying_relay),
         ("slow node", low_bandwidth_node),
         ("dead zone", dead_zone),
-        ("large load", large_load),
+        ("large load", large_burst),
         ("narrow link", narrow_link),
         ("backup", backup),
         ("new route", new_route),
@@ -108,10 +108,10 @@ fn no_row_of_the_scorecard_is_clearly_worse_than_recorded() {
 
     let mut findings = Vec::new();
     for (name, scene) in scenes() {
-        let figures = medians(&scene);
-        print!("{}", row(name, figures));
-        table += &row(name, figures);
-        findings.extend(regressions(recorded, name, figures));
+        let results = medians(&scene);
+        print!("{}", row(name, results));
+        table += &row(name, results);
+        findings.extend(regressions(recorded, name, results));
     }
 
     if std::env::var_os("SCORECARD").is_some_and(|mode| mode == "write") {
@@ -142,7 +142,7 @@ fn medians(scene: &Scene) -> Figures {
     let mut runs: Vec<_> = scenes.map(|scene| figures(&Score::run(&scene))).collect();
 
     std::array::from_fn(|column| {
-        runs.sort_unstable_by_key(|figures| figures[column]);
+        runs.sort_unstable_by_key(|results| results[column]);
         runs[runs.len() / 2][column]
     })
 }
@@ -171,7 +171,7 @@ fn row(name: &str, cells: [impl ToString; COLUMNS.len()]) -> String {
     format!("| {name} | {cells} |\n")
 }
 
-fn regressions(recorded: &str, name: &str, figures: Figures) -> Vec<String> {
+fn regressions(recorded: &str, name: &str, results: Figures) -> Vec<String> {
     let prefix = format!("| {name} |");
     let Some(cells) = recorded.lines().find_map(|line| line.strip_prefix(&prefix)) else {
         return vec![format!("{name}: no figures are recorded")];
@@ -179,11 +179,11 @@ fn regressions(recorded: &str, name: &str, figures: Figures) -> Vec<String> {
 
     let mut cells = cells.split('|');
     let mut findings = Vec::new();
-    for ((column, noise), figure) in COLUMNS.into_iter().zip(figures) {
-        let recorded_figure: usize = cells.next().unwrap().trim().parse().unwrap();
-        if figure > recorded_figure + recorded_figure / 4 + noise {
+    for ((column, noise), result) in COLUMNS.into_iter().zip(results) {
+        let recorded_result: usize = cells.next().unwrap().trim().parse().unwrap();
+        if result > recorded_result + recorded_result / 4 + noise {
             findings.push(format!(
-                "{name}: {column} is {figure}, and was {recorded_figure}"
+                "{name}: {column} is {result}, and was {recorded_result}"
             ));
         }
     }

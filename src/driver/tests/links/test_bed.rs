@@ -189,11 +189,11 @@ impl TestBed {
     }
 
     /// Starts a node without waiting for it.
-    pub(super) fn start(&mut self, number: usize) {
-        let node = self.nodes[number].clone();
+    pub(super) fn start(&mut self, index: usize) {
+        let node = self.nodes[index].clone();
         let form = self.case.seeds;
-        self.started.insert(address_of(number));
-        self.exempt.remove(&number);
+        self.started.insert(address_of(index));
+        self.exempt.remove(&index);
 
         match form {
             SeedForm::GrowingName => {
