@@ -45,10 +45,12 @@ async fn resolve(
         Host::Name(name) => name,
     };
 
-    let lookup = timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host((name.as_str(), 0))).await;
-    let addresses = lookup
-        .map_err(|_| "it was not resolved within 5 s")?
-        .map_err(|error| error.to_string())?;
+    let lookup = tokio::net::lookup_host((name.as_str(), 0));
+    let addresses = match timeout(RESOLVE_TIMEOUT, lookup).await {
+        Ok(Ok(addresses)) => addresses,
+        Ok(Err(error)) => return Err(error.to_string()),
+        Err(_elapsed) => return Err("it was not resolved within 5 s".into()),
+    };
 
     let ips = addresses.map(|address| address.ip());
     Advertise::choose_address(ips, bound, current).ok_or_else(|| "it has no address".into())
@@ -62,7 +64,8 @@ pub(in crate::driver) async fn resolve_first(
     match resolve(advertise, bound, None).await {
         Ok(ip) => Some(ip),
         Err(reason) => {
-            warn_unresolved(advertise, &reason, 1);
+            let times = 1;
+            warn_unresolved(advertise, &reason, times);
             None
         }
     }
@@ -296,7 +299,8 @@ impl Running {
         let current = self.advertised();
         let is_current = current.ip().to_canonical() == observed.ip().to_canonical();
         let is_local_or_link_local = is_local(observed.ip()) || is_link_local(observed.ip());
-        if is_current || (is_local_or_link_local && is_routable(current.ip())) {
+        let may_both_work = is_local_or_link_local && is_routable(current.ip());
+        if is_current || may_both_work {
             return;
         }
 

@@ -36,7 +36,7 @@ impl KnownPeers {
     }
 
     /// Records the live peers of a run, and forgets overdue ones. A lone node forgets none: it may
-    /// be cut off itself.
+    /// be the one that is disconnected.
     pub(in crate::driver) fn track_live(
         &self,
         live: &BTreeSet<SocketAddr>,

@@ -10,6 +10,8 @@ use crate::{config::Seed, util::log_backoff::LogBackoff};
 /// The maximum number of seed addresses, and of peer addresses, that are considered. Each costs a
 /// route lookup.
 pub(super) const ROUTES_MAX: usize = 32;
+/// The port of the destination in a route lookup. Nothing is sent to it.
+const DISCARD_PORT: u16 = 9;
 
 /// Inputs to the choice of the advertised address, and the back-off of its warnings.
 pub(in crate::driver) struct AddressHints {
@@ -48,7 +50,7 @@ pub(super) fn is_local(ip: IpAddr) -> bool {
         return false;
     }
 
-    let target = SocketAddr::new(ip, 9);
+    let target = SocketAddr::new(ip, DISCARD_PORT);
     let socket = UdpSocket::bind(SocketAddr::new(ip, 0));
     let can_send = socket.and_then(|socket| socket.connect(target)).is_ok();
     if !can_send {
@@ -103,9 +105,11 @@ pub(super) fn choose(
 ) -> IpAddr {
     let current = current.filter(|ip| is_routable(*ip));
 
-    let routes = remotes
-        .iter()
-        .filter_map(|remote| Some((route(*remote)?, remote.ip().to_canonical())));
+    let routes = remotes.iter().filter_map(|remote| {
+        let from = route(*remote)?;
+        let to = remote.ip().to_canonical();
+        Some((from, to))
+    });
     let (routable, unroutable): (Vec<_>, Vec<_>) = routes.partition(|(from, _)| is_routable(*from));
     let (to_this_host, to_other_hosts): (Vec<_>, Vec<_>) =
         routable.into_iter().partition(|(from, to)| from == to);
@@ -132,8 +136,9 @@ pub(super) fn choose(
 fn default_route_source(route: impl Fn(SocketAddr) -> Option<IpAddr>) -> Option<IpAddr> {
     // Documentation addresses (RFC 5737, RFC 3849): nobody has them, so the default route leads
     // there.
-    let unassigned_v4 = SocketAddr::from((Ipv4Addr::new(192, 0, 2, 1), 9));
-    let unassigned_v6 = SocketAddr::from((Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1), 9));
+    let unassigned_v4 = SocketAddr::from((Ipv4Addr::new(192, 0, 2, 1), DISCARD_PORT));
+    let unassigned_v6 =
+        SocketAddr::from((Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1), DISCARD_PORT));
 
     route(unassigned_v6)
         .filter(|from| is_routable(*from))

@@ -62,11 +62,19 @@ impl SeedCount {
 
     /// Drops the addresses of the IP version that has fewer answers. A name with both versions
     /// lists each host twice.
+    ///
+    /// With equal answers, the version with more silent addresses is kept. If those are equal too,
+    /// IPv4 is kept.
     pub(super) fn keep_one_family(&mut self) {
         let (answered_v4, answered_v6) = count_by_family(&self.answered);
         let (silent_v4, silent_v6) = count_by_family(&self.silent);
 
-        let keeps_ipv4 = (answered_v4, silent_v4) >= (answered_v6, silent_v6);
+        let keeps_ipv4 = if answered_v4 == answered_v6 {
+            silent_v4 >= silent_v6
+        } else {
+            answered_v4 > answered_v6
+        };
+
         let is_retained = |address: &SocketAddr| address.is_ipv4() == keeps_ipv4;
         self.answered.retain(is_retained);
         self.silent.retain(is_retained);

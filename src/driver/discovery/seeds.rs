@@ -208,7 +208,7 @@ pub(in crate::driver) async fn contact(
         running.repeat_seed_warning();
 
         // Overdue peers do not delay the initial sync, but a lone node keeps dialling them: it may
-        // be cut off itself.
+        // be the one that is disconnected.
         let is_overdue = is_known_peers
             && (started_at.elapsed() >= ABSENCE_TIMEOUT || running.peers.are_all_overdue());
         let is_abandoned = is_overdue && has_live_peers(&running);
@@ -299,7 +299,11 @@ async fn log_invalid_lines(path: &Path, logged: &mut Vec<String>) {
 async fn read_seeds(path: &Path) -> Result<Vec<Result<Seed, String>>, Error> {
     let path = path.to_path_buf();
     let reading = spawn_blocking(move || read_bounded(&path, SEEDS_FILE_LEN_MAX));
-    let bytes = reading.await.map_err(|_| Error::NotRunning)??;
+    let Ok(contents) = reading.await else {
+        return Err(Error::NotRunning);
+    };
+
+    let bytes = contents?;
     Ok(parse_seeds_file(&bytes))
 }
 
@@ -444,9 +448,13 @@ impl SeedOrigin {
         log: &mut SeedLog,
     ) -> Result<(AddressGroups, Vec<String>), Error> {
         let seeds: Vec<_> = match self {
-            Self::Seed(seed) => return Ok((resolve(seed, extent).await?, Vec::new())),
+            Self::Seed(seed) => {
+                let groups = resolve(seed, extent).await?;
+                return Ok((groups, Vec::new()));
+            }
             Self::KnownPeers(peers) => {
-                return Ok((vec![peers.iter().copied().collect()], Vec::new()));
+                let group = peers.iter().copied().collect();
+                return Ok((vec![group], Vec::new()));
             }
             Self::File(path) => {
                 let lines = read_seeds(path).await?;
@@ -508,7 +516,7 @@ impl SeedOrigin {
 /// The entries of an application's source, or `None` if it panics.
 async fn query_source(source: Arc<dyn SeedSource>) -> Option<Vec<String>> {
     let query = spawn_blocking(move || call_user_code("a source of seeds", || source.seeds()));
-    query.await.ok().flatten()
+    query.await.unwrap_or(None)
 }
 
 fn parse_entry(entry: &str) -> Result<Seed, Error> {
@@ -549,7 +557,7 @@ async fn resolve_all(
 
 async fn file_stamp(path: PathBuf) -> Option<FileStamp> {
     let reading = spawn_blocking(move || FileStamp::for_path(&path));
-    reading.await.ok()?
+    reading.await.unwrap_or(None)
 }
 
 fn seed_label(seed: &Seed) -> String {

@@ -13,6 +13,8 @@ impl Running {
         let is_required = self
             .driver()
             .is_some_and(|driver| driver.setup().config.require_most_seeds);
+        // A node whose saved state had all of the cluster's records is exempt from
+        // `require-most-seeds`.
         let may_block = is_required && !self.saving.was_complete.load(SeqCst);
 
         self.step(|core, _| lock(&self.seed_tracker).update(core, seed_number, count, may_block));

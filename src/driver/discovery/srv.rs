@@ -51,6 +51,9 @@ const RANDOM_HOSTS: usize = 4;
 /// The maximum number of addresses of one host, for each family.
 const ADDRESSES_MAX: usize = 8;
 const FILE_LEN_MAX: u64 = 1 << 16;
+const DNS_PORT: u16 = 53;
+/// Added to every weight in a draw, so that a target of weight 0 has a small chance.
+const WEIGHT_OFFSET: f64 = 0.01;
 
 /// Name servers, in the order in which they are queried.
 #[derive(Clone)]
@@ -59,8 +62,8 @@ pub(in crate::driver) struct Resolver {
     /// The position of the server that has answered last. It is queried first, so that a silent one
     /// costs time only once.
     preferred_index: Arc<AtomicUsize>,
-    /// Only the system's name servers have search domains. The hosts in service records are never
-    /// completed.
+    /// Only the system's name servers have search domains. No domain is ever appended to the hosts
+    /// in service records.
     search: Arc<SearchList>,
     transport: DnsTransport,
     /// An accepted answer has come by datagram after TCP had failed.
@@ -75,6 +78,14 @@ struct Target {
     weight: u16,
     port: u16,
     host: String,
+}
+
+impl Target {
+    /// Whether the record names a host and a port. The host "." means that there is no such service
+    /// (RFC 2782).
+    fn is_usable(&self) -> bool {
+        !self.host.is_empty() && self.port > 0
+    }
 }
 
 impl Resolver {
@@ -115,7 +126,7 @@ impl Resolver {
             .search
             .find(service, AfterError::NextDomain, |name| self.targets(name))
             .await?;
-        targets.retain(|target| !target.host.is_empty() && target.port > 0);
+        targets.retain(Target::is_usable);
         if targets.is_empty() {
             return Err(Error::other(
                 "its record says that there is no such service",
@@ -167,6 +178,7 @@ impl Resolver {
             self.query_records(host, TYPE::A, parse_ip),
             self.query_records(host, TYPE::AAAA, parse_ip)
         );
+        // One IP version suffices, so only the failure of both queries is an error.
         let (v4, v6) = match (v4, v6) {
             (Err(error), Err(_)) => return Err(error),
             (v4, v6) => (v4.unwrap_or_default(), v6.unwrap_or_default()),
@@ -227,8 +239,10 @@ impl Resolver {
 
             let (index, answer) = match timeout_at(wait_until, queries.join_next()).await {
                 Ok(Some(Ok(answered))) => answered,
+                // Only the delay before the next server is over.
                 Err(_) if wait_until < deadline => continue,
                 result => {
+                    // The deadline has passed, or every server has failed.
                     let kind = if result.is_err() {
                         ErrorKind::TimedOut
                     } else {
@@ -255,7 +269,10 @@ impl Resolver {
             }
 
             self.preferred_index.store(index, Relaxed);
-            self.has_fallen_back.fetch_or(answer.is_fallback, Relaxed);
+            if answer.is_fallback {
+                self.has_fallen_back.store(true, Relaxed);
+            }
+
             return match packet.rcode() {
                 RCODE::NameError => Err(not_found(format!("{name:?} does not exist"))),
                 _ => Ok(read(&packet)),
@@ -278,9 +295,15 @@ impl Resolver {
 /// Whether an empty response only points to other servers, and so does not say that there is no
 /// record (RFC 2308 §2.2).
 fn is_referral(packet: &Packet<'_>) -> bool {
-    let knows_name = packet.has_flags(PacketFlag::AUTHORITATIVE_ANSWER)
-        || (packet.has_flags(PacketFlag::RECURSION_AVAILABLE) && !has_authority(packet, TYPE::NS));
-    packet.answers.is_empty() && !has_authority(packet, TYPE::SOA) && !knows_name
+    let is_authoritative = packet.has_flags(PacketFlag::AUTHORITATIVE_ANSWER);
+    let has_recursed =
+        packet.has_flags(PacketFlag::RECURSION_AVAILABLE) && !has_authority(packet, TYPE::NS);
+    if is_authoritative || has_recursed {
+        return false;
+    }
+
+    // An SOA record marks a negative answer.
+    packet.answers.is_empty() && !has_authority(packet, TYPE::SOA)
 }
 
 /// Whether the response's authority section has a record of this type.
@@ -317,9 +340,11 @@ fn parse_ip(data: &RData<'_>) -> Option<IpAddr> {
 fn select_targets(targets: Vec<Target>, count: usize) -> impl Iterator<Item = Target> {
     let mut random = fastrand::Rng::with_seed(clock::entropy());
 
-    // Each exponential draw is the smallest with a probability proportional to its rate. Weight 0
-    // gets a small rate.
-    let mut draw = |target: &Target| -random.f64().ln() / (f64::from(target.weight) + 0.01);
+    // Each exponential draw is the smallest with a probability proportional to its rate.
+    let mut draw = |target: &Target| {
+        let rate = f64::from(target.weight) + WEIGHT_OFFSET;
+        -random.f64().ln() / rate
+    };
     let mut drawn: Vec<_> = targets
         .into_iter()
         .map(|target| (draw(&target), target))
@@ -330,7 +355,9 @@ fn select_targets(targets: Vec<Target>, count: usize) -> impl Iterator<Item = Ta
     });
 
     if drawn.len() > count {
-        random.shuffle(&mut drawn[count - RANDOM_HOSTS..]);
+        // The last places of the selection go to any of the remaining targets.
+        let ranked_count = count - RANDOM_HOSTS;
+        random.shuffle(&mut drawn[ranked_count..]);
     }
     drawn.into_iter().map(|(_, target)| target).take(count)
 }
@@ -343,7 +370,7 @@ fn parse_name_servers(text: &str) -> Vec<SocketAddr> {
         .take(SERVERS_MAX)
         .collect();
     if servers.is_empty() {
-        vec![(Ipv4Addr::LOCALHOST, 53).into()]
+        vec![(Ipv4Addr::LOCALHOST, DNS_PORT).into()]
     } else {
         servers
     }
@@ -357,11 +384,13 @@ fn parse_name_server(line: &str) -> Option<SocketAddr> {
     }
 
     let host = words.next()?;
-    // Accepts numeric scope ids, but not interface names.
-    host.parse()
-        .map(|ip| SocketAddr::new(ip, 53))
-        .or_else(|_| format!("[{host}]:53").parse())
-        .ok()
+    if let Ok(ip) = host.parse() {
+        return Some(SocketAddr::new(ip, DNS_PORT));
+    }
+
+    // Only a socket address can have a scope id. Numeric ones are accepted, interface names are
+    // not.
+    format!("[{host}]:53").parse().ok()
 }
 
 #[cfg(all(test, feature = "authority"))]

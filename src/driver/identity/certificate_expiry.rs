@@ -1,5 +1,5 @@
 //! Warns before and when the node's certificate or one of its CAs expires, and when a revocation
-//! list is overdue. Never stops the node: its peers close their connections themselves.
+//! list (CRL) is overdue. Never stops the node: its peers close their connections themselves.
 
 use std::{
     sync::Weak,

@@ -71,7 +71,9 @@ impl CoreCrypto for IdentityCrypto {
     }
 
     fn sign(&self, message: &[u8]) -> Option<Bytes> {
-        self.on_signing_result(self.credentials.get().signer.sign(message))
+        let credentials = self.credentials.get();
+        let result = credentials.signer.sign(message);
+        self.on_signing_result(result)
     }
 
     fn is_slow(&self) -> bool {

@@ -98,7 +98,8 @@ async fn read_until_stable(
                 return Ok((fingerprint, None));
             }
 
-            Ok((fingerprint, Some(files.load(rule.as_ref()))))
+            let loaded = files.load(rule.as_ref());
+            Ok((fingerprint, Some(loaded)))
         });
         let reading = task.await.ok()?;
 
@@ -107,7 +108,9 @@ async fn read_until_stable(
             Err(error) => Err(error.to_string()),
         };
         let is_stable = last_fingerprint.as_ref() == Some(&current);
-        if is_stable || current.as_ref().ok() == applied.as_ref() {
+        // Unreadable files have no fingerprint, so they are unchanged if no contents are applied.
+        let is_unchanged = current.as_ref().ok() == applied.as_ref();
+        if is_stable || is_unchanged {
             return Some(reading);
         }
 

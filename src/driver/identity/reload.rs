@@ -31,11 +31,11 @@ pub(in crate::driver) struct Renewals {
     last_success: Option<SystemTime>,
     /// The expiry of the issuer that the node serves.
     pub(super) issuer_expiry: Option<SystemTime>,
-    /// Cached, because finding the issuer of a long list is slow.
+    /// Cached, because finding the issuer of a long CRL is slow.
     lists: Vec<ListStats>,
-    /// A list that revokes this node's own certificate, kept so that it is reported once.
+    /// A CRL that revokes this node's own certificate, kept so that it is reported once.
     refused_list: Option<Bytes>,
-    /// The serial number of the node's certificate, if a list has revoked it.
+    /// The serial number of the node's certificate, if a CRL has revoked it.
     revoked_serial: Option<String>,
     /// The serial number of the node's certificate, while an issuer reports it as revoked without
     /// proof and none contradicts it.
@@ -51,7 +51,7 @@ impl Renewals {
         }
     }
 
-    /// The lists whose successors are overdue.
+    /// The CRLs whose successors are overdue.
     pub(super) fn stale_lists(&self, now: SystemTime) -> Vec<ListStats> {
         let crls = self.lists.iter().map(|crl| crl.evaluated_at(now));
         crls.filter(|crl| crl.stale).collect()
@@ -68,8 +68,8 @@ impl Settings {
         self.renewals.revoked_serial = Some(identity.serial().into());
     }
 
-    /// Marks the certificate as revoked if a list of `refused` revokes it. Such a list never
-    /// becomes active, so the fact is stored separately.
+    /// Marks the certificate as revoked if a CRL of `refused` revokes it. Such a CRL never becomes
+    /// active, so the fact is stored separately.
     fn mark_if_revoked_by(&mut self, refused: &Identity) {
         let Some(current) = self.identity.clone() else {
             return;
@@ -132,7 +132,7 @@ impl Driver {
         applied
     }
 
-    /// Whether the certificate in use is revoked, according to a list or to an issuer.
+    /// Whether the certificate in use is revoked, according to a CRL or to an issuer.
     #[cfg(any(feature = "authority", all(feature = "control", unix)))]
     pub(crate) fn is_revoked(&self) -> bool {
         let settings = lock(&self.settings);
@@ -174,7 +174,7 @@ impl Driver {
         let setup = self.setup();
         let mut settings = lock(&self.settings);
 
-        // An unrelated change must not restore an identity that `reload_identity` or a peer's list
+        // An unrelated change must not restore an identity that `reload_identity` or a peer's CRL
         // has replaced.
         let known_identities = [
             &setup.checked.identity,
@@ -190,7 +190,8 @@ impl Driver {
                 Some(identity) => identity.to_string(),
                 None => "none".into(),
             };
-            reloaded = Some(self.renew(&mut settings, new.clone(), policy)?);
+            let renewed = self.renew(&mut settings, new.clone(), policy)?;
+            reloaded = Some(renewed);
             change = Some(ConfigChange::new("identity", old, new.to_string()));
         } else if policy != settings.policy
             && let Some(identity) = &settings.identity
@@ -219,7 +220,7 @@ impl Driver {
         let mut outdated_crl = None;
         if let Some(supplied) = &settings.supplied_identity {
             new.check_same_node(supplied)?;
-            // An outdated list never becomes active, so it need not block a renewal.
+            // An outdated CRL never becomes active, so it need not block a renewal.
             match new.check_replacement(supplied) {
                 Err(error) if new.is_renewal_of(supplied) => outdated_crl = Some(error),
                 checked => checked?,
@@ -227,7 +228,7 @@ impl Driver {
         }
 
         let identity = match &settings.identity {
-            // Keep lists from peers that are newer than the operator's.
+            // Keep CRLs from peers that are newer than the operator's.
             Some(current) => new.clone().with_lists_of(current),
             None => new.clone(),
         };
@@ -318,7 +319,7 @@ impl Driver {
         }
     }
 
-    /// Adds the lists of an earlier run, unless they revoke this node. Its peers will report that.
+    /// Adds the CRLs of an earlier run, unless they revoke this node. Its peers will report that.
     pub(in crate::driver) fn apply_saved_lists(&self, saved: &Identity) {
         let mut settings = lock(&self.settings);
         // The identity may have been reloaded meanwhile.
@@ -377,7 +378,7 @@ impl Driver {
                     });
                     (ListVerdict::Newer, None)
                 }
-                // The list revokes this node. All peers will refuse it, so report why.
+                // The CRL revokes this node. All peers will refuse it, so report why.
                 Err(error) => {
                     settings.mark_if_revoked_by(&identity);
                     let is_new = settings.renewals.refused_list.as_ref() != Some(&crl.bytes);
@@ -425,7 +426,7 @@ pub(in crate::driver) async fn learn_authorities(
     }
 }
 
-/// Verifies peers' revocation lists one at a time, on the blocking pool because a long list is
+/// Verifies peers' revocation lists one at a time, on the blocking pool because a long CRL is
 /// slow.
 pub(in crate::driver) async fn verify_peer_lists(
     driver: Weak<Driver>,
@@ -444,8 +445,9 @@ pub(in crate::driver) async fn verify_peer_lists(
     }
 }
 
-/// The current lists for the core, each under its partition's id. A CA's newest list also goes
-/// under the CA's id, the only one that version 0.1 knows.
+/// The current CRLs for the core, each under the id of its partition (the part of a CA's
+/// certificates that it covers). A CA's newest CRL also goes under the CA's id, the only one that
+/// version 0.1 knows.
 pub(in crate::driver) fn lists_to_announce(identity: &Identity) -> Vec<List> {
     let crls = identity.lists();
     let mut announced = Vec::new();

@@ -3,6 +3,10 @@
 use super::*;
 use crate::DirectFault;
 
+/// The network's groups during a partition. Packets pass only within a group.
+const MAIN_GROUP: u8 = 0;
+const ISOLATED_GROUP: u8 = 1;
+
 /// Starts nodes that remember dead members for a minute. The first two are each other's seed, and
 /// the first is the seed of the others.
 async fn fleet_with_short_reclaim(env: &TestEnv, size: u8) -> Vec<Cluster> {
@@ -88,7 +92,7 @@ mod slow {
         let env = test_env(LinkConditions::default());
         let mut fleet = fleet_with_short_reclaim(&env, 3).await;
 
-        env.network.set_group(address(3), 1);
+        env.network.set_group(address(3), ISOLATED_GROUP);
         fleet.pop();
         let sees_n3_dead = |node| has_status(node, "n3", NodeStatus::Dead);
         until("n3 is declared dead", || fleet.iter().all(sees_n3_dead)).await;
@@ -107,7 +111,7 @@ mod slow {
             let env = test_env(LinkConditions::default());
             let fleet = fleet_with_short_reclaim(&env, 4).await;
 
-            env.network.set_group(address(4), 1);
+            env.network.set_group(address(4), ISOLATED_GROUP);
             until("n4 is forgotten", || {
                 let member_counts = fleet.iter().map(|node| node.all_nodes().len());
                 member_counts.eq([3, 3, 3, 1])
@@ -118,7 +122,7 @@ mod slow {
             if seed_restarts {
                 restart(&fleet[0]).await;
             }
-            env.network.set_group(address(4), 0);
+            env.network.set_group(address(4), MAIN_GROUP);
 
             let is_converged = || fleet.iter().all(|node| node.cluster_size() == 4);
             let elapsed = until("all nodes see each other", is_converged).await;

@@ -15,7 +15,9 @@ fn packets_sent(nodes: &TestCluster) -> u64 {
         .iter()
         .flat_map(|node| nodes.iter().map(|peer| node.explain(&peer.node_id())));
     explanations
-        .filter_map(|explanation| Some(explanation?.connection?.packets_sent))
+        .flatten()
+        .filter_map(|explanation| explanation.connection)
+        .map(|connection| connection.packets_sent)
         .sum()
 }
 

@@ -15,6 +15,9 @@ use crate::{Cluster, Config};
 const SERVICE_NAME: &str = "phalanx.edge.svc:7946";
 /// Far longer than it takes to found a cluster.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(40);
+/// The network's groups on both sides of the firewall. Packets pass only within a group.
+const MAIN_GROUP: u8 = 0;
+const FIREWALLED_GROUP: u8 = 1;
 
 #[derive(Clone, Copy)]
 struct Setup<'a> {
@@ -63,10 +66,17 @@ fn set_service_addresses(env: &TestEnv, numbers: RangeInclusive<u8>) {
     env.network.set_name(SERVICE_NAME, vec![addresses]);
 }
 
-/// Closes or opens the firewall around the third zone.
-fn set_firewall(env: &TestEnv, is_closed: bool) {
+fn close_firewall(env: &TestEnv) {
+    set_group_of_third_zone(env, FIREWALLED_GROUP);
+}
+
+fn open_firewall(env: &TestEnv) {
+    set_group_of_third_zone(env, MAIN_GROUP);
+}
+
+fn set_group_of_third_zone(env: &TestEnv, group: u8) {
     for number in [5, 6] {
-        env.network.set_group(address(number), is_closed.into());
+        env.network.set_group(address(number), group);
     }
 }
 
@@ -93,14 +103,14 @@ mod slow {
             requires_most_seeds: false,
             ..MOST_SEEDS_REQUIRED
         };
-        set_firewall(&env, true);
+        close_firewall(&env);
 
         let old_sites = setup.start(&env, 1..=4).await;
         let new_site = setup.start(&env, 5..=6).await;
         assert_eq!(sync_and_count_silent_seeds(&old_sites).await, [0; 4]);
         assert_eq!(sync_and_count_silent_seeds(&new_site).await, [4; 2]);
 
-        set_firewall(&env, false);
+        open_firewall(&env);
         sleep(SYNC_TIMEOUT / 4).await;
         assert_eq!(sync_and_count_silent_seeds(&new_site).await, [0; 2]);
     }
@@ -123,7 +133,7 @@ mod slow {
                 uses_service_name,
                 ..MOST_SEEDS_REQUIRED
             };
-            set_firewall(&env, true);
+            close_firewall(&env);
 
             let old_sites = setup.start(&env, 1..=4).await;
             sync_and_count_silent_seeds(&old_sites).await;
@@ -133,7 +143,7 @@ mod slow {
             assert!(new_site[0].wait_synced(SYNC_TIMEOUT).await.is_err());
             assert_eq!(new_site[1].driver().silent_seeds().unwrap().len(), 4);
 
-            set_firewall(&env, false);
+            open_firewall(&env);
             assert_eq!(sync_and_count_silent_seeds(&new_site).await, [0; 2]);
             assert!(new_site.iter().all(has_ban));
         }

@@ -145,8 +145,10 @@ async fn the_limit_on_types_holds_across_the_slices_of_a_batch() {
     let env = test_env(LinkConditions::default());
     let writer = env.node(1).await;
     let mut batch = records(&writer, 9_000);
+    let records_per_type = 30;
     for (number, record) in batch.iter_mut().enumerate() {
-        record.state_type = format!("type-{}", number / 30).as_str().into();
+        let type_name = format!("type-{}", number / records_per_type);
+        record.state_type = type_name.as_str().into();
     }
 
     let result = writer.broadcast_many(batch.clone());

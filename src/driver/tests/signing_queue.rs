@@ -218,7 +218,8 @@ async fn a_reload_replaces_a_key_that_hangs() {
         key.wait_until_reached().await;
 
         let replacement = if is_device {
-            gated_identity(&authority, "slow").0
+            let (identity, _open_key) = gated_identity(&authority, "slow");
+            identity
         } else {
             authority.issue(&id("slow")).unwrap()
         };

@@ -106,6 +106,7 @@ impl SeedDialler {
         let (mut failed, untried): (Vec<_>, Vec<_>) = memberless
             .iter()
             .partition(|address| self.last_dial_to.contains_key(address));
+        // The addresses that were dialled longest ago come first.
         failed.cold_sort_by_key(|address| self.last_dial_to.get(address));
 
         let mut outcome = SeedOutcome::AlreadyKnown;
@@ -125,7 +126,8 @@ impl SeedDialler {
                 .dial(run, &failed, limits::HANDSHAKE_TIMEOUT, outcome)
                 .await;
         } else if self.needs_member && self.responders.is_empty() {
-            let sample = &addresses[..addresses.len().min(RETRIES_MIN)];
+            let sample_len = addresses.len().min(RETRIES_MIN);
+            let sample = &addresses[..sample_len];
             outcome = self.dial(run, sample, dial_timeout, outcome).await;
         }
 
@@ -134,15 +136,19 @@ impl SeedDialler {
         let memberless_count = memberless.len();
         self.recount(addresses.iter().chain(&local), memberless);
 
-        let leads_to_member = memberless_count + self.own_addresses.len() < addresses.len();
+        let memberless_or_own_count = memberless_count + self.own_addresses.len();
+        let leads_to_member = memberless_or_own_count < addresses.len();
         if memberless_count > 0 && leads_to_member {
             return outcome.into_partial();
         }
 
-        match self.responders.values().next() {
-            Some((node, _)) if self.needs_member => SeedOutcome::Joined(node.clone()),
-            _ => outcome,
+        if self.needs_member
+            && let Some((node, _epoch)) = self.responders.values().next()
+        {
+            return SeedOutcome::Joined(node.clone());
         }
+
+        outcome
     }
 
     /// Sorts the listed addresses into those that have answered, now or earlier, and the others.
@@ -175,7 +181,8 @@ impl SeedDialler {
 
         while !addresses.is_empty() {
             let next_batch_at = clock::monotonic() + limits::FIRST_RESPONSE_TIMEOUT;
-            let remaining = addresses.split_off(addresses.len().min(CONCURRENT_DIALS_MAX));
+            let batch_len = addresses.len().min(CONCURRENT_DIALS_MAX);
+            let remaining = addresses.split_off(batch_len);
             outcome = self.dial(run, &addresses, dial_timeout, outcome).await;
 
             if !remaining.is_empty() {
@@ -255,8 +262,12 @@ impl SeedDialler {
 
     /// Logs the addresses that have needed no dial.
     fn log_members(&mut self, run: &Running, addresses: &[SocketAddr]) {
+        if !debug_log::is_on() {
+            return;
+        }
+
         // A seed whose member is missing is dialled in any case.
-        if !debug_log::is_on() || (self.needs_member && self.responders.is_empty()) {
+        if self.needs_member && self.responders.is_empty() {
             return;
         }
 
@@ -305,7 +316,8 @@ fn usable_addresses(
         .iter()
         .any(|address| is_reachable_family(run, *address));
     if has_reachable_family {
-        for address in addresses.extract_if(.., |address| !is_reachable_family(run, *address)) {
+        let unreachable = addresses.extract_if(.., |address| !is_reachable_family(run, *address));
+        for address in unreachable {
             log.on_skipped(address, "bind-address has the other IP version");
         }
     }
@@ -324,8 +336,8 @@ fn is_reachable_family(run: &Running, address: SocketAddr) -> bool {
     reachability::wrong_family(run.bound_address.ip(), address).is_none()
 }
 
-/// The epoch of a live member that is connected. With an overlay it suffices that the member is
-/// alive, since its own neighbours watch it.
+/// The epoch of a live member that is connected. With an overlay, in which a node connects to only
+/// some members, it suffices that the member is alive: the nodes that are connected to it watch it.
 fn epoch_if_connected(run: &Running, node: &NodeId) -> Option<u64> {
     let (member, has_overlay) =
         run.read_core(|protocol| (protocol.node(node), protocol.has_overlay()))?;

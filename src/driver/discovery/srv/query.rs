@@ -79,7 +79,8 @@ impl Query {
             }
             DnsTransport::TcpFirst(tcp_timeout) => {
                 let over_tcp = async {
-                    let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect(server)).await??;
+                    let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect(server)).await?;
+                    let stream = connected?;
                     self.send_over_tcp(stream, &question).await
                 };
                 if let Ok(Ok(bytes)) = timeout(tcp_timeout, over_tcp).await {
@@ -155,6 +156,7 @@ impl Query {
         let mut answer = vec![0; answer_length.into()];
         stream.read_exact(&mut answer).await?;
 
+        // The response is parsed here only to check that it answers this query.
         self.parse_response(&answer)?;
         Ok(answer)
     }
@@ -162,7 +164,13 @@ impl Query {
     pub(super) fn encode(&self) -> Result<Vec<u8>> {
         let name = Name::new(&self.name).map_err(invalid_answer)?;
         let qtype = QTYPE::TYPE(self.kind);
-        let question = Question::new(name, qtype, QCLASS::CLASS(CLASS::IN), false);
+        let wants_unicast_response = false; // a flag of multicast DNS
+        let question = Question::new(
+            name,
+            qtype,
+            QCLASS::CLASS(CLASS::IN),
+            wants_unicast_response,
+        );
 
         let mut packet = Packet::new_query(self.id);
         packet.set_flags(PacketFlag::RECURSION_DESIRED);

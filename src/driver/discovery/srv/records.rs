@@ -23,6 +23,8 @@ use crate::util::small_map::SmallMap;
 
 /// The maximum number of a service's hosts that are looked up concurrently.
 const CONCURRENT_LOOKUPS_MAX: usize = 16;
+/// TCP gets the lookup's timeout divided by this, which leaves time to fall back on a datagram.
+const TCP_TIMEOUT_DIVISOR: u32 = 3;
 
 type PortsAndWeights = BTreeSet<(u16, u16)>;
 
@@ -82,7 +84,7 @@ pub async fn look_up(
     let transport = if only_tcp {
         DnsTransport::Tcp
     } else {
-        DnsTransport::TcpFirst(timeout / 3)
+        DnsTransport::TcpFirst(timeout / TCP_TIMEOUT_DIVISOR)
     };
     let name_resolver = Resolver {
         transport,
@@ -126,7 +128,11 @@ fn answer_from_ips(name: &str, ips: Vec<IpAddr>) -> Result<DnsAnswer> {
         return Err(not_found(format!("{name:?} has no address")));
     }
 
-    let addresses = ips.into_iter().map(|ip| (SocketAddr::new(ip, 0), 0));
+    // Only service records have these.
+    let (port, weight) = (0, 0);
+    let addresses = ips
+        .into_iter()
+        .map(|ip| (SocketAddr::new(ip, port), weight));
     Ok(DnsAnswer {
         targets: addresses.collect_map(),
         ..DnsAnswer::default()
@@ -137,7 +143,8 @@ fn answer_from_ips(name: &str, ips: Vec<IpAddr>) -> Result<DnsAnswer> {
 async fn look_up_host(name: &str, resolver: &Resolver) -> Result<DnsAnswer> {
     let v4_error = match resolver.query_records(name, TYPE::A, parse_ip).await {
         Ok(ips) if !ips.is_empty() => return answer_from_ips(name, ips),
-        result => result.err(),
+        Ok(_) => None,
+        Err(error) => Some(error),
     };
 
     // Some servers refuse the query for a family that they have no records of, so the caller
@@ -213,10 +220,11 @@ async fn look_up_service(
             });
         }
 
-        let Some(result) = lookups.join_next().await else {
+        let Some(joined) = lookups.join_next().await else {
             return Ok(answer);
         };
-        let (host_answer, ports) = result??;
+        let host_result = joined?;
+        let (host_answer, ports) = host_result?;
         add_host(&mut answer, host_answer, ports);
     }
 }
@@ -237,7 +245,7 @@ async fn look_up_target(
 
 /// The ports and weights of each host of the first priority. `None` if no target is usable.
 fn first_priority_hosts(mut targets: Vec<Target>) -> Option<SmallMap<String, PortsAndWeights>> {
-    targets.retain(|target| !target.host.is_empty() && target.port > 0);
+    targets.retain(Target::is_usable);
     let first_priority = targets.iter().map(|target| target.priority).min()?;
 
     let mut hosts = SmallMap::<String, PortsAndWeights>::new();

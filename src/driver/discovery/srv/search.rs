@@ -25,7 +25,8 @@ pub(super) enum AfterError {
     /// For seeds, where a wrong answer does no harm. Only a search domain that times out ends the
     /// list, to bound the wait.
     NextDomain,
-    /// For sources, where the same name in another domain would replace a pool's backends.
+    /// For the agent's sources of backends, where the same name in another domain would replace a
+    /// pool's backends.
     NoFurtherDomain,
 }
 
@@ -122,7 +123,8 @@ pub(super) fn not_found(message: String) -> Error {
 }
 
 fn parse_ndots(option: &str) -> Option<usize> {
-    let ndots: usize = option.strip_prefix("ndots:")?.parse().ok()?;
+    let digits = option.strip_prefix("ndots:")?;
+    let ndots: usize = digits.parse().ok()?;
     Some(ndots.min(NDOTS_MAX))
 }
 

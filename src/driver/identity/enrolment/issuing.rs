@@ -1,4 +1,4 @@
-//! Runs an issuer beside a node, whose roots, revocation lists and members it uses.
+//! Runs an issuer beside a node, whose roots, revocation lists (CRLs) and members it uses.
 
 use std::{
     net::{SocketAddr, UdpSocket},
@@ -30,7 +30,8 @@ use crate::{
 };
 
 /// The maximum wait for the node's first sync, which brings the revocations that it has missed. An
-/// issuer that is cut off must still renew; peers refuse what it wrongly grants to a revoked node.
+/// issuer that reaches no peer must still renew; peers refuse what it wrongly grants to a revoked
+/// node.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(3);
 /// The number of members that a client gets as seeds, besides the issuer's own node.
 const EXTRA_SEEDS: usize = 2;
@@ -54,7 +55,8 @@ impl Driver {
             return Err(unusable_issuer(&issuer, reason, "set state-dir"));
         };
 
-        // From now on the node passes the issuer's empty list to peers that require one.
+        // From now on the node passes the issuer's own CRL, which revokes nothing, to peers that
+        // require one.
         self.add_authorities(vec![issuer.certificate().clone()]);
         let shared_credentials = run.crypto.credentials.clone();
         if shared_credentials.get().identity.lists().is_empty() {
@@ -117,7 +119,8 @@ impl Driver {
         Ok(())
     }
 
-    /// Activates the issuer's empty list, if `tls.crl` was published without it.
+    /// Activates the issuer's own CRL, which revokes nothing, if `tls.crl` was published without
+    /// it.
     fn add_own_list(&self, run: &Running, issuer: &Issuer) -> Result<(), Error> {
         let crl = issuer.empty_list()?;
         let mut settings = lock(&self.settings);
@@ -185,7 +188,9 @@ impl IssuerService {
             answer.roles = self.roles();
             self.pending_hosts.add(node, chain);
         } else if request.is_trial {
-            // A trial is not logged, and no certificate may be handed out without a log line.
+            // A trial request only checks whether the issuer would renew, and is not logged. No
+            // certificate may be issued without a log line, so the node's is removed from the
+            // chain.
             answer.chain.remove(0);
         } else {
             tracing::info!(
@@ -207,7 +212,7 @@ impl IssuerService {
         chain: &[CertificateDer<'static>],
         request: &EnrolRequest,
     ) -> Result<GrantedCertificate, IssuerError> {
-        // A list that revokes this node never becomes active here, so the decision would not
+        // A CRL that revokes this node never becomes active here, so the decision would not
         // notice it.
         if self.driver().is_some_and(|driver| driver.is_revoked()) {
             return Err(IssuerError::Failed("that issuer is revoked".into()));

@@ -1,6 +1,6 @@
 //! Gets a node's first certificate from an issuer, with a token.
 //!
-//! `renewal` gets the later ones, and `trial` queries issuers for `doctor`. `issuing` is the
+//! `renewal` gets the later ones, and `trial` makes dry runs for `doctor`. `issuing` is the
 //! issuer's side, and `notice` reports to the cluster when an issuer needs an operator.
 
 mod issuing;
@@ -178,13 +178,18 @@ async fn enrol(
             Err(failures) => failures,
         };
 
-        may_have_used_token |= failures
+        if failures
             .iter()
-            .any(|(_, failure)| may_have_been_granted(failure));
+            .any(|(_, failure)| may_have_been_granted(failure))
+        {
+            may_have_used_token = true;
+        }
 
         let can_retry = failures.iter().any(|(_, failure)| is_temporary(failure))
             && !failures.iter().any(|(_, failure)| is_final(failure));
         if !can_retry || started_at.elapsed() + delay > ENROL_TIMEOUT {
+            // If the token may be used up, the key stays: the next call requests a certificate for
+            // the same key.
             if !may_have_used_token {
                 stored_key.remove_all();
             }
@@ -349,6 +354,7 @@ impl Driver {
             .into_values()
             .filter(|member| member.status != NodeStatus::Left && member.node_id != self.node_id)
             .collect();
+        // Live members come first.
         members.cold_sort_by_key(|member| member.status != NodeStatus::Alive);
 
         let tagged_issuers = members
@@ -514,5 +520,5 @@ async fn run_on_own_runtime<T: Send + 'static, F: Future<Output = Result<T, Erro
         result
     });
 
-    task.await.map_err(|_| Error::NotRunning)?
+    task.await.unwrap_or(Err(Error::NotRunning))
 }

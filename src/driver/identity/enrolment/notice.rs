@@ -28,6 +28,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const RECORD_TTL: Duration = Duration::from_secs(3_600);
 /// A host that enrols at its start is a member within this time.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// The minimum time for which a host is tracked, so that it is overdue before it is forgotten.
+const PENDING_TTL_MIN: Duration = JOIN_TIMEOUT.saturating_mul(2);
 /// The maximum number of hosts that are tracked until they join.
 const PENDING_HOSTS_MAX: usize = 1_024;
 /// The maximum number of hosts that the record names.
@@ -101,10 +103,11 @@ impl PendingHosts {
         for (node, host) in hosts {
             let member = run.read_core(|protocol| protocol.node(&node)).flatten();
             let has_joined = member.is_some_and(|member| {
-                member.status == NodeStatus::Alive || member.epoch >= wall_ms(host.since_wall)
+                let has_started_since_enrolling = member.epoch >= wall_ms(host.since_wall);
+                member.status == NodeStatus::Alive || has_started_since_enrolling
             });
             let waited = host.since.elapsed();
-            let is_forgotten = waited >= forgotten_after.max(2 * JOIN_TIMEOUT);
+            let is_forgotten = waited >= forgotten_after.max(PENDING_TTL_MIN);
             if has_joined || is_forgotten {
                 lock(&self.0).remove(&node);
                 continue;

@@ -1,8 +1,8 @@
 //! Keeps a running node certified: renews in time, and enrols again with its token once the
 //! certificate is unusable.
 //!
-//! A revoked node receives no list, since its peers refuse it. So it queries the issuers at each
-//! start, and after a refusal.
+//! A revoked node receives no revocation list (CRL), since its peers refuse it. So it queries the
+//! issuers at each start, and after a refusal.
 
 use std::{
     cmp::Reverse,
@@ -35,15 +35,25 @@ use crate::{
     wire::enrolment::{EnrolAnswer, EnrolRequest},
 };
 
-/// The maximum delay between attempts to renew. Shorter certificates get at least six attempts in
-/// their last third.
+/// The maximum delay between attempts to renew.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(600);
+/// A certificate's lifetime divided by this limits that delay too, and the wait for further
+/// issuers. So a short certificate gets at least six attempts in its last third.
+const RETRY_LIFETIME_DIVISOR: u32 = 20;
 /// The maximum delay between attempts while the certificate is unusable. An operator may then be
 /// waiting for a new token to take effect.
 const UNUSABLE_RETRY_DELAY_MAX: Duration = Duration::from_secs(8);
 /// The maximum time between checks: the wall clock may jump, and a reload changes the certificate.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
-/// The minimum time between two trial requests (revocation checks), which any member can provoke.
+/// A short certificate is checked at least this often in its lifetime.
+const CHECKS_PER_LIFETIME: u32 = 4;
+/// The minimum time between checks, however short the certificate's lifetime.
+const CHECK_INTERVAL_MIN: Duration = Duration::from_millis(10);
+/// The part of a wait that a wake-up cannot cut short.
+const WAKE_UP_DELAY: Duration = Duration::from_millis(100);
+/// A certificate with less time left counts as expired, since it would expire during a start.
+const EXPIRY_MARGIN: Duration = Duration::from_secs(1);
+/// The minimum time between two revocation checks, which any member can provoke.
 const TRIAL_INTERVAL_MIN: Duration = Duration::from_secs(5);
 /// The maximum wait for further issuers, once one has answered.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -74,7 +84,7 @@ pub(super) async fn keep_certified(driver: Weak<Driver>, wake_up: Arc<Notify>) {
         drop(driver); // do not keep it alive while waiting
 
         // A wake-up cuts a wait short, but never causes a busy loop.
-        let min_wait = wait.min(RETRY_DELAY / 5);
+        let min_wait = wait.min(WAKE_UP_DELAY);
         sleep(min_wait).await;
         let _ = timeout(wait.saturating_sub(min_wait), wake_up.notified()).await;
     }
@@ -101,6 +111,8 @@ impl Schedule {
         };
 
         let can_replace = driver.can_replace(&identity);
+        // A node that runs an issuer checks for its own revocation, even if it cannot replace its
+        // certificate.
         if !can_replace && lock(&driver.settings).renewals.issuer_expiry.is_none() {
             return CHECK_INTERVAL;
         }
@@ -143,8 +155,8 @@ impl Schedule {
         *lock(&driver.enrolment.last_error) = None;
         self.retry_delay = RETRY_DELAY;
 
-        let wait = wait_max.min(CHECK_INTERVAL).min(identity.lifetime() / 4);
-        wait.max(Duration::from_millis(10))
+        let check_interval = CHECK_INTERVAL.min(identity.lifetime() / CHECKS_PER_LIFETIME);
+        wait_max.min(check_interval).max(CHECK_INTERVAL_MIN)
     }
 
     /// The time until the certificate is due for renewal. `None` unless an issuer renews it.
@@ -183,7 +195,8 @@ impl Schedule {
         } else {
             RETRY_DELAY_MAX
         };
-        self.back_off((identity.lifetime() / 20).clamp(RETRY_DELAY, max_delay))
+        let max_delay_for_lifetime = identity.lifetime() / RETRY_LIFETIME_DIVISOR;
+        self.back_off(max_delay_for_lifetime.clamp(RETRY_DELAY, max_delay))
     }
 
     /// Counts a failure. If a report is due, publishes it, and returns the number of failures since
@@ -214,8 +227,7 @@ impl Driver {
             return Some(OldCertificate::Revoked);
         }
 
-        // A certificate with less than a second left would expire during a start.
-        let has_expired = identity.not_after() < clock::wall_now() + Duration::from_secs(1);
+        let has_expired = identity.not_after() < clock::wall_now() + EXPIRY_MARGIN;
         has_expired.then_some(OldCertificate::Expired)
     }
 
@@ -233,7 +245,8 @@ impl Driver {
         self.enrolment.needs_revocation_check.load(SeqCst) && !self.is_revoked()
     }
 
-    /// Queries the issuers to learn whether the certificate is revoked.
+    /// Queries the issuers to learn whether the certificate is revoked. It sends a trial request,
+    /// which is a dry run of a renewal.
     async fn check_revocation(self: &Arc<Self>, identity: Identity) {
         self.enrolment.needs_revocation_check.store(false, SeqCst);
 
@@ -248,7 +261,7 @@ impl Driver {
     /// Queries all known issuers, and records a revocation. Blocks on the disk.
     async fn query_issuers(&self, identity: &Identity, request: &EnrolRequest) -> IssuerAnswers {
         let issuers = self.learn_contacts(&[]).issuers;
-        let straggler_timeout = STRAGGLER_TIMEOUT.min(identity.lifetime() / 20);
+        let straggler_timeout = STRAGGLER_TIMEOUT.min(identity.lifetime() / RETRY_LIFETIME_DIVISOR);
         let client = Arc::new(identity.issuer_client());
         let answers = request_from_all(&client, &issuers, request, straggler_timeout).await;
 
@@ -329,7 +342,7 @@ impl Driver {
 
         let mut renewed = supplied.with_chain(&answer.chain)?;
         if policy.crl_required {
-            // An issuer of 0.1.2 or earlier sends no list, but peers may have sent it.
+            // An issuer of 0.1.2 or earlier sends no CRL, but peers may have sent it.
             let current_crls = self
                 .identity()
                 .map(|identity| identity.list_ders())
@@ -338,7 +351,7 @@ impl Driver {
             renewed = renewed.with_issuers_list(&crls)?;
         }
 
-        // The check uses only the lists in the files, as the next start will.
+        // The check uses only the CRLs in the files, as the next start will.
         renewed.check_usable(policy, clock::wall_now())?;
         self.apply_identity(renewed.clone())?;
         *lock(&self.enrolment.unsaved) = Some(renewed);
@@ -361,7 +374,7 @@ impl Driver {
             && in_use.is_some_and(|in_use| in_use.serial() == renewed.serial())
             && let Some(cert) = &tls.cert
         {
-            // The list comes first: with `crl-required`, a certificate without it would fail the
+            // The CRL comes first: with `crl-required`, a certificate without it would fail the
             // next start.
             if let Some(crl_path) = &tls.crl
                 && tls.crl_required
@@ -402,9 +415,10 @@ impl Driver {
         let mut issuers = host.issuers().to_vec();
         if host.token().info().is_group {
             issuers.extend(lock(&self.enrolment.contacts).issuers.clone());
-            issuers = Contacts::new(issuers, []).issuers;
+            let no_seeds = [];
+            issuers = Contacts::new(issuers, no_seeds).issuers;
 
-            // An issuer that accepts a revoked certificate is missing the list, perhaps because it
+            // An issuer that accepts a revoked certificate is missing the CRL, perhaps because it
             // is revoked itself.
             let is_stale =
                 |issuer: &String| answers.granted.iter().any(|(address, _)| address == issuer);
@@ -427,8 +441,9 @@ impl Driver {
         );
 
         let config = &self.setup().config;
+        let is_same_id = enrolled.node_id().as_ref() == Some(&self.node_id);
         let is_same_zone = enrolled.zone().is_none() || enrolled.zone() == config.zone.as_deref();
-        if enrolled.node_id().as_ref() != Some(&self.node_id) || !is_same_zone {
+        if !is_same_id || !is_same_zone {
             self.enrolment.needs_restart.send_replace(true);
 
             let label = format!("certificate of {}", self.node_id);

@@ -1,5 +1,5 @@
-//! Checks whether issuers would refuse a node, for `doctor`. No token is spent, and no file is
-//! written.
+//! Checks whether issuers would refuse a node, for `doctor`. It sends a trial request, which is a
+//! dry run: no token is spent, and no file is written.
 
 use std::{path::Path, sync::Arc, thread, time::Duration};
 
@@ -50,7 +50,9 @@ pub(crate) fn refusal_of_certificate(
 ) -> Option<Error> {
     let own_issuer = identity.issuer().map(|issuer| issuer.address);
     let saved_issuers = Contacts::read_beside(cert).issuers;
-    let issuers = Contacts::new(own_issuer.into_iter().chain(saved_issuers), []).issuers;
+    let addresses = own_issuer.into_iter().chain(saved_issuers);
+    let no_seeds = [];
+    let issuers = Contacts::new(addresses, no_seeds).issuers;
 
     let answers = run_trial(identity.issuer_client(), &issuers)?;
     if !answers.granted.is_empty() && !answers.indicates_revocation() {
@@ -79,5 +81,6 @@ fn run_trial(client: IssuerClient, issuers: &[String]) -> Option<IssuerAnswers> 
         Some(answers)
     });
 
-    thread.ok()?.join().ok()?
+    let thread = thread.ok()?;
+    thread.join().unwrap_or(None)
 }

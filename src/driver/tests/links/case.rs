@@ -4,6 +4,9 @@ use std::time::Duration;
 
 use fastrand::Rng;
 
+/// The rate, in kbit/s, below which a link counts as low-bandwidth.
+pub(super) const LOW_BANDWIDTH_KBIT: u64 = 2_000;
+
 /// The form in which nodes get their seeds. Every form lists all nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SeedForm {
@@ -47,7 +50,7 @@ pub(super) enum StartOrder {
     Shuffled(Duration),
     /// The first zone runs and has a record. Then all other nodes start together.
     NewSites,
-    /// The first zone is cut off from the others until all nodes have run for a while.
+    /// The first zone is partitioned from the others until all nodes have run for a while.
     BehindFirewall,
 }
 
@@ -69,7 +72,7 @@ pub(super) struct LinkCase {
     pub(super) value_len: usize,
     /// The number of values in the burst, and the bytes of each.
     pub(super) burst: (usize, usize),
-    /// The time for which one zone is cut off after the burst.
+    /// The time for which one zone is partitioned from the others after the burst.
     pub(super) partition_duration: Duration,
 }
 
@@ -124,17 +127,20 @@ impl LinkCase {
 
     /// Below 2 Mbit/s, phalanx may be slow and send copies.
     pub(super) fn is_low_bandwidth(&self) -> bool {
-        self.kbit < 2_000
+        self.kbit < LOW_BANDWIDTH_KBIT
     }
 
     /// The time that a link needs for these bytes.
     pub(super) fn transfer_time(&self, bytes: usize) -> Duration {
-        Duration::from_micros(bytes as u64 * 8_000 / self.kbit)
+        let bits = bytes as u64 * 8;
+        let micros_per_ms = 1_000;
+        Duration::from_micros(bits * micros_per_ms / self.kbit) // a kbit/s is a bit per millisecond
     }
 
     /// The interval between steady writes: ten a second, or as many as use half of the link.
     pub(super) fn write_interval(&self) -> Duration {
-        (self.transfer_time(self.value_len) * 2).max(Duration::from_millis(100))
+        let interval_at_half_rate = self.transfer_time(self.value_len) * 2;
+        interval_at_half_rate.max(Duration::from_millis(100))
     }
 }
 

@@ -4,9 +4,9 @@
 //! Once a fault is fixed, its test fails: delete its `should_panic`, its clause and its row.
 
 use super::{
-    case::{LinkCase, StartOrder},
+    case::{LOW_BANDWIDTH_KBIT, LinkCase, StartOrder},
     ms, on_paused_time,
-    path_bounds::{Figure, PACKET_PAYLOAD, SceneViolation, violations},
+    path_bounds::{PACKET_PAYLOAD, SceneMetric, SceneViolation, violations},
     phases::{self, LinkViolation},
     scene::{FaultyHost, Scene},
     score::Score,
@@ -25,7 +25,7 @@ pub(super) fn explains_case_violation(case: &LinkCase, violation: &LinkViolation
 
 /// Whether a known fault explains a violation in a random scene. All need a host below 2 Mbit/s.
 pub(super) fn explains_scene_violation(scene: &Scene, violation: &SceneViolation) -> bool {
-    let Some(FaultyHost::LowBandwidth(kbit @ ..2_000)) = scene.faulty_host else {
+    let Some(FaultyHost::LowBandwidth(kbit @ ..LOW_BANDWIDTH_KBIT)) = scene.faulty_host else {
         return false;
     };
 
@@ -41,18 +41,18 @@ pub(super) fn explains_scene_violation(scene: &Scene, violation: &SceneViolation
                 && (has_dead_near_hosts || has_large_burst)
         }
         SceneViolation::Time {
-            figure: Figure::P99,
+            metric: SceneMetric::P99,
             ..
         } => scene.loss > 0 && scene.links.value_len > PACKET_PAYLOAD,
         SceneViolation::Time {
-            figure: Figure::WriteBesideLoad,
+            metric: SceneMetric::WriteBesideBurst,
             ..
         } => has_large_burst,
         SceneViolation::Time { .. } => false,
     }
 }
 
-/// A scene whose second zone has a host at 256 kbit/s, and whose load is eight values of 250 kB.
+/// A scene whose second zone has a host at 256 kbit/s, and whose burst is eight values of 250 kB.
 fn with_low_bandwidth_host(zones: &[usize], round_trip_ms: u64, sim_seed: u64) -> Scene {
     let mut scene = Scene::new(zones, ms(round_trip_ms));
     scene.faulty_host = Some(FaultyHost::LowBandwidth(256));
@@ -61,7 +61,8 @@ fn with_low_bandwidth_host(zones: &[usize], round_trip_ms: u64, sim_seed: u64) -
     scene
 }
 
-/// Runs the updates of a scene and some loads, and panics with the violations of the first bad run.
+/// Runs the updates of a scene and some bursts, and panics with the violations of the first bad
+/// run.
 fn assert_no_violation(mut scene: Scene, bursts: usize) {
     for _ in 0..SIM_SEED_COUNT {
         let run = async { Score::measure_writes(&mut scene.bed(), &scene, bursts).await };
@@ -102,7 +103,8 @@ mod slow {
         scene.links.value_len = 700;
         scene.dead_zone_size = 12;
 
-        assert_no_violation(scene, 0);
+        let bursts = 0;
+        assert_no_violation(scene, bursts);
     }
 
     #[test]
@@ -111,7 +113,8 @@ mod slow {
         let mut scene = with_low_bandwidth_host(&[2, 4, 2], 50, 4_181);
         scene.jitter = ms(25);
 
-        assert_no_violation(scene, 4);
+        let bursts = 4;
+        assert_no_violation(scene, bursts);
     }
 
     #[test]
@@ -122,16 +125,18 @@ mod slow {
         scene.links.value_len = 2_000;
         scene.loss = 2;
 
-        assert_no_violation(scene, 0);
+        let bursts = 0;
+        assert_no_violation(scene, bursts);
     }
 
     #[test]
-    #[should_panic(expected = "WriteBesideLoad")]
+    #[should_panic(expected = "WriteBesideBurst")]
     fn a_low_bandwidth_host_delays_no_small_write_beside_a_load() {
         let mut scene = with_low_bandwidth_host(&[2, 2], 20, 8_330);
         scene.links.kbit = 100_000;
         scene.loss = 2;
 
-        assert_no_violation(scene, 4);
+        let bursts = 4;
+        assert_no_violation(scene, bursts);
     }
 }

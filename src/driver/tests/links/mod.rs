@@ -3,7 +3,7 @@
 //!
 //! A `case` is drawn from a sim seed, `test_bed` builds it, and `phases` runs it and checks the
 //! guarantees that hold on every link. A `scene` is an ordinary network, on which speed counts too:
-//! `score` measures it, `path_bounds` compares the figures with what the path allows, and
+//! `score` measures it, `path_bounds` compares the results with what the path allows, and
 //! `scorecard` with the recorded ones. `known_faults` has the expected failures of cases and
 //! scenes, and the other files have named cases.
 //!
@@ -61,12 +61,12 @@ mod slow {
         });
         assert!(phases::start(&mut bed).await.is_empty());
 
-        bed.cut_off(Some(0));
+        bed.isolate_zone(0);
         bed.run(secs(40)).await;
 
         bed.case.kbit = 256;
         bed.network.set_bottleneck(bed.zone_links());
-        bed.cut_off(None);
+        bed.end_partition();
 
         assert!(bed.run_until(secs(300), TestBed::is_one_cluster).await);
     }
@@ -82,7 +82,7 @@ mod slow {
         }
     }
 
-    /// Cuts a node off from eight near peers while a transfer fills its link of 256 kbit/s.
+    /// Isolates a node from eight near peers while a transfer fills its link of 256 kbit/s.
     async fn returns_after_partition(sim_seed: u64) -> bool {
         let mut scene = scene::Scene::new(&[8, 1], ms(2));
         scene.links.sim_seed = sim_seed;
@@ -94,9 +94,9 @@ mod slow {
         bed.write(0, (2, 250_000));
         bed.run(secs(10)).await;
 
-        bed.cut_off(Some(1));
+        bed.isolate_zone(1);
         bed.run(secs(30)).await;
-        bed.cut_off(None);
+        bed.end_partition();
 
         let has_recovered = |bed: &TestBed| bed.has_all_writes() && bed.is_one_cluster();
         bed.run_until(secs(300), has_recovered).await

@@ -19,6 +19,8 @@ const OVERHEAD_PER_VALUE: usize = 200;
 /// The bytes a second that pings, gossip and acks may bring into a zone, for each node of the
 /// cluster.
 const BYTES_PER_NODE: usize = 500;
+/// The maximum length of a value that may be sent twice, because it fits a datagram.
+const SMALL_VALUE_LEN_MAX: usize = 1_300;
 
 /// A guarantee that a case has broken.
 #[derive(Debug)]
@@ -69,10 +71,10 @@ pub(super) async fn start(bed: &mut TestBed) -> Vec<LinkViolation> {
         StartOrder::Shuffled(max_delay) => start_shuffled(bed, max_delay).await,
         StartOrder::NewSites => violations.extend(start_new_sites(bed).await),
         StartOrder::BehindFirewall => {
-            bed.cut_off(Some(0));
+            bed.isolate_zone(0);
             start_shuffled(bed, Duration::ZERO).await;
             bed.run(secs(15)).await;
-            bed.cut_off(None);
+            bed.end_partition();
         }
     }
 
@@ -121,7 +123,8 @@ fn is_synced_without_state(bed: &TestBed, node: usize) -> bool {
     bed.is_synced(node) && bed.nodes[node].get(&routes(), "old").is_none()
 }
 
-/// Writes steadily at one node. In between, that node writes a burst, and any node gives an order.
+/// Writes steadily at one node. In between, that node writes a burst, and any node gives an order
+/// (a small, urgent write).
 pub(super) async fn burst(bed: &mut TestBed) -> Vec<LinkViolation> {
     let case = bed.case.clone();
     let writer = bed.rng.usize(..bed.nodes.len());
@@ -139,7 +142,9 @@ pub(super) async fn burst(bed: &mut TestBed) -> Vec<LinkViolation> {
     let order = bed.write_order(operator);
     // The steady writes and the headers leave a third of the link. QUIC needs round trips to find
     // its rate.
-    write_steadily(bed, writer, backlog_time * 3 + case.round_trip * 30).await;
+    let catch_up_time = backlog_time * 3;
+    let ramp_up_time = case.round_trip * 30;
+    write_steadily(bed, writer, catch_up_time + ramp_up_time).await;
 
     let mut violations = Vec::from_iter(check_recovery(bed, writer, burst).await);
     violations.extend(converge(bed).await);
@@ -157,7 +162,11 @@ pub(super) async fn burst(bed: &mut TestBed) -> Vec<LinkViolation> {
 /// Checks that the backlog has ended although the writes go on. A low-bandwidth link gets more
 /// time.
 async fn check_recovery(bed: &mut TestBed, writer: usize, burst: usize) -> Option<LinkViolation> {
-    let allowed = bed.case.round_trip + bed.case.transfer_time(bed.case.value_len) * 2 + ms(50);
+    let value_time = bed.case.transfer_time(bed.case.value_len);
+    let margin = value_time + ms(50);
+    let allowed = bed.case.round_trip + value_time + margin;
+    let sample_duration = secs(3).max(allowed * 4);
+
     let mut deadline = clock::monotonic();
     if bed.case.is_low_bandwidth() {
         deadline += LOW_BANDWIDTH_RECOVERY_TIMEOUT;
@@ -165,7 +174,7 @@ async fn check_recovery(bed: &mut TestBed, writer: usize, burst: usize) -> Optio
 
     loop {
         let has_burst_arrived = bed.has_arrived(burst);
-        let recent_writes = write_steadily(bed, writer, secs(3).max(allowed * 4)).await;
+        let recent_writes = write_steadily(bed, writer, sample_duration).await;
         let latency = if has_burst_arrived {
             percentile(bed, &recent_writes, 50)
         } else {
@@ -181,16 +190,16 @@ async fn check_recovery(bed: &mut TestBed, writer: usize, burst: usize) -> Optio
     }
 }
 
-/// Cuts off one zone while every node writes.
+/// Isolates one zone while every node writes.
 async fn partition(bed: &mut TestBed) -> Vec<LinkViolation> {
     let zone = bed.rng.usize(..bed.case.zones.len());
-    bed.cut_off(Some(zone));
+    bed.isolate_zone(zone);
     for writer in 0..bed.nodes.len() {
         bed.write(writer, (1, bed.case.value_len));
     }
     bed.run(bed.case.partition_duration).await;
 
-    bed.cut_off(None);
+    bed.end_partition();
     bed.run(secs(5)).await;
 
     let mut violations = Vec::from_iter(converge(bed).await);
@@ -282,16 +291,18 @@ fn check_copies(
     duration: Duration,
 ) -> Option<LinkViolation> {
     let seconds = usize::try_from(duration.as_secs()).unwrap();
-    let small_values = if bed.case.value_len <= 1_300 {
-        bed.values_written - bed.case.burst.0
+    let (burst_count, _) = bed.case.burst;
+    let small_values = if bed.case.value_len <= SMALL_VALUE_LEN_MAX {
+        bed.values_written - burst_count
     } else {
         0
     };
+
+    let values_with_margin = bed.bytes_written * 13 / 10;
+    let overhead = bed.values_written * OVERHEAD_PER_VALUE;
     let second_copies = small_values * (bed.case.value_len + OVERHEAD_PER_VALUE);
-    let allowed = bed.bytes_written * 13 / 10
-        + bed.values_written * OVERHEAD_PER_VALUE
-        + second_copies
-        + seconds * bed.nodes.len() * BYTES_PER_NODE;
+    let background_traffic = seconds * bed.nodes.len() * BYTES_PER_NODE;
+    let allowed = values_with_margin + overhead + second_copies + background_traffic;
 
     let bytes_after = bed.bytes_into_zones();
     let bytes_by_zone = bytes_after

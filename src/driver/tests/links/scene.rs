@@ -11,8 +11,11 @@ use super::{
 };
 use crate::net::memory::Bottleneck;
 
-/// The loads of random scenes: the number of values, and the bytes of each.
-const LOADS: &[(usize, usize)] = &[
+/// The share of packets that is lost while the connections age.
+const LOSS_WHILE_AGEING: f64 = 0.02;
+
+/// The bursts of random scenes: the number of values, and the bytes of each.
+const BURSTS: &[(usize, usize)] = &[
     (2_000, 200),
     (125, 8_000),
     (500, 8_000),
@@ -82,7 +85,7 @@ impl Scene {
         scene.links.sim_seed = sim_seed;
         scene.links.kbit = one_of(rng, &[10_000, 100_000, 1_000_000, 10_000_000]);
         scene.links.value_len = one_of(rng, &[32, 32, 700, 2_000]);
-        scene.links.burst = one_of(rng, LOADS);
+        scene.links.burst = one_of(rng, BURSTS);
         scene.links.partition_duration = secs(one_of(rng, &[4, 12, 45, 100]));
 
         for _ in 0..2 {
@@ -118,11 +121,12 @@ impl Scene {
 
     /// The longest round trip between zones during the impairments.
     pub(super) fn round_trip(&self) -> Duration {
-        self.links.round_trip + self.detour + (self.jitter + self.cross_traffic_delay) * 2
+        let extra_one_way_delay = self.jitter + self.cross_traffic_delay;
+        self.links.round_trip + self.detour + extra_one_way_delay * 2
     }
 
-    /// How often the load is written. Chance decides whether a low-bandwidth node relays it.
-    pub(super) fn load_count(&self) -> usize {
+    /// How often the burst is written. Chance decides whether a low-bandwidth node relays it.
+    pub(super) fn burst_count(&self) -> usize {
         if matches!(self.faulty_host, Some(FaultyHost::LowBandwidth(_))) {
             4
         } else {
@@ -130,6 +134,7 @@ impl Scene {
         }
     }
 
+    /// The last node of the second zone.
     pub(super) fn faulty_node(&self) -> usize {
         self.links.zones[0] + self.links.zones[1] - 1
     }
@@ -148,7 +153,7 @@ impl Scene {
         assert!(violations.is_empty(), "{self:?}: {violations:?}");
 
         let network = Arc::clone(&bed.network);
-        network.set_loss(0.02);
+        network.set_loss(LOSS_WHILE_AGEING);
         tokio::time::sleep(self.age).await;
 
         network.set_loss(f64::from(self.loss) / 100.0);

@@ -1,4 +1,4 @@
-//! Measures a scene: steady updates, a load, a partition and a death, one after the other. The
+//! Measures a scene: steady updates, a burst, a partition and a death, one after the other. The
 //! first node writes.
 
 use std::time::Duration;
@@ -20,18 +20,18 @@ pub(super) const UPDATE_INTERVAL: Duration = ms(37);
 /// The time limit for anything that only has to happen eventually.
 const LIVENESS_TIMEOUT: Duration = secs(400);
 
-/// The figures of one run. Each time ends when the last healthy node has seen the change.
+/// The results of one run. Each time ends when the last healthy node has seen the change.
 #[derive(Debug, Default)]
 pub(super) struct Score {
     pub(super) median: Duration,
     pub(super) p99: Duration,
     /// The bytes that enter the second zone for each update, with headers and pings.
     pub(super) update_bytes: usize,
-    pub(super) load: Duration,
-    /// The latency of a small write of another type during the load.
-    pub(super) write_beside_load: Duration,
-    /// The bytes that enter the second zone during the load, as a percentage of its values' bytes.
-    pub(super) load_percent: usize,
+    pub(super) burst: Duration,
+    /// The latency of a small write of another type during the burst.
+    pub(super) write_beside_burst: Duration,
+    /// The bytes that enter the second zone during the burst, as a percentage of its values' bytes.
+    pub(super) burst_percent: usize,
     /// The time from the end of a partition until both sides have the writes of that time.
     pub(super) heal: Duration,
     /// The time from a loss of power until the node is declared dead.
@@ -48,20 +48,20 @@ impl Score {
 
     /// Runs a scene. Panics if a write is lost, or a death is never detected.
     pub(super) async fn measure(bed: &mut TestBed, scene: &Scene) -> Self {
-        let mut score = Self::measure_writes(bed, scene, scene.load_count()).await;
+        let mut score = Self::measure_writes(bed, scene, scene.burst_count()).await;
         score.heal = time_to_heal(bed).await;
         score.death = time_to_death(bed).await;
         score
     }
 
-    /// Runs the first phases of a scene: the updates, and a number of loads.
+    /// Runs the first phases of a scene: the updates, and a number of bursts.
     pub(super) async fn measure_writes(bed: &mut TestBed, scene: &Scene, bursts: usize) -> Self {
         scene.start(bed).await;
 
         let mut score = Self::default();
         score.measure_updates(bed, scene).await;
         for _ in 0..bursts {
-            score.measure_load(bed).await;
+            score.measure_burst(bed).await;
         }
 
         bed.deaths.retain(|(_, dead)| bed.nodes[*dead].is_running());
@@ -70,7 +70,7 @@ impl Score {
     }
 
     async fn measure_updates(&mut self, bed: &mut TestBed, scene: &Scene) {
-        let before = bed.bytes_into_zones()[1];
+        let bytes_before = bytes_into_second_zone(bed);
 
         let mut writes = Vec::new();
         for number in 0..UPDATES {
@@ -84,14 +84,14 @@ impl Score {
 
         self.median = percentile(bed, &writes, 50);
         self.p99 = percentile(bed, &writes, 99);
-        self.update_bytes = (bed.bytes_into_zones()[1] - before) / UPDATES;
+        self.update_bytes = (bytes_into_second_zone(bed) - bytes_before) / UPDATES;
 
         catch_up(bed).await;
     }
 
-    /// Keeps the worst figures of all calls.
-    async fn measure_load(&mut self, bed: &mut TestBed) {
-        let before = bed.bytes_into_zones()[1];
+    /// Keeps the worst results of all calls.
+    async fn measure_burst(&mut self, bed: &mut TestBed) {
+        let bytes_before = bytes_into_second_zone(bed);
         let (count, len) = bed.case.burst;
 
         let burst = bed.write(0, (count, len));
@@ -99,13 +99,19 @@ impl Score {
         let small_write = bed.write_other_type(0);
         time_until(bed, TestBed::has_all_writes).await;
 
-        self.load = self.load.max(bed.latency(burst));
-        self.write_beside_load = self.write_beside_load.max(bed.latency(small_write));
+        self.burst = self.burst.max(bed.latency(burst));
+        self.write_beside_burst = self.write_beside_burst.max(bed.latency(small_write));
 
         catch_up(bed).await;
-        let percent = (bed.bytes_into_zones()[1] - before) * 100 / (count * len);
-        self.load_percent = self.load_percent.max(percent);
+        let transferred_bytes = bytes_into_second_zone(bed) - bytes_before;
+        let value_bytes = count * len;
+        let percent = transferred_bytes * 100 / value_bytes;
+        self.burst_percent = self.burst_percent.max(percent);
     }
+}
+
+fn bytes_into_second_zone(bed: &TestBed) -> usize {
+    bed.bytes_into_zones()[1]
 }
 
 /// Waits until a low-bandwidth node has all records too, and late copies have crossed.
@@ -122,7 +128,7 @@ fn route_count(node: &Cluster) -> Option<usize> {
 }
 
 async fn time_to_heal(bed: &mut TestBed) -> Duration {
-    bed.cut_off(Some(1));
+    bed.isolate_zone(1);
     let random_offset = ms(bed.rng.u64(..1_000));
     bed.run(bed.case.partition_duration / 2 + random_offset)
         .await;
@@ -131,7 +137,7 @@ async fn time_to_heal(bed: &mut TestBed) -> Duration {
     bed.write_other_type(bed.nodes_in(1)[0]);
     bed.run(bed.case.partition_duration / 2).await;
 
-    bed.cut_off(None);
+    bed.end_partition();
     let elapsed = time_until(bed, TestBed::has_all_writes).await;
     bed.run(secs(20)).await;
     elapsed

@@ -1,4 +1,4 @@
-//! The scorecard: fixed scenes, compared with their recorded figures. `cargo scorecard` prints it.
+//! The scorecard: fixed scenes, compared with their recorded results. `cargo scorecard` prints it.
 
 use std::time::Duration;
 
@@ -10,9 +10,10 @@ use super::{
 };
 
 const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tools/scorecard.md");
-/// The number of sim seeds whose median is a figure, so that no single run's luck decides.
+/// The number of sim seeds whose median is recorded, so that no single run's luck decides.
 const RUNS: u64 = 3;
-/// The columns, each with the noise that a figure may have beyond a quarter of the recorded one.
+/// The columns, each with the noise that a result may have beyond a quarter of the recorded one.
+/// The page calls a burst a "load".
 const COLUMNS: [(&str, usize); 8] = [
     ("median", 2),
     ("99th percentile", 10),
@@ -27,8 +28,8 @@ const COLUMNS: [(&str, usize); 8] = [
 type Figures = [usize; COLUMNS.len()];
 
 pub(super) fn scenes() -> [(&'static str, Scene); 13] {
-    let large_burst = two_nodes(100).with(|scene| scene.links.burst.0 = 1_500);
-    let narrow_link = zones_at_10_mbit().with(|scene| scene.links.burst.0 = 500);
+    let large_burst = two_nodes(100).with(|scene| scene.links.burst = (1_500, 8_000));
+    let narrow_link = zones_at_10_mbit().with(|scene| scene.links.burst = (500, 8_000));
 
     let loss = Scene {
         loss: 2,
@@ -61,7 +62,7 @@ pub(super) fn scenes() -> [(&'static str, Scene); 13] {
 
     let mut jitter = two_nodes(100);
     jitter.jitter = ms(30);
-    jitter.links.burst.0 = 250;
+    jitter.links.burst = (250, 8_000);
 
     let mut old_connection = two_nodes(100);
     old_connection.age = secs(3 * 3_600);
@@ -154,9 +155,9 @@ fn figures(score: &Score) -> Figures {
         millis(score.median),
         millis(score.p99),
         score.update_bytes,
-        millis(score.load),
-        millis(score.write_beside_load),
-        score.load_percent,
+        millis(score.burst),
+        millis(score.write_beside_burst),
+        score.burst_percent,
         millis(score.heal),
         millis(score.death),
     ]
@@ -181,7 +182,8 @@ fn regressions(recorded: &str, name: &str, results: Figures) -> Vec<String> {
     let mut findings = Vec::new();
     for ((column, noise), result) in COLUMNS.into_iter().zip(results) {
         let recorded_result: usize = cells.next().unwrap().trim().parse().unwrap();
-        if result > recorded_result + recorded_result / 4 + noise {
+        let tolerance = recorded_result / 4 + noise;
+        if result > recorded_result + tolerance {
             findings.push(format!(
                 "{name}: {column} is {result}, and was {recorded_result}"
             ));

@@ -30,6 +30,9 @@ use crate::{
 pub(super) const SEED_HOST: &str = "lb.example";
 /// The resolution of measured times. It is finer for a recent write.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// The network's groups during a partition. Packets pass only within a group.
+const MAIN_GROUP: u8 = 0;
+pub(super) const ISOLATED_GROUP: u8 = 1;
 
 pub(super) struct TestBed {
     pub(super) case: LinkCase,
@@ -141,6 +144,8 @@ impl TestBed {
 
     /// Gives each pair of zones its share of the case's round trip.
     pub(super) fn set_latencies(&mut self) {
+        // The first two zones have the full round trip. Every other pair draws its percentage of
+        // it.
         let mut percents = BTreeMap::from([((0, 1), 100)]);
         let mut latencies = BTreeMap::new();
         for (from, from_zone) in self.zones.iter().enumerate() {
@@ -153,8 +158,8 @@ impl TestBed {
                 let percent = *percents
                     .entry(pair)
                     .or_insert_with(|| self.rng.u32(50..=100));
-                let latency = self.case.round_trip * percent / 200;
-                latencies.insert((address_of(from), address_of(to)), latency);
+                let one_way_latency = self.case.round_trip * percent / 100 / 2;
+                latencies.insert((address_of(from), address_of(to)), one_way_latency);
             }
         }
 
@@ -235,11 +240,21 @@ impl TestBed {
         (0..self.nodes.len()).filter(|node| !self.exempt.contains(node))
     }
 
-    /// Cuts one zone off from the others, or with `None` ends the cut.
-    pub(super) fn cut_off(&self, zone: Option<usize>) {
+    /// Partitions one zone from the others.
+    pub(super) fn isolate_zone(&self, zone: usize) {
         for (node, node_zone) in self.zones.iter().enumerate() {
-            let group = u8::from(Some(*node_zone) == zone);
+            let group = if *node_zone == zone {
+                ISOLATED_GROUP
+            } else {
+                MAIN_GROUP
+            };
             self.network.set_group(address_of(node), group);
+        }
+    }
+
+    pub(super) fn end_partition(&self) {
+        for node in 0..self.zones.len() {
+            self.network.set_group(address_of(node), MAIN_GROUP);
         }
     }
 
@@ -254,7 +269,7 @@ impl TestBed {
         self.write_with(writer, state_type, (1, 32), Options::default())
     }
 
-    /// Writes a record with the size and the urgency of a drain.
+    /// Writes an order: a record with the size and the urgency of an operator's drain.
     pub(super) fn write_order(&mut self, writer: usize) -> usize {
         let options = Options {
             urgent: true,
@@ -350,7 +365,8 @@ impl TestBed {
         let latest = self.writes.iter().rfind(|write| !write.missing.is_empty());
         match latest {
             Some(write) if !self.case.is_low_bandwidth() => {
-                (write.written_at.elapsed() / 100).clamp(ms(1), POLL_INTERVAL)
+                let one_percent_of_age = write.written_at.elapsed() / 100;
+                one_percent_of_age.clamp(ms(1), POLL_INTERVAL)
             }
             _ => POLL_INTERVAL,
         }

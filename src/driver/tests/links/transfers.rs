@@ -1,12 +1,12 @@
 //! Updates on long-distance and low-bandwidth links: their bytes, their latency, and the pings and
-//! orders beside them.
+//! orders (small, urgent writes) beside them.
 
 use super::{
     case::LinkCase,
     ms, on_paused_time,
     phases::{self, percentile, write_steadily},
     secs,
-    test_bed::{TestBed, address_of},
+    test_bed::{ISOLATED_GROUP, TestBed, address_of},
 };
 
 async fn started(case: LinkCase) -> TestBed {
@@ -19,7 +19,8 @@ async fn started(case: LinkCase) -> TestBed {
 /// The bytes that have entered the second zone since `before`, as a percentage of the values'
 /// bytes.
 fn percent_transferred(bed: &TestBed, before: &[usize]) -> usize {
-    (bed.bytes_into_zones()[1] - before[1]) * 100 / bed.bytes_written
+    let transferred_bytes = bed.bytes_into_zones()[1] - before[1];
+    transferred_bytes * 100 / bed.bytes_written
 }
 
 #[tokio::test(start_paused = true)]
@@ -84,7 +85,7 @@ async fn a_backlog_goes_to_another_relay_when_its_relay_falls_silent() {
         .into_iter()
         .max_by_key(|node| bed.nodes[*node].stats().net.stream_messages_sent)
         .unwrap();
-    bed.network.set_group(address_of(relay), 1);
+    bed.network.set_group(address_of(relay), ISOLATED_GROUP);
 
     let other_node = if relay == 2 { 3 } else { 2 };
     let has_all_records =

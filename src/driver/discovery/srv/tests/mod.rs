@@ -19,6 +19,7 @@ use super::*;
 use crate::{Authority, Cluster, Config, NodeId};
 
 const SERVICE: &str = "_phalanx._udp.test";
+const RECORD_TTL_SECS: u32 = 5;
 
 /// The transport over which a question has arrived.
 #[derive(Clone, Copy, PartialEq)]
@@ -79,7 +80,7 @@ fn reply<'a>(question: &Packet<'a>, records: impl IntoIterator<Item = RData<'a>>
     let name = question.questions[0].qname.clone();
     reply.answers = records
         .into_iter()
-        .map(|data| ResourceRecord::new(name.clone(), CLASS::IN, 5, data))
+        .map(|data| ResourceRecord::new(name.clone(), CLASS::IN, RECORD_TTL_SECS, data))
         .collect();
     reply
 }
@@ -107,9 +108,7 @@ fn query_type(question: &Packet<'_>) -> TYPE {
 /// A correct answer: these records, and the address 10.0.0.N for each host `hN`.
 fn correct_answer(question: &Packet<'_>, records: &[RData<'static>]) -> Vec<u8> {
     let name = question.questions[0].qname.to_string();
-    let host = name
-        .strip_prefix('h')
-        .and_then(|rest| rest.split('.').next()?.parse::<u16>().ok());
+    let host = host_number(&name);
 
     let data = match (query_type(question), host) {
         (TYPE::SRV, _) => records.to_vec(),
@@ -120,6 +119,13 @@ fn correct_answer(question: &Packet<'_>, records: &[RData<'static>]) -> Vec<u8> 
         _ => Vec::new(),
     };
     encode(&reply(question, data))
+}
+
+/// The N of a name whose first label is `hN`.
+fn host_number(name: &str) -> Option<u16> {
+    let first_label = name.split('.').next()?;
+    let digits = first_label.strip_prefix('h')?;
+    digits.parse().ok()
 }
 
 async fn look_up_service(
@@ -278,7 +284,11 @@ fn new_target(priority: u16, weight: u16, port: u16) -> Target {
 
 #[test]
 fn targets_of_a_later_priority_are_chosen_too() {
-    let targets = (0..1_000).map(|index| new_target(u16::from(index >= 16), 0, 7));
+    // The first priority alone has enough targets to fill the selection.
+    let priorities = std::iter::repeat_n(0, HOSTS_MAX).chain(std::iter::repeat(1));
+    let targets = priorities
+        .take(1_000)
+        .map(|priority| new_target(priority, 0, 7));
 
     assert!(select_targets(targets.collect(), HOSTS_MAX).any(|target| target.priority == 1));
 }

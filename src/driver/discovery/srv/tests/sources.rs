@@ -8,13 +8,16 @@ use super::*;
 use crate::driver::discovery::srv::records::{DnsRecords, look_up};
 
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(60);
+/// The values of `look_up`'s parameter `only_tcp`.
+const ONLY_TCP: bool = true;
+const ANY_TRANSPORT: bool = false;
 
 fn a_record<'a>(host: u8) -> RData<'a> {
     RData::A(Ipv4Addr::new(10, 0, 0, host).into())
 }
 
 async fn count_addresses(records: DnsRecords, servers: &[SocketAddr]) -> usize {
-    let answer = look_up(SERVICE, records, servers, false, LOOKUP_TIMEOUT).await;
+    let answer = look_up(SERVICE, records, servers, ANY_TRANSPORT, LOOKUP_TIMEOUT).await;
     answer.unwrap().targets.len()
 }
 
@@ -64,7 +67,7 @@ async fn a_name_with_both_families_lists_each_machine_once() {
         SERVICE,
         DnsRecords::Addresses,
         &servers,
-        false,
+        ANY_TRANSPORT,
         LOOKUP_TIMEOUT,
     )
     .await;
@@ -93,7 +96,7 @@ async fn a_long_datagram_of_a_server_without_tcp_is_read_completely() {
 
     assert_eq!(count_addresses(DnsRecords::A, &[server]).await, 200);
 
-    let over_tcp_only = look_up(SERVICE, DnsRecords::A, &[server], true, LOOKUP_TIMEOUT).await;
+    let over_tcp_only = look_up(SERVICE, DnsRecords::A, &[server], ONLY_TCP, LOOKUP_TIMEOUT).await;
     assert!(over_tcp_only.is_err());
 }
 
@@ -112,7 +115,8 @@ async fn a_referral_or_a_refusal_without_the_question_is_followed_by_the_next_se
     let referring = server(|question, _| {
         let mut reply = reply(question, []);
         let root = RData::NS(NS(Name::new("a.root-servers.test").unwrap()));
-        let referral = ResourceRecord::new(Name::new("test").unwrap(), CLASS::IN, 5, root);
+        let referral =
+            ResourceRecord::new(Name::new("test").unwrap(), CLASS::IN, RECORD_TTL_SECS, root);
         reply.name_servers.push(referral);
         vec![encode(&reply)]
     });
@@ -130,7 +134,14 @@ async fn a_referral_or_a_refusal_without_the_question_is_followed_by_the_next_se
 
     assert_eq!(count_addresses(DnsRecords::A, &servers).await, 1);
 
-    let result = look_up(SERVICE, DnsRecords::A, &servers[..2], false, LOOKUP_TIMEOUT).await;
+    let result = look_up(
+        SERVICE,
+        DnsRecords::A,
+        &servers[..2],
+        ANY_TRANSPORT,
+        LOOKUP_TIMEOUT,
+    )
+    .await;
     let error = result.unwrap_err().to_string();
     assert!(error.contains("does not resolve this name"), "{error}");
     assert!(error.contains("Refused"), "{error}");
@@ -153,8 +164,9 @@ async fn behind_a_silent_server_only_the_hosts_without_an_additional_record_are_
         let mut reply = reply(question, records.clone());
         for host in 1..=599_u32 {
             let name = Name::new(&format!("H{host}.test")).unwrap().into_owned();
-            let address = RData::A(Ipv4Addr::from(0x0a00_0000 + host).into());
-            let record = ResourceRecord::new(name, CLASS::IN, 5, address);
+            let network = Ipv4Addr::new(10, 0, 0, 0).to_bits();
+            let address = RData::A(Ipv4Addr::from(network + host).into());
+            let record = ResourceRecord::new(name, CLASS::IN, RECORD_TTL_SECS, address);
             reply.additional_records.push(record);
         }
         vec![encode(&reply)]
