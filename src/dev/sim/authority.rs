@@ -22,15 +22,15 @@ pub(super) struct SimAuthority {
 impl SimAuthority {
     pub(super) fn on_list_installed(&mut self, node: &NodeId, issuer: u64, number: u64) {
         if issuer == ISSUER {
-            let list_number = self.lists.entry(node.clone()).or_default();
-            *list_number = number.max(*list_number);
+            let crl_number = self.lists.entry(node.clone()).or_default();
+            *crl_number = number.max(*crl_number);
         }
     }
 
     /// Whether the list that `verifier` has installed revokes `signer`.
     pub(super) fn is_revoked_at(&self, verifier: &NodeId, signer: &NodeId) -> bool {
-        let list_number = self.lists.get(verifier).copied().unwrap_or(0);
-        let mut installed_revocations = self.revoked.iter().zip(0..list_number);
+        let crl_number = self.lists.get(verifier).copied().unwrap_or(0);
+        let mut installed_revocations = self.revoked.iter().zip(0..crl_number);
         installed_revocations.any(|(revoked, _)| revoked == signer)
     }
 

@@ -108,8 +108,8 @@ impl World {
     /// limit outlasts restarts.
     pub(crate) fn set_bandwidth(&mut self, node: &NodeId, rate: Option<u64>) {
         let address = self.address_of(node);
-        for is_inbound in [false, true] {
-            let key = (address, is_inbound);
+        for direction in [false, true] {
+            let key = (address, direction);
             let throttle = self.throttles.by_key.entry(key).or_default();
             throttle.rate = rate.unwrap_or(UNLIMITED_RATE).max(1);
         }
@@ -124,7 +124,7 @@ impl World {
     #[cfg(test)]
     pub(crate) fn bytes_transferred(&self, node: &NodeId) -> [u64; 2] {
         let address = self.address_of(node);
-        [true, false].map(|is_inbound| self.throttles.by_key[&(address, is_inbound)].total_bytes)
+        [true, false].map(|direction| self.throttles.by_key[&(address, direction)].total_bytes)
     }
 
     /// Reports the connections on which a process is sending a throttled stream. QUIC's acks are

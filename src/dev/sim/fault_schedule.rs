@@ -188,8 +188,8 @@ impl World {
                 self.schedule_action(5_000..120_000, FaultAction::RemoveNat(node));
             }
             ScheduledFault::SlowLinks => {
-                let rate = self.rng.u64(16_000..250_000);
-                self.set_bandwidth(&node, Some(rate));
+                let bytes_per_second = self.rng.u64(16_000..250_000);
+                self.set_bandwidth(&node, Some(bytes_per_second));
                 self.schedule_action(5_000..120_000, FaultAction::RestoreBandwidth(node));
             }
             ScheduledFault::ClockSteps => self.step_clock(node),

@@ -515,11 +515,11 @@ impl World {
         let node_id = core.local_node().node_id;
         lock(&self.authority).on_list_installed(&node_id, genuine.issuer, number);
 
-        let mut lists = core.lists();
-        lists.retain(|list| list.issuer != genuine.issuer);
-        lists.push(genuine);
+        let mut crls = core.lists();
+        crls.retain(|crl| crl.issuer != genuine.issuer);
+        crls.push(genuine);
         core.on_list_verdict(from, ListVerdict::Newer, now);
-        core.set_lists(lists, now);
+        core.set_lists(crls, now);
     }
 
     /// Stops a process without notifying its peers.

@@ -151,22 +151,22 @@ impl World {
     /// Installs an authority's revocation list at `node`, as its operator does.
     pub(crate) fn install_list(&mut self, node: &NodeId, issuer: u64, number: u64) {
         let pid = self.pid_of(node);
-        let list = signed_list(self.secret, issuer, number);
+        let crl = signed_list(self.secret, issuer, number);
         lock(&self.authority).on_list_installed(node, issuer, number);
 
         self.command(pid, |core, now| {
-            let mut lists = core.lists();
-            lists.retain(|list| list.issuer != issuer);
-            lists.push(list);
-            core.set_lists(lists, now);
+            let mut crls = core.lists();
+            crls.retain(|crl| crl.issuer != issuer);
+            crls.push(crl);
+            core.set_lists(crls, now);
         });
     }
 
     /// The number of the revocation list that `node` has from `issuer`.
     pub(crate) fn list_number_at(&self, node: &NodeId, issuer: u64) -> Option<u64> {
-        let lists = self.process(node).core.lists();
-        let list = lists.iter().find(|list| list.issuer == issuer)?;
-        Some(u64::from_be_bytes(*list.bytes.first_chunk()?))
+        let crls = self.process(node).core.lists();
+        let crl = crls.iter().find(|crl| crl.issuer == issuer)?;
+        Some(u64::from_be_bytes(*crl.bytes.first_chunk()?))
     }
 
     /// Makes `node` forget a member, as its operator does.

@@ -366,8 +366,8 @@ impl Forger<'_> {
 
     /// Adds a part about revocation lists or certificate chains.
     fn push_credentials(&mut self, packet: &mut Packet) {
-        let lists = self.core.lists();
-        let real_issuer = self.pick(&lists).map_or(1, |list| list.issuer);
+        let crls = self.core.lists();
+        let real_issuer = self.pick(&crls).map_or(1, |list| list.issuer);
         let issuer = self.near(real_issuer);
         let node_id = self.node();
 
@@ -379,7 +379,7 @@ impl Forger<'_> {
             }
             2 => packet.push(kind::NEED_LIST, &NeedList { issuer }),
             3 => {
-                let list = match self.pick(&lists) {
+                let list = match self.pick(&crls) {
                     Some(list) => list.bytes,
                     None => Bytes::from_static(b"no list"),
                 };
