@@ -7,7 +7,7 @@ use crate::{
     NodeId,
     dev::sim::{
         FaultKind, Pid, Step, World,
-        link::{DIAL_TIMEOUT, Dial, DialReason, EndState, SimConn},
+        link::{ACCEPTOR_END, DIAL_TIMEOUT, DIALLER_END, Dial, DialReason, EndState, SimConn},
         micros,
         network::{KEEP_ALIVE_INTERVAL, RETRY_INTERVAL},
         process::CoreInput,
@@ -18,8 +18,11 @@ use crate::{
 
 /// Retransmission delay of a lost handshake packet.
 const HANDSHAKE_RETRANSMIT_DELAY: Duration = Duration::from_secs(1);
-/// The time for which an acceptor waits for an older process with the dialler's id to answer.
+/// The time for which an acceptor waits for the incumbent to answer. The incumbent is an older
+/// process with the dialler's id.
 const INCUMBENT_TIMEOUT: Duration = Duration::from_millis(500);
+/// The one-way trips that a handshake takes until the hello has arrived.
+const TRIPS_UNTIL_HELLO: usize = 3;
 
 impl World {
     pub(super) fn dial(&mut self, pid: Pid, to: NodeId, address: SocketAddr) {
@@ -87,15 +90,15 @@ impl World {
         self.schedule_at(hello_arrives_at, Step::Dial(number));
     }
 
-    /// Draws the time at which the hello of a new dial arrives: after three one-way trips, each of
-    /// which may need retransmissions.
+    /// Draws the time at which the hello of a new dial arrives. Each one-way trip may need
+    /// retransmissions.
     fn draw_hello_arrival(&mut self, from: SocketAddr, to: SocketAddr) -> u64 {
         let loss = self.loss_between(from, to);
         let link = self.link_between(from, to);
         let deadline = self.now + micros(DIAL_TIMEOUT);
 
         let mut time = self.now;
-        for _ in 0..3 {
+        for _ in 0..TRIPS_UNTIL_HELLO {
             time += self.draw_delay(&link);
             while self.draw_chance(loss) && time < deadline {
                 time += micros(HANDSHAKE_RETRANSMIT_DELAY);
@@ -199,7 +202,7 @@ impl World {
         let conn = self.conns.len();
         self.conns.push(SimConn::new([from, target], self.now));
         self.dials[number].accepted = Some((conn, Box::new(welcome)));
-        self.establish_end(conn, 1, hello);
+        self.establish_end(conn, ACCEPTOR_END, hello);
         self.schedule_regular(KEEP_ALIVE_INTERVAL, Step::KeepAlive(conn));
 
         let link = self.link_between(address, self.procs[from].address);
@@ -215,7 +218,7 @@ impl World {
             return;
         };
         let [_, target] = self.conns[conn].pids;
-        if !self.procs[from].running || self.conns[conn].ends[0] == EndState::Closed {
+        if !self.procs[from].running || self.conns[conn].ends[DIALLER_END] == EndState::Closed {
             return;
         }
 
@@ -224,7 +227,7 @@ impl World {
                 return self.schedule(RETRY_INTERVAL, Step::Welcome(number));
             }
 
-            self.conns[conn].ends[0] = EndState::Closed;
+            self.conns[conn].ends[DIALLER_END] = EndState::Closed;
             return self.fail_dial(number);
         }
 
@@ -242,28 +245,29 @@ impl World {
             return self.end_dial(number, Some(code));
         }
 
-        self.conns[conn].ends[0] = EndState::Open;
+        self.conns[conn].ends[DIALLER_END] = EndState::Open;
         let peer = welcome.node_id.clone();
-        self.establish_end(conn, 0, *welcome);
+        self.establish_end(conn, DIALLER_END, *welcome);
         self.answer_seed(number, SeedAnswer::Member(peer));
     }
 
     /// Closes the dialler's end of a connection, and sends a close frame to the acceptor.
     fn close_dialling_end(&mut self, conn: usize, code: CloseCode) {
-        self.conns[conn].ends[0] = EndState::Closed;
+        self.conns[conn].ends[DIALLER_END] = EndState::Closed;
         self.conns[conn].close_code = Some(code);
 
         let [dialler, acceptor] = self.conns[conn].pids;
         let link = self.process_link(dialler, acceptor);
         let arrives_at = self.now + self.draw_delay(&link);
-        self.schedule_at(arrives_at, Step::Closed { conn, end: 1, code });
+        let end = ACCEPTOR_END;
+        self.schedule_at(arrives_at, Step::Closed { conn, end, code });
     }
 
     /// Establishes one end of a connection and notifies its core.
     fn establish_end(&mut self, conn: usize, end: usize, introduction: Introduction) {
         let [pid, peer_pid] = self.conns[conn].pids_from(end);
         let peer = introduction.node_id.clone();
-        let is_dialler = end == 0;
+        let is_dialler = end == DIALLER_END;
 
         let replaced = self.procs[pid].conns.insert(peer.clone(), conn);
         if let Some(replaced) = replaced {

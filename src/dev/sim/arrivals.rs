@@ -66,6 +66,7 @@ impl Arrivals {
             };
             let entry = self.highest.entry((observer, type_and_key.clone()));
             let (highest, highest_source) = entry.or_insert_with(|| (initial, source.clone()));
+            // The later version wins, and among equal versions the greater source, as in the store.
             if (delivery.version, source) > (highest.version, &*highest_source) {
                 *highest = delivery;
                 *highest_source = source.clone();
@@ -101,6 +102,7 @@ impl Arrivals {
         }
 
         let (highest, source) = self.highest.get(&(observer, write.type_and_key.clone()))?;
+        // Versions are compared first. The greater source wins a tie.
         let supersedes = (highest.version, source) >= (write.version, &write.source);
         supersedes.then_some(highest.time)
     }

@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 
 use crate::{Grants, NodeId, types::grants::SignerRights};
 
-/// The issuer of the revocation lists. Its list number n contains the first n revocations.
+/// The issuer of the certificate revocation lists (CRLs). CRL number n contains the first n
+/// revocations.
 pub(super) const ISSUER: u64 = 1;
 
 #[derive(Debug, Default)]
@@ -14,8 +15,8 @@ pub(super) struct SimAuthority {
     /// The expiry time of each node's certificates, if they have one.
     pub(super) expiry_ms: BTreeMap<NodeId, u64>,
     pub(super) revoked: Vec<NodeId>,
-    /// The number of the revocation list that each node has installed. It survives a restart, as
-    /// with a `state-dir`.
+    /// The number of the CRL that each node has installed. It survives a restart, as with a
+    /// `state-dir`.
     pub(super) lists: BTreeMap<NodeId, u64>,
 }
 
@@ -27,11 +28,12 @@ impl SimAuthority {
         }
     }
 
-    /// Whether the list that `verifier` has installed revokes `signer`.
+    /// Whether the CRL that `verifier` has installed revokes `signer`.
     pub(super) fn is_revoked_at(&self, verifier: &NodeId, signer: &NodeId) -> bool {
         let crl_number = self.lists.get(verifier).copied().unwrap_or(0);
-        let mut installed_revocations = self.revoked.iter().zip(0..crl_number);
-        installed_revocations.any(|(revoked, _)| revoked == signer)
+        let revocation_count = usize::try_from(crl_number).unwrap_or(usize::MAX);
+        let mut installed_revocations = self.revoked.iter().take(revocation_count);
+        installed_revocations.any(|revoked| revoked == signer)
     }
 
     pub(super) fn rights(&self, verifier: &NodeId, signer: &NodeId) -> SignerRights {

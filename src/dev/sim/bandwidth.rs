@@ -1,5 +1,5 @@
 //! Limits the bandwidth of hosts. Datagrams have priority, and streams share the remaining
-//! bandwidth packet by packet.
+//! bandwidth packet by packet. A half-stream is one direction of one stream.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -8,7 +8,7 @@ use std::{
 };
 
 use super::{
-    link::{EndState, LaneKey, StreamChunk},
+    link::{EndState, HalfStreamKey, StreamChunk},
     network::{BYTES_PER_MICRO, DATAGRAM_MAX},
 };
 use crate::{
@@ -25,18 +25,25 @@ const QUEUE_DELAY_MAX: Duration = Duration::from_millis(500);
 const STREAM_WINDOW: usize = 1 << 20;
 /// The backlog of a message stream, in bytes, above which the transport drops messages.
 const MESSAGE_BACKLOG_MAX: usize = STREAM_WINDOW + limits::BACKLOG_LEN_MAX;
+/// The minimum interval between the empty packets of a stream on a cut link.
+const PROBE_INTERVAL_MIN: Duration = Duration::from_millis(5);
+const MICROS_PER_SECOND: u64 = 1_000_000;
 /// The rate that represents no limit, in bytes per second.
-const UNLIMITED_RATE: u64 = BYTES_PER_MICRO * 1_000_000;
+const UNLIMITED_RATE: u64 = BYTES_PER_MICRO * MICROS_PER_SECOND;
 
 /// A host's address, and whether the direction is towards it.
 pub(crate) type ThrottleKey = (SocketAddr, bool);
+
+/// The directions in a `ThrottleKey`.
+const INBOUND: bool = true;
+const OUTBOUND: bool = false;
 
 /// The throttles of all hosts with a limit.
 #[derive(Debug, Default)]
 pub(super) struct Throttles {
     by_key: BTreeMap<ThrottleKey, Throttle>,
-    /// Invariant: each lane is in the `ready_lanes` of one throttle, and has a chunk.
-    backlogs: BTreeMap<LaneKey, Backlog>,
+    /// Invariant: each half-stream is in the `ready_half_streams` of one throttle, and has a chunk.
+    backlogs: BTreeMap<HalfStreamKey, Backlog>,
 }
 
 /// The bandwidth limit of one direction of a host's link.
@@ -46,9 +53,9 @@ struct Throttle {
     rate: u64,
     /// The world time at which the last packet will have been transmitted.
     free_at: u64,
-    /// The lanes that have data to send, in round-robin order. Invariant: a `Step::Packet` is
-    /// scheduled while there are any.
-    ready_lanes: VecDeque<LaneKey>,
+    /// The half-streams that have data to send, in round-robin order. Invariant: a `Step::Packet`
+    /// is scheduled while there are any.
+    ready_half_streams: VecDeque<HalfStreamKey>,
     total_bytes: u64,
 }
 
@@ -58,7 +65,7 @@ impl Throttle {
         let len = (len + HEADER_LEN) as u64;
         self.total_bytes += len;
 
-        let duration = (len * 1_000_000).div_ceil(self.rate);
+        let duration = (len * MICROS_PER_SECOND).div_ceil(self.rate);
         self.free_at = self.free_at.max(now) + duration;
         self.free_at
     }
@@ -108,7 +115,7 @@ impl World {
     /// limit outlasts restarts.
     pub(crate) fn set_bandwidth(&mut self, node: &NodeId, rate: Option<u64>) {
         let address = self.address_of(node);
-        for direction in [false, true] {
+        for direction in [OUTBOUND, INBOUND] {
             let key = (address, direction);
             let throttle = self.throttles.by_key.entry(key).or_default();
             throttle.rate = rate.unwrap_or(UNLIMITED_RATE).max(1);
@@ -124,7 +131,8 @@ impl World {
     #[cfg(test)]
     pub(crate) fn bytes_transferred(&self, node: &NodeId) -> [u64; 2] {
         let address = self.address_of(node);
-        [true, false].map(|direction| self.throttles.by_key[&(address, direction)].total_bytes)
+        [INBOUND, OUTBOUND]
+            .map(|direction| self.throttles.by_key[&(address, direction)].total_bytes)
     }
 
     /// Reports the connections on which a process is sending a throttled stream. QUIC's acks are
@@ -158,14 +166,19 @@ impl World {
 
     /// The slowest throttle between two processes, if there is a limit.
     fn throttle_between(&self, from: Pid, to: Pid) -> Option<ThrottleKey> {
-        let outbound = (self.procs[from].address, false);
-        let inbound = (self.procs[to].address, true);
+        let outbound = (self.procs[from].address, OUTBOUND);
+        let inbound = (self.procs[to].address, INBOUND);
 
-        let (rate, key) = [outbound, inbound]
+        // The key breaks a tie between equal rates.
+        let slowest = [outbound, inbound]
             .into_iter()
-            .filter_map(|key| Some((self.throttles.by_key.get(&key)?.rate, key)))
-            .min()?;
-        (rate < UNLIMITED_RATE).then_some(key)
+            .min_by_key(|key| (self.rate_of(*key), *key))?;
+        (self.rate_of(slowest) < UNLIMITED_RATE).then_some(slowest)
+    }
+
+    fn rate_of(&self, key: ThrottleKey) -> u64 {
+        let throttle = self.throttles.by_key.get(&key);
+        throttle.map_or(UNLIMITED_RATE, |throttle| throttle.rate)
     }
 
     /// Sends a datagram through its throttle. Returns the time at which it will have passed, or
@@ -186,20 +199,21 @@ impl World {
     /// `Sent` for a queued frame.
     pub(super) fn queue_chunk(
         &mut self,
-        lane_key: LaneKey,
+        half_stream_key: HalfStreamKey,
         chunk: StreamChunk,
     ) -> Option<StreamChunk> {
-        if !self.throttles.backlogs.contains_key(&lane_key) {
-            let (conn, end, _) = lane_key;
+        if !self.throttles.backlogs.contains_key(&half_stream_key) {
+            let (conn, end, _) = half_stream_key;
             let [from, to] = self.conns[conn].pids_from(end);
             let Some(key) = self.throttle_between(from, to) else {
                 return Some(chunk);
             };
-            self.activate_lane(key, lane_key);
+            self.activate_half_stream(key, half_stream_key);
         }
 
-        let entry = self.throttles.backlogs.entry(lane_key);
+        let entry = self.throttles.backlogs.entry(half_stream_key);
         let backlog = entry.or_insert_with(|| Backlog::new(self.now));
+        // An empty backlog accepts a message of any length.
         let is_full = backlog.len > 0 && backlog.len + chunk.len() > MESSAGE_BACKLOG_MAX;
         if is_full && matches!(chunk, StreamChunk::Message(_)) {
             self.unsent_messages += 1;
@@ -212,15 +226,15 @@ impl World {
         }
         backlog.chunks.push_back(chunk);
 
-        self.report_sent(lane_key);
+        self.report_sent(half_stream_key);
         None
     }
 
-    /// Adds a lane to a throttle's round robin, and starts the throttle if it was idle.
-    fn activate_lane(&mut self, key: ThrottleKey, lane_key: LaneKey) {
+    /// Adds a half-stream to a throttle's round robin, and starts the throttle if it was idle.
+    fn activate_half_stream(&mut self, key: ThrottleKey, half_stream_key: HalfStreamKey) {
         let throttle = self.throttles.by_key.entry(key).or_default();
-        let was_idle = throttle.ready_lanes.is_empty();
-        throttle.ready_lanes.push_back(lane_key);
+        let was_idle = throttle.ready_half_streams.is_empty();
+        throttle.ready_half_streams.push_back(half_stream_key);
 
         if was_idle {
             let free_at = throttle.free_at;
@@ -229,8 +243,8 @@ impl World {
     }
 
     /// Discards the unsent data of a stream that was reset.
-    pub(super) fn discard_backlog(&mut self, lane_key: LaneKey) {
-        let Some(backlog) = self.throttles.backlogs.get_mut(&lane_key) else {
+    pub(super) fn discard_backlog(&mut self, half_stream_key: HalfStreamKey) {
+        let Some(backlog) = self.throttles.backlogs.get_mut(&half_stream_key) else {
             return;
         };
 
@@ -239,6 +253,7 @@ impl World {
         chunks.retain(|chunk| matches!(chunk, StreamChunk::Open));
         chunks.push_back(StreamChunk::Reset);
 
+        // Only `Open` and `Reset` chunks remain, and each of them counts as one byte.
         backlog.len = chunks.len();
         backlog.passed_len = 0;
         backlog.unreported_frames = 0;
@@ -247,35 +262,41 @@ impl World {
     /// Sends one packet of the next stream in a throttle's round robin.
     pub(super) fn send_next_packet(&mut self, key: ThrottleKey) {
         let throttle = self.throttles.by_key.get_mut(&key);
-        let Some(lane_key) = throttle.and_then(|throttle| throttle.ready_lanes.pop_front()) else {
+        let Some(half_stream_key) =
+            throttle.and_then(|throttle| throttle.ready_half_streams.pop_front())
+        else {
             return;
         };
 
-        let (conn, end, _) = lane_key;
+        let (conn, end, _) = half_stream_key;
         let [from, to] = self.conns[conn].pids_from(end);
         let mut len = 0;
         if self.conns[conn].ends[end] == EndState::Closed {
-            self.throttles.backlogs.remove(&lane_key);
+            self.throttles.backlogs.remove(&half_stream_key);
         } else if self.can_reach(from, to) && !self.conns[conn].lost_nat_mapping {
-            len = self.fill_packet(lane_key);
+            len = self.fill_packet(half_stream_key);
         }
 
         let throttle = self.throttles.by_key.entry(key).or_default();
-        if self.throttles.backlogs.contains_key(&lane_key) {
-            throttle.ready_lanes.push_back(lane_key);
+        if self.throttles.backlogs.contains_key(&half_stream_key) {
+            throttle.ready_half_streams.push_back(half_stream_key);
         }
         let free_at = throttle.transmit(len, self.now);
 
         // A stream on a cut link only sends probes, which must not keep the simulator busy.
-        let min_delay = if len == 0 { 5_000 } else { 0 };
-        if !throttle.ready_lanes.is_empty() {
+        let min_delay = if len == 0 {
+            micros(PROBE_INTERVAL_MIN)
+        } else {
+            0
+        };
+        if !throttle.ready_half_streams.is_empty() {
             self.schedule_at(free_at.max(self.now + min_delay), Step::Packet(key));
         }
     }
 
     /// Removes up to one packet of bytes from a backlog, and returns their number.
-    fn fill_packet(&mut self, lane_key: LaneKey) -> usize {
-        let Some(backlog) = self.throttles.backlogs.get_mut(&lane_key) else {
+    fn fill_packet(&mut self, half_stream_key: HalfStreamKey) -> usize {
+        let Some(backlog) = self.throttles.backlogs.get_mut(&half_stream_key) else {
             return 0;
         };
 
@@ -299,24 +320,24 @@ impl World {
         }
 
         let is_empty = backlog.chunks.is_empty();
-        self.report_sent(lane_key);
+        self.report_sent(half_stream_key);
         if notifies_sender {
-            self.report_to_sender(lane_key, StreamEvent::Sending);
+            self.report_to_sender(half_stream_key, StreamEvent::Sending);
         }
         if is_empty {
-            self.throttles.backlogs.remove(&lane_key);
+            self.throttles.backlogs.remove(&half_stream_key);
         }
 
         for chunk in chunks {
-            self.transmit_chunk(lane_key, chunk);
+            self.transmit_chunk(half_stream_key, chunk);
         }
 
         len
     }
 
     /// Reports the frames that the stream's window has accepted.
-    fn report_sent(&mut self, lane_key: LaneKey) {
-        let Some(backlog) = self.throttles.backlogs.get_mut(&lane_key) else {
+    fn report_sent(&mut self, half_stream_key: HalfStreamKey) {
+        let Some(backlog) = self.throttles.backlogs.get_mut(&half_stream_key) else {
             return;
         };
         if backlog.len > STREAM_WINDOW {
@@ -325,14 +346,15 @@ impl World {
 
         let frame_count = std::mem::take(&mut backlog.unreported_frames);
         for _ in 0..frame_count {
-            self.report_to_sender(lane_key, StreamEvent::Sent);
+            self.report_to_sender(half_stream_key, StreamEvent::Sent);
         }
     }
 
-    fn report_to_sender(&mut self, (conn, end, lane_number): LaneKey, event: StreamEvent) {
+    fn report_to_sender(&mut self, (conn, end, stream_number): HalfStreamKey, event: StreamEvent) {
         let [from, to] = self.conns[conn].pids_from(end);
         let mut streams = self.procs[from].streams.iter();
-        let Some((&stream, _)) = streams.find(|(_, lane)| **lane == (conn, lane_number)) else {
+        let Some((&stream, _)) = streams.find(|(_, location)| **location == (conn, stream_number))
+        else {
             return;
         };
 

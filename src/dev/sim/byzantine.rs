@@ -22,7 +22,7 @@ use self::forge::{Forger, push_hand_off};
 use super::adversary::{Adversary, CapturedTraffic, Forgeries};
 use crate::{
     NodeId, StateType,
-    dev::sim::{Pid, Step, World, fault_kinds::Lie, process::CoreInput},
+    dev::sim::{Pid, Step, World, fault_kinds::Lie, network::STREAM_ID_STEP, process::CoreInput},
     wire::{
         CloseCode, StreamEvent, StreamId,
         codec::{self, Packet},
@@ -36,6 +36,16 @@ const LIE_INTERVALS_MS: [u64; 6] = [200, 1_000, 4_000, 15_000, 30_000, 60_000];
 
 /// How many of its own claims the adversary remembers, to contradict them.
 const OWN_CLAIMS_MAX: usize = 16;
+
+/// The first id of the adversary's own streams, far above those that its core uses.
+const FORGED_STREAM_BASE: u64 = 1 << 40;
+/// The bound on the time by which the adversary delays a message.
+const MESSAGE_DELAY_MAX_MS: u64 = 120_000;
+/// One time in `BURST_ODDS`, the adversary sends `BURST_LEN` lies instead of one.
+const BURST_ODDS: u32 = 32;
+const BURST_LEN: usize = 30;
+/// One lie in this number is sent as an exchange on a stream.
+const STREAM_ODDS: u32 = 3;
 
 /// The treatment of one message from the adversary's core.
 enum Treatment {
@@ -80,7 +90,7 @@ impl World {
             drops_hand_offs: lies.contains(&Lie::Silence) && self.rng.bool(),
             captured: CapturedTraffic::default(),
             forgeries: Forgeries::default(),
-            last_stream: 1 << 40,
+            last_stream: FORGED_STREAM_BASE,
         });
         self.schedule(Duration::ZERO, Step::Lie);
     }
@@ -159,7 +169,7 @@ impl World {
                 self.transmit(pid, to, bytes);
             }
             Treatment::Delay(bytes) => {
-                let delay = Duration::from_millis(self.rng.u64(1..120_000));
+                let delay = Duration::from_millis(self.rng.u64(1..MESSAGE_DELAY_MAX_MS));
                 self.schedule(delay, Step::SendDelayed(pid, to.clone(), bytes));
             }
             Treatment::Misdirect(bytes) => {
@@ -187,7 +197,7 @@ impl World {
         };
 
         let can_forge = !adversary.forging_lies.is_empty();
-        if can_forge && self.rng.u32(..100) < adversary.corruption_percent {
+        if can_forge && self.draw_corruption(&adversary) {
             let lie = self.draw_forging_lie(&adversary);
             let forged = self.forger(&mut adversary).frame(lie);
             frames.insert(0, forged);
@@ -207,32 +217,42 @@ impl World {
 
         let lies = adversary.lies.iter().copied();
         let corruptions: Vec<_> = lies.filter(|lie| lie.is_corruption()).collect();
-        if corruptions.is_empty() || self.rng.u32(..100) >= adversary.corruption_percent {
+        if corruptions.is_empty() || !self.draw_corruption(adversary) {
             return Treatment::Send(bytes);
         }
 
         let lie = corruptions[self.rng.usize(..corruptions.len())];
         self.count_lie(lie);
 
-        match (lie, self.rng.u32(..3)) {
-            (Lie::Echoes, 0) => Treatment::Duplicate(bytes),
-            (Lie::Echoes, 1) => Treatment::Delay(bytes),
-            (Lie::Echoes, _) => Treatment::Misdirect(bytes),
-            (Lie::Noise, 0) => {
-                let len = self.rng.usize(..=bytes.len());
-                Treatment::Send(bytes.slice(..len))
+        // The variant is drawn for every kind of lie, although only two kinds have variants.
+        let variant = self.rng.u32(..3);
+        match lie {
+            Lie::Echoes => match variant {
+                0 => Treatment::Duplicate(bytes),
+                1 => Treatment::Delay(bytes),
+                _ => Treatment::Misdirect(bytes),
+            },
+            Lie::Noise if variant == 0 => {
+                let truncated_len = self.rng.usize(..=bytes.len());
+                Treatment::Send(bytes.slice(..truncated_len))
             }
-            (Lie::Noise, _) => Treatment::Send(self.flip_bit(&bytes)),
-            (Lie::Alterations, _) => Treatment::Send(self.alter_values(&bytes)),
+            Lie::Noise => Treatment::Send(self.flip_bit(&bytes)),
+            Lie::Alterations => Treatment::Send(self.alter_values(&bytes)),
             _ => Treatment::Drop,
         }
+    }
+
+    /// Draws whether the adversary corrupts one output of its core.
+    fn draw_corruption(&mut self, adversary: &Adversary) -> bool {
+        self.rng.u32(..100) < adversary.corruption_percent
     }
 
     fn flip_bit(&mut self, bytes: &Bytes) -> Bytes {
         let mut flipped = BytesMut::from(&bytes[..]);
         if !flipped.is_empty() {
             let offset = self.rng.usize(..flipped.len());
-            flipped[offset] ^= 1 << self.rng.u32(..8);
+            let bit = self.rng.u32(..u8::BITS);
+            flipped[offset] ^= 1 << bit;
         }
 
         flipped.freeze()
@@ -264,14 +284,15 @@ impl World {
     }
 
     fn alter_part(&mut self, part: u8, body: &Bytes, packet: &mut Packet) {
-        match codec::decode::<RecordBatch>(body) {
-            Ok(mut batch) if matches!(part, kind::RECORDS | kind::ANEW) => {
-                for record in batch.records.iter_mut().filter(|record| !record.deleted) {
-                    record.value = Bytes::copy_from_slice(&[self.rng.u8(..100)]);
-                }
-                packet.push(part, &batch);
+        let has_records = matches!(part, kind::RECORDS | kind::ANEW);
+        if has_records && let Ok(mut batch) = codec::decode::<RecordBatch>(body) {
+            for record in batch.records.iter_mut().filter(|record| !record.deleted) {
+                let false_value = self.rng.u8(..100);
+                record.value = Bytes::copy_from_slice(&[false_value]);
             }
-            _ => packet.push_raw(part, &[body]),
+            packet.push(part, &batch);
+        } else {
+            packet.push_raw(part, &[body]);
         }
     }
 }
@@ -285,8 +306,8 @@ impl World {
         };
 
         if !adversary.forging_lies.is_empty() {
-            // The adversary occasionally sends a burst.
-            let count = if self.rng.u32(..32) == 0 { 30 } else { 1 };
+            let is_burst = self.rng.u32(..BURST_ODDS) == 0;
+            let count = if is_burst { BURST_LEN } else { 1 };
             for _ in 0..count {
                 let lie = self.draw_forging_lie(&adversary);
                 self.send_lie(&mut adversary, lie);
@@ -295,6 +316,7 @@ impl World {
 
         self.redial_members(adversary.pid);
 
+        // The delay is uniform, with the adversary's interval as its mean.
         let delay = Duration::from_millis(self.rng.u64(1..2 * adversary.interval_ms));
         self.adversary = Some(adversary);
         self.schedule(delay, Step::Lie);
@@ -313,7 +335,7 @@ impl World {
             peers.truncate(1);
         }
 
-        let uses_stream = self.rng.u32(..3) == 0;
+        let uses_stream = self.rng.u32(..STREAM_ODDS) == 0;
         let differs_per_peer = self.rng.bool();
 
         let mut packets = Vec::new();
@@ -353,7 +375,7 @@ impl World {
     }
 
     fn inject_stream(&mut self, adversary: &mut Adversary, peer: &NodeId, frames: &[Bytes]) {
-        adversary.last_stream += 2;
+        adversary.last_stream += STREAM_ID_STEP;
         let stream = StreamId(adversary.last_stream);
         self.open_stream(adversary.pid, peer, stream);
 

@@ -1,5 +1,5 @@
 //! The simulator's safety invariants, which are checked after each step. `convergence` has those
-//! that apply once faults have ended. Each check depends only on the observations passed to it, so
+//! that apply once faults have ended. Each check depends only on the values passed to it, so
 //! that a test can make it fail.
 
 mod convergence;
@@ -26,7 +26,8 @@ pub(crate) const OUTPUTS_PER_INPUT_MAX: u64 = 100_000;
 /// The maximum number of frames queued on one stream. The transport ends the stream beyond this.
 pub(crate) const FRAMES_WAITING_MAX: usize = 32;
 
-const YEAR_MS: u64 = 365 * 24 * 3_600_000;
+const HOUR_MS: u64 = 3_600_000;
+const YEAR_MS: u64 = 365 * 24 * HOUR_MS;
 
 /// How a node's latest process ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,7 +40,8 @@ enum Exit {
 /// Identifies a delivery. Includes the timestamp, because a restarted writer may reuse a version,
 /// and the tombstone flag, because an expired record becomes a tombstone with the same version.
 type AppliedKey = (Pid, StateType, String, NodeId, u64, SystemTime, bool);
-/// A register at one process. The writer is set only for per-node types.
+/// A register at one process. A register holds the current record of one key. The writer is set
+/// only for per-node types.
 type RegisterKey = (Pid, StateType, String, Option<NodeId>);
 
 /// The record that a process last applied to a register.
@@ -165,15 +167,19 @@ impl Checker {
         }
         *previous = incarnation;
 
-        match self.claimed.get(member) {
-            Some(claimed) if incarnation > *claimed => Err(format!(
-                "{member} is seen at {incarnation:?}, but has claimed at most {claimed:?}"
-            )),
-            None if self.adversary.is_some() => {
-                Err(format!("{member} is a member, and there is no such node"))
+        let Some(claimed) = self.claimed.get(member) else {
+            if self.adversary.is_some() {
+                return Err(format!("{member} is a member, and there is no such node"));
             }
-            _ => Ok(()),
+            return Ok(());
+        };
+        if incarnation > *claimed {
+            return Err(format!(
+                "{member} is seen at {incarnation:?}, but has claimed at most {claimed:?}"
+            ));
         }
+
+        Ok(())
     }
 
     /// Records that `node` is the adversary. Assumes that it is the only one and that the network
@@ -352,7 +358,8 @@ impl Checker {
         let adversary = self.adversary.as_ref();
         let may_be_forged = adversary.is_some_and(|adversary| adversary.may_forge(record));
         let is_explained = write.is_some() || is_implied_removal || may_be_forged;
-        if !is_explained && !self.written.is_empty() {
+        let has_tracked_writes = !self.written.is_empty();
+        if !is_explained && has_tracked_writes {
             return Err(format!("{label} was written by nobody"));
         }
 
@@ -448,7 +455,10 @@ impl Checker {
             return false;
         };
 
-        self.last_epoch(previous) > write.epoch && self.last_epoch(write) >= previous.epoch
+        // Only a writer that has reached the other write's epoch can publish over that write.
+        let previous_may_have_won = self.last_epoch(previous) > write.epoch;
+        let write_may_have_followed = self.last_epoch(write) >= previous.epoch;
+        previous_may_have_won && write_may_have_followed
     }
 
     /// Checks that a record may follow the one that its register had before.
@@ -464,7 +474,9 @@ impl Checker {
 
         if !record.state_type.is_per_node() {
             let has_expiry = previous.write.is_some_and(|write| write.expires);
-            if !has_expiry && (*version, source) > (record.version, &record.source_node) {
+            // The later version wins, and among equal versions the greater source.
+            let previous_wins = (*version, source) > (record.version, &record.source_node);
+            if previous_wins && !has_expiry {
                 return Err(format!("was applied after version {version} of {source}"));
             }
             return Ok(());
@@ -477,7 +489,8 @@ impl Checker {
         };
         let has_tombstone = previous.deleted || record.deleted;
         let is_earlier = write.number < previous_write.number;
-        if !has_tombstone && is_earlier && self.last_epoch(write) <= previous_write.epoch {
+        let may_have_greater_epoch = self.last_epoch(write) > previous_write.epoch;
+        if !has_tombstone && is_earlier && !may_have_greater_epoch {
             return Err(format!(
                 "was applied after a later write, version {version}"
             ));
@@ -503,8 +516,8 @@ impl Checker {
     }
 
     /// Whether the adversary can make a node retire `record` early, and then receive it again from
-    /// a peer. This applies to the observations of a process that has ended, because the adversary
-    /// can advance a node's cluster clock.
+    /// a peer. This applies to records that stop counting at their writer's death, if the writer
+    /// has ended, because the adversary can advance a node's cluster clock.
     fn may_be_retired(&self, record: &SyncableState) -> bool {
         if self.adversary.is_none() || !record.state_type.stops_counting_at_death() {
             return false;
@@ -516,9 +529,9 @@ impl Checker {
             return false;
         };
 
-        value_writes(written)
-            .filter(|((_, version), _)| *version == record.version)
-            .any(|(_, write)| self.last_epoch(write) < latest_epoch)
+        value_writes(written).any(|((_, version), write)| {
+            *version == record.version && self.last_epoch(write) < latest_epoch
+        })
     }
 
     /// The write from an epoch years in the future that the record's source has republished as its
@@ -542,13 +555,20 @@ impl Checker {
         }
 
         let written = self.written.get(&write_key(record))?;
-        value_writes(written)
-            .filter(|((value, _), _)| value[..] == *record.value.as_bytes())
-            .filter(|((_, version), write)| {
-                has_earlier_write_in(written, *write, *version..record.version)
-            })
-            .map(|(_, write)| write)
-            .max_by_key(|write| write.number)
+        let mut latest: Option<Write> = None;
+        for ((value, version), write) in value_writes(written) {
+            let has_same_value = value[..] == *record.value.as_bytes();
+            let passed_versions = *version..record.version;
+            if !has_same_value || !has_earlier_write_in(written, write, passed_versions) {
+                continue;
+            }
+
+            if latest.is_none_or(|latest| write.number >= latest.number) {
+                latest = Some(write);
+            }
+        }
+
+        latest
     }
 
     /// The latest epoch under which a write can have been published.
@@ -670,12 +690,13 @@ impl Checker {
 
     /// Checks that no timer is still due after `handle_timeout`.
     pub(crate) fn check_timers(deadline: Option<u64>, now: u64) -> Result<(), String> {
-        match deadline {
-            Some(deadline) if deadline <= now => {
-                Err(format!("a timer of {deadline} µs is still due at {now} µs"))
-            }
-            _ => Ok(()),
+        if let Some(deadline) = deadline
+            && deadline <= now
+        {
+            return Err(format!("a timer of {deadline} µs is still due at {now} µs"));
         }
+
+        Ok(())
     }
 
     /// Checks that virtual time advances.
@@ -742,9 +763,11 @@ fn value_writes(written: &KeyWrites) -> impl Iterator<Item = (&VersionedValue, W
 
 /// Whether another process wrote one of `versions` before `write` was made.
 fn has_earlier_write_in(written: &KeyWrites, write: Write, versions: Range<u64>) -> bool {
-    value_writes(written)
-        .filter(|(_, other)| other.writer != write.writer && other.number < write.number)
-        .any(|((_, version), _)| versions.contains(version))
+    value_writes(written).any(|((_, version), other)| {
+        let is_by_other_process = other.writer != write.writer;
+        let is_earlier = other.number < write.number;
+        is_by_other_process && is_earlier && versions.contains(version)
+    })
 }
 
 fn register_key(observer: Pid, record: &SyncableState) -> RegisterKey {

@@ -94,7 +94,8 @@ impl CoreCrypto for KeyedHashes {
     }
 }
 
-/// Builds a revocation list, which consists of its number and a keyed hash.
+/// Builds a certificate revocation list (CRL), which consists of its number and a keyed hash. The
+/// number serves as the `age` by which CRLs are ordered.
 pub(super) fn signed_list(secret: u64, issuer: u64, number: u64) -> List {
     let age = Bytes::copy_from_slice(&number.to_be_bytes());
     let signature = keyed_hash(secret, &format!("list of {issuer}"), &age);
@@ -109,9 +110,12 @@ pub(super) fn signed_list(secret: u64, issuer: u64, number: u64) -> List {
 }
 
 fn keyed_hash(secret: u64, signer: &str, message: &[u8]) -> [u8; 8] {
-    let mut hasher = SipHasher13::new_with_keys(secret, 1);
+    const SECOND_KEY: u64 = 1;
+    const SEPARATOR: u8 = 0;
+
+    let mut hasher = SipHasher13::new_with_keys(secret, SECOND_KEY);
     hasher.write(signer.as_bytes());
-    hasher.write_u8(0);
+    hasher.write_u8(SEPARATOR);
     hasher.write(message);
     hasher.finish().to_be_bytes()
 }

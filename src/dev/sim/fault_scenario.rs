@@ -12,6 +12,8 @@ const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(300);
 /// Mean intervals between writes, of which a sim seed draws one. With a short interval, digests
 /// never stabilise; with a long one, writes never overlap.
 const WRITE_INTERVALS_MS: [u64; 5] = [100, 300, 1_000, 3_000, 10_000];
+/// The number of different keys that are written.
+const KEY_COUNT: u32 = 40;
 
 #[derive(Debug)]
 pub(crate) struct FaultOutcome {
@@ -94,12 +96,14 @@ pub(super) fn write_random_key(world: &mut World) {
         StateType::shared("routes"),
     ];
     let state_type = &types[world.rng.usize(..types.len())];
-    let key = format!("k{}", world.rng.u32(..40));
+    let key = format!("k{}", world.rng.u32(..KEY_COUNT));
 
+    // Of twenty operations, three are removals and one is a write with a time to live.
     match world.rng.u32(..20) {
         0..=2 => _ = world.remove(&writer, state_type, &key),
         3 => {
-            let ttl = Some(Duration::from_millis(world.rng.u64(100..20_000)));
+            let ttl_ms = world.rng.u64(100..20_000);
+            let ttl = Some(Duration::from_millis(ttl_ms));
             let value = Value::encode(&world.now).expect("a number can be encoded");
             let options = Options {
                 ttl,

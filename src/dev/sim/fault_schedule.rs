@@ -27,6 +27,11 @@ const FAULTS_THAT_HIDE_LEAVES: [ScheduledFault; 12] = [
 ];
 
 const JOINS_MAX: usize = 8;
+/// The minimum number of kinds in a random schedule.
+const KINDS_MIN: usize = 2;
+
+const MS_PER_SECOND: u64 = 1_000;
+const HOUR_MS: i64 = 3_600_000;
 
 impl World {
     /// Draws kinds of faults and schedules them over `duration`. At its end, cuts, bad links, lags
@@ -36,7 +41,7 @@ impl World {
         duration: Duration,
     ) -> BTreeSet<ScheduledFault> {
         let mut kinds = BTreeSet::new();
-        while kinds.len() < 2 {
+        while kinds.len() < KINDS_MIN {
             let percent = self.rng.u32(15..60);
             kinds = self.draw_subset(ScheduledFault::all(), percent);
         }
@@ -79,7 +84,9 @@ impl World {
             while time_ms < end_ms {
                 let step = Step::Fault(FaultAction::Inject(kind));
                 self.schedule(Duration::from_millis(time_ms), step);
-                time_ms += self.rng.u64(1..interval_secs * 2_000);
+
+                let mean_interval_ms = interval_secs * MS_PER_SECOND;
+                time_ms += self.rng.u64(1..2 * mean_interval_ms);
             }
         }
 
@@ -139,7 +146,9 @@ impl World {
 
     fn inject_fault(&mut self, kind: ScheduledFault) {
         let live = self.live();
-        let can_lose_node = live.len() * 2 > self.names.len() && live.len() > 2;
+        let is_majority_live = live.len() * 2 > self.names.len();
+        let would_leave_a_pair = live.len() > 2;
+        let can_lose_node = is_majority_live && would_leave_a_pair;
         let Some((node, peer)) = self.draw_two_nodes(&live) else {
             return;
         };
@@ -179,7 +188,8 @@ impl World {
             }
             ScheduledFault::Partitions if self.cuts.is_empty() => self.partition_randomly(),
             ScheduledFault::HalfConnected => {
-                let loss = f64::from(self.rng.u32(20..95)) / 100.0;
+                let loss_percent = self.rng.u32(20..95);
+                let loss = f64::from(loss_percent) / 100.0;
                 self.set_host_loss(&node, loss);
                 self.schedule_action(1_000..60_000, FaultAction::RestoreHost(node));
             }
@@ -199,7 +209,8 @@ impl World {
             }
             ScheduledFault::RestartStorms => {
                 for node in live {
-                    if self.rng.u32(..10) < 7 {
+                    let is_in_storm = self.rng.u32(..10) < 7;
+                    if is_in_storm {
                         self.schedule_action(0..5_000, FaultAction::RestartRunning(node));
                     }
                 }
@@ -255,13 +266,14 @@ impl World {
         match kind {
             ScheduledFault::Crashes => {
                 self.kill_or_crash(&node);
-                if self.rng.u32(..10) > 0 {
+                let stays_down = self.rng.u32(..10) == 0;
+                if !stays_down {
                     self.schedule_action(100..60_000, FaultAction::Restart(node));
                 }
             }
             ScheduledFault::LostEpochs => {
                 self.crash(&node);
-                let behind_ms = self.rng.i64(1..7_200_000);
+                let behind_ms = self.rng.i64(1..2 * HOUR_MS);
                 self.jump_clock(&node, -behind_ms);
                 self.schedule_action(100..20_000, FaultAction::Restart(node));
             }
@@ -276,7 +288,7 @@ impl World {
 
     /// Sets a node's wall clock far ahead, and schedules its correction.
     fn step_clock(&mut self, node: NodeId) {
-        const TEN_YEARS_MS: i64 = 3_650 * 24 * 3_600_000;
+        const TEN_YEARS_MS: i64 = 10 * 365 * 24 * HOUR_MS;
 
         // An hour is a 24th of `tombstone_ttl`, which some scenarios shorten to simulate a day.
         let hour_ms = i64::try_from(self.settings.tombstone_ttl.as_millis() / 24).unwrap_or(0);
@@ -320,13 +332,14 @@ impl World {
                 self.schedule_action(1_000..20_000, FaultAction::EndLag(node));
             }
             ScheduledFault::ClockDrift => {
-                let max_ppm = if self.rng.u32(..4) == 0 { 100_000 } else { 500 };
+                let is_extreme = self.rng.u32(..4) == 0;
+                let max_ppm = if is_extreme { 100_000 } else { 500 };
                 let ppm = self.rng.i64(-max_ppm..max_ppm);
                 self.drift_clock(&node, ppm);
                 self.schedule_action(1_000..120_000, FaultAction::RestoreClock(node));
             }
             _ => {
-                let by_ms = self.rng.i64(-3_600_000..3_600_000);
+                let by_ms = self.rng.i64(-HOUR_MS..HOUR_MS);
                 self.jump_clock(&node, by_ms);
             }
         }
@@ -377,6 +390,7 @@ impl World {
 
     /// Toggles a link, and schedules `remaining` more toggles.
     fn flap(&mut self, from: &NodeId, to: &NodeId, remaining: u32) {
+        // The link is up at even counts, so the last toggle restores it.
         if remaining.is_multiple_of(2) {
             self.restore_link(from, to);
         } else {
@@ -405,7 +419,9 @@ impl World {
         }
 
         let first = self.rng.usize(..names.len());
-        let second = (first + self.rng.usize(1..names.len())) % names.len();
+        // The offset is never zero, so the nodes differ.
+        let offset = self.rng.usize(1..names.len());
+        let second = (first + offset) % names.len();
         Some((names[first].clone(), names[second].clone()))
     }
 

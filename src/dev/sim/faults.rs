@@ -49,10 +49,10 @@ impl World {
     fn cut_between(&mut self, group: &[NodeId], other: &[NodeId]) {
         for a in group {
             for b in other {
-                let a = self.address_of(a);
-                let b = self.address_of(b);
-                self.cuts.insert((a, b));
-                self.cuts.insert((b, a));
+                let a_address = self.address_of(a);
+                let b_address = self.address_of(b);
+                self.cuts.insert((a_address, b_address));
+                self.cuts.insert((b_address, a_address));
             }
         }
     }

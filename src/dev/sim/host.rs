@@ -31,6 +31,7 @@ use crate::{
 
 /// The inbox length at which a paused or slow process starts to drop datagrams.
 const INBOX_MAX: usize = 4_096;
+const MICROS_PER_MILLI: u64 = 1_000;
 
 impl World {
     pub(super) fn start_process(
@@ -53,7 +54,8 @@ impl World {
         let pid = self.procs.len();
         let seed_count = seeds.len() as u64;
         let wall_ms = self.wall_ms(&id);
-        let epoch = wall_ms - time::wall_ms(UNIX_EPOCH + age);
+        let age_ms = time::wall_ms(UNIX_EPOCH + age);
+        let epoch = wall_ms - age_ms;
 
         let mut config = ProtocolConfig {
             node_id: id.clone(),
@@ -125,7 +127,8 @@ impl World {
 
     fn wall_ms(&self, id: &NodeId) -> u64 {
         let offset = self.wall_offsets.get(id).copied().unwrap_or(0);
-        (WALL_BASE_MS + self.now / 1_000).saturating_add_signed(offset)
+        let true_wall_ms = WALL_BASE_MS + self.now / MICROS_PER_MILLI;
+        true_wall_ms.saturating_add_signed(offset)
     }
 
     /// The time according to a process's own clocks.
@@ -475,11 +478,13 @@ impl World {
         let is_checked = self.should_check(pid);
         let log = &mut self.procs[pid].outputs;
 
+        // Records that stop counting at their writer's death reach the tables by `Output::Stored`.
         if self.has_tables
             && let Some(record) = change.record()
             && !record.state_type.stops_counting_at_death()
         {
-            log.stored.push((change.clone(), 0));
+            let unknown_epoch = 0;
+            log.stored.push((change.clone(), unknown_epoch));
         }
 
         if is_checked {
@@ -500,7 +505,7 @@ impl World {
         self.closed_ports.insert(self.procs[pid].address);
     }
 
-    /// Verifies and installs a revocation list from a peer, as the driver does.
+    /// Verifies and installs a certificate revocation list (CRL) from a peer, as the driver does.
     fn receive_list(&mut self, pid: Pid, from: &NodeId, received: &List) {
         let now = self.process_now(pid);
         let number_bytes = received.bytes.first_chunk::<8>();
@@ -508,7 +513,9 @@ impl World {
         let genuine = signed_list(self.secret, received.issuer, number);
 
         let core = &mut self.procs[pid].core;
-        if genuine.bytes != received.bytes || genuine.age < received.age {
+        let is_forged = genuine.bytes != received.bytes;
+        let overstates_number = genuine.age < received.age;
+        if is_forged || overstates_number {
             return core.on_list_verdict(from, ListVerdict::Bad, now);
         }
 
@@ -547,7 +554,9 @@ impl World {
         self.replace_stopped_seeds(pid);
 
         let process = &self.procs[pid];
-        let index = usize::try_from(number).unwrap_or(0) % process.seeds.len().max(1);
+        // A process may have no seeds, and then `get` finds none.
+        let seed_count = process.seeds.len().max(1);
+        let index = usize::try_from(number).unwrap_or(0) % seed_count;
         let seed = process.seeds.get(index).copied();
         let Some(address) = seed.filter(|seed| *seed != process.address) else {
             let answer = SeedAnswer::NoNewNodes;

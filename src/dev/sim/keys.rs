@@ -12,8 +12,14 @@ use crate::{
     dev::sim::{WALL_BASE_MS, World, Zones, fault_kinds::ScheduledFault, micros},
 };
 
+const HOUR_MS: i64 = 3_600_000;
+const DAY_MS: u64 = 86_400_000;
+/// Of this number of sim seeds, one keeps the full length of a day.
+const FULL_DAY_SEED_PERIOD: u64 = 3;
+/// The chance that each optional kind of fault is part of a run.
+const FAULT_KIND_PERCENT: u32 = 35;
 const SHORT_DAY: Duration = Duration::from_secs(30);
-/// A lease outlasts the run, but not a boot with a wrong clock.
+/// A lease is a key with this time to live. It outlasts the run, but not a boot with a wrong clock.
 const LEASE_TTL: Duration = Duration::from_secs(10 * 3_600);
 /// The number of keys above which one is removed for each new one.
 const TARGET_KEYS: usize = 8;
@@ -21,10 +27,10 @@ const TARGET_KEYS: usize = 8;
 const LARGE_VALUE_LEN: usize = 40_000;
 /// Peers refuse an epoch that begins more than this offset after the start of the run. Only a clock
 /// that is years ahead produces one.
-const REFUSED_EPOCH_OFFSET_MS: u64 = 365 * 86_400_000;
+const REFUSED_EPOCH_OFFSET_MS: u64 = 365 * DAY_MS;
 /// A clock that is behind by more than this limit is corrected at the end. Otherwise its difference
 /// from a node that booted 12 h ahead would exceed the day by which clocks may differ.
-const CLOCK_LAG_MAX_MS: i64 = 8 * 3_600_000;
+const CLOCK_LAG_MAX_MS: i64 = 8 * HOUR_MS;
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(300);
 /// The kinds of faults that are excluded when the day is short. They make a node republish its
 /// records under new dots, or leave clocks many simulated days apart. During a partition that
@@ -94,7 +100,7 @@ pub(crate) fn run_key_scenario(world: &mut World, nodes: usize, duration: Durati
     // The per-step checks assume that no record is learnt twice.
     world.is_checked = false;
 
-    let has_short_day = !world.seed.is_multiple_of(3);
+    let has_short_day = !world.seed.is_multiple_of(FULL_DAY_SEED_PERIOD);
     if has_short_day {
         world.settings.tombstone_ttl = SHORT_DAY;
         world.settings.dead_node_reclaim = SHORT_DAY * 2;
@@ -105,7 +111,7 @@ pub(crate) fn run_key_scenario(world: &mut World, nodes: usize, duration: Durati
     world.nodes_with_disk.insert(reference.clone());
     world.run_to_agreement(Duration::from_secs(60));
 
-    let mut fault_kinds = world.draw_subset(ScheduledFault::all(), 35);
+    let mut fault_kinds = world.draw_subset(ScheduledFault::all(), FAULT_KIND_PERCENT);
     fault_kinds.extend([
         ScheduledFault::OldFiles,
         ScheduledFault::ClockSteps,
@@ -123,7 +129,8 @@ pub(crate) fn run_key_scenario(world: &mut World, nodes: usize, duration: Durati
     let end = world.now + micros(duration);
     while world.now < end {
         write(world, &reference, &mut ledger);
-        for _ in 0..world.rng.u32(1..8) {
+        let check_count = world.rng.u32(1..8);
+        for _ in 0..check_count {
             world.run(Duration::from_millis(500));
             check_keys(world, &reference, &mut ledger, is_lease);
         }
@@ -145,7 +152,8 @@ pub(crate) fn run_key_scenario(world: &mut World, nodes: usize, duration: Durati
     }
 
     world.run_to_agreement(CONVERGENCE_TIMEOUT);
-    check_keys(world, &reference, &mut ledger, |_| false);
+    let excuses_nothing = |_: &str| false;
+    check_keys(world, &reference, &mut ledger, excuses_nothing);
     ledger
 }
 
@@ -208,11 +216,8 @@ fn add_key(world: &mut World, writer: &NodeId, ledger: &mut KeyLedger) {
     let prefix = if has_lease { "lease" } else { "key" };
     let key = format!("{prefix}-{}", ledger.written);
 
-    let len = if world.rng.u32(..16) == 0 {
-        LARGE_VALUE_LEN
-    } else {
-        1
-    };
+    let is_large = world.rng.u32(..16) == 0;
+    let len = if is_large { LARGE_VALUE_LEN } else { 1 };
     let value = Value::encode(&"x".repeat(len)).expect("a string can be encoded");
 
     let options = Options {

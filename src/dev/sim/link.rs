@@ -16,6 +16,10 @@ use crate::{
 
 pub(super) const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// The indices of a connection's two ends. The end opposite to `end` is `1 - end`.
+pub(super) const DIALLER_END: usize = 0;
+pub(super) const ACCEPTOR_END: usize = 1;
+
 /// The behaviour of a link. Loss, duplication and reordering are probabilities per datagram.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LinkSettings {
@@ -57,7 +61,11 @@ pub(crate) struct Zones {
 impl Zones {
     /// Gives every fourth sim seed two to four zones, with a round trip of 40 ms between them.
     pub(super) fn for_seed(seed: u64, local_link: LinkSettings) -> Option<Self> {
-        if seed % 4 != 3 {
+        const SEED_PERIOD: u64 = 4;
+        const ZONE_COUNTS: [usize; 3] = [2, 3, 4];
+
+        let is_last_of_period = seed % SEED_PERIOD == SEED_PERIOD - 1;
+        if !is_last_of_period {
             return None;
         }
 
@@ -65,7 +73,9 @@ impl Zones {
             delay: Duration::from_millis(20),
             ..local_link
         };
-        let count = 2 + usize::try_from(seed / 4 % 3).unwrap_or_default();
+        let period = seed / SEED_PERIOD;
+        let choice = usize::try_from(period % ZONE_COUNTS.len() as u64).unwrap_or_default();
+        let count = ZONE_COUNTS[choice];
         Some(Self {
             count,
             cross_zone_link,
@@ -82,7 +92,8 @@ impl Zones {
         };
 
         let [.., high, low] = ip.octets();
-        (usize::from(high) * 256 + usize::from(low)) % self.count
+        let node_index = u16::from_be_bytes([high, low]);
+        usize::from(node_index) % self.count
     }
 }
 
@@ -133,7 +144,7 @@ pub(crate) enum EndState {
     Closed,
 }
 
-/// A connection, with the dialler at end 0.
+/// A connection, with the dialler at `DIALLER_END`.
 #[derive(Debug)]
 pub(crate) struct SimConn {
     pub(super) pids: [Pid; 2],
@@ -163,7 +174,11 @@ impl SimConn {
     }
 
     pub(super) fn end_of(&self, pid: Pid) -> usize {
-        usize::from(self.pids[1] == pid)
+        if self.pids[ACCEPTOR_END] == pid {
+            ACCEPTOR_END
+        } else {
+            DIALLER_END
+        }
     }
 
     /// The processes at `end` and at the opposite end.
@@ -181,16 +196,16 @@ pub(super) struct SimStream {
     pub(super) peer_finished: [bool; 2],
 }
 
-/// Connection, sending end and lane number. A lane is one direction of one stream. Its number is
-/// `MESSAGE_LANE`, or the stream's index plus one.
-pub(crate) type LaneKey = (usize, usize, u64);
+/// Connection, sending end and stream number. A half-stream is one direction of one stream. The
+/// number is `MESSAGE_STREAM`, or the stream's index plus one.
+pub(crate) type HalfStreamKey = (usize, usize, u64);
 
-/// The lane number of a connection's message stream.
-pub(super) const MESSAGE_LANE: u64 = 0;
+/// The stream number of a connection's message stream.
+pub(super) const MESSAGE_STREAM: u64 = 0;
 
 /// The data in flight in one direction of one stream.
 #[derive(Debug, Default)]
-pub(crate) struct StreamLane {
+pub(crate) struct HalfStream {
     pub(super) chunks: VecDeque<StreamChunk>,
     /// The arrival time of the last chunk.
     pub(super) last_arrival: u64,
@@ -198,9 +213,9 @@ pub(crate) struct StreamLane {
     pub(super) sent_times: VecDeque<u64>,
 }
 
-impl StreamLane {
-    /// Queues a transmission that takes `duration`, and returns the time at which it ends. A lane
-    /// transmits one chunk at a time.
+impl HalfStream {
+    /// Queues a transmission that takes `duration`, and returns the time at which it ends. A
+    /// half-stream transmits one chunk at a time.
     pub(super) fn reserve_transmission(&mut self, duration: u64, now: u64) -> u64 {
         while let Some(&sent_at) = self.sent_times.front()
             && sent_at <= now
@@ -215,7 +230,7 @@ impl StreamLane {
     }
 }
 
-/// A unit of data or signalling on a lane.
+/// A unit of data or signalling on a half-stream.
 #[derive(Debug)]
 pub(super) enum StreamChunk {
     Message(Bytes),
@@ -228,6 +243,7 @@ pub(super) enum StreamChunk {
 }
 
 impl StreamChunk {
+    // The bytes that the chunk occupies on the link. Signalling and empty chunks count as one.
     pub(super) fn len(&self) -> usize {
         match self {
             Self::Message(bytes) | Self::Frame(bytes) => bytes.len().max(1),

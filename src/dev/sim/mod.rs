@@ -60,7 +60,7 @@ use self::{
     check::Checker,
     clock::micros,
     fault_kinds::{FaultKind, Lie},
-    link::{Dial, LaneKey, LinkSettings, PortFault, SimConn, StreamLane, Zones},
+    link::{Dial, HalfStream, HalfStreamKey, LinkSettings, PortFault, SimConn, Zones},
     process::{CoreInput, Pid, Process},
     queue::{Step, StepQueue},
     trace::{Trace, TraceLine},
@@ -69,6 +69,13 @@ use crate::{NodeId, StateType, SyncableState, dev::cases, proto::ProtocolConfig,
 
 /// The virtual wall clock at the start of the simulation: 2026-01-01.
 const WALL_BASE_MS: u64 = 1_767_225_600_000;
+/// Mixed into the sim seed to seed the world's random numbers: "phalanx" in ASCII, and a 1.
+const SEED_SALT: u64 = 0x7068_616c_616e_7801;
+
+/// `World::run_until` tests its condition often at first, and less often after this time.
+const FAST_POLL_PERIOD_MICROS: u64 = 1_000_000;
+const FAST_POLL_INTERVAL_MICROS: u64 = 500;
+const SLOW_POLL_INTERVAL_MICROS: u64 = 20_000;
 
 /// The simulated nodes, their network, and the record of the run.
 #[expect(clippy::struct_excessive_bools, reason = "independent flags")]
@@ -104,7 +111,8 @@ pub(crate) struct World {
     pub(crate) procs: Vec<Process>,
     conns: Vec<SimConn>,
     dials: Vec<Dial>,
-    lanes: BTreeMap<LaneKey, StreamLane>,
+    /// The data in flight, for each direction of each stream.
+    half_streams: BTreeMap<HalfStreamKey, HalfStream>,
     throttles: Throttles,
     /// The links that drop every packet, by source and destination.
     cuts: BTreeSet<(SocketAddr, SocketAddr)>,
@@ -154,7 +162,7 @@ pub(crate) struct World {
 
 impl World {
     pub(crate) fn new(seed: u64) -> Self {
-        let mut rng = fastrand::Rng::with_seed(seed ^ 0x7068_616c_616e_7801);
+        let mut rng = fastrand::Rng::with_seed(seed ^ SEED_SALT);
         let secret = rng.u64(..);
         let delay = Duration::from_micros(250);
 
@@ -183,7 +191,7 @@ impl World {
             procs: Vec::new(),
             conns: Vec::new(),
             dials: Vec::new(),
-            lanes: BTreeMap::new(),
+            half_streams: BTreeMap::new(),
             throttles: Throttles::default(),
             cuts: BTreeSet::new(),
             nodes_with_disk: BTreeSet::new(),
@@ -238,11 +246,16 @@ impl World {
                     return Duration::from_micros(elapsed);
                 }
 
-                let poll_interval = if elapsed < 1_000_000 { 500 } else { 20_000 };
+                let poll_interval = if elapsed < FAST_POLL_PERIOD_MICROS {
+                    FAST_POLL_INTERVAL_MICROS
+                } else {
+                    SLOW_POLL_INTERVAL_MICROS
+                };
                 next_poll = self.now + poll_interval;
             }
 
-            if !self.run_next_step(deadline) {
+            let has_stepped = self.run_next_step(deadline);
+            if !has_stepped {
                 break;
             }
         }

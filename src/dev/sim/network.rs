@@ -1,11 +1,15 @@
 //! Simulates a QUIC transport. Datagrams may be lost, duplicated and reordered; streams are
 //! reliable and ordered. A connection ends by a close frame, an idle time-out or a stateless reset.
+//!
+//! A half-stream is one direction of one stream.
 
 use std::{net::SocketAddr, time::Duration};
 
 use bytes::Bytes;
 
-use super::link::{EndState, LaneKey, MESSAGE_LANE, SimStream, StreamChunk};
+use super::link::{
+    ACCEPTOR_END, DIALLER_END, EndState, HalfStreamKey, MESSAGE_STREAM, SimStream, StreamChunk,
+};
 use crate::{
     NodeId,
     dev::sim::{
@@ -28,6 +32,10 @@ const RETRANSMIT_DELAY_MAX: Duration = Duration::from_secs(1);
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// The rate of a link without a bandwidth limit: 100 MB/s.
 pub(super) const BYTES_PER_MICRO: u64 = 100;
+/// The maximum additional delay of a reordered or duplicated datagram, in microseconds.
+const EXTRA_DELAY_MAX_MICROS: u64 = 5_000;
+/// The step between the stream ids that the transport assigns to incoming streams.
+pub(super) const STREAM_ID_STEP: u64 = 2;
 
 /// Datagrams and streams.
 impl World {
@@ -54,7 +62,9 @@ impl World {
         let parts = codec::parts(bytes).unwrap_or_default();
         let has_hand_off = parts.iter().any(|(kind, _)| *kind == kind::SPREAD);
         zones.bytes += bytes.len() as u64;
-        zones.hand_off_packets += u64::from(has_hand_off);
+        if has_hand_off {
+            zones.hand_off_packets += 1;
+        }
     }
 
     pub(super) fn process_link(&self, from: Pid, to: Pid) -> LinkSettings {
@@ -99,7 +109,8 @@ impl World {
         }
 
         let host_loss = |host: SocketAddr| self.host_loss.get(&host).copied().unwrap_or(0.0);
-        1.0 - (1.0 - loss) * (1.0 - host_loss(from)) * (1.0 - host_loss(to))
+        let delivery_chance = (1.0 - loss) * (1.0 - host_loss(from)) * (1.0 - host_loss(to));
+        1.0 - delivery_chance
     }
 
     /// Applies the node's entry in `packet_rewriters`, if any.
@@ -126,7 +137,7 @@ impl World {
             Some(&conn) if !self.is_adversary(pid) => {
                 let message = StreamChunk::Message(self.rewrite_packet(pid, bytes));
                 let end = self.conns[conn].end_of(pid);
-                self.send_chunk((conn, end, MESSAGE_LANE), message);
+                self.send_chunk((conn, end, MESSAGE_STREAM), message);
             }
             _ => self.send(pid, to, bytes),
         }
@@ -145,7 +156,7 @@ impl World {
 
         let end = self.conns[conn].end_of(pid);
         if bytes.len() > DATAGRAM_MAX {
-            self.send_chunk((conn, end, MESSAGE_LANE), StreamChunk::Message(bytes));
+            self.send_chunk((conn, end, MESSAGE_STREAM), StreamChunk::Message(bytes));
         } else {
             self.send_datagram(conn, end, bytes);
         }
@@ -167,13 +178,13 @@ impl World {
         let link = self.process_link(sender, receiver);
         let mut arrives_at = sent_at + self.draw_delay(&link);
         if self.draw_chance(link.reorder) {
-            arrives_at += self.rng.u64(0..=5_000);
+            arrives_at += self.rng.u64(0..=EXTRA_DELAY_MAX_MICROS);
             self.count_fault(FaultKind::Reorder);
         }
 
         let to = 1 - end;
         if self.draw_chance(link.duplicate) {
-            let copy_arrives_at = arrives_at + self.rng.u64(0..=5_000);
+            let copy_arrives_at = arrives_at + self.rng.u64(0..=EXTRA_DELAY_MAX_MICROS);
             let bytes = bytes.clone();
             self.schedule_at(copy_arrives_at, Step::Datagram { conn, to, bytes });
             self.count_fault(FaultKind::Duplicate);
@@ -227,9 +238,10 @@ impl World {
         self.schedule_at(arrives_at, step);
     }
 
-    /// Sends a chunk on a lane. Returns the time at which it will have been transmitted, unless it
-    /// waits for a bandwidth limit.
-    fn send_chunk(&mut self, key: LaneKey, chunk: StreamChunk) -> Option<u64> {
+    /// Sends a chunk on a half-stream. Returns the time at which it will have been transmitted,
+    /// unless it waits for a bandwidth limit.
+    fn send_chunk(&mut self, key: HalfStreamKey, chunk: StreamChunk) -> Option<u64> {
+        // Without a bandwidth limit, the chunk comes back for immediate transmission.
         let chunk = self.queue_chunk(key, chunk)?;
         let is_frame = matches!(chunk, StreamChunk::Frame(_));
         let sent_at = self.transmit_chunk(key, chunk);
@@ -237,7 +249,7 @@ impl World {
         if is_frame {
             let (conn, end, _) = key;
             let sender = self.conns[conn].pids[end];
-            let queued_frames = self.lanes[&key].sent_times.len();
+            let queued_frames = self.half_streams[&key].sent_times.len();
             self.require_for_process(sender, Checker::check_queued_frames(queued_frames));
         }
 
@@ -245,7 +257,7 @@ impl World {
     }
 
     /// Schedules a chunk's arrival, and returns the time at which it will have been transmitted.
-    pub(super) fn transmit_chunk(&mut self, key: LaneKey, chunk: StreamChunk) -> u64 {
+    pub(super) fn transmit_chunk(&mut self, key: HalfStreamKey, chunk: StreamChunk) -> u64 {
         let len = chunk.len();
         let (conn, end, _) = key;
         let [from, to] = self.conns[conn].pids_from(end);
@@ -253,15 +265,15 @@ impl World {
             self.count_cross_zone(from, to, bytes);
         }
 
-        let lane = self.lanes.entry(key).or_default();
-        let sent_at = lane.reserve_transmission(len as u64 / BYTES_PER_MICRO, self.now);
+        let half_stream = self.half_streams.entry(key).or_default();
+        let sent_at = half_stream.reserve_transmission(len as u64 / BYTES_PER_MICRO, self.now);
         let arrives_at = self.draw_arrival(from, to, len, sent_at);
 
         // A stream delivers its chunks in order.
-        let lane = self.lanes.entry(key).or_default();
-        let arrives_at = arrives_at.max(lane.last_arrival);
-        lane.last_arrival = arrives_at;
-        lane.chunks.push_back(chunk);
+        let half_stream = self.half_streams.entry(key).or_default();
+        let arrives_at = arrives_at.max(half_stream.last_arrival);
+        half_stream.last_arrival = arrives_at;
+        half_stream.chunks.push_back(chunk);
         self.schedule_at(arrives_at, Step::Chunk(key));
 
         sent_at
@@ -274,9 +286,11 @@ impl World {
         let mut arrives_at = sent_at + self.draw_delay(&link);
 
         // Packets are retransmitted in parallel, so the last to arrive decides.
-        for _ in 0..=len / DATAGRAM_MAX {
+        let packet_count = len / DATAGRAM_MAX + 1;
+        let round_trip = 2 * micros(link.delay);
+        for _ in 0..packet_count {
             let mut packet_arrives_at = sent_at + micros(link.delay);
-            let mut backoff = 2 * micros(link.delay) + micros(RETRANSMIT_DELAY);
+            let mut backoff = round_trip + micros(RETRANSMIT_DELAY);
             while self.draw_chance(loss) {
                 packet_arrives_at += backoff;
                 backoff = (backoff * 2).min(micros(RETRANSMIT_DELAY_MAX));
@@ -289,14 +303,14 @@ impl World {
         arrives_at
     }
 
-    pub(super) fn chunk_arrives(&mut self, key: &LaneKey) {
-        let (conn, from, lane_number) = *key;
+    pub(super) fn chunk_arrives(&mut self, key: &HalfStreamKey) {
+        let (conn, from, stream_number) = *key;
         let to = 1 - from;
         let [from_pid, to_pid] = self.conns[conn].pids_from(from);
 
         let ends = self.conns[conn].ends;
         if ends.contains(&EndState::Closed) {
-            self.lanes.remove(key);
+            self.half_streams.remove(key);
             if self.can_reach(from_pid, to_pid) && ends[from] != EndState::Closed {
                 self.answer_closed_end(conn, to);
             }
@@ -316,7 +330,7 @@ impl World {
         if let StreamChunk::Message(bytes) = chunk {
             let from = self.procs[from_pid].id.clone();
             self.feed(to_pid, CoreInput::Message { from, bytes });
-        } else if lane_number == MESSAGE_LANE {
+        } else if stream_number == MESSAGE_STREAM {
             let from = self.procs[from_pid].id.clone();
             self.feed(to_pid, CoreInput::PartOfMessage { from });
         } else {
@@ -324,33 +338,39 @@ impl World {
         }
     }
 
-    /// Removes the first chunk of a lane, and the lane itself if that chunk ends it.
-    fn pop_chunk(&mut self, key: &LaneKey) -> Option<StreamChunk> {
-        let lane = self.lanes.get_mut(key)?;
-        let chunk = lane.chunks.pop_front()?;
+    /// Removes the first chunk of a half-stream, and the half-stream itself if that chunk ends it.
+    fn pop_chunk(&mut self, key: &HalfStreamKey) -> Option<StreamChunk> {
+        let half_stream = self.half_streams.get_mut(key)?;
+        let chunk = half_stream.chunks.pop_front()?;
 
-        if matches!(chunk, StreamChunk::Finish | StreamChunk::Reset) && lane.chunks.is_empty() {
-            self.lanes.remove(key);
+        if matches!(chunk, StreamChunk::Finish | StreamChunk::Reset)
+            && half_stream.chunks.is_empty()
+        {
+            self.half_streams.remove(key);
         }
 
         Some(chunk)
     }
 
     /// Updates the receiving end of a stream for a chunk that has arrived, and notifies its core.
-    fn deliver_to_stream(&mut self, (conn, from, lane_number): LaneKey, chunk: StreamChunk) {
+    fn deliver_to_stream(
+        &mut self,
+        (conn, from, stream_number): HalfStreamKey,
+        chunk: StreamChunk,
+    ) {
         let to = 1 - from;
         let [from_pid, to_pid] = self.conns[conn].pids_from(from);
         if matches!(chunk, StreamChunk::Reset) {
-            self.discard_backlog((conn, to, lane_number));
+            self.discard_backlog((conn, to, stream_number));
         }
 
-        let stream = &mut self.conns[conn].streams[stream_index(lane_number)];
+        let stream = &mut self.conns[conn].streams[stream_index(stream_number)];
         let receiver = &mut self.procs[to_pid];
         if matches!(chunk, StreamChunk::Open) {
-            receiver.last_stream += 2;
+            receiver.last_stream += STREAM_ID_STEP;
             let id = StreamId(receiver.last_stream);
             stream.ids[to] = Some(id);
-            receiver.streams.insert(id, (conn, lane_number));
+            receiver.streams.insert(id, (conn, stream_number));
         }
 
         let Some(id) = stream.ids[to].filter(|id| receiver.streams.contains_key(id)) else {
@@ -401,15 +421,17 @@ impl World {
             peer_finished: [false; 2],
         });
 
-        let lane_number = self.conns[conn].streams.len() as u64;
-        let previous = self.procs[pid].streams.insert(stream, (conn, lane_number));
+        let stream_number = self.conns[conn].streams.len() as u64;
+        let previous = self.procs[pid]
+            .streams
+            .insert(stream, (conn, stream_number));
         assert!(
             previous.is_none(),
             "stream number {} was used twice",
             stream.0
         );
 
-        self.send_chunk((conn, end, lane_number), StreamChunk::Open);
+        self.send_chunk((conn, end, stream_number), StreamChunk::Open);
     }
 
     /// Sends a frame from a core, which gets `Sent` when the stream can accept another.
@@ -419,7 +441,8 @@ impl World {
         };
 
         let end = self.conns[conn].end_of(pid);
-        let peer = self.procs[self.conns[conn].pids[1 - end]].id.clone();
+        let [_, peer_pid] = self.conns[conn].pids_from(end);
+        let peer = self.procs[peer_pid].id.clone();
         let bytes = self.rewrite_packet(pid, bytes);
 
         let mut sent_at = Some(self.now);
@@ -449,23 +472,23 @@ impl World {
         stream: StreamId,
         bytes: Bytes,
     ) -> Option<u64> {
-        let Some(&(conn, lane_number)) = self.procs[pid].streams.get(&stream) else {
+        let Some(&(conn, stream_number)) = self.procs[pid].streams.get(&stream) else {
             return Some(self.now);
         };
 
         let end = self.conns[conn].end_of(pid);
-        self.send_chunk((conn, end, lane_number), StreamChunk::Frame(bytes))
+        self.send_chunk((conn, end, stream_number), StreamChunk::Frame(bytes))
     }
 
     pub(super) fn finish_stream(&mut self, pid: Pid, stream: StreamId) {
-        let Some(&(conn, lane_number)) = self.procs[pid].streams.get(&stream) else {
+        let Some(&(conn, stream_number)) = self.procs[pid].streams.get(&stream) else {
             return;
         };
 
         let end = self.conns[conn].end_of(pid);
-        self.send_chunk((conn, end, lane_number), StreamChunk::Finish);
+        self.send_chunk((conn, end, stream_number), StreamChunk::Finish);
 
-        let state = &mut self.conns[conn].streams[stream_index(lane_number)];
+        let state = &mut self.conns[conn].streams[stream_index(stream_number)];
         state.finished[end] = true;
         if state.peer_finished[end] {
             self.procs[pid].streams.remove(&stream);
@@ -473,13 +496,13 @@ impl World {
     }
 
     pub(super) fn reset_stream(&mut self, pid: Pid, stream: StreamId) {
-        let Some((conn, lane_number)) = self.procs[pid].streams.remove(&stream) else {
+        let Some((conn, stream_number)) = self.procs[pid].streams.remove(&stream) else {
             return;
         };
 
         let end = self.conns[conn].end_of(pid);
-        self.discard_backlog((conn, end, lane_number));
-        self.send_chunk((conn, end, lane_number), StreamChunk::Reset);
+        self.discard_backlog((conn, end, stream_number));
+        self.send_chunk((conn, end, stream_number), StreamChunk::Reset);
     }
 }
 
@@ -494,7 +517,8 @@ impl World {
 
         let end = self.conns[conn].end_of(pid);
         self.conns[conn].close_code = Some(code);
-        self.end_connection(conn, end, code, false);
+        let by_peer = false;
+        self.end_connection(conn, end, code, by_peer);
 
         let [_, other] = self.conns[conn].pids_from(end);
         let link = self.process_link(pid, other);
@@ -510,7 +534,7 @@ impl World {
             return;
         };
 
-        let is_dialler = self.conns[conn].pids[0] == pid;
+        let is_dialler = self.conns[conn].pids[DIALLER_END] == pid;
         if is_dialler && process.streams_on(conn).next().is_none() {
             self.close(pid, peer, CloseCode::TOO_MANY_CONNECTIONS);
         }
@@ -519,20 +543,23 @@ impl World {
     pub(super) fn close_arrives(&mut self, conn: usize, end: usize, code: CloseCode) {
         let [from, to] = self.conns[conn].pids_from(1 - end);
         if self.can_reach(from, to) {
-            self.end_connection(conn, end, code, true);
+            let by_peer = true;
+            self.end_connection(conn, end, code, by_peer);
         }
     }
 
     /// Closes one end after a time-out or a stateless reset.
     pub(super) fn close_lost_end(&mut self, conn: usize, end: usize) {
-        self.end_connection(conn, end, CloseCode::UNSPECIFIED, false);
+        let by_peer = false;
+        self.end_connection(conn, end, CloseCode::UNSPECIFIED, by_peer);
     }
 
     fn end_connection(&mut self, conn: usize, end: usize, code: CloseCode, by_peer: bool) {
         let previous = std::mem::replace(&mut self.conns[conn].ends[end], EndState::Closed);
         let [pid, peer_pid] = self.conns[conn].pids_from(end);
         let peer = self.procs[peer_pid].id.clone();
-        if previous != EndState::Open || self.procs[pid].conns.get(&peer) != Some(&conn) {
+        let is_current_conn = self.procs[pid].conns.get(&peer) == Some(&conn);
+        if previous != EndState::Open || !is_current_conn {
             return;
         }
 
@@ -550,7 +577,8 @@ impl World {
     /// Removes a process's streams on a connection, and reports them to its core as lost.
     pub(super) fn lose_streams(&mut self, conn: usize, pid: Pid) {
         let end = self.conns[conn].end_of(pid);
-        let peer = self.procs[self.conns[conn].pids[1 - end]].id.clone();
+        let [_, peer_pid] = self.conns[conn].pids_from(end);
+        let peer = self.procs[peer_pid].id.clone();
 
         let lost_streams: Vec<StreamId> = self.procs[pid].streams_on(conn).collect();
         for stream in lost_streams {
@@ -572,7 +600,7 @@ impl World {
 
     /// Simulates QUIC's keep-alive and idle time-out.
     pub(super) fn keep_alive(&mut self, conn: usize) {
-        for end in 0..2 {
+        for end in [DIALLER_END, ACCEPTOR_END] {
             let [pid, other] = self.conns[conn].pids_from(end);
             if self.conns[conn].ends[end] != EndState::Open {
                 continue;
@@ -580,12 +608,12 @@ impl World {
 
             let is_reachable = self.can_reach(pid, other) && self.can_reach(other, pid);
             let can_transmit = is_reachable && !self.conns[conn].lost_nat_mapping;
-            match self.conns[conn].ends[1 - end] {
-                EndState::Open if can_transmit && !self.procs[other].paused => {
-                    self.conns[conn].last_heard[end] = self.now;
-                }
-                EndState::Closed if can_transmit => self.answer_closed_end(conn, 1 - end),
-                _ => {}
+            let peer_state = self.conns[conn].ends[1 - end];
+            let peer_answers = peer_state == EndState::Open && !self.procs[other].paused;
+            if can_transmit && peer_answers {
+                self.conns[conn].last_heard[end] = self.now;
+            } else if can_transmit && peer_state == EndState::Closed {
+                self.answer_closed_end(conn, 1 - end);
             }
 
             if self.now >= self.conns[conn].last_heard[end] + micros(IDLE_TIMEOUT) {
@@ -599,7 +627,7 @@ impl World {
     }
 }
 
-/// Converts a lane number to an index into `SimConn::streams`. Lane 0 is the message stream.
-fn stream_index(lane_number: u64) -> usize {
-    usize::try_from(lane_number).unwrap_or(usize::MAX) - 1
+/// Converts a stream number to an index into `SimConn::streams`. Number 0 is the message stream.
+fn stream_index(stream_number: u64) -> usize {
+    usize::try_from(stream_number).unwrap_or(usize::MAX) - 1
 }

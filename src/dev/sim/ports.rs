@@ -60,19 +60,26 @@ impl World {
     /// Whether the port appears open, or `None` if the probe gets no answer.
     fn port_answer(&mut self, from: SocketAddr, to: SocketAddr) -> Option<bool> {
         let real_answer = self.real_port_answer(from, to);
-        match self.port_faults.get_mut(&(from, to)) {
-            Some(PortFault::Refusing) => Some(false),
-            Some(PortFault::Answering) => Some(true),
-            Some(PortFault::Filtered) => real_answer.filter(|is_open| *is_open),
-            Some(PortFault::RateLimited { next }) if real_answer == Some(false) => {
+        let Some(fault) = self.port_faults.get_mut(&(from, to)) else {
+            return real_answer;
+        };
+
+        match fault {
+            PortFault::Refusing => Some(false),
+            PortFault::Answering => Some(true),
+            PortFault::Filtered => real_answer.filter(|is_open| *is_open),
+            PortFault::RateLimited { next } => {
+                let is_refusal = real_answer == Some(false);
+                if !is_refusal {
+                    return real_answer;
+                }
                 if self.now < *next {
                     return None;
                 }
 
                 *next = self.now + REFUSAL_INTERVAL;
-                Some(false)
+                real_answer
             }
-            _ => real_answer,
         }
     }
 
@@ -82,10 +89,15 @@ impl World {
             return None;
         }
 
-        match self.listeners.get(&to) {
-            Some(&pid) if !self.procs[pid].paused => Some(true),
-            None if self.closed_ports.contains(&to) => Some(false),
-            _ => None,
+        let Some(&listener) = self.listeners.get(&to) else {
+            // A host that is still up refuses the probe. A crashed host is silent.
+            let is_refused = self.closed_ports.contains(&to);
+            return if is_refused { Some(false) } else { None };
+        };
+
+        if self.procs[listener].paused {
+            return None;
         }
+        Some(true)
     }
 }

@@ -110,9 +110,10 @@ pub(crate) struct Process {
     pub(super) inbox: VecDeque<CoreInput>,
     pub(super) seeds: Vec<SocketAddr>,
     pub(super) conns: BTreeMap<NodeId, usize>,
-    /// Pending dials, and the messages queued for them.
+    /// Pending dials, each with its index in `World::dials` and the messages queued for it.
     pub(super) dialling: BTreeMap<NodeId, (usize, Vec<Bytes>)>,
-    /// The connection and lane number of each open stream, by this process's stream id.
+    /// The connection and stream number (see `HalfStreamKey`) of each open stream, by this
+    /// process's stream id.
     pub(super) streams: BTreeMap<StreamId, (usize, u64)>,
     pub(super) last_stream: u64,
     /// Hash of the member table when it was last checked.

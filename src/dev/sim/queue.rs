@@ -8,7 +8,7 @@ use std::{
 use super::{
     bandwidth::ThrottleKey,
     fault_kinds::FaultAction,
-    link::LaneKey,
+    link::HalfStreamKey,
     process::{CoreInput, Pid},
 };
 use crate::{NodeId, wire::CloseCode};
@@ -29,7 +29,7 @@ pub(crate) enum Step {
         bytes: bytes::Bytes,
     },
     /// The next chunk of a stream is due.
-    Chunk(LaneKey),
+    Chunk(HalfStreamKey),
     /// A throttle is free for the next packet of a stream.
     Packet(ThrottleKey),
     Dial(usize),
@@ -79,7 +79,11 @@ impl StepQueue {
     /// Like `push`, but faster if `time` is no earlier than in previous calls.
     pub(crate) fn push_regular(&mut self, time: u64, step: Step) {
         let entry = self.store(time, step);
-        if self.regular.back().is_none_or(|last| last.0 <= time) {
+        let is_in_order = self
+            .regular
+            .back()
+            .is_none_or(|&(last_time, ..)| last_time <= time);
+        if is_in_order {
             self.regular.push_back(entry);
         } else {
             self.heap.push(Reverse(entry));
@@ -103,7 +107,7 @@ impl StepQueue {
     pub(crate) fn pop_due(&mut self, end: u64) -> Option<(u64, Step)> {
         let next_in_heap = self.heap.peek().map(|Reverse(entry)| *entry);
         let next_regular = self.regular.front().copied();
-        let next = next_in_heap.into_iter().chain(next_regular).min()?;
+        let next = [next_in_heap, next_regular].into_iter().flatten().min()?;
 
         let (time, _, index) = next;
         if time > end {

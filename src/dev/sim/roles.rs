@@ -23,7 +23,14 @@ use crate::{
 
 const KEYS: u32 = 16;
 const PLAIN_MEMBERS: usize = 4;
+const OPERATORS: usize = 2;
+/// A lease is an order with this time to live.
 const LEASE_TTL: Duration = Duration::from_secs(20);
+/// The time after its lease by which an order must have expired at every node.
+const EXPIRY_TOLERANCE: Duration = Duration::from_secs(1);
+/// The bound on the sequence number of a forged order.
+const FORGED_SEQ_BOUND: u64 = 1 << 20;
+const HOUR_MS: u64 = 3_600_000;
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The orders that one node stores: the value of each key.
@@ -116,8 +123,8 @@ impl World {
         self.install_list(node, ISSUER, number);
     }
 
-    /// Revokes a node, and installs the new list at `first_informed` only. The revoked node's
-    /// connections stay open, as if it used those of a second member.
+    /// Revokes a node, and installs the new revocation list at `first_informed` only. The revoked
+    /// node's connections stay open, as if it used those of a second member.
     pub(super) fn revoke_at(&mut self, revoked: &NodeId, first_informed: &NodeId) {
         self.trace_text(revoked, "is revoked");
         lock(&self.authority).revoked.push(revoked.clone());
@@ -133,7 +140,7 @@ impl World {
     }
 
     /// Whether these nodes are synced, know all revocations, and store the same orders, none of
-    /// which is an orphan.
+    /// which is an orphan (an order that no valid certificate with the grant has signed).
     pub(super) fn agree_on_orders(&self, nodes: &[NodeId]) -> bool {
         let digests: BTreeSet<_> = nodes.iter().map(|node| self.order_digest(node)).collect();
         if digests.len() != 1 || digests.contains(&None) {
@@ -164,12 +171,12 @@ impl World {
         let pid = self.pid_of(signer);
         let now = self.process_now(pid);
 
-        let seq = self.rng.u64(1..1 << 20);
+        let seq = self.rng.u64(1..FORGED_SEQ_BOUND);
         let encoded = value.and_then(|text| Value::encode(text).ok());
         let record = WireRecord {
             seq,
             key: key.into(),
-            version: lamport::min_version(now.wall_ms + 3_600_000),
+            version: lamport::min_version(now.wall_ms + HOUR_MS),
             timestamp_ms: now.wall_ms,
             deleted: value.is_none(),
             ttl_ms: None,
@@ -184,7 +191,7 @@ impl World {
         batch
     }
 
-    /// Makes a node store orders unchecked, so that it offers them in push-pulls, and send them to
+    /// Makes a node store orders unchecked, so that it sends them in push-pulls, and send them to
     /// all its peers.
     pub(super) fn push_orders(&mut self, from: &NodeId, batch: &RecordBatch) {
         let pid = self.pid_of(from);
@@ -354,8 +361,10 @@ impl RolesRun<'_> {
     }
 
     fn issue_random_orders(&mut self) {
-        for _ in 0..self.world.rng.u32(..8) {
-            let writer = self.operators[self.world.rng.usize(..2)].clone();
+        let attempt_count = self.world.rng.u32(..8);
+        for _ in 0..attempt_count {
+            let writer_index = self.world.rng.usize(..OPERATORS);
+            let writer = self.operators[writer_index].clone();
             let key = self.draw_key();
             if self.world.is_up(&writer) && !self.ledger.written.contains_key(&key) {
                 self.issue_order(writer, key);
@@ -381,17 +390,21 @@ impl RolesRun<'_> {
 
         self.outcome.orders += 1;
         let number = self.outcome.orders;
-        let permanent_value = match self.world.rng.u32(..4) {
+        let choice = self.world.rng.u32(..4);
+        let permanent_value = match choice {
             0 => {
                 self.world.remove(&writer, &backend_type(), &key);
                 None
             }
-            kind => {
-                let is_lease = kind == 1;
-                let prefix = if is_lease { "lease" } else { "order" };
-                let text = format!("{prefix} {number}");
-                self.write_order(&writer, &key, &text, is_lease.then_some(LEASE_TTL));
-                (!is_lease).then_some(text)
+            1 => {
+                let text = format!("lease {number}");
+                self.write_order(&writer, &key, &text, Some(LEASE_TTL));
+                None
+            }
+            _ => {
+                let text = format!("order {number}");
+                self.write_order(&writer, &key, &text, None);
+                Some(text)
             }
         };
 
@@ -405,7 +418,7 @@ impl RolesRun<'_> {
             .broadcast_with(writer, &backend_type(), key, value, options);
 
         let expires_at = match ttl {
-            Some(ttl) => self.world.now + micros(ttl + Duration::from_secs(1)),
+            Some(ttl) => self.world.now + micros(ttl + EXPIRY_TOLERANCE),
             None => u64::MAX,
         };
         let order = (key.to_owned(), text.to_owned());
@@ -470,7 +483,12 @@ impl RolesRun<'_> {
             let is_equal = permanent_orders(&self.world.orders_at(node)) == view;
             assert!(is_equal, "equal digests hide a difference");
         }
-        assert_eq!(self.ledger.check(&view, true, self.world.now), Ok(()));
+
+        let is_complete = true;
+        assert_eq!(
+            self.ledger.check(&view, is_complete, self.world.now),
+            Ok(())
+        );
 
         for (key, (writer, value)) in std::mem::take(&mut self.ledger.written) {
             let is_stored = view.get(&key) == value.as_ref();

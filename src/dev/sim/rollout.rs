@@ -40,6 +40,10 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval at which restarted nodes are polled, in microseconds.
 const POLL_INTERVAL: u64 = 10_000;
 const STATE_TYPE: StateType = StateType::DRAIN;
+const MICROS_PER_MILLI: u64 = 1_000;
+/// Bounds on the time between two rounds of restarts, of which a sim seed draws one. Some clusters
+/// restart nodes continuously, and others occasionally, as in a rollout.
+const GAP_LIMITS_MS: [u64; 3] = [3_000, 60_000, 600_000];
 
 #[derive(Debug)]
 pub(crate) struct RolloutOutcome {
@@ -94,9 +98,11 @@ pub(crate) fn roll_out(world: &mut World, nodes: usize, duration: Duration) -> R
     });
     world.is_rollout = true;
 
-    // Some clusters restart nodes continuously, and others occasionally, as in a rollout.
-    let max_gap_ms = [3_000, 60_000, 600_000][world.rng.usize(..3)];
-    let write_interval_ms = world.rng.u64(10..1_000) * max_gap_ms / 3_000;
+    let max_gap_ms = GAP_LIMITS_MS[world.rng.usize(..GAP_LIMITS_MS.len())];
+
+    // The write interval grows with the gap, so that a gap has as many writes in every run.
+    let gap_scale = max_gap_ms / GAP_LIMITS_MS[0];
+    let write_interval_ms = world.rng.u64(10..1_000) * gap_scale;
 
     let outcome = RolloutOutcome {
         choice,
@@ -135,12 +141,10 @@ impl Rollout<'_> {
         self.world.rng.shuffle(&mut names);
 
         // At least one node stays up. Usually only one restarts.
-        let max_count = if self.world.rng.u32(..4) == 0 {
-            names.len() - 1
-        } else {
-            1
-        };
-        names.truncate(self.world.rng.usize(1..=max_count));
+        let may_restart_many = self.world.rng.u32(..4) == 0;
+        let max_count = if may_restart_many { names.len() - 1 } else { 1 };
+        let count = self.world.rng.usize(1..=max_count);
+        names.truncate(count);
 
         for name in &names {
             self.stop(name);
@@ -256,7 +260,7 @@ impl Rollout<'_> {
             if self.world.now >= self.next_write_at {
                 self.write();
                 let delay_ms = self.world.rng.u64(1..2 * self.write_interval_ms);
-                self.next_write_at = self.world.now + delay_ms * 1_000;
+                self.next_write_at = self.world.now + delay_ms * MICROS_PER_MILLI;
             }
         }
     }
@@ -284,6 +288,7 @@ impl Rollout<'_> {
             let process = &self.world.procs[pending.pid];
             let confirmation = process.outputs.confirmed.get(&pending.ticket);
             let Some((confirmed_at, spread)) = confirmation else {
+                // The write stays pending as long as its process can still confirm it.
                 return process.is_running();
             };
 
@@ -335,7 +340,7 @@ impl World {
         let mut keys = BTreeMap::new();
         for record in self.procs[pid].core.states(&STATE_TYPE) {
             let written_ms = wall_ms(record.timestamp).saturating_sub(WALL_BASE_MS);
-            keys.insert(record.key, written_ms * 1_000);
+            keys.insert(record.key, written_ms * MICROS_PER_MILLI);
         }
 
         keys

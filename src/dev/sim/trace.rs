@@ -10,6 +10,7 @@ use crate::{NodeId, wire::StreamEvent};
 
 /// The number of lines in a failure's report.
 const TAIL_LINES: usize = 60;
+const MICROS_PER_SECOND: u64 = 1_000_000;
 
 #[derive(Debug)]
 pub(crate) enum TraceLine {
@@ -123,8 +124,8 @@ struct TimedLine<'a>(u64, &'a TraceLine);
 impl fmt::Display for TimedLine<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self(micros, line) = *self;
-        let seconds = micros / 1_000_000;
-        let fraction = micros % 1_000_000;
+        let seconds = micros / MICROS_PER_SECOND;
+        let fraction = micros % MICROS_PER_SECOND;
         write!(f, "{seconds:>5}.{fraction:06} ")?;
 
         match line {

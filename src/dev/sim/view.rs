@@ -23,6 +23,9 @@ use crate::{
 
 /// The maximum number of seeds of a new node. They are the first live nodes.
 const SEEDS_MAX: usize = 3;
+const NODE_PORT: u16 = 7946;
+/// The minimum interval between two full comparisons of all nodes.
+const COMPARISON_INTERVAL_MICROS: u64 = 200_000;
 
 impl World {
     /// Starts `count` nodes; the first is the seed of the others.
@@ -33,10 +36,12 @@ impl World {
         for _ in 0..count {
             let number = self.names.len();
             let id = self.next_node_id();
-            let seeds = match number {
-                0 => Vec::new(),
-                _ if live_seeds.is_empty() => vec![host_address(0)],
-                _ => live_seeds.clone(),
+            let seeds = if number == 0 {
+                Vec::new()
+            } else if live_seeds.is_empty() {
+                vec![host_address(0)]
+            } else {
+                live_seeds.clone()
             };
 
             self.names.push(id.clone());
@@ -56,8 +61,9 @@ impl World {
     /// Starts a second process with this id at another address. The id still refers to the first.
     pub(crate) fn start_duplicate(&mut self, id: &NodeId) -> Pid {
         let first = self.pid_of(id);
-        let [.., high, low] = self.procs.len().to_be_bytes(); // one address holds one process
-        let address = ([10, 9, high, low], 7946).into();
+        // The address derives from the process's index, so that no other process has it.
+        let [.., high, low] = self.procs.len().to_be_bytes();
+        let address = ([10, 9, high, low], NODE_PORT).into();
         let seeds = self.seed_addresses();
 
         let duplicate = self.start_process(id.clone(), address, seeds);
@@ -148,7 +154,7 @@ impl World {
         record
     }
 
-    /// Installs an authority's revocation list at `node`, as its operator does.
+    /// Installs an authority's certificate revocation list (CRL) at `node`, as its operator does.
     pub(crate) fn install_list(&mut self, node: &NodeId, issuer: u64, number: u64) {
         let pid = self.pid_of(node);
         let crl = signed_list(self.secret, issuer, number);
@@ -162,11 +168,12 @@ impl World {
         });
     }
 
-    /// The number of the revocation list that `node` has from `issuer`.
+    /// The number of the CRL that `node` has from `issuer`.
     pub(crate) fn list_number_at(&self, node: &NodeId, issuer: u64) -> Option<u64> {
         let crls = self.process(node).core.lists();
         let crl = crls.iter().find(|crl| crl.issuer == issuer)?;
-        Some(u64::from_be_bytes(*crl.bytes.first_chunk()?))
+        let number_bytes = crl.bytes.first_chunk()?;
+        Some(u64::from_be_bytes(*number_bytes))
     }
 
     /// Makes `node` forget a member, as its operator does.
@@ -290,7 +297,7 @@ impl World {
                 return false;
             }
 
-            next_comparison = world.now + 200_000;
+            next_comparison = world.now + COMPARISON_INTERVAL_MICROS;
             world.disagreement().is_none()
         })
     }
@@ -362,7 +369,8 @@ impl World {
 
     /// Whether converged nodes may still disagree on a record that `core` stores.
     fn may_differ(&self, core: &Protocol, record: &SyncableState) -> bool {
-        // An isolated node still shows the observations of members that it has declared dead.
+        // An isolated node still shows the records of members that it has declared dead, even in
+        // types whose records stop counting at their writer's death.
         if record.state_type.stops_counting_at_death() && core.is_isolated() {
             let owner = core.node(&record.source_node);
             if owner.is_none_or(|owner| owner.status == NodeStatus::Dead) {
@@ -404,5 +412,5 @@ fn shared_owner() -> NodeId {
 /// The address of the host with this number.
 pub(super) fn host_address(number: usize) -> SocketAddr {
     let [.., high, low] = (number + 1).to_be_bytes();
-    ([10, 0, high, low], 7946).into()
+    ([10, 0, high, low], NODE_PORT).into()
 }

@@ -2,7 +2,7 @@
 //! write and delete keys and track connections. The faults are partitions, a node that is off for
 //! weeks, and weekend-long power cuts.
 //!
-//! The whole protocol runs, but a day is one minute: `tombstone-ttl` and `dead-node-reclaim` are
+//! The complete protocol runs, but a day is one minute: `tombstone-ttl` and `dead-node-reclaim` are
 //! set to that.
 
 use std::{collections::BTreeSet, ops::Range, time::Duration};
@@ -19,6 +19,15 @@ use crate::{
 const DAY: Duration = Duration::from_secs(60);
 /// The number of days after which the schedule of faults repeats.
 const CYCLE_DAYS: usize = 45;
+/// The days of a cycle on which the last host saves a state file, and restarts from that old file.
+const SAVE_DAY: usize = 2;
+const OLD_FILE_RESTART_DAY: usize = 22;
+/// The days of a cycle on which a partition begins, and the days that it lasts.
+const FIRST_PARTITION_DAY: usize = 6;
+const SECOND_PARTITION_DAY: usize = 33;
+const PARTITION_DAYS: usize = 3;
+/// The day of a cycle on which all hosts lose power for a weekend.
+const POWER_CUT_DAY: usize = 12;
 /// A writer removes permanent keys down to this number before it adds one.
 const TARGET_KEYS: usize = 12;
 /// The mean number of nodes that write a permanent key each day.
@@ -63,14 +72,16 @@ pub(crate) fn run_days(world: &mut World, nodes: usize, days: usize) -> Vec<DayS
     pods.hosts = (0..nodes).map(|host| pods.start(host, None)).collect();
     pods.world.run(DAY / 4);
 
+    let last_host = nodes - 1;
+    let weekend = DAY * 5 / 2;
     let mut old_state_file = None;
     let mut sizes = Vec::new();
     for day in 0..days {
         match day % CYCLE_DAYS {
-            2 => old_state_file = Some(pods.save(nodes - 1)),
-            22 => pods.replace(nodes - 1, old_state_file.as_ref()),
-            6 | 33 => pods.run_partitioned(3),
-            12 => pods.lose_power(DAY * 5 / 2),
+            SAVE_DAY => old_state_file = Some(pods.save(last_host)),
+            OLD_FILE_RESTART_DAY => pods.replace(last_host, old_state_file.as_ref()),
+            FIRST_PARTITION_DAY | SECOND_PARTITION_DAY => pods.run_partitioned(PARTITION_DAYS),
+            POWER_CUT_DAY => pods.lose_power(weekend),
             _ => {}
         }
 
@@ -95,7 +106,8 @@ pub(crate) fn check_no_growth(days: &[DaySizes]) -> Result<(), String> {
     for (index, name) in DAY_SIZES.iter().enumerate() {
         let baseline = first_cycle[index];
         let peak = overall[index];
-        if peak > baseline * 5 / 4 {
+        let tolerance = baseline / 4;
+        if peak > baseline + tolerance {
             return Err(format!("{name} grew from {baseline} to {peak}"));
         }
     }
@@ -147,10 +159,13 @@ impl Pods<'_> {
 
     /// Spends a day replacing these hosts' nodes, each of which writes first. One in ten is killed.
     fn run_day(&mut self, hosts: Range<usize>) {
-        let step = DAY / u32::try_from(2 * hosts.len()).expect("a small cluster");
+        // Each host takes two steps: one to leave, and one to start.
+        let step_count = u32::try_from(2 * hosts.len()).expect("a small cluster");
+        let step = DAY / step_count;
 
         for host in hosts.clone() {
-            let opposite_host = hosts.start + (host + hosts.len() / 2) % hosts.len();
+            let opposite_offset = (host + hosts.len() / 2) % hosts.len();
+            let opposite_host = hosts.start + opposite_offset;
             self.write(opposite_host);
 
             let keeps_state = host % 2 == 1;
@@ -160,7 +175,8 @@ impl Pods<'_> {
                 None
             };
 
-            if self.world.rng.u8(..10) > 0 {
+            let is_killed = self.world.rng.u8(..10) == 0;
+            if !is_killed {
                 self.world.leave(&self.id(host));
             }
             self.world.run(step);
@@ -172,12 +188,14 @@ impl Pods<'_> {
     fn write(&mut self, host: usize) {
         let pid = self.hosts[host];
         let key = format!("k{:012}", self.world.now);
+        let connection_ttl = DAY / 20;
         let mut writes = vec![
             (StateType::HEALTH, None),
-            (StateType::CONNTRACK, Some(DAY / 20)),
+            (StateType::CONNTRACK, Some(connection_ttl)),
         ];
 
-        if self.world.rng.usize(..self.hosts.len()) < WRITERS_PER_DAY {
+        let writes_permanent_key = self.world.rng.usize(..self.hosts.len()) < WRITERS_PER_DAY;
+        if writes_permanent_key {
             self.remove_excess_keys(pid);
             writes.push((routes(), None));
             self.keys.insert(key.clone());
@@ -220,7 +238,9 @@ impl Pods<'_> {
         let mut small_side = Vec::new();
         let mut large_side = Vec::new();
         for host in 0..self.hosts.len() {
-            if host % SEEDS == SEEDS - 1 {
+            // Every third host, beginning with the last seed.
+            let is_on_small_side = host % SEEDS == SEEDS - 1;
+            if is_on_small_side {
                 small_side.push(self.id(host));
             } else {
                 large_side.push(self.id(host));

@@ -23,19 +23,29 @@ use crate::{
 };
 
 pub(super) const DAY_MS: u64 = 86_400_000;
+/// The limit that a store sets on the sequence numbers of dots.
+pub(super) const SEQ_LIMIT: u64 = 1 << 62;
 /// Values at which a comparison or an addition could go wrong.
 const BOUNDARY_VALUES: [u64; 7] = [
     0,
     1,
     1 << 32,
-    (1 << 62) - 1,
-    1 << 62,
-    (1 << 62) + 1,
+    SEQ_LIMIT - 1,
+    SEQ_LIMIT,
+    SEQ_LIMIT + 1,
     u64::MAX,
 ];
+/// The results of `Forger::unused_number` lie above this number.
+const UNUSED_NUMBER_BASE: u64 = 1_000;
+/// Forged tickets of confirmed writes are below this number.
+const TICKET_BOUND: u64 = 9;
+/// Forged numbers of certificate revocation lists (CRLs) are near this one.
+const TYPICAL_CRL_NUMBER: u64 = 9;
 /// The number of invented node ids. It is small, so that several lies concern the same invented
 /// node.
 const FAKE_NODES: u8 = 3;
+/// One false hand-off in this number names a zone that does not exist.
+const FALSE_ZONE_ODDS: u32 = 4;
 
 pub(super) struct Forger<'a> {
     pub(super) rng: &'a mut fastrand::Rng,
@@ -71,7 +81,7 @@ impl Forger<'_> {
     /// A number that has not been used before.
     pub(super) fn unused_number(&mut self) -> u64 {
         self.forgeries.counter += self.rng.u64(1..4);
-        1_000 + self.forgeries.counter
+        UNUSED_NUMBER_BASE + self.forgeries.counter
     }
 
     /// Returns `actual` most often, else a nearby, extreme or random number.
@@ -92,7 +102,9 @@ impl Forger<'_> {
     /// An epoch or incarnation: near `actual`, or around the limit of one day ahead of the clock.
     pub(super) fn near_or_day_ahead(&mut self, actual: u64) -> u64 {
         if self.one_in(8) {
-            self.now.wall_ms + DAY_MS - 2 + self.rng.u64(..4)
+            const SPREAD_MS: u64 = 2;
+            let limit = self.now.wall_ms + DAY_MS;
+            limit - SPREAD_MS + self.rng.u64(..2 * SPREAD_MS)
         } else {
             self.near(actual)
         }
@@ -159,10 +171,18 @@ impl Forger<'_> {
 
         let seq = batch.records.first().map_or(1, |record| record.seq);
         let ranges = match self.rng.u32(..8) {
+            // Only the captured dot.
             0..=2 => vec![(seq, seq)],
+            // All dots up to it.
             3 | 4 => vec![(1, seq.max(1))],
-            5 => vec![(seq.max(1), seq.saturating_add(self.rng.u64(..9)))],
-            6 => vec![(1, 1 << 62)],
+            // A few dots from it on.
+            5 => {
+                let extra_dots = self.rng.u64(..9);
+                vec![(seq.max(1), seq.saturating_add(extra_dots))]
+            }
+            // Every dot that the source will ever write.
+            6 => vec![(1, SEQ_LIMIT)],
+            // Any range, possibly reversed.
             _ => vec![(self.near(seq), self.near(seq))],
         };
         let epoch = if self.one_in(4) {
@@ -190,7 +210,8 @@ impl Forger<'_> {
 impl Forger<'_> {
     pub(super) fn message(&mut self, lie: Lie) -> Bytes {
         let mut packet = Packet::new();
-        for _ in 0..=self.rng.usize(..3) {
+        let part_count = 1 + self.rng.usize(..3);
+        for _ in 0..part_count {
             self.push_part(lie, &mut packet);
         }
 
@@ -243,7 +264,9 @@ impl Forger<'_> {
                 self.push_part(Lie::Accusations, &mut inner);
 
                 let head = self.false_hand_off_head();
-                packet.push_parts(&hand_off(&head, inner).slice(1..));
+                let message = hand_off(&head, inner);
+                let version_len = 1;
+                packet.push_parts(&message.slice(version_len..));
             }
             Lie::Papers => self.push_credentials(packet),
             Lie::Nonsense | Lie::Silence | Lie::Echoes | Lie::Noise | Lie::Alterations => {
@@ -305,7 +328,7 @@ impl Forger<'_> {
             0 | 1 => packet.push(kind::NEWS, &self.dot_list()),
             2 => packet.push(kind::PULL, &self.dot_list()),
             3 => {
-                let ticket = self.rng.u64(..9);
+                let ticket = self.rng.u64(..TICKET_BOUND);
                 packet.push(kind::HELD, &Held { ticket });
             }
             4 => {
@@ -321,18 +344,18 @@ impl Forger<'_> {
             _ => {
                 let dots = self.dots();
                 let request = AskHeld {
-                    ticket: self.rng.u64(..9),
+                    ticket: self.rng.u64(..TICKET_BOUND),
                     state_type: dots.state_type,
                     source: dots.source,
                     epoch: dots.epoch,
-                    seq: dots.ranges.first().map_or(1, |range| range.0),
+                    seq: dots.ranges.first().map_or(1, |&(first, _)| first),
                 };
                 packet.push(kind::ASK_HELD, &request);
             }
         }
     }
 
-    /// The head of a new hand-off from the adversary, for the whole ring.
+    /// The head of a new hand-off from the adversary, for the entire ring.
     fn own_hand_off_head(&mut self) -> SpreadHead {
         let local = self.core.local_node();
         SpreadHead {
@@ -357,14 +380,14 @@ impl Forger<'_> {
         }
 
         head.span = Span {
-            zone: self.false_zone(4),
+            zone: self.false_zone(FALSE_ZONE_ODDS),
             lo: self.rng.u64(..),
             hi: self.rng.u64(..),
         };
         head
     }
 
-    /// Adds a part about revocation lists or certificate chains.
+    /// Adds a part about CRLs or certificate chains.
     fn push_credentials(&mut self, packet: &mut Packet) {
         let crls = self.core.lists();
         let real_issuer = self.pick(&crls).map_or(1, |list| list.issuer);
@@ -373,7 +396,8 @@ impl Forger<'_> {
 
         match self.rng.u32(..6) {
             0 | 1 => {
-                let age = Bytes::copy_from_slice(&self.near(9).to_be_bytes());
+                let crl_number = self.near(TYPICAL_CRL_NUMBER);
+                let age = Bytes::copy_from_slice(&crl_number.to_be_bytes());
                 let heads = vec![ListHead { issuer, age }];
                 packet.push(kind::LISTS, &ListHeads { heads });
             }
@@ -403,7 +427,8 @@ impl Forger<'_> {
     pub(super) fn push_noise(&mut self, packet: &mut Packet) {
         let len = self.rng.usize(..40);
         let noise: Vec<u8> = (0..len).map(|_| self.rng.u8(..)).collect();
-        packet.push_raw(self.rng.u8(..), &[&noise]);
+        let part_kind = self.rng.u8(..);
+        packet.push_raw(part_kind, &[&noise]);
     }
 }
 

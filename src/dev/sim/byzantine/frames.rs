@@ -1,4 +1,4 @@
-//! Forges push-pull traffic: whole exchanges, and frames to inject into a genuine one.
+//! Forges push-pull traffic: complete exchanges, and frames to inject into a genuine one.
 
 use bytes::Bytes;
 
@@ -14,10 +14,18 @@ use crate::{
     },
 };
 
+/// The number of consecutive dots that one block hash covers.
+const DOTS_PER_BLOCK: u64 = 256;
+/// Forged floors, cluster clocks and status ages are near these values.
+const TYPICAL_FLOOR: u64 = 9;
+const TYPICAL_CLOCK: u64 = 1_000;
+const TYPICAL_STATUS_AGE_MS: u64 = 1_000;
+
 impl Forger<'_> {
     pub(super) fn exchange(&mut self, lie: Lie) -> Vec<Bytes> {
         let mut frames = vec![self.open_frame(), self.wants_frame(lie)];
-        for _ in 0..=self.rng.usize(..3) {
+        let data_frame_count = 1 + self.rng.usize(..3);
+        for _ in 0..data_frame_count {
             frames.push(self.frame(lie));
         }
 
@@ -72,7 +80,11 @@ impl Forger<'_> {
 
         let mut floors = Vec::new();
         for _ in &vectors {
-            let floor = if self.rng.bool() { 0 } else { self.near(9) };
+            let floor = if self.rng.bool() {
+                0
+            } else {
+                self.near(TYPICAL_FLOOR)
+            };
             floors.push(floor);
         }
 
@@ -81,7 +93,7 @@ impl Forger<'_> {
 
     fn open_frame(&mut self) -> Bytes {
         let (state, members) = self.core.fingerprint();
-        let clock = self.near(1_000);
+        let clock = self.near(TYPICAL_CLOCK);
         let members = self.near(members);
 
         let mut types = Vec::new();
@@ -176,7 +188,7 @@ impl Forger<'_> {
 
         let blocks = ranges
             .into_iter()
-            .map(|(first, _)| (first / 256, self.rng.u64(..)))
+            .map(|(first, _)| (first / DOTS_PER_BLOCK, self.rng.u64(..)))
             .collect();
 
         vec![DotSums {
@@ -209,7 +221,7 @@ impl Forger<'_> {
             incarnation,
             claim: self.rng.u64(..),
             standing: status,
-            since_ms: self.near(1_000),
+            since_ms: self.near(TYPICAL_STATUS_AGE_MS),
         }
     }
 }

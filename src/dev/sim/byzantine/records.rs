@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::forge::{DAY_MS, Forger};
+use super::forge::{DAY_MS, Forger, SEQ_LIMIT};
 use crate::{
     Value,
     dev::sim::fault_kinds::Lie,
@@ -12,6 +12,11 @@ use crate::{
         message::{ClaimBody, Dots, RecordBatch, SignedClaim, WireRecord},
     },
 };
+
+/// One of the adversary's own claims in this number names a zone that does not exist.
+const FALSE_ZONE_ODDS: u32 = 8;
+/// The bound on a forged time to live that is not a boundary value.
+const TTL_MAX_MS: u64 = 60_000;
 
 /// Claims.
 impl Forger<'_> {
@@ -42,7 +47,7 @@ impl Forger<'_> {
             incarnation,
             left: self.one_in(4),
             address,
-            zone: self.false_zone(8),
+            zone: self.false_zone(FALSE_ZONE_ODDS),
             tags: tags.into(),
         };
         self.sign(&body)
@@ -59,7 +64,7 @@ impl Forger<'_> {
         };
 
         match self.rng.u32(..8) {
-            0..=2 => {}
+            0..=2 => {} // unchanged
             3 => claim.chain = None,
             4 => claim.chain_hash = self.rng.u64(..),
             5 => claim.signature = Bytes::from_static(b"no such k"),
@@ -74,7 +79,9 @@ impl Forger<'_> {
         let mut body: ClaimBody = codec::decode(&claim.body).ok()?;
         body.epoch = self.near_or_day_ahead(body.epoch);
         body.incarnation = self.near_or_day_ahead(body.incarnation);
-        body.left ^= self.rng.bool();
+        if self.rng.bool() {
+            body.left = !body.left;
+        }
 
         if self.rng.bool() {
             claim = self.sign(&body);
@@ -157,7 +164,7 @@ impl Forger<'_> {
         };
 
         match self.rng.u32(..8) {
-            0 | 1 => {}
+            0 | 1 => {} // unchanged
             2 => batch.source = self.node(),
             3 => batch.epoch = self.near_or_day_ahead(batch.epoch),
             4 => batch.state_type = self.type_name(),
@@ -211,12 +218,12 @@ impl Forger<'_> {
 
         let deleted = self.one_in(4);
         let ttl_ms = match self.rng.u32(..8) {
-            0 => Some(self.rng.u64(..60_000)),
+            0 => Some(self.rng.u64(..TTL_MAX_MS)),
             1 => Some(self.boundary_value()),
             _ => None,
         };
         let seq = if self.one_in(16) {
-            (1 << 62) - self.unused_number()
+            SEQ_LIMIT - self.unused_number()
         } else {
             self.unused_number()
         };
@@ -240,8 +247,10 @@ impl Forger<'_> {
             1 => bound + 1,
             2 => u64::MAX,
             _ => {
+                // Extreme captured versions are ignored.
+                let ordinary_limit = bound / 2;
                 let versions = self.captured.records().map(|record| record.version);
-                let highest = versions.filter(|version| *version < bound / 2).max();
+                let highest = versions.filter(|version| *version < ordinary_limit).max();
                 self.near(highest.unwrap_or(1))
             }
         }

@@ -99,7 +99,8 @@ fn write_for(world: &mut World, duration: Duration) -> (u64, u64) {
     while world.now < end {
         if has_churn && world.now >= next_churn_at {
             world.churn();
-            next_churn_at = world.now + world.rng.u64(..2 * micros(CHURN_INTERVAL));
+            let churn_delay = world.rng.u64(..2 * micros(CHURN_INTERVAL));
+            next_churn_at = world.now + churn_delay;
         }
 
         fault_scenario::write_random_key(world);
@@ -107,7 +108,8 @@ fn write_for(world: &mut World, duration: Duration) -> (u64, u64) {
 
         let delay_ms = world.rng.u64(1..2 * interval_ms);
         world.run(Duration::from_millis(delay_ms));
-        slowest_propagation = slowest_propagation.max(world.check_arrivals());
+        let longest_delay = world.check_arrivals();
+        slowest_propagation = slowest_propagation.max(longest_delay);
     }
 
     (writes, slowest_propagation)
@@ -119,6 +121,7 @@ impl World {
         let honest = self.live_honest_nodes();
         let node = honest[self.rng.usize(..honest.len())].clone();
 
+        // A join or leave that would pass a bound becomes a restart.
         match self.rng.u32(..3) {
             0 if honest.len() < HONEST_MAX => _ = self.start(1),
             1 if honest.len() > HONEST_MIN => self.leave(&node),

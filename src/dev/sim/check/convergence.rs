@@ -96,10 +96,12 @@ fn membership_error(
     }
 
     for (member, &(status, epoch, _)) in &snapshot.members {
-        let result = match (live.contains(member), status) {
-            (true, NodeStatus::Alive) => Ok(()),
-            (true, _) => Err(NodeStatus::Alive),
-            (false, _) => checker.check_stopped_member(member, status, epoch),
+        let result = if !live.contains(member) {
+            checker.check_stopped_member(member, status, epoch)
+        } else if status == NodeStatus::Alive {
+            Ok(())
+        } else {
+            Err(NodeStatus::Alive)
         };
         if let Err(expected) = result {
             return Some(format!(
