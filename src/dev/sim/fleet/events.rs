@@ -89,12 +89,12 @@ impl SimFleet {
 
                 self.schedule_within(world, 5_000..200_000, FleetEvent::BackendChange);
             }
-            FleetEvent::RouteChange(cut_off_host) => {
-                let host = cut_off_host.unwrap_or_else(|| world.rng.usize(..self.hosts.len()));
-                self.hosts[host].is_cut_off_from_backends = cut_off_host.is_none();
+            FleetEvent::RouteChange(isolated_host) => {
+                let host = isolated_host.unwrap_or_else(|| world.rng.usize(..self.hosts.len()));
+                self.hosts[host].is_cut_off_from_backends = isolated_host.is_none();
                 self.condition_changed_at[self.hosts[host].zone] = [world.now; BACKENDS.len()];
 
-                let (delay_ms, host_to_restore) = match cut_off_host {
+                let (delay_ms, host_to_restore) = match isolated_host {
                     None => (10_000..300_000, Some(host)),
                     Some(_) => (100_000..1_500_000, None),
                 };

@@ -232,13 +232,13 @@ impl Tables {
         now: MonoTime,
     ) -> Vec<TableWrite> {
         let is_ready = process.outputs.synced_peers.is_some() || is_due(self.join_deadline, now);
-        let has_joined = is_ready && self.join_deadline.is_some();
-        if has_joined {
+        let has_just_joined = is_ready && self.join_deadline.is_some();
+        if has_just_joined {
             self.join_deadline = None;
         }
 
         let revision = process.core.presence_revision();
-        if revision != self.revision || has_joined || is_due(self.live_expires_at, now) {
+        if revision != self.revision || has_just_joined || is_due(self.live_expires_at, now) {
             let live = self.refresh_live(process, now);
             self.revision = revision;
             self.feed_each(now, |state_type| FeedInput::Members(state_type, &live));
@@ -248,7 +248,7 @@ impl Tables {
             self.feed(&FeedInput::Record(&change, epoch), now);
         }
 
-        if has_joined {
+        if has_just_joined {
             self.feed_each(now, FeedInput::EndReading);
             self.feed(&FeedInput::Synced, now);
         }

@@ -180,7 +180,7 @@ fn totals_table(runs: &[Run], passed: &[&ByzantineOutcome], elapsed: Duration) -
     let virtual_seconds: f64 = runs.iter().map(|run| run.virtual_time.as_secs_f64()).sum();
     let core_minutes = core_seconds / 60.0;
     let hours = virtual_seconds / 3_600.0;
-    let speed = hours / core_minutes;
+    let hours_per_core_minute = hours / core_minutes;
 
     let signed_worlds = passed.iter().filter(|outcome| outcome.signed).count();
     let writes: u64 = passed.iter().map(|outcome| outcome.writes).sum();
@@ -197,7 +197,7 @@ fn totals_table(runs: &[Run], passed: &[&ByzantineOutcome], elapsed: Duration) -
     );
     row(
         "cluster-hours in a minute of one core",
-        format!("{speed:.1}"),
+        format!("{hours_per_core_minute:.1}"),
     );
     row("worlds with signed records", signed_worlds.to_string());
     row("writes", writes.to_string());

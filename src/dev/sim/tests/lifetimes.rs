@@ -35,13 +35,13 @@ fn start_with_short_tombstone_ttl(world: &mut World, count: usize) -> Vec<NodeId
 
 /// Writes on both sides of a partition, deletes on one, and waits until the tombstones are
 /// collected.
-fn delete_during_partition(world: &mut World, deleter: &NodeId, cut_off_node: &NodeId) {
+fn delete_during_partition(world: &mut World, deleter: &NodeId, partitioned_node: &NodeId) {
     world.remove(deleter, &routes(), "of-a");
     world.remove(deleter, &routes(), "of-z");
     world.remove(deleter, &weights(), "x");
 
     world.broadcast(deleter, &routes(), "here", "new");
-    world.broadcast(cut_off_node, &routes(), "away", "new");
+    world.broadcast(partitioned_node, &routes(), "away", "new");
 
     world.run(TOMBSTONE_TTL * 3);
 }
