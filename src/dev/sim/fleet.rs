@@ -24,7 +24,11 @@ use std::{
 #[cfg(test)]
 use self::balancer::Defect;
 pub(crate) use self::tables::Tables;
-use self::{balancer::SimBalancer, circuit::OpenedCircuit, events::FleetEvent};
+use self::{
+    balancer::{CheckStyle, SimBalancer},
+    circuit::OpenedCircuit,
+    events::FleetEvent,
+};
 use crate::{
     NodeId,
     dev::sim::{LinkSettings, World, Zones, micros},
@@ -36,6 +40,7 @@ const BACKENDS: [&str; 8] = [
 ];
 /// The pool of each backend.
 const POOLS: [&str; BACKENDS.len()] = ["web", "web", "web", "api", "api", "web", "web", "api"];
+/// The share of a pool's backends that must stay in use.
 const FLOOR: MinReady = MinReady::percent(50);
 /// The number of backends that all balancers have. Only some have the rest, like a canary.
 const COMMON_BACKENDS: usize = 5;
@@ -223,8 +228,9 @@ impl SimFleet {
                 QUIET_INTERVALS
             };
             let next_event_at = self.events.keys().next().copied().unwrap_or(u64::MAX);
-            let next_feed_at = (world.now / intervals.feed + 1) * intervals.feed;
-            let step_end = next_feed_at.min(next_event_at.max(world.now + 1));
+            let next_feed_at = (world.now + 1).next_multiple_of(intervals.feed);
+            // A step lasts at least a microsecond, so that time always advances.
+            let step_end = next_feed_at.min(next_event_at).max(world.now + 1);
             let step = step_end - world.now;
 
             self.track_circuit_delay(world, step);
@@ -317,7 +323,8 @@ impl Host {
 
         let mut backends = BTreeSet::new();
         for backend in 0..BACKENDS.len() {
-            if backend < COMMON_BACKENDS || world.rng.u32(..3) == 0 {
+            let is_common = backend < COMMON_BACKENDS;
+            if is_common || world.rng.u32(..3) == 0 {
                 backends.insert(backend);
             }
         }
@@ -346,7 +353,10 @@ impl Host {
         let saved_steering = previous.and_then(|tables| tables.fleet.steering.saved_state());
         let tables = tables.with_floor(floor, saved_steering, now);
 
-        let check_style = (reports_only_changes, self.has_own_checks);
+        let check_style = CheckStyle {
+            reports_only_changes,
+            has_own_checks: self.has_own_checks,
+        };
         let balancer = SimBalancer::new(tables, &self.backends, check_style, world.now);
         self.balancer.insert(balancer)
     }
@@ -374,6 +384,8 @@ fn flow_key(client: u16) -> FlowKey {
 
 /// The time to live of a flow. In one fleet of four, flows expire while their balancer is absent.
 const fn flow_ttl(world: &World) -> Duration {
-    let is_short = (world.seed / 4).is_multiple_of(4);
+    // The remainder of this division has already chosen the number of balancers.
+    let seed = world.seed / 4;
+    let is_short = seed.is_multiple_of(4);
     Duration::from_secs(if is_short { 60 } else { 600 })
 }

@@ -87,6 +87,19 @@ pub(super) struct BackendObservation {
     pub(super) is_unreachable: bool,
 }
 
+/// How a balancer checks its backends. [`SimBalancer`] describes the fields.
+#[derive(Clone, Copy)]
+pub(super) struct CheckStyle {
+    pub(super) reports_only_changes: bool,
+    pub(super) has_own_checks: bool,
+}
+
+/// A check in progress, whose result is already decided.
+struct RunningCheck {
+    ends_at: u64,
+    status: HealthStatus,
+}
+
 pub(crate) struct SimBalancer {
     pub(super) tables: Tables,
     pub(super) has_own_checks: bool,
@@ -94,7 +107,8 @@ pub(crate) struct SimBalancer {
     /// The balancer's name in the drain table, if that table counts its connections, as it does for
     /// a `Fleet`.
     counted_as: Option<String>,
-    /// The load that was last reported to the table.
+    /// For each backend, the open connections and the drain state that were last reported to the
+    /// table.
     reported_loads: [Option<Carried>; BACKENDS.len()],
     /// Whether the node has stopped, and will start again in the same process.
     pub(super) restarts_in_process: bool,
@@ -102,8 +116,8 @@ pub(crate) struct SimBalancer {
     next_checks: Vec<(usize, u64)>,
     /// Whether the balancer reports a check's result only if it has changed.
     reports_only_changes: bool,
-    /// The checks in progress, each with its end time and result.
-    running_checks: BTreeMap<usize, (u64, HealthStatus)>,
+    /// The checks in progress, by backend.
+    running_checks: BTreeMap<usize, RunningCheck>,
     /// The result of the balancer's own checks of each backend, and when it last changed.
     pub(super) check_results: BTreeMap<usize, (HealthStatus, u64)>,
     /// The end times of the open connections to each backend.
@@ -116,9 +130,13 @@ impl SimBalancer {
     pub(super) fn new(
         mut tables: Tables,
         backends: &BTreeSet<usize>,
-        (reports_only_changes, has_own_checks): (bool, bool),
+        check_style: CheckStyle,
         now: u64,
     ) -> Self {
+        let CheckStyle {
+            reports_only_changes,
+            has_own_checks,
+        } = check_style;
         let member = if has_own_checks {
             PoolMember::Passing
         } else {
@@ -131,6 +149,7 @@ impl SimBalancer {
             .map(|&backend| (backend, now + first_check_delay(backend, tables.pid)))
             .collect();
 
+        // Half of the processes let the drain table count their connections.
         let counted_as = if tables.pid.is_multiple_of(2) {
             Some(tables.fleet.drains.local_inputs.add("proxy"))
         } else {
@@ -181,7 +200,8 @@ impl SimBalancer {
         let is_counted = self.counted_as.is_some() && !self.tables.fleet.drains.has_writes();
 
         for (connections, drain) in self.connections.iter_mut().zip(&self.views.drains) {
-            if !is_counted || drain.is_none() {
+            let is_counted_by_drain = is_counted && drain.is_some();
+            if !is_counted_by_drain {
                 connections.clear();
             }
         }
@@ -197,9 +217,12 @@ impl SimBalancer {
 
     /// Whether some balancer's breaker for the backend counts here.
     pub(super) fn sees_breaker(&self, backend: usize) -> bool {
+        if self.has_defect(Defect::NeverClosesCircuits) {
+            return true;
+        }
+
         let has_view = self.tables.fleet.circuits.view(BACKENDS[backend]).is_some();
-        (has_view && !self.has_defect(Defect::IgnoresCircuits))
-            || self.has_defect(Defect::NeverClosesCircuits)
+        has_view && !self.has_defect(Defect::IgnoresCircuits)
     }
 
     /// Whether the balancer opens connections to the backend.
@@ -220,15 +243,19 @@ impl SimBalancer {
     pub(super) fn has_healthy_report_from_past_checker(&self, backend: usize) -> bool {
         let opinions = self.tables.fleet.health.status(BACKENDS[backend]).opinions;
 
+        let oldest_unhealthy_version = opinions
+            .iter()
+            .filter(|opinion| opinion.health.status == HealthStatus::Unhealthy)
+            .map(|opinion| opinion.version)
+            .min();
+        let Some(oldest_unhealthy_version) = oldest_unhealthy_version else {
+            return false;
+        };
+
         opinions
             .iter()
             .filter(|opinion| opinion.is_past && opinion.health.status == HealthStatus::Healthy)
-            .any(|healthy| {
-                opinions.iter().any(|other| {
-                    other.health.status == HealthStatus::Unhealthy
-                        && other.version <= healthy.version
-                })
-            })
+            .any(|healthy| healthy.version >= oldest_unhealthy_version)
     }
 
     pub(super) fn observe(&self, backend: usize) -> BackendObservation {
@@ -345,8 +372,8 @@ impl SimBalancer {
         let finished: Vec<_> = self
             .running_checks
             .iter()
-            .filter(|(_, (ends_at, _))| *ends_at <= now)
-            .map(|(backend, (_, status))| (*backend, *status))
+            .filter(|(_, check)| check.ends_at <= now)
+            .map(|(backend, check)| (*backend, check.status))
             .collect();
 
         for (backend, status) in finished {
@@ -359,7 +386,9 @@ impl SimBalancer {
             let name = BACKENDS[backend];
             let reported = self.tables.fleet.health.reported(name);
             let has_changed = reported.is_none_or(|health| health.status != status);
-            if self.reports_only_changes && !self.has_own_checks && !has_changed {
+            // A balancer with its own checks reports every result.
+            let skips_repeats = self.reports_only_changes && !self.has_own_checks;
+            if skips_repeats && !has_changed {
                 continue;
             }
 
@@ -368,8 +397,11 @@ impl SimBalancer {
                 status == HealthStatus::Unhealthy && conditions[backend] == Condition::Refuses;
 
             let mono_now = Duration::from_micros(now);
+            let required_checks = 1;
             self.tables.step(mono_now, |fleet, effects| {
-                fleet.health.report(name, health, 1, &mut effects.health);
+                fleet
+                    .health
+                    .report(name, health, required_checks, &mut effects.health);
             });
         }
     }
@@ -401,7 +433,8 @@ impl SimBalancer {
                 Condition::Hangs => (HealthStatus::Unhealthy, PROBE_TIMEOUT),
             };
             let ends_at = now + micros(duration);
-            self.running_checks.insert(*backend, (ends_at, status));
+            self.running_checks
+                .insert(*backend, RunningCheck { ends_at, status });
         }
     }
 
@@ -413,6 +446,7 @@ impl SimBalancer {
 
         let (backend, _) = self.next_checks[rng.usize(..self.next_checks.len())];
         if self.has_applied_drain(backend) {
+            // Tell the drain table that the balancer has queried this backend's drain.
             let queried_flags = self.tables.fleet.drains.query_flags();
             queried_flags.with_view(BACKENDS[backend], |flag| {
                 if let Some(flag) = flag {
@@ -426,7 +460,8 @@ impl SimBalancer {
             } else {
                 rng.u64(1..5)
             };
-            self.connections[backend].push(now + seconds * 1_000_000);
+            let lifetime = Duration::from_secs(seconds);
+            self.connections[backend].push(now + micros(lifetime));
         }
     }
 
@@ -438,7 +473,7 @@ impl SimBalancer {
         }
 
         if !self.counter_includes(&self.tables.live.local_node) {
-            let mut changes = Changes::new(false);
+            let mut changes = discarded_changes();
             self.tables.counters.set(BALANCERS_COUNTER, 1, &mut changes);
             self.views = CachedViews::from_tables(&self.tables);
         }
@@ -519,7 +554,7 @@ impl SimBalancer {
     pub(super) fn forward(&mut self, client: u16, now: u64) {
         let key = flow_key(client);
         let now = Duration::from_micros(now);
-        let changes = &mut Changes::new(false);
+        let changes = &mut discarded_changes();
         let flows = &mut self.tables.flows;
 
         flows.route(&key, now, changes, |flow| flow.packets += 1);
@@ -548,7 +583,18 @@ impl SimBalancer {
     }
 }
 
+/// A list of changes that collects nothing, for a write that has no watcher.
+fn discarded_changes<V>() -> Changes<V> {
+    let is_collecting = false;
+    Changes::new(is_collecting)
+}
+
 /// The time in microseconds until a backend's first check, which staggers the balancers' checks.
 const fn first_check_delay(backend: usize, pid: Pid) -> u64 {
-    (backend as u64 * 1_700_000 + pid as u64 * 900_000) % 5_000_000
+    const DELAY_PER_BACKEND: u64 = 1_700_000;
+    const DELAY_PER_PROCESS: u64 = 900_000;
+    const DELAY_LIMIT: u64 = 5_000_000;
+
+    let delay = backend as u64 * DELAY_PER_BACKEND + pid as u64 * DELAY_PER_PROCESS;
+    delay % DELAY_LIMIT
 }

@@ -31,30 +31,42 @@ pub(crate) fn follows_verdict(
     dead_for: Option<Duration>,
     healthy_for: Option<Duration>,
 ) -> Result<(), String> {
-    match (dead_for, healthy_for) {
-        (Some(elapsed), _) if is_in_use && elapsed > CHECK_INTERVAL => {
-            Err(format!("it is in use, and was found dead {elapsed:?} ago"))
-        }
-        (_, Some(elapsed)) if !is_in_use && elapsed > CHECK_INTERVAL => Err(format!(
-            "it is out of use, and all have found it well for {elapsed:?}"
-        )),
-        _ => Ok(()),
+    let is_overdue = |elapsed: Duration| elapsed > CHECK_INTERVAL;
+
+    if let Some(elapsed) = dead_for
+        && is_in_use
+        && is_overdue(elapsed)
+    {
+        return Err(format!("it is in use, and was found dead {elapsed:?} ago"));
     }
+
+    if let Some(elapsed) = healthy_for
+        && !is_in_use
+        && is_overdue(elapsed)
+    {
+        return Err(format!(
+            "it is out of use, and all have found it well for {elapsed:?}"
+        ));
+    }
+
+    Ok(())
 }
 
 /// One pool at one balancer, in numbers of backends.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct PoolUse {
+    /// The minimum number of backends that must stay in use.
     pub(crate) floor: usize,
-    /// The backends that no applied order excludes.
+    /// The backends that no applied drain order excludes.
     pub(crate) allowed: usize,
     pub(crate) used: usize,
     /// The allowed backends that are unused, although the balancer has not failed to connect to
     /// them. For a balancer with checks of its own, only the backends that pass them count.
     pub(crate) unused_without_reason: usize,
-    /// Whether the balancer has applied an order to a working backend since the last observation.
+    /// Whether the balancer has applied an order to a working backend since the invariants were
+    /// last checked.
     pub(crate) has_drained_working: bool,
-    /// The allowed backends that have not failed at both of the last two observations.
+    /// The allowed backends that were not failing at both of the last two checks of the invariants.
     pub(crate) may_work: usize,
 }
 
@@ -157,7 +169,8 @@ pub(crate) fn flow_has_one_owner(
     ttl: Duration,
 ) -> Result<(), String> {
     let has_two_owners = owners > 1 && routed_for > DOUBLE_OWNER_TIMEOUT;
-    let has_wrong_owner = !is_receiver_owner && routed_for > PROPAGATION_TIMEOUT + ttl / 10;
+    let handover_delay = ttl / 10;
+    let has_wrong_owner = !is_receiver_owner && routed_for > PROPAGATION_TIMEOUT + handover_delay;
 
     if has_two_owners || has_wrong_owner {
         return Err(format!(

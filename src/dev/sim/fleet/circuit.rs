@@ -9,6 +9,11 @@ use crate::{
     lb::{Breaker, CircuitState},
 };
 
+/// The minimum time in microseconds from the end of one circuit to the opening of the next.
+fn circuit_gap_min() -> u64 {
+    4 * micros(check::PROPAGATION_TIMEOUT)
+}
+
 /// The latest breaker that a balancer opened.
 pub(super) struct OpenedCircuit {
     backend: usize,
@@ -28,10 +33,13 @@ impl SimFleet {
     pub(super) fn open_circuit(&mut self, world: &mut World, host: usize, period: Duration) {
         let opened_at = world.now;
         let ends_at = world.now + micros(period);
+        if let Some(last) = &self.circuit
+            && opened_at < last.ends_at + circuit_gap_min()
+        {
+            return;
+        }
+
         let backend = match &self.circuit {
-            Some(last) if opened_at < last.ends_at + 4 * micros(check::PROPAGATION_TIMEOUT) => {
-                return;
-            }
             Some(last) => (last.backend + 1) % BACKENDS.len(),
             None => 0,
         };
@@ -105,9 +113,10 @@ impl SimFleet {
             return check::circuit_closes_on_time(Duration::from_micros(overdue));
         }
 
+        let reachable_since = path.since.max(circuit.opened_at);
         let has_had_time_to_arrive = path.is_open
             && world.pid_of(&opener.id) == circuit.pid
-            && world.now - path.since.max(circuit.opened_at) > micros(check::DETECTION_TIMEOUT);
+            && world.now - reachable_since > micros(check::DETECTION_TIMEOUT);
         let is_known = has_had_time_to_arrive || circuit.seen_by.contains(&balancer.tables.pid);
         let remaining = Duration::from_micros(circuit.ends_at.saturating_sub(world.now));
         check::circuit_stays_open(is_known, remaining)

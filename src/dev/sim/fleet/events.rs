@@ -10,6 +10,10 @@ use crate::{
     types::drain_key::{order_key, order_name},
 };
 
+const MICROS_PER_MS: u64 = 1_000;
+/// The minimum time from one fault to the next, in milliseconds.
+const FAULT_INTERVAL_MIN_MS: u64 = 5_000;
+
 /// A scheduled event. Hosts and backends are given by index.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum FleetEvent {
@@ -41,14 +45,15 @@ impl SimFleet {
 
     /// Schedules an event after a random delay from the range.
     fn schedule_within(&mut self, world: &mut World, delay_ms: Range<u64>, event: FleetEvent) {
-        let due_at = world.now + world.rng.u64(delay_ms) * 1_000;
+        let delay = world.rng.u64(delay_ms) * MICROS_PER_MS;
+        let due_at = world.now + delay;
         self.schedule_at(due_at, event);
     }
 
     /// Schedules an event at `due_at`, or in the first free millisecond after it.
     fn schedule_at(&mut self, mut due_at: u64, event: FleetEvent) {
         while self.events.contains_key(&due_at) {
-            due_at += 1_000;
+            due_at += MICROS_PER_MS;
         }
 
         self.events.insert(due_at, event);
@@ -59,8 +64,11 @@ impl SimFleet {
             FleetEvent::Fault => {
                 self.inject_fault(world);
 
-                let delay_max_ms = (micros(self.fault_interval_max) / 1_000).max(5_001);
-                self.schedule_within(world, 5_000..delay_max_ms, FleetEvent::Fault);
+                // The range of delays must not be empty.
+                let interval_max_ms = micros(self.fault_interval_max) / MICROS_PER_MS;
+                let delay_ms =
+                    FAULT_INTERVAL_MIN_MS..interval_max_ms.max(FAULT_INTERVAL_MIN_MS + 1);
+                self.schedule_within(world, delay_ms, FleetEvent::Fault);
             }
             FleetEvent::Start(host) => {
                 let id = &self.hosts[host].id;
@@ -89,16 +97,18 @@ impl SimFleet {
 
                 self.schedule_within(world, 5_000..200_000, FleetEvent::BackendChange);
             }
-            FleetEvent::RouteChange(isolated_host) => {
-                let host = isolated_host.unwrap_or_else(|| world.rng.usize(..self.hosts.len()));
-                self.hosts[host].is_cut_off_from_backends = isolated_host.is_none();
-                self.condition_changed_at[self.hosts[host].zone] = [world.now; BACKENDS.len()];
+            FleetEvent::RouteChange(None) => {
+                let host = world.rng.usize(..self.hosts.len());
+                self.hosts[host].is_cut_off_from_backends = true;
+                self.mark_conditions_changed(host, world.now);
 
-                let (delay_ms, host_to_restore) = match isolated_host {
-                    None => (10_000..300_000, Some(host)),
-                    Some(_) => (100_000..1_500_000, None),
-                };
-                self.schedule_within(world, delay_ms, FleetEvent::RouteChange(host_to_restore));
+                self.schedule_within(world, 10_000..300_000, FleetEvent::RouteChange(Some(host)));
+            }
+            FleetEvent::RouteChange(Some(host)) => {
+                self.hosts[host].is_cut_off_from_backends = false;
+                self.mark_conditions_changed(host, world.now);
+
+                self.schedule_within(world, 100_000..1_500_000, FleetEvent::RouteChange(None));
             }
             FleetEvent::OrderDrain => {
                 let backend = world.rng.usize(..BACKENDS.len());
@@ -111,6 +121,12 @@ impl SimFleet {
             }
             FleetEvent::CancelDrain(backend) => self.cancel_drain(world, backend),
         }
+    }
+
+    /// Marks the condition of every backend as changed in the zone of a host.
+    fn mark_conditions_changed(&mut self, host: usize, now: u64) {
+        let zone = self.hosts[host].zone;
+        self.condition_changed_at[zone] = [now; BACKENDS.len()];
     }
 
     /// Makes a random backend fail or recover.
@@ -170,7 +186,8 @@ impl SimFleet {
             return false;
         }
 
-        let name = order_name((world.rng.u64(..), world.rng.u64(..)));
+        let random_bits = (world.rng.u64(..), world.rng.u64(..));
+        let name = order_name(random_bits);
         let key = order_key(target, &name);
         let drain = Value::encode(&Drain::new("web", "test", "")).expect("an order can be encoded");
         let urgent = Options {
@@ -221,6 +238,7 @@ impl SimFleet {
 
         match world.rng.u32(..6) {
             kind @ (0 | 1) => {
+                // The node leaves, and returns in a new process or in the same one.
                 if let Some(balancer) = &mut self.hosts[victim].balancer {
                     let restarts_in_process = kind == 1;
                     balancer.leave(restarts_in_process, world.now);
@@ -258,7 +276,8 @@ impl SimFleet {
         self.schedule_at(world.now + micros(span), FleetEvent::Resume(host));
     }
 
-    /// Cuts some balancers off from the others. With zones, the cut usually runs between the zones.
+    /// Separates some balancers from the others. With zones, the partition usually runs between the
+    /// zones.
     fn partition(&mut self, world: &mut World) {
         let mut names = world.names.clone();
         world.rng.shuffle(&mut names);

@@ -21,6 +21,11 @@ use crate::{
 /// The time in microseconds after which the network reroutes the packets of a silent balancer.
 const REROUTE_DELAY: u64 = 3_000_000;
 
+/// The time in microseconds for which the result of a vanished checker may still affect a verdict.
+fn vanished_checker_ttl() -> u64 {
+    2 * micros(check::DETECTION_TIMEOUT)
+}
+
 impl SimFleet {
     pub(super) fn check_invariants(&mut self, world: &mut World) {
         self.track_hosts(world);
@@ -229,7 +234,8 @@ impl SimFleet {
 
         // A checker that just left may have been the only one to see the latest change.
         let changed_at = self.condition_changed_at[zone][backend];
-        if since < changed_at && world.now - changed_at <= micros(check::DETECTION_TIMEOUT) {
+        let predates_change = since < changed_at;
+        if predates_change && world.now - changed_at <= micros(check::DETECTION_TIMEOUT) {
             return Ok(());
         }
 
@@ -249,14 +255,18 @@ impl SimFleet {
             return Ok(());
         }
 
-        self.stats.dead_backend_checks += u64::from(is_dead);
+        if is_dead {
+            self.stats.dead_backend_checks += 1;
+        }
+
         let is_in_use = balancer.sends_to(backend);
         let elapsed = Duration::from_micros(world.now - since);
-        if is_dead {
-            check::follows_verdict(is_in_use, Some(elapsed), None)
+        let (dead_for, healthy_for) = if is_dead {
+            (Some(elapsed), None)
         } else {
-            check::follows_verdict(is_in_use, None, Some(elapsed))
-        }
+            (None, Some(elapsed))
+        };
+        check::follows_verdict(is_in_use, dead_for, healthy_for)
     }
 
     /// The check result on which the host's live peers in its zone agree, and since when they
@@ -268,7 +278,8 @@ impl SimFleet {
         backend: usize,
     ) -> Option<(HealthStatus, u64)> {
         let zone = self.hosts[host].zone;
-        let live = &self.hosts[host].balancer.as_ref()?.tables.live;
+        let balancer = self.hosts[host].balancer.as_ref()?;
+        let live = &balancer.tables.live;
 
         let mut agreed = None;
         for (other, path) in self.paths_from(host) {
@@ -285,11 +296,13 @@ impl SimFleet {
             let Some((status, since)) = other.check_result(backend) else {
                 continue;
             };
-            match agreed {
-                Some((agreed_status, _)) if agreed_status != status => return None,
-                Some((_, agreed_since)) if agreed_since >= since => {}
-                _ => agreed = Some((status, since)),
+            let (agreed_status, agreed_since) = agreed.unwrap_or((status, since));
+            if status != agreed_status {
+                return None;
             }
+
+            // The agreement dates from the latest of the results.
+            agreed = Some((status, since.max(agreed_since)));
         }
 
         agreed
@@ -310,8 +323,8 @@ impl SimFleet {
                 return false;
             };
 
-            let has_vanished =
-                !path.is_open && world.now - path.since <= 2 * micros(check::DETECTION_TIMEOUT);
+            let has_vanished = !path.is_open && world.now - path.since <= vanished_checker_ttl();
+            // The result came after the agreement, and before the checker vanished.
             let is_later = (agreed_since..=path.since).contains(&since);
             other.zone == zone && has_vanished && is_later && status != agreed_status
         })
@@ -452,7 +465,8 @@ impl SimFleet {
             return Ok(());
         }
 
-        // After a cut, each side first has to learn which connections the other one has taken over.
+        // After a partition, each side first has to learn which connections the other one has taken
+        // over.
         let catch_up_delay = micros(check::PROPAGATION_TIMEOUT + check::DOUBLE_OWNER_TIMEOUT);
         let mut owners = 0;
         for (index, (host, path)) in self.paths_from(receiver).enumerate() {
@@ -473,7 +487,8 @@ impl SimFleet {
 impl Host {
     /// The result of the balancer's own checks of a backend, and since when it has had that result.
     fn check_result(&self, backend: usize) -> Option<(HealthStatus, u64)> {
-        self.balancer.as_ref()?.check_results.get(&backend).copied()
+        let balancer = self.balancer.as_ref()?;
+        balancer.check_results.get(&backend).copied()
     }
 
     /// The number of connections to a backend. A process that has ended has none.
@@ -496,7 +511,8 @@ impl Host {
     }
 }
 
-/// Counts how a balancer uses the members of a pool, and stores each observation for the next call.
+/// Counts how a balancer uses the members of a pool, and stores each member's current state, with
+/// which the next call compares.
 fn observe_pool(
     balancer: &mut SimBalancer,
     members: impl Iterator<Item = usize> + Clone,
@@ -508,13 +524,14 @@ fn observe_pool(
 
     for backend in members {
         let current = balancer.observe(backend);
-        let previous = balancer.observations[backend]
-            .replace(current)
-            .unwrap_or(current);
+        let previous = balancer.observations[backend].unwrap_or(current);
+        balancer.observations[backend] = Some(current);
 
         let is_newly_drained = current.is_drained && !previous.is_drained;
-        pool_use.has_drained_working |=
-            is_newly_drained && current.is_working && previous.is_working;
+        let has_kept_working = current.is_working && previous.is_working;
+        if is_newly_drained && has_kept_working {
+            pool_use.has_drained_working = true;
+        }
 
         let has_failed_twice = current.is_failing && previous.is_failing;
         if !current.is_drained && !has_failed_twice {

@@ -33,6 +33,9 @@ static TYPES: [StateType; 5] = [
     StateType::CONNTRACK,
 ];
 
+/// A membership revision that no core has, so that the next feed reads the members.
+const NO_REVISION: u64 = u64::MAX;
+
 type Mailbox<T> = Arc<Mutex<Vec<T>>>;
 
 pub(crate) struct Tables {
@@ -75,7 +78,7 @@ impl Tables {
         };
         let mut tables = Self {
             pid,
-            revision: u64::MAX,
+            revision: NO_REVISION,
             live: Arc::new(LiveNodes::alone(id.clone())),
             live_changed_at: now,
             live_expires_at: None,
@@ -156,7 +159,7 @@ impl Tables {
     /// Attaches stopped tables to the next run of their node.
     pub(super) fn start(&mut self, pid: Pid, now: MonoTime) {
         self.pid = pid;
-        self.revision = u64::MAX;
+        self.revision = NO_REVISION;
         self.join_deadline = Some(now + ABSENCE_TIMEOUT);
 
         self.run_timers(now);
@@ -166,6 +169,7 @@ impl Tables {
         });
     }
 
+    /// Applies an input to the fleet's tables, and then lets them decide and confirm.
     pub(crate) fn step<R>(
         &mut self,
         now: MonoTime,
@@ -185,11 +189,14 @@ impl Tables {
     fn feed(&mut self, input: &FeedInput<'_>, now: MonoTime) {
         self.step(now, |fleet, effects| fleet.handle(input, now, effects));
 
+        let is_collecting = false;
         if input.is_for(CounterLogic::TYPES) {
-            self.counters.handle(input, now, &mut Changes::new(false));
+            self.counters
+                .handle(input, now, &mut Changes::new(is_collecting));
         }
         if input.is_for(Flows::TYPES) {
-            self.flows.handle(input, now, &mut Changes::new(false));
+            self.flows
+                .handle(input, now, &mut Changes::new(is_collecting));
         }
     }
 

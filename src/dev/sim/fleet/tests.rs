@@ -10,7 +10,7 @@ use super::{
     check::{self, PoolUse},
 };
 use crate::{
-    dev::sim::{World, seeds},
+    dev::sim::{World, micros, seeds},
     lb::MinReady,
 };
 
@@ -24,25 +24,28 @@ const fn secs(secs: u64) -> Duration {
 /// The violation reported for a fleet of three with a defective balancer and an optional fault.
 fn violation(defect: Defect, fault: Option<FleetFault>) -> String {
     let mut world = World::new(1);
-    let mut fleet = SimFleet::start_with_size(&mut world, 3, 1, FLOOR);
+    let (nodes, zones) = (3, 1);
+    let mut fleet = SimFleet::start_with_size(&mut world, nodes, zones, FLOOR);
     fleet.run(&mut world, secs(30));
 
-    fleet.inject_defect(1, defect);
+    let defective_host = 1;
+    fleet.inject_defect(defective_host, defect);
     if defect == Defect::NeverChecks {
-        for host in 0..3 {
+        for host in 0..nodes {
             fleet.inject_defect(host, defect);
         }
     }
 
-    fleet.conditions[0][0] = Condition::Hangs;
+    let (zone, hanging_backend, drained_backend) = (0, 0, 1);
+    fleet.conditions[zone][hanging_backend] = Condition::Hangs;
 
     // This connection to the drained backend outlasts those of the other balancers, whatever the
     // seed.
-    let balancer = fleet.hosts[1]
+    let balancer = fleet.hosts[defective_host]
         .balancer
         .as_mut()
         .expect("the host has a balancer");
-    balancer.connections[1].push(world.now + 100_000_000);
+    balancer.connections[drained_backend].push(world.now + micros(secs(100)));
 
     // The connections of the other balancers end just after the fault.
     for other in [0, 2] {
@@ -50,10 +53,10 @@ fn violation(defect: Defect, fault: Option<FleetFault>) -> String {
             .balancer
             .as_mut()
             .expect("the host has a balancer");
-        balancer.connections[1] = vec![world.now + 3_000_000];
+        balancer.connections[drained_backend] = vec![world.now + micros(secs(3))];
     }
 
-    assert!(fleet.order_drain(&mut world, 1));
+    assert!(fleet.order_drain(&mut world, drained_backend));
 
     let outcome = catch_unwind(AssertUnwindSafe(|| {
         if let Some(fault) = fault {
@@ -71,12 +74,14 @@ fn violation(defect: Defect, fault: Option<FleetFault>) -> String {
 /// backends. That balancer has the defect, if one is given.
 fn survivor_violation(floor: MinReady, defect: Option<Defect>) -> Option<String> {
     let mut world = World::new(1);
-    let mut fleet = SimFleet::start_with_size(&mut world, 3, 1, floor);
+    let (nodes, zones) = (3, 1);
+    let mut fleet = SimFleet::start_with_size(&mut world, nodes, zones, floor);
 
     for (index, host) in fleet.hosts.iter_mut().enumerate() {
         let balancer = host.balancer.as_mut().expect("the host has a balancer");
-        host.is_cut_off_from_backends = index > 0;
-        balancer.has_own_checks = index > 0 || defect.is_some();
+        let is_survivor = index == 0;
+        host.is_cut_off_from_backends = !is_survivor;
+        balancer.has_own_checks = !is_survivor || defect.is_some();
 
         // Withdraw the reports that the balancer has made on its assigned checks so far.
         let now = Duration::from_micros(world.now);
@@ -86,11 +91,14 @@ fn survivor_violation(floor: MinReady, defect: Option<Defect>) -> Option<String>
             });
         }
 
-        balancer.defect = if index == 0 { defect } else { None };
+        balancer.defect = if is_survivor { defect } else { None };
     }
 
-    let panic = catch_unwind(AssertUnwindSafe(|| fleet.run(&mut world, secs(60)))).err()?;
-    panic.downcast_ref::<String>().cloned()
+    let outcome = catch_unwind(AssertUnwindSafe(|| fleet.run(&mut world, secs(60))));
+    match outcome {
+        Ok(()) => None,
+        Err(panic) => panic.downcast_ref::<String>().cloned(),
+    }
 }
 
 #[test]

@@ -16,6 +16,7 @@ pub(super) struct Args {
 }
 
 impl Args {
+    /// Parses the arguments. Each of `options` is a name, a default value and a help text.
     pub(super) fn parse(
         arguments: &[String],
         options: &[(&'static str, &'static str, &'static str)],
@@ -110,7 +111,9 @@ impl Args {
     pub(super) fn seeds(&self) -> Result<Range<u64>, Failure> {
         let text = self.text("seeds");
         if let Some((start, end)) = text.split_once("..") {
-            return Ok(parse_seed(start)?..parse_seed(end)?);
+            let start = parse_seed(start)?;
+            let end = parse_seed(end)?;
+            return Ok(start..end);
         }
 
         let seed = parse_seed(text)?;
@@ -130,7 +133,8 @@ impl Args {
             }
         };
 
-        let number: u64 = text[..text.len() - 1]
+        let digits = &text[..text.len() - 1];
+        let number: u64 = digits
             .parse()
             .map_err(|_| format!("invalid value {text} for --{name}"))?;
         Ok(Duration::from_secs(number * unit_seconds))

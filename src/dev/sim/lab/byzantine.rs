@@ -109,7 +109,8 @@ fn run(args: &Args) -> Result<(), Failure> {
     }
 
     let started_at = clock::monotonic();
-    let runs = parallel::run_jobs("seeds", args.get("threads")?, &seeds, |seed| {
+    let threads = args.get("threads")?;
+    let runs = parallel::run_jobs("seeds", threads, &seeds, |seed| {
         run_seed(*seed, span, &options, trace)
     });
 
@@ -132,9 +133,11 @@ fn parse_options(args: &Args) -> Result<ByzantineOptions, Failure> {
         _ => Some(args.get("nodes")?),
     };
 
+    let lies = args.kinds("lies", Lie::all().collect())?;
+
     Ok(ByzantineOptions {
         nodes,
-        lies: args.kinds("lies", Lie::all().collect())?,
+        lies,
         signed,
     })
 }

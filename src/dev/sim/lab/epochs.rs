@@ -21,6 +21,9 @@ const DAY: Duration = Duration::from_secs(86_400);
 const KEYS: u32 = 16;
 /// The number of rows in the printed table.
 const ROWS: u64 = 10;
+/// The version vector entries that a store may have for each node, and for each key.
+const ENTRIES_PER_NODE_MAX: usize = 3;
+const ENTRIES_PER_KEY_MAX: usize = 2;
 
 fn run(args: &Args) -> Result<(), Failure> {
     let node_count: u32 = args.get("nodes")?;
@@ -42,8 +45,12 @@ fn run(args: &Args) -> Result<(), Failure> {
     ]);
     let mut model = BTreeMap::new();
     let mut peer = nodes - 1;
+    let restarts_per_row = restarts / ROWS;
+    let entries_max = ENTRIES_PER_NODE_MAX * nodes + ENTRIES_PER_KEY_MAX * KEYS as usize;
 
-    for (restart, node) in (1..=restarts).zip((0..nodes).cycle()) {
+    // The nodes restart in turn.
+    let restarting_nodes = (0..nodes).cycle();
+    for (restart, node) in (1..=restarts).zip(restarting_nodes) {
         cluster.advance(DAY / node_count);
         cluster.restart(node);
         let join_bytes = cluster.exchange(node, peer);
@@ -59,16 +66,16 @@ fn run(args: &Args) -> Result<(), Failure> {
         cluster.sweep(node);
 
         if rng.u8(..8) == 0 {
-            // Another node, up to a day behind, offers data that has since been retired or deleted.
+            // Another node, up to a day behind, sends data that has since been retired or deleted.
             let lagging_node = (node + rng.usize(1..nodes)) % nodes;
             cluster.exchange(lagging_node, node);
             check_against_model(&cluster, lagging_node, &state_type, &model)?;
         }
         peer = node;
 
-        if restart % (restarts / ROWS) == 0 {
+        if restart % restarts_per_row == 0 {
             let size = cluster.cores[node].footprint(cluster.now());
-            if size.entries > 3 * nodes + 2 * KEYS as usize {
+            if size.entries > entries_max {
                 return Err(format!("{size:?} after {restart} restarts").into());
             }
 

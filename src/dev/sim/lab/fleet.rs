@@ -6,7 +6,10 @@ use std::{
     time::Duration,
 };
 
-use super::{Args, Command, Failure, parallel, table::Table};
+use super::{
+    Args, Command, Failure, parallel,
+    table::{Table, full_hours},
+};
 use crate::{
     dev::sim::{
         World,
@@ -50,15 +53,18 @@ fn run(args: &Args) -> Result<(), Failure> {
     }
 
     let started_at = clock::monotonic();
-    let runs = parallel::run_jobs("seeds", args.get("threads")?, &seeds, |&seed| {
+    let threads = args.get("threads")?;
+    let runs = parallel::run_jobs("seeds", threads, &seeds, |&seed| {
         let outcome = run_fleet(seed, span, fault_interval_max, (has_floor, trace));
         (seed, outcome)
     });
 
-    let failed: Vec<_> = runs
-        .iter()
-        .filter_map(|(seed, run)| Some((seed, run.as_ref().err()?)))
-        .collect();
+    let mut failed = Vec::new();
+    for (seed, outcome) in &runs {
+        if let Err(reason) = outcome {
+            failed.push((seed, reason));
+        }
+    }
 
     print_totals(&runs, failed.len(), started_at.elapsed());
     for (seed, reason) in &failed {
@@ -83,7 +89,7 @@ fn run(args: &Args) -> Result<(), Failure> {
 fn print_totals(runs: &[(u64, Result<FleetStats, String>)], violations: usize, elapsed: Duration) {
     let passed = || runs.iter().filter_map(|(_, run)| run.as_ref().ok());
     let total = |field: fn(&FleetStats) -> u64| passed().map(field).sum::<u64>();
-    let hours = total(|stats| stats.micros) / 3_600_000_000;
+    let hours = full_hours(total(|stats| stats.micros));
     let faults = total(|stats| stats.faults);
     let dead_checks = total(|stats| stats.dead_backend_checks);
     let drain_checks = total(|stats| stats.completed_drain_checks);

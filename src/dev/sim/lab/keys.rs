@@ -6,7 +6,10 @@ use std::{
     time::Duration,
 };
 
-use super::{Args, Command, Failure, parallel, table::Table};
+use super::{
+    Args, Command, Failure, parallel,
+    table::{Table, full_hours},
+};
 use crate::dev::sim::{World, keys::run_key_scenario};
 
 pub(super) const COMMAND: Command = Command {
@@ -38,14 +41,17 @@ fn run(args: &Args) -> Result<(), Failure> {
         parallel::silence_panics();
     }
 
-    let runs = parallel::run_jobs("seeds", args.get("threads")?, &seeds, |seed| {
+    let threads = args.get("threads")?;
+    let runs = parallel::run_jobs("seeds", threads, &seeds, |seed| {
         (*seed, run_seed(*seed, span, trace))
     });
 
-    let failed: Vec<_> = runs
-        .iter()
-        .filter_map(|(seed, run)| Some((seed, run.as_ref().err()?)))
-        .collect();
+    let mut failed = Vec::new();
+    for (seed, outcome) in &runs {
+        if let Err(reason) = outcome {
+            failed.push((seed, reason));
+        }
+    }
 
     print_totals(&runs, failed.len());
     for (seed, reason) in &failed {
@@ -66,7 +72,7 @@ fn run(args: &Args) -> Result<(), Failure> {
 
 fn print_totals(runs: &[(u64, Result<Run, String>)], violations: usize) {
     let passed = || runs.iter().filter_map(|(_, run)| run.as_ref().ok());
-    let hours = passed().map(|run| run.micros).sum::<u64>() / 3_600_000_000;
+    let hours = full_hours(passed().map(|run| run.micros).sum());
     let written: u64 = passed().map(|run| run.keys_written).sum();
     let deleted: u64 = passed().map(|run| run.keys_deleted).sum();
 

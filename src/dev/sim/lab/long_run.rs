@@ -74,7 +74,8 @@ fn run(args: &Args) -> Result<(), Failure> {
     }
 
     let started_at = clock::monotonic();
-    let runs = parallel::run_jobs("seeds", args.get("threads")?, &seeds, |seed| {
+    let threads = args.get("threads")?;
+    let runs = parallel::run_jobs("seeds", threads, &seeds, |seed| {
         let cluster_shape = (nodes, overlay_degree);
         run_seed(*seed, cluster_shape, span, kinds.as_ref(), trace)
     });

@@ -20,6 +20,9 @@ use self::args::Args;
 
 type Failure = Box<dyn std::error::Error>;
 
+/// The exit code for an unknown subcommand.
+const USAGE_ERROR: u8 = 2;
+
 /// A subcommand. Each option is a name, a default and a description.
 struct Command {
     name: &'static str,
@@ -46,7 +49,11 @@ pub fn simulate(args: impl Iterator<Item = String>) -> ExitCode {
     let Some(command) = COMMANDS.iter().find(|command| command.name == name) else {
         print!("{}", help());
         let is_help = name == "help" || name == "--help";
-        return ExitCode::from(if is_help { 0 } else { 2 });
+        return if is_help {
+            ExitCode::SUCCESS
+        } else {
+            ExitCode::from(USAGE_ERROR)
+        };
     };
 
     if args[1..].iter().any(|arg| arg == "--help") {

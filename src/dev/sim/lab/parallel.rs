@@ -39,8 +39,10 @@ pub(super) fn run_jobs<J: Sync, R: Send>(
     let results: Mutex<Vec<Option<R>>> = Mutex::new(jobs.iter().map(|_| None).collect());
     let started_at = clock::monotonic();
 
+    // There is always a thread, and otherwise at most one for each job.
+    let threads = threads.min(jobs.len()).max(1);
     std::thread::scope(|scope| {
-        for _ in 0..threads.clamp(1, jobs.len().max(1)) {
+        for _ in 0..threads {
             scope.spawn(|| {
                 loop {
                     let index = next_index.fetch_add(1, Ordering::Relaxed);
@@ -119,11 +121,13 @@ pub(super) fn report_failures<'a, T: 'a>(
     seeds: &[u64],
     outcomes: impl Iterator<Item = &'a Result<T, String>>,
 ) -> Result<(), Failure> {
-    let failed: Vec<_> = seeds
-        .iter()
-        .zip(outcomes)
-        .filter_map(|(seed, run)| Some((seed, run.as_ref().err()?)))
-        .collect();
+    let mut failed = Vec::new();
+    for (seed, outcome) in seeds.iter().zip(outcomes) {
+        if let Err(reason) = outcome {
+            failed.push((seed, reason));
+        }
+    }
+
     for (seed, reason) in &failed {
         println!("seed {seed}: {reason}");
     }

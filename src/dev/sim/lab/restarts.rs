@@ -40,8 +40,11 @@ fn run(args: &Args) -> Result<(), Failure> {
         parallel::silence_panics();
     }
 
-    let runs = parallel::run_jobs("seeds", args.get("threads")?, &seeds, |seed| {
-        let size = sizes[usize::try_from(*seed).unwrap_or(0) % sizes.len()];
+    let threads = args.get("threads")?;
+    let runs = parallel::run_jobs("seeds", threads, &seeds, |seed| {
+        // Consecutive seeds take the sizes in turn.
+        let seed_index = usize::try_from(*seed).unwrap_or(0);
+        let size = sizes[seed_index % sizes.len()];
         run_seed(*seed, size, span, trace)
     });
 
@@ -53,15 +56,16 @@ fn run(args: &Args) -> Result<(), Failure> {
 fn run_seed(seed: u64, nodes: usize, span: Duration, trace: bool) -> Result<Run, String> {
     let (world, outcome) =
         parallel::run_checked(seed, trace, |world| rollout::roll_out(world, nodes, span));
+    let outcome = outcome?;
 
     Ok(Run {
         virtual_time: Duration::from_micros(world.now),
-        outcome: outcome?,
+        outcome,
     })
 }
 
 fn summary(runs: &[Result<Run, String>]) -> Table {
-    // The key `None` collects all runs.
+    // The runs by their choice of seed nodes. The key `None` collects all runs.
     let mut by_choice: BTreeMap<Option<SeedChoice>, Vec<&Run>> = BTreeMap::new();
     for run in runs.iter().flatten() {
         let choice = Some(run.outcome.choice);

@@ -3,7 +3,10 @@
 
 use std::time::Duration;
 
-use super::{Args, Command, Failure, parallel, table::Table};
+use super::{
+    Args, Command, Failure, parallel,
+    table::{Table, full_hours},
+};
 use crate::dev::sim::{FaultKind, roles::run_roles_scenario};
 
 pub(super) const COMMAND: Command = Command {
@@ -36,7 +39,8 @@ fn run(args: &Args) -> Result<(), Failure> {
         parallel::silence_panics();
     }
 
-    let runs = parallel::run_jobs("seeds", args.get("threads")?, &seeds, |seed| {
+    let threads = args.get("threads")?;
+    let runs = parallel::run_jobs("seeds", threads, &seeds, |seed| {
         run_seed(*seed, span, trace)
     });
 
@@ -76,7 +80,7 @@ fn run_seed(seed: u64, span: Duration, trace: bool) -> Result<Run, String> {
 fn summary(runs: &[Result<Run, String>]) -> Table {
     let passed: Vec<_> = runs.iter().flatten().collect();
     let violations = runs.len() - passed.len();
-    let hours = passed.iter().map(|run| run.micros).sum::<u64>() / 3_600_000_000;
+    let hours = full_hours(passed.iter().map(|run| run.micros).sum());
     let agreement_times = passed.iter().map(|run| run.slowest_agreement);
     let slowest = agreement_times.max().unwrap_or_default();
 
@@ -88,7 +92,8 @@ fn summary(runs: &[Result<Run, String>]) -> Table {
 
     if let Some(first) = passed.first() {
         for (index, (label, _)) in first.counts.iter().enumerate() {
-            let total: u64 = passed.iter().map(|run| run.counts[index].1).sum();
+            let counts = passed.iter().map(|run| run.counts[index]);
+            let total: u64 = counts.map(|(_, count)| count).sum();
             row(label, total.to_string());
         }
     }

@@ -2,6 +2,12 @@
 
 use std::{fmt::Write as _, time::Duration};
 
+/// The number of full hours in a virtual time in microseconds.
+pub(super) const fn full_hours(micros: u64) -> u64 {
+    const MICROS_PER_HOUR: u64 = 3_600_000_000;
+    micros / MICROS_PER_HOUR
+}
+
 pub(super) struct Table {
     header: Vec<String>,
     rows: Vec<Vec<String>>,

@@ -19,15 +19,19 @@ pub(super) const COMMAND: Command = Command {
 };
 
 const DAYS_PER_MONTH: usize = 30;
+const NODES_MIN: usize = 6;
+/// Each node restarts once a day.
+const RESTARTS_MAX: usize = 60_000;
 
 fn run(args: &Args) -> Result<(), Failure> {
     let nodes = args.get("nodes")?;
     let days = args.get("days")?;
-    if nodes < 6 || nodes * days > 60_000 {
+    if nodes < NODES_MIN || nodes * days > RESTARTS_MAX {
         return Err("there must be six nodes at least, and 60,000 restarts at most".into());
     }
 
-    let mut world = World::for_counting(args.get("seed")?);
+    let seed = args.get("seed")?;
+    let mut world = World::for_counting(seed);
     world.settings.overlay_degree = args.get("connections")?;
     let sizes = years::run_days(&mut world, nodes, days);
 
@@ -40,5 +44,5 @@ fn run(args: &Args) -> Result<(), Failure> {
     }
     println!("{}", table.to_markdown());
 
-    Ok(years::check_no_growth(&sizes)?)
+    years::check_no_growth(&sizes).map_err(Failure::from)
 }

@@ -5,7 +5,7 @@ use crate::{
     EventKind, NodeId, NodeStatus, StateType,
     dev::{
         cases,
-        sim::{FaultKind, World, seeds},
+        sim::{FaultKind, World, micros, seeds},
     },
 };
 
@@ -109,11 +109,12 @@ mod slow {
             let mut restart_times = Vec::new();
 
             // Each node is down for half a second, several at a time.
-            for step in 0..nodes.len() + 5 {
+            let steps_down = 5;
+            for step in 0..nodes.len() + steps_down {
                 if let Some(node) = nodes.get(step) {
                     world.crash(node);
                 }
-                if let Some(index) = step.checked_sub(5) {
+                if let Some(index) = step.checked_sub(steps_down) {
                     let node = &nodes[index];
                     world.restart(node);
                     restart_times.push((node.clone(), world.now));
@@ -127,8 +128,9 @@ mod slow {
                     let times = world.event_times(observer, EventKind::NodeSuspect, &member);
 
                     // Accusations in flight at the restart concern the previous epoch.
+                    let in_flight_until = restarted_at + micros(ms(5));
                     assert!(
-                        times.iter().all(|time| *time < restarted_at + 5_000),
+                        times.iter().all(|time| *time < in_flight_until),
                         "{observer} suspects {member}, which is running"
                     );
                 }

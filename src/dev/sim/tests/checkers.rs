@@ -1,4 +1,7 @@
 //! Tests that each checker fires on a violation of its invariant.
+//!
+//! The first argument of a `check_*` call on a member, record or event is the observing process. A
+//! pair of numbers is an epoch and an incarnation.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,6 +17,7 @@ use crate::{
             STEPS_PER_INSTANT_MAX, disagreement,
         },
         fault_kinds::Lie,
+        micros,
     },
     proto::Signed,
     wire::CloseCode,
@@ -21,6 +25,11 @@ use crate::{
 
 /// The id of the adversary, in the tests that have one.
 const ADVERSARY: &str = "liar";
+/// The process that writes, and its epoch.
+const WRITER: usize = 3;
+const EPOCH: u64 = 5;
+/// The `expires` argument for a write without a time to live.
+const NEVER_EXPIRES: bool = false;
 
 fn id(name: &str) -> NodeId {
     NodeId::new(name).unwrap()
@@ -82,7 +91,7 @@ fn a_write_applied_out_of_order_is_detected() {
     let [early, late] = [9, 3].map(|version| record(StateType::CONNTRACK, "b", version));
     let other_writers_record = record(StateType::CONNTRACK, "a", 1);
     for write in [&early, &late, &other_writers_record] {
-        checker.on_write(7, 5, write, false);
+        checker.on_write(7, EPOCH, write, NEVER_EXPIRES);
     }
 
     assert!(checker.check_delivery(0, &early).is_ok());
@@ -100,7 +109,7 @@ fn a_write_applied_out_of_order_is_detected() {
 
     // A writer whose clock went back uses an epoch below the one that others know.
     let regressed = record(StateType::CONNTRACK, "b", 1);
-    checker.on_write(8, 4, &regressed, false);
+    checker.on_write(8, EPOCH - 1, &regressed, NEVER_EXPIRES);
     assert!(checker.check_delivery(2, &regressed).is_ok());
     assert!(
         checker.check_delivery(2, &late).is_ok(),
@@ -115,7 +124,7 @@ fn a_write_applied_out_of_order_is_detected() {
         "the writer has not passed that epoch"
     );
 
-    checker.on_own_claim(8, &id("b"), (6, 0));
+    checker.on_own_claim(8, &id("b"), (EPOCH + 1, 0));
     assert!(
         checker.check_delivery(2, &regressed).is_ok(),
         "the record was republished in a later epoch"
@@ -132,7 +141,7 @@ fn a_write_applied_out_of_order_is_detected() {
 fn a_record_that_nobody_wrote_is_detected() {
     let mut checker = Checker::default();
     let written = record(StateType::DRAIN, "a", 1);
-    checker.on_write(3, 5, &written, false);
+    checker.on_write(WRITER, EPOCH, &written, NEVER_EXPIRES);
 
     assert!(checker.check_delivery(0, &written).is_ok());
 
@@ -156,7 +165,7 @@ fn a_record_that_nobody_wrote_is_detected() {
         deleted: true,
         ..written
     };
-    checker.on_remove(3, 5, (&StateType::DRAIN, "k", &id("a")));
+    checker.on_remove(WRITER, EPOCH, (&StateType::DRAIN, "k", &id("a")));
 
     assert!(checker.check_delivery(0, &removed).is_ok());
 }
@@ -165,11 +174,11 @@ fn a_record_that_nobody_wrote_is_detected() {
 fn a_record_that_comes_back_to_its_writer_is_detected() {
     let mut checker = Checker::default();
     let written = record(StateType::DRAIN, "me", 1);
-    checker.on_write(3, 5, &written, false);
+    checker.on_write(WRITER, EPOCH, &written, NEVER_EXPIRES);
 
-    assert!(checker.check_delivery(3, &written).is_err());
+    assert!(checker.check_delivery(WRITER, &written).is_err());
     assert!(
-        checker.check_delivery(4, &written).is_ok(),
+        checker.check_delivery(WRITER + 1, &written).is_ok(),
         "the record is new to a later process of the writer's node"
     );
 }
@@ -177,7 +186,7 @@ fn a_record_that_comes_back_to_its_writer_is_detected() {
 #[test]
 fn an_incarnation_that_was_never_claimed_is_detected() {
     let mut checker = Checker::default();
-    checker.on_own_claim(3, &id("a"), (5, 2));
+    checker.on_own_claim(WRITER, &id("a"), (5, 2));
 
     assert!(checker.check_incarnation(0, &id("a"), (5, 2)).is_ok());
     assert!(checker.check_incarnation(1, &id("a"), (5, 3)).is_err());
@@ -285,13 +294,16 @@ fn agreeing_views() -> (Vec<NodeSnapshot>, Checker, BTreeSet<NodeId>) {
     checker.on_crash(&id("dead"), 1);
     checker.on_leave(&id("gone"));
 
+    // Each member has a status, an epoch and an incarnation.
     let members = BTreeMap::from([
         (id("a"), (NodeStatus::Alive, 1, 0)),
         (id("b"), (NodeStatus::Alive, 1, 0)),
         (id("dead"), (NodeStatus::Dead, 1, 0)),
         (id("gone"), (NodeStatus::Left, 1, 1)),
     ]);
-    let states = BTreeMap::from([((StateType::DRAIN, "k".into(), id("a")), (1, vec![1]))]);
+    let record_key = (StateType::DRAIN, "k".into(), id("a"));
+    let (version, value) = (1, vec![1]);
+    let states = BTreeMap::from([(record_key, (version, value))]);
     let views = Vec::from(["a", "b"].map(|observer| NodeSnapshot {
         observer: observer.into(),
         members: members.clone(),
@@ -438,11 +450,12 @@ fn a_deleted_record_reappears_only_with_an_adversary_and_after_its_tombstone_is_
 /// Writes and removes a record, and applies it again `seconds` later.
 fn apply_after_removal(mut checker: Checker, seconds: u64) -> Result<(), String> {
     let written = record(StateType::DRAIN, "a", 1);
-    checker.on_write(3, 5, &written, false);
+    checker.on_write(WRITER, EPOCH, &written, NEVER_EXPIRES);
     checker.check_delivery(0, &written).unwrap();
-    checker.on_remove(3, 5, (&StateType::DRAIN, "k", &id("a")));
+    checker.on_remove(WRITER, EPOCH, (&StateType::DRAIN, "k", &id("a")));
 
-    checker.check_step(seconds * 1_000_000).unwrap();
+    let now = micros(super::secs(seconds));
+    checker.check_step(now).unwrap();
     checker.check_delivery(0, &written)
 }
 
@@ -491,12 +504,13 @@ fn apply_instead(
     applied: &SyncableState,
     mut checker: Checker,
 ) -> Result<(), String> {
-    checker.on_write(3, 5, written, false);
+    checker.on_write(WRITER, EPOCH, written, NEVER_EXPIRES);
     checker.check_delivery(0, applied)
 }
 
 #[test]
 fn an_undelivered_write_is_detected() {
+    let (genuine, forged) = (true, false);
     let mut arrivals = Arrivals::default();
     let [first, second] = [5, 8].map(|version| record(StateType::CONNTRACK, "a", version));
     arrivals.on_write(100, &first);
@@ -505,24 +519,24 @@ fn an_undelivered_write_is_detected() {
     let write = arrivals.pop_written_by(100).unwrap();
     assert_eq!(arrivals.delivered_at(0, &write), None);
 
-    arrivals.on_delivery(150, 0, &record(StateType::CONNTRACK, "b", 9), true);
-    arrivals.on_delivery(150, 0, &second, false);
+    arrivals.on_delivery(150, 0, &record(StateType::CONNTRACK, "b", 9), genuine);
+    arrivals.on_delivery(150, 0, &second, forged);
     assert_eq!(
         arrivals.delivered_at(0, &write),
         None,
         "one record is from another writer, and the other is forged"
     );
 
-    arrivals.on_delivery(160, 0, &second, true);
+    arrivals.on_delivery(160, 0, &second, genuine);
     assert_eq!(arrivals.delivered_at(0, &write), Some(160));
     assert_eq!(arrivals.delivered_at(1, &write), None);
 
     arrivals.on_write(200, &record(StateType::DRAIN, "a", 5));
     let write = arrivals.pop_written_by(200).unwrap();
-    arrivals.on_delivery(210, 0, &record(StateType::DRAIN, "b", 4), true);
+    arrivals.on_delivery(210, 0, &record(StateType::DRAIN, "b", 4), genuine);
     assert_eq!(arrivals.delivered_at(0, &write), None);
 
-    arrivals.on_delivery(220, 0, &record(StateType::DRAIN, "b", 5), false);
+    arrivals.on_delivery(220, 0, &record(StateType::DRAIN, "b", 5), forged);
     assert_eq!(
         arrivals.delivered_at(0, &write),
         Some(220),

@@ -14,8 +14,8 @@ fn routes() -> StateType {
     StateType::shared("routes")
 }
 
-/// Lets one node write a key several times. Then a node that is cut off writes it once, and that
-/// write must win.
+/// Lets one node write a key several times. Then a partitioned node writes it once, and that write
+/// must win.
 fn assert_later_write_wins(world: &mut World, nodes: &[NodeId], key: &str) {
     world.partition(&[&nodes[..1], &nodes[1..]]);
     for _ in 0..5 {
@@ -57,6 +57,7 @@ fn a_clock_that_was_years_ahead_is_reported_and_later_writes_still_win() {
     });
 }
 
+/// Writes a lease: a record with a time to live.
 fn write_lease(world: &mut World, node: &NodeId, key: &str, seconds: u64) {
     let options = Options {
         ttl: Some(secs(seconds)),
@@ -85,7 +86,8 @@ fn a_rolling_restart_with_clocks_ahead_neither_ends_nor_shortens_a_time_to_live(
             world.run(secs(1));
 
             for node in &nodes {
-                reboot_with_clock_jump(world, node, 120_000);
+                let two_minutes_ms = 120_000;
+                reboot_with_clock_jump(world, node, two_minutes_ms);
                 world.run(secs(10));
             }
 
@@ -124,7 +126,7 @@ fn a_boot_with_the_clock_behind_does_not_extend_a_time_to_live() {
             world.crash(&nodes[2]);
             world.run(secs(downtime_secs));
 
-            let downtime_ms = i64::try_from(downtime_secs * 1_000).unwrap();
+            let downtime_ms = i64::try_from(secs(downtime_secs).as_millis()).unwrap();
             world.jump_clock(&nodes[2], -downtime_ms);
             world.restart_from(&nodes[2], &file);
             assert!(world.text(&nodes[2], &routes(), "lease").is_some());

@@ -6,11 +6,12 @@ use std::time::Duration;
 use super::{every_nth, has_declared_dead, ms, named_zones, secs, start_converged};
 use crate::{
     EventKind, NodeId, NodeStatus, StateType,
-    dev::sim::{World, link::PortFault, seeds},
+    dev::sim::{World, link::PortFault, micros, seeds},
     proto::Protocol,
 };
 
-/// Writes at a node, whose hand-offs make it notice a silent peer immediately.
+/// Writes at a node. The node hands the write to its peers and expects acks, so it notices a silent
+/// peer immediately.
 fn trigger_hand_offs(world: &mut World, node: &NodeId) {
     world.broadcast(node, &StateType::DRAIN, "b1", "on");
 }
@@ -38,7 +39,7 @@ fn all_detect_a_killed_process_soon_after_the_first_missed_ping() {
 
             let suspected_at = world.event_times(&nodes[0], EventKind::NodeSuspect, &nodes[1])[0];
             let dead_at = world.event_times(&nodes[0], EventKind::NodeDead, &nodes[1])[0];
-            assert!(suspected_at + 25_000 <= dead_at);
+            assert!(suspected_at + micros(ms(25)) <= dead_at);
         });
     }
 }
@@ -168,7 +169,7 @@ fn a_refusal_forged_during_a_pause_deceives_only_its_receiver() {
     });
 }
 
-/// Cuts two groups apart with a firewall, or a host with a duplicate address, that refuses their
+/// Separates two groups with a firewall, or a host with a duplicate address, that refuses their
 /// packets.
 fn partition_with_refusals(world: &mut World, first_group: &[NodeId], second_group: &[NodeId]) {
     world.partition(&[first_group, second_group]);

@@ -18,11 +18,13 @@ const fn micros(micros: u64) -> Duration {
 /// The order of the steps of two handshakes, of which the second starts `offset` later. A hello
 /// arrives after three one-way delays, and its welcome after one more.
 fn handshake_order(outward_delay: u64, return_delay: u64, offset: u64) -> [&'static str; 4] {
+    let outward_hello_at = 3 * outward_delay;
+    let return_hello_at = offset + 3 * return_delay;
     let mut steps = [
-        (3 * outward_delay, "hello of a"),
-        (3 * outward_delay + return_delay, "welcome of b"),
-        (offset + 3 * return_delay, "hello of b"),
-        (offset + 3 * return_delay + outward_delay, "welcome of a"),
+        (outward_hello_at, "hello of a"),
+        (outward_hello_at + return_delay, "welcome of b"),
+        (return_hello_at, "hello of b"),
+        (return_hello_at + outward_delay, "welcome of a"),
     ];
 
     steps.sort_unstable();

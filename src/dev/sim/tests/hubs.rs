@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::{every_nth, ms, named_zones, secs};
 use crate::{
     EventKind, Holders, NodeId, NodeStatus, Options, StateType, Value,
-    dev::sim::{LinkSettings, World, Zones, seeds},
+    dev::sim::{LinkSettings, World, Zones, micros, seeds},
     proto::{Signed, testing::support::message},
     wire::{
         codec::{self, Packet},
@@ -15,13 +15,21 @@ use crate::{
     },
 };
 
+/// The delay of one crossing between sites, with its jitter and the hops within the sites.
+const ONE_CROSSING_DELAY: Duration = ms(45);
 /// The delay of two crossings between sites, with their jitter, and a hop within each site.
 const TWO_CROSSINGS_DELAY: Duration = ms(90);
+const THREE_CROSSINGS_DELAY: Duration = ms(130);
 /// The wait for the ack of a hand-off between sites: two round trips, plus their variance.
 const RETRY_DELAY: Duration = ms(190);
 /// The time that a new node needs to discover its paths.
 const DISCOVERY_DELAY: Duration = secs(15);
 
+/// Whether the nodes know their sites as zones.
+const WITH_ZONE_NAMES: bool = true;
+const WITHOUT_ZONE_NAMES: bool = false;
+
+/// The nodes of the central site, and those of each other site.
 struct Star {
     hub: Vec<NodeId>,
     spokes: Vec<Vec<NodeId>>,
@@ -70,7 +78,12 @@ impl Star {
 
     /// The first node of the first spoke, and that of the second.
     fn endpoints(&self) -> (&NodeId, &NodeId) {
-        (&self.spokes[0][0], &self.spokes[1][0])
+        (self.source(), &self.spokes[1][0])
+    }
+
+    /// The first node of the first spoke.
+    fn source(&self) -> &NodeId {
+        &self.spokes[0][0]
     }
 
     /// Every pair of a node of the first spoke and a node of the second, in both directions.
@@ -141,7 +154,10 @@ fn assert_no_event(world: &World, kind: EventKind) {
 #[test]
 fn an_update_reaches_the_other_spokes_in_two_crossings() {
     // Without zones, a relay's range spans several sites once there are ten nodes or more.
-    let layouts = [(2, 2, true, Signed::All), (3, 3, false, Signed::None)];
+    let layouts = [
+        (2, 2, WITH_ZONE_NAMES, Signed::All),
+        (3, 3, WITHOUT_ZONE_NAMES, Signed::None),
+    ];
     for (spokes, site_size, are_named, signed) in layouts {
         seeds(0..4, |world| {
             world.settings.signed = signed.clone();
@@ -150,7 +166,7 @@ fn an_update_reaches_the_other_spokes_in_two_crossings() {
             for writer in world.live() {
                 let elapsed = time_to_all(world, &writer, Options::default());
                 let limit = if star.hub.contains(&writer) {
-                    ms(130)
+                    THREE_CROSSINGS_DELAY
                 } else {
                     TWO_CROSSINGS_DELAY
                 };
@@ -165,10 +181,10 @@ fn an_update_reaches_the_other_spokes_in_two_crossings() {
 #[test]
 fn a_small_update_crosses_twice_for_the_hub_and_once_on_each_leg_for_a_spoke() {
     seeds(0..4, |world| {
-        let star = Star::start_partitioned(world, 2, 3, true);
+        let star = Star::start_partitioned(world, 2, 3, WITH_ZONE_NAMES);
         let copies_before = world.zones.unwrap().hand_off_packets;
 
-        time_to_all(world, star.endpoints().0, Options::default());
+        time_to_all(world, star.source(), Options::default());
         assert_eq!(world.zones.unwrap().hand_off_packets - copies_before, 4);
     });
 }
@@ -180,7 +196,7 @@ fn losing_a_hub_node_costs_one_retry_and_an_urgent_update_none() {
         (true, TWO_CROSSINGS_DELAY),
     ] {
         seeds(0..4, |world| {
-            let star = Star::start_partitioned(world, 2, 2, true);
+            let star = Star::start_partitioned(world, 2, 2, WITH_ZONE_NAMES);
             let (source, target) = star.endpoints();
             measure_paths(world, source);
 
@@ -206,10 +222,10 @@ fn a_confirmed_write_completes_with_second_hand_answers() {
             let star = Star::start_partitioned(world, 2, 2, are_named);
 
             let started_at = world.now;
-            let holders = confirmed_write(world, star.endpoints().0);
+            let holders = confirmed_write(world, star.source());
 
             assert!(
-                world.now - started_at < 200_000,
+                world.now - started_at < micros(ms(200)),
                 "the confirmation takes four crossings"
             );
             assert_eq!(holders.confirmed.len(), 6, "{holders:?}");
@@ -227,14 +243,15 @@ fn a_confirmed_write_completes_with_second_hand_answers() {
 #[test]
 fn a_hub_confirms_nothing_for_a_member_that_it_does_not_reach() {
     seeds(0..4, |world| {
-        let star = Star::start_partitioned(world, 2, 2, true);
+        let star = Star::start_partitioned(world, 2, 2, WITH_ZONE_NAMES);
         let (source, target) = star.endpoints();
 
-        world.pause(target, secs(3));
+        let pause = secs(3);
+        world.pause(target, pause);
         let started_at = world.now;
         let holders = confirmed_write(world, source);
 
-        let has_resumed = world.now - started_at >= 3_000_000;
+        let has_resumed = world.now - started_at >= micros(pause);
         assert!(
             has_resumed || !holders.confirmed.contains(target),
             "{holders:?}"
@@ -287,7 +304,7 @@ fn paths_are_found_after_a_cut_and_direct_ones_return_within_a_minute() {
                     .iter()
                     .all(|(from, to)| reached_through(world, from, to).is_none())
             });
-            assert!(time_to_all(world, source, Options::default()) <= ms(45));
+            assert!(time_to_all(world, source, Options::default()) <= ONE_CROSSING_DELAY);
             assert_no_event(world, EventKind::NodeDead);
         });
     }
@@ -296,7 +313,7 @@ fn paths_are_found_after_a_cut_and_direct_ones_return_within_a_minute() {
 #[test]
 fn a_crash_in_another_spoke_is_a_death_and_not_the_loss_of_its_zone() {
     seeds(0..4, |world| {
-        let star = Star::start_partitioned(world, 2, 2, true);
+        let star = Star::start_partitioned(world, 2, 2, WITH_ZONE_NAMES);
         let (source, target) = star.endpoints();
 
         world.crash(target);
@@ -308,7 +325,7 @@ fn a_crash_in_another_spoke_is_a_death_and_not_the_loss_of_its_zone() {
 #[test]
 fn an_adversary_cannot_evict_a_member_that_is_reached_through_a_hub() {
     seeds(0..4, |world| {
-        let star = Star::start_partitioned(world, 2, 2, false);
+        let star = Star::start_partitioned(world, 2, 2, WITHOUT_ZONE_NAMES);
         let (source, target) = star.endpoints();
         let adversary = &star.spokes[0][1];
 
@@ -334,7 +351,8 @@ fn an_older_hub_relays_updates_and_confirms_nothing_second_hand() {
         let mut packet = Packet::new();
         packet.set_version(bytes[0]);
         for (kind, body) in codec::parts(bytes).unwrap() {
-            if !(kind::NEEDS_HELP..=kind::HELD_BY).contains(&kind) {
+            let is_new = (kind::NEEDS_HELP..=kind::HELD_BY).contains(&kind);
+            if !is_new {
                 packet.push_raw(kind, &[&body]);
             }
         }
@@ -343,7 +361,7 @@ fn an_older_hub_relays_updates_and_confirms_nothing_second_hand() {
     }
 
     seeds(0..4, |world| {
-        let star = Star::start_partitioned(world, 2, 1, true);
+        let star = Star::start_partitioned(world, 2, 1, WITH_ZONE_NAMES);
         let (source, target) = star.endpoints();
         let rewriters = &mut world.packet_rewriters;
         rewriters.insert(source.clone(), without_new_parts);
@@ -359,15 +377,19 @@ mod slow {
     #[test]
     fn a_hub_serves_the_ranges_that_its_relays_hand_back_and_then_bypasses_those_relays() {
         seeds(0..4, |world| {
-            let star = Star::start_partitioned(world, 4, 5, false);
+            let star = Star::start_partitioned(world, 4, 5, WITHOUT_ZONE_NAMES);
 
-            for limit in [ms(130), ms(45)] {
+            for limit in [THREE_CROSSINGS_DELAY, ONE_CROSSING_DELAY] {
                 for writer in &star.hub {
                     let elapsed = time_to_all(world, writer, Options::default());
 
                     // A hub node that no spoke has asked for help learns nothing.
-                    let is_helper = is_helper_for(world, writer, star.endpoints().0);
-                    let limit = if is_helper { limit } else { ms(130) };
+                    let is_helper = is_helper_for(world, writer, star.source());
+                    let limit = if is_helper {
+                        limit
+                    } else {
+                        THREE_CROSSINGS_DELAY
+                    };
                     assert!(elapsed <= limit, "{elapsed:?} from {writer}");
                 }
 
@@ -389,8 +411,8 @@ mod slow {
     #[test]
     fn every_direct_path_is_tried_again_within_45_seconds() {
         seeds(0..2, |world| {
-            let star = Star::start_partitioned(world, 3, 5, true);
-            let observer = star.endpoints().0;
+            let star = Star::start_partitioned(world, 3, 5, WITH_ZONE_NAMES);
+            let observer = star.source();
             let remote_members = star.spokes[1..].concat();
             let earlier_probes: Vec<_> = remote_members
                 .iter()
@@ -409,7 +431,7 @@ mod slow {
     #[test]
     fn a_zone_that_loses_the_hub_is_lost_until_it_reaches_the_hub_again() {
         seeds(0..4, |world| {
-            let star = Star::start_partitioned(world, 2, 2, true);
+            let star = Star::start_partitioned(world, 2, 2, WITH_ZONE_NAMES);
             let (source, target) = star.endpoints();
 
             world.partition(&[&star.hub, &star.spokes[1]]);
@@ -435,7 +457,7 @@ mod slow {
         for (hub_size, spoke_size) in [(7, 7), (16, 2)] {
             seeds(0..2, |world| {
                 world.settings.overlay_degree = 6;
-                let mut star = Star::start(world, 3, hub_size, true);
+                let mut star = Star::start(world, 3, hub_size, WITH_ZONE_NAMES);
                 world.is_nat_shared = true;
 
                 for spoke in &mut star.spokes {
@@ -458,7 +480,7 @@ mod slow {
                     assert!(elapsed <= TWO_CROSSINGS_DELAY, "{elapsed:?} from {writer}");
                 }
 
-                let holders = confirmed_write(world, star.endpoints().0);
+                let holders = confirmed_write(world, star.source());
                 assert_eq!(holders.silent.len(), 0, "{holders:?}");
                 assert_eq!(holders.second_hand.len(), 2 * spoke_size, "{holders:?}");
                 assert_no_event(world, EventKind::NodeDead);

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{ms, secs, start_converged};
 use crate::{
     NodeId, Options, StateType, Value,
-    dev::sim::{World, seeds},
+    dev::sim::{World, micros, seeds},
 };
 
 const KEYS: u32 = 6;
@@ -45,7 +45,8 @@ impl Ledger {
                 let value = Value::encode(&text).unwrap();
                 world.broadcast_with(node, &self.state_type, &key, value, options);
 
-                let deadline = world.now + (ttl_ms + 2_000) * 1_000;
+                let expiry_slack = secs(2);
+                let deadline = world.now + micros(ms(ttl_ms) + expiry_slack);
                 self.expiry_deadlines.insert(text, deadline);
                 self.agreed.remove(&key);
             }
@@ -75,7 +76,10 @@ impl Ledger {
     /// Writes while the first node does not replicate the type.
     fn write_while_sync_is_disabled(&mut self, world: &mut World, nodes: &[NodeId]) {
         let pid = world.pid_of(&nodes[0]);
-        world.command(pid, |core, now| core.set_sync(&self.state_type, false, now));
+        let is_enabled = false;
+        world.command(pid, |core, now| {
+            core.set_sync(&self.state_type, is_enabled, now);
+        });
 
         let mut next_page = Some(0);
         while let Some(page) = next_page {
@@ -86,7 +90,10 @@ impl Ledger {
             self.write(world, &nodes[1..]);
         }
 
-        world.command(pid, |core, now| core.set_sync(&self.state_type, true, now));
+        let is_enabled = true;
+        world.command(pid, |core, now| {
+            core.set_sync(&self.state_type, is_enabled, now);
+        });
     }
 
     fn check(&self, world: &World, node: &NodeId) {

@@ -77,7 +77,7 @@ fn a_deletion_reaches_a_node_that_was_absent_for_longer_than_the_tombstone_ttl()
         assert_eq!(
             world.text(&nodes[4], &routes(), "of-a").as_deref(),
             Some("old"),
-            "the node is still cut off"
+            "the node is still partitioned"
         );
 
         world.heal();

@@ -1,6 +1,6 @@
 //! Tests wrong clocks, and timeouts that are longer than the life of any one process.
 
-use super::{named_zones, secs, start_converged};
+use super::{every_nth, named_zones, secs, start_converged};
 use crate::{
     NodeId, NodeStatus, StateType,
     dev::sim::{World, seeds},
@@ -68,10 +68,13 @@ mod slow {
             world.zones = Some(named_zones(2, world.link));
             let nodes = start_converged(world, 6);
 
-            for node in nodes.iter().skip(1).step_by(2) {
+            let first_zone = every_nth(&nodes, 0, 2);
+            let second_zone = every_nth(&nodes, 1, 2);
+            for node in &second_zone {
                 world.crash(node);
             }
-            for observer in nodes.iter().step_by(2).cycle().take(12) {
+
+            for observer in first_zone.iter().cycle().take(12) {
                 world.run(secs(50));
                 world.restart(observer);
             }

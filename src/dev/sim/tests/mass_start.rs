@@ -8,6 +8,7 @@ use crate::{
 
 const NODES: usize = 48;
 
+/// The number of times that any node has handed an update to a peer, including retries.
 fn total_handoffs(world: &World) -> usize {
     let total: u64 = world
         .procs

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::{assert_never_emitted, ms, secs, start_converged};
 use crate::{
     EventKind, NodeId, NodeStatus,
-    dev::sim::{FaultKind, World, seeds},
+    dev::sim::{FaultKind, World, micros, seeds},
     wire::CloseCode,
 };
 
@@ -17,16 +17,18 @@ fn a_crash_is_seen_by_all_within_the_longest_suspicion_and_not_before_the_shorte
         world.crash(&nodes[3]);
         let crashed_at = world.now;
 
-        // The limit covers a round of probes over 8 members, the longest suspicion, and the last
-        // check.
-        world.run_until(secs(8 + 18 + 2), |world| {
+        let probe_round = secs(8);
+        let shortest_suspicion = secs(3);
+        let longest_suspicion = secs(18);
+        let last_check = secs(2);
+        world.run_until(probe_round + longest_suspicion + last_check, |world| {
             world.all_see(&nodes[3], NodeStatus::Dead)
         });
 
         for observer in world.live() {
             let dead_at = world.event_times(&observer, EventKind::NodeDead, &nodes[3])[0];
             assert!(
-                dead_at >= crashed_at + 3_000_000,
+                dead_at >= crashed_at + micros(shortest_suspicion),
                 "{observer} after {} µs",
                 dead_at - crashed_at
             );

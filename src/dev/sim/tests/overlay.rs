@@ -119,13 +119,16 @@ mod slow {
                 world.start(1);
                 world.run(secs(5));
 
-                world.start(39);
+                let node_count = 40;
+                world.start(node_count - 1);
                 world.run_until(secs(8), |world| {
                     world.procs.iter().all(|process| process.core.is_synced())
                 });
 
                 let connections = world.conns.len();
-                assert!(connections < 40 * (overlay_degree + 4), "{connections}");
+                let spare_per_node = 4;
+                let connections_limit = node_count * (overlay_degree + spare_per_node);
+                assert!(connections < connections_limit, "{connections}");
             });
         }
     }
@@ -165,12 +168,13 @@ mod slow {
 
             world.broadcast(&nodes[5], &StateType::DRAIN, "b1", "on");
             let pid = world.pid_of(&nodes[5]);
+            let ticket = 1;
             world.command(pid, |core, now| {
-                core.confirm(&StateType::DRAIN, "b1", secs(5), 1, now);
+                core.confirm(&StateType::DRAIN, "b1", secs(5), ticket, now);
             });
 
             world.run_until(ms(50), |world| {
-                world.procs[pid].outputs.confirmed.contains_key(&1)
+                world.procs[pid].outputs.confirmed.contains_key(&ticket)
             });
         });
     }

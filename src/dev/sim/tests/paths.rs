@@ -9,7 +9,8 @@ use crate::{
 #[test]
 fn a_member_behind_silent_connections_is_redialled_and_never_declared_dead() {
     seeds(0..8, |world| {
-        let count = [2, 3, 6, 12][usize::try_from(world.seed % 4).unwrap()];
+        let sizes = [2, 3, 6, 12];
+        let count = sizes[usize::try_from(world.seed).unwrap() % sizes.len()];
         let nodes = start_converged(world, count);
 
         for node in [&nodes[0], &nodes[count - 1]] {

@@ -7,6 +7,9 @@ use crate::{
     dev::sim::{World, seeds},
 };
 
+/// The probe period.
+const PERIOD_MS: u64 = 1_000;
+
 /// Runs for `seconds`. Returns the number of probes of all nodes in that time, and the number of
 /// missed pings.
 fn count_probes_during(world: &mut World, seconds: u64) -> (u64, u64) {
@@ -25,9 +28,11 @@ fn with_equal_clocks_a_node_probes_once_a_period() {
     seeds(0..4, |world| {
         start_converged(world, 7);
 
-        let (probes, missed) = count_probes_during(world, 20);
+        // The count may be off by one probe for each node.
+        let (node_count, periods) = (7, 20);
+        let (probes, missed) = count_probes_during(world, periods);
         assert!(
-            probes.abs_diff(7 * 20) <= 7 && missed == 0,
+            probes.abs_diff(node_count * periods) <= node_count && missed == 0,
             "{probes} probes, {missed} pings missed"
         );
     });
@@ -41,9 +46,14 @@ fn clocks_that_differ_cost_at_most_one_more_probe_a_period_and_no_suspicion() {
             world.jump_clock(node, jump_ms);
         }
 
-        let (probes, missed) = count_probes_during(world, 20);
+        let (node_count, periods) = (7, 20);
+        let (probes, missed) = count_probes_during(world, periods);
+
+        // Each node probes once or twice a period, give or take one probe in all.
+        let probes_min = node_count * (periods - 1);
+        let probes_max = node_count * (2 * periods + 1);
         assert!(
-            missed > 0 && (7 * 19..=7 * 41).contains(&probes),
+            missed > 0 && (probes_min..=probes_max).contains(&probes),
             "{probes} probes, {missed} pings missed"
         );
         assert_never_emitted(world, EventKind::NodeSuspect, &nodes);
@@ -61,9 +71,11 @@ mod slow {
                 let nodes = start_converged(world, count);
 
                 let mut detection_times = Vec::new();
-                for phase_ms in (0..1_000).step_by(125) {
-                    let ms_into_period = world.now / 1_000 % 1_000;
-                    world.run(ms(6_000 + phase_ms - ms_into_period));
+                for phase_ms in (0..PERIOD_MS).step_by(125) {
+                    // Advance to this phase of the sixth period from now.
+                    let now_ms = world.now / 1_000;
+                    let ms_into_period = now_ms % PERIOD_MS;
+                    world.run(ms(6 * PERIOD_MS + phase_ms - ms_into_period));
 
                     let victim = &nodes[1];
                     world.kill(victim);

@@ -1,4 +1,4 @@
-//! Tests that restarted nodes rejoin quickly and lose no write, with any choice of seeds.
+//! Tests that restarted nodes rejoin quickly and lose no write, with any choice of seed nodes.
 
 use std::collections::BTreeMap;
 
@@ -7,6 +7,10 @@ use crate::{
     NodeId, StateType,
     dev::sim::{World, check, rollout::roll_out, seeds},
 };
+
+/// The time of a check of lost writes, and that of a write too recent to count, in microseconds.
+const CHECKED_AT: u64 = 5_000_000;
+const RECENT_WRITE_AT: u64 = 4_900_000;
 
 #[test]
 fn no_acknowledged_write_is_lost_while_one_node_in_sync_stays_up() {
@@ -108,14 +112,14 @@ fn a_lost_zone_does_not_keep_a_node_from_syncing_with_its_only_peer() {
 #[test]
 fn a_premature_report_of_being_synced_is_detected() {
     let peer = NodeId::new("n00").unwrap();
-    let remote = write_times(&[("old", 1), ("new", 4_900_000)]);
+    let remote = write_times(&[("old", 1), ("new", RECENT_WRITE_AT)]);
 
     let without_recent = write_times(&[("old", 1)]);
-    let result = check::check_synced(&without_recent, &peer, &remote, 5_000_000);
+    let result = check::check_synced(&without_recent, &peer, &remote, CHECKED_AT);
     assert_eq!(result, Ok(()));
 
-    let without_old = write_times(&[("new", 4_900_000)]);
-    let error = check::check_synced(&without_old, &peer, &remote, 5_000_000).unwrap_err();
+    let without_old = write_times(&[("new", RECENT_WRITE_AT)]);
+    let error = check::check_synced(&without_old, &peer, &remote, CHECKED_AT).unwrap_err();
     assert!(error.contains("lacks 1 of 2 records of n00"), "{error}");
 }
 
@@ -129,14 +133,14 @@ fn write_times(writes: &[(&str, u64)]) -> BTreeMap<String, u64> {
 
 #[test]
 fn a_lost_acknowledged_write_is_detected() {
-    let written = write_times(&[("w1", 1), ("w2", 4_900_000)]);
+    let written = write_times(&[("w1", 1), ("w2", RECENT_WRITE_AT)]);
 
     let without_recent = write_times(&[("w1", 1)]);
-    let result = check::check_acknowledged(&written, &without_recent, 5_000_000);
+    let result = check::check_acknowledged(&written, &without_recent, CHECKED_AT);
     assert_eq!(result, Ok(()));
 
     let without_old = write_times(&[("w2", 1)]);
-    let error = check::check_acknowledged(&written, &without_old, 5_000_000).unwrap_err();
+    let error = check::check_acknowledged(&written, &without_old, CHECKED_AT).unwrap_err();
     assert!(error.contains("has lost w1"), "{error}");
 }
 

@@ -17,6 +17,9 @@ use crate::{
     wire::{Bygone, Covers, Dots, ExchangeOpen, Forget, Packet, RecordBatch, StreamId, kind},
 };
 
+/// A sequence number above that of every order in these tests.
+const SEQUENCE_MAX: u64 = 1_000;
+
 /// Starts four members without grants and an operator, which has listed web-1. Tombstones of other
 /// types last for 30 s.
 fn start_cluster(world: &mut World, mode: Roles) -> (Vec<NodeId>, NodeId) {
@@ -66,10 +69,10 @@ fn try_to_write(world: &mut World, node: &NodeId, type_name: &str) -> Result<(),
     let state_type = StateType::shared(type_name.to_owned());
     let value = Value::encode("x").unwrap();
 
-    world.command(world.pid_of(node), |core, now| {
+    let outcome = world.command(world.pid_of(node), |core, now| {
         core.broadcast(&state_type, "k", value, Options::default(), now)
-    })?;
-    Ok(())
+    });
+    outcome.map(drop)
 }
 
 /// The message of the error with which a write must fail.
@@ -79,9 +82,10 @@ fn write_error(world: &mut World, node: &NodeId, type_name: &str) -> String {
     error.to_string()
 }
 
+/// The dots of all orders that the node may have given in its current epoch.
 fn all_dots_of(world: &World, node: &NodeId) -> Dots {
     let epoch = world.process(node).epoch;
-    Dots::new(&backend_type(), node, epoch, vec![(1, 1_000)])
+    Dots::new(&backend_type(), node, epoch, vec![(1, SEQUENCE_MAX)])
 }
 
 #[test]
@@ -180,7 +184,9 @@ fn false_coverage_and_false_reports_of_old_deletions_neither_erase_nor_hide_an_o
         let (members, operator) = start_cluster(world, Roles::Enforce);
 
         let pid = world.pid_of(&members[0]);
-        let stream = StreamId(1 << 40 | 1);
+        // This id is far above those of the streams that the core has opened.
+        let unused_base = 1 << 40;
+        let stream = StreamId(unused_base + 1);
         let frame = erasing_exchange(&operator, &all_dots_of(world, &operator));
         world.open_stream(pid, &members[1], stream);
         world.transmit_frame(pid, stream, frame);
@@ -213,7 +219,7 @@ fn erasing_exchange(operator: &NodeId, dots: &Dots) -> Bytes {
     };
     let covers = Covers {
         vectors: vec![dots.clone()],
-        floors: vec![1_000],
+        floors: vec![SEQUENCE_MAX],
     };
 
     let mut frame = Packet::with_part(kind::OPEN, &open);
@@ -442,9 +448,10 @@ fn order_forget(world: &mut World, node: &NodeId, member: &NodeId) -> Result<(),
 
 #[test]
 fn the_order_ledger_detects_forged_overdue_and_lost_orders() {
+    let lease_end = 5;
     let orders = [
         (("a".into(), "order".into()), u64::MAX),
-        (("b".into(), "lease".into()), 5),
+        (("b".into(), "lease".into()), lease_end),
     ];
     let ledger = OrderLedger {
         issued: orders.into(),
@@ -452,13 +459,14 @@ fn the_order_ledger_detects_forged_overdue_and_lost_orders() {
         ..OrderLedger::default()
     };
     let both = order_view(&[("a", "order"), ("b", "lease")]);
+    let (complete, incomplete) = (true, false);
 
-    assert_eq!(ledger.check(&both, true, 5), Ok(()));
-    assert!(ledger.check(&both, true, 6).is_err());
+    assert_eq!(ledger.check(&both, complete, lease_end), Ok(()));
+    assert!(ledger.check(&both, complete, lease_end + 1).is_err());
 
     let forged = order_view(&[("a", "forged")]);
-    assert!(ledger.check(&forged, false, 0).is_err());
-    assert!(ledger.check(&order_view(&[]), true, 0).is_err());
+    assert!(ledger.check(&forged, incomplete, 0).is_err());
+    assert!(ledger.check(&order_view(&[]), complete, 0).is_err());
 }
 
 mod slow {
@@ -496,7 +504,8 @@ mod slow {
 
             let batches = world.copy_orders(&members[0]);
             let stored: usize = batches.iter().map(|batch| batch.records.len()).sum();
-            assert_eq!(stored, 16_384 + 1);
+            let (tombstones_max, live_orders) = (16_384, 1);
+            assert_eq!(stored, tombstones_max + live_orders);
         });
     }
 

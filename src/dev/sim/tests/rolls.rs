@@ -1,4 +1,5 @@
-//! Tests the claims of rolls: among connected nodes, at most one roll of a pool runs.
+//! Tests the claims with which a roll, a rolling restart of a pool's backends, reserves its pools.
+//! Among connected nodes, at most one roll of a pool runs.
 
 use std::time::Duration;
 

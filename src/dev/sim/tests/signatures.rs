@@ -37,15 +37,19 @@ fn alter_relayed_records(relay: &NodeId, packet: &Bytes) -> Bytes {
     altered.into_bytes()
 }
 
+/// Appends a part to the packet. If it is a batch of another node's records, alters their values.
 fn push_altered(packet: &mut Packet, relay: &NodeId, part: u8, body: &Bytes) {
-    match codec::decode::<RecordBatch>(body) {
-        Ok(mut batch) if matches!(part, kind::RECORDS | kind::ANEW) && batch.source != *relay => {
-            for record in &mut batch.records {
-                record.value = Bytes::from_static(b"\xa4lies");
-            }
-            packet.push(part, &batch);
+    let has_records = matches!(part, kind::RECORDS | kind::ANEW);
+    if has_records
+        && let Ok(mut batch) = codec::decode::<RecordBatch>(body)
+        && batch.source != *relay
+    {
+        for record in &mut batch.records {
+            record.value = Bytes::from_static(b"\xa4lies");
         }
-        _ => packet.push_raw(part, &[body]),
+        packet.push(part, &batch);
+    } else {
+        packet.push_raw(part, &[body]);
     }
 }
 

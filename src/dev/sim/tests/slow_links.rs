@@ -47,7 +47,8 @@ fn run_until_synced(world: &mut World, node: &NodeId, limit: Duration) -> Durati
 
 /// The time that a transfer takes if this percentage of the rate carries useful data.
 fn transfer_time(bytes: usize, rate: u64, percent: u64) -> Duration {
-    ms(bytes as u64 * 100_000 / rate / percent)
+    let useful_rate = rate * percent / 100;
+    ms(bytes as u64 * 1_000 / useful_rate)
 }
 
 #[test]

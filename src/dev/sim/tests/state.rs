@@ -138,14 +138,14 @@ fn a_type_is_complete_again_after_its_sync_is_disabled_and_enabled() {
             let writer = world.rng.usize(..4);
             let key = format!("k{}", world.rng.u8(..5));
             let can_write = writer != 1 || !disabled.contains(state_type);
-            match world.rng.u32(..8) {
-                0 => toggle_sync(world, &nodes[1], state_type, &mut disabled),
-                _ if !can_write => {}
-                1 => _ = world.remove(&nodes[writer], state_type, &key),
-                _ => {
-                    let value = world.rng.u32(..).to_string();
-                    world.broadcast(&nodes[writer], state_type, &key, &value);
-                }
+            let action = world.rng.u32(..8);
+            if action == 0 {
+                toggle_sync(world, &nodes[1], state_type, &mut disabled);
+            } else if can_write && action == 1 {
+                world.remove(&nodes[writer], state_type, &key);
+            } else if can_write {
+                let value = world.rng.u32(..).to_string();
+                world.broadcast(&nodes[writer], state_type, &key, &value);
             }
 
             let core = &world.process(&nodes[1]).core;
@@ -156,8 +156,9 @@ fn a_type_is_complete_again_after_its_sync_is_disabled_and_enabled() {
             }
         }
 
+        let enable = true;
         for state_type in &disabled {
-            world.command(pid, |core, now| core.set_sync(state_type, true, now));
+            world.command(pid, |core, now| core.set_sync(state_type, enable, now));
         }
         world.run_until(secs(60), World::all_agree);
 
@@ -181,7 +182,7 @@ fn toggle_sync(
     let pid = world.pid_of(node);
     let enable = disabled.contains(state_type);
 
-    // Disabling withdraws the node's observations, and enabling applies records again.
+    // Disabling withdraws the node's own reports, and enabling applies records again.
     world.checks.on_relearn(pid, state_type);
     let epoch = world.process(node).core.local_node().epoch;
     for number in 0..5 {
@@ -210,30 +211,33 @@ fn a_confirmation_lists_the_reached_and_the_missing_nodes() {
         world.partition(&[&nodes[..4], &nodes[4..]]);
         world.broadcast(&nodes[0], &StateType::DRAIN, "b1", "on");
         let pid = world.pid_of(&nodes[0]);
+        let (first_ticket, second_ticket) = (7, 8);
 
         // Confirm before any node is suspected, since a suspect counts as neither reached nor
         // missing.
         world.command(pid, |core, now| {
-            core.confirm(&StateType::DRAIN, "b1", ms(400), 7, now);
+            core.confirm(&StateType::DRAIN, "b1", ms(400), first_ticket, now);
         });
         world.run_until(secs(1), |world| {
-            world.process(&nodes[0]).outputs.confirmed.contains_key(&7)
+            let confirmed = &world.process(&nodes[0]).outputs.confirmed;
+            confirmed.contains_key(&first_ticket)
         });
 
-        let (_, spread) = &world.process(&nodes[0]).outputs.confirmed[&7];
+        let (_, spread) = &world.process(&nodes[0]).outputs.confirmed[&first_ticket];
         assert_eq!(spread.reached, nodes[..4].iter().cloned().collect());
         assert_eq!(spread.missing, nodes[4..].iter().cloned().collect());
 
         world.heal();
         world.run(secs(20));
         world.command(pid, |core, now| {
-            core.confirm(&StateType::DRAIN, "b1", secs(1), 8, now);
+            core.confirm(&StateType::DRAIN, "b1", secs(1), second_ticket, now);
         });
         world.run_until(secs(1), |world| {
-            world.process(&nodes[0]).outputs.confirmed.contains_key(&8)
+            let confirmed = &world.process(&nodes[0]).outputs.confirmed;
+            confirmed.contains_key(&second_ticket)
         });
 
-        let (_, spread) = &world.process(&nodes[0]).outputs.confirmed[&8];
+        let (_, spread) = &world.process(&nodes[0]).outputs.confirmed[&second_ticket];
         assert!(
             spread.missing.is_empty() && spread.reached.len() == 5,
             "{spread:?}"

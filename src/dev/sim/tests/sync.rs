@@ -11,12 +11,21 @@ use crate::{
 };
 
 const STATE_TYPE: StateType = StateType::CONNTRACK;
+const KEY_BYTES: u64 = 16;
+const VALUE_BYTES: u64 = 32;
 
-fn padded_value(number: u32) -> Value {
-    Value::encode(&format!("{number:031}")).unwrap()
+/// A value of `VALUE_BYTES` that depends on the record's number and on the round of writes.
+fn padded_value(number: u32, round: u32) -> Value {
+    /// A record's number fits in the bits below the round.
+    const NUMBER_BITS: u32 = 24;
+
+    let round_bits = round << NUMBER_BITS;
+    let content = round_bits ^ number;
+    Value::encode(&format!("{content:031}")).unwrap()
 }
 
-/// Writes records with keys of 16 bytes and values of 32.
+/// Writes records with keys of `KEY_BYTES` and values of `VALUE_BYTES`. Each `round` writes other
+/// values.
 fn write_records(world: &mut World, node: &NodeId, numbers: Range<u32>, round: u32) {
     let pid = world.pid_of(node);
     for first in numbers.clone().step_by(1_000) {
@@ -36,7 +45,7 @@ fn write_records(world: &mut World, node: &NodeId, numbers: Range<u32>, round: u
 /// A record with the node's next version. Its value depends on the round.
 fn numbered_record(core: &mut Protocol, number: u32, round: u32, now: Now) -> SyncableState {
     let key = format!("{number:016}");
-    let value = padded_value(number ^ (round << 24));
+    let value = padded_value(number, round);
     let version = core.next_version(now);
     SyncableState::new(STATE_TYPE, key, value, version, core.id().clone())
 }
@@ -129,16 +138,17 @@ mod slow {
                 world.run(secs(15));
                 assert_eq!(stored_count(world, &nodes[1]), 20_000);
 
-                // A record on the wire: key, value, and 30 bytes of dot, version, timestamp and
-                // flags.
-                let wire_bytes = u64::from(changes) * (16 + 32 + 30);
+                // A record on the wire also has a dot, a version, a timestamp and flags.
+                let metadata_bytes = 30;
+                let wire_bytes = u64::from(changes) * (KEY_BYTES + VALUE_BYTES + metadata_bytes);
 
                 // Wait until no connection is left in which writes could queue.
                 world.partition(&[&nodes[..1], &nodes[1..]]);
                 world.run(secs(60));
-                write_records(world, &nodes[0], 0..changes, 1);
+                let round = 1;
+                write_records(world, &nodes[0], 0..changes, round);
                 let records = world.process(&nodes[1]).core.states(&STATE_TYPE);
-                let first_change = padded_value(1 << 24);
+                let first_change = padded_value(0, round);
                 assert!(records.iter().all(|record| record.value != first_change));
 
                 world.heal();
@@ -146,9 +156,10 @@ mod slow {
                 world.run_until(secs(60), World::all_agree);
                 let cost = total_bytes_sent(world, &nodes) - before;
 
-                // The constant allows for membership traffic and the openings of exchanges.
+                // Membership traffic and the openings of exchanges do not depend on the changes.
+                let fixed_bytes = 1_400;
                 assert!(
-                    cost < wire_bytes * 13 / 10 + 1_400,
+                    cost < wire_bytes * 13 / 10 + fixed_bytes,
                     "{cost} bytes for {wire_bytes} of records, {changes} changes"
                 );
             });

@@ -9,7 +9,7 @@ use std::{
 use super::{ms, secs, start_converged};
 use crate::{
     NodeId, Options, StateType, Value,
-    dev::sim::{FaultKind, World, fleet::Tables, seeds},
+    dev::sim::{FaultKind, World, fleet::Tables, micros, seeds},
     lb::{
         circuit::{Breaker, CircuitState},
         conntrack::{ConntrackRules, Flow, FlowKey, Flows},
@@ -63,7 +63,7 @@ impl Fleet {
         limit: Duration,
         is_done: impl Fn(&Self, &World) -> bool,
     ) {
-        let end = world.now + u64::try_from(limit.as_micros()).unwrap();
+        let end = world.now + micros(limit);
         while !is_done(self, world) {
             assert!(world.now < end, "timed out after {limit:?}");
             self.run(world, ms(20));
@@ -101,7 +101,7 @@ impl Fleet {
         let now = Duration::from_micros(world.now);
         let target = format!("t{number}");
         let key = flow_key(number.into());
-        let flow_changes = &mut Changes::new(true);
+        let flow_changes = &mut Changes::default();
         match action {
             0 => report_health(tables, &target, HealthStatus::Unhealthy, now),
             1 => report_health(tables, &target, HealthStatus::Healthy, now),
@@ -120,14 +120,15 @@ impl Fleet {
             6 => order_drain(world, id, tables, &target),
             7 => cancel_drains(world, id, tables, &target),
             8 => {
+                let (open_connections, is_done) = (0, true);
                 _ = tables.step(now, |fleet, effects| {
                     let drains = &mut fleet.drains;
-                    drains.report_progress(&target, 0, true, &mut effects.drains)
+                    drains.report_progress(&target, open_connections, is_done, &mut effects.drains)
                 });
             }
             9 => {
                 let value = world.rng.u64(..9);
-                tables.counters.set(&target, value, &mut Changes::new(true));
+                tables.counters.set(&target, value, &mut Changes::default());
             }
             10 => _ = tables.flows.insert(key, flow(), now, flow_changes),
             _ => _ = tables.flows.remove(&key, now, flow_changes),
@@ -148,9 +149,12 @@ fn report_health(tables: &mut Tables, target: &str, status: HealthStatus, now: D
     let mut health = Health::new(HealthStatus::Unhealthy, "refused");
     health.last_check = SystemTime::UNIX_EPOCH + now;
     health.status = status;
+    let required_checks = 1;
 
     tables.step(now, |fleet, effects| {
-        fleet.health.report(target, health, 1, &mut effects.health);
+        fleet
+            .health
+            .report(target, health, required_checks, &mut effects.health);
     });
 }
 
@@ -171,7 +175,8 @@ fn open_circuit(tables: &mut Tables, target: &str, period: Duration, now: Durati
 
 fn order_drain(world: &mut World, id: &NodeId, tables: &mut Tables, target: &str) {
     let now = Duration::from_micros(world.now);
-    let key = order_key(target, &order_name((world.rng.u64(..), 0)));
+    let random_bits = (world.rng.u64(..), 0);
+    let key = order_key(target, &order_name(random_bits));
     let drain = Value::encode(&Drain::new("web", "test", "")).unwrap();
     let urgent = Options {
         ttl: None,
@@ -223,9 +228,9 @@ fn a_flow_costs_less_than_80_bytes_on_the_wire() {
     flow.packets = 100_000;
     flow.bytes = 150_000_000;
 
-    let changes = &mut Changes::new(true);
+    let changes = &mut Changes::default();
     table.insert(flow_key(40_000), flow, Duration::ZERO, changes);
-    table.handle(&FeedInput::Timeout, secs(1), &mut Changes::new(true));
+    table.handle(&FeedInput::Timeout, secs(1), &mut Changes::default());
     let write = table.take_writes(secs(1)).remove(0);
 
     let record = WireRecord {
@@ -341,15 +346,16 @@ mod slow {
             fleet.run(world, ms(100));
 
             for number in 0..FLOWS {
-                let owner = &nodes[usize::from(number % 8)];
+                let owner = &nodes[first_owner_index(number)];
                 let now = Duration::from_micros(world.now);
                 let tables = fleet.tables.get_mut(owner).unwrap();
-                let changes = &mut Changes::new(true);
+                let changes = &mut Changes::default();
                 tables.flows.insert(flow_key(number), flow(), now, changes);
             }
             fleet.run_until(world, secs(30), all_know_every_flow);
 
-            for node in &nodes[5..7] {
+            let crashed = 5..7;
+            for node in &nodes[crashed.clone()] {
                 world.crash(node);
             }
             fleet.run_until(world, secs(60), all_agree_on_live_owners);
@@ -363,7 +369,7 @@ mod slow {
             promoted.sort_unstable();
 
             let mut expected: Vec<_> = (0..FLOWS)
-                .filter(|number| (5..7).contains(&(number % 8)))
+                .filter(|number| crashed.contains(&first_owner_index(*number)))
                 .map(flow_key)
                 .collect();
             expected.sort_unstable();
@@ -372,7 +378,7 @@ mod slow {
                 "only the dead nodes' flows move, each once"
             );
 
-            for node in &nodes[5..7] {
+            for node in &nodes[crashed] {
                 world.restart(node);
             }
             fleet.run_until(world, secs(60), all_know_every_flow);
@@ -386,6 +392,11 @@ mod slow {
             );
             assert_eq!(world.fault_count(FaultKind::Crash), 2);
         });
+    }
+
+    /// The index of the node that inserts a flow. The eight nodes take turns.
+    fn first_owner_index(flow_number: u16) -> usize {
+        usize::from(flow_number % 8)
     }
 
     fn all_know_every_flow(fleet: &Fleet, world: &World) -> bool {

@@ -57,11 +57,12 @@ fn flow_record(port: u16, bytes: &[u8]) -> (StateType, String, Value) {
 
 /// Feeds all of `reader`'s records to a table, and returns how many it could not decode.
 fn count_unreadable<H: TableLogic>(world: &World, reader: &NodeId, mut table: H) -> u64 {
-    let mut changes = Changes::new(true);
+    let (is_collecting, epoch) = (true, 0);
+    let mut changes = Changes::new(is_collecting);
     for state_type in H::TYPES {
         for new in world.process(reader).core.states(state_type) {
             let change = StateChange::Put { new, old: None };
-            table.handle(&FeedInput::Record(&change, 0), secs(0), &mut changes);
+            table.handle(&FeedInput::Record(&change, epoch), secs(0), &mut changes);
         }
     }
 
@@ -102,7 +103,7 @@ fn a_value_that_a_relay_cannot_decode_arrives_unchanged() {
         assert_eq!(
             world.fault_count(FaultKind::Cut),
             2,
-            "the writer and the receiver are cut off from each other"
+            "the writer and the receiver cannot reach each other"
         );
 
         let health = Observations::new(HealthEvaluator::new(HealthRules::default()), relay.clone());

@@ -11,7 +11,8 @@ fn routes() -> StateType {
     StateType::shared("routes")
 }
 
-/// Restarts each node in turn with these wire versions. Another node writes while it is down.
+/// Restarts each node in turn with this lowest and highest wire version. Another node writes while
+/// it is down.
 fn roll_out(world: &mut World, nodes: &[NodeId], versions: (u16, u16)) {
     world.settings.versions = versions;
     for (index, node) in nodes.iter().enumerate() {

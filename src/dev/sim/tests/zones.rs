@@ -121,7 +121,7 @@ fn a_crash_in_another_zone_is_a_death_there_and_everywhere() {
     });
 }
 
-/// The only node of a zone has no neighbour to confirm its death.
+/// The only node of a zone has no member of the same zone to confirm its death.
 #[test]
 fn the_only_node_of_a_zone_is_dead_when_it_is_silent() {
     seeds(0..4, |world| {
