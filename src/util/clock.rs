@@ -66,8 +66,9 @@ pub(crate) fn monotonic() -> Instant {
 pub(crate) fn move_timer(mut timer: Pin<&mut Sleep>, deadline: Instant) {
     // tokio moves a timer to another slot only if the timer is brought forward by at least a tick.
     // So the timer is first set beyond the deadline.
+    const TWO_TICKS: Duration = Duration::from_millis(2);
     if deadline > timer.deadline()
-        && let Some(later) = deadline.checked_add(Duration::from_millis(2))
+        && let Some(later) = deadline.checked_add(TWO_TICKS)
     {
         timer.as_mut().reset(later);
     }
@@ -83,8 +84,9 @@ pub(crate) fn entropy() -> u64 {
     }
 
     let (high, low) = uuid::Uuid::new_v4().as_u64_pair();
-    // A version 4 UUID has six fixed bits, at different positions in its two halves.
-    high ^ low.rotate_left(32)
+    // A version 4 UUID has six fixed bits. The rotation pairs each of them with a random bit of the
+    // other half.
+    high ^ low.rotate_left(u64::BITS / 2)
 }
 
 /// The next number of this thread's seeded generator; `None` outside a replay.

@@ -12,10 +12,18 @@ pub(crate) const HIDDEN: &str = "(not shown: it may be a key)";
 const BASE64_RUN_LEN_MIN: usize = 32;
 /// The number of hexadecimal digits in the shortest raw key, which has 32 bytes.
 const HEX_RUN_LEN_MIN: usize = 64;
+/// The number of bytes in the shortest raw key, and in a SHA-256 hash.
+const RAW_KEY_LEN_MIN: usize = HEX_RUN_LEN_MIN / 2;
 /// The prefix of every token.
 pub(crate) const TOKEN_PREFIX: &str = "phalanx-token-";
 /// The maximum length of a reason that is sent or stored, in characters.
 pub(crate) const REASON_LEN_MAX: usize = 256;
+
+// The tags of DER.
+const INTEGER: u8 = 0x02;
+const OCTET_STRING: u8 = 0x04;
+const OBJECT_IDENTIFIER: u8 = 0x06;
+const SEQUENCE: u8 = 0x30;
 
 /// Escapes and truncates `text`, so that a peer cannot inject lines or terminal sequences into a
 /// log.
@@ -121,7 +129,7 @@ pub(crate) fn is_key(text: &str) -> bool {
     // A hash may begin like DER by chance, but is shorter.
     hex_runs(text)
         .iter()
-        .any(|bytes| bytes.len() > HEX_RUN_LEN_MIN / 2 && starts_like_key(bytes))
+        .any(|bytes| bytes.len() > RAW_KEY_LEN_MIN && starts_like_key(bytes))
 }
 
 fn has_pem_key_header(text: &str) -> bool {
@@ -161,6 +169,8 @@ fn base64url_words(text: &str) -> impl Iterator<Item = &str> {
 /// Decodes the runs of at least `HEX_RUN_LEN_MIN` hexadecimal digits, which may be grouped as in a
 /// dump. Skips those that are labelled as a hash or a container's id.
 fn hex_runs(text: &str) -> Vec<Vec<u8>> {
+    // Escaped newlines and `0x` only separate groups. A label becomes an `x` that sticks to the
+    // digits after it, which are then no longer hexadecimal.
     let text = text
         .replace("\\n", " ")
         .replace("0x", " ")
@@ -221,12 +231,17 @@ pub fn may_be_key(text: &str) -> bool {
 
 /// Whether `word` looks like the `d` of a JWK for a curve of 256, 384 or 521 bits.
 fn is_jwk_scalar(word: &str) -> bool {
-    matches!(word.len(), 43 | 64 | 88) && is_random(word.as_bytes())
+    /// The lengths of those scalars in base64url.
+    const SCALAR_LENS: [usize; 3] = [43, 64, 88];
+
+    SCALAR_LENS.contains(&word.len()) && is_random(word.as_bytes())
 }
 
 fn has_varied_bytes(bytes: &[u8]) -> bool {
-    let distinct: HashSet<_> = bytes.iter().collect();
-    distinct.len() >= 8
+    const DISTINCT_BYTES_MIN: usize = 8;
+
+    let distinct_bytes: HashSet<_> = bytes.iter().collect();
+    distinct_bytes.len() >= DISTINCT_BYTES_MIN
 }
 
 /// The runs of at least `BASE64_RUN_LEN_MIN` base64 characters.
@@ -241,11 +256,15 @@ fn base64_runs(text: &str) -> impl Iterator<Item = &[u8]> {
 /// positions. The class changes far less often in words and paths, and hexadecimal has letters of
 /// only one case.
 pub(crate) fn is_random(run: &[u8]) -> bool {
+    /// The class must change at two of five positions or more.
+    const CLASS_CHANGES_PERCENT_MIN: usize = 40;
+
     if run.len() < BASE64_RUN_LEN_MIN {
         return false;
     }
 
-    // The temporary folder of macOS has a random name in lower case, and then `/T/`.
+    // One capital is not enough: the temporary folder of macOS has a random name in lower case, and
+    // then `/T/`.
     let capitals = run.iter().filter(|byte| byte.is_ascii_uppercase()).count();
     let has_lowercase = run.iter().any(u8::is_ascii_lowercase);
     let has_digit = run.iter().any(u8::is_ascii_digit);
@@ -255,23 +274,35 @@ pub(crate) fn is_random(run: &[u8]) -> bool {
         .windows(2)
         .filter(|pair| character_class(pair[0]) != character_class(pair[1]))
         .count();
-    has_all_classes && class_changes * 5 >= run.len() * 2
+    let changes_often = class_changes * 100 >= run.len() * CLASS_CHANGES_PERCENT_MIN;
+
+    has_all_classes && changes_often
 }
 
-fn character_class(byte: u8) -> u8 {
+#[derive(PartialEq)]
+enum CharacterClass {
+    Uppercase,
+    Lowercase,
+    Digit,
+    Other,
+}
+
+fn character_class(byte: u8) -> CharacterClass {
     match byte {
-        b'A'..=b'Z' => 1,
-        b'a'..=b'z' => 2,
-        b'0'..=b'9' => 3,
-        _ => 4,
+        b'A'..=b'Z' => CharacterClass::Uppercase,
+        b'a'..=b'z' => CharacterClass::Lowercase,
+        b'0'..=b'9' => CharacterClass::Digit,
+        _ => CharacterClass::Other,
     }
 }
 
 /// Whether bytes begin as a private key does.
 fn starts_like_key(bytes: &[u8]) -> bool {
+    const PEM_LABEL: &[u8] = b"PRIVATE KEY";
+
     // Kubernetes shows secrets as base64-encoded PEM.
-    let is_pem =
-        bytes.starts_with(b"-----BEGIN ") && bytes.windows(11).any(|part| part == b"PRIVATE KEY");
+    let is_pem = bytes.starts_with(b"-----BEGIN ")
+        && bytes.windows(PEM_LABEL.len()).any(|part| part == PEM_LABEL);
     if is_pem || bytes.starts_with(b"openssh-key-v1") {
         return true;
     }
@@ -281,31 +312,41 @@ fn starts_like_key(bytes: &[u8]) -> bool {
     };
 
     match inner {
-        // A version; then an algorithm (PKCS#8), the key (SEC1), or a modulus (PKCS#1).
-        [2, 1, 0 | 1, 0x30 | 4, ..] | [2, 1, 0, 2, ..] => true,
+        // A version, which is one byte long; then an algorithm (PKCS#8), the key (SEC1), or a
+        // modulus (PKCS#1).
+        [INTEGER, 1, 0 | 1, SEQUENCE | OCTET_STRING, ..] | [INTEGER, 1, 0, INTEGER, ..] => true,
         // Encrypted: the algorithm comes first, one of PKCS#5 or PKCS#12.
-        [0x30, ..] => sequence_contents(inner).is_some_and(starts_with_encryption_oid),
+        [SEQUENCE, ..] => sequence_contents(inner).is_some_and(starts_with_encryption_oid),
         _ => false,
     }
 }
 
 /// Whether DER starts with the object identifier of an algorithm of PKCS#5 or PKCS#12.
 fn starts_with_encryption_oid(der: &[u8]) -> bool {
-    matches!(
-        der,
-        [6, _, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 1, 5 | 12, ..]
-    )
+    /// The encoding of 1.2.840.113549.1, which the number of the standard follows.
+    const PKCS_PREFIX: &[u8] = &[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 1];
+
+    let [OBJECT_IDENTIFIER, _len, oid @ ..] = der else {
+        return false;
+    };
+
+    matches!(oid.strip_prefix(PKCS_PREFIX), Some([5 | 12, ..]))
 }
 
 /// The contents of a possibly truncated DER sequence.
 fn sequence_contents(der: &[u8]) -> Option<&[u8]> {
-    let length_bytes = match der {
-        [0x30, len, ..] if len & 0x80 != 0 => usize::from(len & 0x7f),
-        [0x30, ..] => 0,
+    /// The tag and the first byte of the length.
+    const HEADER_LEN: usize = 2;
+    /// If the first byte of a length has this bit, its other bits count the bytes that follow.
+    const LONG_FORM: u8 = 0x80;
+
+    let extra_length_bytes = match der {
+        [SEQUENCE, len, ..] if len & LONG_FORM != 0 => usize::from(len & !LONG_FORM),
+        [SEQUENCE, ..] => 0,
         _ => return None,
     };
 
-    der.get(2 + length_bytes..)
+    der.get(HEADER_LEN + extra_length_bytes..)
 }
 
 /// Decodes the start of a run of base64.
@@ -314,6 +355,7 @@ fn decode_base64_prefix(run: &[u8]) -> Vec<u8> {
 
     let mut bytes = Vec::new();
     let prefix = &run[..run.len().min(PREFIX_LEN)];
+    // Four digits of six bits each make three bytes.
     for group in prefix.chunks_exact(4) {
         let mut bits = 0_u32;
         for digit in group {
@@ -337,10 +379,12 @@ fn base64_value(digit: u8) -> u8 {
 
 /// Joins the first five names, and appends the number of the others.
 pub(crate) fn short_list(names: impl IntoIterator<Item: AsRef<str>>) -> String {
+    const LISTED_NAMES_MAX: usize = 5;
+
     let mut names = names.into_iter();
     let listed_names: Vec<_> = names
         .by_ref()
-        .take(5)
+        .take(LISTED_NAMES_MAX)
         .map(|name| name.as_ref().to_owned())
         .collect();
 

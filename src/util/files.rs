@@ -21,8 +21,11 @@ use self::plain_path::PlainPath as SafePath;
 #[cfg(unix)]
 use self::safe_path::SafePath;
 
-/// The next contents of a file, in a hidden draft beside it. Dropping the replacement removes the
-/// draft and leaves the file unchanged.
+/// The mode of a new file that is not secret. The umask restricts it further.
+const DEFAULT_FILE_MODE: u32 = 0o666;
+
+/// The next contents of a file, in a draft: a hidden temporary file beside it. Dropping the
+/// replacement removes the draft and leaves the file unchanged.
 #[derive(Debug)]
 pub struct Replacement {
     file: File,
@@ -134,7 +137,7 @@ impl Drop for Replacement {
 /// # Errors
 /// If the file cannot be written. It is then unchanged.
 pub fn replace(path: &Path, contents: &[u8]) -> io::Result<PathBuf> {
-    let mut replacement = Replacement::new(path, 0o666)?;
+    let mut replacement = Replacement::new(path, DEFAULT_FILE_MODE)?;
     replacement.write_all(contents)?;
     replacement.publish()
 }
@@ -175,7 +178,7 @@ pub fn open(path: &Path) -> io::Result<File> {
 /// # Errors
 /// If it cannot be created, or lies behind another user's link.
 pub fn create_marker(path: &Path) -> io::Result<File> {
-    SafePath::for_target(path)?.open_or_create(0o666)
+    SafePath::for_target(path)?.open_or_create(DEFAULT_FILE_MODE)
 }
 
 /// Creates a file for reading and appending, with `mode` less the umask.
@@ -235,7 +238,9 @@ pub(crate) fn create_private_dir(dir: &Path) -> io::Result<()> {
 /// Whether a user is root or the user of this process.
 #[cfg(unix)]
 pub(crate) fn is_trusted_user(user: u32) -> bool {
-    user == 0 || user == rustix::process::geteuid().as_raw()
+    const ROOT: u32 = 0;
+
+    user == ROOT || user == rustix::process::geteuid().as_raw()
 }
 
 /// A hidden path next to `path`, which patterns such as `include *.conf` do not match.
@@ -281,8 +286,14 @@ impl FileStamp {
 
 /// Renames a file durably, replacing `to`.
 pub(crate) fn rename(from: &Path, to: &Path) -> io::Result<()> {
-    SafePath::for_name(from)?.rename_to(&SafePath::for_name(to)?)?;
+    rename_without_sync(from, to)?;
     sync_name(to)
+}
+
+fn rename_without_sync(from: &Path, to: &Path) -> io::Result<()> {
+    let source = SafePath::for_name(from)?;
+    let target = SafePath::for_name(to)?;
+    source.rename_to(&target)
 }
 
 /// Makes a new name durable, by flushing its directory.
@@ -423,22 +434,22 @@ pub(crate) mod tests {
     fn a_replaced_file_keeps_its_access_control_list() {
         use rustix::fs::{XattrFlags, getxattr, setxattr};
 
-        // The list has its version, 2, and then a tag, rights and an id for each of: the owner, the
-        // user 33, the group, the mask and the others.
-        let entries = [
-            (1, 6, u32::MAX),
-            (2, 4, 33),
-            (4, 0, u32::MAX),
-            (16, 4, u32::MAX),
-            (32, 0, u32::MAX),
-        ];
-        let words = entries
-            .into_iter()
-            .flat_map(|(tag, rights, id)| [tag | rights << 16, id]);
-        let list: Vec<u8> = std::iter::once(2)
-            .chain(words)
-            .flat_map(u32::to_le_bytes)
-            .collect();
+        const VERSION: u32 = 2;
+        const NO_ID: u32 = u32::MAX;
+        const RIGHTS_SHIFT: u32 = 16;
+
+        // Each entry of the list has a tag, rights and an id.
+        let owner = (1, 0o6, NO_ID);
+        let user_33 = (2, 0o4, 33);
+        let group = (4, 0o0, NO_ID);
+        let mask = (16, 0o4, NO_ID);
+        let others = (32, 0o0, NO_ID);
+
+        let mut words = vec![VERSION];
+        for (tag, rights, id) in [owner, user_33, group, mask, others] {
+            words.extend([tag | rights << RIGHTS_SHIFT, id]);
+        }
+        let list: Vec<u8> = words.into_iter().flat_map(u32::to_le_bytes).collect();
 
         let file = tempfile::NamedTempFile::new().unwrap();
         let attribute = "system.posix_acl_access";

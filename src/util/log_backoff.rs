@@ -56,7 +56,8 @@ impl LogBackoff {
             return None;
         }
 
-        let interval = LOG_INTERVALS[self.lines_logged.min(LOG_INTERVALS.len() - 1)];
+        let last_index = LOG_INTERVALS.len() - 1;
+        let interval = LOG_INTERVALS[self.lines_logged.min(last_index)];
         self.next_line_at = Some(now + interval);
         self.lines_logged += 1;
         Some(std::mem::take(&mut self.unlogged_count))

@@ -21,7 +21,7 @@ pub(crate) const UNITS: [(u64, &[&str]); 5] = [
 )]
 pub fn duration(text: &str) -> Option<Duration> {
     let mut rest = text.trim();
-    let mut total = None;
+    let mut total: Option<Duration> = None;
 
     while !rest.is_empty() {
         let number_len = rest.find(|c| !is_numeral(c))?;
@@ -33,7 +33,8 @@ pub fn duration(text: &str) -> Option<Duration> {
 
         let unit = parse_unit(unit_name.trim())?;
         let part = multiply(unit, number)?;
-        total = Some(part.checked_add(total.unwrap_or_default())?);
+        let sum = part.checked_add(total.unwrap_or_default())?;
+        total = Some(sum);
     }
 
     total

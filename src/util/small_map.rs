@@ -12,8 +12,8 @@ mod tests;
 
 use std::{borrow::Borrow, fmt, iter, mem, ops::Index, slice, vec};
 
-/// Up to this length a map grows by one entry at a time, because a table has such a map for each
-/// backend and spare capacity would add up.
+/// Up to this length a map grows by one entry at a time, because some maps exist once for each
+/// backend, and their spare capacity would add up.
 const EXACT_LEN_MAX: usize = 64;
 
 /// Entries in the order of their keys.
@@ -98,7 +98,10 @@ impl<K, V> SmallMap<K, V> {
     /// Frees the memory that a burst has allocated. Capacity for a few entries remains, so that a
     /// request need not allocate.
     fn release_capacity(&mut self) {
-        if self.0.capacity() > 4 * self.len() + 8 {
+        const CAPACITY_FACTOR_MAX: usize = 4;
+        const SPARE_ENTRIES: usize = 8;
+
+        if self.0.capacity() > CAPACITY_FACTOR_MAX * self.len() + SPARE_ENTRIES {
             self.0.shrink_to_fit();
         }
     }
@@ -117,7 +120,8 @@ impl<K: Ord, V> SmallMap<K, V> {
         K: Borrow<Q>,
     {
         let index = self.find(key).ok()?;
-        Some(&self.0[index].1)
+        let (_, value) = &self.0[index];
+        Some(value)
     }
 
     pub(crate) fn get_mut<Q: Ord + ?Sized>(&mut self, key: &Q) -> Option<&mut V>
@@ -125,12 +129,16 @@ impl<K: Ord, V> SmallMap<K, V> {
         K: Borrow<Q>,
     {
         let index = self.find(key).ok()?;
-        Some(&mut self.0[index].1)
+        let (_, value) = &mut self.0[index];
+        Some(value)
     }
 
     pub(crate) fn insert(&mut self, key: K, value: V) -> Option<V> {
         match self.find(&key) {
-            Ok(index) => Some(mem::replace(&mut self.0[index].1, value)),
+            Ok(index) => {
+                let (_, stored) = &mut self.0[index];
+                Some(mem::replace(stored, value))
+            }
             Err(index) => {
                 self.insert_at(index, key, value);
                 None
@@ -143,7 +151,8 @@ impl<K: Ord, V> SmallMap<K, V> {
         K: Borrow<Q>,
     {
         let index = self.find(key).ok()?;
-        Some(self.remove_at(index).1)
+        let (_, value) = self.remove_at(index);
+        Some(value)
     }
 
     pub(crate) const fn entry(&mut self, key: K) -> SmallEntry<'_, K, V> {
@@ -186,7 +195,9 @@ impl<'a, K: Ord, V> SmallEntry<'a, K, V> {
                 index
             }
         };
-        &mut self.map.0[index].1
+
+        let (_, value) = &mut self.map.0[index];
+        value
     }
 }
 

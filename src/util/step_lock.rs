@@ -1,4 +1,4 @@
-//! The mutex of the core, which long jobs take once for each of their steps.
+//! The mutex of the protocol core, which long jobs take once for each of their steps.
 //!
 //! A standard mutex is unfair: a job that locks it again immediately wins over a waiter, which must
 //! first wake up. A fair mutex would cost a context switch for each contended read. So only long

@@ -51,7 +51,8 @@ pub(crate) fn call_user_code<R>(label: &'static str, call: impl FnOnce() -> R) -
 
 fn log_panic(label: &'static str, payload: &(dyn Any + Send)) {
     let message = panic_message(payload);
-    let times = lock(&PANICS).record((label, one_line(&message)), clock::monotonic());
+    let key = (label, one_line(&message));
+    let times = lock(&PANICS).record(key, clock::monotonic());
 
     if let Some(times) = times {
         tracing::warn!(

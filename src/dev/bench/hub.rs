@@ -1,4 +1,6 @@
 //! Benchmarks a protocol core in a connected cluster, without sockets, keys or a clock.
+//!
+//! A hand-off is a message that passes records to a peer, which acknowledges and relays them.
 
 use std::time::Duration;
 
@@ -18,6 +20,10 @@ use crate::{
 
 /// The age of the cluster when measuring starts.
 const CLUSTER_AGE_MS: u64 = 60_000;
+/// The time between two operations, which keeps a write from being batched with the last.
+const STEP_MS: u64 = 2;
+/// The number of keys that writes reuse, so that the store does not grow.
+const KEY_COUNT: u64 = 1_000;
 
 /// The measured core and one of its peers.
 pub struct Hub {
@@ -80,13 +86,8 @@ impl Hub {
         let number = self.record_number;
         broadcast(&mut self.peer, &self.state_type, number, value, self.now_ms);
 
-        let messages: Vec<_> = drain(&mut self.peer)
-            .into_iter()
-            .filter_map(|output| match output {
-                Output::Send { bytes, .. } | Output::SendOnStream { bytes, .. } => Some(bytes),
-                _ => None,
-            })
-            .collect();
+        let outputs = drain(&mut self.peer);
+        let messages: Vec<_> = outputs.into_iter().filter_map(sent_message).collect();
 
         // Acknowledge the hand-offs, so that the peer does not repeat them.
         let handoffs = messages.iter().filter_map(handoff_number).collect();
@@ -136,11 +137,17 @@ impl Hub {
         drain(&mut self.core);
     }
 
-    /// Advances the time and the record number, so that the next write is not batched with the
-    /// last.
+    /// Advances the time and the record number.
     fn advance(&mut self) {
-        self.now_ms += 2;
+        self.now_ms += STEP_MS;
         self.record_number += 1;
+    }
+}
+
+fn sent_message(output: Output) -> Option<Bytes> {
+    match output {
+        Output::Send { bytes, .. } | Output::SendOnStream { bytes, .. } => Some(bytes),
+        _ => None,
     }
 }
 
@@ -167,8 +174,7 @@ fn record_value(number: u64) -> Value {
 }
 
 fn broadcast(core: &mut Protocol, state_type: &StateType, number: u64, value: Value, now_ms: u64) {
-    // Reuse a thousand keys, so that the store does not grow.
-    let key = format!("{:016x}", number % 1_000);
+    let key = format!("{:016x}", number % KEY_COUNT);
     core.broadcast(state_type, &key, value, Options::default(), at(now_ms))
         .expect("a running core accepts records");
 }

@@ -13,6 +13,9 @@ use crate::{
     wire::{StreamEvent, StreamId},
 };
 
+/// The position of the oldest unsent record in an empty outbox.
+const NOTHING_UNSENT: u64 = u64::MAX;
+
 /// A writer, and a reader whose provider gets the records. Keys have 16 bytes, and values 32.
 pub struct Pair {
     writer: Protocol,
@@ -112,7 +115,7 @@ impl Pair {
             self.exchange_outputs();
 
             let (_, oldest_unsent) = self.writer.outbox_positions();
-            if oldest_unsent == u64::MAX {
+            if oldest_unsent == NOTHING_UNSENT {
                 return self.reader.counters().records_held;
             }
         }
@@ -155,7 +158,8 @@ fn forward_outputs(from: &mut Protocol, to: &mut Protocol, now_ms: u64) -> bool 
         };
 
         // A core gives odd numbers to its own streams, and even numbers to those of its peers.
-        to.handle_stream(&sender, StreamId(stream.0 ^ 1), event, at(now_ms));
+        let remote_stream = StreamId(stream.0 ^ 1);
+        to.handle_stream(&sender, remote_stream, event, at(now_ms));
     }
 
     has_outputs

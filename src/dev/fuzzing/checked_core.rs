@@ -75,14 +75,24 @@ impl CheckedCore {
         event: StreamEvent,
         now: Now,
     ) {
-        match (&event, self.streams.get_mut(&stream)) {
-            (StreamEvent::Opened, Some(_)) => return, // a number is never used twice
-            (StreamEvent::Opened, None) => _ = self.streams.insert(stream, StreamState::default()),
-            (StreamEvent::Sent, Some(state)) => {
-                state.queued_frames = state.queued_frames.saturating_sub(1);
+        match &event {
+            StreamEvent::Opened => {
+                // A number is never used twice.
+                if self.streams.contains_key(&stream) {
+                    return;
+                }
+                self.streams.insert(stream, StreamState::default());
             }
-            (StreamEvent::Lost, _) => _ = self.streams.remove(&stream),
-            _ => {}
+            StreamEvent::Sent => {
+                if let Some(state) = self.streams.get_mut(&stream) {
+                    state.queued_frames = state.queued_frames.saturating_sub(1);
+                }
+            }
+            StreamEvent::Lost => _ = self.streams.remove(&stream),
+            StreamEvent::Frame(_)
+            | StreamEvent::Receiving(_)
+            | StreamEvent::Sending
+            | StreamEvent::Finished => {}
         }
 
         self.core.handle_stream(peer, stream, event, now);
@@ -96,8 +106,9 @@ impl CheckedCore {
     }
 
     pub(super) fn disconnect(&mut self, peer: &NodeId, now: Now) {
+        let by_peer = false;
         self.core
-            .handle_disconnected(peer, CloseCode::UNSPECIFIED, false, now);
+            .handle_disconnected(peer, CloseCode::UNSPECIFIED, by_peer, now);
     }
 
     /// Drops a stream whose connection has closed.
@@ -119,11 +130,8 @@ impl CheckedCore {
         mut on_outputs: impl FnMut(Vec<Output>),
     ) {
         // A node without peers has nothing to do before `until`.
-        let max_timers = if self.incarnations.len() > 1 {
-            TIMERS_MAX
-        } else {
-            0
-        };
+        let has_peers = self.incarnations.len() > 1;
+        let max_timers = if has_peers { TIMERS_MAX } else { 0 };
 
         let mut current = now;
         for _ in 0..max_timers {
@@ -266,10 +274,12 @@ impl CheckedCore {
 
     /// Checks that the core opens streams with odd, increasing numbers.
     fn check_open(&mut self, stream: StreamId) {
-        let is_unused = stream.0 % 2 == 1 && stream.0 > self.last_stream_number;
+        let StreamId(number) = stream;
+        let is_outbound = number % 2 == 1;
+        let is_unused = is_outbound && number > self.last_stream_number;
         assert!(is_unused, "{stream:?} was used before");
 
-        self.last_stream_number = stream.0;
+        self.last_stream_number = number;
         self.streams.insert(stream, StreamState::default());
     }
 

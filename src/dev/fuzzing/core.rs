@@ -34,8 +34,15 @@ use crate::{
 
 /// The size of the length that precedes each frame, in bytes.
 const LEN_PREFIX_SIZE: usize = 4;
+/// The time at which a target delivers its input. The core has been populated before then.
+const INPUT_AT_MS: u64 = 100;
+/// The time at which a message is delivered again.
+const DUPLICATE_AT_MS: u64 = 150;
+/// The lowest chunk size that makes `ChunkedReader` return `Pending` first.
+const PENDING_CHUNK_SIZE_MIN: u8 = 0xf0;
 
-/// Delivers a message twice, to cover duplicates.
+/// Delivers a message twice, to cover duplicates. The low seven bits of the first byte select the
+/// sender.
 pub(super) fn message(bytes: &[u8]) {
     let Some((selector, bytes)) = bytes.split_first() else {
         return;
@@ -43,15 +50,16 @@ pub(super) fn message(bytes: &[u8]) {
 
     let mut node = populated_core();
     let names = ["b", "c", "d", "stranger", "a"];
-    let peer = id(names[usize::from(selector & 0x7f) % names.len()]);
+    let sender_index = usize::from(selector & 0x7f) % names.len();
+    let peer = id(names[sender_index]);
     let bytes = Bytes::copy_from_slice(bytes);
 
-    for ms in [100, 150] {
+    for ms in [INPUT_AT_MS, DUPLICATE_AT_MS] {
         node.core.handle_message(&peer, &bytes, at(ms));
         node.drain_and_check_state();
     }
 
-    check_still_works(&mut node, at(150));
+    check_still_works(&mut node, at(DUPLICATE_AT_MS));
 }
 
 /// Delivers the frames of an exchange in chunks of arbitrary length.
@@ -63,7 +71,7 @@ pub(super) fn frames(bytes: &[u8]) {
     let mut node = populated_core();
     let peer = id("b");
     let stream = StreamId(2);
-    let mut now = at(100);
+    let mut now = at(INPUT_AT_MS);
     node.handle_stream(&peer, stream, StreamEvent::Opened, now);
     node.drain_and_check_state();
 
@@ -142,7 +150,8 @@ pub(super) fn hello(bytes: &[u8]) {
     };
 
     let mut input = FuzzInput::new(rest);
-    let introduction = if selector & 1 == 0 {
+    let is_raw = selector & 1 == 0;
+    let introduction = if is_raw {
         let Ok(introduction) = decode_hello(rest) else {
             return;
         };
@@ -154,7 +163,7 @@ pub(super) fn hello(bytes: &[u8]) {
     };
 
     let mut node = populated_core();
-    let now = at(100);
+    let now = at(INPUT_AT_MS);
     let decision = node.core.evaluate_admission(&introduction, now);
     if let AdmissionDecision::Refuse(_, reason) = &decision {
         assert!(!reason.is_empty());
@@ -162,7 +171,8 @@ pub(super) fn hello(bytes: &[u8]) {
 
     // The transport never connects a refused peer, but the core must tolerate it.
     let peer = introduction.node_id.clone();
-    if peer == id("a") {
+    let has_own_id = peer == id("a");
+    if has_own_id {
         let is_admitted = decision == AdmissionDecision::Admit;
         assert!(!is_admitted, "the core would admit itself");
         return;
@@ -184,9 +194,11 @@ pub(super) fn hello(bytes: &[u8]) {
 }
 
 fn check_hello_round_trip(introduction: &Introduction, input_len: usize) {
+    const GROWTH_MAX: usize = 16;
+
     let encoded = codec::encode(introduction);
     let encoded_len = encoded.len();
-    let max_len = input_len + 16;
+    let max_len = input_len + GROWTH_MAX;
     assert!(encoded_len <= max_len, "{input_len} grew to {encoded_len}");
 
     let decoded = decode_hello(&encoded).ok();
@@ -211,8 +223,9 @@ fn build_populated_core() -> CheckedCore {
         config.push_pull_interval = Duration::from_secs(1);
     });
 
+    let incarnation = 0;
     for name in ["b", "c", "d"] {
-        node.connect(&id(name), &introduction(name, 0), at(0));
+        node.connect(&id(name), &introduction(name, incarnation), at(0));
     }
     node.disconnect(&id("d"), at(1));
 
@@ -282,9 +295,12 @@ pub(super) fn introduction(name: &str, incarnation: u64) -> Introduction {
 
 /// Advances time, first timer by timer and then in one jump, and checks that the node still works.
 fn check_still_works(node: &mut CheckedCore, now: Now) {
-    node.advance_time(now, later(now, 250), drop);
+    const TIMER_BY_TIMER_MS: u64 = 250;
+    const TOTAL_MS: u64 = 2_000;
 
-    let end = later(now, 2_000);
+    node.advance_time(now, later(now, TIMER_BY_TIMER_MS), drop);
+
+    let end = later(now, TOTAL_MS);
     node.fire_timers(end);
     check_writable(node, end);
 }
@@ -319,8 +335,8 @@ fn declared_len(frame: &[u8]) -> usize {
 /// A reader that returns its bytes in chunks of varying length.
 struct ChunkedReader<'a> {
     bytes: &'a [u8],
-    /// The length of each chunk minus one, used cyclically. From `0xf0` on, the chunk is also
-    /// preceded by a `Pending`.
+    /// The length of each chunk minus one, used cyclically. From `PENDING_CHUNK_SIZE_MIN` on, the
+    /// chunk is also preceded by a `Pending`.
     chunk_sizes: [u8; 8],
     chunk_index: usize,
     /// Whether the last poll returned `Pending`.
@@ -334,7 +350,7 @@ impl AsyncRead for ChunkedReader<'_> {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<std::io::Result<()>> {
         let chunk_size = self.chunk_sizes[self.chunk_index % self.chunk_sizes.len()];
-        if chunk_size >= 0xf0 && !self.was_pending {
+        if chunk_size >= PENDING_CHUNK_SIZE_MIN && !self.was_pending {
             self.was_pending = true;
             context.waker().wake_by_ref();
             return Poll::Pending;
@@ -343,9 +359,8 @@ impl AsyncRead for ChunkedReader<'_> {
         self.was_pending = false;
         self.chunk_index += 1;
 
-        let len = (usize::from(chunk_size) + 1)
-            .min(self.bytes.len())
-            .min(buffer.remaining());
+        let chunk_len = usize::from(chunk_size) + 1;
+        let len = chunk_len.min(self.bytes.len()).min(buffer.remaining());
         let (chunk, rest) = self.bytes.split_at(len);
         buffer.put_slice(chunk);
         self.bytes = rest;

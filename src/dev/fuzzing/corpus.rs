@@ -15,11 +15,12 @@ fn stored_inputs(folder: &str, target: &str) -> Vec<(PathBuf, Vec<u8>)> {
         .join(folder)
         .join(target);
 
-    let mut paths: Vec<_> = fs::read_dir(folder)
-        .into_iter()
-        .flatten()
-        .map(|entry| entry.unwrap().path())
-        .collect();
+    // A target without regressions has no such folder.
+    let Ok(entries) = fs::read_dir(folder) else {
+        return Vec::new();
+    };
+
+    let mut paths: Vec<_> = entries.map(|entry| entry.unwrap().path()).collect();
     paths.sort();
 
     paths
@@ -93,9 +94,12 @@ mod slow {
 
     #[test]
     fn the_mutator_runs_every_target() {
-        let mut mutator = Mutator::new(7, seeds);
+        let rng_seed = 7;
+        let inputs_per_target = 20;
+
+        let mut mutator = Mutator::new(rng_seed, seeds);
         for number in 0..TARGETS.len() {
-            assert!(mutator.run(number, 20).is_ok());
+            assert!(mutator.run(number, inputs_per_target).is_ok());
         }
     }
 }

@@ -12,6 +12,9 @@ use crate::{
     },
 };
 
+/// The length that the message of an error must stay below, whatever the input.
+const ERROR_LEN_BOUND: usize = 400;
+
 /// Checks that messages survive a round trip, that only a key from the request is certified, and
 /// that errors stay short.
 pub(super) fn enrol(input: &[u8]) {
@@ -31,7 +34,7 @@ pub(super) fn enrol(input: &[u8]) {
                 let reparsed = token.reveal().parse::<Token>();
                 assert!(reparsed.is_ok_and(|reparsed| reparsed.info() == token.info()));
             }
-            Err(error) => assert!(error.to_string().len() < 400, "{error}"),
+            Err(error) => assert!(error.to_string().len() < ERROR_LEN_BOUND, "{error}"),
         }
     }
 }
@@ -65,11 +68,14 @@ pub(super) fn inputs() -> Vec<Vec<u8>> {
         ..EnrolAnswer::default()
     };
 
+    let text_token = b"phalanx-token-1.lMQAxACQkA.00000000\n";
+    let binary_token = b"\x94\xc4\x010\xc4\x010\x91\xc4\x01p\x91\xa3a:1";
+
     vec![
         encode(&request),
         encode(&EnrolRequest::default()),
         encode(&answer),
-        b"phalanx-token-1.lMQAxACQkA.00000000\n".into(),
-        b"\x94\xc4\x010\xc4\x010\x91\xc4\x01p\x91\xa3a:1".into(),
+        text_token.into(),
+        binary_token.into(),
     ]
 }

@@ -11,6 +11,10 @@ use crate::{
 
 /// The maximum length of an error message. A message that grew with its input would flood a log.
 const ERROR_LEN_MAX: usize = 64 * 1024;
+const DAY: Duration = Duration::from_secs(86_400);
+const YEAR: Duration = Duration::from_secs(31_536_000);
+/// The maximum number of times that one placeholder is replaced in an input.
+const EXPANSIONS_MAX: usize = 2;
 
 /// Parses a TOML file, or environment variables with one per line.
 pub(super) fn config(bytes: &[u8]) {
@@ -19,14 +23,11 @@ pub(super) fn config(bytes: &[u8]) {
     };
 
     let text = String::from_utf8_lossy(bytes);
-    let parsed = if selector & 1 == 0 {
+    let is_toml = selector & 1 == 0;
+    let parsed = if is_toml {
         Config::from_toml(&text)
     } else {
-        let variables = text.lines().map(|line| {
-            let (name, value) = line.split_once('=').unwrap_or((line, ""));
-            (OsString::from(name), OsString::from(value))
-        });
-        Config::default().with_variables(variables)
+        Config::default().with_variables(text.lines().map(parse_variable))
     };
     let mut config = match parsed {
         Ok(config) => config,
@@ -41,11 +42,16 @@ pub(super) fn config(bytes: &[u8]) {
         Ok(checked) => {
             assert!(config.ping_timeout < config.ping_interval);
             assert!(!config.gossip_interval.is_zero());
-            assert!(config.tombstone_ttl <= Duration::from_secs(31_536_000));
+            assert!(config.tombstone_ttl <= YEAR);
             assert!(checked.seeds.len() <= config.seeds.len());
         }
         Err(error) => check_error(&error),
     }
+}
+
+fn parse_variable(line: &str) -> (OsString, OsString) {
+    let (name, value) = line.split_once('=').unwrap_or((line, ""));
+    (name.into(), value.into())
 }
 
 /// Parses CA certificates, a chain and a key, or verifies a peer's chain.
@@ -116,32 +122,36 @@ fn verify_chain(bytes: &[u8]) {
         }
     }
 
-    if let Some(Ok(name)) = chain.first().map(SpiffeName::from_certificate) {
+    if let Some(leaf) = chain.first()
+        && let Ok(name) = SpiffeName::from_certificate(leaf)
+    {
         assert_eq!(SpiffeName::parse(&name.to_string()), Ok(name));
     }
 }
 
-/// Parses a revocation list, given as PEM or DER.
+/// Parses a revocation list (CRL), given as PEM or DER.
 pub(super) fn crl(bytes: &[u8]) {
     let Some((selector, bytes)) = bytes.split_first() else {
         return;
     };
 
-    let pem = match selector % 2 {
-        0 => expand_placeholders(&String::from_utf8_lossy(bytes)).into_bytes(),
-        _ => armoured("X509 CRL", bytes),
+    let is_pem = selector & 1 == 0;
+    let pem = if is_pem {
+        expand_placeholders(&String::from_utf8_lossy(bytes)).into_bytes()
+    } else {
+        armoured("X509 CRL", bytes)
     };
     let identity = match FIXTURE.identity.clone().with_crl_pem(&pem) {
         Ok(identity) => identity,
         Err(error) => return check_error(&error),
     };
 
-    // Lists of other issuers are ignored.
+    // CRLs of other issuers are ignored.
     assert!(identity.lists().len() <= 1, "at most one list per issuer");
     let trust = Trust::new(&identity, Policy::default());
     assert!(trust.is_ok(), "an accepted list cannot be used");
 
-    // Loading a list again changes nothing.
+    // Loading a CRL again changes nothing.
     let reloaded = identity.clone().with_crl_pem(&pem);
     assert!(reloaded.is_ok_and(|reloaded| reloaded.crls() == identity.crls()));
 }
@@ -152,7 +162,8 @@ pub(super) fn spiffe(bytes: &[u8]) {
         return;
     };
 
-    if selector & 1 == 1 {
+    let is_certificate = selector & 1 == 1;
+    if is_certificate {
         match SpiffeName::from_certificate(&CertificateDer::from(bytes)) {
             Ok(name) => assert_eq!(SpiffeName::parse(&name.to_string()), Ok(name)),
             Err(reason) => check_one_line(&reason),
@@ -191,12 +202,17 @@ fn expand_placeholders(text: &str) -> String {
     for placeholder in ["@CA@", "@CERT@", "@KEY@", "@CRL@"] {
         if expanded.contains(placeholder) {
             let contents = fixture_file(placeholder);
-            expanded = expanded.replacen(placeholder, &String::from_utf8_lossy(&contents), 2);
+            expanded = expanded.replacen(
+                placeholder,
+                &String::from_utf8_lossy(&contents),
+                EXPANSIONS_MAX,
+            );
         }
     }
     expanded
 }
 
+/// Wraps DER in a PEM block.
 fn armoured(label: &str, der: &[u8]) -> Vec<u8> {
     encode_pem(label, der).into_bytes()
 }
@@ -227,7 +243,7 @@ pub(super) static FIXTURE: LazyLock<IdentityFixture> =
 impl IdentityFixture {
     /// A day before the node's certificate expires.
     fn now(&self) -> std::time::SystemTime {
-        self.identity.not_after() - Duration::from_secs(86_400)
+        self.identity.not_after() - DAY
     }
 }
 

@@ -3,6 +3,8 @@
 //!
 //! The stored corpus depends on the order in which bytes are consumed. That includes the order of
 //! the fields in a struct expression.
+//!
+//! A `match` on a byte is a weighted choice: the width of each range is the weight of its arm.
 
 mod messages;
 
@@ -22,6 +24,10 @@ use crate::{
 static NODES: LazyLock<[NodeId; 6]> = LazyLock::new(|| ["a", "b", "c", "d", "e", "f"].map(id));
 /// The maximum number of a core's pending sequence numbers that the input can choose from.
 const PENDING_SEQS_MAX: usize = 8;
+/// The index in `NODES` of the first peer that is not a real core.
+const FIRST_FAKE_PEER_INDEX: usize = 2;
+/// The name of the type in which each node has its own records.
+const PER_NODE_TYPE: &str = "mine";
 
 /// The id of the node at index `number`, which wraps around.
 pub(super) fn node_id_at(number: usize) -> NodeId {
@@ -63,7 +69,9 @@ impl<'a> FuzzInput<'a> {
 
     /// True one time in 16, and never once the input is exhausted.
     pub(super) fn rarely(&mut self) -> bool {
-        self.byte() >= 240
+        const TOP_SIXTEENTH_START: u8 = 240;
+
+        self.byte() >= TOP_SIXTEENTH_START
     }
 
     pub(super) fn choose<T: Clone>(&mut self, choices: &[T]) -> T {
@@ -91,6 +99,7 @@ impl<'a> FuzzInput<'a> {
 
     /// A number that is small, a pending sequence number, a boundary value, or arbitrary.
     pub(super) fn number(&mut self) -> u64 {
+        const SMALL_BOUND: u8 = 12;
         const BOUNDARIES: [u64; 10] = [
             127,
             128,
@@ -105,7 +114,7 @@ impl<'a> FuzzInput<'a> {
         ];
 
         match self.byte() {
-            byte @ 0..=159 => u64::from(byte % 12),
+            byte @ 0..=159 => u64::from(byte % SMALL_BOUND),
             160..=207 => {
                 let pending = self.pending_seqs;
                 self.choose(&pending)
@@ -118,10 +127,13 @@ impl<'a> FuzzInput<'a> {
     /// An epoch or a wall clock, in milliseconds.
     pub(super) fn timestamp_ms(&mut self) -> u64 {
         const DAY_MS: u64 = 86_400_000;
+        /// The number of adjacent values, which are few so that timestamps often tie.
+        const CHOICES: u8 = 4;
+        const JUST_UNDER_A_DAY_AHEAD: u64 = WALL_MS + DAY_MS - 1;
 
         match self.byte() {
-            byte @ 0..=191 => WALL_MS + u64::from(byte % 4),
-            192..=207 => WALL_MS + DAY_MS - 1 + u64::from(self.below(4)),
+            byte @ 0..=191 => WALL_MS + u64::from(byte % CHOICES),
+            192..=207 => JUST_UNDER_A_DAY_AHEAD + u64::from(self.below(CHOICES)),
             208..=223 => 0,
             224..=239 => WALL_MS + (self.any_u64() % DAY_MS),
             _ => self.number(),
@@ -129,16 +141,20 @@ impl<'a> FuzzInput<'a> {
     }
 
     fn version(&mut self) -> u64 {
+        const SMALL_BOUND: u64 = 32;
+
         match self.byte() {
-            0..=239 => self.number() % 32,
+            0..=239 => self.number() % SMALL_BOUND,
             _ => self.number(),
         }
     }
 
     pub(super) fn node(&mut self) -> NodeId {
+        const STRANGER_COUNT: u64 = 1_000;
+
         match self.byte() {
             byte @ 0..=247 => node_id_at(byte.into()),
-            _ => id(&format!("n{}", self.any_u64() % 1_000)),
+            _ => id(&format!("n{}", self.any_u64() % STRANGER_COUNT)),
         }
     }
 
@@ -146,7 +162,7 @@ impl<'a> FuzzInput<'a> {
     pub(super) fn peer_of(&mut self, local_id: &NodeId) -> NodeId {
         let peer = self.node();
         if peer == *local_id {
-            node_id_at(2)
+            node_id_at(FIRST_FAKE_PEER_INDEX)
         } else {
             peer
         }
@@ -163,18 +179,21 @@ impl<'a> FuzzInput<'a> {
                     "routes",
                     "health",
                     "drain",
-                    "mine",
+                    PER_NODE_TYPE,
                     "conntrack",
                     "lb-counter",
                 ];
                 names[usize::from(byte) % names.len()].into()
             }
             232..=239 => String::new(),
-            240..=247 => "t".repeat(limits::TYPE_LEN_MAX + usize::from(self.below(2))),
+            240..=247 => {
+                let excess_len = usize::from(self.below(2));
+                "t".repeat(limits::TYPE_LEN_MAX + excess_len)
+            }
             _ => self.text(64),
         };
 
-        let per_node = name == "mine" || self.rarely();
+        let per_node = name == PER_NODE_TYPE || self.rarely();
         TypeName { name, per_node }
     }
 
@@ -183,22 +202,24 @@ impl<'a> FuzzInput<'a> {
             "routes",
             "health",
             "drain",
-            "mine",
+            PER_NODE_TYPE,
             "conntrack",
             "circuit-breaker",
             "lb-counter",
         ];
 
         match self.choose(&names) {
-            "mine" => StateType::per_node("mine"),
+            PER_NODE_TYPE => StateType::per_node(PER_NODE_TYPE),
             name => StateType::from(name),
         }
     }
 
     /// A valid key.
     pub(super) fn valid_key(&mut self) -> String {
+        const KEY_COUNT: u8 = 5;
+
         match self.byte() {
-            byte @ 0..=250 => format!("k{}", byte % 5),
+            byte @ 0..=250 => format!("k{}", byte % KEY_COUNT),
             _ => "k".repeat(limits::KEY_LEN_MAX),
         }
     }
@@ -214,8 +235,11 @@ impl<'a> FuzzInput<'a> {
 
     /// A valid value.
     pub(super) fn valid_value(&mut self) -> Bytes {
+        /// MessagePack encodes an integer up to this one as a single byte.
+        const FIXINT_MAX: u8 = 0x7f;
+
         match self.byte() {
-            byte @ 0..=199 => Bytes::copy_from_slice(&[byte & 0x7f]),
+            byte @ 0..=199 => Bytes::copy_from_slice(&[byte & FIXINT_MAX]),
             200..=249 => {
                 let repeats = usize::from(self.below(32));
                 codec::encode(&"up".repeat(repeats)).into()
@@ -248,9 +272,12 @@ impl<'a> FuzzInput<'a> {
     }
 
     fn address(&mut self) -> SocketAddr {
-        let port = 7_000 + u16::from(self.below(4));
+        const FIRST_PORT: u16 = 7_000;
+        const UNSPECIFIED_IPV6: [u8; 16] = [0; 16];
+
+        let port = FIRST_PORT + u16::from(self.below(4));
         if self.rarely() {
-            ([0; 16], port).into()
+            (UNSPECIFIED_IPV6, port).into()
         } else {
             ([10, 0, 0, 1], port).into()
         }

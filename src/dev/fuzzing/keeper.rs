@@ -1,4 +1,4 @@
-//! The fuzz target for the messages of the keepers of rate limits.
+//! The fuzz target for the messages of keepers: the nodes that store the buckets of rate limits.
 
 use std::{sync::Arc, time::Duration};
 
@@ -12,8 +12,12 @@ use crate::{
     },
 };
 
-/// Delivers a message twice to a keeper that has a deputy, and checks that everything the keeper
-/// then sends can be decoded.
+/// The ids of the two nodes' runs. A run is one start of a node's process.
+const KEEPER_RUN: u64 = 1;
+const DEPUTY_RUN: u64 = 2;
+
+/// Delivers a message twice to a keeper that has a deputy (a backup), and checks that everything
+/// the keeper then sends can be decoded.
 pub(super) fn keeper(input: &[u8]) {
     let _ = TokenReply::decode_all(input);
     let Some(message) = KeeperMessage::decode(input) else {
@@ -22,7 +26,7 @@ pub(super) fn keeper(input: &[u8]) {
 
     let mut protocol = keeper_with_deputy();
     for now in [1, 2].map(Duration::from_secs) {
-        let replies = protocol.answer(Some(2), message.clone(), now);
+        let replies = protocol.answer(Some(DEPUTY_RUN), message.clone(), now);
         let encoded = TokenReply::encode_all(&replies);
         assert_eq!(TokenReply::decode_all(&encoded), Some(replies));
 
@@ -39,15 +43,18 @@ pub(super) fn keeper(input: &[u8]) {
 }
 
 fn keeper_with_deputy() -> KeeperProtocol {
-    let store = BucketStore::new(64, 7, Box::new(|| ()));
+    let buckets_max = 64;
+    let secret = 7;
+    let wake = Box::new(|| ());
+    let store = BucketStore::new(buckets_max, secret, wake);
     let mut protocol = KeeperProtocol::new(Arc::new(store));
 
     let candidates = Candidates {
-        live: vec![candidate(1), candidate(2)],
+        live: vec![candidate(KEEPER_RUN), candidate(DEPUTY_RUN)],
         vacant: Vec::new(),
         is_complete: true,
     };
-    protocol.set_candidates(Some(1), candidates, Duration::ZERO);
+    protocol.set_candidates(Some(KEEPER_RUN), candidates, Duration::ZERO);
     protocol
 }
 

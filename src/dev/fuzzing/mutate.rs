@@ -91,21 +91,27 @@ fn mutated_input(rng: &mut fastrand::Rng, corpus: &[Vec<u8>]) -> Vec<u8> {
 }
 
 fn mutate(input: &mut Vec<u8>, rng: &mut fastrand::Rng, corpus: &[Vec<u8>]) {
+    const REMOVED_LEN_BOUND: usize = 16;
+    const NOISE_LEN_BOUND: usize = 24;
+    const COPIED_LEN_BOUND: usize = 64;
+
     let offset = rng.usize(..=input.len());
     let is_within_input = offset < input.len();
 
     match rng.u8(..9) {
-        // Replace a byte, flip a bit, or change a byte by at most one.
+        // Replace a byte, flip a bit, or change a byte by at most one. At the end of the input
+        // there is no byte, and the last arm applies instead.
         0 if is_within_input => input[offset] = rng.u8(..),
         1 if is_within_input => input[offset] ^= 1 << rng.u8(..8),
         2 if is_within_input => {
-            input[offset] = input[offset].wrapping_add(rng.u8(..3)).wrapping_sub(1);
+            let zero_to_two = rng.u8(..3);
+            input[offset] = input[offset].wrapping_add(zero_to_two).wrapping_sub(1);
         }
 
-        // Remove the end, or a short range.
+        // Remove the end, but at most half of the input; or a short range.
         3 => input.truncate(offset.max(input.len() / 2)),
         4 => {
-            let end = (offset + rng.usize(..16)).min(input.len());
+            let end = (offset + rng.usize(..REMOVED_LEN_BOUND)).min(input.len());
             input.drain(offset..end);
         }
 
@@ -115,14 +121,14 @@ fn mutate(input: &mut Vec<u8>, rng: &mut fastrand::Rng, corpus: &[Vec<u8>]) {
             input.splice(offset..offset, token.iter().copied());
         }
         6 => {
-            let len = rng.usize(1..24);
+            let len = rng.usize(1..NOISE_LEN_BOUND);
             let noise: Vec<u8> = (0..len).map(|_| rng.u8(..)).collect();
             input.splice(offset..offset, noise);
         }
 
         // Append a copy of a range.
         7 => {
-            let end = (offset + rng.usize(..64)).min(input.len());
+            let end = (offset + rng.usize(..COPIED_LEN_BOUND)).min(input.len());
             input.extend_from_within(offset..end);
         }
 

@@ -33,6 +33,9 @@ const IN_FLIGHT_MAX: usize = 512;
 const STEPS_MS: [u64; 12] = [
     0, 1, 5, 30, 100, 250, 600, 1_100, 4_000, 15_000, 130_000, 90_000_000,
 ];
+const MICROS_PER_MS: u64 = 1_000;
+/// The maximum length of a message or frame that consists of arbitrary bytes.
+const RAW_LEN_MAX: u16 = 256;
 
 /// Runs a script to its end, then has the first core leave.
 pub(super) fn script(bytes: &[u8]) {
@@ -57,7 +60,7 @@ struct World {
     calls: usize,
 }
 
-/// One of the two real cores.
+/// One of the two real cores. The index of one is `1 - index` of the other.
 struct Endpoint {
     node: CheckedCore,
     /// Outputs in flight to the other core.
@@ -76,10 +79,13 @@ struct Endpoint {
 impl World {
     fn new(input: &mut FuzzInput<'_>) -> Self {
         let settings = input.byte();
+        let low_nibble = settings & 0x0f;
+        let high_nibble = settings >> 4;
+
         Self {
             endpoints: [
-                Endpoint::new("a", settings & 15),
-                Endpoint::new("b", settings >> 4),
+                Endpoint::new("a", low_nibble),
+                Endpoint::new("b", high_nibble),
             ],
             now: Now {
                 time: Time::ZERO,
@@ -90,9 +96,14 @@ impl World {
     }
 
     fn run_call(&mut self, input: &mut FuzzInput<'_>) {
+        const SECOND_CORE_OPCODE_MIN: u8 = 0xc0;
+
         let opcode = input.byte();
-        // Prefer the first core, so that calls build on one another.
-        let index = usize::from(opcode >= 0xc0);
+        // Three of four calls go to the first core, so that calls build on one another.
+        let index = match opcode {
+            ..SECOND_CORE_OPCODE_MIN => 0,
+            SECOND_CORE_OPCODE_MIN.. => 1,
+        };
 
         match opcode % 32 {
             0..=3 => self.advance_time(index, input),
@@ -107,7 +118,10 @@ impl World {
             21 => self.check_queries(index, input),
             22 => self.evaluate_introduction(index, input),
             23 => self.fail_dial(index, input),
-            _ => self.run_command(index, opcode % 8, input),
+            _ => {
+                let command = opcode % 8;
+                self.run_command(index, command, input);
+            }
         }
 
         self.calls += 1;
@@ -121,7 +135,9 @@ impl World {
 
     /// Checks that the first core can finish leaving and that the second still works.
     fn finish(&mut self) {
-        let until = self.later(2_500_000);
+        const LEAVE_TIMEOUT_MS: u64 = 2_500;
+
+        let until = self.later(LEAVE_TIMEOUT_MS * MICROS_PER_MS);
         let node = &mut self.endpoints[0].node;
         node.core.leave(self.now);
 
@@ -137,7 +153,7 @@ impl World {
     fn later(&self, micros: u64) -> Now {
         Now {
             time: self.now.time + Duration::from_micros(micros),
-            wall_ms: self.now.wall_ms.saturating_add(micros / 1_000),
+            wall_ms: self.now.wall_ms.saturating_add(micros / MICROS_PER_MS),
         }
     }
 
@@ -147,27 +163,21 @@ impl World {
         self.queue_outputs(index, outputs);
     }
 
-    /// Queues the outputs that are addressed to the other core.
+    /// Queues the outputs that are addressed to the other core, and remembers the streams that the
+    /// core opens to fake peers.
     fn queue_outputs(&mut self, index: usize, outputs: Vec<Output>) {
         let other_id = node_id_at(1 - index);
         let endpoint = &mut self.endpoints[index];
 
         for output in outputs {
-            match &output {
-                Output::Send { to, .. } | Output::SendOnStream { to, .. } if *to != other_id => {
-                    continue;
-                }
-                Output::OpenStream { to, stream } if *to != other_id => {
-                    endpoint.fake_peer_streams.push((to.clone(), *stream));
-                    continue;
-                }
-                Output::Send { .. }
-                | Output::SendOnStream { .. }
-                | Output::OpenStream { .. }
-                | Output::Frame { .. }
-                | Output::Finish { .. }
-                | Output::Reset { .. } => {}
-                _ => continue,
+            if let Output::OpenStream { to, stream } = &output
+                && *to != other_id
+            {
+                endpoint.fake_peer_streams.push((to.clone(), *stream));
+            }
+
+            if !may_reach(&output, &other_id) {
+                continue;
             }
 
             endpoint.in_flight.push_back(output);
@@ -178,20 +188,27 @@ impl World {
     }
 
     fn advance_time(&mut self, index: usize, input: &mut FuzzInput<'_>) {
-        let mode = input.byte();
-        let micros = input.choose(&STEPS_MS) * 1_000 + u64::from(mode >> 3) * 7;
-        let mut until = self.later(micros);
+        const JITTER_STEP_MICROS: u64 = 7;
 
-        match mode % 8 {
-            // The wall clock jumps.
-            0 => until.wall_ms = input.timestamp_ms(),
-            // The process pauses, and all its timers fire late.
-            1 => {
-                self.now = until;
-                self.endpoints[index].node.fire_timers(until);
-                return;
-            }
-            _ => {}
+        // The byte's low three bits select a disturbance, and its other bits a jitter.
+        let mode = input.byte();
+        let disturbance = mode % 8;
+        let jitter_micros = u64::from(mode / 8) * JITTER_STEP_MICROS;
+
+        let step_micros = input.choose(&STEPS_MS) * MICROS_PER_MS;
+        let mut until = self.later(step_micros + jitter_micros);
+
+        let wall_clock_jumps = disturbance == 0;
+        if wall_clock_jumps {
+            until.wall_ms = input.timestamp_ms();
+        }
+
+        // After a pause of the process, all its timers fire late.
+        let process_pauses = disturbance == 1;
+        if process_pauses {
+            self.now = until;
+            self.endpoints[index].node.fire_timers(until);
+            return;
         }
 
         for index in [0, 1] {
@@ -234,25 +251,33 @@ impl World {
 
     /// Delivers or loses the outputs in flight between the two real cores.
     fn exchange_outputs(&mut self, input: &mut FuzzInput<'_>) {
-        let rounds = 1 + input.below(6);
+        const ROUNDS_MAX: u8 = 6;
+        /// Each round lasts longer than the one before by this time.
+        const ROUND_GROWTH_MICROS: u64 = 500;
+
+        let rounds = 1 + input.below(ROUNDS_MAX);
         let loss_mask = input.byte();
 
         for round in 0..rounds {
             for sender in [0, 1] {
                 self.deliver_in_flight(sender, loss_mask);
             }
-            self.now = self.later(u64::from(round) * 500);
+            self.now = self.later(u64::from(round) * ROUND_GROWTH_MICROS);
         }
     }
 
     /// Delivers the outputs in flight from one core. If the top bit of `loss_mask` is set, its
     /// lower seven bits select the lost messages in turn.
     fn deliver_in_flight(&mut self, sender: usize, loss_mask: u8) {
+        const LOSS_ENABLED: u8 = 0x80;
+        const SELECTOR_BITS: usize = 7;
+
+        let has_loss = loss_mask & LOSS_ENABLED != 0;
         let outputs: Vec<_> = self.endpoints[sender].in_flight.drain(..).collect();
 
         for (position, output) in outputs.into_iter().enumerate() {
-            let is_selected = loss_mask >> (position % 7) & 1 == 1;
-            let is_lost = loss_mask > 0x80 && is_selected;
+            let selector_bit = 1 << (position % SELECTOR_BITS);
+            let is_lost = has_loss && loss_mask & selector_bit != 0;
             self.deliver_output(1 - sender, output, is_lost);
 
             for index in [0, 1] {
@@ -331,7 +356,7 @@ impl World {
         input.set_pending_seqs(core.pending_numbers());
 
         let bytes = if input.rarely() {
-            Bytes::copy_from_slice(input.raw_bytes(256))
+            Bytes::copy_from_slice(input.raw_bytes(RAW_LEN_MAX))
         } else {
             input.message()
         };
@@ -342,7 +367,7 @@ impl World {
     fn deliver_frame(&mut self, index: usize, input: &mut FuzzInput<'_>) {
         let (peer, stream) = self.choose_or_open_stream(index, input);
         let bytes = if input.rarely() {
-            Bytes::copy_from_slice(input.raw_bytes(256))
+            Bytes::copy_from_slice(input.raw_bytes(RAW_LEN_MAX))
         } else {
             input.frame()
         };
@@ -371,12 +396,16 @@ impl World {
         index: usize,
         input: &mut FuzzInput<'_>,
     ) -> (NodeId, StreamId) {
+        const REUSE_SELECTOR_MIN: u8 = 64;
+        const LATEST_STREAMS: usize = 4;
+
         let endpoint = &mut self.endpoints[index];
         let selector = input.byte();
         let stream_count = endpoint.fake_peer_streams.len();
 
-        if selector >= 64 && stream_count > 0 {
-            let age = usize::from(selector) % stream_count.min(4);
+        let prefers_reuse = selector >= REUSE_SELECTOR_MIN;
+        if prefers_reuse && stream_count > 0 {
+            let age = usize::from(selector) % stream_count.min(LATEST_STREAMS);
             return endpoint.fake_peer_streams[stream_count - 1 - age].clone();
         }
 
@@ -495,7 +524,7 @@ impl Endpoint {
         }
     }
 
-    /// Allocates the id of a stream that a peer opens.
+    /// Allocates the id of a stream that a peer opens. Such streams have the even numbers.
     fn allocate_inbound_stream(&mut self) -> StreamId {
         let stream = StreamId(self.next_inbound_number);
         self.next_inbound_number += 2;
@@ -510,7 +539,8 @@ impl Endpoint {
             urgent: input.flag(),
             ..Options::default()
         };
-        if input.below(4) == 3 {
+        let expires = input.below(4) == 3;
+        if expires {
             options.ttl = Some(Duration::from_millis(input.number()));
         }
 
@@ -566,10 +596,12 @@ impl Endpoint {
     }
 
     fn confirm(&mut self, input: &mut FuzzInput<'_>, now: Now) {
+        const TIMEOUT_MAX_MS: u64 = 86_400_000;
+
         self.last_ticket += 1;
         self.node.expect_confirmation(self.last_ticket);
 
-        let timeout = Duration::from_millis(input.number().min(86_400_000));
+        let timeout = Duration::from_millis(input.number().min(TIMEOUT_MAX_MS));
         let state_type = input.state_type();
         let key = input.valid_key();
 
@@ -611,6 +643,18 @@ impl Endpoint {
         let tags = input.tags();
         self.node.core.set_tags(tags.clone(), now);
         assert_eq!(self.node.core.local_node().tags, tags);
+    }
+}
+
+/// Whether an output is traffic that may be meant for `receiver`. An output on an open stream names
+/// no peer, so its stream is looked up on delivery.
+fn may_reach(output: &Output, receiver: &NodeId) -> bool {
+    match output {
+        Output::Send { to, .. }
+        | Output::SendOnStream { to, .. }
+        | Output::OpenStream { to, .. } => to == receiver,
+        Output::Frame { .. } | Output::Finish { .. } | Output::Reset { .. } => true,
+        _ => false,
     }
 }
 

@@ -1,5 +1,5 @@
-//! Initial inputs for each target: real traffic and one part of each kind, so that a fuzzer need
-//! not guess the format.
+//! Initial inputs ("seeds") for each target: real traffic and one message part of each kind, so
+//! that a fuzzer need not guess the format.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,6 +23,24 @@ use crate::{
         packed,
     },
 };
+
+// The first byte of an input selects how the target reads the rest.
+/// The target `message`: the peer `b` is the sender.
+const FROM_B: u8 = 0;
+/// The target `hello`: an encoded introduction, or bytes to generate one from.
+const ENCODED_HELLO: u8 = 0;
+const GENERATED_HELLO: u8 = 1;
+/// The target `config`: a file, or environment variables.
+const TOML: u8 = 0;
+const VARIABLES: u8 = 1;
+/// The target `pem`: three files, the DER of one certificate, or a peer's chain.
+const PEM_FILES: u8 = 0;
+const CA_DER: u8 = 1;
+const CERT_DER: u8 = 2;
+const PEER_CHAIN: u8 = 3;
+/// The targets `crl` and `spiffe`.
+const TEXT: u8 = 0;
+const DER: u8 = 1;
 
 /// Returns the initial inputs of the target with this name.
 #[must_use]
@@ -121,10 +139,13 @@ impl RecordedTraffic {
 /// The other core's id of a stream. A stream has an odd number at the core that opened it, and the
 /// next even number at the other core.
 fn remote_stream_id(stream: StreamId) -> StreamId {
-    if stream.0 % 2 == 1 {
-        StreamId(stream.0 + 1)
+    let StreamId(number) = stream;
+    let was_opened_here = number % 2 == 1;
+
+    if was_opened_here {
+        StreamId(number + 1)
     } else {
-        StreamId(stream.0 - 1)
+        StreamId(number - 1)
     }
 }
 
@@ -147,11 +168,14 @@ fn packets_covering(
     required_kinds: &[u8],
     generate: impl Fn(&mut FuzzInput<'_>) -> Bytes,
 ) -> Vec<Bytes> {
+    const ATTEMPTS: u64 = 10_000;
+    const NOISE_LEN: usize = 512;
+
     let mut missing: BTreeSet<u8> = required_kinds.iter().copied().collect();
     let mut packets = Vec::new();
 
-    for seed in 0..10_000 {
-        let noise = noise(seed, 512);
+    for seed in 0..ATTEMPTS {
+        let noise = noise(seed, NOISE_LEN);
         let packet = generate(&mut FuzzInput::new(&noise));
 
         let packet_kinds = part_kinds(&packet);
@@ -187,7 +211,7 @@ fn messages() -> Vec<Vec<u8>> {
 
     packets
         .iter()
-        .map(|packet| with_selector(0, packet))
+        .map(|packet| with_selector(FROM_B, packet))
         .collect()
 }
 
@@ -218,7 +242,9 @@ fn frames() -> Vec<Vec<u8>> {
 
 /// An input of the target `frames`: eight chunk sizes, and then each frame with its length.
 fn stream_input(frames: Vec<Bytes>) -> Vec<u8> {
-    let mut input = b"\x05\x00\xff\x30\x01\xf7\x02\x40".to_vec();
+    let chunk_sizes = b"\x05\x00\xff\x30\x01\xf7\x02\x40";
+
+    let mut input = chunk_sizes.to_vec();
     for frame in frames {
         let len = u32::try_from(frame.len()).unwrap_or(u32::MAX);
         input.extend(len.to_be_bytes());
@@ -260,8 +286,8 @@ fn hellos() -> Vec<Vec<u8>> {
 
     let encoded_inputs = introductions
         .iter()
-        .map(|hello| with_selector(0, &codec::encode(hello)));
-    let random_inputs = (0..4).map(|seed| with_selector(1, &noise(seed, 128)));
+        .map(|hello| with_selector(ENCODED_HELLO, &codec::encode(hello)));
+    let random_inputs = (0..4).map(|seed| with_selector(GENERATED_HELLO, &noise(seed, 128)));
     encoded_inputs.chain(random_inputs).collect()
 }
 
@@ -275,24 +301,28 @@ fn direct_heads() -> Vec<Vec<u8>> {
     heads.map(<[u8]>::to_vec).into()
 }
 
-/// A value for every marker, and some nested ones.
+/// A value for every MessagePack marker (a value's first byte), and some nested ones.
 fn values() -> Vec<Vec<u8>> {
     let marker_values = (0x7f..=0xe0).map(value_with_marker);
 
+    let deeply_nested_arrays = [vec![0x91; 32], vec![0xc0]].concat();
+    let deeply_nested_maps = b"\x81\x00".repeat(33);
     let map = BTreeMap::from([("a", vec![Some(1_u64), None]), ("b", vec![Some(u64::MAX)])]);
     let nested_values = [
         codec::encode(&("up", 1.5_f64, -3_i64, [1_u8; 3], None::<u8>, true)),
         codec::encode(&map),
         codec::encode(&serde_bytes::Bytes::new(&[7; 40])),
-        [vec![0x91; 32], vec![0xc0]].concat(),
-        b"\x81\x00".repeat(33),
+        deeply_nested_arrays,
+        deeply_nested_maps,
     ];
 
     marker_values.chain(nested_values).collect()
 }
 
 fn value_with_marker(marker: u8) -> Vec<u8> {
-    [&[marker][..], &[0, 0, 0, 1], &[0x01; 20]].concat()
+    let len_of_one = [0, 0, 0, 1];
+    let filler = [0x01; 20];
+    [&[marker][..], &len_of_one, &filler].concat()
 }
 
 /// A few meaningful call sequences, and random ones.
@@ -309,9 +339,13 @@ fn scripts() -> Vec<Vec<u8>> {
     let wait_130_s: &[u8] = &[0, 2, 10];
 
     // The first byte of a script has the settings of the cores.
+    let default_settings: &[u8] = &[0];
+    let short_retention: &[u8] = &[1];
+    let mixed_settings: &[u8] = &[0x37];
+
     let fixed_scripts: [[&[u8]; 8]; 3] = [
         [
-            &[0],
+            default_settings,
             connect,
             write,
             exchange,
@@ -321,7 +355,7 @@ fn scripts() -> Vec<Vec<u8>> {
             exchange,
         ],
         [
-            &[1],
+            short_retention,
             connect,
             write,
             exchange,
@@ -331,7 +365,7 @@ fn scripts() -> Vec<Vec<u8>> {
             disconnect,
         ],
         [
-            &[0x37],
+            mixed_settings,
             write,
             connect,
             exchange,
@@ -341,7 +375,9 @@ fn scripts() -> Vec<Vec<u8>> {
             exchange,
         ],
     ];
-    let random_scripts = (0..12).map(|seed| noise(seed, 64 << (seed % 4)));
+
+    let random_lens = [64, 128, 256, 512].into_iter().cycle();
+    let random_scripts = (0..12).zip(random_lens).map(|(seed, len)| noise(seed, len));
 
     fixed_scripts
         .iter()
@@ -364,9 +400,9 @@ fn configs() -> Vec<Vec<u8>> {
         PHALANX_TLS_CA=ca.pem\nPHALANX_PING_INTERVALL_MS=5\nOTHER=1";
 
     vec![
-        with_selector(0, file.as_bytes()),
-        with_selector(0, invalid_file.as_bytes()),
-        with_selector(1, variables.as_bytes()),
+        with_selector(TOML, file.as_bytes()),
+        with_selector(TOML, invalid_file.as_bytes()),
+        with_selector(VARIABLES, variables.as_bytes()),
     ]
 }
 
@@ -374,23 +410,24 @@ fn pem_inputs() -> Vec<Vec<u8>> {
     let leaf = &FIXTURE.identity.chain()[0][..];
     let root = &FIXTURE.identity.roots()[0][..];
 
+    // `\x1c` separates the files, and the target replaces `@CA@` and the like with the fixture's.
     let certificate = dummy_pem("CERTIFICATE");
     let key = dummy_pem("PRIVATE KEY");
     let dummy_files = format!("{certificate}\x1c{certificate}\x1c{key}");
     let files_with_dummy_key = format!("@CA@\x1c@CERT@\x1c{}", dummy_pem("EC PRIVATE KEY"));
 
     vec![
-        with_selector(0, b"@CA@\x1c@CERT@\x1c@KEY@"),
-        with_selector(0, b"@CERT@@CA@\x1c@CERT@@CA@\x1cnoise\n@KEY@"),
-        with_selector(0, b"@KEY@\x1c@CRL@\x1c@CERT@"),
-        with_selector(0, dummy_files.as_bytes()),
-        with_selector(0, files_with_dummy_key.as_bytes()),
-        with_selector(1, root),
-        with_selector(1, leaf),
-        with_selector(2, leaf),
-        with_selector(2, root),
-        with_selector(3, &length_prefixed(&[leaf])),
-        with_selector(3, &length_prefixed(&[leaf, root])),
+        with_selector(PEM_FILES, b"@CA@\x1c@CERT@\x1c@KEY@"),
+        with_selector(PEM_FILES, b"@CERT@@CA@\x1c@CERT@@CA@\x1cnoise\n@KEY@"),
+        with_selector(PEM_FILES, b"@KEY@\x1c@CRL@\x1c@CERT@"),
+        with_selector(PEM_FILES, dummy_files.as_bytes()),
+        with_selector(PEM_FILES, files_with_dummy_key.as_bytes()),
+        with_selector(CA_DER, root),
+        with_selector(CA_DER, leaf),
+        with_selector(CERT_DER, leaf),
+        with_selector(CERT_DER, root),
+        with_selector(PEER_CHAIN, &length_prefixed(&[leaf])),
+        with_selector(PEER_CHAIN, &length_prefixed(&[leaf, root])),
     ]
 }
 
@@ -413,10 +450,10 @@ fn crl_inputs() -> Vec<Vec<u8>> {
     let crl_der = &identity.crls()[0].der()[..];
 
     vec![
-        with_selector(0, b"@CRL@"),
-        with_selector(0, b"@CA@@CRL@@CRL@"),
-        with_selector(0, dummy_pem("X509 CRL").as_bytes()),
-        with_selector(1, crl_der),
+        with_selector(TEXT, b"@CRL@"),
+        with_selector(TEXT, b"@CA@@CRL@@CRL@"),
+        with_selector(TEXT, dummy_pem("X509 CRL").as_bytes()),
+        with_selector(DER, crl_der),
     ]
 }
 
@@ -425,11 +462,11 @@ fn spiffe_inputs() -> Vec<Vec<u8>> {
     let root = &FIXTURE.identity.roots()[0][..];
 
     vec![
-        with_selector(0, b"spiffe://edge/node/lb-1.fra"),
-        with_selector(0, b"spiffe://edge/shared"),
-        with_selector(0, b"spiffe://Edge/node/../x"),
-        with_selector(1, leaf),
-        with_selector(1, root),
+        with_selector(TEXT, b"spiffe://edge/node/lb-1.fra"),
+        with_selector(TEXT, b"spiffe://edge/shared"),
+        with_selector(TEXT, b"spiffe://Edge/node/../x"),
+        with_selector(DER, leaf),
+        with_selector(DER, root),
     ]
 }
 

@@ -98,42 +98,58 @@ impl Tree {
     }
 }
 
-/// The reference reader: returns the first value in `bytes` and the rest.
+/// The reference reader: returns the first value in `bytes` and the rest. The comments give the
+/// names of the formats in the MessagePack specification. Within a family of formats, the width of
+/// the number or length doubles from each marker to the next.
 fn read(bytes: &[u8], depth: usize) -> Option<(Tree, &[u8])> {
+    /// The byte that precedes the data of an extension.
+    const EXT_TYPE_LEN: u64 = 1;
+
     let (marker, rest) = bytes.split_first()?;
 
     let (tree, rest) = match marker {
+        // positive and negative fixint
         0x00..=0x7f => (Tree::Integer((*marker).into()), rest),
-        0xe0..=0xff => (Tree::Integer(i128::from(*marker) - 256), rest),
-        0x80..=0x8f => return read_map(rest, u64::from(marker & 15), depth),
-        0x90..=0x9f => return read_list(rest, u64::from(marker & 15), depth),
-        0xa0..=0xbf => read_text(rest, u64::from(marker & 31))?,
+        0xe0..=0xff => (Tree::Integer(marker.cast_signed().into()), rest),
+        // fixmap, fixarray and fixstr, whose markers contain the length
+        0x80..=0x8f => return read_map(rest, u64::from(marker - 0x80), depth),
+        0x90..=0x9f => return read_list(rest, u64::from(marker - 0x90), depth),
+        0xa0..=0xbf => read_text(rest, u64::from(marker - 0xa0))?,
+        // nil, the marker that is never used, false and true
         0xc0 => (Tree::Nil, rest),
         0xc1 => return None,
-        0xc2 | 0xc3 => (Tree::Bool(*marker == 0xc3), rest),
+        0xc2 => (Tree::Bool(false), rest),
+        0xc3 => (Tree::Bool(true), rest),
+        // bin 8 to 32
         0xc4..=0xc6 => {
             let (len, rest) = read_number(rest, 1 << (marker - 0xc4))?;
             let (body, rest) = take(rest, len)?;
             (Tree::Bytes(body.to_vec()), rest)
         }
+        // ext 8 to 32
         0xc7..=0xc9 => {
             let (len, rest) = read_number(rest, 1 << (marker - 0xc7))?;
-            let (_, rest) = take(rest, len + 1)?;
+            let (_, rest) = take(rest, EXT_TYPE_LEN + len)?;
             (Tree::Ambiguous, rest)
         }
+        // float 32
         0xca => {
             let (bits, rest) = read_number(rest, 4)?;
-            let float = f32::from_bits(u32::try_from(bits).ok()?);
-            (Tree::Float(f64::from(float).to_bits()), rest)
+            let bits = u32::try_from(bits).ok()?;
+            let float = f64::from(f32::from_bits(bits));
+            (Tree::Float(float.to_bits()), rest)
         }
+        // float 64
         0xcb => {
             let (bits, rest) = read_number(rest, 8)?;
             (Tree::Float(bits), rest)
         }
+        // uint 8 to 64
         0xcc..=0xcf => {
             let (number, rest) = read_number(rest, 1 << (marker - 0xcc))?;
             (Tree::Integer(number.into()), rest)
         }
+        // int 8 to 64
         0xd0..=0xd3 => {
             let width = 1 << (marker - 0xd0);
             let (number, rest) = read_number(rest, width)?;
@@ -141,19 +157,23 @@ fn read(bytes: &[u8], depth: usize) -> Option<(Tree, &[u8])> {
             let sign_extended = (number << unused_bits).cast_signed() >> unused_bits;
             (Tree::Integer(sign_extended.into()), rest)
         }
+        // fixext 1 to 16
         0xd4..=0xd8 => {
             let len = 1 << (marker - 0xd4);
-            let (_, rest) = take(rest, len + 1)?;
+            let (_, rest) = take(rest, EXT_TYPE_LEN + len)?;
             (Tree::Ambiguous, rest)
         }
+        // str 8 to 32
         0xd9..=0xdb => {
             let (len, rest) = read_number(rest, 1 << (marker - 0xd9))?;
             read_text(rest, len)?
         }
+        // array 16 and 32
         0xdc | 0xdd => {
             let (count, rest) = read_number(rest, 2 << (marker - 0xdc))?;
             return read_list(rest, count, depth);
         }
+        // map 16 and 32
         0xde | 0xdf => {
             let (count, rest) = read_number(rest, 2 << (marker - 0xde))?;
             return read_map(rest, count, depth);
@@ -166,7 +186,8 @@ fn read(bytes: &[u8], depth: usize) -> Option<(Tree, &[u8])> {
 fn read_list(mut rest: &[u8], count: u64, depth: usize) -> Option<(Tree, &[u8])> {
     let mut items = Vec::new();
     for _ in 0..count {
-        let (item, after_item) = read(rest, depth.checked_sub(1)?)?;
+        let inner_depth = depth.checked_sub(1)?;
+        let (item, after_item) = read(rest, inner_depth)?;
         items.push(item);
         rest = after_item;
     }
@@ -204,7 +225,8 @@ fn read_number(rest: &[u8], width: u64) -> Option<(u64, &[u8])> {
 }
 
 fn take(rest: &[u8], len: u64) -> Option<(&[u8], &[u8])> {
-    rest.split_at_checked(usize::try_from(len).ok()?)
+    let len = usize::try_from(len).ok()?;
+    rest.split_at_checked(len)
 }
 
 impl<'de> Deserialize<'de> for Tree {

@@ -24,6 +24,9 @@ use crate::util::display;
 
 /// The maximum number of symbolic links that are followed, as in Linux.
 const LINKS_MAX: usize = 40;
+const ROOT_USER: u32 = 0;
+/// The mode of a folder that is created on the way. The umask restricts it further.
+const NEW_FOLDER_MODE: u32 = 0o775;
 /// Flags that, on Linux, also open a folder which this user may enter but not list.
 #[cfg(target_os = "linux")]
 const HANDLE_FLAGS: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
@@ -92,7 +95,8 @@ impl SafePath {
     }
 
     pub(super) fn open(&self) -> io::Result<File> {
-        self.open_with(OFlags::RDONLY, 0)
+        let unused_mode = 0;
+        self.open_with(OFlags::RDONLY, unused_mode)
     }
 
     pub(super) fn open_or_create(&self, mode: u32) -> io::Result<File> {
@@ -144,7 +148,8 @@ impl SafePath {
 
     /// Sets the mode of a socket or a folder, and refuses a link.
     pub(super) fn set_mode(&self, mode: u32) -> io::Result<()> {
-        if is_link(&self.stat()?) {
+        let stat = self.stat()?;
+        if is_link(&stat) {
             return Err(Errno::LOOP.into());
         }
 
@@ -179,6 +184,7 @@ impl SafePath {
             _ => return draft.create_new(mode),
         };
 
+        // The draft is private until it has the old file's owner and mode.
         let file = draft.create_new(0o600)?;
 
         // These are separate calls, since a member of the group may set the group, but only root
@@ -261,7 +267,7 @@ impl Resolver {
     fn open_folder(&mut self, name: &OsStr, flags: OFlags) -> io::Result<()> {
         let mut result = fs::openat(&self.folder, name, flags, Mode::empty());
         if self.creates_folders && matches!(result, Err(Errno::NOENT)) {
-            match fs::mkdirat(&self.folder, name, mode_from_bits(0o775)) {
+            match fs::mkdirat(&self.folder, name, mode_from_bits(NEW_FOLDER_MODE)) {
                 Ok(()) | Err(Errno::EXIST) => {
                     result = fs::openat(&self.folder, name, flags, Mode::empty());
                 }
@@ -281,7 +287,7 @@ impl Resolver {
         };
 
         let own_user = geteuid().as_raw();
-        if owner != 0 && owner != own_user {
+        if owner != ROOT_USER && owner != own_user {
             let link = display::path(&self.path.join(name));
             let message = format!(
                 "{link} is a symbolic link of user {owner}, and only links of root and of this process's user are \

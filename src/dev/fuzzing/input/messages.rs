@@ -40,7 +40,7 @@ impl FuzzInput<'_> {
         let mut claim = signed(&body);
 
         match self.byte() {
-            0..=207 => {}
+            0..=207 => {} // intact
             208..=231 => claim.chain = None,
             232..=239 => claim.signature = Bytes::copy_from_slice(self.raw_bytes(9)),
             240..=247 => claim.chain_hash = self.number(),
@@ -85,7 +85,7 @@ impl FuzzInput<'_> {
             key: self.key().into(),
             version: self.version(),
             timestamp_ms: self.timestamp_ms(),
-            deleted: self.below(5) == 4,
+            deleted: self.one_in_five(),
             ttl_ms: self.ttl_ms(),
             value: self.value(),
             proof: Bytes::new(),
@@ -93,8 +93,13 @@ impl FuzzInput<'_> {
     }
 
     fn ttl_ms(&mut self) -> Option<u64> {
-        let expires = self.below(5) == 4;
+        let expires = self.one_in_five();
         if expires { Some(self.number()) } else { None }
+    }
+
+    /// True one time in five, and never once the input is exhausted.
+    fn one_in_five(&mut self) -> bool {
+        self.below(5) == 4
     }
 
     fn batch(&mut self) -> RecordBatch {
@@ -194,6 +199,7 @@ impl FuzzInput<'_> {
 
     fn covers(&mut self) -> Covers {
         let vectors = self.list(4, Self::dots);
+        // There is usually one floor for each vector, as in a valid frame.
         let floors = match self.byte() {
             0..=15 => self.list(4, Self::number),
             _ => vectors.iter().map(|_| self.number()).collect(),
@@ -219,6 +225,7 @@ impl FuzzInput<'_> {
         }
     }
 
+    /// Appends a hand-off: a head, and a payload of a few parts for the receiver to disseminate.
     fn push_spread(&mut self, packet: &mut Packet) {
         let head = SpreadHead {
             handoff: self.number(),
@@ -234,6 +241,7 @@ impl FuzzInput<'_> {
                 0 | 1 => payload.push(kind::CLAIM, &self.claim()),
                 2 => payload.push(kind::ACCUSATION, &self.accusation()),
                 3 => payload.push(kind::FORGET, &self.forget()),
+                // A part from a later release, which the receiver may skip.
                 4 => payload.push_raw(codec::OPTIONAL_FROM, &[b"later"]),
                 _ => payload.push(kind::RECORDS, &self.batch()),
             }
@@ -374,7 +382,10 @@ impl FuzzInput<'_> {
 
     pub(in crate::dev::fuzzing) fn introduction(&mut self, node_id: &NodeId) -> Introduction {
         let claim = self.claim_for(node_id.clone());
-        let epoch = codec::decode::<ClaimBody>(&claim.body).map_or(WALL_MS, |body| body.epoch);
+        let epoch = match codec::decode::<ClaimBody>(&claim.body) {
+            Ok(body) => body.epoch,
+            Err(_) => WALL_MS,
+        };
 
         let hello = CoreHello {
             signed: Signed::None,
