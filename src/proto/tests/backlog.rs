@@ -12,13 +12,13 @@ const KEYS: usize = 250;
 
 /// Writes more than the bulk window holds, and returns the messages of the next `ms`, none of which
 /// is answered.
-fn write_during_outage(core: &mut Protocol, ms: u64) -> Vec<Bytes> {
+fn write_during_outage(core: &mut Protocol, outage_ms: u64) -> Vec<Bytes> {
     let value = "x".repeat(1_024);
     for key in 0..KEYS {
         publish(core, &routes(), &key.to_string(), &value, 100);
     }
 
-    for now_ms in 100..100 + ms {
+    for now_ms in 100..100 + outage_ms {
         core.handle_timeout(at(now_ms));
     }
 

@@ -98,13 +98,13 @@ fn a_leave_that_is_learnt_late_keeps_its_age() {
 fn a_death_that_turns_out_to_be_a_leave_keeps_its_age() {
     let mut a = a_with_c();
     report_departure(&mut a, RowStatus::Dead);
-    let mut closed = a.clone();
+    let mut a_seeing_close = a.clone();
 
     receive_claim(&mut a, &leave_claim(1), 20);
     assert_forgotten_after_an_hour(a);
 
-    report_departure(&mut closed, RowStatus::Closed);
-    assert_forgotten_after_an_hour(closed);
+    report_departure(&mut a_seeing_close, RowStatus::Closed);
+    assert_forgotten_after_an_hour(a_seeing_close);
 }
 
 #[test]

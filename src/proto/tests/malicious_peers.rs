@@ -552,19 +552,19 @@ mod slow {
             let (mut a, mut b) = (core("a"), core("b"));
             connect(&mut a, &mut b, at(0));
 
-            let mut raised_at = Vec::new();
+            let mut raise_seconds = Vec::new();
             for ms in (0..400_000).step_by(100) {
                 let epoch = b.local_node().epoch;
                 report(&a, &mut b, epoch, ms);
                 b.handle_timeout(at(ms));
                 drain(&mut b);
                 if b.local_node().epoch > epoch {
-                    raised_at.push(ms / 1_000);
+                    raise_seconds.push(ms / 1_000);
                 }
             }
 
-            assert!(raised_at.len() <= 18, "{raised_at:?}");
-            assert_eq!(raised_at[..4], [0, 1, 3, 7], "{raised_at:?}");
+            assert!(raise_seconds.len() <= 18, "{raise_seconds:?}");
+            assert_eq!(raise_seconds[..4], [0, 1, 3, 7], "{raise_seconds:?}");
 
             // The remembered epoch is still exceeded, only later.
             let epoch = b.local_node().epoch;

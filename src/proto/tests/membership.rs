@@ -592,11 +592,11 @@ fn a_forgotten_node_that_is_still_connected_must_say_hello_again() {
 #[test]
 fn a_peer_that_dials_from_an_unadvertised_address_is_informed() {
     let (mut a, mut b) = (core("a"), core("b"));
-    let outside = ([203, 0, 113, 7], 40_000).into();
+    let public_address = ([203, 0, 113, 7], 40_000).into();
     let rtt = Duration::from_micros(500);
     let (from_a, from_b) = (a.introduction(None), b.introduction(None));
     a.handle_connected(&id("b"), &from_b, None, rtt, at(0));
-    b.handle_connected(&id("a"), &from_a, Some(outside), rtt, at(0));
+    b.handle_connected(&id("a"), &from_a, Some(public_address), rtt, at(0));
 
     let mut reports = Vec::new();
     for (_, bytes) in sent(&drain(&mut b)) {
@@ -610,18 +610,18 @@ fn a_peer_that_dials_from_an_unadvertised_address_is_informed() {
 
     let expected = Output::SeenAt {
         by: id("b"),
-        address: outside,
+        address: public_address,
     };
     assert_eq!(reports, [expected]);
-    assert_eq!(a.mismatched_address(), Some(outside));
+    assert_eq!(a.mismatched_address(), Some(public_address));
     assert_eq!(
         a.explain(&id("b")).unwrap().sees_this_node_at,
-        Some(outside)
+        Some(public_address)
     );
     assert_eq!(b.mismatched_address(), None);
 
     // The node advertises that IP from now on; the port is irrelevant.
-    a.move_to((outside.ip(), 7_946).into(), at(2));
+    a.move_to((public_address.ip(), 7_946).into(), at(2));
     assert_eq!(a.mismatched_address(), None);
 }
 

@@ -54,13 +54,13 @@ fn keys(core: &Protocol) -> Vec<String> {
 /// and the records.
 fn after_a_deletion(keys: &[&str]) -> (Protocol, Vec<SyncableState>) {
     let (mut a, mut b) = (start_core("a", 0), start_core("b", 0));
-    let stored = keys.iter().map(|key| write(&mut a, key, 0)).collect();
+    let provider_records = keys.iter().map(|key| write(&mut a, key, 0)).collect();
     connect_and_sync(&mut a, &mut b, 0);
 
     b.handle_disconnected(&id("a"), CloseCode::LEFT, true, at(5_000));
     b.remove(&weights(), keys[0], at(5_000)).unwrap();
     idle(&mut b, 5_000, LATER_MS);
-    (b, stored)
+    (b, provider_records)
 }
 
 #[test]

@@ -276,14 +276,14 @@ fn a_peer_that_sends_useless_bytes_slowly_is_replaced() {
     let useless_frame = || StreamEvent::Frame(message(UNKNOWN_KIND, &"x".repeat(5_000)));
 
     let mut rival_stream = StreamId(100);
-    let mut trials = 0;
-    let mut lost_at = None;
+    let mut rival_attempts = 0;
+    let mut reset_second = None;
     for second in 1..200 {
         let has_rival = rival_stream != first_stream
             && a.running_exchanges().any(|stream| *stream == rival_stream);
         if !has_rival {
             rival_stream = StreamId(rival_stream.0 + 2);
-            trials += 1;
+            rival_attempts += 1;
             open_from(&mut a, "c", rival_stream, second * 1_000);
         }
 
@@ -293,16 +293,16 @@ fn a_peer_that_sends_useless_bytes_slowly_is_replaced() {
         }
 
         if drain_resets(&mut a).contains(&first_stream) {
-            lost_at = Some(second);
+            reset_second = Some(second);
             break;
         }
     }
 
     assert!(
-        lost_at.is_some_and(|second| (120..190).contains(&second)),
-        "{lost_at:?}"
+        reset_second.is_some_and(|second| (120..190).contains(&second)),
+        "{reset_second:?}"
     );
-    assert!(trials <= 5, "{trials} trials");
+    assert!(rival_attempts <= 5, "{rival_attempts} trials");
 }
 
 #[test]

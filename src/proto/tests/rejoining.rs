@@ -328,14 +328,14 @@ fn an_unsigned_leave_ends_when_the_node_reconnects() {
 #[test]
 fn the_status_of_the_latest_epoch_wins() {
     use NodeStatus::{Alive, Dead, Left};
-    for (before, row_status, after, expected_event) in [
+    for (status_before, row_status, status_after, expected_event) in [
         (Dead, RowStatus::Dead, Dead, None),
         (Dead, RowStatus::Closed, Left, Some(EventKind::NodeLeave)),
         (Left, RowStatus::Closed, Left, None),
         (Left, RowStatus::Dead, Alive, Some(EventKind::NodeJoin)), // until it is found silent
     ] {
         let mut a = a_knowing_b(0);
-        match before {
+        match status_before {
             Dead => kill(&mut a, &id("b"), 5),
             _ => a.handle_disconnected(&id("b"), CloseCode::LEFT, true, at(5)),
         }
@@ -347,9 +347,13 @@ fn the_status_of_the_latest_epoch_wins() {
             .map(|(kind, _)| kind)
             .collect();
 
-        assert_eq!(status(&a), Some(after), "{before} {row_status:?}");
+        assert_eq!(
+            status(&a),
+            Some(status_after),
+            "{status_before} {row_status:?}"
+        );
         let expected_events = Vec::from_iter(expected_event);
-        assert_eq!(events, expected_events, "{before} {row_status:?}");
+        assert_eq!(events, expected_events, "{status_before} {row_status:?}");
         assert_eq!(a.node(&id("b")).unwrap().epoch, config("b").epoch + 1);
     }
 }

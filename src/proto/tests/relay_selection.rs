@@ -117,25 +117,29 @@ fn an_update_crosses_to_each_other_zone_once() {
 /// A partial cut: some pairs see one another only through third parties.
 #[test]
 fn a_connected_neighbour_is_chosen_as_relay_for_an_unconnected_range() {
-    for cut in 1..9 {
+    for unconnected_index in 1..9 {
         let mut fleet = fleet(&[0; 9], &BTreeSet::new());
         let names: Vec<_> = fleet.keys().cloned().collect();
-        for (node, peer) in [(0, cut), (cut, 0)] {
+        for (node, peer) in [(0, unconnected_index), (unconnected_index, 0)] {
             let core = fleet.get_mut(&names[node]).unwrap();
             core.handle_disconnected(&names[peer], CloseCode::UNSPECIFIED, false, at(900));
             drain(core);
         }
 
         let before = total_handoffs(&fleet);
-        let (origin, cut_off) = (&names[0], &names[cut]);
-        let cut_paths = [(origin, cut_off), (cut_off, origin)];
+        let (origin, unconnected) = (&names[0], &names[unconnected_index]);
+        let blocked_paths = [(origin, unconnected), (unconnected, origin)];
         write_at(&mut fleet, origin, &1);
         deliver_all(&mut fleet, vec![origin.clone()], 1_000, |from, to| {
-            !cut_paths.contains(&(from, to))
+            !blocked_paths.contains(&(from, to))
         });
 
-        assert_eq!(nodes_with_record(&fleet).len(), 9, "{cut_off} is cut off");
-        assert_eq!(total_detours(&fleet), 1, "{cut_off} is cut off");
+        assert_eq!(
+            nodes_with_record(&fleet).len(),
+            9,
+            "{unconnected} is cut off"
+        );
+        assert_eq!(total_detours(&fleet), 1, "{unconnected} is cut off");
         assert_eq!(
             total_handoffs(&fleet) - before,
             9,

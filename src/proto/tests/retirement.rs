@@ -269,12 +269,12 @@ fn send_false_dates(cluster: &mut Lockstep, node: usize, state_type: &StateType,
             ranges: Vec::new(),
         });
     }
-    let dates = SpentDates {
+    let timestamps = SpentDates {
         wall_ms: vec![Some(wall_ms); vectors.len()],
     };
 
     core.retirement.on_absence(&mut core.store, absence, now);
-    core.store.apply_spent_dates(&vectors, &dates, now);
+    core.store.apply_spent_dates(&vectors, &timestamps, now);
 }
 
 /// Each key is written once, so the model is the set of keys that nobody has removed.

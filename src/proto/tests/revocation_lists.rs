@@ -96,12 +96,12 @@ fn a_reloaded_crl_is_advertised_to_all_and_sent_on_request() {
     assert_eq!(a.counters().lists_served, 1);
     assert_eq!(a.counters().lists_withheld, 1);
 
-    let long_list = List {
+    let long_crl = List {
         age: vec![8].into(),
         bytes: vec![0; limits::LIST_LEN_MAX + 1].into(),
         ..list(8)
     };
-    a.set_lists(vec![long_list], at(2_000));
+    a.set_lists(vec![long_crl], at(2_000));
     receive_part(&mut a, "b", kind::NEED_LIST, &NeedList { issuer: 1 }, 2_000);
     assert_eq!(
         receivers_of(&drain(&mut a), kind::LIST).len(),
@@ -282,11 +282,11 @@ fn a_crl_longer_than_a_frame_arrives_in_pieces_although_one_is_lost() {
     let (mut a, mut b) = (core("a"), core("b"));
     connect(&mut a, &mut b, at(0));
     let bytes: Vec<_> = (0..=250).collect();
-    let long_list = List {
+    let long_crl = List {
         bytes: bytes.repeat(12_000).into(),
         ..list(8)
     };
-    a.set_lists(vec![long_list.clone()], at(0));
+    a.set_lists(vec![long_crl.clone()], at(0));
 
     let mut pieces = 0;
     let mut received = None;
@@ -315,7 +315,7 @@ fn a_crl_longer_than_a_frame_arrives_in_pieces_although_one_is_lost() {
     }
 
     assert!(
-        received == Some(long_list) && pieces == 13,
+        received == Some(long_crl) && pieces == 13,
         "{pieces} pieces"
     );
 }

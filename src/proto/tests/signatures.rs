@@ -506,16 +506,16 @@ fn a_relay_can_neither_extend_nor_shorten_a_signed_time_to_live() {
     let (mut a, mut b, _) = signing_trio();
     let batch = write_with_ttl(&mut a, Duration::from_secs(10), 100);
 
-    for (relayed_ttl, lives_until) in [(u64::MAX, 10_200), (10_000, 10_200), (1, 10_100)] {
+    for (relayed_ttl_ms, expiry_ms) in [(u64::MAX, 10_200), (10_000, 10_200), (1, 10_100)] {
         let mut b = b.clone();
         let mut batch = batch.clone();
-        batch.records[0].ttl_ms = Some(relayed_ttl);
+        batch.records[0].ttl_ms = Some(relayed_ttl_ms);
         receive_batch(&mut b, "m", &batch, 200);
 
-        b.handle_timeout(at(lives_until - 1));
-        assert_eq!(stored_number(&b, "x"), Some(5), "{relayed_ttl}");
-        b.handle_timeout(at(lives_until));
-        assert_eq!(stored_number(&b, "x"), None, "{relayed_ttl}");
+        b.handle_timeout(at(expiry_ms - 1));
+        assert_eq!(stored_number(&b, "x"), Some(5), "{relayed_ttl_ms}");
+        b.handle_timeout(at(expiry_ms));
+        assert_eq!(stored_number(&b, "x"), None, "{relayed_ttl_ms}");
     }
 
     let mut bad = batch.clone();

@@ -15,9 +15,9 @@ fn a_claim_signed_under_an_unknown_root_is_not_forged_and_counts_once() {
     let (mut a, mut c) = (core("a"), core("c"));
     connect(&mut a, &mut c, at(0));
 
-    let unknown = claim(|body| body.left = true, "b.gone");
+    let untrusted_claim = claim(|body| body.left = true, "b.gone");
     for ms in 1..4 {
-        receive_claim(&mut a, &unknown, ms);
+        receive_claim(&mut a, &untrusted_claim, ms);
     }
     assert_eq!(a.counters().claims_forged, 0);
     assert_eq!(a.counters().claims_unknown, 1);
@@ -26,7 +26,7 @@ fn a_claim_signed_under_an_unknown_root_is_not_forged_and_counts_once() {
     drain(&mut a);
     let without_chain = SignedClaim {
         chain: None,
-        ..unknown.clone()
+        ..untrusted_claim.clone()
     };
     receive_claim(&mut a, &without_chain, 600);
     assert!(
@@ -37,7 +37,7 @@ fn a_claim_signed_under_an_unknown_root_is_not_forged_and_counts_once() {
     // A claim is still forged if such a certificate did not sign it, or belongs to another node.
     let altered = SignedClaim {
         signature: Bytes::from_static(b"12345678"),
-        ..unknown
+        ..untrusted_claim
     };
     receive_claim(&mut a, &altered, 601);
     receive_claim(&mut a, &claim(|body| body.left = true, "d.gone"), 602);
