@@ -50,12 +50,18 @@ fn vector_difference(
 
     // Each node stores the records that the other is missing.
     let (writer, epoch) = source;
-    let samples = [(remote, &missing[0]), (local, &missing[1])].map(|(core, dots)| {
+    let sample = |core: &Protocol, dots: &Ranges| {
+        let bytes_max = 1;
         let (batch, _) = core
             .store
-            .records_at(state_type, writer, *epoch, dots, 1, now);
+            .records_at(state_type, writer, *epoch, dots, bytes_max, now);
         batch
-    });
+    };
+    let [missing_locally, missing_remotely] = &missing;
+    let samples = [
+        sample(remote, missing_locally),
+        sample(local, missing_remotely),
+    ];
 
     Some(format!(
         "{state_type:?}: of {source:?} they do not know {missing:?}, which is {samples:?}"
@@ -93,9 +99,10 @@ fn all_records(
     now: Now,
 ) -> Vec<WireRecord> {
     let all_dots = Ranges::from_wire(&[(1, u64::MAX)]).unwrap_or_default();
+    let no_limit = usize::MAX;
     let (batch, _) = core
         .store
-        .records_at(state_type, writer, *epoch, &all_dots, usize::MAX, now);
+        .records_at(state_type, writer, *epoch, &all_dots, no_limit, now);
     batch.map(|batch| batch.records).unwrap_or_default()
 }
 

@@ -10,6 +10,12 @@ use crate::proto::membership::table::{claims::signed_message, stored_claim::chai
 use crate::proto::{CoreCrypto, CrlRefusal, Now, Output, Protocol, ProtocolConfig, Time};
 use crate::wire::{ClaimBody, SignedClaim, hello::VERSION_MAX};
 
+/// `FakeCrypto` trusts the issuers with a number below this one.
+const TRUSTED_ISSUERS: u64 = 2;
+
+/// The lowest port of a test's node. Its name decides the offset.
+const BASE_PORT: u16 = 7_000;
+
 pub(crate) fn id(name: &str) -> NodeId {
     NodeId::new(name).expect("a test's name is valid")
 }
@@ -68,7 +74,7 @@ impl CoreCrypto for FakeCrypto {
     }
 
     fn trusts_issuer(&self, issuer: u64) -> bool {
-        issuer < 2
+        issuer < TRUSTED_ISSUERS
     }
 
     fn crl_refusal(&self, chain: &[u8]) -> Option<CrlRefusal> {
@@ -123,7 +129,7 @@ pub(crate) fn seeded_core_with(
 ) -> Protocol {
     let mut config = config(name);
     let port_offset = name.bytes().fold(0_u8, u8::wrapping_add);
-    config.address.set_port(7_000 + u16::from(port_offset));
+    config.address.set_port(BASE_PORT + u16::from(port_offset));
     change(&mut config);
 
     Protocol::new(config, Arc::new(FakeCrypto(id(name))), seed, at(0))

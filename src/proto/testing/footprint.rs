@@ -64,18 +64,20 @@ impl Protocol {
             }
         }
         slices.push(self.closing_slice(now));
+        let (epoch, _) = self.epoch_and_clock();
 
         SavedSlices {
             slices,
             wall_ms: now.wall_ms,
-            epoch: self.epoch_and_clock().0,
+            epoch,
         }
     }
 
     pub(crate) fn load(&mut self, saved: &SavedSlices, now: Now) {
         self.cx.now = now;
 
-        let plausible_epochs = self.epoch_and_clock().0..now.wall_ms + AHEAD_MAX_MS;
+        let (current_epoch, _) = self.epoch_and_clock();
+        let plausible_epochs = current_epoch..now.wall_ms + AHEAD_MAX_MS;
         if plausible_epochs.contains(&saved.epoch) {
             self.raise_epoch(saved.epoch);
         }

@@ -34,9 +34,9 @@ impl Protocol {
 
     /// All records and tombstones of a type, to be replayed.
     pub(crate) fn stored_batches(&self, state_type: &StateType, now: Now) -> Vec<RecordBatch> {
-        self.store
-            .delta(state_type, &Vector::new(), usize::MAX, now)
-            .0
+        let no_limit = usize::MAX;
+        let (batches, _) = self.store.delta(state_type, &Vector::new(), no_limit, now);
+        batches
     }
 
     /// The digest of a guarded type, if this node is synced and has found no orphan in it.

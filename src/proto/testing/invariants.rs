@@ -40,7 +40,11 @@ impl Protocol {
         let tickets = self.running_confirms().rev().take(2);
         let (handoffs, _) = self.disseminator.pending_work();
 
-        handoffs.rev().take(3).chain(pings.chain(tickets).copied())
+        let latest_handoffs = handoffs.rev().take(3);
+
+        latest_handoffs
+            .chain(pings.copied())
+            .chain(tickets.copied())
     }
 
     fn check_members(&self) {

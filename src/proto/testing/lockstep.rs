@@ -44,7 +44,8 @@ impl Lockstep {
             epoch: WALL_MS + self.ms,
             ..self.settings.clone()
         };
-        Protocol::new(config, Arc::new(FakeCrypto(id(name))), self.ms, self.now())
+        let seed = self.ms;
+        Protocol::new(config, Arc::new(FakeCrypto(id(name))), seed, self.now())
     }
 
     pub(crate) fn now(&self) -> Now {
@@ -97,8 +98,10 @@ impl Lockstep {
     /// Runs push-pulls within a group until each node has the state of all.
     pub(crate) fn converge(&mut self, group: &[usize]) {
         // The first round collects all state at the first node, and the second distributes it.
-        for node in group[1..].iter().chain(&group[1..]) {
-            self.exchange(*node, group[0]);
+        for _round in 0..2 {
+            for node in &group[1..] {
+                self.exchange(*node, group[0]);
+            }
         }
     }
 
@@ -111,13 +114,15 @@ impl Lockstep {
             .get_disjoint_mut([initiator, responder])
             .expect("two different nodes");
 
+        // Both arrays are indexed by the end that receives the hello.
         let peers = [ends[1].me.clone(), ends[0].me.clone()];
         let hellos = [
             ends[1].introduction(Some(&peers[1])),
             ends[0].introduction(Some(&peers[0])),
         ];
-        for ((core, peer), hello) in ends.iter_mut().zip(&peers).zip(&hellos) {
-            core.handle_connected(peer, hello, None, Duration::from_millis(1), now);
+        let rtt = Duration::from_millis(1);
+        for (end, core) in ends.iter_mut().enumerate() {
+            core.handle_connected(&peers[end], &hellos[end], None, rtt, now);
             core.sync.reset_all(&mut core.cx.io);
             drain(core);
         }
@@ -137,7 +142,8 @@ impl Lockstep {
 
         for (core, peer) in ends.iter_mut().zip(&peers) {
             core.purge();
-            core.handle_disconnected(peer, CloseCode::UNSPECIFIED, false, now);
+            let by_peer = false;
+            core.handle_disconnected(peer, CloseCode::UNSPECIFIED, by_peer, now);
             discard_unsent(core, now);
             drain(core);
         }

@@ -11,6 +11,14 @@ use crate::wire::message::{ExchangeOpen, Wants};
 use crate::wire::{Packet, StreamEvent, StreamId, codec, kind};
 use crate::{EventKind, NodeId, Options, StateType, SyncableState, Value};
 
+/// For `handle_disconnected`: the peer closed the connection.
+pub(crate) const BY_PEER: bool = true;
+/// For `handle_disconnected`: this node closed the connection, or it was lost.
+pub(crate) const NOT_BY_PEER: bool = false;
+
+/// The number that a `Wire` gives to the first stream at the accepting end.
+const FIRST_ACCEPTED_STREAM: u64 = 1_000;
+
 /// A core with the given name, at an address of its own.
 pub(crate) fn core(name: &str) -> Protocol {
     core_with(name, |_| ())
@@ -37,9 +45,10 @@ impl Protocol {
 
     /// All records of a type, as the answer to a pull.
     pub(crate) fn packet_of(&self, state_type: &StateType, now: Now) -> Bytes {
+        let no_limit = usize::MAX;
         let (batches, _) = self
             .store
-            .delta(state_type, &BTreeMap::new(), usize::MAX, now);
+            .delta(state_type, &BTreeMap::new(), no_limit, now);
 
         let mut packet = Packet::new();
         for batch in batches {
@@ -208,6 +217,7 @@ impl Wire<'_> {
             for end in [0, 1] {
                 self.cores[end].handle_timeout(at(ms));
             }
+            // Deliver until neither end has outputs.
             while self.deliver_from(0, ms) || self.deliver_from(1, ms) {}
         }
     }
@@ -216,20 +226,23 @@ impl Wire<'_> {
     pub(crate) fn deliver_from(&mut self, end: usize, ms: u64) -> bool {
         let outputs = drain(self.cores[end]);
         let me = self.cores[end].id().clone();
-        let peer = self.cores[1 - end].id().clone();
+        let other_end = 1 - end;
+        let peer = self.cores[other_end].id().clone();
 
         for output in &outputs {
             let (stream, event) = match output {
                 Output::Send { to, bytes } | Output::SendOnStream { to, bytes } => {
                     if *to == peer && self.lets_through(bytes) {
-                        self.cores[1 - end].handle_message(&me, bytes, at(ms));
+                        self.cores[other_end].handle_message(&me, bytes, at(ms));
                     }
                     continue;
                 }
                 Output::OpenStream { stream, .. } => {
-                    let remote_stream = StreamId(1_000 + 2 * self.streams.len() as u64);
+                    // A core expects even numbers for the streams that its peers open.
+                    let even_offset = 2 * self.streams.len() as u64;
+                    let remote_stream = StreamId(FIRST_ACCEPTED_STREAM + even_offset);
                     self.streams.insert((end, *stream), remote_stream);
-                    self.streams.insert((1 - end, remote_stream), *stream);
+                    self.streams.insert((other_end, remote_stream), *stream);
                     (*stream, StreamEvent::Opened)
                 }
                 Output::Frame { stream, bytes } => (*stream, StreamEvent::Frame(bytes.clone())),
@@ -242,7 +255,7 @@ impl Wire<'_> {
                 self.cores[end].handle_stream(&peer, stream, StreamEvent::Sent, at(ms));
             }
             if let Some(remote_stream) = self.streams.get(&(end, stream)) {
-                self.cores[1 - end].handle_stream(&me, *remote_stream, event, at(ms));
+                self.cores[other_end].handle_stream(&me, *remote_stream, event, at(ms));
             }
         }
 

@@ -1,4 +1,4 @@
-//! Bulk writes to a peer that is cut off for a moment.
+//! Bulk writes to a peer that is briefly unreachable.
 
 use bytes::Bytes;
 
@@ -10,8 +10,8 @@ use crate::{
 
 const KEYS: usize = 250;
 
-/// Writes more than the bulk window holds, and returns the messages of the next `ms`, none of which
-/// is answered.
+/// Writes more than the bulk window holds, and returns the messages of the next `outage_ms`, none
+/// of which is answered.
 fn write_during_outage(core: &mut Protocol, outage_ms: u64) -> Vec<Bytes> {
     let value = "x".repeat(1_024);
     for key in 0..KEYS {
@@ -56,7 +56,8 @@ fn an_ack_delayed_by_an_outage_is_not_an_rtt_sample() {
 fn batches_in_the_stream_are_repeated_neither_by_retries_nor_by_a_push_pull() {
     let (mut a, mut b) = pair();
     let queued = write_during_outage(&mut a, 100);
-    assert!(queued.concat().len() < KEYS * 1_200);
+    let bytes_per_record_max = 1_200;
+    assert!(queued.concat().len() < KEYS * bytes_per_record_max);
 
     b.as_of(at(200)).begin_exchange(&id("a"));
     let completed = b.cx.io.counters.exchanges_completed;
@@ -96,7 +97,8 @@ fn an_exchange_whose_opening_was_caught_in_the_outage_does_not_repeat_the_backlo
 fn a_backlog_of_small_records_takes_few_bytes_beyond_their_values() {
     let (mut a, _) = pair();
     let value = "x".repeat(30);
-    for key in 0..3_000 {
+    let record_count = 3_000;
+    for key in 0..record_count {
         publish(&mut a, &routes(), &format!("{key:016x}"), &value, 100);
     }
 
@@ -107,5 +109,9 @@ fn a_backlog_of_small_records_takes_few_bytes_beyond_their_values() {
     assert!(!a.store.has_unsent());
     let messages = sent(&drain(&mut a));
     let bytes: usize = messages.iter().map(|(_, bytes)| bytes.len()).sum();
-    assert!(bytes < 3_000 * 346 / 10, "{bytes}");
+    let bytes_per_ten_records_max = 346;
+    assert!(
+        bytes < record_count * bytes_per_ten_records_max / 10,
+        "{bytes}"
+    );
 }

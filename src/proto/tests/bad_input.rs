@@ -14,6 +14,9 @@ use crate::{
     },
 };
 
+/// A message with one part of an optional kind that this version does not know.
+const UNKNOWN_OPTIONAL_PART: Bytes = Bytes::from_static(b"\x01\xc8\x02hi");
+
 /// Node `a`, and real messages that its connected peer `b` sent to it.
 fn node_and_peer_messages() -> (Protocol, Vec<Bytes>) {
     let (mut a, mut b) = (core("a"), core("b"));
@@ -128,7 +131,7 @@ fn a_message_that_cannot_be_read_closes_its_connection_with_the_reason() {
 fn a_part_of_a_later_version_is_skipped() {
     let (mut a, _) = connected_pair();
 
-    a.handle_message(&id("b"), &Bytes::from_static(b"\x01\xc8\x02hi"), at(10));
+    a.handle_message(&id("b"), &UNKNOWN_OPTIONAL_PART, at(10));
 
     assert_eq!(a.counters().malformed, 0);
     assert_eq!(drain(&mut a), []);
@@ -189,7 +192,7 @@ fn drain_delta_requests(core: &mut Protocol) -> Vec<u64> {
     let mut streams = BTreeSet::new();
     for output in drain(core) {
         if let Output::Frame { stream, bytes } = output
-            && bytes[1] == kind::WANTS
+            && first_kind(&bytes) == kind::WANTS
         {
             streams.insert(stream.0);
         }
@@ -197,10 +200,15 @@ fn drain_delta_requests(core: &mut Protocol) -> Vec<u64> {
     Vec::from_iter(streams)
 }
 
+/// The kind of a frame's first part, which follows the version byte.
+fn first_kind(frame: &[u8]) -> u8 {
+    frame[1]
+}
+
 const STREAM_OF_B: StreamId = StreamId(2);
 const STREAM_OF_C: StreamId = StreamId(6);
 
-/// A node with which `b` and then `c` have opened an exchange. Both offer new records of one type.
+/// A node with which `b` and then `c` have opened an exchange. Both have new records of one type.
 fn with_two_offers() -> Protocol {
     let mut a = core("a");
     for (peer, stream) in [("b", STREAM_OF_B), ("c", STREAM_OF_C)] {
@@ -208,8 +216,9 @@ fn with_two_offers() -> Protocol {
             name: "routes".into(),
             per_node: false,
         };
+        let digest = stream.0; // distinct for each peer
         let open = ExchangeOpen {
-            types: vec![(state_type, stream.0)],
+            types: vec![(state_type, digest)],
             ..empty_open()
         };
 
@@ -220,12 +229,12 @@ fn with_two_offers() -> Protocol {
     a
 }
 
-/// A node with two offers, which has requested the delta of `b` only.
+/// A node with two open exchanges, which has requested the delta of `b` only.
 fn waiting_for_b() -> Protocol {
     let mut a = with_two_offers();
     assert_eq!(
         drain_delta_requests(&mut a),
-        [2],
+        [STREAM_OF_B.0],
         "both peers would send the same records"
     );
     a
@@ -236,36 +245,36 @@ fn deltas_are_requested_from_one_peer_at_a_time_and_a_slow_peer_blocks_none() {
     // `b` finishes.
     let mut a = waiting_for_b();
     receive_frame(&mut a, "b", STREAM_OF_B, message(kind::DONE, &()), 500);
-    assert_eq!(drain_delta_requests(&mut a), [6]);
+    assert_eq!(drain_delta_requests(&mut a), [STREAM_OF_C.0]);
 
     // The stream of `b` is lost.
     let mut a = waiting_for_b();
     a.handle_stream(&id("b"), STREAM_OF_B, StreamEvent::Lost, at(500));
-    assert_eq!(drain_delta_requests(&mut a), [6]);
+    assert_eq!(drain_delta_requests(&mut a), [STREAM_OF_C.0]);
 
     // `b` sends tiny frames.
     let mut a = waiting_for_b();
-    let tiny_frame = Bytes::from_static(b"\x01\xc8\x02hi");
+    let tiny_frame = UNKNOWN_OPTIONAL_PART;
     receive_frame(&mut a, "b", STREAM_OF_B, tiny_frame.clone(), 900);
-    assert_eq!(drain_delta_requests(&mut a), [0; 0]);
+    assert_eq!(drain_delta_requests(&mut a), Vec::<u64>::new());
     receive_frame(&mut a, "b", STREAM_OF_B, tiny_frame, 1_100);
-    assert_eq!(drain_delta_requests(&mut a), [6]);
+    assert_eq!(drain_delta_requests(&mut a), [STREAM_OF_C.0]);
 
     // `b` sends nothing.
     let mut a = waiting_for_b();
     a.handle_timeout(at(900));
-    assert_eq!(drain_delta_requests(&mut a), [0; 0]);
+    assert_eq!(drain_delta_requests(&mut a), Vec::<u64>::new());
     a.handle_timeout(at(1_300));
     assert_eq!(
         drain_delta_requests(&mut a),
-        [6],
+        [STREAM_OF_C.0],
         "the wait for `b` has ended"
     );
 
     // `b` disconnects.
     let mut a = waiting_for_b();
-    a.handle_disconnected(&id("b"), CloseCode::UNSPECIFIED, false, at(500));
-    assert_eq!(drain_delta_requests(&mut a), [6]);
+    a.handle_disconnected(&id("b"), CloseCode::UNSPECIFIED, NOT_BY_PEER, at(500));
+    assert_eq!(drain_delta_requests(&mut a), [STREAM_OF_C.0]);
 }
 
 #[test]
@@ -280,7 +289,9 @@ fn a_deferred_delta_request_is_sent_before_its_stream_ends() {
     let mut kinds = Vec::new();
     for output in drain(&mut a) {
         match output {
-            Output::Frame { stream, bytes } if stream == STREAM_OF_C => kinds.push(Some(bytes[1])),
+            Output::Frame { stream, bytes } if stream == STREAM_OF_C => {
+                kinds.push(Some(first_kind(&bytes)));
+            }
             Output::Finish { stream } if stream == STREAM_OF_C => kinds.push(None),
             _ => {}
         }

@@ -37,7 +37,8 @@ fn a_slice_of_the_state_file_has_no_more_records_than_a_frame() {
     let mut failures = RestoreFailures::default();
     b.restore(&slice, now.wall_ms, &mut failures, now).unwrap();
 
-    assert!((1..=820).contains(&b.store.len()));
+    let records_per_frame_max = 820;
+    assert!((1..=records_per_frame_max).contains(&b.store.len()));
 }
 
 /// Runs the timers of each millisecond from `ms` on, and returns a count after each.

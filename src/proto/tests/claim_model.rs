@@ -52,9 +52,15 @@ impl ClaimSpec {
     }
 
     fn sign(self) -> SignedClaim {
-        // Each claim has distinct content.
-        let ip = [10, 0, 1, u8::from(self.left)];
-        let port = 7_000 + u16::try_from(self.epoch_offset * 10 + self.incarnation).unwrap();
+        // The address encodes the leave flag, epoch and incarnation, so that it differs with each.
+        let ip = if self.left {
+            [10, 0, 1, 1]
+        } else {
+            [10, 0, 1, 0]
+        };
+        let ports_per_epoch = 10;
+        let port_offset = self.epoch_offset * ports_per_epoch + self.incarnation;
+        let port = 7_000 + u16::try_from(port_offset).unwrap();
         let body = ClaimBody {
             node_id: id(self.name),
             epoch: self.epoch(),
@@ -76,7 +82,10 @@ impl ClaimSpec {
 fn claim_spec() -> impl Strategy<Value = ClaimSpec> {
     let name = prop::sample::select(vec!["x", "y"]);
     let content = prop_oneof![4 => Just(0), 1 => 1..3_u8];
-    let fields = (name, 0..3_u64, 0..3_u64, prop::bool::weighted(0.3), content);
+    let epoch_offset = 0..3_u64;
+    let incarnation = 0..3_u64;
+    let left = prop::bool::weighted(0.3);
+    let fields = (name, epoch_offset, incarnation, left, content);
 
     fields.prop_map(
         |(name, epoch_offset, incarnation, left, content)| ClaimSpec {
@@ -148,8 +157,9 @@ mod slow {
 
             let nodes = [core_after(&claims), core_after(&shuffled)];
 
+            let initial_members = ["a", "b", "c"].len();
             for node in &nodes {
-                prop_assert_eq!(node.cx.members.len(), 3 + model.len());
+                prop_assert_eq!(node.cx.members.len(), initial_members + model.len());
                 for claim in model.values() {
                     let info = node.node(&id(claim.name)).unwrap();
                     let status = if claim.left { NodeStatus::Left } else { NodeStatus::Alive };

@@ -25,8 +25,8 @@ fn run_until(
     panic!("the condition never holds");
 }
 
-/// A transport on which packets arrive all the time. Its round trip is no whole number of the
-/// core's microseconds.
+/// A transport on which packets arrive all the time. Its answer timeout includes a fraction of a
+/// microsecond, which the core's clock cannot represent.
 fn busy_path() -> PathReport {
     PathReport {
         answer_timeout: Duration::from_nanos(10_000_500),
@@ -67,8 +67,11 @@ fn a_peer_with_a_hung_core_and_a_running_transport_is_declared_dead() {
 
 #[test]
 fn a_silent_host_gets_no_grace() {
-    let with_reports = run_until(&mut pair().0, |ms| Some(path_silent_for(ms)), is_dead);
-    let without_reports = run_until(&mut pair().0, |_| None, is_dead);
+    let (mut a, _) = pair();
+    let with_reports = run_until(&mut a, |ms| Some(path_silent_for(ms)), is_dead);
+
+    let (mut a, _) = pair();
+    let without_reports = run_until(&mut a, |_| None, is_dead);
 
     assert_eq!(with_reports, without_reports);
 }

@@ -28,10 +28,16 @@ fn a_with_c() -> Protocol {
 /// Has `c` report in a push-pull that `b` died or left 23 hours ago.
 fn report_departure(a: &mut Protocol, row_status: RowStatus) {
     let has_left = row_status == RowStatus::Left;
+    // A leave raises the incarnation.
+    let (incarnation, claim) = if has_left {
+        (1, leave_claim(1))
+    } else {
+        (0, claim(|_| (), "b"))
+    };
     let row = MemberRow {
         node_id: id("b"),
         epoch: WALL_MS,
-        incarnation: u64::from(has_left),
+        incarnation,
         claim: 0,
         standing: row_status,
         since_ms: 23 * HOUR_MS,
@@ -43,11 +49,6 @@ fn report_departure(a: &mut Protocol, row_status: RowStatus) {
     let wants = Wants {
         members: Some(vec![row]),
         ..last_wants()
-    };
-    let claim = if has_left {
-        leave_claim(1)
-    } else {
-        claim(|_| (), "b")
     };
 
     a.handle_stream(&id("c"), StreamId(2), StreamEvent::Opened, at(10));

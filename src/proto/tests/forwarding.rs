@@ -12,6 +12,9 @@ use crate::{
     },
 };
 
+/// The number that matches a poll with its answer.
+const TICKET: u64 = 7;
+
 /// Node `a`, connected to `b`, `c` and `d`, which has written a record since `b` requested help.
 fn helper() -> Protocol {
     let mut a = core("a");
@@ -37,10 +40,10 @@ fn parts_to(core: &mut Protocol, peer: &str, part_kind: u8) -> Vec<Bytes> {
         .collect()
 }
 
-/// A request of `b` to poll `c` on its behalf, with the ticket 7.
+/// A request of `b` to poll `c` on its behalf.
 fn request_to_poll_c() -> Bytes {
     let poll = AskHeld {
-        ticket: 7,
+        ticket: TICKET,
         state_type: (&StateType::DRAIN).into(),
         source: id("b"),
         epoch: 1,
@@ -70,7 +73,9 @@ fn an_origin_takes_back_a_range_of_its_own_batch_but_relays_no_forgery_in_its_na
         ..codec::decode(&head).unwrap()
     });
 
-    for (suffix, relayed) in [(&[codec::OPTIONAL_FROM, 0][..], 0), (&[], 1)] {
+    // An appended empty part makes the payload differ from the batch that `a` sent.
+    let forged_suffix: &[u8] = &[codec::OPTIONAL_FROM, 0];
+    for (suffix, relayed) in [(forged_suffix, 0), (&[], 1)] {
         let mut packet = Packet::new();
         let prefix = codec::prefix(head.len());
         packet.push_raw(kind::SPREAD, &[&prefix, &head, &payload, suffix]);
@@ -83,11 +88,11 @@ fn an_origin_takes_back_a_range_of_its_own_batch_but_relays_no_forgery_in_its_na
 fn an_unsolicited_forwarded_answer_confirms_nothing() {
     let mut a = helper();
     let timeout = std::time::Duration::from_millis(5);
-    a.confirm(&StateType::DRAIN, "x", timeout, 7, at(10));
+    a.confirm(&StateType::DRAIN, "x", timeout, TICKET, at(10));
     a.handle_timeout(at(14));
 
     let unsolicited = HeldBy {
-        ticket: 7,
+        ticket: TICKET,
         node_id: id("c"),
         holds: true,
     };
@@ -105,7 +110,8 @@ fn an_unsolicited_forwarded_answer_confirms_nothing() {
 fn a_helper_passes_back_only_the_answer_of_the_member_it_polled() {
     let mut a = helper();
     a.handle_message(&id("b"), &request_to_poll_c(), at(11));
-    let AskHeld { ticket, .. } = codec::decode(&parts_to(&mut a, "c", kind::ASK_HELD)[0]).unwrap();
+    let polls = parts_to(&mut a, "c", kind::ASK_HELD);
+    let AskHeld { ticket, .. } = codec::decode(&polls[0]).unwrap();
 
     let forged = HeldBy {
         ticket,
@@ -120,7 +126,7 @@ fn a_helper_passes_back_only_the_answer_of_the_member_it_polled() {
         panic!("one answer")
     };
     let expected = HeldBy {
-        ticket: 7,
+        ticket: TICKET,
         node_id: id("c"),
         holds: false,
     };

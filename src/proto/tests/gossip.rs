@@ -11,13 +11,17 @@ use crate::wire::{Took, kind};
 const NODES: usize = 32;
 /// The time of the write, at which no node counts as just started.
 const WRITE_MS: u64 = 5_000;
+const GOSSIP_INTERVAL_MS: u64 = 200;
 
 /// A full mesh in which only gossip ticks run.
-struct QuietMesh(BTreeMap<NodeId, Protocol>);
+struct QuietMesh {
+    cores: BTreeMap<NodeId, Protocol>,
+}
 
 impl QuietMesh {
     fn new() -> Self {
-        let mut cores = fleet(&[0; NODES], &BTreeSet::new());
+        let zones = [0; NODES];
+        let mut cores = fleet(&zones, &BTreeSet::new());
         let ids: Vec<_> = cores.keys().cloned().collect();
 
         for (seed, core) in (0..).zip(cores.values_mut()) {
@@ -34,12 +38,12 @@ impl QuietMesh {
             core.cx.io.timers.clear(&Timer::Gossip);
             drain(core);
         }
-        Self(cores)
+        Self { cores }
     }
 
     /// Writes at the first node, and returns the number of its hand-offs.
     fn write(&mut self, key: &str, ms: u64) -> u64 {
-        let writer = self.0.values_mut().next().unwrap();
+        let writer = self.cores.values_mut().next().unwrap();
         let before = writer.counters().handoffs;
         publish(writer, &"t".into(), key, &1, ms);
         writer.counters().handoffs - before
@@ -47,11 +51,12 @@ impl QuietMesh {
 
     /// Delivers messages until none is left. Messages for the `unreachable` nodes are lost.
     fn deliver(&mut self, unreachable: &[NodeId], ms: u64) {
-        let mut senders: Vec<_> = self.0.keys().cloned().collect();
+        let mut senders: Vec<_> = self.cores.keys().cloned().collect();
         while let Some(from) = senders.pop() {
-            for (to, bytes) in sent(&drain(self.0.get_mut(&from).unwrap())) {
+            let sender = self.cores.get_mut(&from).unwrap();
+            for (to, bytes) in sent(&drain(sender)) {
                 if !unreachable.contains(&to) {
-                    let receiver = self.0.get_mut(&to).unwrap();
+                    let receiver = self.cores.get_mut(&to).unwrap();
                     receiver.handle_message(&from, &bytes, at(ms));
                     senders.push(to);
                 }
@@ -61,9 +66,9 @@ impl QuietMesh {
 
     /// Runs the ticks that are due in this interval after the write, and returns their number.
     fn tick(&mut self, interval: u64) -> usize {
-        let ms = WRITE_MS + 200 * interval;
+        let ms = WRITE_MS + GOSSIP_INTERVAL_MS * interval;
         let mut ticks = 0;
-        for core in self.0.values_mut() {
+        for core in self.cores.values_mut() {
             let deadline = core.cx.io.timers.deadline(&Timer::Gossip);
             if deadline.is_some_and(|deadline| deadline <= at(ms).time) {
                 core.cx.io.timers.clear(&Timer::Gossip);
@@ -77,14 +82,14 @@ impl QuietMesh {
     }
 
     fn holder_count(&self) -> usize {
-        self.0
+        self.cores
             .values()
             .filter(|core| core.get(&"t".into(), "k").is_some())
             .count()
     }
 
     fn digests_sent(&self) -> u64 {
-        self.0
+        self.cores
             .values()
             .map(|core| core.counters().gossip_sent)
             .sum()
@@ -92,7 +97,7 @@ impl QuietMesh {
 
     /// The nodes other than the writer, in the order of the ring.
     fn ring(&mut self) -> Vec<NodeId> {
-        let writer = self.0.values_mut().next().unwrap();
+        let writer = self.cores.values_mut().next().unwrap();
         let ring = writer.cx.members.ring();
         ring.iter().map(|entry| entry.node_id.clone()).collect()
     }
@@ -121,7 +126,9 @@ fn a_delivered_update_costs_each_node_one_tick_and_about_one_digest() {
 fn one_tick_repairs_every_node_of_a_lost_range() {
     let mut template = QuietMesh::new();
     for range in template.ring().chunks(8) {
-        let mut mesh = QuietMesh(template.0.clone());
+        let mut mesh = QuietMesh {
+            cores: template.cores.clone(),
+        };
         mesh.write("k", WRITE_MS);
 
         mesh.deliver(range, WRITE_MS);
@@ -132,7 +139,7 @@ fn one_tick_repairs_every_node_of_a_lost_range() {
     }
 }
 
-/// Two random peers for each node would reach four in five.
+/// If each node gossiped to two random peers, the update would reach only four nodes in five.
 #[test]
 fn an_update_that_no_relay_got_spreads_by_gossip_alone() {
     let mut mesh = QuietMesh::new();

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use super::member_fixtures::{a_knowing_b, accuse, run, status};
+use super::member_fixtures::{a_knowing_b, receive_death_report, run, status};
 use crate::{
     NodeStatus,
     proto::{testing::support::*, timers::Timer},
@@ -20,15 +20,18 @@ fn a_node_that_misses_messages_needs_repeated_acks_from_its_control_group() {
         }
         a.cx.io.timers.clear(&Timer::Period);
 
-        accuse(&mut a, 0, true, "c", 1);
+        receive_death_report(&mut a, 0, "c", 1);
         run(&mut a, 700);
         assert_eq!(a.counters().self_checks_void, 1);
 
         a.as_of(at(700)).begin_check(&id("b"));
         for (to, ping) in sent(&drain(&mut a)) {
-            let Some((peer, pings_to_deliver @ 1..)) = control_group.get_mut(&to) else {
+            let Some((peer, pings_to_deliver)) = control_group.get_mut(&to) else {
                 continue;
             };
+            if *pings_to_deliver == 0 {
+                continue;
+            }
             *pings_to_deliver -= 1;
 
             drain(peer);

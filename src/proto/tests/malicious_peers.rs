@@ -18,7 +18,12 @@ use crate::{
     },
 };
 
-use super::member_fixtures::{accuse, claim, leave_claim, receive_claim_from, status};
+use super::member_fixtures::{claim, leave_claim, receive_claim_from, receive_suspicion, status};
+
+const HOUR_MS: u64 = 3_600_000;
+
+/// The largest random step by which a node raises its epoch above a reported one.
+const EPOCH_STEP_MAX: u64 = 1_024;
 
 #[test]
 fn an_accusation_of_an_invented_incarnation_raises_the_incarnation_by_one() {
@@ -54,7 +59,7 @@ fn accusations_from_one_sender_degrade_local_health_once() {
 
 #[test]
 fn a_remembered_epoch_a_day_or_more_ahead_is_ignored() {
-    let day_ms = 24 * 3_600 * 1_000;
+    let day_ms = 24 * HOUR_MS;
     for (ahead_ms, is_followed) in [
         (day_ms - 1, true),
         (day_ms, false),
@@ -67,7 +72,10 @@ fn a_remembered_epoch_a_day_or_more_ahead_is_ignored() {
         let expected = b.local_node().epoch;
         if is_followed {
             let step = expected - WALL_MS - ahead_ms;
-            assert!((1..=1_024).contains(&step), "{ahead_ms}: {expected}");
+            assert!(
+                (1..=EPOCH_STEP_MAX).contains(&step),
+                "{ahead_ms}: {expected}"
+            );
         } else {
             assert_eq!(expected, config("b").epoch, "{ahead_ms}");
         }
@@ -122,7 +130,7 @@ fn a_leave_by_an_earlier_run_with_the_same_epoch_raises_the_epoch() {
 
     receive_part(&mut b, "a", kind::CLAIM, &leave_claim(3), 1);
 
-    assert!((epoch + 1..=epoch + 1_024).contains(&b.local_node().epoch));
+    assert!((epoch + 1..=epoch + EPOCH_STEP_MAX).contains(&b.local_node().epoch));
     assert_eq!(b.counters().conflicts, 0);
 }
 
@@ -132,7 +140,7 @@ fn forged_claims_of_this_node_are_rate_limited_and_a_valid_one_is_handled() {
     connect(&mut b, &mut core("c"), at(0));
     connect(&mut b, &mut core("d"), at(0));
 
-    let forged = claim(|body| body.epoch += 3_600_000, "mallory");
+    let forged = claim(|body| body.epoch += HOUR_MS, "mallory");
     for _ in 0..5_000 {
         receive_claim_from(&mut b, "c", &forged, 1);
     }
@@ -141,9 +149,10 @@ fn forged_claims_of_this_node_are_rate_limited_and_a_valid_one_is_handled() {
     assert_eq!(b.counters().claims_over_budget, 3_000);
 
     let epoch = b.local_node().epoch;
-    receive_claim_from(&mut b, "d", &claim(|body| body.epoch += 3_600_000, "b"), 1);
+    let valid = claim(|body| body.epoch += HOUR_MS, "b");
+    receive_claim_from(&mut b, "d", &valid, 1);
     assert!(
-        b.local_node().epoch > epoch + 3_600_000,
+        b.local_node().epoch > epoch + HOUR_MS,
         "the node raises its epoch above a valid claim of its own id"
     );
 }
@@ -160,7 +169,9 @@ fn a_peer_that_accuses_everyone_keeps_few_members_suspect() {
 
     // If all were accused, their zone would count as lost. The accusations arrive through many
     // relays, each within its rate limit.
-    for ((node_id, peer), sender) in peers.iter().skip(10).zip((10..20).cycle()) {
+    let accused_peers = peers.iter().skip(10);
+    let relay_numbers = (10..20).cycle();
+    for ((node_id, peer), relay_number) in accused_peers.zip(relay_numbers) {
         let local_node = peer.local_node();
         let accusation = Accusation {
             node_id: node_id.clone(),
@@ -169,7 +180,7 @@ fn a_peer_that_accuses_everyone_keeps_few_members_suspect() {
             dead: false,
             accuser: id("p10"),
         };
-        let sender = format!("p{sender}");
+        let sender = format!("p{relay_number}");
         receive_part(&mut a, &sender, kind::ACCUSATION, &accusation, 1_500);
     }
     assert!(suspect_count(&a) > 20);
@@ -335,11 +346,14 @@ fn the_timeout_and_nack_of_an_indirect_ping_follow_the_round_trip_times() {
             b.handle_timeout(at(nack_ms));
         }
 
+        // A long round trip is covered only in part, since the timeout is capped.
+        let return_allowance_ms = rtt_ms.min(100);
+        let helper_wait_min_ms = rtt_ms.min(200);
         assert!(
-            nack_ms + rtt_ms.min(100) < timeout_ms,
+            nack_ms + return_allowance_ms < timeout_ms,
             "nacked after {nack_ms} ms of {timeout_ms}"
         );
-        assert!(nack_ms > rtt_ms.min(200), "{nack_ms}");
+        assert!(nack_ms > helper_wait_min_ms, "{nack_ms}");
     }
 }
 
@@ -376,7 +390,7 @@ fn an_accused_member_is_warned_once_a_gossip_tick() {
         drain(&mut a);
 
         for _ in 0..20 {
-            accuse(&mut a, 0, false, "c", ms);
+            receive_suspicion(&mut a, 0, "c", ms);
         }
         assert_eq!(drain_sent_to(&mut a, "b").len(), warnings);
     }
@@ -394,7 +408,7 @@ fn handoff(records: usize, number: u64) -> Bytes {
     }
     b.handle_timeout(at(3));
 
-    let mut last = (0, Bytes::new());
+    let mut numbered_packets = Vec::new();
     for (_, bytes) in sent(&drain(&mut b)) {
         let Some(body) = part_bodies(&bytes, kind::SPREAD).into_iter().next() else {
             continue;
@@ -407,9 +421,11 @@ fn handoff(records: usize, number: u64) -> Bytes {
 
         let mut packet = Packet::new();
         packet.push_raw(kind::SPREAD, &[&codec::prefix(head.len()), &head, &payload]);
-        last = last.max((original_number, packet.into_bytes()));
+        numbered_packets.push((original_number, packet.into_bytes()));
     }
-    last.1
+
+    let (_, last_packet) = numbered_packets.into_iter().max().unwrap_or_default();
+    last_packet
 }
 
 #[test]

@@ -85,8 +85,19 @@ pub(super) fn receive_claim_from(a: &mut Protocol, sender: &str, claim: &SignedC
     a.handle_message(&id(sender), &message(kind::CLAIM, claim), at(ms));
 }
 
-/// Delivers an accusation of `b` from `c`.
-pub(super) fn accuse(a: &mut Protocol, incarnation: u64, dead: bool, accuser: &str, ms: u64) {
+/// Delivers a suspicion of `b` from `c`.
+pub(super) fn receive_suspicion(a: &mut Protocol, incarnation: u64, accuser: &str, ms: u64) {
+    let dead = false;
+    receive_accusation(a, incarnation, dead, accuser, ms);
+}
+
+/// Delivers a report from `c` that `b` is dead.
+pub(super) fn receive_death_report(a: &mut Protocol, incarnation: u64, accuser: &str, ms: u64) {
+    let dead = true;
+    receive_accusation(a, incarnation, dead, accuser, ms);
+}
+
+fn receive_accusation(a: &mut Protocol, incarnation: u64, dead: bool, accuser: &str, ms: u64) {
     let epoch = config("b").epoch;
     let accusation = Accusation {
         node_id: id("b"),
@@ -104,7 +115,8 @@ pub(super) fn run(a: &mut Protocol, to_ms: u64) -> Vec<Output> {
     while let Some(deadline) = a.poll_timeout()
         && deadline.as_micros() <= to_ms * 1_000
     {
-        a.handle_timeout(at(deadline.as_micros().div_ceil(1_000)));
+        let deadline_ms = deadline.as_micros().div_ceil(1_000);
+        a.handle_timeout(at(deadline_ms));
         outputs.extend(drain(a));
     }
     outputs

@@ -5,8 +5,8 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::member_fixtures::{
-    a_knowing_b, accuse, claim, leave_claim, receive_claim, receive_claim_from, run, status,
-    tagged_claim,
+    a_knowing_b, claim, leave_claim, receive_claim, receive_claim_from, receive_death_report,
+    receive_suspicion, run, status, tagged_claim,
 };
 use crate::{
     Error, EventKind, NodeStatus,
@@ -53,7 +53,8 @@ fn a_claim_whose_certificate_is_unknown_is_requested() {
     assert_eq!(status(&a), None);
     let requests = sent(&drain(&mut a));
     assert_eq!(requests.len(), 1);
-    assert_eq!(part_kinds(&requests[0].1)[0], kind::NEED_CLAIM);
+    let (_, request) = &requests[0];
+    assert_eq!(part_kinds(request)[0], kind::NEED_CLAIM);
 
     // At most two requests a second, however often the claim arrives.
     receive_claim(&mut a, &without_chain, 2);
@@ -66,6 +67,7 @@ fn a_claim_whose_certificate_is_unknown_is_requested() {
 #[test]
 fn claims_are_ordered_by_epoch_then_incarnation_then_leave() {
     let epoch = config("b").epoch;
+    // Epoch offset, incarnation and leave flag, in ascending order of precedence.
     let claims = [
         (0, 1, true),
         (0, 2, false),
@@ -119,7 +121,7 @@ fn no_earlier_claim_supersedes_a_leave() {
     assert_eq!(events(&drain(&mut a)), [(EventKind::NodeLeave, "b".into())]);
 
     receive_claim(&mut a, &claim(|body| body.incarnation = 7, "b"), 2);
-    accuse(&mut a, 7, true, "c", 3);
+    receive_death_report(&mut a, 7, "c", 3);
     let later_events = events(&run(&mut a, 30_000));
     for (kind, node) in &later_events {
         assert!(
@@ -165,30 +167,32 @@ fn an_epoch_or_incarnation_more_than_a_day_ahead_is_refused() {
 
 #[test]
 fn an_accusation_counts_by_its_incarnation() {
+    let stored_incarnation = 5;
     for (incarnation, expected) in [
         (4, NodeStatus::Alive),
         (5, NodeStatus::Suspect),
         (6, NodeStatus::Alive),
     ] {
-        let mut a = a_knowing_b(5);
+        let mut a = a_knowing_b(stored_incarnation);
 
-        accuse(&mut a, incarnation, false, "c", 1);
+        receive_suspicion(&mut a, incarnation, "c", 1);
         assert_eq!(status(&a), Some(expected), "incarnation {incarnation}");
 
         let kinds: Vec<_> = sent(&drain(&mut a))
             .iter()
             .map(|(_, message)| part_kinds(message)[0])
             .collect();
-        match incarnation {
-            4 => assert!(
+        if incarnation < stored_incarnation {
+            assert!(
                 kinds.contains(&kind::CLAIM),
                 "the accuser is sent the newer claim"
-            ),
-            6 => assert!(
+            );
+        }
+        if incarnation > stored_incarnation {
+            assert!(
                 kinds.contains(&kind::NEED_CLAIM),
                 "the newer claim is requested"
-            ),
-            _ => {}
+            );
         }
     }
 }
@@ -196,7 +200,7 @@ fn an_accusation_counts_by_its_incarnation() {
 #[test]
 fn a_refutation_ends_a_suspicion_and_an_older_claim_does_not() {
     let mut a = a_knowing_b(5);
-    accuse(&mut a, 5, false, "c", 1);
+    receive_suspicion(&mut a, 5, "c", 1);
     drain(&mut a);
 
     receive_claim(&mut a, &claim(|body| body.incarnation = 5, "b"), 2);
@@ -216,17 +220,18 @@ fn an_accusation_never_outweighs_a_packet_just_received() {
     connect(&mut a, &mut c, at(0));
     drain(&mut a);
 
-    accuse(&mut a, 0, true, "c", 500);
+    receive_death_report(&mut a, 0, "c", 500);
     assert_eq!(status(&a), Some(NodeStatus::Alive));
 
     // The accusation is forwarded, so that the member can refute it.
     let forwarded = sent(&drain(&mut a));
     let receivers: Vec<_> = forwarded.iter().map(|(to, _)| to.as_str()).collect();
     assert_eq!(receivers, ["b"]);
-    b.handle_message(&id("a"), &forwarded[0].1, at(501));
+    let (_, accusation) = &forwarded[0];
+    b.handle_message(&id("a"), accusation, at(501));
     assert_eq!(b.local_node().incarnation, 1);
 
-    accuse(&mut a, 0, false, "c", 5_000);
+    receive_suspicion(&mut a, 0, "c", 5_000);
     assert_eq!(status(&a), Some(NodeStatus::Suspect));
 }
 
@@ -391,7 +396,7 @@ fn differing_claims_under_one_incarnation_are_rate_limited() {
 
 #[test]
 fn a_node_learns_of_a_later_epoch_under_its_id_by_push_pull() {
-    // A second process with the id `b` started and stopped while the first was cut off.
+    // A second process with the id `b` started and stopped while the first was unreachable.
     let (mut a, mut b) = (core("a"), core("b"));
     connect(&mut a, &mut b, at(0));
     wire(&mut a, &mut b, &[]).run(1, 20_000);
@@ -412,7 +417,14 @@ fn a_node_below_an_epoch_that_left_is_sent_that_leave_claim() {
     connect(&mut a, &mut b, at(0));
     wire(&mut a, &mut b, &[]).run(1, 1_000);
 
-    receive_claim_from(&mut a, "b", &claim_at((100_000, 0, true)), 1_001);
+    let later_leave = claim(
+        |body| {
+            body.epoch += 100_000;
+            body.left = true;
+        },
+        "b",
+    );
+    receive_claim_from(&mut a, "b", &later_leave, 1_001);
     assert_eq!(status(&a), Some(NodeStatus::Left));
 
     wire(&mut a, &mut b, &[]).run(1_002, 4_000);
@@ -427,7 +439,8 @@ fn a_node_whose_clock_went_back_raises_its_epoch_above_the_remembered_one() {
     let mut b = core_with("b", |config| config.epoch -= 5_000);
 
     connect(&mut a, &mut b, at(1));
-    assert!((remembered + 1..=remembered + 1_024).contains(&b.local_node().epoch));
+    let step_max = 1_024;
+    assert!((remembered + 1..=remembered + step_max).contains(&b.local_node().epoch));
 }
 
 fn encode_core_hello(claim: SignedClaim) -> Bytes {
@@ -583,7 +596,7 @@ fn a_forgotten_node_that_is_still_connected_must_say_hello_again() {
     });
     assert!(closed_b);
 
-    a.handle_disconnected(&id("b"), CloseCode::UNSPECIFIED, false, at(3));
+    a.handle_disconnected(&id("b"), CloseCode::UNSPECIFIED, NOT_BY_PEER, at(3));
     let mut restarted = core_with("b", |config| config.epoch += 10);
     connect(&mut a, &mut restarted, at(4));
     assert_eq!(status(&a), Some(NodeStatus::Alive));

@@ -57,7 +57,7 @@ fn after_a_deletion(keys: &[&str]) -> (Protocol, Vec<SyncableState>) {
     let provider_records = keys.iter().map(|key| write(&mut a, key, 0)).collect();
     connect_and_sync(&mut a, &mut b, 0);
 
-    b.handle_disconnected(&id("a"), CloseCode::LEFT, true, at(5_000));
+    b.handle_disconnected(&id("a"), CloseCode::LEFT, BY_PEER, at(5_000));
     b.remove(&weights(), keys[0], at(5_000)).unwrap();
     idle(&mut b, 5_000, LATER_MS);
     (b, provider_records)
@@ -92,7 +92,7 @@ fn a_provider_learns_of_the_deletion_from_a_node_that_never_saw_the_tombstone() 
     let mut a = start_core("a", LATER_MS + 5_000);
     let ms = LATER_MS + 10_000;
     connect_and_sync(&mut c, &mut b, LATER_MS);
-    c.handle_disconnected(&id("b"), CloseCode::LEFT, true, at(LATER_MS + 5_000));
+    c.handle_disconnected(&id("b"), CloseCode::LEFT, BY_PEER, at(LATER_MS + 5_000));
     connect_and_sync(&mut a, &mut c, LATER_MS + 5_000);
 
     assert_eq!(a.broadcast_many(stored.clone(), at(ms)).unwrap(), 0);

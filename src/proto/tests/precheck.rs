@@ -20,6 +20,12 @@ fn precheck(core: &mut Protocol, batch: &RecordBatch) -> (VerifiedSignatures, us
     (verified, selected)
 }
 
+/// The number of a batch's signatures that the core selects for a precheck.
+fn selected_count(core: &mut Protocol, batch: &RecordBatch) -> usize {
+    let (_, selected) = precheck(core, batch);
+    selected
+}
+
 fn deliver(core: &mut Protocol, batch: &RecordBatch, mut verified: VerifiedSignatures) {
     verified.run_with(core, |core| {
         core.handle_message(&id("a"), &message(kind::RECORDS, batch), at(20));
@@ -40,7 +46,7 @@ fn a_prechecked_signature_is_not_verified_again() {
     deliver(&mut b, &batch, verified);
 
     assert_eq!((stored_number(&b, "x"), b.verified_in_core()), (Some(5), 0));
-    assert_eq!(precheck(&mut b, &batch).1, 0, "the record is known");
+    assert_eq!(selected_count(&mut b, &batch), 0, "the record is known");
 }
 
 #[test]
@@ -83,10 +89,10 @@ fn a_record_is_refused_if_its_root_is_distrusted_after_the_precheck() {
 fn a_sender_over_its_rate_limit_gets_no_precheck() {
     let (mut a, mut b, _) = signing_trio();
     let bad = with_forged_value(write_batch(&mut a, "x", 5, 10));
-    assert_eq!(precheck(&mut b, &bad).1, 1);
+    assert_eq!(selected_count(&mut b, &bad), 1);
 
     for _ in 0..limits::MEMBER_REPORTS.burst {
         deliver(&mut b, &bad, VerifiedSignatures::default());
     }
-    assert_eq!(precheck(&mut b, &bad).1, 0);
+    assert_eq!(selected_count(&mut b, &bad), 0);
 }

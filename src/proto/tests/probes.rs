@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::member_fixtures::{a_knowing_b, accuse, run, status};
+use super::member_fixtures::{a_knowing_b, receive_death_report, receive_suspicion, run, status};
 use crate::{
     EventKind, NodeStatus, ProbeOutcome, StateType,
     proto::{Now, Output, Protocol, revocation_lists::ListVerdict, testing::support::*},
@@ -24,8 +24,9 @@ fn a_ping_is_answered_and_measures_the_path() {
     };
     a.handle_message(&id("b"), &message(kind::PING, &ping), at(1));
 
-    let answer = sent(&drain(&mut a));
-    assert_eq!(part_kinds(&answer[0].1)[0], kind::ACK);
+    let answers = sent(&drain(&mut a));
+    let (_, answer) = &answers[0];
+    assert_eq!(part_kinds(answer)[0], kind::ACK);
     assert_eq!(
         b.node(&id("a")).unwrap().rtt,
         Some(Duration::from_micros(500))
@@ -74,7 +75,7 @@ fn a_silent_member_is_suspected_then_declared_dead_then_dialled() {
 
         if ms == 30_000 {
             // The connection times out long after.
-            a.handle_disconnected(&id("b"), CloseCode::UNSPECIFIED, false, at(ms));
+            a.handle_disconnected(&id("b"), CloseCode::UNSPECIFIED, NOT_BY_PEER, at(ms));
         }
         all_outputs.extend(outputs);
     }
@@ -115,8 +116,8 @@ fn a_suspect_that_answers_the_last_check_is_not_declared_dead() {
     connect(&mut a, &mut c, at(0));
     drain(&mut a);
 
-    accuse(&mut a, 0, true, "c", 5_000);
-    accuse(&mut a, 0, true, "d", 5_000);
+    receive_death_report(&mut a, 0, "c", 5_000);
+    receive_death_report(&mut a, 0, "d", 5_000);
     assert_eq!(status(&a), Some(NodeStatus::Suspect));
 
     for ms in (5_000..30_000).step_by(10) {
@@ -144,14 +145,16 @@ fn a_member_falsely_reported_dead_survives_a_short_pause() {
     for ms in 0..2_900 {
         a.handle_timeout(at(ms));
         if ms == 2_500 {
-            accuse(&mut a, 0, true, "c", ms);
+            receive_death_report(&mut a, 0, "c", ms);
             assert_eq!(status(&a), Some(NodeStatus::Suspect));
         }
 
+        let is_b_paused = ms >= 1_000;
         for (to, bytes) in sent(&drain(&mut a)) {
-            let receiver = if to == id("c") { &mut c } else { &mut b };
-            if ms < 1_000 || to == id("c") {
-                receiver.handle_message(&id("a"), &bytes, at(ms));
+            if to == id("c") {
+                c.handle_message(&id("a"), &bytes, at(ms));
+            } else if !is_b_paused {
+                b.handle_message(&id("a"), &bytes, at(ms));
             }
         }
 
@@ -189,8 +192,10 @@ fn solicited_peers_ping_a_suspect_and_confirm_the_suspicion() {
         a.handle_timeout(at(ms));
         for bytes in drain_sent_to(&mut a, "b") {
             let kind = part_kinds(&bytes)[0];
+            if kind == kind::SOLICIT {
+                is_solicited = true;
+            }
             if [kind::SOLICIT, kind::PING, kind::PING_REQ].contains(&kind) {
-                is_solicited |= kind == kind::SOLICIT;
                 b.handle_message(&id("a"), &bytes, at(ms));
             }
         }
@@ -199,8 +204,9 @@ fn solicited_peers_ping_a_suspect_and_confirm_the_suspicion() {
             b.handle_timeout(at(ms));
         }
         let outputs = drain(&mut b);
-        if sent_kinds(&outputs).contains(&kind::SPREAD) {
-            has_accused |= b.node(&id("c")).unwrap().status != NodeStatus::Alive;
+        let has_spread = sent_kinds(&outputs).contains(&kind::SPREAD);
+        if has_spread && b.node(&id("c")).unwrap().status != NodeStatus::Alive {
+            has_accused = true;
         }
         for (to, bytes) in sent(&outputs) {
             if to.as_str() == "a" {
@@ -251,7 +257,7 @@ fn a_node_without_answers_reports_isolation_and_dials_the_dead() {
 #[test]
 fn a_paused_process_does_not_blame_its_peers_for_the_silence() {
     let mut a = a_knowing_b(0);
-    accuse(&mut a, 0, false, "c", 10);
+    receive_suspicion(&mut a, 0, "c", 10);
     assert_eq!(status(&a), Some(NodeStatus::Suspect));
 
     // A minute passes in which this process does not run.
@@ -286,7 +292,7 @@ fn a_pause_is_detected_by_whichever_input_comes_first() {
     let mut undetected_by = Vec::new();
     for (name, input) in inputs {
         let mut a = a_knowing_b(0);
-        accuse(&mut a, 0, false, "c", 10);
+        receive_suspicion(&mut a, 0, "c", 10);
 
         input(&mut a, at(60_000));
         if a.counters().late_wakeups == 0 {
@@ -298,23 +304,22 @@ fn a_pause_is_detected_by_whichever_input_comes_first() {
         assert_eq!(a.counters().late_wakeups, 1, "{name}");
     }
 
-    assert_eq!(undetected_by, [""; 0]);
+    assert_eq!(undetected_by, Vec::<&str>::new());
 }
 
 #[test]
 fn a_close_with_the_code_left_is_a_leave_and_any_other_a_reason_to_probe() {
-    for (code, expected) in [
-        (CloseCode::LEFT, NodeStatus::Left),
-        (CloseCode::UNSPECIFIED, NodeStatus::Alive),
+    for (code, expected, expected_probes) in [
+        (CloseCode::LEFT, NodeStatus::Left, 0),
+        (CloseCode::UNSPECIFIED, NodeStatus::Alive, 1),
     ] {
         let (mut a, mut b) = (core("a"), core("b"));
         connect(&mut a, &mut b, at(0));
         let probes = a.counters().probes;
 
-        a.handle_disconnected(&id("b"), code, true, at(10));
+        a.handle_disconnected(&id("b"), code, BY_PEER, at(10));
 
         assert_eq!(status(&a), Some(expected));
-        let expected_probes = u64::from(code == CloseCode::UNSPECIFIED);
         assert_eq!(a.counters().probes - probes, expected_probes);
     }
 }
@@ -329,9 +334,11 @@ fn a_peer_at_its_connection_limit_is_dialled_only_on_demand() {
         connect(&mut a, &mut b, at(0));
         let probes = a.counters().probes;
 
-        a.handle_disconnected(&id("b"), code, true, at(10));
-        let next_ms = a.poll_timeout().unwrap().as_micros() / 1_000;
-        let outputs = run(&mut a, next_ms.clamp(11, 500));
+        a.handle_disconnected(&id("b"), code, BY_PEER, at(10));
+        let next_timer_ms = a.poll_timeout().unwrap().as_micros() / 1_000;
+        // Run to the next timer: past the close, but for half a second at most.
+        let end_ms = next_timer_ms.clamp(11, 500);
+        let outputs = run(&mut a, end_ms);
         let dialled = outputs
             .iter()
             .filter(|output| matches!(output, Output::Dial { .. }))

@@ -18,13 +18,16 @@ use crate::{
 /// The kind of a part from a later version, which this node skips.
 const UNKNOWN_KIND: u8 = kind::NEXT + 73;
 
+/// The epoch of the sources that these tests invent.
+const SOURCE_EPOCH: u64 = 5;
+
 /// Records of a departed node, a kibibyte each.
 fn batch_of_departed(seqs: impl Iterator<Item = u64>) -> RecordBatch {
     let records = seqs.map(large_record).collect();
     RecordBatch {
         state_type: routes_name(),
         source: id("gone"),
-        epoch: 5,
+        epoch: SOURCE_EPOCH,
         records,
         carried: Vec::new(),
     }
@@ -54,13 +57,15 @@ fn dots(source: &str, ranges: &[(u64, u64)]) -> Dots {
     Dots {
         state_type: routes_name(),
         source: id(source),
-        epoch: 5,
+        epoch: SOURCE_EPOCH,
         ranges: ranges.to_vec(),
     }
 }
 
 fn known_dots(core: &Protocol, source: &str) -> Ranges {
-    core.store.ranges(&routes(), &id(source), 5).clone()
+    core.store
+        .ranges(&routes(), &id(source), SOURCE_EPOCH)
+        .clone()
 }
 
 #[test]
@@ -98,6 +103,7 @@ fn pass_both_ways(link: &mut Wire<'_>, ms: u64) -> bool {
     has_sent || has_answered
 }
 
+// A `Bygone` frame lists the dots that its sender has retired.
 #[test]
 fn bygone_dots_without_records_block_no_exchange() {
     let (mut a, mut b) = pair();
@@ -262,8 +268,9 @@ fn open_from(a: &mut Protocol, peer: &str, stream: StreamId, ms: u64) {
 
 /// The opening frame of a peer that has records of the type `routes`.
 fn open_with_routes() -> Bytes {
+    let digest = 7;
     let open = ExchangeOpen {
-        types: vec![(routes_name(), 7)],
+        types: vec![(routes_name(), digest)],
         ..empty_open()
     };
     message(kind::OPEN, &open)
@@ -282,7 +289,7 @@ fn a_peer_that_sends_useless_bytes_slowly_is_replaced() {
         let has_rival = rival_stream != first_stream
             && a.running_exchanges().any(|stream| *stream == rival_stream);
         if !has_rival {
-            rival_stream = StreamId(rival_stream.0 + 2);
+            rival_stream = StreamId(rival_stream.0 + 2); // a peer's streams have even numbers
             rival_attempts += 1;
             open_from(&mut a, "c", rival_stream, second * 1_000);
         }
@@ -302,7 +309,7 @@ fn a_peer_that_sends_useless_bytes_slowly_is_replaced() {
         reset_second.is_some_and(|second| (120..190).contains(&second)),
         "{reset_second:?}"
     );
-    assert!(rival_attempts <= 5, "{rival_attempts} trials");
+    assert!(rival_attempts <= 5, "{rival_attempts} attempts");
 }
 
 #[test]
@@ -356,12 +363,16 @@ mod slow {
     fn invented_epochs_do_not_crowd_out_a_members_records() {
         let (mut a, mut b) = pair();
         // The peer invents epochs under other names, and under its own.
-        let invented = (0..70_000).map(|number| match number % 20 {
-            0 => Dots {
-                epoch: 5 + number,
-                ..dots("a", &[(1, 1)])
-            },
-            _ => dots(&format!("n{number}"), &[(1, 1)]),
+        let invented = (0..70_000).map(|number| {
+            let is_under_own_name = number % 20 == 0;
+            if is_under_own_name {
+                Dots {
+                    epoch: SOURCE_EPOCH + number,
+                    ..dots("a", &[(1, 1)])
+                }
+            } else {
+                dots(&format!("n{number}"), &[(1, 1)])
+            }
         });
         let covers = Covers {
             vectors: invented.collect(),

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::member_fixtures::{a_knowing_b, accuse, claim, receive_claim, run, status};
+use super::member_fixtures::{a_knowing_b, claim, receive_claim, receive_suspicion, run, status};
 use crate::{
     NodeStatus,
     proto::{Output, Protocol, ProtocolConfig, testing::support::*, timers::Timer},
@@ -54,7 +54,7 @@ fn a_shorter_interval_applies_immediately_and_a_longer_one_from_the_next_tick() 
 fn a_running_suspicion_follows_the_new_settings() {
     for (interval_ms, dead_by_ms) in [(1_000, 40_000), (100, 5_000)] {
         let mut a = a_knowing_b(0);
-        accuse(&mut a, 0, false, "c", 1);
+        receive_suspicion(&mut a, 0, "c", 1);
         assert_eq!(status(&a), Some(NodeStatus::Suspect));
 
         reconfigure_with(&mut a, 2, |new| {
@@ -64,9 +64,11 @@ fn a_running_suspicion_follows_the_new_settings() {
 
         let remaining = a.explain(&id("b")).unwrap().suspicion_ends_in.unwrap();
         // Three nodes: the longest suspicion is 6 · 3 intervals.
+        let longest_suspicion_ms = u128::from(6 * 3 * interval_ms);
+        let precision_ms = 10;
         assert_eq!(
-            remaining.as_millis().div_ceil(10),
-            u128::from(interval_ms * 18).div_ceil(10),
+            remaining.as_millis().div_ceil(precision_ms),
+            longest_suspicion_ms.div_ceil(precision_ms),
             "{remaining:?}"
         );
         let deadline = a.cx.io.timers.deadline(&Timer::Suspicion(id("b"))).unwrap();
@@ -95,7 +97,8 @@ fn dials_to_b(outputs: &[Output]) -> usize {
 #[test]
 fn reconfiguration_keeps_the_nodes_identity() {
     let mut a = core_with("a", |config| config.zone = Some("fra".into()));
-    a.set_sync(&crate::StateType::HEALTH, false, at(0));
+    let is_enabled = false;
+    a.set_sync(&crate::StateType::HEALTH, is_enabled, at(0));
     let before = a.local_node();
 
     reconfigure_with(&mut a, 1, |new| {

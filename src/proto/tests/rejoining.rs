@@ -23,6 +23,7 @@ fn report_epoch(a: &mut Protocol, epoch_offset: u64, row_status: RowStatus, ms: 
 }
 
 fn report_claim(a: &mut Protocol, epoch: u64, row_status: RowStatus, claim: &SignedClaim, ms: u64) {
+    // Each report uses a new stream, and a peer's streams have even numbers.
     let stream = StreamId(ms * 2);
     let row = MemberRow {
         node_id: id("b"),
@@ -125,7 +126,7 @@ fn an_established_member_is_not_announced_by_every_new_peer() {
     connect(&mut a, &mut b, at(0));
     a.handle_timeout(at(50));
 
-    for (name, ms, knows_a) in [("c", 100, true), ("d", 200, false)] {
+    for (name, ms, knows_a, expected_announcements) in [("c", 100, true, 0), ("d", 200, false, 1)] {
         let mut newcomer = core(name);
         if knows_a {
             let claim = a.cx.members.claim_with_chain(&id("a")).unwrap();
@@ -138,7 +139,7 @@ fn an_established_member_is_not_announced_by_every_new_peer() {
         a.handle_timeout(at(ms + 2));
 
         let announcements = a.counters().batches_spread - before;
-        assert_eq!(announcements, u64::from(!knows_a), "{name}");
+        assert_eq!(announcements, expected_announcements, "{name}");
     }
 }
 
@@ -269,7 +270,7 @@ fn an_unknown_member_reported_dead_is_stored_as_dead() {
 fn a_forgotten_node_that_returns_is_made_to_refute() {
     let (mut a, mut b) = (core("a"), core("b"));
     connect(&mut a, &mut b, at(0));
-    a.handle_disconnected(&id("b"), CloseCode::LEFT, true, at(1));
+    a.handle_disconnected(&id("b"), CloseCode::LEFT, BY_PEER, at(1));
     a.forget(&id("b"), at(2)).unwrap();
     assert_eq!(status(&a), None);
 
@@ -310,7 +311,7 @@ fn an_unsigned_leave_ends_when_the_node_reconnects() {
     // The sender may be lying, to keep two halves of a cluster apart.
     let (mut a, mut b) = (core("a"), core("b"));
     connect(&mut a, &mut b, at(0));
-    a.handle_disconnected(&id("b"), CloseCode::LEFT, true, at(1));
+    a.handle_disconnected(&id("b"), CloseCode::LEFT, BY_PEER, at(1));
     drain(&mut a);
 
     let dials_b = |output: &Output| matches!(output, Output::Dial { to, .. } if *to == id("b"));
@@ -335,9 +336,10 @@ fn the_status_of_the_latest_epoch_wins() {
         (Left, RowStatus::Dead, Alive, Some(EventKind::NodeJoin)), // until it is found silent
     ] {
         let mut a = a_knowing_b(0);
-        match status_before {
-            Dead => kill(&mut a, &id("b"), 5),
-            _ => a.handle_disconnected(&id("b"), CloseCode::LEFT, true, at(5)),
+        if status_before == Dead {
+            kill(&mut a, &id("b"), 5);
+        } else {
+            a.handle_disconnected(&id("b"), CloseCode::LEFT, BY_PEER, at(5));
         }
         run(&mut a, 6);
 
@@ -427,7 +429,7 @@ fn isolated_node() -> Protocol {
 
     for number in 0..8 {
         let id = id(&format!("n{number}"));
-        a.handle_disconnected(&id, CloseCode::UNSPECIFIED, false, at(10));
+        a.handle_disconnected(&id, CloseCode::UNSPECIFIED, NOT_BY_PEER, at(10));
         kill(&mut a, &id, 10);
     }
 
@@ -513,9 +515,9 @@ fn an_exchange_with_a_forgotten_member_ends_with_its_connection() {
     receive_claim(&mut a, &claim(|body| body.left = true, "b"), 2);
     a.forget(&id("b"), at(3)).unwrap();
 
-    a.handle_disconnected(&id("b"), CloseCode::UNSPECIFIED, false, at(4));
+    a.handle_disconnected(&id("b"), CloseCode::UNSPECIFIED, NOT_BY_PEER, at(4));
     let exchanges_with_c = a.running_exchanges().len();
-    a.handle_disconnected(&id("c"), CloseCode::UNSPECIFIED, false, at(4));
+    a.handle_disconnected(&id("c"), CloseCode::UNSPECIFIED, NOT_BY_PEER, at(4));
     assert_eq!(a.running_exchanges().len(), 0, "{exchanges_with_c} before");
 }
 
@@ -527,7 +529,7 @@ fn a_ping_that_went_into_a_dead_connection_is_sent_again() {
     drain(&mut a);
 
     // The old process is gone, and its successor has reset the connection.
-    a.handle_disconnected(&id("b"), CloseCode::UNSPECIFIED, false, at(11));
+    a.handle_disconnected(&id("b"), CloseCode::UNSPECIFIED, NOT_BY_PEER, at(11));
 
     let messages = drain_sent_to(&mut a, "b");
     let pings = messages

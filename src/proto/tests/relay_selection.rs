@@ -13,6 +13,7 @@ use crate::{
 type Cores = BTreeMap<NodeId, Protocol>;
 
 /// A fleet whose members are all connected to one another, except for the pairs in `unconnected`.
+/// `zones` has the zone number of each member, where 0 means no zone.
 pub(super) fn fleet(zones: &[u8], unconnected: &BTreeSet<(usize, usize)>) -> Cores {
     let mut cores = Vec::new();
     for (number, &zone) in zones.iter().enumerate() {
@@ -47,9 +48,9 @@ pub(super) fn fleet(zones: &[u8], unconnected: &BTreeSet<(usize, usize)>) -> Cor
 /// Broadcasts from the first node; returns the receivers and the number of hand-offs.
 fn broadcast(fleet: &mut Cores) -> (BTreeSet<NodeId>, u64) {
     let before = total_handoffs(fleet);
-    let first = fleet.first_key_value().unwrap().0.clone();
+    let first = fleet.keys().next().unwrap().clone();
 
-    let value = "x".repeat(2_000); // too long for second copies
+    let value = "x".repeat(2_000); // too large to be sent with redundant copies
     write_at(fleet, &first, &value);
     deliver_all(fleet, vec![first], 1_000, |_, _| true);
 
@@ -70,7 +71,8 @@ fn deliver_all(
     is_open: impl Fn(&NodeId, &NodeId) -> bool,
 ) {
     while let Some(from) = senders.pop() {
-        for (to, bytes) in sent(&drain(fleet.get_mut(&from).unwrap())) {
+        let sender = fleet.get_mut(&from).unwrap();
+        for (to, bytes) in sent(&drain(sender)) {
             if is_open(&from, &to) {
                 let receiver = fleet.get_mut(&to).unwrap();
                 receiver.handle_message(&from, &bytes, at(ms));
@@ -114,7 +116,7 @@ fn an_update_crosses_to_each_other_zone_once() {
     assert_eq!((receivers.len(), copies), (30, 29));
 }
 
-/// A partial cut: some pairs see one another only through third parties.
+/// A partial partition: some pairs reach one another only through third parties.
 #[test]
 fn a_connected_neighbour_is_chosen_as_relay_for_an_unconnected_range() {
     for unconnected_index in 1..9 {
@@ -122,7 +124,7 @@ fn a_connected_neighbour_is_chosen_as_relay_for_an_unconnected_range() {
         let names: Vec<_> = fleet.keys().cloned().collect();
         for (node, peer) in [(0, unconnected_index), (unconnected_index, 0)] {
             let core = fleet.get_mut(&names[node]).unwrap();
-            core.handle_disconnected(&names[peer], CloseCode::UNSPECIFIED, false, at(900));
+            core.handle_disconnected(&names[peer], CloseCode::UNSPECIFIED, NOT_BY_PEER, at(900));
             drain(core);
         }
 
@@ -137,9 +139,9 @@ fn a_connected_neighbour_is_chosen_as_relay_for_an_unconnected_range() {
         assert_eq!(
             nodes_with_record(&fleet).len(),
             9,
-            "{unconnected} is cut off"
+            "{unconnected} is not connected"
         );
-        assert_eq!(total_detours(&fleet), 1, "{unconnected} is cut off");
+        assert_eq!(total_detours(&fleet), 1, "{unconnected} is not connected");
         assert_eq!(
             total_handoffs(&fleet) - before,
             9,
@@ -148,14 +150,15 @@ fn a_connected_neighbour_is_chosen_as_relay_for_an_unconnected_range() {
     }
 }
 
-/// Two relays outside a range must not hand it back and forth.
+/// A detour hands a range to a relay outside it. Two such relays must not pass the range back and
+/// forth.
 #[test]
 fn a_detour_is_not_detoured_again() {
     let mut fleet = fleet(&[0; 9], &BTreeSet::new());
     let names: Vec<_> = fleet.keys().cloned().collect();
     for name in &names[..8] {
         let core = fleet.get_mut(name).unwrap();
-        core.handle_disconnected(&names[8], CloseCode::UNSPECIFIED, false, at(900));
+        core.handle_disconnected(&names[8], CloseCode::UNSPECIFIED, NOT_BY_PEER, at(900));
         drain(core);
     }
 
@@ -225,7 +228,8 @@ mod slow {
                 "{reached} of {nodes}, {unconnected:?}"
             );
 
-            let max_copies = nodes as u64 + 2 * unconnected.len() as u64;
+            let extra_copies_per_pair = 2;
+            let max_copies = (nodes + extra_copies_per_pair * unconnected.len()) as u64;
             prop_assert!(copies <= max_copies, "{copies} copies for {nodes} nodes");
         });
     }
@@ -266,8 +270,9 @@ mod slow {
 
             for ms in 1_000..1_028 {
                 for name in &names {
-                    fleet.get_mut(name).unwrap().handle_timeout(at(ms));
-                    for (to, bytes) in sent(&drain(fleet.get_mut(name).unwrap())) {
+                    let sender = fleet.get_mut(name).unwrap();
+                    sender.handle_timeout(at(ms));
+                    for (to, bytes) in sent(&drain(sender)) {
                         if to == *dead || name == dead {
                             continue;
                         }
@@ -294,7 +299,11 @@ mod slow {
                 core.cx.now = at(period * 1_000);
                 let target = core.swim.probe_slots.target(&mut core.cx).unwrap();
                 assert!(core.choose_overlay().contains(&target));
-                assert_eq!(core.cx.pick_alive_near(&target, 3).len(), 3);
+                let helper_count = 3;
+                assert_eq!(
+                    core.cx.pick_alive_near(&target, helper_count).len(),
+                    helper_count
+                );
                 probed.insert(target);
             }
             assert_eq!(probed.len(), cores.len(), "each node is probed once");

@@ -11,6 +11,9 @@ use crate::{
     },
 };
 
+/// The number of records that one pull of new signatures requests.
+const PAGE_RECORDS: u64 = 64;
+
 #[test]
 fn after_a_new_certificate_live_records_are_signed_again_under_the_same_dots() {
     let (mut a, keys) = renewable("a", Signed::All);
@@ -152,7 +155,10 @@ fn lost_signatures_are_pulled_page_by_page_and_then_no_more() {
     assert!(!b.has_records_by(&id("a"), old_chain));
 
     wire(&mut a, &mut b, &[]).run(13_000, 25_000);
-    assert_eq!(a.counters().pulls_served - before, 1_500_u64.div_ceil(64));
+    assert_eq!(
+        a.counters().pulls_served - before,
+        1_500_u64.div_ceil(PAGE_RECORDS)
+    );
     b.check();
 }
 
@@ -162,8 +168,10 @@ fn an_old_signature_is_found_behind_pages_of_new_ones() {
     let claim = a.cx.members.claim_with_chain(&id("a")).unwrap();
     receive_part(&mut b, "a", kind::CLAIM, &claim, 400);
 
-    for first in (1..1_500).step_by(64) {
-        let last = (first + 63).min(1_499);
+    // Pull every record except the last.
+    for first in (1..1_500).step_by(usize::try_from(PAGE_RECORDS).unwrap()) {
+        let page_end = first + PAGE_RECORDS - 1;
+        let last = page_end.min(1_499);
         pull_from(&mut a, (first, last), 400);
     }
 

@@ -162,22 +162,31 @@ pub(super) fn receive_exchange(
     }
 }
 
-fn dots(per_node: bool, source: &Protocol, ranges: &[(u64, u64)]) -> Dots {
+/// Dots of the current epoch of `source`, in the shared type `routes`.
+fn shared_dots(source: &Protocol, ranges: &[(u64, u64)]) -> Dots {
+    dots(&routes(), source, ranges)
+}
+
+/// Dots of the current epoch of `source`, in the per-node type `routes`.
+fn per_node_dots(source: &Protocol, ranges: &[(u64, u64)]) -> Dots {
+    dots(&StateType::per_node("routes"), source, ranges)
+}
+
+fn dots(state_type: &StateType, source: &Protocol, ranges: &[(u64, u64)]) -> Dots {
     Dots {
-        state_type: TypeName {
-            name: "routes".into(),
-            per_node,
-        },
+        state_type: TypeName::from(state_type),
         source: source.id().clone(),
         epoch: source.local_node().epoch,
         ranges: ranges.to_vec(),
     }
 }
 
+/// A frame that reports the records of these dots as deleted.
 fn bygone_frame(dots: Vec<Dots>) -> Bytes {
     message(kind::BYGONE, &Bygone { dots })
 }
 
+/// A frame that makes the receiver count these dots as known.
 fn covers_frame(dots: Dots, floors: Vec<u64>) -> Bytes {
     let vectors = vec![dots];
     message(kind::COVERS, &Covers { vectors, floors })
@@ -196,10 +205,10 @@ fn a_record_whose_dot_was_falsely_covered_is_resent() {
     let mut malicious = core("c");
     connect(&mut b, &mut malicious, at(50));
 
-    let covers = covers_frame(dots(false, &a, &[(1, 1)]), vec![0]);
+    let covers = covers_frame(shared_dots(&a, &[(1, 1)]), vec![0]);
     receive_exchange(&mut b, "c", 3_000, vec![covers], 60);
     drain(&mut malicious);
-    b.handle_disconnected(&id("c"), CloseCode::LEFT, true, at(70));
+    b.handle_disconnected(&id("c"), CloseCode::LEFT, BY_PEER, at(70));
 
     put(&mut a, 7, 100);
     wire(&mut a, &mut b, &[]).run(100, 400);
@@ -212,6 +221,11 @@ fn a_record_whose_dot_was_falsely_covered_is_resent() {
     assert_eq!(a.counters().records_healed + b.counters().records_healed, 1);
 }
 
+/// A stream number for a peer's `number`th exchange. A peer's streams have even numbers.
+fn nth_peer_stream(number: u64) -> u64 {
+    3_000 + 2 * number
+}
+
 /// Sends a peer's vector and hash, aborts the exchange, and returns whether a full comparison
 /// follows.
 fn starts_comparison(
@@ -221,13 +235,14 @@ fn starts_comparison(
     (vectors, permanent_hashes): (Vec<Dots>, Vec<u64>),
     ms: u64,
 ) -> bool {
+    let differing_digest = 99;
     let open = ExchangeOpen {
-        types: vec![(TypeName::from(state_type), 99)],
+        types: vec![(TypeName::from(state_type), differing_digest)],
         ..empty_open()
     };
     let wants = Wants {
         types: vec![state_type.into()],
-        digests: vec![99],
+        digests: vec![differing_digest],
         vectors,
         stays: permanent_hashes,
         ..last_wants()
@@ -275,11 +290,11 @@ fn a_lasting_divergence_of_one_source_is_found_while_others_keep_writing() {
     for (number, (hash, ms)) in (1..).zip(hashes_over_time) {
         let busy_source = Dots {
             source: id("s"),
-            ..dots(false, &a, &[(1, number)])
+            ..shared_dots(&a, &[(1, number)])
         };
-        let vectors = vec![dots(false, &a, &[(1, 1)]), busy_source];
+        let vectors = vec![shared_dots(&a, &[(1, 1)]), busy_source];
         let report = (vectors, vec![hash, 0]);
-        let exchange = ("a", 3_000 + 2 * number);
+        let exchange = ("a", nth_peer_stream(number));
         answers.push(starts_comparison(&mut b, exchange, &routes(), report, ms));
     }
 
@@ -301,8 +316,9 @@ fn a_divergent_register_is_found_immediately_however_fast_its_owner_writes() {
         publish(&mut a, &state_type, "x", &number, ms);
         wire(&mut a, &mut b, &[]).run(ms, ms + 50);
 
-        let report = (vec![dots(true, &a, &[(1, number)])], vec![number]);
-        let exchange = ("a", 3_000 + 2 * number);
+        let changing_hash = number;
+        let report = (vec![per_node_dots(&a, &[(1, number)])], vec![changing_hash]);
+        let exchange = ("a", nth_peer_stream(number));
         let is_started = starts_comparison(&mut b, exchange, &state_type, report, ms + 60);
         answers.push(is_started);
     }
@@ -324,7 +340,8 @@ fn a_full_comparison_with_a_malicious_peer_does_not_prevent_others() {
     let mut malicious = core("c");
     connect(&mut b, &mut malicious, at(200));
     let answers = [3_001, 3_003].map(|stream| {
-        let report = (vec![dots(false, &a, &[(1, 1)])], vec![5]);
+        let false_hash = 5;
+        let report = (vec![shared_dots(&a, &[(1, 1)])], vec![false_hash]);
         starts_comparison(&mut b, ("c", stream), &routes(), report, 300)
     });
     assert_eq!((answers, stored_number(&b)), ([false, true], None));
@@ -421,7 +438,7 @@ fn a_forged_later_epoch_hides_none_of_a_members_writes() {
     };
     let forged_dots = Dots {
         epoch,
-        ..dots(true, &a, &[(1, 9)])
+        ..per_node_dots(&a, &[(1, 9)])
     };
     let frames = vec![
         message(kind::RECORDS, &batch),
@@ -450,9 +467,9 @@ fn an_own_shared_record_falsely_reported_as_deleted_is_restored() {
 
     let mut malicious = core("c");
     connect(&mut a, &mut malicious, at(400));
-    let bygone = bygone_frame(vec![dots(false, &a, &[(1, 1)])]);
+    let bygone = bygone_frame(vec![shared_dots(&a, &[(1, 1)])]);
     receive_exchange(&mut a, "c", 3_000, vec![bygone], 500);
-    a.handle_disconnected(&id("c"), CloseCode::LEFT, true, at(510));
+    a.handle_disconnected(&id("c"), CloseCode::LEFT, BY_PEER, at(510));
     assert_eq!((stored_number(&a), stored_number(&b)), (None, Some(7)));
 
     wire(&mut a, &mut b, &[]).run(510, 30_000);
@@ -470,14 +487,17 @@ fn only_its_live_owner_can_report_a_register_as_bygone() {
     let mut malicious = core("c");
     connect(&mut b, &mut malicious, at(400));
     drain(&mut b);
-    let both_registers = bygone_frame(vec![dots(true, &a, &[(1, 1)]), dots(true, &b, &[(1, 1)])]);
+    let both_registers = bygone_frame(vec![
+        per_node_dots(&a, &[(1, 1)]),
+        per_node_dots(&b, &[(1, 1)]),
+    ]);
     receive_exchange(&mut b, "c", 3_000, vec![both_registers], 500);
     b.handle_timeout(at(600));
     assert_eq!(b.states(&state_type).len(), 2, "both owners are alive");
     assert_eq!(b.counters().bygone_refused, 2);
     assert_eq!(b.counters().records_bygone, 0);
 
-    let by_owner = bygone_frame(vec![dots(true, &a, &[(1, 1)])]);
+    let by_owner = bygone_frame(vec![per_node_dots(&a, &[(1, 1)])]);
     receive_exchange(&mut b, "a", 3_002, vec![by_owner], 700);
     b.handle_timeout(at(800));
     assert_eq!(b.states(&state_type).len(), 1);
@@ -490,7 +510,7 @@ fn a_purge_up_to_the_greatest_dot_terminates() {
     put(&mut a, 1, 100);
     wire(&mut a, &mut b, &[]).run(100, 400);
 
-    let bygone = bygone_frame(vec![dots(false, &a, &[(1, u64::MAX)])]);
+    let bygone = bygone_frame(vec![shared_dots(&a, &[(1, u64::MAX)])]);
     receive_exchange(&mut b, "a", 3_000, vec![bygone], 500);
     for ms in 501..520 {
         b.handle_timeout(at(ms));
@@ -509,9 +529,9 @@ fn an_owner_learns_dots_of_its_earlier_epochs_from_peers() {
 
     let earlier = Dots {
         epoch: 5,
-        ..dots(true, &b, &[(1, 9)])
+        ..per_node_dots(&b, &[(1, 9)])
     };
-    let bygone = bygone_frame(vec![dots(true, &b, &[(1, 1)])]);
+    let bygone = bygone_frame(vec![per_node_dots(&b, &[(1, 1)])]);
     let covers = covers_frame(earlier, vec![9]);
     receive_exchange(&mut b, "a", 3_000, vec![bygone, covers], 500);
     b.handle_timeout(at(600));
@@ -526,10 +546,10 @@ fn bygone_dots_apply_only_when_the_peer_is_done() {
     put(&mut a, 1, 100);
     wire(&mut a, &mut b, &[]).run(100, 400);
 
-    let bygone = bygone_frame(vec![dots(false, &a, &[(1, 1)])]);
+    let bygone = bygone_frame(vec![shared_dots(&a, &[(1, 1)])]);
     let other_source = Dots {
         source: id("c"),
-        ..dots(false, &a, &[(1, 9)])
+        ..shared_dots(&a, &[(1, 9)])
     };
     let epoch = other_source.epoch;
     let covers = covers_frame(other_source, vec![u64::MAX]);
@@ -562,8 +582,8 @@ fn bygone_dots_apply_only_when_the_peer_is_done() {
 #[test]
 fn unordered_bygone_dots_and_a_wrong_number_of_floors_are_malformed() {
     let source = core("a");
-    let bygone = |ranges: &[(u64, u64)]| bygone_frame(vec![dots(false, &source, ranges)]);
-    let covers = |floors| covers_frame(dots(false, &source, &[(1, 1)]), floors);
+    let bygone = |ranges: &[(u64, u64)]| bygone_frame(vec![shared_dots(&source, ranges)]);
+    let covers = |floors| covers_frame(shared_dots(&source, &[(1, 1)]), floors);
 
     for frames in [
         vec![bygone(&[(1, 5)]), bygone(&[(5, 6)])],
@@ -589,7 +609,8 @@ fn refused_records_stay_unknown_despite_coverage() {
         name: "routes".into(),
         per_node: false,
     };
-    let too_far_ahead = lamport::bound(WALL_MS) + (1 << 40);
+    let excess = 1 << 40;
+    let too_far_ahead = lamport::bound(WALL_MS) + excess;
     let records = vec![
         record_with_version(1, 7),
         record_with_version(2, too_far_ahead),
@@ -637,6 +658,7 @@ mod slow {
     #[test]
     fn a_node_with_more_gaps_than_it_may_send_still_syncs() {
         let (mut a, mut b) = pair();
+        // Every even dot is a range of its own.
         let ranges: Vec<_> = (1..=32_768).map(|gap| (gap * 2, gap * 2)).collect();
         for source in 0..40 {
             // Enough ranges to exceed the peer's limit, so the list is truncated.
@@ -665,7 +687,7 @@ mod slow {
         wire(&mut a, &mut c, &[]).run(10, 500);
         assert_eq!(c.states(&state_type).len(), 1);
 
-        // From here on `c` is cut off.
+        // From here on `c` is unreachable.
         connect(&mut a, &mut b, at(500));
         wire(&mut a, &mut b, &[]).run(500, 1_000);
         assert_eq!(b.states(&state_type).len(), 1);

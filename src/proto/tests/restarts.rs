@@ -13,6 +13,8 @@ use super::{
     repair::{put, stored_number},
 };
 
+const NEVER: [u64; 0] = [];
+
 /// A core that looks for peers through the given number of seeds.
 fn joining_core(name: &str, seeds: u64) -> Protocol {
     let mut core = core(name);
@@ -23,11 +25,17 @@ fn joining_core(name: &str, seeds: u64) -> Protocol {
     core
 }
 
-/// The time at which the core reports being synced, within a minute.
+/// Runs the core until it reports being synced, for a minute at most. Returns the time of the
+/// report.
 fn synced_at(core: &mut Protocol, from: u64) -> Option<u64> {
     let is_synced = |output: &Output| matches!(output, Output::Synced { .. });
-    let mut times = (from..from + 60_000).step_by(50);
-    times.find(|ms| run(core, *ms).iter().any(is_synced))
+    for ms in (from..from + 60_000).step_by(50) {
+        let outputs = run(core, ms);
+        if outputs.iter().any(is_synced) {
+            return Some(ms);
+        }
+    }
+    None
 }
 
 #[test]
@@ -131,7 +139,8 @@ fn a_node_that_knows_no_members_yet_confirms_nothing() {
 fn write_and_confirm(core: &mut Protocol, ms: u64) -> Spread {
     put(core, 1, ms);
     let routes = StateType::from("routes");
-    core.confirm(&routes, "x", Duration::from_secs(1), ms, at(ms));
+    let ticket = ms; // distinct for each call
+    core.confirm(&routes, "x", Duration::from_secs(1), ticket, at(ms));
 
     let outputs = run(core, ms + 1_000);
     let holders = outputs.into_iter().find_map(|output| match output {
@@ -160,12 +169,15 @@ fn the_last_synced_node_leaves_once_a_newcomer_has_the_state() {
     assert_eq!(stored_number(&b), Some(7));
 }
 
-/// The times within a span at which an absent member is dialled.
+/// Runs the core from `from` to `to`, and returns the times at which it dials an absent member.
 fn dial_times(core: &mut Protocol, member: &str, from: u64, to: u64) -> Vec<u64> {
-    let times = (from..to).step_by(10);
+    let mut times = Vec::new();
+    for ms in (from..to).step_by(10) {
+        if dials_absent(&run(core, ms), member) {
+            times.push(ms);
+        }
+    }
     times
-        .filter(|ms| dials_absent(&run(core, *ms), member))
-        .collect()
 }
 
 fn dials_absent(outputs: &[Output], member: &str) -> bool {
@@ -186,7 +198,7 @@ fn a_member_that_left_is_dialled_immediately_and_every_second_until_it_is_forgot
     connect(&mut a, &mut b, at(0));
     run(&mut a, 1);
 
-    a.handle_disconnected(&id("b"), CloseCode::LEFT, true, at(10));
+    a.handle_disconnected(&id("b"), CloseCode::LEFT, BY_PEER, at(10));
     let times = dial_times(&mut a, "b", 10, 120_000);
 
     assert!(times[0] <= 100, "{times:?}");
@@ -194,7 +206,7 @@ fn a_member_that_left_is_dialled_immediately_and_every_second_until_it_is_forgot
     assert!((118..=122).contains(&times.len()), "{times:?}");
 
     a.forget(&id("b"), at(120_000)).unwrap();
-    assert_eq!(dial_times(&mut a, "b", 120_000, 125_000), [0; 0]);
+    assert_eq!(dial_times(&mut a, "b", 120_000, 125_000), NEVER);
 }
 
 #[test]
@@ -202,13 +214,13 @@ fn a_member_is_no_longer_dialled_once_it_is_back_or_another_node_has_its_address
     let mut a = after_b_left();
     let mut restarted = core_with("b", |config| config.epoch += 900);
     connect(&mut a, &mut restarted, at(900));
-    assert_eq!(dial_times(&mut a, "b", 900, 1_500), [0; 0], "`b` is back");
+    assert_eq!(dial_times(&mut a, "b", 900, 1_500), NEVER, "`b` is back");
 
     let mut a = after_b_left();
     a.handle_dial_failed(&id("b"), Some(CloseCode::IDENTITY_MISMATCH), at(900));
     assert_eq!(
         dial_times(&mut a, "b", 900, 1_500),
-        [0; 0],
+        NEVER,
         "another node has the address"
     );
 
@@ -225,7 +237,7 @@ fn after_b_left() -> Protocol {
     let (mut a, mut b) = (core("a"), core("b"));
     connect(&mut a, &mut b, at(0));
 
-    a.handle_disconnected(&id("b"), CloseCode::LEFT, true, at(10));
+    a.handle_disconnected(&id("b"), CloseCode::LEFT, BY_PEER, at(10));
     assert_eq!(dial_times(&mut a, "b", 10, 900).len(), 1);
     a
 }
@@ -237,7 +249,7 @@ fn in_a_large_cluster_each_node_seldom_dials_a_departed_member() {
         connect(&mut a, &mut core(&format!("n{number}")), at(0));
     }
 
-    a.handle_disconnected(&id("n7"), CloseCode::LEFT, true, at(10));
+    a.handle_disconnected(&id("n7"), CloseCode::LEFT, BY_PEER, at(10));
 
     // Each of 40 members dials every ten seconds: four dials a second in total.
     let times = dial_times(&mut a, "n7", 10, 60_000);
@@ -283,7 +295,7 @@ fn a_seed_is_contacted_immediately_when_its_member_leaves() {
     a.handle_seed_answer(0, SeedAnswer::Member(id("b")), at(1));
     run(&mut a, 2);
 
-    a.handle_disconnected(&id("b"), CloseCode::LEFT, true, at(500));
+    a.handle_disconnected(&id("b"), CloseCode::LEFT, BY_PEER, at(500));
     assert!(contacts_seed(&run(&mut a, 600)));
 }
 
@@ -294,8 +306,13 @@ fn a_seeds_member_is_pinged_often_enough_to_detect_a_restart_quickly() {
     a.handle_seed_answer(0, SeedAnswer::Member(id("b")), at(1));
     run(&mut a, 1);
 
-    let has_sent = |ms: &u64| !sent(&run(&mut a, *ms)).is_empty();
-    let ping_times: Vec<_> = (10..1_000).step_by(10).filter(has_sent).collect();
+    let mut ping_times = Vec::new();
+    for ms in (10..1_000).step_by(10) {
+        let outputs = run(&mut a, ms);
+        if !sent(&outputs).is_empty() {
+            ping_times.push(ms);
+        }
+    }
 
     assert!(gaps(&ping_times).all(|gap| gap <= 500), "{ping_times:?}");
 }
@@ -326,7 +343,7 @@ fn a_sole_survivor_dials_members_that_it_cannot_suspect_yet() {
 #[test]
 fn a_node_that_leaves_before_its_first_dials_connects_to_announce_the_leave() {
     let mut a = a_knowing_b(0);
-    a.handle_disconnected(&id("c"), CloseCode::LEFT, true, at(1));
+    a.handle_disconnected(&id("c"), CloseCode::LEFT, BY_PEER, at(1));
     drain(&mut a);
 
     a.leave(at(2));

@@ -1,4 +1,6 @@
 //! Tests that ended epochs are forgotten, without losing a write or undoing a deletion.
+//!
+//! A sentinel is the one version vector entry that remains of a source's retired epochs.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -30,7 +32,8 @@ fn cluster(nodes: usize) -> Lockstep {
 impl Lockstep {
     /// Lets days pass, in which the nodes of each group agree.
     fn run_days(&mut self, days: u32, groups: &[&[usize]]) {
-        for _ in 0..2 * days {
+        let half_days = 2 * days;
+        for _ in 0..half_days {
             self.advance(DAY / 2);
             for group in groups {
                 for node in *group {
@@ -80,7 +83,8 @@ impl Lockstep {
     }
 
     fn entry_count(&self, node: usize) -> usize {
-        self.cores[node].store.footprint().0
+        let (entries, _) = self.cores[node].store.footprint();
+        entries
     }
 
     fn values(&self, node: usize, state_type: &StateType) -> BTreeMap<String, u64> {
@@ -232,10 +236,10 @@ enum Step {
     Restart,
     RestartFromFile,
     Days(u32),
-    /// Cuts the cluster in two, or heals it.
+    /// Partitions the cluster in two, or heals it.
     CutOrHeal,
-    /// A malicious peer sends this wall time as its own, as the absence, and as the date of every
-    /// entry.
+    /// A malicious peer sends this wall time as its own, as the absence, and as the timestamp of
+    /// every entry.
     FalseDates(u64),
 }
 
@@ -289,6 +293,9 @@ fn assert_follows_model(per_node: bool, steps: Vec<(usize, Step)>) {
     let mut groups: &[&[usize]] = &[&[0, 1, 2, 3]];
 
     for (number, (node, step)) in (0..).zip(steps) {
+        // Nodes 0 and 1, and nodes 2 and 3, are never partitioned from one another.
+        let partner = node ^ 1;
+
         match step {
             Step::Write => {
                 cluster.write(node, &state_type, &number.to_string(), Some(number));
@@ -304,10 +311,10 @@ fn assert_follows_model(per_node: bool, steps: Vec<(usize, Step)>) {
                     model.remove(&key);
                 }
             }
-            Step::Restart => cluster.rejoin(node, node ^ 1),
+            Step::Restart => cluster.rejoin(node, partner),
             Step::RestartFromFile => {
                 cluster.restart_from_file(node);
-                cluster.exchange(node, node ^ 1);
+                cluster.exchange(node, partner);
             }
             Step::Days(days) => cluster.run_days(days, groups),
             Step::CutOrHeal if groups.len() == 1 => {
@@ -337,31 +344,37 @@ mod slow {
 
     #[test]
     fn spent_epochs_are_retired_although_every_node_restarts_within_the_wait() {
+        let state_types = [routes(), StateType::HEALTH, StateType::CONNTRACK];
+
         for has_file in [false, true] {
             let mut cluster = cluster(2);
             for run in 0..60_u64 {
-                let node = usize::from(run % 2 == 1);
+                let (node, peer) = if run % 2 == 0 { (0, 1) } else { (1, 0) };
                 if has_file {
                     cluster.restart_from_file(node);
                 } else {
                     cluster.restart(node);
                 }
-                cluster.exchange(node, 1 - node);
+                cluster.exchange(node, peer);
 
-                for state_type in [routes(), StateType::HEALTH, StateType::CONNTRACK] {
-                    cluster.write(node, &state_type, "k", Some(run));
+                for state_type in &state_types {
+                    cluster.write(node, state_type, "k", Some(run));
                 }
                 cluster.converge(&[0, 1]);
                 cluster.advance(DAY / 4);
             }
 
             let entries = cluster.entry_count(0);
-            assert!(entries <= 3 * 8, "{entries} of 180 are left");
+            let entries_per_type_max = 8;
+            assert!(
+                entries <= state_types.len() * entries_per_type_max,
+                "{entries} of 180 are left"
+            );
 
             cluster.run_days(2, &[&[0, 1]]);
             assert_eq!(
                 cluster.entry_count(0),
-                2 * 3 + 1,
+                cluster.cores.len() * state_types.len() + 1,
                 "the running epochs, and a sentinel"
             );
             cluster.assert_keys(&routes(), &["k"]);
@@ -395,7 +408,8 @@ mod slow {
         for number in 0..400 {
             cluster.write(0, &numbered_type(number), "k", Some(1));
             cluster.write(0, &numbered_type(number), "k", None);
-            if number % 50 == 49 {
+            let is_end_of_batch = (number + 1) % 50 == 0;
+            if is_end_of_batch {
                 cluster.converge(&[0, 1]);
                 cluster.run_days(1, &[&[0, 1]]);
             }

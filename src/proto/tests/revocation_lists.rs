@@ -1,4 +1,6 @@
-//! Distribution of revocation lists (CRLs).
+//! Distribution of certificate revocation lists (CRLs), which the wire protocol calls lists.
+//!
+//! The `age` of a CRL orders the editions of one issuer: the greater one is newer.
 
 use bytes::Bytes;
 
@@ -23,7 +25,7 @@ fn list(number: u8) -> List {
     }
 }
 
-/// An advertisement of lists, each with its issuer and age.
+/// An advertisement of CRLs, each with its issuer and age.
 fn heads(ages: &[(u64, u8)]) -> Bytes {
     let heads = ages
         .iter()
@@ -35,7 +37,7 @@ fn heads(ages: &[(u64, u8)]) -> Bytes {
     message(kind::LISTS, &ListHeads { heads })
 }
 
-/// A message with the whole of `list(number)`.
+/// A message with all of `list(number)`.
 fn list_message(number: u8) -> Bytes {
     let list = vec![number; 100].into();
     message(kind::LIST, &TheList { issuer: 1, list })
@@ -50,7 +52,7 @@ fn receivers_of(outputs: &[Output], part_kind: u8) -> Vec<String> {
         .collect()
 }
 
-/// The lists that the core has passed to its host for validation.
+/// The CRLs that the core has passed to its host for validation.
 fn lists_to_validate(outputs: &[Output]) -> Vec<List> {
     outputs
         .iter()
@@ -294,7 +296,9 @@ fn a_crl_longer_than_a_frame_arrives_in_pieces_although_one_is_lost() {
         for (_, bytes) in sent(&drain(&mut a)) {
             assert!(bytes.len() <= limits::FRAME_LEN_MAX);
             let is_piece = bytes.len() > limits::DATAGRAM_LEN_MAX;
-            pieces += u32::from(is_piece);
+            if is_piece {
+                pieces += 1;
+            }
 
             let is_lost = is_piece && pieces == 3;
             if !is_lost {
@@ -325,11 +329,12 @@ fn pieces_of_a_crl_are_refused_if_unrequested_of_another_edition_or_endless() {
     let mut a = node_with_two_peers();
     a.handle_message(&id("b"), &heads(&[(1, 8)]), at(1));
 
-    a.handle_message(&id("c"), &piece(8, 0, true), at(2));
-    a.handle_message(&id("b"), &piece(8, 1, true), at(2));
-    a.handle_message(&id("b"), &piece(9, 0, true), at(2));
+    let (last, not_last) = (true, false);
+    a.handle_message(&id("c"), &piece(8, 0, last), at(2));
+    a.handle_message(&id("b"), &piece(8, 1, last), at(2));
+    a.handle_message(&id("b"), &piece(9, 0, last), at(2));
     for index in 0..=64 {
-        a.handle_message(&id("b"), &piece(8, index, false), at(3));
+        a.handle_message(&id("b"), &piece(8, index, not_last), at(3));
     }
 
     assert_eq!(lists_to_validate(&drain(&mut a)), []);

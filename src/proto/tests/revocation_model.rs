@@ -52,6 +52,9 @@ type Replicas = [Register; 4];
 
 const OPERATOR: usize = 0;
 
+/// The votes that an adoption needs.
+const MAJORITY: usize = 3;
+
 /// The records with which a node can start.
 const INITIAL_RECORDS: [Register; 4] = [
     Register::valid(0, '-'),
@@ -120,8 +123,9 @@ fn after_vote(nodes: Replicas, record: Register, has_attacker: bool) -> Vec<Repl
     let holders: Vec<_> = (1..4).filter(|node| nodes[*node] == record).collect();
 
     let mut next = Vec::new();
-    for attacker_votes in 0..=usize::from(has_attacker) {
-        if holders.len() + attacker_votes > 2 {
+    let attacker_votes_options: &[usize] = if has_attacker { &[0, 1] } else { &[0] };
+    for attacker_votes in attacker_votes_options {
+        if holders.len() + attacker_votes >= MAJORITY {
             next.push(with_record(nodes, OPERATOR, record.adopted()));
         } else if !own.is_signer_revoked {
             next.extend(holders.iter().map(|node| with_record(nodes, *node, own)));
@@ -161,15 +165,19 @@ fn violations(rule: OnReport) -> Vec<&'static str> {
 
 /// One of the 256 initial states. Two bits of the number select each node's record.
 fn initial_state(number: usize) -> Replicas {
-    std::array::from_fn(|node| INITIAL_RECORDS[number >> (2 * node) & 3])
+    std::array::from_fn(|node| {
+        let record_index = (number >> (2 * node)) & 0b11;
+        INITIAL_RECORDS[record_index]
+    })
 }
 
 /// All states that can be reached while the attacker is active.
 fn reachable_states(rule: OnReport, initial: Replicas) -> BTreeSet<Replicas> {
+    let has_attacker = true;
     let mut states = BTreeSet::from([initial]);
     let mut pending = vec![initial];
     while let Some(nodes) = pending.pop() {
-        for next in successors(rule, nodes, true) {
+        for next in successors(rule, nodes, has_attacker) {
             if states.insert(next) {
                 pending.push(next);
             }
@@ -180,8 +188,12 @@ fn reachable_states(rule: OnReport, initial: Replicas) -> BTreeSet<Replicas> {
 
 /// Whether all nodes end with the same record of a valid signer, once the attacker has stopped.
 fn converges(rule: OnReport, nodes: Replicas) -> bool {
-    let states = std::iter::successors(Some(nodes), |nodes| successors(rule, *nodes, false).pop());
-    let last = states.take(100).last().unwrap();
+    let has_attacker = false;
+    let step = |nodes: &Replicas| successors(rule, *nodes, has_attacker).pop();
+    let steps_max = 100;
+    let states = std::iter::successors(Some(nodes), step);
+    let last = states.take(steps_max).last().unwrap();
+
     last.iter()
         .all(|record| *record == last[0] && !record.is_signer_revoked)
 }
@@ -193,5 +205,5 @@ fn only_a_vote_keeps_every_view_and_keeps_a_revoked_key_out() {
         violations(OnReport::Adopt),
         ["a forgery is accepted", "a view changes"]
     );
-    assert_eq!(violations(OnReport::Vote), [""; 0]);
+    assert_eq!(violations(OnReport::Vote), Vec::<&str>::new());
 }

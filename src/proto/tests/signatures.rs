@@ -27,6 +27,9 @@ use crate::{
     },
 };
 
+const NOBODY: [&str; 0] = [];
+const NO_KINDS: [u8; 0] = [];
+
 fn receive_batch(to: &mut Protocol, from: &str, batch: &RecordBatch, ms: u64) {
     receive_part(to, from, kind::RECORDS, batch, ms);
 }
@@ -44,9 +47,10 @@ fn dots_of_a(core: &Protocol, epoch: u64) -> &Ranges {
 /// The records of an epoch of `a` that a core stores, in wire form.
 fn records_of_a(core: &Protocol, epoch: u64, ms: u64) -> RecordBatch {
     let dots = dots_of_a(core, epoch);
+    let bytes_max = 9_999;
     let (batch, _) = core
         .store
-        .records_at(&routes(), &id("a"), epoch, dots, 9_999, at(ms));
+        .records_at(&routes(), &id("a"), epoch, dots, bytes_max, at(ms));
     batch.unwrap()
 }
 
@@ -112,7 +116,8 @@ fn a_signed_record_is_accepted_from_any_peer_and_an_altered_one_from_none() {
 #[test]
 fn a_signature_is_valid_in_one_cluster_only() {
     let (mut a, mut b, _) = signing_trio();
-    let [mut other, mut peer] = ["a", "z"].map(|name| renewable_in("other", name, Signed::All).0);
+    let (mut other, _) = renewable_in("other", "a", Signed::All);
+    let (mut peer, _) = renewable_in("other", "z", Signed::All);
     connect(&mut other, &mut peer, at(0));
 
     let batch = write_batch(&mut other, "x", 5, 10);
@@ -176,6 +181,7 @@ fn unsigned_types_cost_no_cryptography() {
         value: Bytes::from_static(b"\x01"),
         proof: Bytes::new(),
     };
+    // The encoding has exactly these fields: an empty proof adds no byte.
     let fields = (
         1_u64,
         "k",
@@ -247,7 +253,8 @@ fn a_chain_is_validated_once_and_again_under_another_identity() {
 
     keys.chain_checks.store(0, SeqCst);
     for number in 0..9 {
-        let batch = write_batch(&mut a, &format!("k{number}"), number, 10 + 5 * number);
+        let write_ms = 10 + 5 * number;
+        let batch = write_batch(&mut a, &format!("k{number}"), number, write_ms);
         receive_batch(&mut c, "a", &batch, 100);
     }
     assert_eq!(keys.chain_checks.load(SeqCst), 1);
@@ -256,7 +263,8 @@ fn a_chain_is_validated_once_and_again_under_another_identity() {
     c.on_new_certificate(at(101));
     keys.chain_checks.store(0, SeqCst);
     for number in 0..9 {
-        let batch = write_batch(&mut a, &format!("k{number}"), number, 110 + 5 * number);
+        let write_ms = 110 + 5 * number;
+        let batch = write_batch(&mut a, &format!("k{number}"), number, write_ms);
         receive_batch(&mut c, "a", &batch, 200);
     }
     assert_eq!(keys.chain_checks.load(SeqCst), 1);
@@ -305,7 +313,7 @@ fn an_unverified_record_is_not_relayed() {
     let outputs = drain(&mut b);
     assert_eq!(
         sent_kinds(&outputs),
-        [0_u8; 0],
+        NO_KINDS,
         "neither relayed nor acknowledged"
     );
     assert_eq!(event_nodes(&outputs, EventKind::RecordForged).len(), 1);
@@ -323,7 +331,7 @@ fn an_unverified_record_is_not_relayed() {
 
     // An altered copy of a known record is not relayed either, or peers would blame this node.
     b.handle_message(&id("m"), &handoff(&[&bad], 2), at(32));
-    assert_eq!(sent_kinds(&drain(&mut b)), [0_u8; 0]);
+    assert_eq!(sent_kinds(&drain(&mut b)), NO_KINDS);
     assert_eq!(b.counters().records_forged, 2);
     assert_eq!(b.counters().batches_withheld, 2);
 }
@@ -344,7 +352,7 @@ fn a_joiner_receives_the_certificates_of_a_departed_writer() {
     wire(&mut a, &mut b, &[kind::SPREAD]).run(100, 101);
     let claim = a.cx.members.claim_with_chain(&id("a")).unwrap();
     receive_part(&mut b, "a", kind::CLAIM, &claim, 101);
-    b.handle_disconnected(&id("a"), CloseCode::LEFT, true, at(102));
+    b.handle_disconnected(&id("a"), CloseCode::LEFT, BY_PEER, at(102));
     assert!(
         !b.store.has_signer(&id("a"), a.own_chain_hash()),
         "the record is signed by the previous certificate"
@@ -383,10 +391,9 @@ fn missing_certificates_are_requested_and_unsolicited_ones_ignored() {
         chain_hash: a.own_chain_hash(),
     };
     let requests = sent(&drain(&mut c));
-    let in_version_2 = |packet: Bytes| Bytes::from([&[2], &packet[1..]].concat());
     assert_eq!(
         requests,
-        [(id("b"), in_version_2(message(kind::NEED_CHAIN, &need)))],
+        [(id("b"), in_version_2(&message(kind::NEED_CHAIN, &need)))],
         "the unsolicited chain was not stored"
     );
     assert_eq!(
@@ -400,10 +407,11 @@ fn missing_certificates_are_requested_and_unsolicited_ones_ignored() {
     let answer = sent(&drain(&mut b));
     assert_eq!(
         answer,
-        [(id("c"), in_version_2(message(kind::CHAIN, &chain)))]
+        [(id("c"), in_version_2(&message(kind::CHAIN, &chain)))]
     );
 
-    c.handle_message(&id("b"), &answer[0].1, at(23));
+    let (_, chain_message) = &answer[0];
+    c.handle_message(&id("b"), chain_message, at(23));
     assert_eq!(
         c.counters().early_syncs,
         1,
@@ -411,6 +419,13 @@ fn missing_certificates_are_requested_and_unsolicited_ones_ignored() {
     );
     receive_batch(&mut c, "b", &batch, 24);
     assert_eq!(stored_number(&c, "x"), Some(5));
+}
+
+/// The packet with its first byte, the wire version, set to 2.
+fn in_version_2(packet: &[u8]) -> Bytes {
+    let mut bytes = packet.to_vec();
+    bytes[0] = 2;
+    bytes.into()
 }
 
 #[test]
@@ -468,7 +483,7 @@ fn a_record_under_an_unknown_root_blames_no_peer_and_its_chain_is_requested_once
     receive_part(&mut c, "m", kind::CHAIN, &answer, 21);
     for ms in [1_000, 2_000, 3_000] {
         receive_batch(&mut c, "m", &batch, ms);
-        assert_eq!(drain_blamed(&mut c), [""; 0]);
+        assert_eq!(drain_blamed(&mut c), NOBODY);
         assert_eq!(count_requests(&mut c, &request), 0);
     }
 
@@ -634,14 +649,15 @@ fn peers_compare_only_the_types_on_whose_signing_they_agree() {
         (Some(3), None)
     );
     assert!(a.counters().records_unsigned > 0);
-    assert_eq!(drain_blamed(&mut a), [""; 0]);
+    assert_eq!(drain_blamed(&mut a), NOBODY);
 }
 
 #[test]
 fn a_disabled_type_is_relayed_unverified_and_without_blame() {
     let (mut a, mut b, _) = signing_trio();
     let (mut c, keys) = renewable("c", Signed::All);
-    c.set_sync(&routes(), false, at(1));
+    let is_enabled = false;
+    c.set_sync(&routes(), is_enabled, at(1));
     connect(&mut a, &mut c, at(1));
     connect(&mut b, &mut c, at(1));
 
@@ -660,7 +676,7 @@ fn a_disabled_type_is_relayed_unverified_and_without_blame() {
         b.handle_message(&id("c"), &bytes, at(21));
     }
     assert_eq!(b.counters().records_forged, 1);
-    assert_eq!(drain_blamed(&mut b), [""; 0]);
+    assert_eq!(drain_blamed(&mut b), NOBODY);
 }
 
 #[test]
@@ -696,6 +712,7 @@ fn a_key_that_refuses_is_retried_once_a_second_whatever_there_is_to_sign() {
     keys.refuses_to_sign.store(true, SeqCst);
 
     for ms in 0..10_000 {
+        // Write every 100 ms, to five types in turn.
         if ms % 100 == 0 {
             let state_type = StateType::shared(format!("type-{}", ms % 500));
             publish(&mut a, &state_type, "k", &ms, ms);

@@ -22,6 +22,8 @@ use crate::{
     },
 };
 
+const RNG_SEED: u64 = 7;
+
 /// Certificates that can be renewed, and that count their verifications.
 pub(super) struct RenewableKeys {
     base: FakeCrypto,
@@ -124,7 +126,7 @@ pub(super) fn renewable_in(
     config.signed = signed;
     config.cluster = cluster.into();
 
-    let core = Protocol::new(config, Arc::clone(&keys) as _, 7, at(0));
+    let core = Protocol::new(config, Arc::clone(&keys) as _, RNG_SEED, at(0));
     (core, keys)
 }
 
@@ -132,13 +134,14 @@ pub(super) fn with_slow_key(name: &str) -> (Protocol, Arc<RenewableKeys>) {
     let (core, keys) = renewable(name, Signed::All);
     keys.is_slow.store(true, SeqCst);
 
-    let core = Protocol::new(core.cx.config, Arc::clone(&keys) as _, 7, at(0));
+    let core = Protocol::new(core.cx.config, Arc::clone(&keys) as _, RNG_SEED, at(0));
     (core, keys)
 }
 
 /// A core that signs all types, and requires signatures on them.
 pub(super) fn signing_core(name: &str) -> Protocol {
-    renewable(name, Signed::All).0
+    let (core, _) = renewable(name, Signed::All);
+    core
 }
 
 pub(super) fn routes() -> StateType {

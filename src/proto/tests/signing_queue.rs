@@ -78,6 +78,12 @@ impl Pair {
         max
     }
 
+    /// Signs all waiting records, and returns how many there were.
+    fn sign_all_records(&mut self) -> usize {
+        let more_than_any_test_writes = 99;
+        self.sign_records(more_than_any_test_writes)
+    }
+
     /// Sets the tag `rack` of `a`.
     fn set_rack(&mut self, rack: &str) {
         let tags = [("rack".into(), rack.into())].into();
@@ -89,16 +95,21 @@ impl Pair {
         self.b.node(&id("a")).unwrap().tags.remove("rack")
     }
 
-    /// Writes a value after two milliseconds, and returns the error if it is refused.
-    fn try_write(&mut self, state_type: &StateType, key: usize, value: &Value) -> Option<Error> {
+    /// Writes a value after two milliseconds.
+    fn try_write(
+        &mut self,
+        state_type: &StateType,
+        key: usize,
+        value: &Value,
+    ) -> Result<(), Error> {
         self.run(2);
 
         let key = key.to_string();
         let options = Options::default();
         let now = at(self.ms);
         self.a
-            .broadcast(state_type, &key, value.clone(), options, now)
-            .err()
+            .broadcast(state_type, &key, value.clone(), options, now)?;
+        Ok(())
     }
 }
 
@@ -118,7 +129,7 @@ fn a_key_that_changes_faster_than_it_is_signed_still_spreads() {
     pair.finish_signing(&first);
     assert_eq!(stored_number(&pair.b, "x"), Some(1));
 
-    assert_eq!(pair.sign_records(99), 1);
+    assert_eq!(pair.sign_all_records(), 1);
     assert_eq!(stored_number(&pair.b, "x"), Some(50));
     assert_eq!(
         pair.a.fingerprint(),
@@ -142,7 +153,7 @@ fn a_push_pull_completes_without_the_records_that_wait_for_the_key() {
     assert_eq!(stored_number(&pair.b, "signed"), Some(1));
     assert_eq!(stored_number(&pair.b, "waits"), None);
 
-    assert_eq!(pair.sign_records(99), 1);
+    assert_eq!(pair.sign_all_records(), 1);
     assert_eq!(stored_number(&pair.b, "waits"), Some(2));
 }
 
@@ -188,7 +199,7 @@ fn a_failed_signature_is_tried_again_after_a_second() {
 
     pair.run(1_001);
     pair.sign_claim();
-    assert_eq!(pair.sign_records(99), 1);
+    assert_eq!(pair.sign_all_records(), 1);
     assert_eq!(pair.a.fingerprint(), pair.b.fingerprint());
 }
 
@@ -265,7 +276,7 @@ fn a_new_key_signs_its_claim_then_new_records_then_the_old_ones_again() {
         Some(1),
         "under its old signature"
     );
-    assert_eq!(pair.sign_records(99), 1);
+    assert_eq!(pair.sign_all_records(), 1);
 }
 
 mod slow {
@@ -276,9 +287,9 @@ mod slow {
         let mut pair = Pair::new();
         let value = Value::encode(&"x".repeat(250_000)).unwrap();
 
-        let first_error = (0..70).find_map(|key| pair.try_write(&routes(), key, &value));
+        let outcome = (0..70).try_for_each(|key| pair.try_write(&routes(), key, &value));
 
-        assert!(matches!(first_error, Some(Error::Overloaded { .. })));
-        assert!(pair.try_write(&StateType::DRAIN, 0, &value).is_none());
+        assert!(matches!(outcome, Err(Error::Overloaded { .. })));
+        assert!(pair.try_write(&StateType::DRAIN, 0, &value).is_ok());
     }
 }

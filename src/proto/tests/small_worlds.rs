@@ -30,6 +30,10 @@ const CONVERGENCE_TIMEOUT_MS: u64 = 60_000;
 /// How long the nodes must stay converged.
 const STABLE_INTERVAL_MS: u64 = 3_000;
 const KEY: &str = "x";
+/// The number that the first stream gets at its accepting end.
+const FIRST_ACCEPTED_STREAM: u64 = 1_000;
+/// The number of states that plain `cargo test` explores in each scenario.
+const QUICK_STATES_MAX: usize = 250;
 
 fn routes() -> StateType {
     StateType::shared("routes")
@@ -92,6 +96,7 @@ struct World {
     performed: BTreeSet<usize>,
     /// The trace so far.
     trace: Vec<Event>,
+    /// The other end of each stream. An end is a node and its number of the stream.
     streams: BTreeMap<(usize, StreamId), (usize, StreamId)>,
     /// Nodes that have left and stopped.
     stopped: BTreeSet<usize>,
@@ -163,8 +168,8 @@ impl World {
 
     fn disconnect(&mut self, closer: usize, peer: usize, code: CloseCode) {
         let now = self.now();
-        self.cores[closer].handle_disconnected(&id(NAMES[peer]), code, false, now);
-        self.cores[peer].handle_disconnected(&id(NAMES[closer]), code, true, now);
+        self.cores[closer].handle_disconnected(&id(NAMES[peer]), code, NOT_BY_PEER, now);
+        self.cores[peer].handle_disconnected(&id(NAMES[closer]), code, BY_PEER, now);
     }
 
     fn deliver(&mut self, from: usize, to: usize, bytes: &Bytes) {
@@ -193,20 +198,8 @@ impl World {
             Output::Send { to, bytes } | Output::SendOnStream { to, bytes } => {
                 self.send(from, node_index(&to), &bytes);
             }
-            Output::Dial { to, .. }
-                if !self.is_exploring && !self.stopped.contains(&node_index(&to)) =>
-            {
-                self.connect(from, node_index(&to));
-            }
-            Output::OpenStream { to, stream } => {
-                let remote_stream = StreamId(1_000 + 2 * self.streams.len() as u64);
-                let remote_end = (node_index(&to), remote_stream);
-                if !self.is_exploring {
-                    self.streams.insert((from, stream), remote_end);
-                    self.streams.insert(remote_end, (from, stream));
-                }
-                self.forward_stream_event(from, stream, StreamEvent::Opened);
-            }
+            Output::Dial { to, .. } => self.dial(from, node_index(&to)),
+            Output::OpenStream { to, stream } => self.open_stream(from, node_index(&to), stream),
             Output::Frame { stream, bytes } => {
                 let remote_end = self.streams.get(&(from, stream));
                 let peer = remote_end.map_or(from, |(peer, _)| *peer);
@@ -219,13 +212,38 @@ impl World {
             }
             Output::Reset { stream } => self.forward_stream_event(from, stream, StreamEvent::Lost),
             Output::Close { peer, code, .. } => self.disconnect(from, node_index(&peer), code),
-            Output::LeaveSpread if !self.is_exploring => {
-                self.stopped.insert(from);
-                for other in (0..NAMES.len()).filter(|other| *other != from) {
-                    self.disconnect(from, other, CloseCode::LEFT);
-                }
-            }
+            Output::LeaveSpread if !self.is_exploring => self.stop(from),
             _ => {}
+        }
+    }
+
+    /// Connects to a running node. During the exploration, only actions make connections.
+    fn dial(&mut self, from: usize, to: usize) {
+        if !self.is_exploring && !self.stopped.contains(&to) {
+            self.connect(from, to);
+        }
+    }
+
+    /// Opens a stream. During the exploration it gets no other end, and so is lost immediately.
+    fn open_stream(&mut self, from: usize, to: usize, stream: StreamId) {
+        if !self.is_exploring {
+            // A core expects even numbers for the streams that its peers open.
+            let even_offset = 2 * self.streams.len() as u64;
+            let remote_end = (to, StreamId(FIRST_ACCEPTED_STREAM + even_offset));
+            self.streams.insert((from, stream), remote_end);
+            self.streams.insert(remote_end, (from, stream));
+        }
+
+        self.forward_stream_event(from, stream, StreamEvent::Opened);
+    }
+
+    /// Stops a node that has left, and closes its connections.
+    fn stop(&mut self, node: usize) {
+        self.stopped.insert(node);
+        for other in 0..NAMES.len() {
+            if other != node {
+                self.disconnect(node, other, CloseCode::LEFT);
+            }
         }
     }
 
@@ -262,9 +280,7 @@ impl World {
     fn successors(&self, actions: &[Action]) -> Vec<Self> {
         let mut successors = Vec::new();
         for node in 0..NAMES.len() {
-            let is_pending =
-                |index: &usize| actions[*index].0 == node && !self.performed.contains(index);
-            let Some(index) = (0..actions.len()).find(is_pending) else {
+            let Some(index) = self.next_action_of(node, actions) else {
                 continue;
             };
 
@@ -288,6 +304,14 @@ impl World {
             world.finish_step();
         }
         successors
+    }
+
+    /// The index of a node's first action that has not been performed.
+    fn next_action_of(&self, node: usize, actions: &[Action]) -> Option<usize> {
+        (0..actions.len()).find(|index| {
+            let (actor, _) = actions[*index];
+            actor == node && !self.performed.contains(index)
+        })
     }
 
     /// Processes the consequences of the last step.
@@ -344,6 +368,7 @@ impl World {
             let source = id(NAMES[write.node]);
             core.store.knows_dot(&routes(), &source, epoch, write.seq)
         });
+        // The later version wins, then the greater source.
         let winner = known_writes.max_by_key(|write| (write.version, write.node));
         let expected = winner.and_then(|write| write.value);
 
@@ -353,14 +378,13 @@ impl World {
     }
 
     /// Hashes the state without times and counters, and optionally the messages sent.
-    fn state_hash(&self, with_messages: bool) -> u64 {
+    fn state_hash(&self, messages: Option<&BTreeSet<Message>>) -> u64 {
         let mut hasher = DefaultHasher::new();
         for core in &self.cores {
             self.hash_core(core, &mut hasher);
         }
 
         self.performed.hash(&mut hasher);
-        let messages = with_messages.then_some(&self.messages);
         messages.hash(&mut hasher);
         hasher.finish()
     }
@@ -422,7 +446,7 @@ impl World {
         self.perform_outputs();
 
         let mut converged_at = None;
-        while converged_at.is_none_or(|start| self.ms < start + STABLE_INTERVAL_MS) {
+        loop {
             self.run_next_timers();
             self.perform_outputs();
             self.check();
@@ -431,6 +455,11 @@ impl World {
                 converged_at.get_or_insert(self.ms);
             } else {
                 converged_at = None;
+            }
+
+            let is_stable = converged_at.is_some_and(|start| self.ms >= start + STABLE_INTERVAL_MS);
+            if is_stable {
+                return;
             }
         }
     }
@@ -483,13 +512,14 @@ fn explore(states_min: usize, actions: &[Action]) {
     let states_max = if cases::all() {
         usize::MAX
     } else {
-        states_min.min(250)
+        states_min.min(QUICK_STATES_MAX)
     };
 
     while states.len() < states_max
         && let Some(world) = worlds.pop()
     {
-        let is_new = states.insert(world.state_hash(true));
+        let state_hash = world.state_hash(Some(&world.messages));
+        let is_new = states.insert(state_hash);
         if !is_new {
             continue;
         }
@@ -497,7 +527,8 @@ fn explore(states_min: usize, actions: &[Action]) {
         worlds.extend(world.successors(actions));
 
         // The final phase drops the messages in flight, so they do not distinguish its runs.
-        let is_new_end = end_states.insert(world.state_hash(false));
+        let no_messages = None;
+        let is_new_end = end_states.insert(world.state_hash(no_messages));
         if is_new_end {
             world.run_to_convergence();
         }
@@ -561,7 +592,7 @@ fn restart(world: &mut World) {
     let now = world.now();
     for other in [A, C] {
         let core = world.core(other);
-        core.handle_disconnected(&id("b"), CloseCode::UNSPECIFIED, false, now);
+        core.handle_disconnected(&id("b"), CloseCode::UNSPECIFIED, NOT_BY_PEER, now);
     }
 
     world.cores[B] = core_with("b", |config| config.epoch += 5);

@@ -8,6 +8,9 @@ use crate::{
     wire::message::{Held, RecordBatch, WireRecord, kind},
 };
 
+/// The number that matches a confirmation with its outcome.
+const TICKET: u64 = 7;
+
 fn value(number: u32) -> Value {
     Value::encode(&number).unwrap()
 }
@@ -139,6 +142,7 @@ fn an_isolated_node_keeps_the_registers_of_the_lost_majority() {
     assert_eq!(a.states(&StateType::HEALTH).len(), 4);
 
     // Only `e` answers; the other three are lost together.
+    let e = &mut others[3];
     let mut isolation_events = 0;
     for ms in (10..60_000).step_by(10) {
         a.handle_timeout(at(ms));
@@ -146,8 +150,8 @@ fn an_isolated_node_keeps_the_registers_of_the_lost_majority() {
         isolation_events += event_nodes(&outputs, EventKind::IsolationSuspected).len();
         for (to, bytes) in sent(&outputs) {
             if to.as_str() == "e" {
-                others[3].handle_message(&id("a"), &bytes, at(ms));
-                deliver(&mut others[3], &mut a, ms);
+                e.handle_message(&id("a"), &bytes, at(ms));
+                deliver(e, &mut a, ms);
             }
         }
     }
@@ -184,7 +188,7 @@ fn an_overloaded_writer_is_refused_but_urgent_writes_pass() {
     let Error::Overloaded { limit, .. } = error else {
         panic!("{error}");
     };
-    assert_eq!(limit, 16_777_216, "{error}");
+    assert_eq!(limit, 16 * 1_024 * 1_024, "{error}");
     assert!(error.to_string().contains("slow down"));
     assert_eq!(a.states(&"bulk".into()).len(), written);
 
@@ -202,7 +206,13 @@ fn a_confirmation_waits_for_no_timer_even_if_its_poll_overtakes_the_record() {
     a.sync_state.set_synced();
 
     put(&mut a, &StateType::DRAIN, "x", 1, 10);
-    a.confirm(&StateType::DRAIN, "x", Duration::from_secs(1), 7, at(10));
+    a.confirm(
+        &StateType::DRAIN,
+        "x",
+        Duration::from_secs(1),
+        TICKET,
+        at(10),
+    );
 
     for (_, bytes) in sent(&drain(&mut a)).into_iter().rev() {
         b.handle_message(&id("a"), &bytes, at(10));
@@ -226,7 +236,7 @@ fn a_confirmation_separates_members_that_have_the_record_miss_it_or_are_silent()
 
     put(&mut a, &StateType::DRAIN, "x", 1, 10);
     let timeout = Duration::from_millis(300);
-    a.confirm(&StateType::DRAIN, "x", timeout, 7, at(10));
+    a.confirm(&StateType::DRAIN, "x", timeout, TICKET, at(10));
 
     let mut outcome = None;
     for ms in 10..400 {
@@ -247,7 +257,11 @@ fn a_confirmation_separates_members_that_have_the_record_miss_it_or_are_silent()
         }
 
         for output in outputs {
-            if let Output::Confirmed { ticket: 7, holders } = output {
+            if let Output::Confirmed {
+                ticket: TICKET,
+                holders,
+            } = output
+            {
                 outcome.get_or_insert((ms, holders));
             }
         }
@@ -307,7 +321,8 @@ fn foreign_records_under_this_nodes_id_raise_its_epoch() {
     };
     a.handle_message(&id("b"), &message(kind::RECORDS, &forged), at(20));
 
-    let raised_epochs = forged_epoch + 1..=forged_epoch + 1_024;
+    let epoch_step_max = 1_024;
+    let raised_epochs = forged_epoch + 1..=forged_epoch + epoch_step_max;
     assert!(raised_epochs.contains(&a.local_node().epoch));
     assert_eq!(a.counters().impersonations, 1);
     assert_eq!(a.counters().epochs_begun, 1);
@@ -367,7 +382,9 @@ mod slow {
         wire(&mut a, &mut b, &[]).run(3, 40_000);
 
         assert!(b.local_node().epoch > epoch, "{}", b.local_node().epoch);
-        assert_eq!(a.fingerprint().1, b.fingerprint().1);
+        let (_, store_hash_of_a) = a.fingerprint();
+        let (_, store_hash_of_b) = b.fingerprint();
+        assert_eq!(store_hash_of_a, store_hash_of_b);
         for core in [&a, &b] {
             let known_dots = core.store.ranges(&StateType::CONNTRACK, &id("b"), epoch);
             let visible = core.states(&StateType::CONNTRACK);

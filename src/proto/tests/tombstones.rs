@@ -15,6 +15,10 @@ use crate::{
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
+// Values for the `is_enabled` argument of `set_sync`.
+const ENABLED: bool = true;
+const DISABLED: bool = false;
+
 /// Sweeps a node, and returns the number of its records and tombstones.
 fn sweep_and_count(cluster: &mut Lockstep, node: usize) -> usize {
     cluster.sweep(node);
@@ -117,7 +121,7 @@ fn observations_are_withdrawn_although_their_type_was_disabled_during_a_partitio
     publish(&mut a, &state_type, "web-1", &(), 1);
     wire(&mut a, &mut b, &[]).run(1, 5_000);
 
-    a.set_sync(&state_type, false, at(5_000));
+    a.set_sync(&state_type, DISABLED, at(5_000));
     for ms in 5_000..7_000 {
         for core in [&mut a, &mut b] {
             core.handle_timeout(at(ms));
@@ -129,7 +133,7 @@ fn observations_are_withdrawn_although_their_type_was_disabled_during_a_partitio
     wire(&mut a, &mut b, &[]).run(7_000, 30_000);
     assert_eq!(b.states(&state_type).len(), 0);
 
-    a.set_sync(&state_type, true, at(30_000));
+    a.set_sync(&state_type, ENABLED, at(30_000));
     publish(&mut a, &state_type, "web-2", &(), 30_000);
     wire(&mut a, &mut b, &[]).run(30_000, 45_000);
     assert_eq!(b.states(&state_type).len(), 1);
@@ -144,17 +148,20 @@ fn a_key_removed_while_its_writer_had_the_type_off_stays_removed() {
     publish(&mut a, &state_type, "k", &(), 1);
     wire(&mut a, &mut b, &[]).run(1, 5_000);
 
-    a.set_sync(&state_type, false, at(5_000));
-    assert_eq!(a.drop_page(&state_type, 0, at(5_000)), None);
+    a.set_sync(&state_type, DISABLED, at(5_000));
+    let first_slot = 0;
+    let next_page = a.drop_page(&state_type, first_slot, at(5_000));
+    assert_eq!(next_page, None);
     wire(&mut a, &mut b, &[]).run(5_000, 10_000);
 
     b.remove(&state_type, "k", at(10_000)).unwrap();
     wire(&mut a, &mut b, &[]).run(10_000, 15_000);
+    let two_days_ms = 2 * 86_400_000;
     for core in [&mut a, &mut b] {
-        core.store.collect_tombstones(at(2 * 86_400_000));
+        core.store.collect_tombstones(at(two_days_ms));
     }
 
-    a.set_sync(&state_type, true, at(15_000));
+    a.set_sync(&state_type, ENABLED, at(15_000));
     wire(&mut a, &mut b, &[]).run(15_000, 80_000);
 
     assert_eq!(a.get(&state_type, "k"), None);
@@ -214,7 +221,8 @@ fn with_equal_vectors_an_old_unsigned_record_counts_as_deleted_and_a_young_or_si
         // Node 1 loses the record, but still knows its dot.
         let store = &mut cluster.cores[1].store;
         let (source, epoch, seq, _) = store.live_record(&state_type, "k").unwrap();
-        store.drop_bygone(&state_type, (&source, epoch), (seq, seq), false);
+        let with_tombstones = false;
+        store.drop_bygone(&state_type, (&source, epoch), (seq, seq), with_tombstones);
 
         cluster.converge(&[0, 1]);
         cluster.converge(&[0, 1]);

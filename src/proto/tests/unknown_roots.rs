@@ -1,4 +1,6 @@
 //! Claims under an untrusted root: refused, without blame or repeated requests.
+//!
+//! For `FakeCrypto`, a chain whose name ends in `.gone` is under such a root.
 
 use bytes::Bytes;
 

@@ -45,7 +45,10 @@ fn members() -> Members {
     };
 
     let mut members = Members::new(id("lb-1"), derive_hash_key("edge"));
-    members.insert(Member::new(body, &signed, 0, Time::ZERO, 0), Time::ZERO);
+    let ring_position = 0;
+    let wall_ms = 0;
+    let member = Member::new(body, &signed, ring_position, Time::ZERO, wall_ms);
+    members.insert(member, Time::ZERO);
     members
 }
 
@@ -81,7 +84,8 @@ fn store() -> Store {
         carried: Vec::new(),
     };
 
-    assert_eq!(store.merge(&batch, at(0), &mut Vec::new()).accepted, 1);
+    let outcome = store.merge(&batch, at(0), &mut Vec::new());
+    assert_eq!(outcome.accepted, 1);
     store
 }
 

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::member_fixtures::{a_knowing_b, claim, receive_claim};
 use crate::{
     proto::{
-        CoreCrypto as _, Protocol, Signed,
+        CoreCrypto as _, Protocol, ProtocolConfig, Signed,
         membership::table::claims::signed_message,
         testing::support::{
             FakeCrypto, at, connect, core, core_with, drain, id, part_bodies, publish, sent,
@@ -20,13 +20,19 @@ use crate::{
     },
 };
 
+/// Sets the highest wire version that a node speaks.
+fn set_max_version(config: &mut ProtocolConfig, version: u16) {
+    let (_, max_version) = &mut config.versions;
+    *max_version = version;
+}
+
 #[test]
 fn the_wire_version_of_an_unconnected_member_follows_upgrades_and_downgrades() {
     let mut a = a_knowing_b(0);
     for (restarts, version) in [(1, 1), (2, 2), (3, 1)] {
         let b = core_with("b", |config| {
             config.epoch += restarts;
-            config.versions.1 = version;
+            set_max_version(config, version);
         });
         let claim = b.cx.members.claim_with_chain(b.id()).unwrap();
 
@@ -102,7 +108,7 @@ fn write(writer: &mut Protocol, to: &mut Protocol) -> (SpreadHead, RecordBatch) 
 fn unknown_fields_of_records_are_relayed_to_version_2_but_not_to_version_1() {
     for version in [1, 2] {
         let (mut writer, mut relay) = (core("a"), core("b"));
-        let mut receiver = core_with("c", |config| config.versions.1 = version);
+        let mut receiver = core_with("c", |config| set_max_version(config, version));
         connect(&mut relay, &mut receiver, at(0));
 
         let (head, batch) = write(&mut writer, &mut relay);
@@ -126,7 +132,8 @@ fn unknown_fields_of_records_are_relayed_to_version_2_but_not_to_version_1() {
         } else {
             with_more_fields(&batch)
         };
-        assert_eq!(handoff(&mut relay).1, expected);
+        let (_, relayed_records) = handoff(&mut relay);
+        assert_eq!(relayed_records, expected);
     }
 }
 
