@@ -437,9 +437,8 @@ pub(crate) fn encode_key(key: &PrivateKeyDer<'_>) -> String {
     encode(label, key.secret_der())
 }
 
-pub(super) fn lists_pem<'a>(lists: impl IntoIterator<Item = &'a [u8]>) -> Vec<u8> {
-    lists
-        .into_iter()
+pub(super) fn lists_pem<'a>(crls: impl IntoIterator<Item = &'a [u8]>) -> Vec<u8> {
+    crls.into_iter()
         .flat_map(|der| encode("X509 CRL", der).into_bytes())
         .collect()
 }

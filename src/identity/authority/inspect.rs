@@ -247,10 +247,10 @@ fn leaf_defect(parsed: &x509::ParsedCertificate) -> Option<String> {
 
 fn describe_list(der: &CertificateRevocationListDer<'_>) -> Result<InspectedList, String> {
     let parsed = x509::parse_crl(der)?;
-    let (_, list) = CertificateRevocationList::from_der(der)
+    let (_, crl) = CertificateRevocationList::from_der(der)
         .map_err(|error| format!("it cannot be read ({error})"))?;
 
-    let next_update = list
+    let next_update = crl
         .next_update()
         .map(|time| from_unix_seconds(time.timestamp()));
     let revoked = parsed
@@ -260,9 +260,9 @@ fn describe_list(der: &CertificateRevocationListDer<'_>) -> Result<InspectedList
         .collect();
 
     Ok(InspectedList {
-        issuer: escape(&list.issuer().to_string()),
+        issuer: escape(&crl.issuer().to_string()),
         number: parsed.number_string(),
-        this_update: from_unix_seconds(list.last_update().timestamp()),
+        this_update: from_unix_seconds(crl.last_update().timestamp()),
         next_update,
         revoked,
     })

@@ -230,8 +230,8 @@ impl Authority {
         for record in records {
             let issuer = self.describe_issuer(&record);
             if issuer.is_some_and(|issuer| issuer.standing == Standing::Valid) {
-                let lists = pem::revocation_lists(&record.pem, "the record of an issuer")?;
-                crl_pem.extend(pem::lists_pem(lists.iter().map(AsRef::as_ref)));
+                let crls = pem::revocation_lists(&record.pem, "the record of an issuer")?;
+                crl_pem.extend(pem::lists_pem(crls.iter().map(AsRef::as_ref)));
             }
         }
 
@@ -450,12 +450,12 @@ impl Authority {
     pub fn revoke_id(&self, node: &NodeId) -> Result<(), Error> {
         // A token's date is ahead of the clock if the token immediately followed a revocation, or
         // if the clock was set back.
-        let token_dates = self
+        let token_timestamps = self
             .tokens()
             .into_iter()
             .filter(|token| token.may_enrol(node))
             .map(|token| token.since);
-        let latest = token_dates.fold(clock::wall_now(), SystemTime::max);
+        let latest = token_timestamps.fold(clock::wall_now(), SystemTime::max);
         let revoked_at = unix_seconds(latest);
 
         for root in self.roots() {

@@ -80,9 +80,9 @@ impl NamedSigner<'_> {
     /// Returns a revocation list of this authority, with the exact name as its issuer.
     pub(super) fn with_exact_issuer(
         &self,
-        list: &[u8],
+        crl: &[u8],
     ) -> Result<CertificateRevocationListDer<'static>, Error> {
-        self.edit_and_sign(list, |fields| self.set_list_issuer(fields))
+        self.edit_and_sign(crl, |fields| self.set_list_issuer(fields))
             .map(Into::into)
             .map_err(failed_to("sign the revocation list"))
     }

@@ -232,10 +232,10 @@ impl Authority {
     /// ```
     #[must_use]
     pub fn crl_pem(&self) -> Vec<u8> {
-        let lists: Vec<_> = self
+        let crls: Vec<_> = self
             .roots()
             .map(|root| root.revocations().der.clone())
             .collect();
-        lists_pem(lists.iter().map(AsRef::as_ref))
+        lists_pem(crls.iter().map(AsRef::as_ref))
     }
 }

@@ -78,10 +78,10 @@ impl Root {
     pub(super) fn restore(
         certificate: CertificateDer<'static>,
         key: KeyPair,
-        list: CertificateRevocationListDer<'static>,
-        list_label: &str,
+        crl: CertificateRevocationListDer<'static>,
+        crl_label: &str,
     ) -> Result<Self, Error> {
-        Self::assemble(certificate, key, |_| Revocations::parse(list, list_label))
+        Self::assemble(certificate, key, |_| Revocations::parse(crl, crl_label))
     }
 
     fn assemble(
@@ -261,11 +261,11 @@ impl Revocations {
     /// Signs a list that is newer than `previous`.
     pub(super) fn sign(
         signer: &NamedSigner<'_>,
-        previous: u64,
+        previous_number: u64,
         revoked: Vec<(Vec<u8>, i64)>,
     ) -> Result<Self, Error> {
         let now = unix_seconds(clock::wall_now()).unsigned_abs();
-        let number = previous.saturating_add(1).max(now);
+        let number = previous_number.saturating_add(1).max(now);
         Self::sign_numbered(signer, number, revoked)
     }
 
@@ -296,20 +296,20 @@ impl Revocations {
             revoked_certs,
             key_identifier_method: KeyIdMethod::Sha256,
         };
-        let list = params
+        let crl = params
             .signed_by(signer.issuer)
             .map_err(failed_to("sign the revocation list"))?;
 
         Ok(Self {
-            der: signer.with_exact_issuer(list.der())?,
+            der: signer.with_exact_issuer(crl.der())?,
             number,
             revoked,
         })
     }
 
-    fn parse(list: CertificateRevocationListDer<'static>, label: &str) -> Result<Self, Error> {
+    fn parse(crl: CertificateRevocationListDer<'static>, label: &str) -> Result<Self, Error> {
         let parsed =
-            x509::parse_crl(&list).map_err(|reason| identity_error(label, reason, "restore it"))?;
+            x509::parse_crl(&crl).map_err(|reason| identity_error(label, reason, "restore it"))?;
         let Some(number) = parsed.number_u64() else {
             let reason = "its number has more than 64 bits";
             let remedy = "restore the authority's own list";
@@ -317,7 +317,7 @@ impl Revocations {
         };
 
         Ok(Self {
-            der: list,
+            der: crl,
             number,
             revoked: parsed.revoked,
         })
@@ -379,26 +379,26 @@ fn to_rcgen_name(name: &X509Name<'_>) -> Option<DistinguishedName> {
 /// leaves behind.
 pub(super) fn newest_lists(
     roots: &[CertificateDer<'static>],
-    lists: &[CertificateRevocationListDer<'static>],
+    crls: &[CertificateRevocationListDer<'static>],
     label: &str,
 ) -> Result<Vec<Option<CertificateRevocationListDer<'static>>>, Error> {
-    let mut newest_lists = Vec::with_capacity(roots.len());
+    let mut newest_crls = Vec::with_capacity(roots.len());
     for root in roots {
         let signer = x509::parse_certificate(root)
             .map_err(|reason| identity_error("CA file", reason, "restore it"))?;
         let signers = std::slice::from_ref(&signer);
 
-        let own_lists = lists
+        let own_crls = crls
             .iter()
             .filter_map(|der| RevocationList::parse(der, signers, label).ok())
-            .filter(|list| list.is_issued_by(&signer))
+            .filter(|crl| crl.is_issued_by(&signer))
             .collect();
-        let merged = crl::merge(&[], own_lists, signers, label)?;
+        let merged = crl::merge(&[], own_crls, signers, label)?;
 
-        let newest = merged.first().map(|list| list.der().to_vec());
-        newest_lists.push(newest.map(CertificateRevocationListDer::from));
+        let newest = merged.first().map(|crl| crl.der().to_vec());
+        newest_crls.push(newest.map(CertificateRevocationListDer::from));
     }
-    Ok(newest_lists)
+    Ok(newest_crls)
 }
 
 /// The one cluster that all certificates of a CA file name.

@@ -155,7 +155,7 @@ impl Shown {
         self.add(&pem, &file_label("certificate", path))
     }
 
-    fn add_directory(&mut self, dir: &Path, depth: usize) -> Result<(), Error> {
+    fn add_directory(&mut self, dir: &Path, remaining_depth: usize) -> Result<(), Error> {
         let unreadable = |source| unreadable_dir(dir, source);
 
         for entry in fs::read_dir(dir).map_err(unreadable)? {
@@ -163,8 +163,8 @@ impl Shown {
             let path = entry.path();
             let file_type = entry.file_type().map_err(unreadable)?;
 
-            if file_type.is_dir() && depth > 0 {
-                self.add_directory(&path, depth - 1)?;
+            if file_type.is_dir() && remaining_depth > 0 {
+                self.add_directory(&path, remaining_depth - 1)?;
             } else if file_type.is_file() && is_node_certificate_file(&path)? {
                 self.add_file(&path)?;
             }

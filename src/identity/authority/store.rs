@@ -72,20 +72,20 @@ impl Authority {
         let crl_path = dir.join(CRL_FILE);
         let crl_label = file_label("revocation list", &crl_path);
         let crl_pem = file::read(&crl_path, "revocation list", CRL_LEN_MAX)?;
-        let all_lists = pem::revocation_lists(&crl_pem, &crl_label)?;
-        let lists = newest_lists(&certificates, &all_lists, &crl_label)?;
+        let all_crls = pem::revocation_lists(&crl_pem, &crl_label)?;
+        let crls = newest_lists(&certificates, &all_crls, &crl_label)?;
 
         let mut roots = Vec::new();
-        for (certificate, list) in certificates.into_iter().zip(lists) {
+        for (certificate, crl) in certificates.into_iter().zip(crls) {
             let key = keys.for_root(&certificate, &ca_label)?;
 
             // Without the list, revoked certificates would become valid again.
-            let Some(list) = list else {
+            let Some(crl) = crl else {
                 let reason = "one of the authority's roots has signed none of the lists in it";
                 let remedy = "restore it from a backup";
                 return Err(identity_error(&crl_label, reason, remedy));
             };
-            roots.push(Root::restore(certificate, key, list, &crl_label)?);
+            roots.push(Root::restore(certificate, key, crl, &crl_label)?);
         }
 
         let previous = if roots.len() > 1 { roots.pop() } else { None };
@@ -148,7 +148,7 @@ impl Authority {
     /// The files of the roots, in an order in which the directory loads after each of them.
     fn files_in_write_order(&self, stored: &StoredAuthority) -> Vec<PendingFile<'static>> {
         let ca = public_file(CA_FILE, self.ca_pem());
-        let lists = public_file(CRL_FILE, self.crl_pem());
+        let crls = public_file(CRL_FILE, self.crl_pem());
         let issuing_key = self.current.key_pem();
 
         match &self.previous {
@@ -157,12 +157,12 @@ impl Authority {
             Some(old) => vec![
                 secret_file(NEXT_KEY_FILE, issuing_key),
                 secret_file(KEY_FILE, old.key_pem()),
-                lists,
+                crls,
                 ca,
             ],
             // Dropping a root: `ca.pem` goes first, after which the old key is not needed.
-            None if stored.roots.len() > 1 => vec![ca, secret_file(KEY_FILE, issuing_key), lists],
-            None => vec![secret_file(KEY_FILE, issuing_key), lists, ca],
+            None if stored.roots.len() > 1 => vec![ca, secret_file(KEY_FILE, issuing_key), crls],
+            None => vec![secret_file(KEY_FILE, issuing_key), crls, ca],
         }
     }
 
@@ -236,7 +236,7 @@ impl Authority {
             return refuse(reason, "load it from there");
         }
 
-        if stored.lists.iter().any(|list| self.is_behind_list(list)) {
+        if stored.lists.iter().any(|crl| self.is_behind_list(crl)) {
             let reason = "it holds a newer revocation list of this authority";
             return refuse(reason, "load the authority from there and revoke again");
         }
@@ -251,8 +251,8 @@ impl Authority {
     }
 
     /// Whether `list` belongs to a root in use, and is newer than that root's own list.
-    fn is_behind_list(&self, list: &CertificateRevocationListDer<'_>) -> bool {
-        let Ok(parsed) = x509::parse_crl(list) else {
+    fn is_behind_list(&self, crl: &CertificateRevocationListDer<'_>) -> bool {
+        let Ok(parsed) = x509::parse_crl(crl) else {
             return false;
         };
 
@@ -278,12 +278,12 @@ impl StoredAuthority {
         let contents = |name: &str| fs::read(dir.join(name)).unwrap_or_default();
         let roots = pem::certificates(&contents(CA_FILE), "CA file");
         let has_key = dir.join(KEY_FILE).exists();
-        let lists = pem::revocation_lists(&contents(CRL_FILE), "revocation list");
+        let crls = pem::revocation_lists(&contents(CRL_FILE), "revocation list");
 
         Self {
             roots: roots.unwrap_or_default(),
             has_key,
-            lists: lists.unwrap_or_default(),
+            lists: crls.unwrap_or_default(),
         }
     }
 }

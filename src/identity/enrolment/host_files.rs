@@ -230,7 +230,7 @@ impl EnrollingHost {
 
     /// Refuses a group's token unless it was created after the revocation of the host's current id.
     /// An issuer cannot check that, since a new key has a new id.
-    pub(crate) fn check_readmitted(&self, lists: &[Bytes]) -> Result<(), Error> {
+    pub(crate) fn check_readmitted(&self, crls: &[Bytes]) -> Result<(), Error> {
         let Some((_, parsed)) = read_certificate(&self.files.cert)? else {
             return Ok(());
         };
@@ -247,10 +247,10 @@ impl EnrollingHost {
             token: &info.serial,
             token_created_at: unix_seconds(info.since),
         };
-        let is_revoked = lists
+        let is_revoked = crls
             .iter()
             .filter_map(|der| RevocationList::parse(&der[..].into(), &[], "").ok())
-            .any(|list| list.revokes_enrolled(new_origin));
+            .any(|crl| crl.revokes_enrolled(new_origin));
         if is_revoked {
             let reason = format!("{} was revoked after it was made", old_origin.node);
             return Err(identity_error("token", reason, NEW_TOKEN_REMEDY));
@@ -293,19 +293,19 @@ impl EnrollingHost {
         };
         let identity = self.checked_identity(roots, to_certificates(answer.chain))?;
 
-        let lists: Vec<_> = answer.lists.iter().map(|der| der.to_vec().into()).collect();
-        let with_lists = identity
+        let crls: Vec<_> = answer.lists.iter().map(|der| der.to_vec().into()).collect();
+        let with_crls = identity
             .clone()
-            .with_lists(&lists, "the issuer's revocation lists")?;
-        with_lists.check_usable(policy, now)?;
-        self.check_readmitted(&with_lists.list_ders())?;
+            .with_lists(&crls, "the issuer's revocation lists")?;
+        with_crls.check_usable(policy, now)?;
+        self.check_readmitted(&with_crls.list_ders())?;
 
         if !has_ca_file {
             let ca_pem = pem::certificates_pem(identity.roots());
             file::write(ca, "CA file", ca_pem, false)?;
         }
         if let Some(crl) = crl {
-            write_lists(crl, &with_lists, policy)?;
+            write_lists(crl, &with_crls, policy)?;
         }
 
         let seeds = answer.seeds.iter().copied();
@@ -389,22 +389,22 @@ pub(super) fn to_certificates(ders: &[Bytes]) -> Vec<CertificateDer<'static>> {
 
 /// Writes the identity's revocation lists to `crl`, unless that exists. Adds the issuer's own list
 /// if the policy requires one.
-fn write_lists(crl: &Path, identity: &Identity, policy: Policy) -> Result<(), Error> {
-    if !crl.exists() {
+fn write_lists(crl_path: &Path, identity: &Identity, policy: Policy) -> Result<(), Error> {
+    if !crl_path.exists() {
         // Only verified lists are written: any other would fail the next start.
-        let lists = identity.lists();
-        if lists.is_empty() {
+        let crls = identity.lists();
+        if crls.is_empty() {
             let reason = "it has no revocation list";
             let remedy = "set tls.crl at the issuer";
             return Err(identity_error("the issuer's answer", reason, remedy));
         }
 
-        let crl_pem = pem::lists_pem(lists.iter().map(|list| &list.der[..]));
-        file::write(crl, "revocation list", crl_pem, false)?;
+        let crl_pem = pem::lists_pem(crls.iter().map(|crl| &crl.der[..]));
+        file::write(crl_path, "revocation list", crl_pem, false)?;
     }
 
     if policy.crl_required {
-        identity.write_issuers_list(crl)?;
+        identity.write_issuers_list(crl_path)?;
     }
     Ok(())
 }

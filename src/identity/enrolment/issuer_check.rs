@@ -90,28 +90,28 @@ impl IssuerClient {
     /// has no roots to check them.
     pub(crate) fn proof_of_revocation(
         &self,
-        offered: &[Bytes],
+        received_crls: &[Bytes],
         now: SystemTime,
     ) -> Option<Vec<Bytes>> {
         let ExpectedRoots::FromIdentity(identity) = &self.roots else {
             return None;
         };
 
-        let lists: Vec<_> = identity
+        let crls: Vec<_> = identity
             .roots()
             .iter()
-            .flat_map(|root| lists_signed_by(root, offered))
+            .flat_map(|root| lists_signed_by(root, received_crls))
             .collect();
 
         let mut updated = identity.clone();
-        for list in &lists {
-            if let ListOutcome::Newer(newer) = updated.with_list_of_peer(list, &[]) {
+        for crl in &crls {
+            if let ListOutcome::Newer(newer) = updated.with_list_of_peer(crl, &[]) {
                 updated = *newer;
             }
         }
 
         if updated.is_revoked(now) {
-            Some(lists)
+            Some(crls)
         } else {
             None
         }
@@ -119,30 +119,29 @@ impl IssuerClient {
 }
 
 /// The revocation lists among `lists` that an authority has signed.
-pub(crate) fn lists_signed_by(authority: &CertificateDer<'_>, lists: &[Bytes]) -> Vec<Bytes> {
+pub(crate) fn lists_signed_by(authority: &CertificateDer<'_>, crls: &[Bytes]) -> Vec<Bytes> {
     let Ok(authority) = x509::parse_certificate(authority) else {
         return Vec::new();
     };
 
-    lists
-        .iter()
+    crls.iter()
         .filter(|der| is_list_signed_by(der, &authority))
         .cloned()
         .collect()
 }
 
 fn is_list_signed_by(der: &[u8], authority: &x509::ParsedCertificate) -> bool {
-    let list = RevocationList::parse(&der.into(), &[], "revocation list");
-    list.is_ok_and(|list| list.is_issued_by(authority))
+    let crl = RevocationList::parse(&der.into(), &[], "revocation list");
+    crl.is_ok_and(|crl| crl.is_issued_by(authority))
 }
 
 /// The roots among `offered` whose keys are pinned. Each must be signed by that key, or an issuer
 /// could wrap the key in a certificate of its own making.
 pub(super) fn pinned_roots(
     pins: &[Bytes],
-    offered: &[CertificateDer<'_>],
+    chain: &[CertificateDer<'_>],
 ) -> Vec<CertificateDer<'static>> {
-    offered
+    chain
         .iter()
         .filter(|root| root_pin(root).is_some_and(|pin| pins.contains(&pin)))
         .filter(|root| is_self_signed_ca(root))

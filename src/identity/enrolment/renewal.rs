@@ -40,26 +40,26 @@ impl Identity {
     }
 
     /// The revocation lists among `lists` that the certificate's issuer has signed.
-    fn issuers_lists(&self, lists: &[Bytes]) -> Vec<Bytes> {
+    fn issuers_lists(&self, crls: &[Bytes]) -> Vec<Bytes> {
         self.chain()
             .get(1)
-            .map(|issuer| lists_signed_by(issuer, lists))
+            .map(|issuer| lists_signed_by(issuer, crls))
             .unwrap_or_default()
     }
 
     /// Adds the revocation list of the certificate's issuer from `offered`, unless the identity has
     /// one.
-    pub(crate) fn with_issuers_list(self, offered: &[Bytes]) -> Result<Self, Error> {
+    pub(crate) fn with_issuers_list(self, received_crls: &[Bytes]) -> Result<Self, Error> {
         if !self.issuers_lists(&self.list_ders()).is_empty() {
             return Ok(self);
         }
 
-        let lists: Vec<_> = self
-            .issuers_lists(offered)
+        let crls: Vec<_> = self
+            .issuers_lists(received_crls)
             .iter()
             .map(|der| der.to_vec().into())
             .collect();
-        self.with_lists(&lists, "the issuer's revocation list")
+        self.with_lists(&crls, "the issuer's revocation list")
     }
 
     /// Adds the revocation list of the certificate's issuer to a file, unless that has one.
@@ -79,8 +79,8 @@ impl Identity {
         }
 
         let added = self.issuers_lists(&self.list_ders());
-        let lists = saved.iter().chain(&added).map(|der| &der[..]);
-        file::write(crl, LABEL, pem::lists_pem(lists), false)
+        let crls = saved.iter().chain(&added).map(|der| &der[..]);
+        file::write(crl, LABEL, pem::lists_pem(crls), false)
     }
 
     /// The time to renew: between half and two thirds of the certificate's validity, as the random

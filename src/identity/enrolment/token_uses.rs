@@ -51,19 +51,19 @@ impl TokenUses {
 
     /// Records that a token enrols a key. Returns `false` if other keys have used the token up.
     pub(super) fn try_record(&self, token: &TokenInfo, key: &[u8]) -> io::Result<bool> {
-        let root = lock(&self.dir);
+        let records_dir = lock(&self.dir);
 
         // The directory is named by serial number, never by a hash of the certificate: an ECDSA
         // signature has two valid forms.
         let expiry = unix_seconds(token.not_after);
-        let dir = root.join(format!("{expiry}-{}", token.serial));
-        let path = dir.join(x509::hex(&digest(key)));
-        files::create_dir(&dir)?;
+        let token_dir = records_dir.join(format!("{expiry}-{}", token.serial));
+        let path = token_dir.join(x509::hex(&digest(key)));
+        files::create_dir(&token_dir)?;
         file::crash_point();
 
         let is_new_key = !path.try_exists()?;
         if is_new_key {
-            let key_count = fs::read_dir(&dir)?.count();
+            let key_count = fs::read_dir(&token_dir)?.count();
             if key_count >= token.uses as usize {
                 return Ok(false);
             }
@@ -73,8 +73,8 @@ impl TokenUses {
         // these calls.
         files::create_marker(&path)?.sync_all()?;
         file::crash_point();
-        files::sync_dir(&dir)?;
-        files::sync_dir(&root)?;
+        files::sync_dir(&token_dir)?;
+        files::sync_dir(&records_dir)?;
 
         Ok(true)
     }
