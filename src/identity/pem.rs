@@ -13,6 +13,15 @@ use self::blocks::{Damage, RawBlock};
 use super::file::identity_error;
 use crate::Error;
 
+/// Base64 encodes each group of three bytes as four digits of six bits.
+const BYTES_PER_GROUP: usize = 3;
+const DIGITS_PER_GROUP: usize = 4;
+const BITS_PER_DIGIT: usize = 6;
+/// The bytes that fill a line of 64 digits.
+const BYTES_PER_LINE: usize = 48;
+/// An upper bound for the length of a BEGIN or END line without its label.
+const BOUNDARY_OVERHEAD_MAX: usize = 20;
+
 /// The kind of a block, according to its label.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
@@ -26,7 +35,7 @@ enum Kind {
     EncryptedKey,
     SshKey,
     PublicKey,
-    /// Certificates and lists in one structure.
+    /// Certificates and revocation lists in one structure.
     Pkcs7,
     /// The curve of a key, and the like.
     Parameters,
@@ -146,9 +155,11 @@ fn into_certificate(item: Item) -> Option<CertificateDer<'static>> {
 /// Whether a file contains a certificate, even a damaged one.
 #[cfg(feature = "authority")]
 pub(super) fn may_hold_certificate(pem: &[u8]) -> bool {
+    const MARKER: &[u8] = b"CERTIFICATE";
+
     match blocks::find(pem, is_known_label) {
         Ok(raw_blocks) => raw_blocks.iter().any(|block| CERTIFICATES.includes(block)),
-        Err(_) => pem.windows(11).any(|part| part == b"CERTIFICATE"),
+        Err(_) => pem.windows(MARKER.len()).any(|part| part == MARKER),
     }
 }
 
@@ -169,10 +180,11 @@ pub(super) fn unexpected_blocks(
 /// The one private key in a file.
 #[cfg(any(test, feature = "authority"))]
 pub(super) fn private_key(pem: &[u8], label: &str) -> Result<PrivateKeyDer<'static>, Error> {
-    let (key, None) = private_keys(pem, label)? else {
+    let (key, second_key) = private_keys(pem, label)?;
+    if second_key.is_some() {
         let reason = "it holds more than one private key";
         return Err(identity_error(label, reason, KEEP_ONE_REMEDY));
-    };
+    }
 
     Ok(key)
 }
@@ -182,11 +194,13 @@ pub(super) fn private_keys(
     pem: &[u8],
     label: &str,
 ) -> Result<(PrivateKeyDer<'static>, Option<PrivateKeyDer<'static>>), Error> {
-    let mut keys = read(pem, label, &KEYS)?.into_iter().filter_map(into_key);
+    let items = read(pem, label, &KEYS)?;
+    let mut keys = items.into_iter().filter_map(into_key);
     let first = keys.next();
     let second = keys.next();
     let third = keys.next();
 
+    // `read` has refused a file without a key, so only a third key fails here.
     let (Some(first), None) = (first, third) else {
         let reason = "it holds more than two private keys";
         return Err(identity_error(label, reason, KEEP_ONE_REMEDY));
@@ -395,7 +409,8 @@ fn decode(block: &RawBlock) -> Result<Item, (&'static str, &'static str)> {
     let Some((header_len, content_len)) = other_formats::sequence_lengths(der) else {
         return Ok(item);
     };
-    let Some(trailing) = der.get(header_len + content_len..) else {
+    let item_len = header_len + content_len;
+    let Some(trailing) = der.get(item_len..) else {
         return Err(("lines are missing", COPY_AGAIN));
     };
     if trailing.is_empty() {
@@ -413,18 +428,23 @@ fn decode(block: &RawBlock) -> Result<Item, (&'static str, &'static str)> {
         return Err((reason, remedy));
     }
 
-    let certificate = der[..header_len + content_len].to_vec();
+    let certificate = der[..item_len].to_vec();
     Ok(Item::X509Certificate(certificate.into()))
 }
 
 /// Whether OpenSSL's auxiliary data after a certificate lists trusted or rejected uses.
 fn has_trust_limits(auxiliary: &[u8]) -> bool {
+    // The DER tags of the two fields.
+    const TRUSTED_USES_TAG: u8 = 0x30;
+    const REJECTED_USES_TAG: u8 = 0xa0;
+
     let Some((header_len, _)) = other_formats::sequence_lengths(auxiliary) else {
         return false;
     };
 
     // Trusted and rejected uses precede the alias and other auxiliary fields.
-    matches!(auxiliary.get(header_len), Some(0x30 | 0xa0))
+    let first_tag = auxiliary.get(header_len).copied();
+    matches!(first_tag, Some(TRUSTED_USES_TAG | REJECTED_USES_TAG))
 }
 
 /// Encodes a private key in the format in which it was read. The caller wipes the result.
@@ -455,9 +475,10 @@ pub(super) fn certificates_pem<'a>(
 /// One PEM block (RFC 7468).
 pub(crate) fn encode(label: &str, der: &[u8]) -> String {
     // The buffer is allocated in full: a growing one would leave copies of a secret behind.
-    let boundaries_len = 2 * (label.len() + 20);
-    let base64_len = der.len().div_ceil(3) * 4;
-    let line_count = der.len() / 48 + 1;
+    let boundary_len = label.len() + BOUNDARY_OVERHEAD_MAX;
+    let boundaries_len = 2 * boundary_len; // BEGIN and END
+    let base64_len = der.len().div_ceil(BYTES_PER_GROUP) * DIGITS_PER_GROUP;
+    let line_count = der.len() / BYTES_PER_LINE + 1;
     let mut text = String::with_capacity(boundaries_len + base64_len + line_count);
     let capacity = text.capacity();
 
@@ -465,8 +486,8 @@ pub(crate) fn encode(label: &str, der: &[u8]) -> String {
     text += label;
     text += "-----\n";
 
-    for line in der.chunks(48) {
-        for group in line.chunks(3) {
+    for line in der.chunks(BYTES_PER_LINE) {
+        for group in line.chunks(BYTES_PER_GROUP) {
             push_base64(&mut text, group);
         }
         text.push('\n');
@@ -483,15 +504,18 @@ pub(crate) fn encode(label: &str, der: &[u8]) -> String {
 /// Appends the four base64 characters for a group of one to three bytes.
 fn push_base64(text: &mut String, group: &[u8]) {
     const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
+    const DIGIT_MASK: u32 = (1 << BITS_PER_DIGIT) - 1;
 
-    let byte = |index: usize| u32::from(group.get(index).copied().unwrap_or(0));
-    let bits = byte(0) << 16 | byte(1) << 8 | byte(2);
+    let byte = |index: usize| group.get(index).copied().unwrap_or(0);
+    let bits = u32::from_be_bytes([0, byte(0), byte(1), byte(2)]);
 
-    for digit in 0..4 {
+    // A group needs one digit more than it has bytes. The rest is padding.
+    for digit in 0..DIGITS_PER_GROUP {
         if digit > group.len() {
             text.push('=');
         } else {
-            let value = bits >> (18 - 6 * digit) & 63;
+            let later_digits = DIGITS_PER_GROUP - 1 - digit;
+            let value = (bits >> (later_digits * BITS_PER_DIGIT)) & DIGIT_MASK;
             text.push(char::from(ALPHABET[value as usize]));
         }
     }

@@ -1,5 +1,5 @@
-//! Building blocks of an authority's certificates and lists: validity, serial numbers, names, keys
-//! and files.
+//! Building blocks of an authority's certificates and revocation lists: validity, serial numbers,
+//! names, keys and files.
 
 use std::{
     path::Path,
@@ -26,7 +26,8 @@ use crate::{
 };
 
 pub(in crate::identity) const DAY: Duration = Duration::from_secs(86_400);
-pub(super) const AUTHORITY_TTL: Duration = Duration::from_secs(3_650 * 86_400);
+pub(super) const AUTHORITY_TTL: Duration = DAY.saturating_mul(AUTHORITY_TTL_DAYS);
+const AUTHORITY_TTL_DAYS: u32 = 3_650;
 /// A node certificate's lifetime: short enough to keep revocations few, long enough for a monthly
 /// renewal to fail twice.
 pub(super) const NODE_TTL_DAYS: u32 = 90;
@@ -38,6 +39,12 @@ pub(in crate::identity) const CLOCK_SKEW_MAX: Duration = Duration::from_secs(300
 /// A lifetime is shortened by up to itself divided by this number, so that a fleet issued together
 /// does not expire together.
 const JITTER_DIVISOR: u32 = 10;
+const SERIAL_LEN: usize = 16;
+/// The number of random bytes in the name of a root.
+const ROOT_SUFFIX_LEN: usize = 8;
+/// The highest bit of a DER integer's first byte, which makes the integer negative.
+const SIGN_BIT: u8 = 0x80;
+const HIGHEST_VALUE_BIT: u8 = 0x40;
 
 /// The validity period of a certificate.
 ///
@@ -95,8 +102,9 @@ impl Validity {
     /// Like [`Validity::days`], but randomly up to a tenth shorter.
     pub(in crate::identity) fn jittered_days(days: u32) -> Self {
         let validity = Self::days(days);
-        let jitter_max = (DAY * days.min(DAYS_MAX) / JITTER_DIVISOR).as_secs();
-        let jitter = Duration::from_secs(clock::entropy() % (jitter_max + 1));
+        let lifetime = DAY * days.min(DAYS_MAX);
+        let jitter_max = lifetime / JITTER_DIVISOR;
+        let jitter = Duration::from_secs(clock::entropy() % (jitter_max.as_secs() + 1));
 
         Self {
             not_after: validity.not_after - jitter,
@@ -118,8 +126,9 @@ pub(in crate::identity) fn base_params(validity: Validity) -> Result<Certificate
     params.not_after = to_date_time(validity.not_after)?;
 
     // The serial number is positive and of fixed length: the highest bit is clear, the next is set.
-    let mut serial = random::<16>()?;
-    serial[0] = serial[0] & 0x7f | 0x40;
+    let mut serial = random::<SERIAL_LEN>()?;
+    serial[0] &= !SIGN_BIT;
+    serial[0] |= HIGHEST_VALUE_BIT;
     params.serial_number = Some(SerialNumber::from_slice(&serial));
 
     Ok(params)
@@ -165,7 +174,7 @@ pub(in crate::identity) fn serial_hex(params: &CertificateParams) -> String {
 /// A unique name for a root. Issuers are found by name, so equal names would be confused during a
 /// rotation.
 pub(in crate::identity) fn unique_root_name() -> Result<DistinguishedName, Error> {
-    let suffix = x509::hex(&random::<8>()?);
+    let suffix = x509::hex(&random::<ROOT_SUFFIX_LEN>()?);
     Ok(common_name(format!("phalanx CA {suffix}")))
 }
 

@@ -107,7 +107,8 @@ impl Authority {
             return grants;
         }
 
-        // The list of a dropped root is gone, so its certificates may have been revoked.
+        // The revocation list of a dropped root is gone, so its certificates may have been revoked,
+        // and their grants are not renewed.
         match renewed {
             Some(leaf) if self.has_active_grants(leaf) => leaf.grants.clone(),
             _ => Grants::default(),
@@ -170,8 +171,11 @@ impl Authority {
         self.roots().any(|root| {
             let node_revoked_at =
                 node.and_then(|node| root.revoked_at(&serial_for_node(node.as_str())));
+            // A revocation from before the token was made does not affect the token's node.
+            let is_node_revoked =
+                node_revoked_at.is_some_and(|revoked_at| revoked_at >= unix_seconds(token.since));
             let are_all_revoked = root.is_revoked(&serial_for_token_nodes(&token.serial));
-            are_all_revoked || node_revoked_at >= Some(unix_seconds(token.since))
+            are_all_revoked || is_node_revoked
         })
     }
 }
@@ -185,11 +189,15 @@ fn has_valid_issuer(token: &TokenInfo, issuers: &[IssuerInfo]) -> bool {
         .find(|issuer| Some(&issuer.serial) == token.issuer.as_ref());
     let revoked_issuer = token_issuer.filter(|issuer| issuer.standing == Standing::Revoked);
 
-    issuers
+    let mut capable_issuers = issuers
         .iter()
         .filter(|issuer| issuer.standing == Standing::Valid)
-        .filter(|issuer| issuer.grants.covers(&token.grants))
-        .any(|issuer| revoked_issuer.is_none_or(|revoked| revoked.name == issuer.name))
+        .filter(|issuer| issuer.grants.covers(&token.grants));
+
+    match revoked_issuer {
+        Some(revoked) => capable_issuers.any(|issuer| issuer.name == revoked.name),
+        None => capable_issuers.next().is_some(),
+    }
 }
 
 fn refuse_fewer_grants(

@@ -33,6 +33,12 @@ use crate::{
 /// The maximum number of characters that are displayed of a string from a file.
 const DISPLAY_LEN_MAX: usize = 200;
 
+// The object identifiers of elliptic curves and key algorithms.
+const OID_P256: &str = "1.2.840.10045.3.1.7";
+const OID_P384: &str = "1.3.132.0.34";
+const OID_P521: &str = "1.3.132.0.35";
+const OID_ED25519: &str = "1.3.101.112";
+
 /// One item of a PEM file.
 ///
 /// Needs the feature `authority`.
@@ -175,7 +181,8 @@ impl Inspected {
         let blocks = pem::blocks(&text, &label)?;
         let mut items = Vec::with_capacity(blocks.len());
         for block in blocks {
-            items.push(Self::from_block(block, path).map_err(damaged)?);
+            let item = Self::from_block(block, path).map_err(damaged)?;
+            items.push(item);
         }
         Ok(items)
     }
@@ -197,14 +204,16 @@ impl Inspected {
 fn describe_certificate(der: &CertificateDer<'_>) -> Result<InspectedCertificate, String> {
     let parsed = x509::parse_certificate(der)?;
     let certificate = x509::decode(der)?;
-    let name = SpiffeName::from_certificate(der);
+    let spiffe_name = SpiffeName::from_certificate(der);
 
-    let defect = match &name {
-        _ if parsed.is_ca => None,
-        Err(reason) => Some(format!("{reason} (without tls.names)")),
-        Ok(_) => leaf_defect(&parsed),
+    let defect = if parsed.is_ca {
+        None
+    } else if let Err(reason) = &spiffe_name {
+        Some(format!("{reason} (without tls.names)"))
+    } else {
+        leaf_defect(&parsed)
     };
-    let name = match name {
+    let name = match spiffe_name {
         Ok(name) => Some(name.to_string()),
         // An authority names its cluster, without a node.
         Err(_) => first_uri(der),
@@ -340,17 +349,18 @@ fn key_algorithm(info: &SubjectPublicKeyInfo<'_>) -> String {
         .map(|oid| oid.to_id_string())
         .unwrap_or_default();
 
-    match (info.parsed(), algorithm.as_str(), curve.as_str()) {
-        (Ok(PublicKey::RSA(key)), ..) => {
-            let significant_bytes = key.modulus.iter().skip_while(|byte| **byte == 0);
-            let bits = significant_bytes.count() * 8;
-            format!("RSA of {bits} bits")
-        }
-        (_, _, "1.2.840.10045.3.1.7") => "ECDSA P-256".into(),
-        (_, _, "1.3.132.0.34") => "ECDSA P-384".into(),
-        (_, _, "1.3.132.0.35") => "ECDSA P-521".into(),
-        (_, "1.3.101.112", _) => "Ed25519".into(),
-        (_, other, _) => format!("of the kind {other}"),
+    if let Ok(PublicKey::RSA(key)) = info.parsed() {
+        let significant_bytes = key.modulus.iter().skip_while(|byte| **byte == 0);
+        let bits = significant_bytes.count() * u8::BITS as usize;
+        return format!("RSA of {bits} bits");
+    }
+
+    match curve.as_str() {
+        OID_P256 => "ECDSA P-256".into(),
+        OID_P384 => "ECDSA P-384".into(),
+        OID_P521 => "ECDSA P-521".into(),
+        _ if algorithm == OID_ED25519 => "Ed25519".into(),
+        _ => format!("of the kind {algorithm}"),
     }
 }
 
@@ -371,8 +381,13 @@ fn sha256(bytes: &[u8]) -> String {
     x509::hex(&digest(bytes))
 }
 
+/// Converts a Unix timestamp. One that is negative, or beyond the range of X.509, becomes the
+/// epoch.
 fn from_unix_seconds(seconds: i64) -> SystemTime {
-    let representable_seconds = ASN1Time::from_timestamp(seconds)
-        .map_or(0, |representable_seconds| representable_seconds.timestamp());
-    UNIX_EPOCH + Duration::from_secs(u64::try_from(representable_seconds).unwrap_or(0))
+    let Ok(time) = ASN1Time::from_timestamp(seconds) else {
+        return UNIX_EPOCH;
+    };
+
+    let seconds_since_epoch = u64::try_from(time.timestamp()).unwrap_or(0);
+    UNIX_EPOCH + Duration::from_secs(seconds_since_epoch)
 }

@@ -14,7 +14,7 @@ use super::{
         CLOCK_SKEW_MAX, Validity, base_params, common_name, leaf_params, new_key, serial_hex,
         unix_seconds, uri,
     },
-    ledger::{self, EnrolmentRecord, ISSUERS_DIR, Standing, TOKENS_DIR},
+    ledger::{self, EnrolmentRecord, ISSUERS_DIR, SERIAL_DISPLAY_LEN_MAX, Standing, TOKENS_DIR},
     root::Revocations,
 };
 use crate::{
@@ -34,6 +34,10 @@ use crate::{
     },
     util::{clock, compact_sort::ColdSort as _, display},
 };
+
+/// The maximum time by which a revocation can be ahead of the clock and still delay a group's
+/// token.
+const REVOCATION_LEAD_SECS_MAX: i64 = 60;
 
 /// # Issuers
 impl Authority {
@@ -128,12 +132,13 @@ impl Authority {
         let certificate = self.current.certify(&params, &key, grants)?;
         let issuer = Issuer::new(certificate, key, "the new issuer")?;
 
-        // The root revokes the issuer's nodes, so this list stays empty. It exists to satisfy
-        // `tls.crl-required`.
-        let list = Revocations::sign(&issuer.signer(), 0, Vec::new())?.der;
+        // The root revokes the issuer's nodes, so this revocation list stays empty. It exists to
+        // satisfy `tls.crl-required`.
+        let previous_crl_number = 0;
+        let crl = Revocations::sign(&issuer.signer(), previous_crl_number, Vec::new())?.der;
 
         let der = issuer.certificate().clone();
-        let pem = [pem::certificates_pem([&der]), pem::lists_pem([&list[..]])].concat();
+        let pem = [pem::certificates_pem([&der]), pem::lists_pem([&crl[..]])].concat();
         let record = EnrolmentRecord { der, pem };
         self.ledger()
             .add_enrolment_record(ISSUERS_DIR, serial_hex(&params), record);
@@ -147,9 +152,10 @@ impl Authority {
         address: &str,
         validity: Validity,
     ) -> Result<CertificateParams, Error> {
-        let mut params = base_params(self.cap_at_root_expiry(validity)?)?;
+        let validity = self.cap_at_root_expiry(validity)?;
+        let mut params = base_params(validity)?;
 
-        // The subject is unique, because lists are matched to their issuers by name.
+        // The subject is unique, because revocation lists are matched to their issuers by name.
         let serial = serial_hex(&params);
         let mut subject = common_name(format!("phalanx issuer {serial}"));
         SubjectAttributes::add_to(&mut subject, &[("address", address.into())]);
@@ -157,7 +163,8 @@ impl Authority {
 
         let spiffe_id = format!("spiffe://{}/issuer/{name}", self.cluster);
         params.subject_alt_names = vec![uri(&spiffe_id)?];
-        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+        let path_len_max = 0; // an issuer certifies no further issuers
+        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(path_len_max));
         params.use_authority_key_identifier_extension = true; // RFC 5280 §4.2.1.1
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
 
@@ -235,7 +242,8 @@ impl Authority {
             }
         }
 
-        file::write(path.as_ref(), "revocation list", crl_pem, false)
+        let is_secret = false;
+        file::write(path.as_ref(), "revocation list", crl_pem, is_secret)
     }
 }
 
@@ -243,7 +251,8 @@ impl Issuer {
     /// Signs an empty revocation list, in DER. It has the lowest number, so the list on record at
     /// the authority replaces it.
     pub(crate) fn empty_list(&self) -> Result<Vec<u8>, Error> {
-        let revocations = Revocations::sign_numbered(&self.signer(), 1, Vec::new())?;
+        let crl_number = 1;
+        let revocations = Revocations::sign_numbered(&self.signer(), crl_number, Vec::new())?;
         Ok(revocations.der.to_vec())
     }
 }
@@ -304,7 +313,8 @@ impl Authority {
         validity: Validity,
         attributes: &[(&'static str, String)],
     ) -> Result<CertificateParams, Error> {
-        let params = base_params(self.cap_at_root_expiry(validity)?)?;
+        let validity = self.cap_at_root_expiry(validity)?;
+        let params = base_params(validity)?;
 
         let mut subject = DistinguishedName::new();
         SubjectAttributes::add_to(&mut subject, attributes);
@@ -315,8 +325,8 @@ impl Authority {
         leaf_params(params, &name, subject, &purposes)
     }
 
-    /// Dates a node's token after the revocation of its id, so that a revocation in the current
-    /// second does not invalidate the new token.
+    /// The timestamp for a node's new token, in Unix seconds. It is later than the revocation of
+    /// the node's id, so that a revocation in the current second does not invalidate the token.
     fn after_node_revocation(&self, node: &NodeId, now: i64) -> i64 {
         self.roots()
             .filter_map(|root| root.revoked_at(&serial_for_node(node.as_str())))
@@ -324,13 +334,13 @@ impl Authority {
             .fold(now, i64::max)
     }
 
-    /// Dates a group's token after the revocations of the current second, so that it readmits their
-    /// hosts. The lists name nodes by hashes, so the entries of one group cannot be distinguished
-    /// from the others.
+    /// The timestamp for a group's new token, in Unix seconds. It is later than the revocations of
+    /// the current second, so that the token readmits their hosts. Revocation lists name nodes by
+    /// hashes, so the entries of one group cannot be distinguished from the others.
     fn after_recent_revocations(&self, now: i64) -> i64 {
         // A revocation is ahead of the clock if it followed such a token. A revocation that is far
-        // ahead was dated by a wrong clock, and is ignored.
-        let recent = now..now + 60;
+        // ahead has its timestamp from a wrong clock, and is ignored.
+        let recent = now..now + REVOCATION_LEAD_SECS_MAX;
 
         let mut created_at = now;
         for root in self.roots() {
@@ -349,6 +359,7 @@ impl Authority {
         issuers.retain(|issuer| issuer.standing == Standing::Valid && !issuer.under_old_root);
 
         let preferred_name = params.issuer().or(params.zone());
+        // The preferred issuers come first. Among equals, the one that expires last comes first.
         issuers.cold_sort_by_key(|issuer| {
             let is_preferred = Some(issuer.name.as_str()) == preferred_name;
             (!is_preferred, Reverse(issuer.not_after))
@@ -448,8 +459,8 @@ impl Authority {
     /// # Ok::<(), phalanx::Error>(())
     /// ```
     pub fn revoke_id(&self, node: &NodeId) -> Result<(), Error> {
-        // A token's date is ahead of the clock if the token immediately followed a revocation, or
-        // if the clock was set back.
+        // A token's timestamp is ahead of the clock if the token immediately followed a revocation,
+        // or if the clock was set back.
         let token_timestamps = self
             .tokens()
             .into_iter()
@@ -479,7 +490,10 @@ impl Authority {
             .find(|parsed| Some(&parsed.serial) == normalised.as_ref());
 
         let Some(parsed) = certificate else {
-            let label = format!("serial number {:?}", display::truncated(serial, 64));
+            let label = format!(
+                "serial number {:?}",
+                display::truncated(serial, SERIAL_DISPLAY_LEN_MAX)
+            );
             let reason = format!("none of this authority's {kind} has it");
             return Err(identity_error(label, reason, remedy));
         };
@@ -503,14 +517,19 @@ fn retain_issuers_with_grants(
     let grants = params.grants();
     issuers.retain(|issuer| issuer.grants.covers(grants));
 
-    let reason = match (issuers.first(), params.issuer()) {
-        (None, _) => format!("no valid issuer may grant {grants}"),
-        (Some(first), Some(name)) if first.name != name => {
-            format!("issuer {name} may not grant {grants}")
-        }
-        _ => return Ok(issuers),
+    let remedy = "use one from phalanx issuer create --grant, or issue the certificate here: phalanx node issue --grant";
+    let Some(first) = issuers.first() else {
+        let reason = format!("no valid issuer may grant {grants}");
+        return Err(identity_error("token", reason, remedy));
     };
 
-    let remedy = "use one from phalanx issuer create --grant, or issue the certificate here: phalanx node issue --grant";
-    Err(identity_error("token", reason, remedy))
+    // The named issuer is sorted first, so another in its place means that it was removed.
+    if let Some(name) = params.issuer()
+        && first.name != name
+    {
+        let reason = format!("issuer {name} may not grant {grants}");
+        return Err(identity_error("token", reason, remedy));
+    }
+
+    Ok(issuers)
 }

@@ -43,7 +43,8 @@ impl Authority {
     /// # Examples
     /// See [`Authority`].
     pub fn issue(&self, node: &NodeId) -> Result<Identity, Error> {
-        self.issue_named(Some(node.clone()), self.validity(NODE_TTL_DAYS)?)
+        let validity = self.validity(NODE_TTL_DAYS)?;
+        self.issue_named(Some(node.clone()), validity)
     }
 
     /// Issues an identity for the given period, capped at the authority's own expiry. See
@@ -108,12 +109,13 @@ impl Authority {
     /// # Ok::<(), phalanx::Error>(())
     /// ```
     pub fn issue_shared(&self) -> Result<Identity, Error> {
-        self.issue_named(None, self.validity(NODE_TTL_DAYS)?)
+        let validity = self.validity(NODE_TTL_DAYS)?;
+        self.issue_named(None, validity)
     }
 
     /// Certifies the key of a signing request (PKCS #10, PEM) for `node`, for about 90 days.
     ///
-    /// Only the request's key and signature are used. The names and extensions that it asks for are
+    /// Only the request's key and signature are used. The names and extensions that it requests are
     /// ignored. The node keeps the grants of its newest certificate, unless that is revoked.
     ///
     /// # Errors
@@ -123,7 +125,8 @@ impl Authority {
     /// # Examples
     /// See [`SigningRequest`](crate::SigningRequest).
     pub fn sign_csr(&self, csr_pem: &[u8], node: &NodeId) -> Result<Certificate, Error> {
-        self.sign_csr_for(csr_pem, node, self.validity(NODE_TTL_DAYS)?)
+        let validity = self.validity(NODE_TTL_DAYS)?;
+        self.sign_csr_for(csr_pem, node, validity)
     }
 
     /// Certifies a request as [`Authority::sign_csr`] does, for the given period. A renewal is
@@ -296,8 +299,8 @@ impl Authority {
 
         let roots = self.roots().map(|root| root.certificate.clone()).collect();
         let chain = vec![certificate.leaf.der];
-        let key = Key::from_bytes(secret, &labels.key)?;
-        let identity = Identity::from_key(roots, chain, key, None, &labels)?;
+        let node_key = Key::from_bytes(secret, &labels.key)?;
+        let identity = Identity::from_key(roots, chain, node_key, None, &labels)?;
 
         identity.with_lists(&self.non_empty_lists(), "the authority's revocation list")
     }
@@ -334,7 +337,7 @@ impl Authority {
         })
     }
 
-    /// The lists that revoke anything.
+    /// The revocation lists that revoke anything.
     fn non_empty_lists(&self) -> Vec<CertificateRevocationListDer<'static>> {
         self.roots()
             .map(Root::revocations)

@@ -26,6 +26,11 @@ pub(super) const NODES_DIR: &str = "issued";
 pub(super) const ISSUERS_DIR: &str = "issuers";
 pub(super) const TOKENS_DIR: &str = "tokens";
 
+/// RFC 5280 limits a serial number to 20 bytes, each of which has two hexadecimal digits.
+const SERIAL_DIGITS_MAX: usize = 40;
+/// The maximum number of characters of a serial number that an error repeats.
+pub(super) const SERIAL_DISPLAY_LEN_MAX: usize = 64;
+
 /// A certificate that an authority issued, and its status.
 ///
 /// Needs the feature `authority`.
@@ -173,7 +178,8 @@ impl IssueLedger {
         };
 
         for entry in entries {
-            let path = entry.map_err(|error| unreadable_dir(dir, error))?.path();
+            let entry = entry.map_err(|error| unreadable_dir(dir, error))?;
+            let path = entry.path();
 
             // Skips the `.tmp` files of interrupted writes.
             if path.extension().is_some_and(|extension| extension == "pem") {
@@ -186,7 +192,8 @@ impl IssueLedger {
     fn read_record(&mut self, kind: &'static str, path: &Path) -> Result<(), Error> {
         let label = file_label("issued certificate", path);
         let pem = file::read(path, "issued certificate", PEM_LEN_MAX)?;
-        let der = pem::certificates(&pem, &label)?.swap_remove(0);
+        let mut certificates = pem::certificates(&pem, &label)?;
+        let der = certificates.swap_remove(0);
 
         let remedy = "restore it from a backup, or move it away: it then counts as never issued";
         if kind == NODES_DIR {
@@ -219,6 +226,7 @@ impl IssueLedger {
     }
 
     pub(super) fn add(&mut self, leaf: Leaf) {
+        // The pending grants were only for this certificate.
         if let Some(node) = &leaf.name.node {
             self.grants.remove(node);
         }
@@ -269,8 +277,9 @@ impl IssueLedger {
             .max_by_key(|leaf| leaf.not_before)
     }
 
-    /// Delays the start of `validity` by whole seconds until no other certificate of the node
-    /// shares it. Certificates have no finer resolution, and the newest must be identifiable.
+    /// Delays the start of `validity` by full seconds until no other certificate of the node shares
+    /// it, but not beyond the end. Certificates have no finer resolution, and the newest must be
+    /// identifiable.
     pub(super) fn with_unique_start(&self, name: &SpiffeName, validity: Validity) -> Validity {
         const SECOND: Duration = Duration::from_secs(1);
 
@@ -358,7 +367,7 @@ pub(super) fn normalise_serial(text: &str) -> Option<String> {
     let unprefixed = text.strip_prefix("0x").unwrap_or(&text);
     let digits = unprefixed.trim_start_matches('0');
 
-    let has_valid_len = (1..=40).contains(&digits.len());
+    let has_valid_len = (1..=SERIAL_DIGITS_MAX).contains(&digits.len());
     if !has_valid_len || !digits.bytes().all(|c| c.is_ascii_hexdigit()) {
         return None;
     }

@@ -214,11 +214,16 @@ impl Authority {
     /// The status of any certificate, given its issuer's name in DER, its serial number and its
     /// expiry.
     fn certificate_status(&self, issuer: &[u8], serial: &[u8], not_after: SystemTime) -> Standing {
-        match self.root_by_name(issuer) {
-            None => Standing::Dropped,
-            Some(root) if root.is_revoked(serial) => Standing::Revoked,
-            Some(_) if not_after < clock::wall_now() => Standing::Expired,
-            Some(_) => Standing::Valid,
+        let Some(root) = self.root_by_name(issuer) else {
+            return Standing::Dropped;
+        };
+
+        if root.is_revoked(serial) {
+            Standing::Revoked
+        } else if not_after < clock::wall_now() {
+            Standing::Expired
+        } else {
+            Standing::Valid
         }
     }
 

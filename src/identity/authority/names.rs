@@ -1,6 +1,6 @@
-//! Signs certificates and lists whose names have grants. Each grant is an organisational unit (OU).
-//! rcgen keeps one value for each type of attribute, so it can neither write several units nor copy
-//! them from an issuer. Its output is therefore edited, and signed again.
+//! Signs certificates and revocation lists whose names have grants. Each grant is an organisational
+//! unit (OU). rcgen keeps one value for each type of attribute, so it can neither write several
+//! units nor copy them from an issuer. Its output is therefore edited, and signed again.
 
 use rcgen::{CertificateParams, Issuer, KeyPair, PublicKeyData, SigningKey as _};
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer};
@@ -16,9 +16,10 @@ use crate::{
 /// 16 KiB.
 const GRANTS_MAX: usize = 32;
 
+// DER tags.
 const BIT_STRING: u8 = 0x03;
 const UTF8_STRING: u8 = 0x0c;
-const SEQUENCE: u8 = 0x30;
+pub(super) const SEQUENCE: u8 = 0x30;
 const SET: u8 = 0x31;
 /// The identifier 2.5.4.11 in DER.
 const ORGANISATIONAL_UNIT: [u8; 5] = [0x06, 3, 0x55, 4, 11];
@@ -118,9 +119,10 @@ impl NamedSigner<'_> {
         }
 
         // A bit string begins with its number of unused bits.
+        let unused_bits = vec![0];
         let signature = self.issuer.key().sign(&edited)?;
-        let signature = encode(BIT_STRING, &[vec![0], signature]);
-        Ok(encode(SEQUENCE, &[edited, algorithm, signature]))
+        let signature_field = encode(BIT_STRING, &[unused_bits, signature]);
+        Ok(encode(SEQUENCE, &[edited, algorithm, signature_field]))
     }
 }
 

@@ -26,7 +26,8 @@ impl Authority {
     /// # Examples
     /// See [`Authority`].
     pub fn renew(&self, node: &NodeId) -> Result<Identity, Error> {
-        self.renew_for(node, self.validity(NODE_TTL_DAYS)?)
+        let validity = self.validity(NODE_TTL_DAYS)?;
+        self.renew_for(node, validity)
     }
 
     /// Renews an identity as [`Authority::renew`] does, for the given period. The period is

@@ -5,7 +5,10 @@ use std::path::{Path, PathBuf};
 use rcgen::{CertificateParams, KeyPair, SubjectPublicKeyInfo};
 use x509_parser::{certification_request::X509CertificationRequest, prelude::FromDer};
 
-use super::builders::{common_name, failed_to, new_key, public_file, read_key_pair, secret_file};
+use super::{
+    builders::{common_name, failed_to, new_key, public_file, read_key_pair, secret_file},
+    names::SEQUENCE,
+};
 use crate::{
     Error, NodeId,
     identity::{
@@ -68,7 +71,9 @@ impl SigningRequest {
     /// # Examples
     /// See [`SigningRequest`].
     pub fn generate(node: &NodeId) -> Result<Self, Error> {
-        Self::new(node, new_key()?, true)
+        let key = new_key()?;
+        let is_key_new = true;
+        Self::new(node, key, is_key_new)
     }
 
     /// Makes a request for a key that the node has already.
@@ -90,7 +95,8 @@ impl SigningRequest {
     /// ```
     pub fn with_key_file(node: &NodeId, key: impl AsRef<Path>) -> Result<Self, Error> {
         let key = read_key_pair(key.as_ref(), "private key")?;
-        Self::new(node, key, false)
+        let is_key_new = false;
+        Self::new(node, key, is_key_new)
     }
 
     fn new(node: &NodeId, key: KeyPair, is_key_new: bool) -> Result<Self, Error> {
@@ -214,16 +220,23 @@ fn is_signed_by_own_key(request: &X509CertificationRequest<'_>) -> bool {
 /// Whether a DER public key has the algorithm `id`. A mislabelled key would verify, but make a
 /// useless certificate.
 fn has_algorithm(key: &[u8], id: &[u8]) -> bool {
-    // The outer header: two bytes, and more if the length needs more than seven bits.
-    let header_len = match key.get(1) {
-        Some(len_byte) if len_byte & 0x80 != 0 => 2 + usize::from(len_byte & 0x7f),
-        _ => 2,
+    /// The tag and the first length byte of a DER header.
+    const SHORT_HEADER_LEN: usize = 2;
+    /// If the first length byte has this bit, its other bits count the length bytes that follow.
+    const LONG_FORM_BIT: u8 = 0x80;
+
+    let extra_len_bytes = match key.get(1) {
+        Some(len_byte) if len_byte & LONG_FORM_BIT != 0 => len_byte & !LONG_FORM_BIT,
+        _ => 0,
     };
+    let header_len = SHORT_HEADER_LEN + usize::from(extra_len_bytes);
+
     let Ok(id_len) = u8::try_from(id.len()) else {
         return false;
     };
 
+    // The algorithm is the first element of the key, and is a sequence itself.
     key.get(header_len..)
-        .and_then(|rest| rest.strip_prefix(&[0x30, id_len]))
+        .and_then(|rest| rest.strip_prefix(&[SEQUENCE, id_len]))
         .is_some_and(|rest| rest.starts_with(id))
 }

@@ -7,7 +7,7 @@ use rustls::pki_types::CertificateDer;
 
 use super::{
     Authority, NO_RECORD,
-    ledger::{self, Issued, Leaf, Standing},
+    ledger::{self, Issued, Leaf, SERIAL_DISPLAY_LEN_MAX, Standing},
 };
 use crate::{
     Error, Identity, NodeId,
@@ -21,9 +21,9 @@ use crate::{
 
 /// # Revoking
 impl Authority {
-    /// Revokes an identity: its certificate is on the authority's list from now on. Peers refuse it
-    /// once they have that list ([`Authority::crl_pem`], [`Identity::with_crl_pem`]). To revoke
-    /// twice changes nothing.
+    /// Revokes an identity: its certificate is on the authority's revocation list from now on.
+    /// Peers refuse it once they have that list ([`Authority::crl_pem`],
+    /// [`Identity::with_crl_pem`]). To revoke twice changes nothing.
     ///
     /// The list's number grows with each revocation and never falls behind the wall clock, so even
     /// a recreated list supersedes the old one.
@@ -179,7 +179,7 @@ impl Authority {
     /// # Ok::<(), phalanx::Error>(())
     /// ```
     pub fn revoke_serial(&self, serial: &str) -> Result<Issued, Error> {
-        let truncated = display::truncated(serial, 64);
+        let truncated = display::truncated(serial, SERIAL_DISPLAY_LEN_MAX);
         let label = || format!("serial number {truncated:?}");
 
         let Some(number) = ledger::normalise_serial(serial) else {

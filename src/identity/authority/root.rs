@@ -33,13 +33,25 @@ use crate::{
     util::{clock, sync::lock},
 };
 
+/// The number of CA certificates that may follow a root in a chain: one issuer.
+const ROOT_PATH_LEN: u8 = 1;
+
+/// The object identifiers of the extensions that are written again when a root is signed again.
+const REPRODUCED_EXTENSIONS: [&str; 5] = [
+    "2.5.29.14", // subject key identifier
+    "2.5.29.35", // authority key identifier
+    "2.5.29.15", // key usage
+    "2.5.29.17", // subject alternative name
+    "2.5.29.19", // basic constraints
+];
+
 pub(super) struct Root {
     pub(super) certificate: CertificateDer<'static>,
     pub(super) not_after: SystemTime,
     /// The subject in DER, which identifies the certificates that this root issued.
     subject: Vec<u8>,
     issuer: Issuer<'static, KeyPair>,
-    /// Locked while a list is signed, which is brief.
+    /// Locked while a revocation list is signed, which is brief.
     revocations: Mutex<Revocations>,
 }
 
@@ -61,7 +73,7 @@ impl Root {
         // An authority's own name is the trust domain (SPIFFE X.509-SVID §2); `load` finds the
         // cluster there.
         params.subject_alt_names = vec![uri(&format!("spiffe://{cluster}"))?];
-        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(1)); // allows issuers below it
+        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(ROOT_PATH_LEN));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
 
         let key = new_key()?;
@@ -70,11 +82,12 @@ impl Root {
             .map_err(failed_to("make the authority's certificate"))?;
 
         Self::assemble(certificate.der().clone(), key, |signer| {
-            Revocations::sign(signer, 0, Vec::new())
+            let previous_crl_number = 0;
+            Revocations::sign(signer, previous_crl_number, Vec::new())
         })
     }
 
-    /// Rebuilds a stored root; `list` is its newest revocation list.
+    /// Rebuilds a stored root; `crl` is its newest revocation list.
     pub(super) fn restore(
         certificate: CertificateDer<'static>,
         key: KeyPair,
@@ -99,14 +112,14 @@ impl Root {
             issuer: &issuer,
             name: &parsed.subject,
         };
-        let revocations = Mutex::new(make_revocations(&signer)?);
+        let revocations = make_revocations(&signer)?;
 
         Ok(Self {
             certificate,
             not_after: parsed.not_after,
             subject: parsed.subject,
             issuer,
-            revocations,
+            revocations: Mutex::new(revocations),
         })
     }
 
@@ -139,16 +152,17 @@ impl Root {
             .extensions()
             .iter()
             .map(|extension| extension.oid.to_id_string())
-            .find(|oid| !is_reproduced_extension(oid));
+            .find(|oid| !REPRODUCED_EXTENSIONS.contains(&oid.as_str()));
         if let Some(oid) = lost_extension {
             let reason = format!("it has the extension {oid}, which would be lost");
             return Err(foreign_root_error(reason));
         }
 
         let mut params = base_params(Validity::between(parsed.not_before, parsed.not_after))?;
+        // A name that cannot be converted stays empty, and fails the comparison below.
         params.distinguished_name = to_rcgen_name(old.subject()).unwrap_or_default();
         params.subject_alt_names = vec![uri(&format!("spiffe://{cluster}"))?];
-        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(1));
+        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(ROOT_PATH_LEN));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         params.key_identifier_method = parsed
             .key_id
@@ -189,6 +203,7 @@ impl Root {
         let verify =
             |usage| end_entity.verify_for_usage(algorithms, &anchors, &[], time, usage, None, None);
 
+        // One of the two usages is enough.
         if verify(webpki::KeyUsage::server_auth()).is_err() {
             verify(webpki::KeyUsage::client_auth())?;
         }
@@ -207,7 +222,7 @@ impl Root {
         self.revoked_at(serial).is_some()
     }
 
-    /// Adds serial numbers to the list, and signs it again if any was new.
+    /// Adds serial numbers to the revocation list, and signs it again if any was new.
     pub(super) fn revoke(&self, serials: &[Vec<u8>]) -> Result<(), Error> {
         let mut revocations = self.revocations();
         let mut revoked = revocations.revoked.clone();
@@ -248,7 +263,7 @@ impl Root {
         Ok(())
     }
 
-    /// Signs the same list again with a greater number.
+    /// Signs the same revocation list again with a greater number.
     pub(super) fn refresh(&self) -> Result<(), Error> {
         let mut revocations = self.revocations();
         let revoked = revocations.revoked.clone();
@@ -258,7 +273,8 @@ impl Root {
 }
 
 impl Revocations {
-    /// Signs a list that is newer than `previous`.
+    /// Signs a revocation list whose number is greater than `previous_number`, and at least the
+    /// current Unix time.
     pub(super) fn sign(
         signer: &NamedSigner<'_>,
         previous_number: u64,
@@ -289,7 +305,7 @@ impl Revocations {
 
         let params = CertificateRevocationListParams {
             this_update: to_date_time(now)?,
-            // This library does not enforce the date, but others require one.
+            // This library does not enforce this time, but others require one.
             next_update: to_date_time(now + AUTHORITY_TTL)?,
             crl_number: SerialNumber::from_slice(&number.to_be_bytes()),
             issuing_distribution_point: None,
@@ -330,10 +346,12 @@ impl Revocations {
             .map(|(_, revoked_at)| *revoked_at)
     }
 
-    /// Whether another list of the same root has a greater number, or entries that are missing from
-    /// this one.
+    /// Whether another revocation list of the same root has a greater number, or entries that are
+    /// missing from this one.
     pub(super) fn is_behind(&self, other: &x509::ParsedCrl) -> bool {
-        if other.number_u64().is_none_or(|number| number > self.number) {
+        // A number that does not fit into 64 bits is greater than this one.
+        let has_greater_number = other.number_u64().is_none_or(|number| number > self.number);
+        if has_greater_number {
             return true;
         }
 
@@ -348,15 +366,6 @@ impl Revocations {
 fn foreign_root_error(reason: String) -> Error {
     let remedy = "sign it again with pathlen:1 by the program that made it, or move to a new root: phalanx ca rotate begin";
     identity_error("the authority's certificate", reason, remedy)
-}
-
-/// Whether an extension is written again when a root is signed again: key identifiers, key usage,
-/// alternative names and basic constraints.
-fn is_reproduced_extension(oid: &str) -> bool {
-    matches!(
-        oid,
-        "2.5.29.14" | "2.5.29.35" | "2.5.29.15" | "2.5.29.17" | "2.5.29.19"
-    )
 }
 
 /// Converts a name to rcgen's form, if that supports the name's string types.
@@ -375,8 +384,8 @@ fn to_rcgen_name(name: &X509Name<'_>) -> Option<DistinguishedName> {
     Some(copy)
 }
 
-/// Each root's newest list, if any. Ignores lists of other roots, which an interrupted rotation
-/// leaves behind.
+/// Each root's newest revocation list, if any. Ignores lists of other roots, which an interrupted
+/// rotation leaves behind.
 pub(super) fn newest_lists(
     roots: &[CertificateDer<'static>],
     crls: &[CertificateRevocationListDer<'static>],

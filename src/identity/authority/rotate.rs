@@ -195,8 +195,8 @@ impl Shown {
     }
 }
 
-/// Whether a file may have a node's certificate. Keys, lists and ledger records in the same
-/// directories do not count.
+/// Whether a file may have a node's certificate. Keys, revocation lists and ledger records in the
+/// same directories do not count.
 fn is_node_certificate_file(path: &Path) -> Result<bool, Error> {
     let is_pem = path
         .extension()
@@ -304,10 +304,13 @@ impl Authority {
             let is_valid = old.is_named(&leaf.issuer)
                 && leaf.not_after > now
                 && !old.is_revoked(&leaf.raw_serial);
-            if !is_valid || waiting.iter().any(|other| other.serial == leaf.serial) {
+            // A presented certificate may be on record too.
+            let is_duplicate = || waiting.iter().any(|other| other.serial == leaf.serial);
+            if !is_valid || is_duplicate() {
                 continue;
             }
 
+            // A shared certificate names no node, so nothing proves that all its users have moved.
             let is_shared = leaf.name.node.is_none();
             let has_moved = !is_shared && has_node(&seen_new, leaf) && !has_node(&seen_old, leaf);
             if has_moved {
@@ -324,6 +327,7 @@ impl Authority {
             });
         }
 
+        // The order is by node, and then by expiry.
         waiting.cold_sort_by(|a, b| (&a.node_id, a.not_after).cmp(&(&b.node_id, b.not_after)));
         waiting
     }
@@ -349,7 +353,7 @@ impl Authority {
     /// # Errors
     /// Returns [`Error::Identity`] if no rotation is in progress, or if it still waits for
     /// something ([`Authority::rotation`]): a node that presents a certificate of the old root
-    /// would be cut off. Nothing was changed then.
+    /// would be refused. Nothing was changed then.
     ///
     /// # Examples
     /// See [`Shown`].

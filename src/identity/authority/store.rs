@@ -3,8 +3,8 @@
 //!
 //! `ca.pem` decides which roots are in use, the issuing one first. `ca.key` is the root's key;
 //! during a rotation it is the old root's, and `next.key` the new one's. Keys are matched to roots
-//! by public key, so an interrupted rename is harmless. `crl.pem` has each root's list, `issued/`
-//! the ledger, `ca.format` the format marker.
+//! by public key, so an interrupted rename is harmless. `crl.pem` has each root's revocation list,
+//! `issued/` the ledger, `ca.format` the format marker.
 
 use std::{
     fs,
@@ -38,6 +38,10 @@ const KEY_FILE: &str = "ca.key";
 const NEXT_KEY_FILE: &str = "next.key";
 const CRL_FILE: &str = "crl.pem";
 const LOCK_FILE: &str = ".lock";
+/// The permissions of the lock file, before the umask: anybody may read and write it.
+const LOCK_FILE_MODE: u32 = 0o666;
+/// An authority has one root, and two during a rotation.
+const ROOTS_MAX: usize = 2;
 
 /// # Loading and saving
 impl Authority {
@@ -59,7 +63,7 @@ impl Authority {
         let ca_label = file_label("CA file", &ca_path);
         let ca_pem = file::read(&ca_path, "CA file", PEM_LEN_MAX)?;
         let certificates = parse_ca_file(&ca_pem, &ca_label)?;
-        if certificates.len() > 2 {
+        if certificates.len() > ROOTS_MAX {
             let reason = format!("it holds {} certificates", certificates.len());
             let remedy =
                 "leave the authority's own, and in a rotation the new root before the old one";
@@ -79,16 +83,18 @@ impl Authority {
         for (certificate, crl) in certificates.into_iter().zip(crls) {
             let key = keys.for_root(&certificate, &ca_label)?;
 
-            // Without the list, revoked certificates would become valid again.
+            // Without the revocation list, revoked certificates would become valid again.
             let Some(crl) = crl else {
                 let reason = "one of the authority's roots has signed none of the lists in it";
                 let remedy = "restore it from a backup";
                 return Err(identity_error(&crl_label, reason, remedy));
             };
-            roots.push(Root::restore(certificate, key, crl, &crl_label)?);
+            let root = Root::restore(certificate, key, crl, &crl_label)?;
+            roots.push(root);
         }
 
-        let previous = if roots.len() > 1 { roots.pop() } else { None };
+        let is_rotating = roots.len() > 1;
+        let previous = if is_rotating { roots.pop() } else { None };
         let Some(current) = roots.pop() else {
             return Err(identity_error(ca_label, "it is empty", "restore it"));
         };
@@ -152,8 +158,8 @@ impl Authority {
         let issuing_key = self.current.key_pem();
 
         match &self.previous {
-            // Adding a root: its key and list go first, since a root without its key cannot be
-            // loaded.
+            // Adding a root: its key and revocation list go first, since a root without its key
+            // cannot be loaded.
             Some(old) => vec![
                 secret_file(NEXT_KEY_FILE, issuing_key),
                 secret_file(KEY_FILE, old.key_pem()),
@@ -180,10 +186,11 @@ impl Authority {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn write_crl(&self, path: impl AsRef<Path>) -> Result<(), Error> {
-        file::write(path.as_ref(), "revocation list", self.crl_pem(), false)
+        let is_secret = false;
+        file::write(path.as_ref(), "revocation list", self.crl_pem(), is_secret)
     }
 
-    /// Whether `dir` has exactly this authority's roots, keys and lists.
+    /// Whether `dir` has exactly this authority's roots, keys and revocation lists.
     fn is_stored_in(&self, dir: &Path) -> bool {
         let has_same_public_files = file_equals(dir, CA_FILE, &self.ca_pem())
             && file_equals(dir, CRL_FILE, &self.crl_pem());
@@ -250,7 +257,7 @@ impl Authority {
         is_in_use || self.dropped_roots.contains(certificate)
     }
 
-    /// Whether `list` belongs to a root in use, and is newer than that root's own list.
+    /// Whether `crl` belongs to a root in use, and is newer than that root's own revocation list.
     fn is_behind_list(&self, crl: &CertificateRevocationListDer<'_>) -> bool {
         let Ok(parsed) = x509::parse_crl(crl) else {
             return false;
@@ -288,22 +295,26 @@ impl StoredAuthority {
     }
 }
 
-/// The keys in an authority's directory, each with its label for errors.
-struct Keys(Vec<(String, KeyPair)>);
+/// The keys in an authority's directory.
+struct Keys {
+    /// Each key, after its label for errors.
+    labelled: Vec<(String, KeyPair)>,
+}
 
 impl Keys {
     fn read(dir: &Path) -> Result<Self, Error> {
         let mut keys = Vec::new();
         for file in [KEY_FILE, NEXT_KEY_FILE] {
             let path = dir.join(file);
-            if file == NEXT_KEY_FILE && !path.exists() {
+            let is_optional = file == NEXT_KEY_FILE; // it exists only during a rotation
+            if is_optional && !path.exists() {
                 continue;
             }
 
             let pair = read_key_pair(&path, "CA key")?;
             keys.push((file_label("CA key", &path), pair));
         }
-        Ok(Self(keys))
+        Ok(Self { labelled: keys })
     }
 
     /// The key of a root. It is parsed again, because `KeyPair` cannot be cloned.
@@ -311,9 +322,12 @@ impl Keys {
         let parsed = x509::parse_certificate(certificate)
             .map_err(|reason| identity_error(ca_label, reason, "restore it"))?;
 
-        let matching_key = self.0.iter().find(|(_, key)| key.der_bytes() == parsed.key);
+        let matching_key = self
+            .labelled
+            .iter()
+            .find(|(_, key)| key.der_bytes() == parsed.key);
         let Some((label, key)) = matching_key else {
-            let label = self.0.first().map_or("CA key", |(label, _)| label);
+            let label = self.labelled.first().map_or("CA key", |(label, _)| label);
             let reason = format!("it does not belong to the {ca_label}");
             let remedy = "restore the key and the certificate of one authority";
             return Err(identity_error(label, reason, remedy));
@@ -325,16 +339,18 @@ impl Keys {
 }
 
 /// A lock file that keeps concurrent writers from overwriting each other's changes.
-struct Lock(PathBuf);
+struct Lock {
+    path: PathBuf,
+}
 
 impl Lock {
     fn acquire(dir: &Path) -> Result<Self, Error> {
         let path = dir.join(LOCK_FILE);
-        match files::create_new(&path, 0o666) {
+        match files::create_new(&path, LOCK_FILE_MODE) {
             Ok(mut file) => {
                 // The process id is only for people to read: the file's existence is the lock.
                 let _ = write!(file, "{}", std::process::id());
-                Ok(Self(path))
+                Ok(Self { path })
             }
             Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => {
                 let path = path.display();
@@ -355,7 +371,7 @@ impl Lock {
 
 impl Drop for Lock {
     fn drop(&mut self) {
-        let _ = files::remove(&self.0); // if this fails, the next writer's error names the file
+        let _ = files::remove(&self.path); // if this fails, the next writer's error names the file
     }
 }
 

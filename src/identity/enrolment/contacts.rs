@@ -67,8 +67,12 @@ impl Contacts {
 
     /// Refuses the first start of a node with roles off, if its issuer enforces them.
     pub(crate) fn check_roles(&self, local_mode: Roles) -> Result<(), Error> {
-        let fleet_mode = self.roles.as_ref().map(|fleet| fleet.mode);
-        if local_mode != Roles::Off || fleet_mode != Some(Roles::Enforce) {
+        let is_enforced_by_fleet = self
+            .roles
+            .as_ref()
+            .is_some_and(|fleet| fleet.mode == Roles::Enforce);
+        let is_unprotected = is_enforced_by_fleet && local_mode == Roles::Off;
+        if !is_unprotected {
             return Ok(());
         }
 
@@ -101,7 +105,8 @@ impl Contacts {
             let _ = writeln!(text, "{line}"); // writing to a `String` cannot fail
         }
 
-        file::write(&path_beside(cert), "contacts", text.into(), false)
+        let is_secret = false;
+        file::write(&path_beside(cert), "contacts", text.into(), is_secret)
     }
 }
 

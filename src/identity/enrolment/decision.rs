@@ -78,6 +78,7 @@ pub(crate) fn check_client(
     chain: &[CertificateDer<'_>],
     now: UnixTime,
 ) -> Result<(), Rejection> {
+    // This role ignores expiry and revocation.
     trust.validate(chain, Role::Writer, now, None).map(drop)
 }
 
@@ -98,7 +99,8 @@ pub(crate) fn client_name(chain: &[CertificateDer<'_>]) -> String {
 }
 
 impl Issuer {
-    /// Checks that the node's peers would accept this issuer's certificates.
+    /// Checks that the node's peers would accept this issuer's certificates, by certifying a
+    /// made-up node.
     pub(crate) fn check_usable(&self, trust: &Trust, now: SystemTime) -> Result<(), String> {
         let key = new_key().map_err(|error| error.to_string())?;
         let cluster = self.info().cluster.clone();
@@ -144,6 +146,7 @@ impl Issuer {
             .validate(chain, Role::Signer, unix_time(now), None)
             .map_err(IssuerError::from_rejection)?;
 
+        // A client that presents a token enrols. Any other client renews.
         if let Ok((token, parsed)) = TokenInfo::parse(&chain[0]) {
             self.check_token(trust, &token, &parsed, now)
                 .map_err(IssuerError::refusal)?;
@@ -151,14 +154,14 @@ impl Issuer {
             return self.enrol(trust, uses, &token, csr, now);
         }
 
-        // Only the grants of the whole chain count. With the leaf's own, an issuer that has no
+        // Only the grants of the entire chain count. With the leaf's own, an issuer that has no
         // grants could write one into a certificate, and a renewal here would make it effective.
         let grants = trust.grants_of(chain).unrevoked.unwrap_or_default();
         self.check_grants(&grants)?;
         self.renew(trust, &chain[0], &path, &grants, now)
     }
 
-    /// Refuses a client that would lose a grant here, so that it asks another issuer.
+    /// Refuses a client that would lose a grant here, so that it tries another issuer.
     fn check_grants(&self, needed: &Grants) -> Result<(), IssuerError> {
         let own_grants = &self.info().grants;
         if own_grants.covers(needed) {
@@ -269,7 +272,8 @@ impl Issuer {
         }
         let node = node.clone();
 
-        // A stolen issuer could date a certificate after every future revocation.
+        // A stolen issuer could give the token a creation time that is later than every future
+        // revocation.
         if origin.token_created_at > unix_seconds(now + CLOCK_SKEW_MAX) {
             return Err(refuse("its token is dated in the future"));
         }
@@ -290,7 +294,7 @@ impl Issuer {
         })
     }
 
-    /// Refuses an expired `path` after the grace period. The nodes of a group have none.
+    /// Refuses an expired `path` after the grace period. The nodes of a group have no grace period.
     fn check_grace(&self, path: &ValidPath, node: &str, now: SystemTime) -> Result<(), String> {
         let Ok(since_expiry) = now.duration_since(path.not_after) else {
             return Ok(());

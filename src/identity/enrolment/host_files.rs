@@ -1,6 +1,6 @@
 //! A host's files during its enrolment. The new key is written to `<key>.new` before an issuer sees
-//! it, so that a retry asks for the same key. The certificate is written last: a host that has it
-//! has all its files.
+//! it, so that a retry requests a certificate for the same key. The certificate is written last: a
+//! host that has it has all its files.
 
 use std::{
     fmt,
@@ -99,12 +99,15 @@ pub(crate) fn needs_token(cert: &Path, now: SystemTime) -> bool {
 
 /// The node's identity, if that token has enrolled it already and the certificate is still valid.
 pub(crate) fn enrolled_by(token: &Token, files: &FilePaths, now: SystemTime) -> Option<Identity> {
-    let (_, parsed) = read_certificate(&files.cert).ok()??;
+    let Ok(Some((_, parsed))) = read_certificate(&files.cert) else {
+        return None;
+    };
     if !is_enrolled_by(token, &parsed) || now >= parsed.not_after {
         return None;
     }
 
-    Files::read(files).ok()?.load(None).ok()
+    let contents = Files::read(files).ok()?;
+    contents.load(None).ok()
 }
 
 /// The certificate in a file, if there is such a file.
@@ -118,7 +121,8 @@ fn read_certificate(
 
     let label = file_label("certificate", cert);
     let pem = file::read(cert, "certificate", PEM_LEN_MAX)?;
-    let der = pem::certificates(&pem, &label)?.swap_remove(0);
+    let mut certificates = pem::certificates(&pem, &label)?;
+    let der = certificates.swap_remove(0);
     let parsed = x509::parse_certificate(&der)
         .map_err(|reason| identity_error(label, reason, "move it away"))?;
     Ok(Some((der, parsed)))
@@ -149,7 +153,8 @@ impl EnrollingHost {
         // Refuses a CA file of another cluster.
         existing_roots(&token, &files.ca)?;
 
-        let key = match Self::reusable_key(old, &token, &files, now)? {
+        let reusable_key = Self::reusable_key(old, &token, &files, now)?;
+        let key = match reusable_key {
             Some(key) => key,
             None => new_key()?,
         };
@@ -166,10 +171,10 @@ impl EnrollingHost {
     ) -> Result<Option<KeyPair>, Error> {
         let Some((der, parsed)) = read_certificate(&files.cert)? else {
             // A key without a certificate was made for this purpose, and must not be overwritten.
-            return match pending_key(&files.key)? {
-                Some(key) => Ok(Some(key)),
-                None => read_key(&files.key),
-            };
+            if let Some(key) = pending_key(&files.key)? {
+                return Ok(Some(key));
+            }
+            return read_key(&files.key);
         };
 
         // The issuer has recorded that key for this token.
@@ -188,7 +193,8 @@ impl EnrollingHost {
             check_replaceable(token, &der, &parsed, &files.cert, now)?;
         }
 
-        // The old key may be the reason why the node was revoked.
+        // The old key may be the reason why the node was revoked, so a pending copy of it is not
+        // reused.
         let pending = pending_key(&files.key)?;
         Ok(pending.filter(|key| key.der_bytes() != parsed.key))
     }
@@ -201,7 +207,8 @@ impl EnrollingHost {
         &self.token
     }
 
-    /// The addresses of the issuers that accept the token.
+    /// The addresses of the issuers that accept the token. Only the first accepts a token for one
+    /// node.
     pub(crate) fn issuers(&self) -> &[String] {
         if self.token.info().is_group {
             &self.token.addresses
@@ -259,6 +266,7 @@ impl EnrollingHost {
         Ok(())
     }
 
+    /// Writes the key to `<key>.new`, and returns the paths that had to be created for that.
     pub(crate) fn store_key(&self) -> Result<CreatedPaths, Error> {
         let path = pending_path(&self.files.key);
         let missing = path
@@ -266,7 +274,9 @@ impl EnrollingHost {
             .take_while(|path| !path.as_os_str().is_empty() && !path.exists());
         let created = CreatedPaths(missing.map(Into::into).collect());
 
-        match file::write(&path, "private key", self.key.serialize_pem().into(), true) {
+        let key_pem = self.key.serialize_pem().into();
+        let is_secret = true;
+        match file::write(&path, "private key", key_pem, is_secret) {
             Ok(()) => Ok(created),
             Err(error) => {
                 created.remove_all();
@@ -302,7 +312,8 @@ impl EnrollingHost {
 
         if !has_ca_file {
             let ca_pem = pem::certificates_pem(identity.roots());
-            file::write(ca, "CA file", ca_pem, false)?;
+            let is_secret = false;
+            file::write(ca, "CA file", ca_pem, is_secret)?;
         }
         if let Some(crl) = crl {
             write_lists(crl, &with_crls, policy)?;
@@ -314,7 +325,8 @@ impl EnrollingHost {
         contacts.write_beside(cert)?;
 
         self.write_key_and_chain(identity.chain())?;
-        Files::read(&self.files)?.load(None)
+        let contents = Files::read(&self.files)?;
+        contents.load(None)
     }
 
     fn write_key_and_chain(&self, chain: &[CertificateDer<'static>]) -> Result<(), Error> {
@@ -328,8 +340,12 @@ impl EnrollingHost {
                 .map_err(|source| Error::file("remove", cert, source, "check its directory"))?;
         }
 
-        file::write(key, "private key", self.key.serialize_pem().into(), true)?;
-        file::write(cert, "certificate", pem::certificates_pem(chain), false)?;
+        let key_pem = self.key.serialize_pem().into();
+        let is_secret = true;
+        file::write(key, "private key", key_pem, is_secret)?;
+
+        let is_secret = false;
+        file::write(cert, "certificate", pem::certificates_pem(chain), is_secret)?;
 
         let _ = files::remove(&pending_path(key)); // a copy that remains is ignored
         Ok(())
@@ -387,8 +403,8 @@ pub(super) fn to_certificates(ders: &[Bytes]) -> Vec<CertificateDer<'static>> {
         .collect()
 }
 
-/// Writes the identity's revocation lists to `crl`, unless that exists. Adds the issuer's own list
-/// if the policy requires one.
+/// Writes the identity's revocation lists to `crl_path`, unless that exists. Adds the issuer's own
+/// list if the policy requires one.
 fn write_lists(crl_path: &Path, identity: &Identity, policy: Policy) -> Result<(), Error> {
     if !crl_path.exists() {
         // Only verified lists are written: any other would fail the next start.
@@ -400,7 +416,8 @@ fn write_lists(crl_path: &Path, identity: &Identity, policy: Policy) -> Result<(
         }
 
         let crl_pem = pem::lists_pem(crls.iter().map(|crl| &crl.der[..]));
-        file::write(crl_path, "revocation list", crl_pem, false)?;
+        let is_secret = false;
+        file::write(crl_path, "revocation list", crl_pem, is_secret)?;
     }
 
     if policy.crl_required {
@@ -484,6 +501,7 @@ fn pending_path(key: &Path) -> PathBuf {
     path.into()
 }
 
+/// Reads the key that an earlier attempt has left in `<key>.new`, if any.
 fn pending_key(key: &Path) -> Result<Option<KeyPair>, Error> {
     read_key(&pending_path(key))
 }

@@ -48,6 +48,10 @@ const DEFAULT_GRACE_PERIOD: Duration = DAY.saturating_mul(30);
 /// The period before an issuer's expiry in which a warning is given: 30 days to replace it, and 30
 /// in which its nodes renew at the successor.
 const EXPIRY_WARNING_PERIOD: Duration = DAY.saturating_mul(60);
+/// A certificate is backdated by at most its lifetime divided by this number.
+const BACKDATING_DIVISOR: u32 = 10;
+/// The maximum length of a name in the DNS.
+const HOST_NAME_LEN_MAX: usize = 253;
 
 /// An intermediate authority, with which a running node enrols other nodes and renews their
 /// certificates.
@@ -165,7 +169,8 @@ impl IssuerInfo {
 /// The cluster and the name in `spiffe://<cluster>/issuer/<name>`.
 pub(super) fn split_name(uri: &str) -> Option<(&str, &str)> {
     let (cluster, path) = uri.strip_prefix("spiffe://")?.split_once('/')?;
-    Some((cluster, path.strip_prefix("issuer/")?))
+    let name = path.strip_prefix("issuer/")?;
+    Some((cluster, name))
 }
 
 /// The reason why a string is not a `HOST:PORT` that could be dialled, if there is one.
@@ -175,22 +180,29 @@ pub(in crate::identity) fn address_problem(address: &str) -> Option<&'static str
     let Some((host, port)) = address.rsplit_once(':') else {
         return Some(NO_PORT);
     };
-    if !matches!(port.parse::<u16>(), Ok(1..)) {
+    let is_valid_port = port.parse::<u16>().is_ok_and(|port| port != 0);
+    if !is_valid_port {
         return Some(NO_PORT);
     }
 
     let is_name = is_host_name(host) && !is_mistyped_ip(address);
-    let ip = address.parse::<SocketAddr>().map(|address| address.ip());
-    match ip {
-        Ok(ip) if ip.is_unspecified() || ip.is_multicast() => Some("it names no single host"),
-        Err(_) if !is_name => Some("its host is neither a name nor an IP address"),
-        _ => None,
+    let Ok(socket_address) = address.parse::<SocketAddr>() else {
+        if is_name {
+            return None;
+        }
+        return Some("its host is neither a name nor an IP address");
+    };
+
+    let ip = socket_address.ip();
+    if ip.is_unspecified() || ip.is_multicast() {
+        return Some("it names no single host");
     }
+    None
 }
 
 fn is_host_name(host: &str) -> bool {
     let is_allowed = |c: u8| c.is_ascii_alphanumeric() || matches!(c, b'.' | b'-' | b'_');
-    (1..=253).contains(&host.len()) && host.bytes().all(is_allowed)
+    (1..=HOST_NAME_LEN_MAX).contains(&host.len()) && host.bytes().all(is_allowed)
 }
 
 impl Issuer {
@@ -230,7 +242,8 @@ impl Issuer {
         let cert = cert.as_ref();
         let label = file_label("issuer", cert);
         let pem = file::read(cert, "issuer", PEM_LEN_MAX)?;
-        let certificate = pem::certificates(&pem, &label)?.swap_remove(0);
+        let mut certificates = pem::certificates(&pem, &label)?;
+        let certificate = certificates.swap_remove(0);
         let key = read_key_pair(key.as_ref(), "issuer's key")?;
 
         Self::new(certificate, key, &label)
@@ -335,9 +348,10 @@ impl Issuer {
         grants: &Grants,
         now: SystemTime,
     ) -> Result<Vec<CertificateDer<'static>>, Error> {
-        // Nodes plan their renewal by the whole period, so only a small part of it may lie in the
+        // Nodes plan their renewal by the entire period, so only a small part of it may lie in the
         // past.
-        let not_before = now - CLOCK_SKEW_MAX.min(self.lifetime / 10);
+        let backdating = CLOCK_SKEW_MAX.min(self.lifetime / BACKDATING_DIVISOR);
+        let not_before = now - backdating;
         let not_after = match now.checked_add(self.lifetime) {
             Some(end) => end.min(self.parsed.not_after),
             None => self.parsed.not_after,

@@ -46,7 +46,9 @@ impl IssuerClient {
             .first()
             .and_then(|leaf| x509::only_uri(leaf).ok())
             .unwrap_or_default();
-        let (cluster, _) = split_name(&uri).ok_or("it is no issuer")?;
+        let Some((cluster, _issuer_name)) = split_name(&uri) else {
+            return Err("it is no issuer".into());
+        };
         if cluster != self.cluster {
             let presented = display::quoted(cluster);
             let expected = &self.cluster;
@@ -59,6 +61,7 @@ impl IssuerClient {
             return Ok(());
         };
 
+        // The rejection's text may begin with a prefix up to a colon, which is replaced here.
         let reason = match rejection.reason.split_once(": ") {
             Some((_, reason)) => reason,
             None => &rejection.reason,
@@ -86,8 +89,8 @@ impl IssuerClient {
         trust.map_err(|error| error.to_string())
     }
 
-    /// Returns the lists among `offered` that a root has signed, if they revoke the node. A token
-    /// has no roots to check them.
+    /// Returns the revocation lists among `received_crls` that a root has signed, if they revoke
+    /// the node. A token has no roots to check them.
     pub(crate) fn proof_of_revocation(
         &self,
         received_crls: &[Bytes],
@@ -118,7 +121,7 @@ impl IssuerClient {
     }
 }
 
-/// The revocation lists among `lists` that an authority has signed.
+/// The revocation lists among `crls` that an authority has signed.
 pub(crate) fn lists_signed_by(authority: &CertificateDer<'_>, crls: &[Bytes]) -> Vec<Bytes> {
     let Ok(authority) = x509::parse_certificate(authority) else {
         return Vec::new();
@@ -135,7 +138,7 @@ fn is_list_signed_by(der: &[u8], authority: &x509::ParsedCertificate) -> bool {
     crl.is_ok_and(|crl| crl.is_issued_by(authority))
 }
 
-/// The roots among `offered` whose keys are pinned. Each must be signed by that key, or an issuer
+/// The roots in `chain` whose keys are pinned. Each must be signed by that key, or an issuer
 /// could wrap the key in a certificate of its own making.
 pub(super) fn pinned_roots(
     pins: &[Bytes],

@@ -26,9 +26,17 @@ use crate::{
     util::files,
 };
 
+/// The position of the issuer's certificate in a chain: it follows the node's own.
+const ISSUER_INDEX: usize = 1;
+/// A renewal is due no earlier than after the lifetime divided by this number.
+const EARLIEST_RENEWAL_DIVISOR: u32 = 2;
+/// Jitter delays a renewal by up to the lifetime divided by this number.
+const RENEWAL_JITTER_DIVISOR: u32 = 6;
+
 /// The expiry of the issuer that has signed a chain, without verifying it.
 pub(crate) fn issuer_expiry(chain: &[Bytes]) -> Option<SystemTime> {
-    let issuer = CertificateDer::from(&chain.get(1)?[..]);
+    let issuer_der = chain.get(ISSUER_INDEX)?;
+    let issuer = CertificateDer::from(&issuer_der[..]);
     let parsed = x509::parse_certificate(&issuer).ok()?;
     Some(parsed.not_after)
 }
@@ -39,18 +47,19 @@ impl Identity {
         self.lists().into_iter().map(|list| list.der).collect()
     }
 
-    /// The revocation lists among `lists` that the certificate's issuer has signed.
+    /// The revocation lists among `crls` that the certificate's issuer has signed.
     fn issuers_lists(&self, crls: &[Bytes]) -> Vec<Bytes> {
         self.chain()
-            .get(1)
+            .get(ISSUER_INDEX)
             .map(|issuer| lists_signed_by(issuer, crls))
             .unwrap_or_default()
     }
 
-    /// Adds the revocation list of the certificate's issuer from `offered`, unless the identity has
-    /// one.
+    /// Adds the revocation list of the certificate's issuer from `received_crls`, unless the
+    /// identity has one.
     pub(crate) fn with_issuers_list(self, received_crls: &[Bytes]) -> Result<Self, Error> {
-        if !self.issuers_lists(&self.list_ders()).is_empty() {
+        let has_issuer_crl = !self.issuers_lists(&self.list_ders()).is_empty();
+        if has_issuer_crl {
             return Ok(self);
         }
 
@@ -68,19 +77,21 @@ impl Identity {
 
         let text =
             files::read(crl).map_err(|source| Error::file("read", crl, source, "check tls.crl"))?;
-        let saved = pem::revocation_lists(&text, &file_label(LABEL, crl))?;
-        let saved: Vec<_> = saved
+        let saved_ders = pem::revocation_lists(&text, &file_label(LABEL, crl))?;
+        let saved: Vec<_> = saved_ders
             .iter()
             .map(|der| Bytes::copy_from_slice(der))
             .collect();
 
-        if !self.issuers_lists(&saved).is_empty() {
+        let has_issuer_crl = !self.issuers_lists(&saved).is_empty();
+        if has_issuer_crl {
             return Ok(());
         }
 
         let added = self.issuers_lists(&self.list_ders());
         let crls = saved.iter().chain(&added).map(|der| &der[..]);
-        file::write(crl, LABEL, pem::lists_pem(crls), false)
+        let is_secret = false;
+        file::write(crl, LABEL, pem::lists_pem(crls), is_secret)
     }
 
     /// The time to renew: between half and two thirds of the certificate's validity, as the random
@@ -95,8 +106,10 @@ impl Identity {
             .duration_since(start)
             .unwrap_or_default();
 
-        let jitter_step = lifetime / 6 / u32::from(u16::MAX);
-        start + lifetime / 2 + jitter_step * u32::from(jitter)
+        let earliest = start + lifetime / EARLIEST_RENEWAL_DIVISOR;
+        let delay_max = lifetime / RENEWAL_JITTER_DIVISOR;
+        let delay = delay_max / u32::from(u16::MAX) * u32::from(jitter);
+        earliest + delay
     }
 
     pub(crate) fn lifetime(&self) -> Duration {
@@ -108,7 +121,8 @@ impl Identity {
 
     /// The issuer that signed the certificate.
     pub(crate) fn issuer(&self) -> Option<IssuerInfo> {
-        let (info, _) = IssuerInfo::parse(self.chain().get(1)?).ok()?;
+        let issuer_der = self.chain().get(ISSUER_INDEX)?;
+        let (info, _) = IssuerInfo::parse(issuer_der).ok()?;
         Some(info)
     }
 
@@ -168,7 +182,8 @@ impl Identity {
         }
 
         let chain_pem = pem::certificates_pem(self.chain());
-        file::write(cert, "certificate", chain_pem, false)
+        let is_secret = false;
+        file::write(cert, "certificate", chain_pem, is_secret)
     }
 }
 

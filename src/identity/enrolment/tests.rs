@@ -27,6 +27,10 @@ use crate::{
     util::{clock::wall_now, display},
 };
 
+// The positions of the two issuers in `Fixture::issuers`, by their names.
+const FRA: usize = 0;
+const LON: usize = 1;
+
 fn id(name: &str) -> NodeId {
     NodeId::new(name).unwrap()
 }
@@ -133,11 +137,11 @@ impl Fixture {
 
         let member = self.member();
         let roots = to_bytes(member.roots());
-        let lists = member.list_ders();
+        let crls = member.list_ders();
         let answer = EnrolmentAnswer {
             chain: &chain,
             roots: &roots,
-            lists: &lists,
+            lists: &crls,
             seeds: &[],
             roles: None,
         };
@@ -150,7 +154,7 @@ impl Fixture {
     fn enrol_operator(&self) -> (Token, Identity) {
         let params = TokenTerms::for_node(id("ops")).with_grants(Grants::operator());
         let token = self.authority.create_token(&params).unwrap();
-        let node = self.enrol(0, &token, "ops").unwrap();
+        let node = self.enrol(FRA, &token, "ops").unwrap();
         (token, node)
     }
 
@@ -192,7 +196,8 @@ fn a_damaged_token_is_refused_with_its_cause_and_never_quoted() {
         .encode_utf16()
         .flat_map(u16::to_le_bytes)
         .collect();
-    let chunks: Vec<_> = line.as_bytes().chunks(76).collect();
+    let mime_line_len = 76;
+    let chunks: Vec<_> = line.as_bytes().chunks(mime_line_len).collect();
     let wrapped = chunks.join(&b"\r\n"[..]);
     let with_prefix = format!("PHALANX_TOKEN={line}");
     let with_suffix = format!("{line}\nnext: copy it");
@@ -235,18 +240,18 @@ fn a_damaged_token_is_refused_with_its_cause_and_never_quoted() {
 fn a_token_for_one_node_enrols_one_key_at_one_issuer() {
     let fixture = Fixture::new();
     let token = fixture.token("lb-4");
-    assert_refused(fixture.enrol(1, &token, "first"), "for another issuer");
+    assert_refused(fixture.enrol(LON, &token, "first"), "for another issuer");
 
-    let node = fixture.enrol(0, &token, "first").unwrap();
+    let node = fixture.enrol(FRA, &token, "first").unwrap();
     assert_eq!(node.node_id(), Some(id("lb-4")));
     assert_eq!(node.zone(), Some("fra"));
     assert!(fixture.admits(&node));
 
-    assert_refused(fixture.enrol(0, &token, "second"), "used already");
-    let enrolled_again = fixture.enrol(0, &token, "first").unwrap();
+    assert_refused(fixture.enrol(FRA, &token, "second"), "used already");
+    let enrolled_again = fixture.enrol(FRA, &token, "first").unwrap();
     assert_eq!(enrolled_again.key().secret_der(), node.key().secret_der());
 
-    let next_day = fixture.request(0, &token.certified_key().cert, b"", wall_now() + DAY);
+    let next_day = fixture.request(FRA, &token.certified_key().cert, b"", wall_now() + DAY);
     assert_refused(next_day, "it expired at");
 }
 
@@ -255,30 +260,30 @@ fn each_issuer_counts_the_uses_of_a_group_token_and_ids_follow_from_keys() {
     let fixture = Fixture::new();
     let token = fixture.group_token(2);
 
-    let first = fixture.enrol(0, &token, "a").unwrap().node_id().unwrap();
-    let second = fixture.enrol(0, &token, "b").unwrap().node_id().unwrap();
+    let first = fixture.enrol(FRA, &token, "a").unwrap().node_id().unwrap();
+    let second = fixture.enrol(FRA, &token, "b").unwrap().node_id().unwrap();
     assert_ne!(first, second);
     assert!(token.info().may_enrol(&first), "{first}");
 
-    assert_refused(fixture.enrol(0, &token, "c"), "used up");
-    let enrolled_again = fixture.enrol(0, &token, "a").unwrap();
+    assert_refused(fixture.enrol(FRA, &token, "c"), "used up");
+    let enrolled_again = fixture.enrol(FRA, &token, "a").unwrap();
     assert_eq!(enrolled_again.node_id(), Some(first));
 
-    fixture.enrol(1, &token, "c").unwrap();
+    fixture.enrol(LON, &token, "c").unwrap();
 }
 
 #[test]
 fn a_renewal_keeps_key_name_and_origin_at_any_issuer() {
     let fixture = Fixture::new();
-    let node = fixture.enrol(0, &fixture.token("lb-4"), "a").unwrap();
+    let node = fixture.enrol(FRA, &fixture.token("lb-4"), "a").unwrap();
 
-    let renewed = fixture.renew(1, &node, Duration::ZERO).unwrap();
+    let renewed = fixture.renew(LON, &node, Duration::ZERO).unwrap();
     assert_eq!(renewed.zone(), Some("fra"));
     assert_eq!(renewed.issuer().unwrap().address, "lon.example:7947");
     assert!(fixture.admits(&renewed));
     assert_ne!(renewed.serial(), node.serial());
 
-    let other = fixture.enrol(0, &fixture.token("lb-5"), "b").unwrap();
+    let other = fixture.enrol(FRA, &fixture.token("lb-5"), "b").unwrap();
     assert!(node.with_chain(&to_bytes(other.chain())).is_err());
     assert!(node.with_chain(&[]).is_err());
 
@@ -292,17 +297,18 @@ fn a_renewal_keeps_key_name_and_origin_at_any_issuer() {
 #[test]
 fn only_a_single_node_is_renewed_after_its_expiry_and_only_within_the_grace() {
     let fixture = Fixture::new();
-    let single_node = fixture.enrol(0, &fixture.token("lb-4"), "a").unwrap();
-    let group_node = fixture.enrol(0, &fixture.group_token(1), "b").unwrap();
+    let single_node = fixture.enrol(FRA, &fixture.token("lb-4"), "a").unwrap();
+    let group_node = fixture.enrol(FRA, &fixture.group_token(1), "b").unwrap();
 
-    fixture.renew(1, &single_node, DAY * 59).unwrap();
-    let too_late = fixture.renew(1, &single_node, DAY * 61);
+    // A certificate lasts 30 days, and the grace period is 30 more.
+    fixture.renew(LON, &single_node, DAY * 59).unwrap();
+    let too_late = fixture.renew(LON, &single_node, DAY * 61);
     assert_refused(too_late, "the grace after that is over");
 
-    fixture.renew(1, &group_node, DAY * 29).unwrap();
-    assert_refused(fixture.renew(1, &group_node, DAY * 31), "get no grace");
+    fixture.renew(LON, &group_node, DAY * 29).unwrap();
+    assert_refused(fixture.renew(LON, &group_node, DAY * 31), "get no grace");
 
-    let issued_by_root = fixture.renew(0, &fixture.member(), Duration::ZERO);
+    let issued_by_root = fixture.renew(FRA, &fixture.member(), Duration::ZERO);
     assert_refused(issued_by_root, "does not come from a token");
 }
 
@@ -310,20 +316,20 @@ fn only_a_single_node_is_renewed_after_its_expiry_and_only_within_the_grace() {
 fn revoking_an_id_invalidates_all_its_certificates_and_tokens_but_not_a_new_one() {
     let fixture = Fixture::new();
 
-    // All rounds run within about a second, which is the resolution of the dates.
+    // All rounds run within about a second, which is the resolution of the timestamps.
     for round in 0..3 {
         let token = fixture.token("lb-4");
         let unused_token = fixture.token("lb-4");
-        let node = fixture.enrol(0, &token, "a").unwrap();
-        let renewed = fixture.renew(1, &node, Duration::ZERO).unwrap();
+        let node = fixture.enrol(FRA, &token, "a").unwrap();
+        let renewed = fixture.renew(LON, &node, Duration::ZERO).unwrap();
         assert!(fixture.admits(&renewed), "round {round}");
 
         fixture.authority.revoke_node(&id("lb-4")).unwrap();
         assert!(!fixture.admits(&node), "round {round}");
         assert!(!fixture.admits(&renewed), "round {round}");
-        assert_refused(fixture.renew(0, &renewed, DAY * 31), "it was revoked");
-        assert_refused(fixture.enrol(0, &token, "a"), "id was revoked");
-        assert_refused(fixture.enrol(0, &unused_token, "b"), "id was revoked");
+        assert_refused(fixture.renew(FRA, &renewed, DAY * 31), "it was revoked");
+        assert_refused(fixture.enrol(FRA, &token, "a"), "id was revoked");
+        assert_refused(fixture.enrol(FRA, &unused_token, "b"), "id was revoked");
     }
 
     let misspelt = fixture.authority.revoke_node(&id("lb-5"));
@@ -333,28 +339,31 @@ fn revoking_an_id_invalidates_all_its_certificates_and_tokens_but_not_a_new_one(
 #[test]
 fn a_new_token_for_an_id_replaces_its_key_and_no_token_replaces_another_node() {
     let fixture = Fixture::new();
-    let old = fixture.enrol(0, &fixture.token("lb-4"), "a").unwrap();
-    let new = fixture.enrol(0, &fixture.token("lb-4"), "a").unwrap();
+    let old = fixture.enrol(FRA, &fixture.token("lb-4"), "a").unwrap();
+    let new = fixture.enrol(FRA, &fixture.token("lb-4"), "a").unwrap();
     assert_ne!(old.key().secret_der(), new.key().secret_der());
 
     let other_node = fixture.token("lb-5");
-    assert_refused(fixture.enrol(0, &other_node, "a"), "a valid one of lb-4");
+    assert_refused(fixture.enrol(FRA, &other_node, "a"), "a valid one of lb-4");
 
     let other_cluster = Fixture::new().token("lb-4");
-    assert_refused(fixture.enrol(0, &other_cluster, "a"), "of another cluster");
+    assert_refused(
+        fixture.enrol(FRA, &other_cluster, "a"),
+        "of another cluster",
+    );
 }
 
 #[test]
 fn no_issuer_gives_a_revoked_node_of_a_group_its_id_back() {
     let fixture = Fixture::new();
     let token = fixture.group_token(5);
-    let revoked = fixture.enrol(0, &token, "a").unwrap();
-    let valid = fixture.enrol(0, &token, "b").unwrap();
+    let revoked = fixture.enrol(FRA, &token, "a").unwrap();
+    let valid = fixture.enrol(FRA, &token, "b").unwrap();
 
     let node_id = revoked.node_id().unwrap();
     fixture.authority.revoke_node(&node_id).unwrap();
 
-    assert_refused(fixture.enrol(1, &token, "a"), "id was revoked");
+    assert_refused(fixture.enrol(LON, &token, "a"), "id was revoked");
     assert!(!fixture.admits(&revoked));
     assert!(fixture.admits(&valid));
 }
@@ -362,20 +371,20 @@ fn no_issuer_gives_a_revoked_node_of_a_group_its_id_back() {
 #[test]
 fn a_group_token_readmits_a_host_only_if_it_follows_the_revocation_even_within_a_second() {
     let fixture = Fixture::new();
-    let node = fixture.enrol(0, &fixture.group_token(5), "a").unwrap();
+    let node = fixture.enrol(FRA, &fixture.group_token(5), "a").unwrap();
     let node_id = node.node_id().unwrap();
 
     let earlier = fixture.group_token(5);
     fixture.authority.revoke_node(&node_id).unwrap();
     let later = fixture.group_token(5);
-    let lists = fixture.member().list_ders();
+    let crls = fixture.member().list_ders();
 
     let with_earlier_token = revoked_host(&fixture, earlier);
-    let error = with_earlier_token.check_readmitted(&lists).unwrap_err();
+    let error = with_earlier_token.check_readmitted(&crls).unwrap_err();
     assert!(error.to_string().contains("was revoked after it was made"));
 
     let with_later_token = revoked_host(&fixture, later);
-    with_later_token.check_readmitted(&lists).unwrap();
+    with_later_token.check_readmitted(&crls).unwrap();
 }
 
 /// The host `a`, about to enrol again after its revocation.
@@ -387,19 +396,19 @@ fn revoked_host(fixture: &Fixture, token: Token) -> EnrollingHost {
 #[test]
 fn only_a_list_of_the_root_that_names_the_node_proves_its_revocation() {
     let fixture = Fixture::new();
-    let node_a = fixture.enrol(0, &fixture.token("a"), "a").unwrap();
-    let node_b = fixture.enrol(0, &fixture.token("b"), "b").unwrap();
+    let node_a = fixture.enrol(FRA, &fixture.token("a"), "a").unwrap();
+    let node_b = fixture.enrol(FRA, &fixture.token("b"), "b").unwrap();
     let revoked = node_a.issuer_client();
     let valid = node_b.issuer_client();
 
     fixture.authority.revoke_node(&id("a")).unwrap();
     let other = Fixture::new();
     other.authority.revoke_id(&id("b")).unwrap();
-    let lists = [fixture.member().list_ders(), other.member().list_ders()].concat();
+    let crls = [fixture.member().list_ders(), other.member().list_ders()].concat();
 
-    assert!(revoked.proof_of_revocation(&lists, wall_now()).is_some());
+    assert!(revoked.proof_of_revocation(&crls, wall_now()).is_some());
     assert!(revoked.proof_of_revocation(&[], wall_now()).is_none());
-    assert!(valid.proof_of_revocation(&lists, wall_now()).is_none());
+    assert!(valid.proof_of_revocation(&crls, wall_now()).is_none());
 }
 
 #[test]
@@ -407,12 +416,12 @@ fn a_revoked_token_enrols_nobody_and_its_nodes_stay_unless_they_are_revoked_with
     let fixture = Fixture::new();
     let token = fixture.group_token(5);
     let serial = &token.info().serial;
-    let enrolled = fixture.enrol(0, &token, "a").unwrap();
-    let node = fixture.renew(1, &enrolled, Duration::ZERO).unwrap();
+    let enrolled = fixture.enrol(FRA, &token, "a").unwrap();
+    let node = fixture.renew(LON, &enrolled, Duration::ZERO).unwrap();
 
     fixture.authority.revoke_token(serial).unwrap();
-    assert_refused(fixture.enrol(0, &token, "b"), "it was revoked");
-    let renewed = fixture.renew(0, &node, Duration::ZERO).unwrap();
+    assert_refused(fixture.enrol(FRA, &token, "b"), "it was revoked");
+    let renewed = fixture.renew(FRA, &node, Duration::ZERO).unwrap();
     assert!(fixture.admits(&renewed));
 
     fixture.authority.revoke_token_with_nodes(serial).unwrap();
@@ -422,15 +431,15 @@ fn a_revoked_token_enrols_nobody_and_its_nodes_stay_unless_they_are_revoked_with
 #[test]
 fn revoking_an_issuer_revokes_its_nodes_unless_they_renewed_elsewhere() {
     let fixture = Fixture::new();
-    let node = fixture.enrol(0, &fixture.token("lb-4"), "a").unwrap();
-    let moved = fixture.renew(1, &node, Duration::ZERO).unwrap();
+    let node = fixture.enrol(FRA, &fixture.token("lb-4"), "a").unwrap();
+    let moved = fixture.renew(LON, &node, Duration::ZERO).unwrap();
 
-    let serial = &fixture.issuers[0].info().serial;
+    let serial = &fixture.issuers[FRA].info().serial;
     fixture.authority.revoke_issuer(serial).unwrap();
 
     assert!(!fixture.admits(&node));
     assert!(fixture.admits(&moved));
-    assert_refused(fixture.renew(1, &node, Duration::ZERO), "it was revoked");
+    assert_refused(fixture.renew(LON, &node, Duration::ZERO), "it was revoked");
 }
 
 #[test]
@@ -449,21 +458,21 @@ fn a_token_signed_by_an_issuer_is_refused() {
     let purposes = [rcgen::ExtendedKeyUsagePurpose::ClientAuth];
     let params = leaf_params(params, "spiffe://edge/token/4f0a", subject, &purposes).unwrap();
 
-    let issuer = &fixture.issuers[0];
+    let issuer = &fixture.issuers[FRA];
     let token = issuer
         .signer()
         .certify(&params, &new_key().unwrap(), &Grants::default())
         .unwrap();
     let chain = [token, issuer.certificate().clone()];
 
-    let answer = fixture.request(1, &chain, b"", wall_now());
+    let answer = fixture.request(LON, &chain, b"", wall_now());
     assert_refused(answer, "the root did not make it");
 }
 
 #[test]
 fn an_issuers_revocation_list_cannot_revoke_a_node_id() {
     let fixture = Fixture::new();
-    let node = fixture.enrol(0, &fixture.token("lb-4"), "a").unwrap();
+    let node = fixture.enrol(FRA, &fixture.token("lb-4"), "a").unwrap();
 
     let later = rcgen::date_time_ymd(2120, 1, 1);
     let entry = rcgen::RevokedCertParams {
@@ -472,7 +481,7 @@ fn an_issuers_revocation_list_cannot_revoke_a_node_id() {
         reason_code: None,
         invalidity_date: None,
     };
-    let list = rcgen::CertificateRevocationListParams {
+    let crl_params = rcgen::CertificateRevocationListParams {
         this_update: rcgen::date_time_ymd(2020, 1, 1),
         next_update: later,
         crl_number: 2.into(),
@@ -480,11 +489,13 @@ fn an_issuers_revocation_list_cannot_revoke_a_node_id() {
         revoked_certs: vec![entry],
         key_identifier_method: rcgen::KeyIdMethod::Sha256,
     };
-    let list = list.signed_by(fixture.issuers[0].signer().issuer).unwrap();
+    let crl = crl_params
+        .signed_by(fixture.issuers[FRA].signer().issuer)
+        .unwrap();
 
-    let node = node.with_lists(&[list.der().clone()], "the list").unwrap();
-    let has_list = node.lists().iter().any(|list| list.entries == 1);
-    assert!(has_list, "the list was accepted");
+    let node = node.with_lists(&[crl.der().clone()], "the list").unwrap();
+    let has_crl = node.lists().iter().any(|crl| crl.entries == 1);
+    assert!(has_crl, "the list was accepted");
     assert!(!node.is_revoked(wall_now()));
 }
 
@@ -501,7 +512,7 @@ fn neither_a_member_nor_another_clusters_issuer_passes_as_an_issuer() {
     let mut with_our_root = server_chain(&other);
     with_our_root.extend_from_slice(member.roots());
 
-    let node = fixture.enrol(0, &token, "a").unwrap();
+    let node = fixture.enrol(FRA, &token, "a").unwrap();
     for client in [host.issuer_client(), node.issuer_client()] {
         let check = |chain: &[_]| client.check_issuer(chain, unix_time(wall_now()));
 
@@ -516,7 +527,7 @@ fn neither_a_member_nor_another_clusters_issuer_passes_as_an_issuer() {
 /// The chain that the second issuer presents on its port.
 fn server_chain(fixture: &Fixture) -> Vec<CertificateDer<'static>> {
     let member = fixture.member();
-    let key = fixture.issuers[1].server_key(member.roots()).unwrap();
+    let key = fixture.issuers[LON].server_key(member.roots()).unwrap();
     key.cert.clone()
 }
 
@@ -525,7 +536,7 @@ fn no_member_admits_a_token_or_an_issuers_server_certificate_as_a_node() {
     let fixture = Fixture::new();
     let member = fixture.member();
     let token = fixture.token("lb-4");
-    let server_key = fixture.issuers[0].server_key(member.roots()).unwrap();
+    let server_key = fixture.issuers[FRA].server_key(member.roots()).unwrap();
     let policy = Policy {
         shared_certificate: true,
         crl_required: false,
@@ -599,7 +610,7 @@ mod slow {
         if let (Some(dir), Ok(step)) = (killed_dir, killed_at) {
             let (fixture, token) = load_fixture(Path::new(&dir));
             exit_at_step(step.parse().unwrap());
-            fixture.enrol(0, &token, "host").unwrap();
+            fixture.enrol(FRA, &token, "host").unwrap();
             return;
         }
 
@@ -609,7 +620,7 @@ mod slow {
             let ca_dir = original.dir.join("ca");
             token.write_to(original.dir.join("token")).unwrap();
             original.authority.write_to(ca_dir).unwrap();
-            original.issuers[0].write_to(&original.dir).unwrap();
+            original.issuers[FRA].write_to(&original.dir).unwrap();
 
             let mut child = Command::new(std::env::current_exe().unwrap());
             child
@@ -623,9 +634,9 @@ mod slow {
             );
 
             let (fixture, token) = load_fixture(&original.dir);
-            let node = fixture.enrol(0, &token, "host").unwrap();
+            let node = fixture.enrol(FRA, &token, "host").unwrap();
             assert!(fixture.admits(&node), "step {step}");
-            assert_refused(fixture.enrol(0, &token, "thief"), "used already");
+            assert_refused(fixture.enrol(FRA, &token, "thief"), "used already");
 
             if status.success() {
                 assert!(step > 20, "only {step} steps");
@@ -647,13 +658,13 @@ fn only_an_issuer_that_has_the_grants_enrols_and_renews_with_them() {
     let token = fixture.authority.create_token(&params).unwrap();
     assert_eq!(token.addresses, ["fra.example:7947"]);
 
-    assert_refused(fixture.enrol(1, &token, "a"), "this one may grant none");
-    let node = fixture.enrol(0, &token, "a").unwrap();
+    assert_refused(fixture.enrol(LON, &token, "a"), "this one may grant none");
+    let node = fixture.enrol(FRA, &token, "a").unwrap();
 
-    assert_refused(fixture.renew(1, &node, DAY), "this one may grant none");
-    assert_eq!(fixture.renew(0, &node, DAY).unwrap().grants(), grants);
+    assert_refused(fixture.renew(LON, &node, DAY), "this one may grant none");
+    assert_eq!(fixture.renew(FRA, &node, DAY).unwrap().grants(), grants);
 
-    let ungranted = fixture.enrol(0, &fixture.token("lb-4"), "b").unwrap();
+    let ungranted = fixture.enrol(FRA, &fixture.token("lb-4"), "b").unwrap();
     assert!(ungranted.grants().is_empty());
 }
 
@@ -670,20 +681,20 @@ fn a_token_is_refused_if_its_issuer_is_missing_the_grant() {
     assert_refused(at_other_issuer, "issuer lon may not grant writes:drain");
 
     let in_other_zone = fixture.try_token(&params.in_zone("lon")).unwrap();
-    fixture.enrol(0, &in_other_zone, "a").unwrap();
+    fixture.enrol(FRA, &in_other_zone, "a").unwrap();
 }
 
 #[test]
 fn a_renewal_does_not_make_a_grant_effective_that_an_ungranted_issuer_wrote() {
     let fixture = Fixture::with_grants(&Grants::operator());
-    let node = fixture.enrol(0, &fixture.token("lb-4"), "a").unwrap();
+    let node = fixture.enrol(FRA, &fixture.token("lb-4"), "a").unwrap();
 
-    let forged_chain = fixture.recertify(1, &node, &Grants::operator());
+    let forged_chain = fixture.recertify(LON, &node, &Grants::operator());
     let forged = node.with_chain(&forged_chain).unwrap();
     assert!(fixture.admits(&forged));
     assert!(forged.grants().is_empty());
 
-    let renewed = fixture.renew(0, &forged, DAY).unwrap();
+    let renewed = fixture.renew(FRA, &forged, DAY).unwrap();
     assert!(renewed.grants().is_empty());
 }
 
@@ -691,7 +702,7 @@ fn a_renewal_does_not_make_a_grant_effective_that_an_ungranted_issuer_wrote() {
 fn a_node_refuses_an_answer_that_drops_its_grants() {
     let fixture = Fixture::with_grants(&Grants::operator());
     let (token, node) = fixture.enrol_operator();
-    let chain = fixture.recertify(0, &node, &Grants::default());
+    let chain = fixture.recertify(FRA, &node, &Grants::default());
 
     let renewed = node.with_chain(&chain).map_err(|error| error.to_string());
     assert_refused(renewed, "changes the node's grants");
@@ -720,7 +731,7 @@ fn an_enrolled_signer_is_revoked_with_its_id_its_token_or_its_issuer() {
             fixture.authority.revoke_token_with_nodes(serial)
         },
         |fixture, _| {
-            let serial = &fixture.issuers[0].info().serial;
+            let serial = &fixture.issuers[FRA].info().serial;
             fixture.authority.revoke_issuer(serial)
         },
     ];

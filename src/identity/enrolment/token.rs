@@ -43,6 +43,12 @@ const SUFFIX_BYTES: usize = 10;
 /// The maximum number of uses of a group token. An issuer counts them in one directory at each
 /// enrolment.
 const USES_MAX: u32 = 100_000;
+const DEFAULT_TOKEN_TTL: Duration = Duration::from_secs(3_600);
+const HEX_DIGITS_PER_BYTE: usize = 2;
+// The byte order marks with which editors begin a file.
+const UTF8_BOM: char = '\u{feff}';
+const UTF16_LE_BOM: &[u8] = &[0xff, 0xfe];
+const UTF16_BE_BOM: &[u8] = &[0xfe, 0xff];
 const COPY_AGAIN_REMEDY: &str = "copy the whole line that phalanx token printed, and nothing else";
 
 /// A secret with which a host gets its first certificate from an [`Issuer`](crate::Issuer).
@@ -72,8 +78,9 @@ const COPY_AGAIN_REMEDY: &str = "copy the whole line that phalanx token printed,
 pub struct Token {
     certificate: CertificateDer<'static>,
     key: Key,
+    /// The hashes of the roots' keys, the issuing root's first.
     pub(super) pins: Vec<Bytes>,
-    /// Never empty.
+    /// The `HOST:PORT` of each issuer. Never empty.
     pub(super) addresses: Vec<String>,
     info: TokenInfo,
 }
@@ -146,7 +153,7 @@ impl TokenTerms {
             uses: None,
             zone: None,
             issuer: None,
-            lifetime: Duration::from_secs(3_600),
+            lifetime: DEFAULT_TOKEN_TTL,
             grants: Grants::default(),
         }
     }
@@ -232,23 +239,31 @@ impl TokenTerms {
 
         let mut attributes = match self.uses {
             None => vec![("node", self.name.to_string())],
-            Some(uses) if !(1..=USES_MAX).contains(&uses) => {
-                let reason = format!("they are {uses}");
-                let remedy = format!("use 1 to {USES_MAX}");
-                return Err(identity_error("the token's uses", reason, remedy));
-            }
-            Some(_) if !is_valid_group_name(self.name.as_str()) => {
-                let reason = "it leaves no room in its nodes' ids";
-                let remedy = "use at most 107 characters";
-                return Err(identity_error("the group's name", reason, remedy));
-            }
-            Some(uses) => vec![("group", self.name.to_string()), ("uses", uses.to_string())],
+            Some(uses) => self.group_attributes(uses)?,
         };
         if let Some(zone) = &self.zone {
             attributes.push(("zone", zone.clone()));
         }
 
         Ok(attributes)
+    }
+
+    fn group_attributes(&self, uses: u32) -> Result<Vec<(&'static str, String)>, Error> {
+        if !(1..=USES_MAX).contains(&uses) {
+            let reason = format!("they are {uses}");
+            let remedy = format!("use 1 to {USES_MAX}");
+            return Err(identity_error("the token's uses", reason, remedy));
+        }
+        if !is_valid_group_name(self.name.as_str()) {
+            let reason = "it leaves no room in its nodes' ids";
+            let remedy = "use at most 107 characters";
+            return Err(identity_error("the group's name", reason, remedy));
+        }
+
+        Ok(vec![
+            ("group", self.name.to_string()),
+            ("uses", uses.to_string()),
+        ])
     }
 }
 
@@ -274,8 +289,8 @@ impl TokenInfo {
         let Some((group, suffix)) = node.as_str().rsplit_once('-') else {
             return false;
         };
-        let is_hash =
-            suffix.len() == 2 * SUFFIX_BYTES && suffix.bytes().all(|c| c.is_ascii_hexdigit());
+        let is_hash = suffix.len() == HEX_DIGITS_PER_BYTE * SUFFIX_BYTES
+            && suffix.bytes().all(|c| c.is_ascii_hexdigit());
         group == self.name.as_str() && is_hash
     }
 
@@ -321,20 +336,23 @@ impl TokenInfo {
             None => {
                 let node = attributes.get("node")?;
                 let issuer = attributes.get("issuer")?.to_owned();
-                (node, 1, Some(issuer))
+                let uses = 1;
+                (node, uses, Some(issuer))
             }
         };
         let since_seconds = attributes.get("since")?.parse().ok()?;
-        let since = Duration::from_secs(since_seconds);
+        let since = UNIX_EPOCH.checked_add(Duration::from_secs(since_seconds))?;
+        let node_or_group = NodeId::new(name).ok()?;
+        let is_group = issuer.is_none(); // only a token for one node names its issuer
 
         Some(Self {
             serial: serial.into(),
             cluster: cluster.into(),
-            name: NodeId::new(name).ok()?,
-            is_group: issuer.is_none(),
+            name: node_or_group,
+            is_group,
             zone: zone.map(Into::into),
             uses,
-            since: UNIX_EPOCH.checked_add(since)?,
+            since,
             not_after: parsed.not_after,
             standing: Standing::Valid,
             grants: parsed.grants.clone(),
@@ -357,7 +375,8 @@ impl TokenInfo {
 
 /// Whether a group's name leaves space for the hash in its nodes' ids.
 fn is_valid_group_name(group: &str) -> bool {
-    id_in_group(group, b"").is_some()
+    let any_key = b""; // every key's hash has the same length
+    id_in_group(group, any_key).is_some()
 }
 
 fn id_in_group(group: &str, key: &[u8]) -> Option<NodeId> {
@@ -388,11 +407,8 @@ impl Token {
         let (info, _) = TokenInfo::parse(&certificate)
             .map_err(|reason| identity_error("token", reason, COPY_AGAIN_REMEDY))?;
         if addresses.is_empty() {
-            return Err(identity_error(
-                "token",
-                "it names no issuer",
-                COPY_AGAIN_REMEDY,
-            ));
+            let reason = "it names no issuer";
+            return Err(identity_error("token", reason, COPY_AGAIN_REMEDY));
         }
 
         Ok(Self {
@@ -428,7 +444,8 @@ impl Token {
             return Err(identity_error(file_label("token", path), reason, remedy));
         }
 
-        let bytes = Zeroizing::new(file::read(path, "token", LEN_MAX)?);
+        let contents = file::read(path, "token", LEN_MAX)?;
+        let bytes = Zeroizing::new(contents);
         Self::parse(&bytes, &file_label("token", path))
     }
 
@@ -458,9 +475,13 @@ impl Token {
     /// See [`Token`].
     #[must_use]
     pub fn reveal(&self) -> String {
-        let key = self.key.secret().map_or(&[][..], PrivateKeyDer::secret_der);
+        let key_der = self
+            .key
+            .secret()
+            .map(PrivateKeyDer::secret_der)
+            .unwrap_or_default();
         let certificate = serde_bytes::Bytes::new(&self.certificate);
-        let key = serde_bytes::Bytes::new(key);
+        let key = serde_bytes::Bytes::new(key_der);
 
         // Writing to a `Vec` cannot fail.
         let fields = (certificate, key, &self.pins, &self.addresses);
@@ -478,7 +499,9 @@ impl Token {
     /// # Examples
     /// See [`Cluster::serve_issuer`](crate::Cluster::serve_issuer).
     pub fn write_to(&self, path: impl AsRef<Path>) -> Result<(), Error> {
-        file::write(path.as_ref(), "token", (self.reveal() + "\n").into(), true)
+        let line = self.reveal() + "\n";
+        let is_secret = true;
+        file::write(path.as_ref(), "token", line.into(), is_secret)
     }
 
     /// Returns the token's public details.
@@ -508,14 +531,15 @@ fn extract_payload(bytes: &[u8]) -> Result<&str, (&'static str, &'static str)> {
     if bytes.len() as u64 > LEN_MAX {
         return damaged("it is far too long");
     }
-    if bytes.contains(&0) || matches!(bytes, [0xff, 0xfe, ..] | [0xfe, 0xff, ..]) {
+    let has_utf16_bom = bytes.starts_with(UTF16_LE_BOM) || bytes.starts_with(UTF16_BE_BOM);
+    if bytes.contains(&b'\0') || has_utf16_bom {
         return Err(("it is UTF-16 or binary", "save it as UTF-8"));
     }
     let Ok(text) = str::from_utf8(bytes) else {
         return damaged("it is not text");
     };
 
-    let text = text.trim_start_matches('\u{feff}').trim();
+    let text = text.trim_start_matches(UTF8_BOM).trim();
     let Some((before, rest)) = text.split_once(TOKEN_PREFIX) else {
         let reason = if text.is_empty() {
             "it is empty"
@@ -528,8 +552,10 @@ fn extract_payload(bytes: &[u8]) -> Result<&str, (&'static str, &'static str)> {
     };
 
     let is_quote = |c| "\"'`‘’“”„«»".contains(c);
-    let has_closing_quote = before.is_empty() && rest.ends_with(is_quote);
-    if before.starts_with(is_quote) || has_closing_quote {
+    let has_opening_quote = before.starts_with(is_quote);
+    // If other text comes before the token, that text is reported instead of a closing quote.
+    let has_only_closing_quote = before.is_empty() && rest.ends_with(is_quote);
+    if has_opening_quote || has_only_closing_quote {
         return Err(("it is in quotes", "remove the quotes"));
     }
     if !before.is_empty() {
@@ -576,7 +602,9 @@ fn verify_fields(text: &str) -> Result<&str, (&'static str, &'static str)> {
 }
 
 fn checksum(payload: &str) -> String {
-    x509::hex(&digest(payload.as_bytes())[..CHECKSUM_LEN / 2])
+    let len_in_bytes = CHECKSUM_LEN / HEX_DIGITS_PER_BYTE;
+    let hash = digest(payload.as_bytes());
+    x509::hex(&hash[..len_in_bytes])
 }
 
 impl FromStr for Token {

@@ -37,9 +37,14 @@ impl TokenUses {
 
         files::create_dir(dir).map_err(unusable)?;
 
-        for entry in fs::read_dir(dir).map_err(unusable)?.flatten() {
-            let expiry = token_expiry(&entry.file_name());
-            if expiry.is_some_and(|expiry| expiry < unix_seconds(now - DAY * RECORD_TTL_DAYS)) {
+        let entries = fs::read_dir(dir).map_err(unusable)?;
+        for entry in entries.flatten() {
+            let Some(expiry) = token_expiry(&entry.file_name()) else {
+                continue;
+            };
+
+            let retention_start = unix_seconds(now - DAY * RECORD_TTL_DAYS);
+            if expiry < retention_start {
                 remove_record(&entry.path()).map_err(unusable)?;
             }
         }
@@ -71,7 +76,9 @@ impl TokenUses {
 
         // A recorded key is synced too: the process that recorded it may have been killed before
         // these calls.
-        files::create_marker(&path)?.sync_all()?;
+        let marker = files::create_marker(&path)?;
+        marker.sync_all()?;
+        drop(marker);
         file::crash_point();
         files::sync_dir(&token_dir)?;
         files::sync_dir(&records_dir)?;
@@ -88,8 +95,9 @@ fn token_expiry(dir_name: &OsStr) -> Option<i64> {
 
 /// Removes the directory of one token.
 fn remove_record(dir: &Path) -> io::Result<()> {
-    for key in fs::read_dir(dir)? {
-        files::remove(&key?.path())?;
+    for entry in fs::read_dir(dir)? {
+        let key_file = entry?.path();
+        files::remove(&key_file)?;
     }
     files::remove_dir(dir)
 }

@@ -8,6 +8,13 @@ use crate::util::display::is_random;
 /// The minimum length of a line of base64 that is an error outside a block.
 const STRAY_BASE64_LEN_MIN: usize = 60;
 const LABEL_LEN_MAX: usize = 64;
+/// The number of hyphens at each end of a BEGIN or END line (RFC 7468).
+const BOUNDARY_DASHES: usize = 5;
+/// The word in a header that marks a block as protected by a password.
+const ENCRYPTED: &[u8] = b"ENCRYPTED";
+/// The start of an object identifier under 2.5 in DER, as in the names of any certificate or
+/// revocation list.
+const NAME_OID_PREFIX: &[u8] = &[6, 3, 0x55];
 
 pub(super) struct RawBlock {
     pub(super) label: String,
@@ -34,7 +41,8 @@ impl Damage {
 
 /// Finds all blocks that are not commented out. `is_known_label` selects the labels that matter.
 pub(super) fn find(text: &[u8], is_known_label: fn(&str) -> bool) -> Result<Vec<RawBlock>, Damage> {
-    // All or part of the text is UTF-16, as Windows shells append it. Only ASCII matters here.
+    // NUL bytes mean that all or part of the text is UTF-16, as Windows shells append it. Only
+    // ASCII matters here, so they are dropped.
     let ascii: Zeroizing<Vec<u8>>;
     let text = if text.contains(&0) {
         ascii = Zeroizing::new(text.iter().copied().filter(|byte| *byte != 0).collect());
@@ -179,12 +187,13 @@ fn find_boundaries(text: &[u8], is_known_label: fn(&str) -> bool) -> Vec<Boundar
     while let Some(distance) = text[offset..].iter().position(|byte| may_start_dash(*byte)) {
         let start = offset + distance;
         let (dash_count, dashes_len) = count_dashes(&text[start..], usize::MAX);
+        // The search advances even if the byte began another character than a dash.
         offset = start + dashes_len.max(1);
 
         let Some(mut boundary) = parse_boundary(text, start, dashes_len) else {
             continue;
         };
-        if dash_count != 5 || dashes_len != 5 {
+        if !are_exact_dashes(dash_count, dashes_len) {
             boundary.form = Form::Loose;
         }
 
@@ -229,11 +238,14 @@ fn parse_boundary(text: &[u8], start: usize, dashes_len: usize) -> Option<Bounda
     };
     let label = parts.collect::<Vec<_>>().join(" ");
 
-    let (closing_count, closing_len) = count_dashes(&rest[words_len..], 5);
-    let form = match closing_count {
-        ..5 if words.starts_with("BEGIN ") => Form::Truncated,
-        5 if closing_len == 5 && words == format!("{keyword} {label}") => Form::Exact,
-        _ => Form::Loose,
+    let (closing_count, closing_len) = count_dashes(&rest[words_len..], BOUNDARY_DASHES);
+    let form = if closing_count < BOUNDARY_DASHES && words.starts_with("BEGIN ") {
+        Form::Truncated
+    } else if are_exact_dashes(closing_count, closing_len) && words == format!("{keyword} {label}")
+    {
+        Form::Exact
+    } else {
+        Form::Loose
     };
 
     Some(Boundary {
@@ -243,6 +255,11 @@ fn parse_boundary(text: &[u8], start: usize, dashes_len: usize) -> Option<Bounda
         label,
         form,
     })
+}
+
+/// Whether `count` dashes in `len` bytes are five ASCII hyphens. Other dashes have several bytes.
+const fn are_exact_dashes(count: usize, len: usize) -> bool {
+    count == BOUNDARY_DASHES && len == BOUNDARY_DASHES
 }
 
 fn ascii_or_space(byte: u8) -> char {
@@ -300,7 +317,9 @@ fn parse_body(body: &[u8]) -> Result<(Zeroizing<Vec<u8>>, bool), usize> {
     for line in body.split_inclusive(|byte| is_line_end(*byte)) {
         // A line with a colon is a header, since base64 has none.
         if line.contains(&b':') {
-            is_encrypted |= line.windows(9).any(|part| part == b"ENCRYPTED");
+            if line.windows(ENCRYPTED.len()).any(|part| part == ENCRYPTED) {
+                is_encrypted = true;
+            }
         } else {
             append_base64(line, &mut base64).map_err(|column| offset + column)?;
         }
@@ -313,25 +332,37 @@ fn parse_body(body: &[u8]) -> Result<(Zeroizing<Vec<u8>>, bool), usize> {
 /// Appends a line's base64 characters. `Err` is the offset of an invalid character.
 fn append_base64(line: &[u8], base64: &mut Vec<u8>) -> Result<(), usize> {
     let mut offset = 0;
-    while let Some(byte) = line.get(offset) {
-        offset += match &line[offset..] {
-            _ if byte.is_ascii_alphanumeric() || matches!(byte, b'+' | b'/' | b'=') => {
-                base64.push(*byte);
-                1
-            }
-            _ if byte.is_ascii_whitespace() => 1,
-            // Newlines escaped once or twice, as in JSON and variables; Unicode spaces; byte order
-            // marks.
-            [b'\\', b'\\' | b'/', ..] => 1,
-            [b'\\', b'n' | b'r' | b't', ..]
-            | [0xc2, 0xa0, ..]
-            | [0xff, 0xfe, ..]
-            | [0xfe, 0xff, ..] => 2,
-            [0xe2, 0x80, 0x8b..=0x8d, ..] | [0xef, 0xbb, 0xbf, ..] => 3,
-            _ => return Err(offset),
+    while let Some(&byte) = line.get(offset) {
+        if byte.is_ascii_alphanumeric() || matches!(byte, b'+' | b'/' | b'=') {
+            base64.push(byte);
+            offset += 1;
+            continue;
+        }
+
+        let Some(skipped_len) = ignorable_prefix_len(&line[offset..]) else {
+            return Err(offset);
         };
+        offset += skipped_len;
     }
     Ok(())
+}
+
+/// The length of the whitespace, escape or byte order mark at the start of `text`, if there is one.
+fn ignorable_prefix_len(text: &[u8]) -> Option<usize> {
+    match text {
+        [byte, ..] if byte.is_ascii_whitespace() => Some(1),
+        // A backslash that escapes a slash, or a newline for the second time.
+        [b'\\', b'\\' | b'/', ..] => Some(1),
+        // Escaped whitespace, as in JSON and variables; a no-break space; UTF-16's byte order
+        // marks.
+        [b'\\', b'n' | b'r' | b't', ..]
+        | [0xc2, 0xa0, ..]
+        | [0xff, 0xfe, ..]
+        | [0xfe, 0xff, ..] => Some(2),
+        // The zero-width characters U+200B to U+200D; UTF-8's byte order mark.
+        [0xe2, 0x80, 0x8b..=0x8d, ..] | [0xef, 0xbb, 0xbf, ..] => Some(3),
+        _ => None,
+    }
 }
 
 const fn is_line_end(byte: u8) -> bool {
@@ -353,6 +384,7 @@ fn refuse_stray_data(text: &[u8], range: std::ops::Range<usize>) -> Result<(), D
 
 /// Describes the encoded data in a line outside the blocks, if it has any.
 fn stray_data_reason(line: &[u8]) -> Option<&'static str> {
+    // Base64 ends in up to two characters of padding.
     let base64 = line.trim_ascii();
     let base64 = base64.strip_suffix(b"=").unwrap_or(base64);
     let base64 = base64.strip_suffix(b"=").unwrap_or(base64);
@@ -363,8 +395,10 @@ fn stray_data_reason(line: &[u8]) -> Option<&'static str> {
         return Some("there is base64 that belongs to no block: a BEGIN or END line is missing");
     }
 
-    // The start of an object identifier under 2.5, as in the names of any certificate or list.
-    if line.windows(3).any(|part| part == [6, 3, 0x55]) {
+    let has_der_name = line
+        .windows(NAME_OID_PREFIX.len())
+        .any(|part| part == NAME_OID_PREFIX);
+    if has_der_name {
         return Some("there is DER next to the blocks, which must be converted to PEM first");
     }
 

@@ -10,6 +10,12 @@ const PKCS12_VERSION: &[u8] = &[2, 1, 3, SEQUENCE];
 const PKCS7_SIGNED_DATA: &[u8] = &[6, 9, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 1, 7, 2];
 const JKS_MAGIC: &[u8] = &[0xfe, 0xed, 0xfe, 0xed];
 const JCEKS_MAGIC: &[u8] = &[0xce, 0xce, 0xce, 0xce];
+/// The start of `-----BEGIN` in base64.
+const BEGIN_IN_BASE64: &[u8] = b"LS0tLS1CRUdJTi";
+/// The number of leading bytes in which the marker of a format is searched.
+const HEADER_LEN_MAX: usize = 64;
+/// A shorter file may consist of base64 characters by chance.
+const BASE64_LEN_MIN: usize = 61;
 
 /// The reason and remedy for a file without PEM blocks. Quotes nothing from it.
 pub(super) fn explain(bytes: &[u8], expected: &ExpectedBlocks) -> (String, String) {
@@ -40,7 +46,7 @@ pub(super) fn explain(bytes: &[u8], expected: &ExpectedBlocks) -> (String, Strin
              that with openssl pkcs12"
                 .into(),
         )
-    } else if starts_with(b"LS0tLS1CRUdJTi") {
+    } else if starts_with(BEGIN_IN_BASE64) {
         (
             "PEM in base64 once more, as Kubernetes shows secrets",
             "decode it: base64 -d <FILE >FILE.pem".into(),
@@ -62,9 +68,9 @@ pub(super) fn explain(bytes: &[u8], expected: &ExpectedBlocks) -> (String, Strin
     (format!("it is {format}"), remedy)
 }
 
-/// Whether `pattern` occurs in the first 64 bytes.
+/// Whether `pattern` occurs in the first `HEADER_LEN_MAX` bytes.
 fn header_contains(bytes: &[u8], pattern: &[u8]) -> bool {
-    let header = &bytes[..bytes.len().min(64)];
+    let header = &bytes[..bytes.len().min(HEADER_LEN_MAX)];
     header
         .windows(pattern.len())
         .any(|window| window == pattern)
@@ -73,21 +79,32 @@ fn header_contains(bytes: &[u8], pattern: &[u8]) -> bool {
 fn is_base64(bytes: &[u8]) -> bool {
     let is_digit = |byte: &u8| byte.is_ascii_alphanumeric() || matches!(byte, b'+' | b'/' | b'=');
     let mut digits = bytes.iter().filter(|byte| !byte.is_ascii_whitespace());
-    bytes.len() > 60 && digits.all(is_digit)
+    bytes.len() >= BASE64_LEN_MIN && digits.all(is_digit)
 }
 
 /// The header and content lengths of the DER sequence at the start of `der`.
 pub(super) fn sequence_lengths(der: &[u8]) -> Option<(usize, usize)> {
-    match der {
-        [SEQUENCE, len @ ..=0x7f, ..] => Some((2, usize::from(*len))),
-        [SEQUENCE, count @ 0x81..=0x84, rest @ ..] => {
-            let count = usize::from(count & 0x7f);
-            let len_bytes = rest.get(..count)?;
-            let len = len_bytes
-                .iter()
-                .fold(0, |len, byte| len << 8 | usize::from(*byte));
-            Some((2 + count, len))
-        }
-        _ => None,
+    /// The tag and the first length byte.
+    const SHORT_HEADER_LEN: usize = 2;
+    /// If the first length byte has this bit, its other bits count the length bytes that follow.
+    const LONG_FORM_BIT: u8 = 0x80;
+    const LEN_BYTES_MAX: usize = 4;
+
+    let [SEQUENCE, first_len_byte, rest @ ..] = der else {
+        return None;
+    };
+    if first_len_byte & LONG_FORM_BIT == 0 {
+        return Some((SHORT_HEADER_LEN, usize::from(*first_len_byte)));
     }
+
+    let len_byte_count = usize::from(first_len_byte & !LONG_FORM_BIT);
+    if !(1..=LEN_BYTES_MAX).contains(&len_byte_count) {
+        return None;
+    }
+
+    let len_bytes = rest.get(..len_byte_count)?;
+    let content_len = len_bytes
+        .iter()
+        .fold(0, |len, byte| (len << u8::BITS) | usize::from(*byte));
+    Some((SHORT_HEADER_LEN + len_byte_count, content_len))
 }

@@ -6,18 +6,38 @@ use proptest::prelude::*;
 
 use super::*;
 
+/// The DER tag of a sequence.
+const SEQUENCE: u8 = 0x30;
+/// The content length of most blocks in these tests.
+const CONTENT_LEN: usize = 400;
+
+// OpenSSL's auxiliary data after a certificate, each a sequence with one field.
+const AUX_TRUSTED_USES: &[u8] = &[SEQUENCE, 4, SEQUENCE, 2, 6, 0];
+const AUX_REJECTED_USES: &[u8] = &[SEQUENCE, 4, 0xa0, 2, 6, 0];
+const AUX_ALIAS: &[u8] = &[SEQUENCE, 3, 0x0c, 1, b'x'];
+
 /// A DER sequence with `len` bytes of content, which begins as every certificate does.
 fn der(seed: u8, len: usize) -> Vec<u8> {
+    // Arbitrary primes, which make the content look random.
+    const STRIDE: usize = 97;
+    const MODULUS: usize = 251;
+    const SEED_FACTOR: u8 = 31;
+    /// Announces a length of two bytes.
+    const TWO_LEN_BYTES: u8 = 0x82;
+
     let bytes = (0..len).map(|index| {
-        let step = u8::try_from(index * 97 % 251).unwrap();
-        seed.wrapping_mul(31).wrapping_add(step)
+        let step = u8::try_from(index * STRIDE % MODULUS).unwrap();
+        seed.wrapping_mul(SEED_FACTOR).wrapping_add(step)
     });
     let [.., high, low] = len.to_be_bytes();
-    [0x30, 0x82, high, low].into_iter().chain(bytes).collect()
+    [SEQUENCE, TWO_LEN_BYTES, high, low]
+        .into_iter()
+        .chain(bytes)
+        .collect()
 }
 
 fn pem_block(label: &str, seed: u8) -> String {
-    encode(label, &der(seed, 400))
+    encode(label, &der(seed, CONTENT_LEN))
 }
 
 /// Counts the certificates read from a file, after checking that the first has seed 1 and the
@@ -25,9 +45,9 @@ fn pem_block(label: &str, seed: u8) -> String {
 fn count_certificates(text: impl AsRef<[u8]>) -> Result<usize, String> {
     let ders = certificates(text.as_ref(), "CA file").map_err(|error| error.to_string())?;
 
-    assert_eq!(ders[0].as_ref(), der(1, 400));
+    assert_eq!(ders[0].as_ref(), der(1, CONTENT_LEN));
     for certificate in &ders[1..] {
-        assert_eq!(certificate.as_ref(), der(2, 400));
+        assert_eq!(certificate.as_ref(), der(2, CONTENT_LEN));
     }
 
     Ok(ders.len())
@@ -156,11 +176,18 @@ fn a_truncated_file_is_refused_or_has_lost_nothing() {
     let text = pem_block("CERTIFICATE", 1) + &pem_block("CERTIFICATE", 2);
     let first_len = pem_block("CERTIFICATE", 1).len();
 
+    // A block is complete even without the end of its END line.
+    let optional_len = "-----\n".len();
+    let first_complete_lens = first_len - optional_len..=first_len;
+    let begin_len = "-----BEGIN ".len();
+
     for len in 1..text.len() {
         match count_certificates(&text[..len]) {
-            Ok(1) => assert!((first_len - 6..=first_len).contains(&len), "cut at {len}"),
-            Ok(_) => assert!(len > text.len() - 7, "cut at {len}"),
-            Err(error) if len < 11 => assert!(error.contains("not PEM"), "cut at {len}: {error}"),
+            Ok(1) => assert!(first_complete_lens.contains(&len), "cut at {len}"),
+            Ok(_) => assert!(len >= text.len() - optional_len, "cut at {len}"),
+            Err(error) if len < begin_len => {
+                assert!(error.contains("not PEM"), "cut at {len}: {error}");
+            }
             Err(error) => {
                 assert!(error.contains("in line "), "cut at {len}: {error}");
                 let has_remedy = error.contains("copy the file again");
@@ -170,7 +197,7 @@ fn a_truncated_file_is_refused_or_has_lost_nothing() {
     }
 
     // Removes each range of lines from two blocks of different lengths.
-    let blocks = [der(1, 400), der(2, 500)];
+    let blocks = [der(1, CONTENT_LEN), der(2, CONTENT_LEN + 100)];
     let text = encode("CERTIFICATE", &blocks[0]) + &encode("CERTIFICATE", &blocks[1]);
     let lines: Vec<_> = text.lines().collect();
 
@@ -182,7 +209,7 @@ fn a_truncated_file_is_refused_or_has_lost_nothing() {
             };
 
             // The certificate parser later refuses anything that is not a DER sequence.
-            if ders.iter().any(|der| der.first() != Some(&0x30)) {
+            if ders.iter().any(|der| der.first() != Some(&SEQUENCE)) {
                 continue;
             }
 
@@ -207,7 +234,9 @@ fn an_unreadable_block_is_refused_with_its_line() {
     let line = pem1.lines().count() + 1;
     let pem2 = pem_block("CERTIFICATE", 2);
     let body = pem2.lines().nth(3).unwrap();
-    let trusted = |aux: &[u8]| encode("TRUSTED CERTIFICATE", &[&der(2, 400), aux].concat());
+    let trusted = |aux: &[u8]| encode("TRUSTED CERTIFICATE", &[&der(2, CONTENT_LEN), aux].concat());
+    let (_, without_begin_line) = pem2.split_once('\n').unwrap();
+    let end_line_offset = without_begin_line.lines().count() - 1;
 
     for (damaged, line_offset, expected) in [
         (
@@ -223,17 +252,13 @@ fn an_unreadable_block_is_refused_with_its_line() {
             "no END line of its kind",
         ),
         (
-            pem2.split_once('\n').unwrap().1.to_owned(),
-            line - 3,
+            without_begin_line.to_owned(),
+            end_line_offset,
             "no BEGIN line",
         ),
+        (trusted(AUX_TRUSTED_USES), 0, "such limits are not followed"),
         (
-            trusted(&[0x30, 4, 0x30, 2, 6, 0]),
-            0,
-            "such limits are not followed",
-        ),
-        (
-            trusted(&[0x30, 4, 0xa0, 2, 6, 0]),
+            trusted(AUX_REJECTED_USES),
             0,
             "such limits are not followed",
         ),
@@ -256,7 +281,7 @@ fn an_unreadable_block_is_refused_with_its_line() {
         assert!(error.contains(expected), "{expected}: {error}\n{damaged}");
     }
 
-    let with_alias = trusted(&[0x30, 3, 0x0c, 1, b'x']);
+    let with_alias = trusted(AUX_ALIAS);
     let count = count_certificates(format!("{pem1}{with_alias}"));
     assert_eq!(count, Ok(2), "an alias alone does not limit trust");
 }
