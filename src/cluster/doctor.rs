@@ -20,7 +20,7 @@ use crate::{
     util::{clock, display, files::Replacement},
 };
 #[cfg(feature = "authority")]
-use crate::{driver::identity::enrolment::trial, identity::enrolment::contacts::Contacts};
+use crate::{driver::identity::enrolment::dry_run, identity::enrolment::contacts::Contacts};
 
 /// The maximum number of seeds that are checked.
 const SEEDS_MAX: usize = 32;
@@ -111,7 +111,7 @@ impl Diagnosis {
         #[cfg(feature = "authority")]
         if let Some(enrolment) = &enrolment {
             let (key, value) = config.token_setting();
-            if let Some(refusal) = trial::refusal_of_token(&enrolment.enrollee) {
+            if let Some(refusal) = dry_run::refusal_of_token(&enrolment.enrollee) {
                 errors.push(config_error(key, &value, &refusal));
             }
         }
@@ -248,7 +248,7 @@ fn diagnose_issuers(
     }
 
     let remedy = config.new_token_remedy();
-    let Some(refusal) = trial::refusal_of_certificate(identity, cert, &remedy) else {
+    let Some(refusal) = dry_run::refusal_of_certificate(identity, cert, &remedy) else {
         return;
     };
 

@@ -58,7 +58,7 @@ const KEYS: [(&str, ConfigField); 46] = [
     ),
     (
         "gossip-fanout",
-        ConfigField::Size(|config| &mut config.gossip_fanout),
+        ConfigField::Usize(|config| &mut config.gossip_fanout),
     ),
     (
         "push-pull-interval-ms",
@@ -66,13 +66,13 @@ const KEYS: [(&str, ConfigField); 46] = [
     ),
     (
         "max-batch-size",
-        ConfigField::Size(|config| &mut config.max_batch_size),
+        ConfigField::Usize(|config| &mut config.max_batch_size),
     ),
-    ("zone", ConfigField::Optional(|config| &mut config.zone)),
+    ("zone", ConfigField::OptionalText(|config| &mut config.zone)),
     ("tags", ConfigField::Tags(|config| &mut config.tags)),
     (
         "advertise-address",
-        ConfigField::Optional(|config| &mut config.advertise_address),
+        ConfigField::OptionalText(|config| &mut config.advertise_address),
     ),
     (
         "ping-interval-ms",
@@ -84,11 +84,11 @@ const KEYS: [(&str, ConfigField); 46] = [
     ),
     (
         "ping-req-count",
-        ConfigField::Size(|config| &mut config.ping_req_count),
+        ConfigField::Usize(|config| &mut config.ping_req_count),
     ),
     (
         "suspicion-mult",
-        ConfigField::Count(|config| &mut config.suspicion_mult),
+        ConfigField::U32(|config| &mut config.suspicion_mult),
     ),
     (
         "fast-detection",
@@ -150,7 +150,7 @@ const KEYS: [(&str, ConfigField); 46] = [
     ),
     (
         "tls.names",
-        ConfigField::Optional(|config| &mut config.names),
+        ConfigField::OptionalText(|config| &mut config.names),
     ),
     (
         "dead-node-reclaim-ms",
@@ -162,11 +162,11 @@ const KEYS: [(&str, ConfigField); 46] = [
     ),
     (
         "max-connections",
-        ConfigField::Size(|config| &mut config.max_connections),
+        ConfigField::Usize(|config| &mut config.max_connections),
     ),
     (
         "kept-connections",
-        ConfigField::Size(|config| &mut config.kept_connections),
+        ConfigField::Usize(|config| &mut config.kept_connections),
     ),
     ("identity", ConfigField::CodeOnly),
 ];
@@ -179,14 +179,14 @@ pub(super) const PROFILE: &str = "profile";
 pub(super) enum ConfigField {
     Flag(fn(&mut Config) -> &mut bool),
     Text(fn(&mut Config) -> &mut String),
-    Optional(fn(&mut Config) -> &mut Option<String>),
+    OptionalText(fn(&mut Config) -> &mut Option<String>),
     Address(fn(&mut Config) -> &mut IpAddr),
     Sign(fn(&mut Config) -> &mut Sign),
     Roles,
     Profile,
     Port(fn(&mut Config) -> &mut u16),
-    Count(fn(&mut Config) -> &mut u32),
-    Size(fn(&mut Config) -> &mut usize),
+    U32(fn(&mut Config) -> &mut u32),
+    Usize(fn(&mut Config) -> &mut usize),
     Millis(fn(&mut Config) -> &mut Duration),
     List(fn(&mut Config) -> &mut Vec<String>),
     Tags(fn(&mut Config) -> &mut BTreeMap<String, String>),
@@ -262,7 +262,7 @@ impl ConfigField {
         match (self, raw.trimmed()) {
             (Self::Flag(field), RawSetting::Flag(flag)) => *field(config) = flag,
             (Self::Text(field), RawSetting::Text(text)) => *field(config) = text,
-            (Self::Optional(field), RawSetting::Text(text)) => *field(config) = Some(text),
+            (Self::OptionalText(field), RawSetting::Text(text)) => *field(config) = Some(text),
             (Self::Address(field), RawSetting::Text(text)) => {
                 let address = text.parse();
                 *field(config) = address.map_err(|_| self.error("it is not an IP address"))?;
@@ -281,10 +281,10 @@ impl ConfigField {
             (Self::Port(field), RawSetting::Number(number)) => {
                 *field(config) = self.narrow(number)?;
             }
-            (Self::Count(field), RawSetting::Number(number)) => {
+            (Self::U32(field), RawSetting::Number(number)) => {
                 *field(config) = self.narrow(number)?;
             }
-            (Self::Size(field), RawSetting::Number(number)) => {
+            (Self::Usize(field), RawSetting::Number(number)) => {
                 *field(config) = self.narrow(number)?;
             }
             (Self::Millis(field), RawSetting::Number(number)) => {
@@ -322,7 +322,7 @@ impl ConfigField {
     pub(super) const fn has_syntax(self) -> bool {
         !matches!(
             self,
-            Self::Text(_) | Self::Optional(_) | Self::Tags(_) | Self::File(_) | Self::CodeOnly
+            Self::Text(_) | Self::OptionalText(_) | Self::Tags(_) | Self::File(_) | Self::CodeOnly
         )
     }
 
@@ -346,14 +346,14 @@ impl ConfigField {
         let notation = match self {
             Self::Flag(field) => field(config).to_string(),
             Self::Text(field) => to_toml(field(config).as_str()),
-            Self::Optional(field) => optional(field(config).as_deref().map(to_toml)),
+            Self::OptionalText(field) => optional(field(config).as_deref().map(to_toml)),
             Self::Address(field) => format!("\"{}\"", field(config)),
             Self::Sign(field) => quoted_variant_name(*field(config)),
             Self::Roles => format!("\"{}\"", config.roles),
             Self::Profile => quoted_variant_name(config.profile),
             Self::Port(field) => field(config).to_string(),
-            Self::Count(field) => field(config).to_string(),
-            Self::Size(field) => field(config).to_string(),
+            Self::U32(field) => field(config).to_string(),
+            Self::Usize(field) => field(config).to_string(),
             Self::Millis(field) => field(config).as_millis().to_string(),
             Self::List(field) => to_toml(field(config).clone()),
             Self::Tags(field) => {
@@ -388,13 +388,13 @@ impl ConfigField {
     const fn remedy(self) -> &'static str {
         match self {
             Self::Flag(_) => "use true or false",
-            Self::Text(_) | Self::Optional(_) => "use a string",
+            Self::Text(_) | Self::OptionalText(_) => "use a string",
             Self::Sign(_) => "use \"claims\" or \"all\", or leave it out and set sign-types",
             Self::Roles => "use \"off\", \"report\" or \"enforce\"",
             Self::Profile => "use \"local\", \"lan\" or \"wan\"",
             Self::Address(_) => "use an address of this host, or 0.0.0.0 or :: for all of them",
             Self::Port(_) => "use a whole number from 0 to 65535",
-            Self::Count(_) | Self::Size(_) => "use a whole number",
+            Self::U32(_) | Self::Usize(_) => "use a whole number",
             Self::Millis(_) => "use a whole number of milliseconds, or a duration such as \"2s\"",
             Self::List(_) => "use a list of strings",
             Self::Tags(_) => "use a table of strings: { rack = \"r1\" }",
@@ -447,8 +447,8 @@ impl RawSetting {
             },
             ConfigField::Millis(_) if duration(text).is_some() => Self::Text(text.to_owned()),
             ConfigField::Port(_)
-            | ConfigField::Count(_)
-            | ConfigField::Size(_)
+            | ConfigField::U32(_)
+            | ConfigField::Usize(_)
             | ConfigField::Millis(_) => match text.parse() {
                 Ok(number) => Self::Number(number),
                 Err(_) => return Err(field.error("it is not a whole number")),
@@ -456,7 +456,7 @@ impl RawSetting {
             ConfigField::List(_) => Self::List(list_items(text).map(str::to_owned).collect()),
             ConfigField::Tags(_) => Self::Tags(parse_tags(text)?),
             ConfigField::Text(_)
-            | ConfigField::Optional(_)
+            | ConfigField::OptionalText(_)
             | ConfigField::Address(_)
             | ConfigField::Sign(_)
             | ConfigField::Roles

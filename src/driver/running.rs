@@ -40,7 +40,7 @@ use crate::{
         monitoring::{
             decision_log::DecisionLog, link_history::LinkHistory, unverified_nodes::UnverifiedNodes,
         },
-        persistence::saved_crls::UnsavedLists,
+        persistence::saved_crls::UnsavedCrls,
         yielding::WorkBudget,
     },
     net::Transport,
@@ -74,7 +74,7 @@ pub(super) struct SaveProgress {
     pub(super) was_complete: AtomicBool,
     /// A state file exists that this run could not read.
     pub(super) has_unreadable_file: AtomicBool,
-    pub(super) lists: UnsavedLists,
+    pub(super) unsaved_crls: UnsavedCrls,
     /// The reason why the last write has failed.
     pub(super) last_error: Mutex<Option<String>>,
 }
@@ -112,7 +112,7 @@ pub(crate) struct Running {
     oldest_unsent: watch::Sender<u64>,
     pub(super) crypto: Arc<IdentityCrypto>,
     /// Revocation lists from peers, which are too slow to verify under the lock.
-    unverified_lists: mpsc::Sender<(NodeId, List)>,
+    unverified_crls: mpsc::Sender<(NodeId, List)>,
     pub(super) link_histories: Mutex<SmallMap<NodeId, LinkHistory>>,
     /// The address of another live process with this node's id, according to a seed.
     duplicate_address: Mutex<Option<String>>,

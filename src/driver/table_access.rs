@@ -97,7 +97,7 @@ impl Driver {
     pub(crate) fn drop_undone_local_changes(&self, changes: &mut Vec<(StateChange, u64)>) {
         let has_local_change = changes
             .iter()
-            .any(|(change, _)| self.own_register(change).is_some());
+            .any(|(change, _)| self.own_per_node_record(change).is_some());
         if !has_local_change {
             return;
         }
@@ -122,7 +122,7 @@ impl Driver {
         is_stored: impl Fn(&SyncableState) -> bool,
     ) {
         changes.retain(|(change, _)| {
-            let Some(record) = self.own_register(change) else {
+            let Some(record) = self.own_per_node_record(change) else {
                 return true;
             };
             let is_put = matches!(change, StateChange::Put { .. });
@@ -131,7 +131,7 @@ impl Driver {
     }
 
     /// The record of a change, if it is this node's and of a per-node type.
-    fn own_register<'a>(&self, change: &'a StateChange) -> Option<&'a SyncableState> {
+    fn own_per_node_record<'a>(&self, change: &'a StateChange) -> Option<&'a SyncableState> {
         let record = change.record()?;
         let is_own = record.source_node == self.node_id && record.state_type.is_per_node();
         is_own.then_some(record)

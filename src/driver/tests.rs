@@ -502,7 +502,7 @@ mod recorded {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_node_that_is_cut_off_reports_its_isolation() {
+    async fn a_partitioned_node_reports_its_isolation() {
         let recorder = PrometheusBuilder::new().build_recorder();
         let _recorder_guard = metrics::set_default_local_recorder(&recorder);
         let env = test_env(LinkConditions::default());

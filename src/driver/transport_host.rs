@@ -273,7 +273,7 @@ impl TransportHost for RunHost {
         let Some(driver) = self.run().and_then(|run| run.driver()) else {
             return Err(direct::no_handler());
         };
-        driver.channels.offer(peer, head, size)
+        driver.channels.reserve_for_message(peer, head, size)
     }
 
     fn stream_id(&self) -> StreamId {

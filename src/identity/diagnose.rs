@@ -21,7 +21,7 @@ pub(crate) fn ignored_block_warnings(paths: &FilePaths) -> Vec<String> {
         ("tls.ca", Some(&paths.ca), &pem::CERTIFICATES),
         ("tls.cert", Some(&paths.cert), &pem::CERTIFICATES),
         ("tls.key", Some(&paths.key), &pem::KEYS),
-        ("tls.crl", paths.crl.as_ref(), &pem::LISTS),
+        ("tls.crl", paths.crl.as_ref(), &pem::CRLS),
     ];
 
     let mut warnings = Vec::new();

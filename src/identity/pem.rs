@@ -100,7 +100,7 @@ pub(super) const KEYS: ExpectedBlocks = ExpectedBlocks {
     command: "openssl pkey",
     pkcs12_options: "-nocerts -nodes",
 };
-pub(super) const LISTS: ExpectedBlocks = ExpectedBlocks {
+pub(super) const CRLS: ExpectedBlocks = ExpectedBlocks {
     missing_message: "it holds no revocation list, but",
     kinds: &[Kind::RevocationList],
     unreadable: &[Kind::Pkcs7],
@@ -223,11 +223,11 @@ pub(super) fn revocation_lists(
     pem: &[u8],
     label: &str,
 ) -> Result<Vec<CertificateRevocationListDer<'static>>, Error> {
-    let items = read(pem, label, &LISTS)?;
-    Ok(items.into_iter().filter_map(into_list).collect())
+    let items = read(pem, label, &CRLS)?;
+    Ok(items.into_iter().filter_map(into_crl).collect())
 }
 
-fn into_list(item: Item) -> Option<CertificateRevocationListDer<'static>> {
+fn into_crl(item: Item) -> Option<CertificateRevocationListDer<'static>> {
     match item {
         Item::Crl(der) => Some(der),
         _ => None,
@@ -249,7 +249,7 @@ pub(super) fn signing_request(pem: &[u8], label: &str) -> Result<Vec<u8>, Error>
 #[cfg(feature = "authority")]
 pub(super) enum Block {
     Certificate(CertificateDer<'static>),
-    List(CertificateRevocationListDer<'static>),
+    Crl(CertificateRevocationListDer<'static>),
     Request(Vec<u8>),
     Key(PrivateKeyDer<'static>),
 }
@@ -265,7 +265,7 @@ pub(super) fn blocks(pem: &[u8], label: &str) -> Result<Vec<Block>, Error> {
 fn into_block(item: Item) -> Option<Block> {
     match item {
         Item::X509Certificate(der) => Some(Block::Certificate(der)),
-        Item::Crl(der) => Some(Block::List(der)),
+        Item::Crl(der) => Some(Block::Crl(der)),
         Item::Csr(der) => Some(Block::Request(der.to_vec())),
         item => into_key(item).map(Block::Key),
     }
@@ -457,7 +457,7 @@ pub(crate) fn encode_key(key: &PrivateKeyDer<'_>) -> String {
     encode(label, key.secret_der())
 }
 
-pub(super) fn lists_pem<'a>(crls: impl IntoIterator<Item = &'a [u8]>) -> Vec<u8> {
+pub(super) fn crls_pem<'a>(crls: impl IntoIterator<Item = &'a [u8]>) -> Vec<u8> {
     crls.into_iter()
         .flat_map(|der| encode("X509 CRL", der).into_bytes())
         .collect()

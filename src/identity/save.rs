@@ -113,7 +113,7 @@ impl Identity {
         });
 
         if !self.crls.is_empty() {
-            let bytes = pem::lists_pem(self.crls.iter().map(|list| &list.der()[..]));
+            let bytes = pem::crls_pem(self.crls.iter().map(|list| &list.der()[..]));
             files.push(PendingFile {
                 name: "crl.pem",
                 bytes,

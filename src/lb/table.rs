@@ -59,7 +59,7 @@ impl<H: TableLogic> AttachedTable<H> {
         feed: &mut Feed,
         check: RecordCheck,
     ) -> Result<Self, Error> {
-        let absence_timeout = host.with_state(|state| state.table().absence());
+        let absence_timeout = host.with_state(|state| state.table().absence_timeout());
         let attachment = feed.attach(driver, H::TYPES, absence_timeout, check)?;
 
         Ok(Self {

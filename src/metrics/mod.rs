@@ -74,28 +74,32 @@ pub const BYTES: [f64; 8] = [
     268_435_456.0,
 ];
 
-const RTT: &str = "phalanx_probe_rtt_seconds";
-const LATENCY: &str = "phalanx_dissemination_latency_seconds";
-const EXCHANGE: &str = "phalanx_exchange_duration_seconds";
+const PROBE_RTT: &str = "phalanx_probe_rtt_seconds";
+const DISSEMINATION_LATENCY: &str = "phalanx_dissemination_latency_seconds";
+const EXCHANGE_DURATION: &str = "phalanx_exchange_duration_seconds";
 const EXCHANGE_SENT: &str = "phalanx_exchange_sent_bytes";
 const EXCHANGE_RECEIVED: &str = "phalanx_exchange_received_bytes";
-const APPLY: &str = "phalanx_apply_duration_seconds";
-const PROVIDER_APPLY: &str = "phalanx_provider_apply_duration_seconds";
-const HANDSHAKE: &str = "phalanx_handshake_duration_seconds";
+const APPLY_DURATION: &str = "phalanx_apply_duration_seconds";
+const PROVIDER_APPLY_DURATION: &str = "phalanx_provider_apply_duration_seconds";
+const HANDSHAKE_DURATION: &str = "phalanx_handshake_duration_seconds";
 
 /// The name, unit and description of each histogram.
 const HISTOGRAMS: [(&str, Unit, &str); 8] = [
     (
-        RTT,
+        PROBE_RTT,
         Unit::Seconds,
         "Round-trip time of pings on established connections",
     ),
     (
-        LATENCY,
+        DISSEMINATION_LATENCY,
         Unit::Seconds,
         "Age of a batch's newest record on arrival; includes clock skew",
     ),
-    (EXCHANGE, Unit::Seconds, "Duration of completed push-pulls"),
+    (
+        EXCHANGE_DURATION,
+        Unit::Seconds,
+        "Duration of completed push-pulls",
+    ),
     (
         EXCHANGE_SENT,
         Unit::Bytes,
@@ -107,17 +111,17 @@ const HISTOGRAMS: [(&str, Unit, &str); 8] = [
         "Bytes received per completed push-pull",
     ),
     (
-        APPLY,
+        APPLY_DURATION,
         Unit::Seconds,
         "Time to merge the records of one message or push-pull frame",
     ),
     (
-        PROVIDER_APPLY,
+        PROVIDER_APPLY_DURATION,
         Unit::Seconds,
         "Time a provider took to apply one batch",
     ),
     (
-        HANDSHAKE,
+        HANDSHAKE_DURATION,
         Unit::Seconds,
         "Duration of handshakes, including hello and welcome",
     ),
@@ -158,9 +162,9 @@ impl Meter {
         let register = |name: &'static str| histogram!(name, "node_id" => node_id.clone());
 
         Self {
-            round_trip: register(RTT),
-            latency: register(LATENCY),
-            exchange_duration: register(EXCHANGE),
+            round_trip: register(PROBE_RTT),
+            latency: register(DISSEMINATION_LATENCY),
+            exchange_duration: register(EXCHANGE_DURATION),
             exchange_sent: register(EXCHANGE_SENT),
             exchange_received: register(EXCHANGE_RECEIVED),
             node_id,
@@ -188,7 +192,8 @@ impl Meter {
     /// Records the duration of a merge. `path` says whether the records arrived in a message or in
     /// a push-pull.
     pub(crate) fn record_apply(&self, path: &'static str, elapsed: Duration) {
-        histogram!(APPLY, "node_id" => self.node_id.clone(), "way" => path).record(elapsed);
+        histogram!(APPLY_DURATION, "node_id" => self.node_id.clone(), "way" => path)
+            .record(elapsed);
     }
 
     pub(crate) fn record_handshake(
@@ -201,7 +206,7 @@ impl Meter {
         let node_id = self.node_id.clone();
 
         let histogram = histogram!(
-            HANDSHAKE,
+            HANDSHAKE_DURATION,
             "node_id" => node_id,
             "direction" => direction,
             "result" => result,
@@ -214,7 +219,7 @@ impl Meter {
 pub(crate) fn record_provider_apply(node_id: &NodeId, state_type: &StateType, elapsed: Duration) {
     let node_id = node_id.to_string();
     let state_type = state_type.to_string();
-    histogram!(PROVIDER_APPLY, "node_id" => node_id, "type" => state_type).record(elapsed);
+    histogram!(PROVIDER_APPLY_DURATION, "node_id" => node_id, "type" => state_type).record(elapsed);
 }
 
 #[expect(

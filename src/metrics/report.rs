@@ -176,7 +176,7 @@ impl Reporter {
         let mut members = SmallMap::<_, usize>::new();
         let mut unreachable_zones = SmallMap::<_, bool>::new();
         for (zone, zone_stats) in &stats.membership.zones {
-            let zone = self.zones.label_for(zone);
+            let zone = self.zones.register(zone);
             let counts = [
                 (NodeStatus::Alive, zone_stats.alive_count),
                 (NodeStatus::Suspect, zone_stats.suspected_count),
@@ -333,7 +333,7 @@ impl Reporter {
                 continue;
             }
 
-            let label = self.types.label_for(state_type.as_str());
+            let label = self.types.register(state_type.as_str());
             *totals.entry(("phalanx_records", label)).or_default() += size.records;
             *totals.entry(("phalanx_tombstones", label)).or_default() += size.tombstones;
             *totals.entry(("phalanx_stored_bytes", label)).or_default() += size.bytes;
@@ -344,7 +344,7 @@ impl Reporter {
         }
 
         for (state_type, count) in &values.unreadable {
-            let label = self.types.label_for(state_type.as_str());
+            let label = self.types.register(state_type.as_str());
             let series = ("phalanx_unreadable_entries", label);
             *totals.entry(series).or_default() += count;
         }
@@ -431,7 +431,7 @@ struct LabelValues(BTreeSet<String>);
 impl LabelValues {
     /// Remembers `name` and returns it as the label's value. Returns `OTHER` instead if `name` is
     /// new and the limit has been reached.
-    fn label_for<'a>(&mut self, name: &'a str) -> &'a str {
+    fn register<'a>(&mut self, name: &'a str) -> &'a str {
         if !self.0.contains(name) {
             if self.0.len() >= LABEL_VALUES_MAX {
                 return OTHER;

@@ -19,7 +19,7 @@ const CHECK_GAP_MAX: Duration = CHECK_INTERVAL.saturating_mul(2);
 
 /// The ages at which a connection counts as new: its NAT entry is extended with
 /// `endpoint::establish_flow`, and its round trip is reported.
-const ESTABLISH_FLOW_AGE: std::ops::Range<Duration> =
+const NEW_CONNECTION_AGES: std::ops::Range<Duration> =
     Duration::from_secs(3)..Duration::from_secs(20);
 
 /// Counts ack-eliciting frames, except MTU probes, which many paths drop.
@@ -53,7 +53,7 @@ pub(super) async fn watch(shared: Arc<Shared>) {
 
 fn check_connection(shared: &Shared, conn: &Conn, now: Instant, was_suspended: bool) {
     let age = now.saturating_duration_since(conn.admitted_at);
-    if conn.dialled && ESTABLISH_FLOW_AGE.contains(&age) {
+    if conn.dialled && NEW_CONNECTION_AGES.contains(&age) {
         endpoint::establish_flow(&conn.connection); // a repeated call does nothing
     }
 
@@ -62,7 +62,7 @@ fn check_connection(shared: &Shared, conn: &Conn, now: Instant, was_suspended: b
     shared
         .far_dials
         .on_connected(remote, stats.path.min_rtt, stats.path.rtt);
-    if age < ESTABLISH_FLOW_AGE.end {
+    if age < NEW_CONNECTION_AGES.end {
         shared.host.round_trip(&conn.peer, stats.path.min_rtt);
     }
 

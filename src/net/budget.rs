@@ -223,7 +223,7 @@ impl PeerBudgets {
         });
     }
 
-    pub(crate) fn budgets(&mut self, peer: &NodeId, now: Instant) -> Arc<Mutex<Budgets>> {
+    pub(crate) fn get_or_insert(&mut self, peer: &NodeId, now: Instant) -> Arc<Mutex<Budgets>> {
         if let Some(budgets) = self.0.get(peer) {
             return Arc::clone(budgets);
         }
@@ -321,7 +321,7 @@ impl HandshakeGate {
 
     /// Charges an address that its completed handshake has validated.
     pub(crate) fn charge_validated(&mut self, address: IpAddr, now: Instant) {
-        if let Some(bucket) = self.bucket(address, now) {
+        if let Some(bucket) = self.get_or_insert_bucket(address, now) {
             bucket.take_on_credit(1, now);
         }
         self.all_validated.take_on_credit(1, now);
@@ -329,7 +329,7 @@ impl HandshakeGate {
 
     /// Takes the tokens for a handshake from a validated address. Returns whether it may begin.
     pub(crate) fn take(&mut self, address: IpAddr, now: Instant) -> bool {
-        let Some(bucket) = self.bucket(address, now) else {
+        let Some(bucket) = self.get_or_insert_bucket(address, now) else {
             return false;
         };
 
@@ -342,7 +342,7 @@ impl HandshakeGate {
     }
 
     /// Finds or creates the bucket of an address. Returns `None` if too many addresses are tracked.
-    fn bucket(&mut self, address: IpAddr, now: Instant) -> Option<&mut Bucket> {
+    fn get_or_insert_bucket(&mut self, address: IpAddr, now: Instant) -> Option<&mut Bucket> {
         let (address, multiplier) = match address.to_canonical() {
             IpAddr::V6(ip) => {
                 let network = Ipv6Addr::from_bits(ip.to_bits() & (u128::MAX << IPV6_HOST_BITS));
@@ -443,23 +443,23 @@ mod tests {
         let now = clock::monotonic();
         let peer = |number: usize| NodeId::new(format!("n{number}")).unwrap();
         let mut peers = PeerBudgets::default();
-        let connected_budgets = peers.budgets(&peer(0), now);
-        lock(&peers.budgets(&peer(1), now)).charge_records(300_000, now);
+        let connected_budgets = peers.get_or_insert(&peer(0), now);
+        lock(&peers.get_or_insert(&peer(1), now)).charge_records(300_000, now);
         for number in 2..PEERS_MAX {
-            peers.budgets(&peer(number), now);
+            peers.get_or_insert(&peer(number), now);
         }
 
-        peers.budgets(&peer(PEERS_MAX), now);
+        peers.get_or_insert(&peer(PEERS_MAX), now);
         assert_eq!(
             peers.0.len(),
             3,
             "the connected peer, the peer in debt and the new peer remain"
         );
 
-        let retained_budgets = peers.budgets(&peer(0), now);
+        let retained_budgets = peers.get_or_insert(&peer(0), now);
         assert!(Arc::ptr_eq(&connected_budgets, &retained_budgets));
 
-        let resume_at = lock(&peers.budgets(&peer(1), now)).charge_records(1, now);
+        let resume_at = lock(&peers.get_or_insert(&peer(1), now)).charge_records(1, now);
         assert!(resume_at.is_some(), "the debt is retained");
     }
 

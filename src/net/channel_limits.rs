@@ -19,13 +19,13 @@ pub(crate) struct ChannelPermits(Mutex<SmallMap<Bytes, Weak<Semaphore>>>);
 impl ChannelPermits {
     /// Waits for a permit of the channel with this header.
     pub(crate) async fn acquire(&self, head: &Bytes) -> OwnedSemaphorePermit {
-        self.semaphore(head)
+        self.get_or_insert_semaphore(head)
             .acquire_owned()
             .await
             .expect("a channel's semaphore is never closed")
     }
 
-    fn semaphore(&self, head: &Bytes) -> Arc<Semaphore> {
+    fn get_or_insert_semaphore(&self, head: &Bytes) -> Arc<Semaphore> {
         let mut semaphores = lock(&self.0);
         if let Some(semaphore) = semaphores.get(head).and_then(Weak::upgrade) {
             return semaphore;

@@ -8,7 +8,7 @@ use quinn::{ConnectionError, RecvStream, SendStream, VarInt};
 use crate::{Error, util::display::one_line, wire::CloseCode};
 
 /// QUIC carries TLS alerts as 0x100 + the alert.
-const TLS_ALERT: u64 = 0x100;
+const TLS_ALERT_BASE: u64 = 0x100;
 
 /// Why a connection ended. The number spaces overlap: 1 is `LEFT` in phalanx and an internal error
 /// in QUIC.
@@ -24,7 +24,7 @@ pub(crate) enum CloseCause {
 
 impl CloseCause {
     fn from_quic_code(code: u64) -> Self {
-        let Some(offset) = code.checked_sub(TLS_ALERT) else {
+        let Some(offset) = code.checked_sub(TLS_ALERT_BASE) else {
             return Self::Lost;
         };
 
@@ -46,7 +46,7 @@ impl CloseCause {
     pub(crate) const fn number(self) -> u64 {
         match self {
             Self::Node(code) => code.0,
-            Self::Tls(alert) => TLS_ALERT + alert as u64,
+            Self::Tls(alert) => TLS_ALERT_BASE + alert as u64,
             Self::Lost => CloseCode::UNSPECIFIED.0,
         }
     }

@@ -79,7 +79,7 @@ impl Conn {
 
         Arc::new(Self {
             id: NEXT_ID.fetch_add(1, Relaxed),
-            budgets: lock(&shared.peer_budgets).budgets(&introduction.node_id, now),
+            budgets: lock(&shared.peer_budgets).get_or_insert(&introduction.node_id, now),
             peer: introduction.node_id.clone(),
             zone: introduction.zone.clone(),
             epoch: introduction.epoch,

@@ -18,8 +18,8 @@ const DIAGNOSIS_DELAY: Duration = Duration::from_secs(1);
 const RECEIVING_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time that an ack may wait behind the first packets of a transfer on a low-bandwidth link.
 const QUEUED_ACK_TIMEOUT: Duration = Duration::from_secs(2);
-/// The delay before `Transport::dial_missing` tries again.
-const MISSING_DIAL_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// The delay before `Transport::reconnect` tries again.
+const RECONNECT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The task of `Transport::redial`.
 pub(super) async fn redial_if_silent(shared: Arc<Shared>, peer: NodeId, address: SocketAddr) {
@@ -38,7 +38,7 @@ pub(super) async fn redial_if_silent(shared: Arc<Shared>, peer: NodeId, address:
     shared.dial(&peer, address);
 }
 
-/// The task of `Transport::dial_missing`: dials until the peer is admitted, refuses for good, or
+/// The task of `Transport::reconnect`: dials until the peer is admitted, refuses for good, or
 /// the time is up.
 pub(super) async fn dial_with_retries(shared: Arc<Shared>, peer: NodeId, address: SocketAddr) {
     let deadline = clock::monotonic() + FIRST_RESPONSE_TIMEOUT;
@@ -58,15 +58,15 @@ pub(super) async fn dial_with_retries(shared: Arc<Shared>, peer: NodeId, address
             break Some(error);
         }
 
-        let retry_at = clock::monotonic() + MISSING_DIAL_RETRY_DELAY;
+        let retry_at = clock::monotonic() + RECONNECT_RETRY_DELAY;
         if retry_at >= deadline {
             break Some(error);
         }
 
-        sleep(MISSING_DIAL_RETRY_DELAY).await;
+        sleep(RECONNECT_RETRY_DELAY).await;
     };
 
-    shared.on_missing_dial_ended(&peer, address, failure);
+    shared.on_reconnect_ended(&peer, address, failure);
 }
 
 /// Dials an address. On success the peer is in the pool. Gives up if nobody answers within
@@ -159,12 +159,12 @@ async fn dial_once(
 
     // With no peer expected, the address is a seed's, which may be this node's own.
     let self_dial_check = if expected.is_none() {
-        Some(shared.own_dials.begin(&connection))
+        Some(shared.self_dials.begin(&connection))
     } else {
         None
     };
     let outcome = hello::greet(shared, &connection, own_certificate, expected).await;
-    if self_dial_check.is_some_and(|dial| dial.has_arrived()) {
+    if self_dial_check.is_some_and(|dial| dial.has_reached_self()) {
         return Ok(shared.config.node_id.clone());
     }
 

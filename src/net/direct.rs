@@ -22,7 +22,7 @@ use crate::{
         Shared, close,
         conn::{Conn, InFlight},
         endpoint::{STREAMS_EXTENDED, STREAMS_WITH_DIRECT},
-        frame::{DIRECT, FrameError, WIDEN, read_body, read_len, with_timeout, write_kind},
+        frame::{DIRECT, FrameError, MORE_STREAMS, read_body, read_len, with_timeout, write_kind},
         pool::ConnectionLookup,
         progress::write_long,
     },
@@ -128,7 +128,7 @@ async fn request_once(
     let (mut send, mut recv) = conn.connection.open_bi().await.map_err(|_| LOST)?;
     // Before lowering the priority: the peer expects the stream's kind promptly.
     write_kind(&mut send, DIRECT).await.map_err(|_| LOST)?;
-    yield_if_long(&send, &body);
+    lower_priority_if_long(&send, &body);
     shared.counters.directs_sent.increment();
 
     let write = async {
@@ -167,7 +167,7 @@ async fn request_more_streams(conn: Arc<Conn>) {
         return;
     };
 
-    let _ = write_kind(&mut send, WIDEN).await; // a failure also fails the read
+    let _ = write_kind(&mut send, MORE_STREAMS).await; // a failure also fails the read
     let _ = send.finish();
 
     // The peer grants the request by finishing the stream without sending any bytes.
@@ -195,7 +195,7 @@ fn grant_streams(conn: &Conn, streams: u32) {
     }
 }
 
-fn yield_if_long(stream: &SendStream, body: &Bytes) {
+fn lower_priority_if_long(stream: &SendStream, body: &Bytes) {
     if body.len() > SHORT_BODY_LEN_MAX {
         let _ = stream.set_priority(LOW_PRIORITY); // if the stream has ended, the next write fails
     }
@@ -309,7 +309,7 @@ async fn receive_and_reply(
         _ = send.stopped() => return Err(FrameError::Lost),
     };
 
-    yield_if_long(send, &bytes);
+    lower_priority_if_long(send, &bytes);
     with_timeout(DIRECT_FRAME_TIMEOUT, send.write_all(&[outcome])).await?;
     shared.expect_frame(bytes.len());
     write_long(shared, conn, DIRECT_FRAME_TIMEOUT, send, bytes).await?;

@@ -114,7 +114,7 @@ pub(crate) fn establish_flow(connection: &Connection) {
     connection.set_receive_window(VarInt::from_u32(CONNECTION_WINDOW + 1));
 }
 
-/// The configurations for `Transport::dial`, for `Transport::dial_missing`, and for far hosts.
+/// The configurations for `Transport::dial`, for `Transport::reconnect`, and for far hosts.
 pub(crate) fn client_configs(tls: &Arc<Tls>) -> Result<[ClientConfig; 3], Error> {
     let tls = Arc::new(tls.client_config()?);
     let initial_rtts = [INITIAL_RTT, MISSING_PEER_INITIAL_RTT, FAR_INITIAL_RTT];
@@ -165,8 +165,8 @@ pub(crate) fn for_far_clients(server: &ServerConfig) -> ServerConfig {
 pub(crate) fn endpoint_config(identity: &Identity) -> EndpointConfig {
     let mut reset_key = [0; 32];
     let mut id_key = [0; 8];
-    derive(identity, b"phalanx stateless reset", &mut reset_key);
-    derive(identity, b"phalanx connection ids", &mut id_key);
+    derive_key(identity, b"phalanx stateless reset", &mut reset_key);
+    derive_key(identity, b"phalanx connection ids", &mut id_key);
 
     let mut config = EndpointConfig::new(Arc::new(ResetKey(OkmBlock::new(&reset_key))));
     let key = u64::from_be_bytes(id_key);
@@ -200,7 +200,7 @@ fn hkdf() -> &'static dyn Hkdf {
     })
 }
 
-fn derive(identity: &Identity, label: &[u8], output: &mut [u8]) {
+fn derive_key(identity: &Identity, label: &[u8], output: &mut [u8]) {
     // Nothing can be derived from a key in a hardware device, so each process then has random keys.
     let random_secret = [clock::entropy(), clock::entropy()]
         .map(u64::to_be_bytes)

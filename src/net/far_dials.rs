@@ -216,7 +216,7 @@ impl FarDials {
 
         let permit = self.dial_lock.lock().await;
         let deadline = clock::monotonic() + FULL_LINK_DELAY_MAX;
-        while let Some(end) = self.end_of_delay(address)
+        while let Some(end) = self.full_link_delay_end(address)
             && clock::monotonic() < end.min(deadline)
         {
             sleep_until(end.min(deadline)).await;
@@ -227,12 +227,12 @@ impl FarDials {
 
     /// Whether dials to the address run one at a time, because a link was full recently.
     fn are_dials_serial(&self, address: SocketAddr) -> bool {
-        self.end_of_delay(address).is_some()
+        self.full_link_delay_end(address).is_some()
     }
 
     /// The end of the delay after a full link, or `None` unless dials to the address run one at a
     /// time.
-    fn end_of_delay(&self, address: SocketAddr) -> Option<Instant> {
+    fn full_link_delay_end(&self, address: SocketAddr) -> Option<Instant> {
         let full_at = (*lock(&self.full_at))?;
         let end = full_at + FULL_LINK_DELAY;
         if end.elapsed() >= SERIAL_DIALS_TTL || self.is_known_near(address) {

@@ -18,7 +18,7 @@ pub(crate) const MESSAGES: u8 = 1;
 pub(crate) const EXCHANGE: u8 = 2;
 pub(crate) const ECHO: u8 = 3;
 pub(crate) const DIRECT: u8 = 4;
-pub(crate) const WIDEN: u8 = 5;
+pub(crate) const MORE_STREAMS: u8 = 5;
 /// The initial size of a frame's buffer.
 const BUFFER_LEN_MIN: usize = 16 * 1024;
 /// A full buffer grows by this multiple of its length.

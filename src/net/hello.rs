@@ -323,7 +323,7 @@ async fn validate_introduction(
     check_against_certificate(remote, certificate)?;
 
     if *node == shared.config.node_id {
-        let is_own_dial = shared.own_dials.mark_if_own(connection);
+        let is_own_dial = shared.self_dials.mark_if_self_dial(connection);
         if is_own_dial {
             let reason = "this node has dialled itself";
             return Err(Closed::local(CloseCode::DUPLICATE_CONNECTION, reason));

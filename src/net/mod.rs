@@ -3,7 +3,7 @@
 //!
 //! Set-up: `shared` (the state of all tasks), `socket`, `endpoint`, `tls`, `sessions`,
 //! `initial_filter` (Initial packets), `accept` (rate limits), `dial`, `handshake` and
-//! `client_hello` (keys in a device), `hello` (admission), `own_dials` (dials that reach this
+//! `client_hello` (keys in a device), `hello` (admission), `self_dials` (dials that reach this
 //! node), `far_dials` (dials to other sites), `reachability` (failed dials).
 //!
 //! Connections: `conn` (one), `pool` (all), `serve` (from admission to close), `close`, `expiry`
@@ -38,13 +38,13 @@ mod initial_filter;
 #[cfg(any(test, feature = "testing"))]
 pub(crate) mod memory;
 mod own_certificate;
-mod own_dials;
 mod path;
 mod pool;
 mod port_probe;
 mod progress;
 pub(crate) mod reachability;
 mod renewal;
+mod self_dials;
 mod serve;
 mod sessions;
 mod shaper;
@@ -84,8 +84,8 @@ use self::{
     budget::{Bans, HandshakeGate, PeerBudgets},
     conn::Conn,
     far_dials::FarDials,
-    own_dials::OwnDials,
     pool::ConnectionPool,
+    self_dials::SelfDialDetector,
     serve::HostEvents,
     sessions::Sessions,
     socket::ClosableSocket,
@@ -235,7 +235,7 @@ pub(crate) struct Shared {
     /// `None` once the transport has stopped: nothing starts any more.
     tasks: Mutex<Option<JoinSet<()>>>,
     pool: Mutex<ConnectionPool>,
-    own_dials: OwnDials,
+    self_dials: SelfDialDetector,
     far_dials: FarDials,
     connections_max: AtomicUsize,
     events: HostEvents,
@@ -364,8 +364,8 @@ impl Transport {
 
     /// Dials briefly to see whether a member that has gone missing is back, regardless of other
     /// connections and dials. Ends in `connected`, or in `dial_failed` if the peer refuses.
-    pub(crate) fn dial_missing(&self, peer: &NodeId, address: SocketAddr) {
-        let is_registered = lock(&self.shared.pool).begin_missing_dial(peer);
+    pub(crate) fn reconnect(&self, peer: &NodeId, address: SocketAddr) {
+        let is_registered = lock(&self.shared.pool).begin_reconnect(peer);
         if !is_registered {
             return;
         }

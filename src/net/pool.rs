@@ -38,8 +38,8 @@ pub(crate) struct ConnectionPool {
 struct Slot {
     current: Option<Arc<Conn>>,
     is_dialling: bool,
-    /// A `Transport::dial_missing` is in progress, independently of `is_dialling`.
-    is_dialling_missing: bool,
+    /// A `Transport::reconnect` is in progress, independently of `is_dialling`.
+    is_reconnecting: bool,
     waiting: DialQueue,
 }
 
@@ -51,7 +51,7 @@ impl Slot {
     }
 
     fn is_unused(&self) -> bool {
-        self.current.is_none() && !self.is_dialling && !self.is_dialling_missing
+        self.current.is_none() && !self.is_dialling && !self.is_reconnecting
     }
 }
 
@@ -272,21 +272,21 @@ impl ConnectionPool {
         self.remove_slot_if_unused(peer);
     }
 
-    /// Registers a `Transport::dial_missing`; `false` if one is in progress.
-    pub(crate) fn begin_missing_dial(&mut self, peer: &NodeId) -> bool {
+    /// Registers a `Transport::reconnect`; `false` if one is in progress.
+    pub(crate) fn begin_reconnect(&mut self, peer: &NodeId) -> bool {
         if self.is_stopped {
             return false;
         }
 
         let slot = self.slots.entry(peer.clone()).or_default();
-        let is_first = !slot.is_dialling_missing;
-        slot.is_dialling_missing = true;
+        let is_first = !slot.is_reconnecting;
+        slot.is_reconnecting = true;
         is_first
     }
 
-    pub(super) fn end_missing_dial(&mut self, peer: &NodeId) {
+    pub(super) fn end_reconnect(&mut self, peer: &NodeId) {
         if let Some(slot) = self.slots.get_mut(peer) {
-            slot.is_dialling_missing = false;
+            slot.is_reconnecting = false;
         }
         self.remove_slot_if_unused(peer);
     }

@@ -74,7 +74,7 @@ impl HostEvents {
     }
 
     /// Removes the next event. After `None`, the caller is no longer the delivering task.
-    fn next(&self) -> Option<HostEvent> {
+    fn take_next(&self) -> Option<HostEvent> {
         let mut queue = lock(&self.0);
         let event = queue.events.pop_front();
         queue.is_delivering = event.is_some();
@@ -246,14 +246,14 @@ impl Shared {
         self.notify_host();
     }
 
-    /// Finishes a `Transport::dial_missing`. Only a refusal is reported, since silence is expected.
-    pub(crate) fn on_missing_dial_ended(
+    /// Finishes a `Transport::reconnect`. Only a refusal is reported, since silence is expected.
+    pub(crate) fn on_reconnect_ended(
         self: &Arc<Self>,
         peer: &NodeId,
         address: SocketAddr,
         failure: Option<Error>,
     ) {
-        lock(&self.pool).end_missing_dial(peer);
+        lock(&self.pool).end_reconnect(peer);
         if let Some(error @ Error::Refused { .. }) = failure {
             let event = HostEvent::DialFailed(peer.clone(), address, error);
             self.events.add(event);
@@ -269,7 +269,7 @@ impl Shared {
             return;
         }
 
-        while let Some(event) = self.events.next() {
+        while let Some(event) = self.events.take_next() {
             if lock(&self.pool).is_stopped() {
                 continue;
             }

@@ -28,7 +28,7 @@ use crate::{
 
 /// The size of the socket's buffers, which must hold a burst of handshakes or of delegations. The
 /// system may cap it lower (`net.core.rmem_max`).
-const SOCKET_BUFFER: usize = 4 * 1024 * 1024;
+const SOCKET_BUFFER_LEN: usize = 4 * 1024 * 1024;
 /// Linux reports twice what programs may fill, since it counts its own overhead (socket(7)).
 const REPORTED_SIZE_FACTOR: usize = if cfg!(target_os = "linux") { 2 } else { 1 };
 /// Whether one system call receives a batch of packets.
@@ -95,16 +95,18 @@ impl ClosableSocket {
         }
 
         // As large as the system allows: small ones only cost speed in a burst.
-        let _ = socket.set_recv_buffer_size(SOCKET_BUFFER);
-        let _ = socket.set_send_buffer_size(SOCKET_BUFFER);
+        let _ = socket.set_recv_buffer_size(SOCKET_BUFFER_LEN);
+        let _ = socket.set_send_buffer_size(SOCKET_BUFFER_LEN);
 
         let bytes = socket
             .recv_buffer_size()
-            .map_or(SOCKET_BUFFER, |reported| reported / REPORTED_SIZE_FACTOR);
-        if bytes < SOCKET_BUFFER / 2 {
+            .map_or(SOCKET_BUFFER_LEN, |reported| {
+                reported / REPORTED_SIZE_FACTOR
+            });
+        if bytes < SOCKET_BUFFER_LEN / 2 {
             tracing::info!(
                 bytes,
-                wanted = SOCKET_BUFFER,
+                wanted = SOCKET_BUFFER_LEN,
                 "the system gives the socket a small receive buffer; a burst may overflow it (net.core.rmem_max)"
             );
         }
@@ -145,7 +147,7 @@ impl ClosableSocket {
         }
 
         let len_with_headers = len + len / HEADER_MARGIN_DIVISOR;
-        let add = |bytes: usize| Some((bytes + len_with_headers).min(SOCKET_BUFFER));
+        let add = |bytes: usize| Some((bytes + len_with_headers).min(SOCKET_BUFFER_LEN));
         let _ = self.offload_bytes.fetch_update(Relaxed, Relaxed, add); // never fails
     }
 

@@ -26,8 +26,8 @@ use crate::{
         conn::Conn,
         direct,
         frame::{
-            DIRECT, ECHO, EXCHANGE, FrameError, HELLO, MESSAGES, WIDEN, read_frame, read_kind,
-            with_timeout, write_frame, write_kind,
+            DIRECT, ECHO, EXCHANGE, FrameError, HELLO, MESSAGES, MORE_STREAMS, read_frame,
+            read_kind, with_timeout, write_frame, write_kind,
         },
         progress::{
             ReceiveProgress, SendProgress, while_delivering, with_recovery_time, write_long,
@@ -624,7 +624,7 @@ pub(crate) async fn serve(
             exchange.run(send, recv, commands).await;
         }
         Ok(ECHO) => answer_echo(&shared, Some(&conn.peer), &mut send).await,
-        Ok(WIDEN) => direct::grant_more_streams(&conn, &mut send),
+        Ok(MORE_STREAMS) => direct::grant_more_streams(&conn, &mut send),
         Ok(HELLO) => {
             let reason = "a second hello";
             conn.close(Closed::local(CloseCode::PROTOCOL_VIOLATION, reason));

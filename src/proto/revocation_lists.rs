@@ -161,7 +161,7 @@ impl Protocol {
     }
 
     /// Repeats requests and advertisements on the gossip tick, since either may be lost.
-    pub(super) fn repeat_lists(&mut self) {
+    pub(super) fn repeat_crl_messages(&mut self) {
         self.lists.repeat_requests(&mut self.cx);
 
         if self.lists.repeats_left > 0 {

@@ -124,7 +124,7 @@ impl RestoreFailures {
             store.raise_floor(&state_type, &dots.source, dots.epoch, *floor);
         }
 
-        store.apply_spent_dates(&covers.vectors, spent_dates, now);
+        store.apply_spent_times(&covers.vectors, spent_dates, now);
     }
 }
 
@@ -220,7 +220,7 @@ impl Protocol {
         // written.
         let covers = coverage(&self.store, state_type);
         self.store
-            .push_spent_dates(state_type, &covers.vectors, &mut packet);
+            .push_spent_times(state_type, &covers.vectors, &mut packet);
         packet.push(kind::COVERS, &covers);
         Slice::Last(packet.into_bytes())
     }

@@ -24,7 +24,7 @@ pub mod display;
 )]
 pub mod files;
 #[cfg(feature = "bench")]
-pub(crate) mod hold_probe;
+pub(crate) mod lock_probe;
 pub(crate) mod log_backoff;
 pub(crate) mod parse;
 pub(crate) mod small_map;

@@ -29,7 +29,7 @@ impl<T> StepLock<T> {
     pub(crate) fn lock(&self) -> impl DerefMut<Target = T> {
         let guard = self.acquire();
         #[cfg(feature = "bench")]
-        let guard = super::hold_probe::ProbedGuard::new(guard);
+        let guard = super::lock_probe::ProbedGuard::new(guard);
         guard
     }
 

@@ -69,7 +69,7 @@ impl<'de> Decoder<'de> {
         }
     }
 
-    fn token(&mut self) -> Result<WireToken<'de>> {
+    fn take_token(&mut self) -> Result<WireToken<'de>> {
         WireToken::take(&mut self.rest).ok_or(Undecodable)
     }
 
@@ -86,7 +86,7 @@ impl<'de> Decoder<'de> {
     /// was one. A variant without contents is only a name.
     fn take_variant_map(&mut self) -> Result<bool> {
         let start = self.rest;
-        let token = self.token()?;
+        let token = self.take_token()?;
         let has_contents = matches!(token, WireToken::Map(1));
 
         if !has_contents {
@@ -172,7 +172,7 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
     }
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
-        match self.token()? {
+        match self.take_token()? {
             WireToken::Nil => visitor.visit_unit(),
             WireToken::Bool(value) => visitor.visit_bool(value),
             WireToken::Unsigned(number) => visitor.visit_u64(number),
@@ -194,7 +194,7 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
     }
 
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
-        let WireToken::Array(len) = self.token()? else {
+        let WireToken::Array(len) = self.take_token()? else {
             return Err(Undecodable);
         };
         self.visit_array(len, visitor)
@@ -205,7 +205,7 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
     }
 
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
-        let WireToken::Map(len) = self.token()? else {
+        let WireToken::Map(len) = self.take_token()? else {
             return Err(Undecodable);
         };
         self.visit_map(len, visitor)
@@ -217,7 +217,7 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
         _: &[&str],
         visitor: V,
     ) -> Result<V::Value> {
-        match self.token()? {
+        match self.take_token()? {
             WireToken::Array(len) => self.visit_fields(len, visitor),
             WireToken::Map(len) => self.visit_map(len, visitor),
             _ => Err(Undecodable),
@@ -251,7 +251,7 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
     }
 
     fn deserialize_identifier<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
-        match self.token()? {
+        match self.take_token()? {
             WireToken::Text(name) => visitor.visit_str(to_str(name)?),
             WireToken::Unsigned(index) => visitor.visit_u64(index),
             _ => Err(Undecodable),

@@ -34,7 +34,7 @@ use crate::{
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// With more backends, a drain that does not wait names only the pending nodes, and not their
 /// balancers. Each balancer would have to count and send the connections of all its backends.
-const DETAILED_MAX: usize = 500;
+const DETAILED_REPORT_BACKENDS_MAX: usize = 500;
 
 pub(super) struct DrainRequest {
     pub(super) selection: BackendSelection,
@@ -82,7 +82,9 @@ async fn order_and_wait(
     let purpose = Purpose::Issue {
         force: request.force,
     };
-    orders.extend(service, request, purpose).await?;
+    orders
+        .issue_for_new_targets(service, request, purpose)
+        .await?;
 
     let views = match request.wait {
         Some(timeout) => wait(service, request, &mut orders, timeout, client).await?,
@@ -131,7 +133,7 @@ async fn order_and_wait(
 
 fn is_small_fleet(fleet: &Fleet) -> bool {
     let backends: usize = fleet.pool_sizes().values().map(|(size, _)| size).sum();
-    backends <= DETAILED_MAX
+    backends <= DETAILED_REPORT_BACKENDS_MAX
 }
 
 /// Adds the nodes that the order has not reached yet, but whose reports or records show that they
@@ -185,7 +187,9 @@ async fn wait(
         let Some(index) = pending_index else {
             // Every target is drained. But the operator may have selected a machine, which may have
             // gained another backend meanwhile.
-            orders.extend(service, request, Purpose::Extend).await?;
+            orders
+                .issue_for_new_targets(service, request, Purpose::Extend)
+                .await?;
             let has_new_targets = orders.targets.len() != views.len();
             if has_new_targets {
                 continue;
@@ -222,7 +226,7 @@ async fn wait(
 
                 // A selector other than a backend's key can match more backends by now.
                 if !request.selection.has_only_keys_of(&orders.targets) {
-                    orders.extend(service, request, Purpose::Extend).await?;
+                    orders.issue_for_new_targets(service, request, Purpose::Extend).await?;
                 }
             }
             _ = next(slice::from_mut(&mut changes)) => {}
@@ -273,7 +277,7 @@ impl IssuedOrders {
     }
 
     /// Resolves the request's selectors, and issues the order for each new target.
-    async fn extend(
+    async fn issue_for_new_targets(
         &mut self,
         service: &Service,
         request: &DrainRequest,

@@ -121,7 +121,7 @@ fn set_weight(write: &mut EntryWrite, weight: Option<u32>, fleet: &Fleet) {
 
     // Resetting the operator's weight also clears the declared one, unless a file or a source is
     // known to have declared it.
-    let is_manual_entry = write.new.owner.is_hand();
+    let is_manual_entry = write.new.owner.is_manual();
     if is_manual_entry || fleet.backends().has_weight_of_unknown_origin(&write.name) {
         write.new.entry.weight = None;
         write.fields.push(EntryField::Weight);
@@ -151,7 +151,7 @@ fn add(
 
     // A file or a source would overwrite a declared weight, so their entries get an operator's
     // weight instead.
-    let is_manual_entry = requested.owner.is_hand();
+    let is_manual_entry = requested.owner.is_manual();
     requested.operator_weight = if is_manual_entry { None } else { values.weight };
 
     let declares_weight = values.weight.is_some() && is_manual_entry;
@@ -237,7 +237,7 @@ pub(super) async fn edit(
     let ignored_by = balancers::ignoring_nodes(&records, cluster, fleet);
     let weighted_balancers = match edit.order {
         EntryOrder::Weight(Some(1..)) => {
-            Some(obeying_balancers(service, fleet, &ignored_by).await?)
+            Some(balancers_applying_weights(service, fleet, &ignored_by).await?)
         }
         _ => None,
     };
@@ -267,7 +267,7 @@ pub(super) async fn edit(
 }
 
 /// The balancers at which a new weight takes effect now, by node.
-async fn obeying_balancers(
+async fn balancers_applying_weights(
     service: &Service,
     fleet: &Fleet,
     ignored_by: &IgnoringNodes,

@@ -28,7 +28,7 @@ pub(in crate::control) fn is_declared(listing: &Listing) -> bool {
 
     let has_location = address.is_some() || zone.is_some() || pool.is_some();
     // In a manual entry, a weight alone is an operator's order.
-    let has_declared_weight = weight.is_some() && !listing.owner.is_hand();
+    let has_declared_weight = weight.is_some() && !listing.owner.is_manual();
     has_location || !labels.is_empty() || has_declared_weight
 }
 
@@ -46,7 +46,7 @@ pub(in crate::control) fn declare(
         ..entry
     };
     // A file does not take over a manual entry that already has the declared fields.
-    let is_manual_entry_in_file = old.owner.is_hand() && *owner == EntryOwner::File;
+    let is_manual_entry_in_file = old.owner.is_manual() && *owner == EntryOwner::File;
     let has_same_owner = old.owner == *owner || is_manual_entry_in_file;
     if entry == old.entry && has_same_owner {
         return None;

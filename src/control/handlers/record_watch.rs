@@ -67,7 +67,7 @@ impl RecordWatch {
         cluster: &Cluster,
         context: &mut Context<'_>,
     ) -> Poll<Option<StateChange>> {
-        let has_list_ended = self.take_end_of_list();
+        let has_list_ended = self.finish_listing_if_sent();
         if has_list_ended {
             return Poll::Ready(None);
         }
@@ -86,7 +86,7 @@ impl RecordWatch {
         }
 
         // Polling may have ended the listing without yielding a record.
-        let has_list_ended = self.take_end_of_list();
+        let has_list_ended = self.finish_listing_if_sent();
         if has_list_ended {
             return Poll::Ready(None);
         }
@@ -94,7 +94,7 @@ impl RecordWatch {
     }
 
     /// Returns `true` once for each list, when the streams have yielded all of it.
-    fn take_end_of_list(&mut self) -> bool {
+    fn finish_listing_if_sent(&mut self) -> bool {
         let mut streams = self.streams.iter().map(|(_, stream)| stream);
         let has_ended = self.is_listing && !streams.any(StateStream::is_catching_up);
         if has_ended {

@@ -33,7 +33,7 @@ use crate::{
 /// changes as the node handles in one iteration of its loop.
 const BATCH_LEN: usize = 256 * 1024;
 /// The maximum length of a value that a watch converts on its own task.
-const VALUE_LEN_MAX: usize = 8 * 1024;
+const INLINE_VALUE_LEN_MAX: usize = 8 * 1024;
 
 /// The streams that a client watches. A slow client gets `lagged` items.
 pub(in crate::control) struct ClientWatch {
@@ -116,7 +116,7 @@ impl ClientWatch {
     ) -> io::Result<Vec<u8>> {
         let mut lines = LineBuffer::default();
         loop {
-            if watched.value_len() > VALUE_LEN_MAX {
+            if watched.value_len() > INLINE_VALUE_LEN_MAX {
                 let lines = spawn_blocking(move || watched.add_to(lines)).await?;
                 return Ok(lines.bytes);
             }

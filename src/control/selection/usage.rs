@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn a_backup_is_pending_while_its_balancer_obeys_the_drain() {
+    fn a_backup_is_pending_while_its_balancer_applies_the_drain() {
         let list = list(vec![
             Unused::new("web", Backup, "it is a backup"),
             Unused::by_order(),
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_is_pending_while_its_balancer_obeys_an_order_for_its_scope() {
+    fn a_server_is_pending_while_its_balancer_applies_an_order_for_its_scope() {
         let mut list = list(Vec::new());
         let balancers = vec![AtBalancer {
             unused: vec![Unused::by_order()],

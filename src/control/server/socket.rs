@@ -211,7 +211,7 @@ impl Drop for ControlSocket {
 }
 
 fn log_accept_failure(limit: &mut LogLimit, error: &io::Error) {
-    if let Some(times) = limit.count() {
+    if let Some(times) = limit.count_occurrence() {
         tracing::warn!(
             target: "phalanx::control::socket",
             error = %OneLine(error),
@@ -223,7 +223,7 @@ fn log_accept_failure(limit: &mut LogLimit, error: &io::Error) {
 }
 
 fn log_refusal(limit: &mut LogLimit, reason: &str) {
-    if let Some(times) = limit.count() {
+    if let Some(times) = limit.count_occurrence() {
         tracing::warn!(
             target: "phalanx::control::socket",
             fault = reason,
@@ -440,7 +440,7 @@ struct LogLimit(u64);
 
 impl LogLimit {
     /// Counts an occurrence, and returns the total if it is a power of ten.
-    fn count(&mut self) -> Option<u64> {
+    fn count_occurrence(&mut self) -> Option<u64> {
         self.0 += 1;
         let is_power_of_ten = 10_u64.pow(self.0.ilog10()) == self.0;
         is_power_of_ten.then_some(self.0)
@@ -479,7 +479,9 @@ mod tests {
     fn repeated_events_are_logged_at_powers_of_ten() {
         let mut limit = LogLimit::default();
 
-        let logged: Vec<_> = (0..5_000).filter_map(|_| limit.count()).collect();
+        let logged: Vec<_> = (0..5_000)
+            .filter_map(|_| limit.count_occurrence())
+            .collect();
 
         assert_eq!(logged, [1, 10, 100, 1_000]);
     }

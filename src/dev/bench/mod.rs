@@ -9,7 +9,7 @@ mod pair;
 use bytes::Bytes;
 
 pub use self::{hub::Hub, pair::Pair};
-pub use crate::util::hold_probe::probe_holds;
+pub use crate::util::lock_probe::probe_holds;
 use crate::{
     NodeId, Options, StateType,
     proto::{

@@ -17,20 +17,20 @@ pub(super) struct SimAuthority {
     pub(super) revoked: Vec<NodeId>,
     /// The number of the CRL that each node has installed. It survives a restart, as with a
     /// `state-dir`.
-    pub(super) lists: BTreeMap<NodeId, u64>,
+    pub(super) crl_numbers: BTreeMap<NodeId, u64>,
 }
 
 impl SimAuthority {
-    pub(super) fn on_list_installed(&mut self, node: &NodeId, issuer: u64, number: u64) {
+    pub(super) fn on_crl_installed(&mut self, node: &NodeId, issuer: u64, number: u64) {
         if issuer == ISSUER {
-            let crl_number = self.lists.entry(node.clone()).or_default();
+            let crl_number = self.crl_numbers.entry(node.clone()).or_default();
             *crl_number = number.max(*crl_number);
         }
     }
 
     /// Whether the CRL that `verifier` has installed revokes `signer`.
     pub(super) fn is_revoked_at(&self, verifier: &NodeId, signer: &NodeId) -> bool {
-        let crl_number = self.lists.get(verifier).copied().unwrap_or(0);
+        let crl_number = self.crl_numbers.get(verifier).copied().unwrap_or(0);
         let revocation_count = usize::try_from(crl_number).unwrap_or(usize::MAX);
         let mut installed_revocations = self.revoked.iter().take(revocation_count);
         installed_revocations.any(|revoked| revoked == signer)

@@ -96,7 +96,7 @@ impl CoreCrypto for KeyedHashes {
 
 /// Builds a certificate revocation list (CRL), which consists of its number and a keyed hash. The
 /// number serves as the `age` by which CRLs are ordered.
-pub(super) fn signed_list(secret: u64, issuer: u64, number: u64) -> List {
+pub(super) fn signed_crl(secret: u64, issuer: u64, number: u64) -> List {
     let age = Bytes::copy_from_slice(&number.to_be_bytes());
     let signature = keyed_hash(secret, &format!("list of {issuer}"), &age);
     let bytes = [&age[..], &signature[..]].concat();

@@ -96,7 +96,7 @@ struct Host {
     /// does.
     has_own_checks: bool,
     /// Whether all its checks fail, whatever the condition of the backends.
-    is_cut_off_from_backends: bool,
+    cannot_reach_backends: bool,
     /// Whether the host runs a process that is not about to leave.
     is_up: bool,
     /// When `is_up` last changed.
@@ -303,7 +303,7 @@ impl SimFleet {
                 continue;
             }
 
-            let conditions = if host.is_cut_off_from_backends {
+            let conditions = if host.cannot_reach_backends {
                 [Condition::Hangs; BACKENDS.len()]
             } else {
                 self.conditions[host.zone]
@@ -336,7 +336,7 @@ impl Host {
             backends,
             balancer: None,
             has_own_checks,
-            is_cut_off_from_backends: false,
+            cannot_reach_backends: false,
             is_up: true,
             since: 0,
         }

@@ -14,7 +14,7 @@ use crate::{
         FaultKind, Pid, Step, WALL_BASE_MS, World,
         check::Checker,
         clock::DriftClock,
-        crypto::{KeyedHashes, signed_list},
+        crypto::{KeyedHashes, signed_crl},
         link::DialReason,
         process::{CoreInput, OutputLog, Process},
         trace::TraceLine,
@@ -445,7 +445,7 @@ impl World {
                 let result = self.check_sync_report(pid);
                 self.require(name.as_str(), result);
             }
-            Output::List { from, list } => self.receive_list(pid, &from, &list),
+            Output::List { from, list } => self.receive_crl(pid, &from, &list),
             Output::LeaveSpread => self.finish_leave(pid, &name),
         }
     }
@@ -506,11 +506,11 @@ impl World {
     }
 
     /// Verifies and installs a certificate revocation list (CRL) from a peer, as the driver does.
-    fn receive_list(&mut self, pid: Pid, from: &NodeId, received: &List) {
+    fn receive_crl(&mut self, pid: Pid, from: &NodeId, received: &List) {
         let now = self.process_now(pid);
         let number_bytes = received.bytes.first_chunk::<8>();
         let number = number_bytes.map_or(0, |bytes| u64::from_be_bytes(*bytes));
-        let genuine = signed_list(self.secret, received.issuer, number);
+        let genuine = signed_crl(self.secret, received.issuer, number);
 
         let core = &mut self.procs[pid].core;
         let is_forged = genuine.bytes != received.bytes;
@@ -520,7 +520,7 @@ impl World {
         }
 
         let node_id = core.local_node().node_id;
-        lock(&self.authority).on_list_installed(&node_id, genuine.issuer, number);
+        lock(&self.authority).on_crl_installed(&node_id, genuine.issuer, number);
 
         let mut crls = core.lists();
         crls.retain(|crl| crl.issuer != genuine.issuer);

@@ -8,7 +8,7 @@ use crate::{
 };
 
 /// The interval between refusals under `PortFault::RateLimited`, in microseconds.
-const REFUSAL_INTERVAL: u64 = 1_000_000;
+const REFUSAL_INTERVAL_MICROS: u64 = 1_000_000;
 
 impl World {
     /// Crashes a process whose host stays up. The host then refuses packets to the process's port.
@@ -77,7 +77,7 @@ impl World {
                     return None;
                 }
 
-                *next = self.now + REFUSAL_INTERVAL;
+                *next = self.now + REFUSAL_INTERVAL_MICROS;
                 real_answer
             }
         }

@@ -21,7 +21,7 @@ use crate::{
     wire::{Packet, RecordBatch, WireRecord, kind},
 };
 
-const KEYS: u32 = 16;
+const KEY_COUNT: u32 = 16;
 const PLAIN_MEMBERS: usize = 4;
 const OPERATORS: usize = 2;
 /// A lease is an order with this time to live.
@@ -120,7 +120,7 @@ impl World {
 
     pub(super) fn install_revocations(&mut self, node: &NodeId) {
         let number = lock(&self.authority).revoked.len() as u64;
-        self.install_list(node, ISSUER, number);
+        self.install_crl(node, ISSUER, number);
     }
 
     /// Revokes a node, and installs the new revocation list at `first_informed` only. The revoked
@@ -376,7 +376,7 @@ impl RolesRun<'_> {
     }
 
     fn draw_key(&mut self) -> String {
-        format!("web-{}", self.world.rng.u32(..KEYS))
+        format!("web-{}", self.world.rng.u32(..KEY_COUNT))
     }
 
     /// Makes `writer` delete `key`, or write it with or without a lease, if it has the grant.

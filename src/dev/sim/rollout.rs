@@ -38,7 +38,7 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time for a restarted node to sync.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval at which restarted nodes are polled, in microseconds.
-const POLL_INTERVAL: u64 = 10_000;
+const POLL_INTERVAL_MICROS: u64 = 10_000;
 const STATE_TYPE: StateType = StateType::DRAIN;
 const MICROS_PER_MILLI: u64 = 1_000;
 /// Bounds on the time between two rounds of restarts, of which a sim seed draws one. Some clusters
@@ -251,7 +251,7 @@ impl Rollout<'_> {
         while self.world.now < end {
             let mut stop_at = end.min(self.next_write_at);
             if !self.restarted.is_empty() {
-                stop_at = stop_at.min(self.world.now + POLL_INTERVAL);
+                stop_at = stop_at.min(self.world.now + POLL_INTERVAL_MICROS);
             }
             let step = Duration::from_micros(stop_at.saturating_sub(self.world.now));
             self.world.run(step);

@@ -14,7 +14,7 @@ use crate::{
     dev::sim::{
         Pid, World,
         check::{self, NodeSnapshot},
-        crypto::signed_list,
+        crypto::signed_crl,
         process::Process,
     },
     proto::Protocol,
@@ -155,10 +155,10 @@ impl World {
     }
 
     /// Installs an authority's certificate revocation list (CRL) at `node`, as its operator does.
-    pub(crate) fn install_list(&mut self, node: &NodeId, issuer: u64, number: u64) {
+    pub(crate) fn install_crl(&mut self, node: &NodeId, issuer: u64, number: u64) {
         let pid = self.pid_of(node);
-        let crl = signed_list(self.secret, issuer, number);
-        lock(&self.authority).on_list_installed(node, issuer, number);
+        let crl = signed_crl(self.secret, issuer, number);
+        lock(&self.authority).on_crl_installed(node, issuer, number);
 
         self.command(pid, |core, now| {
             let mut crls = core.lists();
@@ -169,7 +169,7 @@ impl World {
     }
 
     /// The number of the CRL that `node` has from `issuer`.
-    pub(crate) fn list_number_at(&self, node: &NodeId, issuer: u64) -> Option<u64> {
+    pub(crate) fn crl_number_at(&self, node: &NodeId, issuer: u64) -> Option<u64> {
         let crls = self.process(node).core.lists();
         let crl = crls.iter().find(|crl| crl.issuer == issuer)?;
         let number_bytes = crl.bytes.first_chunk()?;

@@ -293,7 +293,7 @@ impl Channels {
 
         let body_handler = loop {
             let freed = quota.freed.notified();
-            let rejection = match self.offer(&local_id, &encoded, message.len()) {
+            let rejection = match self.reserve_for_message(&local_id, &encoded, message.len()) {
                 Ok(body_handler) => break body_handler,
                 Err(rejection) => rejection,
             };
@@ -316,7 +316,7 @@ impl Channels {
     }
 
     /// Reserves space for an announced message, or returns the refusal.
-    pub(in crate::driver) fn offer(
+    pub(in crate::driver) fn reserve_for_message(
         &self,
         from: &NodeId,
         head: &[u8],

@@ -122,7 +122,7 @@ impl SeedOutcome {
 /// Registers a seed with the core until dropped.
 struct Registration {
     run: Weak<Running>,
-    number: u64,
+    seed_number: u64,
     wake_up: Arc<Notify>,
 }
 
@@ -140,7 +140,7 @@ impl Registration {
 
         Self {
             run: Arc::downgrade(run),
-            number: seed_number,
+            seed_number,
             wake_up,
         }
     }
@@ -149,9 +149,9 @@ impl Registration {
 impl Drop for Registration {
     fn drop(&mut self) {
         if let Some(run) = self.run.upgrade() {
-            lock(&run.seed_wakers).wakers.remove(&self.number);
-            run.set_seed_count(self.number, None);
-            run.step(|protocol, _| protocol.drop_seed(self.number));
+            lock(&run.seed_wakers).wakers.remove(&self.seed_number);
+            run.set_seed_count(self.seed_number, None);
+            run.step(|protocol, _| protocol.drop_seed(self.seed_number));
         }
     }
 }
@@ -175,13 +175,13 @@ pub(in crate::driver) async fn contact(
         && let Some(run) = run.upgrade()
     {
         // The seed's first lookup may take a long time.
-        run.step(|protocol, _| protocol.mark_seed_searching(registration.number));
+        run.step(|protocol, _| protocol.mark_seed_searching(registration.seed_number));
     }
 
     let Some(node) = run.upgrade().map(|run| run.node_id.clone()) else {
         return;
     };
-    let mut dialler = SeedDialler::new(node, registration.number, &seed, first_outcome);
+    let mut dialler = SeedDialler::new(node, registration.seed_number, &seed, first_outcome);
     if let Some(run) = run.upgrade() {
         dialler.publish_count(&run);
     }
@@ -218,7 +218,9 @@ pub(in crate::driver) async fn contact(
         } else {
             outcome.answer(&seed)
         };
-        running.step(|protocol, now| protocol.handle_seed_answer(registration.number, answer, now));
+        running.step(|protocol, now| {
+            protocol.handle_seed_answer(registration.seed_number, answer, now);
+        });
         drop(running);
 
         if !is_known_peers
@@ -334,7 +336,7 @@ async fn contact_once(
 ) {
     let registration = Registration::new(&run);
     let node = run.node_id.clone();
-    let mut dialler = SeedDialler::new(node, registration.number, &seed, first_outcome);
+    let mut dialler = SeedDialler::new(node, registration.seed_number, &seed, first_outcome);
     let outcome = try_seed(&run, &seed, &mut dialler, limits::HANDSHAKE_TIMEOUT).await;
 
     if let SeedOutcome::Failed(error) = &outcome {

@@ -34,10 +34,10 @@ pub(in crate::driver) async fn watch(run: Weak<Running>) {
             wait = check_expiries(&driver, &identity, now, &mut reported_expiries);
         }
 
-        let stale_crls = lock(&driver.settings).renewals.stale_lists(now);
+        let stale_crls = lock(&driver.settings).renewals.stale_crls(now);
         for crl in &stale_crls {
             if !reported_crls.contains(crl) {
-                warn_of_stale_list(&driver, crl);
+                warn_of_stale_crl(&driver, crl);
             }
         }
         reported_crls = stale_crls;
@@ -98,7 +98,7 @@ fn warn_of_expiry(driver: &Driver, expiry: &CertificateExpiry, reason: String) {
     driver.publish_local_event(EventKind::IdentityExpiring, EventData::Reason(reason));
 }
 
-fn warn_of_stale_list(driver: &Driver, crl: &ListStats) {
+fn warn_of_stale_crl(driver: &Driver, crl: &ListStats) {
     let since = crl
         .next_update
         .map(identity::format_time)

@@ -32,9 +32,9 @@ pub(in crate::driver) struct Renewals {
     /// The expiry of the issuer that the node serves.
     pub(super) issuer_expiry: Option<SystemTime>,
     /// Cached, because finding the issuer of a long CRL is slow.
-    lists: Vec<ListStats>,
+    crls: Vec<ListStats>,
     /// A CRL that revokes this node's own certificate, kept so that it is reported once.
-    refused_list: Option<Bytes>,
+    refused_crl: Option<Bytes>,
     /// The serial number of the node's certificate, if a CRL has revoked it.
     revoked_serial: Option<String>,
     /// The serial number of the node's certificate, while an issuer reports it as revoked without
@@ -46,21 +46,21 @@ pub(in crate::driver) struct Renewals {
 impl Renewals {
     pub(in crate::driver) fn new(identity: Option<&Identity>) -> Self {
         Self {
-            lists: identity.map(list_stats).unwrap_or_default(),
+            crls: identity.map(crl_stats).unwrap_or_default(),
             ..Self::default()
         }
     }
 
     /// The CRLs whose successors are overdue.
-    pub(super) fn stale_lists(&self, now: SystemTime) -> Vec<ListStats> {
-        let crls = self.lists.iter().map(|crl| crl.evaluated_at(now));
+    pub(super) fn stale_crls(&self, now: SystemTime) -> Vec<ListStats> {
+        let crls = self.crls.iter().map(|crl| crl.evaluated_at(now));
         crls.filter(|crl| crl.stale).collect()
     }
 }
 
 impl Settings {
     pub(super) fn set_identity(&mut self, identity: Identity) {
-        self.renewals.lists = list_stats(&identity);
+        self.renewals.crls = crl_stats(&identity);
         self.identity = Some(identity);
     }
 
@@ -82,7 +82,7 @@ impl Settings {
     }
 }
 
-fn list_stats(identity: &Identity) -> Vec<ListStats> {
+fn crl_stats(identity: &Identity) -> Vec<ListStats> {
     identity
         .lists()
         .into_iter()
@@ -95,7 +95,7 @@ struct Reloaded {
     identity: Identity,
     closed_connections: usize,
     /// The reason why one of the supplied revocation lists was left out.
-    outdated_list: Option<Error>,
+    outdated_crl: Option<Error>,
 }
 
 impl Reloaded {
@@ -103,7 +103,7 @@ impl Reloaded {
         let Self {
             identity,
             closed_connections,
-            outdated_list: outdated_crl,
+            outdated_crl,
         } = self;
         tracing::info!(
             target: "phalanx::driver::identity_reload",
@@ -255,7 +255,7 @@ impl Driver {
         Ok(Reloaded {
             identity,
             closed_connections,
-            outdated_list: outdated_crl,
+            outdated_crl,
         })
     }
 
@@ -274,7 +274,7 @@ impl Driver {
             last_renewal: renewals.last_success,
             issuer_not_after: renewals.issuer_expiry,
             revocation_lists: renewals
-                .lists
+                .crls
                 .iter()
                 .map(|crl| crl.evaluated_at(now))
                 .collect(),
@@ -320,7 +320,7 @@ impl Driver {
     }
 
     /// Adds the CRLs of an earlier run, unless they revoke this node. Its peers will report that.
-    pub(in crate::driver) fn apply_saved_lists(&self, saved: &Identity) {
+    pub(in crate::driver) fn apply_saved_crls(&self, saved: &Identity) {
         let mut settings = lock(&self.settings);
         // The identity may have been reloaded meanwhile.
         let Some(current) = settings.identity.clone() else {
@@ -337,7 +337,7 @@ impl Driver {
     }
 
     /// Verifies a revocation list from a peer, and applies it if it is newer.
-    fn apply_peer_list(&self, from: &NodeId, crl: &List) {
+    fn apply_peer_crl(&self, from: &NodeId, crl: &List) {
         let Some(run) = self.run() else { return };
         let mut log = AfterUnlock::default();
         let has_state_dir = self.state_file().is_some();
@@ -365,7 +365,7 @@ impl Driver {
                     settings.set_identity((*identity).clone());
                     if has_state_dir {
                         let supplied = settings.supplied_identity.as_ref();
-                        run.saving.lists.set(&identity, supplied);
+                        run.saving.unsaved_crls.set(&identity, supplied);
                     }
                     log.push(move || {
                         tracing::info!(
@@ -381,8 +381,8 @@ impl Driver {
                 // The CRL revokes this node. All peers will refuse it, so report why.
                 Err(error) => {
                     settings.mark_if_revoked_by(&identity);
-                    let is_new = settings.renewals.refused_list.as_ref() != Some(&crl.bytes);
-                    settings.renewals.refused_list = Some(crl.bytes.clone());
+                    let is_new = settings.renewals.refused_crl.as_ref() != Some(&crl.bytes);
+                    settings.renewals.refused_crl = Some(crl.bytes.clone());
                     (ListVerdict::Known, is_new.then_some(error))
                 }
             },
@@ -428,7 +428,7 @@ pub(in crate::driver) async fn learn_authorities(
 
 /// Verifies peers' revocation lists one at a time, on the blocking pool because a long CRL is
 /// slow.
-pub(in crate::driver) async fn verify_peer_lists(
+pub(in crate::driver) async fn verify_peer_crls(
     driver: Weak<Driver>,
     mut crls: mpsc::Receiver<(NodeId, List)>,
 ) {
@@ -436,7 +436,7 @@ pub(in crate::driver) async fn verify_peer_lists(
         let driver = driver.clone();
         let verifying = spawn_blocking(move || {
             if let Some(driver) = driver.upgrade() {
-                driver.apply_peer_list(&from, &crl);
+                driver.apply_peer_crl(&from, &crl);
             }
         });
         if verifying.await.is_err() {
@@ -448,7 +448,7 @@ pub(in crate::driver) async fn verify_peer_lists(
 /// The current CRLs for the core, each under the id of its partition (the part of a CA's
 /// certificates that it covers). A CA's newest CRL also goes under the CA's id, the only one that
 /// version 0.1 knows.
-pub(in crate::driver) fn lists_to_announce(identity: &Identity) -> Vec<List> {
+pub(in crate::driver) fn crls_to_announce(identity: &Identity) -> Vec<List> {
     let crls = identity.lists();
     let mut announced = Vec::new();
     for crl in &crls {

@@ -115,7 +115,7 @@ impl Driver {
     ) -> Result<InitialState, Error> {
         #[cfg(feature = "authority")]
         self.get_certificate().await?;
-        self.restore_lists().await;
+        self.restore_crls().await;
 
         match inherited {
             Some(initial) => Ok(initial),

@@ -27,7 +27,7 @@ const MAGIC: &[u8] = b"phalanx lists 1\n";
 /// Certificates and CRLs in DER.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
-struct SavedLists {
+struct SavedCrls {
     /// The intermediate CAs that peers have presented. Their CRLs cannot be verified with the
     /// roots alone.
     authorities: Vec<Bytes>,
@@ -36,12 +36,12 @@ struct SavedLists {
 
 /// The next contents of the file, until they are written.
 #[derive(Default)]
-pub(in crate::driver) struct UnsavedLists {
+pub(in crate::driver) struct UnsavedCrls {
     contents: Mutex<Option<Bytes>>,
     changes: Arc<Notify>,
 }
 
-impl UnsavedLists {
+impl UnsavedCrls {
     /// Schedules a save of the CRLs of `identity` that are missing from the operator's identity.
     pub(in crate::driver) fn set(&self, identity: &Identity, supplied_identity: Option<&Identity>) {
         let supplied_crls = supplied_identity.map(Identity::lists).unwrap_or_default();
@@ -55,7 +55,7 @@ impl UnsavedLists {
             .iter()
             .map(|der| Bytes::copy_from_slice(der));
 
-        let saved = SavedLists {
+        let saved = SavedCrls {
             authorities: authorities.collect(),
             lists: crls.collect(),
         };
@@ -91,9 +91,9 @@ impl UnsavedLists {
     }
 }
 
-fn read(path: &Path) -> io::Result<SavedLists> {
+fn read(path: &Path) -> io::Result<SavedCrls> {
     if !path.is_file() {
-        return Ok(SavedLists::default());
+        return Ok(SavedCrls::default());
     }
 
     let bytes = files::read(path)?;
@@ -103,7 +103,7 @@ fn read(path: &Path) -> io::Result<SavedLists> {
     saved.ok_or_else(|| io::Error::other("it is damaged"))
 }
 
-impl SavedLists {
+impl SavedCrls {
     /// Returns `identity` with the CRLs that are newer than its own, if there are any.
     fn merge_into(self, identity: &Identity) -> Option<Identity> {
         let mut authorities: Vec<_> = self
@@ -127,12 +127,12 @@ impl SavedLists {
 
 impl Driver {
     /// Applies the saved CRLs. Call before the node accepts connections.
-    pub(in crate::driver) async fn restore_lists(self: &Arc<Self>) {
+    pub(in crate::driver) async fn restore_crls(self: &Arc<Self>) {
         let (Some(file), Some(identity)) = (self.state_file(), self.identity()) else {
             return;
         };
 
-        let path = file.lists_path();
+        let path = file.crls_path();
         let reading = spawn_blocking(move || read(&path).map(|saved| saved.merge_into(&identity)));
         let result = match timeout(READ_TIMEOUT, reading).await {
             Ok(Ok(result)) => result,
@@ -145,9 +145,9 @@ impl Driver {
 
         match result {
             Ok(None) => {}
-            Ok(Some(with_crls)) => self.apply_saved_lists(&with_crls),
+            Ok(Some(with_crls)) => self.apply_saved_crls(&with_crls),
             Err(error) => {
-                let reason = format!("{}: {error}", file.lists_path().display());
+                let reason = format!("{}: {error}", file.crls_path().display());
                 tracing::warn!(
                     target: "phalanx::driver::saved_lists",
                     fault = reason,

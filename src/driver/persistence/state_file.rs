@@ -172,7 +172,7 @@ impl StateFile {
     }
 
     /// The file of the revocation lists from peers.
-    pub(super) fn lists_path(&self) -> PathBuf {
+    pub(super) fn crls_path(&self) -> PathBuf {
         self.path.with_extension("lists")
     }
 
@@ -187,7 +187,7 @@ impl StateFile {
         let _guard = lock(&self.write_lock);
         files::create_dir(self.path.parent().unwrap_or(Path::new(".")))?;
 
-        let crls_result = run.saving.lists.save(|bytes| self.write_lists(bytes));
+        let crls_result = run.saving.unsaved_crls.save(|bytes| self.write_crls(bytes));
 
         // A file that could not be read is never replaced, until the operator has removed it.
         if run.saving.has_unreadable_file.load(SeqCst) {
@@ -202,8 +202,8 @@ impl StateFile {
         crls_result
     }
 
-    fn write_lists(&self, bytes: &[u8]) -> io::Result<()> {
-        replace(&self.lists_path(), |mut out| {
+    fn write_crls(&self, bytes: &[u8]) -> io::Result<()> {
+        replace(&self.crls_path(), |mut out| {
             out.write_all(bytes)?;
             Ok(out)
         })
@@ -401,7 +401,7 @@ pub(in crate::driver) async fn write_periodically(run: Weak<Running>, driver: We
     let Some(first_run) = run.upgrade() else {
         return;
     };
-    let new_crls = first_run.saving.lists.changes();
+    let new_crls = first_run.saving.unsaved_crls.changes();
     let mut last_check = first_run.clock.now();
     drop(first_run); // do not keep the run alive while waiting
 
@@ -436,7 +436,7 @@ pub(in crate::driver) async fn write_periodically(run: Weak<Running>, driver: We
             .is_some_and(|(saved, written_at)| saved == contents && !is_outdated(written_at, now));
         let has_error =
             run.saving.has_unreadable_file.load(SeqCst) || lock(&run.saving.last_error).is_some();
-        let has_unsaved_crls = !run.saving.lists.is_empty();
+        let has_unsaved_crls = !run.saving.unsaved_crls.is_empty();
         if is_saved && !has_unsaved_crls && !has_error {
             continue;
         }

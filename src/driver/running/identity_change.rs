@@ -46,7 +46,7 @@ impl Running {
 
         let credentials = &self.crypto.credentials;
         let successor = credentials.prepare_replacement(identity, policy, clock::wall_now())?;
-        let crls = reload::lists_to_announce(identity);
+        let crls = reload::crls_to_announce(identity);
 
         self.step(|protocol, now| {
             // In the same step, or a record signed in between would name the old certificate.

@@ -41,7 +41,7 @@ use crate::{
 };
 
 /// The maximum number of peers' revocation lists that wait for verification, at most 16 MiB each.
-const LISTS_WAITING_MAX: usize = 4;
+const CRLS_WAITING_MAX: usize = 4;
 /// The number of the oldest unsent write while there is none.
 const NOTHING_UNSENT: u64 = u64::MAX;
 
@@ -101,7 +101,7 @@ impl Running {
         );
         prepare_core(&mut protocol, driver, identity, clock.now());
 
-        let (crl_sender, crl_receiver) = mpsc::channel(LISTS_WAITING_MAX);
+        let (crl_sender, crl_receiver) = mpsc::channel(CRLS_WAITING_MAX);
         let core = Core {
             protocol,
             transport,
@@ -141,7 +141,7 @@ impl Running {
             synced: Arc::new(watch::Sender::new(None)),
             oldest_unsent: watch::Sender::new(NOTHING_UNSENT),
             crypto,
-            unverified_lists: crl_sender,
+            unverified_crls: crl_sender,
             link_histories: Mutex::default(),
             duplicate_address: Mutex::default(),
             is_admitted: AtomicBool::new(false),
@@ -168,7 +168,7 @@ impl Running {
             run: Arc::downgrade(self),
         };
         self.spawn(run_timer(guard));
-        self.spawn(reload::verify_peer_lists(Arc::downgrade(driver), crls));
+        self.spawn(reload::verify_peer_crls(Arc::downgrade(driver), crls));
 
         let authorities = Arc::clone(self.crypto.credentials.new_authorities());
         let task = reload::learn_authorities(Arc::downgrade(driver), authorities);
@@ -199,6 +199,6 @@ fn prepare_core(protocol: &mut Protocol, driver: &Driver, identity: &Identity, n
         protocol.schedule_probes_from(clocks.age_ms());
     }
 
-    protocol.set_lists(reload::lists_to_announce(identity), now);
+    protocol.set_lists(reload::crls_to_announce(identity), now);
     protocol.set_own_validity(chain_validity(identity));
 }

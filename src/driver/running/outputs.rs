@@ -113,7 +113,7 @@ impl Running {
             }
             Output::Dial { to, address } => transport.dial(&to, address),
             Output::Redial { to, address } => transport.redial(&to, address),
-            Output::DialMissing { to, address } => transport.dial_missing(&to, address),
+            Output::DialMissing { to, address } => transport.reconnect(&to, address),
             Output::ProbePort {
                 member,
                 address,
@@ -236,7 +236,7 @@ impl Running {
             }
             // If the queue is full, the next announcement brings the CRL again.
             Output::List { from, list } => {
-                let _ = self.unverified_lists.try_send((from, list));
+                let _ = self.unverified_crls.try_send((from, list));
             }
             Output::LeaveSpread => {
                 self.leave_disseminated.send_replace(true);

@@ -46,7 +46,7 @@ async fn start_signing_node(config: Config) -> Cluster {
 }
 
 /// Watches the records in a task. Returns the maximum number that were stored but not yet read.
-fn max_lag(node: &Cluster, count: u64) -> tokio::task::JoinHandle<u64> {
+fn spawn_lag_meter(node: &Cluster, count: u64) -> tokio::task::JoinHandle<u64> {
     let mut changes = node.watch(&"routes".into());
     let node = node.clone();
 
@@ -119,7 +119,7 @@ async fn the_verification_of_a_packet_yields_after_eight_signatures() {
 async fn a_watch_is_polled_during_a_flushed_batch() {
     let env = test_env(LinkConditions::default());
     let writer = env.node(1).await;
-    let lag = max_lag(&writer, 5_000);
+    let lag = spawn_lag_meter(&writer, 5_000);
 
     let batch = records(&writer, 5_000);
     writer.broadcast_many_flushed(batch, TIMEOUT).await.unwrap();
@@ -170,7 +170,7 @@ mod slow {
         writer.broadcast_many_flushed(batch, TIMEOUT).await.unwrap();
 
         let joiner = Cluster::new(env.config("n2", 2, &[1])).unwrap();
-        let lag = max_lag(&joiner, 20_000);
+        let lag = spawn_lag_meter(&joiner, 20_000);
         joiner.start().await.unwrap();
 
         let lag = lag.await.unwrap();

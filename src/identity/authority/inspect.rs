@@ -190,7 +190,7 @@ impl Inspected {
     fn from_block(block: Block, path: &Path) -> Result<Self, String> {
         match block {
             Block::Certificate(der) => describe_certificate(&der).map(Self::Certificate),
-            Block::List(der) => describe_list(&der).map(Self::List),
+            Block::Crl(der) => describe_crl(&der).map(Self::List),
             Block::Request(der) => describe_request(&der).map(Self::Request),
             Block::Key(key) => {
                 let mut description = describe_private_key(&key)?;
@@ -254,7 +254,7 @@ fn leaf_defect(parsed: &x509::ParsedCertificate) -> Option<String> {
     None
 }
 
-fn describe_list(der: &CertificateRevocationListDer<'_>) -> Result<InspectedList, String> {
+fn describe_crl(der: &CertificateRevocationListDer<'_>) -> Result<InspectedList, String> {
     let parsed = x509::parse_crl(der)?;
     let (_, crl) = CertificateRevocationList::from_der(der)
         .map_err(|error| format!("it cannot be read ({error})"))?;

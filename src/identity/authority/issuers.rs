@@ -138,7 +138,7 @@ impl Authority {
         let crl = Revocations::sign(&issuer.signer(), previous_crl_number, Vec::new())?.der;
 
         let der = issuer.certificate().clone();
-        let pem = [pem::certificates_pem([&der]), pem::lists_pem([&crl[..]])].concat();
+        let pem = [pem::certificates_pem([&der]), pem::crls_pem([&crl[..]])].concat();
         let record = EnrolmentRecord { der, pem };
         self.ledger()
             .add_enrolment_record(ISSUERS_DIR, serial_hex(&params), record);
@@ -238,7 +238,7 @@ impl Authority {
             let issuer = self.describe_issuer(&record);
             if issuer.is_some_and(|issuer| issuer.standing == Standing::Valid) {
                 let crls = pem::revocation_lists(&record.pem, "the record of an issuer")?;
-                crl_pem.extend(pem::lists_pem(crls.iter().map(AsRef::as_ref)));
+                crl_pem.extend(pem::crls_pem(crls.iter().map(AsRef::as_ref)));
             }
         }
 
@@ -250,7 +250,7 @@ impl Authority {
 impl Issuer {
     /// Signs an empty revocation list, in DER. It has the lowest number, so the list on record at
     /// the authority replaces it.
-    pub(crate) fn empty_list(&self) -> Result<Vec<u8>, Error> {
+    pub(crate) fn empty_crl(&self) -> Result<Vec<u8>, Error> {
         let crl_number = 1;
         let revocations = Revocations::sign_numbered(&self.signer(), crl_number, Vec::new())?;
         Ok(revocations.der.to_vec())
@@ -276,10 +276,10 @@ impl Authority {
         let created_at = if let Some(node) = params.node_id() {
             self.refuse_demotion(node, params.grants())?;
             attributes.push(("issuer", issuers[0].serial.clone()));
-            self.after_node_revocation(node, unix_seconds(now))
+            self.timestamp_after_node_revocation(node, unix_seconds(now))
         } else {
             self.refuse_group_demotion(params.name(), params.grants())?;
-            self.after_recent_revocations(unix_seconds(now))
+            self.timestamp_after_recent_revocations(unix_seconds(now))
         };
         attributes.push(("since", created_at.to_string()));
 
@@ -327,7 +327,7 @@ impl Authority {
 
     /// The timestamp for a node's new token, in Unix seconds. It is later than the revocation of
     /// the node's id, so that a revocation in the current second does not invalidate the token.
-    fn after_node_revocation(&self, node: &NodeId, now: i64) -> i64 {
+    fn timestamp_after_node_revocation(&self, node: &NodeId, now: i64) -> i64 {
         self.roots()
             .filter_map(|root| root.revoked_at(&serial_for_node(node.as_str())))
             .map(|revoked_at| revoked_at + 1)
@@ -337,7 +337,7 @@ impl Authority {
     /// The timestamp for a group's new token, in Unix seconds. It is later than the revocations of
     /// the current second, so that the token readmits their hosts. Revocation lists name nodes by
     /// hashes, so the entries of one group cannot be distinguished from the others.
-    fn after_recent_revocations(&self, now: i64) -> i64 {
+    fn timestamp_after_recent_revocations(&self, now: i64) -> i64 {
         // A revocation is ahead of the clock if it followed such a token. A revocation that is far
         // ahead has its timestamp from a wrong clock, and is ignored.
         let recent = now..now + REVOCATION_LEAD_SECS_MAX;

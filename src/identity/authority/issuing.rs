@@ -20,7 +20,7 @@ use crate::{
         Labels, SpiffeName,
         file::{self, PEM_LEN_MAX, file_label, identity_error},
         key::Key,
-        pem::lists_pem,
+        pem::crls_pem,
         spiffe::zone_name_problem,
         x509,
     },
@@ -302,7 +302,7 @@ impl Authority {
         let node_key = Key::from_bytes(secret, &labels.key)?;
         let identity = Identity::from_key(roots, chain, node_key, None, &labels)?;
 
-        identity.with_lists(&self.non_empty_lists(), "the authority's revocation list")
+        identity.with_lists(&self.non_empty_crls(), "the authority's revocation list")
     }
 
     pub(super) fn certify(
@@ -329,7 +329,7 @@ impl Authority {
         })?;
         self.ledger().add(leaf.clone());
 
-        let crl_pem = lists_pem(self.non_empty_lists().iter().map(AsRef::as_ref));
+        let crl_pem = crls_pem(self.non_empty_crls().iter().map(AsRef::as_ref));
         Ok(Certificate {
             leaf,
             ca_pem: self.ca_pem(),
@@ -338,7 +338,7 @@ impl Authority {
     }
 
     /// The revocation lists that revoke anything.
-    fn non_empty_lists(&self) -> Vec<CertificateRevocationListDer<'static>> {
+    fn non_empty_crls(&self) -> Vec<CertificateRevocationListDer<'static>> {
         self.roots()
             .map(Root::revocations)
             .filter(|revocations| !revocations.revoked.is_empty())

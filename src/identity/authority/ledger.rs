@@ -165,12 +165,12 @@ impl IssueLedger {
     pub(super) fn load(dir: &Path) -> Result<Self, Error> {
         let mut ledger = Self::default();
         for kind in [NODES_DIR, ISSUERS_DIR, TOKENS_DIR] {
-            ledger.read_dir(kind, &dir.join(kind))?;
+            ledger.load_records(kind, &dir.join(kind))?;
         }
         Ok(ledger)
     }
 
-    fn read_dir(&mut self, kind: &'static str, dir: &Path) -> Result<(), Error> {
+    fn load_records(&mut self, kind: &'static str, dir: &Path) -> Result<(), Error> {
         let entries = match fs::read_dir(dir) {
             Ok(entries) => entries,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -183,13 +183,13 @@ impl IssueLedger {
 
             // Skips the `.tmp` files of interrupted writes.
             if path.extension().is_some_and(|extension| extension == "pem") {
-                self.read_record(kind, &path)?;
+                self.load_record(kind, &path)?;
             }
         }
         Ok(())
     }
 
-    fn read_record(&mut self, kind: &'static str, path: &Path) -> Result<(), Error> {
+    fn load_record(&mut self, kind: &'static str, path: &Path) -> Result<(), Error> {
         let label = file_label("issued certificate", path);
         let pem = file::read(path, "issued certificate", PEM_LEN_MAX)?;
         let mut certificates = pem::certificates(&pem, &label)?;

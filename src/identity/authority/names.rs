@@ -83,12 +83,12 @@ impl NamedSigner<'_> {
         &self,
         crl: &[u8],
     ) -> Result<CertificateRevocationListDer<'static>, Error> {
-        self.edit_and_sign(crl, |fields| self.set_list_issuer(fields))
+        self.edit_and_sign(crl, |fields| self.set_crl_issuer(fields))
             .map(Into::into)
             .map_err(failed_to("sign the revocation list"))
     }
 
-    fn set_list_issuer(&self, fields: &mut [Vec<u8>]) -> Option<()> {
+    fn set_crl_issuer(&self, fields: &mut [Vec<u8>]) -> Option<()> {
         let [_version, _algorithm, issuer, ..] = fields else {
             return None;
         };

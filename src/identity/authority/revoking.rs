@@ -13,7 +13,7 @@ use crate::{
     Error, Identity, NodeId,
     identity::{
         file::{self, PEM_LEN_MAX, file_label, identity_error},
-        pem::{self, lists_pem},
+        pem::{self, crls_pem},
         x509,
     },
     util::display,
@@ -236,6 +236,6 @@ impl Authority {
             .roots()
             .map(|root| root.revocations().der.clone())
             .collect();
-        lists_pem(crls.iter().map(AsRef::as_ref))
+        crls_pem(crls.iter().map(AsRef::as_ref))
     }
 }

@@ -386,7 +386,7 @@ fn to_rcgen_name(name: &X509Name<'_>) -> Option<DistinguishedName> {
 
 /// Each root's newest revocation list, if any. Ignores lists of other roots, which an interrupted
 /// rotation leaves behind.
-pub(super) fn newest_lists(
+pub(super) fn newest_crls(
     roots: &[CertificateDer<'static>],
     crls: &[CertificateRevocationListDer<'static>],
     label: &str,

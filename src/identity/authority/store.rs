@@ -21,7 +21,7 @@ use super::{
     builders::{key_pair, public_file, read_key_pair, secret_file},
     format_marker,
     ledger::IssueLedger,
-    root::{Root, cluster_named_by, newest_lists},
+    root::{Root, cluster_named_by, newest_crls},
 };
 use crate::{
     Error,
@@ -77,7 +77,7 @@ impl Authority {
         let crl_label = file_label("revocation list", &crl_path);
         let crl_pem = file::read(&crl_path, "revocation list", CRL_LEN_MAX)?;
         let all_crls = pem::revocation_lists(&crl_pem, &crl_label)?;
-        let crls = newest_lists(&certificates, &all_crls, &crl_label)?;
+        let crls = newest_crls(&certificates, &all_crls, &crl_label)?;
 
         let mut roots = Vec::new();
         for (certificate, crl) in certificates.into_iter().zip(crls) {
@@ -243,7 +243,7 @@ impl Authority {
             return refuse(reason, "load it from there");
         }
 
-        if stored.lists.iter().any(|crl| self.is_behind_list(crl)) {
+        if stored.crls.iter().any(|crl| self.is_behind_crl(crl)) {
             let reason = "it holds a newer revocation list of this authority";
             return refuse(reason, "load the authority from there and revoke again");
         }
@@ -258,7 +258,7 @@ impl Authority {
     }
 
     /// Whether `crl` belongs to a root in use, and is newer than that root's own revocation list.
-    fn is_behind_list(&self, crl: &CertificateRevocationListDer<'_>) -> bool {
+    fn is_behind_crl(&self, crl: &CertificateRevocationListDer<'_>) -> bool {
         let Ok(parsed) = x509::parse_crl(crl) else {
             return false;
         };
@@ -277,7 +277,7 @@ fn file_equals(dir: &Path, name: &str, expected: &[u8]) -> bool {
 struct StoredAuthority {
     roots: Vec<CertificateDer<'static>>,
     has_key: bool,
-    lists: Vec<CertificateRevocationListDer<'static>>,
+    crls: Vec<CertificateRevocationListDer<'static>>,
 }
 
 impl StoredAuthority {
@@ -290,7 +290,7 @@ impl StoredAuthority {
         Self {
             roots: roots.unwrap_or_default(),
             has_key,
-            lists: crls.unwrap_or_default(),
+            crls: crls.unwrap_or_default(),
         }
     }
 }

@@ -50,7 +50,7 @@ pub(crate) struct EnrollingHost {
 pub(crate) struct EnrolmentAnswer<'a> {
     pub(crate) chain: &'a [Bytes],
     pub(crate) roots: &'a [Bytes],
-    pub(crate) lists: &'a [Bytes],
+    pub(crate) crls: &'a [Bytes],
     pub(crate) seeds: &'a [SocketAddr],
     pub(crate) roles: Option<&'a FleetRoles>,
 }
@@ -303,12 +303,12 @@ impl EnrollingHost {
         };
         let identity = self.checked_identity(roots, to_certificates(answer.chain))?;
 
-        let crls: Vec<_> = answer.lists.iter().map(|der| der.to_vec().into()).collect();
+        let crls: Vec<_> = answer.crls.iter().map(|der| der.to_vec().into()).collect();
         let with_crls = identity
             .clone()
             .with_lists(&crls, "the issuer's revocation lists")?;
         with_crls.check_usable(policy, now)?;
-        self.check_readmitted(&with_crls.list_ders())?;
+        self.check_readmitted(&with_crls.crl_ders())?;
 
         if !has_ca_file {
             let ca_pem = pem::certificates_pem(identity.roots());
@@ -316,7 +316,7 @@ impl EnrollingHost {
             file::write(ca, "CA file", ca_pem, is_secret)?;
         }
         if let Some(crl) = crl {
-            write_lists(crl, &with_crls, policy)?;
+            write_crls(crl, &with_crls, policy)?;
         }
 
         let seeds = answer.seeds.iter().copied();
@@ -405,7 +405,7 @@ pub(super) fn to_certificates(ders: &[Bytes]) -> Vec<CertificateDer<'static>> {
 
 /// Writes the identity's revocation lists to `crl_path`, unless that exists. Adds the issuer's own
 /// list if the policy requires one.
-fn write_lists(crl_path: &Path, identity: &Identity, policy: Policy) -> Result<(), Error> {
+fn write_crls(crl_path: &Path, identity: &Identity, policy: Policy) -> Result<(), Error> {
     if !crl_path.exists() {
         // Only verified lists are written: any other would fail the next start.
         let crls = identity.lists();
@@ -415,13 +415,13 @@ fn write_lists(crl_path: &Path, identity: &Identity, policy: Policy) -> Result<(
             return Err(identity_error("the issuer's answer", reason, remedy));
         }
 
-        let crl_pem = pem::lists_pem(crls.iter().map(|crl| &crl.der[..]));
+        let crl_pem = pem::crls_pem(crls.iter().map(|crl| &crl.der[..]));
         let is_secret = false;
         file::write(crl_path, "revocation list", crl_pem, is_secret)?;
     }
 
     if policy.crl_required {
-        identity.write_issuers_list(crl_path)?;
+        identity.write_issuer_crl(crl_path)?;
     }
     Ok(())
 }

@@ -103,7 +103,7 @@ impl IssuerClient {
         let crls: Vec<_> = identity
             .roots()
             .iter()
-            .flat_map(|root| lists_signed_by(root, received_crls))
+            .flat_map(|root| crls_signed_by(root, received_crls))
             .collect();
 
         let mut updated = identity.clone();
@@ -122,18 +122,18 @@ impl IssuerClient {
 }
 
 /// The revocation lists among `crls` that an authority has signed.
-pub(crate) fn lists_signed_by(authority: &CertificateDer<'_>, crls: &[Bytes]) -> Vec<Bytes> {
+pub(crate) fn crls_signed_by(authority: &CertificateDer<'_>, crls: &[Bytes]) -> Vec<Bytes> {
     let Ok(authority) = x509::parse_certificate(authority) else {
         return Vec::new();
     };
 
     crls.iter()
-        .filter(|der| is_list_signed_by(der, &authority))
+        .filter(|der| is_crl_signed_by(der, &authority))
         .cloned()
         .collect()
 }
 
-fn is_list_signed_by(der: &[u8], authority: &x509::ParsedCertificate) -> bool {
+fn is_crl_signed_by(der: &[u8], authority: &x509::ParsedCertificate) -> bool {
     let crl = RevocationList::parse(&der.into(), &[], "revocation list");
     crl.is_ok_and(|crl| crl.is_issued_by(authority))
 }

@@ -14,7 +14,7 @@ use rustls::{pki_types::CertificateDer, sign::CertifiedKey};
 use super::{
     host_files::to_certificates,
     issuer::IssuerInfo,
-    issuer_check::{ExpectedRoots, IssuerClient, lists_signed_by},
+    issuer_check::{ExpectedRoots, IssuerClient, crls_signed_by},
 };
 use crate::{
     Error, Identity,
@@ -43,28 +43,28 @@ pub(crate) fn issuer_expiry(chain: &[Bytes]) -> Option<SystemTime> {
 
 impl Identity {
     /// The revocation lists of known authorities, in DER.
-    pub(crate) fn list_ders(&self) -> Vec<Bytes> {
+    pub(crate) fn crl_ders(&self) -> Vec<Bytes> {
         self.lists().into_iter().map(|list| list.der).collect()
     }
 
     /// The revocation lists among `crls` that the certificate's issuer has signed.
-    fn issuers_lists(&self, crls: &[Bytes]) -> Vec<Bytes> {
+    fn issuer_crls_among(&self, crls: &[Bytes]) -> Vec<Bytes> {
         self.chain()
             .get(ISSUER_INDEX)
-            .map(|issuer| lists_signed_by(issuer, crls))
+            .map(|issuer| crls_signed_by(issuer, crls))
             .unwrap_or_default()
     }
 
     /// Adds the revocation list of the certificate's issuer from `received_crls`, unless the
     /// identity has one.
-    pub(crate) fn with_issuers_list(self, received_crls: &[Bytes]) -> Result<Self, Error> {
-        let has_issuer_crl = !self.issuers_lists(&self.list_ders()).is_empty();
+    pub(crate) fn with_issuer_crl(self, received_crls: &[Bytes]) -> Result<Self, Error> {
+        let has_issuer_crl = !self.issuer_crls_among(&self.crl_ders()).is_empty();
         if has_issuer_crl {
             return Ok(self);
         }
 
         let crls: Vec<_> = self
-            .issuers_lists(received_crls)
+            .issuer_crls_among(received_crls)
             .iter()
             .map(|der| der.to_vec().into())
             .collect();
@@ -72,7 +72,7 @@ impl Identity {
     }
 
     /// Adds the revocation list of the certificate's issuer to a file, unless that has one.
-    pub(crate) fn write_issuers_list(&self, crl: &Path) -> Result<(), Error> {
+    pub(crate) fn write_issuer_crl(&self, crl: &Path) -> Result<(), Error> {
         const LABEL: &str = "revocation list";
 
         let text =
@@ -83,15 +83,15 @@ impl Identity {
             .map(|der| Bytes::copy_from_slice(der))
             .collect();
 
-        let has_issuer_crl = !self.issuers_lists(&saved).is_empty();
+        let has_issuer_crl = !self.issuer_crls_among(&saved).is_empty();
         if has_issuer_crl {
             return Ok(());
         }
 
-        let added = self.issuers_lists(&self.list_ders());
+        let added = self.issuer_crls_among(&self.crl_ders());
         let crls = saved.iter().chain(&added).map(|der| &der[..]);
         let is_secret = false;
-        file::write(crl, LABEL, pem::lists_pem(crls), is_secret)
+        file::write(crl, LABEL, pem::crls_pem(crls), is_secret)
     }
 
     /// The time to renew: between half and two thirds of the certificate's validity, as the random

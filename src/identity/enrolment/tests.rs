@@ -137,11 +137,11 @@ impl Fixture {
 
         let member = self.member();
         let roots = to_bytes(member.roots());
-        let crls = member.list_ders();
+        let crls = member.crl_ders();
         let answer = EnrolmentAnswer {
             chain: &chain,
             roots: &roots,
-            lists: &crls,
+            crls: &crls,
             seeds: &[],
             roles: None,
         };
@@ -377,7 +377,7 @@ fn a_group_token_readmits_a_host_only_if_it_follows_the_revocation_even_within_a
     let earlier = fixture.group_token(5);
     fixture.authority.revoke_node(&node_id).unwrap();
     let later = fixture.group_token(5);
-    let crls = fixture.member().list_ders();
+    let crls = fixture.member().crl_ders();
 
     let with_earlier_token = revoked_host(&fixture, earlier);
     let error = with_earlier_token.check_readmitted(&crls).unwrap_err();
@@ -404,7 +404,7 @@ fn only_a_list_of_the_root_that_names_the_node_proves_its_revocation() {
     fixture.authority.revoke_node(&id("a")).unwrap();
     let other = Fixture::new();
     other.authority.revoke_id(&id("b")).unwrap();
-    let crls = [fixture.member().list_ders(), other.member().list_ders()].concat();
+    let crls = [fixture.member().crl_ders(), other.member().crl_ders()].concat();
 
     assert!(revoked.proof_of_revocation(&crls, wall_now()).is_some());
     assert!(revoked.proof_of_revocation(&[], wall_now()).is_none());
@@ -712,7 +712,7 @@ fn a_node_refuses_an_answer_that_drops_its_grants() {
     let answer = EnrolmentAnswer {
         chain: &chain,
         roots: &[],
-        lists: &[],
+        crls: &[],
         seeds: &[],
         roles: None,
     };

@@ -40,7 +40,7 @@ struct Bookkeeping {
     #[serde(skip_serializing_if = "Option::is_none")]
     declared_weight: Option<u32>,
     #[serde(
-        skip_serializing_if = "EntryOwner::is_hand",
+        skip_serializing_if = "EntryOwner::is_manual",
         deserialize_with = "or_default"
     )]
     owner: EntryOwner,
@@ -313,7 +313,7 @@ impl PriorEntry {
 
         let had_override = self.merged.listing.operator_weight.is_some();
         let ends_override = had_override && new.listing.operator_weight.is_none();
-        if ends_override && new.listing.owner.is_hand() && written.entry.weight.is_none() {
+        if ends_override && new.listing.owner.is_manual() && written.entry.weight.is_none() {
             new.set_field(EntryField::Weight, &written, new.base); // as `weight default` does
         }
 

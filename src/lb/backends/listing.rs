@@ -24,7 +24,7 @@ pub(crate) enum EntryOwner {
 }
 
 impl EntryOwner {
-    pub(crate) fn is_hand(&self) -> bool {
+    pub(crate) fn is_manual(&self) -> bool {
         *self == Self::Hand
     }
 }

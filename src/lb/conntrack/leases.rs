@@ -77,7 +77,7 @@ impl FlowLeases {
     }
 
     /// Counts packets, and returns the lease. Returns `None` if the state machine must handle them.
-    pub(super) fn count(
+    pub(super) fn count_packets(
         &self,
         key: &FlowKey,
         packets: u64,

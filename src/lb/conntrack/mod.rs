@@ -304,7 +304,7 @@ impl Conntrack {
     pub fn route(&self, key: &FlowKey, bytes: u64) -> Option<SocketAddr> {
         let Inner { table, leases, .. } = &*self.0;
         let packets = 1;
-        let lease = leases.count(key, packets, bytes, table.host.link.now());
+        let lease = leases.count_packets(key, packets, bytes, table.host.link.now());
         if let Some(lease) = lease {
             return lease.backend();
         }
@@ -363,7 +363,7 @@ impl Conntrack {
     )]
     pub fn seen(&self, key: &FlowKey, packets: u64, bytes: u64) -> bool {
         let Inner { table, leases, .. } = &*self.0;
-        let lease = leases.count(key, packets, bytes, table.host.link.now());
+        let lease = leases.count_packets(key, packets, bytes, table.host.link.now());
         if lease.is_some() {
             return true;
         }

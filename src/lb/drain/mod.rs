@@ -15,11 +15,11 @@
 // of the application, and `balancer_report` is a balancer's report. `log` explains why a drain
 // waits.
 
+mod application_load;
 pub(super) mod balancer_report;
 pub(crate) mod log;
 mod open_counts;
 mod orders;
-mod program;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -31,13 +31,13 @@ use serde::{Deserialize, Serialize};
 
 #[cfg(unix)]
 pub(super) use self::orders::EarlierLoad;
-pub(super) use self::{
-    open_counts::{LocalDrainInputs, PROGRAM},
-    program::TargetCounter,
-};
 pub(crate) use self::{
+    application_load::ProgramLoad,
     orders::{DrainLogic, Progress},
-    program::ProgramLoad,
+};
+pub(super) use self::{
+    application_load::TargetCounter,
+    open_counts::{LocalDrainInputs, PROGRAM},
 };
 use super::table::{AttachedTable, TableLogic};
 use super::{Change, ChangeStream, live_nodes::ABSENCE_TIMEOUT, record_check, validate};

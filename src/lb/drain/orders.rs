@@ -396,7 +396,7 @@ impl TableLogic for DrainLogic {
         Arc::clone(&self.views)
     }
 
-    fn absence(&self) -> Duration {
+    fn absence_timeout(&self) -> Duration {
         self.rules.absence
     }
 

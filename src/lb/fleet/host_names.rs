@@ -89,7 +89,7 @@ impl Names {
         let is_pending = resolved.is_none();
         let addresses = resolved.as_deref().unwrap_or_default();
 
-        let allowed = self.choose(view, host_port, addresses);
+        let allowed = self.rank_and_select(view, host_port, addresses);
         (allowed.first().copied(), is_pending)
     }
 
@@ -104,7 +104,7 @@ impl Names {
         let Some(fleet) = self.fleet() else {
             return Vec::new();
         };
-        self.choose(&fleet.peek(backend), host_port, &resolved)
+        self.rank_and_select(&fleet.peek(backend), host_port, &resolved)
     }
 
     /// Returns the addresses of `HOST:PORT`. Waits for the first lookup.
@@ -130,7 +130,7 @@ impl Names {
 
         self.mark_failed(&view.name, host_port, address);
 
-        let allowed = self.choose(view, host_port, &resolved);
+        let allowed = self.rank_and_select(view, host_port, &resolved);
         let next_address = *allowed.first()?;
         if next_address == address {
             return None;
@@ -164,7 +164,7 @@ impl Names {
 
     /// Returns the allowed addresses in order of preference, and stores the first as the one in
     /// use.
-    fn choose(
+    fn rank_and_select(
         &self,
         view: &BackendView,
         host_port: &str,
@@ -398,7 +398,7 @@ mod tests {
     async fn the_address_that_passed_a_check_is_preferred() {
         let (fleet, names) = fleet_with_networks(&[]);
         let [dead, live] = ["10.0.0.1:80", "10.0.0.2:80"].map(|address| address.parse().unwrap());
-        let choose = || names.choose(&fleet.view("a"), "web.example:80", &[dead, live]);
+        let choose = || names.rank_and_select(&fleet.view("a"), "web.example:80", &[dead, live]);
         assert_eq!(choose(), [dead, live]);
 
         let mut health = Health::healthy();

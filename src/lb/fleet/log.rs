@@ -24,7 +24,7 @@ pub(super) fn queue_row_change(
         }
     }
 
-    let local_node = state.me.clone();
+    let local_node = state.local_node.clone();
     let observes = state.steering.rules.observe;
     after_unlock.push(move || {
         let [old_view, new_view] = &views;

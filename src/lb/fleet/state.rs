@@ -27,7 +27,7 @@ use crate::lb::{
 use crate::{NodeId, StateChange, StateType};
 
 pub(crate) struct FleetState {
-    pub(super) me: NodeId,
+    pub(super) local_node: NodeId,
     pub(crate) health: HealthLogic,
     pub(crate) circuits: Observations<CircuitViewRule>,
     pub(crate) drains: DrainLogic,
@@ -101,7 +101,7 @@ impl FleetState {
             fails_open: false,
             unused: BTreeMap::new(),
             relayed_drains: None,
-            me,
+            local_node: me,
         }
     }
 
@@ -190,13 +190,13 @@ impl FleetState {
     fn update_steering(&mut self, now: MonoTime, wall_now: SystemTime, effects: &FleetEffects) {
         for (name, view) in effects.health.new_views() {
             if !is_service(&name) {
-                let input = SteeringInput::from_health(view.map(Arc::as_ref), &self.me);
+                let input = SteeringInput::from_health(view.map(Arc::as_ref), &self.local_node);
                 self.steering.handle_input(&name, input, now);
             }
         }
 
         for (name, view) in effects.circuits.new_views() {
-            let input = SteeringInput::from_circuit(view.map(Arc::as_ref), &self.me);
+            let input = SteeringInput::from_circuit(view.map(Arc::as_ref), &self.local_node);
             self.steering.handle_input(&name, input, now);
         }
 

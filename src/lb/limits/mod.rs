@@ -446,7 +446,7 @@ impl Limits {
     #[inline(never)] // keeps the path of fair limits short
     fn check_by_escrow(&self, key: &str, limit: Allowance, keeps_use: bool, cost: u64) -> Decision {
         let name = BucketName::new(key, limit, keeps_use);
-        if let Some(denial) = self.deny_by_view(key, &name, cost) {
+        if let Some(denial) = self.deny_by_local_copy(key, &name, cost) {
             return denial;
         }
 
@@ -468,7 +468,7 @@ impl Limits {
         }
 
         if self.needs_escrow(name.limit, wait) {
-            let denial = self.deny_by_view(key, name, cost);
+            let denial = self.deny_by_local_copy(key, name, cost);
             return denial.map(PendingDecision::Decided);
         }
 
@@ -521,7 +521,7 @@ impl Limits {
 
     /// Denies a request, and counts the denial, if this node's copy of the bucket has too few
     /// tokens.
-    fn deny_by_view(&self, key: &str, name: &BucketName, cost: u64) -> Option<Decision> {
+    fn deny_by_local_copy(&self, key: &str, name: &BucketName, cost: u64) -> Option<Decision> {
         let store = &self.state().store;
         let now = self.state().now();
         let decision = store.preview(name, cost, now);

@@ -19,10 +19,10 @@ const LOAN_TTL_MAX: Duration = Duration::from_secs(10);
 pub(super) const ROUNDING_TOLERANCE: f64 = 1e-6;
 /// The highest request rate, per second, at which a round of messages after each request is
 /// affordable.
-const POOLED_RATE_MAX: f64 = 25.0;
+const EQUALISED_RATE_MAX: f64 = 25.0;
 /// The home share, in requests, below which the nodes equalise their buckets' levels. Smaller
 /// shares would leave much of the bucket unusable, as fractions of tokens.
-const POOLED_SHARE_MAX: f64 = 4.0;
+const EQUALISED_SHARE_MAX: f64 = 4.0;
 /// The fraction of its capacity below which a node's bucket is low.
 const LOW_FRACTION: f64 = 0.25;
 /// The shortest `retry_after` of a denial.
@@ -87,10 +87,10 @@ impl BucketParams {
 
     /// Whether the nodes keep their buckets equally full instead of lending. Each bucket then shows
     /// the fleet's level, so any node can allow the next request of a limit as small as 5 a minute.
-    pub(super) fn is_pooled(&self, home: f64, cost: f64) -> bool {
-        let is_slow = self.is_rate() && self.rate <= POOLED_RATE_MAX * cost;
+    pub(super) fn equalises_levels(&self, home: f64, cost: f64) -> bool {
+        let is_slow = self.is_rate() && self.rate <= EQUALISED_RATE_MAX * cost;
         // Such a limit is slow, and a home share holds only a few requests.
-        is_slow && self.may_overdraw(home, POOLED_SHARE_MAX * cost)
+        is_slow && self.may_overdraw(home, EQUALISED_SHARE_MAX * cost)
     }
 }
 

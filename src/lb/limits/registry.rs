@@ -69,7 +69,7 @@ pub(super) struct ClaimRegistry {
     replaced: BTreeSet<RunId>,
     has_old_peers: bool,
     /// Whether this node reaches some of its peers only through others.
-    is_remote: bool,
+    has_indirect_peers: bool,
     next_write_at: Option<MonoTime>,
 }
 
@@ -89,7 +89,7 @@ impl ClaimRegistry {
 
     /// Whether this node reaches some of its peers only through others.
     pub(super) const fn has_indirect_peers(&self) -> bool {
-        self.is_remote
+        self.has_indirect_peers
     }
 
     /// The id of this node's run; `None` while the node does not run.
@@ -102,7 +102,7 @@ impl ClaimRegistry {
     pub(super) fn candidacy(&self, is_seeded: bool) -> Candidacy {
         Candidacy {
             is_seeded,
-            is_remote: self.is_remote,
+            is_remote: self.has_indirect_peers,
             nodes: self.live_nodes(),
             format: FORMAT,
         }
@@ -189,7 +189,7 @@ impl ClaimRegistry {
         self.nodes.clear();
         self.candidates = Candidates::default();
         self.has_old_peers = false;
-        self.is_remote = false;
+        self.has_indirect_peers = false;
 
         let mut silent = Vec::new();
         for (node, member) in members {
@@ -228,7 +228,7 @@ impl ClaimRegistry {
 
             if is_live {
                 self.has_old_peers |= record.candidacy.is_none();
-                self.is_remote |= indirect.contains(&node);
+                self.has_indirect_peers |= indirect.contains(&node);
                 self.claims.live.push(record.seat);
                 self.nodes.insert(record.seat.node, node);
             } else {

@@ -20,7 +20,7 @@ use crate::{Error, StateChange, StateStream, StateType};
 
 /// The maximum number of changes that are applied under one lock, so that readers and other tables
 /// never wait for long.
-const SLICE_LEN_MAX: usize = 128;
+const BATCH_LEN_MAX: usize = 128;
 /// The delay before a refused write is tried again.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The run number that is used while the node is stopped.
@@ -30,7 +30,7 @@ type AnyHost = TableHost<dyn HostedState>;
 
 pub(in crate::lb) struct Feed {
     host: Weak<AnyHost>,
-    lanes: Vec<Lane>,
+    tables: Vec<TableFeed>,
     /// Set while the core has refused some writes.
     retry: Option<WriteRetry>,
 }
@@ -47,14 +47,14 @@ struct WriteRetry {
 pub(in crate::lb) struct Attachment {
     host: Arc<AnyHost>,
     types: &'static [StateType],
-    pub(super) lane_lock: Arc<Mutex<()>>,
+    pub(super) feed_lock: Arc<Mutex<()>>,
 }
 
 impl Attachment {
     /// Pauses the table's feed, so that no change of the store comes between a direct write and its
     /// application to the logic.
     pub(in crate::lb) fn without_feed<R>(&self, write: impl FnOnce() -> R) -> R {
-        let guard = lock(&self.lane_lock);
+        let guard = lock(&self.feed_lock);
         let result = write();
         drop(guard);
 
@@ -95,7 +95,7 @@ impl Feed {
     pub(in crate::lb) fn new<S: HostedState>(host: &Arc<TableHost<S>>) -> Self {
         Self {
             host: Arc::<TableHost<S>>::downgrade(host),
-            lanes: Vec::new(),
+            tables: Vec::new(),
             retry: None,
         }
     }
@@ -124,23 +124,23 @@ impl Feed {
             .iter()
             .map(|state_type| driver.watch_for_table(state_type, QUEUE_CAPACITY))
             .collect();
-        let mut table = Lane {
+        let mut table = TableFeed {
             types,
             streams,
-            absence: absence_timeout,
+            absence_timeout,
             lock: Arc::clone(&feed_lock),
             live: Arc::new(LiveNodes::alone(driver.node_id())),
-            progress: LaneProgress::default(),
+            progress: ReadProgress::default(),
             barriers: Vec::new(),
         };
         let is_new_store = true;
         table.start_reading(driver, &host, is_new_store);
-        self.lanes.push(table);
+        self.tables.push(table);
 
         Ok(Attachment {
             host,
             types,
-            lane_lock: feed_lock,
+            feed_lock,
         })
     }
 
@@ -191,7 +191,7 @@ impl Feed {
         let host_timeout = host.with_state(HostedState::next_timeout);
         let retry_timeout = self.retry.map(|retry| retry.retry_at);
 
-        self.lanes
+        self.tables
             .iter()
             .filter_map(|table| table.progress.next_timeout)
             .chain(host_timeout)
@@ -207,7 +207,7 @@ impl Feed {
         };
 
         let mut progress = FeedProgress::Idle;
-        for table in &mut self.lanes {
+        for table in &mut self.tables {
             progress = progress.max(table.run_pass(&driver, host, cx));
         }
         host.handle(&FeedInput::Timeout);
@@ -222,7 +222,7 @@ impl Feed {
             return progress.max(FeedProgress::Busy);
         }
 
-        for table in &mut self.lanes {
+        for table in &mut self.tables {
             if are_views_current && table.progress.is_complete() {
                 table.barriers.clear();
             }
@@ -233,13 +233,13 @@ impl Feed {
 
     /// Notifies the host once all tables have read the state of a new run.
     fn announce_sync(&self, host: &AnyHost) {
-        let run = self.lanes[0].progress.run;
+        let run = self.tables[0].progress.run;
         let is_new_run = run != NO_RUN && run != host.synced_run.load(SeqCst);
         if !is_new_run {
             return;
         }
 
-        let mut table_progress = self.lanes.iter().map(|table| &table.progress);
+        let mut table_progress = self.tables.iter().map(|table| &table.progress);
         let are_all_complete = table_progress
             .clone()
             .all(|progress| progress.run == run && progress.is_complete());
@@ -287,21 +287,21 @@ impl Feed {
 }
 
 /// The part of the feed that serves one table.
-struct Lane {
+struct TableFeed {
     types: &'static [StateType],
     streams: Vec<StateStream>,
-    absence: Duration,
+    absence_timeout: Duration,
     lock: Arc<Mutex<()>>,
     /// The members that the table was last given.
     live: Arc<LiveNodes>,
-    progress: LaneProgress,
+    progress: ReadProgress,
     /// Dropped to wake callers that wait for the table to catch up.
     barriers: Vec<mpsc::Sender<()>>,
 }
 
 /// The state of a table's feed since its last reset.
 #[derive(Default)]
-struct LaneProgress {
+struct ReadProgress {
     /// The number of the node's run; `NO_RUN` while it is stopped.
     run: u64,
     /// When the table stops waiting for the sync. `None` once it has all the records that the
@@ -316,7 +316,7 @@ struct LaneProgress {
     next_timeout: Option<MonoTime>,
 }
 
-impl LaneProgress {
+impl ReadProgress {
     fn is_complete(&self) -> bool {
         self.read_deadline.is_none() || self.is_restored
     }
@@ -326,7 +326,7 @@ impl LaneProgress {
     }
 }
 
-impl Lane {
+impl TableFeed {
     /// Reads and applies one batch of changes.
     fn run_pass(&mut self, driver: &Driver, host: &AnyHost, cx: &mut Context<'_>) -> FeedProgress {
         self.progress.next_timeout = None;
@@ -337,11 +337,11 @@ impl Lane {
 
         // Checked first: the restored records are then in the streams already.
         let had_fallen_back = self.has_fallen_back(driver);
-        let Some(batch) = self.read_slice(cx) else {
+        let Some(batch) = self.read_batch(cx) else {
             return FeedProgress::Closed;
         };
 
-        let is_full = batch.len() >= SLICE_LEN_MAX;
+        let is_full = batch.len() >= BATCH_LEN_MAX;
         self.apply(driver, host, batch);
         if self.streams.iter().any(StateStream::is_catching_up) {
             return FeedProgress::Busy;
@@ -380,10 +380,10 @@ impl Lane {
 
     /// Reads the next changes; `None` once the cluster is gone. Registers the waker unless the
     /// batch is full.
-    fn read_slice(&mut self, cx: &mut Context<'_>) -> Option<Vec<TableInput>> {
+    fn read_batch(&mut self, cx: &mut Context<'_>) -> Option<Vec<TableInput>> {
         let mut batch = Vec::new();
         for stream in &mut self.streams {
-            while batch.len() < SLICE_LEN_MAX
+            while batch.len() < BATCH_LEN_MAX
                 && let Poll::Ready(input) = stream.poll_input(cx)
             {
                 let input = input?;
@@ -438,9 +438,9 @@ impl Lane {
     /// table's writes.
     fn start_reading(&mut self, driver: &Driver, host: &AnyHost, is_new: bool) {
         let state_type = &self.types[0];
-        self.progress = LaneProgress {
+        self.progress = ReadProgress {
             run: driver.run_id().unwrap_or(NO_RUN),
-            ..LaneProgress::default()
+            ..ReadProgress::default()
         };
 
         if self.has_disabled_type(driver) {
@@ -459,7 +459,7 @@ impl Lane {
             } else {
                 self.streams.len()
             };
-            self.progress.read_deadline = Some(host.link.now() + self.absence);
+            self.progress.read_deadline = Some(host.link.now() + self.absence_timeout);
             for stream in &mut self.streams {
                 stream.read_again();
             }
@@ -483,7 +483,7 @@ impl Lane {
 
         let now = host.link.now();
         let members = members.into_iter().map(|(id, presence, since)| {
-            let absence_deadline = host.link.to_mono_time(since + self.absence);
+            let absence_deadline = host.link.to_mono_time(since + self.absence_timeout);
             (id, presence, absence_deadline)
         });
         let (mut live, expires_at) = LiveNodes::from_members(driver.node_id(), members, now);

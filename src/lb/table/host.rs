@@ -1,6 +1,6 @@
 //! The lock and the clock around the state of one table, or of a fleet.
 //!
-//! Lock order: an attachment's `lane_lock`, the host's `attached_types`, and then either `state` or
+//! Lock order: an attachment's `feed_lock`, the host's `attached_types`, and then either `state` or
 //! the core's lock.
 
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};

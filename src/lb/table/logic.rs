@@ -70,7 +70,7 @@ pub(crate) trait TableLogic: Send + Sync + 'static {
     }
 
     /// How long the table waits for a node that has vanished.
-    fn absence(&self) -> Duration {
+    fn absence_timeout(&self) -> Duration {
         ABSENCE_TIMEOUT
     }
 

@@ -142,7 +142,7 @@ async fn a_drain_query_does_not_wait_for_the_core() {
     std::thread::scope(|scope| {
         cluster.driver().read_core(|_| {
             scope.spawn(|| drains.start("b", Drain::new("web", "alice", "")).unwrap());
-            while table.attachment.lane_lock.try_lock().is_ok() {
+            while table.attachment.feed_lock.try_lock().is_ok() {
                 std::thread::yield_now(); // until it is about to write
             }
 

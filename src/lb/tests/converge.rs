@@ -49,7 +49,7 @@ enum Step {
         to: usize,
         index: usize,
     },
-    CutOff(usize),
+    Isolate(usize),
     Heal(usize),
     Restart(usize),
     Advance {
@@ -76,7 +76,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     let step = prop_oneof![
         6 => call,
         8 => deliver,
-        1 => (0..NODES).prop_map(Step::CutOff),
+        1 => (0..NODES).prop_map(Step::Isolate),
         1 => (0..NODES).prop_map(Step::Heal),
         1 => (0..NODES).prop_map(Step::Restart),
         1 => (1_u64..5_000).prop_map(|ms| Step::Advance { ms }),
@@ -98,7 +98,7 @@ fn run_steps<H: TableLogic>(
                 cluster.nodes[node].run_timers(now);
             }
             Step::Deliver { from, to, index } => cluster.deliver(from, to, index),
-            Step::CutOff(node) => cluster.cut_off(node),
+            Step::Isolate(node) => cluster.isolate(node),
             Step::Heal(node) => cluster.heal(node),
             Step::Restart(node) => cluster.restart(node),
             Step::Advance { ms } => cluster.advance(Duration::from_millis(ms)),
@@ -538,7 +538,7 @@ mod slow {
         cluster.repair();
 
         cluster.detects_isolation = true;
-        cluster.cut_off_all(dead_nodes);
+        cluster.isolate_all(dead_nodes);
         cluster.repair();
 
         let mut owners = Vec::new();

@@ -108,7 +108,7 @@ fn a_flow_that_ended_at_its_new_owner_does_not_come_back_through_the_old_one() {
     insert_flow(&mut cluster.nodes[2].logic, 1);
     cluster.repair();
 
-    cluster.cut_off(2);
+    cluster.isolate(2);
     cluster.repair();
 
     let now = cluster.now;

@@ -250,11 +250,11 @@ impl<H: TableLogic> ModelCluster<H> {
     }
 
     /// Isolates a node, so that the others declare it dead.
-    pub(super) fn cut_off(&mut self, index: usize) {
-        self.cut_off_all(&BTreeSet::from([index]));
+    pub(super) fn isolate(&mut self, index: usize) {
+        self.isolate_all(&BTreeSet::from([index]));
     }
 
-    pub(super) fn cut_off_all(&mut self, nodes: &BTreeSet<usize>) {
+    pub(super) fn isolate_all(&mut self, nodes: &BTreeSet<usize>) {
         self.absent.extend(nodes);
         self.update_members();
     }

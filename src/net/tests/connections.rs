@@ -170,9 +170,7 @@ async fn a_peer_that_connects_over_and_over_holds_two_connections_at_most() {
 
     let mut max_connections = 0;
     for dials in 1..=8 {
-        greedy
-            .transport
-            .dial_missing(&id("server"), server.address());
+        greedy.transport.reconnect(&id("server"), server.address());
         until(|| {
             max_connections = max_connections.max(server.connection_count());
             server.transport.counters().accepted == dials
@@ -402,13 +400,13 @@ async fn a_missing_peer_is_found_as_soon_as_it_serves_and_its_absence_is_not_rep
     let peer_address = address(2);
 
     for _ in 0..3 {
-        dialler.transport.dial_missing(&peer, peer_address);
-        dialler.transport.dial_missing(&peer, peer_address); // ignored as a duplicate
+        dialler.transport.reconnect(&peer, peer_address);
+        dialler.transport.reconnect(&peer, peer_address); // ignored as a duplicate
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
     assert_eq!(dialler.transport.counters().dials, 3);
 
-    dialler.transport.dial_missing(&peer, peer_address);
+    dialler.transport.reconnect(&peer, peer_address);
     tokio::time::sleep(Duration::from_millis(500)).await;
     let restarted = world.node("x");
     assert_eq!(restarted.address(), peer_address);
@@ -426,7 +424,7 @@ async fn a_stopping_peer_is_dialled_until_the_next_process_serves() {
     let (dialler, old) = (world.node("a"), world.node("x"));
     *lock(&old.host.decision) = AdmissionDecision::Refuse(CloseCode::LEFT, "it stops".into());
 
-    dialler.transport.dial_missing(&old.id(), old.address());
+    dialler.transport.reconnect(&old.id(), old.address());
     tokio::time::sleep(Duration::from_millis(300)).await;
 
     *lock(&old.host.decision) = AdmissionDecision::Admit;
@@ -435,7 +433,7 @@ async fn a_stopping_peer_is_dialled_until_the_next_process_serves() {
 
     // Any other refusal is reported immediately.
     let other = world.node("y");
-    dialler.transport.dial_missing(&id("z"), other.address());
+    dialler.transport.reconnect(&id("z"), other.address());
     until(|| dialler.host.count_logged("dial-failed z") == 1).await;
 }
 

@@ -13,7 +13,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::forwarded_polls::neighbour_to_poll;
+use super::forwarded_polls::forwarder_in_zone_of;
 use crate::proto::{Context, Member, Members, Now, Output, Protocol, RingPlace, Time, Timer};
 use crate::util::backoff;
 use crate::wire::{AskHeld, AskHeldOf, Held, HeldBy, kind};
@@ -255,7 +255,7 @@ impl Protocol {
             if poll_number < LATE_POLL {
                 return None;
             }
-            return neighbour_to_poll(&mut self.cx, id);
+            return forwarder_in_zone_of(&mut self.cx, id);
         }
 
         let earlier_polls = poll_number as usize - 1;

@@ -13,9 +13,9 @@ use crate::proto::{Context, Io, Timer};
 use crate::wire::Span;
 
 /// The bytes per millisecond, 2 Mbit/s, below which another path may well be faster.
-const ORDINARY_RATE: usize = 250;
+const ORDINARY_BYTES_PER_MS: usize = 250;
 /// The longest gap between acks that earlier acks can make up for. It is the transfer time of the
-/// largest value at `ORDINARY_RATE`.
+/// largest value at `ORDINARY_BYTES_PER_MS`.
 const ACK_INTERVAL_MAX: Duration = Duration::from_secs(1);
 /// The round trips in which QUIC's slow start sends the largest value.
 const SLOW_START_ROUND_TRIPS: u32 = 5;
@@ -39,14 +39,15 @@ pub(super) fn plan(cx: &mut Context, span: &Span) {
     cx.io.timers.set(timer, cx.now.time + delay);
 }
 
-/// Postpones a zone's follow-up by the transfer time of an acknowledged batch at `ORDINARY_RATE`.
+/// Postpones a zone's follow-up by the transfer time of an acknowledged batch at
+/// `ORDINARY_BYTES_PER_MS`.
 pub(super) fn on_ack(io: &mut Io, handoff: &Handoff) {
     let timer = Timer::FollowUp(handoff.span.zone.clone());
     let Some(deadline) = io.timers.deadline(&timer) else {
         return;
     };
 
-    let transfer_millis = handoff.batch.payload.len() / ORDINARY_RATE;
+    let transfer_millis = handoff.batch.payload.len() / ORDINARY_BYTES_PER_MS;
     let postponed = deadline + Duration::from_millis(transfer_millis as u64);
 
     // An ack never brings the follow-up forward, nor postpones it beyond `ACK_INTERVAL_MAX` from

@@ -80,7 +80,7 @@ impl ForwardedPolls {
 /// Picks a connected member of the target's zone, if the target is in another zone and not directly
 /// reachable, perhaps because of NAT. That member forwards only to the target itself, so a poll
 /// cannot loop.
-pub(super) fn neighbour_to_poll(cx: &mut Context, id: &NodeId) -> Option<NodeId> {
+pub(super) fn forwarder_in_zone_of(cx: &mut Context, id: &NodeId) -> Option<NodeId> {
     let member = cx.members.get(id)?;
     if member.is_direct() || member.body.zone == cx.members.me().body.zone {
         return None;
@@ -103,7 +103,8 @@ impl Protocol {
             return;
         }
 
-        let next_hop = neighbour_to_poll(&mut self.cx, &target).unwrap_or_else(|| target.clone());
+        let next_hop =
+            forwarder_in_zone_of(&mut self.cx, &target).unwrap_or_else(|| target.clone());
         let poll = ForwardedPoll {
             requester: from.clone(),
             ticket: query.ticket,

@@ -221,7 +221,7 @@ impl Protocol {
             return;
         }
 
-        self.repeat_lists();
+        self.repeat_crl_messages();
 
         if let Some((peer, digest)) = self.gossip.take_due_pull(self.cx.now.time) {
             let (missing, count) = self.missing_dots(&peer, &digest);

@@ -14,9 +14,9 @@ use crate::wire::path::PathReport;
 /// A longer payload contains a large value, since a bulk batch is full at half of this length.
 pub(super) const LARGE_PAYLOAD_LEN: usize = 2 * BULK_LEN;
 /// The bytes per millisecond that are assumed for a link without measurements: 256 kbit/s.
-const ASSUMED_RATE: usize = 32;
+const ASSUMED_BYTES_PER_MS: usize = 32;
 /// The bytes per millisecond below which a stream does not count as moving.
-const RATE_MIN: usize = 1;
+const BYTES_PER_MS_MIN: usize = 1;
 /// The longest stall of a stream, and the longest silence of its relay, beyond the path's
 /// round trip.
 const STALL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -161,14 +161,14 @@ fn stream_deadline(
     };
     let mut stall_deadline = delivered_at.max(stream.progressed_at) + timeout;
     if !is_cheap_to_replace(cx, handoff) {
-        stall_deadline += transfer_time(stream.backlog(), ASSUMED_RATE).min(STALL_TIMEOUT);
+        stall_deadline += transfer_time(stream.backlog(), ASSUMED_BYTES_PER_MS).min(STALL_TIMEOUT);
     }
 
     // The relay's core does not answer.
     let silence_deadline = silent_since + timeout + STALL_TIMEOUT;
 
     // The stream barely moves. The delivered packets may be another stream's.
-    let slowest_transfer = transfer_time(stream.backlog().min(VALUE_LEN_MAX), RATE_MIN);
+    let slowest_transfer = transfer_time(stream.backlog().min(VALUE_LEN_MAX), BYTES_PER_MS_MIN);
     let progress_deadline = stream.progressed_at + timeout + STALL_TIMEOUT + slowest_transfer;
 
     Some(stall_deadline.min(silence_deadline).min(progress_deadline))

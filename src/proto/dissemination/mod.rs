@@ -85,7 +85,7 @@ struct Batch {
 impl Batch {
     /// Whether the batch is one datagram of ordinary records. An urgent batch needs ranges that
     /// have two relays.
-    fn is_light(&self) -> bool {
+    fn is_small_ordinary_batch(&self) -> bool {
         !self.urgent
             && self.payload.len() <= BATCH_LEN
             && self.payload.first() == Some(&kind::RECORDS)

@@ -49,7 +49,7 @@ impl Protocol {
 
         let second_copies = &mut self.disseminator.second_copies;
         let has_second_copies = second_copies.grant(batch, self.cx.now.time);
-        let fanout = if batch.is_light() && self.disseminator.handoffs.is_empty() {
+        let fanout = if batch.is_small_ordinary_batch() && self.disseminator.handoffs.is_empty() {
             WIDE_FANOUT
         } else {
             FANOUT

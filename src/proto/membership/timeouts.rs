@@ -138,7 +138,7 @@ impl Timeouts {
         };
 
         RetryWait {
-            review_delay_max: cx.config.gossip_interval / 2,
+            progress_check_delay_max: cx.config.gossip_interval / 2,
             overload_delay,
         }
     }
@@ -148,7 +148,7 @@ impl Timeouts {
 #[derive(Clone, Copy)]
 pub(in crate::proto) struct RetryWait {
     /// The longest time until a hand-off is first checked for progress.
-    review_delay_max: Duration,
+    progress_check_delay_max: Duration,
     /// The allowance for an overload.
     pub(in crate::proto) overload_delay: Duration,
 }
@@ -179,7 +179,7 @@ impl RetryWait {
         to: &NodeId,
         len: usize,
     ) -> Duration {
-        let progress_check_delay = self.with_allowances(self.review_delay_max, len);
+        let progress_check_delay = self.with_allowances(self.progress_check_delay_max, len);
         self.for_peer(members, to, len).min(progress_check_delay)
     }
 }

@@ -352,7 +352,7 @@ impl Protocol {
             let valid_covers = unapplied.remove_from(&covers.vectors, covers.floors);
             self.apply_covers(peer, stream, &valid_covers);
             let store = &mut self.store;
-            store.apply_spent_dates(&covers.vectors, &spent_dates, self.cx.now);
+            store.apply_spent_times(&covers.vectors, &spent_dates, self.cx.now);
         }
 
         for (_, owner) in unapplied.owners {

@@ -105,7 +105,7 @@ struct Exchange {
     announced_history: bool,
     comparison: Comparison,
     /// The peer has sent version vector entries, as the coverage of its delta (`Covers`).
-    has_received_coverage: bool,
+    has_received_vector_entries: bool,
     /// The peer's delta is complete.
     is_peer_done: bool,
 }
@@ -205,7 +205,7 @@ impl Exchange {
             future_epochs: FutureEpochs::default(),
             announced_history: false,
             comparison: Comparison::default(),
-            has_received_coverage: false,
+            has_received_vector_entries: false,
             is_peer_done: false,
         }
     }

@@ -187,7 +187,7 @@ impl TypeDelta {
         let mut packet = last_slice;
         let max_ranges = usize::MAX;
         for vectors in cut_into_frames(lists, max_ranges, to_dots) {
-            store.push_spent_dates(&self.state_type, &vectors, &mut packet);
+            store.push_spent_times(&self.state_type, &vectors, &mut packet);
             let floors = vectors
                 .iter()
                 .map(|dots| store.floor(&self.state_type, &dots.source, dots.epoch))

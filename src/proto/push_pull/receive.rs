@@ -199,7 +199,7 @@ impl Protocol {
                 kind::RETIRED => {
                     let retired = codec::decode(&body)?;
                     let state_file = &mut self.restored.file;
-                    state_file.merge_peer_date(&self.store, &self.sync_state, &retired, now);
+                    state_file.merge_peer_period(&self.store, &self.sync_state, &retired, now);
 
                     let retirements = PeerRetirements::from_wire(&self.store, &retired);
                     self.sync.set_peer_retirements(stream, retirements);
@@ -417,7 +417,7 @@ impl Protocol {
 
         exchange.deletions.infer_from_coverage(&self.store, &covers);
         if !covers.vectors.is_empty() {
-            exchange.has_received_coverage = true;
+            exchange.has_received_vector_entries = true;
         }
         // Coverage that concerns pending deletions waits until those have been applied.
         if exchange.deletions.affects(&covers) {
@@ -427,7 +427,7 @@ impl Protocol {
 
         self.apply_covers(peer, stream, &covers);
         let store = &mut self.store;
-        store.apply_spent_dates(&covers.vectors, &spent_dates, self.cx.now);
+        store.apply_spent_times(&covers.vectors, &spent_dates, self.cx.now);
         Ok(())
     }
 

@@ -246,7 +246,7 @@ impl Protocol {
     /// Advances the initial sync, and whatever else waits for a completed exchange.
     fn update_sync_progress(&mut self, exchange: Exchange, now: Now) {
         let is_peer_synced = !exchange.is_peer_unsynced;
-        let has_received_vector_entries = exchange.has_received_coverage;
+        let has_received_vector_entries = exchange.has_received_vector_entries;
 
         let is_progress = self.count_completed_exchange(exchange);
         self.check_synced();

@@ -52,7 +52,7 @@ impl RecordError {
 
     /// Whether `roles = "report"` stores the record nevertheless. Removes a proof that is not
     /// verified.
-    fn tolerate(
+    fn try_tolerate(
         self,
         config: &ProtocolConfig,
         state_type: &StateType,
@@ -220,7 +220,7 @@ impl Protocol {
                 Err(error) => error,
             };
 
-            let is_tolerated = error.tolerate(&self.cx.config, &state_type, &mut record);
+            let is_tolerated = error.try_tolerate(&self.cx.config, &state_type, &mut record);
             if is_tolerated {
                 if is_order {
                     self.cx.io.counters.orders_tolerated += 1;

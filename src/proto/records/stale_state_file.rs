@@ -109,7 +109,7 @@ impl RestoredFile {
 
     /// Adds the period of a peer's old file to that of this node's, since its records need the same
     /// check.
-    pub(in crate::proto) fn merge_peer_date(
+    pub(in crate::proto) fn merge_peer_period(
         &mut self,
         store: &Store,
         sync: &SyncState,

@@ -190,7 +190,7 @@ impl Store {
 
     /// Adopts the timestamp that a peer or the state file has for a spent entry, unless the local
     /// one is later.
-    pub(crate) fn raise_spent_date(
+    pub(crate) fn raise_spent_time(
         &mut self,
         state_type: &StateType,
         (source, epoch): (&NodeId, u64),
@@ -199,13 +199,13 @@ impl Store {
     ) {
         let latest = self.round(now).started_ms;
         if let Some(table) = self.tables.get_mut(state_type) {
-            table.raise_spent_date(source, epoch, wall_ms.min(latest));
+            table.raise_spent_time(source, epoch, wall_ms.min(latest));
         }
     }
 
     /// Adds to a packet the timestamps of the spent entries among `vectors`. The frame that covers
     /// those vectors must follow.
-    pub(crate) fn push_spent_dates(
+    pub(crate) fn push_spent_times(
         &self,
         state_type: &StateType,
         vectors: &[Dots],
@@ -222,7 +222,7 @@ impl Store {
     }
 
     /// Adopts the timestamps of the spent entries among `vectors`, once they are covered.
-    pub(crate) fn apply_spent_dates(
+    pub(crate) fn apply_spent_times(
         &mut self,
         vectors: &[Dots],
         spent_times: &SpentDates,
@@ -231,7 +231,7 @@ impl Store {
         for (dots, wall_ms) in vectors.iter().zip(&spent_times.wall_ms) {
             if let Some(wall_ms) = wall_ms {
                 let state_type = StateType::from(&dots.state_type);
-                self.raise_spent_date(&state_type, (&dots.source, dots.epoch), *wall_ms, now);
+                self.raise_spent_time(&state_type, (&dots.source, dots.epoch), *wall_ms, now);
             }
         }
     }
@@ -320,7 +320,7 @@ fn keep_sentinels(table: &mut RecordTable, per_node: bool, absence_ms: u64, roun
 
         // A sentinel's delay begins once it is replaced: when a partition heals, the other side
         // knows the replacement.
-        table.raise_spent_date(&source, epoch, round.started_ms);
+        table.raise_spent_time(&source, epoch, round.started_ms);
     }
 }
 

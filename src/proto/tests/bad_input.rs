@@ -209,7 +209,7 @@ const STREAM_OF_B: StreamId = StreamId(2);
 const STREAM_OF_C: StreamId = StreamId(6);
 
 /// A node with which `b` and then `c` have opened an exchange. Both have new records of one type.
-fn with_two_offers() -> Protocol {
+fn with_two_open_exchanges() -> Protocol {
     let mut a = core("a");
     for (peer, stream) in [("b", STREAM_OF_B), ("c", STREAM_OF_C)] {
         let state_type = TypeName {
@@ -231,7 +231,7 @@ fn with_two_offers() -> Protocol {
 
 /// A node with two open exchanges, which has requested the delta of `b` only.
 fn waiting_for_b() -> Protocol {
-    let mut a = with_two_offers();
+    let mut a = with_two_open_exchanges();
     assert_eq!(
         drain_delta_requests(&mut a),
         [STREAM_OF_B.0],
@@ -279,7 +279,7 @@ fn deltas_are_requested_from_one_peer_at_a_time_and_a_slow_peer_blocks_none() {
 
 #[test]
 fn a_deferred_delta_request_is_sent_before_its_stream_ends() {
-    let mut a = with_two_offers();
+    let mut a = with_two_open_exchanges();
 
     let wants = message(kind::WANTS, &last_wants());
     receive_frame(&mut a, "c", STREAM_OF_C, wants, 0);

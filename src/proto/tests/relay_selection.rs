@@ -118,7 +118,7 @@ fn an_update_crosses_to_each_other_zone_once() {
 
 /// A partial partition: some pairs reach one another only through third parties.
 #[test]
-fn a_connected_neighbour_is_chosen_as_relay_for_an_unconnected_range() {
+fn a_connected_peer_is_chosen_as_relay_for_an_unconnected_range() {
     for unconnected_index in 1..9 {
         let mut fleet = fleet(&[0; 9], &BTreeSet::new());
         let names: Vec<_> = fleet.keys().cloned().collect();

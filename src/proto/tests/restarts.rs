@@ -27,7 +27,7 @@ fn joining_core(name: &str, seeds: u64) -> Protocol {
 
 /// Runs the core until it reports being synced, for a minute at most. Returns the time of the
 /// report.
-fn synced_at(core: &mut Protocol, from: u64) -> Option<u64> {
+fn run_until_synced(core: &mut Protocol, from: u64) -> Option<u64> {
     let is_synced = |output: &Output| matches!(output, Output::Synced { .. });
     for ms in (from..from + 60_000).step_by(50) {
         let outputs = run(core, ms);
@@ -41,11 +41,11 @@ fn synced_at(core: &mut Protocol, from: u64) -> Option<u64> {
 #[test]
 fn a_node_is_the_first_only_if_no_peer_connects_and_no_seed_could_lead_to_one() {
     assert!(
-        synced_at(&mut core("a"), 0).is_none(),
+        run_until_synced(&mut core("a"), 0).is_none(),
         "the search for peers has not started"
     );
 
-    let first = synced_at(&mut joining_core("a", 0), 0).unwrap();
+    let first = run_until_synced(&mut joining_core("a", 0), 0).unwrap();
     assert!((3_000..3_500).contains(&first), "{first}");
 
     for (answer, is_first) in [
@@ -56,16 +56,23 @@ fn a_node_is_the_first_only_if_no_peer_connects_and_no_seed_could_lead_to_one() 
     ] {
         let mut a = joining_core("a", 1);
         a.handle_seed_answer(0, answer.clone(), at(10));
-        assert_eq!(synced_at(&mut a, 10).is_some(), is_first, "{answer:?}");
+        assert_eq!(
+            run_until_synced(&mut a, 10).is_some(),
+            is_first,
+            "{answer:?}"
+        );
     }
 
     let mut a = joining_core("a", 1);
     assert!(
-        synced_at(&mut a, 0).is_none(),
+        run_until_synced(&mut a, 0).is_none(),
         "the seed has not answered yet"
     );
     a.drop_seed(0);
-    assert!(synced_at(&mut a, 60_000).is_some(), "the seed was removed");
+    assert!(
+        run_until_synced(&mut a, 60_000).is_some(),
+        "the seed was removed"
+    );
 }
 
 #[test]
@@ -110,7 +117,7 @@ fn a_half_synced_node_waits_for_its_lost_peer() {
         b.handle_disconnected(&id("a"), code, by_peer, at(1));
         run(&mut b, 2);
 
-        assert!(synced_at(&mut b, 0).is_none(), "{code:?}");
+        assert!(run_until_synced(&mut b, 0).is_none(), "{code:?}");
     }
 }
 
@@ -128,7 +135,7 @@ fn a_node_that_knows_no_members_yet_confirms_nothing() {
         "other members may exist"
     );
 
-    synced_at(&mut a, 1_000).unwrap();
+    run_until_synced(&mut a, 1_000).unwrap();
     let confirmed = Spread {
         reached: [id("a")].into(),
         ..Spread::default()

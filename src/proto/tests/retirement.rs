@@ -179,7 +179,7 @@ fn a_record_that_an_absent_node_may_have_deleted_is_not_adopted() {
 }
 
 #[test]
-fn a_forgotten_nodes_observations_are_dropped_after_any_ttl_and_return_with_it() {
+fn a_forgotten_nodes_health_records_are_dropped_after_any_ttl_and_return_with_it() {
     let mut cluster = cluster(2);
     cluster.write(1, &StateType::HEALTH, "web-1", Some(1));
     let now = cluster.now();
@@ -237,10 +237,10 @@ enum Step {
     RestartFromFile,
     Days(u32),
     /// Partitions the cluster in two, or heals it.
-    CutOrHeal,
+    PartitionOrHeal,
     /// A malicious peer sends this wall time as its own, as the absence, and as the timestamp of
     /// every entry.
-    FalseDates(u64),
+    FalseTimestamps(u64),
 }
 
 fn steps() -> impl Strategy<Value = Vec<(usize, Step)>> {
@@ -250,13 +250,18 @@ fn steps() -> impl Strategy<Value = Vec<(usize, Step)>> {
         5 => Just(Step::Restart),
         2 => Just(Step::RestartFromFile),
         3 => (1..4_u32).prop_map(Step::Days),
-        1 => Just(Step::CutOrHeal),
-        1 => prop::sample::select(vec![0, u64::MAX]).prop_map(Step::FalseDates),
+        1 => Just(Step::PartitionOrHeal),
+        1 => prop::sample::select(vec![0, u64::MAX]).prop_map(Step::FalseTimestamps),
     ];
     prop::collection::vec((0..4_usize, step), 0..90)
 }
 
-fn send_false_dates(cluster: &mut Lockstep, node: usize, state_type: &StateType, wall_ms: u64) {
+fn send_false_timestamps(
+    cluster: &mut Lockstep,
+    node: usize,
+    state_type: &StateType,
+    wall_ms: u64,
+) {
     let now = cluster.now();
     let core = &mut cluster.cores[node];
 
@@ -278,7 +283,7 @@ fn send_false_dates(cluster: &mut Lockstep, node: usize, state_type: &StateType,
     };
 
     core.retirement.on_absence(&mut core.store, absence, now);
-    core.store.apply_spent_dates(&vectors, &timestamps, now);
+    core.store.apply_spent_times(&vectors, &timestamps, now);
 }
 
 /// Each key is written once, so the model is the set of keys that nobody has removed.
@@ -317,15 +322,17 @@ fn assert_follows_model(per_node: bool, steps: Vec<(usize, Step)>) {
                 cluster.exchange(node, partner);
             }
             Step::Days(days) => cluster.run_days(days, groups),
-            Step::CutOrHeal if groups.len() == 1 => {
+            Step::PartitionOrHeal if groups.len() == 1 => {
                 groups = &[&[0, 1], &[2, 3]];
                 cluster.partition(groups[0], groups[1]);
             }
-            Step::CutOrHeal => {
+            Step::PartitionOrHeal => {
                 groups = &[&[0, 1, 2, 3]];
                 cluster.heal_partition();
             }
-            Step::FalseDates(wall_ms) => send_false_dates(&mut cluster, node, &state_type, wall_ms),
+            Step::FalseTimestamps(wall_ms) => {
+                send_false_timestamps(&mut cluster, node, &state_type, wall_ms);
+            }
         }
 
         for group in groups {
@@ -426,7 +433,7 @@ mod slow {
     }
 
     #[test]
-    fn no_write_is_lost_and_no_deletion_undone_by_restarts_partitions_and_false_dates() {
+    fn no_write_is_lost_and_no_deletion_undone_by_restarts_partitions_and_false_timestamps() {
         let case_count = if cases::all() { 200 } else { 2 };
         let config = ProptestConfig::with_cases(case_count);
 

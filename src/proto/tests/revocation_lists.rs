@@ -16,7 +16,7 @@ use crate::{
     },
 };
 
-fn list(number: u8) -> List {
+fn crl(number: u8) -> List {
     List {
         issuer: 1,
         age: vec![number].into(),
@@ -26,7 +26,7 @@ fn list(number: u8) -> List {
 }
 
 /// An advertisement of CRLs, each with its issuer and age.
-fn heads(ages: &[(u64, u8)]) -> Bytes {
+fn advertisement(ages: &[(u64, u8)]) -> Bytes {
     let heads = ages
         .iter()
         .map(|&(issuer, age)| ListHead {
@@ -38,7 +38,7 @@ fn heads(ages: &[(u64, u8)]) -> Bytes {
 }
 
 /// A message with all of `list(number)`.
-fn list_message(number: u8) -> Bytes {
+fn crl_message(number: u8) -> Bytes {
     let list = vec![number; 100].into();
     message(kind::LIST, &TheList { issuer: 1, list })
 }
@@ -53,7 +53,7 @@ fn receivers_of(outputs: &[Output], part_kind: u8) -> Vec<String> {
 }
 
 /// The CRLs that the core has passed to its host for validation.
-fn lists_to_validate(outputs: &[Output]) -> Vec<List> {
+fn crls_to_validate(outputs: &[Output]) -> Vec<List> {
     outputs
         .iter()
         .filter_map(|output| match output {
@@ -75,10 +75,10 @@ fn node_with_two_peers() -> Protocol {
 #[test]
 fn a_reloaded_crl_is_advertised_to_all_and_sent_on_request() {
     let mut a = node_with_two_peers();
-    a.set_lists(vec![list(7)], at(1));
+    a.set_lists(vec![crl(7)], at(1));
     assert_eq!(receivers_of(&drain(&mut a), kind::LISTS).len(), 2);
 
-    a.set_lists(vec![list(7)], at(2));
+    a.set_lists(vec![crl(7)], at(2));
     assert_eq!(
         receivers_of(&drain(&mut a), kind::LISTS).len(),
         0,
@@ -101,7 +101,7 @@ fn a_reloaded_crl_is_advertised_to_all_and_sent_on_request() {
     let long_crl = List {
         age: vec![8].into(),
         bytes: vec![0; limits::LIST_LEN_MAX + 1].into(),
-        ..list(8)
+        ..crl(8)
     };
     a.set_lists(vec![long_crl], at(2_000));
     receive_part(&mut a, "b", kind::NEED_LIST, &NeedList { issuer: 1 }, 2_000);
@@ -115,67 +115,67 @@ fn a_reloaded_crl_is_advertised_to_all_and_sent_on_request() {
 #[test]
 fn only_a_newer_crl_of_a_trusted_issuer_is_requested_from_one_peer_at_a_time() {
     let mut a = node_with_two_peers();
-    a.set_lists(vec![list(7)], at(1));
+    a.set_lists(vec![crl(7)], at(1));
     drain(&mut a);
 
-    a.handle_message(&id("b"), &heads(&[(1, 7), (1, 6), (9, 9)]), at(2));
+    a.handle_message(&id("b"), &advertisement(&[(1, 7), (1, 6), (9, 9)]), at(2));
     assert_eq!(receivers_of(&drain(&mut a), kind::NEED_LIST).len(), 0);
 
-    a.handle_message(&id("b"), &heads(&[(1, 8)]), at(3));
-    a.handle_message(&id("c"), &heads(&[(1, 8)]), at(4));
+    a.handle_message(&id("b"), &advertisement(&[(1, 8)]), at(3));
+    a.handle_message(&id("c"), &advertisement(&[(1, 8)]), at(4));
     assert_eq!(receivers_of(&drain(&mut a), kind::NEED_LIST), ["b"]);
 
-    a.handle_message(&id("c"), &heads(&[(1, 8)]), at(600));
+    a.handle_message(&id("c"), &advertisement(&[(1, 8)]), at(600));
     assert_eq!(
         receivers_of(&drain(&mut a), kind::NEED_LIST),
         ["c"],
         "the request to `b` has timed out"
     );
 
-    a.handle_message(&id("b"), &list_message(8), at(700));
+    a.handle_message(&id("b"), &crl_message(8), at(700));
     assert_eq!(
-        lists_to_validate(&drain(&mut a)),
-        [list(8)],
+        crls_to_validate(&drain(&mut a)),
+        [crl(8)],
         "a late answer to a request is accepted"
     );
 
     a.on_list_verdict(&id("b"), ListVerdict::Newer, at(701));
-    a.set_lists(vec![list(8)], at(701));
-    a.handle_message(&id("c"), &list_message(8), at(702));
-    assert_eq!(lists_to_validate(&drain(&mut a)), [], "the list is known");
+    a.set_lists(vec![crl(8)], at(701));
+    a.handle_message(&id("c"), &crl_message(8), at(702));
+    assert_eq!(crls_to_validate(&drain(&mut a)), [], "the list is known");
     assert_eq!((a.counters().lists_taken, a.counters().lists_known), (1, 1));
 }
 
 #[test]
 fn a_second_crl_does_not_wait_behind_a_request_that_another_peer_has_met() {
     let mut a = node_with_two_peers();
-    a.handle_message(&id("b"), &heads(&[(1, 8)]), at(1));
-    a.set_lists(vec![list(8)], at(2));
+    a.handle_message(&id("b"), &advertisement(&[(1, 8)]), at(1));
+    a.set_lists(vec![crl(8)], at(2));
     drain(&mut a);
 
-    a.handle_message(&id("b"), &heads(&[(1, 9)]), at(3));
+    a.handle_message(&id("b"), &advertisement(&[(1, 9)]), at(3));
     assert_eq!(receivers_of(&drain(&mut a), kind::NEED_LIST), ["b"]);
 
-    a.handle_message(&id("b"), &list_message(8), at(4));
+    a.handle_message(&id("b"), &crl_message(8), at(4));
     assert_eq!(
-        lists_to_validate(&drain(&mut a)),
+        crls_to_validate(&drain(&mut a)),
         [],
         "the first answer is late"
     );
-    a.handle_message(&id("b"), &list_message(9), at(5));
-    assert_eq!(lists_to_validate(&drain(&mut a)), [list(9)]);
+    a.handle_message(&id("b"), &crl_message(9), at(5));
+    assert_eq!(crls_to_validate(&drain(&mut a)), [crl(9)]);
 }
 
 #[test]
 fn endless_crl_advertisements_do_not_shut_out_other_peers() {
     let mut a = node_with_two_peers();
-    a.set_lists(vec![list(7)], at(1));
+    a.set_lists(vec![crl(7)], at(1));
 
     let mut requested_from = Vec::new();
     for ms in (10..90_000).step_by(10) {
-        a.handle_message(&id("b"), &heads(&[(1, 255)]), at(ms));
+        a.handle_message(&id("b"), &advertisement(&[(1, 255)]), at(ms));
         if ms % 1_000 == 600 {
-            a.handle_message(&id("c"), &heads(&[(1, 8)]), at(ms));
+            a.handle_message(&id("c"), &advertisement(&[(1, 8)]), at(ms));
         }
         requested_from.extend(receivers_of(&drain(&mut a), kind::NEED_LIST));
     }
@@ -188,14 +188,14 @@ fn endless_crl_advertisements_do_not_shut_out_other_peers() {
 #[test]
 fn an_unsolicited_crl_is_ignored() {
     let mut a = node_with_two_peers();
-    a.handle_message(&id("b"), &list_message(8), at(1));
-    assert_eq!(lists_to_validate(&drain(&mut a)), []);
+    a.handle_message(&id("b"), &crl_message(8), at(1));
+    assert_eq!(crls_to_validate(&drain(&mut a)), []);
 
-    a.handle_message(&id("b"), &heads(&[(1, 8)]), at(2));
-    a.handle_message(&id("c"), &list_message(8), at(3));
-    a.handle_message(&id("b"), &list_message(8), at(40_000));
+    a.handle_message(&id("b"), &advertisement(&[(1, 8)]), at(2));
+    a.handle_message(&id("c"), &crl_message(8), at(3));
+    a.handle_message(&id("b"), &crl_message(8), at(40_000));
     assert_eq!(
-        lists_to_validate(&drain(&mut a)),
+        crls_to_validate(&drain(&mut a)),
         [],
         "a list from another peer, or half a minute late, is ignored"
     );
@@ -205,18 +205,18 @@ fn an_unsolicited_crl_is_ignored() {
 #[test]
 fn the_sender_of_a_bad_crl_gets_no_request_for_a_minute() {
     let mut a = node_with_two_peers();
-    a.handle_message(&id("b"), &heads(&[(1, 8)]), at(1));
+    a.handle_message(&id("b"), &advertisement(&[(1, 8)]), at(1));
     drain(&mut a);
 
-    a.handle_message(&id("b"), &list_message(8), at(2));
+    a.handle_message(&id("b"), &crl_message(8), at(2));
     a.on_list_verdict(&id("b"), ListVerdict::Bad, at(2));
-    a.handle_message(&id("b"), &heads(&[(1, 9)]), at(1_000));
+    a.handle_message(&id("b"), &advertisement(&[(1, 9)]), at(1_000));
     assert_eq!(receivers_of(&drain(&mut a), kind::NEED_LIST).len(), 0);
 
-    a.handle_message(&id("c"), &heads(&[(1, 8)]), at(1_000));
+    a.handle_message(&id("c"), &advertisement(&[(1, 8)]), at(1_000));
     assert_eq!(receivers_of(&drain(&mut a), kind::NEED_LIST), ["c"]);
 
-    a.handle_message(&id("b"), &heads(&[(1, 9)]), at(62_000));
+    a.handle_message(&id("b"), &advertisement(&[(1, 9)]), at(62_000));
     assert_eq!(receivers_of(&drain(&mut a), kind::NEED_LIST), ["b"]);
     assert_eq!(a.counters().lists_bad, 1);
 }
@@ -224,7 +224,7 @@ fn the_sender_of_a_bad_crl_gets_no_request_for_a_minute() {
 #[test]
 fn an_unanswered_crl_request_is_retried_a_few_times() {
     let mut a = node_with_two_peers();
-    a.handle_message(&id("b"), &heads(&[(1, 8)]), at(1));
+    a.handle_message(&id("b"), &advertisement(&[(1, 8)]), at(1));
     let mut requests = receivers_of(&drain(&mut a), kind::NEED_LIST).len();
     for ms in (2..6_000).step_by(50) {
         a.handle_timeout(at(ms));
@@ -232,31 +232,31 @@ fn an_unanswered_crl_request_is_retried_a_few_times() {
     }
     assert_eq!(requests, 4);
 
-    a.handle_message(&id("b"), &list_message(8), at(6_000));
-    assert_eq!(lists_to_validate(&drain(&mut a)).len(), 1);
+    a.handle_message(&id("b"), &crl_message(8), at(6_000));
+    assert_eq!(crls_to_validate(&drain(&mut a)).len(), 1);
 }
 
 #[test]
 fn a_crl_that_arrives_slowly_is_requested_once_and_accepted() {
     let mut a = node_with_two_peers();
-    a.handle_message(&id("b"), &heads(&[(1, 7)]), at(1));
+    a.handle_message(&id("b"), &advertisement(&[(1, 7)]), at(1));
     drain(&mut a);
 
     for ms in (300..60_000).step_by(1_000) {
         a.handle_part_of_message(&id("b"), at(ms));
-        a.as_of(at(ms + 900)).repeat_lists();
+        a.as_of(at(ms + 900)).repeat_crl_messages();
     }
     assert!(receivers_of(&drain(&mut a), kind::NEED_LIST).is_empty());
 
-    a.handle_message(&id("c"), &heads(&[(1, 7)]), at(60_300));
+    a.handle_message(&id("c"), &advertisement(&[(1, 7)]), at(60_300));
     assert_eq!(
         receivers_of(&drain(&mut a), kind::NEED_LIST),
         ["c"],
         "a slow peer does not shut out others"
     );
 
-    a.handle_message(&id("b"), &list_message(7), at(60_400));
-    assert_eq!(lists_to_validate(&drain(&mut a)), [list(7)]);
+    a.handle_message(&id("b"), &crl_message(7), at(60_400));
+    assert_eq!(crls_to_validate(&drain(&mut a)), [crl(7)]);
 }
 
 #[test]
@@ -269,7 +269,10 @@ fn more_heads_than_there_are_issuers_end_the_connection() {
         }],
     };
 
-    for bad in [heads(&many_issuers), message(kind::LISTS, &long_age)] {
+    for bad in [
+        advertisement(&many_issuers),
+        message(kind::LISTS, &long_age),
+    ] {
         let mut a = node_with_two_peers();
         a.handle_message(&id("b"), &bad, at(1));
 
@@ -286,7 +289,7 @@ fn a_crl_longer_than_a_frame_arrives_in_pieces_although_one_is_lost() {
     let bytes: Vec<_> = (0..=250).collect();
     let long_crl = List {
         bytes: bytes.repeat(12_000).into(),
-        ..list(8)
+        ..crl(8)
     };
     a.set_lists(vec![long_crl.clone()], at(0));
 
@@ -312,7 +315,7 @@ fn a_crl_longer_than_a_frame_arrives_in_pieces_although_one_is_lost() {
             a.handle_message(&id("b"), &bytes, at(ms));
         }
 
-        received = lists_to_validate(&outputs).pop();
+        received = crls_to_validate(&outputs).pop();
         if received.is_some() {
             break;
         }
@@ -327,7 +330,7 @@ fn a_crl_longer_than_a_frame_arrives_in_pieces_although_one_is_lost() {
 #[test]
 fn pieces_of_a_crl_are_refused_if_unrequested_of_another_edition_or_endless() {
     let mut a = node_with_two_peers();
-    a.handle_message(&id("b"), &heads(&[(1, 8)]), at(1));
+    a.handle_message(&id("b"), &advertisement(&[(1, 8)]), at(1));
 
     let (last, not_last) = (true, false);
     a.handle_message(&id("c"), &piece(8, 0, last), at(2));
@@ -337,7 +340,7 @@ fn pieces_of_a_crl_are_refused_if_unrequested_of_another_edition_or_endless() {
         a.handle_message(&id("b"), &piece(8, index, not_last), at(3));
     }
 
-    assert_eq!(lists_to_validate(&drain(&mut a)), []);
+    assert_eq!(crls_to_validate(&drain(&mut a)), []);
     assert_eq!(a.counters().lists_unasked, 2);
     assert_eq!(a.counters().lists_bad, 1);
 }

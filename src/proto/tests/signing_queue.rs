@@ -57,7 +57,7 @@ impl Pair {
         self.run(5);
     }
 
-    fn next_record(&mut self) -> Option<Vec<u8>> {
+    fn take_record_to_sign(&mut self) -> Option<Vec<u8>> {
         self.a.poll_record_to_sign(at(self.ms))
     }
 
@@ -70,7 +70,7 @@ impl Pair {
     /// Signs up to `max` records, and returns how many there were.
     fn sign_records(&mut self, max: usize) -> usize {
         for count in 0..max {
-            let Some(message) = self.next_record() else {
+            let Some(message) = self.take_record_to_sign() else {
                 return count;
             };
             self.finish_signing(&message);
@@ -118,13 +118,13 @@ fn a_key_that_changes_faster_than_it_is_signed_still_spreads() {
     let mut pair = Pair::new();
     pair.put("x", 1);
 
-    let first = pair.next_record().unwrap();
+    let first = pair.take_record_to_sign().unwrap();
     for number in 2..=50 {
         pair.put("x", number);
     }
     assert_eq!(stored_number(&pair.a, "x"), Some(50));
     assert_eq!(stored_number(&pair.b, "x"), None);
-    assert_eq!(pair.next_record(), None);
+    assert_eq!(pair.take_record_to_sign(), None);
 
     pair.finish_signing(&first);
     assert_eq!(stored_number(&pair.b, "x"), Some(1));
@@ -173,7 +173,7 @@ fn an_urgent_record_is_signed_first_and_the_wait_counts_against_its_time_to_live
         .unwrap();
 
     pair.run(400);
-    let message = pair.next_record().unwrap();
+    let message = pair.take_record_to_sign().unwrap();
     pair.run(500);
     pair.finish_signing(&message);
     assert_eq!(stored_number(&pair.b, "plain"), None);
@@ -188,12 +188,12 @@ fn a_failed_signature_is_tried_again_after_a_second() {
     let mut pair = Pair::new();
     pair.put("x", 1);
     pair.set_rack("r1");
-    assert!(pair.next_record().is_some());
+    assert!(pair.take_record_to_sign().is_some());
     assert!(pair.a.take_claim_to_sign().is_some());
 
     pair.a.handle_record_signature(None, at(pair.ms));
     pair.a.on_claim_signed(None, at(pair.ms));
-    assert_eq!(pair.next_record(), None);
+    assert_eq!(pair.take_record_to_sign(), None);
     assert_eq!(pair.a.take_claim_to_sign(), None);
     assert_eq!(pair.a.counters().sign_failures, 2);
 
@@ -255,13 +255,13 @@ fn a_new_key_signs_its_claim_then_new_records_then_the_old_ones_again() {
     pair.put("old", 1);
     pair.put("under way", 2);
     pair.sign_records(1);
-    pair.next_record().unwrap(); // the old key never answers
+    pair.take_record_to_sign().unwrap(); // the old key never answers
 
     pair.key.renew();
     pair.a.on_new_certificate(at(pair.ms));
     pair.run(50);
     pair.put("new", 3);
-    assert_eq!(pair.next_record(), None);
+    assert_eq!(pair.take_record_to_sign(), None);
 
     pair.sign_claim();
     pair.sign_records(2);

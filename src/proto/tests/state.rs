@@ -81,7 +81,7 @@ fn route(key: &str, version: u64, source: &str) -> SyncableState {
 }
 
 #[test]
-fn an_owners_death_hides_its_observations_but_not_its_orders() {
+fn an_owners_death_hides_its_health_and_circuit_records_but_not_its_orders() {
     let (mut a, mut b) = (core("a"), core("b"));
     let mut c = core("c");
     connect(&mut a, &mut b, at(0));

@@ -114,7 +114,7 @@ fn a_newcomer_forgets_expired_flows_as_soon_as_the_others() {
 }
 
 #[test]
-fn observations_are_withdrawn_although_their_type_was_disabled_during_a_partition() {
+fn health_records_are_withdrawn_although_their_type_was_disabled_during_a_partition() {
     let state_type = StateType::HEALTH;
     let (mut a, mut b) = (core("a"), core("b"));
     connect(&mut a, &mut b, at(0));

@@ -69,7 +69,7 @@ fn a_claim_with_unknown_fields_is_relayed_as_signed_unless_it_is_too_long() {
 }
 
 /// The head and the records of the first hand-off that has any.
-fn handoff(core: &mut Protocol) -> (SpreadHead, Bytes) {
+fn drain_handoff(core: &mut Protocol) -> (SpreadHead, Bytes) {
     let messages = sent(&drain(core));
     let mut handoffs = messages
         .iter()
@@ -100,7 +100,7 @@ fn write(writer: &mut Protocol, to: &mut Protocol) -> (SpreadHead, RecordBatch) 
     publish(writer, &"routes".into(), "k", &1, 1);
     writer.handle_timeout(at(5));
 
-    let (head, records) = handoff(writer);
+    let (head, records) = drain_handoff(writer);
     (head, codec::decode(&records).unwrap())
 }
 
@@ -132,7 +132,7 @@ fn unknown_fields_of_records_are_relayed_to_version_2_but_not_to_version_1() {
         } else {
             with_more_fields(&batch)
         };
-        let (_, relayed_records) = handoff(&mut relay);
+        let (_, relayed_records) = drain_handoff(&mut relay);
         assert_eq!(relayed_records, expected);
     }
 }

@@ -19,7 +19,7 @@ impl OperatorsBefore {
     }
 
     /// Stores the authority's revocations, unless they revoke the last operator.
-    pub(super) fn store(
+    pub(super) fn store_revocations(
         self,
         authority: &Authority,
         options: &RevokeOptions,

@@ -316,7 +316,7 @@ pub(crate) fn revoke(options: &RevokeOptions, target: &str) -> Result<Report, Fa
         grants.extend(agent_grants);
     }
 
-    operators_before.store(&authority, options)?;
+    operators_before.store_revocations(&authority, options)?;
 
     let warning = "once the list is published, every node whose certificate comes from this issuer is shut out, until it \
                    enrols again with a valid token";

@@ -279,7 +279,7 @@ pub(crate) fn revoke(
     if let Some(id) = &enrolled {
         authority.revoke_id(id)?;
     }
-    operators_before.store(&authority, options)?;
+    operators_before.store_revocations(&authority, options)?;
 
     let group = enrolled
         .as_ref()

@@ -160,7 +160,7 @@ fn revoke(options: &RevokeOptions, target: &str, with_nodes: bool) -> Result<Rep
             authority.revoke_token(serial)?;
         }
     }
-    operators_before.store(&authority, options)?;
+    operators_before.store_revocations(&authority, options)?;
 
     // Report the tokens that the target names, even if they were revoked before, and any other
     // token that this command has changed.

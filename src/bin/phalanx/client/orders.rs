@@ -401,7 +401,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_drain_claims_to_stop_requests_only_if_every_balancer_is_known_to_obey() {
+    fn a_drain_claims_to_stop_requests_only_if_every_balancer_is_known_to_apply_it() {
         let observer = json!({ "lb-1": "its node only observes" });
         let unknown = json!([{ "answer": { "is": "unknown", "because": "it has no state yet" } }]);
 

@@ -38,7 +38,7 @@ use crate::{
 };
 
 /// The maximum number of characters of a user's name in the author of a drain.
-const WHO_MAX: usize = 120;
+const AUTHOR_LENGTH_MAX: usize = 120;
 
 /// Answers `plan-roll`. Its notes name the rolls that would keep this one out.
 pub(super) async fn plan(service: &Service, params: &RollTerms) -> Result<RollAnswer, Refusal> {
@@ -70,7 +70,7 @@ pub(super) async fn claim(
         return Ok(answer);
     }
 
-    let who = display::truncated(&params.who, WHO_MAX);
+    let who = display::truncated(&params.who, AUTHOR_LENGTH_MAX);
     let claim = RollClaim {
         pools,
         who,

@@ -25,7 +25,7 @@ fn totals(backends: &[(&str, BackendState)]) -> ReadinessTotals {
     totals
 }
 
-fn input(
+fn summary_input(
     nodes: Vec<NodeEntry>,
     unreachable_zones: &[&str],
     backends: &[(&str, BackendState)],
@@ -174,17 +174,17 @@ fn the_text_has_the_problems_and_then_the_counts() {
 
     for (input, level, text) in [
         (
-            input(nodes(&[(Alive, 30, "fra")]), &[], &[]),
+            summary_input(nodes(&[(Alive, 30, "fra")]), &[], &[]),
             Level::Ok,
             "All 30 nodes alive",
         ),
         (
-            input(nodes(&[(Alive, 1, "")]), &[], &[]),
+            summary_input(nodes(&[(Alive, 1, "")]), &[], &[]),
             Level::Ok,
             "1 node alive, and no other is known",
         ),
         (
-            input(
+            summary_input(
                 nodes(&[(Alive, 18, "fra"), (Dead, 2, "fra"), (Suspect, 10, "lon")]),
                 &["lon"],
                 &[],
@@ -193,12 +193,12 @@ fn the_text_has_the_problems_and_then_the_counts() {
             "Zone lon does not answer (10 nodes); 2 nodes dead: lb-18, lb-19; 18 of 30 nodes alive",
         ),
         (
-            input(nodes(&[(Alive, 2, ""), (Suspect, 7, "")]), &[], &[]),
+            summary_input(nodes(&[(Alive, 2, ""), (Suspect, 7, "")]), &[], &[]),
             Level::Warn,
             "7 nodes suspected: lb-2, lb-3, lb-4, lb-5, lb-6 and 2 more; 2 of 9 nodes alive",
         ),
         (
-            input(
+            summary_input(
                 nodes(&[(Alive, 3, "")]),
                 &[],
                 &[
@@ -211,7 +211,7 @@ fn the_text_has_the_problems_and_then_the_counts() {
             "1 backend down: b; all 3 nodes alive, 1 of 3 backends ready",
         ),
         (
-            input(
+            summary_input(
                 nodes(&[(Alive, 2, "")]),
                 &[],
                 &[("a", BackendState::Drained)],
@@ -266,5 +266,5 @@ fn a_problem_with_a_balancer_pool_or_certificate_is_named() {
 
 fn healthy() -> SummaryInput {
     let nodes = nodes(&[(NodeStatus::Alive, 2, "")]);
-    input(nodes, &[], &[("a", BackendState::Ready)])
+    summary_input(nodes, &[], &[("a", BackendState::Ready)])
 }

@@ -7,7 +7,7 @@ use super::{Checker, Exit};
 use crate::{NodeId, NodeStatus, StateType};
 
 /// Time allowed for a write to propagate, in microseconds.
-const PROPAGATION_DELAY: u64 = 1_000_000;
+const PROPAGATION_DELAY_MICROS: u64 = 1_000_000;
 
 /// Checks that a node that reports being synced has all but the newest records of a peer. Both maps
 /// give the write time of each key.
@@ -51,7 +51,7 @@ fn overdue_writes<'a>(
 ) -> impl Iterator<Item = (&'a String, &'a u64)> {
     writes
         .iter()
-        .filter(move |(_, time)| **time + PROPAGATION_DELAY < now)
+        .filter(move |(_, time)| **time + PROPAGATION_DELAY_MICROS < now)
         .filter(|(key, _)| !stored.contains_key(*key))
 }
 

@@ -99,13 +99,13 @@ impl SimFleet {
             }
             FleetEvent::RouteChange(None) => {
                 let host = world.rng.usize(..self.hosts.len());
-                self.hosts[host].is_cut_off_from_backends = true;
+                self.hosts[host].cannot_reach_backends = true;
                 self.mark_conditions_changed(host, world.now);
 
                 self.schedule_within(world, 10_000..300_000, FleetEvent::RouteChange(Some(host)));
             }
             FleetEvent::RouteChange(Some(host)) => {
-                self.hosts[host].is_cut_off_from_backends = false;
+                self.hosts[host].cannot_reach_backends = false;
                 self.mark_conditions_changed(host, world.now);
 
                 self.schedule_within(world, 100_000..1_500_000, FleetEvent::RouteChange(None));

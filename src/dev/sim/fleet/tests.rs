@@ -80,7 +80,7 @@ fn survivor_violation(floor: MinReady, defect: Option<Defect>) -> Option<String>
     for (index, host) in fleet.hosts.iter_mut().enumerate() {
         let balancer = host.balancer.as_mut().expect("the host has a balancer");
         let is_survivor = index == 0;
-        host.is_cut_off_from_backends = !is_survivor;
+        host.cannot_reach_backends = !is_survivor;
         balancer.has_own_checks = !is_survivor || defect.is_some();
 
         // Withdraw the reports that the balancer has made on its assigned checks so far.

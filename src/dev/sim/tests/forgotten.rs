@@ -65,7 +65,7 @@ fn forget_drops_per_node_records_even_at_a_partitioned_node_and_keeps_shared_rec
 }
 
 #[test]
-fn a_forgotten_node_that_was_only_cut_off_returns_with_its_records() {
+fn a_forgotten_node_that_was_only_partitioned_returns_with_its_records() {
     let (mut world, nodes) = start_with_records();
     world.partition(&[&nodes[..3], &nodes[3..]]);
     world.run(secs(30));

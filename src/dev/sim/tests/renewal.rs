@@ -77,7 +77,7 @@ fn a_renewal_that_reaches_everybody_causes_no_pull() {
 }
 
 #[test]
-fn nodes_that_were_cut_off_during_a_renewal_pull_the_new_signatures() {
+fn nodes_that_were_partitioned_during_a_renewal_pull_the_new_signatures() {
     seeds(0..2, |world| {
         let (nodes, old_chain) = start_with_signed_records(world, 4, KEYS);
         world.partition(&[&nodes[..2], &nodes[2..]]);

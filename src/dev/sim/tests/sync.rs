@@ -198,7 +198,7 @@ mod slow {
     }
 
     #[test]
-    fn a_joiner_that_is_cut_off_half_way_resumes_its_sync() {
+    fn a_joiner_that_is_partitioned_half_way_resumes_its_sync() {
         const RECORDS: u32 = 40_000;
         seeds(0..3, |world| {
             let nodes = start_converged(world, 1);

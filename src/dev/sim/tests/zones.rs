@@ -200,7 +200,7 @@ mod slow {
     use super::*;
 
     #[test]
-    fn a_zone_that_is_cut_off_is_unreachable_and_none_of_its_nodes_is_declared_dead() {
+    fn a_partitioned_zone_is_unreachable_and_none_of_its_nodes_is_declared_dead() {
         seeds(0..4, |world| {
             let [lost_zone, second_zone, third_zone] = start_three_zones(world, 6, 0.01);
             let other_nodes = [second_zone, third_zone].concat();
@@ -270,7 +270,7 @@ mod slow {
 
     /// Other zones must not wait for an accusation that was sent during the partition.
     #[test]
-    fn a_crash_in_a_zone_that_is_cut_off_is_known_to_all_once_it_is_back() {
+    fn a_crash_in_a_partitioned_zone_is_known_to_all_once_it_is_back() {
         seeds(0..4, |world| {
             let [zone, second_zone, third_zone] = start_three_zones(world, 6, 0.01);
             world.partition(&[&zone, &[second_zone, third_zone].concat()]);

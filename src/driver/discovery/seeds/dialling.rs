@@ -30,7 +30,7 @@ const UNLISTED_MAX: usize = 1_024;
 /// The dials of one seed, over all its attempts.
 pub(super) struct SeedDialler {
     /// The seed's number in the core.
-    number: u64,
+    seed_number: u64,
     /// The seed represents a member, which the core watches. So one of its addresses is dialled
     /// even if all are known.
     needs_member: bool,
@@ -64,7 +64,7 @@ impl SeedDialler {
         };
 
         Self {
-            number: seed_number,
+            seed_number,
             needs_member: matches!(origin, SeedOrigin::Seed(_)),
             first_outcome: Some(first_outcome),
             responders: SmallMap::new(),
@@ -83,7 +83,7 @@ impl SeedDialler {
     }
 
     pub(super) fn publish_count(&self, run: &Running) {
-        run.set_seed_count(self.number, self.count.clone());
+        run.set_seed_count(self.seed_number, self.count.clone());
     }
 
     pub(super) fn count_unresolved(&mut self, names: Vec<String>) {
@@ -111,7 +111,7 @@ impl SeedDialler {
 
         let mut outcome = SeedOutcome::AlreadyKnown;
         if !untried.is_empty() {
-            run.step(|protocol, _| protocol.mark_seed_searching(self.number));
+            run.step(|protocol, _| protocol.mark_seed_searching(self.seed_number));
             outcome = self.search(run, untried).await;
         } else if memberless.len() == addresses.len() {
             failed.truncate(CONCURRENT_DIALS_MAX);

@@ -139,7 +139,7 @@ impl SeedLog {
 
     /// Stores the result, and returns whether it should be logged.
     fn record_result(&mut self, topic: SeedTopic, result: &str) -> bool {
-        self.clear_if_full();
+        self.clear_if_full_or_off();
         if !debug_log::is_on() || self.results.get(&topic).is_some_and(|last| last == result) {
             return false;
         }
@@ -152,7 +152,7 @@ impl SeedLog {
 
     /// Stores the failure, and returns whether it should be logged.
     fn record_failure(&mut self, topic: SeedTopic, error: &Error) -> bool {
-        self.clear_if_full();
+        self.clear_if_full_or_off();
         if !debug_log::is_on() {
             return false;
         }
@@ -163,7 +163,7 @@ impl SeedLog {
 
     /// Forgets all results at the limit. Also does so while debug logging is off, so that the log
     /// is complete once it is on again.
-    fn clear_if_full(&mut self) {
+    fn clear_if_full_or_off(&mut self) {
         if !debug_log::is_on() || self.results.len() + self.failures.len() >= RESULTS_MAX {
             self.results.clear();
             self.failures.clear();

@@ -18,7 +18,7 @@ use crate::{
         CurrentCredentials, ListOutcome, Trust,
         enrolment::{
             decision::{GrantedCertificate, IssuerError},
-            issuer_check::lists_signed_by,
+            issuer_check::crls_signed_by,
             token_uses::TokenUses,
         },
     },
@@ -63,7 +63,7 @@ impl Driver {
             let reason = "its node has no revocation list".into();
             return Err(unusable_issuer(&issuer, reason, "set tls.crl"));
         }
-        self.add_own_list(&run, &issuer)?;
+        self.add_own_crl(&run, &issuer)?;
 
         let credentials = run.crypto.credentials.get();
         let key = issuer.server_key(credentials.identity.roots())?;
@@ -121,8 +121,8 @@ impl Driver {
 
     /// Activates the issuer's own CRL, which revokes nothing, if `tls.crl` was published without
     /// it.
-    fn add_own_list(&self, run: &Running, issuer: &Issuer) -> Result<(), Error> {
-        let crl = issuer.empty_list()?;
+    fn add_own_crl(&self, run: &Running, issuer: &Issuer) -> Result<(), Error> {
+        let crl = issuer.empty_crl()?;
         let mut settings = lock(&self.settings);
         let Some(current) = &settings.identity else {
             return Ok(());
@@ -157,7 +157,7 @@ impl IssuerService {
             Ok(granted) => granted,
             Err(error) => {
                 let crls = if error.is_revocation() {
-                    credentials.identity.list_ders()
+                    credentials.identity.crl_ders()
                 } else {
                     Vec::new()
                 };
@@ -184,7 +184,7 @@ impl IssuerService {
                 "a token has enrolled a node"
             );
             answer.roots = to_bytes(credentials.identity.roots());
-            answer.lists = credentials.identity.list_ders();
+            answer.lists = credentials.identity.crl_ders();
             answer.roles = self.roles();
             self.pending_hosts.add(node, chain);
         } else if request.is_trial {
@@ -199,8 +199,8 @@ impl IssuerService {
                 %remote,
                 "a node's certificate was renewed"
             );
-            let crls = credentials.identity.list_ders();
-            answer.lists = lists_signed_by(self.issuer.certificate(), &crls);
+            let crls = credentials.identity.crl_ders();
+            answer.lists = crls_signed_by(self.issuer.certificate(), &crls);
         }
 
         answer

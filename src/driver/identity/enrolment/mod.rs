@@ -1,12 +1,12 @@
 //! Gets a node's first certificate from an issuer, with a token.
 //!
-//! `renewal` gets the later ones, and `trial` makes dry runs for `doctor`. `issuing` is the
+//! `renewal` gets the later ones, and `dry_run` makes dry runs for `doctor`. `issuing` is the
 //! issuer's side, and `notice` reports to the cluster when an issuer needs an operator.
 
+pub(crate) mod dry_run;
 mod issuing;
 pub(crate) mod notice;
 mod renewal;
-pub(crate) mod trial;
 
 use std::{
     collections::BTreeSet,
@@ -211,7 +211,7 @@ fn complete_enrolment(
     let enrolment = EnrolmentAnswer {
         chain: &answer.chain,
         roots: &answer.roots,
-        lists: &answer.lists,
+        crls: &answer.lists,
         seeds: &answer.seeds,
         roles: answer.roles.as_ref(),
     };

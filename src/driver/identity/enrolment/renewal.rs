@@ -54,7 +54,7 @@ const WAKE_UP_DELAY: Duration = Duration::from_millis(100);
 /// A certificate with less time left counts as expired, since it would expire during a start.
 const EXPIRY_MARGIN: Duration = Duration::from_secs(1);
 /// The minimum time between two revocation checks, which any member can provoke.
-const TRIAL_INTERVAL_MIN: Duration = Duration::from_secs(5);
+const REVOCATION_CHECK_INTERVAL_MIN: Duration = Duration::from_secs(5);
 /// The maximum wait for further issuers, once one has answered.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -66,7 +66,7 @@ struct Schedule {
     received_at: Option<SystemTime>,
     /// The delay after the next failure.
     retry_delay: Duration,
-    next_trial: Instant,
+    next_revocation_check: Instant,
     failures: LogBackoff,
 }
 
@@ -98,7 +98,7 @@ impl Schedule {
             jitter,
             received_at,
             retry_delay: RETRY_DELAY,
-            next_trial: clock::monotonic(),
+            next_revocation_check: clock::monotonic(),
             failures: LogBackoff::default(),
         }
     }
@@ -125,12 +125,12 @@ impl Schedule {
 
         if driver.is_revocation_check_due(&identity) {
             let now = clock::monotonic();
-            if now < self.next_trial {
-                let until_check = self.next_trial - now;
-                return until_check.min(until_renewal.unwrap_or(TRIAL_INTERVAL_MIN));
+            if now < self.next_revocation_check {
+                let until_check = self.next_revocation_check - now;
+                return until_check.min(until_renewal.unwrap_or(REVOCATION_CHECK_INTERVAL_MIN));
             }
 
-            self.next_trial = now + TRIAL_INTERVAL_MIN;
+            self.next_revocation_check = now + REVOCATION_CHECK_INTERVAL_MIN;
             driver.check_revocation(identity).await;
             return Duration::ZERO;
         }
@@ -174,7 +174,7 @@ impl Schedule {
         let Err(error) = driver.replace_certificate().await else {
             let fresh = Self::new(Some(clock::wall_now()));
             *self = Self {
-                next_trial: self.next_trial,
+                next_revocation_check: self.next_revocation_check,
                 ..fresh
             };
             return RETRY_DELAY;
@@ -345,10 +345,10 @@ impl Driver {
             // An issuer of 0.1.2 or earlier sends no CRL, but peers may have sent it.
             let current_crls = self
                 .identity()
-                .map(|identity| identity.list_ders())
+                .map(|identity| identity.crl_ders())
                 .unwrap_or_default();
             let crls = [answer.lists.clone(), current_crls].concat();
-            renewed = renewed.with_issuers_list(&crls)?;
+            renewed = renewed.with_issuer_crl(&crls)?;
         }
 
         // The check uses only the CRLs in the files, as the next start will.
@@ -379,7 +379,7 @@ impl Driver {
             if let Some(crl_path) = &tls.crl
                 && tls.crl_required
             {
-                renewed.write_issuers_list(crl_path)?;
+                renewed.write_issuer_crl(crl_path)?;
             }
             let other_files = [&tls.ca, &tls.key, &tls.crl].map(Option::as_deref);
             renewed.write_chain(cert, other_files)?;

@@ -119,7 +119,7 @@ mod slow {
 
     #[test]
     #[should_panic(expected = "P99")]
-    fn a_low_bandwidth_host_on_a_lossy_network_delays_no_update_of_its_neighbours() {
+    fn a_low_bandwidth_host_on_a_lossy_network_delays_no_update_in_its_zone() {
         let mut scene = with_low_bandwidth_host(&[1, 4], 50, 2_378);
         scene.links.kbit = 10_000;
         scene.links.value_len = 2_000;
@@ -131,7 +131,7 @@ mod slow {
 
     #[test]
     #[should_panic(expected = "WriteBesideBurst")]
-    fn a_low_bandwidth_host_delays_no_small_write_beside_a_load() {
+    fn a_low_bandwidth_host_delays_no_small_write_beside_a_burst() {
         let mut scene = with_low_bandwidth_host(&[2, 2], 20, 8_330);
         scene.links.kbit = 100_000;
         scene.loss = 2;

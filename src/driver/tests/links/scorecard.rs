@@ -25,7 +25,7 @@ const COLUMNS: [(&str, usize); 8] = [
     ("death", 1_000),
 ];
 
-type Figures = [usize; COLUMNS.len()];
+type RowResults = [usize; COLUMNS.len()];
 
 pub(super) fn scenes() -> [(&'static str, Scene); 13] {
     let large_burst = two_nodes(100).with(|scene| scene.links.burst = (1_500, 8_000));
@@ -126,7 +126,7 @@ fn no_row_of_the_scorecard_is_clearly_worse_than_recorded() {
 }
 
 #[test]
-fn a_figure_beyond_its_noise_and_a_missing_row_are_regressions() {
+fn a_result_beyond_its_noise_and_a_missing_row_are_regressions() {
     let recorded = row("loss", [100; COLUMNS.len()]);
 
     assert!(regressions(&recorded, "loss", [125; COLUMNS.len()]).is_empty());
@@ -138,9 +138,11 @@ fn a_figure_beyond_its_noise_and_a_missing_row_are_regressions() {
     assert_eq!(missing_row.len(), 1);
 }
 
-fn medians(scene: &Scene) -> Figures {
+fn medians(scene: &Scene) -> RowResults {
     let scenes = (0..RUNS).map(|run| scene.clone().with(|scene| scene.links.sim_seed = run));
-    let mut runs: Vec<_> = scenes.map(|scene| figures(&Score::run(&scene))).collect();
+    let mut runs: Vec<_> = scenes
+        .map(|scene| row_results(&Score::run(&scene)))
+        .collect();
 
     std::array::from_fn(|column| {
         runs.sort_unstable_by_key(|results| results[column]);
@@ -148,7 +150,7 @@ fn medians(scene: &Scene) -> Figures {
     })
 }
 
-fn figures(score: &Score) -> Figures {
+fn row_results(score: &Score) -> RowResults {
     assert_eq!(score.false_deaths, []);
 
     [
@@ -172,7 +174,7 @@ fn row(name: &str, cells: [impl ToString; COLUMNS.len()]) -> String {
     format!("| {name} | {cells} |\n")
 }
 
-fn regressions(recorded: &str, name: &str, results: Figures) -> Vec<String> {
+fn regressions(recorded: &str, name: &str, results: RowResults) -> Vec<String> {
     let prefix = format!("| {name} |");
     let Some(cells) = recorded.lines().find_map(|line| line.strip_prefix(&prefix)) else {
         return vec![format!("{name}: no figures are recorded")];

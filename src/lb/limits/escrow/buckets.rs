@@ -472,7 +472,7 @@ impl Shard {
 
         // If the nodes keep their buckets equally full, this one shows the fleet's use. Otherwise
         // only this node's own use is known.
-        let are_levels_equal = params.is_pooled(home, cost.max(1.0));
+        let are_levels_equal = params.equalises_levels(home, cost.max(1.0));
         let fleet_used = if are_levels_equal {
             cold_use
         } else {

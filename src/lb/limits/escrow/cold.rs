@@ -36,7 +36,7 @@ pub(super) struct ColdKeys {
     /// The length is zero or a power of two. Only a rebuild empties a cell.
     cells: Box<[Entry]>,
     len: usize,
-    next_sweep: f64,
+    next_sweep_at: f64,
     overflows: u64,
 }
 
@@ -139,7 +139,7 @@ impl ColdKeys {
     fn make_capacity(&mut self, mode: LimitMode, now: f64) -> bool {
         const RETAINED_MAX: usize = ENTRIES_MAX * 3 / 4;
 
-        if now < self.next_sweep {
+        if now < self.next_sweep_at {
             return false;
         }
 
@@ -153,7 +153,7 @@ impl ColdKeys {
             self.overflows += (retained.len() - RETAINED_MAX) as u64;
             retained.truncate(RETAINED_MAX);
         } else if retained.len() > RETAINED_MAX {
-            self.next_sweep = now + SWEEP_INTERVAL_SECONDS;
+            self.next_sweep_at = now + SWEEP_INTERVAL_SECONDS;
         }
 
         self.rebuild(retained);

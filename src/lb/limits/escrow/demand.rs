@@ -28,7 +28,7 @@ pub(super) struct Demand {
     cost_at: MonoTime,
     idle_timeout: Duration,
     /// The time constant, in seconds.
-    window: f64,
+    window_seconds: f64,
     /// The requested tokens, decaying exponentially.
     count: f64,
     counted_at: MonoTime,
@@ -57,7 +57,7 @@ impl Demand {
     /// The demand in tokens a second.
     pub(super) fn rate(&self) -> f64 {
         if self.cost > 0.0 {
-            self.announced / self.window
+            self.announced / self.window_seconds
         } else {
             0.0
         }
@@ -79,7 +79,7 @@ impl Demand {
             self.cost = cost;
             let bucket_tokens = params.size * WINDOW_BUCKET_FRACTION;
             let tokens = bucket_tokens.max(WINDOW_REQUESTS * cost);
-            self.window = (tokens / params.rate).max(WINDOW_SECONDS_MIN);
+            self.window_seconds = (tokens / params.rate).max(WINDOW_SECONDS_MIN);
 
             self.announce(self.count, now);
         }
@@ -92,11 +92,11 @@ impl Demand {
 
     /// Advances the estimate to `now`. Returns whether the demand changed by more than chance.
     pub(super) fn update(&mut self, now: MonoTime) -> bool {
-        if self.window <= 0.0 {
+        if self.window_seconds <= 0.0 {
             return false;
         }
 
-        let windows = now.saturating_sub(self.counted_at).as_secs_f64() / self.window;
+        let windows = now.saturating_sub(self.counted_at).as_secs_f64() / self.window_seconds;
         self.count /= approximate_exp(windows);
         self.counted_at = now;
 
@@ -116,8 +116,8 @@ impl Demand {
         }
 
         let elapsed = now.saturating_sub(self.announced_at).as_secs_f64();
-        if elapsed >= STEADY_WINDOWS * self.window {
-            let mean_count = self.tokens_since_announced * self.window / elapsed;
+        if elapsed >= STEADY_WINDOWS * self.window_seconds {
+            let mean_count = self.tokens_since_announced * self.window_seconds / elapsed;
             self.announce(mean_count, now);
         }
         false

@@ -69,7 +69,7 @@ pub(super) fn pack_snapshots(
     // Queue the initial snapshots of as many slots as fill one message.
     let mut slots = Vec::new();
     while peer.snapshots.len() < items_max {
-        let Some((slot, only_empty)) = peer.seeds.pop_first() else {
+        let Some((slot, only_empty)) = peer.initial_slots.pop_first() else {
             break;
         };
 
@@ -100,7 +100,7 @@ pub(super) fn pack_snapshots(
         }
     }
 
-    let is_last_batch = peer.seeds.is_empty() && peer.snapshots.is_empty();
+    let is_last_batch = peer.initial_slots.is_empty() && peer.snapshots.is_empty();
     let ends_flush = peer.needs_flush && is_last_batch && peer.requests.is_empty();
     peer.on_snapshots_sent(now);
 

@@ -43,14 +43,14 @@ pub(super) struct KeeperPeer {
     pub(super) snapshots: BTreeMap<BucketName, bool>,
     /// The slots of which the peer is to get initial snapshots, and whether only of the buckets
     /// that are out of tokens.
-    pub(super) seeds: BTreeMap<usize, bool>,
+    pub(super) initial_slots: BTreeMap<usize, bool>,
     /// Whether a message with snapshots is due even if there are none: to notify the peer that it
     /// has all its initial snapshots, or to measure the round trip.
     pub(super) needs_ping: bool,
     /// Whether this node is leaving, and the peer has yet to confirm all that was queued for it.
     pub(super) needs_flush: bool,
     /// Whether the peer has sent this node all its initial snapshots.
-    pub(super) has_seeded_us: bool,
+    pub(super) has_sent_initial_snapshots: bool,
     /// Whether the peer's format has [halves](BucketName::half).
     pub(super) knows_halves: bool,
     pub(super) is_down: bool,
@@ -132,7 +132,7 @@ impl KeeperPeer {
             return None;
         }
 
-        let has_queued = !self.snapshots.is_empty() || !self.seeds.is_empty();
+        let has_queued = !self.snapshots.is_empty() || !self.initial_slots.is_empty();
         let needs_message = self.needs_ping || self.needs_flush || has_queued;
         needs_message.then_some(self.next_snapshots_at)
     }

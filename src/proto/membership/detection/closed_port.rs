@@ -19,9 +19,9 @@ use crate::{NodeId, NodeStatus, util::small_map::SmallMap};
 const REOPEN_TIMEOUT: Duration = Duration::from_millis(150);
 /// How long the member stays suspect after the pings, in case an ack is late. The delay adds to the
 /// time of detection.
-const GRACE_DELAY: Duration = Duration::from_millis(25);
+const LATE_ACK_DELAY: Duration = Duration::from_millis(25);
 /// The delay if fewer than two helpers tried, whose silence is weaker evidence.
-const FEW_HELPERS_GRACE_DELAY: Duration = Duration::from_millis(250);
+const FEW_HELPERS_LATE_ACK_DELAY: Duration = Duration::from_millis(250);
 /// The shortest wait for the answer to a port probe, so that scheduling delay does not use up the
 /// attempts.
 const ANSWER_TIMEOUT_MIN: Duration = Duration::from_millis(50);
@@ -81,7 +81,7 @@ enum Stage {
     /// Direct and indirect pings, with this sequence number.
     Pings(u64),
     /// The pings failed, so the member is suspect.
-    Grace,
+    LateAckWait,
     /// Only an open port counts here: the host's ICMP budget may be spent.
     LastProbe,
 }
@@ -242,7 +242,7 @@ impl Protocol {
                 self.continue_port_check(id);
             }
             Stage::LastProbe => self.continue_port_check(id),
-            Stage::Pings(_) | Stage::Grace => {}
+            Stage::Pings(_) | Stage::LateAckWait => {}
         }
     }
 
@@ -288,7 +288,7 @@ impl Protocol {
                 let probe_end = self.cx.io.timers.deadline(&Timer::ProbeEnd(seq));
                 deadline = probe_end.unwrap_or(self.cx.now.time);
             }
-            Stage::Grace => {
+            Stage::LateAckWait => {
                 check.stage = Stage::LastProbe;
                 check.probe_number = self.swim.port_checks.next_probe_number();
                 probe_port(&mut self.cx, id, check.probe_number);
@@ -349,9 +349,9 @@ impl Protocol {
         }
 
         let late_ack_delay = if helpers.len() > 1 {
-            GRACE_DELAY
+            LATE_ACK_DELAY
         } else {
-            FEW_HELPERS_GRACE_DELAY
+            FEW_HELPERS_LATE_ACK_DELAY
         };
         let mut deadline = self.cx.now.time + late_ack_delay;
         if let Some(refused_at) = check.refused_at {
@@ -359,7 +359,7 @@ impl Protocol {
         }
 
         let check = PortCheck {
-            stage: Stage::Grace,
+            stage: Stage::LateAckWait,
             attempts: 0,
             ..*check
         };
@@ -448,12 +448,12 @@ fn has_conclusive_nack(
     let is_remote = member.body.zone != *members.my_zone();
     let mut live_peers = members.others().filter(|(_, peer)| peer.is_live());
     let needs_nack_from_zone =
-        is_remote && live_peers.any(|(id, _)| members.is_neighbour(id, member));
+        is_remote && live_peers.any(|(id, _)| members.is_zone_peer(id, member));
 
     helpers
         .iter()
         .filter(|(_, has_nacked)| **has_nacked)
-        .any(|(helper, _)| !needs_nack_from_zone || members.is_neighbour(helper, member))
+        .any(|(helper, _)| !needs_nack_from_zone || members.is_zone_peer(helper, member))
 }
 
 /// The median of the shortest round trips to a member's zone. It is the estimate for a member

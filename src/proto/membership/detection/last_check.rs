@@ -50,7 +50,7 @@ struct LastCheck {
     /// The number of acks from the control group.
     acks: usize,
     /// The number of members pinged in the suspect's zone, if that is remote.
-    neighbour_count: usize,
+    zone_peer_count: usize,
     /// The control group and the members pinged in the suspect's zone.
     pinged_members: Vec<NodeId>,
 }
@@ -168,7 +168,7 @@ impl LastCheck {
         suspect: &Member,
         has_helper: bool,
     ) -> SilenceCause {
-        if self.neighbour_count == 0 {
+        if self.zone_peer_count == 0 {
             return SilenceCause::Death; // in the local zone, or alone in its zone
         }
 
@@ -187,7 +187,7 @@ impl LastCheck {
         // A zone behind a helper cannot answer this node, so the helper's report replaces an
         // accusation from that zone.
         let is_confirmed_by_helper = has_helper && suspicion.is_reported_dead;
-        if suspicion.is_accused_by_neighbour || is_confirmed_by_helper {
+        if suspicion.is_accused_by_zone_peer || is_confirmed_by_helper {
             SilenceCause::Death
         } else {
             SilenceCause::Unconfirmed
@@ -251,7 +251,7 @@ impl Protocol {
         indirect_paths.request_refutation(&mut self.cx, suspect);
 
         let control_group = pick_control_group(&mut self.cx, suspect);
-        let zone_peers = self.cx.pick_neighbours(suspect, CONTROL_GROUP_SIZE);
+        let zone_peers = self.cx.pick_zone_peers(suspect, CONTROL_GROUP_SIZE);
         for _ in 0..pings {
             for peer in &control_group {
                 self.ping(peer, PingPurpose::CheckControl(suspect.clone()), None);
@@ -260,7 +260,7 @@ impl Protocol {
 
         // These pings evaluate a whole zone, so one lost or late packet must not decide.
         for zone_peer in zone_peers.iter().cycle().take(CONTROL_GROUP_SIZE) {
-            let purpose = PingPurpose::CheckNeighbour(suspect.clone());
+            let purpose = PingPurpose::CheckZonePeer(suspect.clone());
             self.ping(zone_peer, purpose, None);
         }
 
@@ -276,7 +276,7 @@ impl Protocol {
             group_size: control_group.len(),
             pings_per_member: pings,
             acks: 0,
-            neighbour_count: zone_peers.len(),
+            zone_peer_count: zone_peers.len(),
             pinged_members: [control_group, zone_peers].concat(),
         };
         self.swim.last_checks.0.insert(suspect.clone(), check);

@@ -203,7 +203,7 @@ impl Protocol {
                 continue;
             };
 
-            if suspicion.is_accused_by_neighbour {
+            if suspicion.is_accused_by_zone_peer {
                 let delay = timeout + self.cx.io.jitter(timeout);
                 self.cx.set_suspicion_timer(id, self.cx.now.time + delay);
             } else {

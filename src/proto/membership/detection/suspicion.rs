@@ -29,7 +29,7 @@ pub(crate) struct Suspicion {
     /// A peer reported the suspect dead, which starts the last check early.
     pub(crate) is_reported_dead: bool,
     /// A member of the suspect's own zone is among the accusers.
-    pub(crate) is_accused_by_neighbour: bool,
+    pub(crate) is_accused_by_zone_peer: bool,
 }
 
 /// The minimum timeout: `suspicion-mult · max(1, log10 members) · ping-interval`.
@@ -78,7 +78,7 @@ impl Suspicion {
             max_timeout: max_timeout(config, member_count),
             confirmations_needed: confirmations_needed(config, member_count),
             is_reported_dead: false,
-            is_accused_by_neighbour: false,
+            is_accused_by_zone_peer: false,
         }
     }
 

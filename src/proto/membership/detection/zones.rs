@@ -57,7 +57,7 @@ impl Members {
     }
 
     /// Whether the accuser is another member of the accused member's zone.
-    pub(in crate::proto) fn is_neighbour(&self, accuser: &NodeId, member: &Member) -> bool {
+    pub(in crate::proto) fn is_zone_peer(&self, accuser: &NodeId, member: &Member) -> bool {
         if *accuser == member.body.node_id {
             return false;
         }
@@ -86,7 +86,7 @@ impl Context {
 
     /// Picks other members of a member's remote zone, alive before suspect. Empty for the local
     /// zone.
-    pub(super) fn pick_neighbours(&mut self, id: &NodeId, count: usize) -> Vec<NodeId> {
+    pub(super) fn pick_zone_peers(&mut self, id: &NodeId, count: usize) -> Vec<NodeId> {
         let Some(member) = self.members.get(id) else {
             return Vec::new();
         };

@@ -129,7 +129,7 @@ impl Protocol {
         let Some(member) = self.cx.members.get(id).filter(|member| member.is_live()) else {
             return;
         };
-        let is_from_zone_peer = self.cx.members.is_neighbour(&accusation.accuser, member);
+        let is_from_zone_peer = self.cx.members.is_zone_peer(&accusation.accuser, member);
 
         // A check that must dial takes a ping timeout, so it begins that much earlier.
         let lead_time = if self.cx.needs_handshake(member) {
@@ -219,8 +219,8 @@ impl Protocol {
             return true;
         }
 
-        let is_zone_peer = self.cx.members.is_neighbour(&self.me, member);
-        let is_first_from_zone = is_zone_peer && !suspicion.is_accused_by_neighbour;
+        let is_zone_peer = self.cx.members.is_zone_peer(&self.me, member);
+        let is_first_from_zone = is_zone_peer && !suspicion.is_accused_by_zone_peer;
         suspicion.is_confirmed() && !is_first_from_zone
     }
 
@@ -385,7 +385,7 @@ fn new_suspicion(
     let accuser = accusation.accuser.clone();
     let mut suspicion = Suspicion::new(accuser, &cx.config, cx.members.live_count(), cx.now.time);
     suspicion.is_reported_dead = accusation.dead;
-    suspicion.is_accused_by_neighbour = is_from_zone_peer;
+    suspicion.is_accused_by_zone_peer = is_from_zone_peer;
 
     // An earlier accusation counts if this node forwarded it to the member, which has been silent
     // since.
@@ -407,7 +407,7 @@ fn add_accuser(cx: &mut Context, accusation: &Accusation, is_from_zone_peer: boo
             return;
         };
         suspicion.is_reported_dead |= accusation.dead;
-        suspicion.is_accused_by_neighbour |= is_from_zone_peer;
+        suspicion.is_accused_by_zone_peer |= is_from_zone_peer;
 
         let is_shortened = suspicion.confirm(accusation.accuser.clone(), cx.now.time);
         if is_shortened {

@@ -59,7 +59,7 @@ impl RecordTable {
     }
 
     /// Marks an entry as spent at `wall_ms`, unless it has a later timestamp.
-    pub(in super::super) fn raise_spent_date(&mut self, source: &NodeId, epoch: u64, wall_ms: u64) {
+    pub(in super::super) fn raise_spent_time(&mut self, source: &NodeId, epoch: u64, wall_ms: u64) {
         if let Some(entry) = self.entry_mut(source, epoch) {
             entry.spent_ms = entry.spent_ms.max(Some(wall_ms));
         }

@@ -23,7 +23,7 @@ const VOLATILE_INTERVAL_BASE: Duration = Duration::from_secs(1);
 const VOLATILE_INTERVAL_PER_BACKEND: Duration = Duration::from_millis(1);
 /// Sticky clients are sent elsewhere ahead of the time at which `--then-close` ends the
 /// connections, so that their last requests finish.
-const STICKY_CUTOFF_LEAD_TIME: Duration = Duration::from_secs(5);
+const STICKY_END_LEAD_TIME: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
 pub(super) struct DesiredState {
@@ -141,7 +141,7 @@ impl DesiredState {
         self.closing.insert(view.name.clone(), (delay, since));
 
         let remaining = delay.saturating_sub(since.elapsed());
-        desired.is_sticky_cut_off = desired.is_ordered() && remaining <= STICKY_CUTOFF_LEAD_TIME;
+        desired.is_sticky_time_over = desired.is_ordered() && remaining <= STICKY_END_LEAD_TIME;
         desired.is_closing = desired.is_ordered() && remaining.is_zero();
     }
 }
@@ -162,7 +162,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn sticky_clients_are_cut_off_some_seconds_before_connections_are_closed() {
+    async fn sticky_clients_are_sent_elsewhere_some_seconds_before_connections_are_closed() {
         let order = json!({
             "id": "1", "given_through": "lb-1", "given_at": std::time::SystemTime::UNIX_EPOCH,
             "drain": { "proxy_name": "", "close_after_ms": 7_000 },
@@ -184,7 +184,7 @@ mod tests {
 
             let phase = if desired.is_closing {
                 'c'
-            } else if desired.is_sticky_cut_off {
+            } else if desired.is_sticky_time_over {
                 's'
             } else {
                 '.'

@@ -46,7 +46,7 @@ pub(super) struct DesiredBackend {
     /// A drain is active, even if this node holds it back.
     pub(super) has_drain: bool,
     /// The drain's time for sticky clients is over.
-    pub(super) is_sticky_cut_off: bool,
+    pub(super) is_sticky_time_over: bool,
     /// The drain's time for open connections is over.
     pub(super) is_closing: bool,
     pub(super) below_floor: bool,
@@ -127,7 +127,7 @@ impl DesiredBackend {
             weight: entry.weight,
             scope_weight: None,
             has_drain: view.drain.is_some(),
-            is_sticky_cut_off: false,
+            is_sticky_time_over: false,
             is_closing: false,
             below_floor,
             awaits_check: view.awaits_check,

@@ -141,7 +141,7 @@ impl Scopes {
                     backend.state = order.state;
                     backend.reason.clone_from(&order.reason);
                 }
-                backend.is_sticky_cut_off |= order.is_sticky_cut_off;
+                backend.is_sticky_time_over |= order.is_sticky_time_over;
                 backend.is_closing |= order.is_closing;
             }
         }

@@ -689,7 +689,7 @@ mod tests {
     }
 
     #[test]
-    fn a_small_terminal_shows_the_whole_summary_and_the_worst_nodes_with_their_age() {
+    fn a_small_terminal_shows_the_full_summary_and_the_worst_nodes_with_their_age() {
         let text = "Zone lon does not answer (10 nodes); 1 node dead: lb-30; 2 backends down: web-1, web-2";
         let view = TopView {
             summary: from_json(json!({ "level": "bad", "text": text })),
@@ -709,7 +709,7 @@ mod tests {
     }
 
     #[test]
-    fn a_terminal_leads_with_the_headline_and_a_pipe_with_the_whole_summary() {
+    fn a_terminal_leads_with_the_headline_and_a_pipe_with_the_full_summary() {
         let text = "1 node dead: lb-3; no backend takes requests";
         let summary =
             from_json(json!({ "level": "bad", "text": text, "headline": "No backend is ready" }));

@@ -71,7 +71,7 @@ enum TurnPhase {
     TakenOut,
     Undrained,
     /// Every balancer has used the backend, and the client still checks it.
-    OnTrial,
+    BeingChecked,
     Done,
     /// The backend went down after its return, and the client has been notified.
     Failed,
@@ -263,7 +263,7 @@ impl ClaimedRoll {
         }
 
         if let Some(first_drain) = open_drains.first() {
-            let Some(notes) = self.try_cut_short(selector, &open_drains).await? else {
+            let Some(notes) = self.poll_then_close(selector, &open_drains).await? else {
                 return Ok(RollAnswer::waiting(&first_drain.reason));
             };
             answer.is_cut_short = !notes.is_empty();
@@ -287,7 +287,7 @@ impl ClaimedRoll {
 
     /// Describes the open connections, if the time of `--then-close` is over and only they keep
     /// these drains from completing.
-    async fn try_cut_short(
+    async fn poll_then_close(
         &mut self,
         selector: &str,
         drains: &[PendingDrain],

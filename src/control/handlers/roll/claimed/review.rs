@@ -23,7 +23,7 @@ impl ClaimedRoll {
         let fleet_servers = FleetServers::read(&service).await?;
 
         let phase = if self.turn(selector)?.has_read_addresses {
-            TurnPhase::OnTrial
+            TurnPhase::BeingChecked
         } else {
             TurnPhase::Done
         };
@@ -55,7 +55,7 @@ impl ClaimedRoll {
         let mut turns = Vec::new();
         let mut first_cause = None;
         for turn in self.turns.values_mut() {
-            if !matches!(turn.phase, TurnPhase::OnTrial | TurnPhase::Done) {
+            if !matches!(turn.phase, TurnPhase::BeingChecked | TurnPhase::Done) {
                 continue;
             }
             let Some(cause) = down_reason(&turn.resolved, fleet_servers) else {

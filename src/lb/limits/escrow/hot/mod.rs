@@ -197,7 +197,7 @@ impl HotKey {
     }
 
     fn allow(&mut self, cost: f64) -> Decision {
-        let are_levels_equal = self.is_pooled();
+        let are_levels_equal = self.equalises_levels();
         let level = if are_levels_equal {
             self.account.level() / self.account.home()
         } else {
@@ -279,15 +279,16 @@ impl HotKey {
     }
 
     /// Whether the nodes keep their buckets equally full instead of lending.
-    fn is_pooled(&self) -> bool {
+    fn equalises_levels(&self) -> bool {
         let params = self.account.params();
-        !self.account.has_loans() && params.is_pooled(self.account.home(), self.demand.cost())
+        !self.account.has_loans()
+            && params.equalises_levels(self.account.home(), self.demand.cost())
     }
 
     /// Whether this bucket shows the fleet's level: the nodes equalise their levels, and no round
     /// is outstanding.
     fn shows_fleet_level(&self) -> bool {
-        self.is_pooled() && !self.wants_tokens && !self.peers.is_in_round(self.account.now())
+        self.equalises_levels() && !self.wants_tokens && !self.peers.is_in_round(self.account.now())
     }
 
     fn count_denial(&mut self) {

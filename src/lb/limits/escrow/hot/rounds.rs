@@ -37,7 +37,7 @@ impl HotKey {
             return None;
         }
 
-        let is_urgent = self.wants_tokens && (self.waiting_cost > 0 || self.is_pooled());
+        let is_urgent = self.wants_tokens && (self.waiting_cost > 0 || self.equalises_levels());
         let delay = if is_urgent {
             URGENT_ROUND_DELAY
         } else {
@@ -236,7 +236,7 @@ impl HotKey {
 
         let mut requests = Vec::with_capacity(loans.len());
         for ((_, position), &(_, desired)) in self.peers.positions().zip(loans) {
-            let (draw, tokens) = if self.is_pooled() {
+            let (draw, tokens) = if self.equalises_levels() {
                 (Draw::Even, free_capacity)
             } else if self.waiting_cost > 0 && is_spare_scarce {
                 let tokens = missing.min(free_capacity) * position.free_tokens() / total_free;
@@ -268,7 +268,8 @@ impl HotKey {
         // A node that requests tokens keeps its capacity. If the plan gives this node none, its
         // request would block the nodes that the plan prefers.
         let params = self.account.params();
-        let has_no_planned_share = self.waiting_cost > 0 && !self.is_pooled() && need.size <= 0.0;
+        let has_no_planned_share =
+            self.waiting_cost > 0 && !self.equalises_levels() && need.size <= 0.0;
         if !params.is_rate() || has_no_planned_share {
             return 0.0;
         }
@@ -341,7 +342,7 @@ impl HotKey {
             // While requests are expected, a node wants half as many leases again, and one more.
             let further_leases = cost * (open_leases / 2.0 + 1.0).floor();
             (open_leases, further_leases.max(self.waiting_cost as f64))
-        } else if cost <= 0.0 || self.is_pooled() {
+        } else if cost <= 0.0 || self.equalises_levels() {
             (0.0, 0.0)
         } else if params.may_overdraw(home, cost) {
             let quarter_of_share = home * params.size / 4.0;

@@ -137,7 +137,7 @@ fn check_rate_under_random_faults(seed: u64) {
         let node = world.rng.usize(1..10);
         match world.rng.u8(..7) {
             0 => world.kill(node),
-            1 | 2 if world.has_neighbour(node) => world.start(node),
+            1 | 2 if world.has_reachable_peer(node) => world.start(node),
             _ => disturb_network(world),
         }
 

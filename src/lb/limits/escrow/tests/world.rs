@@ -129,8 +129,8 @@ impl EscrowWorld {
     }
 
     /// Whether a process that starts here would find a peer.
-    pub(super) fn has_neighbour(&self, node: usize) -> bool {
-        self.neighbours(node).next().is_some()
+    pub(super) fn has_reachable_peer(&self, node: usize) -> bool {
+        self.reachable_peers(node).next().is_some()
     }
 
     pub(super) fn stats(&self, node: usize) -> LimitStats {
@@ -352,10 +352,10 @@ impl EscrowWorld {
     /// view.
     fn update_view(&mut self, node: usize) {
         let mut updates: Vec<_> = self
-            .neighbours(node)
+            .reachable_peers(node)
             .map(|(id, peer)| (id, (peer.allocator.claim(), self.now)))
             .collect();
-        if let Some((_, peer)) = self.neighbours(node).next() {
+        if let Some((_, peer)) = self.reachable_peers(node).next() {
             updates.extend(peer.view.clone());
         }
 
@@ -388,7 +388,7 @@ impl EscrowWorld {
         claims
     }
 
-    fn neighbours(&self, node: usize) -> impl Iterator<Item = (usize, &Process)> {
+    fn reachable_peers(&self, node: usize) -> impl Iterator<Item = (usize, &Process)> {
         let processes = self.nodes.iter().map(|(id, process)| (*id, process));
         processes.filter(move |(id, peer)| {
             *id != node && peer.paused_until <= self.now && self.are_connected(node, *id)

@@ -72,7 +72,7 @@ pub(crate) struct KeeperProtocol {
     /// The tasks that wait, by the time at which they are due.
     postponed: BTreeMap<MonoTime, Vec<KeeperTask>>,
     /// The time of this node's sync, or of the last initial snapshot.
-    seeded_at: MonoTime,
+    last_seeding_at: MonoTime,
     /// The last time at which halves were needed; `None` unless the store may have some.
     halves_needed_at: Option<MonoTime>,
 }
@@ -86,7 +86,7 @@ impl KeeperProtocol {
             slots: vec![SlotState::default(); SLOTS],
             peers: SmallMap::new(),
             postponed: BTreeMap::new(),
-            seeded_at: MonoTime::ZERO,
+            last_seeding_at: MonoTime::ZERO,
             halves_needed_at: None,
         }
     }
@@ -104,16 +104,16 @@ impl KeeperProtocol {
             .iter()
             .filter(|candidate| candidate.candidacy.is_seeded)
             .filter_map(|candidate| self.peers.get(&candidate.run));
-        !seeded_peers.any(|peer| self.expects_seed_from(peer, now))
+        !seeded_peers.any(|peer| self.expects_snapshots_from(peer, now))
     }
 
-    fn expects_seed_from(&self, peer: &KeeperPeer, now: MonoTime) -> bool {
+    fn expects_snapshots_from(&self, peer: &KeeperPeer, now: MonoTime) -> bool {
         let timeout = if peer.is_down {
             DOWN_PEER_SEEDING_TIMEOUT
         } else {
             SEEDING_TIMEOUT
         };
-        !peer.has_seeded_us && now < self.seeded_at + timeout
+        !peer.has_sent_initial_snapshots && now < self.last_seeding_at + timeout
     }
 
     /// Begins to send the peers all that they are missing, before a leave.
@@ -137,7 +137,7 @@ impl KeeperProtocol {
 
         if self.needs_halves() {
             self.halves_needed_at = Some(now);
-        } else if now > last_needed_at.max(self.seeded_at) + HALVES_TTL {
+        } else if now > last_needed_at.max(self.last_seeding_at) + HALVES_TTL {
             self.halves_needed_at = None;
             self.store.drop_halves();
         }
@@ -149,7 +149,7 @@ impl KeeperProtocol {
         }
 
         let mut peers = self.peers.values();
-        peers.any(|peer| peer.is_down || !peer.seeds.is_empty())
+        peers.any(|peer| peer.is_down || !peer.initial_slots.is_empty())
     }
 
     pub(crate) fn has_down_peer(&self) -> bool {
@@ -232,7 +232,7 @@ impl KeeperProtocol {
             } => {
                 let has_more_to_come = seeded.is_none();
                 if has_more_to_come && !snapshots.is_empty() {
-                    self.seeded_at = now;
+                    self.last_seeding_at = now;
                 }
 
                 for snapshot in &snapshots {
@@ -242,7 +242,7 @@ impl KeeperProtocol {
                 self.apply_shares(shares);
 
                 if let Some(peer) = from.and_then(|from| self.peers.get_mut(&from)) {
-                    peer.has_seeded_us = seeded == self.local_run;
+                    peer.has_sent_initial_snapshots = seeded == self.local_run;
                 }
                 Vec::new()
             }
@@ -448,6 +448,6 @@ fn requeue_snapshots(peer: &mut KeeperPeer, snapshots: &[BucketSnapshot], slots:
 
     let only_empty = false;
     for slot in slots {
-        peer.seeds.insert(slot, only_empty);
+        peer.initial_slots.insert(slot, only_empty);
     }
 }

@@ -26,7 +26,7 @@ impl KeeperProtocol {
         }
         // The timeout for initial snapshots runs only once this run knows all nodes.
         if is_new_run || !self.candidates.is_complete {
-            self.seeded_at = now;
+            self.last_seeding_at = now;
         }
         self.candidates = candidates;
 
@@ -85,18 +85,18 @@ impl KeeperProtocol {
             slot.half = if is_keeper_silent { 2 } else { 1 };
 
             if new_replicas.keeper == Some(local_run) {
-                seed_new_followers(&mut self.peers, index, &old_replicas, new_replicas);
+                queue_for_new_followers(&mut self.peers, index, &old_replicas, new_replicas);
 
                 // Every new peer learns which buckets are empty, so that it denies their keys too.
                 let only_empty = true;
                 for to in new_peers {
-                    queue_seed(&mut self.peers, *to, index, only_empty);
+                    queue_initial_snapshots(&mut self.peers, *to, index, only_empty);
                 }
             } else if new_replicas.keeper != old_replicas.keeper
                 && let Some(keeper) = new_replicas.keeper
             {
                 let only_empty = false;
-                queue_seed(&mut self.peers, keeper, index, only_empty);
+                queue_initial_snapshots(&mut self.peers, keeper, index, only_empty);
             }
         }
     }
@@ -127,7 +127,7 @@ impl KeeperProtocol {
             if slot.successor != successor
                 && let Some(peer) = successor.and_then(|run| self.peers.get_mut(&run))
             {
-                peer.seeds.insert(index, only_empty);
+                peer.initial_slots.insert(index, only_empty);
             }
             slot.successor = successor;
 
@@ -137,7 +137,7 @@ impl KeeperProtocol {
             } else if let Some(peer) = deciding_peer {
                 // The new decider needs the buckets that this node has kept for it meanwhile.
                 if was_substitute {
-                    peer.seeds.insert(index, only_empty);
+                    peer.initial_slots.insert(index, only_empty);
                 }
                 SlotRoute::Peer(peer.round_trip())
             } else if is_alone {
@@ -155,7 +155,7 @@ impl KeeperProtocol {
 }
 
 /// Queues a slot's buckets for the followers that have not been getting this keeper's copies.
-fn seed_new_followers(
+fn queue_for_new_followers(
     peers: &mut SmallMap<RunId, KeeperPeer>,
     slot: usize,
     old_replicas: &SlotReplicas,
@@ -166,16 +166,21 @@ fn seed_new_followers(
         let has_copies = is_same_keeper && old_replicas.followers().any(|run| run == to);
         if !has_copies {
             let only_empty = false;
-            queue_seed(peers, to, slot, only_empty);
+            queue_initial_snapshots(peers, to, slot, only_empty);
         }
     }
 }
 
 /// Queues initial snapshots of a slot's buckets for a peer: of all, or only of those that are out
 /// of tokens. If both are queued, all are sent.
-fn queue_seed(peers: &mut SmallMap<RunId, KeeperPeer>, to: RunId, slot: usize, only_empty: bool) {
+fn queue_initial_snapshots(
+    peers: &mut SmallMap<RunId, KeeperPeer>,
+    to: RunId,
+    slot: usize,
+    only_empty: bool,
+) {
     if let Some(peer) = peers.get_mut(&to) {
-        let is_only_empty = peer.seeds.entry(slot).or_insert(only_empty);
+        let is_only_empty = peer.initial_slots.entry(slot).or_insert(only_empty);
         *is_only_empty &= only_empty;
     }
 }

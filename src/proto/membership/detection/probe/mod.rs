@@ -67,7 +67,7 @@ pub(in crate::proto) enum PingPurpose {
     /// A ping to the control group of this suspect's last check.
     CheckControl(NodeId),
     /// A ping to another member of this suspect's remote zone.
-    CheckNeighbour(NodeId),
+    CheckZonePeer(NodeId),
 }
 
 impl Prober {
@@ -83,7 +83,7 @@ impl Prober {
     pub(super) fn cancel_check_pings(&mut self, suspect: &NodeId) {
         self.pings.retain(|_, ping| match &ping.purpose {
             PingPurpose::CheckSuspect => ping.to != *suspect,
-            PingPurpose::CheckControl(id) | PingPurpose::CheckNeighbour(id) => id != suspect,
+            PingPurpose::CheckControl(id) | PingPurpose::CheckZonePeer(id) => id != suspect,
             _ => true,
         });
     }

@@ -115,7 +115,7 @@ impl Protocol {
             }
             PingPurpose::Solicited => self.cx.io.timers.clear(&Timer::SolicitEnd(ack.seq)),
             // `on_direct_message` has already ended the suspicion or marked the zone as reachable.
-            PingPurpose::Liveness | PingPurpose::CheckSuspect | PingPurpose::CheckNeighbour(_) => {}
+            PingPurpose::Liveness | PingPurpose::CheckSuspect | PingPurpose::CheckZonePeer(_) => {}
             PingPurpose::CheckControl(suspect) => self.swim.last_checks.on_control_ack(&suspect),
         }
     }

@@ -88,7 +88,7 @@ pub(super) struct Section {
     /// A server has `on-marked-down`, whose only action is `shutdown-sessions`.
     pub(super) shuts_sessions_down: bool,
     /// The `init-addr` of the section's slots does not begin with `last`.
-    pub(super) forgets_slots: bool,
+    pub(super) loses_slot_addresses: bool,
 }
 
 #[derive(Default)]
@@ -370,7 +370,7 @@ impl Section {
             let applies_to_slots =
                 words[0] == "default-server" || words.iter().any(|word| word.contains(".invalid"));
             if applies_to_slots {
-                self.forgets_slots = !methods.starts_with("last");
+                self.loses_slot_addresses = !methods.starts_with("last");
             }
         }
     }

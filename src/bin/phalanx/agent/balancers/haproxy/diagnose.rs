@@ -216,7 +216,7 @@ fn section_problems(
 
     let has_slots = slots.clone().next().is_some();
     let has_slot_without_host_name = any_slot(|row| row.host_name().is_none());
-    if has_slot_without_host_name || (section.forgets_slots && has_slots) {
+    if has_slot_without_host_name || (section.loses_slot_addresses && has_slots) {
         problems.push(
             "has slots without a dummy host name and `init-addr last,127.0.0.1`, so a reload loses their addresses"
                 .into(),

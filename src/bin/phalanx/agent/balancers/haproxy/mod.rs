@@ -417,17 +417,17 @@ impl HaProxy {
         let sticky_timeout = self.settings.sticky_timeout();
         let due_for_maint =
             self.sticky
-                .update_cut_off(&self.runtime, sticky_timeout, is_ordered_to_maint);
+                .update_due_for_maint(&self.runtime, sticky_timeout, is_ordered_to_maint);
 
         let Bridge { node, scopes, .. } = &self.bridge;
         let inputs = PlanInputs {
             backends: self.bridge.desired_backends(),
             scopes,
-            sticky_cut_off: &due_for_maint,
+            due_for_maint: &due_for_maint,
             settings: &self.settings,
             config: &self.config,
             may_close_connections: self.sticky.may_maintenance_close_connections(),
-            is_new: is_fresh_start,
+            is_fresh_start,
             excluded_by_health: &|servers| excluded_by_fleet(node, servers),
         };
         self.plan = if may_steer {

@@ -80,7 +80,7 @@ fn is_haproxy(arguments: &[String]) -> bool {
 
 /// Whether the process that has opened a socket is HAProxy, and not a relay. A master executes
 /// itself again just as its new worker begins to answer, and has no command line meanwhile.
-fn is_own_listener(arguments: &[String]) -> bool {
+fn is_haproxy_listener(arguments: &[String]) -> bool {
     arguments.is_empty() || is_haproxy(arguments)
 }
 
@@ -127,7 +127,7 @@ impl HaProxyProcesses {
         let mut identified = Vec::from_iter(by_id);
         for socket in self.master.iter().chain([&settings.socket]) {
             let opener = listener_pid(socket).await.and_then(HostProcess::from_id);
-            identified.extend(opener.filter(|process| is_own_listener(&process.arguments())));
+            identified.extend(opener.filter(|process| is_haproxy_listener(&process.arguments())));
         }
 
         let name = self.process_name(&identified);
@@ -465,9 +465,9 @@ mod tests {
         let master = ["lb", "-W", "-f", "lb.cfg"].map(String::from);
         let relay = ["socat", "unix-listen:lb.sock"].map(String::from);
 
-        assert!(is_own_listener(&[]));
-        assert!(is_own_listener(&master));
-        assert!(!is_own_listener(&relay));
+        assert!(is_haproxy_listener(&[]));
+        assert!(is_haproxy_listener(&master));
+        assert!(!is_haproxy_listener(&relay));
     }
 
     #[test]

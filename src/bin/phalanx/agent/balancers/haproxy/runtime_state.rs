@@ -46,12 +46,12 @@ pub(super) struct Row {
     forced_numbers: [u32; 2],
     ip: Option<IpAddr>,
     port: u32,
-    admin: u32,
+    admin_bits: u32,
     pub(super) weight: u32,
     /// The weight in HAProxy's configuration.
     pub(super) initial_weight: u32,
-    check: u32,
-    agent: u32,
+    check_bits: u32,
+    agent_check_bits: u32,
     host_name: Option<Box<str>>,
     srv_record: Option<Box<str>>,
 }
@@ -113,11 +113,11 @@ impl Row {
             ),
             numbers: [number(column::BE_ID), number(column::SRV_ID)],
             ip: fields[column::SRV_ADDR].parse().ok(),
-            admin: number(column::SRV_ADMIN_STATE),
+            admin_bits: number(column::SRV_ADMIN_STATE),
             weight: number(column::SRV_UWEIGHT),
             initial_weight: number(column::SRV_IWEIGHT),
-            check: number(column::SRV_CHECK_STATE) & ENABLED,
-            agent: number(column::SRV_AGENT_STATE),
+            check_bits: number(column::SRV_CHECK_STATE) & ENABLED,
+            agent_check_bits: number(column::SRV_AGENT_STATE),
             forced_numbers: [
                 number(column::BK_F_FORCED_ID),
                 number(column::SRV_F_FORCED_ID),
@@ -141,7 +141,7 @@ impl Row {
     }
 
     pub(super) fn admin_state(&self) -> AdminState {
-        match self.admin {
+        match self.admin_bits {
             bits if bits & admin::FORCED_MAINT != 0 => AdminState::Maint,
             bits if bits & admin::FORCED_DRAIN != 0 => AdminState::Drain,
             _ => AdminState::Ready,
@@ -150,12 +150,12 @@ impl Row {
 
     /// Whether the server's line says `disabled`.
     pub(super) fn is_disabled(&self) -> bool {
-        self.admin & admin::CONFIGURED_MAINT != 0
+        self.admin_bits & admin::CONFIGURED_MAINT != 0
     }
 
     /// Whether HAProxy keeps the server in maintenance because its name does not resolve.
     pub(super) fn is_unresolved(&self) -> bool {
-        self.admin & admin::UNRESOLVED != 0
+        self.admin_bits & admin::UNRESOLVED != 0
     }
 
     /// Whether the server is currently not part of its pool: it is `disabled`, or an unfilled
@@ -194,35 +194,35 @@ impl Row {
 
     /// Whether checks are enabled, even if maintenance has paused them.
     pub(super) fn has_checks(&self) -> bool {
-        self.check & ENABLED != 0
+        self.check_bits & ENABLED != 0
     }
 
     pub(super) fn has_agent_check(&self) -> bool {
-        self.agent & CONFIGURED != 0
+        self.agent_check_bits & CONFIGURED != 0
     }
 
     pub(super) fn is_agent_check_on(&self) -> bool {
-        self.agent & ENABLED != 0
+        self.agent_check_bits & ENABLED != 0
     }
 
     /// Whether an `agent-check` may still answer `ready`, which ends any drain.
     pub(super) fn may_agent_check_reopen(&self) -> bool {
-        self.agent & (ENABLED | IN_PROGRESS) != 0
+        self.agent_check_bits & (ENABLED | IN_PROGRESS) != 0
     }
 
     pub(super) fn set_agent_check(&mut self, is_on: bool) {
         if is_on {
-            self.agent |= ENABLED;
+            self.agent_check_bits |= ENABLED;
         } else {
-            self.agent &= !ENABLED;
+            self.agent_check_bits &= !ENABLED;
         }
     }
 
     /// The row without the fields that change with every check.
     pub(super) fn stable_line(&self) -> String {
         let is_down = false;
-        let agent = self.agent & (CONFIGURED | ENABLED);
-        self.unchecked_line(is_down, self.check, agent)
+        let agent = self.agent_check_bits & (CONFIGURED | ENABLED);
+        self.unchecked_line(is_down, self.check_bits, agent)
     }
 
     /// The row with these states of its check and its `agent-check`. Their other fields say "not
@@ -233,7 +233,7 @@ impl Row {
         let Self {
             id: (pool, name),
             numbers: [section, server],
-            admin,
+            admin_bits: admin,
             weight,
             initial_weight,
             port,
@@ -261,7 +261,7 @@ impl Row {
         is_down: bool,
     ) -> String {
         let mut row = self.clone();
-        row.admin = self.admin & admin::CONFIGURED_MAINT;
+        row.admin_bits = self.admin_bits & admin::CONFIGURED_MAINT;
         row.set_admin_state(state);
         row.weight = weight.unwrap_or(self.initial_weight);
 
@@ -287,13 +287,13 @@ impl Row {
     }
 
     pub(super) fn set_admin_state(&mut self, state: AdminState) {
-        let other_bits = self.admin & !(admin::FORCED_MAINT | admin::FORCED_DRAIN);
+        let other_bits = self.admin_bits & !(admin::FORCED_MAINT | admin::FORCED_DRAIN);
         let forced = match state {
             AdminState::Ready => 0,
             AdminState::Drain => admin::FORCED_DRAIN,
             AdminState::Maint => admin::FORCED_MAINT,
         };
-        self.admin = other_bits | forced;
+        self.admin_bits = other_bits | forced;
     }
 
     pub(super) fn set_address(&mut self, address: SocketAddr) {

@@ -45,7 +45,7 @@ impl StickyClients {
     /// Tracks which draining servers have had requests, and returns those for which a drain now
     /// means maintenance. `is_ordered_to_maint` returns whether phalanx has put a server into
     /// maintenance.
-    pub(super) fn update_cut_off(
+    pub(super) fn update_due_for_maint(
         &mut self,
         runtime: &RuntimeState,
         timeout: Duration,

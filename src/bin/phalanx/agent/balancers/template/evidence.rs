@@ -115,7 +115,7 @@ impl TemplateDriver {
     /// Fails unless the balancer reads the target file itself, nginx's `accepting` workers are new,
     /// and the `loaded` URL shows the revision.
     async fn check_loaded(&self, accepting: &BTreeSet<u32>) -> Result<(), String> {
-        let Some(request) = self.load.pending_offer() else {
+        let Some(request) = self.load.pending_request() else {
             return Ok(());
         };
 
@@ -146,7 +146,7 @@ impl TemplateDriver {
         self.backends
             .iter()
             .flatten()
-            .filter(|backend| !backend.is_ordered() || self.trials.ignores_drain(&backend.name))
+            .filter(|backend| !backend.is_ordered() || self.dry_runs.ignores_drain(&backend.name))
             .map(|backend| backend.name.clone())
             .collect()
     }
@@ -225,7 +225,7 @@ impl TemplateDriver {
 
     /// Whether a verdict excludes the backend, or the balancer has not loaded a file with it.
     fn is_left_out(&self, backend: &DesiredBackend) -> bool {
-        let is_excluded = backend.is_unhealthy() && !self.trials.ignores_drain(&backend.name);
+        let is_excluded = backend.is_unhealthy() && !self.dry_runs.ignores_drain(&backend.name);
         is_excluded || !self.load.has_loaded(&backend.name)
     }
 
@@ -299,7 +299,7 @@ impl TemplateDriver {
             return Gate::Unknown(reason);
         }
 
-        if self.trials.ignores_drain(name) {
+        if self.dry_runs.ignores_drain(name) {
             let reason = "the template has it in the file whether it is drained or not; let it test `.down`, \
                  or set `balancer = false` if no balancer reads the file";
             return Gate::Unknown(reason.into());
@@ -313,7 +313,7 @@ impl TemplateDriver {
             return Gate::Unknown(reason);
         }
 
-        if self.trials.backends_without_address.contains(name) {
+        if self.dry_runs.backends_without_address.contains(name) {
             return self.gate_without_address();
         }
 

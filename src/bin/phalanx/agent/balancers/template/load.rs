@@ -33,9 +33,9 @@ enum Stage {
     #[default]
     Unknown,
     /// The balancer has been instructed to load a file, and the evidence has not arrived yet.
-    Offered(Offer),
+    Requested(ReloadRequest),
     /// The evidence is overdue, but may still arrive.
-    Rejected(Offer),
+    Rejected(ReloadRequest),
     /// The evidence has arrived. Until this time, a request that was in flight may not have its
     /// connection yet.
     Confirmed(Instant),
@@ -43,18 +43,18 @@ enum Stage {
 }
 
 /// A file that the balancer has been instructed to load.
-pub(super) struct Offer {
+pub(super) struct ReloadRequest {
     pub(super) contents: String,
     /// nginx's workers from before the reload.
     pub(super) old_workers: BTreeSet<u32>,
-    offered_at: Instant,
+    requested_at: Instant,
     /// The time for which the balancer may still use its old file, whatever the evidence.
     grace_period: Duration,
 }
 
-impl Offer {
+impl ReloadRequest {
     fn is_overdue(&self, now: Instant) -> bool {
-        now >= self.offered_at + LOAD_TIMEOUT
+        now >= self.requested_at + LOAD_TIMEOUT
     }
 }
 
@@ -71,7 +71,7 @@ impl FileLoad {
     pub(super) fn is_reload_due(&self, contents: &str, is_stale: bool, now: Instant) -> bool {
         // While nginx replaces its workers, the workers of a second reload could not be
         // distinguished from those of the first.
-        if let Stage::Offered(request) = &self.stage {
+        if let Stage::Requested(request) = &self.stage {
             return is_stale && request.old_workers.is_empty();
         }
 
@@ -91,17 +91,17 @@ impl FileLoad {
     }
 
     /// Records that the balancer has been instructed to load these contents.
-    pub(super) fn offer(
+    pub(super) fn on_reload_requested(
         &mut self,
         contents: String,
         old_workers: BTreeSet<u32>,
         grace_period: Duration,
         now: Instant,
     ) {
-        self.stage = Stage::Offered(Offer {
+        self.stage = Stage::Requested(ReloadRequest {
             contents,
             old_workers,
-            offered_at: now,
+            requested_at: now,
             grace_period,
         });
     }
@@ -124,9 +124,9 @@ impl FileLoad {
     }
 
     /// The reload request for which evidence is missing.
-    pub(super) const fn pending_offer(&self) -> Option<&Offer> {
+    pub(super) const fn pending_request(&self) -> Option<&ReloadRequest> {
         match &self.stage {
-            Stage::Offered(request) | Stage::Rejected(request) => Some(request),
+            Stage::Requested(request) | Stage::Rejected(request) => Some(request),
             _ => None,
         }
     }
@@ -135,11 +135,11 @@ impl FileLoad {
     /// it is missing.
     pub(super) fn on_inspection(&mut self, evidence: Result<(), String>, started_at: Instant) {
         self.stage = match (std::mem::take(&mut self.stage), evidence) {
-            (Stage::Offered(request) | Stage::Rejected(request), Ok(())) => {
+            (Stage::Requested(request) | Stage::Rejected(request), Ok(())) => {
                 self.failure = None;
-                Stage::Confirmed(request.offered_at + request.grace_period)
+                Stage::Confirmed(request.requested_at + request.grace_period)
             }
-            (Stage::Offered(request), Err(reason)) if request.is_overdue(started_at) => {
+            (Stage::Requested(request), Err(reason)) if request.is_overdue(started_at) => {
                 self.on_failure(&request.contents, reason, started_at);
                 Stage::Rejected(request)
             }
@@ -178,7 +178,7 @@ impl FileLoad {
             return false;
         }
 
-        match self.pending_offer() {
+        match self.pending_request() {
             // While nginx's old workers are not yet replaced, it may still reject the file.
             Some(request) => request.old_workers.is_empty(),
             None => true,

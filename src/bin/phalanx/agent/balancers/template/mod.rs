@@ -7,6 +7,7 @@
 //! A verdict is the fleet's decision that a backend is unhealthy. The neutral file is the file as
 //! it would be without verdicts.
 
+mod dry_runs;
 mod evidence;
 mod language;
 mod load;
@@ -16,7 +17,6 @@ mod nginx_workers;
 mod process_finder;
 mod settings;
 mod source;
-mod trials;
 
 use std::{collections::BTreeSet, io, ops::Range, path::PathBuf, sync::Arc, time::Duration};
 
@@ -26,10 +26,10 @@ use tokio::time::Instant;
 
 pub(in crate::agent) use self::settings::TemplateSettings;
 use self::{
+    dry_runs::TemplateDryRuns,
     load::FileLoad,
     process_finder::{ProcessFinder, SearchUncertainty},
     source::TemplateSource,
-    trials::TrialRenderings,
 };
 use crate::{
     agent::{
@@ -75,7 +75,7 @@ pub(super) struct TemplateDriver {
     /// no template.
     contents: Result<Option<String>, String>,
     rendered_at: Instant,
-    trials: TrialRenderings,
+    dry_runs: TemplateDryRuns,
     /// Whether the file has the contents rendered from the fleet's current state, and its check has
     /// passed.
     is_written: bool,
@@ -100,7 +100,7 @@ impl TemplateDriver {
             backends: None,
             contents: Ok(None),
             rendered_at: clock::now(),
-            trials: TrialRenderings::default(),
+            dry_runs: TemplateDryRuns::default(),
             is_written: false,
             load: FileLoad::default(),
             next_reload_at: clock::now(),
@@ -337,7 +337,7 @@ impl TemplateDriver {
         if self.load.is_untried() {
             let old_workers = BTreeSet::new();
             self.load
-                .offer(contents, old_workers, GRACE_PERIOD_MIN, clock::now());
+                .on_reload_requested(contents, old_workers, GRACE_PERIOD_MIN, clock::now());
         }
 
         Ok(None)
@@ -390,7 +390,7 @@ impl TemplateDriver {
             self.contents.is_err() && self.rendered_at.elapsed() >= RENDER_RETRY_DELAY;
 
         if is_edited {
-            self.trials = TrialRenderings::default();
+            self.dry_runs = TemplateDryRuns::default();
             self.report_pool();
             self.bridge.follow_only_list(self.source.pools());
         }
@@ -539,7 +539,7 @@ impl TemplateDriver {
         tracing::info!(%target, "wrote the file and reloaded its program");
         let now = clock::now();
         self.load
-            .offer(contents.into(), old_workers, grace_period, now);
+            .on_reload_requested(contents.into(), old_workers, grace_period, now);
 
         Ok(())
     }

@@ -45,7 +45,7 @@ pub(super) struct NginxWorkers {
     /// The workers just before the agent's last reload.
     replaced_workers: BTreeSet<HostProcess>,
     /// The masters' files just before the agent's last reload.
-    offered_chains: Vec<IncludeChain>,
+    chains_at_reload: Vec<IncludeChain>,
 }
 
 impl NginxWorkers {
@@ -65,12 +65,12 @@ impl NginxWorkers {
     /// Records the files that the coming reload will read.
     pub(super) fn on_reload(&mut self, accepting: &BTreeSet<HostProcess>, target: &Path) {
         self.replaced_workers.clone_from(accepting);
-        self.offered_chains.clear();
+        self.chains_at_reload.clear();
 
         let masters: BTreeSet<_> = accepting.iter().copied().filter_map(master_of).collect();
         for master in masters {
             if let Inclusion::Direct(chain) = nginx::inclusion(master, target) {
-                self.offered_chains.push(chain);
+                self.chains_at_reload.push(chain);
             }
         }
     }
@@ -147,7 +147,7 @@ impl NginxWorkers {
     fn started_after(&self, worker: HostProcess, chain: &IncludeChain) -> bool {
         // This needs no clock, so a reload decides it even if a file has a timestamp in the future.
         let follows_reload =
-            self.offered_chains.contains(chain) && !self.replaced_workers.contains(&worker);
+            self.chains_at_reload.contains(chain) && !self.replaced_workers.contains(&worker);
         follows_reload || !chain.has_changed_since(worker.started_at())
     }
 }

@@ -86,7 +86,7 @@ fn a_node_that_joins_does_not_count_a_connection_that_has_closed() {
 }
 
 #[test]
-fn a_dead_agents_counts_leave_the_sums_and_return_if_it_was_only_cut_off() {
+fn a_dead_agents_counts_leave_the_sums_and_return_if_it_was_only_partitioned() {
     let mut fleet = fleet_with_counts();
     for (is_alive, elapsed, requests) in [
         (false, TICK_INTERVAL, 100),

@@ -54,13 +54,13 @@ pub(super) struct PlanInputs<'a> {
     pub(super) backends: &'a DesiredBackends,
     pub(super) scopes: &'a Scopes,
     /// The servers for which a drain means maintenance.
-    pub(super) sticky_cut_off: &'a BTreeSet<ServerId>,
+    pub(super) due_for_maint: &'a BTreeSet<ServerId>,
     pub(super) settings: &'a HaProxySettings,
     pub(super) config: &'a ConfigFiles,
     /// Maintenance may end a server's connections.
     pub(super) may_close_connections: bool,
     /// HAProxy or the agent has started, or a command was lost, since the last plan.
-    pub(super) is_new: bool,
+    pub(super) is_fresh_start: bool,
     /// Returns which servers of a section the fleet's verdicts take out.
     pub(super) excluded_by_health: &'a dyn Fn(&[SectionServer<'_>]) -> Vec<bool>,
 }
@@ -264,7 +264,13 @@ impl Reconciler {
         }
 
         let total = traffic.map_or(0, |traffic| traffic.total);
-        let differences = server.reconcile(row, total, desired, inputs.is_new, &mut plan.commands);
+        let differences = server.reconcile(
+            row,
+            total,
+            desired,
+            inputs.is_fresh_start,
+            &mut plan.commands,
+        );
 
         let state = row.admin_state();
         let applied = &mut server.applied;
@@ -310,7 +316,7 @@ impl Reconciler {
         scratch.fill_slots(runtime, inputs.backends, inputs.settings);
 
         let scratch_inputs = PlanInputs {
-            is_new: true,
+            is_fresh_start: true,
             ..*inputs
         };
         let mut plan = scratch.reconcile(&mut runtime.clone(), &scratch_inputs);
@@ -394,8 +400,8 @@ impl Reconciler {
         let listed_address = listed.and_then(|backend| backend.address);
         let address = self.slots.address_for(&row.id, listed_address);
 
-        let is_due_for_maint = backend.is_some_and(|backend| backend.is_sticky_cut_off)
-            || inputs.sticky_cut_off.contains(&row.id);
+        let is_due_for_maint = backend.is_some_and(|backend| backend.is_sticky_time_over)
+            || inputs.due_for_maint.contains(&row.id);
         let order = backend.and_then(|backend| order_for(backend.state, is_due_for_maint));
 
         // A slot without a backend is off, and one with a backend is on.

@@ -28,7 +28,7 @@ struct Model {
     reconciler: Reconciler,
     config: ConfigFiles,
     may_close_connections: bool,
-    is_new: bool,
+    is_fresh_start: bool,
 }
 
 impl Model {
@@ -45,13 +45,13 @@ impl Model {
             reconciler: Reconciler::default(),
             config: ConfigFiles::from_text("backend web\nserver web-1 $ONE\nserver web-2 $TWO"),
             may_close_connections: false,
-            is_new: true,
+            is_fresh_start: true,
         }
     }
 
     /// Plans once, and returns the commands and the differences.
     fn reconcile(&mut self, backends: &[DesiredBackend]) -> (Vec<String>, Vec<String>) {
-        let is_fresh_start = std::mem::take(&mut self.is_new);
+        let is_fresh_start = std::mem::take(&mut self.is_fresh_start);
         let backends = &backends
             .iter()
             .map(|backend| (backend.name.clone(), backend.clone().into()))
@@ -62,11 +62,11 @@ impl Model {
         let inputs = PlanInputs {
             backends,
             scopes: &Scopes::default(),
-            sticky_cut_off: &BTreeSet::new(),
+            due_for_maint: &BTreeSet::new(),
             settings: &settings(),
             config: &self.config,
             may_close_connections: self.may_close_connections,
-            is_new: is_fresh_start,
+            is_fresh_start,
             excluded_by_health: &exclude_unhealthy,
         };
         let plan = self.reconciler.reconcile(&mut self.runtime, &inputs);
@@ -155,13 +155,13 @@ fn an_order_is_sent_once_and_reverted_when_it_has_ended() {
 }
 
 #[test]
-fn a_server_past_its_sticky_cutoff_goes_to_maintenance_and_keeps_its_connections() {
+fn a_server_past_its_time_for_sticky_clients_goes_to_maintenance_and_keeps_its_connections() {
     let mut haproxy = Model::new();
     haproxy.reconcile(&[]);
     haproxy.traffic("web-2").open = 1;
 
     let past_sticky_time = DesiredBackend {
-        is_sticky_cut_off: true,
+        is_sticky_time_over: true,
         ..backend_in_state("web-2", BackendState::Draining)
     };
     assert_eq!(
@@ -189,7 +189,7 @@ fn a_state_that_an_operator_sets_by_hand_is_reported_and_stays() {
         difference("is in maintenance by hand")
     );
 
-    haproxy.is_new = true; // HAProxy restarts, and keeps the state
+    haproxy.is_fresh_start = true; // HAProxy restarts, and keeps the state
     let draining = [backend_in_state("web-1", BackendState::Draining)];
     assert_eq!(
         haproxy.reconcile(&draining),
@@ -284,7 +284,7 @@ fn maintenance_that_replaces_a_drain_under_zero_warning_does_not_count_as_manual
     haproxy.reconcile(&draining);
 
     haproxy.set_state("web-2", AdminState::Maint);
-    haproxy.is_new = true;
+    haproxy.is_fresh_start = true;
     assert_eq!(
         haproxy.reconcile(&draining),
         commands(&["web-2 state drain"])
@@ -314,7 +314,7 @@ fn orders_are_repeated_after_a_restart_without_a_state_file() {
     haproxy.reconcile(&draining);
 
     haproxy.set_state("web-1", AdminState::Ready);
-    haproxy.is_new = true;
+    haproxy.is_fresh_start = true;
     assert_eq!(
         haproxy.reconcile(&draining),
         commands(&["web-1 state drain"])
@@ -378,7 +378,7 @@ fn a_server_that_was_moved_begins_in_maintenance_until_it_is_moved_again() {
         haproxy.reconciler = reconciler;
         haproxy.runtime.rows[0].set_address("127.0.0.1:42001".parse().unwrap());
         haproxy.set_state("web-1", AdminState::Maint);
-        haproxy.is_new = true;
+        haproxy.is_fresh_start = true;
 
         let expected = commands(&["web-1 addr 10.0.0.1 port 80", "web-1 state ready"]);
         assert_eq!(haproxy.reconcile(&backends), expected);
@@ -392,7 +392,7 @@ fn an_undrain_that_races_with_a_reload_is_repeated() {
     haproxy.reconcile(&[]);
 
     haproxy.set_state("web-1", AdminState::Drain);
-    haproxy.is_new = true;
+    haproxy.is_fresh_start = true;
     assert_eq!(haproxy.reconcile(&[]), commands(&["web-1 state ready"]));
 }
 

@@ -38,9 +38,9 @@ pub(super) const FIELDS: [&str; 14] = [
 ];
 /// The placeholder for every name in a dry run, which renders a template when it is compiled. No
 /// real name contains it.
-pub(super) const SAMPLE: &str = "\0";
-/// The pool of the placeholder backend. It begins with `SAMPLE`.
-pub(super) const SAMPLE_POOL: &str = "\0pool";
+pub(super) const PLACEHOLDER_NAME: &str = "\0";
+/// The pool of the placeholder backend. It begins with `PLACEHOLDER_NAME`.
+pub(super) const PLACEHOLDER_POOL: &str = "\0pool";
 
 /// A backend in one of its pools. The default is a backend that the fleet does not know.
 #[derive(Clone, Debug, Default)]
@@ -60,11 +60,11 @@ pub(in super::super) struct TemplateRow {
 
 impl TemplateRow {
     /// The only backend of a dry run. Its address is reserved for documentation.
-    pub(super) fn sample() -> Self {
+    pub(super) fn placeholder() -> Self {
         Self {
-            name: SAMPLE.into(),
-            zone: SAMPLE.into(),
-            pool: SAMPLE_POOL.into(),
+            name: PLACEHOLDER_NAME.into(),
+            zone: PLACEHOLDER_NAME.into(),
+            pool: PLACEHOLDER_POOL.into(),
             address: Some(([192, 0, 2, 1], 80).into()),
             ..Self::default()
         }

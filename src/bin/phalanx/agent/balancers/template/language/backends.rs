@@ -12,7 +12,7 @@ use minijinja::{
 };
 
 use super::{
-    backend_value::{BackendItem, RowTable, SAMPLE, TemplateRow},
+    backend_value::{BackendItem, PLACEHOLDER_NAME, RowTable, TemplateRow},
     percent_encoding::undo_marks,
     pools::PoolBackends,
 };
@@ -24,12 +24,12 @@ pub(super) struct TemplateBackends {
     /// The backends that have an address. A server line without one would be invalid.
     list: Arc<PoolBackends>,
     by_name: BTreeMap<String, Value>,
-    lookups: Mutex<TrialLookups>,
+    lookups: Mutex<RecordedLookups>,
 }
 
 /// The backends that a template has looked up unsuccessfully, and the pools that it has selected.
 #[derive(Debug, Default)]
-pub(super) struct TrialLookups {
+pub(super) struct RecordedLookups {
     pub(super) names: BTreeSet<String>,
     pub(super) pools: BTreeSet<String>,
 }
@@ -104,10 +104,10 @@ impl TemplateBackends {
 
     /// The names that a dry run has looked up, without those that it derived from the placeholder
     /// backend.
-    pub(super) fn take_lookups(&self) -> TrialLookups {
+    pub(super) fn take_lookups(&self) -> RecordedLookups {
         let mut lookups = std::mem::take(&mut *lock(&self.lookups));
         for names in [&mut lookups.names, &mut lookups.pools] {
-            names.retain(|name| !name.is_empty() && !name.contains(SAMPLE));
+            names.retain(|name| !name.is_empty() && !name.contains(PLACEHOLDER_NAME));
         }
 
         lookups

@@ -6,7 +6,7 @@ use std::cmp::Ordering;
 use minijinja::{Environment, Error, State, Value, value::ValueKind};
 
 use super::{
-    backend_value::SAMPLE_POOL,
+    backend_value::PLACEHOLDER_POOL,
     backends::TemplateBackends,
     escape::{plain_text, unescaped},
 };
@@ -61,7 +61,7 @@ fn compare(
 ) -> Result<bool, Error> {
     if matches!(operator, "==" | "in") {
         for (side, other) in [(left, right), (right, left)] {
-            if is_sample_pool(side)? {
+            if is_placeholder_pool(side)? {
                 TemplateBackends::record_pools(state, other);
             }
         }
@@ -71,14 +71,14 @@ fn compare(
 }
 
 /// Whether a value is the placeholder backend's pool, or a list that begins with it.
-fn is_sample_pool(value: &Value) -> Result<bool, Error> {
+fn is_placeholder_pool(value: &Value) -> Result<bool, Error> {
     let pool = if value.kind() == ValueKind::Seq {
         value.get_item_by_index(0)?
     } else {
         value.clone()
     };
 
-    Ok(pool.as_str() == Some(SAMPLE_POOL))
+    Ok(pool.as_str() == Some(PLACEHOLDER_POOL))
 }
 
 fn evaluate(

@@ -9,7 +9,7 @@ use minijinja::{
 };
 
 use super::{
-    backend_value::{BackendItem, SAMPLE},
+    backend_value::{BackendItem, PLACEHOLDER_NAME},
     backends::TemplateBackends,
     budget, compare, escape,
     percent_encoding::undo_marks,
@@ -196,7 +196,7 @@ fn selects_one_pool(field: &Value, test: &Value) -> bool {
 /// Narrows backends to a pool. The dry run that follows compilation records the pool.
 fn in_pool(state: &State<'_, '_>, list: &Value, pool: &Value) -> Result<Value, Error> {
     let revision = state.lookup("revision");
-    let is_dry_run = revision.is_some_and(|revision| revision.as_str() == Some(SAMPLE));
+    let is_dry_run = revision.is_some_and(|revision| revision.as_str() == Some(PLACEHOLDER_NAME));
     if is_dry_run {
         TemplateBackends::record_pools(state, pool);
     }

@@ -37,7 +37,7 @@ use minijinja::{Environment, Error, ErrorKind, Value};
 
 pub(super) use self::{backend_usage::BackendUsage, backend_value::TemplateRow};
 use self::{
-    backend_value::SAMPLE, backends::TemplateBackends, budget::BoundedOutput,
+    backend_value::PLACEHOLDER_NAME, backends::TemplateBackends, budget::BoundedOutput,
     unknown_names::DeclaredNames,
 };
 
@@ -131,7 +131,7 @@ impl Template {
             usage: BackendUsage::from_tags(&tags, &loops),
         };
         if !template.is_classic {
-            template.run_trials()?;
+            template.perform_dry_runs()?;
         }
 
         Ok(template)
@@ -139,14 +139,14 @@ impl Template {
 
     /// Renders the template without backends, and with one placeholder backend. These dry runs find
     /// templates that exceed a limit, and the pools and names that the template computes.
-    fn run_trials(&mut self) -> Result<(), String> {
+    fn perform_dry_runs(&mut self) -> Result<(), String> {
         let context = RenderContext {
-            node: SAMPLE,
-            zone: SAMPLE,
-            revision: SAMPLE,
+            node: PLACEHOLDER_NAME,
+            zone: PLACEHOLDER_NAME,
+            revision: PLACEHOLDER_NAME,
         };
 
-        for rows in [Vec::new(), vec![TemplateRow::sample()]] {
+        for rows in [Vec::new(), vec![TemplateRow::placeholder()]] {
             let backends = Arc::new(TemplateBackends::new(rows, self.optional_fields.clone()));
 
             // Any error other than a limit may be due to the placeholder, which has no labels, for

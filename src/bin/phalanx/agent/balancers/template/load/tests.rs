@@ -20,7 +20,7 @@ fn loaded_file() -> (FileLoad, Instant) {
     assert!(load.is_untried());
     assert!(load.is_live("any"));
 
-    load.offer("ab".into(), BTreeSet::new(), Duration::ZERO, now);
+    load.on_reload_requested("ab".into(), BTreeSet::new(), Duration::ZERO, now);
     load.on_inspection(Ok(()), now);
     load.on_inspection(Ok(()), now);
     load.set_file_backends(Some(names(&["a", "b"])));
@@ -34,7 +34,7 @@ fn loaded_file() -> (FileLoad, Instant) {
 fn a_backend_is_live_until_an_inspection_after_the_evidence_and_the_grace_period() {
     let (mut load, now) = loaded_file();
     load.add_live_backends(names(&["b", "c"]));
-    load.offer("bc".into(), [OLD_WORKER].into(), SECOND, now);
+    load.on_reload_requested("bc".into(), [OLD_WORKER].into(), SECOND, now);
 
     for (evidence, inspected_at) in [
         (Err(String::new()), now),
@@ -57,7 +57,7 @@ fn a_backend_is_live_until_an_inspection_after_the_evidence_and_the_grace_period
 #[test]
 fn no_second_reload_begins_while_nginx_replaces_its_workers() {
     let (mut load, now) = loaded_file();
-    load.offer("b".into(), [OLD_WORKER].into(), SECOND, now);
+    load.on_reload_requested("b".into(), [OLD_WORKER].into(), SECOND, now);
     assert!(!load.is_reload_due("c", FILE_DIFFERS, now));
     assert!(!load.needs_no_reload());
 
@@ -67,11 +67,11 @@ fn no_second_reload_begins_while_nginx_replaces_its_workers() {
 }
 
 #[test]
-fn a_rejected_file_is_offered_again_and_stays_an_error_until_it_is_loaded() {
+fn a_rejected_file_is_reloaded_again_and_stays_an_error_until_it_is_loaded() {
     let (mut load, mut now) = loaded_file();
 
     for backoff_secs in [1, 2, 4] {
-        load.offer("b".into(), [OLD_WORKER].into(), SECOND, now);
+        load.on_reload_requested("b".into(), [OLD_WORKER].into(), SECOND, now);
         now += LOAD_TIMEOUT;
         load.on_inspection(Err("rejected".into()), now);
         assert_eq!(load.failure_reason().unwrap(), "rejected");

@@ -23,7 +23,7 @@ const OTHER_BACKENDS_MAX: usize = 32;
 /// The results of rendering the template for states other than the current one. They are valid
 /// until the template changes.
 #[derive(Default)]
-pub(super) struct TrialRenderings {
+pub(super) struct TemplateDryRuns {
     /// The addresses that the template itself has for the backends that it names.
     literal_addresses: Option<BTreeMap<String, BTreeSet<String>>>,
     /// Whether each draining backend appears in the file exactly as if it were ready.
@@ -32,7 +32,7 @@ pub(super) struct TrialRenderings {
     pub(super) backends_without_address: BTreeSet<String>,
 }
 
-impl TrialRenderings {
+impl TemplateDryRuns {
     pub(super) fn ignores_drain(&self, backend: &str) -> bool {
         self.drain_ignored_by_backend.get(backend) == Some(&true)
     }
@@ -40,18 +40,18 @@ impl TrialRenderings {
 
 impl TemplateDriver {
     /// Renders the template with one backend in another state, or without it; `None` if that fails.
-    fn render_trial(&self, name: &str, state: Option<BackendState>) -> Option<String> {
-        if let Some(contents) = self.render_trial_among(OTHER_BACKENDS_MAX, name, state) {
+    fn dry_run(&self, name: &str, state: Option<BackendState>) -> Option<String> {
+        if let Some(contents) = self.dry_run_among(OTHER_BACKENDS_MAX, name, state) {
             return Some(contents);
         }
 
         // The template may fail without a backend that was left out.
         let unlimited = usize::MAX;
-        self.render_trial_among(unlimited, name, state)
+        self.dry_run_among(unlimited, name, state)
     }
 
-    /// Like `render_trial`, with at most `others_max` other backends.
-    fn render_trial_among(
+    /// Like `dry_run`, with at most `others_max` other backends.
+    fn dry_run_among(
         &self,
         others_max: usize,
         name: &str,
@@ -98,8 +98,8 @@ impl TemplateDriver {
     }
 
     fn render_ready_and_drained(&self, name: &str) -> [Option<String>; 2] {
-        let ready = self.render_trial(name, Some(BackendState::Ready));
-        let drained = self.render_trial(name, Some(BackendState::Draining));
+        let ready = self.dry_run(name, Some(BackendState::Ready));
+        let drained = self.dry_run(name, Some(BackendState::Draining));
         [ready, drained]
     }
 
@@ -126,20 +126,20 @@ impl TemplateDriver {
         }
 
         // If the file is also the same without the backend, then the template does not use it.
-        let without_backend = self.render_trial(name, None);
+        let without_backend = self.dry_run(name, None);
         ready != without_backend
     }
 
-    fn update_trials(&mut self) {
-        if self.trials.literal_addresses.is_none() {
+    fn update_dry_runs(&mut self) {
+        if self.dry_runs.literal_addresses.is_none() {
             let names = self.source.named_backends().into_iter();
             let addresses = names
                 .map(|name| (name.clone(), self.find_literal_addresses(&name)))
                 .collect();
-            self.trials.literal_addresses = Some(addresses);
+            self.dry_runs.literal_addresses = Some(addresses);
         }
 
-        let previous = std::mem::take(&mut self.trials.drain_ignored_by_backend);
+        let previous = std::mem::take(&mut self.dry_runs.drain_ignored_by_backend);
         if self.settings.process.is_none() {
             return;
         }
@@ -152,7 +152,7 @@ impl TemplateDriver {
                 Some(is_ignored) => *is_ignored,
                 None => self.ignores_drain_of(name),
             };
-            self.trials
+            self.dry_runs
                 .drain_ignored_by_backend
                 .insert(name.clone(), is_ignored);
         }
@@ -161,14 +161,14 @@ impl TemplateDriver {
     /// Brings the dry runs up to date, and passes the addresses of all the template's backends to
     /// the drain tracker.
     pub(super) fn update_addresses(&mut self) {
-        self.update_trials();
+        self.update_dry_runs();
 
         let mut listed = Addresses::new();
-        self.trials.backends_without_address.clear();
+        self.dry_runs.backends_without_address.clear();
         for backend in self.backends.iter().flatten() {
             let addresses = self.addresses_of(backend);
             if addresses.is_empty() {
-                self.trials
+                self.dry_runs
                     .backends_without_address
                     .insert(backend.name.clone());
             }
@@ -184,7 +184,7 @@ impl TemplateDriver {
     /// The addresses that the template itself has for a backend, and its address in the shared
     /// list.
     fn addresses_of(&self, backend: &DesiredBackend) -> Vec<SocketAddr> {
-        let by_backend = self.trials.literal_addresses.as_ref();
+        let by_backend = self.dry_runs.literal_addresses.as_ref();
         let literals = by_backend.and_then(|by_backend| by_backend.get(&backend.name));
 
         literals

@@ -12,11 +12,11 @@ type Secret = [u8; 32];
 
 /// The seed dials in progress, and whether each has reached this node itself.
 #[derive(Default)]
-pub(super) struct OwnDials(Mutex<SmallMap<Secret, bool>>);
+pub(super) struct SelfDialDetector(Mutex<SmallMap<Secret, bool>>);
 
 /// Registers a dial until dropped.
-pub(super) struct OwnDial<'a> {
-    dials: &'a OwnDials,
+pub(super) struct SelfDialCheck<'a> {
+    dials: &'a SelfDialDetector,
     secret: Option<Secret>,
 }
 
@@ -28,21 +28,21 @@ fn export_secret(connection: &Connection) -> Option<Secret> {
     Some(secret)
 }
 
-impl OwnDials {
-    pub(super) fn begin(&self, connection: &Connection) -> OwnDial<'_> {
+impl SelfDialDetector {
+    pub(super) fn begin(&self, connection: &Connection) -> SelfDialCheck<'_> {
         let secret = export_secret(connection);
         if let Some(secret) = secret {
             lock(&self.0).insert(secret, false);
         }
 
-        OwnDial {
+        SelfDialCheck {
             dials: self,
             secret,
         }
     }
 
     /// Returns whether this node itself dialled an incoming connection, and if so marks that dial.
-    pub(super) fn mark_if_own(&self, connection: &Connection) -> bool {
+    pub(super) fn mark_if_self_dial(&self, connection: &Connection) -> bool {
         let mut dials = lock(&self.0);
         let Some(secret) = export_secret(connection) else {
             return false;
@@ -56,8 +56,8 @@ impl OwnDials {
     }
 }
 
-impl OwnDial<'_> {
-    pub(super) fn has_arrived(&self) -> bool {
+impl SelfDialCheck<'_> {
+    pub(super) fn has_reached_self(&self) -> bool {
         let Some(secret) = self.secret else {
             return false;
         };
@@ -66,7 +66,7 @@ impl OwnDial<'_> {
     }
 }
 
-impl Drop for OwnDial<'_> {
+impl Drop for SelfDialCheck<'_> {
     fn drop(&mut self) {
         if let Some(secret) = self.secret {
             lock(&self.dials.0).remove(&secret);
