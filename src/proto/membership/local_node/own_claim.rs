@@ -13,7 +13,8 @@ use crate::proto::{
 };
 use crate::wire::{ClaimBody, Packet, SignedClaim, kind, limits};
 
-/// The wait after the key failed to sign. A shorter delay burdens a failing key; a longer one delays a refutation.
+/// The wait after the key failed to sign. A shorter delay burdens a failing key; a longer one
+/// delays a refutation.
 const SIGN_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The time after which a slow key's missing answer counts as a failure. It counts again after each
 /// further timeout, and the request is not withdrawn.
