@@ -50,13 +50,13 @@ impl Demo {
 
         let join = |journal: &Journal| journal.find_first(position, STRANGER, join_result);
         let outcome = self.fleet.wait_for(STEP_TIMEOUT * 2, join).await;
-        let (finished_at, answered) = outcome.unzip();
+        let (finished_at, admitting_members) = outcome.unzip();
 
         let refusals = self.wait_for_new_refusals(earlier_refusals).await;
         let member_log = self.logged_refusal(position, &member);
         let stranger_log = self.logged_refusal(position, STRANGER);
 
-        let was_admitted_by_none = answered == Some(0);
+        let was_admitted_by_none = admitting_members == Some(0);
         let was_counted = !refusals.is_empty();
         let passed = was_admitted_by_none && was_counted && member_log.is_some();
         let text =
