@@ -12,7 +12,7 @@ use phalanx::lb::Fleet;
 use phalanx::lb::pool::{Http2Client, Pool, PoolBody};
 use phalanx::{Cluster, Config};
 use tokio::io::{AsyncBufReadExt, BufReader, stdin};
-use tokio::time::timeout;
+use tokio::time::{error::Elapsed, timeout};
 use tonic::{Status, body::Body};
 use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
 use tower::{BoxError, ServiceExt, service_fn, util::BoxCloneService};
@@ -79,17 +79,21 @@ pub(crate) fn channel(
 
     BoxCloneService::new(service_fn(move |request| {
         let call_timeout = grpc_timeout(&request).unwrap_or(Duration::MAX);
-        let response = timeout(call_timeout, backends.clone().oneshot(request));
+        let response = backends.clone().oneshot(request);
+        let timed_response = timeout(call_timeout, response);
 
-        async move {
-            let Ok(result) = response.await else {
-                return Err(Status::deadline_exceeded("no answer in time"));
-            };
-
-            // As in all of gRPC, a call whose connection has broken may have arrived.
-            result.map_err(|error| Status::unavailable(error.to_string()))
-        }
+        async move { to_grpc_result(timed_response.await) }
     }))
+}
+
+/// Converts a timeout or a transport error to a gRPC status.
+fn to_grpc_result<T>(outcome: Result<Result<T, BoxError>, Elapsed>) -> Result<T, Status> {
+    let Ok(result) = outcome else {
+        return Err(Status::deadline_exceeded("no answer in time"));
+    };
+
+    // As in all of gRPC, a call whose connection has broken may have arrived.
+    result.map_err(|error| Status::unavailable(error.to_string()))
 }
 
 /// Returns the timeout that the caller has set with `set_timeout`.

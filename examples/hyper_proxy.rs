@@ -215,12 +215,17 @@ impl Proxy {
 
         let progress = Progress::default();
         let tracker = progress.clone();
+        let track_progress = move |response: ProxyResponse| tracker.track(response);
+
+        // The limit layer reads the client's address from the request's extensions.
+        let attach_client_ip = move |mut request: Request<Incoming>| {
+            request.extensions_mut().insert(client_ip);
+            request
+        };
+
         let service = ServiceBuilder::new()
-            .map_response(move |response: ProxyResponse| response.map(|body| tracker.track(body)))
-            .map_request(move |mut request: Request<Incoming>| {
-                request.extensions_mut().insert(client_ip);
-                request
-            })
+            .map_response(track_progress)
+            .map_request(attach_client_ip)
             .layer(self.limit.clone())
             .service_fn(move |request| Arc::clone(&self).forward(request, client_ip));
         let service = TowerToHyperService::new(service);
@@ -331,12 +336,13 @@ struct Progress {
 }
 
 impl Progress {
-    fn track(self, body: PoolBody<Incoming>) -> TrackedBody {
+    /// Records the response's head as progress, and wraps its body to record each frame.
+    fn track(self, response: ProxyResponse) -> Response<TrackedBody> {
         self.has_progressed.store(true, Relaxed);
-        TrackedBody {
+        response.map(|body| TrackedBody {
             body,
             progress: self,
-        }
+        })
     }
 
     /// Returns after a full period without progress.
@@ -399,9 +405,11 @@ fn has_valid_host(request: &Request<Incoming>) -> bool {
 }
 
 fn is_websocket(headers: &HeaderMap) -> bool {
-    headers
-        .get(UPGRADE)
-        .is_some_and(|protocol| protocol.as_bytes().eq_ignore_ascii_case(b"websocket"))
+    let Some(protocol) = headers.get(UPGRADE) else {
+        return false;
+    };
+
+    protocol.as_bytes().eq_ignore_ascii_case(b"websocket")
 }
 
 /// Removes the standard hop-by-hop headers, and those that `Connection` lists, except `Host`.

@@ -28,6 +28,7 @@ const FIRST_CLIENT_IP: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 0);
 const CLIENT_PORT: u16 = 40_000;
 const PACKET_BYTES: u64 = 100;
 const BYTES_PER_MEGABYTE: u64 = 1_000_000;
+const BYTES_PER_KIBIBYTE: u64 = 1_024;
 const BACKEND: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::new(192, 0, 2, 2)), 53);
 const STEP_INTERVAL: Duration = Duration::from_millis(100);
 const STEPS_PER_SECOND: u32 = 10;
@@ -125,8 +126,9 @@ async fn churn(rate: u32, minutes: u32) -> Fallible<()> {
 
         sleep(STEP_INTERVAL).await;
 
-        if (step + 1) % steps_per_minute == 0 {
-            let minute = (step + 1) / steps_per_minute;
+        let completed_steps = step + 1;
+        if completed_steps % steps_per_minute == 0 {
+            let minute = completed_steps / steps_per_minute;
             let peer_flows = tables[1].count(BACKEND);
             let megabytes = (resident_bytes()? - baseline) / NODES / BYTES_PER_MEGABYTE;
             let total_flows = u64::from(flows_in_step(step).end);
@@ -216,6 +218,6 @@ fn resident_bytes() -> Fallible<u64> {
         .nth(1)
         .ok_or("the system does not state the resident memory")?;
 
-    let kilobytes: u64 = value.parse()?;
-    Ok(kilobytes * 1_024)
+    let kibibytes: u64 = value.parse()?;
+    Ok(kibibytes * BYTES_PER_KIBIBYTE)
 }

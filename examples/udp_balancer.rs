@@ -2,7 +2,7 @@
 //! the fleet gets its packets. The balancer reads `cluster.toml`, which names its certificate's
 //! files, and on Unix accepts the commands of `phalanx` at `balancer.sock`.
 //!
-//! To upgrade it on Unix, start the new program in the same directory. The old one then exits.
+//! To upgrade it on Unix, start the new binary in the same directory. The old one then exits.
 //!
 //! | variable | meaning | default |
 //! |---|---|---|

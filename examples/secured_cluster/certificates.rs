@@ -95,12 +95,12 @@ impl Certificates {
         Ok(())
     }
 
-    /// Writes the files of a stranger, whose certificate has the right cluster name but comes from
+    /// Writes the files of an outsider, whose certificate has the right cluster name but comes from
     /// another authority.
     ///
-    /// The stranger trusts both authorities, or it would reject the cluster before the cluster can
+    /// The outsider trusts both authorities, or it would reject the cluster before the cluster can
     /// refuse it.
-    pub(crate) fn make_stranger(&self, id: &str) -> Result<PathBuf, BoxError> {
+    pub(crate) fn make_outsider(&self, id: &str) -> Result<PathBuf, BoxError> {
         let other_authority = Authority::generate(self.authority.cluster_name())?;
         let node_id = NodeId::new(id)?;
         let identity = other_authority.issue(&node_id)?;

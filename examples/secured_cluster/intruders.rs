@@ -1,7 +1,7 @@
-//! Two intruders: one has a certificate of another authority, and the other's certificate names
-//! another node. Both are refused, and the cluster is not affected.
+//! Two intruders: the outsider has a certificate of another authority, and the impostor's
+//! certificate names another node. Both are refused, and the cluster is not affected.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use crate::{
     BoxError,
@@ -13,8 +13,9 @@ use crate::{
     report::Check,
 };
 
-const STRANGER: &str = "mallory";
+const OUTSIDER: &str = "mallory";
 const IMPOSTOR: &str = "guest";
+const JOIN_TIMEOUT: Duration = STEP_TIMEOUT.saturating_mul(2);
 
 impl Demo {
     pub(crate) async fn refuse_intruders(
@@ -23,7 +24,7 @@ impl Demo {
     ) -> Result<(), BoxError> {
         self.report.heading("Two intruders");
         let earlier_refusals = self.count_refusals().await;
-        self.refuse_stranger(certificates, &earlier_refusals)
+        self.refuse_outsider(certificates, &earlier_refusals)
             .await?;
         self.refuse_impostor(certificates).await?;
         self.check_cluster_intact().await;
@@ -31,40 +32,41 @@ impl Demo {
     }
 
     /// Dials a member with a certificate that no member's authority has issued.
-    async fn refuse_stranger(
+    async fn refuse_outsider(
         &mut self,
         certificates: &Certificates,
         earlier_refusals: &BTreeMap<String, u64>,
     ) -> Result<(), BoxError> {
-        let config = certificates.make_stranger(STRANGER)?;
+        let config = certificates.make_outsider(OUTSIDER)?;
         let (member, port) = self.nodes[0].clone();
 
         let position = self.fleet.journal.position();
-        self.fleet.start(STRANGER, &config)?;
-        let startup = |journal: &Journal| journal.find_first(position, STRANGER, start_result);
+        self.fleet.start(OUTSIDER, &config)?;
+        let startup = |journal: &Journal| journal.find_first(position, OUTSIDER, start_result);
         self.fleet.wait_for(STEP_TIMEOUT, startup).await;
 
         let started_at = now();
         let command = format!("join 127.0.0.1:{port}");
-        self.fleet.send_command(STRANGER, &command).await;
+        self.fleet.send_command(OUTSIDER, &command).await;
 
-        let join = |journal: &Journal| journal.find_first(position, STRANGER, join_result);
-        let outcome = self.fleet.wait_for(STEP_TIMEOUT * 2, join).await;
+        let join = |journal: &Journal| journal.find_first(position, OUTSIDER, join_result);
+        let outcome = self.fleet.wait_for(JOIN_TIMEOUT, join).await;
         let (finished_at, admitting_members) = outcome.unzip();
 
         let refusals = self.wait_for_new_refusals(earlier_refusals).await;
         let member_log = self.logged_refusal(position, &member);
-        let stranger_log = self.logged_refusal(position, STRANGER);
+        let outsider_log = self.logged_refusal(position, OUTSIDER);
 
         let was_admitted_by_none = admitting_members == Some(0);
         let was_counted = !refusals.is_empty();
         let passed = was_admitted_by_none && was_counted && member_log.is_some();
         let text =
-            format!("{STRANGER}, certified by another authority, dials {member} and is refused");
+            format!("{OUTSIDER}, certified by another authority, dials {member} and is refused");
         let detail = format_optional_elapsed(started_at, finished_at);
-        self.report.check(Check::Stranger, passed, &text, &detail);
+        self.report
+            .check(Check::ForeignCertificate, passed, &text, &detail);
 
-        for (node, log) in [(STRANGER, stranger_log), (member.as_str(), member_log)] {
+        for (node, log) in [(OUTSIDER, outsider_log), (member.as_str(), member_log)] {
             let line = log.as_deref().unwrap_or("said nothing");
             self.report.quote(node, line);
         }
@@ -78,8 +80,8 @@ impl Demo {
             self.report.quote("counters", &text);
         }
 
-        self.fleet.kill(STRANGER)?;
-        self.fleet.wait_for_exit(STRANGER, STEP_TIMEOUT).await;
+        self.fleet.kill(OUTSIDER)?;
+        self.fleet.wait_for_exit(OUTSIDER, STEP_TIMEOUT).await;
         Ok(())
     }
 
@@ -200,7 +202,7 @@ impl Demo {
         totals
     }
 
-    /// Returns the refusals beyond `earlier_refusals`. It waits for the first, since the stranger
+    /// Returns the refusals beyond `earlier_refusals`. It waits for the first, since the outsider
     /// may learn of a refusal before the member has counted it.
     async fn wait_for_new_refusals(
         &mut self,
@@ -249,11 +251,11 @@ fn join_result(message: &NodeMessage) -> Option<usize> {
     }
 }
 
-/// Whether any node, other than the stranger itself, has seen an intruder as a member.
+/// Whether any node, other than the outsider itself, has seen an intruder as a member.
 fn has_admitted_intruder(journal: &Journal) -> bool {
-    let is_intruder = |name: &String| name == STRANGER || name == IMPOSTOR;
+    let is_intruder = |name: &String| name == OUTSIDER || name == IMPOSTOR;
 
-    let mut entries = journal.all().filter(|entry| entry.node != STRANGER);
+    let mut entries = journal.all().filter(|entry| entry.node != OUTSIDER);
     entries.any(|entry| match &entry.message {
         NodeMessage::Member { about, alive, .. } => {
             is_intruder(about) || alive.iter().any(is_intruder)

@@ -15,6 +15,7 @@ const TEXT_WIDTH: usize = 68;
 /// The width at which quoted text is wrapped.
 const QUOTE_WIDTH: usize = 96;
 const MICROS_PER_CENTISECOND: u64 = 10_000;
+const CENTISECONDS_PER_SECOND: u64 = 100;
 
 // The ANSI codes of the text styles.
 const BOLD: &str = "1";
@@ -39,7 +40,7 @@ pub(crate) enum Check {
     Rejoined,
     CaughtUp,
     Left,
-    Stranger,
+    ForeignCertificate,
     Impostor,
     Intact,
     Enrolled,
@@ -87,7 +88,7 @@ impl Check {
             "a node that leaves is seen as left, never as dead",
         ),
         (
-            Self::Stranger,
+            Self::ForeignCertificate,
             "a stranger with a certificate of another authority is refused by the members",
         ),
         (
@@ -184,7 +185,10 @@ impl Report {
 
     fn print_line(&self, mark: &str, text: &str, detail: &str) {
         let centis = now().saturating_sub(self.started_at) / MICROS_PER_CENTISECOND;
-        let time = self.paint(DIM, &format!("{:>3}.{:02} s", centis / 100, centis % 100));
+        let seconds = centis / CENTISECONDS_PER_SECOND;
+        let hundredths = centis % CENTISECONDS_PER_SECOND;
+        let time = self.paint(DIM, &format!("{seconds:>3}.{hundredths:02} s"));
+
         let detail = if detail.is_empty() {
             String::new()
         } else {
