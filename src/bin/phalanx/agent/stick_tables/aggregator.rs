@@ -170,7 +170,13 @@ impl Aggregator {
                     types,
                     entries,
                 };
-                let record = (!page.entries.is_empty()).then_some(StickRecord::Page(page));
+
+                // The record of an empty page is removed.
+                let record = if page.entries.is_empty() {
+                    None
+                } else {
+                    Some(StickRecord::Page(page))
+                };
                 records.push((format!("{balancer} {name} {page_number}"), record));
             }
         }
@@ -199,9 +205,8 @@ fn find_or_add_table<'a>(
         return Err(PeerProtocolError::TooManyTables);
     }
 
-    Ok(tables
-        .entry(names)
-        .or_insert_with(|| SharedTable::new(layout, max_keys)))
+    let entry = tables.entry(names);
+    Ok(entry.or_insert_with(|| SharedTable::new(layout, max_keys)))
 }
 
 /// Passes an update to the table that `session` feeds, if there is one.
@@ -281,14 +286,14 @@ impl SharedTable {
         }
 
         self.sessions_changed_at = None;
-        match self.sessions.len() {
-            0 => self.table.clear(now),
-            1 => {}
-            _ => tracing::warn!(
+        if self.sessions.is_empty() {
+            self.table.clear(now);
+        } else if self.sessions.len() > 1 {
+            tracing::warn!(
                 balancer,
                 advice = "rename one; only the newest counts",
                 "several HAProxies have the same localpeer"
-            ),
+            );
         }
     }
 }

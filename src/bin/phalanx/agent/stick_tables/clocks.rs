@@ -58,9 +58,8 @@ impl AgentClocks {
         // host.
         let offset = now.saturating_sub(reading.time);
         let excess = offset.saturating_sub(estimate.offset);
-        estimate.offset = estimate
-            .offset
-            .saturating_add(excess / OFFSET_SMOOTHING_DIVISOR);
+        let adjustment = excess / OFFSET_SMOOTHING_DIVISOR;
+        estimate.offset = estimate.offset.saturating_add(adjustment);
         estimate.last_heard = now;
 
         self.refine(node, reading, now);

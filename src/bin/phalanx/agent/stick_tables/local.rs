@@ -177,7 +177,8 @@ impl LocalTable {
     }
 
     pub(super) fn clear(&mut self, now: Millis) {
-        self.drop_before(u64::MAX, now);
+        let after_all_sessions = u64::MAX;
+        self.drop_before(after_all_sessions, now);
     }
 
     /// Returns the pages to publish, with their numbers. The record of an empty page is to be
@@ -196,7 +197,11 @@ impl LocalTable {
         let mut pages = Vec::with_capacity(page_numbers.len());
         for number in page_numbers {
             let page = &mut self.pages[number];
-            page.rewrite_at = (!page.keys.is_empty()).then_some(now + PAGE_RENEWAL_INTERVAL);
+            page.rewrite_at = if page.keys.is_empty() {
+                None
+            } else {
+                Some(now + PAGE_RENEWAL_INTERVAL)
+            };
 
             let entries = page
                 .keys
@@ -212,7 +217,8 @@ impl LocalTable {
     fn expiry_of(&self, origin: UpdateOrigin, update: &EntryUpdate, now: Millis) -> Millis {
         // HAProxy keeps an entry as long as a connection tracks it.
         let connections = layout::find_numbers(CONN_CUR, &self.types, &update.numbers);
-        if connections.is_some_and(|(_, open_count)| open_count != [0]) {
+        let is_tracked = connections.is_some_and(|(_, open_count)| open_count != [0]);
+        if is_tracked {
             return now + TRACKED_TTL;
         }
 
@@ -266,10 +272,11 @@ impl LocalTable {
     /// Finds or adds a page that is at most a quarter full, which bounds both resent entries and
     /// the number of pages.
     fn emptiest_page(&mut self, capacity: usize) -> usize {
+        let quarter_page = capacity / 4;
         let resent_max = if self.pages.len() < SPARSE_PAGES_MAX {
             0
         } else {
-            capacity / 4
+            quarter_page
         };
 
         let sizes = self.pages.iter().map(|page| page.keys.len());

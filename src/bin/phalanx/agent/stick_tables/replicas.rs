@@ -1,4 +1,5 @@
-//! Indexes the pages of all agents, this one included, by table and key.
+//! Indexes the pages of all agents, this one included, by table and key. A page is a record that
+//! contains some of the entries of one HAProxy's table.
 
 use std::{
     collections::{BTreeMap, HashMap, VecDeque},
@@ -28,6 +29,7 @@ pub(super) struct TableReplicas {
     clocks: AgentClocks,
     /// The pages, by writer and record key.
     pages: BTreeMap<(NodeId, String), Arc<EntryPage>>,
+    /// The replaced pages, oldest first, each with its expiry time and its writer.
     replaced: VecDeque<(Millis, NodeId, Arc<EntryPage>)>,
     tables: BTreeMap<TableFamily, BTreeMap<Source, Index>>,
 }
@@ -157,13 +159,15 @@ impl TableReplicas {
         let index = sources.entry(source(node, page)).or_default();
 
         for (position, entry) in page.entries.iter().enumerate() {
-            let old = index.get(&entry.key);
-            let is_outdated = old.is_some_and(|(old, _)| old.written.time > page.written.time);
-            if is_outdated {
-                continue;
+            let mut has_changed = true;
+            if let Some((indexed_page, indexed_position)) = index.get(&entry.key) {
+                let is_outdated = indexed_page.written.time > page.written.time;
+                if is_outdated {
+                    continue;
+                }
+                has_changed = indexed_page.entries[*indexed_position] != *entry;
             }
 
-            let has_changed = old.is_none_or(|(old, position)| old.entries[*position] != *entry);
             if has_changed {
                 on_change(&page.table, &entry.key);
             }
@@ -186,7 +190,8 @@ impl TableReplicas {
         };
 
         let remote_time = self.clocks.remote_time(node, page.written.run, now);
-        for StickEntry { key, expires, .. } in page.entries.iter().map(Arc::as_ref) {
+        for entry in &page.entries {
+            let StickEntry { key, expires, .. } = entry.as_ref();
             let is_newest = index
                 .get(key)
                 .is_some_and(|(newest, _)| Arc::ptr_eq(newest, page));

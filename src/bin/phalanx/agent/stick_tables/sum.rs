@@ -70,7 +70,8 @@ impl EntrySum {
 
         // If the summands outlive the entry, it is renewed halfway through its lifetime.
         if !never_expires && longest_lifetime > table.expire.into() {
-            sum.limit_validity((table.expire / 2).into());
+            let half_lifetime = table.expire / 2;
+            sum.limit_validity(half_lifetime.into());
         }
 
         for stored in &table.types {
@@ -184,7 +185,11 @@ impl Rate {
         };
 
         let remaining = period - saturating_u32(age % u64::from(period));
-        (current + previous > 0).then_some(Self {
+        if current + previous == 0 {
+            return None;
+        }
+
+        Some(Self {
             period,
             remaining,
             current,
