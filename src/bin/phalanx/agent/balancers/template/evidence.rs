@@ -225,8 +225,9 @@ impl TemplateDriver {
 
     /// Whether a verdict excludes the backend, or the balancer has not loaded a file with it.
     fn is_left_out(&self, backend: &DesiredBackend) -> bool {
-        let is_excluded = backend.is_unhealthy() && !self.dry_runs.ignores_drain(&backend.name);
-        is_excluded || !self.load.has_loaded(&backend.name)
+        let is_excluded_by_verdict =
+            backend.is_unhealthy() && !self.dry_runs.ignores_drain(&backend.name);
+        is_excluded_by_verdict || !self.load.has_loaded(&backend.name)
     }
 
     /// Adds the reason why the balancer differs from the fleet at a backend, if it does.

@@ -252,13 +252,13 @@ impl ProcessFinder {
         HostProcess::list_by_name(|name| self.matches_name(name))
     }
 
-    fn matches_name(&self, other: &str) -> bool {
+    fn matches_name(&self, process_name: &str) -> bool {
         match &self.name {
             Some(name) => {
                 let truncated_len = name.len().min(PROCESS_NAME_LEN_MAX);
-                other.as_bytes() == &name.as_bytes()[..truncated_len]
+                process_name.as_bytes() == &name.as_bytes()[..truncated_len]
             }
-            None => self.is_nginx && nginx::is_process_name(other),
+            None => self.is_nginx && nginx::is_process_name(process_name),
         }
     }
 

@@ -370,8 +370,8 @@ fn find_blocks<'t, 'a>(tags: &'t [Tag<'a>]) -> Result<Vec<Block<'t, 'a>>, String
                 earlier_branch_count: branch_count,
             }),
             Some("elif") => branch_count += 1,
-            Some(end @ ("endif" | "endfor" | "endmacro")) => {
-                let keyword = end.strip_prefix("end");
+            Some(end_keyword @ ("endif" | "endfor" | "endmacro")) => {
+                let keyword = end_keyword.strip_prefix("end");
                 let closed = open_blocks.pop_if(|block| tags[block.start].keyword() == keyword);
 
                 if let Some(OpenBlock {
