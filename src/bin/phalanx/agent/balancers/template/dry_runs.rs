@@ -19,6 +19,7 @@ use crate::agent::balancers::{address_ledger::Addresses, desired_backend::Desire
 /// The maximum number of other backends in a dry run. Without it, draining a zone would render the
 /// whole list for each of its backends.
 const OTHER_BACKENDS_MAX: usize = 32;
+const UNSPECIFIED_PORT: u16 = 0;
 
 /// The results of rendering the template for states other than the current one. They are valid
 /// until the template changes.
@@ -83,7 +84,7 @@ impl TemplateDriver {
             // Two more backends in the pool keep the template's `.only` false, so that it cannot
             // make the files differ.
             for filler in ["~1", "~2"] {
-                let address = Some((Ipv4Addr::UNSPECIFIED, 0).into());
+                let address = Some((Ipv4Addr::UNSPECIFIED, UNSPECIFIED_PORT).into());
                 backends.push(DesiredBackend {
                     name: filler.into(),
                     address,
@@ -198,7 +199,7 @@ impl TemplateDriver {
     /// Resolves an address from the template. An IP address without a port gets port 0.
     fn resolve(&self, literal: &str) -> Vec<SocketAddr> {
         match literal.parse::<IpAddr>() {
-            Ok(ip) => vec![SocketAddr::new(ip, 0)],
+            Ok(ip) => vec![SocketAddr::new(ip, UNSPECIFIED_PORT)],
             Err(_) => self.bridge.node.names.lookup(literal).unwrap_or_default(),
         }
     }

@@ -228,8 +228,8 @@ impl TemplateDriver {
         let names = self.source.named_backends().into_iter();
         let members = names.map(|name| (name, PoolMember::Unchecked)).collect();
 
-        let pool = (self.bridge.name.clone(), members);
-        self.bridge.report_pools([pool].into());
+        let pool_name = self.bridge.name.clone();
+        self.bridge.report_pools([(pool_name, members)].into());
     }
 
     /// The path of a marker that exists from the write until the balancer has loaded the file. An
@@ -359,7 +359,8 @@ impl TemplateDriver {
             && self.takeover_precondition().is_none()
         {
             self.reload(&contents).await?;
-            self.is_written = self.file.read()? == Some(contents.into_bytes());
+            let on_disk = self.file.read()?;
+            self.is_written = on_disk == Some(contents.into_bytes());
         }
 
         Ok(())

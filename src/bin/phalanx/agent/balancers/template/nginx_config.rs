@@ -88,8 +88,9 @@ impl NginxConfig {
     }
 
     pub(super) fn into_location(self) -> Option<ConfigLocation> {
+        let root = file_id(&self.root)?;
         Some(ConfigLocation {
-            root: file_id(&self.root)?,
+            root,
             main: self.main,
         })
     }
@@ -144,7 +145,8 @@ impl NginxConfig {
             let mut chain = included_by;
             chain.push(path);
             if names_target || is_target {
-                return self.read_versions(&chain, &target).map(Inclusion::Direct);
+                let versions = self.read_versions(&chain, &target)?;
+                return Some(Inclusion::Direct(versions));
             }
 
             if !target_text.is_empty() && text.contains(&target_text) {
@@ -205,8 +207,9 @@ impl NginxConfig {
             }
         }
 
+        let target_hash = ContentHash::read(target)?;
         Some(IncludeChain {
-            target: ContentHash::read(target)?,
+            target: target_hash,
             changes,
         })
     }

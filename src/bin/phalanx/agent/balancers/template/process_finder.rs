@@ -378,8 +378,9 @@ impl ProcessFinder {
             }
 
             // With a pid file, only the process that it names is a master.
-            if let Some(id) = &pid_text {
-                if id.trim().parse() == Ok(process.id) {
+            if let Some(pid_text) = &pid_text {
+                let is_named_by_pid_file = pid_text.trim().parse() == Ok(process.id);
+                if is_named_by_pid_file {
                     self.masters.insert(process, process.group());
                 }
             } else if nginx::is_master(process) {

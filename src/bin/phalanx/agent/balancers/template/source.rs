@@ -27,6 +27,8 @@ const EDIT_DEBOUNCE_DELAY: Duration = Duration::from_secs(1);
 const LIMIT_RETRY_DELAY: Duration = Duration::from_secs(15);
 const MIB: usize = 1024 * 1024;
 const TEXT_LEN_MAX: usize = 8 * MIB;
+/// The weight of a backend that has none of its own.
+const DEFAULT_WEIGHT: u32 = 1;
 /// The number of hexadecimal digits in a revision, which is a 64-bit hash.
 const REVISION_DIGITS: usize = 16;
 
@@ -77,7 +79,9 @@ impl TemplateSource {
     /// but is never rendered.
     pub(super) fn read_usable(path: &Path) -> Result<String, String> {
         let text = read_text(path)?;
-        parse_non_empty(path, &text).map(|_template| text)
+        parse_non_empty(path, &text)?;
+
+        Ok(text)
     }
 
     /// Adopts an edit that has stopped changing, and returns whether there was one. After an error
@@ -274,16 +278,20 @@ fn ends_in_hash(revision: &str) -> bool {
 pub(super) fn addresses_affected_by_drain<'a>(ready: &'a str, drained: &str) -> BTreeSet<&'a str> {
     let drained_lines: BTreeSet<_> = drained.lines().collect();
     let changed_lines = ready.lines().filter(|line| !drained_lines.contains(line));
-    let changed = addresses_in(changed_lines);
+    let changed_addresses = addresses_in(changed_lines);
 
     let remaining = addresses_in(drained.lines());
-    let removed: BTreeSet<_> = changed
+    let removed: BTreeSet<_> = changed_addresses
         .iter()
         .copied()
         .filter(|address| !remaining.contains(address))
         .collect();
 
-    if removed.is_empty() { changed } else { removed }
+    if removed.is_empty() {
+        changed_addresses
+    } else {
+        removed
+    }
 }
 
 /// The words that have the form `HOST:PORT` or are an IPv4 address.
@@ -307,7 +315,7 @@ fn template_row(backend: &DesiredBackend) -> TemplateRow {
     TemplateRow {
         name: backend.name.clone(),
         address: backend.address,
-        weight: backend.weight.unwrap_or(1),
+        weight: backend.weight.unwrap_or(DEFAULT_WEIGHT),
         zone: backend.zone.clone().unwrap_or_default(),
         pool: backend.pool.clone().unwrap_or_default(),
         other_pools: backend.other_pools.clone(),

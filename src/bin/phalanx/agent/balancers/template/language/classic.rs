@@ -32,7 +32,8 @@ pub(super) fn translate(text: &str) -> Option<String> {
     let mut translator = Translator::default();
     let mut jinja = String::new();
     for line in text.split_inclusive('\n') {
-        jinja += &translator.translate_line(line)?;
+        let translated_line = translator.translate_line(line)?;
+        jinja += &translated_line;
     }
 
     translator.blocks.is_empty().then_some(jinja)
@@ -208,7 +209,8 @@ impl<'a> Translator<'a> {
         }
 
         // A number is a string too.
-        if word.starts_with('"') || word.bytes().all(|byte| byte.is_ascii_digit()) {
+        let is_number = word.bytes().all(|byte| byte.is_ascii_digit());
+        if word.starts_with('"') || is_number {
             let escaped = word.trim_matches('"').replace('\\', "\\\\");
             return Some(format!("\"{escaped}\""));
         }

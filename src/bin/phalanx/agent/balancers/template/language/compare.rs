@@ -21,6 +21,8 @@ const TESTS: [(&str, &[&str]); 7] = [
     (">=", &[">=", "ge"]),
     ("in", &["in"]),
 ];
+/// The charge for each element of a list that `in` compares.
+const FUEL_PER_COMPARISON: u64 = 1;
 
 pub(super) fn add_to(environment: &mut Environment<'static>) {
     for (operator, names) in TESTS {
@@ -129,9 +131,15 @@ fn is_equal(state: &State<'_, '_>, left: &Value, right: &Value) -> Result<bool, 
         (_, Undefined) => is_equal(state, left, &"".into()),
         (Number, Number) => Ok(left == right),
         (Bool | Number | String, Bool | Number | String) => {
-            Ok(plain_text(state, left)? == plain_text(state, right)?)
+            let left_text = plain_text(state, left)?;
+            let right_text = plain_text(state, right)?;
+            Ok(left_text == right_text)
         }
-        _ => Ok(unescaped(state, left)? == unescaped(state, right)?),
+        _ => {
+            let plain_left = unescaped(state, left)?;
+            let plain_right = unescaped(state, right)?;
+            Ok(plain_left == plain_right)
+        }
     }
 }
 
@@ -148,7 +156,7 @@ fn is_in(state: &State<'_, '_>, item: &Value, container: &Value) -> Result<bool,
 
     if container.kind() == ValueKind::Seq {
         for element in container.try_iter()? {
-            state.consume_fuel(1)?;
+            state.consume_fuel(FUEL_PER_COMPARISON)?;
             if is_equal(state, &element, item)? {
                 return Ok(true);
             }

@@ -169,7 +169,8 @@ pub(super) fn replace(
 ) -> Result<Value, Error> {
     let old = plain_text(state, old)?;
     let subject = plain_text(state, value)?;
-    let pieces_max = count.unwrap_or(usize::MAX).saturating_add(1);
+    let replacements_max = count.unwrap_or(usize::MAX);
+    let pieces_max = replacements_max.saturating_add(1);
 
     // `rest` follows the same position in the marked text, from which a safe string's pieces are
     // taken.
@@ -259,7 +260,9 @@ fn with_unicode_escapes(text: &str, is_plain: impl Fn(char) -> bool) -> String {
     for unit in text.encode_utf16() {
         match char::from_u32(unit.into()) {
             Some(c) if is_plain(c) => escaped.push(c),
-            _ => _ = write!(escaped, "\\u{unit:04x}"),
+            _ => {
+                let _ = write!(escaped, "\\u{unit:04x}");
+            }
         }
     }
 

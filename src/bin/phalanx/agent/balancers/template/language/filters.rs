@@ -273,9 +273,13 @@ fn call_method(
         (String, "strip", _) => apply(state, "trim", value, arguments),
         (String, "join", [items]) => apply(state, "join", items, std::slice::from_ref(value)),
         (String, "startswith", [affixes]) => {
-            Ok(compare::starts_with(state, value, affixes)?.into())
+            let has_prefix = compare::starts_with(state, value, affixes)?;
+            Ok(has_prefix.into())
         }
-        (String, "endswith", [affixes]) => Ok(compare::ends_with(state, value, affixes)?.into()),
+        (String, "endswith", [affixes]) => {
+            let has_suffix = compare::ends_with(state, value, affixes)?;
+            Ok(has_suffix.into())
+        }
         _ => Err(ErrorKind::UnknownMethod.into()),
     }
 }

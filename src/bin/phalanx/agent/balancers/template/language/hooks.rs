@@ -148,7 +148,8 @@ impl SourceWriter {
     fn push_side(&mut self, tokens: &[TagToken<'_>]) -> &mut Self {
         self.push_operand(tokens);
 
-        if !tokens.iter().any(|token| is_sign(token) || is_index(token)) {
+        let needs_defined_inputs = tokens.iter().any(|token| is_sign(token) || is_index(token));
+        if !needs_defined_inputs {
             return self;
         }
 

@@ -99,7 +99,9 @@ pub(super) fn apply(
     }
 
     let result = state.apply_filter(filter, &arguments)?;
-    if !SUBSET_FILTERS.contains(&filter) || arguments[0].as_object().is_none() {
+    let returns_subset = SUBSET_FILTERS.contains(&filter);
+    let is_input_scalar = arguments[0].as_object().is_none();
+    if !returns_subset || is_input_scalar {
         return Ok(result);
     }
 
@@ -116,8 +118,9 @@ pub(super) fn apply(
     arguments[0] = parts.into();
     let filtered_parts = state.apply_filter(filter, &arguments)?;
     let parts = items(&filtered_parts)?;
+    let backends = items(&result)?;
     Ok(Value::from_object(PoolBackends {
-        backends: items(&result)?,
+        backends,
         parts,
         by_pool: OnceLock::new(),
     }))
