@@ -219,7 +219,7 @@ impl HaProxy {
     /// have renamed a server, and a slot may have had another backend, so the section and the
     /// address identify them.
     async fn close_in_old_workers(&mut self, workers: &BTreeSet<u32>) {
-        let closing: Vec<_> = self
+        let closing_addresses: Vec<_> = self
             .runtime
             .rows
             .iter()
@@ -236,7 +236,7 @@ impl HaProxy {
         }
 
         let is_closing = |(pool, name): &ServerId, address: SocketAddr| {
-            let has_closing_address = closing.contains(&(pool, Some(address)));
+            let has_closing_address = closing_addresses.contains(&(pool, Some(address)));
             let has_closing_name = || {
                 backends
                     .get(&**name)

@@ -200,9 +200,9 @@ impl HaProxy {
             self.planned_health_count = None;
         }
 
-        let is_due =
+        let is_full_poll_due =
             self.planned_health_count.is_none() || self.polled_at.elapsed() >= full_poll_interval;
-        if !is_due && self.is_same_process().await {
+        if !is_full_poll_due && self.is_same_process().await {
             return;
         }
 

@@ -167,12 +167,12 @@ impl SpareServers {
                 continue;
             }
 
-            let implied = if backend.pool.is_none() {
+            let implied_pool = if backend.pool.is_none() {
                 only_pool
             } else {
                 None
             };
-            for pool in backend.pools().chain(implied) {
+            for pool in backend.pools().chain(implied_pool) {
                 listed.entry(pool).or_default().push(backend.as_ref());
             }
         }
@@ -239,20 +239,20 @@ impl SpareServers {
 
         // The shared list decides, and not this HAProxy's needs. Otherwise two agents could
         // overwrite each other indefinitely.
-        let mut vacant: Vec<_> = (0..slots.len())
+        let mut assignable: Vec<_> = (0..slots.len())
             .filter(|index| !is_listed_in(backends, &table[*index], pool))
             .collect();
 
         // A backend stays where it is. The others get unused slots first, which have no connection
         // left.
-        vacant.cold_sort_by_key(|&index| {
+        assignable.cold_sort_by_key(|&index| {
             let slot = &slots[index];
             let keeps_tenant = slot.tenant_among(&missing).is_some();
             let was_used = !table[index].is_empty();
             (!keeps_tenant, !slot.is_free(), was_used)
         });
 
-        for index in vacant {
+        for index in assignable {
             let tenant = slots[index].tenant_among(&missing);
             let Some(name) = tenant.or(missing.first().copied()) else {
                 break;

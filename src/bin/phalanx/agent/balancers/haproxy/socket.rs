@@ -69,9 +69,9 @@ async fn exchange(socket: &Path, command: &str, mut on_lines: impl FnMut(&str)) 
         }
 
         let last_newline = bytes.iter().rposition(|byte| *byte == b'\n');
-        let end = last_newline.map_or(0, |offset| offset + 1);
-        on_lines(&String::from_utf8_lossy(&bytes[..end])); // check results quote arbitrary bytes
-        bytes.drain(..end);
+        let complete_lines_len = last_newline.map_or(0, |offset| offset + 1);
+        on_lines(&String::from_utf8_lossy(&bytes[..complete_lines_len])); // check results quote arbitrary bytes
+        bytes.drain(..complete_lines_len);
     }
 
     on_lines(&String::from_utf8_lossy(&bytes));

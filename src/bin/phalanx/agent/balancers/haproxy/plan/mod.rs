@@ -263,10 +263,10 @@ impl Reconciler {
             server.desired = None;
         }
 
-        let total = traffic.map_or(0, |traffic| traffic.total);
+        let request_total = traffic.map_or(0, |traffic| traffic.total);
         let differences = server.reconcile(
             row,
-            total,
+            request_total,
             desired,
             inputs.is_fresh_start,
             &mut plan.commands,

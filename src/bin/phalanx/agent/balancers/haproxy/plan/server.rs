@@ -138,7 +138,7 @@ impl ManagedServer {
 
         // Both values describe the server as it was found, before any command.
         let owner = self.owner(row, desired, is_fresh_start);
-        let is_restored = is_fresh_start && self.was_in_service();
+        let is_restored_after_start = is_fresh_start && self.was_in_service();
 
         let mut differences = Vec::new();
         // The address is set before the state, so that no request goes to the old one.
@@ -147,7 +147,7 @@ impl ManagedServer {
 
         // A check that was in progress may still undo the order. No operator has intended that, so
         // the order is repeated.
-        let is_repeated = self.reconcile_agent_check(row, desired, commands);
+        let must_repeat_order = self.reconcile_agent_check(row, desired, commands);
 
         let weight_difference = self.reconcile_weight(row, desired, has_changed, commands);
         differences.extend(weight_difference);
@@ -158,11 +158,11 @@ impl ManagedServer {
                 self.yield_to_operator();
                 differences.push(describe_manual_state(row.admin_state()).into());
             }
-            StateOwner::LaxOperator if !has_changed && !is_repeated => {
+            StateOwner::LaxOperator if !has_changed && !must_repeat_order => {
                 differences.push(describe_manual_state(row.admin_state()).into());
             }
             StateOwner::LaxOperator | StateOwner::Agent => {
-                self.apply_state(row, desired.order, is_restored, commands);
+                self.apply_state(row, desired.order, is_restored_after_start, commands);
             }
         }
 
@@ -356,7 +356,7 @@ impl ManagedServer {
         &mut self,
         row: &mut Row,
         order: Option<AdminState>,
-        is_restored: bool,
+        is_restored_after_start: bool,
         commands: &mut Vec<SetServer>,
     ) {
         self.applied.order = order;
@@ -369,7 +369,7 @@ impl ManagedServer {
 
         // HAProxy assumes that a server that leaves maintenance is healthy, even a replica in a
         // section of primaries.
-        if row.admin_state() == AdminState::Maint && row.has_checks() && !is_restored {
+        if row.admin_state() == AdminState::Maint && row.has_checks() && !is_restored_after_start {
             commands.push(ServerChange::State(AdminState::Drain).apply_to(row));
             commands.push(ServerChange::Unchecked.apply_to(row));
         }
