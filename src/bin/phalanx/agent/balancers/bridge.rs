@@ -221,10 +221,10 @@ impl Bridge {
         self.drain_tracker
             .retain_drains(|target| self.desired.is_ordered(target));
 
-        let has_orders = self
-            .desired_backends()
-            .values()
-            .any(|backend| backend.has_drain || (backend.is_listed && !backend.is_leaving));
+        let has_orders = self.desired_backends().values().any(|backend| {
+            let stays_listed = backend.is_listed && !backend.is_leaving;
+            backend.has_drain || stays_listed
+        });
         let is_state_trusted = match &mut self.empty_state_guard {
             Some(guard) if !self.node.fleet.is_frozen() => {
                 guard.admit(&self.node.cluster, has_orders)
@@ -376,7 +376,8 @@ impl Bridge {
         }
 
         // Back off as the drain goes on, and rest for at least as long as a poll takes.
-        let waited = self.pending_since?.elapsed();
+        let pending_since = self.pending_since?;
+        let waited = pending_since.elapsed();
         let poll_duration = self.last_poll_duration?;
         let backoff = DRAIN_POLL_INTERVAL_MAX.min(waited / DRAIN_BACKOFF_DIVISOR);
         Some(backoff.max(poll_duration))
@@ -398,8 +399,8 @@ impl Bridge {
             can_close,
         } = report;
 
-        // Only reported backends have their details shown, so a backend that is missing from the
-        // serving process is reported too.
+        // The details of a backend are displayed only if it is reported, so a backend that is
+        // missing from the serving process is reported too.
         for name in self.other_backends(&view, &evidence_by_target) {
             let entry = evidence_by_target.entry(name);
             entry.or_insert_with(|| DrainEvidence {

@@ -92,8 +92,10 @@ impl HaProxy {
             let members = report.view.members.entry(pool).or_default();
             members.push(name.clone());
 
-            let fails = fails_everywhere.entry(name).or_insert(true);
-            *fails &= self.runtime.traffic_of(row).is_down;
+            let has_only_failed = fails_everywhere.entry(name).or_insert(true);
+            if !self.runtime.traffic_of(row).is_down {
+                *has_only_failed = false;
+            }
         }
         self.counted_scopes = counted_scopes;
 

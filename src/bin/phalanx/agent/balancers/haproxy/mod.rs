@@ -196,7 +196,8 @@ impl HaProxy {
         let is_query_due = !queries.is_empty() && plan_age >= query_poll_interval;
         let drain_delay = self.bridge.drain_poll_delay();
         let is_drain_due = drain_delay.is_some_and(|delay| plan_age >= delay);
-        if has_changed || is_query_due || is_drain_due || !self.is_reconciled {
+        let needs_plan = has_changed || is_query_due || is_drain_due || !self.is_reconciled;
+        if needs_plan {
             self.planned_health_count = None;
         }
 
@@ -533,11 +534,12 @@ impl HaProxy {
         self.runtime.traffic = HashMap::new();
         self.runtime.uptime = Duration::MAX;
 
-        // The plan is made as for a new process, and sets the flag only if the fleet's state is
-        // known.
+        // The plan is made as for a new process. `plan_commands` sets `is_reconciled` only if the
+        // fleet's state is known.
         self.is_reconciled = false;
         self.plan_commands();
-        let is_planned = std::mem::take(&mut self.is_reconciled);
+        let is_planned = self.is_reconciled;
+        self.is_reconciled = false;
         let save_result = if is_planned { self.save() } else { Ok(()) };
 
         // The search for a process that is starting is repeated only for a drain.

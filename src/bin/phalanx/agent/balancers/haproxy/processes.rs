@@ -54,7 +54,7 @@ pub(super) struct HaProxyProcesses {
     /// The processes that the agent can see, by HAProxy's own ids.
     visible: BTreeMap<u32, HostProcess>,
     /// The name of the last visible worker, and the files that it was started with.
-    program: Option<(String, Vec<PathBuf>)>,
+    last_worker_command: Option<(String, Vec<PathBuf>)>,
     replies: BTreeMap<u32, WorkerReply>,
 }
 
@@ -135,7 +135,7 @@ impl HaProxyProcesses {
         self.update_visible(identified, &same_name, worker_id);
 
         let worker = self.visible.get(&worker_id).copied();
-        self.program = worker.map(|worker| (worker.name(), config_paths(worker)));
+        self.last_worker_command = worker.map(|worker| (worker.name(), config_paths(worker)));
         worker
     }
 
@@ -201,7 +201,7 @@ impl HaProxyProcesses {
     /// Whether the agent has seen HAProxy's processes, all have ended, and none is starting with
     /// the same files.
     pub(super) fn have_all_exited(&self) -> bool {
-        let Some((name, paths)) = &self.program else {
+        let Some((name, paths)) = &self.last_worker_command else {
             return false;
         };
 
@@ -257,7 +257,11 @@ impl HaProxyProcesses {
                 ));
             };
 
-            is_reloading |= workers.serving.iter().any(|id| *id != current);
+            let has_other_serving_worker = workers.serving.iter().any(|id| *id != current);
+            if has_other_serving_worker {
+                is_reloading = true;
+            }
+
             hidden = workers.old;
             hidden.retain(|id| *id != current && !old.contains_key(id));
         } else if !self.visible.contains_key(&current) {
@@ -326,7 +330,8 @@ impl HaProxyProcesses {
     }
 
     fn parent_of(&self, worker: u32) -> Option<HostProcess> {
-        self.visible.get(&worker)?.parent()
+        let process = self.visible.get(&worker)?;
+        process.parent()
     }
 
     /// Queries an old worker through the master, unless its last reply is recent.
@@ -374,6 +379,7 @@ impl HaProxyProcesses {
 }
 
 async fn query_old_worker(master: &Path, worker: u32) -> WorkerReply {
+    // The arguments select the frontends and servers (type mask 5) of all sections.
     let reply = send_command(master, &format!("@!{worker} show stat -1 5 -1")).await;
 
     let next_query_at = match &reply {

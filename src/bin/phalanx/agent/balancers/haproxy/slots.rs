@@ -4,6 +4,8 @@
 //! new address, by moving to a free slot: HAProxy 2.6 reuses the busy connections of a server whose
 //! address has changed.
 //!
+//! A slot is a spare server, and its *tenant* is the backend that it serves.
+//!
 //! A server counts as a slot only if it has the prefix, and its line says `disabled` or its host
 //! name ends in `.invalid`.
 
@@ -197,7 +199,8 @@ impl SpareServers {
                 .collect();
             let usable_count = slots.iter().filter(|slot| slot.is_usable()).count();
 
-            // An entry that only the floor keeps gives way to a replacement.
+            // A leaving backend is listed only to keep the pool at its floor. Its slot goes to a
+            // replacement if there are too few slots for both.
             desired.cold_sort_by_key(|backend| backend.is_leaving);
             let staying_count = desired.partition_point(|backend| !backend.is_leaving);
             desired.truncate(staying_count.max(usable_count));
@@ -243,8 +246,9 @@ impl SpareServers {
             .filter(|index| !is_listed_in(backends, &table[*index], pool))
             .collect();
 
-        // A backend stays where it is. The others get unused slots first, which have no connection
-        // left.
+        // The order of preference: slots whose current backend is missing from the table, so that
+        // it stays where it is; then free slots, which have no connection left; and on a tie, slots
+        // whose table entry is empty.
         assignable.cold_sort_by_key(|&index| {
             let slot = &slots[index];
             let keeps_tenant = slot.tenant_among(&missing).is_some();

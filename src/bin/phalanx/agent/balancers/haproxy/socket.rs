@@ -17,7 +17,7 @@ use crate::agent::balancers::http::with_timeout;
 /// answers slowly, but steadily.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
-const BUFFER_LEN: usize = 64 << 10;
+const BUFFER_LEN: usize = 64 * 1024;
 
 /// Reads HAProxy's state. `previous_rows` are those of the previous state.
 pub(super) async fn runtime_state(
@@ -29,8 +29,9 @@ pub(super) async fn runtime_state(
 
     let reading = exchange(socket, QUERY, |lines| {
         unread.push_str(lines);
-        let rest_len = reader.read(&unread).len();
-        unread.drain(..unread.len() - rest_len);
+        let incomplete_tail = reader.read(&unread);
+        let consumed_len = unread.len() - incomplete_tail.len();
+        unread.drain(..consumed_len);
     });
     with_timeout(REPLY_TIMEOUT, reading).await?;
 
@@ -50,7 +51,8 @@ pub(super) async fn send_command(socket: &Path, command: &str) -> io::Result<Str
 /// The id of the process that has opened a socket, if the agent can see that.
 pub(super) async fn listener_pid(socket: &Path) -> Option<u32> {
     let stream = UnixStream::connect(socket).await.ok()?;
-    let pid = stream.peer_cred().ok()?.pid()?;
+    let credentials = stream.peer_cred().ok()?;
+    let pid = credentials.pid()?;
     pid.try_into().ok()
 }
 
@@ -70,7 +72,8 @@ async fn exchange(socket: &Path, command: &str, mut on_lines: impl FnMut(&str)) 
 
         let last_newline = bytes.iter().rposition(|byte| *byte == b'\n');
         let complete_lines_len = last_newline.map_or(0, |offset| offset + 1);
-        on_lines(&String::from_utf8_lossy(&bytes[..complete_lines_len])); // check results quote arbitrary bytes
+        // Check results quote arbitrary bytes.
+        on_lines(&String::from_utf8_lossy(&bytes[..complete_lines_len]));
         bytes.drain(..complete_lines_len);
     }
 

@@ -88,7 +88,8 @@ impl Reconciler {
 
     /// The state that an order has given a server.
     pub(super) fn applied_order(&self, server_id: &ServerId) -> Option<AdminState> {
-        let applied = &self.servers.get(server_id)?.applied;
+        let server = self.servers.get(server_id)?;
+        let applied = &server.applied;
         if applied.is_verdict {
             return None;
         }
@@ -105,7 +106,8 @@ impl Reconciler {
 
     /// The state that an order requires of a server, and whether its connections are to be ended.
     pub(super) fn desired_order(&self, server_id: &ServerId) -> Option<(AdminState, bool)> {
-        let desired = self.servers.get(server_id)?.desired.as_ref()?;
+        let server = self.servers.get(server_id)?;
+        let desired = server.desired.as_ref()?;
         if desired.is_verdict {
             return None;
         }
@@ -285,7 +287,8 @@ impl Reconciler {
             None
         };
 
-        if desired.is_closing && traffic.is_some_and(|traffic| traffic.open > 0) {
+        let has_open_connections = traffic.is_some_and(|traffic| traffic.open > 0);
+        if desired.is_closing && has_open_connections {
             plan.commands.push(ServerChange::Close.apply_to(row));
         }
 

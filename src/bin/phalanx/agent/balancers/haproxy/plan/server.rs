@@ -1,7 +1,7 @@
 //! Reconciles one server: its address, weight and state.
 //!
 //! phalanx sets a value once and reverts only values that it set. A manual change stays, and is
-//! shown as a difference: see [`StateOwner`].
+//! reported as a difference: see [`StateOwner`].
 //!
 //! If the fleet wants the state of a manual change at a restart, the agent treats that change as
 //! its own from then on. A server from `add server` gets its order back immediately. Removing an
@@ -325,7 +325,8 @@ impl ManagedServer {
             return StateOwner::Config;
         }
 
-        if applied.order.unwrap_or_default() == current {
+        let last_applied_state = applied.order.unwrap_or_default();
+        if last_applied_state == current {
             return StateOwner::Agent;
         }
 
@@ -335,7 +336,8 @@ impl ManagedServer {
             state == current && replaced_at.elapsed() < RELOAD_DURATION_MAX
         });
         let is_from_state_file = is_maint && (applied.is_held || applied.avoids_warning);
-        if is_fresh_start && (is_replaced_state || current == desired_state || is_from_state_file) {
+        let may_be_from_agent = is_replaced_state || current == desired_state || is_from_state_file;
+        if is_fresh_start && may_be_from_agent {
             return StateOwner::Agent;
         }
 
