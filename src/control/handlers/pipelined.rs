@@ -92,8 +92,8 @@ impl Pipeline {
             return 0;
         };
 
-        let requested = writes.len();
-        let mut records = Vec::with_capacity(requested);
+        let requested_count = writes.len();
+        let mut records = Vec::with_capacity(requested_count);
         let mut consumed = 0;
         cluster.driver().edit_records(|editor| {
             for write in writes {
@@ -104,7 +104,7 @@ impl Pipeline {
                 consumed += write.len;
             }
         });
-        self.was_last_write_refused = records.len() < requested;
+        self.was_last_write_refused = records.len() < requested_count;
 
         for record in &records {
             answers.push_written(record);
