@@ -129,7 +129,8 @@ fn prepend_earlier_parts(
     request: &mut ApplyRequest,
     earlier: Option<ApplyRequest>,
 ) -> Result<(), Refusal> {
-    let Some(mut earlier) = earlier.filter(|earlier| earlier.part + 1 == request.part) else {
+    let predecessor = earlier.filter(|earlier| earlier.part + 1 == request.part);
+    let Some(mut earlier) = predecessor else {
         return Err(Refusal::Failed(
             "an earlier part is missing; nothing was changed: begin with part 0".into(),
         ));
@@ -169,7 +170,7 @@ async fn apply(service: &Service, mut request: ApplyRequest) -> Result<ApplyRepo
     };
     let mut writes = plan_backends(service, fleet, &request, &mut report)?;
     let rules = plan_rules(service, &request, &mut report)?;
-    report.changed = !(writes.is_empty() && rules.is_empty());
+    report.changed = !writes.is_empty() || !rules.is_empty();
 
     check_not_empty(&request, &report)?;
     check_write_access(service, &request, &writes, &rules, &mut report)?;
@@ -223,12 +224,17 @@ fn check_write_access(
     ];
 
     for (state_type, is_needed) in checks {
-        match check_may_write(service.cluster(), state_type) {
-            Ok(()) => {}
-            Err(_) if !is_needed => {}
-            Err(reason) if request.dry_run => report.notes.push(reason),
-            Err(reason) => return Err(reason.into()),
+        let Err(reason) = check_may_write(service.cluster(), state_type) else {
+            continue;
+        };
+        if !is_needed {
+            continue;
         }
+
+        if !request.dry_run {
+            return Err(reason.into());
+        }
+        report.notes.push(reason);
     }
 
     Ok(())
@@ -358,7 +364,8 @@ fn plan_rules(
     } = report;
 
     // An error's index counts the backends first, and then the rules.
-    for (index, declared) in (request.backends.len()..).zip(&request.limits) {
+    let first_rule_index = request.backends.len();
+    for (index, declared) in (first_rule_index..).zip(&request.limits) {
         let name = &declared.name;
         let old = stored.remove(&declared.name);
         if !names.insert(name) {
@@ -373,8 +380,9 @@ fn plan_rules(
                 continue;
             }
             Some(old) => {
-                let [old, new] = [&old, &new].map(OrderLine::rule_arguments);
-                let difference = format!("{old} to {new}");
+                let old_text = OrderLine::rule_arguments(&old);
+                let new_text = OrderLine::rule_arguments(&new);
+                let difference = format!("{old_text} to {new_text}");
                 changes.changed.insert(name.clone(), difference);
             }
             None => changes.added.push(name.clone()),

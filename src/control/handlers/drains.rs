@@ -151,7 +151,8 @@ fn add_ignoring_nodes(
         }
 
         let reported = balancer_reports.and_then(|reports| reports.reason_for_ignoring(node));
-        if let Some(reason) = reported.or_else(|| records.reason_for_ignoring_orders(node)) {
+        let reason = reported.or_else(|| records.reason_for_ignoring_orders(node));
+        if let Some(reason) = reason {
             report.progress.held_by.insert(node.clone(), reason);
         }
     }
@@ -258,7 +259,11 @@ fn is_pending(view: &DrainView, request: &DrainRequest) -> bool {
         return true;
     }
 
-    request.strict.includes_old_workers && view.nodes.values().any(|node| node.old_worker.is_some())
+    if !request.strict.includes_old_workers {
+        return false;
+    }
+
+    view.nodes.values().any(|node| node.old_worker.is_some())
 }
 
 /// The targets of a request that have its order, and the consequences of those orders.
@@ -368,10 +373,13 @@ fn is_repeated_by(earlier: &Order, drain: &Drain) -> bool {
 
 /// Whether `drain` would expire while an earlier order is still active.
 fn expires_before(drain: &Drain, earlier: &Order) -> bool {
-    match (drain.deadline, remaining_time(earlier)) {
-        (Some(time_limit), Some(remaining)) => time_limit < remaining,
-        (Some(_), None) => true,
-        (None, _) => false,
+    let Some(time_limit) = drain.deadline else {
+        return false;
+    };
+
+    match remaining_time(earlier) {
+        Some(remaining) => time_limit < remaining,
+        None => true, // the earlier order never expires
     }
 }
 

@@ -29,8 +29,8 @@ pub(super) async fn check(
     answers: FloorAnswers,
     below_floor: bool,
 ) -> Result<FloorOutcome, Refusal> {
-    let (mut margins, silent) = service
-        .fleet()?
+    let fleet = service.fleet()?;
+    let (mut margins, silent) = fleet
         .margins_everywhere(service.cluster(), change, answers)
         .await;
 

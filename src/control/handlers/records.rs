@@ -178,7 +178,8 @@ async fn scan(
     client.send(&success(json!(end))).await
 }
 
-/// Queues the lines of at most `limit` records, and returns whether there are more.
+/// Queues the lines of at most `limit` records. Returns whether the scan was cut short, by the
+/// limit or because the client has disconnected.
 fn queue_lines(
     cluster: &Cluster,
     state_type: &StateType,
@@ -187,22 +188,23 @@ fn queue_lines(
     sender: &mpsc::Sender<Value>,
 ) -> bool {
     let mut remaining = limit;
-    let mut has_more = false;
+    let mut is_over_limit = false;
+    let mut is_disconnected = false;
 
     cluster.for_each(state_type, |record| {
-        if has_more {
+        if is_over_limit || is_disconnected {
             return;
         }
         let Some(line) = to_line(record) else { return };
         if remaining == 0 {
-            has_more = true;
+            is_over_limit = true;
             return;
         }
 
         remaining -= 1;
         let result = sender.blocking_send(line);
-        has_more = result.is_err(); // the client has disconnected, which ends the scan too
+        is_disconnected = result.is_err();
     });
 
-    has_more
+    is_over_limit || is_disconnected
 }

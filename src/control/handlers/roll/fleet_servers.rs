@@ -1,5 +1,5 @@
-//! Reads the servers of the list and of all balancers, and determines which of them a turn takes
-//! out.
+//! Reads the servers of the shared backend list and of all balancers, and determines which of them
+//! a turn takes out. A turn is the step of a roll that handles one backend.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -295,10 +295,12 @@ impl<'a> FleetServers<'a> {
             return usage;
         }
 
-        let mut required = self.usage(&resolved.required);
-        required.failing.append(&mut usage.failing);
-        required.pending.append(&mut usage.pending);
-        required
+        // The required servers decide whether the turn is in use, since another pool cannot replace
+        // theirs. A failing or pending server counts in any pool.
+        let mut required_usage = self.usage(&resolved.required);
+        required_usage.failing.append(&mut usage.failing);
+        required_usage.pending.append(&mut usage.pending);
+        required_usage
     }
 
     /// Whether some balancer is known to have one of these pools, even if it does not run.
@@ -359,7 +361,7 @@ impl<'a> FleetServers<'a> {
 
         self.reports
             .balancers()
-            .any(|(.., view)| view.is_silent && !are_disjoint(pools, view.pools.as_ref()))
+            .any(|(.., view)| view.is_silent && may_have_pool(view, pools))
     }
 
     /// Explains why a turn has no address for the commands, and which balancers have its servers.
@@ -416,6 +418,11 @@ impl<'a> FleetServers<'a> {
             .iter()
             .all(|other| other.has_same_address(known_server))
     }
+}
+
+/// Whether a balancer may have one of these pools.
+fn may_have_pool(view: &BalancerView, pools: &BTreeSet<String>) -> bool {
+    !are_disjoint(pools, view.pools.as_ref())
 }
 
 /// A server's name, or its address if it comes from DNS.

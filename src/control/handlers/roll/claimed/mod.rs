@@ -263,7 +263,8 @@ impl ClaimedRoll {
         }
 
         if let Some(first_drain) = open_drains.first() {
-            let Some(notes) = self.poll_then_close(selector, &open_drains).await? else {
+            let close_notes = self.poll_then_close(selector, &open_drains).await?;
+            let Some(notes) = close_notes else {
                 return Ok(RollAnswer::waiting(&first_drain.reason));
             };
             answer.is_cut_short = !notes.is_empty();
@@ -294,7 +295,8 @@ impl ClaimedRoll {
     ) -> Result<Option<Vec<String>>, Refusal> {
         let fleet = self.service.fleet()?;
         let timer = self.turn(selector)?.close_timer.as_ref();
-        if !timer.is_some_and(CloseTimer::is_expiry_near) || !fleet.is_current() {
+        let is_expiry_near = timer.is_some_and(CloseTimer::is_expiry_near);
+        if !is_expiry_near || !fleet.is_current() {
             return Ok(None);
         }
 
@@ -327,7 +329,8 @@ impl ClaimedRoll {
         let turn = self.turn(selector)?;
         let selectors = &turn.resolved.selectors;
         let mut new_targets = plan::resolve(&self.service, selectors, Purpose::Extend).await?;
-        new_targets.retain(|new| turn.targets.iter().all(|old| old.key != new.key));
+        let is_targeted = |key: &str| turn.targets.iter().any(|target| target.key == key);
+        new_targets.retain(|target| !is_targeted(&target.key));
         if new_targets.is_empty() {
             return Ok(false);
         }
@@ -382,7 +385,8 @@ impl ClaimedRoll {
         }
 
         self.end_orders(selector)?;
-        self.turn_mut(selector)?.phase = TurnPhase::Undrained;
+        let turn = self.turn_mut(selector)?;
+        turn.phase = TurnPhase::Undrained;
         self.service.shared.balancer_reports.clear().await;
         Ok(RollAnswer::passed())
     }
@@ -408,7 +412,8 @@ impl ClaimedRoll {
         }
 
         for OrderTarget { key, .. } in &turn.targets {
-            if self.own_order_keys(key)?.is_empty() {
+            let order_keys = self.own_order_keys(key)?;
+            if order_keys.is_empty() {
                 let answer = RollAnswer::stopped(format!("somebody has ended the drain of {key}"));
                 return Ok(Some(RollAnswer {
                     is_undrained: true,
@@ -421,7 +426,8 @@ impl ClaimedRoll {
 
     /// Ends the roll's own orders for a turn.
     fn end_orders(&self, selector: &str) -> Result<(), Refusal> {
-        for OrderTarget { key, .. } in &self.turn(selector)?.targets {
+        let turn = self.turn(selector)?;
+        for OrderTarget { key, .. } in &turn.targets {
             let line = OrderLine::undrain(key);
             let fleet = self.service.fleet()?;
             let order_keys = self.own_order_keys(key)?;
@@ -440,7 +446,8 @@ impl ClaimedRoll {
         target: &str,
         is_selected: impl Fn(&Order) -> bool,
     ) -> Result<Vec<String>, Refusal> {
-        let orders = self.service.fleet()?.drains().status(target).orders;
+        let fleet = self.service.fleet()?;
+        let orders = fleet.drains().status(target).orders;
         let selected = orders.iter().filter(|order| is_selected(order));
         Ok(selected.map(|order| drain_key(target, order)).collect())
     }

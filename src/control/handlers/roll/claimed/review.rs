@@ -22,7 +22,8 @@ impl ClaimedRoll {
         let service = self.service.clone();
         let fleet_servers = FleetServers::read(&service).await?;
 
-        let phase = if self.turn(selector)?.has_read_addresses {
+        let turn = self.turn(selector)?;
+        let phase = if turn.has_read_addresses {
             TurnPhase::BeingChecked
         } else {
             TurnPhase::Done
@@ -89,10 +90,10 @@ impl ClaimedRoll {
     ) -> Result<RollAnswer, Refusal> {
         let turn = self.turn_mut(selector)?;
         let answer = usage_answer(&turn.resolved, fleet_servers);
-        match answer.verdict {
-            RollVerdict::Passed => turn.phase = phase,
-            RollVerdict::Skipped => _ = self.turns.remove(selector),
-            _ => {}
+        if answer.verdict == RollVerdict::Passed {
+            turn.phase = phase;
+        } else if answer.verdict == RollVerdict::Skipped {
+            self.turns.remove(selector);
         }
         Ok(answer)
     }
@@ -103,10 +104,11 @@ impl ClaimedRoll {
         selector: &str,
         fleet_servers: &FleetServers<'_>,
     ) -> Result<Vec<RollTurn>, Refusal> {
-        let max = if self.turns_started < self.claim.get().total {
-            RECHECKED_MAX
-        } else {
+        let is_last_turn = self.turns_started >= self.claim.get().total;
+        let max = if is_last_turn {
             usize::MAX
+        } else {
+            RECHECKED_MAX
         };
 
         let mut earlier_turns: Vec<_> = self
