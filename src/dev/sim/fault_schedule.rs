@@ -292,7 +292,7 @@ impl World {
 
         // An hour is a 24th of `tombstone_ttl`, which some scenarios shorten to simulate a day.
         let hour_ms = i64::try_from(self.settings.tombstone_ttl.as_millis() / 24).unwrap_or(0);
-        let (is_boot, by_ms) = match self.rng.u32(..3) {
+        let (is_at_boot, by_ms) = match self.rng.u32(..3) {
             0 => (true, 12 * hour_ms),
             1 => (false, 2 * hour_ms),
             _ => (false, TEN_YEARS_MS),
@@ -305,7 +305,7 @@ impl World {
         }
 
         self.checks.on_forget(&node); // its epoch may decrease after the correction
-        let file = if is_boot {
+        let file = if is_at_boot {
             Some(self.state_file(&node))
         } else {
             None

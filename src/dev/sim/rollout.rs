@@ -110,13 +110,13 @@ pub(crate) fn roll_out(world: &mut World, nodes: usize, duration: Duration) -> R
         rejoined_after: Vec::new(),
         synced_after: Vec::new(),
     };
-    let next_write = world.now;
+    let next_write_at = world.now;
     let end = world.now + micros(duration);
     let mut rollout = Rollout {
         world,
         outcome,
         write_interval_ms,
-        next_write_at: next_write,
+        next_write_at,
         write_count: 0,
         restarted: Vec::new(),
         pending: Vec::new(),
