@@ -118,6 +118,7 @@ impl World {
         for direction in [OUTBOUND, INBOUND] {
             let key = (address, direction);
             let throttle = self.throttles.by_key.entry(key).or_default();
+            // `Throttle::transmit` divides by the rate, so it must not be zero.
             throttle.rate = rate.unwrap_or(UNLIMITED_RATE).max(1);
         }
 
@@ -261,10 +262,10 @@ impl World {
 
     /// Sends one packet of the next stream in a throttle's round robin.
     pub(super) fn send_next_packet(&mut self, key: ThrottleKey) {
-        let throttle = self.throttles.by_key.get_mut(&key);
-        let Some(half_stream_key) =
-            throttle.and_then(|throttle| throttle.ready_half_streams.pop_front())
-        else {
+        let Some(throttle) = self.throttles.by_key.get_mut(&key) else {
+            return;
+        };
+        let Some(half_stream_key) = throttle.ready_half_streams.pop_front() else {
             return;
         };
 

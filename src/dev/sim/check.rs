@@ -530,7 +530,8 @@ impl Checker {
         };
 
         value_writes(written).any(|((_, version), write)| {
-            *version == record.version && self.last_epoch(write) < latest_epoch
+            let writer_has_ended = self.last_epoch(write) < latest_epoch;
+            *version == record.version && writer_has_ended
         })
     }
 

@@ -80,7 +80,8 @@ impl World {
             }
 
             // Each kind occurs at least once, in the first quarter.
-            let mut time_ms = self.rng.u64(..end_ms / 4);
+            let first_quarter_ms = end_ms / 4;
+            let mut time_ms = self.rng.u64(..first_quarter_ms);
             while time_ms < end_ms {
                 let step = Step::Fault(FaultAction::Inject(kind));
                 self.schedule(Duration::from_millis(time_ms), step);
@@ -248,9 +249,9 @@ impl World {
 
     /// Makes `node` forget the first stopped member that it sees as dead.
     fn forget_dead_member(&mut self, node: &NodeId) {
-        let mut stopped = self.names.iter().filter(|member| !self.is_up(member));
-        let dead_member =
-            stopped.find(|member| self.status(node, member) == Some(NodeStatus::Dead));
+        let dead_member = self.names.iter().find(|member| {
+            !self.is_up(member) && self.status(node, member) == Some(NodeStatus::Dead)
+        });
 
         if let Some(member) = dead_member.cloned() {
             self.forget(node, &member);
@@ -292,6 +293,8 @@ impl World {
 
         // An hour is a 24th of `tombstone_ttl`, which some scenarios shorten to simulate a day.
         let hour_ms = i64::try_from(self.settings.tombstone_ttl.as_millis() / 24).unwrap_or(0);
+        // The clock is wrong from boot, so that the node restarts with it, or steps while the node
+        // runs.
         let (is_at_boot, by_ms) = match self.rng.u32(..3) {
             0 => (true, 12 * hour_ms),
             1 => (false, 2 * hour_ms),

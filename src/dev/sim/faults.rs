@@ -103,6 +103,7 @@ impl World {
     pub(crate) fn drift_clock(&mut self, node: &NodeId, drift_ppm: i64) {
         let pid = self.pid_of(node);
         self.procs[pid].clock.set_drift(self.now, drift_ppm);
+        // The scheduled wake-up was computed with the old drift.
         self.procs[pid].wake_at = None;
         self.wake(pid);
 

@@ -54,6 +54,7 @@ impl World {
         let pid = self.procs.len();
         let seed_count = seeds.len() as u64;
         let wall_ms = self.wall_ms(&id);
+        // `time::wall_ms` counts from `UNIX_EPOCH`, so this only converts `age` to milliseconds.
         let age_ms = time::wall_ms(UNIX_EPOCH + age);
         let epoch = wall_ms - age_ms;
 
@@ -402,15 +403,7 @@ impl World {
             Output::Frame { stream, bytes } => self.send_frame(pid, stream, bytes),
             Output::Finish { stream } => self.finish_stream(pid, stream),
             Output::Reset { stream } => self.reset_stream(pid, stream),
-            Output::Close { peer, code, reason } => {
-                log.closes.push((peer.clone(), code, reason));
-                self.trace_text(&name, &format!("closes {peer}: {}, {reason}", code.name()));
-                if is_checked {
-                    let result = self.checks.check_close(&peer, code, reason);
-                    self.require(name.as_str(), result);
-                }
-                self.close(pid, &peer, code);
-            }
+            Output::Close { peer, code, reason } => self.on_close(pid, &name, &peer, code, reason),
             Output::Event(event) => self.on_event(pid, &name, event),
             Output::Apply(_) if !is_checked => {}
             Output::Apply(delivery) => {
@@ -438,13 +431,7 @@ impl World {
                     "{name}: ticket {ticket} was confirmed twice"
                 );
             }
-            Output::Synced { peers } => {
-                assert!(log.synced_peers.is_none(), "{name}: synced twice");
-                log.synced_peers = Some(peers);
-
-                let result = self.check_sync_report(pid);
-                self.require(name.as_str(), result);
-            }
+            Output::Synced { peers } => self.on_synced(pid, &name, peers),
             Output::List { from, list } => self.receive_crl(pid, &from, &list),
             Output::LeaveSpread => self.finish_leave(pid, &name),
         }
@@ -453,6 +440,37 @@ impl World {
     /// Whether the outputs of a process are checked.
     fn should_check(&self, pid: Pid) -> bool {
         self.is_checked && !self.is_adversary(pid)
+    }
+
+    fn on_close(
+        &mut self,
+        pid: Pid,
+        name: &NodeId,
+        peer: &NodeId,
+        code: CloseCode,
+        reason: &'static str,
+    ) {
+        self.procs[pid]
+            .outputs
+            .closes
+            .push((peer.clone(), code, reason));
+        self.trace_text(name, &format!("closes {peer}: {}, {reason}", code.name()));
+
+        if self.should_check(pid) {
+            let result = self.checks.check_close(peer, code, reason);
+            self.require(name.as_str(), result);
+        }
+
+        self.close(pid, peer, code);
+    }
+
+    fn on_synced(&mut self, pid: Pid, name: &NodeId, peers: usize) {
+        let log = &mut self.procs[pid].outputs;
+        assert!(log.synced_peers.is_none(), "{name}: synced twice");
+        log.synced_peers = Some(peers);
+
+        let result = self.check_sync_report(pid);
+        self.require(name.as_str(), result);
     }
 
     fn on_event(&mut self, pid: Pid, name: &NodeId, event: ClusterEvent) {

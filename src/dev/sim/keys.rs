@@ -14,7 +14,7 @@ use crate::{
 
 const HOUR_MS: i64 = 3_600_000;
 const DAY_MS: u64 = 86_400_000;
-/// Of this number of sim seeds, one keeps the full length of a day.
+/// One sim seed in this number keeps the full length of a day.
 const FULL_DAY_SEED_PERIOD: u64 = 3;
 /// The chance that each optional kind of fault is part of a run.
 const FAULT_KIND_PERCENT: u32 = 35;

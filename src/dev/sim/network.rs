@@ -1,7 +1,7 @@
 //! Simulates a QUIC transport. Datagrams may be lost, duplicated and reordered; streams are
 //! reliable and ordered. A connection ends by a close frame, an idle time-out or a stateless reset.
 //!
-//! A half-stream is one direction of one stream.
+//! A half-stream is one direction of one stream. The two ends of a connection are numbered 0 and 1.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -182,7 +182,7 @@ impl World {
             self.count_fault(FaultKind::Reorder);
         }
 
-        let to = 1 - end;
+        let to = other_end(end);
         if self.draw_chance(link.duplicate) {
             let copy_arrives_at = arrives_at + self.rng.u64(0..=EXTRA_DELAY_MAX_MICROS);
             let bytes = bytes.clone();
@@ -194,7 +194,7 @@ impl World {
     }
 
     pub(super) fn datagram_arrives(&mut self, conn: usize, to: usize, bytes: Bytes) {
-        let [from_pid, to_pid] = self.conns[conn].pids_from(1 - to);
+        let [from_pid, to_pid] = self.conns[conn].pids_from(other_end(to));
         if !self.can_reach(from_pid, to_pid) || self.conns[conn].lost_nat_mapping {
             return;
         }
@@ -230,7 +230,7 @@ impl World {
         let arrives_at = self.now + self.draw_delay(&link);
 
         // Only the process that had the connection knows its close code.
-        let end = 1 - end;
+        let end = other_end(end);
         let step = match self.conns[conn].close_code {
             Some(code) if listener == pid => Step::Closed { conn, end, code },
             _ => Step::StatelessReset { conn, end },
@@ -266,7 +266,8 @@ impl World {
         }
 
         let half_stream = self.half_streams.entry(key).or_default();
-        let sent_at = half_stream.reserve_transmission(len as u64 / BYTES_PER_MICRO, self.now);
+        let transmission_micros = len as u64 / BYTES_PER_MICRO;
+        let sent_at = half_stream.reserve_transmission(transmission_micros, self.now);
         let arrives_at = self.draw_arrival(from, to, len, sent_at);
 
         // A stream delivers its chunks in order.
@@ -305,7 +306,7 @@ impl World {
 
     pub(super) fn chunk_arrives(&mut self, key: &HalfStreamKey) {
         let (conn, from, stream_number) = *key;
-        let to = 1 - from;
+        let to = other_end(from);
         let [from_pid, to_pid] = self.conns[conn].pids_from(from);
 
         let ends = self.conns[conn].ends;
@@ -343,9 +344,8 @@ impl World {
         let half_stream = self.half_streams.get_mut(key)?;
         let chunk = half_stream.chunks.pop_front()?;
 
-        if matches!(chunk, StreamChunk::Finish | StreamChunk::Reset)
-            && half_stream.chunks.is_empty()
-        {
+        let ends_stream = matches!(chunk, StreamChunk::Finish | StreamChunk::Reset);
+        if ends_stream && half_stream.chunks.is_empty() {
             self.half_streams.remove(key);
         }
 
@@ -358,7 +358,7 @@ impl World {
         (conn, from, stream_number): HalfStreamKey,
         chunk: StreamChunk,
     ) {
-        let to = 1 - from;
+        let to = other_end(from);
         let [from_pid, to_pid] = self.conns[conn].pids_from(from);
         if matches!(chunk, StreamChunk::Reset) {
             self.discard_backlog((conn, to, stream_number));
@@ -373,6 +373,7 @@ impl World {
             receiver.streams.insert(id, (conn, stream_number));
         }
 
+        // The receiver may already have reset or finished the stream.
         let Some(id) = stream.ids[to].filter(|id| receiver.streams.contains_key(id)) else {
             return;
         };
@@ -523,7 +524,7 @@ impl World {
         let [_, other] = self.conns[conn].pids_from(end);
         let link = self.process_link(pid, other);
         let arrives_at = self.now + self.draw_delay(&link);
-        let end = 1 - end;
+        let end = other_end(end);
         self.schedule_at(arrives_at, Step::Closed { conn, end, code });
     }
 
@@ -541,7 +542,7 @@ impl World {
     }
 
     pub(super) fn close_arrives(&mut self, conn: usize, end: usize, code: CloseCode) {
-        let [from, to] = self.conns[conn].pids_from(1 - end);
+        let [from, to] = self.conns[conn].pids_from(other_end(end));
         if self.can_reach(from, to) {
             let by_peer = true;
             self.end_connection(conn, end, code, by_peer);
@@ -608,12 +609,12 @@ impl World {
 
             let is_reachable = self.can_reach(pid, other) && self.can_reach(other, pid);
             let can_transmit = is_reachable && !self.conns[conn].lost_nat_mapping;
-            let peer_state = self.conns[conn].ends[1 - end];
+            let peer_state = self.conns[conn].ends[other_end(end)];
             let peer_answers = peer_state == EndState::Open && !self.procs[other].paused;
             if can_transmit && peer_answers {
                 self.conns[conn].last_heard[end] = self.now;
             } else if can_transmit && peer_state == EndState::Closed {
-                self.answer_closed_end(conn, 1 - end);
+                self.answer_closed_end(conn, other_end(end));
             }
 
             if self.now >= self.conns[conn].last_heard[end] + micros(IDLE_TIMEOUT) {
@@ -625,6 +626,10 @@ impl World {
             self.schedule_regular(KEEP_ALIVE_INTERVAL, Step::KeepAlive(conn));
         }
     }
+}
+
+fn other_end(end: usize) -> usize {
+    1 - end
 }
 
 /// Converts a stream number to an index into `SimConn::streams`. Number 0 is the message stream.

@@ -259,7 +259,9 @@ impl Rollout<'_> {
             self.poll_restarted_nodes();
             if self.world.now >= self.next_write_at {
                 self.write();
-                let delay_ms = self.world.rng.u64(1..2 * self.write_interval_ms);
+                // The delay is uniform, so its mean is half of its bound.
+                let max_delay_ms = 2 * self.write_interval_ms;
+                let delay_ms = self.world.rng.u64(1..max_delay_ms);
                 self.next_write_at = self.world.now + delay_ms * MICROS_PER_MILLI;
             }
         }

@@ -17,6 +17,8 @@ use crate::{
 };
 
 const DAY: Duration = Duration::from_secs(60);
+/// Time for a cluster to form after all its hosts have started.
+const STARTUP_DELAY: Duration = Duration::from_secs(DAY.as_secs() / 4);
 /// The number of days after which the schedule of faults repeats.
 const CYCLE_DAYS: usize = 45;
 /// The days of a cycle on which the last host saves a state file, and restarts from that old file.
@@ -70,7 +72,7 @@ pub(crate) fn run_days(world: &mut World, nodes: usize, days: usize) -> Vec<DayS
         keys: BTreeSet::new(),
     };
     pods.hosts = (0..nodes).map(|host| pods.start(host, None)).collect();
-    pods.world.run(DAY / 4);
+    pods.world.run(STARTUP_DELAY);
 
     let last_host = nodes - 1;
     let weekend = DAY * 5 / 2;
@@ -95,7 +97,14 @@ pub(crate) fn run_days(world: &mut World, nodes: usize, days: usize) -> Vec<DayS
 
 /// The maximum of each size over these days.
 pub(crate) fn max_sizes(days: &[DaySizes]) -> DaySizes {
-    std::array::from_fn(|size| days.iter().map(|day| day[size]).max().unwrap_or(0))
+    let mut maxima = DaySizes::default();
+    for day in days {
+        for (max, size) in maxima.iter_mut().zip(day) {
+            *max = (*max).max(*size);
+        }
+    }
+
+    maxima
 }
 
 /// Checks that no size exceeds that of the first cycle by more than a quarter.
@@ -267,7 +276,7 @@ impl Pods<'_> {
         for (host, saved) in saved.iter().enumerate() {
             self.replace(host, Some(saved));
         }
-        self.world.run(DAY / 4);
+        self.world.run(STARTUP_DELAY);
     }
 
     /// Waits until every node has exactly the keys that were not removed.
