@@ -198,13 +198,18 @@ pub(super) fn private_keys(
     let mut keys = items.into_iter().filter_map(into_key);
     let first = keys.next();
     let second = keys.next();
-    let third = keys.next();
+    let has_too_many_keys = keys.next().is_some();
 
-    // `read` has refused a file without a key, so only a third key fails here.
-    let (Some(first), None) = (first, third) else {
+    let too_many_keys_error = || {
         let reason = "it holds more than two private keys";
-        return Err(identity_error(label, reason, KEEP_ONE_REMEDY));
+        identity_error(label, reason, KEEP_ONE_REMEDY)
     };
+    if has_too_many_keys {
+        return Err(too_many_keys_error());
+    }
+
+    // `read` has refused a file without a key, so this does not fail.
+    let first = first.ok_or_else(too_many_keys_error)?;
 
     Ok((first, second))
 }
@@ -287,11 +292,7 @@ fn read(pem: &[u8], label: &str, expected: &ExpectedBlocks) -> Result<Vec<Item>,
         return Err(identity_error(label, reason, remedy));
     }
 
-    let unreadable = raw_blocks
-        .iter()
-        .find(|block| expected.unreadable.contains(&block.kind()));
-    let unusable = unreadable.or_else(|| block_to_report(&raw_blocks, expected));
-    if let Some(block) = unusable {
+    if let Some(block) = find_unusable_block(&raw_blocks, expected) {
         let (reason, remedy) = explain_unusable_block(block, expected);
         return Err(identity_error(label, reason, remedy));
     }
@@ -333,15 +334,24 @@ fn explain_unusable_block(block: &RawBlock, expected: &ExpectedBlocks) -> (Strin
     }
 }
 
-/// The block to name in the error, if the file has no expected one.
-fn block_to_report<'a>(
+/// The block to name in the error, if the file is unusable: one that may contain an expected item
+/// but is unreadable, or another one if the file has no expected block.
+fn find_unusable_block<'a>(
     raw_blocks: &'a [RawBlock],
     expected: &ExpectedBlocks,
 ) -> Option<&'a RawBlock> {
+    let unreadable = raw_blocks
+        .iter()
+        .find(|block| expected.unreadable.contains(&block.kind()));
+    if unreadable.is_some() {
+        return unreadable;
+    }
+
     if raw_blocks.iter().any(|block| expected.includes(block)) {
         return None;
     }
 
+    // A key's parameters are named only if the file has nothing else.
     raw_blocks
         .iter()
         .find(|block| block.kind() != Kind::Parameters)

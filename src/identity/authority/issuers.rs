@@ -135,7 +135,8 @@ impl Authority {
         // The root revokes the issuer's nodes, so this revocation list stays empty. It exists to
         // satisfy `tls.crl-required`.
         let previous_crl_number = 0;
-        let crl = Revocations::sign(&issuer.signer(), previous_crl_number, Vec::new())?.der;
+        let revocations = Revocations::sign(&issuer.signer(), previous_crl_number, Vec::new())?;
+        let crl = revocations.der;
 
         let der = issuer.certificate().clone();
         let pem = [pem::certificates_pem([&der]), pem::crls_pem([&crl[..]])].concat();
@@ -171,7 +172,7 @@ impl Authority {
         Ok(params)
     }
 
-    /// Returns the issuers on record, sorted by name and then by age.
+    /// Returns the issuers on record, sorted by name and then by expiry.
     ///
     /// # Examples
     /// See [`Token`].
@@ -275,6 +276,7 @@ impl Authority {
 
         let created_at = if let Some(node) = params.node_id() {
             self.refuse_demotion(node, params.grants())?;
+            // A token for one node is valid only at the first issuer.
             attributes.push(("issuer", issuers[0].serial.clone()));
             self.timestamp_after_node_revocation(node, unix_seconds(now))
         } else {

@@ -36,9 +36,7 @@ impl Contacts {
         let issuers = issuers
             .into_iter()
             .filter(|address| address_problem(address).is_none());
-        let seeds = seeds
-            .into_iter()
-            .filter(|seed| !seed.ip().is_unspecified() && seed.port() != 0);
+        let seeds = seeds.into_iter().filter(is_dialable);
 
         Self {
             issuers: first_distinct(issuers),
@@ -108,6 +106,10 @@ impl Contacts {
         let is_secret = false;
         file::write(&path_beside(cert), "contacts", text.into(), is_secret)
     }
+}
+
+fn is_dialable(address: &SocketAddr) -> bool {
+    !address.ip().is_unspecified() && address.port() != 0
 }
 
 fn path_beside(cert: &Path) -> PathBuf {

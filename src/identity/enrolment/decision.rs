@@ -156,7 +156,8 @@ impl Issuer {
 
         // Only the grants of the entire chain count. With the leaf's own, an issuer that has no
         // grants could write one into a certificate, and a renewal here would make it effective.
-        let grants = trust.grants_of(chain).unrevoked.unwrap_or_default();
+        let chain_grants = trust.grants_of(chain);
+        let grants = chain_grants.unrevoked.unwrap_or_default();
         self.check_grants(&grants)?;
         self.renew(trust, &chain[0], &path, &grants, now)
     }
@@ -267,7 +268,8 @@ impl Issuer {
         let (Some(origin), Some(node)) = (origin, &name.node) else {
             return Err(refuse(NOT_ENROLLED));
         };
-        if origin.node != node.as_str() || name.cluster != trust.cluster() {
+        let is_name_consistent = origin.node == node.as_str() && name.cluster == trust.cluster();
+        if !is_name_consistent {
             return Err(refuse(NOT_ENROLLED));
         }
         let node = node.clone();

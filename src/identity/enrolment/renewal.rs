@@ -44,7 +44,7 @@ pub(crate) fn issuer_expiry(chain: &[Bytes]) -> Option<SystemTime> {
 impl Identity {
     /// The revocation lists of known authorities, in DER.
     pub(crate) fn crl_ders(&self) -> Vec<Bytes> {
-        self.lists().into_iter().map(|list| list.der).collect()
+        self.lists().into_iter().map(|crl| crl.der).collect()
     }
 
     /// The revocation lists among `crls` that the certificate's issuer has signed.
@@ -188,5 +188,6 @@ impl Identity {
 }
 
 fn parse_leaf(chain: &[CertificateDer<'_>]) -> Option<x509::ParsedCertificate> {
-    x509::parse_certificate(chain.first()?).ok()
+    let leaf = chain.first()?;
+    x509::parse_certificate(leaf).ok()
 }

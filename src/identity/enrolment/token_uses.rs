@@ -89,7 +89,8 @@ impl TokenUses {
 
 /// The token's expiry in the name of its directory, in seconds since 1970.
 fn token_expiry(dir_name: &OsStr) -> Option<i64> {
-    let expiry = dir_name.to_str()?.split('-').next()?;
+    let name = dir_name.to_str()?;
+    let expiry = name.split('-').next()?;
     expiry.parse().ok()
 }
 

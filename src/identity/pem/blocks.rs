@@ -64,7 +64,10 @@ pub(super) fn find(text: &[u8], is_known_label: fn(&str) -> bool) -> Result<Vec<
         let is_commented_out = is_commented(text, begin.start);
 
         let Some(end) = boundaries.next_if(|next| begin.is_closed_by(next)) else {
-            if !is_commented_out && let Some(reason) = begin.unpaired_reason(is_known_label) {
+            if is_commented_out {
+                continue;
+            }
+            if let Some(reason) = begin.unpaired_reason(is_known_label) {
                 return Err(Damage::new(line, reason));
             }
             continue;
@@ -186,7 +189,8 @@ fn find_boundaries(text: &[u8], is_known_label: fn(&str) -> bool) -> Vec<Boundar
     let mut offset = 0;
     while let Some(distance) = text[offset..].iter().position(|byte| may_start_dash(*byte)) {
         let start = offset + distance;
-        let (dash_count, dashes_len) = count_dashes(&text[start..], usize::MAX);
+        let no_limit = usize::MAX;
+        let (dash_count, dashes_len) = count_dashes(&text[start..], no_limit);
         // The search advances even if the byte began another character than a dash.
         offset = start + dashes_len.max(1);
 
@@ -239,10 +243,11 @@ fn parse_boundary(text: &[u8], start: usize, dashes_len: usize) -> Option<Bounda
     let label = parts.collect::<Vec<_>>().join(" ");
 
     let (closing_count, closing_len) = count_dashes(&rest[words_len..], BOUNDARY_DASHES);
-    let form = if closing_count < BOUNDARY_DASHES && words.starts_with("BEGIN ") {
+    let is_truncated = closing_count < BOUNDARY_DASHES && words.starts_with("BEGIN ");
+    let has_exact_dashes = are_exact_dashes(closing_count, closing_len);
+    let form = if is_truncated {
         Form::Truncated
-    } else if are_exact_dashes(closing_count, closing_len) && words == format!("{keyword} {label}")
-    {
+    } else if has_exact_dashes && words == format!("{keyword} {label}") {
         Form::Exact
     } else {
         Form::Loose
@@ -377,7 +382,7 @@ fn refuse_stray_data(text: &[u8], range: std::ops::Range<usize>) -> Result<(), D
             let line_number = LineCounter::new(text).line_at(offset);
             return Err(Damage::new(line_number, reason));
         }
-        offset += line.len() + 1;
+        offset += line.len() + 1; // `split` has dropped the line end
     }
     Ok(())
 }
