@@ -94,11 +94,11 @@ async fn admit(
     }
     drop(unvalidated_permit);
 
-    let welcomed = welcome(shared, &connection, own_certificate).await;
-    if let Err(closed) = &welcomed {
+    let welcome_outcome = welcome(shared, &connection, own_certificate).await;
+    if let Err(closed) = &welcome_outcome {
         close::close(&connection, closed);
     }
-    welcomed
+    welcome_outcome
 }
 
 /// The span of a handshake, including hello and welcome. Never entered: quinn would keep it for the
@@ -347,9 +347,9 @@ fn check_versions(remote: &Introduction, local: &Introduction) -> Result<(), Clo
     let (min, max) = remote.versions;
     let (local_min, local_max) = local.versions;
 
-    let is_empty = min > max;
+    let is_range_empty = min > max;
     let are_disjoint = max < local_min || min > local_max;
-    if is_empty || are_disjoint {
+    if is_range_empty || are_disjoint {
         let reason = format!(
             "wire versions {min} to {max} of the one, {local_min} to {local_max} of the other"
         );

@@ -71,7 +71,7 @@ fn configure(
     previous: Option<&ServerConfig>,
 ) -> Result<Arc<SessionConfigs>, Error> {
     let credentials = Arc::clone(&tls.credentials().get());
-    let [client, brief_client, far_client] = endpoint::client_configs(tls)?;
+    let [client, reconnect_client, far_client] = endpoint::client_configs(tls)?;
 
     let mut server = endpoint::server_config(tls)?;
     if let Some(previous) = previous {
@@ -86,7 +86,7 @@ fn configure(
         credentials,
         server: Arc::new(server),
         client,
-        brief_client,
+        brief_client: reconnect_client,
         far_client,
         far_server,
     }))

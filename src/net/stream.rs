@@ -174,7 +174,7 @@ async fn read_messages(shared: &Arc<Shared>, conn: &Conn, mut recv: RecvStream) 
 
     let mut yield_timer = YieldTimer::start();
     let mut progress = ReceiveProgress::default();
-    let report = |_| {
+    let report_progress = |_| {
         shared.host.message_progress(&conn.peer);
         Ok(())
     };
@@ -182,7 +182,7 @@ async fn read_messages(shared: &Arc<Shared>, conn: &Conn, mut recv: RecvStream) 
     loop {
         // The stream may be silent for as long as the connection lives. quinn's idle timeout
         // bounds that.
-        let read = progress.read_frame(shared, conn, &mut recv, Duration::MAX, report);
+        let read = progress.read_frame(shared, conn, &mut recv, Duration::MAX, report_progress);
         match read.await {
             Ok(Some(bytes)) => {
                 on_message(shared, conn, bytes).await;
@@ -502,14 +502,14 @@ impl<'a> Exchange<'a> {
         let mut yield_timer = YieldTimer::start();
         let mut progress = ReceiveProgress::default();
 
-        let report = |partial_len| {
+        let report_progress = |partial_len| {
             self.report(StreamEvent::Receiving(partial_len));
             self.check_rate(started_at, partial_len)
         };
 
         loop {
             let read = progress
-                .read_frame(shared, conn, recv, EXCHANGE_IDLE_TIMEOUT, report)
+                .read_frame(shared, conn, recv, EXCHANGE_IDLE_TIMEOUT, report_progress)
                 .await;
             let frame_len = if let Ok(Some(frame)) = &read {
                 frame.len()

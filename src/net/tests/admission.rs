@@ -39,8 +39,12 @@ async fn a_certificate_of_another_ca_is_refused() {
     let world = world(LinkConditions::default());
     let server = world.node("server");
     let other_authority = Authority::generate("edge").unwrap();
-    let stranger = other_authority.issue(&id("bad")).unwrap();
-    let bad = world.node_as(introduction("bad", 1), config("bad", "edge"), &stranger);
+    let untrusted_credentials = other_authority.issue(&id("bad")).unwrap();
+    let bad = world.node_as(
+        introduction("bad", 1),
+        config("bad", "edge"),
+        &untrusted_credentials,
+    );
 
     // The side that verifies first refuses: here the dialler, which does not know the server's CA
     // either.
