@@ -18,8 +18,8 @@ use crate::{
 
 /// The maximum number of addresses tracked. At the limit, those with a full bucket are forgotten.
 const ADDRESSES_MAX: usize = 4_096;
-/// The number of addresses whose budget an IPv6 /64 gets: it may belong to one host, or to a whole
-/// cluster.
+/// The number of addresses whose budget an IPv6 /64 gets: it may belong to one host, or to an
+/// entire cluster.
 const ADDRESSES_PER_NETWORK: u32 = 5;
 /// The number of low bits that distinguish the addresses of an IPv6 /64.
 const IPV6_HOST_BITS: u32 = 64;
@@ -62,8 +62,8 @@ impl Bucket {
         has_token
     }
 
-    /// Takes tokens on credit, since a message's cost is only known afterwards. Returns when the
-    /// debt is paid.
+    /// Takes tokens on credit, since a message's cost is only known afterwards. Returns the time at
+    /// which the debt will be paid, or `None` if there is no debt.
     pub(crate) fn take_on_credit(&mut self, amount: usize, now: Instant) -> Option<Instant> {
         self.refill(now);
 
@@ -90,7 +90,8 @@ impl Bucket {
             return None;
         }
 
-        Some(now + Duration::from_secs_f64(1.0 / self.per_second))
+        let token_interval = Duration::from_secs_f64(1.0 / self.per_second);
+        Some(now + token_interval)
     }
 
     fn refill(&mut self, now: Instant) {
@@ -99,12 +100,9 @@ impl Bucket {
     }
 
     fn tokens_at(&self, now: Instant) -> f64 {
-        let elapsed = now
-            .saturating_duration_since(self.refilled_at)
-            .as_secs_f64();
-        elapsed
-            .mul_add(self.per_second, self.tokens)
-            .min(self.burst)
+        let elapsed = now.saturating_duration_since(self.refilled_at);
+        let uncapped_tokens = elapsed.as_secs_f64().mul_add(self.per_second, self.tokens);
+        uncapped_tokens.min(self.burst)
     }
 }
 
@@ -333,7 +331,12 @@ impl HandshakeGate {
             return false;
         };
 
-        bucket.take(now) && self.all_validated.take(now)
+        let is_within_address_budget = bucket.take(now);
+        if !is_within_address_budget {
+            return false;
+        }
+
+        self.all_validated.take(now)
     }
 
     /// Forgets addresses whose buckets are full.
@@ -345,7 +348,8 @@ impl HandshakeGate {
     fn get_or_insert_bucket(&mut self, address: IpAddr, now: Instant) -> Option<&mut Bucket> {
         let (address, multiplier) = match address.to_canonical() {
             IpAddr::V6(ip) => {
-                let network = Ipv6Addr::from_bits(ip.to_bits() & (u128::MAX << IPV6_HOST_BITS));
+                let network_mask = u128::MAX << IPV6_HOST_BITS;
+                let network = Ipv6Addr::from_bits(ip.to_bits() & network_mask);
                 (network.into(), ADDRESSES_PER_NETWORK)
             }
             ip @ IpAddr::V4(_) => (ip, 1),

@@ -1,8 +1,8 @@
 //! Withholds a TLS `ClientHello` from rustls until a key in a device can sign the answer.
 //!
-//! quinn reads a connection's first packets under the lock of the whole endpoint, where nothing may
-//! wait. So the hello is acknowledged but only buffered. A client that gets nothing else must send
-//! probes (RFC 9002 §6.2.2.1), and the first one that finds the key free releases the hello. A
+//! quinn reads a connection's first packets under the lock of the entire endpoint, where nothing
+//! may wait. So the hello is acknowledged but only buffered. A client that gets nothing else must
+//! send probes (RFC 9002 §6.2.2.1), and the first one that finds the key free releases the hello. A
 //! client that has given up thus costs no signature.
 
 use std::{

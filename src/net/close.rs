@@ -42,7 +42,7 @@ impl CloseCause {
         }
     }
 
-    /// The number shown in the API and in logs.
+    /// The number that appears in the API and in logs.
     pub(crate) const fn number(self) -> u64 {
         match self {
             Self::Node(code) => code.0,
@@ -51,7 +51,7 @@ impl CloseCause {
         }
     }
 
-    /// The name shown in the API, which is the same for all TLS alerts.
+    /// The name that appears in the API, which is the same for all TLS alerts.
     pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::Tls(_) => "tls-alert",

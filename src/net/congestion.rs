@@ -120,7 +120,8 @@ impl Controller for Congestion {
         _largest: Option<u64>,
     ) {
         // An ack that confirms nothing in flight brings no round trip.
-        if self.history.acked_at() == now {
+        let has_new_rtt = self.history.acked_at() == now;
+        if has_new_rtt {
             let [previous_rtt, _] = self.recent_rtts;
             self.recent_rtts = [self.history.latest_rtt(), previous_rtt];
         }

@@ -31,8 +31,8 @@ const ENTRIES_MAX: usize = 4_096;
 /// From this smoothed round trip on, a near host counts as far. Quick dials would keep the queue of
 /// its low-bandwidth link full.
 const CONGESTED_RTT: Duration = Duration::from_millis(500);
-/// The timeout of a brief dial (see `is_brief`) to a far host. Its first packets go out twice, so a
-/// series of such dials makes one attempt each second.
+/// The timeout of a dial to a far host, in place of a shorter one (see `is_brief`). The dial's
+/// first packets go out twice, so a series of such dials makes one attempt each second.
 const FAR_ANSWER_TIMEOUT: Duration = Duration::from_millis(1_950);
 /// The time that a full link gets to empty its queue.
 const FULL_LINK_DELAY: Duration = Duration::from_secs(8);
@@ -152,6 +152,7 @@ impl FarDials {
 
         let now = clock::monotonic();
         let previous_stall = lock(&self.last_stall).replace((address, now));
+        // One stalled host may be at fault itself. Two within a short time indicate a full link.
         if let Some((other, stalled_at)) = previous_stall
             && other != address
             && now < stalled_at + SERIAL_DIALS_TTL
@@ -235,7 +236,8 @@ impl FarDials {
     fn full_link_delay_end(&self, address: SocketAddr) -> Option<Instant> {
         let full_at = (*lock(&self.full_at))?;
         let end = full_at + FULL_LINK_DELAY;
-        if end.elapsed() >= SERIAL_DIALS_TTL || self.is_known_near(address) {
+        let have_serial_dials_ended = end.elapsed() >= SERIAL_DIALS_TTL;
+        if have_serial_dials_ended || self.is_known_near(address) {
             return None;
         }
 
@@ -257,7 +259,8 @@ impl FarDials {
     }
 }
 
-/// Whether a dial is one of a series, each of which gives up early.
+/// Whether the timeout is shorter than a handshake's. Such a dial is one of a series, each of which
+/// gives up early.
 pub(super) fn is_brief(timeout: Duration) -> bool {
     timeout < HANDSHAKE_TIMEOUT
 }

@@ -102,7 +102,7 @@ async fn admit(
 }
 
 /// The span of a handshake, including hello and welcome. Never entered: quinn would keep it for the
-/// whole connection.
+/// lifetime of the connection.
 pub(super) fn handshake_span(shared: &Shared, remote: SocketAddr, dialled: bool) -> Span {
     let node = &shared.config.node_id;
     tracing::debug_span!(
@@ -119,7 +119,8 @@ pub(super) fn close_span(shared: &Shared, span: &Span, outcome: &Result<NodeId, 
     if let Ok(peer) = outcome {
         span.record("peer", display(peer));
         let conn = lock(&shared.pool).current(peer);
-        span.record("zone", conn.and_then(|conn| conn.zone.clone()));
+        let zone = conn.and_then(|conn| conn.zone.clone());
+        span.record("zone", zone);
     }
     span.record("result", outcome_label(outcome));
 }
@@ -243,6 +244,7 @@ fn protocol_violation(reason: impl AsRef<str>) -> Closed {
 /// Converts a stream's error to the cause of a close. `label` names the frame.
 fn closed_for_stream_error(connection: &Connection, error: &FrameError, label: &str) -> Closed {
     match (error, connection.close_reason()) {
+        // A stream that was lost with its connection has the connection's cause.
         (FrameError::Lost, Some(error)) => Closed::from_quinn(&error),
         (FrameError::Lost, None) => protocol_violation(format!("the {label} was cut")),
         (FrameError::TooLarge(size), _) => {
@@ -483,6 +485,7 @@ async fn echo_on_new_connection(
         return None;
     };
 
+    // A shared certificate names no node, so it may be this one's.
     let may_be_node = match identify(shared, &connection, Role::Dialled) {
         Ok((peer, _)) => peer.node.is_none_or(|certified| certified == *node),
         Err(_) => false,
@@ -513,7 +516,8 @@ pub(super) async fn greet(
         return Err(wrong_peer(expected, certified));
     }
 
-    // If the seed is already connected, its certificate is all that is needed.
+    // A dial without an expected id goes to a seed. If that seed is another node and is already
+    // connected, its certificate is all that is needed.
     if expected.is_none()
         && let Some(node) = &certificate.node
         && *node != shared.config.node_id

@@ -362,8 +362,9 @@ impl Transport {
         self.shared.spawn(task);
     }
 
-    /// Dials briefly to see whether a member that has gone missing is back, regardless of other
-    /// connections and dials. Ends in `connected`, or in `dial_failed` if the peer refuses.
+    /// Dials with a short timeout to see whether a member that has gone missing is back, regardless
+    /// of other connections and dials. Ends in `connected`, or in `dial_failed` if the peer
+    /// refuses.
     pub(crate) fn reconnect(&self, peer: &NodeId, address: SocketAddr) {
         let is_registered = lock(&self.shared.pool).begin_reconnect(peer);
         if !is_registered {

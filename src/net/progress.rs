@@ -91,6 +91,7 @@ impl ReceiveProgress {
 
     /// Adds a report. Returns the bytes per second if enough reports in a row show a slow link.
     fn add_report(&mut self, bytes: usize, elapsed: Duration, now: Instant) -> Option<u128> {
+        // After a long gap, the earlier reports are not in a row with this one.
         if let Some(reported_at) = self.last_report_at
             && now.saturating_duration_since(reported_at) > FRAME_TIMEOUT
         {
@@ -108,8 +109,8 @@ impl ReceiveProgress {
 
         let totals = std::mem::take(self);
         let millis_per_second = 1_000;
-        let rate =
-            (totals.bytes as u128 * millis_per_second).checked_div(totals.elapsed.as_millis())?;
+        let elapsed_millis = totals.elapsed.as_millis();
+        let rate = (totals.bytes as u128 * millis_per_second).checked_div(elapsed_millis)?;
         (rate < SLOW_RATE).then_some(rate)
     }
 }

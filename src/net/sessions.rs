@@ -25,7 +25,7 @@ pub(super) struct SessionConfigs {
     credentials: Arc<Credentials>,
     pub(super) server: Arc<ServerConfig>,
     pub(super) client: ClientConfig,
-    /// The client configuration for `Transport::reconnect`.
+    /// The client configuration for dials with a short timeout, as in `Transport::reconnect`.
     pub(super) brief_client: ClientConfig,
     /// The configurations for hosts that may be at another site.
     pub(super) far_client: ClientConfig,

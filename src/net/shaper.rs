@@ -126,6 +126,7 @@ pub(super) fn take_delayed_until() -> Option<Instant> {
 /// Derives a connection's rate from its losses.
 #[derive(Default)]
 struct RateEstimator {
+    /// Whether the previous sample lost at least `POLICED_LOSS_PERCENT`.
     was_policed: bool,
     /// `None` while the connection is not shaped.
     shaped: Option<ShapedRate>,
@@ -148,8 +149,9 @@ impl RateEstimator {
         let arrival_rate = sent.saturating_sub(lost) * MILLIS_PER_SECOND / millis;
 
         // The first sample includes the policer's burst.
-        let is_policed = self.was_policed && loss_percent >= POLICED_LOSS_PERCENT;
-        self.was_policed = loss_percent >= POLICED_LOSS_PERCENT;
+        let is_loss_policer_like = loss_percent >= POLICED_LOSS_PERCENT;
+        let is_policed = self.was_policed && is_loss_policer_like;
+        self.was_policed = is_loss_policer_like;
 
         self.shaped = match self.shaped {
             None if is_policed && !has_queue => Some(ShapedRate::starting_at(arrival_rate)),

@@ -29,7 +29,7 @@ use crate::{
 /// The size of the socket's buffers, which must hold a burst of handshakes or of delegations. The
 /// system may cap it lower (`net.core.rmem_max`).
 const SOCKET_BUFFER_LEN: usize = 4 * 1024 * 1024;
-/// Linux reports twice what programs may fill, since it counts its own overhead (socket(7)).
+/// Linux reports twice what applications may fill, since it counts its own overhead (socket(7)).
 const REPORTED_SIZE_FACTOR: usize = if cfg!(target_os = "linux") { 2 } else { 1 };
 /// Whether one system call receives a batch of packets.
 const RECEIVES_BATCHES: bool = cfg!(any(target_os = "linux", target_os = "android"));
@@ -98,11 +98,10 @@ impl ClosableSocket {
         let _ = socket.set_recv_buffer_size(SOCKET_BUFFER_LEN);
         let _ = socket.set_send_buffer_size(SOCKET_BUFFER_LEN);
 
-        let bytes = socket
-            .recv_buffer_size()
-            .map_or(SOCKET_BUFFER_LEN, |reported| {
-                reported / REPORTED_SIZE_FACTOR
-            });
+        let bytes = match socket.recv_buffer_size() {
+            Ok(reported) => reported / REPORTED_SIZE_FACTOR,
+            Err(_) => SOCKET_BUFFER_LEN,
+        };
         if bytes < SOCKET_BUFFER_LEN / 2 {
             tracing::info!(
                 bytes,
@@ -174,6 +173,7 @@ impl ClosableSocket {
             *retry_timer = None;
         }
 
+        // The batch grows while consecutive batches come back full.
         let full_batches = self.full_batches.swap(0, Relaxed);
         let doublings = (full_batches / BATCHES_PER_DOUBLING).min(DOUBLINGS_MAX);
         let batch_len = bufs.len().min(BATCH_LEN << doublings);
@@ -193,7 +193,8 @@ impl ClosableSocket {
             let result = socket.io.try_io(Interest::READABLE, || {
                 let count = receive(socket, bufs, meta)?;
                 received = Some(count);
-                if RECEIVES_BATCHES && count < bufs.len() {
+                let is_drained = RECEIVES_BATCHES && count < bufs.len();
+                if is_drained {
                     Err(io::ErrorKind::WouldBlock.into())
                 } else {
                     Ok(())

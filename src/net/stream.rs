@@ -239,7 +239,8 @@ pub(crate) struct Streams(Mutex<SmallMap<StreamId, StreamHandle>>);
 struct StreamHandle {
     frames: mpsc::Sender<Option<Bytes>>,
     _alive: oneshot::Sender<()>,
-    /// Set if the core overfills the queue. That is our bug, and ends the stream.
+    /// Set if the core overfills the queue, or queues too large a frame. That is our bug, and ends
+    /// the stream.
     overrun: Arc<AtomicBool>,
 }
 
@@ -270,7 +271,8 @@ impl Streams {
         }
     }
 
-    /// Queues a frame, or with `None` the end of the stream.
+    /// Queues a frame, or with `None` the end of the stream. If the frame is too large or the queue
+    /// is full, sets `overrun`.
     pub(crate) fn enqueue(&self, stream: StreamId, frame: Option<Bytes>) {
         let handles = lock(&self.0);
         let Some(handle) = handles.get(&stream) else {
@@ -532,7 +534,7 @@ impl<'a> Exchange<'a> {
                     shared.counters.frame_bytes_received.add(bytes.len());
                     shared.host.frame(&conn.peer, self.stream, bytes).await;
 
-                    // A whole window of frames may have arrived. Yielding lets pings be answered
+                    // A full window of frames may have arrived. Yielding lets pings be answered
                     // between them.
                     yield_timer.yield_if_elapsed().await;
                 }
@@ -580,6 +582,7 @@ async fn finish(conn: &Conn, send: &mut SendStream, written: u64) -> Result<(), 
 
     let delivered = async {
         match send.stopped().await {
+            // The peer has stopped the stream before it had all bytes.
             Ok(Some(_)) => Err(FrameError::Lost),
             // The peer may close the connection as soon as it has everything.
             Ok(None) | Err(_) => Ok(()),

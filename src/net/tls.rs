@@ -313,7 +313,8 @@ impl ServerCertVerifier for Verifier {
 }
 
 impl ClientCertVerifier for Verifier {
-    /// No hints: a dialler has only one certificate, and strangers need not learn the CA's name.
+    /// No hints: a dialler has only one certificate, and unauthenticated peers need not learn the
+    /// CA's name.
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         &[]
     }

@@ -294,7 +294,11 @@ async fn another_protocol_is_refused() {
     let server = world.node("server");
     let bad = world.node("bad");
 
-    for alpn in [&[&b"h3"[..]][..], &[], &[b"phalanx/2"]] {
+    let foreign_protocol: &[&[u8]] = &[b"h3"];
+    let no_protocol: &[&[u8]] = &[];
+    let later_version: &[&[u8]] = &[b"phalanx/2"];
+
+    for alpn in [foreign_protocol, no_protocol, later_version] {
         let tls = bad.transport.shared.tls.client(alpn).unwrap();
         let tls = quinn::crypto::rustls::QuicClientConfig::try_from(tls).unwrap();
         let client = quinn::ClientConfig::new(Arc::new(tls));
@@ -368,9 +372,14 @@ async fn spoofed_handshakes_do_not_use_the_budget_of_their_source_address() {
     until(|| server.transport.counters().handshakes_seen >= 100).await;
 
     let mut gate = lock(&server.transport.shared.handshake_gate);
-    let remaining = (0..999)
-        .filter(|_| gate.take(address(1).ip(), clock::monotonic()))
-        .count();
+    let attempts = 999; // far more than the burst
+    let mut remaining = 0;
+    for _ in 0..attempts {
+        let is_allowed = gate.take(address(1).ip(), clock::monotonic());
+        if is_allowed {
+            remaining += 1;
+        }
+    }
     drop(gate);
     assert_eq!(remaining, limits::HANDSHAKES.burst as usize);
     drop(handshakes);
