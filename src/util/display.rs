@@ -16,7 +16,8 @@ const HEX_RUN_LEN_MIN: usize = 64;
 const RAW_KEY_LEN_MIN: usize = HEX_RUN_LEN_MIN / 2;
 /// The prefix of every token.
 pub(crate) const TOKEN_PREFIX: &str = "phalanx-token-";
-/// The maximum length of a reason that is sent or stored, in characters.
+/// The length in bytes, after escaping, at which a reason that is sent or stored is truncated. The
+/// last character and the ellipsis may exceed it.
 pub(crate) const REASON_LEN_MAX: usize = 256;
 
 // The tags of DER.
@@ -178,7 +179,7 @@ fn hex_runs(text: &str) -> Vec<Vec<u8>> {
         .replace("containers/", "x");
 
     let mut runs = Vec::new();
-    for segment in text.split(|c: char| !c.is_ascii_alphanumeric() && !is_group_separator(c)) {
+    for segment in text.split(ends_hex_dump) {
         let groups: Vec<_> = segment.split(is_group_separator).collect();
         for run in groups.split(|group| !is_hex(group)) {
             let digits = run.concat();
@@ -189,6 +190,11 @@ fn hex_runs(text: &str) -> Vec<Vec<u8>> {
     }
 
     runs
+}
+
+/// Whether `c` can be part of neither a word nor the gap between two groups of digits.
+fn ends_hex_dump(c: char) -> bool {
+    !c.is_ascii_alphanumeric() && !is_group_separator(c)
 }
 
 fn is_group_separator(c: char) -> bool {
@@ -330,7 +336,8 @@ fn starts_with_encryption_oid(der: &[u8]) -> bool {
         return false;
     };
 
-    matches!(oid.strip_prefix(PKCS_PREFIX), Some([5 | 12, ..]))
+    let standard_number = oid.strip_prefix(PKCS_PREFIX).and_then(<[u8]>::first);
+    matches!(standard_number, Some(5 | 12))
 }
 
 /// The contents of a possibly truncated DER sequence.
@@ -437,12 +444,15 @@ mod tests {
     fn base64(bytes: &[u8]) -> String {
         const ALPHABET: &[u8; 64] =
             b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
+        const DIGIT_MASK: usize = 0b11_1111;
 
         let mut text = String::new();
         for group in bytes.chunks_exact(3) {
             let bits = u32::from_be_bytes([0, group[0], group[1], group[2]]) as usize;
+            // Three bytes make four digits of six bits each.
             for shift in [18, 12, 6, 0] {
-                text.push(char::from(ALPHABET[bits >> shift & 63]));
+                let digit = (bits >> shift) & DIGIT_MASK;
+                text.push(char::from(ALPHABET[digit]));
             }
         }
         text

@@ -40,6 +40,8 @@ const INPUT_AT_MS: u64 = 100;
 const DUPLICATE_AT_MS: u64 = 150;
 /// The lowest chunk size that makes `ChunkedReader` return `Pending` first.
 const PENDING_CHUNK_SIZE_MIN: u8 = 0xf0;
+/// The bits of a message's first byte that select its sender.
+const SENDER_MASK: u8 = 0x7f;
 
 /// Delivers a message twice, to cover duplicates. The low seven bits of the first byte select the
 /// sender.
@@ -50,7 +52,7 @@ pub(super) fn message(bytes: &[u8]) {
 
     let mut node = populated_core();
     let names = ["b", "c", "d", "stranger", "a"];
-    let sender_index = usize::from(selector & 0x7f) % names.len();
+    let sender_index = usize::from(selector & SENDER_MASK) % names.len();
     let peer = id(names[sender_index]);
     let bytes = Bytes::copy_from_slice(bytes);
 
@@ -298,7 +300,8 @@ fn check_still_works(node: &mut CheckedCore, now: Now) {
     const TIMER_BY_TIMER_MS: u64 = 250;
     const TOTAL_MS: u64 = 2_000;
 
-    node.advance_time(now, later(now, TIMER_BY_TIMER_MS), drop);
+    let ignore_outputs = drop;
+    node.advance_time(now, later(now, TIMER_BY_TIMER_MS), ignore_outputs);
 
     let end = later(now, TOTAL_MS);
     node.fire_timers(end);

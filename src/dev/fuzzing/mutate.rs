@@ -82,7 +82,8 @@ impl Mutator {
 /// Picks an input from the corpus, and applies one to six mutations to it.
 fn mutated_input(rng: &mut fastrand::Rng, corpus: &[Vec<u8>]) -> Vec<u8> {
     let mut input = rng.choice(corpus).cloned().unwrap_or_default();
-    for _ in 0..rng.usize(1..=6) {
+    let mutation_count = rng.usize(1..=6);
+    for _ in 0..mutation_count {
         mutate(&mut input, rng, corpus);
     }
 
@@ -109,7 +110,10 @@ fn mutate(input: &mut Vec<u8>, rng: &mut fastrand::Rng, corpus: &[Vec<u8>]) {
         }
 
         // Remove the end, but at most half of the input; or a short range.
-        3 => input.truncate(offset.max(input.len() / 2)),
+        3 => {
+            let min_len = input.len() / 2;
+            input.truncate(offset.max(min_len));
+        }
         4 => {
             let end = (offset + rng.usize(..REMOVED_LEN_BOUND)).min(input.len());
             input.drain(offset..end);

@@ -185,7 +185,8 @@ impl SafePath {
         };
 
         // The draft is private until it has the old file's owner and mode.
-        let file = draft.create_new(0o600)?;
+        let owner_only_mode = 0o600;
+        let file = draft.create_new(owner_only_mode)?;
 
         // These are separate calls, since a member of the group may set the group, but only root
         // may set the owner.
@@ -268,6 +269,7 @@ impl Resolver {
         let mut result = fs::openat(&self.folder, name, flags, Mode::empty());
         if self.creates_folders && matches!(result, Err(Errno::NOENT)) {
             match fs::mkdirat(&self.folder, name, mode_from_bits(NEW_FOLDER_MODE)) {
+                // Another process may have created the folder in the meantime.
                 Ok(()) | Err(Errno::EXIST) => {
                     result = fs::openat(&self.folder, name, flags, Mode::empty());
                 }
