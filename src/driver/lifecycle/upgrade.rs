@@ -328,10 +328,10 @@ async fn accept_successors(listener: UpgradeSocket, run: Weak<Running>, driver: 
         let is_handed_over = Arc::clone(&listener.is_handed_over);
 
         // On a thread, because this task ends with the run.
-        let thread = std::thread::Builder::new()
+        let spawn_result = std::thread::Builder::new()
             .name("phalanx-upgrade".into())
             .spawn(move || driver.hand_over(&run, stream, socket, &is_handed_over));
-        if let Err(error) = thread {
+        if let Err(error) = spawn_result {
             tracing::warn!(
                 target: "phalanx::driver::upgrade",
                 error = %OneLine(&error),
@@ -543,10 +543,11 @@ impl Driver {
 
         // Wait for a write of the state file in progress: from now on the file belongs to the new
         // process.
-        let writing = state_file::lock_with_timeout(&self.state_file_lock, QUIESCE_TIMEOUT);
+        let state_file_guard =
+            state_file::lock_with_timeout(&self.state_file_lock, QUIESCE_TIMEOUT);
         let reuses_port = wants_old_port(requested_port, port);
         run.retire(reuses_port);
-        drop(writing);
+        drop(state_file_guard);
 
         write_line(successor, "yours")?;
         expect_line(successor, "serving")?;

@@ -114,14 +114,14 @@ impl SavedCrls {
         authorities.retain(|der| !identity.peer_intermediates().contains(der));
 
         let mut identity = identity.with_authorities(authorities);
-        let mut is_newer = false;
+        let mut has_newer_crl = false;
         for crl in &self.lists {
             if let ListOutcome::Newer(newer) = identity.with_list_of_peer(crl, &[]) {
                 identity = *newer;
-                is_newer = true;
+                has_newer_crl = true;
             }
         }
-        is_newer.then_some(identity)
+        has_newer_crl.then_some(identity)
     }
 }
 

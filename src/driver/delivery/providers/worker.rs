@@ -673,17 +673,19 @@ struct Quarantine {
 
 impl Quarantine {
     fn contains(&self, record: &SyncableState) -> bool {
-        let register = (record.key.clone(), record.source_node.clone());
-        self.versions.get(&register) == Some(&(record.version, record.deleted))
+        let key_and_source = (record.key.clone(), record.source_node.clone());
+        self.versions.get(&key_and_source) == Some(&(record.version, record.deleted))
     }
 
     fn insert(&mut self, record: &SyncableState) {
-        let register = (record.key.clone(), record.source_node.clone());
-        let version = (record.version, record.deleted);
+        let key_and_source = (record.key.clone(), record.source_node.clone());
+        let version_and_deleted = (record.version, record.deleted);
 
-        let previous = self.versions.insert(register.clone(), version);
+        let previous = self
+            .versions
+            .insert(key_and_source.clone(), version_and_deleted);
         if previous.is_none() {
-            self.insertion_order.push_back(register);
+            self.insertion_order.push_back(key_and_source);
         }
 
         if self.insertion_order.len() > QUARANTINE_MAX

@@ -131,8 +131,8 @@ async fn await_full_membership(fleet: &[Cluster]) {
 
 /// The number of entries in all revocation lists of a node.
 fn revoked_count(node: &Cluster) -> usize {
-    let lists = node.stats().identity.revocation_lists;
-    lists.iter().map(|list| list.entries).sum()
+    let crls = node.stats().identity.revocation_lists;
+    crls.iter().map(|crl| crl.entries).sum()
 }
 
 #[tokio::test(start_paused = true)]
