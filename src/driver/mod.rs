@@ -91,7 +91,8 @@ pub use self::{
     },
     results::{CloseInfo, Explanation, Started, Synced},
 };
-/// The core's types, for `Cluster` and the maps. Tables use `table_access`.
+/// The core's types, for `Cluster` and the maps. Tables use `table_access`. A `SendLane` is the
+/// send priority of a write.
 pub(crate) use crate::proto::{
     Presence, Protocol as Core,
     store::{SendLane, is_worth_prolonging},
@@ -107,6 +108,7 @@ use crate::{
 
 /// How long `start` waits for a seed to answer.
 const FIRST_ROUND_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time limit for reading a saved file.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a stop waits for a provider's last call, and for a write of the state file.
 const QUIESCE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -134,6 +136,8 @@ pub(crate) struct Driver {
     providers: Arc<Providers>,
     last_seen: Mutex<LastSeenRecords>,
     transitions: Mutex<Transitions>,
+    /// The link to the service that takes part in the node's sync, leave and upgrade, and keeps its
+    /// state outside the records.
     participant: Mutex<lifecycle::participant::ParticipantLink>,
     channels: Arc<Channels>,
     settings: Mutex<Settings>,

@@ -110,7 +110,7 @@ impl Providers {
         }
     }
 
-    /// Asks providers, before a push-pull, for changes that were never broadcast.
+    /// Requests from the providers, before a push-pull, the changes that were never broadcast.
     pub(in crate::driver) fn request_changed_records(&self) {
         for worker in read(&self.workers).values() {
             worker.submit(|queue| {
@@ -119,8 +119,8 @@ impl Providers {
         }
     }
 
-    /// Asks the providers of the matching types for all their records, because the store has none
-    /// of them.
+    /// Requests all records from the providers of the matching types, because the store has none of
+    /// them.
     pub(in crate::driver) fn request_all_records(&self, matches_type: impl Fn(&StateType) -> bool) {
         for (state_type, worker) in read(&self.workers).iter() {
             if matches_type(state_type) {

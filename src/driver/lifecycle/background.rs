@@ -1,4 +1,4 @@
-//! Background tasks that the configuration asks for: contacting seeds, watching files, announcing
+//! Background tasks that the configuration enables: contacting seeds, watching files, announcing
 //! the address.
 
 use std::{path::PathBuf, sync::Arc, time::Duration};

@@ -1,6 +1,6 @@
 //! Checks that the caller's tokio runtime has I/O and timers. tokio only reveals their absence by
 //! panicking (tokio-rs/tokio#8361). The panic is caught, but the application's panic hook sees it:
-//! hiding it would mean replacing the hook, which belongs to the whole process.
+//! hiding it would mean replacing the hook, which belongs to the entire process.
 
 use std::{panic::catch_unwind, time::Duration};
 

@@ -357,7 +357,8 @@ impl Driver {
         socket: PathBuf,
     ) -> Result<Option<Started>, Error> {
         let socket = std::path::absolute(&socket).unwrap_or(socket);
-        if !self.setup().config.enabled || self.status() != Status::Stopped {
+        let can_start = self.setup().config.enabled && self.status() == Status::Stopped;
+        if !can_start {
             return self.start().await;
         }
 
@@ -405,9 +406,10 @@ impl Driver {
 
         let task =
             spawn_blocking(move || Predecessor::request_node(&socket, &cluster, &node, bind));
-        let result = task
-            .await
-            .unwrap_or_else(|error| Err(io::Error::other(error)));
+        let result = match task.await {
+            Ok(result) => result,
+            Err(join_error) => Err(io::Error::other(join_error)),
+        };
 
         match result {
             Ok(response) => Ok(response),
@@ -571,11 +573,12 @@ impl Driver {
             return;
         }
 
-        let saved = state_file::serialize_state(run)
-            .ok()
-            .and_then(|state| state_file::parse(&state.into()).ok());
+        let saved = match state_file::serialize_state(run) {
+            Ok(state) => state_file::parse(&state.into()).unwrap_or_default(),
+            Err(_) => SavedState::default(),
+        };
         let initial = InitialState {
-            saved: saved.unwrap_or_default(),
+            saved,
             read_error: None,
             advertised: Some(run.advertised().ip()),
             port: Some(run.bound_address.port()),

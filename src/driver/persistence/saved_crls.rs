@@ -31,6 +31,7 @@ struct SavedCrls {
     /// The intermediate CAs that peers have presented. Their CRLs cannot be verified with the
     /// roots alone.
     authorities: Vec<Bytes>,
+    /// The CRLs. The field's name is part of the file format.
     lists: Vec<Bytes>,
 }
 
@@ -133,7 +134,10 @@ impl Driver {
         };
 
         let path = file.crls_path();
-        let reading = spawn_blocking(move || read(&path).map(|saved| saved.merge_into(&identity)));
+        let reading = spawn_blocking(move || {
+            let saved = read(&path)?;
+            Ok(saved.merge_into(&identity))
+        });
         let result = match timeout(READ_TIMEOUT, reading).await {
             Ok(Ok(result)) => result,
             Ok(Err(join_error)) => Err(io::Error::other(join_error)),

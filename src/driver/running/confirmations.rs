@@ -21,7 +21,7 @@ pub(crate) struct Confirmation<'a> {
 }
 
 impl Driver {
-    /// Asks which nodes store the last write to a key.
+    /// Queries which nodes store the last write to a key.
     pub(crate) fn confirm(
         &self,
         state_type: &StateType,
@@ -32,8 +32,8 @@ impl Driver {
         Ok(confirmation)
     }
 
-    /// Runs `write`, and then asks which nodes store the last write to a key. Both are one step of
-    /// the core, so the record and its poll can be sent together.
+    /// Runs `write`, and then queries which nodes store the last write to a key. Both are one step
+    /// of the core, so the record and its poll can be sent together.
     pub(crate) fn write_and_confirm<R>(
         &self,
         state_type: &StateType,

@@ -40,7 +40,8 @@ use crate::{
 /// The maximum number of quarantined records per provider. Beyond it, the oldest may be delivered
 /// again.
 const QUARANTINE_MAX: usize = 1_024;
-/// The number of a provider's records that are passed to the core per lock acquisition.
+/// The number of a provider's records that are passed to the core per lock acquisition. Passing a
+/// provider's own records to the core is called an *offer*.
 const OFFER_LEN: usize = 1_000;
 /// The delay before records are offered again when the outbox is full.
 const OFFER_RETRY_DELAY: Duration = Duration::from_millis(20);
@@ -236,6 +237,7 @@ impl Worker {
             .retain(|record| !is_covered(core, record, page_start));
 
         let (records, next_start) = core.visible_page(&self.state_type, page_start);
+        // A closed queue ends the delivery, so no page follows.
         if queue.is_closed {
             (records, None)
         } else {
@@ -347,7 +349,8 @@ impl Worker {
         if !is_applied {
             for record in self.without_quarantined(batch) {
                 // A record that was alone in its batch needs no second attempt.
-                let is_applied = len > 1 && self.try_apply(vec![record.clone()]);
+                let may_retry = len > 1;
+                let is_applied = may_retry && self.try_apply(vec![record.clone()]);
                 if !is_applied {
                     self.quarantine_record(&record);
                 }
@@ -463,12 +466,14 @@ impl Worker {
         // Read before the records, so that a change in between is noticed next time.
         let digest = self.call(StateProvider::state_digest);
         let has_panicked = digest.is_none();
-        let hash = digest
-            .filter(|digest| !digest.is_empty())
-            .map(|digest| self.hash_digest(&digest));
+        let hash = match digest {
+            Some(digest) if !digest.is_empty() => Some(self.hash_digest(&digest)),
+            _ => None,
+        };
 
         let is_unchanged = hash.is_some() && hash == *last_hash;
-        if mode == OfferMode::IfChanged && (has_panicked || is_unchanged) {
+        let may_have_changed = !has_panicked && !is_unchanged;
+        if mode == OfferMode::IfChanged && !may_have_changed {
             return;
         }
 
@@ -674,7 +679,8 @@ struct Quarantine {
 impl Quarantine {
     fn contains(&self, record: &SyncableState) -> bool {
         let key_and_source = (record.key.clone(), record.source_node.clone());
-        self.versions.get(&key_and_source) == Some(&(record.version, record.deleted))
+        let version_and_deleted = (record.version, record.deleted);
+        self.versions.get(&key_and_source) == Some(&version_and_deleted)
     }
 
     fn insert(&mut self, record: &SyncableState) {
