@@ -61,16 +61,22 @@ struct CachedViews {
 
 impl CachedViews {
     fn from_tables(tables: &Tables) -> Self {
-        let health = tables.fleet.health.views();
         let drains = tables.fleet.drains.views();
-        let status_of = |name| health.with_view(name, |view| view.map(|view| view.status));
 
         Self {
-            is_down: BACKENDS.map(|name| status_of(name) == Some(HealthStatus::Unhealthy)),
+            is_down: BACKENDS.map(|name| is_unhealthy(tables, name)),
             drains: BACKENDS.map(|name| drains.get(name)),
             counter: tables.counters.views().get(BALANCERS_COUNTER),
         }
     }
+}
+
+/// Whether the fleet's verdict on a backend is that it is unhealthy.
+fn is_unhealthy(tables: &Tables, name: &str) -> bool {
+    let views = tables.fleet.health.views();
+    views.with_view(name, |view| {
+        view.is_some_and(|view| view.status == HealthStatus::Unhealthy)
+    })
 }
 
 /// A balancer's knowledge of one backend when the invariants are checked. It is read from the
@@ -215,7 +221,8 @@ impl SimBalancer {
         self.views.drains[backend].as_deref()
     }
 
-    /// Whether some balancer's breaker for the backend counts here.
+    /// Whether this balancer sees a circuit breaker for the backend, which any balancer may have
+    /// opened. A defect can force either answer.
     pub(super) fn sees_breaker(&self, backend: usize) -> bool {
         if self.has_defect(Defect::NeverClosesCircuits) {
             return true;
@@ -378,8 +385,8 @@ impl SimBalancer {
 
         for (backend, status) in finished {
             self.running_checks.remove(&backend);
-            let previous = self.check_results.get(&backend);
-            if previous.is_none_or(|(previous_status, _)| *previous_status != status) {
+            let previous_status = self.check_results.get(&backend).map(|(status, _)| *status);
+            if previous_status != Some(status) {
                 self.check_results.insert(backend, (status, now));
             }
 
@@ -393,8 +400,8 @@ impl SimBalancer {
             }
 
             let mut health = Health::new(status, "checked");
-            health.is_unreachable =
-                status == HealthStatus::Unhealthy && conditions[backend] == Condition::Refuses;
+            let is_refused = conditions[backend] == Condition::Refuses;
+            health.is_unreachable = status == HealthStatus::Unhealthy && is_refused;
 
             let mono_now = Duration::from_micros(now);
             let required_checks = 1;
@@ -474,7 +481,10 @@ impl SimBalancer {
 
         if !self.counter_includes(&self.tables.live.local_node) {
             let mut changes = discarded_changes();
-            self.tables.counters.set(BALANCERS_COUNTER, 1, &mut changes);
+            let own_part = 1;
+            self.tables
+                .counters
+                .set(BALANCERS_COUNTER, own_part, &mut changes);
             self.views = CachedViews::from_tables(&self.tables);
         }
     }

@@ -66,8 +66,8 @@ impl SimFleet {
 
                 // The range of delays must not be empty.
                 let interval_max_ms = micros(self.fault_interval_max) / MICROS_PER_MS;
-                let delay_ms =
-                    FAULT_INTERVAL_MIN_MS..interval_max_ms.max(FAULT_INTERVAL_MIN_MS + 1);
+                let delay_bound_ms = interval_max_ms.max(FAULT_INTERVAL_MIN_MS + 1);
+                let delay_ms = FAULT_INTERVAL_MIN_MS..delay_bound_ms;
                 self.schedule_within(world, delay_ms, FleetEvent::Fault);
             }
             FleetEvent::Start(host) => {
@@ -284,7 +284,8 @@ impl SimFleet {
         let mut split = world.rng.usize(1..names.len());
 
         let has_zones = self.conditions.len() > 1;
-        if has_zones && world.rng.u32(..3) > 0 {
+        let follows_zones = has_zones && world.rng.u32(..3) > 0;
+        if follows_zones {
             names.sort_by_key(|id| self.zone_of(id));
             split = names
                 .iter()

@@ -235,7 +235,9 @@ impl SimFleet {
         // A checker that just left may have been the only one to see the latest change.
         let changed_at = self.condition_changed_at[zone][backend];
         let predates_change = since < changed_at;
-        if predates_change && world.now - changed_at <= micros(check::DETECTION_TIMEOUT) {
+        let is_stale =
+            predates_change && world.now - changed_at <= micros(check::DETECTION_TIMEOUT);
+        if is_stale {
             return Ok(());
         }
 
@@ -354,7 +356,9 @@ impl SimFleet {
         let mut members = backends.filter(|backend| POOLS[*backend] == pool);
         let pool_use = observe_pool(balancer, members.clone());
 
-        if !balancer.has_own_checks && members.any(|backend| is_kept_by_floor(balancer, backend)) {
+        let is_floor_in_effect =
+            !balancer.has_own_checks && members.any(|backend| is_kept_by_floor(balancer, backend));
+        if is_floor_in_effect {
             self.stats.floor_checks += 1;
         }
 
@@ -395,7 +399,7 @@ impl SimFleet {
             cancelled_at = cancelled_at.max(self.last_fault_at);
         }
 
-        for (other, path) in self.hosts.iter().zip(&self.paths[host]) {
+        for (other, path) in self.paths_from(host) {
             // The other host may use the backend again after a cancel that has not arrived here.
             // Partitions are recorded up to one check late.
             let last_heard = if path.is_open { world.now } else { path.since };
@@ -443,7 +447,8 @@ impl SimFleet {
                 continue;
             };
 
-            let dead_for = world.now - other.since.max(started_at).max(reachable_since);
+            let detectable_since = other.since.max(started_at).max(reachable_since);
+            let dead_for = world.now - detectable_since;
             check::sum_excludes_dead_balancer(Duration::from_micros(dead_for))
                 .map_err(|error| format!("{error}: {}", other.id))?;
         }

@@ -149,7 +149,8 @@ fn a_cluster_that_boots_with_all_clocks_ahead_regains_its_leases_once_a_clock_is
         }
         world.run(secs(20));
 
-        reboot_with_clock_jump(world, &nodes[1], 0);
+        let no_jump_ms = 0;
+        reboot_with_clock_jump(world, &nodes[1], no_jump_ms);
         world.run(secs(5));
         assert!(world.all_read(&routes(), "lease", None));
 
