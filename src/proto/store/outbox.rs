@@ -120,7 +120,7 @@ impl Outbox {
     pub(super) fn push(
         &mut self,
         state_type: &StateType,
-        (slot, is_new): (u32, bool),
+        (slot, is_new_key): (u32, bool),
         seq: u64,
         size: usize,
         urgent: bool,
@@ -152,7 +152,7 @@ impl Outbox {
         queue.bytes += size;
 
         let queued = match previous {
-            Some(mut queued) if !is_new => {
+            Some(mut queued) if !is_new_key => {
                 if queued.seq != seq {
                     queued.superseded.insert(queued.seq);
                 }
