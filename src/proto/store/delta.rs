@@ -19,6 +19,8 @@ use crate::{NodeId, StateType};
 const SCANNED_RECORDS_MAX: usize = 4_096;
 /// The maximum number of ranges per slice of bygone dots, to stay well within a frame.
 const SLICE_RANGES_MAX: usize = 2_048;
+/// The sequence number of an epoch's first write.
+const FIRST_SEQ: u64 = 1;
 
 /// A push-pull postpones larger records. Each leaves a gap in the receiver's vector meanwhile, so
 /// they must be few.
@@ -181,7 +183,8 @@ impl Store {
         now: Now,
     ) -> (Vec<RecordBatch>, bool) {
         let mut buffer = BytesMut::with_capacity(ENCODE_BUFFER_SIZE);
-        self.missing_records(state_type, peer_vector, None, bytes_max, |stored| {
+        let postponed = None; // large records are sent in order with the others
+        self.missing_records(state_type, peer_vector, postponed, bytes_max, |stored| {
             to_wire(stored, &mut buffer, now)
         })
     }
@@ -261,7 +264,8 @@ impl Store {
             }
         }
 
-        (batches, has_more || !postponed.dots.is_empty())
+        let has_postponed = !postponed.dots.is_empty();
+        (batches, has_more || has_postponed)
     }
 
     fn missing_records<'a, R>(
@@ -342,7 +346,8 @@ impl Store {
         };
 
         let local_dots = self.ranges(state_type, source, epoch);
-        let known_count = requested.count() - requested.minus(local_dots).count();
+        let unknown_count = requested.minus(local_dots).count();
+        let known_count = requested.count() - unknown_count;
 
         let mut records = Vec::new();
         let mut bytes = 0;
@@ -487,13 +492,13 @@ impl Store {
 /// entry.
 fn first_seq_to_scan(cursor: Option<&Cursor>, source: &NodeId, epoch: u64) -> Option<u64> {
     let Some((cursor_source, cursor_epoch, cursor_seq)) = cursor else {
-        return Some(1);
+        return Some(FIRST_SEQ);
     };
 
     match (source, epoch).cmp(&(cursor_source, *cursor_epoch)) {
         Ordering::Less => None,
         Ordering::Equal => Some(*cursor_seq),
-        Ordering::Greater => Some(1),
+        Ordering::Greater => Some(FIRST_SEQ),
     }
 }
 
@@ -560,7 +565,8 @@ impl Store {
         };
 
         for (slot, record) in table.records_from(first_slot) {
-            if slot - first_slot >= PAGE || bytes >= bytes_max {
+            let scanned_slots = slot - first_slot;
+            if scanned_slots >= PAGE || bytes >= bytes_max {
                 page.next = Some(slot);
                 break;
             }

@@ -110,6 +110,7 @@ impl Lamport {
     pub(crate) fn tick(&self, wall_ms: u64) -> u64 {
         let min_version = min_version(wall_ms);
         let advance = |last| Some(next_version(last, min_version));
+        // `advance` never returns `None`, so the update always succeeds.
         let (Ok(previous) | Err(previous)) = self.0.last.fetch_update(SeqCst, SeqCst, advance);
         next_version(previous, min_version)
     }
@@ -118,10 +119,16 @@ impl Lamport {
     pub(crate) fn tick_for_application(&self, wall_ms: u64) -> u64 {
         let tick = self.tick(wall_ms);
 
-        let advance = |chosen: u64| (chosen >= tick).then(|| chosen.saturating_add(1));
+        // If the application has chosen a version at or above the tick, count on from that version.
+        let advance = |chosen: u64| {
+            if chosen < tick {
+                return None;
+            }
+            Some(chosen.saturating_add(1))
+        };
         match self.0.max_chosen.fetch_update(SeqCst, SeqCst, advance) {
-            Ok(previous) => previous.saturating_add(1),
-            Err(_) => tick,
+            Ok(previous_chosen) => previous_chosen.saturating_add(1),
+            Err(_chosen_below_tick) => tick,
         }
     }
 

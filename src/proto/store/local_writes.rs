@@ -208,7 +208,8 @@ impl Store {
 
         let earlier_write = (earlier.version, earlier.timestamp_ms);
         let is_same_write = (stored.version(), stored.timestamp_ms()) == earlier_write;
-        if !self.is_from_this_run(stored) || is_same_write || stored.version() > earlier.version {
+        let is_stored_newer = stored.version() > earlier.version;
+        if !self.is_from_this_run(stored) || is_same_write || is_stored_newer {
             return false;
         }
 
@@ -322,8 +323,11 @@ impl Store {
             return dots.is_empty();
         }
 
-        let last_written_seq = self.seqs.get(state_type).copied();
-        dots.max() <= last_written_seq
+        let Some(last_written_seq) = self.seqs.get(state_type) else {
+            return dots.max().is_none();
+        };
+        dots.max()
+            .is_none_or(|max_seq| max_seq <= *last_written_seq)
     }
 
     fn next_seq(&mut self, state_type: &StateType) -> u64 {
@@ -334,9 +338,10 @@ impl Store {
 
     /// This node's latest epoch before `limit` that has dots, or 0.
     pub(crate) fn last_own_epoch(&self, limit: u64) -> u64 {
+        let first_epoch = 0;
         self.tables
             .values()
-            .flat_map(|table| table.known_from(&self.config.local_id, 0))
+            .flat_map(|table| table.known_from(&self.config.local_id, first_epoch))
             .map(|(epoch, _)| epoch)
             .filter(|epoch| *epoch < limit)
             .max()
@@ -445,7 +450,8 @@ impl Store {
         bytes_max: usize,
         now: Now,
     ) -> Option<(RecordBatch, bool)> {
-        self.take_unsent_up_to(usize::MAX, bytes_max, now)
+        let records_max = usize::MAX;
+        self.take_unsent_up_to(records_max, bytes_max, now)
     }
 
     fn take_unsent_up_to(
@@ -474,6 +480,7 @@ impl Store {
                 continue;
             };
 
+            // The first record fixes the type and the lane of the batch.
             batch_key.get_or_insert((queued.state_type, lane));
             urgent |= queued.urgent;
             bytes += stored.size().max(queued.size);

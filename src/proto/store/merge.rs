@@ -105,11 +105,14 @@ impl Store {
             .max()
             .unwrap_or(0);
         self.clock.observe(max_version, now.wall_ms);
-        if max_version > lamport::min_version(now.wall_ms) {
+        let is_ahead_of_wall_clock = max_version > lamport::min_version(now.wall_ms);
+        if is_ahead_of_wall_clock {
             outcome.written_ms = new_records.iter().map(|record| record.timestamp_ms).max();
         }
 
         let mut merge = self.begin_merge(&state_type, batch);
+        // This node's records of the current epoch were refused above, so its remaining ones are
+        // from an earlier run.
         let is_earlier_run = batch.source == self.config.local_id;
         for records in new_records.chunks(PREFETCH_KEYS) {
             let keys = records.iter().map(|record| record.key.as_ref());
@@ -371,7 +374,8 @@ impl Store {
         epoch: u64,
         dots: &Ranges,
     ) -> bool {
-        if dots.is_empty() || dots.max().is_some_and(|max| max > SEQ_MAX) {
+        let exceeds_seq_max = dots.max().is_some_and(|max| max > SEQ_MAX);
+        if dots.is_empty() || exceeds_seq_max {
             return false;
         }
 

@@ -115,8 +115,8 @@ impl Outbox {
         self.bytes
     }
 
-    /// Queues a write. With `is_new`, any queued entry for the slot belongs to another key and is
-    /// dropped.
+    /// Queues a write. With `is_new_key`, any queued entry for the slot belongs to another key and
+    /// is dropped.
     pub(super) fn push(
         &mut self,
         state_type: &StateType,
@@ -132,7 +132,9 @@ impl Outbox {
             queue.waiting_since = self.round_robin_clock;
         }
 
-        // Entries are numbered from 1, so no queued write has this key.
+        // One lookup both finds the slot's order key and reserves room for it. A slot that is not
+        // queued gets a placeholder, which is replaced below. Entries are numbered from 1, so no
+        // queued write has the placeholder as its key.
         let placeholder_key = (lane, 0);
         let order_key = queue.order_keys.entry(slot).or_insert(placeholder_key);
         let previous = if *order_key == placeholder_key {
@@ -151,31 +153,30 @@ impl Outbox {
         self.bytes += size;
         queue.bytes += size;
 
-        let queued = match previous {
-            Some(mut queued) if !is_new_key => {
-                if queued.seq != seq {
-                    queued.superseded.insert(queued.seq);
-                }
-                // The entry keeps its number, and moves to the more urgent of the two lanes.
-                let (queued_lane, _) = order_key;
-                *queued_lane = lane.min(*queued_lane);
-
-                queued.seq = seq;
-                queued.urgent |= urgent;
-                queued.size = size;
-                queued
+        let superseded_write = if is_new_key { None } else { previous };
+        let queued = if let Some(mut queued) = superseded_write {
+            if queued.seq != seq {
+                queued.superseded.insert(queued.seq);
             }
-            _ => {
-                self.last_number += 1;
-                *order_key = (lane, self.last_number);
-                QueuedWrite {
-                    state_type: state_type.clone(),
-                    slot,
-                    seq,
-                    superseded: Ranges::default(),
-                    urgent,
-                    size,
-                }
+
+            // The entry keeps its number, and moves to the more urgent of the two lanes.
+            let (queued_lane, _) = order_key;
+            *queued_lane = lane.min(*queued_lane);
+
+            queued.seq = seq;
+            queued.urgent |= urgent;
+            queued.size = size;
+            queued
+        } else {
+            self.last_number += 1;
+            *order_key = (lane, self.last_number);
+            QueuedWrite {
+                state_type: state_type.clone(),
+                slot,
+                seq,
+                superseded: Ranges::default(),
+                urgent,
+                size,
             }
         };
 
