@@ -102,7 +102,7 @@ struct Exchange {
     future_epochs: FutureEpochs,
     /// This side's opening listed its retired entries, which shows that the node is synced or has
     /// restored a state file.
-    announced_history: bool,
+    has_listed_retired: bool,
     comparison: Comparison,
     /// The peer has sent version vector entries, as the coverage of its delta (`Covers`).
     has_received_vector_entries: bool,
@@ -203,7 +203,7 @@ impl Exchange {
             deletions: Deletions::default(),
             peer_retirements: None,
             future_epochs: FutureEpochs::default(),
-            announced_history: false,
+            has_listed_retired: false,
             comparison: Comparison::default(),
             has_received_vector_entries: false,
             is_peer_done: false,
@@ -217,7 +217,7 @@ impl Exchange {
 
     /// Whether the peer sends no records, because it has an old state file and this node is new.
     fn peer_withholds_records(&self) -> bool {
-        let is_this_node_new = !self.announced_history;
+        let is_this_node_new = !self.has_listed_retired;
         let retirements = self.peer_retirements.as_ref();
         is_this_node_new && retirements.is_some_and(PeerRetirements::is_unchecked)
     }

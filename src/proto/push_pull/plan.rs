@@ -234,12 +234,7 @@ impl Protocol {
         let compared_types: BTreeSet<StateType> = wants.compared.iter().map(Into::into).collect();
 
         self.detect_divergence(&peer, stream, &wants, &vectors);
-        if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
-            let resent = exchange.comparison.take_resent();
-            for batch in resent {
-                self.on_resent(&peer, stream, batch);
-            }
-        }
+        self.process_resent_batches(&peer, stream);
 
         let state_file = &self.restored.file;
         let withholds_records =
@@ -265,10 +260,7 @@ impl Protocol {
             {
                 self.drop_retired(&state_type, peer_retirements, &peer_vector);
             }
-            if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
-                let future_epochs = &mut exchange.future_epochs;
-                future_epochs.track_missing(&self.store, &state_type, &peer_vector, self.cx.now);
-            }
+            self.track_future_epochs(stream, &state_type, &peer_vector);
 
             let peer_dots = if compared_types.contains(&state_type) {
                 Some(stored_dots.remove(&state_type).unwrap_or_default())
@@ -281,6 +273,29 @@ impl Protocol {
 
         if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
             exchange.plan = Some(plan);
+        }
+    }
+
+    fn process_resent_batches(&mut self, peer: &NodeId, stream: StreamId) {
+        let Some(exchange) = self.sync.exchanges.get_mut(&stream) else {
+            return;
+        };
+
+        let resent = exchange.comparison.take_resent();
+        for batch in resent {
+            self.on_resent(peer, stream, batch);
+        }
+    }
+
+    fn track_future_epochs(
+        &mut self,
+        stream: StreamId,
+        state_type: &StateType,
+        peer_vector: &Vector,
+    ) {
+        if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
+            let future_epochs = &mut exchange.future_epochs;
+            future_epochs.track_missing(&self.store, state_type, peer_vector, self.cx.now);
         }
     }
 
@@ -366,14 +381,14 @@ impl Protocol {
         let expected_len = if has_more { FRAME_LEN } else { 0 };
         for batch in &batches {
             let peer_reads_packed = self.cx.version_with(peer) >= PACKED_SINCE_VERSION;
-            let was_packed = if peer_reads_packed {
-                packed::push(packet, batch)
-            } else {
-                false
-            };
-            if !was_packed {
-                packet.push_long(kind::RECORDS, batch, expected_len);
+            if peer_reads_packed {
+                let was_packed = packed::push(packet, batch);
+                if was_packed {
+                    continue;
+                }
             }
+
+            packet.push_long(kind::RECORDS, batch, expected_len);
         }
 
         has_more

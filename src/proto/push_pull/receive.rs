@@ -20,8 +20,8 @@ use crate::{NodeId, StateType};
 /// The wait for a peer's backlog of hand-offs. After an outage QUIC overestimates the round trip,
 /// and paces the stream accordingly: on loopback 400 kB then take 0.75 s.
 const BACKLOG_DELAY: Duration = Duration::from_millis(1_500);
-/// The same wait on a node that is not synced, where joining quickly matters more than a repeated
-/// batch.
+/// The wait for a backlog on a node that is not synced, where joining quickly matters more than a
+/// repeated batch.
 const UNSYNCED_BACKLOG_DELAY: Duration = Duration::from_millis(100);
 
 impl Protocol {
@@ -85,14 +85,14 @@ impl Protocol {
     fn accept_exchange(&mut self, peer: &NodeId, stream: StreamId) {
         self.on_direct_message(peer);
 
-        let is_accepted = if self.may_accept_exchange(peer) {
-            self.sync.free_inbound_slot(&mut self.cx)
-        } else {
-            false
-        };
-        if !is_accepted {
-            self.cx.io.counters.exchanges_refused += 1;
-            self.cx.io.outputs.push_back(Output::Reset { stream });
+        if !self.may_accept_exchange(peer) {
+            self.refuse_inbound_stream(stream);
+            return;
+        }
+
+        let has_slot = self.sync.free_inbound_slot(&mut self.cx);
+        if !has_slot {
+            self.refuse_inbound_stream(stream);
             return;
         }
 
@@ -100,6 +100,11 @@ impl Protocol {
         let exchange = Exchange::new(stream, peer.clone(), inbound, self.cx.now.time);
         self.sync.exchanges.insert(stream, exchange);
         restart_stall_timer(&mut self.cx, stream);
+    }
+
+    fn refuse_inbound_stream(&mut self, stream: StreamId) {
+        self.cx.io.counters.exchanges_refused += 1;
+        self.cx.io.outputs.push_back(Output::Reset { stream });
     }
 
     fn may_accept_exchange(&self, peer: &NodeId) -> bool {
@@ -154,7 +159,7 @@ impl Protocol {
             }
         }
 
-        let mut spent_dates = SpentDates::default();
+        let mut spent_times = SpentDates::default();
         for (kind, body) in parts {
             match kind {
                 kind::OPEN => self.on_open(stream, codec::decode(&body)?)?,
@@ -181,10 +186,10 @@ impl Protocol {
                 }
                 kind::ANEW => self.on_resent(peer, stream, codec::decode_records(&body)?),
                 kind::BYGONE => self.on_bygone(stream, &codec::decode(&body)?)?,
-                kind::SPENT => spent_dates = codec::decode(&body)?,
+                kind::SPENT => spent_times = codec::decode(&body)?,
                 kind::COVERS => {
                     let covers = codec::decode(&body)?;
-                    self.on_covers(peer, stream, covers, std::mem::take(&mut spent_dates))?;
+                    self.on_covers(peer, stream, covers, std::mem::take(&mut spent_times))?;
                 }
                 kind::ABSENCE => {
                     let absence = codec::decode(&body)?;
@@ -360,7 +365,8 @@ impl Protocol {
         let entry_key = batch.entry_key();
         let (state_type, ..) = &entry_key;
         let refused = if self.cx.config.signs(state_type.as_str()) {
-            self.verify_and_merge(peer, decode_owned()?)
+            let owned_batch = decode_owned()?;
+            self.verify_and_merge(peer, owned_batch)
         } else {
             self.merge_records(peer, batch, RecordPath::Direct)
         };
@@ -383,7 +389,8 @@ impl Protocol {
         if !refused.is_empty()
             && let Some(exchange) = self.sync.exchanges.get_mut(&stream)
         {
-            exchange.add_refused(entry_key, &refused.into_iter().collect());
+            let refused_dots = refused.into_iter().collect();
+            exchange.add_refused(entry_key, &refused_dots);
             if exchange.refused_range_count > REFUSED_RANGES_MAX {
                 // The rest would be refused too. The records accepted so far are retained.
                 self.sync.refuse(&mut self.cx.io, stream);
@@ -393,17 +400,19 @@ impl Protocol {
         Ok(())
     }
 
-    /// Handles the coverage that follows the complete delta of a type. `spent_dates` has, for each
+    /// Handles the coverage that follows the complete delta of a type. `spent_times` has, for each
     /// entry, the wall time since which its epoch has been over and has had no records.
     fn on_covers(
         &mut self,
         peer: &NodeId,
         stream: StreamId,
         covers: Covers,
-        spent_dates: SpentDates,
+        spent_times: SpentDates,
     ) -> Result<(), Malformed> {
         let entry_count = covers.vectors.len();
-        if entry_count != covers.floors.len() || entry_count < spent_dates.wall_ms.len() {
+        let has_floor_per_entry = covers.floors.len() == entry_count;
+        let has_too_many_times = spent_times.wall_ms.len() > entry_count;
+        if !has_floor_per_entry || has_too_many_times {
             return Err(Malformed(
                 "claims of coverage without their floors, or with too many dates",
             ));
@@ -421,13 +430,13 @@ impl Protocol {
         }
         // Coverage that concerns pending deletions waits until those have been applied.
         if exchange.deletions.affects(&covers) {
-            exchange.deletions.withhold(covers, spent_dates);
+            exchange.deletions.withhold(covers, spent_times);
             return Ok(());
         }
 
         self.apply_covers(peer, stream, &covers);
         let store = &mut self.store;
-        store.apply_spent_times(&covers.vectors, &spent_dates, self.cx.now);
+        store.apply_spent_times(&covers.vectors, &spent_times, self.cx.now);
         Ok(())
     }
 

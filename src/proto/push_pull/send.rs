@@ -158,8 +158,8 @@ impl Protocol {
         self.lists.add_heads(&mut packet);
         self.restored.writes.add_collected(&mut packet);
 
-        exchange.announced_history = self.restored.file.has_history(&self.sync_state);
-        if exchange.announced_history {
+        exchange.has_listed_retired = self.restored.file.has_known_cluster_state(&self.sync_state);
+        if exchange.has_listed_retired {
             let state_file = &mut self.restored.file;
             let retired =
                 state_file.retired_message(&self.cx.io, &self.store, &self.sync_state, now);
@@ -279,7 +279,7 @@ impl Protocol {
             requested_at,
             ..
         } = exchange;
-        let is_missing_orders = refused_orders.is_visible() && is_peer_synced;
+        let is_missing_orders = refused_orders.would_change_state() && is_peer_synced;
 
         if self.cx.config.roles.is_enforcing()
             && let Some(requested_at) = requested_at

@@ -2,7 +2,8 @@
 
 use super::forgotten;
 use super::path::RecordPath;
-use crate::proto::{Members, Now, Output, Protocol, Store, store::lamport};
+use crate::proto::store::{BatchOutcome, lamport};
+use crate::proto::{Members, Now, Output, Protocol, Store};
 use crate::types::built_in::BuiltIn;
 use crate::wire::{RecordBatch, WireRecord};
 use crate::{NodeId, StateType};
@@ -52,12 +53,7 @@ impl Protocol {
             return batch.records.iter().map(|record| record.seq).collect();
         }
 
-        if self.store.is_at_entry_limit() {
-            let state_type = StateType::from(&batch.state_type);
-            let members = &self.cx.members;
-            let source = &batch.source;
-            reserve_entry(&mut self.store, members, &state_type, source, batch.epoch);
-        }
+        self.reserve_entry_if_at_limit(batch);
         self.before_merge(from, batch);
 
         let mut effects = Vec::new();
@@ -76,11 +72,7 @@ impl Protocol {
             wrong_clocks.compare(&mut self.cx, &batch.source, written_ms);
         }
 
-        let counters = &mut self.cx.io.counters;
-        counters.records_accepted += outcome.accepted;
-        counters.records_superseded += outcome.superseded;
-        counters.records_known += outcome.known;
-        counters.records_refused += outcome.refused.len() as u64;
+        self.count_merged_records(&outcome);
 
         if outcome.new_dots
             && let Some(state_type) = self.store.replicated_type(&batch.state_type)
@@ -111,6 +103,25 @@ impl Protocol {
         }
 
         outcome.refused
+    }
+
+    fn reserve_entry_if_at_limit<R>(&mut self, batch: &RecordBatch<R>) {
+        if !self.store.is_at_entry_limit() {
+            return;
+        }
+
+        let state_type = StateType::from(&batch.state_type);
+        let members = &self.cx.members;
+        let source = &batch.source;
+        reserve_entry(&mut self.store, members, &state_type, source, batch.epoch);
+    }
+
+    fn count_merged_records(&mut self, outcome: &BatchOutcome) {
+        let counters = &mut self.cx.io.counters;
+        counters.records_accepted += outcome.accepted;
+        counters.records_superseded += outcome.superseded;
+        counters.records_known += outcome.known;
+        counters.records_refused += outcome.refused.len() as u64;
     }
 
     /// Reports the arrival of accepted records, so that their delay can be measured.

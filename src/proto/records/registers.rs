@@ -238,7 +238,9 @@ impl Protocol {
     /// The local writes and removals that are newer than these records of the same keys.
     pub(crate) fn newer_local_writes(&self, records: &ProviderBatch) -> Vec<SyncableState> {
         let mut versions = records.versions();
-        if versions.all(|version| version >= self.store.max_own_version()) {
+        let is_no_local_write_newer =
+            versions.all(|version| version >= self.store.max_own_version());
+        if is_no_local_write_newer {
             return Vec::new(); // saves a look-up for each record that a provider gets
         }
 
@@ -285,7 +287,7 @@ impl Protocol {
         let may_be_alive = match owner.status {
             NodeStatus::Alive | NodeStatus::Suspect => true,
             NodeStatus::Dead => self.swim.isolation.is_death_unverified(owner),
-            // A node that has left still shows its own observations.
+            // A node that has left still sees its own observations.
             NodeStatus::Left => owner.body.node_id == self.me,
         };
         may_be_alive && epoch >= owner.body.epoch

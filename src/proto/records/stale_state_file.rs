@@ -149,11 +149,11 @@ impl RestoredFile {
 
     /// Whether this node has ever known the cluster's state: it is synced, or has restored a state
     /// file.
-    pub(in crate::proto) fn has_history(&self, sync: &SyncState) -> bool {
+    pub(in crate::proto) fn has_known_cluster_state(&self, sync: &SyncState) -> bool {
         sync.is_synced() || self.written_ms.is_some()
     }
 
-    /// Whether a peer that announced no history must get no records.
+    /// Whether a new peer, which is not synced and has restored no state file, must get no records.
     pub(in crate::proto) fn withholds_records(
         &self,
         store: &Store,

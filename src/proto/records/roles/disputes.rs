@@ -51,7 +51,7 @@ pub(in crate::proto) struct RefusedOrders {
     orders: Vec<RecordBatch>,
     total_bytes: usize,
     /// Readers would see a difference if these orders were accepted.
-    is_visible: bool,
+    would_change_state: bool,
 }
 
 impl RefusedOrders {
@@ -82,7 +82,7 @@ impl RefusedOrders {
                 !record.deleted || store.is_live(&state_type, &record.key, &batch.source);
             let is_author_record = state_type.as_str() == BuiltIn::OrderAuthor.name();
             if changes_key && !is_author_record {
-                self.is_visible = true;
+                self.would_change_state = true;
             }
 
             if self.total_bytes < REFUSED_BYTES_MAX {
@@ -94,8 +94,8 @@ impl RefusedOrders {
         }
     }
 
-    pub(in crate::proto) fn is_visible(&self) -> bool {
-        self.is_visible
+    pub(in crate::proto) fn would_change_state(&self) -> bool {
+        self.would_change_state
     }
 }
 

@@ -98,11 +98,14 @@ impl Protocol {
             .map(|(id, _)| id.clone())
             .collect();
 
+        // The write was refused, so a certificate that lists the grant is not valid at this time.
         let own_rights = self.guard.own_rights.as_ref();
+        let certificate_lists_grant =
+            own_rights.is_some_and(|rights| permits(&rights.grants, name));
         Error::Forbidden {
             node_id: self.me.clone(),
             state_type: state_type.to_string(),
-            is_expired: own_rights.is_some_and(|rights| permits(&rights.grants, name)),
+            is_expired: certificate_lists_grant,
             operators,
         }
     }
@@ -118,8 +121,11 @@ impl Protocol {
             return forgotten::order_drop(self, node);
         }
 
+        // The record names the epoch and incarnation to forget. They are read before `forget`
+        // removes the member.
         let member = self.cx.members.get(node);
-        let incarnation = member.map(|member| (member.body.epoch, member.body.incarnation));
+        let epoch_and_incarnation =
+            member.map(|member| (member.body.epoch, member.body.incarnation));
         self.forget(node, now)?;
 
         if self.cx.config.roles.is_on() {
@@ -127,7 +133,7 @@ impl Protocol {
                 ttl: Some(self.cx.config.dead_node_reclaim),
                 urgent: true,
             };
-            let value = Value::encode(&incarnation)?;
+            let value = Value::encode(&epoch_and_incarnation)?;
             self.broadcast(&state_type, node.as_str(), value, options, now)?;
         }
 
