@@ -70,8 +70,8 @@ impl KeeperProtocol {
         let local_run = self.local_run.unwrap_or_default();
         let candidates = &self.candidates;
         let ranking = Ranking::new(&candidates.live);
-        let live_and_vacant = [&candidates.live[..], &candidates.vacant].concat();
-        let full_ranking = Ranking::new(&live_and_vacant);
+        let live_and_silent = [&candidates.live[..], &candidates.vacant].concat();
+        let full_ranking = Ranking::new(&live_and_silent);
 
         for (index, slot) in self.slots.iter_mut().enumerate() {
             let old_replicas = std::mem::replace(&mut slot.replicas, ranking.replicas(index));
