@@ -162,7 +162,9 @@ impl Limits {
     /// # Errors
     /// [`Error::TableAttached`] if `Limits` are attached already; [`Error::NoThread`].
     pub fn attach(cluster: &Cluster) -> Result<Self, Error> {
-        let limits = Self(Arc::new(LimitService::attach(cluster.driver())?));
+        let service = LimitService::attach(cluster.driver())?;
+        let limits = Self(Arc::new(service));
+
         #[cfg(feature = "metrics")]
         {
             let service = Arc::downgrade(&limits.0);
@@ -508,9 +510,10 @@ impl Limits {
         };
 
         // Without an answer, a strict request is denied, and a fair one is decided locally.
+        let needs_answer = name.limit.mode == LimitMode::Strict && cost > 0;
         let decision = match received {
             Some(decision) => decision,
-            None if name.limit.mode == LimitMode::Strict && cost > 0 => {
+            None if needs_answer => {
                 state.unanswered.fetch_add(1, Relaxed);
                 NO_ANSWER_DENIAL
             }

@@ -199,6 +199,7 @@ impl ClaimRegistry {
             // A claim of an earlier epoch has ended with its process.
             let record = record.filter(|record| record.epoch >= member.epoch);
 
+            // A suspect counts as live unless it is marked as unreachable (`may_be_alive`).
             let is_live = match member.status {
                 NodeStatus::Alive => true,
                 NodeStatus::Suspect => !member.may_be_alive,
@@ -227,8 +228,13 @@ impl ClaimRegistry {
             };
 
             if is_live {
-                self.has_old_peers |= record.candidacy.is_none();
-                self.has_indirect_peers |= indirect.contains(&node);
+                if record.candidacy.is_none() {
+                    self.has_old_peers = true;
+                }
+                if indirect.contains(&node) {
+                    self.has_indirect_peers = true;
+                }
+
                 self.claims.live.push(record.seat);
                 self.nodes.insert(record.seat.node, node);
             } else {

@@ -150,10 +150,10 @@ impl LimitService {
             return Ok(service);
         }
 
-        service.job = driver
+        let job = driver
             .threads()
-            .run("phalanx-limits", move || worker.run_blocking())
-            .map_err(|source| Error::NoThread { source })?;
+            .run("phalanx-limits", move || worker.run_blocking());
+        service.job = job.map_err(|source| Error::NoThread { source })?;
         Ok(service)
     }
 }

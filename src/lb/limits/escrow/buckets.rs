@@ -203,9 +203,12 @@ impl Buckets {
 
             let shard = lock(shard);
             let keys = shard.hot.values().map(|entry| &entry.key);
-            for key in keys.filter(|key| key.denials(now) > 0) {
-                let limit = key.account().params().limit;
-                limited.push((key.denials(now), Arc::clone(key.key()), limit));
+            for key in keys {
+                let denials = key.denials(now);
+                if denials > 0 {
+                    let limit = key.account().params().limit;
+                    limited.push((denials, Arc::clone(key.key()), limit));
+                }
             }
         }
         limited
@@ -292,7 +295,8 @@ impl Buckets {
 
         let mut timers = lock(&self.timers);
         let is_first = timers.first().is_none_or(|(first, _)| deadline < *first);
-        if let Some(old_deadline) = entry.deadline.replace(deadline) {
+        let old_deadline = entry.deadline.replace(deadline);
+        if let Some(old_deadline) = old_deadline {
             timers.remove(&(old_deadline, fingerprint));
         }
         timers.insert((deadline, fingerprint));
@@ -358,13 +362,13 @@ impl Buckets {
 
         // The key becomes cold. If its table is full, it stays hot and tries again later.
         let home = account.home();
+        let owns_no_share = home <= 0.0;
         let cold = &mut shard.cold[params.limit.mode as usize];
-        let may_remove = if home <= 0.0 {
-            true
-        } else {
+        let mut may_remove = true;
+        if !owns_no_share {
             let cold_use = used / home;
-            cold.store(fingerprint, params, cold_use, shard.now.as_secs_f64())
-        };
+            may_remove = cold.store(fingerprint, params, cold_use, shard.now.as_secs_f64());
+        }
         if may_remove {
             shard.hot.remove(&fingerprint);
         } else {

@@ -32,7 +32,9 @@ impl NodePlan {
 }
 
 /// The share that each node needs. A share that no node needs stays with its owner.
-pub(super) struct LoanPlan(Vec<NodePlan>);
+pub(super) struct LoanPlan {
+    nodes: Vec<NodePlan>,
+}
 
 impl LoanPlan {
     pub(super) fn new(
@@ -60,7 +62,7 @@ impl LoanPlan {
             }
         }
 
-        Self(plans)
+        Self { nodes: plans }
     }
 
     pub(super) fn need_of(&self, node: NodeNumber) -> BucketShare {
@@ -82,7 +84,7 @@ impl LoanPlan {
             .map_or(BucketShare::ZERO, NodePlan::deficit);
         let fraction = deficit.zip(larger_total, ratio);
 
-        let lenders = self.0.iter().filter(move |plan| plan.node != borrower);
+        let lenders = self.nodes.iter().filter(move |plan| plan.node != borrower);
         lenders.map(move |lender| {
             let loan = lender.surplus().zip(fraction, f64::mul);
             (lender.node, loan)
@@ -90,13 +92,13 @@ impl LoanPlan {
     }
 
     fn total(&self, share: fn(&NodePlan) -> BucketShare) -> BucketShare {
-        self.0
+        self.nodes
             .iter()
             .fold(BucketShare::ZERO, |sum, plan| sum + share(plan))
     }
 
     fn find(&self, node: NodeNumber) -> Option<&NodePlan> {
-        self.0.iter().find(|plan| plan.node == node)
+        self.nodes.iter().find(|plan| plan.node == node)
     }
 }
 

@@ -19,6 +19,9 @@ pub(crate) const BUCKETS_MAX: usize = 3_000_000;
 /// Below [`AMOUNT_MAX`], so that every report is a valid message.
 const UNSENT_MAX: f32 = 1e29;
 
+/// An eviction drops a quarter of a limit's keys from a table.
+const EVICTION_DIVISOR: usize = 4;
+
 /// The task that is queued for a bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum QueuedTask {
@@ -127,7 +130,7 @@ impl LocalBucket {
         self.used > old_used
     }
 
-    /// The tokens used, without those that a later report will carry.
+    /// The tokens used, without those that a later report will contain.
     pub(super) fn used_without_unsent(&self) -> f64 {
         (self.used - f64::from(self.unsent)).clamp(0.0, AMOUNT_MAX)
     }
@@ -296,16 +299,18 @@ impl BucketTable {
 
         let has_this_limit = |bucket: &LocalBucket| Arc::ptr_eq(&bucket.params, params);
         let mut used = Vec::new();
-        for bucket in self.iter_mut().filter(|bucket| has_this_limit(bucket)) {
-            bucket.refill(now);
-            used.push(bucket.used);
+        for bucket in self.iter_mut() {
+            if has_this_limit(bucket) {
+                bucket.refill(now);
+                used.push(bucket.used);
+            }
         }
 
         if used.is_empty() {
             return false;
         }
 
-        let mut to_evict = used.len().div_ceil(4);
+        let mut to_evict = used.len().div_ceil(EVICTION_DIVISOR);
         let (_, &mut used_max, _) = used.select_nth_unstable_by(to_evict - 1, f64::total_cmp);
         self.overflows += to_evict as u64;
 

@@ -5,10 +5,10 @@
 //! has been *seeded*: its peers have sent it initial snapshots of those slots' buckets. A node that
 //! reaches some peers only through others ranks below those that reach all.
 //!
-//! A silent node may be alive behind a partition, so the keeper and the deputy each own half of a
-//! slot's strict limits: one without the other uses half, and a node that was seeded by neither
-//! uses nothing. This lasts as long as the *vacancy*: until the silent node returns or is
-//! forgotten, or the fleet again has as many nodes as that node last saw.
+//! A *silent* (dead or unreachable) node may be alive behind a partition, so the keeper and the
+//! deputy each own half of a slot's strict limits: one without the other uses half, and a node that
+//! was seeded by neither uses nothing. This lasts until the silent node returns or is forgotten, or
+//! the fleet again has as many nodes as that node last saw.
 
 use std::cmp::Reverse;
 

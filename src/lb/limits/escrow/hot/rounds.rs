@@ -27,6 +27,8 @@ const WORTHWHILE_FRACTION: f64 = 0.02;
 const RESERVE_SECONDS: f64 = 0.04;
 /// The factor by which the delay between rounds shrinks after a worthwhile round.
 const ROUND_SPEEDUP: u32 = 4;
+/// The peers' spare tokens are scarce below this multiple of the tokens that waiting requests need.
+const SCARCITY_FACTOR: f64 = 2.0;
 /// The interval between the ticks of a key that is in use but needs no round.
 const IDLE_TICK_INTERVAL: Duration = LOAN_TTL_MIN.checked_div(2).unwrap();
 
@@ -232,7 +234,7 @@ impl HotKey {
             .map(|(_, position)| spare_tokens(&position))
             .sum();
         let total_free = self.peers.totals().free.max(ROUNDING_TOLERANCE);
-        let is_spare_scarce = total_spare < 2.0 * missing;
+        let is_spare_scarce = total_spare < SCARCITY_FACTOR * missing;
 
         let mut requests = Vec::with_capacity(loans.len());
         for ((_, position), &(_, desired)) in self.peers.positions().zip(loans) {
@@ -288,8 +290,9 @@ impl HotKey {
         let remote = &request.position;
         let home_rate = local.home * self.account.params().rate;
         let local_rate = self.demand.rate().min(home_rate);
+        let half_capacity = self.account.capacity() / 2.0;
         let reserve = (local_rate * RESERVE_SECONDS)
-            .min(self.account.capacity() / 2.0)
+            .min(half_capacity)
             .max(local.floor);
 
         if matches!(request.draw, Draw::Even) {
@@ -393,7 +396,8 @@ impl HotKey {
         }
     }
 
-    /// The longest delay between rounds, which leaves time to repeat a renewal that is lost.
+    /// The longest delay between rounds: two fifths of a loan's lifetime, which leaves time to
+    /// repeat a renewal that is lost.
     fn round_delay_max(&self) -> Duration {
         self.account.params().loan_ttl() * 2 / 5
     }

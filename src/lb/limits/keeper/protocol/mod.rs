@@ -383,7 +383,8 @@ impl KeeperProtocol {
         } else if unsent.needs_broadcast {
             self.copy_to_all(name, is_lowered);
         } else {
-            self.copy_to_followers(name, is_lowered, None);
+            let except = None;
+            self.copy_to_followers(name, is_lowered, except);
         }
     }
 
@@ -426,7 +427,8 @@ impl KeeperProtocol {
         }
 
         // The mean of both halves is what the key has used on both sides.
-        if name.half > 0 {
+        let is_half = name.half > 0;
+        if is_half {
             self.halves_needed_at = Some(now);
             let first_half = self.store.used(&name.half(1), now);
             let second_half = self.store.used(&name.half(2), now);
@@ -435,12 +437,13 @@ impl KeeperProtocol {
                 used: first_half.midpoint(second_half),
                 is_lowered: false,
             };
-            self.apply_snapshot(&merged, None, now);
+            let from = None;
+            self.apply_snapshot(&merged, from, now);
         }
     }
 }
 
-/// Queues the contents of a message that the peer has not answered again.
+/// Queues the contents of an unanswered message again.
 fn requeue_snapshots(peer: &mut KeeperPeer, snapshots: &[BucketSnapshot], slots: Vec<usize>) {
     for snapshot in snapshots {
         peer.queue_snapshot(snapshot.name, snapshot.is_lowered);

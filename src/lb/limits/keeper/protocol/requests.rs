@@ -1,4 +1,5 @@
-//! Serves the requests that wait for a keeper, at the node that asks and at the node that decides.
+//! Serves the requests that wait for a keeper, at the node that sends them and at the node that
+//! decides.
 //!
 //! A fair request whose keeper does not answer goes to the node with the next rank. That node
 //! decides by its own copy of the bucket, and reports to the keeper if it reaches it. A strict
@@ -183,7 +184,9 @@ impl KeeperProtocol {
             }
 
             let tasks = self.postponed.entry(now).or_default();
-            tasks.extend(waiting.map(KeeperTask::Request));
+            if let Some(waiting) = waiting {
+                tasks.push(KeeperTask::Request(waiting));
+            }
         }
     }
 }

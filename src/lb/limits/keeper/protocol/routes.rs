@@ -114,6 +114,8 @@ impl KeeperProtocol {
             let decider = ranking.highest_ranked(index, is_up);
             slot.decider = decider.map(|candidate| candidate.run).or(self.local_run);
 
+            // The successor is the node that would decide without this one, unless that is the
+            // deputy.
             let runner_up = if slot.decider == self.local_run {
                 ranking.highest_ranked(index, |run| Some(run) != self.local_run && is_up(run))
             } else {
@@ -124,8 +126,10 @@ impl KeeperProtocol {
                 .filter(|run| Some(*run) != slot.replicas.deputy);
 
             let only_empty = false;
-            if slot.successor != successor
-                && let Some(peer) = successor.and_then(|run| self.peers.get_mut(&run))
+            let has_successor_changed = slot.successor != successor;
+            if has_successor_changed
+                && let Some(run) = successor
+                && let Some(peer) = self.peers.get_mut(&run)
             {
                 peer.initial_slots.insert(index, only_empty);
             }

@@ -182,7 +182,8 @@ impl BucketStore {
         // An early report brings the keeper's answer back before the next request needs it, and
         // keeps the copy of a bucket with a low rate up to date.
         let threshold = bucket.level().abs().min(bucket.params.rate);
-        if f64::from(bucket.unsent) * EARLY_REPORT_DIVISOR * shard.routing.nodes > threshold {
+        let scaled_unsent = f64::from(bucket.unsent) * EARLY_REPORT_DIVISOR * shard.routing.nodes;
+        if scaled_unsent > threshold {
             self.queue_send(bucket, QueuedTask::Urgent, Duration::ZERO, now);
         }
 
@@ -373,7 +374,8 @@ impl Shard {
     ) -> Decision {
         if !decision.is_allowed() {
             self.denied += 1;
-            self.denied_keys.count(key, name, 1, now);
+            let denials = 1;
+            self.denied_keys.count(key, name, denials, now);
         } else if cost > 0 {
             self.allowed += 1;
         }

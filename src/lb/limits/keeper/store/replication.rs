@@ -49,7 +49,8 @@ impl BucketStore {
         let is_empty = !covers(bucket.level() + refill_in_transit, 1.0);
         let notifies_when_empty = bucket.flags.has(BucketFlags::NOTIFIES_WHEN_EMPTY)
             || name.limit.mode == LimitMode::Strict;
-        let needs_broadcast = if tokens < 0.0 {
+        let is_refund = tokens < 0.0;
+        let needs_broadcast = if is_refund {
             bucket.flags.has(BucketFlags::NOTIFIES_OF_REFUNDS)
         } else {
             tokens > 0.0 && is_empty && notifies_when_empty
@@ -62,7 +63,8 @@ impl BucketStore {
             .flags
             .set_if(BucketFlags::NOTIFIES_OF_REFUNDS, is_empty);
 
-        if matches!(shard.routing.route, SlotRoute::Peer(_)) && tokens >= 1.0 {
+        let is_report_to_peer = matches!(shard.routing.route, SlotRoute::Peer(_));
+        if is_report_to_peer && tokens >= 1.0 {
             let unconfirmed = shard.unconfirmed.entry(name.key).or_default();
             *unconfirmed = unconfirmed.saturating_add(floor_tokens(tokens));
         }
@@ -268,7 +270,8 @@ impl BucketStore {
         for bucket in shard.buckets.iter_mut() {
             bucket.refill(now.as_secs_f64());
             let is_empty = !covers(bucket.level(), 1.0);
-            if bucket.used_without_unsent() > 0.0 && (is_empty || !only_empty) {
+            let is_selected = is_empty || !only_empty;
+            if bucket.used_without_unsent() > 0.0 && is_selected {
                 names.push(bucket.name());
             }
         }
