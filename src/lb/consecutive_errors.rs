@@ -32,7 +32,7 @@ const PEER_CIRCUIT_MARKER: u32 = u32::MAX;
 /// of them.
 const REQUESTS_PER_TRIAL: u64 = 200;
 /// The delay after a trial doubles between these bounds. The first trial has no delay, so that a
-/// backend returns soon after a brief failure.
+/// backend returns soon after a short failure.
 const TRIAL_DELAY_MIN: Duration = Duration::from_millis(250);
 const TRIAL_DELAY_MAX: Duration = Duration::from_secs(8);
 /// The longest time between two trials, however few the requests.
@@ -173,11 +173,12 @@ impl ConsecutiveErrors {
 
         let is_first_error = previous_errors == 0;
         let has_other_key = self.track_key(origin, is_first_error);
-        if previous_errors < CONSECUTIVE_ERRORS_MAX - 1 {
+        let errors_before_limit = CONSECUTIVE_ERRORS_MAX - 1;
+        if previous_errors < errors_before_limit {
             return false;
         }
 
-        let reaches_limit = previous_errors == CONSECUTIVE_ERRORS_MAX - 1;
+        let reaches_limit = previous_errors == errors_before_limit;
         if reaches_limit {
             self.schedule_trial(Duration::ZERO, REQUESTS_PER_TRIAL);
         }
@@ -331,7 +332,7 @@ impl ConsecutiveErrors {
         }
 
         if was_failing {
-            lock(&self.details.attributed_errors).take();
+            *lock(&self.details.attributed_errors) = None;
             self.details.is_proven_faulty.store(false, Relaxed);
             REVISION.fetch_add(1, Release);
         }

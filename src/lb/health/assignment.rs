@@ -185,7 +185,9 @@ impl HealthLogic {
             return;
         };
         if self.needs_write(target, &health) {
-            self.observations.report(target, health, None, changes);
+            let expires_at = None;
+            self.observations
+                .report(target, health, expires_at, changes);
         }
     }
 
@@ -379,9 +381,11 @@ impl HealthLogic {
             .map(|(target, health)| (Arc::clone(target), health.clone()))
             .collect();
 
+        let expires_at = None;
         for (target, mut health) in reports {
             health.is_outdated = true;
-            self.observations.report(&target, health, None, changes);
+            self.observations
+                .report(&target, health, expires_at, changes);
         }
     }
 
@@ -556,7 +560,8 @@ impl HealthLogic {
 
         self.observations.apply_members(live, now, changes);
         if was_absent {
-            self.mark_outdated(&BTreeSet::new(), changes);
+            let except = BTreeSet::new();
+            self.mark_outdated(&except, changes);
         }
 
         if self.observations.live.phase == SyncPhase::Stopped {
@@ -639,13 +644,20 @@ impl TableLogic for HealthLogic {
         if let Some(record) = input.record() {
             self.reassign(&record.key, now, changes);
         } else if matches!(input, FeedInput::Timeout) {
-            self.takeover_until.take_if(|until| *until <= now);
+            if self.takeover_until.is_some_and(|until| until <= now) {
+                self.takeover_until = None;
+            }
             self.process_page(now, changes);
         }
     }
 
     fn next_timeout(&self) -> Option<MonoTime> {
-        let outdated_since = (!self.outdated_targets.is_empty()).then_some(self.outdated_since);
+        let outdated_since = if self.outdated_targets.is_empty() {
+            None
+        } else {
+            Some(self.outdated_since)
+        };
+
         // A check that never expires has its review at `MonoTime::MAX`.
         let next_review_at = self
             .review_queue

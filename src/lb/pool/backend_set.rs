@@ -127,7 +127,11 @@ impl BackendSets {
             .flat_map(|entry| pools_of(entry))
             .collect();
 
-        for backend_set in pools.into_iter().filter_map(|pool| self.get(pool)) {
+        for pool in pools {
+            let Some(backend_set) = self.get(pool) else {
+                continue;
+            };
+
             // The old slot may own clients of the application, so it is dropped after unlocking.
             let slot = lock(&backend_set.members)
                 .get(name)
@@ -528,8 +532,14 @@ impl Snapshot {
         // All accepted backends are ejected. A key always selects the same backend, so the others
         // would get no trial request.
         if key.is_some() {
+            let requests_per_draw = 1;
             for slot in candidates.slots() {
-                if accept(slot) && slot.counter.consecutive_errors.take_trial(1) {
+                if !accept(slot) {
+                    continue;
+                }
+
+                let errors = &slot.counter.consecutive_errors;
+                if errors.take_trial(requests_per_draw) {
                     return Some(slot);
                 }
             }

@@ -75,7 +75,7 @@ impl KeyRings {
             }
         }
 
-        Some(best?.slot)
+        best.map(|best| best.slot)
     }
 }
 
@@ -128,8 +128,9 @@ impl WeightClass {
             let ahead = point_at(after).wrapping_sub(point);
             let behind = point.wrapping_sub(point_at(before));
 
-            let position = if ahead <= behind { after } else { before };
-            if ahead <= behind {
+            let is_ahead_nearer = ahead <= behind;
+            let position = if is_ahead_nearer { after } else { before };
+            if is_ahead_nearer {
                 after = if after == last { 0 } else { after + 1 };
             } else {
                 before = before.checked_sub(1).unwrap_or(last);
@@ -215,11 +216,11 @@ mod tests {
             proptest::collection::vec(prop_oneof![1..HEAVY_WEIGHT, Just(u32::MAX)], 1..200);
         let config = crate::dev::cases::proptest(256);
         proptest!(config, |(weights in weights, keys: [u64; 20], refused_quarters in 0..4_u64)| {
-            let program = ProgramLoad::default();
+            let load = ProgramLoad::default();
             let slots: Vec<_> = weights
                 .iter()
                 .enumerate()
-                .map(|(index, weight)| slot(&program, index, *weight))
+                .map(|(index, weight)| slot(&load, index, *weight))
                 .collect();
             let rings = KeyRings::new(slots.iter());
             let accept = |slot: &Slot| is_accepted(slot, refused_quarters);

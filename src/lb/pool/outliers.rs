@@ -10,12 +10,16 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use super::{slot::Slot, weighted::WeightedSet};
 use crate::lb::consecutive_errors::{ConsecutiveErrors, UNPROVOKED_RANK, revision};
 
+/// The value of `first_retained_rank` if the cap keeps no failing backend in use.
+const NONE_RETAINED: u64 = 0;
+
 /// A count of a pool's failing backends. A pick that needs it refreshes it after a change, and
 /// other picks use the old count in the meantime.
 #[derive(Default)]
 pub(super) struct Outliers {
     revision: AtomicU64,
-    /// Failing backends from this [rank](ConsecutiveErrors::rank) on stay in use; 0 if none does.
+    /// Failing backends from this [rank](ConsecutiveErrors::rank) on stay in use, unless this is
+    /// `NONE_RETAINED`.
     first_retained_rank: AtomicU64,
     /// Whether some backend is not failing.
     has_working_backend: AtomicBool,
@@ -52,7 +56,7 @@ impl Outliers {
             .count();
         self.has_working_backend.store(working_count > 0, Relaxed);
 
-        let rank = first_retained_rank(candidates, working_count).unwrap_or(0);
+        let rank = first_retained_rank(candidates, working_count).unwrap_or(NONE_RETAINED);
         self.first_retained_rank.store(rank, Relaxed);
 
         let ejected = local.slots().filter(|slot| self.is_ejected(slot, None));
@@ -65,7 +69,8 @@ impl Outliers {
     pub(super) fn is_ejected(&self, slot: &Slot, key: Option<u64>) -> bool {
         let errors = &slot.counter.consecutive_errors;
         let first_retained_rank = self.first_retained_rank.load(Relaxed);
-        let is_within_cap = first_retained_rank == 0 || errors.rank() < first_retained_rank;
+        let is_within_cap =
+            first_retained_rank == NONE_RETAINED || errors.rank() < first_retained_rank;
         let is_proven = errors.is_proven_faulty() && self.has_working_backend.load(Relaxed);
 
         errors.is_failing_for(key) && (is_within_cap || is_proven)

@@ -67,15 +67,18 @@ impl<'a> DrawnBackend<'a> {
             return self.slot;
         };
 
-        // Read this first, so that in a large pool the cache misses of both slots overlap with
-        // those of the counters.
-        let is_as_healthy = second.slot.is_kept_by_floor <= self.slot.is_kept_by_floor; // `false` is healthier
+        // Read these first, so that in a large pool the cache misses of both slots overlap with
+        // those of the counters. A backend that only the pool's floor keeps in use is failing.
+        let is_second_failing = second.slot.is_kept_by_floor;
+        let is_first_failing = self.slot.is_kept_by_floor;
+        let is_as_healthy = !is_second_failing || is_first_failing;
 
         // A load counts the new request too. Each is multiplied by the other's weight, which avoids
         // a division.
         let second_load = (second.open_requests() + 1).saturating_mul(self.weight);
         let first_load = (self.open_requests() + 1).saturating_mul(second.weight);
 
+        // An idle first backend always keeps the request.
         let is_better = is_as_healthy && self.open_requests() > 0 && second_load < first_load;
         if is_better && !second.counter.consecutive_errors.has_errors() {
             second.slot
@@ -94,7 +97,8 @@ impl WeightedSet {
         self.chunks.iter().flat_map(|chunk| &chunk.slots)
     }
 
-    /// Chooses an accepted backend, and skips an ejected one unless its trial request is due.
+    /// Chooses an accepted backend, and skips an ejected one unless its *trial request* is due: an
+    /// occasional request that tests whether it has recovered.
     pub(super) fn choose_working(
         &self,
         key: Option<u64>,
@@ -241,7 +245,7 @@ impl WeightedSet {
     }
 
     fn edit_chunk(&mut self, chunk_index: usize, edit: impl FnOnce(&mut Vec<Arc<Slot>>)) {
-        self.rings.take();
+        self.rings.take(); // the next choice by key rebuilds them
 
         let mut slots = self.chunks[chunk_index].slots.clone();
         edit(&mut slots);

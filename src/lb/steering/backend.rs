@@ -15,6 +15,9 @@ use crate::lb::network::{self, IpNetwork};
 use crate::lb::{Backend, HealthStatus, live_nodes::MonoTime};
 use crate::util::small_map::SmallMap;
 
+/// The pool of the backends that name none.
+const UNNAMED_POOL: &str = "";
+
 /// A backend in a balancer's own configuration: see
 /// [`Balancer::report_pools`](crate::lb::Balancer::report_pools).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -84,7 +87,9 @@ impl Orders {
 /// An entry's pools. An entry with an address but no pool is in the pool without a name.
 pub(in crate::lb) fn pools_of(entry: &Backend) -> impl Iterator<Item = &str> {
     let is_in_unnamed_pool = entry.address.is_some() && entry.pools().next().is_none();
-    entry.pools().chain(is_in_unnamed_pool.then_some(""))
+    entry
+        .pools()
+        .chain(is_in_unnamed_pool.then_some(UNNAMED_POOL))
 }
 
 #[derive(Debug, Default)]
@@ -172,7 +177,8 @@ impl SteeredBackend {
             return pools;
         }
 
-        &pools - &self.served_pools(desired)
+        let desired_pools = self.served_pools(desired);
+        pools.difference(&desired_pools).copied().collect()
     }
 
     /// Whether a balancer has the backend already, from its own configuration or from the shared
@@ -239,7 +245,7 @@ impl SteeredBackend {
         let has_results =
             self.health != HealthResults::default() || self.circuit != HealthResults::default();
         if self.applied.has_address() || has_results {
-            vec![""]
+            vec![UNNAMED_POOL]
         } else {
             Vec::new()
         }
@@ -345,7 +351,8 @@ impl SteeredBackend {
         let desired = self.desired_orders(networks);
         let desired_pools = self.served_pools(&desired);
         let health_pools = self.health_pools();
-        let mut pools = &self.served_pools(&self.applied) | &desired_pools;
+        let applied_pools = self.served_pools(&self.applied);
+        let mut pools: BTreeSet<_> = applied_pools.union(&desired_pools).copied().collect();
         pools.extend(&health_pools);
 
         let listed_entry = self.listed_entry.as_ref();

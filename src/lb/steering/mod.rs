@@ -298,9 +298,10 @@ impl Steering {
         // A node without saved state first puts all entries into their pools, so that the floor
         // applies to their orders.
         if self.follows_orders() && self.may_deviate() && !self.is_restored {
+            let fallback_weight = None;
             for backend in self.backends.values_mut() {
                 let desired = backend.desired_orders(&self.rules.networks);
-                backend.applied = desired.without_exclusions(None);
+                backend.applied = desired.without_exclusions(fallback_weight);
             }
             self.revision += 1;
         }
@@ -361,6 +362,7 @@ impl Steering {
         let has_timed_out = backend
             .first_check_deadline
             .is_some_and(|deadline| deadline <= now);
+        // A new backend stops waiting once it passes a check, or if nobody has checked it in time.
         if has_passed || (has_timed_out && is_unchecked) {
             backend.first_check_deadline = None;
         }
@@ -531,7 +533,8 @@ impl Steering {
         }
 
         let new_count = 0;
-        let trusted = counts.trusted_source(self.health_floor(pool), new_count, self.is_frozen());
+        let floor = self.health_floor(pool);
+        let trusted = counts.trusted_source(floor, new_count, self.is_frozen());
         servers
             .iter()
             .map(|server| trusted.excludes(*server))

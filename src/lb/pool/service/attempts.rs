@@ -64,9 +64,13 @@ impl Attempts {
 
     /// The last failure of this request at a backend.
     fn failure_at(&self, slot: &Slot) -> Option<AttemptFailure> {
-        let (_, failure) = self.failures.iter().rfind(|(upstream, _)| {
+        let is_same_backend = |upstream: &Upstream| {
             upstream.name() == slot.name() && upstream.address() == slot.upstream.address()
-        })?;
+        };
+        let (_, failure) = self
+            .failures
+            .iter()
+            .rfind(|(upstream, _)| is_same_backend(upstream))?;
         Some(*failure)
     }
 

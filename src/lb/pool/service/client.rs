@@ -245,6 +245,7 @@ where
         } else if attempts.is_idempotent() {
             false
         } else {
+            // This uses up one of the new connections that a backend's reset has scheduled.
             slot.clients.take_new_connection_request()
         };
         if needs_new_connection
@@ -292,7 +293,8 @@ where
                 return Err(error.into());
             };
             attempt = next_attempt;
-            call = self.begin(&attempts, &attempt, None, body);
+            let original_head = None; // the first attempt has consumed it
+            call = self.begin(&attempts, &attempt, original_head, body);
         }
     }
 }
@@ -315,13 +317,16 @@ fn report_failure(
     let failure = AttemptFailure::classify(&*error.source, was_body_accessed);
 
     // Only HTTP/1 closes a connection without saying which requests it has accepted.
-    let is_reset = failure == AttemptFailure::MaybeProcessed
-        && causes(&*error.source).any(<dyn Error>::is::<legacy::Error>);
+    let is_reset = failure == AttemptFailure::MaybeProcessed && is_from_http1_client(error);
     if is_reset {
         attempt.picked().slot().clients.on_reset();
     }
 
     attempts.on_failure(attempt, failure, &*error.source)
+}
+
+fn is_from_http1_client(error: &UpstreamError) -> bool {
+    causes(&*error.source).any(<dyn Error>::is::<legacy::Error>)
 }
 
 /// Awaits an answer until `limit` after the body was last read.
