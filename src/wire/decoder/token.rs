@@ -29,9 +29,18 @@ impl<'a> WireToken<'a> {
             NIL => Self::Nil,
             0xc2 => Self::Bool(false),
             0xc3 => Self::Bool(true),
-            0xc4 => Self::Bytes(prefixed_by_u8(rest)?),
-            0xc5 => Self::Bytes(prefixed_by_u16(rest)?),
-            0xc6 => Self::Bytes(prefixed_by_u32(rest)?),
+            0xc4 => {
+                let len = u8::from_be_bytes(take_array(rest)?);
+                Self::Bytes(take_slice(len.into(), rest)?)
+            }
+            0xc5 => {
+                let len = u16::from_be_bytes(take_array(rest)?);
+                Self::Bytes(take_slice(len.into(), rest)?)
+            }
+            0xc6 => {
+                let len = u32::from_be_bytes(take_array(rest)?);
+                Self::Bytes(take_slice(len, rest)?)
+            }
             0xca => Self::Float(f32::from_be_bytes(take_array(rest)?).into()),
             0xcb => Self::Float(f64::from_be_bytes(take_array(rest)?)),
             0xcc => Self::Unsigned(u8::from_be_bytes(take_array(rest)?).into()),
@@ -42,9 +51,18 @@ impl<'a> WireToken<'a> {
             0xd1 => Self::Signed(i16::from_be_bytes(take_array(rest)?).into()),
             0xd2 => Self::Signed(i32::from_be_bytes(take_array(rest)?).into()),
             0xd3 => Self::Signed(i64::from_be_bytes(take_array(rest)?)),
-            0xd9 => Self::Text(prefixed_by_u8(rest)?),
-            0xda => Self::Text(prefixed_by_u16(rest)?),
-            0xdb => Self::Text(prefixed_by_u32(rest)?),
+            0xd9 => {
+                let len = u8::from_be_bytes(take_array(rest)?);
+                Self::Text(take_slice(len.into(), rest)?)
+            }
+            0xda => {
+                let len = u16::from_be_bytes(take_array(rest)?);
+                Self::Text(take_slice(len.into(), rest)?)
+            }
+            0xdb => {
+                let len = u32::from_be_bytes(take_array(rest)?);
+                Self::Text(take_slice(len, rest)?)
+            }
             0xdc => Self::Array(u16::from_be_bytes(take_array(rest)?).into()),
             0xdd => Self::Array(u32::from_be_bytes(take_array(rest)?)),
             0xde => Self::Map(u16::from_be_bytes(take_array(rest)?).into()),
@@ -53,24 +71,6 @@ impl<'a> WireToken<'a> {
             0xc1 | 0xc7..=0xc9 | 0xd4..=0xd8 => return None,
         })
     }
-}
-
-#[inline]
-fn prefixed_by_u8<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
-    let len = u8::from_be_bytes(take_array(rest)?);
-    take_slice(len.into(), rest)
-}
-
-#[inline]
-fn prefixed_by_u16<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
-    let len = u16::from_be_bytes(take_array(rest)?);
-    take_slice(len.into(), rest)
-}
-
-#[inline]
-fn prefixed_by_u32<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
-    let len = u32::from_be_bytes(take_array(rest)?);
-    take_slice(len, rest)
 }
 
 fn take_array<const LEN: usize>(rest: &mut &[u8]) -> Option<[u8; LEN]> {
