@@ -32,13 +32,13 @@ pub(crate) struct LocalDrainInputs {
 impl LocalDrainInputs {
     /// The node's report on itself: whether a balancer or the application would keep serving after
     /// it has left.
-    pub(super) fn node_report(&self, program: &ProgramLoad) -> Progress {
+    pub(super) fn node_report(&self, application_load: &ProgramLoad) -> Progress {
         let outlasts = self.left_with_requests || self.has_running_balancer();
 
         Progress {
             outlasts,
             apart: !outlasts,
-            pools: self.served_pools(program),
+            pools: self.served_pools(application_load),
             ..Progress::default()
         }
     }
@@ -53,8 +53,8 @@ impl LocalDrainInputs {
     /// from the shared list.
     ///
     /// A balancer's own configuration may have any backend, in a section that no other node knows.
-    fn served_pools(&self, program: &ProgramLoad) -> Option<BTreeSet<String>> {
-        if self.balancers.is_empty() || program.is_counting() {
+    fn served_pools(&self, application_load: &ProgramLoad) -> Option<BTreeSet<String>> {
+        if self.balancers.is_empty() || application_load.is_counting() {
             return None;
         }
 
@@ -156,10 +156,10 @@ impl LocalDrainInputs {
         &self,
         target: &str,
         order: &Order,
-        program: &ProgramLoad,
+        application_load: &ProgramLoad,
     ) -> Option<Progress> {
-        let request_count = program.open_count(target);
-        let program_answer = request_count.map(|count| match count {
+        let request_count = application_load.open_count(target);
+        let application_answer = request_count.map(|count| match count {
             0 => DrainAnswer::Drained,
             count => DrainAnswer::Open { count, why: None },
         });
@@ -168,7 +168,7 @@ impl LocalDrainInputs {
             .iter()
             .filter_map(|(name, balancer)| balancer_answer(name, balancer, target, order));
         let combined_answer = balancer_answers
-            .chain(program_answer)
+            .chain(application_answer)
             .reduce(DrainAnswer::and);
 
         let answer = match combined_answer {
@@ -181,7 +181,9 @@ impl LocalDrainInputs {
                 });
             }
             // The application is known to have no requests to the target.
-            None if self.is_fleet_attached && program.known_open_count(target).is_some() => {
+            None if self.is_fleet_attached
+                && application_load.known_open_count(target).is_some() =>
+            {
                 DrainAnswer::Drained
             }
             // The application may have requests that it does not count.

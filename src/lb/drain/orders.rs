@@ -407,10 +407,13 @@ impl TableLogic for DrainLogic {
                 self.live = Arc::clone(live);
                 self.update_all_views(changes);
             }
-            FeedInput::BeginReading { is_new, .. } => {
+            FeedInput::BeginReading {
+                is_new: is_new_store,
+                ..
+            } => {
                 self.read_generation += 1;
                 self.removed_keys.clear();
-                self.progress.begin_reading(is_new);
+                self.progress.begin_reading(is_new_store);
             }
             FeedInput::EndReading(_) => self.finish_full_read(changes),
             FeedInput::Timeout => self.run_timers(now, changes),

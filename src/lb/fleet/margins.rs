@@ -343,8 +343,8 @@ impl Fleet {
         let mut gains = SmallMap::new();
         for (name, pool) in &change.added {
             let view = self.peek(name);
-            let is_moved = removed.contains(&(name, Some(pool)));
-            let has_passed_check = view.health.verdict == HealthStatus::Healthy && !is_moved;
+            let is_replaced = removed.contains(&(name, Some(pool)));
+            let has_passed_check = view.health.verdict == HealthStatus::Healthy && !is_replaced;
             let needs_no_more_checks =
                 has_passed_check || !self.0.with_steering(|steering| steering.is_checked(pool));
             let is_usable = matches!(view.state, BackendState::Ready | BackendState::Disabled);

@@ -588,9 +588,9 @@ impl Inner {
 
     /// Records that the application may steer by this view.
     fn mark_seen(&self, view: &BackendView) {
-        let program = &self.requests.program;
+        let application_load = &self.requests.program;
         if view.state == BackendState::Ready {
-            program.mark_seen(&view.name);
+            application_load.mark_seen(&view.name);
             return;
         }
 
@@ -605,7 +605,7 @@ impl Inner {
             .orders
             .iter()
             .any(|order| order.given_through == *local_node);
-        if !is_ordered_here && program.may_use(&view.name) {
+        if !is_ordered_here && application_load.may_use(&view.name) {
             self.drains.mark_queried(&view.name);
         }
     }

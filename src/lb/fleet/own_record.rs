@@ -257,7 +257,7 @@ impl Fleet {
     /// The backends that a balancer of this node uses in none of its pools, although no order
     /// excludes them.
     pub(super) fn unused(&self) -> BTreeMap<String, Unused> {
-        let program = &self.0.requests.program;
+        let application_load = &self.0.requests.program;
         let mut entries = Vec::new();
 
         for report in self.0.reports().values() {
@@ -268,11 +268,11 @@ impl Fleet {
             }
         }
 
-        if program.is_counting() {
+        if application_load.is_counting() {
             let mut failing_backends = self.0.requests.gate.excluded_as(BackendState::Down);
             failing_backends.extend(self.0.requests.gate.excluded_as(BackendState::Broken));
             for name in failing_backends {
-                let is_used_by_application = program.open_count(&name).is_some();
+                let is_used_by_application = application_load.open_count(&name).is_some();
                 if is_used_by_application && let Some(unused) = self.unused_by_program(&name) {
                     entries.push((name.to_string(), unused));
                 }

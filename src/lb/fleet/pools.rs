@@ -78,13 +78,13 @@ impl Fleet {
     fn on_unreachable(&self, counter: &TargetCounter, address: SocketAddr) {
         let view = self.peek(&counter.target);
         let failover = Names::new(self).fail_over(&view, address);
-        if let Some((next_address, has_failed)) = failover {
+        if let Some((next_address, has_next_failed_too)) = failover {
             let listed_address = view.entry.address.as_deref();
             for backend_set in self.0.requests.backend_sets.all() {
                 backend_set.on_lookup(&counter.target, listed_address, Some(next_address));
             }
 
-            if !has_failed {
+            if !has_next_failed_too {
                 return;
             }
         }

@@ -88,8 +88,8 @@ impl RunningFleet {
     ) {
         self.state.decide(now, clock::wall_now(), &mut effects);
         self.steer_requests(&effects, after_unlock);
-        let program = &self.requests.program;
-        self.state.confirm(program, now, &mut effects);
+        let application_load = &self.requests.program;
+        self.state.confirm(application_load, now, &mut effects);
 
         // The drains' log lines come first, so that the log has a cause before its effect.
         after_unlock.append(std::mem::take(&mut effects.drains.after_unlock));
@@ -125,15 +125,15 @@ impl RunningFleet {
     /// Applies the changed rows to the gate and to the pools.
     fn steer_requests(&self, effects: &FleetEffects, after_unlock: &mut AfterUnlock<'static>) {
         let requests = &*self.requests;
-        let observes = self.state.steering.rules.observe;
+        let is_observing = self.state.steering.rules.observe;
 
         for (name, old, new) in effects.changed_rows(&self.state) {
-            let exclusion = if observes { None } else { new.exclusion() };
+            let exclusion = if is_observing { None } else { new.exclusion() };
             requests.gate.set(name, exclusion);
 
             let old_entry = old.decision.entry.as_ref();
             let new_entry = new.decision.entry.as_ref();
-            let status_in = |pool: &str| new.status_in_pool(pool, observes);
+            let status_in = |pool: &str| new.status_in_pool(pool, is_observing);
             requests
                 .backend_sets
                 .update(name, old_entry, new_entry, status_in, after_unlock);

@@ -217,11 +217,12 @@ impl FleetState {
     /// Reports on the drains from the open requests, and copies their new views into the rows.
     pub(crate) fn confirm(
         &mut self,
-        program: &ProgramLoad,
+        application_load: &ProgramLoad,
         now: MonoTime,
         effects: &mut FleetEffects,
     ) {
-        self.drains.report_loads(program, now, &mut effects.drains);
+        self.drains
+            .report_loads(application_load, now, &mut effects.drains);
 
         for (name, _) in effects.drains.new_views() {
             let row = FleetRow {

@@ -112,8 +112,8 @@ impl FleetRow {
     /// Whether the backend appears in a table or in an applied order.
     pub(super) const fn is_known(&self) -> bool {
         let has_reports = self.health.is_some() || self.circuits.is_some();
-        let is_ordered = self.decision.entry.is_some() || self.decision.is_drained;
-        has_reports || self.drain.is_some() || self.is_listed || is_ordered
+        let is_in_decision = self.decision.entry.is_some() || self.decision.is_drained;
+        has_reports || self.drain.is_some() || self.is_listed || is_in_decision
     }
 
     /// The backend's entry in the gate.
@@ -131,13 +131,13 @@ impl FleetRow {
         }
     }
 
-    pub(super) fn status_in_pool(&self, pool: &str, observes: bool) -> PickStatus {
+    pub(super) fn status_in_pool(&self, pool: &str, is_observing: bool) -> PickStatus {
         let decision = &self.decision;
         let is_down = decision.is_down || decision.down_in.iter().any(|other| other == pool);
         let is_broken_here = decision.is_broken && decision.is_broken_here;
         let is_excluded_as_down = is_down && !self.fails_open;
 
-        if observes {
+        if is_observing {
             PickStatus::Ready
         } else if decision.is_disabled {
             PickStatus::Disabled

@@ -436,7 +436,7 @@ impl TableFeed {
 
     /// Starts a full read, unless there is no store to read. A store that `is_new` is missing the
     /// table's writes.
-    fn start_reading(&mut self, driver: &Driver, host: &AnyHost, is_new: bool) {
+    fn start_reading(&mut self, driver: &Driver, host: &AnyHost, is_new_store: bool) {
         let state_type = &self.types[0];
         self.progress = ReadProgress {
             run: driver.run_id().unwrap_or(NO_RUN),
@@ -464,7 +464,10 @@ impl TableFeed {
                 stream.read_again();
             }
 
-            host.handle(&FeedInput::BeginReading { state_type, is_new });
+            host.handle(&FeedInput::BeginReading {
+                state_type,
+                is_new: is_new_store,
+            });
             self.update_members(driver, host);
         }
     }

@@ -153,11 +153,11 @@ impl DrainLogic {
     /// step.
     pub(crate) fn report_loads(
         &mut self,
-        program: &ProgramLoad,
+        application_load: &ProgramLoad,
         now: MonoTime,
         changes: &mut Changes<DrainView>,
     ) {
-        self.sweep_if_due(program, now);
+        self.sweep_if_due(application_load, now);
 
         let is_count_due = self.next_count_at.is_some_and(|deadline| deadline <= now);
         if is_count_due {
@@ -167,11 +167,11 @@ impl DrainLogic {
         if is_count_due || self.are_all_targets_dirty {
             self.are_all_targets_dirty = false;
             self.dirty_targets.extend(self.orders.keys().cloned());
-            self.report_on_node(program);
+            self.report_on_node(application_load);
         }
 
         while let Some(target) = self.dirty_targets.pop_first() {
-            let has_changed = self.report_load(&target, program, is_count_due, now);
+            let has_changed = self.report_load(&target, application_load, is_count_due, now);
             if has_changed {
                 self.update_view(&target, changes);
             } else {
@@ -181,20 +181,20 @@ impl DrainLogic {
         }
     }
 
-    fn sweep_if_due(&mut self, program: &ProgramLoad, now: MonoTime) {
+    fn sweep_if_due(&mut self, application_load: &ProgramLoad, now: MonoTime) {
         if self.next_sweep_at.is_some_and(|deadline| deadline <= now) {
             self.next_sweep_at = None;
-            program.sweep();
+            application_load.sweep();
         }
 
-        if program.is_counting() {
+        if application_load.is_counting() {
             self.next_sweep_at.get_or_insert(now + SWEEP_INTERVAL);
         }
     }
 
     /// Updates the node's report on itself.
-    fn report_on_node(&mut self, program: &ProgramLoad) {
-        let node_report = self.local_inputs.node_report(program);
+    fn report_on_node(&mut self, application_load: &ProgramLoad) {
+        let node_report = self.local_inputs.node_report(application_load);
         if !self.local_inputs.reports_on_itself {
             return;
         }
@@ -209,7 +209,7 @@ impl DrainLogic {
     fn report_load(
         &mut self,
         target: &Arc<str>,
-        program: &ProgramLoad,
+        application_load: &ProgramLoad,
         is_count_due: bool,
         now: MonoTime,
     ) -> bool {
@@ -218,7 +218,9 @@ impl DrainLogic {
         };
 
         let stored = &self.orders[target][&order];
-        let load = self.local_inputs.progress(target, &stored.order, program);
+        let load = self
+            .local_inputs
+            .progress(target, &stored.order, application_load);
         let hold_reason = self.hold_reasons.get(target).cloned();
         let reported = self.own_progress(target);
 

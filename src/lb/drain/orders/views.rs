@@ -53,11 +53,12 @@ impl DrainLogic {
             let is_for_active_order = reported_order.is_some_and(|name| orders.contains_key(name));
 
             // A node that has left matters only if its load may continue without it.
-            let node_outlasts = match node_report {
+            let serves_after_leaving = match node_report {
                 Some(report) => report.outlasts,
                 None => self.rules.doubts_leavers,
             };
-            let load_may_continue = node_outlasts || (is_for_active_order && progress.outlasts);
+            let load_may_continue =
+                serves_after_leaving || (is_for_active_order && progress.outlasts);
             if peer.liveness == Liveness::Left && !load_may_continue {
                 continue;
             }
