@@ -117,7 +117,8 @@ impl CounterLogic {
             window: None,
         };
         if self.observations.own(key) != Some(&part) {
-            self.observations.report(key, part, None, changes);
+            let expires_at = None;
+            self.observations.report(key, part, expires_at, changes);
         }
 
         self.forget_window(key);
@@ -151,7 +152,8 @@ impl CounterLogic {
 
     /// Shares a window's sum and schedules its next update, or withdraws a window that has emptied.
     fn share_window(&mut self, key: Arc<str>, now: MonoTime, changes: &mut Changes<CounterView>) {
-        let Some(update) = self.windows.slide(&key, self.observations.own(&key), now) else {
+        let shared_part = self.observations.own(&key);
+        let Some(update) = self.windows.slide(&key, shared_part, now) else {
             return;
         };
 
@@ -404,12 +406,19 @@ impl Counters {
         let local_value = self.0.windows.part(name).map(|part| part.value);
 
         views.with_view(name, |view| {
-            let parts = view.into_iter().flat_map(|view| &view.parts);
-            let is_replaced_by_window = |node: &NodeId| local_value.is_some() && node == local_node;
-            let shared_parts = parts.filter(|(node, _)| !is_replaced_by_window(node));
-            shared_parts
-                .map(|(_, part)| part.value)
-                .fold(local_value.unwrap_or(0), combine)
+            let mut combined = local_value.unwrap_or(0);
+            let Some(view) = view else {
+                return combined;
+            };
+
+            for (node, part) in &view.parts {
+                let is_replaced_by_window = local_value.is_some() && node == local_node;
+                if !is_replaced_by_window {
+                    combined = combine(combined, part.value);
+                }
+            }
+
+            combined
         })
     }
 }
@@ -451,7 +460,8 @@ mod tests {
         remote.add("a", 5, window).unwrap();
         let has_converged = || local.sum("a") == 105 && remote.sum("a") == 105;
         let lag = fleet.until("both have the sum", |_| has_converged()).await;
-        assert!(lag < window / 10);
+        let sharing_interval = window / 10;
+        assert!(lag < sharing_interval);
 
         local.add("b", 1, window).unwrap();
         assert!(local.withdraw("b"));

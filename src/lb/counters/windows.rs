@@ -121,6 +121,8 @@ impl Windows {
         };
         let batch = batch.get_or_insert(new_batch);
         batch.keys.push(key);
+
+        // The first key starts the batch.
         batch.keys.len() == 1
     }
 

@@ -1,4 +1,4 @@
-//! Counts the embedding application's open requests, and knows whether it may have some that it
+//! Counts the embedding application's open requests, and tracks whether it may have some that it
 //! does not count.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -205,7 +205,7 @@ impl PoolServer {
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
 pub enum UnusedCause {
-    /// The backend fails its checks, awaits its first, or has no slot at the balancer.
+    /// The backend fails its checks, awaits its first check, or has no slot at the balancer.
     Failing,
     /// The fleet wants the backend used, and the balancer is about to follow.
     Pending,
@@ -393,8 +393,8 @@ impl BalancerView {
 
         // A report that was read before the order was known cannot confirm it.
         let known_orders = self.read_after.as_ref();
-        let is_outdated =
-            !self.is_silent && known_orders.is_some_and(|ids| !ids.contains(&order.id));
+        let predates_order = known_orders.is_some_and(|ids| !ids.contains(&order.id));
+        let is_outdated = !self.is_silent && predates_order;
 
         let answer = self.answer(target);
         let would_confirm = matches!(answer, None | Some(DrainAnswer::Drained));

@@ -11,9 +11,9 @@
 //! | put it back | [`Drains::cancel`] |
 //! | apply drains without a fleet | [`Drains::is_active`], then [`Drains::complete`] |
 
-// `orders` has the logic. `open_counts` sums up this node's open requests, `program` counts those
-// of the application, and `balancer_report` is a balancer's report. `log` explains why a drain
-// waits.
+// `orders` has the logic. `open_counts` sums up this node's open requests, `application_load`
+// counts those of the application, and `balancer_report` is a balancer's report. `log` explains why
+// a drain waits.
 
 mod application_load;
 pub(super) mod balancer_report;
@@ -160,7 +160,8 @@ impl Drain {
 
     /// The time of the order that this one repeats.
     fn first_order_time(&self) -> Option<SystemTime> {
-        SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(self.repeats?))
+        let since_unix_epoch = Duration::from_millis(self.repeats?);
+        SystemTime::UNIX_EPOCH.checked_add(since_unix_epoch)
     }
 
     /// The time until the deadline, which for a repeated order counts from the first one.
@@ -332,7 +333,7 @@ struct Inner {
     table: AttachedTable<DrainLogic>,
     /// A flag for each draining target, which is set when the application queries that target.
     query_flags: Arc<Views<AtomicBool>>,
-    program: Arc<ProgramLoad>,
+    application_load: Arc<ProgramLoad>,
 }
 
 impl fmt::Debug for Drains {
@@ -367,11 +368,14 @@ impl Drains {
         Ok(DrainLogic::new(cluster.node_id(), rules))
     }
 
-    pub(super) fn new(table: AttachedTable<DrainLogic>, program: Arc<ProgramLoad>) -> Self {
+    pub(super) fn new(
+        table: AttachedTable<DrainLogic>,
+        application_load: Arc<ProgramLoad>,
+    ) -> Self {
         Self(Arc::new(Inner {
             query_flags: table.with_state(DrainLogic::query_flags),
             table,
-            program,
+            application_load,
         }))
     }
 
@@ -414,7 +418,10 @@ impl Drains {
         let record = table.attachment.without_feed(|| {
             let result =
                 driver.replace_records(&StateType::DRAIN, old_keys, (&key, value), options);
-            let record = result.ok_or(Error::NotRunning)??;
+            let Some(result) = result else {
+                return Err(Error::NotRunning);
+            };
+            let record = result?;
 
             // Add before removing, so that the target is never active in between.
             table.update(|logic, now, changes| logic.put_order(&record, now, changes));
@@ -447,15 +454,22 @@ impl Drains {
     /// Cancels the orders with these keys. Their targets' other orders stay.
     pub(crate) fn cancel_orders(&self, keys: &[String]) -> Result<(), Error> {
         let driver = self.sharing_driver()?;
-        if keys.is_empty() {
-            driver.check_grant(&StateType::DRAIN).transpose()?;
+
+        // A node that may not cancel orders gets an error even if there is none to cancel.
+        if keys.is_empty()
+            && let Some(Err(error)) = driver.check_grant(&StateType::DRAIN)
+        {
+            return Err(error);
         }
 
         let table = &self.0.table;
         table.attachment.without_feed(|| {
             for key in keys {
-                let result = driver.remove_record(&StateType::DRAIN, key);
-                let removed = result.ok_or(Error::NotRunning)??;
+                let Some(result) = driver.remove_record(&StateType::DRAIN, key) else {
+                    return Err(Error::NotRunning);
+                };
+
+                let removed = result?;
                 if removed.is_some() {
                     table.update(|logic, _, changes| logic.on_order_cancelled(key, changes));
                 }
@@ -482,7 +496,8 @@ impl Drains {
     /// # Errors
     /// [`Error::NotDraining`] if no order is active.
     pub fn progress(&self, target: impl AsRef<str>, open: u64) -> Result<(), Error> {
-        self.report_progress(target.as_ref(), open, false)
+        let done = false;
+        self.report_progress(target.as_ref(), open, done)
     }
 
     /// Reports that this node has no connections to a target and opens no new ones.
@@ -493,12 +508,14 @@ impl Drains {
     /// # Errors
     /// [`Error::NotDraining`] if no order is active.
     pub fn complete(&self, target: impl AsRef<str>) -> Result<(), Error> {
-        self.report_progress(target.as_ref(), 0, true)
+        let open = 0;
+        let done = true;
+        self.report_progress(target.as_ref(), open, done)
     }
 
     fn report_progress(&self, target: &str, open: u64, done: bool) -> Result<(), Error> {
         // An application that reports progress itself may use any target.
-        self.0.program.mark_queried();
+        self.0.application_load.mark_queried();
 
         let table = &self.0.table;
         let has_order =
@@ -537,7 +554,7 @@ impl Drains {
     #[must_use]
     pub fn is_active(&self, target: impl AsRef<str>) -> bool {
         let target = target.as_ref();
-        self.0.program.mark_queried();
+        self.0.application_load.mark_queried();
 
         let views = self.0.table.views();
         let has_no_order = views.with_view(target, |view| view.is_none());
@@ -628,11 +645,15 @@ impl Drains {
                     DrainState::Active => {}
                 }
 
-                changes.0.recv().await.ok_or(Error::NotRunning)?;
+                let next_change = changes.0.recv().await;
+                if next_change.is_none() {
+                    return Err(Error::NotRunning);
+                }
             }
         };
 
-        match driver.wait_with_timeout(limit, waiting).await? {
+        let outcome = driver.wait_with_timeout(limit, waiting).await?;
+        match outcome {
             Some(result) => result,
             None => Err(self.timeout_error(&target, limit)),
         }

@@ -30,8 +30,8 @@ pub(crate) struct LocalDrainInputs {
 }
 
 impl LocalDrainInputs {
-    /// The node's report on itself: whether a balancer or the application would keep serving after
-    /// it has left.
+    /// The node's report on itself. `outlasts` is set if a balancer or the application would keep
+    /// serving after the node has left, and `apart` if nothing would.
     pub(super) fn node_report(&self, application_load: &ProgramLoad) -> Progress {
         let outlasts = self.left_with_requests || self.has_running_balancer();
 
@@ -193,7 +193,8 @@ impl LocalDrainInputs {
         let balancer_counts = self
             .balancers
             .values()
-            .filter_map(|balancer| Some(balancer.carried.get(target)?.open));
+            .filter_map(|balancer| balancer.carried.get(target))
+            .map(|load| load.open);
         let done = answer == DrainAnswer::Drained;
         let unknown = match answer {
             DrainAnswer::Unknown { because } => Some(because),

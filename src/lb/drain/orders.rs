@@ -184,6 +184,7 @@ impl DrainLogic {
         orders
             .keys()
             .map(|name| match name.as_str() {
+                // A plain record has no order name, so its key is the target alone.
                 "" => target.to_owned(),
                 name => order_key(target, name),
             })
@@ -243,7 +244,9 @@ impl DrainLogic {
         if !self.usages.contains_key(&target) {
             let unset_flag = Arc::default();
             self.query_flags.set(&target, Some(&unset_flag));
-            self.set_usage(&target, self.initial_usage(&target, now));
+
+            let usage = self.initial_usage(&target, now);
+            self.set_usage(&target, usage);
         }
 
         self.update_view(&target, changes);
@@ -318,7 +321,8 @@ impl DrainLogic {
         self.advance_usages(now, changes);
 
         let has_expired = |stored: &StoredOrder| stored.expires_at.is_some_and(|end| end <= now);
-        self.end_orders(has_expired, BTreeSet::new(), changes);
+        let no_changed_targets = BTreeSet::new();
+        self.end_orders(has_expired, no_changed_targets, changes);
 
         let usage_deadlines = self.usages.values().filter_map(|usage| usage.deadline());
         let all_orders = self.orders.values().flat_map(BTreeMap::values);

@@ -105,7 +105,7 @@ impl BalancerRecords {
     pub(crate) fn current(&self) -> impl Iterator<Item = (&NodeId, &BalancerRecord)> {
         self.0
             .iter()
-            .filter_map(|(node, member)| Some((node, member.current_record()?)))
+            .filter_map(|(node, member)| member.current_record().map(|record| (node, record)))
     }
 
     /// Whether the fleet has balancers, and all are known not to have the pool.
@@ -121,7 +121,9 @@ impl BalancerRecords {
 
     /// Returns the reason why a node's balancers apply no order, if the node observes or is frozen.
     pub(crate) fn reason_for_ignoring_orders(&self, node: &NodeId) -> Option<String> {
-        let record = self.0.get(node)?.last_record.as_ref()?;
+        let member = self.0.get(node)?;
+        let record = member.last_record.as_ref()?;
+
         let mut statuses = record.balancers.values();
         statuses.find_map(|status| drain_hold_for_condition(status.condition))
     }
@@ -174,7 +176,10 @@ impl BalancerRecords {
     /// Removes this node's own verdict from a view, and reports instead where a floor keeps the
     /// backend although it fails.
     pub(crate) fn replace_verdict(&self, view: &mut BackendView) {
-        view.held.take_if(|hold| hold.cause == HoldCause::Health);
+        let hold_cause = view.held.as_ref().map(|hold| hold.cause);
+        if hold_cause == Some(HoldCause::Health) {
+            view.held = None;
+        }
 
         let depends_on_verdict = matches!(
             view.state,

@@ -45,6 +45,7 @@ impl Fleet {
             fleet: self,
             subscription: Some(subscription),
         };
+
         let nothing_saved = Ok(BTreeSet::new());
         self.set_saved_orders(Some(nothing_saved));
 

@@ -108,8 +108,8 @@ impl FlowCounter {
                 .map(|address| self.flows.count(*address))
                 .sum();
 
-            // A picked backend must not count as idle. Picks are not added, since they may have
-            // flows.
+            // A picked backend counts as at least one open flow, so that it does not look idle.
+            // Picks are not added to the flows, since a pick may have its flow already.
             let open_min = pick_count.min(1);
             let load = Carried {
                 open: (flow_count as u64).max(open_min),

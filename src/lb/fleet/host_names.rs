@@ -126,7 +126,11 @@ impl Names {
         address: SocketAddr,
     ) -> Option<(SocketAddr, bool)> {
         let host_port = view.entry.address.as_ref()?;
-        let resolved = lock(&self.cache).lookups.get(host_port)?.addresses.clone();
+        let resolved = {
+            let cache = lock(&self.cache);
+            let lookup = cache.lookups.get(host_port)?;
+            lookup.addresses.clone()
+        };
 
         self.mark_failed(&view.name, host_port, address);
 
@@ -148,6 +152,7 @@ impl Names {
         };
 
         let failed_addresses = cache.failed_addresses.entry(backend.into()).or_default();
+        // The address moves to the end, and addresses that the name no longer has are dropped.
         failed_addresses.retain(|other| *other != address && lookup.addresses.contains(other));
         failed_addresses.push(address);
     }
@@ -229,7 +234,9 @@ impl Names {
                 has_ended: false,
             });
             lookup.started_at = clock::monotonic();
-            tokio::spawn(boxed(self.clone().run_lookup(host_port.into())));
+
+            let task = self.clone().run_lookup(host_port.into());
+            tokio::spawn(boxed(task));
         }
 
         lookups

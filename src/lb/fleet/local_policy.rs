@@ -113,6 +113,7 @@ impl Fleet {
         let mut missing_pools = BTreeSet::new();
         self.0.with_steering(|steering| {
             for (name, pool) in &steering.pools {
+                // The empty name groups the backends that are in no pool.
                 let is_only_listed = pool.unlisted == BackendCounts::default();
                 if is_only_listed && !name.is_empty() {
                     missing_pools.insert(name.clone());

@@ -127,7 +127,9 @@ impl Fleet {
         if self.has_no_balancer() {
             // The floor of this node's settings applies only to a pool that no balancer has.
             let mut local_margins = self.margins_of(&change.excluded, &change.removed);
-            local_margins.retain(|local| margins.iter().all(|margin| margin.pool != local.pool));
+            for margin in &margins {
+                local_margins.retain(|local| local.pool != margin.pool);
+            }
             margins.extend(local_margins);
         } else {
             margins.extend(self.margins_at_balancers(&change.excluded, &change.removed));
@@ -227,7 +229,10 @@ impl Fleet {
                 .current_record()
                 .is_none_or(|record| record.has_own_servers);
             let is_directly_reachable = member.info.reached_through.is_none();
-            !are_listed && may_differ && is_directly_reachable && cluster.is_alive(node)
+
+            // Only servers that are not on the shared list can be missing from the result.
+            let may_have_more_servers = !are_listed && may_differ;
+            may_have_more_servers && is_directly_reachable && cluster.is_alive(node)
         });
 
         let local_servers = self.own_servers(selectors);
@@ -343,6 +348,8 @@ impl Fleet {
         let mut gains = SmallMap::new();
         for (name, pool) in &change.added {
             let view = self.peek(name);
+            // A backend that is removed and added again has a new address, which no check has
+            // passed.
             let is_replaced = removed.contains(&(name, Some(pool)));
             let has_passed_check = view.health.verdict == HealthStatus::Healthy && !is_replaced;
             let needs_no_more_checks =
@@ -379,9 +386,10 @@ impl BalancerRecord {
                 let is_idle = *state == StateInPool::Working
                     && idle_backends.is_some_and(|idle_backends| idle_backends.contains(name));
                 let state = if is_idle { StateInPool::Idle } else { *state };
-                pool_counts.add(state, 1);
+                let backend_count = 1;
+                pool_counts.add(state, backend_count);
                 if *is_excluded {
-                    excluded.add(state, 1);
+                    excluded.add(state, backend_count);
                 }
             }
 

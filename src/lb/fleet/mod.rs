@@ -615,6 +615,7 @@ impl Inner {
             Transition::Start(runtime) => self.restart_resolver(runtime),
             Transition::Leave => {
                 let open_counts = self.requests.program.open_counts();
+                // Drains keep waiting for a node that leaves with open requests.
                 let has_requests = open_counts.values().any(|open| *open > 0);
                 self.update_drain_inputs(|inputs| inputs.left_with_requests = has_requests);
                 self.host.flush_all(); // even if another thread has begun a flush

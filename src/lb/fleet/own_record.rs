@@ -29,7 +29,8 @@ use crate::{
 /// The bounds of the time after which an unchanged record is written again.
 const REFRESH_INTERVAL_MIN: Duration = Duration::from_secs(5);
 const REFRESH_INTERVAL_MAX: Duration = Duration::from_secs(3_600);
-/// The number of refresh intervals by which a record outlasts the memory of a dead node.
+/// The number of refresh intervals by which a record outlasts the time for which a dead node is
+/// remembered.
 const TTL_EXTRA_INTERVALS: u32 = 2;
 const KEY: &str = "all";
 /// The maximum number of exceptions in a record. With more, a command queries the node. Each change
@@ -121,9 +122,10 @@ impl BalancerRecord {
         self.pool_floors.get(pool).copied().unwrap_or(self.floor)
     }
 
-    /// Whether the floor may keep backends that `kept` has no space for.
+    /// Whether the floor may keep more failing backends in use than `kept` can list.
     pub(super) fn may_omit_retained(&self) -> bool {
-        self.has_balancer && (self.exceptions.is_none() || self.kept.len() >= UNUSED_MAX)
+        let may_be_truncated = self.exceptions.is_none() || self.kept.len() >= UNUSED_MAX;
+        self.has_balancer && may_be_truncated
     }
 
     /// Whether the record contains all that the node knows of a listed backend.
@@ -291,11 +293,13 @@ impl Fleet {
             return BTreeSet::new();
         };
 
-        exceptions
+        let idle_backends = exceptions
             .idle
             .iter()
             .filter(|(pool, _)| !record.lacks.contains(*pool))
-            .flat_map(|(_, names)| names)
+            .flat_map(|(_, names)| names);
+
+        idle_backends
             .filter(|name| !record.unused.contains_key(*name) && self.is_retained_by_floor(name))
             .take(UNUSED_MAX)
             .cloned()

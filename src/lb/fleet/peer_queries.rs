@@ -107,16 +107,17 @@ impl Inner {
     {
         let fleet = Arc::downgrade(self);
         let handler = Box::new(move |_, query: Bytes| -> HandlerFuture {
-            let result = decode(&query).map(|query| {
-                let fleet = Fleet(fleet.upgrade()?);
-                Some(answer(&fleet, query))
-            });
+            let result = match decode(&query) {
+                Ok(query) => Ok(fleet.upgrade().map(|fleet| answer(&Fleet(fleet), query))),
+                Err(error) => Err(error),
+            };
 
             Box::pin(async move {
                 // A fleet that is gone gives the empty answer.
                 let response: Option<A> = result?;
                 let response = response.unwrap_or_default();
-                Ok(rmp_serde::to_vec_named(&response)?.into())
+                let encoded = rmp_serde::to_vec_named(&response)?;
+                Ok(encoded.into())
             })
         });
 
@@ -281,15 +282,22 @@ mod tests {
 
     #[test]
     fn a_deeply_nested_answer_is_refused() {
-        assert!(decode_nested(31).is_ok());
-        assert!(decode_nested(33).is_err());
-        assert!(decode_nested(500_000).is_err());
+        let within_limit = 31;
+        let beyond_limit = 33;
+        let enough_to_overflow_the_stack = 500_000;
+
+        assert!(decode_nested(within_limit).is_ok());
+        assert!(decode_nested(beyond_limit).is_err());
+        assert!(decode_nested(enough_to_overflow_the_stack).is_err());
     }
 
     /// Decodes a nil inside `depth` arrays of one element.
     fn decode_nested(depth: usize) -> Result<serde::de::IgnoredAny, Error> {
-        let mut bytes = vec![0x91; depth];
-        bytes.push(0xc0);
+        const MESSAGEPACK_ARRAY_OF_ONE: u8 = 0x91;
+        const MESSAGEPACK_NIL: u8 = 0xc0;
+
+        let mut bytes = vec![MESSAGEPACK_ARRAY_OF_ONE; depth];
+        bytes.push(MESSAGEPACK_NIL);
         decode(&bytes)
     }
 }

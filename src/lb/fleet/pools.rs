@@ -130,9 +130,12 @@ impl Inner {
             fleet.step(now, after_unlock, |state, _| {
                 // The steering tracks from which pools the application picks backends.
                 for unused_pool in backend_sets.drop_unused() {
-                    state.steering.set_picked(&unused_pool, false, now);
+                    let is_picked = false;
+                    state.steering.set_picked(&unused_pool, is_picked, now);
                 }
-                state.steering.set_picked(pool, true, now);
+
+                let is_picked = true;
+                state.steering.set_picked(pool, is_picked, now);
             });
 
             let backend_set = Arc::new(BackendSet::new(BackendSetParams {
@@ -225,8 +228,14 @@ fn review_addresses(fleet: &Fleet, names: &Names) -> bool {
         }
     }
 
-    let inner = &fleet.0;
-    names.retain(|name| inner.with_state(|state| state.row(name).decision.entry.is_some()));
+    names.retain(|name| has_entry(fleet, name));
 
     has_hosts
+}
+
+/// Whether this node follows an entry of the shared list for a backend.
+fn has_entry(fleet: &Fleet, name: &str) -> bool {
+    fleet
+        .0
+        .with_state(|state| state.row(name).decision.entry.is_some())
 }

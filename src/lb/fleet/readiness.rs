@@ -65,8 +65,12 @@ impl Fleet {
 
     /// The saved state that the node has fallen back on, once the tables have applied it.
     fn fallback(&self, driver: &Driver) -> Option<Fallback> {
-        let is_applied =
-            self.0.local_rules.is_embedded && self.0.with_steering(Steering::has_complete_state);
+        // An agent does not steer by saved state.
+        if !self.0.local_rules.is_embedded {
+            return None;
+        }
+
+        let is_applied = self.0.with_steering(Steering::has_complete_state);
         if is_applied { driver.fallback() } else { None }
     }
 }

@@ -39,7 +39,7 @@ const QUERY_INTERVAL: Duration = Duration::from_millis(100);
 /// The time limit of each read and write. The load of a process that misses it is unknown.
 const IO_TIMEOUT: Duration = Duration::from_secs(2);
 /// Enough for the longest names of 20,000 backends.
-const MESSAGE_LEN_MAX: u64 = 16 << 20;
+const MESSAGE_LEN_MAX: u64 = 16 * 1_024 * 1_024;
 
 #[derive(Serialize, Deserialize)]
 struct DrainQuery {
@@ -69,7 +69,7 @@ impl Drop for UpgradeState {
 
         let Some(socket) = &self.socket else { return };
         let _ = UnixStream::connect(socket); // wakes the thread
-        let _ = files::remove(socket); // otherwise the next process does
+        let _ = files::remove(socket); // if this fails, the next process removes it
     }
 }
 
@@ -155,8 +155,9 @@ fn keep_querying(fleet: &Weak<Inner>, mut sockets: Vec<PathBuf>, stop_signal: &m
         // Before the sync, the query would omit some drains, and the old process would use those
         // backends again.
         if fleet.with_steering(Steering::has_synced) {
-            let drained =
-                fleet.with_state(|_| fleet.requests.gate.excluded_as(BackendState::Draining));
+            // The fleet's lock keeps the gate from being read in the middle of a step.
+            let gate = &fleet.requests.gate;
+            let drained = fleet.with_state(|_| gate.excluded_as(BackendState::Draining));
 
             // This query reopens the backends that it does not name, so their earlier counts no
             // longer prove anything.
@@ -295,10 +296,12 @@ impl Inner {
 
         let mut open = EarlierLoad::new();
         for name in &query.drained {
-            let count = self.requests.program.known_open_count(name);
-            if count.is_some() || has_stopped {
-                open.insert(name.to_string(), count.unwrap_or(0));
-            }
+            match self.requests.program.known_open_count(name) {
+                Some(count) => open.insert(name.to_string(), count),
+                None if has_stopped => open.insert(name.to_string(), 0),
+                // A backend that the answer omits has an unknown load.
+                None => continue,
+            };
         }
 
         let answer = DrainQueryAnswer {

@@ -1,5 +1,5 @@
-//! The request path of an application that chooses its backends itself: the gate, and the guard
-//! that counts a request.
+//! The request path of an application that chooses its backends itself: the gate, which refuses
+//! requests to excluded backends, and the guard that counts a request.
 
 use std::fmt;
 use std::sync::{Arc, Weak, atomic::Ordering::SeqCst};

@@ -1,5 +1,5 @@
-//! Steps the fleet's state machine under its one lock, and performs the effects: on the gate, the
-//! pools and the subscribers.
+//! Steps the fleet's state machine under its one lock, and performs the effects: on the gate (the
+//! table of backends that take no requests), the pools and the subscribers.
 
 use std::sync::Arc;
 

@@ -5,7 +5,7 @@
 //! 1. An input changes a table: `handle` for the feed, or a method of that table for a local report
 //!    or order.
 //! 2. `decide` passes the changed views to the steering, and updates the backends' rows. The caller
-//!    then closes the gates.
+//!    then closes the gates, which refuse requests to excluded backends.
 //! 3. `confirm` reads the open requests, and reports on the drains. A request that has passed a
 //!    gate is counted by then.
 
@@ -73,19 +73,19 @@ impl FleetEffects {
             .iter()
             .map(|(name, old)| (name, &**old, state.row(name)));
 
-        let (mut open_rows, closed_rows): (Vec<_>, Vec<_>) = rows.partition(|(_, old, new)| {
+        let (mut usable_rows, excluded_rows): (Vec<_>, Vec<_>) = rows.partition(|(_, old, new)| {
             let is_removed = old.decision.entry.is_some() && new.decision.entry.is_none();
             new.exclusion().is_none() && !is_removed
         });
 
-        open_rows.extend(closed_rows);
-        open_rows
+        usable_rows.extend(excluded_rows);
+        usable_rows
     }
 }
 
 impl FleetState {
     pub(crate) fn new(
-        me: NodeId,
+        local_node: NodeId,
         health: HealthLogic,
         circuits: CircuitRule,
         drains: DrainLogic,
@@ -93,15 +93,15 @@ impl FleetState {
     ) -> Self {
         Self {
             health,
-            circuits: Observations::new(CircuitViewRule(circuits), me.clone()),
+            circuits: Observations::new(CircuitViewRule(circuits), local_node.clone()),
             drains,
-            list: SharedList::new(me.clone()),
+            list: SharedList::new(local_node.clone()),
             steering,
             rows: BTreeMap::new(),
             fails_open: false,
             unused: BTreeMap::new(),
             relayed_drains: None,
-            local_node: me,
+            local_node,
         }
     }
 

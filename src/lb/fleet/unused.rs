@@ -77,10 +77,15 @@ impl Fleet {
         view
     }
 
+    /// The reason why the application sends a backend no requests; `None` if it may send some.
     pub(super) fn unused_by_program(&self, name: &str) -> Option<Unused> {
-        let unused = match self.0.requests.gate.get(name)? {
-            BackendState::Broken => Unused::new("", UnusedCause::Failing, "its circuit is open"),
-            BackendState::Down => Unused::new("", UnusedCause::Failing, "its checks fail"),
+        let excluded_state = self.0.requests.gate.get(name)?;
+        let no_pool = "";
+        let unused = match excluded_state {
+            BackendState::Broken => {
+                Unused::new(no_pool, UnusedCause::Failing, "its circuit is open")
+            }
+            BackendState::Down => Unused::new(no_pool, UnusedCause::Failing, "its checks fail"),
             _ => Unused::by_order(),
         };
         Some(unused)

@@ -1,5 +1,5 @@
-//! A backend's row in the fleet's state, and the values derived from it: its entry in the gate, its
-//! status in a pool, and its view.
+//! A backend's row in the fleet's state, and the values derived from it: its entry in the gate (the
+//! set of backends that take no requests), its status in a pool, and its view.
 
 use std::{fmt, sync::Arc, time::SystemTime};
 

@@ -32,14 +32,14 @@ impl Fleet {
 
         let mut lines = Vec::new();
         for ((pool, percent), labels) in balancers_by_share {
-            let pool = if pool.is_empty() {
-                pool
+            let pool_phrase = if pool.is_empty() {
+                String::new()
             } else {
                 format!(" of pool {pool}")
             };
             let balancers = display::short_list(labels);
             lines.push(format!(
-                "it gets {percent} % of the requests{pool} at {balancers}"
+                "it gets {percent} % of the requests{pool_phrase} at {balancers}"
             ));
         }
 

@@ -222,9 +222,12 @@ impl Feed {
             return progress.max(FeedProgress::Busy);
         }
 
-        for table in &mut self.tables {
-            if are_views_current && table.progress.is_complete() {
-                table.barriers.clear();
+        if are_views_current {
+            // Dropping the barriers wakes the callers that wait for a table to catch up.
+            for table in &mut self.tables {
+                if table.progress.is_complete() {
+                    table.barriers.clear();
+                }
             }
         }
 
@@ -239,15 +242,18 @@ impl Feed {
             return;
         }
 
-        let mut table_progress = self.tables.iter().map(|table| &table.progress);
-        let are_all_complete = table_progress
-            .clone()
-            .all(|progress| progress.run == run && progress.is_complete());
+        let are_all_complete = self
+            .tables
+            .iter()
+            .all(|table| table.progress.run == run && table.progress.is_complete());
         if !are_all_complete {
             return;
         }
 
-        let is_sync_pending = table_progress.any(|progress| progress.read_deadline.is_some());
+        let is_sync_pending = self
+            .tables
+            .iter()
+            .any(|table| table.progress.read_deadline.is_some());
         if is_sync_pending {
             host.handle(&FeedInput::Restored);
         } else {
@@ -317,6 +323,7 @@ struct ReadProgress {
 }
 
 impl ReadProgress {
+    /// Whether the table has a full state to work with: the synced one, or the saved one.
     fn is_complete(&self) -> bool {
         self.read_deadline.is_none() || self.is_restored
     }
@@ -434,8 +441,8 @@ impl TableFeed {
         pass_records(driver, host, changes);
     }
 
-    /// Starts a full read, unless there is no store to read. A store that `is_new` is missing the
-    /// table's writes.
+    /// Starts a full read, unless there is no store to read. With `is_new_store`, the store is
+    /// missing the table's writes.
     fn start_reading(&mut self, driver: &Driver, host: &AnyHost, is_new_store: bool) {
         let state_type = &self.types[0];
         self.progress = ReadProgress {

@@ -2,6 +2,9 @@
 //!
 //! The progress comes from the application's own calls, or from the local load. A node that shows
 //! no use of a target for a while reports that the drain need not wait for it.
+//!
+//! In a `Progress`, `apart` means that the node does not use the target. A *hold* is this node's
+//! refusal to apply an order, such as for a pool at its floor.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
@@ -80,7 +83,8 @@ impl DrainLogic {
         let was_unused = *usage == TargetUsage::Unused;
         *usage = TargetUsage::Used;
         if was_unused {
-            self.report_unused(&target.into(), false, changes);
+            let is_unused = false;
+            self.report_unused(&target.into(), is_unused, changes);
         }
     }
 
@@ -142,7 +146,8 @@ impl DrainLogic {
                 continue;
             }
 
-            if self.with_earlier_load(&target, &own_progress) != self.published_progress(&target) {
+            let combined_progress = self.with_earlier_load(&target, &own_progress);
+            if combined_progress != self.published_progress(&target) {
                 self.report(&target, &own_progress);
                 self.update_view(&target, changes);
             }
@@ -200,7 +205,9 @@ impl DrainLogic {
         }
 
         if self.own_progress(NODE_REPORT_KEY) != node_report {
-            self.progress.report(NODE_REPORT_KEY, &node_report, None);
+            let expires_at = None;
+            self.progress
+                .report(NODE_REPORT_KEY, &node_report, expires_at);
         }
     }
 
@@ -379,14 +386,15 @@ impl DrainLogic {
             return;
         }
 
+        // A declaration that the target is unused outlives the drain; an assumption does not.
+        let was_assumed_unused = last_usage == Some(TargetUsage::Unused);
         let progress = match self.newest_order_name(target) {
             Some(order) => Progress {
                 order: Some(order),
                 ..own_progress
             },
-            // A declaration that the target is unused outlives the drain; an assumption does not.
             None => Progress {
-                apart: own_progress.apart && last_usage != Some(TargetUsage::Unused),
+                apart: own_progress.apart && !was_assumed_unused,
                 ..Progress::default()
             },
         };
@@ -406,7 +414,8 @@ impl DrainLogic {
         if progress == Progress::default() {
             self.progress.withdraw(target);
         } else {
-            self.progress.report(target, &progress, None);
+            let expires_at = None;
+            self.progress.report(target, &progress, expires_at);
         }
     }
 

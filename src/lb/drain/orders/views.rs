@@ -121,7 +121,8 @@ fn current_report<'a>(
     node: &NodeId,
     peer: &LiveNode,
 ) -> Option<&'a Progress> {
-    let register = reports?.get(node)?;
+    let reports = reports?;
+    let register = reports.get(node)?;
     register
         .is_from_current_epoch(peer)
         .then_some(&register.value)
@@ -147,6 +148,7 @@ fn add_node(
     is_for_active_order: bool,
 ) {
     let done = is_for_active_order && progress.done;
+    // `apart` means that the node does not use the target.
     let is_pending = !done && !progress.apart;
 
     // The drain has stopped waiting for a node that has been missing for too long.
