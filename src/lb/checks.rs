@@ -256,7 +256,7 @@ impl BackendChecker {
             let is_assigned = self.fleet.health().should_check(&self.name);
             if is_assigned || own_result.is_some() {
                 let health = self.check().await;
-                let passes_other_pool = match &mut own_result {
+                let passes_in_other_pool = match &mut own_result {
                     Some(own_result) => own_result.track_check(&health),
                     None => false,
                 };
@@ -264,7 +264,7 @@ impl BackendChecker {
                 // The shared report covers all of the backend's pools. The backend is healthy while
                 // it passes the check of any of its pools.
                 let is_healthy = health.status == HealthStatus::Healthy;
-                if is_assigned && (is_healthy || !passes_other_pool) {
+                if is_assigned && (is_healthy || !passes_in_other_pool) {
                     self.publish(health);
                 }
             }

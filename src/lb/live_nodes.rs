@@ -225,7 +225,7 @@ pub(super) fn highest_ranked<'a>(
     count: usize,
 ) -> Vec<&'a NodeId> {
     let mut ranked: Vec<_> = nodes.map(|node| rank(node, key)).collect();
-    ranked.sort_unstable_by(|a, b| b.cmp(a));
+    ranked.sort_unstable_by(|left, right| right.cmp(left));
 
     ranked
         .into_iter()

@@ -311,7 +311,10 @@ impl<R: ViewRule> TableLogic for Observations<R> {
         match *input {
             FeedInput::Record(change, epoch) => self.apply_record(change, epoch, changes),
             FeedInput::Members(_, live) => self.apply_members(Arc::clone(live), now, changes),
-            FeedInput::BeginReading { is_new, .. } => self.registers.begin_reading(is_new),
+            FeedInput::BeginReading {
+                is_new: is_new_store,
+                ..
+            } => self.registers.begin_reading(is_new_store),
             FeedInput::EndReading(_) => {
                 for key in self.registers.end_reading() {
                     self.update_view(&key, changes);

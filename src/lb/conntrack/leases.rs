@@ -58,12 +58,12 @@ impl FlowLease {
 
     /// Adds the counts to the flow. Returns the time of the last packet, if there was any.
     pub(super) fn add_to(&self, flow: &mut Flow) -> Option<MonoTime> {
-        let (seen_at, last_seen) = self.last_packet?;
+        let (monotonic_time, wall_time) = self.last_packet?;
 
         flow.packets = flow.packets.saturating_add(self.packets);
         flow.bytes = flow.bytes.saturating_add(self.bytes);
-        flow.last_seen = last_seen;
-        Some(seen_at.get())
+        flow.last_seen = wall_time;
+        Some(monotonic_time.get())
     }
 }
 

@@ -278,7 +278,10 @@ impl TableLogic for Flows {
         match *input {
             FeedInput::Record(change, _) => self.apply_record(change, now, changes),
             FeedInput::Members(_, live) => self.apply_members(Arc::clone(live), now, changes),
-            FeedInput::BeginReading { is_new, .. } => self.begin_full_read(is_new, now),
+            FeedInput::BeginReading {
+                is_new: is_new_store,
+                ..
+            } => self.begin_full_read(is_new_store, now),
             FeedInput::EndReading(_) => {
                 self.begin_scan(now);
                 self.scan.drops_stale_claims = true;

@@ -142,8 +142,8 @@ impl Flows {
         let rival = &highest.claim;
 
         let differs = rival.closed || rival.flow.nat != own.flow.nat;
-        let lead = own.flow.last_seen.duration_since(rival.flow.last_seen);
-        let is_outdated = lead.is_ok_and(|lead| lead >= LAST_SEEN_TOLERANCE);
+        let rival_lag = own.flow.last_seen.duration_since(rival.flow.last_seen);
+        let is_outdated = rival_lag.is_ok_and(|rival_lag| rival_lag >= LAST_SEEN_TOLERANCE);
         let rival_node = self.live.get(&highest.node);
         let was_absent =
             !self.is_alive(&highest.node) || rival_node.is_some_and(|node| node.is_recent);
