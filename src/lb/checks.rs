@@ -264,7 +264,8 @@ impl BackendChecker {
                 // The shared report covers all of the backend's pools. The backend is healthy while
                 // it passes the check of any of its pools.
                 let is_healthy = health.status == HealthStatus::Healthy;
-                if is_assigned && (is_healthy || !passes_in_other_pool) {
+                let is_overruled = !is_healthy && passes_in_other_pool;
+                if is_assigned && !is_overruled {
                     self.publish(health);
                 }
             }
@@ -349,7 +350,8 @@ impl PoolCheckResult<'_> {
         self.contradictions += 1;
         let is_first_check = self.status.is_none();
         let agrees = self.status == Some(health.status);
-        if is_first_check || agrees || self.contradictions >= threshold {
+        let is_change_confirmed = self.contradictions >= threshold;
+        if is_first_check || agrees || is_change_confirmed {
             self.status = Some(health.status);
             self.contradictions = 0;
             fleet.set_pool_check(self.pool, name, Some(health));

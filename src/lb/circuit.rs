@@ -290,7 +290,8 @@ impl ViewRule for CircuitViewRule {
 
         let mut probers = Vec::new();
         if state == CircuitState::HalfOpen {
-            probers.extend(choose_prober(key, &opinions, live).cloned());
+            let prober = choose_prober(key, &opinions, live);
+            probers.extend(prober.cloned());
         }
 
         Some(CircuitView {
@@ -302,11 +303,12 @@ impl ViewRule for CircuitViewRule {
     }
 
     fn ttl_max(breaker: &Breaker) -> Option<Duration> {
-        Some(match breaker.state {
+        let ttl = match breaker.state {
             CircuitState::Open => breaker.period,
             CircuitState::HalfOpen => HALF_OPEN_TTL,
             CircuitState::Closed => RECOVERY_TTL_MIN,
-        })
+        };
+        Some(ttl)
     }
 
     /// Whether a breaker was open or half-open before some node found that the target had
@@ -571,8 +573,12 @@ mod tests {
 
     #[test]
     fn exactly_the_share_of_breakers_opens_a_circuit() {
-        assert!(CircuitRule::Fraction(0.28).is_met_by(7, 25));
-        assert!(!CircuitRule::Fraction(0.28).is_met_by(6, 25));
+        let rule = CircuitRule::Fraction(0.28);
+        let node_count = 25;
+        let exact_share = 7;
+
+        assert!(rule.is_met_by(exact_share, node_count));
+        assert!(!rule.is_met_by(exact_share - 1, node_count));
     }
 
     #[test]

@@ -26,8 +26,9 @@ impl FailureRate {
     /// Returns the rate if it reaches the threshold. The stored rate then stays just below, so that
     /// one more failure reopens the circuit.
     pub(super) fn track_failure(&self) -> Option<f64> {
+        let stored_rate_max = OPEN_THRESHOLD - 1;
         let update = self.0.fetch_update(Relaxed, Relaxed, |rate| {
-            Some(after_failure(rate).min(OPEN_THRESHOLD - 1))
+            Some(after_failure(rate).min(stored_rate_max))
         });
         // The closure never refuses, and both variants hold the previous rate.
         let (Ok(previous) | Err(previous)) = update;

@@ -108,7 +108,8 @@ struct StoredRecord<V: ListEntry> {
 impl<V: ListEntry> StoredRecord<V> {
     /// Whether this record is newer than `version`, or is the local removal of that version.
     fn supersedes(&self, version: &(u64, NodeId)) -> bool {
-        self.version > *version || (self.is_removed && self.version == *version)
+        let is_newer = self.version > *version;
+        is_newer || (self.is_removed && self.version == *version)
     }
 }
 
@@ -182,13 +183,13 @@ impl<V: ListEntry> SharedList<V> {
         self.repairs.remove(&*key);
         if let Some((value, options)) = repair {
             // Use the next version, so that any write in flight wins, and is read here.
-            let version = record.version.saturating_add(1);
+            let repair_version = record.version.saturating_add(1);
             let write = TableWrite {
                 state_type: V::TYPE,
                 key: key.to_string(),
                 value: Some(value),
                 options,
-                version: Some(version),
+                version: Some(repair_version),
             };
             self.repairs.insert(key.to_string(), write);
         }

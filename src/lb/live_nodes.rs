@@ -173,7 +173,8 @@ impl LiveNodes {
     }
 
     pub(super) fn local_zone(&self) -> Option<&str> {
-        self.nodes.get(&self.local_node)?.zone.as_deref()
+        let local_node = self.nodes.get(&self.local_node)?;
+        local_node.zone.as_deref()
     }
 
     /// The nodes of a zone that can be given work. A suspected node is excluded, since it may be
@@ -244,7 +245,8 @@ pub(super) fn rank<'a>(node: &'a NodeId, key: &[u8]) -> (u64, &'a NodeId) {
     let mut hasher = SipHasher13::new_with_keys(HASH_KEY_0, HASH_KEY_1);
 
     // `write_usize` differs between machines.
-    hasher.write(&(node.as_str().len() as u64).to_le_bytes());
+    let id_len = node.as_str().len() as u64;
+    hasher.write(&id_len.to_le_bytes());
     hasher.write(node.as_str().as_bytes());
     hasher.write(key);
 
@@ -285,8 +287,12 @@ mod tests {
         }
 
         assert_eq!(times_chosen.len(), 10);
+        let about_a_tenth_of_the_keys = 850..1_150;
         for count in times_chosen.values() {
-            assert!((850..1_150).contains(count), "{times_chosen:?}");
+            assert!(
+                about_a_tenth_of_the_keys.contains(count),
+                "{times_chosen:?}"
+            );
         }
     }
 

@@ -95,7 +95,8 @@ impl<R: ViewRule> Observations<R> {
     }
 
     pub(crate) fn own(&self, key: &str) -> Option<&R::Value> {
-        Some(&self.registers.own(key)?.value)
+        let register = self.registers.own(key)?;
+        Some(&register.value)
     }
 
     /// Sets this node's report under a key, until `expires_at`.
@@ -162,8 +163,8 @@ impl<R: ViewRule> Observations<R> {
         &mut self,
     ) -> impl FnOnce(&mut AfterUnlock<'_>) -> KeyViews<R::View> + use<R> {
         self.is_computing = true;
-        let deferred_keys = self.deferred.take().unwrap_or_default();
-        self.deferred = Some(BTreeSet::new());
+        let pending_keys = self.deferred.get_or_insert_default();
+        let deferred_keys = std::mem::take(pending_keys);
 
         let inputs: Vec<_> = deferred_keys
             .into_iter()

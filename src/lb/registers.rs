@@ -198,7 +198,8 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
     }
 
     pub(super) fn own(&self, key: &str) -> Option<&Register<V>> {
-        self.keys.get(key)?.get(&self.local_node)
+        let reports = self.keys.get(key)?;
+        reports.get(&self.local_node)
     }
 
     /// Applies a change of a record from `epoch`. Returns the key if its registers changed.
@@ -233,7 +234,8 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
         match decode(&record.value) {
             Ok(value) => {
                 let node = record.source_node.clone();
-                Some(self.insert(key, node, value, record.version, epoch))
+                let key = self.insert(key, node, value, record.version, epoch);
+                Some(key)
             }
             Err(error) => {
                 self.unreadable.track(record, error, after_unlock);
@@ -277,7 +279,8 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
         }
 
         if registers.is_empty() {
-            return self.keys.remove_entry(key).map(|(key, _)| key);
+            let removed_entry = self.keys.remove_entry(key);
+            return removed_entry.map(|(key, _)| key);
         }
         Some(shared_key(&self.keys, key))
     }
@@ -310,6 +313,7 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
     /// Ends a full read, drops the reports that it did not include, and returns their keys.
     pub(super) fn end_reading(&mut self) -> Vec<Arc<str>> {
         self.is_complete = true;
+        // A withdrawal that is not written yet must still hide the older record.
         self.withdrawn.retain(|key| self.dirty.contains(key));
 
         let local_node = &self.local_node;
@@ -370,7 +374,7 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
     pub(super) fn own_reports(&self) -> impl Iterator<Item = (&Arc<str>, &V)> {
         self.own
             .keys()
-            .filter_map(|key| Some((key, &self.own(key)?.value)))
+            .filter_map(|key| self.own(key).map(|register| (key, &register.value)))
     }
 
     /// The keys where this node's report is from an earlier epoch.
@@ -400,7 +404,8 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
             self.withdrawn.insert(key.into());
         }
 
-        let key = self.remove(key, &self.local_node.clone())?;
+        let local_node = self.local_node.clone();
+        let key = self.remove(key, &local_node)?;
         self.remove_own_report(&key);
 
         if self.has_store {
@@ -437,9 +442,10 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
             if self.has_store {
                 self.withdrawn.insert(Arc::clone(&key));
             }
-            if let Some(key) = self.remove(&key, &self.local_node.clone()) {
-                expired.push(key);
-            }
+
+            let local_node = self.local_node.clone();
+            let removed_key = self.remove(&key, &local_node);
+            expired.extend(removed_key);
         }
 
         expired

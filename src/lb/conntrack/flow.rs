@@ -82,7 +82,9 @@ const PACKED_IPV4_BITS: u32 = u32::BITS + u16::BITS;
 /// An IPv4 address and its port in 48 bits.
 #[inline]
 fn pack_ipv4(address: SocketAddrV4) -> u128 {
-    u128::from(address.ip().to_bits()) << u16::BITS | u128::from(address.port())
+    let ip = u128::from(address.ip().to_bits());
+    let port = u128::from(address.port());
+    (ip << u16::BITS) | port
 }
 
 impl FlowKey {
@@ -265,7 +267,7 @@ fn base64url(bytes: &[u8]) -> String {
 #[inline]
 fn encode_chunk(chunk: &[u8]) -> impl Iterator<Item = char> {
     let byte = |index: usize| u32::from(chunk.get(index).copied().unwrap_or(0));
-    let word = byte(0) << 16 | byte(1) << 8 | byte(2);
+    let word = (byte(0) << (2 * u8::BITS)) | (byte(1) << u8::BITS) | byte(2);
 
     (0..=chunk.len()).map(move |index| {
         let later_digits = CHUNK_DIGITS - 1 - index;
@@ -305,12 +307,17 @@ fn from_base64url(text: &str) -> Option<Vec<u8>> {
 
 /// The position of a digit in `BASE64URL_DIGITS`.
 fn digit_value(digit: u8) -> Option<u8> {
+    const LOWERCASE_START: u8 = 26;
+    const NUMERALS_START: u8 = 52;
+    const MINUS_POSITION: u8 = 62;
+    const UNDERSCORE_POSITION: u8 = 63;
+
     match digit {
         b'A'..=b'Z' => Some(digit - b'A'),
-        b'a'..=b'z' => Some(digit - b'a' + 26),
-        b'0'..=b'9' => Some(digit - b'0' + 52),
-        b'-' => Some(62),
-        b'_' => Some(63),
+        b'a'..=b'z' => Some(digit - b'a' + LOWERCASE_START),
+        b'0'..=b'9' => Some(digit - b'0' + NUMERALS_START),
+        b'-' => Some(MINUS_POSITION),
+        b'_' => Some(UNDERSCORE_POSITION),
         _ => None,
     }
 }
@@ -390,6 +397,8 @@ pub(crate) struct Claim {
 
 /// The maximum length of a later version's fields, which are stored and rewritten for each flow.
 const EXTRA_LEN_MAX: usize = 64;
+/// The initial capacity of the buffer in which a claim is encoded. A typical claim fits.
+const CLAIM_BUFFER_CAPACITY: usize = 32;
 
 /// The flags in the first byte of a claim.
 const CLOSED: u8 = 1;
@@ -417,7 +426,7 @@ impl Claim {
         let created = unix_seconds(flow.created);
         let last_seen = unix_seconds(flow.last_seen);
 
-        let mut bytes = Vec::with_capacity(32);
+        let mut bytes = Vec::with_capacity(CLAIM_BUFFER_CAPACITY);
         bytes.push(closed_flag | nat_flag);
         put_varint(&mut bytes, self.generation.into());
         put_varint(&mut bytes, created);
@@ -442,15 +451,16 @@ impl Claim {
 
     fn parse(mut bytes: &[u8]) -> Option<Self> {
         let flags = bytes.split_off_first()?;
-        if flags & !KNOWN_FLAGS != 0 {
+        let has_unknown_flags = flags & !KNOWN_FLAGS != 0;
+        if has_unknown_flags {
             return None;
         }
 
         let generation = take_varint(&mut bytes)?;
         let generation = u32::try_from(generation).ok()?;
-        let created = take_varint(&mut bytes)?;
-        let age = take_varint(&mut bytes)?;
-        let last_seen = created.checked_add(age)?;
+        let created_seconds = take_varint(&mut bytes)?;
+        let age_seconds = take_varint(&mut bytes)?;
+        let last_seen_seconds = created_seconds.checked_add(age_seconds)?;
         let packets = take_varint(&mut bytes)?;
         let byte_count = take_varint(&mut bytes)?;
 
@@ -471,10 +481,12 @@ impl Claim {
             return None;
         }
 
+        let created = from_unix_seconds(created_seconds)?;
+        let last_seen = from_unix_seconds(last_seen_seconds)?;
         let flow = Flow {
             nat,
-            created: from_unix_seconds(created)?,
-            last_seen: from_unix_seconds(last_seen)?,
+            created,
+            last_seen,
             packets,
             bytes: byte_count,
             extra: bytes.to_vec(),

@@ -1,8 +1,9 @@
 //! Counts the packets of this node's flows without the table's lock.
 //!
-//! The state machine grants a *lease* for a flow that it carries: a time and a number of packets
-//! within which none of its rules applies. It revokes the lease, and collects the counts, before it
-//! changes the flow or bases a decision on its packets. So no rule of ownership is repeated here.
+//! The state machine grants a *lease* for a flow that this node owns: a time and a number of
+//! packets within which none of its rules applies. It revokes the lease, and collects the counts,
+//! before it changes the flow or bases a decision on its packets. So no rule of ownership is
+//! repeated here.
 
 use std::{net::SocketAddr, sync::Mutex, time::SystemTime};
 
@@ -90,12 +91,12 @@ impl FlowLeases {
 
         let mut shard = lock(self.shard(&key));
         let lease = shard.get_mut(&key)?;
-        let packets = lease.packets.saturating_add(packets);
-        if now >= lease.expires_at || packets > lease.packets_max {
+        let total_packets = lease.packets.saturating_add(packets);
+        if now >= lease.expires_at || total_packets > lease.packets_max {
             return None;
         }
 
-        lease.packets = packets;
+        lease.packets = total_packets;
         lease.bytes = lease.bytes.saturating_add(bytes);
         lease.last_packet = Some((now, wall_now));
         Some(*lease)

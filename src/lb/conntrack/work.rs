@@ -61,7 +61,8 @@ impl WorkQueue {
         while let Some(batch) = batches.first_entry()
             && *batch.key() <= now
         {
-            let ready = writes.entry(MonoTime::ZERO).or_default();
+            let immediately = MonoTime::ZERO;
+            let ready = writes.entry(immediately).or_default();
             ready.extend(batch.remove());
         }
     }

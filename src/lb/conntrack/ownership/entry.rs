@@ -22,7 +22,7 @@ pub(super) struct FlowEntry {
     /// The time of the next review, which checks the flow's timers. Queue entries with other times
     /// are stale.
     pub(super) review_at: Option<CompactTime>,
-    /// A packet has come here while another node carried the flow.
+    /// A packet has come here while another node owned the flow.
     pub(super) needs_takeover: bool,
 }
 
@@ -34,7 +34,7 @@ pub(super) struct NodeClaim {
     pub(super) last_seen_read: u32,
     /// The time at which the claim arrived or expired.
     pub(super) changed_at: CompactTime,
-    /// The claim expired while its node was unresponsive, so the node may still carry the flow.
+    /// The claim expired while its node was unresponsive, so the node may still forward the flow.
     pub(super) is_expired: bool,
 }
 
@@ -174,7 +174,8 @@ impl FlowEntry {
 
     /// The backend of the flow, unless it has ended.
     pub(super) fn backend(&self, key: &FlowKey) -> Option<SocketAddr> {
-        self.highest_open(key)?.claim.flow.nat
+        let highest = self.highest_open(key)?;
+        highest.claim.flow.nat
     }
 
     /// Whether this node has the highest claim, and the flow has not ended.

@@ -52,7 +52,7 @@ impl Flows {
     }
 
     /// Updates a flow after packets, taking it over if its owner is unresponsive; `false` if this
-    /// node does not carry it.
+    /// node does not own it.
     pub(crate) fn update(
         &mut self,
         key: &FlowKey,
@@ -79,7 +79,7 @@ impl Flows {
         peer.is_some_and(|peer| peer.liveness == Liveness::Alive)
     }
 
-    /// Changes the data of a flow; `false` if this node does not carry it.
+    /// Changes the data of a flow; `false` if this node does not own it.
     pub(super) fn update_own(
         &mut self,
         key: &FlowKey,
@@ -144,10 +144,11 @@ impl Flows {
             }
         }
 
-        self.work.release_batches(MonoTime::MAX);
+        let end_of_time = MonoTime::MAX;
+        self.work.release_batches(end_of_time);
     }
 
-    /// Ends a flow; `false` if this node does not carry it.
+    /// Ends a flow; `false` if this node does not own it.
     pub(crate) fn remove(
         &mut self,
         key: &FlowKey,

@@ -1,5 +1,8 @@
 //! Decides which node owns each flow. The highest claim wins, by generation, then rendezvous rank,
 //! then node id, so concurrent claims converge.
+//!
+//! A *claim* is a node's record of a flow. A *lease* lets the owner count a flow's packets without
+//! the table's lock.
 
 mod backend_counts;
 mod entry;
@@ -133,22 +136,29 @@ impl Flows {
     }
 
     fn local_claim(&self, key: &FlowKey) -> Option<LocalClaim> {
-        self.entries.get(key)?.own.as_deref().copied()
+        let entry = self.entries.get(key)?;
+        entry.own.as_deref().copied()
     }
 
     fn local_claim_mut(&mut self, key: &FlowKey) -> Option<&mut LocalClaim> {
-        self.entries.get_mut(key)?.own.as_deref_mut()
+        let entry = self.entries.get_mut(key)?;
+        entry.own.as_deref_mut()
     }
 
-    /// The write for a key from the queue; `None` if the key was queued twice.
+    /// The write for a key from the queue: this node's claim or, if it has none any more, the
+    /// removal of its record. Returns `None` if the key was queued twice, and is written already.
     fn take_write(&mut self, key: &FlowKey, now: MonoTime) -> Option<TableWrite> {
+        // A write without a value removes the record.
         let mut value = None;
         if let Some(own) = self.local_claim(key) {
-            if !matches!(own.sharing, ShareState::Queued { .. }) {
+            let is_queued = matches!(own.sharing, ShareState::Queued { .. });
+            if !is_queued {
                 return None;
             }
 
+            // Revoking the lease adds the packets that it has counted to the claim.
             let lease = self.revoke_lease(key);
+
             let own = self.local_claim_mut(key)?;
             own.sharing = ShareState::Written(now.into());
 
@@ -156,7 +166,8 @@ impl Flows {
             let claim = entry.claim_of(&self.live.local_node)?;
             value = claim.to_value().ok();
 
-            if lease != RevokedLease::Absent {
+            let had_lease = lease != RevokedLease::Absent;
+            if had_lease {
                 self.grant_lease(key, now);
             }
         }
@@ -331,7 +342,9 @@ impl TableLogic for Flows {
         if let Some(own) = self.local_claim_mut(&key) {
             own.mark_queued();
         }
-        self.work.push(FlowTask::TableWrite, MonoTime::ZERO, key);
+
+        let immediately = MonoTime::ZERO;
+        self.work.push(FlowTask::TableWrite, immediately, key);
     }
 
     fn unreadable(&self) -> u64 {

@@ -68,19 +68,21 @@ impl Flows {
         let claim = highest.claim.next_generation();
         let owner = highest.node.clone();
         let is_expired = highest.is_expired;
-        let takeover_at = highest.changed_at.get() + self.rules.ttl / OWNER_HOLD_DIVISOR;
+        let owner_hold_period = self.rules.ttl / OWNER_HOLD_DIVISOR;
+        let takeover_at = highest.changed_at.get() + owner_hold_period;
 
         if !self.is_alive(&owner) {
             self.promote(*key, claim, now, changes);
         } else if is_expired || now >= takeover_at {
             self.take_over(*key, claim, now, changes);
         } else if let Some(entry) = self.entries.get_mut(key) {
+            // The owner's claim is too recent, so the takeover waits for the next review.
             entry.needs_takeover = true;
             self.schedule_review(*key, takeover_at);
         }
     }
 
-    /// Lets packets be counted without this state machine, if this node carries the flow.
+    /// Lets packets be counted without this state machine, if this node owns the flow.
     pub(super) fn grant_lease(&mut self, key: &FlowKey, now: MonoTime) {
         let local_node = &self.live.local_node;
         let Some(entry) = self.entries.get_mut(key) else {

@@ -90,7 +90,9 @@ impl Flows {
             return;
         }
 
-        self.put_own(&key, claim, ShareState::Resumed(now.into()), now, changes);
+        let sharing = ShareState::Resumed(now.into());
+        self.put_own(&key, claim, sharing, now, changes);
+
         let refresh_interval = self.rules.ttl / REFRESHES_PER_TTL;
         self.schedule_review(key, now + refresh_interval);
         self.resolve_owner(&key, now, changes);

@@ -134,6 +134,7 @@ impl Flows {
                 return;
             };
 
+            // A queue entry with another time than the flow's next review is stale.
             if let Some(entry) = self.entries.get_mut(&key)
                 && entry.review_at == Some(review_at.into())
             {

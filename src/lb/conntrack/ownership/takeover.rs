@@ -16,7 +16,8 @@ use crate::{NodeId, lb::table::Changes};
 /// partition sees earlier takeovers.
 const FIRST_TAKEOVER_DELAY: Duration = Duration::from_millis(250);
 /// The time for which each successor waits for the one before it, which may have no table or be
-/// dead itself. The wait restarts while that node's claims keep arriving: a million take seconds.
+/// dead itself. The wait restarts while that node's claims keep arriving: a million claims take
+/// seconds.
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(2);
 /// The retention of an unresponsive node's expired claim, as a multiple of the time to live.
 /// Confirming the node's death may take that long.
@@ -145,9 +146,11 @@ impl Flows {
         let rival_lag = own.flow.last_seen.duration_since(rival.flow.last_seen);
         let is_outdated = rival_lag.is_ok_and(|rival_lag| rival_lag >= LAST_SEEN_TOLERANCE);
         let rival_node = self.live.get(&highest.node);
-        let was_absent =
-            !self.is_alive(&highest.node) || rival_node.is_some_and(|node| node.is_recent);
-        if !(differs && is_outdated && was_absent) {
+        let has_new_status = rival_node.is_some_and(|node| node.is_recent);
+        let was_absent = !self.is_alive(&highest.node) || has_new_status;
+
+        let must_contest = differs && is_outdated && was_absent;
+        if !must_contest {
             return None;
         }
 
@@ -289,6 +292,8 @@ impl Flows {
             Some(shared_at) => shared_at + refresh_interval,
             None => own.claimed_at.get() + min_age,
         };
+        // A claim is written when it is due, but only if its flow has had packets since the last
+        // write.
         let has_unshared_packets = shared_at.is_none_or(|shared_at| last_packet_at > shared_at);
         if now >= write_at && has_unshared_packets {
             self.queue_write(*key, now);
