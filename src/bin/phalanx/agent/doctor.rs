@@ -30,13 +30,13 @@ pub(crate) struct AgentDiagnosis {
 /// ports and socket being in use is not an error.
 pub(crate) fn diagnose(config: &Path) -> AgentDiagnosis {
     let mut diagnosis = AgentDiagnosis::default();
-    let Some(has_table) = AgentSettings::has_agent_table(config) else {
+    let Some(has_agent_table) = AgentSettings::has_agent_table(config) else {
         return diagnosis;
     };
 
     let settings = match AgentSettings::read(config) {
         Ok(settings) => settings,
-        Err(error) if has_table => {
+        Err(error) if has_agent_table => {
             diagnosis.errors.push(error);
             return diagnosis;
         }
@@ -53,7 +53,7 @@ pub(crate) fn diagnose(config: &Path) -> AgentDiagnosis {
     diagnosis.warnings.extend(cycles);
 
     diagnosis.check_balancers(&settings);
-    if !has_table {
+    if !has_agent_table {
         return diagnosis;
     }
 

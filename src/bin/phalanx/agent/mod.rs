@@ -157,9 +157,9 @@ pub(crate) fn run(options: &AgentOptions, socket: Option<PathBuf>) -> Result<(),
 /// Replaces this process by a new run of its command. Returns only if that fails.
 fn restart() -> String {
     let error = match env::current_exe() {
-        Ok(program) => {
+        Ok(executable) => {
             let arguments = env::args_os().skip(1);
-            Command::new(program).args(arguments).exec()
+            Command::new(executable).args(arguments).exec()
         }
         Err(error) => error,
     };
@@ -181,13 +181,13 @@ async fn serve(
         Signals::new().map_err(|error| format!("cannot install signal handlers: {error}"))?;
 
     let config = read_config(&options.config, settings)?;
-    let host = config.bind_address;
+    let bind_address = config.bind_address;
     let memory_file = settings.memory_file(&config);
     let issuer = bind_issuer(settings, &config)?;
 
     let cluster = Cluster::new(config).map_err(|error| error.to_string())?;
     let fleet = attach_fleet(&cluster, settings, &memory_file)?;
-    let names = Names::new(&fleet);
+    let host_names = Names::new(&fleet);
     let rules = LimitRules::attach(&cluster).map_err(|error| error.to_string())?;
 
     let (requests, mut request_receiver) = mpsc::channel(1);
@@ -199,7 +199,7 @@ async fn serve(
     // Opened before the start, so that a duplicate agent fails without disturbing the cluster.
     let socket = open_control_socket(settings)?;
     if let Some(path) = settings.ready_file() {
-        ReadyFile::remove_stale(path, host)?;
+        ReadyFile::remove_stale(path, bind_address)?;
     }
 
     let limit_addresses = settings.limit_ports();
@@ -214,7 +214,7 @@ async fn serve(
         shared_pools,
         applied_file_prefix: &memory_file,
     };
-    let balancers = Balancers::new(&cluster, &fleet, &names, setup, &shutdown).await;
+    let balancers = Balancers::new(&cluster, &fleet, &host_names, setup, &shutdown).await;
     let stick_tables = bind_stick_tables(&cluster, settings).await?;
 
     let start_result = node.start(&cluster, signals.wait_for_stop()).await;
@@ -238,8 +238,15 @@ async fn serve(
     };
 
     let files_written = balancers.files_written();
-    let final_update = balancers.final_poll();
-    let mut services = spawn_services(&service, settings, names, balancers, stick_tables, sites);
+    let final_poll = balancers.final_poll();
+    let mut services = spawn_services(
+        &service,
+        settings,
+        host_names,
+        balancers,
+        stick_tables,
+        sites,
+    );
 
     // This handle outlives the ports, so that stopping the node hands its rate limit buckets over.
     let _limits = limit_ports.as_ref().map(LimitPorts::limits);
@@ -270,7 +277,7 @@ async fn serve(
         tasks.shutdown().await; // first, because a node that has left has no share of any rate
     }
 
-    final_update.await;
+    final_poll.await;
     let stop_result = cluster.stop().await.map_err(|error| error.to_string());
 
     drop(request_receiver);
@@ -328,7 +335,7 @@ fn log_warnings(settings: &AgentSettings) {
 fn spawn_services(
     service: &Service,
     settings: &AgentSettings,
-    names: Names,
+    host_names: Names,
     balancers: Balancers,
     stick_tables: Option<StickTables>,
     sites: Vec<web::Site>,
@@ -337,7 +344,7 @@ fn spawn_services(
 
     let fleet = service.fleet.clone();
     let check_settings = settings.checks.clone();
-    let checking = checks::run(fleet, names, check_settings, service.shutdown.clone());
+    let checking = checks::run(fleet, host_names, check_settings, service.shutdown.clone());
     services.spawn(boxed(checking));
     services.spawn(boxed(balancers.run()));
 

@@ -50,8 +50,8 @@ pub(super) struct ReadyFile {
 impl ReadyFile {
     /// Checks that the file can be written.
     pub(super) fn check(path: &Path) -> Result<(), String> {
-        let mode = 0o666;
-        Replacement::new(path, mode)
+        let permissions = 0o666;
+        Replacement::new(path, permissions)
             .map(drop)
             .map_err(|error| unwritable(path, &error))
     }

@@ -30,8 +30,8 @@ pub(super) fn reload(
 }
 
 fn apply(cluster: &Cluster, startup: &StartupInput<'_>, log: &Log) -> Result<Reloaded, String> {
-    let settings = startup.reread()?;
-    let targets = settings.log_filter()?;
+    let new_settings = startup.reread()?;
+    let log_filter = new_settings.log_filter()?;
     let config = read_config(&startup.options.config, &startup.settings)?;
 
     let (updated, mut needs_restart) = match cluster.update_config(config.clone()) {
@@ -55,9 +55,9 @@ fn apply(cluster: &Cluster, startup: &StartupInput<'_>, log: &Log) -> Result<Rel
     let updated = updated.map_err(|error| error.to_string())?;
 
     let mut changes = describe(&updated.changes);
-    let filter_change = log.set_filter(targets)?;
+    let filter_change = log.set_filter(log_filter)?;
     changes.extend(filter_change);
-    needs_restart.extend(startup.settings.restart_only_changes_to(&settings));
+    needs_restart.extend(startup.settings.restart_only_changes_to(&new_settings));
     Ok(Reloaded::new(changes, needs_restart))
 }
 

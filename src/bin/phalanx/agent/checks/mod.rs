@@ -112,8 +112,9 @@ impl CheckPlan for AgentChecks {
             .filter(|(_, settings)| settings.selects(name, entry))
             .peekable();
         let is_selected = matching_tables.peek().is_some();
-        let check = matching_tables
-            .find_map(|(table, settings)| check_from_table(table, settings, name, entry));
+        let check = matching_tables.find_map(|(table_index, settings)| {
+            check_from_table(table_index, settings, name, entry)
+        });
 
         let has_no_address = is_selected && check.is_none();
         let is_first_report = has_no_address && lock(&self.without_address).insert(name.into());
@@ -176,7 +177,7 @@ fn configured_address<'a>(settings: &'a CheckSettings, name: &str) -> Option<&'a
 }
 
 fn check_from_table(
-    table: usize,
+    table_index: usize,
     settings: &CheckSettings,
     name: &str,
     entry: &Backend,
@@ -209,7 +210,7 @@ fn check_from_table(
         first_delay: interval / 2 + phase(name, interval),
         rise,
         fall,
-        group: (table, pool.cloned()),
+        group: (table_index, pool.cloned()),
         own_pool: None,
     })
 }

@@ -211,8 +211,8 @@ impl Limiter {
             .collect();
 
         let mut decisions = self.limits.check_all(&charges, wait).await;
-        let is_allowed = decisions.iter().all(Decision::is_allowed);
-        if !is_allowed {
+        let are_all_allowed = decisions.iter().all(Decision::is_allowed);
+        if !are_all_allowed {
             self.charge_debts(buckets);
         }
 
@@ -223,7 +223,7 @@ impl Limiter {
                     self.meter.count(rule, CheckOutcome::WouldDeny);
                 }
                 Decision::Denied { .. } => self.meter.count(rule, CheckOutcome::Denied),
-                Decision::Allowed { remaining } if is_allowed => {
+                Decision::Allowed { remaining } if are_all_allowed => {
                     self.meter.count(rule, CheckOutcome::Allowed);
                     if charge.cost == 0 {
                         self.limits.refund(&charge.key, charge.rate, 1);

@@ -28,8 +28,12 @@ const PIPE_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the output of a command that succeeds within `timeout`. Dropping the future ends the
 /// command.
-pub(super) async fn run(line: &str, dir: &Path, timeout: Duration) -> Result<Vec<u8>, String> {
-    match capture_output(line, dir, timeout).await {
+pub(super) async fn run(
+    command_line: &str,
+    dir: &Path,
+    timeout: Duration,
+) -> Result<Vec<u8>, String> {
+    match capture_output(command_line, dir, timeout).await {
         Ok(output) => Ok(output),
         Err(ShellError::TimedOut(_)) => Err(format!(
             "there was no answer within the timeout of {timeout:?}"
@@ -38,8 +42,12 @@ pub(super) async fn run(line: &str, dir: &Path, timeout: Duration) -> Result<Vec
     }
 }
 
-async fn capture_output(line: &str, dir: &Path, timeout: Duration) -> Result<Vec<u8>, ShellError> {
-    let mut command = ShellCommand::start(line, dir, Stdio::piped(), Stdio::piped())?;
+async fn capture_output(
+    command_line: &str,
+    dir: &Path,
+    timeout: Duration,
+) -> Result<Vec<u8>, ShellError> {
+    let mut command = ShellCommand::start(command_line, dir, Stdio::piped(), Stdio::piped())?;
     let stdout = command.child.stdout.take();
     let stderr = command.child.stderr.take();
     let (Some(stdout), Some(stderr)) = (stdout, stderr) else {
@@ -53,10 +61,10 @@ async fn capture_output(line: &str, dir: &Path, timeout: Duration) -> Result<Vec
             read_last_line(stderr, &exited)
         )
     };
-    let (status, (output, last_error_line)) = command.finish(timeout, reading).await?;
+    let (status, (output, error_suffix)) = command.finish(timeout, reading).await?;
 
     if !status.success() {
-        let error = io::Error::other(format!("{status}{last_error_line}"));
+        let error = io::Error::other(format!("{status}{error_suffix}"));
         return Err(ShellError::Io(error));
     }
     Ok(output)

@@ -182,12 +182,12 @@ impl StickTables {
 
         let mut connections = JoinSet::new();
         let mut logged_errors = Vec::new();
-        for id in 0.. {
+        for connection_id in 0.. {
             let has_capacity = connections.len() < CONNECTIONS_MAX;
             tokio::select! {
                 accepted = self.listener.accept(), if has_capacity => match accepted {
                     Ok((stream, _)) => {
-                        connections.spawn(self.shared.clone().serve(id, stream));
+                        connections.spawn(self.shared.clone().serve(connection_id, stream));
                     }
                     Err(_) => sleep(TICK_INTERVAL).await, // probably out of file descriptors
                 },
@@ -217,16 +217,20 @@ impl Shared {
     }
 
     /// Serves one connection, and returns the protocol error that ended it, if any.
-    async fn serve(self: Arc<Self>, id: u64, mut stream: TcpStream) -> Option<PeerProtocolError> {
+    async fn serve(
+        self: Arc<Self>,
+        connection_id: u64,
+        mut stream: TcpStream,
+    ) -> Option<PeerProtocolError> {
         let _ = stream.set_nodelay(true); // only latency depends on it
         let (reader, writer) = stream.split();
 
         let result = tokio::select! {
-            result = self.read_from(id, reader) => result,
-            result = self.write_to(id, writer) => result,
+            result = self.read_from(connection_id, reader) => result,
+            result = self.write_to(connection_id, writer) => result,
         };
 
-        self.with_aggregator(|aggregator, now| aggregator.close(id, now));
+        self.with_aggregator(|aggregator, now| aggregator.close(connection_id, now));
         tracing::debug!(ended = ?result, "a connection to [haproxy-peer] has ended");
         match result {
             Ok(()) => None,
@@ -234,7 +238,7 @@ impl Shared {
         }
     }
 
-    async fn read_from(&self, id: u64, mut reader: ReadHalf<'_>) -> io::Result<()> {
+    async fn read_from(&self, connection_id: u64, mut reader: ReadHalf<'_>) -> io::Result<()> {
         let mut buffer = vec![0; READ_BUFFER_LEN];
         loop {
             let len = timeout(IO_TIMEOUT, reader.read(&mut buffer)).await??;
@@ -243,7 +247,7 @@ impl Shared {
             }
 
             let bytes = &buffer[..len];
-            self.with_aggregator(|aggregator, now| aggregator.receive(id, bytes, now))
+            self.with_aggregator(|aggregator, now| aggregator.receive(connection_id, bytes, now))
                 .map_err(io::Error::other)?;
 
             if len < buffer.len() {
@@ -254,10 +258,11 @@ impl Shared {
         }
     }
 
-    async fn write_to(&self, id: u64, mut writer: WriteHalf<'_>) -> io::Result<()> {
+    async fn write_to(&self, connection_id: u64, mut writer: WriteHalf<'_>) -> io::Result<()> {
         loop {
             let ticked = self.ticked.notified();
-            let bytes = self.with_aggregator(|aggregator, now| aggregator.transmit(id, now));
+            let bytes =
+                self.with_aggregator(|aggregator, now| aggregator.transmit(connection_id, now));
             if bytes.is_empty() {
                 ticked.await;
             } else {

@@ -25,12 +25,12 @@ pub(super) enum StickRecord {
 
 impl StickRecord {
     pub(super) fn ttl(&self) -> Duration {
-        let renewal = if matches!(self, Self::Clock(_)) {
+        let renewal_interval = if matches!(self, Self::Clock(_)) {
             CLOCK_RENEWAL_INTERVAL
         } else {
             PAGE_RENEWAL_INTERVAL
         };
-        Duration::from_millis(2 * renewal.unsigned_abs())
+        Duration::from_millis(2 * renewal_interval.unsigned_abs())
     }
 }
 

@@ -141,8 +141,8 @@ impl PeerSession {
         }
 
         for (id, table) in &mut self.tables {
-            if let Some(update) = table.unacknowledged.take() {
-                out.ack(*id, update);
+            if let Some(update_id) = table.unacknowledged.take() {
+                out.ack(*id, update_id);
             }
             if let Some(sums) = &mut table.sums {
                 sums.write_due(*id, name, replicas, now, &mut out);
@@ -344,11 +344,11 @@ impl OutgoingSums {
         }
 
         let excluded_balancer = self.layout.omits_own_counts().then_some(balancer);
-        for written in 0..SUMS_PER_TRANSMIT {
+        for written_count in 0..SUMS_PER_TRANSMIT {
             let Some(key) = self.waiting.pop_due(now) else {
                 return;
             };
-            if written == 0 {
+            if written_count == 0 {
                 out.define(id, &self.layout);
             }
 

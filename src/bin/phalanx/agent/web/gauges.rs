@@ -36,8 +36,8 @@ pub(super) fn render(service: &Service) -> String {
 
     write_balancers(&mut page, service);
 
-    let left_drained = service.control.left_by_rolls();
-    let samples = left_drained
+    let drained_by_stopped_rolls = service.control.left_by_rolls();
+    let samples = drained_by_stopped_rolls
         .iter()
         .map(|name| ([("backend", name.as_str())], 1));
     page.write_gauge(
@@ -141,8 +141,8 @@ impl GaugePage {
 
     fn write_gauges(&mut self, gauges: &[FleetGauge]) {
         for gauge in gauges {
-            let samples = gauge.samples.iter().map(|(text, value)| {
-                let label = gauge.label.map(|label| (label, text.as_str()));
+            let samples = gauge.samples.iter().map(|(label_value, value)| {
+                let label = gauge.label.map(|label| (label, label_value.as_str()));
                 (label, value)
             });
             self.write_gauge(gauge.name, gauge.description, samples);
@@ -167,7 +167,7 @@ impl GaugePage {
         for (labels, value) in samples.by_ref().take(SERIES_MAX) {
             let label_pairs = labels
                 .into_iter()
-                .map(|(label, text)| format!(",{label}=\"{}\"", escaped(text)));
+                .map(|(label, label_value)| format!(",{label}=\"{}\"", escaped(label_value)));
             let labels = label_pairs.collect::<Vec<_>>().concat();
 
             let node_id = &self.node_id;

@@ -74,11 +74,11 @@ pub(super) struct Site {
 
 /// Creates one site per distinct address, and installs the metrics recorder if it is needed.
 pub(super) fn sites(
-    exporter: Option<SocketAddr>,
+    metrics_address: Option<SocketAddr>,
     view: Option<SocketAddr>,
 ) -> Result<Vec<Site>, String> {
     let mut sites = Vec::new();
-    if let Some(address) = exporter {
+    if let Some(address) = metrics_address {
         let recorder = Exporter::install()?;
         sites.push(Site {
             address,

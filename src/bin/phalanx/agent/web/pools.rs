@@ -148,7 +148,7 @@ fn has_remark(backend: &BackendRow) -> bool {
 ///
 /// The pools of the first `BACKENDS_MAX` backends are all listed, and others until the list has
 /// that length.
-fn count_by_pool(backends: &[BackendRow], matching: usize) -> Vec<PoolCounts<'_>> {
+fn count_by_pool(backends: &[BackendRow], matching_count: usize) -> Vec<PoolCounts<'_>> {
     let mut pools = BTreeMap::<Option<&String>, PoolCounts<'_>>::new();
     for (index, backend) in backends.iter().enumerate() {
         // A backend without a pool is counted under the name `None`.
@@ -165,7 +165,7 @@ fn count_by_pool(backends: &[BackendRow], matching: usize) -> Vec<PoolCounts<'_>
                 ..PoolCounts::default()
             });
             pool.add(backend);
-            if index < matching {
+            if index < matching_count {
                 pool.matching += 1;
             }
         }

@@ -85,7 +85,7 @@ fn node(host: usize) -> NodeId {
 }
 
 impl Simulation {
-    pub(super) fn new(hosts: usize, max_keys: usize) -> Self {
+    pub(super) fn new(host_count: usize, max_keys: usize) -> Self {
         let mut simulation = Self {
             hosts: Vec::new(),
             records: BTreeMap::new(),
@@ -96,7 +96,7 @@ impl Simulation {
             now: 0,
         };
 
-        simulation.hosts = (0..hosts)
+        simulation.hosts = (0..host_count)
             .map(|host| simulation.start_agent(host))
             .collect();
         simulation.advance(2 * TICK_INTERVAL);
@@ -110,24 +110,24 @@ impl Simulation {
         };
     }
 
-    fn start_agent(&mut self, host: usize) -> SimHost {
+    fn start_agent(&mut self, started_host: usize) -> SimHost {
         let in_transit = self
             .records
             .iter()
             .map(|(key, (value, _))| (key.clone(), Some(value.clone())))
             .collect();
 
-        let mut host = SimHost {
+        let mut started_host = SimHost {
             is_alive: true,
             resync_requests: 0,
-            aggregator: Aggregator::new(node(host), self.rng.u64(..), self.max_keys),
+            aggregator: Aggregator::new(node(started_host), self.rng.u64(..), self.max_keys),
             clock: self.rng.i64(0..100_000_000),
             session: 0,
             in_transit,
             sums: BTreeMap::new(),
         };
-        host.reconnect(&layout("/t"));
-        host
+        started_host.reconnect(&layout("/t"));
+        started_host
     }
 
     /// The connections, requests and request rate that a host's HAProxy has for the fleet.
