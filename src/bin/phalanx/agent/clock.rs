@@ -1,5 +1,5 @@
-//! The command's clock, for dealing with other programs. Unlike the protocol core, it is never
-//! simulated.
+//! The real clocks, which the agent uses in dealing with balancers and backends. Unlike the clock
+//! of the protocol core, they are never simulated.
 
 use std::time::SystemTime;
 

@@ -26,7 +26,7 @@ pub(crate) struct AgentDiagnosis {
 }
 
 /// Diagnoses the agent's configuration file. A file without `[agent]` may belong to another
-/// program, so only its balancers can have errors. If an agent already runs with this file, its
+/// application, so only its balancers can have errors. If an agent already runs with this file, its
 /// ports and socket being in use is not an error.
 pub(crate) fn diagnose(config: &Path) -> AgentDiagnosis {
     let mut diagnosis = AgentDiagnosis::default();
@@ -114,7 +114,8 @@ impl AgentDiagnosis {
         {
             let info = issuer.info();
             let now = super::clock::wall_now();
-            let findings = if now > info.not_after {
+            let has_expired = now > info.not_after;
+            let findings = if has_expired {
                 &mut self.errors
             } else {
                 &mut self.warnings

@@ -143,11 +143,18 @@ fn to_io_error(error: &hyper::Error, mode: HttpMode) -> io::Error {
     let source = error
         .source()
         .and_then(|source| source.downcast_ref::<io::Error>());
+
+    // This kind covers TLS errors and `not_http`, whose messages say more than those below.
+    if let Some(cause) = source
+        && cause.kind() == io::ErrorKind::InvalidData
+    {
+        return invalid_data(&cause.to_string());
+    }
+    if mode == HttpMode::Http2 {
+        return invalid_data("no response over HTTP/2");
+    }
+
     match source {
-        Some(cause) if cause.kind() == io::ErrorKind::InvalidData => {
-            invalid_data(&cause.to_string())
-        }
-        _ if mode == HttpMode::Http2 => invalid_data("no response over HTTP/2"),
         Some(cause) => cause.kind().into(),
         None if error.is_parse() => not_http(),
         None => invalid_data("connection closed without a response"),

@@ -28,6 +28,8 @@ use tracing_subscriber::{
 const QUEUED_LINES_MAX: usize = 4_096;
 /// Time allowed for the flush at exit.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+/// The prefix that gives a line the syslog priority of a warning.
+const JOURNAL_WARNING_PREFIX: &str = "<4>";
 
 /// The process's log. Dropping it flushes it.
 pub(super) struct Log {
@@ -41,7 +43,11 @@ impl Log {
         let start_error = |error: &dyn fmt::Display| format!("cannot start the log: {error}");
 
         let is_journal = is_journal();
-        let warning_prefix = if is_journal { "<4>" } else { "" };
+        let warning_prefix = if is_journal {
+            JOURNAL_WARNING_PREFIX
+        } else {
+            ""
+        };
         let (queue, lines) = Queue::new(QUEUED_LINES_MAX, warning_prefix);
         let writer = thread::Builder::new().name("phalanx-log".into());
         writer

@@ -182,6 +182,7 @@ async fn serve(
 
     let config = read_config(&options.config, settings)?;
     let bind_address = config.bind_address;
+    // The file in which the applied orders survive a restart.
     let memory_file = settings.memory_file(&config);
     let issuer = bind_issuer(settings, &config)?;
 
@@ -192,7 +193,7 @@ async fn serve(
 
     let (requests, mut request_receiver) = mpsc::channel(1);
     let (shutdown_sender, shutdown) = watch::channel(false);
-    // Created before the start, so that the history has every event.
+    // Created before the start, so that the event history of the control socket misses nothing.
     let control = build_control(&cluster, &fleet, &options.config, &requests, &shutdown)
         .with_limit_rules(&rules);
 
@@ -251,6 +252,7 @@ async fn serve(
     // This handle outlives the ports, so that stopping the node hands its rate limit buckets over.
     let _limits = limit_ports.as_ref().map(LimitPorts::limits);
 
+    // The node runs now, so an error must not return early: the shutdown below has to follow.
     let limit_tasks = limit_ports.map(LimitPorts::listen).transpose();
     let issuer_result = serve_issuer(&cluster, issuer);
     let ready_file = match (&limit_tasks, &issuer_result) {
@@ -277,6 +279,7 @@ async fn serve(
         tasks.shutdown().await; // first, because a node that has left has no share of any rate
     }
 
+    // The balancers report once more, while the node can still publish their state.
     final_poll.await;
     let stop_result = cluster.stop().await.map_err(|error| error.to_string());
 
@@ -467,7 +470,9 @@ fn read_config(path: &Path, settings: &AgentSettings) -> Result<Config, String> 
             .or_insert_with(|| value.into());
     }
 
-    config.token_file = settings.token_file.clone().or(config.token_file);
+    if let Some(token_file) = &settings.token_file {
+        config.token_file = Some(token_file.clone());
+    }
     if let Some(issuer) = &settings.issuer {
         let loaded_issuer = issuer.load(&config)?;
         let (tag, value) = loaded_issuer.tag();
@@ -501,6 +506,7 @@ fn build_control(
         .with_config_file(config_file)
         .on_reload(move || {
             let requests = reload_requests.clone();
+            // The outer result is that of the delivery, and the inner one that of the reload.
             async move { send_request(requests, MainRequest::Reload).await? }
         })
         .on_leave(move || {

@@ -105,7 +105,8 @@ fn unwritable(path: &Path, error: &io::Error) -> String {
 impl Drop for ReadyFile {
     fn drop(&mut self) {
         // Another agent may have replaced the file.
-        if files::read_text(&self.path).is_ok_and(|content| content == self.content) {
+        let is_own_file = files::read_text(&self.path).is_ok_and(|content| content == self.content);
+        if is_own_file {
             let _ = files::remove(&self.path); // the next start replaces it
         }
     }

@@ -58,7 +58,7 @@ enum Rule {
     Fraction(f64),
 }
 
-/// Reads `"50%"` or `0.5`.
+/// Reads `"50%"` or `0.5`. The only integer that is a share is 1, which means 100%.
 fn parse_share(value: &toml::Value) -> Option<f64> {
     let share = match value {
         toml::Value::Float(share) => *share,
@@ -126,6 +126,8 @@ impl FleetPolicy {
         rules.observe = self.observe;
         rules.is_agent = true;
         rules.has_no_balancer = !self.has_balancer;
+        // Drains also wait for a node that has left without reporting whether its balancers still
+        // run.
         rules.drains.doubts_leavers = true;
 
         // An observer writes no file, and has applied no order that it could remember.

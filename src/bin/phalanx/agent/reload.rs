@@ -32,6 +32,7 @@ pub(super) fn reload(
 fn apply(cluster: &Cluster, startup: &StartupInput<'_>, log: &Log) -> Result<Reloaded, String> {
     let new_settings = startup.reread()?;
     let log_filter = new_settings.log_filter()?;
+    // The agent's part of the node's configuration changes only with a restart.
     let config = read_config(&startup.options.config, &startup.settings)?;
 
     let (updated, mut needs_restart) = match cluster.update_config(config.clone()) {

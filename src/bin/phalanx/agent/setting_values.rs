@@ -112,10 +112,11 @@ pub(super) fn resolve_path(dir: &Path, path: &Path) -> PathBuf {
     // An earlier version may have created a directory called `~`, and a balancer may read from
     // there.
     let is_literal = path.starts_with("~") && dir.join("~").is_dir();
-    match path.to_str() {
-        Some(text) if !is_literal => located(text, Some(dir)),
-        _ => dir.join(path),
+    if !is_literal && let Some(text) = path.to_str() {
+        return located(text, Some(dir));
     }
+
+    dir.join(path)
 }
 
 /// Resolves each path that is set, as [`resolve_path`] does.

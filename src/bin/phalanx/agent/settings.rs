@@ -300,9 +300,13 @@ impl AgentSettings {
     }
 
     pub(super) fn socket(&self) -> PathBuf {
-        self.socket
-            .clone()
-            .unwrap_or_else(|| default_sockets(me()).swap_remove(0))
+        if let Some(socket) = &self.socket {
+            return socket.clone();
+        }
+
+        // The preferred default for this process's user comes first.
+        let user_id = me();
+        default_sockets(user_id).swap_remove(0)
     }
 
     /// The id of the group that may read from the socket.
@@ -392,6 +396,7 @@ impl AgentSettings {
     /// Names two settings that cannot both listen. The metrics and the live view may share one
     /// address.
     pub(super) fn port_used_twice(&self) -> Option<String> {
+        // Port 0 lets the system choose a free port, so it never collides.
         let ports: Vec<_> = self
             .ports()
             .filter(|(_, address)| address.port() != 0)
@@ -563,8 +568,9 @@ fn check_tables(text: &str) -> Result<(), String> {
         ));
     }
 
-    if let Some(agent) = tables.get("agent").and_then(toml::Value::as_table)
-        && let Some((key, _)) = agent.iter().find(|(_, value)| is_pem(value))
+    let agent_table = tables.get("agent").and_then(toml::Value::as_table);
+    if let Some(agent_table) = agent_table
+        && let Some((key, _)) = agent_table.iter().find(|(_, value)| is_pem(value))
     {
         return Err(format!(
             "{} of [agent] is a key or certificate; take it out",

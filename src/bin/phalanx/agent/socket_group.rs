@@ -6,6 +6,8 @@ use crate::display;
 
 const GROUP_EXECUTE: u32 = 0o010;
 const OTHERS_EXECUTE: u32 = 0o001;
+/// The position of the id in a line of `/etc/group`.
+const ID_FIELD_INDEX: usize = 2;
 
 /// Returns the id of a group that is specified by name or number.
 pub(super) fn resolve_id(group: &str) -> Result<u32, String> {
@@ -67,5 +69,6 @@ fn find_id(entries: &str, name: &str) -> Option<u32> {
     let entry = entries
         .lines()
         .find(|entry| entry.split(':').next() == Some(name))?;
-    entry.split(':').nth(2)?.parse().ok()
+    let id = entry.split(':').nth(ID_FIELD_INDEX)?;
+    id.parse().ok()
 }

@@ -33,14 +33,19 @@ const FIXED_64: u64 = 1;
 const LENGTH_DELIMITED: u64 = 2;
 const FIXED_32: u64 = 5;
 
+// Each byte of a varint holds seven bits of the number, and a flag that another byte follows.
+const VARINT_VALUE_BITS: u32 = 7;
+const VARINT_CONTINUES: u8 = 0x80;
+const VARINT_LEN_MAX: usize = 10;
+
 /// Encodes the body of a request. An empty name queries the whole server.
 pub(super) fn request(service: &str) -> Bytes {
     let mut message = vec![SERVICE_KEY];
 
     let mut length = service.len();
-    while length >= 0x80 {
-        message.push(length.to_le_bytes()[0] | 0x80);
-        length >>= 7;
+    while length >= usize::from(VARINT_CONTINUES) {
+        message.push(length.to_le_bytes()[0] | VARINT_CONTINUES);
+        length >>= VARINT_VALUE_BITS;
     }
     message.push(length.to_le_bytes()[0]);
     message.extend(service.bytes());
@@ -70,16 +75,22 @@ pub(super) async fn validate_reply(mut reply: HttpReply) -> io::Result<()> {
         body.extend_from_slice(&frame.into_data().unwrap_or_default());
     }
 
-    match (code, serving_status(&body)) {
-        (Some(CALL_OK), Some(SERVING)) => Ok(()),
-        (Some(CALL_OK), Some(NOT_SERVING)) => Err(invalid_data("gRPC health NOT_SERVING")),
-        (Some(CALL_OK), Some(SERVICE_UNKNOWN)) | (Some(CALL_NOT_FOUND), _) => {
-            Err(invalid_data("gRPC health does not know the service"))
-        }
-        (Some(CALL_OK), Some(_)) => Err(invalid_data("gRPC health UNKNOWN")),
-        (Some(CALL_OK) | None, _) => Err(invalid_data("the response is not gRPC")),
-        (Some(CALL_UNIMPLEMENTED), _) => Err(invalid_data("the server has no gRPC health service")),
-        (Some(code), _) => Err(invalid_data(&format!("gRPC status {code}"))),
+    match code {
+        Some(CALL_OK) => validate_serving_status(&body),
+        Some(CALL_NOT_FOUND) => Err(invalid_data("gRPC health does not know the service")),
+        Some(CALL_UNIMPLEMENTED) => Err(invalid_data("the server has no gRPC health service")),
+        Some(code) => Err(invalid_data(&format!("gRPC status {code}"))),
+        None => Err(invalid_data("the response is not gRPC")),
+    }
+}
+
+fn validate_serving_status(body: &[u8]) -> io::Result<()> {
+    match serving_status(body) {
+        Some(SERVING) => Ok(()),
+        Some(NOT_SERVING) => Err(invalid_data("gRPC health NOT_SERVING")),
+        Some(SERVICE_UNKNOWN) => Err(invalid_data("gRPC health does not know the service")),
+        Some(_) => Err(invalid_data("gRPC health UNKNOWN")),
+        None => Err(invalid_data("the response is not gRPC")),
     }
 }
 
@@ -125,13 +136,18 @@ fn serving_status(body: &[u8]) -> Option<u64> {
 
 /// Consumes a number of up to ten bytes from the front of `rest`.
 fn read_varint(rest: &mut &[u8]) -> Option<u64> {
-    let last = rest.iter().take(10).position(|byte| *byte < 0x80)?;
-    let bytes = rest.split_off(..=last)?;
-
-    let value = bytes
+    let last_index = rest
         .iter()
-        .rev()
-        .fold(0, |value, byte| (value << 7) | u64::from(byte & 0x7f));
+        .take(VARINT_LEN_MAX)
+        .position(|byte| byte & VARINT_CONTINUES == 0)?;
+    let bytes = rest.split_off(..=last_index)?;
+
+    // The last byte holds the highest bits.
+    let mut value = 0;
+    for byte in bytes.iter().rev() {
+        let bits = u64::from(byte & !VARINT_CONTINUES);
+        value = (value << VARINT_VALUE_BITS) | bits;
+    }
     Some(value)
 }
 
@@ -142,14 +158,17 @@ mod tests {
     #[test]
     fn only_a_complete_message_has_a_status() {
         let with_unknown_fields = b"\0\0\0\0\x09\x12\x02\x08\x02\x08\x01\x18\x80\x01";
-        assert_eq!(serving_status(with_unknown_fields), Some(1));
+        assert_eq!(serving_status(with_unknown_fields), Some(SERVING));
         for end in 0..with_unknown_fields.len() {
             assert!(serving_status(&with_unknown_fields[..end]).is_none());
         }
 
-        assert_eq!(serving_status(&[0; 5]), Some(0));
-        assert_eq!(serving_status(b"\x01\0\0\0\x02\x08\x01"), None);
-        assert_eq!(serving_status(b"\0\0\0\0\x02\x12\x7f"), None);
+        let without_fields = [0; 5];
+        let compressed = b"\x01\0\0\0\x02\x08\x01";
+        let with_truncated_field = b"\0\0\0\0\x02\x12\x7f";
+        assert_eq!(serving_status(&without_fields), Some(0));
+        assert_eq!(serving_status(compressed), None);
+        assert_eq!(serving_status(with_truncated_field), None);
     }
 
     #[test]

@@ -38,6 +38,7 @@ const DESCRIPTOR_SHARE_DIVISOR: usize = 4;
 const NAME_SWEEP_INTERVAL: Duration = Duration::from_secs(600);
 
 struct AgentChecks {
+    /// The `[[check]]` tables of the configuration file, in their order.
     tables: Vec<CheckSettings>,
     reachability: BackendReachability,
     /// The backends that were logged as having no address.
@@ -155,8 +156,10 @@ impl CheckPlan for AgentChecks {
             let mut health = self.reachability.check(name, host, address, settings).await;
 
             // The port of the check need not be that of the service.
-            let configured = configured_address(settings, name);
-            let knows_port = configured.is_none_or(|text| has_port(text));
+            let knows_port = match configured_address(settings, name) {
+                Some(configured) => has_port(configured),
+                None => true,
+            };
             health.address = knows_port.then_some(address);
             health
         })

@@ -307,6 +307,7 @@ mod tests {
     #[tokio::test]
     async fn the_expected_text_is_sought_at_the_start_of_the_body() {
         let text_after = |length| format!("200 OK\n\n{}well", "a".repeat(length));
+        let last_matching_offset = BODY_LEN_MAX - "well".len();
 
         for (answer, expected_error) in [
             (
@@ -319,9 +320,9 @@ mod tests {
                 Some("the body lacks the expected text"),
             ),
             ("500 Error\r\n\r\nwell", Some("HTTP status 500")),
-            (&text_after(BODY_LEN_MAX - 4), None),
+            (&text_after(last_matching_offset), None),
             (
-                &text_after(BODY_LEN_MAX - 3),
+                &text_after(last_matching_offset + 1),
                 Some("the first 64 KiB of the body lack the expected text"),
             ),
         ] {

@@ -58,7 +58,7 @@ impl ReachabilityState {
 
         let on_another_host = addresses
             .iter()
-            .find(|address| sample.iter().all(|sampled| sampled.ip() != address.ip()));
+            .find(|address| !includes_host(&sample, address));
         sample.extend(on_another_host.copied());
 
         self.sample = sample;
@@ -71,7 +71,8 @@ impl ReachabilityState {
         let mut others = self.current_sample().to_vec();
         others.retain(|other| *other != silent);
 
-        if others.iter().any(|other| other.ip() != silent.ip()) {
+        let has_other_host = others.iter().any(|other| other.ip() != silent.ip());
+        if has_other_host {
             others.retain(|other| other.ip() != silent.ip());
         }
 
@@ -83,6 +84,10 @@ impl ReachabilityState {
 fn evenly_spaced(addresses: &[SocketAddr], max: usize) -> Vec<SocketAddr> {
     let step = addresses.len().div_ceil(max).max(1);
     addresses.iter().step_by(step).copied().collect()
+}
+
+fn includes_host(addresses: &[SocketAddr], address: &SocketAddr) -> bool {
+    addresses.iter().any(|other| other.ip() == address.ip())
 }
 
 impl BackendReachability {
@@ -102,6 +107,7 @@ impl BackendReachability {
     async fn probe_for_lost_route(&self, silent: SocketAddr, settings: &CheckSettings) -> bool {
         let control_addresses = {
             let mut state = lock(&self.0);
+            // A recent answer of any backend proves that the route exists.
             let since_last_answer = state
                 .last_answer_at
                 .map(|answered_at| answered_at.elapsed());
@@ -124,6 +130,7 @@ impl BackendReachability {
             }
         }
 
+        // Without another backend to try, nothing suggests a lost route.
         !control_addresses.is_empty()
     }
 

@@ -32,6 +32,8 @@ const DEFAULT_INTERVAL: Duration = Duration::from_secs(2);
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(1);
 const DEFAULT_RISE: u32 = 2;
 const DEFAULT_FALL: u32 = 3;
+const DEFAULT_STATUSES: RangeInclusive<u16> = 200..=399;
+const VALID_STATUSES: RangeInclusive<u16> = 100..=599;
 const NO_PROTOCOL: &str =
     "a check needs either http = \"/health\", https = \"/health\", grpc = true or tcp = true";
 
@@ -127,6 +129,7 @@ enum Status {
 #[derive(Deserialize)]
 #[serde(untagged, expecting = "grpc is true, or the name of a service")]
 enum Service {
+    /// `true` checks the server itself, and no particular service.
     Whole(bool),
     Named(String),
 }
@@ -294,7 +297,7 @@ impl CheckSettings {
         match &self.selection {
             Selection::All => entry.address.is_some(),
             Selection::Pool(pool) => {
-                entry.address.is_some() && entry.pools().any(|name| name == pool)
+                entry.address.is_some() && entry.pools().any(|entry_pool| entry_pool == pool)
             }
             Selection::ByName(names) => names.contains_key(name),
         }
@@ -335,11 +338,13 @@ fn parse_selection(
     }
 }
 
-/// Brings an address into the form that [`split_address`] reads. An address that resolves to
-/// nothing gives no result, so it blames no backend.
+/// Brings an address into the form that [`split_address`] reads. The host is not validated: if it
+/// does not resolve, the check reports no result and blames no backend.
 fn normalize_address(text: &str, port: Option<u16>) -> Result<String, String> {
     let (host, explicit_port) = split_address(text);
-    if text.contains('/') || explicit_port.or(port).is_none() {
+    let has_port = explicit_port.is_some() || port.is_some();
+    let has_path = text.contains('/');
+    if has_path || !has_port {
         return Err(format!(
             "address {}: use HOST:PORT or [IPV6]:PORT",
             display::quoted(text)
@@ -400,7 +405,7 @@ fn validate_host(host: String) -> Result<String, String> {
 
 fn expected_statuses(status: Option<Status>) -> Result<Vec<RangeInclusive<u16>>, String> {
     let text = match status {
-        None => return Ok(vec![200..=399]),
+        None => return Ok(vec![DEFAULT_STATUSES]),
         Some(Status::One(code)) => code.to_string(),
         Some(Status::Some(text)) => text,
     };
@@ -420,7 +425,8 @@ fn status_range(text: &str) -> Option<RangeInclusive<u16>> {
     let first: u16 = first.trim().parse().ok()?;
     let last: u16 = last.trim().parse().ok()?;
 
-    let is_valid = first >= 100 && first <= last && last <= 599;
+    let is_valid =
+        first <= last && VALID_STATUSES.contains(&first) && VALID_STATUSES.contains(&last);
     is_valid.then_some(first..=last)
 }
 

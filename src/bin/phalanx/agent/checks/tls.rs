@@ -84,7 +84,7 @@ impl fmt::Debug for Cache {
     }
 }
 
-/// The contents of `ca`, `cert` and `key`; empty where the key is not set.
+/// The contents of `ca`, `cert` and `key`; empty where the setting is absent.
 type Contents = [Zeroizing<Vec<u8>>; 3];
 
 struct LoadedFiles {
@@ -117,7 +117,8 @@ impl CheckTls {
             }
         };
 
-        if tls.cert.is_some() != tls.key.is_some() {
+        let has_incomplete_identity = tls.cert.is_some() != tls.key.is_some();
+        if has_incomplete_identity {
             return Err(
                 "a client certificate needs both tls.cert and tls.key, which may name one file"
                     .into(),
@@ -162,8 +163,8 @@ impl CheckTls {
     /// Reloads the files, and logs an error unless it is the same as at the last poll.
     fn poll_files(&self, loaded: &mut LoadedFiles) {
         let error = self.reload(loaded).err();
-        if error != loaded.logged_error
-            && let Some(error) = &error
+        if let Some(error) = &error
+            && loaded.logged_error.as_ref() != Some(error)
         {
             tracing::warn!(
                 fault = %error,
@@ -178,6 +179,7 @@ impl CheckTls {
 
     fn reload(&self, loaded: &mut LoadedFiles) -> Result<(), String> {
         let contents = self.read_files()?;
+        // Without `tls.ca` the roots are the system's, whose changes `contents` does not show.
         let has_old_roots = self.ca.is_none() && loaded.loaded_at.elapsed() >= SYSTEM_ROOTS_AGE_MAX;
         if contents != loaded.contents || has_old_roots {
             *loaded = self.load(contents)?;

@@ -20,8 +20,9 @@ use x509_parser::{certificate::Validity, parse_x509_certificate};
 /// server; balancers do not.
 #[derive(Debug)]
 pub(super) struct BackendVerifier {
-    /// `None` with `tls.skip-verify`. The handshake's signature then proves nothing either, and
-    /// webpki could not check that of a certificate of version 1.
+    /// `None` with `tls.skip-verify`. The handshake's signature is then skipped too: it proves
+    /// nothing without a trusted certificate, and webpki cannot verify it for an X.509 version 1
+    /// certificate.
     webpki: Option<Arc<WebPkiServerVerifier>>,
     schemes: Vec<SignatureScheme>,
     roots: Vec<CertificateDer<'static>>,

@@ -15,6 +15,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// The maximum number of bytes read in search of the final status line.
 const HEAD_LEN_MAX: usize = 16 * 1024;
+const READ_BUFFER_LEN: usize = 4_096;
 const VERSION_PREFIX: &[u8] = b"HTTP/1.";
 /// The position of the code in a status line such as `HTTP/1.1 200 OK`.
 const CODE_RANGE: Range<usize> = 9..12;
@@ -61,6 +62,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for TolerantStream<S> {
             early_reader,
             reading,
         } = self.get_mut();
+        // hyper refuses a response that precedes its request, so nothing is read before a write.
         if let Some(reader) = early_reader {
             reader.clone_from(context.waker());
             return Poll::Pending;
@@ -75,19 +77,26 @@ impl<S: AsyncRead + Unpin> AsyncRead for TolerantStream<S> {
                     return Poll::Ready(Ok(()));
                 }
                 ReadState::Status(head) => {
-                    let mut buffer = [0; 4_096];
+                    let mut buffer = [0; READ_BUFFER_LEN];
                     let mut chunk = ReadBuf::new(&mut buffer);
                     ready!(read_leniently(stream, context, &mut chunk))?;
                     head.extend(chunk.filled());
 
-                    match final_status(head) {
-                        Ok(Some(code)) => {
-                            let response = format!("HTTP/1.1 {code} \r\n\r\n");
-                            *reading = ReadState::Substitute(response.into());
-                        }
-                        Ok(None) if chunk.filled().is_empty() => return Poll::Ready(Ok(())),
-                        Ok(None) if head.len() < HEAD_LEN_MAX => {} // read more
-                        _ => return Poll::Ready(Err(not_http())),
+                    let Ok(status) = final_status(head) else {
+                        return Poll::Ready(Err(not_http()));
+                    };
+                    if let Some(code) = status {
+                        let response = format!("HTTP/1.1 {code} \r\n\r\n");
+                        *reading = ReadState::Substitute(response.into());
+                        continue;
+                    }
+
+                    let is_end_of_stream = chunk.filled().is_empty();
+                    if is_end_of_stream {
+                        return Poll::Ready(Ok(()));
+                    }
+                    if head.len() >= HEAD_LEN_MAX {
+                        return Poll::Ready(Err(not_http()));
                     }
                 }
             }
@@ -132,7 +141,8 @@ pub(super) fn not_http() -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, "the response is not HTTP")
 }
 
-/// The final status of a partial response; `None` if more bytes are needed.
+/// The final status of a partial response; `None` if more bytes are needed. Fails if the response
+/// is not HTTP.
 fn final_status(head: &[u8]) -> Result<Option<u16>, ()> {
     let mut rest = head;
     loop {
@@ -172,13 +182,14 @@ mod tests {
     #[test]
     fn the_status_is_that_of_the_final_response_however_it_arrives() {
         let early = "HTTP/1.1 103 Early Hints\r\nlink: </a>\r\n\r\nHTTP/1.1 204 No Content\r\n";
+        let within_final_status_line = 45;
         for (head, expected) in [
             ("", Ok(None)),
             ("HTT", Ok(None)),
             ("HTTP/1.1 20", Ok(None)),
             ("HTTP/1.1 200 OK\r\n", Ok(Some(200))),
             ("HTTP/1.0 404\r\n", Ok(Some(404))),
-            (&early[..45], Ok(None)),
+            (&early[..within_final_status_line], Ok(None)),
             (early, Ok(Some(204))),
             ("SSH-2.0-OpenSSH_9.6\r\n", Err(())),
             ("HTTP/1.1 OK\r\n", Err(())),

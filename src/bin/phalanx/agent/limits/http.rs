@@ -17,7 +17,7 @@ use tokio::net::TcpStream;
 
 use super::{
     key,
-    limiter::{KeyCheck, Limiter, RuleDecision},
+    limiter::{DEFAULT_COST, KeyCheck, Limiter, RuleDecision},
 };
 use crate::display;
 
@@ -57,7 +57,8 @@ async fn handle(
         Err(reason) => return bad_request(reason),
     };
 
-    let mut decisions = limiter.check(&[key_check], None).await;
+    let balancer_timeout = None; // these balancers do not send theirs
+    let mut decisions = limiter.check(&[key_check], balancer_timeout).await;
     let strictest = decisions.pop().flatten();
     build_response(strictest, denial_status)
 }
@@ -72,13 +73,15 @@ fn parse(
         .strip_prefix("/check/")
         .unwrap_or_default()
         .split_terminator('/');
-    let domain = segments
-        .next()
-        .filter(|domain| !domain.is_empty() && !domain.contains('='));
-    let domain = domain.ok_or_else(|| format!("path {}: {USAGE}", display::quoted(path)))?;
+
+    // A first segment with `=` is an option, so the domain is missing.
+    let domain = segments.next().unwrap_or_default();
+    if domain.is_empty() || domain.contains('=') {
+        return Err(format!("path {}: {USAGE}", display::quoted(path)));
+    }
 
     let mut entries = Vec::new();
-    let mut cost = 1;
+    let mut cost = DEFAULT_COST;
     let mut denial_status = StatusCode::TOO_MANY_REQUESTS;
     for option in segments {
         let invalid = || format!("option {}: {USAGE}", display::quoted(option));
@@ -138,7 +141,8 @@ fn client_address(headers: &HeaderMap, proxies: &[IpNetwork]) -> Result<IpAddr, 
     let mut client = None;
     for address in addresses_from_last.map_while(key::parse_address) {
         client = Some(address);
-        if !proxies.iter().any(|network| network.contains(address)) {
+        let is_trusted_proxy = proxies.iter().any(|network| network.contains(address));
+        if !is_trusted_proxy {
             break;
         }
     }

@@ -17,7 +17,10 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(600);
 /// Replaces the rule's name if the balancer supplies the rate.
 const OVERRIDE: &str = "(override)";
 /// The cost of a request that states none.
-const DEFAULT_COST: u64 = 1;
+pub(super) const DEFAULT_COST: u64 = 1;
+/// A cost of 0 is denied if the bucket is empty. To find that out, the limiter charges this cost
+/// and refunds it.
+const EMPTINESS_TEST_COST: u64 = 1;
 
 pub(super) struct Limiter {
     limits: Limits,
@@ -34,7 +37,8 @@ pub(super) struct KeyCheck {
     pub(super) key: String,
     /// A cost of 0 consumes nothing, but is denied if the bucket is empty.
     pub(super) cost: u64,
-    /// Replaces the rules that are not shared.
+    /// A rate that the balancer supplies. It replaces the matching rules, except those whose keys
+    /// all share one bucket.
     pub(super) rate: Option<Rate>,
 }
 
@@ -120,7 +124,8 @@ impl Limiter {
         }
 
         let mut warned_at = lock(&self.warned_at);
-        if warned_at.is_none_or(|warned_at| now >= warned_at + WARNING_INTERVAL) {
+        let is_warning_due = warned_at.is_none_or(|warned_at| now >= warned_at + WARNING_INTERVAL);
+        if is_warning_due {
             *warned_at = Some(now);
             tracing::warn!(
                 ?round_trip,
@@ -204,11 +209,7 @@ impl Limiter {
             return Vec::new();
         }
 
-        // A cost of 0 is denied if the bucket is empty, so it takes one token and puts it back.
-        let charges: Vec<_> = buckets
-            .iter()
-            .map(|bucket| bucket.charge.clone().cost(bucket.charge.cost.max(1)))
-            .collect();
+        let charges: Vec<_> = buckets.iter().map(BucketCharge::nonzero_charge).collect();
 
         let mut decisions = self.limits.check_all(&charges, wait).await;
         let are_all_allowed = decisions.iter().all(Decision::is_allowed);
@@ -226,8 +227,9 @@ impl Limiter {
                 Decision::Allowed { remaining } if are_all_allowed => {
                     self.meter.count(rule, CheckOutcome::Allowed);
                     if charge.cost == 0 {
-                        self.limits.refund(&charge.key, charge.rate, 1);
-                        *remaining = remaining.saturating_add(1);
+                        self.limits
+                            .refund(&charge.key, charge.rate, EMPTINESS_TEST_COST);
+                        *remaining = remaining.saturating_add(EMPTINESS_TEST_COST);
                     }
                 }
                 // Another bucket has denied the request, so this one was not charged.
@@ -236,6 +238,13 @@ impl Limiter {
         }
 
         decisions
+    }
+}
+
+impl BucketCharge {
+    fn nonzero_charge(&self) -> Charge {
+        let cost = self.charge.cost.max(EMPTINESS_TEST_COST);
+        self.charge.clone().cost(cost)
     }
 }
 

@@ -94,8 +94,8 @@ async fn read_bounded(
     )))
 }
 
-/// Returns a colon and the last line, or an empty string. Does not wait for a child that continues
-/// to write after the command has exited.
+/// Returns the end of an error message: a colon and the last line, or an empty string. Does not
+/// wait for a child that continues to write after the command has exited.
 async fn read_last_line(
     mut pipe: impl AsyncRead + Unpin,
     exited: &watch::Receiver<bool>,
@@ -133,10 +133,9 @@ mod tests {
 
     #[tokio::test]
     async fn the_last_line_of_a_long_standard_error_is_quoted() {
-        let errors = format!(
-            "{}no such host\n",
-            "trying again\n".repeat(STDERR_TAIL_LEN / 4)
-        );
+        let retry_line = "trying again\n";
+        let retry_count = 3 * STDERR_TAIL_LEN / retry_line.len(); // fills the tail three times
+        let errors = format!("{}no such host\n", retry_line.repeat(retry_count));
         let (_running, exited) = watch::channel(false);
 
         let line = read_last_line(errors.as_bytes(), &exited).await.unwrap();

@@ -1,5 +1,5 @@
 //! Runs the `[[source]]` tables: queries DNS or a command at intervals, and lets the elected agent
-//! follow the answer.
+//! write the answer to the fleet's backend list.
 //!
 //! An error is never an empty list: the agent then changes nothing, and lets another agent take
 //! over.
@@ -129,8 +129,8 @@ fn backends_from_dns(
 }
 
 impl FetchResult {
-    /// The backends that were found. Fails if a listed address is missing, and a failed query may
-    /// be the cause.
+    /// The backends that were found. Fails if an address of the fleet's backend list is missing,
+    /// and a failed query may be the cause.
     fn complete_backends(&self, follower: &SourceFollower) -> Result<&[DeclaredBackend], String> {
         let backends = self.backends.as_ref()?;
         if self.v4_error.is_none() && !self.may_be_shortened {
@@ -186,6 +186,7 @@ async fn follow(
         };
         let backends = fetched.complete_backends(&follower);
 
+        // Each step moves the list towards the answer, and returns whether another must follow.
         let mut needs_step = true;
         loop {
             let backend_count = match &backends {
@@ -193,6 +194,7 @@ async fn follow(
                 Err(error) => Err(error.as_str()),
             };
 
+            // The reasons why the backend list differs from the source; empty if it does not.
             let difference = follower.trouble();
             let claim = candidate.update(backend_count, &difference);
 
@@ -232,6 +234,7 @@ struct SourceLog<'a> {
     difference_warned_at: Option<Instant>,
     /// The time of the last warning that backends keep returning, while they do.
     flapping_warned_at: Option<Instant>,
+    /// The start of this agent's claim at the last report; `None` if it had none.
     claim: Option<Instant>,
 }
 

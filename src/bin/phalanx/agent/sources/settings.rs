@@ -119,17 +119,28 @@ impl TryFrom<SourceTable> for SourceSettings {
 impl SourceTable {
     fn kind(&self) -> Result<SourceKind, String> {
         let has_dns_keys = self.r#type.is_some() || !self.name_server.is_empty() || self.tcp;
-        match (&self.dns, &self.command) {
-            (Some(_), None) if self.allow_empty => {
-                Err("allow-empty is for a command; take it out".into())
+
+        if let Some(name) = &self.dns
+            && self.command.is_none()
+        {
+            if self.allow_empty {
+                return Err("allow-empty is for a command; take it out".into());
             }
-            (Some(name), None) => self.dns_kind(name),
-            (None, Some(_)) if has_dns_keys => {
-                Err("type, name-server and tcp are for dns; take them out".into())
-            }
-            (None, Some(line)) if !line.trim().is_empty() => Ok(SourceKind::Command(line.clone())),
-            _ => Err("a source needs either dns or command".into()),
+            return self.dns_kind(name);
         }
+
+        if let Some(line) = &self.command
+            && self.dns.is_none()
+        {
+            if has_dns_keys {
+                return Err("type, name-server and tcp are for dns; take them out".into());
+            }
+            if !line.trim().is_empty() {
+                return Ok(SourceKind::Command(line.clone()));
+            }
+        }
+
+        Err("a source needs either dns or command".into())
     }
 
     fn dns_kind(&self, raw_name: &str) -> Result<SourceKind, String> {
@@ -144,8 +155,9 @@ impl SourceTable {
         let record_type = self.r#type.as_deref().map(str::to_ascii_uppercase);
         let records = match record_type.as_deref() {
             // Without a type, a name such as `_http._tcp.example.com` means SRV records.
-            None if !name.starts_with('_') => DnsRecords::Addresses,
-            None | Some("SRV") => DnsRecords::Srv,
+            None if name.starts_with('_') => DnsRecords::Srv,
+            None => DnsRecords::Addresses,
+            Some("SRV") => DnsRecords::Srv,
             Some("A") => DnsRecords::A,
             Some("AAAA") => DnsRecords::Aaaa,
             Some(other) => {

@@ -11,6 +11,7 @@ use super::layout::{
 /// HAProxy computes the length of a body in 16 bits.
 const BODY_LEN_MAX: usize = 65_535;
 const HELLO_LEN_MAX: usize = 1_024;
+const HELLO_LINES: usize = 3;
 /// Two names must fit into the key of a record.
 const NAME_MAX: usize = 200;
 
@@ -95,12 +96,15 @@ pub(super) struct EntryUpdate {
 /// incomplete.
 pub(super) fn decode_hello(input: &mut &[u8]) -> Result<Option<String>, PeerProtocolError> {
     let mut prefix = input.iter().zip(b"HAProxyS 2.");
-    if prefix.any(|(byte, expected)| byte != expected) {
+    let has_wrong_prefix = prefix.any(|(byte, expected)| byte != expected);
+    if has_wrong_prefix {
         return Err(PeerProtocolError::Hello);
     }
 
     let head = &input[..input.len().min(HELLO_LEN_MAX)];
-    let lines: Vec<_> = head.splitn(4, |byte| *byte == b'\n').collect();
+    let lines: Vec<_> = head
+        .splitn(HELLO_LINES + 1, |byte| *byte == b'\n')
+        .collect();
     let [_version, _receiver, sender, rest] = lines[..] else {
         return if head.len() < HELLO_LEN_MAX {
             Ok(None)
@@ -109,7 +113,9 @@ pub(super) fn decode_hello(input: &mut &[u8]) -> Result<Option<String>, PeerProt
         };
     };
 
-    *input = &input[head.len() - rest.len()..];
+    let hello_len = head.len() - rest.len();
+    *input = &input[hello_len..];
+
     let first_word = sender.split(|byte| *byte == b' ').next();
     parse_name(first_word.unwrap_or_default()).map(Some)
 }
@@ -187,8 +193,10 @@ impl<'a> Reader<'a> {
 
         let mut types = Vec::new();
         for id in 0..DATA_TYPES {
-            if type_bits & (1 << id) != 0 {
-                types.push(self.stored_type(id)?);
+            let is_stored = type_bits & (1 << id) != 0;
+            if is_stored {
+                let stored = self.stored_type(id)?;
+                types.push(stored);
             }
         }
 
@@ -207,11 +215,10 @@ impl<'a> Reader<'a> {
             elements: 1,
             period: 0,
         };
-        let repeated_id: u8 = if scalar.is_array() || scalar.is_rate() {
-            self.number()?
-        } else {
-            id
-        };
+
+        let has_parameters = scalar.is_array() || scalar.is_rate();
+        // A type's parameters begin with its id again.
+        let repeated_id: u8 = if has_parameters { self.number()? } else { id };
         let elements: u8 = if scalar.is_array() { self.number()? } else { 1 };
         let period = if scalar.is_rate() { self.number()? } else { 0 };
 
@@ -227,16 +234,17 @@ impl<'a> Reader<'a> {
     }
 
     fn update(&mut self, kind: u8, table: &TableLayout) -> Result<EntryUpdate, PeerProtocolError> {
-        let id = if matches!(kind, UPDATE | TIMED_UPDATE) {
-            Some(self.fixed_u32()?)
-        } else {
-            None
-        };
-        let lifetime = if matches!(kind, TIMED_UPDATE | NEXT_TIMED_UPDATE) {
-            Some(self.fixed_u32()?)
-        } else {
-            None
-        };
+        let mut id = None;
+        if matches!(kind, UPDATE | TIMED_UPDATE) {
+            let sent_id = self.fixed_u32()?;
+            id = Some(sent_id);
+        }
+
+        let mut lifetime = None;
+        if matches!(kind, TIMED_UPDATE | NEXT_TIMED_UPDATE) {
+            let sent_lifetime = self.fixed_u32()?;
+            lifetime = Some(sent_lifetime);
+        }
 
         let key = if table.key_type == STRING_KEY_TYPE {
             self.string()?

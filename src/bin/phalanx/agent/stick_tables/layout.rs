@@ -19,6 +19,8 @@ const GPT_ARRAY: u8 = 22;
 pub(super) const DATA_TYPES: u8 = 27;
 /// HAProxy's limit on the elements of an array.
 pub(super) const ELEMENTS_MAX: u8 = 100;
+/// A rate has the age of its current period, and the counts of that period and the previous one.
+const NUMBERS_PER_RATE: usize = 3;
 
 /// The only key type of variable length.
 pub(super) const STRING_KEY_TYPE: u8 = 6;
@@ -61,9 +63,7 @@ impl StoredType {
 
     /// The count of numbers that this type occupies in an entry.
     pub(super) fn width(self) -> usize {
-        // A rate has the age of its current period, and the counts of that period and the previous
-        // one.
-        let numbers_per_element = if self.is_rate() { 3 } else { 1 };
+        let numbers_per_element = if self.is_rate() { NUMBERS_PER_RATE } else { 1 };
         usize::from(self.elements) * numbers_per_element
     }
 }
@@ -134,6 +134,7 @@ impl TableLayout {
         }
     }
 
+    /// The name of the table whose sums this one receives; `None` if it receives none.
     fn source_name(&self) -> Option<&str> {
         self.name
             .strip_suffix(FLEET_SUFFIX)

@@ -129,9 +129,10 @@ impl StickTables {
     async fn publish(&self) {
         let mut unsent = BTreeMap::new();
         loop {
-            let records = self.shared.with_aggregator(|aggregator, now| {
-                aggregator.tick(|node| self.is_member(node), now)
-            });
+            let is_member = |node: &NodeId| self.is_member(node);
+            let records = self
+                .shared
+                .with_aggregator(|aggregator, now| aggregator.tick(is_member, now));
             unsent.extend(records);
 
             self.shared.ticked.notify_waiters();
@@ -173,8 +174,10 @@ impl StickTables {
         };
 
         let Err(error) = written else { return true };
+
         tracing::debug!(%error, key, "a record was not written");
-        !matches!(error, Error::Overloaded { .. })
+        let is_queue_full = matches!(error, Error::Overloaded { .. });
+        !is_queue_full
     }
 
     async fn accept(&self) {
@@ -241,7 +244,8 @@ impl Shared {
     async fn read_from(&self, connection_id: u64, mut reader: ReadHalf<'_>) -> io::Result<()> {
         let mut buffer = vec![0; READ_BUFFER_LEN];
         loop {
-            let len = timeout(IO_TIMEOUT, reader.read(&mut buffer)).await??;
+            let read_result = timeout(IO_TIMEOUT, reader.read(&mut buffer)).await?;
+            let len = read_result?;
             if len == 0 {
                 return Ok(());
             }
@@ -266,7 +270,8 @@ impl Shared {
             if bytes.is_empty() {
                 ticked.await;
             } else {
-                timeout(IO_TIMEOUT, writer.write_all(&bytes)).await??;
+                let write_result = timeout(IO_TIMEOUT, writer.write_all(&bytes)).await?;
+                write_result?;
                 yield_now().await;
             }
         }

@@ -11,9 +11,11 @@ use super::layout::{Millis, StickKey, StoredType, TableFamily};
 
 pub(super) const CLOCK_KEY: &str = "clock";
 
-/// Intervals at which records are written again. Each record lives twice as long.
+/// Intervals at which records are written again.
 pub(super) const CLOCK_RENEWAL_INTERVAL: Millis = 1_000;
 pub(super) const PAGE_RENEWAL_INTERVAL: Millis = 300_000;
+/// A record lives for this number of its renewal intervals.
+const RENEWALS_PER_TTL: u64 = 2;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -30,7 +32,7 @@ impl StickRecord {
         } else {
             PAGE_RENEWAL_INTERVAL
         };
-        Duration::from_millis(2 * renewal_interval.unsigned_abs())
+        Duration::from_millis(RENEWALS_PER_TTL * renewal_interval.unsigned_abs())
     }
 }
 

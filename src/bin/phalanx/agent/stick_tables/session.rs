@@ -161,9 +161,10 @@ impl PeerSession {
         out.0
     }
 
-    /// Lets the sum of `conn_cur` use a table's `gpt0`, unless the source table has a `gpt0` of its
-    /// own. In that case the receiving table's declaration is a copy of the source's, and rules
-    /// read that field as a flag.
+    /// Decides whether a receiving table's `gpt0`, HAProxy's general-purpose tag, holds the sum of
+    /// `conn_cur`. It does not if the source table has a `gpt0` of its own. In that case the
+    /// receiving table's declaration is a copy of the source's, and rules read that field as a
+    /// flag.
     fn assign_gpt0(&mut self, replicas: &TableReplicas, now: Millis) {
         if !self.has_new_tables {
             return;
@@ -190,7 +191,8 @@ impl PeerSession {
                 None => self.is_resynced,
             };
 
-            let must_reassign = is_gpt0_free != sums.layout.stores(GPT0);
+            let is_gpt0_in_use = sums.layout.stores(GPT0);
+            let must_reassign = is_gpt0_free != is_gpt0_in_use;
             if table.layout.stores(GPT0) && must_reassign {
                 sums.configure(table.layout.clone(), is_gpt0_free, replicas, now);
             }
@@ -267,7 +269,8 @@ impl PeerSession {
 
     fn on_update(&mut self, mut update: EntryUpdate, now: Millis) -> Option<SessionEvent<'_>> {
         let table = self.tables.get_mut(&self.current_table)?;
-        table.last_update = update.id.unwrap_or(table.last_update.wrapping_add(1));
+        let implied_id = table.last_update.wrapping_add(1);
+        table.last_update = update.id.unwrap_or(implied_id);
         update.id = Some(table.last_update);
 
         // The ids in a resync are not in order, and HAProxy would resume from an acknowledged one.
@@ -277,7 +280,8 @@ impl PeerSession {
         }
 
         if let Some(sums) = &mut table.sums {
-            // A sum from an earlier session, whose summands may no longer exist.
+            // HAProxy has sent a sum from an earlier session. It is computed again, because its
+            // summands may no longer exist.
             sums.queue(&update.key, now);
         }
 

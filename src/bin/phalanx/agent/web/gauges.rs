@@ -65,17 +65,15 @@ fn write_unused(page: &mut GaugePage, service: &Service) {
         .iter()
         .map(|(.., unused)| unused.cause.to_string())
         .collect();
-    let samples = backends
-        .iter()
-        .zip(&causes)
-        .map(|((node, name, _), cause)| {
-            let labels = [
-                ("agent", node.as_str()),
-                ("backend", name.as_str()),
-                ("cause", cause.as_str()),
-            ];
-            (labels, 1)
-        });
+    let backends_with_causes = backends.iter().zip(&causes);
+    let samples = backends_with_causes.map(|((node, name, _), cause)| {
+        let labels = [
+            ("agent", node.as_str()),
+            ("backend", name.as_str()),
+            ("cause", cause.as_str()),
+        ];
+        (labels, 1)
+    });
 
     page.write_gauge(
         "phalanx_backend_unused",
@@ -168,10 +166,13 @@ impl GaugePage {
             let label_pairs = labels
                 .into_iter()
                 .map(|(label, label_value)| format!(",{label}=\"{}\"", escaped(label_value)));
-            let labels = label_pairs.collect::<Vec<_>>().concat();
+            let extra_labels = label_pairs.collect::<Vec<_>>().concat();
 
             let node_id = &self.node_id;
-            let _ = writeln!(self.text, "{name}{{node_id=\"{node_id}\"{labels}}} {value}");
+            let _ = writeln!(
+                self.text,
+                "{name}{{node_id=\"{node_id}\"{extra_labels}}} {value}"
+            );
         }
 
         self.omitted += samples.count();
@@ -207,6 +208,7 @@ mod tests {
     #[test]
     fn a_name_cannot_end_its_label_or_its_line() {
         let mut page = GaugePage::new("a");
+        // The counts of a pool are those of all its backends, and of the ready ones.
         let pools = BTreeMap::from([("x\\\"} 1\ny\\".into(), (2, 1))]);
         page.write_gauges(&gauges::pool_gauges(pools));
 
@@ -225,6 +227,7 @@ mod tests {
 
         assert_eq!(text.matches("\nphalanx_pool_backends{").count(), SERIES_MAX);
         assert!(text.contains("phalanx_pool_backends_ready{node_id=\"a\",pool=\"zebra\"} 1\n"));
+        // Three pools are omitted from each of two gauges.
         assert!(text.contains("phalanx_series_omitted{node_id=\"a\"} 6\n"));
     }
 }

@@ -75,7 +75,7 @@ pub(super) struct Site {
 /// Creates one site per distinct address, and installs the metrics recorder if it is needed.
 pub(super) fn sites(
     metrics_address: Option<SocketAddr>,
-    view: Option<SocketAddr>,
+    view_address: Option<SocketAddr>,
 ) -> Result<Vec<Site>, String> {
     let mut sites = Vec::new();
     if let Some(address) = metrics_address {
@@ -87,7 +87,7 @@ pub(super) fn sites(
         });
     }
 
-    if let Some(address) = view {
+    if let Some(address) = view_address {
         let live_view = LiveView::new()?;
         let view = Some(live_view);
 
@@ -190,7 +190,7 @@ impl Site {
                     has_warned = true;
                     self.warn_cannot_listen(&error);
                 }
-                Err(_) => {}
+                Err(_) => {} // the warning is not repeated
             }
 
             tokio::select! {
@@ -236,6 +236,7 @@ struct Client {
 impl Client {
     async fn serve(self, stream: TcpStream) {
         let _ = SockRef::from(&stream).set_send_buffer_size(SEND_BUFFER_LEN); // best effort
+        // A streamed response signals each time that the client reads a chunk of it.
         let (progress, mut progress_receiver) = watch::channel(());
 
         let service = self.service.clone();
@@ -294,7 +295,8 @@ impl Client {
     /// Checks method and host. Only IP addresses and `localhost` are accepted, which prevents DNS
     /// rebinding.
     fn validate_request(&self, request: &Parts) -> Result<(), HttpAnswer> {
-        if ![Method::GET, Method::HEAD].contains(&request.method) {
+        let is_read = [Method::GET, Method::HEAD].contains(&request.method);
+        if !is_read {
             return Err(plain(
                 StatusCode::METHOD_NOT_ALLOWED,
                 "This server is read-only: use GET.\n",

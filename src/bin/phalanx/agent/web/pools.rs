@@ -144,7 +144,7 @@ fn has_remark(backend: &BackendRow) -> bool {
     })
 }
 
-/// Counts the backends of each pool. The first `matching` backends match the filter.
+/// Counts the backends of each pool. The first `matching_count` backends match the filter.
 ///
 /// The pools of the first `BACKENDS_MAX` backends are all listed, and others until the list has
 /// that length.
@@ -155,6 +155,7 @@ fn count_by_pool(backends: &[BackendRow], matching_count: usize) -> Vec<PoolCoun
         let no_pool = backend.pools.is_empty().then_some(None);
         let names = backend.pools.iter().map(Some).chain(no_pool);
         for name in names {
+            // A backend that is sent to the page needs its pool, even beyond the limit.
             let may_add_pool = index < BACKENDS_MAX || pools.len() < BACKENDS_MAX;
             if !may_add_pool && !pools.contains_key(&name) {
                 continue;
@@ -199,6 +200,8 @@ impl<'a> PoolCounts<'a> {
             let by_balancer = self.at.entry(&balancer.node_id).or_default();
             let counts = by_balancer.entry(&balancer.balancer).or_default();
             counts.count += 1;
+
+            // `obeys` means that the balancer has applied a drain, and sends no new requests.
             if balancer.is_failing() {
                 counts.failing += 1;
             } else if balancer.obeys || balancer.why_unused().is_some() {

@@ -42,7 +42,7 @@ const TICK_INTERVAL: Duration = Duration::from_millis(250);
 /// Ticks between periodic snapshots, for each `NODES_PER_SNAPSHOT_STEP` nodes.
 const TICKS_PER_SNAPSHOT: usize = 4;
 const NODES_PER_SNAPSHOT_STEP: usize = 250;
-/// Keeps that interval below the 10 s after which a stream counts as stalled.
+/// Keeps the interval between snapshots below the 10 s after which a stream counts as stalled.
 const TICKS_MAX: usize = 20;
 /// Record changes sent between two snapshots. Further ones are only counted.
 const CHANGES_MAX: usize = 40;
@@ -61,6 +61,8 @@ const BALANCERS_MAX: usize = 500;
 const RULES_MAX: usize = 200;
 /// Words of the page's filter that are applied to the backends. Each costs a search of all of them.
 const WORDS_MAX: usize = 16;
+/// The number of hexadecimal digits after a `%` in a query.
+const ESCAPE_DIGITS: usize = 2;
 
 /// The page's modules, by path.
 const SCRIPTS: [(&str, &str); 14] = [
@@ -516,6 +518,7 @@ fn scan_table(cluster: &Cluster, type_name: &str, filter: &str) -> Value {
             if record.key.contains(filter) {
                 records.insert((record.key.clone(), record.source_node.clone()), record);
             }
+            // Only the records with the lowest keys are retained, which bounds the memory.
             if records.len() > RECORDS_MAX {
                 records.pop_last();
                 has_more = true;
@@ -560,7 +563,7 @@ fn query_field(query: &str, name: &str) -> String {
         bytes.extend_from_slice(literal.as_bytes());
         if let Some(byte) = leading_hex_byte(encoded) {
             bytes.push(byte);
-            rest = &encoded[2..];
+            rest = &encoded[ESCAPE_DIGITS..];
         } else {
             bytes.push(b'%');
             rest = encoded;
@@ -572,7 +575,7 @@ fn query_field(query: &str, name: &str) -> String {
 }
 
 fn leading_hex_byte(text: &str) -> Option<u8> {
-    let digits = text.get(..2)?;
+    let digits = text.get(..ESCAPE_DIGITS)?;
     u8::from_str_radix(digits, 16).ok()
 }
 

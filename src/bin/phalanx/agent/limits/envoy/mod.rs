@@ -166,7 +166,8 @@ async fn decide(
     Ok(build_response(&decisions))
 }
 
-/// Translates a descriptor. An override with an unknown unit leaves the rules active.
+/// Translates a descriptor. A descriptor may override the configured rules with a rate of its own,
+/// which is ignored if its unit is unknown.
 fn key_check(request: &RateLimitRequest, descriptor: &RateLimitDescriptor) -> KeyCheck {
     let entries = descriptor
         .entries
@@ -199,6 +200,7 @@ fn build_response(decisions: &[Option<RuleDecision>]) -> RateLimitResponse {
         .flatten()
         .filter_map(RuleDecision::retry_after)
         .max();
+    // Only a denial has a time after which to retry.
     let overall_code = if retry_after.is_some() {
         LimitCode::OverLimit
     } else {
@@ -261,11 +263,11 @@ fn descriptor_status(strictest: Option<&RuleDecision>) -> DescriptorStatus {
 
 /// Expresses a rate in the shortest unit that covers its period: `20/10s` is 120 a minute.
 fn per_unit(rate: Rate) -> (u32, LimitUnit) {
-    let shortest_unit = UNITS
+    let shortest_covering_unit = UNITS
         .into_iter()
         .find(|(_, seconds)| Duration::from_secs(*seconds) >= rate.period());
     let [.., longest_unit] = UNITS;
-    let (unit, seconds) = shortest_unit.unwrap_or(longest_unit);
+    let (unit, seconds) = shortest_covering_unit.unwrap_or(longest_unit);
 
     let unit_nanos = Duration::from_secs(seconds).as_nanos();
     let period_nanos = rate.period().as_nanos().max(1);

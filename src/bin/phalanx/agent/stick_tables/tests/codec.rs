@@ -11,7 +11,9 @@ use crate::agent::stick_tables::{
     session::TABLES_MAX,
 };
 
-/// Numbers of every encoded length.
+const CONNECTION_ID: u64 = 0;
+
+/// Numbers of every encoded length, and those around the greatest that fits into one byte.
 fn number() -> impl Strategy<Value = u64> {
     prop_oneof![
         (any::<u64>(), 0..64).prop_map(|(bits, shift)| bits >> shift),
@@ -90,16 +92,17 @@ fn aggregator() -> Aggregator {
 proptest! {
     #[test]
     fn messages_survive_encoding_and_any_split(
-        (table, update) in table_and_update(), id in number(), chunk in 1..50_usize,
+        (table, update) in table_and_update(), id in number(), chunk_len in 1..50_usize,
     ) {
         let mut writer = PeerWriter::default();
         writer.define(id, &table);
-        writer.ack(id, 7);
+        let update_id = 7;
+        writer.ack(id, update_id);
         writer.update(&table, &update);
 
         let mut buffer = Vec::new();
         let mut messages = Vec::new();
-        for chunk in writer.0.chunks(chunk) {
+        for chunk in writer.0.chunks(chunk_len) {
             buffer.extend(chunk);
             let mut input = &buffer[..];
             while let Some(message) = decode(&mut input, Some(&table)).unwrap() {
@@ -131,10 +134,14 @@ proptest! {
         }
 
         let mut aggregator = aggregator();
-        let received = aggregator.receive(0, &[HELLO, &writer.0].concat(), 0);
+        let received_at = 0;
+        let bytes = [HELLO, &writer.0].concat();
+        let received = aggregator.receive(CONNECTION_ID, &bytes, received_at);
         if received.is_ok() {
-            aggregator.tick(|_| true, 20);
-            let answer = aggregator.transmit(0, 20);
+            let now = 20;
+            let is_member = |_: &NodeId| true;
+            aggregator.tick(is_member, now);
+            let answer = aggregator.transmit(CONNECTION_ID, now);
 
             let mut input = answer.strip_prefix(b"200\n").unwrap();
             let mut current = None;
@@ -162,10 +169,18 @@ fn servers_tags_and_unknown_data_types_are_skipped() {
         panic!("expected a definition")
     };
 
-    // An update of key 1 with a value for each type. Only `gpc0` and `http_fail_cnt` are summed.
+    // An update with a value for each type. Only `gpc0` and `http_fail_cnt` are summed.
     let bytes = [
-        10, 129, 15, 0, 0, 0, 1, 8, 9, 0xf4, 0x94, 0x01, 3, 1, 1, b'a', 5, 77,
-    ];
+        &[10, 129, 15][..],  // class, type and length of the message
+        &[0, 0, 0, 1],       // the key
+        &[8],                // server_id
+        &[9],                // gpt0
+        &[0xf4, 0x94, 0x01], // gpc0: 0x1234
+        &[3, 1, 1, b'a'],    // server_key
+        &[5],                // http_fail_cnt
+        &[77],               // the unknown type
+    ]
+    .concat();
     let Ok(Some(PeerMessage::Update(update))) = decode(&mut &bytes[..], Some(&table)) else {
         panic!("expected an update")
     };
@@ -203,20 +218,19 @@ fn each_kind_of_bad_input_is_refused() {
         ),
         (after_hello(&[255; 20]), PeerProtocolError::Invalid), // an endless number
         (after_hello(&[10, 129, 0]), PeerProtocolError::Invalid), // an update without a table
+        // a definition that ends within the table's name
         (
             after_hello(&[10, 130, 2, 1, 9]),
             PeerProtocolError::Truncated,
         ),
-        (after_hello(&[1, 0]), PeerProtocolError::Refused),
+        (after_hello(&[1, 0]), PeerProtocolError::Refused), // HAProxy's error message
         (
             after_hello(&too_many_tables.0),
             PeerProtocolError::TooManyTables,
         ),
     ] {
-        assert_eq!(
-            aggregator().receive(0, &bytes, 0),
-            Err(expected),
-            "{bytes:?}"
-        );
+        let now = 0;
+        let received = aggregator().receive(CONNECTION_ID, &bytes, now);
+        assert_eq!(received, Err(expected), "{bytes:?}");
     }
 }

@@ -19,6 +19,8 @@ pub(super) const RATE: StoredType = StoredType {
 };
 pub(super) const ENTRY_TTL: Millis = 60_000;
 pub(super) const TICK_INTERVAL: Millis = 20;
+/// The greatest difference between the clocks of two hosts: more than a day.
+const CLOCK_OFFSET_MAX: Millis = 100_000_000;
 
 // Data types and a key type, numbered as on the wire.
 pub(super) const HTTP_REQ_CNT: u8 = 9;
@@ -110,18 +112,19 @@ impl Simulation {
         };
     }
 
-    fn start_agent(&mut self, started_host: usize) -> SimHost {
+    fn start_agent(&mut self, host: usize) -> SimHost {
         let in_transit = self
             .records
             .iter()
             .map(|(key, (value, _))| (key.clone(), Some(value.clone())))
             .collect();
 
+        let run_id = self.rng.u64(..);
         let mut started_host = SimHost {
             is_alive: true,
             resync_requests: 0,
-            aggregator: Aggregator::new(node(started_host), self.rng.u64(..), self.max_keys),
-            clock: self.rng.i64(0..100_000_000),
+            aggregator: Aggregator::new(node(host), run_id, self.max_keys),
+            clock: self.rng.i64(0..CLOCK_OFFSET_MAX),
             session: 0,
             in_transit,
             sums: BTreeMap::new(),
@@ -140,10 +143,13 @@ impl Simulation {
         let numbers = &update.numbers;
         let is_expired = age >= update.lifetime.unwrap().into();
         if is_expired {
-            [0; 3]
-        } else {
-            [numbers[0], numbers[1], read_rate(&numbers[2..], age)]
+            return [0; 3];
         }
+
+        let [connections, requests, rate @ ..] = numbers.as_slice() else {
+            panic!("an update has connections, requests and a rate")
+        };
+        [*connections, *requests, read_rate(rate, age)]
     }
 
     pub(super) fn summed_requests(&self, host: usize, key: u32) -> u64 {
@@ -229,6 +235,12 @@ impl Simulation {
 }
 
 impl SimHost {
+    /// Reports an entry that has no open connections.
+    pub(super) fn report_requests(&mut self, key: u32, requests: u64) {
+        let connections = 0;
+        self.report_counts(key, connections, requests);
+    }
+
     /// Reports an entry whose requests have all just arrived.
     pub(super) fn report_counts(&mut self, key: u32, connections: u64, requests: u64) {
         self.send(|out| out.update(&layout("/t"), &entry(key, connections, requests)));
@@ -271,7 +283,7 @@ impl SimHost {
                         self.sums.insert(update.key.clone(), (now, update));
                     }
                     PeerMessage::Signal(PeerSignal::ResyncRequest) => self.resync_requests += 1,
-                    _ => {}
+                    _ => {} // the tests need no other message
                 }
             }
         }

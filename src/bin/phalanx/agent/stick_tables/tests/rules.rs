@@ -7,11 +7,18 @@ use crate::agent::stick_tables::{
     records::PAGE_RENEWAL_INTERVAL,
 };
 
-/// Two hosts that have counted 100 and 30 requests for key 1.
+const KEY: u32 = 1;
+const OTHER_KEY: u32 = 2;
+
+// Values of `max-keys` that the tests do not reach.
+const SMALL_MAX_KEYS: usize = 10;
+const LARGE_MAX_KEYS: usize = 1_000;
+
+/// Two hosts that have counted 100 and 30 requests for [`KEY`].
 fn fleet_with_counts() -> Simulation {
-    let mut fleet = Simulation::new(2, 1_000);
-    fleet.hosts[0].report_counts(1, 0, 100);
-    fleet.hosts[1].report_counts(1, 0, 30);
+    let mut fleet = Simulation::new(2, LARGE_MAX_KEYS);
+    fleet.hosts[0].report_requests(KEY, 100);
+    fleet.hosts[1].report_requests(KEY, 30);
     fleet.advance(2 * TICK_INTERVAL);
     fleet
 }
@@ -19,15 +26,15 @@ fn fleet_with_counts() -> Simulation {
 #[test]
 fn every_haproxy_has_the_sum_after_two_ticks() {
     let fleet = fleet_with_counts();
-    assert_eq!([fleet.sums(0, 1), fleet.sums(1, 1)], [[0, 130, 130]; 2]);
+    assert_eq!([fleet.sums(0, KEY), fleet.sums(1, KEY)], [[0, 130, 130]; 2]);
 }
 
 #[test]
 fn each_summand_decays_and_expires_at_its_own_time() {
-    let mut fleet = Simulation::new(2, 10);
-    fleet.hosts[0].report_counts(1, 0, 100);
+    let mut fleet = Simulation::new(2, SMALL_MAX_KEYS);
+    fleet.hosts[0].report_requests(KEY, 100);
     fleet.advance(5_000);
-    fleet.hosts[1].report_counts(1, 0, 30);
+    fleet.hosts[1].report_requests(KEY, 30);
 
     for (elapsed, requests, rate) in [
         (5_000, 130, 130),
@@ -38,8 +45,8 @@ fn each_summand_decays_and_expires_at_its_own_time() {
         (5_000, 0, 0),
     ] {
         fleet.advance(elapsed);
-        assert_eq!(fleet.sums(0, 1), [0, requests, rate]);
-        assert_eq!(fleet.sums(1, 1), [0, requests, rate]);
+        assert_eq!(fleet.sums(0, KEY), [0, requests, rate]);
+        assert_eq!(fleet.sums(1, KEY), [0, requests, rate]);
     }
 
     fleet.advance(6_000);
@@ -49,40 +56,46 @@ fn each_summand_decays_and_expires_at_its_own_time() {
 #[test]
 fn a_rate_that_arrives_late_has_decayed() {
     let mut fleet = fleet_with_counts();
+    // The rate is read 15 seconds after the requests, when half of it has decayed.
     fleet.advance(14_000 - 2 * TICK_INTERVAL);
 
     fleet.restart_agent(1);
     fleet.advance(1_000);
-    assert_eq!(fleet.sums(1, 1), [0, 100, 50]);
+    assert_eq!(fleet.sums(1, KEY), [0, 100, 50]);
 }
 
 #[test]
 fn open_connections_and_tables_without_expire_outlive_their_records() {
-    let mut fleet = Simulation::new(2, 10);
-    fleet.hosts[0].report_counts(1, 3, 1);
+    let mut fleet = Simulation::new(2, SMALL_MAX_KEYS);
+    let open_connections = 3;
+    fleet.hosts[0].report_counts(KEY, open_connections, 1);
     fleet.hosts[1].reconnect(&TableLayout {
         expire: 0,
         ..layout("/t")
     });
-    fleet.hosts[1].report_counts(1, 0, 5);
+    fleet.hosts[1].report_requests(KEY, 5);
 
     fleet.advance(2 * PAGE_RENEWAL_INTERVAL + 2_000);
-    assert_eq!([fleet.sums(0, 1), fleet.sums(1, 1)], [[3, 6, 0]; 2]);
+    assert_eq!([fleet.sums(0, KEY), fleet.sums(1, KEY)], [[3, 6, 0]; 2]);
 }
 
 #[test]
 fn a_node_that_joins_does_not_count_a_connection_that_has_closed() {
-    let mut fleet = Simulation::new(2, 10);
-    fleet.hosts[0].report_counts(1, 1, 1);
-    fleet.hosts[0].report_counts(2, 1, 1); // keeps the first page in use
+    let mut fleet = Simulation::new(2, SMALL_MAX_KEYS);
+    let open_connections = 1;
+    fleet.hosts[0].report_counts(KEY, open_connections, 1);
+    fleet.hosts[0].report_counts(OTHER_KEY, open_connections, 1); // keeps the first page in use
     fleet.advance(TICK_INTERVAL);
 
-    fleet.hosts[0].report_counts(1, 0, 1);
+    fleet.hosts[0].report_requests(KEY, 1);
     fleet.advance(ENTRY_TTL + 10_000);
 
     fleet.restart_agent(1);
     fleet.advance(2 * TICK_INTERVAL);
-    assert_eq!([fleet.sums(1, 1), fleet.sums(1, 2)], [[0; 3], [1, 1, 0]]);
+    assert_eq!(
+        [fleet.sums(1, KEY), fleet.sums(1, OTHER_KEY)],
+        [[0; 3], [1, 1, 0]]
+    );
 }
 
 #[test]
@@ -95,26 +108,26 @@ fn a_dead_agents_counts_leave_the_sums_and_return_if_it_was_only_partitioned() {
     ] {
         fleet.hosts[1].is_alive = is_alive;
         fleet.advance(elapsed);
-        assert_eq!(fleet.summed_requests(0, 1), requests);
+        assert_eq!(fleet.summed_requests(0, KEY), requests);
     }
 }
 
 #[test]
 fn a_restarted_agent_does_not_count_twice() {
     let mut fleet = fleet_with_counts();
-    fleet.hosts[1].report_counts(2, 0, 7); // in a page that the next run does not overwrite
+    fleet.hosts[1].report_requests(OTHER_KEY, 7); // in a page that the next run does not overwrite
     fleet.advance(2 * TICK_INTERVAL);
 
     fleet.restart_agent(1);
-    fleet.hosts[1].report_counts(1, 0, 31);
-    fleet.hosts[1].report_counts(2, 0, 8);
+    fleet.hosts[1].report_requests(KEY, 31);
+    fleet.hosts[1].report_requests(OTHER_KEY, 8);
     fleet.advance(2 * TICK_INTERVAL);
 
     for host in 0..2 {
         assert_eq!(
             [
-                fleet.summed_requests(host, 1),
-                fleet.summed_requests(host, 2)
+                fleet.summed_requests(host, KEY),
+                fleet.summed_requests(host, OTHER_KEY)
             ],
             [131, 8]
         );
@@ -133,26 +146,26 @@ fn a_partial_resync_is_repeated_and_only_a_finished_one_drops_entries() {
     ] {
         fleet.hosts[1].send(|out| out.signal(signal));
         fleet.advance(1_100);
-        assert_eq!(fleet.summed_requests(0, 1), requests);
+        assert_eq!(fleet.summed_requests(0, KEY), requests);
         assert_eq!(fleet.hosts[1].resync_requests, 3);
     }
 }
 
 #[test]
 fn an_update_that_is_repeated_after_a_resync_keeps_its_expiry() {
-    let mut fleet = Simulation::new(1, 10);
+    let mut fleet = Simulation::new(1, SMALL_MAX_KEYS);
     for lifetime in [Some(1_000), None] {
         let update = EntryUpdate {
             id: Some(9),
             lifetime,
-            ..entry(1, 0, 5)
+            ..entry(KEY, 0, 5)
         };
         fleet.hosts[0].send(|out| out.update(&layout("/t"), &update));
     }
 
     for requests in [5, 0] {
         fleet.advance(600);
-        assert_eq!(fleet.summed_requests(0, 1), requests);
+        assert_eq!(fleet.summed_requests(0, KEY), requests);
     }
 }
 
@@ -164,10 +177,10 @@ fn a_sum_whose_summands_vanished_while_the_agent_was_down_is_reset() {
 
     fleet.hosts[0].send(|out| {
         out.define(1, &layout("/t_fleet"));
-        out.update(&layout("/t_fleet"), &entry(1, 0, 130));
+        out.update(&layout("/t_fleet"), &entry(KEY, 0, 130));
     });
     fleet.advance(TICK_INTERVAL);
-    assert_eq!(fleet.sums(0, 1), [0; 3]);
+    assert_eq!(fleet.sums(0, KEY), [0; 3]);
 }
 
 #[test]
@@ -177,7 +190,7 @@ fn a_stopped_haproxys_counts_and_records_are_removed() {
 
     for requests in [130, 100] {
         fleet.advance(2_500);
-        assert_eq!(fleet.summed_requests(0, 1), requests);
+        assert_eq!(fleet.summed_requests(0, KEY), requests);
     }
 
     assert!(fleet.records.keys().all(|(host, _)| *host == 0));
@@ -185,7 +198,7 @@ fn a_stopped_haproxys_counts_and_records_are_removed() {
 
 #[test]
 fn sums_neither_fall_nor_overshoot_when_records_arrive_out_of_order() {
-    let mut fleet = Simulation::new(3, 1_000);
+    let mut fleet = Simulation::new(3, LARGE_MAX_KEYS);
     fleet.arrival_percent = 30;
     let mut counts = [[0; 3]; 40];
     let mut last_sums = [0; 40];
@@ -198,7 +211,7 @@ fn sums_neither_fall_nor_overshoot_when_records_arrive_out_of_order() {
             let host = fleet.rng.usize(..3);
             let count = &mut counts[usize::from(key)][host];
             *count += 1;
-            fleet.hosts[host].report_counts(key.into(), 0, *count);
+            fleet.hosts[host].report_requests(key.into(), *count);
         }
 
         fleet.advance(TICK_INTERVAL);
@@ -219,14 +232,17 @@ fn sums_neither_fall_nor_overshoot_when_records_arrive_out_of_order() {
 
 #[test]
 fn a_full_table_drops_its_oldest_entries_but_no_open_connection() {
-    let mut fleet = Simulation::new(1, 100);
+    let max_keys = 100;
+    let mut fleet = Simulation::new(1, max_keys);
     for key in 0..2_000 {
+        // Only the oldest entry has an open connection.
         let connections = match key {
             0 => 1,
             _ => 0,
         };
         fleet.hosts[0].report_counts(key, connections, 1);
-        if key % 3 == 1 {
+        let is_tick_due = key % 3 == 1;
+        if is_tick_due {
             fleet.advance(TICK_INTERVAL);
         }
         assert!(fleet.records.len() < 40);
@@ -242,7 +258,8 @@ fn a_full_table_drops_its_oldest_entries_but_no_open_connection() {
 
 #[test]
 fn a_live_change_overtakes_a_resync() {
-    let mut fleet = Simulation::new(1, 10_000);
+    let max_keys = 10_000;
+    let mut fleet = Simulation::new(1, max_keys);
     for key in 0..3_000 {
         let update = EntryUpdate {
             lifetime: Some(9_000),
@@ -251,7 +268,7 @@ fn a_live_change_overtakes_a_resync() {
         fleet.hosts[0].send(|out| out.update(&layout("/t"), &update));
     }
 
-    fleet.hosts[0].report_counts(2_999, 0, 2);
+    fleet.hosts[0].report_requests(2_999, 2);
     fleet.advance(TICK_INTERVAL);
     assert_eq!(
         [
@@ -267,24 +284,31 @@ mod slow {
 
     #[test]
     fn traffic_follows_the_changes_and_not_the_100_000_keys() {
-        let mut fleet = Simulation::new(1, 100_000);
-        for key in 0..100_000 {
-            fleet.hosts[0].report_counts(key, 0, 1);
+        let key_count: u32 = 100_000;
+        let mut fleet = Simulation::new(1, key_count as usize);
+        for key in 0..key_count {
+            fleet.hosts[0].report_requests(key, 1);
         }
         fleet.advance(1_000);
-        assert!((0..100_000).all(|key| fleet.summed_requests(0, key) == 1));
-        let bytes_per_new_key = std::mem::take(&mut fleet.bytes_written) / 100_000;
+        assert!((0..key_count).all(|key| fleet.summed_requests(0, key) == 1));
+        let bytes_per_new_key = fleet.bytes_written / key_count as usize;
 
-        fleet.advance(10_000);
-        let idle_bytes_per_second = std::mem::take(&mut fleet.bytes_written) / 10;
+        let idle_seconds: u8 = 10;
+        fleet.bytes_written = 0;
+        fleet.advance(i64::from(idle_seconds) * 1_000);
+        let idle_bytes_per_second = fleet.bytes_written / usize::from(idle_seconds);
 
-        for _ in 0..100 {
-            for _ in 0..100 {
-                fleet.hosts[0].report_counts(fleet.rng.u32(..100_000), 0, 2);
+        let ticks = 100;
+        let changes_per_tick = 100;
+        fleet.bytes_written = 0;
+        for _ in 0..ticks {
+            for _ in 0..changes_per_tick {
+                let key = fleet.rng.u32(..key_count);
+                fleet.hosts[0].report_requests(key, 2);
             }
             fleet.advance(TICK_INTERVAL);
         }
-        let bytes_per_change = fleet.bytes_written / 10_000;
+        let bytes_per_change = fleet.bytes_written / (ticks * changes_per_tick);
         let records = fleet.records.len();
 
         println!(

@@ -11,6 +11,8 @@ use crate::agent::stick_tables::{
 const BYTES_OUT_CNT: u8 = 15;
 
 /// Sums entries of the data type `from` into a table of `to`. Each entry has its numbers and age.
+/// The numbers of a rate are the age of its current period, that period's count, and the previous
+/// period's count.
 fn sum_of<const N: usize>(
     from: StoredType,
     to: StoredType,
@@ -39,7 +41,8 @@ proptest! {
         percent in 0..=100_u64,
     ) {
         let sum = sum_of(RATE, RATE, &rates);
-        let delay = sum.valid_for.map_or(3 * PERIOD, u64::from) * percent / 100;
+        let validity = sum.valid_for.map_or(3 * PERIOD, u64::from); // then all rates have decayed
+        let delay = validity * percent / 100;
 
         let readings = rates.iter().map(|(numbers, age)| read_rate(numbers, age + delay));
         let expected: u64 = readings.sum();
@@ -57,13 +60,18 @@ fn a_rate_of_another_period_is_scaled() {
         ..RATE
     };
 
-    let sum = sum_of(short_rate, RATE, &[([500, 30, 40], 0)]);
+    let [period_age, current_count, previous_count] = [500, 30, 40];
+    let entry = ([period_age, current_count, previous_count], 0);
+
+    let sum = sum_of(short_rate, RATE, &[entry]);
     assert_eq!(read_rate(&sum.numbers, 0), 500);
 }
 
 #[test]
 fn a_rate_with_a_slightly_negative_age_counts() {
-    let sum = sum_of(RATE, RATE, &[([u32::MAX.into(), 3, 4], 0)]);
+    let minus_one_milli = u64::from(u32::MAX);
+
+    let sum = sum_of(RATE, RATE, &[([minus_one_milli, 3, 4], 0)]);
     assert_eq!(sum.numbers, [0, 3, 4]);
 }
 
