@@ -111,10 +111,10 @@ impl Envoy {
             add_unlisted_requests(connections, &file.pool);
         }
 
-        let is_loaded = self.pools.values().all(|file| file.pool.is_stable());
+        let are_all_stable = self.pools.values().all(|file| file.pool.is_stable());
         self.bridge
             .drain_tracker
-            .on_snapshot(snapshot, is_loaded, clock::now());
+            .on_snapshot(snapshot, are_all_stable, clock::now());
     }
 
     fn has_endpoint(&self, address: SocketAddr) -> bool {

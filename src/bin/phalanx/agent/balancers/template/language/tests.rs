@@ -570,7 +570,7 @@ async fn ten_thousand_backends_in_a_thousand_pools_are_within_the_limits() {
 #[test]
 fn the_pools_of_a_template_are_unknown_unless_it_explicitly_selects_them() {
     let joined = |names: BTreeSet<String>| names.into_iter().collect::<String>();
-    for (list, pools, compared) in [
+    for (list, pools, compared_pools) in [
         (
             "backends if (b.pool == \"a\" or \"b\" == b.pool) and not b.down",
             Some("ab"),
@@ -596,7 +596,7 @@ fn the_pools_of_a_template_are_unknown_unless_it_explicitly_selects_them() {
         let usage = Template::parse(&text).unwrap().usage;
 
         assert_eq!(usage.pools().map(joined).as_deref(), pools, "{list}");
-        assert_eq!(joined(usage.compared_pools), compared, "{list}");
+        assert_eq!(joined(usage.compared_pools), compared_pools, "{list}");
     }
 
     let text = "{% set all = backends %}{{ all | selectattr('pool', 'eq', 'a') }}{{ all }}";
