@@ -44,7 +44,9 @@ pub(super) struct LoadedPool {
 pub(super) struct ClusterGauges {
     /// The lines that count each cluster's endpoints: all, healthy, degraded and not yet checked.
     pub(super) membership: String,
+    /// The seconds since Envoy started.
     uptime: u64,
+    /// The number of hot restarts that have led to this process.
     epoch: u64,
     /// The server's state: 0 is live, 1 is draining, and higher values are stages of the start.
     /// Envoy updates this gauge and `parent_connections` every few seconds.
@@ -75,10 +77,10 @@ impl ClusterGauges {
     /// Whether the old process of a hot restart may still serve. The admin port does not show its
     /// requests.
     pub(super) fn may_have_parent(&self) -> bool {
-        let is_restarted = self.epoch > 0;
+        let is_hot_restarted = self.epoch > 0;
         let has_started = matches!(self.state, Some(STATE_LIVE | STATE_DRAINING));
         let is_parent_idle = has_started && self.parent_connections == Some(0);
-        is_restarted && !is_parent_idle
+        is_hot_restarted && !is_parent_idle
     }
 
     /// Whether these gauges come from the same process as the `earlier` ones.
@@ -201,6 +203,7 @@ fn parse_pools(
 
     let mut pools = BTreeMap::<_, LoadedPool>::new();
     for cluster in clusters.cluster_statuses {
+        // Envoy replaces colons in the names of its statistics.
         let name_in_stats = cluster.name.replace(':', "_");
         let has_checks = checked_clusters.contains(&name_in_stats);
 
@@ -230,15 +233,16 @@ fn add_host(pool: &mut LoadedPool, host: Host, has_checks: bool) {
     };
 
     let address = SocketAddr::new(ip, socket.port_value);
-    let endpoint = pool.endpoints.entry(address).or_insert(Endpoint {
+    let new_endpoint = Endpoint {
+        // This stays set only if every cluster shows the endpoint as draining.
         is_draining: true,
         zone: host.locality.zone,
         ..Endpoint::default()
-    });
+    };
+    let endpoint = pool.endpoints.entry(address).or_insert(new_endpoint);
     endpoint.open_requests += host.open;
 
-    // The clusters load a file one after the other. The endpoint is draining only once all of them
-    // show it so.
+    // The clusters load a file one after the other, so they may disagree for a moment.
     let health = host.health_status;
     if health.eds_health_status != "DRAINING" {
         endpoint.is_draining = false;
@@ -247,7 +251,8 @@ fn add_host(pool: &mut LoadedPool, host: Host, has_checks: bool) {
         endpoint.is_pending_removal = true;
     }
 
-    if has_checks && !health.pending_active_hc {
+    let has_check_result = has_checks && !health.pending_active_hc;
+    if has_check_result {
         // The endpoint is up if it passes the checks of any cluster.
         let is_up_in_other_cluster = endpoint.is_up == Some(true);
         endpoint.is_up = Some(is_up_in_other_cluster || !health.failed_active_health_check);

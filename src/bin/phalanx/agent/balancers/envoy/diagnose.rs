@@ -18,7 +18,8 @@ pub(in crate::agent::balancers) async fn diagnose(settings: &EnvoySettings) -> B
     let mut diagnosis = BalancerDiagnosis::default();
 
     let clusters = admin::read_cluster_configs(admin).await;
-    if admin.contains('/') {
+    let is_url = admin.contains('/');
+    if is_url {
         let warning = format!("admin = {admin:?} is a URL; write HOST:PORT");
         diagnosis.warnings.push(warning);
     } else {
@@ -79,8 +80,12 @@ fn diagnose_running(
 }
 
 fn has_existing_parent(path: &Path) -> bool {
-    path.parent()
-        .is_none_or(|dir| dir.as_os_str().is_empty() || dir.exists())
+    let Some(parent) = path.parent() else {
+        return true;
+    };
+
+    let is_working_dir = parent.as_os_str().is_empty();
+    is_working_dir || parent.exists()
 }
 
 fn pool_of(cluster: &Value) -> &Value {

@@ -18,6 +18,7 @@ pub(super) fn file_name(pool: &str) -> String {
     for byte in pool.bytes() {
         match byte {
             b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'_' => name.push(byte.into()),
+            // A leading dot is encoded, so that no name is hidden or begins with `..`.
             b'.' if !name.is_empty() => name.push('.'),
             byte => {
                 let _ = write!(name, "%{byte:02X}");

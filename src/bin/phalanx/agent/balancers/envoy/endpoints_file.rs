@@ -1,4 +1,6 @@
 //! Keeps the EDS file of one pool up to date.
+//!
+//! A verdict is the fleet's decision that a backend is unhealthy.
 
 use std::{io, net::SocketAddr, path::Path};
 
@@ -15,7 +17,7 @@ pub(super) struct PoolFile {
     pub(super) name: String,
     pub(super) file: GeneratedFile,
     pub(super) pool: EnvoyPool,
-    /// The reason why the file does not follow the fleet.
+    /// The reason why the file on disk differs from the fleet's desired state.
     pub(super) difference: Option<String>,
 }
 
@@ -29,7 +31,8 @@ impl PoolFile {
         }
     }
 
-    /// Renders the file again. Returns the reason why it does not follow the fleet, if it does not.
+    /// Renders the file again. Returns the reason why the file on disk still differs from the
+    /// fleet's desired state, if it does.
     pub(super) fn write(
         &mut self,
         node: &LocalNode,
@@ -39,6 +42,7 @@ impl PoolFile {
         let shares_health = node.shared_pools.contains(&self.name);
         let serving = self.pool.serving_backends(shares_health);
 
+        // An agent that only observes writes nothing, and reports what it would change.
         if node.fleet.is_observing() {
             let contents = eds::format_file(&self.name, &serving, &DrainingEndpoints::new());
             let on_disk = self.file.read()?;
@@ -48,6 +52,7 @@ impl PoolFile {
             return Ok(Some(format!("the agent would write {path}")));
         }
 
+        // A file that the agent did not write is not replaced by one without endpoints.
         if self.file.is_foreign() && !self.has_addressed_backend() {
             return Ok(Some(format!(
                 "{path} is not the agent's, and stays until its pool has a backend"
@@ -56,7 +61,8 @@ impl PoolFile {
 
         // The neutral file has the endpoints that the pool would have without the fleet's verdicts.
         let without_verdicts = self.pool.backends_without_verdicts();
-        if without_verdicts.len() > serving.len() {
+        let has_excluded_backends = without_verdicts.len() > serving.len();
+        if has_excluded_backends {
             let neutral =
                 eds::format_file(&self.name, &without_verdicts, &DrainingEndpoints::new());
             self.file.set_neutral(Some(neutral.as_bytes()))?;

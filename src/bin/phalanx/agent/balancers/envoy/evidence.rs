@@ -1,6 +1,7 @@
 //! Gathers the evidence on each backend from Envoy's endpoints and its sockets.
 //!
-//! The result is the backend's `Gate`: whether a new request to it can begin.
+//! The result is the backend's `Gate`: whether a new request to it can begin. A backend is *listed*
+//! if it is in the fleet's shared list of backends.
 
 use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
@@ -41,7 +42,8 @@ impl Envoy {
         }
 
         let is_drain_waiting = self.bridge.drain_poll_delay().is_some();
-        if is_drain_waiting || self.bridge.drain_tracker.ledger.has_history() {
+        let ledger_may_shrink = self.bridge.drain_tracker.ledger.has_history();
+        if is_drain_waiting || ledger_may_shrink {
             self.take_snapshot();
         }
 
@@ -59,6 +61,7 @@ impl Envoy {
             }
 
             if file.pool.loaded.has_cluster {
+                // The backends that have left their pools share one gate: the worst of any pool.
                 let gate = self.gate(file, None, problem.as_ref());
                 report.former_gate = report.former_gate.max(gate);
             }
@@ -101,8 +104,9 @@ impl Envoy {
     fn take_snapshot(&mut self) {
         self.processes.refresh(&self.settings.endpoints);
         let mut snapshot = self.processes.snapshot().unwrap_or_default();
-        let is_process_missing = self.processes.has_no_candidate();
-        snapshot.hidden_reason = is_process_missing.then(|| NO_PROCESS_MESSAGE.into());
+        if self.processes.has_no_candidate() {
+            snapshot.hidden_reason = Some(NO_PROCESS_MESSAGE.into());
+        }
 
         // Envoy keeps idle connections to its endpoints, so its own counters replace their sockets.
         let connections = &mut snapshot.open;
@@ -181,7 +185,9 @@ impl Envoy {
 
         // While Envoy has an endpoint at the address, its counters replace the sockets.
         let address = backend.and_then(|backend| backend.address);
-        if sees_sockets && !address.is_some_and(|address| self.has_endpoint(address)) {
+        let is_counted_by_sockets =
+            sees_sockets && !address.is_some_and(|address| self.has_endpoint(address));
+        if is_counted_by_sockets {
             Gate::Closed
         } else {
             Gate::Unproven(COUNTERS_ONLY_MESSAGE.into())
@@ -214,7 +220,8 @@ fn add_check_result(
     };
 
     // The result is shared for all pools of the backend, so it fails only if it does in each.
-    if is_up || !report.check_results.contains_key(&backend.name) {
+    let is_first_result = !report.check_results.contains_key(&backend.name);
+    if is_up || is_first_result {
         let reason = if is_up {
             "its health checks pass"
         } else {
@@ -235,7 +242,8 @@ fn add_check_result(
     }
 }
 
-/// Adds the reason why Envoy sends no requests to a backend that has no order, if it sends none.
+/// Adds the reason why Envoy sends no requests to a backend, if it sends none although no order
+/// (such as a drain) excludes the backend.
 fn add_unused(report: &mut BalancerReport, file: &PoolFile, backend: &DesiredBackend) {
     if backend.is_ordered() {
         return;

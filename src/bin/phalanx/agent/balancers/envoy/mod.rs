@@ -5,7 +5,8 @@
 //! `evidence` reports which backends Envoy may still use.
 //!
 //! A verdict is the fleet's decision that a backend is unhealthy. To lift the verdicts is to write
-//! the files as they would be without any.
+//! the files as they would be without any. An order, such as a drain, excludes a backend regardless
+//! of its health.
 
 mod admin;
 mod diagnose;
@@ -104,7 +105,8 @@ struct Envoy {
 
 pub(super) async fn run(bridge: Bridge, settings: EnvoySettings) {
     let mut envoy = Envoy::new(bridge, settings);
-    let write_error = envoy.create_missing_files().err().map(describe_write_error);
+    let write_result = envoy.create_missing_files();
+    let write_error = write_result.err().map(describe_write_error);
     envoy.bridge.log_error(write_error);
 
     // Envoy is read before the first write. Otherwise a restart of the agent would briefly lift the
@@ -124,7 +126,8 @@ pub(super) async fn run(bridge: Bridge, settings: EnvoySettings) {
         }
     }
 
-    let write_error = envoy.lift_verdicts().err().map(describe_write_error);
+    let write_result = envoy.lift_verdicts();
+    let write_error = write_result.err().map(describe_write_error);
     envoy.bridge.log_error(write_error);
 }
 
@@ -182,12 +185,11 @@ impl Envoy {
 
         // This is `None` while the fleet's state is unknown.
         let has_fleet_changed = self.bridge.refresh();
-        let write_result = match has_fleet_changed {
-            Some(has_changed) => self.update_files(has_changed),
-            None if self.bridge.is_stale() => self.lift_verdicts().map(|()| false),
-            None => Ok(false),
-        };
-        let is_unchanged = has_fleet_changed == Some(false) && matches!(write_result, Ok(false));
+        let write_result = self.write_files(has_fleet_changed);
+
+        let is_fleet_unchanged = has_fleet_changed == Some(false);
+        let are_files_unchanged = matches!(write_result, Ok(false));
+        let is_unchanged = is_fleet_unchanged && are_files_unchanged;
         let write_error = write_result.err().map(describe_write_error);
 
         let has_query = !queries.is_empty();
@@ -196,7 +198,8 @@ impl Envoy {
                 self.has_responded = true;
 
                 let has_changed = !is_unchanged || has_read_endpoints;
-                if has_changed || self.bridge.drain_poll_delay().is_some() {
+                let needs_report = has_changed || self.bridge.drain_poll_delay().is_some();
+                if needs_report {
                     self.report(write_error.as_deref());
                 }
                 None
@@ -207,7 +210,21 @@ impl Envoy {
         self.bridge.log_error(write_error.or(read_error));
     }
 
-    /// Renders the files that are out of date, and returns whether that has changed anything.
+    /// Follows the fleet's state if it is known, and lifts the verdicts if it has long been
+    /// unknown. Returns whether the status of a file has changed.
+    fn write_files(&mut self, has_fleet_changed: Option<bool>) -> io::Result<bool> {
+        if let Some(has_changed) = has_fleet_changed {
+            return self.update_files(has_changed);
+        }
+
+        if self.bridge.is_stale() {
+            self.lift_verdicts()?;
+        }
+        Ok(false)
+    }
+
+    /// Renders the files that are out of date, and returns whether the status of one has changed:
+    /// its difference from the desired state, or whether Envoy has loaded it.
     fn update_files(&mut self, has_fleet_changed: bool) -> io::Result<bool> {
         if has_fleet_changed {
             self.assign_backends();
@@ -217,7 +234,8 @@ impl Envoy {
         let needed_render = self.needs_render;
         self.needs_render = true;
 
-        // Envoy's own counter is needed where the sockets cannot show an endpoint's requests.
+        // Envoy's own counter is needed where the sockets cannot show an endpoint's requests. An
+        // Envoy that has not responded has no requests to count.
         let sees_sockets = matches!(self.processes, EnvoyProcesses::Visible(_));
         let is_uncountable =
             |address: &SocketAddr| !sees_sockets || self.partly_ordered_addresses.contains(address);
@@ -371,6 +389,7 @@ mod tests {
         let cluster = Cluster::new(Config::default()).unwrap();
         let fleet = Fleet::attach(&cluster).unwrap();
         let names = Names::new(&fleet);
+        let (_, shutdown) = watch::channel(false);
         let node = LocalNode {
             files_pending: watch::Sender::default(),
             final_poll: watch::Sender::default(),
@@ -383,7 +402,7 @@ mod tests {
             shared_pools: Arc::default(),
             inboxes: Arc::default(),
             health_changes: Arc::default(),
-            shutdown: watch::channel(false).1,
+            shutdown,
         };
 
         let settings = EnvoySettings {

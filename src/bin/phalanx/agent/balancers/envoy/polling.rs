@@ -34,13 +34,14 @@ const FAST_READ_INTERVAL_PER_ENDPOINT: Duration = Duration::from_micros(220);
 /// since the last change, divided by this number.
 const UNSTABLE_WAIT_DIVISOR: u32 = 8;
 
-/// Until the endpoints and the fleet's state are known, the agent polls this many times as often as
-/// it otherwise reads the gauges.
+/// Until the endpoints and the fleet's state are known, the interval between two reads of the
+/// gauges is divided by this factor.
 const STARTUP_POLL_SPEEDUP: u32 = 4;
 
 impl Envoy {
     /// Reads the gauges, and the endpoints if their interval has passed. Returns whether it has
-    /// read the endpoints.
+    /// read the endpoints. `has_query` is set if a query for the backends' open requests is
+    /// waiting.
     pub(super) async fn read_admin_port(&mut self, has_query: bool) -> io::Result<bool> {
         let admin = &self.settings.admin;
         let gauges = ClusterGauges::read(admin).await?;
@@ -52,7 +53,8 @@ impl Envoy {
             self.membership_at_read.clear();
         }
 
-        if self.read_at.is_none() || !is_same_process {
+        let is_first_read = self.read_at.is_none() || !is_same_process;
+        if is_first_read {
             self.processes.refresh(&self.settings.endpoints);
             self.changed_at = clock::now();
         } else if !self.is_read_due() {
@@ -112,7 +114,8 @@ impl Envoy {
         let idle_interval =
             GAUGES_INTERVAL_BASE + multiply(GAUGES_INTERVAL_PER_CLUSTER, self.pools.len());
         let delay = self.bridge.drain_poll_delay().unwrap_or(idle_interval);
-        let delay_min = poll_interval(0);
+        let no_backends = 0;
+        let delay_min = poll_interval(no_backends);
         delay.min(self.read_interval()).max(delay_min)
     }
 }

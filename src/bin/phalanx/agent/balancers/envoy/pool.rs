@@ -5,7 +5,8 @@
 //! cookies reach all others too. The exception is an endpoint whose requests only Envoy can count:
 //! it stays as `DRAINING` until its last one ends.
 //!
-//! The fleet's verdicts remove an endpoint only if another endpoint remains.
+//! A verdict is the fleet's decision that a backend is unhealthy. Verdicts remove an endpoint only
+//! if another endpoint remains.
 
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 
@@ -57,12 +58,12 @@ impl EnvoyPool {
         // not yet reported whether it checks the cluster.
         let is_unchecked = self.loaded.has_cluster && !self.loaded.has_health_checks;
 
-        // Envoy leaves out an endpoint that fails its checks, and would stop checking it if it were
-        // missing from the file.
+        // An endpoint that fails Envoy's own checks stays in the file. Envoy sends it no requests
+        // anyway, and would stop checking it if it were missing.
         let endpoint = self.loaded_endpoint(backend);
         let is_up = endpoint.and_then(|endpoint| endpoint.is_up);
-
         let fails_envoy_checks = is_up == Some(false);
+
         let follows_fleet = is_unchecked || (shares_health && !fails_envoy_checks);
         let is_checked_by_agent = backend.verdict.is_selected;
         backend.is_unhealthy() && (follows_fleet || is_checked_by_agent)
@@ -84,26 +85,25 @@ impl EnvoyPool {
         serving: &[&DesiredBackend],
         needs_envoy_counter: impl Fn(&SocketAddr) -> bool,
     ) -> DrainingEndpoints {
-        let counted_by_envoy = self
-            .written
-            .iter()
-            .filter(|(address, is_serving)| !**is_serving || needs_envoy_counter(address))
-            .map(|(address, _)| *address);
+        let mut draining = DrainingEndpoints::new();
+
+        // An endpoint that is already draining stays so until its last request has ended.
+        for (&address, &is_serving) in &self.written {
+            let must_drain = !is_serving || needs_envoy_counter(&address);
+            if must_drain && !self.is_drained(address) {
+                draining.insert(address, self.loaded_zone(address));
+            }
+        }
 
         // Without `ignore_health_on_host_removal`, only the `DRAINING` status stops the requests to
         // an endpoint that Envoy keeps.
-        let pending_removal = self
-            .loaded
-            .endpoints
-            .iter()
-            .filter(|(_, endpoint)| endpoint.is_pending_removal && !endpoint.is_draining)
-            .map(|(address, _)| *address);
+        for (&address, endpoint) in &self.loaded.endpoints {
+            let must_drain = endpoint.is_pending_removal && !endpoint.is_draining;
+            if must_drain && !self.is_drained(address) {
+                draining.insert(address, self.loaded_zone(address));
+            }
+        }
 
-        let mut draining: DrainingEndpoints = counted_by_envoy
-            .chain(pending_removal)
-            .filter(|address| !self.is_drained(*address))
-            .map(|address| (address, self.loaded_zone(address)))
-            .collect();
         for address in serving.iter().filter_map(|backend| backend.address) {
             draining.remove(&address);
         }
@@ -147,11 +147,13 @@ impl EnvoyPool {
     /// Assumes that the file has the endpoints that Envoy has loaded. An earlier run of the agent
     /// wrote it.
     pub(super) fn adopt_loaded(&mut self) {
-        let endpoints = self.loaded.endpoints.iter();
-        self.written = endpoints
-            .filter(|(_, endpoint)| !endpoint.is_pending_removal)
-            .map(|(address, endpoint)| (*address, !endpoint.is_draining))
-            .collect();
+        self.written.clear();
+        for (&address, endpoint) in &self.loaded.endpoints {
+            if !endpoint.is_pending_removal {
+                let is_serving = !endpoint.is_draining;
+                self.written.insert(address, is_serving);
+            }
+        }
     }
 
     /// Clears the endpoints after Envoy has stopped.
@@ -201,9 +203,14 @@ impl EnvoyPool {
     /// can reach an endpoint that Envoy keeps.
     pub(super) fn is_closed(&self, backend: &DesiredBackend) -> bool {
         let is_unloaded = self.omitted_backends.get(&backend.name) == Some(&true);
-        is_unloaded
-            && self.loaded.has_cluster
-            && self.loaded_endpoint(backend).is_none_or(is_retired)
+        if !is_unloaded || !self.loaded.has_cluster {
+            return false;
+        }
+
+        match self.loaded_endpoint(backend) {
+            Some(endpoint) => is_retired(endpoint),
+            None => true,
+        }
     }
 
     /// Whether no cluster reads the file, or else Envoy has loaded it and no endpoint is draining.
@@ -245,6 +252,8 @@ impl EnvoyPool {
     }
 }
 
+/// Whether a backend has an address, and neither an order (such as a drain) nor a weight of 0
+/// excludes it.
 fn can_serve(backend: &DesiredBackend) -> bool {
     !backend.is_ordered() && backend.weight != Some(0) && backend.address.is_some()
 }

@@ -28,7 +28,10 @@ pub(super) enum EnvoyProcesses {
 impl EnvoyProcesses {
     /// Searches the host for the processes that watch `dir`.
     pub(super) fn refresh(&mut self, dir: &Path) {
-        let inode = fs::metadata(dir).map(|dir| dir.ino()).unwrap_or_default();
+        let inode = fs::metadata(dir)
+            .map(|metadata| metadata.ino())
+            .unwrap_or_default();
+        // The `fdinfo` file of an inotify descriptor has this field for each watched inode.
         let inode_field = format!(" ino:{inode:x} ");
 
         let mut watchers = Vec::new();

@@ -73,14 +73,18 @@ pub(super) fn is_starting(process: HostProcess, target: &Path) -> bool {
         return false;
     }
 
-    let inclusion = inclusion(process, target);
-    !matches!(inclusion, Inclusion::Copy | Inclusion::Absent)
+    let is_target_unused = matches!(
+        inclusion(process, target),
+        Inclusion::Copy | Inclusion::Absent
+    );
+    !is_target_unused
 }
 
 /// Finds the configuration that a process names in the `arguments` of its command line.
 fn find_config(process: HostProcess, arguments: &[String]) -> Option<NginxConfig> {
     let working_dir = fs::read_link(process.path("cwd")).unwrap_or_default();
-    let prefix = working_dir.join(option_value(arguments, "-p").unwrap_or(""));
+    let prefix_option = option_value(arguments, "-p").unwrap_or("");
+    let prefix = working_dir.join(prefix_option);
     let binary = fs::read_link(process.path("exe")).unwrap_or_default();
     let beside_binary = binary.with_file_name("../conf/nginx.conf");
 
@@ -93,6 +97,7 @@ fn find_config(process: HostProcess, arguments: &[String]) -> Option<NginxConfig
         ],
     };
 
+    // The process may see other files than the agent does, as in a container.
     let mut root = process.path("root");
     if !root.exists() {
         root = "/".into();

@@ -142,7 +142,9 @@ impl TemplateSettings {
     /// The reason why the agent can never know whether the balancer has loaded a file, if there is
     /// one.
     pub(super) fn no_evidence_reason(&self) -> Option<String> {
-        if self.command.is_some() || self.loaded.is_some() || self.is_nginx() {
+        let has_evidence_source =
+            self.command.is_some() || self.loaded.is_some() || self.is_nginx();
+        if has_evidence_source {
             return None;
         }
 
@@ -199,7 +201,8 @@ impl TemplateSettings {
             diagnosis.errors.push(mounts::remedy(&self.target));
         }
 
-        if self.command.is_some() || self.loaded.is_some() {
+        let expects_balancer = self.command.is_some() || self.loaded.is_some();
+        if expects_balancer {
             diagnosis.errors.extend(snapshot.hidden_reason);
         } else {
             // Perhaps no balancer reads the file.

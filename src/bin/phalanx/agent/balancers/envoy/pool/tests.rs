@@ -31,11 +31,11 @@ fn set_listed(pool: &mut EnvoyPool, states: &[BackendState]) {
 fn write(pool: &mut EnvoyPool, needs_envoy_counter: bool) -> Vec<i32> {
     let serving = pool.serving_backends(SHARED_HEALTH);
     let draining = pool.draining_endpoints(&serving, |_| needs_envoy_counter);
-    let serving = serving
+    let serving_addresses = serving
         .iter()
         .filter_map(|backend| backend.address)
         .collect();
-    pool.set_written(serving, draining);
+    pool.set_written(serving_addresses, draining);
 
     let mut ports = Vec::new();
     for (address, &is_serving) in &pool.written {
@@ -96,7 +96,7 @@ fn a_draining_backend_is_removed_immediately_and_closed_after_two_responses() {
 
     // Envoy still has the endpoint in its first response.
     respond(&mut pool, add_first_endpoint);
-    for _ in 0..2 {
+    for _ in 0..MATCHING_RESPONSES_MIN {
         assert!(!is_closed(&pool));
         respond(&mut pool, |_| {});
     }
@@ -118,6 +118,7 @@ fn a_draining_backend_is_removed_immediately_and_closed_after_two_responses() {
 fn an_endpoint_that_only_envoy_can_count_stays_until_its_last_request_has_ended() {
     let mut pool = draining_pool();
 
+    // The first 0 proves nothing, because Envoy has not yet loaded the file.
     for open_requests in [0, 1, 1, 0] {
         assert_eq!(write(&mut pool, ONLY_ENVOY_COUNTS), [-1, 2]);
         respond(&mut pool, |loaded| {
@@ -137,12 +138,12 @@ fn an_endpoint_that_envoy_keeps_for_its_checks_is_marked_as_draining() {
         first_endpoint(loaded).is_pending_removal = true;
     });
 
-    for _ in 0..2 {
+    for _ in 0..MATCHING_RESPONSES_MIN {
         assert_eq!(write(&mut pool, KERNEL_COUNTS), [-1, 2]);
         respond(&mut pool, |_| {});
     }
 
-    for _ in 0..2 {
+    for _ in 0..MATCHING_RESPONSES_MIN {
         assert_eq!(write(&mut pool, KERNEL_COUNTS), [2]);
         respond(&mut pool, |loaded| {
             *first_endpoint(loaded) = Endpoint {

@@ -16,7 +16,8 @@ pub(in super::super) struct BackendUsage {
     pub(crate) named_backends: BTreeSet<String>,
     /// The names that the template compares a backend's pool with.
     pub(crate) compared_pools: BTreeSet<String>,
-    /// For each use of `backends` as a list, the pools that it is known to be limited to.
+    /// For each use of `backends` as a list, the pools that it is limited to; `None` if no limit is
+    /// known.
     list_pools: Vec<Option<BTreeSet<String>>>,
     /// Whether the template looks up a backend by name.
     has_lookup: bool,
@@ -74,6 +75,7 @@ impl BackendUsage {
         for index in 0..run.len() {
             match &run[index..] {
                 [TagToken::Word("revision"), ..] => self.reads_revision = true,
+                // A lookup by name, as in `backends["web-1"]`.
                 [
                     TagToken::Word("backends"),
                     key @ TagToken::Group('[', inner),
@@ -82,6 +84,7 @@ impl BackendUsage {
                     self.has_lookup = true;
                     self.named_backends.extend(key.field().map(Into::into));
                 }
+                // Any other use of `backends` treats it as a list.
                 [TagToken::Word("backends"), filters @ ..] => {
                     // The loop's condition applies only if this is the list that it iterates over.
                     let list_start = run[index..].as_ptr();

@@ -111,8 +111,8 @@ impl RowTable {
     }
 }
 
-/// A flag that the parts of a backend share in one loop. It is set once the loop has visited one of
-/// them.
+/// A flag that the parts of a backend (one for each of its pools) share in one loop. It is set once
+/// the loop has visited one of them.
 pub(super) type VisitedFlag = Arc<AtomicBool>;
 
 /// A backend in some of its pools.
@@ -187,7 +187,8 @@ impl BackendItem {
 
     /// Combines both items into one, if `part` is another part of this backend.
     pub(super) fn merged_with(&self, part: &Self) -> Option<Self> {
-        let is_other_part = self.first_row == part.first_row && !self.rows.contains(&part.rows[0]);
+        let is_same_backend = self.first_row == part.first_row;
+        let is_other_part = is_same_backend && !self.rows.contains(&part.rows[0]);
         if !is_other_part {
             return None;
         }
@@ -219,7 +220,8 @@ impl BackendItem {
         let rows = self.rows.iter().map(|row| &self.table.rows[*row]);
         let down_rows = rows.filter(|row| row.is_down);
 
-        // A row that is down for another reason, such as a drain, outranks an unhealthy one.
+        // A row that is down for another reason, such as a drain, outranks an unhealthy one:
+        // `false` is the smaller key.
         let worst = down_rows.min_by_key(|row| row.is_unhealthy);
         worst.unwrap_or_else(|| self.primary_row())
     }

@@ -58,6 +58,7 @@ pub(super) fn retained_gaps(text: &str, tags: &[Tag<'_>]) -> Vec<Range<usize>> {
 
         if let Some(tag) = tag_after {
             let prints_value = tag.open.starts_with("{{");
+            // A `-` or `+` for white space control makes a delimiter longer.
             let controls_white_space =
                 tag.open.len() > DELIMITER_LEN || tag.close.len() > DELIMITER_LEN;
             if prints_value || controls_white_space {
@@ -88,17 +89,22 @@ fn trimmed(
 }
 
 impl Line {
-    /// Ends the line at an offset in the last of these gaps, and cuts it out of them unless it is
-    /// retained or has no tag.
+    /// Ends the line at the offset `end`, which is in the last of these gaps. Removes the line's
+    /// text from the gaps, unless the line is retained or has no tag.
     fn finish(&self, gaps: &mut [Range<usize>], end: usize) {
-        if !self.is_retained
-            && let [first, between @ .., last] = &mut gaps[self.first_gap..]
-        {
-            first.end = self.start;
-            for gap in between {
-                gap.end = gap.start;
-            }
-            last.start = end;
+        if self.is_retained {
+            return;
         }
+
+        // A line without a tag lies within a single gap.
+        let [first, between @ .., last] = &mut gaps[self.first_gap..] else {
+            return;
+        };
+
+        first.end = self.start;
+        for gap in between {
+            gap.end = gap.start;
+        }
+        last.start = end;
     }
 }

@@ -9,6 +9,7 @@ use std::{borrow::Cow, fmt::Write as _};
 
 /// The mark of the byte 0.
 const FIRST_MARK: u32 = 0x0010_fe00;
+const UTF8_CHAR_LEN_MAX: usize = 4;
 
 /// Marks each byte that could keep a value from being a single word that is inert in a
 /// configuration file, shell command or path.
@@ -36,16 +37,19 @@ pub(super) fn undo_marks(text: &str) -> Cow<'_, str> {
 
     let mut bytes = Vec::with_capacity(text.len());
     for c in text.chars() {
-        match marked_byte(c) {
-            Some(byte) => bytes.push(byte),
-            None => bytes.extend_from_slice(c.encode_utf8(&mut [0; 4]).as_bytes()),
+        if let Some(byte) = marked_byte(c) {
+            bytes.push(byte);
+        } else {
+            let mut buffer = [0; UTF8_CHAR_LEN_MAX];
+            let encoded = c.encode_utf8(&mut buffer);
+            bytes.extend_from_slice(encoded.as_bytes());
         }
     }
 
     String::from_utf8_lossy(&bytes).into_owned().into()
 }
 
-/// Splits a marked string after `len` bytes of its plain form.
+/// Splits a marked string after `len` bytes of its plain form, in which each mark is one byte.
 pub(super) fn split_at_plain(text: &str, mut len: usize) -> (&str, &str) {
     for (offset, c) in text.char_indices() {
         if len == 0 {

@@ -55,8 +55,9 @@ fn fleet_with_shared_backend() -> [TemplateRow; 3] {
 
 fn render(text: &str, rows: Vec<TemplateRow>) -> Result<String, String> {
     let template = Template::parse(text)?;
+    let (node, zone) = ("lb-1", "fra");
     template
-        .render(rows, "lb-1", "fra")
+        .render(rows, node, zone)
         .map_err(|error| error.message)
 }
 
@@ -558,13 +559,18 @@ async fn a_rendering_ends_at_its_timeout() {
 #[tokio::test(start_paused = true)]
 async fn ten_thousand_backends_in_a_thousand_pools_are_within_the_limits() {
     let (backend_count, pool_count) = (10_000, 1_000);
-    let rows = (0..backend_count)
-        .map(|n| row(&format!("b{n}"), &format!("p{}", n % pool_count), n))
-        .collect();
+    let mut rows = Vec::new();
+    for port in 0..backend_count {
+        let name = format!("b{port}");
+        let pool = format!("p{}", port % pool_count);
+        rows.push(row(&name, &pool, port));
+    }
     let text = "{% for p in backends | map(attribute='pool') | unique %}\n\
         {% for b in backends if b.pool == p %}\nserver {{ b.address }};\n{% endfor %}\n{% endfor %}";
 
-    assert_eq!(render(text, rows).unwrap().lines().count(), 10_000);
+    let output = render(text, rows).unwrap();
+
+    assert_eq!(output.lines().count(), usize::from(backend_count));
 }
 
 #[test]

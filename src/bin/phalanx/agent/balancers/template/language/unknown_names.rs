@@ -71,6 +71,7 @@ impl<'a> DeclaredNames<'a> {
         declared
     }
 
+    /// Records what a token declares, judging by the tokens that follow it.
     fn scan(&mut self, token: &TagToken<'a>, rest: &[TagToken<'a>]) {
         use TagToken::{Filter, Group, Sign, Word};
 
@@ -79,10 +80,13 @@ impl<'a> DeclaredNames<'a> {
         };
 
         match rest {
+            // A key, as in `namespace(sum=0)` or `{"a": 1}`.
             [Sign("=" | ":"), ..] => _ = self.keys.insert(word),
+            // An optional name, as in `x is defined` or `x | default(1)`.
             [Word("is"), Word("defined" | "undefined"), ..]
             | [Word("is"), Word("not"), Word("defined" | "undefined"), ..]
             | [Filter("default" | "d"), ..] => _ = self.optional_names.insert(word),
+            // An optional field in a string, as in `selectattr("x", "defined")`.
             [Sign(","), argument, ..] if marks_optional(argument) => {
                 self.optional_names.insert(word);
             }
@@ -240,7 +244,9 @@ fn word_error(
     }
 
     let follows_is = matches!(before, [.., Word("is")] | [.., Word("is"), Word("not")]);
-    if follows_is && name != "not" && !is_test(&environment.empty_state(), name) {
+    // In `is not defined`, the name of the test follows the `not`.
+    let is_test_name = follows_is && name != "not";
+    if is_test_name && !is_test(&environment.empty_state(), name) {
         return Some(format!(
             "there is no test {name:?}; see docs/template-language.md"
         ));

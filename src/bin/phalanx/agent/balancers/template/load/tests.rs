@@ -3,6 +3,7 @@
 use super::*;
 
 const SECOND: Duration = Duration::from_secs(1);
+const GRACE_PERIOD: Duration = SECOND;
 /// The process id of an nginx worker from before the reload.
 const OLD_WORKER: u32 = 7;
 /// The values of `is_stale`: whether the file on disk has other contents.
@@ -20,7 +21,9 @@ fn loaded_file() -> (FileLoad, Instant) {
     assert!(load.is_untried());
     assert!(load.is_live("any"));
 
-    load.on_reload_requested("ab".into(), BTreeSet::new(), Duration::ZERO, now);
+    let no_old_workers = BTreeSet::new();
+    let no_grace_period = Duration::ZERO;
+    load.on_reload_requested("ab".into(), no_old_workers, no_grace_period, now);
     load.on_inspection(Ok(()), now);
     load.on_inspection(Ok(()), now);
     load.set_file_backends(Some(names(&["a", "b"])));
@@ -34,13 +37,13 @@ fn loaded_file() -> (FileLoad, Instant) {
 fn a_backend_is_live_until_an_inspection_after_the_evidence_and_the_grace_period() {
     let (mut load, now) = loaded_file();
     load.add_live_backends(names(&["b", "c"]));
-    load.on_reload_requested("bc".into(), [OLD_WORKER].into(), SECOND, now);
+    load.on_reload_requested("bc".into(), [OLD_WORKER].into(), GRACE_PERIOD, now);
 
     for (evidence, inspected_at) in [
         (Err(String::new()), now),
         (Ok(()), now),
-        (Ok(()), now + SECOND / 2),
-        (Ok(()), now + SECOND),
+        (Ok(()), now + GRACE_PERIOD / 2),
+        (Ok(()), now + GRACE_PERIOD),
     ] {
         assert!(load.is_in_progress());
         assert!(load.is_live("a"));
@@ -57,7 +60,7 @@ fn a_backend_is_live_until_an_inspection_after_the_evidence_and_the_grace_period
 #[test]
 fn no_second_reload_begins_while_nginx_replaces_its_workers() {
     let (mut load, now) = loaded_file();
-    load.on_reload_requested("b".into(), [OLD_WORKER].into(), SECOND, now);
+    load.on_reload_requested("b".into(), [OLD_WORKER].into(), GRACE_PERIOD, now);
     assert!(!load.is_reload_due("c", FILE_DIFFERS, now));
     assert!(!load.needs_no_reload());
 
@@ -71,13 +74,14 @@ fn a_rejected_file_is_reloaded_again_and_stays_an_error_until_it_is_loaded() {
     let (mut load, mut now) = loaded_file();
 
     for backoff_secs in [1, 2, 4] {
-        load.on_reload_requested("b".into(), [OLD_WORKER].into(), SECOND, now);
+        load.on_reload_requested("b".into(), [OLD_WORKER].into(), GRACE_PERIOD, now);
         now += LOAD_TIMEOUT;
         load.on_inspection(Err("rejected".into()), now);
         assert_eq!(load.failure_reason().unwrap(), "rejected");
 
         now += SECOND * backoff_secs;
-        assert!(!load.is_reload_due("b", FILE_MATCHES, now - SECOND / 2));
+        let just_before = now - SECOND / 2;
+        assert!(!load.is_reload_due("b", FILE_MATCHES, just_before));
         assert!(load.is_reload_due("b", FILE_MATCHES, now));
     }
 
