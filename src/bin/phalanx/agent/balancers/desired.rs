@@ -81,14 +81,14 @@ impl DesiredState {
 
     pub(super) fn update(&mut self, view: &BackendView, node: &LocalNode) {
         let name = &view.name;
-        let (address, is_pending) = node.names.address_for(view);
+        let (address, is_lookup_pending) = node.names.address_for(view);
         let mut desired = DesiredBackend::new(view, address, &node.cluster.node_id(), &node.checks);
         self.track_closing(view, &mut desired);
 
         let is_volatile =
             desired.host.is_some() || desired.verdict.fails_for_fleet || view.health.fails_open;
         set_membership(&mut self.volatile, name, is_volatile);
-        set_membership(&mut self.unresolved, name, is_pending);
+        set_membership(&mut self.unresolved, name, is_lookup_pending);
 
         self.draining.remove(name);
         if let Some(id) = order_id(view) {

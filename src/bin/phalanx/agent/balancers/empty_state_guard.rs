@@ -50,11 +50,11 @@ impl EmptyStateGuard {
     pub(super) fn admit(&mut self, cluster: &Cluster, has_orders: bool) -> bool {
         let state_type = BuiltIn::AgentMarker.state_type();
         let key = "had-orders";
-        let is_recorded = cluster.get(&state_type, key).is_some();
-        let is_marked = self.marker.exists();
+        let has_marker_record = cluster.get(&state_type, key).is_some();
+        let has_marker_file = self.marker.exists();
 
-        if self.is_inherited && is_marked {
-            if !has_orders && !is_recorded {
+        if self.is_inherited && has_marker_file {
+            if !has_orders && !has_marker_record {
                 self.on_empty_cluster();
                 return false;
             }
@@ -69,13 +69,13 @@ impl EmptyStateGuard {
         self.is_inherited = false;
 
         // Failed writes are repeated at the next poll.
-        if has_orders && !is_recorded {
+        if has_orders && !has_marker_record {
             let _ = cluster.broadcast(state_type, key, &true);
         }
-        if has_orders && !is_marked {
+        if has_orders && !has_marker_file {
             let _ = files::create_marker(&self.marker);
         }
-        if !has_orders && is_marked {
+        if !has_orders && has_marker_file {
             let _ = files::remove(&self.marker);
         }
 

@@ -56,17 +56,17 @@ pub(super) fn namespace_connections(
 /// Reads the tables of the network namespaces of these processes.
 fn read_tables(processes: &[HostProcess]) -> io::Result<BTreeSet<UpstreamConnection>> {
     let mut open = BTreeSet::new();
-    let mut seen = BTreeSet::new();
+    let mut read_namespaces = BTreeSet::new();
 
     for process in processes {
         let namespace = fs::read_link(process.path("ns/net")).ok();
-        if seen.contains(&namespace) {
+        if read_namespaces.contains(&namespace) {
             continue;
         }
 
         match read_namespace(*process, &mut open) {
             Ok(()) => {
-                seen.insert(namespace);
+                read_namespaces.insert(namespace);
             }
             // Workers come and go, and one that has ended has no connections.
             Err(_) if process.arguments().is_empty() => {}

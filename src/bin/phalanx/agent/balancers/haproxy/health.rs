@@ -48,8 +48,9 @@ impl SectionServer<'_> {
             .backend
             .filter(|backend| self.is_subject_of(backend))
             .map(|backend| &backend.verdict);
-        let is_selected = verdict.is_some_and(|verdict| verdict.is_selected);
-        let follows_fleet = is_shared || is_selected || !self.traffic.is_monitored(self.row);
+        let is_checked_by_agent = verdict.is_some_and(|verdict| verdict.is_selected);
+        let follows_fleet =
+            is_shared || is_checked_by_agent || !self.traffic.is_monitored(self.row);
         if !follows_fleet {
             return evidence;
         }

@@ -75,9 +75,9 @@ impl<'a> ReplyReader<'a> {
 
             let (name, traffic) = parse_traffic(&line, columns);
             // The statistics usually list the servers in the order of the rows.
-            let template = self.state.rows.get(self.state.traffic.len());
+            let similar_row = self.state.rows.get(self.state.traffic.len());
             let pool = line[0];
-            let server_id = shared_id(template, pool, name);
+            let server_id = shared_id(similar_row, pool, name);
             self.state.traffic.insert(server_id, traffic);
         }
 
@@ -118,11 +118,11 @@ impl<'a> ReplyReader<'a> {
             self.has_rows = line.starts_with(ROWS_TITLE);
             read_info_line(state, line);
         } else if let Some(mut row) = Row::parse(line) {
-            let template = self
+            let similar_row = self
                 .previous_rows
                 .get(state.rows.len())
                 .or(state.rows.last());
-            row.id = shared_id(template, row.pool(), row.name());
+            row.id = shared_id(similar_row, row.pool(), row.name());
             state.rows.push(row);
         }
     }
@@ -148,12 +148,12 @@ fn read_info_line(state: &mut RuntimeState, line: &str) {
 }
 
 /// Builds a server's id, and reuses the strings of the `template` row where they are equal.
-fn shared_id(template: Option<&Row>, pool: &str, name: &str) -> ServerId {
-    let Some(template) = template else {
+fn shared_id(similar_row: Option<&Row>, pool: &str, name: &str) -> ServerId {
+    let Some(similar_row) = similar_row else {
         return (pool.into(), name.into());
     };
 
-    let (template_pool, template_name) = &template.id;
+    let (template_pool, template_name) = &similar_row.id;
     (
         shared_str(template_pool, pool),
         shared_str(template_name, name),
