@@ -27,6 +27,7 @@ pub(super) struct UpstreamConnection {
 
 #[derive(Default)]
 pub(super) struct AddressLedger {
+    /// The current addresses of the backends in the fleet's shared list.
     listed: Addresses,
     /// The listed addresses, and the former ones that a process may still use.
     pub(super) known_addresses: Addresses,
@@ -97,6 +98,7 @@ impl AddressLedger {
 
     fn names_at_exactly(&self, address: SocketAddr) -> impl Iterator<Item = &String> {
         self.known_addresses
+            // The empty name sorts before all other entries of this address.
             .range((address, String::new())..)
             .take_while(move |(entry_address, _)| *entry_address == address)
             .map(|(_, name)| name)
@@ -104,7 +106,9 @@ impl AddressLedger {
 
     /// Whether a process snapshot could let the ledger forget something.
     pub(super) fn has_history(&self) -> bool {
-        self.known_addresses.len() > self.listed.len() || !self.owners.is_empty()
+        let has_former_addresses = self.known_addresses.len() > self.listed.len();
+        let has_connections = !self.owners.is_empty();
+        has_former_addresses || has_connections
     }
 
     /// The backends that have connections.
@@ -123,8 +127,9 @@ impl AddressLedger {
         has_entry || self.open_count(target) > 0
     }
 
-    /// The number of open connections to a backend or a scope. A connection does not show its pool,
-    /// so `pool/name` counts all connections to that name.
+    /// The number of open connections to a backend or a *scope*: a backend in one pool
+    /// (`pool/name`), or an address. A connection does not show its pool, so `pool/name` counts all
+    /// connections to that name.
     pub(super) fn open_count(&self, target: &str) -> u64 {
         let by_name = self.open_count_by_name(target).unwrap_or_default();
         let by_address = target

@@ -23,8 +23,8 @@ pub(super) async fn files_written(cluster: &Cluster, files_pending: &watch::Send
     let mut deadline = started_at + PEER_TIMEOUT;
 
     loop {
-        let result = timeout(POLL_INTERVAL, files_pending.closed()).await;
-        if result.is_ok() {
+        let are_files_written = timeout(POLL_INTERVAL, files_pending.closed()).await.is_ok();
+        if are_files_written {
             return;
         }
 

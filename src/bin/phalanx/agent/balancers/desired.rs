@@ -1,5 +1,8 @@
 //! Keeps the desired state of all backends for one driver, and rereads only the backends that have
 //! changed.
+//!
+//! An *order*, such as a drain, excludes a backend regardless of its health. A *verdict* is the
+//! fleet's decision that a backend is unhealthy.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -58,7 +61,8 @@ impl DesiredState {
     /// Returns the backends to read now.
     pub(super) fn take_stale(&mut self, fleet: &Fleet) -> BTreeSet<String> {
         let StaleBackends { mut names, is_all } = std::mem::take(&mut self.stale);
-        if is_all || self.volatile_read_at.is_none() {
+        let is_first_read = self.volatile_read_at.is_none();
+        if is_all || is_first_read {
             self.has_changed = true;
             names.extend(fleet.names());
             names.extend(self.backends.keys().cloned());
@@ -75,6 +79,7 @@ impl DesiredState {
             self.volatile_read_at = Some(clock::now());
         }
 
+        // The deadlines of these drains pass without a notification.
         names.extend(self.closing.keys().cloned());
         names
     }
@@ -85,8 +90,9 @@ impl DesiredState {
         let mut desired = DesiredBackend::new(view, address, &node.cluster.node_id(), &node.checks);
         self.track_closing(view, &mut desired);
 
-        let is_volatile =
-            desired.host.is_some() || desired.verdict.fails_for_fleet || view.health.fails_open;
+        let has_host_name = desired.host.is_some();
+        let depends_on_other_backends = desired.verdict.fails_for_fleet || view.health.fails_open;
+        let is_volatile = has_host_name || depends_on_other_backends;
         set_membership(&mut self.volatile, name, is_volatile);
         set_membership(&mut self.unresolved, name, is_lookup_pending);
 
@@ -130,10 +136,12 @@ impl DesiredState {
     fn track_closing(&mut self, view: &BackendView, desired: &mut DesiredBackend) {
         let previous = self.closing.remove(&view.name);
         let orders = view.drain.iter().flat_map(|drain| &drain.orders);
-        let Some(delay) = orders.filter_map(|order| order.drain.close_after).min() else {
+        let delays = orders.filter_map(|order| order.drain.close_after);
+        let Some(delay) = delays.min() else {
             return;
         };
 
+        // A changed delay counts from now.
         let since = match previous {
             Some((previous_delay, since)) if previous_delay == delay => since,
             _ => clock::now(),
@@ -175,7 +183,8 @@ mod tests {
         let mut state = DesiredState::default();
         let mut timeline = String::new();
 
-        for _ in 0..9 {
+        let expected = "..ssssscc";
+        for _ in 0..expected.len() {
             let mut desired = DesiredBackend {
                 state: BackendState::Draining,
                 ..DesiredBackend::default()
@@ -195,6 +204,6 @@ mod tests {
 
         // One letter per second: `s` once sticky clients are sent elsewhere, `c` once connections
         // are closed.
-        assert_eq!(timeline, "..ssssscc");
+        assert_eq!(timeline, expected);
     }
 }

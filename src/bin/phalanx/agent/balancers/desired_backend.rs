@@ -1,4 +1,7 @@
 //! The desired state of a backend, combined from the shared list and the fleet's tables.
+//!
+//! An *order*, such as a drain, excludes a backend regardless of its health. A pool's *floor* is
+//! the minimum that must remain of it; an order that would cross it is held back.
 
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 
@@ -49,7 +52,9 @@ pub(super) struct DesiredBackend {
     pub(super) is_sticky_time_over: bool,
     /// The drain's time for open connections is over.
     pub(super) is_closing: bool,
+    /// An order applies even if it takes the pool below its floor.
     pub(super) below_floor: bool,
+    /// The backend is new, and has passed no check.
     pub(super) awaits_check: bool,
     pub(super) verdict: Verdict,
 }
@@ -73,7 +78,9 @@ impl Verdict {
     fn new(view: &BackendView, local_id: &NodeId, checks: &[CheckSettings]) -> Self {
         let opinions = view.health.opinions.iter();
         let mut failing = opinions.filter(|report| report.health.status == HealthStatus::Unhealthy);
-        let first_failure: Option<&Health> = failing.clone().next().map(|report| &report.health);
+        let first_failing = failing.clone().next();
+        let first_failure: Option<&Health> = first_failing.map(|report| &report.health);
+        // A past report is from before an absence of its node, which has not checked since.
         let local_failure = failing.find(|report| report.node == *local_id && !report.is_past);
 
         let is_unhealthy = view.health.status == HealthStatus::Unhealthy;
@@ -104,13 +111,7 @@ impl DesiredBackend {
         checks: &[CheckSettings],
     ) -> Self {
         let entry = &view.entry;
-        let host_and_port = entry
-            .address
-            .as_ref()
-            .filter(|text| text.parse::<SocketAddr>().is_err());
-        let host = host_and_port
-            .and_then(|text| text.rsplit_once(':'))
-            .map(|(host, _port)| host.into());
+        let host = entry.address.as_deref().and_then(host_name);
 
         let hold = view.held.as_ref();
         let is_leaving = hold.is_some_and(|hold| hold.cause == HoldCause::Removal);
@@ -123,7 +124,7 @@ impl DesiredBackend {
             is_listed: *entry != Backend::default(),
             is_leaving,
             address,
-            host,
+            host: host.map(Into::into),
             weight: entry.weight,
             scope_weight: None,
             has_drain: view.drain.is_some(),
@@ -186,7 +187,8 @@ impl DesiredBackend {
             ..self.clone()
         };
 
-        if self.is_ready() && self.down_in.iter().any(|down_pool| down_pool == pool) {
+        let is_down_in_pool = self.down_in.iter().any(|down_pool| down_pool == pool);
+        if self.is_ready() && is_down_in_pool {
             backend.state = BackendState::Down;
             backend.reason = "it fails, and only another pool needs it".into();
         }
@@ -237,6 +239,16 @@ impl DesiredBackend {
     }
 }
 
+/// The host name in a listed `HOST:PORT`; `None` if the host is an IP address.
+fn host_name(address: &str) -> Option<&str> {
+    if address.parse::<SocketAddr>().is_ok() {
+        return None;
+    }
+
+    let (host, _port) = address.rsplit_once(':')?;
+    Some(host)
+}
+
 /// Whether a state is the result of an order.
 pub(super) const fn is_order(state: BackendState) -> bool {
     !matches!(
@@ -253,6 +265,7 @@ pub(super) fn order_id(view: &BackendView) -> Option<&String> {
 
 /// Returns a function that scales weights proportionally so that none exceeds `limit`.
 pub(super) fn weight_scaler(limit: u32, weights: impl Iterator<Item = u32>) -> impl Fn(u32) -> u32 {
+    // If no weight exceeds the limit, the factor is 1.
     let highest = weights.max().unwrap_or_default().max(limit);
 
     move |weight| {

@@ -9,7 +9,7 @@
 //!    always send one more request: a retry, or an upload that it has buffered.
 //!
 //! An agent that cannot see the balancer's processes proves neither of the last two, so a strict
-//! wait goes on.
+//! wait (`--wait` with `--strict`) goes on.
 
 #[cfg(test)]
 mod tests;
@@ -155,6 +155,7 @@ impl DrainTracker {
             .is_some_and(|previous| now - previous > SNAPSHOT_INTERVAL_MAX);
         self.snapshot_at = Some(now);
 
+        // An idle time is proven only by an unbroken series of snapshots.
         if has_gap || snapshot.error.is_some() {
             for workers in self.drains.values_mut() {
                 workers.idle_since.clear();
@@ -197,6 +198,7 @@ impl DrainTracker {
         let has_connections = self.ledger.open_count(target) > 0;
         workers.update_idle_times(&self.snapshot.old, has_connections, now);
 
+        // The worker with the shortest idle time decides.
         let last_active = workers.idle_since.iter().max_by_key(|(_, since)| **since);
         evidence.old_worker = last_active.map(|(id, since)| (*id, now - *since));
 

@@ -30,7 +30,9 @@ pub(super) struct EmptyStateGuard {
     /// Whether the marker file is from a previous run and the cluster's state has not been accepted
     /// yet.
     is_inherited: bool,
+    /// Whether this run has seen the cluster with neither orders nor the record.
     was_empty: bool,
+    /// When a cluster that was empty first had orders or the record.
     merging_since: Option<Instant>,
 }
 

@@ -27,7 +27,8 @@ const OWNER_ONLY_MODE: u32 = 0o600;
 pub(super) struct GeneratedFile {
     path: PathBuf,
     written: Option<Vec<u8>>,
-    /// The contents that the file would have without health verdicts.
+    /// The contents that the file would have without health verdicts: the fleet's decisions that
+    /// backends are unhealthy.
     neutral: Option<Vec<u8>>,
     /// The file's stamp when it was last checked for modifications.
     stamp: Option<FileStamp>,
@@ -81,6 +82,7 @@ impl GeneratedFile {
             return true;
         };
 
+        // If phalanx has written these contents before, the difference on disk is a manual edit.
         on_disk != contents && self.written.as_deref() != Some(contents)
     }
 
@@ -125,7 +127,10 @@ impl GeneratedFile {
             return false;
         }
 
-        matches!(self.read(), Ok(Some(on_disk)) if !on_disk.trim_ascii().is_empty())
+        let Ok(Some(on_disk)) = self.read() else {
+            return false;
+        };
+        !on_disk.trim_ascii().is_empty()
     }
 
     /// Saves the contents that the file would have without health verdicts; `None` if it has none.
@@ -136,9 +141,10 @@ impl GeneratedFile {
             return Ok(());
         }
 
-        match contents {
-            Some(contents) => _ = self.write_hidden_copy(contents, "neutral")?,
-            None => _ = files::remove(&hidden_sibling(&self.path, "neutral")),
+        if let Some(contents) = contents {
+            self.write_hidden_copy(contents, "neutral")?;
+        } else {
+            let _ = files::remove(&hidden_sibling(&self.path, "neutral"));
         }
         self.neutral = contents.map(Into::into);
         Ok(())
@@ -147,6 +153,7 @@ impl GeneratedFile {
     /// The contents without verdicts, unless the file has no verdict or was edited by hand.
     pub(super) fn neutral(&self) -> Option<Vec<u8>> {
         let neutral = self.neutral.as_ref()?;
+        // Without the last written contents, an edit cannot be detected.
         let is_unedited =
             self.written.is_none() || self.read().is_ok_and(|on_disk| on_disk == self.written);
         if is_unedited {
@@ -166,9 +173,10 @@ impl GeneratedFile {
     /// Restores the file after a failed check, and the knowledge of who wrote it.
     pub(super) fn restore(&mut self, snapshot: FileSnapshot) -> io::Result<()> {
         self.clear_written();
-        match snapshot.on_disk {
-            Some(contents) => _ = replace(&self.path, &contents)?,
-            None => files::remove(&self.path)?,
+        if let Some(contents) = snapshot.on_disk {
+            replace(&self.path, &contents)?;
+        } else {
+            files::remove(&self.path)?;
         }
 
         if let Some(written) = snapshot.written {

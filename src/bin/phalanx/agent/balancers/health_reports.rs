@@ -68,16 +68,24 @@ impl BalancerChecks {
         let removed = previous.keys().filter(|name| !current.contains_key(*name));
 
         for name in current.keys().chain(removed) {
-            let target_results: Vec<_> = by_balancer
-                .iter()
-                .filter_map(|(balancer, results)| {
-                    let result = results.get(name)?;
-                    Some((balancer.as_str(), result))
-                })
-                .collect();
+            let target_results = results_for(&by_balancer, name);
             report(fleet, name, merge_results(&target_results));
         }
     }
+}
+
+/// The result of each balancer that checks `target`, with the balancer's name.
+fn results_for<'a>(
+    by_balancer: &'a BTreeMap<String, BTreeMap<String, BalancerCheck>>,
+    target: &str,
+) -> Vec<(&'a str, &'a BalancerCheck)> {
+    let mut target_results = Vec::new();
+    for (balancer, results) in by_balancer {
+        if let Some(result) = results.get(target) {
+            target_results.push((balancer.as_str(), result));
+        }
+    }
+    target_results
 }
 
 /// The result of the majority of the local balancers. A tie counts as healthy, as it does among
@@ -86,7 +94,8 @@ fn merge_results(results: &[(&str, &BalancerCheck)]) -> Option<Health> {
     let down_count = results.iter().filter(|(_, result)| !result.is_up).count();
     let up_count = results.len() - down_count;
     let is_up = up_count >= down_count;
-    let (balancer, result) = results.iter().find(|(_, result)| result.is_up == is_up)?;
+    let majority_result = results.iter().find(|(_, result)| result.is_up == is_up);
+    let (balancer, result) = majority_result?;
 
     // The balancers may use one name for different services.
     let is_same_service = results
@@ -117,16 +126,18 @@ fn merge_results(results: &[(&str, &BalancerCheck)]) -> Option<Health> {
 fn report(fleet: &Fleet, name: &str, merged: Option<Health>) {
     let table = fleet.health();
     let reported = table.reported(name);
-    if reported.as_ref().map(ReportOrigin::from_report) == Some(ReportOrigin::Agent) {
+    let origin = reported.as_ref().map(ReportOrigin::from_report);
+    if origin == Some(ReportOrigin::Agent) {
         return;
     }
 
     if let Some(new) = merged {
-        // A repeated report is written only if it must answer another node's. A difference in
-        // HAProxy's wording alone is not a change.
-        let report = reported
-            .filter(|old| is_same_result(old, &new))
-            .unwrap_or(new);
+        // A difference in the balancer's wording alone is not a change, so the old report is
+        // repeated. The table writes a repeated report only if it must answer another node's.
+        let report = match reported {
+            Some(old) if is_same_result(&old, &new) => old,
+            _ => new,
+        };
         let _ = table.report(name, report); // a name that is too long has no record
     } else if reported.is_some() {
         let _ = table.withdraw(name);

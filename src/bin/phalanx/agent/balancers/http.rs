@@ -51,7 +51,8 @@ async fn fetch_body(server: &str, path: &str) -> io::Result<Vec<u8>> {
 
     let mut body = Vec::new();
     while let Some(frame) = with_timeout(IDLE_TIMEOUT, reply.frame()).await? {
-        body.extend_from_slice(&frame.into_data().unwrap_or_default());
+        let data = frame.into_data().unwrap_or_default();
+        body.extend_from_slice(&data);
         if body.len() > BODY_LEN_MAX {
             let message = format!("it has more than {} MiB", BODY_LEN_MAX / MIB);
             return Err(invalid_data(&message));
@@ -107,8 +108,9 @@ mod tests {
             assert_eq!(error.kind(), io::ErrorKind::InvalidData, "{end}");
         }
 
-        let large = [b"HTTP/1.0 200 OK\r\n\r\n".to_vec(), vec![0; 40 * MIB]].concat();
-        assert_eq!(get_from_mock(&large).await.unwrap().len(), 40 * MIB);
+        let large_body_len = 40 * MIB;
+        let large = [b"HTTP/1.0 200 OK\r\n\r\n".to_vec(), vec![0; large_body_len]].concat();
+        assert_eq!(get_from_mock(&large).await.unwrap().len(), large_body_len);
 
         let missing = get_from_mock(b"HTTP/1.1 404 Not Found\r\n\r\nabc")
             .await

@@ -1,8 +1,8 @@
 //! Collects the names of changed backends for one driver, and decides when the driver reads them.
 //!
-//! An order is passed on immediately. Other changes are debounced, because each poll may cost the
-//! balancer time in proportion to its backends: listing them one by one would otherwise be
-//! quadratic.
+//! An order, such as a drain, is passed on immediately. Other changes are debounced, because each
+//! poll may cost the balancer time in proportion to its backends: listing them one by one would
+//! otherwise be quadratic.
 
 use std::{collections::BTreeSet, sync::Mutex, time::Duration};
 
@@ -90,11 +90,14 @@ impl ChangeInbox {
             unread.stale.is_all = true;
         }
 
-        if is_order || unread.span.is_none() {
+        let is_first_change = unread.span.is_none();
+        if is_order || is_first_change {
             self.deadline_changed.notify_one();
         }
 
-        unread.has_order |= is_order;
+        if is_order {
+            unread.has_order = true;
+        }
         let first = unread.span.map_or(now, |(first, _)| first);
         unread.span = Some((first, now));
     }
@@ -120,7 +123,9 @@ impl ChangeInbox {
     pub(super) fn drain_into(&self, stale: &mut StaleBackends) {
         let unread = std::mem::take(&mut *lock(&self.unread));
         stale.names.extend(unread.stale.names);
-        stale.is_all |= unread.stale.is_all;
+        if unread.stale.is_all {
+            stale.is_all = true;
+        }
     }
 }
 
@@ -147,10 +152,14 @@ mod tests {
         let inbox = ChangeInbox::default();
         let mut polls = 0;
 
-        for _ in 0..3_500 {
+        // One change per millisecond, for 3.5 seconds.
+        let change_count = 3_500;
+        let change_interval = Duration::from_millis(1);
+        let no_backends = 0;
+        for _ in 0..change_count {
             inbox.on_lookup();
 
-            let result = timeout(Duration::from_millis(1), inbox.wait_until_due(0)).await;
+            let result = timeout(change_interval, inbox.wait_until_due(no_backends)).await;
             if result.is_ok() {
                 inbox.drain_into(&mut StaleBackends::default());
                 polls += 1;

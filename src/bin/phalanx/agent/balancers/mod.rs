@@ -126,7 +126,8 @@ impl BalancerSettings {
             .map(|settings| settings.target.clone())
     }
 
-    /// Whether any table drives a balancer. A template may feed another kind of program.
+    /// Whether any table drives a balancer. A template may feed an application that is not a
+    /// balancer.
     pub(super) fn has_balancer(&self) -> bool {
         !self.haproxy.is_empty()
             || !self.envoy.is_empty()
@@ -221,7 +222,8 @@ impl Balancers {
                 hidden_sibling(state_file, "notes")
             } else {
                 let prefix = setup.applied_file_prefix.display();
-                format!("{prefix}-haproxy-{}", index + 1).into()
+                let table_number = index + 1;
+                format!("{prefix}-haproxy-{table_number}").into()
             };
 
             let create = haproxy::HaProxy::new(bridge, settings, applied_file);
@@ -266,8 +268,8 @@ impl Balancers {
         async move { boot::files_written(&cluster, &files_pending).await }
     }
 
-    /// Returns a future that lets each driver report once more. A node that leaves is lost unless
-    /// its balancers have stopped.
+    /// Returns a future that lets each driver report once more. The fleet counts a node that leaves
+    /// as lost, unless the node has reported that its balancers have stopped.
     pub(super) fn final_poll(&self) -> impl Future<Output = ()> + use<> {
         let LocalNode {
             cluster,

@@ -57,31 +57,34 @@ fn find(table: &str, own_table: &str, file: &Path) -> Option<MountedFile> {
     let relative_path = file.strip_prefix(&own_mount.point).ok()?;
     let source = Path::new(&own_mount.source).join(relative_path);
 
-    let mut same_device = table
-        .lines()
-        .filter_map(parse)
-        .filter(|mount| mount.device == own_mount.device);
+    for mount in table.lines().filter_map(parse) {
+        if mount.device != own_mount.device {
+            continue;
+        }
 
-    same_device.find_map(|mount| {
         let (path, state) = match mount.source.strip_suffix(REPLACED_SUFFIX) {
             Some(former) => (former, MountedFile::Replaced),
             None => (mount.source.as_str(), MountedFile::Current),
         };
-        (Path::new(path) == source).then_some(state)
-    })
+        if Path::new(path) == source {
+            return Some(state);
+        }
+    }
+
+    None
 }
 
 fn parse(line: &str) -> Option<Mount<'_>> {
     // The first two fields are the ids of the mount and of its parent.
     let mut fields = line.split(' ').skip(2);
     let device = fields.next()?;
-    let source = unescape(fields.next()?);
-    let point = unescape(fields.next()?).into();
+    let source = fields.next()?;
+    let point = fields.next()?;
 
     Some(Mount {
         device,
-        source,
-        point,
+        source: unescape(source),
+        point: unescape(point).into(),
     })
 }
 

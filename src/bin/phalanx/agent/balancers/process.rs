@@ -27,7 +27,7 @@ const SINCE_BOOT: ClockId = ClockId::Boottime;
 const SINCE_BOOT: ClockId = ClockId::Monotonic;
 /// The flag `PF_FORKNOEXEC`.
 const FORKED_WITHOUT_EXEC: u32 = 0x40;
-/// A program forks at most twice to start a worker: into the background, and from the master.
+/// A balancer forks at most twice to start a worker: into the background, and from the master.
 const FORKS_MAX: usize = 2;
 /// The bits of a file's mode that let its owner, its group and all others read it.
 const OWNER_READ: u32 = 0o400;
@@ -82,6 +82,12 @@ fn stat_field<T: std::str::FromStr>(id: u32, index: usize) -> Option<T> {
     fields.get(index)?.parse().ok()
 }
 
+/// The process id that an entry of `/proc` is named after, if it is a process's directory.
+fn process_id(entry: &fs::DirEntry) -> Option<u32> {
+    let name = entry.file_name();
+    name.to_str()?.parse().ok()
+}
+
 fn name_of(id: u32) -> String {
     let name = fs::read(format!("/proc/{id}/comm")).unwrap_or_default();
     String::from_utf8_lossy(&name).trim_end().into()
@@ -99,9 +105,7 @@ impl HostProcess {
         let Ok(entries) = fs::read_dir("/proc") else {
             return Vec::new();
         };
-        let ids = entries
-            .flatten()
-            .filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+        let ids = entries.flatten().filter_map(|entry| process_id(&entry));
 
         ids.filter(|id| matches_name(&name_of(*id)))
             .filter_map(Self::from_id)
@@ -116,7 +120,8 @@ impl HostProcess {
     pub(super) fn started_at(self) -> SystemTime {
         let uptime = Duration::try_from(clock_gettime(SINCE_BOOT)).unwrap_or_default();
         let booted_at = clock::wall_now() - uptime;
-        booted_at + Duration::from_millis((self.start_ticks + 1) * TICK_MILLIS)
+        let ticks_rounded_up = self.start_ticks + 1;
+        booted_at + Duration::from_millis(ticks_rounded_up * TICK_MILLIS)
     }
 
     pub(super) fn parent(self) -> Option<Self> {
@@ -137,7 +142,9 @@ impl HostProcess {
     pub(super) fn own_id(self) -> u32 {
         let status = fs::read_to_string(self.path("status")).unwrap_or_default();
         let line = status.lines().find(|line| line.starts_with("NSpid:"));
-        let innermost_id = line.and_then(|line| line.split_whitespace().last()?.parse().ok());
+        // The line has the process's id in each nested namespace, the innermost last.
+        let last_word = line.and_then(|line| line.split_whitespace().last());
+        let innermost_id = last_word.and_then(|word| word.parse().ok());
 
         innermost_id.unwrap_or(self.id)
     }
@@ -167,7 +174,8 @@ impl HostProcess {
         };
 
         let is_root = has_id("Uid:", ROOT_UID);
-        Some(is_root || file.mode() & read_bit != 0)
+        let is_permitted_by_mode = file.mode() & read_bit != 0;
+        Some(is_root || is_permitted_by_mode)
     }
 
     pub(super) fn is_alive(self) -> bool {

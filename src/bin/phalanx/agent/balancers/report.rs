@@ -94,6 +94,7 @@ pub(super) fn mark_partly_used(view: &mut BalancerView) {
             continue;
         };
 
+        // A pending entry counts against all servers of the backend, whatever its pool.
         let is_server_used = entries
             .iter()
             .all(|unused| unused.pool != server.pool && unused.cause != UnusedCause::Pending);

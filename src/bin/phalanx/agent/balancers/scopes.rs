@@ -1,7 +1,8 @@
 //! Applies the orders that name a backend in one pool (`api/web-1`) or by its address.
 //!
-//! The fleet knows such a scope only as a backend that is in no pool. So this module keeps the
-//! floor for it, and reports to the fleet which servers it has excluded.
+//! The fleet knows such a *scope* only as a backend that is in no pool. So this module enforces the
+//! pool's floor (the minimum that must remain of it) for these orders, and reports to the fleet
+//! which servers it has excluded.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,8 +15,9 @@ pub(super) type ServerKey = (String, String);
 
 /// Whether a backend is named like a scope, and has an order or a weight.
 fn is_scope_with_order(backend: &DesiredBackend) -> bool {
-    backend.name.contains(['/', ':'])
-        && (backend.has_drain || backend.is_ordered() || backend.weight.is_some())
+    let is_named_like_scope = backend.name.contains(['/', ':']);
+    let has_order = backend.has_drain || backend.is_ordered() || backend.weight.is_some();
+    is_named_like_scope && has_order
 }
 
 /// Whether the server's pool would cross its floor without the server and those that are
@@ -27,7 +29,8 @@ fn crosses_floor(fleet: &Fleet, newly_excluded: &[&PoolServer], server: &PoolSer
         .collect();
     servers.push((server.name.clone(), Some(server.pool.clone())));
 
-    let margins = fleet.margins_of(&servers, &[]);
+    let removed = [];
+    let margins = fleet.margins_of(&servers, &removed);
     margins
         .iter()
         .any(|margin| margin.pool == server.pool && margin.crosses_floor)
@@ -134,15 +137,20 @@ impl Scopes {
                 backend.scope_weight = order.weight;
             }
 
-            if order.is_ordered() && self.excluded.contains(key) {
-                // An order that the backend has already gives way only to `Disabled`, which is
+            let excludes_server = order.is_ordered() && self.excluded.contains(key);
+            if excludes_server {
+                // An existing order on the backend is replaced only by `Disabled`, which is
                 // stricter.
                 if !backend.is_ordered() || order.state == BackendState::Disabled {
                     backend.state = order.state;
                     backend.reason.clone_from(&order.reason);
                 }
-                backend.is_sticky_time_over |= order.is_sticky_time_over;
-                backend.is_closing |= order.is_closing;
+                if order.is_sticky_time_over {
+                    backend.is_sticky_time_over = true;
+                }
+                if order.is_closing {
+                    backend.is_closing = true;
+                }
             }
         }
 

@@ -68,7 +68,7 @@ fn read_tables(processes: &[HostProcess]) -> io::Result<BTreeSet<UpstreamConnect
             Ok(()) => {
                 read_namespaces.insert(namespace);
             }
-            // Workers come and go, and one that has ended has no connections.
+            // Workers come and go. One that has ended has no command line, and no connections.
             Err(_) if process.arguments().is_empty() => {}
             Err(error) => return Err(error),
         }
@@ -104,7 +104,8 @@ fn parse_row(line: &str) -> Option<UpstreamConnection> {
     }
 
     // Five columns of queue lengths, timers and the owner precede the inode.
-    let inode = fields.nth(5)?.parse().ok()?;
+    let inode_field = fields.nth(5)?;
+    let inode = inode_field.parse().ok()?;
     if inode == 0 {
         return None; // the socket is closed
     }
@@ -180,10 +181,12 @@ fn parse_address(text: &str) -> Option<SocketAddr> {
         bytes.extend(word.to_ne_bytes());
     }
 
-    let ip = match <[u8; 16]>::try_from(bytes) {
+    let ip = if let Ok(ipv6) = <[u8; 16]>::try_from(bytes.as_slice()) {
         // Dual-stack sockets show IPv4-mapped addresses.
-        Ok(ipv6) => IpAddr::from(ipv6).to_canonical(),
-        Err(ipv4) => <[u8; 4]>::try_from(ipv4).ok()?.into(),
+        IpAddr::from(ipv6).to_canonical()
+    } else {
+        let ipv4 = <[u8; 4]>::try_from(bytes).ok()?;
+        IpAddr::from(ipv4)
     };
     Some(SocketAddr::new(ip, port))
 }
@@ -215,6 +218,7 @@ mod tests {
                 .map(|_| TcpStream::connect(address).unwrap())
                 .collect();
 
+            // The server closes the first connection, and the client half closes the second.
             drop(listener.accept().unwrap());
             streams[1].shutdown(Shutdown::Write).unwrap();
             assert_eq!(count(address), 3, "{host}");

@@ -24,6 +24,7 @@ impl DriverThread {
         run: impl FnOnce(D) -> F + Send + 'static,
     ) -> Self {
         let (start, mut started) = watch::channel(());
+        // Nothing is sent on this channel: the drop of its sender signals that the driver is built.
         let (preparing, prepared) = oneshot::channel::<()>();
 
         let task = Box::pin(async move {
@@ -34,7 +35,7 @@ impl DriverThread {
                 return;
             };
 
-            // The second change is the drop of the sender.
+            // After the start, `changed` returns only when the `DriverThread` is dropped.
             tokio::select! {
                 () = run(driver) => {}
                 _ = started.changed() => {}

@@ -5,6 +5,8 @@ use std::net::SocketAddr;
 use super::*;
 
 const SECOND: Duration = Duration::from_secs(1);
+const OLD_WORKER: u32 = 7;
+const POLLS_MAX: usize = 100;
 
 fn address(port: u16) -> SocketAddr {
     ([10, 0, 0, 1], port).into()
@@ -14,7 +16,9 @@ fn address(port: u16) -> SocketAddr {
 struct Model {
     tracker: DrainTracker,
     now: Instant,
+    /// The id of the serving process.
     current: u32,
+    /// The ids of the old workers.
     old: Vec<u32>,
     /// The port and the id of each connection.
     open: Vec<(u16, u64)>,
@@ -81,9 +85,15 @@ impl Model {
         status.split([' ', '(']).next().unwrap().into()
     }
 
-    /// Counts the polls for which the status stays unknown, up to 100.
+    /// Counts the polls for which the status stays unknown, up to `POLLS_MAX`.
     fn count_unknown_polls(&mut self) -> usize {
-        (0..100).take_while(|_| self.status() == "Unknown").count()
+        for count in 0..POLLS_MAX {
+            let status = self.status();
+            if status != "Unknown" {
+                return count;
+            }
+        }
+        POLLS_MAX
     }
 }
 
@@ -98,11 +108,12 @@ fn a_backend_is_drained_only_if_all_three_conditions_are_met() {
 
     let old_workers = [
         None,
-        Some((7, Duration::ZERO)),
-        Some((7, OLD_WORKER_IDLE_TIMEOUT)),
+        Some((OLD_WORKER, Duration::ZERO)),
+        Some((OLD_WORKER, OLD_WORKER_IDLE_TIMEOUT)),
     ];
 
-    for (gate, open) in gates.iter().flat_map(|gate| [(gate, 0), (gate, 1)]) {
+    let gates_and_open_counts = gates.iter().flat_map(|gate| [(gate, 0), (gate, 1)]);
+    for (gate, open) in gates_and_open_counts {
         for old_worker in old_workers {
             let is_idle = gate.is_closed() && open == 0;
             let status = evaluate_drain(DrainEvidence {
@@ -120,14 +131,14 @@ fn a_backend_is_drained_only_if_all_three_conditions_are_met() {
             };
             assert_eq!(
                 is_excepted,
-                is_idle && old_worker == Some((7, OLD_WORKER_IDLE_TIMEOUT)),
+                is_idle && old_worker == Some((OLD_WORKER, OLD_WORKER_IDLE_TIMEOUT)),
                 "{status:?}"
             );
         }
     }
 
     let unproven = DrainEvidence {
-        gate: gates[1].clone(),
+        gate: Gate::Unproven("weak".into()),
         ..DrainEvidence::default()
     };
     let caveat = Some("weak".into());
@@ -138,6 +149,7 @@ fn a_backend_is_drained_only_if_all_three_conditions_are_met() {
 fn an_old_worker_is_excepted_after_30_s_without_a_connection_to_this_backend() {
     let mut balancer = Model::new();
     balancer.reload();
+    // Two connections to web-2, which do not count for web-1.
     balancer.open = vec![(2, 1), (2, 2)];
 
     assert_eq!(balancer.count_unknown_polls(), 30);

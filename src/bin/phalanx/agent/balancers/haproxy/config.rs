@@ -139,10 +139,15 @@ impl ConfigFiles {
     }
 
     fn current_stamps(&self) -> Vec<(PathBuf, FileStamp)> {
-        let files = self.paths.iter().map(PathBuf::as_path).flat_map(files_at);
-        files
-            .filter_map(|file| FileStamp::for_path(&file).map(|stamp| (file, stamp)))
-            .collect()
+        let mut stamps = Vec::new();
+        for path in &self.paths {
+            for file in files_at(path) {
+                if let Some(stamp) = FileStamp::for_path(&file) {
+                    stamps.push((file, stamp));
+                }
+            }
+        }
+        stamps
     }
 
     fn read_files(&mut self) {
@@ -205,6 +210,7 @@ impl ConfigFiles {
         self.servers.clear();
 
         let mut defaults = BTreeMap::<&str, Section>::new();
+        // Each chunk is a section: its header, and the lines up to the next header.
         for section_lines in lines.chunk_by(|_, next| !begins_section(next)) {
             let header = &section_lines[0];
             let inherited = match header[..] {
@@ -245,7 +251,8 @@ impl ConfigFiles {
 
             for name in names {
                 let server_id: ServerId = (pool.into(), name.into());
-                let line = if self.servers.contains_key(&server_id) {
+                let is_duplicate = self.servers.contains_key(&server_id);
+                let line = if is_duplicate {
                     None
                 } else {
                     ServerLine::parse(address)
@@ -303,7 +310,8 @@ pub(super) fn config_paths(process: HostProcess) -> Vec<PathBuf> {
 fn files_in(arguments: &str) -> impl Iterator<Item = &str> {
     let arguments = arguments.split('\0');
 
-    let pairs = arguments.clone().zip(arguments.clone().skip(1));
+    let successors = arguments.clone().skip(1);
+    let pairs = arguments.clone().zip(successors);
     let flagged = pairs
         .filter(|(flag, _)| *flag == "-f")
         .map(|(_, file)| file);
@@ -360,16 +368,19 @@ impl Section {
         };
 
         self.persistence = self.persistence.max(persistence);
-        self.shuts_sessions_down |= words.contains(&"on-marked-down");
+        if words.contains(&"on-marked-down") {
+            self.shuts_sessions_down = true;
+        }
 
         if let ["load-server-state-from-file", source] = words {
             self.loads_state = *source == "global";
         }
 
-        if let Some([_, methods]) = words.windows(2).find(|pair| pair[0] == "init-addr") {
-            let applies_to_slots =
-                words[0] == "default-server" || words.iter().any(|word| word.contains(".invalid"));
-            if applies_to_slots {
+        let init_addr = words.windows(2).find(|pair| pair[0] == "init-addr");
+        if let Some([_keyword, methods]) = init_addr {
+            // A slot (a spare server) has a dummy host name that ends in `.invalid`.
+            let is_slot_line = words.iter().any(|word| word.contains(".invalid"));
+            if is_slot_line || words[0] == "default-server" {
                 self.loses_slot_addresses = !methods.starts_with("last");
             }
         }

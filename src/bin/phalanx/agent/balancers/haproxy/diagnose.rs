@@ -24,7 +24,8 @@ pub(in crate::agent::balancers) async fn diagnose(settings: &HaProxySettings) ->
     let mut errors = Vec::new();
     let mut warnings = Vec::new();
 
-    let reply = runtime_state(&settings.socket, &[]).await;
+    let previous_rows = [];
+    let reply = runtime_state(&settings.socket, &previous_rows).await;
     match &reply {
         Ok(runtime) if runtime.process.is_some() => {}
         Ok(_) => warnings.push(format!("{socket} is not HAProxy's stats socket")),
@@ -207,23 +208,24 @@ fn section_problems(
         problems.push("has `option persist` or `force-persist`, so no drain ends".into());
     }
 
-    let slots = rows.iter().copied().filter(|row| is_slot(row, settings));
-    let any_slot = |predicate: fn(&Row) -> bool| slots.clone().any(predicate);
+    let slots = || rows.iter().filter(|row| is_slot(row, settings));
 
-    if any_slot(|row| row.is_unresolved() || row.address().is_none()) {
+    let has_unresolved_slot = slots().any(|row| row.is_unresolved() || row.address().is_none());
+    if has_unresolved_slot {
         problems.push(UNRESOLVED_SLOTS_MESSAGE.into());
     }
 
-    let has_slots = slots.clone().next().is_some();
-    let has_slot_without_host_name = any_slot(|row| row.host_name().is_none());
-    if has_slot_without_host_name || (section.loses_slot_addresses && has_slots) {
+    let has_slot_without_host_name = slots().any(|row| row.host_name().is_none());
+    let has_wrong_init_addr = section.loses_slot_addresses && slots().next().is_some();
+    if has_slot_without_host_name || has_wrong_init_addr {
         problems.push(
             "has slots without a dummy host name and `init-addr last,127.0.0.1`, so a reload loses their addresses"
                 .into(),
         );
     }
 
-    if config.forbids_warnings && any_slot(Row::is_disabled) {
+    let has_disabled_slot = slots().any(|row| row.is_disabled());
+    if config.forbids_warnings && has_disabled_slot {
         problems.push(
             "has `disabled` slots, which `zero-warning` keeps off after a reload until the agent has reached it; \
              remove `disabled`"
@@ -234,6 +236,7 @@ fn section_problems(
     problems
 }
 
+/// Whether a server is a spare one, to which the agent may assign a listed backend.
 fn is_slot(row: &Row, settings: &HaProxySettings) -> bool {
     settings.is_slot_name(row.name()) && (row.is_disabled() || row.is_dummy())
 }

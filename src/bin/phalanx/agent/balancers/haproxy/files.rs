@@ -8,8 +8,8 @@
 //!
 //! A server that fails HAProxy's own checks has a row only if another server of its section is up,
 //! and its configured line is known and unchanged. That row is removed when HAProxy or the agent
-//! stops. The fleet's verdicts are never written, because they must end with the agent. A deleted
-//! state file is written again.
+//! stops. The fleet's verdicts (that a server is unhealthy) are never written, because they must
+//! end with the agent. A deleted state file is written again.
 //!
 //! Under `zero-warning` or `-dW`, HAProxy does not start if a row makes it warn. There is then no
 //! row for a failed check, none that enables a `disabled` server, and `maint` replaces
@@ -70,7 +70,8 @@ pub(super) struct AppliedState {
     /// The server's `agent-check` was switched off for an order.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(super) pauses_agent_check: bool,
-    /// The backend of a slot, whose connections stay its own after it has left the list.
+    /// The backend that occupies a slot (a spare server). The slot's connections count as that
+    /// backend's even after it has left the list.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) tenant: Option<String>,
 }
@@ -82,7 +83,8 @@ pub(super) struct StateFiles {
     /// may have been overwritten.
     notes_hash: Option<u64>,
     state_hash: Option<u64>,
-    /// The servers that the state file pins: those with a row since HAProxy started, or before.
+    /// The servers that have had a row in the state file, which overrides their configuration:
+    /// since HAProxy started, or before.
     pub(super) pinned: BTreeSet<ServerId>,
 }
 
@@ -224,10 +226,11 @@ fn state_rows(
         // server of the section accepts requests. HAProxy warns of such a row.
         let has_failed_check = runtime.traffic_of(row).is_down && row.has_checks();
         let is_moved_by_row = new_address.is_some() && !config.sections.is_empty();
+        let restarts_at_same_address = || is_unedited(row, config) || is_moved_by_row;
         let is_down = has_failed_check
             && !config.forbids_warnings
             && serving_sections.contains(row.pool())
-            && (is_unedited(row, config) || is_moved_by_row);
+            && restarts_at_same_address();
 
         let configured_state = if row.is_disabled() {
             AdminState::Maint
@@ -260,7 +263,8 @@ fn start_state(row: &Row, applied: &AppliedState) -> AdminState {
     }
 
     let state = row.admin_state();
-    if applied.is_verdict && applied.order == Some(state) {
+    let is_state_from_verdict = applied.is_verdict && applied.order == Some(state);
+    if is_state_from_verdict {
         AdminState::Ready
     } else {
         state
@@ -284,7 +288,8 @@ fn is_unedited(row: &Row, config: &ConfigFiles) -> bool {
         return false;
     };
 
-    line.has_host_of(row) && Some(line.port) == row.address().map(|address| address.port())
+    let running_port = row.address().map(|address| address.port());
+    line.has_host_of(row) && running_port == Some(line.port)
 }
 
 #[cfg(test)]
@@ -298,7 +303,9 @@ mod tests {
 
     const CONFIG: &str = "listen web\nserver web-1 127.0.0.1:18051\n\
         server web-2 127.0.0.1:18052\nserver web-3 localhost:18051";
+    const NO_ROWS: [&str; 0] = [];
 
+    /// The rows of the state file, except that of `slot1`.
     fn saved_rows(
         runtime: &RuntimeState,
         applied: &[(&str, AppliedState)],
@@ -330,13 +337,13 @@ mod tests {
             CONFIG.replace("1:18052", "2:18052"),
             String::new(),
         ] {
-            assert_eq!(saved_rows(&runtime, &[], &config), [""; 0], "{config}");
+            assert_eq!(saved_rows(&runtime, &[], &config), NO_ROWS, "{config}");
         }
 
         for row in &runtime.rows {
             runtime.traffic.get_mut(&row.id).unwrap().accepts_requests = false;
         }
-        assert_eq!(saved_rows(&runtime, &[], CONFIG), [""; 0]);
+        assert_eq!(saved_rows(&runtime, &[], CONFIG), NO_ROWS);
     }
 
     #[test]
@@ -356,7 +363,7 @@ mod tests {
         );
 
         applied.is_verdict = true;
-        assert_eq!(saved_rows(&runtime, &[("web-3", applied)], CONFIG), [""; 0]);
+        assert_eq!(saved_rows(&runtime, &[("web-3", applied)], CONFIG), NO_ROWS);
     }
 
     #[test]

@@ -6,8 +6,8 @@
 //! only one section checks a server of that name. Any other is shared as `service:SECTION/ADDRESS`,
 //! and affects only servers with that section and address.
 //!
-//! A verdict puts a server into `maint`. If HAProxy checks the server too, it gets `drain` instead,
-//! so that those checks continue.
+//! A verdict is the fleet's decision that a service is unhealthy. It puts a server into `maint`. If
+//! HAProxy checks the server too, it gets `drain` instead, so that those checks continue.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -55,7 +55,11 @@ impl SectionServer<'_> {
             return evidence;
         }
 
-        evidence.fails_for_fleet |= fails_by_address(fleet, self.row);
+        if fails_by_address(fleet, self.row) {
+            evidence.fails_for_fleet = true;
+        }
+
+        // A failure counts whether HAProxy or the fleet has found it.
         if let Some(verdict) = verdict {
             evidence.fails_for_fleet |= verdict.fails_for_fleet;
             evidence.fails_here |= verdict.fails_here;
@@ -86,6 +90,7 @@ impl SectionServer<'_> {
             return true;
         }
 
+        // Without any address, the name or the listed pool must identify the server.
         let Some(checked_address) = backend.verdict.address else {
             return self.is_unique || backend.pool.is_some();
         };
@@ -97,8 +102,9 @@ impl SectionServer<'_> {
         }
 
         // A check of the agent may use a port of its own.
+        let is_from_agent_check = backend.verdict.pool.is_none();
         let is_same_ip = address.ip() == checked_address.ip();
-        backend.verdict.pool.is_none() && self.is_unique && is_same_ip
+        is_from_agent_check && self.is_unique && is_same_ip
     }
 }
 
@@ -135,7 +141,8 @@ pub(super) fn fails_by_address(fleet: &Fleet, row: &Row) -> bool {
     !fleet.health().is_usable(service)
 }
 
-/// The servers that HAProxy is configured to use, by section and name, for the floor.
+/// The servers that HAProxy is configured to use, by section and name. The fleet needs them to keep
+/// each pool above its floor: the minimum that must remain of it.
 pub(super) fn pools(
     runtime: &RuntimeState,
     settings: &HaProxySettings,
@@ -244,10 +251,10 @@ impl CheckResults {
                 service_target(pool, address)
             };
             let is_up = result.is_up;
-            let other = results.insert(key.clone(), result);
+            let replaced = results.insert(key.clone(), result);
 
             // Two servers of one section at one address may have different checks.
-            if other.is_some_and(|other| other.is_up != is_up) {
+            if replaced.is_some_and(|replaced| replaced.is_up != is_up) {
                 ambiguous.insert(key);
             }
         }

@@ -118,6 +118,8 @@ impl<'a> ReplyReader<'a> {
             self.has_rows = line.starts_with(ROWS_TITLE);
             read_info_line(state, line);
         } else if let Some(mut row) = Row::parse(line) {
+            // The same position in the previous reply usually has this server, and the last row its
+            // section.
             let similar_row = self
                 .previous_rows
                 .get(state.rows.len())
@@ -147,16 +149,16 @@ fn read_info_line(state: &mut RuntimeState, line: &str) {
     }
 }
 
-/// Builds a server's id, and reuses the strings of the `template` row where they are equal.
+/// Builds a server's id, and reuses the strings of the `similar_row` where they are equal.
 fn shared_id(similar_row: Option<&Row>, pool: &str, name: &str) -> ServerId {
     let Some(similar_row) = similar_row else {
         return (pool.into(), name.into());
     };
 
-    let (template_pool, template_name) = &similar_row.id;
+    let (similar_pool, similar_name) = &similar_row.id;
     (
-        shared_str(template_pool, pool),
-        shared_str(template_name, name),
+        shared_str(similar_pool, pool),
+        shared_str(similar_name, name),
     )
 }
 
@@ -186,18 +188,19 @@ fn parse_traffic<'t>(line: &[&'t str], (texts, numbers): &Columns) -> (&'t str, 
     // The prefix marks a check that is in progress.
     let check_status = check_status.trim_start_matches("* ");
 
-    // A server that has left maintenance shows its previous result until the next check ends
-    // `NOLB`.
+    // A server that has left maintenance has the status `NOLB` until its next check, and shows its
+    // previous result meanwhile.
     let is_checked = !matches!(check_status, "" | "INI")
         && !status.starts_with("MAINT")
         && !status.starts_with("NOLB");
-    let last_check = match check_detail {
-        _ if !is_checked => None,
-        "" => Some(check_status.into()),
-        _ => {
-            let detail = check_detail.replace("\"\"", "\"");
-            Some(format!("{check_status}: {detail}"))
-        }
+    let last_check = if !is_checked {
+        None
+    } else if check_detail.is_empty() {
+        Some(check_status.into())
+    } else {
+        // CSV doubles the quotes inside a value.
+        let detail = check_detail.replace("\"\"", "\"");
+        Some(format!("{check_status}: {detail}"))
     };
 
     // Only the status is reliable: after a start, HAProxy 3.4 counts `check_health` up from 0 while
@@ -280,6 +283,7 @@ mod tests {
 
         for offset in 0..REPLY_2_6.len() {
             let (first, second) = REPLY_2_6.split_at(offset);
+            // The previous rows are shifted by one, so that none matches its position.
             let mut reader = ReplyReader::with_previous_rows(&expected.rows[1..]);
             let rest = reader.read(first).to_owned() + second;
             reader.read(&rest);

@@ -64,6 +64,10 @@ const IN_PROGRESS: u32 = 0x01;
 const CONFIGURED: u32 = 0x02;
 const ENABLED: u32 = 0x04;
 
+/// The values of a server's operational state.
+const OP_STATE_STOPPED: u32 = 0;
+const OP_STATE_RUNNING: u32 = 2;
+
 /// The administrative bits. Commands set only the forced ones.
 mod admin {
     pub(super) const FORCED_MAINT: u32 = 0x01;
@@ -129,11 +133,13 @@ impl Row {
     }
 
     pub(super) fn pool(&self) -> &str {
-        &self.id.0
+        let (pool, _name) = &self.id;
+        pool
     }
 
     pub(super) fn name(&self) -> &str {
-        &self.id.1
+        let (_pool, name) = &self.id;
+        name
     }
 
     pub(super) fn server_id(&self) -> ServerId {
@@ -141,10 +147,12 @@ impl Row {
     }
 
     pub(super) fn admin_state(&self) -> AdminState {
-        match self.admin_bits {
-            bits if bits & admin::FORCED_MAINT != 0 => AdminState::Maint,
-            bits if bits & admin::FORCED_DRAIN != 0 => AdminState::Drain,
-            _ => AdminState::Ready,
+        if self.admin_bits & admin::FORCED_MAINT != 0 {
+            AdminState::Maint
+        } else if self.admin_bits & admin::FORCED_DRAIN != 0 {
+            AdminState::Drain
+        } else {
+            AdminState::Ready
         }
     }
 
@@ -161,7 +169,8 @@ impl Row {
     /// Whether the server is currently not part of its pool: it is `disabled`, or an unfilled
     /// server of a DNS template.
     pub(super) fn is_dormant(&self) -> bool {
-        self.is_unresolved() || (self.is_disabled() && self.admin_state() == AdminState::Maint)
+        let is_still_disabled = self.is_disabled() && self.admin_state() == AdminState::Maint;
+        self.is_unresolved() || is_still_disabled
     }
 
     pub(super) fn address(&self) -> Option<SocketAddr> {
@@ -189,6 +198,7 @@ impl Row {
             return true;
         }
 
+        // The servers of a template share one host name.
         self.host_name().is_some() && host_counts[&(self.pool(), self.host_name())] > 1
     }
 
@@ -228,8 +238,11 @@ impl Row {
     /// The row with these states of its check and its `agent-check`. Their other fields say "not
     /// checked yet".
     fn unchecked_line(&self, is_down: bool, check: u32, agent: u32) -> String {
-        // The operational state is 0 for stopped and 2 for running.
-        let running = if is_down { 0 } else { 2 };
+        let running = if is_down {
+            OP_STATE_STOPPED
+        } else {
+            OP_STATE_RUNNING
+        };
         let Self {
             id: (pool, name),
             numbers: [section, server],
@@ -244,6 +257,7 @@ impl Row {
         let [forced_section, forced_server] = self.forced_numbers;
         let ip = self.ip.map_or_else(|| "-".into(), |ip| ip.to_string());
 
+        // `0 1 0 0` are the time since the last change, and the check's status, result and health.
         format!(
             "{section} {pool} {server} {name} {ip} {running} {admin} {weight} {initial_weight} 0 1 0 0 {check} {agent} \
              {forced_section} {forced_server} {host} {port} {record}"
@@ -384,8 +398,8 @@ pub(super) struct RuntimeState {
 }
 
 impl RuntimeState {
-    /// Whether a plan would find nothing new in this state, which follows `earlier`. The load of
-    /// ready servers decides nothing.
+    /// Whether a plan (the choice of commands to send) would find nothing new in this state, which
+    /// follows `earlier`. The number of open requests at ready servers does not affect a plan.
     pub(super) fn is_equivalent_to(&self, earlier: &Self) -> bool {
         if !self.is_same_process_as(earlier)
             || self.insufficient_level != earlier.insufficient_level

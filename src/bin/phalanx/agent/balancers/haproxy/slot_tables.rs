@@ -1,5 +1,6 @@
-//! Agrees with the fleet on the slot of each listed backend. Hashes and replicated stick tables
-//! choose by slot, so they would otherwise send a key to another backend at each balancer.
+//! Agrees with the fleet on the *slot* of each listed backend: the spare server of HAProxy that
+//! gets its address. Hashes and replicated stick tables choose by slot, so they would otherwise
+//! send a key to another backend at each balancer.
 //!
 //! A section's table is a shared record: the names of the backends, in the order of the slots. Any
 //! agent adds a backend that is missing from it. Of two such writes one wins, and the other agent's

@@ -92,27 +92,40 @@ impl StickyClients {
         due_for_maint
     }
 
+    /// Whether a new request to the server can begin.
     pub(super) fn gate(&self, row: &Row, traffic: &Traffic, timeout: Duration) -> Gate {
         let pool = row.pool();
         let name = row.name();
 
-        match row.admin_state() {
-            AdminState::Ready => Gate::Open(None),
-            _ if self.persistence(pool) == Persistence::Forced => Gate::Unknown(format!(
-                "`option persist` or `force-persist` lets clients through to {pool}/{name} in any state"
-            )),
-            _ if row.may_agent_check_reopen() => Gate::Open(Some(format!(
-                "the agent-check of {pool}/{name} may still answer"
-            ))),
-            _ if traffic.has_busy_tracker => Gate::Open(Some(format!(
-                "a server that tracks {pool}/{name} has connections"
-            ))),
-            AdminState::Drain if self.persistence(pool) == Persistence::Sticky => {
-                Gate::Open(Some(format!(
-                    "sticky clients get through to {pool}/{name} until none has come for {timeout:?}"
-                )))
-            }
-            AdminState::Drain | AdminState::Maint => Gate::Closed,
+        let state = row.admin_state();
+        if state == AdminState::Ready {
+            return Gate::Open(None);
         }
+
+        let persistence = self.persistence(pool);
+        if persistence == Persistence::Forced {
+            return Gate::Unknown(format!(
+                "`option persist` or `force-persist` lets clients through to {pool}/{name} in any state"
+            ));
+        }
+
+        if row.may_agent_check_reopen() {
+            let reason = format!("the agent-check of {pool}/{name} may still answer");
+            return Gate::Open(Some(reason));
+        }
+
+        if traffic.has_busy_tracker {
+            let reason = format!("a server that tracks {pool}/{name} has connections");
+            return Gate::Open(Some(reason));
+        }
+
+        if state == AdminState::Drain && persistence == Persistence::Sticky {
+            let reason = format!(
+                "sticky clients get through to {pool}/{name} until none has come for {timeout:?}"
+            );
+            return Gate::Open(Some(reason));
+        }
+
+        Gate::Closed
     }
 }

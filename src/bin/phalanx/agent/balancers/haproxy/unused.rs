@@ -81,27 +81,49 @@ fn reason_in_haproxy(
 ) -> Option<(UnusedCause, String)> {
     let excluded = |reason: &str| Some((UnusedCause::SetAside, reason.into()));
 
+    if row.is_unresolved() {
+        return excluded("DNS has no address for it");
+    }
+
     match row.admin_state() {
-        _ if row.is_unresolved() => excluded("DNS has no address for it"),
         AdminState::Maint if row.is_disabled() => excluded("its line says `disabled`"),
         AdminState::Maint => excluded("it is in maintenance by hand"),
         AdminState::Drain => excluded("it is drained by hand"),
-        AdminState::Ready if row.weight == 0 => excluded("its weight is 0"),
-        AdminState::Ready if traffic.is_down => {
-            Some((UnusedCause::Failing, "its checks fail".into()))
-        }
-        AdminState::Ready if !traffic.accepts_requests => match &traffic.tracks {
-            Some((pool, name)) => {
-                excluded(&format!("it tracks {pool}/{name}, which takes no requests"))
-            }
-            None if row.has_checks() && traffic.last_check.is_none() => {
-                Some((UnusedCause::Failing, "it has not passed a check yet".into()))
-            }
-            None => excluded("its `agent-check` or `disable-on-404` keeps it out"),
-        },
-        AdminState::Ready if traffic.is_backup && has_active_primary => {
-            Some((UnusedCause::Backup, "it is a backup".into()))
-        }
-        AdminState::Ready => None,
+        AdminState::Ready => reason_while_ready(row, traffic, has_active_primary),
     }
+}
+
+/// Explains why a server in the state `ready` gets no requests, if it gets none.
+fn reason_while_ready(
+    row: &Row,
+    traffic: &Traffic,
+    has_active_primary: bool,
+) -> Option<(UnusedCause, String)> {
+    if row.weight == 0 {
+        return Some((UnusedCause::SetAside, "its weight is 0".into()));
+    }
+    if traffic.is_down {
+        return Some((UnusedCause::Failing, "its checks fail".into()));
+    }
+
+    if traffic.accepts_requests {
+        let is_unneeded_backup = traffic.is_backup && has_active_primary;
+        if is_unneeded_backup {
+            return Some((UnusedCause::Backup, "it is a backup".into()));
+        }
+        return None;
+    }
+
+    if let Some((pool, name)) = &traffic.tracks {
+        let reason = format!("it tracks {pool}/{name}, which takes no requests");
+        return Some((UnusedCause::SetAside, reason));
+    }
+
+    let awaits_first_check = row.has_checks() && traffic.last_check.is_none();
+    if awaits_first_check {
+        return Some((UnusedCause::Failing, "it has not passed a check yet".into()));
+    }
+
+    let reason = "its `agent-check` or `disable-on-404` keeps it out";
+    Some((UnusedCause::SetAside, reason.into()))
 }

@@ -107,6 +107,7 @@ fn exclude_unhealthy(servers: &[SectionServer<'_>]) -> Vec<bool> {
 
 const NO_CHANGES: (Vec<String>, Vec<String>) = (Vec::new(), Vec::new());
 
+/// The result of a plan with these `set server` commands, and no differences.
 fn commands(commands: &[&str]) -> (Vec<String>, Vec<String>) {
     let commands = commands
         .iter()
@@ -136,19 +137,13 @@ fn an_order_is_sent_once_and_reverted_when_it_has_ended() {
         assert_eq!(haproxy.reconcile(&backends), expected, "{state}");
         assert_eq!(haproxy.reconcile(&backends), NO_CHANGES, "{state}");
 
-        // Only a checked server that leaves maintenance needs the first two commands.
-        let reverting = [
-            "web-1 state drain",
-            "web-1 health stopping",
-            "web-1 state ready",
-            "web-2 state ready",
-        ];
-        let first = if checked == "maint" { 0 } else { 2 };
-        assert_eq!(
-            haproxy.reconcile(&[]),
-            commands(&reverting[first..]),
-            "{state}"
-        );
+        // A checked server that leaves maintenance must pass a check before it gets new clients.
+        let mut reverting = Vec::new();
+        if checked == "maint" {
+            reverting.extend(["web-1 state drain", "web-1 health stopping"]);
+        }
+        reverting.extend(["web-1 state ready", "web-2 state ready"]);
+        assert_eq!(haproxy.reconcile(&[]), commands(&reverting), "{state}");
     }
 
     assert_eq!(haproxy.reconcile(&[]), NO_CHANGES);

@@ -1,4 +1,4 @@
-//! Tests of the slots that listed backends get.
+//! Tests of the slots (spare servers) that listed backends get.
 
 use std::fmt::Write as _;
 
@@ -130,17 +130,21 @@ fn after_a_lost_write_of_the_table_the_backends_swap_slots_without_an_outage() {
     let backends = listed(&[("a", 1), ("b", 2), ("c", 3)]);
 
     for spare in 0..3 {
-        let mut haproxy = with_slots(3 + spare);
+        let slot_count = backends.len() + spare;
+        let mut haproxy = with_slots(slot_count);
         haproxy.step(&backends);
 
-        haproxy.table()[..3].rotate_left(1);
+        // Another agent's table has won, with the backends in other slots.
+        haproxy.table()[..backends.len()].rotate_left(1);
         let steps: [_; 9] = std::array::from_fn(|_| haproxy.step(&backends));
 
         for ports in &steps {
             let serves_all = (1..=3).all(|port| ports.contains(&port));
             assert!(serves_all, "{steps:?}");
         }
-        assert_eq!(steps[8], [2, 3, 1, 0, 0][..3 + spare], "{steps:?}");
+        let final_ports = steps.last().unwrap();
+        let rotated_then_spare = [2, 3, 1, 0, 0];
+        assert_eq!(*final_ports, rotated_then_spare[..slot_count], "{steps:?}");
     }
 }
 
