@@ -185,15 +185,15 @@ async fn await_answer<R>(
     let mut dialling = pin!(dialling);
     let mut diagnosis = pin!(diagnose(shared, address));
 
-    let dialled = loop {
+    let outcome = loop {
         tokio::select! {
             biased;
-            dialled = &mut dialling => break dialled,
+            outcome = &mut dialling => break outcome,
             diagnosed = &mut diagnosis, if blocker.is_none() => blocker = Some(diagnosed),
         }
     };
 
-    dialled.map_err(|_| match blocker {
+    outcome.map_err(|_| match blocker {
         Some(blocker) => blocker.text,
         None => format!("no handshake within {answer_timeout:?}"),
     })

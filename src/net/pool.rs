@@ -325,16 +325,16 @@ impl ConnectionPool {
         let open_count = current().filter(|conn| conn.is_open()).count();
         let surplus = open_count.saturating_sub(max);
 
-        let mut oldest: Vec<_> = current()
+        let mut candidates: Vec<_> = current()
             .filter(|conn| conn.is_open() && Some(conn.id) != newest)
             .cloned()
             .collect();
-        oldest.cold_sort_by_key(|conn| {
+        candidates.cold_sort_by_key(|conn| {
             let is_busy = !conn.directs.is_idle();
             (is_busy, conn.last_used.load(Relaxed))
         });
-        oldest.truncate(surplus);
-        oldest
+        candidates.truncate(surplus);
+        candidates
     }
 }
 

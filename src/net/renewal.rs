@@ -95,8 +95,8 @@ async fn dial_if_in_use(shared: &Arc<Shared>, conn: &Conn) {
 
     // A NAT or a stateful firewall passes packets to this address, whichever end has dialled.
     let address = conn.connection.remote_address();
-    let dialled = dial::dial(shared, address, Some(peer), HANDSHAKE_TIMEOUT).await;
-    shared.on_dial_ended(peer, address, dialled.err());
+    let outcome = dial::dial(shared, address, Some(peer), HANDSHAKE_TIMEOUT).await;
+    shared.on_dial_ended(peer, address, outcome.err());
 }
 
 /// The longest wait that leaves time for more dials before a certificate expires.

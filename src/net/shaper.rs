@@ -215,11 +215,11 @@ pub(super) async fn watch(
     let mut shaped_peer = None;
     let mut sampled_at = clock::monotonic();
     let mut previous = connection.stats();
-    let mut busy_at = sampled_at;
+    let mut long_packets_at = sampled_at;
 
     loop {
         let is_closed = timeout(SAMPLE_INTERVAL, connection.closed()).await.is_ok();
-        if is_closed || clock::monotonic() >= busy_at + FRAME_TIMEOUT {
+        if is_closed || clock::monotonic() >= long_packets_at + FRAME_TIMEOUT {
             break;
         }
 
@@ -243,7 +243,7 @@ pub(super) async fn watch(
 
             let peer = *shaped_peer.get_or_insert_with(|| connection.remote_address());
             shapers.set_rate(peer, rate);
-            busy_at = now;
+            long_packets_at = now;
         }
 
         sampled_at = now;

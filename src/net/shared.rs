@@ -169,14 +169,14 @@ impl Shared {
     /// Verifies a peer against the current identity. If that fails, closes the connection and
     /// returns `false`.
     pub(super) fn verify_or_close(&self, conn: &Conn) -> bool {
-        let role = if conn.dialled {
+        let peer_role = if conn.dialled {
             Role::Dialled
         } else {
             Role::Dialler
         };
         let chain = peer_chain(&conn.connection).unwrap_or_default();
 
-        let reason = match self.tls.verify_chain(&chain, role) {
+        let reason = match self.tls.verify_chain(&chain, peer_role) {
             Ok(peer) if peer.cluster == self.config.cluster => {
                 // The expiry depends on the roots, and one may have been added or removed.
                 *lock(&conn.not_after) = peer.not_after;

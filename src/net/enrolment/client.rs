@@ -209,7 +209,7 @@ async fn dial(
 
     let mut dials: JoinSet<_> = resolved
         .take(ADDRESSES_MAX)
-        .map(|ip| dial_one(Arc::clone(&applicant), ip))
+        .map(|socket_address| dial_one(Arc::clone(&applicant), socket_address))
         .collect();
 
     let mut failure = EnrolFailure::Unavailable("its name has no address".into());

@@ -67,7 +67,7 @@ impl TransportHost for TestHost {
         lock(&self.decision).clone()
     }
 
-    fn connected(&self, peer: &NodeId, introduction: Introduction, _link: ConnectionInfo) {
+    fn connected(&self, peer: &NodeId, introduction: Introduction, _info: ConnectionInfo) {
         self.log_line(format!("connected {peer} {}", introduction.epoch));
     }
 

@@ -72,20 +72,22 @@ async fn a_crash_is_detected_as_soon_as_the_next_process_has_the_port() {
     let a = node_on_socket("a", &authority, (Ipv4Addr::LOCALHOST, 0).into());
     let identity = authority.issue(&id("b")).unwrap();
 
-    let process = tokio::runtime::Builder::new_multi_thread()
+    let process_runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)
         .enable_all()
         .build()
         .unwrap();
     let b = {
-        let _runtime_guard = process.enter();
+        let _runtime_guard = process_runtime.enter();
         bind_as_b((Ipv4Addr::LOCALHOST, 0).into(), &identity).unwrap()
     };
     let address = b.local_address();
     a.transport.dial_seed(address).await.unwrap();
 
     // A killed process sends no close, so drop the runtime that would send it first.
-    tokio::task::spawn_blocking(|| drop(process)).await.unwrap();
+    tokio::task::spawn_blocking(|| drop(process_runtime))
+        .await
+        .unwrap();
     drop(b);
 
     let mut successor = None;
