@@ -41,7 +41,7 @@ fn on_incoming(shared: &Arc<Shared>, incoming: Incoming) {
             .ok();
         let is_allowed = match unvalidated_permit {
             Some(_) => lock(&shared.handshake_gate).take_unvalidated(now),
-            None => false,
+            None => false, // too many handshakes from unvalidated addresses are in progress
         };
 
         if !is_allowed {

@@ -25,7 +25,8 @@ const NEW_CONNECTION_AGES: std::ops::Range<Duration> =
 /// Counts ack-eliciting frames, except MTU probes, which many paths drop.
 fn ack_eliciting_frames(stats: &ConnectionStats) -> u64 {
     let sent = &stats.frame_tx;
-    (sent.datagram + sent.stream + sent.ping).saturating_sub(stats.path.sent_plpmtud_probes)
+    let frames_with_probes = sent.datagram + sent.stream + sent.ping;
+    frames_with_probes.saturating_sub(stats.path.sent_plpmtud_probes)
 }
 
 /// Closes silent connections, and forgets the budgets of former peers. For new connections, it

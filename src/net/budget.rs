@@ -230,6 +230,7 @@ impl PeerBudgets {
             self.sweep(now);
         }
 
+        // If the table is still full, the budgets are not stored, and end with the connection.
         let budgets = Arc::new(Mutex::new(Budgets::new(now)));
         if self.0.len() < PEERS_MAX {
             self.0.insert(peer.clone(), Arc::clone(&budgets));
@@ -358,12 +359,15 @@ impl HandshakeGate {
         if self.addresses.len() >= ADDRESSES_MAX {
             self.sweep(now);
         }
-        if self.addresses.len() >= ADDRESSES_MAX && !self.addresses.contains_key(&address) {
+
+        let is_still_full = self.addresses.len() >= ADDRESSES_MAX;
+        if is_still_full && !self.addresses.contains_key(&address) {
             return None;
         }
 
         let new_bucket = || Bucket::new(self.per_second * multiplier, self.burst * multiplier, now);
-        Some(self.addresses.entry(address).or_insert_with(new_bucket))
+        let bucket = self.addresses.entry(address).or_insert_with(new_bucket);
+        Some(bucket)
     }
 }
 
@@ -380,16 +384,33 @@ mod tests {
     };
     const TOTAL_PER_SECOND: u32 = 500;
 
+    /// Calls `take` with each attempt's number, and counts the tokens that it is granted.
+    fn count_granted<T>(
+        attempts: impl Iterator<Item = T>,
+        mut take: impl FnMut(T) -> bool,
+    ) -> usize {
+        let mut granted = 0;
+        for attempt in attempts {
+            if take(attempt) {
+                granted += 1;
+            }
+        }
+
+        granted
+    }
+
     #[test]
     fn a_bucket_allows_its_burst_and_then_its_rate() {
         let now = clock::monotonic();
-        let mut bucket = Bucket::new(10, 3, now);
+        let per_second = 10;
+        let burst = 3;
+        let mut bucket = Bucket::new(per_second, burst, now);
 
-        let granted = (0..9).filter(|_| bucket.take(now)).count();
+        let granted = count_granted(0..9, |_| bucket.take(now));
         assert_eq!(granted, 3);
 
         let later = now + Duration::from_millis(201);
-        let granted = (0..9).filter(|_| bucket.take(later)).count();
+        let granted = count_granted(0..9, |_| bucket.take(later));
         assert_eq!(granted, 2);
 
         assert!(!bucket.take(now), "an earlier time adds no tokens");
@@ -439,7 +460,8 @@ mod tests {
 
         // The last batch is taken on credit.
         let RateBudget { per_second, burst } = limits::RECORDS;
-        assert!(charged <= seconds * per_second + burst + batch, "{charged}");
+        let charged_max = seconds * per_second + burst + batch;
+        assert!(charged <= charged_max, "{charged}");
     }
 
     #[test]
@@ -448,7 +470,11 @@ mod tests {
         let peer = |number: usize| NodeId::new(format!("n{number}")).unwrap();
         let mut peers = PeerBudgets::default();
         let connected_budgets = peers.get_or_insert(&peer(0), now);
-        lock(&peers.get_or_insert(&peer(1), now)).charge_records(300_000, now);
+        let indebted_budgets = peers.get_or_insert(&peer(1), now);
+        let records_beyond_burst = 300_000;
+        lock(&indebted_budgets).charge_records(records_beyond_burst, now);
+        drop(indebted_budgets); // the peer disconnects
+
         for number in 2..PEERS_MAX {
             peers.get_or_insert(&peer(number), now);
         }
@@ -473,9 +499,7 @@ mod tests {
         let mut gate = HandshakeGate::new(HANDSHAKE_RATE, TOTAL_PER_SECOND, now);
         let address = |network, host| IpAddr::from([0x2001, 0xdb8, 0, network, 0, 0, 0, host]);
 
-        let granted = (0..999)
-            .filter(|host| gate.take(address(1, *host), now))
-            .count();
+        let granted = count_granted(0..999, |host| gate.take(address(1, host), now));
         assert_eq!(granted, 100);
         assert!(gate.take(address(2, 1), now));
     }
@@ -486,7 +510,8 @@ mod tests {
         let address = IpAddr::V4(Ipv4Addr::LOCALHOST);
         let mut gate = HandshakeGate::new(HANDSHAKE_RATE, TOTAL_PER_SECOND, now);
 
-        assert_eq!((0..99).filter(|_| gate.take_unvalidated(now)).count(), 20);
+        let granted = count_granted(0..99, |_| gate.take_unvalidated(now));
+        assert_eq!(granted, 20);
         assert!(
             gate.take(address, now),
             "unvalidated handshakes are not charged to an address"
@@ -539,12 +564,11 @@ mod tests {
             let mut gate = HandshakeGate::new(HANDSHAKE_RATE, TOTAL_PER_SECOND, now);
             let address = |host: u32| IpAddr::V4(Ipv4Addr::from(host));
 
-            assert_eq!((0..99).filter(|_| gate.take(address(1), now)).count(), 20);
+            let granted = count_granted(0..99, |_| gate.take(address(1), now));
+            assert_eq!(granted, 20);
             assert!(gate.take(address(2), now));
 
-            let granted = (10..10_000)
-                .filter(|host| gate.take(address(*host), now))
-                .count();
+            let granted = count_granted(10..10_000, |host| gate.take(address(host), now));
             // The total budget, less the 21 tokens taken above.
             assert_eq!(granted, 479);
             assert!(gate.addresses.len() <= ADDRESSES_MAX);

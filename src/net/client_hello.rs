@@ -1,4 +1,5 @@
-//! Withholds a TLS `ClientHello` from rustls until a key in a device can sign the answer.
+//! Withholds a TLS `ClientHello` from rustls until the node's key, which is kept in an external
+//! signing device, is free to sign the answer.
 //!
 //! quinn reads a connection's first packets under the lock of the entire endpoint, where nothing
 //! may wait. So the hello is acknowledged but only buffered. A client that gets nothing else must
@@ -111,7 +112,8 @@ impl Session for GatedSession {
     /// quinn calls this after every packet of the handshake.
     fn write_handshake(&mut self, bytes: &mut Vec<u8>) -> Option<Keys> {
         if let Some(gate) = &self.gate {
-            if !gate.is_open.load(SeqCst) || self.withheld.is_empty() {
+            let may_release_hello = gate.is_open.load(SeqCst) && !self.withheld.is_empty();
+            if !may_release_hello {
                 return None;
             }
 

@@ -3,7 +3,7 @@
 
 use std::net::SocketAddr;
 
-use quinn::{ConnectionError, RecvStream, SendStream, VarInt};
+use quinn::{ConnectionError, RecvStream, SendStream, TransportErrorCode, VarInt};
 
 use crate::{Error, util::display::one_line, wire::CloseCode};
 
@@ -120,24 +120,28 @@ impl Closed {
     }
 
     pub(crate) fn from_quinn(error: &ConnectionError) -> Self {
-        let (code, detail, by_peer) = match error {
-            ConnectionError::ApplicationClosed(close) => {
-                return Self {
-                    cause: CloseCause::Node(CloseCode(close.error_code.into_inner())),
-                    reason: one_line(&String::from_utf8_lossy(&close.reason)),
-                    by_peer: true,
-                };
-            }
+        match error {
+            ConnectionError::ApplicationClosed(close) => Self {
+                cause: CloseCause::Node(CloseCode(close.error_code.into_inner())),
+                reason: one_line(&String::from_utf8_lossy(&close.reason)),
+                by_peer: true,
+            },
             ConnectionError::ConnectionClosed(close) => {
                 let detail = String::from_utf8_lossy(&close.reason);
-                (close.error_code, detail, true)
+                Self {
+                    by_peer: true,
+                    ..Self::from_transport_error(close.error_code, &detail)
+                }
             }
             ConnectionError::TransportError(error) => {
-                (error.code, error.reason.as_str().into(), false)
+                Self::from_transport_error(error.code, &error.reason)
             }
-            other => return Self::lost(other.to_string()),
-        };
+            other => Self::lost(other.to_string()),
+        }
+    }
 
+    /// A close by this node's QUIC or TLS layer.
+    fn from_transport_error(code: TransportErrorCode, detail: &str) -> Self {
         let cause = CloseCause::from_quic_code(code.into());
         let label = match cause {
             CloseCause::Tls(alert) => format!("TLS alert {}", alert_name(alert)),
@@ -152,7 +156,7 @@ impl Closed {
         Self {
             cause,
             reason: one_line(&reason),
-            by_peer,
+            by_peer: false,
         }
     }
 }

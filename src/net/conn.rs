@@ -59,7 +59,8 @@ pub(crate) struct Conn {
     pub(super) last_used: AtomicU64,
     pub(super) silence: Mutex<SilenceDetector>,
     arrivals: Mutex<FrameArrivals>,
-    /// Whether `shaper::watch` is running for this connection.
+    /// Whether `shaper::watch`, which looks for a rate limit on the path, is running for this
+    /// connection.
     pub(super) is_watched: Arc<AtomicBool>,
     /// The cause of a local close, which quinn does not keep.
     pub(super) local_close: Mutex<Option<Closed>>,
@@ -132,7 +133,9 @@ impl Conn {
     pub(super) fn has_other_certificates(&self, other: &Self) -> bool {
         let peer_expiry = *lock(&self.not_after);
         let other_peer_expiry = *lock(&other.not_after);
-        !self.own_certificate.is_same(other.own_certificate) || peer_expiry != other_peer_expiry
+        let has_peer_renewed = peer_expiry != other_peer_expiry;
+        let has_self_renewed = !self.own_certificate.is_same(other.own_certificate);
+        has_self_renewed || has_peer_renewed
     }
 
     pub(super) fn is_open(&self) -> bool {
@@ -189,9 +192,11 @@ pub(crate) struct MessageQueue {
 
 impl MessageQueue {
     pub(crate) fn len(&self) -> usize {
-        self.sender
-            .get()
-            .map_or(0, |sender| sender.max_capacity() - sender.capacity())
+        let Some(sender) = self.sender.get() else {
+            return 0;
+        };
+
+        sender.max_capacity() - sender.capacity()
     }
 }
 
@@ -205,6 +210,7 @@ pub(crate) struct DirectState {
     pub(super) has_requested_more_streams: AtomicBool,
     /// Limits unacknowledged bytes, which would otherwise fill the connection's send window.
     window_permits: Semaphore,
+    /// The peer has reset a direct message's stream, as a release without direct messages does.
     pub(super) is_unsupported: AtomicBool,
     /// This node has chosen the connection for a direct message.
     pub(super) was_chosen: AtomicBool,
@@ -237,7 +243,12 @@ impl DirectState {
 
     /// Whether the connection is idle, and no direct message has passed in either direction.
     pub(super) fn is_unused(&self) -> bool {
-        self.is_idle() && !self.was_chosen.load(Relaxed) && *lock(&self.granted_streams) == 0
+        if !self.is_idle() || self.was_chosen.load(Relaxed) {
+            return false;
+        }
+
+        // The peer's first direct message raises its stream limit.
+        *lock(&self.granted_streams) == 0
     }
 
     /// Counts a message or an exchange as in progress until the result is dropped.

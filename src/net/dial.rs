@@ -21,7 +21,7 @@ const QUEUED_ACK_TIMEOUT: Duration = Duration::from_secs(2);
 /// The delay before `Transport::reconnect` tries again.
 const RECONNECT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// The task of `Transport::redial`.
+/// The task of `Transport::redial`: dials again, unless the existing connection proves to work.
 pub(super) async fn redial_if_silent(shared: Arc<Shared>, peer: NodeId, address: SocketAddr) {
     let path = shared.path(&peer);
     let is_receiving = path.is_some_and(|path| path.since_arrival < RECEIVING_TIMEOUT);
@@ -29,7 +29,8 @@ pub(super) async fn redial_if_silent(shared: Arc<Shared>, peer: NodeId, address:
         sleep(QUEUED_ACK_TIMEOUT).await;
 
         if shared.has_acknowledged(&peer, QUEUED_ACK_TIMEOUT) {
-            shared.on_dial_ended(&peer, address, None);
+            let failure = None;
+            shared.on_dial_ended(&peer, address, failure);
             return;
         }
     }

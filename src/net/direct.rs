@@ -111,12 +111,7 @@ async fn request_once(
 
     let _channel_permit = directs.channel_permits.acquire(&head).await;
     let _stream_permit = directs.stream_permits.acquire().await.map_err(|_| LOST)?;
-    if directs.stream_permits.available_permits() == 0 {
-        let was_requested = directs.has_requested_more_streams.swap(true, Relaxed);
-        if !was_requested {
-            shared.spawn(request_more_streams(Arc::clone(&conn)));
-        }
-    }
+    request_more_streams_if_exhausted(shared, &conn);
 
     if directs.is_unsupported.load(Relaxed) {
         return Err(DirectFault::Unsupported);
@@ -137,7 +132,7 @@ async fn request_once(
         write_long(shared, &conn, DIRECT_FRAME_TIMEOUT, &mut send, body).await?;
         is_sent.store(true, Relaxed);
         let _ = send.finish();
-        let _ = send.stopped().await;
+        let _ = send.stopped().await; // until the peer has acknowledged or refused it all
         drop(window_permit);
         Ok::<(), FrameError>(())
     };
@@ -157,6 +152,19 @@ async fn request_once(
             reply
         }
         () = write_then_wait => Err(LOST),
+    }
+}
+
+/// Requests more streams once per connection, when the last stream permit has been taken.
+fn request_more_streams_if_exhausted(shared: &Arc<Shared>, conn: &Arc<Conn>) {
+    let directs = &conn.directs;
+    if directs.stream_permits.available_permits() > 0 {
+        return;
+    }
+
+    let was_requested = directs.has_requested_more_streams.swap(true, Relaxed);
+    if !was_requested {
+        shared.spawn(request_more_streams(Arc::clone(conn)));
     }
 }
 
@@ -226,7 +234,8 @@ async fn read_size(recv: &mut RecvStream, max: usize) -> Result<usize, FrameErro
 }
 
 async fn read_bytes(recv: &mut RecvStream, size: usize) -> Result<Bytes, FrameError> {
-    read_body(recv, size, DIRECT_FRAME_TIMEOUT, |_| Ok(())).await
+    let ignore_progress = |_| Ok(());
+    read_body(recv, size, DIRECT_FRAME_TIMEOUT, ignore_progress).await
 }
 
 /// Returns the peer's connection, after a dial if it has none.
@@ -301,8 +310,8 @@ async fn receive_and_reply(
     };
 
     // Bounds the replies buffered for a peer that does not read them.
-    let reservation = conn.directs.reserve_window(bytes.len());
-    let reservation = timeout(SEND_WINDOW_TIMEOUT, reservation);
+    let reserve = conn.directs.reserve_window(bytes.len());
+    let reservation = timeout(SEND_WINDOW_TIMEOUT, reserve);
     let _window_permit = tokio::select! {
         biased;
         result = reservation => result.map_err(|_| FrameError::TooSlow)?,

@@ -45,8 +45,9 @@ pub(super) const STREAMS_EXTENDED: u32 = stream_limit(STREAMS_OPEN_MAX + DIRECT_
 /// The limit that keeps `streams` available, given that quinn only returns credit once over an
 /// eighth is free.
 const fn stream_limit(streams: u32) -> u32 {
-    let usable_eighths = 7;
-    let rounded_down = streams * 8 / usable_eighths;
+    let all_eighths = 8;
+    let usable_eighths = all_eighths - 1;
+    let rounded_down = streams * all_eighths / usable_eighths;
     rounded_down + 1
 }
 
@@ -232,11 +233,12 @@ impl HmacKey for ResetKey {
         let expected = expected.as_ref();
 
         // Compare in constant time.
-        let difference = expected
-            .iter()
-            .zip(signature)
-            .fold(0, |difference, (a, b)| difference | (a ^ b));
-        if difference == 0 && expected.len() == signature.len() {
+        let mut differing_bits = 0;
+        for (expected_byte, byte) in expected.iter().zip(signature) {
+            differing_bits |= expected_byte ^ byte;
+        }
+
+        if differing_bits == 0 && expected.len() == signature.len() {
             Ok(())
         } else {
             Err(CryptoError)
@@ -286,8 +288,10 @@ mod tests {
 
         // Streams and handshakes.
         const {
+            // quinn may withhold an eighth of the limit: see `stream_limit`.
+            let usable = STREAMS - STREAMS / 8;
             let usable_with_direct = STREAMS_WITH_DIRECT - STREAMS_WITH_DIRECT / 8;
-            assert!(STREAMS - STREAMS / 8 > STREAMS_OPEN_MAX);
+            assert!(usable > STREAMS_OPEN_MAX);
             assert!(usable_with_direct >= STREAMS_OPEN_MAX + DIRECT_OPEN_MAX);
             assert!(DIRECT_SENT.per_second < STREAMS_ALL.per_second);
             assert!(DIRECT_SENT.burst < STREAMS_ALL.burst);

@@ -44,11 +44,13 @@ pub(crate) async fn read_frame(
     start_timeout: Duration,
     max: usize,
 ) -> Result<Option<Bytes>, FrameError> {
-    let Some(size) = read_len(recv, start_timeout, || HEADER_TIMEOUT, max).await? else {
+    let size = read_len(recv, start_timeout, || HEADER_TIMEOUT, max).await?;
+    let Some(size) = size else {
         return Ok(None);
     };
 
-    let body = read_body(recv, size, FRAME_TIMEOUT, |_| Ok(())).await?;
+    let ignore_progress = |_| Ok(());
+    let body = read_body(recv, size, FRAME_TIMEOUT, ignore_progress).await?;
     Ok(Some(body))
 }
 
@@ -131,9 +133,10 @@ async fn read_step(
 
 /// Writes a short frame.
 pub(crate) async fn write_frame(send: &mut SendStream, bytes: Bytes) -> Result<(), FrameError> {
-    timeout(FRAME_TIMEOUT, write_without_timeout(send, bytes))
-        .await
-        .map_err(|_| FrameError::TooSlow)?
+    match timeout(FRAME_TIMEOUT, write_without_timeout(send, bytes)).await {
+        Ok(outcome) => outcome,
+        Err(_) => Err(FrameError::TooSlow),
+    }
 }
 
 /// Writes a frame without a deadline, which the caller must add.

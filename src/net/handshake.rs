@@ -1,4 +1,5 @@
-//! Runs TLS handshakes so that no task of the runtime waits for a key in a device.
+//! Runs TLS handshakes so that no task of the runtime waits for a key in a signing device, such as
+//! an HSM.
 //!
 //! rustls signs synchronously, inside the future that drives a quinn connection. With a key in a
 //! device, that future is therefore polled on the blocking pool until the handshake ends. The
@@ -52,7 +53,10 @@ pub(super) async fn accept(shared: &Shared, incoming: Incoming) -> HandshakeResu
     };
 
     let Some(device) = shared.tls.device() else {
-        let handshake = async { incoming.accept_with(config)?.await };
+        let handshake = async {
+            let connecting = incoming.accept_with(config)?;
+            connecting.await
+        };
         return timeout(HANDSHAKE_TIMEOUT, handshake).await;
     };
 
@@ -158,16 +162,20 @@ async fn drive(mut driver: BoxedTask, mut handshake: BoxedTask) {
             (driver, handshake)
         });
 
-        match polled.await {
-            Ok((Some(pending_driver), Some(pending_handshake))) => {
+        let Ok(still_pending) = polled.await else {
+            return; // the poll has panicked, or the runtime is shutting down
+        };
+        match still_pending {
+            (Some(pending_driver), Some(pending_handshake)) => {
                 driver = pending_driver;
                 handshake = pending_handshake;
             }
-            Ok((Some(unfinished), None) | (None, Some(unfinished))) => {
+            // The handshake is over, so the other future continues as an ordinary task.
+            (Some(unfinished), None) | (None, Some(unfinished)) => {
                 unfinished.await;
                 return;
             }
-            Ok((None, None)) | Err(_) => return,
+            (None, None) => return,
         }
 
         wake_signal.0.notified().await;

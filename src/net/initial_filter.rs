@@ -139,13 +139,14 @@ fn skip_ack(frames: &mut &[u8], kind: u64) -> Option<()> {
 /// Reads a QUIC variable-length integer.
 fn read_varint(bytes: &mut &[u8]) -> Option<u64> {
     let first_byte = *bytes.first()?;
-    let width = 1_usize << (first_byte >> FIRST_BYTE_VALUE_BITS);
+    let width_log2 = first_byte >> FIRST_BYTE_VALUE_BITS;
+    let width = 1_usize << width_log2;
     let (number, rest) = bytes.split_at_checked(width)?;
     *bytes = rest;
 
     let mut value = u64::from(first_byte & FIRST_BYTE_VALUE_MASK);
     for byte in &number[1..] {
-        value = value << 8 | u64::from(*byte);
+        value = (value << u8::BITS) | u64::from(*byte);
     }
     Some(value)
 }

@@ -71,7 +71,7 @@ struct State {
     groups: BTreeMap<SocketAddr, u8>,
     /// The latency between pairs of addresses, where it is not that of the link conditions.
     latencies: BTreeMap<(SocketAddr, SocketAddr), Duration>,
-    /// The jitter between those pairs, beyond that of the link conditions.
+    /// The jitter between the pairs in `latencies`, beyond that of the link conditions.
     far_jitter: Duration,
     /// A packet passes these in order.
     bottlenecks: Vec<Bottleneck>,
@@ -107,8 +107,14 @@ impl Default for LinkConditions {
     }
 }
 
-/// Arrival time, sequence number, source and payload.
-type Packet = (Instant, u64, SocketAddr, Vec<u8>);
+/// A packet in flight. Packets are ordered by arrival, and then by `sequence`, which is unique.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Packet {
+    arrives_at: Instant,
+    sequence: u64,
+    from: SocketAddr,
+    payload: Vec<u8>,
+}
 
 #[derive(Default)]
 struct Inbox {
@@ -118,8 +124,8 @@ struct Inbox {
 
 impl Inbox {
     fn next_arrival(&self) -> Option<Instant> {
-        let Reverse((arrives_at, ..)) = self.packets.peek()?;
-        Some(*arrives_at)
+        let Reverse(packet) = self.packets.peek()?;
+        Some(packet.arrives_at)
     }
 }
 
@@ -190,7 +196,7 @@ impl Network {
             .map_or(0, |bottleneck| bottleneck.bytes_into(zone))
     }
 
-    /// Sets the addresses to which a seed resolves on this network.
+    /// Sets the addresses to which a seed's DNS name resolves on this network.
     #[cfg(test)]
     pub(crate) fn set_name(&self, seed: &str, answer: NameAnswer) {
         lock(&self.0).names.insert(seed.into(), answer);
@@ -241,7 +247,8 @@ impl Network {
         let conditions = &state.conditions;
         let group = |address| state.groups.get(&address).copied().unwrap_or(0);
         let ip_packet_len = bytes.len() + HEADERS_LEN;
-        let is_blocked = group(from) != group(to) || ip_packet_len > conditions.mtu;
+        let is_partitioned = group(from) != group(to);
+        let is_blocked = is_partitioned || ip_packet_len > conditions.mtu;
         let is_lost = is_blocked || state.rng.f64() < conditions.loss;
         if is_lost {
             state.lost += 1;
@@ -268,9 +275,13 @@ impl Network {
             None => (conditions.latency, conditions.jitter),
         };
         for copy in 0..copies {
-            let arrives_at = leaves_at + latency + jitter.mul_f64(state.rng.f64());
-            let sequence = state.sent * COPIES_MAX + copy;
-            let packet = (arrives_at, sequence, from, bytes.to_vec());
+            let extra_delay = jitter.mul_f64(state.rng.f64());
+            let packet = Packet {
+                arrives_at: leaves_at + latency + extra_delay,
+                sequence: state.sent * COPIES_MAX + copy,
+                from,
+                payload: bytes.to_vec(),
+            };
 
             let mut inbox = lock(inbox);
             inbox.packets.push(Reverse(packet));
@@ -309,12 +320,10 @@ impl AsyncUdpSocket for MemorySocket {
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        let size = transmit
-            .segment_size
-            .unwrap_or(transmit.contents.len())
-            .max(1);
+        let packet_len = transmit.segment_size.unwrap_or(transmit.contents.len());
+        let chunk_len = packet_len.max(1); // `chunks` panics on a length of 0
 
-        for packet in transmit.contents.chunks(size) {
+        for packet in transmit.contents.chunks(chunk_len) {
             self.network.transmit(self, transmit.destination, packet);
         }
         Ok(())
@@ -338,15 +347,15 @@ impl AsyncUdpSocket for MemorySocket {
                 break;
             }
 
-            let Some(Reverse((_, _, from, bytes))) = inbox.packets.pop() else {
+            let Some(Reverse(Packet { from, payload, .. })) = inbox.packets.pop() else {
                 break;
             };
 
-            bufs[count][..bytes.len()].copy_from_slice(&bytes);
+            bufs[count][..payload.len()].copy_from_slice(&payload);
             meta[count] = RecvMeta {
                 addr: from,
-                len: bytes.len(),
-                stride: bytes.len(),
+                len: payload.len(),
+                stride: payload.len(),
                 ecn: None,
                 dst_ip: None,
             };

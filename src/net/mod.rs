@@ -310,7 +310,8 @@ impl Transport {
         host: Arc<dyn TransportHost>,
     ) -> Result<Self, Error> {
         let runtime = Handle::try_current().map_err(|_| Error::NoRuntime)?;
-        Self::serve(config, credentials, host, runtime, socket, None)
+        let closable_socket = None;
+        Self::serve(config, credentials, host, runtime, socket, closable_socket)
     }
 
     fn serve(
@@ -388,7 +389,8 @@ impl Transport {
         address: SocketAddr,
         answer_timeout: Duration,
     ) -> Result<NodeId, Error> {
-        dial::dial(&self.shared, address, None, answer_timeout).await
+        let expected_peer = None;
+        dial::dial(&self.shared, address, expected_peer, answer_timeout).await
     }
 
     /// Sends a message, as a datagram if it fits the path. Never blocks. Returns `false` if the
@@ -497,7 +499,8 @@ impl Transport {
     /// Changes the connection limit and evicts the surplus.
     pub(crate) fn set_connections_max(&self, max: usize) {
         self.shared.connections_max.store(max, Relaxed);
-        let surplus = lock(&self.shared.pool).surplus(max, None);
+        let newest_conn_id = None;
+        let surplus = lock(&self.shared.pool).surplus(max, newest_conn_id);
         self.shared.evict(&surplus);
     }
 

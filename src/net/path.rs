@@ -71,10 +71,11 @@ impl AckHistory {
         smoothed_rtt: Duration,
         now: Instant,
     ) -> PathReport {
+        let last_arrival_at = arrived_at.max(self.last_ack_at); // an ack is an arrival too
         let answer_timeout = self.answer_timeout(smoothed_rtt, now);
 
         PathReport {
-            since_arrival: now.saturating_duration_since(arrived_at.max(self.last_ack_at)),
+            since_arrival: now.saturating_duration_since(last_arrival_at),
             since_ack: now.saturating_duration_since(self.last_ack_at),
             since_delivery: now.saturating_duration_since(self.last_delivery_at),
             answer_timeout: answer_timeout.min(ANSWER_TIMEOUT_MAX),
@@ -82,9 +83,11 @@ impl AckHistory {
         }
     }
 
+    /// Whether a recent round trip shows that packets wait in a queue on the path.
     fn is_queued(&self, now: Instant) -> bool {
         let queueing_delay = self.latest_rtt.saturating_sub(self.min_rtt);
-        queueing_delay > QUEUEING_DELAY_MIN && now < self.last_ack_at + RTT_SAMPLE_TTL
+        let is_sample_recent = now < self.last_ack_at + RTT_SAMPLE_TTL;
+        queueing_delay > QUEUEING_DELAY_MIN && is_sample_recent
     }
 
     fn answer_timeout(&self, smoothed_rtt: Duration, now: Instant) -> Duration {

@@ -139,7 +139,8 @@ impl ConnectionPool {
             Some(old) => (old, InsertOutcome::Duplicate(new)),
         };
 
-        self.slots.entry(conn.peer.clone()).or_default().current = Some(current);
+        let slot = self.slots.entry(conn.peer.clone()).or_default();
+        slot.current = Some(current);
         self.all.insert(conn.id, Arc::clone(conn));
         Ok(outcome)
     }
@@ -182,7 +183,8 @@ impl ConnectionPool {
         self.is_stopped
     }
 
-    /// Returns the peer's open connection, or registers the caller to wait for a dial.
+    /// Returns the peer's open connection, which counts as a use of it, or registers the caller to
+    /// wait for a dial.
     pub(crate) fn get_or_wait(&mut self, peer: &NodeId) -> ConnectionLookup {
         if let Some(conn) = self.open(peer) {
             self.use_count += 1;
@@ -197,7 +199,8 @@ impl ConnectionPool {
         let must_dial = self.begin_dial(peer);
         let (sender, receiver) = oneshot::channel();
 
-        let callers = &mut self.slots.entry(peer.clone()).or_default().waiting.callers;
+        let slot = self.slots.entry(peer.clone()).or_default();
+        let callers = &mut slot.waiting.callers;
         callers.retain(|caller| !caller.is_closed());
         callers.push(sender);
 
@@ -207,6 +210,7 @@ impl ConnectionPool {
         }
     }
 
+    /// Returns where a message to the peer must go, and counts that as a use of its connection.
     pub(crate) fn route(&mut self, peer: &NodeId) -> Route<'_> {
         self.use_count += 1;
         let Some(slot) = self.slots.get_mut(peer) else {

@@ -29,7 +29,8 @@ use crate::{
 /// over `SLOW_REPORTS` reports of progress.
 const SLOW_RATE: u128 = 128 * 1024;
 const SLOW_REPORTS: u32 = 12;
-/// From this length on, a frame has its connection watched for a policer: see `shaper`.
+/// From this length on, a frame has its connection watched for a policer, which is a router that
+/// drops packets above a rate: see `shaper`.
 const LONG_FRAME_LEN: usize = 8 * 1024;
 /// An upper bound on the stream data in one packet.
 const PACKET_LEN_MAX: u64 = 1_500;
@@ -65,13 +66,15 @@ impl ReceiveProgress {
         mut report: impl FnMut(usize) -> Result<(), FrameError>,
     ) -> Result<Option<Bytes>, FrameError> {
         let header_timeout = || with_recovery_time(HEADER_TIMEOUT, &conn.connection);
-        let Some(size) = read_len(recv, start_timeout, header_timeout, FRAME_LEN_MAX).await? else {
+        let size = read_len(recv, start_timeout, header_timeout, FRAME_LEN_MAX).await?;
+        let Some(size) = size else {
             return Ok(None);
         };
 
         let mut last_report = None;
         let on_step = |len: usize| {
             let now = clock::monotonic();
+            // The first step only starts the measurement.
             let (reported_at, len_before) = *last_report.get_or_insert((now, len));
             let elapsed = now.saturating_duration_since(reported_at);
             if elapsed < PROGRESS_INTERVAL {
@@ -79,7 +82,8 @@ impl ReceiveProgress {
             }
 
             last_report = Some((now, len));
-            if let Some(rate) = self.add_report(len - len_before, elapsed, now) {
+            let slow_rate = self.add_report(len - len_before, elapsed, now);
+            if let Some(rate) = slow_rate {
                 shared.log_slow_link(conn, rate);
             }
             report(len)
@@ -141,8 +145,11 @@ impl Shared {
 /// Detects whether a connection is delivering stream data. quinn reports acknowledgements neither
 /// per stream nor in bytes, but it sends only as they arrive.
 pub(super) struct SendProgress {
+    /// The bytes sent, less those that were lost.
     bytes: u64,
+    /// The stream frames sent.
     frames: u64,
+    /// The UDP datagrams received.
     received: u64,
 }
 

@@ -3,7 +3,7 @@
 
 use std::{
     io,
-    net::{IpAddr, SocketAddr, UdpSocket},
+    net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket},
     time::Duration,
 };
 
@@ -91,9 +91,11 @@ pub(crate) fn wrong_family(bound: IpAddr, address: SocketAddr) -> Option<Unreach
     }
 }
 
+/// Opens a non-blocking UDP socket that is connected to the address.
 pub(super) fn connect(bind_ip: IpAddr, address: SocketAddr) -> io::Result<UdpSocket> {
+    // A node that is bound to `::` also speaks IPv4, for which this socket must be an IPv4 one.
     let local_ip = match address {
-        SocketAddr::V4(_) if bind_ip.is_unspecified() => IpAddr::from([0; 4]),
+        SocketAddr::V4(_) if bind_ip.is_unspecified() => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
         _ => bind_ip,
     };
 
@@ -172,7 +174,7 @@ fn await_answer(bind_ip: IpAddr, address: SocketAddr) -> io::Result<usize> {
 
 #[cfg(test)]
 mod tests {
-    use std::net::{Ipv4Addr, Ipv6Addr};
+    use std::net::Ipv6Addr;
 
     use super::*;
 

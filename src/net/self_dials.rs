@@ -22,17 +22,20 @@ pub(super) struct SelfDialCheck<'a> {
 
 fn export_secret(connection: &Connection) -> Option<Secret> {
     let mut secret = Secret::default();
-    connection
-        .export_keying_material(&mut secret, b"EXPORTER-phalanx-own-dial", b"")
-        .ok()?;
-    Some(secret)
+    let label = b"EXPORTER-phalanx-own-dial";
+    let context = b"";
+    match connection.export_keying_material(&mut secret, label, context) {
+        Ok(()) => Some(secret),
+        Err(_) => None,
+    }
 }
 
 impl SelfDialDetector {
     pub(super) fn begin(&self, connection: &Connection) -> SelfDialCheck<'_> {
         let secret = export_secret(connection);
         if let Some(secret) = secret {
-            lock(&self.0).insert(secret, false);
+            let has_reached_self = false;
+            lock(&self.0).insert(secret, has_reached_self);
         }
 
         SelfDialCheck {

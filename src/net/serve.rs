@@ -232,6 +232,7 @@ impl Shared {
             && pool.current(peer).is_none()
             && let Some(waiting) = pool.take_waiting(peer)
         {
+            // The messages and callers that have waited for the dial fail with it.
             self.counters.messages_dropped.add(waiting.messages.len());
             for caller in waiting.callers {
                 let _ = caller.send(Err(error.to_string())); // the caller may be gone
@@ -311,6 +312,8 @@ impl Shared {
     /// Removes a closed connection, and notifies the host if it was the peer's last.
     fn on_closed(self: &Arc<Self>, conn: &Arc<Conn>, error: &ConnectionError) {
         let local_close = lock(&conn.local_close).clone();
+        // quinn reports only that this node has closed the connection, so the cause is stored
+        // separately.
         let closed = match (error, local_close) {
             (ConnectionError::LocallyClosed, Some(closed)) => closed,
             _ => Closed::from_quinn(error),
@@ -423,10 +426,10 @@ async fn serve(shared: Arc<Shared>, conn: Arc<Conn>) {
     };
 
     // quinn silently drops the oldest unread datagrams.
-    let arrived = conn.connection.stats().frame_rx.datagram;
-    let arrived = usize::try_from(arrived).unwrap_or(usize::MAX);
+    let arrived_count = conn.connection.stats().frame_rx.datagram;
+    let datagrams_arrived = usize::try_from(arrived_count).unwrap_or(usize::MAX);
     if was_over_budget {
-        let dropped = arrived.saturating_sub(datagrams_read);
+        let dropped = datagrams_arrived.saturating_sub(datagrams_read);
         shared.counters.datagrams_over_budget.add(dropped);
     }
 
@@ -476,19 +479,21 @@ async fn on_datagram(shared: &Shared, conn: &Conn, bytes: Bytes) -> Option<Insta
     let mut budgets = lock(&conn.budgets);
     let now = clock::monotonic();
     let status = budgets.charge_datagram(now);
-    let resume_at = budgets.charge_records(records, now);
+    let records_resume_at = budgets.charge_records(records, now);
     drop(budgets);
 
-    if resume_at.is_some() {
+    if records_resume_at.is_some() {
         shared.counters.records_paused.increment();
     }
 
     match status {
-        BudgetStatus::Available => resume_at,
-        BudgetStatus::PausedUntil(until) => {
+        BudgetStatus::Available => records_resume_at,
+        BudgetStatus::PausedUntil(datagrams_resume_at) => {
             shared.counters.reads_paused.increment();
-            let later = resume_at.map_or(until, |records_until| records_until.max(until));
-            Some(later)
+
+            // Reading resumes once both budgets allow it.
+            let records_resume_at = records_resume_at.unwrap_or(datagrams_resume_at);
+            Some(records_resume_at.max(datagrams_resume_at))
         }
         BudgetStatus::Exceeded => {
             let rate = limits::DATAGRAMS.per_second;

@@ -103,6 +103,7 @@ impl Shapers {
         true
     }
 
+    /// Sets a peer's rate in bytes per second. `None` ends its shaping.
     fn set_rate(&self, peer: SocketAddr, rate: Option<u64>) {
         let mut peers = lock(&self.peers);
         if let Some(rate) = rate {
@@ -143,9 +144,8 @@ impl RateEstimator {
     /// Handles the bytes sent and lost in a sample, and returns the rate to shape to, if any.
     fn sample(&mut self, sent: u64, lost: u64, elapsed: Duration, has_queue: bool) -> Option<u64> {
         let loss_percent = lost * 100 / sent.max(1);
-        let millis = u64::try_from(elapsed.as_millis())
-            .unwrap_or(u64::MAX)
-            .max(1);
+        let elapsed_millis = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
+        let millis = elapsed_millis.max(1); // it is a divisor
         let arrival_rate = sent.saturating_sub(lost) * MILLIS_PER_SECOND / millis;
 
         // The first sample includes the policer's burst.
@@ -160,6 +160,7 @@ impl RateEstimator {
             Some(shaped) => Some(shaped.increased(lost, millis)),
         };
 
+        // Above the range of `RATES`, shaping stops.
         self.shaped = self.shaped.filter(|shaped| shaped.rate < RATES.end);
         self.shaped.map(|shaped| shaped.rate)
     }
@@ -219,7 +220,8 @@ pub(super) async fn watch(
 
     loop {
         let is_closed = timeout(SAMPLE_INTERVAL, connection.closed()).await.is_ok();
-        if is_closed || clock::monotonic() >= long_packets_at + FRAME_TIMEOUT {
+        let is_idle = !is_closed && clock::monotonic() >= long_packets_at + FRAME_TIMEOUT;
+        if is_closed || is_idle {
             break;
         }
 
@@ -237,7 +239,8 @@ pub(super) async fn watch(
                 .path
                 .lost_bytes
                 .saturating_sub(previous.path.lost_bytes);
-            let has_queue = stats.path.rtt > stats.path.min_rtt * 2 + QUEUEING_DELAY_MIN;
+            let queue_free_rtt_max = stats.path.min_rtt * 2 + QUEUEING_DELAY_MIN;
+            let has_queue = stats.path.rtt > queue_free_rtt_max;
             let elapsed = now.saturating_duration_since(sampled_at);
             let rate = estimator.sample(sent, lost, elapsed, has_queue);
 
@@ -281,8 +284,10 @@ mod tests {
 
     #[test]
     fn a_sender_stays_near_the_rate_of_a_policer() {
-        let rates = simulate_rates(|sent| sent.min(16_000));
+        let policer_rate = 16_000;
+        let rates = simulate_rates(|sent| sent.min(policer_rate));
 
+        // Shaping starts after two lossy samples.
         for rate in &rates[2..] {
             assert!((15_000..=20_000).contains(rate), "{rates:?}");
         }
@@ -290,11 +295,13 @@ mod tests {
 
     #[test]
     fn random_loss_does_not_throttle_a_sender_permanently() {
-        let with_moderate_loss = simulate_rates(|sent| sent * 7 / 10);
+        let delivered_percent = 70;
+        let with_moderate_loss = simulate_rates(|sent| sent * delivered_percent / 100);
         assert!(with_moderate_loss.iter().all(|rate| *rate == FULL_RATE));
 
         let rates = simulate_rates(|sent| sent / 2);
-        assert!(rates.iter().all(|rate| *rate >= 12_500), "{rates:?}");
+        let min_rate = 12_500; // a quarter of the half that arrives at first
+        assert!(rates.iter().all(|rate| *rate >= min_rate), "{rates:?}");
         assert!(rates[90..].contains(&FULL_RATE), "{rates:?}");
     }
 
@@ -314,18 +321,21 @@ mod tests {
     async fn only_long_packets_to_a_shaped_peer_wait() {
         let shapers = Shapers::default();
         let [peer, other] = [1, 2].map(|port| ([127, 0, 0, 1], port).into());
-        shapers.set_rate(peer, Some(10_000));
+        let bytes_per_second = 10_000;
+        let long_len = 1_000; // takes 100 ms at this rate
+        let short_len = 100; // takes 10 ms
+        shapers.set_rate(peer, Some(bytes_per_second));
 
-        assert!(shapers.try_pass(peer, 1_000));
-        assert!(shapers.try_pass(peer, 100));
-        assert!(shapers.try_pass(other, 1_000));
+        assert!(shapers.try_pass(peer, long_len));
+        assert!(shapers.try_pass(peer, short_len));
+        assert!(shapers.try_pass(other, long_len));
 
-        assert!(!shapers.try_pass(peer, 1_000));
+        assert!(!shapers.try_pass(peer, long_len));
         let free_at = clock::monotonic() + Duration::from_millis(110);
         assert_eq!(take_delayed_until(), Some(free_at));
 
         shapers.set_rate(peer, None);
-        assert!(shapers.try_pass(peer, 1_000));
+        assert!(shapers.try_pass(peer, long_len));
         assert!(take_delayed_until().is_none());
     }
 }

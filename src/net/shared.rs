@@ -60,9 +60,10 @@ impl Shared {
         let tls = Tls::new(credentials);
         let sessions = Sessions::new(&tls)?;
 
+        let server_config = (*sessions.configs().server).clone();
         let endpoint = Endpoint::new_with_abstract_socket(
             endpoint_config,
-            Some((*sessions.configs().server).clone()),
+            Some(server_config),
             socket,
             Arc::new(handshake::InterceptingRuntime),
         )

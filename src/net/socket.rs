@@ -26,7 +26,7 @@ use crate::{
     util::sync::{lock, read, write},
 };
 
-/// The size of the socket's buffers, which must hold a burst of handshakes or of delegations. The
+/// The size of the socket's buffers, which must hold a burst of handshakes or relayed updates. The
 /// system may cap it lower (`net.core.rmem_max`).
 const SOCKET_BUFFER_LEN: usize = 4 * 1024 * 1024;
 /// Linux reports twice what applications may fill, since it counts its own overhead (socket(7)).
@@ -62,7 +62,7 @@ pub(crate) struct ClosableSocket {
     errors: AtomicU64,
     /// The bytes still to be sent with segmentation offload.
     offload_bytes: AtomicUsize,
-    /// The batches received since the socket was last drained.
+    /// The full batches received in a row since the socket was last drained.
     full_batches: AtomicUsize,
     pub(super) shapers: Arc<Shapers>,
 }
@@ -146,7 +146,10 @@ impl ClosableSocket {
         }
 
         let len_with_headers = len + len / HEADER_MARGIN_DIVISOR;
-        let add = |bytes: usize| Some((bytes + len_with_headers).min(SOCKET_BUFFER_LEN));
+        let add = |pending_bytes: usize| {
+            let total = pending_bytes + len_with_headers;
+            Some(total.min(SOCKET_BUFFER_LEN))
+        };
         let _ = self.offload_bytes.fetch_update(Relaxed, Relaxed, add); // never fails
     }
 
@@ -173,17 +176,19 @@ impl ClosableSocket {
             *retry_timer = None;
         }
 
-        // The batch grows while consecutive batches come back full.
+        // The batch grows while consecutive batches come back full. The count is cleared here, and
+        // stored again only after another full batch.
         let full_batches = self.full_batches.swap(0, Relaxed);
         let doublings = (full_batches / BATCHES_PER_DOUBLING).min(DOUBLINGS_MAX);
-        let batch_len = bufs.len().min(BATCH_LEN << doublings);
+        let grown_batch_len = BATCH_LEN << doublings;
+        let batch_len = bufs.len().min(grown_batch_len);
         let bufs = &mut bufs[..batch_len];
         let meta = &mut meta[..batch_len];
 
         loop {
             let guard = read(&self.inner);
             let Some(socket) = &*guard else {
-                return Poll::Pending;
+                return Poll::Pending; // the socket is closed
             };
             ready!(socket.io.poll_recv_ready(cx))?;
 
@@ -275,7 +280,7 @@ impl AsyncUdpSocket for ClosableSocket {
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
         let Some(socket) = &*read(&self.inner) else {
-            return Ok(());
+            return Ok(()); // the socket is closed, so the packet is dropped
         };
 
         let len = transmit.contents.len();
@@ -334,9 +339,10 @@ impl AsyncUdpSocket for ClosableSocket {
     }
 
     fn may_fragment(&self) -> bool {
-        read(&self.inner)
-            .as_ref()
-            .is_none_or(|socket| socket.state.may_fragment())
+        match &*read(&self.inner) {
+            Some(socket) => socket.state.may_fragment(),
+            None => true, // the socket is closed
+        }
     }
 }
 
@@ -387,7 +393,8 @@ impl UdpPoller for Poller {
         };
 
         // Fast path, which registers no waker.
-        if socket.io.try_io(Interest::WRITABLE, || Ok(())).is_ok() {
+        let is_writable = socket.io.try_io(Interest::WRITABLE, || Ok(())).is_ok();
+        if is_writable {
             return Poll::Ready(Ok(()));
         }
 
@@ -496,7 +503,9 @@ mod tests {
         let mut meta = [RecvMeta::default(); 32];
         let mut bufs = buffers.each_mut().map(|buffer| IoSliceMut::new(buffer));
         // Each case has the number of waiting packets, and the largest batch that they cause.
-        let packets_until_largest_batch = BATCHES_PER_DOUBLING * (4 + 8 + 16);
+        let smaller_batch_lens = [BATCH_LEN, 2 * BATCH_LEN, 4 * BATCH_LEN];
+        let packets_until_largest_batch =
+            BATCHES_PER_DOUBLING * smaller_batch_lens.iter().sum::<usize>();
         let cases = [
             (packets_until_largest_batch + 40, 32),
             (70, 8),

@@ -66,7 +66,7 @@ impl Tls {
         &self.credentials
     }
 
-    /// The current key, if it is in a device.
+    /// The signing device, such as an HSM, if one holds the current key.
     pub(crate) fn device(&self) -> Option<Device> {
         self.credentials.get().identity.device().cloned()
     }
@@ -130,7 +130,8 @@ impl Tls {
         let mut config = base_server_config(Arc::clone(self) as _, ALPN)?;
         config.session_storage = ServerSessionMemoryCache::new(TICKETS_MAX);
         // One ticket follows each handshake, unless sessions are not resumed.
-        config.send_tls13_tickets = usize::from(self.resumes_sessions());
+        let tickets_per_handshake = usize::from(self.resumes_sessions());
+        config.send_tls13_tickets = tickets_per_handshake;
         Ok(config)
     }
 }
@@ -407,8 +408,12 @@ mod tests {
         server: &Arc<rustls::ServerConfig>,
     ) -> (quic::ClientConnection, quic::ServerConnection, usize) {
         let name = ServerName::try_from(SERVER_NAME).unwrap();
+        // TLS passes on QUIC's transport parameters without reading them.
+        let client_params = vec![1];
+        let server_params = vec![2];
+
         let mut dialler =
-            quic::ClientConnection::new(Arc::clone(client), quic::Version::V1, name, vec![1])
+            quic::ClientConnection::new(Arc::clone(client), quic::Version::V1, name, client_params)
                 .unwrap();
         assert!(
             dialler.zero_rtt_keys().is_none(),
@@ -416,7 +421,8 @@ mod tests {
         );
 
         let mut acceptor =
-            quic::ServerConnection::new(Arc::clone(server), quic::Version::V1, vec![2]).unwrap();
+            quic::ServerConnection::new(Arc::clone(server), quic::Version::V1, server_params)
+                .unwrap();
 
         let mut late_messages = 0;
         loop {

@@ -110,7 +110,8 @@ pub(crate) async fn request_from_all(
     let mut answers = IssuerAnswers::default();
     // Each request has its own timeouts, so this deadline is only a backstop.
     let request_duration_max = HANDSHAKE_TIMEOUT + REQUEST_TIMEOUT;
-    let mut deadline: Instant = clock::monotonic() + 2 * request_duration_max;
+    let backstop_timeout = 2 * request_duration_max;
+    let mut deadline: Instant = clock::monotonic() + backstop_timeout;
     while let Ok(joined) = timeout_at(deadline, requests.join_next()).await {
         let Some(Ok((address, answer))) = joined else {
             break; // all requests have ended, or a task has failed
@@ -127,7 +128,8 @@ pub(crate) async fn request_from_all(
             Err(failure) => answers.failures.push((address, failure)),
         }
 
-        if !answers.granted.is_empty() || answers.proof.is_some() {
+        let has_conclusive_answer = !answers.granted.is_empty() || answers.proof.is_some();
+        if has_conclusive_answer {
             deadline = deadline.min(clock::monotonic() + grace_period);
         }
     }
@@ -177,7 +179,8 @@ async fn send_request(
     let answer = timeout(REQUEST_TIMEOUT, exchange(&connection, request)).await;
 
     // Draining the connection completely would take longer, and has no benefit.
-    connection.close(0_u32.into(), b"");
+    let no_error = 0_u32.into();
+    connection.close(no_error, b"");
     let _ = timeout(CLOSE_TIMEOUT, endpoint.wait_idle()).await;
 
     let Ok(answer) = answer else {
@@ -244,17 +247,21 @@ async fn dial_one(
         (Ipv6Addr::UNSPECIFIED, 0).into()
     };
     let socket = std::net::UdpSocket::bind(bind_address).map_err(unavailable)?;
-    let endpoint = super::open_endpoint(socket, None).map_err(unavailable)?;
+    let server_config = None;
+    let endpoint = super::open_endpoint(socket, server_config).map_err(unavailable)?;
 
     let connecting = endpoint
         .connect_with(config, address, "phalanx.issuer")
         .map_err(unavailable)?;
-    match connecting.await {
-        Ok(connection) => Ok((endpoint, connection)),
-        Err(error) => match lock(&side.refusal).take() {
-            Some(reason) => Err(EnrolFailure::UntrustedServer(reason)),
-            None => Err(unavailable(error)),
-        },
+    let error = match connecting.await {
+        Ok(connection) => return Ok((endpoint, connection)),
+        Err(error) => error,
+    };
+
+    let refusal = lock(&side.refusal).take();
+    match refusal {
+        Some(reason) => Err(EnrolFailure::UntrustedServer(reason)),
+        None => Err(unavailable(error)),
     }
 }
 
@@ -268,7 +275,8 @@ async fn exchange(
 
     let answer: EnrolAnswer = codec::decode(&bytes)
         .map_err(|_| EnrolFailure::Lost("its answer cannot be read".into()))?;
-    if !answer.chain.is_empty() {
+    let is_granted = !answer.chain.is_empty();
+    if is_granted {
         return Ok(answer);
     }
 
@@ -314,6 +322,7 @@ fn unavailable(error: impl std::fmt::Display) -> EnrolFailure {
     EnrolFailure::Unavailable(one_line(&error.to_string()))
 }
 
+/// The client's part in the TLS handshake: presents its certificate, and checks the issuer's.
 struct ClientSide {
     applicant: Arc<IssuerClient>,
     /// The reason why the server's chain was refused, which TLS would reduce to an alert.

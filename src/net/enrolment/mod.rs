@@ -15,9 +15,10 @@ use crate::wire::enrolment::REQUEST_TIMEOUT;
 /// Configures a connection without datagrams, on which the peer may open `streams` and send
 /// `window` bytes ahead.
 fn transport_config(streams: u32, window: u32) -> Arc<TransportConfig> {
+    let idle_timeout = REQUEST_TIMEOUT * 2;
     let mut config = TransportConfig::default();
     config
-        .max_idle_timeout((REQUEST_TIMEOUT * 2).try_into().ok())
+        .max_idle_timeout(idle_timeout.try_into().ok())
         .initial_rtt(INITIAL_RTT)
         .max_concurrent_bidi_streams(VarInt::from_u32(streams))
         .max_concurrent_uni_streams(VarInt::from_u32(0))

@@ -134,9 +134,8 @@ async fn serve_connection(
 
         let is_allowed = lock(&clients).take(decision::client_name(&chain), clock::monotonic());
         let answer = if is_allowed {
-            spawn_blocking(move || decide(remote, &chain, &request))
-                .await
-                .ok()?
+            let decision_task = spawn_blocking(move || decide(remote, &chain, &request));
+            decision_task.await.ok()?
         } else {
             EnrolAnswer {
                 reason: "it gets too many requests with this certificate".into(),
@@ -152,23 +151,30 @@ async fn serve_connection(
         Some(())
     };
 
-    timeout(REQUEST_TIMEOUT, exchange).await.ok()?
+    let Ok(outcome) = timeout(REQUEST_TIMEOUT, exchange).await else {
+        return None; // the client is too slow
+    };
+    outcome
 }
 
 #[derive(Default)]
 struct ClientBudgets(BTreeMap<String, Bucket>);
 
 impl ClientBudgets {
+    /// Takes a token from the client's bucket. Returns whether its request is allowed.
     fn take(&mut self, client: String, now: Instant) -> bool {
         if self.0.len() >= CLIENTS_MAX {
             self.0.retain(|_, bucket| !bucket.is_full(now));
         }
-        if self.0.len() >= CLIENTS_MAX && !self.0.contains_key(&client) {
+
+        let is_still_full = self.0.len() >= CLIENTS_MAX;
+        if is_still_full && !self.0.contains_key(&client) {
             return false;
         }
 
         let new_bucket = || Bucket::new(REQUEST_RATE.per_second, REQUEST_RATE.burst, now);
-        self.0.entry(client).or_insert_with(new_bucket).take(now)
+        let bucket = self.0.entry(client).or_insert_with(new_bucket);
+        bucket.take(now)
     }
 }
 
@@ -202,9 +208,12 @@ mod tests {
         let mut clients = ClientBudgets::default();
         let now = clock::monotonic();
 
-        let granted = (0..999)
-            .filter(|_| clients.take("flood".into(), now))
-            .count();
+        let mut granted = 0;
+        for _ in 0..999 {
+            if clients.take("flood".into(), now) {
+                granted += 1;
+            }
+        }
         assert_eq!(granted, 100);
         assert!(clients.take("lb-1".into(), now));
 

@@ -65,12 +65,13 @@ impl Bottleneck {
         len: usize,
         now: Instant,
     ) -> Option<Instant> {
-        let [from, to] = [from, to].map(|address| self.zones.get(&address).copied());
-        if from == to {
+        let from_zone = self.zones.get(&from).copied();
+        let to_zone = self.zones.get(&to).copied();
+        if from_zone == to_zone {
             return Some(now);
         }
 
-        let queue = self.queues.entry([from, to]).or_default();
+        let queue = self.queues.entry([from_zone, to_zone]).or_default();
         while let Some(&(left_at, transmit_time)) = queue.packets.front()
             && left_at <= now
         {
@@ -83,21 +84,24 @@ impl Bottleneck {
         }
 
         let bits = len as u64 * u64::from(u8::BITS);
+        // A link with a rate of 0 drops every packet.
         let nanos = (bits * NANOS_PER_SECOND).checked_div(self.bits_per_second)?;
         let transmit_time = Duration::from_nanos(nanos);
 
-        let mut starts_at = queue
-            .packets
-            .back()
-            .map_or(now, |(leaves_at, _)| *leaves_at);
+        let mut starts_at = match queue.packets.back() {
+            Some((previous_leaves_at, _)) => *previous_leaves_at,
+            None => now,
+        };
         if !self.cross_traffic_delay.is_zero() {
-            starts_at = starts_at.max(now + self.cross_traffic_delay + queue.transmit_time);
+            // The packet waits for the cross traffic, and for the packets that are queued already.
+            let backlog_cleared_at = now + self.cross_traffic_delay + queue.transmit_time;
+            starts_at = starts_at.max(backlog_cleared_at);
         }
         let leaves_at = starts_at + transmit_time;
 
         queue.packets.push_back((leaves_at, transmit_time));
         queue.transmit_time += transmit_time;
-        *self.bytes_by_zone.entry(to).or_default() += len;
+        *self.bytes_by_zone.entry(to_zone).or_default() += len;
         Some(leaves_at)
     }
 
@@ -118,6 +122,7 @@ mod tests {
         let far_zone = 0;
         let bits_per_second = 8_000;
         let queue_max = 2;
+        let packet_len = 100; // takes 100 ms at this rate
         let mut links = Bottleneck::new(
             BTreeMap::from([(far, far_zone)]),
             bits_per_second,
@@ -127,7 +132,7 @@ mod tests {
 
         let routes = [(a, far), (b, far), (a, far), (far, a), (a, b)];
         let waits = routes.map(|(from, to)| {
-            let leaves_at = links.enqueue(from, to, 100, now)?;
+            let leaves_at = links.enqueue(from, to, packet_len, now)?;
             Some((leaves_at - now).as_millis())
         });
 

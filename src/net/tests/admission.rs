@@ -277,9 +277,10 @@ async fn bad_hellos_are_refused() {
     // A valid hello, followed by one more byte.
     let bad = world.node("bad");
     let mut hello = rmp_serde::to_vec(&introduction("bad", 1)).unwrap();
-    hello.push(0xc0);
+    let extra_byte = 0xc0; // MessagePack's nil
+    hello.push(extra_byte);
     let header = u32::try_from(hello.len()).unwrap().to_be_bytes();
-    let framed = [&b"\0"[..], &header, &hello].concat();
+    let framed = [&[frame::HELLO][..], &header, &hello].concat();
 
     let closed = send_raw_hello(&bad, &server, &framed).await;
     assert!(closed.reason.contains("more bytes follow"), "{closed:?}");
@@ -391,9 +392,11 @@ async fn echoes_before_the_hello_are_limited() {
     let (server, bad) = (world.node("server"), world.node("bad"));
     let connection = start_handshake(&bad, &server).await.unwrap();
 
-    for _ in 0..4 {
+    let echoes_max = 4;
+    let server_epoch = 1;
+    for _ in 0..echoes_max {
         let answer = stream::request_echo(&connection).await;
-        assert_eq!(answer, Some((id("server"), 1)));
+        assert_eq!(answer, Some((id("server"), server_epoch)));
     }
 
     assert_eq!(stream::request_echo(&connection).await, None);

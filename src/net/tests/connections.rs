@@ -1,4 +1,6 @@
 //! Duplicate connections, eviction, and the ways in which a connection ends.
+//!
+//! An incumbent is the process that already uses the node id which a newcomer presents.
 
 use super::*;
 
@@ -149,16 +151,15 @@ async fn the_least_recently_used_connection_is_evicted() {
     small_config.max_connections = 2;
     let identity = world.authority.issue(&id("server")).unwrap();
     let server = world.node_as(introduction("server", 1), small_config, &identity);
-    let peers = ["a", "b", "c"].map(|name| world.node(name));
+    let [a, b, c] = ["a", "b", "c"].map(|name| world.node(name));
 
-    for peer in &peers[..2] {
-        peer.connect_to(&server).await;
-    }
+    a.connect_to(&server).await;
+    b.connect_to(&server).await;
 
     assert!(server.transport.send(&id("a"), Bytes::from_static(b"used")));
-    peers[2].connect_to(&server).await;
+    c.connect_to(&server).await;
 
-    until(|| peers[1].host.count_logged("disconnected server 0x25") == 1).await;
+    until(|| b.host.count_logged("disconnected server 0x25") == 1).await;
     until(|| server.host.count_logged("disconnected b 0x25") == 1).await;
     assert_eq!(server.connection_count(), 2);
 }

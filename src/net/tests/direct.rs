@@ -31,7 +31,7 @@ async fn a_message_dials_if_it_must_and_is_answered_once() {
         request(&a, &b, "y", vec![])
     );
     let (_, large_echo) = large.unwrap();
-    assert_eq!(large_echo.len(), 100_001);
+    assert_eq!(large_echo.len(), "x".len() + 100_000);
     assert_eq!(empty, Ok((ANSWERED, Bytes::from_static(b"y"))));
     assert_eq!(b.host.count_logged("direct a x 100000"), 1);
     assert_eq!(b.host.count_logged("direct a"), 2);

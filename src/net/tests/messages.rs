@@ -40,9 +40,12 @@ async fn a_flood_is_sent_or_counted_as_dropped() {
     let (a, b) = (world.node("a"), world.node("b"));
     a.connect_to(&b).await;
 
-    let sent = (0..5_000)
-        .filter(|_| a.transport.send(&id("b"), Bytes::from(vec![0; 1_000])))
-        .count();
+    let mut sent = 0;
+    for _ in 0..5_000 {
+        if a.transport.send(&id("b"), Bytes::from(vec![0; 1_000])) {
+            sent += 1;
+        }
+    }
 
     assert!(sent < 5_000 && sent > 60, "{sent}");
     assert_eq!(a.transport.counters().messages_dropped, 5_000 - sent as u64);
@@ -59,7 +62,7 @@ async fn exchanges_run_both_ways_to_their_end() {
     let (a, b) = (world.node("a"), world.node("b"));
     a.connect_to(&b).await;
 
-    let (local_stream, remote_stream) = (StreamId(1), StreamId(2));
+    let (local_stream, remote_stream) = (opened_stream(0), accepted_stream(0));
     a.transport.open_stream(&id("b"), local_stream);
     for index in 0..5 {
         a.transport
@@ -92,19 +95,19 @@ async fn a_failed_stream_is_reported_as_lost_once() {
     let world = world(LinkConditions::default());
     let (a, b) = (world.node("a"), world.node("b"));
 
-    a.transport.open_stream(&id("b"), StreamId(1));
-    until(|| *lock(&a.host.events) == [(StreamId(1), StreamEvent::Lost)]).await;
+    a.transport.open_stream(&id("b"), opened_stream(0));
+    until(|| *lock(&a.host.events) == [(opened_stream(0), StreamEvent::Lost)]).await;
 
     a.connect_to(&b).await;
-    a.transport.open_stream(&id("b"), StreamId(3));
+    a.transport.open_stream(&id("b"), opened_stream(1));
     until(|| !lock(&b.host.events).is_empty()).await;
-    a.transport.reset(StreamId(3));
-    until(|| lock(&b.host.events).contains(&(StreamId(2), StreamEvent::Lost))).await;
+    a.transport.reset(opened_stream(1));
+    until(|| lock(&b.host.events).contains(&(accepted_stream(0), StreamEvent::Lost))).await;
 
-    a.transport.open_stream(&id("b"), StreamId(5));
-    until(|| lock(&b.host.events).contains(&(StreamId(4), StreamEvent::Opened))).await;
+    a.transport.open_stream(&id("b"), opened_stream(2));
+    until(|| lock(&b.host.events).contains(&(accepted_stream(1), StreamEvent::Opened))).await;
     b.transport.close(&id("a"), CloseCode::LEFT, "bye");
-    until(|| lock(&a.host.events).contains(&(StreamId(5), StreamEvent::Lost))).await;
+    until(|| lock(&a.host.events).contains(&(opened_stream(2), StreamEvent::Lost))).await;
     until(|| a.host.count_logged("disconnected b 0x1 bye") == 1).await;
 
     assert_eq!(
@@ -145,7 +148,8 @@ async fn an_unknown_kind_costs_only_its_stream() {
 
     for _ in 0..30 {
         let (mut send, _recv) = conn.connection.open_bi().await.unwrap();
-        send.write_all(b"\x63").await.unwrap();
+        let unknown_kind = 99;
+        send.write_all(&[unknown_kind]).await.unwrap();
         send.stopped().await.unwrap();
     }
 
@@ -189,7 +193,8 @@ async fn messages_arrive_despite_loss_and_a_small_mtu() {
     a.connect_to(&b).await;
 
     for index in 0..20 {
-        let len = 1_400 + usize::from(index) * 1_000;
+        let len_above_mtu = 1_400;
+        let len = len_above_mtu + usize::from(index) * 1_000;
         assert!(a.transport.send(&id("b"), Bytes::from(vec![index; len])));
     }
 
@@ -227,6 +232,8 @@ async fn an_exchange_that_trickles_is_reset() {
 
 #[tokio::test(start_paused = true)]
 async fn a_frame_may_take_minutes_while_its_bytes_arrive_but_may_not_trickle() {
+    // Each case has the stream's kind, the sender's bytes per second, and whether the frame must
+    // arrive.
     let cases = [
         (frame::MESSAGES, 2_000, true),
         (frame::EXCHANGE, 2_000, true),
@@ -241,7 +248,8 @@ async fn a_frame_may_take_minutes_while_its_bytes_arrive_but_may_not_trickle() {
         let conn = a.conn_to(&b);
         let (mut send, _recv) = conn.connection.open_bi().await.unwrap();
 
-        let header = [&[kind][..], &200_000_u32.to_be_bytes()].concat();
+        let frame_len: u32 = 200_000; // takes 100 s at the highest rate
+        let header = [&[kind][..], &frame_len.to_be_bytes()].concat();
         send.write_all(&header).await.unwrap();
         for _ in 0..100 {
             let _ = send.write_all(&vec![0; bytes_per_second]).await;
@@ -250,10 +258,10 @@ async fn a_frame_may_take_minutes_while_its_bytes_arrive_but_may_not_trickle() {
 
         let counters = b.transport.counters();
         let received = counters.frames_received + counters.stream_messages_received;
-        let expected = if must_arrive { (1, 0) } else { (0, 1) };
+        let (expected_received, expected_too_slow) = if must_arrive { (1, 0) } else { (0, 1) };
+        assert_eq!(received, expected_received, "{kind}, {bytes_per_second}");
         assert_eq!(
-            (received, counters.streams_too_slow),
-            expected,
+            counters.streams_too_slow, expected_too_slow,
             "{kind}, {bytes_per_second}"
         );
 
@@ -272,9 +280,10 @@ async fn a_finished_exchange_reports_its_progress_and_ends_when_the_peer_resets_
         ..LinkConditions::default()
     });
     let (a, b) = (world.node("a"), world.node("b"));
+    // A handshake may time out on this lossy path.
     while a.transport.dial_seed(b.address()).await.is_err() {}
 
-    let (local_stream, remote_stream) = (StreamId(1), StreamId(2));
+    let (local_stream, remote_stream) = (opened_stream(0), accepted_stream(0));
     a.transport.open_stream(&id("b"), local_stream);
     a.transport
         .send_frame(local_stream, Bytes::from(vec![0; 1_000_000]));
@@ -396,17 +405,19 @@ async fn reconnecting_does_not_refill_a_budget() {
     b.host.records.store(150_000, Relaxed);
     let received = || lock(&b.host.messages).len();
 
-    for connection in 0..2 {
+    let messages_per_connection = 2;
+    for earlier_connections in 0..2 {
         a.connect_to(&b).await;
-        for _ in 0..2 {
+        for _ in 0..messages_per_connection {
             assert!(a.transport.send(&id("b"), Bytes::from_static(b"x")));
         }
 
-        until(|| received() > 2 * connection).await;
+        let received_earlier = messages_per_connection * earlier_connections;
+        until(|| received() > received_earlier).await;
         sleep(Duration::from_millis(100)).await;
         assert_eq!(
             received(),
-            2 + connection,
+            messages_per_connection + earlier_connections,
             "the second connection is paused after its first message"
         );
 
@@ -454,7 +465,8 @@ mod slow {
         for messages in 1..=2 {
             assert!(a.transport.send(&id("b"), Bytes::from(vec![0; 2_000])));
             until(|| lock(&b.host.messages).len() == messages).await;
-            sleep(Duration::from_secs(25 * 3_600)).await;
+            let more_than_a_day = Duration::from_secs(25 * 3_600);
+            sleep(more_than_a_day).await;
         }
         assert_eq!(*lock(&b.host.log), ["connected a 1"]);
     }

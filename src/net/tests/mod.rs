@@ -1,4 +1,4 @@
-//! Tests of whole transports against each other and against bad peers, mostly in memory and on
+//! Tests of complete transports against each other and against bad peers, mostly in memory and on
 //! paused time.
 
 mod admission;
@@ -32,6 +32,10 @@ const REFUSED: u8 = 3;
 const MAIN_GROUP: u8 = 0;
 const ISOLATED_GROUP: u8 = 1;
 const NETWORK_SEED: u64 = 7;
+/// Opened streams get the odd ids and accepted streams the even ones, so that they never collide.
+const FIRST_OPENED_STREAM: u64 = 1;
+const FIRST_ACCEPTED_STREAM: u64 = 2;
+const STREAM_ID_STEP: u64 = 2;
 
 struct TestHost {
     introduction: Mutex<Introduction>,
@@ -114,7 +118,7 @@ impl TransportHost for TestHost {
         Ok(Box::new(move |body| {
             let (sender, receiver) = tokio::sync::oneshot::channel();
             if head == "silence" {
-                std::mem::forget(sender);
+                std::mem::forget(sender); // dropping it would end the request
             } else {
                 let echo = [head.as_bytes(), &body].concat();
                 let _ = sender.send((ANSWERED, echo.into()));
@@ -124,7 +128,7 @@ impl TransportHost for TestHost {
     }
 
     fn stream_id(&self) -> StreamId {
-        StreamId(self.next_stream_id.fetch_add(2, Relaxed))
+        StreamId(self.next_stream_id.fetch_add(STREAM_ID_STEP, Relaxed))
     }
 
     fn conflict(&self, node: &NodeId, reason: &str) {
@@ -138,12 +142,12 @@ fn id(name: &str) -> NodeId {
 
 /// The id that a test gives to the stream that it opens as number `index`, counting from 0.
 fn opened_stream(index: u64) -> StreamId {
-    StreamId(1 + 2 * index)
+    StreamId(FIRST_OPENED_STREAM + STREAM_ID_STEP * index)
 }
 
 /// The id that `TestHost` gives to the stream that it accepts as number `index`, counting from 0.
 fn accepted_stream(index: u64) -> StreamId {
-    StreamId(2 + 2 * index)
+    StreamId(FIRST_ACCEPTED_STREAM + STREAM_ID_STEP * index)
 }
 
 fn introduction(name: &str, epoch: u64) -> Introduction {
@@ -202,6 +206,7 @@ impl Node {
     }
 }
 
+/// An in-memory network and a CA, from which a test creates its nodes.
 struct World {
     network: Arc<Network>,
     authority: Authority,
@@ -229,7 +234,7 @@ fn host(introduction: Introduction) -> Arc<TestHost> {
         messages: Mutex::default(),
         events: Mutex::default(),
         records: AtomicUsize::new(0),
-        next_stream_id: AtomicU64::new(2),
+        next_stream_id: AtomicU64::new(FIRST_ACCEPTED_STREAM),
     })
 }
 

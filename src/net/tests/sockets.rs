@@ -97,6 +97,7 @@ async fn a_crash_is_detected_as_soon_as_the_next_process_has_the_port() {
     })
     .await;
 
+    // The successor answers a packet of the old connection with a stateless reset.
     until(|| {
         a.transport
             .send(&id("b"), Bytes::from_static(b"are you there"));
