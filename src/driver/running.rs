@@ -360,8 +360,8 @@ pub(super) struct SeedWakers {
 }
 
 impl SeedWakers {
-    pub(super) fn wake(&self, number: u64) {
-        if let Some(waker) = self.wakers.get(&number) {
+    pub(super) fn wake(&self, id: u64) {
+        if let Some(waker) = self.wakers.get(&id) {
             waker.notify_one();
         }
     }

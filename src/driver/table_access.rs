@@ -102,7 +102,7 @@ impl Driver {
             return;
         }
 
-        let was_read = self.read_core(|core| {
+        let outcome = self.read_core(|core| {
             let store = core.as_store();
             self.retain_current_local_changes(changes, |record| {
                 store.is_live(&record.state_type, &record.key, &record.source_node)
@@ -110,7 +110,7 @@ impl Driver {
         });
 
         // A node that is not running stores nothing.
-        if was_read.is_none() {
+        if outcome.is_none() {
             self.retain_current_local_changes(changes, |_| false);
         }
     }

@@ -289,8 +289,9 @@ impl TransportHost for RunHost {
     fn conflict(&self, node: &NodeId, reason: &str) {
         let Some(run) = self.run() else { return };
 
-        let is_new = run.step(|protocol, now| protocol.report_duplicate_id(node, reason, now));
-        if is_new == Some(true) {
+        let is_first_report =
+            run.step(|protocol, now| protocol.report_duplicate_id(node, reason, now));
+        if is_first_report == Some(true) {
             tracing::warn!(
                 target: "phalanx::driver::host",
                 %node,

@@ -42,8 +42,8 @@ impl Driver {
             }
         }
 
-        let admission = self.read_core(|protocol| protocol.check_backlog_for_many(&samples));
-        if let Some(Err(error)) = admission {
+        let backlog_check = self.read_core(|protocol| protocol.check_backlog_for_many(&samples));
+        if let Some(Err(error)) = backlog_check {
             return Err(error);
         }
 

@@ -426,16 +426,16 @@ fn run_on_own_runtime(threads: &Threads, task: BoxedTask) -> io::Result<Option<u
     // Built on the new thread: if spawning failed, the runtime would be dropped inside the
     // caller's, which panics.
     let work = move || build_runtime_and_run(task, error_sender);
-    let job = threads.run("phalanx-messages", work)?;
+    let deferred_id = threads.run("phalanx-messages", work)?;
 
     // A job id means that the thread is deferred. Without one, the thread has started, and its
     // runtime is about to be built.
-    if job.is_none()
+    if deferred_id.is_none()
         && let Ok(error) = build_error.recv()
     {
         return Err(error);
     }
-    Ok(job)
+    Ok(deferred_id)
 }
 
 /// Runs `task` on a new runtime. Drops `error_sender` once that is built, or sends the error.

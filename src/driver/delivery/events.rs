@@ -348,7 +348,7 @@ impl<T: Publishable> SubscriberStream<T> {
                 call_user_code("a subscriber of events", || callback(&item));
             }
         });
-        let job = match subscribers.threads.run_task(task) {
+        let deferred_id = match subscribers.threads.run_task(task) {
             Ok(job) => job,
             Err(error) => {
                 warn_of_missing_thread(&error);
@@ -358,7 +358,7 @@ impl<T: Publishable> SubscriberStream<T> {
 
         Subscription::new(id, move || {
             subscribers.unsubscribe(id);
-            subscribers.threads.cancel_deferred(job);
+            subscribers.threads.cancel_deferred(deferred_id);
         })
     }
 }

@@ -221,7 +221,7 @@ mod tests {
                 let mut written = HashMap::new();
                 let mut delivered = HashMap::<String, u64>::new();
 
-                for (pushes, takes) in steps {
+                for (pushes, batch_len) in steps {
                     for _ in 0..pushes {
                         version += 1;
                         let key = usize::try_from(version * KEY_STRIDE % KEY_COUNT).unwrap();

@@ -91,8 +91,8 @@ impl Threads {
             return Ok(());
         }
 
-        let is_claimed = has_thread.swap(true, SeqCst);
-        if is_claimed {
+        let already_has_thread = has_thread.swap(true, SeqCst);
+        if already_has_thread {
             return Ok(());
         }
 

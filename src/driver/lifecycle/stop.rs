@@ -89,10 +89,10 @@ impl Driver {
 
         let driver = Arc::clone(self);
         let finish = move || driver.finish_stop(run_id, &run, &leave_finished);
-        let thread = std::thread::Builder::new()
+        let spawned = std::thread::Builder::new()
             .name("phalanx-stop".into())
             .spawn(finish);
-        if let Err(error) = thread {
+        if let Err(error) = spawned {
             tracing::warn!(
                 target: "phalanx::driver",
                 error = %OneLine(&error),
@@ -109,9 +109,9 @@ impl Driver {
 
         // A writer of the state file finishes first or finds the run ended: the file never changes
         // after a stop.
-        let writing = state_file::lock_with_timeout(&self.state_file_lock, QUIESCE_TIMEOUT);
+        let file_guard = state_file::lock_with_timeout(&self.state_file_lock, QUIESCE_TIMEOUT);
         run.kill();
-        drop(writing);
+        drop(file_guard);
 
         let removals = self.providers.quiesce(QUIESCE_TIMEOUT);
         lock(&self.last_seen).extend(removals);

@@ -46,18 +46,18 @@ impl Running {
         node: &NodeId,
         update: impl FnOnce(&mut LinkHistory),
     ) {
-        let mut history = lock(&self.link_histories);
-        if history.len() >= HISTORY_MAX && !history.contains_key(node) {
-            history.pop_first();
+        let mut histories = lock(&self.link_histories);
+        if histories.len() >= HISTORY_MAX && !histories.contains_key(node) {
+            histories.pop_first();
         }
 
-        update(history.entry(node.clone()).or_default());
+        update(histories.entry(node.clone()).or_default());
     }
 
     /// The error and end time of the last unanswered dial, unless there was a connection since.
     pub(in crate::driver) fn unanswered_dial(&self, node: &NodeId) -> Option<(String, SystemTime)> {
-        let history = lock(&self.link_histories);
-        let link_history = history.get(node)?;
+        let histories = lock(&self.link_histories);
+        let link_history = histories.get(node)?;
 
         let error = link_history.dial_error.as_ref()?;
         let ended_at = link_history.unanswered_at?;

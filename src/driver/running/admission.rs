@@ -40,11 +40,11 @@ impl Running {
     /// The address of another live process with this node's id, unless some seed has admitted this
     /// node.
     pub(in crate::driver) fn duplicate_address(&self) -> Option<String> {
-        let incumbent = lock(&self.duplicate_address).clone();
+        let other_process_address = lock(&self.duplicate_address).clone();
         if self.is_admitted.load(Relaxed) {
             None
         } else {
-            incumbent
+            other_process_address
         }
     }
 }

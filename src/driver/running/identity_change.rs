@@ -45,12 +45,12 @@ impl Running {
         };
 
         let credentials = &self.crypto.credentials;
-        let successor = credentials.prepare_replacement(identity, policy, clock::wall_now())?;
+        let replacement = credentials.prepare_replacement(identity, policy, clock::wall_now())?;
         let crls = reload::crls_to_announce(identity);
 
         self.step(|protocol, now| {
             // In the same step, or a record signed in between would name the old certificate.
-            credentials.replace(successor);
+            credentials.replace(replacement);
             protocol.set_lists(crls, now);
             after_switch(protocol, now);
         });

@@ -53,8 +53,8 @@ impl Running {
         run_id: u64,
         identity: &Identity,
         epoch: u64,
-        advertised: Option<IpAddr>,
-        port: Option<u16>,
+        advertised_ip: Option<IpAddr>,
+        previous_port: Option<u16>,
         host: Arc<dyn TransportHost>,
     ) -> Result<Arc<Self>, Error> {
         let runtime = Handle::try_current().map_err(|_| Error::NoRuntime)?;
@@ -70,7 +70,7 @@ impl Running {
             key: Mutex::default(),
         });
 
-        let bind = bind_address(config, port);
+        let bind = bind_address(config, previous_port);
         let net_config = NetConfig {
             bind,
             cluster: identity.cluster_name().into(),
@@ -84,7 +84,7 @@ impl Running {
         let bound_address = transport.local_address();
 
         let advertised = if let Some(advertise) = &setup.checked.advertise
-            && let Some(ip) = advertised
+            && let Some(ip) = advertised_ip
         {
             advertise.socket_address(ip, bound_address)
         } else {

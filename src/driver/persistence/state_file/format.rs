@@ -329,7 +329,7 @@ mod tests {
             let field_name = b"basis";
             let has_origin_field = header
                 .windows(field_name.len())
-                .any(|word| word == field_name);
+                .any(|window| window == field_name);
             assert_eq!(has_origin_field, origin != StateOrigin::Synced);
 
             let decoded: StateSummary = rmp_serde::from_slice(&header).unwrap();
