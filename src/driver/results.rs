@@ -29,7 +29,7 @@ pub struct Synced {
     /// The number of peers whose state, as of the join, this node has received.
     pub peers: usize,
     /// The number of seeds that have never answered, if this node has founded its cluster although
-    /// they are half of all or more. Otherwise 0, also once most have answered.
+    /// at least half of its seeds were silent. Otherwise 0, also once most have answered.
     ///
     /// Above 0, the cluster's real state may be behind those seeds.
     /// [`require_most_seeds`](crate::Config::require_most_seeds) forbids such a founding.
@@ -143,7 +143,7 @@ impl Explanation {
         Ok(())
     }
 
-    /// Writes the detour to the node, the last close and the last dial error.
+    /// Writes the member through which the node is reached, the last close and the last dial error.
     fn fmt_history(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(helper) = &self.node.reached_through {
             write!(

@@ -194,10 +194,10 @@ impl Running {
 
     /// Like `step`, for the application's commands, which are also refused during a hand-over.
     pub(super) fn command<R>(&self, command: impl FnOnce(&mut Protocol, Now) -> R) -> Option<R> {
-        self.step_if(
-            |core| !core.is_sealed,
-            |core, now| command(&mut core.protocol, now),
-        )
+        let accepts_commands = |core: &Core| !core.is_sealed;
+        self.step_if(accepts_commands, |core, now| {
+            command(&mut core.protocol, now)
+        })
     }
 
     /// Passes one input to the core and performs its outputs. `None` once the run has ended.
@@ -245,6 +245,7 @@ impl Running {
         self.core.lock().as_ref().map(|core| read(&core.protocol))
     }
 
+    /// Each member with matching tags, and the instant of its latest status change or restart.
     pub(super) fn presences(
         &self,
         matches_tags: impl Fn(&BTreeMap<String, String>) -> bool,
@@ -277,9 +278,9 @@ impl Running {
     }
 
     pub(super) fn remote_address(&self, node: &NodeId) -> Option<SocketAddr> {
-        self.transport()?
-            .connection_info(node)
-            .map(|link| link.remote)
+        let transport = self.transport()?;
+        let link = transport.connection_info(node)?;
+        Some(link.remote)
     }
 
     /// The name, length and peak since the last call of each protocol and transport queue.
@@ -299,6 +300,7 @@ impl Running {
     }
 
     /// Passes a peer's message or frame to the core. Returns the number of records in it.
+    /// `send_mode` is the metrics' label for how the input arrived.
     #[cfg_attr(
         not(feature = "metrics"),
         expect(unused_variables, reason = "only metrics tell the two apart")
@@ -334,6 +336,7 @@ impl Running {
 }
 
 impl Core {
+    /// Reads the clock for the next input, and never lets the core's time go backwards.
     fn now(&mut self, clock: CoreClock) -> Now {
         let now = clock.now();
         self.latest_time = self.latest_time.max(now.time);

@@ -41,19 +41,24 @@ impl MemberValues {
         let mut next_page = Some(0);
         while let Some(page_start) = next_page {
             let (records, next_start) = protocol.visible_page(state_type, page_start);
-            for record in records.into_iter().filter(|record| record.key == key) {
-                let writer = protocol.node(&record.source_node);
-                if writer.is_some_and(|node| node.reached_through.is_some()) {
-                    member_values.indirect.insert(record.source_node.clone());
+            for record in records {
+                if record.key == key {
+                    member_values.insert(protocol, record);
                 }
-                member_values
-                    .values
-                    .insert(record.source_node, record.value);
             }
             next_page = next_start;
         }
 
         member_values
+    }
+
+    fn insert(&mut self, protocol: &Protocol, record: SyncableState) {
+        let writer = protocol.node(&record.source_node);
+        if writer.is_some_and(|node| node.reached_through.is_some()) {
+            self.indirect.insert(record.source_node.clone());
+        }
+
+        self.values.insert(record.source_node, record.value);
     }
 }
 
@@ -125,8 +130,11 @@ impl Driver {
             let Some(record) = self.own_per_node_record(change) else {
                 return true;
             };
-            let is_put = matches!(change, StateChange::Put { .. });
-            is_stored(record) == is_put
+
+            match change {
+                StateChange::Put { .. } => is_stored(record),
+                _ => !is_stored(record),
+            }
         });
     }
 

@@ -42,9 +42,11 @@ impl Driver {
         value: &Value,
     ) -> Result<(), Error> {
         let check = lock(&self.tables).get(state_type).copied();
-        match check {
-            Some(check) if !self.has_provider(state_type) => check(state_type, key, value),
-            _ => Ok(()),
+        let Some(check) = check else { return Ok(()) };
+        if self.has_provider(state_type) {
+            return Ok(());
         }
+
+        check(state_type, key, value)
     }
 }

@@ -34,6 +34,8 @@ const MAIN_GROUP: u8 = 0;
 const PARTITIONED_GROUP: u8 = 1;
 const MINUTE_MS: u64 = 60_000;
 const HOUR_MS: u64 = 60 * MINUTE_MS;
+/// The number of a host on which no node runs.
+const SILENT_HOST: u8 = 99;
 
 fn id(name: &str) -> NodeId {
     NodeId::new(name).unwrap()
@@ -63,6 +65,7 @@ impl TestEnv {
         start_node(self.config(&format!("n{number}"), number, &seeds)).await
     }
 
+    /// The configuration of a node on the host of that number. `seeds` are host numbers too.
     fn config(&self, name: &str, host_number: u8, seeds: &[u8]) -> Config {
         let seeds = seeds.iter().map(|seed| address(*seed).to_string());
         Config {
@@ -142,7 +145,9 @@ async fn nodes_share_records_and_readmit_a_node_that_was_declared_dead() {
     fleet[2].stop().await.unwrap();
     let has_left = || fleet[0].all_nodes()[&id("n3")].status == NodeStatus::Left;
     until("n3 has left", has_left).await;
-    assert!(has_status(&fleet[1], "n3", NodeStatus::Left) || !fleet[1].is_dead(&id("n3")));
+    // n2 may not have heard of the leave yet, but must not take it for a failure.
+    let knows_of_leave = has_status(&fleet[1], "n3", NodeStatus::Left);
+    assert!(knows_of_leave || !fleet[1].is_dead(&id("n3")));
 }
 
 #[tokio::test(start_paused = true)]
@@ -199,10 +204,11 @@ async fn runs_that_start_from_one_saved_epoch_ahead_of_the_clock_get_random_epoc
     let node = test_env(LinkConditions::default()).node(1).await;
     let saved_epoch = crate::proto::time::wall_ms(clock::wall_now()) + HOUR_MS;
 
-    let epochs = [(); 8].map(|()| {
-        lock(&node.driver().settings).last_epoch = 0;
-        next_epoch(&node, saved_epoch)
-    });
+    let mut epochs = Vec::new();
+    for _ in 0..8 {
+        lock(&node.driver().settings).last_epoch = 0; // as in a new process
+        epochs.push(next_epoch(&node, saved_epoch));
+    }
 
     assert!(epochs.iter().any(|epoch| *epoch != epochs[0]), "{epochs:?}");
 }
@@ -282,7 +288,7 @@ async fn a_duplicate_id_fails_the_start_only_if_no_seed_admits_the_node() {
     // waits.
     let dir = tempfile::tempdir().unwrap();
     let seeds_file = dir.path().join("seeds");
-    let lines = [1, 2, 99].map(|number| address(number).to_string());
+    let lines = [1, 2, SILENT_HOST].map(|number| address(number).to_string());
     std::fs::write(&seeds_file, lines.join("\n")).unwrap();
 
     drop(x);
@@ -292,7 +298,7 @@ async fn a_duplicate_id_fails_the_start_only_if_no_seed_admits_the_node() {
     };
     let _x = start_node(config).await;
 
-    for seeds in [&[1][..], &[1, 99]] {
+    for seeds in [&[1][..], &[1, SILENT_HOST]] {
         let started_at = clock::monotonic();
         let cluster = Cluster::new(env.config("x", 4, seeds)).unwrap();
         let error = cluster.start().await.unwrap_err();
@@ -303,9 +309,9 @@ async fn a_duplicate_id_fails_the_start_only_if_no_seed_admits_the_node() {
         assert_eq!(incumbent, "10.0.0.1:7946");
 
         let has_failed_quickly = started_at.elapsed() < Duration::from_secs(1);
+        let has_silent_seed = seeds.contains(&SILENT_HOST);
         assert_eq!(
-            has_failed_quickly,
-            seeds.len() == 1,
+            has_failed_quickly, !has_silent_seed,
             "the start waits for a silent seed"
         );
     }
@@ -478,16 +484,17 @@ mod recorded {
     use super::*;
     use crate::ClusterView;
 
+    /// Reads a gauge. `series` is its name and its labels, without the closing brace.
     fn gauge(recorder: &PrometheusRecorder, node: &Cluster, series: &str) -> usize {
         node.report_metrics();
         let page = recorder.handle().render();
         let value = page
             .lines()
             .find_map(|line| line.strip_prefix(series)?.strip_prefix("} "));
-        value
-            .unwrap_or_else(|| panic!("{series} is missing: {page}"))
-            .parse()
-            .unwrap()
+        let Some(value) = value else {
+            panic!("{series} is missing: {page}");
+        };
+        value.parse().unwrap()
     }
 
     fn queue_gauge(
@@ -625,8 +632,9 @@ mod slow {
             let mut stream = node.watch(&state_type);
             let mut copy = BTreeMap::new();
             for step in 0..60 {
-                for _ in 0..rng.usize(..20) {
-                    let key = rng.u32(..2_500).to_string();
+                let write_count = rng.usize(..20);
+                for _ in 0..write_count {
+                    let key = rng.u32(..2_500).to_string(); // some keys are new
                     if rng.bool() {
                         node.broadcast(state_type.clone(), key, &(step, "anew"))
                             .unwrap();
@@ -634,10 +642,12 @@ mod slow {
                         node.remove(state_type.clone(), key).unwrap();
                     }
                 }
-                apply_changes(&mut stream, &mut copy, rng.usize(..120));
+                let read_count = rng.usize(..120);
+                apply_changes(&mut stream, &mut copy, read_count);
             }
 
-            apply_changes(&mut stream, &mut copy, usize::MAX);
+            let all_changes = usize::MAX;
+            apply_changes(&mut stream, &mut copy, all_changes);
             let stored: BTreeMap<_, _> = node
                 .states(&state_type)
                 .into_iter()

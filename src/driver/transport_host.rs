@@ -68,6 +68,7 @@ impl RunHost {
         if packet.len() >= BULK_LEN_MIN {
             run.yield_core_lock();
         }
+        // The hand-over may have happened during the verification.
         if run.has_retired() {
             return 0;
         }
@@ -97,7 +98,8 @@ pub(super) async fn verify_unlocked(
     };
 
     let checks = run.step(|protocol, now| records.select(protocol, from, now));
-    for check in checks.unwrap_or_default() {
+    let checks = checks.unwrap_or_default();
+    for check in checks {
         run.work_budget.yield_if_exhausted().await;
         run.work_budget.charge_verification();
 
@@ -138,7 +140,8 @@ impl TransportHost for RunHost {
             return AdmissionDecision::Refuse(CloseCode::RESTARTING, reason);
         };
 
-        if run.read_core(Protocol::has_signed_claim) == Some(false) {
+        let has_signed_claim = run.read_core(Protocol::has_signed_claim);
+        if has_signed_claim == Some(false) {
             let reason = "this node waits for its signing key".into();
             return AdmissionDecision::Refuse(CloseCode::RESTARTING, reason);
         }

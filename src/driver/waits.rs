@@ -31,23 +31,24 @@ impl Driver {
         drop(run); // do not keep it alive while waiting
 
         let first_sync = async move {
-            let peers = synced.wait_for(Option::is_some).await.ok()?;
-            *peers
+            // The sender is dropped when the run ends.
+            let Ok(peer_count) = synced.wait_for(Option::is_some).await else {
+                return None;
+            };
+            *peer_count
         };
+
         let outcome = self.wait_with_timeout(time_limit, first_sync).await?;
-        match outcome {
-            Some(Some(peers)) => Ok(Synced {
-                peers,
-                silent_seeds: self.silent_seeds().map_or(0, |seeds| seeds.len()),
-            }),
-            Some(None) => Err(Error::NotRunning),
-            None => Err(Error::Timeout {
-                what: "the first sync with peers".into(),
-                limit: time_limit,
-                remedy: "check that the seeds answer, or wait longer; the first node of a cluster may go on without"
-                    .into(),
-            }),
-        }
+        let Some(peer_count) = outcome else {
+            return Err(sync_timeout_error(time_limit));
+        };
+
+        let peers = peer_count.ok_or(Error::NotRunning)?;
+        let silent_seeds = self.silent_seeds().map_or(0, |seeds| seeds.len());
+        Ok(Synced {
+            peers,
+            silent_seeds,
+        })
     }
 
     /// Awaits `future`; `None` after `time_limit`, and an error as soon as the node begins to stop.
@@ -62,6 +63,7 @@ impl Driver {
         let run = self.run().ok_or(Error::NotRunning)?;
         let run_id = run.run_id;
 
+        // The task polls the future through a slot, so that this function can take it away.
         let slot = Arc::new(Mutex::new(Some(Box::pin(future))));
         let task_slot = Arc::clone(&slot);
         let cancellable = poll_fn(move |cx| match lock(&task_slot).as_mut() {
@@ -114,6 +116,15 @@ impl Driver {
         let joining = runtime.spawn(async move { seeds::join(&run, seeds).await });
         let mut joining = AbortOnDrop(joining);
         joining.join().await.map_err(|_| Error::NotRunning)
+    }
+}
+
+fn sync_timeout_error(time_limit: Duration) -> Error {
+    Error::Timeout {
+        what: "the first sync with peers".into(),
+        limit: time_limit,
+        remedy: "check that the seeds answer, or wait longer; the first node of a cluster may go on without"
+            .into(),
     }
 }
 

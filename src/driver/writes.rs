@@ -29,7 +29,7 @@ impl Driver {
     pub(crate) fn broadcast_many(&self, states: Vec<SyncableState>) -> Result<usize, Error> {
         if states.len() <= BATCH_LEN {
             let result = self.command(|protocol, now| protocol.broadcast_many(states, now));
-            return result.unwrap_or(Ok(0));
+            return result.unwrap_or(Ok(0)); // a node that is not running accepts none
         }
 
         // A million records under one lock would stall probes for seconds, and the node would be
@@ -85,8 +85,13 @@ impl Driver {
         let samples = one_of_each_type(&states);
         for slice in slices_to_validate(&states, &samples) {
             let validation = self.batch_command(|protocol, now| protocol.check_many(slice, now));
-            validation.unwrap_or(Err(Error::NotRunning))?;
+            match validation {
+                Some(Ok(())) => {}
+                Some(Err(error)) => return Err(error),
+                None => return Err(Error::NotRunning),
+            }
 
+            // Only a long batch has full slices, and lets other tasks run between them.
             if slice.len() == BATCH_LEN {
                 yield_now().await;
             }
@@ -191,11 +196,7 @@ impl Flush {
 
     /// Waits until the signing key has signed the records of these types that are in its queue now.
     async fn await_signatures(&mut self, types: &[StateType]) -> Result<(), Error> {
-        let last_queued = self.read_core(|protocol| {
-            types
-                .iter()
-                .find_map(|state_type| protocol.last_to_sign(state_type))
-        });
+        let last_queued = self.read_core(|protocol| last_to_sign(protocol, types));
         let last_queued = last_queued.flatten();
 
         loop {
@@ -203,8 +204,10 @@ impl Flush {
                 .read_core(Protocol::oldest_to_sign)
                 .ok_or(Error::NotRunning)?;
 
-            let is_waiting =
-                last_queued.is_some_and(|last| oldest_queued.is_some_and(|oldest| oldest <= last));
+            let is_waiting = match (oldest_queued, last_queued) {
+                (Some(oldest), Some(last)) => oldest <= last,
+                _ => false,
+            };
             if !is_waiting {
                 return Ok(());
             }
@@ -218,8 +221,16 @@ impl Flush {
     }
 
     fn read_core<R>(&self, read: impl FnOnce(&Protocol) -> R) -> Option<R> {
-        self.driver.upgrade()?.read_core(read)
+        let driver = self.driver.upgrade()?;
+        driver.read_core(read)
     }
+}
+
+/// The number of the last record in the signing key's queue, if any of `types` is signed.
+fn last_to_sign(protocol: &Protocol, types: &[StateType]) -> Option<u64> {
+    types
+        .iter()
+        .find_map(|state_type| protocol.last_to_sign(state_type))
 }
 
 /// Copies one record of each type. These represent the entire batch in the checks that depend only
@@ -247,11 +258,13 @@ fn write_slice(
     unwritten: &mut vec::IntoIter<SyncableState>,
     now: Now,
 ) -> Result<(usize, u64), Error> {
-    let slice = &unwritten.as_slice()[..SLICE_LEN.min(unwritten.len())];
+    let slice_len = SLICE_LEN.min(unwritten.len());
+    let slice = &unwritten.as_slice()[..slice_len];
     protocol.check_many(slice, now)?;
     protocol.check_backlog_for_many(slice)?;
 
-    let accepted = protocol.write_many(unwritten.take(SLICE_LEN).collect(), now);
-    let (last_number, _) = protocol.outbox_positions();
+    let records = unwritten.take(SLICE_LEN).collect();
+    let accepted = protocol.write_many(records, now);
+    let (last_number, _oldest_unsent) = protocol.outbox_positions();
     Ok((accepted, last_number))
 }

@@ -22,6 +22,7 @@ const SAMPLES_MAX: usize = 5_000;
 /// read.
 #[derive(Default)]
 pub(crate) struct ArrivalTimes {
+    /// The number of `sample_until` calls in progress. Without one, nothing is recorded.
     readers: AtomicUsize,
     /// Each batch's writer, propagation delay and number of records.
     batches: Mutex<VecDeque<(NodeId, Duration, usize)>>,
@@ -54,13 +55,14 @@ impl ArrivalTimes {
         self.readers.fetch_sub(1, Relaxed);
     }
 
-    /// The writer and the propagation delay of each sample.
+    /// The writer and the propagation delay of each sample, newest first. Each record of a batch
+    /// counts as one sample.
     #[cfg(all(feature = "control", unix))]
     pub(crate) fn samples(&self) -> Vec<(NodeId, Duration)> {
         let batches = lock(&self.batches).clone();
-        batches
-            .into_iter()
-            .rev()
+        let newest_first = batches.into_iter().rev();
+
+        newest_first
             .flat_map(|(source, elapsed, records)| std::iter::repeat_n((source, elapsed), records))
             .take(SAMPLES_MAX)
             .collect()

@@ -143,25 +143,29 @@ impl<T> BoundedQueue<T> {
     /// Waits for the next item; `None` once the queue is closed and drained.
     pub(super) fn next_blocking(&self) -> Option<Item<T>> {
         let must_wait = |state: &mut State<T>| state.items.is_empty() && !state.is_closed;
-        self.arrived
+        let mut state = self
+            .arrived
             .wait_while(lock(&self.state), must_wait)
-            .unwrap_or_else(PoisonError::into_inner)
-            .pop()
+            .unwrap_or_else(PoisonError::into_inner);
+
+        state.pop()
     }
 
     pub(super) fn poll_next(&self, cx: &mut Context<'_>) -> Poll<Option<Item<T>>> {
         let mut state = lock(&self.state);
-        match state.pop() {
-            Some(item) => Poll::Ready(Some(item)),
-            None if state.is_closed => Poll::Ready(None),
-            None => {
-                match &mut state.waker {
-                    Some(waker) => waker.clone_from(cx.waker()),
-                    slot @ None => *slot = Some(cx.waker().clone()),
-                }
-                Poll::Pending
-            }
+        if let Some(item) = state.pop() {
+            return Poll::Ready(Some(item));
         }
+        if state.is_closed {
+            return Poll::Ready(None);
+        }
+
+        if let Some(waker) = &mut state.waker {
+            waker.clone_from(cx.waker());
+        } else {
+            state.waker = Some(cx.waker().clone());
+        }
+        Poll::Pending
     }
 
     /// The current length, and the peak since the last call.
@@ -202,7 +206,8 @@ mod tests {
     #[test]
     fn a_slow_reader_gets_the_size_and_position_of_each_gap() {
         let queue = BoundedQueue::with_capacity(DEFAULT_QUEUE_CAPACITY);
-        for number in 0..1_030 {
+        let overflow = 6;
+        for number in 0..DEFAULT_QUEUE_CAPACITY + overflow {
             queue.push(number);
         }
 
@@ -214,7 +219,11 @@ mod tests {
         let items_before_gap = DEFAULT_QUEUE_CAPACITY - 1; // one was read
         assert_eq!(
             remaining[items_before_gap..],
-            [Item::Lagged(6), Item::Next(5_000), Item::Lagged(1)]
+            [
+                Item::Lagged(overflow as u64),
+                Item::Next(5_000),
+                Item::Lagged(1)
+            ]
         );
         assert_eq!(queue.drain(), []);
     }

@@ -73,7 +73,8 @@ pub(in crate::driver) struct WaitingChanges {
 #[derive(Clone, Copy)]
 struct Mergeable {
     number: u64,
-    /// The reader has no record under this name before the change.
+    /// The change inserts a record under a name where the reader has none, and may be left out if a
+    /// removal follows.
     is_new: bool,
 }
 
@@ -100,6 +101,7 @@ impl ChangeQueue {
         };
 
         if self.waiting.by_number.len() < self.capacity {
+            // Merging a later change into an earlier one would let it overtake this change.
             if !self.waiting.mergeable.is_empty() {
                 self.waiting.mergeable.remove(&register_name(record));
             }
@@ -125,7 +127,8 @@ impl ChangeQueue {
     ) {
         let Some(Mergeable { number, is_new }) = self.waiting.mergeable.get(&name).copied() else {
             let may_leave_out = self.reader == ChangeReader::Application && !has_old_records;
-            let is_new = may_leave_out && matches!(change, StateChange::Put { old: None, .. });
+            let is_insertion = matches!(change, StateChange::Put { old: None, .. });
+            let is_new = may_leave_out && is_insertion;
             self.push(TableInput::Record(change.clone(), epoch));
 
             let number = self.last_number;
@@ -135,7 +138,8 @@ impl ChangeQueue {
         };
 
         // The reader never had the record, so its insertion and its removal cancel out.
-        if is_new && !matches!(change, StateChange::Put { .. }) {
+        let is_removal = !matches!(change, StateChange::Put { .. });
+        if is_new && is_removal {
             self.waiting.by_number.remove(&number);
             self.waiting.mergeable.remove(&name);
             self.missed += 2; // the insertion and the removal
@@ -161,7 +165,8 @@ impl ChangeQueue {
     }
 
     /// Yields the next input. After merges, `Lagged` comes once the queue is empty, so that a
-    /// reader who then drops the stream has had every removal.
+    /// reader who then drops the stream has had every removal. A client's changes are dropped
+    /// instead of merged, so it gets `Lagged` immediately.
     pub(super) fn poll_next(&mut self, cx: &Context<'_>) -> Poll<Option<TableInput>> {
         let may_report = self.reader == ChangeReader::Client || self.waiting.by_number.is_empty();
         if self.missed > 0 && may_report {
@@ -316,7 +321,8 @@ mod tests {
         let step = (proptest::sample::select(ACTIONS), 0..6_u32);
         proptest!(|(steps in proptest::collection::vec(step.clone(), 1..200))| {
             let has_old_records = false;
-            let mut queue = ChangeQueue::new(ChangeReader::Application, 3);
+            let capacity = 3;
+            let mut queue = ChangeQueue::new(ChangeReader::Application, capacity);
             let mut store = Records::new();
             let mut copy = Records::new();
             let mut pushed = 0;
@@ -357,7 +363,8 @@ mod tests {
             (ChangeReader::Feed, false, 100),
             (ChangeReader::Client, true, 0),
         ] {
-            let mut queue = ChangeQueue::new(reader, 0);
+            let capacity = 0; // always full
+            let mut queue = ChangeQueue::new(reader, capacity);
 
             for key in 0..100 {
                 let put = StateChange::Put {

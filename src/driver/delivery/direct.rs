@@ -109,6 +109,7 @@ impl Driver {
         time_limit: Duration,
     ) -> Result<Bytes, Error> {
         let was_sent = Arc::new(AtomicBool::new(false));
+        // The outer errors mean that this node is not running. The inner ones concern the message.
         let request = self.start_request(to, &head, message, &was_sent)?;
         let answer = match request {
             Ok(pending_reply) => {
@@ -143,18 +144,23 @@ impl Driver {
         }
 
         let reply = wait_result?;
-        Ok(match reply {
-            None => Err(DirectFault::TimedOut {
+        let Some(reply) = reply else {
+            return Ok(Err(DirectFault::TimedOut {
                 limit: time_limit,
                 may_have_arrived,
-            }),
-            Some(Err(DirectFault::Lost { .. })) => Err(DirectFault::Lost { may_have_arrived }),
-            Some(Err(error)) => Err(error),
-            Some(Ok(reply)) => decode_reply(reply),
-        })
+            }));
+        };
+
+        let answer = match reply {
+            Ok(reply) => decode_reply(reply),
+            Err(DirectFault::Lost { .. }) => Err(DirectFault::Lost { may_have_arrived }),
+            Err(error) => Err(error),
+        };
+        Ok(answer)
     }
 
-    /// Returns the future of the reply, or the error if sending is known to be pointless.
+    /// Returns the future of the reply, or the inner error if sending is known to be pointless. The
+    /// outer error means that this node is not running.
     fn start_request(
         &self,
         to: &NodeId,
@@ -171,9 +177,8 @@ impl Driver {
             return Ok(Ok(Box::pin(reply)));
         }
 
-        let peer = run
-            .read_core(|protocol| protocol.node(to))
-            .ok_or(Error::NotRunning)?;
+        let lookup = run.read_core(|protocol| protocol.node(to));
+        let peer = lookup.ok_or(Error::NotRunning)?;
         let Some(peer) = peer else {
             return Ok(Err(DirectFault::UnknownNode));
         };
@@ -230,6 +235,7 @@ impl Channel {
         reservation: Reservation,
     ) -> oneshot::Receiver<Reply> {
         let (sender, receiver) = oneshot::channel();
+        // The reader sends an answer later. A receipt is sent below, once the message is queued.
         let (answer_sender, receipt_sender) = if wants_answer {
             (Some(sender), None)
         } else {
@@ -292,6 +298,7 @@ impl Channels {
         };
 
         let body_handler = loop {
+            // Created before the attempt, so that space that is freed in between is not missed.
             let freed = quota.freed.notified();
             let rejection = match self.reserve_for_message(&local_id, &encoded, message.len()) {
                 Ok(body_handler) => break body_handler,
@@ -377,7 +384,8 @@ impl Channels {
         let (unsubscribe, unsubscribed) = watch::channel(false);
         let panics = Arc::clone(&self.panics);
         let serve = serve(messages, handler.into(), unsubscribed, panics);
-        let job = spawn(&self.threads, boxed(serve)).map_err(|source| Error::System {
+        let spawned = spawn(&self.threads, boxed(serve));
+        let deferred_id = spawned.map_err(|source| Error::System {
             action: "start a thread for a handler of messages",
             source,
         })?;
@@ -387,7 +395,7 @@ impl Channels {
         Ok(Subscription::new(id, move || {
             if let Some(channels) = channels.upgrade() {
                 channels.remove_reader(&channel, id);
-                channels.threads.cancel_deferred(job);
+                channels.threads.cancel_deferred(deferred_id);
             }
             unsubscribe.send_replace(true);
         }))
@@ -428,8 +436,8 @@ fn run_on_own_runtime(threads: &Threads, task: BoxedTask) -> io::Result<Option<u
     let work = move || build_runtime_and_run(task, error_sender);
     let deferred_id = threads.run("phalanx-messages", work)?;
 
-    // A job id means that the thread is deferred. Without one, the thread has started, and its
-    // runtime is about to be built.
+    // A deferred thread has nothing to report yet. Any other has started, and is about to build its
+    // runtime.
     if deferred_id.is_none()
         && let Ok(error) = build_error.recv()
     {
@@ -654,6 +662,7 @@ impl DirectMessage {
         sender.is_some_and(|sender| !sender.is_closed())
     }
 
+    /// Whether the sender asked for an answer but has stopped waiting.
     fn is_abandoned(&self) -> bool {
         let sender = self.reply.sender.as_ref();
         sender.is_some_and(oneshot::Sender::is_closed)
@@ -666,7 +675,8 @@ impl DirectMessage {
 
     /// Fails the sender's request with a reason.
     pub fn refuse(self, reason: impl Into<String>) {
-        self.reply.send(Outcome::Failed, reason.into().into());
+        let reason: String = reason.into();
+        self.reply.send(Outcome::Failed, Bytes::from(reason));
     }
 }
 
@@ -691,6 +701,7 @@ impl Responder {
         self.reply(outcome, bytes);
     }
 
+    /// Sends the reply, within the size limits, unless one was sent already or none is wanted.
     fn reply(&mut self, outcome: Outcome, bytes: Bytes) {
         let Some(sender) = self.sender.take() else {
             return;

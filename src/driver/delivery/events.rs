@@ -264,7 +264,8 @@ impl<T: Publishable> Subscriber<T> {
             };
 
             let result = call_user_code("a subscriber of events", || (self.callback)(&event));
-            if result.is_none() {
+            let has_panicked = result.is_none();
+            if has_panicked {
                 panics.fetch_add(1, SeqCst);
             }
         }

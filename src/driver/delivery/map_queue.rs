@@ -176,6 +176,10 @@ impl MapQueue {
         waiting.push(MapInput::PageEnd(next_page));
     }
 
+    fn wants_changes_of(&self, state_type: &StateType) -> bool {
+        self.state_type == *state_type && !lock(&self.waiting).is_muted
+    }
+
     fn push_changes(&self, batch: &Arc<QueuedBatch>, type_size: TypeSize) {
         let entries = type_size.records + type_size.tombstones;
         let stored_size = type_size.bytes + entries * RECORD_OVERHEAD;
@@ -230,10 +234,12 @@ impl MapQueues {
             .collect()
     }
 
+    /// Whether a map wants the type's changes. A map does not while it is writing itself.
     pub(super) fn is_following(&self, state_type: &StateType) -> bool {
-        read(&self.0)
+        let queues = read(&self.0);
+        queues
             .iter()
-            .any(|queue| queue.state_type == *state_type && !lock(&queue.waiting).is_muted)
+            .any(|queue| queue.wants_changes_of(state_type))
     }
 
     /// Queues a batch, and returns the maps that must be woken once the core is unlocked.

@@ -39,6 +39,8 @@ impl ProviderQueue {
         self.len() == 0
     }
 
+    /// Queues the records of a delivery (a packed batch), and keeps them packed while the queue is
+    /// short.
     pub(in crate::driver) fn add(&mut self, delivery: Delivery) {
         if self.len() + delivery.len() <= MERGE_THRESHOLD {
             self.packed_len += delivery.len();
@@ -60,6 +62,7 @@ impl ProviderQueue {
 
         self.update_index();
         let number = self.newest.get(&register_name(&record));
+        // A number below `dequeued` belongs to a record that has left the queue.
         let queued_index = number.and_then(|number| number.checked_sub(self.dequeued));
         match queued_index {
             Some(index) => self.records[index] = record,
@@ -169,12 +172,14 @@ mod tests {
     #[test]
     fn a_long_queue_keeps_one_record_per_key() {
         let mut queue = ProviderQueue::default();
-        for version in 1..=100_000_u64 {
-            let key = usize::try_from(version % 5_000).unwrap();
+        let key_count = 5_000;
+        let last_version = 100_000_u64;
+        for version in 1..=last_version {
+            let key = usize::try_from(version % key_count).unwrap();
             queue.add(record(key, version).into());
         }
 
-        assert_eq!(queue.len(), 5_000);
+        assert_eq!(queue.len() as u64, key_count);
 
         let mut newest = HashMap::new();
         while !queue.is_empty() {
@@ -182,8 +187,9 @@ mod tests {
                 newest.insert(record.key, record.version);
             }
         }
-        assert_eq!(newest.len(), 5_000);
-        assert!(newest.values().all(|version| *version > 95_000));
+        assert_eq!(newest.len() as u64, key_count);
+        let last_superseded = last_version - key_count;
+        assert!(newest.values().all(|version| *version > last_superseded));
     }
 
     #[test]
@@ -197,7 +203,11 @@ mod tests {
             }
         }
 
-        let calls = [(); 3].map(|()| queue.take(4).versions().collect::<Vec<_>>());
+        let mut calls = Vec::new();
+        for _ in 0..3 {
+            let batch = queue.take(4);
+            calls.push(batch.versions().collect::<Vec<_>>());
+        }
         assert_eq!(calls, [vec![1, 2, 3, 4], vec![5, 6, 7, 8], vec![9]]);
         assert!(queue.is_empty());
     }
@@ -234,7 +244,7 @@ mod tests {
                             queue.add(new.into());
                         }
                     }
-                    deliver(&queue.take(takes), &mut delivered);
+                    deliver(&queue.take(batch_len), &mut delivered);
                 }
 
                 while !queue.is_empty() {

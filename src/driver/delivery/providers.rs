@@ -39,7 +39,7 @@ impl Providers {
             });
         }
 
-        // The thread begins by passing all of the provider's own records to the core.
+        // The thread begins with an offer: it passes all of the provider's own records to the core.
         worker.enqueue(|queue| queue.offer = Some(OfferMode::Always));
         let worker = Arc::new(worker);
         workers.insert(state_type, Arc::clone(&worker));
@@ -92,7 +92,10 @@ impl Providers {
         let needs_waking = worker.enqueue_without_waking(|queue| queue.records.add(delivery));
         let _ = worker.ensure_thread(); // not logged: the core is locked
 
-        needs_waking.then(|| Arc::clone(worker))
+        if !needs_waking {
+            return None;
+        }
+        Some(Arc::clone(worker))
     }
 
     pub(in crate::driver) fn queue_node_failure(&self, node: &NodeId) {
@@ -158,7 +161,9 @@ impl Providers {
 
     /// Ends each thread after its current call.
     pub(in crate::driver) fn close(&self) {
-        for worker in std::mem::take(&mut *write(&self.workers)).values() {
+        let mut workers = write(&self.workers);
+        let removed = std::mem::take(&mut *workers);
+        for worker in removed.values() {
             worker.close();
         }
     }

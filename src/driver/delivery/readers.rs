@@ -84,6 +84,8 @@ impl Driver {
     pub(in crate::driver) fn publish(&self, event: ClusterEvent) {
         log::log_event(&self.node_id, &event);
 
+        // Tables are reset when their type is switched off or on, and when the node starts or
+        // stops.
         let has_started = matches!(event.data, EventData::Started { .. });
         if let EventData::Switched { state_type, .. } = &event.data {
             let is_switched = |table_type: &StateType| table_type.as_str() == state_type;

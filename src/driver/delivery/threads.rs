@@ -30,6 +30,8 @@ use crate::{
 
 /// The delay after a failed spawn, for all queues together.
 const SPAWN_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The number of threads for `run_blocking`: two, so that a disk that hangs delays no query.
+const BLOCKING_THREADS_MAX: usize = 2;
 
 pub(super) type ThreadJob = Box<dyn FnOnce() + Send>;
 
@@ -251,10 +253,9 @@ fn send_task(queue: &mpsc::Sender<BoxedTask>, task: BoxedTask) -> io::Result<()>
 }
 
 fn serve_tasks(mut tasks: mpsc::Receiver<BoxedTask>) {
-    // Two blocking threads, so that a disk that hangs delays no query.
     let runtime = Builder::new_current_thread()
         .enable_time()
-        .max_blocking_threads(2)
+        .max_blocking_threads(BLOCKING_THREADS_MAX)
         .thread_name("phalanx-slow")
         .build()
         .expect("a runtime without sockets needs nothing of the system");

@@ -32,7 +32,8 @@ impl LastSeenRecords {
             let key = (record.state_type.clone(), record.key.clone(), owner);
 
             // A removal that a provider has missed must not hide a later record from the streams.
-            if !record.deleted || !self.records.contains_key(&key) {
+            let is_removal_of_known_record = record.deleted && self.records.contains_key(&key);
+            if !is_removal_of_known_record {
                 self.records.insert(key, record);
             }
         }
@@ -43,10 +44,14 @@ impl LastSeenRecords {
     }
 
     fn take_page(&mut self) -> Vec<SyncableState> {
-        std::iter::from_fn(|| self.records.pop_first())
-            .map(|(_, record)| record)
-            .take(PAGE_LEN)
-            .collect()
+        let mut page = Vec::new();
+        while page.len() < PAGE_LEN {
+            let Some((_key, record)) = self.records.pop_first() else {
+                break;
+            };
+            page.push(record);
+        }
+        page
     }
 }
 
@@ -98,6 +103,7 @@ impl Driver {
                 self.providers.queue_vanished(old.to_deletion());
             }
 
+            // A tombstone here is a removal that only a provider has missed.
             if !old.deleted {
                 let removal = StateChange::Removed { old };
                 self.watchers.publish_to_streams(&removal);

@@ -47,7 +47,8 @@ impl Watchers {
         // Some types hide a node's records when it dies. Tables get their changes from
         // `publish_stored` instead.
         self.publish_to(change, NO_EPOCH, |state_type, watcher| {
-            !watcher.is_for_table || !state_type.stops_counting_at_death()
+            let gets_stored_changes = watcher.is_for_table && state_type.stops_counting_at_death();
+            !gets_stored_changes
         });
     }
 
@@ -64,11 +65,13 @@ impl Watchers {
     /// The types that the application's streams follow.
     pub(super) fn streamed_types(&self) -> BTreeSet<StateType> {
         let queues = read(&self.queues);
-        queues
-            .iter()
-            .filter(|(_, watcher)| !watcher.is_for_table)
-            .map(|((state_type, _), _)| state_type.clone())
-            .collect()
+        let mut types = BTreeSet::new();
+        for ((state_type, _id), watcher) in &*queues {
+            if !watcher.is_for_table {
+                types.insert(state_type.clone());
+            }
+        }
+        types
     }
 
     fn publish_to(
@@ -242,21 +245,23 @@ impl StateStream {
         // Under one lock of the core, so that no change falls between the queue and the page.
         let snapshot = driver.read_core(|core| {
             let queued_inputs = lock(&self.queue).take_all();
-            (queued_inputs, self.page_at(core, page_start))
+            let page = self.page_at(core, page_start);
+            (queued_inputs, page)
         });
-        let Some((queued_inputs, (page, next_start))) = snapshot else {
+        let Some((queued_inputs, page)) = snapshot else {
             return;
         };
+        let (records, next_start) = page;
 
         // In chunks, so that the core is never locked for long.
         let mut queued_inputs = queued_inputs.peekable();
         while queued_inputs.peek().is_some() {
             let mut chunk: Vec<_> = queued_inputs.by_ref().take(PAGE as usize).collect();
-            driver.read_core(|core| chunk.retain(|input| !is_covered(core, input, page_start)));
+            driver.read_core(|core| drop_covered_puts(core, &mut chunk, page_start));
             self.ready.extend(chunk);
         }
 
-        for (new, epoch) in page {
+        for (new, epoch) in records {
             let put = StateChange::Put { new, old: None };
             self.ready.push_back(TableInput::Record(put, epoch));
         }
@@ -291,6 +296,11 @@ impl StateStream {
             None => lock(&self.queue).poll_next(cx),
         }
     }
+}
+
+/// Removes the puts whose records the pages from `page_start` on will yield.
+fn drop_covered_puts(core: &Protocol, inputs: &mut Vec<TableInput>, page_start: u32) {
+    inputs.retain(|input| !is_covered(core, input, page_start));
 }
 
 /// Whether an input is the put of a record that lies in a page from `page_start` on.

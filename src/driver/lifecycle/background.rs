@@ -39,9 +39,10 @@ pub(in crate::driver) struct BackgroundTasks {
 impl Setup {
     fn background_tasks(&self) -> Vec<BackgroundTask> {
         let mut tasks = vec![BackgroundTask::Advertise(self.checked.advertise.clone())];
-        for seed in self.checked.seeds.iter().cloned().map(BackgroundTask::Seed) {
-            if !tasks.contains(&seed) {
-                tasks.push(seed);
+        for seed in &self.checked.seeds {
+            let task = BackgroundTask::Seed(seed.clone());
+            if !tasks.contains(&task) {
+                tasks.push(task);
             }
         }
 

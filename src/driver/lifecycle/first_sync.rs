@@ -15,8 +15,9 @@ use crate::driver::{
 
 /// How long the first sync waits for providers to apply the state.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long the first sync waits for the participant (see `participant`), which may query peers. A
-/// peer must not delay the sync indefinitely.
+/// How long the first sync waits for the participant: the code above the driver that takes part in
+/// a node's start and stop (see `participant`). It may query peers, and a peer must not delay the
+/// sync indefinitely.
 const PARTICIPANT_TIMEOUT: Duration = Duration::from_secs(600);
 
 impl Running {
@@ -67,9 +68,12 @@ impl Running {
 
 /// Reports the records that vanished while the node was stopped, and yields between pages.
 async fn report_vanished_records(run: &Weak<Running>, peer_count: usize) {
-    while let Some(may_have_more) = report_vanished_page(run, peer_count)
-        && may_have_more
-    {
+    loop {
+        let may_have_more = report_vanished_page(run, peer_count).unwrap_or(false);
+        if !may_have_more {
+            return;
+        }
+
         tokio::task::yield_now().await;
     }
 }
@@ -115,6 +119,7 @@ async fn await_readers(feed_barrier: mpsc::Receiver<()>, providers: &Providers) 
     await_barrier(feed_barrier).await;
 }
 
+/// Waits until all senders of `barrier` are dropped. Nothing is ever sent.
 async fn await_barrier(mut barrier: mpsc::Receiver<()>) {
     if core_clock::paused_runtime().is_some() && !barrier.is_closed() {
         // A blocking task keeps paused time from advancing while a thread works.

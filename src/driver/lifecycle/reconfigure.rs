@@ -212,17 +212,24 @@ impl Driver {
         let mut config = self.setup().config.clone();
 
         for switch in &SWITCHES {
-            let mut types = switch.types.iter();
-            let is_off = types.any(|state_type| read(&self.disabled_types).contains(state_type));
+            let is_off = switch
+                .types
+                .iter()
+                .any(|state_type| self.is_type_disabled(state_type));
             switch.set(&mut config, !is_off);
         }
 
         config.tags.clone_from(&settings.tags);
+        // An identity that the application supplies may have been replaced since.
         if config.identity.is_some() {
             config.identity.clone_from(&settings.identity);
         }
 
         config
+    }
+
+    fn is_type_disabled(&self, state_type: &StateType) -> bool {
+        read(&self.disabled_types).contains(state_type)
     }
 
     pub(in crate::driver) fn protocol_config(
@@ -303,7 +310,7 @@ impl Driver {
     /// Like `set_sync`, for callers that hold `updating`.
     fn set_switch(&self, switch: &Switch, is_enabled: bool) -> bool {
         let state_type = &switch.types[0];
-        let was_enabled = !read(&self.disabled_types).contains(state_type);
+        let was_enabled = !self.is_type_disabled(state_type);
         if was_enabled == is_enabled {
             return false;
         }

@@ -48,6 +48,7 @@ impl Stage {
         self.run_id == run_id && self.status == status && !self.is_ending
     }
 
+    /// Decides which of the jobs that the members divide among them this node may run.
     fn jobs(&self) -> JobOwnership {
         if self.is_disabled {
             return JobOwnership::AllJobs;
@@ -61,8 +62,10 @@ impl Stage {
         JobOwnership::NoJobs
     }
 
+    /// The run that answers reads: while it is running, and from a hand-over until the stop.
     fn readable(&self) -> Option<&Arc<Running>> {
-        let is_readable = self.status == Status::Running || self.hand_over != HandOver::None;
+        let has_begun_hand_over = self.hand_over != HandOver::None;
+        let is_readable = self.status == Status::Running || has_begun_hand_over;
         if is_readable { self.run.as_ref() } else { None }
     }
 }
@@ -106,6 +109,7 @@ impl Lifecycle {
     pub(in crate::driver) fn begin_start(&self, is_resuming: bool) -> StartDecision {
         let mut stage = lock(&self.stage);
         if is_resuming && stage.hand_over != HandOver::InProgress {
+            // A stop has arrived during the hand-over, so the node must stay stopped.
             return StartDecision::Refused;
         }
 
@@ -224,6 +228,7 @@ impl Lifecycle {
     }
 
     pub(in crate::driver) fn is_synced(&self) -> bool {
+        // The jobs are owned by node id only while the node is running and synced.
         matches!(self.members.borrow().jobs, JobOwnership::OwnedBy(_))
     }
 

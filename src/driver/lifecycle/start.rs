@@ -21,9 +21,12 @@ use crate::{
 
 impl Driver {
     pub(crate) fn start(self: &Arc<Self>) -> BoxedCall<'_, Result<Option<Started>, Error>> {
-        Box::pin(self.start_with(None))
+        let inherited = None;
+        Box::pin(self.start_with(inherited))
     }
 
+    /// Starts the node. `initial` is the state that an upgrade passes on; without it, the state
+    /// file is read. Returns `None` if no run has begun.
     pub(in crate::driver) async fn start_with(
         self: &Arc<Self>,
         initial: Option<InitialState>,
@@ -137,9 +140,8 @@ impl Driver {
         let summary = &initial.saved.summary;
         let (identity, epoch) = self.begin_epoch(summary.epoch)?;
 
-        let InitialState {
-            advertised, port, ..
-        } = *initial;
+        let advertised = initial.advertised;
+        let port = initial.port;
         let run = transport_host::attach(|host| {
             Running::open(self, run_id, &identity, epoch, advertised, port, host)
         })?;
@@ -190,8 +192,9 @@ impl Driver {
 
         // The step is random, because the state file may be an old copy from which another run has
         // started. Two runs with the same epoch would share dots.
-        let random_step =
-            fastrand::Rng::with_seed(clock::entropy()).u64(1..=proto::EPOCH_STEP_MAX_MS);
+        let mut rng = fastrand::Rng::with_seed(clock::entropy());
+        let random_step = rng.u64(1..=proto::EPOCH_STEP_MAX_MS);
+
         let is_from_file = previous_epoch > settings.last_epoch;
         let is_ahead_of_clock = previous_epoch >= now;
         let increment = if is_from_file && is_ahead_of_clock {

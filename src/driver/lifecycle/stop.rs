@@ -151,7 +151,8 @@ async fn save_state(run: &Arc<Running>, file: Option<state_file::StateFile>) {
     }
 }
 
-/// A stop that waits for the participant. Dropping it begins the stop immediately.
+/// A stop that waits for the participant (see `participant`). Dropping it begins the stop
+/// immediately.
 struct PendingStop<'a> {
     driver: Option<&'a Arc<Driver>>,
 }

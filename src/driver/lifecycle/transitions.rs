@@ -52,8 +52,11 @@ type Hook = dyn Fn(Transition<'_>) + Send + Sync;
 /// The hooks, and the transitions that are replayed to a table that is attached later.
 #[derive(Clone, Default)]
 pub(in crate::driver) struct Transitions {
+    /// One hook for each `TransitionListener`, indexed by its discriminant.
     hooks: [Option<Arc<Hook>>; 2],
+    /// The runtime of the last `Start`.
     runtime: Option<tokio::runtime::Handle>,
+    /// The upgrade socket of the last `TakeOver`, until the node is handed over.
     #[cfg(unix)]
     socket: Option<PathBuf>,
 }
@@ -81,6 +84,7 @@ impl Driver {
         }
     }
 
+    /// Remembers a transition for tables that are attached later, and runs the hooks.
     pub(in crate::driver) fn announce(&self, transition: Transition<'_>) {
         let mut transitions = lock(&self.transitions);
         match transition {

@@ -9,7 +9,8 @@ use crate::{
     util::{clock, log_backoff::KeyedLogBackoff, sync::lock},
 };
 
-/// The back-offs are separate, so that a lossy network does not hide a refused order.
+/// The back-offs are separate, so that the repeated hand-offs of a lossy network do not hide a
+/// refused order.
 #[derive(Default)]
 pub(in crate::driver) struct DecisionLog {
     handoffs: Mutex<KeyedLogBackoff<CoreDecision>>,
@@ -26,7 +27,8 @@ impl DecisionLog {
             CoreDecision::OrderRefused { .. } => &self.orders,
         };
 
-        let Some(times) = lock(backoff).record(decision.clone(), clock::monotonic()) else {
+        let times_to_report = lock(backoff).record(decision.clone(), clock::monotonic());
+        let Some(times) = times_to_report else {
             return;
         };
 

@@ -1,4 +1,5 @@
-//! Explains a member's status from the core, the connection and its history.
+//! Explains a member's status from the core, the current connection, and the last close and dial
+//! error.
 
 use std::time::SystemTime;
 
@@ -47,7 +48,8 @@ impl Running {
         update: impl FnOnce(&mut LinkHistory),
     ) {
         let mut histories = lock(&self.link_histories);
-        if histories.len() >= HISTORY_MAX && !histories.contains_key(node) {
+        let is_full = histories.len() >= HISTORY_MAX;
+        if is_full && !histories.contains_key(node) {
             histories.pop_first();
         }
 

@@ -45,16 +45,17 @@ struct Peaks {
 
 impl Peaks {
     fn advance_window(&mut self, now: Instant) {
-        let window_age = self
+        let is_window_open = self
             .window_start
-            .map(|start| now.saturating_duration_since(start));
-        if window_age.is_none_or(|age| age >= PEAK_WINDOW_INTERVAL) {
+            .is_some_and(|start| now.saturating_duration_since(start) < PEAK_WINDOW_INTERVAL);
+        if !is_window_open {
             self.window_start = Some(now);
             self.previous = std::mem::take(&mut self.current);
         }
     }
 
-    /// Tracks a queue's length and its peak since the last report.
+    /// Tracks a queue's length and its peak since the last report. Returns them with the peak of
+    /// both windows.
     fn track(&mut self, (name, length, peak_len): (&'static str, usize, usize)) -> QueueLength {
         let peak = self.current.entry(name).or_default();
         *peak = length.max(peak_len).max(*peak);
@@ -99,24 +100,27 @@ impl Driver {
         });
         let mut gauges = gauges.unwrap_or_default();
         gauges.unreadable = self.map_queues().unreadable();
-        gauges.connections = match self.run().and_then(|run| run.transport()) {
-            Some(transport) => transport.connections(),
-            None => 0,
-        };
+        gauges.connections = self.connection_count();
 
         let ReportingState {
             reporter, peaks, ..
         } = &mut *reporting;
         peaks.advance_window(clock::monotonic());
         for queue in self.queue_lengths() {
-            gauges.queues.push(peaks.track(queue));
+            let queue_length = peaks.track(queue);
+            gauges.queues.push(queue_length);
         }
 
         reporter.update(&self.stats(), &gauges);
     }
 
-    /// Each queue's name, length and peak since the last call; the maximum where there is one per
-    /// reader.
+    fn connection_count(&self) -> usize {
+        let transport = self.run().and_then(|run| run.transport());
+        transport.map_or(0, |transport| transport.connections())
+    }
+
+    /// Each queue's name, length and peak since the last call, and resets the peaks. Where each
+    /// reader has a queue, the numbers are the maxima over the readers.
     fn queue_lengths(&self) -> Vec<(&'static str, usize, usize)> {
         let mut queues = self
             .run()

@@ -13,7 +13,8 @@ impl Driver {
             let lost_zones: BTreeSet<_> = protocol.lost_zones().cloned().collect();
             let nodes = protocol.nodes();
             let counters = protocol.counters();
-            (nodes, lost_zones, counters, protocol.mismatched_address())
+            let seen_at = protocol.mismatched_address();
+            (nodes, lost_zones, counters, seen_at)
         });
         let (nodes, lost_zones, counters, seen_at) = snapshot.unwrap_or_default();
         let count = |status| nodes.values().filter(|node| node.status == status).count();

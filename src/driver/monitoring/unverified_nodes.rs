@@ -20,6 +20,7 @@ impl UnverifiedNodes {
         };
 
         self.reasons.insert(node.clone(), reason.into());
-        self.warnings.record(clock::monotonic()).is_some()
+        let times_to_report = self.warnings.record(clock::monotonic());
+        times_to_report.is_some()
     }
 }

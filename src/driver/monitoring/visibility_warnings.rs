@@ -25,7 +25,8 @@ impl Running {
         writer: &NodeId,
         state_type: &StateType,
     ) {
-        let Some(times) = lock(&self.unknown_signer_warnings).record(clock::monotonic()) else {
+        let times_to_report = lock(&self.unknown_signer_warnings).record(clock::monotonic());
+        let Some(times) = times_to_report else {
             return;
         };
 
@@ -41,7 +42,8 @@ impl Running {
     }
 
     pub(in crate::driver) fn warn_of_signing(&self, peer: &NodeId) {
-        let Some(times) = lock(&self.signing_warnings).record(clock::monotonic()) else {
+        let times_to_report = lock(&self.signing_warnings).record(clock::monotonic());
+        let Some(times) = times_to_report else {
             return;
         };
 

@@ -41,7 +41,10 @@ fn fall_back(run: &Running, fallback: Fallback) {
 
     let Some(driver) = run.driver() else { return };
     driver.watchers.notify_tables(&TableInput::Members);
-    if fallback != Fallback::Saved {
+
+    // State from the previous process of an upgrade counts as a sync, unlike state from the disk.
+    let is_inherited = fallback != Fallback::Saved;
+    if is_inherited {
         run.finish_inherited_sync(&driver);
     }
 }
@@ -49,6 +52,7 @@ fn fall_back(run: &Running, fallback: Fallback) {
 impl Driver {
     /// The state that the running node has fallen back on, if any.
     pub(crate) fn fallback(&self) -> Option<Fallback> {
-        self.run()?.fallback.get().copied()
+        let run = self.run()?;
+        run.fallback.get().copied()
     }
 }

@@ -27,12 +27,14 @@ impl Driver {
             return (state_file::SavedState::default(), None);
         };
 
+        // Built first, because `file` moves to the reading thread.
         let timeout_error =
             file.unreadable_error(&format_args!("it was not read within {READ_TIMEOUT:?}"));
         let reading = spawn_blocking(move || file.read(identity.cluster_name()));
         match timeout(READ_TIMEOUT, reading).await {
             Ok(Ok(result)) => result,
-            _ => (state_file::SavedState::default(), Some(timeout_error)),
+            // The read has timed out, or its task has failed.
+            Err(_) | Ok(Err(_)) => (state_file::SavedState::default(), Some(timeout_error)),
         }
     }
 

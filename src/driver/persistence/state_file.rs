@@ -106,16 +106,17 @@ impl StateFile {
 
     /// Returns the saved state, which is empty if there is no file.
     fn load(&self, cluster: &str) -> Result<SavedState, StateReadError> {
-        let contents = match fs::metadata(&self.path) {
+        let bytes = match fs::metadata(&self.path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 return Ok(SavedState::default());
             }
             Ok(metadata) if !metadata.is_file() => {
-                Err(io::Error::other("it is not a regular file"))
+                let error = io::Error::other("it is not a regular file");
+                return Err(self.unreadable_error(&error));
             }
-            _ => files::read(&self.path),
+            // Any other error recurs in the read, which reports it.
+            _ => files::read(&self.path).map_err(|error| self.unreadable_error(&error))?,
         };
-        let bytes = contents.map_err(|error| self.unreadable_error(&error))?;
 
         let saved = parse(&bytes.into()).map_err(|reason| self.quarantine(reason))?;
         if saved.summary.cluster != cluster {
@@ -185,7 +186,8 @@ impl StateFile {
 
     fn write(&self, run: &Running) -> io::Result<()> {
         let _guard = lock(&self.write_lock);
-        files::create_dir(self.path.parent().unwrap_or(Path::new(".")))?;
+        let dir = self.path.parent().unwrap_or(Path::new("."));
+        files::create_dir(dir)?;
 
         let crls_result = run.saving.unsaved_crls.save(|bytes| self.write_crls(bytes));
 
@@ -224,6 +226,7 @@ fn replace(
 }
 
 #[cfg(unix)]
+/// Encodes the state with all records, for the next process of an upgrade.
 pub(in crate::driver) fn serialize_state(run: &Running) -> io::Result<Vec<u8>> {
     run.remember_peers();
 
@@ -292,6 +295,7 @@ fn write_type<W: Write>(
         match slice {
             Slice::Partial(slice) => writer.write_slice(&slice)?,
             Slice::Last(slice) => return writer.write_slice(&slice),
+            // Earlier slices may have records that were dropped since, so the write is repeated.
             Slice::Invalid => return Err(io::ErrorKind::Interrupted.into()),
         }
     }
@@ -429,11 +433,12 @@ pub(in crate::driver) async fn write_periodically(run: Weak<Running>, driver: We
         }
         last_check = now;
 
-        // Skip the write if the file on disk is up to date.
+        // Skip the write if the file on disk is up to date. After an error it is always attempted.
         let records = file.with_records.then(|| (store_hash, run.state_origin()));
         let contents = (members_hash, records);
-        let is_saved = last_write
-            .is_some_and(|(saved, written_at)| saved == contents && !is_outdated(written_at, now));
+        let is_saved = last_write.is_some_and(|(saved_contents, written_at)| {
+            saved_contents == contents && !is_outdated(written_at, now)
+        });
         let has_error =
             run.saving.has_unreadable_file.load(SeqCst) || lock(&run.saving.last_error).is_some();
         let has_unsaved_crls = !run.saving.unsaved_crls.is_empty();
@@ -445,19 +450,21 @@ pub(in crate::driver) async fn write_periodically(run: Weak<Running>, driver: We
         let result = write(run, file.clone()).await;
         delay = WRITE_INTERVAL.max(started_at.elapsed() * WRITE_DELAY_FACTOR);
 
-        match result {
-            Ok(()) => {
-                last_write = Some((contents, now));
-                has_reported_error = false;
-            }
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => {} // the next round repeats it
-            Err(_) if has_reported_error => {}
-            Err(error) => {
-                has_reported_error = true;
-                if let Some(driver) = driver.upgrade() {
-                    driver.report_state_file_error(file.describe_write_error(&error));
-                }
-            }
+        let Err(error) = result else {
+            last_write = Some((contents, now));
+            has_reported_error = false;
+            continue;
+        };
+
+        // The next round repeats an interrupted write. A series of errors is reported once.
+        let was_interrupted = error.kind() == io::ErrorKind::Interrupted;
+        if was_interrupted || has_reported_error {
+            continue;
+        }
+
+        has_reported_error = true;
+        if let Some(driver) = driver.upgrade() {
+            driver.report_state_file_error(file.describe_write_error(&error));
         }
     }
 }
@@ -481,9 +488,11 @@ fn has_clock_stepped(before: Now, now: Now) -> bool {
 
 /// Writes the file on the blocking pool.
 pub(in crate::driver) async fn write(run: Arc<Running>, file: StateFile) -> io::Result<()> {
-    spawn_blocking(move || write_and_track_error(&run, &file))
-        .await
-        .unwrap_or_else(|error| Err(io::Error::other(error)))
+    let writing = spawn_blocking(move || write_and_track_error(&run, &file));
+    match writing.await {
+        Ok(result) => result,
+        Err(join_error) => Err(io::Error::other(join_error)),
+    }
 }
 
 /// Writes the file, and stores the reason for a failure in the run.

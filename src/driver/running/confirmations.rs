@@ -28,7 +28,8 @@ impl Driver {
         key: &str,
         timeout: Duration,
     ) -> Result<Confirmation<'_>, Error> {
-        let ((), confirmation) = self.write_and_confirm(state_type, key, timeout, |_, _| Ok(()))?;
+        let write_nothing = |_: &mut Protocol, _: Now| Ok(());
+        let ((), confirmation) = self.write_and_confirm(state_type, key, timeout, write_nothing)?;
         Ok(confirmation)
     }
 
@@ -43,22 +44,21 @@ impl Driver {
     ) -> Result<(R, Confirmation<'_>), Error> {
         let run = self.run_for_command().ok_or(Error::NotRunning)?;
 
-        let result = run.step_if(
-            |core| !core.is_sealed,
-            |core, now| {
-                let written = write(&mut core.protocol, now)?;
+        let accepts_commands = |core: &Core| !core.is_sealed;
+        let result = run.step_if(accepts_commands, |core, now| {
+            let written = write(&mut core.protocol, now)?;
 
-                let is_removal = core.protocol.as_store().has_tombstone(state_type, key);
-                let confirmation = Confirmation {
-                    driver: self,
-                    run_id: run.run_id,
-                    result: core.confirm(state_type, key, timeout, now),
-                    is_removal,
-                };
-                Ok((written, confirmation))
-            },
-        );
-        result.ok_or(Error::NotRunning)?
+            let is_removal = core.protocol.as_store().has_tombstone(state_type, key);
+            let result = core.confirm(state_type, key, timeout, now);
+            let confirmation = Confirmation {
+                driver: self,
+                run_id: run.run_id,
+                result,
+                is_removal,
+            };
+            Ok((written, confirmation))
+        });
+        result.unwrap_or(Err(Error::NotRunning))
     }
 }
 

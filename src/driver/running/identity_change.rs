@@ -31,7 +31,8 @@ impl Running {
         identity: &Identity,
         policy: Policy,
     ) -> Result<usize, Error> {
-        self.switch_credentials(identity, policy, |_, _| ())
+        let do_nothing = |_: &mut Protocol, _: Now| ();
+        self.switch_credentials(identity, policy, do_nothing)
     }
 
     fn switch_credentials(
@@ -55,6 +56,7 @@ impl Running {
             after_switch(protocol, now);
         });
 
-        Ok(transport.reverify_peers())
+        let closed_count = transport.reverify_peers();
+        Ok(closed_count)
     }
 }

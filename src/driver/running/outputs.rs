@@ -74,7 +74,7 @@ impl Running {
             return;
         }
 
-        let (_, oldest_unsent) = protocol.outbox_positions();
+        let (_last_written, oldest_unsent) = protocol.outbox_positions();
         self.oldest_unsent.send_if_modified(|published| {
             let has_changed = *published != oldest_unsent;
             *published = oldest_unsent;
@@ -155,6 +155,7 @@ impl Running {
                 elapsed,
                 outcome,
             } => {
+                // Only an indirect ping has reached the peer, so it may be impossible to dial.
                 if outcome == ProbeOutcome::Reached {
                     let peer = peer.clone();
                     after_unlock.push(move || self.warn_if_unreachable(&peer));

@@ -64,14 +64,15 @@ impl Running {
     }
 
     /// Gives the node up to another process. State stays readable, but nothing is sent or received.
-    /// If the socket stays open, it answers echoes as an unrelated node, so that peers admit the
-    /// successor.
+    /// If the socket stays open, it answers echoes (a peer's check whether the old process still
+    /// runs) as an unrelated node, so that peers admit the successor.
     #[cfg(unix)]
     pub(in crate::driver) fn retire(&self, frees_port: bool) {
         self.has_retired.store(true, Relaxed);
 
         let mut tasks = lock(&self.tasks);
-        for task in tasks.take().unwrap_or_default() {
+        let aborted = tasks.take().unwrap_or_default();
+        for task in aborted {
             task.abort();
         }
         drop(tasks);

@@ -35,6 +35,7 @@ impl Drop for RuntimeGuard {
         }
 
         let Some(driver) = run.driver() else { return };
+        // A stop in progress ends the run from its own thread.
         if driver.status() != Status::Stopping {
             run.remember_peers();
             driver.end(run.run_id);
@@ -57,7 +58,12 @@ impl Running {
     /// Whether the runtime has stopped running the node's tasks.
     pub(in crate::driver) fn is_stalled(&self) -> bool {
         let deadline = self.read_core(Protocol::poll_timeout).flatten();
-        deadline.is_some_and(|deadline| self.clock.now().time.since(deadline) > STALL_TIMEOUT)
+        let Some(deadline) = deadline else {
+            return false;
+        };
+
+        let lateness = self.clock.now().time.since(deadline);
+        lateness > STALL_TIMEOUT
     }
 
     /// Polls the timer. Yields `true` when it fires, and `false` once the run has ended.

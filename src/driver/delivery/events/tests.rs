@@ -80,9 +80,12 @@ async fn spawning_is_retried_once_a_second_for_all_subscribers_together() {
     /// At ten events a second, these last one second for each failed spawn.
     const EARLY_EVENTS: usize = 30;
 
-    let threads = Threads::new(|_, job| match SPAWN_ATTEMPTS.fetch_add(1, SeqCst) {
-        ..FAILED_SPAWNS => Err(io::Error::other("none left")),
-        _ => std::thread::Builder::new().spawn(job).map(drop),
+    let threads = Threads::new(|_, job| {
+        let earlier_attempts = SPAWN_ATTEMPTS.fetch_add(1, SeqCst);
+        if earlier_attempts < FAILED_SPAWNS {
+            return Err(io::Error::other("none left"));
+        }
+        std::thread::Builder::new().spawn(job).map(drop)
     });
     threads.start().unwrap();
     let subscribers = Subscribers::<ClusterEvent>::new(Arc::new(threads));
@@ -144,6 +147,8 @@ fn a_callback_that_panics_is_called_for_the_next_event() {
 
 #[test]
 fn a_blocked_callback_gets_the_number_of_missed_events_and_delays_no_other_reader() {
+    const MISSED_EVENTS: usize = 7;
+
     let subscribers = subscribers();
     let entered = Arc::new(Barrier::new(2));
     let gate = Arc::new(Barrier::new(2));
@@ -163,12 +168,13 @@ fn a_blocked_callback_gets_the_number_of_missed_events_and_delays_no_other_reade
 
     subscribers.publish(numbered_event(0));
     entered.wait();
-    for number in 1..=DEFAULT_QUEUE_CAPACITY + 7 {
+    for number in 1..=DEFAULT_QUEUE_CAPACITY + MISSED_EVENTS {
         subscribers.publish(numbered_event(number));
         while quick_stream.next().now_or_never().is_some() {}
     }
 
     gate.wait();
+    // The callback gets the event that blocked it, a full queue, and the number of missed events.
     let event_data: Vec<_> = (0..=DEFAULT_QUEUE_CAPACITY + 1)
         .map(|_| received.recv_timeout(RECV_TIMEOUT).unwrap())
         .collect();
@@ -178,7 +184,9 @@ fn a_blocked_callback_gets_the_number_of_missed_events_and_delays_no_other_reade
     );
     assert_eq!(
         event_data[DEFAULT_QUEUE_CAPACITY + 1],
-        EventData::Lagged { missed: 7 }
+        EventData::Lagged {
+            missed: MISSED_EVENTS as u64
+        }
     );
 }
 

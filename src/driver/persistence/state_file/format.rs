@@ -55,9 +55,11 @@ pub(in crate::driver) struct StateSummary {
 #[serde(default)]
 struct HeaderAdditions {
     format: u32,
-    /// Ascending by slice and position.
+    /// The optional parts of all slices.
+    /// They are sorted by slice, then by position.
     sections: Vec<OptionalPart>,
     #[serde(skip_serializing_if = "StateOrigin::is_synced")]
+    /// The origin of the records. The field's name is stored.
     basis: StateOrigin,
 }
 
@@ -159,7 +161,8 @@ impl<W: Write> StateWriter<W> {
     fn finish_with_header(mut self, header: &[u8]) -> io::Result<W> {
         self.write_frame(header)?;
         self.write(&END)?;
-        self.out.write_all(&self.hasher.finish().to_be_bytes())?;
+        let hash = self.hasher.finish();
+        self.out.write_all(&hash.to_be_bytes())?;
         self.out.flush()?;
         Ok(self.out)
     }
@@ -189,7 +192,8 @@ pub(in crate::driver) fn parse(file: &Bytes) -> Result<SavedState, &'static str>
 /// Checks the hash and splits the file.
 fn split_frames(file: &Bytes) -> Option<Vec<Bytes>> {
     let (hashed, hash) = file.split_last_chunk::<HASH_LEN>()?;
-    if SipHasher13::new().hash(hashed).to_be_bytes() != *hash {
+    let expected_hash = SipHasher13::new().hash(hashed);
+    if expected_hash.to_be_bytes() != *hash {
         return None;
     }
 
@@ -219,9 +223,10 @@ fn decode(mut frames: Vec<Bytes>) -> Option<SavedState> {
     };
 
     let by_slice = additions.sections.chunk_by(|a, b| a.slice == b.slice);
-    for sections in by_slice {
-        let slice = frames.get_mut(sections[0].slice)?;
-        *slice = with_optional_parts(slice, sections)?;
+    for optional_parts in by_slice {
+        let slice_index = optional_parts[0].slice;
+        let slice = frames.get_mut(slice_index)?;
+        *slice = with_optional_parts(slice, optional_parts)?;
     }
 
     let summary = codec::decode(&header).ok()?;
@@ -232,6 +237,7 @@ fn decode(mut frames: Vec<Bytes>) -> Option<SavedState> {
     })
 }
 
+/// Puts a slice's optional parts back at their positions.
 fn with_optional_parts(slice: &Bytes, optional: &[OptionalPart]) -> Option<Bytes> {
     let mut parts = codec::parts(slice).ok()?;
     for part in optional {
@@ -265,6 +271,7 @@ mod tests {
         }
     }
 
+    /// A slice with one part of each of these kinds.
     fn slice(kinds: &[u8]) -> Bytes {
         let mut packet = Packet::new();
         for kind in kinds {
@@ -291,7 +298,8 @@ mod tests {
             assert!(parse(&intact.slice(..offset)).is_err(), "cut at {offset}");
 
             let mut changed = intact.to_vec();
-            changed[offset] ^= 0x10;
+            let flipped_bit = 0x10;
+            changed[offset] ^= flipped_bit;
             assert!(parse(&changed.into()).is_err(), "changed at {offset}");
         }
     }

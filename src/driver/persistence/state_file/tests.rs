@@ -54,6 +54,7 @@ impl TestSite {
         (site, fleet)
     }
 
+    /// Starts nodes 1 to 3, with the nodes of the numbers in `seeds` as their seeds.
     async fn start(&self, seeds: &[u8]) -> Vec<Cluster> {
         vec![
             self.node(1, seeds).await,
@@ -158,9 +159,10 @@ fn the_file_is_outdated_once_the_wall_clock_is_set() {
         (WEEKEND_MS, true),
         (-WEEKEND_MS, true),
     ] {
+        let a_minute_later = at(60_000);
         let now = Now {
-            wall_ms: at(60_000).wall_ms.saturating_add_signed(step_ms),
-            ..at(60_000)
+            wall_ms: a_minute_later.wall_ms.saturating_add_signed(step_ms),
+            ..a_minute_later
         };
         assert_eq!(is_outdated(at(0), now), expected, "{step_ms}");
     }
@@ -333,7 +335,8 @@ mod slow {
                 "the node waits for its peers"
             );
 
-            advance(60 * HOUR).await;
+            let weekend = 60 * HOUR;
+            advance(weekend).await;
             sleep(3 * WRITE_INTERVAL).await;
             if restarts {
                 site.cut_power(fleet, NO_DOWNTIME_MS).await;
