@@ -303,7 +303,7 @@ impl Protocol {
         }
     }
 
-    fn complete_initial_sync(&mut self, peers: usize, now: Now) {
+    fn complete_initial_sync(&mut self, peer_count: usize, now: Now) {
         let state_file = &self.restored.file;
         if let Some(age) = state_file.unchecked_age(&self.store, &self.sync_state, now) {
             self.cx.io.outputs.push_back(Output::OldState(age));
@@ -319,8 +319,11 @@ impl Protocol {
         if !self.bootstrap.has_joined {
             self.cx.io.outputs.push_back(Output::Founded);
         }
-        self.cx.io.outputs.push_back(Output::Synced { peers });
-        let event = EventData::Synced { peers };
+        self.cx
+            .io
+            .outputs
+            .push_back(Output::Synced { peers: peer_count });
+        let event = EventData::Synced { peers: peer_count };
         self.cx.emit_event(EventKind::Synced, None, event);
 
         let jitter = self.cx.io.jitter(self.cx.config.push_pull_interval);

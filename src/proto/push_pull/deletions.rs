@@ -210,11 +210,11 @@ impl Exchange {
     /// reports only dots in the vector as bygone, so the others are tracked as unconfirmed.
     pub(super) fn request_again(
         &mut self,
-        dots: Vector,
+        dots_to_request: Vector,
         state_type: &StateType,
         vector: &mut Vector,
     ) {
-        for (entry, mut requested) in dots {
+        for (entry, mut requested) in dots_to_request {
             if let Some(known_dots) = vector.get_mut(&entry) {
                 if self.is_peer_unsynced {
                     // The vector stays as it is, so the dots that it lists are not requested.
@@ -377,8 +377,8 @@ impl Protocol {
         while work < PURGE_WORK_MAX
             && let Some((entry_key, ranges)) = self.sync_state.purges.pop_front()
         {
-            let resume_at = self.purge_entry(&entry_key, &ranges, &mut work);
-            if let Some(next_dot) = resume_at {
+            let resume_dot = self.purge_entry(&entry_key, &ranges, &mut work);
+            if let Some(next_dot) = resume_dot {
                 let remaining = ranges.within(next_dot, u64::MAX);
                 self.sync_state.purges.push_front((entry_key, remaining));
             }

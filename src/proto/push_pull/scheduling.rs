@@ -178,9 +178,9 @@ impl PushPull {
         let is_faster = candidate.rate(now) > winning_rate;
         let source_stream = source.stream;
         let candidate_stream = candidate.stream;
-        let age = source.time_since_request(now);
+        let source_age = source.time_since_request(now);
 
-        if candidate.is_delivering(now) && (is_faster || age >= PRECEDENCE_TIMEOUT) {
+        if candidate.is_delivering(now) && (is_faster || source_age >= PRECEDENCE_TIMEOUT) {
             // An abort discards the source's partial frame, so the candidate must have received
             // more than that.
             if candidate.transfer.bytes_received() > source.transfer.partial_bytes {
@@ -192,7 +192,7 @@ impl PushPull {
         // The candidate has lost, even if it has delivered nothing: a full queue may have dropped
         // its first packets.
         if let Some(source) = self.exchanges.get_mut(&source_stream) {
-            let backoff = DELIVERY_TIMEOUT.min(age * TRIAL_BACKOFF_FACTOR);
+            let backoff = DELIVERY_TIMEOUT.min(source_age * TRIAL_BACKOFF_FACTOR);
             source.transfer.next_trial_at = Some(now + backoff);
         }
         self.refuse(io, candidate_stream);

@@ -227,17 +227,17 @@ impl Exchange {
         cx: &mut Context,
         store: &Store,
         unknown_roots: &UnknownRoots,
-        mut vectors: Vec<(StateType, Vector)>,
+        mut frame: Vec<(StateType, Vector)>,
     ) {
-        let peer_hashes = self.report_refused_as_known(unknown_roots, &mut vectors);
+        let peer_hashes = self.report_refused_as_known(unknown_roots, &mut frame);
 
-        for vectors in frames_of_dots(vectors, VECTOR_ENTRIES_SENT_MAX) {
-            let permanent_hashes = vectors
+        for frame in frames_of_dots(frame, VECTOR_ENTRIES_SENT_MAX) {
+            let permanent_hashes = frame
                 .iter()
                 .map(|dots| hash_to_send(store, &peer_hashes, dots))
                 .collect();
             let wants = Wants {
-                vectors,
+                vectors: frame,
                 stays: permanent_hashes,
                 ..Wants::default()
             };

@@ -48,11 +48,11 @@ impl DeferredWrites {
         cx: &mut Context,
         store: &Store,
         sync: &SyncState,
-        states: &mut Vec<SyncableState>,
+        records: &mut Vec<SyncableState>,
     ) -> usize {
         let cutoff_ms = store.tombstones_complete_since_ms(cx.now);
         let is_old = |record: &mut SyncableState| may_have_been_deleted(record, cutoff_ms, cx.now);
-        let old_records: Vec<_> = states.extract_if(.., is_old).collect();
+        let old_records: Vec<_> = records.extract_if(.., is_old).collect();
         if old_records.is_empty() {
             return 0;
         }
@@ -77,7 +77,7 @@ impl DeferredWrites {
                 let deletion = record.to_deletion();
                 cx.io.outputs.push_back(Output::Apply(deletion.into()));
             } else {
-                states.push(record);
+                records.push(record);
             }
         }
 

@@ -42,14 +42,14 @@ impl ExpiryGuesses {
 
         let mut expired_seqs = Vec::new();
         let entry_key = (state_type.clone(), batch.source.clone(), batch.epoch);
-        let count = self.counts.entry(state_type.clone()).or_default();
+        let guess_count = self.counts.entry(state_type.clone()).or_default();
         batch.records.retain_mut(|record| {
             let Some(ttl_ms) = record.ttl_ms else {
                 return true;
             };
 
-            if !record.deleted && *count < PER_TYPE_MAX {
-                *count += 1;
+            if !record.deleted && *guess_count < PER_TYPE_MAX {
+                *guess_count += 1;
                 let saved = WireRecord {
                     ttl_ms: Some(written_ms.saturating_add(ttl_ms)),
                     ..record.clone()

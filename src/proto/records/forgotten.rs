@@ -29,8 +29,8 @@ pub(super) fn has_leftover_records(core: &Protocol, node: &NodeId) -> bool {
 /// Orders all nodes to drop the permanent records of a node, if it has any.
 pub(super) fn order_drop(core: &mut Protocol, node: &NodeId) -> Result<(), Error> {
     let now = core.cx.now;
-    let types: LastEpochs = core.store.long_lived_registers(node, now);
-    if types.is_empty() {
+    let last_epochs: LastEpochs = core.store.long_lived_registers(node, now);
+    if last_epochs.is_empty() {
         return Ok(());
     }
 
@@ -39,7 +39,7 @@ pub(super) fn order_drop(core: &mut Protocol, node: &NodeId) -> Result<(), Error
         urgent: true,
     };
     let key = format!("{KEY_PREFIX}{node}");
-    let value = Value::encode(&types)?;
+    let value = Value::encode(&last_epochs)?;
     core.broadcast(&ORDER_TYPE, &key, value, options, now)?;
 
     apply_orders(core);
@@ -59,8 +59,8 @@ pub(in crate::proto) fn apply_orders(core: &mut Protocol) {
     let nodes: Vec<_> = keys.filter_map(|key| node_in_key(&key)).collect();
 
     for node in nodes {
-        let order = order_for(&core.cx.members, &core.store, &node).unwrap_or_default();
-        for (name, last_epoch) in order {
+        let last_epochs = order_for(&core.cx.members, &core.store, &node).unwrap_or_default();
+        for (name, last_epoch) in last_epochs {
             let state_type = StateType::per_node(name);
             let dropped = core.store.remove_registers(&state_type, &node, last_epoch);
             core.emit_deleted(dropped);
@@ -86,8 +86,8 @@ pub(in crate::proto) fn is_dropped(
         return false;
     }
 
-    let order = order_for(&core.cx.members, &core.store, source).unwrap_or_default();
-    order
+    let last_epochs = order_for(&core.cx.members, &core.store, source).unwrap_or_default();
+    last_epochs
         .iter()
         .any(|(name, last_epoch)| *name == type_name.name && epoch <= *last_epoch)
 }

@@ -209,7 +209,7 @@ impl Protocol {
             Self::check_record
         };
 
-        let mut refused = Vec::new();
+        let mut refused_seqs = Vec::new();
         for mut record in std::mem::take(&mut batch.records) {
             let error = match check(self, from, &state_type, batch, &mut record, path) {
                 Ok(()) => {
@@ -227,17 +227,17 @@ impl Protocol {
                 }
                 batch.records.push(record);
             } else {
-                refused.push(record.seq);
+                refused_seqs.push(record.seq);
                 self.report_refusal(from, batch, &record, error, path);
             }
         }
 
-        if !refused.is_empty() || self.cx.config.roles.enforces(state_type.as_str()) {
+        if !refused_seqs.is_empty() || self.cx.config.roles.enforces(state_type.as_str()) {
             // A refused record may have superseded these dots, and no signature covers them.
             batch.carried.clear();
         }
 
-        refused
+        refused_seqs
     }
 
     /// Counts a refused record, and reports its sender if the sender should have refused it too.
@@ -252,9 +252,9 @@ impl Protocol {
         let source = &batch.source;
         let name = &batch.state_type.name;
         let state_type = StateType::from(&batch.state_type);
-        let is_order = self.cx.config.roles.enforces(name);
+        let is_enforced_order = self.cx.config.roles.enforces(name);
 
-        if is_order {
+        if is_enforced_order {
             self.cx.io.report_decision(CoreDecision::OrderRefused {
                 peer: from.clone(),
                 writer: source.clone(),
@@ -290,7 +290,7 @@ impl Protocol {
         let sender = self.cx.members.get(from);
         let stores_type =
             sender.is_some_and(|sender| !sender.details().disabled_types.contains(&state_type));
-        if stores_type && (is_order || self.cx.agrees_on_signing(&state_type, from)) {
+        if stores_type && (is_enforced_order || self.cx.agrees_on_signing(&state_type, from)) {
             let offence = format!(
                 "a record of {source}, type {name:?}, key {:?}, {description}",
                 record.key
@@ -471,13 +471,13 @@ pub(super) fn proof_to_verify(
     }
 
     let proof = read_proof(record)?;
-    let is_claimed = members
+    let is_current_certificate = members
         .get(&batch.source)
         .is_some_and(|member| member.signed_claim.chain_hash == proof.chain_hash);
 
     let has_other_signer =
         matches!(record_match, RecordMatch::ExceptProof(signer) if signer != proof.chain_hash);
-    if is_claimed && has_other_signer {
+    if is_current_certificate && has_other_signer {
         return Ok(Some((proof, RecordStatus::Renewed)));
     }
     if !is_known {

@@ -131,11 +131,11 @@ pub(super) fn keeps_proof(
     record: &WireRecord,
     chain_hash: u64,
 ) -> bool {
-    let Some(signer) = signer_of(&record.proof) else {
+    let Some(signer_hash) = signer_of(&record.proof) else {
         return false;
     };
 
-    signer == chain_hash || config.roles.guards(&batch.state_type.name)
+    signer_hash == chain_hash || config.roles.guards(&batch.state_type.name)
 }
 
 /// This node's key, with the certificate that its signatures name.

@@ -188,16 +188,16 @@ impl WriterChains {
         sent: &mut BTreeSet<ChainKey>,
         packet: &mut Packet,
     ) {
-        let signers = batch
+        let signer_hashes = batch
             .records
             .iter()
             .filter_map(|record| signer_of(&record.proof));
-        for signer in signers {
-            if known_chain == Some(signer) {
+        for signer_hash in signer_hashes {
+            if known_chain == Some(signer_hash) {
                 continue;
             }
 
-            let key = (batch.source.clone(), signer);
+            let key = (batch.source.clone(), signer_hash);
             if !sent.contains(&key)
                 && let Some(chain) = self.get(members, &key)
             {

@@ -59,7 +59,7 @@ impl RefusedOrders {
         &mut self,
         store: &Store,
         batch: &RecordBatch,
-        refused: &[u64],
+        refused_seqs: &[u64],
         now: Now,
     ) {
         let state_type = StateType::from(&batch.state_type);
@@ -67,9 +67,9 @@ impl RefusedOrders {
             return;
         }
 
-        let refused: BTreeSet<_> = refused.iter().copied().collect();
+        let refused_seqs: BTreeSet<_> = refused_seqs.iter().copied().collect();
         for record in &batch.records {
-            if !refused.contains(&record.seq) {
+            if !refused_seqs.contains(&record.seq) {
                 continue;
             }
             if store.precedence(&state_type, batch, record, now) != Precedence::Wins {

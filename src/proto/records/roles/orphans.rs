@@ -203,7 +203,7 @@ impl Protocol {
         let orphans_since = self.guard.orphans.adoptable_since;
         // Votes count from the later of the two times. Without either, nothing is left to resolve.
         let latest_dispute_at = self.guard.disputes.latest_opened_at();
-        let Some(since) = orphans_since.max(latest_dispute_at) else {
+        let Some(votes_since) = orphans_since.max(latest_dispute_at) else {
             return;
         };
 
@@ -215,7 +215,7 @@ impl Protocol {
 
         let pending_voters = if is_enforcing {
             let disputes = &self.guard.disputes;
-            disputes.pending_voters(&self.cx.members, &voters, since)
+            disputes.pending_voters(&self.cx.members, &voters, votes_since)
         } else {
             Vec::new()
         };
@@ -315,9 +315,9 @@ impl Protocol {
 
             // Thousands of old deletions and author records would push the active orders off
             // the list.
-            let is_old = record.deleted
+            let is_old_deletion = record.deleted
                 && record.timestamp_ms < self.store.tombstones_complete_since_ms(now);
-            if !is_old && state_type.as_str() != BuiltIn::OrderAuthor.name() {
+            if !is_old_deletion && state_type.as_str() != BuiltIn::OrderAuthor.name() {
                 let order = to_reviewed_order(batch, record, holders.clone());
                 self.guard.orphans.report_adopted(&mut self.cx.io, order);
             }

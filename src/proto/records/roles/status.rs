@@ -44,17 +44,17 @@ impl OrderGuard {
         &mut self,
         cx: &Context,
     ) -> Option<(StateType, &'static str, Value, Options)> {
-        let orphans = self.orphans.count();
+        let orphan_count = self.orphans.count();
         let reclaim_delay = cx.config.dead_node_reclaim;
         let ttl = reclaim_delay.clamp(SETTING_TTL_MIN, SETTING_TTL_MAX);
-        if let Some((published_orphans, published_at)) = self.setting.0
-            && published_orphans == orphans
+        if let Some((published_count, published_at)) = self.setting.0
+            && published_count == orphan_count
             && cx.now.time.since(published_at) < ttl / RENEWALS_PER_TTL
         {
             return None;
         }
 
-        self.setting.0 = Some((orphans, cx.now.time));
+        self.setting.0 = Some((orphan_count, cx.now.time));
 
         let value = Value::encode(&self.own_setting(&cx.config)).ok()?;
         let options = Options {
@@ -146,7 +146,7 @@ impl Protocol {
             ..
         } = self.store.batch_for_key(state_type, key, &self.me, now)?;
 
-        let is_unsent = source == self.me
+        let is_signed_when_sent = source == self.me
             && epoch == self.cx.members.me().body.epoch
             && self.cx.config.signs(state_type.as_str());
         let chain = match signer_of(&records[0].proof) {
@@ -155,7 +155,7 @@ impl Protocol {
                 self.signatures.chains.get(&self.cx.members, &signer)?
             }
             // A local record is signed when it is sent, with the current chain.
-            None if is_unsent => self.crypto.chain(),
+            None if is_signed_when_sent => self.crypto.chain(),
             None => return None,
         };
 
