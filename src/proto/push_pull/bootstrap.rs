@@ -1,6 +1,8 @@
 //! Decides when the initial sync is complete: after full exchanges with synced peers, or on
 //! evidence that none exist. In the second case the node *founds* the cluster: it declares its own
 //! state to be synced.
+//!
+//! The *host* is the code that runs the protocol: the driver, or the simulator.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -31,6 +33,8 @@ const ABSENT_NODE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The number of unsynced peers with which a node must exchange before it founds a cluster. In a
 /// larger cluster, any existing state has spread through them.
 const FOUNDERS_NEEDED: usize = 8;
+/// After exchanges with more peers than this, one synced peer is enough.
+const MANY_PEERS: usize = FOUNDERS_NEEDED + 1;
 /// Up to this number of peers, a node exchanges with each before it is synced.
 const SMALL_CLUSTER_PEERS_MAX: usize = 8;
 /// Caps the wait for the exchanges with the remaining peers: a member may have crashed unnoticed.
@@ -76,7 +80,8 @@ impl Bootstrap {
     pub(super) fn on_orders_refused(&mut self, cx: &mut Context, peer: NodeId) -> bool {
         self.completed_peers.remove(&peer);
 
-        if self.refused_peers.is_empty() {
+        let is_first_refusal = self.refused_peers.is_empty();
+        if is_first_refusal {
             let event = Box::new(OrderDecision::Withheld(peer.clone()));
             cx.io.outputs.push_back(Output::Orders(event));
         }
@@ -131,7 +136,7 @@ impl Bootstrap {
     }
 
     /// The number of synced peers that completed an exchange, if enough: two, or one if no other is
-    /// within reach.
+    /// within reach. `will_meet` returns whether this node may ever connect to a member.
     fn synced_peers_if_enough(
         &self,
         members: &Members,
@@ -146,7 +151,7 @@ impl Bootstrap {
 
         // After a mass start there is one founder, and querying every peer to find a second would
         // take long.
-        let has_tried_many_peers = self.completed_peers.len() > FOUNDERS_NEEDED + 1;
+        let has_tried_many_peers = self.completed_peers.len() > MANY_PEERS;
         let needed = if has_tried_many_peers {
             1
         } else {
@@ -196,6 +201,7 @@ impl Bootstrap {
                 expected_peers += 1;
             }
 
+            // The age of a member is the time since its status last changed.
             let age = cx.now.time.since(member.since);
             oldest_age = oldest_age.max(age);
             newest_age = newest_age.min(age);
@@ -293,7 +299,8 @@ impl Protocol {
         let bootstrap = &mut self.bootstrap;
         if let Some(peer_count) = bootstrap.synced_peers_if_enough(&self.cx.members, will_meet) {
             let enough_since = *bootstrap.enough_peers_at.get_or_insert(now.time);
-            if remaining.is_empty() || now.time.since(enough_since) >= REMAINING_PEERS_TIMEOUT {
+            let is_wait_over = now.time.since(enough_since) >= REMAINING_PEERS_TIMEOUT;
+            if remaining.is_empty() || is_wait_over {
                 self.complete_initial_sync(peer_count, now);
             }
         } else if bootstrap.is_founder(&self.cx, will_meet, &self.swim.seeds) {
@@ -319,10 +326,8 @@ impl Protocol {
         if !self.bootstrap.has_joined {
             self.cx.io.outputs.push_back(Output::Founded);
         }
-        self.cx
-            .io
-            .outputs
-            .push_back(Output::Synced { peers: peer_count });
+        let output = Output::Synced { peers: peer_count };
+        self.cx.io.outputs.push_back(output);
         let event = EventData::Synced { peers: peer_count };
         self.cx.emit_event(EventKind::Synced, None, event);
 

@@ -4,6 +4,9 @@
 //! The peer decides by the vector that this node sent with its wants. A record that another node
 //! delivers after that is checked here: if the peer covers its dot and has not sent it, it is
 //! bygone too.
+//!
+//! The peer's *coverage* (`Covers`) lists the dots that its delta accounts for. A *register* is a
+//! record of a per-node type, which only its owner writes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -34,8 +37,9 @@ pub(super) struct Deletions {
     last_dots: BTreeMap<EntryKey, u64>,
     range_count: usize,
     types: BTreeSet<StateType>,
-    /// Coverage of the affected types, applied together with the deletions. An abort in between
-    /// would leave this node above the floor but with the deleted records.
+    /// Coverage of the affected types, applied together with the deletions. After an abort in
+    /// between, this node would still store the deleted records, but its vector would no longer
+    /// show that it has missed their tombstones.
     withheld: Vec<(Covers, SpentDates)>,
     /// The numbers of entries and ranges in `withheld`. If either exceeds its limit, everything is
     /// discarded.
@@ -56,6 +60,7 @@ struct UnappliedDeletions {
 }
 
 impl Deletions {
+    /// Whether the coverage includes a type for which the peer has reported deletions.
     pub(super) fn affects(&self, covers: &Covers) -> bool {
         if self.types.is_empty() {
             return false;
@@ -105,8 +110,8 @@ impl Deletions {
             return Ok(());
         };
 
-        let previous = self.last_dots.insert(entry_key.clone(), last);
-        if previous.is_some_and(|previous| previous >= first) {
+        let previous_last = self.last_dots.insert(entry_key.clone(), last);
+        if previous_last.is_some_and(|previous_last| previous_last >= first) {
             return Err(Malformed("bygone dots that do not ascend"));
         }
         if self.last_dots.len() > ENTRIES_MAX {
@@ -120,6 +125,7 @@ impl Deletions {
         self.types.insert(state_type.clone());
         self.dots.entry(entry_key).or_default().append(ranges);
 
+        // To bound the memory, retain only the dots under which this node has a record to purge.
         if self.range_count > RANGES_MAX {
             self.range_count = 0;
             for ((state_type, source, epoch), ranges) in &mut self.dots {
@@ -154,13 +160,17 @@ impl Deletions {
 impl UnappliedDeletions {
     /// The part of the peer's coverage that is valid without these deletions.
     fn remove_from(&self, vectors: &[Dots], floors: Vec<u64>) -> Covers {
-        let (vectors, floors) = vectors
-            .iter()
-            .cloned()
-            .zip(floors)
-            .filter(|(dots, _)| !self.includes(dots))
-            .unzip();
-        Covers { vectors, floors }
+        let mut valid = Covers {
+            vectors: Vec::new(),
+            floors: Vec::new(),
+        };
+        for (dots, floor) in vectors.iter().zip(floors) {
+            if !self.includes(dots) {
+                valid.vectors.push(dots.clone());
+                valid.floors.push(floor);
+            }
+        }
+        valid
     }
 
     fn includes(&self, dots: &Dots) -> bool {
@@ -286,9 +296,9 @@ impl Exchange {
 }
 
 impl SyncState {
-    /// Drops a peer's observations (registers that count only while their owner lives) of the types
-    /// that it has just listed as disabled. It removed them when it switched the type off, and
-    /// exchanges skip that type, so tombstones that were lost would never come again.
+    /// Drops a peer's registers of the types that it has just listed as disabled, if they count
+    /// only while their owner lives. It removed them when it switched the type off, and exchanges
+    /// skip that type, so tombstones that were lost would never come again.
     pub(in crate::proto) fn purge_withdrawn(
         &mut self,
         cx: &mut Context,
@@ -468,9 +478,11 @@ pub(super) fn has_live_owner(
     };
 
     let is_live_peer = owner.is_live() && *source != members.me().body.node_id;
-    is_live_peer && state_type.is_per_node() && epoch >= owner.body.epoch
+    let is_current_epoch = epoch >= owner.body.epoch;
+    is_live_peer && state_type.is_per_node() && is_current_epoch
 }
 
+/// The dots of records. Dots start at 1, so a sequence number of 0 is skipped.
 fn dots_of<'a, K: 'a, B: 'a>(records: impl Iterator<Item = &'a WireRecord<K, B>>) -> Ranges {
     records
         .map(|record| record.seq)

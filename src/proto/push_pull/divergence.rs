@@ -3,7 +3,7 @@
 //! records that the node has deleted.
 //!
 //! A lease is a shared record that expires. A bygone dot is one that a node knows, but for which it
-//! no longer has a record.
+//! no longer has a record. A register is a record of a per-node type, which only its owner writes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -30,9 +30,18 @@ const MISMATCHES_MAX: usize = 4_096;
 /// Resent records are buffered until the peer's wants arrive, unless the exchange has received more
 /// bytes than this. The next comparison finds the rest.
 const BUFFERED_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// The lease hash of a type that has no leases.
+const NO_LEASES_HASH: u64 = 0;
 
 /// A source epoch with equal dots on both sides, and its two differing record hashes.
-type Mismatch = (StateType, NodeId, u64, [u64; 2]);
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Mismatch {
+    state_type: StateType,
+    source: NodeId,
+    epoch: u64,
+    local_hash: u64,
+    remote_hash: u64,
+}
 
 /// A divergent type and the peer to compare with: a register's live owner, else the peer that
 /// differed. If any peer would do, a malicious peer that syncs often could get every comparison.
@@ -111,10 +120,12 @@ impl Divergence {
     /// Whether a type is to be compared with this peer, and its last comparison is old enough.
     fn is_comparison_due(&self, peer: &NodeId, now: Time) -> bool {
         let mut pending = self.pending.iter().filter(|(_, partner)| partner == peer);
-        pending.any(|key| {
-            let compared_at = self.compared_at.get(key);
-            compared_at.is_none_or(|started_at| now.since(*started_at) >= COMPARISON_INTERVAL_MIN)
-        })
+        pending.any(|divergent| !self.was_compared_recently(divergent, now))
+    }
+
+    fn was_compared_recently(&self, divergent: &DivergentType, now: Time) -> bool {
+        let compared_at = self.compared_at.get(divergent);
+        compared_at.is_some_and(|started_at| now.since(*started_at) < COMPARISON_INTERVAL_MIN)
     }
 
     /// Selects the types to compare in full in this exchange.
@@ -151,7 +162,7 @@ impl Divergence {
             }
         });
         self.mismatches
-            .retain(|(state_type, ..), _| !selected.contains(state_type));
+            .retain(|mismatch, _| !selected.contains(&mismatch.state_type));
 
         exchange.comparison.requested_types.clone_from(&selected);
         selected.into_iter().collect()
@@ -193,6 +204,7 @@ impl PushPull {
             let has_equal_digest = peer_digests.any(|(listed_name, digest)| {
                 listed_name == name && *digest == store.digest(&state_type)
             });
+            // Digests exclude leases. If the digests differ too, the type is requested anyway.
             if has_equal_digest {
                 cx.io.counters.digests_unexplained += 1;
                 let divergent = (state_type.clone(), exchange.peer.clone());
@@ -270,15 +282,19 @@ impl Protocol {
                 continue;
             }
 
-            let hashes = [local_hash, remote_hash];
-            let mismatch = (state_type.clone(), source.clone(), epoch, hashes);
-            let is_divergent = if converged_types.contains(&state_type) {
-                true
-            } else {
-                self.confirm_mismatch(mismatch, peer_vectors.get(&state_type))
+            let mismatch = Mismatch {
+                state_type: state_type.clone(),
+                source: source.clone(),
+                epoch,
+                local_hash,
+                remote_hash,
             };
-            if !is_divergent {
-                continue;
+            // With equal vectors, no record in flight can explain the mismatch.
+            if !converged_types.contains(&state_type) {
+                let is_divergent = self.confirm_mismatch(mismatch, peer_vectors.get(&state_type));
+                if !is_divergent {
+                    continue;
+                }
             }
 
             self.cx.io.counters.digests_unexplained += 1;
@@ -299,7 +315,12 @@ impl Protocol {
         let Some(vector) = peer_vector else {
             return false;
         };
-        let (state_type, source, epoch, _) = &mismatch;
+        let Mismatch {
+            state_type,
+            source,
+            epoch,
+            ..
+        } = &mismatch;
         let store = &self.store;
 
         // Registers depend only on their source's dots; any source may supersede a shared record.
@@ -329,11 +350,14 @@ impl Protocol {
         let peer_epoch = member.map_or(0, |member| member.body.epoch);
 
         while let Some((peer_dots, first_slot)) = delta.peer_stored_dots.take() {
-            if first_slot == 0 {
+            let is_first_page = first_slot == 0;
+            if is_first_page {
                 delta.add_withdrawn(&self.cx.members, &self.store, &peer_dots, packet);
             }
 
-            let peer_state = (&delta.initial_vector, &peer_dots, (peer, peer_epoch));
+            let peer_entry = (peer, peer_epoch);
+            let peer_state = (&delta.initial_vector, &peer_dots, peer_entry);
+            // Only a complete list of its stored dots shows what the peer has deleted.
             let cutoff_ms = if delta.lists_all_stored {
                 deletion_cutoff_ms(&self.cx, &self.store, &delta.state_type)
             } else {
@@ -453,7 +477,8 @@ impl Protocol {
         self.cx.io.counters.dots_doubled += 1;
 
         if batch.source == self.me {
-            if batch.epoch >= self.cx.members.me().body.epoch {
+            let is_earlier_epoch = batch.epoch < self.cx.members.me().body.epoch;
+            if !is_earlier_epoch {
                 self.raise_epoch_for_records(peer, batch.epoch);
             }
             return;
@@ -517,8 +542,9 @@ pub(super) fn add_lease_hashes(store: &Store, packet: &mut Packet, now: Now) {
         }
 
         let alive_at = now.time + IN_FLIGHT_TIMEOUT;
-        if let Some(hash) = store.lease_hash(&state_type, alive_at)
-            && hash != 0
+        let hash = store.lease_hash(&state_type, alive_at);
+        if let Some(hash) = hash
+            && hash != NO_LEASES_HASH
         {
             types.push(((&state_type).into(), hash));
         }

@@ -14,7 +14,7 @@ use crate::{NodeId, StateType};
 pub(super) struct FutureEpochs {
     /// The peer's wall clock at its opening; `None` if it runs an earlier release.
     peer_wall_ms: Option<u64>,
-    /// The local entries that the peer is missing, and that both clocks refuse.
+    /// The local vector entries that the peer is missing, and whose epochs both clocks refuse.
     entries: Vec<EntryKey>,
 }
 

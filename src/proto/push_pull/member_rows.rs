@@ -18,7 +18,8 @@ const PINGS_MAX: usize = 64;
 impl Exchange {
     pub(super) fn send_rows(&mut self, cx: &mut Context) {
         self.sent_rows = true;
-        for rows in member_rows(&cx.members, cx.io.last_input).chunks(ROWS_PER_FRAME) {
+        let all_rows = member_rows(&cx.members, cx.io.last_input);
+        for rows in all_rows.chunks(ROWS_PER_FRAME) {
             let wants = Wants {
                 members: Some(rows.to_vec()),
                 ..Wants::default()
@@ -57,6 +58,7 @@ fn needs_claim(cx: &Context, member: &Member, row: Option<&MemberRow>) -> bool {
         return true;
     };
 
+    // Claims rank by epoch, then by incarnation, and then a leave ranks higher.
     let local_rank = rank(&member.body);
     let has_left = row.standing == RowStatus::Left;
     let remote_rank = (row.epoch, row.incarnation, has_left);
@@ -80,7 +82,9 @@ pub(super) fn forgets_for(members: &Members, rows: &BTreeMap<NodeId, MemberRow>)
 /// The message that removes a row, if this node has forgotten that incarnation or a later one.
 fn forget_for_row(members: &Members, row: &MemberRow) -> Option<Forget> {
     let forgotten = members.forgotten(&row.node_id)?;
-    if (forgotten.epoch, forgotten.incarnation) < (row.epoch, row.incarnation) {
+    // An incarnation counts only within its epoch, so the epoch is compared first.
+    let is_row_newer = (row.epoch, row.incarnation) > (forgotten.epoch, forgotten.incarnation);
+    if is_row_newer {
         return None;
     }
 
@@ -105,13 +109,16 @@ impl Protocol {
             let Some(member) = self.cx.members.get(id) else {
                 continue;
             };
-            if (member.body.epoch, member.body.incarnation) != (row.epoch, row.incarnation) {
+            let is_same_incarnation =
+                member.body.epoch == row.epoch && member.body.incarnation == row.incarnation;
+            if !is_same_incarnation {
                 continue;
             }
 
             let status = member.status;
             let is_connected = member.is_connected;
             let is_dead_or_closed = member.is_dead_or_closed();
+            // A row's `standing` is the status that the member has at the peer.
             let is_accused = row.standing != RowStatus::Alive;
 
             if *id == self.me {
@@ -135,6 +142,7 @@ impl Protocol {
             } else if status == NodeStatus::Dead && row.standing == RowStatus::Closed {
                 self.mark_left(id, "a peer saw it leave");
             } else if is_dead_or_closed && row.standing == RowStatus::Alive && !is_connected {
+                // The peer considers the member alive, so it may be reachable again.
                 self.cx.dial(id);
             }
         }

@@ -79,6 +79,7 @@ struct Exchange {
     request_not_before: Time,
     /// When this node sent its wants.
     requested_at: Option<Time>,
+    /// This node has sent its member rows, one for each entry of its member table.
     sent_rows: bool,
     /// This side's opening announced a backlog of hand-offs.
     announced_backlog: bool,
@@ -135,8 +136,13 @@ impl PushPull {
         Some(stream)
     }
 
+    /// The peers of the running exchanges.
     fn partners(&self) -> impl Iterator<Item = &NodeId> {
         self.exchanges.values().map(|exchange| &exchange.peer)
+    }
+
+    fn has_exchange_with(&self, peer: &NodeId) -> bool {
+        self.partners().any(|partner| partner == peer)
     }
 
     fn streams_where(&self, matches: impl Fn(&Exchange) -> bool) -> Vec<StreamId> {
@@ -217,6 +223,7 @@ impl Exchange {
 
     /// Whether the peer sends no records, because it has an old state file and this node is new.
     fn peer_withholds_records(&self) -> bool {
+        // Only a node that is synced or has restored a state file lists its retired entries.
         let is_this_node_new = !self.has_listed_retired;
         let retirements = self.peer_retirements.as_ref();
         is_this_node_new && retirements.is_some_and(PeerRetirements::is_unchecked)
@@ -249,7 +256,8 @@ impl Protocol {
         // The window is centred on the delay.
         let jitter_window = delay / JITTER_DIVISOR;
         let jitter = self.cx.io.jitter(jitter_window);
-        let next_at = self.cx.now.time + delay - jitter_window / 2 + jitter;
+        let window_start = self.cx.now.time + delay - jitter_window / 2;
+        let next_at = window_start + jitter;
         self.cx.io.timers.set(Timer::PushPull, next_at);
 
         if self.swim.leave.has_started() {
@@ -294,7 +302,8 @@ impl Protocol {
             .pop()
     }
 
-    /// Starts a push-pull if the digests differ although both sides have settled.
+    /// Starts a push-pull if the digests differ although both sides have settled, that is, their
+    /// state has been stable for a while.
     pub(super) fn sync_if_digests_differ(&mut self, peer: &NodeId, remote: &Digests) {
         let in_transit = &self.disseminator.in_transit;
         if !remote.settled || in_transit.has_backlog_with(&self.cx, peer) {
@@ -308,7 +317,8 @@ impl Protocol {
         // must not wait.
         let are_members_settled = local.members != 0 && remote.members != 0;
         let members_differ = are_members_settled && local.members != remote.members;
-        if local.settled && (local.state != remote.state || members_differ) {
+        let digests_differ = local.state != remote.state || members_differ;
+        if local.settled && digests_differ {
             self.begin_early_exchange(peer);
         }
     }
@@ -344,7 +354,8 @@ impl Protocol {
         };
 
         let (not_before, stored_delay) = member.details().early_sync;
-        if now.time < not_before || self.sync.partners().any(|partner| partner == peer) {
+        let is_in_backoff = now.time < not_before;
+        if is_in_backoff || self.sync.has_exchange_with(peer) {
             return;
         }
 
@@ -353,7 +364,8 @@ impl Protocol {
         let delay = if now.time.since(not_before) > interval {
             EARLY_BACKOFF_MIN
         } else {
-            stored_delay.clamp(EARLY_BACKOFF_MIN, interval.max(EARLY_BACKOFF_MIN))
+            let delay_max = interval.max(EARLY_BACKOFF_MIN);
+            stored_delay.clamp(EARLY_BACKOFF_MIN, delay_max)
         };
 
         // The next delay is capped when it is used, by the push-pull interval at that time.
@@ -363,6 +375,7 @@ impl Protocol {
         });
         self.cx.io.counters.early_syncs += 1;
 
+        // Without a full mesh, there may be no connection to a live peer.
         let members = &self.cx.members;
         if !self.cx.is_meshed() && members.is_live(peer) && !members.is_connected(peer) {
             self.cx.dial(peer); // the exchange starts once connected

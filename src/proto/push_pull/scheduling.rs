@@ -140,15 +140,19 @@ impl PushPull {
 
     /// The exchange with the earliest request among those that deliver, if it is slow.
     fn slow_source(&self, now: Time) -> Option<&Exchange> {
-        self.exchanges
+        let earliest = self
+            .exchanges
             .values()
             .filter(|exchange| exchange.is_delivering(now))
-            .min_by_key(|exchange| exchange.requested_at)
-            .filter(|earliest| earliest.rate(now) < DELIVERY_RATE_MIN)
+            .min_by_key(|exchange| exchange.requested_at)?;
+
+        let is_slow = earliest.rate(now) < DELIVERY_RATE_MIN;
+        is_slow.then_some(earliest)
     }
 
     /// The exchange that is being tried as an alternative to a slow one.
     fn trial_candidate(&self, source: &Exchange) -> Option<&Exchange> {
+        // `None` is less than any time, so an exchange that has sent no request is no candidate.
         self.exchanges
             .values()
             .filter(|other| other.stream != source.stream)
@@ -180,7 +184,8 @@ impl PushPull {
         let candidate_stream = candidate.stream;
         let source_age = source.time_since_request(now);
 
-        if candidate.is_delivering(now) && (is_faster || source_age >= PRECEDENCE_TIMEOUT) {
+        let has_source_lost_precedence = source_age >= PRECEDENCE_TIMEOUT;
+        if candidate.is_delivering(now) && (is_faster || has_source_lost_precedence) {
             // An abort discards the source's partial frame, so the candidate must have received
             // more than that.
             if candidate.transfer.bytes_received() > source.transfer.partial_bytes {
@@ -257,6 +262,8 @@ impl Exchange {
         self.peer_opening.is_some() && self.requested_at.is_none()
     }
 
+    /// Whether the peer delivers at the required rate, or has recently proved to be the best
+    /// source.
     fn is_worth_waiting_for(&self, now: Time) -> bool {
         if !self.awaits_delta() {
             return false;
@@ -270,6 +277,8 @@ impl Exchange {
         is_on_schedule || self.has_won_trial(now)
     }
 
+    /// Whether this exchange has beaten a candidate, still delivers, and is not due for another
+    /// trial.
     fn has_won_trial(&self, now: Time) -> bool {
         let next_trial_at = self.transfer.next_trial_at;
         let is_in_backoff = next_trial_at.is_some_and(|next_trial_at| now < next_trial_at);
@@ -300,9 +309,11 @@ impl Exchange {
     fn rate(&self, now: Time) -> u64 {
         let received = self.transfer.bytes_received() as u128;
         let elapsed_ms = self.time_since_request(now).as_millis();
-        let rate = (received * MILLIS_PER_SECOND)
-            .checked_div(elapsed_ms)
-            .unwrap_or(0);
+        if elapsed_ms == 0 {
+            return 0;
+        }
+
+        let rate = received * MILLIS_PER_SECOND / elapsed_ms;
         u64::try_from(rate).unwrap_or(u64::MAX)
     }
 }

@@ -174,8 +174,8 @@ impl Protocol {
         restart_stall_timer(&mut self.cx, stream);
     }
 
-    /// Sends slices of the delta until the window is full, or a slice had to be signed. Each sent
-    /// frame resumes this.
+    /// Sends slices of the delta until the window is full, or a slice had to be signed, which is
+    /// slow. Each sent frame resumes this.
     pub(super) fn send_delta(&mut self, stream: StreamId) {
         let signed_before = self.cx.io.counters.records_signed;
         while let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
@@ -237,10 +237,11 @@ impl Protocol {
             return;
         };
 
-        self.adopt_retirements(retirements, |core, state_type| {
+        let is_caught_up = |core: &Self, state_type: &StateType| {
             core.cx.agrees_on_signing(state_type, &exchange.peer)
                 && !exchange.has_refused(state_type)
-        });
+        };
+        self.adopt_retirements(retirements, is_caught_up);
     }
 
     /// Advances the initial sync, and whatever else waits for a completed exchange.
@@ -328,7 +329,8 @@ fn opening_packet(store: &Store, members_hash: u64) -> Packet {
         .iter()
         .map(|state_type| (state_type.into(), store.digest(state_type)))
         .collect();
-    let more_types = types.split_off(types.len().min(limits::TYPES_MAX));
+    let first_list_len = types.len().min(limits::TYPES_MAX);
+    let more_types = types.split_off(first_list_len);
 
     let open = ExchangeOpen {
         clock: store.clock(),

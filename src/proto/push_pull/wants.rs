@@ -17,8 +17,10 @@ const ENTRIES_PER_FRAME: usize = 512;
 const RANGES_PER_FRAME: usize = 16_384;
 /// Longer entries are split, so that one more always fits in a nearly full frame.
 pub(super) const RANGES_PER_ENTRY: usize = 16_384;
+/// Vectors, stored dots and their hashes each get an equal part of the ranges.
+const LIST_KINDS: usize = 3;
 /// The maximum number of ranges and hashes accepted per exchange, in all its entries.
-const RANGES_MAX: usize = 3 * RANGES_SENT_MAX;
+const RANGES_MAX: usize = LIST_KINDS * RANGES_SENT_MAX;
 /// The entries that a sender leaves unused, since splitting a long entry adds more.
 const SPLIT_ENTRIES_MARGIN: usize = 64;
 /// A quarter of `ENTRIES_MAX`, less the margin. Vectors use two quarters; stored dots and their
@@ -31,8 +33,11 @@ const RANGES_SENT_MAX: usize = 512 * 1024;
 /// The part of an exchange's refused ranges that may be reported as known. The rest is left for the
 /// records that the exchange itself refuses.
 const REPORTED_REFUSED_RANGES_MAX: usize = REFUSED_RANGES_MAX / 2;
+/// The digest of a type that the peer does not list.
+const ABSENT_TYPE_DIGEST: u64 = 0;
 
-/// The peer's wants so far.
+/// The peer's wants so far. In `Wants`, `stays` has the hash of each vector entry's permanent
+/// records, `held` the stored dots, and `sums` the hash of each block of those dots.
 #[derive(Clone, Debug, Default)]
 pub(super) struct PeerWants {
     wants: Wants,
@@ -104,6 +109,7 @@ impl Protocol {
 
         let mut vectors = Vec::with_capacity(types.len());
         for state_type in &types {
+            // For a type that roles protect, only the dots of stored records count as known.
             let is_enforced = self.cx.config.roles.enforces(state_type.as_str());
             let mut vector = if is_enforced {
                 store.stored_dots(state_type)
@@ -111,11 +117,14 @@ impl Protocol {
                 store.vector(state_type)
             };
 
+            // The peer can correct the expiry times that a restart has guessed.
             if !is_enforced {
                 let guessed_dots = self.restored.guesses.guessed_dots(state_type);
                 exchange.request_again(guessed_dots, state_type, &mut vector);
             }
 
+            // The peer may have a valid signature for an orphan: a stored order whose signer is not
+            // authorised.
             let orphans = self.guard.orphans.for_type(state_type);
             let orphan_dots = orphans.cloned().unwrap_or_default();
             exchange.request_again(orphan_dots, state_type, &mut vector);
@@ -188,7 +197,7 @@ impl Exchange {
 
         types.retain(|state_type| {
             let peer_digest = peer_digests.get(state_type).copied();
-            if store.digest(state_type) != peer_digest.unwrap_or(0) {
+            if store.digest(state_type) != peer_digest.unwrap_or(ABSENT_TYPE_DIGEST) {
                 return true;
             }
 
@@ -227,11 +236,11 @@ impl Exchange {
         cx: &mut Context,
         store: &Store,
         unknown_roots: &UnknownRoots,
-        mut frame: Vec<(StateType, Vector)>,
+        mut vectors: Vec<(StateType, Vector)>,
     ) {
-        let peer_hashes = self.report_refused_as_known(unknown_roots, &mut frame);
+        let peer_hashes = self.report_refused_as_known(unknown_roots, &mut vectors);
 
-        for frame in frames_of_dots(frame, VECTOR_ENTRIES_SENT_MAX) {
+        for frame in frames_of_dots(vectors, VECTOR_ENTRIES_SENT_MAX) {
             let permanent_hashes = frame
                 .iter()
                 .map(|dots| hash_to_send(store, &peer_hashes, dots))
@@ -300,7 +309,8 @@ impl Exchange {
             // If a list of registers were truncated, the peer would treat the rest as withdrawn.
             let entries_fit = total_entries + entry_count <= ENTRIES_SENT_MAX;
             let ranges_fit = total_ranges + range_count <= RANGES_SENT_MAX;
-            if state_type.is_per_node() && !(entries_fit && ranges_fit) {
+            let fits = entries_fit && ranges_fit;
+            if state_type.is_per_node() && !fits {
                 continue;
             }
 
@@ -453,6 +463,7 @@ pub(super) fn cut_into_frames<E>(
     frames
 }
 
+/// Flattens a type's map by source and epoch into entries under their full keys.
 pub(super) fn keyed_entries<V>(
     (state_type, by_source): (StateType, BTreeMap<(NodeId, u64), V>),
 ) -> impl Iterator<Item = (EntryKey, V)> {

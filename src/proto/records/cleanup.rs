@@ -27,7 +27,8 @@ pub(in crate::proto) fn collect_page(
     let collected_count = store.collect_tombstones(cx.now);
     writes.track_collected(store, &cx.members);
 
-    if collected_count >= PAGE as usize {
+    let was_page_full = collected_count >= PAGE as usize;
+    if was_page_full {
         let next_page_at = cx.now.time + PAGE_INTERVAL;
         cx.io.timers.set_at_latest(Timer::Purge, next_page_at);
     }

@@ -41,8 +41,9 @@ pub(crate) struct DeferredWrites {
 
 /// Local writes.
 impl DeferredWrites {
-    /// Removes the records from a batch that are deleted, or may be. Returns how many were
-    /// deferred.
+    /// Removes from `records` those that may have been deleted, and defers them if this node cannot
+    /// decide yet. The application is notified of those that count as deleted. Returns how many
+    /// were deferred.
     pub(super) fn filter_old_records(
         &mut self,
         cx: &mut Context,
@@ -62,7 +63,8 @@ impl DeferredWrites {
         let mut deferred_count = 0;
         for record in old_records {
             let state_type = &record.state_type;
-            if !sync.is_synced() || sync.is_purging(state_type) {
+            let can_decide = sync.is_synced() && !sync.is_purging(state_type);
+            if !can_decide {
                 let is_deferred = self.defer(record);
                 if is_deferred {
                     deferred_count += 1;
@@ -109,8 +111,9 @@ impl DeferredWrites {
 /// Tracking of the types in which tombstones have been collected. This knowledge outlasts the
 /// version vector entries and the types themselves.
 impl DeferredWrites {
-    /// Whether tombstones of an epoch up to `cutoff_ms` have been collected. A later epoch can only
-    /// have lost the short-lived tombstones of expired records.
+    /// Whether tombstones of an epoch up to `cutoff_ms` have been collected; an epoch is the wall
+    /// time of a node's start. A later epoch can only have lost the short-lived tombstones of
+    /// expired records.
     fn has_forgotten_deletions(
         &self,
         members: &Members,
@@ -222,10 +225,13 @@ impl Protocol {
     /// Performs a page of the deferred writes, once the node is synced.
     pub(in crate::proto) fn write_deferred(&mut self) {
         let writes = &mut self.restored.writes;
-        let mut page: Vec<_> = std::iter::from_fn(|| writes.deferred.pop_first())
-            .take(PAGE_LEN)
-            .map(|(_, record)| record)
-            .collect();
+        let mut page = Vec::new();
+        while page.len() < PAGE_LEN
+            && let Some((_, record)) = writes.deferred.pop_first()
+        {
+            page.push(record);
+        }
+
         page.retain(|record| {
             if !self.store.is_replicated(&record.state_type) {
                 return false;
@@ -245,7 +251,8 @@ impl Protocol {
             self.write_many(same_type.to_vec(), self.cx.now);
         }
 
-        // The provider has received the removed records from peers meanwhile.
+        // The provider (the application's own store) has received the removed records from peers
+        // meanwhile, so it must apply the removals again.
         for record in page {
             if record.deleted && !is_key_live(&self.store, &record) {
                 self.cx.io.outputs.push_back(Output::Apply(record.into()));

@@ -48,7 +48,8 @@ impl ExpiryGuesses {
                 return true;
             };
 
-            if !record.deleted && *guess_count < PER_TYPE_MAX {
+            let is_guessed = !record.deleted && *guess_count < PER_TYPE_MAX;
+            if is_guessed {
                 *guess_count += 1;
                 let saved = WireRecord {
                     ttl_ms: Some(written_ms.saturating_add(ttl_ms)),
@@ -76,7 +77,8 @@ impl ExpiryGuesses {
         is_dropped: impl Fn(&NodeId, u64) -> bool,
     ) {
         self.saved.retain(|(saved_type, source, epoch), _| {
-            saved_type != state_type || !is_dropped(source, *epoch)
+            let is_forgotten = saved_type == state_type && is_dropped(source, *epoch);
+            !is_forgotten
         });
     }
 
@@ -117,14 +119,15 @@ impl ExpiryGuesses {
     /// Forgets the guesses that a synced peer covers. It has sent their records, or no longer has
     /// them.
     pub(in crate::proto) fn forget_covered(&mut self, state_type: &StateType, covered: &Vector) {
-        self.saved.retain(|(saved_type, source, epoch), records| {
+        for ((saved_type, source, epoch), records) in &mut self.saved {
             if saved_type == state_type
                 && let Some(dots) = covered.get(&(source.clone(), *epoch))
             {
                 records.retain(|seq, _| !dots.contains(*seq));
             }
-            !records.is_empty()
-        });
+        }
+
+        self.saved.retain(|_, records| !records.is_empty());
     }
 
     /// The records that were left out. A state file keeps them: the node may restart again before
@@ -177,6 +180,7 @@ impl Protocol {
 
         let mut corrected = Vec::new();
         for remote in received {
+            // A record that the peer has deleted has no time left.
             let ttl_ms = if remote.deleted {
                 Some(0)
             } else {
@@ -271,10 +275,13 @@ fn batch_of((state_type, source, epoch): &EntryKey, records: Vec<WireRecord>) ->
     RecordBatch::new(state_type, source, *epoch, records)
 }
 
-/// Sets a time to live that a peer has sent. A signed record keeps the limits of its lease.
+/// Sets a time to live that a peer has sent. A signed record keeps the limits of its lease, the
+/// expiry time that its signature covers.
 fn with_ttl(record: WireRecord, mut ttl_ms: u64, now: Now) -> WireRecord {
     let proof = codec::decode::<Proof>(&record.proof).ok();
     if let Some(lease) = proof.and_then(|proof| proof.lease) {
+        // The peer can neither exceed the signed lifetime, nor end the record before its signed
+        // expiry.
         let full_ttl_ms = lease.ends_ms.saturating_sub(record.timestamp_ms);
         let remaining_ms = lease.ends_ms.saturating_sub(now.wall_ms);
         ttl_ms = ttl_ms.min(full_ttl_ms).max(remaining_ms);

@@ -92,6 +92,7 @@ pub(in crate::proto) fn is_dropped(
         .any(|(name, last_epoch)| *name == type_name.name && epoch <= *last_epoch)
 }
 
+/// The content of the order about a node; `None` if there is none, or the node is a member.
 fn order_for(members: &Members, store: &Store, node: &NodeId) -> Option<LastEpochs> {
     if members.get(node).is_some() {
         return None;

@@ -1,5 +1,5 @@
-//! Lets the host verify the signatures in a packet before it passes the packet to the core, and so
-//! outside its lock.
+//! Lets the host (the code that runs the protocol core) verify the signatures in a packet before it
+//! passes the packet to the core, and so outside its lock.
 //!
 //! The host learns only that a key has signed a message, which no change of trust or state can make
 //! untrue. The core still evaluates each chain, grant and rate limit when it merges, and verifies
@@ -47,14 +47,16 @@ impl SignedRecords {
     /// Collects the records and chains of a packet, including those nested in a relayed part.
     fn decode(packet: &Bytes) -> Result<Self, Malformed> {
         let mut records = Self::default();
-        for (kind, body) in codec::parts(packet)? {
+        let parts = codec::parts(packet)?;
+        for (kind, body) in parts {
             if kind != kind::SPREAD {
                 records.add(kind, &body)?;
                 continue;
             }
 
             let (_, payload) = codec::head_and_rest(&body)?;
-            for (kind, body) in codec::nested_parts(&payload)? {
+            let nested_parts = codec::nested_parts(&payload)?;
+            for (kind, body) in nested_parts {
                 records.add(kind, &body)?;
             }
         }
@@ -91,7 +93,8 @@ impl SignedRecords {
         match kind {
             kind::RECORDS => {
                 let batch = codec::decode_records(body)?;
-                if batch.records.iter().any(|record| !record.proof.is_empty()) {
+                let has_signed_record = batch.records.iter().any(|record| !record.proof.is_empty());
+                if has_signed_record {
                     self.batches.push(batch);
                 }
             }
@@ -107,6 +110,8 @@ impl SignedRecords {
         Ok(())
     }
 
+    /// The check of a record's signature; `None` if the core will not verify it, or its chain is
+    /// unknown.
     fn precheck_for<'a>(
         &self,
         core: &mut Protocol,
@@ -134,6 +139,7 @@ impl SignedRecords {
         };
 
         let signer = (batch.source.clone(), proof.chain_hash);
+        // The core refuses a record whose chain leads to an untrusted root.
         if unknown_roots.has_seen_chain(&batch.source, proof.chain_hash, now.time) {
             return None;
         }
@@ -151,11 +157,9 @@ impl SignedRecords {
             }
         }
 
+        // A chain that is not cached may have come in the same packet.
         let cached_chain = signatures.chains.get(&cx.members, &signer);
-        let chain = match cached_chain {
-            Some(chain) => chain,
-            None => self.chains.get(&proof.chain_hash)?.clone(),
-        };
+        let chain = cached_chain.or_else(|| self.chains.get(&proof.chain_hash).cloned())?;
         Some(Precheck {
             batch,
             record,

@@ -105,7 +105,8 @@ impl Protocol {
 
     /// Pulls a page of records of each writer that is due.
     pub(in crate::proto) fn pull_renewals(&mut self) {
-        for Pull { mut peer, dots } in self.renewal.take_pulls(&mut self.cx, &self.store) {
+        let pulls = self.renewal.take_pulls(&mut self.cx, &self.store);
+        for Pull { mut peer, dots } in pulls {
             if peer.is_none() {
                 let Context { members, io, .. } = &mut self.cx;
                 let peer_count = 1;
@@ -205,10 +206,13 @@ impl Renewal {
             if cx.now.time < pending.pull_at {
                 return true;
             }
+
+            // The scan adds to `pulls`, and returns whether old signatures may remain.
             pending.scan_page(cx, store, writer, &mut pulls)
         });
 
-        if let Some(next_pull_at) = self.pending.values().map(|pending| pending.pull_at).min() {
+        let next_pull_at = self.pending.values().map(|pending| pending.pull_at).min();
+        if let Some(next_pull_at) = next_pull_at {
             cx.io.timers.set(Timer::PullRenewals, next_pull_at);
         }
 
@@ -253,10 +257,13 @@ impl PendingRenewal {
         self.delay = backoff::doubled(self.delay, delay_max);
 
         // The writer is not dialled: all replicas might do so concurrently.
+        let is_reachable =
+            |peer: &NodeId| cx.members.is_live(peer) && cx.members.is_connected(peer);
         let last_responder = self.last_responder.take();
-        let mut candidates = last_responder.into_iter().chain([writer.clone()]);
-        let peer =
-            candidates.find(|peer| cx.members.is_live(peer) && cx.members.is_connected(peer));
+        let mut peer = last_responder.filter(is_reachable);
+        if peer.is_none() && is_reachable(writer) {
+            peer = Some(writer.clone());
+        }
 
         let dots = page
             .dots

@@ -14,9 +14,9 @@ use crate::proto::{
 use crate::wire::{Absence, Packet, kind};
 use crate::{NodeId, NodeStatus};
 
-/// After a start of the whole cluster, nodes that are not members yet keep their observations (the
-/// registers that count only while their owner lives) until this timeout. A longer one serves
-/// slower starts, and delays the first retirement of observations.
+/// After a start of the whole cluster, nodes that are not members yet keep the per-node records
+/// that count only while their owner lives, until this timeout. A longer one serves slower starts,
+/// and delays the first retirement of such records.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(600);
 /// An absence is long once it has lasted for the retirement delay divided by this.
 const LONG_ABSENCE_DIVISOR: u32 = 4;
@@ -28,7 +28,7 @@ pub(in crate::proto) struct Retirement {
     /// The wall time of the latest departure that became a long absence; `None` until a peer has
     /// sent it or this node is synced.
     absence_ms: Option<u64>,
-    /// When this node found that no peer knows the cluster's history.
+    /// When this node found that no peer knows the time of the last departure.
     founded_at: Option<Time>,
     /// The store's retirement round at the last retirement.
     round: u64,
@@ -86,7 +86,8 @@ impl Retirement {
 
         // A later time came from a wrong clock.
         let latest_possible_ms = departure_wall_ms(store, cx.now.time, cx.now);
-        let absence_ms = stored_ms.min(latest_possible_ms).max(observed_ms);
+        let plausible_ms = stored_ms.min(latest_possible_ms);
+        let absence_ms = plausible_ms.max(observed_ms);
         self.absence_ms = Some(absence_ms);
         absence_ms
     }
@@ -105,18 +106,21 @@ impl Retirement {
         now: Now,
     ) {
         store.observe_cluster_time(now_ms, now);
-        let wall_ms = wall_ms.min(departure_wall_ms(store, now.time, now));
-        self.absence_ms = self.absence_ms.max(Some(wall_ms));
+        // A later time came from a wrong clock.
+        let latest_possible_ms = departure_wall_ms(store, now.time, now);
+        let plausible_ms = wall_ms.min(latest_possible_ms);
+        self.absence_ms = self.absence_ms.max(Some(plausible_ms));
     }
 }
 
 /// The wall time of a departure, with a margin for the clocks that chose the epochs.
 fn departure_wall_ms(store: &Store, since: Time, now: Now) -> u64 {
-    let margin = millis(store.retirement_delay() / CLOCK_MARGIN_DIVISOR);
+    let margin_ms = millis(store.retirement_delay() / CLOCK_MARGIN_DIVISOR);
+    let absent_ms = millis(now.time.since(since));
     store
         .cluster_time_ms(now)
-        .saturating_add(margin)
-        .saturating_sub(millis(now.time.since(since)))
+        .saturating_add(margin_ms)
+        .saturating_sub(absent_ms)
 }
 
 /// A member's current epoch, and whether it is live. This node counts as live even while it leaves.
@@ -153,10 +157,12 @@ impl Protocol {
         }
 
         let founded_at = self.retirement.founded_at;
+        let awaits_stragglers =
+            founded_at.is_some_and(|founded_at| now.time.since(founded_at) < straggler_timeout);
         let presence = MemberPresence {
             member: &|id| epoch_and_liveness(members, &self.me, id),
             absence_ms,
-            is_complete: founded_at.is_none_or(|since| now.time.since(since) >= straggler_timeout),
+            is_complete: !awaits_stragglers,
         };
         let dropped = self.store.retire(&presence, now);
         self.emit_deleted(dropped);
@@ -187,6 +193,7 @@ impl Protocol {
             return;
         }
 
+        // A member that has just become unreachable counts as absent too.
         let others = self.cx.members.others();
         let unreachable_ms = others
             .filter(|(_, member)| matches!(member.status, NodeStatus::Suspect | NodeStatus::Dead))
@@ -196,8 +203,8 @@ impl Protocol {
         let absence_ms = long_absence_ms.max(unreachable_ms.unwrap_or(0));
 
         for state_type in self.store.types() {
-            // The tombstones of a guarded type keep its entries anyway, and this run may be missing
-            // the grant.
+            // The tombstones of a type that roles guard keep its entries anyway, and this run may
+            // be missing the grant to write it.
             let is_guarded = self.cx.config.roles.guards(state_type.as_str());
             if is_guarded || self.sync_state.is_purging(&state_type) {
                 continue;

@@ -1,7 +1,11 @@
 //! Verifies the signatures of records before they are stored or relayed.
 //!
 //! Validity depends only on the record and the trusted roots, not on later expiry or revocation of
-//! the certificate. `roles` has further rules for orders.
+//! the certificate. `roles` has further rules for orders, the records that only a signer with a
+//! grant may write.
+//!
+//! A record's *proof* is its signature with the hash of the signer's certificate chain. A proof's
+//! *lease* is the signed expiry time. The *host* is the code that runs the protocol core.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -63,6 +67,8 @@ impl RecordError {
         }
 
         record.proof = Bytes::new();
+
+        // A wrong expiry is refused even if the type needs no signature.
         self != Self::ExpiryMismatch && !config.requires_signatures(state_type.as_str())
     }
 
@@ -211,14 +217,14 @@ impl Protocol {
 
         let mut refused_seqs = Vec::new();
         for mut record in std::mem::take(&mut batch.records) {
-            let error = match check(self, from, &state_type, batch, &mut record, path) {
-                Ok(()) => {
-                    batch.records.push(record);
-                    continue;
-                }
-                Err(RecordError::Redundant) => continue,
-                Err(error) => error,
+            let outcome = check(self, from, &state_type, batch, &mut record, path);
+            let Err(error) = outcome else {
+                batch.records.push(record);
+                continue;
             };
+            if error == RecordError::Redundant {
+                continue;
+            }
 
             let is_tolerated = error.try_tolerate(&self.cx.config, &state_type, &mut record);
             if is_tolerated {
@@ -233,7 +239,8 @@ impl Protocol {
         }
 
         if !refused_seqs.is_empty() || self.cx.config.roles.enforces(state_type.as_str()) {
-            // A refused record may have superseded these dots, and no signature covers them.
+            // `carried` lists the dots that the batch supersedes. A refused record may have
+            // superseded them, and no signature covers them.
             batch.carried.clear();
         }
 
@@ -290,7 +297,9 @@ impl Protocol {
         let sender = self.cx.members.get(from);
         let stores_type =
             sender.is_some_and(|sender| !sender.details().disabled_types.contains(&state_type));
-        if stores_type && (is_enforced_order || self.cx.agrees_on_signing(&state_type, from)) {
+        let should_have_refused =
+            stores_type && (is_enforced_order || self.cx.agrees_on_signing(&state_type, from));
+        if should_have_refused {
             let offence = format!(
                 "a record of {source}, type {name:?}, key {:?}, {description}",
                 record.key
@@ -363,12 +372,12 @@ impl Protocol {
     ) -> Result<(), RecordError> {
         let now = self.cx.now;
         let rate_limit = &mut self.swim.report_limit;
-        let has_token = if is_charged {
-            rate_limit.take(from, now.time)
-        } else {
-            rate_limit.has_token(from, now.time)
-        };
-        if !has_token {
+        if is_charged {
+            let has_paid = rate_limit.take(from, now.time);
+            if !has_paid {
+                return Err(RecordError::Unverifiable);
+            }
+        } else if !rate_limit.has_token(from, now.time) {
             return Err(RecordError::Unverifiable);
         }
 
@@ -533,16 +542,19 @@ fn clamp_to_lease(record: &mut WireRecord, proof: &Proof, now: Now) -> Result<()
     };
 
     let remaining_ms = lease.ends_ms.saturating_sub(now.wall_ms);
-    if !record.deleted
-        && let Some(ttl_ms) = record.ttl_ms
-    {
-        // If the writer's clock is behind, the record still lives for its full span. If it is
-        // ahead, the record lives longer, because peers would refuse an earlier tombstone.
-        let full_ttl_ms = lease.ends_ms.saturating_sub(record.timestamp_ms);
-        record.ttl_ms = Some(ttl_ms.min(full_ttl_ms).max(remaining_ms));
-    } else if remaining_ms > 0 {
-        return Err(RecordError::ExpiryMismatch); // accepted once the expiry has passed
-    }
+    let live_ttl_ms = if record.deleted { None } else { record.ttl_ms };
+    let Some(ttl_ms) = live_ttl_ms else {
+        // The record was sent as expired. It is accepted once the expiry has passed.
+        if remaining_ms > 0 {
+            return Err(RecordError::ExpiryMismatch);
+        }
+        return Ok(());
+    };
+
+    // If the writer's clock is behind, the record still lives for its full span. If it is
+    // ahead, the record lives longer, because peers would refuse an earlier tombstone.
+    let full_ttl_ms = lease.ends_ms.saturating_sub(record.timestamp_ms);
+    record.ttl_ms = Some(ttl_ms.min(full_ttl_ms).max(remaining_ms));
 
     Ok(())
 }

@@ -32,7 +32,8 @@ impl Protocol {
         let key = RecordSigningKey::new(&self.cx, &*self.crypto);
         if self.crypto.is_slow() {
             let urgent = false;
-            return self.signatures.queue.add(&self.cx, &key, batch, urgent);
+            let is_batch_complete = self.signatures.queue.add(&self.cx, &key, batch, urgent);
+            return is_batch_complete;
         }
 
         key.resend_outdated(&mut self.cx, &mut self.store, batch);
@@ -120,11 +121,13 @@ fn must_sign(cx: &Context, batch: &RecordBatch) -> bool {
 
     // An order of an earlier run may be another member's forgery. If it is adopted, that is
     // listed for review.
-    batch.epoch == cx.members.me().body.epoch || !cx.config.roles.guards(name)
+    let is_current_epoch = batch.epoch == cx.members.me().body.epoch;
+    is_current_epoch || !cx.config.roles.guards(name)
 }
 
-/// Whether a record needs no signature of that chain. An order keeps its first one: replicas with
-/// different signatures would evaluate it differently once one certificate is revoked.
+/// Whether a record needs no signature of that chain. An order (a record of a type that roles
+/// guard) keeps its first one: replicas with different signatures would evaluate it differently
+/// once one certificate is revoked.
 pub(super) fn keeps_proof(
     config: &ProtocolConfig,
     batch: &RecordBatch,
@@ -189,7 +192,8 @@ impl<'a> RecordSigningKey<'a> {
 
             let (proof, message) = self.draft_proof(cx, batch, &batch.records[index]);
             let Some(signature) = self.crypto.sign(&message) else {
-                return Err(backoff.on_failure(cx));
+                let retry_at = backoff.on_failure(cx);
+                return Err(retry_at);
             };
             let proof = Proof { signature, ..proof };
             attach_proof(&mut cx.io, store, batch, index, &proof);
@@ -203,9 +207,8 @@ impl<'a> RecordSigningKey<'a> {
     fn resend_outdated(&self, cx: &mut Context, store: &mut Store, batch: &RecordBatch) {
         let state_type = StateType::from(&batch.state_type);
         for record in &batch.records {
-            if !record.proof.is_empty()
-                && !keeps_proof(&cx.config, batch, record, self.current_chain)
-            {
+            let is_signed = !record.proof.is_empty();
+            if is_signed && !keeps_proof(&cx.config, batch, record, self.current_chain) {
                 store.resend(&state_type, &record.key);
                 cx.io.timers.set_at_latest(Timer::Flush, cx.now.time);
             }
@@ -234,6 +237,7 @@ impl<'a> RecordSigningKey<'a> {
             });
         }
 
+        // An expired record has lost its value, so a lease has the digest to sign.
         let value_digest = match &lease {
             Some(lease) => lease.value.clone(),
             None => value_digest,
@@ -265,7 +269,8 @@ impl KeyBackoff {
     /// The time before which no record is signed: the key has failed, or the claim that announces
     /// it is unsigned.
     pub(super) fn blocked_until(&self, key: &RecordSigningKey<'_>, now: Now) -> Option<Time> {
-        if key.current_chain != key.claimed_chain {
+        let is_claim_outdated = key.current_chain != key.claimed_chain;
+        if is_claim_outdated {
             return Some(now.time + RETRY_DELAY);
         }
 

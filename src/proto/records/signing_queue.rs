@@ -50,6 +50,7 @@ impl Entry {
         (self.state_type.clone(), self.record.key.to_string())
     }
 
+    /// The epoch and sequence number, which order this node's writes.
     fn dot(&self) -> (u64, u64) {
         (self.epoch, self.record.seq)
     }
@@ -60,15 +61,17 @@ impl Entry {
 
     /// A batch of this record alone, with its remaining time to live.
     fn to_batch(&self, source: &NodeId, now: Now) -> RecordBatch {
-        let ttl_ms = match self.record.ttl_ms {
-            // Nodes of wire version 1 treat a signed tombstone with a time to live as forged.
-            Some(ttl_ms) if !self.record.deleted => {
-                let elapsed = now.time.since(self.read_at);
-                let remaining = Duration::from_millis(ttl_ms).saturating_sub(elapsed);
-                Some(millis(remaining))
-            }
-            _ => None,
+        // Nodes of wire version 1 treat a signed tombstone with a time to live as forged.
+        let live_ttl_ms = if self.record.deleted {
+            None
+        } else {
+            self.record.ttl_ms
         };
+        let ttl_ms = live_ttl_ms.map(|ttl_ms| {
+            let elapsed = now.time.since(self.read_at);
+            let remaining = Duration::from_millis(ttl_ms).saturating_sub(elapsed);
+            millis(remaining)
+        });
 
         let records = vec![WireRecord {
             ttl_ms,
@@ -88,7 +91,9 @@ impl Entry {
             (other, self)
         };
 
-        later.urgent |= earlier.urgent;
+        if earlier.urgent {
+            later.urgent = true;
+        }
         if later.epoch == earlier.epoch {
             later.superseded.union(&earlier.superseded);
             // An earlier write without a signature was never sent, so peers learn its dot here.
@@ -111,7 +116,8 @@ pub(super) struct SigningQueue {
     ranks: BTreeMap<(StateType, String), Rank>,
     last_number: u64,
     bytes: usize,
-    /// The entry that the host is signing, and its proof without the signature.
+    /// The entry that the host (the code that runs the protocol core) is signing, and its proof
+    /// without the signature.
     signing: Option<(Rank, Entry, Proof)>,
 }
 
@@ -160,6 +166,8 @@ impl SigningQueue {
                 continue;
             }
 
+            // `carried` lists the dots that the batch supersedes. The first queued record takes all
+            // of them.
             let superseded = std::mem::take(&mut batch.carried);
             self.push(Entry {
                 state_type: state_type.clone(),
@@ -189,7 +197,8 @@ impl SigningQueue {
 
             // The entry is skipped if a peer's record has won meanwhile, or this node has raised
             // its epoch.
-            if store.register_epoch(&entry.state_type, &entry.record.key, me) != Some(entry.epoch) {
+            let stored_epoch = store.register_epoch(&entry.state_type, &entry.record.key, me);
+            if stored_epoch != Some(entry.epoch) {
                 continue;
             }
 
@@ -208,6 +217,7 @@ impl SigningQueue {
     }
 
     fn push(&mut self, entry: Entry) {
+        // This write is being signed already.
         if let Some((_, in_progress, _)) = &self.signing
             && in_progress.state_type == entry.state_type
             && in_progress.dot() == entry.dot()

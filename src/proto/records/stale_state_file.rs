@@ -21,9 +21,9 @@ const UNCHECKED_AGE_DIVISOR: u32 = 2;
 
 #[derive(Clone, Debug, Default)]
 pub(in crate::proto) struct RestoredFile {
-    /// The period that the state reflects: from the last exchange with a synced peer to the last
-    /// record. For a restored state, it widens with the periods of other old files whose records
-    /// arrive.
+    /// The period that the state reflects, as its first and last wall time: from the last exchange
+    /// with a synced peer to the last record. For a restored state, it widens with the periods of
+    /// other old files whose records arrive.
     as_of_ms: Option<(u64, u64)>,
     /// When the state file that this run has restored was written, by the wall clock of its writer.
     written_ms: Option<u64>,
@@ -31,7 +31,8 @@ pub(in crate::proto) struct RestoredFile {
     has_met_recent_peer: bool,
 }
 
-/// A peer's [`Retired`] message, validated: the times of its retired entries, by type.
+/// A peer's [`Retired`] message, validated: the epochs (start times) of its retired entries, by
+/// type.
 #[derive(Clone, Debug)]
 pub(in crate::proto) struct PeerRetirements {
     types: SmallMap<StateType, Ranges>,
@@ -122,6 +123,7 @@ impl RestoredFile {
             self.has_met_recent_peer = true;
         }
 
+        // A synced node no longer checks its file.
         let is_peer_file_unchecked = retired.is_unchecked && !sync.is_synced();
         if is_peer_file_unchecked && let Some((_, last_ms)) = &mut self.as_of_ms {
             *last_ms = peer_last_ms.max(*last_ms);

@@ -105,7 +105,8 @@ impl WriterChains {
             let member = members.get(node_id);
             let is_claimed =
                 member.is_some_and(|member| member.signed_claim.chain_hash == *chain_hash);
-            cached_key == key || is_claimed || store.has_signer(node_id, *chain_hash)
+            let is_just_inserted = cached_key == key;
+            is_just_inserted || is_claimed || store.has_signer(node_id, *chain_hash)
         });
     }
 

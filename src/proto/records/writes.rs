@@ -16,7 +16,8 @@ impl Protocol {
         options: Options,
         now: Now,
     ) -> Result<SyncableState, Error> {
-        self.replace(state_type, &[], (key, value), options, now)
+        let old_keys = &[];
+        self.replace(state_type, old_keys, (key, value), options, now)
     }
 
     /// Writes a record and removes the keys in `old_keys`, in one batch, so that peers see both
@@ -155,7 +156,8 @@ impl Protocol {
             self.check_signing_backlog(&record.state_type, is_urgent)?;
         }
 
-        // The record with the lowest priority decides. That is the greatest lane.
+        // The record with the lowest priority decides. Lanes are ordered from the highest priority
+        // to the lowest, so its lane is the maximum.
         let lanes = states
             .iter()
             .map(|record| SendLane::for_write(&record.state_type, is_urgent));
@@ -253,7 +255,8 @@ impl Protocol {
 
     pub(in crate::proto) fn on_local_write(&mut self, state_type: &StateType) {
         let epoch = self.cx.members.me().body.epoch;
-        self.on_new_dots(state_type, &self.me.clone(), epoch, RecordPath::Spread);
+        let me = self.me.clone();
+        self.on_new_dots(state_type, &me, epoch, RecordPath::Spread);
     }
 
     /// Replaces the version clock. Call before any record is written or received.

@@ -1,5 +1,5 @@
 //! Resolves *disputes*: orphans (orders without an authorised signature) that peers store, and that
-//! an enforcing operator is missing and must refuse.
+//! an enforcing operator (a node with the grant) is missing and must refuse.
 //!
 //! The operator cannot distinguish an order that it missed from one that an attacker signs with the
 //! revoked key today. But honest members store only what they accepted before they knew of the
@@ -142,29 +142,33 @@ struct VoteCount {
     non_holders: usize,
     /// Members that are missing the order for an unrelated reason, such as a recent restart.
     abstainers: usize,
+    /// Members that have given no conclusive answer yet.
     silent: usize,
 }
 
 impl VoteCount {
     fn verdict(mut self, is_authentic: bool, is_overdue: bool) -> Option<DisputeVerdict> {
         // After the timeout, a silent minority is ignored.
-        if is_overdue && self.holders + self.non_holders > self.silent {
+        let is_silent_minority = self.silent < self.holders + self.non_holders;
+        if is_overdue && is_silent_minority {
             self.silent = 0;
         }
 
         // The operator is missing the order too, and so breaks a tie among members that all know
         // the state.
         let operator_votes = self.non_holders > 0 && self.abstainers == 0;
-        let mut against = self.non_holders;
+        let mut votes_against = self.non_holders;
         if operator_votes {
-            against += 1;
+            votes_against += 1;
         }
 
+        // A verdict must hold even if all silent members turn out to be on the other side.
         let has_majority =
             self.holders >= HOLDERS_MIN && self.holders > self.non_holders + self.silent;
+        let is_outvoted = votes_against > self.holders + self.silent;
         if is_authentic && has_majority {
             Some(DisputeVerdict::Adopt)
-        } else if against > self.holders + self.silent {
+        } else if is_outvoted {
             Some(DisputeVerdict::Overrule)
         } else {
             None
@@ -382,6 +386,7 @@ impl Protocol {
             return None;
         }
 
+        // The batch has exactly one record.
         let mut record = batch.records.pop()?;
         let hash = order_hash(&*self.crypto, &batch, &record);
         let existing = self.guard.disputes.open.get(&hash);
@@ -488,7 +493,8 @@ pub(super) fn voters(
         .filter(|(_, member)| member.status != NodeStatus::Left)
         .filter(|(_, member)| {
             let member_rights = rights.for_member(crypto, members, member);
-            member_rights.is_none_or(|rights| !rights.is_revoked)
+            let is_revoked = member_rights.is_some_and(|rights| rights.is_revoked);
+            !is_revoked
         })
         .map(|(id, _)| id.clone())
         .collect()

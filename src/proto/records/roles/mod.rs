@@ -62,8 +62,11 @@ impl OrderGuard {
         order: &WireRecord,
     ) -> bool {
         let rights = self.rights.for_signer(crypto, chains, &cx.members, signer);
-        rights.is_some()
-            && signer_rights::validate(rights, state_type.as_str(), order.timestamp_ms).is_err()
+        if rights.is_none() {
+            return false;
+        }
+
+        signer_rights::validate(rights, state_type.as_str(), order.timestamp_ms).is_err()
     }
 
     /// Whether peers would accept an order of this type from this node.
@@ -88,13 +91,13 @@ impl Protocol {
     fn missing_grant_error(&self, state_type: &StateType, now: Now) -> Error {
         let name = state_type.as_str();
         let members = &self.cx.members;
+        let has_grant = |member| {
+            let rights = self.guard.rights.for_member(&*self.crypto, members, member);
+            signer_rights::validate(rights.as_ref(), name, now.wall_ms).is_ok()
+        };
         let operators = members
             .others()
-            .filter(|(_, member)| member.is_live())
-            .filter(|(_, member)| {
-                let rights = self.guard.rights.for_member(&*self.crypto, members, member);
-                signer_rights::validate(rights.as_ref(), name, now.wall_ms).is_ok()
-            })
+            .filter(|(_, member)| member.is_live() && has_grant(member))
             .map(|(id, _)| id.clone())
             .collect();
 

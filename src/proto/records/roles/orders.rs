@@ -27,6 +27,8 @@ impl Protocol {
         // A node with roles off passes records on without their proofs.
         let restores_proof =
             precedence == Precedence::OtherProof && self.guard.orphans.contains(state_type, dot);
+        // If roles are enforced, or the order is resent, a known dot does not show that the order
+        // is stored.
         let is_new = if is_enforcing || path == RecordPath::Resent {
             precedence == Precedence::Wins
         } else {
@@ -53,6 +55,7 @@ impl Protocol {
             return Err(error);
         }
 
+        // The sender's rate limit pays for verifying an order that changes nothing here.
         let is_charged = !is_new && !restores_proof;
         self.verify_proof(from, batch, record, &proof, is_charged)?;
         rights_check?; // reported only for a valid signature, unless it was refused above
@@ -70,7 +73,8 @@ impl Protocol {
     }
 }
 
-/// Ends a lease at its signed time, by this node's clock. Otherwise a replay would start it again.
+/// Ends a lease (a record that expires) at its signed time, by this node's clock. Otherwise a
+/// replay would start it again.
 ///
 /// A lease that seems to be over is not turned into a tombstone, since this clock may be wrong.
 pub(super) fn clamp_to_signed_expiry(

@@ -99,13 +99,21 @@ impl OrderGuard {
         self.has_grant(state_type.as_str(), now) && (is_own || !state_type.is_per_node())
     }
 
+    fn has_adoptable_orphan(&self, me: &NodeId, now: Now) -> bool {
+        self.orphans.entries().any(|(state_type, (source, _), _)| {
+            let is_own = source == me;
+            self.may_adopt(state_type, is_own, now)
+        })
+    }
+
     /// The next orphans that this node may adopt.
     fn next_orphans(&self, store: &Store, me: &NodeId, now: Now) -> Vec<RecordBatch> {
         let mut batches = Vec::new();
         let mut total_bytes = 0;
 
         for (state_type, (source, epoch), dots) in self.orphans.entries() {
-            if !self.may_adopt(state_type, source == me, now) {
+            let is_own = source == me;
+            if !self.may_adopt(state_type, is_own, now) {
                 continue;
             }
 
@@ -158,10 +166,7 @@ impl Protocol {
 
         let now = self.cx.now;
         let guard = &mut self.guard;
-        let has_adoptable = guard.orphans.entries().any(|(state_type, (source, _), _)| {
-            guard.may_adopt(state_type, *source == self.me, now)
-        });
-        if has_adoptable {
+        if guard.has_adoptable_orphan(&self.me, now) {
             guard.orphans.adoptable_since.get_or_insert(now.time);
         } else {
             guard.orphans.adoptable_since = None;
@@ -209,7 +214,8 @@ impl Protocol {
 
         let voters = voters(&self.guard.rights, &*self.crypto, &self.cx.members);
         let disputes = &mut self.guard.disputes;
-        for (batch, holders) in disputes.take_decided(DisputeVerdict::Adopt, &voters, now) {
+        let adopted_orders = disputes.take_decided(DisputeVerdict::Adopt, &voters, now);
+        for (batch, holders) in adopted_orders {
             self.adopt_orders(&batch, &holders);
         }
 
@@ -228,7 +234,8 @@ impl Protocol {
         }
 
         let rng = &mut self.cx.io.rng;
-        for peer in rng.choose_multiple(pending_voters, limits::EXCHANGES_MAX) {
+        let peers_to_query = rng.choose_multiple(pending_voters, limits::EXCHANGES_MAX);
+        for peer in peers_to_query {
             self.sync_early(&peer);
         }
     }
@@ -280,7 +287,8 @@ impl Protocol {
     /// Makes the holders drop the disputed orders that have lost their vote.
     fn overrule_disputed_orders(&mut self, voters: &[NodeId], now: Now) {
         let disputes = &mut self.guard.disputes;
-        for (batch, holders) in disputes.take_decided(DisputeVerdict::Overrule, voters, now) {
+        let overruled_orders = disputes.take_decided(DisputeVerdict::Overrule, voters, now);
+        for (batch, holders) in overruled_orders {
             for holder in &holders {
                 let packet = overrule_packet(&self.store, &batch, now);
                 self.cx.send(holder, packet);
@@ -301,6 +309,7 @@ impl Protocol {
         let mut effects = Vec::new();
         let mut adopted_count = 0;
         for record in &batch.records {
+            // A later order may have replaced a disputed one during the vote.
             let is_disputed = !holders.is_empty();
             if is_disputed
                 && self.store.precedence(&state_type, batch, record, now) != Precedence::Wins
@@ -317,7 +326,8 @@ impl Protocol {
             // the list.
             let is_old_deletion = record.deleted
                 && record.timestamp_ms < self.store.tombstones_complete_since_ms(now);
-            if !is_old_deletion && state_type.as_str() != BuiltIn::OrderAuthor.name() {
+            let is_author_record = state_type.as_str() == BuiltIn::OrderAuthor.name();
+            if !is_old_deletion && !is_author_record {
                 let order = to_reviewed_order(batch, record, holders.clone());
                 self.guard.orphans.report_adopted(&mut self.cx.io, order);
             }

@@ -4,13 +4,14 @@
 use std::collections::BTreeMap;
 
 use crate::NodeId;
+use crate::proto::membership::table::members::MEMBERS_MAX;
 use crate::proto::records::{signatures::RecordError, writer_chains::WriterChains};
 use crate::proto::{CoreCrypto, Member, Members, role_rules::permits};
 use crate::types::grants::SignerRights;
 
 /// The cache is emptied at this size, twice that of a full member table, since a peer can name
 /// signers at will.
-const CACHED_MAX: usize = 2 * 65_536;
+const CACHED_MAX: usize = 2 * MEMBERS_MAX;
 /// The number of members evaluated in one review. Each takes a signature check or two, so this
 /// blocks the core for about 10 ms.
 const MEMBERS_PER_REVIEW: usize = 64;
@@ -22,13 +23,21 @@ pub(super) fn validate(
     name: &str,
     timestamp_ms: u64,
 ) -> Result<(), RecordError> {
-    match rights {
-        None => Err(RecordError::Unverifiable),
-        Some(rights) if !permits(&rights.grants, name) => Err(RecordError::MissingGrant),
-        Some(rights) if timestamp_ms > rights.not_after_ms => Err(RecordError::Postdated),
-        Some(rights) if rights.is_revoked => Err(RecordError::Revoked),
-        Some(_) => Ok(()),
+    let Some(rights) = rights else {
+        return Err(RecordError::Unverifiable);
+    };
+
+    if !permits(&rights.grants, name) {
+        return Err(RecordError::MissingGrant);
     }
+    if timestamp_ms > rights.not_after_ms {
+        return Err(RecordError::Postdated);
+    }
+    if rights.is_revoked {
+        return Err(RecordError::Revoked);
+    }
+
+    Ok(())
 }
 
 /// The rights by node and chain hash; `None` for a chain that no trusted root has issued to that

@@ -26,7 +26,8 @@ struct Setting {
     orphans: u64,
 }
 
-/// The number of orphans that was last published, and when.
+/// The number of orphans (stored orders without an authorised signature) that was last published,
+/// and when.
 #[derive(Clone, Debug, Default)]
 pub(super) struct PublishedSetting(Option<(u64, Time)>);
 
@@ -47,11 +48,11 @@ impl OrderGuard {
         let orphan_count = self.orphans.count();
         let reclaim_delay = cx.config.dead_node_reclaim;
         let ttl = reclaim_delay.clamp(SETTING_TTL_MIN, SETTING_TTL_MAX);
-        if let Some((published_count, published_at)) = self.setting.0
-            && published_count == orphan_count
-            && cx.now.time.since(published_at) < ttl / RENEWALS_PER_TTL
-        {
-            return None;
+        if let Some((published_count, published_at)) = self.setting.0 {
+            let is_renewal_due = cx.now.time.since(published_at) >= ttl / RENEWALS_PER_TTL;
+            if published_count == orphan_count && !is_renewal_due {
+                return None;
+            }
         }
 
         self.setting.0 = Some((orphan_count, cx.now.time));
@@ -149,14 +150,14 @@ impl Protocol {
         let is_signed_when_sent = source == self.me
             && epoch == self.cx.members.me().body.epoch
             && self.cx.config.signs(state_type.as_str());
-        let chain = match signer_of(&records[0].proof) {
-            Some(chain_hash) => {
-                let signer = (source.clone(), chain_hash);
-                self.signatures.chains.get(&self.cx.members, &signer)?
-            }
+        let chain = if let Some(chain_hash) = signer_of(&records[0].proof) {
+            let signer = (source.clone(), chain_hash);
+            self.signatures.chains.get(&self.cx.members, &signer)?
+        } else if is_signed_when_sent {
             // A local record is signed when it is sent, with the current chain.
-            None if is_signed_when_sent => self.crypto.chain(),
-            None => return None,
+            self.crypto.chain()
+        } else {
+            return None;
         };
 
         let rights = self.crypto.signer_rights(&source, &chain)?;
