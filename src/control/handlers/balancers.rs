@@ -233,9 +233,9 @@ pub(super) fn is_behind_hub(node: &NodeInfo) -> bool {
 /// Explains why a node that is gone or silent does not steer its balancers.
 pub(super) fn absence_reason(node: &NodeInfo) -> String {
     if is_behind_hub(node)
-        && let Some(helper) = &node.reached_through
+        && let Some(hub) = &node.reached_through
     {
-        return format!("its agent is reached only through {helper}; ask there");
+        return format!("its agent is reached only through {hub}; ask there");
     }
 
     let agent_state = match node.status {

@@ -690,15 +690,16 @@ mod tests {
         let one_machine = ["web/a 10.0.0.1:80", "api/a 10.0.0.1:81"];
         let two_machines = ["web/a 10.0.0.1:80", "api/a 10.0.0.2:80"];
 
-        for (servers, active, ended) in [
+        for (servers, active_orders, expected) in [
             (one_machine, &["api/a"][..], "api/a"),
             (one_machine, &["a", "10.0.0.1:80"], "a 10.0.0.1:80"),
             (two_machines, &["api/a"], "! api/a"),
             (two_machines, &["a", "api/a"], "a"),
         ] {
-            let targets =
-                targets_to_cancel("a", &parse_servers(&servers), |key| active.contains(&key));
-            assert_eq!(format_targets(targets), ended);
+            let targets = targets_to_cancel("a", &parse_servers(&servers), |key| {
+                active_orders.contains(&key)
+            });
+            assert_eq!(format_targets(targets), expected);
         }
     }
 

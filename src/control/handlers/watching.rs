@@ -44,9 +44,13 @@ pub(in crate::control) struct ClientWatch {
 }
 
 impl ClientWatch {
-    pub(super) fn new(cluster: &Cluster, records: Option<RecordWatch>, node_events: bool) -> Self {
+    pub(super) fn new(
+        cluster: &Cluster,
+        records: Option<RecordWatch>,
+        wants_node_events: bool,
+    ) -> Self {
         // A watch that names nothing gets all events.
-        let events = if node_events || records.is_none() {
+        let events = if wants_node_events || records.is_none() {
             vec![cluster.events()]
         } else {
             Vec::new()
@@ -54,7 +58,7 @@ impl ClientWatch {
 
         Self {
             events,
-            skips_record_events: node_events,
+            skips_record_events: wants_node_events,
             records,
         }
     }

@@ -85,8 +85,8 @@ impl ControlClient {
                 return Err(io::ErrorKind::UnexpectedEof.into()); // drops an unterminated line
             }
 
-            let end = part.iter().position(|byte| *byte == b'\n');
-            let consumed = end.map_or(part.len(), |end| end + 1);
+            let newline = part.iter().position(|byte| *byte == b'\n');
+            let consumed = newline.map_or(part.len(), |newline| newline + 1);
             if line.len() + consumed > REQUEST_LEN_MAX {
                 is_too_long = true;
             }
@@ -98,7 +98,7 @@ impl ControlClient {
             }
 
             self.0.consume(consumed);
-            if end.is_some() {
+            if newline.is_some() {
                 break;
             }
         }

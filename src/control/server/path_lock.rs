@@ -30,8 +30,8 @@ impl PathLock {
 
         loop {
             let file = files::open_lock(&path)?;
-            let opened = file.metadata()?;
-            if opened.uid() != me() {
+            let opened_metadata = file.metadata()?;
+            if opened_metadata.uid() != me() {
                 return Err(io::Error::other(
                     "another user owns the .binding file next to it",
                 ));
@@ -42,7 +42,7 @@ impl PathLock {
             // The previous holder may have removed the file meanwhile. Then this lock excludes
             // nobody.
             let current = fs::symlink_metadata(&path);
-            if current.is_ok_and(|current| current.ino() == opened.ino()) {
+            if current.is_ok_and(|current| current.ino() == opened_metadata.ino()) {
                 return Ok(Self { path, file });
             }
         }

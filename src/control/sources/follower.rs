@@ -195,7 +195,7 @@ impl SourceFollower {
     ) -> Result<bool, Error> {
         let cluster = self.service.cluster();
         let previously_lingering = std::mem::take(&mut self.lingering);
-        let mut has_returned = false;
+        let mut has_backend_returned = false;
 
         for (name, view) in fleet.drains().all() {
             if missing.binary_search(&name).is_ok() {
@@ -218,7 +218,7 @@ impl SourceFollower {
                     cluster.remove(StateType::DRAIN, drain_key(&name, order))?;
                     OrderLine::undrain(&name).publish_author(cluster, &self.author);
                     if is_desired {
-                        has_returned = true;
+                        has_backend_returned = true;
                     }
                 } else {
                     self.lingering.insert(name.clone(), since);
@@ -226,7 +226,7 @@ impl SourceFollower {
             }
         }
 
-        Ok(has_returned)
+        Ok(has_backend_returned)
     }
 
     fn remove(&mut self, fleet: &Fleet, draining: &[String]) -> Result<(), Error> {

@@ -135,9 +135,9 @@ pub(in crate::control) fn abandoned_drains(
     cluster: &Cluster,
     fleet: &Fleet,
 ) -> BTreeMap<String, String> {
-    let running = running(cluster);
+    let running_rolls = running(cluster);
     let is_abandoned = |order: &Order| {
-        is_roll_order(order) && !running.iter().any(|roll| roll.is_author_of(order))
+        is_roll_order(order) && !running_rolls.iter().any(|roll| roll.is_author_of(order))
     };
 
     let mut abandoned = BTreeMap::new();

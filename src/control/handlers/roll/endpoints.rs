@@ -116,7 +116,7 @@ impl TurnEndpoints {
         ranked.cold_sort();
         let has_own_pool = ranked
             .first()
-            .is_some_and(|(is_of_other_pool, ..)| !is_of_other_pool);
+            .is_some_and(|(is_in_other_pool, ..)| !is_in_other_pool);
         if has_own_pool {
             let mut unique = BTreeSet::new();
             for (.., endpoint) in ranked {

@@ -83,11 +83,11 @@ pub(super) async fn forecast(
                 return Ok(FloorForecast::TooSmall(reason));
             }
 
-            let gained: usize = returned_counts
+            let returned_count: usize = returned_counts
                 .iter()
                 .filter_map(|counts| counts.get(pool))
                 .sum();
-            let expected = margin.remaining + gained;
+            let expected = margin.remaining + returned_count;
             if expected < margin.floor {
                 forecast = FloorForecast::Blocked(format!(
                     "{backend} has no room: {margin}; return a backend that is out, or lower {}",

@@ -52,7 +52,7 @@ pub(super) async fn turns(
     }
 
     let mut turns = Vec::new();
-    let mut refused = Vec::new();
+    let mut turns_without_endpoints = Vec::new();
     let mut owners = BTreeMap::<PoolServer, String>::new();
     for selector in &selectors {
         let Some(resolved) = fleet_servers.turn(selector, scope)? else {
@@ -63,15 +63,15 @@ pub(super) async fn turns(
         };
 
         if resolved.turn.endpoints.is_empty() {
-            refused.push(resolved);
+            turns_without_endpoints.push(resolved);
         } else if has_own_server(&resolved, &owners) {
             assign_servers(&resolved, &mut owners)?;
             turns.push(resolved);
         }
     }
 
-    refused.retain(|resolved| has_own_server(resolved, &owners));
-    turns.append(&mut refused);
+    turns_without_endpoints.retain(|resolved| has_own_server(resolved, &owners));
+    turns.append(&mut turns_without_endpoints);
 
     if turns.is_empty() {
         return Err(Refusal::Unknown {
