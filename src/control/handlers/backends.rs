@@ -202,7 +202,10 @@ pub(super) async fn answer(
         Request::Freeze {} => to_answer(set_frozen(service, Steering::Frozen)),
         Request::Thaw {} => to_answer(set_frozen(service, Steering::Thawed)),
         Request::Watch { .. } => match service.fleet() {
-            Ok(fleet) => return watch(service, fleet, client).await.map(|()| None),
+            Ok(fleet) => {
+                watch(service, fleet, client).await?;
+                return Ok(None);
+            }
             Err(error) => Err(error.into()),
         },
         other => Err(format!("{other:?} is not about backends").into()), // `dispatch` answers those
@@ -216,9 +219,9 @@ async fn edit_selected(
     edit: &EntryEdit,
 ) -> Result<ForEach<EntryChange>, Refusal> {
     let fleet = service.fleet()?;
-    let takes_out = |key: &str| edit.switches_off(fleet, key);
+    let is_taken_out = |key: &str| edit.switches_off(fleet, key);
     let (targets, floors) =
-        targets::resolve_with_floors(service, selection, purpose, &takes_out).await?;
+        targets::resolve_with_floors(service, selection, purpose, &is_taken_out).await?;
     list_edits::edit(service, &targets, floors, edit).await
 }
 
@@ -267,7 +270,7 @@ fn set_frozen(service: &Service, mode: Steering) -> Result<FreezeState, Refusal>
     })
 }
 
-/// Streams all backends, `complete` once the node has synced, and then each change.
+/// Streams all backends, then a `complete` line once the node has synced, and then each change.
 async fn watch(service: &Service, fleet: &Fleet, client: &mut ControlClient) -> io::Result<()> {
     let mut sent = BTreeMap::new();
     let mut changes = resync(fleet, &mut sent, client).await?;

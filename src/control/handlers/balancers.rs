@@ -36,24 +36,26 @@ const POOL_CACHE_TTL: Duration = Duration::from_millis(20);
 pub(in crate::control) async fn keep_record_shared(service: &Service) {
     let Ok(fleet) = service.fleet() else { return };
 
-    let sharing = async {
-        loop {
-            fleet.share_record(service.cluster());
-            sleep(SHARE_INTERVAL).await;
-
-            loop {
-                let fleet_change = timeout(IDLE_SHARE_INTERVAL, fleet.next_step()).await;
-                if fleet_change.is_ok() {
-                    break;
-                }
-                fleet.share_record(service.cluster());
-            }
-        }
-    };
-
+    let sharing = share_on_change(service, fleet);
     tokio::select! {
         _ = async { tokio::join!(sharing, fleet.save_drains(service.cluster())) } => {}
         () = service.stopped() => {}
+    }
+}
+
+/// Shares the record after each change of the fleet, and periodically while nothing changes.
+async fn share_on_change(service: &Service, fleet: &Fleet) {
+    loop {
+        fleet.share_record(service.cluster());
+        sleep(SHARE_INTERVAL).await;
+
+        loop {
+            let fleet_change = timeout(IDLE_SHARE_INTERVAL, fleet.next_step()).await;
+            if fleet_change.is_ok() {
+                break;
+            }
+            fleet.share_record(service.cluster());
+        }
     }
 }
 
@@ -284,6 +286,7 @@ pub(in crate::control) async fn list(service: &Service) -> Result<BalancerList, 
     let records = BalancerRecords::collect(service.cluster(), fleet);
 
     let mut balancers = rows(&records);
+    // The rows of a node that has answered are built from its answer below.
     balancers.retain(|row| !reports.nodes.contains_key(row.node_id.as_str()));
     mark_silent_rows(&mut balancers, &records, &reports);
 

@@ -184,6 +184,7 @@ pub(in crate::control) async fn answer(
         },
     };
 
+    // An order is saved to disk before it is acknowledged.
     if is_order && result.is_ok() {
         let saved = cluster.driver().save().await;
         if let Err(error) = saved {
@@ -233,8 +234,12 @@ fn member(cluster: &Cluster, info: &NodeInfo) -> MemberPart {
     };
     member.seen_ago = Some(millis(since_seen));
 
-    let probed_at = info.last_probe.map(|probe| probe.at);
-    member.probed_ago = probed_at.map(|time| millis(time.elapsed().unwrap_or_default()));
+    if let Some(probe) = info.last_probe {
+        let since_probe = probe.at.elapsed().unwrap_or_default();
+        member.probed_ago = Some(millis(since_probe));
+    } else {
+        member.probed_ago = None;
+    }
 
     if info.status != NodeStatus::Alive {
         let explanation = cluster.explain(&info.node_id);

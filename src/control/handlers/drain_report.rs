@@ -56,6 +56,7 @@ pub(super) async fn build(
             why: None,
         },
     };
+    // A drain with an uncertain answer is not reported as drained.
     if answer != DrainAnswer::Drained && progress.state == DrainState::Drained {
         progress.state = DrainState::Draining;
     }
@@ -67,12 +68,13 @@ pub(super) async fn build(
         _ => None,
     };
     let served_by = view.nodes.values().filter(|node| node.serves).count();
+    let earlier_orders = view.orders.iter().rev().skip(1);
 
     DrainReport {
         progress,
         answer: Some(answer),
         order: view.orders.last().map(readable_as),
-        other_orders: view.orders.iter().rev().skip(1).map(readable_as).collect(),
+        other_orders: earlier_orders.map(readable_as).collect(),
         served_by,
         may_keep_idle: view.nodes.values().any(|node| node.counts_requests),
         departed: BTreeSet::new(),
@@ -204,8 +206,8 @@ pub(super) fn pending_balancers(
     let mut balancers = reports.for_backend(backend, Some(view));
     balancers.retain(|balancer| {
         let mut pending_nodes = view.waiting_for.iter();
-        balancer.answer != Some(DrainAnswer::Drained)
-            && pending_nodes.any(|node| node.as_str() == balancer.node_id)
+        let is_drained = balancer.answer == Some(DrainAnswer::Drained);
+        !is_drained && pending_nodes.any(|node| node.as_str() == balancer.node_id)
     });
     balancers
 }

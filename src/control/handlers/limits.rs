@@ -40,8 +40,9 @@ impl RawRule {
     }
 
     fn with_pattern(&self, keys: String) -> Result<LimitRule, String> {
-        let has_rate = self.rate.is_some();
-        if has_rate == self.unlimited {
+        let has_both = self.rate.is_some() && self.unlimited;
+        let has_neither = self.rate.is_none() && !self.unlimited;
+        if has_both || has_neither {
             return Err("give either a rate or unlimited".into());
         }
 
@@ -171,7 +172,8 @@ pub(super) fn set(
     };
 
     rules.set(name, rule)?;
-    if answer.old.as_ref() != Some(&answer.rule) {
+    let has_changed = answer.old.as_ref() != Some(&answer.rule);
+    if has_changed {
         line.publish_author(service.cluster(), who);
     }
 
@@ -201,7 +203,8 @@ pub(super) async fn show(service: &Service, key: &str) -> Result<KeyUsage, Refus
     let lowercase_key = limit_input::with_lower_names(&key);
     let exact_usage = usage(service, key).await?;
 
-    // Envoy's keys keep the case of their names, and those of checks over HTTP do not.
+    // Envoy's keys keep the case of their names, and those of checks over HTTP do not. So if the
+    // exact key is unused, its lowercase form is tried.
     if lowercase_key != exact_usage.key && !is_used(&exact_usage) {
         let lowercase_usage = usage(service, lowercase_key).await?;
         if is_used(&lowercase_usage) {
@@ -282,6 +285,7 @@ async fn usage(service: &Service, key: String) -> Result<KeyUsage, Refusal> {
     })
 }
 
+/// Whether the key has consumed anything from a bucket that it does not share with other keys.
 fn is_used(key_usage: &KeyUsage) -> bool {
     let mut own_buckets = key_usage.rules.iter().filter(|row| !row.rule.shared);
     own_buckets.any(|row| row.usage.as_ref().is_some_and(|usage| usage.used > 0))

@@ -197,7 +197,8 @@ pub(super) async fn edit(
 ) -> Result<ForEach<EntryChange>, Refusal> {
     let cluster = service.cluster();
     let fleet = service.fleet()?;
-    if !fleet.has_synced() && !cluster.config().seeds.is_empty() {
+    let awaits_first_sync = !fleet.has_synced() && !cluster.config().seeds.is_empty();
+    if awaits_first_sync {
         let _ = cluster.wait_synced(SYNC_TIMEOUT).await; // the edit is merged later
     }
 
@@ -213,11 +214,7 @@ pub(super) async fn edit(
 
     let new_address_replaces_backend = false;
     let mut change = PoolChange::from_writes(&writes, new_address_replaces_backend);
-    let switched_off = targets
-        .iter()
-        .zip(&writes)
-        .filter(|(_, write)| write.disables())
-        .map(|(target, _)| target);
+    let switched_off = switched_off_targets(targets, &writes);
     change.excluded = targets::take_out_change(switched_off).excluded;
     let floor_outcome = floor::check(service, &change, floors, edit.below_floor).await?;
 
@@ -235,11 +232,12 @@ pub(super) async fn edit(
         _ => BalancerRecords::collect(cluster, fleet).into(),
     };
     let ignored_by = balancers::ignoring_nodes(&records, cluster, fleet);
-    let weighted_balancers = match edit.order {
-        EntryOrder::Weight(Some(1..)) => {
-            Some(balancers_applying_weights(service, fleet, &ignored_by).await?)
-        }
-        _ => None,
+    let sets_positive_weight = matches!(edit.order, EntryOrder::Weight(Some(1..)));
+    let weighted_balancers = if sets_positive_weight {
+        let balancers = balancers_applying_weights(service, fleet, &ignored_by).await?;
+        Some(balancers)
+    } else {
+        None
     };
 
     let mut answers = Vec::new();
@@ -266,6 +264,18 @@ pub(super) async fn edit(
     Ok(combine_answers(fleet, answers, floor_outcome, ignored_by))
 }
 
+/// The targets that their writes switch off. `writes` has one write for each target.
+fn switched_off_targets<'a>(
+    targets: &'a [OrderTarget],
+    writes: &[EntryWrite],
+) -> impl Iterator<Item = &'a OrderTarget> {
+    targets
+        .iter()
+        .zip(writes)
+        .filter(|(_, write)| write.disables())
+        .map(|(target, _)| target)
+}
+
 /// The balancers at which a new weight takes effect now, by node.
 async fn balancers_applying_weights(
     service: &Service,
@@ -273,7 +283,9 @@ async fn balancers_applying_weights(
     ignored_by: &IgnoringNodes,
 ) -> Result<BTreeMap<NodeId, BTreeMap<String, BalancerView>>, Refusal> {
     let cache = &service.shared.balancer_reports;
-    let mut nodes = cache.get_or_query(fleet).await?.nodes.clone();
+    let reports = cache.get_or_query(fleet).await?;
+
+    let mut nodes = reports.nodes.clone();
     nodes.retain(|node, _| {
         !ignored_by.observing.contains(node) && !ignored_by.frozen.contains(node)
     });
@@ -290,7 +302,8 @@ fn operator_notes(service: &Service, fleet: &Fleet, write: &EntryWrite) -> Vec<S
 
     let mut notes = Vec::new();
     for pool in write.old.entry.pools() {
-        if write.new.entry.pools().all(|new_pool| new_pool != pool) {
+        let has_left_pool = write.new.entry.pools().all(|new_pool| new_pool != pool);
+        if has_left_pool {
             notes.push(format!(
                 "it has left pool {}: to keep it in several, give --pool for each",
                 display::escaped(pool)
@@ -369,7 +382,8 @@ pub(super) async fn remove(
 
     let entry = fleet.backends().get(name);
     if entry.is_none() {
-        // A balancer may still hold an entry that is no longer listed.
+        // A balancer may still hold an entry that is no longer listed, to keep its floor. Only a
+        // removal with `below_floor` ends that.
         let is_order = false;
         let is_retained =
             below_floor && targets::check_known(service, name, is_order).await.is_ok();
@@ -380,8 +394,9 @@ pub(super) async fn remove(
         }
     }
 
+    let in_all_pools = None;
     let change = PoolChange {
-        removed: vec![(name.into(), None)],
+        removed: vec![(name.into(), in_all_pools)],
         ..PoolChange::default()
     };
     let floor::FloorOutcome { emptied, silent } =

@@ -32,7 +32,7 @@ pub(in crate::control) fn is_declared(listing: &Listing) -> bool {
     has_location || !labels.is_empty() || has_declared_weight
 }
 
-/// The write that gives an entry its declared fields, unless it has them.
+/// Returns the write that gives an entry its declared fields, or `None` if it already has them.
 pub(in crate::control) fn declare(
     fleet: &Fleet,
     name: &str,
@@ -93,6 +93,7 @@ pub(in crate::control) fn withdraw(name: &str, old: Listing) -> EntryWrite {
     new.entry.disabled.clone_from(&old.entry.disabled);
     new.entry.below_floor = old.entry.below_floor && new.is_disabled();
 
+    // Without an order to keep, the entry is removed. An empty list of fields says so.
     let fields = if new.is_disabled() {
         old.differences(&new)
     } else {

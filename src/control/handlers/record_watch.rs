@@ -36,7 +36,7 @@ impl RecordWatch {
         watch
     }
 
-    /// Returns the next change, or `None` at the end of a list. Cancel safe.
+    /// Returns the next change, or `None` once all existing records have been listed. Cancel safe.
     pub(super) async fn next(&mut self, service: &Service) -> Option<StateChange> {
         while self.streams.is_empty() {
             sleep(STATE_POLL_INTERVAL).await;

@@ -21,7 +21,8 @@ pub(super) async fn set(
     if state_type.as_str() == BACKENDS {
         list_edits::check_capacity_for_record(service, &key, &value)?;
     }
-    if wait.is_some() && options != Options::default() {
+    let has_options = options != Options::default();
+    if wait.is_some() && has_options {
         return Err(Refusal::Failed(
             "wait cannot be combined with ttl or urgent".into(),
         ));
@@ -33,8 +34,9 @@ pub(super) async fn set(
     let answer = if let Some(timeout) = wait {
         write_confirmed(cluster, &state_type, &key, value, timeout).await?
     } else {
-        let record = cluster.write_checked(&state_type, &key, value, options)?;
-        let record = record.ok_or(Error::NotRunning)?;
+        let Some(record) = cluster.write_checked(&state_type, &key, value, options)? else {
+            return Err(Error::NotRunning.into());
+        };
         RecordWritten {
             record: Some(record_row(&record)),
             ..RecordWritten::default()
@@ -73,6 +75,7 @@ fn encode(
             let encoded = Value::encode(value)?;
             Ok((encoded, Some(warning)))
         }
+        // Only a drain gets here.
         Err(error @ Error::Unreadable { .. }) if !value.is_object() => {
             Err(format!("{error}; give one with --json").into())
         }

@@ -89,6 +89,15 @@ impl Purpose {
         matches!(self, Self::Issue { .. } | Self::Extend)
     }
 
+    /// Whether the order is new and not forced, so that any doubt about its servers refuses it.
+    const fn is_unforced_issue(self) -> bool {
+        matches!(self, Self::Issue { force: false })
+    }
+
+    const fn is_forced_issue(self) -> bool {
+        matches!(self, Self::Issue { force: true })
+    }
+
     /// Whether there is an order under this key that the purpose would end.
     fn ends_order_of(self, fleet: &Fleet, key: &str) -> bool {
         match self {
@@ -152,7 +161,8 @@ pub(super) fn take_out_change<'a>(
     let mut change = PoolChange::default();
     for OrderTarget { key, servers, .. } in targets {
         if servers.is_empty() {
-            change.excluded.push((key.clone(), None));
+            let in_all_pools = None;
+            change.excluded.push((key.clone(), in_all_pools));
         }
         for server in servers {
             let pool = Some(server.pool.clone());
@@ -227,7 +237,7 @@ async fn resolve_once(
         silent,
         floors,
     } = search.run().await;
-    if purpose == (Purpose::Issue { force: false }) && !silent.is_empty() {
+    if purpose.is_unforced_issue() && !silent.is_empty() {
         return Err(Refusal::Unanswered(silent));
     }
 
@@ -279,7 +289,7 @@ async fn resolve_selector(
         return Ok(targets);
     }
 
-    if purpose != (Purpose::Issue { force: true }) {
+    if !purpose.is_forced_issue() {
         check_known(service, selector, purpose.issues_order()).await?;
     }
     Ok(vec![OrderTarget::new(selector.to_owned())])
@@ -301,8 +311,10 @@ async fn check_scopes_supported(service: &Service, targets: &[OrderTarget]) -> R
 /// backend, and follow its orders.
 fn aliases(fleet: &Fleet, names: &BTreeSet<String>) -> Vec<String> {
     let mut pools_by_address = BTreeMap::<String, BTreeSet<String>>::new();
-    for entry in names.iter().filter_map(|name| fleet.backends().get(name)) {
-        if let Some(address) = &entry.address {
+    for name in names {
+        if let Some(entry) = fleet.backends().get(name)
+            && let Some(address) = &entry.address
+        {
             let pools = pools_by_address.entry(address.clone()).or_default();
             pools.extend(pools_of(&entry));
         }
@@ -417,8 +429,10 @@ fn targets_of(
         let same_name = known_servers.with_name(&server.name);
         let is_covered = |other: &&KnownServer| covers(selector, known_server, other, &same_name);
 
-        // The name serves as the key if the selector covers every server that has it.
+        // A dynamic server's name identifies nothing, unless the selector has the form `POOL/NAME`.
         let has_usable_name = !server.is_dynamic || selector.contains('/');
+
+        // The name serves as the key if the selector covers every server that has it.
         if has_usable_name && same_name.iter().all(is_covered) {
             servers_by_key.entry(server.name.clone()).or_default();
             continue;
@@ -436,6 +450,7 @@ fn targets_of(
         servers_by_key.entry(key).or_default().push(server.clone());
     }
 
+    // A key without servers is a name.
     let targets = servers_by_key.into_iter().map(|(key, servers)| {
         if servers.is_empty() {
             OrderTarget::for_name(key, known_servers)
@@ -479,7 +494,7 @@ fn check_unambiguous(
     matches: &[&KnownServer],
     purpose: Purpose,
 ) -> Result<(), Refusal> {
-    if purpose == (Purpose::Issue { force: false }) && are_several_machines(matches) {
+    if purpose.is_unforced_issue() && are_several_machines(matches) {
         return Err(Refusal::Ambiguous {
             backend: selector.into(),
             choices: choices(matches),
@@ -534,8 +549,9 @@ pub(super) async fn find_scope_unaware_balancer(
 
         let mut servers = target.servers.iter();
         if let Some(server) = servers.find(|server| view.carried.contains_key(&server.name)) {
-            let [balancer, key, name] =
-                [balancer, &target.key, &server.name].map(|text| display::escaped(text));
+            let balancer = display::escaped(balancer);
+            let key = display::escaped(&target.key);
+            let name = display::escaped(&server.name);
             return Some(format!(
                 "{node}/{balancer} is a program or an older agent, and knows {key} only as {name}"
             ));

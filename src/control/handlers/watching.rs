@@ -73,10 +73,14 @@ impl ClientWatch {
         let watch_runtime = service.shared.control.watch_runtime.clone();
         let runtime = watch_runtime.unwrap_or_else(Handle::current);
 
+        // Dropping the set aborts the task, so the watch does not outlive this future.
         let mut task = JoinSet::new();
         task.spawn_on(self.stream(socket, service.clone()), &runtime);
         let joined = task.join_next().await.expect("the set has a task");
-        joined?
+        match joined {
+            Ok(result) => result,
+            Err(join_error) => Err(join_error.into()),
+        }
     }
 
     async fn stream(mut self, socket: WatchSocket, service: Service) -> io::Result<()> {
@@ -109,7 +113,10 @@ impl ClientWatch {
             ended: "the agent is ending",
         };
         let last_line = line(&success(json!(end)));
-        timeout(ANSWER_TIMEOUT, socket.write_all(&last_line)).await?
+        match timeout(ANSWER_TIMEOUT, socket.write_all(&last_line)).await {
+            Ok(result) => result,
+            Err(elapsed) => Err(elapsed.into()),
+        }
     }
 
     /// The lines of an item, and of those that already wait behind it.
@@ -203,7 +210,9 @@ impl WatchSocket {
         while !bytes.is_empty() {
             match (&self.0).write(bytes) {
                 Ok(written) => bytes = &bytes[written..],
-                Err(error) if error.kind() == ErrorKind::WouldBlock => _ = self.writable().await?,
+                Err(error) if error.kind() == ErrorKind::WouldBlock => {
+                    self.writable().await?;
+                }
                 Err(error) => return Err(error),
             }
         }

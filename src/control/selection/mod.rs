@@ -98,7 +98,8 @@ impl KnownServer {
         let applies = |listed_server: &PoolServer| {
             listed_server.pool.is_empty() || listed_server.pool == server.pool
         };
-        if let Some(listed_server) = entry.servers(&server.name).into_iter().find(applies) {
+        let listed_servers = entry.servers(&server.name);
+        if let Some(listed_server) = listed_servers.into_iter().find(applies) {
             server.address = listed_server.address.or(server.address);
             server.host = listed_server.host;
             return Self {
@@ -190,7 +191,8 @@ impl BackendList {
                 .map(|known_server| known_server.server.clone())
                 .collect();
             if servers.is_empty() {
-                servers.insert(server_without_address("", selector));
+                let any_pool = "";
+                servers.insert(server_without_address(any_pool, selector));
             }
 
             usage.add(&servers, &backend_use);
@@ -217,9 +219,14 @@ pub(super) fn server_without_address(pool: &str, name: &str) -> PoolServer {
 }
 
 pub(super) fn are_several_machines(servers: &[&KnownServer]) -> bool {
-    servers.iter().any(|server| {
-        servers
+    for server in servers {
+        if servers
             .iter()
             .any(|other| !server.may_be_same_machine(other))
-    })
+        {
+            return true;
+        }
+    }
+
+    false
 }

@@ -1,4 +1,4 @@
-//! Sorts the balancers by what they do with some servers.
+//! Classifies the balancers by what they do with some servers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,7 +29,7 @@ pub struct ServerUsage {
     pub has_balancer: bool,
 }
 
-/// A name or a scope, as this node and the balancers see it.
+/// A backend's name or a scope (`POOL/NAME` or an address), as this node and the balancers see it.
 #[derive(Default)]
 pub(in crate::control) struct BackendUse {
     pub(in crate::control) state: BackendState,
@@ -121,8 +121,9 @@ impl ServerUsage {
     /// machine.
     fn add_balancer(&mut self, name: &str, pools: &BTreeSet<&str>, balancer: &AtBalancer) {
         // The pool without a name represents any pool, on either side.
-        let is_selected =
-            |pool: &str| pool.is_empty() || pools.contains("") || pools.contains(pool);
+        let selects_all_pools = pools.contains("");
+        let is_selected = |pool: &str| pool.is_empty() || selects_all_pools || pools.contains(pool);
+
         let servers = &balancer.servers;
         let has_only_other_pools =
             !servers.is_empty() && !servers.iter().any(|server| is_selected(&server.pool));
@@ -224,11 +225,11 @@ mod tests {
             ("pending", usage.pending.len()),
         ];
 
-        counts
-            .iter()
-            .flat_map(|(kind, count)| vec![*kind; *count])
-            .collect::<Vec<_>>()
-            .join(", ")
+        let mut kinds = Vec::new();
+        for (kind, count) in counts {
+            kinds.extend(vec![kind; count]);
+        }
+        kinds.join(", ")
     }
 
     #[test]

@@ -60,6 +60,7 @@ impl ClientAccess {
 pub(in crate::control) fn is_order(request: &Request) -> bool {
     match request {
         Request::Set { .. } | Request::Remove { .. } => false,
+        // Only the last part of an `apply` writes, and not in a dry run.
         Request::Apply(part) => !part.dry_run && !part.more,
         request => matches!(Action::for_request(request), Action::Write(_)),
     }

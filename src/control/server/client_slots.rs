@@ -48,8 +48,9 @@ impl ClientSlots {
     /// Returns a slot, or the reason to refuse the client.
     pub(super) async fn acquire(&mut self, access: ClientAccess) -> Result<ClientSlot, String> {
         if access == ClientAccess::ReadOnly {
-            let permit = self.read_only.acquire().await;
-            let permit = permit.ok_or_else(|| too_many_message(READERS_MAX, "readers"))?;
+            let Some(permit) = self.read_only.acquire().await else {
+                return Err(too_many_message(READERS_MAX, "readers"));
+            };
             return Ok(ClientSlot::regular(permit));
         }
 
@@ -57,8 +58,10 @@ impl ClientSlots {
             return Ok(ClientSlot::regular(permit));
         }
 
-        let permit = self.spare.acquire().await.ok_or_else(too_many_clients)?;
-        Ok(ClientSlot::spare(permit))
+        match self.spare.acquire().await {
+            Some(permit) => Ok(ClientSlot::spare(permit)),
+            None => Err(too_many_clients()),
+        }
     }
 }
 

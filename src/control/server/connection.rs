@@ -55,7 +55,8 @@ impl ControlClient {
 
     /// Waits until a request has begun to arrive, or the client has disconnected.
     pub(in crate::control) async fn wait_for_input(&mut self) -> io::Result<()> {
-        self.0.fill_buf().await.map(drop)
+        self.0.fill_buf().await?;
+        Ok(())
     }
 
     /// Lets `answer` consume the buffered requests, and sends its answers together. Returns whether
@@ -86,7 +87,10 @@ impl ControlClient {
             }
 
             let newline = part.iter().position(|byte| *byte == b'\n');
-            let consumed = newline.map_or(part.len(), |newline| newline + 1);
+            let consumed = match newline {
+                Some(offset) => offset + 1,
+                None => part.len(),
+            };
             if line.len() + consumed > REQUEST_LEN_MAX {
                 is_too_long = true;
             }

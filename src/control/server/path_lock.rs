@@ -31,7 +31,8 @@ impl PathLock {
         loop {
             let file = files::open_lock(&path)?;
             let opened_metadata = file.metadata()?;
-            if opened_metadata.uid() != me() {
+            let own_uid = me();
+            if opened_metadata.uid() != own_uid {
                 return Err(io::Error::other(
                     "another user owns the .binding file next to it",
                 ));
@@ -41,8 +42,9 @@ impl PathLock {
 
             // The previous holder may have removed the file meanwhile. Then this lock excludes
             // nobody.
-            let current = fs::symlink_metadata(&path);
-            if current.is_ok_and(|current| current.ino() == opened_metadata.ino()) {
+            let is_still_at_path = fs::symlink_metadata(&path)
+                .is_ok_and(|metadata| metadata.ino() == opened_metadata.ino());
+            if is_still_at_path {
                 return Ok(Self { path, file });
             }
         }

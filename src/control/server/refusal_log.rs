@@ -22,7 +22,8 @@ impl RefusalLog {
     /// may be a secret.
     pub(in crate::control) fn log_if_refused(&self, cluster: &Cluster, answer: &Value) {
         let Some(request) = &self.0 else { return };
-        let Some(reason) = answer["error"].as_str().or(answer["refusal"].as_str()) else {
+        let reason = answer["error"].as_str().or(answer["refusal"].as_str());
+        let Some(reason) = reason else {
             return;
         };
 

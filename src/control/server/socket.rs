@@ -58,6 +58,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 const SPARE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The delay after a failed `accept`, as when file descriptors run out.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The time that a refused client's socket gets to become writable.
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A bound control socket. Dropping it removes its file.
 ///
@@ -76,7 +78,8 @@ impl ControlSocket {
     /// # Errors
     /// [`Error::SocketTaken`], [`Error::Socket`].
     pub fn open(path: &Path) -> Result<Self, Error> {
-        Self::open_with(path, None)
+        let no_readers = None;
+        Self::open_with(path, no_readers)
     }
 
     /// Binds `path` for this user, and for reading by the group `readers`.
@@ -169,6 +172,7 @@ impl ControlSocket {
         }
 
         drop(self); // frees the path for a successor
+        // Wait for the remaining clients.
         while clients.join_next().await.is_some() {}
     }
 
@@ -271,7 +275,8 @@ fn bind(path: &Path, readers: Option<u32>) -> Result<(Socket, PathLock), Error> 
 }
 
 fn bind_and_remove(path: &Path) -> Result<(), Error> {
-    let _socket_and_lock = bind(path, None)?;
+    let no_readers = None;
+    let _socket_and_lock = bind(path, no_readers)?;
     let _ = files::remove(path); // an agent would replace it
     Ok(())
 }
@@ -367,7 +372,7 @@ fn remove_stale(path: &Path) -> Result<(), Error> {
 /// Sends a refused client the reason, without waiting for it to be read.
 async fn refuse(stream: UnixStream, reason: String) {
     // `try_write` needs a readiness event first.
-    let _ = timeout(ACCEPT_RETRY_DELAY, stream.writable()).await;
+    let _ = timeout(REFUSAL_TIMEOUT, stream.writable()).await;
     let _ = stream.try_write(&line(&failure(&reason))); // best effort
 }
 
@@ -395,6 +400,7 @@ async fn serve_client(
             () = &mut stopped => return Ok(()),
         }
 
+        // Buffered `set` requests are answered in one batch, if this client may write records.
         if access == ClientAccess::Full && !slot.is_spare {
             let answering = client.answer_buffered(|input, answers| {
                 pipeline.answer_sets(service.cluster(), input, answers)
@@ -479,9 +485,10 @@ mod tests {
     fn repeated_events_are_logged_at_powers_of_ten() {
         let mut limit = LogLimit::default();
 
-        let logged: Vec<_> = (0..5_000)
-            .filter_map(|_| limit.count_occurrence())
-            .collect();
+        let mut logged = Vec::new();
+        for _ in 0..5_000 {
+            logged.extend(limit.count_occurrence());
+        }
 
         assert_eq!(logged, [1, 10, 100, 1_000]);
     }

@@ -63,11 +63,15 @@ impl SourceCandidate {
     /// Shares this node's condition, given the size of its last answer or the error, and a writer's
     /// `problem`. Returns the time of its claim, if it may write now.
     pub fn update(&mut self, answer: Result<usize, &str>, problem: &str) -> Option<Instant> {
-        let (state, reason) = match (answer, self.blocker()) {
-            (Err(error), _) => (SourceState::Failing, error.into()),
-            (Ok(_), Some(blocker)) => (SourceState::Unable, blocker),
-            (Ok(_), None) if self.is_elected() => (SourceState::Writing, problem.into()),
-            (Ok(_), None) => (SourceState::Standby, String::new()),
+        let blocker = self.blocker();
+        let (state, reason) = if let Err(error) = answer {
+            (SourceState::Failing, error.into())
+        } else if let Some(blocker) = blocker {
+            (SourceState::Unable, blocker)
+        } else if self.is_elected() {
+            (SourceState::Writing, problem.into())
+        } else {
+            (SourceState::Standby, String::new())
         };
 
         let now = clock::monotonic();
@@ -122,15 +126,21 @@ impl SourceCandidate {
         let cluster = self.service.cluster();
         let has_grant = |state_type: &str| cluster.check_grant(&state_type.into()).is_ok();
 
-        let blocker = match self.service.fleet() {
+        let fleet = match self.service.fleet() {
+            Ok(fleet) => fleet,
             Err(error) => return Some(error),
-            Ok(_) if !has_grant(BACKENDS) || !has_grant(DRAINS) => {
-                "its certificate lacks the grants for backend and drain"
-            }
-            Ok(fleet) if fleet.is_observing() => "it only observes",
-            Ok(fleet) if fleet.is_frozen() => "it is frozen",
-            Ok(_) if !self.service.has_complete_list() => "it is not in sync with its cluster",
-            Ok(_) => return None,
+        };
+
+        let blocker = if !has_grant(BACKENDS) || !has_grant(DRAINS) {
+            "its certificate lacks the grants for backend and drain"
+        } else if fleet.is_observing() {
+            "it only observes"
+        } else if fleet.is_frozen() {
+            "it is frozen"
+        } else if !self.service.has_complete_list() {
+            "it is not in sync with its cluster"
+        } else {
+            return None;
         };
         Some(blocker.into())
     }
@@ -206,6 +216,7 @@ fn rows(cluster: &Cluster, only_source: Option<&str>) -> Vec<SourceRow> {
     rows
 }
 
+/// All records, sorted by source, then by state (the best candidate first), then by node.
 pub(in crate::control) fn list(cluster: &Cluster) -> SourceList {
     let mut sources = rows(cluster, None);
     sources.cold_sort_by(|a, b| {

@@ -127,6 +127,7 @@ impl SourceFollower {
     async fn try_step(&mut self, fleet: &Fleet, answer: &[DeclaredBackend]) -> Result<bool, Error> {
         let desired: BTreeSet<_> = answer.iter().map(|backend| backend.name.as_str()).collect();
         let Some(has_added) = self.add(fleet, answer)? else {
+            // The list is full.
             return Ok(false);
         };
 
@@ -152,7 +153,8 @@ impl SourceFollower {
         in_use.retain(|name| !self.vanished.is_held(name, now));
 
         self.remove(fleet, &draining)?;
-        let has_started_drains = self.drain(fleet, in_use, answer.is_empty()).await?;
+        let is_answer_empty = answer.is_empty();
+        let has_started_drains = self.drain(fleet, in_use, is_answer_empty).await?;
         let has_unfinished_drains = !draining.is_empty() || !self.lingering.is_empty();
         Ok(has_started_drains || has_unfinished_drains)
     }
@@ -212,6 +214,7 @@ impl SourceFollower {
                     .copied()
                     .unwrap_or_else(clock::monotonic);
                 let is_desired = desired.contains(name.as_str());
+                // A backend that has returned is undrained immediately, a removed one later.
                 if is_desired || since.elapsed() >= DRAIN_REMOVAL_DELAY {
                     // The order is removed by its key, because an operator's concurrent order must
                     // stay.
@@ -229,6 +232,7 @@ impl SourceFollower {
         Ok(has_backend_returned)
     }
 
+    /// Removes each of these backends whose drain has ended or timed out.
     fn remove(&mut self, fleet: &Fleet, draining: &[String]) -> Result<(), Error> {
         let mut writes = Vec::new();
         for name in draining {
@@ -276,7 +280,8 @@ impl SourceFollower {
             .into_iter()
             .partition(|name| fleet.peek(name).state == BackendState::Ready);
 
-        let excluded = ready.iter().map(|name| (name.clone(), None)).collect();
+        let exclude_everywhere = |name: &String| (name.clone(), None);
+        let excluded = ready.iter().map(exclude_everywhere).collect();
         let change = PoolChange {
             excluded,
             ..PoolChange::default()

@@ -40,7 +40,8 @@ impl VanishedBackends {
             let since = previously_missing.get(name).copied().unwrap_or(now);
             self.missing_since.insert(name.clone(), since);
 
-            if now - since >= self.hold {
+            let is_hold_over = now - since >= self.hold;
+            if is_hold_over {
                 let previous = self.expired.get(name);
                 let returns = previous.map_or(0, |absences| absences.returns);
                 let absences = Absences {
@@ -103,10 +104,13 @@ mod tests {
 
         for answer in answers.chars() {
             now += SECOND;
-            if answer == '+' {
-                vanished.on_answer(&["a"].into(), &[], now);
+            let is_present = answer == '+';
+            if is_present {
+                let missing = [];
+                vanished.on_answer(&["a"].into(), &missing, now);
             } else {
-                vanished.on_answer(&[].into(), &["a".into()], now);
+                let present = BTreeSet::new();
+                vanished.on_answer(&present, &["a".into()], now);
             }
 
             let symbol = match vanished.flapping_backend() {

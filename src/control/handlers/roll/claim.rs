@@ -32,6 +32,7 @@ pub(super) struct WrittenClaim {
 impl WrittenClaim {
     /// Writes a claim under a new id.
     pub(super) fn write(cluster: &Cluster, mut claim: RollClaim) -> Result<Self, Error> {
+        // The id has 32 random bits, written as eight hexadecimal digits.
         let random_id = clock::entropy() >> u32::BITS;
         claim.id = format!("{random_id:08x}");
         claim.node_id = cluster.node_id().to_string();
@@ -88,7 +89,8 @@ impl WrittenClaim {
 
     /// Writes the claim again, if it has changed or is due for renewal.
     pub(super) fn renew(&mut self, claim: RollClaim) -> Result<(), Error> {
-        if claim == self.claim && self.written_at.elapsed() < RENEW_INTERVAL {
+        let is_unchanged = claim == self.claim;
+        if is_unchanged && self.written_at.elapsed() < RENEW_INTERVAL {
             return Ok(());
         }
 

@@ -53,9 +53,12 @@ impl CloseTimer {
         }
 
         let applied_since = self.applied_since.get_or_insert_with(clock::monotonic);
-        let is_grace_over = applied_since.elapsed() >= self.close_after.min(GRACE_PERIOD);
-        let is_closing_over =
-            self.ordered_at.elapsed() >= self.close_after.saturating_add(CLOSE_TIMEOUT);
+        let grace_period = self.close_after.min(GRACE_PERIOD);
+        let is_grace_over = applied_since.elapsed() >= grace_period;
+
+        let time_to_close = self.close_after.saturating_add(CLOSE_TIMEOUT);
+        let is_closing_over = self.ordered_at.elapsed() >= time_to_close;
+
         is_grace_over && is_closing_over
     }
 }
@@ -63,7 +66,8 @@ impl CloseTimer {
 /// Describes the open connections at each balancer that a drain waits for. `None` unless all have
 /// the order, and their connections can be counted.
 ///
-/// A roll that `is_strict` also waits for old workers.
+/// With `is_strict`, the roll also waits for old workers: the processes that a balancer's reload
+/// has left running.
 pub(super) fn open_connection_notes(
     target: &str,
     view: &DrainView,
@@ -95,7 +99,8 @@ pub(super) fn open_connection_notes(
         let has_old_worker = |balancer| has_old_worker(reports, node, balancer, target);
 
         // An old worker is the only uncertainty that the deploy removes.
-        if progress.unknown.is_some() && !node_balancers.iter().copied().any(has_old_worker) {
+        let is_uncertain = progress.unknown.is_some();
+        if is_uncertain && !node_balancers.iter().copied().any(has_old_worker) {
             return None;
         }
 

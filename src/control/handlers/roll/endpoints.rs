@@ -14,7 +14,7 @@ use crate::{
         messages::refusal::Refusal,
         selection::{AddressOrigin, KnownServer},
     },
-    lb::Fleet,
+    lb::{Backend, Fleet},
     util::{
         compact_sort::ColdSort as _,
         display::{self, escaped},
@@ -32,11 +32,9 @@ pub(super) struct RollScope {
 
 impl RollScope {
     pub(super) fn new(fleet: &Fleet, pool: Option<String>) -> Self {
-        let pools = fleet.backends().select(|_, listing| {
-            let entry = &listing.entry;
-            let has_address = entry.address.is_some();
-            has_address.then(|| entry.pools().map(str::to_owned).collect::<Vec<_>>())
-        });
+        let pools = fleet
+            .backends()
+            .select(|_, listing| pools_if_addressed(&listing.entry));
 
         Self {
             pool,
@@ -54,6 +52,17 @@ impl RollScope {
         known_server.origin == AddressOrigin::List
             || self.listed_pools.contains(&known_server.server.pool)
     }
+}
+
+/// The pools of an entry, or `None` if it has no address.
+fn pools_if_addressed(entry: &Backend) -> Option<Vec<String>> {
+    let has_address = entry.address.is_some();
+    if !has_address {
+        return None;
+    }
+
+    let pools = entry.pools().map(str::to_owned).collect();
+    Some(pools)
 }
 
 /// The addresses of a turn's servers.
@@ -170,6 +179,8 @@ impl TurnEndpoints {
         }
     }
 
+    /// Records why no command gets an endpoint. Always returns `None`, as the `accept_*` methods do
+    /// for a refusal.
     fn refuse(&mut self, endpoint: &RollEndpoint, reason: &str) -> Option<RollEndpoint> {
         let RollEndpoint { name, address, .. } = endpoint;
 
@@ -237,7 +248,7 @@ mod tests {
     use crate::{
         Cluster, Config,
         control::selection::{KnownServers, server_without_address},
-        lb::{Backend, FleetRules, PoolServer},
+        lb::{FleetRules, PoolServer},
     };
 
     /// The accepted addresses of the name `a`, and the number of refused ones. The name is listed
@@ -258,12 +269,15 @@ mod tests {
         let mut known_servers = KnownServers::default();
         known_servers.add_listed("a", &entry);
         for text in reported {
-            let words: Vec<_> = text.split(' ').collect();
-            let host = words.get(2).map(|host| (*host).to_owned());
+            let mut words = text.split(' ');
+            let reported_pool = words.next().unwrap();
+            let address = words.next().unwrap();
+            let host = words.next().map(str::to_owned);
+
             let server = PoolServer {
-                address: words[1].parse().ok(),
+                address: address.parse().ok(),
                 host,
-                ..server_without_address(words[0], "a")
+                ..server_without_address(reported_pool, "a")
             };
             known_servers.add(server, &entry);
         }

@@ -48,7 +48,11 @@ pub(super) async fn forecast(
     params: &RollTerms,
 ) -> Result<FloorForecast, Refusal> {
     let mut kinds = SmallMap::new();
-    for resolved in turns.iter().filter(|resolved| resolved.needs_floor_check()) {
+    for resolved in turns {
+        if !resolved.needs_floor_check() {
+            continue;
+        }
+
         let has_no_backups = resolved.usage.backups.is_empty();
         let kind = (taken_out_per_pool(resolved), has_no_backups);
         kinds.entry(kind).or_insert(resolved);
@@ -77,21 +81,24 @@ pub(super) async fn forecast(
             // A turn takes at least one backend from a pool whose floor it crosses.
             let taken_count = taken_out.get(pool).copied().unwrap_or(1);
             let size_without_turn = margin.size.saturating_sub(taken_count);
+
+            // In the best case, every other backend of the pool works.
             let best_case = size_without_turn.max(margin.remaining);
             if best_case < margin.floor {
                 let reason = too_small_message(backend, margin, best_case, params);
                 return Ok(FloorForecast::TooSmall(reason));
             }
 
-            let returned_count: usize = returned_counts
+            let gained_backends: usize = returned_counts
                 .iter()
                 .filter_map(|counts| counts.get(pool))
                 .sum();
-            let expected = margin.remaining + returned_count;
+            let expected = margin.remaining + gained_backends;
             if expected < margin.floor {
+                let remaining = best_case.min(expected);
                 forecast = FloorForecast::Blocked(format!(
                     "{backend} has no room: {margin}; return a backend that is out, or lower {}",
-                    remedy(margin, best_case.min(expected), params)
+                    remedy(margin, remaining, params)
                 ));
             }
         }

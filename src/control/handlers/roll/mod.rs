@@ -1,5 +1,6 @@
 //! Handlers for the requests of `phalanx roll`. The client runs the commands and requests the steps
-//! in order.
+//! in order. A roll deploys to one backend after another, and each backend's part is called its
+//! turn.
 //!
 //! `fleet_servers` reads the backends, and `endpoints` chooses their addresses. `plan` orders the
 //! turns, `floor_check` checks the floors, and `claim` keeps other rolls out. `claimed` performs
@@ -106,8 +107,11 @@ pub(in crate::control) async fn step(
     step: RollStep,
     selector: &str,
 ) -> Result<RollAnswer, Refusal> {
-    let roll =
-        roll.ok_or_else(|| "this connection has no roll; send claim-roll first".to_owned())?;
+    let Some(roll) = roll else {
+        let reason = "this connection has no roll; send claim-roll first".to_owned();
+        return Err(reason.into());
+    };
+
     roll.step(step, selector).await
 }
 
@@ -126,9 +130,11 @@ async fn build_plan(
     let was_current = service.fleet()?.is_current();
     let fleet_servers = FleetServers::read(service).await?;
     let resolved = plan::turns(service, &fleet_servers, params, scope).await;
-    let pools: BTreeSet<_> = match &resolved {
-        Ok(turns) => turns.iter().flat_map(ResolvedTurn::pools).collect(),
-        Err(_) => [params.pool.clone().unwrap_or_default()].into(),
+    let pools: BTreeSet<_> = if let Ok(turns) = &resolved {
+        turns.iter().flat_map(ResolvedTurn::pools).collect()
+    } else {
+        let requested_pool = params.pool.clone().unwrap_or_default();
+        [requested_pool].into()
     };
 
     // An incomplete view may be the cause of an error, so the error is returned only further down.

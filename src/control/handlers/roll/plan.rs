@@ -70,6 +70,7 @@ pub(super) async fn turns(
         }
     }
 
+    // A turn that no command can serve is listed only if it has a server that no other turn has.
     turns_without_endpoints.retain(|resolved| has_own_server(resolved, &owners));
     turns.append(&mut turns_without_endpoints);
 
@@ -116,7 +117,8 @@ pub(super) async fn check(
         .flat_map(|resolved| &resolved.selectors)
         .collect();
     if !selectors.is_empty() {
-        resolve(service, selectors, Purpose::Issue { force: false }).await?;
+        let purpose = Purpose::Issue { force: false };
+        resolve(service, selectors, purpose).await?;
     }
     Ok(())
 }
@@ -170,6 +172,7 @@ pub(super) fn warnings(fleet_servers: &FleetServers<'_>, turns: &[ResolvedTurn])
     warnings
 }
 
+/// Returns the targets of these selectors. A refusal does not suggest `--force`.
 pub(super) async fn resolve<'a>(
     service: &Service,
     selectors: impl IntoIterator<Item = &'a String>,
@@ -177,7 +180,8 @@ pub(super) async fn resolve<'a>(
 ) -> Result<Vec<OrderTarget>, Refusal> {
     let mut selectors = selectors.into_iter().cloned();
     let first = selectors.next().unwrap_or_default();
-    let selection = BackendSelection::new(first, selectors.collect(), None);
+    let no_zone = None;
+    let selection = BackendSelection::new(first, selectors.collect(), no_zone);
     targets::resolve(service, &selection, purpose)
         .await
         .map_err(Refusal::without_force)

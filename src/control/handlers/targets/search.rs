@@ -52,6 +52,8 @@ impl ServerSearch<'_> {
             ..FollowUps::default()
         };
 
+        // While the servers are being queried, the follow-up queries are sent for those that this
+        // node knows.
         let early_queries = async {
             if self.fleet.must_query_for_servers(cluster, self.selectors) {
                 let local_servers = self.fleet.own_servers(self.selectors);
@@ -59,10 +61,9 @@ impl ServerSearch<'_> {
                 self.follow_up(&local_servers, &names, &mut answers).await;
             }
         };
-        let ((mut servers, silent), ()) = tokio::join!(
-            self.fleet.servers_everywhere(cluster, self.selectors),
-            early_queries
-        );
+        let servers_query = self.fleet.servers_everywhere(cluster, self.selectors);
+        let (servers_answer, ()) = tokio::join!(servers_query, early_queries);
+        let (mut servers, silent) = servers_answer;
 
         let names = self.matching_names(&servers);
         if !names.is_subset(&answers.queried) {
@@ -145,7 +146,8 @@ impl ServerSearch<'_> {
         }
 
         let keys = targets.iter().map(|target| target.key.clone()).collect();
-        targets.extend(aliases(self.fleet, &keys).into_iter().map(OrderTarget::new));
+        let alias_names = aliases(self.fleet, &keys);
+        targets.extend(alias_names.into_iter().map(OrderTarget::new));
         targets
     }
 

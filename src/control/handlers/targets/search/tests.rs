@@ -23,6 +23,8 @@ use crate::{
 };
 
 const ROUND_TRIP: Duration = Duration::from_millis(300);
+const STARTUP_DELAY: Duration = Duration::from_secs(20);
+const ZONES: usize = 2;
 const NODES_PER_ZONE: usize = 2;
 /// The nodes of the zone in which the orders are given.
 const NEAR_NODES: &[usize] = &[0, 1];
@@ -53,10 +55,11 @@ impl TwoZones {
             zone: Some(format!("z{}", number / NODES_PER_ZONE)),
             ..config
         };
-        let nodes = TestCluster::start_with(2 * NODES_PER_ZONE, in_zone)
+        let nodes = TestCluster::start_with(ZONES * NODES_PER_ZONE, in_zone)
             .await
             .unwrap();
-        nodes.delay(&[NEAR_NODES], ROUND_TRIP / 2);
+        let one_way_delay = ROUND_TRIP / 2;
+        nodes.delay(&[NEAR_NODES], one_way_delay);
 
         let sockets = tempfile::tempdir().unwrap();
         let mut rules = FleetRules::default();
@@ -80,7 +83,7 @@ impl TwoZones {
             });
         }
 
-        sleep(Duration::from_secs(20)).await;
+        sleep(STARTUP_DELAY).await;
         Self {
             nodes,
             agents,
