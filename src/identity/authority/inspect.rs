@@ -168,11 +168,12 @@ impl Inspected {
         let path = path.as_ref();
         let label = file_label("file", path);
         let text = file::read(path, "file", CRL_LEN_MAX)?;
-        let damaged = |reason| identity_error(&label, reason, "copy the file again");
+        let damaged_file_error = |reason| identity_error(&label, reason, "copy the file again");
 
         if display::is_token(&String::from_utf8_lossy(&text)) {
             let token = Token::read_file(path)?;
-            let mut description = describe_certificate(token.certificate()).map_err(damaged)?;
+            let mut description =
+                describe_certificate(token.certificate()).map_err(damaged_file_error)?;
             // A token is not expected to pass the checks for a node's certificate.
             description.fault = None;
             return Ok(vec![Self::Certificate(description)]);
@@ -181,7 +182,7 @@ impl Inspected {
         let blocks = pem::blocks(&text, &label)?;
         let mut items = Vec::with_capacity(blocks.len());
         for block in blocks {
-            let item = Self::from_block(block, path).map_err(damaged)?;
+            let item = Self::from_block(block, path).map_err(damaged_file_error)?;
             items.push(item);
         }
         Ok(items)

@@ -221,28 +221,29 @@ impl Authority {
     /// Caps `validity` at the expiry of the issuing root.
     pub(super) fn cap_at_root_expiry(&self, validity: Validity) -> Result<Validity, Error> {
         let now = clock::wall_now();
-        let end = self.current.not_after;
-        if validity.not_after <= end {
+        let root_expiry = self.current.not_after;
+        if validity.not_after <= root_expiry {
             return Ok(validity);
         }
 
         let label = "the authority's certificate";
-        if now > end {
-            let reason = format!("it expired at {}", x509::format_time(end));
+        if now > root_expiry {
+            let reason = format!("it expired at {}", x509::format_time(root_expiry));
             return Err(identity_error(label, reason, "make a new authority"));
         }
 
-        if validity.not_before > end {
+        if validity.not_before > root_expiry {
             let begin = x509::format_time(validity.not_before);
-            let end = x509::format_time(end);
-            let reason = format!("it ends at {end}, and what is asked for begins at {begin}");
+            let root_expiry = x509::format_time(root_expiry);
+            let reason =
+                format!("it ends at {root_expiry}, and what is asked for begins at {begin}");
             let remedy =
                 "choose an earlier time, or first move to another root: phalanx ca rotate begin";
             return Err(identity_error(label, reason, remedy));
         }
 
         Ok(Validity {
-            not_after: end,
+            not_after: root_expiry,
             ..validity
         })
     }

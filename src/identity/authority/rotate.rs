@@ -156,12 +156,12 @@ impl Shown {
     }
 
     fn add_directory(&mut self, dir: &Path, remaining_depth: usize) -> Result<(), Error> {
-        let unreadable = |source| unreadable_dir(dir, source);
+        let read_error = |source| unreadable_dir(dir, source);
 
-        for entry in fs::read_dir(dir).map_err(unreadable)? {
-            let entry = entry.map_err(unreadable)?;
+        for entry in fs::read_dir(dir).map_err(read_error)? {
+            let entry = entry.map_err(read_error)?;
             let path = entry.path();
-            let file_type = entry.file_type().map_err(unreadable)?;
+            let file_type = entry.file_type().map_err(read_error)?;
 
             if file_type.is_dir() && remaining_depth > 0 {
                 self.add_directory(&path, remaining_depth - 1)?;

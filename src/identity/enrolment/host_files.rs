@@ -362,11 +362,13 @@ impl EnrollingHost {
             ..Labels::for_strings()
         };
         let info = self.token.info();
-        let invalid =
+        let invalid_answer =
             |reason| identity_error(&labels.cert, reason, "check the issuer's log and version");
 
         if chain.is_empty() || roots.is_empty() {
-            return Err(invalid("it lacks the certificate or the token's root"));
+            return Err(invalid_answer(
+                "it lacks the certificate or the token's root",
+            ));
         }
 
         let secret = PrivateKeyDer::Pkcs8(self.key.serialize_der().into());
@@ -379,10 +381,12 @@ impl EnrollingHost {
             node: Some(self.node_id()),
         };
         if identity.certificate.name != name || !identity.is_enrolled() {
-            return Err(invalid("it certifies another node than the token names"));
+            return Err(invalid_answer(
+                "it certifies another node than the token names",
+            ));
         }
         if identity.grants() != info.grants {
-            return Err(invalid("it has other grants than the token"));
+            return Err(invalid_answer("it has other grants than the token"));
         }
 
         Ok(identity)

@@ -398,17 +398,29 @@ fn only_a_list_of_the_root_that_names_the_node_proves_its_revocation() {
     let fixture = Fixture::new();
     let node_a = fixture.enrol(FRA, &fixture.token("a"), "a").unwrap();
     let node_b = fixture.enrol(FRA, &fixture.token("b"), "b").unwrap();
-    let revoked = node_a.issuer_client();
-    let valid = node_b.issuer_client();
+    let revoked_client = node_a.issuer_client();
+    let valid_client = node_b.issuer_client();
 
     fixture.authority.revoke_node(&id("a")).unwrap();
     let other = Fixture::new();
     other.authority.revoke_id(&id("b")).unwrap();
     let crls = [fixture.member().crl_ders(), other.member().crl_ders()].concat();
 
-    assert!(revoked.proof_of_revocation(&crls, wall_now()).is_some());
-    assert!(revoked.proof_of_revocation(&[], wall_now()).is_none());
-    assert!(valid.proof_of_revocation(&crls, wall_now()).is_none());
+    assert!(
+        revoked_client
+            .proof_of_revocation(&crls, wall_now())
+            .is_some()
+    );
+    assert!(
+        revoked_client
+            .proof_of_revocation(&[], wall_now())
+            .is_none()
+    );
+    assert!(
+        valid_client
+            .proof_of_revocation(&crls, wall_now())
+            .is_none()
+    );
 }
 
 #[test]

@@ -231,7 +231,7 @@ fn a_truncated_file_is_refused_or_has_lost_nothing() {
 #[test]
 fn an_unreadable_block_is_refused_with_its_line() {
     let pem1 = pem_block("CERTIFICATE", 1);
-    let line = pem1.lines().count() + 1;
+    let second_block_line = pem1.lines().count() + 1;
     let pem2 = pem_block("CERTIFICATE", 2);
     let body = pem2.lines().nth(3).unwrap();
     let trusted = |aux: &[u8]| encode("TRUSTED CERTIFICATE", &[&der(2, CONTENT_LEN), aux].concat());
@@ -276,7 +276,7 @@ fn an_unreadable_block_is_refused_with_its_line() {
             .unwrap_err()
             .to_string();
 
-        let location = format!("line {}", line + line_offset);
+        let location = format!("line {}", second_block_line + line_offset);
         assert!(error.contains(&location), "{expected}: {error}\n{damaged}");
         assert!(error.contains(expected), "{expected}: {error}\n{damaged}");
     }
