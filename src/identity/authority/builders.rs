@@ -104,7 +104,8 @@ impl Validity {
         let validity = Self::days(days);
         let lifetime = DAY * days.min(DAYS_MAX);
         let jitter_max = lifetime / JITTER_DIVISOR;
-        let jitter = Duration::from_secs(clock::entropy() % (jitter_max.as_secs() + 1));
+        let jitter_seconds = clock::entropy() % (jitter_max.as_secs() + 1);
+        let jitter = Duration::from_secs(jitter_seconds);
 
         Self {
             not_after: validity.not_after - jitter,
@@ -156,7 +157,8 @@ pub(in crate::identity) fn leaf_params(
     purposes: &[ExtendedKeyUsagePurpose],
 ) -> Result<CertificateParams, Error> {
     params.distinguished_name = subject;
-    params.subject_alt_names = vec![uri(name)?];
+    let name_as_uri = uri(name)?;
+    params.subject_alt_names = vec![name_as_uri];
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = purposes.into();
     Ok(params)
@@ -174,7 +176,8 @@ pub(in crate::identity) fn serial_hex(params: &CertificateParams) -> String {
 /// A unique name for a root. Issuers are found by name, so equal names would be confused during a
 /// rotation.
 pub(in crate::identity) fn unique_root_name() -> Result<DistinguishedName, Error> {
-    let suffix = x509::hex(&random::<ROOT_SUFFIX_LEN>()?);
+    let random_bytes = random::<ROOT_SUFFIX_LEN>()?;
+    let suffix = x509::hex(&random_bytes);
     Ok(common_name(format!("phalanx CA {suffix}")))
 }
 

@@ -47,7 +47,8 @@ pub(super) fn check(dir: &Path) -> Result<(), Error> {
 }
 
 fn parse_format(text: &str) -> Option<u32> {
-    let number = text.strip_prefix(PREFIX)?.lines().next()?;
+    let after_prefix = text.strip_prefix(PREFIX)?;
+    let number = after_prefix.lines().next()?;
     number.parse().ok()
 }
 

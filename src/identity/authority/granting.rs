@@ -144,7 +144,9 @@ impl Authority {
         group: &NodeId,
         grants: &Grants,
     ) -> Result<(), Error> {
-        let current = self.grants_of_tokens(|token| token.is_group && token.name == *group, None);
+        let is_token_of_group = |token: &TokenInfo| token.is_group && token.name == *group;
+        let no_single_node = None;
+        let current = self.grants_of_tokens(is_token_of_group, no_single_node);
 
         let label = format!("group {group}");
         let command = format!("token revoke {group} --with-nodes");
@@ -168,15 +170,20 @@ impl Authority {
     /// Whether all nodes of a token are revoked, or `node` among them. The token's own status does
     /// not affect its nodes.
     fn are_token_nodes_revoked(&self, token: &TokenInfo, node: Option<&NodeId>) -> bool {
-        self.roots().any(|root| {
+        for root in self.roots() {
             let node_revoked_at =
                 node.and_then(|node| root.revoked_at(&serial_for_node(node.as_str())));
             // A revocation from before the token was made does not affect the token's node.
             let is_node_revoked =
                 node_revoked_at.is_some_and(|revoked_at| revoked_at >= unix_seconds(token.since));
+
             let are_all_revoked = root.is_revoked(&serial_for_token_nodes(&token.serial));
-            are_all_revoked || is_node_revoked
-        })
+            if are_all_revoked || is_node_revoked {
+                return true;
+            }
+        }
+
+        false
     }
 }
 

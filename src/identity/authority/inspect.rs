@@ -294,7 +294,9 @@ fn describe_request(der: &[u8]) -> Result<InspectedRequest, String> {
             ParsedExtension::SubjectAlternativeName(names) => {
                 asks_for.extend(names.general_names.iter().map(describe_name));
             }
-            ParsedExtension::BasicConstraints(constraints) => asks_for_authority |= constraints.ca,
+            ParsedExtension::BasicConstraints(constraints) if constraints.ca => {
+                asks_for_authority = true;
+            }
             _ => {}
         }
     }

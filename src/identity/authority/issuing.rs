@@ -110,7 +110,8 @@ impl Authority {
     /// ```
     pub fn issue_shared(&self) -> Result<Identity, Error> {
         let validity = self.validity(NODE_TTL_DAYS)?;
-        self.issue_named(None, validity)
+        let no_node = None;
+        self.issue_named(no_node, validity)
     }
 
     /// Certifies the key of a signing request (PKCS #10, PEM) for `node`, for about 90 days.
@@ -234,9 +235,8 @@ impl Authority {
 
         if validity.not_before > root_expiry {
             let begin = x509::format_time(validity.not_before);
-            let root_expiry = x509::format_time(root_expiry);
-            let reason =
-                format!("it ends at {root_expiry}, and what is asked for begins at {begin}");
+            let end = x509::format_time(root_expiry);
+            let reason = format!("it ends at {end}, and what is asked for begins at {begin}");
             let remedy =
                 "choose an earlier time, or first move to another root: phalanx ca rotate begin";
             return Err(identity_error(label, reason, remedy));
@@ -278,7 +278,8 @@ impl Authority {
         name: &SpiffeName,
         validity: Validity,
     ) -> Result<Identity, Error> {
-        let grants = self.next_grants(name.node.as_ref(), None);
+        let renewed_certificate = None;
+        let grants = self.next_grants(name.node.as_ref(), renewed_certificate);
         self.issue_with_grants(name, validity, &grants)
     }
 
@@ -301,11 +302,13 @@ impl Authority {
         let roots = self.roots().map(|root| root.certificate.clone()).collect();
         let chain = vec![certificate.leaf.der];
         let node_key = Key::from_bytes(secret, &labels.key)?;
-        let identity = Identity::from_key(roots, chain, node_key, None, &labels)?;
+        let no_name_rule = None;
+        let identity = Identity::from_key(roots, chain, node_key, no_name_rule, &labels)?;
 
         identity.with_lists(&self.non_empty_crls(), "the authority's revocation list")
     }
 
+    /// Signs a certificate for `key`, and adds it to the ledger.
     pub(super) fn certify(
         &self,
         key: &impl PublicKeyData,

@@ -193,7 +193,7 @@ impl IssueLedger {
         let label = file_label("issued certificate", path);
         let pem = file::read(path, "issued certificate", PEM_LEN_MAX)?;
         let mut certificates = pem::certificates(&pem, &label)?;
-        let der = certificates.swap_remove(0);
+        let der = certificates.swap_remove(0); // the file's first certificate
 
         let remedy = "restore it from a backup, or move it away: it then counts as never issued";
         if kind == NODES_DIR {
@@ -284,12 +284,15 @@ impl IssueLedger {
         const SECOND: Duration = Duration::from_secs(1);
 
         let mut delayed = validity;
-        while delayed.not_before + SECOND <= delayed.not_after
-            && self.has_start(name, delayed.not_before)
-        {
-            delayed.not_before += SECOND;
+        loop {
+            let next_start = delayed.not_before + SECOND;
+            let can_be_delayed = next_start <= delayed.not_after;
+            if !can_be_delayed || !self.has_start(name, delayed.not_before) {
+                return delayed;
+            }
+
+            delayed.not_before = next_start;
         }
-        delayed
     }
 
     /// Whether a certificate of the node begins in the same second as `start`.
@@ -357,7 +360,8 @@ pub(super) fn is_record(path: &Path) -> bool {
 fn serial_in(path: &Path) -> Option<String> {
     let text = file::read(path, "certificate", PEM_LEN_MAX).ok()?;
     let certificates = pem::certificates(&text, "").ok()?;
-    let parsed = x509::parse_certificate(certificates.first()?).ok()?;
+    let first_certificate = certificates.first()?;
+    let parsed = x509::parse_certificate(first_certificate).ok()?;
     Some(parsed.serial)
 }
 

@@ -73,7 +73,8 @@ impl NamedSigner<'_> {
 
         *issuer = self.name.into();
 
-        let attributes = [elements(subject)?, units].concat();
+        let mut attributes = elements(subject)?;
+        attributes.extend(units);
         *subject = encode(SEQUENCE, &attributes);
         Some(())
     }

@@ -182,11 +182,11 @@ pub(super) fn requested_key(pem: &[u8], label: &str) -> Result<SubjectPublicKeyI
 
 /// The public key of a DER request, after checking proof of possession.
 pub(crate) fn verified_key(der: &[u8]) -> Result<SubjectPublicKeyInfo, String> {
-    let request = match X509CertificationRequest::from_der(der) {
-        Ok(([], request)) => request,
-        Ok(_) => return Err("more bytes follow the request".into()),
-        Err(error) => return Err(format!("it cannot be read ({error})")),
-    };
+    let (trailing_bytes, request) = X509CertificationRequest::from_der(der)
+        .map_err(|error| format!("it cannot be read ({error})"))?;
+    if !trailing_bytes.is_empty() {
+        return Err("more bytes follow the request".into());
+    }
 
     let info = &request.certification_request_info;
     if let Some(weakness) = x509::key_weakness(&info.subject_pki) {
@@ -225,7 +225,8 @@ fn has_algorithm(key: &[u8], id: &[u8]) -> bool {
     /// If the first length byte has this bit, its other bits count the length bytes that follow.
     const LONG_FORM_BIT: u8 = 0x80;
 
-    let extra_len_bytes = match key.get(1) {
+    let first_len_byte = key.get(1);
+    let extra_len_bytes = match first_len_byte {
         Some(len_byte) if len_byte & LONG_FORM_BIT != 0 => len_byte & !LONG_FORM_BIT,
         _ => 0,
     };

@@ -36,7 +36,8 @@ impl Authority {
     /// See [`Identity::with_crl_pem`].
     pub fn revoke(&self, identity: &Identity) -> Result<(), Error> {
         let label = format!("certificate of {}", identity.certificate.name);
-        self.revoke_leaf(&identity.chain()[0], &label)?;
+        let own_certificate = &identity.chain()[0];
+        self.revoke_leaf(own_certificate, &label)?;
         Ok(())
     }
 
@@ -137,7 +138,8 @@ impl Authority {
             .cloned()
             .collect();
 
-        if self.tokens().iter().any(|token| token.may_enrol(node)) {
+        let may_be_enrolled = self.tokens().iter().any(|token| token.may_enrol(node));
+        if may_be_enrolled {
             self.revoke_id(node)?;
         } else if leaves.is_empty() {
             let remedy =

@@ -51,7 +51,7 @@ pub(super) struct Root {
     /// The subject in DER, which identifies the certificates that this root issued.
     subject: Vec<u8>,
     issuer: Issuer<'static, KeyPair>,
-    /// Locked while a revocation list is signed, which is brief.
+    /// Stays locked while a revocation list is signed, which takes little time.
     revocations: Mutex<Revocations>,
 }
 
@@ -68,11 +68,13 @@ pub(super) struct Revocations {
 impl Root {
     pub(super) fn generate(cluster: &str) -> Result<Self, Error> {
         let now = clock::wall_now();
-        let mut params = base_params(Validity::between(now - DAY, now + AUTHORITY_TTL))?;
+        let validity = Validity::between(now - DAY, now + AUTHORITY_TTL);
+        let mut params = base_params(validity)?;
         params.distinguished_name = unique_root_name()?;
         // An authority's own name is the trust domain (SPIFFE X.509-SVID §2); `load` finds the
         // cluster there.
-        params.subject_alt_names = vec![uri(&format!("spiffe://{cluster}"))?];
+        let trust_domain_uri = uri(&format!("spiffe://{cluster}"))?;
+        params.subject_alt_names = vec![trust_domain_uri];
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(ROOT_PATH_LEN));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
 
@@ -161,7 +163,8 @@ impl Root {
         let mut params = base_params(Validity::between(parsed.not_before, parsed.not_after))?;
         // A name that cannot be converted stays empty, and fails the comparison below.
         params.distinguished_name = to_rcgen_name(old.subject()).unwrap_or_default();
-        params.subject_alt_names = vec![uri(&format!("spiffe://{cluster}"))?];
+        let trust_domain_uri = uri(&format!("spiffe://{cluster}"))?;
+        params.subject_alt_names = vec![trust_domain_uri];
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(ROOT_PATH_LEN));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         params.key_identifier_method = parsed
@@ -200,8 +203,21 @@ impl Root {
         // Verified as of the leaf's own expiry, so that an expired one passes.
         let not_after = x509::parse_certificate(leaf).map_or(UNIX_EPOCH, |parsed| parsed.not_after);
         let time = unix_time(not_after);
-        let verify =
-            |usage| end_entity.verify_for_usage(algorithms, &anchors, &[], time, usage, None, None);
+
+        let no_intermediates = [];
+        let no_revocation_check = None;
+        let no_path_check = None;
+        let verify = |usage| {
+            end_entity.verify_for_usage(
+                algorithms,
+                &anchors,
+                &no_intermediates,
+                time,
+                usage,
+                no_revocation_check,
+                no_path_check,
+            )
+        };
 
         // One of the two usages is enough.
         if verify(webpki::KeyUsage::server_auth()).is_err() {
@@ -229,7 +245,8 @@ impl Root {
         let now = unix_seconds(clock::wall_now());
 
         for serial in serials {
-            if revoked.iter().all(|(other, _)| other != serial) {
+            let is_new = revoked.iter().all(|(other, _)| other != serial);
+            if is_new {
                 revoked.push((serial.clone(), now));
             }
         }
@@ -372,11 +389,18 @@ fn foreign_root_error(reason: String) -> Error {
 fn to_rcgen_name(name: &X509Name<'_>) -> Option<DistinguishedName> {
     let mut copy = DistinguishedName::new();
     for attribute in name.iter_attributes() {
-        let oid = attribute.attr_type().iter()?.collect::<Vec<_>>();
+        let oid_arcs = attribute.attr_type().iter()?;
+        let oid: Vec<_> = oid_arcs.collect();
         let text = attribute.as_str().ok()?;
         let value = match attribute.attr_value().tag() {
-            Tag::PrintableString => DnValue::PrintableString(text.try_into().ok()?),
-            Tag::Ia5String => DnValue::Ia5String(text.try_into().ok()?),
+            Tag::PrintableString => {
+                let printable = text.try_into().ok()?;
+                DnValue::PrintableString(printable)
+            }
+            Tag::Ia5String => {
+                let ascii = text.try_into().ok()?;
+                DnValue::Ia5String(ascii)
+            }
             _ => text.into(),
         };
         copy.push(DnType::from_oid(&oid), value);
@@ -402,7 +426,8 @@ pub(super) fn newest_crls(
             .filter_map(|der| RevocationList::parse(der, signers, label).ok())
             .filter(|crl| crl.is_issued_by(&signer))
             .collect();
-        let merged = crl::merge(&[], own_crls, signers, label)?;
+        let no_earlier_crls = [];
+        let merged = crl::merge(&no_earlier_crls, own_crls, signers, label)?;
 
         let newest = merged.first().map(|crl| crl.der().to_vec());
         newest_crls.push(newest.map(CertificateRevocationListDer::from));

@@ -165,8 +165,11 @@ impl Shown {
 
             if file_type.is_dir() && remaining_depth > 0 {
                 self.add_directory(&path, remaining_depth - 1)?;
-            } else if file_type.is_file() && is_node_certificate_file(&path)? {
-                self.add_file(&path)?;
+            } else if file_type.is_file() {
+                let may_have_certificate = is_node_certificate_file(&path)?;
+                if may_have_certificate {
+                    self.add_file(&path)?;
+                }
             }
         }
         Ok(())
@@ -387,7 +390,8 @@ fn still_waiting_error(waiting: &[Waiting]) -> Error {
         .map(ToString::to_string)
         .collect();
     let listed = descriptions.join(", ");
-    let more = match waiting.len().saturating_sub(LISTED_MAX) {
+    let unlisted_count = waiting.len().saturating_sub(LISTED_MAX);
+    let more = match unlisted_count {
         0 => String::new(),
         more => format!(", and {more} more"),
     };
@@ -416,10 +420,12 @@ fn renewal_serial(
 
 impl std::fmt::Display for Waiting {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match (&self.node_id, &self.issuer) {
-            (Some(node), _) => write!(f, "{node}'s {}", self.serial),
-            (None, Some(issuer)) => write!(f, "a certificate of issuer {issuer} ({})", self.serial),
-            (None, None) => write!(f, "the shared {}", self.serial),
+        if let Some(node) = &self.node_id {
+            write!(f, "{node}'s {}", self.serial)
+        } else if let Some(issuer) = &self.issuer {
+            write!(f, "a certificate of issuer {issuer} ({})", self.serial)
+        } else {
+            write!(f, "the shared {}", self.serial)
         }
     }
 }

@@ -131,7 +131,8 @@ impl Authority {
             return ledger.write_to(dir);
         }
 
-        file::write_all(dir, &[])?; // the lock needs the directory
+        // Writing no files creates the directory, which the lock needs.
+        file::write_all(dir, &[])?;
         let _lock = Lock::acquire(dir)?;
         file::crash_point();
 
@@ -156,6 +157,7 @@ impl Authority {
         let ca = public_file(CA_FILE, self.ca_pem());
         let crls = public_file(CRL_FILE, self.crl_pem());
         let issuing_key = self.current.key_pem();
+        let was_rotating = stored.roots.len() > 1;
 
         match &self.previous {
             // Adding a root: its key and revocation list go first, since a root without its key
@@ -167,7 +169,7 @@ impl Authority {
                 ca,
             ],
             // Dropping a root: `ca.pem` goes first, after which the old key is not needed.
-            None if stored.roots.len() > 1 => vec![ca, secret_file(KEY_FILE, issuing_key), crls],
+            None if was_rotating => vec![ca, secret_file(KEY_FILE, issuing_key), crls],
             None => vec![secret_file(KEY_FILE, issuing_key), crls, ca],
         }
     }
@@ -237,6 +239,7 @@ impl Authority {
             return refuse("it holds the key of another authority", remedy);
         }
 
+        // The directory has the issuing root alone, while this authority still has the old one too.
         let has_fewer_roots = stored.roots.len() < self.roots().count();
         if has_fewer_roots && *newest_stored == self.current.certificate {
             let reason = "the rotation of this authority was finished in it";

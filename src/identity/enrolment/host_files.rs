@@ -107,7 +107,8 @@ pub(crate) fn enrolled_by(token: &Token, files: &FilePaths, now: SystemTime) -> 
     }
 
     let contents = Files::read(files).ok()?;
-    contents.load(None).ok()
+    let no_name_rule = None;
+    contents.load(no_name_rule).ok()
 }
 
 /// The certificate in a file, if there is such a file.
@@ -122,7 +123,7 @@ fn read_certificate(
     let label = file_label("certificate", cert);
     let pem = file::read(cert, "certificate", PEM_LEN_MAX)?;
     let mut certificates = pem::certificates(&pem, &label)?;
-    let der = certificates.swap_remove(0);
+    let der = certificates.swap_remove(0); // the file's first certificate
     let parsed = x509::parse_certificate(&der)
         .map_err(|reason| identity_error(label, reason, "move it away"))?;
     Ok(Some((der, parsed)))
@@ -171,8 +172,9 @@ impl EnrollingHost {
     ) -> Result<Option<KeyPair>, Error> {
         let Some((der, parsed)) = read_certificate(&files.cert)? else {
             // A key without a certificate was made for this purpose, and must not be overwritten.
-            if let Some(key) = pending_key(&files.key)? {
-                return Ok(Some(key));
+            let pending = pending_key(&files.key)?;
+            if pending.is_some() {
+                return Ok(pending);
             }
             return read_key(&files.key);
         };
@@ -254,9 +256,11 @@ impl EnrollingHost {
             token: &info.serial,
             token_created_at: unix_seconds(info.since),
         };
+        let no_signers = [];
+        let no_label = "";
         let is_revoked = crls
             .iter()
-            .filter_map(|der| RevocationList::parse(&der[..].into(), &[], "").ok())
+            .filter_map(|der| RevocationList::parse(&der[..].into(), &no_signers, no_label).ok())
             .any(|crl| crl.revokes_enrolled(new_origin));
         if is_revoked {
             let reason = format!("{} was revoked after it was made", old_origin.node);
@@ -326,7 +330,8 @@ impl EnrollingHost {
 
         self.write_key_and_chain(identity.chain())?;
         let contents = Files::read(&self.files)?;
-        contents.load(None)
+        let no_name_rule = None;
+        contents.load(no_name_rule)
     }
 
     fn write_key_and_chain(&self, chain: &[CertificateDer<'static>]) -> Result<(), Error> {
@@ -335,7 +340,8 @@ impl EnrollingHost {
         // After a crash, a certificate beside another key would fail every start. Without a
         // certificate, the node enrols again.
         let old = read_certificate(cert)?;
-        if old.is_some_and(|(_, parsed)| parsed.key != self.key.der_bytes()) {
+        let certifies_other_key = old.is_some_and(|(_, parsed)| parsed.key != self.key.der_bytes());
+        if certifies_other_key {
             files::remove(cert)
                 .map_err(|source| Error::file("remove", cert, source, "check its directory"))?;
         }
@@ -373,7 +379,8 @@ impl EnrollingHost {
 
         let secret = PrivateKeyDer::Pkcs8(self.key.serialize_der().into());
         let key = Key::from_bytes(secret, &labels.key)?;
-        let identity = Identity::from_key(roots, chain, key, None, &labels)?;
+        let no_name_rule = None;
+        let identity = Identity::from_key(roots, chain, key, no_name_rule, &labels)?;
 
         let name = SpiffeName {
             cluster: info.cluster.clone(),
@@ -485,7 +492,8 @@ fn check_replaceable(
         .and_then(|name| name.node);
     let info = token.info();
     let is_same_node = !info.is_group && node.as_ref() == Some(&info.name);
-    if parsed.not_after < now || is_same_node {
+    let has_expired = parsed.not_after < now;
+    if has_expired || is_same_node {
         return Ok(());
     }
 

@@ -44,6 +44,7 @@ pub(crate) const TAG: &str = "phalanx-issuer";
 const DEFAULT_CERTIFICATE_TTL: Duration = DAY.saturating_mul(30);
 /// Certificates count in seconds, and a renewal has a third of the lifetime for its retries.
 const CERTIFICATE_TTL_MIN: Duration = Duration::from_secs(6);
+/// The time after its expiry for which a certificate is still renewed.
 const DEFAULT_GRACE_PERIOD: Duration = DAY.saturating_mul(30);
 /// The period before an issuer's expiry in which a warning is given: 30 days to replace it, and 30
 /// in which its nodes renew at the successor.
@@ -168,7 +169,8 @@ impl IssuerInfo {
 
 /// The cluster and the name in `spiffe://<cluster>/issuer/<name>`.
 pub(super) fn split_name(uri: &str) -> Option<(&str, &str)> {
-    let (cluster, path) = uri.strip_prefix("spiffe://")?.split_once('/')?;
+    let without_scheme = uri.strip_prefix("spiffe://")?;
+    let (cluster, path) = without_scheme.split_once('/')?;
     let name = path.strip_prefix("issuer/")?;
     Some((cluster, name))
 }
@@ -185,8 +187,8 @@ pub(in crate::identity) fn address_problem(address: &str) -> Option<&'static str
         return Some(NO_PORT);
     }
 
-    let is_name = is_host_name(host) && !is_mistyped_ip(address);
     let Ok(socket_address) = address.parse::<SocketAddr>() else {
+        let is_name = is_host_name(host) && !is_mistyped_ip(address);
         if is_name {
             return None;
         }
@@ -243,7 +245,7 @@ impl Issuer {
         let label = file_label("issuer", cert);
         let pem = file::read(cert, "issuer", PEM_LEN_MAX)?;
         let mut certificates = pem::certificates(&pem, &label)?;
-        let certificate = certificates.swap_remove(0);
+        let certificate = certificates.swap_remove(0); // the file's first certificate
         let key = read_key_pair(key.as_ref(), "issuer's key")?;
 
         Self::new(certificate, key, &label)
@@ -256,7 +258,8 @@ impl Issuer {
     pub fn write_to(&self, dir: impl AsRef<Path>) -> Result<(), Error> {
         let key = secret_file("issuer.key", self.signer.key().serialize_pem().into());
         let cert = public_file("issuer.pem", pem::certificates_pem([&self.certificate]));
-        file::write_all(dir.as_ref(), &[key, cert]).map(drop)
+        file::write_all(dir.as_ref(), &[key, cert])?;
+        Ok(())
     }
 
     /// Sets how long its certificates last. Default: 30 days. Nodes renew between half and two

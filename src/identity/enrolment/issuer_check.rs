@@ -57,7 +57,8 @@ impl IssuerClient {
         }
 
         let trust = self.trust_for(chain)?;
-        let Err(rejection) = trust.validate(chain, Role::Dialled, now, None) else {
+        let name_for_messages = None;
+        let Err(rejection) = trust.validate(chain, Role::Dialled, now, name_for_messages) else {
             return Ok(());
         };
 
@@ -106,9 +107,11 @@ impl IssuerClient {
             .flat_map(|root| crls_signed_by(root, received_crls))
             .collect();
 
+        let no_announced_recency = [];
         let mut updated = identity.clone();
         for crl in &crls {
-            if let ListOutcome::Newer(newer) = updated.with_list_of_peer(crl, &[]) {
+            if let ListOutcome::Newer(newer) = updated.with_list_of_peer(crl, &no_announced_recency)
+            {
                 updated = *newer;
             }
         }
@@ -134,7 +137,8 @@ pub(crate) fn crls_signed_by(authority: &CertificateDer<'_>, crls: &[Bytes]) -> 
 }
 
 fn is_crl_signed_by(der: &[u8], authority: &x509::ParsedCertificate) -> bool {
-    let crl = RevocationList::parse(&der.into(), &[], "revocation list");
+    let no_signers = [];
+    let crl = RevocationList::parse(&der.into(), &no_signers, "revocation list");
     crl.is_ok_and(|crl| crl.is_issued_by(authority))
 }
 

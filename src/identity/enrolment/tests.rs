@@ -31,6 +31,9 @@ use crate::{
 const FRA: usize = 0;
 const LON: usize = 1;
 
+/// The signing request of a client that needs none, or that is refused before it is read.
+const NO_CSR: &[u8] = b"";
+
 fn id(name: &str) -> NodeId {
     NodeId::new(name).unwrap()
 }
@@ -171,7 +174,7 @@ impl Fixture {
     }
 
     fn renew(&self, issuer: usize, node: &Identity, delay: Duration) -> Result<Identity, String> {
-        let chain = self.request(issuer, node.chain(), b"", wall_now() + delay)?;
+        let chain = self.request(issuer, node.chain(), NO_CSR, wall_now() + delay)?;
         Ok(node.with_chain(&chain).unwrap())
     }
 }
@@ -201,6 +204,8 @@ fn a_damaged_token_is_refused_with_its_cause_and_never_quoted() {
     let wrapped = chunks.join(&b"\r\n"[..]);
     let with_prefix = format!("PHALANX_TOKEN={line}");
     let with_suffix = format!("{line}\nnext: copy it");
+    // The offsets below are arbitrary: 16 is just after the prefix and the version, and the others
+    // lie in the payload.
     let with_gap = format!("{}{}", &line[..300], &line[310..]);
 
     for (text, cause) in [
@@ -223,7 +228,8 @@ fn a_damaged_token_is_refused_with_its_cause_and_never_quoted() {
     ] {
         let error = Token::parse(&text, "token").unwrap_err().to_string();
         assert!(error.contains(cause), "{cause}: {error}");
-        assert!(error.len() < 200, "{cause}: {error}");
+        let is_too_short_to_quote_token = error.len() < 200;
+        assert!(is_too_short_to_quote_token, "{cause}: {error}");
     }
 
     for text in [line.clone(), format!("\u{feff}  {line}\r\n\r\n")] {
@@ -231,7 +237,8 @@ fn a_damaged_token_is_refused_with_its_cause_and_never_quoted() {
     }
 
     let token: Token = line.parse().unwrap();
-    assert!(!format!("{token:?}").contains(&line[100..120]));
+    let part_of_payload = &line[100..120];
+    assert!(!format!("{token:?}").contains(part_of_payload));
     assert_eq!(display::quoted(&line[..60]), display::HIDDEN);
     assert!(!display::is_token("phalanx-token-1.txt"));
 }
@@ -251,7 +258,7 @@ fn a_token_for_one_node_enrols_one_key_at_one_issuer() {
     let enrolled_again = fixture.enrol(FRA, &token, "first").unwrap();
     assert_eq!(enrolled_again.key().secret_der(), node.key().secret_der());
 
-    let next_day = fixture.request(FRA, &token.certified_key().cert, b"", wall_now() + DAY);
+    let next_day = fixture.request(FRA, &token.certified_key().cert, NO_CSR, wall_now() + DAY);
     assert_refused(next_day, "it expired at");
 }
 
@@ -287,6 +294,7 @@ fn a_renewal_keeps_key_name_and_origin_at_any_issuer() {
     assert!(node.with_chain(&to_bytes(other.chain())).is_err());
     assert!(node.with_chain(&[]).is_err());
 
+    // Of its 30 days, a certificate has between a half and a third left when it is renewed.
     for (jitter, days_remaining) in [(0, 15), (u16::MAX, 10)] {
         let renews_at = node.renewal_time(None, jitter);
         let remaining = node.not_after().duration_since(renews_at).unwrap();
@@ -477,7 +485,7 @@ fn a_token_signed_by_an_issuer_is_refused() {
         .unwrap();
     let chain = [token, issuer.certificate().clone()];
 
-    let answer = fixture.request(LON, &chain, b"", wall_now());
+    let answer = fixture.request(LON, &chain, NO_CSR, wall_now());
     assert_refused(answer, "the root did not make it");
 }
 
@@ -651,7 +659,8 @@ mod slow {
             assert_refused(fixture.enrol(FRA, &token, "thief"), "used already");
 
             if status.success() {
-                assert!(step > 20, "only {step} steps");
+                let min_crash_points = 20;
+                assert!(step > min_crash_points, "only {step} steps");
                 return;
             }
         }
@@ -660,9 +669,12 @@ mod slow {
 
 #[test]
 fn only_an_issuer_that_has_the_grants_enrols_and_renews_with_them() {
-    // The maximum number of grants, each of the maximum length.
-    let grants: Grants = (0..32)
-        .map(|index| Grants::writes(&format!("{index:064}")).unwrap())
+    let grant_count_max = 32;
+    let grants: Grants = (0..grant_count_max)
+        .map(|index| {
+            let longest_type_name = format!("{index:064}");
+            Grants::writes(&longest_type_name).unwrap()
+        })
         .collect();
     let fixture = Fixture::with_grants(&grants);
 

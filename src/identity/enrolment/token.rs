@@ -44,6 +44,9 @@ const SUFFIX_BYTES: usize = 10;
 /// enrolment.
 const USES_MAX: u32 = 100_000;
 const DEFAULT_TOKEN_TTL: Duration = Duration::from_secs(3_600);
+const TOKEN_TTL_MIN: Duration = Duration::from_secs(1);
+/// A line has a version, a payload and a checksum.
+const FIELD_COUNT: usize = 3;
 const HEX_DIGITS_PER_BYTE: usize = 2;
 // The byte order marks with which editors begin a file.
 const UTF8_BOM: char = '\u{feff}';
@@ -231,7 +234,7 @@ impl TokenTerms {
             let remedy = "use 1 to 64 of A-Z a-z 0-9 . _ -";
             return Err(identity_error("the token's zone", reason, remedy));
         }
-        if self.lifetime < Duration::from_secs(1) {
+        if self.lifetime < TOKEN_TTL_MIN {
             let reason = "it is under a second";
             let remedy = "use a time such as 1h or 90d";
             return Err(identity_error("the token's lifetime", reason, remedy));
@@ -317,7 +320,8 @@ impl TokenInfo {
 
     fn from_certificate(uri: &str, parsed: &ParsedCertificate) -> Option<Self> {
         let attributes = &parsed.attributes;
-        let (cluster, serial) = uri.strip_prefix("spiffe://")?.split_once("/token/")?;
+        let without_scheme = uri.strip_prefix("spiffe://")?;
+        let (cluster, serial) = without_scheme.split_once("/token/")?;
         if serial != parsed.serial || cluster_name_problem(cluster).is_some() {
             return None;
         }
@@ -327,20 +331,23 @@ impl TokenInfo {
             return None;
         }
 
-        let (name, uses, issuer) = match attributes.get("group") {
-            Some(group) if !is_valid_group_name(group) => return None,
-            Some(group) => {
-                let uses: u32 = attributes.get("uses")?.parse().ok()?;
-                (group, uses, None)
+        let (name, uses, issuer) = if let Some(group) = attributes.get("group") {
+            if !is_valid_group_name(group) {
+                return None;
             }
-            None => {
-                let node = attributes.get("node")?;
-                let issuer = attributes.get("issuer")?.to_owned();
-                let uses = 1;
-                (node, uses, Some(issuer))
-            }
+
+            let uses_text = attributes.get("uses")?;
+            let uses: u32 = uses_text.parse().ok()?;
+            (group, uses, None)
+        } else {
+            let node = attributes.get("node")?;
+            let issuer = attributes.get("issuer")?.to_owned();
+            let uses = 1;
+            (node, uses, Some(issuer))
         };
-        let since_seconds = attributes.get("since")?.parse().ok()?;
+
+        let since_text = attributes.get("since")?;
+        let since_seconds = since_text.parse().ok()?;
         let since = UNIX_EPOCH.checked_add(Duration::from_secs(since_seconds))?;
         let node_or_group = NodeId::new(name).ok()?;
         let is_group = issuer.is_none(); // only a token for one node names its issuer
@@ -455,8 +462,8 @@ impl Token {
 
         // Invalid base64 passes only with a forged checksum. `decode` then refuses the empty
         // payload.
-        let payload = Zeroizing::new(URL_SAFE_NO_PAD.decode(payload).unwrap_or_default());
-        Self::decode(&payload, label)
+        let decoded = Zeroizing::new(URL_SAFE_NO_PAD.decode(payload).unwrap_or_default());
+        Self::decode(&decoded, label)
     }
 
     pub(crate) fn decode(payload: &[u8], label: &str) -> Result<Self, Error> {
@@ -573,7 +580,7 @@ fn verify_fields(text: &str) -> Result<&str, (&'static str, &'static str)> {
     let damaged = |reason| Err((reason, COPY_AGAIN_REMEDY));
 
     let (line, trailing) = text.split_once(char::is_whitespace).unwrap_or((text, ""));
-    let mut fields = line.splitn(3, '.');
+    let mut fields = line.splitn(FIELD_COUNT, '.');
     let version = fields.next();
     let payload = fields.next().unwrap_or_default();
     let stated_checksum = fields.next().unwrap_or_default();

@@ -10,13 +10,16 @@ use super::*;
 const SEQUENCE: u8 = 0x30;
 /// The content length of most blocks in these tests.
 const CONTENT_LEN: usize = 400;
+/// The maximum length of a line of base64 in PEM.
+const LINE_LEN_MAX: usize = 64;
 
 // OpenSSL's auxiliary data after a certificate, each a sequence with one field.
 const AUX_TRUSTED_USES: &[u8] = &[SEQUENCE, 4, SEQUENCE, 2, 6, 0];
 const AUX_REJECTED_USES: &[u8] = &[SEQUENCE, 4, 0xa0, 2, 6, 0];
 const AUX_ALIAS: &[u8] = &[SEQUENCE, 3, 0x0c, 1, b'x'];
 
-/// A DER sequence with `len` bytes of content, which begins as every certificate does.
+/// A DER sequence with `len` bytes of content, which begins as every certificate does. Each `seed`
+/// gives other content.
 fn der(seed: u8, len: usize) -> Vec<u8> {
     // Arbitrary primes, which make the content look random.
     const STRIDE: usize = 97;
@@ -57,7 +60,7 @@ fn count_certificates(text: impl AsRef<[u8]>) -> Result<usize, String> {
 fn encoding_round_trips() {
     proptest!(|(bytes in proptest::collection::vec(any::<u8>(), 0..200))| {
         let text = encode("PRIVATE KEY", &bytes);
-        prop_assert!(text.lines().all(|line| line.len() <= 64));
+        prop_assert!(text.lines().all(|line| line.len() <= LINE_LEN_MAX));
 
         let decoded = private_key(text.as_bytes(), "x").unwrap();
         prop_assert_eq!(decoded.secret_der(), &bytes[..]);
@@ -203,7 +206,8 @@ fn a_truncated_file_is_refused_or_has_lost_nothing() {
 
     for from in 0..lines.len() {
         for to in from + 1..=lines.len() {
-            let remaining = [&lines[..from], &lines[to..]].concat().join("\n") + "\n";
+            let remaining_lines = [&lines[..from], &lines[to..]].concat();
+            let remaining = remaining_lines.join("\n") + "\n";
             let Ok(ders) = certificates(remaining.as_bytes(), "x") else {
                 continue;
             };
@@ -233,15 +237,19 @@ fn an_unreadable_block_is_refused_with_its_line() {
     let pem1 = pem_block("CERTIFICATE", 1);
     let second_block_line = pem1.lines().count() + 1;
     let pem2 = pem_block("CERTIFICATE", 2);
-    let body = pem2.lines().nth(3).unwrap();
+    let body_line_offset = 3;
+    let body = pem2.lines().nth(body_line_offset).unwrap();
+    let body_with_asterisk = format!("{}*{}", &body[..9], &body[10..]);
     let trusted = |aux: &[u8]| encode("TRUSTED CERTIFICATE", &[&der(2, CONTENT_LEN), aux].concat());
     let (_, without_begin_line) = pem2.split_once('\n').unwrap();
     let end_line_offset = without_begin_line.lines().count() - 1;
 
+    // Each case has the damaged second block, the offset of the reported line in it, and a part of
+    // the error.
     for (damaged, line_offset, expected) in [
         (
-            pem2.replace(body, &format!("{}*{}", &body[..9], &body[10..])),
-            3,
+            pem2.replace(body, &body_with_asterisk),
+            body_line_offset,
             "not base64",
         ),
         (pem2.replace(body, &body[1..]), 0, "missing"),
