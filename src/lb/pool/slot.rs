@@ -96,11 +96,11 @@ impl Slot {
     ///
     /// A drain closes the slot and then reads the count. This method increments the count and then
     /// reads whether the slot is open. So at least one of them sees the other's write.
-    pub(super) fn enter(self: &Arc<Self>, key: Option<u64>) -> Option<Picked> {
+    pub(super) fn enter(self: &Arc<Self>, key_hash: Option<u64>) -> Option<Picked> {
         self.counter.open.fetch_add(1, SeqCst);
         let picked = Picked {
             slot: Arc::clone(self),
-            key: key.and_then(NonZero::new),
+            key: key_hash.and_then(NonZero::new),
         };
 
         // If the slot is closed, dropping `picked` undoes the count.

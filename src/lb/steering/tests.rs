@@ -677,24 +677,24 @@ impl BackendModel {
 fn assert_floor_holds(node: &Node, models: [BackendModel; 5], was_excluded: [bool; 5]) {
     let ready = node.ready();
 
-    let mut allowed = 0;
-    let mut working = 0;
-    let mut has_lost_working = false;
+    let mut allowed_count = 0;
+    let mut working_count = 0;
+    let mut has_excluded_working_backend = false;
     let mut ready_for_fleet = String::new();
     for (index, name) in NAMES.into_iter().enumerate() {
         let model = models[index];
         let is_excluded = node.is_excluded_by_order(name);
 
         if !is_excluded {
-            allowed += 1;
+            allowed_count += 1;
         }
         if !is_excluded && !model.is_failing {
-            working += 1;
+            working_count += 1;
         }
 
         let is_newly_excluded = is_excluded && !was_excluded[index];
         if is_newly_excluded && !model.is_failing {
-            has_lost_working = true;
+            has_excluded_working_backend = true;
         }
         if !model.has_order() && !model.is_failing {
             ready_for_fleet.push(name);
@@ -707,11 +707,11 @@ fn assert_floor_holds(node: &Node, models: [BackendModel; 5], was_excluded: [boo
     }
 
     assert!(
-        !has_lost_working || working >= FLOOR,
+        !has_excluded_working_backend || working_count >= FLOOR,
         "an order has crossed the floor: {ready}"
     );
     assert!(
-        ready.len() >= allowed.min(FLOOR),
+        ready.len() >= allowed_count.min(FLOOR),
         "health has crossed the floor: {ready}"
     );
     assert_eq!(node.pool_sizes()["web"], (NAMES.len(), ready.len()));
