@@ -109,13 +109,24 @@ impl Backend {
     /// Puts the backend into exactly these pools. A repeated name counts once.
     pub fn set_pools(&mut self, pools: impl IntoIterator<Item = impl Into<String>>) {
         let mut seen = BTreeSet::<String>::new();
-        let mut unique_pools = pools
-            .into_iter()
-            .map(Into::into)
-            .filter(|pool: &String| seen.insert(pool.clone()));
+        let mut first_pool = None;
+        let mut other_pools = Vec::new();
+        for pool in pools {
+            let name: String = pool.into();
+            let is_new = seen.insert(name.clone());
+            if !is_new {
+                continue;
+            }
 
-        self.pool = unique_pools.next();
-        self.other_pools = unique_pools.collect();
+            if first_pool.is_none() {
+                first_pool = Some(name);
+            } else {
+                other_pools.push(name);
+            }
+        }
+
+        self.pool = first_pool;
+        self.other_pools = other_pools;
     }
 
     /// The entry as a server of each of its pools; none if it has no address.
@@ -125,6 +136,7 @@ impl Backend {
             return Vec::new();
         };
 
+        // An address that is not a socket address begins with a host name.
         let address = raw_address.parse().ok();
         let host = if address.is_none() {
             raw_address.rsplit_once(':').map(|(host, _)| host)
@@ -247,8 +259,8 @@ impl Backend {
     }
 }
 
-/// Whether a string is a host and port. Addresses end up in other programs' files, so spaces and
-/// quotes must not pass.
+/// Whether a string is a host and port. Addresses end up in the balancers' configuration files, so
+/// spaces and quotes must not pass.
 fn is_address(text: &str) -> bool {
     if let Ok(address) = text.parse::<SocketAddr>() {
         return address.port() > 0;

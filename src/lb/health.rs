@@ -172,11 +172,17 @@ impl Health {
     /// The result of an active check that was made just now.
     #[must_use]
     pub fn new(status: HealthStatus, reason: impl Into<String>) -> Self {
+        let (consecutive_successes, consecutive_failures) = match status {
+            HealthStatus::Healthy => (1, 0),
+            HealthStatus::Unhealthy => (0, 1),
+            HealthStatus::Unknown => (0, 0),
+        };
+
         Self {
             status,
             check: CheckKind::Active,
-            consecutive_successes: u32::from(status == HealthStatus::Healthy),
-            consecutive_failures: u32::from(status == HealthStatus::Unhealthy),
+            consecutive_successes,
+            consecutive_failures,
             last_check: clock::wall_now(),
             reason: reason.into(),
             pool: None,
@@ -366,7 +372,8 @@ impl HealthRules {
         match self.rule {
             HealthRule::AtLeast(min) => validate::count("the rule AtLeast", min)?,
             HealthRule::Fraction(share) => validate::share("the rule Fraction", share)?,
-            _ => {}
+            HealthRule::Any | HealthRule::Majority | HealthRule::Latest | HealthRule::Custom(_) => {
+            }
         }
 
         validate::share("unhealthy-max", self.unhealthy_max)?;
@@ -472,11 +479,11 @@ impl HealthTable {
         let threads = Arc::clone(cluster.driver().threads());
         let assignments = Arc::new(Subscribers::new(threads));
         let subscribers = Arc::clone(&assignments);
-        let sink = Box::new(move |targets: Vec<_>| {
+        let publish_assignments = Box::new(move |targets: Vec<_>| {
             subscribers.publish(NewAssignments(targets.into()));
         });
 
-        let logic = HealthLogic::new(rules, cluster.node_id(), sink);
+        let logic = HealthLogic::new(rules, cluster.node_id(), publish_assignments);
         let evaluator = Arc::clone(logic.evaluator());
         let make_handle = |table| {
             let inner = Inner {
@@ -677,11 +684,12 @@ impl HealthTable {
     /// # }
     /// ```
     pub fn on_turn(&self, callback: impl Fn(&str) + Send + Sync + 'static) -> Subscription {
-        self.0.assignments.subscribe(Box::new(move |assignments| {
-            for target in &*assignments.0 {
+        let call_for_each_target = move |NewAssignments(targets): &NewAssignments| {
+            for target in targets.iter() {
                 callback(target);
             }
-        }))
+        };
+        self.0.assignments.subscribe(Box::new(call_for_each_target))
     }
 
     /// Calls `callback` with every change of a verdict or its reports, in order, on a dedicated
@@ -706,7 +714,8 @@ impl HealthTable {
     }
 
     pub(super) fn assignments(&self) -> SubscriberStream<NewAssignments> {
-        self.0.assignments.stream(|_| true)
+        let accept_all = |_: &NewAssignments| true;
+        self.0.assignments.stream(accept_all)
     }
 
     pub(super) fn evaluator(&self) -> &Arc<HealthEvaluator> {

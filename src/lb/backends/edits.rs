@@ -1,16 +1,18 @@
 //! Edits single fields of many entries in one step, and bounds the size of the list.
 
+use std::collections::BTreeMap;
+
 use super::listing::{EntryField, Listing};
 use super::{Backend, Backends, TYPE, fields::PriorEntry};
 use crate::driver::RecordEditor;
 use crate::lb::{drain::TARGET_LEN_MAX, list::SharedList, validate};
 use crate::{Error, Options, SyncableState, util::small_map::SmallMap};
 
-/// The maximum number of entries that commands and sources list: twice the size at which the
-/// agent's cost is measured.
+/// The maximum number of entries that commands and sources may add to the list. The agent's cost is
+/// measured at half this size.
 pub(crate) const BACKENDS_MAX: usize = 20_000;
-/// The maximum number of pools that commands and sources list. A node's record of its pools then
-/// still fits one value.
+/// The maximum number of pools that commands and sources may add to the list. A node's record of
+/// its pools then still fits one value.
 pub(crate) const POOLS_MAX: usize = 2_000;
 
 /// A change of one entry. A missing entry is the default.
@@ -50,10 +52,8 @@ impl Backends {
 
     /// An entry with its bookkeeping; the default if it is not listed.
     pub(crate) fn listing(&self, name: &str) -> Listing {
-        self.0
-            .with_state(|list| list.prior_state(name))
-            .merged
-            .listing
+        let prior = self.0.with_state(|list| list.prior_state(name));
+        prior.merged.listing
     }
 
     /// Whether an entry's weight was written as part of the whole entry. Earlier releases write an
@@ -94,16 +94,7 @@ impl Backends {
 
         let sizes = self.0.with_state(|list| {
             let pools = &list.index.pools;
-            let mut pool_growth = 0_isize;
-            for (pool, growth) in &growth_by_pool {
-                let old_size = pools.get(*pool).copied().unwrap_or(0);
-                let new_size = old_size.saturating_add_signed(*growth);
-                if old_size == 0 && new_size > 0 {
-                    pool_growth += 1;
-                } else if old_size > 0 && new_size == 0 {
-                    pool_growth -= 1;
-                }
-            }
+            let pool_growth = pool_count_growth(pools, &growth_by_pool);
 
             let backends = list.index.backends;
             [
@@ -112,8 +103,10 @@ impl Backends {
             ]
         });
 
-        for (label, size, growth, max) in sizes {
-            let size = size.saturating_add_signed(growth);
+        for (label, old_size, growth, max) in sizes {
+            // A list that is already beyond a limit may still be edited, as long as it does not
+            // grow.
+            let size = old_size.saturating_add_signed(growth);
             if growth > 0 && size > max {
                 return Err(format!(
                     "the list would have {size} {label}, and its limit is {max}; nothing was changed: remove some, or split the cluster"
@@ -141,8 +134,8 @@ impl Backends {
                 .collect()
         });
 
-        let Some(result) = driver.edit_records(|editor| self.write_records(editor, writes, priors))
-        else {
+        let result = driver.edit_records(|editor| self.write_records(editor, writes, priors));
+        let Some(result) = result else {
             return Err(Error::NotRunning);
         };
         let records = result?;
@@ -192,17 +185,37 @@ impl Backends {
 
             // With the next version, a concurrent write of an earlier release wins, and so is
             // seen and merged.
-            let version = last_write
-                .filter(|record| !record.deleted)
-                .map(|record| record.version.saturating_add(1));
+            let live_record = last_write.filter(|record| !record.deleted);
+            let version = live_record.map(|record| record.version.saturating_add(1));
 
             // If the write is refused, retry with the record's own options. These are urgent, and
             // a backlog refuses no urgent record.
             let mut put = |options| editor.write(&TYPE, name, value.clone(), version, options);
-            let record = put(Options { urgent, ..options }).or_else(|_| put(options))?;
+            let record = match put(Options { urgent, ..options }) {
+                Ok(record) => record,
+                Err(_) => put(options)?,
+            };
             records.push(record);
         }
 
         Ok(records)
     }
+}
+
+/// The change in the number of pools. A pool exists while it has a backend.
+fn pool_count_growth(
+    size_by_pool: &BTreeMap<String, usize>,
+    growth_by_pool: &SmallMap<&str, isize>,
+) -> isize {
+    let mut count_growth = 0;
+    for (pool, growth) in growth_by_pool {
+        let old_size = size_by_pool.get(*pool).copied().unwrap_or(0);
+        let new_size = old_size.saturating_add_signed(*growth);
+        if old_size == 0 && new_size > 0 {
+            count_growth += 1;
+        } else if old_size > 0 && new_size == 0 {
+            count_growth -= 1;
+        }
+    }
+    count_growth
 }

@@ -280,8 +280,10 @@ impl PriorEntry {
             .iter()
             .any(|field| previous.is_edited(*field));
 
-        // The new version must be above those of the edits that the peers have kept.
-        new.base = new.base.saturating_add(2);
+        // The peers give the edits that they keep the version after the record's. The new version
+        // must be above that.
+        let kept_edits_version = new.base.saturating_add(1);
+        new.base = kept_edits_version.saturating_add(1);
 
         drops_unknown_fields || replaces_edit
     }
@@ -293,7 +295,8 @@ impl PriorEntry {
             // A missing `replaced` represents default values, so those need no allocation.
             let was_set = field.differs(old, &Listing::default());
             if was_set || self.replaced.is_some() {
-                field.copy(old, self.replaced.get_or_insert_default());
+                let replaced = self.replaced.get_or_insert_default();
+                field.copy(old, replaced);
             }
         }
 
@@ -313,8 +316,10 @@ impl PriorEntry {
 
         let had_override = self.merged.listing.operator_weight.is_some();
         let ends_override = had_override && new.listing.operator_weight.is_none();
-        if ends_override && new.listing.owner.is_manual() && written.entry.weight.is_none() {
-            new.set_field(EntryField::Weight, &written, new.base); // as `weight default` does
+        let is_weight_unset = new.listing.owner.is_manual() && written.entry.weight.is_none();
+        if ends_override && is_weight_unset {
+            // The command `weight default` also unsets the weight of an entry that no source owns.
+            new.set_field(EntryField::Weight, &written, new.base);
         }
 
         // A node that has seen only this record must prefer the repair.
@@ -336,7 +341,10 @@ impl PriorEntry {
         if new.entry.labels.is_empty() {
             EntryField::Labels.copy(previous, &mut new);
         }
-        if new.entry.other_pools.is_empty() && new.entry.pool == previous.entry.pool {
+
+        // An earlier release knows only the first pool. If that is unchanged, the others remain.
+        let keeps_first_pool = new.entry.pool == previous.entry.pool;
+        if new.entry.other_pools.is_empty() && keeps_first_pool {
             EntryField::Pool.copy(previous, &mut new);
         }
 
@@ -344,7 +352,9 @@ impl PriorEntry {
             // An earlier release has one weight. It ends the operator's by writing the declared
             // one, or none.
             let weight = written.entry.weight;
-            let is_override = weight == previous.operator_weight || weight != previous.entry.weight;
+            let keeps_operator_weight = weight == previous.operator_weight;
+            let is_declared_weight = weight == previous.entry.weight;
+            let is_override = keeps_operator_weight || !is_declared_weight;
             new.operator_weight = if is_override { weight } else { None };
             new.entry.weight = previous.entry.weight;
         }
@@ -371,6 +381,7 @@ impl PriorEntry {
             }
 
             let was_unseen_by_writer = match field {
+                // An earlier release drops this field. It stays as long as the backend is disabled.
                 EntryField::BelowFloor => new.listing.is_disabled(),
                 _ => !is_one_command && self.is_reverted(field, &new.listing),
             };

@@ -29,7 +29,8 @@ impl EntryOwner {
     }
 }
 
-/// The person or tool that has given an order, and the time in milliseconds since 1970.
+/// The person or tool that has disabled a backend or set its weight, and the time in milliseconds
+/// since 1970.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Author {
     pub(crate) who: String,
@@ -37,7 +38,7 @@ pub(crate) struct Author {
 }
 
 impl Author {
-    /// The time of the order. A value that is out of range counts as 1970.
+    /// The time of the command. A value that is out of range counts as 1970.
     #[cfg_attr(
         not(all(feature = "control", unix)),
         expect(dead_code, reason = "only the control socket shows authors")

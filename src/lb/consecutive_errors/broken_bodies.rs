@@ -80,9 +80,10 @@ impl ConsecutiveErrors {
         };
         bodies.open_since.get_or_insert(started_at);
 
-        // Trial requests whose bodies nobody reads neither break nor succeed.
-        let is_expired = self.is_failing() && bodies.counted_at.elapsed() >= SUCCESS_AGE_MAX;
-        is_expired || bodies.has_long_lived_response()
+        // A failing backend gets single requests as a test. If nobody reads their bodies, they
+        // neither break nor succeed, so the wait has a limit.
+        let is_wait_over = self.is_failing() && bodies.counted_at.elapsed() >= SUCCESS_AGE_MAX;
+        is_wait_over || bodies.has_long_lived_response()
     }
 
     /// Handles an error before a body, after which a good head is a success again.
@@ -105,7 +106,11 @@ impl ConsecutiveErrors {
         let Some(bodies) = &mut errors.current else {
             return false;
         };
-        bodies.open_since.take_if(|since| *since == started_at);
+
+        // If this is the open response that is being watched, it can no longer become a success.
+        if bodies.open_since == Some(started_at) {
+            bodies.open_since = None;
+        }
 
         let age_with_margin = bodies.min_age * DROPPED_AGE_FACTOR + DROPPED_SUCCESS_AGE_MIN;
         let required_age = age_with_margin.min(bodies.success_age());
@@ -115,8 +120,8 @@ impl ConsecutiveErrors {
         began_after_break && started_at.elapsed() >= required_age
     }
 
-    /// Handles an error in a body, given the backend's errors when the head arrived. Returns
-    /// whether it is a further error, which the caller must count.
+    /// Handles an error in a body. `errors_before` is the backend's error count when the head
+    /// arrived. Returns whether this is a further error, which the caller must count.
     pub(in crate::lb) fn on_broken_body(&self, started_at: Instant, errors_before: u32) -> bool {
         let now = clock::monotonic();
         let age = now.saturating_duration_since(started_at);
@@ -124,7 +129,8 @@ impl ConsecutiveErrors {
 
         let mut errors = lock(&self.details.body_errors);
         let recovered_break_at = errors.recovered_break_at;
-        if recovered_break_at.is_some_and(|time| started_at < time) {
+        let began_before_recovered_break = recovered_break_at.is_some_and(|time| started_at < time);
+        if began_before_recovered_break {
             return false;
         }
 
@@ -143,7 +149,11 @@ impl ConsecutiveErrors {
         };
 
         bodies.min_age = bodies.min_age.min(age);
-        bodies.open_since.take_if(|since| *since <= started_at);
+
+        // An open response is no evidence any more if it is this one, or an older one.
+        if bodies.open_since.is_some_and(|since| since <= started_at) {
+            bodies.open_since = None;
+        }
 
         let has_same_cause = has_errors_since_head && now < bodies.counted_at + SAME_CAUSE_INTERVAL;
         if has_same_cause {

@@ -7,14 +7,15 @@ use super::{
     CustomRule, Health, HealthRule, HealthRules, HealthStatus, HealthView, Opinion,
     has_unhealthy_verdict,
 };
-use crate::StateType;
 use crate::lb::live_nodes::{LiveNode, LiveNodes};
 use crate::lb::observations::ViewRule;
 use crate::lb::registers::{NodeReports, Register};
 use crate::util::compact_sort::ColdSort as _;
 use crate::util::sync::{AfterUnlock, call_user_code};
+use crate::{NodeId, StateType};
 
-/// The health rules, with the counts needed for failing open.
+/// The health rules, with the counts needed for failing open: if too many targets are unhealthy,
+/// all are reported as healthy.
 #[derive(Default)]
 pub(crate) struct HealthEvaluator {
     pub(super) rules: HealthRules,
@@ -100,8 +101,8 @@ impl HealthEvaluator {
             .cloned()
             .collect();
 
-        // The latest report comes first. The node id breaks ties.
-        substitutes.cold_sort_by(|a, b| (b.version, &b.node).cmp(&(a.version, &a.node)));
+        // The latest report comes first.
+        substitutes.cold_sort_by(|a, b| recency(b).cmp(&recency(a)));
 
         let missing_checkers = if known_opinions.is_empty() {
             substitutes.len()
@@ -169,7 +170,6 @@ impl HealthEvaluator {
     ///
     /// Marking a report as outdated gives it a new version, so versions cannot show that it is the
     /// older one.
-    /// older one.
     fn drop_overruled_returned(&self, opinions: &mut OpinionGroups) {
         if opinions.returned.is_empty() {
             return;
@@ -219,14 +219,16 @@ impl HealthEvaluator {
 
 /// The verdict of [`HealthRule::Latest`], and its reason.
 fn latest_verdict(opinions: &[&Opinion]) -> (HealthStatus, String) {
-    // The node id breaks ties between equal versions.
-    let latest = opinions
-        .iter()
-        .max_by_key(|opinion| (opinion.version, &opinion.node));
+    let latest = opinions.iter().max_by_key(|opinion| recency(opinion));
     match latest {
         Some(latest) => (latest.health.status, format!("{} spoke last", latest.node)),
         None => (HealthStatus::Unknown, String::new()),
     }
+}
+
+/// Orders reports from the earliest to the latest. The node id breaks ties between equal versions.
+fn recency(opinion: &Opinion) -> (u64, &NodeId) {
+    (opinion.version, &opinion.node)
 }
 
 /// Calls the application's rule. A panic makes the verdict `Unknown`.
@@ -298,7 +300,8 @@ pub(super) fn is_up_to_date(report: &Register<Health>, peer: &LiveNode) -> bool 
     report.is_current(peer) && !report.value.is_outdated
 }
 
-/// Whether a past report may replace a checker that is missing.
+/// Whether a past report may replace a checker that is missing. A report is past if its node has
+/// gone, has been away, or has restarted since.
 fn can_substitute(register: &Register<Health>, peer: &LiveNode) -> bool {
     // A node that has not checked again may be the only one that has the target.
     if peer.may_be_alive() && register.is_from_current_epoch(peer) {
@@ -380,8 +383,12 @@ impl ViewRule for HealthEvaluator {
                 .share_checks(opinion.zone.as_deref(), live.local_zone())
         };
         let mut deciding = self.deciding_opinions(&current, &past, is_local);
+
+        // If no node that shares this node's checks knows the status, the reports of all zones
+        // decide.
         if !deciding.iter().any(has_known_status) {
-            deciding = self.deciding_opinions(&current, &past, |_| true);
+            let is_in_any_zone = |_: &&Opinion| true;
+            deciding = self.deciding_opinions(&current, &past, is_in_any_zone);
         }
 
         let mut opinions = current;

@@ -9,9 +9,10 @@ use crate::driver::core_clock;
 use crate::lb::checks::{BackendCheck, CheckPlan, ProbeFuture, run_checks};
 use crate::lb::{Backend, Fleet, Health, HealthStatus, fleet::Names, steering::pools_of};
 
-/// The numbers of consecutive checks that mark a backend up, and down. The agent has the same
-/// defaults, and so has HAProxy.
+/// The number of consecutive checks that mark a backend up. The agent has the same default, and so
+/// has HAProxy.
 const RISE: u32 = 2;
+/// The number of consecutive checks that mark a backend down, as in the agent and in HAProxy.
 const FALL: u32 = 3;
 /// The maximum number of concurrent checks of one pool. More could use up a process's 1,024 file
 /// descriptors, and fail for that reason.
@@ -103,7 +104,8 @@ impl PoolChecks {
         let result = (self.probe)(address).await;
         let mut health = result.health;
 
-        // The addresses of an in-memory cluster are not real, so no connection is tried.
+        // If the error does not show whether the backend is reachable, a plain connection does. The
+        // addresses of an in-memory cluster, whose clock is paused, are not real.
         let has_real_addresses = || core_clock::paused_runtime().is_none();
         if result.is_cause_unknown && has_real_addresses() {
             let connection = TcpStream::connect(address).await;
@@ -138,11 +140,16 @@ impl ProbeResult {
     }
 }
 
+/// The first specific kind of I/O error among the causes. Only a boxed error and an I/O error can
+/// be inspected.
 fn io_kind_in(error: &dyn Any) -> Option<io::ErrorKind> {
-    let error: &dyn Error = match error.downcast_ref::<Box<dyn Error + Send + Sync>>() {
-        Some(boxed) => &**boxed,
-        None => error.downcast_ref::<io::Error>()?,
+    let boxed_error = error.downcast_ref::<Box<dyn Error + Send + Sync>>();
+    let error: &dyn Error = if let Some(boxed_error) = boxed_error {
+        &**boxed_error
+    } else {
+        error.downcast_ref::<io::Error>()?
     };
+
     io_kinds(error).find(|kind| *kind != io::ErrorKind::Other)
 }
 

@@ -1,5 +1,5 @@
-//! The cached clients of one backend. Its slots own them, so they are dropped with the last request
-//! after a drain or a removal.
+//! The cached clients of one backend. The backend's [slots](super::slot) own them, so they are
+//! dropped with the last request after a drain or a removal.
 
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
@@ -75,9 +75,11 @@ impl ClientCache {
 
     /// Counts a request that cannot be repeated. Returns whether it should have a new connection.
     pub(super) fn take_new_connection_request(&self) -> bool {
-        self.new_connection_requests
-            .fetch_update(Relaxed, Relaxed, |remaining| remaining.checked_sub(1))
-            .is_ok()
+        let decrement = |remaining: u32| remaining.checked_sub(1);
+        let update = self
+            .new_connection_requests
+            .fetch_update(Relaxed, Relaxed, decrement);
+        update.is_ok()
     }
 
     fn set(&self, id: u64, client: Option<&Arc<dyn Any + Send + Sync>>) {

@@ -6,13 +6,18 @@ use std::{error::Error, io, iter};
 pub(super) fn causes<'a>(
     error: &'a (dyn Error + 'static),
 ) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
-    iter::successors(Some(error), |error| {
-        match error.downcast_ref::<io::Error>() {
-            // The `source` of an I/O error skips the error that it wraps.
-            Some(error) => error.get_ref().map(|wrapped| wrapped as _),
-            None => (*error).source(),
-        }
-    })
+    iter::successors(Some(error), |error| wrapped_error(*error))
+}
+
+/// The error that `error` wraps directly.
+fn wrapped_error<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a (dyn Error + 'static)> {
+    let Some(io_error) = error.downcast_ref::<io::Error>() else {
+        return error.source();
+    };
+
+    // The `source` of an I/O error skips the error that it wraps.
+    let wrapped = io_error.get_ref()?;
+    Some(wrapped)
 }
 
 /// The kinds of the I/O errors among the causes.

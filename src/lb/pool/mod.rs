@@ -180,7 +180,8 @@ impl Pool {
     /// # Errors
     /// [`NoBackend`], immediately, if no backend is ready.
     pub fn pick(&self) -> Result<Picked, NoBackend> {
-        self.backend_set.pick(self.scope, None, &|_| true)
+        let key_hash = None;
+        self.backend_set.pick(self.scope, key_hash, &accept_any)
     }
 
     /// Like [`pick`](Self::pick), but chooses by a key and not by load. This suits caches and
@@ -198,7 +199,8 @@ impl Pool {
     /// [`NoBackend`], immediately, if no backend is ready.
     pub fn pick_by(&self, key: impl AsRef<[u8]>) -> Result<Picked, NoBackend> {
         let key_hash = owner_hash(key.as_ref());
-        self.backend_set.pick(self.scope, Some(key_hash), &|_| true)
+        self.backend_set
+            .pick(self.scope, Some(key_hash), &accept_any)
     }
 
     /// Whether the pool has a ready backend, not counting failing ones that only the floor keeps in
@@ -226,7 +228,8 @@ impl Pool {
     /// ```
     pub fn pick_where(&self, accept: impl Fn(&str, &Backend) -> bool) -> Result<Picked, NoBackend> {
         let accept_slot = |slot: &Slot| accept(slot.name(), slot.upstream.entry());
-        self.backend_set.pick(self.scope, None, &accept_slot)
+        let key_hash = None;
+        self.backend_set.pick(self.scope, key_hash, &accept_slot)
     }
 
     /// Returns a future that runs `check` for each backend at every `interval`, until it is
@@ -274,6 +277,12 @@ impl Pool {
         let pool = Arc::clone(self.backend_set.name());
         checks::run(self.fleet.clone(), pool, interval, probe)
     }
+}
+
+/// The filter of a pick that may choose any backend.
+#[inline]
+const fn accept_any(_: &Slot) -> bool {
+    true
 }
 
 impl fmt::Debug for Pool {

@@ -29,11 +29,13 @@ pub(in crate::lb) type EndReporter = dyn Fn(&TargetCounter, RequestEnd) + Send +
 pub(super) struct Slot {
     pub(super) counter: Arc<TargetCounter>,
     is_open: AtomicBool,
-    /// Whether the backend fails its checks, and only the floor keeps it in use.
+    /// Whether the backend fails its checks, and is in use only because the pool would otherwise
+    /// fall below its floor, the minimum that must stay in use.
     pub(super) is_kept_by_floor: bool,
     pub(super) pool_successes: Arc<ConsecutiveSuccesses>,
     pub(super) weight: u64,
-    /// The hash of the backend's name, which determines its points on the rings of keys.
+    /// The hash of the backend's name, from which `keyed` derives the backend's points on its
+    /// consistent-hashing rings.
     pub(super) hash: u64,
     pub(super) upstream: Upstream,
     /// Becomes true when an order takes the backend out of the pool. The channel outlives the slot.
@@ -103,8 +105,11 @@ impl Slot {
             key: key_hash.and_then(NonZero::new),
         };
 
-        // If the slot is closed, dropping `picked` undoes the count.
-        self.is_open.load(SeqCst).then_some(picked)
+        if !self.is_open.load(SeqCst) {
+            drop(picked); // undoes the count
+            return None;
+        }
+        Some(picked)
     }
 }
 
@@ -157,7 +162,8 @@ impl Picked {
         let is_excluded = self.slot.is_excluded_by_order.clone();
         async move {
             // The wait cannot fail, since this future owns a sender.
-            let _ = is_excluded.subscribe().wait_for(|value| *value).await;
+            let mut receiver = is_excluded.subscribe();
+            let _ = receiver.wait_for(|is_excluded| *is_excluded).await;
         }
     }
 
@@ -216,11 +222,17 @@ impl Picked {
         if !errors.is_failing() {
             self.slot.pool_successes.reset();
         } else if self.slot.pool_successes.has_enough() {
+            // The pool's other requests succeed, so the error is the backend's own.
             errors.on_attributed_error(origin);
         }
 
         let reaches_limit = errors.on_error(origin);
-        if reaches_limit && errors.take_warning() {
+        if !reaches_limit {
+            return;
+        }
+
+        let should_warn = errors.take_warning();
+        if should_warn {
             tracing::warn!(
                 backend = self.name(),
                 error = %OneLine(&error),
@@ -252,6 +264,7 @@ impl Drop for Picked {
     fn drop(&mut self) {
         let slot = &self.slot;
         let was_last = slot.counter.open.fetch_sub(1, SeqCst) == 1;
+        // The last request of a closed slot may be the one that a drain or a removal waits for.
         if was_last && !slot.is_open.load(SeqCst) {
             (slot.reporter)(&slot.counter, RequestEnd::Last);
         }

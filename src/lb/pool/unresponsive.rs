@@ -42,15 +42,20 @@ impl AnswerCount {
     /// Handles a request that was dropped without an answer. Returns whether that counts against
     /// the backend.
     pub(super) fn on_dropped(&self, start: RequestStart) -> bool {
-        if self.answers.load(Relaxed) != start.answers {
+        let has_answered_since = self.answers.load(Relaxed) != start.answers;
+        if has_answered_since {
             return false;
         }
 
-        // Forget the stored request if an answer has followed it, or if this one is earlier.
+        // Keep the stored request, unless an answer has followed it or this one is earlier.
         let mut first_dropped = lock(&self.first_dropped);
-        first_dropped.take_if(|first| first.answers != start.answers || first.time > start.time);
+        let earliest = match *first_dropped {
+            Some(stored) if stored.answers == start.answers && stored.time <= start.time => stored,
+            _ => start,
+        };
+        *first_dropped = Some(earliest);
 
-        let silent_since = first_dropped.get_or_insert(start).time;
+        let silent_since = earliest.time;
         clock::monotonic().saturating_duration_since(silent_since) >= UNRESPONSIVE_TIMEOUT
     }
 }

@@ -1,4 +1,4 @@
-//! The description of a backend that a pool hands to the application.
+//! The description of a backend that a pool passes to the application.
 
 use std::{fmt, net::SocketAddr, sync::Arc};
 

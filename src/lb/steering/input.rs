@@ -19,7 +19,7 @@ pub(crate) enum SteeringInput {
     /// place of `Health`.
     PoolCheck(String, Option<HealthResults>),
     Circuit(HealthResults),
-    /// An address outside the networks, if the backend's host name resolves to no other.
+    /// An address outside `backend-networks`, if the backend's host name resolves to no other.
     Resolved(Option<SocketAddr>),
     /// The pools in which a balancer of this node does not use the backend, although no order
     /// excludes it.
@@ -36,7 +36,8 @@ pub(crate) struct HealthResults {
 }
 
 impl HealthResults {
-    /// The evidence of these results. A backend that `is_new` fails in every respect.
+    /// The evidence of these results. A backend that `is_new` has not passed its first check yet,
+    /// and fails in every respect.
     pub(super) fn evidence(self, is_new: bool) -> Evidence {
         let fails_here = self.own == HealthStatus::Unhealthy;
         Evidence {
@@ -84,9 +85,12 @@ impl SteeringInput {
     }
 
     pub(crate) fn from_circuit(view: Option<&CircuitView>, local_node: &NodeId) -> Self {
-        let Some(view) = view.filter(|view| !view.allows_requests_from(local_node)) else {
+        let Some(view) = view else {
             return Self::Circuit(HealthResults::default());
         };
+        if view.allows_requests_from(local_node) {
+            return Self::Circuit(HealthResults::default());
+        }
 
         let is_own_breaker_open = view.opinions.iter().any(|opinion| {
             opinion.node == *local_node && opinion.breaker.state != CircuitState::Closed
@@ -111,9 +115,11 @@ impl SteeringInput {
 
         let orders = &view.orders;
         let below_floor = orders.iter().any(|order| order.drain.below_floor);
-        let given_at = orders.iter().map(|order| order.given_at).min();
+        let Some(given_at) = orders.iter().map(|order| order.given_at).min() else {
+            return Self::Drain(None);
+        };
 
-        Self::Drain(given_at.map(|given_at| DrainOrder {
+        Self::Drain(Some(DrainOrder {
             given_at,
             below_floor,
         }))

@@ -1,5 +1,5 @@
 //! The result of steering: whether this node uses a backend, why it deviates from the fleet, and
-//! what an order would leave of a pool.
+//! what an order (a drain, a disabled entry or a weight of 0) would leave of a pool.
 
 use std::collections::BTreeMap;
 use std::{fmt, sync::Arc};
@@ -49,7 +49,7 @@ impl fmt::Display for HoldCause {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Hold {
-    /// The cause, for programs.
+    /// The cause, for applications.
     pub cause: HoldCause,
     /// The explanation, for people.
     pub why: String,
@@ -193,7 +193,8 @@ impl Steering {
         let fails_for_fleet = health.evidence(counts_as_new).fails_for_fleet
             || backend.circuit_evidence().fails_for_fleet;
         let is_excluded = is_down || is_broken || backend.applied.excludes();
-        let keeping_pool = (fails_for_fleet && !is_excluded).then_some(deciding_pool);
+        let is_kept_despite_failing = fails_for_fleet && !is_excluded;
+        let keeping_pool = is_kept_despite_failing.then_some(deciding_pool);
         let hold = self.hold(backend, &desired, keeping_pool);
         let drain_hold = self.drain_hold(backend, &desired, hold.as_ref());
 
@@ -208,12 +209,16 @@ impl Steering {
             excluding_pools.into_iter().map(Into::into).collect()
         };
 
+        // Until the pools are known, a desired order counts as if it were applied.
         let is_undecided = self.is_undecided();
+        let is_drained = backend.applied.is_drained || (is_undecided && desired.is_drained);
+        let is_disabled = backend.applied.is_disabled() || (is_undecided && desired.is_disabled());
+
         let has_open_circuit = backend.circuit != HealthResults::default();
         SteeringDecision {
             entry: backend.applied.entry.clone(),
-            is_drained: backend.applied.is_drained || (is_undecided && desired.is_drained),
-            is_disabled: backend.applied.is_disabled() || (is_undecided && desired.is_disabled()),
+            is_drained,
+            is_disabled,
             is_down,
             is_broken,
             is_broken_here: backend.circuit.own == HealthStatus::Unhealthy,
@@ -257,17 +262,21 @@ impl Steering {
             return None;
         }
 
-        match hold {
-            Some(hold) if !self.is_undecided() => Some(hold.why.clone()),
-            _ => Some("the node has not synced yet".into()),
+        if let Some(hold) = hold
+            && !self.is_undecided()
+        {
+            return Some(hold.why.clone());
         }
+        Some("the node has not synced yet".into())
     }
 
     fn trusted_source_in(&self, backend: &SteeredBackend, pool: &str) -> TrustedSource {
-        match self.pools.get(pool) {
-            Some(pool) if !backend.is_checked_by_balancers() => pool.trusted_source,
-            _ => TrustedSource::Fleet,
+        if let Some(counts) = self.pools.get(pool)
+            && !backend.is_checked_by_balancers()
+        {
+            return counts.trusted_source;
         }
+        TrustedSource::Fleet
     }
 
     /// Whether the results that count in a pool exclude the backend.
@@ -329,17 +338,18 @@ impl Steering {
     ) -> Vec<PoolMargin> {
         // Keyed by pool and backend, so that a backend that is named twice counts once.
         let mut lost_states = BTreeMap::new();
-        for (backends, is_removal) in [(excluded, false), (removed, true)] {
+        for (backends, exclusion) in [(excluded, Exclusion::Drain), (removed, Exclusion::Removal)] {
             for (name, only_pool) in backends {
                 let Some(backend) = self.backends.get(name.as_str()) else {
                     continue;
                 };
 
-                let orders = orders_after_exclusion(backend, is_removal);
+                let orders = orders_after_exclusion(backend, exclusion);
                 let lost_pools = backend.lost_pools(&orders);
                 for entry in &backend.pool_entries {
                     let is_selected = only_pool.as_ref().is_none_or(|pool| *pool == entry.pool);
-                    if is_selected && entry.is_desired && lost_pools.contains(&*entry.pool) {
+                    let loses_backend = entry.is_desired && lost_pools.contains(&*entry.pool);
+                    if is_selected && loses_backend {
                         lost_states.insert((&entry.pool, name), entry.state);
                     }
                 }
@@ -348,7 +358,8 @@ impl Steering {
 
         let mut lost_by_pool = SmallMap::<&String, BackendCounts>::new();
         for ((pool, _), state) in lost_states {
-            lost_by_pool.entry(pool).or_default().add(state, 1);
+            let lost_counts = lost_by_pool.entry(pool).or_default();
+            lost_counts.add(state, 1);
         }
 
         let mut margins = Vec::new();
@@ -373,7 +384,12 @@ impl Steering {
         let is_allowed = backend.pool_entries.iter().any(|pool_entry| {
             pool_entry.pool == pool && pool_entry.state != StateInPool::ExcludedByOrder
         });
-        if !is_allowed || backend.unused_pools.iter().any(|(name, _)| name == pool) {
+        if !is_allowed {
+            return false;
+        }
+
+        let is_unused_by_balancer = backend.unused_pools.iter().any(|(name, _)| name == pool);
+        if is_unused_by_balancer {
             return false;
         }
 
@@ -401,14 +417,20 @@ impl Steering {
     }
 }
 
-/// The orders on a backend after its removal, or else after its drain.
-fn orders_after_exclusion(backend: &SteeredBackend, is_removal: bool) -> Orders {
-    if is_removal {
-        return Orders::default();
-    }
+/// The way in which a backend is taken out of its pools.
+#[derive(Clone, Copy)]
+enum Exclusion {
+    Drain,
+    Removal,
+}
 
-    Orders {
-        entry: backend.applied.entry.clone(),
-        is_drained: true,
+/// The orders on a backend after its drain or its removal.
+fn orders_after_exclusion(backend: &SteeredBackend, exclusion: Exclusion) -> Orders {
+    match exclusion {
+        Exclusion::Drain => Orders {
+            entry: backend.applied.entry.clone(),
+            is_drained: true,
+        },
+        Exclusion::Removal => Orders::default(),
     }
 }

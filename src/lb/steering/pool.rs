@@ -21,7 +21,7 @@ const KEEP_CHECKING_TIMEOUT: Duration = Duration::from_secs(60);
 pub(in crate::lb) struct PoolEntry {
     pub(in crate::lb) pool: String,
     /// The shared list or a balancer has the backend in this pool. False for a removed entry that
-    /// is held.
+    /// is held, that is, still in use because the pool is at its floor.
     pub(super) is_desired: bool,
     /// The shared list has the backend in this pool.
     pub(in crate::lb) is_listed: bool,
@@ -103,10 +103,14 @@ impl PoolCounts {
         let evidence = self.evidence;
         self.trusted_source = evidence.trusted_source(floor, self.new_backends, is_frozen);
 
-        if self.trusted_source == TrustedSource::Fleet && previous_source != TrustedSource::Fleet {
+        let trusts_fleet_again =
+            self.trusted_source == TrustedSource::Fleet && previous_source != TrustedSource::Fleet;
+        if trusts_fleet_again {
             self.checks_until = Some(now + KEEP_CHECKING_TIMEOUT);
         }
-        self.checks_until.take_if(|until| *until <= now);
+        if self.checks_until.is_some_and(|until| until <= now) {
+            self.checks_until = None;
+        }
 
         let has_new_source = self.trusted_source != previous_source;
         let has_toggled_checks = self.is_locally_checked() != was_locally_checked;

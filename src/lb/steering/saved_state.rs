@@ -11,10 +11,12 @@ use crate::lb::live_nodes::MonoTime;
 use crate::util::compact_sort::CollectMap as _;
 use crate::wire::decoder;
 
+/// The version of the saved state's format.
 const FORMAT: u32 = 1;
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SavedSteering {
+    /// Present while the node is frozen: whether it had synced before.
     format: u32,
     frozen: Option<bool>,
     /// The applied orders, by backend.
@@ -91,6 +93,7 @@ impl Steering {
             backend.applied = applied;
         }
 
-        self.recompute_many(self.backends.keys().cloned().collect(), now);
+        let names = self.backends.keys().cloned().collect();
+        self.recompute_many(names, now);
     }
 }

@@ -110,7 +110,8 @@ impl Node {
     }
 
     fn input(&mut self, name: char, input: SteeringInput) {
-        self.update(|steering, now| steering.handle_input(&name.to_string().into(), input, now));
+        let name = name.to_string().into();
+        self.update(|steering, now| steering.handle_input(&name, input, now));
     }
 
     fn list(&mut self, name: char, entry: Option<Backend>) {
@@ -172,9 +173,12 @@ impl Node {
         self.input(name, SteeringInput::Unused(vec![("web".into(), state)]));
     }
 
+    /// The margin of the first pool that would lose these backends.
     fn margin(&self, names: &str) -> PoolMargin {
         let excluded: Vec<_> = names.chars().map(|name| (name.to_string(), None)).collect();
-        self.steering.margins_of(&excluded, &[]).remove(0)
+        let removed = [];
+        let mut margins = self.steering.margins_of(&excluded, &removed);
+        margins.remove(0)
     }
 
     fn decision(&self, name: char) -> Arc<SteeringDecision> {
@@ -452,7 +456,9 @@ fn a_removal_takes_effect_immediately_unless_no_working_backend_would_remain() {
     assert_eq!(node.ready(), "x");
 
     node.list('x', None);
-    assert_eq!(node.restarted("", "").ready(), "x");
+    let listed = "";
+    let drained = "";
+    assert_eq!(node.restarted(listed, drained).ready(), "x");
 
     node.input('x', SteeringInput::Waived(true));
     assert_eq!(node.ready(), "");
@@ -498,7 +504,9 @@ fn an_order_is_held_by_any_pool_of_a_balancer() {
     let pools = [("api".into(), api_members)].into();
     node.update(|steering, now| steering.configure("haproxy", pools, now));
 
-    let margins = node.steering.margins_of(&[("a".into(), None)], &[]);
+    let excluded = [("a".into(), None)];
+    let removed = [];
+    let margins = node.steering.margins_of(&excluded, &removed);
     assert_eq!(
         margins[0].to_string(),
         "pool api would have 0 of 1 backends ready, and its floor is 1"
@@ -580,9 +588,10 @@ fn a_new_backend_of_a_checked_pool_waits_for_its_first_good_check() {
 
 #[test]
 fn a_floor_is_a_number_or_a_share() {
+    let pool_size = 5;
     for (text, expected) in [("50%", 3), (" 2 ", 2), ("0", 0), ("100 %", 5)] {
         let floor: MinReady = text.parse().unwrap();
-        assert_eq!(floor.of(5), expected);
+        assert_eq!(floor.of(pool_size), expected);
     }
 
     for invalid in ["0.5", "101%", "-1", "half", ""] {
@@ -672,8 +681,8 @@ impl BackendModel {
     }
 }
 
-/// Asserts the floor's contract after a step. `was_excluded` has the orders that the node had
-/// applied before the step.
+/// Asserts the floor's contract after a step. `was_excluded` says for each backend whether an
+/// applied order excluded it before the step.
 fn assert_floor_holds(node: &Node, models: [BackendModel; 5], was_excluded: [bool; 5]) {
     let ready = node.ready();
 

@@ -36,6 +36,7 @@ fn node_with_disabled_entry() -> PriorEntry {
 
 #[test]
 fn a_record_of_an_earlier_release_changes_only_the_field_of_its_command() {
+    // Each case has a label, the written entry, its version, and the merged entry.
     let cases = [
         (
             "enable",
@@ -84,7 +85,8 @@ fn a_whole_entry_replaces_all_fields_at_every_node() {
     let whole_entry = record(&Backend::at("b:1"), 40);
 
     let mut writer = node_with_disabled_entry();
-    assert!(writer.merge(&whole_entry, FROM_THIS_NODE).unwrap());
+    let needs_repair = writer.merge(&whole_entry, FROM_THIS_NODE).unwrap();
+    assert!(needs_repair);
 
     let mut peer = node_with_disabled_entry();
     peer.merge(&whole_entry, FROM_PEER).unwrap();
@@ -149,12 +151,15 @@ fn one_repair_restores_the_fields_that_an_earlier_release_drops() {
         // Only a node that knows the dropped fields repairs the record.
         let mut repairer = node_with_declared_entry();
         let mut newcomer = PriorEntry::default();
-        assert!(repairer.merge(&written, FROM_PEER).unwrap());
-        assert!(!newcomer.merge(&written, FROM_PEER).unwrap());
+        let repairer_repairs = repairer.merge(&written, FROM_PEER).unwrap();
+        let newcomer_repairs = newcomer.merge(&written, FROM_PEER).unwrap();
+        assert!(repairer_repairs);
+        assert!(!newcomer_repairs);
 
         let repair = record(&repairer.merged, 41);
         for mut node in [repairer, newcomer, node_with_declared_entry()] {
-            assert!(!node.merge(&repair, FROM_PEER).unwrap());
+            let needs_repair = node.merge(&repair, FROM_PEER).unwrap();
+            assert!(!needs_repair);
             assert_eq!(node.merged.listing, expected);
         }
     }
@@ -195,7 +200,10 @@ type FieldEdit = (usize, Option<u32>);
 
 /// Edits with distinct versions, in random order.
 fn shuffled_edits() -> impl Strategy<Value = Vec<(FieldEdit, u64)>> {
-    let edit = (0..3_usize, prop::option::of(1..4_u32));
+    let field_index = 0..3_usize;
+    let value = prop::option::of(1..4_u32);
+    let edit = (field_index, value);
+
     prop::collection::vec(edit, 1..8).prop_flat_map(|edits| {
         let with_versions: Vec<_> = edits.into_iter().zip(1_u64..).collect();
         Just(with_versions).prop_shuffle()

@@ -49,7 +49,8 @@ impl<B> SharedBody<B> {
 
     /// Returns the body if the client has dropped it unread.
     pub(super) fn take_back(self: Arc<Self>) -> Option<B> {
-        Arc::into_inner(self)?.take()
+        let unshared = Arc::into_inner(self)?;
+        unshared.take()
     }
 
     fn take(&self) -> Option<B> {
@@ -57,6 +58,7 @@ impl<B> SharedBody<B> {
         lock(&self.body).take()
     }
 
+    /// Reads the body, and records the access.
     fn with_body<R>(&self, read: impl FnOnce(&B) -> R) -> Option<R> {
         self.was_accessed.store(true, SeqCst);
         lock(&self.body).as_ref().map(read)
@@ -121,9 +123,11 @@ impl<B: Body> Body for PoolBody<B> {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<B::Data>, B::Error>>> {
         let mut this = self.project();
+        // The first read moves a request's body here, after which the layer cannot take it back.
         if let Some(shared_body) = this.shared_body.take() {
             this.inner.set(shared_body.take());
         }
+
         let Some(mut inner) = this.inner.as_pin_mut() else {
             return Poll::Ready(None);
         };

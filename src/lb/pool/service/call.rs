@@ -29,6 +29,8 @@ impl<F: Send, Out> BackendCall<F, Out> {
         S::Error: Into<BoxError>,
         F: Future<Output = Result<Response<Out>, S::Error>>,
     {
+        // The waker does nothing. If the client is not ready, the boxed future polls it again with
+        // the task's waker.
         let mut context = Context::from_waker(Waker::noop());
         match client.poll_ready(&mut context).map_err(Into::into) {
             Poll::Ready(Ok(())) => Self::Sent {

@@ -78,9 +78,12 @@ pub(super) fn is_refused_stream(error: &(dyn Error + 'static)) -> bool {
 
 /// Whether the backend has ended an HTTP/2 connection with an error (RFC 9113, 5.4.1).
 pub(super) fn is_connection_error(error: &(dyn Error + 'static)) -> bool {
-    error.downcast_ref::<h2::Error>().is_some_and(|error| {
-        error.is_remote() && error.is_go_away() && error.reason() != Some(h2::Reason::NO_ERROR)
-    })
+    let Some(error) = error.downcast_ref::<h2::Error>() else {
+        return false;
+    };
+
+    let is_go_away_from_backend = error.is_remote() && error.is_go_away();
+    is_go_away_from_backend && error.reason() != Some(h2::Reason::NO_ERROR)
 }
 
 /// Whether the request has timed out or was cancelled. Neither proves by itself that nothing was

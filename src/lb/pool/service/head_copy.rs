@@ -35,7 +35,8 @@ impl HeadCopy {
         for (name, value) in &head.headers {
             encoded.push(SEPARATOR);
             encoded.extend_from_slice(name.as_ref());
-            encoded.extend_from_slice(&[SEPARATOR, value.is_sensitive().into()]);
+            let sensitivity_byte = u8::from(value.is_sensitive());
+            encoded.extend_from_slice(&[SEPARATOR, sensitivity_byte]);
             encoded.extend_from_slice(value.as_bytes());
         }
 
@@ -54,21 +55,23 @@ impl HeadCopy {
     /// The head, whose URI has only the path and the query.
     pub(super) fn restore(&self) -> http::Result<Parts> {
         let mut fields = self.encoded.split(|byte| *byte == SEPARATOR);
-        let path = PathAndQuery::try_from(fields.next().unwrap_or_default())?;
+        let raw_path = fields.next().unwrap_or_default();
+        let path = PathAndQuery::try_from(raw_path)?;
 
         let mut request = Request::builder()
             .method(self.method.clone())
             .version(self.version)
             .uri(path);
 
-        while let Some(name) = fields.next() {
-            let Some([is_sensitive, value @ ..]) = fields.next() else {
+        while let Some(raw_name) = fields.next() {
+            let Some([sensitivity_byte, raw_value @ ..]) = fields.next() else {
                 break;
             };
 
-            let mut value = HeaderValue::from_bytes(value)?;
-            value.set_sensitive(*is_sensitive != 0);
-            request = request.header(HeaderName::from_bytes(name)?, value);
+            let mut value = HeaderValue::from_bytes(raw_value)?;
+            value.set_sensitive(*sensitivity_byte != 0);
+            let name = HeaderName::from_bytes(raw_name)?;
+            request = request.header(name, value);
         }
 
         let (mut head, ()) = request.body(())?.into_parts();

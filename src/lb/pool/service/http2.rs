@@ -14,8 +14,8 @@ use super::large_head::{SIZE_CLASSES, size_class};
 use super::{BoxError, http2_dial::Http2Dial, request_body::RequestBody};
 use crate::util::sync::lock;
 
-/// A request's reservation of a stream on a connection. The response carries it, and its body then
-/// holds it.
+/// A request's reservation of a stream on a connection. It travels in the response's extensions,
+/// and the response's body then holds it.
 #[derive(Clone)]
 pub(super) struct StreamLease(Arc<Http2Dial>);
 
@@ -50,8 +50,8 @@ pub struct Http2Client<C>(Arc<ClientInner<C>>);
 struct ClientInner<C> {
     connector: C,
     adjust: AssertUnwindSafe<Arc<AdjustBuilder>>,
-    /// The connections for each size class of heads. Each further reference to a connection is a
-    /// `StreamLease`.
+    /// The connections for each size class of request heads (see `large_head`). Each further
+    /// reference to a connection is a `StreamLease`.
     connections: [Mutex<Vec<Arc<Http2Dial>>>; SIZE_CLASSES],
 }
 
@@ -107,12 +107,14 @@ where
             // request reserves again.
             let (lease, mut sender) = loop {
                 let (lease, streams_ahead) = inner.reserve_stream(size_class);
-                let connecting = lease.0.connection(|| {
+                let open_connection = || {
                     let adjust = Arc::clone(&inner.adjust);
                     Http2Connection::open(inner.connector.clone(), request.uri().clone(), adjust)
-                });
+                };
+                let connecting = lease.0.connection(open_connection);
 
                 let connection = connecting.await?;
+                // The first stream is within any limit, and need not wait to learn it.
                 if streams_ahead > 0 {
                     connection.wait_for_settings().await;
                 }
@@ -130,6 +132,7 @@ where
                     Ok(response)
                 }
                 Err(error) => {
+                    // hyper returns the request with the error if it has not sent it.
                     let is_unsent = error.message().is_some();
                     let error = error.into_error();
                     if is_unsent {
@@ -153,10 +156,12 @@ impl<C> ClientInner<C> {
         let free_connection = connections
             .iter()
             .position(|dial| reserved_streams(dial) < stream_capacity(dial));
-        let index = free_connection.unwrap_or(connections.len());
-        if free_connection.is_none() {
+        let index = if let Some(index) = free_connection {
+            index
+        } else {
             connections.push(Arc::default());
-        }
+            connections.len() - 1
+        };
 
         let streams_ahead = reserved_streams(&connections[index]);
         let lease = StreamLease(Arc::clone(&connections[index]));
@@ -194,6 +199,7 @@ fn stream_capacity(dial: &Http2Dial) -> usize {
     }
 }
 
+/// Converts a request to HTTP/2, in which the URI's authority replaces the `Host` header.
 fn move_host_to_uri(request: &mut Request<RequestBody>) -> Result<(), BoxError> {
     *request.version_mut() = Version::HTTP_2;
     let Some(host) = request.headers_mut().remove(HOST) else {

@@ -17,7 +17,8 @@ use crate::util::sync::lock;
 /// The largest window (RFC 9113, 6.9.1). With a smaller one, a few paused downloads would stop all
 /// other responses.
 const CONNECTION_WINDOW: u32 = (1 << 31) - 1;
-/// The number of hyper's stream windows, of 2 MiB each, that fit into the connection's window.
+/// The maximum number of streams on a connection: about as many of hyper's stream windows, of 2 MiB
+/// each, as fit into the connection's window.
 const STREAMS_MAX: usize = 1_000;
 /// The limit that h2 reports until the backend's settings arrive. No backend is likely to choose
 /// it.
@@ -80,7 +81,8 @@ impl Http2Connection {
     }
 
     pub(super) fn streams_max(&self) -> usize {
-        (*self.streams_max.borrow()).clamp(1, STREAMS_MAX)
+        let backend_limit = *self.streams_max.borrow();
+        backend_limit.clamp(1, STREAMS_MAX)
     }
 
     /// Waits until the backend has announced its limit of streams, or the connection has ended.
@@ -124,6 +126,7 @@ impl Http2Executor {
 
 impl<F: Future<Output = ()> + Send + 'static> rt::Executor<F> for Http2Executor {
     fn execute(&self, task: F) {
+        // The first task is the socket's. It closes the slot.
         let was_closed = self.0.is_closed.swap(true, Relaxed);
         if was_closed {
             tokio::spawn(task);

@@ -30,7 +30,8 @@ impl Http2Dial {
     {
         self.task.get_or_init(|| {
             let result = PendingResult(Arc::clone(&self.result));
-            tokio::spawn(dial(open(), result)).abort_handle()
+            let task = tokio::spawn(dial(open(), result));
+            task.abort_handle()
         });
 
         let result = self.result.wait().await;
@@ -57,7 +58,8 @@ async fn dial(
 ) {
     let Ok(connection) = timeout(DIAL_TIMEOUT, connecting).await else {
         let reason = format!("no connection within {DIAL_TIMEOUT:?}");
-        result.set(Err(io::Error::new(io::ErrorKind::TimedOut, reason).into()));
+        let error = io::Error::new(io::ErrorKind::TimedOut, reason);
+        result.set(Err(error.into()));
         return;
     };
 

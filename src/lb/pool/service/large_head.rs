@@ -19,15 +19,18 @@ const PSEUDO_FIELDS_LEN: usize = 256;
 /// The maximum number of bytes to which Huffman coding expands a rare byte (RFC 7541, appendix B).
 const EXPANSION_MAX: usize = 4;
 
+/// The size class of a request's head: 0 up to `HEAD_LEN_MAX`, and one more for each doubling.
 pub(super) fn size_class<B>(request: &Request<B>) -> usize {
     // Most heads are small enough even if every byte expands, so their bytes need not be read.
-    if head_len(request, |bytes| bytes.len() * EXPANSION_MAX) <= HEAD_LEN_MAX {
+    let worst_case_len = head_len(request, |bytes| bytes.len() * EXPANSION_MAX);
+    if worst_case_len <= HEAD_LEN_MAX {
         return 0;
     }
 
-    let multiple = head_len(request, max_encoded_len).div_ceil(HEAD_LEN_MAX);
-    let class = multiple.next_power_of_two().ilog2() as usize;
-    class.min(SIZE_CLASSES - 1)
+    let multiple_of_limit = head_len(request, max_encoded_len).div_ceil(HEAD_LEN_MAX);
+    let doublings = multiple_of_limit.next_power_of_two().ilog2() as usize;
+    let last_class = SIZE_CLASSES - 1;
+    doublings.min(last_class)
 }
 
 fn head_len<B>(request: &Request<B>, len_of: impl Fn(&[u8]) -> usize) -> usize {

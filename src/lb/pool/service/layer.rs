@@ -142,6 +142,7 @@ struct Exchange<S, In> {
 }
 
 enum Stage<In> {
+    /// An attempt waits for its answer.
     Sending(PendingAttempt, Arc<SharedBody<In>>),
     /// The next attempt waits for the client. The error is that of the previous attempt.
     Waiting(In, BoxError),
@@ -168,37 +169,44 @@ where
                 answer = Some(result);
                 this.sending.set(None); // the future may still hold the body
             } else if matches!(exchange.stage, Stage::Waiting(..)) {
-                ready!(exchange.client.poll_ready(cx)).map_err(Into::into)?;
+                let readiness = ready!(exchange.client.poll_ready(cx));
+                readiness.map_err(Into::into)?;
             }
 
             // Only the stage `Sending` has an answer.
             let stage = std::mem::replace(&mut exchange.stage, Stage::Finished);
-            match (stage, answer) {
-                (Stage::Sending(attempt, _), Some(Ok(response))) => {
-                    return Poll::Ready(Ok(exchange.attempts.on_response(attempt, response)));
-                }
-                (Stage::Sending(attempt, shared_body), Some(Err(error))) => {
-                    exchange.on_failure(attempt, shared_body, error.into())?;
-                }
-                (Stage::Waiting(body, error), _) => {
+            match stage {
+                Stage::Sending(attempt, shared_body) => match answer {
+                    Some(Ok(response)) => {
+                        let response = exchange.attempts.on_response(attempt, response);
+                        return Poll::Ready(Ok(response));
+                    }
+                    Some(Err(error)) => exchange.on_failure(attempt, shared_body, error.into())?,
+                    None => return Poll::Ready(Err(polled_after_end())),
+                },
+                Stage::Waiting(body, error) => {
                     let Ok(attempt) = exchange.attempts.pick(&exchange.pool) else {
                         return Poll::Ready(Err(error));
                     };
-                    let request = exchange.prepare(attempt, None, body)?;
+
+                    let original_head = None;
+                    let request = exchange.prepare(attempt, original_head, body)?;
                     this.sending.set(Some(exchange.client.call(request)));
                 }
-                (Stage::Failed(error), _) => return Poll::Ready(Err(error)),
-                (Stage::Sending(..) | Stage::Finished, _) => {
-                    let reason = "the future of a request was polled after its end";
-                    return Poll::Ready(Err(reason.into()));
-                }
+                Stage::Failed(error) => return Poll::Ready(Err(error)),
+                Stage::Finished => return Poll::Ready(Err(polled_after_end())),
             }
         }
     }
 }
 
+fn polled_after_end() -> BoxError {
+    "the future of a request was polled after its end".into()
+}
+
 impl<S, In> Exchange<S, In> {
-    /// Makes the request for one backend.
+    /// Makes the request for one backend. Only the first attempt has the `original` head; the
+    /// others restore a copy.
     fn prepare(
         &mut self,
         attempt: PendingAttempt,

@@ -54,6 +54,7 @@ impl PendingAttempt {
             }
         }
 
+        // A failing backend's connections may be dead without having closed.
         if slot.counter.consecutive_errors.is_failing() {
             slot.clients.evict_all();
         }
@@ -88,10 +89,13 @@ impl OpenResponse {
         let counter = &picked.slot().counter;
         if let Some(error) = error {
             picked.report_error(error);
-        } else if counter.consecutive_errors.on_good_head(started_at) {
-            picked.succeeded();
         } else {
-            counter.failures.track_success(); // the backend has accepted the connection
+            let is_success = counter.consecutive_errors.on_good_head(started_at);
+            if is_success {
+                picked.succeeded();
+            } else {
+                counter.failures.track_success(); // the backend has accepted the connection
+            }
         }
 
         let errors_at_head = match error {
@@ -109,9 +113,12 @@ impl OpenResponse {
 
     /// Reports that the body has ended successfully.
     pub(super) fn succeed(mut self) {
-        let is_pending = self.errors_at_head.take().is_some();
+        let was_pending = self.errors_at_head.is_some();
+        self.errors_at_head = None;
+
+        // Unless the backend's last error was in a body, the head has counted as the success.
         let errors = &self.picked.slot().counter.consecutive_errors;
-        if is_pending && errors.has_broken_body() {
+        if was_pending && errors.has_broken_body() {
             self.picked.succeeded();
         }
     }
@@ -150,7 +157,8 @@ impl Drop for OpenResponse {
 pub(super) fn grpc_server_error(headers: &HeaderMap) -> Option<&'static str> {
     static GRPC_STATUS: http::HeaderName = http::HeaderName::from_static("grpc-status");
 
-    match headers.get(&GRPC_STATUS)?.as_bytes() {
+    let status = headers.get(&GRPC_STATUS)?;
+    match status.as_bytes() {
         b"2" => Some("gRPC status Unknown"),
         b"4" => Some("gRPC status DeadlineExceeded"),
         b"13" => Some("gRPC status Internal"),

@@ -30,8 +30,12 @@ pub struct RequestBody {
 }
 
 /// A request's body across its attempts.
-pub(super) struct Upload(Option<Arc<Mutex<Recording>>>);
+pub(super) struct Upload {
+    /// `None` if the body is empty, and its request is idempotent.
+    recording: Option<Arc<Mutex<Recording>>>,
+}
 
+/// The caller's body, with the frames that were read from it, so that a retry can replay them.
 struct Recording {
     source_body: UnsyncBoxBody<Bytes, BoxError>,
     /// The frames that were read; `None` once they have exceeded the buffer's limits.
@@ -41,6 +45,7 @@ struct Recording {
     attempt: usize,
     /// Wakes the attempt that waits for the source, which must learn if it is replaced.
     waker: Option<Waker>,
+    /// Whether the current attempt's client has requested the body's length or data.
     was_accessed: bool,
     last_read: Option<Instant>,
 }
@@ -58,7 +63,7 @@ impl Upload {
         is_idempotent: bool,
     ) -> Self {
         if is_idempotent && body.is_end_stream() {
-            return Self(None);
+            return Self { recording: None };
         }
 
         let recording = Recording {
@@ -70,22 +75,25 @@ impl Upload {
             was_accessed: false,
             last_read: None,
         };
-        Self(Some(Arc::new(Mutex::new(recording))))
+        Self {
+            recording: Some(Arc::new(Mutex::new(recording))),
+        }
     }
 
     /// Returns the complete body for a new attempt, unless a part of it is lost.
     pub(super) fn begin(&self) -> Option<RequestBody> {
         let mut body = RequestBody {
-            recording: self.0.clone(),
+            recording: self.recording.clone(),
             attempt: 0,
             frames_read: 0,
         };
-        let Some(recording) = &self.0 else {
+        let Some(recording) = &self.recording else {
             return Some(body);
         };
 
         let recording = lock(recording);
-        if recording.buffered.is_none() || recording.source_state == SourceState::Failed {
+        let has_lost_frames = recording.buffered.is_none();
+        if has_lost_frames || recording.source_state == SourceState::Failed {
             return None;
         }
 
@@ -96,7 +104,7 @@ impl Upload {
     /// Revokes the access of a failed attempt's client to the body. Returns whether that client may
     /// have requested its length or data.
     pub(super) fn end_attempt(&self) -> bool {
-        let Some(recording) = &self.0 else {
+        let Some(recording) = &self.recording else {
             return true;
         };
 
@@ -111,20 +119,20 @@ impl Upload {
 
     /// Whether the caller's own body has failed, as when a client aborts an upload.
     pub(super) fn has_failed(&self) -> bool {
-        self.0
+        self.recording
             .as_ref()
             .is_some_and(|recording| lock(recording).source_state == SourceState::Failed)
     }
 
     /// Whether the backend waits for the caller's next frame.
     pub(super) fn is_waiting_for_caller(&self) -> bool {
-        self.0
+        self.recording
             .as_ref()
             .is_some_and(|recording| lock(recording).waker.is_some())
     }
 
     pub(super) fn last_read(&self) -> Option<Instant> {
-        let recording = self.0.as_ref()?;
+        let recording = self.recording.as_ref()?;
         lock(recording).last_read
     }
 }
@@ -211,7 +219,8 @@ impl Body for RequestBody {
         let has_ended =
             recording.source_state == SourceState::Ended || recording.source_body.is_end_stream();
 
-        // A client needs no more to send an empty body.
+        // A client can send an empty body without asking for its length or data, so this counts as
+        // an access.
         if has_ended {
             recording.was_accessed = true;
         }
