@@ -64,7 +64,7 @@ pub(super) fn publish(driver: &Driver, mut keys: Vec<(u64, Arc<str>, Allowance)>
 
 /// Adds up the records of all nodes, and returns the most denied keys first.
 pub(super) fn gather(cluster: &Cluster) -> Vec<Limited> {
-    let mut keys = BTreeMap::<_, (u64, Vec<_>)>::new();
+    let mut totals = BTreeMap::<_, (u64, Vec<_>)>::new();
     cluster.for_each(&BuiltIn::Limited.state_type(), |record| {
         if record.key != KEY {
             return;
@@ -74,7 +74,7 @@ pub(super) fn gather(cluster: &Cluster) -> Vec<Limited> {
         };
 
         for (key, limit, denied) in report.keys.into_iter().take(KEYS_PER_NODE_MAX) {
-            let (sum, nodes) = keys.entry((key, limit)).or_default();
+            let (sum, nodes) = totals.entry((key, limit)).or_default();
             *sum = sum.saturating_add(denied);
             nodes.push(record.source_node.clone());
             nodes.cold_sort();
@@ -82,7 +82,7 @@ pub(super) fn gather(cluster: &Cluster) -> Vec<Limited> {
         }
     });
 
-    let mut keys: Vec<_> = keys
+    let mut totals: Vec<_> = totals
         .into_iter()
         .map(|((key, limit), (denied, nodes))| Limited {
             key,
@@ -91,7 +91,7 @@ pub(super) fn gather(cluster: &Cluster) -> Vec<Limited> {
             nodes,
         })
         .collect();
-    keys.cold_sort_by_key(|limited| Reverse(limited.denied));
-    keys.truncate(LISTED_KEYS_MAX);
-    keys
+    totals.cold_sort_by_key(|limited| Reverse(limited.denied));
+    totals.truncate(LISTED_KEYS_MAX);
+    totals
 }

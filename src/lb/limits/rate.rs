@@ -216,8 +216,8 @@ impl FromStr for Rate {
 
 fn parse_rate(text: &str) -> Result<Rate, &'static str> {
     let mut words = text.split_whitespace();
-    let first_word = words.next().and_then(|word| word.split_once('/'));
-    let (count, period) = first_word.ok_or("it has no period")?;
+    let count_and_period = words.next().and_then(|word| word.split_once('/'));
+    let (count, period) = count_and_period.ok_or("it has no period")?;
     let count = count
         .parse()
         .map_err(|_| "the count is not a whole number")?;
@@ -327,10 +327,10 @@ impl fmt::Display for Allowance {
 
         let period_unit = UNITS
             .iter()
-            .find(|(unit, _)| self.is_rate() && period_ms.is_multiple_of(*unit));
+            .find(|(unit_ms, _)| self.is_rate() && period_ms.is_multiple_of(*unit_ms));
         match period_unit {
-            Some((unit, names)) if period_ms == *unit => write!(f, "{count}/{}", names[0])?,
-            Some((unit, names)) => write!(f, "{count}/{}{}", period_ms / unit, names[0])?,
+            Some((unit_ms, names)) if period_ms == *unit_ms => write!(f, "{count}/{}", names[0])?,
+            Some((unit_ms, names)) => write!(f, "{count}/{}{}", period_ms / unit_ms, names[0])?,
             None => write!(f, "{count} at once")?,
         }
 

@@ -71,11 +71,11 @@ impl Demand {
         now: MonoTime,
     ) -> bool {
         let has_changed = self.update(now);
-        let is_higher = cost > self.cost;
+        let is_cost_higher = cost > self.cost;
         self.count += cost;
         self.tokens_since_announced += cost;
 
-        if is_higher {
+        if is_cost_higher {
             self.cost = cost;
             let bucket_tokens = params.size * WINDOW_BUCKET_FRACTION;
             let tokens = bucket_tokens.max(WINDOW_REQUESTS * cost);
@@ -87,7 +87,7 @@ impl Demand {
             self.cost_at = now;
         }
 
-        has_changed || is_higher
+        has_changed || is_cost_higher
     }
 
     /// Advances the estimate to `now`. Returns whether the demand changed by more than chance.
@@ -96,8 +96,9 @@ impl Demand {
             return false;
         }
 
-        let windows = now.saturating_sub(self.counted_at).as_secs_f64() / self.window_seconds;
-        self.count /= approximate_exp(windows);
+        let elapsed_windows =
+            now.saturating_sub(self.counted_at).as_secs_f64() / self.window_seconds;
+        self.count /= approximate_exp(elapsed_windows);
         self.counted_at = now;
 
         if now >= self.cost_at + self.idle_timeout {

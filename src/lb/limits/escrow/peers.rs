@@ -87,7 +87,7 @@ impl KeyPeers {
     ) {
         let home = 1.0 / (allocation.live.len() + 1) as f64;
         let loan_ttl = params.loan_ttl();
-        let position = Position {
+        let assumed_position = Position {
             home,
             level: home * params.size,
             ..Position::default()
@@ -101,7 +101,7 @@ impl KeyPeers {
         for (index, &node) in allocation.live.iter().enumerate() {
             let assumed = PeerEntry {
                 node,
-                position,
+                position: assumed_position,
                 last_heard: None,
                 is_pending: false,
             };

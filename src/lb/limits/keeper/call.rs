@@ -69,16 +69,16 @@ pub(super) fn pack_snapshots(
     // Queue the initial snapshots of as many slots as fill one message.
     let mut slots = Vec::new();
     while peer.snapshots.len() < items_max {
-        let Some((slot, only_empty)) = peer.initial_slots.pop_first() else {
+        let Some((slot, only_empty_buckets)) = peer.initial_slots.pop_first() else {
             break;
         };
 
-        for name in store.names(slot, only_empty, now) {
+        for name in store.names(slot, only_empty_buckets, now) {
             let is_lowered = false;
             peer.queue_snapshot(name, is_lowered);
         }
         // The slot's strict share goes only with all its buckets.
-        if !only_empty && share_of(slot) != StrictShare::Nothing {
+        if !only_empty_buckets && share_of(slot) != StrictShare::Nothing {
             slots.push(slot);
         }
     }

@@ -263,16 +263,16 @@ impl RuleIndex {
         let Some(prefix) = self.prefixes.remove(name) else {
             return;
         };
-        let Some(prefixes) = self.by_prefix.get_mut(&prefix.len()) else {
+        let Some(rules_by_prefix) = self.by_prefix.get_mut(&prefix.len()) else {
             return;
         };
-        let Some(rules) = prefixes.get_mut(&prefix) else {
+        let Some(rules) = rules_by_prefix.get_mut(&prefix) else {
             return;
         };
 
         rules.remove(name);
         if rules.is_empty() {
-            prefixes.remove(&prefix);
+            rules_by_prefix.remove(&prefix);
         }
     }
 
@@ -285,8 +285,8 @@ impl RuleIndex {
             pattern,
         };
 
-        let prefixes = self.by_prefix.entry(prefix.len()).or_default();
-        let rules = prefixes.entry(prefix.clone()).or_default();
+        let rules_by_prefix = self.by_prefix.entry(prefix.len()).or_default();
+        let rules = rules_by_prefix.entry(prefix.clone()).or_default();
         rules.insert(Arc::clone(name), indexed);
         self.prefixes.insert(Arc::clone(name), prefix);
     }
@@ -297,9 +297,9 @@ impl RuleIndex {
         let key_start = key_start.to_ascii_lowercase();
 
         let mut rules = Vec::new();
-        for (&len, prefixes) in self.by_prefix.iter() {
+        for (&len, rules_by_prefix) in self.by_prefix.iter() {
             let key_prefix = key_start.get(..len);
-            let Some(candidates) = key_prefix.and_then(|prefix| prefixes.get(prefix)) else {
+            let Some(candidates) = key_prefix.and_then(|prefix| rules_by_prefix.get(prefix)) else {
                 continue;
             };
 

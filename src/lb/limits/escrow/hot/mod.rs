@@ -198,7 +198,7 @@ impl HotKey {
 
     fn allow(&mut self, cost: f64) -> Decision {
         let are_levels_equal = self.equalises_levels();
-        let level = if are_levels_equal {
+        let fleet_level = if are_levels_equal {
             self.account.level() / self.account.home()
         } else {
             self.fleet_level()
@@ -211,7 +211,7 @@ impl HotKey {
             self.wants_tokens = true;
         }
 
-        allowed(level - cost)
+        allowed(fleet_level - cost)
     }
 
     fn can_afford(&self, cost: f64) -> bool {
