@@ -23,6 +23,7 @@ pub struct Charge {
     pub rate: Rate,
     /// The tokens that the request takes. A cost of 0 is always allowed, and shows how many remain.
     pub cost: u64,
+    /// Whether the bucket keeps what was used when its limit changes.
     pub(super) keeps_use: bool,
 }
 
@@ -106,8 +107,10 @@ pub(super) async fn inspect(
     })?;
 
     let params = BucketParams::new(charge.rate.0);
+    // `floor_tokens` turns negative amounts into 0, so at most one of these two is above 0.
     let remaining = floor_tokens(params.size - used);
     let debt = floor_tokens((used - params.size).round());
+
     // Subtracting the rounded-down remainder rounds the use up.
     let missing = floor_tokens(params.size)
         .saturating_sub(remaining)
@@ -121,7 +124,8 @@ pub(super) async fn inspect(
     })
 }
 
-/// Replaces the end of a long key with its hash, since clients choose keys.
+/// Replaces all but the first 100 characters of a long key with its hash, since clients choose
+/// keys.
 #[inline]
 pub(super) fn shortened(key: &str) -> Cow<'_, str> {
     if key.len() <= KEY_LEN_MAX {

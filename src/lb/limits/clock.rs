@@ -76,6 +76,7 @@ impl LimitClock {
     }
 
     pub(super) fn now(&self) -> MonoTime {
+        // While this guard lives, `monotonic` reads the runtime's paused time.
         let _runtime = match &self.source {
             TimeSource::Paused(runtime) => Some(runtime.enter()),
             TimeSource::Counter(..) => None,
@@ -90,10 +91,14 @@ impl LimitClock {
         if let TimeSource::Counter(counter, offset) = &self.source
             && let Some(anchor) = ANCHOR.get()
         {
-            // A counter that has gone back gives 0.
+            // A counter that has gone back gives 0. That needs a new anchor, as an expired one
+            // does.
             let elapsed = counter.delta_as_nanos(anchor.ticks, counter.raw());
-            if let Ok(nanos @ 1..ANCHOR_TTL_NANOS) = u32::try_from(elapsed) {
-                return anchor.seconds - offset + f64::from(nanos) * SECONDS_PER_NANO;
+            if let Ok(nanos) = u32::try_from(elapsed)
+                && (1..ANCHOR_TTL_NANOS).contains(&nanos)
+            {
+                let anchored_at = anchor.seconds - offset;
+                return anchored_at + f64::from(nanos) * SECONDS_PER_NANO;
             }
         }
 
@@ -135,12 +140,17 @@ mod tests {
 
     use super::*;
 
+    const TOLERANCE_SECONDS: f64 = 1e-9;
+
     /// Whether `seconds` lies between two readings of the system's clock.
     fn matches_system_clock(clock: &LimitClock) -> bool {
         let before = clock.now();
         let seconds = clock.seconds();
         let after = clock.now();
-        (before.as_secs_f64() - 1e-9..=after.as_secs_f64() + 1e-9).contains(&seconds)
+
+        let earliest = before.as_secs_f64() - TOLERANCE_SECONDS;
+        let latest = after.as_secs_f64() + TOLERANCE_SECONDS;
+        (earliest..=latest).contains(&seconds)
     }
 
     #[test]
@@ -151,13 +161,13 @@ mod tests {
 
         let anchored_at = clock.seconds();
         ticks.increment(Duration::from_millis(9));
-        assert!((clock.seconds() - anchored_at - 0.009).abs() < 1e-9);
+        let measured_seconds = clock.seconds() - anchored_at;
+        assert!((measured_seconds - 0.009).abs() < TOLERANCE_SECONDS);
 
-        let jumps = [
-            Duration::from_millis(1),
-            Duration::from_nanos((1 << 32) + 9_000_000),
-            day,
-        ];
+        let to_anchor_expiry = Duration::from_millis(1);
+        // Truncated to 32 bits, this would look like 9 ms.
+        let beyond_u32_nanos = Duration::from_nanos((1 << 32) + 9_000_000);
+        let jumps = [to_anchor_expiry, beyond_u32_nanos, day];
         for jump in jumps {
             ticks.increment(jump);
             assert!(matches_system_clock(&clock), "{jump:?}");

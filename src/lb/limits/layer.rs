@@ -19,6 +19,9 @@ use crate::lb::limit_meter::{CheckOutcome, LimitMeter};
 const LIMIT_HEADER: &str = "x-ratelimit-limit";
 const REMAINING_HEADER: &str = "x-ratelimit-remaining";
 const RESET_HEADER: &str = "x-ratelimit-reset";
+/// The rule's name in the metrics of a fixed rate.
+#[cfg(feature = "metrics")]
+const NO_RULE_NAME: &str = "";
 
 type KeyFn = dyn Fn(&Parts) -> Option<String> + Send + Sync;
 
@@ -127,7 +130,7 @@ impl LimitLayer {
                 let cost = 1;
                 let decision = self.limits.check_within(key, *rate, cost, wait).await;
                 #[cfg(feature = "metrics")]
-                self.count([""], &[decision], CheckOutcome::Denied);
+                self.count([NO_RULE_NAME], &[decision], CheckOutcome::Denied);
                 return Some((*rate, decision));
             }
             RateSource::ByRules(rules) => rules.applying(&key),
@@ -137,7 +140,8 @@ impl LimitLayer {
         let dry_runs = charges(&rules, RuleKind::DryRun, &key);
         let decisions = self.limits.check_all(&enforced, wait).await;
 
-        // A dry run only counts, so the request does not wait for its keeper.
+        // A dry run only counts, so the request does not wait for its keeper. A request that is
+        // denied anyway is not charged to it.
         let is_allowed = decisions.iter().all(Decision::is_allowed);
         let dry_runs: &[Charge] = if is_allowed { &dry_runs } else { &[] };
         #[cfg_attr(
@@ -159,13 +163,19 @@ impl LimitLayer {
             }
         }
 
-        // The response shows the denial that lasts longest, or else the limit with the least left.
         let outcomes = enforced.iter().map(|charge| charge.rate).zip(decisions);
-        outcomes.min_by_key(|(_, decision)| match decision {
-            Decision::Denied { retry_after } => (Reverse(Some(*retry_after)), 0),
-            Decision::Allowed { remaining } => (Reverse(None), *remaining),
-        })
+        outcomes.min_by_key(|(_, decision)| reporting_rank(*decision))
     }
+}
+
+/// The order in which decisions are reported, lowest first: denials by falling wait, and then
+/// allowed requests by rising number of requests left.
+fn reporting_rank(decision: Decision) -> (Reverse<Option<Duration>>, u64) {
+    let (retry_after, remaining) = match decision {
+        Decision::Denied { retry_after } => (Some(retry_after), 0),
+        Decision::Allowed { remaining } => (None, remaining),
+    };
+    (Reverse(retry_after), remaining)
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -207,7 +217,7 @@ impl LimitLayer {
 
         // A denied request counts only for the rules that denied it.
         for (rule, decision) in rules.into_iter().zip(decisions) {
-            if decision.is_allowed() == is_allowed {
+            if is_allowed || !decision.is_allowed() {
                 self.meter().count(rule, outcome);
             }
         }
@@ -300,6 +310,7 @@ fn denial_response<B: Default>(
     retry_after: Duration,
 ) -> Response<B> {
     let mut response = Response::default();
+    // A `Retry-After` of 0 would invite an immediate retry.
     let retry_seconds = seconds_rounded_up(retry_after).max(1);
     let remaining = 0;
     write_limit_headers(&mut response, rate, remaining, retry_seconds);

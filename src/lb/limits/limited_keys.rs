@@ -82,7 +82,7 @@ pub(super) fn gather(cluster: &Cluster) -> Vec<Limited> {
         }
     });
 
-    let mut totals: Vec<_> = totals
+    let mut keys: Vec<_> = totals
         .into_iter()
         .map(|((key, limit), (denied, nodes))| Limited {
             key,
@@ -91,7 +91,7 @@ pub(super) fn gather(cluster: &Cluster) -> Vec<Limited> {
             nodes,
         })
         .collect();
-    totals.cold_sort_by_key(|limited| Reverse(limited.denied));
-    totals.truncate(LISTED_KEYS_MAX);
-    totals
+    keys.cold_sort_by_key(|limited| Reverse(limited.denied));
+    keys.truncate(LISTED_KEYS_MAX);
+    keys
 }

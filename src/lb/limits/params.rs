@@ -48,6 +48,7 @@ impl BucketParams {
         } else {
             0.0
         };
+        // A count of 0 denies everything, whatever the burst.
         let size = if limit.count == 0 {
             0.0
         } else {
@@ -74,7 +75,8 @@ impl BucketParams {
         duration_from_secs(tokens / self.rate)
     }
 
-    /// The time for which a loan, and a peer's report of its level and demand, is valid.
+    /// The time for which a loan, and a peer's report of its level and demand, is valid: half the
+    /// fill time, within bounds.
     pub(super) fn loan_ttl(&self) -> Duration {
         (self.fill_time() / 2).clamp(LOAN_TTL_MIN, LOAN_TTL_MAX)
     }
@@ -89,7 +91,7 @@ impl BucketParams {
     /// the fleet's level, so any node can allow the next request of a limit as small as 5 a minute.
     pub(super) fn equalises_levels(&self, home: f64, cost: f64) -> bool {
         let is_slow = self.is_rate() && self.rate <= EQUALISED_RATE_MAX * cost;
-        // Such a limit is slow, and a home share holds only a few requests.
+        // The fair limit is slow, and a home share holds only a few requests.
         is_slow && self.may_overdraw(home, EQUALISED_SHARE_MAX * cost)
     }
 }
@@ -104,6 +106,7 @@ pub(super) fn is_low(level: f64, capacity: f64, cost: f64) -> bool {
     !covers(level, cost.max(capacity * LOW_FRACTION))
 }
 
+/// The whole tokens in `tokens`, apart from rounding errors; 0 if it is negative.
 #[inline]
 #[expect(
     clippy::cast_possible_truncation,

@@ -24,8 +24,8 @@ pub(super) const PERIOD_MAX: Duration = Duration::from_millis(366 * DAY_MS);
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum LimitMode {
-    /// A request that cannot ask its keeper in time is allowed and repaid later, and each side of a
-    /// partition allows the whole limit.
+    /// A request that cannot reach its keeper in time is allowed and repaid later, and each side of
+    /// a partition allows the whole limit.
     #[default]
     Fair,
     /// A request that cannot be shown to fit is denied, and all sides of a partition together stay
@@ -52,7 +52,7 @@ impl fmt::Display for LimitMode {
 pub enum Decision {
     /// The request is within the limit, and was counted.
     Allowed {
-        /// The tokens that the fleet has left: exact if the key's keeper was asked, and otherwise
+        /// The tokens that the fleet has left: exact if the key's keeper was queried, and otherwise
         /// as far as this node knows.
         remaining: u64,
     },
@@ -175,7 +175,7 @@ impl Rate {
     pub fn time_to_fill(&self, remaining: u64) -> Duration {
         let missing = u128::from(self.0.burst.saturating_sub(remaining));
         if missing > 0 && self.0.count == 0 {
-            return PERIOD_MAX; // it never fills
+            return PERIOD_MAX; // the bucket never fills
         }
 
         let count = u128::from(self.0.count.max(1));
@@ -245,8 +245,9 @@ fn parse_rate(text: &str) -> Result<Rate, &'static str> {
 
 fn parse_period(text: &str) -> Result<Duration, &'static str> {
     let mut period = duration(text);
+    // A unit may have no number, as in `100/s`. A `1` before a fraction would change its value.
     if period.is_none() && !text.contains('.') {
-        period = duration(&format!("1{text}")); // a unit without a number, as in `100/s`
+        period = duration(&format!("1{text}"));
     }
 
     let period = period.filter(|period| period.subsec_nanos().is_multiple_of(NANOS_PER_MS));
@@ -325,6 +326,7 @@ impl fmt::Display for Allowance {
             mode,
         } = *self;
 
+        // The longest unit that divides the period. A concurrency limit has no period.
         let period_unit = UNITS
             .iter()
             .find(|(unit_ms, _)| self.is_rate() && period_ms.is_multiple_of(*unit_ms));

@@ -7,6 +7,8 @@ use super::{escrow::tests::traffic::BoundChecker, *};
 use crate::{Config, testing::TestCluster, util::clock};
 
 const WAIT: Duration = Duration::from_millis(200);
+/// The cost of an ordinary request.
+const COST: u64 = 1;
 
 /// Starts a cluster, attaches `Limits` to its first `owners` nodes, and waits until they have their
 /// shares.
@@ -70,6 +72,7 @@ async fn only_nodes_with_limits_own_shares_and_cold_keys_are_reported_in_batches
     assert_eq!(count_allowed(&limits[0], "a", rate), 30);
 
     let owner = fleet[0].node_id();
+    // The application's own channel of this name does not collide with those of the limits.
     fleet[0]
         .on_message("limits", |_, bytes| async { Ok(bytes) })
         .unwrap();
@@ -84,6 +87,7 @@ async fn only_nodes_with_limits_own_shares_and_cold_keys_are_reported_in_batches
     let refusal = request.await.unwrap_err().to_string();
     assert!(refusal.contains("not one for a keeper"), "{refusal}");
 
+    // The second owner detaches, so the first owns the whole limit.
     limits.pop();
     sleep(Duration::from_secs(3)).await;
     assert_eq!(count_allowed(&limits[0], "b", rate), 60);
@@ -164,7 +168,8 @@ async fn any_member_sets_rules_and_sees_the_keys_that_are_limited() {
         assert_eq!(count_allowed(limits, &bucket, rule.rate), 20);
     }
     for key in 0..100 {
-        let decision = limits[0].check(format!("{key:512}"), Rate::per_hour(0));
+        let long_key = format!("{key:512}");
+        let decision = limits[0].check(long_key, Rate::per_hour(0));
         assert!(!decision.is_allowed());
     }
     sleep(Duration::from_secs(2)).await;
@@ -173,7 +178,7 @@ async fn any_member_sets_rules_and_sees_the_keys_that_are_limited() {
     let most_denied = Limited {
         key: "clients ip/7".into(),
         limit: "20/h".into(),
-        denied: 360,
+        denied: 2 * (200 - 20), // at two nodes, 20 of 200 requests were allowed
         nodes: vec![fleet[0].node_id(), fleet[1].node_id()],
     };
     assert_eq!(limited[0], most_denied);
@@ -210,6 +215,7 @@ mod slow {
             Rate::per_second(u64::MAX),
             Rate::per_day(1).burst(u64::MAX).strict(),
         ];
+        // Three quarters of the burst: more than one node's share.
         let cost = u64::MAX / 4 * 3;
         for rate in huge_rates {
             let decision = limits[0].check_within("a", rate, cost, WAIT).await;
@@ -229,7 +235,7 @@ mod slow {
             let rate = Rate::per_hour(count as u64).strict();
 
             let requests =
-                (0..60).map(|request| limits[request % nodes].check_within(&key, rate, 1, WAIT));
+                (0..60).map(|request| limits[request % nodes].check_within(&key, rate, COST, WAIT));
             let decisions = join_all(requests).await;
 
             let allowed = decisions.into_iter().filter(Decision::is_allowed).count();
@@ -247,7 +253,8 @@ mod slow {
         limits.push(Limits::attach(&fleet[7]).unwrap());
         client.send(&limits, 7, 3_000).await;
         client.send(&limits, 3, 100).await;
-        assert!(client.send(&limits, 3, 500).await >= 95);
+        let used_percent = client.send(&limits, 3, 500).await;
+        assert!(used_percent >= 95);
 
         // The busiest node crashes, and restarts.
         fleet.crash(3);
@@ -259,7 +266,8 @@ mod slow {
 
         fleet.partition(&[&[0, 1, 2, 3]]);
         client.send(&limits, 3, 12_000).await;
-        assert!(client.send(&limits, 6, 3_000).await >= 50);
+        let used_percent = client.send(&limits, 6, 3_000).await;
+        assert!(used_percent >= 50);
 
         fleet.heal();
         fleet
@@ -300,11 +308,15 @@ mod slow {
         /// Sends requests for `duration_ms`, nine in ten to `busy_node`. Returns the percentage of
         /// a limit of 1,000 a second that was used.
         async fn send(&mut self, limits: &[Limits], busy_node: usize, duration_ms: usize) -> usize {
+            const STEP_MS: usize = 2;
+            const REQUESTS_PER_STEP: usize = 6;
+
             let mut allowed = 0;
-            for _ in 0..duration_ms / 2 {
-                sleep(Duration::from_millis(2)).await;
-                for _ in 0..6 {
-                    let node = if self.rng.u8(..10) > 0 {
+            for _ in 0..duration_ms / STEP_MS {
+                sleep(Duration::from_millis(STEP_MS as u64)).await;
+                for _ in 0..REQUESTS_PER_STEP {
+                    let goes_to_busy_node = self.rng.u8(..10) > 0;
+                    let node = if goes_to_busy_node {
                         busy_node
                     } else {
                         self.rng.usize(..limits.len())
@@ -312,13 +324,14 @@ mod slow {
 
                     if limits[node].check("client", self.rate).is_allowed() {
                         let elapsed_ms = self.started_at.elapsed().as_millis();
-                        self.bound.allow(1, u64::try_from(elapsed_ms).unwrap());
+                        self.bound.allow(COST, u64::try_from(elapsed_ms).unwrap());
                         allowed += 1;
                     }
                 }
             }
 
-            100 * allowed / duration_ms
+            let allowed_max = duration_ms; // one request a millisecond
+            100 * allowed / allowed_max
         }
     }
 }

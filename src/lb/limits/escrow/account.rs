@@ -116,6 +116,7 @@ impl Account {
             self.refill(expiry);
 
             self.borrowed.retain(|_, loan| loan.expires_at > expiry);
+            // A loan for leases stays with the lender's account until it is taken back.
             if self.params.is_rate() {
                 self.lent.retain(|_, loan| loan.expires_at > expiry);
             }
@@ -184,7 +185,8 @@ impl Account {
         };
         loan.share = loan.share.excess_over(excess);
 
-        let tokens = self.withdraw(tokens.min(self.level() - reserve));
+        let spare_tokens = self.level() - reserve;
+        let tokens = self.withdraw(tokens.min(spare_tokens));
         self.inflow -= tokens; // their capacity was never free
 
         let displaced = self.rebalance();
@@ -231,12 +233,12 @@ impl Account {
             .lent
             .get(&borrower)
             .map_or(BucketShare::ZERO, |loan| loan.share);
-        let available = home
-            .excess_over(lent)
-            .min(self.share.excess_over(reserved))
-            .min(self.unoccupied_share());
+        let unlent_home = home.excess_over(lent);
+        let unreserved = self.share.excess_over(reserved);
+        let available = unlent_home.min(unreserved).min(self.unoccupied_share());
 
-        let share = old_share + desired.excess_over(old_share).min(available);
+        let increase = desired.excess_over(old_share).min(available);
+        let share = old_share + increase;
         let expires_at = self.now + self.params.loan_ttl();
         let loan = Loan { share, expires_at };
         self.lent.insert(borrower, loan);
@@ -348,6 +350,7 @@ impl Account {
 
         // Only a rate's loans end by themselves at the lender.
         self.next_expiry = self.next_expiry.min(first_expiry(&self.lent));
+        // A home share that has shrunk below the loans would make the share negative.
         self.share = self.share.excess_over(BucketShare::ZERO);
 
         // Lost capacity comes out of the free capacity first, and only then displaces tokens.
@@ -357,6 +360,7 @@ impl Account {
         self.inflow += lost_free_capacity;
         self.used = used;
 
+        // A negative use is the tokens that exceed the new capacity.
         (-unclamped_used).max(0.0)
     }
 }

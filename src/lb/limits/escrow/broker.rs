@@ -167,9 +167,11 @@ impl Broker {
             keys.extend(peer.queued.drain(..));
         }
 
+        // A key gets no grant if the answer is too short, or has none or an invalid one for it.
         let mut grants = grants.into_iter();
         for key in keys {
-            let grant = grants.next().flatten().filter(LoanGrant::is_valid);
+            let answer = grants.next().unwrap_or(None);
+            let grant = answer.filter(LoanGrant::is_valid);
             self.buckets.on_answer(key, lender, grant, now);
         }
     }

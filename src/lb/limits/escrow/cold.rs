@@ -11,8 +11,10 @@ use crate::lb::limits::rate::LimitMode;
 /// The bounds on the number of a table's cells.
 const CELLS_MIN: usize = 16;
 const CELLS_MAX: usize = 2_048;
-/// The entries that fit in the largest table, a quarter of whose cells stay empty.
-pub(super) const ENTRIES_MAX: usize = CELLS_MAX * 3 / 4;
+/// The entries that fit in the largest table.
+pub(super) const ENTRIES_MAX: usize = capacity_of(CELLS_MAX);
+/// The fingerprint of an empty cell.
+const EMPTY: u64 = 0;
 /// The bits of a fingerprint that choose its first cell.
 const CELL_INDEX_MASK: u64 = 0xffff;
 /// The time between sweeps of a table that is full.
@@ -20,7 +22,7 @@ const SWEEP_INTERVAL_SECONDS: f64 = 0.1;
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Entry {
-    /// 0 for an empty cell.
+    /// `EMPTY` for an empty cell.
     fingerprint: u64,
     /// The time at which the bucket is full again, in seconds.
     full_at: f64,
@@ -113,6 +115,7 @@ impl ColdKeys {
         true
     }
 
+    /// Makes the key's bucket full. The cell keeps its fingerprint, so that probes still pass it.
     pub(super) fn remove(&mut self, fingerprint: u64) {
         if let Some(index) = self.find(fingerprint) {
             self.cells[index] = Entry {
@@ -137,6 +140,7 @@ impl ColdKeys {
     /// keys that are farthest from their limits, so that a flood of new keys does not free a
     /// limited one. A strict table evicts nothing.
     fn make_capacity(&mut self, mode: LimitMode, now: f64) -> bool {
+        /// Evicting a quarter of the entries makes room for many keys before the next rebuild.
         const RETAINED_MAX: usize = ENTRIES_MAX * 3 / 4;
 
         if now < self.next_sweep_at {
@@ -144,7 +148,8 @@ impl ColdKeys {
         }
 
         let mut retained = self.entries_in_use(now);
-        if retained.len() > RETAINED_MAX && mode == LimitMode::Fair {
+        let is_crowded = retained.len() > RETAINED_MAX;
+        if is_crowded && mode == LimitMode::Fair {
             // The most used keys come first, and among equals those that are full again last.
             retained.select_nth_unstable_by(RETAINED_MAX, |a, b| {
                 let by_use = b.used_fraction.total_cmp(&a.used_fraction);
@@ -152,7 +157,7 @@ impl ColdKeys {
             });
             self.overflows += (retained.len() - RETAINED_MAX) as u64;
             retained.truncate(RETAINED_MAX);
-        } else if retained.len() > RETAINED_MAX {
+        } else if is_crowded {
             self.next_sweep_at = now + SWEEP_INTERVAL_SECONDS;
         }
 
@@ -161,8 +166,7 @@ impl ColdKeys {
     }
 
     fn has_capacity(&self) -> bool {
-        // A quarter of the cells stay empty, so that probes are short.
-        self.len < self.cells.len() * 3 / 4
+        self.len < capacity_of(self.cells.len())
     }
 
     fn entries_in_use(&self, now: f64) -> Vec<Entry> {
@@ -195,17 +199,23 @@ impl ColdKeys {
 
     fn find(&self, fingerprint: u64) -> Option<usize> {
         self.probe(fingerprint)
-            .filter(|index| self.cells[*index].fingerprint != 0)
+            .filter(|index| self.cells[*index].fingerprint != EMPTY)
     }
 
     /// The index of the cell that has the fingerprint, or else of the empty cell where it belongs.
     fn probe(&self, fingerprint: u64) -> Option<usize> {
         let first = (fingerprint & CELL_INDEX_MASK) as usize;
         let count = self.cells.len();
+        // The count is a power of two, so the mask wraps around the table.
         let mut indices = (first..first + count).map(|index| index & (count - 1));
         indices.find(|index| {
             let stored = self.cells[*index].fingerprint;
-            stored == fingerprint || stored == 0
+            stored == fingerprint || stored == EMPTY
         })
     }
+}
+
+/// The entries that fit in `cells` cells. A quarter of them stay empty, so that probes are short.
+const fn capacity_of(cells: usize) -> usize {
+    cells * 3 / 4
 }

@@ -25,6 +25,7 @@ const IDLE_TIMEOUT_MAX: Duration = Duration::from_secs(60);
 pub(super) struct Demand {
     /// The highest recent cost of a request; 0 while none is expected.
     cost: f64,
+    /// The time of the last request that had this cost.
     cost_at: MonoTime,
     idle_timeout: Duration,
     /// The time constant, in seconds.
@@ -92,6 +93,7 @@ impl Demand {
 
     /// Advances the estimate to `now`. Returns whether the demand changed by more than chance.
     pub(super) fn update(&mut self, now: MonoTime) -> bool {
+        // No request has been counted yet.
         if self.window_seconds <= 0.0 {
             return false;
         }
@@ -116,6 +118,7 @@ impl Demand {
             return true;
         }
 
+        // A steady demand is replaced by its long-term mean, which does not count as a change.
         let elapsed = now.saturating_sub(self.announced_at).as_secs_f64();
         if elapsed >= STEADY_WINDOWS * self.window_seconds {
             let mean_count = self.tokens_since_announced * self.window_seconds / elapsed;

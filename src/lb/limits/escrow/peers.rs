@@ -36,6 +36,7 @@ struct PeerEntry {
 impl PeerEntry {
     /// Whether the peer has sent its position recently enough to plan with it.
     fn is_fresh(&self, loan_ttl: Duration, now: MonoTime) -> bool {
+        // The position of a peer without a share, or that did not answer, expires sooner.
         let has_share = self.position.home > 0.0;
         let ttl = if has_share { loan_ttl } else { LOAN_TTL_MIN };
         self.last_heard
@@ -53,9 +54,11 @@ pub(super) struct PeerTotals {
     pub(super) debt: f64,
     /// The open leases, for a concurrency limit.
     pub(super) open_leases: f64,
+    /// Whether a peer has a demand, or open leases.
     pub(super) is_active: bool,
     /// Whether a peer denies or delays requests.
     pub(super) has_unserved_requests: bool,
+    /// Whether the current round waits for any peer's answer.
     is_pending: bool,
 }
 
@@ -85,7 +88,8 @@ impl KeyPeers {
         allocation: &Allocation,
         now: MonoTime,
     ) {
-        let home = 1.0 / (allocation.live.len() + 1) as f64;
+        let nodes = allocation.live.len() + 1; // the peers and this node
+        let home = 1.0 / nodes as f64;
         let loan_ttl = params.loan_ttl();
         let assumed_position = Position {
             home,
@@ -135,7 +139,8 @@ impl KeyPeers {
         let had_share_before = peer.position.home > 0.0;
         let has_share = position.home > 0.0;
         let is_waiting = position.urgency == Urgency::Waiting;
-        let has_changed = is_revised || had_share_before != has_share || is_waiting;
+        let has_gained_or_lost_share = had_share_before != has_share;
+        let has_changed = is_revised || has_gained_or_lost_share || is_waiting;
 
         peer.position = position;
         peer.last_heard = Some(now);
@@ -153,7 +158,8 @@ impl KeyPeers {
         let mut lenders = Vec::new();
         for (peer, request) in self.entries.iter_mut().zip(requests) {
             let has_answered = !self.requests.contains_key(&peer.node);
-            peer.is_pending = has_answered && peer.position.home > 0.0;
+            let has_share = peer.position.home > 0.0;
+            peer.is_pending = has_answered && has_share;
             if has_answered {
                 self.requests.insert(peer.node, request);
                 lenders.push(peer.node);

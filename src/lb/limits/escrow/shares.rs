@@ -6,7 +6,7 @@
 //! Strict shares must add up while views of the membership differ, so a claim states the share that
 //! its node wants, and a digest of the live shares that the node has seen. A node lowers its active
 //! share immediately. It raises it only if all claimed shares fit in the limit and all live claims
-//! show its own digest, and then only after a delay in which the last owner's loans end. The share
+//! have its own digest, and then only after a delay in which the last owner's loans end. The share
 //! of a dead node stays reserved, since it may be alive behind a partition.
 
 use std::{collections::BTreeSet, hash::Hasher as _, time::Duration};
@@ -123,8 +123,11 @@ impl ShareAllocator {
 
     pub(crate) fn update(&mut self, claims: &MemberClaims, now: MonoTime) -> Allocation {
         self.update_discovery(claims, now);
-        self.has_had_peers |= claims.members > 1;
+        if claims.members > 1 {
+            self.has_had_peers = true;
+        }
 
+        // While claims may be missing, each member without one is assumed to want a share.
         let is_discovering = self.discovery_deadline.is_some() || !claims.is_synced;
         let assumed_claims = if is_discovering {
             claims.without_claim
@@ -133,6 +136,7 @@ impl ShareAllocator {
         };
         let live_nodes = (1 + claims.live.len() + assumed_claims) as u64;
 
+        // Silent nodes keep the shares that they claimed, which may exceed an equal share.
         let unreserved = FULL_SHARE.saturating_sub(total_share(&claims.silent));
         let equal_share = FULL_SHARE / (live_nodes + claims.silent.len() as u64);
         self.claim.share = if claims.is_synced {
@@ -141,9 +145,11 @@ impl ShareAllocator {
             0
         };
 
-        let shares_fit = total_share(&claims.live).saturating_add(self.claim.share) <= unreserved;
+        let claimed_by_live = total_share(&claims.live).saturating_add(self.claim.share);
+        let shares_fit = claimed_by_live <= unreserved;
         self.claim.seen = if shares_fit {
-            Some(digest(claims.live.iter().chain([&self.claim])))
+            let live_claims = claims.live.iter().chain([&self.claim]);
+            Some(digest(live_claims))
         } else {
             None
         };

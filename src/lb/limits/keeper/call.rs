@@ -33,7 +33,9 @@ pub(super) enum CallContents {
     Requests(Vec<OpenTokenRequest>),
     Snapshots {
         snapshots: Vec<BucketSnapshot>,
+        /// The slots whose strict shares the message carried.
         slots: Vec<usize>,
+        /// Whether this node is leaving, and has nothing more for the peer.
         ends_flush: bool,
     },
 }
@@ -77,7 +79,7 @@ pub(super) fn pack_snapshots(
             let is_lowered = false;
             peer.queue_snapshot(name, is_lowered);
         }
-        // The slot's strict share goes only with all its buckets.
+        // The slot's strict share is sent only with all its buckets, not with just the empty ones.
         if !only_empty_buckets && share_of(slot) != StrictShare::Nothing {
             slots.push(slot);
         }

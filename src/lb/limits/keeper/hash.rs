@@ -4,6 +4,7 @@
 
 use siphasher::sip::SipHasher13;
 
+/// The two halves of the fixed key.
 const K0: u64 = 0x7068_616c_616e_7801;
 const K1: u64 = 0x6b70;
 

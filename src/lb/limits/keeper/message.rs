@@ -16,6 +16,8 @@ pub(super) const ITEMS_MAX: usize = 2_048;
 pub(super) const AMOUNT_MAX: f64 = 1e30;
 /// The number of slots. With 64 nodes the busiest keeps about 1.5 times the mean.
 pub(crate) const SLOTS: usize = 1_024;
+/// The greatest number of a [half](BucketName::half).
+const HALF_MAX: u8 = 2;
 
 /// The name of a bucket in the whole fleet. Keys are hashed, since they may be long or secret.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -60,7 +62,7 @@ impl BucketName {
     }
 
     fn is_valid(&self) -> bool {
-        self.limit.is_rate() && self.half <= 2
+        self.limit.is_rate() && self.half <= HALF_MAX
     }
 }
 
@@ -146,7 +148,7 @@ pub(crate) enum KeeperMessage {
     #[serde(rename = "Readings")]
     Snapshots {
         snapshots: Vec<BucketSnapshot>,
-        /// The slots whose snapshots are now complete.
+        /// The slots whose snapshots are now complete, each with its strict share.
         shares: Vec<(u16, StrictShare)>,
         /// The run of the receiver, once it has all that the sender had queued for it.
         seeded: Option<u64>,

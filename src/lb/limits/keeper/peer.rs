@@ -60,7 +60,7 @@ pub(super) struct KeeperPeer {
     pub(super) snapshots_sent_at: Option<MonoTime>,
     requests_sent_at: MonoTime,
     next_snapshots_at: MonoTime,
-    /// The last two round trips.
+    /// The last two round trips, the latest first.
     round_trips: [Option<Duration>; 2],
 }
 
@@ -84,6 +84,7 @@ impl KeeperPeer {
         3 * self.round_trip() + REPLY_TIMEOUT_MARGIN
     }
 
+    /// Rates the peer by the age of its unconfirmed snapshots.
     pub(super) fn lag(&self, now: MonoTime) -> PeerLag {
         let age = self
             .snapshots_sent_at
@@ -100,9 +101,12 @@ impl KeeperPeer {
 
     pub(super) fn queue_snapshot(&mut self, name: BucketName, is_lowered: bool) {
         let is_half = name.half != 0;
-        if !is_half || self.knows_halves {
-            *self.snapshots.entry(name).or_default() |= is_lowered;
+        if is_half && !self.knows_halves {
+            return;
         }
+
+        // A snapshot that is queued as lowered stays so.
+        *self.snapshots.entry(name).or_default() |= is_lowered;
     }
 
     pub(super) fn requests_deadline(&self) -> Option<MonoTime> {
@@ -153,7 +157,9 @@ impl KeeperPeer {
     pub(super) fn on_answer(&mut self, round_trip: Duration) {
         let is_first = self.round_trips[0].is_none();
         let is_outlier = round_trip > 2 * self.round_trip() + SEND_INTERVAL;
-        self.needs_ping |= is_first || is_outlier;
+        if is_first || is_outlier {
+            self.needs_ping = true;
+        }
 
         self.round_trips = [Some(round_trip), self.round_trips[0]];
         self.is_down = false;

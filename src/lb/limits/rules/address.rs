@@ -12,7 +12,8 @@ const MAPPED_PREFIX_BITS: u32 = 96;
 /// The bits of an IPv4 octet and of an IPv6 group.
 const OCTET_BITS: u32 = 8;
 const GROUP_BITS: u32 = 16;
-/// The most octets or groups in a common prefix: all but the last octet, or the groups of a /64.
+/// The maximum number of octets or groups in a common prefix: all but the last octet, or the groups
+/// of a /64.
 const PREFIX_OCTETS_MAX: u32 = 3;
 const PREFIX_GROUPS_MAX: u32 = HOST_BITS / GROUP_BITS;
 
@@ -37,6 +38,7 @@ pub fn client_key(address: IpAddr) -> String {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct AddressBlock {
     first: IpAddr,
+    /// The length of the network prefix.
     bits: u32,
 }
 
@@ -100,7 +102,7 @@ impl AddressBlock {
         self.first.is_ipv4()
     }
 
-    /// Whether the block is one client or less.
+    /// Whether the block lies within one client: an IPv4 address, or an IPv6 /64.
     pub(super) const fn is_one_client(self) -> bool {
         let client_bits = if self.is_ipv4() {
             Ipv4Addr::BITS
@@ -140,7 +142,8 @@ impl AddressBlock {
         } else {
             GROUP_BITS
         };
-        if self.bits == 0 || self.is_one_client() || !self.bits.is_multiple_of(part_bits) {
+        let ends_between_parts = self.bits > 0 && self.bits.is_multiple_of(part_bits);
+        if !ends_between_parts || self.is_one_client() {
             return None;
         }
 

@@ -119,6 +119,7 @@ impl TryFrom<RuleRecord> for LimitRule {
             dry_run,
             debt,
         } = record;
+        // Older nodes enforce `keys`, so a dry run must keep its real pattern in `pattern`.
         if dry_run && pattern.is_none() {
             return Err(
                 "older nodes would enforce this dry run; use `phalanx limits set --dry-run`".into(),
@@ -293,13 +294,17 @@ impl RuleIndex {
 
     fn matching(&self, key: &str) -> Vec<NamedRule> {
         let split_key = SplitKey::new(key);
+
+        // Prefixes are stored in lower case, and none is longer than a pattern.
         let key_start = &key.as_bytes()[..key.len().min(TEXT_LEN_MAX)];
         let key_start = key_start.to_ascii_lowercase();
 
         let mut rules = Vec::new();
         for (&len, rules_by_prefix) in self.by_prefix.iter() {
-            let key_prefix = key_start.get(..len);
-            let Some(candidates) = key_prefix.and_then(|prefix| rules_by_prefix.get(prefix)) else {
+            let Some(key_prefix) = key_start.get(..len) else {
+                continue;
+            };
+            let Some(candidates) = rules_by_prefix.get(key_prefix) else {
                 continue;
             };
 
@@ -323,7 +328,8 @@ impl RuleIndex {
 /// Selects, from matching rules in order of specificity, the shared ones and those of the first
 /// pattern.
 ///
-/// A dry run is selected if it would be as an enforced rule, but it displaces no enforced rule.
+/// A dry run is selected wherever an enforced rule with its pattern would be, but it displaces no
+/// enforced rule.
 fn select_applying(mut matching: Vec<NamedRule>) -> Vec<NamedRule> {
     let mut per_key_rules = matching
         .iter()

@@ -7,6 +7,10 @@ pub(crate) use super::{check_name, check_pattern};
 use crate::util::display;
 
 const FORM_HINT: &str = "write DOMAIN/NAME=VALUE, as in edge/remote_address=192.0.2.0/24";
+/// The number of octets in an IPv4 address.
+const IPV4_PARTS_MAX: usize = 4;
+/// The four groups of a /64, and a `*` after them.
+const IPV6_PARTS_MAX: usize = 5;
 
 /// Normalises a pattern, and refuses one that can never match.
 pub(crate) fn pattern(input: &str) -> Result<String, String> {
@@ -34,8 +38,9 @@ pub(crate) fn warning(pattern: &str) -> Option<String> {
 
     let has_domain = !pattern.starts_with('/') && !domain_start.contains('=');
     let has_pairs = domain != pattern;
+    // A `*` can match the pairs if it is in the domain, or where the first name would be.
     let slashes_before_wildcard = before_wildcard.matches('/').count();
-    let wildcard_covers_pairs = pattern.contains('*') && slashes_before_wildcard < 2;
+    let wildcard_covers_pairs = pattern.contains('*') && slashes_before_wildcard <= 1;
     if has_domain && (has_pairs || wildcard_covers_pairs) {
         return None;
     }
@@ -67,17 +72,16 @@ fn normalise_pairs(
     for (name, value) in segments(input.trim()) {
         // In `path=/find?q=1`, `find?q` is not a name, but continues the value before it.
         let follows_a_pair = pairs.len() > 1;
-        if follows_a_pair
-            && name.contains(['?', '&', ';'])
-            && let Some((_, last_value)) = pairs.last_mut()
-        {
+        let is_query_part = follows_a_pair && name.contains(['?', '&', ';']);
+        if is_query_part && let Some((_, last_value)) = pairs.last_mut() {
             last_value.extend(["/", name, "=", value]);
         } else {
             pairs.push((name, value.into()));
         }
     }
 
-    if pairs.len() == 1 {
+    let has_only_domain = pairs.len() == 1;
+    if has_only_domain {
         return Ok(input.into());
     }
 
@@ -112,19 +116,24 @@ fn normalise_client_pattern(value: &str) -> Result<String, String> {
         None => (value, ""),
     };
 
-    match AddressBlock::parse(address).map(AddressBlock::to_client_block) {
-        Some(block) if block.is_one_client() || further_pairs.is_empty() => {
-            Ok(format!("{block}{further_pairs}"))
+    if let Some(block) = AddressBlock::parse(address).map(AddressBlock::to_client_block) {
+        let is_network = !block.is_one_client();
+        if is_network && !further_pairs.is_empty() {
+            return Err("/* cannot follow a network; name the pairs, as in /path=*".into());
         }
-        Some(_) => Err("/* cannot follow a network; name the pairs, as in /path=*".into()),
-        None if is_wildcard(address.strip_suffix("/64").unwrap_or(address)) => {
-            Ok(value.to_ascii_lowercase())
-        }
-        None => Err(format!(
-            "{} is no address; use one like 192.0.2.7, a network like 192.0.2.0/24 or 2001:db8::/48, or *",
-            display::quoted(value)
-        )),
+        return Ok(format!("{block}{further_pairs}"));
     }
+
+    // Keys write an IPv6 client with `/64`, so a wildcard may end with that too.
+    let without_prefix_len = address.strip_suffix("/64").unwrap_or(address);
+    if is_wildcard(without_prefix_len) {
+        return Ok(value.to_ascii_lowercase());
+    }
+
+    Err(format!(
+        "{} is no address; use one like 192.0.2.7, a network like 192.0.2.0/24 or 2001:db8::/48, or *",
+        display::quoted(value)
+    ))
 }
 
 /// Whether `text` is an address with `*`. Its octets or groups without one must be written as in
@@ -137,9 +146,15 @@ fn is_wildcard(text: &str) -> bool {
     // An IPv6 client is a /64: up to four groups, and `::` only at the end.
     let is_ipv6 = text.contains(':');
     let separator = if is_ipv6 { ':' } else { '.' };
-    let parts_max = if is_ipv6 { 5 } else { 4 };
-    let (start, end) = text.split_once("::").unwrap_or((text, ""));
-    if start.split(separator).count() > parts_max || end.chars().any(|c| c != '*') {
+    let parts_max = if is_ipv6 {
+        IPV6_PARTS_MAX
+    } else {
+        IPV4_PARTS_MAX
+    };
+    let (before_gap, after_gap) = text.split_once("::").unwrap_or((text, ""));
+    let has_too_many_parts = before_gap.split(separator).count() > parts_max;
+    let has_text_after_gap = after_gap.chars().any(|c| c != '*');
+    if has_too_many_parts || has_text_after_gap {
         return false;
     }
 
@@ -150,6 +165,7 @@ fn is_wildcard(text: &str) -> bool {
 
 /// Whether `part` has a `*`, or is an octet or a group as keys write it.
 fn is_address_part(part: &str, is_ipv6: bool) -> bool {
+    // An empty part comes from the `::` of IPv6.
     if part.is_empty() {
         return is_ipv6;
     }

@@ -22,9 +22,16 @@ struct PatternSegment {
     network: Option<AddressBlock>,
 }
 
-/// The rank of a pattern. Patterns are ordered by the length of their literal text, then by having
-/// no wildcard, then by the length of their network prefixes.
-pub(super) type Specificity = (usize, bool, u32);
+/// The rank of a pattern; the greater is more specific. The fields are compared in order.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Specificity {
+    /// The length of the text that is not a wildcard.
+    literal_len: usize,
+    /// Whether the pattern has no wildcard.
+    is_exact: bool,
+    /// The sum over the pattern's networks of their prefix length plus one.
+    network_bits: u32,
+}
 
 /// A key, parsed once for all patterns.
 pub(super) struct SplitKey<'a> {
@@ -101,7 +108,8 @@ impl KeyPattern {
         let segment = self.segments.get(index);
         let key_segment = key.segments.get(key_index);
         let (Some(segment), Some(key_segment)) = (segment, key_segment) else {
-            return index == self.segments.len() && key_index == key.segments.len();
+            let are_both_consumed = index == self.segments.len() && key_index == key.segments.len();
+            return are_both_consumed;
         };
 
         if !wildcard_matches(&segment.name, &key_segment.name) {
@@ -122,11 +130,15 @@ impl KeyPattern {
         }
 
         // The wildcard takes at least one further pair.
-        for next_key_index in key_index + 2..=key.segments.len() {
-            if failed_positions.contains(&[index, next_key_index]) {
+        let first_wildcard_pair = key_index + 1;
+        for next_key_index in first_wildcard_pair + 1..=key.segments.len() {
+            let position = [index, next_key_index];
+            if failed_positions.contains(&position) {
                 continue;
             }
-            failed_positions.push([index, next_key_index]);
+
+            // Recording it before the attempt is safe, since a match ends the search.
+            failed_positions.push(position);
             if self.matches_from(index + 1, key, next_key_index, failed_positions) {
                 return true;
             }
@@ -155,7 +167,11 @@ impl KeyPattern {
         let networks = self.segments.iter().filter_map(|segment| segment.network);
         let network_bits = networks.map(|network| network.bits() + 1).sum();
 
-        (literal_len, is_exact, network_bits)
+        Specificity {
+            literal_len,
+            is_exact,
+            network_bits,
+        }
     }
 
     /// The pattern for nodes that know no networks, as far as wildcards can express them.
@@ -183,6 +199,7 @@ impl KeyPattern {
 }
 
 /// The wildcard that replaces a network in a pattern's prefix.
+/// An IPv6 network becomes a bare `*`, since a key may write its groups of zeros as `::`.
 fn prefix_text(network: AddressBlock) -> String {
     if network.is_ipv4() {
         network.common_prefix() + "*"
@@ -216,8 +233,9 @@ impl PatternSegment {
         // Keys have the /64 of an IPv6 client, so a rule for one of its addresses applies to the
         // /64.
         let network = block.filter(|block| {
+            let is_network = !block.is_one_client();
             let is_ipv6_client = name == CLIENT_NAME && !block.is_ipv4();
-            !block.is_one_client() || is_ipv6_client
+            is_network || is_ipv6_client
         });
 
         Self {

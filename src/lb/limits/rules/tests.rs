@@ -5,6 +5,7 @@ use serde_json::json;
 
 use super::*;
 
+/// Indexes rules given as name, pattern and kind. The kind may contain `shared` and `dry`.
 fn build_index(rules: &[(&str, &str, &str)]) -> RuleIndex {
     let mut index = RuleIndex::default();
     for (name, keys, kind) in rules {
@@ -20,11 +21,13 @@ fn names(rules: &[NamedRule]) -> Vec<&str> {
     rules.iter().map(|(name, _)| &**name).collect()
 }
 
+/// Checks cases of a pattern, a key, and whether the two match.
 #[track_caller]
 fn assert_matches(cases: &[(&str, &str, bool)]) {
     for (keys, key, expected) in cases {
         let rules = build_index(&[("a", keys, "")]).matching(key);
-        assert_eq!(rules.len(), usize::from(*expected), "{keys} {key}");
+        let expected_count = usize::from(*expected);
+        assert_eq!(rules.len(), expected_count, "{keys} {key}");
     }
 }
 
@@ -141,6 +144,7 @@ fn the_narrower_network_wins() {
             .chain(wider_networks)
             .map(|network| format!("e/remote_address={network}"))
             .collect();
+        // Each rule is named after its pattern.
         let rules: Vec<_> = patterns.iter().map(|keys| (&**keys, &**keys, "")).collect();
 
         let matching = build_index(&rules).matching(&patterns[0]);
@@ -318,10 +322,13 @@ proptest! {
     #[test]
     fn depth_only_narrows_a_pattern(keys in "[é*/=]{1,7}", key in "[é/=]{0,7}") {
         let rule = LimitRule::new(&keys, Rate::per_second(1));
-        prop_assert!(!rule.matches(&key) || naive_matches(keys.as_bytes(), key.as_bytes()));
+        if rule.matches(&key) {
+            prop_assert!(naive_matches(keys.as_bytes(), key.as_bytes()));
+        }
         prop_assert!(rule.matches(&keys.replace('*', "é")));
 
         let indexed = build_index(&[("a", &keys, "")]).matching(&key);
-        prop_assert_eq!(indexed.len(), usize::from(rule.matches(&key)));
+        let expected_count = usize::from(rule.matches(&key));
+        prop_assert_eq!(indexed.len(), expected_count);
     }
 }

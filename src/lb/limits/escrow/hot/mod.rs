@@ -148,6 +148,8 @@ impl HotKey {
         self.track_leases();
     }
 
+    /// Allows or denies a request, or returns `None` if it should wait. With `is_searching`, the
+    /// request counts on further rounds although no tokens are known.
     fn decide_or_wait(
         &mut self,
         integer_cost: u64,
@@ -164,8 +166,10 @@ impl HotKey {
             return Some(self.allow(cost));
         }
 
+        // This is read before `wants_tokens` is set, which would change the answer.
         let showed_fleet_level = self.shows_fleet_level();
-        let is_obtainable = is_searching || self.is_obtainable(cost - self.account.level());
+        let missing_tokens = cost - self.account.level();
+        let is_obtainable = is_searching || self.is_obtainable(missing_tokens);
         if is_obtainable && !self.peers.is_in_round(self.account.now()) {
             self.wants_tokens = true;
         }
@@ -188,7 +192,9 @@ impl HotKey {
             let fleet_rate = rate * (home + self.peers.totals().home);
             denied(cost - self.fleet_level(), fleet_rate)
         } else if shows_fleet_level {
-            denied(cost * home - self.account.level(), rate * home)
+            // The fleet has the tokens once this bucket holds its share of them.
+            let missing_tokens = cost * home - self.account.level();
+            denied(missing_tokens, rate * home)
         } else {
             Decision::Denied {
                 retry_after: FETCH_RETRY_DELAY,
@@ -207,6 +213,7 @@ impl HotKey {
         self.account.spend(cost);
         self.track_leases();
         let has_run_low = is_low(self.account.level(), self.account.capacity(), cost);
+        // Equalised levels need a round whether or not the peers have tokens to give.
         if has_run_low && (are_levels_equal || self.is_obtainable(cost)) {
             self.wants_tokens = true;
         }
@@ -227,7 +234,8 @@ impl HotKey {
             }
 
             let is_first_lease = may_overdraw && self.account.used() <= 0.0;
-            return is_first_lease && covers(params.size - peers.open_leases, cost);
+            let fleet_has_capacity = covers(params.size - peers.open_leases, cost);
+            return is_first_lease && fleet_has_capacity;
         }
 
         if covers(level, cost) {
@@ -257,8 +265,9 @@ impl HotKey {
             return false;
         }
 
-        // Tokens also move between peers, and this node does not see that.
-        peers.is_active || !self.account.params().is_rate() || covers(self.peer_level(), tokens)
+        // Tokens also move between active peers, and leases end, and this node sees neither.
+        let may_have_changed = peers.is_active || !self.account.params().is_rate();
+        may_have_changed || covers(self.peer_level(), tokens)
     }
 
     fn fleet_level(&self) -> f64 {
@@ -273,8 +282,10 @@ impl HotKey {
         let total_share = self.account.home() + peers.home;
 
         let age = self.peers.age(self.account.now());
-        let refill = age.as_secs_f64() * params.rate * (total_share - share.rate).max(0.0);
-        let peer_capacity = params.size * (total_share - share.size).max(0.0);
+        let peer_rate_share = (total_share - share.rate).max(0.0);
+        let peer_size_share = (total_share - share.size).max(0.0);
+        let refill = age.as_secs_f64() * params.rate * peer_rate_share;
+        let peer_capacity = params.size * peer_size_share;
         (peers.level + refill).min(peer_capacity)
     }
 
@@ -319,6 +330,8 @@ impl HotKey {
         self.round_delay = ROUND_DELAY_MIN;
 
         let concerns_peers = self.account.has_loans() || self.peers.totals().is_active;
-        self.has_demand_changed |= concerns_peers;
+        if concerns_peers {
+            self.has_demand_changed = true;
+        }
     }
 }

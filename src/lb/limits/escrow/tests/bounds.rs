@@ -7,7 +7,7 @@ use crate::lb::limits::{
         broker::Broker,
         buckets::{Buckets, HOT_KEYS_MAX},
         cold::{ColdKeys, ENTRIES_MAX},
-        message::{LoanRequests, NodeNumber},
+        message::{KEY_LEN_MAX, LoanRequests, NodeNumber},
         params::BucketParams,
         shares::{MemberClaims, ShareAllocator},
     },
@@ -36,6 +36,12 @@ fn new_node(local_node: NodeNumber, peer: NodeNumber) -> (Arc<Buckets>, Broker) 
 
 #[test]
 fn endless_new_keys_take_bounded_memory_and_do_not_free_a_limited_key() {
+    const BYTES_PER_KEY_MAX: usize = 64;
+    /// The smallest table may take as much memory as this number of keys.
+    const KEYS_MIN: usize = 14;
+    let (start, a_minute_later, over_an_hour_later) = (0.0, 60.0, 3_601.0);
+    let (all_tokens, one_token) = (100.0, 1.0);
+
     let cases = [
         (Rate::per_hour(100), 5_000),
         (Rate::per_hour(100).strict(), ENTRIES_MAX - 1),
@@ -45,28 +51,27 @@ fn endless_new_keys_take_bounded_memory_and_do_not_free_a_limited_key() {
         let params = BucketParams::new(rate.0);
         let mut rng = fastrand::Rng::with_seed(1);
         let limited_key = 7;
-        cold.store(limited_key, &params, 100.0, 0.0);
+        cold.store(limited_key, &params, all_tokens, start);
 
         let mut stored = 0;
         for _ in 0..5_000 {
-            let is_stored = cold.store(rng.u64(..), &params, 1.0, 0.0);
+            let is_stored = cold.store(rng.u64(..), &params, one_token, start);
             if is_stored {
                 stored += 1;
             }
             assert!(cold.len() <= ENTRIES_MAX);
-            assert!(cold.bytes() <= 64 * cold.len().max(14));
+            assert!(cold.bytes() <= BYTES_PER_KEY_MAX * cold.len().max(KEYS_MIN));
         }
 
         assert_eq!(stored, admitted);
-        assert!(cold.used(limited_key, &params, 0.0) > 99.9);
+        assert!(cold.used(limited_key, &params, start) > 99.9);
         assert!(cold.overflows() > 3_000);
 
-        assert!(
-            cold.store(8, &params, 1.0, 60.0),
-            "dropping full buckets frees capacity"
-        );
+        let new_key = 8;
+        let is_stored = cold.store(new_key, &params, one_token, a_minute_later);
+        assert!(is_stored, "dropping full buckets frees capacity");
 
-        cold.sweep(3_601.0);
+        cold.sweep(over_an_hour_later);
         assert_eq!(cold.bytes(), 0);
     }
 }
@@ -74,13 +79,17 @@ fn endless_new_keys_take_bounded_memory_and_do_not_free_a_limited_key() {
 #[test]
 fn a_key_beyond_the_hot_key_limit_gets_only_the_home_share() {
     let (buckets, _) = new_node(1, 2);
+    let home_share = 5;
     for key in 0..HOT_KEYS_MAX {
-        assert!(is_allowed(&buckets, &key.to_string(), 5));
+        assert!(is_allowed(&buckets, &key.to_string(), home_share));
     }
 
-    let allowed = (0..10).filter(|_| is_allowed(&buckets, "late", 1)).count();
+    let cost = 1;
+    let allowed = (0..10)
+        .filter(|_| is_allowed(&buckets, "late", cost))
+        .count();
 
-    assert_eq!(allowed, 5);
+    assert_eq!(allowed as u64, home_share);
     assert_eq!(buckets.stats().hot_keys, HOT_KEYS_MAX as u64);
 }
 
@@ -108,7 +117,7 @@ fn a_repeated_misdirected_or_invalid_loan_request_gets_nothing() {
         |requests| requests.items[0].returned = f64::NAN,
         |requests| requests.items[0].kept.size = -1.0,
         |requests| requests.items[0].limit.burst = 0,
-        |requests| requests.items[0].key = "k".repeat(513).into(),
+        |requests| requests.items[0].key = "k".repeat(KEY_LEN_MAX + 1).into(),
     ];
     for corrupt in corruptions {
         let mut requests = requests.clone();

@@ -2,15 +2,16 @@
 
 use super::{
     traffic::SkewedLoad,
-    world::{DETECTION_TIMEOUT_MS, EscrowWorld},
+    world::{COST, DETECTION_TIMEOUT_MS, EscrowWorld},
 };
 use crate::lb::limits::rate::{Concurrency, Rate};
 
 const RATE: Rate = Rate::per_second(1_000).burst(100);
+const SEED: u64 = 1;
 
 /// A load with even demand, on a fleet in which half of the nodes are behind a partition.
 fn partitioned_load(rate: Rate) -> SkewedLoad {
-    let mut load = SkewedLoad::new(rate, 4_000, 1);
+    let mut load = SkewedLoad::new(rate, 4_000, SEED);
     load.run(300);
 
     load.busy_node = None;
@@ -29,6 +30,7 @@ fn each_side_of_a_partition_gets_a_fair_limit_once() {
     let mut load = partitioned_load(RATE);
     load.run(DETECTION_TIMEOUT_MS - 300);
 
+    // Once they have declared each other dead, both sides allow the whole limit.
     load.bound.rate = 2_000.0;
     load.bound.burst = 200.0;
     load.run(1_000);
@@ -36,7 +38,8 @@ fn each_side_of_a_partition_gets_a_fair_limit_once() {
 
     load.world.partition_mask = 0;
     load.run(1_000);
-    assert!((475..=600).contains(&load.run(500)));
+    let used = load.run(500);
+    assert!((475..=600).contains(&used));
 }
 
 #[test]
@@ -55,13 +58,15 @@ fn the_sides_of_a_partition_share_a_strict_limit_even_if_nodes_join_both() {
 
 #[test]
 fn a_dead_node_keeps_its_strict_home_share_until_it_is_forgotten_but_not_its_loans() {
-    let mut load = SkewedLoad::new(RATE.strict(), 2_000, 1);
+    let mut load = SkewedLoad::new(RATE.strict(), 2_000, SEED);
     load.run(300);
 
     load.world.kill(0);
     load.busy_node = Some(1);
     load.run(1_500);
-    assert!((830..=900).contains(&load.run(1_000)));
+    // Seven of the eight home shares are usable.
+    let used = load.run(1_000);
+    assert!((830..=900).contains(&used));
 
     load.world.forget(0);
     load.run(2_600);
@@ -70,7 +75,7 @@ fn a_dead_node_keeps_its_strict_home_share_until_it_is_forgotten_but_not_its_loa
 
 #[test]
 fn open_leases_count_after_a_join_and_after_their_lender_restarts() {
-    let mut world = EscrowWorld::new(4, 1);
+    let mut world = EscrowWorld::new(4, SEED);
     let limit = Concurrency::new(40).strict().0;
     assert_eq!(world.count_allowed(0, limit, 40), 40);
 
@@ -80,14 +85,14 @@ fn open_leases_count_after_a_join_and_after_their_lender_restarts() {
     for _ in 0..3_500 {
         world.step();
         for node in 0..5 {
-            assert!(!world.check(node, limit, 1));
+            assert!(!world.check(node, limit, COST));
         }
     }
 }
 
 #[test]
 fn the_leases_of_a_dead_node_end_at_its_death_if_fair_and_when_it_is_forgotten_if_strict() {
-    let mut world = EscrowWorld::new(4, 1);
+    let mut world = EscrowWorld::new(4, SEED);
     let limits = [Concurrency::new(20).0, Concurrency::new(20).strict().0];
 
     let leases = limits.map(|limit| world.count_allowed(0, limit, 25));
@@ -127,7 +132,8 @@ fn heal_network(world: &mut EscrowWorld) {
 }
 
 fn check_rate_under_random_faults(seed: u64) {
-    let burst = [100, 3, 20, 1_000][(seed % 4) as usize];
+    let bursts = [100, 3, 20, 1_000];
+    let burst = bursts[(seed % 4) as usize];
     let mut load = SkewedLoad::new(RATE.burst(burst).strict(), 2_000, seed);
     load.nodes = 10;
     load.cost_max = 1 + seed % 3;
@@ -144,7 +150,8 @@ fn check_rate_under_random_faults(seed: u64) {
         // Three times in thirteen, no node is busier than the others.
         let busy_node = world.rng.usize(..13);
         load.busy_node = (busy_node < load.nodes).then_some(busy_node);
-        load.demand = [0, 500, 2_000, 8_000][world.rng.usize(..4)];
+        let demands = [0, 500, 2_000, 8_000];
+        load.demand = demands[world.rng.usize(..demands.len())];
         let duration_ms = world.rng.u64(..1_000);
         load.run(duration_ms);
     }
@@ -173,7 +180,8 @@ fn check_rate_under_random_faults(seed: u64) {
 }
 
 fn check_leases_under_random_faults(seed: u64) {
-    let max = [40, 1, 5][(seed % 3) as usize];
+    let lease_limits = [40, 1, 5];
+    let max = lease_limits[(seed % 3) as usize];
     let mut world = EscrowWorld::new(8, seed);
     let limit = Concurrency::new(max).strict().0;
     let mut open_leases = Vec::new();
@@ -184,12 +192,13 @@ fn check_leases_under_random_faults(seed: u64) {
         let lease_ms_max = world.rng.u64(100..4_000);
         for _ in 0..world.rng.u64(300..900) {
             world.step();
-            let node = if world.rng.u8(..10) > 0 {
+            let goes_to_busy_node = world.rng.u8(..10) > 0;
+            let node = if goes_to_busy_node {
                 busy_node
             } else {
                 world.rng.usize(..8)
             };
-            if world.check(node, limit, 1) {
+            if world.check(node, limit, COST) {
                 let ends_at = world.now + world.rng.u64(..lease_ms_max);
                 open_leases.push((node, ends_at));
             }
@@ -206,6 +215,7 @@ fn check_leases_under_random_faults(seed: u64) {
         disturb_network(&mut world);
     }
 
+    // Nine tenths of the limit must have been used, and at least one lease.
     let peak_min = (max * 9 / 10).max(1);
     assert!(
         (peak_min..=max).contains(&peak),

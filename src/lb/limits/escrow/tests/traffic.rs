@@ -28,7 +28,8 @@ impl BoundChecker {
     }
 
     pub(crate) fn allow(&mut self, cost: u64, now: u64) {
-        let refill = (now - self.updated_at) as f64 * self.rate / f64::from(MS_PER_SECOND);
+        let elapsed_ms = now - self.updated_at;
+        let refill = elapsed_ms as f64 * self.rate / f64::from(MS_PER_SECOND);
         self.used = (self.used - refill).max(0.0) + cost as f64;
         self.updated_at = now;
 
@@ -56,10 +57,11 @@ pub(super) struct SkewedLoad {
 impl SkewedLoad {
     /// Creates a load on eight nodes, of which the first gets most requests.
     pub(super) fn new(rate: Rate, demand: u32, seed: u64) -> Self {
+        let nodes = 8;
         Self {
-            world: EscrowWorld::new(8, seed),
+            world: EscrowWorld::new(nodes, seed),
             bound: BoundChecker::new(rate),
-            nodes: 8,
+            nodes,
             demand,
             busy_node: Some(0),
             cost_max: 1,
@@ -95,10 +97,12 @@ impl SkewedLoad {
             return rng.usize(..self.nodes);
         };
 
-        if rng.u8(..10) > 0 {
-            busy_node
-        } else {
-            (busy_node + rng.usize(1..self.nodes)) % self.nodes
+        let goes_to_busy_node = rng.u8(..10) > 0;
+        if goes_to_busy_node {
+            return busy_node;
         }
+
+        let offset = rng.usize(1..self.nodes);
+        (busy_node + offset) % self.nodes
     }
 }

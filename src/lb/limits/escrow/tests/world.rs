@@ -23,6 +23,11 @@ const GOSSIP_INTERVAL_MS: u8 = 50;
 const IDLE_STEP_MAX_MS: u64 = 200;
 /// The longest delay of a packet that is late.
 const LATE_DELAY_MAX_MS: u64 = 1_500;
+/// The longest wait of a single request, and of requests that compete.
+const WAIT_MS: u64 = 50;
+const COMPETING_WAIT_MS: u64 = 200;
+/// The cost of an ordinary request.
+pub(super) const COST: u64 = 1;
 const KEY: &str = "client";
 
 struct Process {
@@ -148,17 +153,18 @@ impl EscrowWorld {
         decision.unwrap().is_allowed()
     }
 
-    /// Decides a request that may wait for 50 ms.
+    /// Decides a request that may wait for [`WAIT_MS`].
     pub(super) fn check_waiting(&mut self, node: usize, limit: Allowance, cost: u64) -> Decision {
         let buckets = Arc::clone(&self.nodes[&node].buckets);
         let fingerprint = buckets.fingerprint(KEY, limit);
-        let deadline = self.now + 50;
+        let deadline = self.now + WAIT_MS;
 
         let may_wait = true;
         let mut decision = buckets.request(KEY, limit, cost, may_wait, self.time());
         while decision.is_none() {
             self.step();
-            decision = buckets.resume(fingerprint, cost, self.now < deadline, self.time());
+            let may_wait = self.now < deadline;
+            decision = buckets.resume(fingerprint, cost, may_wait, self.time());
         }
         decision.unwrap()
     }
@@ -167,7 +173,7 @@ impl EscrowWorld {
     pub(super) fn count_allowed(&mut self, node: usize, limit: Allowance, requests: u64) -> u64 {
         let mut allowed = 0;
         for _ in 0..requests {
-            let decision = self.check_waiting(node, limit, 1);
+            let decision = self.check_waiting(node, limit, COST);
             if decision.is_allowed() {
                 allowed += 1;
             }
@@ -175,18 +181,17 @@ impl EscrowWorld {
         allowed
     }
 
-    /// Makes concurrent requests, one at each of `nodes`, that may wait for 200 ms. Returns how
-    /// many are allowed.
+    /// Makes concurrent requests, one at each of `nodes`, that may wait for [`COMPETING_WAIT_MS`].
+    /// Returns how many are allowed.
     pub(super) fn compete(&mut self, nodes: impl Iterator<Item = usize>, limit: Allowance) -> u64 {
-        let deadline = self.now + 200;
-        let cost = 1;
+        let deadline = self.now + COMPETING_WAIT_MS;
         let mut waiting = Vec::new();
         let mut decisions = Vec::new();
 
         for node in nodes {
             let buckets = &self.nodes[&node].buckets;
             let may_wait = true;
-            match buckets.request(KEY, limit, cost, may_wait, self.time()) {
+            match buckets.request(KEY, limit, COST, may_wait, self.time()) {
                 Some(decision) => decisions.push(decision),
                 None => waiting.push(Arc::clone(buckets)),
             }
@@ -197,7 +202,7 @@ impl EscrowWorld {
             let may_wait = self.now < deadline;
             for buckets in std::mem::take(&mut waiting) {
                 let fingerprint = buckets.fingerprint(KEY, limit);
-                match buckets.resume(fingerprint, cost, may_wait, self.time()) {
+                match buckets.resume(fingerprint, COST, may_wait, self.time()) {
                     Some(decision) => decisions.push(decision),
                     None => waiting.push(buckets),
                 }
@@ -209,20 +214,25 @@ impl EscrowWorld {
 
     pub(super) fn release(&self, node: usize, limit: Allowance) {
         let buckets = &self.nodes[&node].buckets;
-        buckets.refund(buckets.fingerprint(KEY, limit), limit, 1, self.time());
+        let fingerprint = buckets.fingerprint(KEY, limit);
+        buckets.refund(fingerprint, limit, COST, self.time());
     }
 
     /// Lets time pass, in long steps while nothing is due.
     pub(super) fn idle(&mut self, duration_ms: u64) {
         let end = self.now + duration_ms;
         while self.now < end {
-            let next = self.next_event(end.min(self.now + IDLE_STEP_MAX_MS));
+            let latest = end.min(self.now + IDLE_STEP_MAX_MS);
+            let next = self.next_event(latest);
+
+            // A long step would skip the random gossip of the steps within it.
             if next >= self.now + u64::from(GOSSIP_INTERVAL_MS) {
                 for node in self.running_nodes() {
                     self.gossip(node);
                 }
             }
 
+            // The step adds the last millisecond.
             self.now = self.now.max(next.saturating_sub(1));
             self.step();
         }
@@ -241,13 +251,15 @@ impl EscrowWorld {
 
     pub(super) fn step(&mut self) {
         self.now += 1;
-        for (to, packet) in self.packets.remove(&self.now).unwrap_or_default() {
+        let arrivals = self.packets.remove(&self.now).unwrap_or_default();
+        for (to, packet) in arrivals {
             self.deliver(to, packet);
         }
 
         let now = self.time();
         for node in self.running_nodes() {
-            if self.rng.u8(..GOSSIP_INTERVAL_MS) == 0 {
+            let is_gossip_due = self.rng.u8(..GOSSIP_INTERVAL_MS) == 0;
+            if is_gossip_due {
                 self.gossip(node);
             }
 
@@ -290,15 +302,16 @@ impl EscrowWorld {
                 let grants = process.broker.answer(&requests, now);
                 self.send(to, from, answer_packet(&requests, grants));
             }
-            // The answer is for an earlier process of this node.
-            Packet::LoanGrants { borrower, .. } if borrower != process.allocator.claim().node => {}
             Packet::LoanGrants {
+                borrower,
                 lender,
                 sequence,
                 grants,
-                ..
             } => {
-                process.broker.on_answer(lender, sequence, grants, now);
+                // The answer may be for an earlier process of this node.
+                if borrower == process.allocator.claim().node {
+                    process.broker.on_answer(lender, sequence, grants, now);
+                }
             }
         }
     }
@@ -404,7 +417,11 @@ impl EscrowWorld {
     }
 
     const fn are_connected(&self, a: usize, b: usize) -> bool {
-        (self.partition_mask >> a) & 1 == (self.partition_mask >> b) & 1
+        self.is_behind_partition(a) == self.is_behind_partition(b)
+    }
+
+    const fn is_behind_partition(&self, node: usize) -> bool {
+        (self.partition_mask >> node) & 1 == 1
     }
 
     const fn time(&self) -> Duration {

@@ -10,6 +10,10 @@ use crate::lb::limits::keeper::store::PendingDecision;
 use crate::lb::{Decision, Rate};
 
 const QUOTA: Rate = Rate::per_day(10).strict();
+/// The format that a node of format 1 appears to have, since it announces none.
+const FORMAT_1: u8 = 0;
+const LOCAL_RUN: RunId = 1;
+const PEER_RUN: RunId = 2;
 
 fn candidate(run: RunId, format: u8) -> Candidate {
     let candidacy = Candidacy {
@@ -28,16 +32,24 @@ fn candidate(run: RunId, format: u8) -> Candidate {
 
 /// Creates the node `n1`, with one peer of the given format.
 fn with_peer_of_format(format: u8) -> KeeperProtocol {
-    let store = BucketStore::new(100_000, 7, Box::new(|| ()));
+    let buckets_max = 100_000;
+    let secret = 7;
+    let wake = Box::new(|| ());
+    let store = BucketStore::new(buckets_max, secret, wake);
     let mut protocol = KeeperProtocol::new(Arc::new(store));
 
     let candidates = Candidates {
-        live: vec![candidate(1, FORMAT), candidate(2, format)],
+        live: vec![candidate(LOCAL_RUN, FORMAT), candidate(PEER_RUN, format)],
         vacant: Vec::new(),
         is_complete: true,
     };
-    protocol.set_candidates(Some(1), candidates, MonoTime::ZERO);
+    protocol.set_candidates(Some(LOCAL_RUN), candidates, MonoTime::ZERO);
     protocol
+}
+
+fn quota_bucket(key: &str) -> BucketName {
+    let keeps_use = false;
+    BucketName::new(key, QUOTA.0, keeps_use)
 }
 
 fn request_token(
@@ -45,8 +57,9 @@ fn request_token(
     name: &BucketName,
     now: MonoTime,
 ) -> Option<Receiver<Decision>> {
+    let cost = 1;
     let wait = Duration::from_secs(1);
-    match protocol.store.request("key", name, 1, wait, now) {
+    match protocol.store.request("key", name, cost, wait, now) {
         PendingDecision::Waiting(answer) => Some(answer),
         PendingDecision::Decided(_) => None,
     }
@@ -54,19 +67,20 @@ fn request_token(
 
 #[test]
 fn a_half_is_charged_twice_while_the_silent_node_is_of_format_1() {
-    for (format, used) in [(FORMAT, 5.0), (0, 10.0)] {
+    for (format, used) in [(FORMAT, 5.0), (FORMAT_1, 10.0)] {
         let mut protocol = with_peer_of_format(format);
         let candidates = Candidates {
-            live: vec![candidate(1, FORMAT)],
-            vacant: vec![candidate(2, format)],
+            live: vec![candidate(LOCAL_RUN, FORMAT)],
+            vacant: vec![candidate(PEER_RUN, format)],
             is_complete: true,
         };
-        protocol.set_candidates(Some(1), candidates, MonoTime::ZERO);
+        protocol.set_candidates(Some(LOCAL_RUN), candidates, MonoTime::ZERO);
 
-        let name = BucketName::new("key", QUOTA.0, false);
-        let answers: Vec<_> = (0..8)
-            .filter_map(|_| request_token(&protocol, &name, MonoTime::ZERO))
-            .collect();
+        let name = quota_bucket("key");
+        let mut answers = Vec::new();
+        for _ in 0..8 {
+            answers.extend(request_token(&protocol, &name, MonoTime::ZERO));
+        }
         protocol.poll(MonoTime::ZERO);
 
         let decisions = answers
@@ -79,9 +93,10 @@ fn a_half_is_charged_twice_while_the_silent_node_is_of_format_1() {
 
 #[test]
 fn a_node_of_format_1_is_sent_no_half() {
-    for (format, count) in [(FORMAT, 3), (0, 1)] {
+    // A current node gets the key's own bucket and both halves.
+    for (format, count) in [(FORMAT, 3), (FORMAT_1, 1)] {
         let mut protocol = with_peer_of_format(format);
-        let name = BucketName::new("key", QUOTA.0, false);
+        let name = quota_bucket("key");
 
         let reset = KeeperMessage::Inspect { name, resets: true };
         protocol.answer(None, reset, MonoTime::ZERO);
@@ -97,8 +112,9 @@ fn a_node_of_format_1_is_sent_no_half() {
 #[test]
 fn requests_to_a_far_keeper_leave_within_10_ms_and_in_fewer_messages_than_a_connection_carries() {
     let mut protocol = with_peer_of_format(FORMAT);
-    let names = (0..).map(|key| BucketName::new(&key.to_string(), QUOTA.0, false));
-    let mut remote_names = names.filter(|name| protocol.slots[name.slot()].decider == Some(2));
+    let names = (0..).map(|key| quota_bucket(&key.to_string()));
+    let mut remote_names =
+        names.filter(|name| protocol.slots[name.slot()].decider == Some(PEER_RUN));
     let name = remote_names.next().unwrap();
 
     let mut answers = Vec::new();

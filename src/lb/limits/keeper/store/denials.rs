@@ -45,7 +45,8 @@ impl DeniedKeys {
     ) {
         let new_denials = match bucket.denials {
             UNLISTED => 1,
-            // The byte is full. The count includes this denial in place of `LISTED`.
+            // The byte is full. It holds `LISTED` (1) plus the uncounted denials, so its value
+            // equals those denials plus this one.
             u8::MAX => u64::from(u8::MAX),
             _ => {
                 bucket.denials += 1;
@@ -93,6 +94,7 @@ impl DeniedKeys {
                 continue;
             };
 
+            // The bucket becomes `UNLISTED`, so that its next denial looks the key up again.
             let accumulated = std::mem::take(&mut bucket.denials);
             if accumulated > LISTED {
                 denials.count += u64::from(accumulated - LISTED);
@@ -128,7 +130,7 @@ impl DeniedKeys {
 }
 
 /// The hash of a name in a shard's table. The keys of a shard share their highest bits, which a
-/// table compares first. The table is too small to be flooded.
+/// table compares first, so the key's halves are swapped. The table is too small to be flooded.
 const fn hash(name: &BucketName) -> u64 {
     name.key.rotate_left(32)
 }
@@ -142,16 +144,20 @@ mod tests {
 
     #[test]
     fn every_denial_is_reported_once_and_an_idle_key_is_forgotten() {
-        let store = BucketStore::new(100, 1, Box::new(|| ()));
+        let buckets_max = 100;
+        let secret = 1;
+        let store = BucketStore::new(buckets_max, secret, Box::new(|| ()));
+        let cost = 1;
         let keeps_use = false;
         let name = BucketName::new("key", Rate::per_hour(1).0, keeps_use);
-        assert!(store.decide("key", &name, 1, 0.0).is_allowed());
+        assert!(store.decide("key", &name, cost, 0.0).is_allowed());
 
         let mut total = 0;
+        // The counts lie around the overflow of the bucket's byte.
         for (second, denials) in (1..).zip([1, 2, 254, 255, 256, 1_000]) {
             let now = Duration::from_secs(second);
             for _ in 0..denials {
-                let decision = store.decide("key", &name, 1, now.as_secs_f64());
+                let decision = store.decide("key", &name, cost, now.as_secs_f64());
                 assert!(!decision.is_allowed());
             }
 
