@@ -37,7 +37,11 @@ pub(crate) struct AttachedTable<H: TableLogic> {
 
 impl<H: TableLogic> AttachedTable<H> {
     /// Attaches a table alone, and feeds it the cluster's current records.
-    pub(super) fn attach(cluster: &Cluster, logic: H, check: RecordCheck) -> Result<Self, Error> {
+    pub(super) fn attach(
+        cluster: &Cluster,
+        logic: H,
+        record_check: RecordCheck,
+    ) -> Result<Self, Error> {
         let driver = cluster.driver();
         let table = StandaloneTable {
             logic,
@@ -46,7 +50,7 @@ impl<H: TableLogic> AttachedTable<H> {
         let host = Arc::new(TableHost::new(driver, table));
 
         let mut feed = Feed::new(&host);
-        let table = Self::attach_in(driver, host, &mut feed, check)?;
+        let table = Self::attach_in(driver, host, &mut feed, record_check)?;
         feed.start(H::THREAD)?;
 
         Ok(table)
@@ -57,10 +61,10 @@ impl<H: TableLogic> AttachedTable<H> {
         driver: &Arc<Driver>,
         host: Arc<TableHost<dyn HasTable<H>>>,
         feed: &mut Feed,
-        check: RecordCheck,
+        record_check: RecordCheck,
     ) -> Result<Self, Error> {
         let absence_timeout = host.with_state(|state| state.table().absence_timeout());
-        let attachment = feed.attach(driver, H::TYPES, absence_timeout, check)?;
+        let attachment = feed.attach(driver, H::TYPES, absence_timeout, record_check)?;
 
         Ok(Self {
             attachment,

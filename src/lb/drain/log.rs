@@ -69,7 +69,7 @@ impl DrainWaits {
         }
     }
 
-    pub(super) fn log_changes(&self, old: &Self, node: &NodeId, backend: &str, open: u64) {
+    pub(super) fn log_changes(&self, old: &Self, node: &NodeId, backend: &str, open_in_fleet: u64) {
         if self.state == DrainState::Active {
             tracing::debug!(
                 target: "phalanx::lb::drain",
@@ -100,7 +100,7 @@ impl DrainWaits {
                     backend,
                     at = location,
                     why = reason,
-                    open_in_fleet = open,
+                    open_in_fleet,
                     "a drain waits"
                 );
             }

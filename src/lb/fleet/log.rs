@@ -25,17 +25,17 @@ pub(super) fn queue_row_change(
     }
 
     let local_node = state.local_node.clone();
-    let observes = state.steering.rules.observe;
+    let is_observing = state.steering.rules.observe;
     after_unlock.push(move || {
         let [old_view, new_view] = &views;
-        log_changes(&local_node, observes, old_view, new_view);
+        log_changes(&local_node, is_observing, old_view, new_view);
     });
 }
 
 /// A changed reason alone is not logged, since reasons include counts.
-fn log_changes(node: &NodeId, observes: bool, old: &BackendView, new: &BackendView) {
+fn log_changes(node: &NodeId, is_observing: bool, old: &BackendView, new: &BackendView) {
     if new.state != old.state || new.down_in != old.down_in {
-        log_state(node, observes, new);
+        log_state(node, is_observing, new);
     }
 
     if new.held != old.held {
@@ -43,10 +43,10 @@ fn log_changes(node: &NodeId, observes: bool, old: &BackendView, new: &BackendVi
     }
 }
 
-fn log_state(node: &NodeId, observes: bool, view: &BackendView) {
+fn log_state(node: &NodeId, is_observing: bool, view: &BackendView) {
     let backend = &view.name;
     // A field that is `None` is left out of the log line.
-    let only_observes = observes.then_some(true);
+    let only_observes = is_observing.then_some(true);
 
     if view.state != BackendState::Ready {
         tracing::debug!(

@@ -49,13 +49,13 @@ impl PublishedViews {
 
         // A backend without an entry counts as ready. A reader must not mistake the removal of a
         // disabled one for its return.
-        let was_removed = self.removed_while_disabled.remove(name);
+        let was_removed_while_disabled = self.removed_while_disabled.remove(name);
         let old_state = old.as_ref().map(|view| view.state);
         let new_state = new.as_ref().map(|view| view.state);
-        let was_disabled = had_address && old_state == Some(BackendState::Disabled);
+        let was_disabled_entry = had_address && old_state == Some(BackendState::Disabled);
         let is_ready = new_state == Some(BackendState::Ready);
         let has_no_entry = row.decision.entry.is_none();
-        let looks_like_return = (was_removed || was_disabled) && is_ready;
+        let looks_like_return = (was_removed_while_disabled || was_disabled_entry) && is_ready;
         if looks_like_return && has_no_entry {
             self.removed_while_disabled.insert(Arc::clone(name));
             new = None;
