@@ -75,7 +75,7 @@ impl<H: TableLogic> AttachedTable<H> {
         })
     }
 
-    /// Reads the logic under the host's lock, so `reader` must use no table.
+    /// Reads the logic under the host's lock, so `reader` must not call any table.
     pub(super) fn with_state<R>(&self, reader: impl FnOnce(&H) -> R) -> R {
         self.host.catch_up();
         self.host.with_state(|state| reader(state.table()))
@@ -97,15 +97,17 @@ impl<H: TableLogic> AttachedTable<H> {
         change: impl FnOnce(&mut H, MonoTime, &mut Changes<H::View>) -> R,
     ) -> R {
         // The state is a trait object, which can neither accept an `FnOnce` nor return its result.
+        // So both pass through an `Option`.
         let mut change = Some(change);
         let mut result = None;
 
         self.host.update(|state, now, after_unlock| {
-            state.update_table(now, after_unlock, &mut |logic, changes| {
+            let mut call_once = |logic: &mut H, changes: &mut Changes<H::View>| {
                 if let Some(change) = change.take() {
                     result = Some(change(logic, now, changes));
                 }
-            });
+            };
+            state.update_table(now, after_unlock, &mut call_once);
         });
 
         result.expect("a state calls its argument once")

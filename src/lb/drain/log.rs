@@ -1,5 +1,8 @@
-//! Logs at `debug` where each drain waits, and why. A mere change in the number of connections
-//! is not logged.
+//! Logs at `debug` where each drain waits, and why. A mere change in the number of connections is
+//! not logged.
+//!
+//! A *strict* wait for a drain also waits for the balancers' old worker processes, and fails if a
+//! lost node has never confirmed the drain.
 
 use std::collections::BTreeMap;
 
@@ -42,7 +45,8 @@ impl DrainWaits {
             waits.insert(node.to_string(), LOST_REASON.into());
         }
 
-        if view.state == DrainState::Draining && view.waiting_for.is_empty() {
+        let waits_for_no_node = view.waiting_for.is_empty();
+        if view.state == DrainState::Draining && waits_for_no_node {
             let reason = "the node has not synced, so it does not know all members";
             waits.insert(local_node.to_string(), reason.into());
         }
@@ -57,7 +61,8 @@ impl DrainWaits {
                 }
             }
 
-            if inputs.disk_answer(&order.id) != DrainAnswer::Drained {
+            let is_order_saved = inputs.disk_answer(&order.id) == DrainAnswer::Drained;
+            if !is_order_saved {
                 let reason = "the order is not saved yet";
                 waits.insert(format!("the state file of {local_node}"), reason.into());
             }
@@ -70,6 +75,7 @@ impl DrainWaits {
     }
 
     pub(super) fn log_changes(&self, old: &Self, node: &NodeId, backend: &str, open_in_fleet: u64) {
+        // `Active` is the state of a backend that has no drain.
         if self.state == DrainState::Active {
             tracing::debug!(
                 target: "phalanx::lb::drain",
@@ -144,8 +150,8 @@ fn balancer_wait_reason(answer: DrainAnswer) -> Option<String> {
     }
 }
 
-/// Logs why each active drain waits, after the log level was raised. A held drain may not change
-/// for hours.
+/// Logs why each active drain waits, after the log level was raised. A drain that a node does not
+/// apply may not change for hours.
 #[cfg(feature = "agent")]
 pub fn log_active_drains(drains: &super::Drains) {
     let table = drains.table();

@@ -39,7 +39,7 @@ impl Balancer {
         }
     }
 
-    /// Edits the balancer's report, as one step of the fleet.
+    /// Edits the balancer's report, and passes the result to the fleet's state machine.
     fn update(&self, edit: impl FnOnce(&mut BalancerView)) {
         self.fleet.change_reports(|reports| {
             if let Some(report) = reports.get_mut(&self.name) {
@@ -53,7 +53,8 @@ impl Balancer {
         self.update(|balancer| {
             balancer.carried = load;
             if balancer.is_silent {
-                balancer.fault = None; // it was the reason for the silence
+                // The error only explained why the balancer did not answer.
+                balancer.fault = None;
             }
             balancer.is_silent = false;
         });
@@ -75,8 +76,8 @@ impl Balancer {
         last_report.is_some_and(|last_report| **last_report == *view)
     }
 
-    /// Replaces the load and the remarks of the backends in `part.carried`. The rest of the last
-    /// report stays.
+    /// Replaces the load and the remarks (such as overrides) of the backends in `part.carried`. The
+    /// rest of the last report stays.
     pub fn report_part(&self, part: BalancerView) {
         self.update(|balancer| balancer.amend(part));
     }
@@ -169,7 +170,8 @@ impl Balancer {
 
 impl Drop for Balancer {
     fn drop(&mut self) {
-        self.fleet.configure(&self.name, BTreeMap::new());
+        let no_pools = BTreeMap::new();
+        self.fleet.configure(&self.name, no_pools);
         self.fleet
             .change_reports(|reports| reports.remove(&self.name));
     }

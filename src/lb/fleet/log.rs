@@ -1,5 +1,5 @@
 //! Logs at `debug` when this node excludes a backend or does not follow the fleet on it, and when
-//! that ends.
+//! that ends. A *hold* is an order, a verdict or an address that this node does not follow.
 
 use super::{state::FleetState, view::FleetRow};
 use crate::lb::{BackendState, BackendView};
@@ -32,9 +32,11 @@ pub(super) fn queue_row_change(
     });
 }
 
-/// A changed reason alone is not logged, since reasons include counts.
+/// Logs a change of a backend's state or hold. A changed reason alone is not logged, since reasons
+/// include counts.
 fn log_changes(node: &NodeId, is_observing: bool, old: &BackendView, new: &BackendView) {
-    if new.state != old.state || new.down_in != old.down_in {
+    let have_failing_pools_changed = new.down_in != old.down_in;
+    if new.state != old.state || have_failing_pools_changed {
         log_state(node, is_observing, new);
     }
 

@@ -1,5 +1,6 @@
 //! Saves the steering's state to [`FleetRules::memory_file`](super::FleetRules::memory_file), and
-//! restores it.
+//! restores it. That state says whether this node is frozen, and which orders it has applied or
+//! held back. Its *revision* numbers its changes, and is `None` while there is nothing to save.
 
 use std::sync::{Arc, Mutex, Weak};
 use std::{io, path::Path, path::PathBuf, time::Duration};
@@ -24,8 +25,8 @@ pub(super) struct MemoryFile {
 }
 
 pub(super) fn read(path: &Path) -> Result<Option<SavedSteering>, Error> {
-    let saved_state =
-        files::read(path).and_then(|bytes| SavedSteering::decode(&bytes).map_err(io::Error::other));
+    let decode = |bytes: Vec<u8>| SavedSteering::decode(&bytes).map_err(io::Error::other);
+    let saved_state = files::read(path).and_then(decode);
     let error = match saved_state {
         Ok(saved_state) => return Ok(Some(saved_state)),
         Err(error) => error,
@@ -43,8 +44,8 @@ pub(super) fn read(path: &Path) -> Result<Option<SavedSteering>, Error> {
     Err(Error::file("read", path, error, remedy))
 }
 
-/// Saves after each change, so that no step waits for the disk. `saved_revision` is `None` while
-/// there is no file.
+/// Saves after each change, so that the fleet's state machine never waits for the disk.
+/// `saved_revision` is `None` while there is no file.
 async fn keep_saving(
     file: Weak<MemoryFile>,
     mut revisions: watch::Receiver<Option<u64>>,
@@ -69,10 +70,14 @@ async fn keep_saving(
         };
         saved_revision = next_revision;
 
-        let save_error = match Threads::run_blocking(move || file.save()).await {
+        let save_result = Threads::run_blocking(move || file.save()).await;
+        let save_error = match save_result {
             Some(Err(error)) => Some(error),
+            // `None` means that `save` has panicked.
             Some(Ok(())) | None => None,
         };
+
+        // Only the first of consecutive failures is logged.
         if let Some(error) = &save_error
             && !has_failed
         {

@@ -41,21 +41,23 @@ impl PublishedViews {
         let old = self.views.remove(name);
         let had_address = old.as_ref().is_some_and(|old| old.entry.address.is_some());
 
-        // After the last order on a balancer's own server, that server is ready, not gone.
-        let is_balancer_server =
-            || old.is_some() && !had_address && state.drains.local_inputs.has_target(name);
+        // A server of a balancer's own configuration has no address in the fleet's list. After the
+        // last order on it has ended, that server is ready, not gone.
+        let was_unlisted = old.is_some() && !had_address;
+        let is_balancer_server = || was_unlisted && state.drains.local_inputs.has_target(name);
         let is_known = row.is_known() || is_balancer_server();
         let mut new = is_known.then(|| Arc::new(row.view(name, state.health.evaluator())));
 
-        // A backend without an entry counts as ready. A reader must not mistake the removal of a
-        // disabled one for its return.
+        // A backend without an entry in the list counts as ready. A reader must not mistake the
+        // removal of a disabled one for its return.
         let was_removed_while_disabled = self.removed_while_disabled.remove(name);
         let old_state = old.as_ref().map(|view| view.state);
-        let new_state = new.as_ref().map(|view| view.state);
         let was_disabled_entry = had_address && old_state == Some(BackendState::Disabled);
-        let is_ready = new_state == Some(BackendState::Ready);
+        let was_disabled = was_removed_while_disabled || was_disabled_entry;
+
+        let new_state = new.as_ref().map(|view| view.state);
+        let looks_like_return = was_disabled && new_state == Some(BackendState::Ready);
         let has_no_entry = row.decision.entry.is_none();
-        let looks_like_return = (was_removed_while_disabled || was_disabled_entry) && is_ready;
         if looks_like_return && has_no_entry {
             self.removed_while_disabled.insert(Arc::clone(name));
             new = None;

@@ -15,7 +15,7 @@ impl Fleet {
         let series = Mutex::new(RecordedSeries::default());
 
         cluster.driver().set_table_reporter("fleet", move || {
-            // Locked first, so that the later of two reports cannot carry older numbers.
+            // Locked first, so that the later of two reports cannot have older numbers.
             let mut series = lock(&series);
             let gauges = match fleet.upgrade() {
                 Some(fleet) => Self(fleet).gauges(&node),
@@ -31,7 +31,8 @@ impl Fleet {
         let ejected = self.0.requests.backend_sets.ejected();
         gauges.push(gauges::ejected_backends_gauge(node, &ejected));
 
-        if let Some(record_counts) = self.0.driver().and_then(|driver| driver.record_counts()) {
+        let record_counts = self.0.driver().and_then(|driver| driver.record_counts());
+        if let Some(record_counts) = record_counts {
             let rule_count = record_counts.get(&rules::TYPE).copied().unwrap_or(0);
             let gauge =
                 FleetGauge::single("phalanx_limit_rules", "Rules of rate limits", rule_count);

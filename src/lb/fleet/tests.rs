@@ -25,6 +25,12 @@ const TYPES: [StateType; 3] = [
     StateType::CIRCUIT_BREAKER,
     StateType::DRAIN,
 ];
+/// The backend that is passed with an action that concerns none.
+const ANY_BACKEND: usize = 0;
+/// The epoch of all sources, since no node restarts.
+const EPOCH: u64 = 0;
+/// The number of consecutive checks that change a backend's status.
+const REQUIRED_CHECKS: u32 = 1;
 
 #[derive(Clone, Copy, Debug)]
 enum Action {
@@ -41,7 +47,7 @@ enum Action {
 }
 
 /// Actions, each with a node and a backend.
-fn histories() -> impl Strategy<Value = Vec<(Action, usize, usize)>> {
+fn action_sequences() -> impl Strategy<Value = Vec<(Action, usize, usize)>> {
     let action = prop_oneof![
         10 => Just(Action::OrderOrCancel),
         5 => Just(Action::Check(HealthStatus::Healthy)),
@@ -81,7 +87,8 @@ impl Node {
             ..SteeringRules::default()
         });
 
-        let health = health::HealthLogic::new(HealthRules::default(), id(number), Box::new(drop));
+        let ignore_checks = Box::new(drop);
+        let health = health::HealthLogic::new(HealthRules::default(), id(number), ignore_checks);
         let mut drains = DrainLogic::new(id(number), DrainRules::default());
         drains.local_inputs.is_fleet_attached = true;
         let state = FleetState::new(id(number), health, CircuitRule::default(), drains, steering);
@@ -102,7 +109,7 @@ impl Node {
         state.row(name).view(name, state.health.evaluator())
     }
 
-    /// The backends whose drains the node has decided to obey.
+    /// The backends whose drains the node has decided to apply.
     fn applied_drains(&self) -> Vec<&'static str> {
         if !self.fleet.state.steering.has_synced() {
             return Vec::new();
@@ -113,6 +120,12 @@ impl Node {
             .into_iter()
             .filter(|name| gate.get(name) == Some(BackendState::Draining))
             .collect()
+    }
+
+    /// Whether the node lets a new request to a backend begin.
+    fn admits_requests(&self, name: &str) -> bool {
+        let exclusion = self.fleet.requests.gate.get(name);
+        exclusion.is_none()
     }
 
     /// Whether no node's check of a backend fails, as far as this node knows.
@@ -197,7 +210,7 @@ impl ModelFleet {
 
         // The real feed drops the node's own records that it has since undone. That is equivalent
         // to delivering each immediately.
-        self.perform(Action::Deliver(node), node, 0);
+        self.perform(Action::Deliver(node), node, ANY_BACKEND);
     }
 
     fn feed(&mut self, node: usize, input: &FeedInput<'_>) {
@@ -234,27 +247,27 @@ impl ModelFleet {
 
     fn perform(&mut self, action: Action, node: usize, backend: usize) {
         let name = BACKENDS[backend];
-        let Node {
-            fleet,
-            inboxes,
-            requests,
-            is_dead,
-        } = &mut self.nodes[node];
+        if self.nodes[node].is_dead {
+            return;
+        }
 
+        let model = &mut self.nodes[node];
         match action {
-            _ if *is_dead => {}
             Action::OrderOrCancel => self.order_or_cancel(backend),
             Action::Check(status) => self.step(node, |state, effects| {
                 let health = Health::new(status, "");
-                state.health.report(name, health, 1, &mut effects.health);
+                state
+                    .health
+                    .report(name, health, REQUIRED_CHECKS, &mut effects.health);
             }),
-            Action::OpenRequest if fleet.requests.gate.get(name).is_some() => {}
             Action::OpenRequest => {
-                let (counter, _) = fleet.requests.program.open(name);
-                requests[backend].push(counter);
+                if model.admits_requests(name) {
+                    let (counter, _was_idle) = model.fleet.requests.program.open(name);
+                    model.requests[backend].push(counter);
+                }
             }
             Action::CloseRequest => {
-                let Some(counter) = requests[backend].pop() else {
+                let Some(counter) = model.requests[backend].pop() else {
                     return;
                 };
 
@@ -262,13 +275,13 @@ impl ModelFleet {
                 self.step(node, |state, _| state.drains.mark_load_changed(Some(name)));
             }
             Action::Deliver(source) => {
-                let Some(change) = inboxes[source].pop_front() else {
+                let Some(change) = model.inboxes[source].pop_front() else {
                     return;
                 };
 
-                self.feed(node, &FeedInput::Record(&change, 0));
+                self.feed(node, &FeedInput::Record(&change, EPOCH));
             }
-            Action::Die => *is_dead = true,
+            Action::Die => model.is_dead = true,
             Action::Sync => {
                 self.feed_members(node, SyncPhase::Synced);
                 self.feed(node, &FeedInput::Synced);
@@ -284,7 +297,9 @@ impl ModelFleet {
         let (order, value) = if let Some(active_order) = self.orders[backend].take() {
             (active_order, None)
         } else {
-            let order = order_name((self.version, 0));
+            // The version makes the name unique, as random bits do in a real order.
+            let unique_bits = (self.version, 0);
+            let order = order_name(unique_bits);
             self.orders[backend] = Some(order.clone());
             (order, Value::encode(&Drain::default()).ok())
         };
@@ -300,14 +315,15 @@ impl ModelFleet {
     /// Ends all requests, and gives all nodes all inputs.
     fn converge(&mut self) {
         for node in 0..NODES {
-            self.perform(Action::Sync, node, 0);
+            self.perform(Action::Sync, node, ANY_BACKEND);
         }
 
         while !self.live().all(Node::is_idle) {
             for node in 0..NODES {
+                // There are as many sources, with the operator, as backends.
                 for number in 0..BACKENDS.len() {
                     self.perform(Action::CloseRequest, node, number);
-                    self.perform(Action::Deliver(number), node, 0);
+                    self.perform(Action::Deliver(number), node, ANY_BACKEND);
                 }
             }
         }
@@ -320,10 +336,10 @@ fn cases() -> ProptestConfig {
 
 #[test]
 fn no_drain_is_confirmed_while_a_request_is_open_or_can_begin() {
-    proptest!(cases(), |(history in histories(), percent in prop_oneof![Just(0), Just(50)])| {
+    proptest!(cases(), |(actions in action_sequences(), percent in prop_oneof![Just(0), Just(50)])| {
         let mut fleet = ModelFleet::new(MinReady::percent(percent));
 
-        for (action, node, backend) in history {
+        for (action, node, backend) in actions {
             fleet.perform(action, node, backend);
 
             for (backend, name) in BACKENDS.into_iter().enumerate() {
@@ -337,7 +353,7 @@ fn no_drain_is_confirmed_while_a_request_is_open_or_can_begin() {
 
                 for live_node in fleet.live() {
                     prop_assert!(live_node.requests[backend].is_empty());
-                    prop_assert!(live_node.fleet.requests.gate.get(name).is_some());
+                    prop_assert!(!live_node.admits_requests(name));
                 }
             }
         }
@@ -346,10 +362,10 @@ fn no_drain_is_confirmed_while_a_request_is_open_or_can_begin() {
 
 #[test]
 fn no_drain_of_a_healthy_backend_takes_a_pool_below_its_floor() {
-    proptest!(cases(), |(history in histories())| {
+    proptest!(cases(), |(actions in action_sequences())| {
         let mut fleet = ModelFleet::new(MinReady::percent(50));
 
-        for (action, node, backend) in history {
+        for (action, node, backend) in actions {
             let before = fleet.nodes[node].applied_drains();
             fleet.perform(action, node, backend);
             let node = &fleet.nodes[node];
@@ -357,7 +373,8 @@ fn no_drain_of_a_healthy_backend_takes_a_pool_below_its_floor() {
 
             let mut new_drains = after.iter().filter(|name| !before.contains(name));
             if new_drains.any(|name| node.is_healthy(name)) {
-                prop_assert!(after.len() <= BACKENDS.len() / 2, "{before:?} became {after:?}");
+                let drains_max = BACKENDS.len() / 2; // the floor is 50%
+                prop_assert!(after.len() <= drains_max, "{before:?} became {after:?}");
             }
         }
     });
@@ -365,10 +382,10 @@ fn no_drain_of_a_healthy_backend_takes_a_pool_below_its_floor() {
 
 #[test]
 fn nodes_with_the_same_inputs_agree_whatever_their_order() {
-    proptest!(cases(), |(history in histories())| {
+    proptest!(cases(), |(actions in action_sequences())| {
         let mut fleet = ModelFleet::new(MinReady::NONE);
 
-        for (action, node, backend) in history {
+        for (action, node, backend) in actions {
             fleet.perform(action, node, backend);
         }
         fleet.converge();

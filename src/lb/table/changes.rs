@@ -16,8 +16,8 @@ use crate::{
 };
 
 /// Capacity of the change queues into and out of a table. A joining node gets records faster than a
-/// table applies them, and a death may change all views together. A queued change costs about 300
-/// bytes.
+/// table applies them, and the death of a node may change all views together. A queued change costs
+/// about 300 bytes.
 pub(super) const QUEUE_CAPACITY: usize = 65_536;
 
 pub(in crate::lb) type TableSubscribers<V> = Arc<Subscribers<Change<V>>>;
@@ -143,6 +143,7 @@ impl<V> Changes<V> {
         }
     }
 
+    /// The key and the new view of each change; `None` for a key that was removed.
     pub(in crate::lb) fn new_views(&self) -> impl Iterator<Item = (Arc<str>, Option<&Arc<V>>)> {
         self.entries.iter().filter_map(|change| match change {
             Change::Changed { key, new, .. } => Some((key.as_str().into(), new.as_ref())),

@@ -1,7 +1,10 @@
 //! The lock and the clock around the state of one table, or of a fleet.
 //!
 //! Lock order: an attachment's `feed_lock`, the host's `attached_types`, and then either `state` or
-//! the core's lock.
+//! the lock of the protocol core.
+//!
+//! The *feed* is the task that passes the cluster's records and members to the state. A *run* of
+//! the node lasts from a start to the next stop.
 
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, RwLock};
@@ -28,6 +31,7 @@ pub(in crate::lb) trait HostedState: Send + Sync + 'static {
     /// Starts the threads of callbacks that subscribed before the node's first start.
     fn start_callbacks(&self);
 
+    /// The number of tables that have pending writes.
     fn tables_with_writes(&self) -> usize;
     fn take_writes(&mut self, now: MonoTime) -> Vec<TableWrite>;
     fn retry(&mut self, write: &TableWrite);
@@ -51,7 +55,8 @@ pub(in crate::lb) struct TableHost<S: ?Sized> {
     /// The types that may be written. Locked while writing, so that writes reach the store in the
     /// order of the reports.
     pub(super) attached_types: Mutex<Vec<StateType>>,
-    /// The number of the node's last run whose initial sync the state has fully applied.
+    /// The number of the node's last run whose initial sync the state has fully applied; 0 if there
+    /// is none yet.
     pub(super) synced_run: AtomicU64,
     pub(super) state: RwLock<S>,
 }
@@ -72,7 +77,7 @@ impl<S: HostedState + ?Sized> TableHost<S> {
         reader(&read(&self.state))
     }
 
-    /// Changes the state, performs the resulting writes, and then writes the log.
+    /// Changes the state, performs the resulting writes, and then emits the log lines.
     pub(in crate::lb) fn update<R>(
         &self,
         change: impl FnOnce(&mut S, MonoTime, &mut AfterUnlock<'static>) -> R,
@@ -99,7 +104,10 @@ impl<S: HostedState + ?Sized> TableHost<S> {
         } else {
             FlushOutcome::Complete
         };
-        if outcome != FlushOutcome::Complete || is_due_sooner {
+
+        // The feed performs the remaining writes, and must wait for the earlier timeout.
+        let has_pending_writes = outcome != FlushOutcome::Complete;
+        if has_pending_writes || is_due_sooner {
             self.link.wake();
         }
 
@@ -153,7 +161,8 @@ impl<H: TableLogic> HasTable<H> for StandaloneTable<H> {
         after_unlock: &mut AfterUnlock<'static>,
         change: &mut dyn FnMut(&mut H, &mut Changes<H::View>),
     ) {
-        let mut changes = Changes::new(self.subscribers.has_record_readers());
+        let is_collecting = self.subscribers.has_record_readers();
+        let mut changes = Changes::new(is_collecting);
         change(&mut self.logic, &mut changes);
         changes.publish(&self.subscribers, after_unlock);
     }
@@ -180,6 +189,7 @@ impl<H: TableLogic> HostedState for StandaloneTable<H> {
     }
 
     fn tables_with_writes(&self) -> usize {
+        // This state has a single table.
         usize::from(self.logic.has_writes())
     }
 

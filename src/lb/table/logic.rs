@@ -17,6 +17,7 @@ use crate::{
 pub(crate) enum FeedInput<'a> {
     /// A change of a record, with the epoch in which its source wrote it.
     Record(&'a StateChange, u64),
+    /// The current members, for the table that has this type.
     Members(&'a StateType, &'a Arc<LiveNodes>),
     /// A full read of the store begins. A store that `is_new` has lost the table's writes.
     BeginReading {
@@ -79,10 +80,11 @@ pub(crate) trait TableLogic: Send + Sync + 'static {
 
     fn has_writes(&self) -> bool;
     /// Removes and returns the next pending writes, in order: as many as may be written under one
-    /// lock of the core.
+    /// lock of the protocol core.
     fn take_writes(&mut self, now: MonoTime) -> Vec<TableWrite>;
     /// Queues a write again that the core refused.
     fn retry(&mut self, write: &TableWrite);
 
+    /// The number of other nodes' values that were skipped as unreadable.
     fn unreadable(&self) -> u64;
 }

@@ -25,10 +25,14 @@ use crate::{
 };
 
 const PORT: u16 = 7946;
+const NETWORK_RNG_SEED: u64 = 7;
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
+/// The number of polls after which a wait fails: a minute's worth.
+const POLLS_MAX: u32 = 60_000;
 
 /// Starts connected nodes, named from `n1`.
 async fn start_nodes(size: u8) -> Vec<Cluster> {
-    memory::enter(&Network::new(7, LinkConditions::default()));
+    memory::enter(&Network::new(NETWORK_RNG_SEED, LinkConditions::default()));
     let authority = Authority::generate("edge").unwrap();
 
     let mut nodes = Vec::new();
@@ -54,12 +58,9 @@ async fn start_nodes(size: u8) -> Vec<Cluster> {
     }
 
     let expected_size = usize::from(size);
-    wait_until("every node sees all members", || {
-        nodes
-            .iter()
-            .all(|node| node.cluster_size() == expected_size)
-    })
-    .await;
+    let has_all_members = |node: &Cluster| node.cluster_size() == expected_size;
+    let is_connected = || nodes.iter().all(has_all_members);
+    wait_until("every node sees all members", is_connected).await;
 
     nodes
 }
@@ -69,11 +70,11 @@ fn address(number: u8) -> SocketAddr {
 }
 
 async fn wait_until(label: &str, mut condition: impl FnMut() -> bool) {
-    for _ in 0..60_000 {
+    for _ in 0..POLLS_MAX {
         if condition() {
             return;
         }
-        sleep(Duration::from_millis(1)).await;
+        sleep(POLL_INTERVAL).await;
     }
 
     panic!("timed out waiting until: {label}");
@@ -92,6 +93,7 @@ async fn a_circuit_that_nobody_tries_does_not_stay_half_open() {
         .map(|node| CircuitBreakers::attach(node).unwrap())
         .collect();
 
+    // A circuit stays half open for 30 s.
     tables[0].half_open("b").unwrap();
     sleep(Duration::from_secs(29)).await;
     assert!(all_have_state(&tables, CircuitState::HalfOpen));
@@ -125,14 +127,12 @@ async fn briefly_disabling_a_type_loses_none_of_the_nodes_reports() {
     nodes[0].set_sync(&StateType::HEALTH, true).unwrap();
     assert!(nodes[0].states(&StateType::HEALTH).is_empty());
 
-    wait_until("the report is written again", || {
-        !nodes[0].states(&StateType::HEALTH).is_empty()
-    })
-    .await;
+    let is_stored = || !nodes[0].states(&StateType::HEALTH).is_empty();
+    wait_until("the report is written again", is_stored).await;
     wait_until("the report is shared again", is_down).await;
 }
 
-/// The core may be busy for half a second while a key signs.
+/// The protocol core may stay locked for half a second while a slow key makes a signature.
 #[tokio::test(start_paused = true)]
 async fn a_drain_query_does_not_wait_for_the_core() {
     let cluster = start_nodes(1).await.remove(0);
@@ -142,8 +142,10 @@ async fn a_drain_query_does_not_wait_for_the_core() {
     std::thread::scope(|scope| {
         cluster.driver().read_core(|_| {
             scope.spawn(|| drains.start("b", Drain::new("web", "alice", "")).unwrap());
+
+            // The other thread takes this lock just before it writes, and then waits for the core.
             while table.attachment.feed_lock.try_lock().is_ok() {
-                std::thread::yield_now(); // until it is about to write
+                std::thread::yield_now();
             }
 
             for _ in 0..1_000 {
@@ -177,7 +179,8 @@ async fn a_blocked_log_does_not_block_the_readers_of_a_table() {
         rule,
         ..HealthRules::default()
     };
-    let logic = HealthLogic::new(rules, cluster.node_id(), Box::new(drop));
+    let ignore_checks = Box::new(drop);
+    let logic = HealthLogic::new(rules, cluster.node_id(), ignore_checks);
     let table = Arc::new(AttachedTable::attach(&cluster, logic, ANY_RECORD).unwrap());
 
     let lines = Arc::default();
@@ -187,7 +190,9 @@ async fn a_blocked_log_does_not_block_the_readers_of_a_table() {
     };
     let _guard = tracing::subscriber::set_default(tracing_subscriber::registry().with(layer));
 
-    table.update(|logic, _, changes| logic.report("b", Health::healthy(), 1, changes));
+    let required_checks = 1;
+    table
+        .update(|logic, _, changes| logic.report("b", Health::healthy(), required_checks, changes));
     assert_eq!(*lines.lock().unwrap(), [true], "the rule's panic is logged");
     lines.lock().unwrap().clear();
 
@@ -197,10 +202,8 @@ async fn a_blocked_log_does_not_block_the_readers_of_a_table() {
     let result = driver.write_record(&StateType::HEALTH, "c", value, Options::default());
     result.unwrap().unwrap();
 
-    wait_until("the unreadable value is logged", || {
-        !lines.lock().unwrap().is_empty()
-    })
-    .await;
+    let has_logged = || !lines.lock().unwrap().is_empty();
+    wait_until("the unreadable value is logged", has_logged).await;
     assert!(lines.lock().unwrap().iter().all(|is_unlocked| *is_unlocked));
 }
 
@@ -238,7 +241,11 @@ async fn a_decision_of_the_fleet_is_logged_after_all_locks() {
     fleet.drains().start("b", drain).unwrap();
 
     let lines = lines.lock().unwrap().clone();
-    assert!(lines.contains(&("phalanx::lb::fleet", true)), "{lines:?}");
+    let is_unlocked = true;
+    assert!(
+        lines.contains(&("phalanx::lb::fleet", is_unlocked)),
+        "{lines:?}"
+    );
     assert!(
         lines.iter().all(|(_, is_unlocked)| *is_unlocked),
         "{lines:?}"
@@ -259,18 +266,28 @@ async fn a_withdrawn_report_does_not_return_during_a_full_read() {
             }
         }
 
-        // The feed is a task of this runtime, so it reads all echoes afterwards.
-        for _ in 0..100 {
-            circuits.open("b", 1.0, Duration::from_secs(60)).unwrap();
+        // The feed is a task of this runtime, so it reads this node's own writes afterwards.
+        let rounds = 100;
+        let error_rate = 1.0;
+        for _ in 0..rounds {
+            circuits
+                .open("b", error_rate, Duration::from_secs(60))
+                .unwrap();
             circuits.close("b");
         }
 
-        let limit = Duration::from_secs(1);
+        let idle_timeout = Duration::from_secs(1);
         let mut count = 0;
-        while timeout(limit, changes.0.recv()).await.is_ok() {
+        while timeout(idle_timeout, changes.0.recv()).await.is_ok() {
             count += 1;
         }
-        assert_eq!(count, 200, "read again: {is_read_again}");
+
+        let changes_per_round = 2;
+        assert_eq!(
+            count,
+            rounds * changes_per_round,
+            "read again: {is_read_again}"
+        );
     }
 }
 
@@ -289,8 +306,10 @@ mod slow {
             .map(|node| Counters::attach(node).unwrap())
             .collect();
 
-        circuits[0].open("b", 0.5, Duration::from_secs(30)).unwrap();
-        counters[0].add("c", 3, Duration::from_secs(30)).unwrap();
+        let error_rate = 0.5;
+        let period = Duration::from_secs(30);
+        circuits[0].open("b", error_rate, period).unwrap();
+        counters[0].add("c", 3, period).unwrap();
         sleep(Duration::from_secs(29)).await;
         assert!(all_have_state(&circuits, CircuitState::Open));
         assert!(counters.iter().all(|table| table.sum("c") == 3));
@@ -303,7 +322,8 @@ mod slow {
         assert!(counters.iter().all(|table| table.sum("c") == 0));
     }
 
-    /// Otherwise a change that the feed applies in between would be treated as older than it is.
+    /// An order must reach the store and the table together. Otherwise a change that the feed
+    /// applies in between would be treated as older than it is.
     #[tokio::test(start_paused = true)]
     async fn an_order_to_drain_is_in_the_store_and_in_the_table_or_in_neither() {
         let cluster = start_nodes(1).await.remove(0);
@@ -314,13 +334,8 @@ mod slow {
         std::thread::scope(|scope| {
             let checker = scope.spawn(|| {
                 while !is_finished.load(SeqCst) {
-                    drains.table().attachment.without_feed(|| {
-                        let records = cluster.states(&StateType::DRAIN);
-                        let stored_keys: Vec<_> =
-                            records.into_iter().map(|record| record.key).collect();
-                        let table_keys = drains.table().with_state(|logic| logic.keys("b"));
-                        assert_eq!(table_keys, stored_keys);
-                    });
+                    let attachment = &drains.table().attachment;
+                    attachment.without_feed(|| assert_table_matches_store(&cluster, &drains));
                 }
             });
 
@@ -332,5 +347,12 @@ mod slow {
             is_finished.store(true, SeqCst);
             checker.join().unwrap();
         });
+    }
+
+    fn assert_table_matches_store(cluster: &Cluster, drains: &Drains) {
+        let records = cluster.states(&StateType::DRAIN);
+        let stored_keys: Vec<_> = records.into_iter().map(|record| record.key).collect();
+        let table_keys = drains.table().with_state(|logic| logic.keys("b"));
+        assert_eq!(table_keys, stored_keys);
     }
 }

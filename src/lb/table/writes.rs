@@ -1,4 +1,4 @@
-//! Performs a table's pending writes, and queues those again that the core refuses.
+//! Performs a table's pending writes, and queues those again that the protocol core refuses.
 
 use super::{HostedState, TableHost};
 use crate::{
@@ -31,7 +31,7 @@ impl<S: HostedState + ?Sized> TableHost<S> {
         let attached_types = lock(&self.attached_types);
 
         let mut writes = write(&self.state).take_writes(self.link.now());
-        // Another table may have the type by now.
+        // A table that was detached must not write: another table may have its type by now.
         writes.retain(|write| attached_types.contains(&write.state_type));
 
         let refused_writes = match &driver {
@@ -61,7 +61,8 @@ fn perform<'a>(driver: &Driver, writes: &'a [TableWrite]) -> Vec<&'a TableWrite>
 
     driver.edit_records(|editor| {
         for write in writes {
-            if driver.disabling_key(&write.state_type).is_some() {
+            let is_type_disabled = driver.disabling_key(&write.state_type).is_some();
+            if is_type_disabled {
                 continue;
             }
 
