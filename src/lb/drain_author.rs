@@ -11,7 +11,7 @@ const SOURCE_PREFIX: &str = "source ";
 /// The author of a drain, which decides who may end it. It displays as the order's `who`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum DrainAuthor<'a> {
-    /// A roll, and the user who runs it. That name may be empty.
+    /// A roll (a rolling deploy), and the user who runs it. The user's name may be empty.
     Roll { id: &'a str, user: &'a str },
     /// The source of backends with this name.
     Source(&'a str),
@@ -26,11 +26,10 @@ impl<'a> DrainAuthor<'a> {
 
     fn parse(author: &'a str) -> Self {
         if let Some(roll) = author.strip_prefix(ROLL_PREFIX) {
-            let (id, rest) = roll.split_once(' ').unwrap_or((roll, ""));
-            return Self::Roll {
-                id,
-                user: rest.strip_prefix("of ").unwrap_or(rest),
-            };
+            // The text is `<id>` or `<id> of <user>`.
+            let (id, after_id) = roll.split_once(' ').unwrap_or((roll, ""));
+            let user = after_id.strip_prefix("of ").unwrap_or(after_id);
+            return Self::Roll { id, user };
         }
 
         match author.strip_prefix(SOURCE_PREFIX) {

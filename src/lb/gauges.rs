@@ -22,7 +22,7 @@ pub struct FleetGauge {
     pub description: &'static str,
     /// The label's name.
     pub label: Option<&'static str>,
-    /// Each series' label and value, the most important first.
+    /// Each series' label value and number, the most important series first.
     pub samples: Vec<(String, u64)>,
     /// The labels of all its series, beside `node_id`. Only an application's gauges have any.
     common_labels: Vec<Label>,
@@ -52,7 +52,7 @@ impl FleetGauge {
     ) -> Self {
         let samples = samples
             .into_iter()
-            .map(|(text, value)| (text.to_string(), value as u64))
+            .map(|(label_value, value)| (label_value.to_string(), value as u64))
             .collect();
 
         Self {
@@ -171,12 +171,8 @@ pub(super) fn ejected_backends_gauge(node: &NodeId, backends: &BTreeSet<String>)
 }
 
 fn drain_gauges(drains: &BTreeMap<String, DrainView>) -> [FleetGauge; 2] {
-    let answers = ["drained", "open", "unknown", "unconfirmed"].map(|answer| {
-        let count = active_drains(drains)
-            .filter(|(_, drain)| answer_label(drain) == answer)
-            .count();
-        (answer, count)
-    });
+    let answers = ["drained", "open", "unknown", "unconfirmed"]
+        .map(|answer| (answer, count_drains(drains, answer)));
     let oldest = oldest_drain(drains);
 
     [
@@ -196,6 +192,13 @@ fn drain_gauges(drains: &BTreeMap<String, DrainView>) -> [FleetGauge; 2] {
     ]
 }
 
+/// The number of active drains that have this value of the label `answer`.
+fn count_drains(drains: &BTreeMap<String, DrainView>, answer: &str) -> usize {
+    active_drains(drains)
+        .filter(|(_, drain)| answer_label(drain) == answer)
+        .count()
+}
+
 fn active_drains(
     drains: &BTreeMap<String, DrainView>,
 ) -> impl Iterator<Item = (&String, &DrainView)> {
@@ -204,8 +207,10 @@ fn active_drains(
 
 /// The backend with the oldest order, and the time of that order in seconds since 1970.
 fn oldest_drain(drains: &BTreeMap<String, DrainView>) -> Option<(String, u64)> {
-    let orders = active_drains(drains)
-        .flat_map(|(name, drain)| drain.orders.iter().map(move |order| (order.given_at, name)));
+    let orders = active_drains(drains).flat_map(|(name, drain)| {
+        let order_times = drain.orders.iter().map(|order| order.given_at);
+        order_times.map(move |ordered_at| (ordered_at, name))
+    });
     // Among orders of the same time, the first name wins.
     let (ordered_at, name) = orders.min()?;
 

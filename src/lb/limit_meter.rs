@@ -62,6 +62,7 @@ impl LimitMeter {
         let rule = if has_own_series { rule } else { "other" };
 
         if !rules.contains_key(rule) {
+            // The order is that of the variants of `CheckOutcome`, which index the counters.
             let outcomes = ["allowed", "denied", "would_deny"];
             let counters = outcomes.map(|outcome| check_counter(&self.node_id, rule, outcome));
             rules.insert(rule.into(), counters);
@@ -112,6 +113,7 @@ mod tests {
             meter.count(&rule.to_string(), CheckOutcome::Allowed);
         }
 
+        // The additional entry is `other`.
         assert_eq!(meter.rules.lock().unwrap().len(), RULES_MAX + 1);
     }
 }

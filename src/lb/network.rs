@@ -38,25 +38,28 @@ impl IpNetwork {
     /// address.
     #[must_use]
     pub fn contains(&self, address: IpAddr) -> bool {
-        let (network, len) = bits(self.address);
-        let (address, address_len) = bits(address.to_canonical());
-        if len != address_len {
+        let (network_bits, len) = bits(self.address);
+        let (address_bits, address_len) = bits(address.to_canonical());
+        let is_same_family = len == address_len;
+        if !is_same_family {
             return false;
         }
 
         // The shift overflows for `::/0`, which has no prefix to compare.
         let host_len = len - self.prefix;
-        let differing_prefix = (network ^ address).checked_shr(host_len).unwrap_or(0);
+        let differing_bits = network_bits ^ address_bits;
+        let differing_prefix = differing_bits.checked_shr(host_len).unwrap_or(0);
         differing_prefix == 0
     }
 
     fn parse(text: &str) -> Option<Self> {
         let mut parts = text.trim().splitn(2, '/');
-        let address: IpAddr = parts.next()?.parse().ok()?;
+        let address_text = parts.next()?;
+        let address: IpAddr = address_text.parse().ok()?;
 
         let (_, len) = bits(address);
         let prefix: u32 = match parts.next() {
-            Some(prefix) => prefix.parse().ok()?,
+            Some(prefix_text) => prefix_text.parse().ok()?,
             None => len,
         };
         if prefix > len {

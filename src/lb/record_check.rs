@@ -10,7 +10,7 @@ pub(super) fn check_decodable<V: DeserializeOwned>(value: &Value) -> Result<(), 
     decode::<V>(value).map(drop)
 }
 
-/// The error for a record that its table would skip. `expected` shows a valid value.
+/// The error for a record that its table would skip. `expected` describes a valid value.
 pub(super) fn unreadable_error(
     state_type: &StateType,
     key: &str,
@@ -32,7 +32,7 @@ fn describe(error: &Error) -> String {
     };
 
     match source.downcast_ref() {
-        // The decoder's own message names a byte of the encoding.
+        // The decoder's own message names a byte of the encoding, which does not help the user.
         Some(rmp_serde::decode::Error::TypeMismatch(_)) => {
             "invalid type: a field has a value of another kind".into()
         }

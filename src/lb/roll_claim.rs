@@ -1,10 +1,10 @@
 //! The claim of a roll (a rolling deploy) on its pools, and the rule by which at most one of two
 //! rolls starts.
 //!
-//! A roll writes its claim, waits until every live node has it, and only then checks for rivals. Of
-//! two rolls, the one that checks later therefore sees the other. A roll that sees a rival
-//! withdraws. A rank cannot decide instead: the roll that checked first may have seen no rival, and
-//! is running already.
+//! A roll writes its claim, waits until every live node has it, and only then checks for rivals:
+//! other rolls that claim one of its pools. Of two rolls, the one that checks later therefore sees
+//! the other. A roll that sees a rival withdraws. A rank cannot decide instead: the roll that
+//! checked first may have seen no rival, and is running already.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -38,7 +38,8 @@ pub struct RollClaim {
     pub id: String,
     /// The node through which the roll runs.
     pub node_id: String,
-    /// That node's epoch. The claim ends with it, because the connection to the client does.
+    /// That node's epoch. The claim ends when the node restarts, because the connection to the
+    /// client does.
     pub epoch: u64,
     /// The pools of all backends that the roll takes out.
     pub pools: BTreeSet<String>,
@@ -48,7 +49,7 @@ pub struct RollClaim {
     pub why: String,
     /// The roll has won its pools.
     pub is_running: bool,
-    /// The backends that have their turn now.
+    /// The backends that the roll has taken out now, for their turn.
     pub backends: Vec<String>,
     /// The number of turns that have begun.
     pub begun: usize,
@@ -103,9 +104,11 @@ impl RollClaim {
         has_restarted || has_left
     }
 
-    /// Decides an attempt. `claims` must have been read after the `holders` of this claim were
-    /// known.
+    /// Decides an attempt. `holders` says which nodes have this claim, and `claims` must have been
+    /// read after that was known.
     pub(crate) fn evaluate_attempt(&self, holders: &Holders, claims: &[Self]) -> ClaimAttempt {
+        // A running rival has won only if its node is alive. Otherwise its claim may be about to
+        // expire.
         let mut running_rivals = self.rivals(claims).filter(|rival| rival.is_running);
         if let Some(rival) = running_rivals.find(|rival| rival.is_node_among(holders)) {
             return ClaimAttempt::Lost(rival.clone());
@@ -118,6 +121,7 @@ impl RollClaim {
             return ClaimAttempt::Undecided(reason);
         }
 
+        // These nodes do not have the claim yet, or have not answered.
         let missing: Vec<_> = holders
             .lacking
             .union(&holders.silent)
@@ -146,9 +150,14 @@ impl RollClaim {
     }
 
     fn rivals<'a>(&'a self, claims: &'a [Self]) -> impl Iterator<Item = &'a Self> {
-        claims
-            .iter()
-            .filter(|other| other.id != self.id && !other.pools.is_disjoint(&self.pools))
+        claims.iter().filter(|other| {
+            let is_other_roll = other.id != self.id;
+            is_other_roll && self.shares_pool_with(other)
+        })
+    }
+
+    fn shares_pool_with(&self, other: &Self) -> bool {
+        !other.pools.is_disjoint(&self.pools)
     }
 
     /// The author of the roll's drains. It has the roll's id, because an operator's drain writes
@@ -179,8 +188,8 @@ impl RollClaim {
 
         let named_pools = self.pools.iter().filter(|pool| !pool.is_empty());
         let pools = short_list(named_pools.map(|pool| escaped(pool)));
-        let pools = if pools.is_empty() {
-            pools
+        let in_pools = if pools.is_empty() {
+            String::new()
         } else {
             format!(" in pool {pools}")
         };
@@ -191,7 +200,7 @@ impl RollClaim {
             format!(": {}", escaped(&self.why))
         };
 
-        format!("{self} is {position}{pools} ({begun} of {total}){reason}")
+        format!("{self} is {position}{in_pools} ({begun} of {total}){reason}")
     }
 }
 

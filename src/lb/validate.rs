@@ -43,11 +43,13 @@ pub(super) fn count(label: &str, count: usize) -> Result<(), Error> {
     Err(invalid_argument(label, count.to_string(), reason))
 }
 
-/// The longest period; anything longer needs no expiry.
-const PERIOD_MAX: Duration = Duration::from_secs(366 * 24 * 3_600);
+const SECONDS_PER_DAY: u64 = 24 * 60 * 60;
+const PERIOD_MIN: Duration = Duration::from_millis(1);
+/// The longest period, a leap year; anything longer needs no expiry.
+const PERIOD_MAX: Duration = Duration::from_secs(366 * SECONDS_PER_DAY);
 
 pub(super) fn period(label: &str, period: Duration) -> Result<(), Error> {
-    if (Duration::from_millis(1)..=PERIOD_MAX).contains(&period) {
+    if (PERIOD_MIN..=PERIOD_MAX).contains(&period) {
         return Ok(());
     }
 
@@ -97,7 +99,11 @@ mod tests {
             let error = share("the share", invalid).unwrap_err().to_string();
             assert!(error.contains("the share"), "{error}");
             assert!(error.contains("at most 1"), "{error}");
-            assert!(rate("the rate", invalid).is_err() || invalid == 0.0);
+
+            // Zero is no share, but it is a rate.
+            if invalid != 0.0 {
+                assert!(rate("the rate", invalid).is_err());
+            }
         }
 
         assert!(rate("the rate", -0.0).is_err());
@@ -111,7 +117,7 @@ mod tests {
         assert!(period("the period", Duration::MAX).is_err());
 
         assert!(key("").is_err());
-        assert!(key(&"k".repeat(513)).is_err());
+        assert!(key(&"k".repeat(limits::KEY_LEN_MAX + 1)).is_err());
         assert!(key("k").is_ok());
 
         assert!(text("the reason", &"x".repeat(1_025)).is_err());

@@ -11,7 +11,8 @@ use crate::map::sharded::Sharded;
 use crate::util::sync::{read, write};
 
 type Row<V> = (Arc<str>, Arc<V>);
-/// A table with external hashes, so that one hash of a key finds both its shard and its row.
+/// A hash table whose caller supplies the hashes, so that one hash of a key finds both its shard
+/// and its row.
 type Shard<V> = RwLock<HashTable<Row<V>>>;
 
 pub(crate) struct Views<V> {
@@ -43,8 +44,8 @@ impl<V> Views<V> {
         inspect(row.map(|(_, view)| view.borrow()))
     }
 
-    /// Returns a key's view, which `make` creates if there is none. The view cannot be removed
-    /// between the lookup and the call of `touch`.
+    /// Returns a key's view, which `make` creates if there is none. `touch` is called with the view
+    /// under the lock of the shard, so the view cannot be removed between the lookup and that call.
     pub(crate) fn get_or_insert_with(
         &self,
         key: &str,
@@ -60,9 +61,8 @@ impl<V> Views<V> {
         let key: Arc<str> = key.into();
         let mut shard = write(shard);
         let entry = shard.entry(hash, has_key(&key), |row| self.row_hash(row));
-        let (_, stored) = entry
-            .or_insert_with(|| (Arc::clone(&key), Arc::new(make(key))))
-            .into_mut();
+        let make_row = || (Arc::clone(&key), Arc::new(make(key)));
+        let (_, stored) = entry.or_insert_with(make_row).into_mut();
         touch(stored);
         Arc::clone(stored)
     }
@@ -70,10 +70,13 @@ impl<V> Views<V> {
     /// Removes a key's view if it is obsolete.
     pub(crate) fn remove_if(&self, key: &str, is_obsolete: impl FnOnce(&V) -> bool) {
         let (hash, shard) = self.shards.locate(key);
-        if let Ok(entry) = write(shard).find_entry(hash, has_key(key))
-            && let (_, view) = entry.get()
-            && is_obsolete(view)
-        {
+        let mut rows = write(shard);
+        let Ok(entry) = rows.find_entry(hash, has_key(key)) else {
+            return;
+        };
+
+        let (_, view) = entry.get();
+        if is_obsolete(view) {
             entry.remove();
         }
     }
@@ -94,9 +97,9 @@ impl<V> Views<V> {
 
         let (hash, shard) = self.shards.locate(key);
         let row = (Arc::clone(key), Arc::clone(view));
-        write(shard)
-            .entry(hash, has_key(key), |row| self.row_hash(row))
-            .insert(row);
+        let mut rows = write(shard);
+        let entry = rows.entry(hash, has_key(key), |row| self.row_hash(row));
+        entry.insert(row);
     }
 
     pub(crate) fn all(&self) -> BTreeMap<String, Arc<V>> {

@@ -11,6 +11,7 @@ pub(super) struct CompactTime(NonZeroU64);
 impl From<MonoTime> for CompactTime {
     fn from(time: MonoTime) -> Self {
         let nanos = u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
+        // `MIN` is 1.
         Self(NonZeroU64::MIN.saturating_add(nanos))
     }
 }

@@ -90,11 +90,11 @@ pub struct FlowView {
     /// The flow's data. It is current at the owner; other nodes have the copy that the owner last
     /// shared.
     pub flow: Flow,
-    /// The node that carries the flow.
+    /// The node that owns the flow.
     pub owner: NodeId,
     /// The number of times that the flow has passed from one node to another.
     pub generation: u32,
-    /// This node carries the flow.
+    /// This node owns the flow.
     pub is_own: bool,
     /// The owner is dead, has left or is unreachable, and no node has taken over yet.
     pub is_orphaned: bool,
@@ -104,11 +104,11 @@ pub struct FlowView {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct ConntrackStats {
-    /// Flows that this node carries.
+    /// Flows that this node owns.
     pub own: usize,
-    /// Flows that others carry.
+    /// Flows that other nodes own, and of which this node has a shadow copy.
     pub shadows: usize,
-    /// Claims this node wrote or removed.
+    /// Claims (records of a flow and its owner) that this node wrote or removed.
     pub written: u64,
     /// Flows this node took over from dead nodes.
     pub promoted: u64,
@@ -125,7 +125,7 @@ pub struct ConntrackStats {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Handover {
-    /// This node now carries the flow. Its packets have come here, or the previous owner is gone,
+    /// This node now owns the flow. Its packets have come here, or the previous owner is gone,
     /// or was this node before its process restarted.
     Taken {
         /// The flow as the previous owner last shared it.
@@ -133,10 +133,10 @@ pub enum Handover {
     },
     /// This node has given up the flow.
     Yielded {
-        /// The node that now carries the flow, or has ended it.
+        /// The node that now owns the flow, or has ended it.
         to: NodeId,
     },
-    /// This node has carried the flow, and it has had no packets for its time to live.
+    /// This node owned the flow, and it has had no packets for its time to live.
     Expired,
 }
 
@@ -171,7 +171,7 @@ impl Publishable for HandoverBatch {
     }
 }
 
-/// Shared connection tracking: a flow survives the balancer that carries it.
+/// Shared connection tracking: a flow survives the balancer that owns it.
 ///
 /// The node that inserts a flow owns it. Once the flow is old or busy enough, other nodes get a
 /// shadow copy with a time to live, refreshed while packets arrive. When the owner is declared dead
@@ -210,12 +210,14 @@ pub struct Conntrack(Arc<Inner>);
 
 struct Inner {
     table: AttachedTable<Flows>,
+    /// Permits to count the packets of this node's flows without the table's lock.
     leases: Arc<FlowLeases>,
     handovers: Arc<Subscribers<HandoverBatch>>,
 }
 
 impl Inner {
     fn on_transition(&self, transition: Transition<'_>) {
+        // The node is about to leave or hand over, so this is its last chance to share young flows.
         if transition.ends_run() {
             self.table.update(|logic, now, _| logic.share_all(now));
             self.table.host.flush_all();
@@ -260,7 +262,8 @@ impl Conntrack {
         let publish = move |flows: Vec<_>| publisher.publish(HandoverBatch::Flows(flows.into()));
         let sink = Box::new(publish);
 
-        let logic = Flows::new(rules, cluster.node_id(), sink).with_salt(clock::entropy());
+        let hash_salt = clock::entropy();
+        let logic = Flows::new(rules, cluster.node_id(), sink).with_salt(hash_salt);
         let inner = Arc::new(Inner {
             leases: Arc::clone(&logic.leases),
             table: AttachedTable::attach(cluster, logic, check_record)?,
@@ -284,9 +287,9 @@ impl Conntrack {
     /// A flow that gets these calls does not expire, whichever node makes them. This node takes
     /// another node's flow over, but not within a tenth of the time to live after that node has
     /// claimed it. So a flow whose packets alternate between two nodes changes its owner only that
-    /// often. Packets that come while another node carries the flow are not counted.
+    /// often. Packets that come while another node owns the flow are not counted.
     ///
-    /// For a flow that this node carries, this takes no lock that all flows share.
+    /// For a flow that this node owns, this takes no lock that all flows share.
     ///
     /// # Examples
     /// ```
@@ -309,6 +312,7 @@ impl Conntrack {
             return lease.backend();
         }
 
+        // No lease covers the packet, so it is counted under the table's lock.
         let count_packets = |flow: &mut Flow| flow.count_packets(packets, bytes);
         table.update(|logic, now, changes| {
             logic.route(&key.normalized(), now, changes, count_packets)
@@ -326,7 +330,7 @@ impl Conntrack {
     }
 
     /// Makes this node the owner of a flow. Returns `true` if the flow is new or taken from another
-    /// node, and `false` if it only replaced the data of a flow that this node already carries.
+    /// node, and `false` if it only replaced the data of a flow that this node already owns.
     #[expect(
         clippy::must_use_candidate,
         reason = "most callers know that it is new"
@@ -334,7 +338,8 @@ impl Conntrack {
     pub fn insert(&self, key: FlowKey, mut flow: Flow) -> bool {
         let key = key.normalized();
         self.0.table.update(|logic, now, changes| {
-            // The current owner would take the flow back from a claim whose last packet is old.
+            // This node is giving another node's flow a new backend. The current owner would take
+            // the flow back from a claim whose last packet is old.
             if logic.would_redirect(&key, &flow) {
                 flow.last_seen = flow.last_seen.max(clock::wall_now());
             }
@@ -355,7 +360,7 @@ impl Conntrack {
     }
 
     /// Counts packets of a flow, and takes it over if its owner is suspect or gone. Returns `false`
-    /// and does nothing if the flow is unknown or another live node carries it. A data path
+    /// and does nothing if the flow is unknown or another live node owns it. A data path
     /// should call [`route`](Self::route), which takes such a flow over too.
     #[expect(
         clippy::must_use_candidate,
@@ -368,13 +373,14 @@ impl Conntrack {
             return true;
         }
 
+        // No lease covers the packets, so they are counted under the table's lock.
         let count_packets = |flow: &mut Flow| flow.count_packets(packets, bytes);
         table.update(|logic, now, changes| {
             logic.update(&key.normalized(), now, changes, count_packets)
         })
     }
 
-    /// Ends a flow. Returns `false` and does nothing if this node does not carry it.
+    /// Ends a flow. Returns `false` and does nothing if this node does not own it.
     #[expect(
         clippy::must_use_candidate,
         reason = "a flow that has passed on ends elsewhere"
@@ -452,9 +458,9 @@ impl Conntrack {
         })
     }
 
-    /// Calls `callback` with every change of a flow, keyed by the flow's text, in order, on a
-    /// dedicated thread. This slows down every counted packet, so use it only at low rates or for
-    /// debugging.
+    /// Calls `callback` with every change of a flow, keyed by its [`FlowKey`] as a string, in
+    /// order, on a dedicated thread. This slows down every counted packet, so use it only at low
+    /// rates or for debugging.
     pub fn on_change(
         &self,
         callback: impl Fn(&Change<FlowView>) + Send + Sync + 'static,

@@ -30,13 +30,16 @@ impl HashedKey {
     }
 }
 
-/// Hashes keys with a secret salt, or clients could choose ports that all fall into one shard.
+/// Hashes keys with a secret salt. Otherwise clients could choose ports that all fall into one
+/// shard.
 #[derive(Clone, Copy)]
 pub(super) struct KeyHasher(SipHasher13);
 
 impl KeyHasher {
     pub(super) fn new(salt: u64) -> Self {
-        Self(SipHasher13::new_with_keys(salt, 0))
+        // SipHash has a key of 128 bits, of which the salt is one half.
+        let other_half = 0;
+        Self(SipHasher13::new_with_keys(salt, other_half))
     }
 
     pub(super) fn hash(&self, key: &FlowKey) -> HashedKey {
@@ -67,9 +70,8 @@ impl<T> FlowRows<T> {
     }
 
     pub(super) fn get_mut(&mut self, key: &HashedKey) -> Option<&mut T> {
-        let (_, value) = self
-            .0
-            .find_mut(key.hash, |(packed, _)| *packed == key.packed)?;
+        let has_key = |(packed, _): &(PackedKey, T)| *packed == key.packed;
+        let (_, value) = self.0.find_mut(key.hash, has_key)?;
         Some(value)
     }
 
@@ -86,11 +88,9 @@ impl<T> FlowRows<T> {
     }
 
     pub(super) fn remove(&mut self, key: &HashedKey, hasher: &KeyHasher) -> Option<T> {
-        let entry = self
-            .0
-            .find_entry(key.hash, |(packed, _)| *packed == key.packed)
-            .ok()?;
-        let (row, _vacant_entry) = entry.remove();
+        let has_key = |(packed, _): &(PackedKey, T)| *packed == key.packed;
+        let entry = self.0.find_entry(key.hash, has_key).ok()?;
+        let (row, _) = entry.remove();
         let (_, value) = row;
 
         // Release the memory that a burst of flows has left.

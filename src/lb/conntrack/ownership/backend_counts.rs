@@ -18,11 +18,14 @@ impl FlowsByBackend {
         }
 
         if let Some(old) = old {
-            match self.get(old) {
-                0 | 1 => self.0.remove(&old),
-                count => self.0.insert(old, count - 1),
-            };
+            let remaining = self.get(old).saturating_sub(1);
+            if remaining == 0 {
+                self.0.remove(&old);
+            } else {
+                self.0.insert(old, remaining);
+            }
         }
+
         if let Some(new) = new {
             *self.0.entry(new).or_default() += 1;
         }
