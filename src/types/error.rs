@@ -409,7 +409,7 @@ pub enum Error {
     /// Roles are enforced, and this node's certificate does not allow the order.
     #[error(
         "node {node_id} may not write {state_type}: its certificate {}; {}",
-        if *is_expired { "has expired" } else { "lacks the grant" },
+        describe_unusable_certificate(*is_expired, *is_revoked),
         format_operator_advice(operators)
     )]
     #[non_exhaustive]
@@ -420,6 +420,8 @@ pub enum Error {
         state_type: String,
         /// Whether the certificate has the grant, but has expired.
         is_expired: bool,
+        /// Whether the certificate has the grant and has not expired, but is revoked.
+        is_revoked: bool,
         /// The live members that have the grant.
         operators: Vec<NodeId>,
     },
@@ -457,6 +459,16 @@ pub enum Error {
         /// The name.
         name: String,
     },
+}
+
+fn describe_unusable_certificate(is_expired: bool, is_revoked: bool) -> &'static str {
+    if is_expired {
+        "has expired"
+    } else if is_revoked {
+        "is revoked"
+    } else {
+        "lacks the grant"
+    }
 }
 
 fn format_operator_advice(operators: &[NodeId]) -> String {

@@ -256,6 +256,18 @@ fn an_order_dated_after_its_certificate_expired_is_refused_and_earlier_ones_rema
 }
 
 #[test]
+fn a_revoked_operator_learns_why_it_may_not_write() {
+    seeds(0..1, |world| {
+        let (_, operator) = start_cluster(world, Roles::Enforce);
+        world.revoke_at(&operator, &operator);
+        world.run(secs(1));
+
+        let message = write_error(world, &operator, "backend");
+        assert!(message.contains("its certificate is revoked"), "{message}");
+    });
+}
+
+#[test]
 fn a_running_operator_adopts_the_orders_of_a_revoked_one_and_no_later_one() {
     seeds(0..3, |world| {
         let (members, revoked) = start_cluster(world, Roles::Enforce);

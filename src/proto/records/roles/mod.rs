@@ -19,10 +19,10 @@ use std::{collections::BTreeSet, time::Duration};
 use self::{
     disputes::Disputes, orphans::Orphans, signer_rights::RightsCache, status::PublishedSetting,
 };
+use super::signatures::RecordError;
 use super::writer_chains::WriterChains;
 use crate::proto::membership::table::stored_claim::chain_hash;
 use crate::proto::records::forgotten;
-use crate::proto::role_rules::permits;
 use crate::proto::{Context, CoreCrypto, Now, Protocol, Store, Timer};
 use crate::types::grants::SignerRights;
 use crate::wire::{Forget, RecordBatch, WireRecord};
@@ -101,14 +101,13 @@ impl Protocol {
             .map(|(id, _)| id.clone())
             .collect();
 
-        // The write was refused, so a certificate that lists the grant is not valid at this time.
         let own_rights = self.guard.own_rights.as_ref();
-        let certificate_lists_grant =
-            own_rights.is_some_and(|rights| permits(&rights.grants, name));
+        let error = signer_rights::validate(own_rights, name, now.wall_ms).err();
         Error::Forbidden {
             node_id: self.me.clone(),
             state_type: state_type.to_string(),
-            is_expired: certificate_lists_grant,
+            is_expired: matches!(error, Some(RecordError::Postdated)),
+            is_revoked: matches!(error, Some(RecordError::Revoked)),
             operators,
         }
     }
