@@ -21,11 +21,11 @@ impl Store {
                 continue;
             }
 
-            let mut epochs = table
+            let mut node_epochs = table
                 .summaries()
                 .filter(|entry| entry.source == node)
                 .map(|entry| entry.epoch);
-            let last_epoch = epochs.rfind(|epoch| {
+            let last_epoch = node_epochs.rfind(|epoch| {
                 let mut records = table.records_in_epoch(node, *epoch);
                 records.any(|stored| is_long_lived(state_type, stored.lifetime(), now))
             });

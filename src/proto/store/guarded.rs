@@ -196,12 +196,13 @@ impl Store {
             table.forget_scattered_dots();
 
             let tombstone_count = table.tombstones().len();
-            let Some(last_surplus) = tombstone_count.checked_sub(TOMBSTONES_RETAINED + 1) else {
+            let Some(last_surplus_index) = tombstone_count.checked_sub(TOMBSTONES_RETAINED + 1)
+            else {
                 continue;
             };
 
             let tombstones = tombstones_by_version(table);
-            let (last_surplus_version, _) = tombstones[last_surplus];
+            let (last_surplus_version, _) = tombstones[last_surplus_index];
             let last_version = last_surplus_version.min(max_collectable_version);
             self.collected.insert(state_type.clone(), last_version);
 

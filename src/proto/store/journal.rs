@@ -47,7 +47,7 @@ impl MapJournal {
         (source, epoch): (&NodeId, u64),
         key: &str,
         version: u64,
-        live: Option<(&[u8], Lifetime)>,
+        live_value: Option<(&[u8], Lifetime)>,
     ) {
         let last_batch = self.0.back();
         let can_append = last_batch.is_some_and(|batch| batch.accepts(state_type, source, epoch));
@@ -61,13 +61,13 @@ impl MapJournal {
         }
 
         let batch = self.0.back_mut().expect("a batch was continued or added");
-        if let Some((_, Lifetime::Expires(expiry))) = live {
+        if let Some((_, Lifetime::Expires(expiry))) = live_value {
             batch.expiries.resize(batch.records.len(), None);
             batch.expiries.push(Some(expiry));
         }
 
-        let is_deleted = live.is_none();
-        let value = live.map(|(value, _)| value).unwrap_or_default();
+        let is_deleted = live_value.is_none();
+        let value = live_value.map(|(value, _)| value).unwrap_or_default();
         let timestamp = UNIX_EPOCH; // a map exposes no timestamps
         let records = &mut batch.records;
         records.add(key, value, version, timestamp, is_deleted);
@@ -99,9 +99,14 @@ impl Store {
             && let Some(stored) = table.and_then(|table| table.record_in_slot(slot))
         {
             let writer = (stored.source(), stored.epoch());
-            let live = Some((stored.value(), stored.lifetime()));
-            self.journal
-                .append(state_type, writer, stored.key(), stored.version(), live);
+            let live_value = Some((stored.value(), stored.lifetime()));
+            self.journal.append(
+                state_type,
+                writer,
+                stored.key(),
+                stored.version(),
+                live_value,
+            );
         }
     }
 
@@ -127,8 +132,14 @@ impl Store {
 
             bytes += stored.size();
             let writer = (stored.source(), stored.epoch());
-            let live = Some((stored.value(), stored.lifetime()));
-            page.append(state_type, writer, stored.key(), stored.version(), live);
+            let live_value = Some((stored.value(), stored.lifetime()));
+            page.append(
+                state_type,
+                writer,
+                stored.key(),
+                stored.version(),
+                live_value,
+            );
         }
 
         (page.0, None)

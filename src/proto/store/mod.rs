@@ -290,9 +290,14 @@ impl Store {
 
         if interest.map {
             let writer = (record.source, record.epoch);
-            let live = (!record.is_deleted()).then_some((record.value, record.head.lifetime));
-            self.journal
-                .append(state_type, writer, record.key, record.head.version, live);
+            let live_value = (!record.is_deleted()).then_some((record.value, record.head.lifetime));
+            self.journal.append(
+                state_type,
+                writer,
+                record.key,
+                record.head.version,
+                live_value,
+            );
         }
 
         Some(outcome)

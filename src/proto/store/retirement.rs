@@ -197,9 +197,9 @@ impl Store {
         wall_ms: u64,
         now: Now,
     ) {
-        let latest = self.round(now).started_ms;
+        let latest_ms = self.round(now).started_ms;
         if let Some(table) = self.tables.get_mut(state_type) {
-            table.raise_spent_time(source, epoch, wall_ms.min(latest));
+            table.raise_spent_time(source, epoch, wall_ms.min(latest_ms));
         }
     }
 

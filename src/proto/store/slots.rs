@@ -385,12 +385,12 @@ impl Slots {
         head: (u32, RecordHead),
     ) {
         let previous_block = self.current_block;
-        let garbage = self.release(number);
+        let old_location = self.release(number);
         self.fill(number, key, value, proof, head);
 
         self.compact_if_sparse(previous_block);
-        if let Some(garbage) = garbage {
-            self.compact_if_sparse(garbage.block);
+        if let Some(old_location) = old_location {
+            self.compact_if_sparse(old_location.block);
         }
     }
 
@@ -447,10 +447,12 @@ impl Slots {
             lifetime,
             ..
         } = head;
-        let (deadline, time) = match lifetime {
+        let (deadline, deadline_time) = match lifetime {
             Lifetime::Permanent => (Deadline::None, None),
-            Lifetime::Expires(time) => (Deadline::Expiry, Some(time.to_bytes())),
-            Lifetime::Tombstone(time) => (Deadline::Collection, Some(time.to_bytes())),
+            Lifetime::Expires(deadline_time) => (Deadline::Expiry, Some(deadline_time.to_bytes())),
+            Lifetime::Tombstone(deadline_time) => {
+                (Deadline::Collection, Some(deadline_time.to_bytes()))
+            }
         };
 
         let has_timestamp = timestamp_ms != lamport::time_of(version);
@@ -464,17 +466,24 @@ impl Slots {
         };
 
         // An absent field becomes an empty slice.
-        let time = time.as_slice().as_flattened();
+        let deadline_time = deadline_time.as_slice().as_flattened();
         let timestamp = timestamp.as_slice().as_flattened();
         let proof_len = proof_len.as_slice().as_flattened();
-        let parts = [key.as_bytes(), time, timestamp, proof_len, proof, value];
+        let parts = [
+            key.as_bytes(),
+            deadline_time,
+            timestamp,
+            proof_len,
+            proof,
+            value,
+        ];
         (self.store_payload(number, parts), deadline, extras)
     }
 
     pub(super) fn remove(&mut self, number: u32) {
-        if let Some(garbage) = self.release(number) {
+        if let Some(old_location) = self.release(number) {
             self.free.push(number);
-            self.compact_if_sparse(garbage.block);
+            self.compact_if_sparse(old_location.block);
         }
     }
 }
@@ -536,8 +545,8 @@ impl Slots {
 
     #[cold]
     fn begin_block(&mut self) {
-        if let Some(empty) = self.empty_blocks.pop() {
-            self.current_block = empty;
+        if let Some(empty_block) = self.empty_blocks.pop() {
+            self.current_block = empty_block;
         } else {
             self.current_block =
                 u32::try_from(self.blocks.len()).expect("there are fewer blocks than records");
@@ -790,9 +799,9 @@ mod tests {
     /// Each step writes a value of that length to a key, or removes the key.
     fn check_against_model(
         steps: Vec<(u32, Option<usize>)>,
-        is_large: bool,
+        has_two_blocks: bool,
     ) -> Result<(), TestCaseError> {
-        let mut slots = if is_large {
+        let mut slots = if has_two_blocks {
             slots_with_two_blocks()
         } else {
             Slots::default()

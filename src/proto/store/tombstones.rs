@@ -120,18 +120,18 @@ impl Store {
         source: &NodeId,
         now: Now,
     ) -> Lifetime {
-        let latest = now.time + self.config.tombstone_ttl;
+        let collect_at_max = now.time + self.config.tombstone_ttl;
         let stored = self.stored(state_type, key, source);
 
         let collect_at = match stored.map(|stored| stored.lifetime()) {
-            None | Some(Lifetime::Permanent) => latest,
+            None | Some(Lifetime::Permanent) => collect_at_max,
             Some(Lifetime::Expires(expires_at)) => expires_at + self.min_tombstone_ttl(state_type),
             Some(Lifetime::Tombstone(collect_at)) => {
                 collect_at.max(now.time + self.min_tombstone_ttl(state_type))
             }
         };
 
-        Lifetime::Tombstone(collect_at.min(latest))
+        Lifetime::Tombstone(collect_at.min(collect_at_max))
     }
 
     /// Removes a page of each type's tombstones whose deadlines have passed, and returns their

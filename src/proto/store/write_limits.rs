@@ -16,7 +16,7 @@ const UNSENT_BULK_BYTES_MAX: usize = UNSENT_BYTES_MAX / 4 * 3;
 impl Store {
     /// Validates records whose source and version the application has chosen.
     pub(crate) fn check_writes(&self, states: &[SyncableState], now: Now) -> Result<(), Error> {
-        let bound = lamport::bound(now.wall_ms);
+        let version_bound = lamport::bound(now.wall_ms);
         for (index, record) in states.iter().enumerate() {
             if record.source_node != self.config.local_id {
                 return Err(Error::ForeignSource {
@@ -27,10 +27,10 @@ impl Store {
                 });
             }
 
-            if record.version > bound {
+            if record.version > version_bound {
                 return Err(Error::VersionTooHigh {
                     version: record.version,
-                    bound,
+                    bound: version_bound,
                 });
             }
 

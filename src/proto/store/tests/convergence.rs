@@ -177,7 +177,7 @@ impl World {
         state_type: &StateType,
         key: &str,
         (version, deleted, value): (u64, bool, Bytes),
-        expires: Option<u64>,
+        expires_ms: Option<u64>,
     ) {
         let epoch = self.stores[node].config.epoch;
         let count = self
@@ -194,7 +194,7 @@ impl World {
             version,
             deleted,
             value,
-            expires_ms: expires,
+            expires_ms,
         });
     }
 
@@ -342,10 +342,10 @@ impl World {
             "a write must win over every record that its node knows"
         );
 
-        let expires = ttl_ms.map(|ttl| self.now_ms + ttl);
+        let expires_ms = ttl_ms.map(|ttl| self.now_ms + ttl);
         let deleted = false;
         let content = (state.version, deleted, value);
-        self.record_write(node, state_type, &key, content, expires);
+        self.record_write(node, state_type, &key, content, expires_ms);
     }
 
     fn put_state(

@@ -233,7 +233,7 @@ impl ModelStore {
     fn merge(&mut self, batch: &RecordBatch) -> (BatchOutcome, u64) {
         let type_name = name_of(&StateType::from(&batch.state_type));
         let dot_for = |seq| (type_name, batch.source.to_string(), batch.epoch, seq);
-        let is_own = batch.source.as_str() == "a" && batch.epoch >= 1;
+        let is_forged = batch.source.as_str() == "a" && batch.epoch >= 1;
         let dots_before = self.dots.clone();
 
         let mut outcome = BatchOutcome::default();
@@ -241,7 +241,7 @@ impl ModelStore {
         for record in &batch.records {
             let dot = dot_for(record.seq);
             let is_valid = (1..=SEQ_MAX).contains(&record.seq) && record.version < u64::MAX;
-            if is_own {
+            if is_forged {
                 outcome.forged = true;
                 outcome.refused.push(record.seq);
             } else if !dots_before.contains(&dot) && !is_valid {
@@ -256,7 +256,7 @@ impl ModelStore {
             }
         }
 
-        if !is_own && outcome.refused.is_empty() {
+        if !is_forged && outcome.refused.is_empty() {
             for seq in batch.carried.iter().flat_map(|(lo, hi)| *lo..=*hi) {
                 let is_new = self.dots.insert(dot_for(seq));
                 outcome.new_dots |= is_new;
