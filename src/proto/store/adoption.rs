@@ -10,13 +10,13 @@ use bytes::Bytes;
 use super::{Lifetime, PAGE, RecordTable, Store, retirement::SPENT_MAX};
 use crate::StateType;
 
-/// The number of earlier epochs that keep their records. The largest do, since a restart should not
-/// resend a large table.
+/// The number of earlier epochs that keep their records. These are the epochs with the most
+/// records, since a restart should not resend a large table.
 const EPOCHS_RETAINED: usize = 4;
 
 impl Store {
-    /// Adopts (republishes) a page of records from epochs after `absence_ms`. Returns whether there
-    /// were any.
+    /// Adopts (republishes) a page of records from epochs after `absence_ms`, the wall time after
+    /// which an absent node knows no epoch. Returns whether there were any.
     pub(crate) fn adopt(&mut self, state_type: &StateType, absence_ms: u64) -> bool {
         if state_type.stops_counting_at_death() {
             return false;
@@ -31,8 +31,8 @@ impl Store {
             return false;
         }
 
-        // Merging all but the largest, not only the smallest, lets the next few restarts adopt
-        // nothing.
+        // The epochs sort by record count. The smallest must go, and any other but the largest goes
+        // too if it fits in a page, so that the next few restarts adopt nothing.
         epochs.sort_unstable();
         let all_but_largest = &epochs[..epochs.len() - 1];
         let surplus_count = epochs.len() - EPOCHS_RETAINED;
@@ -67,6 +67,7 @@ impl Store {
         let is_vector_long = table.entry_count() > SPENT_MAX;
         let after_ms = if is_vector_long { 0 } else { absence_ms };
 
+        // An entry without permanent records has the hash 0.
         table
             .summaries()
             .filter(|entry| entry.source == local_id)

@@ -62,8 +62,9 @@ mod tests {
         let next_second = now_at(DECAY_DIVISOR);
         assert_eq!(clock.wall_ms(next_second), 60_000 + DECAY_DIVISOR - 1);
 
-        let after_decay = now_at(70_000 * DECAY_DIVISOR);
-        assert_eq!(clock.wall_ms(after_decay), 70_000 * DECAY_DIVISOR);
+        // By now the lead has lost more than its 60,000 ms.
+        let later_ms = 70_000 * DECAY_DIVISOR;
+        assert_eq!(clock.wall_ms(now_at(later_ms)), later_ms);
 
         clock.observe(AHEAD_MAX_MS + 1, now_at(0));
         assert_eq!(clock.wall_ms(now_at(0)), 60_000);

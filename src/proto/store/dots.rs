@@ -62,8 +62,8 @@ impl Dot {
 pub(super) struct DotIndex {
     /// Invariant: no block is empty, and all precede `newest`.
     older: BTreeMap<u64, Block>,
-    /// Outside the tree, since most dots arrive in order, and most sources fill no second block.
-    /// `None` if empty.
+    /// The last block with its number; `None` if the index is empty. It is outside the tree, since
+    /// most dots arrive in order, and most sources fill no second block.
     newest: Option<(u64, Block)>,
     len: usize,
 }
@@ -164,6 +164,7 @@ impl DotIndex {
 
     /// The dots in `lo..=hi` in order, with their slots.
     pub(super) fn range(&self, lo: u64, hi: u64) -> impl Iterator<Item = (u64, u32)> {
+        // `BTreeMap::range` can panic on a reversed range.
         let blocks = (lo <= hi).then(|| self.blocks(block_of(lo)..=block_of(hi)));
         blocks
             .into_iter()

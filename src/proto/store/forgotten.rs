@@ -25,9 +25,10 @@ impl Store {
                 .summaries()
                 .filter(|entry| entry.source == node)
                 .map(|entry| entry.epoch);
-            let last_epoch = node_epochs.rfind(|epoch| {
-                let mut records = table.records_in_epoch(node, *epoch);
-                records.any(|stored| is_long_lived(state_type, stored.lifetime(), now))
+            let last_epoch = node_epochs.rfind(|&epoch| {
+                table
+                    .records_in_epoch(node, epoch)
+                    .any(|stored| is_long_lived(state_type, stored.lifetime(), now))
             });
             if let Some(last_epoch) = last_epoch {
                 types.push((state_type.to_string(), last_epoch));
@@ -70,8 +71,10 @@ impl Store {
 
 fn is_long_lived(state_type: &StateType, lifetime: Lifetime, now: Now) -> bool {
     match lifetime {
-        // Such a record ends with its node, and is removed when the node's epoch is retired.
+        // If the type stops counting at death, the record is removed anyway when its epoch is
+        // retired.
         Lifetime::Permanent => !state_type.stops_counting_at_death(),
+        // Only a built-in record that expires soon is left to expire.
         Lifetime::Expires(expires_at) => {
             !state_type.is_built_in() || expires_at.since(now.time) > LEFT_TO_EXPIRE_TTL_MAX
         }

@@ -1,7 +1,8 @@
 //! Stores the types that roles guard. A signed tombstone is the only proof of a deletion that a
 //! member cannot fake, so their tombstones outlast `tombstone-ttl-ms`.
 //!
-//! An *order* is a record of such a type, and its *proof* is the writer's signature.
+//! An *order* is a record of such a type, and its *proof* is the writer's signature. A *dot*
+//! identifies a write: its source, epoch and sequence number.
 
 use std::{mem::discriminant, time::Duration};
 
@@ -175,8 +176,8 @@ impl Store {
             record.value.clone()
         };
 
-        // A pool's floor applies the oldest order first, so the timestamp is kept. A future one may
-        // lie beyond the validity of this node's certificate.
+        // A pool's floor (its minimum of working backends) applies the oldest order first, so the
+        // timestamp is kept. A future one may lie beyond the validity of this node's certificate.
         let timestamp_ms = record.timestamp_ms.min(now.wall_ms);
         let lifetime = self.lifetime_of(record, now);
         let local_record = self.new_local_record(version, timestamp_ms, lifetime, value);
@@ -195,14 +196,13 @@ impl Store {
 
             table.forget_scattered_dots();
 
-            let tombstone_count = table.tombstones().len();
-            let Some(last_surplus_index) = tombstone_count.checked_sub(TOMBSTONES_RETAINED + 1)
-            else {
+            let surplus_count = table.tombstones().len().saturating_sub(TOMBSTONES_RETAINED);
+            if surplus_count == 0 {
                 continue;
-            };
+            }
 
             let tombstones = tombstones_by_version(table);
-            let (last_surplus_version, _) = tombstones[last_surplus_index];
+            let (last_surplus_version, _) = tombstones[surplus_count - 1];
             let last_version = last_surplus_version.min(max_collectable_version);
             self.collected.insert(state_type.clone(), last_version);
 
@@ -234,7 +234,10 @@ fn is_same_record(stored: RecordRef<'_>, incoming: &Incoming<'_>) -> bool {
 fn tombstones_by_version(table: &RecordTable) -> Vec<(u64, u32)> {
     let mut tombstones: Vec<_> = table
         .tombstones()
-        .filter_map(|slot| Some((table.record_in_slot(slot)?.version(), slot)))
+        .filter_map(|slot| {
+            let tombstone = table.record_in_slot(slot)?;
+            Some((tombstone.version(), slot))
+        })
         .collect();
     tombstones.sort_unstable();
     tombstones

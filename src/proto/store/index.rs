@@ -27,11 +27,12 @@ const VACANT: Bucket = Bucket {
     slot: u32::MAX,
 };
 
-/// Boxed, or a node of the tree of tables would take 26 kB.
+/// The index of one table. The shards are boxed, or a node of the store's `BTreeMap` of tables
+/// would take 26 kB.
 #[derive(Clone, Debug)]
 pub(super) struct Index(Box<[Shard; SHARDS]>);
 
-/// Invariant: at most five eighths of the buckets are in use, and no vacant one lies between an
+/// Invariant: at most five eighths of the buckets are in use, and no empty one lies between an
 /// entry and its preferred bucket.
 #[derive(Clone, Debug, Default)]
 struct Shard {
@@ -107,6 +108,7 @@ impl Index {
 }
 
 impl Shard {
+    /// The index modulo the number of buckets, which is a power of two.
     fn wrap(&self, index: usize) -> usize {
         index & self.buckets.len().wrapping_sub(1)
     }
@@ -118,7 +120,7 @@ impl Shard {
         bucket.map_or(0, |bucket| bucket.hash)
     }
 
-    /// The position of the matching entry, or else that of the first vacant bucket.
+    /// The position of the matching entry, or else that of the first empty bucket.
     fn probe(&self, hash: u32, mut is_match: impl FnMut(u32) -> bool) -> Result<usize, usize> {
         let mut index = self.wrap(hash as usize);
         loop {
@@ -151,7 +153,7 @@ impl Shard {
     }
 
     fn put(&mut self, bucket: Bucket) {
-        // Nothing matches, so the probe ends at the first vacant bucket.
+        // Nothing matches, so the probe ends at the first empty bucket.
         let (Ok(index) | Err(index)) = self.probe(bucket.hash, |_| false);
         self.buckets[index] = bucket;
     }
@@ -163,6 +165,7 @@ impl Shard {
             let preferred = self.buckets[index].hash as usize;
             let displacement = self.wrap(index.wrapping_sub(preferred));
             let distance_to_gap = self.wrap(index.wrapping_sub(gap));
+            // The entry may move back to the gap unless that lies before its preferred bucket.
             if displacement >= distance_to_gap {
                 self.buckets[gap] = self.buckets[index];
                 gap = index;
@@ -183,6 +186,9 @@ mod tests {
 
     use super::*;
 
+    /// Just below a power of two.
+    const FIRST_HASH: u32 = 1_020;
+
     #[test]
     fn the_index_behaves_as_a_set() {
         let steps = prop::collection::vec((any::<bool>(), 0..9_u32, 0..9_u32), 0..200);
@@ -191,8 +197,9 @@ mod tests {
             let mut index = Index::default();
             let mut model = BTreeSet::new();
 
-            for (should_insert, hash, slot) in steps {
-                let hash = hash + 1_020; // around the end of the buckets, at every size
+            for (should_insert, hash_offset, slot) in steps {
+                // These hashes wrap around the end of the buckets, at every size.
+                let hash = FIRST_HASH + hash_offset;
                 if should_insert {
                     let is_new = model.insert((hash, slot));
                     if is_new {

@@ -35,7 +35,7 @@ impl MapBatch {
     }
 }
 
-/// The batches that the host has not taken yet.
+/// The batches that the driver has not taken yet.
 #[derive(Clone, Debug, Default)]
 pub(super) struct MapJournal(VecDeque<MapBatch>);
 
@@ -47,7 +47,7 @@ impl MapJournal {
         (source, epoch): (&NodeId, u64),
         key: &str,
         version: u64,
-        live_value: Option<(&[u8], Lifetime)>,
+        live: Option<(&[u8], Lifetime)>,
     ) {
         let last_batch = self.0.back();
         let can_append = last_batch.is_some_and(|batch| batch.accepts(state_type, source, epoch));
@@ -61,13 +61,13 @@ impl MapJournal {
         }
 
         let batch = self.0.back_mut().expect("a batch was continued or added");
-        if let Some((_, Lifetime::Expires(expiry))) = live_value {
+        if let Some((_, Lifetime::Expires(expiry))) = live {
             batch.expiries.resize(batch.records.len(), None);
             batch.expiries.push(Some(expiry));
         }
 
-        let is_deleted = live_value.is_none();
-        let value = live_value.map(|(value, _)| value).unwrap_or_default();
+        let is_deleted = live.is_none();
+        let value = live.map(|(value, _)| value).unwrap_or_default();
         let timestamp = UNIX_EPOCH; // a map exposes no timestamps
         let records = &mut batch.records;
         records.add(key, value, version, timestamp, is_deleted);
@@ -99,14 +99,9 @@ impl Store {
             && let Some(stored) = table.and_then(|table| table.record_in_slot(slot))
         {
             let writer = (stored.source(), stored.epoch());
-            let live_value = Some((stored.value(), stored.lifetime()));
-            self.journal.append(
-                state_type,
-                writer,
-                stored.key(),
-                stored.version(),
-                live_value,
-            );
+            let live = Some((stored.value(), stored.lifetime()));
+            self.journal
+                .append(state_type, writer, stored.key(), stored.version(), live);
         }
     }
 
@@ -132,14 +127,8 @@ impl Store {
 
             bytes += stored.size();
             let writer = (stored.source(), stored.epoch());
-            let live_value = Some((stored.value(), stored.lifetime()));
-            page.append(
-                state_type,
-                writer,
-                stored.key(),
-                stored.version(),
-                live_value,
-            );
+            let live = Some((stored.value(), stored.lifetime()));
+            page.append(state_type, writer, stored.key(), stored.version(), live);
         }
 
         (page.0, None)

@@ -8,6 +8,7 @@ use crate::StateType;
 /// The effects of a type that have listeners.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ListenerInterest {
+    /// Local and remote changes, as `StateChange` events.
     pub(crate) changes: bool,
     /// Peers' records, for a provider.
     pub(crate) records: bool,
@@ -17,7 +18,8 @@ pub(crate) struct ListenerInterest {
 
 type InterestCallback = dyn Fn(&StateType) -> ListenerInterest + Send + Sync;
 
-/// The host's callback. By default all effects are wanted, and no journal is kept.
+/// The callback that reports a type's listeners. By default all effects are wanted, and no journal
+/// is kept.
 #[derive(Clone, Default)]
 pub(crate) struct RecordListeners(Option<Arc<InterestCallback>>);
 

@@ -2,7 +2,8 @@
 //! peers.
 //!
 //! Each write has a *dot*: source, epoch and sequence number. A type's version vector is the set of
-//! known dots.
+//! known dots, with an *entry* for each source and epoch. A *slot* is a record's position in the
+//! table of its type.
 //!
 //! - This file: reading. `merge`: the records of peers.
 //! - `local_writes`: local writes, versioned by `lamport` and queued in `outbox`. `write_limits`:
@@ -162,7 +163,7 @@ pub(crate) struct Store {
     journal: journal::MapJournal,
     listeners: RecordListeners,
     roles: RoleRules,
-    /// By guarded type, the version up to which tombstones are collected.
+    /// By type that roles guard, the version up to which tombstones are collected.
     collected: SmallMap<StateType, u64>,
 }
 
@@ -230,8 +231,8 @@ impl Store {
             table.set_verified_only();
         }
 
-        // The type was dropped while it was empty. Peers may still know its dots, so numbering
-        // continues.
+        // If this epoch has written the type before, the type was dropped while it was empty. Peers
+        // may still know its dots, so numbering continues.
         if let Some(last_seq) = self.seqs.get(state_type) {
             let ranges_max = usize::MAX;
             table.insert_dots(&config.local_id, config.epoch, |inserter| {
@@ -290,14 +291,9 @@ impl Store {
 
         if interest.map {
             let writer = (record.source, record.epoch);
-            let live_value = (!record.is_deleted()).then_some((record.value, record.head.lifetime));
-            self.journal.append(
-                state_type,
-                writer,
-                record.key,
-                record.head.version,
-                live_value,
-            );
+            let live = (!record.is_deleted()).then_some((record.value, record.head.lifetime));
+            self.journal
+                .append(state_type, writer, record.key, record.head.version, live);
         }
 
         Some(outcome)
@@ -418,7 +414,7 @@ impl Store {
     }
 
     /// A page of live records with their epochs, and the start of the next. Overwriting a key keeps
-    /// its slot.
+    /// its slot, so writes between pages do not make a scan miss the key.
     pub(crate) fn page(
         &self,
         state_type: &StateType,

@@ -59,7 +59,8 @@ impl Store {
             return 0;
         }
 
-        // A key that is written and removed in a loop must not run away from the clock.
+        // The version is capped at the clock's, so that a key that is written and removed in a loop
+        // does not get ever further ahead of the clock.
         stored.version().min(self.clock.last()) + REMOVAL_LEAD
     }
 }

@@ -1,6 +1,7 @@
 //! Compares and replaces the signatures (proofs) stored with records. Does no cryptography.
 //!
-//! A *chain* is the certificate chain with which a proof was made, identified by its hash.
+//! A *chain* is the certificate chain with which a proof was made, identified by its hash. A *dot*
+//! identifies a write: its source, epoch and sequence number.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -136,7 +137,8 @@ impl Store {
             .flat_map(|(_, table)| table.signers())
     }
 
-    /// The tables whose records are signed again after a renewal.
+    /// The tables whose records are signed again after a certificate's renewal: all but those that
+    /// roles guard, since an order is never signed again under the same dot.
     fn renewable_tables(&self) -> impl Iterator<Item = (&StateType, &RecordTable)> {
         self.tables
             .iter()
@@ -158,6 +160,7 @@ impl Store {
                 .filter(|(_, signer)| *signer != chain_hash);
             entries.extend(other_signers.map(|(epoch, _)| (state_type, epoch)));
         }
+        // Skip the entries of earlier pages. Entries are scanned by type, and then by epoch.
         if let Some((cursor_type, cursor_epoch, _)) = cursor {
             entries.retain(|entry| *entry >= (cursor_type, *cursor_epoch));
         }
@@ -221,6 +224,7 @@ impl Store {
                 continue;
             };
 
+            // A record that roles guard keeps its first signature.
             let needs_signature = match signer_of(stored.proof()) {
                 Some(signer) => signer != chain_hash && !self.roles.guards(state_type.as_str()),
                 None => true,
@@ -256,6 +260,7 @@ impl Store {
                 continue;
             }
 
+            // A record that roles guard keeps its first signature.
             let needs_signature = match signer_of(stored.proof()) {
                 Some(signer) => signer != chain_hash && !is_guarded,
                 None => true,

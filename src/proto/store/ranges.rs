@@ -16,11 +16,13 @@ impl Ranges {
         let mut ranges = Self(Vec::with_capacity(wire.len()));
         let mut previous_hi = 0;
         for &(lo, hi) in wire {
+            // A range must begin after the previous one, and must not be reversed.
             if lo <= previous_hi || lo > hi {
                 return None;
             }
 
             previous_hi = hi;
+            // A range that touches the previous one extends it.
             match ranges.0.last_mut() {
                 Some((_, last)) if *last + 1 == lo => *last = hi,
                 _ => ranges.0.push((lo, hi)),
@@ -110,9 +112,12 @@ impl Ranges {
     #[cfg(test)]
     pub(crate) fn remove(&mut self, seq: u64) {
         let index = self.first_index_reaching(seq);
-        let Some(&(lo, hi)) = self.0.get(index).filter(|(lo, _)| *lo <= seq) else {
+        let Some(&(lo, hi)) = self.0.get(index) else {
             return;
         };
+        if seq < lo {
+            return;
+        }
 
         let left = (lo < seq).then(|| (lo, seq - 1));
         let right = (seq < hi).then(|| (seq + 1, hi));
@@ -128,6 +133,7 @@ impl Ranges {
 
             self.0.clear();
             for (lo, hi) in merged {
+                // A range that overlaps or touches the previous one extends it.
                 match self.0.last_mut() {
                     Some((_, last)) if lo <= last.saturating_add(1) => *last = hi.max(*last),
                     _ => self.0.push((lo, hi)),
@@ -357,7 +363,22 @@ mod tests {
     mod slow {
         use super::*;
 
-        const OPERATION_COUNT: u8 = 5;
+        #[derive(Clone, Copy)]
+        enum Operation {
+            Insert,
+            InsertRange,
+            Remove,
+            InsertRangeInOther,
+            UnionWithOther,
+        }
+
+        const OPERATIONS: [Operation; 5] = [
+            Operation::Insert,
+            Operation::InsertRange,
+            Operation::Remove,
+            Operation::InsertRangeInOther,
+            Operation::UnionWithOther,
+        ];
         /// The maximum number of sequence numbers in a generated range.
         const RANGE_LEN_MAX: u8 = 9;
 
@@ -382,21 +403,23 @@ mod tests {
             for (operation, offset, len) in steps {
                 let lo = base + u64::from(offset);
                 let hi = lo.saturating_add(u64::from(len % RANGE_LEN_MAX));
-                match operation % OPERATION_COUNT {
-                    0 => prop_assert_eq!(set.ranges.insert(lo), set.model.insert(lo)),
-                    1 => {
+                match OPERATIONS[usize::from(operation) % OPERATIONS.len()] {
+                    Operation::Insert => {
+                        prop_assert_eq!(set.ranges.insert(lo), set.model.insert(lo));
+                    }
+                    Operation::InsertRange => {
                         set.ranges.insert_range(lo, hi);
                         set.model.extend(lo..=hi);
                     }
-                    2 => {
+                    Operation::Remove => {
                         set.ranges.remove(lo);
                         set.model.remove(&lo);
                     }
-                    3 => {
+                    Operation::InsertRangeInOther => {
                         other.ranges.insert_range(lo, hi);
                         other.model.extend(lo..=hi);
                     }
-                    _ => {
+                    Operation::UnionWithOther => {
                         set.ranges.union(&other.ranges);
                         set.model.extend(&other.model);
                     }
@@ -442,8 +465,10 @@ mod tests {
             set: &RangesWithModel,
             other: &RangesWithModel,
         ) -> Result<(), TestCaseError> {
-            let other_min = other.ranges.min();
-            let is_above = other_min.is_none() || set.ranges.max() < other_min;
+            let is_above = match other.ranges.min() {
+                Some(other_min) => set.ranges.max().is_none_or(|max| max < other_min),
+                None => true,
+            };
 
             let mut appended = set.ranges.clone();
             prop_assert_eq!(appended.append(&other.ranges), is_above);

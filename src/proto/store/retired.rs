@@ -1,5 +1,5 @@
-//! Remembers when retired entries were in use, which shows whether a state file is older than the
-//! entries that the cluster still has.
+//! Remembers when retired (removed) version vector entries were in use, which shows whether a state
+//! file is older than the entries that the cluster still has.
 //!
 //! An entry is in use from the start of its epoch until the epoch has ended and its last record and
 //! tombstone are removed. A file from such a time may hold records of the entry, and no vector
@@ -95,18 +95,28 @@ impl Store {
 mod tests {
     use super::*;
 
+    /// The length of a day in this test. Entries are in use during its first half.
+    const DAY_LEN: u64 = 10;
+
     #[test]
     fn retired_times_are_bounded_and_keep_their_latest_gaps() {
         let mut retired = SmallMap::new();
         let state_type = StateType::from("routes");
         for day in 1..=100 {
-            let times = Ranges::from_wire(&[(day * 10, day * 10 + 5)]).unwrap();
+            let start = day * DAY_LEN;
+            let times = Ranges::from_wire(&[(start, start + DAY_LEN / 2)]).unwrap();
             add_times(&mut retired, &state_type, &times);
         }
 
         let spans = &retired[&state_type];
         assert_eq!(spans.len(), SPANS_MAX);
-        assert!(spans.contains(10) && spans.contains(17) && !spans.contains(997));
+
+        let unused_time_of_day = 7;
+        let in_oldest_gap = DAY_LEN + unused_time_of_day;
+        let in_latest_gap = 99 * DAY_LEN + unused_time_of_day;
+        assert!(spans.contains(DAY_LEN));
+        assert!(spans.contains(in_oldest_gap));
+        assert!(!spans.contains(in_latest_gap));
 
         let old_times = Ranges::from_wire(&[(1, 2)]).unwrap();
         for number in 0..limits::ALL_TYPES_MAX {

@@ -7,6 +7,9 @@
 //! Retiring only forgets. It never makes a peer drop a record, so a mistake cannot lose a write,
 //! and a node that retired an entry too early learns it again from its peers. All nodes decide by
 //! the same timestamps, or their digests would differ.
+//!
+//! A *dot* identifies a write: its source, epoch and sequence number. An entry's *floor* is its
+//! greatest dot whose tombstone was collected.
 
 use std::collections::BTreeMap;
 use std::{cmp::Reverse, time::Duration};
@@ -26,10 +29,11 @@ const RETIREMENT_DELAY_MIN: Duration = Duration::from_secs(30);
 /// Timestamps are rounded down to this fraction of the delay, so that all nodes retire together,
 /// and seldom.
 const ROUNDS_PER_DELAY: u64 = 4;
-/// The number of delays for which an entry stays that an absent node may need: a month by default.
+/// The number of retirement delays (a month by default) for which an entry stays if an absent node
+/// may need it.
 const DELAYS_FOR_ABSENT: u64 = 30;
-/// The number of the latest entries for absent nodes that stay at any age, so that a cluster with
-/// few writers survives any absence.
+/// The number of entries that stay at any age for absent nodes, so that a cluster with few writers
+/// survives any absence. The latest entries stay.
 const ALWAYS_RETAINED_ENTRIES: usize = 64;
 /// The maximum number of spent entries per type, and as many again for absent nodes: a crash loop
 /// must not fill the vector.
@@ -139,6 +143,7 @@ impl Store {
             }
         }
 
+        // The tables of enforced orders exist even without entries.
         self.tables
             .retain(|_, table| table.entry_count() > 0 || table.is_verified_only());
         self.drop_empty_types(round);
@@ -312,10 +317,12 @@ fn keep_sentinels(table: &mut RecordTable, per_node: bool, absence_ms: u64, roun
         }
     }
 
+    // The sentinels need a floor only if some tombstone has been collected.
     let has_collected = table.floors().next().is_some();
     for (source, epoch) in sentinels {
         if has_collected {
-            table.raise_floor(&source, epoch, u64::MAX);
+            let all_known_dots = u64::MAX;
+            table.raise_floor(&source, epoch, all_known_dots);
         }
 
         // A sentinel's delay begins once it is replaced: when a partition heals, the other side
@@ -373,8 +380,8 @@ fn spent_entries_to_retire(
 }
 
 /// The entries of nodes that were forgotten or restarted a retirement delay ago. Their observations
-/// are invisible, so they are dropped too, except while one has time left to live, as an open
-/// circuit has.
+/// (see `retire`) are invisible, so they are dropped too, except while one has time left to live,
+/// as that of an open circuit breaker has.
 fn observation_entries_to_retire(
     table: &RecordTable,
     presence: &MemberPresence<'_>,
@@ -383,6 +390,7 @@ fn observation_entries_to_retire(
     let mut to_retire = Vec::new();
     let mut waiting = Vec::new();
     let mut later_entry = None::<EntrySummary<'_>>;
+    // In reverse order, the entry visited before is the next epoch, if it has the same source.
     for entry in table.summaries().rev() {
         let successor = later_entry.filter(|later| later.source == entry.source);
         later_entry = Some(entry);

@@ -100,6 +100,7 @@ impl PayloadLocation {
 pub(super) struct SlotRef<'a> {
     slot: &'a RecordSlot,
     payload: &'a [u8],
+    /// The payload again, if it is too large to be packed.
     shared: Option<&'a Arc<[u8]>>,
 }
 
@@ -280,7 +281,7 @@ impl Slots {
             .as_ref()
     }
 
-    /// The cell of a slot number that has been allocated.
+    /// The storage for a slot number that has been allocated.
     fn cell(&mut self, number: u32) -> &mut Option<RecordSlot> {
         &mut self.chunks[number as usize / SLOTS_PER_CHUNK][number as usize % SLOTS_PER_CHUNK]
     }
@@ -447,12 +448,10 @@ impl Slots {
             lifetime,
             ..
         } = head;
-        let (deadline, deadline_time) = match lifetime {
+        let (deadline, time) = match lifetime {
             Lifetime::Permanent => (Deadline::None, None),
-            Lifetime::Expires(deadline_time) => (Deadline::Expiry, Some(deadline_time.to_bytes())),
-            Lifetime::Tombstone(deadline_time) => {
-                (Deadline::Collection, Some(deadline_time.to_bytes()))
-            }
+            Lifetime::Expires(time) => (Deadline::Expiry, Some(time.to_bytes())),
+            Lifetime::Tombstone(time) => (Deadline::Collection, Some(time.to_bytes())),
         };
 
         let has_timestamp = timestamp_ms != lamport::time_of(version);
@@ -466,17 +465,10 @@ impl Slots {
         };
 
         // An absent field becomes an empty slice.
-        let deadline_time = deadline_time.as_slice().as_flattened();
+        let time = time.as_slice().as_flattened();
         let timestamp = timestamp.as_slice().as_flattened();
         let proof_len = proof_len.as_slice().as_flattened();
-        let parts = [
-            key.as_bytes(),
-            deadline_time,
-            timestamp,
-            proof_len,
-            proof,
-            value,
-        ];
+        let parts = [key.as_bytes(), time, timestamp, proof_len, proof, value];
         (self.store_payload(number, parts), deadline, extras)
     }
 
@@ -566,8 +558,9 @@ impl Slots {
     /// Compacts a block that is at least half garbage, so each byte written moves at most one
     /// other.
     fn compact_if_sparse(&mut self, mut block: u32) {
-        // Otherwise a type of a few records would grow for hours, until it had filled two blocks
-        // with garbage.
+        // The loop below skips the current block, so an only block is compacted in place. Otherwise
+        // a type of a few records would grow for hours, until it had filled two blocks with
+        // garbage.
         if let [only_block] = &self.blocks[..]
             && only_block.garbage >= GARBAGE_MIN
             && only_block.garbage >= only_block.bytes.len() / 2
@@ -674,7 +667,7 @@ mod tests {
                 };
 
                 let mut slots = Slots::default();
-                let number = slots.insert("key", b"value", proof.as_bytes(), (0, head));
+                let number = slots.insert("key", b"value", proof.as_bytes(), (ENTRY, head));
                 let stored = slots.get(number).unwrap();
 
                 assert_eq!(stored.head(), head);
@@ -695,7 +688,7 @@ mod tests {
         };
         let mut slots = Slots::default();
         for _ in 0..100 {
-            slots.insert("key", b"value", b"", (0, head));
+            slots.insert("key", b"value", b"", (ENTRY, head));
         }
 
         let [block] = &slots.blocks[..] else {
@@ -710,8 +703,9 @@ mod tests {
         let cases = [
             ("k", 0),
             ("ключ", 1),
-            ("key", PACKED_MAX - 3),
-            ("key", PACKED_MAX - 2),
+            // With their key, these values are at and just above the limit for packing.
+            ("key", PACKED_MAX - "key".len()),
+            ("key", PACKED_MAX - "key".len() + 1),
             ("k", 100_000),
         ];
 
@@ -791,8 +785,11 @@ mod tests {
         let step = (0..40_u32, prop::option::weighted(0.8, 0..700_usize));
         let steps = prop::collection::vec(step, 0..3_000);
 
-        proptest!(ProptestConfig::with_cases(64), |(steps in steps, is_large in any::<bool>())| {
-            check_against_model(steps, is_large)?;
+        proptest!(ProptestConfig::with_cases(64), |(
+            steps in steps,
+            has_two_blocks in any::<bool>(),
+        )| {
+            check_against_model(steps, has_two_blocks)?;
         });
     }
 
@@ -812,18 +809,22 @@ mod tests {
             let name = key.to_string();
             let [fill_byte, ..] = index.to_le_bytes();
             let value = len.map(|len| vec![fill_byte; len]);
-            match (model.remove(&key), value) {
-                (None, None) => {}
-                (Some((number, _)), None) => slots.remove(number),
-                (None, Some(value)) => {
-                    let number = slots.insert(&name, &value, b"", HEAD);
-                    model.insert(key, (number, value));
+            let stored_number = model.remove(&key).map(|(number, _)| number);
+
+            let Some(value) = value else {
+                if let Some(number) = stored_number {
+                    slots.remove(number);
                 }
-                (Some((number, _)), Some(value)) => {
-                    slots.put(number, &name, &value, b"", HEAD);
-                    model.insert(key, (number, value));
-                }
-            }
+                continue;
+            };
+
+            let number = if let Some(number) = stored_number {
+                slots.put(number, &name, &value, b"", HEAD);
+                number
+            } else {
+                slots.insert(&name, &value, b"", HEAD)
+            };
+            model.insert(key, (number, value));
         }
 
         prop_assert_eq!(slots.iter_from(0).count(), model.len());

@@ -57,12 +57,14 @@ pub(crate) struct TypeSize {
 pub(super) struct SourceEpoch {
     source: NodeId,
     epoch: u64,
+    /// The dots in the version vector, whether or not their records are still stored.
     known: Ranges,
     /// The greatest dot whose tombstone was collected, here or by a peer; 0 if none. A node that is
     /// missing a dot up to the floor may still store a deleted record.
     floor: u64,
     /// The wall time since which the entry is spent: its epoch has ended, and it has no records.
     spent_ms: Option<u64>,
+    /// The dots of the stored records and tombstones.
     dots: DotIndex,
     /// The common prefix of the record hashes.
     hasher: SipHasher13,
@@ -74,6 +76,7 @@ pub(super) struct SourceEpoch {
 
 #[derive(Clone, Debug)]
 pub(super) struct RecordTable {
+    /// Whether each source has its own record under a key.
     per_node: bool,
     hash_key: (u64, u64),
     /// Secret, unlike `hash_key`, to prevent hash flooding.
@@ -200,6 +203,8 @@ impl RecordTable {
 
         // The later fields break ties: a reused dot, one value under two dots, one write with and
         // without an expiry.
+        // A per-node record has one writer, so its dot decides first. For a shared one the version
+        // does.
         if per_node {
             (new_dot, new_content, new_expires) > (old_dot, old_content, old_expires)
         } else {
@@ -429,6 +434,7 @@ impl RecordTable {
             .records_in_range(source, epoch, lo, hi)
             .take(max_records)
             .collect();
+        // A full page may have left records out, unless it reaches the end of the range.
         let resume_seq = match page.last() {
             Some(last) if page.len() == max_records && last.seq() < hi => Some(last.seq() + 1),
             _ => None,
@@ -523,6 +529,7 @@ impl RecordTable {
             let Some(stored) = self.record_in_slot(slot) else {
                 return false;
             };
+            // In a per-node table, the source is part of the key.
             stored.key_bytes() == key.as_bytes() && (!self.per_node || stored.source() == source)
         })
     }
@@ -688,6 +695,7 @@ impl RecordTable {
         self.digest = self.digest.wrapping_sub(digest_term);
     }
 
+    /// The set that tracks the deadlines of this kind of lifetime, and the lifetime's deadline.
     fn deadlines(&mut self, lifetime: Lifetime) -> Option<(&mut BTreeSet<(Time, u32)>, Time)> {
         match lifetime {
             Lifetime::Permanent => None,
@@ -716,8 +724,8 @@ impl SourceEpoch {
     }
 }
 
-/// A record's terms in the digest and in its block hash. The latter differs for one write with and
-/// without expiry.
+/// A record's terms in the digest and in its block hash. The latter is inverted for an expiring
+/// record, so that it differs for one write with and without expiry.
 fn hash_terms(hash: u64, lifetime: Lifetime) -> (u64, u64) {
     match lifetime {
         Lifetime::Permanent => (hash, hash),

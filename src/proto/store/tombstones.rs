@@ -1,4 +1,7 @@
 //! Record expiry, tombstones and their garbage collection.
+//!
+//! A *dot* identifies a write: its source, epoch and sequence number. The *floor* of a source's
+//! epoch is its greatest dot whose tombstone was collected.
 
 use std::time::Duration;
 
@@ -139,6 +142,7 @@ impl Store {
     pub(crate) fn collect_tombstones(&mut self, now: Now) -> usize {
         let mut collected_count = 0;
         for (state_type, table) in &mut self.tables {
+            // `collect_guarded` handles the types that roles guard.
             if self.roles.guards(state_type.as_str()) {
                 continue;
             }
@@ -204,6 +208,7 @@ impl Store {
             return false;
         };
 
+        // Each record and each range counts against the budget.
         let mut budget = SCANNED_DOTS_MAX;
         for (lo, hi) in dots.iter() {
             for stored in table.records_in_range(source, epoch, lo, hi) {

@@ -186,7 +186,10 @@ mod tests {
                 proof: b"",
             };
 
-            table.insert_dots(&source, 1, |inserter| inserter.add(seq, seq, usize::MAX));
+            let max_ranges = usize::MAX;
+            table.insert_dots(&source, record.epoch, |inserter| {
+                inserter.add(seq, seq, max_ranges)
+            });
             let hash = table.key_hash(&key, &source);
             let wants_old = false;
             table.insert(hash, &record, wants_old);
@@ -199,33 +202,44 @@ mod tests {
     #[test]
     fn every_corrupt_index_is_detected() {
         type Corruption = fn(&mut RecordTable);
+        // The dot and the slot of the first record, and values that the table does not have.
+        const SEQ: u64 = 1;
+        const SLOT: u32 = 0;
+        const UNUSED_SEQ: u64 = 9;
+        const UNUSED_SLOT: u32 = 99;
+        const WRONG_HASH: u64 = 7;
+        // This hash leaves a block's hash unchanged.
+        const ZERO_HASH: u64 = 0;
+
         let corruptions: [(&str, Corruption); 13] = [
             ("digest", |table| table.digest += 1),
             ("live count", |table| table.live_count += 1),
             ("missing key", |table| table.index = Index::default()),
-            ("extra key", |table| table.index.insert(0, 99)),
+            ("extra key", |table| table.index.insert(0, UNUSED_SLOT)),
             ("missing expiry", |table| table.expiries.clear()),
             ("extra expiry", |table| {
-                _ = table.expiries.insert((Time::ZERO, 0));
+                _ = table.expiries.insert((Time::ZERO, SLOT));
             }),
             ("missing tombstone", |table| table.tombstones.clear()),
             ("missing dot", |table| {
-                table.entries[0].dots.remove(1, 0, 0);
+                table.entries[0].dots.remove(SEQ, SLOT, ZERO_HASH);
             }),
             ("extra dot", |table| {
-                table.entries[0].dots.insert(9, 0, 0);
+                table.entries[0].dots.insert(UNUSED_SEQ, SLOT, ZERO_HASH);
             }),
             ("dot outside the vector", |table| {
                 table.entries[0].known.remove(3);
             }),
             ("block hash", |table| {
-                table.entries[0].dots.remove(1, 0, 0);
-                table.entries[0].dots.insert(1, 0, 7);
+                table.entries[0].dots.remove(SEQ, SLOT, ZERO_HASH);
+                table.entries[0].dots.insert(SEQ, SLOT, WRONG_HASH);
             }),
             ("permanent hash", |table| {
                 table.entries[0].permanent_hash += 1;
             }),
-            ("signers", |table| _ = table.entries[0].signers.insert(7, 1)),
+            ("signers", |table| {
+                _ = table.entries[0].signers.insert(WRONG_HASH, 1);
+            }),
         ];
 
         for (name, corrupt) in corruptions {

@@ -48,7 +48,8 @@ impl RecordTable {
                 continue;
             }
 
-            // A later timestamp came from a wrong clock.
+            // An entry keeps the time at which it was first seen spent. A timestamp in the future
+            // came from a wrong clock.
             let since_ms = entry.spent_ms.unwrap_or(wall_ms);
             entry.spent_ms = Some(since_ms.min(wall_ms));
         }

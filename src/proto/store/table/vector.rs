@@ -36,8 +36,8 @@ impl RecordTable {
         self.entry(source, epoch).is_some()
     }
 
-    /// Adds an entry, unless the source already has `max_entries` reserved ones: those beyond the
-    /// table's first `shared_entries`.
+    /// Adds an entry even if the table is full. The table's first `shared_entries` are open to all
+    /// sources; beyond those, each source may have `max_entries`.
     pub(in super::super) fn reserve_entry(
         &mut self,
         source: &NodeId,
@@ -235,6 +235,7 @@ impl DotInserter<'_> {
     #[inline]
     pub(in super::super) fn contains(&self, lo: u64, hi: u64) -> bool {
         // Fast path for dots that arrive in order.
+        // An empty set has no maximum, and `None` is less than any `Some`.
         if self.known.max() < Some(hi) {
             return false;
         }

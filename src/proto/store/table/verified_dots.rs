@@ -1,4 +1,5 @@
-//! A table whose vector has only the dots of records that this node has verified itself.
+//! A table whose vector has only the dots of records that this node has verified itself. A *dot*
+//! identifies a write: its source, epoch and sequence number.
 //!
 //! Such vectors differ between nodes that store the same records, so the digest covers the records
 //! and tombstones instead.

@@ -127,20 +127,29 @@ fn apply(stores: &mut [Store], sent: &mut Vec<RecordBatch>, step: Step) {
                 merge(&mut stores[to], batch);
             }
         }
-        Step::AbortedSync { from, to } if from != to => {
-            // Records before the abort stay. The `Covers` frame, which lists the dots that the
-            // delta covers, never arrives.
-            for state_type in stores[from].types() {
-                let peer_vector = stores[to].vector(&state_type);
-                let (batches, _) =
-                    stores[from].delta(&state_type, &peer_vector, SLICE_BYTES_MAX, now_at(0));
-                for batch in batches {
-                    merge(&mut stores[to], &batch);
-                }
+        Step::AbortedSync { from, to } => {
+            if from != to {
+                send_first_slices(stores, from, to);
             }
         }
-        Step::Sync { from, to } if from != to => sync_pair(stores, from, to),
-        Step::AbortedSync { .. } | Step::Sync { .. } => {}
+        Step::Sync { from, to } => {
+            if from != to {
+                sync_pair(stores, from, to);
+            }
+        }
+    }
+}
+
+/// Sends the first slice of each type's delta. The `Covers` frame, which lists the dots that the
+/// delta covers, never arrives.
+fn send_first_slices(stores: &mut [Store], from: usize, to: usize) {
+    for state_type in stores[from].types() {
+        let peer_vector = stores[to].vector(&state_type);
+        let (batches, _) =
+            stores[from].delta(&state_type, &peer_vector, SLICE_BYTES_MAX, now_at(0));
+        for batch in batches {
+            merge(&mut stores[to], &batch);
+        }
     }
 }
 
@@ -149,7 +158,7 @@ fn sync_pair(stores: &mut [Store], from: usize, to: usize) {
     sync(sender, receiver);
 }
 
-/// Syncs all pairs until nothing changes.
+/// Syncs all pairs twice, after which nothing changes.
 fn converge(stores: &mut [Store]) {
     for _ in 0..2 {
         for from in 0..stores.len() {

@@ -247,7 +247,7 @@ impl World {
         });
     }
 
-    /// Runs exchanges between all pairs until nothing changes.
+    /// Runs exchanges between all pairs twice, after which nothing changes.
     fn converge(&mut self) {
         self.exchanges.clear();
         for _ in 0..2 {
@@ -373,14 +373,18 @@ impl World {
             Some(stored) if stored.expires_ms.is_some() && stored.source() == source => {
                 version > stored.version
             }
-            Some(stored) => (version, source.to_owned(), deleted, stored_value) > stored.content(),
+            Some(stored) => {
+                let content = (version, source.to_owned(), deleted, stored_value);
+                content > stored.content()
+            }
         };
 
         let has_won = self.stores[node].put_state(state, now, &mut Vec::new());
         assert_eq!(has_won, should_win);
 
         if has_won {
-            self.record_write(node, state_type, key, (version, deleted, value), None);
+            let content = (version, deleted, value);
+            self.record_write(node, state_type, key, content, None);
         }
     }
 
@@ -414,7 +418,7 @@ impl World {
 
         for record in own_records {
             let (type_name, ..) = record.dot;
-            let state_type = type_for(type_name == "owned");
+            let state_type = type_named(type_name);
             let content = (record.version, record.deleted, record.value);
             self.record_write(node, &state_type, &record.key, content, record.expires_ms);
         }
@@ -434,6 +438,8 @@ impl World {
 
     fn collect_tombstones(&mut self) {
         self.converge();
+
+        // The first step turns the expiring records into tombstones, and the second outlasts those.
         self.advance_time(TOMBSTONE_TTL_MS);
         self.advance_time(TOMBSTONE_TTL_MS);
         for store in &mut self.stores {
@@ -507,7 +513,7 @@ mod slow {
                 prop_assert_eq!(view_of(store), view(&world.writes, world.now_ms));
 
                 for ((type_name, source, epoch), count) in &world.write_counts {
-                    let state_type = type_for(*type_name == "owned");
+                    let state_type = type_named(type_name);
                     let known_dots = store.ranges(&state_type, &id(NAMES[*source]), *epoch);
                     prop_assert_eq!(known_dots.to_wire(), [(1, *count)]);
                 }

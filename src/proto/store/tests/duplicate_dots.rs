@@ -1,4 +1,5 @@
-//! Stores must converge even if malicious sources send them different records under one dot.
+//! Stores must converge even if malicious sources send them different records under one dot
+//! (source, epoch and sequence number).
 
 use bytestring::ByteString;
 use proptest::prelude::*;
@@ -74,9 +75,8 @@ fn stores_converge_despite_duplicate_dots() {
 
     proptest!(crate::dev::cases::proptest(512), |(batches in batches, order: u64)| {
         let mut world = GcWorld::new();
-        let mut has_expiring = false;
+        let has_expiring = batches.iter().any(|(batch, _)| has_expiring_record(batch));
         for (batch, receiver_mask) in batches {
-            has_expiring |= batch.records.iter().any(|record| record.ttl_ms.is_some());
             for receiver in nodes_in(receiver_mask) {
                 world.stores[receiver].merge(&batch, now_at(0), &mut Vec::new());
             }
@@ -94,6 +94,10 @@ fn stores_converge_despite_duplicate_dots() {
             }
         }
     });
+}
+
+fn has_expiring_record(batch: &RecordBatch) -> bool {
+    batch.records.iter().any(|record| record.ttl_ms.is_some())
 }
 
 #[test]
@@ -127,8 +131,9 @@ fn a_duplicate_dot_resends_one_block_and_not_the_whole_store() {
         next_page = page.next;
     }
 
+    let dots_per_block = 256;
     assert!(
-        (1..=256).contains(&resent_count),
+        (1..=dots_per_block).contains(&resent_count),
         "{resent_count} of 10,000"
     );
     assert_eq!(view_of(&a), view_of(&b), "the greater value wins");

@@ -1,4 +1,7 @@
 //! Tests of the store's rules.
+//!
+//! A *dot* identifies a write: its source, epoch and sequence number. To *cover* dots is to count
+//! them as known without their records, as a node does at the end of a push-pull.
 
 mod arrival_order;
 mod convergence;
@@ -20,6 +23,7 @@ const WALL_MS: u64 = 1_767_225_600_000;
 const EPOCH: u64 = WALL_MS;
 /// A byte limit so low that a few records are split over several slices.
 const SLICE_BYTES_MAX: usize = 40;
+const MINUTE_MS: u64 = 60_000;
 const HOUR_MS: u64 = 3_600_000;
 
 fn now_at(ms: u64) -> Now {
@@ -201,10 +205,11 @@ fn urgent_keys_go_first() {
     };
     put_with(&mut a, &routes(), "fast", 2, options);
 
-    let (batch, urgent) = a.take_unsent(1, now_at(0)).unwrap();
+    let bytes_max = 1; // one record per batch
+    let (batch, urgent) = a.take_unsent(bytes_max, now_at(0)).unwrap();
     assert_eq!((&batch.records[0].key[..], urgent), ("fast", true));
 
-    let (_, urgent) = a.take_unsent(1, now_at(0)).unwrap();
+    let (_, urgent) = a.take_unsent(bytes_max, now_at(0)).unwrap();
     assert!(!urgent);
 }
 
@@ -508,8 +513,11 @@ fn an_expired_record_does_not_return_under_a_new_dot() {
         long_lived.records[0].seq += 1;
         long_lived.records[0].ttl_ms = Some(u64::MAX);
         b.merge(&long_lived, now_at(5_000), &mut Vec::new());
-        let has_returned = state_type.is_per_node();
-        assert_eq!(b.len(), u64::from(has_returned));
+        if state_type.is_per_node() {
+            assert_eq!(b.len(), 1);
+        } else {
+            assert_eq!(b.len(), 0);
+        }
     }
 }
 
@@ -520,6 +528,7 @@ fn pages_list_each_surviving_record_once_despite_concurrent_writes() {
         put(&mut a, &routes(), &format!("k{key}"), 0);
     }
 
+    let is_removable = |key: usize| key.is_multiple_of(3);
     let mut times_listed = BTreeMap::new();
     let mut next_page = Some(0);
     let mut page_count = 0;
@@ -533,7 +542,7 @@ fn pages_list_each_surviving_record_once_despite_concurrent_writes() {
         // Overwrite, remove and add some records: others after each page.
         let first_key = page_count * 7;
         for key in (first_key..2_000).step_by(13) {
-            let should_remove = key % 3 == 0;
+            let should_remove = is_removable(key);
             if should_remove {
                 a.remove(&routes(), &format!("k{key}"), now_at(0), &mut Vec::new());
             } else {
@@ -551,7 +560,7 @@ fn pages_list_each_surviving_record_once_despite_concurrent_writes() {
         "the initial records fill four pages, and the added ones more"
     );
 
-    let mut surviving_keys = (0..2_000).filter(|key| key % 3 > 0);
+    let mut surviving_keys = (0..2_000).filter(|key| !is_removable(*key));
     assert!(surviving_keys.all(|key| times_listed.get(&format!("k{key}")) == Some(&1)));
     assert!(times_listed.values().all(|times| *times == 1));
 }
@@ -577,7 +586,7 @@ fn a_tombstone_is_collected_after_its_ttl_but_its_dot_stays_known() {
 
 #[test]
 fn the_tombstone_of_an_expiring_record_is_collected_early() {
-    let minutes = |minutes: u64| now_at(minutes * 60_000);
+    let minutes = |minutes: u64| now_at(minutes * MINUTE_MS);
     let mut a = store("a");
     let mut b = store("b");
     for store in [&mut a, &mut b] {
@@ -634,9 +643,18 @@ fn records_are_found_by_dot_and_superseded_dots_are_reported() {
     }
     put(&mut a, &routes(), "y", 7);
 
-    assert_eq!(request_dots(&a, (3, 4)), (Some(vec![3, 4]), false));
-    assert_eq!(request_dots(&a, (1, 3)), (Some(vec![3]), true));
-    assert_eq!(request_dots(&a, (9, 9)), (None, false));
+    let (seqs, has_omitted) = request_dots(&a, (3, 4));
+    assert_eq!(seqs, Some(vec![3, 4]));
+    assert!(!has_omitted);
+
+    // The third write has superseded the first two.
+    let (seqs, has_omitted) = request_dots(&a, (1, 3));
+    assert_eq!(seqs, Some(vec![3]));
+    assert!(has_omitted);
+
+    let (seqs, has_omitted) = request_dots(&a, (9, 9));
+    assert_eq!(seqs, None);
+    assert!(!has_omitted);
 }
 
 /// The sequence numbers of the records of `a` in a range, and whether any was omitted.
@@ -674,7 +692,7 @@ fn a_record_with_a_chosen_version_is_stored_only_if_it_wins() {
 /// A record from a run that started the given number of minutes earlier.
 fn batch_from_earlier_run(minutes: u64, version: u64, number: u64) -> RecordBatch {
     let mut earlier = Store::new(StoreConfig {
-        epoch: EPOCH - minutes * 60_000,
+        epoch: EPOCH - minutes * MINUTE_MS,
         ..config("a")
     });
 
@@ -727,7 +745,9 @@ mod slow {
 
     #[test]
     fn a_delta_slice_stays_within_its_bound_with_many_small_sources() {
-        const SLICE: usize = 8 * 1024;
+        const SLICE_BYTES: usize = 8 * 1024;
+        const LAST_RECORD_BYTES_MAX: usize = 256;
+
         let mut a = store("a");
         for number in 0..1_000 {
             let mut other = store(&format!("{number:0>60}"));
@@ -738,11 +758,11 @@ mod slow {
         let mut peer_vector = Vector::default();
         let mut sent_count = 0;
         loop {
-            let (batches, has_more) = a.delta(&routes(), &peer_vector, SLICE, now_at(0));
+            let (batches, has_more) = a.delta(&routes(), &peer_vector, SLICE_BYTES, now_at(0));
 
             // The last record may lie across the bound.
             let size: usize = batches.iter().map(|batch| codec::encode(batch).len()).sum();
-            assert!(size <= SLICE + 256, "{size} bytes");
+            assert!(size <= SLICE_BYTES + LAST_RECORD_BYTES_MAX, "{size} bytes");
 
             for batch in batches {
                 sent_count += batch.records.len();
@@ -763,6 +783,7 @@ mod slow {
         put(&mut a, &routes(), "x", 1);
         let mut batch = take_batch(&mut a);
         let template = batch.records[0].clone();
+        // Only even dots are used, so each record needs a range of its own.
         batch.records = (1..=34_000)
             .map(|seq| WireRecord {
                 seq: seq * 2,
@@ -773,7 +794,8 @@ mod slow {
 
         let mut b = store("b");
         let outcome = merge(&mut b, &batch);
-        assert_eq!((outcome.accepted, outcome.refused.len()), (32_768, 1_232));
+        assert_eq!(outcome.accepted, RANGES_MAX as u64);
+        assert_eq!(outcome.refused.len(), batch.records.len() - RANGES_MAX);
 
         let even_dots: Vec<_> = (1..70_000).map(|half| (half * 2, half * 2)).collect();
         let gaps = Ranges::from_wire(&even_dots).unwrap();
@@ -789,7 +811,9 @@ mod slow {
         let mut a = store("a");
         let mut b = store("b");
         let count = 70_000;
-        for number in (0..count).chain((0..count).step_by(2)) {
+        let all_keys = 0..count;
+        let overwritten_keys = (0..count).step_by(2);
+        for number in all_keys.chain(overwritten_keys) {
             put(&mut a, &routes(), &number.to_string(), 1);
         }
 

@@ -12,6 +12,10 @@ const WALL_MS: u64 = 1_767_225_600_000;
 pub(super) const NAMES: [&str; 3] = ["a", "b", "c"];
 /// How long a tombstone is kept here.
 pub(super) const TOMBSTONE_TTL_MS: u64 = 60_000;
+const SHARED_TYPE_NAME: &str = "shared";
+const PER_NODE_TYPE_NAME: &str = "owned";
+/// The epoch of every store.
+const EPOCH: u64 = 1;
 
 pub(super) fn now_at(ms: u64) -> Now {
     Now {
@@ -23,7 +27,7 @@ pub(super) fn now_at(ms: u64) -> Now {
 pub(super) fn store(name: &str) -> Store {
     Store::new(StoreConfig {
         local_id: id(name),
-        epoch: 1,
+        epoch: EPOCH,
         started_ms: WALL_MS,
         tombstone_ttl: Duration::from_millis(TOMBSTONE_TTL_MS),
         max_batch_size: 3,
@@ -35,11 +39,11 @@ pub(super) fn store(name: &str) -> Store {
 }
 
 pub(super) fn shared_type() -> StateType {
-    StateType::shared("shared")
+    StateType::shared(SHARED_TYPE_NAME)
 }
 
 pub(super) fn per_node_type() -> StateType {
-    StateType::per_node("owned")
+    StateType::per_node(PER_NODE_TYPE_NAME)
 }
 
 pub(super) fn type_for(per_node: bool) -> StateType {
@@ -48,6 +52,10 @@ pub(super) fn type_for(per_node: bool) -> StateType {
     } else {
         shared_type()
     }
+}
+
+pub(super) fn type_named(name: &str) -> StateType {
+    type_for(name == PER_NODE_TYPE_NAME)
 }
 
 /// The indexes of the nodes whose bits are set in `mask`.
@@ -87,14 +95,14 @@ impl ModelRecord {
     /// The key under which records compete; includes the source for a per-node type.
     pub(super) fn conflict_key(&self) -> (&'static str, String, Option<String>) {
         let (type_name, ..) = self.dot;
-        let owner = (type_name == "owned").then(|| self.source().to_owned());
+        let owner = (type_name == PER_NODE_TYPE_NAME).then(|| self.source().to_owned());
         (type_name, self.key.clone(), owner)
     }
 
     /// Orders by version, source, deleted and value; a per-node record by its dot.
     pub(super) fn rank(&self) -> impl Ord + use<> {
         let (type_name, _, epoch, seq) = self.dot;
-        let content = (type_name == "shared").then(|| self.content());
+        let content = (type_name == SHARED_TYPE_NAME).then(|| self.content());
         (content, epoch, seq)
     }
 
@@ -165,7 +173,8 @@ pub(super) fn view_of(store: &Store) -> ModelView {
 
 pub(super) fn dots_of(store: &Store) -> BTreeSet<Dot> {
     let mut dots = BTreeSet::new();
-    for (name, state_type) in [("shared", shared_type()), ("owned", per_node_type())] {
+    for state_type in [shared_type(), per_node_type()] {
+        let name = name_of(&state_type);
         for ((source, epoch), ranges) in store.vector(&state_type) {
             for seq in ranges.iter().flat_map(|(lo, hi)| lo..=hi) {
                 dots.insert((name, source.to_string(), epoch, seq));
@@ -178,9 +187,9 @@ pub(super) fn dots_of(store: &Store) -> BTreeSet<Dot> {
 
 pub(super) fn name_of(state_type: &StateType) -> &'static str {
     if state_type.is_per_node() {
-        "owned"
+        PER_NODE_TYPE_NAME
     } else {
-        "shared"
+        SHARED_TYPE_NAME
     }
 }
 
@@ -233,7 +242,8 @@ impl ModelStore {
     fn merge(&mut self, batch: &RecordBatch) -> (BatchOutcome, u64) {
         let type_name = name_of(&StateType::from(&batch.state_type));
         let dot_for = |seq| (type_name, batch.source.to_string(), batch.epoch, seq);
-        let is_forged = batch.source.as_str() == "a" && batch.epoch >= 1;
+        // The store of `a` has written nothing, so only its earlier epochs can have records.
+        let is_forged = batch.source.as_str() == "a" && batch.epoch >= EPOCH;
         let dots_before = self.dots.clone();
 
         let mut outcome = BatchOutcome::default();
@@ -256,10 +266,13 @@ impl ModelStore {
             }
         }
 
+        // The dots that a batch supersedes count only if none of its records was refused.
         if !is_forged && outcome.refused.is_empty() {
             for seq in batch.carried.iter().flat_map(|(lo, hi)| *lo..=*hi) {
                 let is_new = self.dots.insert(dot_for(seq));
-                outcome.new_dots |= is_new;
+                if is_new {
+                    outcome.new_dots = true;
+                }
             }
         }
 
@@ -355,10 +368,10 @@ fn a_claim_of_coverage_adds_only_its_own_dots() {
         for (per_node, node, epoch, lo, len) in claims {
             let state_type = type_for(per_node);
             let source = NAMES[node];
-            let is_own = source == "a" && epoch >= 1;
+            let is_forged = source == "a" && epoch >= EPOCH;
 
             let mut expected_dots = dots_of(&store);
-            if !is_own {
+            if !is_forged {
                 for seq in lo..=lo + len {
                     expected_dots.insert((name_of(&state_type), source.to_owned(), epoch, seq));
                 }
@@ -369,7 +382,7 @@ fn a_claim_of_coverage_adds_only_its_own_dots() {
             let forged_epoch = store.cover(&state_type, &vector, now_at(0));
             store.check();
 
-            prop_assert_eq!(forged_epoch, is_own.then_some(epoch));
+            prop_assert_eq!(forged_epoch, is_forged.then_some(epoch));
             prop_assert_eq!(dots_of(&store), expected_dots);
             prop_assert_eq!(view_of(&store), view_before.clone());
         }

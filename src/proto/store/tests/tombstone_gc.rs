@@ -15,6 +15,8 @@ const BATCH_BYTES_MAX: usize = 40;
 const SLICE_BYTES_MAX: usize = 30;
 /// Enough slices to complete any exchange.
 const ALL_SLICES: usize = 99;
+/// Enough exchanges between random pairs for all stores to converge.
+const CONVERGENCE_ROUNDS: usize = 150;
 
 #[derive(Clone, Debug)]
 enum Step {
@@ -83,7 +85,9 @@ type ConflictKey = (bool, String, Option<usize>);
 #[derive(Debug)]
 struct Write {
     conflict_key: ConflictKey,
+    /// The version and the source, by which the greatest write wins.
     rank: (u64, String),
+    /// `None` for a removal.
     value: Option<Bytes>,
     known_values: BTreeSet<Bytes>,
 }
@@ -150,7 +154,8 @@ impl GcWorld {
 
         let store = &mut self.stores[node];
         let effects = &mut Vec::new();
-        let value = is_put.then(|| value(1_000 + self.writes.len() as u64));
+        let unique_number = 1_000 + self.writes.len() as u64;
+        let value = is_put.then(|| value(unique_number));
         if let Some(value) = value.clone() {
             let options = Options::default();
             store.put(&state_type, &key, value, options, now_at(0), effects);
@@ -294,10 +299,11 @@ impl GcWorld {
                 to,
                 per_node,
                 slices,
-            } if from != to => {
-                self.exchange(from, to, &type_for(per_node), slices);
+            } => {
+                if from != to {
+                    self.exchange(from, to, &type_for(per_node), slices);
+                }
             }
-            Step::Exchange { .. } => {}
             Step::CollectTombstones { node } => {
                 for (from, per_node) in self.tombstone_writers(node) {
                     self.exchange(from, node, &type_for(per_node), ALL_SLICES);
@@ -307,7 +313,7 @@ impl GcWorld {
         }
     }
 
-    /// The other sources whose tombstones a node stores.
+    /// The other nodes whose tombstones a node stores, each with whether the type is per-node.
     fn tombstone_writers(&self, node: usize) -> BTreeSet<(usize, bool)> {
         let mut writers = BTreeSet::new();
         for per_node in [false, true] {
@@ -333,7 +339,7 @@ impl GcWorld {
     /// Syncs all pairs repeatedly.
     pub(super) fn converge(&mut self, seed: u64) {
         let mut rng = fastrand::Rng::with_seed(seed);
-        for _ in 0..150 {
+        for _ in 0..CONVERGENCE_ROUNDS {
             let from = rng.usize(..NAMES.len());
             let to = rng.usize(..NAMES.len());
             if from == to {
