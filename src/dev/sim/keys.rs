@@ -145,9 +145,9 @@ pub(crate) fn run_key_scenario(world: &mut World, nodes: usize, duration: Durati
     }
 
     world.run(Duration::from_secs(10)); // until the last clock is set back
-    for (node, offset) in world.wall_offsets.clone() {
-        if offset < -CLOCK_LAG_MAX_MS {
-            world.jump_clock(&node, -offset);
+    for (node, offset_ms) in world.wall_offsets.clone() {
+        if offset_ms < -CLOCK_LAG_MAX_MS {
+            world.jump_clock(&node, -offset_ms);
         }
     }
 

@@ -216,7 +216,7 @@ pub(crate) struct HalfStream {
 impl HalfStream {
     /// Queues a transmission that takes `duration`, and returns the time at which it ends. A
     /// half-stream transmits one chunk at a time.
-    pub(super) fn reserve_transmission(&mut self, duration: u64, now: u64) -> u64 {
+    pub(super) fn reserve_transmission(&mut self, duration_micros: u64, now: u64) -> u64 {
         while let Some(&sent_at) = self.sent_times.front()
             && sent_at <= now
         {
@@ -224,7 +224,7 @@ impl HalfStream {
         }
 
         let starts_at = self.sent_times.back().copied().unwrap_or(now);
-        let sent_at = starts_at + duration;
+        let sent_at = starts_at + duration_micros;
         self.sent_times.push_back(sent_at);
         sent_at
     }

@@ -354,9 +354,9 @@ impl World {
                 } else {
                     shared_owner()
                 };
-                let register = (record.state_type, record.key, owner);
+                let record_key = (record.state_type, record.key, owner);
                 let value = record.value.as_bytes().to_vec();
-                states.insert(register, (record.version, value));
+                states.insert(record_key, (record.version, value));
             }
         }
 
