@@ -1,5 +1,5 @@
-//! Simulates connection setup: dials, hello and welcome, checked on both sides as the transport
-//! does.
+//! Simulates connection setup. The dialler sends a hello, and the acceptor answers with a welcome.
+//! Each side checks the other's message, as the transport does.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -50,8 +50,8 @@ impl World {
 
     /// The connected peer of `pid` that listens at `address`.
     pub(super) fn peer_at(&self, pid: Pid, address: SocketAddr) -> Option<NodeId> {
-        for &conn in self.procs[pid].conns.values() {
-            let conn = &self.conns[conn];
+        for &conn_index in self.procs[pid].conns.values() {
+            let conn = &self.conns[conn_index];
             let [_, peer_pid] = conn.pids_from(conn.end_of(pid));
             let peer = &self.procs[peer_pid];
             if peer.address == address {
@@ -121,12 +121,13 @@ impl World {
         }
 
         let target = self.listeners.get(&dial.address).copied();
-        let is_cut = !self.can_dial(self.procs[from].address, dial.address);
+        let is_unreachable = !self.can_dial(self.procs[from].address, dial.address);
         let is_target_paused = target.is_some_and(|target| self.procs[target].paused);
-        if is_cut || self.procs[from].paused || is_target_paused {
+        if is_unreachable || self.procs[from].paused || is_target_paused {
             return self.schedule(RETRY_INTERVAL, Step::Dial(number));
         }
 
+        // The dial fails if no process listens at the address, or if the dialler itself does.
         let Some(target) = target.filter(|target| *target != from) else {
             return self.fail_dial(number);
         };
@@ -152,7 +153,7 @@ impl World {
         let dialler_address = self.procs[from].address;
         match self.procs[target].core.evaluate_admission(&hello, now) {
             AdmissionDecision::Admit => {}
-            // The newcomer dials from the incumbent's address.
+            // The dialler has the incumbent's address, so the incumbent no longer listens there.
             AdmissionDecision::Incumbent { address, .. } if address == dialler_address => {}
             AdmissionDecision::Refuse(code, reason) => {
                 let message = format!("refuses {dialler}: {}, {reason}", code.name());
@@ -166,6 +167,7 @@ impl World {
                     return self.refuse_dial(number, CloseCode::DUPLICATE_ID);
                 }
 
+                // The acceptor waits once for the silent incumbent, and then admits the dialler.
                 if !self.dials[number].probed_incumbent {
                     self.dials[number].probed_incumbent = true;
                     return self.schedule(INCUMBENT_TIMEOUT, Step::Dial(number));
@@ -293,7 +295,8 @@ impl World {
             }
         }
 
-        // A pending dial of the acceptor will find this connection.
+        // Send the messages that waited for a dial to this peer. An acceptor's own dial stays
+        // pending, and will find this connection when it arrives.
         let queued = match self.procs[pid].dialling.get_mut(&peer) {
             Some((_, queued)) => std::mem::take(queued),
             None => Vec::new(),
@@ -313,12 +316,13 @@ impl World {
     }
 
     fn has_working_connection(&self, pid: Pid, peer: Pid) -> bool {
-        let Some(&conn) = self.procs[pid].conns.get(&self.procs[peer].id) else {
+        let Some(&conn_index) = self.procs[pid].conns.get(&self.procs[peer].id) else {
             return false;
         };
 
-        let conn = &self.conns[conn];
+        let conn = &self.conns[conn_index];
         let is_open = !conn.lost_nat_mapping && !conn.ends.contains(&EndState::Closed);
+        // The connection is stored by node id, so it may lead to another process with that id.
         is_open && conn.pids.contains(&pid) && conn.pids.contains(&peer)
     }
 

@@ -23,7 +23,8 @@ pub(crate) struct Adversary {
     pub(super) interval_ms: u64,
     /// The share of the core's output that is corrupted.
     pub(super) corruption_percent: u32,
-    /// Whether the adversary drops all hand-offs.
+    /// Whether the adversary drops all hand-offs (`SPREAD` parts, which ask it to pass a message on
+    /// to a range of members).
     pub(super) drops_hand_offs: bool,
     pub(super) captured: CapturedTraffic,
     pub(super) forgeries: Forgeries,

@@ -28,7 +28,7 @@ impl SimAuthority {
         }
     }
 
-    /// Whether the CRL that `verifier` has installed revokes `signer`.
+    /// Whether `signer` is revoked by the CRL that `verifier` has installed.
     pub(super) fn is_revoked_at(&self, verifier: &NodeId, signer: &NodeId) -> bool {
         let crl_number = self.crl_numbers.get(verifier).copied().unwrap_or(0);
         let revocation_count = usize::try_from(crl_number).unwrap_or(usize::MAX);

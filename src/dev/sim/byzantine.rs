@@ -13,6 +13,7 @@ pub(crate) mod scenario;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    ops::Range,
     time::Duration,
 };
 
@@ -46,6 +47,12 @@ const BURST_ODDS: u32 = 32;
 const BURST_LEN: usize = 30;
 /// One lie in this number is sent as an exchange on a stream.
 const STREAM_ODDS: u32 = 3;
+/// The range of the chance that each kind of lie is part of a run.
+const LIE_KIND_PERCENT: Range<u32> = 5..60;
+/// The range from which `Adversary::corruption_percent` is drawn.
+const CORRUPTION_PERCENT: Range<u32> = 1..40;
+/// An altered record's value is a single byte, which is less than this bound.
+const FALSE_VALUE_BOUND: u8 = 100;
 
 /// The treatment of one message from the adversary's core.
 enum Treatment {
@@ -61,7 +68,7 @@ impl World {
     pub(crate) fn draw_lies(&mut self, candidates: &BTreeSet<Lie>) -> BTreeSet<Lie> {
         let mut lies = BTreeSet::new();
         while lies.is_empty() {
-            let percent = self.rng.u32(5..60);
+            let percent = self.rng.u32(LIE_KIND_PERCENT);
             lies = self.draw_subset(candidates.iter().copied(), percent);
         }
 
@@ -86,7 +93,7 @@ impl World {
             lies: lies.clone(),
             forging_lies,
             interval_ms,
-            corruption_percent: self.rng.u32(1..40),
+            corruption_percent: self.rng.u32(CORRUPTION_PERCENT),
             drops_hand_offs: lies.contains(&Lie::Silence) && self.rng.bool(),
             captured: CapturedTraffic::default(),
             forgeries: Forgeries::default(),
@@ -190,6 +197,7 @@ impl World {
 
         adversary.captured.capture_parts(&bytes);
         let treatment = self.draw_treatment(&adversary, bytes);
+        // A frame stays on its stream and in order, so it cannot be delayed or misdirected.
         let mut frames = match treatment {
             Treatment::Drop | Treatment::Delay(_) => Vec::new(),
             Treatment::Send(bytes) | Treatment::Misdirect(bytes) => vec![bytes],
@@ -238,6 +246,7 @@ impl World {
             }
             Lie::Noise => Treatment::Send(self.flip_bit(&bytes)),
             Lie::Alterations => Treatment::Send(self.alter_values(&bytes)),
+            // The only other corruption is `Lie::Silence`.
             _ => Treatment::Drop,
         }
     }
@@ -287,7 +296,7 @@ impl World {
         let has_records = matches!(part, kind::RECORDS | kind::ANEW);
         if has_records && let Ok(mut batch) = codec::decode::<RecordBatch>(body) {
             for record in batch.records.iter_mut().filter(|record| !record.deleted) {
-                let false_value = self.rng.u8(..100);
+                let false_value = self.rng.u8(..FALSE_VALUE_BOUND);
                 record.value = Bytes::copy_from_slice(&[false_value]);
             }
             packet.push(part, &batch);
@@ -362,7 +371,8 @@ impl World {
         self.report_signed_claims(adversary);
     }
 
-    /// Reports the claims that the adversary has signed to the checker, and discards the oldest.
+    /// Reports the claims that the adversary has signed to the checker. Afterwards, only the newest
+    /// `OWN_CLAIMS_MAX` are remembered.
     fn report_signed_claims(&mut self, adversary: &mut Adversary) {
         let name = &self.procs[adversary.pid].id;
         let incarnations = &mut adversary.forgeries.incarnations;
@@ -383,6 +393,7 @@ impl World {
             self.transmit_frame(adversary.pid, stream, frame.clone());
         }
 
+        // The stream is reset, left open, or (in half of the cases) finished.
         match self.rng.u32(..4) {
             0 => self.reset_stream(adversary.pid, stream),
             1 => {} // stays open

@@ -30,7 +30,7 @@ pub(super) struct KeyedHashes {
 }
 
 impl KeyedHashes {
-    /// The node's id, followed by `#` and a number once it was renewed.
+    /// The certificate is the node's id. After a renewal, `#` and the number of renewals follow.
     fn certificate(&self) -> String {
         match self.renewals.load(Ordering::Relaxed) {
             0 => self.id.to_string(),

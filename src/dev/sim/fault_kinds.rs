@@ -9,6 +9,7 @@ pub(crate) enum FaultKind {
     Loss,
     Duplicate,
     Reorder,
+    /// A link that drops every packet.
     Cut,
     Partition,
     Heal,

@@ -1,7 +1,7 @@
 //! The fault scenario of `simulate run`: a cluster forms, suffers faults while users write, and
 //! must then converge.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, ops::Range, time::Duration};
 
 use crate::{
     NodeId, Options, StateType, Value,
@@ -14,6 +14,8 @@ const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(300);
 const WRITE_INTERVALS_MS: [u64; 5] = [100, 300, 1_000, 3_000, 10_000];
 /// The number of different keys that are written.
 const KEY_COUNT: u32 = 40;
+/// The range of the time to live, for the writes that have one.
+const TTL_MS: Range<u64> = 100..20_000;
 
 #[derive(Debug)]
 pub(crate) struct FaultOutcome {
@@ -53,6 +55,7 @@ pub(crate) fn run_with_faults(
         write_random_key(world);
         writes += 1;
 
+        // The delay is uniform, with `interval_ms` as its mean.
         let delay_ms = world.rng.u64(1..2 * interval_ms);
         world.run(Duration::from_millis(delay_ms));
     }
@@ -102,7 +105,7 @@ pub(super) fn write_random_key(world: &mut World) {
     match world.rng.u32(..20) {
         0..=2 => _ = world.remove(&writer, state_type, &key),
         3 => {
-            let ttl_ms = world.rng.u64(100..20_000);
+            let ttl_ms = world.rng.u64(TTL_MS);
             let ttl = Some(Duration::from_millis(ttl_ms));
             let value = Value::encode(&world.now).expect("a number can be encoded");
             let options = Options {

@@ -25,6 +25,13 @@ const LEASE_TTL: Duration = Duration::from_secs(10 * 3_600);
 const TARGET_KEYS: usize = 8;
 /// A value of this length takes seconds on a low-bandwidth link.
 const LARGE_VALUE_LEN: usize = 40_000;
+/// One new key in `LEASE_ODDS` is a lease, and one in `LARGE_VALUE_ODDS` has a large value.
+const LEASE_ODDS: u32 = 4;
+const LARGE_VALUE_ODDS: u32 = 16;
+/// The keys are checked at this interval, fewer than `CHECKS_PER_WRITE_BOUND` times after each
+/// write.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+const CHECKS_PER_WRITE_BOUND: u32 = 8;
 /// Peers refuse an epoch that begins more than this offset after the start of the run. Only a clock
 /// that is years ahead produces one.
 const REFUSED_EPOCH_OFFSET_MS: u64 = 365 * DAY_MS;
@@ -74,6 +81,7 @@ impl KeyLedger {
             return Err(format!("the key {key} is lost"));
         }
 
+        // A removal is complete once the key is absent, unless the absence may be temporary.
         for key in std::mem::take(&mut self.pending_removal) {
             if stored.contains(&key) || is_excused(&key) {
                 self.pending_removal.insert(key);
@@ -129,9 +137,9 @@ pub(crate) fn run_key_scenario(world: &mut World, nodes: usize, duration: Durati
     let end = world.now + micros(duration);
     while world.now < end {
         write(world, &reference, &mut ledger);
-        let check_count = world.rng.u32(1..8);
+        let check_count = world.rng.u32(1..CHECKS_PER_WRITE_BOUND);
         for _ in 0..check_count {
-            world.run(Duration::from_millis(500));
+            world.run(CHECK_INTERVAL);
             check_keys(world, &reference, &mut ledger, is_lease);
         }
     }
@@ -212,11 +220,11 @@ fn remove_key(world: &mut World, writer: &NodeId, reference: &NodeId, ledger: &m
 
 fn add_key(world: &mut World, writer: &NodeId, ledger: &mut KeyLedger) {
     ledger.written += 1;
-    let has_lease = world.rng.u32(..4) == 0;
+    let has_lease = world.rng.u32(..LEASE_ODDS) == 0;
     let prefix = if has_lease { "lease" } else { "key" };
     let key = format!("{prefix}-{}", ledger.written);
 
-    let is_large = world.rng.u32(..16) == 0;
+    let is_large = world.rng.u32(..LARGE_VALUE_ODDS) == 0;
     let len = if is_large { LARGE_VALUE_LEN } else { 1 };
     let value = Value::encode(&"x".repeat(len)).expect("a string can be encoded");
 

@@ -24,7 +24,7 @@ pub(super) const ACCEPTOR_END: usize = 1;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LinkSettings {
     pub(crate) delay: Duration,
-    /// Variation of the delay in both directions; at most 100.
+    /// The maximum deviation from `delay`, up or down; at most 100.
     pub(crate) jitter_percent: u64,
     pub(crate) loss: f64,
     pub(crate) duplicate: f64,
@@ -38,7 +38,7 @@ pub(crate) enum PortFault {
     Refusing,
     /// Every probe is answered, as by another QUIC server that took the port.
     Answering,
-    /// No refusal arrives: ICMP is filtered, or a silent program took the port.
+    /// No refusal arrives: ICMP is filtered, or a silent process took the port.
     Filtered,
     /// The host refuses at most one probe a second. `next` is the world time of the next refusal.
     RateLimited { next: u64 },
@@ -101,7 +101,7 @@ impl Zones {
 pub(crate) enum DialReason {
     /// The core needs a connection to this member.
     Needed(NodeId),
-    /// This member may have come back.
+    /// This member is missing, and the dial tests whether it has come back.
     Missing(NodeId),
     /// Contacts the seed with this number.
     Seed(u64),
@@ -214,7 +214,7 @@ pub(crate) struct HalfStream {
 }
 
 impl HalfStream {
-    /// Queues a transmission that takes `duration`, and returns the time at which it ends. A
+    /// Queues a transmission that takes `duration_micros`, and returns the time at which it ends. A
     /// half-stream transmits one chunk at a time.
     pub(super) fn reserve_transmission(&mut self, duration_micros: u64, now: u64) -> u64 {
         while let Some(&sent_at) = self.sent_times.front()
@@ -243,7 +243,7 @@ pub(super) enum StreamChunk {
 }
 
 impl StreamChunk {
-    // The bytes that the chunk occupies on the link. Signalling and empty chunks count as one.
+    /// The bytes that the chunk occupies on the link. Signalling and empty chunks count as one.
     pub(super) fn len(&self) -> usize {
         match self {
             Self::Message(bytes) | Self::Frame(bytes) => bytes.len().max(1),

@@ -1,8 +1,8 @@
 //! A deterministic simulator of many nodes on one thread, with virtual time and one event queue.
 //! All randomness comes from one sim seed, so every failure can be replayed.
 //!
-//! - State: `World` holds that of `queue`, `process`, `clock`, `link`, `adversary`, `authority` and
-//!   `trace`.
+//! - State: `World` holds the types of `queue`, `process`, `clock`, `link`, `adversary`,
+//!   `authority` and `trace`.
 //! - Behaviour: `host` runs the cores, with `crypto` for their signatures. `admission`, `network`,
 //!   `bandwidth` and `ports` connect them. `view` is the interface for tests.
 //! - Faults: `faults`, scheduled by `fault_schedule`; `byzantine`. Invariants: `check`,
@@ -148,7 +148,8 @@ pub(crate) struct World {
     pub(crate) redials: u64,
 
     fault_counts: BTreeMap<FaultKind, u64>,
-    /// Whether this is a rolling restart: seeds are fixed addresses, and each `synced` is checked.
+    /// Whether this is a rolling restart. Seeds are then fixed addresses, and a node's records are
+    /// checked when it reports being synced.
     is_rollout: bool,
     /// Whether the fault schedule has ended.
     faults_ended: bool,
@@ -281,7 +282,9 @@ impl World {
 
         // A wake-up that has been rescheduled does nothing. Thousands of nodes that start together
         // leave many of these at one instant.
-        if matches!(step, Step::Wake(pid) if self.procs[pid].wake_at != Some(time)) {
+        if let Step::Wake(pid) = step
+            && self.procs[pid].wake_at != Some(time)
+        {
             return true;
         }
 
@@ -413,7 +416,8 @@ pub(crate) fn seeds(range: Range<u64>, test: impl Fn(&mut World)) {
     let default_range = if cases::all() {
         range
     } else {
-        range.start..range.end.min(range.start + 1)
+        let after_first = range.start + 1;
+        range.start..range.end.min(after_first)
     };
 
     for seed in seeds_from_env().unwrap_or(default_range) {

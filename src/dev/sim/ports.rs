@@ -67,6 +67,7 @@ impl World {
         match fault {
             PortFault::Refusing => Some(false),
             PortFault::Answering => Some(true),
+            // An open port still answers, but a refusal is lost.
             PortFault::Filtered => real_answer.filter(|is_open| *is_open),
             PortFault::RateLimited { next } => {
                 let is_refusal = real_answer == Some(false);

@@ -76,6 +76,7 @@ pub(crate) struct OutputLog {
     pub(crate) stored: Vec<(StateChange, u64)>,
     pub(crate) failed_nodes: Vec<NodeId>,
     pub(crate) nodes_with_wrong_clock: Vec<NodeId>,
+    /// Whether the core has emitted `Output::OldState`.
     pub(crate) has_old_state: bool,
     pub(crate) provider_requests: u64,
     /// The world time and the result of each confirmed write, by ticket.
@@ -84,6 +85,7 @@ pub(crate) struct OutputLog {
     pub(crate) holders: BTreeMap<u64, Holders>,
     /// The number of peers that the core reported when it became synced.
     pub(crate) synced_peers: Option<usize>,
+    /// Whether the node's leave has been disseminated, so that its process has stopped.
     pub(crate) leave_spread: bool,
     pub(crate) closes: Vec<(NodeId, CloseCode, &'static str)>,
 }

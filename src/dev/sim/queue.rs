@@ -107,6 +107,7 @@ impl StepQueue {
     pub(crate) fn pop_due(&mut self, end: u64) -> Option<(u64, Step)> {
         let next_in_heap = self.heap.peek().map(|Reverse(entry)| *entry);
         let next_regular = self.regular.front().copied();
+        // Entries compare by time, and then by insertion number.
         let next = [next_in_heap, next_regular].into_iter().flatten().min()?;
 
         let (time, _, index) = next;

@@ -1,10 +1,11 @@
 //! The scenario of `simulate roles`: two operators, four plain members and an adversary, with roles
 //! enforced.
 //!
-//! In each round the operators give orders. A round may also have a partition, a restart and the
-//! revocation of an operator. Besides its usual lies, the adversary replays old orders, gives its
-//! own, and signs with the keys of the operators that were revoked in earlier rounds. It is never
-//! revoked, and the honest nodes must agree at the end of every round.
+//! An order is a record of a type that only operators may write. In each round the operators give
+//! orders. A round may also have a partition, a restart and the revocation of an operator. Besides
+//! its usual lies, the adversary replays old orders, gives its own, and signs with the keys of the
+//! operators that were revoked in earlier rounds. It is never revoked, and the honest nodes must
+//! agree at the end of every round.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -30,6 +31,10 @@ const LEASE_TTL: Duration = Duration::from_secs(20);
 const EXPIRY_TOLERANCE: Duration = Duration::from_secs(1);
 /// The bound on the sequence number of a forged order.
 const FORGED_SEQ_BOUND: u64 = 1 << 20;
+/// Each phase of a round has fewer attempts to give an order than this bound.
+const ATTEMPTS_BOUND: u32 = 8;
+/// The bound on the delay after each attempt.
+const ATTEMPT_DELAY_BOUND_MS: u64 = 20_000;
 const HOUR_MS: u64 = 3_600_000;
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(300);
 
@@ -69,12 +74,11 @@ impl OrderLedger {
         now: u64,
     ) -> Result<(), String> {
         for (key, value) in view {
-            match self.issued.get(&(key.clone(), value.clone())) {
-                None => return Err(format!("no operator has given {key} = {value}")),
-                Some(expires_at) if *expires_at < now => {
-                    return Err(format!("{key} = {value} has outlasted its lease"));
-                }
-                Some(_) => {}
+            let Some(&expires_at) = self.issued.get(&(key.clone(), value.clone())) else {
+                return Err(format!("no operator has given {key} = {value}"));
+            };
+            if expires_at < now {
+                return Err(format!("{key} = {value} has outlasted its lease"));
             }
         }
 
@@ -82,6 +86,7 @@ impl OrderLedger {
             return Ok(());
         }
 
+        // A key that was not written in this round must still have its agreed value.
         let permanent = permanent_orders(view);
         let changed_key = permanent
             .keys()
@@ -143,7 +148,8 @@ impl World {
     /// which is an orphan (an order that no valid certificate with the grant has signed).
     pub(super) fn agree_on_orders(&self, nodes: &[NodeId]) -> bool {
         let digests: BTreeSet<_> = nodes.iter().map(|node| self.order_digest(node)).collect();
-        if digests.len() != 1 || digests.contains(&None) {
+        let all_are_stable = !digests.contains(&None);
+        if digests.len() != 1 || !all_are_stable {
             return false;
         }
 
@@ -191,8 +197,8 @@ impl World {
         batch
     }
 
-    /// Makes a node store orders unchecked, so that it sends them in push-pulls, and send them to
-    /// all its peers.
+    /// Makes a node store orders without checking them, so that its push-pulls include them. The
+    /// node also sends them to all its peers immediately.
     pub(super) fn push_orders(&mut self, from: &NodeId, batch: &RecordBatch) {
         let pid = self.pid_of(from);
         self.command(pid, |core, now| core.store_unchecked(batch, now));
@@ -218,7 +224,8 @@ struct RolesRun<'a> {
     compromised: Vec<NodeId>,
     /// Old orders, which the adversary replays.
     captured_orders: Vec<RecordBatch>,
-    /// The nodes that have lost their state in this round, or were revoked in it.
+    /// The nodes that are new, have lost their state or were revoked in this round. They may be
+    /// missing orders, and their own orders may be lost.
     exempt_nodes: BTreeSet<NodeId>,
     ledger: OrderLedger,
     outcome: RolesOutcome,
@@ -361,7 +368,7 @@ impl RolesRun<'_> {
     }
 
     fn issue_random_orders(&mut self) {
-        let attempt_count = self.world.rng.u32(..8);
+        let attempt_count = self.world.rng.u32(..ATTEMPTS_BOUND);
         for _ in 0..attempt_count {
             let writer_index = self.world.rng.usize(..OPERATORS);
             let writer = self.operators[writer_index].clone();
@@ -370,7 +377,7 @@ impl RolesRun<'_> {
                 self.issue_order(writer, key);
             }
 
-            let delay_ms = self.world.rng.u64(..20_000);
+            let delay_ms = self.world.rng.u64(..ATTEMPT_DELAY_BOUND_MS);
             self.advance(Duration::from_millis(delay_ms));
         }
     }
@@ -449,7 +456,8 @@ impl RolesRun<'_> {
             2 => {
                 let signer_index = self.world.rng.usize(..self.compromised.len());
                 let key = self.draw_key();
-                let value = self.world.rng.bool().then_some("forged");
+                let is_write = self.world.rng.bool();
+                let value = is_write.then_some("forged");
 
                 let signer = &self.compromised[signer_index];
                 let batch = self.world.forged_order(signer, &key, value);

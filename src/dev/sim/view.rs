@@ -309,6 +309,7 @@ impl World {
             match self.status(observer, member) {
                 Some(NodeStatus::Alive) => is_up,
                 Some(_) => !is_up,
+                // The observer may not know a member that is down or leaving.
                 None => !is_up || self.process(member).leaving,
             }
         })
@@ -320,7 +321,11 @@ impl World {
         let live: BTreeSet<_> = self.live().into_iter().collect();
         let snapshots: Vec<_> = live.iter().map(|id| self.snapshot(id)).collect();
 
-        check::disagreement(&snapshots, &self.checks, &live).or_else(|| self.core_difference(&live))
+        if let Some(disagreement) = check::disagreement(&snapshots, &self.checks, &live) {
+            return Some(disagreement);
+        }
+
+        self.core_difference(&live)
     }
 
     /// Describes the first difference between the internal states of these nodes' cores.
@@ -336,11 +341,10 @@ impl World {
 
     fn snapshot(&self, id: &NodeId) -> NodeSnapshot {
         let core = &self.process(id).core;
-        let members = core
-            .nodes()
-            .into_iter()
-            .map(|(id, info)| (id, (info.status, info.epoch, info.incarnation)))
-            .collect();
+        let mut members = BTreeMap::new();
+        for (member, info) in core.nodes() {
+            members.insert(member, (info.status, info.epoch, info.incarnation));
+        }
 
         let mut states = BTreeMap::new();
         for state_type in &self.types {
@@ -369,7 +373,7 @@ impl World {
 
     /// Whether converged nodes may still disagree on a record that `core` stores.
     fn may_differ(&self, core: &Protocol, record: &SyncableState) -> bool {
-        // An isolated node still shows the records of members that it has declared dead, even in
+        // An isolated node still returns the records of members that it has declared dead, even in
         // types whose records stop counting at their writer's death.
         if record.state_type.stops_counting_at_death() && core.is_isolated() {
             let owner = core.node(&record.source_node);
@@ -404,7 +408,8 @@ impl World {
     }
 }
 
-/// The placeholder for the owner of a shared type's registers.
+/// The placeholder that replaces the source node in a snapshot's key, for a record of a shared
+/// type.
 fn shared_owner() -> NodeId {
     NodeId::new("shared").expect("a valid name")
 }

@@ -46,6 +46,18 @@ const TYPICAL_CRL_NUMBER: u64 = 9;
 const FAKE_NODES: u8 = 3;
 /// One false hand-off in this number names a zone that does not exist.
 const FALSE_ZONE_ODDS: u32 = 4;
+/// The number of invented record types.
+const FAKE_TYPES: u8 = 3;
+/// One forged type name in this number is invented.
+const FAKE_TYPE_ODDS: u32 = 24;
+/// A forged message has at most this number of parts.
+const PARTS_MAX: usize = 3;
+/// A forged `DotList` has at most this number of entries.
+const DOT_LIST_LEN_MAX: usize = 3;
+/// A forged indirect ping request asks for a nack after less than this time.
+const NACK_DELAY_BOUND_MS: u32 = 1_000;
+/// A part of random bytes is shorter than this length.
+const NOISE_LEN_BOUND: usize = 40;
 
 pub(super) struct Forger<'a> {
     pub(super) rng: &'a mut fastrand::Rng,
@@ -102,9 +114,10 @@ impl Forger<'_> {
     /// An epoch or incarnation: near `actual`, or around the limit of one day ahead of the clock.
     pub(super) fn near_or_day_ahead(&mut self, actual: u64) -> u64 {
         if self.one_in(8) {
-            const SPREAD_MS: u64 = 2;
+            const DEVIATION_MS: u64 = 2;
             let limit = self.now.wall_ms + DAY_MS;
-            limit - SPREAD_MS + self.rng.u64(..2 * SPREAD_MS)
+            let earliest = limit - DEVIATION_MS;
+            earliest + self.rng.u64(..2 * DEVIATION_MS)
         } else {
             self.near(actual)
         }
@@ -143,16 +156,17 @@ impl Forger<'_> {
         (node_id, epoch, incarnation)
     }
 
+    /// The name of a record type that has been written or, rarely, of an invented one.
     pub(super) fn type_name(&mut self) -> TypeName {
         let written_type = self.pick(&self.types.clone());
         if let Some(state_type) = written_type
-            && !self.one_in(24)
+            && !self.one_in(FAKE_TYPE_ODDS)
         {
             return (&state_type).into();
         }
 
         TypeName {
-            name: format!("lies{}", self.rng.u8(..3)),
+            name: format!("lies{}", self.rng.u8(..FAKE_TYPES)),
             per_node: self.rng.bool(),
         }
     }
@@ -200,7 +214,7 @@ impl Forger<'_> {
     }
 
     fn dot_list(&mut self) -> DotList {
-        let count = 1 + self.rng.usize(..3);
+        let count = 1 + self.rng.usize(..DOT_LIST_LEN_MAX);
         let dots = (0..count).map(|_| self.dots()).collect();
         DotList { dots }
     }
@@ -210,7 +224,7 @@ impl Forger<'_> {
 impl Forger<'_> {
     pub(super) fn message(&mut self, lie: Lie) -> Bytes {
         let mut packet = Packet::new();
-        let part_count = 1 + self.rng.usize(..3);
+        let part_count = 1 + self.rng.usize(..PARTS_MAX);
         for _ in 0..part_count {
             self.push_part(lie, &mut packet);
         }
@@ -265,6 +279,7 @@ impl Forger<'_> {
 
                 let head = self.false_hand_off_head();
                 let message = hand_off(&head, inner);
+                // The parts of a message follow its version byte.
                 let version_len = 1;
                 packet.push_parts(&message.slice(version_len..));
             }
@@ -314,7 +329,7 @@ impl Forger<'_> {
                 let request = PingReq {
                     seq,
                     target: self.node(),
-                    nack_ms: self.rng.u32(..1_000),
+                    nack_ms: self.rng.u32(..NACK_DELAY_BOUND_MS),
                 };
                 packet.push(kind::PING_REQ, &request);
             }
@@ -355,7 +370,8 @@ impl Forger<'_> {
         }
     }
 
-    /// The head of a new hand-off from the adversary, for the entire ring.
+    /// The head of a new hand-off, which asks its receiver to pass the payload on to a range of
+    /// the member ring. The origin is the adversary, and the range is the entire ring.
     fn own_hand_off_head(&mut self) -> SpreadHead {
         let local = self.core.local_node();
         SpreadHead {
@@ -390,7 +406,7 @@ impl Forger<'_> {
     /// Adds a part about CRLs or certificate chains.
     fn push_credentials(&mut self, packet: &mut Packet) {
         let crls = self.core.lists();
-        let real_issuer = self.pick(&crls).map_or(1, |list| list.issuer);
+        let real_issuer = self.pick(&crls).map_or(1, |crl| crl.issuer);
         let issuer = self.near(real_issuer);
         let node_id = self.node();
 
@@ -404,7 +420,7 @@ impl Forger<'_> {
             2 => packet.push(kind::NEED_LIST, &NeedList { issuer }),
             3 => {
                 let list = match self.pick(&crls) {
-                    Some(list) => list.bytes,
+                    Some(crl) => crl.bytes,
                     None => Bytes::from_static(b"no list"),
                 };
                 packet.push(kind::LIST, &TheList { issuer, list });
@@ -425,7 +441,7 @@ impl Forger<'_> {
 
     /// Adds a part of a random kind with random bytes.
     pub(super) fn push_noise(&mut self, packet: &mut Packet) {
-        let len = self.rng.usize(..40);
+        let len = self.rng.usize(..NOISE_LEN_BOUND);
         let noise: Vec<u8> = (0..len).map(|_| self.rng.u8(..)).collect();
         let part_kind = self.rng.u8(..);
         packet.push_raw(part_kind, &[&noise]);

@@ -20,11 +20,17 @@ const DOTS_PER_BLOCK: u64 = 256;
 const TYPICAL_FLOOR: u64 = 9;
 const TYPICAL_CLOCK: u64 = 1_000;
 const TYPICAL_STATUS_AGE_MS: u64 = 1_000;
+/// A forged exchange has at most this number of frames between its wants and its end.
+const DATA_FRAMES_MAX: usize = 3;
+/// A forged `Covers` has at most this number of version vectors.
+const COVERED_VECTORS_MAX: usize = 2;
+/// A forged member table has fewer rows than this bound.
+const MEMBER_ROWS_BOUND: usize = 6;
 
 impl Forger<'_> {
     pub(super) fn exchange(&mut self, lie: Lie) -> Vec<Bytes> {
         let mut frames = vec![self.open_frame(), self.wants_frame(lie)];
-        let data_frame_count = 1 + self.rng.usize(..3);
+        let data_frame_count = 1 + self.rng.usize(..DATA_FRAMES_MAX);
         for _ in 0..data_frame_count {
             frames.push(self.frame(lie));
         }
@@ -73,9 +79,9 @@ impl Forger<'_> {
         packet.into_bytes()
     }
 
-    /// Forges a `Covers` for random dots.
+    /// Forges a `Covers`, the version vectors that follow a delta, for random dots.
     fn covers(&mut self) -> Covers {
-        let count = 1 + self.rng.usize(..2);
+        let count = 1 + self.rng.usize(..COVERED_VECTORS_MAX);
         let vectors: Vec<_> = (0..count).map(|_| self.dots()).collect();
 
         let mut floors = Vec::new();
@@ -139,6 +145,7 @@ impl Forger<'_> {
             Vec::new()
         };
 
+        // The limit is exclusive, so the other lies send no vectors.
         let vector_limit = if is_about_state { 3 } else { 1 };
         let vectors = self.version_vectors(vector_limit);
         let permanent_hashes = vectors.iter().map(|_| self.rng.u64(..)).collect();
@@ -186,10 +193,12 @@ impl Forger<'_> {
             ranges,
         } = self.dots();
 
-        let blocks = ranges
-            .into_iter()
-            .map(|(first, _)| (first / DOTS_PER_BLOCK, self.rng.u64(..)))
-            .collect();
+        let mut blocks = Vec::new();
+        for (first_seq, _) in ranges {
+            let block_number = first_seq / DOTS_PER_BLOCK;
+            let false_hash = self.rng.u64(..);
+            blocks.push((block_number, false_hash));
+        }
 
         vec![DotSums {
             state_type,
@@ -200,7 +209,7 @@ impl Forger<'_> {
     }
 
     fn member_rows(&mut self) -> Vec<MemberRow> {
-        let count = self.rng.usize(..6);
+        let count = self.rng.usize(..MEMBER_ROWS_BOUND);
         (0..count).map(|_| self.member_row()).collect()
     }
 

@@ -17,6 +17,11 @@ use crate::{
 const FALSE_ZONE_ODDS: u32 = 8;
 /// The bound on a forged time to live that is not a boundary value.
 const TTL_MAX_MS: u64 = 60_000;
+/// A forged batch has at most this number of records.
+const BATCH_LEN_MAX: usize = 3;
+/// The numbers of different tag values and record values that the adversary invents.
+const TAG_VALUES: u32 = 3;
+const RECORD_VALUES: u32 = 9;
 
 /// Claims.
 impl Forger<'_> {
@@ -24,8 +29,11 @@ impl Forger<'_> {
     pub(super) fn own_claim(&mut self, lie: Lie) -> SignedClaim {
         let local = self.core.local_node();
         let (mut epoch, mut incarnation) = match self.rng.u32(..8) {
+            // An epoch that may be false.
             0 => (self.near_or_day_ahead(local.epoch), self.unused_number()),
+            // An incarnation that is a day ahead of the clock.
             1 => (local.epoch, self.now.wall_ms + DAY_MS),
+            // A plausible new incarnation.
             _ => (local.epoch, self.unused_number()),
         };
         if lie == Lie::TwoClaims {
@@ -40,7 +48,8 @@ impl Forger<'_> {
             local.address
         };
 
-        let tags = [("lie".to_owned(), self.rng.u32(..3).to_string())];
+        let tag_value = self.rng.u32(..TAG_VALUES).to_string();
+        let tags = [("lie".to_owned(), tag_value)];
         let body = ClaimBody {
             node_id: local.node_id,
             epoch,
@@ -53,7 +62,8 @@ impl Forger<'_> {
         self.sign(&body)
     }
 
-    /// Another member's claim: current, replayed or forged.
+    /// Another member's claim: current, replayed or forged. Returns `None` if the adversary has no
+    /// claim of the kind that it draws.
     pub(super) fn others_claim(&mut self) -> Option<SignedClaim> {
         let member = self.node();
         let captured = self.pick_captured(&self.captured.claims);
@@ -113,7 +123,7 @@ impl Forger<'_> {
         } else {
             local.epoch
         };
-        let count = 1 + self.rng.usize(..3);
+        let count = 1 + self.rng.usize(..BATCH_LEN_MAX);
         let records = (0..count).map(|_| self.record()).collect();
 
         let mut batch = RecordBatch {
@@ -240,6 +250,7 @@ impl Forger<'_> {
         }
     }
 
+    /// A record version: at or above the highest that peers accept, or near the captured ones.
     fn version(&mut self) -> u64 {
         let bound = lamport::bound(self.now.wall_ms);
         match self.rng.u32(..32) {
@@ -261,7 +272,7 @@ impl Forger<'_> {
             return Bytes::from_static(b"\xc1 is no value");
         }
 
-        let text = format!("lie {}", self.rng.u32(..9));
+        let text = format!("lie {}", self.rng.u32(..RECORD_VALUES));
         let value = Value::encode(&text).expect("a string can be encoded");
         value.into_bytes()
     }

@@ -1,7 +1,11 @@
 //! The Byzantine scenario: honest writes must spread despite the adversary, and all nodes must
 //! converge once it is revoked.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::BTreeSet,
+    ops::{Range, RangeInclusive},
+    time::Duration,
+};
 
 use crate::{
     NodeId,
@@ -19,6 +23,10 @@ const CHURN_INTERVAL: Duration = Duration::from_secs(60);
 /// Churn keeps the number of honest nodes within these bounds.
 const HONEST_MIN: usize = 3;
 const HONEST_MAX: usize = 8;
+/// The range of the initial number of nodes, including the adversary.
+const NODE_COUNTS: RangeInclusive<usize> = 4..=8;
+/// Half of the runs draw their tombstones' time to live from this range.
+const SHORT_TOMBSTONE_TTL_SECS: Range<u64> = 20..600;
 
 /// Parameters of the scenario. A parameter that is `None` is drawn from the sim seed.
 #[derive(Clone, Debug, Default)]
@@ -56,10 +64,11 @@ pub(crate) fn run_with_adversary(
     };
     world.settings.signed = if signed { Signed::All } else { Signed::None };
     if world.rng.bool() {
-        world.settings.tombstone_ttl = Duration::from_secs(world.rng.u64(20..600));
+        let ttl_secs = world.rng.u64(SHORT_TOMBSTONE_TTL_SECS);
+        world.settings.tombstone_ttl = Duration::from_secs(ttl_secs);
     }
 
-    let default_count = world.rng.usize(4..=8);
+    let default_count = world.rng.usize(NODE_COUNTS);
     let nodes = world.start(options.nodes.unwrap_or(default_count));
     world.run_to_agreement(Duration::from_secs(60));
 
@@ -70,13 +79,13 @@ pub(crate) fn run_with_adversary(
     let adversary = nodes[world.rng.usize(..nodes.len())].clone();
     world.make_adversary(&adversary, &lies);
 
-    let (writes, slowest_propagation) = write_for(world, duration);
+    let (writes, slowest_micros) = write_for(world, duration);
 
     world.revoke(&adversary);
     let agreed_after = world.run_to_agreement(CONVERGENCE_TIMEOUT);
     assert_eq!(world.all_applied(), Ok(()));
 
-    let slowest_propagation = Duration::from_micros(slowest_propagation);
+    let slowest_propagation = Duration::from_micros(slowest_micros);
     ByzantineOutcome {
         lies,
         signed,
@@ -106,6 +115,7 @@ fn write_for(world: &mut World, duration: Duration) -> (u64, u64) {
         fault_scenario::write_random_key(world);
         writes += 1;
 
+        // The delay is uniform, with `interval_ms` as its mean.
         let delay_ms = world.rng.u64(1..2 * interval_ms);
         world.run(Duration::from_millis(delay_ms));
         let longest_delay = world.check_arrivals();
@@ -129,8 +139,8 @@ impl World {
         }
     }
 
-    /// Checks that old honest writes that are still current have reached all honest nodes. Returns
-    /// the longest delay.
+    /// Checks that the honest writes that are older than `PROPAGATION_TIMEOUT` and still current
+    /// have reached all honest nodes. Returns the longest delay, in microseconds.
     fn check_arrivals(&mut self) -> u64 {
         let mut longest_delay = 0;
         let cutoff = self.now.saturating_sub(micros(PROPAGATION_TIMEOUT));

@@ -51,7 +51,7 @@ fn overdue_writes<'a>(
 ) -> impl Iterator<Item = (&'a String, &'a u64)> {
     writes
         .iter()
-        .filter(move |(_, time)| **time + PROPAGATION_DELAY_MICROS < now)
+        .filter(move |&(_, &written_at)| written_at + PROPAGATION_DELAY_MICROS < now)
         .filter(|(key, _)| !stored.contains_key(*key))
 }
 
