@@ -62,8 +62,8 @@ pub fn seeds(target: &str) -> Vec<Vec<u8>> {
     }
 }
 
-fn noise(seed: u64, len: usize) -> Vec<u8> {
-    let mut rng = fastrand::Rng::with_seed(seed);
+fn noise(rng_seed: u64, len: usize) -> Vec<u8> {
+    let mut rng = fastrand::Rng::with_seed(rng_seed);
     (0..len).map(|_| rng.u8(..)).collect()
 }
 
@@ -174,8 +174,8 @@ fn packets_covering(
     let mut missing: BTreeSet<u8> = required_kinds.iter().copied().collect();
     let mut packets = Vec::new();
 
-    for seed in 0..ATTEMPTS {
-        let noise = noise(seed, NOISE_LEN);
+    for rng_seed in 0..ATTEMPTS {
+        let noise = noise(rng_seed, NOISE_LEN);
         let packet = generate(&mut FuzzInput::new(&noise));
 
         let packet_kinds = part_kinds(&packet);
