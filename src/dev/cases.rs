@@ -10,7 +10,9 @@ pub(crate) fn all() -> bool {
 /// them. `PROPTEST_CASES` overrides the number.
 #[cfg(test)]
 pub(crate) fn proptest(count: u32) -> proptest::prelude::ProptestConfig {
-    let default_count = if all() { count } else { count / 8 };
+    const SAMPLE_DIVISOR: u32 = 8;
+
+    let default_count = if all() { count } else { count / SAMPLE_DIVISOR };
     let override_count = std::env::var("PROPTEST_CASES")
         .ok()
         .and_then(|count| count.parse().ok());

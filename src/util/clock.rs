@@ -92,7 +92,10 @@ pub(crate) fn entropy() -> u64 {
 /// The next number of this thread's seeded generator; `None` outside a replay.
 #[cfg(test)]
 fn seeded_entropy() -> Option<u64> {
-    SEEDED_RNG.with_borrow_mut(|rng| rng.as_mut().map(|rng| rng.u64(..)))
+    SEEDED_RNG.with_borrow_mut(|seeded_rng| {
+        let rng = seeded_rng.as_mut()?;
+        Some(rng.u64(..))
+    })
 }
 
 #[cfg(test)]

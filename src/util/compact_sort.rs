@@ -50,7 +50,8 @@ fn sorted_indices(len: usize, compare: &dyn Fn(usize, usize) -> Ordering) -> Vec
     indices
 }
 
-/// Moves the item at `order[index]` to `index`, one cycle of the permutation at a time.
+/// Moves the item at `order[index]` to `index`, one cycle of the permutation at a time. Setting
+/// `order[index]` to `index` marks that position as done, so that no cycle is followed twice.
 fn permute(mut order: Vec<usize>, swap: &mut dyn FnMut(usize, usize)) {
     for start in 0..order.len() {
         let mut index = start;
@@ -86,14 +87,14 @@ mod tests {
     fn the_results_are_those_of_the_standard_library() {
         proptest!(|(items in prop::collection::vec((0_u8..16, any::<u8>()), 0..100))| {
             let mut expected = items.clone();
-            expected.sort_by_key(|item| item.0);
+            expected.sort_by_key(|&(key, _)| key);
 
             let mut by_key = items.clone();
-            by_key.cold_sort_by_key(|item| item.0);
+            by_key.cold_sort_by_key(|&(key, _)| key);
             prop_assert_eq!(&by_key, &expected);
 
             let mut by_cached_key = items.clone();
-            by_cached_key.cold_sort_by_cached_key(|item| item.0);
+            by_cached_key.cold_sort_by_cached_key(|&(key, _)| key);
             prop_assert_eq!(&by_cached_key, &expected);
 
             prop_assert_eq!(items.into_iter().collect_map(), BTreeMap::from_iter(expected));

@@ -157,7 +157,8 @@ pub fn read(path: &Path) -> io::Result<Vec<u8>> {
 /// # Errors
 /// Fails like that function, and if the file is not UTF-8.
 pub fn read_text(path: &Path) -> io::Result<String> {
-    io::read_to_string(open(path)?)
+    let file = open(path)?;
+    io::read_to_string(file)
 }
 
 /// Opens a regular file for reading.
@@ -306,6 +307,7 @@ pub(crate) fn sync_name(path: &Path) -> io::Result<()> {
 /// # Errors
 /// If one cannot be created, or lies behind another user's link.
 pub fn create_dir(dir: &Path) -> io::Result<()> {
+    // A relative path's last ancestor is the empty path, which names no directory to create.
     let missing_dirs: Vec<PathBuf> = dir
         .ancestors()
         .take_while(|dir| !dir.as_os_str().is_empty() && !dir.exists())
@@ -345,6 +347,7 @@ pub(crate) fn sync_dir(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
+/// The directory that contains `path`. It is `.` for a path that is only a name.
 fn parent(path: &Path) -> &Path {
     path.parent()
         .filter(|dir| !dir.as_os_str().is_empty())
@@ -447,7 +450,8 @@ pub(crate) mod tests {
 
         let mut words = vec![VERSION];
         for (tag, rights, id) in [owner, user_33, group, mask, others] {
-            words.extend([tag | rights << RIGHTS_SHIFT, id]);
+            let tag_and_rights = tag | (rights << RIGHTS_SHIFT);
+            words.extend([tag_and_rights, id]);
         }
         let list: Vec<u8> = words.into_iter().flat_map(u32::to_le_bytes).collect();
 

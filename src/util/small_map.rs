@@ -101,7 +101,8 @@ impl<K, V> SmallMap<K, V> {
         const CAPACITY_FACTOR_MAX: usize = 4;
         const SPARE_ENTRIES: usize = 8;
 
-        if self.0.capacity() > CAPACITY_FACTOR_MAX * self.len() + SPARE_ENTRIES {
+        let capacity_max = CAPACITY_FACTOR_MAX * self.len() + SPARE_ENTRIES;
+        if self.0.capacity() > capacity_max {
             self.0.shrink_to_fit();
         }
     }

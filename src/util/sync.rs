@@ -33,8 +33,8 @@ pub(crate) fn write<T: ?Sized>(lock: &RwLock<T>) -> RwLockWriteGuard<'_, T> {
     lock.write().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Process-wide log back-off for panics in user code, by caller and message: peers may trigger one
-/// per record.
+/// Process-wide log back-off for panics in user code, by label and message. Peers may trigger one
+/// panic per record.
 static PANICS: Mutex<KeyedLogBackoff<(&str, String)>> = Mutex::new(KeyedLogBackoff::new());
 
 /// Calls user code. If the code panics, logs the panic and returns `None`.
@@ -52,6 +52,7 @@ pub(crate) fn call_user_code<R>(label: &'static str, call: impl FnOnce() -> R) -
 fn log_panic(label: &'static str, payload: &(dyn Any + Send)) {
     let message = panic_message(payload);
     let key = (label, one_line(&message));
+    // The back-off returns a count if this panic is to be logged, and `None` if it is suppressed.
     let times = lock(&PANICS).record(key, clock::monotonic());
 
     if let Some(times) = times {
@@ -75,7 +76,8 @@ pub(crate) fn panic_message(payload: &(dyn Any + Send)) -> String {
     message.cloned().unwrap_or_default()
 }
 
-/// Drops a panic's payload, whose own drop may panic too.
+/// Drops a panic's payload, whose own drop may panic too. The payload of that second panic is
+/// leaked, because dropping it could panic again.
 pub(crate) fn drop_panic_payload(payload: Box<dyn Any + Send>) {
     if let Err(second_payload) = catch_unwind(AssertUnwindSafe(|| drop(payload))) {
         std::mem::forget(second_payload);

@@ -24,6 +24,7 @@ const CLUSTER_AGE_MS: u64 = 60_000;
 const STEP_MS: u64 = 2;
 /// The number of keys that writes reuse, so that the store does not grow.
 const KEY_COUNT: u64 = 1_000;
+const NODE_PORT: u16 = 7946;
 
 /// The measured core and one of its peers.
 pub struct Hub {
@@ -154,7 +155,7 @@ fn sent_message(output: Output) -> Option<Bytes> {
 fn new_core(number: usize) -> Protocol {
     core_with(&format!("n{number:05}"), |config| {
         let [.., high, low] = number.to_be_bytes();
-        config.address = ([10, 0, high, low], 7946).into();
+        config.address = ([10, 0, high, low], NODE_PORT).into();
     })
 }
 
@@ -201,7 +202,8 @@ fn handoff_number(message: &Bytes) -> Option<u64> {
     Some(head.handoff)
 }
 
-/// Drains a core's outputs, and returns the recipient's acknowledgement of each hand-off.
+/// Drains a core's outputs. Returns the recipient of each hand-off, with the acknowledgement that
+/// it would send.
 fn acknowledge_handoffs(core: &mut Protocol) -> Vec<(NodeId, Bytes)> {
     drain(core).into_iter().filter_map(ack_for).collect()
 }

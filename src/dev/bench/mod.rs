@@ -26,6 +26,7 @@ use crate::{
 const WALL_MS: u64 = 1_767_225_600_000;
 /// A byte limit that never applies.
 const UNLIMITED_BYTES: usize = usize::MAX;
+const TOMBSTONE_TTL: std::time::Duration = std::time::Duration::from_secs(86_400);
 
 /// A node's store, with records of one type: keys of 16 bytes, values of 32.
 pub struct Records {
@@ -50,7 +51,7 @@ impl Records {
             local_id,
             epoch: WALL_MS,
             started_ms: WALL_MS,
-            tombstone_ttl: std::time::Duration::from_secs(86_400),
+            tombstone_ttl: TOMBSTONE_TTL,
             max_batch_size: 1_000,
             disabled: std::collections::BTreeSet::new(),
             hash_key: (1, 2),
@@ -104,9 +105,10 @@ impl Records {
     /// The records that a peer with this version vector is missing.
     #[must_use]
     pub fn delta(&self, remote: &Known) -> Batch {
-        let (batches, ..) = self
-            .store
-            .delta(&self.state_type, &remote.0, UNLIMITED_BYTES, now());
+        let Known(remote_vector) = remote;
+        let (batches, ..) =
+            self.store
+                .delta(&self.state_type, remote_vector, UNLIMITED_BYTES, now());
         Batch(batches)
     }
 
@@ -114,7 +116,8 @@ impl Records {
     pub fn apply(&mut self, batch: &Batch) -> u64 {
         let mut accepted = 0;
         for records in &batch.0 {
-            accepted += self.store.merge(records, now(), &mut Vec::new()).accepted;
+            let mut effects = Vec::new();
+            accepted += self.store.merge(records, now(), &mut effects).accepted;
         }
         accepted
     }

@@ -157,7 +157,8 @@ fn forward_outputs(from: &mut Protocol, to: &mut Protocol, now_ms: u64) -> bool 
             _ => continue,
         };
 
-        // A core gives odd numbers to its own streams, and even numbers to those of its peers.
+        // A core gives odd numbers to its own streams, and even numbers to those of its peers. So
+        // the other core knows the stream by the same number with the lowest bit flipped.
         let remote_stream = StreamId(stream.0 ^ 1);
         to.handle_stream(&sender, remote_stream, event, at(now_ms));
     }

@@ -37,7 +37,7 @@ struct StreamState {
 pub(super) struct CheckedCore {
     pub(super) core: Protocol,
     local_id: NodeId,
-    /// Each member's epoch and incarnation, in the table's order.
+    /// Each member's epoch and incarnation, sorted by id as in the core's member table.
     incarnations: Vec<(NodeId, (u64, u64))>,
     /// Each member's status, according to the events so far.
     statuses: BTreeMap<NodeId, NodeStatus>,
@@ -129,7 +129,8 @@ impl CheckedCore {
         until: Now,
         mut on_outputs: impl FnMut(Vec<Output>),
     ) {
-        // A node without peers has nothing to do before `until`.
+        // A node without peers has nothing to do before `until`. The list of members includes the
+        // node itself.
         let has_peers = self.incarnations.len() > 1;
         let max_timers = if has_peers { TIMERS_MAX } else { 0 };
 
@@ -188,6 +189,7 @@ impl CheckedCore {
         // Both lists are sorted by id, so one pass merges them.
         let mut index = 0;
         for (id, current) in self.core.incarnations() {
+            // Drop the stored members before `id`, which the core no longer has.
             let removed_count = self.incarnations[index..]
                 .iter()
                 .take_while(|(stored_id, _)| stored_id < id)
@@ -276,8 +278,8 @@ impl CheckedCore {
     fn check_open(&mut self, stream: StreamId) {
         let StreamId(number) = stream;
         let is_outbound = number % 2 == 1;
-        let is_unused = is_outbound && number > self.last_stream_number;
-        assert!(is_unused, "{stream:?} was used before");
+        let is_new = number > self.last_stream_number;
+        assert!(is_outbound && is_new, "{stream:?} was used before");
 
         self.last_stream_number = number;
         self.streams.insert(stream, StreamState::default());
@@ -312,10 +314,12 @@ impl CheckedCore {
     /// Checks that a member's events are in a legal order: it joins first, is suspected before it
     /// dies, and so on.
     fn check_event(&mut self, event: &ClusterEvent) {
-        let node = match &event.node_id {
-            Some(node) if *node != self.local_id => node,
-            _ => return,
+        let Some(node) = &event.node_id else {
+            return;
         };
+        if *node == self.local_id {
+            return;
+        }
 
         let previous = self.statuses.get(node).copied();
         let is_absent = matches!(previous, None | Some(NodeStatus::Dead | NodeStatus::Left));

@@ -7,6 +7,8 @@ use crate::dev::cases;
 
 /// The largest corpus that the repository may contain, in bytes.
 const CORPUS_SIZE_MAX: usize = 800 * 1024;
+/// The minimum number of stored inputs, and of initial inputs, for each target.
+const INPUTS_MIN: usize = 3;
 
 /// Reads the inputs in `fuzz/<folder>/<target>`, in the order of their paths.
 fn stored_inputs(folder: &str, target: &str) -> Vec<(PathBuf, Vec<u8>)> {
@@ -64,7 +66,11 @@ fn every_target_has_inputs_and_they_stay_small() {
     let mut total_bytes = 0;
     for (name, _) in TARGETS {
         let inputs = stored_inputs("corpus", name);
-        assert!(inputs.len() >= 3, "{name} has {} inputs", inputs.len());
+        assert!(
+            inputs.len() >= INPUTS_MIN,
+            "{name} has {} inputs",
+            inputs.len()
+        );
         total_bytes += inputs.iter().map(|(_, input)| input.len()).sum::<usize>();
     }
 
@@ -81,8 +87,9 @@ mod slow {
     fn every_seed_passes() {
         for (name, target) in TARGETS {
             let seeds = seeds(name);
-            assert!(seeds.len() >= 3, "{name}");
+            assert!(seeds.len() >= INPUTS_MIN, "{name}");
 
+            // An ordinary run takes every fourth input.
             let step = if cases::all() { 1 } else { 4 };
             for seed in seeds.iter().step_by(step) {
                 target(seed);

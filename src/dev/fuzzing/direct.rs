@@ -11,6 +11,7 @@ pub(super) fn direct(input: &[u8]) {
         let rest = input
             .strip_prefix(&head.encode()[..])
             .expect("a header has only one encoding");
+        // A zero byte ends the channel's name, and separates it from the fields of later releases.
         assert!(matches!(rest, [] | [0, ..]), "only unknown fields follow");
         assert!((1..=CHANNEL_LEN_MAX).contains(&head.channel.len()));
         assert!(!head.channel.contains(char::is_control));

@@ -15,6 +15,8 @@ const DAY: Duration = Duration::from_secs(86_400);
 const YEAR: Duration = Duration::from_secs(31_536_000);
 /// The maximum number of times that one placeholder is replaced in an input.
 const EXPANSIONS_MAX: usize = 2;
+/// The length that an error which quotes untrusted text must stay below.
+const ONE_LINE_LEN_BOUND: usize = 1_000;
 
 /// Parses a TOML file, or environment variables with one per line.
 pub(super) fn config(bytes: &[u8]) {
@@ -60,6 +62,7 @@ pub(super) fn pem(bytes: &[u8]) {
         return;
     };
 
+    // The input is three PEM files, a CA's DER, a node certificate's DER, or a peer's chain.
     match selector % 4 {
         0 => check_pem_files(bytes),
         1 => {
@@ -107,7 +110,8 @@ fn verify_chain(bytes: &[u8]) {
     let mut chain = Vec::new();
     let mut rest = bytes;
     while let Some((prefix, after_prefix)) = rest.split_first_chunk::<2>() {
-        let len = usize::from(u16::from_be_bytes(*prefix)).min(after_prefix.len());
+        let declared_len = usize::from(u16::from_be_bytes(*prefix));
+        let len = declared_len.min(after_prefix.len());
         let (certificate, after_certificate) = after_prefix.split_at(len);
         chain.push(CertificateDer::from(certificate));
         rest = after_certificate;
@@ -182,7 +186,7 @@ pub(super) fn spiffe(bytes: &[u8]) {
 
 /// Checks an error that quotes untrusted text: at most 80 characters, each escaped to at most ten.
 fn check_one_line(reason: &str) {
-    assert!(reason.len() < 1_000, "{reason:?}");
+    assert!(reason.len() < ONE_LINE_LEN_BOUND, "{reason:?}");
     assert!(!reason.contains(char::is_control), "{reason:?}");
 }
 
@@ -201,12 +205,9 @@ fn expand_placeholders(text: &str) -> String {
     let mut expanded = text.to_owned();
     for placeholder in ["@CA@", "@CERT@", "@KEY@", "@CRL@"] {
         if expanded.contains(placeholder) {
-            let contents = fixture_file(placeholder);
-            expanded = expanded.replacen(
-                placeholder,
-                &String::from_utf8_lossy(&contents),
-                EXPANSIONS_MAX,
-            );
+            let file = fixture_file(placeholder);
+            let contents = String::from_utf8_lossy(&file);
+            expanded = expanded.replacen(placeholder, &contents, EXPANSIONS_MAX);
         }
     }
     expanded

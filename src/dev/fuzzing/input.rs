@@ -85,7 +85,8 @@ impl<'a> FuzzInput<'a> {
     /// Consumes a length of at most `max_len`, and then that many bytes, or fewer if the input
     /// ends.
     pub(super) fn raw_bytes(&mut self, max_len: u16) -> &'a [u8] {
-        let requested_len = self.bytes.arbitrary::<u16>().unwrap_or(0) % (max_len + 1);
+        let raw_len = self.bytes.arbitrary::<u16>().unwrap_or(0);
+        let requested_len = raw_len % (max_len + 1);
         let len = usize::from(requested_len).min(self.bytes.len());
         self.bytes.bytes(len).unwrap_or_default()
     }
@@ -149,12 +150,13 @@ impl<'a> FuzzInput<'a> {
         }
     }
 
+    /// Usually one of `NODES`, and rarely one of many other ids.
     pub(super) fn node(&mut self) -> NodeId {
-        const STRANGER_COUNT: u64 = 1_000;
+        const OTHER_ID_COUNT: u64 = 1_000;
 
         match self.byte() {
             byte @ 0..=247 => node_id_at(byte.into()),
-            _ => id(&format!("n{}", self.any_u64() % STRANGER_COUNT)),
+            _ => id(&format!("n{}", self.any_u64() % OTHER_ID_COUNT)),
         }
     }
 
@@ -187,6 +189,7 @@ impl<'a> FuzzInput<'a> {
             }
             232..=239 => String::new(),
             240..=247 => {
+                // The name has the maximum length, or is one byte too long.
                 let excess_len = usize::from(self.below(2));
                 "t".repeat(limits::TYPE_LEN_MAX + excess_len)
             }

@@ -74,6 +74,7 @@ fn candidate(run: u64) -> Candidate {
 
 /// One message of each kind, about the bucket `5/min` of the key 7.
 pub(super) fn messages() -> Vec<Vec<u8>> {
+    // The bucket's name and the messages are in MessagePack.
     const NAME: &[u8] = b"\x93\x07\x94\x05\xcd\xea\x60\x05\xa4fair\xc2";
 
     let drafts = [b"\x81\xa6Drafts\x91\x94", NAME, b"\x02\x00\x01"];

@@ -60,7 +60,7 @@ struct World {
     calls: usize,
 }
 
-/// One of the two real cores. The index of one is `1 - index` of the other.
+/// One of the two real cores. If one has the index `index`, the other has `1 - index`.
 struct Endpoint {
     node: CheckedCore,
     /// Outputs in flight to the other core.
@@ -150,6 +150,7 @@ impl World {
         check_writable(&mut self.endpoints[1].node, until);
     }
 
+    /// The time `micros` microseconds from now, on both clocks.
     fn later(&self, micros: u64) -> Now {
         Now {
             time: self.now.time + Duration::from_micros(micros),
@@ -225,11 +226,13 @@ impl World {
     fn connect_cores(&mut self) {
         let now = self.now;
         let [a, b] = &mut self.endpoints;
-        let from_a = a.node.core.introduction(Some(&node_id_at(1)));
-        let from_b = b.node.core.introduction(Some(&node_id_at(0)));
+        let id_a = node_id_at(0);
+        let id_b = node_id_at(1);
+        let from_a = a.node.core.introduction(Some(&id_b));
+        let from_b = b.node.core.introduction(Some(&id_a));
 
-        a.node.connect(&node_id_at(1), &from_b, now);
-        b.node.connect(&node_id_at(0), &from_a, now);
+        a.node.connect(&id_b, &from_b, now);
+        b.node.connect(&id_a, &from_a, now);
     }
 
     fn disconnect_cores(&mut self, input: &mut FuzzInput<'_>) {
@@ -405,8 +408,10 @@ impl World {
 
         let prefers_reuse = selector >= REUSE_SELECTOR_MIN;
         if prefers_reuse && stream_count > 0 {
-            let age = usize::from(selector) % stream_count.min(LATEST_STREAMS);
-            return endpoint.fake_peer_streams[stream_count - 1 - age].clone();
+            let candidate_count = stream_count.min(LATEST_STREAMS);
+            let steps_back = usize::from(selector) % candidate_count;
+            let latest_index = stream_count - 1;
+            return endpoint.fake_peer_streams[latest_index - steps_back].clone();
         }
 
         let peer = input.peer_of(&node_id_at(index));
@@ -435,10 +440,10 @@ impl World {
                 assert!(!record.deleted, "{record:?} is listed but deleted");
             }
 
-            match next {
-                Some(next) => page = next,
-                None => break,
-            }
+            let Some(next_page) = next else {
+                break;
+            };
+            page = next_page;
         }
 
         let nodes = core.nodes();
@@ -539,6 +544,7 @@ impl Endpoint {
             urgent: input.flag(),
             ..Options::default()
         };
+        // One write in four expires, and none once the input is exhausted.
         let expires = input.below(4) == 3;
         if expires {
             options.ttl = Some(Duration::from_millis(input.number()));

@@ -62,6 +62,7 @@ pub fn seeds(target: &str) -> Vec<Vec<u8>> {
     }
 }
 
+/// Random bytes that depend only on `rng_seed`.
 fn noise(rng_seed: u64, len: usize) -> Vec<u8> {
     let mut rng = fastrand::Rng::with_seed(rng_seed);
     (0..len).map(|_| rng.u8(..)).collect()
@@ -253,6 +254,7 @@ fn stream_input(frames: Vec<Bytes>) -> Vec<u8> {
     input
 }
 
+/// A frame with a batch of records in the compact encoding of `wire::packed`.
 fn packed_frame() -> Bytes {
     let records = (1..=16).map(|seq| WireRecord {
         seq,
@@ -303,10 +305,17 @@ fn direct_heads() -> Vec<Vec<u8>> {
 
 /// A value for every MessagePack marker (a value's first byte), and some nested ones.
 fn values() -> Vec<Vec<u8>> {
-    let marker_values = (0x7f..=0xe0).map(value_with_marker);
+    const LAST_POSITIVE_FIXINT: u8 = 0x7f;
+    const FIRST_NEGATIVE_FIXINT: u8 = 0xe0;
+    const ARRAY_OF_ONE: u8 = 0x91;
+    const NIL: u8 = 0xc0;
+    const MAP_WITH_KEY_ZERO: &[u8] = b"\x81\x00";
 
-    let deeply_nested_arrays = [vec![0x91; 32], vec![0xc0]].concat();
-    let deeply_nested_maps = b"\x81\x00".repeat(33);
+    // The markers outside this range are small integers, like its two ends.
+    let marker_values = (LAST_POSITIVE_FIXINT..=FIRST_NEGATIVE_FIXINT).map(value_with_marker);
+
+    let deeply_nested_arrays = [vec![ARRAY_OF_ONE; 32], vec![NIL]].concat();
+    let deeply_nested_maps = MAP_WITH_KEY_ZERO.repeat(33);
     let map = BTreeMap::from([("a", vec![Some(1_u64), None]), ("b", vec![Some(u64::MAX)])]);
     let nested_values = [
         codec::encode(&("up", 1.5_f64, -3_i64, [1_u8; 3], None::<u8>, true)),
@@ -376,8 +385,11 @@ fn scripts() -> Vec<Vec<u8>> {
         ],
     ];
 
+    let random_script_count = 12;
     let random_lens = [64, 128, 256, 512].into_iter().cycle();
-    let random_scripts = (0..12).zip(random_lens).map(|(seed, len)| noise(seed, len));
+    let random_scripts = (0..random_script_count)
+        .zip(random_lens)
+        .map(|(rng_seed, len)| noise(rng_seed, len));
 
     fixed_scripts
         .iter()

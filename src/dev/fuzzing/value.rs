@@ -22,6 +22,7 @@ pub(super) fn value(bytes: &[u8]) {
     let is_valid = is_single_value && bytes.len() <= limits::VALUE_LEN_MAX;
     assert_eq!(result.is_ok(), is_valid, "{result:?}, {reference:?}");
 
+    // The scanner and the reference reader must find the same end at other depth limits too.
     for depth in [0, 1, 12] {
         let scanned_len = limits::scan(bytes, depth).ok();
         let reference_len = read(bytes, depth).map(|(_, rest)| bytes.len() - rest.len());
@@ -29,7 +30,8 @@ pub(super) fn value(bytes: &[u8]) {
     }
 
     let is_valid_message = codec::decode::<IgnoredAny>(bytes).is_ok();
-    let (Ok(value), Some((tree, _))) = (Value::from_bytes(bytes.to_vec()), reference) else {
+    let validated = Value::from_bytes(bytes.to_vec());
+    let (Ok(value), Some((tree, _))) = (validated, reference) else {
         assert!(!is_valid_message, "an invalid value passes as a message");
         return;
     };
@@ -153,7 +155,8 @@ fn read(bytes: &[u8], depth: usize) -> Option<(Tree, &[u8])> {
         0xd0..=0xd3 => {
             let width = 1 << (marker - 0xd0);
             let (number, rest) = read_number(rest, width)?;
-            let unused_bits = 64 - 8 * width;
+            let used_bits = u64::from(u8::BITS) * width;
+            let unused_bits = u64::from(u64::BITS) - used_bits;
             let sign_extended = (number << unused_bits).cast_signed() >> unused_bits;
             (Tree::Integer(sign_extended.into()), rest)
         }

@@ -61,10 +61,14 @@ impl FuzzInput<'_> {
             return self.list(3, |input| (input.number(), input.number()));
         }
 
+        // Consecutive ranges leave at least one number out between them.
         let mut cursor = 0;
         self.list(3, |input| {
-            let start = cursor + 1 + u64::from(input.below(4));
-            let end = start + u64::from(input.below(4));
+            let extra_gap = u64::from(input.below(4));
+            let extra_len = u64::from(input.below(4));
+
+            let start = cursor + 1 + extra_gap;
+            let end = start + extra_len;
             cursor = end + 1;
             (start, end)
         })
@@ -138,6 +142,8 @@ impl FuzzInput<'_> {
         }
     }
 
+    /// The range of the member ring that a hand-off covers. It is the entire ring in half of the
+    /// cases.
     fn span(&mut self) -> Span {
         let (lo, hi) = match self.byte() {
             0..=127 => (0, u64::MAX),
