@@ -434,3 +434,41 @@ fn has_hand_off(packet: &Bytes) -> bool {
     let parts = codec::parts(packet).unwrap_or_default();
     parts.iter().any(|(part, _)| *part == kind::SPREAD)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wire::message::Ping;
+
+    #[test]
+    fn most_forged_pings_have_the_true_hash_of_the_members() {
+        let mut world = World::new(0);
+        let nodes = world.start(2);
+        world.run_to_agreement(Duration::from_secs(60));
+        world.make_adversary(&nodes[0], &BTreeSet::from([Lie::Probes]));
+
+        let mut adversary = world.adversary.take().unwrap();
+        let mut forger = world.forger(&mut adversary);
+        let (members_hash, _) = forger.core.fingerprint();
+
+        let mut pings = Vec::new();
+        for _ in 0..500 {
+            let packet = forger.message(Lie::Probes);
+            for (part, body) in codec::parts(&packet).unwrap() {
+                if part == kind::PING {
+                    pings.push(codec::decode::<Ping>(&body).unwrap());
+                }
+            }
+        }
+
+        let true_count = pings
+            .iter()
+            .filter(|ping| ping.digests.members == members_hash)
+            .count();
+        assert!(
+            true_count > pings.len() / 2,
+            "{true_count} of {}",
+            pings.len()
+        );
+    }
+}

@@ -315,7 +315,7 @@ impl Forger<'_> {
         let last_seq = self.captured.pings.back().copied().unwrap_or(1);
         let seq = self.near(last_seq);
 
-        let (state, members) = self.core.fingerprint();
+        let (members, state) = self.core.fingerprint();
         let digests = Digests {
             state: self.near(state),
             members: self.near(members),

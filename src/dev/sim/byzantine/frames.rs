@@ -98,7 +98,7 @@ impl Forger<'_> {
     }
 
     fn open_frame(&mut self) -> Bytes {
-        let (state, members) = self.core.fingerprint();
+        let (members, state) = self.core.fingerprint();
         let clock = self.near(TYPICAL_CLOCK);
         let members = self.near(members);
 
