@@ -76,7 +76,7 @@ impl fmt::Display for Explanation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.fmt_membership(f)?;
         self.fmt_connection(f)?;
-        self.fmt_history(f)
+        self.fmt_connection_problems(f)
     }
 }
 
@@ -144,7 +144,7 @@ impl Explanation {
     }
 
     /// Writes the member through which the node is reached, the last close and the last dial error.
-    fn fmt_history(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    fn fmt_connection_problems(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(helper) = &self.node.reached_through {
             write!(
                 f,

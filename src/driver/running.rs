@@ -222,7 +222,7 @@ impl Running {
             return None;
         }
 
-        let now = core.now(self.clock);
+        let now = core.advance_time(self.clock);
         let result = input(core, now);
         // Requests the pending signatures from the private key.
         self.submit_to_key(&mut core.protocol, now);
@@ -285,7 +285,7 @@ impl Running {
 
     /// The name, length and peak since the last call of each protocol and transport queue.
     #[cfg(feature = "metrics")]
-    pub(super) fn queue_lengths(&self) -> Vec<(&'static str, usize, usize)> {
+    pub(super) fn take_queue_lengths(&self) -> Vec<(&'static str, usize, usize)> {
         let mut slot = self.core.lock();
         let Some(core) = slot.as_mut() else {
             return Vec::new();
@@ -337,7 +337,7 @@ impl Running {
 
 impl Core {
     /// Reads the clock for the next input, and never lets the core's time go backwards.
-    fn now(&mut self, clock: CoreClock) -> Now {
+    fn advance_time(&mut self, clock: CoreClock) -> Now {
         let now = clock.now();
         self.latest_time = self.latest_time.max(now.time);
         Now {

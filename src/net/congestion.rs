@@ -32,7 +32,7 @@ impl ControllerFactory for CongestionFactory {
         Box::new(Congestion {
             cubic: Cubic::new(Arc::clone(&self.0), now, mtu),
             config: Arc::clone(&self.0),
-            history: AckHistory::new(now),
+            ack_history: AckHistory::new(now),
             mtu,
             last_busy: now,
             in_flight: 0,
@@ -46,7 +46,7 @@ impl ControllerFactory for CongestionFactory {
 pub(super) struct Congestion {
     cubic: Cubic,
     config: Arc<CubicConfig>,
-    pub(super) history: AckHistory,
+    pub(super) ack_history: AckHistory,
     mtu: u16,
     /// When the window was last full, or a packet lost.
     last_busy: Instant,
@@ -109,7 +109,7 @@ impl Controller for Congestion {
         // Cubic does not widen the window for a packet that counts as application-limited.
         let must_not_grow = app_limited || now > sent + GROWTH_RTT_MAX;
         self.cubic.on_ack(now, sent, bytes, must_not_grow, rtt);
-        self.history.on_ack(now, sent, bytes);
+        self.ack_history.on_ack(now, sent, bytes);
     }
 
     fn on_end_acks(
@@ -120,10 +120,10 @@ impl Controller for Congestion {
         _largest: Option<u64>,
     ) {
         // An ack that confirms nothing in flight brings no round trip.
-        let has_new_rtt = self.history.acked_at() == now;
+        let has_new_rtt = self.ack_history.acked_at() == now;
         if has_new_rtt {
             let [previous_rtt, _] = self.recent_rtts;
-            self.recent_rtts = [self.history.latest_rtt(), previous_rtt];
+            self.recent_rtts = [self.ack_history.latest_rtt(), previous_rtt];
         }
 
         self.in_flight = in_flight;

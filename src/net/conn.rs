@@ -149,7 +149,11 @@ impl Conn {
         let stats = self.connection.stats();
 
         let arrived_at = lock(&self.arrivals).sample(&stats.frame_rx, now);
-        Some(congestion.history.report(arrived_at, stats.path.rtt, now))
+        Some(
+            congestion
+                .ack_history
+                .report(arrived_at, stats.path.rtt, now),
+        )
     }
 
     pub(super) fn info(&self) -> ConnectionInfo {

@@ -31,8 +31,8 @@ const ENTRIES_MAX: usize = 4_096;
 /// From this smoothed round trip on, a near host counts as far. Quick dials would keep the queue of
 /// its low-bandwidth link full.
 const CONGESTED_RTT: Duration = Duration::from_millis(500);
-/// The timeout of a dial to a far host, in place of a shorter one (see `is_brief`). The dial's
-/// first packets go out twice, so a series of such dials makes one attempt each second.
+/// The timeout of a dial to a far host, in place of a shorter one (see `is_short_timeout`). The
+/// dial's first packets go out twice, so a series of such dials makes one attempt each second.
 const FAR_ANSWER_TIMEOUT: Duration = Duration::from_millis(1_950);
 /// The time that a full link gets to empty its queue.
 const FULL_LINK_DELAY: Duration = Duration::from_secs(8);
@@ -185,7 +185,7 @@ impl FarDials {
 
         // Zones may be close together, so a zone alone does not slow the search for a node that is
         // starting.
-        let may_be_far = self.has_zone && !is_brief(timeout);
+        let may_be_far = self.has_zone && !is_short_timeout(timeout);
         may_be_far || self.are_dials_serial(address)
     }
 
@@ -261,7 +261,7 @@ impl FarDials {
 
 /// Whether the timeout is shorter than a handshake's. Such a dial is one of a series, each of which
 /// gives up early.
-pub(super) fn is_brief(timeout: Duration) -> bool {
+pub(super) fn is_short_timeout(timeout: Duration) -> bool {
     timeout < HANDSHAKE_TIMEOUT
 }
 
@@ -376,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn a_zone_alone_slows_neither_brief_dials_nor_those_to_a_loopback() {
+    fn a_zone_alone_slows_neither_short_timeout_dials_nor_those_to_a_loopback() {
         let has_zone = true;
         let dials = FarDials::new(has_zone);
 

@@ -27,7 +27,7 @@ use tokio::{
 };
 
 use crate::{
-    net::{Shared, client_hello::HelloGate, far_dials::is_brief},
+    net::{Shared, client_hello::HelloGate, far_dials::is_short_timeout},
     util::task::BoxedTask,
     wire::limits::HANDSHAKE_TIMEOUT,
 };
@@ -88,8 +88,8 @@ pub(super) fn connect(
 
     let config = if shared.far_dials.expects_long_rtt(address, answer_timeout) {
         &configs.far_client
-    } else if is_brief(answer_timeout) {
-        &configs.brief_client
+    } else if is_short_timeout(answer_timeout) {
+        &configs.reconnect_client
     } else {
         &configs.client
     };

@@ -26,7 +26,7 @@ pub(super) struct SessionConfigs {
     pub(super) server: Arc<ServerConfig>,
     pub(super) client: ClientConfig,
     /// The client configuration for dials with a short timeout, as in `Transport::reconnect`.
-    pub(super) brief_client: ClientConfig,
+    pub(super) reconnect_client: ClientConfig,
     /// The configurations for hosts that may be at another site.
     pub(super) far_client: ClientConfig,
     pub(super) far_server: Arc<ServerConfig>,
@@ -86,7 +86,7 @@ fn configure(
         credentials,
         server: Arc::new(server),
         client,
-        brief_client: reconnect_client,
+        reconnect_client,
         far_client,
         far_server,
     }))

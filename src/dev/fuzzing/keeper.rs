@@ -51,7 +51,7 @@ fn keeper_with_deputy() -> KeeperProtocol {
 
     let candidates = Candidates {
         live: vec![candidate(KEEPER_RUN), candidate(DEPUTY_RUN)],
-        vacant: Vec::new(),
+        silent: Vec::new(),
         is_complete: true,
     };
     protocol.set_candidates(Some(KEEPER_RUN), candidates, Duration::ZERO);

@@ -75,7 +75,7 @@ struct Mergeable {
     number: u64,
     /// The change inserts a record under a name where the reader has none, and may be left out if a
     /// removal follows.
-    is_new: bool,
+    can_cancel_out: bool,
 }
 
 impl ChangeQueue {
@@ -125,14 +125,21 @@ impl ChangeQueue {
         epoch: u64,
         has_old_records: bool,
     ) {
-        let Some(Mergeable { number, is_new }) = self.waiting.mergeable.get(&name).copied() else {
+        let Some(Mergeable {
+            number,
+            can_cancel_out: is_new,
+        }) = self.waiting.mergeable.get(&name).copied()
+        else {
             let may_leave_out = self.reader == ChangeReader::Application && !has_old_records;
             let is_insertion = matches!(change, StateChange::Put { old: None, .. });
             let is_new = may_leave_out && is_insertion;
             self.push(TableInput::Record(change.clone(), epoch));
 
             let number = self.last_number;
-            let mergeable = Mergeable { number, is_new };
+            let mergeable = Mergeable {
+                number,
+                can_cancel_out: is_new,
+            };
             self.waiting.mergeable.insert(name, mergeable);
             return;
         };

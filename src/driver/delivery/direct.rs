@@ -698,11 +698,11 @@ struct Responder {
 
 impl Responder {
     fn send(mut self, outcome: Outcome, bytes: Bytes) {
-        self.reply(outcome, bytes);
+        self.send_once(outcome, bytes);
     }
 
     /// Sends the reply, within the size limits, unless one was sent already or none is wanted.
-    fn reply(&mut self, outcome: Outcome, bytes: Bytes) {
+    fn send_once(&mut self, outcome: Outcome, bytes: Bytes) {
         let Some(sender) = self.sender.take() else {
             return;
         };
@@ -724,7 +724,7 @@ impl Responder {
 impl Drop for Responder {
     fn drop(&mut self) {
         let reason = Bytes::from_static(b"it ended without an answer");
-        self.reply(Outcome::Failed, reason);
+        self.send_once(Outcome::Failed, reason);
     }
 }
 

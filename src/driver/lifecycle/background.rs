@@ -26,7 +26,7 @@ enum BackgroundTask {
     Seed(Seed),
     SeedsFile(PathBuf),
     Advertise(Option<Advertise>),
-    Watch(FilePaths, Duration),
+    WatchIdentityFiles(FilePaths, Duration),
 }
 
 #[derive(Default)]
@@ -56,7 +56,10 @@ impl Setup {
             && self.config.identity.is_none()
             && let Some(files) = tls.files()
         {
-            tasks.push(BackgroundTask::Watch(files, tls.watch_interval));
+            tasks.push(BackgroundTask::WatchIdentityFiles(
+                files,
+                tls.watch_interval,
+            ));
         }
 
         tasks
@@ -133,7 +136,7 @@ impl Driver {
                 let origin = SeedOrigin::File(path);
                 run.spawn(seeds::contact(weak_run, origin, first_outcome))
             }
-            BackgroundTask::Watch(files, interval) => {
+            BackgroundTask::WatchIdentityFiles(files, interval) => {
                 run.spawn(file_polling::watch(Arc::downgrade(self), files, interval))
             }
             BackgroundTask::Advertise(Some(address)) => {

@@ -49,7 +49,7 @@ impl Stage {
     }
 
     /// Decides which of the jobs that the members divide among them this node may run.
-    fn jobs(&self) -> JobOwnership {
+    fn job_ownership(&self) -> JobOwnership {
         if self.is_disabled {
             return JobOwnership::AllJobs;
         }
@@ -64,8 +64,8 @@ impl Stage {
 
     /// The run that answers reads: while it is running, and from a hand-over until the stop.
     fn readable(&self) -> Option<&Arc<Running>> {
-        let has_begun_hand_over = self.hand_over != HandOver::None;
-        let is_readable = self.status == Status::Running || has_begun_hand_over;
+        let has_hand_over_started = self.hand_over != HandOver::None;
+        let is_readable = self.status == Status::Running || has_hand_over_started;
         if is_readable { self.run.as_ref() } else { None }
     }
 }
@@ -239,7 +239,7 @@ impl Lifecycle {
         };
         let snapshot = MemberSnapshot {
             members,
-            jobs: stage.jobs(),
+            jobs: stage.job_ownership(),
         };
 
         let has_changed = *self.members.borrow() != snapshot;

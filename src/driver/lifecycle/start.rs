@@ -41,7 +41,7 @@ impl Driver {
 
         if !is_enabled {
             tracing::info!(target: "phalanx::node", "the node runs alone; set `enabled = true` to join a cluster");
-            self.announce(Transition::Start(runtime.as_ref()));
+            self.announce_transition(Transition::Start(runtime.as_ref()));
             return Ok(None);
         }
 
@@ -60,7 +60,7 @@ impl Driver {
             run_id,
             is_complete: false,
         };
-        self.announce(Transition::Start(runtime.as_ref()));
+        self.announce_transition(Transition::Start(runtime.as_ref()));
 
         // A disk, a name server or an issuer that does not answer must not delay a stop.
         let initial = tokio::select! {

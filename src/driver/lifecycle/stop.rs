@@ -36,7 +36,7 @@ impl Driver {
     fn begin_stop(self: &Arc<Self>) -> u64 {
         #[cfg(feature = "metrics")]
         self.report_metrics(); // the counters end with the run
-        self.announce(Transition::Leave);
+        self.announce_transition(Transition::Leave);
 
         let (run_id, action) = self.lifecycle.begin_stop();
         match action {

@@ -85,7 +85,7 @@ impl Driver {
     }
 
     /// Remembers a transition for tables that are attached later, and runs the hooks.
-    pub(in crate::driver) fn announce(&self, transition: Transition<'_>) {
+    pub(in crate::driver) fn announce_transition(&self, transition: Transition<'_>) {
         let mut transitions = lock(&self.transitions);
         match transition {
             Transition::Start(runtime) => transitions.runtime = runtime.cloned(),

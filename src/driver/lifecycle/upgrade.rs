@@ -441,7 +441,7 @@ impl Driver {
             source,
         })?;
 
-        self.announce(Transition::TakeOver(&socket));
+        self.announce_transition(Transition::TakeOver(&socket));
         let started = self.start_with(initial).await?;
 
         if let Some(run) = self.run() {
@@ -475,7 +475,7 @@ impl Driver {
 
         tracing::info!(target: "phalanx::node", "another process takes the node over");
         is_handed_over.store(true, SeqCst);
-        self.announce(Transition::HandOver(&socket));
+        self.announce_transition(Transition::HandOver(&socket));
 
         match self.transfer_state(run, &mut successor, port) {
             Ok(()) => {
@@ -503,7 +503,7 @@ impl Driver {
     /// for the refusal.
     fn accept_request(&self, request: &str, run: &Running) -> Result<u16, &'static str> {
         let port = self.requested_port(request, run)?;
-        self.announce(Transition::BeforeHandOver);
+        self.announce_transition(Transition::BeforeHandOver);
 
         let is_accepted = self.lifecycle.begin_hand_over(run.run_id);
         if is_accepted {

@@ -13,7 +13,7 @@ use crate::{
 };
 
 /// The maximum number of nodes for which the last close and dial error are remembered.
-const HISTORY_MAX: usize = 4_096;
+const LINK_HISTORIES_MAX: usize = 4_096;
 
 impl Running {
     pub(in crate::driver) fn explain(&self, node: &NodeId) -> Option<Explanation> {
@@ -48,7 +48,7 @@ impl Running {
         update: impl FnOnce(&mut LinkHistory),
     ) {
         let mut histories = lock(&self.link_histories);
-        let is_full = histories.len() >= HISTORY_MAX;
+        let is_full = histories.len() >= LINK_HISTORIES_MAX;
         if is_full && !histories.contains_key(node) {
             histories.pop_first();
         }

@@ -106,7 +106,7 @@ impl Driver {
             reporter, peaks, ..
         } = &mut *reporting;
         peaks.advance_window(clock::monotonic());
-        for queue in self.queue_lengths() {
+        for queue in self.take_queue_lengths() {
             let queue_length = peaks.track(queue);
             gauges.queues.push(queue_length);
         }
@@ -121,10 +121,10 @@ impl Driver {
 
     /// Each queue's name, length and peak since the last call, and resets the peaks. Where each
     /// reader has a queue, the numbers are the maxima over the readers.
-    fn queue_lengths(&self) -> Vec<(&'static str, usize, usize)> {
+    fn take_queue_lengths(&self) -> Vec<(&'static str, usize, usize)> {
         let mut queues = self
             .run()
-            .map(|run| run.queue_lengths())
+            .map(|run| run.take_queue_lengths())
             .unwrap_or_default();
 
         for (name, lengths) in [

@@ -51,7 +51,7 @@ fn store_if_changed(flag: &AtomicBool, value: bool) {
 
 /// The load of the application that embeds the node, as opposed to that of external balancers.
 #[derive(Default)]
-pub(crate) struct ProgramLoad {
+pub(crate) struct ApplicationLoad {
     counters: Views<TargetCounter>,
     /// The application counts its requests.
     is_counting: AtomicBool,
@@ -61,7 +61,7 @@ pub(crate) struct ProgramLoad {
     seen_targets: Mutex<BTreeSet<String>>,
 }
 
-impl ProgramLoad {
+impl ApplicationLoad {
     pub(in crate::lb) fn is_counting(&self) -> bool {
         self.is_counting.load(SeqCst)
     }

@@ -32,12 +32,12 @@ use serde::{Deserialize, Serialize};
 #[cfg(unix)]
 pub(super) use self::orders::EarlierLoad;
 pub(crate) use self::{
-    application_load::ProgramLoad,
+    application_load::ApplicationLoad,
     orders::{DrainLogic, Progress},
 };
 pub(super) use self::{
     application_load::TargetCounter,
-    open_counts::{LocalDrainInputs, PROGRAM},
+    open_counts::{APPLICATION_NAME, LocalDrainInputs},
 };
 use super::table::{AttachedTable, TableLogic};
 use super::{Change, ChangeStream, live_nodes::ABSENCE_TIMEOUT, record_check, validate};
@@ -333,7 +333,7 @@ struct Inner {
     table: AttachedTable<DrainLogic>,
     /// A flag for each draining target, which is set when the application queries that target.
     query_flags: Arc<Views<AtomicBool>>,
-    application_load: Arc<ProgramLoad>,
+    application_load: Arc<ApplicationLoad>,
 }
 
 impl fmt::Debug for Drains {
@@ -370,7 +370,7 @@ impl Drains {
 
     pub(super) fn new(
         table: AttachedTable<DrainLogic>,
-        application_load: Arc<ProgramLoad>,
+        application_load: Arc<ApplicationLoad>,
     ) -> Self {
         Self(Arc::new(Inner {
             query_flags: table.with_state(DrainLogic::query_flags),

@@ -6,10 +6,10 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use super::balancer_report::{BalancerCondition, BalancerView, DrainAnswer, PoolServer};
-use super::{Order, ProgramLoad, Progress};
+use super::{ApplicationLoad, Order, Progress};
 
 /// The name under which the embedding application is listed among the balancers.
-pub(in crate::lb) const PROGRAM: &str = "program";
+pub(in crate::lb) const APPLICATION_NAME: &str = "program";
 
 /// The reports of this node's balancers, and the other local inputs on which its progress depends.
 #[derive(Default)]
@@ -32,7 +32,7 @@ pub(crate) struct LocalDrainInputs {
 impl LocalDrainInputs {
     /// The node's report on itself. `outlasts` is set if a balancer or the application would keep
     /// serving after the node has left, and `apart` if nothing would.
-    pub(super) fn node_report(&self, application_load: &ProgramLoad) -> Progress {
+    pub(super) fn node_report(&self, application_load: &ApplicationLoad) -> Progress {
         let outlasts = self.left_with_requests || self.has_running_balancer();
 
         Progress {
@@ -53,7 +53,7 @@ impl LocalDrainInputs {
     /// from the shared list.
     ///
     /// A balancer's own configuration may have any backend, in a section that no other node knows.
-    fn served_pools(&self, application_load: &ProgramLoad) -> Option<BTreeSet<String>> {
+    fn served_pools(&self, application_load: &ApplicationLoad) -> Option<BTreeSet<String>> {
         if self.balancers.is_empty() || application_load.is_counting() {
             return None;
         }
@@ -75,7 +75,7 @@ impl LocalDrainInputs {
     pub(crate) fn add(&mut self, name: &str) -> String {
         let mut unique_name = name.to_owned();
         let mut number = 1_u64;
-        while unique_name == PROGRAM || self.balancers.contains_key(&unique_name) {
+        while unique_name == APPLICATION_NAME || self.balancers.contains_key(&unique_name) {
             number += 1;
             unique_name = format!("{name}-{number}");
         }
@@ -156,7 +156,7 @@ impl LocalDrainInputs {
         &self,
         target: &str,
         order: &Order,
-        application_load: &ProgramLoad,
+        application_load: &ApplicationLoad,
     ) -> Option<Progress> {
         let request_count = application_load.open_count(target);
         let application_answer = request_count.map(|count| match count {

@@ -94,7 +94,13 @@ impl FlowCounter {
         let mut previous_addresses = std::mem::take(&mut self.addresses);
         for (name, view) in self.fleet.peek_all() {
             // A backend that was just picked has no flow yet.
-            let pick_count = self.fleet.0.requests.program.open_count(&name).unwrap_or(0);
+            let pick_count = self
+                .fleet
+                .0
+                .requests
+                .application_load
+                .open_count(&name)
+                .unwrap_or(0);
 
             let mut addresses = previous_addresses.remove(&name).unwrap_or_default();
             addresses.retain(|address| self.flows.count(*address) > 0);

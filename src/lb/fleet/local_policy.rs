@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{Fleet, Inner, state::FleetState};
-use crate::lb::drain::PROGRAM;
+use crate::lb::drain::APPLICATION_NAME;
 use crate::lb::network;
 use crate::lb::steering::{BackendCounts, BalancerPools, ExcludedBackend, Steering, SteeringInput};
 use crate::lb::{
@@ -62,7 +62,7 @@ impl Fleet {
             (pool, members.collect())
         });
 
-        self.0.configure(PROGRAM, pools.collect());
+        self.0.configure(APPLICATION_NAME, pools.collect());
     }
 
     /// Returns what a drain of the backend would leave of each of its pools at this node. The list
@@ -140,8 +140,8 @@ impl Fleet {
         let mut views: BTreeMap<_, _> = reports
             .map(|(name, report)| (name, Arc::unwrap_or_clone(report)))
             .collect();
-        if self.0.requests.program.is_counting() {
-            views.insert(PROGRAM.into(), self.program_report());
+        if self.0.requests.application_load.is_counting() {
+            views.insert(APPLICATION_NAME.into(), self.application_report());
         }
 
         for view in views.values_mut() {

@@ -494,7 +494,7 @@ impl Inner {
             threads: Arc::clone(driver.threads()),
             health: into_health_table(health),
             circuits: CircuitBreakers(Arc::new(circuits)),
-            drains: Drains::new(drains, Arc::clone(&requests.program)),
+            drains: Drains::new(drains, Arc::clone(&requests.application_load)),
             backends: Backends(Arc::new(list)),
             _waivers: waivers,
             memory_file,
@@ -556,7 +556,7 @@ impl Inner {
             .collect();
 
         // Add the backends that only the application or a balancer uses.
-        let open_counts = self.requests.program.open_counts();
+        let open_counts = self.requests.application_load.open_counts();
         let balancer_backends = reports.iter().flat_map(|report| report.carried.keys());
         let empty_row = Arc::default();
         for name in open_counts.keys().chain(balancer_backends) {
@@ -582,13 +582,13 @@ impl Inner {
     /// Records that the application may steer by the views of all backends.
     fn mark_all_seen(&self) {
         if self.local_rules.is_embedded {
-            self.requests.program.mark_queried();
+            self.requests.application_load.mark_queried();
         }
     }
 
     /// Records that the application may steer by this view.
     fn mark_seen(&self, view: &BackendView) {
-        let application_load = &self.requests.program;
+        let application_load = &self.requests.application_load;
         if view.state == BackendState::Ready {
             application_load.mark_seen(&view.name);
             return;
@@ -614,7 +614,7 @@ impl Inner {
         match transition {
             Transition::Start(runtime) => self.restart_resolver(runtime),
             Transition::Leave => {
-                let open_counts = self.requests.program.open_counts();
+                let open_counts = self.requests.application_load.open_counts();
                 // Drains keep waiting for a node that leaves with open requests.
                 let has_requests = open_counts.values().any(|open| *open > 0);
                 self.update_drain_inputs(|inputs| inputs.left_with_requests = has_requests);

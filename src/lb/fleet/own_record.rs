@@ -259,7 +259,7 @@ impl Fleet {
     /// The backends that a balancer of this node uses in none of its pools, although no order
     /// excludes them.
     pub(super) fn unused(&self) -> BTreeMap<String, Unused> {
-        let application_load = &self.0.requests.program;
+        let application_load = &self.0.requests.application_load;
         let mut entries = Vec::new();
 
         for report in self.0.reports().values() {
@@ -275,7 +275,7 @@ impl Fleet {
             failing_backends.extend(self.0.requests.gate.excluded_as(BackendState::Broken));
             for name in failing_backends {
                 let is_used_by_application = application_load.open_count(&name).is_some();
-                if is_used_by_application && let Some(unused) = self.unused_by_program(&name) {
+                if is_used_by_application && let Some(unused) = self.unused_by_application(&name) {
                     entries.push((name.to_string(), unused));
                 }
             }

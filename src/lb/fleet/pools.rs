@@ -142,7 +142,7 @@ impl Inner {
                 name: pool.into(),
                 zone,
                 may_be_emptied: fleet.state.steering.has_no_floor(pool),
-                application_load: Arc::clone(&self.requests.program),
+                application_load: Arc::clone(&self.requests.application_load),
                 reporter: self.end_reporter(),
             }));
 

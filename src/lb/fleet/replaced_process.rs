@@ -296,7 +296,7 @@ impl Inner {
 
         let mut open = EarlierLoad::new();
         for name in &query.drained {
-            match self.requests.program.known_open_count(name) {
+            match self.requests.application_load.known_open_count(name) {
                 Some(count) => open.insert(name.to_string(), count),
                 None if has_stopped => open.insert(name.to_string(), 0),
                 // A backend that the answer omits has an unknown load.

@@ -34,7 +34,7 @@ impl Fleet {
             return None;
         }
 
-        let (counter, _was_idle) = self.0.requests.program.open(name);
+        let (counter, _was_idle) = self.0.requests.application_load.open(name);
         let guard = Open {
             fleet: Arc::downgrade(&self.0),
             counter,
@@ -52,7 +52,7 @@ impl Fleet {
     pub fn takes_requests(&self, name: impl AsRef<str>) -> bool {
         let name = name.as_ref();
         let fleet = &self.0;
-        fleet.requests.program.mark_queried();
+        fleet.requests.application_load.mark_queried();
         fleet.host.catch_up();
 
         let exclusion = fleet.requests.gate.get(name);
@@ -65,7 +65,7 @@ impl Fleet {
     /// Counts an open request or connection until the guard is dropped, whether or not the backend
     /// takes requests. A drain completes at this node once none is left.
     pub fn opened(&self, name: impl AsRef<str>) -> Open {
-        let (counter, was_idle) = self.0.requests.program.open(name.as_ref());
+        let (counter, was_idle) = self.0.requests.application_load.open(name.as_ref());
         self.0.begin_counting();
         if was_idle {
             self.0.on_count_changed(&counter);
@@ -82,7 +82,7 @@ impl Inner {
     /// Notifies the drains that the application counts its requests, so that they need not wait for
     /// its reports.
     pub(super) fn begin_counting(&self) {
-        let has_changed = self.requests.program.begin_counting();
+        let has_changed = self.requests.application_load.begin_counting();
         if has_changed {
             let all_backends = None;
             self.step(|state, _| state.drains.mark_load_changed(all_backends));
@@ -95,7 +95,7 @@ impl Inner {
             self.step(|state, _| state.drains.mark_load_changed(Some(&counter.target)));
         }
 
-        self.requests.program.forget_if_removed(counter);
+        self.requests.application_load.forget_if_removed(counter);
     }
 
     /// Counts a failure against a backend's circuit.

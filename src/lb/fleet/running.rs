@@ -7,7 +7,7 @@ use tokio::sync::{Notify, watch};
 
 use super::state::{FleetEffects, FleetState};
 use super::{gate::RequestGate, log, published::PublishedViews};
-use crate::lb::drain::{DrainLogic, ProgramLoad};
+use crate::lb::drain::{ApplicationLoad, DrainLogic};
 use crate::lb::table::{
     Changes, FeedInput, HasTable, HostedState, TableSubscribers, table_subscribers,
 };
@@ -24,7 +24,7 @@ use crate::{driver::Driver, util::clock, util::sync::AfterUnlock};
 pub(super) struct RequestPath {
     pub(super) gate: RequestGate,
     pub(super) backend_sets: BackendSets,
-    pub(super) program: Arc<ProgramLoad>,
+    pub(super) application_load: Arc<ApplicationLoad>,
 }
 
 pub(super) struct RunningFleet {
@@ -88,7 +88,7 @@ impl RunningFleet {
     ) {
         self.state.decide(now, clock::wall_now(), &mut effects);
         self.steer_requests(&effects, after_unlock);
-        let application_load = &self.requests.program;
+        let application_load = &self.requests.application_load;
         self.state.confirm(application_load, now, &mut effects);
 
         // The drains' log lines come first, so that the log has a cause before its effect.
@@ -140,7 +140,7 @@ impl RunningFleet {
 
             let is_removed = old_entry.is_some() && new_entry.is_none();
             if is_removed {
-                requests.program.on_unlisted(name);
+                requests.application_load.on_unlisted(name);
             }
         }
     }

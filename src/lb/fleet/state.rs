@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::{sync::Arc, time::SystemTime};
 
 use super::view::FleetRow;
-use crate::lb::drain::{DrainLogic, ProgramLoad};
+use crate::lb::drain::{ApplicationLoad, DrainLogic};
 use crate::lb::health::{HealthLogic, is_service};
 use crate::lb::steering::{StateInPool, Steering, SteeringInput};
 use crate::lb::table::{Changes, FeedInput, TableLogic as _};
@@ -217,7 +217,7 @@ impl FleetState {
     /// Reports on the drains from the open requests, and copies their new views into the rows.
     pub(crate) fn confirm(
         &mut self,
-        application_load: &ProgramLoad,
+        application_load: &ApplicationLoad,
         now: MonoTime,
         effects: &mut FleetEffects,
     ) {

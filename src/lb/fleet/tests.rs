@@ -94,7 +94,7 @@ impl Node {
         let state = FleetState::new(id(number), health, CircuitRule::default(), drains, steering);
 
         let fleet = RunningFleet::new(&Driver::new(Config::default()).unwrap(), state);
-        fleet.requests.program.begin_counting();
+        fleet.requests.application_load.begin_counting();
 
         Self {
             fleet,
@@ -262,7 +262,7 @@ impl ModelFleet {
             }),
             Action::OpenRequest => {
                 if model.admits_requests(name) {
-                    let (counter, _was_idle) = model.fleet.requests.program.open(name);
+                    let (counter, _was_idle) = model.fleet.requests.application_load.open(name);
                     model.requests[backend].push(counter);
                 }
             }

@@ -65,10 +65,10 @@ impl FleetState {
 
 impl Fleet {
     /// The application's own requests, as a balancer would report them.
-    pub(super) fn program_report(&self) -> BalancerView {
+    pub(super) fn application_report(&self) -> BalancerView {
         let mut view = BalancerView::default();
-        for (name, open) in self.0.requests.program.open_counts() {
-            if let Some(unused) = self.unused_by_program(&name) {
+        for (name, open) in self.0.requests.application_load.open_counts() {
+            if let Some(unused) = self.unused_by_application(&name) {
                 view.unused.insert(name.clone(), vec![unused]);
             }
             view.carried.insert(name, Carried { open, obeys: true });
@@ -78,7 +78,7 @@ impl Fleet {
     }
 
     /// The reason why the application sends a backend no requests; `None` if it may send some.
-    pub(super) fn unused_by_program(&self, name: &str) -> Option<Unused> {
+    pub(super) fn unused_by_application(&self, name: &str) -> Option<Unused> {
         let excluded_state = self.0.requests.gate.get(name)?;
         let no_pool = "";
         let unused = match excluded_state {

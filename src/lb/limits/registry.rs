@@ -260,7 +260,7 @@ impl ClaimRegistry {
                 self.replaced.insert(record.run());
             } else {
                 self.claims.silent.push(record.seat);
-                self.candidates.vacant.extend(candidate);
+                self.candidates.silent.extend(candidate);
             }
         }
     }

@@ -16,7 +16,7 @@ use super::slot::{EndReporter, Picked, Slot, weight_of};
 use super::weighted::WeightedSet;
 use super::{consecutive_successes::ConsecutiveSuccesses, outliers::Outliers};
 use crate::lb::{
-    Backend, consecutive_errors::ConsecutiveErrors, drain::ProgramLoad, steering::pools_of,
+    Backend, consecutive_errors::ConsecutiveErrors, drain::ApplicationLoad, steering::pools_of,
 };
 use crate::util::small_map::SmallMap;
 use crate::util::sync::{AfterUnlock, lock, read, write};
@@ -152,7 +152,7 @@ pub(in crate::lb) struct BackendSetParams {
     pub(in crate::lb) zone: Option<String>,
     /// Whether the rules have switched the pool's floor off.
     pub(in crate::lb) may_be_emptied: bool,
-    pub(in crate::lb) application_load: Arc<ProgramLoad>,
+    pub(in crate::lb) application_load: Arc<ApplicationLoad>,
     pub(in crate::lb) reporter: Arc<EndReporter>,
 }
 

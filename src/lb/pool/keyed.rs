@@ -205,7 +205,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::lb::{drain::ProgramLoad, pool::weighted::tests::slot};
+    use crate::lb::{drain::ApplicationLoad, pool::weighted::tests::slot};
 
     /// The weight from which a backend counts as heavy.
     const HEAVY_WEIGHT: u32 = 20;
@@ -216,7 +216,7 @@ mod tests {
             proptest::collection::vec(prop_oneof![1..HEAVY_WEIGHT, Just(u32::MAX)], 1..200);
         let config = crate::dev::cases::proptest(256);
         proptest!(config, |(weights in weights, keys: [u64; 20], refused_quarters in 0..4_u64)| {
-            let load = ProgramLoad::default();
+            let load = ApplicationLoad::default();
             let slots: Vec<_> = weights
                 .iter()
                 .enumerate()

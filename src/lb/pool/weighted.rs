@@ -304,9 +304,13 @@ pub(super) mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::lb::{Backend, drain::ProgramLoad};
+    use crate::lb::{Backend, drain::ApplicationLoad};
 
-    pub(in crate::lb::pool) fn slot(load: &ProgramLoad, number: usize, weight: u32) -> Arc<Slot> {
+    pub(in crate::lb::pool) fn slot(
+        load: &ApplicationLoad,
+        number: usize,
+        weight: u32,
+    ) -> Arc<Slot> {
         let entry = Arc::new(Backend {
             weight: Some(weight),
             ..Backend::default()
@@ -320,7 +324,7 @@ pub(super) mod tests {
     fn each_backend_has_as_many_points_as_its_weight_after_any_changes() {
         let changes = proptest::collection::vec((0_usize..400, 0_u32..4), 0..900);
         proptest!(crate::dev::cases::proptest(16), |(changes in changes)| {
-            let load = ProgramLoad::default();
+            let load = ApplicationLoad::default();
             let mut set = WeightedSet::default();
             let mut members = BTreeMap::new();
             for (number, weight) in changes {
@@ -354,7 +358,7 @@ pub(super) mod tests {
 
     #[test]
     fn a_change_of_a_large_pool_copies_one_chunk() {
-        let load = ProgramLoad::default();
+        let load = ApplicationLoad::default();
         let mut set = WeightedSet::default();
         for number in 0..1_000 {
             set.insert(&slot(&load, number, u32::MAX));

@@ -98,7 +98,8 @@ pub(in crate::proto) fn sign_ahead(
 
     // One further record shows whether there are more than `max_records`.
     let lookahead_count = max_records + 1;
-    let mut batches = store.next_to_sign(key.claimed_chain, max_bytes, lookahead_count, cx.now);
+    let mut batches =
+        store.next_to_sign(key.claimed_chain_hash, max_bytes, lookahead_count, cx.now);
     if batches.len() <= max_records {
         return false;
     }
@@ -145,10 +146,10 @@ pub(super) fn keeps_proof(
 pub(super) struct RecordSigningKey<'a> {
     crypto: &'a dyn CoreCrypto,
     /// The hash of the chain in this node's claim.
-    claimed_chain: u64,
+    claimed_chain_hash: u64,
     /// The hash of the current chain, which is newer than the claim's while the new claim waits for
     /// its signature.
-    current_chain: u64,
+    current_chain_hash: u64,
 }
 
 impl<'a> RecordSigningKey<'a> {
@@ -163,13 +164,13 @@ impl<'a> RecordSigningKey<'a> {
 
         Self {
             crypto,
-            claimed_chain,
-            current_chain,
+            claimed_chain_hash: claimed_chain,
+            current_chain_hash: current_chain,
         }
     }
 
     pub(super) fn chain_hash(&self) -> u64 {
-        self.current_chain
+        self.current_chain_hash
     }
 
     /// Signs the records that the claimed certificate has not signed. If the key fails or must
@@ -182,7 +183,12 @@ impl<'a> RecordSigningKey<'a> {
         batch: &mut RecordBatch,
     ) -> Result<(), Time> {
         for index in 0..batch.records.len() {
-            if keeps_proof(&cx.config, batch, &batch.records[index], self.claimed_chain) {
+            if keeps_proof(
+                &cx.config,
+                batch,
+                &batch.records[index],
+                self.claimed_chain_hash,
+            ) {
                 continue;
             }
 
@@ -208,7 +214,7 @@ impl<'a> RecordSigningKey<'a> {
         let state_type = StateType::from(&batch.state_type);
         for record in &batch.records {
             let is_signed = !record.proof.is_empty();
-            if is_signed && !keeps_proof(&cx.config, batch, record, self.current_chain) {
+            if is_signed && !keeps_proof(&cx.config, batch, record, self.current_chain_hash) {
                 store.resend(&state_type, &record.key);
                 cx.io.timers.set_at_latest(Timer::Flush, cx.now.time);
             }
@@ -243,7 +249,7 @@ impl<'a> RecordSigningKey<'a> {
             None => value_digest,
         };
         let proof = Proof {
-            chain_hash: self.claimed_chain,
+            chain_hash: self.claimed_chain_hash,
             lease,
             signature: Bytes::new(),
         };
@@ -269,7 +275,7 @@ impl KeyBackoff {
     /// The time before which no record is signed: the key has failed, or the claim that announces
     /// it is unsigned.
     pub(super) fn blocked_until(&self, key: &RecordSigningKey<'_>, now: Now) -> Option<Time> {
-        let is_claim_outdated = key.current_chain != key.claimed_chain;
+        let is_claim_outdated = key.current_chain_hash != key.claimed_chain_hash;
         if is_claim_outdated {
             return Some(now.time + RETRY_DELAY);
         }

@@ -30,7 +30,7 @@ const SUPERSEDED_RANGES_MAX: usize = 32;
 struct Rank {
     is_renewal: bool,
     lane: SendLane,
-    number: u64,
+    arrival_number: u64,
 }
 
 #[derive(Clone, Debug)]
@@ -114,7 +114,7 @@ pub(super) struct SigningQueue {
     entries: BTreeMap<Rank, Entry>,
     /// Invariant: maps exactly the keys in `entries` to their ranks.
     ranks: BTreeMap<(StateType, String), Rank>,
-    last_number: u64,
+    last_arrival_number: u64,
     bytes: usize,
     /// The entry that the host (the code that runs the protocol core) is signing, and its proof
     /// without the signature.
@@ -225,11 +225,11 @@ impl SigningQueue {
             return;
         }
 
-        self.last_number += 1;
+        self.last_arrival_number += 1;
         let rank = Rank {
             is_renewal: !entry.record.proof.is_empty(),
             lane: SendLane::for_write(&entry.state_type, entry.urgent),
-            number: self.last_number,
+            arrival_number: self.last_arrival_number,
         };
         self.insert(rank, entry);
     }
@@ -244,7 +244,7 @@ impl SigningQueue {
             self.bytes -= queued.size();
             // The priority is the better of the two, and the place within it is the earlier.
             rank = Rank {
-                number: rank.number.min(queued_rank.number),
+                arrival_number: rank.arrival_number.min(queued_rank.arrival_number),
                 ..rank.min(queued_rank)
             };
             entry = queued.merge(entry);
@@ -272,7 +272,7 @@ impl SigningQueue {
         queued
             .chain(in_progress)
             .filter(|rank| !rank.is_renewal)
-            .map(|rank| rank.number)
+            .map(|rank| rank.arrival_number)
             .min()
     }
 
@@ -281,7 +281,7 @@ impl SigningQueue {
         let start = Rank {
             is_renewal: false,
             lane,
-            number: 0,
+            arrival_number: 0,
         };
         let (rank, _) = self.entries.range(start..).next()?;
         Some(rank)
@@ -295,7 +295,7 @@ impl Protocol {
             return None;
         }
 
-        Some(self.signatures.queue.last_number)
+        Some(self.signatures.queue.last_arrival_number)
     }
 
     /// The number of the oldest record that waits for its first signature.

@@ -104,7 +104,7 @@ impl RestoredFile {
         Retired {
             types,
             as_of_ms: (first_ms, last_ms),
-            is_unchecked: self.unchecked_since(store, sync, now).is_some(),
+            is_unchecked: self.unchecked_period(store, sync, now).is_some(),
         }
     }
 
@@ -141,7 +141,7 @@ impl RestoredFile {
         sync: &SyncState,
         now: Now,
     ) -> Option<Duration> {
-        let (as_of_ms, _) = self.unchecked_since(store, sync, now)?;
+        let (as_of_ms, _) = self.unchecked_period(store, sync, now)?;
         if self.has_met_recent_peer {
             None
         } else {
@@ -162,12 +162,12 @@ impl RestoredFile {
         sync: &SyncState,
         now: Now,
     ) -> bool {
-        self.unchecked_since(store, sync, now).is_some()
+        self.unchecked_period(store, sync, now).is_some()
     }
 
     /// The period of the restored state; `None` once the node is synced, or if the state is too
     /// recent for any entry to have been retired since.
-    fn unchecked_since(&self, store: &Store, sync: &SyncState, now: Now) -> Option<(u64, u64)> {
+    fn unchecked_period(&self, store: &Store, sync: &SyncState, now: Now) -> Option<(u64, u64)> {
         if sync.is_synced() {
             return None;
         }
@@ -233,7 +233,7 @@ impl Protocol {
         peer_vector: &Vector,
     ) {
         let state_file = &self.restored.file;
-        let file_period = state_file.unchecked_since(&self.store, &self.sync_state, self.cx.now);
+        let file_period = state_file.unchecked_period(&self.store, &self.sync_state, self.cx.now);
         let Some((from_ms, to_ms)) = file_period else {
             return;
         };

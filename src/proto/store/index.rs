@@ -22,7 +22,7 @@ struct Bucket {
     slot: u32,
 }
 
-const VACANT: Bucket = Bucket {
+const EMPTY_BUCKET: Bucket = Bucket {
     hash: 0,
     slot: u32::MAX,
 };
@@ -87,7 +87,7 @@ impl Index {
     pub(super) fn remove(&mut self, hash: u32, slot: u32) {
         let shard = &mut self.0[shard_index(hash)];
         if let Ok(index) = shard.probe(hash, |other| other == slot) {
-            shard.vacate(index);
+            shard.remove_at(index);
         }
     }
 
@@ -102,7 +102,7 @@ impl Index {
             .iter()
             .flat_map(|shard| &shard.buckets)
             .copied()
-            .filter(|bucket| *bucket != VACANT)
+            .filter(|bucket| *bucket != EMPTY_BUCKET)
             .map(|bucket| (bucket.hash, bucket.slot))
     }
 }
@@ -125,7 +125,7 @@ impl Shard {
         let mut index = self.wrap(hash as usize);
         loop {
             match self.buckets.get(index) {
-                None | Some(&VACANT) => return Err(index),
+                None | Some(&EMPTY_BUCKET) => return Err(index),
                 Some(bucket) if bucket.hash == hash && is_match(bucket.slot) => {
                     return Ok(index);
                 }
@@ -136,7 +136,7 @@ impl Shard {
 
     #[cold]
     fn grow(&mut self) {
-        let larger = vec![VACANT; (2 * self.buckets.len()).max(BUCKETS_MIN)];
+        let larger = vec![EMPTY_BUCKET; (2 * self.buckets.len()).max(BUCKETS_MIN)];
         let mut old_buckets = std::mem::replace(&mut self.buckets, larger);
 
         // The used buckets move to the front: each is copied, and only a used one advances `len`. A
@@ -144,7 +144,7 @@ impl Shard {
         let mut len = 0;
         for index in 0..old_buckets.len() {
             old_buckets[len] = old_buckets[index];
-            len += usize::from(old_buckets[index] != VACANT);
+            len += usize::from(old_buckets[index] != EMPTY_BUCKET);
         }
 
         for bucket in &old_buckets[..len] {
@@ -159,9 +159,9 @@ impl Shard {
     }
 
     /// Removes an entry, and moves later ones into the gap (Knuth, TAOCP §6.4, Algorithm R).
-    fn vacate(&mut self, mut gap: usize) {
+    fn remove_at(&mut self, mut gap: usize) {
         let mut index = self.wrap(gap + 1);
-        while self.buckets[index] != VACANT {
+        while self.buckets[index] != EMPTY_BUCKET {
             let preferred = self.buckets[index].hash as usize;
             let displacement = self.wrap(index.wrapping_sub(preferred));
             let distance_to_gap = self.wrap(index.wrapping_sub(gap));
@@ -173,7 +173,7 @@ impl Shard {
             index = self.wrap(index + 1);
         }
 
-        self.buckets[gap] = VACANT;
+        self.buckets[gap] = EMPTY_BUCKET;
         self.len -= 1;
     }
 }

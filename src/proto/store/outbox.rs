@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rewritten_key_keeps_its_position_and_carries_its_earlier_dots() {
+    fn a_rewritten_key_keeps_its_position_and_supersedes_its_earlier_dots() {
         let mut outbox = Outbox::default();
         let state_type = StateType::shared("routes");
         for (slot, seq) in [(7, 1), (8, 2), (7, 3), (7, 4)] {
@@ -334,7 +334,7 @@ mod tests {
     /// The earlier dot must stay a gap: a peer that treated it as superseded would keep the record
     /// that it deleted.
     #[test]
-    fn a_reused_slot_carries_no_earlier_dots() {
+    fn a_reused_slot_supersedes_no_earlier_dots() {
         let mut outbox = Outbox::default();
         let state_type = StateType::shared("routes");
         outbox.push(&state_type, (7, NEW_KEY), 1, SIZE, NOT_URGENT);

@@ -48,7 +48,7 @@ pub(crate) fn diagnose(config: &Path) -> AgentDiagnosis {
     };
 
     diagnosis.warnings = settings.warnings();
-    diagnosis.warnings.extend(open_ports(&settings));
+    diagnosis.warnings.extend(open_port_warnings(&settings));
     let cycles = boot_order::ordering_cycles(Path::new("/"));
     diagnosis.warnings.extend(cycles);
 
@@ -154,7 +154,7 @@ fn is_agent_running(config: &Path, socket: &Path) -> bool {
 }
 
 /// A warning for each TCP port that other hosts can reach. None of them has a password or TLS.
-fn open_ports(settings: &AgentSettings) -> Vec<String> {
+fn open_port_warnings(settings: &AgentSettings) -> Vec<String> {
     let mut warnings = Vec::new();
     for (setting, address) in settings.ports() {
         if address.ip().to_canonical().is_loopback() {

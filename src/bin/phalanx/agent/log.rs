@@ -51,7 +51,7 @@ impl Log {
         let (queue, lines) = Queue::new(QUEUED_LINES_MAX, warning_prefix);
         let writer = thread::Builder::new().name("phalanx-log".into());
         writer
-            .spawn(move || write_all(&lines, io::stderr()))
+            .spawn(move || write_queued_lines(&lines, io::stderr()))
             .map_err(|error| start_error(&error))?;
 
         let (filter, handle) = reload::Layer::new(targets);
@@ -205,7 +205,7 @@ fn needs_escape(character: char) -> bool {
     is_unicode_separator || (character.is_control() && character != '\t')
 }
 
-fn write_all(lines: &Receiver<Item>, mut out: impl Write) {
+fn write_queued_lines(lines: &Receiver<Item>, mut out: impl Write) {
     for item in lines {
         match item {
             Item::Line(line) => _ = out.write_all(&line), // nowhere else to report it
@@ -264,7 +264,7 @@ mod tests {
         drop(queue);
 
         let mut output = Vec::new();
-        write_all(&lines, &mut output);
+        write_queued_lines(&lines, &mut output);
         let text = " WARN error=3 faults:\\n  a\\r\\n\\u{1b}[2Jb\\u{2028}c\td\n";
         assert_eq!(String::from_utf8(output).unwrap(), text);
     }
@@ -287,7 +287,7 @@ mod tests {
 
         write(7);
         drop(queue);
-        write_all(&lines, &mut output);
+        write_queued_lines(&lines, &mut output);
 
         let text = "1\n2\n3\n<4>3 lines are missing here: the log was not read in time\n7\n";
         assert_eq!(String::from_utf8(output).unwrap(), text);

@@ -28,7 +28,7 @@ pub(super) fn resolve_id(group: &str) -> Result<u32, String> {
 pub(super) fn closed_directory_warning(socket: &Path, group: u32) -> Option<String> {
     let socket = std::path::absolute(socket).ok()?;
     let mut parents = socket.ancestors().skip(1);
-    let closed_dir = parents.find(|dir| is_closed(dir, group))?;
+    let closed_dir = parents.find(|dir| denies_entry(dir, group))?;
 
     let dir = display::path(closed_dir);
     Some(format!(
@@ -36,7 +36,7 @@ pub(super) fn closed_directory_warning(socket: &Path, group: u32) -> Option<Stri
     ))
 }
 
-fn is_closed(dir: &Path, group: u32) -> bool {
+fn denies_entry(dir: &Path, group: u32) -> bool {
     let Ok(dir) = dir.metadata() else {
         return false;
     };

@@ -14,7 +14,7 @@ use crate::{
         CircuitRule, FloorRules, MinReady, PoolMember,
         conntrack::{ConntrackRules, FlowKey, Flows, Handover},
         counters::CounterLogic,
-        drain::{DrainLogic, DrainRules, ProgramLoad},
+        drain::{ApplicationLoad, DrainLogic, DrainRules},
         fleet::state::{FleetEffects, FleetState},
         health::{HealthLogic, HealthRules},
         live_nodes::{ABSENCE_TIMEOUT, LiveNodes, MonoTime},
@@ -52,7 +52,7 @@ pub(crate) struct Tables {
     pub(super) may_have_changed: bool,
     pub(crate) fleet: FleetState,
     /// Always empty: a simulated balancer reports its load.
-    application_load: ProgramLoad,
+    application_load: ApplicationLoad,
     pub(crate) counters: CounterLogic,
     pub(crate) flows: Flows,
     /// The targets that the balancer should check immediately.
@@ -91,7 +91,7 @@ impl Tables {
                 DrainLogic::new(id.clone(), DrainRules::default()),
                 Steering::default(),
             ),
-            application_load: ProgramLoad::default(),
+            application_load: ApplicationLoad::default(),
             counters: CounterLogic::new(id.clone()),
             flows: Flows::new(rules, id.clone(), on_handover),
             requested_checks,

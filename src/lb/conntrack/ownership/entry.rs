@@ -179,7 +179,7 @@ impl FlowEntry {
     }
 
     /// Whether this node has the highest claim, and the flow has not ended.
-    pub(super) fn is_carried_by(&self, local_node: &NodeId, key: &FlowKey) -> bool {
+    pub(super) fn is_owned_by(&self, local_node: &NodeId, key: &FlowKey) -> bool {
         if self.own.is_none() {
             return false;
         }

@@ -20,7 +20,7 @@ impl Flows {
         changes: &mut Changes<FlowView>,
     ) -> bool {
         let entry = self.entries.get(&key);
-        if entry.is_some_and(|entry| entry.is_carried_by(&self.live.local_node, &key)) {
+        if entry.is_some_and(|entry| entry.is_owned_by(&self.live.local_node, &key)) {
             self.update_own(&key, now, changes, |stored| stored.replace(flow));
             return false;
         }
@@ -91,7 +91,7 @@ impl Flows {
         let Some(entry) = self.entries.get_mut(key) else {
             return false;
         };
-        if !entry.is_carried_by(&live.local_node, key) {
+        if !entry.is_owned_by(&live.local_node, key) {
             return false;
         }
 
@@ -159,7 +159,7 @@ impl Flows {
         let Some(entry) = self.entries.get(key) else {
             return false;
         };
-        if !entry.is_carried_by(&local_node, key) {
+        if !entry.is_owned_by(&local_node, key) {
             return false;
         }
 

@@ -88,7 +88,7 @@ impl Flows {
         let Some(entry) = self.entries.get_mut(key) else {
             return;
         };
-        if !entry.is_carried_by(local_node, key) {
+        if !entry.is_owned_by(local_node, key) {
             return;
         }
 

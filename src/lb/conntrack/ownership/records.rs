@@ -101,7 +101,7 @@ impl Flows {
         let is_first_resumption = own.is_none();
         if is_first_resumption
             && let Some(entry) = self.entries.get(&key)
-            && entry.is_carried_by(&self.live.local_node, &key)
+            && entry.is_owned_by(&self.live.local_node, &key)
             && let Some(claim) = entry.claim_of(&self.live.local_node)
         {
             let flow = claim.flow.clone();

@@ -315,7 +315,7 @@ impl Flows {
     /// Forgets this node's claim to a flow that has had no packets, and notifies the data path.
     pub(super) fn expire(&mut self, key: &FlowKey, changes: &mut Changes<FlowView>) {
         let entry = self.entries.get(key);
-        if entry.is_some_and(|entry| entry.is_carried_by(&self.live.local_node, key)) {
+        if entry.is_some_and(|entry| entry.is_owned_by(&self.live.local_node, key)) {
             self.queue_handover(*key, Handover::Expired);
         }
         self.forget_own_claim(key, changes);

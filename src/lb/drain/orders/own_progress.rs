@@ -13,7 +13,7 @@ use std::time::Duration;
 #[cfg(unix)]
 use super::EarlierLoad;
 use super::{DrainLogic, NODE_REPORT_KEY, Progress, TargetUsage};
-use crate::lb::drain::{DrainView, ProgramLoad};
+use crate::lb::drain::{ApplicationLoad, DrainView};
 use crate::lb::live_nodes::MonoTime;
 use crate::lb::registers::shared_key;
 use crate::lb::table::Changes;
@@ -158,7 +158,7 @@ impl DrainLogic {
     /// step.
     pub(crate) fn report_loads(
         &mut self,
-        application_load: &ProgramLoad,
+        application_load: &ApplicationLoad,
         now: MonoTime,
         changes: &mut Changes<DrainView>,
     ) {
@@ -186,7 +186,7 @@ impl DrainLogic {
         }
     }
 
-    fn sweep_if_due(&mut self, application_load: &ProgramLoad, now: MonoTime) {
+    fn sweep_if_due(&mut self, application_load: &ApplicationLoad, now: MonoTime) {
         if self.next_sweep_at.is_some_and(|deadline| deadline <= now) {
             self.next_sweep_at = None;
             application_load.sweep();
@@ -198,7 +198,7 @@ impl DrainLogic {
     }
 
     /// Updates the node's report on itself.
-    fn report_on_node(&mut self, application_load: &ProgramLoad) {
+    fn report_on_node(&mut self, application_load: &ApplicationLoad) {
         let node_report = self.local_inputs.node_report(application_load);
         if !self.local_inputs.reports_on_itself {
             return;
@@ -216,7 +216,7 @@ impl DrainLogic {
     fn report_load(
         &mut self,
         target: &Arc<str>,
-        application_load: &ProgramLoad,
+        application_load: &ApplicationLoad,
         is_count_due: bool,
         now: MonoTime,
     ) -> bool {

@@ -54,19 +54,19 @@ pub(crate) struct Candidates {
     /// The live nodes, including this one if it has a share claim.
     pub(crate) live: Vec<Candidate>,
     /// The silent nodes that no other node has replaced.
-    pub(crate) vacant: Vec<Candidate>,
+    pub(crate) silent: Vec<Candidate>,
     /// Whether the member is synced, and so knows all nodes.
     pub(crate) is_complete: bool,
 }
 
 impl Candidates {
-    pub(super) fn is_vacant(&self, run: RunId) -> bool {
-        self.vacant.iter().any(|candidate| candidate.run == run)
+    pub(super) fn is_silent(&self, run: RunId) -> bool {
+        self.silent.iter().any(|candidate| candidate.run == run)
     }
 
     /// Whether all nodes are live: this member knows them all, and none is silent.
     pub(super) const fn are_all_live(&self) -> bool {
-        self.is_complete && self.vacant.is_empty()
+        self.is_complete && self.silent.is_empty()
     }
 }
 
@@ -99,7 +99,7 @@ impl SlotReplicas {
         let has_lost_partner = [self.keeper, self.deputy]
             .iter()
             .flatten()
-            .any(|run| candidates.is_vacant(*run));
+            .any(|run| candidates.is_silent(*run));
 
         // A node loses its share when it stops being a replica. One that was no replica before
         // either keeps a share that a peer has sent it, until all nodes are live.

@@ -143,15 +143,15 @@ struct VoteCount {
     /// Members that are missing the order for an unrelated reason, such as a recent restart.
     abstainers: usize,
     /// Members that have given no conclusive answer yet.
-    silent: usize,
+    silent_members: usize,
 }
 
 impl VoteCount {
     fn verdict(mut self, is_authentic: bool, is_overdue: bool) -> Option<DisputeVerdict> {
         // After the timeout, a silent minority is ignored.
-        let is_silent_minority = self.silent < self.holders + self.non_holders;
+        let is_silent_minority = self.silent_members < self.holders + self.non_holders;
         if is_overdue && is_silent_minority {
-            self.silent = 0;
+            self.silent_members = 0;
         }
 
         // The operator is missing the order too, and so breaks a tie among members that all know
@@ -164,8 +164,8 @@ impl VoteCount {
 
         // A verdict must hold even if all silent members turn out to be on the other side.
         let has_majority =
-            self.holders >= HOLDERS_MIN && self.holders > self.non_holders + self.silent;
-        let is_outvoted = votes_against > self.holders + self.silent;
+            self.holders >= HOLDERS_MIN && self.holders > self.non_holders + self.silent_members;
+        let is_outvoted = votes_against > self.holders + self.silent_members;
         if is_authentic && has_majority {
             Some(DisputeVerdict::Adopt)
         } else if is_outvoted {
@@ -266,7 +266,7 @@ impl Disputes {
         let mut count = VoteCount::default();
         for voter in voters {
             let Some(ballot) = self.ballots.get(voter) else {
-                count.silent += 1;
+                count.silent_members += 1;
                 continue;
             };
 
@@ -275,7 +275,7 @@ impl Disputes {
             if ballot.stored_orders.contains(hash) {
                 count.holders += 1;
             } else if !is_conclusive {
-                count.silent += 1;
+                count.silent_members += 1;
             } else if ballot.is_synced && !ballot.skipped_types.contains(&dispute.state_type) {
                 count.non_holders += 1;
             } else {
@@ -557,7 +557,7 @@ mod tests {
                 holders,
                 non_holders,
                 abstainers,
-                silent,
+                silent_members: silent,
             };
 
             let is_authentic = true;

@@ -105,7 +105,7 @@ impl AddressLedger {
     }
 
     /// Whether a process snapshot could let the ledger forget something.
-    pub(super) fn has_history(&self) -> bool {
+    pub(super) fn has_forgettable_entries(&self) -> bool {
         let has_former_addresses = self.known_addresses.len() > self.listed.len();
         let has_connections = !self.owners.is_empty();
         has_former_addresses || has_connections

@@ -179,12 +179,12 @@ impl Bridge {
         view.servers = servers;
 
         self.notify_fleet(|balancer| balancer.report_all(view));
-        self.report_unsteered();
+        self.report_no_desired_state();
     }
 
     /// Marks the balancer as taking all its backends from the shared list: from these `pools`, or
     /// from any if `None`.
-    pub(super) fn follow_only_list(&mut self, pools: Option<BTreeSet<String>>) {
+    pub(super) fn mark_uses_only_shared_list(&mut self, pools: Option<BTreeSet<String>>) {
         self.follows_only_list = true;
 
         if self.last_poll_duration.is_none() {
@@ -394,7 +394,7 @@ impl Bridge {
         let BalancerReport {
             mut view,
             evidence: mut evidence_by_target,
-            former_gate,
+            removed_backends_gate,
             check_results,
             can_close,
         } = report;
@@ -404,7 +404,7 @@ impl Bridge {
         for name in self.other_backends(&view, &evidence_by_target) {
             let entry = evidence_by_target.entry(name);
             entry.or_insert_with(|| DrainEvidence {
-                gate: former_gate.clone(),
+                gate: removed_backends_gate.clone(),
                 ..DrainEvidence::default()
             });
         }
@@ -574,7 +574,11 @@ impl Bridge {
     }
 
     /// Reports that the state of the balancer's backends is unknown. Their drains wait.
-    pub(super) fn report_silence(&self, condition: BalancerCondition, reason: impl Into<String>) {
+    pub(super) fn report_unknown_state(
+        &self,
+        condition: BalancerCondition,
+        reason: impl Into<String>,
+    ) {
         self.notify_fleet(|balancer| {
             let status = BalancerStatus::new(condition, reason);
             balancer.report_silence(status);
@@ -582,14 +586,14 @@ impl Bridge {
     }
 
     /// Reports that the agent does not know the desired state.
-    pub(super) fn report_unsteered(&self) {
+    pub(super) fn report_no_desired_state(&self) {
         if self.is_stale() {
-            self.report_silence(
+            self.report_unknown_state(
                 BalancerCondition::Outdated,
                 "its agent does not have the fleet's state; see its log",
             );
         } else {
-            self.report_silence(
+            self.report_unknown_state(
                 BalancerCondition::Starting,
                 "its agent does not have the fleet's state yet",
             );

@@ -19,7 +19,7 @@ pub(super) struct BalancerReport {
     /// The evidence on each backend, and on each scope that has an order.
     pub(super) evidence: BTreeMap<String, DrainEvidence>,
     /// The gate of the backends that only the drain tracker remembers.
-    pub(super) former_gate: Gate,
+    pub(super) removed_backends_gate: Gate,
     /// The results of the balancer's own checks, by the target under which they are shared.
     pub(super) check_results: BTreeMap<String, BalancerCheck>,
     /// The balancer supports a command to end connections.

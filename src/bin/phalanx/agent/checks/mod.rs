@@ -39,7 +39,7 @@ const NAME_SWEEP_INTERVAL: Duration = Duration::from_secs(600);
 
 struct AgentChecks {
     /// The `[[check]]` tables of the configuration file, in their order.
-    tables: Vec<CheckSettings>,
+    check_tables: Vec<CheckSettings>,
     reachability: BackendReachability,
     /// The backends that were logged as having no address.
     without_address: Mutex<BTreeSet<String>>,
@@ -54,7 +54,7 @@ pub(super) async fn run(
 ) {
     let has_checks = !checks.is_empty();
     let plan = AgentChecks {
-        tables: checks,
+        check_tables: checks,
         reachability: BackendReachability::default(),
         without_address: Mutex::default(),
     };
@@ -96,7 +96,7 @@ pub(super) fn pools(checks: &[CheckSettings]) -> Vec<(String, Vec<String>)> {
 impl CheckPlan for AgentChecks {
     fn unlisted_backends(&self) -> Vec<String> {
         let mut backends = Vec::new();
-        for settings in &self.tables {
+        for settings in &self.check_tables {
             if let Selection::ByName(names) = &settings.selection {
                 backends.extend(names.keys().cloned());
             }
@@ -107,7 +107,7 @@ impl CheckPlan for AgentChecks {
     /// The first table that selects a backend and knows its address wins.
     fn check_for(&self, name: &str, entry: &Backend) -> Option<BackendCheck> {
         let mut matching_tables = self
-            .tables
+            .check_tables
             .iter()
             .enumerate()
             .filter(|(_, settings)| settings.selects(name, entry))
@@ -150,7 +150,7 @@ impl CheckPlan for AgentChecks {
         address: SocketAddr,
     ) -> ProbeFuture<'a> {
         let (table_index, _pool) = &check.group;
-        let settings = &self.tables[*table_index];
+        let settings = &self.check_tables[*table_index];
         Box::pin(async move {
             let (host, _) = split_address(&check.address);
             let mut health = self.reachability.check(name, host, address, settings).await;

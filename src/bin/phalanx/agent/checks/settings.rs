@@ -522,7 +522,7 @@ mod tests {
     }
 
     #[test]
-    fn the_value_of_a_header_is_never_shown() {
+    fn the_value_of_a_header_is_never_printed() {
         for (headers, is_valid) in [
             ("{ A = 'secret' }", true),
             ("'A: secret'", false),

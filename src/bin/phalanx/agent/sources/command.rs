@@ -58,7 +58,7 @@ async fn capture_output(
     let reading = async {
         tokio::try_join!(
             read_bounded(stdout, &exited),
-            read_last_line(stderr, &exited)
+            read_error_suffix(stderr, &exited)
         )
     };
     let (status, (output, error_suffix)) = command.finish(timeout, reading).await?;
@@ -96,7 +96,7 @@ async fn read_bounded(
 
 /// Returns the end of an error message: a colon and the last line, or an empty string. Does not
 /// wait for a child that continues to write after the command has exited.
-async fn read_last_line(
+async fn read_error_suffix(
     mut pipe: impl AsyncRead + Unpin,
     exited: &watch::Receiver<bool>,
 ) -> io::Result<String> {
@@ -138,7 +138,7 @@ mod tests {
         let errors = format!("{}no such host\n", retry_line.repeat(retry_count));
         let (_running, exited) = watch::channel(false);
 
-        let line = read_last_line(errors.as_bytes(), &exited).await.unwrap();
+        let line = read_error_suffix(errors.as_bytes(), &exited).await.unwrap();
         assert_eq!(line, ": no such host");
     }
 }

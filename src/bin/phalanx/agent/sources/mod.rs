@@ -176,7 +176,7 @@ async fn follow(
         failure_warned_at: None,
         difference_warned_at: None,
         flapping_warned_at: None,
-        claim: None,
+        last_claim: None,
     };
 
     let _ = results.changed().await; // the sender lives as long as this future
@@ -200,7 +200,7 @@ async fn follow(
 
             // An answer from before the claim may be older than the previous writer's.
             let predates_claim = claim.is_some_and(|claimed_at| fetched.started_at < claimed_at);
-            let is_new_claim = claim != log.claim;
+            let is_new_claim = claim != log.last_claim;
             if predates_claim && is_new_claim {
                 refetch.notify_one();
             }
@@ -235,7 +235,7 @@ struct SourceLog<'a> {
     /// The time of the last warning that backends keep returning, while they do.
     flapping_warned_at: Option<Instant>,
     /// The start of this agent's claim at the last report; `None` if it had none.
-    claim: Option<Instant>,
+    last_claim: Option<Instant>,
 }
 
 impl SourceLog<'_> {
@@ -281,14 +281,14 @@ impl SourceLog<'_> {
             );
         }
 
-        let was_writer = self.claim.is_some();
+        let was_writer = self.last_claim.is_some();
         let is_writer = claim.is_some();
         if is_writer && !was_writer {
             tracing::info!(source, "this agent now writes the source's backends");
         } else if was_writer && !is_writer {
             tracing::info!(source, "this agent no longer writes the source's backends");
         }
-        self.claim = claim;
+        self.last_claim = claim;
 
         let description = "1 while a source fails at this agent";
         self.set_gauge("phalanx_source_failing", description, error.is_some());

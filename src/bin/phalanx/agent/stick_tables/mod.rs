@@ -151,7 +151,7 @@ impl StickTables {
     /// stays in `unsent`.
     fn write_unsent(&self, unsent: &mut BTreeMap<String, Option<StickRecord>>) {
         while let Some(first) = unsent.first_entry() {
-            let has_capacity = self.write(first.key(), first.get().as_ref());
+            let has_capacity = self.try_write_record(first.key(), first.get().as_ref());
             if !has_capacity {
                 return;
             }
@@ -160,7 +160,7 @@ impl StickTables {
     }
 
     /// Writes or removes a record. Returns `false` if the node's send queue is full.
-    fn write(&self, key: &str, record: Option<&StickRecord>) -> bool {
+    fn try_write_record(&self, key: &str, record: Option<&StickRecord>) -> bool {
         let state_type = self.shared.provider_type();
         let written = if let Some(record) = record {
             let options = Options {

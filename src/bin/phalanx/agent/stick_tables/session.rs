@@ -47,13 +47,13 @@ pub(super) struct PeerSession {
     heartbeat_at: Millis,
     is_resynced: bool,
     /// A table was defined, or a resync has finished, since `gpt0` was last assigned.
-    has_new_tables: bool,
+    needs_gpt0_assignment: bool,
 }
 
 struct SessionTable {
     layout: TableLayout,
-    last_update: u32,
-    unacknowledged: Option<u32>,
+    last_update_id: u32,
+    unacknowledged_id: Option<u32>,
     sums: Option<OutgoingSums>,
 }
 
@@ -63,7 +63,7 @@ struct OutgoingSums {
     /// The table's layout without the data types that the agent does not write.
     layout: TableLayout,
     waiting: KeyQueue,
-    last_update: u32,
+    last_update_id: u32,
 }
 
 impl PeerSession {
@@ -141,7 +141,7 @@ impl PeerSession {
         }
 
         for (id, table) in &mut self.tables {
-            if let Some(update_id) = table.unacknowledged.take() {
+            if let Some(update_id) = table.unacknowledged_id.take() {
                 out.ack(*id, update_id);
             }
             if let Some(sums) = &mut table.sums {
@@ -166,10 +166,10 @@ impl PeerSession {
     /// receiving table's declaration is a copy of the source's, and rules read that field as a
     /// flag.
     fn assign_gpt0(&mut self, replicas: &TableReplicas, now: Millis) {
-        if !self.has_new_tables {
+        if !self.needs_gpt0_assignment {
             return;
         }
-        self.has_new_tables = false;
+        self.needs_gpt0_assignment = false;
 
         let sources: Vec<_> = self
             .layouts()
@@ -212,7 +212,7 @@ impl PeerSession {
             PeerSignal::ResyncRequest => PeerSignal::ResyncFinished,
             PeerSignal::ResyncFinished => {
                 self.is_resynced = true;
-                self.has_new_tables = true;
+                self.needs_gpt0_assignment = true;
                 PeerSignal::ResyncConfirm
             }
             PeerSignal::ResyncPartial => {
@@ -250,7 +250,7 @@ impl PeerSession {
             return Err(PeerProtocolError::TooManyTables);
         }
 
-        self.has_new_tables = true;
+        self.needs_gpt0_assignment = true;
         let sums = if layout.receives_sums() {
             Some(OutgoingSums::new(layout.clone(), replicas, now))
         } else {
@@ -258,8 +258,8 @@ impl PeerSession {
         };
         let table = self.tables.entry(id).or_insert(SessionTable {
             layout,
-            last_update: 0,
-            unacknowledged: None,
+            last_update_id: 0,
+            unacknowledged_id: None,
             sums,
         });
 
@@ -269,14 +269,14 @@ impl PeerSession {
 
     fn on_update(&mut self, mut update: EntryUpdate, now: Millis) -> Option<SessionEvent<'_>> {
         let table = self.tables.get_mut(&self.current_table)?;
-        let implied_id = table.last_update.wrapping_add(1);
-        table.last_update = update.id.unwrap_or(implied_id);
-        update.id = Some(table.last_update);
+        let implied_id = table.last_update_id.wrapping_add(1);
+        table.last_update_id = update.id.unwrap_or(implied_id);
+        update.id = Some(table.last_update_id);
 
         // The ids in a resync are not in order, and HAProxy would resume from an acknowledged one.
         let is_resync = update.lifetime.is_some();
         if !is_resync {
-            table.unacknowledged = update.id;
+            table.unacknowledged_id = update.id;
         }
 
         if let Some(sums) = &mut table.sums {
@@ -296,7 +296,7 @@ impl OutgoingSums {
             family: layout.family(),
             layout: layout.clone(),
             waiting: KeyQueue::default(),
-            last_update: 0,
+            last_update_id: 0,
         };
 
         let uses_gpt0 = false; // until `assign_gpt0` has seen the source table
@@ -364,9 +364,9 @@ impl OutgoingSums {
                 self.waiting.push(&key, now + resend_delay);
             }
 
-            self.last_update = self.last_update.wrapping_add(1);
+            self.last_update_id = self.last_update_id.wrapping_add(1);
             let update = EntryUpdate {
-                id: Some(self.last_update),
+                id: Some(self.last_update_id),
                 lifetime: Some(sum.lifetime),
                 key,
                 numbers: sum.numbers,

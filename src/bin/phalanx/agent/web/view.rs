@@ -43,7 +43,7 @@ const TICK_INTERVAL: Duration = Duration::from_millis(250);
 const TICKS_PER_SNAPSHOT: usize = 4;
 const NODES_PER_SNAPSHOT_STEP: usize = 250;
 /// Keeps the interval between snapshots below the 10 s after which a stream counts as stalled.
-const TICKS_MAX: usize = 20;
+const TICKS_PER_SNAPSHOT_MAX: usize = 20;
 /// Record changes sent between two snapshots. Further ones are only counted.
 const CHANGES_MAX: usize = 40;
 /// Rows of a table that are shown, and the length of a value there, in characters.
@@ -178,8 +178,8 @@ fn spawn_stream(
     tokio::spawn(boxed(async move {
         let stream = PageStream {
             chunks: chunks.clone(),
-            changes: 0,
-            omitted: 0,
+            change_count: 0,
+            omitted_count: 0,
         };
         tokio::select! {
             _ = stream.run(&service) => {}
@@ -233,9 +233,9 @@ fn balancers_message(mut list: BalancerList) -> Value {
 struct PageStream {
     chunks: mpsc::Sender<Bytes>,
     /// The number of record changes since the last snapshot.
-    changes: usize,
+    change_count: usize,
     /// The number of those changes that were not sent.
-    omitted: usize,
+    omitted_count: usize,
 }
 
 impl PageStream {
@@ -298,9 +298,9 @@ impl PageStream {
             return Ok(());
         };
 
-        self.changes += 1;
-        if self.changes > CHANGES_MAX {
-            self.omitted += 1;
+        self.change_count += 1;
+        if self.change_count > CHANGES_MAX {
+            self.omitted_count += 1;
             return Ok(());
         }
 
@@ -323,8 +323,8 @@ impl PageStream {
 
     /// Reports the changes that were not sent, and resets both counts for the next snapshot.
     async fn send_omitted_count(&mut self) -> Result<(), StreamEnded> {
-        self.changes = 0;
-        let count = std::mem::take(&mut self.omitted);
+        self.change_count = 0;
+        let count = std::mem::take(&mut self.omitted_count);
         if count == 0 {
             return Ok(());
         }
@@ -335,7 +335,7 @@ impl PageStream {
 
 fn ticks_per_snapshot(node_count: usize) -> usize {
     let steps = 1 + node_count / NODES_PER_SNAPSHOT_STEP;
-    (TICKS_PER_SNAPSHOT * steps).min(TICKS_MAX)
+    (TICKS_PER_SNAPSHOT * steps).min(TICKS_PER_SNAPSHOT_MAX)
 }
 
 async fn send(chunks: &mpsc::Sender<Bytes>, name: &str, data: &Value) -> Result<(), StreamEnded> {

@@ -95,7 +95,7 @@ impl KeeperProtocol {
 
         // A node of format 1 merges to the higher count, which covers both sides only if both have
         // charged twice.
-        let mut all_nodes = self.candidates.live.iter().chain(&self.candidates.vacant);
+        let mut all_nodes = self.candidates.live.iter().chain(&self.candidates.silent);
         if !all_nodes.all(Candidate::knows_halves) {
             return self.store.apply_request(&doubled, Grant::Granted, now);
         }

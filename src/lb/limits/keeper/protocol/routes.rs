@@ -70,7 +70,7 @@ impl KeeperProtocol {
         let local_run = self.local_run.unwrap_or_default();
         let candidates = &self.candidates;
         let ranking = Ranking::new(&candidates.live);
-        let live_and_silent = [&candidates.live[..], &candidates.vacant].concat();
+        let live_and_silent = [&candidates.live[..], &candidates.silent].concat();
         let full_ranking = Ranking::new(&live_and_silent);
 
         for (index, slot) in self.slots.iter_mut().enumerate() {
@@ -80,7 +80,7 @@ impl KeeperProtocol {
 
             let is_keeper_silent = full_ranking
                 .keeper(index)
-                .is_some_and(|keeper| candidates.is_vacant(keeper.run));
+                .is_some_and(|keeper| candidates.is_silent(keeper.run));
             // Each side of a partition counts strict keys in its own half: see `SlotState::half`.
             slot.half = if is_keeper_silent { 2 } else { 1 };
 

@@ -40,7 +40,7 @@ fn with_peer_of_format(format: u8) -> KeeperProtocol {
 
     let candidates = Candidates {
         live: vec![candidate(LOCAL_RUN, FORMAT), candidate(PEER_RUN, format)],
-        vacant: Vec::new(),
+        silent: Vec::new(),
         is_complete: true,
     };
     protocol.set_candidates(Some(LOCAL_RUN), candidates, MonoTime::ZERO);
@@ -71,7 +71,7 @@ fn a_half_is_charged_twice_while_the_silent_node_is_of_format_1() {
         let mut protocol = with_peer_of_format(format);
         let candidates = Candidates {
             live: vec![candidate(LOCAL_RUN, FORMAT)],
-            vacant: vec![candidate(PEER_RUN, format)],
+            silent: vec![candidate(PEER_RUN, format)],
             is_complete: true,
         };
         protocol.set_candidates(Some(LOCAL_RUN), candidates, MonoTime::ZERO);

@@ -80,7 +80,7 @@ impl Model {
     }
 
     /// Polls web-1 behind a closed gate, and returns the name of the status.
-    fn status(&mut self) -> String {
+    fn poll_status(&mut self) -> String {
         let status = format!("{:?}", self.poll("web-1", Gate::Closed));
         status.split([' ', '(']).next().unwrap().into()
     }
@@ -88,7 +88,7 @@ impl Model {
     /// Counts the polls for which the status stays unknown, up to `POLLS_MAX`.
     fn count_unknown_polls(&mut self) -> usize {
         for count in 0..POLLS_MAX {
-            let status = self.status();
+            let status = self.poll_status();
             if status != "Unknown" {
                 return count;
             }
@@ -153,10 +153,10 @@ fn an_old_worker_is_excepted_after_30_s_without_a_connection_to_this_backend() {
     balancer.open = vec![(2, 1), (2, 2)];
 
     assert_eq!(balancer.count_unknown_polls(), 30);
-    assert_eq!(balancer.status(), "DrainedExceptOldWorker");
+    assert_eq!(balancer.poll_status(), "DrainedExceptOldWorker");
 
     balancer.open.push((1, 3));
-    assert_eq!(balancer.status(), "Open");
+    assert_eq!(balancer.poll_status(), "Open");
 
     balancer.open.pop();
     assert_eq!(
@@ -166,45 +166,45 @@ fn an_old_worker_is_excepted_after_30_s_without_a_connection_to_this_backend() {
     );
 
     balancer.old.clear();
-    assert_eq!(balancer.status(), "Drained");
+    assert_eq!(balancer.poll_status(), "Drained");
 }
 
 #[test]
 fn a_worker_that_had_the_order_before_a_reload_blocks_only_later_drains() {
     let mut balancer = Model::new();
-    assert_eq!(balancer.status(), "Drained");
+    assert_eq!(balancer.poll_status(), "Drained");
 
     balancer.error = Some("a reload is under way".into());
-    assert_eq!(balancer.status(), "Unknown");
+    assert_eq!(balancer.poll_status(), "Unknown");
 
     balancer.error = None;
     balancer.reload();
-    assert_eq!(balancer.status(), "Drained");
+    assert_eq!(balancer.poll_status(), "Drained");
 
     balancer.tracker.retain_drains(|_| false);
-    assert_eq!(balancer.status(), "Unknown");
+    assert_eq!(balancer.poll_status(), "Unknown");
 }
 
 #[test]
 fn a_worker_that_was_never_read_back_or_was_opened_again_does_not_count_as_notified() {
     let mut never_read = Model::new();
-    never_read.status();
+    never_read.poll_status();
     never_read.reload();
     never_read.reload();
-    assert_eq!(never_read.status(), "Unknown");
+    assert_eq!(never_read.poll_status(), "Unknown");
 
     let mut reopened = Model::new();
-    reopened.status();
+    reopened.poll_status();
     reopened.poll("web-1", Gate::Open(None));
     reopened.reload();
-    assert_eq!(reopened.status(), "Unknown");
+    assert_eq!(reopened.poll_status(), "Unknown");
 }
 
 #[test]
 fn time_without_a_snapshot_does_not_count_as_idle() {
     let mut balancer = Model::new();
     balancer.reload();
-    balancer.status();
+    balancer.poll_status();
 
     balancer.now += OLD_WORKER_IDLE_TIMEOUT;
     assert_eq!(balancer.count_unknown_polls(), 30);
@@ -215,10 +215,10 @@ fn a_connection_keeps_its_backend_when_another_backend_gets_the_address() {
     let mut balancer = Model::new();
     balancer.open = vec![(1, 1)];
     balancer.list(&[(3, "web-1"), (1, "web-2")]);
-    assert_eq!(balancer.status(), "Open");
+    assert_eq!(balancer.poll_status(), "Open");
 
     balancer.open = vec![(1, 2)];
-    assert_eq!(balancer.status(), "Drained");
+    assert_eq!(balancer.poll_status(), "Drained");
 
     let open = ["web-2", "api/web-2", "10.0.0.1:1", "10.0.0.1:2"]
         .map(|target| balancer.tracker.ledger.open_count(target));
@@ -230,13 +230,13 @@ fn a_former_address_counts_while_an_old_worker_lives_and_across_a_restart_of_the
     let mut balancer = Model::new();
     balancer.list(&[(3, "web-1")]);
     balancer.reload();
-    balancer.status();
+    balancer.poll_status();
 
     balancer.open = vec![(1, 1)];
-    assert_eq!(balancer.status(), "Open");
+    assert_eq!(balancer.poll_status(), "Open");
 
     balancer.old.clear();
-    balancer.status();
+    balancer.poll_status();
 
     let saved = balancer.tracker.ledger.serialize();
     assert_eq!(
@@ -246,9 +246,9 @@ fn a_former_address_counts_while_an_old_worker_lives_and_across_a_restart_of_the
 
     balancer.tracker.ledger = AddressLedger::from_saved(&saved);
     balancer.list(&[(3, "web-1")]);
-    assert_eq!(balancer.status(), "Open");
+    assert_eq!(balancer.poll_status(), "Open");
 
     balancer.open.clear();
-    assert_eq!(balancer.status(), "Drained");
-    assert!(!balancer.tracker.ledger.has_history());
+    assert_eq!(balancer.poll_status(), "Drained");
+    assert!(!balancer.tracker.ledger.has_forgettable_entries());
 }

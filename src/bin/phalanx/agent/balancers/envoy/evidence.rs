@@ -37,12 +37,12 @@ impl Envoy {
     /// Reports the evidence on each backend. `write_error` says why the files cannot be written.
     pub(super) fn report(&mut self, write_error: Option<&str>) {
         if !self.has_fleet_state {
-            self.bridge.report_unsteered();
+            self.bridge.report_no_desired_state();
             return;
         }
 
         let is_drain_waiting = self.bridge.drain_poll_delay().is_some();
-        let ledger_may_shrink = self.bridge.drain_tracker.ledger.has_history();
+        let ledger_may_shrink = self.bridge.drain_tracker.ledger.has_forgettable_entries();
         if is_drain_waiting || ledger_may_shrink {
             self.take_snapshot();
         }
@@ -63,7 +63,7 @@ impl Envoy {
             if file.pool.loaded.has_cluster {
                 // The backends that have left their pools share one gate: the worst of any pool.
                 let gate = self.gate(file, None, problem.as_ref());
-                report.former_gate = report.former_gate.max(gate);
+                report.removed_backends_gate = report.removed_backends_gate.max(gate);
             }
             report.add_error(BalancerCondition::Outdated, problem);
         }

@@ -138,7 +138,7 @@ fn describe_write_error(error: impl Display) -> String {
 impl Envoy {
     fn new(mut bridge: Bridge, settings: EnvoySettings) -> Self {
         let pool_names = settings.pools.iter().cloned().collect();
-        bridge.follow_only_list(Some(pool_names));
+        bridge.mark_uses_only_shared_list(Some(pool_names));
 
         let pools = settings
             .pools
@@ -322,7 +322,7 @@ impl Envoy {
         if self.processes != EnvoyProcesses::Exited {
             let reason = format!("Envoy does not answer at {}: {error}", self.settings.admin);
             self.bridge
-                .report_silence(BalancerCondition::Unreachable, reason);
+                .report_unknown_state(BalancerCondition::Unreachable, reason);
             return format!("Envoy does not answer, and drains wait for it: {error}");
         }
 
@@ -338,10 +338,10 @@ impl Envoy {
         match write_error {
             Some(reason) => {
                 let condition = BalancerCondition::Outdated;
-                self.bridge.report_silence(condition, reason);
+                self.bridge.report_unknown_state(condition, reason);
             }
             None if self.has_fleet_state => self.bridge.report_stopped("Envoy does not run"),
-            None => self.bridge.report_unsteered(),
+            None => self.bridge.report_no_desired_state(),
         }
 
         format!("Envoy does not run: {error}")

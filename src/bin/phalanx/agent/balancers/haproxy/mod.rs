@@ -290,7 +290,7 @@ impl HaProxy {
             self.report().await;
             self.planned_at = clock::now();
         } else {
-            self.bridge.report_unsteered(); // slots and counts are not known yet
+            self.bridge.report_no_desired_state(); // slots and counts are not known yet
             if self.bridge.is_stale() {
                 self.lift_verdicts().await;
             }
@@ -563,10 +563,10 @@ impl HaProxy {
         // Unless its state file is current, the next HAProxy may miss a drain.
         match save_result {
             Ok(()) if is_planned => self.bridge.report_stopped(STOPPED_MESSAGE),
-            Ok(()) => self.bridge.report_unsteered(),
+            Ok(()) => self.bridge.report_no_desired_state(),
             Err(error) => {
                 let condition = BalancerCondition::Outdated;
-                self.bridge.report_silence(condition, error);
+                self.bridge.report_unknown_state(condition, error);
             }
         }
         self.bridge.log_error(Some(STOPPED_MESSAGE.into()));
@@ -598,7 +598,7 @@ impl HaProxy {
         );
 
         self.bridge
-            .report_silence(BalancerCondition::Unreachable, &reason);
+            .report_unknown_state(BalancerCondition::Unreachable, &reason);
         self.bridge.log_error(Some(reason));
         self.planned_health_count = None;
     }

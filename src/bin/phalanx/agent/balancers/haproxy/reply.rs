@@ -41,7 +41,7 @@ pub(super) struct ReplyReader<'a> {
     /// The rows of the previous reply. New rows share their names, so that all maps of servers have
     /// one copy.
     previous_rows: &'a [Row],
-    has_rows: bool,
+    have_rows_started: bool,
     /// `None` until the statistics begin.
     columns: Option<Columns>,
 }
@@ -114,8 +114,8 @@ impl<'a> ReplyReader<'a> {
             let position = |title| line.split(',').position(|column| column == title);
             self.columns = Some((TEXT_COLUMNS.map(position), NUMBER_COLUMNS.map(position)));
             state.traffic.reserve(state.rows.len());
-        } else if !self.has_rows {
-            self.has_rows = line.starts_with(ROWS_TITLE);
+        } else if !self.have_rows_started {
+            self.have_rows_started = line.starts_with(ROWS_TITLE);
             read_info_line(state, line);
         } else if let Some(mut row) = Row::parse(line) {
             // The same position in the previous reply usually has this server, and the last row its

@@ -156,10 +156,10 @@ impl TemplateDriver {
 
         let Some(backends) = &self.backends else {
             match &self.contents {
-                Ok(_) => self.bridge.report_unsteered(),
+                Ok(_) => self.bridge.report_no_desired_state(),
                 Err(error) => {
                     let condition = BalancerCondition::Outdated;
-                    self.bridge.report_silence(condition, error);
+                    self.bridge.report_unknown_state(condition, error);
                 }
             }
             return;
@@ -175,7 +175,7 @@ impl TemplateDriver {
             self.add_gates(&mut report, memberships, outdated_reason.as_ref());
         }
         if !self.has_current_file() {
-            report.former_gate = open_gate(outdated_reason.as_ref());
+            report.removed_backends_gate = open_gate(outdated_reason.as_ref());
         }
 
         let pools = self.source.pools();
@@ -285,12 +285,12 @@ impl TemplateDriver {
 
     fn report_unreachable(&self, reason: impl Into<String>) {
         let condition = BalancerCondition::Unreachable;
-        self.bridge.report_silence(condition, reason);
+        self.bridge.report_unknown_state(condition, reason);
     }
 
     fn report_outdated(&self, reason: impl Into<String>) {
         let condition = BalancerCondition::Outdated;
-        self.bridge.report_silence(condition, reason);
+        self.bridge.report_unknown_state(condition, reason);
     }
 
     /// Whether a request to a backend can begin.

@@ -107,7 +107,8 @@ impl TemplateDriver {
             missed_reload: None,
         };
 
-        driver.bridge.follow_only_list(driver.source.pools());
+        let pools = driver.source.pools();
+        driver.bridge.mark_uses_only_shared_list(pools);
         driver.report_pool();
         driver
     }
@@ -248,21 +249,21 @@ impl TemplateDriver {
     async fn update_file(&mut self) {
         self.is_written = false;
         let mut difference = match self.contents.clone() {
-            Ok(Some(contents)) => self.write(contents).await,
-            Ok(None) => Ok(None),
-            Err(error) => Ok(Some(error)),
+            Ok(Some(contents)) => match self.write(contents).await {
+                Ok(reason) => reason,
+                Err(error) => Some(self.describe_write_error(&error)),
+            },
+            Ok(None) => None,
+            Err(render_error) => Some(render_error),
         };
 
         if self.have_verdicts_expired()
             && let Err(error) = self.lift_verdicts().await
         {
-            difference = Err(error);
+            difference = Some(self.describe_write_error(&error));
         }
 
-        self.difference = match difference {
-            Ok(difference) => difference,
-            Err(error) => Some(self.describe_write_error(&error)),
-        };
+        self.difference = difference;
     }
 
     /// Whether the verdicts in the file have expired. A verdict is a lease. It ends when the file
@@ -393,20 +394,22 @@ impl TemplateDriver {
         if is_edited {
             self.dry_runs = TemplateDryRuns::default();
             self.report_pool();
-            self.bridge.follow_only_list(self.source.pools());
+            self.bridge.mark_uses_only_shared_list(self.source.pools());
         }
 
-        self.contents = match self.bridge.refresh() {
-            Some(has_fleet_changed) => {
-                let needs_rendering = has_fleet_changed || is_edited || is_retry_due;
-                if !needs_rendering {
-                    return false;
-                }
-                self.render()
-            }
+        let Some(has_fleet_changed) = self.bridge.refresh() else {
             // The fleet's state is unknown.
-            None => Ok(None),
+            self.contents = Ok(None);
+            self.rendered_at = clock::now();
+            return true;
         };
+
+        let needs_rendering = has_fleet_changed || is_edited || is_retry_due;
+        if !needs_rendering {
+            return false;
+        }
+
+        self.contents = self.render();
         self.rendered_at = clock::now();
 
         true

@@ -150,7 +150,7 @@ impl ProcessFinder {
             return snapshot;
         }
 
-        snapshot.hidden_reason = self.hidden_reason();
+        snapshot.hidden_reason = self.inconclusive_reason();
         match self.read_connections() {
             Ok(connections) => snapshot.open = connections,
             Err(error) => {
@@ -194,7 +194,7 @@ impl ProcessFinder {
     }
 
     /// The reason why the processes of the last snapshot prove nothing about the file.
-    fn hidden_reason(&self) -> Option<String> {
+    fn inconclusive_reason(&self) -> Option<String> {
         if self.processes.is_empty() {
             return Some(NO_PROCESS_MESSAGE.into());
         }
