@@ -117,7 +117,7 @@ mod tests {
         assert!(period("the period", Duration::MAX).is_err());
 
         assert!(key("").is_err());
-        assert!(key(&"k".repeat(limits::KEY_LEN_MAX + 1)).is_err());
+        assert!(key(&"k".repeat(513)).is_err());
         assert!(key("k").is_ok());
 
         assert!(text("the reason", &"x".repeat(1_025)).is_err());

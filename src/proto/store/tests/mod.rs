@@ -794,8 +794,8 @@ mod slow {
 
         let mut b = store("b");
         let outcome = merge(&mut b, &batch);
-        assert_eq!(outcome.accepted, RANGES_MAX as u64);
-        assert_eq!(outcome.refused.len(), batch.records.len() - RANGES_MAX);
+        assert_eq!(outcome.accepted, 32_768);
+        assert_eq!(outcome.refused.len(), 1_232);
 
         let even_dots: Vec<_> = (1..70_000).map(|half| (half * 2, half * 2)).collect();
         let gaps = Ranges::from_wire(&even_dots).unwrap();

@@ -7,7 +7,7 @@ use crate::lb::limits::{
         broker::Broker,
         buckets::{Buckets, HOT_KEYS_MAX},
         cold::{ColdKeys, ENTRIES_MAX},
-        message::{KEY_LEN_MAX, LoanRequests, NodeNumber},
+        message::{LoanRequests, NodeNumber},
         params::BucketParams,
         shares::{MemberClaims, ShareAllocator},
     },
@@ -117,7 +117,7 @@ fn a_repeated_misdirected_or_invalid_loan_request_gets_nothing() {
         |requests| requests.items[0].returned = f64::NAN,
         |requests| requests.items[0].kept.size = -1.0,
         |requests| requests.items[0].limit.burst = 0,
-        |requests| requests.items[0].key = "k".repeat(KEY_LEN_MAX + 1).into(),
+        |requests| requests.items[0].key = "k".repeat(513).into(),
     ];
     for corrupt in corruptions {
         let mut requests = requests.clone();
