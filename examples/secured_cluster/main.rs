@@ -122,39 +122,42 @@ fn make_certificates(dir: PathBuf, cluster: &str, ids: &[String]) -> Result<Exit
 
 fn run_demo(nodes: usize, certs: Option<PathBuf>) -> Result<ExitCode, BoxError> {
     // The temporary folder is removed when it is dropped, on every path out of this function.
-    let temp_dir = if certs.is_none() {
-        Some(tempfile::tempdir()?)
+    let (dir, temp_dir) = if let Some(dir) = certs {
+        (dir, None)
     } else {
-        None
+        let temp_dir = tempfile::tempdir()?;
+        (temp_dir.path().to_path_buf(), Some(temp_dir))
     };
     let temp_path = temp_dir.as_ref().map(|dir| dir.path().to_path_buf());
-    let dir = certs.or_else(|| temp_path.clone()).unwrap_or_default();
 
     let keeps_files = temp_dir.is_none();
     let report = Report::new(nodes, &dir, keeps_files);
     let watchdog = spawn_watchdog(report.clone(), temp_path);
 
-    let code = runtime()?.block_on(async {
-        // The demo is dropped at the end of this block, which kills its processes.
-        let mut demo = Demo::new(report.clone(), nodes, dir);
-        tokio::select! {
-            result = tokio::time::timeout(DEMO_TIMEOUT, demo.run()) => {
-                let error = match result {
-                    Ok(Ok(())) => None,
-                    Ok(Err(error)) => Some(error.to_string()),
-                    Err(_) => Some(format!("it took longer than {} s", DEMO_TIMEOUT.as_secs())),
-                };
-                report.print_summary(error.as_deref())
-            }
-            () = node::shutdown_signal() => {
-                eprintln!("interrupted; every process it started is ended");
-                ExitCode::from(EXIT_INTERRUPTED)
-            }
-        }
-    });
+    let code = runtime()?.block_on(run_until_interrupted(&report, nodes, dir));
 
     drop(watchdog);
     Ok(code)
+}
+
+async fn run_until_interrupted(report: &Report, nodes: usize, dir: PathBuf) -> ExitCode {
+    // The demo is dropped at the end of this function, which kills its processes.
+    let mut demo = Demo::new(report.clone(), nodes, dir);
+
+    tokio::select! {
+        result = run_with_timeout(&mut demo) => report.print_summary(result.err().as_deref()),
+        () = node::shutdown_signal() => {
+            eprintln!("interrupted; every process it started is ended");
+            ExitCode::from(EXIT_INTERRUPTED)
+        }
+    }
+}
+
+async fn run_with_timeout(demo: &mut Demo) -> Result<(), String> {
+    match tokio::time::timeout(DEMO_TIMEOUT, demo.run()).await {
+        Ok(result) => result.map_err(|error| error.to_string()),
+        Err(_) => Err(format!("it took longer than {} s", DEMO_TIMEOUT.as_secs())),
+    }
 }
 
 /// Starts a thread that ends a hanging process, unless the returned sender is dropped first. The

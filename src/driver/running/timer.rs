@@ -50,7 +50,10 @@ pub(super) async fn run_timer(guard: RuntimeGuard) {
         if !has_fired {
             return;
         }
-        run.step_if(|_| true, Core::run_timers);
+
+        // `step` would pass only the protocol, and the timers need the whole core.
+        let always = |_: &Core| true;
+        run.step_if(always, Core::run_timers);
     }
 }
 

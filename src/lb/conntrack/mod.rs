@@ -424,14 +424,23 @@ impl Conntrack {
     /// # fn example(flows: &phalanx::lb::conntrack::Conntrack) {
     /// use std::{collections::HashMap, sync::{Arc, Mutex}};
     /// use phalanx::lb::conntrack::Handover;
-    /// let path = Arc::new(Mutex::new(HashMap::new())); // what is forwarded here; locked around each `insert`, too
-    /// let (table, forwarded) = (flows.clone(), Arc::clone(&path));
+    ///
+    /// // The flows that this node forwards. Hold this lock around each `insert` into `flows`, too.
+    /// let forwarded = Arc::new(Mutex::new(HashMap::new()));
+    ///
+    /// let table = flows.clone();
+    /// let forwarded_in_callback = Arc::clone(&forwarded);
     /// flows.on_handover(move |key, handover| {
-    ///     let mut path = forwarded.lock().unwrap();
+    ///     let mut forwarded = forwarded_in_callback.lock().unwrap();
     ///     let is_own = table.lookup(key).is_some_and(|view| view.is_own);
+    ///
     ///     match handover {
-    ///         Handover::Taken { flow } if is_own => _ = path.insert(*key, flow.nat),
-    ///         Handover::Yielded { .. } | Handover::Expired if !is_own => _ = path.remove(key),
+    ///         Handover::Taken { flow } if is_own => {
+    ///             forwarded.insert(*key, flow.nat);
+    ///         }
+    ///         Handover::Yielded { .. } | Handover::Expired if !is_own => {
+    ///             forwarded.remove(key);
+    ///         }
     ///         _ => {} // it has changed hands again
     ///     }
     /// });

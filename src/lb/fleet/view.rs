@@ -198,10 +198,10 @@ impl FleetRow {
                 return summarize_drain(drain);
             }
 
-            // A frozen node keeps a drain that has ended, and a replaced process has no order for a
-            // relayed one.
-            let is_relayed = !decision.is_drained;
-            if view.held.is_some() || is_relayed {
+            // A frozen node keeps a drain that has ended, and still shows it. After an upgrade,
+            // the old process applies the drains that the new one forwards, without an order.
+            let is_from_new_process = !decision.is_drained;
+            if view.held.is_some() || is_from_new_process {
                 return StateSummary {
                     state: BackendState::Draining,
                     reason: hold_reason(view),

@@ -16,8 +16,8 @@ const FORMAT: u32 = 1;
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SavedSteering {
-    /// Present while the node is frozen: whether it had synced before.
     format: u32,
+    /// Present while the node is frozen: whether it had synced before.
     frozen: Option<bool>,
     /// The applied orders, by backend.
     obeyed: BTreeMap<String, Orders>,
@@ -84,11 +84,12 @@ impl Steering {
         for (name, mut applied) in saved.obeyed {
             let backend = self.backends.entry(Arc::from(name)).or_default();
 
-            // The networks may have been narrowed since, so the saved entry is validated like a
-            // listed one.
+            // The networks may have been narrowed since. `desired_orders` validates the listed
+            // entry, so the saved one is listed for the time of that call.
             backend.listed_entry = applied.entry.take();
-            applied.entry = backend.desired_orders(&self.rules.networks).entry;
+            let validated = backend.desired_orders(&self.rules.networks);
             backend.listed_entry = None;
+            applied.entry = validated.entry;
 
             backend.applied = applied;
         }

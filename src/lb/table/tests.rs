@@ -132,7 +132,7 @@ async fn briefly_disabling_a_type_loses_none_of_the_nodes_reports() {
     wait_until("the report is shared again", is_down).await;
 }
 
-/// The protocol core may stay locked for half a second while a slow key makes a signature.
+/// The protocol core may stay locked for half a second while an HSM makes a signature.
 #[tokio::test(start_paused = true)]
 async fn a_drain_query_does_not_wait_for_the_core() {
     let cluster = start_nodes(1).await.remove(0);

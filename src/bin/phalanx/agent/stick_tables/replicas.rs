@@ -81,10 +81,7 @@ impl TableReplicas {
         now: Millis,
         mut on_change: impl FnMut(&TableFamily, &StickKey),
     ) {
-        while let Some((expires_at, ..)) = self.replaced.front()
-            && *expires_at <= now
-            && let Some((_, node, page)) = self.replaced.pop_front()
-        {
+        while let Some((node, page)) = self.pop_expired(now) {
             self.unindex_page(&node, &page, now, &mut on_change);
         }
 
@@ -98,6 +95,17 @@ impl TableReplicas {
                 }
             }
         }
+    }
+
+    /// Removes the oldest replaced page if it has expired, and returns it with its writer.
+    fn pop_expired(&mut self, now: Millis) -> Option<(NodeId, Arc<EntryPage>)> {
+        let (expires_at, ..) = self.replaced.front()?;
+        if *expires_at > now {
+            return None;
+        }
+
+        let (_, node, page) = self.replaced.pop_front()?;
+        Some((node, page))
     }
 
     /// The keys of a table, in no order and with repetitions.

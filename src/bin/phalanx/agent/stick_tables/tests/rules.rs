@@ -1,4 +1,6 @@
 //! Tests of the rules of summing, on simulated hosts.
+//!
+//! `Simulation::sums` returns `[connections, requests, request rate]`.
 
 use super::fleet::{ENTRY_TTL, Simulation, TICK_INTERVAL, entry, layout};
 use crate::agent::stick_tables::{
@@ -26,7 +28,8 @@ fn fleet_with_counts() -> Simulation {
 #[test]
 fn every_haproxy_has_the_sum_after_two_ticks() {
     let fleet = fleet_with_counts();
-    assert_eq!([fleet.sums(0, KEY), fleet.sums(1, KEY)], [[0, 130, 130]; 2]);
+    assert_eq!(fleet.sums(0, KEY), [0, 130, 130]);
+    assert_eq!(fleet.sums(1, KEY), [0, 130, 130]);
 }
 
 #[test]

@@ -258,9 +258,12 @@ impl Reconciler {
         let server_id = row.server_id();
         let server = self.servers.entry(server_id.clone()).or_default();
 
+        // `AdminState` is ordered from least to most restrictive.
+        let is_more_open_than_ordered =
+            desired.order.is_some_and(|order| row.admin_state() < order);
+
         // A server from `add server` may have been deleted and added again, which looks like a
         // manual `ready`. Forgetting its desired state makes the order apply again.
-        let is_more_open_than_ordered = desired.order > Some(row.admin_state());
         if is_more_open_than_ordered && inputs.config.is_missing_server(&server_id) {
             server.desired = None;
         }
@@ -351,6 +354,7 @@ impl Reconciler {
                 .map(|row| self.backend_for(row, inputs))
                 .collect();
             let backends: Vec<_> = scoped.iter().map(Option::as_deref).collect();
+
             let weights = backends
                 .iter()
                 .flatten()
