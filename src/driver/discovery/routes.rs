@@ -81,14 +81,16 @@ pub(in crate::driver) fn initial_address(bound: SocketAddr, seeds: &[Seed]) -> S
 }
 
 fn literal_addresses(seeds: &[Seed]) -> Vec<SocketAddr> {
-    seeds
-        .iter()
-        .filter_map(|seed| match seed {
-            Seed::Address(address) => Some(*address),
-            _ => None,
-        })
-        .take(ROUTES_MAX)
-        .collect()
+    let addresses = seeds.iter().filter_map(literal_address);
+    addresses.take(ROUTES_MAX).collect()
+}
+
+fn literal_address(seed: &Seed) -> Option<SocketAddr> {
+    let Seed::Address(address) = seed else {
+        return None;
+    };
+
+    Some(*address)
 }
 
 /// Chooses the address for a wildcard socket. `current` is the advertised address, if the host
