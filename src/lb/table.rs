@@ -27,19 +27,19 @@ use crate::driver::{Driver, RecordCheck};
 use crate::{Cluster, Error, NodeId, Subscription};
 
 /// A table attached to a cluster. Dropping it detaches it, but does not withdraw its records.
-pub(crate) struct AttachedTable<H: TableLogic> {
-    pub(super) host: Arc<TableHost<dyn HasTable<H>>>,
+pub(crate) struct AttachedTable<L: TableLogic> {
+    pub(super) host: Arc<TableHost<dyn HasTable<L>>>,
     pub(super) attachment: Attachment,
-    subscribers: TableSubscribers<H::View>,
-    views: Arc<Views<H::View>>,
+    subscribers: TableSubscribers<L::View>,
+    views: Arc<Views<L::View>>,
     node: NodeId,
 }
 
-impl<H: TableLogic> AttachedTable<H> {
+impl<L: TableLogic> AttachedTable<L> {
     /// Attaches a table alone, and feeds it the cluster's current records.
     pub(super) fn attach(
         cluster: &Cluster,
-        logic: H,
+        logic: L,
         record_check: RecordCheck,
     ) -> Result<Self, Error> {
         let driver = cluster.driver();
@@ -51,7 +51,7 @@ impl<H: TableLogic> AttachedTable<H> {
 
         let mut feed = Feed::new(&host);
         let table = Self::attach_in(driver, host, &mut feed, record_check)?;
-        feed.start(H::THREAD)?;
+        feed.start(L::THREAD)?;
 
         Ok(table)
     }
@@ -59,12 +59,12 @@ impl<H: TableLogic> AttachedTable<H> {
     /// Attaches one of a host's tables, before their feed starts.
     pub(super) fn attach_in(
         driver: &Arc<Driver>,
-        host: Arc<TableHost<dyn HasTable<H>>>,
+        host: Arc<TableHost<dyn HasTable<L>>>,
         feed: &mut Feed,
         record_check: RecordCheck,
     ) -> Result<Self, Error> {
         let absence_timeout = host.with_state(|state| state.table().absence_timeout());
-        let attachment = feed.attach(driver, H::TYPES, absence_timeout, record_check)?;
+        let attachment = feed.attach(driver, L::TYPES, absence_timeout, record_check)?;
 
         Ok(Self {
             attachment,
@@ -76,13 +76,13 @@ impl<H: TableLogic> AttachedTable<H> {
     }
 
     /// Reads the logic under the host's lock, so `reader` must not call any table.
-    pub(super) fn with_state<R>(&self, reader: impl FnOnce(&H) -> R) -> R {
+    pub(super) fn with_state<R>(&self, reader: impl FnOnce(&L) -> R) -> R {
         self.host.catch_up();
         self.host.with_state(|state| reader(state.table()))
     }
 
     /// The views by key, for the request path: a reader does not wait for the host's lock.
-    pub(super) fn views(&self) -> &Views<H::View> {
+    pub(super) fn views(&self) -> &Views<L::View> {
         self.host.catch_up();
         &self.views
     }
@@ -94,7 +94,7 @@ impl<H: TableLogic> AttachedTable<H> {
     /// Changes the logic, notifies subscribers and performs the resulting writes.
     pub(super) fn update<R>(
         &self,
-        change: impl FnOnce(&mut H, MonoTime, &mut Changes<H::View>) -> R,
+        change: impl FnOnce(&mut L, MonoTime, &mut Changes<L::View>) -> R,
     ) -> R {
         // The state is a trait object, which can neither accept an `FnOnce` nor return its result.
         // So both pass through an `Option`.
@@ -102,7 +102,7 @@ impl<H: TableLogic> AttachedTable<H> {
         let mut result = None;
 
         self.host.update(|state, now, after_unlock| {
-            let mut call_once = |logic: &mut H, changes: &mut Changes<H::View>| {
+            let mut call_once = |logic: &mut L, changes: &mut Changes<L::View>| {
                 if let Some(change) = change.take() {
                     result = Some(change(logic, now, changes));
                 }
@@ -115,13 +115,13 @@ impl<H: TableLogic> AttachedTable<H> {
 
     pub(super) fn subscribe(
         &self,
-        callback: impl Fn(&Change<H::View>) + Send + Sync + 'static,
+        callback: impl Fn(&Change<L::View>) + Send + Sync + 'static,
     ) -> Subscription {
         self.subscribers.subscribe(Box::new(callback))
     }
 
-    pub(super) fn changes(&self) -> ChangeStream<H::View> {
-        let matches_all = |_: &Change<H::View>| true;
+    pub(super) fn changes(&self) -> ChangeStream<L::View> {
+        let matches_all = |_: &Change<L::View>| true;
         ChangeStream(self.subscribers.stream(matches_all))
     }
 
@@ -130,7 +130,7 @@ impl<H: TableLogic> AttachedTable<H> {
     }
 }
 
-impl<H: TableLogic> Drop for AttachedTable<H> {
+impl<L: TableLogic> Drop for AttachedTable<L> {
     fn drop(&mut self) {
         self.subscribers.close();
     }

@@ -258,7 +258,8 @@ impl TableLogic for CounterLogic {
 /// let counters = Counters::attach(cluster)?;
 /// counters.set("backend-7/connections", 40)?;
 /// counters.add("client/198.51.100.9", 1, Duration::from_secs(10))?;
-/// assert_eq!((counters.sum("backend-7/connections"), counters.max("backend-7/connections")), (40, 40));
+/// assert_eq!(counters.sum("backend-7/connections"), 40);
+/// assert_eq!(counters.max("backend-7/connections"), 40);
 /// assert_eq!(counters.sum("client/198.51.100.9"), 1);
 /// # Ok(())
 /// # }

@@ -207,9 +207,9 @@ impl PoolServer {
 pub enum UnusedCause {
     /// The backend fails its checks, awaits its first check, or has no slot at the balancer.
     Failing,
-    /// The fleet wants the backend used, and the balancer is about to follow.
+    /// The fleet's state has the backend ready, and the balancer has yet to apply that.
     Pending,
-    /// The backend takes over only when no other is left.
+    /// The backend takes over only when no other remains.
     Backup,
     /// The balancer's configuration or its operator keeps the backend out.
     #[serde(other)]
@@ -408,7 +408,8 @@ impl BalancerView {
         answer
     }
 
-    /// Replaces all data on the backends in `part.carried` with that of `part`.
+    /// Replaces all data on the backends in `part.carried` with that of `part`. A *remark* is an
+    /// entry in one of the maps from a backend to a human-readable string.
     pub(in crate::lb) fn amend(&mut self, part: Self) {
         let remark_maps = [
             (&mut self.differs, part.differs),

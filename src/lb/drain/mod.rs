@@ -109,7 +109,8 @@ pub struct Drain {
 /// use phalanx::lb::drain::{DrainRules, Drains};
 /// # fn example(cluster: &phalanx::Cluster) -> Result<(), phalanx::Error> {
 /// let mut rules = DrainRules::default();
-/// rules.absence = Duration::from_secs(300); // a balancer that hangs may take five minutes to come back
+/// // A balancer that hangs may take five minutes to come back.
+/// rules.absence = Duration::from_secs(300);
 /// let drains = Drains::attach_with(cluster, rules)?;
 /// # Ok(())
 /// # }
@@ -249,7 +250,7 @@ pub struct NodeProgress {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub held: Option<String>,
     /// Set if one of the node's balancers cannot determine whether the target gets requests. The
-    /// text names that balancer and the cause.
+    /// string names that balancer and the cause.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unknown: Option<String>,
     /// Describes an old worker process of a balancer that could not be given the order. `done`
@@ -271,7 +272,8 @@ pub struct NodeProgress {
 pub struct DrainView {
     /// The overall state.
     pub state: DrainState,
-    /// The active orders, the latest last. The commands keep one for each author and reason.
+    /// The active orders, the latest last. The `phalanx` command keeps one for each author and
+    /// reason.
     pub orders: Vec<Order>,
     /// The number of connections that are still open, summed over all nodes.
     pub open: u64,
@@ -409,7 +411,7 @@ impl Drains {
             urgent: true,
         };
 
-        let driver = self.sharing_driver()?;
+        let driver = self.driver_for_orders()?;
         let id = drain_key::order_name((clock::entropy(), clock::entropy()));
         let key = drain_key::order_key(target, &id);
 
@@ -453,7 +455,7 @@ impl Drains {
 
     /// Cancels the orders with these keys. Their targets' other orders stay.
     pub(crate) fn cancel_orders(&self, keys: &[String]) -> Result<(), Error> {
-        let driver = self.sharing_driver()?;
+        let driver = self.driver_for_orders()?;
 
         // A node that may not cancel orders gets an error even if there is none to cancel.
         if keys.is_empty()
@@ -480,7 +482,7 @@ impl Drains {
     }
 
     /// The node's driver, unless orders cannot be shared.
-    fn sharing_driver(&self) -> Result<Arc<Driver>, Error> {
+    fn driver_for_orders(&self) -> Result<Arc<Driver>, Error> {
         let driver = self.0.table.driver().ok_or(Error::NotRunning)?;
         match driver.disabling_key(&StateType::DRAIN) {
             None => Ok(driver),
@@ -609,7 +611,7 @@ impl Drains {
     /// # cluster.start().await?;
     /// let drains = Drains::attach(&cluster)?;
     /// drains.start("backend-7", Drain::new("web", "alice", "kernel update"))?;
-    /// drains.complete("backend-7")?; // each node says so once its last connection has ended
+    /// drains.complete("backend-7")?; // each node calls this after its last connection
     /// let view = drains.wait_drained("backend-7", Duration::from_secs(600)).await?;
     /// assert!(view.waiting_for.is_empty());
     /// # Ok(())

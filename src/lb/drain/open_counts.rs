@@ -30,14 +30,14 @@ pub(crate) struct LocalDrainInputs {
 }
 
 impl LocalDrainInputs {
-    /// The node's report on itself. `outlasts` is set if a balancer or the application would keep
-    /// serving after the node has left, and `apart` if nothing would.
+    /// The node's report on itself. `load_outlives_node` is set if a balancer or the application
+    /// would keep serving after the node has left, and `is_unused` if nothing would.
     pub(super) fn node_report(&self, application_load: &ApplicationLoad) -> Progress {
-        let outlasts = self.left_with_requests || self.has_running_balancer();
+        let load_outlives_node = self.left_with_requests || self.has_running_balancer();
 
         Progress {
-            outlasts,
-            apart: !outlasts,
+            load_outlives_node,
+            is_unused: !load_outlives_node,
             pools: self.served_pools(application_load),
             ..Progress::default()
         }
@@ -122,8 +122,8 @@ impl LocalDrainInputs {
             .any(|balancer| balancer.carried.contains_key(target))
     }
 
-    /// The first remark on a target in one of the maps of the balancers' reports, with the
-    /// balancer's name.
+    /// The first balancer's entry for a target in the map that `remarks` selects, prefixed with
+    /// that balancer's name.
     fn first_remark(
         &self,
         target: &str,
@@ -176,7 +176,7 @@ impl LocalDrainInputs {
             // The node has balancers, but none of them has the target.
             None if !self.balancers.is_empty() => {
                 return Some(Progress {
-                    apart: true,
+                    is_unused: true,
                     ..Progress::default()
                 });
             }

@@ -27,9 +27,9 @@ use crate::lb::views::Views;
 use crate::types::drain_key::{order_key, split_key};
 use crate::{NodeId, StateChange, StateType, SyncableState};
 
-/// The key of a node's report on itself, which exists before any order. The report sets `outlasts`
-/// if the node has balancers or requests that would continue without it, and otherwise `apart`.
-/// Earlier releases treat the key as a target that nobody drains.
+/// The key of a node's report on itself, which exists before any order. The report sets
+/// `load_outlives_node` if the node has balancers or requests that would continue without it, and
+/// otherwise `is_unused`. Earlier releases treat the key as a target that nobody drains.
 const NODE_REPORT_KEY: &str = "#balancers";
 
 /// A node's progress report for a target.
@@ -40,18 +40,19 @@ const NODE_REPORT_KEY: &str = "#balancers";
     reason = "the fields of a record that all releases read"
 )]
 pub(crate) struct Progress {
-    /// The order reported on; `None` if the report only sets `apart`.
+    /// The order reported on; `None` if the report only sets `is_unused`.
     pub(super) order: Option<String>,
     pub(super) open: u64,
     pub(super) done: bool,
     /// The node does not use the target, so drains need not wait for it.
-    pub(super) apart: bool,
+    #[serde(rename = "apart")]
+    pub(super) is_unused: bool,
     /// The load may continue after the node has left, as that of an agent's balancer does.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub(super) outlasts: bool,
+    #[serde(rename = "outlasts", skip_serializing_if = "std::ops::Not::not")]
+    pub(super) load_outlives_node: bool,
     /// The reason why the node does not apply the order.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) held: Option<String>,
+    #[serde(rename = "held", skip_serializing_if = "Option::is_none")]
+    pub(super) hold_reason: Option<String>,
     /// A balancer whose answer is unknown, with the cause.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) unknown: Option<String>,
@@ -69,8 +70,8 @@ pub(crate) struct Progress {
     pub(super) pools: Option<BTreeSet<String>>,
 }
 
-/// The open requests of this node's earlier processes, by target. The load on a missing target is
-/// unknown.
+/// The open requests of this node's earlier processes, which an upgrade has replaced, by target.
+/// The load on a missing target is unknown.
 pub(in crate::lb) type EarlierLoad = BTreeMap<String, u64>;
 
 #[derive(Clone, Debug)]
@@ -117,7 +118,7 @@ pub(crate) struct DrainLogic {
     /// A flag for each draining target, which is set when the application queries that target.
     query_flags: Arc<Views<AtomicBool>>,
     pub(crate) local_inputs: LocalDrainInputs,
-    /// The drains that this node does not apply, each with the reason.
+    /// The drains that this node holds back, that is, does not apply, each with the reason.
     hold_reasons: BTreeMap<Arc<str>, String>,
     /// The draining targets whose local load may have changed.
     dirty_targets: BTreeSet<Arc<str>>,

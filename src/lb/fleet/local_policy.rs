@@ -15,8 +15,9 @@ use crate::lb::{
 };
 use crate::{Error, Options, Value};
 
-/// The lifetime of a waiver of the floor. A node that is partitioned for longer misses the waiver,
-/// and keeps a pool's last backend until that fails its checks.
+/// The lifetime of a waiver: a record that lets a backend be removed even below the floor. A node
+/// that is partitioned for longer misses the waiver, and keeps a pool's last backend until that
+/// fails its checks.
 const WAIVER_TTL: Duration = Duration::from_secs(600);
 
 impl Fleet {
@@ -256,13 +257,13 @@ impl Fleet {
     /// Whether a listed `HOST:PORT` lies in the allowed networks; `None` until its host's first
     /// lookup has ended.
     #[cfg(all(feature = "control", unix))]
-    pub(crate) fn allows_address(&self, text: &str) -> Option<bool> {
+    pub(crate) fn allows_address(&self, host_port: &str) -> Option<bool> {
         let networks = &self.0.local_rules.networks;
         if networks.is_empty() {
             return Some(true);
         }
 
-        let resolved = super::Names::new(self).lookup(text)?;
+        let resolved = super::Names::new(self).lookup(host_port)?;
         let mut ips = resolved.iter().map(SocketAddr::ip);
         Some(ips.any(|ip| network::allows(networks, ip)))
     }

@@ -37,7 +37,7 @@ pub(crate) struct PoolChange {
     /// The backends that leave a pool of the shared list. A balancer's own configuration may keep
     /// them there.
     pub(crate) removed: Vec<ExcludedBackend>,
-    /// The backends that join a pool of the shared list.
+    /// The backends that join a pool of the shared list, each with that pool.
     pub(crate) added: Vec<(String, String)>,
     /// The order's own floors, which apply beside those of the balancers.
     pub(crate) floors: FloorRules,
@@ -119,8 +119,8 @@ impl Fleet {
         }
 
         let mut by_node = self.query_floors(cluster, change, &mut answers).await;
-        let (queried_margins, mut silent_nodes) = partition_answers(answers.by_node);
-        silent_nodes.retain(|node| !by_node.contains_key(node));
+        let (queried_margins, mut unresponsive_nodes) = partition_answers(answers.by_node);
+        unresponsive_nodes.retain(|node| !by_node.contains_key(node));
         by_node.extend(queried_margins);
 
         let mut margins: Vec<PoolMargin> = by_node.into_values().flatten().collect();
@@ -145,7 +145,7 @@ impl Fleet {
             .map(|margin| with_gains(margin, &gains))
             .collect();
 
-        (tightest(margins), silent_nodes)
+        (tightest(margins), unresponsive_nodes)
     }
 
     /// Returns the margins that the nodes' records give. Queries the nodes whose records do not
@@ -222,8 +222,8 @@ impl Fleet {
         let nodes = self.nodes_to_query_for_servers(cluster, &records, selectors);
 
         let results = self.query_each(SERVERS_CHANNEL, &selectors, nodes).await;
-        let (answers, mut silent_nodes) = partition_answers::<Vec<PoolServer>>(results);
-        silent_nodes.retain(|node| {
+        let (answers, mut unresponsive_nodes) = partition_answers::<Vec<PoolServer>>(results);
+        unresponsive_nodes.retain(|node| {
             let member = &records.0[node];
             let may_differ = member
                 .current_record()
@@ -246,7 +246,7 @@ impl Fleet {
                 weight: None,
                 ..server
             });
-        (servers.collect(), silent_nodes)
+        (servers.collect(), unresponsive_nodes)
     }
 
     /// Whether the search for these selectors' servers needs a query to another node.
@@ -374,7 +374,7 @@ impl BalancerRecord {
 
         let mut margins = Vec::new();
         for (pool, members) in listed_pools {
-            if self.lacks.contains(pool) {
+            if self.missing_pools.contains(pool) {
                 continue;
             }
 
@@ -435,7 +435,7 @@ fn partition_answers<A>(
     results: impl IntoIterator<Item = (NodeId, Result<A, Error>)>,
 ) -> (BTreeMap<NodeId, A>, BTreeSet<NodeId>) {
     let mut answers = BTreeMap::new();
-    let mut silent_nodes = BTreeSet::new();
+    let mut unresponsive_nodes = BTreeSet::new();
 
     for (node, result) in results {
         match result {
@@ -448,12 +448,12 @@ fn partition_answers<A>(
                 ..
             }) => {}
             Err(_) => {
-                silent_nodes.insert(node);
+                unresponsive_nodes.insert(node);
             }
         }
     }
 
-    (answers, silent_nodes)
+    (answers, unresponsive_nodes)
 }
 
 fn crosses_any_floor(margins: &[PoolMargin], gains: &SmallMap<&str, usize>) -> bool {

@@ -1,5 +1,5 @@
 //! Saves the steering's state to [`FleetRules::memory_file`](super::FleetRules::memory_file), and
-//! restores it. That state says whether this node is frozen, and which orders it has applied or
+//! restores it. That state records whether this node is frozen, and which orders it has applied or
 //! held back. Its *revision* numbers its changes, and is `None` while there is nothing to save.
 
 use std::sync::{Arc, Mutex, Weak};

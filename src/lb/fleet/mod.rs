@@ -1,5 +1,8 @@
 //! One handle for the backend list, health, circuit breakers and drains.
 //!
+//! The *steering* combines these tables into a decision on each backend. A pool's *floor* is the
+//! smallest part of it that keeps taking requests.
+//!
 //! | module | job |
 //! |---|---|
 //! | `state`, `running` | the state machine, and the execution of its effects |
@@ -145,7 +148,7 @@ pub struct FleetRules {
     /// Default: `None`.
     pub memory_file: Option<PathBuf>,
     /// The node is `phalanx agent`. It reads the views only for its balancers, has exactly the
-    /// floors of its settings, and does not steer by saved state. Not stable API.
+    /// floors of its settings, and does not route by saved state. Not stable API.
     #[doc(hidden)]
     pub is_agent: bool,
     /// The agent has no balancer. It holds no order, and shows what the balancers report. Not
@@ -203,8 +206,9 @@ impl Default for FleetRules {
 /// # let cluster = Cluster::new(config)?;
 /// # cluster.start().await?;
 /// let fleet = Fleet::attach(&cluster)?;
-/// cluster.wait_synced(std::time::Duration::from_secs(10)).await?; // before, it does not know what is drained
-/// let request = fleet.try_open("web-1").expect("nothing speaks against it");
+/// // Until it has synced, the node does not know which backends are drained.
+/// cluster.wait_synced(std::time::Duration::from_secs(10)).await?;
+/// let request = fleet.try_open("web-1").expect("the backend takes requests");
 ///
 /// fleet.drains().start("web-1", Drain::new("web", "alice", "kernel update"))?;
 /// assert!(!fleet.takes_requests("web-1"));
@@ -435,9 +439,9 @@ impl FleetRules {
         });
 
         if let Some(path) = &self.memory_file
-            && let Some(memory) = memory_file::read(path)?
+            && let Some(saved_state) = memory_file::read(path)?
         {
-            steering.restore(memory, MonoTime::ZERO);
+            steering.restore(saved_state, MonoTime::ZERO);
         }
 
         Ok(steering)
@@ -579,14 +583,14 @@ impl Inner {
         views
     }
 
-    /// Records that the application may steer by the views of all backends.
+    /// Records that the application may route requests by the views of all backends.
     fn mark_all_seen(&self) {
         if self.local_rules.is_embedded {
             self.requests.application_load.mark_queried();
         }
     }
 
-    /// Records that the application may steer by this view.
+    /// Records that the application may route requests by this view.
     fn mark_seen(&self, view: &BackendView) {
         let application_load = &self.requests.application_load;
         if view.state == BackendState::Ready {

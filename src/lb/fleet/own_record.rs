@@ -2,7 +2,7 @@
 //! list. Healthy backends take no space in it.
 //!
 //! This data is a record, and not the answer to a query. So a command tests an order without a
-//! query, every summary line has the data without waiting, and the data outlasts an agent whose
+//! query, a status summary has the data without waiting, and the data outlives an agent whose
 //! balancer keeps serving.
 
 use std::{
@@ -29,10 +29,10 @@ use crate::{
 /// The bounds of the time after which an unchanged record is written again.
 const REFRESH_INTERVAL_MIN: Duration = Duration::from_secs(5);
 const REFRESH_INTERVAL_MAX: Duration = Duration::from_secs(3_600);
-/// The number of refresh intervals by which a record outlasts the time for which a dead node is
+/// The number of refresh intervals by which a record outlives the time for which a dead node is
 /// remembered.
 const TTL_EXTRA_INTERVALS: u32 = 2;
-const KEY: &str = "all";
+const RECORD_KEY: &str = "all";
 /// The maximum number of exceptions in a record. With more, a command queries the node. Each change
 /// sends the entire record to all nodes.
 const EXCEPTIONS_MAX: usize = 1_000;
@@ -58,7 +58,8 @@ pub(crate) struct BalancerRecord {
     floor: MinReady,
     pool_floors: BTreeMap<String, MinReady>,
     /// The listed pools that no balancer of the node has.
-    pub(super) lacks: BTreeSet<String>,
+    #[serde(rename = "lacks")]
+    pub(super) missing_pools: BTreeSet<String>,
     /// The differences from the shared list; `None` if there are too many.
     pub(super) exceptions: Option<Exceptions>,
     /// The backends that get no requests from a balancer.
@@ -81,7 +82,8 @@ pub(super) struct Exceptions {
     pub(super) unlisted: BTreeMap<String, BackendCounts>,
     /// The listed backends that are backups, or that a balancer also has in another pool. An order
     /// on one needs a query.
-    pub(super) special: BTreeSet<String>,
+    #[serde(rename = "special")]
+    pub(super) needs_query: BTreeSet<String>,
 }
 
 impl Exceptions {
@@ -96,7 +98,7 @@ impl Exceptions {
         for (name, pool_entries) in steering.exceptions() {
             for pool_entry in pool_entries {
                 if !pool_entry.is_listed || pool_entry.state == StateInPool::Backup {
-                    exceptions.special.insert(name.to_string());
+                    exceptions.needs_query.insert(name.to_string());
                 }
                 if pool_entry.is_listed && pool_entry.state != StateInPool::Working {
                     let idle_backends = exceptions.idle.entry(pool_entry.pool.clone()).or_default();
@@ -135,7 +137,7 @@ impl BalancerRecord {
         }
 
         let exceptions = self.exceptions.as_ref();
-        exceptions.is_some_and(|exceptions| !exceptions.special.contains(name))
+        exceptions.is_some_and(|exceptions| !exceptions.needs_query.contains(name))
     }
 }
 
@@ -152,14 +154,14 @@ impl Fleet {
     pub fn share_record(&self, cluster: &Cluster) {
         let state_type = BuiltIn::Balancers.state_type();
         let mut record = self.compute_record(cluster);
-        let stored = cluster.get(&state_type, KEY);
+        let stored = cluster.get(&state_type, RECORD_KEY);
 
         let needs_record = has_tables(&cluster.local_node().tags)
             || !record.balancers.is_empty()
             || record.save_fault.is_some();
         if !needs_record {
             if stored.is_some() {
-                let _ = cluster.remove(&state_type, KEY);
+                let _ = cluster.remove(&state_type, RECORD_KEY);
             }
             return;
         }
@@ -167,7 +169,7 @@ impl Fleet {
         // A record that is too large for a value omits its longest fields.
         if Value::encode(&record).is_err() {
             record.exceptions = None;
-            record.lacks.clear();
+            record.missing_pools.clear();
         }
 
         // The record lasts for as long as a dead node is remembered, and expires soon after.
@@ -184,7 +186,7 @@ impl Fleet {
                 ttl: Some(dead_node_ttl.saturating_add(extra_ttl)),
                 urgent: false,
             };
-            let _ = cluster.broadcast_with(&state_type, KEY, &record, options);
+            let _ = cluster.broadcast_with(&state_type, RECORD_KEY, &record, options);
         }
     }
 
@@ -203,7 +205,7 @@ impl Fleet {
         let floors = &self.0.local_rules.floors;
         record.floor = floors.orders;
         record.pool_floors.clone_from(&floors.pools);
-        record.lacks = self.missing_pools();
+        record.missing_pools = self.missing_pools();
         self.add_balancers(&mut record);
 
         self.0.with_steering(|steering| {
@@ -251,7 +253,7 @@ impl Fleet {
         record.empty = self
             .empty_pools()
             .into_iter()
-            .filter(|pool| !record.lacks.contains(pool))
+            .filter(|pool| !record.missing_pools.contains(pool))
             .take(POOLS_MAX)
             .collect();
     }
@@ -296,7 +298,7 @@ impl Fleet {
         let idle_backends = exceptions
             .idle
             .iter()
-            .filter(|(pool, _)| !record.lacks.contains(*pool))
+            .filter(|(pool, _)| !record.missing_pools.contains(*pool))
             .flat_map(|(_, names)| names);
 
         idle_backends

@@ -13,11 +13,11 @@ use crate::lb::{Backend, Change, Health, drain::TargetCounter, steering::Steerin
 use crate::util::task::boxed;
 use crate::{driver::SubscriberStream, util::sync::lock};
 
-/// The interval at which host names are reviewed. A lookup is repeated far less often, but a check
-/// may have found that another address of the name works.
-const REVIEW_INTERVAL: Duration = Duration::from_secs(2);
-/// The minimum time between two reviews, so that the lookups of a long list cause few reviews.
-const REVIEW_INTERVAL_MIN: Duration = Duration::from_millis(5);
+/// The interval at which the backends' addresses are chosen again. A lookup is repeated far less
+/// often, but a check may have found that another address of the name works.
+const ADDRESS_UPDATE_INTERVAL: Duration = Duration::from_secs(2);
+/// The minimum time between two updates, so that the lookups of a long list cause few of them.
+const ADDRESS_UPDATE_INTERVAL_MIN: Duration = Duration::from_millis(5);
 
 /// The task that resolves the pools' host names.
 #[derive(Default)]
@@ -195,7 +195,7 @@ async fn run_resolver(fleet: Weak<Inner>, names: Names) {
     loop {
         // The task must not keep the fleet alive while it waits.
         let has_hosts = match fleet.upgrade() {
-            Some(fleet) => review_addresses(&Fleet(fleet), &names),
+            Some(fleet) => update_addresses(&Fleet(fleet), &names),
             None => return,
         };
         if !has_hosts {
@@ -203,18 +203,18 @@ async fn run_resolver(fleet: Weak<Inner>, names: Names) {
             continue;
         }
 
-        sleep(REVIEW_INTERVAL_MIN).await;
+        sleep(ADDRESS_UPDATE_INTERVAL_MIN).await;
         tokio::select! {
             () = new_host.notified() => {}
             _ = lookups.changed() => {}
-            () = sleep(REVIEW_INTERVAL) => {}
+            () = sleep(ADDRESS_UPDATE_INTERVAL) => {}
         }
     }
 }
 
 /// Gives each backend with a host name its current address. Returns whether there is any such
 /// backend.
-fn review_addresses(fleet: &Fleet, names: &Names) -> bool {
+fn update_addresses(fleet: &Fleet, names: &Names) -> bool {
     let mut has_hosts = false;
     for backend_set in fleet.0.requests.backend_sets.all() {
         for name in backend_set.backends_with_host_names() {

@@ -65,7 +65,7 @@ impl Fleet {
 
     /// The saved state that the node has fallen back on, once the tables have applied it.
     fn fallback(&self, driver: &Driver) -> Option<Fallback> {
-        // An agent does not steer by saved state.
+        // An agent does not route requests by saved state.
         if !self.0.local_rules.is_embedded {
             return None;
         }

@@ -25,11 +25,10 @@ use crate::util::compact_sort::CollectMap as _;
 use crate::util::{clock, files, sync::lock};
 use crate::wire::decoder;
 
-const FORMAT: u32 = 1;
-/// In a replaced process's socket name, this text stands between the upgrade socket's name and six
-/// digits.
-const SUFFIX: &str = ".old-";
-/// The number of digits that follow `SUFFIX`, and the count of such numbers.
+const FORMAT_VERSION: u32 = 1;
+/// A replaced process's socket name is the upgrade socket's name, this string, and six digits.
+const OLD_SOCKET_INFIX: &str = ".old-";
+/// The number of digits that follow `OLD_SOCKET_INFIX`, and the count of such numbers.
 const SOCKET_NUMBER_DIGITS: usize = 6;
 const SOCKET_NUMBER_COUNT: u64 = 1_000_000;
 const OWNER_ONLY_MODE: u32 = 0o600;
@@ -54,7 +53,7 @@ struct DrainQueryAnswer {
     open: EarlierLoad,
 }
 
-/// This process's part in an upgrade. Dropping it ends its thread.
+/// This process's role in an upgrade. Dropping it ends its thread.
 #[derive(Default)]
 pub(super) struct UpgradeState {
     /// Dropping this sender signals the thread to end.
@@ -120,12 +119,12 @@ impl Inner {
 fn old_sockets(upgrade_socket: &Path) -> Vec<PathBuf> {
     let user = owner(upgrade_socket);
     let socket_path = upgrade_socket.as_os_str().as_encoded_bytes();
-    let prefix = [socket_path, SUFFIX.as_bytes()].concat();
+    let prefix = [socket_path, OLD_SOCKET_INFIX.as_bytes()].concat();
 
-    let Some(folder) = upgrade_socket.parent() else {
+    let Some(dir) = upgrade_socket.parent() else {
         return Vec::new();
     };
-    let Ok(entries) = fs::read_dir(folder) else {
+    let Ok(entries) = fs::read_dir(dir) else {
         return Vec::new();
     };
 
@@ -191,7 +190,7 @@ fn query_all(sockets: &mut Vec<PathBuf>, drained: BTreeSet<Arc<str>>) -> Earlier
         .map(|name| (name.to_string(), 0))
         .collect_map();
     let query = DrainQuery {
-        format: FORMAT,
+        format: FORMAT_VERSION,
         drained,
     };
 
@@ -236,7 +235,7 @@ fn query_process(socket: &Path, query: &DrainQuery) -> io::Result<EarlierLoad> {
     send(&stream, query)?;
 
     let answer: DrainQueryAnswer = receive(&stream)?;
-    if answer.format != FORMAT {
+    if answer.format != FORMAT_VERSION {
         return Err(ErrorKind::InvalidData.into());
     }
 
@@ -256,7 +255,7 @@ impl Inner {
     fn listen(self: &Arc<Self>, upgrade_socket: &Path) -> io::Result<UpgradeState> {
         let mut path = upgrade_socket.as_os_str().to_owned();
         let number = clock::entropy() % SOCKET_NUMBER_COUNT;
-        path.push(format!("{SUFFIX}{number:06}"));
+        path.push(format!("{OLD_SOCKET_INFIX}{number:06}"));
         files::check_links(path.as_ref())?;
         let listener = UnixListener::bind(&path)?;
 
@@ -282,7 +281,7 @@ impl Inner {
     fn answer_successor(&self, stream: &UnixStream) -> io::Result<()> {
         set_timeouts(stream)?;
         let query: DrainQuery = receive(stream)?;
-        if query.format != FORMAT {
+        if query.format != FORMAT_VERSION {
             return Err(ErrorKind::InvalidData.into());
         }
 
@@ -305,7 +304,7 @@ impl Inner {
         }
 
         let answer = DrainQueryAnswer {
-            format: FORMAT,
+            format: FORMAT_VERSION,
             open,
         };
         send(stream, &answer)
@@ -370,19 +369,19 @@ mod tests {
     fn the_encoding_matches_release_0_1_2() {
         let released = b"\x82\xa6format\x01\xa7drained\x91\xa5web-1";
         let query: DrainQuery = decoder::from_slice(released).unwrap();
-        assert_eq!(query.format, FORMAT);
+        assert_eq!(query.format, FORMAT_VERSION);
         assert_eq!(query.drained, ["web-1".into()].into());
         assert_eq!(rmp_serde::to_vec_named(&query).unwrap(), released);
 
         let released = b"\x82\xa6format\x01\xa4open\x81\xa5web-1\x02";
         let answer: DrainQueryAnswer = decoder::from_slice(released).unwrap();
-        assert_eq!(answer.format, FORMAT);
+        assert_eq!(answer.format, FORMAT_VERSION);
         assert_eq!(answer.open, [("web-1".into(), 2)].into());
         assert_eq!(rmp_serde::to_vec_named(&answer).unwrap(), released);
     }
 
     #[test]
-    fn a_silent_process_is_unknown_and_a_dead_one_is_forgotten() {
+    fn an_unresponsive_process_has_an_unknown_load_and_an_exited_one_is_forgotten() {
         let dir = tempfile::tempdir().unwrap();
         let [upgrade_socket, silent, foreign] =
             ["lb", "lb.old-000001", "lb.old-notes"].map(|name| dir.path().join(name));

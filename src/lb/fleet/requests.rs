@@ -17,7 +17,8 @@ impl Fleet {
     /// # Examples
     /// ```
     /// # fn example(fleet: &phalanx::lb::Fleet) {
-    /// if let Some(request) = ["web-1", "web-2"].into_iter().find_map(|name| fleet.try_open(name)) {
+    /// let backends = ["web-1", "web-2"];
+    /// if let Some(request) = backends.into_iter().find_map(|name| fleet.try_open(name)) {
     ///     // Send it.
     ///     request.succeeded();
     /// }
@@ -108,7 +109,7 @@ impl Inner {
         let breaker = self.circuits.own(target);
         let is_open = breaker.is_some_and(|breaker| breaker.state == CircuitState::Open);
         if !is_open {
-            // A name that no record can have has no circuit.
+            // This fails for a name that is not a valid record key, which then has no circuit.
             let _ = self.circuits.open(target, error_rate, self.open_for);
         }
     }

@@ -196,7 +196,7 @@ impl HostedState for RunningFleet {
 /// Gives a public table access to its part of the fleet. The state, the effects and the subscribers
 /// have the same name for it.
 macro_rules! has_table {
-    ($name:ident, $logic:ty, $view:ty $(, $afterwards:ident)?) => {
+    ($name:ident, $logic:ty, $view:ty $(, $after_step:ident)?) => {
         impl HasTable<$logic> for RunningFleet {
             fn table(&self) -> &$logic {
                 &self.state.$name
@@ -215,7 +215,7 @@ macro_rules! has_table {
                 self.step(now, after_unlock, |state, effects| {
                     change(&mut state.$name, &mut effects.$name);
                 });
-                $(self.$afterwards(after_unlock);)?
+                $(self.$after_step(after_unlock);)?
             }
         }
     };

@@ -37,9 +37,11 @@ pub(in crate::lb) fn table_subscribers<V: Clone + Send + Sync + 'static>(
 /// # fn example(cluster: &phalanx::Cluster) -> Result<(), phalanx::Error> {
 /// let table = HealthTable::attach(cluster)?;
 /// table.on_change(|change| match change {
-///     Change::Changed { key, new: Some(view), .. } => println!("{key} is {:?}: {}", view.status, view.reason),
-///     Change::Changed { key, new: None, .. } => println!("nobody says anything of {key} any more"),
-///     Change::Lagged { missed } => println!("{missed} changes were missed; look at the whole table"),
+///     Change::Changed { key, new: Some(view), .. } => {
+///         println!("{key} is {:?}: {}", view.status, view.reason);
+///     }
+///     Change::Changed { key, new: None, .. } => println!("no node reports on {key} any more"),
+///     Change::Lagged { missed } => println!("{missed} changes were missed; read the table again"),
 ///     _ => {}
 /// });
 /// table.report("web-1", Health::healthy())?; // "web-1 is Healthy: 0 of 1 say it is unhealthy"

@@ -1,4 +1,5 @@
-//! Keeps a host up to date with the store and the membership, across restarts of the node.
+//! Keeps the tables of a `TableHost` up to date with the store and the membership, across restarts
+//! of the node.
 //!
 //! Each table has its own queue of changes. The tables are served round-robin, so that a drain does
 //! not wait behind a backlog of checks.
@@ -83,7 +84,7 @@ impl Drop for Attachment {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum FeedProgress {
     Idle,
-    /// More changes are queued. Their flow may never end, so `start` does not wait for them.
+    /// More changes are queued. They may keep arriving, so `start` does not wait for them.
     Behind,
     /// A full read or the writes are unfinished.
     Busy,
@@ -128,7 +129,7 @@ impl Feed {
             types,
             streams,
             absence_timeout,
-            lock: Arc::clone(&feed_lock),
+            feed_lock: Arc::clone(&feed_lock),
             live: Arc::new(LiveNodes::alone(driver.node_id())),
             progress: ReadProgress::default(),
             barriers: Vec::new(),
@@ -297,7 +298,7 @@ struct TableFeed {
     types: &'static [StateType],
     streams: Vec<StateStream>,
     absence_timeout: Duration,
-    lock: Arc<Mutex<()>>,
+    feed_lock: Arc<Mutex<()>>,
     /// The members that the table was last given.
     live: Arc<LiveNodes>,
     progress: ReadProgress,
@@ -337,7 +338,7 @@ impl TableFeed {
     /// Reads and applies one batch of changes.
     fn run_pass(&mut self, driver: &Driver, host: &AnyHost, cx: &mut Context<'_>) -> FeedProgress {
         self.progress.next_timeout = None;
-        let feed_lock = Arc::clone(&self.lock);
+        let feed_lock = Arc::clone(&self.feed_lock);
         let Some(_guard) = try_lock(&feed_lock) else {
             return FeedProgress::Idle;
         };
@@ -523,7 +524,7 @@ fn pass_records(driver: &Driver, host: &AnyHost, mut changes: Vec<(StateChange, 
     }
 
     let mut after_unlock = AfterUnlock::default();
-    let _no_writes = lock(&host.attached_types);
+    let _writes_guard = lock(&host.attached_types);
     driver.drop_undone_local_changes(&mut changes);
 
     let mut state = write(&host.state);

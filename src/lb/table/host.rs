@@ -38,15 +38,15 @@ pub(in crate::lb) trait HostedState: Send + Sync + 'static {
 }
 
 /// Access to one table of a state.
-pub(in crate::lb) trait HasTable<H: TableLogic>: HostedState {
-    fn table(&self) -> &H;
-    fn subscribers(&self) -> &TableSubscribers<H::View>;
+pub(in crate::lb) trait HasTable<L: TableLogic>: HostedState {
+    fn table(&self) -> &L;
+    fn subscribers(&self) -> &TableSubscribers<L::View>;
     /// Calls `change` once, as one step of the state.
     fn update_table(
         &mut self,
         now: MonoTime,
         after_unlock: &mut AfterUnlock<'static>,
-        change: &mut dyn FnMut(&mut H, &mut Changes<H::View>),
+        change: &mut dyn FnMut(&mut L, &mut Changes<L::View>),
     );
 }
 
@@ -141,17 +141,17 @@ impl<S: HostedState + ?Sized> TableHost<S> {
 }
 
 /// A table outside of a fleet.
-pub(super) struct StandaloneTable<H: TableLogic> {
-    pub(super) logic: H,
-    pub(super) subscribers: TableSubscribers<H::View>,
+pub(super) struct StandaloneTable<L: TableLogic> {
+    pub(super) logic: L,
+    pub(super) subscribers: TableSubscribers<L::View>,
 }
 
-impl<H: TableLogic> HasTable<H> for StandaloneTable<H> {
-    fn table(&self) -> &H {
+impl<L: TableLogic> HasTable<L> for StandaloneTable<L> {
+    fn table(&self) -> &L {
         &self.logic
     }
 
-    fn subscribers(&self) -> &TableSubscribers<H::View> {
+    fn subscribers(&self) -> &TableSubscribers<L::View> {
         &self.subscribers
     }
 
@@ -159,7 +159,7 @@ impl<H: TableLogic> HasTable<H> for StandaloneTable<H> {
         &mut self,
         _: MonoTime,
         after_unlock: &mut AfterUnlock<'static>,
-        change: &mut dyn FnMut(&mut H, &mut Changes<H::View>),
+        change: &mut dyn FnMut(&mut L, &mut Changes<L::View>),
     ) {
         let is_collecting = self.subscribers.has_record_readers();
         let mut changes = Changes::new(is_collecting);
@@ -168,7 +168,7 @@ impl<H: TableLogic> HasTable<H> for StandaloneTable<H> {
     }
 }
 
-impl<H: TableLogic> HostedState for StandaloneTable<H> {
+impl<L: TableLogic> HostedState for StandaloneTable<L> {
     fn handle(
         &mut self,
         input: &FeedInput<'_>,

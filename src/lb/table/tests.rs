@@ -174,7 +174,7 @@ impl<S: Subscriber> Layer<S> for HealthLockProbe {
 #[tokio::test(start_paused = true)]
 async fn a_blocked_log_does_not_block_the_readers_of_a_table() {
     let cluster = start_nodes(1).await.remove(0);
-    let rule = HealthRule::Custom(Arc::new(|_, _| panic!("a faulty rule")));
+    let rule = HealthRule::Custom(Arc::new(|_, _| panic!("a broken rule")));
     let rules = HealthRules {
         rule,
         ..HealthRules::default()

@@ -3,8 +3,7 @@
 //! The progress comes from the application's own calls, or from the local load. A node that shows
 //! no use of a target for a while reports that the drain need not wait for it.
 //!
-//! In a `Progress`, `apart` means that the node does not use the target. A *hold* is this node's
-//! refusal to apply an order, such as for a pool at its floor.
+//! A *hold* is this node's refusal to apply an order, such as for a pool at its floor.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
@@ -44,8 +43,8 @@ impl DrainLogic {
             order: Some(order),
             open,
             done: done && hold_reason.is_none(),
-            apart: self.own_progress(target).apart,
-            held: hold_reason,
+            is_unused: self.own_progress(target).is_unused,
+            hold_reason,
             ..Progress::default()
         };
 
@@ -95,7 +94,7 @@ impl DrainLogic {
         changes: &mut Changes<DrainView>,
     ) {
         let mut progress = self.own_progress(target);
-        progress.apart = is_unused;
+        progress.is_unused = is_unused;
 
         self.report(target, &progress);
         self.update_view(target, changes);
@@ -233,19 +232,19 @@ impl DrainLogic {
 
         let (progress, usage) = if let Some(load) = load {
             progress_from_load(order, load, hold_reason)
-        } else if reported.apart {
+        } else if reported.is_unused {
             // The node has reported that it does not use the target.
             return false;
         } else if hold_reason.is_some() {
             // The application reports for itself, so only a hold can change the report.
             let progress = Progress {
                 order: Some(order),
-                held: hold_reason,
+                hold_reason,
                 open: reported.open,
                 ..Progress::default()
             };
             (progress, TargetUsage::Used)
-        } else if reported.held.is_some() {
+        } else if reported.hold_reason.is_some() {
             // The hold has ended. The application now reports for itself, or shows that it does not
             // use the target.
             (Progress::default(), self.initial_usage(target, now))
@@ -256,7 +255,7 @@ impl DrainLogic {
 
         // Requests to a held target continue, and nothing signals a change of their count.
         let is_count_change = differs_only_in_count(&reported, &progress);
-        let may_count_change = progress.open > 0 || progress.held.is_some();
+        let may_count_change = progress.open > 0 || progress.hold_reason.is_some();
         if is_count_change || may_count_change {
             self.next_count_at.get_or_insert(now + COUNT_INTERVAL);
         }
@@ -278,16 +277,16 @@ fn progress_from_load(
     hold_reason: Option<String>,
 ) -> (Progress, TargetUsage) {
     let order = Some(order);
-    if load.apart {
+    if load.is_unused {
         return (Progress { order, ..load }, TargetUsage::Unused);
     }
 
     let done = load.done && hold_reason.is_none();
     let progress = Progress {
         order,
-        held: hold_reason,
+        hold_reason,
         done,
-        outlasts: !done,
+        load_outlives_node: !done,
         counts_requests: done && load.counts_requests,
         ..load
     };
@@ -350,7 +349,7 @@ impl DrainLogic {
             if usage == TargetUsage::Unused {
                 let progress = Progress {
                     order: self.newest_order_name(&target),
-                    apart: true,
+                    is_unused: true,
                     ..Progress::default()
                 };
                 self.report(&target, &progress);
@@ -394,7 +393,7 @@ impl DrainLogic {
                 ..own_progress
             },
             None => Progress {
-                apart: own_progress.apart && !was_assumed_unused,
+                is_unused: own_progress.is_unused && !was_assumed_unused,
                 ..Progress::default()
             },
         };
@@ -430,8 +429,8 @@ impl DrainLogic {
 
         let pending = Progress {
             done: false,
-            apart: false,
-            outlasts: true,
+            is_unused: false,
+            load_outlives_node: true,
             ..own_progress.clone()
         };
         match earlier_load.get(target) {

@@ -54,11 +54,11 @@ impl DrainLogic {
 
             // A node that has left matters only if its load may continue without it.
             let serves_after_leaving = match node_report {
-                Some(report) => report.outlasts,
+                Some(report) => report.load_outlives_node,
                 None => self.rules.doubts_leavers,
             };
             let load_may_continue =
-                serves_after_leaving || (is_for_active_order && progress.outlasts);
+                serves_after_leaving || (is_for_active_order && progress.load_outlives_node);
             if peer.liveness == Liveness::Left && !load_may_continue {
                 continue;
             }
@@ -148,8 +148,7 @@ fn add_node(
     is_for_active_order: bool,
 ) {
     let done = is_for_active_order && progress.done;
-    // `apart` means that the node does not use the target.
-    let is_pending = !done && !progress.apart;
+    let is_pending = !done && !progress.is_unused;
 
     // The drain has stopped waiting for a node that has been missing for too long.
     if !peer.is_present() && !peer.is_recent {
@@ -168,7 +167,7 @@ fn add_node(
         zone: peer.zone.clone(),
         open: None,
         done,
-        serves: !progress.apart,
+        serves: !progress.is_unused,
         is_missing: !peer.is_present(),
         held: None,
         unknown: None,
@@ -179,7 +178,7 @@ fn add_node(
     if is_for_active_order {
         view.open = view.open.saturating_add(progress.open);
         node_progress.open = Some(progress.open);
-        node_progress.held = progress.held;
+        node_progress.held = progress.hold_reason;
         node_progress.unknown = progress.unknown;
     }
     if done {
