@@ -19,7 +19,9 @@ const OFFSET_TOLERANCE: Millis = 100;
 const OFFSET_SMOOTHING_DIVISOR: Millis = 8;
 
 #[derive(Default)]
-pub(super) struct AgentClocks(BTreeMap<NodeId, Estimate>);
+pub(super) struct AgentClocks {
+    estimates: BTreeMap<NodeId, Estimate>,
+}
 
 struct Estimate {
     /// Identifies the start of the agent that the estimate belongs to.
@@ -50,7 +52,7 @@ impl AgentClocks {
                 is_counted: false,
                 is_corrected: true,
             };
-            self.0.insert(node.clone(), estimate);
+            self.estimates.insert(node.clone(), estimate);
             return;
         };
 
@@ -79,14 +81,14 @@ impl AgentClocks {
     }
 
     fn estimate_mut(&mut self, node: &NodeId, run_id: u64) -> Option<&mut Estimate> {
-        self.0
+        self.estimates
             .get_mut(node)
             .filter(|estimate| estimate.run_id == run_id)
     }
 
     /// The time on the clock of a node's run, or `None` if the entries of that run do not count.
     pub(super) fn remote_time(&self, node: &NodeId, run_id: u64, now: Millis) -> Option<Millis> {
-        let estimate = self.0.get(node)?;
+        let estimate = self.estimates.get(node)?;
         if !estimate.is_counted || estimate.run_id != run_id {
             return None;
         }
@@ -100,7 +102,7 @@ impl AgentClocks {
         now: Millis,
     ) -> Vec<NodeId> {
         let mut changed = Vec::new();
-        for (node, estimate) in &mut self.0 {
+        for (node, estimate) in &mut self.estimates {
             let is_counted = estimate.is_recent(now) && is_member(node);
             if estimate.is_corrected || estimate.is_counted != is_counted {
                 changed.push(node.clone());
@@ -109,7 +111,7 @@ impl AgentClocks {
             estimate.is_corrected = false;
         }
 
-        self.0.retain(|_, estimate| estimate.is_recent(now));
+        self.estimates.retain(|_, estimate| estimate.is_recent(now));
         changed
     }
 }

@@ -126,12 +126,12 @@ pub(super) fn decode(
     input: &mut &[u8],
     table: Option<&TableLayout>,
 ) -> Result<Option<PeerMessage>, PeerProtocolError> {
-    let mut reader = Reader(input);
+    let mut reader = Reader { unread: input };
     let (class, kind, mut body) = match reader.frame() {
         Err(PeerProtocolError::Truncated) => return Ok(None),
         frame => frame?,
     };
-    *input = reader.0;
+    *input = reader.unread;
 
     let message = match (class, kind) {
         (CONTROL, 0) => PeerMessage::Signal(PeerSignal::ResyncRequest),
@@ -168,7 +168,9 @@ fn parse_name(bytes: &[u8]) -> Result<String, PeerProtocolError> {
     Ok(String::from_utf8_lossy(bytes).into())
 }
 
-struct Reader<'a>(&'a [u8]);
+struct Reader<'a> {
+    unread: &'a [u8],
+}
 
 impl<'a> Reader<'a> {
     fn frame(&mut self) -> Result<(u8, u8, Self), PeerProtocolError> {
@@ -180,7 +182,7 @@ impl<'a> Reader<'a> {
         }
 
         let body = self.bytes(len)?;
-        Ok((class, kind, Self(body)))
+        Ok((class, kind, Self { unread: body }))
     }
 
     fn layout(&mut self) -> Result<TableLayout, PeerProtocolError> {
@@ -311,36 +313,40 @@ impl<'a> Reader<'a> {
     }
 
     fn bytes(&mut self, len: usize) -> Result<&'a [u8], PeerProtocolError> {
-        self.0.split_off(..len).ok_or(PeerProtocolError::Truncated)
+        self.unread
+            .split_off(..len)
+            .ok_or(PeerProtocolError::Truncated)
     }
 
     fn array<const N: usize>(&mut self) -> Result<[u8; N], PeerProtocolError> {
         let (array, rest) = self
-            .0
+            .unread
             .split_first_chunk()
             .ok_or(PeerProtocolError::Truncated)?;
-        self.0 = rest;
+        self.unread = rest;
         Ok(*array)
     }
 }
 
 /// A buffer of encoded messages.
 #[derive(Default)]
-pub(super) struct PeerWriter(pub(super) Vec<u8>);
+pub(super) struct PeerWriter {
+    pub(super) bytes: Vec<u8>,
+}
 
 impl PeerWriter {
     pub(super) fn accept_hello(&mut self) {
-        self.0.extend(b"200\n");
+        self.bytes.extend(b"200\n");
     }
 
     pub(super) fn signal(&mut self, signal: PeerSignal) {
-        self.0.extend([CONTROL, signal as u8]);
+        self.bytes.extend([CONTROL, signal as u8]);
     }
 
     pub(super) fn ack(&mut self, table: u64, update: u32) {
         let mut body = Self::default();
         body.number(table);
-        body.0.extend(update.to_be_bytes());
+        body.bytes.extend(update.to_be_bytes());
         self.frame(ACK, &body);
     }
 
@@ -372,13 +378,13 @@ impl PeerWriter {
     pub(super) fn update(&mut self, table: &TableLayout, update: &EntryUpdate) {
         let mut body = Self::default();
         for field in [update.id, update.lifetime].into_iter().flatten() {
-            body.0.extend(field.to_be_bytes());
+            body.bytes.extend(field.to_be_bytes());
         }
 
         if table.key_type == STRING_KEY_TYPE {
             body.string(&update.key);
         } else {
-            body.0.extend_from_slice(&update.key);
+            body.bytes.extend_from_slice(&update.key);
         }
         for number in &update.numbers {
             body.number(*number);
@@ -394,13 +400,13 @@ impl PeerWriter {
     }
 
     fn frame(&mut self, kind: u8, body: &Self) {
-        self.0.extend([TABLE, kind]);
-        self.string(&body.0);
+        self.bytes.extend([TABLE, kind]);
+        self.string(&body.bytes);
     }
 
     fn string(&mut self, bytes: &[u8]) {
         self.number(bytes.len() as u64);
-        self.0.extend_from_slice(bytes);
+        self.bytes.extend_from_slice(bytes);
     }
 
     fn number(&mut self, mut number: u64) {
@@ -408,13 +414,13 @@ impl PeerWriter {
         let mut bits = FIRST_BYTE_BITS;
         while number >= u64::from(threshold) {
             let low_byte = number.to_le_bytes()[0];
-            self.0.push(low_byte | threshold);
+            self.bytes.push(low_byte | threshold);
             number = (number - u64::from(threshold)) >> bits;
 
             threshold = LATER_BYTE_THRESHOLD;
             bits = LATER_BYTE_BITS;
         }
 
-        self.0.push(number.to_le_bytes()[0]);
+        self.bytes.push(number.to_le_bytes()[0]);
     }
 }

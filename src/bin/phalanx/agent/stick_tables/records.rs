@@ -57,7 +57,7 @@ pub(super) struct EntryPage {
 
 /// One HAProxy's counts for one key, with times on its agent's clock. Encoded as an array.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "Fields", into = "Fields")]
+#[serde(from = "EncodedEntry", into = "EncodedEntry")]
 pub(super) struct StickEntry {
     pub(super) key: StickKey,
     pub(super) received: Millis,
@@ -65,10 +65,11 @@ pub(super) struct StickEntry {
     pub(super) numbers: Box<[u64]>,
 }
 
-type Fields = (StickKey, Millis, Millis, Box<[u64]>);
+/// The array that encodes a [`StickEntry`]: key, time of receipt, lifetime and numbers.
+type EncodedEntry = (StickKey, Millis, Millis, Box<[u64]>);
 
-impl From<Fields> for StickEntry {
-    fn from((key, received, lifetime, numbers): Fields) -> Self {
+impl From<EncodedEntry> for StickEntry {
+    fn from((key, received, lifetime, numbers): EncodedEntry) -> Self {
         Self {
             key,
             received,
@@ -78,7 +79,7 @@ impl From<Fields> for StickEntry {
     }
 }
 
-impl From<StickEntry> for Fields {
+impl From<StickEntry> for EncodedEntry {
     fn from(entry: StickEntry) -> Self {
         let lifetime = entry.expires.saturating_sub(entry.received);
         (entry.key, entry.received, lifetime, entry.numbers)

@@ -22,7 +22,7 @@ const REPLACED_PAGE_TTL: Millis = 1_000;
 /// A node, the id of its agent's run, and the name of one of its balancers.
 type Source = (NodeId, u64, String);
 /// The newest page that has each key, and the entry's position in it.
-type Index = HashMap<StickKey, (Arc<EntryPage>, usize)>;
+type KeyIndex = HashMap<StickKey, (Arc<EntryPage>, usize)>;
 
 pub(super) struct TableReplicas {
     local_id: NodeId,
@@ -31,7 +31,7 @@ pub(super) struct TableReplicas {
     pages: BTreeMap<(NodeId, String), Arc<EntryPage>>,
     /// The replaced pages, oldest first, each with its expiry time and its writer.
     replaced: VecDeque<(Millis, NodeId, Arc<EntryPage>)>,
-    tables: BTreeMap<TableFamily, BTreeMap<Source, Index>>,
+    tables: BTreeMap<TableFamily, BTreeMap<Source, KeyIndex>>,
 }
 
 impl TableReplicas {

@@ -158,7 +158,7 @@ impl PeerSession {
             out.signal(PeerSignal::Heartbeat);
         }
 
-        out.0
+        out.bytes
     }
 
     /// Decides whether a receiving table's `gpt0`, HAProxy's general-purpose tag, holds the sum of

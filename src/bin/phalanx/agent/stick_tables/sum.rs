@@ -34,7 +34,7 @@ impl Summand<'_> {
         let (stored, numbers) = layout::find_numbers(id, self.types, self.numbers)?;
         let (triples, _) = numbers.as_chunks();
         let triple = *triples.get(element)?;
-        Rate::after(self.age, triple, stored.period)
+        Rate::after_delay(self.age, triple, stored.period)
     }
 }
 
@@ -165,7 +165,7 @@ struct Rate {
 
 impl Rate {
     /// The state of a rate `delay` after it was sent, or `None` if it has fallen to zero.
-    fn after(delay: u64, [age, current, previous]: [u64; 3], period: u32) -> Option<Self> {
+    fn after_delay(delay: u64, [age, current, previous]: [u64; 3], period: u32) -> Option<Self> {
         // The age is negative, in 32 bits, if the thread that sent it lags behind the one that
         // began the period.
         let is_negative = age > u64::from(u32::MAX - NEGATIVE_AGE_MAX);

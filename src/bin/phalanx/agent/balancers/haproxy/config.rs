@@ -141,7 +141,7 @@ impl ConfigFiles {
     fn current_stamps(&self) -> Vec<(PathBuf, FileStamp)> {
         let mut stamps = Vec::new();
         for path in &self.paths {
-            for file in files_at(path) {
+            for file in config_files_at(path) {
                 if let Some(stamp) = FileStamp::for_path(&file) {
                     stamps.push((file, stamp));
                 }
@@ -280,7 +280,7 @@ fn last_value<'a>(lines: &[Vec<&'a str>], keyword: &str) -> Option<&'a str> {
 
 /// The `.cfg` files of a directory in the order in which HAProxy reads them, or else the path
 /// itself.
-fn files_at(path: &Path) -> Vec<PathBuf> {
+fn config_files_at(path: &Path) -> Vec<PathBuf> {
     let Ok(dir) = fs::read_dir(path) else {
         return vec![path.into()];
     };
@@ -303,11 +303,13 @@ pub(super) fn config_paths(process: HostProcess) -> Vec<PathBuf> {
     let arguments = fs::read_to_string(process.path("cmdline")).unwrap_or_default();
     // An unreadable working directory leaves relative paths unreadable.
     let cwd = fs::read_link(process.path("cwd")).unwrap_or_else(|_| process.path("cwd"));
-    files_in(&arguments).map(|file| cwd.join(file)).collect()
+    config_arguments(&arguments)
+        .map(|file| cwd.join(file))
+        .collect()
 }
 
 /// The configuration files among NUL-separated arguments: each after `-f`, and all after `--`.
-fn files_in(arguments: &str) -> impl Iterator<Item = &str> {
+fn config_arguments(arguments: &str) -> impl Iterator<Item = &str> {
     let arguments = arguments.split('\0');
 
     let successors = arguments.clone().skip(1);
@@ -476,7 +478,7 @@ mod tests {
     #[test]
     fn the_files_are_taken_from_the_command_line() {
         let files: Vec<_> =
-            files_in("haproxy\0-Ws\0-f\0a.cfg\0-p\0pid\0-f\0conf.d\0--\0b.cfg\0").collect();
+            config_arguments("haproxy\0-Ws\0-f\0a.cfg\0-p\0pid\0-f\0conf.d\0--\0b.cfg\0").collect();
         assert_eq!(files, ["a.cfg", "conf.d", "b.cfg"]);
     }
 }

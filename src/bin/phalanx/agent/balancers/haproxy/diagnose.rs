@@ -238,7 +238,7 @@ fn section_problems(
 
 /// Whether a server is a spare one, to which the agent may assign a listed backend.
 fn is_slot(row: &Row, settings: &HaProxySettings) -> bool {
-    settings.is_slot_name(row.name()) && (row.is_disabled() || row.is_dummy())
+    settings.is_slot_name(row.name()) && (row.is_disabled() || row.has_dummy_host())
 }
 
 /// HAProxy's working directory at its start is not known, so a relative path of it is compared by

@@ -1,4 +1,4 @@
-//! Gathers the evidence on each backend from HAProxy's current worker and the processes beside it.
+//! Gathers the evidence on each backend from HAProxy's current worker and its other processes.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -79,7 +79,7 @@ impl HaProxy {
     }
 
     fn count_current_worker(&mut self, report: &mut BalancerReport) {
-        let mut fails_everywhere = BTreeMap::new();
+        let mut down_everywhere = BTreeMap::new();
         let mut counted_scopes = BTreeMap::new();
 
         for (row, key) in self.backends() {
@@ -92,14 +92,14 @@ impl HaProxy {
             let members = report.view.members.entry(pool).or_default();
             members.push(name.clone());
 
-            let has_only_failed = fails_everywhere.entry(name).or_insert(true);
+            let is_down_everywhere = down_everywhere.entry(name).or_insert(true);
             if !self.runtime.traffic_of(row).is_down {
-                *has_only_failed = false;
+                *is_down_everywhere = false;
             }
         }
         self.counted_scopes = counted_scopes;
 
-        for (name, fails) in fails_everywhere {
+        for (name, fails) in down_everywhere {
             if !fails {
                 continue;
             }

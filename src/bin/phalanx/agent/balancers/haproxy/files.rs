@@ -60,9 +60,10 @@ pub(super) struct AppliedState {
     pub(super) address: Option<SocketAddr>,
     /// The address that `address` replaced.
     pub(super) configured: Option<SocketAddr>,
-    /// The server starts in maintenance, because HAProxy restores only the port of a server that
-    /// has no host name.
-    pub(super) is_held: bool,
+    /// The server starts in maintenance until the agent has set its address, because HAProxy
+    /// restores only the port of a server that has no host name.
+    #[serde(rename = "is_held")]
+    pub(super) awaits_address: bool,
     /// The server starts in maintenance, because HAProxy would warn of its state, and refuse to
     /// start.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -225,8 +226,8 @@ fn state_rows(
         // A failure of HAProxy's own check is saved only for the same address, and only if another
         // server of the section accepts requests. HAProxy warns of such a row.
         let has_failed_check = runtime.traffic_of(row).is_down && row.has_checks();
-        let is_moved_by_row = new_address.is_some() && !config.sections.is_empty();
-        let restarts_at_same_address = || is_unedited(row, config) || is_moved_by_row;
+        let row_sets_address = new_address.is_some() && !config.sections.is_empty();
+        let restarts_at_same_address = || is_unedited(row, config) || row_sets_address;
         let is_down = has_failed_check
             && !config.forbids_warnings
             && serving_sections.contains(row.pool())
@@ -258,7 +259,7 @@ fn state_rows(
 /// The state in which a server is to start. A verdict must not outlast the agent, so it is left
 /// out.
 fn start_state(row: &Row, applied: &AppliedState) -> AdminState {
-    if applied.is_held {
+    if applied.awaits_address {
         return AdminState::Maint;
     }
 
@@ -278,7 +279,7 @@ fn changed_address(applied: &AppliedState) -> Option<SocketAddr> {
         .configured
         .is_some_and(|configured| configured != address);
 
-    let needs_address = applied.is_held || differs_from_line;
+    let needs_address = applied.awaits_address || differs_from_line;
     needs_address.then_some(address)
 }
 

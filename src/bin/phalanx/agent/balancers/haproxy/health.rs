@@ -177,7 +177,9 @@ fn pool_member(row: &Row, traffic: &Traffic) -> PoolMember {
 /// The last result of HAProxy's checks of each server. A result stays while a new process has not
 /// checked yet.
 #[derive(Default)]
-pub(super) struct CheckResults(BTreeMap<ServerId, BalancerCheck>);
+pub(super) struct CheckResults {
+    by_server: BTreeMap<ServerId, BalancerCheck>,
+}
 
 impl CheckResults {
     /// Returns the results by the name under which they are shared: the backend's name if that can
@@ -189,7 +191,7 @@ impl CheckResults {
         backends: &DesiredBackends,
         settings: &HaProxySettings,
     ) -> BTreeMap<String, BalancerCheck> {
-        let mut previous = std::mem::take(&mut self.0);
+        let mut previous = std::mem::take(&mut self.by_server);
 
         let checked_rows = runtime
             .rows
@@ -243,7 +245,7 @@ impl CheckResults {
             let is_listed = is_shared_by_name && listed_address.is_some();
             result.pool = if is_listed { None } else { Some(pool.into()) };
             result.address = Some(address);
-            self.0.insert(row.server_id(), result.clone());
+            self.by_server.insert(row.server_id(), result.clone());
 
             let key = if is_shared_by_name {
                 name.into()

@@ -75,7 +75,7 @@ pub(super) struct HaProxy {
     runtime: RuntimeState,
     processes: HaProxyProcesses,
     /// The agent has the fleet's state.
-    is_steerable: bool,
+    has_fleet_state: bool,
     /// Whether the current process has been reconciled with the fleet.
     is_reconciled: bool,
     files: StateFiles,
@@ -100,14 +100,13 @@ pub(super) struct HaProxy {
 
 impl HaProxy {
     /// Creates the driver, and reports HAProxy's sections to the fleet, which needs them for the
-    /// floor before it has any order.
+    /// floor (the minimum that must remain of a pool) before it has any order.
     pub(super) async fn new(
         bridge: Bridge,
         settings: HaProxySettings,
-        applied_file: PathBuf,
+        notes_path: PathBuf,
     ) -> Self {
-        let (files, mut rows, applied) =
-            StateFiles::open(settings.state_file.clone(), applied_file);
+        let (files, mut rows, applied) = StateFiles::open(settings.state_file.clone(), notes_path);
 
         let reply = runtime_state(&settings.socket, &rows).await;
         if let Ok(runtime) = reply
@@ -125,7 +124,7 @@ impl HaProxy {
                 ..RuntimeState::default()
             },
             processes: HaProxyProcesses::default(),
-            is_steerable: false,
+            has_fleet_state: false,
             settings,
             is_reconciled: false,
             files,
@@ -213,7 +212,7 @@ impl HaProxy {
             }
             Ok(runtime) if runtime.process.is_some() => self.on_runtime_state(runtime).await,
             Ok(_) => self.on_unreachable("the reply is not from a stats socket"),
-            Err(error) if has_no_listener(&error) => self.on_closed(&error),
+            Err(error) if has_no_listener(&error) => self.on_no_listener(&error),
             Err(error) => self.on_unreachable(error),
         }
 
@@ -223,7 +222,7 @@ impl HaProxy {
     /// Reads the fleet's state and HAProxy's configuration, and returns whether either has changed.
     fn refresh_inputs(&mut self) -> bool {
         let fleet_refresh = self.bridge.refresh();
-        self.is_steerable = fleet_refresh.is_some();
+        self.has_fleet_state = fleet_refresh.is_some();
 
         let LocalNode { cluster, fleet, .. } = &self.bridge.node;
         let have_slots_changed = if fleet.is_frozen() {
@@ -389,7 +388,7 @@ impl HaProxy {
 
     /// Plans the commands to send: none while the fleet's state is unknown.
     fn plan_commands(&mut self) -> Vec<SetServer> {
-        if !self.is_steerable {
+        if !self.has_fleet_state {
             return Vec::new();
         }
 
@@ -528,7 +527,7 @@ impl HaProxy {
 
     /// Handles a socket without a listener. The next HAProxy starts from the state file, so that is
     /// kept current.
-    fn on_closed(&mut self, error: &io::Error) {
+    fn on_no_listener(&mut self, error: &io::Error) {
         // No process has read the configuration.
         self.runtime.process = None;
         self.runtime.traffic = HashMap::new();
@@ -572,7 +571,7 @@ impl HaProxy {
         self.bridge.log_error(Some(STOPPED_MESSAGE.into()));
     }
 
-    /// Whether no HAProxy has left a trace here: a saved server, a socket or a process. Both
+    /// Whether no HAProxy has run here: there is no saved server, socket or process. Both
     /// sockets must be missing, since the path of a single one may be misspelt.
     fn has_never_started(&self) -> bool {
         let Some(master) = &self.settings.master else {

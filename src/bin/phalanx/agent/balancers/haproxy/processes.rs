@@ -180,12 +180,13 @@ impl HaProxyProcesses {
             .find(|process| process.id == current)
             .copied();
         let replaced_ids = worker.map(predecessors).unwrap_or_default();
-        let lone_worker = worker.filter(|worker| !has_parent_in(*worker, &related));
+        let masterless_worker = worker.filter(|worker| !has_parent_in(*worker, &related));
 
         for &process in same_name {
             let is_child = has_parent_in(process, &related);
             let is_successor = worker.is_some() && predecessors(process).contains(&current);
-            let is_earlier = lone_worker.is_some_and(|worker| is_earlier_run(process, worker));
+            let is_earlier =
+                masterless_worker.is_some_and(|worker| is_earlier_run(process, worker));
             let is_replaced = replaced_ids.contains(&process.id);
             if is_child || is_successor || is_earlier || is_replaced {
                 related.insert(process);
@@ -217,7 +218,7 @@ impl HaProxyProcesses {
         !is_starting
     }
 
-    /// Takes a snapshot of the processes beside the worker whose `state` has just been read.
+    /// Takes a snapshot of the processes other than the worker whose `state` has just been read.
     pub(super) async fn snapshot(&mut self, state: &RuntimeState) -> ProcessSnapshot {
         let mut snapshot = ProcessSnapshot::default();
         if let Err(error) = self.fill_snapshot(state, &mut snapshot).await {
@@ -450,11 +451,11 @@ fn parse_workers(output: &str) -> Option<ListedWorkers> {
     })
 }
 
-/// The process ids between a title of `show proc` and the next.
-fn ids_under(output: &str, title: &str) -> BTreeSet<u32> {
+/// The process ids between a heading of `show proc` and the next.
+fn ids_under(output: &str, heading: &str) -> BTreeSet<u32> {
     output
         .lines()
-        .skip_while(|line| !line.starts_with(title))
+        .skip_while(|line| !line.starts_with(heading))
         .skip(1)
         .take_while(|line| !line.starts_with('#'))
         .filter_map(|line| line.split_whitespace().next())

@@ -9,8 +9,8 @@ use super::runtime_state::{Row, RuntimeState, ServerId, Traffic};
 /// backends.
 pub(super) const QUERY: &str = "show cli level;show info;show servers state;show stat -1 4 -1";
 
-const ROWS_TITLE: &str = "# be_id ";
-const STATISTICS_TITLE: &str = "# pxname";
+const ROWS_HEADER: &str = "# be_id ";
+const STATISTICS_HEADER: &str = "# pxname";
 /// The columns of `show stat` that a [`Traffic`] is made of.
 const TEXT_COLUMNS: [&str; 7] = [
     "svname",
@@ -61,7 +61,7 @@ impl<'a> ReplyReader<'a> {
         while self.columns.is_none()
             && let Some((line, rest)) = text.split_once('\n')
         {
-            self.read_head_line(line);
+            self.read_preamble_line(line);
             text = rest;
         }
 
@@ -106,16 +106,16 @@ impl<'a> ReplyReader<'a> {
         self.state
     }
 
-    /// Reads one of the lines up to the title of the statistics.
-    fn read_head_line(&mut self, line: &str) {
+    /// Reads one of the lines up to the header of the statistics.
+    fn read_preamble_line(&mut self, line: &str) {
         let state = &mut self.state;
 
-        if line.starts_with(STATISTICS_TITLE) {
-            let position = |title| line.split(',').position(|column| column == title);
+        if line.starts_with(STATISTICS_HEADER) {
+            let position = |name| line.split(',').position(|column| column == name);
             self.columns = Some((TEXT_COLUMNS.map(position), NUMBER_COLUMNS.map(position)));
             state.traffic.reserve(state.rows.len());
         } else if !self.have_rows_started {
-            self.have_rows_started = line.starts_with(ROWS_TITLE);
+            self.have_rows_started = line.starts_with(ROWS_HEADER);
             read_info_line(state, line);
         } else if let Some(mut row) = Row::parse(line) {
             // The same position in the previous reply usually has this server, and the last row its
@@ -132,7 +132,7 @@ impl<'a> ReplyReader<'a> {
 
 /// Reads a line of `show cli level` or `show info` into `state`.
 fn read_info_line(state: &mut RuntimeState, line: &str) {
-    let number_after = |title| line.strip_prefix(title)?.trim().parse::<u32>().ok();
+    let number_after = |label| line.strip_prefix(label)?.trim().parse::<u32>().ok();
 
     if state.process.is_none() {
         state.process = number_after("Pid: ");

@@ -41,9 +41,10 @@ impl AdminState {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Row {
     pub(super) id: ServerId,
-    /// HAProxy's numbers for the section and the server, and whether the configuration sets each.
-    numbers: [u32; 2],
-    forced_numbers: [u32; 2],
+    /// HAProxy's numeric ids of the section and the server.
+    numeric_ids: [u32; 2],
+    /// Whether the configuration sets each of the `numeric_ids`.
+    forced_ids: [u32; 2],
     ip: Option<IpAddr>,
     port: u32,
     admin_bits: u32,
@@ -115,14 +116,14 @@ impl Row {
                 fields[column::BE_NAME].into(),
                 fields[column::SRV_NAME].into(),
             ),
-            numbers: [number(column::BE_ID), number(column::SRV_ID)],
+            numeric_ids: [number(column::BE_ID), number(column::SRV_ID)],
             ip: fields[column::SRV_ADDR].parse().ok(),
             admin_bits: number(column::SRV_ADMIN_STATE),
             weight: number(column::SRV_UWEIGHT),
             initial_weight: number(column::SRV_IWEIGHT),
             check_bits: number(column::SRV_CHECK_STATE) & ENABLED,
             agent_check_bits: number(column::SRV_AGENT_STATE),
-            forced_numbers: [
+            forced_ids: [
                 number(column::BK_F_FORCED_ID),
                 number(column::SRV_F_FORCED_ID),
             ],
@@ -186,7 +187,7 @@ impl Row {
     }
 
     /// Whether the server's host name is one that can never resolve.
-    pub(super) fn is_dummy(&self) -> bool {
+    pub(super) fn has_dummy_host(&self) -> bool {
         self.host_name()
             .is_some_and(|name| name.trim_end_matches('.').ends_with(".invalid"))
     }
@@ -231,21 +232,21 @@ impl Row {
     /// The row without the fields that change with every check.
     pub(super) fn stable_line(&self) -> String {
         let is_down = false;
-        let agent = self.agent_check_bits & (CONFIGURED | ENABLED);
-        self.unchecked_line(is_down, self.check_bits, agent)
+        let agent_bits = self.agent_check_bits & (CONFIGURED | ENABLED);
+        self.unchecked_line(is_down, self.check_bits, agent_bits)
     }
 
     /// The row with these states of its check and its `agent-check`. Their other fields say "not
     /// checked yet".
-    fn unchecked_line(&self, is_down: bool, check: u32, agent: u32) -> String {
-        let running = if is_down {
+    fn unchecked_line(&self, is_down: bool, check_bits: u32, agent_bits: u32) -> String {
+        let op_state = if is_down {
             OP_STATE_STOPPED
         } else {
             OP_STATE_RUNNING
         };
         let Self {
             id: (pool, name),
-            numbers: [section, server],
+            numeric_ids: [section, server],
             admin_bits: admin,
             weight,
             initial_weight,
@@ -254,13 +255,14 @@ impl Row {
         } = self;
         let host = self.host_name.as_deref().unwrap_or("-");
         let record = self.srv_record.as_deref().unwrap_or("-");
-        let [forced_section, forced_server] = self.forced_numbers;
+        let [forced_section, forced_server] = self.forced_ids;
         let ip = self.ip.map_or_else(|| "-".into(), |ip| ip.to_string());
 
         // `0 1 0 0` are the time since the last change, and the check's status, result and health.
         format!(
-            "{section} {pool} {server} {name} {ip} {running} {admin} {weight} {initial_weight} 0 1 0 0 {check} {agent} \
-             {forced_section} {forced_server} {host} {port} {record}"
+            "{section} {pool} {server} {name} {ip} {op_state} {admin} {weight} {initial_weight} \
+             0 1 0 0 {check_bits} {agent_bits} {forced_section} {forced_server} {host} {port} \
+             {record}"
         )
     }
 
@@ -294,10 +296,10 @@ impl Row {
         // order.
         let is_paused =
             self.has_agent_check() && !self.is_agent_check_on() && state != AdminState::Ready;
-        let agent = if is_paused { CONFIGURED } else { 0 };
+        let agent_bits = if is_paused { CONFIGURED } else { 0 };
 
-        let check = 0; // no bit of the check's state is saved
-        row.unchecked_line(is_down, check, agent)
+        let check_bits = 0; // no bit of the check's state is saved
+        row.unchecked_line(is_down, check_bits, agent_bits)
     }
 
     pub(super) fn set_admin_state(&mut self, state: AdminState) {
@@ -398,8 +400,8 @@ pub(super) struct RuntimeState {
 }
 
 impl RuntimeState {
-    /// Whether a plan (the choice of commands to send) would find nothing new in this state, which
-    /// follows `earlier`. The number of open requests at ready servers does not affect a plan.
+    /// Whether a plan (the choice of commands to send) would be equal for this state and for the
+    /// `earlier` one. The number of open requests at ready servers does not affect a plan.
     pub(super) fn is_equivalent_to(&self, earlier: &Self) -> bool {
         if !self.is_same_process_as(earlier)
             || self.insufficient_level != earlier.insufficient_level
@@ -407,8 +409,8 @@ impl RuntimeState {
             return false;
         }
 
-        let has_same_flags = |row| self.planning_flags(row) == earlier.planning_flags(row);
-        self.rows == earlier.rows && self.rows.iter().all(has_same_flags)
+        let has_same_status = |row| self.planning_flags(row) == earlier.planning_flags(row);
+        self.rows == earlier.rows && self.rows.iter().all(has_same_status)
     }
 
     /// The parts of a server's statistics on which a plan depends.
@@ -446,8 +448,8 @@ impl RuntimeState {
     }
 
     pub(super) fn traffic_of(&self, row: &Row) -> &Traffic {
-        static NONE: LazyLock<Traffic> = LazyLock::new(Traffic::default);
-        self.traffic.get(&row.id).unwrap_or(&NONE)
+        static NO_TRAFFIC: LazyLock<Traffic> = LazyLock::new(Traffic::default);
+        self.traffic.get(&row.id).unwrap_or(&NO_TRAFFIC)
     }
 }
 

@@ -8,13 +8,13 @@ use crate::agent::setting_values::ConfiguredDuration;
 
 /// The default for `sticky-timeout`. It is longer than the gap between the requests of one page or
 /// one script; a deploy waits for it at each backend.
-const STICKY_TIMEOUT: Duration = Duration::from_secs(30);
+const DEFAULT_STICKY_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub(in crate::agent) struct HaProxySettings {
     /// The name shown by `phalanx backends`.
-    #[serde(default = "name")]
+    #[serde(default = "default_name")]
     pub(in crate::agent) name: String,
     /// The runtime socket, at level `admin`.
     pub(super) socket: PathBuf,
@@ -28,18 +28,18 @@ pub(in crate::agent) struct HaProxySettings {
     #[serde(default)]
     pub(super) pools: Vec<String>,
     /// The name prefix of the spare servers that listed backends are assigned to.
-    #[serde(default = "slots")]
+    #[serde(default = "default_slot_prefix")]
     slots: String,
     /// A draining server with sticky clients goes to maintenance once none has come within this
     /// timeout.
     sticky_timeout: Option<ConfiguredDuration>,
 }
 
-fn name() -> String {
+fn default_name() -> String {
     "haproxy".into()
 }
 
-fn slots() -> String {
+fn default_slot_prefix() -> String {
     "slot".into()
 }
 
@@ -53,7 +53,7 @@ impl HaProxySettings {
 
     pub(super) fn sticky_timeout(&self) -> Duration {
         self.sticky_timeout
-            .map_or(STICKY_TIMEOUT, |timeout| timeout.duration)
+            .map_or(DEFAULT_STICKY_TIMEOUT, |timeout| timeout.duration)
     }
 
     pub(super) fn has_pool(&self, pool: &str) -> bool {

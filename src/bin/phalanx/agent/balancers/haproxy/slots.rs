@@ -29,7 +29,7 @@ pub(super) struct SpareServers {
     /// The backend of each slot. A slot that its backend has left is free once its last connection
     /// ends.
     tenants: BTreeMap<ServerId, Option<String>>,
-    /// The slots that are no backend's best one. Each keeps its address while its tenant's new slot
+    /// The slots that no backend has chosen. Each keeps its address while its tenant's new slot
     /// awaits a check.
     vacated: BTreeMap<ServerId, Option<SocketAddr>>,
     pub(super) tables: SlotTables,
@@ -140,7 +140,7 @@ impl SpareServers {
         let is_in_maint = row.admin_state() == AdminState::Maint;
         // A slot that phalanx has filled is no longer in maintenance.
         let is_disabled_slot = row.is_disabled() && (is_in_maint || is_managed);
-        settings.is_slot_name(row.name()) && (row.is_dummy() || is_disabled_slot)
+        settings.is_slot_name(row.name()) && (row.has_dummy_host() || is_disabled_slot)
     }
 
     /// Assigns slots to the listed backends that have no server of their own name. Returns those

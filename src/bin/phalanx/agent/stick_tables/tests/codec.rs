@@ -102,7 +102,7 @@ proptest! {
 
         let mut buffer = Vec::new();
         let mut messages = Vec::new();
-        for chunk in writer.0.chunks(chunk_len) {
+        for chunk in writer.bytes.chunks(chunk_len) {
             buffer.extend(chunk);
             let mut input = &buffer[..];
             while let Some(message) = decode(&mut input, Some(&table)).unwrap() {
@@ -129,13 +129,13 @@ proptest! {
         writer.define(2, &table);
         writer.update(&table, &update);
         for (position, byte) in damage {
-            let position = position % writer.0.len();
-            writer.0[position] = byte;
+            let position = position % writer.bytes.len();
+            writer.bytes[position] = byte;
         }
 
         let mut aggregator = aggregator();
         let received_at = 0;
-        let bytes = [HELLO, &writer.0].concat();
+        let bytes = [HELLO, &writer.bytes].concat();
         let received = aggregator.receive(CONNECTION_ID, &bytes, received_at);
         if received.is_ok() {
             let now = 20;
@@ -165,7 +165,7 @@ fn servers_tags_and_unknown_data_types_are_skipped() {
     };
     let mut writer = PeerWriter::default();
     writer.define(1, &declared);
-    let Ok(Some(PeerMessage::Define(_, table))) = decode(&mut &writer.0[..], None) else {
+    let Ok(Some(PeerMessage::Define(_, table))) = decode(&mut &writer.bytes[..], None) else {
         panic!("expected a definition")
     };
 
@@ -225,7 +225,7 @@ fn each_kind_of_bad_input_is_refused() {
         ),
         (after_hello(&[1, 0]), PeerProtocolError::Refused), // HAProxy's error message
         (
-            after_hello(&too_many_tables.0),
+            after_hello(&too_many_tables.bytes),
             PeerProtocolError::TooManyTables,
         ),
     ] {

@@ -64,7 +64,7 @@ pub(super) struct Simulation {
     /// The cluster's records with their expiry, by host and key.
     pub(super) records: BTreeMap<(usize, String), (Value, Millis)>,
     pub(super) bytes_written: usize,
-    /// The chance, in percent, that a record in transit arrives in a tick.
+    /// The chance, in percent, that a record in flight arrives in a tick.
     pub(super) arrival_percent: u8,
     pub(super) rng: fastrand::Rng,
     max_keys: usize,
@@ -77,7 +77,7 @@ pub(super) struct SimHost {
     aggregator: Aggregator,
     clock: Millis,
     session: u64,
-    in_transit: BTreeMap<(usize, String), Option<Value>>,
+    in_flight: BTreeMap<(usize, String), Option<Value>>,
     /// HAProxy's table of sums, with the time of each update.
     sums: BTreeMap<StickKey, (Millis, EntryUpdate)>,
 }
@@ -113,7 +113,7 @@ impl Simulation {
     }
 
     fn start_agent(&mut self, host: usize) -> SimHost {
-        let in_transit = self
+        let in_flight = self
             .records
             .iter()
             .map(|(key, (value, _))| (key.clone(), Some(value.clone())))
@@ -126,7 +126,7 @@ impl Simulation {
             aggregator: Aggregator::new(node(host), run_id, self.max_keys),
             clock: self.rng.i64(0..CLOCK_OFFSET_MAX),
             session: 0,
-            in_transit,
+            in_flight,
             sums: BTreeMap::new(),
         };
         started_host.reconnect(&layout("/t"));
@@ -205,10 +205,10 @@ impl Simulation {
         self.deliver_from(host);
     }
 
-    /// Delivers each record in transit from `host` with the chance `arrival_percent`.
+    /// Delivers each record in flight from `host` with the chance `arrival_percent`.
     fn deliver_from(&mut self, host: usize) {
         for receiver in &mut self.hosts {
-            receiver.in_transit.retain(|(writer, key), value| {
+            receiver.in_flight.retain(|(writer, key), value| {
                 let arrives = *writer == host && self.rng.u8(..100) < self.arrival_percent;
                 if arrives {
                     let record = value.as_ref().map(|value| value.decode().unwrap());
@@ -224,7 +224,7 @@ impl Simulation {
         let value = record.as_ref().map(|(value, _)| value);
         self.bytes_written += value.map_or(0, |value| value.as_bytes().len());
         for host in &mut self.hosts {
-            host.in_transit.insert(key.clone(), value.cloned());
+            host.in_flight.insert(key.clone(), value.cloned());
         }
 
         self.records.remove(&key);
@@ -250,7 +250,7 @@ impl SimHost {
         let mut out = PeerWriter::default();
         write(&mut out);
         self.aggregator
-            .receive(self.session, &out.0, self.clock)
+            .receive(self.session, &out.bytes, self.clock)
             .unwrap();
     }
 
@@ -262,7 +262,7 @@ impl SimHost {
         self.disconnect();
         self.session += 1;
         self.send(|out| {
-            out.0.extend(HELLO);
+            out.bytes.extend(HELLO);
             out.define(1, &layout("/t_fleet"));
             out.define(2, table);
         });

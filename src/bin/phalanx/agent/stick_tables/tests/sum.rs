@@ -69,9 +69,9 @@ fn a_rate_of_another_period_is_scaled() {
 
 #[test]
 fn a_rate_with_a_slightly_negative_age_counts() {
-    let minus_one_milli = u64::from(u32::MAX);
+    let minus_one_ms = u64::from(u32::MAX);
 
-    let sum = sum_of(RATE, RATE, &[([minus_one_milli, 3, 4], 0)]);
+    let sum = sum_of(RATE, RATE, &[([minus_one_ms, 3, 4], 0)]);
     assert_eq!(sum.numbers, [0, 3, 4]);
 }
 

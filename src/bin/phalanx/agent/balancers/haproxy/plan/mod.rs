@@ -1,5 +1,8 @@
 //! Computes the commands that reconcile an HAProxy with the fleet. This module decides the desired
 //! state of each server, and `server` the commands that lead to it.
+//!
+//! An *order* is an operator's request to the fleet, such as a drain. A *verdict* is the fleet's
+//! decision that a backend is unhealthy. A *slot* is a spare server for a listed backend.
 
 mod server;
 #[cfg(test)]

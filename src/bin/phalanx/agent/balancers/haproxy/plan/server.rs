@@ -192,7 +192,7 @@ impl ManagedServer {
         let has_applied_port = applied
             .address
             .is_some_and(|address| address.port() == current.port());
-        if desired.address.is_none() && applied.is_held && has_applied_port {
+        if desired.address.is_none() && applied.awaits_address && has_applied_port {
             applied.address = Some(current);
         }
 
@@ -298,7 +298,8 @@ impl ManagedServer {
         self.applied.is_verdict = desired.is_verdict && self.applied.order == desired.order;
         let starts_in_maintenance =
             row.admin_state() == AdminState::Maint && !self.applied.is_verdict;
-        self.applied.is_held = self.would_start_at_wrong_address(row) && !starts_in_maintenance;
+        self.applied.awaits_address =
+            self.would_start_at_wrong_address(row) && !starts_in_maintenance;
     }
 
     /// HAProxy restores the IP address only of a server that has a host name.
@@ -308,7 +309,7 @@ impl ManagedServer {
         };
 
         let Some(configured) = self.applied.configured else {
-            return self.applied.is_held;
+            return self.applied.awaits_address;
         };
 
         applied_address.ip() != configured.ip() && row.host_name().is_none()
@@ -335,7 +336,7 @@ impl ManagedServer {
         let is_replaced_state = self.replaced.is_some_and(|(state, replaced_at)| {
             state == current && replaced_at.elapsed() < RELOAD_DURATION_MAX
         });
-        let is_from_state_file = is_maint && (applied.is_held || applied.avoids_warning);
+        let is_from_state_file = is_maint && (applied.awaits_address || applied.avoids_warning);
         let may_be_from_agent = is_replaced_state || current == desired_state || is_from_state_file;
         if is_fresh_start && may_be_from_agent {
             return StateOwner::Agent;

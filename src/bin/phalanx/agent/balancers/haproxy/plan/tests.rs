@@ -108,7 +108,7 @@ fn exclude_unhealthy(servers: &[SectionServer<'_>]) -> Vec<bool> {
 const NO_CHANGES: (Vec<String>, Vec<String>) = (Vec::new(), Vec::new());
 
 /// The result of a plan with these `set server` commands, and no differences.
-fn commands(commands: &[&str]) -> (Vec<String>, Vec<String>) {
+fn set_server_commands(commands: &[&str]) -> (Vec<String>, Vec<String>) {
     let commands = commands
         .iter()
         .map(|command| format!("set server web/{command}"))
@@ -133,7 +133,7 @@ fn an_order_is_sent_once_and_reverted_when_it_has_ended() {
         ];
         let checked_command = format!("web-1 state {checked}");
         let unchecked_command = format!("web-2 state {unchecked}");
-        let expected = commands(&[&checked_command, &unchecked_command]);
+        let expected = set_server_commands(&[&checked_command, &unchecked_command]);
         assert_eq!(haproxy.reconcile(&backends), expected, "{state}");
         assert_eq!(haproxy.reconcile(&backends), NO_CHANGES, "{state}");
 
@@ -143,14 +143,18 @@ fn an_order_is_sent_once_and_reverted_when_it_has_ended() {
             reverting.extend(["web-1 state drain", "web-1 health stopping"]);
         }
         reverting.extend(["web-1 state ready", "web-2 state ready"]);
-        assert_eq!(haproxy.reconcile(&[]), commands(&reverting), "{state}");
+        assert_eq!(
+            haproxy.reconcile(&[]),
+            set_server_commands(&reverting),
+            "{state}"
+        );
     }
 
     assert_eq!(haproxy.reconcile(&[]), NO_CHANGES);
 }
 
 #[test]
-fn a_server_past_its_time_for_sticky_clients_goes_to_maintenance_and_keeps_its_connections() {
+fn a_server_past_its_sticky_timeout_goes_to_maintenance_and_keeps_its_connections() {
     let mut haproxy = Model::new();
     haproxy.reconcile(&[]);
     haproxy.traffic("web-2").open = 1;
@@ -161,7 +165,7 @@ fn a_server_past_its_time_for_sticky_clients_goes_to_maintenance_and_keeps_its_c
     };
     assert_eq!(
         haproxy.reconcile(std::slice::from_ref(&past_sticky_time)),
-        commands(&["web-2 state maint"])
+        set_server_commands(&["web-2 state maint"])
     );
 
     let closing = DesiredBackend {
@@ -199,7 +203,7 @@ fn a_state_that_an_operator_sets_by_hand_is_reported_and_stays() {
     haproxy.set_state("web-1", AdminState::Ready);
     assert_eq!(
         haproxy.reconcile(&draining),
-        commands(&["web-1 state drain"])
+        set_server_commands(&["web-1 state drain"])
     );
 
     haproxy.set_state("web-1", AdminState::Ready);
@@ -208,7 +212,7 @@ fn a_state_that_an_operator_sets_by_hand_is_reported_and_stays() {
 
     assert_eq!(
         haproxy.reconcile(&draining),
-        commands(&["web-1 state drain"]),
+        set_server_commands(&["web-1 state drain"]),
         "a new order overrides the manual state"
     );
 }
@@ -230,7 +234,7 @@ fn an_order_applies_again_to_a_server_that_was_deleted_and_added() {
         haproxy.set_state("web-2", AdminState::Ready);
         assert_eq!(
             haproxy.reconcile(&draining),
-            commands(&["web-2 state drain"])
+            set_server_commands(&["web-2 state drain"])
         );
     }
 
@@ -239,7 +243,7 @@ fn an_order_applies_again_to_a_server_that_was_deleted_and_added() {
     haproxy.set_state("web-2", AdminState::Ready);
     assert_eq!(
         haproxy.reconcile(&draining),
-        commands(&["web-2 state drain"])
+        set_server_commands(&["web-2 state drain"])
     );
 }
 
@@ -252,7 +256,7 @@ fn a_server_goes_to_maintenance_only_once_that_can_close_no_connection() {
     let disabled = [backend_in_state("web-1", BackendState::Disabled)];
     assert_eq!(
         haproxy.reconcile(&disabled),
-        commands(&["web-1 state drain"])
+        set_server_commands(&["web-1 state drain"])
     );
 
     for (open, has_busy_tracker) in [(1, false), (0, true)] {
@@ -267,7 +271,7 @@ fn a_server_goes_to_maintenance_only_once_that_can_close_no_connection() {
     haproxy.runtime.traffic.clear();
     assert_eq!(
         haproxy.reconcile(&disabled),
-        commands(&["web-1 state maint"])
+        set_server_commands(&["web-1 state maint"])
     );
 }
 
@@ -282,7 +286,7 @@ fn maintenance_that_replaces_a_drain_under_zero_warning_does_not_count_as_manual
     haproxy.is_fresh_start = true;
     assert_eq!(
         haproxy.reconcile(&draining),
-        commands(&["web-2 state drain"])
+        set_server_commands(&["web-2 state drain"])
     );
 }
 
@@ -312,7 +316,7 @@ fn orders_are_repeated_after_a_restart_without_a_state_file() {
     haproxy.is_fresh_start = true;
     assert_eq!(
         haproxy.reconcile(&draining),
-        commands(&["web-1 state drain"])
+        set_server_commands(&["web-1 state drain"])
     );
 }
 
@@ -324,20 +328,20 @@ fn weights_and_addresses_of_the_shared_list_are_applied() {
     let mut listed = backend_in_state("web-1", BackendState::Ready);
     listed.weight = Some(50);
     listed.address = "10.0.0.1:80".parse().ok();
-    let expected = commands(&["web-1 addr 10.0.0.1 port 80", "web-1 weight 50"]);
+    let expected = set_server_commands(&["web-1 addr 10.0.0.1 port 80", "web-1 weight 50"]);
     assert_eq!(haproxy.reconcile(std::slice::from_ref(&listed)), expected);
 
     listed.weight = None;
     assert_eq!(
         haproxy.reconcile(std::slice::from_ref(&listed)),
-        commands(&["web-1 weight 1"])
+        set_server_commands(&["web-1 weight 1"])
     );
 
     listed.pool = Some("mail".into());
     listed.weight = Some(7);
     assert_eq!(
         haproxy.reconcile(&[listed]),
-        commands(&["web-1 addr 127.0.0.1 port 42001"]),
+        set_server_commands(&["web-1 addr 127.0.0.1 port 42001"]),
         "the entry applies only in another pool"
     );
 }
@@ -363,8 +367,8 @@ fn a_server_that_was_moved_begins_in_maintenance_until_it_is_moved_again() {
         .applied_states()
         .map(|(id, state)| (id.clone(), state.clone()))
         .collect();
-    assert!(applied[&web_server("web-1")].is_held);
-    assert!(!applied[&web_server("web-2")].is_held);
+    assert!(applied[&web_server("web-1")].awaits_address);
+    assert!(!applied[&web_server("web-2")].awaits_address);
 
     // HAProxy restarts from that state: first alone, and then together with the agent.
     let running = std::mem::take(&mut haproxy.reconciler);
@@ -375,7 +379,7 @@ fn a_server_that_was_moved_begins_in_maintenance_until_it_is_moved_again() {
         haproxy.set_state("web-1", AdminState::Maint);
         haproxy.is_fresh_start = true;
 
-        let expected = commands(&["web-1 addr 10.0.0.1 port 80", "web-1 state ready"]);
+        let expected = set_server_commands(&["web-1 addr 10.0.0.1 port 80", "web-1 state ready"]);
         assert_eq!(haproxy.reconcile(&backends), expected);
     }
 }
@@ -388,7 +392,10 @@ fn an_undrain_that_races_with_a_reload_is_repeated() {
 
     haproxy.set_state("web-1", AdminState::Drain);
     haproxy.is_fresh_start = true;
-    assert_eq!(haproxy.reconcile(&[]), commands(&["web-1 state ready"]));
+    assert_eq!(
+        haproxy.reconcile(&[]),
+        set_server_commands(&["web-1 state ready"])
+    );
 }
 
 #[test]

@@ -21,7 +21,7 @@ fn with_slots(count: usize) -> Model {
     }
 }
 
-fn listed(backends: &[(&str, u16)]) -> Vec<DesiredBackend> {
+fn listed_backends(backends: &[(&str, u16)]) -> Vec<DesiredBackend> {
     backends
         .iter()
         .map(|(name, port)| DesiredBackend {
@@ -35,7 +35,7 @@ fn listed(backends: &[(&str, u16)]) -> Vec<DesiredBackend> {
 /// The commands that put the first slot into service at `port`.
 fn opening_commands(port: u16) -> (Vec<String>, Vec<String>) {
     let address = format!("slot1 addr 10.0.0.9 port {port}");
-    commands(&[
+    set_server_commands(&[
         &address,
         "slot1 state drain",
         "slot1 health stopping",
@@ -73,9 +73,12 @@ impl Model {
 #[test]
 fn a_backend_gets_a_free_slot_through_drain_and_gives_it_back_once_nothing_is_open() {
     let mut haproxy = with_slots(1);
-    assert_eq!(haproxy.reconcile(&listed(&[("a", 1)])), opening_commands(1));
+    assert_eq!(
+        haproxy.reconcile(&listed_backends(&[("a", 1)])),
+        opening_commands(1)
+    );
 
-    let next = listed(&[("b\n", 2)]);
+    let next = listed_backends(&[("b\n", 2)]);
     // The runtime state shows no request, but one may have begun since it was read. So the slot is
     // closed before it is used again.
     let (closing, differences) = haproxy.reconcile(&next);
@@ -96,16 +99,19 @@ fn a_backend_that_is_in_a_slot_when_the_agent_starts_stays_there() {
     haproxy.runtime.rows[2].set_address(([10, 0, 0, 9], 1).into());
     haproxy.set_state("slot3", AdminState::Ready);
 
-    assert_eq!(haproxy.step(&listed(&[("a", 1), ("b", 2)])), [2, 0, 1]);
+    assert_eq!(
+        haproxy.step(&listed_backends(&[("a", 1), ("b", 2)])),
+        [2, 0, 1]
+    );
     assert_eq!(*haproxy.table(), ["b", "", "a"]);
 }
 
 #[test]
 fn a_later_balancer_gives_each_backend_the_slot_that_it_has_at_the_first() {
     let mut first = with_slots(4);
-    first.step(&listed(&[("c", 3), ("d", 4)]));
+    first.step(&listed_backends(&[("c", 3), ("d", 4)]));
 
-    let backends = listed(&[("a", 1), ("b", 2), ("d", 4)]);
+    let backends = listed_backends(&[("a", 1), ("b", 2), ("d", 4)]);
     let slots = first.step(&backends);
     assert_eq!(slots, [0, 4, 1, 2]);
 
@@ -117,9 +123,9 @@ fn a_later_balancer_gives_each_backend_the_slot_that_it_has_at_the_first() {
 #[test]
 fn a_backend_changes_address_through_another_slot_without_an_outage() {
     let mut haproxy = with_slots(2);
-    haproxy.step(&listed(&[("a", 1)]));
+    haproxy.step(&listed_backends(&[("a", 1)]));
 
-    let moved = listed(&[("a", 2)]);
+    let moved = listed_backends(&[("a", 2)]);
     let steps: [_; 4] = std::array::from_fn(|_| haproxy.step(&moved));
 
     assert_eq!(steps, [[1, 2], [0, 2], [2, 2], [2, 0]]);
@@ -127,7 +133,7 @@ fn a_backend_changes_address_through_another_slot_without_an_outage() {
 
 #[test]
 fn after_a_lost_write_of_the_table_the_backends_swap_slots_without_an_outage() {
-    let backends = listed(&[("a", 1), ("b", 2), ("c", 3)]);
+    let backends = listed_backends(&[("a", 1), ("b", 2), ("c", 3)]);
 
     for spare in 0..3 {
         let slot_count = backends.len() + spare;
@@ -151,7 +157,7 @@ fn after_a_lost_write_of_the_table_the_backends_swap_slots_without_an_outage() {
 #[test]
 fn a_slot_in_maintenance_by_hand_keeps_its_backend() {
     let mut haproxy = with_slots(2);
-    let backends = listed(&[("a", 1)]);
+    let backends = listed_backends(&[("a", 1)]);
     haproxy.step(&backends);
 
     haproxy.set_state("slot1", AdminState::Maint);
