@@ -110,7 +110,7 @@ impl Drop for Log {
     }
 }
 
-enum Item {
+enum QueueItem {
     Line(Vec<u8>),
     /// A flush marker, acknowledged when the writer reaches it.
     Flush(SyncSender<()>),
@@ -119,14 +119,14 @@ enum Item {
 /// A bounded queue of lines that counts those it drops.
 #[derive(Clone)]
 struct Queue {
-    sender: SyncSender<Item>,
+    sender: SyncSender<QueueItem>,
     dropped: Arc<AtomicU64>,
     /// The journal's priority prefix for the notice of dropped lines; empty outside the journal.
     warning_prefix: &'static str,
 }
 
 impl Queue {
-    fn new(size: usize, warning_prefix: &'static str) -> (Self, Receiver<Item>) {
+    fn new(size: usize, warning_prefix: &'static str) -> (Self, Receiver<QueueItem>) {
         let (sender, lines) = sync_channel(size);
         let queue = Self {
             sender,
@@ -143,15 +143,15 @@ impl Queue {
         if dropped > 0 {
             let _ = self.sender.send(self.gap_notice(dropped));
         }
-        let _ = self.sender.send(Item::Flush(done));
+        let _ = self.sender.send(QueueItem::Flush(done));
     }
 
-    fn gap_notice(&self, dropped: u64) -> Item {
+    fn gap_notice(&self, dropped: u64) -> QueueItem {
         let text = format!(
             "{}{dropped} lines are missing here: the log was not read in time\n",
             self.warning_prefix
         );
-        Item::Line(text.into())
+        QueueItem::Line(text.into())
     }
 }
 
@@ -171,7 +171,7 @@ impl Write for Queue {
             }
         }
 
-        let queued = self.sender.try_send(Item::Line(line));
+        let queued = self.sender.try_send(QueueItem::Line(line));
         if queued.is_err() {
             self.dropped.fetch_add(1, SeqCst);
         }
@@ -205,11 +205,11 @@ fn needs_escape(character: char) -> bool {
     is_unicode_separator || (character.is_control() && character != '\t')
 }
 
-fn write_queued_lines(lines: &Receiver<Item>, mut out: impl Write) {
+fn write_queued_lines(lines: &Receiver<QueueItem>, mut out: impl Write) {
     for item in lines {
         match item {
-            Item::Line(line) => _ = out.write_all(&line), // nowhere else to report it
-            Item::Flush(done) => _ = done.try_send(()),
+            QueueItem::Line(line) => _ = out.write_all(&line), // nowhere else to report it
+            QueueItem::Flush(done) => _ = done.try_send(()),
         }
     }
 }
@@ -279,7 +279,7 @@ mod tests {
 
         let mut output = Vec::new();
         for _ in 0..2 {
-            let Ok(Item::Line(line)) = lines.recv() else {
+            let Ok(QueueItem::Line(line)) = lines.recv() else {
                 panic!("at least two lines should be queued")
             };
             output.extend(line);

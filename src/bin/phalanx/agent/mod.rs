@@ -230,11 +230,11 @@ async fn serve(
         Err(error) => return Err(error.to_string()),
     };
 
-    let serving = control.with_watches_on(node.runtime()).serve_at(socket);
+    let control_server = control.with_watches_on(node.runtime()).serve_at(socket);
     let service = Service {
         cluster: cluster.clone(),
         fleet,
-        control: serving.service().clone(),
+        control: control_server.service().clone(),
         shutdown,
     };
 
@@ -288,7 +288,7 @@ async fn serve(
 
     shutdown_sender.send_replace(true);
     let all_ended = async {
-        serving.close().await;
+        control_server.close().await;
         while services.join_next().await.is_some() {}
     };
     let _ = timeout(SHUTDOWN_GRACE_TIMEOUT, all_ended).await; // remaining tasks end with the runtime

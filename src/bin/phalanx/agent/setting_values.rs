@@ -1,4 +1,4 @@
-//! Reads the durations, ranges, addresses and paths of the agent's tables as people type them.
+//! Reads the durations, ranges, addresses and paths of the agent's tables from user input.
 
 use std::{
     marker::PhantomData,
@@ -78,7 +78,7 @@ pub(super) fn value_in_range<T: PartialOrd>(
 
 /// Whether a string is valid in a request line or in `Host`: it is not empty, and has only visible
 /// ASCII characters.
-pub(super) fn is_word(text: &str) -> bool {
+pub(super) fn is_visible_ascii(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_graphic())
 }
 

@@ -427,7 +427,9 @@ impl AgentSettings {
 
         if let Ok(Some(readers)) = self.socket_readers() {
             let socket = self.socket();
-            warnings.extend(socket_group::closed_directory_warning(&socket, readers));
+            warnings.extend(socket_group::inaccessible_directory_warning(
+                &socket, readers,
+            ));
         }
         warnings
     }

@@ -25,12 +25,12 @@ pub(super) fn resolve_id(group: &str) -> Result<u32, String> {
 }
 
 /// A warning if the mode of a directory above the socket denies the group access.
-pub(super) fn closed_directory_warning(socket: &Path, group: u32) -> Option<String> {
+pub(super) fn inaccessible_directory_warning(socket: &Path, group: u32) -> Option<String> {
     let socket = std::path::absolute(socket).ok()?;
     let mut parents = socket.ancestors().skip(1);
-    let closed_dir = parents.find(|dir| denies_entry(dir, group))?;
+    let inaccessible_dir = parents.find(|dir| denies_entry(dir, group))?;
 
-    let dir = display::path(closed_dir);
+    let dir = display::path(inaccessible_dir);
     Some(format!(
         "socket-readers: the group cannot enter {dir}; allow it with chmod go+x, or move the socket"
     ))

@@ -9,8 +9,8 @@ use std::{
     net::SocketAddr,
 };
 
-/// The format of [`AddressLedger::serialize`].
-const FORMAT: u8 = 1;
+/// The version of the format of [`AddressLedger::serialize`].
+const FORMAT_VERSION: u8 = 1;
 /// The port of an address that matches every port of its host.
 const ANY_PORT: u16 = 0;
 
@@ -41,7 +41,7 @@ impl AddressLedger {
     /// Reads the addresses that an earlier run of the agent has saved.
     pub(super) fn from_saved(saved: &[u8]) -> Self {
         match serde_json::from_slice(saved) {
-            Ok((FORMAT, addresses)) => Self {
+            Ok((FORMAT_VERSION, addresses)) => Self {
                 known_addresses: addresses,
                 ..Self::default()
             },
@@ -56,7 +56,7 @@ impl AddressLedger {
             addresses.extend(names.iter().map(|name| (upstream.remote, name.clone())));
         }
 
-        serde_json::to_vec(&(FORMAT, addresses)).unwrap_or_default()
+        serde_json::to_vec(&(FORMAT_VERSION, addresses)).unwrap_or_default()
     }
 
     pub(super) fn set_listed(&mut self, listed: Addresses) {
@@ -165,10 +165,10 @@ mod tests {
 
     #[test]
     fn the_file_of_0_1_2_is_read_and_written_unchanged() {
-        let released =
+        let saved_by_0_1_2 =
             br#"[1,[["10.0.0.1:80","web-1"],["10.0.0.2:0","web-2"],["[fd00::3]:80","web-3"]]]"#;
-        let mut ledger = AddressLedger::from_saved(released);
-        assert_eq!(ledger.serialize(), released);
+        let mut ledger = AddressLedger::from_saved(saved_by_0_1_2);
+        assert_eq!(ledger.serialize(), saved_by_0_1_2);
 
         let remotes = ["10.0.0.1:80", "10.0.0.2:443", "[fd00::3]:80"];
         let connections = remotes.map(|remote| UpstreamConnection {

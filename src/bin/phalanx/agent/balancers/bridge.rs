@@ -375,7 +375,7 @@ impl Bridge {
             return Some(Duration::ZERO);
         }
 
-        // Back off as the drain goes on, and rest for at least as long as a poll takes.
+        // Back off as the drain goes on, and wait for at least as long as a poll takes.
         let pending_since = self.pending_since?;
         let waited = pending_since.elapsed();
         let poll_duration = self.last_poll_duration?;
@@ -646,7 +646,7 @@ impl Bridge {
             tokio::select! {
                 biased;
                 // This branch is also taken if the sender was dropped.
-                _ = self.node.shutdown.wait_for(|ended| *ended) => return false,
+                _ = self.node.shutdown.wait_for(|is_set| *is_set) => return false,
                 Some(()) = async { self.final_poll.as_mut()?.changed().await.ok() } => {
                     self.is_final_poll = true;
                     break;

@@ -9,7 +9,7 @@
 //!    always send one more request: a retry, or an upload that it has buffered.
 //!
 //! An agent that cannot see the balancer's processes proves neither of the last two, so a strict
-//! wait (`--wait` with `--strict`) goes on.
+//! wait (`--wait` with `--strict`) keeps waiting.
 
 #[cfg(test)]
 mod tests;
@@ -26,7 +26,8 @@ use super::address_ledger::{AddressLedger, UpstreamConnection};
 /// An old worker that has had no connection to a backend for this timeout blocks only a strict
 /// wait. One stream to another backend can keep the worker alive for days.
 const OLD_WORKER_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Nothing is known of the time between two snapshots that are further apart.
+/// A longer gap between two snapshots restarts the idle times, since a connection may have opened
+/// and closed unobserved.
 const SNAPSHOT_INTERVAL_MAX: Duration = Duration::from_secs(10);
 
 /// Whether the process that serves can begin a request to a backend, from the best case to the

@@ -170,7 +170,7 @@ impl GeneratedFile {
         })
     }
 
-    /// Restores the file after a failed check, and the knowledge of who wrote it.
+    /// Restores the file and its last written contents after a failed check.
     pub(super) fn restore(&mut self, snapshot: FileSnapshot) -> io::Result<()> {
         self.clear_written();
         if let Some(contents) = snapshot.on_disk {

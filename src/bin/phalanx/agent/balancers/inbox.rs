@@ -55,9 +55,9 @@ impl UnreadChanges {
             return Some(first);
         }
 
-        let quiet_at = last + debounce;
+        let debounced_at = last + debounce;
         let deadline = first + DEBOUNCE_DELAY_MAX;
-        Some(quiet_at.min(deadline))
+        Some(debounced_at.min(deadline))
     }
 }
 
@@ -70,7 +70,7 @@ impl ChangeInbox {
             return;
         };
 
-        let is_order = order_of(old.as_deref()) != order_of(new.as_deref());
+        let is_order = order_state(old.as_deref()) != order_state(new.as_deref());
         self.add(Some(key), is_order);
     }
 
@@ -130,7 +130,7 @@ impl ChangeInbox {
 }
 
 /// Whether an order excludes a backend, and the id of its latest drain.
-fn order_of(view: Option<&BackendView>) -> (bool, Option<&String>) {
+fn order_state(view: Option<&BackendView>) -> (bool, Option<&String>) {
     let Some(view) = view else {
         return (false, None);
     };

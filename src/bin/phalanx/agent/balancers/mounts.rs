@@ -27,7 +27,7 @@ struct Mount<'a> {
     device: &'a str,
     /// The mounted file or directory, as a path within its device.
     source: String,
-    point: PathBuf,
+    mount_point: PathBuf,
 }
 
 /// The state of the process's single-file mount of `file`; `None` if it has none, or the mount
@@ -36,7 +36,7 @@ pub(super) fn mounted_file(process: HostProcess, file: &Path) -> Option<MountedF
     let own_table = fs::read_to_string("/proc/self/mountinfo").ok()?;
     let table = fs::read_to_string(process.path("mountinfo")).ok()?;
     let file = file.canonicalize().ok()?;
-    find(&table, &own_table, &file)
+    find_file_mount(&table, &own_table, &file)
 }
 
 /// Describes the problem with a single-file mount, and the remedy.
@@ -47,17 +47,17 @@ pub(super) fn remedy(file: &Path) -> String {
     )
 }
 
-fn find(table: &str, own_table: &str, file: &Path) -> Option<MountedFile> {
+fn find_file_mount(table: &str, own_table: &str, file: &Path) -> Option<MountedFile> {
     // Locate the file within its device, through the innermost of the agent's mounts above it.
     let own_mount = own_table
         .lines()
-        .filter_map(parse)
-        .filter(|mount| file.starts_with(&mount.point))
-        .max_by_key(|mount| mount.point.components().count())?;
-    let relative_path = file.strip_prefix(&own_mount.point).ok()?;
+        .filter_map(parse_mount)
+        .filter(|mount| file.starts_with(&mount.mount_point))
+        .max_by_key(|mount| mount.mount_point.components().count())?;
+    let relative_path = file.strip_prefix(&own_mount.mount_point).ok()?;
     let source = Path::new(&own_mount.source).join(relative_path);
 
-    for mount in table.lines().filter_map(parse) {
+    for mount in table.lines().filter_map(parse_mount) {
         if mount.device != own_mount.device {
             continue;
         }
@@ -74,17 +74,17 @@ fn find(table: &str, own_table: &str, file: &Path) -> Option<MountedFile> {
     None
 }
 
-fn parse(line: &str) -> Option<Mount<'_>> {
+fn parse_mount(line: &str) -> Option<Mount<'_>> {
     // The first two fields are the ids of the mount and of its parent.
     let mut fields = line.split(' ').skip(2);
     let device = fields.next()?;
     let source = fields.next()?;
-    let point = fields.next()?;
+    let mount_point = fields.next()?;
 
     Some(Mount {
         device,
         source: unescape(source),
-        point: unescape(point).into(),
+        mount_point: unescape(mount_point).into(),
     })
 }
 
@@ -104,7 +104,7 @@ mod tests {
     #[test]
     fn only_a_single_file_mount_counts_even_if_the_agent_sees_another_path() {
         let own_table = "1 0 0:9 / / rw\n2 1 8:1 /volumes/my\\040site /conf rw";
-        let mount = |line: &str| find(line, own_table, Path::new("/conf/web.conf"));
+        let mount = |line: &str| find_file_mount(line, own_table, Path::new("/conf/web.conf"));
 
         assert_eq!(
             mount(r"5 4 8:1 /volumes/my\040site/web.conf /a rw"),

@@ -88,7 +88,7 @@ fn process_id(entry: &fs::DirEntry) -> Option<u32> {
     name.to_str()?.parse().ok()
 }
 
-fn name_of(id: u32) -> String {
+fn read_name(id: u32) -> String {
     let name = fs::read(format!("/proc/{id}/comm")).unwrap_or_default();
     String::from_utf8_lossy(&name).trim_end().into()
 }
@@ -107,13 +107,13 @@ impl HostProcess {
         };
         let ids = entries.flatten().filter_map(|entry| process_id(&entry));
 
-        ids.filter(|id| matches_name(&name_of(*id)))
+        ids.filter(|id| matches_name(&read_name(*id)))
             .filter_map(Self::from_id)
             .collect()
     }
 
     pub(super) fn name(self) -> String {
-        name_of(self.id)
+        read_name(self.id)
     }
 
     /// The start of the process by the wall clock, rounded up to a tick.

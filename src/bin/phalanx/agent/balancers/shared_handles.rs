@@ -22,8 +22,8 @@ pub(super) struct LocalNode {
     pub(super) shared_pools: Arc<BTreeSet<String>>,
     /// The drivers' inboxes. Each gets every change of the fleet.
     pub(super) inboxes: Arc<Mutex<Vec<Arc<ChangeInbox>>>>,
-    /// Counts the changes of the health table. A change of a service that is no backend reaches no
-    /// inbox.
+    /// Counts the changes of the health table. A change of a service that is not a backend reaches
+    /// no inbox.
     pub(super) health_changes: Arc<AtomicU64>,
     /// Signals that a host name has been looked up.
     pub(super) dns_changes: watch::Receiver<()>,

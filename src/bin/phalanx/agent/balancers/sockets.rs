@@ -11,7 +11,7 @@ use std::{
 
 use super::{address_ledger::UpstreamConnection, process::HostProcess};
 
-/// The kernel returns whole rows until its page of at least 4 kB is full, so a shorter read has
+/// The kernel returns complete rows until its page of at least 4 kB is full, so a shorter read has
 /// reached the end of a table.
 const FULL_READ_MIN: usize = 3_500;
 const READ_BUFFER_LEN: usize = 128 * 1_024;
@@ -121,12 +121,12 @@ fn parse_row(line: &str) -> Option<UpstreamConnection> {
 /// came only after 50 s.
 fn read_rows(path: &Path) -> io::Result<String> {
     let mut file = fs::File::open(path)?;
-    let mut page = vec![0; READ_BUFFER_LEN];
+    let mut buffer = vec![0; READ_BUFFER_LEN];
     let mut text = Vec::new();
 
     loop {
-        let length = file.read(&mut page)?;
-        text.extend_from_slice(&page[..length]);
+        let length = file.read(&mut buffer)?;
+        text.extend_from_slice(&buffer[..length]);
         if length < FULL_READ_MIN {
             return String::from_utf8(text).map_err(io::Error::other);
         }

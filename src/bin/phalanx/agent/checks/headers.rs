@@ -6,11 +6,11 @@ use hyper::{
     header::{HOST, HeaderName, HeaderValue},
 };
 
-use crate::agent::setting_values::is_word;
+use crate::agent::setting_values::is_visible_ascii;
 
 const HEADERS_MAX: usize = 100;
 /// The headers that frame a request, which is the client's job.
-const FRAMING: [&str; 3] = ["content-length", "te", "transfer-encoding"];
+const FRAMING_HEADERS: [&str; 3] = ["content-length", "te", "transfer-encoding"];
 
 /// Reads the keys `headers` and `host`.
 pub(super) fn read(table: Option<toml::Value>, host: Option<String>) -> Result<HeaderMap, String> {
@@ -29,7 +29,7 @@ pub(super) fn read(table: Option<toml::Value>, host: Option<String>) -> Result<H
     for (name, value) in host.into_iter().chain(table) {
         let name = HeaderName::try_from(name)
             .map_err(|_| "a header's name has only letters, digits and dashes")?;
-        if FRAMING.contains(&name.as_str()) {
+        if FRAMING_HEADERS.contains(&name.as_str()) {
             return Err(format!(
                 "header {name}: the check frames its request itself; take it out"
             ));
@@ -53,7 +53,7 @@ pub(super) fn read(table: Option<toml::Value>, host: Option<String>) -> Result<H
 
 fn parse_value(name: &HeaderName, raw: &toml::Value) -> Option<HeaderValue> {
     let text = raw.as_str()?.trim_matches(' ');
-    if *name == HOST && !is_word(text) {
+    if *name == HOST && !is_visible_ascii(text) {
         return None;
     }
 

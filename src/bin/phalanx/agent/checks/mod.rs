@@ -210,7 +210,7 @@ fn check_from_table(
         address,
         is_listed: configured.is_none(),
         interval,
-        first_delay: interval / 2 + phase(name, interval),
+        first_delay: interval / 2 + start_offset(name, interval),
         rise,
         fall,
         group: (table_index, pool.cloned()),
@@ -219,7 +219,7 @@ fn check_from_table(
 }
 
 /// An offset within the interval, which spreads the checks over time.
-fn phase(name: &str, interval: Duration) -> Duration {
+fn start_offset(name: &str, interval: Duration) -> Duration {
     let mut hasher = DefaultHasher::new();
     name.hash(&mut hasher);
     std::process::id().hash(&mut hasher);

@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_status_line_of_a_sloppy_backend_is_enough() {
+    async fn the_status_line_of_a_nonconforming_backend_is_enough() {
         for answer in [
             &b"HTTP/1.0 200\n"[..],
             b"HTTP/1.1 200 OK\r\nContent-Length: many\r\nno colon\r\n\0: \xff\r\n\r\n",
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_unreadable_file_is_no_verdict_on_the_backend() {
+    async fn an_unreadable_file_is_not_blamed_on_the_backend() {
         let dir = tempfile::tempdir().unwrap();
         let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let table = format!("https = '/'\ntls.ca = '{}/none'", dir.path().display());

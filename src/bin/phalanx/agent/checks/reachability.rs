@@ -14,10 +14,10 @@ use super::{
 };
 use crate::agent::{clock, sync::lock};
 
-/// The maximum number of control hosts: other hosts that are tried in order to distinguish a silent
-/// backend from a lost route.
-const CONTROL_HOSTS_MAX: usize = 4;
-/// With more backends than this, the control hosts come from a cached sample of this size.
+/// The maximum number of reference hosts: other hosts that are tried in order to distinguish a
+/// silent backend from a lost route.
+const REFERENCE_HOSTS_MAX: usize = 4;
+/// With more backends than this, the reference hosts come from a cached sample of this size.
 /// Otherwise each check of a node that has lost its network would walk all backends.
 const SAMPLE_LEN: usize = 64;
 const SAMPLE_AGE_MAX: Duration = Duration::from_secs(1);
@@ -67,7 +67,7 @@ impl ReachabilityState {
 
     /// The backends to try when one is silent. They are on other hosts if there are any, and spread
     /// over all of them, because backends with adjacent names often fail together.
-    fn control_addresses(&mut self, silent: SocketAddr) -> Vec<SocketAddr> {
+    fn reference_addresses(&mut self, silent: SocketAddr) -> Vec<SocketAddr> {
         let mut others = self.current_sample().to_vec();
         others.retain(|other| *other != silent);
 
@@ -76,7 +76,7 @@ impl ReachabilityState {
             others.retain(|other| other.ip() != silent.ip());
         }
 
-        evenly_spaced(&others, CONTROL_HOSTS_MAX)
+        evenly_spaced(&others, REFERENCE_HOSTS_MAX)
     }
 }
 
@@ -105,7 +105,7 @@ impl BackendReachability {
     /// Tries other backends, and returns whether none of them answers either. In that case this
     /// node may have lost its route.
     async fn probe_for_lost_route(&self, silent: SocketAddr, settings: &CheckSettings) -> bool {
-        let control_addresses = {
+        let reference_addresses = {
             let mut state = lock(&self.0);
             // A recent answer of any backend proves that the route exists.
             let since_last_answer = state
@@ -115,10 +115,10 @@ impl BackendReachability {
                 return false;
             }
 
-            state.control_addresses(silent)
+            state.reference_addresses(silent)
         };
 
-        let mut answers: JoinSet<_> = control_addresses
+        let mut answers: JoinSet<_> = reference_addresses
             .iter()
             .map(|address| probe::connect(*address, settings.timeout))
             .collect();
@@ -131,7 +131,7 @@ impl BackendReachability {
         }
 
         // Without another backend to try, nothing suggests a lost route.
-        !control_addresses.is_empty()
+        !reference_addresses.is_empty()
     }
 
     pub(super) async fn check(

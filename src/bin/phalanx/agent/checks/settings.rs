@@ -17,7 +17,7 @@ use super::{
 use crate::{
     agent::{
         http_client,
-        setting_values::{ConfiguredDuration, is_word, value_in_range},
+        setting_values::{ConfiguredDuration, is_visible_ascii, value_in_range},
     },
     client::protocol::is_mistyped_ip,
     display,
@@ -87,10 +87,10 @@ pub(super) enum CheckProtocol {
 #[serde(deny_unknown_fields)]
 struct Table {
     pool: Option<String>,
-    backends: Option<Names>,
+    backends: Option<BackendNames>,
     http: Option<String>,
     https: Option<String>,
-    grpc: Option<Service>,
+    grpc: Option<GrpcService>,
     #[serde(default)]
     tcp: bool,
     // These two are untyped, because serde's errors would quote their values.
@@ -111,7 +111,7 @@ struct Table {
     untagged,
     expecting = "backends are a list of names, or a table of names and addresses"
 )]
-enum Names {
+enum BackendNames {
     Listed(Vec<String>),
     Addressed(BTreeMap<String, String>),
 }
@@ -128,7 +128,7 @@ enum Status {
 
 #[derive(Deserialize)]
 #[serde(untagged, expecting = "grpc is true, or the name of a service")]
-enum Service {
+enum GrpcService {
     /// `true` checks the server itself, and no particular service.
     Whole(bool),
     Named(String),
@@ -137,9 +137,9 @@ enum Service {
 impl Table {
     fn take_protocol(&mut self) -> Result<CheckProtocol, String> {
         let service = match self.grpc.take() {
-            None | Some(Service::Whole(false)) => None,
-            Some(Service::Whole(true)) => Some(String::new()),
-            Some(Service::Named(name)) => Some(name),
+            None | Some(GrpcService::Whole(false)) => None,
+            Some(GrpcService::Whole(true)) => Some(String::new()),
+            Some(GrpcService::Named(name)) => Some(name),
         };
 
         let http = match (&self.http, &self.https) {
@@ -316,17 +316,17 @@ pub(super) fn split_address(address: &str) -> (&str, Option<u16>) {
 
 fn parse_selection(
     pool: Option<String>,
-    backends: Option<Names>,
+    backends: Option<BackendNames>,
     port: Option<u16>,
 ) -> Result<Selection, String> {
     match (pool, backends) {
         (None, None) => Ok(Selection::All),
         (Some(pool), None) => Ok(Selection::Pool(pool)),
-        (None, Some(Names::Listed(names))) => {
+        (None, Some(BackendNames::Listed(names))) => {
             let addresses = names.into_iter().map(|name| (name, None)).collect();
             Ok(Selection::ByName(addresses))
         }
-        (None, Some(Names::Addressed(names))) => {
+        (None, Some(BackendNames::Addressed(names))) => {
             let mut addresses = BTreeMap::new();
             for (name, address) in names {
                 let address = normalize_address(&address, port)?;
@@ -373,7 +373,7 @@ fn normalize_address(text: &str, port: Option<u16>) -> Result<String, String> {
 
 fn parse_path(key: &str, path: &str) -> Result<PathAndQuery, String> {
     if path.starts_with('/')
-        && is_word(path)
+        && is_visible_ascii(path)
         && let Ok(target) = http_client::target(path)
     {
         return Ok(target);
@@ -394,7 +394,7 @@ fn validate_body(text: String) -> Result<String, String> {
 }
 
 fn validate_host(host: String) -> Result<String, String> {
-    if is_word(&host) {
+    if is_visible_ascii(&host) {
         return Ok(host);
     }
     Err(format!(

@@ -62,36 +62,36 @@ pub(super) struct CheckTls {
     #[serde(skip)]
     pub(super) alpn: Option<&'static str>,
     #[serde(skip)]
-    cache: Cache,
+    cache: FileCache,
 }
 
 /// The loaded files. All caches compare equal, so that a renewal does not make two configurations
 /// differ.
 #[derive(Clone, Default)]
-struct Cache(Arc<Mutex<Option<LoadedFiles>>>);
+struct FileCache(Arc<Mutex<Option<LoadedFiles>>>);
 
-impl PartialEq for Cache {
+impl PartialEq for FileCache {
     fn eq(&self, _: &Self) -> bool {
         true
     }
 }
 
-impl Eq for Cache {}
+impl Eq for FileCache {}
 
-impl fmt::Debug for Cache {
+impl fmt::Debug for FileCache {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("..")
     }
 }
 
 /// The contents of `ca`, `cert` and `key`; empty where the setting is absent.
-type Contents = [Zeroizing<Vec<u8>>; 3];
+type FileContents = [Zeroizing<Vec<u8>>; 3];
 
 struct LoadedFiles {
     config: Arc<ClientConfig>,
     /// The validity of the client certificate.
     validity: Option<Validity>,
-    contents: Contents,
+    contents: FileContents,
     loaded_at: Instant,
     polled_at: Instant,
     /// The error of the last reload, which is not logged again.
@@ -188,7 +188,7 @@ impl CheckTls {
         self.check_validity(loaded.validity.as_ref())
     }
 
-    fn read_files(&self) -> Result<Contents, String> {
+    fn read_files(&self) -> Result<FileContents, String> {
         Ok([
             read_file("ca", self.ca.as_deref())?,
             read_file("cert", self.cert.as_deref())?,
@@ -196,7 +196,7 @@ impl CheckTls {
         ])
     }
 
-    fn load(&self, contents: Contents) -> Result<LoadedFiles, String> {
+    fn load(&self, contents: FileContents) -> Result<LoadedFiles, String> {
         let provider = Arc::new(backend::default_provider());
         let [ca, cert, key] = &contents;
         let verifier = self.verifier(ca, &provider)?;

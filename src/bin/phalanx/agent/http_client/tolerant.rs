@@ -25,7 +25,7 @@ pub(super) struct TolerantStream<S> {
     stream: S,
     /// The waker of the task that waits to read; `None` once the request is being written.
     early_reader: Option<Waker>,
-    reading: ReadState,
+    read_state: ReadState,
 }
 
 enum ReadState {
@@ -37,8 +37,8 @@ enum ReadState {
 }
 
 impl<S> TolerantStream<S> {
-    pub(super) fn new(stream: S, is_status_enough: bool) -> Self {
-        let reading = if is_status_enough {
+    pub(super) fn new(stream: S, is_status_only: bool) -> Self {
+        let read_state = if is_status_only {
             ReadState::Status(Vec::new())
         } else {
             ReadState::Everything
@@ -46,7 +46,7 @@ impl<S> TolerantStream<S> {
         Self {
             stream,
             early_reader: Some(Waker::noop().clone()),
-            reading,
+            read_state,
         }
     }
 }
@@ -60,7 +60,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for TolerantStream<S> {
         let Self {
             stream,
             early_reader,
-            reading,
+            read_state,
         } = self.get_mut();
         // hyper refuses a response that precedes its request, so nothing is read before a write.
         if let Some(reader) = early_reader {
@@ -69,7 +69,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for TolerantStream<S> {
         }
 
         loop {
-            match reading {
+            match read_state {
                 ReadState::Everything => return read_leniently(stream, context, out),
                 ReadState::Substitute(rest) => {
                     let len = rest.len().min(out.remaining());
@@ -87,7 +87,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for TolerantStream<S> {
                     };
                     if let Some(code) = status {
                         let response = format!("HTTP/1.1 {code} \r\n\r\n");
-                        *reading = ReadState::Substitute(response.into());
+                        *read_state = ReadState::Substitute(response.into());
                         continue;
                     }
 

@@ -100,7 +100,7 @@ fn parse(
 
     let key = if entries.is_empty() {
         let address = client_address(headers, proxies)?.to_string();
-        key::from_entries(domain, [(key::CLIENT, address)])
+        key::from_entries(domain, [(key::CLIENT_ENTRY, address)])
     } else {
         let entries = entries.iter().map(|(name, value)| (name.as_str(), value));
         key::from_entries(domain, entries)

@@ -11,7 +11,7 @@ use std::{
 use phalanx::lb::client_key;
 
 /// The name of the entry that has the client's address.
-pub(super) const CLIENT: &str = "remote_address";
+pub(super) const CLIENT_ENTRY: &str = "remote_address";
 
 /// Joins a domain and its entries. Values may come from clients, so `=` is escaped: no value can
 /// pose as an entry.
@@ -22,7 +22,7 @@ pub(super) fn from_entries<'a>(
     let mut key = domain.to_owned();
     for (name, value) in entries {
         key.extend(["/", name, "="]);
-        let text: Cow<'_, str> = if name == CLIENT
+        let text: Cow<'_, str> = if name == CLIENT_ENTRY
             && let Some(client) = parse_address(value.as_ref())
         {
             client_key(client).into()
@@ -69,7 +69,7 @@ mod tests {
             "2001:db8::3%eth0",
         ] {
             assert_eq!(
-                from_entries("edge", [(CLIENT, address)]),
+                from_entries("edge", [(CLIENT_ENTRY, address)]),
                 "edge/remote_address=2001:db8::/64"
             );
         }

@@ -14,8 +14,8 @@ use crate::agent::{clock, sync::lock};
 
 /// The minimum interval between two warnings that the wait is too short.
 const WARNING_INTERVAL: Duration = Duration::from_secs(600);
-/// Replaces the rule's name if the balancer supplies the rate.
-const OVERRIDE: &str = "(override)";
+/// The rule name that is reported if the balancer supplies the rate.
+const OVERRIDE_RULE_NAME: &str = "(override)";
 /// The cost of a request that states none.
 pub(super) const DEFAULT_COST: u64 = 1;
 /// A cost of 0 is denied if the bucket is empty. To find that out, the limiter charges this cost
@@ -168,7 +168,7 @@ impl Limiter {
             let mut rules = self.rules.applying(key);
             if let Some(rate) = rate {
                 rules.retain(|(_, rule)| rule.shared);
-                rules.push((OVERRIDE.into(), LimitRule::new("*", *rate).into()));
+                rules.push((OVERRIDE_RULE_NAME.into(), LimitRule::new("*", *rate).into()));
             }
 
             if rules.is_empty() {
@@ -183,7 +183,7 @@ impl Limiter {
                 // Two routes may give one key different overrides. These are separate limits, not
                 // one limit whose rate keeps changing.
                 let charge = match &*name {
-                    OVERRIDE => Charge::new(rule.bucket(&name, key), rule.rate),
+                    OVERRIDE_RULE_NAME => Charge::new(rule.bucket(&name, key), rule.rate),
                     _ => rule.charge(&name, key),
                 };
 

@@ -10,12 +10,12 @@ const FAILURES_MAX: u8 = 3;
 /// The results of one source's queries over TCP since the agent started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum TcpHistory {
-    Failed { times: u8 },
+    Failed { count: u8 },
     Worked,
 }
 
 impl TcpHistory {
-    pub(super) const NEW: Self = Self::Failed { times: 0 };
+    pub(super) const NEW: Self = Self::Failed { count: 0 };
 
     /// Records a lookup that was answered; `is_fallback` means over UDP, after TCP has failed.
     /// Returns whether its answer counts as complete.
@@ -26,9 +26,9 @@ impl TcpHistory {
         }
 
         match self {
-            Self::Failed { times } => {
-                *times = times.saturating_add(1);
-                *times >= FAILURES_MAX
+            Self::Failed { count } => {
+                *count = count.saturating_add(1);
+                *count >= FAILURES_MAX
             }
             Self::Worked => false,
         }

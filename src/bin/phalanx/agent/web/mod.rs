@@ -48,7 +48,7 @@ use crate::agent::Service;
 const CLIENTS_MAX: usize = 256;
 /// The maximum number of connections from one host. Further ones are closed, so that no host can
 /// lock out the others.
-const CLIENTS_PER_HOST: usize = 32;
+const CLIENTS_PER_HOST_MAX: usize = 32;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const REQUEST_LEN_MAX: usize = 16 * 1024;
 /// A client that reads nothing for this timeout is disconnected. Data in the kernel's buffer counts
@@ -136,7 +136,7 @@ impl Site {
         loop {
             // Forget the clients that have finished, and the hosts without a connection.
             while clients.try_join_next().is_some() {}
-            hosts.retain(|_, host_permits| host_permits.available_permits() < CLIENTS_PER_HOST);
+            hosts.retain(|_, host_permits| host_permits.available_permits() < CLIENTS_PER_HOST_MAX);
 
             let accepting = async {
                 // Take the permit first, so that excess clients wait in the listen backlog.
@@ -152,7 +152,7 @@ impl Site {
                 Ok((stream, peer)) => {
                     let host_permits = hosts
                         .entry(host_key(peer.ip()))
-                        .or_insert_with(|| Semaphore::new(CLIENTS_PER_HOST).into());
+                        .or_insert_with(|| Semaphore::new(CLIENTS_PER_HOST_MAX).into());
                     let Ok(host_permit) = Arc::clone(host_permits).try_acquire_owned() else {
                         continue;
                     };

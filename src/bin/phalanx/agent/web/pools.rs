@@ -224,7 +224,7 @@ mod tests {
             .collect()
     }
 
-    fn message_of(groups: &[Vec<Value>], words: &[String]) -> Value {
+    fn build_message(groups: &[Vec<Value>], words: &[String]) -> Value {
         let list = json!({ "backends": groups.concat() });
         message(serde_json::from_value(list).unwrap(), words)
     }
@@ -246,7 +246,7 @@ mod tests {
             backends(2, "web", "ready", &failing),
         ];
 
-        let message = message_of(&groups, &[]);
+        let message = build_message(&groups, &[]);
         let count = BACKENDS_MAX + 2;
 
         assert_eq!(message["backends"].as_array().unwrap().len(), BACKENDS_MAX);
@@ -270,11 +270,11 @@ mod tests {
             backends(1, "auth", "ready", &no_balancers),
         ];
 
-        let unfiltered = message_of(&groups, &[]);
+        let unfiltered = build_message(&groups, &[]);
         assert!(has_backend(&unfiltered, "web-0"));
         assert!(!has_backend(&unfiltered, "auth-0"));
 
-        let filtered = message_of(&groups, &["auth".into(), "ready".into()]);
+        let filtered = build_message(&groups, &["auth".into(), "ready".into()]);
         assert!(has_backend(&filtered, "auth-0"));
         assert_eq!(filtered["matching"], 1);
     }

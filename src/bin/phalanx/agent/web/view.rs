@@ -46,21 +46,22 @@ const NODES_PER_SNAPSHOT_STEP: usize = 250;
 const TICKS_PER_SNAPSHOT_MAX: usize = 20;
 /// Record changes sent between two snapshots. Further ones are only counted.
 const CHANGES_MAX: usize = 40;
-/// Rows of a table that are shown, and the length of a value there, in characters.
+/// The maximum number of records that the page displays of one table.
 const RECORDS_MAX: usize = 200;
+/// The maximum number of characters that the page displays of one value.
 const VALUE_LEN_MAX: usize = 300;
-/// Nodes per snapshot that get the cause and age of their status.
-const EXPLAINED_MAX: usize = 50;
+/// The maximum number of nodes per snapshot that get the cause and age of their status.
+const EXPLAINED_NODES_MAX: usize = 50;
 /// The interval at which the backends are sent, for each `NODES_PER_BACKENDS_STEP` nodes. It grows
 /// with the cluster, because every node is queried.
 const BACKENDS_INTERVAL: Duration = Duration::from_secs(1);
 const NODES_PER_BACKENDS_STEP: usize = 100;
-/// Balancers sent with the backends.
+/// The maximum number of balancers sent with the backends.
 const BALANCERS_MAX: usize = 500;
-/// Rules of rate limits sent with a snapshot.
+/// The maximum number of rate limit rules sent with a snapshot.
 const RULES_MAX: usize = 200;
-/// Words of the page's filter that are applied to the backends. Each costs a search of all of them.
-const WORDS_MAX: usize = 16;
+/// The maximum number of words in the page's filter. Each costs a search of all backends.
+const FILTER_WORDS_MAX: usize = 16;
 /// The number of hexadecimal digits after a `%` in a query.
 const ESCAPE_DIGITS: usize = 2;
 
@@ -146,7 +147,7 @@ impl LiveView {
         let filter = query_field(query, "find").to_lowercase();
         let words = filter
             .split_whitespace()
-            .take(WORDS_MAX)
+            .take(FILTER_WORDS_MAX)
             .map(str::to_owned)
             .collect();
         let chunks = spawn_stream(service.clone(), words, permit);
@@ -440,7 +441,7 @@ fn node_rows(service: &Service, nodes: &BTreeMap<NodeId, NodeInfo>) -> Vec<Value
     for (id, node) in nodes {
         let is_self = *id == local_id;
         let needs_explanation = node.status != NodeStatus::Alive && !is_self;
-        let member = if needs_explanation && explained_count < EXPLAINED_MAX {
+        let member = if needs_explanation && explained_count < EXPLAINED_NODES_MAX {
             explained_count += 1;
             let explanation = service.cluster.explain(id);
             explanation.map(|explanation| explanation.member)
