@@ -1,10 +1,10 @@
 //! Connects the protocol core to clocks, sockets, threads and user code. Contains no protocol rule.
 //!
-//! `Driver` holds what lasts across restarts. A *run* lasts from one start to its stop: `lifecycle`
-//! ensures that there is at most one, `running` holds its core and transport, and `transport_host`
-//! feeds it from the network. `discovery` finds peers, `identity` keeps the certificate current,
-//! `persistence` saves the state, `delivery` serves the application's readers, and `monitoring`
-//! describes the node.
+//! `Driver` holds the state that survives restarts. A *run* lasts from one start to its stop:
+//! `lifecycle` ensures that there is at most one, `running` holds its core and transport, and
+//! `transport_host` feeds it from the network. `discovery` finds peers, `identity` keeps the
+//! certificate current, `persistence` saves the state, `delivery` serves the application's readers,
+//! and `monitoring` describes the node.
 //!
 //! # Lock order
 //! A lock may be taken only while holding locks of earlier lines. None is held across `.await`.
@@ -237,7 +237,7 @@ impl Driver {
         self.lifecycle.status()
     }
 
-    /// Returns a flag that says whether the status is `Running`, for callers that take no lock.
+    /// Returns a flag that is set while the status is `Running`, for callers that take no lock.
     pub(crate) fn running_flag(&self) -> Arc<AtomicBool> {
         self.lifecycle.running_flag()
     }
@@ -320,7 +320,7 @@ impl Driver {
 
     // Commands.
 
-    /// Gives the core a command; `None` if the node is not running.
+    /// Runs a command on the core; `None` if the node is not running.
     pub(crate) fn command<R>(&self, command: impl FnOnce(&mut Protocol, Now) -> R) -> Option<R> {
         self.run_for_command()?.command(command)
     }
@@ -340,7 +340,7 @@ impl Driver {
     }
 
     pub(crate) fn set_tags(&self, tags: BTreeMap<String, String>) {
-        let _guard = lock(&self.updating);
+        let _updating_guard = lock(&self.updating);
         self.set_tags_locked(tags);
     }
 

@@ -92,7 +92,7 @@ impl Explanation {
         let member = &self.member;
         write!(f, "\n  for {:.1?}: {}", member.since, member.cause)?;
         match member.last_heard {
-            Some(ago) => write!(f, "\n  last heard {ago:.1?} ago")?,
+            Some(elapsed) => write!(f, "\n  last heard {elapsed:.1?} ago")?,
             None => write!(f, "\n  never heard by this node")?,
         }
 
@@ -114,23 +114,27 @@ impl Explanation {
     }
 
     fn fmt_connection(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Some(link) = &self.connection else {
+        let Some(connection) = &self.connection else {
             return write!(f, "\n  not connected");
         };
 
-        let direction = if link.dialled { "dialled" } else { "accepted" };
+        let direction = if connection.dialled {
+            "dialled"
+        } else {
+            "accepted"
+        };
         write!(
             f,
             "\n  connected to {} ({direction}), round trip {:.1?}",
-            link.remote, link.rtt
+            connection.remote, connection.rtt
         )?;
         write!(
             f,
             ", {} of {} packets lost",
-            link.packets_lost, link.packets_sent
+            connection.packets_lost, connection.packets_sent
         )?;
 
-        let certificate_end = identity::format_time(link.certificate_end);
+        let certificate_end = identity::format_time(connection.certificate_end);
         write!(f, ", certificate until {certificate_end}")?;
 
         // A crashed process does not close its connections.
@@ -153,7 +157,7 @@ impl Explanation {
         }
 
         if let Some(close) = &self.last_close {
-            let closer = if close.by_peer {
+            let closed_by = if close.by_peer {
                 "the peer"
             } else {
                 "this node"
@@ -161,7 +165,7 @@ impl Explanation {
             let closed_at = identity::format_time(close.at);
             write!(
                 f,
-                "\n  last closed at {closed_at} by {closer}: {} ({:#x}) {}",
+                "\n  last closed at {closed_at} by {closed_by}: {} ({:#x}) {}",
                 close.name, close.code, close.reason
             )?;
         }

@@ -65,7 +65,7 @@ pub(crate) enum Fallback {
     Latest,
 }
 
-/// A run's progress in saving.
+/// The status of a run's state file and saved CRLs.
 #[derive(Default)]
 pub(super) struct SaveProgress {
     /// The saved state is loaded, so a new file would be complete.
@@ -279,11 +279,11 @@ impl Running {
 
     pub(super) fn remote_address(&self, node: &NodeId) -> Option<SocketAddr> {
         let transport = self.transport()?;
-        let link = transport.connection_info(node)?;
-        Some(link.remote)
+        let connection = transport.connection_info(node)?;
+        Some(connection.remote)
     }
 
-    /// The name, length and peak since the last call of each protocol and transport queue.
+    /// Reads the length of each protocol and transport queue, and resets its peak.
     #[cfg(feature = "metrics")]
     pub(super) fn take_queue_lengths(&self) -> Vec<(&'static str, usize, usize)> {
         let mut slot = self.core.lock();
@@ -300,14 +300,14 @@ impl Running {
     }
 
     /// Passes a peer's message or frame to the core. Returns the number of records in it.
-    /// `send_mode` is the metrics' label for how the input arrived.
+    /// `metric_label` is the metrics' label for how the input arrived.
     #[cfg_attr(
         not(feature = "metrics"),
         expect(unused_variables, reason = "only metrics tell the two apart")
     )]
     pub(super) fn receive(
         &self,
-        send_mode: &'static str,
+        metric_label: &'static str,
         input: impl FnOnce(&mut Protocol, Now),
     ) -> u64 {
         #[cfg(feature = "metrics")]
@@ -329,7 +329,7 @@ impl Running {
 
         #[cfg(feature = "metrics")]
         if record_count > 0 {
-            self.meter.record_apply(send_mode, elapsed);
+            self.meter.record_apply(metric_label, elapsed);
         }
         record_count
     }

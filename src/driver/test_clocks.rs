@@ -26,7 +26,7 @@ pub(crate) struct TestClocks {
 }
 
 impl TestClocks {
-    /// Makes the clocks for the nodes that this thread creates while it is on the in-memory
+    /// Creates the clocks for the nodes that this thread creates while it is on the in-memory
     /// network.
     pub(crate) fn enter() -> Arc<Self> {
         let advanced_at = Mutex::new(clock::monotonic());

@@ -122,7 +122,7 @@ async fn nodes_share_records_and_readmit_a_node_that_was_declared_dead() {
     let env = test_env(LinkConditions::default());
     let fleet = env.fleet(4).await;
 
-    fleet[0].broadcast("routes", "x", "there").unwrap();
+    fleet[0].broadcast("routes", "x", "value").unwrap();
     let has_record = |node: &Cluster| node.get(&"routes".into(), "x").is_some();
     let elapsed = until("every node has the record", || fleet.iter().all(has_record)).await;
     assert!(elapsed < Duration::from_millis(100), "{elapsed:?}");
@@ -135,7 +135,7 @@ async fn nodes_share_records_and_readmit_a_node_that_was_declared_dead() {
     assert!((3..30).contains(&elapsed.as_secs()), "{elapsed:?}");
 
     // Reconnect it, after a write that it has missed.
-    fleet[1].broadcast("routes", "y", "there").unwrap();
+    fleet[1].broadcast("routes", "y", "value").unwrap();
     env.network.set_group(address(4), MAIN_GROUP);
     let sees_all = |node: &Cluster| node.cluster_size() == 4;
     until("n4 has rejoined", || fleet.iter().all(sees_all)).await;
@@ -145,7 +145,7 @@ async fn nodes_share_records_and_readmit_a_node_that_was_declared_dead() {
     fleet[2].stop().await.unwrap();
     let has_left = || fleet[0].all_nodes()[&id("n3")].status == NodeStatus::Left;
     until("n3 has left", has_left).await;
-    // n2 may not have heard of the leave yet, but must not take it for a failure.
+    // n2 may not have received the leave yet, but must not treat it as a failure.
     let knows_of_leave = has_status(&fleet[1], "n3", NodeStatus::Left);
     assert!(knows_of_leave || !fleet[1].is_dead(&id("n3")));
 }
@@ -278,7 +278,7 @@ async fn paused_time_does_not_advance_while_a_handler_works() {
 #[tokio::test(start_paused = true)]
 async fn a_duplicate_id_fails_the_start_only_if_no_seed_admits_the_node() {
     let env = test_env(LinkConditions::default());
-    let _first_owner = start_node(env.config("x", 1, &[])).await;
+    let _incumbent = start_node(env.config("x", 1, &[])).await;
     let good = start_node(env.config("good", 2, &[])).await;
     let x = start_node(env.config("x", 3, &[1, 2])).await;
     assert!(good.is_alive(&id("x")));
@@ -543,12 +543,15 @@ mod recorded {
 
             let mut events = fleet[0].events();
             let mut changes = fleet[0].watch(&"routes".into());
-            let _reader = fleet[1].messages("news").unwrap();
+            let _reader = fleet[1].messages("greetings").unwrap();
 
             for key in 0..50 {
                 fleet[0].broadcast("routes", key.to_string(), &key).unwrap();
                 if key % 10 == 0 {
-                    fleet[0].send(&id("n2"), "news", "hello").await.unwrap();
+                    fleet[0]
+                        .send(&id("n2"), "greetings", "hello")
+                        .await
+                        .unwrap();
                 }
             }
 
@@ -636,7 +639,7 @@ mod slow {
                 for _ in 0..write_count {
                     let key = rng.u32(..2_500).to_string(); // some keys are new
                     if rng.bool() {
-                        node.broadcast(state_type.clone(), key, &(step, "anew"))
+                        node.broadcast(state_type.clone(), key, &(step, "updated"))
                             .unwrap();
                     } else {
                         node.remove(state_type.clone(), key).unwrap();

@@ -53,8 +53,8 @@ impl RunHost {
         run.filter(|run| !run.has_retired())
     }
 
-    /// Verifies the signatures in a peer's packet, and then has `input` pass the packet to the
-    /// core. Returns the number of records in it.
+    /// Verifies the signatures in a peer's packet, and then calls `input`, which passes the packet
+    /// to the core. Returns the number of records in it.
     async fn receive(
         &self,
         metric_label: &'static str,
@@ -153,7 +153,7 @@ impl TransportHost for RunHost {
         }
     }
 
-    fn connected(&self, peer: &NodeId, introduction: Introduction, link: ConnectionInfo) {
+    fn connected(&self, peer: &NodeId, introduction: Introduction, connection: ConnectionInfo) {
         let Some(run) = self.run() else { return };
 
         run.update_link_history(peer, |history| {
@@ -162,9 +162,9 @@ impl TransportHost for RunHost {
         });
         run.is_connected.send_replace(true);
 
-        let inbound_from = (!link.dialled).then_some(link.remote);
+        let inbound_from = (!connection.dialled).then_some(connection.remote);
         run.step(|protocol, now| {
-            protocol.handle_connected(peer, &introduction, inbound_from, link.rtt, now);
+            protocol.handle_connected(peer, &introduction, inbound_from, connection.rtt, now);
         });
     }
 

@@ -63,7 +63,7 @@ impl Driver {
         let run = self.run().ok_or(Error::NotRunning)?;
         let run_id = run.run_id;
 
-        // The task polls the future through a slot, so that this function can take it away.
+        // The task polls the future through a slot, so that this function can drop it.
         let slot = Arc::new(Mutex::new(Some(Box::pin(future))));
         let task_slot = Arc::clone(&slot);
         let cancellable = poll_fn(move |cx| match lock(&task_slot).as_mut() {

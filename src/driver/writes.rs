@@ -22,27 +22,28 @@ use crate::{
 const SLICE_LEN: usize = 512;
 /// The longest batch that `broadcast_many` promises to write in one step. Also the number of
 /// records that are validated in one step.
-const BATCH_LEN: usize = 4_096;
+const BATCH_LEN_MAX: usize = 4_096;
 
 impl Driver {
     /// Writes a batch. All records are validated before the first is stored.
     pub(crate) fn broadcast_many(&self, states: Vec<SyncableState>) -> Result<usize, Error> {
-        if states.len() <= BATCH_LEN {
+        if states.len() <= BATCH_LEN_MAX {
             let result = self.command(|protocol, now| protocol.broadcast_many(states, now));
             return result.unwrap_or(Ok(0)); // a node that is not running accepts none
         }
 
         // A million records under one lock would stall probes for seconds, and the node would be
         // declared dead.
-        let samples = one_of_each_type(&states);
-        for slice in slices_to_validate(&states, &samples) {
+        let type_samples = one_of_each_type(&states);
+        for slice in slices_to_validate(&states, &type_samples) {
             let validation = self.batch_command(|protocol, now| protocol.check_many(slice, now));
             if let Some(Err(error)) = validation {
                 return Err(error);
             }
         }
 
-        let backlog_check = self.read_core(|protocol| protocol.check_backlog_for_many(&samples));
+        let backlog_check =
+            self.read_core(|protocol| protocol.check_backlog_for_many(&type_samples));
         if let Some(Err(error)) = backlog_check {
             return Err(error);
         }
@@ -82,8 +83,8 @@ impl Driver {
         states: Vec<SyncableState>,
         timeout: Duration,
     ) -> Result<usize, Error> {
-        let samples = one_of_each_type(&states);
-        for slice in slices_to_validate(&states, &samples) {
+        let type_samples = one_of_each_type(&states);
+        for slice in slices_to_validate(&states, &type_samples) {
             let validation = self.batch_command(|protocol, now| protocol.check_many(slice, now));
             match validation {
                 Some(Ok(())) => {}
@@ -92,7 +93,7 @@ impl Driver {
             }
 
             // Only a long batch has full slices, and lets other tasks run between them.
-            if slice.len() == BATCH_LEN {
+            if slice.len() == BATCH_LEN_MAX {
                 yield_now().await;
             }
         }
@@ -107,7 +108,7 @@ impl Driver {
         };
         drop(run); // do not keep it alive while waiting
 
-        let flushing = flush.run(states, samples);
+        let flushing = flush.run(states, type_samples);
         let outcome = self.wait_with_timeout(timeout, flushing).await?;
         if let Some(result) = outcome {
             return result;
@@ -135,13 +136,13 @@ struct Flush {
 }
 
 impl Flush {
-    /// Writes `states`, and waits until they are sent. `samples` has one record of each type.
+    /// Writes `states`, and waits until they are sent. `type_samples` has one record per type.
     async fn run(
         mut self,
         states: Vec<SyncableState>,
-        samples: Vec<SyncableState>,
+        type_samples: Vec<SyncableState>,
     ) -> Result<usize, Error> {
-        let types: Vec<_> = samples
+        let types: Vec<_> = type_samples
             .into_iter()
             .map(|record| record.state_type)
             .collect();
@@ -236,19 +237,20 @@ fn last_to_sign(protocol: &Protocol, types: &[StateType]) -> Option<u64> {
 /// Copies one record of each type. These represent the entire batch in the checks that depend only
 /// on its types.
 fn one_of_each_type(states: &[SyncableState]) -> Vec<SyncableState> {
-    let mut samples = BTreeMap::new();
+    let mut type_samples = BTreeMap::new();
     for record in states {
-        samples.entry(&record.state_type).or_insert(record);
+        type_samples.entry(&record.state_type).or_insert(record);
     }
-    samples.into_values().cloned().collect()
+    type_samples.into_values().cloned().collect()
 }
 
-/// The slices of a long batch, and then its `samples`, so that its types are also checked together.
+/// The slices of a long batch, and then its `type_samples`, so that its types are also checked
+/// together.
 fn slices_to_validate<'a>(
     states: &'a [SyncableState],
-    samples: &'a [SyncableState],
+    type_samples: &'a [SyncableState],
 ) -> impl Iterator<Item = &'a [SyncableState]> {
-    states.chunks(BATCH_LEN).chain([samples])
+    states.chunks(BATCH_LEN_MAX).chain([type_samples])
 }
 
 /// Writes the next records, or leaves them in `unwritten` if they are refused. Returns how many

@@ -87,8 +87,8 @@ impl<T> BoundedQueue<T> {
             return;
         }
 
-        // The reader only sleeps on an empty queue, and a notification costs even when nobody
-        // sleeps.
+        // The reader only sleeps on an empty queue, and a notification has a cost even without a
+        // waiter.
         let was_empty = state.items.is_empty();
         state.items.push_back((Item::Next(item), priority));
         state.len += 1;

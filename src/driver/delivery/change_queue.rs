@@ -35,9 +35,9 @@ pub(crate) enum TableInput {
 /// The reader of a queue, which decides what a full queue does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::driver) enum ChangeReader {
-    /// Changes of one key are merged, and a record that is added and removed again is left out.
+    /// Changes of one key are merged, and a record that is added and removed again is omitted.
     Application,
-    /// Changes of one key are merged. No removal is left out, since a table also learns of records
+    /// Changes of one key are merged. No removal is omitted, since a table also learns of records
     /// in other ways.
     Feed,
     /// Further changes are dropped. A stalled client of the control socket must not cost a copy of
@@ -73,7 +73,7 @@ pub(in crate::driver) struct WaitingChanges {
 #[derive(Clone, Copy)]
 struct Mergeable {
     number: u64,
-    /// The change inserts a record under a name where the reader has none, and may be left out if a
+    /// The change inserts a record under a name where the reader has none, and may be omitted if a
     /// removal follows.
     can_cancel_out: bool,
 }
@@ -127,18 +127,18 @@ impl ChangeQueue {
     ) {
         let Some(Mergeable {
             number,
-            can_cancel_out: is_new,
+            can_cancel_out,
         }) = self.waiting.mergeable.get(&name).copied()
         else {
-            let may_leave_out = self.reader == ChangeReader::Application && !has_old_records;
+            let may_omit = self.reader == ChangeReader::Application && !has_old_records;
             let is_insertion = matches!(change, StateChange::Put { old: None, .. });
-            let is_new = may_leave_out && is_insertion;
+            let can_cancel_out = may_omit && is_insertion;
             self.push(TableInput::Record(change.clone(), epoch));
 
             let number = self.last_number;
             let mergeable = Mergeable {
                 number,
-                can_cancel_out: is_new,
+                can_cancel_out,
             };
             self.waiting.mergeable.insert(name, mergeable);
             return;
@@ -146,7 +146,7 @@ impl ChangeQueue {
 
         // The reader never had the record, so its insertion and its removal cancel out.
         let is_removal = !matches!(change, StateChange::Put { .. });
-        if is_new && is_removal {
+        if can_cancel_out && is_removal {
             self.waiting.by_number.remove(&number);
             self.waiting.mergeable.remove(&name);
             self.missed += 2; // the insertion and the removal
@@ -172,7 +172,7 @@ impl ChangeQueue {
     }
 
     /// Yields the next input. After merges, `Lagged` comes once the queue is empty, so that a
-    /// reader who then drops the stream has had every removal. A client's changes are dropped
+    /// reader that then drops the stream has every removal. A client's changes are dropped
     /// instead of merged, so it gets `Lagged` immediately.
     pub(super) fn poll_next(&mut self, cx: &Context<'_>) -> Poll<Option<TableInput>> {
         let may_report = self.reader == ChangeReader::Client || self.waiting.by_number.is_empty();

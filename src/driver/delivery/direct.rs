@@ -76,7 +76,7 @@ impl Driver {
         self.channels.handle(name, handler, spawn)
     }
 
-    /// Registers a quick internal handler, which runs on the background thread.
+    /// Registers a non-blocking internal handler, which runs on the background thread.
     pub(crate) fn handle_internal_channel(
         &self,
         name: &str,
@@ -159,8 +159,8 @@ impl Driver {
         Ok(answer)
     }
 
-    /// Returns the future of the reply, or the inner error if sending is known to be pointless. The
-    /// outer error means that this node is not running.
+    /// Returns the future of the reply, or the inner error if the peer is unknown, dead or has
+    /// left. The outer error means that this node is not running.
     fn start_request(
         &self,
         to: &NodeId,
@@ -287,8 +287,8 @@ impl Channels {
         message: Bytes,
         was_sent: Arc<AtomicBool>,
     ) -> Result<Reply, DirectFault> {
-        let encoded = head.encode();
-        let _permit = self.local_permits.acquire(&encoded).await;
+        let encoded_head = head.encode();
+        let _permit = self.local_permits.acquire(&encoded_head).await;
 
         let quota = read(&self.readers)
             .get(&head.channel)
@@ -300,7 +300,8 @@ impl Channels {
         let body_handler = loop {
             // Created before the attempt, so that space that is freed in between is not missed.
             let freed = quota.freed.notified();
-            let rejection = match self.reserve_for_message(&local_id, &encoded, message.len()) {
+            let rejection = match self.reserve_for_message(&local_id, &encoded_head, message.len())
+            {
                 Ok(body_handler) => break body_handler,
                 Err(rejection) => rejection,
             };
@@ -383,8 +384,8 @@ impl Channels {
 
         let (unsubscribe, unsubscribed) = watch::channel(false);
         let panics = Arc::clone(&self.panics);
-        let serve = serve(messages, handler.into(), unsubscribed, panics);
-        let spawned = spawn(&self.threads, boxed(serve));
+        let task = serve(messages, handler.into(), unsubscribed, panics);
+        let spawned = spawn(&self.threads, boxed(task));
         let deferred_id = spawned.map_err(|source| Error::System {
             action: "start a thread for a handler of messages",
             source,

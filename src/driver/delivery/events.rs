@@ -236,7 +236,7 @@ impl<T: Publishable> Subscribers<T> {
     fn start_thread(&self, subscriber: &Arc<Subscriber<T>>) -> io::Result<()> {
         let make_job = || self.thread_job(subscriber);
         self.threads
-            .ensure("phalanx-events", &subscriber.has_thread, make_job)
+            .ensure_thread("phalanx-events", &subscriber.has_thread, make_job)
     }
 
     fn thread_job(&self, subscriber: &Arc<Subscriber<T>>) -> ThreadJob {
@@ -338,7 +338,7 @@ impl<T: Publishable> SubscriberStream<T> {
         std::future::poll_fn(|cx| Pin::new(&mut *self).poll_next(cx)).await
     }
 
-    /// Calls a quick internal callback with each item, on the background thread.
+    /// Calls a non-blocking internal callback with each item, on the background thread.
     #[cfg(all(feature = "control", unix))]
     pub(crate) fn spawn_callback(mut self, callback: impl Fn(&T) + Send + 'static) -> Subscription {
         let subscribers = Arc::clone(&self.subscribers);
@@ -350,7 +350,7 @@ impl<T: Publishable> SubscriberStream<T> {
             }
         });
         let deferred_id = match subscribers.threads.run_task(task) {
-            Ok(job) => job,
+            Ok(deferred_id) => deferred_id,
             Err(error) => {
                 warn_of_missing_thread(&error);
                 None

@@ -1,8 +1,8 @@
 //! The queue of packed changes for one map.
 //!
 //! Changes get their numbers under the core's lock, so a higher number means a later state of the
-//! store. A queue that has grown much larger than the stored type takes no more changes, and its
-//! map reads the store again.
+//! store. A queue that has grown much larger than the stored type accepts no more changes, and
+//! its map reads the store again.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, RwLock, Weak};

@@ -51,10 +51,10 @@ impl Driver {
     pub(crate) fn register_provider(
         self: &Arc<Self>,
         provider: Arc<dyn StateProvider>,
-        check: impl FnOnce(&StateType) -> Result<(), Error>,
+        validate_type: impl FnOnce(&StateType) -> Result<(), Error>,
     ) -> Result<(), Error> {
         let state_type = provider.provider_type(); // user code: before any lock
-        check(&state_type)?;
+        validate_type(&state_type)?;
 
         let worker = Worker::new(state_type, provider, self);
         let worker = self.providers.register(worker)?;

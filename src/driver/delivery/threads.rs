@@ -81,9 +81,9 @@ impl Threads {
         }
     }
 
-    /// Gives a queue its thread unless it `has_thread`. Called after each push, so that a failed
-    /// spawn is retried.
-    pub(super) fn ensure(
+    /// Spawns a queue's thread, unless `has_thread` is set. Called after each push, so that a
+    /// failed spawn is retried.
+    pub(super) fn ensure_thread(
         &self,
         name: &str,
         has_thread: &AtomicBool,

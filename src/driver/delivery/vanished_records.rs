@@ -75,7 +75,9 @@ impl Driver {
         }
 
         let has_records = self.has_records_to_compare();
-        self.watchers.have_old_records.store(has_records, SeqCst);
+        self.watchers
+            .readers_have_old_records
+            .store(has_records, SeqCst);
     }
 
     pub(in crate::driver) fn has_records_to_compare(&self) -> bool {
@@ -110,7 +112,9 @@ impl Driver {
             }
         }
 
-        self.watchers.have_old_records.store(may_have_more, SeqCst);
+        self.watchers
+            .readers_have_old_records
+            .store(may_have_more, SeqCst);
         may_have_more
     }
 }

@@ -38,7 +38,7 @@ pub(crate) struct Watchers {
     last_id: AtomicU64,
     is_closed: AtomicBool,
     /// Readers may have records of an earlier run that have not been compared with the store.
-    pub(super) have_old_records: AtomicBool,
+    pub(super) readers_have_old_records: AtomicBool,
 }
 
 impl Watchers {
@@ -57,7 +57,7 @@ impl Watchers {
         self.publish_to(change, epoch, |_, watcher| watcher.is_for_table);
     }
 
-    /// Publishes a change to the application's streams alone.
+    /// Publishes a change to the application's streams only.
     pub(super) fn publish_to_streams(&self, change: &StateChange) {
         self.publish_to(change, NO_EPOCH, |_, watcher| !watcher.is_for_table);
     }
@@ -91,7 +91,7 @@ impl Watchers {
         for (_, watcher) in queues.range(key_range(state_type)) {
             if is_recipient(state_type, watcher) {
                 let mut queue = lock(&watcher.queue);
-                queue.push_change(change, epoch, self.have_old_records.load(SeqCst));
+                queue.push_change(change, epoch, self.readers_have_old_records.load(SeqCst));
             }
         }
     }

@@ -77,17 +77,17 @@ impl Driver {
         let mut background = lock(&self.background);
         let setup = self.setup(); // a concurrent change waits at the lock, then adjusts the tasks
         let desired = setup.background_tasks();
-        let (first_outcome, outcomes) = mpsc::channel(desired.len() + other_origins.len());
+        let (outcome_sender, outcomes) = mpsc::channel(desired.len() + other_origins.len());
 
         background.run_id = run.run_id;
         background.running.clear();
-        for kind in desired {
-            let task = self.spawn_background_task(run, &kind, &first_outcome);
-            background.running.push((kind, task));
+        for task in desired {
+            let handle = self.spawn_background_task(run, &task, &outcome_sender);
+            background.running.push((task, handle));
         }
 
         for origin in other_origins {
-            let contact = seeds::contact(Arc::downgrade(run), origin, first_outcome.clone());
+            let contact = seeds::contact(Arc::downgrade(run), origin, outcome_sender.clone());
             run.spawn(contact);
         }
         outcomes
@@ -103,17 +103,17 @@ impl Driver {
         let desired = self.setup().background_tasks();
         let obsolete = background
             .running
-            .extract_if(.., |(kind, _)| !desired.contains(kind));
-        for (_, task) in obsolete {
-            task.abort();
+            .extract_if(.., |(task, _)| !desired.contains(task));
+        for (_, handle) in obsolete {
+            handle.abort();
         }
 
-        let (first_outcome, _) = mpsc::channel(1); // nobody waits for it
-        for kind in desired {
-            let is_running = background.running.iter().any(|(other, _)| *other == kind);
+        let (outcome_sender, _) = mpsc::channel(1); // nobody waits for it
+        for task in desired {
+            let is_running = background.running.iter().any(|(other, _)| *other == task);
             if !is_running {
-                let task = self.spawn_background_task(run, &kind, &first_outcome);
-                background.running.push((kind, task));
+                let handle = self.spawn_background_task(run, &task, &outcome_sender);
+                background.running.push((task, handle));
             }
         }
     }
@@ -121,20 +121,20 @@ impl Driver {
     fn spawn_background_task(
         self: &Arc<Self>,
         run: &Arc<Running>,
-        kind: &BackgroundTask,
-        first_outcome: &mpsc::Sender<SeedOutcome>,
+        task: &BackgroundTask,
+        outcome_sender: &mpsc::Sender<SeedOutcome>,
     ) -> AbortHandle {
         let weak_run = Arc::downgrade(run);
-        let first_outcome = first_outcome.clone();
+        let outcome_sender = outcome_sender.clone();
 
-        match kind.clone() {
+        match task.clone() {
             BackgroundTask::Seed(seed) => {
                 let origin = SeedOrigin::Seed(seed);
-                run.spawn(seeds::contact(weak_run, origin, first_outcome))
+                run.spawn(seeds::contact(weak_run, origin, outcome_sender))
             }
             BackgroundTask::SeedsFile(path) => {
                 let origin = SeedOrigin::File(path);
-                run.spawn(seeds::contact(weak_run, origin, first_outcome))
+                run.spawn(seeds::contact(weak_run, origin, outcome_sender))
             }
             BackgroundTask::WatchIdentityFiles(files, interval) => {
                 run.spawn(file_polling::watch(Arc::downgrade(self), files, interval))

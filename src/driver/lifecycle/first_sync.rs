@@ -31,7 +31,7 @@ impl Running {
         let providers = Arc::clone(&driver.providers);
         let synced = Arc::clone(&self.synced);
         let run = self.weak_self.clone();
-        let ready = driver.request_from_participant(LifecycleRequest::BecomeReady);
+        let participant_ready = driver.request_from_participant(LifecycleRequest::BecomeReady);
 
         self.spawn(async move {
             if must_compare {
@@ -39,7 +39,7 @@ impl Running {
             }
 
             await_readers(feed_barrier, &providers).await;
-            let _ = timeout(PARTICIPANT_TIMEOUT, ready).await;
+            let _ = timeout(PARTICIPANT_TIMEOUT, participant_ready).await;
 
             mark_run_synced(&run);
             synced.send_replace(Some(peer_count));

@@ -12,9 +12,9 @@ const REQUESTS_MAX: usize = 8;
 
 /// A step for which the node waits. The participant drops the reply's sender when it is done.
 pub(crate) enum LifecycleRequest {
-    /// Get from the peers whatever must be ready before the node counts as synced.
+    /// Fetch from the peers the state that is needed before the node counts as synced.
     BecomeReady,
-    /// Send the peers all that they are missing. The participant limits the time.
+    /// Send the peers the state that they are missing. The participant applies its own timeout.
     Flush,
     /// Reply with the complete state, for the next process.
     #[cfg_attr(

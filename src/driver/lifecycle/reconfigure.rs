@@ -125,7 +125,7 @@ impl Driver {
         let setup = Setup::new(config, checked);
         let Setup { config, checked } = &setup;
 
-        let _updating = lock(&self.updating);
+        let _updating_guard = lock(&self.updating);
         let mut changes = self.config().changes_to(config);
         if matches!(self.status(), Status::Starting | Status::Running) {
             let restart_changes: Vec<_> = changes
@@ -303,7 +303,7 @@ impl Driver {
             state_type: state_type.to_string(),
         })?;
 
-        let _updating = lock(&self.updating);
+        let _updating_guard = lock(&self.updating);
         Ok(self.set_switch(switch, is_enabled))
     }
 

@@ -18,19 +18,19 @@ pub(in crate::driver) fn check() -> Result<(), Error> {
         drop(tokio::time::sleep(Duration::ZERO));
         // The in-memory network needs no sockets.
         if core_clock::paused_runtime().is_none() {
-            drop(socket()); // a failure is reported when the node binds
+            drop(open_socket()); // a failure is reported when the node binds
         }
     });
     probed.map_err(|_| Error::NoRuntime)
 }
 
 #[cfg(unix)]
-fn socket() -> std::io::Result<tokio::net::UnixDatagram> {
+fn open_socket() -> std::io::Result<tokio::net::UnixDatagram> {
     tokio::net::UnixDatagram::unbound()
 }
 
 #[cfg(not(unix))]
-fn socket() -> std::io::Result<tokio::net::UdpSocket> {
+fn open_socket() -> std::io::Result<tokio::net::UdpSocket> {
     let socket = std::net::UdpSocket::bind((std::net::Ipv4Addr::LOCALHOST, 0))?;
     socket.set_nonblocking(true)?;
     tokio::net::UdpSocket::from_std(socket)

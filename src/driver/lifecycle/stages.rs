@@ -48,7 +48,7 @@ impl Stage {
         self.run_id == run_id && self.status == status && !self.is_ending
     }
 
-    /// Decides which of the jobs that the members divide among them this node may run.
+    /// Decides which jobs this node may run. The members of a cluster divide the jobs among them.
     fn job_ownership(&self) -> JobOwnership {
         if self.is_disabled {
             return JobOwnership::AllJobs;
@@ -85,7 +85,7 @@ enum HandOver {
     Done,
 }
 
-/// The outcome of `begin_start`.
+/// The outcome of `begin_start`. Each number is the id of a run.
 pub(in crate::driver) enum StartDecision {
     Granted(u64),
     /// The node is starting or running, or was stopped during the hand-over.
@@ -98,7 +98,7 @@ pub(in crate::driver) enum StartDecision {
 pub(in crate::driver) enum StopAction {
     Leave(Arc<Running>),
     CancelStart,
-    /// End the run without a leave: another process has the node.
+    /// End the run without a leave: another process has taken the node over.
     End,
     Wait,
 }

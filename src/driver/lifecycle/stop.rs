@@ -20,8 +20,8 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(4);
 impl Driver {
     /// Leaves the cluster; returns once everything is closed.
     pub(crate) async fn stop(self: &Arc<Self>) {
-        // The participant flushes first, because direct messages end with the run. The stop goes on
-        // even if this future is dropped meanwhile.
+        // The participant flushes first, because direct messages end with the run. The stop
+        // continues even if this future is dropped meanwhile.
         let mut pending_stop = PendingStop { driver: Some(self) };
         if self.run().is_some() {
             let _ = self.request_from_participant(LifecycleRequest::Flush).await;

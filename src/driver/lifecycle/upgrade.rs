@@ -54,8 +54,8 @@ use crate::{
 const GREETING: &str = "phalanx upgrade 1";
 /// Time limit for each read and write. A million records take seconds to save or load.
 const IO_TIMEOUT: Duration = Duration::from_secs(30);
-/// The wait for the participant's state. The node serves by then, so a process that hangs must not
-/// delay the application for long.
+/// The timeout for the participant's state. The node serves by then, so a process that hangs must
+/// not delay the application for long.
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a port may take to be free after its socket was closed.
 const PORT_RELEASE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -80,7 +80,7 @@ impl Predecessor {
         socket: &Path,
         cluster: &str,
         node: &NodeId,
-        bind: SocketAddr,
+        bind_address: SocketAddr,
     ) -> io::Result<Option<(Self, SavedState, u16)>> {
         let stream = match UnixStream::connect(socket) {
             Ok(stream) => stream,
@@ -90,7 +90,7 @@ impl Predecessor {
         let stream = require_trusted_listener(stream, socket)?;
         let mut stream = with_timeouts(stream)?;
 
-        let request = format!("{GREETING} {cluster} {node} {}", bind.port());
+        let request = format!("{GREETING} {cluster} {node} {}", bind_address.port());
         write_line(&mut stream, &request)?;
 
         let answer = read_line(&mut stream)?;
@@ -106,8 +106,8 @@ impl Predecessor {
         write_line(&mut stream, "ready")?;
         expect_line(&mut stream, "yours")?;
 
-        if wants_old_port(bind.port(), port) {
-            await_port(SocketAddr::new(bind.ip(), port));
+        if wants_old_port(bind_address.port(), port) {
+            await_port(SocketAddr::new(bind_address.ip(), port));
         }
         Ok(Some((Self { stream }, saved, port)))
     }
@@ -402,10 +402,11 @@ impl Driver {
             .unwrap_or_default();
         let node = self.node_id();
         let socket = socket.to_owned();
-        let bind = self.setup().config.bind_socket_address();
+        let bind_address = self.setup().config.bind_socket_address();
 
-        let task =
-            spawn_blocking(move || Predecessor::request_node(&socket, &cluster, &node, bind));
+        let task = spawn_blocking(move || {
+            Predecessor::request_node(&socket, &cluster, &node, bind_address)
+        });
         let result = match task.await {
             Ok(result) => result,
             Err(join_error) => Err(io::Error::other(join_error)),

@@ -20,7 +20,7 @@ impl Running {
         let explained = self.read_core(|protocol| explain_member(protocol, node));
         let (info, member) = explained.flatten()?;
 
-        let link = self
+        let connection = self
             .transport()
             .and_then(|transport| transport.connection_info(node));
         let link_history = lock(&self.link_histories)
@@ -28,10 +28,10 @@ impl Running {
             .cloned()
             .unwrap_or_default();
 
-        let connection = link.map(|link| ConnectionInfo {
+        let connection = connection.map(|connection| ConnectionInfo {
             // The certificate may have been renewed since the handshake.
-            certificate_end: info.certificate_end.unwrap_or(link.certificate_end),
-            ..link
+            certificate_end: info.certificate_end.unwrap_or(connection.certificate_end),
+            ..connection
         });
         Some(Explanation {
             node: info,

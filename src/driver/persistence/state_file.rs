@@ -45,8 +45,8 @@ const WRITE_INTERVAL: Duration = Duration::from_secs(10);
 const WRITE_DELAY_FACTOR: u32 = 30;
 /// How often the file is written when nothing has changed but the ages of its contents.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(3_600);
-/// The file is also written when the wall clock has been set by this much: its write time would
-/// misstate the downtime.
+/// The file is also written when the wall clock has stepped by at least this amount: its write
+/// time would misstate the downtime.
 const CLOCK_STEP_THRESHOLD: Duration = Duration::from_secs(10);
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// The file mode that lets only the owner read and write.
@@ -219,14 +219,14 @@ fn replace(
 ) -> io::Result<()> {
     let replacement = Replacement::new(path, FILE_MODE)?;
     let filled = fill(BufWriter::new(replacement))?;
-    let draft = filled.into_inner()?;
+    let replacement = filled.into_inner()?;
 
-    let published = draft.publish()?;
+    let published = replacement.publish()?;
     files::sync_name(&published)
 }
 
-#[cfg(unix)]
 /// Encodes the state with all records, for the next process of an upgrade.
+#[cfg(unix)]
 pub(in crate::driver) fn serialize_state(run: &Running) -> io::Result<Vec<u8>> {
     run.remember_peers();
 

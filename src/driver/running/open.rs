@@ -116,8 +116,8 @@ impl Running {
             peak_queue_lens: [0; crate::proto::QUEUE_COUNT],
         };
 
-        let run = Arc::new_cyclic(|this| Self {
-            weak_self: this.clone(),
+        let run = Arc::new_cyclic(|weak_self| Self {
+            weak_self: weak_self.clone(),
             driver: Arc::downgrade(driver),
             run_id,
             clock,
@@ -187,7 +187,7 @@ fn bind_address(config: &Config, previous_port: Option<u16>) -> SocketAddr {
     address
 }
 
-/// Gives a new core the state that outlasts a run: the listeners, the clocks, and the identity's
+/// Gives a new core the state that survives restarts: the listeners, the clocks, and the identity's
 /// CRLs and validity.
 fn prepare_core(protocol: &mut Protocol, driver: &Driver, identity: &Identity, now: Now) {
     driver.map_queues().notify_new_store();

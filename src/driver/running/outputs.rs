@@ -68,7 +68,7 @@ impl Running {
         }
     }
 
-    /// Updates the number of the oldest local write in the outbox, if anybody waits for it.
+    /// Updates the number of the oldest local write in the outbox, if it has a receiver.
     fn publish_oldest_unsent(&self, protocol: &Protocol) {
         if self.oldest_unsent.receiver_count() == 0 {
             return;

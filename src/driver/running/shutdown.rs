@@ -63,7 +63,7 @@ impl Running {
         }
     }
 
-    /// Gives the node up to another process. State stays readable, but nothing is sent or received.
+    /// Releases the node to another process. State stays readable, but nothing is sent or received.
     /// If the socket stays open, it answers echoes (a peer's check whether the old process still
     /// runs) as an unrelated node, so that peers admit the successor.
     #[cfg(unix)]

@@ -156,7 +156,7 @@ fn a_blocked_callback_gets_the_number_of_missed_events_and_delays_no_other_reade
     let (sender, received) = mpsc::channel();
     let barriers = [Arc::clone(&entered), Arc::clone(&gate)];
     let is_first_call = AtomicBool::new(true);
-    let _slow = subscribers.subscribe(Box::new(move |event| {
+    let _slow_subscription = subscribers.subscribe(Box::new(move |event| {
         if is_first_call.swap(false, SeqCst) {
             for barrier in &barriers {
                 barrier.wait();
@@ -164,13 +164,13 @@ fn a_blocked_callback_gets_the_number_of_missed_events_and_delays_no_other_reade
         }
         sender.send(event.data.clone()).unwrap();
     }));
-    let mut quick_stream = subscribers.stream(|_| true);
+    let mut fast_stream = subscribers.stream(|_| true);
 
     subscribers.publish(numbered_event(0));
     entered.wait();
     for number in 1..=DEFAULT_QUEUE_CAPACITY + MISSED_EVENTS {
         subscribers.publish(numbered_event(number));
-        while quick_stream.next().now_or_never().is_some() {}
+        while fast_stream.next().now_or_never().is_some() {}
     }
 
     gate.wait();

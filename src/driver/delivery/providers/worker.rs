@@ -40,9 +40,8 @@ use crate::{
 /// The maximum number of quarantined records per provider. Beyond it, the oldest may be delivered
 /// again.
 const QUARANTINE_MAX: usize = 1_024;
-/// The number of a provider's records that are passed to the core per lock acquisition. Passing a
-/// provider's own records to the core is called an *offer*.
-const OFFER_LEN: usize = 1_000;
+/// The number of a provider's records that are offered to the core per lock acquisition.
+const OFFER_CHUNK_LEN: usize = 1_000;
 /// The delay before records are offered again when the outbox is full.
 const OFFER_RETRY_DELAY: Duration = Duration::from_millis(20);
 
@@ -105,7 +104,7 @@ impl Worker {
     }
 
     /// Returns whether the thread needs waking. It only sleeps on an empty queue, and a
-    /// notification costs even when nobody sleeps.
+    /// notification has a cost even without a waiter.
     pub(super) fn enqueue_without_waking(&self, add: impl FnOnce(&mut WorkerQueue)) -> bool {
         let mut queue = lock(&self.queue);
         let was_idle = queue.is_idle();
@@ -131,7 +130,7 @@ impl Worker {
 
     pub(super) fn ensure_thread(self: &Arc<Self>) -> io::Result<()> {
         self.threads
-            .ensure("phalanx-provider", &self.has_thread, || self.thread_job())
+            .ensure_thread("phalanx-provider", &self.has_thread, || self.thread_job())
     }
 
     fn thread_job(self: &Arc<Self>) -> ThreadJob {
@@ -321,7 +320,7 @@ impl Worker {
     /// Delivers the removals of the keys that are unknown to the store. The store has delivered a
     /// record or a tombstone for each of the others.
     fn remove_vanished(&self, removals: &[SyncableState]) {
-        for page in removals.chunks(OFFER_LEN) {
+        for page in removals.chunks(OFFER_CHUNK_LEN) {
             let unknown_records = self.read_core(|core| unknown_to_store(core, page));
             self.apply_all(&unknown_records.unwrap_or_default());
         }
@@ -480,13 +479,13 @@ impl Worker {
         let Some(records) = self.call(StateProvider::sync_state) else {
             return;
         };
-        let offered = records.len();
+        let total_count = records.len();
         let records: Vec<_> = records
             .into_iter()
             .filter(|record| self.may_offer(record))
             .collect();
 
-        let refused = offered - records.len();
+        let refused = total_count - records.len();
         if refused > 0 {
             self.counters.rejected.fetch_add(refused as u64, SeqCst);
             let state_type = &self.state_type;
@@ -522,7 +521,7 @@ impl Worker {
     /// Offers records to the core. Returns `false` if the node is not running.
     fn offer_in_chunks(&self, records: &[SyncableState]) -> bool {
         let mut rejected = 0;
-        for chunk in records.chunks(OFFER_LEN) {
+        for chunk in records.chunks(OFFER_CHUNK_LEN) {
             let Some(chunk_result) = self.offer(chunk) else {
                 return false;
             };

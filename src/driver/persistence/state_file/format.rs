@@ -38,7 +38,7 @@ struct StateFileHeader<'a> {
     additions: HeaderAdditions,
 }
 
-/// The fields of the header that every format has. Their names and order are stored.
+/// The fields of the header that every format has. Their names and order must not change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::driver) struct StateSummary {
     pub(super) cluster: String,
@@ -55,11 +55,10 @@ pub(in crate::driver) struct StateSummary {
 #[serde(default)]
 struct HeaderAdditions {
     format: u32,
-    /// The optional parts of all slices.
-    /// They are sorted by slice, then by position.
+    /// The optional parts of all slices, sorted by slice and then by position.
     sections: Vec<OptionalPart>,
+    /// The origin of the records. The field's name is part of the file format.
     #[serde(skip_serializing_if = "StateOrigin::is_synced")]
-    /// The origin of the records. The field's name is stored.
     basis: StateOrigin,
 }
 

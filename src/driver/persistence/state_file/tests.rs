@@ -86,7 +86,7 @@ impl TestSite {
     }
 
     /// Ends all nodes without a leave, and backdates their files by `downtime_ms`.
-    async fn cut_power(&self, fleet: Vec<Cluster>, downtime_ms: i64) {
+    async fn crash_all(&self, fleet: Vec<Cluster>, downtime_ms: i64) {
         drop(fleet);
         sleep(WRITE_INTERVAL).await;
 
@@ -306,7 +306,7 @@ mod slow {
         // In the second case, the wall clock has gone backwards instead.
         for (downtime_ms, has_lease) in [(WEEKEND_MS, false), (-WEEKEND_MS, true)] {
             let (site, fleet) = TestSite::with_records().await;
-            site.cut_power(fleet, downtime_ms).await;
+            site.crash_all(fleet, downtime_ms).await;
 
             let fleet = site.start(&[]).await;
             await_full_membership(&fleet).await;
@@ -324,9 +324,9 @@ mod slow {
 
     #[tokio::test(start_paused = true)]
     async fn nodes_that_are_alone_for_days_stop_waiting_for_their_peers_but_still_find_them() {
-        for restarts in [false, true] {
+        for should_restart in [false, true] {
             let (site, fleet) = TestSite::with_records().await;
-            site.cut_power(fleet, NO_DOWNTIME_MS).await;
+            site.crash_all(fleet, NO_DOWNTIME_MS).await;
             site.set_connected(false);
 
             let mut fleet = site.start(&[]).await;
@@ -338,8 +338,8 @@ mod slow {
             let weekend = 60 * HOUR;
             advance(weekend).await;
             sleep(3 * WRITE_INTERVAL).await;
-            if restarts {
-                site.cut_power(fleet, NO_DOWNTIME_MS).await;
+            if should_restart {
+                site.crash_all(fleet, NO_DOWNTIME_MS).await;
                 fleet = site.start(&[]).await;
             }
             fleet[0].wait_synced(2 * WRITE_INTERVAL).await.unwrap();
