@@ -388,7 +388,8 @@ impl<'de> Deserialize<'de> for Backend {
 /// backends.remove("web-4")?;
 /// # Ok(())
 /// # }
-/// # tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(example())?;
+/// # let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+/// # runtime.block_on(example())?;
 /// # Ok::<(), phalanx::Error>(())
 /// ```
 #[derive(Clone)]

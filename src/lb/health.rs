@@ -7,10 +7,10 @@
 //!
 //! | to | use |
 //! |---|---|
-//! | run a check when it is this node's turn | [`HealthTable::check_with`] |
+//! | run a check if it is assigned to this node | [`HealthTable::check_with`] |
 //! | report a result | [`HealthTable::report`] with a [`Health`] |
 //! | read the verdict | [`HealthTable::is_usable`], or [`HealthTable::status`] with its reasons |
-//! | set how many reports take a target out | [`HealthRules`] |
+//! | set how many reports make a target unhealthy | [`HealthRules`] |
 
 mod assignment;
 mod verdict;
@@ -146,7 +146,8 @@ const SERVICE_PREFIX: &str = "service:";
 /// # Examples
 /// ```
 /// let address = ([10, 0, 0, 1], 5432).into();
-/// assert_eq!(phalanx::lb::external::service_target("replica", address), "service:replica/10.0.0.1:5432");
+/// let target = phalanx::lb::external::service_target("replica", address);
+/// assert_eq!(target, "service:replica/10.0.0.1:5432");
 /// ```
 #[must_use]
 pub fn service_target(pool: &str, address: SocketAddr) -> String {
@@ -318,8 +319,8 @@ impl fmt::Debug for HealthRule {
 /// use phalanx::lb::health::{HealthRule, HealthRules, HealthTable};
 /// # fn example(cluster: &phalanx::Cluster) -> Result<(), phalanx::Error> {
 /// let mut rules = HealthRules::default();
-/// rules.rule = HealthRule::AtLeast(2); // one balancer with a fault of its own takes nothing out
-/// rules.unhealthy_max = 0.5; // if more than half look down, the checks are doubted instead
+/// rules.rule = HealthRule::AtLeast(2); // one balancer's own problem excludes no target
+/// rules.unhealthy_max = 0.5; // fail open if more than half are unhealthy
 /// let table = HealthTable::attach_with(cluster, rules)?;
 /// # Ok(())
 /// # }
@@ -622,9 +623,9 @@ impl HealthTable {
             .update(|logic, now, changes| logic.should_check(target.as_ref(), now, changes))
     }
 
-    /// Runs `check` if it is this node's turn, and reports the result: healthy for `Ok`, otherwise
-    /// unhealthy with the error as the reason. If it is not this node's turn, `check` is dropped
-    /// without being polled. Call it at every interval for every target, like
+    /// Runs `check` if it is assigned to this node, and reports the result: healthy for `Ok`,
+    /// otherwise unhealthy with the error as the reason. If it is not assigned to this node,
+    /// `check` is dropped without being polled. Call it at every interval for every target, like
     /// [`should_check`](Self::should_check).
     ///
     /// A check that has not ended after 30 s is dropped, and has failed. This time limit applies
@@ -635,7 +636,8 @@ impl HealthTable {
     ///
     /// # Examples
     /// ```
-    /// # async fn example(health: &phalanx::lb::health::HealthTable) -> Result<(), phalanx::Error> {
+    /// # use phalanx::lb::health::HealthTable;
+    /// # async fn example(health: &HealthTable) -> Result<(), phalanx::Error> {
     /// health.check_with("web-1", tokio::net::TcpStream::connect("10.0.0.1:80")).await?;
     /// # Ok(())
     /// # }
@@ -650,11 +652,11 @@ impl HealthTable {
             return Ok(());
         }
 
-        let expiry = Driver::timer(self.0.table.driver().as_deref(), CHECK_TIMEOUT);
+        let timer = Driver::timer(self.0.table.driver().as_deref(), CHECK_TIMEOUT);
         let health = tokio::select! {
             biased;
             result = check => Health::from_result(result),
-            () = expiry => Health::timed_out(CHECK_TIMEOUT),
+            () = timer => Health::timed_out(CHECK_TIMEOUT),
         };
 
         self.report(target, health)

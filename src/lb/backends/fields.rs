@@ -201,7 +201,7 @@ impl VersionedListing {
     }
 }
 
-/// A node's knowledge of one entry.
+/// The state of one entry that this node has merged from its earlier records.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PriorEntry {
     pub(super) merged: VersionedListing,
@@ -282,8 +282,8 @@ impl PriorEntry {
 
         // The peers give the edits that they keep the version after the record's. The new version
         // must be above that.
-        let kept_edits_version = new.base.saturating_add(1);
-        new.base = kept_edits_version.saturating_add(1);
+        let retained_edits_version = new.base.saturating_add(1);
+        new.base = retained_edits_version.saturating_add(1);
 
         drops_unknown_fields || replaces_edit
     }

@@ -26,7 +26,7 @@ const STAGGER_STEPS: u32 = 1_000;
 /// An application that skips this number of intervals for a target is assumed to have dropped it.
 const MISSED_INTERVALS_MAX: u32 = 3;
 /// The maximum number of targets that are reassigned in one call.
-const PAGE_LEN: usize = 128;
+const REASSIGN_BATCH_LEN: usize = 128;
 
 /// Receives the targets that this node has become a checker of.
 pub(crate) type AssignmentSink = Box<dyn FnMut(Vec<Arc<str>>) + Send + Sync>;
@@ -54,13 +54,13 @@ struct AssignedCheck {
     /// not reported on the target since then.
     is_rechecking: bool,
     /// The time at which the assignment is next recomputed.
-    next_review_at: MonoTime,
+    reassign_at: MonoTime,
 }
 
 pub(crate) struct HealthLogic {
     pub(in crate::lb) observations: Observations<HealthEvaluator>,
     checks: BTreeMap<Arc<str>, AssignedCheck>,
-    review_queue: BTreeSet<(MonoTime, Arc<str>)>,
+    reassign_queue: BTreeSet<(MonoTime, Arc<str>)>,
     /// Targets whose assignments are older than the current view of the members.
     outdated_targets: BTreeSet<Arc<str>>,
     outdated_since: MonoTime,
@@ -82,7 +82,7 @@ impl HealthLogic {
         Self {
             observations: Observations::new(HealthEvaluator::new(rules), local_node),
             checks: BTreeMap::new(),
-            review_queue: BTreeSet::new(),
+            reassign_queue: BTreeSet::new(),
             outdated_targets: BTreeSet::new(),
             outdated_since: MonoTime::ZERO,
             takeover_until: None,
@@ -302,7 +302,7 @@ impl HealthLogic {
         if let Some((target, mut check)) = self.remove_check(target) {
             check.interval.get_or_insert(Duration::ZERO);
 
-            // The table's next timeout reassigns the check, since its review is due now.
+            // The table's next timeout reassigns the check, since it is due now.
             self.insert_check(target, check, CheckAssignment::CheckFrom(now));
         }
     }
@@ -370,14 +370,18 @@ impl HealthLogic {
 
     /// Marks this node's reports as outdated after an absence, and has all its targets checked
     /// again.
-    fn mark_outdated(&mut self, except: &BTreeSet<Arc<str>>, changes: &mut Changes<HealthView>) {
+    fn mark_outdated(
+        &mut self,
+        exempt_targets: &BTreeSet<Arc<str>>,
+        changes: &mut Changes<HealthView>,
+    ) {
         for check in self.checks.values_mut() {
             check.is_notified = false;
         }
 
         let own_reports = self.observations.registers.own_reports();
         let reports: Vec<_> = own_reports
-            .filter(|(target, health)| !health.is_outdated && !except.contains(*target))
+            .filter(|(target, health)| !health.is_outdated && !exempt_targets.contains(*target))
             .map(|(target, health)| (Arc::clone(target), health.clone()))
             .collect();
 
@@ -477,12 +481,12 @@ impl HealthLogic {
 
     fn remove_check(&mut self, target: &str) -> Option<(Arc<str>, AssignedCheck)> {
         let (target, check) = self.checks.remove_entry(target)?;
-        self.review_queue
-            .remove(&(check.next_review_at, Arc::clone(&target)));
+        self.reassign_queue
+            .remove(&(check.reassign_at, Arc::clone(&target)));
         Some((target, check))
     }
 
-    /// Stores a check, and schedules its next review.
+    /// Stores a check, and schedules its next reassignment.
     fn insert_check(
         &mut self,
         target: Arc<str>,
@@ -490,13 +494,13 @@ impl HealthLogic {
         assignment: CheckAssignment,
     ) {
         let expires_at = check.expires_at().unwrap_or(MonoTime::MAX);
-        check.next_review_at = match assignment {
+        check.reassign_at = match assignment {
             CheckAssignment::CheckFrom(takeover_at) => expires_at.min(takeover_at),
             CheckAssignment::Check | CheckAssignment::Skip => expires_at,
         };
 
-        self.review_queue
-            .insert((check.next_review_at, Arc::clone(&target)));
+        self.reassign_queue
+            .insert((check.reassign_at, Arc::clone(&target)));
         self.checks.insert(target, check);
     }
 
@@ -523,19 +527,19 @@ impl HealthLogic {
         self.insert_check(target, check, assignment);
     }
 
-    fn process_page(&mut self, now: MonoTime, changes: &mut Changes<HealthView>) {
-        for _ in 0..PAGE_LEN {
+    fn reassign_batch(&mut self, now: MonoTime, changes: &mut Changes<HealthView>) {
+        for _ in 0..REASSIGN_BATCH_LEN {
             let Some(target) = self.outdated_targets.pop_first() else {
                 break;
             };
             self.reassign(&target, now, changes);
         }
 
-        for _ in 0..PAGE_LEN {
-            let Some((review_at, target)) = self.review_queue.first() else {
+        for _ in 0..REASSIGN_BATCH_LEN {
+            let Some((due_at, target)) = self.reassign_queue.first() else {
                 break;
             };
-            if *review_at > now {
+            if *due_at > now {
                 break;
             }
 
@@ -560,8 +564,8 @@ impl HealthLogic {
 
         self.observations.apply_members(live, now, changes);
         if was_absent {
-            let except = BTreeSet::new();
-            self.mark_outdated(&except, changes);
+            let exempt_targets = BTreeSet::new();
+            self.mark_outdated(&exempt_targets, changes);
         }
 
         if self.observations.live.phase == SyncPhase::Stopped {
@@ -580,7 +584,7 @@ impl HealthLogic {
         self.outdated_targets = self.checks.keys().cloned().collect();
         self.outdated_since = now;
         self.takeover_until = Some(now + TAKEOVER_DELAY_MAX);
-        self.process_page(now, changes);
+        self.reassign_batch(now, changes);
     }
 }
 
@@ -613,7 +617,7 @@ impl AssignedCheck {
             missing_reports_since: None,
             is_notified: false,
             is_rechecking: false,
-            next_review_at: now,
+            reassign_at: now,
         }
     }
 
@@ -647,7 +651,7 @@ impl TableLogic for HealthLogic {
             if self.takeover_until.is_some_and(|until| until <= now) {
                 self.takeover_until = None;
             }
-            self.process_page(now, changes);
+            self.reassign_batch(now, changes);
         }
     }
 
@@ -658,16 +662,16 @@ impl TableLogic for HealthLogic {
             Some(self.outdated_since)
         };
 
-        // A check that never expires has its review at `MonoTime::MAX`.
-        let next_review_at = self
-            .review_queue
+        // A check that never expires is queued for `MonoTime::MAX`.
+        let next_reassign_at = self
+            .reassign_queue
             .first()
-            .map(|(review_at, _)| *review_at)
-            .filter(|review_at| *review_at < MonoTime::MAX);
+            .map(|(due_at, _)| *due_at)
+            .filter(|due_at| *due_at < MonoTime::MAX);
 
         let timeouts = [
             outdated_since,
-            next_review_at,
+            next_reassign_at,
             self.takeover_until,
             self.observations.next_timeout(),
         ];

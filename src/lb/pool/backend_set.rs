@@ -349,14 +349,13 @@ impl BackendSet {
         info: BackendInfo,
         old: Option<&SetMember>,
     ) -> SetMember {
-        // Once an order has taken the backend out, it starts afresh, with a new flag and no
-        // clients.
+        // Once an order has taken the backend out, it starts again with a new flag and no clients.
         let old = old.filter(|old| !old.info.is_excluded_by_order());
         let is_excluded_by_order = old
             .map(|old| old.is_excluded_by_order.clone())
             .unwrap_or_default();
 
-        *info.counter_in(&mut snapshot.counts) += 1;
+        *info.status_count_in(&mut snapshot.counts) += 1;
         if info.is_lookup_pending {
             snapshot.pending_lookups += 1;
         }
@@ -426,7 +425,7 @@ impl BackendSet {
     }
 
     fn remove_from(&self, snapshot: &mut Snapshot, member: &SetMember) {
-        *member.info.counter_in(&mut snapshot.counts) -= 1;
+        *member.info.status_count_in(&mut snapshot.counts) -= 1;
         if member.info.is_lookup_pending {
             snapshot.pending_lookups -= 1;
         }
@@ -487,7 +486,7 @@ impl BackendInfo {
     }
 
     /// The field of `counts` in which this backend is counted.
-    fn counter_in<'a>(&self, counts: &'a mut StatusCounts) -> &'a mut usize {
+    fn status_count_in<'a>(&self, counts: &'a mut StatusCounts) -> &'a mut usize {
         match self.status {
             PickStatus::Drained => &mut counts.drained,
             PickStatus::Disabled => &mut counts.disabled,

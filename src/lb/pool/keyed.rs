@@ -120,7 +120,7 @@ impl WeightClass {
 
         // Two cursors move away from the point in opposite directions, and wrap around.
         let last = order.len() - 1;
-        let first_after = search(order.len(), point, point_at);
+        let first_after = interpolation_search(order.len(), point, point_at);
         let mut after = if first_after > last { 0 } else { first_after };
         let mut before = first_after.checked_sub(1).unwrap_or(last);
 
@@ -150,7 +150,7 @@ impl WeightClass {
 
 /// Returns the first of `len` positions whose point is not below `point`, or `len`. Points are
 /// uniform, so the search interpolates.
-fn search(len: usize, point: u32, point_at: impl Fn(usize) -> u32) -> usize {
+fn interpolation_search(len: usize, point: u32, point_at: impl Fn(usize) -> u32) -> usize {
     let expected_position = |point: u32| ((u64::from(point) * len as u64) >> POINT_BITS) as usize;
 
     let mut position = expected_position(point);

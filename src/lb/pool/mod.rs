@@ -75,9 +75,9 @@ impl Fleet {
 /// gets less, and none gets over three times its share. There are no latency averages and no slow
 /// start.
 ///
-/// - Consecutive errors set a backend aside at this node. `docs/balancer.md` has the rule, under
-///   "Failing backends".
-/// - A peer's open circuit sets a backend aside too, unless this node's own check passes.
+/// - Consecutive errors eject a backend at this node, which the log calls "set aside".
+///   `docs/balancer.md` has the rule, under "Failing backends".
+/// - A peer's open circuit ejects a backend too, unless this node's own check passes.
 /// - A pick either avoids a draining backend, or the drain waits for its request.
 /// - A removed backend gets no further pick.
 /// - Only [`Picked::unreachable`] opens a circuit. An error response does not, because a client
@@ -104,7 +104,8 @@ impl Fleet {
 /// let pool = fleet.pool("web");
 /// cluster.start().await?;
 ///
-/// let mut backend = Backend::at("10.0.0.4:80"); // or an operator: phalanx backends add web-4 10.0.0.4:80 --pool web
+/// // An operator would run `phalanx backends add web-4 10.0.0.4:80 --pool web`.
+/// let mut backend = Backend::at("10.0.0.4:80");
 /// backend.pool = Some("web".into());
 /// fleet.backends().set("web-4", backend)?;
 ///
@@ -126,7 +127,7 @@ pub struct Pool {
 
 impl Pool {
     /// Makes this handle stay in the node's [zone](crate::Config::zone) while half of that zone's
-    /// weight is ready and not set aside. Otherwise it uses all zones. It also does so if the
+    /// weight is ready and not ejected. Otherwise it uses all zones. It also does so if the
     /// filter of [`pick_where`](Self::pick_where) accepts no backend of the zone.
     #[must_use]
     pub fn prefer_zone(self) -> Self {
@@ -188,7 +189,7 @@ impl Pool {
     /// sessions.
     ///
     /// Balancers that have the same ready backends choose the same one, whatever their releases.
-    /// Backends get keys in proportion to their weights. When a backend is drained or set aside,
+    /// Backends get keys in proportion to their weights. When a backend is drained or ejected,
     /// only its own keys move, and they return when it does. With
     /// [`prefer_zone`](Self::prefer_zone), each zone chooses among its own.
     ///
@@ -220,9 +221,10 @@ impl Pool {
     ///
     /// # Examples
     /// ```
-    /// # fn example(pool: &phalanx::lb::pool::Pool, cookie: &str) -> Result<(), phalanx::lb::pool::NoBackend> {
+    /// # use phalanx::lb::pool::{NoBackend, Pool};
+    /// # fn example(pool: &Pool, cookie: &str) -> Result<(), NoBackend> {
     /// let sticky = pool.pick_where(|name, _| name == cookie).or_else(|_| pool.pick())?;
-    /// let again = pool.pick_where(|name, _| name != sticky.name())?;
+    /// let retry = pool.pick_where(|name, _| name != sticky.name())?;
     /// # Ok(())
     /// # }
     /// ```
@@ -256,7 +258,8 @@ impl Pool {
     /// # Examples
     /// ```
     /// # fn example(pool: &phalanx::lb::pool::Pool) {
-    /// tokio::spawn(pool.check_every(std::time::Duration::from_secs(2), tokio::net::TcpStream::connect));
+    /// let interval = std::time::Duration::from_secs(2);
+    /// tokio::spawn(pool.check_every(interval, tokio::net::TcpStream::connect));
     /// # }
     /// ```
     pub fn check_every<C, F, T, E>(

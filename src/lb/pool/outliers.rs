@@ -71,9 +71,10 @@ impl Outliers {
         let first_retained_rank = self.first_retained_rank.load(Relaxed);
         let is_within_cap =
             first_retained_rank == NONE_RETAINED || errors.rank() < first_retained_rank;
-        let is_proven = errors.is_proven_faulty() && self.has_working_backend.load(Relaxed);
+        let is_exempt_from_cap =
+            errors.is_proven_faulty() && self.has_working_backend.load(Relaxed);
 
-        errors.is_failing_for(key) && (is_within_cap || is_proven)
+        errors.is_failing_for(key) && (is_within_cap || is_exempt_from_cap)
     }
 
     pub(super) fn ejected_local_weight(&self) -> u64 {
@@ -107,8 +108,8 @@ fn capped_ranks(candidates: &WeightedSet, working_count: usize) -> impl Iterator
         .slots()
         .map(|slot| &slot.counter.consecutive_errors)
         .filter(move |errors| {
-            let is_proven = errors.is_proven_faulty() && working_count > 0;
-            errors.is_failing_for(None) && errors.rank() != UNPROVOKED_RANK && !is_proven
+            let is_exempt_from_cap = errors.is_proven_faulty() && working_count > 0;
+            errors.is_failing_for(None) && errors.rank() != UNPROVOKED_RANK && !is_exempt_from_cap
         })
         .map(ConsecutiveErrors::rank)
 }

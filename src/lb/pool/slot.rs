@@ -180,7 +180,7 @@ impl Picked {
 
     /// Reports that the request ended in an error, such as a 5xx status, a reset or a time-out.
     /// This opens no circuit, because a client can provoke it. Consecutive errors
-    /// [set the backend aside](super::Pool). If the client has merely gone away, report nothing.
+    /// [eject the backend](super::Pool). If the client has merely gone away, report nothing.
     pub fn erred(&self) {
         self.report_error(&"the program has reported an error");
     }

@@ -57,12 +57,12 @@ impl<'a> DrawnBackend<'a> {
         self.counter.open.load(Relaxed)
     }
 
-    /// Keeps this backend, unless the second works and would have fewer open requests for its
-    /// weight.
+    /// Returns this backend's slot, unless the second works and would have fewer open requests for
+    /// its weight.
     ///
     /// A backend that fails immediately has few open requests, and would otherwise attract more
     /// than its share.
-    fn or_better(self, second: Option<Self>) -> &'a Arc<Slot> {
+    fn better_slot(self, second: Option<Self>) -> &'a Arc<Slot> {
         let Some(second) = second else {
             return self.slot;
         };
@@ -149,8 +149,8 @@ impl WeightedSet {
             return Some(first.slot);
         }
 
-        // Beside one heavy backend, a canary would always be the second draw. Skipping some of
-        // those draws keeps it within three times its share.
+        // Beside one heavy backend, a light one such as a canary would always be the second draw.
+        // Skipping some of those draws keeps it within three times its share.
         let other_weight = total - first.weight;
         let has_most_weight = first.weight > other_weight;
         if has_most_weight && fastrand::u64(..total) >= SECOND_DRAW_FACTOR * other_weight {
@@ -160,7 +160,7 @@ impl WeightedSet {
         let second = (0..DRAWS_MAX)
             .map(|_| self.draw_other(first))
             .find(|drawn| accept(drawn.slot));
-        Some(first.or_better(second))
+        Some(first.better_slot(second))
     }
 
     /// Draws among all backends but one, by skipping its range.
@@ -220,7 +220,7 @@ impl WeightedSet {
 
         let (_, first) = first?;
         let second = second.map(|(_, drawn)| drawn);
-        Some(first.or_better(second))
+        Some(first.better_slot(second))
     }
 
     /// Adds a backend whose weight is not 0. Returns its chunk, for `remove`.

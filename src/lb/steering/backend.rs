@@ -208,7 +208,7 @@ impl SteeredBackend {
     /// The time of the drain, or else of the entry's last change.
     pub(super) fn ordered_at(&self) -> SystemTime {
         self.drain
-            .map(|drain| drain.given_at)
+            .map(|drain| drain.ordered_at)
             .or(self.listed_at)
             .unwrap_or(SystemTime::UNIX_EPOCH)
     }

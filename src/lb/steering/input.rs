@@ -52,7 +52,7 @@ impl HealthResults {
 /// An active drain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct DrainOrder {
-    pub(super) given_at: SystemTime,
+    pub(super) ordered_at: SystemTime,
     pub(super) below_floor: bool,
 }
 
@@ -115,12 +115,12 @@ impl SteeringInput {
 
         let orders = &view.orders;
         let below_floor = orders.iter().any(|order| order.drain.below_floor);
-        let Some(given_at) = orders.iter().map(|order| order.given_at).min() else {
+        let Some(ordered_at) = orders.iter().map(|order| order.given_at).min() else {
             return Self::Drain(None);
         };
 
         Self::Drain(Some(DrainOrder {
-            given_at,
+            ordered_at,
             below_floor,
         }))
     }

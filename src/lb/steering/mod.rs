@@ -3,7 +3,8 @@
 //! that is replicated.
 //!
 //! A pool's floor is the minimum of its backends that stay in use. An order that would cross the
-//! floor is held: it is not applied until the pool can spare the backend.
+//! floor is held: it is not applied until the pool can spare the backend. An order is an
+//! operator's drain, disabled entry, weight of 0 or removal.
 //!
 //! `input` is the input and `outcome` the result. `backend` is one backend, `pool` has the counts,
 //! `floor` has the rules, and `saved_state` is the state that survives a restart.
@@ -70,7 +71,7 @@ pub(crate) struct Steering {
     /// The listed backends that do not work here, or that are also in a pool in which they are not
     /// listed.
     exceptions: BTreeSet<Arc<str>>,
-    /// The last report of each balancer.
+    /// The pools that each balancer has last reported from its own configuration.
     configured: BTreeMap<String, BalancerPools>,
     /// The pools that the application picks from.
     picked_pools: BTreeSet<String>,

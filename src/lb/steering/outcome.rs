@@ -210,9 +210,10 @@ impl Steering {
         };
 
         // Until the pools are known, a desired order counts as if it were applied.
-        let is_undecided = self.is_undecided();
-        let is_drained = backend.applied.is_drained || (is_undecided && desired.is_drained);
-        let is_disabled = backend.applied.is_disabled() || (is_undecided && desired.is_disabled());
+        let is_awaiting_sync = self.is_awaiting_sync();
+        let is_drained = backend.applied.is_drained || (is_awaiting_sync && desired.is_drained);
+        let is_disabled =
+            backend.applied.is_disabled() || (is_awaiting_sync && desired.is_disabled());
 
         let has_open_circuit = backend.circuit != HealthResults::default();
         SteeringDecision {
@@ -234,7 +235,7 @@ impl Steering {
 
     /// Whether the pools are not known yet. Until they are, every order counts, and none is
     /// confirmed.
-    fn is_undecided(&self) -> bool {
+    fn is_awaiting_sync(&self) -> bool {
         !self.is_frozen() && !self.follows_orders()
     }
 
@@ -263,7 +264,7 @@ impl Steering {
         }
 
         if let Some(hold) = hold
-            && !self.is_undecided()
+            && !self.is_awaiting_sync()
         {
             return Some(hold.why.clone());
         }

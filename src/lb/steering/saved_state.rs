@@ -20,7 +20,8 @@ pub(crate) struct SavedSteering {
     /// Present while the node is frozen: whether it had synced before.
     frozen: Option<bool>,
     /// The applied orders, by backend.
-    obeyed: BTreeMap<String, Orders>,
+    #[serde(rename = "obeyed")]
+    applied_orders: BTreeMap<String, Orders>,
     /// Always empty. 0.1.1 needs the field.
     sizes: BTreeMap<String, usize>,
 }
@@ -68,7 +69,7 @@ impl Steering {
         Some(SavedSteering {
             format: FORMAT,
             frozen: self.frozen,
-            obeyed: applied_orders,
+            applied_orders,
             sizes: BTreeMap::new(),
         })
     }
@@ -81,7 +82,7 @@ impl Steering {
         }
 
         self.is_restored = true;
-        for (name, mut applied) in saved.obeyed {
+        for (name, mut applied) in saved.applied_orders {
             let backend = self.backends.entry(Arc::from(name)).or_default();
 
             // The networks may have been narrowed since. `desired_orders` validates the listed

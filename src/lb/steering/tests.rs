@@ -137,7 +137,7 @@ impl Node {
 
     fn order_drain(&mut self, name: char, below_floor: bool) {
         let order = DrainOrder {
-            given_at: std::time::UNIX_EPOCH + self.now,
+            ordered_at: std::time::UNIX_EPOCH + self.now,
             below_floor,
         };
         self.input(name, SteeringInput::Drain(Some(order)));

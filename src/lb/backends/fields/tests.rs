@@ -25,7 +25,7 @@ fn entry(address: &str, weight: Option<u32>, disabled: Option<&str>) -> Backend 
 /// A node that has seen the address `a:1` at version 10, the weight 5 at 20, and `disable` at 30.
 fn node_with_disabled_entry() -> PriorEntry {
     let mut prior = PriorEntry::default();
-    let values = entry("a:1", Some(5), Some("why")).into();
+    let values = entry("a:1", Some(5), Some("disk")).into();
 
     for (field, version) in [(Address, 10), (Weight, 20), (Disabled, 30)] {
         let edited = prior.merged.edited(&[field], &values, version);
@@ -48,25 +48,25 @@ fn a_record_of_an_earlier_release_changes_only_the_field_of_its_command() {
             "an earlier write",
             entry("a:1", Some(5), None),
             25,
-            entry("a:1", Some(5), Some("why")),
+            entry("a:1", Some(5), Some("disk")),
         ),
         (
             "weight during a partition",
             entry("a:1", Some(7), None),
             40,
-            entry("a:1", Some(7), Some("why")),
+            entry("a:1", Some(7), Some("disk")),
         ),
         (
             "add during a partition",
             entry("b:1", Some(5), None),
             40,
-            entry("b:1", Some(5), Some("why")),
+            entry("b:1", Some(5), Some("disk")),
         ),
         (
             "add before the sync",
             entry("a:1", None, None),
             40,
-            entry("a:1", Some(5), Some("why")),
+            entry("a:1", Some(5), Some("disk")),
         ),
     ];
 
@@ -138,7 +138,7 @@ fn node_with_declared_entry() -> PriorEntry {
 
 #[test]
 fn one_repair_restores_the_fields_that_an_earlier_release_drops() {
-    for (weight, disabled) in [(Some(3), Some("why")), (Some(9), None), (None, None)] {
+    for (weight, disabled) in [(Some(3), Some("disk")), (Some(9), None), (None, None)] {
         let old_release_entry = Backend {
             pool: Some("web".into()),
             ..entry("a:1", weight, disabled)

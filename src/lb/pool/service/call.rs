@@ -15,7 +15,7 @@ use super::{BoxError, request_body::RequestBody};
 type CallResult<Out> = Result<Response<Out>, BoxError>;
 
 pin_project! {
-    #[project = Pinned]
+    #[project = BackendCallProjection]
     pub(super) enum BackendCall<F, Out> {
         Sent { #[pin] answer: F },
         Boxed { answer: Pin<Box<dyn Future<Output = CallResult<Out>> + Send>> },
@@ -23,7 +23,7 @@ pin_project! {
 }
 
 impl<F: Send, Out> BackendCall<F, Out> {
-    pub(super) fn begin<S>(mut client: S, request: Request<RequestBody>) -> Self
+    pub(super) fn start<S>(mut client: S, request: Request<RequestBody>) -> Self
     where
         S: Service<Request<RequestBody>, Response = Response<Out>, Future = F> + Send + 'static,
         S::Error: Into<BoxError>,
@@ -61,8 +61,8 @@ where
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<CallResult<Out>> {
         match self.project() {
-            Pinned::Sent { answer } => answer.poll(cx).map_err(Into::into),
-            Pinned::Boxed { answer } => answer.as_mut().poll(cx),
+            BackendCallProjection::Sent { answer } => answer.poll(cx).map_err(Into::into),
+            BackendCallProjection::Boxed { answer } => answer.as_mut().poll(cx),
         }
     }
 }

@@ -82,7 +82,7 @@ impl Pool {
 ///   such as to a WebSocket, the response's extensions have an `Arc<Picked>` instead: keep a clone
 ///   for as long as the connection lasts. A backend's client is dropped with its last request after
 ///   a drain or a removal.
-/// - **It reports how each request ends,** so that errors [set a backend aside](Pool).
+/// - **It reports how each request ends,** so that errors [eject a backend](Pool).
 /// - **A request is repeated where that is safe,** in up to three attempts. Any request is repeated
 ///   if the backend provably has not processed it. An idempotent one is also repeated once if no
 ///   response has begun. So a POST is never processed twice. No request is repeated once more than
@@ -105,8 +105,12 @@ impl Pool {
 ///     connector.set_connect_timeout(Some(Duration::from_secs(1)));
 ///     Client::builder(TokioExecutor::new()).pool_timer(TokioTimer::new()).build(connector)
 /// });
-/// let client = client.answer_within(Duration::from_secs(30)).by_key(|head| head.headers.get("x-user").cloned());
-/// let response = client.oneshot(hyper::Request::get("http://shop.example/cart").body(String::new())?).await?;
+/// let client = client
+///     .answer_within(Duration::from_secs(30))
+///     .by_key(|head| head.headers.get("x-user").cloned());
+///
+/// let request = hyper::Request::get("http://shop.example/cart").body(String::new())?;
+/// let response = client.oneshot(request).await?;
 /// # Ok(())
 /// # }
 /// ```
@@ -206,8 +210,10 @@ where
         };
 
         let upload = Upload::new(body, attempts.is_idempotent());
-        let body = upload.begin().expect("no attempt has read the body yet");
-        let call = self.0.begin(&attempts, &attempt, Some(head), body);
+        let body = upload
+            .body_for_attempt()
+            .expect("no attempt has read the body yet");
+        let call = self.0.start_attempt(&attempts, &attempt, Some(head), body);
         Box::pin(Arc::clone(&self.0).run_attempts(attempts, attempt, upload, call))
     }
 }
@@ -222,7 +228,7 @@ where
     Out: Body + 'static,
 {
     /// Passes a request to the client of an attempt's backend.
-    fn begin(
+    fn start_attempt(
         &self,
         attempts: &Attempts,
         attempt: &PendingAttempt,
@@ -251,7 +257,7 @@ where
         if needs_new_connection
             && let Ok(permit) = Arc::clone(&clients.dedicated_permits).try_acquire_owned()
         {
-            let call = BackendCall::begin(make_client(), request);
+            let call = BackendCall::start(make_client(), request);
             return BackendCall::boxed(async move {
                 let _permit = permit;
                 call.await
@@ -259,7 +265,7 @@ where
         }
 
         let client = slot.clients.get_or_insert_with(clients.id, make_client);
-        BackendCall::begin(client, request)
+        BackendCall::start(client, request)
     }
 
     /// Awaits the first attempt, and makes further ones.
@@ -284,7 +290,7 @@ where
             if !may_repeat {
                 return Err(error.into());
             }
-            let Some(body) = upload.begin() else {
+            let Some(body) = upload.body_for_attempt() else {
                 return Err(error.into());
             };
 
@@ -294,7 +300,7 @@ where
             };
             attempt = next_attempt;
             let original_head = None; // the first attempt has consumed it
-            call = self.begin(&attempts, &attempt, original_head, body);
+            call = self.start_attempt(&attempts, &attempt, original_head, body);
         }
     }
 }

@@ -70,7 +70,8 @@ impl<C> Http2Client<C> {
     /// use hyper_util::client::legacy::connect::HttpConnector;
     ///
     /// let client = phalanx::lb::pool::Http2Client::with_builder(HttpConnector::new(), |builder| {
-    ///     builder.keep_alive_interval(Duration::from_secs(30)); // gRPC's own servers allow a ping only every five minutes
+    ///     // gRPC's own servers allow a ping only every five minutes.
+    ///     builder.keep_alive_interval(Duration::from_secs(30));
     /// });
     /// ```
     pub fn with_builder(

@@ -47,7 +47,8 @@ impl Pool {
 /// # async fn example(pool: phalanx::lb::pool::Pool) -> Result<(), BoxError> {
 /// let mut connector = HttpConnector::new();
 /// connector.set_connect_timeout(Some(std::time::Duration::from_secs(1)));
-/// let client = ServiceBuilder::new().layer(pool.layer()).service(Client::builder(TokioExecutor::new()).build(connector));
+/// let http_client = Client::builder(TokioExecutor::new()).build(connector);
+/// let client = ServiceBuilder::new().layer(pool.layer()).service(http_client);
 /// let response = client.oneshot(hyper::Request::get("/status").body(String::new())?).await?;
 /// # Ok(())
 /// # }

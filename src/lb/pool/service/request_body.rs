@@ -1,4 +1,4 @@
-//! The body of a request to a backend. It streams, and buffers its beginning so that another
+//! The body of a request to a backend. It streams, and buffers its first frames so that another
 //! attempt can send it again.
 
 use std::sync::{Arc, Mutex};
@@ -81,7 +81,7 @@ impl Upload {
     }
 
     /// Returns the complete body for a new attempt, unless a part of it is lost.
-    pub(super) fn begin(&self) -> Option<RequestBody> {
+    pub(super) fn body_for_attempt(&self) -> Option<RequestBody> {
         let mut body = RequestBody {
             recording: self.recording.clone(),
             attempt: 0,
