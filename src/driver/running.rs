@@ -52,7 +52,7 @@ use crate::{
 };
 
 #[cfg(feature = "metrics")]
-use crate::metrics::Meter;
+use crate::{driver::monitoring::metrics_report::QueueReading, metrics::Meter};
 
 /// The state that an unsynced node serves from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -202,7 +202,8 @@ impl Running {
 
     /// Passes one input to the core and performs its outputs. `None` once the run has ended.
     pub(super) fn step<R>(&self, input: impl FnOnce(&mut Protocol, Now) -> R) -> Option<R> {
-        self.step_if(|_| true, |core, now| input(&mut core.protocol, now))
+        let always = |_: &Core| true;
+        self.step_if(always, |core, now| input(&mut core.protocol, now))
     }
 
     /// Lets a thread that waits for the core go first. A long job calls this before each of its
@@ -285,18 +286,31 @@ impl Running {
 
     /// Reads the length of each protocol and transport queue, and resets its peak.
     #[cfg(feature = "metrics")]
-    pub(super) fn take_queue_lengths(&self) -> Vec<(&'static str, usize, usize)> {
+    pub(super) fn take_queue_lengths(&self) -> Vec<QueueReading> {
         let mut slot = self.core.lock();
         let Some(core) = slot.as_mut() else {
             return Vec::new();
         };
 
         let peak_lens = std::mem::take(&mut core.peak_queue_lens);
-        let protocol_queues = core.protocol.queues().into_iter().zip(peak_lens);
-        protocol_queues
-            .map(|((name, length), peak_len)| (name, length, peak_len))
-            .chain(core.transport.queues())
-            .collect()
+        let protocol_queues = core.protocol.queues();
+
+        let mut readings = Vec::new();
+        for (index, (name, length)) in protocol_queues.into_iter().enumerate() {
+            readings.push(QueueReading {
+                name,
+                length,
+                peak_len: peak_lens[index],
+            });
+        }
+        for (name, length, peak_len) in core.transport.queues() {
+            readings.push(QueueReading {
+                name,
+                length,
+                peak_len,
+            });
+        }
+        readings
     }
 
     /// Passes a peer's message or frame to the core. Returns the number of records in it.
@@ -312,20 +326,21 @@ impl Running {
     ) -> u64 {
         #[cfg(feature = "metrics")]
         let mut elapsed = std::time::Duration::ZERO;
-        let receive = |core: &mut Core, now| {
+
+        let record_count = self.step(|protocol, now| {
             #[cfg(feature = "metrics")]
             let started_at = clock::monotonic();
-            let count_before = core.protocol.records_received();
+            let count_before = protocol.records_received();
 
-            input(&mut core.protocol, now);
+            input(protocol, now);
 
             #[cfg(feature = "metrics")]
             {
                 elapsed = started_at.elapsed();
             }
-            core.protocol.records_received() - count_before
-        };
-        let record_count = self.step_if(|_| true, receive).unwrap_or(0);
+            protocol.records_received() - count_before
+        });
+        let record_count = record_count.unwrap_or(0);
 
         #[cfg(feature = "metrics")]
         if record_count > 0 {

@@ -162,7 +162,11 @@ impl TransportHost for RunHost {
         });
         run.is_connected.send_replace(true);
 
-        let inbound_from = (!connection.dialled).then_some(connection.remote);
+        let inbound_from = if connection.dialled {
+            None
+        } else {
+            Some(connection.remote)
+        };
         run.step(|protocol, now| {
             protocol.handle_connected(peer, &introduction, inbound_from, connection.rtt, now);
         });
@@ -239,10 +243,7 @@ impl TransportHost for RunHost {
         send_mode: SendMode,
     ) -> HostWork<'a, usize> {
         Box::pin(async move {
-            let input = |protocol: &mut Protocol, now| match send_mode {
-                SendMode::Datagram => protocol.handle_datagram(from, &bytes, now),
-                SendMode::Stream => protocol.handle_message(from, &bytes, now),
-            };
+            let input = |core: &mut Protocol, now| dispatch(core, from, &bytes, send_mode, now);
             let record_count = self.receive("message", from, &bytes, input).await;
             usize::try_from(record_count).unwrap_or(usize::MAX)
         })
@@ -310,6 +311,14 @@ impl TransportHost for RunHost {
         if let Some(run) = self.run() {
             run.meter.record_handshake(dialled, result, elapsed);
         }
+    }
+}
+
+/// Passes a peer's packet to the core's handler for the mode in which it was sent.
+fn dispatch(protocol: &mut Protocol, from: &NodeId, packet: &Bytes, mode: SendMode, now: Now) {
+    match mode {
+        SendMode::Datagram => protocol.handle_datagram(from, packet, now),
+        SendMode::Stream => protocol.handle_message(from, packet, now),
     }
 }
 

@@ -125,40 +125,45 @@ impl ChangeQueue {
         epoch: u64,
         has_old_records: bool,
     ) {
-        let Some(Mergeable {
-            number,
-            can_cancel_out,
-        }) = self.waiting.mergeable.get(&name).copied()
-        else {
-            let may_omit = self.reader == ChangeReader::Application && !has_old_records;
-            let is_insertion = matches!(change, StateChange::Put { old: None, .. });
-            let can_cancel_out = may_omit && is_insertion;
-            self.push(TableInput::Record(change.clone(), epoch));
-
-            let number = self.last_number;
-            let mergeable = Mergeable {
-                number,
-                can_cancel_out,
-            };
-            self.waiting.mergeable.insert(name, mergeable);
+        let Some(mergeable) = self.waiting.mergeable.get(&name).copied() else {
+            self.push_mergeable(name, change, epoch, has_old_records);
             return;
         };
 
         // The reader never had the record, so its insertion and its removal cancel out.
         let is_removal = !matches!(change, StateChange::Put { .. });
-        if can_cancel_out && is_removal {
-            self.waiting.by_number.remove(&number);
+        if mergeable.can_cancel_out && is_removal {
+            self.waiting.by_number.remove(&mergeable.number);
             self.waiting.mergeable.remove(&name);
             self.missed += 2; // the insertion and the removal
             return;
         }
 
-        if let Some(input) = self.waiting.by_number.get_mut(&number)
+        if let Some(input) = self.waiting.by_number.get_mut(&mergeable.number)
             && let TableInput::Record(earlier, _) = &**input
         {
             **input = TableInput::Record(merged(earlier, change.clone()), epoch);
             self.missed += 1;
         }
+    }
+
+    /// Queues a change into which the register's later changes can be merged.
+    fn push_mergeable(
+        &mut self,
+        name: RegisterName,
+        change: &StateChange,
+        epoch: u64,
+        has_old_records: bool,
+    ) {
+        self.push(TableInput::Record(change.clone(), epoch));
+
+        let may_omit = self.reader == ChangeReader::Application && !has_old_records;
+        let is_insertion = matches!(change, StateChange::Put { old: None, .. });
+        let mergeable = Mergeable {
+            number: self.last_number,
+            can_cancel_out: may_omit && is_insertion,
+        };
+        self.waiting.mergeable.insert(name, mergeable);
     }
 
     /// Queues an input whatever the queue's length.

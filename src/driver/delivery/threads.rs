@@ -55,12 +55,17 @@ fn spawn_os_thread(name: &str, job: ThreadJob) -> io::Result<()> {
     Ok(())
 }
 
-/// Jobs that wait for the first start, by id, with their thread names.
+/// Jobs and tasks that wait for the first start, by id.
 #[derive(Default)]
 struct DeferredJobs {
-    jobs: SmallMap<u64, (&'static str, ThreadJob)>,
+    jobs: SmallMap<u64, DeferredJob>,
     tasks: SmallMap<u64, BoxedTask>,
     last_id: u64,
+}
+
+struct DeferredJob {
+    thread_name: &'static str,
+    job: ThreadJob,
 }
 
 impl DeferredJobs {
@@ -129,7 +134,11 @@ impl Threads {
         let mut deferred = lock(&self.deferred);
         if !self.has_started() {
             let id = deferred.next_id();
-            deferred.jobs.insert(id, (name, Box::new(job)));
+            let deferred_job = DeferredJob {
+                thread_name: name,
+                job: Box::new(job),
+            };
+            deferred.jobs.insert(id, deferred_job);
             return Ok(Some(id));
         }
         drop(deferred);
@@ -195,16 +204,19 @@ impl Threads {
     /// call.
     pub(in crate::driver) fn start(&self) -> io::Result<()> {
         let mut deferred = lock(&self.deferred);
-        while let Some((id, (name, job))) = deferred.jobs.pop_first() {
+        while let Some((id, deferred_job)) = deferred.jobs.pop_first() {
+            let DeferredJob { thread_name, job } = deferred_job;
+
             // Shared, because a failed spawn drops its closure.
             let slot = Arc::new(Mutex::new(Some(job)));
             let thread_slot = Arc::clone(&slot);
-            let spawned = (self.spawn)(name, Box::new(move || run_from_slot(&thread_slot)));
+            let thread_job: ThreadJob = Box::new(move || run_from_slot(&thread_slot));
+            let spawned = (self.spawn)(thread_name, thread_job);
 
             if let Err(error) = spawned {
                 let job = lock(&slot).take();
                 if let Some(job) = job {
-                    deferred.jobs.insert(id, (name, job));
+                    deferred.jobs.insert(id, DeferredJob { thread_name, job });
                 }
                 return Err(error);
             }

@@ -18,23 +18,45 @@ const PAGE_LEN: usize = 1_024;
 /// The records of earlier runs that no sync has confirmed yet.
 #[derive(Default)]
 pub(in crate::driver) struct LastSeenRecords {
-    /// The key is the type, the record's key and, for a per-node type, the source.
-    records: BTreeMap<(StateType, String, Option<NodeId>), SyncableState>,
+    records: BTreeMap<RegisterId, SyncableState>,
     /// The last handle was dropped, so there is no next run.
     is_closed: bool,
+}
+
+/// Identifies a register, which holds one record at a time.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct RegisterId {
+    state_type: StateType,
+    key: String,
+    /// The record's source, if the type is per-node.
+    owner: Option<NodeId>,
+}
+
+impl RegisterId {
+    fn for_record(record: &SyncableState) -> Self {
+        let owner = if record.state_type.is_per_node() {
+            Some(record.source_node.clone())
+        } else {
+            None
+        };
+
+        Self {
+            state_type: record.state_type.clone(),
+            key: record.key.clone(),
+            owner,
+        }
+    }
 }
 
 impl LastSeenRecords {
     pub(in crate::driver) fn extend(&mut self, records: impl IntoIterator<Item = SyncableState>) {
         for record in records {
-            let is_per_node = record.state_type.is_per_node();
-            let owner = is_per_node.then(|| record.source_node.clone());
-            let key = (record.state_type.clone(), record.key.clone(), owner);
+            let register = RegisterId::for_record(&record);
 
             // A removal that a provider has missed must not hide a later record from the streams.
-            let is_removal_of_known_record = record.deleted && self.records.contains_key(&key);
+            let is_removal_of_known_record = record.deleted && self.records.contains_key(&register);
             if !is_removal_of_known_record {
-                self.records.insert(key, record);
+                self.records.insert(register, record);
             }
         }
     }
@@ -46,7 +68,7 @@ impl LastSeenRecords {
     fn take_page(&mut self) -> Vec<SyncableState> {
         let mut page = Vec::new();
         while page.len() < PAGE_LEN {
-            let Some((_key, record)) = self.records.pop_first() else {
+            let Some((_register, record)) = self.records.pop_first() else {
                 break;
             };
             page.push(record);

@@ -52,14 +52,10 @@ impl Setup {
 
         // An identity that the application supplies has no files to watch.
         let tls = &self.config.tls;
-        if tls.watch
-            && self.config.identity.is_none()
-            && let Some(files) = tls.files()
-        {
-            tasks.push(BackgroundTask::WatchIdentityFiles(
-                files,
-                tls.watch_interval,
-            ));
+        let should_watch = tls.watch && self.config.identity.is_none();
+        if should_watch && let Some(files) = tls.files() {
+            let task = BackgroundTask::WatchIdentityFiles(files, tls.watch_interval);
+            tasks.push(task);
         }
 
         tasks

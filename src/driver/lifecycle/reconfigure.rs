@@ -63,13 +63,15 @@ const SWITCHES: [Switch; 4] = [
 
 /// The built-in types that a configuration does not share.
 pub(in crate::driver) fn disabled_types(config: &Config) -> BTreeSet<StateType> {
-    let mut config = config.clone();
-    SWITCHES
-        .iter()
-        .filter(|switch| !switch.is_on(&mut config))
-        .flat_map(|switch| switch.types)
-        .cloned()
-        .collect()
+    let mut config = config.clone(); // `is_on` needs a mutable one
+
+    let mut types = BTreeSet::new();
+    for switch in &SWITCHES {
+        if !switch.is_on(&mut config) {
+            types.extend(switch.types.iter().cloned());
+        }
+    }
+    types
 }
 
 /// The current configuration. Current tags, switched types and identity are stored separately.

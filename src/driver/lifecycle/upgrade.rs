@@ -74,6 +74,14 @@ struct Predecessor {
     stream: BufReader<UnixStream>,
 }
 
+/// The result of a request that the old process has granted.
+struct InheritedNode {
+    predecessor: Predecessor,
+    saved: SavedState,
+    /// The port of the old process.
+    port: u16,
+}
+
 impl Predecessor {
     /// Requests the node from the process that listens at `socket`; `None` if there is none.
     fn request_node(
@@ -81,7 +89,7 @@ impl Predecessor {
         cluster: &str,
         node: &NodeId,
         bind_address: SocketAddr,
-    ) -> io::Result<Option<(Self, SavedState, u16)>> {
+    ) -> io::Result<Option<InheritedNode>> {
         let stream = match UnixStream::connect(socket) {
             Ok(stream) => stream,
             Err(error) if is_nobody_listening(&error) => return Ok(None),
@@ -109,7 +117,12 @@ impl Predecessor {
         if wants_old_port(bind_address.port(), port) {
             await_port(SocketAddr::new(bind_address.ip(), port));
         }
-        Ok(Some((Self { stream }, saved, port)))
+
+        Ok(Some(InheritedNode {
+            predecessor: Self { stream },
+            saved,
+            port,
+        }))
     }
 
     /// Confirms that this process serves. Returns the state of the old process's participant, if it
@@ -368,9 +381,14 @@ impl Driver {
         let advertised = self.advertised_ip().await;
 
         let response = self.request_from_predecessor(&socket).await?;
-        let Some((predecessor, saved, port)) = response else {
+        let Some(inherited) = response else {
             return self.start_and_listen(socket, None).await;
         };
+        let InheritedNode {
+            predecessor,
+            saved,
+            port,
+        } = inherited;
 
         let initial = InitialState {
             saved,
@@ -388,12 +406,11 @@ impl Driver {
         Ok(started)
     }
 
-    /// Requests the node from the process that listens at `socket`. Returns the connection, the
-    /// state and the port; `None` if no such process runs.
+    /// Requests the node from the process that listens at `socket`; `None` if there is none.
     async fn request_from_predecessor(
         &self,
         socket: &Path,
-    ) -> Result<Option<(Predecessor, SavedState, u16)>, Error> {
+    ) -> Result<Option<InheritedNode>, Error> {
         use ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
 
         let identity = self.identity();

@@ -35,6 +35,14 @@ pub(in crate::driver) struct ReportingState {
     tables: SmallMap<&'static str, Arc<dyn Fn() + Send + Sync>>,
 }
 
+/// The length of a queue, and its peak since the last report.
+#[derive(Clone, Copy)]
+pub(in crate::driver) struct QueueReading {
+    pub(in crate::driver) name: &'static str,
+    pub(in crate::driver) length: usize,
+    pub(in crate::driver) peak_len: usize,
+}
+
 /// Each queue's peak length in the current and the previous minute.
 #[derive(Default)]
 struct Peaks {
@@ -54,9 +62,14 @@ impl Peaks {
         }
     }
 
-    /// Tracks a queue's length and its peak since the last report. Returns them with the peak of
-    /// both windows.
-    fn track(&mut self, (name, length, peak_len): (&'static str, usize, usize)) -> QueueLength {
+    /// Tracks a queue's peak. Returns its length, and its peak in both windows.
+    fn track(&mut self, reading: QueueReading) -> QueueLength {
+        let QueueReading {
+            name,
+            length,
+            peak_len,
+        } = reading;
+
         let peak = self.current.entry(name).or_default();
         *peak = length.max(peak_len).max(*peak);
 
@@ -106,8 +119,8 @@ impl Driver {
             reporter, peaks, ..
         } = &mut *reporting;
         peaks.advance_window(clock::monotonic());
-        for queue in self.take_queue_lengths() {
-            let queue_length = peaks.track(queue);
+        for reading in self.take_queue_lengths() {
+            let queue_length = peaks.track(reading);
             gauges.queues.push(queue_length);
         }
 
@@ -119,9 +132,9 @@ impl Driver {
         transport.map_or(0, |transport| transport.connections())
     }
 
-    /// Each queue's name, length and peak since the last call, and resets the peaks. Where each
-    /// reader has a queue, the numbers are the maxima over the readers.
-    fn take_queue_lengths(&self) -> Vec<(&'static str, usize, usize)> {
+    /// Reads the length of each queue, and resets its peak. Where each reader has a queue, the
+    /// numbers are the maxima over the readers.
+    fn take_queue_lengths(&self) -> Vec<QueueReading> {
         let mut queues = self
             .run()
             .map(|run| run.take_queue_lengths())
@@ -134,7 +147,11 @@ impl Driver {
         ] {
             let length = lengths.iter().map(|(length, _)| *length).max();
             let peak_len = lengths.iter().map(|(_, peak_len)| *peak_len).max();
-            queues.push((name, length.unwrap_or(0), peak_len.unwrap_or(0)));
+            queues.push(QueueReading {
+                name,
+                length: length.unwrap_or(0),
+                peak_len: peak_len.unwrap_or(0),
+            });
         }
         queues
     }
@@ -164,6 +181,12 @@ mod tests {
 
     fn reported_peak(peaks: &mut Peaks, now: Instant, length: usize, peak_len: usize) -> usize {
         peaks.advance_window(now);
-        peaks.track(("pings", length, peak_len)).peak_length
+
+        let reading = QueueReading {
+            name: "pings",
+            length,
+            peak_len,
+        };
+        peaks.track(reading).peak_length
     }
 }

@@ -1,22 +1,39 @@
 //! Collects `Stats` from the parts of a node.
 
-use std::collections::BTreeSet;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+};
 
 use crate::{
-    GossipStats, MembershipStats, NetStats, NodeStatus, Stats, Status, ZoneStats, driver::Driver,
-    util::clock,
+    GossipStats, MembershipStats, NetStats, NodeId, NodeInfo, NodeStatus, ProtoCounters, Stats,
+    Status, ZoneStats, driver::Driver, proto::Protocol, util::clock,
 };
+
+/// The core's part of the statistics, which is read under one lock.
+#[derive(Default)]
+struct CoreSnapshot {
+    nodes: BTreeMap<NodeId, NodeInfo>,
+    lost_zones: BTreeSet<Option<String>>,
+    counters: ProtoCounters,
+    mismatched_address: Option<SocketAddr>,
+}
+
+impl CoreSnapshot {
+    fn read(protocol: &Protocol) -> Self {
+        Self {
+            nodes: protocol.nodes(),
+            lost_zones: protocol.lost_zones().cloned().collect(),
+            counters: protocol.counters(),
+            mismatched_address: protocol.mismatched_address(),
+        }
+    }
+}
 
 impl Driver {
     pub(crate) fn stats(&self) -> Stats {
-        let snapshot = self.read_core(|protocol| {
-            let lost_zones: BTreeSet<_> = protocol.lost_zones().cloned().collect();
-            let nodes = protocol.nodes();
-            let counters = protocol.counters();
-            let seen_at = protocol.mismatched_address();
-            (nodes, lost_zones, counters, seen_at)
-        });
-        let (nodes, lost_zones, counters, seen_at) = snapshot.unwrap_or_default();
+        let snapshot = self.read_core(CoreSnapshot::read).unwrap_or_default();
+        let nodes = &snapshot.nodes;
         let count = |status| nodes.values().filter(|node| node.status == status).count();
 
         let status = self.status();
@@ -31,14 +48,14 @@ impl Driver {
                 suspected_count: count(NodeStatus::Suspect),
                 dead_count: count(NodeStatus::Dead),
                 left_count: count(NodeStatus::Left),
-                seen_at,
-                zones: ZoneStats::count_by_zone(nodes.values(), &lost_zones),
+                seen_at: snapshot.mismatched_address,
+                zones: ZoneStats::count_by_zone(nodes.values(), &snapshot.lost_zones),
             },
             gossip: GossipStats {
                 running: status == Status::Running,
                 provider_count: providers.len(),
                 config: config.clone(),
-                counters,
+                counters: snapshot.counters,
             },
             config,
             providers,

@@ -409,7 +409,7 @@ pub(in crate::driver) async fn write_periodically(run: Weak<Running>, driver: We
     let mut last_check = first_run.clock.now();
     drop(first_run); // do not keep the run alive while waiting
 
-    let mut last_write = None;
+    let mut last_write: Option<CompletedWrite> = None;
     let mut has_reported_error = false;
     let mut delay = Duration::ZERO;
     loop {
@@ -433,12 +433,18 @@ pub(in crate::driver) async fn write_periodically(run: Weak<Running>, driver: We
         }
         last_check = now;
 
+        let records = if file.with_records {
+            Some((store_hash, run.state_origin()))
+        } else {
+            None
+        };
+        let fingerprint = Fingerprint {
+            members_hash,
+            records,
+        };
+
         // Skip the write if the file on disk is up to date. After an error it is always attempted.
-        let records = file.with_records.then(|| (store_hash, run.state_origin()));
-        let contents = (members_hash, records);
-        let is_saved = last_write.is_some_and(|(saved_contents, written_at)| {
-            saved_contents == contents && !is_outdated(written_at, now)
-        });
+        let is_saved = last_write.is_some_and(|last| last.is_up_to_date(fingerprint, now));
         let has_error =
             run.saving.has_unreadable_file.load(SeqCst) || lock(&run.saving.last_error).is_some();
         let has_unsaved_crls = !run.saving.unsaved_crls.is_empty();
@@ -451,7 +457,10 @@ pub(in crate::driver) async fn write_periodically(run: Weak<Running>, driver: We
         delay = WRITE_INTERVAL.max(started_at.elapsed() * WRITE_DELAY_FACTOR);
 
         let Err(error) = result else {
-            last_write = Some((contents, now));
+            last_write = Some(CompletedWrite {
+                fingerprint,
+                written_at: now,
+            });
             has_reported_error = false;
             continue;
         };
@@ -466,6 +475,26 @@ pub(in crate::driver) async fn write_periodically(run: Weak<Running>, driver: We
         if let Some(driver) = driver.upgrade() {
             driver.report_state_file_error(file.describe_write_error(&error));
         }
+    }
+}
+
+/// Summarises the contents of the file, so that a change can be detected without encoding them.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Fingerprint {
+    members_hash: u64,
+    /// The hash of the store and the origin of its records; `None` if the file has no records.
+    records: Option<(u64, StateOrigin)>,
+}
+
+#[derive(Clone, Copy)]
+struct CompletedWrite {
+    fingerprint: Fingerprint,
+    written_at: Now,
+}
+
+impl CompletedWrite {
+    fn is_up_to_date(self, current: Fingerprint, now: Now) -> bool {
+        self.fingerprint == current && !is_outdated(self.written_at, now)
     }
 }
 
@@ -556,8 +585,8 @@ impl Driver {
         };
 
         // A file that is written before the old one is loaded would be missing its records.
-        let run = self.run().filter(|run| run.saving.is_restored.load(SeqCst));
-        let run = run.ok_or("the node does not run")?;
+        let restored_run = self.run().filter(|run| run.saving.is_restored.load(SeqCst));
+        let run = restored_run.ok_or("the node does not run")?;
 
         loop {
             let result = write(Arc::clone(&run), file.clone()).await;

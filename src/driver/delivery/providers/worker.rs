@@ -347,16 +347,23 @@ impl Worker {
         let is_applied = self.try_apply(records);
         if !is_applied {
             for record in self.without_quarantined(batch) {
-                // A record that was alone in its batch needs no second attempt.
-                let may_retry = len > 1;
-                let is_applied = may_retry && self.try_apply(vec![record.clone()]);
-                if !is_applied {
+                if len == 1 {
+                    // A record that was alone in its batch needs no second attempt.
                     self.quarantine_record(&record);
+                } else {
+                    self.apply_or_quarantine(&record);
                 }
             }
         }
 
         self.queue_superseding(batch);
+    }
+
+    fn apply_or_quarantine(&self, record: &SyncableState) {
+        let is_applied = self.try_apply(vec![record.clone()]);
+        if !is_applied {
+            self.quarantine_record(record);
+        }
     }
 
     /// The records of a batch that are not quarantined.
@@ -440,22 +447,24 @@ impl Worker {
             return;
         }
 
-        self.read_core(|core| {
-            let local_writes: BTreeMap<_, _> = core
-                .newer_local_writes(delivered)
-                .into_iter()
-                .map(|record| (record.key.clone(), record))
-                .collect();
-            if local_writes.is_empty() {
-                return;
-            }
+        // Under the core's lock, so that records are delivered in the order of acceptance.
+        self.read_core(|core| self.queue_newer_local_writes(core, delivered));
+    }
 
-            // Under the core's lock, so that records are delivered in the order of acceptance.
-            self.enqueue(|queue| {
-                for record in local_writes.into_values() {
-                    queue.records.push(record);
-                }
-            });
+    fn queue_newer_local_writes(&self, core: &Protocol, delivered: &ProviderBatch) {
+        let local_writes: BTreeMap<_, _> = core
+            .newer_local_writes(delivered)
+            .into_iter()
+            .map(|record| (record.key.clone(), record))
+            .collect();
+        if local_writes.is_empty() {
+            return;
+        }
+
+        self.enqueue(|queue| {
+            for record in local_writes.into_values() {
+                queue.records.push(record);
+            }
         });
     }
 
@@ -513,9 +522,10 @@ impl Worker {
 
     /// Whether a record has the provider's type, this node as its source, and a valid key.
     fn may_offer(&self, record: &SyncableState) -> bool {
-        record.state_type == self.state_type
-            && record.source_node == self.node_id
-            && (1..=limits::KEY_LEN_MAX).contains(&record.key.len())
+        let has_own_type = record.state_type == self.state_type;
+        let is_local = record.source_node == self.node_id;
+        let has_valid_key = (1..=limits::KEY_LEN_MAX).contains(&record.key.len());
+        has_own_type && is_local && has_valid_key
     }
 
     /// Offers records to the core. Returns `false` if the node is not running.
@@ -668,29 +678,57 @@ struct WorkItem {
     offer: Option<OfferMode>,
 }
 
-/// Records that made the provider panic: version and deletion flag, by key and source.
+/// The records that made the provider panic.
 #[derive(Default)]
 struct Quarantine {
-    versions: SmallMap<(String, NodeId), (u64, bool)>,
-    insertion_order: VecDeque<(String, NodeId)>,
+    versions: SmallMap<QuarantineKey, QuarantinedVersion>,
+    insertion_order: VecDeque<QuarantineKey>,
+}
+
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct QuarantineKey {
+    key: String,
+    source: NodeId,
+}
+
+impl QuarantineKey {
+    fn for_record(record: &SyncableState) -> Self {
+        Self {
+            key: record.key.clone(),
+            source: record.source_node.clone(),
+        }
+    }
+}
+
+#[derive(PartialEq, Eq)]
+struct QuarantinedVersion {
+    version: u64,
+    is_deletion: bool,
+}
+
+impl QuarantinedVersion {
+    fn for_record(record: &SyncableState) -> Self {
+        Self {
+            version: record.version,
+            is_deletion: record.deleted,
+        }
+    }
 }
 
 impl Quarantine {
     fn contains(&self, record: &SyncableState) -> bool {
-        let key_and_source = (record.key.clone(), record.source_node.clone());
-        let version_and_deleted = (record.version, record.deleted);
-        self.versions.get(&key_and_source) == Some(&version_and_deleted)
+        let key = QuarantineKey::for_record(record);
+        let version = QuarantinedVersion::for_record(record);
+        self.versions.get(&key) == Some(&version)
     }
 
     fn insert(&mut self, record: &SyncableState) {
-        let key_and_source = (record.key.clone(), record.source_node.clone());
-        let version_and_deleted = (record.version, record.deleted);
+        let key = QuarantineKey::for_record(record);
+        let version = QuarantinedVersion::for_record(record);
 
-        let previous = self
-            .versions
-            .insert(key_and_source.clone(), version_and_deleted);
+        let previous = self.versions.insert(key.clone(), version);
         if previous.is_none() {
-            self.insertion_order.push_back(key_and_source);
+            self.insertion_order.push_back(key);
         }
 
         if self.insertion_order.len() > QUARANTINE_MAX

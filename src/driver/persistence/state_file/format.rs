@@ -160,6 +160,7 @@ impl<W: Write> StateWriter<W> {
     fn finish_with_header(mut self, header: &[u8]) -> io::Result<W> {
         self.write_frame(header)?;
         self.write(&END)?;
+
         let hash = self.hasher.finish();
         self.out.write_all(&hash.to_be_bytes())?;
         self.out.flush()?;
