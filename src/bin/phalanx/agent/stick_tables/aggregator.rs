@@ -66,6 +66,7 @@ impl Aggregator {
         now: Millis,
     ) -> Result<(), PeerProtocolError> {
         let session = self.sessions.entry(id).or_default();
+
         let mut is_resynced = false;
         session.receive(bytes, &self.replicas, now, |balancer, event| {
             match event {
@@ -250,6 +251,7 @@ impl SharedTable {
     fn attach(&mut self, session: u64, layout: &TableLayout, now: Millis) {
         self.sessions.insert(session);
         self.sessions_changed_at = Some(now);
+
         if self.is_newest_session(session) {
             self.table.redefine(layout, now);
         }
@@ -276,6 +278,7 @@ impl SharedTable {
         let Some(changed_at) = self.sessions_changed_at else {
             return;
         };
+
         let timeout = if self.sessions.is_empty() {
             RECONNECT_TIMEOUT
         } else {

@@ -127,13 +127,14 @@ pub(super) fn decode(
     table: Option<&TableLayout>,
 ) -> Result<Option<PeerMessage>, PeerProtocolError> {
     let mut reader = Reader { unread: input };
-    let (class, kind, mut body) = match reader.frame() {
+    let frame = match reader.frame() {
         Err(PeerProtocolError::Truncated) => return Ok(None),
-        frame => frame?,
+        result => result?,
     };
     *input = reader.unread;
 
-    let message = match (class, kind) {
+    let mut body = frame.body;
+    let message = match (frame.class, frame.kind) {
         (CONTROL, 0) => PeerMessage::Signal(PeerSignal::ResyncRequest),
         (CONTROL, 1) => PeerMessage::Signal(PeerSignal::ResyncFinished),
         (CONTROL, 2) => PeerMessage::Signal(PeerSignal::ResyncPartial),
@@ -151,7 +152,7 @@ pub(super) fn decode(
         }
         (TABLE, UPDATE | NEXT_UPDATE | TIMED_UPDATE | NEXT_TIMED_UPDATE) => {
             let table = table.ok_or(PeerProtocolError::Invalid)?;
-            let update = body.update(kind, table)?;
+            let update = body.update(frame.kind, table)?;
             PeerMessage::Update(update)
         }
         _ => PeerMessage::Other,
@@ -168,12 +169,19 @@ fn parse_name(bytes: &[u8]) -> Result<String, PeerProtocolError> {
     Ok(String::from_utf8_lossy(bytes).into())
 }
 
+/// A message whose body is not decoded yet.
+struct Frame<'a> {
+    class: u8,
+    kind: u8,
+    body: Reader<'a>,
+}
+
 struct Reader<'a> {
     unread: &'a [u8],
 }
 
 impl<'a> Reader<'a> {
-    fn frame(&mut self) -> Result<(u8, u8, Self), PeerProtocolError> {
+    fn frame(&mut self) -> Result<Frame<'a>, PeerProtocolError> {
         let [class, kind] = self.array()?;
         let has_body = kind >= UPDATE;
         let len = if has_body { self.number()? } else { 0 };
@@ -182,7 +190,11 @@ impl<'a> Reader<'a> {
         }
 
         let body = self.bytes(len)?;
-        Ok((class, kind, Self { unread: body }))
+        Ok(Frame {
+            class,
+            kind,
+            body: Self { unread: body },
+        })
     }
 
     fn layout(&mut self) -> Result<TableLayout, PeerProtocolError> {
@@ -356,6 +368,7 @@ impl PeerWriter {
         body.string(table.name.as_bytes());
         body.number(table.key_type.into());
         body.number(table.key_len as u64);
+
         let type_bits = table.types.iter().map(|stored| 1 << stored.id).sum();
         body.number(type_bits);
         body.number(table.expire.into());
@@ -377,8 +390,11 @@ impl PeerWriter {
 
     pub(super) fn update(&mut self, table: &TableLayout, update: &EntryUpdate) {
         let mut body = Self::default();
-        for field in [update.id, update.lifetime].into_iter().flatten() {
-            body.bytes.extend(field.to_be_bytes());
+        if let Some(id) = update.id {
+            body.bytes.extend(id.to_be_bytes());
+        }
+        if let Some(lifetime) = update.lifetime {
+            body.bytes.extend(lifetime.to_be_bytes());
         }
 
         if table.key_type == STRING_KEY_TYPE {
@@ -386,6 +402,7 @@ impl PeerWriter {
         } else {
             body.bytes.extend_from_slice(&update.key);
         }
+
         for number in &update.numbers {
             body.number(*number);
         }

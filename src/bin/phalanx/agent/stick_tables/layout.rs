@@ -127,10 +127,16 @@ impl TableLayout {
     }
 
     pub(super) fn family(&self) -> TableFamily {
+        let key_len = if self.key_type == STRING_KEY_TYPE {
+            None
+        } else {
+            Some(self.key_len)
+        };
+
         TableFamily {
             name: self.source_name().unwrap_or(&self.name).into(),
             key_type: self.key_type,
-            key_len: (self.key_type != STRING_KEY_TYPE).then_some(self.key_len),
+            key_len,
         }
     }
 

@@ -44,8 +44,10 @@ pub(super) struct LocalTable {
     pages: Vec<Page>,
 }
 
+/// An entry with the data that stays on this node.
 struct Slot {
     entry: Arc<StickEntry>,
+    /// The number of the page that has the entry; `None` until its first flush.
     page: Option<usize>,
     origin: UpdateOrigin,
 }
@@ -238,9 +240,10 @@ impl LocalTable {
     /// Moves changed entries to the emptiest pages, and returns the numbers of these pages.
     fn move_changes_to_pages(&mut self, now: Millis) -> BTreeSet<usize> {
         let mut keys = Vec::new();
-        while keys.len() < CHANGES_PER_FLUSH
-            && let Some(key) = self.changed.pop_due(now)
-        {
+        while keys.len() < CHANGES_PER_FLUSH {
+            let Some(key) = self.changed.pop_due(now) else {
+                break;
+            };
             keys.push(key);
         }
 
@@ -315,12 +318,15 @@ impl LocalTable {
         }
     }
 
-    fn unlink(&mut self, Slot { entry, page, .. }: &Slot, now: Millis) {
+    /// Removes a dropped entry from the expiry index, the queue of changes and its page.
+    fn unlink(&mut self, slot: &Slot, now: Millis) {
+        let entry = &slot.entry;
         self.expiry.remove(&(entry.expires, entry.key.clone()));
         self.changed.remove(&entry.key);
 
-        let Some(page) = *page else { return };
+        let Some(page) = slot.page else { return };
         self.leave_page(page, &entry.key, now);
+
         // Other nodes drop an expired entry themselves; an earlier removal must be published.
         if entry.expires > now {
             self.pages[page].schedule_rewrite(now + CLEANUP_DELAY);

@@ -235,6 +235,7 @@ impl Shared {
 
         self.with_aggregator(|aggregator, now| aggregator.close(connection_id, now));
         tracing::debug!(ended = ?result, "a connection to [haproxy-peer] has ended");
+
         match result {
             Ok(()) => None,
             Err(error) => error.downcast::<PeerProtocolError>().ok(),
@@ -251,8 +252,9 @@ impl Shared {
             }
 
             let bytes = &buffer[..len];
-            self.with_aggregator(|aggregator, now| aggregator.receive(connection_id, bytes, now))
-                .map_err(io::Error::other)?;
+            let received = self
+                .with_aggregator(|aggregator, now| aggregator.receive(connection_id, bytes, now));
+            received.map_err(io::Error::other)?;
 
             if len < buffer.len() {
                 sleep(READ_DELAY).await;

@@ -19,18 +19,42 @@ use super::{
 /// yet to arrive.
 const REPLACED_PAGE_TTL: Millis = 1_000;
 
-/// A node, the id of its agent's run, and the name of one of its balancers.
-type Source = (NodeId, u64, String);
+/// The HAProxy that a page comes from.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Source {
+    node: NodeId,
+    /// Identifies one start of the node's agent.
+    run_id: u64,
+    balancer: String,
+}
+
+impl Source {
+    fn new(node: &NodeId, page: &EntryPage) -> Self {
+        Self {
+            node: node.clone(),
+            run_id: page.written.run,
+            balancer: page.balancer.clone(),
+        }
+    }
+}
+
 /// The newest page that has each key, and the entry's position in it.
 type KeyIndex = HashMap<StickKey, (Arc<EntryPage>, usize)>;
+
+/// A page that was overwritten or removed, and whose entries still count.
+struct ReplacedPage {
+    page: Arc<EntryPage>,
+    writer: NodeId,
+    expires_at: Millis,
+}
 
 pub(super) struct TableReplicas {
     local_id: NodeId,
     clocks: AgentClocks,
     /// The pages, by writer and record key.
     pages: BTreeMap<(NodeId, String), Arc<EntryPage>>,
-    /// The replaced pages, oldest first, each with its expiry time and its writer.
-    replaced: VecDeque<(Millis, NodeId, Arc<EntryPage>)>,
+    /// The replaced pages, oldest first.
+    replaced: VecDeque<ReplacedPage>,
     tables: BTreeMap<TableFamily, BTreeMap<Source, KeyIndex>>,
 }
 
@@ -69,8 +93,11 @@ impl TableReplicas {
         };
 
         if let Some(page) = replaced_page {
-            let expires_at = now + REPLACED_PAGE_TTL;
-            self.replaced.push_back((expires_at, node, page));
+            self.replaced.push_back(ReplacedPage {
+                page,
+                writer: node,
+                expires_at: now + REPLACED_PAGE_TTL,
+            });
         }
     }
 
@@ -81,8 +108,8 @@ impl TableReplicas {
         now: Millis,
         mut on_change: impl FnMut(&TableFamily, &StickKey),
     ) {
-        while let Some((node, page)) = self.pop_expired(now) {
-            self.unindex_page(&node, &page, now, &mut on_change);
+        while let Some(expired) = self.pop_expired(now) {
+            self.unindex_page(&expired.writer, &expired.page, now, &mut on_change);
         }
 
         for node in self.clocks.take_changed_nodes(is_member, now) {
@@ -97,15 +124,14 @@ impl TableReplicas {
         }
     }
 
-    /// Removes the oldest replaced page if it has expired, and returns it with its writer.
-    fn pop_expired(&mut self, now: Millis) -> Option<(NodeId, Arc<EntryPage>)> {
-        let (expires_at, ..) = self.replaced.front()?;
-        if *expires_at > now {
+    /// Removes and returns the oldest replaced page if it has expired.
+    fn pop_expired(&mut self, now: Millis) -> Option<ReplacedPage> {
+        let oldest = self.replaced.front()?;
+        if oldest.expires_at > now {
             return None;
         }
 
-        let (_, node, page) = self.replaced.pop_front()?;
-        Some((node, page))
+        self.replaced.pop_front()
     }
 
     /// The keys of a table, in no order and with repetitions.
@@ -131,15 +157,17 @@ impl TableReplicas {
         };
 
         let mut summands = Vec::new();
-        for ((node, run_id, balancer), index) in sources {
-            if *node == self.local_id && excluded_balancer == Some(balancer.as_str()) {
+        for (source, index) in sources {
+            let is_local = source.node == self.local_id;
+            if is_local && excluded_balancer == Some(source.balancer.as_str()) {
                 continue;
             }
 
             let Some((page, position)) = index.get(key) else {
                 continue;
             };
-            let Some(remote_time) = self.clocks.remote_time(node, *run_id, now) else {
+            let Some(remote_time) = self.clocks.remote_time(&source.node, source.run_id, now)
+            else {
                 continue;
             };
 
@@ -164,7 +192,7 @@ impl TableReplicas {
         mut on_change: impl FnMut(&TableFamily, &StickKey),
     ) {
         let sources = self.tables.entry(page.table.clone()).or_default();
-        let index = sources.entry(source(node, page)).or_default();
+        let index = sources.entry(Source::new(node, page)).or_default();
 
         for (position, entry) in page.entries.iter().enumerate() {
             let mut has_changed = true;
@@ -193,7 +221,7 @@ impl TableReplicas {
         let Some(sources) = self.tables.get_mut(&page.table) else {
             return;
         };
-        let Some(index) = sources.get_mut(&source(node, page)) else {
+        let Some(index) = sources.get_mut(&Source::new(node, page)) else {
             return;
         };
 
@@ -219,8 +247,4 @@ impl TableReplicas {
             self.tables.remove(&page.table);
         }
     }
-}
-
-fn source(node: &NodeId, page: &EntryPage) -> Source {
-    (node.clone(), page.written.run, page.balancer.clone())
 }

@@ -226,7 +226,11 @@ impl PeerSession {
             self.replies.push(reply);
         }
 
-        (signal == PeerSignal::ResyncFinished).then_some(SessionEvent::Resynced)
+        if signal == PeerSignal::ResyncFinished {
+            Some(SessionEvent::Resynced)
+        } else {
+            None
+        }
     }
 
     fn on_define(
@@ -263,8 +267,10 @@ impl PeerSession {
             sums,
         });
 
-        let event = SessionEvent::Defined(&table.layout);
-        Ok(table.layout.is_shared().then_some(event))
+        if !table.layout.is_shared() {
+            return Ok(None);
+        }
+        Ok(Some(SessionEvent::Defined(&table.layout)))
     }
 
     fn on_update(&mut self, mut update: EntryUpdate, now: Millis) -> Option<SessionEvent<'_>> {
@@ -285,8 +291,10 @@ impl PeerSession {
             sums.queue(&update.key, now);
         }
 
-        let event = SessionEvent::Updated(&table.layout, update);
-        table.layout.is_shared().then_some(event)
+        if !table.layout.is_shared() {
+            return None;
+        }
+        Some(SessionEvent::Updated(&table.layout, update))
     }
 }
 

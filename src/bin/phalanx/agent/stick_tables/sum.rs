@@ -123,6 +123,7 @@ impl EntrySum {
             let target_period = u128::from(period);
             let previous_at_end = rate.previous * u128::from(rate.remaining - remaining);
             let at_end = rate.current * source_period + previous_at_end;
+
             let period_squared = source_period * source_period;
             let scale = FRACTIONS_PER_EVENT * target_period;
             current += scale * at_end / period_squared;
@@ -165,7 +166,9 @@ struct Rate {
 
 impl Rate {
     /// The state of a rate `delay` after it was sent, or `None` if it has fallen to zero.
-    fn after_delay(delay: u64, [age, current, previous]: [u64; 3], period: u32) -> Option<Self> {
+    fn after_delay(delay: u64, triple: [u64; 3], period: u32) -> Option<Self> {
+        let [age, current, previous] = triple;
+
         // The age is negative, in 32 bits, if the thread that sent it lags behind the one that
         // began the period.
         let is_negative = age > u64::from(u32::MAX - NEGATIVE_AGE_MAX);
@@ -177,6 +180,7 @@ impl Rate {
 
         let current = u128::from(saturating_u32(current));
         let previous = u128::from(saturating_u32(previous));
+
         let periods_passed = age.checked_div(period.into())?;
         let (current, previous) = match periods_passed {
             0 => (current, previous),

@@ -204,6 +204,7 @@ impl ConfigFiles {
         let base = last_value(&lines, "server-state-base").unwrap_or("");
         let state_file = last_value(&lines, "server-state-file");
         self.state_file = state_file.map(|file| Path::new(base).join(file));
+
         self.forbids_warnings = self.has_zero_warning_flag || lines.contains(&vec!["zero-warning"]);
 
         self.sections.clear();
@@ -312,8 +313,8 @@ pub(super) fn config_paths(process: HostProcess) -> Vec<PathBuf> {
 fn config_arguments(arguments: &str) -> impl Iterator<Item = &str> {
     let arguments = arguments.split('\0');
 
-    let successors = arguments.clone().skip(1);
-    let pairs = arguments.clone().zip(successors);
+    let next_arguments = arguments.clone().skip(1);
+    let pairs = arguments.clone().zip(next_arguments);
     let flagged = pairs
         .filter(|(flag, _)| *flag == "-f")
         .map(|(_, file)| file);
@@ -368,8 +369,8 @@ impl Section {
             ["option", "persist"] | ["force-persist", ..] => Persistence::Forced,
             _ => Persistence::None,
         };
-
         self.persistence = self.persistence.max(persistence);
+
         if words.contains(&"on-marked-down") {
             self.shuts_sessions_down = true;
         }

@@ -45,7 +45,9 @@ pub(in crate::agent::balancers) async fn diagnose(settings: &HaProxySettings) ->
         ));
     }
 
-    if let Some(blocker) = settings.state_file.as_deref().and_then(write_blocker) {
+    if let Some(file) = settings.state_file.as_deref()
+        && let Some(blocker) = write_blocker(file)
+    {
         warnings.push(format!("{blocker}, or a restarted HAProxy forgets drains"));
     }
 
@@ -133,13 +135,15 @@ fn unmet_requirements(
     config: &ConfigFiles,
 ) -> Vec<String> {
     let sections = runtime.sections(settings);
-    let missing = settings
-        .pools
-        .iter()
-        .filter(|pool| !sections.contains_key(pool.as_str()));
-    let mut warnings: Vec<_> = missing
-        .map(|pool| format!("HAProxy has no section {pool:?} with servers; correct `pools`"))
-        .collect();
+
+    let mut warnings = Vec::new();
+    for pool in &settings.pools {
+        if !sections.contains_key(pool.as_str()) {
+            warnings.push(format!(
+                "HAProxy has no section {pool:?} with servers; correct `pools`"
+            ));
+        }
+    }
 
     if config.sections.is_empty() {
         warnings.push(
@@ -208,15 +212,17 @@ fn section_problems(
         problems.push("has `option persist` or `force-persist`, so no drain ends".into());
     }
 
-    let slots = || rows.iter().filter(|row| is_slot(row, settings));
+    let slots: Vec<_> = rows.iter().filter(|row| is_slot(row, settings)).collect();
 
-    let has_unresolved_slot = slots().any(|row| row.is_unresolved() || row.address().is_none());
+    let has_unresolved_slot = slots
+        .iter()
+        .any(|row| row.is_unresolved() || row.address().is_none());
     if has_unresolved_slot {
         problems.push(UNRESOLVED_SLOTS_MESSAGE.into());
     }
 
-    let has_slot_without_host_name = slots().any(|row| row.host_name().is_none());
-    let has_wrong_init_addr = section.loses_slot_addresses && slots().next().is_some();
+    let has_slot_without_host_name = slots.iter().any(|row| row.host_name().is_none());
+    let has_wrong_init_addr = section.loses_slot_addresses && !slots.is_empty();
     if has_slot_without_host_name || has_wrong_init_addr {
         problems.push(
             "has slots without a dummy host name and `init-addr last,127.0.0.1`, so a reload loses their addresses"
@@ -224,7 +230,7 @@ fn section_problems(
         );
     }
 
-    let has_disabled_slot = slots().any(|row| row.is_disabled());
+    let has_disabled_slot = slots.iter().any(|row| row.is_disabled());
     if config.forbids_warnings && has_disabled_slot {
         problems.push(
             "has `disabled` slots, which `zero-warning` keeps off after a reload until the agent has reached it; \
@@ -241,8 +247,8 @@ fn is_slot(row: &Row, settings: &HaProxySettings) -> bool {
     settings.is_slot_name(row.name()) && (row.is_disabled() || row.has_dummy_host())
 }
 
-/// HAProxy's working directory at its start is not known, so a relative path of it is compared by
-/// its name.
+/// Whether two paths name one file. HAProxy's working directory at its start is not known, so a
+/// relative `haproxy_file` is compared by its name.
 fn is_same_file(agent_file: &Path, haproxy_file: &Path) -> bool {
     if agent_file.file_name() != haproxy_file.file_name() {
         return false;

@@ -99,8 +99,8 @@ impl HaProxy {
         }
         self.counted_scopes = counted_scopes;
 
-        for (name, fails) in down_everywhere {
-            if !fails {
+        for (name, is_down) in down_everywhere {
+            if !is_down {
                 continue;
             }
 
@@ -178,15 +178,14 @@ impl HaProxy {
         };
 
         let backends = self.bridge.desired_backends();
-        counted
-            .difference(current)
-            .filter(|scope| {
-                backends
-                    .get(*scope)
-                    .is_some_and(|backend| backend.has_drain)
-            })
-            .cloned()
-            .collect()
+        let mut former = Vec::new();
+        for scope in counted.difference(current) {
+            if backends.get(scope).is_some_and(|backend| backend.has_drain) {
+                former.push(scope.clone());
+            }
+        }
+
+        former
     }
 
     /// Takes a process snapshot, unless nothing depends on it. The current worker counts its own
@@ -213,6 +212,7 @@ impl HaProxy {
 
         let tracker = &mut self.bridge.drain_tracker;
         tracker.ledger.set_listed(listed);
+
         let is_loaded = true;
         tracker.on_snapshot(snapshot, is_loaded, clock::now());
     }
@@ -221,31 +221,28 @@ impl HaProxy {
     /// have renamed a server, and a slot may have had another backend, so the section and the
     /// address identify them.
     async fn close_in_old_workers(&mut self, workers: &BTreeSet<u32>) {
-        let closing_addresses: Vec<_> = self
-            .runtime
-            .rows
-            .iter()
-            .filter(|row| {
-                let order = self.reconciler.desired_order(&row.id);
-                order.is_some_and(|(_state, is_closing)| is_closing)
-            })
-            .map(|row| (row.pool(), row.address()))
-            .collect();
+        let mut closing_addresses = Vec::new();
+        for row in &self.runtime.rows {
+            let order = self.reconciler.desired_order(&row.id);
+            if order.is_some_and(|(_state, is_closing)| is_closing) {
+                closing_addresses.push((row.pool(), row.address()));
+            }
+        }
 
         let backends = self.bridge.desired_backends();
         if !backends.values().any(|backend| backend.is_closing) {
             return;
         }
 
-        let is_closing = |(pool, name): &ServerId, address: SocketAddr| {
-            let has_closing_address = closing_addresses.contains(&(pool, Some(address)));
-            let has_closing_name = || {
-                backends
-                    .get(&**name)
-                    .is_some_and(|backend| backend.is_closing)
-            };
-            has_closing_address || has_closing_name()
-        };
-        self.processes.close_connections(workers, is_closing).await;
+        self.processes
+            .close_connections(workers, |(pool, name): &ServerId, address: SocketAddr| {
+                if closing_addresses.contains(&(pool, Some(address))) {
+                    return true;
+                }
+
+                let backend = backends.get(&**name);
+                backend.is_some_and(|backend| backend.is_closing)
+            })
+            .await;
     }
 }

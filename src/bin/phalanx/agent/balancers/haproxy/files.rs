@@ -89,12 +89,15 @@ pub(super) struct StateFiles {
     pub(super) pinned: BTreeSet<ServerId>,
 }
 
+/// The rows and the applied state that the agent's previous run has saved.
+pub(super) struct SavedState {
+    pub(super) rows: Vec<Row>,
+    pub(super) applied: BTreeMap<ServerId, AppliedState>,
+}
+
 impl StateFiles {
     /// Returns the files, with the rows and the applied state of the agent's previous run.
-    pub(super) fn open(
-        state_path: Option<PathBuf>,
-        notes_path: PathBuf,
-    ) -> (Self, Vec<Row>, BTreeMap<ServerId, AppliedState>) {
+    pub(super) fn open(state_path: Option<PathBuf>, notes_path: PathBuf) -> (Self, SavedState) {
         let state_text = state_path
             .as_ref()
             .and_then(|path| read_text(path).ok())
@@ -108,7 +111,7 @@ impl StateFiles {
         } else {
             read_text(&notes_path).ok()
         };
-        let (rows, applied) = parse_saved(notes_text.as_ref().unwrap_or(&state_text));
+        let saved = parse_saved(notes_text.as_ref().unwrap_or(&state_text));
 
         let pinned = state_text
             .lines()
@@ -123,7 +126,7 @@ impl StateFiles {
             state_hash: None,
             pinned,
         };
-        (files, rows, applied)
+        (files, saved)
     }
 
     /// Makes the next save write the state file. An operator's dump for a reload stays until the
@@ -165,12 +168,13 @@ fn write_if_changed(path: &Path, text: &str, written_hash: &mut Option<u64>) -> 
 
     replace(path, text.as_bytes())
         .map_err(|error| format!("{UNSAVED_MESSAGE} ({}: {error})", path.display()))?;
+
     *written_hash = Some(hash);
     Ok(())
 }
 
 /// Parses a notes file, a state file of format 1, or a dump of HAProxy.
-fn parse_saved(text: &str) -> (Vec<Row>, BTreeMap<ServerId, AppliedState>) {
+fn parse_saved(text: &str) -> SavedState {
     let rows = text
         .lines()
         .map(|line| line.trim_start_matches(UNMODIFIED_PREFIX))
@@ -182,7 +186,7 @@ fn parse_saved(text: &str) -> (Vec<Row>, BTreeMap<ServerId, AppliedState>) {
         .filter_map(|json| serde_json::from_str(json).ok())
         .collect();
 
-    (rows, applied)
+    SavedState { rows, applied }
 }
 
 fn format_notes_file(rows: &[Row], applied: &BTreeMap<&ServerId, &AppliedState>) -> String {
@@ -218,28 +222,28 @@ fn state_rows(
         let applied = applied.get(&row.id).copied().unwrap_or(&nothing_applied);
         let state = config.safe_start_state(row, start_state(row, applied));
         let new_address = changed_address(applied);
+
         // A weight is saved only if it is still in effect, and differs from the configured one.
         let weight = applied
             .weight
             .filter(|weight| *weight == row.weight && *weight != row.initial_weight);
 
-        // A failure of HAProxy's own check is saved only for the same address, and only if another
-        // server of the section accepts requests. HAProxy warns of such a row.
+        // A failure of HAProxy's own check is saved only if another server of the section accepts
+        // requests. HAProxy warns of such a row.
         let has_failed_check = runtime.traffic_of(row).is_down && row.has_checks();
-        let row_sets_address = new_address.is_some() && !config.sections.is_empty();
-        let restarts_at_same_address = || is_unedited(row, config) || row_sets_address;
+        let may_save_failure = !config.forbids_warnings && serving_sections.contains(row.pool());
         let is_down = has_failed_check
-            && !config.forbids_warnings
-            && serving_sections.contains(row.pool())
-            && restarts_at_same_address();
+            && may_save_failure
+            && restarts_at_same_address(row, new_address, config);
 
         let configured_state = if row.is_disabled() {
             AdminState::Maint
         } else {
             AdminState::Ready
         };
-        let needs_row =
-            state != configured_state || new_address.is_some() || weight.is_some() || is_down;
+        let has_other_state = state != configured_state;
+        let has_applied_value = new_address.is_some() || weight.is_some();
+        let needs_row = has_other_state || has_applied_value || is_down;
         if !needs_row {
             continue;
         }
@@ -249,6 +253,7 @@ fn state_rows(
             .map(|address| address.port())
             .or(configured_port);
         let ip = new_address.map(|address| address.ip());
+
         let line = row.state_file_line(state, weight, ip, port, is_down);
         rows.insert(row.server_id(), line);
     }
@@ -281,6 +286,16 @@ fn changed_address(applied: &AppliedState) -> Option<SocketAddr> {
 
     let needs_address = applied.awaits_address || differs_from_line;
     needs_address.then_some(address)
+}
+
+/// Whether the next HAProxy gives the server its running address, to which a failed check applies.
+fn restarts_at_same_address(
+    row: &Row,
+    new_address: Option<SocketAddr>,
+    config: &ConfigFiles,
+) -> bool {
+    let row_sets_address = new_address.is_some() && !config.sections.is_empty();
+    is_unedited(row, config) || row_sets_address
 }
 
 /// Whether the server's line has the host and the port with which it runs.
@@ -406,7 +421,7 @@ mod tests {
             #unmodified:3 web 2 web-2 127.0.0.1 2 0 1 1 10 1 0 0 0 0 0 0 - 42002 - 0 0 - - 0\n";
         fs::write(&state, format_1).unwrap();
 
-        let (mut files, rows, applied) = open();
+        let (mut files, SavedState { rows, applied }) = open();
         assert_eq!(rows.len(), 2);
         assert_eq!(applied[&web_server("web-1")].order, Some(AdminState::Drain));
 
@@ -424,9 +439,9 @@ mod tests {
         let text = fs::read_to_string(&state).unwrap();
         assert_eq!(text, "1\n", "the dump stays for the reload");
 
-        let (_, reopened_rows, reopened_applied) = open();
-        assert_eq!(reopened_rows.len(), 2);
-        assert_eq!(reopened_applied, applied);
+        let (_, reopened) = open();
+        assert_eq!(reopened.rows.len(), 2);
+        assert_eq!(reopened.applied, applied);
 
         fs::remove_file(&state).unwrap();
         save();

@@ -49,8 +49,8 @@ impl SectionServer<'_> {
             .filter(|backend| self.is_subject_of(backend))
             .map(|backend| &backend.verdict);
         let is_checked_by_agent = verdict.is_some_and(|verdict| verdict.is_selected);
-        let follows_fleet =
-            is_shared || is_checked_by_agent || !self.traffic.is_monitored(self.row);
+        let is_monitored_by_haproxy = self.traffic.is_monitored(self.row);
+        let follows_fleet = is_shared || is_checked_by_agent || !is_monitored_by_haproxy;
         if !follows_fleet {
             return evidence;
         }
@@ -67,6 +67,10 @@ impl SectionServer<'_> {
         }
 
         evidence
+    }
+
+    fn is_already_out(&self) -> bool {
+        self.traffic.is_down || self.is_ordered
     }
 
     /// Whether the verdict on the backend of the server's name is about this service.
@@ -127,7 +131,7 @@ pub(super) fn excluded_servers(
     exclusions
         .into_iter()
         .zip(servers)
-        .map(|(is_excluded, server)| is_excluded && !server.traffic.is_down && !server.is_ordered)
+        .map(|(is_excluded, server)| is_excluded && !server.is_already_out())
         .collect()
 }
 
@@ -228,6 +232,7 @@ impl CheckResults {
             let backend = backends.get(name);
             let listed_pool = backend.and_then(|backend| backend.pool.as_deref());
             let listed_address = backend.and_then(|backend| backend.address);
+
             let is_in_its_pool = match listed_pool {
                 Some(listed) => listed == pool,
                 None => name_counts[row.name()] == 1,
@@ -252,6 +257,7 @@ impl CheckResults {
             } else {
                 service_target(pool, address)
             };
+
             let is_up = result.is_up;
             let replaced = results.insert(key.clone(), result);
 

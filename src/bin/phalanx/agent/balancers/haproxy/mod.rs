@@ -35,7 +35,7 @@ pub(in crate::agent) use self::settings::HaProxySettings;
 use self::{
     command::SetServer,
     config::ConfigFiles,
-    files::StateFiles,
+    files::{SavedState, StateFiles},
     health::{CheckResults, SectionServer},
     plan::{PlanInputs, Reconciler, ServerChanges},
     processes::HaProxyProcesses,
@@ -81,8 +81,9 @@ pub(super) struct HaProxy {
     files: StateFiles,
     config: ConfigFiles,
     check_results: CheckResults,
-    /// When the last full poll ended, and the last one with a plan and a report.
+    /// The end of the last full poll.
     polled_at: Instant,
+    /// The end of the last poll with a plan and a report.
     planned_at: Instant,
     /// The count of health changes at the last plan; `None` if another plan is due immediately.
     planned_health_count: Option<u64>,
@@ -106,7 +107,8 @@ impl HaProxy {
         settings: HaProxySettings,
         notes_path: PathBuf,
     ) -> Self {
-        let (files, mut rows, applied) = StateFiles::open(settings.state_file.clone(), notes_path);
+        let (files, saved) = StateFiles::open(settings.state_file.clone(), notes_path);
+        let SavedState { mut rows, applied } = saved;
 
         let reply = runtime_state(&settings.socket, &rows).await;
         if let Ok(runtime) = reply
@@ -193,8 +195,10 @@ impl HaProxy {
 
         let query_poll_interval = full_poll_interval / QUERY_POLL_INTERVAL_DIVISOR;
         let is_query_due = !queries.is_empty() && plan_age >= query_poll_interval;
+
         let drain_delay = self.bridge.drain_poll_delay();
         let is_drain_due = drain_delay.is_some_and(|delay| plan_age >= delay);
+
         let needs_plan = has_changed || is_query_due || is_drain_due || !self.is_reconciled;
         if needs_plan {
             self.planned_health_count = None;
@@ -202,8 +206,12 @@ impl HaProxy {
 
         let is_full_poll_due =
             self.planned_health_count.is_none() || self.polled_at.elapsed() >= full_poll_interval;
-        if !is_full_poll_due && self.is_same_process().await {
-            return;
+        if !is_full_poll_due {
+            // A reload or restart needs a full poll immediately.
+            let is_same_process = self.is_same_process().await;
+            if is_same_process {
+                return;
+            }
         }
 
         match runtime_state(&self.settings.socket, &self.runtime.rows).await {
@@ -232,6 +240,7 @@ impl HaProxy {
         };
 
         let was_edited = self.config.refresh();
+
         // An unknown state of the fleet counts as a change.
         let is_fleet_unchanged = fleet_refresh == Some(false);
         !is_fleet_unchanged || have_slots_changed || was_edited
@@ -435,6 +444,7 @@ impl HaProxy {
         } else {
             self.reconciler.dry_run(&self.runtime, &inputs)
         };
+
         commands.append(&mut self.plan.commands);
 
         self.forget_resolved_refusals();
@@ -470,7 +480,9 @@ impl HaProxy {
 
             let is_pinned =
                 pinned_servers.contains(&row.id) && !self.reconciler.is_slot(row, &self.settings);
-            commands.extend(self.reconciler.on_start(row, line, is_pinned));
+            if let Some(command) = self.reconciler.on_start(row, line, is_pinned) {
+                commands.push(command);
+            }
         }
 
         commands
@@ -478,16 +490,20 @@ impl HaProxy {
 
     /// Sends the commands, and returns HAProxy's first error.
     async fn send_commands(&mut self, commands: &[SetServer]) -> Option<String> {
-        let socket = self.settings.socket.display();
-
-        let mut lines: Vec<String> = Vec::new();
-        for text in commands.iter().map(SetServer::to_string) {
+        if !commands.is_empty() {
             self.planned_health_count = None;
+        }
+
+        let socket = self.settings.socket.display();
+        let mut lines: Vec<String> = Vec::new();
+        for command in commands {
+            let text = command.to_string();
             tracing::info!(%socket, "sending to HAProxy: {text}");
 
             match lines.last_mut() {
                 Some(line) if line.len() + text.len() < COMMAND_LINE_LEN_MAX => {
-                    line.extend([";", &text]);
+                    line.push(';');
+                    line.push_str(&text);
                 }
                 _ => lines.push(text),
             }
@@ -539,12 +555,12 @@ impl HaProxy {
         self.plan_commands();
         let is_planned = self.is_reconciled;
         self.is_reconciled = false;
+
         let save_result = if is_planned { self.save() } else { Ok(()) };
 
         // The search for a process that is starting is repeated only for a drain.
-        let is_check_due = !self.is_stopped
-            || self.bridge.is_final_poll
-            || self.bridge.drain_poll_delay().is_some();
+        let has_pending_drain = || self.bridge.drain_poll_delay().is_some();
+        let is_check_due = !self.is_stopped || self.bridge.is_final_poll || has_pending_drain();
         if is_check_due {
             self.is_stopped = self.processes.have_all_exited();
         }

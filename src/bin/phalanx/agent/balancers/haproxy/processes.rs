@@ -37,8 +37,13 @@ const WORKER_QUERY_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) const HIDDEN_PROCESSES_MESSAGE: &str = "the agent sees no process of HAProxy, so it would miss the old workers of a reload; \
     set `master`, or run the agent in HAProxy's PID namespace";
 
-/// The servers of an old worker that have connections, each with its address and their number.
-type BusyServers = Vec<(ServerId, SocketAddr, u64)>;
+/// A server of an old worker that has connections.
+#[derive(Clone)]
+struct BusyServer {
+    id: ServerId,
+    address: SocketAddr,
+    connection_count: u64,
+}
 
 /// The process ids that a master lists in `show proc`.
 #[derive(Debug, PartialEq, Eq)]
@@ -61,7 +66,7 @@ pub(super) struct HaProxyProcesses {
 /// An old worker's last reply through the master.
 struct WorkerReply {
     /// `None` if the worker did not answer.
-    busy_servers: Option<BusyServers>,
+    busy_servers: Option<Vec<BusyServer>>,
     /// `None` if the query timed out. Such a worker is never queried again.
     next_query_at: Option<Instant>,
 }
@@ -98,11 +103,12 @@ fn predecessors(process: HostProcess) -> Vec<u32> {
 /// between may have exited.
 fn is_earlier_run(process: HostProcess, worker: HostProcess) -> bool {
     let paths = config_paths(worker);
+    let began_earlier = process < worker;
+    if !began_earlier || paths.is_empty() {
+        return false;
+    }
 
-    process < worker
-        && !paths.is_empty()
-        && config_paths(process) == paths
-        && process.container() == worker.container()
+    config_paths(process) == paths && process.container() == worker.container()
 }
 
 fn has_parent_in(process: HostProcess, processes: &BTreeSet<HostProcess>) -> bool {
@@ -126,8 +132,12 @@ impl HaProxyProcesses {
             HostProcess::from_id(worker_id).filter(|process| is_haproxy(&process.arguments()));
         let mut identified = Vec::from_iter(by_id);
         for socket in self.master.iter().chain([&settings.socket]) {
-            let opener = listener_pid(socket).await.and_then(HostProcess::from_id);
-            identified.extend(opener.filter(|process| is_haproxy_listener(&process.arguments())));
+            let opener_pid = listener_pid(socket).await;
+            if let Some(opener) = opener_pid.and_then(HostProcess::from_id)
+                && is_haproxy_listener(&opener.arguments())
+            {
+                identified.push(opener);
+            }
         }
 
         let name = self.process_name(&identified);
@@ -287,10 +297,12 @@ impl HaProxyProcesses {
         // The kernel does not show all connections, so the workers count their own.
         for worker in &snapshot.old {
             let servers = self.busy_servers(*worker).await?;
-            for (_, remote, count) in servers {
+            for server in servers {
+                let remote = server.address;
+
                 // A worker reports only a count, so each connection gets a made-up, unique id.
                 let first_id = snapshot.open.len() as u64;
-                for id in first_id..first_id + count {
+                for id in first_id..first_id + server.connection_count {
                     snapshot.open.insert(UpstreamConnection { remote, id });
                 }
             }
@@ -336,7 +348,7 @@ impl HaProxyProcesses {
     }
 
     /// Queries an old worker through the master, unless its last reply is recent.
-    async fn busy_servers(&mut self, worker: u32) -> Result<BusyServers, String> {
+    async fn busy_servers(&mut self, worker: u32) -> Result<Vec<BusyServer>, String> {
         let Some(master) = &self.master else {
             return Err(format!(
                 "the old worker {worker} may still run, and only a `master` socket could count it"
@@ -366,11 +378,14 @@ impl HaProxyProcesses {
 
         for worker in workers {
             let servers = self.busy_servers(*worker).await.unwrap_or_default();
-            let patterns: Vec<_> = servers
-                .iter()
-                .filter(|(server_id, address, _)| is_closing(server_id, *address))
-                .map(|((pool, name), ..)| format!(" be={pool} srv={name} "))
-                .collect();
+
+            let mut patterns = Vec::new();
+            for server in &servers {
+                if is_closing(&server.id, server.address) {
+                    let (pool, name) = &server.id;
+                    patterns.push(format!(" be={pool} srv={name} "));
+                }
+            }
 
             if !patterns.is_empty() {
                 shut_down_sessions(&master, *worker, &patterns).await;
@@ -416,7 +431,7 @@ async fn shut_down_sessions(master: &Path, worker: u32, patterns: &[String]) {
 
 /// Reads the statistics of a worker's frontends and servers. A master that is reloading answers
 /// with nothing.
-fn parse_busy_servers(reply: &str) -> Option<BusyServers> {
+fn parse_busy_servers(reply: &str) -> Option<Vec<BusyServer>> {
     let servers = RuntimeState::parse(reply).traffic;
     if servers.is_empty() {
         return None;
@@ -427,7 +442,11 @@ fn parse_busy_servers(reply: &str) -> Option<BusyServers> {
         .filter(|(_, traffic)| traffic.open > 0)
         .filter_map(|(id, traffic)| {
             let address = traffic.address?;
-            Some((id, address, traffic.open))
+            Some(BusyServer {
+                id,
+                address,
+                connection_count: traffic.open,
+            })
         })
         .collect();
     Some(busy_servers)

@@ -24,7 +24,10 @@ const TEXT_COLUMNS: [&str; 7] = [
 const NUMBER_COLUMNS: [&str; 4] = ["scur", "qcur", "stot", "bck"];
 
 /// The positions of [`TEXT_COLUMNS`] and of [`NUMBER_COLUMNS`].
-type Columns = ([Option<usize>; 7], [Option<usize>; 4]);
+struct Columns {
+    texts: [Option<usize>; 7],
+    numbers: [Option<usize>; 4],
+}
 
 impl RuntimeState {
     /// Parses the complete reply to a query.
@@ -112,7 +115,10 @@ impl<'a> ReplyReader<'a> {
 
         if line.starts_with(STATISTICS_HEADER) {
             let position = |name| line.split(',').position(|column| column == name);
-            self.columns = Some((TEXT_COLUMNS.map(position), NUMBER_COLUMNS.map(position)));
+            self.columns = Some(Columns {
+                texts: TEXT_COLUMNS.map(position),
+                numbers: NUMBER_COLUMNS.map(position),
+            });
             state.traffic.reserve(state.rows.len());
         } else if !self.have_rows_started {
             self.have_rows_started = line.starts_with(ROWS_HEADER);
@@ -171,7 +177,7 @@ fn shared_str(existing: &Arc<str>, text: &str) -> Arc<str> {
 }
 
 /// Parses a line of `show stat` into the server's name and its statistics.
-fn parse_traffic<'t>(line: &[&'t str], (texts, numbers): &Columns) -> (&'t str, Traffic) {
+fn parse_traffic<'t>(line: &[&'t str], columns: &Columns) -> (&'t str, Traffic) {
     let text = |column| value_in(line, column);
     let number = |column| text(column).parse::<u64>().unwrap_or_default();
     let [
@@ -182,18 +188,17 @@ fn parse_traffic<'t>(line: &[&'t str], (texts, numbers): &Columns) -> (&'t str, 
         address,
         cookie,
         tracked,
-    ] = texts.map(text);
-    let [active, queued, total, backup] = numbers.map(number);
+    ] = columns.texts.map(text);
+    let [active, queued, total, backup] = columns.numbers.map(number);
 
     // The prefix marks a check that is in progress.
     let check_status = check_status.trim_start_matches("* ");
 
     // A server that has left maintenance has the status `NOLB` until its next check, and shows its
     // previous result meanwhile.
-    let is_checked = !matches!(check_status, "" | "INI")
-        && !status.starts_with("MAINT")
-        && !status.starts_with("NOLB");
-    let last_check = if !is_checked {
+    let has_result = !matches!(check_status, "" | "INI");
+    let is_result_outdated = status.starts_with("MAINT") || status.starts_with("NOLB");
+    let last_check = if !has_result || is_result_outdated {
         None
     } else if check_detail.is_empty() {
         Some(check_status.into())

@@ -244,6 +244,7 @@ impl Row {
         } else {
             OP_STATE_RUNNING
         };
+
         let Self {
             id: (pool, name),
             numeric_ids: [section, server],
@@ -253,6 +254,7 @@ impl Row {
             port,
             ..
         } = self;
+
         let host = self.host_name.as_deref().unwrap_or("-");
         let record = self.srv_record.as_deref().unwrap_or("-");
         let [forced_section, forced_server] = self.forced_ids;
@@ -294,8 +296,8 @@ impl Row {
 
         // An `agent-check` that is off stays off while the server is out, or it would end the
         // order.
-        let is_paused =
-            self.has_agent_check() && !self.is_agent_check_on() && state != AdminState::Ready;
+        let is_agent_check_off = self.has_agent_check() && !self.is_agent_check_on();
+        let is_paused = is_agent_check_off && state != AdminState::Ready;
         let agent_bits = if is_paused { CONFIGURED } else { 0 };
 
         let check_bits = 0; // no bit of the check's state is saved
@@ -403,27 +405,32 @@ impl RuntimeState {
     /// Whether a plan (the choice of commands to send) would be equal for this state and for the
     /// `earlier` one. The number of open requests at ready servers does not affect a plan.
     pub(super) fn is_equivalent_to(&self, earlier: &Self) -> bool {
-        if !self.is_same_process_as(earlier)
-            || self.insufficient_level != earlier.insufficient_level
-        {
+        let has_same_level = self.insufficient_level == earlier.insufficient_level;
+        if !self.is_same_process_as(earlier) || !has_same_level {
             return false;
         }
 
-        let has_same_status = |row| self.planning_flags(row) == earlier.planning_flags(row);
-        self.rows == earlier.rows && self.rows.iter().all(has_same_status)
+        self.rows == earlier.rows
+            && self
+                .rows
+                .iter()
+                .all(|row| self.has_same_status(earlier, row))
     }
 
-    /// The parts of a server's statistics on which a plan depends.
-    fn planning_flags(&self, row: &Row) -> [bool; 4] {
-        let traffic = self.traffic_of(row);
-        let is_busy_while_out = traffic.is_busy() && row.admin_state() != AdminState::Ready;
+    /// Whether the parts of a server's statistics on which a plan depends are as they were
+    /// `earlier`.
+    fn has_same_status(&self, earlier: &Self, row: &Row) -> bool {
+        let new = self.traffic_of(row);
+        let old = earlier.traffic_of(row);
 
-        [
-            traffic.accepts_requests,
-            traffic.is_down,
-            traffic.last_check.is_some(),
-            is_busy_while_out,
-        ]
+        let is_out = row.admin_state() != AdminState::Ready;
+        if is_out && new.is_busy() != old.is_busy() {
+            return false;
+        }
+
+        let has_same_health =
+            new.accepts_requests == old.accepts_requests && new.is_down == old.is_down;
+        has_same_health && new.last_check.is_some() == old.last_check.is_some()
     }
 
     /// Whether this state is of the same process as an earlier one. In a container, a restarted
@@ -441,8 +448,10 @@ impl RuntimeState {
     /// The rows of each section that the agent manages.
     pub(super) fn sections(&self, settings: &HaProxySettings) -> BTreeMap<&str, Vec<&Row>> {
         let mut sections: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        for row in self.rows.iter().filter(|row| settings.has_pool(row.pool())) {
-            sections.entry(row.pool()).or_default().push(row);
+        for row in &self.rows {
+            if settings.has_pool(row.pool()) {
+                sections.entry(row.pool()).or_default().push(row);
+            }
         }
         sections
     }

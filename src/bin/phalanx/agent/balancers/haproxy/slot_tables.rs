@@ -27,13 +27,13 @@ impl SlotTables {
             return false;
         }
 
-        self.sections = records
-            .iter()
-            .filter_map(|record| {
-                let table = record.value.decode().ok()?;
-                Some((record.key.clone(), table))
-            })
-            .collect();
+        self.sections.clear();
+        for record in &records {
+            if let Ok(table) = record.value.decode() {
+                self.sections.insert(record.key.clone(), table);
+            }
+        }
+
         self.records = records;
         true
     }

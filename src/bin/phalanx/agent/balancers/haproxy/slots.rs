@@ -24,6 +24,9 @@ use super::{
 };
 use crate::agent::balancers::desired_backend::{DesiredBackend, DesiredBackends};
 
+pub(super) const UNRESOLVED_SLOTS_MESSAGE: &str =
+    "has slots that HAProxy cannot use: give them `init-addr last,127.0.0.1` and no `resolvers`";
+
 #[derive(Default)]
 pub(super) struct SpareServers {
     /// The backend of each slot. A slot that its backend has left is free once its last connection
@@ -44,8 +47,8 @@ struct Slot<'a> {
 }
 
 impl<'a> Slot<'a> {
-    /// An agent without an applied state finds the tenant from its previous run by the slot's
-    /// address, in `by_address`.
+    /// Builds a slot from its row. An agent without an applied state finds the tenant from its
+    /// previous run by the slot's address, in `by_address`.
     fn new(
         row: &'a Row,
         traffic: &'a Traffic,
@@ -64,7 +67,8 @@ impl<'a> Slot<'a> {
         let tenant = recorded_tenant.or(tenant_at_address);
 
         // Until the slot is closed, a request may have begun since the runtime state was read.
-        let is_released = applied_address.is_none() && is_closed && traffic.open == 0;
+        let is_idle = is_closed && traffic.open == 0;
+        let is_released = applied_address.is_none() && is_idle;
 
         Self {
             row,
@@ -74,8 +78,8 @@ impl<'a> Slot<'a> {
         }
     }
 
-    /// HAProxy cannot set the address of a server that has none, and overrides that of one that it
-    /// resolves.
+    /// Whether the slot can be given an address. HAProxy cannot set the address of a server that
+    /// has none, and overrides that of one that it resolves.
     fn is_usable(&self) -> bool {
         self.row.address().is_some() && !self.row.is_unresolved()
     }
@@ -138,6 +142,7 @@ impl SpareServers {
         let is_managed =
             applied.is_some_and(|applied| applied.order.is_some() && applied.address.is_some());
         let is_in_maint = row.admin_state() == AdminState::Maint;
+
         // A slot that phalanx has filled is no longer in maintenance.
         let is_disabled_slot = row.is_disabled() && (is_in_maint || is_managed);
         settings.is_slot_name(row.name()) && (row.has_dummy_host() || is_disabled_slot)
@@ -232,7 +237,9 @@ impl SpareServers {
         backends: &DesiredBackends,
     ) -> BTreeMap<String, usize> {
         let table = self.tables.sections.entry(pool.into()).or_default();
-        table.resize(table.len().max(slots.len()), String::new());
+        if table.len() < slots.len() {
+            table.resize(slots.len(), String::new());
+        }
 
         let names: BTreeSet<_> = desired.iter().map(|backend| &backend.name).collect();
         let mut missing = names.clone();
@@ -287,6 +294,10 @@ impl SpareServers {
         for (index, slot) in slots.iter().enumerate() {
             let indexes = slots_by_tenant.entry(slot.tenant.clone()).or_default();
             indexes.push(index);
+        }
+
+        // Every slot counts as vacated until a backend chooses it.
+        for slot in &slots {
             self.vacated.insert(slot.row.server_id(), None);
         }
 
@@ -428,6 +439,3 @@ fn release_for_swap(slots: &mut [Slot<'_>], assigned_slots: &BTreeMap<String, us
         }
     }
 }
-
-pub(super) const UNRESOLVED_SLOTS_MESSAGE: &str =
-    "has slots that HAProxy cannot use: give them `init-addr last,127.0.0.1` and no `resolvers`";

@@ -13,9 +13,10 @@ use super::{
 };
 use crate::agent::balancers::http::with_timeout;
 
-/// The timeouts for each part of a reply, and for all of it. A busy HAProxy with many servers
-/// answers slowly, but steadily.
+/// The timeout for each part of a reply. A busy HAProxy with many servers answers slowly, but
+/// steadily.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The timeout for a complete reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 const BUFFER_LEN: usize = 64 * 1024;
 

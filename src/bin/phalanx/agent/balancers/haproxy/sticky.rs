@@ -29,7 +29,7 @@ pub(super) struct StickyClients {
 }
 
 impl StickyClients {
-    /// Without the configuration, any section may be sticky.
+    /// The persistence of a section. Without the configuration, any section may be sticky.
     fn persistence(&self, pool: &str) -> Persistence {
         self.sections
             .get(pool)
@@ -78,8 +78,10 @@ impl StickyClients {
 
             // Without the configuration and without any sign of persistence, the timeout does not
             // apply.
-            let expects_clients =
-                self.sections.contains_key(row.pool()) || traffic.has_cookie || self.has_tables;
+            let is_known_to_be_sticky = self.sections.contains_key(row.pool());
+            let may_be_sticky = traffic.has_cookie || self.has_tables;
+            let expects_clients = is_known_to_be_sticky || may_be_sticky;
+
             let is_past_sticky_timeout = !expects_clients || idle_since.elapsed() >= timeout;
             if is_past_sticky_timeout && !traffic.is_busy() {
                 due_for_maint.insert(server_id.clone());

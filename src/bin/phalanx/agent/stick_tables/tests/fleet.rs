@@ -59,10 +59,18 @@ pub(super) fn read_rate(rate: &[u64], delay: u64) -> u64 {
     }
 }
 
+/// The index of the host that has written a record, and the record's key.
+type RecordId = (usize, String);
+
+pub(super) struct StoredRecord {
+    value: Value,
+    expires_at: Millis,
+}
+
 pub(super) struct Simulation {
     pub(super) hosts: Vec<SimHost>,
-    /// The cluster's records with their expiry, by host and key.
-    pub(super) records: BTreeMap<(usize, String), (Value, Millis)>,
+    /// The cluster's records.
+    pub(super) records: BTreeMap<RecordId, StoredRecord>,
     pub(super) bytes_written: usize,
     /// The chance, in percent, that a record in flight arrives in a tick.
     pub(super) arrival_percent: u8,
@@ -77,7 +85,7 @@ pub(super) struct SimHost {
     aggregator: Aggregator,
     clock: Millis,
     session: u64,
-    in_flight: BTreeMap<(usize, String), Option<Value>>,
+    in_flight: BTreeMap<RecordId, Option<Value>>,
     /// HAProxy's table of sums, with the time of each update.
     sums: BTreeMap<StickKey, (Millis, EntryUpdate)>,
 }
@@ -116,7 +124,7 @@ impl Simulation {
         let in_flight = self
             .records
             .iter()
-            .map(|(key, (value, _))| (key.clone(), Some(value.clone())))
+            .map(|(key, record)| (key.clone(), Some(record.value.clone())))
             .collect();
 
         let run_id = self.rng.u64(..);
@@ -180,7 +188,7 @@ impl Simulation {
         let expired: Vec<_> = self
             .records
             .iter()
-            .filter(|(_, (_, expires))| *expires <= self.now)
+            .filter(|(_, record)| record.expires_at <= self.now)
             .map(|(key, _)| key.clone())
             .collect();
         for key in expired {
@@ -196,7 +204,10 @@ impl Simulation {
         for (key, record) in records {
             let record = record.map(|record| {
                 let ttl = Millis::try_from(record.ttl().as_millis()).unwrap();
-                (Value::encode(&record).unwrap(), self.now + ttl)
+                StoredRecord {
+                    value: Value::encode(&record).unwrap(),
+                    expires_at: self.now + ttl,
+                }
             });
             self.write((host, key), record);
         }
@@ -208,20 +219,23 @@ impl Simulation {
     /// Delivers each record in flight from `host` with the chance `arrival_percent`.
     fn deliver_from(&mut self, host: usize) {
         for receiver in &mut self.hosts {
-            receiver.in_flight.retain(|(writer, key), value| {
+            for (id, value) in std::mem::take(&mut receiver.in_flight) {
+                let (writer, key) = &id;
                 let arrives = *writer == host && self.rng.u8(..100) < self.arrival_percent;
-                if arrives {
-                    let record = value.as_ref().map(|value| value.decode().unwrap());
-                    let aggregator = &mut receiver.aggregator;
-                    aggregator.apply(node(host), key.clone(), record, receiver.clock);
+                if !arrives {
+                    receiver.in_flight.insert(id, value);
+                    continue;
                 }
-                !arrives
-            });
+
+                let record = value.as_ref().map(|value| value.decode().unwrap());
+                let aggregator = &mut receiver.aggregator;
+                aggregator.apply(node(host), key.clone(), record, receiver.clock);
+            }
         }
     }
 
-    fn write(&mut self, key: (usize, String), record: Option<(Value, Millis)>) {
-        let value = record.as_ref().map(|(value, _)| value);
+    fn write(&mut self, key: RecordId, record: Option<StoredRecord>) {
+        let value = record.as_ref().map(|record| &record.value);
         self.bytes_written += value.map_or(0, |value| value.as_bytes().len());
         for host in &mut self.hosts {
             host.in_flight.insert(key.clone(), value.cloned());
@@ -291,7 +305,8 @@ impl SimHost {
 }
 
 pub(super) fn entry(key: u32, connections: u64, requests: u64) -> EntryUpdate {
-    let [rate_age, previous_count] = [0, 0];
+    let rate_age = 0;
+    let previous_count = 0;
     let numbers = vec![connections, requests, rate_age, requests, previous_count];
     EntryUpdate {
         id: None,

@@ -239,11 +239,10 @@ fn a_full_table_drops_its_oldest_entries_but_no_open_connection() {
     let mut fleet = Simulation::new(1, max_keys);
     for key in 0..2_000 {
         // Only the oldest entry has an open connection.
-        let connections = match key {
-            0 => 1,
-            _ => 0,
-        };
+        let is_oldest = key == 0;
+        let connections = u64::from(is_oldest);
         fleet.hosts[0].report_counts(key, connections, 1);
+
         let is_tick_due = key % 3 == 1;
         if is_tick_due {
             fleet.advance(TICK_INTERVAL);

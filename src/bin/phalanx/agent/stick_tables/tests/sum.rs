@@ -60,7 +60,9 @@ fn a_rate_of_another_period_is_scaled() {
         ..RATE
     };
 
-    let [period_age, current_count, previous_count] = [500, 30, 40];
+    let period_age = 500;
+    let current_count = 30;
+    let previous_count = 40;
     let entry = ([period_age, current_count, previous_count], 0);
 
     let sum = sum_of(short_rate, RATE, &[entry]);

@@ -195,7 +195,8 @@ impl Reconciler {
         }
 
         let address = SocketAddr::new(current.ip(), line.port);
-        if !is_pinned || current == address || !line.has_host_of(row) {
+        let differs_only_in_port = current != address && line.has_host_of(row);
+        if !is_pinned || !differs_only_in_port {
             return None;
         }
 
@@ -216,6 +217,7 @@ impl Reconciler {
             if server.applied.order == Some(row.admin_state()) {
                 commands.push(ServerChange::State(AdminState::Ready).apply_to(row));
             }
+
             server.applied.order = Some(AdminState::Ready);
             server.applied.is_verdict = false;
             server.desired = None;
@@ -236,6 +238,7 @@ impl Reconciler {
             unusable: std::mem::take(&mut self.unplaced),
             ..ServerChanges::default()
         };
+
         self.servers
             .retain(|id, _| desired_servers.contains_key(id));
 
@@ -440,8 +443,8 @@ impl Reconciler {
         let server = self.servers.get(&row.id);
         let applied_state = server.and_then(|server| server.applied.order);
 
-        let is_manual =
-            !desired.is_slot && state != AdminState::Ready && applied_state != Some(state);
+        let is_out_without_agent = state != AdminState::Ready && applied_state != Some(state);
+        let is_manual = !desired.is_slot && is_out_without_agent;
         let is_ordered = desired
             .order
             .is_some_and(|order| order != AdminState::Ready);
@@ -515,7 +518,9 @@ fn drain_before_maintenance(
             continue;
         };
 
-        if may_have_connections && desired.order == Some(AdminState::Maint) && !desired.is_closing {
+        let is_graceful_maintenance =
+            desired.order == Some(AdminState::Maint) && !desired.is_closing;
+        if may_have_connections && is_graceful_maintenance {
             desired.order = Some(AdminState::Drain);
         }
     }

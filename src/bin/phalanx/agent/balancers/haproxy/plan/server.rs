@@ -192,7 +192,8 @@ impl ManagedServer {
         let has_applied_port = applied
             .address
             .is_some_and(|address| address.port() == current.port());
-        if desired.address.is_none() && applied.awaits_address && has_applied_port {
+        let has_restarted_with_saved_port = applied.awaits_address && has_applied_port;
+        if desired.address.is_none() && has_restarted_with_saved_port {
             applied.address = Some(current);
         }
 
@@ -246,10 +247,11 @@ impl ManagedServer {
         let was_paused = self.applied.pauses_agent_check;
         let is_on = row.is_agent_check_on();
 
-        let must_disable = should_pause && is_on;
-        let must_enable = !should_pause && was_paused && !is_on && row.has_agent_check();
-        if must_disable || must_enable {
-            commands.push(ServerChange::AgentCheck(must_enable).apply_to(row));
+        let should_resume = row.has_agent_check() && was_paused && !is_ordered_out;
+        if should_pause && is_on {
+            commands.push(ServerChange::AgentCheck(false).apply_to(row));
+        } else if should_resume && !is_on {
+            commands.push(ServerChange::AgentCheck(true).apply_to(row));
         }
 
         // A check that was already off for another reason is not the agent's to switch on again.
@@ -296,13 +298,15 @@ impl ManagedServer {
     /// keep it in maintenance.
     fn update_start_flags(&mut self, row: &Row, desired: &DesiredServer) {
         self.applied.is_verdict = desired.is_verdict && self.applied.order == desired.order;
+
         let starts_in_maintenance =
             row.admin_state() == AdminState::Maint && !self.applied.is_verdict;
         self.applied.awaits_address =
             self.would_start_at_wrong_address(row) && !starts_in_maintenance;
     }
 
-    /// HAProxy restores the IP address only of a server that has a host name.
+    /// Whether a restart would lose the applied address. HAProxy restores the IP address only of a
+    /// server that has a host name.
     fn would_start_at_wrong_address(&self, row: &Row) -> bool {
         let Some(applied_address) = self.applied.address else {
             return false;
@@ -372,7 +376,9 @@ impl ManagedServer {
 
         // HAProxy assumes that a server that leaves maintenance is healthy, even a replica in a
         // section of primaries.
-        if row.admin_state() == AdminState::Maint && row.has_checks() && !is_restored_after_start {
+        let leaves_maintenance = row.admin_state() == AdminState::Maint;
+        let must_pass_check = row.has_checks() && !is_restored_after_start;
+        if leaves_maintenance && must_pass_check {
             commands.push(ServerChange::State(AdminState::Drain).apply_to(row));
             commands.push(ServerChange::Unchecked.apply_to(row));
         }

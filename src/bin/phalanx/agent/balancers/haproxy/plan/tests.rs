@@ -22,6 +22,9 @@ fn backend_in_state(name: &str, state: BackendState) -> DesiredBackend {
     }
 }
 
+/// The commands of a plan, and its differences.
+type PlanOutput = (Vec<String>, Vec<String>);
+
 /// A model of an HAProxy that accepts every command.
 struct Model {
     runtime: RuntimeState,
@@ -50,7 +53,7 @@ impl Model {
     }
 
     /// Plans once, and returns the commands and the differences.
-    fn reconcile(&mut self, backends: &[DesiredBackend]) -> (Vec<String>, Vec<String>) {
+    fn reconcile(&mut self, backends: &[DesiredBackend]) -> PlanOutput {
         let is_fresh_start = std::mem::take(&mut self.is_fresh_start);
         let backends = &backends
             .iter()
@@ -105,10 +108,10 @@ fn exclude_unhealthy(servers: &[SectionServer<'_>]) -> Vec<bool> {
         .collect()
 }
 
-const NO_CHANGES: (Vec<String>, Vec<String>) = (Vec::new(), Vec::new());
+const NO_CHANGES: PlanOutput = (Vec::new(), Vec::new());
 
 /// The result of a plan with these `set server` commands, and no differences.
-fn set_server_commands(commands: &[&str]) -> (Vec<String>, Vec<String>) {
+fn set_server_commands(commands: &[&str]) -> PlanOutput {
     let commands = commands
         .iter()
         .map(|command| format!("set server web/{command}"))

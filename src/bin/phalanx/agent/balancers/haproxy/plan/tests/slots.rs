@@ -33,7 +33,7 @@ fn listed_backends(backends: &[(&str, u16)]) -> Vec<DesiredBackend> {
 }
 
 /// The commands that put the first slot into service at `port`.
-fn opening_commands(port: u16) -> (Vec<String>, Vec<String>) {
+fn opening_commands(port: u16) -> PlanOutput {
     let address = format!("slot1 addr 10.0.0.9 port {port}");
     set_server_commands(&[
         &address,
@@ -57,7 +57,8 @@ impl Model {
     /// serves, or 0.
     fn step(&mut self, backends: &[DesiredBackend]) -> Vec<u16> {
         for row in self.runtime.rows.clone() {
-            self.traffic(row.name()).accepts_requests = row.admin_state() == AdminState::Ready;
+            let is_ready = row.admin_state() == AdminState::Ready;
+            self.traffic(row.name()).accepts_requests = is_ready;
         }
 
         self.reconcile(backends);
@@ -148,6 +149,7 @@ fn after_a_lost_write_of_the_table_the_backends_swap_slots_without_an_outage() {
             let serves_all = (1..=3).all(|port| ports.contains(&port));
             assert!(serves_all, "{steps:?}");
         }
+
         let final_ports = steps.last().unwrap();
         let rotated_then_spare = [2, 3, 1, 0, 0];
         assert_eq!(*final_ports, rotated_then_spare[..slot_count], "{steps:?}");
