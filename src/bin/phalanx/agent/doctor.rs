@@ -61,12 +61,8 @@ pub(crate) fn diagnose(config: &Path) -> AgentDiagnosis {
     diagnosis.is_running = is_agent_running(config, &socket);
     diagnosis.check_node(config, &settings);
 
-    // A ready file beside the socket is not checked: opening the socket creates their directory.
-    if let Some(path) = settings.ready_file()
-        && path.parent() != socket.parent()
-        && let Err(error) = ReadyFile::check(path)
-    {
-        diagnosis.errors.push(error);
+    if let Some(path) = settings.ready_file() {
+        diagnosis.check_ready_file(path, &socket);
     }
 
     diagnosis.errors.extend(settings.port_used_twice());
@@ -121,6 +117,17 @@ impl AgentDiagnosis {
                 &mut self.warnings
             };
             findings.extend(info.warning(now));
+        }
+    }
+
+    fn check_ready_file(&mut self, path: &Path, socket: &Path) {
+        // A ready file beside the socket needs no check: opening the socket creates the directory.
+        if path.parent() == socket.parent() {
+            return;
+        }
+
+        if let Err(error) = ReadyFile::check(path) {
+            self.errors.push(error);
         }
     }
 

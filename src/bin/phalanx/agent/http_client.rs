@@ -129,11 +129,14 @@ pub(super) fn target(path: &str) -> io::Result<PathAndQuery> {
 
     let mut encoded = String::new();
     for character in path.chars() {
-        match character {
-            '"' | '<' | '>' | '`' => _ = write!(encoded, "%{:02X}", u32::from(character)),
-            character => encoded.push(character),
+        if matches!(character, '"' | '<' | '>' | '`') {
+            // Writing to a string cannot fail.
+            let _ = write!(encoded, "%{:02X}", u32::from(character));
+        } else {
+            encoded.push(character);
         }
     }
+
     encoded.parse::<PathAndQuery>().map_err(io::Error::other)
 }
 

@@ -552,7 +552,12 @@ impl Signals {
 
     /// Waits for SIGTERM or SIGINT.
     async fn wait_for_stop(&mut self) {
-        while !matches!(self.next().await, SignalAction::Stop) {}
+        loop {
+            let action = self.next().await;
+            if matches!(action, SignalAction::Stop) {
+                return;
+            }
+        }
     }
 }
 

@@ -62,11 +62,7 @@ impl ReadyFile {
         Self::check(path)?;
 
         let content = files::read_text(path).unwrap_or_default();
-        let port = content
-            .trim_end()
-            .rsplit_once(':')
-            .and_then(|(_, port)| port.parse::<u16>().ok());
-        if let Some(port) = port
+        if let Some(port) = parse_port(&content)
             && is_port_in_use(host, port)
         {
             return Ok(());
@@ -89,6 +85,12 @@ impl ReadyFile {
             content,
         })
     }
+}
+
+/// The port in the content of a ready file, `NODE HOST:PORT`.
+fn parse_port(content: &str) -> Option<u16> {
+    let (_node_and_host, port) = content.trim_end().rsplit_once(':')?;
+    port.parse().ok()
 }
 
 fn is_port_in_use(host: IpAddr, port: u16) -> bool {

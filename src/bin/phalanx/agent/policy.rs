@@ -70,7 +70,9 @@ fn parse_share(value: &toml::Value) -> Option<f64> {
         toml::Value::Integer(1) => 1.0,
         _ => return None,
     };
-    (share > 0.0 && share <= 1.0).then_some(share)
+
+    let is_in_range = share > 0.0 && share <= 1.0;
+    is_in_range.then_some(share)
 }
 
 fn share<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<f64>, D::Error> {
@@ -92,10 +94,10 @@ impl<'de> Deserialize<'de> for Rule {
             toml::Value::String(name) if name == "any" => Some(Self::Any),
             toml::Value::String(name) if name == "majority" => Some(Self::Majority),
             toml::Value::String(name) if name == "latest" => Some(Self::Latest),
-            toml::Value::Integer(count) => usize::try_from(*count)
-                .ok()
-                .filter(|count| *count > 0)
-                .map(Self::AtLeast),
+            toml::Value::Integer(count) => match usize::try_from(*count) {
+                Ok(0) | Err(_) => None,
+                Ok(count) => Some(Self::AtLeast(count)),
+            },
             other => parse_share(other).map(Self::Fraction),
         };
 
@@ -131,7 +133,11 @@ impl FleetPolicy {
         rules.drains.doubts_leavers = true;
 
         // An observer writes no file, and has applied no order that it could remember.
-        rules.memory_file = (!self.observe).then_some(memory_file);
+        rules.memory_file = if self.observe {
+            None
+        } else {
+            Some(memory_file)
+        };
         rules
     }
 

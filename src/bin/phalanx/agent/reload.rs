@@ -35,29 +35,31 @@ fn apply(cluster: &Cluster, startup: &StartupInput<'_>, log: &Log) -> Result<Rel
     // The agent's part of the node's configuration changes only with a restart.
     let config = read_config(&startup.options.config, &startup.settings)?;
 
-    let (updated, mut needs_restart) = match cluster.update_config(config.clone()) {
-        // A setting that needs a restart must not block a new certificate.
-        Err(Error::NeedsRestart { changes }) => {
-            let reloadable = without_restart_only_changes(config.clone(), cluster);
-            let running = cluster.config();
-            let mut needs_restart = describe(&changes);
-            // `persist-state` is held back together with a changed `state-dir`.
-            if reloadable.persist_state != config.persist_state {
-                needs_restart.push(format!(
-                    "persist-state: {} to {}",
-                    running.persist_state, config.persist_state
-                ));
-            }
+    let mut needs_restart = Vec::new();
+    let mut updated = cluster.update_config(config.clone());
 
-            (cluster.update_config(reloadable), needs_restart)
+    // A setting that needs a restart must not block a new certificate.
+    if let Err(Error::NeedsRestart { changes }) = &updated {
+        let reloadable = without_restart_only_changes(config.clone(), cluster);
+        let running = cluster.config();
+        needs_restart.extend(describe(changes));
+
+        // `persist-state` is held back together with a changed `state-dir`.
+        if reloadable.persist_state != config.persist_state {
+            needs_restart.push(format!(
+                "persist-state: {} to {}",
+                running.persist_state, config.persist_state
+            ));
         }
-        updated => (updated, Vec::new()),
-    };
+
+        updated = cluster.update_config(reloadable);
+    }
     let updated = updated.map_err(|error| error.to_string())?;
 
     let mut changes = describe(&updated.changes);
     let filter_change = log.set_filter(log_filter)?;
     changes.extend(filter_change);
+
     needs_restart.extend(startup.settings.restart_only_changes_to(&new_settings));
     Ok(Reloaded::new(changes, needs_restart))
 }

@@ -505,10 +505,7 @@ impl AgentSettings {
         let socket = Some(path_text(&self.socket()));
         let ready_file = ready_file.as_deref().map(path_text);
         let wait = limits_wait.map(|wait| format!("{wait:?}"));
-        let proxies = limits_trusted_proxies
-            .iter()
-            .map(ToString::to_string)
-            .reduce(|joined, next| joined + ", " + &next);
+        let proxies = join_networks(limits_trusted_proxies);
 
         [
             ("socket", quoted_or_none(socket)),
@@ -539,6 +536,16 @@ fn ends_with_level(directive: &str) -> bool {
         None => directive.trim(),
     };
     !level.is_empty() && level.parse::<LevelFilter>().is_ok()
+}
+
+/// The networks, separated by commas; `None` if there are none.
+fn join_networks(networks: &[IpNetwork]) -> Option<String> {
+    if networks.is_empty() {
+        return None;
+    }
+
+    let texts: Vec<_> = networks.iter().map(ToString::to_string).collect();
+    Some(texts.join(", "))
 }
 
 fn quoted_or_none(value: Option<impl ToString>) -> String {

@@ -277,13 +277,12 @@ impl Bridge {
 
         for backend in &mut backends {
             let key = backend.server_key();
-            if let Some(scoped) = self.scopes.apply_orders(&key, Some(backend)) {
-                *backend = Arc::new(DesiredBackend {
-                    weight: scoped.scope_weight.or(scoped.weight),
-                    ..scoped
-                });
+            if let Some(mut scoped) = self.scopes.apply_orders(&key, Some(backend)) {
+                scoped.weight = scoped.scope_weight.or(scoped.weight);
+                *backend = Arc::new(scoped);
             }
         }
+
         backends
     }
 
@@ -647,11 +646,11 @@ impl Bridge {
                 biased;
                 // This branch is also taken if the sender was dropped.
                 _ = self.node.shutdown.wait_for(|is_set| *is_set) => return false,
-                Some(()) = async { self.final_poll.as_mut()?.changed().await.ok() } => {
+                Some(()) = final_poll_requested(self.final_poll.as_mut()) => {
                     self.is_final_poll = true;
                     break;
                 }
-                Some(query) = async { self.queries.as_mut()?.recv().await } => {
+                Some(query) = next_query(self.queries.as_mut()) => {
                     self.pending_queries.push(query);
                     break;
                 }
@@ -664,4 +663,16 @@ impl Bridge {
         self.flush_inbox();
         true
     }
+}
+
+/// Waits for the request for a final poll. Returns `None` if none can come any more.
+async fn final_poll_requested(receiver: Option<&mut watch::Receiver<()>>) -> Option<()> {
+    let receiver = receiver?;
+    receiver.changed().await.ok()
+}
+
+/// Waits for a query for the balancer's load. Returns `None` if none can come any more.
+async fn next_query(queries: Option<&mut LoadQueries>) -> Option<LoadQuery> {
+    let queries = queries?;
+    queries.recv().await
 }

@@ -156,11 +156,11 @@ impl GeneratedFile {
         // Without the last written contents, an edit cannot be detected.
         let is_unedited =
             self.written.is_none() || self.read().is_ok_and(|on_disk| on_disk == self.written);
-        if is_unedited {
-            Some(neutral.clone())
-        } else {
-            None
+        if !is_unedited {
+            return None;
         }
+
+        Some(neutral.clone())
     }
 
     pub(super) fn snapshot(&self) -> io::Result<FileSnapshot> {

@@ -112,15 +112,22 @@ fn merge_results(results: &[(&str, &BalancerCheck)]) -> Option<Health> {
     };
 
     let mut reason = format!("{REASON_PREFIX}{balancer}: {}", result.reason);
-    let len_max = REASON_LEN_MAX.min(reason.len());
-    let end = (0..=len_max).rfind(|end| reason.is_char_boundary(*end));
-    reason.truncate(end.unwrap_or_default());
+    truncate_reason(&mut reason);
 
     let mut health = Health::new(status, reason);
     health.pool.clone_from(&result.pool);
     health.address = result.address;
     health.is_unreachable = result.is_unreachable;
     Some(health)
+}
+
+/// Shortens a reason to the health table's limit, without splitting a character.
+fn truncate_reason(reason: &mut String) {
+    let mut end = REASON_LEN_MAX.min(reason.len());
+    while !reason.is_char_boundary(end) {
+        end -= 1;
+    }
+    reason.truncate(end);
 }
 
 fn report(fleet: &Fleet, name: &str, merged: Option<Health>) {
@@ -146,25 +153,27 @@ fn report(fleet: &Fleet, name: &str, merged: Option<Health>) {
 
 /// Whether two reports are equal apart from their wording.
 fn is_same_result(old: &Health, new: &Health) -> bool {
-    old.status == new.status
-        && old.pool == new.pool
-        && old.address == new.address
-        && old.is_unreachable == new.is_unreachable
+    let is_same_service = old.pool == new.pool && old.address == new.address;
+    let is_same_outcome = old.status == new.status && old.is_unreachable == new.is_unreachable;
+    is_same_service && is_same_outcome
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Merges one result with an overlong reason for each balancer, given whether it is up.
-    fn merge(balancers: &[(&str, bool)]) -> Option<Health> {
-        let result = |is_up| BalancerCheck {
+    fn overlong_result(is_up: bool) -> BalancerCheck {
+        BalancerCheck {
             is_up,
             reason: "é".repeat(2_000),
             ..BalancerCheck::default()
-        };
-        let up = result(true);
-        let down = result(false);
+        }
+    }
+
+    /// Merges one result with an overlong reason for each balancer, given whether it is up.
+    fn merge(balancers: &[(&str, bool)]) -> Option<Health> {
+        let up = overlong_result(true);
+        let down = overlong_result(false);
         let results: Vec<_> = balancers
             .iter()
             .map(|&(balancer, is_up)| (balancer, if is_up { &up } else { &down }))

@@ -42,15 +42,21 @@ pub(super) struct ChangeInbox {
 struct UnreadChanges {
     stale: StaleBackends,
     has_order: bool,
-    /// The times of the first change and of the last.
-    span: Option<(Instant, Instant)>,
+    times: Option<ChangeTimes>,
+}
+
+/// The times of the first unread change and of the last.
+#[derive(Clone, Copy)]
+struct ChangeTimes {
+    first: Instant,
+    last: Instant,
 }
 
 impl UnreadChanges {
     /// The time at which the changes are due, with the given `debounce` delay. `None` without a
     /// change.
     fn due_at(&self, debounce: Duration) -> Option<Instant> {
-        let (first, last) = self.span?;
+        let ChangeTimes { first, last } = self.times?;
         if self.has_order {
             return Some(first);
         }
@@ -90,7 +96,7 @@ impl ChangeInbox {
             unread.stale.is_all = true;
         }
 
-        let is_first_change = unread.span.is_none();
+        let is_first_change = unread.times.is_none();
         if is_order || is_first_change {
             self.deadline_changed.notify_one();
         }
@@ -98,8 +104,9 @@ impl ChangeInbox {
         if is_order {
             unread.has_order = true;
         }
-        let first = unread.span.map_or(now, |(first, _)| first);
-        unread.span = Some((first, now));
+
+        let first = unread.times.map_or(now, |times| times.first);
+        unread.times = Some(ChangeTimes { first, last: now });
     }
 
     /// Waits until changes are due at a balancer with that many `backends`.

@@ -28,6 +28,7 @@ use std::{
     future::ready,
     path::{Path, PathBuf},
     sync::{Arc, atomic::Ordering::SeqCst},
+    time::Duration,
 };
 
 use phalanx::for_command::files::hidden_sibling;
@@ -129,9 +130,11 @@ impl BalancerSettings {
     /// Whether any table drives a balancer. A template may feed an application that is not a
     /// balancer.
     pub(super) fn has_balancer(&self) -> bool {
-        !self.haproxy.is_empty()
-            || !self.envoy.is_empty()
-            || self.template.iter().any(|template| template.balancer)
+        if !self.haproxy.is_empty() || !self.envoy.is_empty() {
+            return true;
+        }
+
+        self.template.iter().any(|template| template.balancer)
     }
 }
 
@@ -164,7 +167,7 @@ pub(super) struct BalancerSetup<'a> {
 }
 
 /// The timeout for the drivers' final poll. A pod's sidecar may have only two seconds in total.
-const FINAL_POLL_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(1);
+const FINAL_POLL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The local balancers. Registered before the node starts, so that no drain completes without them.
 pub(super) struct Balancers {
@@ -197,23 +200,10 @@ impl Balancers {
             shutdown: shutdown.clone(),
         };
 
-        let inboxes = Arc::clone(&node.inboxes);
-        let health_changes = Arc::clone(&node.health_changes);
-        let subscriptions = [
-            follow(fleet.changes(), move |change| {
-                for inbox in &*lock(&inboxes) {
-                    inbox.on_change(change);
-                }
-            }),
-            follow(fleet.health().changes(), move |_| {
-                health_changes.fetch_add(1, SeqCst);
-            }),
-        ];
-
         let mut balancers = Self {
             node: node.clone(),
             drivers: Vec::new(),
-            subscriptions,
+            subscriptions: subscribe(&node, fleet),
         };
 
         for (index, settings) in settings.haproxy.iter().cloned().enumerate() {
@@ -296,4 +286,21 @@ impl Balancers {
             subscription.unsubscribe();
         }
     }
+}
+
+/// Forwards the fleet's changes to the drivers' inboxes, and counts those of the health table.
+fn subscribe(node: &LocalNode, fleet: &Fleet) -> [Subscription; 2] {
+    let inboxes = Arc::clone(&node.inboxes);
+    let backend_subscription = follow(fleet.changes(), move |change| {
+        for inbox in &*lock(&inboxes) {
+            inbox.on_change(change);
+        }
+    });
+
+    let health_changes = Arc::clone(&node.health_changes);
+    let health_subscription = follow(fleet.health().changes(), move |_| {
+        health_changes.fetch_add(1, SeqCst);
+    });
+
+    [backend_subscription, health_subscription]
 }

@@ -27,7 +27,8 @@ struct Mount<'a> {
     device: &'a str,
     /// The mounted file or directory, as a path within its device.
     source: String,
-    mount_point: PathBuf,
+    /// The mount point.
+    target: PathBuf,
 }
 
 /// The state of the process's single-file mount of `file`; `None` if it has none, or the mount
@@ -52,9 +53,9 @@ fn find_file_mount(table: &str, own_table: &str, file: &Path) -> Option<MountedF
     let own_mount = own_table
         .lines()
         .filter_map(parse_mount)
-        .filter(|mount| file.starts_with(&mount.mount_point))
-        .max_by_key(|mount| mount.mount_point.components().count())?;
-    let relative_path = file.strip_prefix(&own_mount.mount_point).ok()?;
+        .filter(|mount| file.starts_with(&mount.target))
+        .max_by_key(|mount| mount.target.components().count())?;
+    let relative_path = file.strip_prefix(&own_mount.target).ok()?;
     let source = Path::new(&own_mount.source).join(relative_path);
 
     for mount in table.lines().filter_map(parse_mount) {
@@ -79,12 +80,12 @@ fn parse_mount(line: &str) -> Option<Mount<'_>> {
     let mut fields = line.split(' ').skip(2);
     let device = fields.next()?;
     let source = fields.next()?;
-    let mount_point = fields.next()?;
+    let target = fields.next()?;
 
     Some(Mount {
         device,
         source: unescape(source),
-        mount_point: unescape(mount_point).into(),
+        target: unescape(target).into(),
     })
 }
 

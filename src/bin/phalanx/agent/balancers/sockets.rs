@@ -232,9 +232,13 @@ mod tests {
     fn a_table_of_many_pages_is_read_to_its_end() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
-        let _streams: Vec<_> = (0..100)
-            .map(|_| (TcpStream::connect(address), listener.accept()))
-            .collect();
+
+        let mut connections = Vec::new();
+        for _ in 0..100 {
+            let client = TcpStream::connect(address);
+            let server = listener.accept();
+            connections.push((client, server));
+        }
 
         assert_eq!(count(address), 100);
     }

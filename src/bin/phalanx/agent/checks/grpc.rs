@@ -51,9 +51,8 @@ pub(super) fn request(service: &str) -> Bytes {
     message.extend(service.bytes());
 
     let length = u32::try_from(message.len()).unwrap_or(u32::MAX);
-    [UNCOMPRESSED, &length.to_be_bytes(), &message]
-        .concat()
-        .into()
+    let body = [UNCOMPRESSED, &length.to_be_bytes(), &message].concat();
+    body.into()
 }
 
 /// Succeeds if the call succeeds and answers `SERVING`. The server's own message is left out: it
@@ -67,10 +66,11 @@ pub(super) async fn validate_reply(mut reply: HttpReply) -> io::Result<()> {
     // A call that fails immediately has its trailers in the head.
     let mut code = grpc_status(reply.response.headers());
     let mut body = Vec::new();
-    while code.is_none()
-        && body.len() <= RESPONSE_LEN_MAX
-        && let Some(frame) = reply.frame().await?
-    {
+    while code.is_none() && body.len() <= RESPONSE_LEN_MAX {
+        let Some(frame) = reply.frame().await? else {
+            break;
+        };
+
         code = frame.trailers_ref().and_then(grpc_status);
         body.extend_from_slice(&frame.into_data().unwrap_or_default());
     }

@@ -87,10 +87,24 @@ pub(super) fn pools(checks: &[CheckSettings]) -> Vec<(String, Vec<String>)> {
             .iter()
             .filter(|(_, address)| address.is_some())
             .map(|(name, _)| name.clone());
-        pools.push((format!("check-{}", index + 1), with_address.collect()));
+        let pool_name = format!("check-{}", index + 1);
+        pools.push((pool_name, with_address.collect()));
     }
 
     pools
+}
+
+impl AgentChecks {
+    /// Logs, once for each backend, that it is not checked.
+    fn log_missing_address(&self, name: &str) {
+        let is_first_report = lock(&self.without_address).insert(name.into());
+        if is_first_report {
+            tracing::info!(
+                backend = name,
+                "not checked: no address in [[check]] or in the shared list"
+            );
+        }
+    }
 }
 
 impl CheckPlan for AgentChecks {
@@ -118,12 +132,8 @@ impl CheckPlan for AgentChecks {
         });
 
         let has_no_address = is_selected && check.is_none();
-        let is_first_report = has_no_address && lock(&self.without_address).insert(name.into());
-        if is_first_report {
-            tracing::info!(
-                backend = name,
-                "not checked: no address in [[check]] or in the shared list"
-            );
+        if has_no_address {
+            self.log_missing_address(name);
         }
 
         let address = check.as_ref().map(|check| check.address.as_str());

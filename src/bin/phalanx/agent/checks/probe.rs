@@ -248,11 +248,11 @@ mod tests {
 
         let serve = async {
             let (mut stream, _) = server.accept().await.unwrap();
-            _ = if answer.is_empty() {
-                stream.shutdown().await
+            if answer.is_empty() {
+                _ = stream.shutdown().await;
             } else {
-                stream.write_all(answer).await
-            };
+                _ = stream.write_all(answer).await;
+            }
 
             let mut request = Vec::new();
             _ = stream.read_to_end(&mut request).await;
@@ -261,10 +261,11 @@ mod tests {
 
         let address = server.local_addr().unwrap();
         let checking = check(address, "shop.example", &settings);
-        match tokio::join!(checking, serve) {
-            (Ok(()), request) => (Ok(()), request),
-            (Err(CheckFailure::Backend(reason)), request) => (Err(reason), request),
-            (Err(other), _) => panic!("{other:?}"),
+        let (result, request) = tokio::join!(checking, serve);
+        match result {
+            Ok(()) => (Ok(()), request),
+            Err(CheckFailure::Backend(reason)) => (Err(reason), request),
+            Err(other) => panic!("{other:?}"),
         }
     }
 
@@ -381,22 +382,14 @@ mod tests {
             Errno::NOBUFS,
             Errno::PERM,
         ] {
-            assert!(
-                matches!(
-                    classify_connect_error(&errno.into()),
-                    CheckFailure::Local(_)
-                ),
-                "{errno}"
-            );
+            let failure = classify_connect_error(&errno.into());
+            assert!(matches!(failure, CheckFailure::Local(_)), "{errno}");
         }
 
-        assert!(matches!(
-            classify_connect_error(&Errno::NETUNREACH.into()),
-            CheckFailure::NoRoute(_)
-        ));
-        assert!(matches!(
-            classify_connect_error(&Errno::HOSTUNREACH.into()),
-            CheckFailure::Silent(_)
-        ));
+        let no_network = classify_connect_error(&Errno::NETUNREACH.into());
+        assert!(matches!(no_network, CheckFailure::NoRoute(_)));
+
+        let no_host = classify_connect_error(&Errno::HOSTUNREACH.into());
+        assert!(matches!(no_host, CheckFailure::Silent(_)));
     }
 }

@@ -59,7 +59,9 @@ impl ReachabilityState {
         let on_another_host = addresses
             .iter()
             .find(|address| !includes_host(&sample, address));
-        sample.extend(on_another_host.copied());
+        if let Some(address) = on_another_host {
+            sample.push(*address);
+        }
 
         self.sample = sample;
         self.sampled_at = Some(clock::now());

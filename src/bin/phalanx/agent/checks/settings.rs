@@ -255,10 +255,9 @@ impl CheckSettings {
             tls::server_name(name)?;
         }
 
-        if matches!(self.protocol, CheckProtocol::Grpc { .. })
-            && let Some(host) = self.host()
-            && Authority::try_from(host).is_err()
-        {
+        let is_grpc = matches!(self.protocol, CheckProtocol::Grpc { .. });
+        let is_invalid_authority = |host: &str| Authority::try_from(host).is_err();
+        if is_grpc && self.host().is_some_and(is_invalid_authority) {
             return Err("the host of a gRPC check is NAME or NAME:PORT".into());
         }
 
@@ -372,12 +371,11 @@ fn normalize_address(text: &str, port: Option<u16>) -> Result<String, String> {
 }
 
 fn parse_path(key: &str, path: &str) -> Result<PathAndQuery, String> {
-    if path.starts_with('/')
-        && is_visible_ascii(path)
-        && let Ok(target) = http_client::target(path)
-    {
+    let is_well_formed = path.starts_with('/') && is_visible_ascii(path);
+    if is_well_formed && let Ok(target) = http_client::target(path) {
         return Ok(target);
     }
+
     Err(format!(
         "{key} = {}: a path begins with / and has no blanks; write others as %20",
         display::quoted(path)
@@ -425,8 +423,8 @@ fn status_range(text: &str) -> Option<RangeInclusive<u16>> {
     let first: u16 = first.trim().parse().ok()?;
     let last: u16 = last.trim().parse().ok()?;
 
-    let is_valid =
-        first <= last && VALID_STATUSES.contains(&first) && VALID_STATUSES.contains(&last);
+    let are_statuses = VALID_STATUSES.contains(&first) && VALID_STATUSES.contains(&last);
+    let is_valid = are_statuses && first <= last;
     is_valid.then_some(first..=last)
 }
 
@@ -450,10 +448,11 @@ fn warnings(
 ) -> Vec<String> {
     let mut warnings = Vec::new();
     for (name, raw) in durations {
-        if let Some(raw) = raw
-            && raw.is_unitless
-            && raw.duration >= SUSPICIOUS_DURATION_MIN
-        {
+        let Some(raw) = raw else {
+            continue;
+        };
+
+        if raw.is_unitless && raw.duration >= SUSPICIOUS_DURATION_MIN {
             let seconds = raw.duration.as_secs();
             let minutes = rounded_minutes(seconds);
             warnings.push(format!(

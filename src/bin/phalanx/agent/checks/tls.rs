@@ -85,7 +85,12 @@ impl fmt::Debug for FileCache {
 }
 
 /// The contents of `ca`, `cert` and `key`; empty where the setting is absent.
-type FileContents = [Zeroizing<Vec<u8>>; 3];
+#[derive(PartialEq, Eq)]
+struct FileContents {
+    ca: Zeroizing<Vec<u8>>,
+    cert: Zeroizing<Vec<u8>>,
+    key: Zeroizing<Vec<u8>>,
+}
 
 struct LoadedFiles {
     config: Arc<ClientConfig>,
@@ -102,7 +107,8 @@ impl CheckTls {
     /// Reads `tls = true` or a table. No error quotes a value, which may be a key.
     pub(super) fn from_value(value: toml::Value) -> Result<Option<Self>, String> {
         let tls: Self = match value {
-            toml::Value::Boolean(is_on) => return Ok(is_on.then(Self::default)),
+            toml::Value::Boolean(true) => return Ok(Some(Self::default())),
+            toml::Value::Boolean(false) => return Ok(None),
             toml::Value::Table(keys) if keys.values().any(is_pem) => {
                 return Err("tls has a key or certificate in it; give the path of its file".into());
             }
@@ -189,24 +195,24 @@ impl CheckTls {
     }
 
     fn read_files(&self) -> Result<FileContents, String> {
-        Ok([
-            read_file("ca", self.ca.as_deref())?,
-            read_file("cert", self.cert.as_deref())?,
-            read_file("key", self.key.as_deref())?,
-        ])
+        Ok(FileContents {
+            ca: read_file("ca", self.ca.as_deref())?,
+            cert: read_file("cert", self.cert.as_deref())?,
+            key: read_file("key", self.key.as_deref())?,
+        })
     }
 
     fn load(&self, contents: FileContents) -> Result<LoadedFiles, String> {
         let provider = Arc::new(backend::default_provider());
-        let [ca, cert, key] = &contents;
+        let FileContents { ca, cert, key } = &contents;
         let verifier = self.verifier(ca, &provider)?;
 
-        let (identity, validity) = if self.cert.is_some() {
-            let (identity, validity) = self.identity(cert, key, &provider)?;
-            (Some(identity), Some(validity))
+        let identity = if self.cert.is_some() {
+            Some(self.identity(cert, key, &provider)?)
         } else {
-            (None, None)
+            None
         };
+        let validity = identity.as_ref().map(|(_, validity)| validity.clone());
         self.check_validity(validity.as_ref())?;
 
         let builder = ClientConfig::builder_with_provider(provider)
@@ -215,14 +221,17 @@ impl CheckTls {
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verifier));
         let mut config = match identity {
-            Some(identity) => {
-                let resolver = Arc::new(SingleCertAndKey::from(identity));
+            Some((certified_key, _)) => {
+                let resolver = Arc::new(SingleCertAndKey::from(certified_key));
                 builder.with_client_cert_resolver(resolver)
             }
             None => builder.with_no_client_auth(),
         };
 
-        config.alpn_protocols.extend(self.alpn.map(Vec::from));
+        if let Some(protocol) = self.alpn {
+            config.alpn_protocols.push(Vec::from(protocol));
+        }
+
         // A resumed session would hide a certificate that has expired.
         config.resumption = Resumption::disabled();
 
@@ -322,9 +331,7 @@ fn read_file(key: &str, path: Option<&Path>) -> Result<Zeroizing<Vec<u8>>, Strin
     };
 
     // Opening a FIFO would block.
-    if let Ok(metadata) = fs::metadata(file)
-        && (!metadata.is_file() || metadata.len() > FILE_LEN_MAX)
-    {
+    if fs::metadata(file).is_ok_and(|metadata| !is_small_regular_file(&metadata)) {
         let reason = format!("it is no regular file of up to {} MiB", FILE_LEN_MAX / MIB);
         return Err(file_error(key, path, &reason));
     }
@@ -337,6 +344,10 @@ fn read_file(key: &str, path: Option<&Path>) -> Result<Zeroizing<Vec<u8>>, Strin
     // PEM is ASCII, so this undoes byte order marks and UTF-16.
     bytes.retain(|byte| byte.is_ascii() && *byte != 0);
     Ok(bytes)
+}
+
+fn is_small_regular_file(metadata: &fs::Metadata) -> bool {
+    metadata.is_file() && metadata.len() <= FILE_LEN_MAX
 }
 
 /// The certificates of a file; `None` if it has none, or a damaged one.

@@ -55,6 +55,18 @@ impl BackendVerifier {
             roots: Vec::new(),
         }
     }
+
+    /// Whether a certificate is one of the roots, and within its validity period.
+    fn is_valid_root(&self, presented: &CertificateDer<'_>, now: UnixTime) -> bool {
+        if !self.roots.contains(presented) {
+            return false;
+        }
+
+        let Ok((_, parsed)) = parse_x509_certificate(presented) else {
+            return false;
+        };
+        is_valid_at(parsed.validity(), now)
+    }
 }
 
 impl ServerCertVerifier for BackendVerifier {
@@ -70,10 +82,7 @@ impl ServerCertVerifier for BackendVerifier {
             return Ok(ServerCertVerified::assertion());
         };
 
-        if self.roots.contains(presented)
-            && let Ok((_, parsed)) = parse_x509_certificate(presented)
-            && is_valid_at(parsed.validity(), now)
-        {
+        if self.is_valid_root(presented, now) {
             let certificate = presented.try_into()?;
             verify_server_name(&certificate, name)?;
             return Ok(ServerCertVerified::assertion());

@@ -192,12 +192,15 @@ mod tests {
     use super::*;
 
     fn parse_with(path: &str, headers: &[(&str, &str)]) -> Result<(KeyCheck, StatusCode), String> {
-        let headers = headers
-            .iter()
-            .map(|(name, value)| (name.parse().unwrap(), value.as_bytes().try_into().unwrap()))
-            .collect();
+        let mut header_map = HeaderMap::new();
+        for (name, value) in headers {
+            let name: HeaderName = name.parse().unwrap();
+            let value = HeaderValue::from_bytes(value.as_bytes()).unwrap();
+            header_map.append(name, value);
+        }
+
         let proxies = ["10.0.0.0/8".parse().unwrap()];
-        parse(path, &headers, &proxies)
+        parse(path, &header_map, &proxies)
     }
 
     #[test]

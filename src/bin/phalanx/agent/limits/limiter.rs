@@ -168,7 +168,8 @@ impl Limiter {
             let mut rules = self.rules.applying(key);
             if let Some(rate) = rate {
                 rules.retain(|(_, rule)| rule.shared);
-                rules.push((OVERRIDE_RULE_NAME.into(), LimitRule::new("*", *rate).into()));
+                let override_rule = Arc::new(LimitRule::new("*", *rate));
+                rules.push((OVERRIDE_RULE_NAME.into(), override_rule));
             }
 
             if rules.is_empty() {

@@ -99,7 +99,14 @@ pub(super) struct LimitPorts {
     rules: LimitRules,
     limits: Limits,
     settings: LimitSettings,
-    sockets: Vec<(LimitProtocol, SocketAddr, TcpSocket)>,
+    sockets: Vec<BoundSocket>,
+}
+
+/// A socket that does not listen yet.
+struct BoundSocket {
+    protocol: LimitProtocol,
+    address: SocketAddr,
+    socket: TcpSocket,
 }
 
 impl LimitPorts {
@@ -114,7 +121,11 @@ impl LimitPorts {
         let mut sockets = Vec::new();
         for (protocol, address) in ports {
             let socket = protocol.bind(address)?;
-            sockets.push((protocol, address, socket));
+            sockets.push(BoundSocket {
+                protocol,
+                address,
+                socket,
+            });
         }
 
         if sockets.is_empty() {
@@ -150,7 +161,12 @@ impl LimitPorts {
         let proxies: Arc<[IpNetwork]> = settings.trusted_proxies.into();
 
         let mut tasks = JoinSet::new();
-        for (protocol, address, socket) in sockets {
+        for bound in sockets {
+            let BoundSocket {
+                protocol,
+                address,
+                socket,
+            } = bound;
             let listener = socket
                 .listen(BACKLOG)
                 .map_err(|error| protocol.cannot_listen(address, &error))?;

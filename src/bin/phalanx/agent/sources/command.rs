@@ -61,7 +61,8 @@ async fn capture_output(
             read_error_suffix(stderr, &exited)
         )
     };
-    let (status, (output, error_suffix)) = command.finish(timeout, reading).await?;
+    let (status, captured) = command.finish(timeout, reading).await?;
+    let (output, error_suffix) = captured;
 
     if !status.success() {
         let error = io::Error::other(format!("{status}{error_suffix}"));

@@ -206,12 +206,11 @@ async fn follow(
             }
 
             log.report_state(claim, backend_count.err(), &difference);
+
+            let should_step = needs_step && !predates_claim;
             if claim.is_none() {
                 follower.stand_by();
-            } else if needs_step
-                && !predates_claim
-                && let Ok(backends) = &backends
-            {
+            } else if should_step && let Ok(backends) = &backends {
                 needs_step = follower.step(backends).await;
                 log.warn_of_flapping(follower.returning());
             }

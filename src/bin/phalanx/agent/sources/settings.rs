@@ -192,9 +192,9 @@ impl SourceTable {
 
 fn is_dns_name(name: &str) -> bool {
     let is_label = |label: &str| label.len() <= DNS_LABEL_LEN_MAX && check_name(label).is_ok();
-    name.len() <= DNS_NAME_LEN_MAX
-        && name.split('.').all(is_label)
-        && name.parse::<IpAddr>().is_err()
+    let is_well_formed = name.len() <= DNS_NAME_LEN_MAX && name.split('.').all(is_label);
+    let is_ip_address = name.parse::<IpAddr>().is_ok();
+    is_well_formed && !is_ip_address
 }
 
 fn name_server(text: &str) -> Result<SocketAddr, String> {

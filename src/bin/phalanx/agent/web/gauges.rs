@@ -66,7 +66,8 @@ fn write_unused(page: &mut GaugePage, service: &Service) {
         .map(|(.., unused)| unused.cause.to_string())
         .collect();
     let backends_with_causes = backends.iter().zip(&causes);
-    let samples = backends_with_causes.map(|((node, name, _), cause)| {
+    let samples = backends_with_causes.map(|(backend, cause)| {
+        let (node, name, _) = backend;
         let labels = [
             ("agent", node.as_str()),
             ("backend", name.as_str()),

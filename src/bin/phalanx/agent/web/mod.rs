@@ -141,7 +141,8 @@ impl Site {
             let accepting = async {
                 // Take the permit first, so that excess clients wait in the listen backlog.
                 let permit = Arc::clone(&permits).acquire_owned().await;
-                (listener.accept().await, permit)
+                let accepted = listener.accept().await;
+                (accepted, permit)
             };
             let (accepted, permit) = tokio::select! {
                 accepted = accepting => accepted,

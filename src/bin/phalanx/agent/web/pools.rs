@@ -45,6 +45,23 @@ struct CountsAtBalancer {
     out: usize,
 }
 
+/// Orders backends from the most relevant to the least: the fields are compared in order, and
+/// `false` sorts first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct RelevanceClass {
+    is_filtered_out: bool,
+    is_ready: bool,
+    has_no_remark: bool,
+}
+
+/// The backends of one class that have the same first pool and condition.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct BackendGroup {
+    class: RelevanceClass,
+    first_pool: Option<String>,
+    condition: String,
+}
+
 /// Returns the most relevant backends, with counts that cover all of them. `words` is the page's
 /// filter, in lower case.
 pub(super) fn message(mut list: BackendList, words: &[String]) -> Value {
@@ -85,20 +102,26 @@ fn most_relevant_first(backends: Vec<BackendRow>, words: &[String]) -> Vec<Backe
     let mut group_sizes = BTreeMap::<_, usize>::new();
     let mut ranked = Vec::new();
     for backend in backends {
-        // `false` sorts first.
-        let is_filtered_out = !matches_filter(&backend, words);
-        let has_no_remark = !has_remark(&backend);
-        let class = (is_filtered_out, backend.is_ready(), has_no_remark);
-        let group = (class, backend.pools.first().cloned(), backend.condition());
+        let class = RelevanceClass {
+            is_filtered_out: !matches_filter(&backend, words),
+            is_ready: backend.is_ready(),
+            has_no_remark: !has_remark(&backend),
+        };
+        let group = BackendGroup {
+            class,
+            first_pool: backend.pools.first().cloned(),
+            condition: backend.condition(),
+        };
 
         // Sorting by the position within a group interleaves the groups of a class.
-        let rank = group_sizes.entry(group).or_default();
-        *rank += 1;
-        ranked.push((class, *rank, backend));
+        let group_size = group_sizes.entry(group).or_default();
+        *group_size += 1;
+        let sort_key = (class, *group_size);
+        ranked.push((sort_key, backend));
     }
 
-    ranked.cold_sort_by_key(|(class, rank, _)| (*class, *rank));
-    ranked.into_iter().map(|(.., backend)| backend).collect()
+    ranked.cold_sort_by_key(|(sort_key, _)| *sort_key);
+    ranked.into_iter().map(|(_, backend)| backend).collect()
 }
 
 /// Whether each word is part of one of the backend's fields. `page/backends.js` has the same rule.
@@ -140,7 +163,8 @@ fn has_remark(backend: &BackendRow) -> bool {
     }
 
     backend.balancers.iter().any(|balancer| {
-        balancer.differs.is_some() || balancer.unusable.is_some() || !balancer.unused.is_empty()
+        let is_not_used = balancer.unusable.is_some() || !balancer.unused.is_empty();
+        balancer.differs.is_some() || is_not_used
     })
 }
 
@@ -151,10 +175,7 @@ fn has_remark(backend: &BackendRow) -> bool {
 fn count_by_pool(backends: &[BackendRow], matching_count: usize) -> Vec<PoolCounts<'_>> {
     let mut pools = BTreeMap::<Option<&String>, PoolCounts<'_>>::new();
     for (index, backend) in backends.iter().enumerate() {
-        // A backend without a pool is counted under the name `None`.
-        let no_pool = backend.pools.is_empty().then_some(None);
-        let names = backend.pools.iter().map(Some).chain(no_pool);
-        for name in names {
+        for name in pool_names(backend) {
             // A backend that is sent to the page needs its pool, even beyond the limit.
             let may_add_pool = index < BACKENDS_MAX || pools.len() < BACKENDS_MAX;
             if !may_add_pool && !pools.contains_key(&name) {
@@ -172,6 +193,13 @@ fn count_by_pool(backends: &[BackendRow], matching_count: usize) -> Vec<PoolCoun
         }
     }
     pools.into_values().collect()
+}
+
+/// The names under which a backend is counted: those of its pools, or `None` if it has no pool.
+fn pool_names(backend: &BackendRow) -> impl Iterator<Item = Option<&String>> {
+    let first_pool = backend.pools.first();
+    let other_pools = backend.pools.iter().skip(1).map(Some);
+    std::iter::once(first_pool).chain(other_pools)
 }
 
 impl<'a> PoolCounts<'a> {
