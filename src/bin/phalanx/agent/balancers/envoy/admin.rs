@@ -141,7 +141,7 @@ struct Cluster {
 struct Host {
     address: Address,
     #[serde(default, rename = "stats", deserialize_with = "active_requests")]
-    open: u64,
+    open_requests: u64,
     #[serde(default)]
     health_status: Health,
     #[serde(default)]
@@ -240,7 +240,7 @@ fn add_host(pool: &mut LoadedPool, host: Host, has_checks: bool) {
         ..Endpoint::default()
     };
     let endpoint = pool.endpoints.entry(address).or_insert(new_endpoint);
-    endpoint.open_requests += host.open;
+    endpoint.open_requests += host.open_requests;
 
     // The clusters load a file one after the other, so they may disagree for a moment.
     let health = host.health_status;

@@ -51,17 +51,17 @@ fn diagnose_running(
 ) {
     let mut reads_any_pool = false;
     for pool in &settings.pools {
-        let readers: Vec<_> = clusters
+        let pool_clusters: Vec<_> = clusters
             .iter()
             .filter(|cluster| pool_of(cluster) == pool)
             .collect();
-        if readers.is_empty() {
+        if pool_clusters.is_empty() {
             diagnosis.warnings.push(no_cluster_message(pool));
             continue;
         }
 
         reads_any_pool = true;
-        for cluster in readers {
+        for cluster in pool_clusters {
             diagnosis.warnings.extend(unmet_requirements(cluster, pool));
         }
     }

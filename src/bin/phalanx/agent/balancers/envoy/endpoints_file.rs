@@ -15,7 +15,7 @@ use crate::agent::balancers::{
 
 pub(super) struct PoolFile {
     pub(super) name: String,
-    pub(super) file: GeneratedFile,
+    pub(super) generated: GeneratedFile,
     pub(super) pool: EnvoyPool,
     /// The reason why the file on disk differs from the fleet's desired state.
     pub(super) difference: Option<String>,
@@ -25,7 +25,7 @@ impl PoolFile {
     pub(super) fn new(name: &str, dir: &Path) -> Self {
         Self {
             name: name.into(),
-            file: GeneratedFile::new(dir.join(eds::file_name(name))),
+            generated: GeneratedFile::new(dir.join(eds::file_name(name))),
             pool: EnvoyPool::default(),
             difference: None,
         }
@@ -38,14 +38,14 @@ impl PoolFile {
         node: &LocalNode,
         needs_envoy_counter: impl Fn(&SocketAddr) -> bool,
     ) -> io::Result<Option<String>> {
-        let path = self.file.path().display().to_string();
+        let path = self.generated.path().display().to_string();
         let shares_health = node.shared_pools.contains(&self.name);
         let serving = self.pool.serving_backends(shares_health);
 
         // An agent that only observes writes nothing, and reports what it would change.
         if node.fleet.is_observing() {
             let contents = eds::format_file(&self.name, &serving, &DrainingEndpoints::new());
-            let on_disk = self.file.read()?;
+            let on_disk = self.generated.read()?;
             if on_disk.as_deref() == Some(contents.as_bytes()) {
                 return Ok(None);
             }
@@ -53,7 +53,7 @@ impl PoolFile {
         }
 
         // A file that the agent did not write is not replaced by one without endpoints.
-        if self.file.is_foreign() && !self.has_addressed_backend() {
+        if self.generated.is_foreign() && !self.has_addressed_backend() {
             return Ok(Some(format!(
                 "{path} is not the agent's, and stays until its pool has a backend"
             )));
@@ -65,14 +65,14 @@ impl PoolFile {
         if has_excluded_backends {
             let neutral =
                 eds::format_file(&self.name, &without_verdicts, &DrainingEndpoints::new());
-            self.file.set_neutral(Some(neutral.as_bytes()))?;
+            self.generated.set_neutral(Some(neutral.as_bytes()))?;
         } else {
-            self.file.set_neutral(None)?;
+            self.generated.set_neutral(None)?;
         }
 
         let draining = self.pool.draining_endpoints(&serving, needs_envoy_counter);
         let contents = eds::format_file(&self.name, &serving, &draining);
-        let status = self.file.reconcile(contents.as_bytes())?;
+        let status = self.generated.reconcile(contents.as_bytes())?;
         if status == FileStatus::Written {
             tracing::info!(%path, "wrote Envoy's endpoints");
         }
@@ -96,11 +96,11 @@ impl PoolFile {
 
     /// Writes the file without the fleet's verdicts, if it has any.
     pub(super) fn lift_verdicts(&mut self) -> io::Result<()> {
-        let Some(neutral) = self.file.neutral() else {
+        let Some(neutral) = self.generated.neutral() else {
             return Ok(());
         };
 
-        self.file.reconcile(&neutral)?;
-        self.file.set_neutral(None)
+        self.generated.reconcile(&neutral)?;
+        self.generated.set_neutral(None)
     }
 }

@@ -96,7 +96,7 @@ impl Envoy {
             return None;
         }
 
-        let path = file.file.path();
+        let path = file.generated.path();
         Some(format!("Envoy has not loaded {}", path.display()))
     }
 

@@ -100,7 +100,7 @@ struct Envoy {
     processes: EnvoyProcesses,
     /// The addresses that an order takes out of one pool and leaves in another. A socket does not
     /// show its pool.
-    partly_ordered_addresses: BTreeSet<SocketAddr>,
+    partly_excluded_addresses: BTreeSet<SocketAddr>,
 }
 
 pub(super) async fn run(bridge: Bridge, settings: EnvoySettings) {
@@ -159,7 +159,7 @@ impl Envoy {
             endpoint_count: 0,
             has_responded: false,
             processes: EnvoyProcesses::default(),
-            partly_ordered_addresses: BTreeSet::new(),
+            partly_excluded_addresses: BTreeSet::new(),
         }
     }
 
@@ -171,9 +171,9 @@ impl Envoy {
 
         files::create_dir(&self.settings.endpoints)?;
         for (name, pool_file) in &mut self.pools {
-            if !pool_file.file.path().exists() {
+            if !pool_file.generated.path().exists() {
                 let contents = eds::format_file(name, &[], &DrainingEndpoints::new());
-                pool_file.file.reconcile(contents.as_bytes())?;
+                pool_file.generated.reconcile(contents.as_bytes())?;
             }
         }
 
@@ -237,13 +237,14 @@ impl Envoy {
         // Envoy's own counter is needed where the sockets cannot show an endpoint's requests. An
         // Envoy that has not responded has no requests to count.
         let sees_sockets = matches!(self.processes, EnvoyProcesses::Visible(_));
-        let is_uncountable =
-            |address: &SocketAddr| !sees_sockets || self.partly_ordered_addresses.contains(address);
+        let is_uncountable = |address: &SocketAddr| {
+            !sees_sockets || self.partly_excluded_addresses.contains(address)
+        };
         let needs_counter = |address: &SocketAddr| self.has_responded && is_uncountable(address);
 
         let mut has_status_changed = false;
         for file in self.pools.values_mut() {
-            let was_modified = file.file.take_modified();
+            let was_modified = file.generated.take_modified();
             if !was_modified && !needed_render {
                 continue;
             }
@@ -308,7 +309,7 @@ impl Envoy {
         }
 
         self.bridge.drain_tracker.ledger.set_listed(listed);
-        self.partly_ordered_addresses = with_order.intersection(&without_order).copied().collect();
+        self.partly_excluded_addresses = with_order.intersection(&without_order).copied().collect();
     }
 
     /// Reports an Envoy that has not responded, and returns the message for the log. `write_error`

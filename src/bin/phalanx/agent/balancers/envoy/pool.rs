@@ -182,16 +182,16 @@ impl EnvoyPool {
     fn response_matches_file(&self) -> bool {
         let endpoints = &self.loaded.endpoints;
 
-        let has_all = self.written.iter().all(|(address, is_serving)| {
+        let has_all_written = self.written.iter().all(|(address, is_serving)| {
             let endpoint = endpoints.get(address);
             let should_be_draining = !is_serving;
             endpoint.is_some_and(|endpoint| endpoint.is_draining == should_be_draining)
         });
-        let has_no_other = endpoints
+        let uses_no_others = endpoints
             .iter()
             .all(|(address, endpoint)| self.written.contains_key(address) || is_retired(endpoint));
 
-        has_all && has_no_other && self.loaded.has_cluster
+        has_all_written && uses_no_others && self.loaded.has_cluster
     }
 
     /// Whether Envoy's workers have the endpoints of the file, and use no others.

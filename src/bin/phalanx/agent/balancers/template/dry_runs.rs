@@ -83,10 +83,10 @@ impl TemplateDriver {
 
             // Two more backends in the pool keep the template's `.only` false, so that it cannot
             // make the files differ.
-            for filler in ["~1", "~2"] {
+            for dummy_name in ["~1", "~2"] {
                 let address = Some((Ipv4Addr::UNSPECIFIED, UNSPECIFIED_PORT).into());
                 backends.push(DesiredBackend {
-                    name: filler.into(),
+                    name: dummy_name.into(),
                     address,
                     state: BackendState::Ready,
                     ..normalised.clone()
@@ -115,7 +115,7 @@ impl TemplateDriver {
     }
 
     /// Whether a backend appears in the file unchanged when it is drained.
-    fn ignores_drain_of(&self, name: &str) -> bool {
+    fn dry_run_ignores_drain(&self, name: &str) -> bool {
         let [ready, drained] = self.render_ready_and_drained(name);
         if ready != drained {
             return false;
@@ -146,12 +146,12 @@ impl TemplateDriver {
         }
 
         let all_backends = self.backends.iter().flatten();
-        let backends_under_order = all_backends.filter(|backend| backend.is_ordered());
-        for backend in backends_under_order {
+        let excluded_backends = all_backends.filter(|backend| backend.is_ordered());
+        for backend in excluded_backends {
             let name = &backend.name;
             let is_ignored = match previous.get(name) {
                 Some(is_ignored) => *is_ignored,
-                None => self.ignores_drain_of(name),
+                None => self.dry_run_ignores_drain(name),
             };
             self.dry_runs
                 .drain_ignored_by_backend

@@ -1,7 +1,8 @@
 //! Gathers the evidence on each backend from the file that the balancer has loaded, and from its
 //! processes.
 //!
-//! The result is the backend's `Gate`: whether a new request to it can begin.
+//! The result is the backend's `Gate`: whether a new request to it can begin. An order, such as a
+//! drain, excludes a backend regardless of its health.
 
 use std::collections::BTreeSet;
 
@@ -94,15 +95,15 @@ impl TemplateDriver {
     /// Schedules a reload if a drain needs one as its proof. Without a drain there is no reload, so
     /// that an operator's edit does not take effect before the operator intends.
     fn reload_if_unverified(&mut self, now: Instant) {
-        let would_help = matches!(
+        let needs_reload = matches!(
             self.finder.worker_config,
             WorkerConfig::Unverified | WorkerConfig::NotReloaded
         );
-        let is_possible =
+        let can_reload =
             self.settings.command.is_some() && self.is_written && self.load.is_loaded();
 
-        if would_help
-            && is_possible
+        if needs_reload
+            && can_reload
             && self.bridge.blocks_drain()
             && let Some(reason) = self.unverified_workers_reason()
             && let Ok(Some(contents)) = &self.contents
@@ -207,10 +208,10 @@ impl TemplateDriver {
         let backend_gate = self.gate(&backend.name, outdated_reason);
         report.count(&backend.name, NO_OPEN_REQUESTS, &backend_gate);
 
-        let is_partly_ordered = memberships
+        let has_order_in_only_some_pools = memberships
             .iter()
             .any(|other| other.is_ordered() != backend.is_ordered());
-        let scope_gate = if is_partly_ordered {
+        let scope_gate = if has_order_in_only_some_pools {
             Gate::Unknown(IN_OTHER_POOLS_MESSAGE.into())
         } else {
             backend_gate

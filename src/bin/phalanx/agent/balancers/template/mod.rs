@@ -69,7 +69,7 @@ pub(super) struct TemplateDriver {
     file: GeneratedFile,
     /// The reason why the file does not follow the fleet.
     difference: Option<String>,
-    /// The backends that the file can mention; `None` until the node is synced.
+    /// The backends that may appear in the file; `None` until the node is synced.
     backends: Option<Vec<DesiredBackend>>,
     /// The result of rendering the backends; `None` while the fleet's state is unknown, or there is
     /// no template.
@@ -212,8 +212,8 @@ impl TemplateDriver {
         }
 
         let is_search_due = age >= PROCESS_SEARCH_INTERVAL;
-        let is_worth_searching = self.finder.has_run || is_search_due;
-        if self.finder.is_missing() && is_worth_searching {
+        let should_search = self.finder.has_run || is_search_due;
+        if self.finder.is_missing() && should_search {
             return true;
         }
         if self.missed_reload.is_some() && is_search_due {
@@ -417,8 +417,8 @@ impl TemplateDriver {
 
     fn render(&mut self) -> Result<Option<String>, String> {
         let named_backends = self.source.named_backends();
-        let is_mentionable = |backend: &DesiredBackend| can_mention(backend, &named_backends);
-        let listed = self.bridge.listed_backends(is_mentionable);
+        let may_appear = |backend: &DesiredBackend| may_appear_in_file(backend, &named_backends);
+        let listed = self.bridge.listed_backends(may_appear);
         let mut backends: Vec<_> = listed.into_iter().map(Arc::unwrap_or_clone).collect();
 
         let Some(contents) = self.render_backends(&backends)? else {
@@ -429,7 +429,7 @@ impl TemplateDriver {
         }
 
         // The template may name backends that the fleet does not know.
-        backends.retain(is_mentionable);
+        backends.retain(may_appear);
         for name in &named_backends {
             if !self.bridge.desired_backends().contains_key(name) {
                 backends.push(DesiredBackend::blank(name));
@@ -556,7 +556,7 @@ impl TemplateDriver {
     }
 }
 
-/// Whether a file can mention a backend: a loop needs its address, and a lookup needs its name.
-fn can_mention(backend: &DesiredBackend, named_backends: &BTreeSet<String>) -> bool {
+/// Whether a backend may appear in a file: a loop needs its address, and a lookup needs its name.
+fn may_appear_in_file(backend: &DesiredBackend, named_backends: &BTreeSet<String>) -> bool {
     backend.address.is_some() || named_backends.contains(&backend.name)
 }

@@ -359,7 +359,7 @@ mod tests {
     fn a_renamed_directory_is_a_change_and_a_new_file_in_it_is_not() {
         let dir = tempfile::tempdir().unwrap();
         let config = dir.path().join("config");
-        let renamed = dir.path().join("aside");
+        let renamed = dir.path().join("renamed");
         let target = dir.path().join("web.conf");
         fs::create_dir(&config).unwrap();
         fs::write(config.join("nginx.conf"), "include ../web.conf;").unwrap();

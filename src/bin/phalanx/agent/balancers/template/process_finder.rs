@@ -339,7 +339,11 @@ impl ProcessFinder {
                 self.config_location = Some(location);
             }
             self.last_same_name_processes = same_name;
-        } else if self.has_run && same_name.iter().any(|process| self.is_successor(*process)) {
+        } else if self.has_run
+            && same_name
+                .iter()
+                .any(|process| self.is_restarted_master(*process))
+        {
             // An nginx that has restarted without the target must not count as stopped.
             let uncertainty = match self.pid_file {
                 Some(_) => SearchUncertainty::Starting,
@@ -350,14 +354,14 @@ impl ProcessFinder {
     }
 
     /// Whether a process is a master with the main file of the nginx that last ran.
-    fn is_successor(&self, process: HostProcess) -> bool {
+    fn is_restarted_master(&self, process: HostProcess) -> bool {
         let location = nginx::config_location(process);
         let (Some(last), Some(location)) = (&self.config_location, location) else {
             return false;
         };
 
         // A container has another root after each restart. A container that ran beside nginx is not
-        // its successor.
+        // a restart of it.
         let is_new_container =
             self.pid_file.is_none() && !self.last_same_name_processes.contains(&process);
         location == *last || (is_new_container && location.main == last.main)

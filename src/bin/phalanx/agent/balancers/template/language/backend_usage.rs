@@ -29,8 +29,8 @@ impl BackendUsage {
         let mut usage = Self::default();
         for (tag_index, tag) in tags.iter().enumerate() {
             let for_tag = loops.get(&tag_index);
-            for run in tag.runs() {
-                usage.scan(run, for_tag);
+            for sequence in tag.sequences() {
+                usage.scan(sequence, for_tag);
             }
         }
 
@@ -62,9 +62,9 @@ impl BackendUsage {
         Some(all_pools)
     }
 
-    /// Records the uses in one run: a sequence of tokens at the same depth of brackets.
-    fn scan(&mut self, run: &[TagToken<'_>], for_tag: Option<&ForTag<'_, '_>>) {
-        for (clause, _) in tokens::clauses(run) {
+    /// Records the uses in one sequence of tokens at the same depth of brackets.
+    fn scan(&mut self, sequence: &[TagToken<'_>], for_tag: Option<&ForTag<'_, '_>>) {
+        for (clause, _) in tokens::clauses(sequence) {
             if let Some(test) = PoolTest::parse(clause)
                 && let Some(pools) = test.literal_pools()
             {
@@ -72,8 +72,8 @@ impl BackendUsage {
             }
         }
 
-        for index in 0..run.len() {
-            match &run[index..] {
+        for index in 0..sequence.len() {
+            match &sequence[index..] {
                 [TagToken::Word("revision"), ..] => self.reads_revision = true,
                 // A lookup by name, as in `backends["web-1"]`.
                 [
@@ -87,7 +87,7 @@ impl BackendUsage {
                 // Any other use of `backends` treats it as a list.
                 [TagToken::Word("backends"), filters @ ..] => {
                     // The loop's condition applies only if this is the list that it iterates over.
-                    let list_start = run[index..].as_ptr();
+                    let list_start = sequence[index..].as_ptr();
                     let for_tag = for_tag.filter(|for_tag| for_tag.list.as_ptr() == list_start);
                     self.list_pools.push(limiting_pools(filters, for_tag));
                 }
@@ -104,10 +104,10 @@ impl BackendUsage {
 /// Whether a subscript is a number or a slice, and not a name.
 fn is_position(key: &[TagToken<'_>]) -> bool {
     match key {
-        [TagToken::Word(word)] | [TagToken::Sign("-"), TagToken::Word(word)] => {
+        [TagToken::Word(word)] | [TagToken::Punct("-"), TagToken::Word(word)] => {
             word.starts_with(|c: char| c.is_ascii_digit())
         }
-        _ => key.contains(&TagToken::Sign(":")),
+        _ => key.contains(&TagToken::Punct(":")),
     }
 }
 
@@ -142,12 +142,12 @@ fn limiting_pools(
 
 /// The pools that a `selectattr` at the start of these tokens names.
 fn selected_pools(tokens: &[TagToken<'_>]) -> Option<BTreeSet<String>> {
-    use TagToken::{Filter, Group, Sign};
+    use TagToken::{Filter, Group, Punct};
 
     let [Filter("selectattr"), Group('(', arguments), ..] = tokens else {
         return None;
     };
-    let [field, Sign(","), test, Sign(","), pools @ ..] = &arguments[..] else {
+    let [field, Punct(","), test, Punct(","), pools @ ..] = &arguments[..] else {
         return None;
     };
 

@@ -272,7 +272,7 @@ impl Object for BackendItem {
             ("unhealthy", _) => self.worst_row().is_unhealthy.into(),
             ("state", _) => self.worst_row().state.to_string().into(),
             ("why", _) => self.worst_row().reason.as_str().into(),
-            ("labels", _) => Value::from_object(LabelsValue {
+            ("labels", _) => Value::from_object(TemplateLabels {
                 item: Arc::clone(self),
             }),
             ("only", _) => self.is_only_one_up().into(),
@@ -292,11 +292,11 @@ impl Object for BackendItem {
 
 /// A backend's `labels` as templates see them.
 #[derive(Debug)]
-struct LabelsValue {
+struct TemplateLabels {
     item: Arc<BackendItem>,
 }
 
-impl Object for LabelsValue {
+impl Object for TemplateLabels {
     fn get_value(self: &Arc<Self>, key: &Value) -> Option<Value> {
         let item = &self.item;
         let marked_name = key.as_str()?;

@@ -102,7 +102,7 @@ impl SourceWriter {
     /// Writes a `set` tag. Only assignments can build a value step by step, so each is charged for
     /// all that the value contains.
     fn push_set_tag(&mut self, tokens: &[TagToken<'_>]) -> &mut Self {
-        let equals_sign = TagToken::Sign("=");
+        let equals_sign = TagToken::Punct("=");
         let Some(index) = tokens.iter().position(|token| *token == equals_sign) else {
             return self.push("set ").push_expression(tokens);
         };
@@ -148,13 +148,15 @@ impl SourceWriter {
     fn push_side(&mut self, tokens: &[TagToken<'_>]) -> &mut Self {
         self.push_operand(tokens);
 
-        let needs_defined_inputs = tokens.iter().any(|token| is_sign(token) || is_index(token));
+        let needs_defined_inputs = tokens
+            .iter()
+            .any(|token| is_punct(token) || is_index(token));
         if !needs_defined_inputs {
             return self;
         }
 
         let mut keyword = "if ";
-        for input in tokens.split(is_sign).filter_map(input_variable) {
+        for input in tokens.split(is_punct).filter_map(input_variable) {
             self.push(keyword).push_operand(input).push("is defined ");
             keyword = "and ";
         }
@@ -177,19 +179,19 @@ impl SourceWriter {
         match tokens {
             // A slice, as in `name[1:]`.
             [
-                subject @ (TagToken::Word(_) | TagToken::Text(_)),
+                subject @ (TagToken::Word(_) | TagToken::Str(_)),
                 slice @ TagToken::Group('[', bounds),
                 rest @ ..,
-            ] if bounds.contains(&TagToken::Sign(":")) => {
+            ] if bounds.contains(&TagToken::Punct(":")) => {
                 self.push("(").push_token(subject).push_token(slice);
                 self.push("|__slice_of(").push_token(subject).push("))");
                 rest
             }
             // A format, as in `"%s" % value`.
-            [format @ TagToken::Text(_), TagToken::Sign("%"), rest @ ..] => {
-                // The operand ends at the next sign. Its first token may itself be a sign.
-                let next_sign = (1..rest.len()).find(|index| is_sign(&rest[*index]));
-                let (values, after) = rest.split_at(next_sign.unwrap_or(rest.len()));
+            [format @ TagToken::Str(_), TagToken::Punct("%"), rest @ ..] => {
+                // The operand ends at the next operator. Its first token may be a unary one.
+                let next_punct = (1..rest.len()).find(|index| is_punct(&rest[*index]));
+                let (values, after) = rest.split_at(next_punct.unwrap_or(rest.len()));
 
                 self.push_token(format);
                 self.push("|__percent(").push_operand(values).push(")");
@@ -215,8 +217,8 @@ impl SourceWriter {
 
     fn push_token(&mut self, token: &TagToken<'_>) -> &mut Self {
         match token {
-            TagToken::Word(text) | TagToken::Sign(text) => self.push(text),
-            TagToken::Text(quoted) => self.push("(").push(quoted).push("|safe)"),
+            TagToken::Word(text) | TagToken::Punct(text) => self.push(text),
+            TagToken::Str(quoted) => self.push("(").push(quoted).push("|safe)"),
             TagToken::Field(name) => self.push(".").push(name),
             TagToken::Filter(name) => self.push("|__filter('").push(name).push("')"),
             TagToken::Group(bracket, inner) => {
@@ -228,8 +230,8 @@ impl SourceWriter {
     }
 }
 
-fn is_sign(token: &TagToken<'_>) -> bool {
-    matches!(token, TagToken::Sign(_))
+fn is_punct(token: &TagToken<'_>) -> bool {
+    matches!(token, TagToken::Punct(_))
 }
 
 /// Whether a token is a subscript that does not name a field.
@@ -238,7 +240,7 @@ fn is_index(token: &TagToken<'_>) -> bool {
 }
 
 fn has_field(tokens: &[TagToken<'_>]) -> bool {
-    let mut all_tokens = tokens::runs(tokens).into_iter().flatten();
+    let mut all_tokens = tokens::sequences(tokens).into_iter().flatten();
     all_tokens.any(|token| matches!(token, TagToken::Field(_)))
 }
 

@@ -1,7 +1,5 @@
 //! Reads from a loop's own tags how it treats pools: which it selects, and whether its body reads
 //! them.
-//!
-//! A *run* is the sequence of a tag's tokens, or the sequence within one of its brackets.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -81,8 +79,10 @@ impl<'t, 'a> ForTag<'t, 'a> {
             return false;
         };
 
-        let runs = tokens::runs(self.condition);
-        runs.iter().any(|run| reads_pool_of(run, variable))
+        let sequences = tokens::sequences(self.condition);
+        sequences
+            .iter()
+            .any(|sequence| reads_pool_of(sequence, variable))
     }
 
     /// The single pool that the condition requires, if it is known before the loop begins.
@@ -98,7 +98,8 @@ impl<'t, 'a> ForTag<'t, 'a> {
             .into_iter()
             .filter_map(PoolTest::parse);
         for test in tests {
-            let names_single_pool = test.is_about(variable) && test.field == field && !test.is_list;
+            let names_single_pool =
+                test.tests_variable(variable) && test.field == field && !test.is_list;
             if names_single_pool && is_loop_invariant(test.pools, variable) {
                 return Some(test.pools);
             }
@@ -118,7 +119,7 @@ impl<'t, 'a> ForTag<'t, 'a> {
 /// Whether an expression is a string, or a variable other than the loop's with any of its fields.
 fn is_loop_invariant(expression: &[TagToken<'_>], loop_variable: &str) -> bool {
     match expression {
-        [TagToken::Text(_)] => true,
+        [TagToken::Str(_)] => true,
         [TagToken::Word(name), rest @ ..] => {
             let has_only_fields = rest.iter().all(|token| matches!(token, TagToken::Field(_)));
             *name != loop_variable && has_only_fields
@@ -176,7 +177,7 @@ impl<'t, 'a> PoolTest<'t, 'a> {
         })
     }
 
-    fn is_about(&self, variable: &str) -> bool {
+    fn tests_variable(&self, variable: &str) -> bool {
         matches!(self.backend, [TagToken::Word(name)] if *name == variable)
     }
 
@@ -195,7 +196,7 @@ pub(super) fn literal_pools(pools: &[TagToken<'_>], is_list: bool) -> Option<BTr
 
     names
         .iter()
-        .filter(|token| **token != TagToken::Sign(","))
+        .filter(|token| **token != TagToken::Punct(","))
         .map(|name| name.literal().map(Into::into))
         .collect()
 }
@@ -229,7 +230,7 @@ fn pools_of_conjunct(conjunct: &[TagToken<'_>], variable: &str) -> Option<BTreeS
     }
 
     let test = PoolTest::parse(conjunct)?;
-    if !test.is_about(variable) || !is_single_clause(conjunct) {
+    if !test.tests_variable(variable) || !is_single_clause(conjunct) {
         return None;
     }
 
@@ -284,29 +285,29 @@ fn split_at_word<'t, 'a>(
     Some((&tokens[..index], &tokens[index + 1..]))
 }
 
-fn reads_pool_of(run: &[TagToken<'_>], variable: &str) -> bool {
-    run.windows(2).any(|pair| match pair {
+fn reads_pool_of(sequence: &[TagToken<'_>], variable: &str) -> bool {
+    sequence.windows(2).any(|pair| match pair {
         [TagToken::Word(name), field] => *name == variable && field.field() == Some("pool"),
         _ => false,
     })
 }
 
-/// Whether a body reads the `pool` of `variable`, or passes `variable` on and reads the `pool` of
-/// any value.
+/// Whether a body reads the `pool` of `variable`, or uses `variable` as a value and reads the
+/// `pool` of any value.
 fn body_reads_pool(body: &[Tag<'_>], variable: &str, macros: &BTreeSet<&str>) -> bool {
-    let runs = || body.iter().flat_map(Tag::runs);
-    if runs().any(|run| reads_pool_of(run, variable)) {
+    let sequences = || body.iter().flat_map(Tag::sequences);
+    if sequences().any(|sequence| reads_pool_of(sequence, variable)) {
         return true;
     }
 
-    let is_passed_on = runs().any(|run| passes_on(run, variable));
-    is_passed_on && reads_any_pool(body, macros)
+    let is_used_as_value = sequences().any(|sequence| uses_as_value(sequence, variable));
+    is_used_as_value && reads_any_pool(body, macros)
 }
 
-/// Whether `variable` is used as a value by itself: before a comma, or at the end of the run.
-fn passes_on(run: &[TagToken<'_>], variable: &str) -> bool {
-    (0..run.len()).any(|index| match &run[index..] {
-        [TagToken::Word(name)] | [TagToken::Word(name), TagToken::Sign(","), ..] => {
+/// Whether `variable` is used as a value by itself: before a comma, or as the last token.
+fn uses_as_value(sequence: &[TagToken<'_>], variable: &str) -> bool {
+    (0..sequence.len()).any(|index| match &sequence[index..] {
+        [TagToken::Word(name)] | [TagToken::Word(name), TagToken::Punct(","), ..] => {
             *name == variable
         }
         _ => false,
@@ -315,7 +316,7 @@ fn passes_on(run: &[TagToken<'_>], variable: &str) -> bool {
 
 /// Whether a body reads a `pool`, itself or through one of these macros.
 fn reads_any_pool(body: &[Tag<'_>], macros: &BTreeSet<&str>) -> bool {
-    let mut tokens = body.iter().flat_map(Tag::runs).flatten();
+    let mut tokens = body.iter().flat_map(Tag::sequences).flatten();
     tokens.any(|token| {
         let is_macro = matches!(token, TagToken::Word(name) if macros.contains(name));
         is_macro || token.field() == Some("pool")

@@ -2,7 +2,7 @@
 //! complete.
 //!
 //! Jinja escapes a value as soon as it is joined with one of the template's strings. Marks can be
-//! undone, so the result still serves for comparisons and for JSON. A mark is a private-use
+//! undone, so the result can still be compared or written as JSON. A mark is a private-use
 //! character that represents one byte.
 
 use std::{borrow::Cow, fmt::Write as _};

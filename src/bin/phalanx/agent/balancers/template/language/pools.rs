@@ -2,7 +2,7 @@
 //!
 //! A list has two views: its backends, and their *parts*, one for each pool. `rejectattr('down')`
 //! filters both, so that a backend that is drained in one pool leaves the list, and is still found
-//! by whatever selects another pool afterwards.
+//! by a later filter or loop that selects another pool.
 
 use std::{
     collections::BTreeMap,
@@ -189,7 +189,7 @@ fn set_case_sensitive(arguments: &mut Vec<Value>) -> Result<(), Error> {
 
 /// Narrows backends to their parts in a pool, ahead of a test for that pool.
 pub(super) fn in_pool(list: &Value, pool: &str) -> Result<Value, Error> {
-    // The index serves only for parts that no earlier test has selected.
+    // The index is valid only for parts that no earlier test has selected.
     if let Some(list) = list.downcast_object_ref::<PoolBackends>()
         && !list.parts.first().is_some_and(is_selected_part)
     {
@@ -198,7 +198,7 @@ pub(super) fn in_pool(list: &Value, pool: &str) -> Result<Value, Error> {
 
     let narrowed = parts(list)?
         .into_iter()
-        .filter_map(|part| narrow(part, pool))
+        .filter_map(|part| select_if_in_pool(part, pool))
         .collect();
     Ok(merge_parts(narrowed).into())
 }
@@ -209,7 +209,7 @@ fn is_selected_part(value: &Value) -> bool {
 
 /// Selects a part if it is in `pool`, and otherwise drops it. A part that is already selected, and
 /// any other value, is returned as it is.
-fn narrow(part: Value, pool: &str) -> Option<Value> {
+fn select_if_in_pool(part: Value, pool: &str) -> Option<Value> {
     let Some(item) = BackendItem::from_value(&part) else {
         return Some(part);
     };

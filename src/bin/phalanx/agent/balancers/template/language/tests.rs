@@ -516,7 +516,7 @@ fn printing_a_missing_label_names_the_line_and_the_backend() {
 }
 
 /// A template that repeats `step` many times, with a long string in `n.v`.
-fn repeated(step: &str) -> String {
+fn repeating_template(step: &str) -> String {
     format!(
         "{{% set n = namespace(v='x' * 9999) %}}{{% for i in range(99999) %}}{step}{{% endfor %}}"
     )
@@ -526,14 +526,17 @@ fn repeated(step: &str) -> String {
 fn a_template_that_exceeds_a_limit_is_refused() {
     for (text, message) in [
         (
-            repeated("{% for j in range(99999) %}{% endfor %}"),
+            repeating_template("{% for j in range(99999) %}{% endfor %}"),
             "it takes",
         ),
-        (repeated("{% set n.v = n.v ~ n.v %}"), "it takes"),
-        (repeated("{% set n.v = [n.v, n.v] %}"), "it takes"),
-        (repeated("{% set n.v = n %}"), "levels"),
-        (repeated("{{ n.v | trim('y' * 99999 ~ 'x') }}"), "steps"),
-        (repeated("{{ n.v }}"), "64 MiB"),
+        (repeating_template("{% set n.v = n.v ~ n.v %}"), "it takes"),
+        (repeating_template("{% set n.v = [n.v, n.v] %}"), "it takes"),
+        (repeating_template("{% set n.v = n %}"), "levels"),
+        (
+            repeating_template("{{ n.v | trim('y' * 99999 ~ 'x') }}"),
+            "steps",
+        ),
+        (repeating_template("{{ n.v }}"), "64 MiB"),
         (
             "{% macro m() %}{{ m() }}{% endmacro %}{{ m() }}".into(),
             "recursion",
@@ -575,7 +578,7 @@ async fn ten_thousand_backends_in_a_thousand_pools_are_within_the_limits() {
 
 #[test]
 fn the_pools_of_a_template_are_unknown_unless_it_explicitly_selects_them() {
-    let joined = |names: BTreeSet<String>| names.into_iter().collect::<String>();
+    let join_names = |names: BTreeSet<String>| names.into_iter().collect::<String>();
     for (list, pools, compared_pools) in [
         (
             "backends if (b.pool == \"a\" or \"b\" == b.pool) and not b.down",
@@ -601,8 +604,8 @@ fn the_pools_of_a_template_are_unknown_unless_it_explicitly_selects_them() {
         let text = format!("{{% for b in {list} %}}{{% endfor %}}");
         let usage = Template::parse(&text).unwrap().usage;
 
-        assert_eq!(usage.pools().map(joined).as_deref(), pools, "{list}");
-        assert_eq!(joined(usage.compared_pools), compared_pools, "{list}");
+        assert_eq!(usage.pools().map(join_names).as_deref(), pools, "{list}");
+        assert_eq!(join_names(usage.compared_pools), compared_pools, "{list}");
     }
 
     let text = "{% set all = backends %}{{ all | selectattr('pool', 'eq', 'a') }}{{ all }}";
@@ -610,5 +613,5 @@ fn the_pools_of_a_template_are_unknown_unless_it_explicitly_selects_them() {
 
     let text = "{{ backends[ 'a' ].down }}{% for n in ['b', node] %}{{ backends[n].down }}{% endfor %}{# backends[\"c\"] #}";
     let usage = Template::parse(text).unwrap().usage;
-    assert_eq!(joined(usage.named_backends), "ab");
+    assert_eq!(join_names(usage.named_backends), "ab");
 }

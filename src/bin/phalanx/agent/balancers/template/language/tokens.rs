@@ -10,7 +10,7 @@ pub(super) const CHAIN_MAX: usize = 10_000;
 pub(super) const NESTING_MAX: usize = 150;
 /// The length of `{{`, `%}` or any other delimiter of a tag.
 pub(super) const DELIMITER_LEN: usize = 2;
-/// The markers for white space control, which may stand inside a delimiter.
+/// The markers for white space control, which may appear inside a delimiter.
 const TRIM_MARKERS: [char; 2] = ['-', '+'];
 /// The depth of the tokens that are outside all brackets.
 const TOP_LEVEL: usize = 0;
@@ -20,13 +20,13 @@ pub(super) enum TagToken<'a> {
     /// A name, a keyword or a number.
     Word(&'a str),
     /// Adjacent strings, with their quotes.
-    Text(&'a str),
+    Str(&'a str),
     /// A name after a dot.
     Field(&'a str),
-    /// A name after a bar.
+    /// A name after a `|`.
     Filter(&'a str),
     /// An operator or a punctuation mark.
-    Sign(&'a str),
+    Punct(&'a str),
     /// An opening bracket, and the tokens up to its closing one.
     Group(char, Vec<TagToken<'a>>),
 }
@@ -45,7 +45,7 @@ pub(super) struct Tag<'a> {
 impl<'a> TagToken<'a> {
     /// The text of a single string without escapes.
     pub(super) fn literal(&self) -> Option<&'a str> {
-        let Self::Text(quoted) = self else {
+        let Self::Str(quoted) = self else {
             return None;
         };
 
@@ -73,26 +73,26 @@ impl<'a> Tag<'a> {
         }
     }
 
-    /// The tag's *runs*: the sequence of its tokens, and the sequence within each of its brackets.
-    pub(super) fn runs(&self) -> Vec<&[TagToken<'a>]> {
-        runs(&self.tokens)
+    /// The sequence of the tag's tokens, and the sequence within each of its brackets.
+    pub(super) fn sequences(&self) -> Vec<&[TagToken<'a>]> {
+        sequences(&self.tokens)
     }
 }
 
 /// The sequence of these tokens, and the sequence within each of their brackets.
-pub(super) fn runs<'t, 'a>(tokens: &'t [TagToken<'a>]) -> Vec<&'t [TagToken<'a>]> {
-    let mut runs = vec![tokens];
+pub(super) fn sequences<'t, 'a>(tokens: &'t [TagToken<'a>]) -> Vec<&'t [TagToken<'a>]> {
+    let mut sequences = vec![tokens];
     let mut next = 0;
-    while let Some(run) = runs.get(next).copied() {
+    while let Some(sequence) = sequences.get(next).copied() {
         next += 1;
-        for token in run {
+        for token in sequence {
             if let TagToken::Group(_, inner) = token {
-                runs.push(inner);
+                sequences.push(inner);
             }
         }
     }
 
-    runs
+    sequences
 }
 
 /// Splits an expression at each `and`, `or`, `not`, `if`, `else`, comma, colon and `=`, which bind
@@ -106,7 +106,7 @@ pub(super) fn clauses<'t, 'a>(
         let ends_clause = match token {
             // Any other `not` belongs to `is not` or `not in`.
             TagToken::Word("not") => index == start,
-            TagToken::Word("and" | "or" | "if" | "else") | TagToken::Sign("," | ":" | "=") => true,
+            TagToken::Word("and" | "or" | "if" | "else") | TagToken::Punct("," | ":" | "=") => true,
             _ => false,
         };
         if ends_clause {
@@ -141,12 +141,12 @@ impl<'t, 'a> TagComparison<'t, 'a> {
 
     /// Splits a clause at the token with this index, if that is a comparison operator.
     fn split_at(clause: &'t [TagToken<'a>], index: usize) -> Option<Self> {
-        use TagToken::{Sign, Word};
+        use TagToken::{Punct, Word};
 
         let (left, operator) = match (&clause[..index], &clause[index]) {
             // After `is`, the operator is the name of a test, as in `x is in xs`.
             ([.., Word("is")] | [.., Word("is"), Word("not")], _) => return None,
-            (left, Sign(sign @ ("==" | "!=" | "<" | "<=" | ">" | ">="))) => (left, *sign),
+            (left, Punct(operator @ ("==" | "!=" | "<" | "<=" | ">" | ">="))) => (left, *operator),
             ([left @ .., Word("not")], Word("in")) => (left, "not in"),
             (left, Word("in")) => (left, "in"),
             _ => return None,
@@ -308,19 +308,19 @@ impl<'a> Scanner<'a> {
             }
             '"' | '\'' => {
                 let len = strings_len(rest).ok_or("syntax error: a string has no end")?;
-                TagToken::Text(self.take(len))
+                TagToken::Str(self.take(len))
             }
-            '.' => TagToken::Field(self.read_name_after_sign()),
-            '|' => TagToken::Filter(self.read_name_after_sign()),
+            '.' => TagToken::Field(self.read_name_after_punct()),
+            '|' => TagToken::Filter(self.read_name_after_punct()),
             '0'..='9' => TagToken::Word(self.take(number_len(rest))),
             _ if is_name_char(first) => TagToken::Word(self.take_while(is_name_char)),
-            _ => TagToken::Sign(self.take(sign_len(rest, first))),
+            _ => TagToken::Punct(self.take(punct_len(rest, first))),
         };
 
         Ok(token)
     }
 
-    fn read_name_after_sign(&mut self) -> &'a str {
+    fn read_name_after_punct(&mut self) -> &'a str {
         self.offset += 1;
         self.take_while(char::is_whitespace);
         self.take_while(is_name_char)
@@ -333,7 +333,7 @@ const fn trim_marker_len(has_trim_marker: bool) -> usize {
 
 /// The length of the operator or punctuation mark at the start of `text`, which begins with
 /// `first`.
-fn sign_len(text: &str, first: char) -> usize {
+fn punct_len(text: &str, first: char) -> usize {
     match text.get(..2) {
         Some(operator @ ("==" | "!=" | "<=" | ">=" | "**" | "//")) => operator.len(),
         _ => first.len_utf8(),

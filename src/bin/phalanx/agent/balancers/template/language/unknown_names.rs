@@ -46,9 +46,9 @@ pub(super) struct DeclaredNames<'a> {
     names: BTreeSet<&'a str>,
     /// The keys of the template's maps and namespaces.
     keys: BTreeSet<&'a str>,
-    /// Whether the template passes on all labels as one value or calls `dict`. If so, any field may
+    /// Whether the template uses all labels as one value or calls `dict`. If so, any field may
     /// exist.
-    has_any_key: bool,
+    allows_any_field: bool,
 }
 
 impl<'a> DeclaredNames<'a> {
@@ -56,14 +56,14 @@ impl<'a> DeclaredNames<'a> {
         let mut declared = Self::default();
         for tag in tags {
             if let Some("set" | "macro") = tag.keyword() {
-                let mut sides = tag.tokens[1..].split(|token| *token == TagToken::Sign("="));
+                let mut sides = tag.tokens[1..].split(|token| *token == TagToken::Punct("="));
                 let target = sides.next().unwrap_or_default();
                 declared.names.extend(target.iter().filter_map(as_word));
             }
 
-            for run in tag.runs() {
-                for index in 0..run.len() {
-                    declared.scan(&run[index], &run[index + 1..]);
+            for sequence in tag.sequences() {
+                for index in 0..sequence.len() {
+                    declared.scan(&sequence[index], &sequence[index + 1..]);
                 }
             }
         }
@@ -71,9 +71,9 @@ impl<'a> DeclaredNames<'a> {
         declared
     }
 
-    /// Records what a token declares, judging by the tokens that follow it.
+    /// Records what a token declares, based on the tokens that follow it.
     fn scan(&mut self, token: &TagToken<'a>, rest: &[TagToken<'a>]) {
-        use TagToken::{Filter, Group, Sign, Word};
+        use TagToken::{Filter, Group, Punct, Word};
 
         let Some(word) = as_word(token).or(token.field()).or(token.literal()) else {
             return;
@@ -81,22 +81,22 @@ impl<'a> DeclaredNames<'a> {
 
         match rest {
             // A key, as in `namespace(sum=0)` or `{"a": 1}`.
-            [Sign("=" | ":"), ..] => _ = self.keys.insert(word),
+            [Punct("=" | ":"), ..] => _ = self.keys.insert(word),
             // An optional name, as in `x is defined` or `x | default(1)`.
             [Word("is"), Word("defined" | "undefined"), ..]
             | [Word("is"), Word("not"), Word("defined" | "undefined"), ..]
             | [Filter("default" | "d"), ..] => _ = self.optional_names.insert(word),
             // An optional field in a string, as in `selectattr("x", "defined")`.
-            [Sign(","), argument, ..] if marks_optional(argument) => {
+            [Punct(","), argument, ..] if marks_optional(argument) => {
                 self.optional_names.insert(word);
             }
             _ => {}
         }
 
         let is_indexed = matches!(rest.first(), Some(TagToken::Field(_) | Group('[', _)));
-        let passes_all_labels = word == "labels" && !is_indexed;
-        if word == "dict" || passes_all_labels {
-            self.has_any_key = true;
+        let uses_all_labels = word == "labels" && !is_indexed;
+        if word == "dict" || uses_all_labels {
+            self.allows_any_field = true;
         }
     }
 
@@ -114,9 +114,9 @@ impl<'a> DeclaredNames<'a> {
                 ));
             }
 
-            for run in tag.runs() {
-                for index in 0..run.len() {
-                    let (before, rest) = run.split_at(index);
+            for sequence in tag.sequences() {
+                for index in 0..sequence.len() {
+                    let (before, rest) = sequence.split_at(index);
                     if let Some(error) = self.token_error(before, rest, environment) {
                         return Err(format!("line {}: {error}", tag.line));
                     }
@@ -134,7 +134,7 @@ impl<'a> DeclaredNames<'a> {
         rest: &[TagToken<'_>],
         environment: &Environment<'_>,
     ) -> Option<String> {
-        use TagToken::{Field, Filter, Group, Sign, Word};
+        use TagToken::{Field, Filter, Group, Punct, Word};
 
         match (before, rest) {
             (_, [Word(name), ..]) => word_error(before, name, environment),
@@ -162,7 +162,7 @@ impl<'a> DeclaredNames<'a> {
                 self.field_error(field)
             }
             // A field in a named argument, as in `sort(attribute="name")`.
-            ([.., Word("attribute"), Sign("=")], [paths, ..]) => {
+            ([.., Word("attribute"), Punct("=")], [paths, ..]) => {
                 let paths = paths.literal()?;
                 let field = paths.split(['.', ',']).next()?;
                 self.field_error(field.trim())
@@ -174,7 +174,7 @@ impl<'a> DeclaredNames<'a> {
     fn field_error(&self, name: &str) -> Option<String> {
         let is_built_in = FIELDS.contains(&name) || OTHER_FIELDS.contains(&name) || is_index(name);
         let is_declared =
-            self.has_any_key || self.keys.contains(name) || self.optional_names.contains(name);
+            self.allows_any_field || self.keys.contains(name) || self.optional_names.contains(name);
         if is_built_in || is_declared {
             return None;
         }
@@ -201,7 +201,7 @@ impl<'a> DeclaredNames<'a> {
                 _ => {}
             }
 
-            for name in tag.runs().into_iter().flatten().filter_map(as_word) {
+            for name in tag.sequences().into_iter().flatten().filter_map(as_word) {
                 let is_unknown = undeclared.contains(name) && !self.is_defined(name);
                 if is_unknown && !is_loop_variable(name, &loop_targets) {
                     let line = tag.line;
