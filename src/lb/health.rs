@@ -173,17 +173,11 @@ impl Health {
     /// The result of an active check that was made just now.
     #[must_use]
     pub fn new(status: HealthStatus, reason: impl Into<String>) -> Self {
-        let (consecutive_successes, consecutive_failures) = match status {
-            HealthStatus::Healthy => (1, 0),
-            HealthStatus::Unhealthy => (0, 1),
-            HealthStatus::Unknown => (0, 0),
-        };
-
         Self {
             status,
             check: CheckKind::Active,
-            consecutive_successes,
-            consecutive_failures,
+            consecutive_successes: u32::from(status == HealthStatus::Healthy),
+            consecutive_failures: u32::from(status == HealthStatus::Unhealthy),
             last_check: clock::wall_now(),
             reason: reason.into(),
             pool: None,
@@ -486,16 +480,21 @@ impl HealthTable {
 
         let logic = HealthLogic::new(rules, cluster.node_id(), publish_assignments);
         let evaluator = Arc::clone(logic.evaluator());
-        let make_handle = |table| {
-            let inner = Inner {
-                table,
-                evaluator,
-                assignments,
-            };
-            Self(Arc::new(inner))
-        };
+        let make_handle = |table| Self::from_parts(table, evaluator, assignments);
 
         Ok((logic, make_handle))
+    }
+
+    fn from_parts(
+        table: AttachedTable<HealthLogic>,
+        evaluator: Arc<HealthEvaluator>,
+        assignments: Arc<Subscribers<NewAssignments>>,
+    ) -> Self {
+        Self(Arc::new(Inner {
+            table,
+            evaluator,
+            assignments,
+        }))
     }
 
     /// Reports the result of a check; call it after every check. A new status replaces this node's
@@ -686,12 +685,12 @@ impl HealthTable {
     /// # }
     /// ```
     pub fn on_turn(&self, callback: impl Fn(&str) + Send + Sync + 'static) -> Subscription {
-        let call_for_each_target = move |NewAssignments(targets): &NewAssignments| {
+        let assignments = &self.0.assignments;
+        assignments.subscribe(Box::new(move |NewAssignments(targets): &NewAssignments| {
             for target in targets.iter() {
                 callback(target);
             }
-        };
-        self.0.assignments.subscribe(Box::new(call_for_each_target))
+        }))
     }
 
     /// Calls `callback` with every change of a verdict or its reports, in order, on a dedicated

@@ -38,6 +38,30 @@ impl EntryWrite {
     }
 }
 
+/// The effect of some writes on one of the list's limits.
+struct SizeChange {
+    /// The plural noun for the counted items.
+    label: &'static str,
+    old_size: usize,
+    growth: isize,
+    max: usize,
+}
+
+impl SizeChange {
+    fn check(&self) -> Result<(), String> {
+        let Self { label, max, .. } = *self;
+        let size = self.old_size.saturating_add_signed(self.growth);
+
+        // A list that is already beyond a limit may still be edited, as long as it does not grow.
+        if self.growth > 0 && size > max {
+            return Err(format!(
+                "the list would have {size} {label}, and its limit is {max}; nothing was changed: remove some, or split the cluster"
+            ));
+        }
+        Ok(())
+    }
+}
+
 impl SharedList<Backend> {
     pub(in crate::lb) fn listings(&self) -> impl Iterator<Item = (&str, &Listing)> {
         self.prior_states()
@@ -92,29 +116,24 @@ impl Backends {
             }
         }
 
-        let sizes = self.0.with_state(|list| {
-            let pools = &list.index.pools;
-            let pool_growth = pool_count_growth(pools, &growth_by_pool);
-
-            let backends = list.index.backends;
-            [
-                ("backends", backends, backend_growth, BACKENDS_MAX),
-                ("pools", pools.len(), pool_growth, POOLS_MAX),
-            ]
+        let (backends, pools) = self.0.with_state(|list| {
+            let backends = SizeChange {
+                label: "backends",
+                old_size: list.index.backends,
+                growth: backend_growth,
+                max: BACKENDS_MAX,
+            };
+            let pools = SizeChange {
+                label: "pools",
+                old_size: list.index.pools.len(),
+                growth: pool_count_growth(&list.index.pools, &growth_by_pool),
+                max: POOLS_MAX,
+            };
+            (backends, pools)
         });
 
-        for (label, old_size, growth, max) in sizes {
-            // A list that is already beyond a limit may still be edited, as long as it does not
-            // grow.
-            let size = old_size.saturating_add_signed(growth);
-            if growth > 0 && size > max {
-                return Err(format!(
-                    "the list would have {size} {label}, and its limit is {max}; nothing was changed: remove some, or split the cluster"
-                ));
-            }
-        }
-
-        Ok(())
+        backends.check()?;
+        pools.check()
     }
 
     /// Performs validated writes in their order, in one step of the core. Either the first write is
@@ -190,10 +209,11 @@ impl Backends {
 
             // If the write is refused, retry with the record's own options. These are urgent, and
             // a backlog refuses no urgent record.
-            let mut put = |options| editor.write(&TYPE, name, value.clone(), version, options);
-            let record = match put(Options { urgent, ..options }) {
+            let batch_options = Options { urgent, ..options };
+            let first_try = editor.write(&TYPE, name, value.clone(), version, batch_options);
+            let record = match first_try {
                 Ok(record) => record,
-                Err(_) => put(options)?,
+                Err(_) => editor.write(&TYPE, name, value, version, options)?,
             };
             records.push(record);
         }

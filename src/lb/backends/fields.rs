@@ -98,18 +98,24 @@ impl Serialize for VersionedListing {
             disabled_by,
             weight_by,
         } = &self.listing;
-        // A declared weight and an author are written only with the field that they belong to.
-        let bookkeeping = Bookkeeping {
+        let mut bookkeeping = Bookkeeping {
             versions: Some(Versions {
                 base: self.base,
                 edits,
             }),
-            overridden: operator_weight.is_some(),
-            declared_weight: operator_weight.and(entry.weight),
             owner: owner.clone(),
-            disabled_by: entry.disabled.as_ref().and(disabled_by.clone()),
-            weight_by: operator_weight.and(weight_by.clone()),
+            ..Bookkeeping::default()
         };
+
+        // A declared weight and an author are written only with the field that they belong to.
+        if operator_weight.is_some() {
+            bookkeeping.overridden = true;
+            bookkeeping.declared_weight = entry.weight;
+            bookkeeping.weight_by.clone_from(weight_by);
+        }
+        if entry.disabled.is_some() {
+            bookkeeping.disabled_by.clone_from(disabled_by);
+        }
 
         let record = RecordValue {
             entry: self.listing.effective(),
@@ -186,9 +192,9 @@ impl VersionedListing {
 
     /// Whether commands have unset all fields.
     fn is_emptied(&self) -> bool {
-        self.listing.entry == Backend::default()
-            && self.listing.operator_weight.is_none()
-            && self.edits.iter().any(|version| *version > 0)
+        let has_no_value =
+            self.listing.entry == Backend::default() && self.listing.operator_weight.is_none();
+        has_no_value && self.edits.iter().any(|version| *version > 0)
     }
 
     pub(super) fn encode(&self) -> Result<(Value, Options), Error> {

@@ -29,8 +29,8 @@ impl BackendLabels {
     /// The value of a label.
     #[must_use]
     pub fn get(&self, name: &str) -> Option<&String> {
-        self.iter()
-            .find_map(|(key, value)| (key == name).then_some(value))
+        let (_, value) = self.iter().find(|(key, _)| *key == name)?;
+        Some(value)
     }
 
     /// The names with their values, in the order of the names.

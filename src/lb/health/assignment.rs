@@ -57,6 +57,19 @@ struct AssignedCheck {
     reassign_at: MonoTime,
 }
 
+/// A status that contradicts this node's report, and has not reached its rise or fall yet.
+struct PendingStatus {
+    status: HealthStatus,
+    consecutive_checks: u32,
+}
+
+/// The period for which the node has been stopped.
+struct StoppedPeriod {
+    since: MonoTime,
+    /// The targets that the application has checked in this period.
+    checked_targets: BTreeSet<Arc<str>>,
+}
+
 pub(crate) struct HealthLogic {
     pub(in crate::lb) observations: Observations<HealthEvaluator>,
     checks: BTreeMap<Arc<str>, AssignedCheck>,
@@ -70,11 +83,9 @@ pub(crate) struct HealthLogic {
     locally_checked: BTreeSet<Arc<str>>,
     newly_assigned: Vec<Arc<str>>,
     sink: AssignmentSink,
-    /// For targets whose latest checks contradict this node's report: the new status and its
-    /// consecutive count.
-    pending_statuses: BTreeMap<Arc<str>, (HealthStatus, u32)>,
-    /// While the node is stopped: the time of the stop, and the targets checked since.
-    stopped: Option<(MonoTime, BTreeSet<Arc<str>>)>,
+    pending_statuses: BTreeMap<Arc<str>, PendingStatus>,
+    /// Set while the node is stopped.
+    stopped: Option<StoppedPeriod>,
 }
 
 impl HealthLogic {
@@ -94,11 +105,15 @@ impl HealthLogic {
         }
     }
 
+    fn rules(&self) -> &HealthRules {
+        &self.evaluator().rules
+    }
+
     /// The nodes that should check a target if they have it: the first ones of each zone, or of the
     /// whole cluster.
     pub(super) fn checkers(&self, target: &str) -> BTreeSet<NodeId> {
         let live = &self.observations.live;
-        let rules = &self.observations.rules.rules;
+        let rules = self.rules();
         let zones: BTreeSet<_> = live
             .nodes
             .values()
@@ -116,7 +131,7 @@ impl HealthLogic {
 
     /// The alive nodes among which the checks for a zone are distributed.
     fn candidates(&self, zone: Option<&str>) -> impl Iterator<Item = &NodeId> {
-        let rules = &self.observations.rules.rules;
+        let rules = self.rules();
         let live = &self.observations.live;
         live.alive_where(move |other| rules.share_checks(zone, other))
     }
@@ -177,8 +192,8 @@ impl HealthLogic {
             check.is_notified = true;
             check.is_rechecking = false;
         }
-        if let Some((_, checked_targets)) = &mut self.stopped {
-            checked_targets.insert(target.into());
+        if let Some(stopped) = &mut self.stopped {
+            stopped.checked_targets.insert(target.into());
         }
 
         let Some(health) = self.apply_rise_and_fall(target, health, required_checks) else {
@@ -206,13 +221,17 @@ impl HealthLogic {
             return Some(health);
         }
 
-        let count = match self.pending_statuses.remove(target) {
-            Some((status, count)) if status == health.status => count + 1,
+        let pending = self.pending_statuses.remove(target);
+        let count = match pending {
+            Some(pending) if pending.status == health.status => pending.consecutive_checks + 1,
             _ => 1,
         };
         if count < required_checks {
-            self.pending_statuses
-                .insert(target.into(), (health.status, count));
+            let pending = PendingStatus {
+                status: health.status,
+                consecutive_checks: count,
+            };
+            self.pending_statuses.insert(target.into(), pending);
             return None;
         }
 
@@ -239,7 +258,7 @@ impl HealthLogic {
     /// Whether a report needs to be written.
     fn needs_write(&self, target: &str, health: &Health) -> bool {
         let live = &self.observations.live;
-        let rule = &self.observations.rules.rules.rule;
+        let rule = &self.rules().rule;
         let Some(own_report) = self.current_report(target, &live.local_node) else {
             return true;
         };
@@ -256,9 +275,11 @@ impl HealthLogic {
         // nodes disagree, only the one that finds the target healthy writes again. Its report then
         // still counts after that node has gone.
         for (node, report) in self.reports_on(target) {
-            let disagrees = *node != live.local_node
-                && has_known_status(report)
-                && report.value.status != health.status;
+            if *node == live.local_node {
+                continue;
+            }
+
+            let disagrees = has_known_status(report) && report.value.status != health.status;
             if !disagrees || report.version < own_report.version {
                 continue;
             }
@@ -330,7 +351,9 @@ impl HealthLogic {
         check.is_rechecking = unconfirmed.is_some();
         if was_rechecking && let Some(mut health) = unconfirmed {
             health.is_outdated = false;
-            self.observations.report(&target, health, None, changes);
+            let expires_at = None;
+            self.observations
+                .report(&target, health, expires_at, changes);
         }
 
         let assignment = self.decide_assignment(&target, &mut check.missing_reports_since, now);
@@ -355,9 +378,9 @@ impl HealthLogic {
 
         let is_contradicted = reports.iter().any(|(node, report)| {
             let is_absent = live.get(node).is_some_and(|peer| !peer.is_present());
-            is_absent
-                && report.version >= own_report.version
-                && report.value.status != own_report.value.status
+            let is_later = report.version >= own_report.version;
+            let disagrees = report.value.status != own_report.value.status;
+            is_absent && is_later && disagrees
         });
         if !is_contradicted || self.reported(target).is_none() {
             return None;
@@ -407,7 +430,7 @@ impl HealthLogic {
         }
 
         let live: &LiveNodes = &self.observations.live;
-        let checkers = self.observations.rules.rules.checkers;
+        let checkers = self.rules().checkers;
         let own_report = self.observations.registers.own(target);
         let own_rank = rank(&live.local_node, target.as_bytes());
         let ranks_higher =
@@ -475,7 +498,7 @@ impl HealthLogic {
             return false;
         };
 
-        let rules = &self.observations.rules.rules;
+        let rules = self.rules();
         rules.share_checks(peer.zone.as_deref(), live.local_zone()) && is_up_to_date(report, peer)
     }
 
@@ -569,11 +592,14 @@ impl HealthLogic {
         }
 
         if self.observations.live.phase == SyncPhase::Stopped {
-            self.stopped.get_or_insert((now, BTreeSet::new()));
-        } else if let Some((stopped_at, checked_targets)) = self.stopped.take() {
+            self.stopped.get_or_insert(StoppedPeriod {
+                since: now,
+                checked_targets: BTreeSet::new(),
+            });
+        } else if let Some(stopped) = self.stopped.take() {
             // A start writes all reports again, as if they were new.
-            if now >= stopped_at + TAKEOVER_DELAY {
-                self.mark_outdated(&checked_targets, changes);
+            if now >= stopped.since + TAKEOVER_DELAY {
+                self.mark_outdated(&stopped.checked_targets, changes);
             }
         }
 

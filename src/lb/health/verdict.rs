@@ -159,6 +159,12 @@ impl HealthEvaluator {
         (status, explain_vote(&known_opinions, failures))
     }
 
+    /// Whether the reporting node shares its checks and its verdict with this node.
+    fn shares_local_checks(&self, opinion: &Opinion, live: &LiveNodes) -> bool {
+        self.rules
+            .share_checks(opinion.zone.as_deref(), live.local_zone())
+    }
+
     /// Whether two nodes share their checks and their verdict.
     fn share_verdict(&self, first: &Opinion, second: &Opinion) -> bool {
         self.rules
@@ -378,10 +384,7 @@ impl ViewRule for HealthEvaluator {
         past.append(&mut groups.returned);
 
         // A target that is unreachable from another zone may be reachable from this one.
-        let is_local = |opinion: &&Opinion| {
-            self.rules
-                .share_checks(opinion.zone.as_deref(), live.local_zone())
-        };
+        let is_local = |opinion: &&Opinion| self.shares_local_checks(opinion, live);
         let mut deciding = self.deciding_opinions(&current, &past, is_local);
 
         // If no node that shares this node's checks knows the status, the reports of all zones

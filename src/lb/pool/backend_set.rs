@@ -73,7 +73,7 @@ impl BackendSets {
 
         snapshots
             .iter()
-            .flat_map(|snapshot| snapshot.subsets[Subset::Ready as usize].slots())
+            .flat_map(|snapshot| snapshot.subset(Subset::Ready).slots())
             .filter(|slot| slot.counter.consecutive_errors.is_failing_for(None))
             .map(|slot| slot.name().to_owned())
             .collect()
@@ -236,7 +236,8 @@ impl BackendSet {
     }
 
     pub(super) fn has_working_backend(&self) -> bool {
-        let ready = &self.snapshot.load().subsets[Subset::Ready as usize];
+        let snapshot = self.snapshot.load();
+        let ready = snapshot.subset(Subset::Ready);
         ready.slots().any(|slot| !slot.is_kept_by_floor)
     }
 
@@ -500,6 +501,11 @@ impl BackendInfo {
 }
 
 impl Snapshot {
+    #[inline]
+    const fn subset(&self, subset: Subset) -> &WeightedSet {
+        &self.subsets[subset as usize]
+    }
+
     fn choose(
         &self,
         scope: PickScope,
@@ -517,10 +523,9 @@ impl Snapshot {
         };
         let is_ejected = |slot: &Slot| self.is_ejected(candidates, slot, key);
 
-        if scope == PickScope::OwnZoneFirst
-            && self.is_half_of_zone_usable(candidates)
-            && let Some(slot) = local.choose_working(key, accept, is_ejected)
-        {
+        let stays_in_zone =
+            scope == PickScope::OwnZoneFirst && self.is_half_of_zone_usable(candidates);
+        if stays_in_zone && let Some(slot) = local.choose_working(key, accept, is_ejected) {
             return Some(slot);
         }
 
@@ -538,7 +543,8 @@ impl Snapshot {
                 }
 
                 let errors = &slot.counter.consecutive_errors;
-                if errors.take_trial(requests_per_draw) {
+                let gets_trial = errors.take_trial(requests_per_draw);
+                if gets_trial {
                     return Some(slot);
                 }
             }
@@ -561,14 +567,14 @@ impl Snapshot {
     /// Whether at least half of the weight of this node's zone is ready and not ejected.
     #[inline]
     fn is_half_of_zone_usable(&self, candidates: &WeightedSet) -> bool {
-        let ready_weight = self.subsets[Subset::Local as usize].total_weight();
+        let ready_weight = self.subset(Subset::Local).total_weight();
         let ejected_weight = self.refreshed_outliers(candidates).ejected_local_weight();
         (ready_weight - ejected_weight) * 2 >= self.zone_weight
     }
 
     #[inline]
     fn refreshed_outliers(&self, candidates: &WeightedSet) -> &Outliers {
-        let local = &self.subsets[Subset::Local as usize];
+        let local = self.subset(Subset::Local);
         self.outliers.refresh(candidates, local);
         &self.outliers
     }

@@ -69,7 +69,8 @@ impl KeyRings {
                 }
 
                 let candidate = Candidate { slot, distance };
-                if best.is_none_or(|best| candidate.replaces(best)) && accept(slot) {
+                let is_better = best.is_none_or(|best| candidate.replaces(best));
+                if is_better && accept(slot) {
                     best = Some(candidate);
                 }
             }
@@ -115,16 +116,17 @@ impl WeightClass {
 
     /// The backends by their distance from a point of a ring, in either direction.
     fn by_distance(&self, ring: u32, point: u32) -> impl Iterator<Item = (&Arc<Slot>, u32)> {
-        let order = self.rings[ring as usize].get_or_init(|| self.sorted_ring(ring));
-        let point_at = move |position: usize| point_of(self.hashes[order[position] as usize], ring);
+        let slot_indexes = self.rings[ring as usize].get_or_init(|| self.sorted_ring(ring));
+        let point_at =
+            move |position: usize| point_of(self.hashes[slot_indexes[position] as usize], ring);
 
         // Two cursors move away from the point in opposite directions, and wrap around.
-        let last = order.len() - 1;
-        let first_after = interpolation_search(order.len(), point, point_at);
+        let last = slot_indexes.len() - 1;
+        let first_after = interpolation_search(slot_indexes.len(), point, point_at);
         let mut after = if first_after > last { 0 } else { first_after };
         let mut before = first_after.checked_sub(1).unwrap_or(last);
 
-        (0..order.len()).map(move |_| {
+        (0..slot_indexes.len()).map(move |_| {
             let ahead = point_at(after).wrapping_sub(point);
             let behind = point.wrapping_sub(point_at(before));
 
@@ -136,7 +138,9 @@ impl WeightClass {
                 before = before.checked_sub(1).unwrap_or(last);
             }
 
-            (&self.slots[order[position] as usize], ahead.min(behind))
+            let slot = &self.slots[slot_indexes[position] as usize];
+            let distance = ahead.min(behind);
+            (slot, distance)
         })
     }
 

@@ -109,7 +109,9 @@ fn capped_ranks(candidates: &WeightedSet, working_count: usize) -> impl Iterator
         .map(|slot| &slot.counter.consecutive_errors)
         .filter(move |errors| {
             let is_exempt_from_cap = errors.is_proven_faulty() && working_count > 0;
-            errors.is_failing_for(None) && errors.rank() != UNPROVOKED_RANK && !is_exempt_from_cap
+            let has_provokable_errors =
+                errors.is_failing_for(None) && errors.rank() != UNPROVOKED_RANK;
+            has_provokable_errors && !is_exempt_from_cap
         })
         .map(ConsecutiveErrors::rank)
 }

@@ -82,10 +82,9 @@ impl Slot {
     pub(super) fn inherit_clients(&mut self, old: &Self) {
         let old_entry = old.upstream.entry();
         let new_entry = self.upstream.entry();
-        let is_unchanged = old.upstream.address() == self.upstream.address()
-            && old_entry.address == new_entry.address
-            && old_entry.labels == new_entry.labels;
-        if is_unchanged {
+        let has_same_address = old.upstream.address() == self.upstream.address()
+            && old_entry.address == new_entry.address;
+        if has_same_address && old_entry.labels == new_entry.labels {
             self.clients = Arc::clone(&old.clients);
         }
     }
@@ -263,7 +262,9 @@ impl Picked {
 impl Drop for Picked {
     fn drop(&mut self) {
         let slot = &self.slot;
-        let was_last = slot.counter.open.fetch_sub(1, SeqCst) == 1;
+        let open_before = slot.counter.open.fetch_sub(1, SeqCst);
+        let was_last = open_before == 1;
+
         // The last request of a closed slot may be the one that a drain or a removal waits for.
         if was_last && !slot.is_open.load(SeqCst) {
             (slot.reporter)(&slot.counter, RequestEnd::Last);

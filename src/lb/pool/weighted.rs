@@ -79,7 +79,8 @@ impl<'a> DrawnBackend<'a> {
         let first_load = (self.open_requests() + 1).saturating_mul(second.weight);
 
         // An idle first backend always keeps the request.
-        let is_better = is_as_healthy && self.open_requests() > 0 && second_load < first_load;
+        let is_first_busy = self.open_requests() > 0;
+        let is_better = is_as_healthy && is_first_busy && second_load < first_load;
         if is_better && !second.counter.consecutive_errors.has_errors() {
             second.slot
         } else {
@@ -112,7 +113,8 @@ impl WeightedSet {
 
         let requests_per_draw = self.total_weight() / chosen.weight;
         let errors = &chosen.counter.consecutive_errors;
-        if errors.take_trial(requests_per_draw) {
+        let gets_trial = errors.take_trial(requests_per_draw);
+        if gets_trial {
             return Some(chosen);
         }
 
@@ -141,8 +143,8 @@ impl WeightedSet {
     /// better.
     fn draw(&self, accept: &impl Fn(&Slot) -> bool) -> Option<&Arc<Slot>> {
         let total = self.total_weight();
-        let mut draws = (0..DRAWS_MAX).map(|_| self.backend_at(fastrand::u64(..total)));
-        let Some(first) = draws.find(|drawn| accept(drawn.slot)) else {
+        let first = draw_accepted(|| self.backend_at(fastrand::u64(..total)), accept);
+        let Some(first) = first else {
             return self.choose_among_all(accept);
         };
         if first.open_requests() == 0 {
@@ -157,9 +159,7 @@ impl WeightedSet {
             return Some(first.slot);
         }
 
-        let second = (0..DRAWS_MAX)
-            .map(|_| self.draw_other(first))
-            .find(|drawn| accept(drawn.slot));
+        let second = draw_accepted(|| self.draw_other(first), accept);
         Some(first.better_slot(second))
     }
 
@@ -270,17 +270,32 @@ impl WeightedSet {
     }
 }
 
+/// Repeats `draw` until its backend is accepted, at most `DRAWS_MAX` times.
+#[inline]
+fn draw_accepted<'a>(
+    draw: impl Fn() -> DrawnBackend<'a>,
+    accept: &impl Fn(&Slot) -> bool,
+) -> Option<DrawnBackend<'a>> {
+    for _ in 0..DRAWS_MAX {
+        let drawn = draw();
+        if accept(drawn.slot) {
+            return Some(drawn);
+        }
+    }
+    None
+}
+
 /// The index of the range that contains `point`, and its start.
 fn find_range(sums: &[u64], point: u64) -> (usize, u64) {
     let start_of = |index: usize| index.checked_sub(1).map_or(0, |previous| sums[previous]);
 
     // If the weights are equal, a division makes the search unnecessary.
-    if let Some(quotient) = point.checked_div(sums[0])
-        && let Ok(guess) = usize::try_from(quotient)
-        && guess < sums.len()
-        && (start_of(guess)..sums[guess]).contains(&point)
-    {
-        return (guess, start_of(guess));
+    if let Some(quotient) = point.checked_div(sums[0]) {
+        let guess = usize::try_from(quotient).unwrap_or(usize::MAX);
+        let is_correct = guess < sums.len() && (start_of(guess)..sums[guess]).contains(&point);
+        if is_correct {
+            return (guess, start_of(guess));
+        }
     }
 
     let index = sums.partition_point(|sum| *sum <= point);

@@ -65,13 +65,20 @@ impl Orders {
         self.entry.as_deref().into_iter().flat_map(pools_of)
     }
 
+    fn names_pool(&self, pool: &str) -> bool {
+        self.pools().any(|name| name == pool)
+    }
+
     /// Removes the drain and `disabled`, and replaces a weight of 0 with `fallback_weight`.
     pub(super) fn without_exclusions(mut self, fallback_weight: Option<u32>) -> Self {
         self.is_drained = false;
 
-        if let Some(entry) = &mut self.entry
-            && (entry.disable_reason().is_some() || entry.below_floor)
-        {
+        let Some(entry) = &mut self.entry else {
+            return self;
+        };
+
+        let has_exclusion = entry.disable_reason().is_some() || entry.below_floor;
+        if has_exclusion {
             let entry = Arc::make_mut(entry);
             entry.disabled = None;
             entry.below_floor = false;
@@ -198,7 +205,8 @@ impl SteeredBackend {
         let is_drain_forced = self.drain.is_some_and(|drain| drain.below_floor);
         let desired_entry = desired.entry.as_ref();
         let is_entry_forced = desired_entry.is_some_and(|entry| entry.below_floor);
-        if is_drain_forced || (is_entry_forced && desired.is_disabled()) {
+        let is_disabling_forced = is_entry_forced && desired.is_disabled();
+        if is_drain_forced || is_disabling_forced {
             return true;
         }
 
@@ -308,7 +316,8 @@ impl SteeredBackend {
 
     fn state_in(&self, pool: &str) -> StateInPool {
         let is_served = self.served_pools(&self.applied).contains(pool);
-        if !is_served || self.applied.excludes() || self.is_excluded_by_order_in(pool) {
+        let is_excluded = self.applied.excludes() || self.is_excluded_by_order_in(pool);
+        if !is_served || is_excluded {
             return StateInPool::ExcludedByOrder;
         }
 
@@ -359,21 +368,22 @@ impl SteeredBackend {
         let has_address = listed_entry.is_some_and(|entry| entry.address.is_some());
         let has_verdict = self.health.fleet != HealthStatus::Unknown;
 
-        let pool_entries = pools.into_iter().map(|pool| {
+        let mut pool_entries = Vec::with_capacity(pools.len());
+        for pool in pools {
             let is_held_here = self.held_by.as_deref() == Some(pool);
             let decides_health = health_pools.contains(&pool);
-            PoolEntry {
+            pool_entries.push(PoolEntry {
                 pool: pool.into(),
                 is_desired: desired_pools.contains(pool),
-                is_listed: has_address && desired.pools().any(|name| name == pool),
+                is_listed: has_address && desired.names_pool(pool),
                 is_new: self.first_check_deadline.is_some(),
                 state: self.state_in(pool),
                 held_since: is_held_here.then(|| self.ordered_at()),
                 evidence: decides_health.then(|| self.evidence(pool)),
-                has_verdict: has_verdict && self.applied.pools().any(|name| name == pool),
-            }
-        });
-        pool_entries.collect()
+                has_verdict: has_verdict && self.applied.names_pool(pool),
+            });
+        }
+        pool_entries.into_boxed_slice()
     }
 
     /// Whether other nodes cannot derive from the shared list how this backend counts here.
@@ -391,11 +401,9 @@ impl SteeredBackend {
 
     /// Whether no state remains that is worth storing.
     pub(super) fn is_empty(&self) -> bool {
-        self.pool_entries.is_empty()
-            && self.listed_entry.is_none()
-            && self.drain.is_none()
-            && !self.has_floor_waiver
-            && self.unused_pools.is_empty()
-            && self.applied == Orders::default()
+        let is_in_no_pool = self.pool_entries.is_empty() && self.unused_pools.is_empty();
+        let has_fleet_orders =
+            self.listed_entry.is_some() || self.drain.is_some() || self.has_floor_waiver;
+        is_in_no_pool && !has_fleet_orders && self.applied == Orders::default()
     }
 }

@@ -19,7 +19,8 @@ mod saved_state;
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
 
 pub(super) use self::backend::pools_of;
 #[cfg(all(feature = "control", unix))]
@@ -158,7 +159,9 @@ impl Steering {
             SteeringInput::PoolCheck(pool, Some(results)) => {
                 backend.pool_checks.insert(pool, results);
             }
-            SteeringInput::PoolCheck(pool, None) => _ = backend.pool_checks.remove(&pool),
+            SteeringInput::PoolCheck(pool, None) => {
+                backend.pool_checks.remove(&pool);
+            }
             SteeringInput::Circuit(circuit) => backend.circuit = circuit,
             SteeringInput::Resolved(address) => backend.disallowed_resolved_address = address,
             SteeringInput::Unused(pools) => backend.unused_pools = pools,
@@ -238,10 +241,11 @@ impl Steering {
             let name = Arc::from(name.as_str());
             let key = (pool.clone(), balancer.to_owned());
             let backend = self.backends.entry(Arc::clone(&name)).or_default();
-            match state {
-                Some(state) => backend.configured.insert(key, state),
-                None => backend.configured.remove(&key),
-            };
+            if let Some(state) = state {
+                backend.configured.insert(key, state);
+            } else {
+                backend.configured.remove(&key);
+            }
             changed_names.insert(name);
         }
 
@@ -298,7 +302,8 @@ impl Steering {
 
         // A node without saved state first puts all entries into their pools, so that the floor
         // applies to their orders.
-        if self.follows_orders() && self.may_deviate() && !self.is_restored {
+        let may_hold_orders = self.follows_orders() && self.may_deviate();
+        if may_hold_orders && !self.is_restored {
             let fallback_weight = None;
             for backend in self.backends.values_mut() {
                 let desired = backend.desired_orders(&self.rules.networks);
@@ -363,6 +368,7 @@ impl Steering {
         let has_timed_out = backend
             .first_check_deadline
             .is_some_and(|deadline| deadline <= now);
+
         // A new backend stops waiting once it passes a check, or if nobody has checked it in time.
         if has_passed || (has_timed_out && is_unchecked) {
             backend.first_check_deadline = None;
@@ -515,14 +521,21 @@ impl Steering {
     /// Applies a pool's held orders, oldest first, until one remains held.
     fn apply_held_orders(&mut self, pool: &str, now: MonoTime) {
         let mut last_tried = None;
-        while let Some(counts) = self.pools.get(pool)
-            && let Some(oldest) = counts.held_orders.first()
-            && last_tried.as_ref() != Some(oldest)
-        {
+        while let Some(oldest) = self.oldest_held_order(pool) {
+            let is_still_held = last_tried.as_ref() == Some(oldest);
+            if is_still_held {
+                break;
+            }
+
             let (ordered_at, name) = oldest.clone();
             self.recompute(&name, now);
             last_tried = Some((ordered_at, name));
         }
+    }
+
+    /// The time and the backend of a pool's oldest held order.
+    fn oldest_held_order(&self, pool: &str) -> Option<&(SystemTime, Arc<str>)> {
+        self.pools.get(pool)?.held_orders.first()
     }
 
     /// Applies the floor for health to the servers of a balancer's own pool. Returns which of them

@@ -210,10 +210,12 @@ impl Steering {
         };
 
         // Until the pools are known, a desired order counts as if it were applied.
-        let is_awaiting_sync = self.is_awaiting_sync();
-        let is_drained = backend.applied.is_drained || (is_awaiting_sync && desired.is_drained);
-        let is_disabled =
-            backend.applied.is_disabled() || (is_awaiting_sync && desired.is_disabled());
+        let mut is_drained = backend.applied.is_drained;
+        let mut is_disabled = backend.applied.is_disabled();
+        if self.is_awaiting_sync() {
+            is_drained |= desired.is_drained;
+            is_disabled |= desired.is_disabled();
+        }
 
         let has_open_circuit = backend.circuit != HealthResults::default();
         SteeringDecision {

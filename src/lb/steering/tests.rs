@@ -32,6 +32,12 @@ struct Node {
     decisions: BTreeMap<String, Arc<SteeringDecision>>,
 }
 
+#[derive(Debug, PartialEq, Eq)]
+struct PoolSize {
+    total: usize,
+    in_use: usize,
+}
+
 fn rules() -> SteeringRules {
     let floors = FloorRules {
         health: HALF,
@@ -189,11 +195,11 @@ impl Node {
     }
 
     /// The size of each pool, and the number of its backends in use.
-    fn pool_sizes(&self) -> BTreeMap<String, (usize, usize)> {
+    fn pool_sizes(&self) -> BTreeMap<String, PoolSize> {
         let mut sizes = BTreeMap::new();
-        for (pool, size) in self.steering.pool_sizes() {
+        for (pool, total) in self.steering.pool_sizes() {
             let in_use = self.steering.backends_in_use(pool).count();
-            sizes.insert(pool.clone(), (size, in_use));
+            sizes.insert(pool.clone(), PoolSize { total, in_use });
         }
         sizes
     }
@@ -414,9 +420,22 @@ fn an_order_on_a_backend_of_two_pools_is_held_by_the_floor_of_either() {
     };
     node.list('e', Some(api_backend));
     assert_eq!(node.ready(), "bcde");
+
+    let sizes = node.pool_sizes();
+    assert_eq!(sizes.len(), 2);
     assert_eq!(
-        node.pool_sizes(),
-        [("api".into(), (2, 1)), ("web".into(), (4, 3))].into()
+        sizes["api"],
+        PoolSize {
+            total: 2,
+            in_use: 1
+        }
+    );
+    assert_eq!(
+        sizes["web"],
+        PoolSize {
+            total: 4,
+            in_use: 3
+        }
     );
 }
 
@@ -429,9 +448,22 @@ fn a_failing_backend_is_kept_only_in_the_pool_that_needs_it() {
 
     assert_eq!(node.ready(), "abcd");
     assert_eq!(node.decision('a').down_in, ["web"]);
+
+    let sizes = node.pool_sizes();
+    assert_eq!(sizes.len(), 2);
     assert_eq!(
-        node.pool_sizes(),
-        [("api".into(), (1, 1)), ("web".into(), (4, 3))].into()
+        sizes["api"],
+        PoolSize {
+            total: 1,
+            in_use: 1
+        }
+    );
+    assert_eq!(
+        sizes["web"],
+        PoolSize {
+            total: 4,
+            in_use: 3
+        }
     );
 }
 
@@ -520,10 +552,22 @@ fn an_order_is_held_by_any_pool_of_a_balancer() {
 
     node.drain('a');
     assert_eq!(node.ready(), "abcd");
-    assert_eq!(node.pool_sizes()["api"], (1, 1));
+    assert_eq!(
+        node.pool_sizes()["api"],
+        PoolSize {
+            total: 1,
+            in_use: 1
+        }
+    );
 
     node.drain_below_floor('a');
-    assert_eq!(node.pool_sizes()["api"], (1, 0));
+    assert_eq!(
+        node.pool_sizes()["api"],
+        PoolSize {
+            total: 1,
+            in_use: 0
+        }
+    );
 }
 
 #[test]
@@ -723,7 +767,10 @@ fn assert_floor_holds(node: &Node, models: [BackendModel; 5], was_excluded: [boo
         ready.len() >= allowed_count.min(FLOOR),
         "health has crossed the floor: {ready}"
     );
-    assert_eq!(node.pool_sizes()["web"], (NAMES.len(), ready.len()));
+
+    let size = &node.pool_sizes()["web"];
+    assert_eq!(size.total, NAMES.len());
+    assert_eq!(size.in_use, ready.len());
 
     // Above the floor, the node agrees with the fleet.
     if ready_for_fleet.len() >= FLOOR {

@@ -36,47 +36,55 @@ fn node_with_disabled_entry() -> PriorEntry {
 
 #[test]
 fn a_record_of_an_earlier_release_changes_only_the_field_of_its_command() {
-    // Each case has a label, the written entry, its version, and the merged entry.
+    struct Case {
+        label: &'static str,
+        written: Backend,
+        version: u64,
+        expected: Backend,
+    }
+
     let cases = [
-        (
-            "enable",
-            entry("a:1", Some(5), None),
-            40,
-            entry("a:1", Some(5), None),
-        ),
-        (
-            "an earlier write",
-            entry("a:1", Some(5), None),
-            25,
-            entry("a:1", Some(5), Some("disk")),
-        ),
-        (
-            "weight during a partition",
-            entry("a:1", Some(7), None),
-            40,
-            entry("a:1", Some(7), Some("disk")),
-        ),
-        (
-            "add during a partition",
-            entry("b:1", Some(5), None),
-            40,
-            entry("b:1", Some(5), Some("disk")),
-        ),
-        (
-            "add before the sync",
-            entry("a:1", None, None),
-            40,
-            entry("a:1", Some(5), Some("disk")),
-        ),
+        Case {
+            label: "enable",
+            written: entry("a:1", Some(5), None),
+            version: 40,
+            expected: entry("a:1", Some(5), None),
+        },
+        Case {
+            label: "an earlier write",
+            written: entry("a:1", Some(5), None),
+            version: 25,
+            expected: entry("a:1", Some(5), Some("disk")),
+        },
+        Case {
+            label: "weight during a partition",
+            written: entry("a:1", Some(7), None),
+            version: 40,
+            expected: entry("a:1", Some(7), Some("disk")),
+        },
+        Case {
+            label: "add during a partition",
+            written: entry("b:1", Some(5), None),
+            version: 40,
+            expected: entry("b:1", Some(5), Some("disk")),
+        },
+        Case {
+            label: "add before the sync",
+            written: entry("a:1", None, None),
+            version: 40,
+            expected: entry("a:1", Some(5), Some("disk")),
+        },
     ];
 
-    for (label, written, version, expected) in cases {
+    for case in cases {
         let mut prior = node_with_disabled_entry();
+        let written_record = record(&case.written, case.version);
 
-        let needs_repair = prior.merge(&record(&written, version), FROM_PEER).unwrap();
+        let needs_repair = prior.merge(&written_record, FROM_PEER).unwrap();
 
-        assert_eq!(prior.merged.listing.effective(), expected, "{label}");
-        assert_eq!(needs_repair, expected != written, "{label}");
+        let label = case.label;
+        assert_eq!(prior.merged.listing.effective(), case.expected, "{label}");
+        assert_eq!(needs_repair, case.expected != case.written, "{label}");
     }
 }
 
@@ -195,18 +203,32 @@ fn an_entry_whose_new_fields_have_another_type_stays_readable() {
     assert_eq!(prior.merged.listing, Backend::at("a:1").into());
 }
 
-/// The index of a field, and its new value.
-type FieldEdit = (usize, Option<u32>);
+/// The fields that the generated edits change.
+const EDITED_FIELDS: [EntryField; 3] = [Address, Weight, Disabled];
+
+#[derive(Clone, Debug)]
+struct FieldEdit {
+    field: EntryField,
+    value: Option<u32>,
+    version: u64,
+}
 
 /// Edits with distinct versions, in random order.
-fn shuffled_edits() -> impl Strategy<Value = Vec<(FieldEdit, u64)>> {
-    let field_index = 0..3_usize;
+fn shuffled_edits() -> impl Strategy<Value = Vec<FieldEdit>> {
+    let field_index = 0..EDITED_FIELDS.len();
     let value = prop::option::of(1..4_u32);
-    let edit = (field_index, value);
 
-    prop::collection::vec(edit, 1..8).prop_flat_map(|edits| {
-        let with_versions: Vec<_> = edits.into_iter().zip(1_u64..).collect();
-        Just(with_versions).prop_shuffle()
+    prop::collection::vec((field_index, value), 1..8).prop_flat_map(|changes| {
+        let mut edits = Vec::new();
+        for (version, change) in (1_u64..).zip(changes) {
+            let (field_index, value) = change;
+            edits.push(FieldEdit {
+                field: EDITED_FIELDS[field_index],
+                value,
+                version,
+            });
+        }
+        Just(edits).prop_shuffle()
     })
 }
 
@@ -223,20 +245,18 @@ fn listing_with(value: Option<u32>) -> Listing {
 proptest! {
     #[test]
     fn each_field_has_its_latest_edit_whatever_the_order_of_arrival(edits in shuffled_edits()) {
-        let fields = [Address, Weight, Disabled];
-
         let mut prior = PriorEntry::default();
-        for ((index, value), version) in &edits {
-            let values = listing_with(*value);
-            let edited = VersionedListing::default().edited(&[fields[*index]], &values, *version);
+        for edit in &edits {
+            let values = listing_with(edit.value);
+            let edited = VersionedListing::default().edited(&[edit.field], &values, edit.version);
             prior.merge(&record(&edited, 100), FROM_PEER).unwrap();
         }
 
         let mut sorted_edits = edits;
-        sorted_edits.sort_by_key(|(_, version)| *version);
+        sorted_edits.sort_by_key(|edit| edit.version);
         let mut expected = Listing::default();
-        for ((index, value), _) in sorted_edits {
-            fields[index].copy(&listing_with(value), &mut expected);
+        for edit in sorted_edits {
+            edit.field.copy(&listing_with(edit.value), &mut expected);
         }
 
         prop_assert_eq!(prior.merged.listing, expected);

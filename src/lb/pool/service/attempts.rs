@@ -64,13 +64,10 @@ impl Attempts {
 
     /// The last failure of this request at a backend.
     fn failure_at(&self, slot: &Slot) -> Option<AttemptFailure> {
-        let is_same_backend = |upstream: &Upstream| {
-            upstream.name() == slot.name() && upstream.address() == slot.upstream.address()
-        };
         let (_, failure) = self
             .failures
             .iter()
-            .rfind(|(upstream, _)| is_same_backend(upstream))?;
+            .rfind(|(upstream, _)| is_same_backend(upstream, slot))?;
         Some(*failure)
     }
 
@@ -179,6 +176,10 @@ impl Attempts {
 
         response.map(|body| PoolBody::for_response(body, Some(open_response)))
     }
+}
+
+fn is_same_backend(upstream: &Upstream, slot: &Slot) -> bool {
+    upstream.name() == slot.name() && upstream.address() == slot.upstream.address()
 }
 
 /// The host and port of a URI, as a `Host` header has them.

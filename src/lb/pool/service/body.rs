@@ -137,9 +137,12 @@ impl<B: Body> Body for PoolBody<B> {
             Some(Ok(frame)) => frame.is_trailers() || inner.is_end_stream(),
             Some(Err(_)) | None => true,
         };
+        if !has_ended {
+            return Poll::Ready(frame);
+        }
 
         // The request no longer counts as open once `open_response` is dropped.
-        if has_ended && let Some(open_response) = this.open_response.take() {
+        if let Some(open_response) = this.open_response.take() {
             let error = match &frame {
                 Some(Ok(frame)) => frame.trailers_ref().and_then(grpc_server_error),
                 Some(Err(_)) => Some("a response has broken off"),

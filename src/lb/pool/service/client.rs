@@ -214,7 +214,9 @@ where
             .body_for_attempt()
             .expect("no attempt has read the body yet");
         let call = self.0.start_attempt(&attempts, &attempt, Some(head), body);
-        Box::pin(Arc::clone(&self.0).run_attempts(attempts, attempt, upload, call))
+
+        let sender = Arc::clone(&self.0);
+        Box::pin(sender.run_attempts(attempts, attempt, upload, call))
     }
 }
 
@@ -380,7 +382,8 @@ fn join_cookies(headers: &mut HeaderMap) {
         return;
     }
 
-    let Ok(mut joined) = HeaderValue::from_bytes(&values.join(&b"; "[..])) else {
+    let separator: &[u8] = b"; ";
+    let Ok(mut joined) = HeaderValue::from_bytes(&values.join(separator)) else {
         return;
     };
     joined.set_sensitive(cookies.iter().any(HeaderValue::is_sensitive));

@@ -30,10 +30,9 @@ impl AttemptFailure {
         let is_unsent = is_connect_error || !was_body_accessed;
 
         // An established connection can time out or lose its route too.
-        let is_backend_unreachable = io_kinds(error).any(|kind| {
-            kind == io::ErrorKind::ConnectionRefused || (is_unsent && is_unreachable(kind))
-        });
-        if is_backend_unreachable {
+        let is_refused = io_kinds(error).any(|kind| kind == io::ErrorKind::ConnectionRefused);
+        let has_failed_to_connect = is_unsent && io_kinds(error).any(is_unreachable);
+        if is_refused || has_failed_to_connect {
             return Self::Unreachable;
         }
         if is_connect_error {

@@ -5,7 +5,7 @@ use std::task::{Context, Poll};
 use std::{fmt, panic::AssertUnwindSafe, pin::Pin};
 
 use http::{Request, Response, Uri, Version, header::HOST};
-use hyper::client::conn::http2::Builder;
+use hyper::client::conn::{TrySendError, http2::Builder};
 use hyper::{body::Incoming, rt};
 use tower_service::Service;
 
@@ -17,7 +17,9 @@ use crate::util::sync::lock;
 /// A request's reservation of a stream on a connection. It travels in the response's extensions,
 /// and the response's body then holds it.
 #[derive(Clone)]
-pub(super) struct StreamLease(Arc<Http2Dial>);
+pub(super) struct StreamLease {
+    dial: Arc<Http2Dial>,
+}
 
 /// An HTTP/2 client for one backend, to be returned by the closure of
 /// [`Pool::client`](crate::lb::Pool::client). Needs the feature `tower`.
@@ -108,13 +110,13 @@ where
             // request reserves again.
             let (lease, mut sender) = loop {
                 let (lease, streams_ahead) = inner.reserve_stream(size_class);
-                let open_connection = || {
+                let connecting = lease.dial.connection(|| {
+                    let connector = inner.connector.clone();
                     let adjust = Arc::clone(&inner.adjust);
-                    Http2Connection::open(inner.connector.clone(), request.uri().clone(), adjust)
-                };
-                let connecting = lease.0.connection(open_connection);
-
+                    Http2Connection::open(connector, request.uri().clone(), adjust)
+                });
                 let connection = connecting.await?;
+
                 // The first stream is within any limit, and need not wait to learn it.
                 if streams_ahead > 0 {
                     connection.wait_for_settings().await;
@@ -127,22 +129,10 @@ where
 
             move_host_to_uri(&mut request)?;
 
-            match sender.try_send_request(request).await {
-                Ok(mut response) => {
-                    response.extensions_mut().insert(lease);
-                    Ok(response)
-                }
-                Err(error) => {
-                    // hyper returns the request with the error if it has not sent it.
-                    let is_unsent = error.message().is_some();
-                    let error = error.into_error();
-                    if is_unsent {
-                        Err(UnsentRequest(error).into())
-                    } else {
-                        Err(error.into())
-                    }
-                }
-            }
+            let result = sender.try_send_request(request).await;
+            let mut response = result.map_err(convert_send_error)?;
+            response.extensions_mut().insert(lease);
+            Ok(response)
         })
     }
 }
@@ -165,16 +155,29 @@ impl<C> ClientInner<C> {
         };
 
         let streams_ahead = reserved_streams(&connections[index]);
-        let lease = StreamLease(Arc::clone(&connections[index]));
+        let lease = StreamLease {
+            dial: Arc::clone(&connections[index]),
+        };
 
         // A connection that is at most half full shows that the peak of the load is over. The idle
         // connections are then closed.
-        let is_peak_over = streams_ahead <= stream_capacity(&lease.0) / 2;
+        let is_peak_over = streams_ahead <= stream_capacity(&lease.dial) / 2;
         if is_peak_over {
             connections.retain(|dial| reserved_streams(dial) > 0);
         }
 
         (lease, streams_ahead)
+    }
+}
+
+/// Converts hyper's error, which contains the request if hyper has not sent it.
+fn convert_send_error(error: TrySendError<Request<RequestBody>>) -> BoxError {
+    let is_unsent = error.message().is_some();
+    let error = error.into_error();
+    if is_unsent {
+        UnsentRequest(error).into()
+    } else {
+        error.into()
     }
 }
 
