@@ -102,12 +102,11 @@ impl<L: TableLogic> AttachedTable<L> {
         let mut result = None;
 
         self.host.update(|state, now, after_unlock| {
-            let mut call_once = |logic: &mut L, changes: &mut Changes<L::View>| {
+            state.update_table(now, after_unlock, &mut |logic, changes| {
                 if let Some(change) = change.take() {
                     result = Some(change(logic, now, changes));
                 }
-            };
-            state.update_table(now, after_unlock, &mut call_once);
+            });
         });
 
         result.expect("a state calls its argument once")

@@ -80,7 +80,11 @@ impl ViewRule for SumRule {
             .map(|(node, register)| (node.clone(), register.value))
             .collect_map();
 
-        (!parts.is_empty()).then(|| CounterView::from_parts(parts))
+        if parts.is_empty() {
+            return None;
+        }
+
+        Some(CounterView::from_parts(parts))
     }
 
     fn ttl_max(part: &CounterPart) -> Option<Duration> {

@@ -132,7 +132,11 @@ impl ApplicationLoad {
     /// them.
     pub(in crate::lb) fn known_open_count(&self, target: &str) -> Option<u64> {
         let is_known = self.is_counting() || !self.may_use(target);
-        is_known.then(|| self.open_count(target).unwrap_or(0))
+        if !is_known {
+            return None;
+        }
+
+        Some(self.open_count(target).unwrap_or(0))
     }
 
     pub(in crate::lb) fn open_counts(&self) -> BTreeMap<String, u64> {

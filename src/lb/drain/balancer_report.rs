@@ -184,7 +184,8 @@ impl PoolServer {
     /// port.
     pub(crate) fn matches_selector(&self, selector: &str) -> bool {
         let host = self.host.as_deref();
-        if selector == self.name || self.has_scope(selector) || host == Some(selector) {
+        let matches_name_or_scope = selector == self.name || self.has_scope(selector);
+        if matches_name_or_scope || host == Some(selector) {
             return true;
         }
 

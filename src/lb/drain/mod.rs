@@ -175,7 +175,6 @@ impl Drain {
         let elapsed = clock::wall_now()
             .duration_since(first_order_time)
             .unwrap_or_default();
-
         let time_left = deadline.saturating_sub(elapsed);
 
         // A clock that runs ahead must not end a repeated order immediately.
@@ -412,7 +411,8 @@ impl Drains {
         };
 
         let driver = self.driver_for_orders()?;
-        let id = drain_key::order_name((clock::entropy(), clock::entropy()));
+        let random_bits = (clock::entropy(), clock::entropy());
+        let id = drain_key::order_name(random_bits);
         let key = drain_key::order_key(target, &id);
 
         // Readers stay unblocked, since the core may wait for a signing key.
@@ -627,37 +627,37 @@ impl Drains {
         let target = target.as_ref().to_owned();
 
         // Subscribe before the first read, so that no change is missed.
-        let mut changes = self.changes();
+        let changes = self.changes();
         let driver = self.0.table.driver().ok_or(Error::NotRunning)?;
 
-        let drains = self.clone();
-        let watched_target = target.clone();
-        let waiting = async move {
-            let mut was_ordered = false;
-            loop {
-                let view = drains.status(&watched_target);
-                match view.state {
-                    DrainState::Drained => return Ok(view),
-                    DrainState::Draining => was_ordered = true,
-                    DrainState::Active if was_ordered => {
-                        return Err(Error::NotDraining {
-                            target: watched_target,
-                        });
-                    }
-                    DrainState::Active => {}
-                }
-
-                let next_change = changes.0.recv().await;
-                if next_change.is_none() {
-                    return Err(Error::NotRunning);
-                }
-            }
-        };
-
+        let waiting = self.clone().until_drained(target.clone(), changes);
         let outcome = driver.wait_with_timeout(limit, waiting).await?;
         match outcome {
             Some(result) => result,
             None => Err(self.timeout_error(&target, limit)),
+        }
+    }
+
+    /// Waits without a time limit, and reads the target's view again after each of the `changes`.
+    async fn until_drained(
+        self,
+        target: String,
+        mut changes: ChangeStream<DrainView>,
+    ) -> Result<DrainView, Error> {
+        let mut was_ordered = false;
+        loop {
+            let view = self.status(&target);
+            match view.state {
+                DrainState::Drained => return Ok(view),
+                DrainState::Draining => was_ordered = true,
+                DrainState::Active if was_ordered => return Err(Error::NotDraining { target }),
+                DrainState::Active => {}
+            }
+
+            let next_change = changes.0.recv().await;
+            if next_change.is_none() {
+                return Err(Error::NotRunning);
+            }
         }
     }
 

@@ -215,10 +215,17 @@ impl DrainLogic {
 
         // An order without a name is a plain record, whose deadline is only displayed.
         let (target, name) = split_key(&record.key);
-        let (id, ttl) = if name.is_empty() {
-            (record.version.to_string(), None)
+        let is_plain_record = name.is_empty();
+        let ttl = if is_plain_record {
+            None
         } else {
-            (name.into(), drain.deadline)
+            drain.deadline
+        };
+
+        let id = if is_plain_record {
+            record.version.to_string()
+        } else {
+            name.into()
         };
         let order = Order {
             id,
@@ -233,6 +240,7 @@ impl DrainLogic {
         let previous_expiry = orders.get(name).and_then(|stored| stored.expires_at);
         let new_expiry = ttl.map(|ttl| now + ttl);
         let expires_at = previous_expiry.or(new_expiry);
+
         let stored = StoredOrder {
             order,
             version: record.version,

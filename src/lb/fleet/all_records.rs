@@ -31,19 +31,23 @@ impl MemberRecord {
             return false;
         };
 
-        let mut conditions = record.balancers.values().map(|status| status.condition);
+        if self.info.status != NodeStatus::Left || record.balancers.is_empty() {
+            return false;
+        }
 
-        self.info.status == NodeStatus::Left
-            && !record.balancers.is_empty()
-            && conditions.all(|condition| condition == BalancerCondition::Stopped)
+        let mut statuses = record.balancers.values();
+        statuses.all(|status| status.condition == BalancerCondition::Stopped)
     }
 
     /// The complete record of a running process. An earlier release writes none, nor does an
     /// application without a control socket.
     pub(super) fn current_record(&self) -> Option<&BalancerRecord> {
-        self.last_record
-            .as_ref()
-            .filter(|record| record.epoch == self.info.epoch && !self.is_dead_or_left())
+        let record = self.last_record.as_ref()?;
+        if record.epoch != self.info.epoch || self.is_dead_or_left() {
+            return None;
+        }
+
+        Some(record)
     }
 
     /// Whether the member may send requests. A balancer may keep doing so after its agent is gone.
@@ -213,9 +217,12 @@ impl BalancerRecords {
     /// Whether the balancers' reports replace this node's own verdicts: this node has no balancer,
     /// every live member has a current record, and one of them has a balancer.
     pub(crate) fn overrides_local_verdicts(&self, fleet: &Fleet) -> bool {
-        fleet.has_no_balancer()
-            && self.live().all(|member| member.current_record().is_some())
-            && self.current().any(|(_, record)| record.has_balancer)
+        if !fleet.has_no_balancer() {
+            return false;
+        }
+
+        let are_records_current = self.live().all(|member| member.current_record().is_some());
+        are_records_current && self.current().any(|(_, record)| record.has_balancer)
     }
 }
 

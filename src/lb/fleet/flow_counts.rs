@@ -94,13 +94,8 @@ impl FlowCounter {
         let mut previous_addresses = std::mem::take(&mut self.addresses);
         for (name, view) in self.fleet.peek_all() {
             // A backend that was just picked has no flow yet.
-            let pick_count = self
-                .fleet
-                .0
-                .requests
-                .application_load
-                .open_count(&name)
-                .unwrap_or(0);
+            let application_load = &self.fleet.0.requests.application_load;
+            let pick_count = application_load.open_count(&name).unwrap_or(0);
 
             let mut addresses = previous_addresses.remove(&name).unwrap_or_default();
             addresses.retain(|address| self.flows.count(*address) > 0);
@@ -129,8 +124,7 @@ impl FlowCounter {
     }
 
     fn listed_addresses(&self, view: &BackendView) -> Vec<SocketAddr> {
-        let host_port = view.entry.address.as_ref();
-        let Some(host_port) = host_port else {
+        let Some(host_port) = &view.entry.address else {
             return Vec::new();
         };
 

@@ -239,10 +239,12 @@ impl Names {
             tokio::spawn(boxed(task));
         }
 
-        lookups
-            .get(host_port)
-            .filter(|lookup| lookup.has_ended)
-            .map(|lookup| lookup.addresses.clone())
+        let lookup = lookups.get(host_port)?;
+        if !lookup.has_ended {
+            return None;
+        }
+
+        Some(lookup.addresses.clone())
     }
 
     async fn run_lookup(self, host_port: String) {
@@ -384,7 +386,11 @@ mod tests {
         let pool = fleet.pool("");
         pool.wait_ready(Duration::from_secs(20)).await.unwrap();
 
-        let picks = [(); 10].map(|()| pool.pick().unwrap());
+        // All requests begin before the first one fails.
+        let mut picks = Vec::new();
+        for _ in 0..10 {
+            picks.push(pool.pick().unwrap());
+        }
         for picked in picks {
             assert_eq!(picked.address(), dead);
             picked.unreachable();

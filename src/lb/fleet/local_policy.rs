@@ -55,15 +55,16 @@ impl Fleet {
             ),
         >,
     ) {
-        let pools = pools.into_iter().map(|(pool, names)| {
-            let pool = pool.into();
+        let mut configured_pools = BalancerPools::new();
+        for (pool, names) in pools {
+            let pool: String = pool.into();
             let members = names
                 .into_iter()
                 .map(|name| (name.into(), PoolMember::Unchecked));
-            (pool, members.collect())
-        });
+            configured_pools.insert(pool, members.collect());
+        }
 
-        self.0.configure(APPLICATION_NAME, pools.collect());
+        self.0.configure(APPLICATION_NAME, configured_pools);
     }
 
     /// Returns what a drain of the backend would leave of each of its pools at this node. The list

@@ -102,8 +102,15 @@ impl FloorAnswers {
     }
 }
 
-/// The listed backends of each pool that an order affects, and whether it excludes each of them.
-type ListedPools = BTreeMap<String, BTreeMap<String, (StateInPool, bool)>>;
+/// The listed backends of each pool that an order affects, by pool and by name.
+type ListedPools = BTreeMap<String, BTreeMap<String, ListedBackend>>;
+
+struct ListedBackend {
+    /// The backend's state before the order.
+    state: StateInPool,
+    /// The order takes the backend out of this pool.
+    is_excluded: bool,
+}
 
 impl Fleet {
     /// The tightest margin of each pool after an order, and the live nodes whose answer is missing.
@@ -115,7 +122,7 @@ impl Fleet {
     ) -> (Vec<PoolMargin>, BTreeSet<NodeId>) {
         let has_losses = change.losses().next().is_some();
         if !has_losses {
-            return Default::default();
+            return (Vec::new(), BTreeSet::new());
         }
 
         let mut by_node = self.query_floors(cluster, change, &mut answers).await;
@@ -174,7 +181,7 @@ impl Fleet {
             }
         }
 
-        let must_query = |peer: &MemberRecord| {
+        let nodes_to_query = records.nodes_with_timeouts(|peer| {
             let node = &peer.info.node_id;
             if *node == cluster.node_id() || answers.by_node.contains_key(node) {
                 return false;
@@ -183,19 +190,20 @@ impl Fleet {
             // A record may be outdated, so its node must confirm a refusal.
             let record_margins = by_node.get(node);
             record_margins.is_none_or(|margins| crosses_any_floor(margins, &gains))
-        };
-        let current_nodes =
-            records.nodes_with_timeouts(|peer| must_query(peer) && peer.current_record().is_some());
-        let legacy_nodes =
-            records.nodes_with_timeouts(|peer| must_query(peer) && peer.current_record().is_none());
+        });
 
         // A node without a current record may understand only the query of 0.1.1.
+        let (current_nodes, legacy_nodes): (Vec<_>, Vec<_>) = nodes_to_query
+            .into_iter()
+            .partition(|(node, _)| records.0[node].current_record().is_some());
+
         let query = (&change.excluded, &change.removed);
         let losses: Vec<_> = change.losses().collect();
         let (current_answers, legacy_answers) = tokio::join!(
             self.query_each(FLOOR_CHANNEL, &query, current_nodes),
             self.query_each(MARGINS_CHANNEL, &losses, legacy_nodes)
         );
+
         let new_answers = current_answers.into_iter().chain(legacy_answers);
         answers.by_node.extend(new_answers);
 
@@ -232,7 +240,11 @@ impl Fleet {
 
             // Only servers that are not on the shared list can be missing from the result.
             let may_have_more_servers = !are_listed && may_differ;
-            may_have_more_servers && is_directly_reachable && cluster.is_alive(node)
+            if !may_have_more_servers {
+                return false;
+            }
+
+            is_directly_reachable && cluster.is_alive(node)
         });
 
         let local_servers = self.own_servers(selectors);
@@ -328,7 +340,7 @@ impl Fleet {
 
                     let is_excluded = state != StateInPool::ExcludedByOrder
                         && losses.contains(&(pool.into(), name.into()));
-                    members.insert(name.into(), (state, is_excluded));
+                    members.insert(name.into(), ListedBackend { state, is_excluded });
                 }
             }
         });
@@ -355,8 +367,9 @@ impl Fleet {
             let needs_no_more_checks =
                 has_passed_check || !self.0.with_steering(|steering| steering.is_checked(pool));
             let is_usable = matches!(view.state, BackendState::Ready | BackendState::Disabled);
+            let can_take_requests = is_usable && view.drain.is_none();
 
-            if needs_no_more_checks && view.drain.is_none() && is_usable {
+            if needs_no_more_checks && can_take_requests {
                 *gains.entry(pool.as_str()).or_default() += 1;
             }
         }
@@ -382,13 +395,18 @@ impl BalancerRecord {
             let mut pool_counts = exceptions.unlisted.get(pool).copied().unwrap_or_default();
             let mut excluded = BackendCounts::default();
 
-            for (name, (state, is_excluded)) in members {
-                let is_idle = *state == StateInPool::Working
+            for (name, backend) in members {
+                let is_idle = backend.state == StateInPool::Working
                     && idle_backends.is_some_and(|idle_backends| idle_backends.contains(name));
-                let state = if is_idle { StateInPool::Idle } else { *state };
+                let state = if is_idle {
+                    StateInPool::Idle
+                } else {
+                    backend.state
+                };
+
                 let backend_count = 1;
                 pool_counts.add(state, backend_count);
-                if *is_excluded {
+                if backend.is_excluded {
                     excluded.add(state, backend_count);
                 }
             }
@@ -479,8 +497,8 @@ fn tightest(mut margins: Vec<PoolMargin>) -> Vec<PoolMargin> {
     // A margin is tighter if it crosses its floor, and then if it loses the last backend. Ties go
     // to the higher floor, and then to fewer remaining backends.
     margins.cold_sort_by_key(|margin| {
-        let scarcity = Reverse(margin.remaining);
-        (margin.crosses_floor, margin.is_last, margin.floor, scarcity)
+        let fewest = Reverse(margin.remaining);
+        (margin.crosses_floor, margin.is_last, margin.floor, fewest)
     });
 
     // The tightest margin of a pool comes last, and replaces the others.

@@ -65,7 +65,10 @@ async fn keep_saving(
         };
 
         // The channel and the file exist until the fleet is dropped.
-        let (Ok(next_revision), Some(file)) = (next_revision, file.upgrade()) else {
+        let Ok(next_revision) = next_revision else {
+            return;
+        };
+        let Some(file) = file.upgrade() else {
             return;
         };
         saved_revision = next_revision;
@@ -130,6 +133,7 @@ impl MemoryFile {
             let steering = &fleet.state.steering;
             (steering.revision(), steering.saved_state())
         });
+
         // Without a revision there is nothing to remember, and a file may remain to be removed.
         let is_up_to_date = revision.is_some() && revision == *saved_revision;
         if is_up_to_date {

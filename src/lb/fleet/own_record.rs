@@ -156,9 +156,8 @@ impl Fleet {
         let mut record = self.compute_record(cluster);
         let stored = cluster.get(&state_type, RECORD_KEY);
 
-        let needs_record = has_tables(&cluster.local_node().tags)
-            || !record.balancers.is_empty()
-            || record.save_fault.is_some();
+        let has_data_to_report = !record.balancers.is_empty() || record.save_fault.is_some();
+        let needs_record = has_tables(&cluster.local_node().tags) || has_data_to_report;
         if !needs_record {
             if stored.is_some() {
                 let _ = cluster.remove(&state_type, RECORD_KEY);
@@ -175,11 +174,14 @@ impl Fleet {
         // The record lasts for as long as a dead node is remembered, and expires soon after.
         let dead_node_ttl = cluster.driver().dead_node_reclaim();
         let refresh_interval = dead_node_ttl.clamp(REFRESH_INTERVAL_MIN, REFRESH_INTERVAL_MAX);
-        let fresh_record = stored
-            .filter(|stored| is_younger_than(stored, refresh_interval))
-            .and_then(|stored| stored.value.decode_compact::<BalancerRecord>().ok());
+        let is_up_to_date = match stored {
+            Some(stored) if is_younger_than(&stored, refresh_interval) => {
+                let decoded = stored.value.decode_compact::<BalancerRecord>();
+                decoded.is_ok_and(|decoded| decoded == record)
+            }
+            _ => false,
+        };
 
-        let is_up_to_date = fresh_record.as_ref() == Some(&record);
         if !is_up_to_date {
             let extra_ttl = TTL_EXTRA_INTERVALS * refresh_interval;
             let options = Options {

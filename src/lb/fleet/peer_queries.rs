@@ -107,15 +107,10 @@ impl Inner {
     {
         let fleet = Arc::downgrade(self);
         let handler = Box::new(move |_, query: Bytes| -> HandlerFuture {
-            let result = match decode(&query) {
-                Ok(query) => Ok(fleet.upgrade().map(|fleet| answer(&Fleet(fleet), query))),
-                Err(error) => Err(error),
-            };
+            let result = answer_query(&fleet, &query, answer);
 
             Box::pin(async move {
-                // A fleet that is gone gives the empty answer.
-                let response: Option<A> = result?;
-                let response = response.unwrap_or_default();
+                let response = result?;
                 let encoded = rmp_serde::to_vec_named(&response)?;
                 Ok(encoded.into())
             })
@@ -125,6 +120,20 @@ impl Inner {
         lock(&self.subscriptions).push(subscription);
         Ok(())
     }
+}
+
+/// Decodes a query and computes its answer. A fleet that is gone gives the empty answer.
+fn answer_query<Q: DeserializeOwned, A: Default>(
+    fleet: &Weak<Inner>,
+    query: &[u8],
+    answer: fn(&Fleet, Q) -> A,
+) -> Result<A, Error> {
+    let query: Q = decode(query)?;
+    let Some(fleet) = fleet.upgrade() else {
+        return Ok(A::default());
+    };
+
+    Ok(answer(&Fleet(fleet), query))
 }
 
 /// The backends that an order excludes, and those that it removes.
@@ -142,14 +151,7 @@ impl Fleet {
 
 /// Requests fresh counts from the balancers, and returns a future that encodes their reports.
 fn load_answer(fleet: &Weak<Inner>) -> HandlerFuture {
-    let recount = fleet.upgrade().and_then(|fleet| {
-        let driver = fleet.driver();
-        let fresh_reports = fleet.on_demand.request_counts();
-        match (driver, fresh_reports) {
-            (Some(driver), Some(fresh_reports)) => Some((driver, fresh_reports)),
-            _ => None,
-        }
-    });
+    let recount = start_recount(fleet);
     let fleet = fleet.clone();
 
     Box::pin(async move {
@@ -169,6 +171,15 @@ fn load_answer(fleet: &Weak<Inner>) -> HandlerFuture {
         let encoded = result?;
         Ok(encoded.into())
     })
+}
+
+/// Requests fresh counts. Returns the driver, for its timer, and a future that waits for the
+/// reports; `None` if there is nothing to wait for.
+fn start_recount(fleet: &Weak<Inner>) -> Option<(Arc<Driver>, impl Future<Output = ()> + use<>)> {
+    let fleet = fleet.upgrade()?;
+    let driver = fleet.driver();
+    let fresh_reports = fleet.on_demand.request_counts()?;
+    Some((driver?, fresh_reports))
 }
 
 impl Fleet {
@@ -195,12 +206,15 @@ impl Fleet {
         limit: Duration,
     ) -> Result<BTreeMap<NodeId, Result<BTreeMap<String, BalancerView>, Error>>, Error> {
         let driver = self.0.driver().ok_or(Error::NotRunning)?;
-        let mut nodes = driver.presences(has_tables).ok_or(Error::NotRunning)?;
-        nodes.retain(|(_, presence, _)| {
-            !matches!(presence.status, NodeStatus::Dead | NodeStatus::Left)
-        });
+        let members = driver.presences(has_tables).ok_or(Error::NotRunning)?;
 
-        let nodes = nodes.into_iter().map(|(node, ..)| (node, limit)).collect();
+        let mut nodes = Vec::new();
+        for (node, presence, _since) in members {
+            if !matches!(presence.status, NodeStatus::Dead | NodeStatus::Left) {
+                nodes.push((node, limit));
+            }
+        }
+
         let answers = self.query_each(LOAD_CHANNEL, &(), nodes).await;
         if answers.is_empty() && driver.status() != Status::Running {
             return Err(Error::NotRunning);
@@ -232,6 +246,7 @@ impl Fleet {
 
         let encoded = rmp_serde::to_vec_named(query).expect("names can be encoded");
         let query = Bytes::from(encoded);
+
         let task_driver = Arc::clone(&driver);
         let all_answers = async move {
             let mut tasks = JoinSet::new();

@@ -46,7 +46,12 @@ impl PublishedViews {
         let was_unlisted = old.is_some() && !had_address;
         let is_balancer_server = || was_unlisted && state.drains.local_inputs.has_target(name);
         let is_known = row.is_known() || is_balancer_server();
-        let mut new = is_known.then(|| Arc::new(row.view(name, state.health.evaluator())));
+        let mut new = if is_known {
+            let view = row.view(name, state.health.evaluator());
+            Some(Arc::new(view))
+        } else {
+            None
+        };
 
         // A backend without an entry in the list counts as ready. A reader must not mistake the
         // removal of a disabled one for its return.

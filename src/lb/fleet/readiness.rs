@@ -19,8 +19,11 @@ impl Fleet {
         let Some(driver) = self.0.driver() else {
             return false;
         };
+        if !driver.is_enabled() {
+            return true;
+        }
 
-        !driver.is_enabled() || self.has_synced() || self.fallback(&driver).is_some()
+        self.has_synced() || self.fallback(&driver).is_some()
     }
 
     /// Whether the tables are up to date: the node is running, synced and not isolated, and its
@@ -57,10 +60,16 @@ impl Fleet {
         let Some(driver) = self.0.driver() else {
             return false;
         };
+        if driver.status() != Status::Running {
+            return false;
+        }
 
-        driver.status() == Status::Running
-            && self.0.with_steering(Steering::has_complete_state)
-            && (self.is_frozen() || driver.is_synced())
+        let has_complete_state = self.0.with_steering(Steering::has_complete_state);
+        if !has_complete_state {
+            return false;
+        }
+
+        self.is_frozen() || driver.is_synced()
     }
 
     /// The saved state that the node has fallen back on, once the tables have applied it.

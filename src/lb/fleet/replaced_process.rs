@@ -295,12 +295,13 @@ impl Inner {
 
         let mut open = EarlierLoad::new();
         for name in &query.drained {
-            match self.requests.application_load.known_open_count(name) {
-                Some(count) => open.insert(name.to_string(), count),
-                None if has_stopped => open.insert(name.to_string(), 0),
+            let count = match self.requests.application_load.known_open_count(name) {
+                Some(count) => count,
+                None if has_stopped => 0,
                 // A backend that the answer omits has an unknown load.
                 None => continue,
             };
+            open.insert(name.to_string(), count);
         }
 
         let answer = DrainQueryAnswer {

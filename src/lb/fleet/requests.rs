@@ -42,7 +42,11 @@ impl Fleet {
         };
 
         // Test again after counting, so that a drain that began meanwhile cannot miss the request.
-        self.takes_requests(name).then_some(guard)
+        if !self.takes_requests(name) {
+            return None;
+        }
+
+        Some(guard)
     }
 
     /// Whether this node may send new requests to a backend: it is not disabled, draining or

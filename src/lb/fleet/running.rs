@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use tokio::sync::{Notify, watch};
 
-use super::state::{FleetEffects, FleetState};
+use super::state::{ChangedRow, FleetEffects, FleetState};
 use super::{gate::RequestGate, log, published::PublishedViews};
 use crate::lb::drain::{ApplicationLoad, DrainLogic};
 use crate::lb::table::{
@@ -88,13 +88,14 @@ impl RunningFleet {
     ) {
         self.state.decide(now, clock::wall_now(), &mut effects);
         self.steer_requests(&effects, after_unlock);
+
         let application_load = &self.requests.application_load;
         self.state.confirm(application_load, now, &mut effects);
 
         // The drains' log lines come first, so that the log has a cause before its effect.
         after_unlock.append(std::mem::take(&mut effects.drains.after_unlock));
 
-        for (name, old, new) in effects.changed_rows(&self.state) {
+        for ChangedRow { name, old, new } in effects.changed_rows(&self.state) {
             log::queue_row_change(&self.state, name, old, &new, after_unlock);
             self.views.update(&self.state, name, &new);
 
@@ -127,7 +128,7 @@ impl RunningFleet {
         let requests = &*self.requests;
         let is_observing = self.state.steering.rules.observe;
 
-        for (name, old, new) in effects.changed_rows(&self.state) {
+        for ChangedRow { name, old, new } in effects.changed_rows(&self.state) {
             let exclusion = if is_observing { None } else { new.exclusion() };
             requests.gate.set(name, exclusion);
 

@@ -61,22 +61,32 @@ pub(crate) struct FleetEffects {
     pub(super) backends: BTreeMap<Arc<str>, Arc<FleetRow>>,
 }
 
+/// A backend's row before and after a step.
+pub(super) struct ChangedRow<'a> {
+    pub(super) name: &'a Arc<str>,
+    pub(super) old: &'a FleetRow,
+    pub(super) new: Arc<FleetRow>,
+}
+
+impl ChangedRow<'_> {
+    /// Whether the backend takes requests after the step.
+    fn is_usable(&self) -> bool {
+        let is_removed = self.old.decision.entry.is_some() && self.new.decision.entry.is_none();
+        self.new.exclusion().is_none() && !is_removed
+    }
+}
+
 impl FleetEffects {
     /// The changed backends with their old and new rows. Those that take requests come first, so
     /// that a pool is never emptier during a step than before and after it.
-    pub(super) fn changed_rows(
-        &self,
-        state: &FleetState,
-    ) -> Vec<(&Arc<str>, &FleetRow, Arc<FleetRow>)> {
-        let rows = self
-            .backends
-            .iter()
-            .map(|(name, old)| (name, &**old, state.row(name)));
-
-        let (mut usable_rows, excluded_rows): (Vec<_>, Vec<_>) = rows.partition(|(_, old, new)| {
-            let is_removed = old.decision.entry.is_some() && new.decision.entry.is_none();
-            new.exclusion().is_none() && !is_removed
+    pub(super) fn changed_rows(&self, state: &FleetState) -> Vec<ChangedRow<'_>> {
+        let rows = self.backends.iter().map(|(name, old)| ChangedRow {
+            name,
+            old: old.as_ref(),
+            new: state.row(name),
         });
+        let (mut usable_rows, excluded_rows): (Vec<_>, Vec<_>) =
+            rows.partition(ChangedRow::is_usable);
 
         usable_rows.extend(excluded_rows);
         usable_rows

@@ -46,8 +46,15 @@ enum Action {
     Wait,
 }
 
-/// Actions, each with a node and a backend.
-fn action_sequences() -> impl Strategy<Value = Vec<(Action, usize, usize)>> {
+/// An action, with the indexes of the node and the backend that it concerns.
+#[derive(Clone, Copy, Debug)]
+struct Step {
+    action: Action,
+    node: usize,
+    backend: usize,
+}
+
+fn step_sequences() -> impl Strategy<Value = Vec<Step>> {
     let action = prop_oneof![
         10 => Just(Action::OrderOrCancel),
         5 => Just(Action::Check(HealthStatus::Healthy)),
@@ -60,7 +67,16 @@ fn action_sequences() -> impl Strategy<Value = Vec<(Action, usize, usize)>> {
         5 => Just(Action::Wait),
     ];
 
-    proptest::collection::vec((action, 0..NODES, 0..BACKENDS.len()), 0..300)
+    let step = (action, 0..NODES, 0..BACKENDS.len()).prop_map(|(action, node, backend)| Step {
+        action,
+        node,
+        backend,
+    });
+    proptest::collection::vec(step, 0..300)
+}
+
+fn floor_percents() -> impl Strategy<Value = u8> {
+    prop_oneof![Just(0), Just(50)]
 }
 
 fn id(number: usize) -> NodeId {
@@ -224,13 +240,13 @@ impl ModelFleet {
             ..LiveNodes::alone(id(node))
         };
 
-        for (number, other) in self.nodes.iter().enumerate() {
-            let liveness = if other.is_dead {
-                Liveness::Dead
-            } else {
-                Liveness::Alive
-            };
-            if sync_phase == SyncPhase::Synced {
+        if sync_phase == SyncPhase::Synced {
+            for (number, other) in self.nodes.iter().enumerate() {
+                let liveness = if other.is_dead {
+                    Liveness::Dead
+                } else {
+                    Liveness::Alive
+                };
                 let member = LiveNode {
                     liveness,
                     ..LiveNode::alive(None)
@@ -336,10 +352,10 @@ fn cases() -> ProptestConfig {
 
 #[test]
 fn no_drain_is_confirmed_while_a_request_is_open_or_can_begin() {
-    proptest!(cases(), |(actions in action_sequences(), percent in prop_oneof![Just(0), Just(50)])| {
+    proptest!(cases(), |(steps in step_sequences(), percent in floor_percents())| {
         let mut fleet = ModelFleet::new(MinReady::percent(percent));
 
-        for (action, node, backend) in actions {
+        for Step { action, node, backend } in steps {
             fleet.perform(action, node, backend);
 
             for (backend, name) in BACKENDS.into_iter().enumerate() {
@@ -362,10 +378,10 @@ fn no_drain_is_confirmed_while_a_request_is_open_or_can_begin() {
 
 #[test]
 fn no_drain_of_a_healthy_backend_takes_a_pool_below_its_floor() {
-    proptest!(cases(), |(actions in action_sequences())| {
+    proptest!(cases(), |(steps in step_sequences())| {
         let mut fleet = ModelFleet::new(MinReady::percent(50));
 
-        for (action, node, backend) in actions {
+        for Step { action, node, backend } in steps {
             let before = fleet.nodes[node].applied_drains();
             fleet.perform(action, node, backend);
             let node = &fleet.nodes[node];
@@ -382,10 +398,10 @@ fn no_drain_of_a_healthy_backend_takes_a_pool_below_its_floor() {
 
 #[test]
 fn nodes_with_the_same_inputs_agree_whatever_their_order() {
-    proptest!(cases(), |(actions in action_sequences())| {
+    proptest!(cases(), |(steps in step_sequences())| {
         let mut fleet = ModelFleet::new(MinReady::NONE);
 
-        for (action, node, backend) in actions {
+        for Step { action, node, backend } in steps {
             fleet.perform(action, node, backend);
         }
         fleet.converge();

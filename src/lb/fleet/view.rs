@@ -113,7 +113,8 @@ impl FleetRow {
     pub(super) const fn is_known(&self) -> bool {
         let has_reports = self.health.is_some() || self.circuits.is_some();
         let is_in_decision = self.decision.entry.is_some() || self.decision.is_drained;
-        has_reports || self.drain.is_some() || self.is_listed || is_in_decision
+        let has_order_or_entry = self.drain.is_some() || self.is_listed;
+        has_reports || has_order_or_entry || is_in_decision
     }
 
     /// The backend's entry in the gate.

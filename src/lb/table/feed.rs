@@ -134,6 +134,7 @@ impl Feed {
             progress: ReadProgress::default(),
             barriers: Vec::new(),
         };
+
         let is_new_store = true;
         table.start_reading(driver, &host, is_new_store);
         self.tables.push(table);
@@ -209,7 +210,8 @@ impl Feed {
 
         let mut progress = FeedProgress::Idle;
         for table in &mut self.tables {
-            progress = progress.max(table.run_pass(&driver, host, cx));
+            let table_progress = table.run_pass(&driver, host, cx);
+            progress = progress.max(table_progress);
         }
         host.handle(&FeedInput::Timeout);
 

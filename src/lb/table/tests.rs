@@ -191,8 +191,8 @@ async fn a_blocked_log_does_not_block_the_readers_of_a_table() {
     let _guard = tracing::subscriber::set_default(tracing_subscriber::registry().with(layer));
 
     let required_checks = 1;
-    table
-        .update(|logic, _, changes| logic.report("b", Health::healthy(), required_checks, changes));
+    let health = Health::healthy();
+    table.update(|logic, _, changes| logic.report("b", health, required_checks, changes));
     assert_eq!(*lines.lock().unwrap(), [true], "the rule's panic is logged");
     lines.lock().unwrap().clear();
 

@@ -48,6 +48,7 @@ impl DrainLogic {
         for (node, peer) in &self.live.nodes {
             let target_report = current_report(target_reports, node, peer);
             let node_report = current_report(node_reports, node, peer);
+
             let progress = target_report.cloned().unwrap_or_default();
             let reported_order = progress.order.as_ref();
             let is_for_active_order = reported_order.is_some_and(|name| orders.contains_key(name));
@@ -123,9 +124,11 @@ fn current_report<'a>(
 ) -> Option<&'a Progress> {
     let reports = reports?;
     let register = reports.get(node)?;
-    register
-        .is_from_current_epoch(peer)
-        .then_some(&register.value)
+    if !register.is_from_current_epoch(peer) {
+        return None;
+    }
+
+    Some(&register.value)
 }
 
 /// Whether a node's report on itself shows that it serves none of the pools of these orders.
