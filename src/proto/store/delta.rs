@@ -370,7 +370,7 @@ impl Store {
         }
 
         let batch = RecordBatch::new(state_type, source, epoch, records);
-        (Some(self.for_any_version(batch)), has_omitted)
+        (Some(self.for_any_wire_version(batch)), has_omitted)
     }
 }
 
@@ -608,7 +608,7 @@ impl Store {
         page.batches = page
             .batches
             .into_iter()
-            .map(|batch| self.for_any_version(batch))
+            .map(|batch| self.for_any_wire_version(batch))
             .collect();
         page
     }

@@ -119,7 +119,7 @@ impl Lamport {
     pub(crate) fn tick_for_application(&self, wall_ms: u64) -> u64 {
         let tick = self.tick(wall_ms);
 
-        // If the application has chosen a version at or above the tick, count on from that version.
+        // If the application has chosen a version at or above the tick, continue from that version.
         let advance = |chosen: u64| {
             if chosen < tick {
                 return None;

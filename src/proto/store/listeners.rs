@@ -18,8 +18,8 @@ pub(crate) struct ListenerInterest {
 
 type InterestCallback = dyn Fn(&StateType) -> ListenerInterest + Send + Sync;
 
-/// The callback that reports a type's listeners. By default all effects are wanted, and no journal
-/// is kept.
+/// The callback that reports a type's listeners. Without one, all effects are built, and no
+/// journal is kept.
 #[derive(Clone, Default)]
 pub(crate) struct RecordListeners(Option<Arc<InterestCallback>>);
 

@@ -397,7 +397,7 @@ impl Store {
 
             for (key, mut record) in own_records {
                 if let Lifetime::Tombstone(collect_at) = &mut record.head.lifetime {
-                    // Keep the tombstone long enough to spread under its new dot.
+                    // Keep the tombstone long enough to propagate under its new dot.
                     let earliest = now.time + self.min_tombstone_ttl(&state_type);
                     *collect_at = (*collect_at).max(earliest);
                 }
@@ -506,11 +506,11 @@ impl Store {
         let local_id = &self.config.local_id;
         let mut batch = RecordBatch::new(&state_type, local_id, self.config.epoch, records);
         batch.carried = superseded.to_wire();
-        Some((self.for_any_version(batch), urgent))
+        Some((self.for_any_wire_version(batch), urgent))
     }
 
     /// Makes a batch valid for receivers of every wire version.
-    pub(super) fn for_any_version(&self, mut batch: RecordBatch) -> RecordBatch {
+    pub(super) fn for_any_wire_version(&self, mut batch: RecordBatch) -> RecordBatch {
         if self.config.signed.covers(&batch.state_type.name) {
             strip_tombstone_ttls(&mut batch);
         }

@@ -14,7 +14,7 @@
 //! - `table`: one type's records and which wins, built on `slots`, `index` (by key), `dots` (by
 //!   dot) and `ranges`.
 //! - `proofs`: stored signatures. `guarded`: the types that need a grant. `listeners`: which
-//!   effects are wanted.
+//!   effects have listeners.
 //! - `delivery`: records in flight to a provider or a map. `journal`: the changes for maps.
 //!   `prolonging`: sliding expiries.
 

@@ -1,5 +1,5 @@
 //! The queue of unsent local writes. It refers to slots, so a key that changes faster than it
-//! spreads takes one entry and sends its latest value. Types are served round-robin, so that none
+//! is sent needs one entry and sends its latest value. Types are served round-robin, so that none
 //! waits for the backlog of another.
 
 use std::collections::BTreeMap;
@@ -132,7 +132,7 @@ impl Outbox {
             queue.waiting_since = self.round_robin_clock;
         }
 
-        // One lookup both finds the slot's order key and reserves room for it. A slot that is not
+        // One lookup both finds the slot's order key and reserves its entry. A slot that is not
         // queued gets a placeholder, which is replaced below. Entries are numbered from 1, so no
         // queued write has the placeholder as its key.
         let placeholder_key = (lane, 0);

@@ -31,7 +31,7 @@ const RETIREMENT_DELAY_MIN: Duration = Duration::from_secs(30);
 const ROUNDS_PER_DELAY: u64 = 4;
 /// The number of retirement delays (a month by default) for which an entry stays if an absent node
 /// may need it.
-const DELAYS_FOR_ABSENT: u64 = 30;
+const DELAYS_FOR_ABSENT_NODES: u64 = 30;
 /// The number of entries that stay at any age for absent nodes, so that a cluster with few writers
 /// survives any absence. The latest entries stay.
 const ALWAYS_RETAINED_ENTRIES: usize = 64;
@@ -355,7 +355,7 @@ fn spent_entries_to_retire(
     // The entries that were spent last come first, and so stay. Epoch and source break ties.
     spent_entries.sort_unstable_by_key(|entry| Reverse(*entry));
 
-    let mut count_for_absent = 0;
+    let mut known_to_absent_count = 0;
     let mut other_count = 0;
     spent_entries.retain(|(spent_ms, epoch, _)| {
         let has_waited = |delays| round.is_past(delays, *spent_ms);
@@ -366,11 +366,11 @@ fn spent_entries_to_retire(
         }
 
         // An absent node may know this epoch.
-        count_for_absent += 1;
-        if count_for_absent > SPENT_MAX {
+        known_to_absent_count += 1;
+        if known_to_absent_count > SPENT_MAX {
             return true;
         }
-        count_for_absent > ALWAYS_RETAINED_ENTRIES && has_waited(DELAYS_FOR_ABSENT)
+        known_to_absent_count > ALWAYS_RETAINED_ENTRIES && has_waited(DELAYS_FOR_ABSENT_NODES)
     });
 
     spent_entries

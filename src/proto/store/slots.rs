@@ -121,14 +121,14 @@ impl<'a> SlotRef<'a> {
         match self.slot.extras {
             Extras::None | Extras::Proof => lamport::time_of(self.slot.version),
             Extras::Timestamp | Extras::Both => {
-                u64::from_le_bytes(self.chunk_at(self.extras_offset()))
+                u64::from_le_bytes(self.read_array(self.extras_offset()))
             }
         }
     }
 
     #[inline]
     pub(super) fn lifetime(self) -> Lifetime {
-        let time = || Time::from_bytes(self.chunk_at(self.slot.key_len.into()));
+        let time = || Time::from_bytes(self.read_array(self.slot.key_len.into()));
         match self.slot.deadline {
             Deadline::None => Lifetime::Permanent,
             Deadline::Expiry => Lifetime::Expires(time()),
@@ -205,12 +205,12 @@ impl<'a> SlotRef<'a> {
 
     /// The position of the bytes whose length prefix is at `offset`.
     fn length_prefixed_range(self, offset: usize) -> Range<usize> {
-        let len = u16::from_le_bytes(self.chunk_at(offset));
+        let len = u16::from_le_bytes(self.read_array(offset));
         let start = offset + size_of::<u16>();
         start..start + usize::from(len)
     }
 
-    fn chunk_at<const N: usize>(self, offset: usize) -> [u8; N] {
+    fn read_array<const N: usize>(self, offset: usize) -> [u8; N] {
         *self.payload[offset..]
             .first_chunk()
             .expect("the slot says that the payload has this field")
@@ -422,7 +422,7 @@ impl Slots {
             self.store_payload_with_extras(number, key, value, proof, head)
         };
 
-        let key_len = short_len(key.as_bytes());
+        let key_len = len_as_u16(key.as_bytes());
         *self.cell(number) = Some(RecordSlot {
             seq,
             version,
@@ -456,7 +456,7 @@ impl Slots {
 
         let has_timestamp = timestamp_ms != lamport::time_of(version);
         let timestamp = has_timestamp.then_some(timestamp_ms.to_le_bytes());
-        let proof_len = (!proof.is_empty()).then(|| short_len(proof).to_le_bytes());
+        let proof_len = (!proof.is_empty()).then(|| len_as_u16(proof).to_le_bytes());
         let extras = match (timestamp, proof_len) {
             (None, None) => Extras::None,
             (Some(_), None) => Extras::Timestamp,
@@ -480,7 +480,7 @@ impl Slots {
     }
 }
 
-fn short_len(bytes: &[u8]) -> u16 {
+fn len_as_u16(bytes: &[u8]) -> u16 {
     u16::try_from(bytes.len()).expect("keys and proofs were checked to be far below 64 KiB")
 }
 

@@ -92,7 +92,7 @@ impl Store {
             if was_live {
                 self.journal_expiry(&state_type, slot);
             } else if ttl_ms > 0 {
-                // The record has expired here, so its tombstone makes way for it.
+                // The record has expired here, so its tombstone is removed first.
                 table.remove(slot);
                 let hash = table.key_hash(&record.key, &batch.source);
                 self.accept(&mut merge, record, hash, now, effects);

@@ -28,7 +28,7 @@ enum Step {
         key: u8,
     },
     /// Sends a node's unsent writes to the selected nodes.
-    Spread {
+    Disseminate {
         node: usize,
         to: Vec<bool>,
     },
@@ -60,7 +60,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     });
     let remove = (node(), 0..3_u8).prop_map(|(node, key)| Step::Remove { node, key });
     let receivers = prop::collection::vec(any::<bool>(), NAMES.len());
-    let spread = (node(), receivers).prop_map(|(node, to)| Step::Spread { node, to });
+    let disseminate = (node(), receivers).prop_map(|(node, to)| Step::Disseminate { node, to });
     let replay = (0..32_usize, node()).prop_map(|(batch, to)| Step::Replay { batch, to });
     let aborted_sync = (node(), node()).prop_map(|(from, to)| Step::AbortedSync { from, to });
     let sync = (node(), node()).prop_map(|(from, to)| Step::Sync { from, to });
@@ -68,7 +68,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     let step = prop_oneof![
         4 => put,
         1 => remove,
-        4 => spread,
+        4 => disseminate,
         2 => replay,
         1 => aborted_sync,
         1 => sync,
@@ -110,7 +110,7 @@ fn apply(stores: &mut [Store], sent: &mut Vec<RecordBatch>, step: Step) {
         Step::Remove { node, key } => {
             stores[node].remove(&routes(), &key.to_string(), now_at(0), &mut Vec::new());
         }
-        Step::Spread { node, to } => {
+        Step::Disseminate { node, to } => {
             while let Some((batch, _)) = stores[node].take_unsent(BATCH_BYTES_MAX, now_at(0)) {
                 for (other, is_receiver) in to.iter().enumerate() {
                     if *is_receiver && other != node {

@@ -40,7 +40,7 @@ enum Step {
         node: usize,
     },
     /// Sends the unsent writes, which may or may not be delivered.
-    Spread {
+    Disseminate {
         node: usize,
         to: u8,
     },
@@ -107,7 +107,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
         6 => put_state,
         3 => remove,
         1 => node().prop_map(|node| Step::NewEpoch { node }),
-        8 => (node(), any::<u8>()).prop_map(|(node, to)| Step::Spread { node, to }),
+        8 => (node(), any::<u8>()).prop_map(|(node, to)| Step::Disseminate { node, to }),
         4 => (index(), node()).prop_map(|(sent, to)| Step::Deliver { sent, to }),
         4 => begin_exchange,
         10 => index().prop_map(|exchange| Step::AdvanceExchange { exchange }),
@@ -299,7 +299,7 @@ impl World {
                 key,
             } => self.remove(node, &type_for(per_node), &key.to_string()),
             Step::NewEpoch { node } => self.new_epoch(node),
-            Step::Spread { node, to } => self.spread(node, to),
+            Step::Disseminate { node, to } => self.disseminate(node, to),
             Step::Deliver { sent, to } => {
                 if !self.sent.is_empty() {
                     let batch = sent.get(&self.sent).clone();
@@ -424,7 +424,7 @@ impl World {
         }
     }
 
-    fn spread(&mut self, node: usize, receiver_mask: u8) {
+    fn disseminate(&mut self, node: usize, receiver_mask: u8) {
         let now = self.now();
         while let Some((batch, _)) = self.stores[node].take_unsent(SMALL_BYTES_MAX, now) {
             for receiver in nodes_in(receiver_mask) {

@@ -31,7 +31,7 @@ enum Step {
         key: u8,
     },
     /// Sends unsent writes to some stores only.
-    Spread { node: usize, to: u8 },
+    Disseminate { node: usize, to: u8 },
     Exchange {
         from: usize,
         to: usize,
@@ -70,7 +70,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     let step = prop_oneof![
         8 => put,
         6 => remove,
-        4 => (node(), any::<u8>()).prop_map(|(node, to)| Step::Spread { node, to }),
+        4 => (node(), any::<u8>()).prop_map(|(node, to)| Step::Disseminate { node, to }),
         8 => exchange,
         4 => node().prop_map(|node| Step::CollectTombstones { node }),
     ];
@@ -285,7 +285,7 @@ impl GcWorld {
                 let is_put = matches!(step, Step::Put { .. });
                 self.write(node, per_node, key, is_put);
             }
-            Step::Spread { node, to } => {
+            Step::Disseminate { node, to } => {
                 while let Some((batch, _)) =
                     self.stores[node].take_unsent(BATCH_BYTES_MAX, now_at(0))
                 {
