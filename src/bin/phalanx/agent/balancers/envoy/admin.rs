@@ -272,32 +272,43 @@ mod tests {
          "stats":[{"name":"rq_active","type":"GAUGE"}],"health_status":{"eds_health_status":"HEALTHY"}},
         {"address":{"pipe":{"path":"/x"}},"stats":[],"health_status":{}}]},{"name":"empty"}]}"#;
 
+    /// The pool `web` of `CLUSTERS`, if only `checked_cluster` has active health checks.
+    fn parse_web_pool(checked_cluster: &str) -> LoadedPool {
+        let checked_clusters = BTreeSet::from([checked_cluster.into()]);
+        let mut pools = parse_pools(CLUSTERS.as_bytes(), &checked_clusters).unwrap();
+        pools.remove("web").unwrap()
+    }
+
+    /// The endpoints of the pool `web`, with these results of their health checks.
+    fn web_endpoints(
+        is_busy_up: Option<bool>,
+        is_idle_up: Option<bool>,
+    ) -> BTreeMap<SocketAddr, Endpoint> {
+        let busy = Endpoint {
+            open_requests: 2,
+            is_draining: true,
+            is_up: is_busy_up,
+            ..Endpoint::default()
+        };
+        let idle = Endpoint {
+            is_up: is_idle_up,
+            ..Endpoint::default()
+        };
+
+        BTreeMap::from([
+            ("127.0.0.1:42001".parse().unwrap(), busy),
+            ("[::1]:42002".parse().unwrap(), idle),
+        ])
+    }
+
     #[test]
     fn the_endpoints_of_envoy_are_parsed() {
-        let socket = |address: &str| address.parse().unwrap();
-        let cases = [("", [None; 2]), ("web", [Some(false), Some(true)])];
+        let unchecked = parse_web_pool("");
+        assert_eq!(unchecked.endpoints, web_endpoints(None, None));
+        assert!(!unchecked.has_health_checks);
 
-        for (checked_cluster, [is_busy_up, is_idle_up]) in cases {
-            let checked_clusters = BTreeSet::from([checked_cluster.into()]);
-            let pools = parse_pools(CLUSTERS.as_bytes(), &checked_clusters).unwrap();
-            let web = &pools["web"];
-
-            let busy = Endpoint {
-                open_requests: 2,
-                is_draining: true,
-                is_up: is_busy_up,
-                ..Endpoint::default()
-            };
-            let idle = Endpoint {
-                is_up: is_idle_up,
-                ..Endpoint::default()
-            };
-            let expected = [
-                (socket("127.0.0.1:42001"), busy),
-                (socket("[::1]:42002"), idle),
-            ];
-            assert_eq!(web.endpoints, BTreeMap::from(expected));
-            assert_eq!(web.has_health_checks, !checked_cluster.is_empty());
-        }
+        let checked = parse_web_pool("web");
+        assert_eq!(checked.endpoints, web_endpoints(Some(false), Some(true)));
+        assert!(checked.has_health_checks);
     }
 }

@@ -102,32 +102,34 @@ fn unmet_requirements(cluster: &Value, pool: &str) -> Vec<String> {
     let balancing = &cluster["common_lb_config"];
     let has_checks = cluster["health_checks"].is_array();
 
-    let problems = [
-        (
-            !source_path.ends_with(eds::file_name(pool)),
-            "does not read the agent's file, so it obeys no order",
-        ),
-        (
-            has_checks && cluster["ignore_health_on_host_removal"] != true,
-            "lacks `ignore_health_on_host_removal`, so a panic or a session cookie can still reach a drained backend",
-        ),
-        (
-            has_checks && balancing["ignore_new_hosts_until_first_hc"] != true,
-            "lacks `ignore_new_hosts_until_first_hc`, so new backends count as failing and can cause a panic",
-        ),
-        (
-            balancing["update_merge_window"] != "0s",
+    let mut problems = Vec::new();
+    if !source_path.ends_with(eds::file_name(pool)) {
+        problems.push("does not read the agent's file, so it obeys no order");
+    }
+    if has_checks && cluster["ignore_health_on_host_removal"] != true {
+        problems.push(
+            "lacks `ignore_health_on_host_removal`, so a panic or a session cookie can still \
+             reach a drained backend",
+        );
+    }
+    if has_checks && balancing["ignore_new_hosts_until_first_hc"] != true {
+        problems.push(
+            "lacks `ignore_new_hosts_until_first_hc`, so new backends count as failing and can \
+             cause a panic",
+        );
+    }
+    if balancing["update_merge_window"] != "0s" {
+        problems.push(
             "lacks `update_merge_window: 0s`, so a weight or a drain can take effect a second late",
-        ),
-        (
-            source["watched_directory"].is_object(),
-            "has `watched_directory`, so a change of any pool makes Envoy load this one too",
-        ),
-    ];
+        );
+    }
+    if source["watched_directory"].is_object() {
+        problems
+            .push("has `watched_directory`, so a change of any pool makes Envoy load this one too");
+    }
 
     problems
         .into_iter()
-        .filter(|(is_present, _)| *is_present)
-        .map(|(_, problem)| format!("cluster {} {problem}", cluster["name"]))
+        .map(|problem| format!("cluster {} {problem}", cluster["name"]))
         .collect()
 }

@@ -103,6 +103,26 @@ struct Envoy {
     partly_excluded_addresses: BTreeSet<SocketAddr>,
 }
 
+/// The state that decides whether the sockets or Envoy's counter show an endpoint's open requests.
+struct RequestCounting<'a> {
+    has_responded: bool,
+    sees_sockets: bool,
+    partly_excluded_addresses: &'a BTreeSet<SocketAddr>,
+}
+
+impl RequestCounting<'_> {
+    /// Whether Envoy's own counter is needed, because the sockets cannot show the requests to an
+    /// address.
+    fn needs_envoy_counter(&self, address: SocketAddr) -> bool {
+        // An Envoy that has not responded has no requests to count.
+        if !self.has_responded {
+            return false;
+        }
+
+        !self.sees_sockets || self.partly_excluded_addresses.contains(&address)
+    }
+}
+
 pub(super) async fn run(bridge: Bridge, settings: EnvoySettings) {
     let mut envoy = Envoy::new(bridge, settings);
     let write_result = envoy.create_missing_files();
@@ -112,7 +132,8 @@ pub(super) async fn run(bridge: Bridge, settings: EnvoySettings) {
     // Envoy is read before the first write. Otherwise a restart of the agent would briefly lift the
     // verdicts. If this read fails, the first poll reports the error.
     let has_query = false;
-    envoy.has_responded = envoy.read_admin_port(has_query).await.is_ok();
+    let first_read = envoy.read_admin_port(has_query).await;
+    envoy.has_responded = first_read.is_ok();
     for file in envoy.pools.values_mut() {
         file.pool.adopt_loaded();
     }
@@ -234,13 +255,12 @@ impl Envoy {
         let needed_render = self.needs_render;
         self.needs_render = true;
 
-        // Envoy's own counter is needed where the sockets cannot show an endpoint's requests. An
-        // Envoy that has not responded has no requests to count.
-        let sees_sockets = matches!(self.processes, EnvoyProcesses::Visible(_));
-        let is_uncountable = |address: &SocketAddr| {
-            !sees_sockets || self.partly_excluded_addresses.contains(address)
+        let counting = RequestCounting {
+            has_responded: self.has_responded,
+            sees_sockets: matches!(self.processes, EnvoyProcesses::Visible(_)),
+            partly_excluded_addresses: &self.partly_excluded_addresses,
         };
-        let needs_counter = |address: &SocketAddr| self.has_responded && is_uncountable(address);
+        let needs_counter = |address: &SocketAddr| counting.needs_envoy_counter(*address);
 
         let mut has_status_changed = false;
         for file in self.pools.values_mut() {

@@ -83,9 +83,7 @@ impl Envoy {
     /// The time after which the endpoints are read again.
     fn read_interval(&self) -> Duration {
         let is_drain_waiting = self.bridge.drain_poll_delay().is_some();
-        let mut files = self.pools.values();
-        let drain_needs_counters =
-            is_drain_waiting && files.any(|file| file.pool.has_draining_endpoint());
+        let drain_needs_counters = is_drain_waiting && self.has_draining_endpoint();
         let have_gauges_changed = self.membership_at_read != self.gauges.membership;
 
         let interval = if drain_needs_counters || have_gauges_changed {
@@ -104,6 +102,12 @@ impl Envoy {
         interval.min(self.changed_at.elapsed() / UNSTABLE_WAIT_DIVISOR)
     }
 
+    fn has_draining_endpoint(&self) -> bool {
+        self.pools
+            .values()
+            .any(|file| file.pool.has_draining_endpoint())
+    }
+
     /// The delay until the next poll.
     pub(super) fn poll_delay(&self) -> Duration {
         if self.read_at.is_none() || !self.has_fleet_state {
@@ -114,6 +118,7 @@ impl Envoy {
         let idle_interval =
             GAUGES_INTERVAL_BASE + multiply(GAUGES_INTERVAL_PER_CLUSTER, self.pools.len());
         let delay = self.bridge.drain_poll_delay().unwrap_or(idle_interval);
+
         let no_backends = 0;
         let delay_min = poll_interval(no_backends);
         delay.min(self.read_interval()).max(delay_min)

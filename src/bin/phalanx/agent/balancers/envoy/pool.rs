@@ -180,18 +180,24 @@ impl EnvoyPool {
 
     /// Whether Envoy's last response has the endpoints of the file, and uses no others.
     fn response_matches_file(&self) -> bool {
-        let endpoints = &self.loaded.endpoints;
+        let has_all_written = self
+            .written
+            .iter()
+            .all(|(&address, &is_serving)| self.is_loaded_as(address, is_serving));
 
-        let has_all_written = self.written.iter().all(|(address, is_serving)| {
-            let endpoint = endpoints.get(address);
-            let should_be_draining = !is_serving;
-            endpoint.is_some_and(|endpoint| endpoint.is_draining == should_be_draining)
-        });
+        let endpoints = &self.loaded.endpoints;
         let uses_no_others = endpoints
             .iter()
             .all(|(address, endpoint)| self.written.contains_key(address) || is_retired(endpoint));
 
         has_all_written && uses_no_others && self.loaded.has_cluster
+    }
+
+    /// Whether Envoy's last response has an endpoint at the address, with the expected status.
+    fn is_loaded_as(&self, address: SocketAddr, is_serving: bool) -> bool {
+        let should_be_draining = !is_serving;
+        let endpoint = self.loaded.endpoints.get(&address);
+        endpoint.is_some_and(|endpoint| endpoint.is_draining == should_be_draining)
     }
 
     /// Whether Envoy's workers have the endpoints of the file, and use no others.
@@ -255,7 +261,8 @@ impl EnvoyPool {
 /// Whether a backend has an address, and neither an order (such as a drain) nor a weight of 0
 /// excludes it.
 fn can_serve(backend: &DesiredBackend) -> bool {
-    !backend.is_ordered() && backend.weight != Some(0) && backend.address.is_some()
+    let is_excluded = backend.is_ordered() || backend.weight == Some(0);
+    !is_excluded && backend.address.is_some()
 }
 
 /// Whether Envoy keeps an endpoint only for its health checks, and sends it no requests.

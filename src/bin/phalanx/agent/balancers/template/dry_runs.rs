@@ -133,11 +133,12 @@ impl TemplateDriver {
 
     fn update_dry_runs(&mut self) {
         if self.dry_runs.literal_addresses.is_none() {
-            let names = self.source.named_backends().into_iter();
-            let addresses = names
-                .map(|name| (name.clone(), self.find_literal_addresses(&name)))
-                .collect();
-            self.dry_runs.literal_addresses = Some(addresses);
+            let mut by_backend = BTreeMap::new();
+            for name in self.source.named_backends() {
+                let addresses = self.find_literal_addresses(&name);
+                by_backend.insert(name, addresses);
+            }
+            self.dry_runs.literal_addresses = Some(by_backend);
         }
 
         let previous = std::mem::take(&mut self.dry_runs.drain_ignored_by_backend);
@@ -188,12 +189,13 @@ impl TemplateDriver {
         let by_backend = self.dry_runs.literal_addresses.as_ref();
         let literals = by_backend.and_then(|by_backend| by_backend.get(&backend.name));
 
-        literals
-            .into_iter()
-            .flatten()
-            .flat_map(|literal| self.resolve(literal))
-            .chain(backend.address)
-            .collect()
+        let mut addresses = Vec::new();
+        for literal in literals.into_iter().flatten() {
+            addresses.extend(self.resolve(literal));
+        }
+        addresses.extend(backend.address);
+
+        addresses
     }
 
     /// Resolves an address from the template. An IP address without a port gets port 0.

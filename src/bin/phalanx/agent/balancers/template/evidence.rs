@@ -36,12 +36,8 @@ impl TemplateDriver {
         }
         let snapshot = self.finder.take_snapshot();
 
-        if self.finder.has_run
-            && let Some(contents) = self.missed_reload.take()
-        {
-            let reason = "nginx was starting during the last reload".into();
-            self.load.on_failure(&contents, reason, started_at);
-            self.load.set_file_backends(None);
+        if self.finder.has_run {
+            self.reschedule_missed_reload(started_at);
         }
 
         let evidence = self.check_loaded(&snapshot.current).await;
@@ -60,6 +56,17 @@ impl TemplateDriver {
         self.bridge
             .drain_tracker
             .on_snapshot(snapshot, is_loaded, started_at);
+    }
+
+    /// Schedules the repetition of a reload that ran during nginx's first start, if there was one.
+    fn reschedule_missed_reload(&mut self, now: Instant) {
+        let Some(contents) = self.missed_reload.take() else {
+            return;
+        };
+
+        let reason = "nginx was starting during the last reload".into();
+        self.load.on_failure(&contents, reason, now);
+        self.load.set_file_backends(None);
     }
 
     /// Whether the balancer is known to serve with the file rendered from the fleet's current
@@ -99,13 +106,17 @@ impl TemplateDriver {
             self.finder.worker_config,
             WorkerConfig::Unverified | WorkerConfig::NotReloaded
         );
-        let can_reload =
-            self.settings.command.is_some() && self.is_written && self.load.is_loaded();
+        let is_file_loaded = self.is_written && self.load.is_loaded();
+        let can_reload = self.settings.command.is_some() && is_file_loaded;
+        if !needs_reload || !can_reload {
+            return;
+        }
 
-        if needs_reload
-            && can_reload
-            && self.bridge.blocks_drain()
-            && let Some(reason) = self.unverified_workers_reason()
+        if !self.bridge.blocks_drain() {
+            return;
+        }
+
+        if let Some(reason) = self.unverified_workers_reason()
             && let Ok(Some(contents)) = &self.contents
         {
             self.load.on_failure(contents, reason, now);
@@ -183,7 +194,8 @@ impl TemplateDriver {
         for backend in backends {
             let pool = backend.pool.as_deref().unwrap_or_default();
             let is_selected = is_pool_selected(pool, pools.as_ref());
-            if is_selected && self.is_left_out(backend) && !self.bridge.is_observing() {
+            let is_missing_from_pool = is_selected && self.is_left_out(backend);
+            if is_missing_from_pool && !self.bridge.is_observing() {
                 report.add_not_loaded(backend, pool);
             }
 

@@ -18,7 +18,14 @@ mod process_finder;
 mod settings;
 mod source;
 
-use std::{collections::BTreeSet, io, ops::Range, path::PathBuf, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeSet,
+    io,
+    ops::Range,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
 
 use phalanx::for_command::files::{self, hidden_sibling};
 use phalanx::lb::PoolMember;
@@ -142,7 +149,8 @@ impl TemplateDriver {
         let has_changed = was_rendered || was_modified;
 
         let outdated_reason = self.outdated_reason();
-        if has_changed || self.load.is_in_progress() || outdated_reason.is_some() {
+        let is_behind_fleet = self.load.is_in_progress() || outdated_reason.is_some();
+        if has_changed || is_behind_fleet {
             self.update_file().await;
         }
 
@@ -195,7 +203,8 @@ impl TemplateDriver {
         let is_needed = has_query || self.needs_inspection(age);
 
         let previous_duration = previous.end - previous.start;
-        self.bridge.is_final_poll || (is_needed && age >= previous_duration)
+        let has_delay_passed = age >= previous_duration;
+        self.bridge.is_final_poll || (is_needed && has_delay_passed)
     }
 
     /// Whether a reload or a drain waits, or the balancer may have started or stopped. `age` is the
@@ -257,10 +266,11 @@ impl TemplateDriver {
             Err(render_error) => Some(render_error),
         };
 
-        if self.have_verdicts_expired()
-            && let Err(error) = self.lift_verdicts().await
-        {
-            difference = Some(self.describe_write_error(&error));
+        if self.have_verdicts_expired() {
+            let result = self.lift_verdicts().await;
+            if let Err(error) = result {
+                difference = Some(self.describe_write_error(&error));
+            }
         }
 
         self.difference = difference;
@@ -374,7 +384,7 @@ impl TemplateDriver {
         let precondition = self.source.missing_backends(backends)?;
 
         let is_foreign = self.file.is_foreign() && !self.pending_marker().exists();
-        is_foreign.then_some(precondition)
+        if is_foreign { Some(precondition) } else { None }
     }
 
     fn render_backends(&self, backends: &[DesiredBackend]) -> Result<Option<String>, String> {
@@ -502,14 +512,17 @@ impl TemplateDriver {
         // An nginx that starts later reads this file. The reload cannot wait for one that is
         // already starting: with `master_process off`, nginx always looks as if it were starting.
         let is_first_start = command.is_some() && self.finder.is_in_first_start();
-        self.missed_reload = is_first_start.then(|| contents.into());
+        self.missed_reload = if is_first_start {
+            Some(contents.into())
+        } else {
+            None
+        };
 
         let check_started_at = clock::now();
         let output = hidden_sibling(&target, "output");
         let target = target.display();
-        if let Some(check) = check
-            && let Err(error) = run_into_file(&check, &dir, &output).await
-        {
+        let check_result = run_if_set(check.as_deref(), &dir, &output).await;
+        if let Err(error) = check_result {
             let reason = format!("{target}: the check failed, so the old file stays: {error}");
             self.load.on_failure(contents, reason, clock::now());
             return self.file.restore(old_file);
@@ -532,9 +545,9 @@ impl TemplateDriver {
 
         // At boot, `systemctl reload` waits for the balancer's start, and that waits for the agent.
         self.bridge.allow_boot();
-        if let Some(command) = command
-            && let Err(error) = run_into_file(&command, &dir, &output).await
-        {
+
+        let reload_result = run_if_set(command.as_deref(), &dir, &output).await;
+        if let Err(error) = reload_result {
             let reason = format!("{target}: the reload failed: {error}");
             self.load.on_failure(contents, reason, clock::now());
             return Ok(());
@@ -553,6 +566,14 @@ impl TemplateDriver {
             "{}: cannot write the file ({error})",
             self.settings.target.display()
         )
+    }
+}
+
+/// Runs an optional command in `dir`, with its output in a file. An absent command succeeds.
+async fn run_if_set(command: Option<&str>, dir: &Path, output: &Path) -> Result<(), String> {
+    match command {
+        Some(command) => run_into_file(command, dir, output).await,
+        None => Ok(()),
     }
 }
 

@@ -27,9 +27,15 @@ pub(super) struct NginxConfig {
 /// The location of a main file, which stays the same across edits and restarts.
 #[derive(PartialEq, Eq)]
 pub(super) struct ConfigLocation {
-    /// The device and inode of the root directory.
-    root: (u64, u64),
+    root: FileId,
     pub(super) main: PathBuf,
+}
+
+/// Identifies a file or a directory, whatever its path.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct FileId {
+    device: u64,
+    inode: u64,
 }
 
 /// The relation between the current files of a configuration and the target.
@@ -122,12 +128,13 @@ impl NginxConfig {
 
         for _ in 0..FILES_MAX {
             let Some(QueuedFile { path, included_by }) = queue.pop_front() else {
-                let result = if has_copy {
-                    Inclusion::Copy
-                } else {
-                    Inclusion::Absent
-                };
-                return is_complete.then_some(result);
+                if !is_complete {
+                    return None;
+                }
+                if has_copy {
+                    return Some(Inclusion::Copy);
+                }
+                return Some(Inclusion::Absent);
             };
 
             let Ok(bytes) = fs::read(&path) else {
@@ -153,12 +160,7 @@ impl NginxConfig {
                 has_copy = true;
             }
 
-            for pair in words.windows(2) {
-                let (directive, argument) = (pair[0], pair[1]);
-                if directive != "include" {
-                    continue;
-                }
-
+            for argument in include_arguments(&words) {
                 let is_new = seen_includes.insert(argument.to_owned());
                 if !is_new {
                     continue;
@@ -225,9 +227,12 @@ fn under_root(root: &Path, path: &Path) -> PathBuf {
     root.join(path.strip_prefix("/").unwrap_or(path))
 }
 
-/// The device and inode of a file.
-fn file_id(path: &Path) -> Option<(u64, u64)> {
-    fs::metadata(path).ok().map(|file| (file.dev(), file.ino()))
+fn file_id(path: &Path) -> Option<FileId> {
+    let metadata = fs::metadata(path).ok()?;
+    Some(FileId {
+        device: metadata.dev(),
+        inode: metadata.ino(),
+    })
 }
 
 /// Splits a configuration into its words, without comments.
@@ -239,6 +244,14 @@ fn split_words(text: &str) -> Vec<&str> {
         .flat_map(|line| line.split(is_separator))
         .filter(|word| !word.is_empty())
         .collect()
+}
+
+/// The word after each `include`.
+fn include_arguments<'a>(words: &[&'a str]) -> impl Iterator<Item = &'a str> {
+    words
+        .windows(2)
+        .filter(|pair| pair[0] == "include")
+        .map(|pair| pair[1])
 }
 
 /// The files that an `include` of this path reads; `None` if its pattern is not understood.
@@ -330,28 +343,34 @@ mod tests {
 
     #[test]
     fn an_include_pattern_matches_the_same_files_as_in_nginx() {
-        for (pattern, target, is_included) in [
-            ("*/*.conf", "site/a.conf", true),
-            ("*/*.conf", "site/a.bak", false),
-            ("*/*.conf", "site/.a.conf", false),
-            ("site/.*.conf", "site/.a.conf", true),
-            ("web*.conf", "web.conf", true),
-            ("extra*.conf", "web.conf", false),
-            ("extra*.conf", "site/web.conf", false),
-            ("site/?.conf", "site/a.conf", true),
-            ("site/?.conf", "site/ab.conf", false),
-            ("site/[0-4]*", "site/10-web", true),
-            ("site/[0-4]*", "site/50-web", false),
-            ("site/[^_]*", "site/web", true),
-            ("site/[^_]*", "site/_web", false),
-            ("site/[!_]*", "site/_web", false),
-            ("**/**.conf", "site/a.conf", true),
-            ("**/*.conf", "site/deep/a.conf", false),
-            ("*/web.conf", "site/web.conf", true),
-            ("*/web.conf", "site/api.conf", false),
+        for (pattern, target) in [
+            ("*/*.conf", "site/a.conf"),
+            ("site/.*.conf", "site/.a.conf"),
+            ("web*.conf", "web.conf"),
+            ("site/?.conf", "site/a.conf"),
+            ("site/[0-4]*", "site/10-web"),
+            ("site/[^_]*", "site/web"),
+            ("**/**.conf", "site/a.conf"),
+            ("*/web.conf", "site/web.conf"),
         ] {
             let result = search(&format!("include {pattern};"), target);
-            assert_eq!(result, Some(is_included), "{pattern} and {target}");
+            assert_eq!(result, Some(true), "{pattern} and {target}");
+        }
+
+        for (pattern, target) in [
+            ("*/*.conf", "site/a.bak"),
+            ("*/*.conf", "site/.a.conf"),
+            ("extra*.conf", "web.conf"),
+            ("extra*.conf", "site/web.conf"),
+            ("site/?.conf", "site/ab.conf"),
+            ("site/[0-4]*", "site/50-web"),
+            ("site/[^_]*", "site/_web"),
+            ("site/[!_]*", "site/_web"),
+            ("**/*.conf", "site/deep/a.conf"),
+            ("*/web.conf", "site/api.conf"),
+        ] {
+            let result = search(&format!("include {pattern};"), target);
+            assert_eq!(result, Some(false), "{pattern} and {target}");
         }
     }
 

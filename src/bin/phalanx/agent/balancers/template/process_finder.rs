@@ -339,17 +339,22 @@ impl ProcessFinder {
                 self.config_location = Some(location);
             }
             self.last_same_name_processes = same_name;
-        } else if self.has_run
-            && same_name
-                .iter()
-                .any(|process| self.is_restarted_master(*process))
-        {
-            // An nginx that has restarted without the target must not count as stopped.
-            let uncertainty = match self.pid_file {
-                Some(_) => SearchUncertainty::Starting,
-                None => SearchUncertainty::NotIncluded,
+            return;
+        }
+
+        if !self.has_run {
+            return;
+        }
+
+        // An nginx that has restarted without the target must not count as stopped.
+        let has_restarted = same_name
+            .iter()
+            .any(|process| self.is_restarted_master(*process));
+        if has_restarted && self.uncertainty.is_none() {
+            self.uncertainty = match self.pid_file {
+                Some(_) => Some(SearchUncertainty::Starting),
+                None => Some(SearchUncertainty::NotIncluded),
             };
-            self.uncertainty.get_or_insert(uncertainty);
         }
     }
 

@@ -13,24 +13,31 @@ use crate::agent::balancers::{BalancerDiagnosis, file::write_blocker, http, moun
 
 const BYTE_ORDER_MARK: char = '\u{feff}';
 
-/// The keywords of the manual's recipes that a drain relies on: the balancer, the keyword, and the
-/// consequence of omitting it.
-const REQUIRED_KEYWORDS: [(&str, &str, &str); 3] = [
-    (
-        "traefik",
-        "idleConnTimeout",
-        "idle connections hold each drain for 90 s, unless Traefik's own settings have it",
-    ),
-    (
-        "caddy",
-        "keepalive",
-        "idle connections hold each drain for 2 minutes",
-    ),
-    (
-        "caddy",
-        "stream_close_delay",
-        "each reload closes the WebSockets of all backends",
-    ),
+/// A keyword of the manual's recipes that a drain relies on.
+struct RequiredKeyword {
+    balancer: &'static str,
+    keyword: &'static str,
+    /// The consequence of omitting the keyword.
+    consequence: &'static str,
+}
+
+const REQUIRED_KEYWORDS: [RequiredKeyword; 3] = [
+    RequiredKeyword {
+        balancer: "traefik",
+        keyword: "idleConnTimeout",
+        consequence: "idle connections hold each drain for 90 s, unless Traefik's own settings \
+            have it",
+    },
+    RequiredKeyword {
+        balancer: "caddy",
+        keyword: "keepalive",
+        consequence: "idle connections hold each drain for 2 minutes",
+    },
+    RequiredKeyword {
+        balancer: "caddy",
+        keyword: "stream_close_delay",
+        consequence: "each reload closes the WebSockets of all backends",
+    },
 ];
 
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
@@ -191,10 +198,9 @@ impl TemplateSettings {
         diagnosis.warnings.extend(snapshot.error);
         self.diagnose_keywords(&text, &mut diagnosis.warnings);
 
-        if let Some(url) = &self.loaded
-            && let Err(error) = url.get().await
-        {
-            diagnosis.warnings.push(error);
+        if let Some(url) = &self.loaded {
+            let response = url.get().await;
+            diagnosis.warnings.extend(response.err());
         }
 
         if finder.is_target_mounted() {
@@ -242,9 +248,12 @@ impl TemplateSettings {
     fn diagnose_keywords(&self, text: &str, warnings: &mut Vec<String>) {
         let process = self.process.as_deref().unwrap_or_default();
 
-        for (balancer, keyword, consequence) in REQUIRED_KEYWORDS {
-            if balancer == process && !text.contains(keyword) {
-                warnings.push(format!("the template lacks `{keyword}`, so {consequence}"));
+        for required in REQUIRED_KEYWORDS {
+            if required.balancer == process && !text.contains(required.keyword) {
+                warnings.push(format!(
+                    "the template lacks `{}`, so {}",
+                    required.keyword, required.consequence
+                ));
             }
         }
     }

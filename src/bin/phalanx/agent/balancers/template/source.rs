@@ -7,7 +7,7 @@
 use std::{
     collections::BTreeSet,
     fs,
-    io::Read as _,
+    io::{self, Read as _},
     net::Ipv4Addr,
     path::{Path, PathBuf},
     sync::{Arc, Mutex},
@@ -56,11 +56,8 @@ impl TemplateSource {
             latest: None,
         };
 
-        if let Ok(version) = source.read_latest()
-            && version.template.is_ok()
-        {
-            source.live = Some(version);
-        }
+        let latest = source.read_latest().ok();
+        source.live = latest.filter(|version| version.template.is_ok());
 
         source
     }
@@ -160,8 +157,11 @@ impl TemplateSource {
         };
 
         let message = format!("template {} {}", self.path.display(), error.message);
-        let has_reached_limit = error.has_reached_limit;
-        let limit_error = has_reached_limit.then(|| (clock::now(), message.clone()));
+        let limit_error = if error.has_reached_limit {
+            Some((clock::now(), message.clone()))
+        } else {
+            None
+        };
         *lock(&live.last_limit_error) = limit_error;
 
         Err(message)
@@ -215,9 +215,7 @@ fn read_text(path: &Path) -> Result<String, String> {
 
     // One byte beyond the limit shows that the file is too long.
     let read_limit = TEXT_LEN_MAX as u64 + 1;
-    let mut bytes = Vec::new();
-    fs::File::open(path)
-        .and_then(|file| file.take(read_limit).read_to_end(&mut bytes))
+    let bytes = read_at_most(path, read_limit)
         .map_err(|error| format!("template {display}: it cannot be read ({error})"))?;
 
     if bytes.len() > TEXT_LEN_MAX {
@@ -238,6 +236,14 @@ fn read_text(path: &Path) -> Result<String, String> {
         let line = valid_prefix.split(|byte| *byte == b'\n').count();
         format!("template {display} line {line}: it has another encoding; save it as UTF-8")
     })
+}
+
+fn read_at_most(path: &Path, len_max: u64) -> io::Result<Vec<u8>> {
+    let file = fs::File::open(path)?;
+
+    let mut bytes = Vec::new();
+    file.take(len_max).read_to_end(&mut bytes)?;
+    Ok(bytes)
 }
 
 /// Whether a file starts with a byte order mark of UTF-16, or with two ASCII characters in UTF-16.

@@ -34,6 +34,15 @@ pub(super) struct RecordedLookups {
     pub(super) pools: BTreeSet<String>,
 }
 
+impl RecordedLookups {
+    /// Records the name of a pool. A value that is not a string is ignored.
+    fn add_pool(&mut self, pool: &Value) {
+        if let Some(name) = pool.as_str() {
+            self.pools.insert(undo_marks(name).into_owned());
+        }
+    }
+}
+
 impl TemplateBackends {
     pub(super) fn new(rows: Vec<TemplateRow>, optional_fields: BTreeSet<String>) -> Self {
         let row_count = rows.len();
@@ -89,16 +98,15 @@ impl TemplateBackends {
             return;
         };
 
-        // A single name has no items, and a list is not a string, so only one of the two yields
-        // names.
         let list_items = pools.as_object().and_then(DynObject::try_iter);
-        let candidates = list_items.into_iter().flatten().chain([pools.clone()]);
 
         let mut lookups = lock(&backends.lookups);
-        for candidate in candidates {
-            if let Some(name) = candidate.as_str() {
-                lookups.pools.insert(undo_marks(name).into_owned());
+        if let Some(items) = list_items {
+            for item in items {
+                lookups.add_pool(&item);
             }
+        } else {
+            lookups.add_pool(pools);
         }
     }
 

@@ -36,13 +36,26 @@ pub(super) fn translate(text: &str) -> Option<String> {
         jinja += &translated_line;
     }
 
-    translator.blocks.is_empty().then_some(jinja)
+    let has_unclosed_block = !translator.blocks.is_empty();
+    if has_unclosed_block {
+        return None;
+    }
+
+    Some(jinja)
+}
+
+/// A block whose end tag has not been read yet.
+#[derive(PartialEq, Eq)]
+enum OpenBlock<'a> {
+    Condition,
+    /// A loop, with the name of its variable.
+    Loop(&'a str),
 }
 
 #[derive(Default)]
 struct Translator<'a> {
-    /// The open blocks: a loop with its variable, or `None` for a condition.
-    blocks: Vec<Option<&'a str>>,
+    /// The open blocks, the outermost first.
+    blocks: Vec<OpenBlock<'a>>,
     /// The rest of the current expression.
     words: VecDeque<&'a str>,
 }
@@ -56,7 +69,8 @@ impl<'a> Translator<'a> {
         while let Some(start) = find_tag(rest) {
             let before = &rest[..start];
             let open = &rest[start..start + DELIMITER_LEN];
-            let (tag, after) = self.translate_tag(open, &rest[start + DELIMITER_LEN..])?;
+            let after_open = &rest[start + DELIMITER_LEN..];
+            let (tag, after) = self.translate_tag(open, after_open)?;
 
             if !before.trim().is_empty() || open == "{{" {
                 has_output = true;
@@ -111,12 +125,12 @@ impl<'a> Translator<'a> {
     }
 
     fn translate_statement(&mut self, tag: &'a str) -> Option<String> {
-        let is_in_condition = self.blocks.last() == Some(&None);
+        let is_in_condition = self.blocks.last() == Some(&OpenBlock::Condition);
         let expected_end = if is_in_condition { "endif" } else { "endfor" };
 
         let jinja = match tag.split_once(' ').unwrap_or((tag, "")) {
             ("if", condition) => {
-                self.blocks.push(None);
+                self.blocks.push(OpenBlock::Condition);
                 let condition = self.translate_condition(condition)?;
                 format!("if {condition}")
             }
@@ -148,7 +162,7 @@ impl<'a> Translator<'a> {
     fn translate_loop(&mut self, text: &'a str) -> Option<String> {
         let (variable, source) = text.split_once(" in ")?;
         let head = format!("for b{} in backends", self.blocks.len());
-        self.blocks.push(Some(variable.trim()));
+        self.blocks.push(OpenBlock::Loop(variable.trim()));
 
         let filter = source.trim().strip_prefix("backends")?.trim();
         if filter.is_empty() {
@@ -164,7 +178,12 @@ impl<'a> Translator<'a> {
         self.words = split_words(text)?;
         let condition = self.translate_expression(TOP_LEVEL)?;
 
-        self.words.is_empty().then_some(condition)
+        let has_trailing_words = !self.words.is_empty();
+        if has_trailing_words {
+            return None;
+        }
+
+        Some(condition)
     }
 
     fn translate_expression(&mut self, depth: usize) -> Option<String> {
@@ -215,7 +234,11 @@ impl<'a> Translator<'a> {
             return Some(format!("\"{escaped}\""));
         }
 
-        let loop_depth = self.blocks.iter().rposition(|block| *block == Some(word));
+        let declaring_loop = OpenBlock::Loop(word);
+        let loop_depth = self
+            .blocks
+            .iter()
+            .rposition(|block| *block == declaring_loop);
         let mut backend = match loop_depth {
             Some(block) => format!("b{block}"),
             None if word == "backends" => self.translate_lookup(depth)?,

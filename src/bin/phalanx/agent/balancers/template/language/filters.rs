@@ -104,7 +104,8 @@ fn default(value: Value, arguments: Rest<ValueOrKwargs>) -> Result<Value, Error>
     let is_missing = value.is_undefined() || is_empty_field;
     let is_replaced_as_false = replaces_false && !value.is_true();
     if is_missing || is_replaced_as_false {
-        return Ok(positional.first().cloned().unwrap_or_else(|| "".into()));
+        let replacement = positional.first().cloned();
+        return Ok(replacement.unwrap_or_else(|| "".into()));
     }
 
     Ok(value)

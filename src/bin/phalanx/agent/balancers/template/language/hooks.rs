@@ -268,7 +268,11 @@ fn input_variable<'t, 'a>(term: &'t [TagToken<'a>]) -> Option<&'t [TagToken<'a>]
             } else {
                 field_count + 1
             };
-            (len > 0).then_some(&term[..len])
+            if len == 0 {
+                return None;
+            }
+
+            Some(&term[..len])
         }
         _ => None,
     }

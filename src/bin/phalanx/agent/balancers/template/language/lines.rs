@@ -19,9 +19,15 @@ struct Line {
 
 /// The *gaps* of a template: the ranges of text before each tag, and after the last.
 pub(super) fn gaps(text: &str, tags: &[Tag<'_>]) -> Vec<Range<usize>> {
-    let starts = [0].into_iter().chain(tags.iter().map(|tag| tag.span.end));
-    let ends = tags.iter().map(|tag| tag.span.start).chain([text.len()]);
-    starts.zip(ends).map(|(start, end)| start..end).collect()
+    let mut gaps = Vec::with_capacity(tags.len() + 1);
+    let mut start = 0;
+    for tag in tags {
+        gaps.push(start..tag.span.start);
+        start = tag.span.end;
+    }
+    gaps.push(start..text.len());
+
+    gaps
 }
 
 /// The gaps without the white space of lines that produce no output.

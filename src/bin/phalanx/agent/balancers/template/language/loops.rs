@@ -98,8 +98,8 @@ impl<'t, 'a> ForTag<'t, 'a> {
             .into_iter()
             .filter_map(PoolTest::parse);
         for test in tests {
-            let names_single_pool =
-                test.tests_variable(variable) && test.field == field && !test.is_list;
+            let tests_field = test.tests_variable(variable) && test.field == field;
+            let names_single_pool = tests_field && !test.is_list;
             if names_single_pool && is_loop_invariant(test.pools, variable) {
                 return Some(test.pools);
             }
@@ -375,17 +375,13 @@ fn find_blocks<'t, 'a>(tags: &'t [Tag<'a>]) -> Result<Vec<Block<'t, 'a>>, String
                 let keyword = end_keyword.strip_prefix("end");
                 let closed = open_blocks.pop_if(|block| tags[block.start].keyword() == keyword);
 
-                if let Some(OpenBlock {
-                    start,
-                    earlier_branch_count,
-                }) = closed
-                {
+                if let Some(block) = closed {
                     blocks.push(Block {
-                        tag_index: start,
-                        head: &tags[start],
-                        body: &tags[start + 1..index],
+                        tag_index: block.start,
+                        head: &tags[block.start],
+                        body: &tags[block.start + 1..index],
                     });
-                    branch_count = earlier_branch_count;
+                    branch_count = block.earlier_branch_count;
                 } else {
                     is_well_nested = false;
                 }
@@ -400,11 +396,12 @@ fn find_blocks<'t, 'a>(tags: &'t [Tag<'a>]) -> Result<Vec<Block<'t, 'a>>, String
 
     // minijinja reports the line of a wrong end tag. For a missing one, it reports only the end of
     // the file.
-    if is_well_nested && let Some(&OpenBlock { start, .. }) = open_blocks.last() {
-        let block = tags[start].keyword().unwrap_or_default();
+    if is_well_nested && let Some(unclosed) = open_blocks.last() {
+        let head = &tags[unclosed.start];
+        let keyword = head.keyword().unwrap_or_default();
         return Err(format!(
-            "line {}: {{% {block} %}} has no {{% end{block} %}}",
-            tags[start].line
+            "line {}: {{% {keyword} %}} has no {{% end{keyword} %}}",
+            head.line
         ));
     }
 

@@ -151,7 +151,8 @@ impl Template {
 
             // Any error other than a limit may be due to the placeholder, which has no labels, for
             // example.
-            if let Err(error) = self.run(&backends, context)
+            let result = self.run(&backends, context);
+            if let Err(error) = result
                 && error.has_reached_limit
             {
                 return Err(error.message);
@@ -199,23 +200,18 @@ impl Template {
         let mut hasher = DefaultHasher::new();
         contents.hash(&mut hasher);
         let revision = format!("{REVISION_PREFIX}{:016x}", hasher.finish());
-        self.run(
-            &backends,
-            RenderContext {
-                revision: &revision,
-                ..context
-            },
-        )
+
+        let with_revision = RenderContext {
+            revision: &revision,
+            ..context
+        };
+        self.run(&backends, with_revision)
     }
 
     fn run(
         &self,
         backends: &Arc<TemplateBackends>,
-        RenderContext {
-            node,
-            zone,
-            revision,
-        }: RenderContext<'_>,
+        context: RenderContext<'_>,
     ) -> Result<String, RenderError> {
         let fuel = if self.is_classic {
             budget::CLASSIC_FUEL
@@ -226,13 +222,18 @@ impl Template {
         environment.set_fuel(Some(fuel));
 
         let list = Value::from_dyn_object(Arc::clone(backends));
-        let context = minijinja::context! { backends => list, node, zone, revision };
+        let variables = minijinja::context! {
+            backends => list,
+            node => context.node,
+            zone => context.zone,
+            revision => context.revision
+        };
 
         let explain = |error: Error| explain_error(&error, backends);
         let template = environment.get_template(TEMPLATE_NAME).map_err(explain)?;
         let mut output = BoundedOutput::default();
         template
-            .render_captured_to(context, &mut output)
+            .render_captured_to(variables, &mut output)
             .map_err(explain)?;
 
         let marked = String::from_utf8_lossy(&output.bytes);

@@ -75,7 +75,9 @@ pub(super) fn encode_marks(text: &str) -> String {
         match marked_byte(c) {
             None => encoded.push(c),
             Some(byte @ (b'.' | b'-')) if ends_in_word(&encoded) => encoded.push(byte.into()),
-            Some(byte) => _ = write!(encoded, "%{byte:02X}"),
+            Some(byte) => {
+                let _ = write!(encoded, "%{byte:02X}");
+            }
         }
     }
 

@@ -270,15 +270,20 @@ fn merge_parts(parts: Vec<Value>) -> Vec<Value> {
     let mut items = Vec::<Value>::new();
     for part in parts {
         if let Some(last) = items.last_mut()
-            && let Some(last_item) = BackendItem::from_value(last)
-            && let Some(item) = BackendItem::from_value(&part)
-            && let Some(joined) = last_item.merged_with(item)
+            && let Some(merged) = merge_pair(last, &part)
         {
-            *last = Value::from_object(joined);
+            *last = Value::from_object(merged);
         } else {
             items.push(part);
         }
     }
 
     items
+}
+
+/// Combines two values into one item; `None` unless they are different parts of one backend.
+fn merge_pair(first: &Value, second: &Value) -> Option<BackendItem> {
+    let first = BackendItem::from_value(first)?;
+    let second = BackendItem::from_value(second)?;
+    first.merged_with(second)
 }

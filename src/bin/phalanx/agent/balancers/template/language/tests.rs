@@ -55,7 +55,8 @@ fn fleet_with_shared_backend() -> [TemplateRow; 3] {
 
 fn render(text: &str, rows: Vec<TemplateRow>) -> Result<String, String> {
     let template = Template::parse(text)?;
-    let (node, zone) = ("lb-1", "fra");
+    let node = "lb-1";
+    let zone = "fra";
     template
         .render(rows, node, zone)
         .map_err(|error| error.message)
@@ -561,7 +562,8 @@ async fn a_rendering_ends_at_its_timeout() {
 
 #[tokio::test(start_paused = true)]
 async fn ten_thousand_backends_in_a_thousand_pools_are_within_the_limits() {
-    let (backend_count, pool_count) = (10_000, 1_000);
+    let backend_count = 10_000;
+    let pool_count = 1_000;
     let mut rows = Vec::new();
     for port in 0..backend_count {
         let name = format!("b{port}");
@@ -576,35 +578,47 @@ async fn ten_thousand_backends_in_a_thousand_pools_are_within_the_limits() {
     assert_eq!(output.lines().count(), usize::from(backend_count));
 }
 
+/// The usage of a template that has a single loop over this list.
+fn loop_usage(list: &str) -> BackendUsage {
+    let text = format!("{{% for b in {list} %}}{{% endfor %}}");
+    Template::parse(&text).unwrap().usage
+}
+
+fn join_names(names: BTreeSet<String>) -> String {
+    names.into_iter().collect()
+}
+
 #[test]
 fn the_pools_of_a_template_are_unknown_unless_it_explicitly_selects_them() {
-    let join_names = |names: BTreeSet<String>| names.into_iter().collect::<String>();
-    for (list, pools, compared_pools) in [
+    for (list, selected_pools) in [
         (
             "backends if (b.pool == \"a\" or \"b\" == b.pool) and not b.down",
-            Some("ab"),
             "ab",
         ),
-        ("backends | sort if b.pool in ['a', 'b']", Some("ab"), "ab"),
-        ("backends | selectattr('pool', 'eq', 'a')", Some("a"), "a"),
-        ("backends if 'a' in b.pools", Some("a"), "a"),
-        ("backends if b.pool == 'a' or b.down", None, "a"),
-        ("backends if not b.pool == 'a'", None, "a"),
-        ("backends if b.pool in 'ab'", None, "ab"),
-        ("backends if b.pool == 'a' ~ 'b'", None, "ab"),
-        ("backends if b.pool == zone", None, ""),
-        (
-            "backends if b.pool == 'a' and backends['x'].down",
-            None,
-            "a",
-        ),
-        ("backends | rejectattr('pool', 'eq', 'a')", None, ""),
-        ("backends | groupby('pool')", None, ""),
+        ("backends | sort if b.pool in ['a', 'b']", "ab"),
+        ("backends | selectattr('pool', 'eq', 'a')", "a"),
+        ("backends if 'a' in b.pools", "a"),
     ] {
-        let text = format!("{{% for b in {list} %}}{{% endfor %}}");
-        let usage = Template::parse(&text).unwrap().usage;
+        let usage = loop_usage(list);
+        let pools = usage.pools().map(join_names);
 
-        assert_eq!(usage.pools().map(join_names).as_deref(), pools, "{list}");
+        assert_eq!(pools.as_deref(), Some(selected_pools), "{list}");
+        assert_eq!(join_names(usage.compared_pools), selected_pools, "{list}");
+    }
+
+    for (list, compared_pools) in [
+        ("backends if b.pool == 'a' or b.down", "a"),
+        ("backends if not b.pool == 'a'", "a"),
+        ("backends if b.pool in 'ab'", "ab"),
+        ("backends if b.pool == 'a' ~ 'b'", "ab"),
+        ("backends if b.pool == zone", ""),
+        ("backends if b.pool == 'a' and backends['x'].down", "a"),
+        ("backends | rejectattr('pool', 'eq', 'a')", ""),
+        ("backends | groupby('pool')", ""),
+    ] {
+        let usage = loop_usage(list);
+
+        assert_eq!(usage.pools(), None, "{list}");
         assert_eq!(join_names(usage.compared_pools), compared_pools, "{list}");
     }
 

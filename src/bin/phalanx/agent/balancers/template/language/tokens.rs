@@ -51,7 +51,7 @@ impl<'a> TagToken<'a> {
 
         let text = &quoted[1..quoted.len() - 1];
         let is_simple = !text.contains(['\\', '"', '\'']);
-        is_simple.then_some(text)
+        if is_simple { Some(text) } else { None }
     }
 
     /// The name in `.name` or `["name"]`.
@@ -312,9 +312,15 @@ impl<'a> Scanner<'a> {
             }
             '.' => TagToken::Field(self.read_name_after_punct()),
             '|' => TagToken::Filter(self.read_name_after_punct()),
-            '0'..='9' => TagToken::Word(self.take(number_len(rest))),
+            '0'..='9' => {
+                let len = number_len(rest);
+                TagToken::Word(self.take(len))
+            }
             _ if is_name_char(first) => TagToken::Word(self.take_while(is_name_char)),
-            _ => TagToken::Punct(self.take(punct_len(rest, first))),
+            _ => {
+                let len = punct_len(rest, first);
+                TagToken::Punct(self.take(len))
+            }
         };
 
         Ok(token)
@@ -406,5 +412,6 @@ fn strings_len(text: &str) -> Option<usize> {
         }
     }
 
-    quote.is_none().then_some(end)
+    let is_unterminated = quote.is_some();
+    if is_unterminated { None } else { Some(end) }
 }

@@ -81,11 +81,15 @@ impl<'a> DeclaredNames<'a> {
 
         match rest {
             // A key, as in `namespace(sum=0)` or `{"a": 1}`.
-            [Punct("=" | ":"), ..] => _ = self.keys.insert(word),
+            [Punct("=" | ":"), ..] => {
+                self.keys.insert(word);
+            }
             // An optional name, as in `x is defined` or `x | default(1)`.
             [Word("is"), Word("defined" | "undefined"), ..]
             | [Word("is"), Word("not"), Word("defined" | "undefined"), ..]
-            | [Filter("default" | "d"), ..] => _ = self.optional_names.insert(word),
+            | [Filter("default" | "d"), ..] => {
+                self.optional_names.insert(word);
+            }
             // An optional field in a string, as in `selectattr("x", "defined")`.
             [Punct(","), argument, ..] if marks_optional(argument) => {
                 self.optional_names.insert(word);
@@ -197,7 +201,9 @@ impl<'a> DeclaredNames<'a> {
                     let mut sides = tag.tokens.split(|token| *token == TagToken::Word("in"));
                     loop_targets.push(sides.next().unwrap_or_default());
                 }
-                Some("endfor") => _ = loop_targets.pop(),
+                Some("endfor") => {
+                    loop_targets.pop();
+                }
                 _ => {}
             }
 
