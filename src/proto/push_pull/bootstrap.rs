@@ -32,9 +32,9 @@ const NEWCOMER_DELAY_MAX: Duration = Duration::from_secs(10);
 const ABSENT_NODE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The number of unsynced peers with which a node must exchange before it founds a cluster. In a
 /// larger cluster, any existing state has spread through them.
-const FOUNDERS_NEEDED: usize = 8;
-/// After exchanges with more peers than this, one synced peer is enough.
-const MANY_PEERS: usize = FOUNDERS_NEEDED + 1;
+const UNSYNCED_PEERS_NEEDED: usize = 8;
+/// The number of peers that are tried in search of a second synced one. Beyond it, one is enough.
+const SECOND_PEER_SEARCH_MAX: usize = UNSYNCED_PEERS_NEEDED + 1;
 /// Up to this number of peers, a node exchanges with each before it is synced.
 const SMALL_CLUSTER_PEERS_MAX: usize = 8;
 /// Caps the wait for the exchanges with the remaining peers: a member may have crashed unnoticed.
@@ -90,7 +90,7 @@ impl Bootstrap {
         previous.is_none()
     }
 
-    /// The peers with which another exchange would bring nothing now.
+    /// The peers with which another exchange would yield no new state now.
     pub(super) fn peers_to_skip(&self, now: Now) -> BTreeSet<NodeId> {
         let recently_refused = self
             .refused_peers
@@ -136,22 +136,22 @@ impl Bootstrap {
     }
 
     /// The number of synced peers that completed an exchange, if enough: two, or one if no other is
-    /// within reach. `will_meet` returns whether this node may ever connect to a member.
+    /// reachable. `may_connect_to` returns whether this node may ever connect to a member.
     fn synced_peers_if_enough(
         &self,
         members: &Members,
-        will_meet: impl Fn(&NodeId) -> bool,
+        may_connect_to: impl Fn(&NodeId) -> bool,
     ) -> Option<usize> {
         let completed = self.synced_peers().count();
         let candidates = members
             .others()
             .filter(|(id, _)| !self.refused_peers.contains_key(*id))
-            .filter(|(id, member)| can_provide_state(member) && will_meet(id))
+            .filter(|(id, member)| can_provide_state(member) && may_connect_to(id))
             .count();
 
         // After a mass start there is one founder, and querying every peer to find a second would
         // take long.
-        let has_tried_many_peers = self.completed_peers.len() > MANY_PEERS;
+        let has_tried_many_peers = self.completed_peers.len() > SECOND_PEER_SEARCH_MAX;
         let needed = if has_tried_many_peers {
             1
         } else {
@@ -176,7 +176,12 @@ impl Bootstrap {
 
     /// Whether this node founds the cluster, alone or with others: no synced peer has appeared or
     /// is expected.
-    fn is_founder(&self, cx: &Context, will_meet: impl Fn(&NodeId) -> bool, seeds: &Seeds) -> bool {
+    fn is_founder(
+        &self,
+        cx: &Context,
+        may_connect_to: impl Fn(&NodeId) -> bool,
+        seeds: &Seeds,
+    ) -> bool {
         if !self.may_found_cluster(cx, seeds) {
             return false;
         }
@@ -197,7 +202,7 @@ impl Bootstrap {
                 return false;
             }
 
-            if will_meet(id) {
+            if may_connect_to(id) {
                 expected_peers += 1;
             }
 
@@ -207,7 +212,7 @@ impl Bootstrap {
             newest_age = newest_age.min(age);
         }
 
-        let has_enough_peers = unsynced_peers >= FOUNDERS_NEEDED.min(expected_peers);
+        let has_enough_peers = unsynced_peers >= UNSYNCED_PEERS_NEEDED.min(expected_peers);
         let has_waited_for_newcomers =
             newest_age >= NEWCOMER_DELAY || oldest_age >= NEWCOMER_DELAY_MAX;
         let has_waited_for_absent =
@@ -295,15 +300,16 @@ impl Protocol {
             }
         }
 
-        let will_meet = |id: &NodeId| self.swim.overlay.may_include(&self.cx, id);
+        let may_connect_to = |id: &NodeId| self.swim.overlay.may_include(&self.cx, id);
         let bootstrap = &mut self.bootstrap;
-        if let Some(peer_count) = bootstrap.synced_peers_if_enough(&self.cx.members, will_meet) {
+        if let Some(peer_count) = bootstrap.synced_peers_if_enough(&self.cx.members, may_connect_to)
+        {
             let enough_since = *bootstrap.enough_peers_at.get_or_insert(now.time);
             let is_wait_over = now.time.since(enough_since) >= REMAINING_PEERS_TIMEOUT;
             if remaining.is_empty() || is_wait_over {
                 self.complete_initial_sync(peer_count, now);
             }
-        } else if bootstrap.is_founder(&self.cx, will_meet, &self.swim.seeds) {
+        } else if bootstrap.is_founder(&self.cx, may_connect_to, &self.swim.seeds) {
             bootstrap.has_joined = false; // no synced peer remains
             let peer_count = bootstrap.completed_peers.len();
             self.complete_initial_sync(peer_count, now);

@@ -23,7 +23,7 @@ const RANGES_MAX: usize = 1 << 18;
 const QUEUED_RANGES_MAX: usize = 2 * RANGES_MAX;
 /// The maximum number of coverage ranges withheld; enough for millions of records in any write
 /// pattern.
-const WITHHELD_MAX: usize = 1 << 22;
+const WITHHELD_RANGES_MAX: usize = 1 << 22;
 /// The interval between pages, so that other work waits for one page at most.
 pub(super) const PURGE_INTERVAL: Duration = Duration::from_millis(1);
 /// The work per page of a purge, counted in records and in ranges that contained none.
@@ -84,18 +84,18 @@ impl Deletions {
     }
 
     /// Withholds coverage until the peer is done.
-    pub(super) fn withhold(&mut self, covers: Covers, spent_dates: SpentDates) {
+    pub(super) fn withhold(&mut self, covers: Covers, spent_times: SpentDates) {
         let range_count: usize = covers.vectors.iter().map(|dots| dots.ranges.len()).sum();
         self.withheld_entries += covers.vectors.len();
         self.withheld_ranges += range_count;
-        if self.withheld_entries > ENTRIES_MAX || self.withheld_ranges > WITHHELD_MAX {
+        if self.withheld_entries > ENTRIES_MAX || self.withheld_ranges > WITHHELD_RANGES_MAX {
             self.is_over_limit = true;
         }
 
         if self.is_over_limit {
             self.withheld.clear();
         } else {
-            self.withheld.push((covers, spent_dates));
+            self.withheld.push((covers, spent_times));
         }
     }
 
@@ -241,9 +241,9 @@ impl Exchange {
         }
     }
 
-    fn sends_bygone_of(&self, types: &BTreeSet<StateType>) -> bool {
+    fn sends_bygone_dots_for(&self, types: &BTreeSet<StateType>) -> bool {
         let plan = self.plan.as_ref();
-        plan.is_some_and(|plan| plan.sends_bygone_of(types))
+        plan.is_some_and(|plan| plan.sends_bygone_dots_for(types))
     }
 
     /// Queues the purges of the bygone dots that this peer may report.
@@ -358,11 +358,11 @@ impl Protocol {
             exchange.queue_purges(&mut self.cx, &self.store, &mut self.sync_state, dots);
         let has_new_purges = self.sync_state.purges.len() > purges_before;
 
-        for (covers, spent_dates) in withheld {
+        for (covers, spent_times) in withheld {
             let valid_covers = unapplied.remove_from(&covers.vectors, covers.floors);
-            self.apply_covers(peer, stream, &valid_covers);
+            self.apply_coverage(peer, stream, &valid_covers);
             let store = &mut self.store;
-            store.apply_spent_times(&covers.vectors, &spent_dates, self.cx.now);
+            store.apply_spent_times(&covers.vectors, &spent_times, self.cx.now);
         }
 
         for (_, owner) in unapplied.owners {
@@ -372,7 +372,7 @@ impl Protocol {
         // Other exchanges may be sending the purged records, or bygone dots that are now
         // incomplete.
         let outdated_streams = self.sync.streams_where(|other| {
-            other.stream != stream && (has_new_purges || other.sends_bygone_of(&types))
+            other.stream != stream && (has_new_purges || other.sends_bygone_dots_for(&types))
         });
         for outdated in outdated_streams {
             self.sync.reset(&mut self.cx.io, outdated);

@@ -2,8 +2,9 @@
 //! lists its stored dots in the next exchange, and the peer resends the difference, or drops the
 //! records that the node has deleted.
 //!
-//! A lease is a shared record that expires. A bygone dot is one that a node knows, but for which it
-//! no longer has a record. A register is a record of a per-node type, which only its owner writes.
+//! A *lease* is a shared record that expires. A *bygone* dot is one that a node knows, but for
+//! which it no longer has a record. A *register* is a record of a per-node type, which only its
+//! owner writes. A side's *wants* are the version vectors with which it requests the peer's delta.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -358,7 +359,7 @@ impl Protocol {
             let peer_entry = (peer, peer_epoch);
             let peer_state = (&delta.initial_vector, &peer_dots, peer_entry);
             // Only a complete list of its stored dots shows what the peer has deleted.
-            let cutoff_ms = if delta.lists_all_stored {
+            let cutoff_ms = if delta.is_stored_list_complete {
                 deletion_cutoff_ms(&self.cx, &self.store, &delta.state_type)
             } else {
                 None
@@ -484,7 +485,7 @@ impl Protocol {
             return;
         }
 
-        // Without signatures a relay could be the culprit.
+        // Without signatures a relay could have altered the record.
         if self.cx.config.requires_signatures(&batch.state_type.name) {
             let evidence = "two different records under one sequence number";
             self.cx.report_equivocation(&batch.source, evidence);

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::FRAME_LEN;
 use super::member_rows::{claims_for, forgets_for};
-use super::wants::{cut_into_frames, keyed_entries, lists_all_stored, to_dots};
+use super::wants::{is_stored_list_complete, keyed_entries, split_into_frames, to_dots};
 use crate::proto::records::signing::SIGNED_PER_INPUT_MAX;
 use crate::proto::store::{BlockHashes, Cursor, Postponed, StoredDots, strip_tombstone_ttls};
 use crate::proto::{Members, Protocol, Store, Vector};
@@ -17,7 +17,8 @@ use crate::wire::{
 };
 use crate::{NodeId, StateType, util::compact_sort::CollectMap as _};
 
-/// About a hundred signed records, none of which the receiver merges before it has verified all.
+/// The length of a slice of signed records, about a hundred. It is short because the receiver
+/// merges none of them before it has verified all.
 const SIGNED_FRAME_LEN: usize = FRAME_LEN / 4;
 /// The approximate length of a small record in a slice.
 const SMALL_RECORD_LEN: usize = 64;
@@ -41,7 +42,7 @@ pub(super) struct Plan {
 
 impl Plan {
     /// Whether bygone dots of one of these types are being sent.
-    pub(super) fn sends_bygone_of(&self, types: &BTreeSet<StateType>) -> bool {
+    pub(super) fn sends_bygone_dots_for(&self, types: &BTreeSet<StateType>) -> bool {
         self.types
             .iter()
             .any(|delta| types.contains(&delta.state_type) && !delta.is_above_floors())
@@ -54,8 +55,8 @@ impl Plan {
             .any(|member| !member.is_live())
     }
 
-    /// Removes the type that sends next. The types take turns, those with the smallest records
-    /// first.
+    /// Removes the type that sends next. The types are served round-robin, those with the smallest
+    /// records first.
     fn pop_next_type(&mut self) -> Option<TypeDelta> {
         let indices = 0..self.types.len();
         let index = indices.min_by_key(|&index| self.types[index].postponed.next_class())?;
@@ -81,7 +82,7 @@ pub(super) struct TypeDelta {
     /// For a full comparison: the peer's stored dots and the next slot to compare.
     pub(super) peer_stored_dots: Option<(StoredDots, u32)>,
     /// The peer has not truncated its list of stored dots.
-    pub(super) lists_all_stored: bool,
+    pub(super) is_stored_list_complete: bool,
 }
 
 /// Progress in sending bygone dots.
@@ -98,7 +99,7 @@ impl TypeDelta {
         state_type: StateType,
         peer_vector: Vector,
         peer_dots: Option<StoredDots>,
-        lists_all_stored: bool,
+        is_stored_list_complete: bool,
     ) -> Self {
         let first_slot = 0;
         Self {
@@ -110,7 +111,7 @@ impl TypeDelta {
             bygone: BygoneProgress::NotStarted,
             is_complete: true,
             peer_stored_dots: peer_dots.map(|dots| (dots, first_slot)),
-            lists_all_stored,
+            is_stored_list_complete,
         }
     }
 
@@ -173,7 +174,7 @@ impl TypeDelta {
 
     /// Appends the coverage to the last slice. In each frame, the entries are preceded by the wall
     /// times at which they became spent (their epoch is over, and they have no records).
-    fn add_covers(&self, store: &Store, last_slice: Packet) -> Vec<Packet> {
+    fn add_coverage(&self, store: &Store, last_slice: Packet) -> Vec<Packet> {
         // Only the entries with dots that the peer did not know need coverage.
         let mut vector = store.vector(&self.state_type);
         vector.retain(|entry, ranges| {
@@ -186,7 +187,7 @@ impl TypeDelta {
         let mut packets = Vec::new();
         let mut packet = last_slice;
         let max_ranges = usize::MAX;
-        for vectors in cut_into_frames(lists, max_ranges, to_dots) {
+        for vectors in split_into_frames(lists, max_ranges, to_dots) {
             store.push_spent_times(&self.state_type, &vectors, &mut packet);
             let floors = vectors
                 .iter()
@@ -245,7 +246,7 @@ impl Protocol {
             wants.types.iter().collect()
         };
 
-        let lists_all_stored = lists_all_stored(&wants);
+        let is_stored_list_complete = is_stored_list_complete(&wants);
         for name in type_names {
             let Some(state_type) = self.store.replicated_type(name) else {
                 continue;
@@ -267,7 +268,7 @@ impl Protocol {
             } else {
                 None
             };
-            let delta = TypeDelta::new(state_type, peer_vector, peer_dots, lists_all_stored);
+            let delta = TypeDelta::new(state_type, peer_vector, peer_dots, is_stored_list_complete);
             plan.types.push_back(delta);
         }
 
@@ -348,7 +349,7 @@ impl Protocol {
         }
 
         // The coverage goes with the last slice, so that nothing changes in between.
-        delta.add_covers(&self.store, packet)
+        delta.add_coverage(&self.store, packet)
     }
 
     /// Adds the next slice of the delta and returns whether more remains.
@@ -439,7 +440,7 @@ impl Protocol {
             };
 
             let chains = &self.signatures.chains;
-            chains.add_except(claimed_chain, members, batch, sent_chains, packet);
+            chains.add_unsent_chains(claimed_chain, members, batch, sent_chains, packet);
             packet.push(kind::RECORDS, batch);
         }
 

@@ -1,4 +1,7 @@
 //! The receiving half of a push-pull: accepts a stream, and checks and applies each frame.
+//!
+//! A side's *wants* are the version vectors with which it requests the peer's delta. The *coverage*
+//! (`Covers`) lists the dots that a delta accounts for. A *floor* marks the collected tombstones.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -344,8 +347,8 @@ impl Protocol {
         let outcome = self.on_claim(peer, signed, origin);
 
         // When a partition heals, the other nodes on this side must learn the claim too. A joining
-        // node announces nothing, since it learns only what all know. Dead members are skipped,
-        // since a claim alone would revive them.
+        // node announces nothing, since it learns only what the other nodes already know. Dead
+        // members are skipped, since a claim alone would revive them.
         if outcome == ClaimOutcome::Changed && !is_absent && self.sync_state.is_synced() {
             let announcements = &mut self.swim.announcements;
             announcements.schedule(&mut self.cx, &body.node_id);
@@ -434,14 +437,14 @@ impl Protocol {
             return Ok(());
         }
 
-        self.apply_covers(peer, stream, &covers);
+        self.apply_coverage(peer, stream, &covers);
         let store = &mut self.store;
         store.apply_spent_times(&covers.vectors, &spent_times, self.cx.now);
         Ok(())
     }
 
     /// Adds the covered dots to the version vector.
-    pub(super) fn apply_covers(&mut self, peer: &NodeId, stream: StreamId, covers: &Covers) {
+    pub(super) fn apply_coverage(&mut self, peer: &NodeId, stream: StreamId, covers: &Covers) {
         let Some(exchange) = self.sync.exchanges.get(&stream) else {
             return;
         };

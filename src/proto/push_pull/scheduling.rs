@@ -18,7 +18,7 @@ use crate::wire::StreamId;
 const DELIVERY_RATE_MIN: u64 = 256 * 1024;
 /// The time that a peer gets for its first bytes.
 const FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(1);
-/// Bounds how long one peer is waited for. Also the longest delay between trials.
+/// The maximum wait for one peer's delta. It is also the longest delay between trials.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The interval for checking the delivery rate.
 const RATE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -31,7 +31,7 @@ const TRIAL_BACKOFF_FACTOR: u32 = 4;
 const WINNING_SPEEDUP: u64 = 2;
 /// A transfer that moves no byte within this timeout counts as stopped.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Fewer bytes may be a mere opening with its wants, and are not a transfer.
+/// The minimum number of bytes that counts as a transfer. Fewer may be just an opening and wants.
 const TRANSFER_LEN_MIN: usize = 4 * 1024;
 /// An inbound exchange of this age is aborted for a new one, so that two peers cannot monopolise a
 /// node.

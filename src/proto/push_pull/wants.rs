@@ -17,18 +17,18 @@ const ENTRIES_PER_FRAME: usize = 512;
 const RANGES_PER_FRAME: usize = 16_384;
 /// Longer entries are split, so that one more always fits in a nearly full frame.
 pub(super) const RANGES_PER_ENTRY: usize = 16_384;
-/// Vectors, stored dots and their hashes each get an equal part of the ranges.
+/// The number of lists that share the limit on ranges: vectors, stored dots and their hashes.
 const LIST_KINDS: usize = 3;
 /// The maximum number of ranges and hashes accepted per exchange, in all its entries.
 const RANGES_MAX: usize = LIST_KINDS * RANGES_SENT_MAX;
 /// The entries that a sender leaves unused, since splitting a long entry adds more.
 const SPLIT_ENTRIES_MARGIN: usize = 64;
-/// A quarter of `ENTRIES_MAX`, less the margin. Vectors use two quarters; stored dots and their
-/// hashes use one each.
+/// The maximum number of entries of stored dots sent per exchange. Stored dots and their hashes use
+/// a quarter of `ENTRIES_MAX` each, less the margin, and vectors use the other two quarters.
 const ENTRIES_SENT_MAX: usize = ENTRIES_MAX / 4 - SPLIT_ENTRIES_MARGIN;
-/// The two quarters that vectors use.
+/// The maximum number of vector entries sent per exchange.
 const VECTOR_ENTRIES_SENT_MAX: usize = 2 * ENTRIES_SENT_MAX;
-/// A third of `RANGES_MAX` each for vectors, stored dots and their hashes.
+/// The maximum number of ranges or hashes sent per exchange in each of the three lists.
 const RANGES_SENT_MAX: usize = 512 * 1024;
 /// The part of an exchange's refused ranges that may be reported as known. The rest is left for the
 /// records that the exchange itself refuses.
@@ -400,12 +400,12 @@ fn hash_to_send(store: &Store, peer_hashes: &BTreeMap<EntryKey, u64>, dots: &Dot
 }
 
 /// Whether the stored dots in a peer's wants stay below the limits at which it truncates them.
-pub(super) fn lists_all_stored(wants: &Wants) -> bool {
+pub(super) fn is_stored_list_complete(wants: &Wants) -> bool {
     let range_count: usize = wants.held.iter().map(|dots| dots.ranges.len()).sum();
     wants.held.len() < ENTRIES_SENT_MAX && range_count < RANGES_SENT_MAX
 }
 
-/// Cuts vectors into as few frames as possible. Dots beyond the limits are omitted; the peer
+/// Splits vectors into as few frames as possible. Dots beyond the limits are omitted; the peer
 /// resends their records.
 fn frames_of_dots(
     vectors: Vec<(StateType, Vector)>,
@@ -417,7 +417,7 @@ fn frames_of_dots(
         .take(max_entries)
         .map(|(key, dots)| (key, dots.to_wire()));
 
-    cut_into_frames(lists, RANGES_SENT_MAX, to_dots)
+    split_into_frames(lists, RANGES_SENT_MAX, to_dots)
         .into_iter()
         .filter(|dots| !dots.is_empty())
 }
@@ -430,14 +430,14 @@ fn frames_of_block_hashes(
         .flat_map(keyed_entries)
         .map(|(key, blocks)| (key, blocks.into_iter().collect()));
 
-    cut_into_frames(lists, RANGES_SENT_MAX, to_block_hashes)
+    split_into_frames(lists, RANGES_SENT_MAX, to_block_hashes)
         .into_iter()
         .filter(|frame| !frame.is_empty())
 }
 
-/// Cuts per-source lists into entries and groups those into frames that stay below 1 MiB. At most
+/// Splits per-source lists into entries and groups those into frames that stay below 1 MiB. At most
 /// `capacity` list items are included in all. The last frame is never full and may be empty.
-pub(super) fn cut_into_frames<E>(
+pub(super) fn split_into_frames<E>(
     lists: impl Iterator<Item = (EntryKey, Vec<(u64, u64)>)>,
     mut capacity: usize,
     make_entry: impl Fn(&EntryKey, Vec<(u64, u64)>) -> E,

@@ -19,7 +19,7 @@ use crate::{StateType, SyncableState, Value, util::small_map::SmallMap};
 
 /// The number of buckets into which types are hashed. It bounds what is remembered of types that
 /// are gone.
-const BUCKETS: u16 = 4_096;
+const TYPE_BUCKET_COUNT: u16 = 4_096;
 /// Deferred writes performed at a time, which bounds how long the core is blocked.
 const PAGE_LEN: usize = 4_096;
 /// The interval between two pages, in which other work runs.
@@ -27,8 +27,8 @@ const PAGE_INTERVAL: Duration = Duration::from_millis(1);
 /// With this number of deferred writes, no further removal is deferred, since a node without peers
 /// may never be synced.
 const REMOVALS_MAX: usize = 65_536;
-/// 2025-01-01. A version below that time is the application's own count, not one of the version
-/// clock.
+/// The earliest time that a version can encode, 2025-01-01. A lower version is the application's
+/// own counter, and does not come from the version clock.
 const CLOCK_VERSIONS_FROM_MS: u64 = 1_735_689_600_000;
 
 #[derive(Clone, Debug, Default)]
@@ -149,7 +149,7 @@ impl DeferredWrites {
     }
 
     pub(in crate::proto) fn on_collected(&mut self, collected: &Collected) {
-        for (bucket, epoch) in collected.buckets.iter().take(BUCKETS.into()) {
+        for (bucket, epoch) in collected.buckets.iter().take(TYPE_BUCKET_COUNT.into()) {
             self.track_bucket(*bucket, *epoch);
         }
     }
@@ -157,7 +157,7 @@ impl DeferredWrites {
     fn track_bucket(&mut self, bucket: u16, epoch: u64) {
         let oldest = self
             .oldest_collected
-            .entry(bucket % BUCKETS)
+            .entry(bucket % TYPE_BUCKET_COUNT)
             .or_insert(epoch);
         *oldest = epoch.min(*oldest);
     }
@@ -166,7 +166,7 @@ impl DeferredWrites {
 fn bucket_of(members: &Members, state_type: &StateType) -> u16 {
     let hash = members.hash_of(state_type.as_str().as_bytes());
     let [low, high, ..] = hash.to_le_bytes();
-    u16::from_le_bytes([low, high]) % BUCKETS
+    u16::from_le_bytes([low, high]) % TYPE_BUCKET_COUNT
 }
 
 /// Whether a peer may have deleted a record so long ago that the tombstone is gone.

@@ -14,7 +14,7 @@ use crate::{NodeId, StateType, util::compact_sort::CollectMap as _};
 
 /// The maximum number of guesses per type; further records expire by the wall clock. Each may leave
 /// a gap in a vector entry, which can have at most 32,768 gaps.
-const PER_TYPE_MAX: usize = 32_000;
+const GUESSES_PER_TYPE_MAX: usize = 32_000;
 /// After this timeout a synced node keeps the guesses that no peer has corrected. NTP has set the
 /// clock by then.
 const CORRECTION_TIMEOUT: Duration = Duration::from_secs(600);
@@ -48,7 +48,7 @@ impl ExpiryGuesses {
                 return true;
             };
 
-            let is_guessed = !record.deleted && *guess_count < PER_TYPE_MAX;
+            let is_guessed = !record.deleted && *guess_count < GUESSES_PER_TYPE_MAX;
             if is_guessed {
                 *guess_count += 1;
                 let saved = WireRecord {

@@ -10,7 +10,8 @@ use crate::wire::TypeName;
 use crate::{Error, NodeId, Options, StateType, Value, types::built_in::BuiltIn};
 
 static ORDER_TYPE: StateType = BuiltIn::Forget.state_type();
-/// Precedes the node's id in a key. No id has a slash, so releases up to 0.1.3 skip the record.
+/// The prefix of the node's id in a key. No id has a slash, so releases up to 0.1.3 skip the
+/// record.
 const KEY_PREFIX: &str = "records/";
 
 /// The names of the types to drop, each with the node's last epoch in it.

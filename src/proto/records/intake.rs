@@ -9,7 +9,7 @@ use crate::wire::{RecordBatch, WireRecord};
 use crate::{NodeId, StateType};
 
 /// The margin above the version bound before a version is a violation. A node whose clock is ahead
-/// accepts versions that others still refuse, and then writes above them in good faith.
+/// accepts versions that others still refuse, and then legitimately writes higher ones.
 const CLOCK_SKEW_MARGIN_MS: u64 = 3_600 * 1_000;
 
 fn has_version_far_ahead<K, B>(batch: &RecordBatch<WireRecord<K, B>>, now: Now) -> bool {

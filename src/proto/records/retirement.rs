@@ -3,8 +3,8 @@
 //! write them again in this node's current epoch.
 //!
 //! Absent nodes are not listed, since pods never return and the list would grow. One wall time
-//! represents all of them: when the last one went away. It travels with every exchange, and the
-//! later one wins.
+//! represents all of them: when the last one went away. That time is sent in every exchange,
+//! and the later one wins.
 
 use std::time::Duration;
 
@@ -14,9 +14,9 @@ use crate::proto::{
 use crate::wire::{Absence, Packet, kind};
 use crate::{NodeId, NodeStatus};
 
-/// After a start of the whole cluster, nodes that are not members yet keep the per-node records
-/// that count only while their owner lives, until this timeout. A longer one serves slower starts,
-/// and delays the first retirement of such records.
+/// How long, after a start of the whole cluster, the records of nodes that are not members yet are
+/// retained. It concerns the per-node records that count only while their owner lives. A longer
+/// timeout allows slower starts, but delays the first retirement of such records.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(600);
 /// An absence is long once it has lasted for the retirement delay divided by this.
 const LONG_ABSENCE_DIVISOR: u32 = 4;

@@ -129,7 +129,7 @@ fn must_sign(cx: &Context, batch: &RecordBatch) -> bool {
 /// Whether a record needs no signature of that chain. An order (a record of a type that roles
 /// guard) keeps its first one: replicas with different signatures would evaluate it differently
 /// once one certificate is revoked.
-pub(super) fn keeps_proof(
+pub(super) fn has_usable_proof(
     config: &ProtocolConfig,
     batch: &RecordBatch,
     record: &WireRecord,
@@ -183,7 +183,7 @@ impl<'a> RecordSigningKey<'a> {
         batch: &mut RecordBatch,
     ) -> Result<(), Time> {
         for index in 0..batch.records.len() {
-            if keeps_proof(
+            if has_usable_proof(
                 &cx.config,
                 batch,
                 &batch.records[index],
@@ -196,7 +196,7 @@ impl<'a> RecordSigningKey<'a> {
                 return Err(retry_at);
             }
 
-            let (proof, message) = self.draft_proof(cx, batch, &batch.records[index]);
+            let (proof, message) = self.unsigned_proof(cx, batch, &batch.records[index]);
             let Some(signature) = self.crypto.sign(&message) else {
                 let retry_at = backoff.on_failure(cx);
                 return Err(retry_at);
@@ -214,7 +214,7 @@ impl<'a> RecordSigningKey<'a> {
         let state_type = StateType::from(&batch.state_type);
         for record in &batch.records {
             let is_signed = !record.proof.is_empty();
-            if is_signed && !keeps_proof(&cx.config, batch, record, self.current_chain_hash) {
+            if is_signed && !has_usable_proof(&cx.config, batch, record, self.current_chain_hash) {
                 store.resend(&state_type, &record.key);
                 cx.io.timers.set_at_latest(Timer::Flush, cx.now.time);
             }
@@ -222,7 +222,7 @@ impl<'a> RecordSigningKey<'a> {
     }
 
     /// A record's proof without its signature, and the message to sign.
-    pub(super) fn draft_proof(
+    pub(super) fn unsigned_proof(
         &self,
         cx: &Context,
         batch: &RecordBatch,

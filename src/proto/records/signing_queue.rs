@@ -10,7 +10,7 @@ use std::{collections::BTreeMap, time::Duration};
 use bytes::Bytes;
 
 use super::path::RecordPath;
-use super::signing::{RecordSigningKey, attach_proof, keeps_proof};
+use super::signing::{RecordSigningKey, attach_proof, has_usable_proof};
 use crate::proto::store::SendLane;
 use crate::proto::{Context, Now, Protocol, ProtocolConfig, Ranges, Store, Time, time::millis};
 use crate::wire::{Packet, Proof, RecordBatch, WireRecord, kind};
@@ -39,7 +39,7 @@ struct Entry {
     epoch: u64,
     record: WireRecord,
     /// The time from which the record's time to live counts.
-    read_at: Time,
+    ttl_starts_at: Time,
     /// Superseded dots that were never sent.
     superseded: Ranges,
     urgent: bool,
@@ -68,7 +68,7 @@ impl Entry {
             self.record.ttl_ms
         };
         let ttl_ms = live_ttl_ms.map(|ttl_ms| {
-            let elapsed = now.time.since(self.read_at);
+            let elapsed = now.time.since(self.ttl_starts_at);
             let remaining = Duration::from_millis(ttl_ms).saturating_sub(elapsed);
             millis(remaining)
         });
@@ -162,7 +162,7 @@ impl SigningQueue {
         let original_len = batch.records.len();
 
         for record in &batch.records {
-            if keeps_proof(&cx.config, batch, record, key.chain_hash()) {
+            if has_usable_proof(&cx.config, batch, record, key.chain_hash()) {
                 continue;
             }
 
@@ -173,7 +173,7 @@ impl SigningQueue {
                 state_type: state_type.clone(),
                 epoch,
                 record: record.clone(),
-                read_at: cx.now.time,
+                ttl_starts_at: cx.now.time,
                 superseded: Ranges::from_wire(&superseded).unwrap_or_default(),
                 urgent,
             });
@@ -203,7 +203,7 @@ impl SigningQueue {
             }
 
             let batch = entry.to_batch(me, cx.now);
-            let (proof, message) = key.draft_proof(cx, &batch, &batch.records[0]);
+            let (proof, message) = key.unsigned_proof(cx, &batch, &batch.records[0]);
             self.signing = Some((rank, entry, proof));
             return Some(message);
         }
@@ -242,7 +242,7 @@ impl SigningQueue {
             && let Some(queued) = self.entries.remove(&queued_rank)
         {
             self.bytes -= queued.size();
-            // The priority is the better of the two, and the place within it is the earlier.
+            // The priority is the better of the two, and the arrival number is the earlier.
             rank = Rank {
                 arrival_number: rank.arrival_number.min(queued_rank.arrival_number),
                 ..rank.min(queued_rank)
@@ -262,7 +262,7 @@ impl SigningQueue {
         Some((rank, entry))
     }
 
-    /// The number of the oldest entry that was never signed.
+    /// The arrival number of the oldest entry that was never signed.
     fn oldest_unsigned(&self) -> Option<u64> {
         let queued = [SendLane::Urgent, SendLane::State, SendLane::Bulk]
             .into_iter()
@@ -289,7 +289,7 @@ impl SigningQueue {
 }
 
 impl Protocol {
-    /// The number of the latest record queued for signing, if records of this type are signed.
+    /// The arrival number of the latest record queued for signing, if this type is signed.
     pub(crate) fn last_to_sign(&self, state_type: &StateType) -> Option<u64> {
         if !self.cx.config.signs(state_type.as_str()) {
             return None;
@@ -298,7 +298,7 @@ impl Protocol {
         Some(self.signatures.queue.last_arrival_number)
     }
 
-    /// The number of the oldest record that waits for its first signature.
+    /// The arrival number of the oldest record that waits for its first signature.
     pub(crate) fn oldest_to_sign(&self) -> Option<u64> {
         self.signatures.queue.oldest_unsigned()
     }

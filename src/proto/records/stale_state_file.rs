@@ -28,7 +28,7 @@ pub(in crate::proto) struct RestoredFile {
     /// When the state file that this run has restored was written, by the wall clock of its writer.
     written_ms: Option<u64>,
     /// A peer whose state is recent has sent its retired entries.
-    has_met_recent_peer: bool,
+    has_heard_from_recent_peer: bool,
 }
 
 /// A peer's [`Retired`] message, validated: the epochs (start times) of its retired entries, by
@@ -120,7 +120,7 @@ impl RestoredFile {
         let (peer_first_ms, peer_last_ms) = retired.as_of_ms;
         let is_peer_recent = age_if_stale(store, peer_first_ms, now).is_none();
         if is_peer_recent {
-            self.has_met_recent_peer = true;
+            self.has_heard_from_recent_peer = true;
         }
 
         // A synced node no longer checks its file.
@@ -142,7 +142,7 @@ impl RestoredFile {
         now: Now,
     ) -> Option<Duration> {
         let (as_of_ms, _) = self.unchecked_period(store, sync, now)?;
-        if self.has_met_recent_peer {
+        if self.has_heard_from_recent_peer {
             None
         } else {
             age_if_stale(store, as_of_ms, now)
@@ -255,7 +255,7 @@ impl Protocol {
         let is_retired = |source: &NodeId, epoch| {
             let is_in_retired_period =
                 (first_retired_ms..=to_ms).contains(&epoch) && retired_times.contains(epoch);
-            if !is_in_retired_period || is_running(members, source, epoch) {
+            if !is_in_retired_period || is_live_in_epoch(members, source, epoch) {
                 return false;
             }
 
@@ -285,7 +285,7 @@ impl Protocol {
 }
 
 /// Whether a member is live in this epoch.
-fn is_running(members: &Members, source: &NodeId, epoch: u64) -> bool {
+fn is_live_in_epoch(members: &Members, source: &NodeId, epoch: u64) -> bool {
     let member = members.get(source);
     member.is_some_and(|member| member.is_live() && member.body.epoch == epoch)
 }

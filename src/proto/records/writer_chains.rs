@@ -175,13 +175,13 @@ impl WriterChains {
     ) {
         if cx.config.signs(&batch.state_type.name) {
             let known_chain = None;
-            self.add_except(known_chain, &cx.members, batch, sent, packet);
+            self.add_unsent_chains(known_chain, &cx.members, batch, sent, packet);
         }
     }
 
     /// Adds the chains that signed a batch, except those already sent and one that the receiver
     /// knows.
-    pub(in crate::proto) fn add_except(
+    pub(in crate::proto) fn add_unsent_chains(
         &self,
         known_chain: Option<u64>,
         members: &Members,

@@ -243,7 +243,7 @@ impl Protocol {
         self.store.next_version(now)
     }
 
-    /// The outbox numbers of the latest write and of the oldest unsent one.
+    /// The positions in the outbox of the latest write and of the oldest unsent one.
     pub(crate) fn outbox_positions(&self) -> (u64, u64) {
         self.store.latest_and_oldest_unsent()
     }

@@ -109,9 +109,9 @@ fn copy_out_of_frame(record: &WireRecord) -> WireRecord {
 #[derive(Clone, Debug)]
 struct Dispute {
     state_type: StateType,
-    /// A batch of one record, whose time to live counts from `read_at`.
+    /// A batch of one record, whose time to live counts from `ttl_starts_at`.
     batch: RecordBatch,
-    read_at: Time,
+    ttl_starts_at: Time,
     opened_at: Time,
     /// The revocation of its signer is the order's only defect. No vote can make any other order
     /// count.
@@ -156,9 +156,9 @@ impl VoteCount {
 
         // The operator is missing the order too, and so breaks a tie among members that all know
         // the state.
-        let operator_votes = self.non_holders > 0 && self.abstainers == 0;
+        let has_operator_vote = self.non_holders > 0 && self.abstainers == 0;
         let mut votes_against = self.non_holders;
-        if operator_votes {
+        if has_operator_vote {
             votes_against += 1;
         }
 
@@ -296,7 +296,7 @@ impl Disputes {
 
         let mut batch = dispute.batch;
         if let Some(ttl_ms) = &mut batch.records[0].ttl_ms {
-            let elapsed_ms = millis(now.time.since(dispute.read_at));
+            let elapsed_ms = millis(now.time.since(dispute.ttl_starts_at));
             *ttl_ms = ttl_ms.saturating_sub(elapsed_ms);
         }
 
@@ -317,7 +317,7 @@ impl Disputes {
             .iter()
             .map(|(hash, dispute)| (hash, &dispute.batch, &dispute.batch.records[0]))
             .collect();
-        // Live orders go before deletions, so that the limit cuts the deletions first.
+        // Live orders go before deletions, so that the limit drops the deletions first.
         open.cold_sort_by_key(|(_, batch, record)| {
             (record.deleted, &batch.state_type, &record.key)
         });
@@ -402,7 +402,7 @@ impl Protocol {
             let dispute = Dispute {
                 state_type,
                 batch,
-                read_at: now.time,
+                ttl_starts_at: now.time,
                 opened_at: opened_at.unwrap_or(now.time),
                 is_authentic,
             };

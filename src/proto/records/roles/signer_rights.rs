@@ -11,13 +11,13 @@ use crate::types::grants::SignerRights;
 
 /// The cache is emptied at this size, twice that of a full member table, since a peer can name
 /// signers at will.
-const CACHED_MAX: usize = 2 * MEMBERS_MAX;
+const CACHED_SIGNERS_MAX: usize = 2 * MEMBERS_MAX;
 /// The number of members evaluated in one review. Each takes a signature check or two, so this
 /// blocks the core for about 10 ms.
 const MEMBERS_PER_REVIEW: usize = 64;
 
 /// Decides whether an order of that type and timestamp is valid. Reads no clock, so that all
-/// replicas decide alike.
+/// replicas reach the same decision.
 pub(super) fn validate(
     rights: Option<&SignerRights>,
     name: &str,
@@ -98,7 +98,7 @@ impl RightsCache {
     }
 
     fn insert(&mut self, signer: (NodeId, u64), rights: Option<SignerRights>) {
-        if self.0.len() >= CACHED_MAX {
+        if self.0.len() >= CACHED_SIGNERS_MAX {
             self.0.clear();
         }
         self.0.insert(signer, rights);

@@ -12,7 +12,7 @@ use crate::{
     types::built_in::BuiltIn,
 };
 
-const KEY: &str = "setting";
+const SETTING_KEY: &str = "setting";
 /// The record lasts as long as a dead node is remembered, within these bounds.
 const SETTING_TTL_MIN: Duration = Duration::from_secs(30);
 const SETTING_TTL_MAX: Duration = Duration::from_secs(24 * 3_600);
@@ -62,7 +62,12 @@ impl OrderGuard {
             ttl: Some(ttl),
             urgent: false,
         };
-        Some((BuiltIn::RoleSetting.state_type(), KEY, value, options))
+        Some((
+            BuiltIn::RoleSetting.state_type(),
+            SETTING_KEY,
+            value,
+            options,
+        ))
     }
 }
 
@@ -72,7 +77,7 @@ fn setting_of(store: &Store, member: &Member) -> Option<Setting> {
     let (record, _) = store
         .records_by_source(&state_type, &member.body.node_id)
         .into_iter()
-        .find(|(record, epoch)| record.key == KEY && *epoch == member.body.epoch)?;
+        .find(|(record, epoch)| record.key == SETTING_KEY && *epoch == member.body.epoch)?;
 
     record.value.decode_compact().ok()
 }
