@@ -36,18 +36,13 @@ impl Store {
         epochs.sort_unstable();
         let all_but_largest = &epochs[..epochs.len() - 1];
         let surplus_count = epochs.len() - EPOCHS_RETAINED;
-        let selected_epochs =
-            all_but_largest
-                .iter()
-                .enumerate()
-                .filter_map(|(rank, &(record_count, epoch))| {
-                    let is_surplus = rank < surplus_count;
-                    let fits_in_page = record_count <= PAGE as usize;
-                    (is_surplus || fits_in_page).then_some(epoch)
-                });
+        let small_count =
+            all_but_largest.partition_point(|&(record_count, _)| record_count <= PAGE as usize);
+        let selected_epochs = &all_but_largest[..surplus_count.max(small_count)];
 
         let records: Vec<_> = selected_epochs
-            .flat_map(|epoch| table.records_in_epoch(&self.config.local_id, epoch))
+            .iter()
+            .flat_map(|&(_, epoch)| table.records_in_epoch(&self.config.local_id, epoch))
             .filter(|stored| stored.lifetime() == Lifetime::Permanent)
             .take(PAGE as usize)
             .map(|stored| (stored.key().to_owned(), stored.to_record()))

@@ -30,13 +30,33 @@ const SIZE_CLASS_FACTOR: usize = 4;
 /// The size of a record for which a batch reserves capacity.
 const TYPICAL_RECORD_SIZE: usize = 2 * RECORD_OVERHEAD;
 
+/// The key of a vector entry.
+type SourceAndEpoch = (NodeId, u64);
+
+/// The dot of a large record. Such records are sent in the order of these fields.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct PostponedDot {
+    size_class: u32,
+    source: NodeId,
+    epoch: u64,
+    seq: u64,
+}
+
+impl PostponedDot {
+    /// Whether this record can follow `previous` in a batch. The dots of a batch must ascend, and
+    /// they do so only within one size class.
+    fn can_follow(&self, previous: &Self) -> bool {
+        let is_same_entry = self.source == previous.source && self.epoch == previous.epoch;
+        is_same_entry && self.size_class == previous.size_class
+    }
+}
+
 /// The large records that a push-pull has skipped, to send them after all small ones.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Postponed {
-    /// Size class, source, epoch and sequence number.
-    dots: BTreeSet<(u32, NodeId, u64, u64)>,
+    dots: BTreeSet<PostponedDot>,
     /// The dots added since `take_new`.
-    new_dots: Vec<((NodeId, u64), u64)>,
+    new_dots: Vec<(SourceAndEpoch, u64)>,
     /// Whether the last slice has left no small record to send.
     are_small_records_sent: bool,
 }
@@ -47,16 +67,16 @@ impl Postponed {
         if !self.are_small_records_sent {
             return None;
         }
-        self.dots.first().map(|(class, ..)| *class)
+        self.dots.first().map(|dot| dot.size_class)
     }
 
     /// The dots that the last slice has postponed. The caller adds them to the peer's vector.
-    pub(crate) fn take_new(&mut self) -> Vec<((NodeId, u64), u64)> {
+    pub(crate) fn take_new(&mut self) -> Vec<(SourceAndEpoch, u64)> {
         std::mem::take(&mut self.new_dots)
     }
 
     /// Removes the next dot, if it is to be sent now and its size class is at most `max_class`.
-    fn pop_up_to(&mut self, max_class: Option<u32>) -> Option<(u32, NodeId, u64, u64)> {
+    fn pop_up_to(&mut self, max_class: Option<u32>) -> Option<PostponedDot> {
         let max_class = max_class?;
         if self.next_class()? > max_class {
             return None;
@@ -68,8 +88,12 @@ impl Postponed {
     #[cold]
     fn add(&mut self, record: RecordRef<'_>) {
         let (source, epoch, seq) = record.dot();
-        let class = record.size().ilog(SIZE_CLASS_FACTOR);
-        self.dots.insert((class, source.clone(), epoch, seq));
+        self.dots.insert(PostponedDot {
+            size_class: record.size().ilog(SIZE_CLASS_FACTOR),
+            source: source.clone(),
+            epoch,
+            seq,
+        });
         self.new_dots.push(((source.clone(), epoch), seq));
     }
 }
@@ -79,8 +103,13 @@ fn header_size(state_type: &StateType, source: &NodeId) -> usize {
     state_type.as_str().len() + source.as_str().len() + RECORD_OVERHEAD
 }
 
-/// The start of the next slice of bygone dots: source, epoch and sequence number.
-pub(crate) type Cursor = (NodeId, u64, u64);
+/// The dot at which the next slice of bygone dots starts.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Cursor {
+    source: NodeId,
+    epoch: u64,
+    seq: u64,
+}
 
 impl Store {
     /// The replicated types that have a table.
@@ -236,36 +265,48 @@ impl Store {
         postponed.are_small_records_sent = !has_more;
 
         let mut bytes = 0;
-        let mut last_batch_key = None;
+        let mut previous_dot: Option<PostponedDot> = None;
         while bytes < bytes_max {
-            let Some((class, source, epoch, seq)) = postponed.pop_up_to(max_class) else {
+            let Some(dot) = postponed.pop_up_to(max_class) else {
                 break;
             };
 
             // If the record was superseded meanwhile, `missing_records` has found its successor.
-            let table = self.tables.get(state_type);
-            let stored =
-                table.and_then(|table| table.records_in_range(&source, epoch, seq, seq).next());
-            let Some(stored) = stored else {
+            let Some(stored) = self.postponed_record(state_type, &dot) else {
                 continue;
             };
             bytes += stored.size();
 
-            // The dots of a batch must ascend.
-            let batch_key = Some((class, source.clone(), epoch));
-            if last_batch_key == batch_key
-                && let Some(batch) = batches.last_mut()
-            {
+            let continues_batch = previous_dot
+                .as_ref()
+                .is_some_and(|previous| dot.can_follow(previous));
+            if continues_batch && let Some(batch) = batches.last_mut() {
                 batch.records.push(encode(stored));
             } else {
                 let records = vec![encode(stored)];
-                batches.push(RecordBatch::new(state_type, &source, epoch, records));
-                last_batch_key = batch_key;
+                batches.push(RecordBatch::new(
+                    state_type,
+                    &dot.source,
+                    dot.epoch,
+                    records,
+                ));
             }
+            previous_dot = Some(dot);
         }
 
         let has_postponed = !postponed.dots.is_empty();
         (batches, has_more || has_postponed)
+    }
+
+    fn postponed_record(
+        &self,
+        state_type: &StateType,
+        dot: &PostponedDot,
+    ) -> Option<RecordRef<'_>> {
+        let table = self.tables.get(state_type)?;
+        table
+            .records_in_range(&dot.source, dot.epoch, dot.seq, dot.seq)
+            .next()
     }
 
     fn missing_records<'a, R>(
@@ -384,12 +425,12 @@ impl Store {
             return false;
         };
 
-        table.floors().any(|(source, epoch, local_dots, floor)| {
-            let first_missing = match peer_vector.get(&(source.clone(), epoch)) {
-                Some(peer_dots) => local_dots.minus(peer_dots).min(),
-                None => local_dots.min(),
+        table.floors().any(|entry| {
+            let first_missing = match peer_vector.get(&(entry.source.clone(), entry.epoch)) {
+                Some(peer_dots) => entry.known.minus(peer_dots).min(),
+                None => entry.known.min(),
             };
-            first_missing.is_some_and(|seq| seq <= floor)
+            first_missing.is_some_and(|seq| seq <= entry.floor)
         })
     }
 
@@ -398,7 +439,7 @@ impl Store {
         self.tables
             .get(state_type)?
             .floors()
-            .map(|(_, epoch, ..)| epoch)
+            .map(|entry| entry.epoch)
             .min()
     }
 
@@ -480,7 +521,12 @@ impl Store {
                 slice.push(Dots::new(state_type, source, epoch, bygone_dots.to_wire()));
             }
             if let Some(seq) = resume_seq {
-                return (slice, Some((source.clone(), epoch, seq)));
+                let next_cursor = Cursor {
+                    source: source.clone(),
+                    epoch,
+                    seq,
+                };
+                return (slice, Some(next_cursor));
             }
         }
 
@@ -491,13 +537,13 @@ impl Store {
 /// The sequence number at which the scan of an entry begins; `None` if the cursor is past the
 /// entry.
 fn first_seq_to_scan(cursor: Option<&Cursor>, source: &NodeId, epoch: u64) -> Option<u64> {
-    let Some((cursor_source, cursor_epoch, cursor_seq)) = cursor else {
+    let Some(cursor) = cursor else {
         return Some(FIRST_SEQ);
     };
 
-    match (source, epoch).cmp(&(cursor_source, *cursor_epoch)) {
+    match (source, epoch).cmp(&(&cursor.source, cursor.epoch)) {
         Ordering::Less => None,
-        Ordering::Equal => Some(*cursor_seq),
+        Ordering::Equal => Some(cursor.seq),
         Ordering::Greater => Some(FIRST_SEQ),
     }
 }
@@ -519,6 +565,9 @@ pub(crate) struct StoredDots {
     pub(crate) dots: Vector,
     pub(crate) block_hashes: BlockHashes,
 }
+
+/// A peer's version vector, its stored dots, and its own id and epoch.
+type PeerReplica<'a> = (&'a Vector, &'a StoredDots, (&'a NodeId, u64));
 
 /// Divergence repair. Equal vectors can hide different records if a dot was covered
 /// without its record, tombstones were collected at different times, or a dot was used twice.
@@ -545,17 +594,18 @@ impl Store {
         Some(table.lease_hash())
     }
 
-    /// Compares a page with the vector and stored dots of the peer whose id and epoch are
-    /// `peer_entry`. A live record that was written before `deleted_if_before_ms` is not resent.
+    /// Compares a page with the vector and stored dots of a peer. A live record that was written
+    /// before `deleted_if_before_ms` is not resent.
     pub(crate) fn missing_despite_known_dots(
         &self,
         state_type: &StateType,
-        (peer_vector, peer_stored, peer_entry): (&Vector, &StoredDots, (&NodeId, u64)),
+        peer: PeerReplica<'_>,
         deleted_if_before_ms: Option<u64>,
         first_slot: u32,
         bytes_max: usize,
         now: Now,
     ) -> MissingRecords {
+        let (peer_vector, peer_stored, peer_entry) = peer;
         let mut page = MissingRecords::default();
         let mut bytes = 0;
         let mut buffer = BytesMut::with_capacity(ENCODE_BUFFER_SIZE);

@@ -165,7 +165,12 @@ impl DotIndex {
     /// The dots in `lo..=hi` in order, with their slots.
     pub(super) fn range(&self, lo: u64, hi: u64) -> impl Iterator<Item = (u64, u32)> {
         // `BTreeMap::range` can panic on a reversed range.
-        let blocks = (lo <= hi).then(|| self.blocks(block_of(lo)..=block_of(hi)));
+        let blocks = if lo <= hi {
+            Some(self.blocks(block_of(lo)..=block_of(hi)))
+        } else {
+            None
+        };
+
         blocks
             .into_iter()
             .flatten()
@@ -210,27 +215,33 @@ mod tests {
         (prop::sample::select(seqs), 0..3_u32)
     }
 
+    /// The insertion or removal of a dot.
+    #[derive(Clone, Copy, Debug)]
+    struct Step {
+        should_insert: bool,
+        /// The sequence number and the slot.
+        dot: (u64, u32),
+    }
+
     #[test]
     fn the_index_behaves_as_a_set() {
-        let steps = prop::collection::vec((prop::bool::weighted(0.6), dots()), 0..200);
+        let step_fields = (prop::bool::weighted(0.6), dots());
+        let step = step_fields.prop_map(|(should_insert, dot)| Step { should_insert, dot });
+        let steps = prop::collection::vec(step, 0..200);
 
         proptest!(|(steps in steps, (lo, _) in dots(), (hi, _) in dots())| {
             check_against_model(steps, lo, hi)?;
         });
     }
 
-    /// Each step inserts or removes a dot. Afterwards the range `lo..=hi` is queried.
-    fn check_against_model(
-        steps: Vec<(bool, (u64, u32))>,
-        lo: u64,
-        hi: u64,
-    ) -> Result<(), TestCaseError> {
+    /// Applies the steps, and then queries the range `lo..=hi`.
+    fn check_against_model(steps: Vec<Step>, lo: u64, hi: u64) -> Result<(), TestCaseError> {
         let mut dots = DotIndex::default();
         let mut model = BTreeSet::new();
         // An arbitrary hash that is never 0.
         let hash = |(seq, slot): (u64, u32)| (seq + 1) * u64::from(slot + 7);
 
-        for (should_insert, dot) in steps {
+        for Step { should_insert, dot } in steps {
             let (seq, slot) = dot;
             if should_insert {
                 let is_new = model.insert(dot);
@@ -241,7 +252,8 @@ mod tests {
                 let was_present = model.remove(&dot);
                 // The hash of an absent dot must be ignored.
                 let wrong_hash = 99;
-                dots.remove(seq, slot, if was_present { hash(dot) } else { wrong_hash });
+                let removed_hash = if was_present { hash(dot) } else { wrong_hash };
+                dots.remove(seq, slot, removed_hash);
             }
         }
 
@@ -263,7 +275,8 @@ mod tests {
 
     #[test]
     fn a_sparse_block_shrinks() {
-        let (slot, hash) = (0, 0);
+        let slot = 0;
+        let hash = 0;
         let mut dots = DotIndex::default();
         for seq in 0..DOTS_PER_BLOCK {
             dots.insert(seq, slot, hash);

@@ -61,8 +61,9 @@ impl Store {
 
         let mut dropped = Vec::new();
         for epoch in epochs {
-            let records = table.remove_entry(node, epoch).into_iter();
-            dropped.extend(records.map(|(key, record)| (record.to_state(state_type, &key), epoch)));
+            for (key, record) in table.remove_entry(node, epoch) {
+                dropped.push((record.to_state(state_type, &key), epoch));
+            }
         }
 
         dropped

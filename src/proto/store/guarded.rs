@@ -224,10 +224,14 @@ impl Store {
 
 /// Whether two records with the same key differ in nothing but their proofs and deadlines.
 fn is_same_record(stored: RecordRef<'_>, incoming: &Incoming<'_>) -> bool {
-    stored.dot() == (incoming.source, incoming.epoch, incoming.head.seq)
-        && stored.is_same_write(incoming)
-        && stored.value() == incoming.value
-        && discriminant(&stored.lifetime()) == discriminant(&incoming.head.lifetime)
+    let incoming_dot = (incoming.source, incoming.epoch, incoming.head.seq);
+    if stored.dot() != incoming_dot || !stored.is_same_write(incoming) {
+        return false;
+    }
+
+    let has_same_lifetime_kind =
+        discriminant(&stored.lifetime()) == discriminant(&incoming.head.lifetime);
+    has_same_lifetime_kind && stored.value() == incoming.value
 }
 
 /// The version and slot of each tombstone, in ascending order.

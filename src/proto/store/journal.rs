@@ -28,10 +28,12 @@ impl MapBatch {
     fn accepts(&self, state_type: &StateType, source: &NodeId, epoch: u64) -> bool {
         let has_capacity =
             self.records.len() < PAGE as usize && self.records.bytes() < BATCH_BYTES_MAX;
-        has_capacity
-            && self.epoch == epoch
-            && self.records.source() == source
-            && self.records.state_type() == state_type
+        if !has_capacity {
+            return false;
+        }
+
+        let has_same_writer = self.epoch == epoch && self.records.source() == source;
+        has_same_writer && self.records.state_type() == state_type
     }
 }
 

@@ -120,12 +120,7 @@ impl Lamport {
         let tick = self.tick(wall_ms);
 
         // If the application has chosen a version at or above the tick, continue from that version.
-        let advance = |chosen: u64| {
-            if chosen < tick {
-                return None;
-            }
-            Some(chosen.saturating_add(1))
-        };
+        let advance = |chosen| next_chosen_version(chosen, tick);
         match self.0.max_chosen.fetch_update(SeqCst, SeqCst, advance) {
             Ok(previous_chosen) => previous_chosen.saturating_add(1),
             Err(_chosen_below_tick) => tick,
@@ -140,7 +135,7 @@ impl Lamport {
     }
 
     /// Observes a version that this node's application has chosen.
-    pub(super) fn observe_chosen(&self, (version, timestamp_ms): (u64, u64), wall_ms: u64) {
+    pub(super) fn observe_chosen(&self, version: u64, timestamp_ms: u64, wall_ms: u64) {
         if version <= max_tolerated_version(wall_ms) {
             self.0.last.fetch_max(version, SeqCst);
         } else if timestamp_ms <= wall_ms.saturating_add(AHEAD_MAX_MS) {
@@ -158,6 +153,15 @@ fn next_version(last: u64, min_version: u64) -> u64 {
     } else {
         min_version.max(last + 1)
     }
+}
+
+/// The version that follows one that the application has chosen; `None` if the clock is ahead.
+fn next_chosen_version(chosen: u64, tick: u64) -> Option<u64> {
+    if chosen < tick {
+        return None;
+    }
+
+    Some(chosen.saturating_add(1))
 }
 
 /// A clone is independent, so that a cloned core does not affect the original.
@@ -257,7 +261,7 @@ mod tests {
     fn an_application_that_counts_in_microseconds_is_followed_and_not_overtaken() {
         let clock = Lamport::default();
         let micros = NOW_MS * 1_000;
-        clock.observe_chosen((micros, NOW_MS), NOW_MS);
+        clock.observe_chosen(micros, NOW_MS, NOW_MS);
 
         assert_eq!(clock.tick_for_application(NOW_MS), micros + 1);
         assert_eq!(clock.tick_for_application(NOW_MS), micros + 2);

@@ -6,7 +6,7 @@
 use bytes::{Bytes, BytesMut};
 use bytestring::ByteString;
 
-use super::outbox::{QueuedWrite, SendLane};
+use super::outbox::{PoppedWrite, QueuedWrite, SendLane};
 use super::slots::{Lifetime, RecordHead};
 use super::table::{Incoming, OwnedRecord, RecordRef};
 use super::{
@@ -130,7 +130,7 @@ impl Store {
         effects: &mut Vec<Effect>,
     ) -> bool {
         let timestamp_ms = wall_ms(state.timestamp);
-        let chosen_write = (state.version, timestamp_ms);
+        let chosen_version = state.version;
         state.version = self.version_for_chosen(&state, now);
 
         let (lifetime, value) = if state.deleted {
@@ -148,7 +148,8 @@ impl Store {
             return false;
         }
 
-        self.clock.observe_chosen(chosen_write, now.wall_ms);
+        self.clock
+            .observe_chosen(chosen_version, timestamp_ms, now.wall_ms);
         self.write(&state.state_type, &state.key, record, effects);
         true
     }
@@ -304,7 +305,7 @@ impl Store {
         let outcome = self.insert_record(state_type, hash, &incoming, interest, effects);
         if let Some(StoreOutcome { slot, is_new, .. }) = outcome {
             self.outbox
-                .push(state_type, (slot, is_new), seq, size, urgent);
+                .push(state_type, slot, is_new, seq, size, urgent);
         }
     }
 
@@ -471,9 +472,14 @@ impl Store {
             let filter = batch_key
                 .as_ref()
                 .map(|(state_type, lane)| (state_type, *lane));
-            let Some((queued, lane, zero_ttl_value)) = self.outbox.pop(filter) else {
+            let Some(popped) = self.outbox.pop(filter) else {
                 break;
             };
+            let PoppedWrite {
+                queued,
+                lane,
+                zero_ttl_value,
+            } = popped;
 
             // A peer's record won meanwhile. The dot stays a gap until a push-pull covers it.
             let Some(stored) = self.queued_record(&queued) else {

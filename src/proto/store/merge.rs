@@ -5,8 +5,8 @@ use std::time::Duration;
 use super::ranges::Ranges;
 use super::{
     BatchOutcome, CLOCK_SKEW_MAX, Delivery, ENTRIES_MAX, EPOCH_AHEAD_MAX_MS, EPOCHS_MAX, Effect,
-    Incoming, Lifetime, ListenerInterest, PREFETCH_KEYS, RANGES_MAX, RecordHead, SEQ_MAX, Store,
-    Vector, lamport,
+    Incoming, Lifetime, ListenerInterest, PREFETCH_KEYS, RANGES_MAX, RecordHead, RecordRef,
+    SEQ_MAX, Store, Vector, lamport,
 };
 use crate::proto::Now;
 use crate::wire::{RecordBatch, WireRecord, limits};
@@ -275,13 +275,13 @@ impl Store {
         };
 
         // An expired record does not come back because its writer republished it under a new dot.
-        if let Lifetime::Expires(expires_at) = lifetime
-            && expires_at.since(now.time) <= CLOCK_SKEW_MAX
-            && let Some(stored) = self.stored(state_type, key, source)
-            && stored.is_deleted()
-            && stored.is_same_write(&incoming)
+        let expires_soon = match lifetime {
+            Lifetime::Expires(expires_at) => expires_at.since(now.time) <= CLOCK_SKEW_MAX,
+            Lifetime::Permanent | Lifetime::Tombstone(_) => false,
+        };
+        if expires_soon && let Some(tombstone) = self.tombstone_of_same_write(state_type, &incoming)
         {
-            incoming.head.lifetime = stored.lifetime();
+            incoming.head.lifetime = tombstone.lifetime();
             incoming.value = &[];
         }
 
@@ -294,6 +294,16 @@ impl Store {
             merge.deliver(&incoming, effects);
         }
         true
+    }
+
+    /// The tombstone that this write has left, if it has expired here already.
+    fn tombstone_of_same_write(
+        &self,
+        state_type: &StateType,
+        record: &Incoming<'_>,
+    ) -> Option<RecordRef<'_>> {
+        self.stored(state_type, record.key, record.source)
+            .filter(|stored| stored.is_deleted() && stored.is_same_write(record))
     }
 
     /// Whether the type, source and epoch are within the limits.
@@ -431,9 +441,15 @@ fn is_plausible_epoch(epoch: u64, now: Now) -> bool {
 /// agree.
 #[inline]
 pub(super) fn is_valid<K: AsRef<str>, B: AsRef<[u8]>>(record: &WireRecord<K, B>, now: Now) -> bool {
-    (1..=SEQ_MAX).contains(&record.seq)
-        && (1..=limits::KEY_LEN_MAX).contains(&record.key.as_ref().len())
-        && record.proof.as_ref().len() <= limits::PROOF_LEN_MAX
-        && record.version <= lamport::bound(now.wall_ms)
-        && (record.deleted || limits::check_value(record.value.as_ref()).is_ok())
+    let has_valid_seq = (1..=SEQ_MAX).contains(&record.seq);
+    if !has_valid_seq || record.version > lamport::bound(now.wall_ms) {
+        return false;
+    }
+
+    let has_valid_key = (1..=limits::KEY_LEN_MAX).contains(&record.key.as_ref().len());
+    if !has_valid_key || record.proof.as_ref().len() > limits::PROOF_LEN_MAX {
+        return false;
+    }
+
+    record.deleted || limits::check_value(record.value.as_ref()).is_ok()
 }

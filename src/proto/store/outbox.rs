@@ -53,6 +53,22 @@ pub(super) struct QueuedWrite {
     pub(super) size: usize,
 }
 
+/// A write that has left the outbox.
+pub(super) struct PoppedWrite {
+    pub(super) queued: QueuedWrite,
+    pub(super) lane: SendLane,
+    /// The value that was passed to `keep_value`.
+    pub(super) zero_ttl_value: Option<Bytes>,
+}
+
+/// The position of a write in its type's queue. The fields are compared in this order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct OrderKey {
+    lane: SendLane,
+    /// Entries are numbered from 1, in the order in which they were first queued.
+    number: u64,
+}
+
 #[derive(Clone, Debug, Default)]
 pub(super) struct Outbox {
     queues: SmallMap<StateType, TypeQueue>,
@@ -62,16 +78,16 @@ pub(super) struct Outbox {
     bytes: usize,
     /// The values of writes whose time to live is zero, by their keys in `order`. Such writes
     /// expire before they are sent.
-    zero_ttl_values: BTreeMap<(SendLane, u64), Bytes>,
+    zero_ttl_values: BTreeMap<OrderKey, Bytes>,
 }
 
 /// The unsent writes of one type.
 #[derive(Clone, Debug, Default)]
 struct TypeQueue {
     /// By lane, then in the order in which they were first queued.
-    order: BTreeMap<(SendLane, u64), QueuedWrite>,
+    order: BTreeMap<OrderKey, QueuedWrite>,
     /// Invariant: maps exactly the slots in `order` to their keys there.
-    order_keys: BTreeMap<u32, (SendLane, u64)>,
+    order_keys: BTreeMap<u32, OrderKey>,
     bytes: usize,
     /// The `round_robin_clock` at which the type was last served, or began to wait.
     waiting_since: u64,
@@ -87,7 +103,9 @@ struct SendRank {
 
 impl TypeQueue {
     fn rank(&self) -> Option<SendRank> {
-        let (&(lane, _), _) = self.order.first_key_value()?;
+        let (first_key, _) = self.order.first_key_value()?;
+        let lane = first_key.lane;
+
         Some(SendRank {
             lane,
             is_bulk: lane != SendLane::Urgent && self.bytes > BULK_THRESHOLD,
@@ -100,8 +118,8 @@ impl TypeQueue {
         let lanes = [SendLane::Urgent, SendLane::State, SendLane::Bulk];
         lanes
             .into_iter()
-            .filter_map(|lane| self.order.range((lane, 0)..).next())
-            .map(|((_, number), _)| *number)
+            .filter_map(|lane| self.order.range(OrderKey { lane, number: 0 }..).next())
+            .map(|(order_key, _)| order_key.number)
             .min()
     }
 }
@@ -120,7 +138,8 @@ impl Outbox {
     pub(super) fn push(
         &mut self,
         state_type: &StateType,
-        (slot, is_new_key): (u32, bool),
+        slot: u32,
+        is_new_key: bool,
         seq: u64,
         size: usize,
         urgent: bool,
@@ -135,7 +154,7 @@ impl Outbox {
         // One lookup both finds the slot's order key and reserves its entry. A slot that is not
         // queued gets a placeholder, which is replaced below. Entries are numbered from 1, so no
         // queued write has the placeholder as its key.
-        let placeholder_key = (lane, 0);
+        let placeholder_key = OrderKey { lane, number: 0 };
         let order_key = queue.order_keys.entry(slot).or_insert(placeholder_key);
         let previous = if *order_key == placeholder_key {
             None
@@ -160,8 +179,7 @@ impl Outbox {
             }
 
             // The entry keeps its number, and moves to the more urgent of the two lanes.
-            let (queued_lane, _) = order_key;
-            *queued_lane = lane.min(*queued_lane);
+            order_key.lane = lane.min(order_key.lane);
 
             queued.seq = seq;
             queued.urgent |= urgent;
@@ -169,7 +187,10 @@ impl Outbox {
             queued
         } else {
             self.last_number += 1;
-            *order_key = (lane, self.last_number);
+            *order_key = OrderKey {
+                lane,
+                number: self.last_number,
+            };
             QueuedWrite {
                 state_type: state_type.clone(),
                 slot,
@@ -227,12 +248,8 @@ impl Outbox {
         queues.into_iter().flat_map(|queue| queue.order.values())
     }
 
-    /// Pops the next entry with its value from `keep_value`. With `filter`, pops the next entry of
-    /// that type if it is in that lane.
-    pub(super) fn pop(
-        &mut self,
-        filter: Option<(&StateType, SendLane)>,
-    ) -> Option<(QueuedWrite, SendLane, Option<Bytes>)> {
+    /// Pops the next entry. With `filter`, pops the next entry of that type if it is in that lane.
+    pub(super) fn pop(&mut self, filter: Option<(&StateType, SendLane)>) -> Option<PoppedWrite> {
         let queue = match filter {
             Some((state_type, _)) => self.queues.get_mut(state_type)?,
             None => self
@@ -243,12 +260,12 @@ impl Outbox {
         };
 
         let next = queue.order.first_entry()?;
-        let (lane, _) = *next.key();
+        let lane = next.key().lane;
         if filter.is_some_and(|(_, required_lane)| required_lane != lane) {
             return None;
         }
 
-        let value = self.zero_ttl_values.remove(next.key());
+        let zero_ttl_value = self.zero_ttl_values.remove(next.key());
         let queued = next.remove();
         queue.order_keys.remove(&queued.slot);
         queue.bytes -= queued.size;
@@ -257,7 +274,12 @@ impl Outbox {
 
         self.round_robin_clock += 1;
         queue.waiting_since = self.round_robin_clock;
-        Some((queued, lane, value))
+
+        Some(PoppedWrite {
+            queued,
+            lane,
+            zero_ttl_value,
+        })
     }
 
     pub(super) fn clear(&mut self) {
@@ -283,7 +305,7 @@ mod tests {
     fn queued_dots(outbox: &Outbox) -> Vec<(u32, Vec<u64>)> {
         let mut outbox = outbox.clone();
         let mut slots = Vec::new();
-        while let Some((queued, ..)) = outbox.pop(None) {
+        while let Some(PoppedWrite { queued, .. }) = outbox.pop(None) {
             let superseded = queued.superseded.iter().flat_map(|(lo, hi)| lo..=hi);
             let dots = superseded.chain([queued.seq]).collect();
             slots.push((queued.slot, dots));
@@ -297,14 +319,14 @@ mod tests {
         let mut outbox = Outbox::default();
         let state_type = StateType::shared("routes");
         for (slot, seq) in [(7, 1), (8, 2), (7, 3), (7, 4)] {
-            outbox.push(&state_type, (slot, SAME_KEY), seq, SIZE, NOT_URGENT);
+            outbox.push(&state_type, slot, SAME_KEY, seq, SIZE, NOT_URGENT);
         }
 
         assert_eq!(queued_dots(&outbox), [(7, vec![1, 3, 4]), (8, vec![2])]);
         assert_eq!(outbox.bytes(), 2 * SIZE);
         assert_eq!((outbox.last(), outbox.oldest()), (2, 1));
 
-        outbox.push(&state_type, (8, SAME_KEY), 5, SIZE, URGENT);
+        outbox.push(&state_type, 8, SAME_KEY, 5, SIZE, URGENT);
         assert_eq!(outbox.next_lane(), Some(SendLane::Urgent));
         assert_eq!(queued_dots(&outbox)[0], (8, vec![2, 5]));
     }
@@ -315,7 +337,7 @@ mod tests {
         for (name, slots, size) in [("a", 0..3, 2_000), ("b", 10..12, 2_000), ("c", 20..21, 50)] {
             let state_type = StateType::shared(name);
             for slot in slots {
-                outbox.push(&state_type, (slot, NEW_KEY), slot.into(), size, NOT_URGENT);
+                outbox.push(&state_type, slot, NEW_KEY, slot.into(), size, NOT_URGENT);
             }
         }
 
@@ -337,8 +359,8 @@ mod tests {
     fn a_reused_slot_supersedes_no_earlier_dots() {
         let mut outbox = Outbox::default();
         let state_type = StateType::shared("routes");
-        outbox.push(&state_type, (7, NEW_KEY), 1, SIZE, NOT_URGENT);
-        outbox.push(&state_type, (7, NEW_KEY), 2, SIZE, NOT_URGENT);
+        outbox.push(&state_type, 7, NEW_KEY, 1, SIZE, NOT_URGENT);
+        outbox.push(&state_type, 7, NEW_KEY, 2, SIZE, NOT_URGENT);
 
         assert_eq!(queued_dots(&outbox), [(7, vec![2])]);
         assert_eq!(outbox.bytes(), SIZE);

@@ -23,8 +23,13 @@ pub(crate) enum RecordMatch {
     Identical,
 }
 
-/// A position among one source's records: type, epoch and sequence number.
-pub(crate) type SourceCursor = (StateType, u64, u64);
+/// A position among one source's records.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct SourceCursor {
+    state_type: StateType,
+    epoch: u64,
+    seq: u64,
+}
 
 /// A page of one source's records that its current chain has not signed.
 #[derive(Debug, Default)]
@@ -46,11 +51,11 @@ fn is_same_write(stored: RecordRef<'_>, record: &WireRecord) -> bool {
         // The stored copy may have expired already.
         Lifetime::Tombstone(_) => record.deleted || record.ttl_ms.is_some(),
     };
+    if !contents_agree || stored.key() != &*record.key {
+        return false;
+    }
 
-    contents_agree
-        && stored.key() == &*record.key
-        && stored.version() == record.version
-        && stored.timestamp_ms() == record.timestamp_ms
+    stored.version() == record.version && stored.timestamp_ms() == record.timestamp_ms
 }
 
 impl Store {
@@ -160,9 +165,10 @@ impl Store {
                 .filter(|(_, signer)| *signer != chain_hash);
             entries.extend(other_signers.map(|(epoch, _)| (state_type, epoch)));
         }
+
         // Skip the entries of earlier pages. Entries are scanned by type, and then by epoch.
-        if let Some((cursor_type, cursor_epoch, _)) = cursor {
-            entries.retain(|entry| *entry >= (cursor_type, *cursor_epoch));
+        if let Some(cursor) = cursor {
+            entries.retain(|entry| *entry >= (&cursor.state_type, cursor.epoch));
         }
 
         let records = entries.into_iter().flat_map(|(state_type, epoch)| {
@@ -176,7 +182,11 @@ impl Store {
         let mut outdated_count = 0;
         for (scanned_count, (state_type, stored)) in (0..).zip(records) {
             if scanned_count == PAGE || outdated_count == max_records {
-                page.next = Some((state_type.clone(), stored.epoch(), stored.seq()));
+                page.next = Some(SourceCursor {
+                    state_type: state_type.clone(),
+                    epoch: stored.epoch(),
+                    seq: stored.seq(),
+                });
                 break;
             }
 
@@ -270,7 +280,7 @@ impl Store {
                 let is_new = false;
                 let urgent = false;
                 self.outbox
-                    .push(state_type, (slot, is_new), stored.seq(), size, urgent);
+                    .push(state_type, slot, is_new, stored.seq(), size, urgent);
             }
         }
 
@@ -291,17 +301,17 @@ impl Store {
             let is_new = false;
             let urgent = false;
             self.outbox
-                .push(state_type, (slot, is_new), stored.seq(), size, urgent);
+                .push(state_type, slot, is_new, stored.seq(), size, urgent);
         }
     }
 }
 
 /// The sequence number at which the scan of an entry begins: the cursor's, if it lies in the entry.
 fn first_seq_to_scan(cursor: Option<&SourceCursor>, state_type: &StateType, epoch: u64) -> u64 {
-    let Some((cursor_type, cursor_epoch, cursor_seq)) = cursor else {
+    let Some(cursor) = cursor else {
         return 0;
     };
 
-    let is_in_entry = (cursor_type, *cursor_epoch) == (state_type, epoch);
-    if is_in_entry { *cursor_seq } else { 0 }
+    let is_in_entry = (&cursor.state_type, cursor.epoch) == (state_type, epoch);
+    if is_in_entry { cursor.seq } else { 0 }
 }

@@ -98,7 +98,8 @@ impl Ranges {
         debug_assert!(lo <= hi);
         let touching = self.touching_indexes(lo, hi);
 
-        let (mut merged_lo, mut merged_hi) = (lo, hi);
+        let mut merged_lo = lo;
+        let mut merged_hi = hi;
         for &(start, end) in &self.0[touching.clone()] {
             merged_lo = merged_lo.min(start);
             merged_hi = merged_hi.max(end);
@@ -127,23 +128,27 @@ impl Ranges {
     pub(crate) fn union(&mut self, other: &Self) {
         // Inserting one by one would shift the tail each time.
         if other.len() > INSERT_SINGLY_MAX {
-            let mut merged = [&self.0[..], &other.0].concat();
-            #[expect(clippy::stable_sort_primitive, reason = "it merges two runs in one go")]
-            merged.sort();
-
-            self.0.clear();
-            for (lo, hi) in merged {
-                // A range that overlaps or touches the previous one extends it.
-                match self.0.last_mut() {
-                    Some((_, last)) if lo <= last.saturating_add(1) => *last = hi.max(*last),
-                    _ => self.0.push((lo, hi)),
-                }
-            }
+            self.union_by_sorting(other);
             return;
         }
 
         for &(lo, hi) in &other.0 {
             self.insert_range(lo, hi);
+        }
+    }
+
+    fn union_by_sorting(&mut self, other: &Self) {
+        let mut merged = [&self.0[..], &other.0].concat();
+        #[expect(clippy::stable_sort_primitive, reason = "it merges two runs in one go")]
+        merged.sort();
+
+        self.0.clear();
+        for (lo, hi) in merged {
+            // A range that overlaps or touches the previous one extends it.
+            match self.0.last_mut() {
+                Some((_, last)) if lo <= last.saturating_add(1) => *last = hi.max(*last),
+                _ => self.0.push((lo, hi)),
+            }
         }
     }
 

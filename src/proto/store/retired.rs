@@ -83,8 +83,9 @@ impl Store {
 
         let mut dropped = Vec::new();
         for (source, epoch) in entries_to_drop {
-            let records = table.remove_entry(&source, epoch).into_iter();
-            dropped.extend(records.map(|(key, record)| (record.to_state(state_type, &key), epoch)));
+            for (key, record) in table.remove_entry(&source, epoch) {
+                dropped.push((record.to_state(state_type, &key), epoch));
+            }
         }
 
         dropped

@@ -339,6 +339,14 @@ struct SentinelGroup<'a> {
     latest_spent: Option<(u64, &'a NodeId)>,
 }
 
+/// A spent entry. The fields are compared in this order.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct SpentEntry<'a> {
+    spent_ms: u64,
+    epoch: u64,
+    source: &'a NodeId,
+}
+
 /// The spent entries that have waited long enough, or are too many.
 fn spent_entries_to_retire(
     table: &RecordTable,
@@ -348,7 +356,11 @@ fn spent_entries_to_retire(
     let mut spent_entries = Vec::new();
     for entry in table.summaries() {
         if let Some(spent_ms) = entry.spent_ms {
-            spent_entries.push((spent_ms, entry.epoch, entry.source));
+            spent_entries.push(SpentEntry {
+                spent_ms,
+                epoch: entry.epoch,
+                source: entry.source,
+            });
         }
     }
 
@@ -357,26 +369,33 @@ fn spent_entries_to_retire(
 
     let mut known_to_absent_count = 0;
     let mut other_count = 0;
-    spent_entries.retain(|(spent_ms, epoch, _)| {
-        let has_waited = |delays| round.is_past(delays, *spent_ms);
-
-        if *epoch > absence_ms {
+    let mut to_retire = Vec::new();
+    for entry in spent_entries {
+        let absent_node_may_know = entry.epoch <= absence_ms;
+        let should_retire = if absent_node_may_know {
+            known_to_absent_count += 1;
+            let is_always_retained = known_to_absent_count <= ALWAYS_RETAINED_ENTRIES;
+            let has_waited = round.is_past(DELAYS_FOR_ABSENT_NODES, entry.spent_ms);
+            known_to_absent_count > SPENT_MAX || (has_waited && !is_always_retained)
+        } else {
             other_count += 1;
-            return other_count > SPENT_MAX || has_waited(1);
-        }
+            other_count > SPENT_MAX || round.is_past(1, entry.spent_ms)
+        };
 
-        // An absent node may know this epoch.
-        known_to_absent_count += 1;
-        if known_to_absent_count > SPENT_MAX {
-            return true;
+        if should_retire {
+            to_retire.push((entry.source.clone(), entry.epoch));
         }
-        known_to_absent_count > ALWAYS_RETAINED_ENTRIES && has_waited(DELAYS_FOR_ABSENT_NODES)
-    });
+    }
 
-    spent_entries
-        .into_iter()
-        .map(|(_, epoch, source)| (source.clone(), epoch))
-        .collect()
+    to_retire
+}
+
+/// An entry whose epoch has ended. The one that ended last sorts first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct EndedEntry<'a> {
+    ended_ms: Reverse<u64>,
+    source: &'a NodeId,
+    epoch: u64,
 }
 
 /// The entries of nodes that were forgotten or restarted a retirement delay ago. Their observations
@@ -406,7 +425,11 @@ fn observation_entries_to_retire(
             _ => continue,
         };
 
-        let candidate = (Reverse(ended_ms), entry.source, entry.epoch);
+        let candidate = EndedEntry {
+            ended_ms: Reverse(ended_ms),
+            source: entry.source,
+            epoch: entry.epoch,
+        };
         if round.is_past(1, ended_ms) {
             to_retire.push(candidate);
         } else {
@@ -420,13 +443,13 @@ fn observation_entries_to_retire(
         to_retire.extend(waiting.drain(SPENT_MAX..));
     }
 
-    to_retire.retain(|(_, source, epoch)| {
-        let mut records = table.records_in_epoch(source, *epoch);
+    to_retire.retain(|entry| {
+        let mut records = table.records_in_epoch(entry.source, entry.epoch);
         !records.any(|stored| matches!(stored.lifetime(), Lifetime::Expires(_)))
     });
 
     to_retire
         .into_iter()
-        .map(|(_, source, epoch)| (source.clone(), epoch))
+        .map(|entry| (entry.source.clone(), entry.epoch))
         .collect()
 }

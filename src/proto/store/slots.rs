@@ -95,6 +95,13 @@ impl PayloadLocation {
     }
 }
 
+/// The position of a stored payload, and the optional fields that it has.
+struct PayloadLayout {
+    location: PayloadLocation,
+    deadline: Deadline,
+    extras: Extras,
+}
+
 /// A slot with its payload resolved.
 #[derive(Clone, Copy)]
 pub(super) struct SlotRef<'a> {
@@ -237,6 +244,10 @@ impl Block {
     fn is_sparse(&self) -> bool {
         self.garbage > 0 && self.garbage * 2 >= self.bytes.len()
     }
+
+    fn is_worth_compacting_in_place(&self) -> bool {
+        self.garbage >= GARBAGE_MIN && self.garbage >= self.bytes.len() / 2
+    }
 }
 
 /// A list of slot numbers, kept as runs because new keys get consecutive ones.
@@ -356,19 +367,20 @@ impl Slots {
         u32::try_from(number).expect("a type holds fewer than four billion records")
     }
 
-    /// Stores a record in a new slot, and returns its number. `head` begins with the index of the
-    /// record's source epoch.
+    /// Stores a record in a new slot, and returns its number. `entry` is the index of the record's
+    /// source epoch.
     #[inline]
     pub(super) fn insert(
         &mut self,
         key: &str,
         value: &[u8],
         proof: &[u8],
-        head: (u32, RecordHead),
+        entry: u32,
+        head: RecordHead,
     ) -> u32 {
         let number = self.allocate();
         let previous_block = self.current_block;
-        self.fill(number, key, value, proof, head);
+        self.fill(number, key, value, proof, entry, head);
 
         if previous_block != self.current_block {
             self.compact_if_sparse(previous_block);
@@ -383,11 +395,12 @@ impl Slots {
         key: &str,
         value: &[u8],
         proof: &[u8],
-        head: (u32, RecordHead),
+        entry: u32,
+        head: RecordHead,
     ) {
         let previous_block = self.current_block;
         let old_location = self.release(number);
-        self.fill(number, key, value, proof, head);
+        self.fill(number, key, value, proof, entry, head);
 
         self.compact_if_sparse(previous_block);
         if let Some(old_location) = old_location {
@@ -403,7 +416,8 @@ impl Slots {
         key: &str,
         value: &[u8],
         proof: &[u8],
-        (entry, head): (u32, RecordHead),
+        entry: u32,
+        head: RecordHead,
     ) {
         let RecordHead {
             seq,
@@ -415,9 +429,13 @@ impl Slots {
         let is_plain = lifetime == Lifetime::Permanent
             && proof.is_empty()
             && timestamp_ms == lamport::time_of(version);
-        let (location, deadline, extras) = if is_plain {
+        let layout = if is_plain {
             let location = self.store_payload(number, [key.as_bytes(), value]);
-            (location, Deadline::None, Extras::None)
+            PayloadLayout {
+                location,
+                deadline: Deadline::None,
+                extras: Extras::None,
+            }
         } else {
             self.store_payload_with_extras(number, key, value, proof, head)
         };
@@ -427,10 +445,10 @@ impl Slots {
             seq,
             version,
             entry,
-            location,
+            location: layout.location,
             key_len,
-            deadline,
-            extras,
+            deadline: layout.deadline,
+            extras: layout.extras,
         });
     }
 
@@ -441,7 +459,7 @@ impl Slots {
         value: &[u8],
         proof: &[u8],
         head: RecordHead,
-    ) -> (PayloadLocation, Deadline, Extras) {
+    ) -> PayloadLayout {
         let RecordHead {
             version,
             timestamp_ms,
@@ -469,7 +487,13 @@ impl Slots {
         let timestamp = timestamp.as_slice().as_flattened();
         let proof_len = proof_len.as_slice().as_flattened();
         let parts = [key.as_bytes(), time, timestamp, proof_len, proof, value];
-        (self.store_payload(number, parts), deadline, extras)
+        let location = self.store_payload(number, parts);
+
+        PayloadLayout {
+            location,
+            deadline,
+            extras,
+        }
     }
 
     pub(super) fn remove(&mut self, number: u32) {
@@ -562,8 +586,7 @@ impl Slots {
         // a type of a few records would grow for hours, until it had filled two blocks with
         // garbage.
         if let [only_block] = &self.blocks[..]
-            && only_block.garbage >= GARBAGE_MIN
-            && only_block.garbage >= only_block.bytes.len() / 2
+            && only_block.is_worth_compacting_in_place()
         {
             self.compact_only_block();
             return;
@@ -633,13 +656,12 @@ mod tests {
 
     /// The index of the records' source epoch.
     const ENTRY: u32 = 1;
-    const FIELDS: RecordHead = RecordHead {
+    const HEAD: RecordHead = RecordHead {
         seq: 2,
         version: 3,
         timestamp_ms: 4,
         lifetime: Lifetime::Permanent,
     };
-    const HEAD: (u32, RecordHead) = (ENTRY, FIELDS);
 
     #[test]
     fn a_slot_fits_in_32_bytes() {
@@ -667,7 +689,7 @@ mod tests {
                 };
 
                 let mut slots = Slots::default();
-                let number = slots.insert("key", b"value", proof.as_bytes(), (ENTRY, head));
+                let number = slots.insert("key", b"value", proof.as_bytes(), ENTRY, head);
                 let stored = slots.get(number).unwrap();
 
                 assert_eq!(stored.head(), head);
@@ -684,11 +706,11 @@ mod tests {
         let head = RecordHead {
             version: lamport::min_version(wall_ms),
             timestamp_ms: wall_ms,
-            ..FIELDS
+            ..HEAD
         };
         let mut slots = Slots::default();
         for _ in 0..100 {
-            slots.insert("key", b"value", b"", (ENTRY, head));
+            slots.insert("key", b"value", b"", ENTRY, head);
         }
 
         let [block] = &slots.blocks[..] else {
@@ -712,14 +734,14 @@ mod tests {
         for (key, len) in cases {
             let value = vec![7; len];
             let mut slots = Slots::default();
-            let number = slots.insert(key, &value, b"", HEAD);
+            let number = slots.insert(key, &value, b"", ENTRY, HEAD);
 
             let stored = slots.get(number).unwrap();
             assert_eq!(stored.key(), key);
             assert_eq!(stored.value(), value);
             assert_eq!(stored.value_bytes(), value);
 
-            slots.put(number, key, &value, b"proof", HEAD);
+            slots.put(number, key, &value, b"proof", ENTRY, HEAD);
             let stored = slots.get(number).unwrap();
             assert_eq!(stored.key(), key);
             assert_eq!(stored.proof(), b"proof");
@@ -727,12 +749,11 @@ mod tests {
             assert_eq!(stored.value_bytes(), value);
 
             let collect_at = Time::ZERO - std::time::Duration::from_secs(3);
-            let head = RecordHead {
+            let tombstone = RecordHead {
                 lifetime: Lifetime::Tombstone(collect_at),
-                ..FIELDS
+                ..HEAD
             };
-            let tombstone = (ENTRY, head);
-            slots.put(number, key, b"", b"proof", tombstone);
+            slots.put(number, key, b"", b"proof", ENTRY, tombstone);
             let stored = slots.get(number).unwrap();
             assert_eq!(stored.key(), key);
             assert_eq!(stored.proof(), b"proof");
@@ -741,7 +762,7 @@ mod tests {
             assert_eq!(stored.len(), key.len() + "proof".len());
             assert!(slots.large.is_empty());
 
-            slots.put(number, key, b"", b"", tombstone);
+            slots.put(number, key, b"", b"", ENTRY, tombstone);
             let stored = slots.get(number).unwrap();
             assert_eq!(stored.key(), key);
             assert!(stored.proof().is_empty());
@@ -753,7 +774,7 @@ mod tests {
     fn slot_numbers_are_stable_and_reused_after_removal() {
         let mut slots = Slots::default();
         let numbers: Vec<u32> = (0..3_000)
-            .map(|key| slots.insert(&key.to_string(), b"", b"", HEAD))
+            .map(|key| slots.insert(&key.to_string(), b"", b"", ENTRY, HEAD))
             .collect();
         assert!(numbers.iter().copied().eq(0..3_000));
 
@@ -766,8 +787,8 @@ mod tests {
         assert_eq!(slots.iter_from(6).next().map(|(number, _)| number), Some(6));
         assert_eq!(slots.iter_from(7).next().map(|(number, _)| number), Some(8));
 
-        assert_eq!(slots.insert("again", b"", b"", HEAD), 7);
-        assert_eq!(slots.insert("new", b"", b"", HEAD), 3_000);
+        assert_eq!(slots.insert("again", b"", b"", ENTRY, HEAD), 7);
+        assert_eq!(slots.insert("new", b"", b"", ENTRY, HEAD), 3_000);
         assert_eq!(slots.iter_from(0).count(), 3_001);
         assert_eq!(slots.iter_from(9_000).count(), 0);
     }
@@ -819,10 +840,10 @@ mod tests {
             };
 
             let number = if let Some(number) = stored_number {
-                slots.put(number, &name, &value, b"", HEAD);
+                slots.put(number, &name, &value, b"", ENTRY, HEAD);
                 number
             } else {
-                slots.insert(&name, &value, b"", HEAD)
+                slots.insert(&name, &value, b"", ENTRY, HEAD)
             };
             model.insert(key, (number, value));
         }
@@ -845,10 +866,10 @@ mod tests {
     #[test]
     fn a_type_of_few_records_stays_small_however_often_they_are_overwritten() {
         let mut slots = Slots::default();
-        let hot = slots.insert("hot", &[0; 100], b"", HEAD);
+        let hot = slots.insert("hot", &[0; 100], b"", ENTRY, HEAD);
 
         for _ in 0..2_000 {
-            slots.put(hot, "hot", &[1; 100], b"", HEAD);
+            slots.put(hot, "hot", &[1; 100], b"", ENTRY, HEAD);
         }
 
         let allocated = allocated_bytes(&slots);
@@ -859,7 +880,7 @@ mod tests {
     fn slots_with_two_blocks() -> Slots {
         let mut slots = Slots::default();
         while slots.blocks.len() < 2 {
-            slots.insert("", &[0; PACKED_MAX / 2], b"", HEAD);
+            slots.insert("", &[0; PACKED_MAX / 2], b"", ENTRY, HEAD);
         }
 
         let count = u32::try_from(slots.iter_from(0).count()).unwrap();
@@ -873,13 +894,13 @@ mod tests {
     #[test]
     fn an_emptied_block_is_not_handed_out_twice() {
         let mut slots = slots_with_two_blocks();
-        let hot = slots.insert("hot", &[0; 100], b"", HEAD);
+        let hot = slots.insert("hot", &[0; 100], b"", ENTRY, HEAD);
         for _ in 0..2_000 {
-            slots.put(hot, "hot", &[1; 100], b"", HEAD);
+            slots.put(hot, "hot", &[1; 100], b"", ENTRY, HEAD);
         }
 
         let cold: Vec<_> = (0..3_000)
-            .map(|key| slots.insert(&key.to_string(), &[2; 100], b"", HEAD))
+            .map(|key| slots.insert(&key.to_string(), &[2; 100], b"", ENTRY, HEAD))
             .collect();
 
         for (key, number) in cold.into_iter().enumerate() {
@@ -895,9 +916,9 @@ mod tests {
     fn overwritten_and_removed_payloads_are_freed() {
         let mut slots = slots_with_two_blocks();
         for key in 0..200_u32 {
-            let number = slots.insert(&key.to_string(), &[0; 100], b"", HEAD);
+            let number = slots.insert(&key.to_string(), &[0; 100], b"", ENTRY, HEAD);
             for _ in 0..2_000 {
-                slots.put(number, &key.to_string(), &[1; 100], b"", HEAD);
+                slots.put(number, &key.to_string(), &[1; 100], b"", ENTRY, HEAD);
             }
         }
 

@@ -173,6 +173,15 @@ impl RecordTable {
     }
 }
 
+/// The fields by which two records under one key are compared, in this order.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Content<'a> {
+    version: u64,
+    source: &'a NodeId,
+    is_deleted: bool,
+    value: &'a [u8],
+}
+
 /// Records.
 impl RecordTable {
     /// Whether `incoming` replaces `stored`. Both orders are total, so every node keeps the same
@@ -189,22 +198,26 @@ impl RecordTable {
         // Timestamps are ignored: versions follow the wall clock but never fall behind what their
         // writer has seen.
         let new_dot = (epoch, head.seq);
-        let new_content = (head.version, source, incoming.is_deleted(), value);
+        let new_content = Content {
+            version: head.version,
+            source,
+            is_deleted: incoming.is_deleted(),
+            value,
+        };
         let new_expires = matches!(head.lifetime, Lifetime::Expires(_));
 
         let old_dot = (stored.epoch(), stored.seq());
-        let old_content = (
-            stored.version(),
-            stored.source(),
-            stored.is_deleted(),
-            stored.value(),
-        );
+        let old_content = Content {
+            version: stored.version(),
+            source: stored.source(),
+            is_deleted: stored.is_deleted(),
+            value: stored.value(),
+        };
         let old_expires = matches!(stored.lifetime(), Lifetime::Expires(_));
 
-        // The later fields break ties: a reused dot, one value under two dots, one write with and
-        // without an expiry.
         // A per-node record has one writer, so its dot decides first. For a shared one the version
-        // does.
+        // does. The later fields break ties: a reused dot, one value under two dots, one write with
+        // and without an expiry.
         if per_node {
             (new_dot, new_content, new_expires) > (old_dot, old_content, old_expires)
         } else {
@@ -235,7 +248,7 @@ impl RecordTable {
         }
 
         let entry = self.ensure_entry(source, epoch);
-        let slot = self.slots.insert(key, value, proof, (entry, head));
+        let slot = self.slots.insert(key, value, proof, entry, head);
         self.index.insert(hash, slot);
         self.add_to_indexes(slot, entry, record);
 
@@ -277,9 +290,14 @@ impl RecordTable {
     fn overwrite(&mut self, slot: u32, entry: u32, record: &Incoming<'_>) {
         self.remove_from_indexes(slot);
 
-        let head = (entry, record.head);
-        self.slots
-            .put(slot, record.key, record.value, record.proof, head);
+        self.slots.put(
+            slot,
+            record.key,
+            record.value,
+            record.proof,
+            entry,
+            record.head,
+        );
         self.add_to_indexes(slot, entry, record);
     }
 

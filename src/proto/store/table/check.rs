@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Lifetime, RecordRef, RecordTable, hash_terms, signer_of, vector::range_hash};
+use super::{Lifetime, RecordRef, RecordTable, hash_terms, signer_of, vector::RangeHasher};
 use crate::proto::store::dots::block_of;
 use crate::util::small_map::SmallMap;
 
@@ -46,9 +46,9 @@ impl RecordTable {
         }
 
         for (source, epoch, ranges) in self.vector() {
+            let hasher = RangeHasher::new(self.hash_key, source, epoch);
             for range in ranges.iter() {
-                let hash = range_hash((self.hash_key, source, epoch), range);
-                digest = digest.wrapping_add(hash);
+                digest = digest.wrapping_add(hasher.hash(range));
             }
         }
 
@@ -158,7 +158,8 @@ mod tests {
 
     fn table() -> RecordTable {
         let per_node = false;
-        let (hash_key, index_key) = ((1, 2), (3, 4));
+        let hash_key = (1, 2);
+        let index_key = (3, 4);
         let mut table = RecordTable::new(per_node, hash_key, index_key);
         let deadline = Time::from_micros(5);
         let lifetimes = [

@@ -18,6 +18,14 @@ const RECORD_HASH_TAG: u8 = 1;
 /// The byte after the source's name in the hash of a range.
 const RANGE_HASH_TAG: u8 = 2;
 
+/// A vector entry that has a floor.
+pub(in super::super) struct EntryFloor<'a> {
+    pub(in super::super) source: &'a NodeId,
+    pub(in super::super) epoch: u64,
+    pub(in super::super) known: &'a Ranges,
+    pub(in super::super) floor: u64,
+}
+
 impl RecordTable {
     pub(in super::super) fn vector(&self) -> impl Iterator<Item = (&NodeId, u64, &Ranges)> {
         self.entry_indexes
@@ -129,9 +137,14 @@ impl RecordTable {
     }
 
     /// The known dots and floor of each source epoch that has a floor.
-    pub(in super::super) fn floors(&self) -> impl Iterator<Item = (&NodeId, u64, &Ranges, u64)> {
+    pub(in super::super) fn floors(&self) -> impl Iterator<Item = EntryFloor<'_>> {
         let entries = self.entries.iter().filter(|entry| entry.floor > 0);
-        entries.map(|entry| (&entry.source, entry.epoch, &entry.known, entry.floor))
+        entries.map(|entry| EntryFloor {
+            source: &entry.source,
+            epoch: entry.epoch,
+            known: &entry.known,
+            floor: entry.floor,
+        })
     }
 
     pub(in super::super) fn floor(&self, source: &NodeId, epoch: u64) -> u64 {
@@ -168,7 +181,7 @@ impl RecordTable {
         let mut inserter = DotInserter {
             known,
             stored_count: dots.len(),
-            key: (self.hash_key, source, epoch),
+            hasher: RangeHasher::new(self.hash_key, source, epoch),
             digest: &mut self.digest,
             pending_range: None,
         };
@@ -183,8 +196,9 @@ impl RecordTable {
         entry.floor = 0;
 
         let known = std::mem::take(&mut entry.known);
+        let hasher = RangeHasher::new(self.hash_key, source, epoch);
         for range in known.iter() {
-            let hash = range_hash((self.hash_key, source, epoch), range);
+            let hash = hasher.hash(range);
             self.cached_named_digest.take();
             self.digest = self.digest.wrapping_sub(hash);
         }
@@ -223,8 +237,7 @@ pub(in super::super) struct DotInserter<'a> {
     known: &'a mut Ranges,
     /// The number of stored records of the entry.
     pub(in super::super) stored_count: usize,
-    /// The hash key, source and epoch, with which each range is hashed.
-    key: ((u64, u64), &'a NodeId, u64),
+    hasher: RangeHasher<'a>,
     digest: &'a mut u64,
     /// The latest range, not yet in the digest, since most dots arrive in order and extend it.
     pending_range: Option<(u64, u64)>,
@@ -276,7 +289,7 @@ impl DotInserter<'_> {
             if self.pending_range == Some(*range) {
                 self.pending_range = None; // not in the digest yet
             } else {
-                replaced_hash = replaced_hash.wrapping_add(range_hash(self.key, *range));
+                replaced_hash = replaced_hash.wrapping_add(self.hasher.hash(*range));
             }
         }
         *self.digest = self.digest.wrapping_sub(replaced_hash);
@@ -289,21 +302,35 @@ impl DotInserter<'_> {
 
     fn flush_pending_range(&mut self) {
         if let Some(range) = self.pending_range.take() {
-            *self.digest = self.digest.wrapping_add(range_hash(self.key, range));
+            *self.digest = self.digest.wrapping_add(self.hasher.hash(range));
         }
     }
 }
 
-/// A range's term in the digest.
-pub(super) fn range_hash(
-    (hash_key, source, epoch): ((u64, u64), &NodeId, u64),
-    (lo, hi): (u64, u64),
-) -> u64 {
-    let (key0, key1) = hash_key;
-    let mut hasher = SipHasher13::new_with_keys(key0, key1);
-    hasher.write(source.as_str().as_bytes());
-    hasher.write_u8(RANGE_HASH_TAG);
-    hasher.write(&epoch.to_le_bytes());
-    hasher.write([lo, hi].map(u64::to_le_bytes).as_flattened());
-    hasher.finish()
+/// Hashes the ranges of one vector entry.
+pub(super) struct RangeHasher<'a> {
+    hash_key: (u64, u64),
+    source: &'a NodeId,
+    epoch: u64,
+}
+
+impl<'a> RangeHasher<'a> {
+    pub(super) fn new(hash_key: (u64, u64), source: &'a NodeId, epoch: u64) -> Self {
+        Self {
+            hash_key,
+            source,
+            epoch,
+        }
+    }
+
+    /// A range's term in the digest.
+    pub(super) fn hash(&self, (lo, hi): (u64, u64)) -> u64 {
+        let (key0, key1) = self.hash_key;
+        let mut hasher = SipHasher13::new_with_keys(key0, key1);
+        hasher.write(self.source.as_str().as_bytes());
+        hasher.write_u8(RANGE_HASH_TAG);
+        hasher.write(&self.epoch.to_le_bytes());
+        hasher.write([lo, hi].map(u64::to_le_bytes).as_flattened());
+        hasher.finish()
+    }
 }

@@ -176,8 +176,17 @@ fn converge(stores: &mut [Store]) {
 struct Snapshot {
     digest: u64,
     vector: Vector,
-    /// Key, source, version, value and epoch, sorted.
-    records: Vec<(String, NodeId, u64, Value, u64)>,
+    /// Sorted.
+    records: Vec<LiveRecord>,
+}
+
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct LiveRecord {
+    key: String,
+    source: NodeId,
+    version: u64,
+    value: Value,
+    epoch: u64,
 }
 
 fn snapshot(store: &Store, state_type: &StateType) -> Snapshot {
@@ -185,13 +194,13 @@ fn snapshot(store: &Store, state_type: &StateType) -> Snapshot {
 
     let mut records = Vec::new();
     for (state, epoch) in store.live_records(state_type) {
-        records.push((
-            state.key,
-            state.source_node,
-            state.version,
-            state.value,
+        records.push(LiveRecord {
+            key: state.key,
+            source: state.source_node,
+            version: state.version,
+            value: state.value,
             epoch,
-        ));
+        });
     }
     records.sort();
 
@@ -218,6 +227,30 @@ fn deltas_converge_in_any_order_and_with_any_losses() {
     });
 }
 
+/// A delivered record without its timestamp.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct AppliedWrite {
+    state_type: StateType,
+    key: String,
+    source: NodeId,
+    version: u64,
+    value: Value,
+    deleted: bool,
+}
+
+impl AppliedWrite {
+    fn new(state: SyncableState) -> Self {
+        Self {
+            state_type: state.state_type,
+            key: state.key,
+            source: state.source_node,
+            version: state.version,
+            value: state.value,
+            deleted: state.deleted,
+        }
+    }
+}
+
 #[test]
 fn an_accepted_version_is_applied_once() {
     proptest!(crate::dev::cases::proptest(128), |(steps in steps())| {
@@ -233,8 +266,7 @@ fn an_accepted_version_is_applied_once() {
 
         let mut applied = BTreeSet::new();
         for state in delivered {
-            let identity = (state.state_type, state.key, state.source_node);
-            let write = (identity, state.version, state.value, state.deleted);
+            let write = AppliedWrite::new(state);
             let is_new = applied.insert(write.clone());
             prop_assert!(is_new, "{write:?}");
         }

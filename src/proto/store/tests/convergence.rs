@@ -126,12 +126,27 @@ struct Exchange {
     peer_vector: Vector,
 }
 
+/// The part of a record that its writer chooses, apart from the key and the expiry.
+struct WriteFields {
+    version: u64,
+    deleted: bool,
+    value: Bytes,
+}
+
+/// Names a version vector entry.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct ModelEntry {
+    type_name: &'static str,
+    node: usize,
+    epoch: u64,
+}
+
 /// The stores, the messages in flight, and all writes so far.
 struct World {
     stores: Vec<Store>,
     writes: Vec<ModelRecord>,
     /// The number of writes of each type, source and epoch.
-    write_counts: BTreeMap<(&'static str, usize, u64), u64>,
+    write_counts: BTreeMap<ModelEntry, u64>,
     sent: Vec<RecordBatch>,
     exchanges: Vec<Exchange>,
     now_ms: u64,
@@ -164,8 +179,7 @@ impl World {
 
     /// The record that a node's write under the key must beat.
     fn winner(&self, node: usize, state_type: &StateType, key: &str) -> Option<&ModelRecord> {
-        let owner = state_type.is_per_node().then(|| NAMES[node].to_owned());
-        let conflict_key = (name_of(state_type), key.to_owned(), owner);
+        let conflict_key = ConflictKey::new(name_of(state_type), key, NAMES[node]);
         winners(self.known_writes(node))
             .into_iter()
             .find(|record| record.conflict_key() == conflict_key)
@@ -176,17 +190,26 @@ impl World {
         node: usize,
         state_type: &StateType,
         key: &str,
-        (version, deleted, value): (u64, bool, Bytes),
+        fields: WriteFields,
         expires_ms: Option<u64>,
     ) {
+        let WriteFields {
+            version,
+            deleted,
+            value,
+        } = fields;
+        let type_name = name_of(state_type);
         let epoch = self.stores[node].config.epoch;
-        let count = self
-            .write_counts
-            .entry((name_of(state_type), node, epoch))
-            .or_insert(0);
+
+        let entry = ModelEntry {
+            type_name,
+            node,
+            epoch,
+        };
+        let count = self.write_counts.entry(entry).or_insert(0);
         *count += 1;
 
-        let dot = (name_of(state_type), NAMES[node].to_owned(), epoch, *count);
+        let dot = Dot::new(type_name, NAMES[node], epoch, *count);
         let value = if deleted { Bytes::new() } else { value };
         self.writes.push(ModelRecord {
             dot,
@@ -290,8 +313,12 @@ impl World {
                 number,
                 deleted,
             } => {
-                let content = (version, deleted, value(number));
-                self.put_state(node, &type_for(per_node), &key.to_string(), content);
+                let fields = WriteFields {
+                    version,
+                    deleted,
+                    value: value(number),
+                };
+                self.put_state(node, &type_for(per_node), &key.to_string(), fields);
             }
             Step::Remove {
                 node,
@@ -343,24 +370,27 @@ impl World {
         );
 
         let expires_ms = ttl_ms.map(|ttl| self.now_ms + ttl);
-        let deleted = false;
-        let content = (state.version, deleted, value);
-        self.record_write(node, state_type, &key, content, expires_ms);
+        let fields = WriteFields {
+            version: state.version,
+            deleted: false,
+            value,
+        };
+        self.record_write(node, state_type, &key, fields, expires_ms);
     }
 
-    fn put_state(
-        &mut self,
-        node: usize,
-        state_type: &StateType,
-        key: &str,
-        (version, deleted, value): (u64, bool, Bytes),
-    ) {
+    fn put_state(&mut self, node: usize, state_type: &StateType, key: &str, fields: WriteFields) {
+        let WriteFields {
+            version,
+            deleted,
+            value,
+        } = fields;
         let now = self.now();
         let source = NAMES[node];
-        let (encoded, stored_value) = if deleted {
-            (Value::NIL, Bytes::new())
+
+        let encoded = if deleted {
+            Value::NIL
         } else {
-            (Value::from_checked(value.clone()), value.clone())
+            Value::from_checked(value.clone())
         };
         let mut state = SyncableState::new(state_type.clone(), key, encoded, version, id(source));
         state.deleted = deleted;
@@ -374,7 +404,12 @@ impl World {
                 version > stored.version
             }
             Some(stored) => {
-                let content = (version, source.to_owned(), deleted, stored_value);
+                let content = ModelContent {
+                    version,
+                    source: source.to_owned(),
+                    deleted,
+                    value: if deleted { Bytes::new() } else { value.clone() },
+                };
                 content > stored.content()
             }
         };
@@ -383,8 +418,12 @@ impl World {
         assert_eq!(has_won, should_win);
 
         if has_won {
-            let content = (version, deleted, value);
-            self.record_write(node, state_type, key, content, None);
+            let fields = WriteFields {
+                version,
+                deleted,
+                value,
+            };
+            self.record_write(node, state_type, key, fields, None);
         }
     }
 
@@ -397,10 +436,12 @@ impl World {
         assert_eq!(removed.is_some(), was_live);
 
         if was_live {
-            let version = self.stores[node].clock();
-            let deleted = true;
-            let content = (version, deleted, Bytes::new());
-            self.record_write(node, state_type, key, content, None);
+            let fields = WriteFields {
+                version: self.stores[node].clock(),
+                deleted: true,
+                value: Bytes::new(),
+            };
+            self.record_write(node, state_type, key, fields, None);
         }
     }
 
@@ -417,10 +458,13 @@ impl World {
         self.stores[node].new_epoch(old_epoch + 1, now);
 
         for record in own_records {
-            let (type_name, ..) = record.dot;
-            let state_type = type_named(type_name);
-            let content = (record.version, record.deleted, record.value);
-            self.record_write(node, &state_type, &record.key, content, record.expires_ms);
+            let state_type = type_named(record.dot.type_name);
+            let fields = WriteFields {
+                version: record.version,
+                deleted: record.deleted,
+                value: record.value,
+            };
+            self.record_write(node, &state_type, &record.key, fields, record.expires_ms);
         }
     }
 
@@ -512,9 +556,9 @@ mod slow {
             for (node, store) in world.stores.iter().enumerate() {
                 prop_assert_eq!(view_of(store), view(&world.writes, world.now_ms));
 
-                for ((type_name, source, epoch), count) in &world.write_counts {
-                    let state_type = type_named(type_name);
-                    let known_dots = store.ranges(&state_type, &id(NAMES[*source]), *epoch);
+                for (entry, count) in &world.write_counts {
+                    let state_type = type_named(entry.type_name);
+                    let known_dots = store.ranges(&state_type, &id(NAMES[entry.node]), entry.epoch);
                     prop_assert_eq!(known_dots.to_wire(), [(1, *count)]);
                 }
 

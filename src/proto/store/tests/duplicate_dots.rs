@@ -21,7 +21,8 @@ fn malicious_batch() -> impl Strategy<Value = (RecordBatch, u8)> {
     ]);
     let record_fields = (1..4_u64, 0..3_u8, 1..4_u64, lifetime, 0..3_u64);
     let record = record_fields.prop_map(|fields| {
-        let (seq, key, version, (deleted, ttl_ms), number) = fields;
+        let (seq, key, version, lifetime, number) = fields;
+        let (deleted, ttl_ms) = lifetime;
         WireRecord {
             version,
             deleted,
@@ -109,8 +110,9 @@ fn a_duplicate_dot_resends_one_block_and_not_the_whole_store() {
 
     let peer_vector = a.vector(&shared_type());
     let peer_stored = a.stored_dots_and_hashes(&shared_type());
-    let (peer_id, peer_epoch) = (id("a"), 1);
-    let peer = (&peer_vector, &peer_stored, (&peer_id, peer_epoch));
+    let peer_epoch = 1;
+    let peer_entry = (&id("a"), peer_epoch);
+    let peer = (&peer_vector, &peer_stored, peer_entry);
     let deleted_if_before_ms = None;
 
     let mut next_page = Some(0);
@@ -226,8 +228,9 @@ fn successor(key: &str, ttl_ms: Option<u64>) -> WireRecord {
 fn repair(from: &Store, to: &mut Store) {
     let peer_vector = to.vector(&shared_type());
     let peer_stored = to.stored_dots_and_hashes(&shared_type());
-    let (peer_id, peer_epoch) = (id("m"), 1);
-    let peer = (&peer_vector, &peer_stored, (&peer_id, peer_epoch));
+    let peer_epoch = 1;
+    let peer_entry = (&id("m"), peer_epoch);
+    let peer = (&peer_vector, &peer_stored, peer_entry);
 
     let deleted_if_before_ms = None;
     let first_slot = 0;

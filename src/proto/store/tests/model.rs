@@ -67,8 +67,54 @@ pub(super) fn value(number: u64) -> Bytes {
     Value::encode(&number).unwrap().into_bytes()
 }
 
-/// A type's name, a source, its epoch and the number of a write.
-pub(super) type Dot = (&'static str, String, u64, u64);
+/// The identity of a write, across all types.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Dot {
+    pub(super) type_name: &'static str,
+    source: String,
+    epoch: u64,
+    seq: u64,
+}
+
+impl Dot {
+    pub(super) fn new(type_name: &'static str, source: &str, epoch: u64, seq: u64) -> Self {
+        Self {
+            type_name,
+            source: source.to_owned(),
+            epoch,
+            seq,
+        }
+    }
+}
+
+/// The key under which records compete.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct ConflictKey {
+    type_name: &'static str,
+    key: String,
+    /// The source, if the type is per-node.
+    owner: Option<String>,
+}
+
+impl ConflictKey {
+    pub(super) fn new(type_name: &'static str, key: &str, source: &str) -> Self {
+        let is_per_node = type_name == PER_NODE_TYPE_NAME;
+        Self {
+            type_name,
+            key: key.to_owned(),
+            owner: is_per_node.then(|| source.to_owned()),
+        }
+    }
+}
+
+/// The fields by which records of a shared type are compared, in this order.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct ModelContent {
+    pub(super) version: u64,
+    pub(super) source: String,
+    pub(super) deleted: bool,
+    pub(super) value: Bytes,
+}
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct ModelRecord {
@@ -83,37 +129,31 @@ pub(super) struct ModelRecord {
 
 impl ModelRecord {
     pub(super) fn source(&self) -> &str {
-        let (_, source, ..) = &self.dot;
-        source
+        &self.dot.source
     }
 
     pub(super) fn epoch(&self) -> u64 {
-        let (_, _, epoch, _) = self.dot;
-        epoch
+        self.dot.epoch
     }
 
-    /// The key under which records compete; includes the source for a per-node type.
-    pub(super) fn conflict_key(&self) -> (&'static str, String, Option<String>) {
-        let (type_name, ..) = self.dot;
-        let owner = (type_name == PER_NODE_TYPE_NAME).then(|| self.source().to_owned());
-        (type_name, self.key.clone(), owner)
+    pub(super) fn conflict_key(&self) -> ConflictKey {
+        ConflictKey::new(self.dot.type_name, &self.key, self.source())
     }
 
-    /// Orders by version, source, deleted and value; a per-node record by its dot.
+    /// Orders by content and then by dot; a per-node record only by its dot.
     pub(super) fn rank(&self) -> impl Ord + use<> {
-        let (type_name, _, epoch, seq) = self.dot;
-        let content = (type_name == SHARED_TYPE_NAME).then(|| self.content());
-        (content, epoch, seq)
+        let is_shared = self.dot.type_name == SHARED_TYPE_NAME;
+        let content = is_shared.then(|| self.content());
+        (content, self.dot.epoch, self.dot.seq)
     }
 
-    /// The version, source, deleted flag and value.
-    pub(super) fn content(&self) -> (u64, String, bool, Bytes) {
-        (
-            self.version,
-            self.source().to_owned(),
-            self.deleted,
-            self.value.clone(),
-        )
+    pub(super) fn content(&self) -> ModelContent {
+        ModelContent {
+            version: self.version,
+            source: self.source().to_owned(),
+            deleted: self.deleted,
+            value: self.value.clone(),
+        }
     }
 
     pub(super) fn is_live(&self, ms: u64) -> bool {
@@ -135,22 +175,31 @@ pub(super) fn winners<'a>(
     winners.into_values().collect()
 }
 
-/// The live records as a reader sees them: type name, key, source, epoch, version and value.
-pub(super) type ModelView = BTreeSet<(&'static str, String, String, u64, u64, Bytes)>;
+/// A live record as a reader sees it.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct ModelViewRow {
+    type_name: &'static str,
+    key: String,
+    source: String,
+    epoch: u64,
+    version: u64,
+    pub(super) value: Bytes,
+}
+
+pub(super) type ModelView = BTreeSet<ModelViewRow>;
 
 pub(super) fn view<'a>(records: impl IntoIterator<Item = &'a ModelRecord>, ms: u64) -> ModelView {
     let mut view = ModelView::new();
     for record in winners(records) {
         if record.is_live(ms) {
-            let ModelRecord {
-                dot,
-                key,
-                version,
-                value,
-                ..
-            } = record.clone();
-            let (type_name, source, epoch, _) = dot;
-            view.insert((type_name, key, source, epoch, version, value));
+            view.insert(ModelViewRow {
+                type_name: record.dot.type_name,
+                key: record.key.clone(),
+                source: record.source().to_owned(),
+                epoch: record.epoch(),
+                version: record.version,
+                value: record.value.clone(),
+            });
         }
     }
 
@@ -162,9 +211,14 @@ pub(super) fn view_of(store: &Store) -> ModelView {
     for state_type in [shared_type(), per_node_type()] {
         let type_name = name_of(&state_type);
         for (state, epoch) in store.live_records(&state_type) {
-            let source = state.source_node.to_string();
-            let value = state.value.into_bytes();
-            view.insert((type_name, state.key, source, epoch, state.version, value));
+            view.insert(ModelViewRow {
+                type_name,
+                key: state.key,
+                source: state.source_node.to_string(),
+                epoch,
+                version: state.version,
+                value: state.value.into_bytes(),
+            });
         }
     }
 
@@ -177,7 +231,7 @@ pub(super) fn dots_of(store: &Store) -> BTreeSet<Dot> {
         let name = name_of(&state_type);
         for ((source, epoch), ranges) in store.vector(&state_type) {
             for seq in ranges.iter().flat_map(|(lo, hi)| lo..=hi) {
-                dots.insert((name, source.to_string(), epoch, seq));
+                dots.insert(Dot::new(name, source.as_str(), epoch, seq));
             }
         }
     }
@@ -214,11 +268,12 @@ fn any_batch() -> impl Strategy<Value = RecordBatch> {
     let superseded = prop_oneof![3 => Just(Vec::new()), 1 => one_range];
 
     // Records of `a` itself are of its current, a later or an earlier epoch.
-    let source = (prop::sample::select(vec!["a", "b", "c"]), 0..3_u64);
+    let source = prop::sample::select(vec!["a", "b", "c"]);
+    let epoch = 0..3_u64;
 
-    let batch_fields = (any::<bool>(), source, records, superseded);
+    let batch_fields = (any::<bool>(), source, epoch, records, superseded);
     batch_fields.prop_map(|fields| {
-        let (per_node, (source, epoch), records, superseded) = fields;
+        let (per_node, source, epoch, records, superseded) = fields;
         RecordBatch {
             state_type: TypeName::from(&type_for(per_node)),
             source: id(source),
@@ -241,7 +296,7 @@ impl ModelStore {
     /// dot.
     fn merge(&mut self, batch: &RecordBatch) -> (BatchOutcome, u64) {
         let type_name = name_of(&StateType::from(&batch.state_type));
-        let dot_for = |seq| (type_name, batch.source.to_string(), batch.epoch, seq);
+        let dot_for = |seq| Dot::new(type_name, batch.source.as_str(), batch.epoch, seq);
         // The store of `a` has written nothing, so only its earlier epochs can have records.
         let is_forged = batch.source.as_str() == "a" && batch.epoch >= EPOCH;
         let dots_before = self.dots.clone();
@@ -373,7 +428,7 @@ fn a_claim_of_coverage_adds_only_its_own_dots() {
             let mut expected_dots = dots_of(&store);
             if !is_forged {
                 for seq in lo..=lo + len {
-                    expected_dots.insert((name_of(&state_type), source.to_owned(), epoch, seq));
+                    expected_dots.insert(Dot::new(name_of(&state_type), source, epoch, seq));
                 }
             }
 

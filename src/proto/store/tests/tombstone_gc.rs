@@ -77,10 +77,6 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     prop::collection::vec(step, 0..60)
 }
 
-/// The key under which writes compete: whether the type is per-node, the key, and the owner if it
-/// is.
-type ConflictKey = (bool, String, Option<usize>);
-
 /// A write, and the values under its key that the writer knew.
 #[derive(Debug)]
 struct Write {
@@ -92,11 +88,16 @@ struct Write {
     known_values: BTreeSet<Bytes>,
 }
 
+struct WrittenValue {
+    conflict_key: ConflictKey,
+    value: Bytes,
+}
+
 pub(super) struct GcWorld {
     pub(super) stores: Vec<Store>,
     writes: Vec<Write>,
     /// Each value with its key, by the dots under which it has been known.
-    values: BTreeMap<Dot, (ConflictKey, Bytes)>,
+    values: BTreeMap<Dot, WrittenValue>,
 }
 
 impl GcWorld {
@@ -117,11 +118,15 @@ impl GcWorld {
     /// The values under a key that a node knows, visible or not.
     fn known_values(&self, node: usize, conflict_key: &ConflictKey) -> BTreeSet<Bytes> {
         let dots = dots_of(&self.stores[node]);
-        self.values
-            .iter()
-            .filter(|(dot, (key, _))| key == conflict_key && dots.contains(*dot))
-            .map(|(_, (_, value))| value.clone())
-            .collect()
+
+        let mut known_values = BTreeSet::new();
+        for (dot, written) in &self.values {
+            if written.conflict_key == *conflict_key && dots.contains(dot) {
+                known_values.insert(written.value.clone());
+            }
+        }
+
+        known_values
     }
 
     /// Remembers the dots under which a node's own values are known by now.
@@ -129,7 +134,7 @@ impl GcWorld {
         let source = id(NAMES[node]);
         let epoch = self.stores[node].config.epoch;
 
-        for (per_node, state_type) in [(false, shared_type()), (true, per_node_type())] {
+        for state_type in [shared_type(), per_node_type()] {
             let Some(table) = self.stores[node].tables.get(&state_type) else {
                 continue;
             };
@@ -137,10 +142,16 @@ impl GcWorld {
             let type_name = name_of(&state_type);
             let records = table.records_in_epoch(&source, epoch);
             for stored in records.filter(|stored| !stored.is_deleted()) {
-                let conflict_key = (per_node, stored.key().to_owned(), per_node.then_some(node));
-                let dot = (type_name, NAMES[node].to_owned(), epoch, stored.seq());
+                let conflict_key = ConflictKey::new(type_name, stored.key(), NAMES[node]);
+                let dot = Dot::new(type_name, NAMES[node], epoch, stored.seq());
                 let value = Bytes::copy_from_slice(stored.value());
-                self.values.insert(dot, (conflict_key, value));
+                self.values.insert(
+                    dot,
+                    WrittenValue {
+                        conflict_key,
+                        value,
+                    },
+                );
             }
         }
     }
@@ -149,7 +160,7 @@ impl GcWorld {
     fn write(&mut self, node: usize, per_node: bool, key: u8, is_put: bool) {
         let state_type = type_for(per_node);
         let key = key.to_string();
-        let conflict_key = (per_node, key.clone(), per_node.then_some(node));
+        let conflict_key = ConflictKey::new(name_of(&state_type), &key, NAMES[node]);
         let known_values = self.known_values(node, &conflict_key);
 
         let store = &mut self.stores[node];
@@ -378,7 +389,7 @@ mod slow {
             check_convergence(&world.stores)?;
 
             let rows = view_of(&world.stores[0]).into_iter();
-            let visible_values = rows.map(|(.., value)| value).collect();
+            let visible_values = rows.map(|row| row.value).collect();
             check_no_resurrection(&world.writes, &visible_values)?;
             check_no_loss(&world.writes, &visible_values)?;
         });
