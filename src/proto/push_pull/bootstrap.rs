@@ -129,7 +129,8 @@ impl Bootstrap {
 
         // Only members that can be dialled directly are waited for.
         let mut remaining = members.ids_where(|member| {
-            member.status == NodeStatus::Alive && member.failed_dials == 0 && !member.is_indirect
+            let can_be_dialled = member.failed_dials == 0 && !member.is_indirect;
+            member.status == NodeStatus::Alive && can_be_dialled
         });
         remaining.retain(|id| !self.has_exchanged(id) && !self.refused_peers.contains_key(id));
         remaining
@@ -160,7 +161,8 @@ impl Bootstrap {
 
         // One malicious peer must neither keep this node from being synced, nor outvote those that
         // store orders.
-        if completed < needed.max(self.count_live_refused(members)) {
+        let refused_count = self.count_live_refused(members);
+        if completed < needed || completed < refused_count {
             return None;
         }
 
@@ -225,7 +227,8 @@ impl Bootstrap {
         let Some(started_at) = self.started_at else {
             return false;
         };
-        if cx.now.time.since(started_at) < FOUNDING_DELAY || self.is_founding_forbidden {
+        let expects_former_peers = cx.now.time.since(started_at) < FOUNDING_DELAY;
+        if expects_former_peers || self.is_founding_forbidden {
             return false;
         }
 
@@ -260,7 +263,9 @@ fn can_provide_state(member: &Member) -> bool {
 fn may_have_founded(member: &Member, members: &Members) -> bool {
     // An epoch is the wall time of a node's start, in milliseconds.
     let lead_ms = members.me().body.epoch.saturating_sub(member.body.epoch);
-    member.can_relay() && !member.is_unsynced && Duration::from_millis(lead_ms) >= FOUNDING_DELAY
+    let has_had_time_to_found = Duration::from_millis(lead_ms) >= FOUNDING_DELAY;
+    let may_be_synced = !member.is_unsynced && has_had_time_to_found;
+    member.can_relay() && may_be_synced
 }
 
 impl Protocol {

@@ -237,7 +237,9 @@ impl TypeDelta {
         let mut local_dots = store.stored_dots_and_hashes(&self.state_type).dots;
         let stored_here = local_dots.remove(&entry).unwrap_or_default();
         let known_here = store.ranges(&self.state_type, &me.node_id, me.epoch);
-        let mut withdrawn = stored_by_peer.minus(&stored_here).intersection(known_here);
+
+        let stored_only_by_peer = stored_by_peer.minus(&stored_here);
+        let mut withdrawn = stored_only_by_peer.intersection(known_here);
         withdrawn.truncate(RANGES_PER_ENTRY);
         if withdrawn.is_empty() {
             return;
@@ -547,7 +549,8 @@ pub(super) fn add_lease_hashes(store: &Store, packet: &mut Packet, now: Now) {
         if let Some(hash) = hash
             && hash != NO_LEASES_HASH
         {
-            types.push(((&state_type).into(), hash));
+            let name = (&state_type).into();
+            types.push((name, hash));
         }
     }
 

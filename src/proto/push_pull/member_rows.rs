@@ -120,6 +120,7 @@ impl Protocol {
             let is_dead_or_closed = member.is_dead_or_closed();
             // A row's `standing` is the status that the member has at the peer.
             let is_accused = row.standing != RowStatus::Alive;
+            let is_alive_only_at_peer = is_dead_or_closed && !is_accused;
 
             if *id == self.me {
                 if is_accused && !member.body.left {
@@ -141,7 +142,7 @@ impl Protocol {
                 }
             } else if status == NodeStatus::Dead && row.standing == RowStatus::Closed {
                 self.mark_left(id, "a peer saw it leave");
-            } else if is_dead_or_closed && row.standing == RowStatus::Alive && !is_connected {
+            } else if is_alive_only_at_peer && !is_connected {
                 // The peer considers the member alive, so it may be reachable again.
                 self.cx.dial(id);
             }

@@ -330,8 +330,9 @@ impl Protocol {
         // Without a full mesh, an early exchange may have dialled this connection.
         let is_requested = !self.cx.is_meshed() && self.has_early_backoff(peer);
         let initiates_first_contact = is_new && self.me < *peer;
+        let is_unsynced = !self.sync_state.is_synced();
 
-        if !self.sync_state.is_synced() || is_requested || initiates_first_contact {
+        if is_unsynced || is_requested || initiates_first_contact {
             self.begin_exchange(peer);
         }
     }
@@ -377,7 +378,8 @@ impl Protocol {
 
         // Without a full mesh, there may be no connection to a live peer.
         let members = &self.cx.members;
-        if !self.cx.is_meshed() && members.is_live(peer) && !members.is_connected(peer) {
+        let is_live_but_unconnected = members.is_live(peer) && !members.is_connected(peer);
+        if !self.cx.is_meshed() && is_live_but_unconnected {
             self.cx.dial(peer); // the exchange starts once connected
         }
         self.begin_exchange(peer);

@@ -181,7 +181,7 @@ impl TypeDelta {
             let peer_dots = self.initial_vector.get(entry);
             peer_dots.is_none_or(|peer_dots| !ranges.minus(peer_dots).is_empty())
         });
-        let entries = keyed_entries((self.state_type.clone(), vector));
+        let entries = keyed_entries(self.state_type.clone(), vector);
         let lists = entries.map(|(key, dots)| (key, dots.to_wire()));
 
         let mut packets = Vec::new();
@@ -216,18 +216,7 @@ impl Protocol {
 
         let mut plan = Plan::default();
         if wants.members.is_some() {
-            let rows = exchange.peer_rows.clone();
-            plan.claims = claims_for(&self.cx, &rows);
-            plan.forgets = forgets_for(&self.cx.members, &rows);
-
-            // Rows must precede claims, or the peer would treat dead members as alive, and old
-            // departures as new.
-            if exchange.requested_at.is_none() && plan.has_claim_of_departed(&self.cx.members) {
-                exchange.send_rows(&mut self.cx);
-            }
-
-            self.reconcile_rows(&peer, &rows);
-            self.probe_unlisted_member(&peer, |id| rows.contains_key(id));
+            self.compare_member_rows(&peer, stream, &mut plan);
         }
 
         let mut vectors = vectors_by_type(&self.store, &wants.vectors);
@@ -277,6 +266,26 @@ impl Protocol {
         }
     }
 
+    /// Plans the claims that the peer is missing, and acts on the statuses in its member rows.
+    fn compare_member_rows(&mut self, peer: &NodeId, stream: StreamId, plan: &mut Plan) {
+        let Some(exchange) = self.sync.exchanges.get_mut(&stream) else {
+            return;
+        };
+
+        let rows = exchange.peer_rows.clone();
+        plan.claims = claims_for(&self.cx, &rows);
+        plan.forgets = forgets_for(&self.cx.members, &rows);
+
+        // Rows must precede claims, or the peer would treat dead members as alive, and old
+        // departures as new.
+        if exchange.requested_at.is_none() && plan.has_claim_of_departed(&self.cx.members) {
+            exchange.send_rows(&mut self.cx);
+        }
+
+        self.reconcile_rows(peer, &rows);
+        self.probe_unlisted_member(peer, |id| rows.contains_key(id));
+    }
+
     fn process_resent_batches(&mut self, peer: &NodeId, stream: StreamId) {
         let Some(exchange) = self.sync.exchanges.get_mut(&stream) else {
             return;
@@ -318,13 +327,10 @@ impl Protocol {
             return vec![packet];
         }
 
-        let mut delta = loop {
-            let Some(mut delta) = plan.pop_next_type() else {
-                return Vec::new();
-            };
+        while let Some(mut delta) = plan.pop_next_type() {
             let has_more = self.add_delta(peer, &mut delta, &mut plan.chains, &mut packet);
             if !has_more {
-                break delta;
+                return self.finish_type(peer, plan, delta, packet);
             }
 
             // The next slice starts from the peer's updated vector, so it includes writes made
@@ -333,8 +339,20 @@ impl Protocol {
             if !packet.is_empty() {
                 return vec![packet];
             }
-        };
+        }
 
+        Vec::new()
+    }
+
+    /// Completes the slice that has a type's last records. If bygone dots or divergent records
+    /// remain, it adds some and puts the type back in the plan. Otherwise it adds the coverage.
+    fn finish_type(
+        &mut self,
+        peer: &NodeId,
+        plan: &mut Plan,
+        mut delta: TypeDelta,
+        mut packet: Packet,
+    ) -> Vec<Packet> {
         if !delta.is_complete {
             return vec![packet]; // the coverage would include the records that were left out
         }

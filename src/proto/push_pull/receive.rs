@@ -318,7 +318,8 @@ impl Protocol {
             && self.sync_state.is_synced()
             && in_transit.has_new_backlog_to(&self.cx, &exchange.peer);
 
-        if !exchange.is_peer_unsynced && (has_unannounced_backlog || has_records_in_transit) {
+        let would_repeat_records = has_unannounced_backlog || has_records_in_transit;
+        if !exchange.is_peer_unsynced && would_repeat_records {
             self.sync.refuse(&mut self.cx.io, stream);
         } else if is_last {
             self.make_plan(stream);
@@ -349,7 +350,8 @@ impl Protocol {
         // When a partition heals, the other nodes on this side must learn the claim too. A joining
         // node announces nothing, since it learns only what the other nodes already know. Dead
         // members are skipped, since a claim alone would revive them.
-        if outcome == ClaimOutcome::Changed && !is_absent && self.sync_state.is_synced() {
+        let is_worth_announcing = outcome == ClaimOutcome::Changed && !is_absent;
+        if is_worth_announcing && self.sync_state.is_synced() {
             let announcements = &mut self.swim.announcements;
             announcements.schedule(&mut self.cx, &body.node_id);
         }
@@ -554,13 +556,16 @@ impl PushPull {
             return Ok(());
         };
 
-        match &mut exchange.peer_opening {
-            Some(open) if open.types.len() + additional.types.len() <= limits::ALL_TYPES_MAX => {
-                open.types.extend(additional.types);
-                Ok(())
-            }
-            _ => Err(Malformed("further types without an opening, or too many")),
+        let reason = "further types without an opening, or too many";
+        let Some(open) = &mut exchange.peer_opening else {
+            return Err(Malformed(reason));
+        };
+        if open.types.len() + additional.types.len() > limits::ALL_TYPES_MAX {
+            return Err(Malformed(reason));
         }
+
+        open.types.extend(additional.types);
+        Ok(())
     }
 
     fn set_peer_retirements(&mut self, stream: StreamId, retirements: PeerRetirements) {

@@ -9,7 +9,6 @@
 use std::time::Duration;
 
 use super::{Exchange, PushPull};
-use crate::NodeId;
 use crate::proto::{Context, Io, Protocol, Time, Timer};
 use crate::wire::StreamId;
 
@@ -80,6 +79,15 @@ impl Transfer {
     }
 }
 
+/// An exchange that waits to send its wants. The derived order is the order of sending.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct PendingWants {
+    /// The exchange is with the peer of the slow source, so all other peers go first.
+    is_to_source_peer: bool,
+    not_before: Time,
+    stream: StreamId,
+}
+
 impl Protocol {
     /// Sends the wants of the exchanges that no longer have to wait.
     pub(in crate::proto) fn request_next_delta(&mut self) {
@@ -99,32 +107,31 @@ impl PushPull {
 
         // A second stream from the same peer would be no faster, and a slow seed would win every
         // trial against itself.
-        let is_source_peer = |peer: &NodeId| source.is_some_and(|source| source.peer == *peer);
-        let waiting = self
+        let next = self
             .exchanges
             .values()
-            .filter(|exchange| exchange.is_request_pending());
-        // Other peers go before the source's peer, then the earliest goes first, then the lowest
-        // stream id.
-        let (is_same_peer, not_before, stream) = waiting
-            .map(|exchange| {
-                let not_before = exchange.request_not_before.max(now);
-                (is_source_peer(&exchange.peer), not_before, exchange.stream)
+            .filter(|exchange| exchange.is_request_pending())
+            .map(|exchange| PendingWants {
+                is_to_source_peer: source.is_some_and(|source| source.peer == exchange.peer),
+                not_before: exchange.request_not_before.max(now),
+                stream: exchange.stream,
             })
             .min()?;
-        if not_before > now {
-            io.timers.set_at_latest(Timer::RequestNextDelta, not_before);
+
+        if next.not_before > now {
+            let timers = &mut io.timers;
+            timers.set_at_latest(Timer::RequestNextDelta, next.not_before);
             return None;
         }
 
-        if is_same_peer || self.is_fetch_in_progress(source, now) {
+        if next.is_to_source_peer || self.is_fetch_in_progress(source, now) {
             // A silent peer causes no event that would run this again.
             let check_at = now + RATE_CHECK_INTERVAL;
             io.timers.set_at_latest(Timer::RequestNextDelta, check_at);
             return None;
         }
 
-        Some(stream)
+        Some(next.stream)
     }
 
     /// Whether a trial is running, or a peer delivers well enough that no other should be tried.
@@ -185,7 +192,8 @@ impl PushPull {
         let source_age = source.time_since_request(now);
 
         let has_source_lost_precedence = source_age >= PRECEDENCE_TIMEOUT;
-        if candidate.is_delivering(now) && (is_faster || has_source_lost_precedence) {
+        let is_candidate_preferred = is_faster || has_source_lost_precedence;
+        if candidate.is_delivering(now) && is_candidate_preferred {
             // An abort discards the source's partial frame, so the candidate must have received
             // more than that.
             if candidate.transfer.bytes_received() > source.transfer.partial_bytes {

@@ -75,10 +75,9 @@ impl Exchange {
     /// Finishes the stream once both delta and wants are sent. The wants come last if they waited
     /// for another peer.
     pub(super) fn finish_if_sent(&mut self, io: &mut Io) {
-        if self.window.state == SendState::Sent
-            && self.requested_at.is_some()
-            && self.window.queue.is_empty()
-        {
+        let is_delta_sent = self.window.state == SendState::Sent && self.window.queue.is_empty();
+        let are_wants_sent = self.requested_at.is_some();
+        if is_delta_sent && are_wants_sent {
             self.window.state = SendState::Ended;
             io.outputs.push_back(Output::Finish {
                 stream: self.stream,
@@ -102,13 +101,14 @@ impl Exchange {
     }
 
     fn has_capacity_for_slice(&self) -> bool {
-        self.window.in_flight < FRAMES_IN_FLIGHT_MAX
-            && self.window.queue.is_empty()
-            && self.window.state == SendState::Sending
+        let window = &self.window;
+        let has_capacity = window.in_flight < FRAMES_IN_FLIGHT_MAX && window.queue.is_empty();
+        has_capacity && window.state == SendState::Sending
     }
 
     fn is_complete(&self) -> bool {
-        self.window.state != SendState::Sending && self.is_peer_done && self.window.queue.is_empty()
+        let is_delta_sent = self.window.state != SendState::Sending && self.window.queue.is_empty();
+        is_delta_sent && self.is_peer_done
     }
 
     /// Whether this node has refused any of the peer's records of a type.

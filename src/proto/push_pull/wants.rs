@@ -159,10 +159,12 @@ impl Protocol {
         let member = self.cx.members.get(&exchange.peer);
         let disabled = member.map(|member| &member.details().disabled_types);
         types.retain(|state_type| {
-            let is_enabled_at_peer = disabled.is_none_or(|disabled| !disabled.contains(state_type));
-            is_enabled_at_peer
-                && self.cx.agrees_on_signing(state_type, &exchange.peer)
-                && !self.sync_state.is_purging(state_type)
+            let is_disabled_at_peer = disabled.is_some_and(|types| types.contains(state_type));
+            if is_disabled_at_peer || self.sync_state.is_purging(state_type) {
+                return false;
+            }
+
+            self.cx.agrees_on_signing(state_type, &exchange.peer)
         });
 
         types
@@ -413,7 +415,7 @@ fn frames_of_dots(
 ) -> impl Iterator<Item = Vec<Dots>> {
     let lists = vectors
         .into_iter()
-        .flat_map(keyed_entries)
+        .flat_map(|(state_type, vector)| keyed_entries(state_type, vector))
         .take(max_entries)
         .map(|(key, dots)| (key, dots.to_wire()));
 
@@ -427,7 +429,7 @@ fn frames_of_block_hashes(
 ) -> impl Iterator<Item = Vec<DotSums>> {
     let lists = block_hashes
         .into_iter()
-        .flat_map(keyed_entries)
+        .flat_map(|(state_type, hashes)| keyed_entries(state_type, hashes))
         .map(|(key, blocks)| (key, blocks.into_iter().collect()));
 
     split_into_frames(lists, RANGES_SENT_MAX, to_block_hashes)
@@ -465,11 +467,14 @@ pub(super) fn split_into_frames<E>(
 
 /// Flattens a type's map by source and epoch into entries under their full keys.
 pub(super) fn keyed_entries<V>(
-    (state_type, by_source): (StateType, BTreeMap<(NodeId, u64), V>),
+    state_type: StateType,
+    by_source: BTreeMap<(NodeId, u64), V>,
 ) -> impl Iterator<Item = (EntryKey, V)> {
-    by_source
-        .into_iter()
-        .map(move |((source, epoch), value)| ((state_type.clone(), source, epoch), value))
+    by_source.into_iter().map(move |(entry, value)| {
+        let (source, epoch) = entry;
+        let entry_key = (state_type.clone(), source, epoch);
+        (entry_key, value)
+    })
 }
 
 pub(super) fn to_dots((state_type, source, epoch): &EntryKey, ranges: Vec<(u64, u64)>) -> Dots {

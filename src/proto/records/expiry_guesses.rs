@@ -43,9 +43,12 @@ impl ExpiryGuesses {
         let mut expired_seqs = Vec::new();
         let entry_key = (state_type.clone(), batch.source.clone(), batch.epoch);
         let guess_count = self.counts.entry(state_type.clone()).or_default();
-        batch.records.retain_mut(|record| {
+
+        let mut retained = Vec::with_capacity(batch.records.len());
+        for mut record in std::mem::take(&mut batch.records) {
             let Some(ttl_ms) = record.ttl_ms else {
-                return true;
+                retained.push(record);
+                continue;
             };
 
             let is_guessed = !record.deleted && *guess_count < GUESSES_PER_TYPE_MAX;
@@ -60,14 +63,15 @@ impl ExpiryGuesses {
 
                 if ttl_ms <= downtime_ms {
                     expired_seqs.push(record.seq);
-                    return false;
+                    continue;
                 }
             }
 
             record.ttl_ms = Some(ttl_ms.saturating_sub(downtime_ms));
-            true
-        });
+            retained.push(record);
+        }
 
+        batch.records = retained;
         expired_seqs
     }
 
@@ -93,9 +97,11 @@ impl ExpiryGuesses {
         self.saved
             .iter()
             .filter(|((saved_type, ..), _)| saved_type == state_type)
-            .map(|((_, source, epoch), records)| {
+            .map(|(entry_key, records)| {
+                let (_, source, epoch) = entry_key;
+                let entry = (source.clone(), *epoch);
                 let dots = records.keys().copied().collect();
-                ((source.clone(), *epoch), dots)
+                (entry, dots)
             })
             .collect_map()
     }
@@ -186,9 +192,11 @@ impl Protocol {
             } else {
                 remote.ttl_ms
             };
-            if let Some(ttl_ms) = ttl_ms
-                && let Some(local) = saved.remove(&remote.seq)
-            {
+            let Some(ttl_ms) = ttl_ms else {
+                continue;
+            };
+
+            if let Some(local) = saved.remove(&remote.seq) {
                 corrected.push(with_ttl(local, ttl_ms, self.cx.now));
             }
         }

@@ -374,6 +374,9 @@ fn visible_registers(core: &Protocol, id: &NodeId) -> BTreeMap<(StateType, Strin
 
     stored
         .filter(|(record, epoch)| core.is_visible(&record.state_type, id, *epoch))
-        .map(|(record, _)| ((record.state_type.clone(), record.key.clone()), record))
+        .map(|(record, _)| {
+            let type_and_key = (record.state_type.clone(), record.key.clone());
+            (type_and_key, record)
+        })
         .collect_map()
 }

@@ -90,9 +90,8 @@ impl Protocol {
             let chain_hash = RecordSigningKey::new(&self.cx, &*self.crypto).chain_hash();
             let next_slot = self.store.resend_page(&state_type, first_slot, chain_hash);
             if let Some(next_slot) = next_slot {
-                self.renewal
-                    .types_to_resend
-                    .push_front((state_type, next_slot));
+                let types_to_resend = &mut self.renewal.types_to_resend;
+                types_to_resend.push_front((state_type, next_slot));
             }
             self.flush_soon();
         }
@@ -202,14 +201,21 @@ impl Renewal {
     /// Returns the pulls that are due, and forgets the writers that have no old signature left.
     fn take_pulls(&mut self, cx: &mut Context, store: &Store) -> Vec<Pull> {
         let mut pulls = Vec::new();
-        self.pending.retain(|writer, pending| {
+        let mut renewed_writers = Vec::new();
+        for (writer, pending) in self.pending.iter_mut() {
             if cx.now.time < pending.pull_at {
-                return true;
+                continue;
             }
 
-            // The scan adds to `pulls`, and returns whether old signatures may remain.
-            pending.scan_page(cx, store, writer, &mut pulls)
-        });
+            let may_have_old_signatures = pending.scan_page(cx, store, writer, &mut pulls);
+            if !may_have_old_signatures {
+                renewed_writers.push(writer.clone());
+            }
+        }
+
+        for writer in &renewed_writers {
+            self.pending.remove(writer);
+        }
 
         let next_pull_at = self.pending.values().map(|pending| pending.pull_at).min();
         if let Some(next_pull_at) = next_pull_at {

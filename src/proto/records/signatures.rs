@@ -130,19 +130,28 @@ pub(super) enum RecordStatus {
 
 /// Valid signatures, each with the chain whose key made it and the message that it covers.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct VerifiedSignatures(BTreeMap<Bytes, (Bytes, Vec<u8>)>);
+pub(crate) struct VerifiedSignatures {
+    by_signature: BTreeMap<Bytes, VerifiedMessage>,
+}
+
+#[derive(Clone, Debug)]
+struct VerifiedMessage {
+    chain: Bytes,
+    message: Vec<u8>,
+}
 
 impl VerifiedSignatures {
     pub(super) fn insert(&mut self, chain: Bytes, message: Vec<u8>, signature: Bytes) {
-        self.0.insert(signature, (chain, message));
+        let verified = VerifiedMessage { chain, message };
+        self.by_signature.insert(signature, verified);
     }
 
     fn contains(&self, chain: &[u8], message: &[u8], signature: &[u8]) -> bool {
-        let Some((signer_chain, signed_message)) = self.0.get(signature) else {
+        let Some(verified) = self.by_signature.get(signature) else {
             return false;
         };
 
-        signer_chain == chain && signed_message == message
+        verified.chain == chain && verified.message == message
     }
 }
 
@@ -209,15 +218,14 @@ impl Protocol {
         };
 
         let is_order = self.cx.config.roles.guards(state_type.as_str());
-        let check = if is_order {
-            Self::check_order
-        } else {
-            Self::check_record
-        };
 
         let mut refused_seqs = Vec::new();
         for mut record in std::mem::take(&mut batch.records) {
-            let outcome = check(self, from, &state_type, batch, &mut record, path);
+            let outcome = if is_order {
+                self.check_order(from, &state_type, batch, &mut record, path)
+            } else {
+                self.check_record(from, &state_type, batch, &mut record, path)
+            };
             let Err(error) = outcome else {
                 batch.records.push(record);
                 continue;
@@ -372,12 +380,12 @@ impl Protocol {
     ) -> Result<(), RecordError> {
         let now = self.cx.now;
         let rate_limit = &mut self.swim.report_limit;
-        if is_charged {
-            let has_paid = rate_limit.take(from, now.time);
-            if !has_paid {
-                return Err(RecordError::Unverifiable);
-            }
-        } else if !rate_limit.has_token(from, now.time) {
+        let is_within_limit = if is_charged {
+            rate_limit.take(from, now.time)
+        } else {
+            rate_limit.has_token(from, now.time)
+        };
+        if !is_within_limit {
             return Err(RecordError::Unverifiable);
         }
 
@@ -424,7 +432,8 @@ impl Protocol {
         let was_requested = chains.end_request(&chain_key);
 
         let is_expected = was_requested || in_exchange;
-        if self.cx.config.signs_nothing() || chains.contains(&chain_key) || !is_expected {
+        let is_needed = !self.cx.config.signs_nothing() && !chains.contains(&chain_key);
+        if !is_needed || !is_expected {
             return;
         }
 
@@ -474,8 +483,10 @@ pub(super) fn proof_to_verify(
     if record_match == RecordMatch::Identical {
         return Ok(None);
     }
-    let is_skipped_if_known = path == RecordPath::Direct;
-    if record.proof.is_empty() && is_known && is_skipped_if_known {
+
+    // On the direct path, a known record needs a verification only if it renews a signature.
+    let is_skipped_unless_renewed = is_known && path == RecordPath::Direct;
+    if is_skipped_unless_renewed && record.proof.is_empty() {
         return Ok(None);
     }
 
@@ -492,7 +503,7 @@ pub(super) fn proof_to_verify(
     if !is_known {
         return Ok(Some((proof, RecordStatus::New)));
     }
-    if is_skipped_if_known {
+    if is_skipped_unless_renewed {
         return Ok(None);
     }
 

@@ -183,12 +183,8 @@ impl<'a> RecordSigningKey<'a> {
         batch: &mut RecordBatch,
     ) -> Result<(), Time> {
         for index in 0..batch.records.len() {
-            if has_usable_proof(
-                &cx.config,
-                batch,
-                &batch.records[index],
-                self.claimed_chain_hash,
-            ) {
+            let record = &batch.records[index];
+            if has_usable_proof(&cx.config, batch, record, self.claimed_chain_hash) {
                 continue;
             }
 
@@ -196,7 +192,7 @@ impl<'a> RecordSigningKey<'a> {
                 return Err(retry_at);
             }
 
-            let (proof, message) = self.unsigned_proof(cx, batch, &batch.records[index]);
+            let (proof, message) = self.unsigned_proof(cx, batch, record);
             let Some(signature) = self.crypto.sign(&message) else {
                 let retry_at = backoff.on_failure(cx);
                 return Err(retry_at);
@@ -258,9 +254,11 @@ impl<'a> RecordSigningKey<'a> {
     }
 }
 
-/// The end of the wait after the key has failed.
+/// The wait after the key has failed.
 #[derive(Clone, Debug, Default)]
-pub(super) struct KeyBackoff(Option<Time>);
+pub(super) struct KeyBackoff {
+    retry_at: Option<Time>,
+}
 
 impl KeyBackoff {
     /// Counts a failure of the key, and returns when to try again.
@@ -268,7 +266,7 @@ impl KeyBackoff {
         cx.io.counters.sign_failures += 1;
 
         let retry_at = cx.now.time + RETRY_DELAY;
-        self.0 = Some(retry_at);
+        self.retry_at = Some(retry_at);
         retry_at
     }
 
@@ -280,7 +278,7 @@ impl KeyBackoff {
             return Some(now.time + RETRY_DELAY);
         }
 
-        self.0.filter(|retry_at| now.time < *retry_at)
+        self.retry_at.filter(|retry_at| now.time < *retry_at)
     }
 }
 
@@ -314,6 +312,7 @@ pub(super) fn signed_message(
     // An expired record was signed while it was live.
     let deleted = record.deleted && proof.lease.is_none();
 
+    // The order and the nesting of these tuples are part of the signed format.
     let identity = (
         &batch.state_type,
         &batch.source,
@@ -328,7 +327,8 @@ pub(super) fn signed_message(
         ends_ms,
         proof.chain_hash,
     );
-    let body = codec::encode(&(identity, metadata, serde_bytes::Bytes::new(value_digest)));
+    let value_digest = serde_bytes::Bytes::new(value_digest);
+    let body = codec::encode(&(identity, metadata, value_digest));
 
     [b"phalanx record v1\0", cluster.as_bytes(), b"\0", &body].concat()
 }

@@ -108,6 +108,15 @@ impl Entry {
     }
 }
 
+/// The entry that the host (the code that runs the protocol core) is signing.
+#[derive(Clone, Debug)]
+struct ActiveSigning {
+    rank: Rank,
+    entry: Entry,
+    /// The proof without its signature.
+    proof: Proof,
+}
+
 /// Local records that wait for their signatures.
 #[derive(Clone, Debug, Default)]
 pub(super) struct SigningQueue {
@@ -116,9 +125,7 @@ pub(super) struct SigningQueue {
     ranks: BTreeMap<(StateType, String), Rank>,
     last_arrival_number: u64,
     bytes: usize,
-    /// The entry that the host (the code that runs the protocol core) is signing, and its proof
-    /// without the signature.
-    signing: Option<(Rank, Entry, Proof)>,
+    signing: Option<ActiveSigning>,
 }
 
 impl SigningQueue {
@@ -134,18 +141,17 @@ impl SigningQueue {
         state_type: &StateType,
         urgent: bool,
     ) -> Result<(), Error> {
-        let queued_bytes = self.bytes;
-        if queued_bytes > QUEUED_BYTES_MAX
-            && config.signs(state_type.as_str())
-            && SendLane::for_write(state_type, urgent) != SendLane::Urgent
-        {
-            return Err(Error::Overloaded {
-                waiting: queued_bytes,
-                limit: QUEUED_BYTES_MAX,
-            });
+        if self.bytes <= QUEUED_BYTES_MAX || !config.signs(state_type.as_str()) {
+            return Ok(());
+        }
+        if SendLane::for_write(state_type, urgent) == SendLane::Urgent {
+            return Ok(());
         }
 
-        Ok(())
+        Err(Error::Overloaded {
+            waiting: self.bytes,
+            limit: QUEUED_BYTES_MAX,
+        })
     }
 
     /// Queues the records of a local batch that the current certificate has not signed, and removes
@@ -204,23 +210,23 @@ impl SigningQueue {
 
             let batch = entry.to_batch(me, cx.now);
             let (proof, message) = key.unsigned_proof(cx, &batch, &batch.records[0]);
-            self.signing = Some((rank, entry, proof));
+            self.signing = Some(ActiveSigning { rank, entry, proof });
             return Some(message);
         }
     }
 
     /// Puts the entry that is being signed back into the queue, with its rank.
     pub(super) fn requeue_current(&mut self) {
-        if let Some((rank, entry, _)) = self.signing.take() {
-            self.insert(rank, entry);
+        if let Some(signing) = self.signing.take() {
+            self.insert(signing.rank, signing.entry);
         }
     }
 
     fn push(&mut self, entry: Entry) {
         // This write is being signed already.
-        if let Some((_, in_progress, _)) = &self.signing
-            && in_progress.state_type == entry.state_type
-            && in_progress.dot() == entry.dot()
+        if let Some(signing) = &self.signing
+            && signing.entry.state_type == entry.state_type
+            && signing.entry.dot() == entry.dot()
         {
             return;
         }
@@ -238,10 +244,7 @@ impl SigningQueue {
     /// rank.
     fn insert(&mut self, mut rank: Rank, mut entry: Entry) {
         let key = entry.queue_key();
-        if let Some(&queued_rank) = self.ranks.get(&key)
-            && let Some(queued) = self.entries.remove(&queued_rank)
-        {
-            self.bytes -= queued.size();
+        if let Some((queued_rank, queued)) = self.take_entry(&key) {
             // The priority is the better of the two, and the arrival number is the earlier.
             rank = Rank {
                 arrival_number: rank.arrival_number.min(queued_rank.arrival_number),
@@ -253,6 +256,14 @@ impl SigningQueue {
         self.bytes += entry.size();
         self.ranks.insert(key, rank);
         self.entries.insert(rank, entry);
+    }
+
+    /// Removes the entry that is queued under a key. The caller must replace the key's rank.
+    fn take_entry(&mut self, key: &(StateType, String)) -> Option<(Rank, Entry)> {
+        let rank = *self.ranks.get(key)?;
+        let entry = self.entries.remove(&rank)?;
+        self.bytes -= entry.size();
+        Some((rank, entry))
     }
 
     fn pop(&mut self) -> Option<(Rank, Entry)> {
@@ -267,7 +278,7 @@ impl SigningQueue {
         let queued = [SendLane::Urgent, SendLane::State, SendLane::Bulk]
             .into_iter()
             .filter_map(|lane| self.first_rank_from(lane));
-        let in_progress = self.signing.as_ref().map(|(rank, ..)| rank);
+        let in_progress = self.signing.as_ref().map(|signing| &signing.rank);
 
         queued
             .chain(in_progress)
@@ -329,20 +340,15 @@ impl Protocol {
             return;
         };
 
-        let Some((_, entry, proof)) = self.signatures.queue.signing.take() else {
+        let Some(ActiveSigning { entry, proof, .. }) = self.signatures.queue.signing.take() else {
             return;
         };
 
         let mut batch = entry.to_batch(&self.me, now);
         let proof = Proof { signature, ..proof };
         let record_index = 0;
-        attach_proof(
-            &mut self.cx.io,
-            &mut self.store,
-            &mut batch,
-            record_index,
-            &proof,
-        );
+        let io = &mut self.cx.io;
+        attach_proof(io, &mut self.store, &mut batch, record_index, &proof);
 
         self.cx.io.counters.records_spread += 1;
         let state_type = &entry.state_type;

@@ -9,7 +9,7 @@
 //! A peer that is itself new cannot know what was retired. It gets no records until this node is
 //! synced, or it would pass them on.
 
-use std::time::Duration;
+use std::{ops::RangeInclusive, time::Duration};
 
 use super::retirement::Retirement;
 use crate::proto::{AHEAD_MAX_MS, Io, Members, Now, Protocol, Ranges, Store, SyncState, Vector};
@@ -19,12 +19,28 @@ use crate::{NodeId, StateType, util::small_map::SmallMap};
 /// A restored state needs a check once it is older than the retirement delay divided by this.
 const UNCHECKED_AGE_DIVISOR: u32 = 2;
 
+/// A span of wall time, with both ends included.
+#[derive(Clone, Copy, Debug)]
+struct WallPeriod {
+    first_ms: u64,
+    last_ms: u64,
+}
+
+impl WallPeriod {
+    fn instant(wall_ms: u64) -> Self {
+        Self {
+            first_ms: wall_ms,
+            last_ms: wall_ms,
+        }
+    }
+}
+
 #[derive(Clone, Debug, Default)]
 pub(in crate::proto) struct RestoredFile {
-    /// The period that the state reflects, as its first and last wall time: from the last exchange
-    /// with a synced peer to the last record. For a restored state, it widens with the periods of
-    /// other old files whose records arrive.
-    as_of_ms: Option<(u64, u64)>,
+    /// The period that the state reflects: from the last exchange with a synced peer to the last
+    /// record. For a restored state, it widens with the periods of other old files whose records
+    /// arrive.
+    period: Option<WallPeriod>,
     /// When the state file that this run has restored was written, by the wall clock of its writer.
     written_ms: Option<u64>,
     /// A peer whose state is recent has sent its retired entries.
@@ -66,13 +82,13 @@ impl RestoredFile {
     /// Marks the state as restored from a file that was written at that time.
     pub(in crate::proto) fn mark_restored(&mut self, written_ms: u64) {
         self.written_ms = Some(written_ms);
-        self.as_of_ms.get_or_insert((written_ms, written_ms));
+        self.period.get_or_insert(WallPeriod::instant(written_ms));
     }
 
     /// Restores the retired entries of the run that wrote the state file.
     pub(in crate::proto) fn restore(&mut self, store: &mut Store, retired: &Retired, now: Now) {
-        self.as_of_ms = Some(retired.as_of_ms);
-        let (_, last_ms) = retired.as_of_ms;
+        let (first_ms, last_ms) = retired.as_of_ms;
+        self.period = Some(WallPeriod { first_ms, last_ms });
         store.observe_cluster_time(last_ms, now);
 
         for (state_type, times) in PeerRetirements::from_wire(store, retired).types {
@@ -89,12 +105,14 @@ impl RestoredFile {
         now: Now,
     ) -> Retired {
         let now_ms = store.cluster_time_ms(now);
-        let (first_ms, last_ms) = self.as_of_ms.unwrap_or((now_ms, now_ms));
+        let mut period = self.period.unwrap_or(WallPeriod::instant(now_ms));
 
         // Relays have brought records since the last exchange, and an exchange brings them before
         // the node is synced.
         let has_later_records = sync.is_synced() || io.counters.records_accepted > 0;
-        let last_ms = if has_later_records { now_ms } else { last_ms };
+        if has_later_records {
+            period.last_ms = now_ms;
+        }
 
         let types = store
             .retired()
@@ -103,7 +121,7 @@ impl RestoredFile {
             .collect();
         Retired {
             types,
-            as_of_ms: (first_ms, last_ms),
+            as_of_ms: (period.first_ms, period.last_ms),
             is_unchecked: self.unchecked_period(store, sync, now).is_some(),
         }
     }
@@ -125,8 +143,8 @@ impl RestoredFile {
 
         // A synced node no longer checks its file.
         let is_peer_file_unchecked = retired.is_unchecked && !sync.is_synced();
-        if is_peer_file_unchecked && let Some((_, last_ms)) = &mut self.as_of_ms {
-            *last_ms = peer_last_ms.max(*last_ms);
+        if is_peer_file_unchecked && let Some(period) = &mut self.period {
+            period.last_ms = period.last_ms.max(peer_last_ms);
         }
     }
 
@@ -141,11 +159,11 @@ impl RestoredFile {
         sync: &SyncState,
         now: Now,
     ) -> Option<Duration> {
-        let (as_of_ms, _) = self.unchecked_period(store, sync, now)?;
+        let period = self.unchecked_period(store, sync, now)?;
         if self.has_heard_from_recent_peer {
             None
         } else {
-            age_if_stale(store, as_of_ms, now)
+            age_if_stale(store, period.first_ms, now)
         }
     }
 
@@ -167,22 +185,22 @@ impl RestoredFile {
 
     /// The period of the restored state; `None` once the node is synced, or if the state is too
     /// recent for any entry to have been retired since.
-    fn unchecked_period(&self, store: &Store, sync: &SyncState, now: Now) -> Option<(u64, u64)> {
+    fn unchecked_period(&self, store: &Store, sync: &SyncState, now: Now) -> Option<WallPeriod> {
         if sync.is_synced() {
             return None;
         }
 
-        let (mut first_ms, last_ms) = self.as_of_ms?;
+        let mut period = self.period?;
         let written_ms = self.written_ms?;
 
         // A time in the future came from a wrong clock, so the file may have any age.
-        if first_ms > now.wall_ms.saturating_add(AHEAD_MAX_MS) {
-            first_ms = 0;
+        if period.first_ms > now.wall_ms.saturating_add(AHEAD_MAX_MS) {
+            period.first_ms = 0;
         }
 
         // The cluster's clock may have been ahead of the wall clock, and only a peer knows the
         // current offset.
-        let cluster_age_ms = store.cluster_time_ms(now).saturating_sub(first_ms);
+        let cluster_age_ms = store.cluster_time_ms(now).saturating_sub(period.first_ms);
         let wall_age_ms = now.wall_ms.saturating_sub(written_ms);
         let age = Duration::from_millis(cluster_age_ms.max(wall_age_ms));
         let unchecked_age_min = store.retirement_delay() / UNCHECKED_AGE_DIVISOR;
@@ -190,7 +208,7 @@ impl RestoredFile {
             return None;
         }
 
-        Some((first_ms, last_ms))
+        Some(period)
     }
 
     /// Records a complete exchange with a synced peer. Until this node is synced, further peers
@@ -209,7 +227,7 @@ impl RestoredFile {
         let is_clock_trusted = retirement.accept_clock(store, now);
         if is_clock_trusted {
             let now_ms = store.cluster_time_ms(now);
-            self.as_of_ms = Some((now_ms, now_ms));
+            self.period = Some(WallPeriod::instant(now_ms));
         }
     }
 }
@@ -224,6 +242,29 @@ fn age_if_stale(store: &Store, as_of_ms: u64, now: Now) -> Option<Duration> {
     Some(age)
 }
 
+/// Selects the restored entries of one type that a peer has retired.
+struct RetiredEntryFilter<'a> {
+    /// The epochs from the first retired range that overlaps the file's period, up to the end of
+    /// that period.
+    candidate_epochs: RangeInclusive<u64>,
+    retired_times: &'a Ranges,
+    peer_vector: &'a Vector,
+    members: &'a Members,
+}
+
+impl RetiredEntryFilter<'_> {
+    fn contains(&self, source: &NodeId, epoch: u64) -> bool {
+        let is_in_retired_period =
+            self.candidate_epochs.contains(&epoch) && self.retired_times.contains(epoch);
+        if !is_in_retired_period || is_live_in_epoch(self.members, source, epoch) {
+            return false;
+        }
+
+        // An entry that the peer still lists has not been retired there.
+        !self.peer_vector.contains_key(&(source.clone(), epoch))
+    }
+}
+
 impl Protocol {
     /// Drops the restored entries that a peer has retired, given its vector.
     pub(in crate::proto) fn drop_retired(
@@ -234,7 +275,7 @@ impl Protocol {
     ) {
         let state_file = &self.restored.file;
         let file_period = state_file.unchecked_period(&self.store, &self.sync_state, self.cx.now);
-        let Some((from_ms, to_ms)) = file_period else {
+        let Some(file_period) = file_period else {
             return;
         };
         let Some(retired_times) = retirements.types.get(state_type) else {
@@ -243,25 +284,21 @@ impl Protocol {
 
         // The first range of retired times that overlaps the file's period.
         let overlap = retired_times.iter().find(|&(start_ms, end_ms)| {
-            let is_before_file = end_ms < from_ms;
-            let is_after_file = start_ms > to_ms;
+            let is_before_file = end_ms < file_period.first_ms;
+            let is_after_file = start_ms > file_period.last_ms;
             !is_before_file && !is_after_file
         });
         let Some((first_retired_ms, _)) = overlap else {
             return;
         };
 
-        let members = &self.cx.members;
-        let is_retired = |source: &NodeId, epoch| {
-            let is_in_retired_period =
-                (first_retired_ms..=to_ms).contains(&epoch) && retired_times.contains(epoch);
-            if !is_in_retired_period || is_live_in_epoch(members, source, epoch) {
-                return false;
-            }
-
-            // An entry that the peer still lists has not been retired there.
-            !peer_vector.contains_key(&(source.clone(), epoch))
+        let retired_entries = RetiredEntryFilter {
+            candidate_epochs: first_retired_ms..=file_period.last_ms,
+            retired_times,
+            peer_vector,
+            members: &self.cx.members,
         };
+        let is_retired = |source: &NodeId, epoch| retired_entries.contains(source, epoch);
         self.restored.guesses.forget(state_type, is_retired);
         let dropped = self.store.drop_entries(state_type, is_retired);
 

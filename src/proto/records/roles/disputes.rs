@@ -118,6 +118,19 @@ struct Dispute {
     is_authentic: bool,
 }
 
+impl Dispute {
+    fn order(&self) -> &WireRecord {
+        &self.batch.records[0]
+    }
+}
+
+/// The order of a dispute that has ended.
+pub(super) struct DecidedOrder {
+    /// A batch of one record, with its remaining time to live.
+    pub(super) batch: RecordBatch,
+    pub(super) holders: BTreeSet<NodeId>,
+}
+
 /// A peer's latest complete push-pull.
 #[derive(Clone, Debug)]
 struct Ballot {
@@ -221,7 +234,7 @@ impl Disputes {
                 return false;
             }
 
-            let order = &dispute.batch.records[0];
+            let order = dispute.order();
             store.precedence(&dispute.state_type, &dispute.batch, order, cx.now) == Precedence::Wins
         });
     }
@@ -232,7 +245,7 @@ impl Disputes {
         verdict: DisputeVerdict,
         voters: &[NodeId],
         now: Now,
-    ) -> Vec<(RecordBatch, BTreeSet<NodeId>)> {
+    ) -> Vec<DecidedOrder> {
         let hashes: Vec<_> = self
             .open
             .iter()
@@ -286,7 +299,7 @@ impl Disputes {
         count
     }
 
-    fn take(&mut self, hash: &OrderHash, now: Now) -> Option<(RecordBatch, BTreeSet<NodeId>)> {
+    fn take(&mut self, hash: &OrderHash, now: Now) -> Option<DecidedOrder> {
         let dispute = self.open.remove(hash)?;
 
         let holders = self.holders(hash);
@@ -300,7 +313,7 @@ impl Disputes {
             *ttl_ms = ttl_ms.saturating_sub(elapsed_ms);
         }
 
-        Some((batch, holders))
+        Some(DecidedOrder { batch, holders })
     }
 
     fn holders(&self, hash: &OrderHash) -> BTreeSet<NodeId> {
@@ -312,19 +325,19 @@ impl Disputes {
     }
 
     pub(super) fn list_open(&self) -> Vec<ReviewedOrder> {
-        let mut open: Vec<_> = self
-            .open
-            .iter()
-            .map(|(hash, dispute)| (hash, &dispute.batch, &dispute.batch.records[0]))
-            .collect();
         // Live orders go before deletions, so that the limit drops the deletions first.
-        open.cold_sort_by_key(|(_, batch, record)| {
-            (record.deleted, &batch.state_type, &record.key)
+        let mut open: Vec<_> = self.open.iter().collect();
+        open.cold_sort_by_key(|&(_, dispute)| {
+            let order = dispute.order();
+            (order.deleted, &dispute.batch.state_type, &order.key)
         });
 
         open.into_iter()
             .take(LISTED_MAX)
-            .map(|(hash, batch, record)| to_reviewed_order(batch, record, self.holders(hash)))
+            .map(|(hash, dispute)| {
+                let holders = self.holders(hash);
+                to_reviewed_order(&dispute.batch, dispute.order(), holders)
+            })
             .collect()
     }
 }
@@ -467,7 +480,7 @@ impl Protocol {
 
         let mut adopted_count = 0;
         for hash in ballot.stored_orders.clone() {
-            if let Some((batch, holders)) = self.guard.disputes.take(&hash, now) {
+            if let Some(DecidedOrder { batch, holders }) = self.guard.disputes.take(&hash, now) {
                 adopted_count += self.adopt_orders(&batch, &holders);
             }
         }
@@ -529,7 +542,8 @@ fn order_hash(crypto: &dyn CoreCrypto, batch: &RecordBatch, record: &WireRecord)
         ..record.clone()
     };
 
-    crypto.digest(&codec::encode(&(&batch.state_type, &batch.source, record)))
+    let encoded = codec::encode(&(&batch.state_type, &batch.source, record));
+    crypto.digest(&encoded)
 }
 
 #[cfg(test)]

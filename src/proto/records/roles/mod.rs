@@ -17,13 +17,16 @@ mod status;
 use std::{collections::BTreeSet, time::Duration};
 
 use self::{
-    disputes::Disputes, orphans::Orphans, signer_rights::RightsCache, status::PublishedSetting,
+    disputes::Disputes,
+    orphans::Orphans,
+    signer_rights::RightsCache,
+    status::{PublishedSetting, SettingWrite},
 };
 use super::signatures::RecordError;
 use super::writer_chains::WriterChains;
 use crate::proto::membership::table::stored_claim::chain_hash;
 use crate::proto::records::forgotten;
-use crate::proto::{Context, CoreCrypto, Now, Protocol, Store, Timer};
+use crate::proto::{Context, CoreCrypto, Member, Now, Protocol, Store, Timer};
 use crate::types::grants::SignerRights;
 use crate::wire::{Forget, RecordBatch, WireRecord};
 use crate::{
@@ -47,7 +50,7 @@ pub(in crate::proto) struct OrderGuard {
     rights: RightsCache,
     pub(in crate::proto) orphans: Orphans,
     disputes: Disputes,
-    setting: PublishedSetting,
+    published_setting: Option<PublishedSetting>,
 }
 
 impl OrderGuard {
@@ -91,13 +94,9 @@ impl Protocol {
     fn missing_grant_error(&self, state_type: &StateType, now: Now) -> Error {
         let name = state_type.as_str();
         let members = &self.cx.members;
-        let has_grant = |member| {
-            let rights = self.guard.rights.for_member(&*self.crypto, members, member);
-            signer_rights::validate(rights.as_ref(), name, now.wall_ms).is_ok()
-        };
         let operators = members
             .others()
-            .filter(|(_, member)| member.is_live() && has_grant(member))
+            .filter(|(_, member)| member.is_live() && self.member_has_grant(member, name, now))
             .map(|(id, _)| id.clone())
             .collect();
 
@@ -110,6 +109,12 @@ impl Protocol {
             is_revoked: matches!(error, Some(RecordError::Revoked)),
             operators,
         }
+    }
+
+    fn member_has_grant(&self, member: &Member, name: &str, now: Now) -> bool {
+        let cache = &self.guard.rights;
+        let rights = cache.for_member(&*self.crypto, &self.cx.members, member);
+        signer_rights::validate(rights.as_ref(), name, now.wall_ms).is_ok()
     }
 
     /// Forgets a member at all nodes. The message `Forget` has no signature, so enforcing nodes
@@ -188,14 +193,19 @@ impl Protocol {
     }
 
     fn publish_role_setting(&mut self) {
-        let setting = self.guard.take_setting_to_publish(&self.cx);
-        let Some((state_type, key, value, options)) = setting else {
+        let Some(write) = self.guard.take_setting_to_publish(&self.cx) else {
             return;
         };
+        let SettingWrite {
+            state_type,
+            key,
+            value,
+            options,
+        } = write;
 
         let result = self.broadcast(&state_type, key, value, options, self.cx.now);
         if result.is_err() {
-            self.guard.setting = PublishedSetting::default(); // the next review tries again
+            self.guard.published_setting = None; // the next review tries again
         }
     }
 }

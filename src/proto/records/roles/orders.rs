@@ -34,8 +34,10 @@ impl Protocol {
         } else {
             !store.knows_dot(state_type, &batch.source, batch.epoch, record.seq)
         };
+
         // An order that is to be relayed is verified even if it changes nothing here.
-        if !is_new && !restores_proof && path != RecordPath::Spread {
+        let changes_nothing = !is_new && !restores_proof;
+        if changes_nothing && path != RecordPath::Spread {
             return Err(RecordError::Redundant);
         }
 
@@ -46,17 +48,16 @@ impl Protocol {
         let rights = cache.for_signer(&*self.crypto, chains, &self.cx.members, &signer);
         let rights_check =
             signer_rights::validate(rights, state_type.as_str(), record.timestamp_ms);
+
         // The rights are checked before the signature, since a peer sends its orphans in every
         // exchange.
-        if is_enforcing
-            && rights.is_some()
-            && let Err(error) = rights_check
-        {
-            return Err(error);
+        let is_signer_known = rights.is_some();
+        if is_enforcing && is_signer_known {
+            rights_check?;
         }
 
         // The sender's rate limit pays for verifying an order that changes nothing here.
-        let is_charged = !is_new && !restores_proof;
+        let is_charged = changes_nothing;
         self.verify_proof(from, batch, record, &proof, is_charged)?;
         rights_check?; // reported only for a valid signature, unless it was refused above
 

@@ -7,7 +7,7 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
-use super::disputes::{DisputeVerdict, overrule_packet, voters};
+use super::disputes::{DecidedOrder, DisputeVerdict, overrule_packet, voters};
 use super::{
     LISTED_MAX, OrderGuard, schedule_early_review, signer_rights, size_of_order, to_reviewed_order,
 };
@@ -36,6 +36,14 @@ pub(in crate::proto) struct Orphans {
     /// Since when there are orphans that this node may adopt.
     adoptable_since: Option<Time>,
     adopted: VecDeque<ReviewedOrder>,
+}
+
+/// The orphans of one type that a source wrote in one epoch.
+struct OrphanEntry<'a> {
+    state_type: &'a StateType,
+    source: &'a NodeId,
+    epoch: u64,
+    dots: &'a Ranges,
 }
 
 impl Orphans {
@@ -74,10 +82,15 @@ impl Orphans {
         self.adoptable_since.is_some()
     }
 
-    fn entries(&self) -> impl Iterator<Item = (&StateType, &(NodeId, u64), &Ranges)> {
+    fn entries(&self) -> impl Iterator<Item = OrphanEntry<'_>> {
         self.dots.iter().flat_map(|(state_type, vector)| {
             let entries = vector.iter();
-            entries.map(move |(entry, dots)| (state_type, entry, dots))
+            entries.map(move |((source, epoch), dots)| OrphanEntry {
+                state_type,
+                source,
+                epoch: *epoch,
+                dots,
+            })
         })
     }
 
@@ -100,9 +113,9 @@ impl OrderGuard {
     }
 
     fn has_adoptable_orphan(&self, me: &NodeId, now: Now) -> bool {
-        self.orphans.entries().any(|(state_type, (source, _), _)| {
-            let is_own = source == me;
-            self.may_adopt(state_type, is_own, now)
+        self.orphans.entries().any(|entry| {
+            let is_own = entry.source == me;
+            self.may_adopt(entry.state_type, is_own, now)
         })
     }
 
@@ -111,7 +124,13 @@ impl OrderGuard {
         let mut batches = Vec::new();
         let mut total_bytes = 0;
 
-        for (state_type, (source, epoch), dots) in self.orphans.entries() {
+        for entry in self.orphans.entries() {
+            let OrphanEntry {
+                state_type,
+                source,
+                epoch,
+                dots,
+            } = entry;
             let is_own = source == me;
             if !self.may_adopt(state_type, is_own, now) {
                 continue;
@@ -125,7 +144,7 @@ impl OrderGuard {
 
                 let dot = Ranges::from_iter([seq]);
                 let max_len = usize::MAX;
-                let (batch, _) = store.records_at(state_type, source, *epoch, &dot, max_len, now);
+                let (batch, _) = store.records_at(state_type, source, epoch, &dot, max_len, now);
                 if let Some(batch) = batch {
                     total_bytes += batch.records.iter().map(size_of_order).sum::<usize>();
                     batches.push(batch);
@@ -215,7 +234,7 @@ impl Protocol {
         let voters = voters(&self.guard.rights, &*self.crypto, &self.cx.members);
         let disputes = &mut self.guard.disputes;
         let adopted_orders = disputes.take_decided(DisputeVerdict::Adopt, &voters, now);
-        for (batch, holders) in adopted_orders {
+        for DecidedOrder { batch, holders } in adopted_orders {
             self.adopt_orders(&batch, &holders);
         }
 
@@ -244,14 +263,14 @@ impl Protocol {
     /// such an order again, so all nodes drop it.
     fn drop_per_node_orphans(&mut self, now: Now) {
         let mut dropped = Vec::new();
-        for (state_type, entry, dots) in self.guard.orphans.entries() {
-            let (source, _) = entry;
-            let is_own = *source == self.me;
+        for entry in self.guard.orphans.entries() {
+            let state_type = entry.state_type;
+            let is_own = *entry.source == self.me;
             if !state_type.is_per_node() || self.guard.may_adopt(state_type, is_own, now) {
                 continue;
             }
 
-            let orders = drop_orphans(&mut self.cx.io, &mut self.store, state_type, entry, dots);
+            let orders = drop_orphans(&mut self.cx.io, &mut self.store, &entry);
             dropped.extend(orders);
         }
 
@@ -288,7 +307,7 @@ impl Protocol {
     fn overrule_disputed_orders(&mut self, voters: &[NodeId], now: Now) {
         let disputes = &mut self.guard.disputes;
         let overruled_orders = disputes.take_decided(DisputeVerdict::Overrule, voters, now);
-        for (batch, holders) in overruled_orders {
+        for DecidedOrder { batch, holders } in overruled_orders {
             for holder in &holders {
                 let packet = overrule_packet(&self.store, &batch, now);
                 self.cx.send(holder, packet);
@@ -367,8 +386,14 @@ impl Protocol {
             return;
         };
 
-        let dots = dots.intersection(orphan_dots);
-        let dropped = drop_orphans(&mut self.cx.io, &mut self.store, &state_type, &entry, &dots);
+        let overruled_dots = dots.intersection(orphan_dots);
+        let overruled_orphans = OrphanEntry {
+            state_type: &state_type,
+            source: &overruled.source,
+            epoch: overruled.epoch,
+            dots: &overruled_dots,
+        };
+        let dropped = drop_orphans(&mut self.cx.io, &mut self.store, &overruled_orphans);
         self.sync_state.mark_changed(self.cx.now.time);
         self.emit_deleted(dropped);
     }
@@ -379,15 +404,15 @@ impl Protocol {
 fn drop_orphans(
     io: &mut Io,
     store: &mut Store,
-    state_type: &StateType,
-    (source, epoch): &(NodeId, u64),
-    dots: &Ranges,
+    orphans: &OrphanEntry<'_>,
 ) -> Vec<(SyncableState, u64)> {
+    let epoch = orphans.epoch;
+    let entry = (orphans.source, epoch);
     let drops_tombstones = true;
 
     let mut dropped = Vec::new();
-    for range in dots.iter().take(PAGE as usize) {
-        let (page, _) = store.drop_bygone(state_type, (source, *epoch), range, drops_tombstones);
+    for range in orphans.dots.iter().take(PAGE as usize) {
+        let (page, _) = store.drop_bygone(orphans.state_type, entry, range, drops_tombstones);
         dropped.extend(page);
     }
 
@@ -398,5 +423,5 @@ fn drop_orphans(
         io.outputs.push_back(Output::Orders(event));
     }
 
-    dropped.into_iter().map(|order| (order, *epoch)).collect()
+    dropped.into_iter().map(|order| (order, epoch)).collect()
 }

@@ -43,7 +43,9 @@ pub(super) fn validate(
 /// The rights by node and chain hash; `None` for a chain that no trusted root has issued to that
 /// node.
 #[derive(Clone, Debug, Default)]
-pub(super) struct RightsCache(BTreeMap<(NodeId, u64), Option<SignerRights>>);
+pub(super) struct RightsCache {
+    by_signer: BTreeMap<(NodeId, u64), Option<SignerRights>>,
+}
 
 impl RightsCache {
     /// The rights of a record's signer; `None` if its chain is missing or not trusted.
@@ -54,14 +56,14 @@ impl RightsCache {
         members: &Members,
         signer: &(NodeId, u64),
     ) -> Option<&SignerRights> {
-        if !self.0.contains_key(signer) {
+        if !self.by_signer.contains_key(signer) {
             let (node_id, _) = signer;
             let chain = chains.get(members, signer)?;
             let rights = crypto.signer_rights(node_id, &chain);
             self.insert(signer.clone(), rights);
         }
 
-        let cached = self.0.get(signer)?;
+        let cached = self.by_signer.get(signer)?;
         cached.as_ref()
     }
 
@@ -73,7 +75,7 @@ impl RightsCache {
         member: &Member,
     ) -> Option<SignerRights> {
         let signer = signer_of_claim(member);
-        if let Some(cached) = self.0.get(&signer) {
+        if let Some(cached) = self.by_signer.get(&signer) {
             return cached.clone();
         }
 
@@ -87,7 +89,7 @@ impl RightsCache {
     pub(super) fn cache_members(&mut self, crypto: &dyn CoreCrypto, members: &Members) {
         let uncached: Vec<_> = members
             .iter()
-            .filter(|(_, member)| !self.0.contains_key(&signer_of_claim(member)))
+            .filter(|(_, member)| !self.by_signer.contains_key(&signer_of_claim(member)))
             .take(MEMBERS_PER_REVIEW)
             .collect();
 
@@ -98,10 +100,10 @@ impl RightsCache {
     }
 
     fn insert(&mut self, signer: (NodeId, u64), rights: Option<SignerRights>) {
-        if self.0.len() >= CACHED_SIGNERS_MAX {
-            self.0.clear();
+        if self.by_signer.len() >= CACHED_SIGNERS_MAX {
+            self.by_signer.clear();
         }
-        self.0.insert(signer, rights);
+        self.by_signer.insert(signer, rights);
     }
 }
 

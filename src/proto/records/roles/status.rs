@@ -26,10 +26,21 @@ struct Setting {
     orphans: u64,
 }
 
-/// The number of orphans (stored orders without an authorised signature) that was last published,
-/// and when.
-#[derive(Clone, Debug, Default)]
-pub(super) struct PublishedSetting(Option<(u64, Time)>);
+/// The last publication of this node's setting.
+#[derive(Clone, Debug)]
+pub(super) struct PublishedSetting {
+    /// The number of orphans: stored orders without an authorised signature.
+    orphan_count: u64,
+    published_at: Time,
+}
+
+/// The arguments of the write that publishes this node's setting.
+pub(super) struct SettingWrite {
+    pub(super) state_type: StateType,
+    pub(super) key: &'static str,
+    pub(super) value: Value,
+    pub(super) options: Options,
+}
 
 impl OrderGuard {
     fn own_setting(&self, config: &ProtocolConfig) -> Setting {
@@ -41,33 +52,34 @@ impl OrderGuard {
     }
 
     /// Returns the record to write, if it has changed or is due, and marks it as published.
-    pub(super) fn take_setting_to_publish(
-        &mut self,
-        cx: &Context,
-    ) -> Option<(StateType, &'static str, Value, Options)> {
+    pub(super) fn take_setting_to_publish(&mut self, cx: &Context) -> Option<SettingWrite> {
         let orphan_count = self.orphans.count();
         let reclaim_delay = cx.config.dead_node_reclaim;
         let ttl = reclaim_delay.clamp(SETTING_TTL_MIN, SETTING_TTL_MAX);
-        if let Some((published_count, published_at)) = self.setting.0 {
-            let is_renewal_due = cx.now.time.since(published_at) >= ttl / RENEWALS_PER_TTL;
-            if published_count == orphan_count && !is_renewal_due {
+        if let Some(previous) = &self.published_setting {
+            let age = cx.now.time.since(previous.published_at);
+            let is_renewal_due = age >= ttl / RENEWALS_PER_TTL;
+            if previous.orphan_count == orphan_count && !is_renewal_due {
                 return None;
             }
         }
 
-        self.setting.0 = Some((orphan_count, cx.now.time));
+        self.published_setting = Some(PublishedSetting {
+            orphan_count,
+            published_at: cx.now.time,
+        });
 
         let value = Value::encode(&self.own_setting(&cx.config)).ok()?;
         let options = Options {
             ttl: Some(ttl),
             urgent: false,
         };
-        Some((
-            BuiltIn::RoleSetting.state_type(),
-            SETTING_KEY,
+        Some(SettingWrite {
+            state_type: BuiltIn::RoleSetting.state_type(),
+            key: SETTING_KEY,
             value,
             options,
-        ))
+        })
     }
 }
 
