@@ -12,7 +12,7 @@ use std::time::Duration;
 use super::deletions::{PURGE_INTERVAL, has_live_owner};
 use super::{Exchange, FRAME_LEN, PushPull, plan::TypeDelta, wants::RANGES_PER_ENTRY};
 use crate::proto::records::path::RecordPath;
-use crate::proto::store::StoredDots;
+use crate::proto::store::{PeerReplica, StoredDots};
 use crate::proto::{Context, Members, Now, Protocol, Store, Time, Timer, Vector, time::millis};
 use crate::wire::{Bygone, Dots, LeaseHashes, Packet, RecordBatch, StreamId, Wants, kind, limits};
 use crate::{NodeId, StateType, util::small_map::SmallMap};
@@ -358,8 +358,12 @@ impl Protocol {
                 delta.add_withdrawn(&self.cx.members, &self.store, &peer_dots, packet);
             }
 
-            let peer_entry = (peer, peer_epoch);
-            let peer_state = (&delta.initial_vector, &peer_dots, peer_entry);
+            let peer_state = PeerReplica {
+                id: peer,
+                epoch: peer_epoch,
+                vector: &delta.initial_vector,
+                stored: &peer_dots,
+            };
             // Only a complete list of its stored dots shows what the peer has deleted.
             let cutoff_ms = if delta.is_stored_list_complete {
                 deletion_cutoff_ms(&self.cx, &self.store, &delta.state_type)

@@ -566,8 +566,14 @@ pub(crate) struct StoredDots {
     pub(crate) block_hashes: BlockHashes,
 }
 
-/// A peer's version vector, its stored dots, and its own id and epoch.
-type PeerReplica<'a> = (&'a Vector, &'a StoredDots, (&'a NodeId, u64));
+/// A peer's replica of one type.
+#[derive(Clone, Copy)]
+pub(crate) struct PeerReplica<'a> {
+    pub(crate) id: &'a NodeId,
+    pub(crate) epoch: u64,
+    pub(crate) vector: &'a Vector,
+    pub(crate) stored: &'a StoredDots,
+}
 
 /// Divergence repair. Equal vectors can hide different records if a dot was covered
 /// without its record, tombstones were collected at different times, or a dot was used twice.
@@ -605,7 +611,6 @@ impl Store {
         bytes_max: usize,
         now: Now,
     ) -> MissingRecords {
-        let (peer_vector, peer_stored, peer_entry) = peer;
         let mut page = MissingRecords::default();
         let mut bytes = 0;
         let mut buffer = BytesMut::with_capacity(ENCODE_BUFFER_SIZE);
@@ -622,19 +627,20 @@ impl Store {
             }
 
             // A normal delta covers the dots that the peer does not know.
-            if !contains_dot(peer_vector, record.dot()) {
+            if !contains_dot(peer.vector, record.dot()) {
                 continue;
             }
 
-            let is_stored_by_peer = contains_dot(&peer_stored.dots, record.dot());
-            if is_stored_by_peer && record.has_same_block_hash(&peer_stored.block_hashes) {
+            let is_stored_by_peer = contains_dot(&peer.stored.dots, record.dot());
+            if is_stored_by_peer && record.has_same_block_hash(&peer.stored.block_hashes) {
                 continue;
             }
 
             let (source, epoch, seq) = record.dot();
             let is_old = !record.is_deleted()
                 && deleted_if_before_ms.is_some_and(|cutoff_ms| record.timestamp_ms() < cutoff_ms);
-            let is_peers_own_record = state_type.is_per_node() && (source, epoch) == peer_entry;
+            let is_peers_own_record =
+                state_type.is_per_node() && (source, epoch) == (peer.id, peer.epoch);
             if !is_stored_by_peer && (is_old || is_peers_own_record) {
                 let dots = page.superseded.entry((source.clone(), epoch)).or_default();
                 dots.insert(seq);

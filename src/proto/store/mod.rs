@@ -54,7 +54,7 @@ use self::slots::{Lifetime, RecordHead};
 use self::table::{Incoming, OwnedRecord, RecordRef, RecordTable};
 pub(crate) use self::{
     delivery::{Delivery, ProviderBatch},
-    delta::{Cursor, Postponed, StoredDots},
+    delta::{Cursor, PeerReplica, Postponed, StoredDots},
     guarded::Precedence,
     journal::MapBatch,
     local_writes::strip_tombstone_ttls,

@@ -110,9 +110,12 @@ fn a_duplicate_dot_resends_one_block_and_not_the_whole_store() {
 
     let peer_vector = a.vector(&shared_type());
     let peer_stored = a.stored_dots_and_hashes(&shared_type());
-    let peer_epoch = 1;
-    let peer_entry = (&id("a"), peer_epoch);
-    let peer = (&peer_vector, &peer_stored, peer_entry);
+    let peer = PeerReplica {
+        id: &id("a"),
+        epoch: 1,
+        vector: &peer_vector,
+        stored: &peer_stored,
+    };
     let deleted_if_before_ms = None;
 
     let mut next_page = Some(0);
@@ -228,9 +231,12 @@ fn successor(key: &str, ttl_ms: Option<u64>) -> WireRecord {
 fn repair(from: &Store, to: &mut Store) {
     let peer_vector = to.vector(&shared_type());
     let peer_stored = to.stored_dots_and_hashes(&shared_type());
-    let peer_epoch = 1;
-    let peer_entry = (&id("m"), peer_epoch);
-    let peer = (&peer_vector, &peer_stored, peer_entry);
+    let peer = PeerReplica {
+        id: &id("m"),
+        epoch: 1,
+        vector: &peer_vector,
+        stored: &peer_stored,
+    };
 
     let deleted_if_before_ms = None;
     let first_slot = 0;

@@ -258,8 +258,12 @@ impl GcWorld {
         }
 
         let peer_stored = receiver.stored_dots_and_hashes(state_type);
-        let peer_entry = (&id(NAMES[to]), receiver.config.epoch);
-        let peer = (&peer_vector, &peer_stored, peer_entry);
+        let peer = PeerReplica {
+            id: &id(NAMES[to]),
+            epoch: receiver.config.epoch,
+            vector: &peer_vector,
+            stored: &peer_stored,
+        };
         let deleted_if_before_ms = None;
         let first_slot = 0;
         let page = sender.missing_despite_known_dots(
@@ -272,6 +276,7 @@ impl GcWorld {
         );
         assert_eq!(page.next, None);
 
+        let peer_entry = (peer.id, peer.epoch);
         let with_tombstones = true;
         for range in page.superseded.values().flat_map(Ranges::iter) {
             self.stores[from].drop_bygone(state_type, peer_entry, range, with_tombstones);
