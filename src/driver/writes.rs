@@ -197,12 +197,12 @@ impl Flush {
 
     /// Waits until the signing key has signed the records of these types that are in its queue now.
     async fn await_signatures(&mut self, types: &[StateType]) -> Result<(), Error> {
-        let last_queued = self.read_core(|protocol| last_to_sign(protocol, types));
+        let last_queued = self.read_core(|protocol| latest_unsigned_number(protocol, types));
         let last_queued = last_queued.flatten();
 
         loop {
             let oldest_queued = self
-                .read_core(Protocol::oldest_to_sign)
+                .read_core(Protocol::oldest_unsigned_number)
                 .ok_or(Error::NotRunning)?;
 
             let is_waiting = match (oldest_queued, last_queued) {
@@ -228,10 +228,10 @@ impl Flush {
 }
 
 /// The number of the last record in the signing key's queue, if any of `types` is signed.
-fn last_to_sign(protocol: &Protocol, types: &[StateType]) -> Option<u64> {
+fn latest_unsigned_number(protocol: &Protocol, types: &[StateType]) -> Option<u64> {
     types
         .iter()
-        .find_map(|state_type| protocol.last_to_sign(state_type))
+        .find_map(|state_type| protocol.latest_unsigned_number(state_type))
 }
 
 /// Copies one record of each type. These represent the entire batch in the checks that depend only

@@ -69,7 +69,9 @@ impl Protocol {
 
     /// Whether anything waits to be signed, sent or acknowledged.
     pub(super) fn has_unsent(&self) -> bool {
-        self.oldest_to_sign().is_some() || !self.disseminator.is_idle() || self.store.has_unsent()
+        self.oldest_unsigned_number().is_some()
+            || !self.disseminator.is_idle()
+            || self.store.has_unsent()
     }
 
     /// Requests an exchange with a peer ahead of schedule.

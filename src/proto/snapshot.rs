@@ -208,7 +208,7 @@ impl Protocol {
             progress.dots.entry(key).or_default().union(&covered);
 
             let chains = &self.signatures.chains;
-            chains.add_all(&self.cx, batch, &mut progress.chains, &mut packet);
+            chains.add_for_state_file(&self.cx, batch, &mut progress.chains, &mut packet);
             packet.push(kind::RECORDS, batch);
         }
 
@@ -232,7 +232,7 @@ impl Protocol {
 
         for batch in self.restored.guesses.omitted_records(&self.store) {
             let chains = &self.signatures.chains;
-            chains.add_all(&self.cx, &batch, &mut written_chains, &mut packet);
+            chains.add_for_state_file(&self.cx, &batch, &mut written_chains, &mut packet);
             packet.push(kind::LAPSED, &batch);
         }
 

@@ -18,6 +18,9 @@ use crate::{
     },
 };
 
+/// The first wire version that has packed records.
+pub(crate) const SINCE_VERSION: u8 = 2;
+
 /// Shorter runs are not worth packing.
 const RECORDS_MIN: usize = 16;
 /// The longest prefix that a key takes from its predecessor, and the minimum mean size of a record.

@@ -554,9 +554,11 @@ impl ReportedExceptions {
 
         for (node, record) in records.current() {
             exceptions.is_partial |= record.omits_failing;
-            exceptions.kept_by_floor.extend(record.kept.iter().cloned());
+            exceptions
+                .kept_by_floor
+                .extend(record.kept_by_floor.iter().cloned());
 
-            if let Some(error) = &record.save_fault {
+            if let Some(error) = &record.save_error {
                 exceptions.save_errors.push(format!("{node} ({error})"));
             }
             for pool in &record.empty {

@@ -29,7 +29,7 @@ impl Running {
             );
         }
 
-        let oldest_unsigned = self.read_core(Protocol::oldest_to_sign).flatten();
+        let oldest_unsigned = self.read_core(Protocol::oldest_unsigned_number).flatten();
         if oldest_unsigned.is_some() {
             tracing::warn!(
                 target: "phalanx::driver::running",

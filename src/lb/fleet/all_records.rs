@@ -172,7 +172,7 @@ impl BalancerRecords {
 
         let hold_cause = view.held.as_ref().map(|hold| hold.cause);
         let fails_here = hold_cause == Some(HoldCause::Health) || view.state == BackendState::Down;
-        let is_reported = record.kept.contains(&view.name);
+        let is_reported = record.kept_by_floor.contains(&view.name);
         let may_be_unreported = fails_here && record.may_omit_retained();
         is_reported || may_be_unreported
     }
@@ -195,7 +195,7 @@ impl BalancerRecords {
 
         let retaining_node = self
             .current()
-            .find(|(_, record)| record.kept.contains(&view.name));
+            .find(|(_, record)| record.kept_by_floor.contains(&view.name));
         if let Some((node, _)) = retaining_node {
             let reason = format!(
                 "it fails, but is kept at {node} because too little of its pool would remain"

@@ -67,9 +67,11 @@ pub(crate) struct BalancerRecord {
     /// More backends fail than `unused` has space for.
     pub(crate) omits_failing: bool,
     /// Some of the failing backends that the floor keeps in use.
-    pub(crate) kept: BTreeSet<String>,
+    #[serde(rename = "kept")]
+    pub(crate) kept_by_floor: BTreeSet<String>,
     /// The reason why the node's records do not reach its disk.
-    pub(crate) save_fault: Option<String>,
+    #[serde(rename = "save_fault")]
+    pub(crate) save_error: Option<String>,
 }
 
 /// The differences between a node's pools and those of the shared list.
@@ -124,9 +126,9 @@ impl BalancerRecord {
         self.pool_floors.get(pool).copied().unwrap_or(self.floor)
     }
 
-    /// Whether the floor may keep more failing backends in use than `kept` can list.
+    /// Whether the floor may keep more failing backends in use than `kept_by_floor` can list.
     pub(super) fn may_omit_retained(&self) -> bool {
-        let may_be_truncated = self.exceptions.is_none() || self.kept.len() >= UNUSED_MAX;
+        let may_be_truncated = self.exceptions.is_none() || self.kept_by_floor.len() >= UNUSED_MAX;
         self.has_balancer && may_be_truncated
     }
 
@@ -156,7 +158,7 @@ impl Fleet {
         let mut record = self.compute_record(cluster);
         let stored = cluster.get(&state_type, RECORD_KEY);
 
-        let has_data_to_report = !record.balancers.is_empty() || record.save_fault.is_some();
+        let has_data_to_report = !record.balancers.is_empty() || record.save_error.is_some();
         let needs_record = has_tables(&cluster.local_node().tags) || has_data_to_report;
         if !needs_record {
             if stored.is_some() {
@@ -196,7 +198,7 @@ impl Fleet {
         let NodeInfo { epoch, tags, .. } = cluster.local_node();
         let mut record = BalancerRecord {
             epoch,
-            save_fault: cluster.driver().save_error(),
+            save_error: cluster.driver().save_error(),
             ..BalancerRecord::default()
         };
         record.has_balancer = !self.has_no_balancer() && has_tables(&tags);
@@ -225,7 +227,7 @@ impl Fleet {
         record.omits_failing =
             first_omitted.is_some_and(|(_, unused)| unused.cause == UnusedCause::Failing);
         record.unused = unused.into_iter().take(UNUSED_MAX).collect_map();
-        record.kept = self.retained_by_floor(&record);
+        record.kept_by_floor = self.retained_by_floor(&record);
 
         record
     }

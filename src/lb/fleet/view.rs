@@ -104,7 +104,7 @@ impl FleetRow {
         [
             self.is_drained,
             self.decision.is_disabled,
-            self.decision.is_broken,
+            self.decision.is_circuit_open,
             self.decision.is_down,
         ]
     }
@@ -123,7 +123,7 @@ impl FleetRow {
             Some(BackendState::Draining)
         } else if self.decision.is_disabled {
             Some(BackendState::Disabled)
-        } else if self.decision.is_broken {
+        } else if self.decision.is_circuit_open {
             Some(BackendState::Broken)
         } else if self.decision.is_down && !self.fails_open {
             Some(BackendState::Down)
@@ -135,7 +135,7 @@ impl FleetRow {
     pub(super) fn status_in_pool(&self, pool: &str, is_observing: bool) -> PickStatus {
         let decision = &self.decision;
         let is_down = decision.is_down || decision.down_in.iter().any(|other| other == pool);
-        let is_broken_here = decision.is_broken && decision.is_broken_here;
+        let is_opened_here = decision.is_circuit_open && decision.is_own_breaker_open;
         let is_excluded_as_down = is_down && !self.fails_open;
 
         if is_observing {
@@ -144,12 +144,12 @@ impl FleetRow {
             PickStatus::Disabled
         } else if self.is_drained {
             PickStatus::Drained
-        } else if is_broken_here || is_excluded_as_down {
+        } else if is_opened_here || is_excluded_as_down {
             PickStatus::Down
         } else if is_down || decision.kept_by_floor_in.iter().any(|other| other == pool) {
             // The backend fails, and stays in use because of a floor or because checks are ignored.
             PickStatus::KeptByFloor
-        } else if decision.is_broken && !decision.passes_here {
+        } else if decision.is_circuit_open && !decision.passes_here {
             // Only other nodes' circuits are open, so this node tests the backend with a request.
             PickStatus::OnTrial
         } else {
@@ -215,7 +215,7 @@ impl FleetRow {
             return self.summarize_failed_checks(&view.health);
         }
 
-        if decision.is_broken {
+        if decision.is_circuit_open {
             return self.summarize_broken_circuit(&view.circuit);
         }
 

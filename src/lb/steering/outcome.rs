@@ -125,9 +125,9 @@ pub(crate) struct SteeringDecision {
     /// Health checks exclude the backend.
     pub(crate) is_down: bool,
     /// An open circuit excludes the backend.
-    pub(crate) is_broken: bool,
+    pub(crate) is_circuit_open: bool,
     /// This node's own breaker is not closed.
-    pub(crate) is_broken_here: bool,
+    pub(crate) is_own_breaker_open: bool,
     /// The circuit is open, but this node's own check passes.
     pub(crate) passes_here: bool,
     /// The pools whose floors keep the backend, although it fails and no check of this node passes.
@@ -186,13 +186,13 @@ impl Steering {
         let health = backend.health_in(deciding_pool);
         let is_new = backend.first_check_deadline.is_some();
         let is_down = trusted.excludes(health.evidence(is_new));
-        let is_broken = trusted.excludes(backend.circuit_evidence());
+        let is_circuit_open = trusted.excludes(backend.circuit_evidence());
 
         // Only a real failure counts here, and not the wait for a first check.
         let counts_as_new = false;
         let fails_for_fleet = health.evidence(counts_as_new).fails_for_fleet
             || backend.circuit_evidence().fails_for_fleet;
-        let is_excluded = is_down || is_broken || backend.applied.excludes();
+        let is_excluded = is_down || is_circuit_open || backend.applied.excludes();
         let is_kept_despite_failing = fails_for_fleet && !is_excluded;
         let keeping_pool = is_kept_despite_failing.then_some(deciding_pool);
         let hold = self.hold(backend, &desired, keeping_pool);
@@ -223,8 +223,8 @@ impl Steering {
             is_drained,
             is_disabled,
             is_down,
-            is_broken,
-            is_broken_here: backend.circuit.own == HealthStatus::Unhealthy,
+            is_circuit_open,
+            is_own_breaker_open: backend.circuit.own == HealthStatus::Unhealthy,
             passes_here: has_open_circuit && health.own == HealthStatus::Healthy,
             kept_by_floor_in,
             down_in,

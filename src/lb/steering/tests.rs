@@ -226,7 +226,7 @@ impl Node {
 
 fn is_ready(decision: &SteeringDecision) -> bool {
     let is_excluded_by_order = decision.is_drained || decision.is_disabled;
-    let is_failing = decision.is_down || decision.is_broken;
+    let is_failing = decision.is_down || decision.is_circuit_open;
     decision.entry.is_some() && !is_excluded_by_order && !is_failing
 }
 

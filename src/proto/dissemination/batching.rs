@@ -26,8 +26,6 @@ const FLUSH_RECORDS_MAX: u64 = 1_024;
 /// smallest records. Without a limit, keys that change faster than they are signed would never be
 /// sent.
 const SIGNING_STEPS_MAX: usize = 9;
-/// The first protocol version that has packed records.
-const PACKED_SINCE_VERSION: u16 = 2;
 /// The limit of unacknowledged hand-offs. Above it, new writes wait in the outbox, which keeps only
 /// a key's latest value.
 const PENDING_MAX: usize = 4_096;
@@ -254,7 +252,7 @@ impl Protocol {
             self.cx.io.counters.records_spread += batch.records.len() as u64;
 
             let (_, newest_version) = self.cx.config.versions;
-            let may_pack = is_bulk && newest_version >= PACKED_SINCE_VERSION;
+            let may_pack = is_bulk && newest_version >= u16::from(packed::SINCE_VERSION);
             let was_packed = may_pack && packed::push(&mut payload, &batch);
             if !was_packed {
                 payload.push(kind::RECORDS, &batch);

@@ -25,8 +25,6 @@ const SMALL_RECORD_LEN: usize = 64;
 /// The length of a slice whose records this node may have to sign first: about
 /// `SIGNED_PER_INPUT_MAX` small ones.
 const SIGNING_FRAME_LEN: usize = SMALL_RECORD_LEN * SIGNED_PER_INPUT_MAX;
-/// The first protocol version with packed records.
-const PACKED_SINCE_VERSION: u8 = 2;
 /// The first protocol version in which a signed tombstone may have a time to live.
 const TOMBSTONE_TTL_SINCE_VERSION: u8 = 2;
 
@@ -399,7 +397,7 @@ impl Protocol {
 
         let expected_len = if has_more { FRAME_LEN } else { 0 };
         for batch in &batches {
-            let peer_reads_packed = self.cx.version_with(peer) >= PACKED_SINCE_VERSION;
+            let peer_reads_packed = self.cx.version_with(peer) >= packed::SINCE_VERSION;
             if peer_reads_packed {
                 let was_packed = packed::push(packet, batch);
                 if was_packed {

@@ -188,7 +188,7 @@ impl Protocol {
             return;
         }
 
-        let has_pending_writes = self.store.has_unsent() || self.oldest_to_sign().is_some();
+        let has_pending_writes = self.store.has_unsent() || self.oldest_unsigned_number().is_some();
         if has_pending_writes {
             return;
         }

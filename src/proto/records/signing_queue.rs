@@ -301,7 +301,7 @@ impl SigningQueue {
 
 impl Protocol {
     /// The arrival number of the latest record queued for signing, if this type is signed.
-    pub(crate) fn last_to_sign(&self, state_type: &StateType) -> Option<u64> {
+    pub(crate) fn latest_unsigned_number(&self, state_type: &StateType) -> Option<u64> {
         if !self.cx.config.signs(state_type.as_str()) {
             return None;
         }
@@ -310,7 +310,7 @@ impl Protocol {
     }
 
     /// The arrival number of the oldest record that waits for its first signature.
-    pub(crate) fn oldest_to_sign(&self) -> Option<u64> {
+    pub(crate) fn oldest_unsigned_number(&self) -> Option<u64> {
         self.signatures.queue.oldest_unsigned()
     }
 

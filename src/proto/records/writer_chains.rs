@@ -166,7 +166,7 @@ impl WriterChains {
     }
 
     /// Adds the chains that signed a batch of the state file.
-    pub(in crate::proto) fn add_all(
+    pub(in crate::proto) fn add_for_state_file(
         &self,
         cx: &Context,
         batch: &RecordBatch,

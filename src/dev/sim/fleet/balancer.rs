@@ -236,8 +236,9 @@ impl SimBalancer {
     pub(super) fn uses(&self, backend: usize) -> bool {
         let follows_fleet = !self.has_own_checks || self.has_defect(Defect::OverrulesOwnChecks);
         let is_failing = if follows_fleet {
-            self.tables
-                .decision_matches(backend, |decision| decision.is_down || decision.is_broken)
+            self.tables.decision_matches(backend, |decision| {
+                decision.is_down || decision.is_circuit_open
+            })
         } else {
             self.has_failed_own_check(backend)
         };

@@ -85,7 +85,7 @@ impl Verdict {
 
         let is_unhealthy = view.health.status == HealthStatus::Unhealthy;
         // A node that probes an open circuit must still send requests to the backend.
-        let is_broken =
+        let is_circuit_open =
             view.circuit.state != CircuitState::Closed && !view.circuit.probers.contains(local_id);
         let cannot_connect = local_failure.is_some_and(|report| report.health.is_unreachable);
         let is_selected = checks
@@ -93,7 +93,7 @@ impl Verdict {
             .any(|check| check.selects(&view.name, &view.entry));
 
         Self {
-            fails_for_fleet: is_unhealthy || is_broken || view.awaits_check,
+            fails_for_fleet: is_unhealthy || is_circuit_open || view.awaits_check,
             fails_here: local_failure.is_some() || view.awaits_check,
             is_unreachable: cannot_connect || view.awaits_check,
             is_selected,

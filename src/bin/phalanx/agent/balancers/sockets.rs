@@ -22,7 +22,7 @@ const READS_PER_TABLE: usize = 2;
 const WORD_DIGITS: usize = 8;
 
 /// The connections of these processes. Fails unless the agent runs as root or as their user.
-pub(super) fn connections_of(
+pub(super) fn owned_connections(
     processes: &[HostProcess],
 ) -> io::Result<BTreeSet<UpstreamConnection>> {
     let mut open = read_tables(processes)?;
@@ -200,7 +200,7 @@ mod tests {
 
     fn count(address: SocketAddr) -> usize {
         let process = HostProcess::from_id(std::process::id()).unwrap();
-        let open = connections_of(&[process]).unwrap();
+        let open = owned_connections(&[process]).unwrap();
 
         open.iter()
             .filter(|upstream| upstream.remote == address)
@@ -252,7 +252,7 @@ mod tests {
         let ended = HostProcess::from_id(child.id()).unwrap();
         child.wait().unwrap();
 
-        assert_eq!(connections_of(&[ended]).unwrap(), BTreeSet::new());
+        assert_eq!(owned_connections(&[ended]).unwrap(), BTreeSet::new());
     }
 
     #[test]

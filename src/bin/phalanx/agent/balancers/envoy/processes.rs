@@ -8,7 +8,7 @@ use phalanx::for_command::compact_sort::ColdSort as _;
 use crate::agent::balancers::{
     drain_tracker::ProcessSnapshot,
     process::HostProcess,
-    sockets::{connections_of, descriptors},
+    sockets::{descriptors, owned_connections},
 };
 
 /// The result of the agent's search for an Envoy's processes.
@@ -86,7 +86,7 @@ impl EnvoyProcesses {
         let (newest, older) = processes.split_last()?;
 
         let old = older.iter().map(|process| process.id).collect();
-        let open = connections_of(processes).ok()?;
+        let open = owned_connections(processes).ok()?;
         Some(ProcessSnapshot {
             current: [newest.id].into(),
             old,

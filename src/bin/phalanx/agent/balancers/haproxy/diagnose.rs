@@ -12,7 +12,8 @@ use super::{
     socket::runtime_state,
 };
 use crate::agent::balancers::{
-    BalancerDiagnosis, file::write_blocker, mounts, process::HostProcess, sockets::connections_of,
+    BalancerDiagnosis, file::write_blocker, mounts, process::HostProcess,
+    sockets::owned_connections,
 };
 
 const FORGETS_DRAINS_MESSAGE: &str =
@@ -97,7 +98,7 @@ fn visibility_warning(
         return Some("its processes are hidden from the agent, so drains wait while it is stopped");
     };
 
-    if settings.master.is_some() || connections_of(&[worker]).is_ok() {
+    if settings.master.is_some() || owned_connections(&[worker]).is_ok() {
         return None;
     }
 

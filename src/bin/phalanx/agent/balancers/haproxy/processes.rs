@@ -26,7 +26,7 @@ use crate::agent::{
         address_ledger::UpstreamConnection,
         drain_tracker::ProcessSnapshot,
         process::{HostProcess, in_any_listing},
-        sockets::connections_of,
+        sockets::owned_connections,
     },
     clock,
 };
@@ -288,7 +288,7 @@ impl HaProxyProcesses {
 
         if hidden.is_empty() {
             let old_workers: Vec<_> = old.into_values().collect();
-            if let Ok(open) = connections_of(&old_workers) {
+            if let Ok(open) = owned_connections(&old_workers) {
                 snapshot.open = open;
                 return Ok(());
             }

@@ -23,7 +23,7 @@ use crate::agent::balancers::{
     drain_tracker::ProcessSnapshot,
     mounts::{self, MountedFile},
     process::{HostProcess, in_any_listing},
-    sockets::{connections_of, namespace_connections},
+    sockets::{namespace_connections, owned_connections},
 };
 
 /// The maximum length in bytes of a process's name on Linux.
@@ -169,7 +169,7 @@ impl ProcessFinder {
         serving.retain(|process| !nginx::is_master(*process));
 
         // systemd's `ProcSubset=pid` hides `/proc/net`, and `ProtectProc` other users' processes.
-        let process_connections = connections_of(&serving);
+        let process_connections = owned_connections(&serving);
         if process_connections.is_ok() && !self.processes.is_empty() {
             return process_connections;
         }
