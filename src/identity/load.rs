@@ -129,7 +129,8 @@ impl Identity {
     /// # let dir = tempfile::tempdir()?;
     /// # let paths =
     /// #     phalanx::Authority::generate("edge")?.issue(&phalanx::NodeId::new("a")?)?.write_to(dir.path())?;
-    /// let (ca, cert) = (std::fs::read(&paths.ca)?, std::fs::read(&paths.cert)?);
+    /// let ca = std::fs::read(&paths.ca)?;
+    /// let cert = std::fs::read(&paths.cert)?;
     /// let error = Identity::from_signing_key(&ca, &cert, Arc::new(Token)).unwrap_err();
     /// assert!(error.to_string().contains("no token to sign"));
     /// # }

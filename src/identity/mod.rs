@@ -170,7 +170,8 @@ impl Identity {
     /// ```
     /// # #[cfg(feature = "authority")] {
     /// # use phalanx::{Authority, NodeId};
-    /// let (authority, id) = (Authority::generate("edge")?, NodeId::new("lb-1")?);
+    /// let authority = Authority::generate("edge")?;
+    /// let id = NodeId::new("lb-1")?;
     /// assert_ne!(authority.issue(&id)?.serial(), authority.renew(&id)?.serial());
     /// # }
     /// # Ok::<(), phalanx::Error>(())

@@ -40,7 +40,8 @@ impl Identity {
     /// # #[cfg(feature = "authority")] {
     /// # use phalanx::{Authority, NodeId};
     /// let authority = Authority::generate("edge")?;
-    /// let (kept, lost) = (NodeId::new("lb-1")?, NodeId::new("lb-2")?);
+    /// let kept = NodeId::new("lb-1")?;
+    /// let lost = NodeId::new("lb-2")?;
     /// let identity = authority.issue(&kept)?;
     /// authority.revoke(&authority.issue(&lost)?)?;
     /// let identity = identity.with_crl_pem(&authority.crl_pem())?;

@@ -308,7 +308,8 @@ mod tests {
     #[test]
     fn an_overflowing_queue_is_not_mistaken_for_a_policer() {
         let mut estimator = RateEstimator::default();
-        let (sent, lost) = (20_000, 15_000);
+        let sent = 20_000;
+        let lost = 15_000;
         let has_queue = true;
 
         for _ in 0..5 {

@@ -84,7 +84,8 @@ pub trait SeedSource: Send + Sync + 'static {
 ///     }
 ///
 ///     fn apply_remote_state(&self, states: Vec<SyncableState>) -> Applied {
-///         let (mut weights, mut applied) = (self.0.lock().unwrap(), Applied::default());
+///         let mut weights = self.0.lock().unwrap();
+///         let mut applied = Applied::default();
 ///         for state in states {
 ///             if state.deleted {
 ///                 weights.remove(&state.key);

@@ -28,7 +28,8 @@ impl Authority {
     /// # Examples
     /// ```
     /// # use phalanx::{Authority, Grants, NodeId};
-    /// let (authority, id) = (Authority::generate("edge")?, NodeId::new("ops-1")?);
+    /// let authority = Authority::generate("edge")?;
+    /// let id = NodeId::new("ops-1")?;
     /// authority.issue_granted(&id, &Grants::operator())?;
     /// assert!(authority.renew(&id)?.grants().is_operator());
     ///
@@ -49,7 +50,8 @@ impl Authority {
     /// # Examples
     /// ```
     /// # use phalanx::{Authority, Grants, NodeId, SigningRequest};
-    /// let (authority, id) = (Authority::generate("edge")?, NodeId::new("deploy")?);
+    /// let authority = Authority::generate("edge")?;
+    /// let id = NodeId::new("deploy")?;
     /// authority.grant_next(&id, &Grants::writes("drain")?);
     /// authority.sign_csr(&SigningRequest::generate(&id)?.csr_pem(), &id)?;
     /// assert!(authority.issued()[0].grants.may_write("drain"));

@@ -97,7 +97,8 @@ impl Authority {
     /// # Examples
     /// ```
     /// # use phalanx::{Authority, Grants, NodeId, TokenTerms, Validity};
-    /// let (authority, drains) = (Authority::generate("edge")?, Grants::writes("drain")?);
+    /// let authority = Authority::generate("edge")?;
+    /// let drains = Grants::writes("drain")?;
     /// authority.create_issuer_granted("ops", "issuer.example:7947", Validity::days(400), &drains)?;
     /// authority.create_token(&TokenTerms::for_node(NodeId::new("deploy")?).with_grants(drains))?;
     /// # Ok::<(), phalanx::Error>(())

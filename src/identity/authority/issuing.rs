@@ -79,7 +79,8 @@ impl Authority {
     /// # Examples
     /// ```
     /// # use phalanx::{Authority, NodeId};
-    /// let (authority, id) = (Authority::generate("edge")?, NodeId::new("lb-1")?);
+    /// let authority = Authority::generate("edge")?;
+    /// let id = NodeId::new("lb-1")?;
     /// authority.pin_zone(&id, Some("fra"))?;
     /// assert_eq!(authority.issue(&id)?.zone(), Some("fra"));
     /// assert_eq!(authority.renew(&id)?.zone(), Some("fra"));
@@ -162,7 +163,8 @@ impl Authority {
     /// # Examples
     /// ```
     /// # use phalanx::{Authority, NodeId, SigningRequest, Validity};
-    /// # let (id, dir) = (NodeId::new("lb-1")?, tempfile::tempdir()?);
+    /// # let id = NodeId::new("lb-1")?;
+    /// # let dir = tempfile::tempdir()?;
     /// let request = SigningRequest::generate(&id)?.write_to(dir.path())?;
     /// Authority::generate("edge")?.sign_csr_file(&request.csr, &id, Validity::days(90))?;
     /// # Ok::<(), Box<dyn std::error::Error>>(())

@@ -63,7 +63,8 @@ const NO_RECORD: &str = "this authority has no record of a certificate for it";
 /// ```
 /// use phalanx::{NodeId, certs::Authority};
 ///
-/// let (dir, id) = (tempfile::tempdir()?, NodeId::new("lb-1")?);
+/// let dir = tempfile::tempdir()?;
+/// let id = NodeId::new("lb-1")?;
 /// let authority = Authority::generate("edge")?;
 /// let identity = authority.issue(&id)?;
 /// assert_eq!(identity.cluster_name(), "edge");

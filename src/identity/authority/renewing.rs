@@ -40,7 +40,8 @@ impl Authority {
     /// # Examples
     /// ```
     /// # use phalanx::{Authority, NodeId, Validity};
-    /// let (authority, id) = (Authority::generate("edge")?, NodeId::new("lb-1")?);
+    /// let authority = Authority::generate("edge")?;
+    /// let id = NodeId::new("lb-1")?;
     /// assert!(authority.renew_for(&id, Validity::days(7)).is_err()); // there is nothing to renew
     /// authority.issue(&id)?;
     /// assert!(authority.renew_for(&id, Validity::days(7)).is_ok());
@@ -64,7 +65,8 @@ impl Authority {
     /// # Examples
     /// ```
     /// # use phalanx::{Authority, NodeId, Validity};
-    /// let (authority, id) = (Authority::generate("edge")?, NodeId::new("lb-1")?);
+    /// let authority = Authority::generate("edge")?;
+    /// let id = NodeId::new("lb-1")?;
     /// authority.issue(&id)?;
     /// let old = authority.issued()[0].serial.clone();
     /// assert_ne!(authority.renew_certificate(&id, Validity::days(90))?.serial(), old);

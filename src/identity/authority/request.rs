@@ -31,7 +31,8 @@ use crate::{
 /// ```
 /// use phalanx::{NodeId, certs::{Authority, Identity, SigningRequest}};
 ///
-/// let (id, dir) = (NodeId::new("lb-1")?, tempfile::tempdir()?);
+/// let id = NodeId::new("lb-1")?;
+/// let dir = tempfile::tempdir()?;
 /// let paths = SigningRequest::generate(&id)?.write_to(dir.path())?; // on the node: key.pem, node.csr
 ///
 /// let authority = Authority::generate("edge")?; // elsewhere
@@ -87,7 +88,8 @@ impl SigningRequest {
     /// # Examples
     /// ```
     /// # use phalanx::{NodeId, SigningRequest};
-    /// # let (id, dir) = (NodeId::new("lb-1")?, tempfile::tempdir()?);
+    /// # let id = NodeId::new("lb-1")?;
+    /// # let dir = tempfile::tempdir()?;
     /// let paths = SigningRequest::generate(&id)?.write_to(dir.path())?;
     /// let again = SigningRequest::with_key_file(&id, &paths.key)?;
     /// assert!(again.csr_pem().starts_with(b"-----BEGIN CERTIFICATE REQUEST-----"));

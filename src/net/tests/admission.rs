@@ -184,7 +184,8 @@ async fn a_hello_of_another_zone_than_the_certificate_pins_is_refused() {
 #[tokio::test(start_paused = true)]
 async fn overlapping_wire_versions_are_admitted_by_either_side() {
     let world = world(LinkConditions::default());
-    let (old, new) = (world.node("old"), world.node("new"));
+    let old = world.node("old");
+    let new = world.node("new");
     lock(&new.host.introduction).versions = (1, 2);
 
     assert_eq!(new.connect_to(&old).await, id("old"));
@@ -241,7 +242,8 @@ async fn a_node_does_not_connect_to_itself() {
 #[tokio::test(start_paused = true)]
 async fn a_peers_claim_that_this_node_has_dialled_itself_is_an_ordinary_refusal() {
     let world = world(LinkConditions::default());
-    let (bad, node) = (world.node("bad"), world.node("node"));
+    let bad = world.node("bad");
+    let node = world.node("node");
 
     for code in [CloseCode::DUPLICATE_ID, CloseCode::DUPLICATE_CONNECTION] {
         *lock(&bad.host.decision) =
@@ -322,7 +324,8 @@ async fn another_protocol_is_refused() {
 #[tokio::test(start_paused = true)]
 async fn another_node_than_the_dialled_one_is_refused() {
     let world = world(LinkConditions::default());
-    let (a, b) = (world.node("a"), world.node("b"));
+    let a = world.node("a");
+    let b = world.node("b");
 
     a.transport.dial(&id("c"), b.address());
     until(|| a.host.count_logged("dial-failed c") == 1).await;
@@ -363,7 +366,8 @@ async fn spoofed_handshakes_do_not_use_the_budget_of_their_source_address() {
         latency: Duration::from_millis(10),
         ..LinkConditions::default()
     });
-    let (server, forger) = (world.node("server"), world.node("forger"));
+    let server = world.node("server");
+    let forger = world.node("forger");
 
     let handshakes: Vec<_> = (0..100)
         .map(|_| start_handshake(&forger, &server))
@@ -389,7 +393,8 @@ async fn spoofed_handshakes_do_not_use_the_budget_of_their_source_address() {
 #[tokio::test(start_paused = true)]
 async fn echoes_before_the_hello_are_limited() {
     let world = world(LinkConditions::default());
-    let (server, bad) = (world.node("server"), world.node("bad"));
+    let server = world.node("server");
+    let bad = world.node("bad");
     let connection = start_handshake(&bad, &server).await.unwrap();
 
     let echoes_max = 4;

@@ -7,7 +7,8 @@ use super::*;
 #[tokio::test(start_paused = true)]
 async fn a_live_incumbent_stays() {
     let world = world(LinkConditions::default());
-    let (server, old) = (world.node("server"), world.node("x"));
+    let server = world.node("server");
+    let old = world.node("x");
     old.connect_to(&server).await;
 
     let newer = world.node("x");
@@ -45,7 +46,8 @@ async fn a_live_incumbent_stays() {
 #[tokio::test(start_paused = true)]
 async fn a_dead_incumbent_is_replaced() {
     let world = world(LinkConditions::default());
-    let (server, old) = (world.node("server"), world.node("x"));
+    let server = world.node("server");
+    let old = world.node("x");
     old.connect_to(&server).await;
     world.network.set_group(old.address(), ISOLATED_GROUP);
 
@@ -71,7 +73,8 @@ async fn a_dead_incumbent_is_replaced() {
 #[tokio::test(start_paused = true)]
 async fn a_newcomer_at_the_incumbents_address_is_admitted_immediately() {
     let world = world(LinkConditions::default());
-    let (server, old) = (world.node("server"), world.node("x"));
+    let server = world.node("server");
+    let old = world.node("x");
     old.connect_to(&server).await;
 
     world.next_port.set(old.address().port());
@@ -92,7 +95,9 @@ async fn a_newcomer_at_the_incumbents_address_is_admitted_immediately() {
 #[tokio::test(start_paused = true)]
 async fn an_incumbent_with_a_new_epoch_is_found_though_its_address_is_unreachable() {
     let world = world(LinkConditions::default());
-    let (server, old, newer) = (world.node("server"), world.node("x"), world.node("x"));
+    let server = world.node("server");
+    let old = world.node("x");
+    let newer = world.node("x");
     old.connect_to(&server).await;
 
     lock(&old.host.introduction).epoch = 2;
@@ -109,7 +114,8 @@ async fn an_incumbent_with_a_new_epoch_is_found_though_its_address_is_unreachabl
 #[tokio::test(start_paused = true)]
 async fn a_silent_connection_is_closed_and_an_idle_one_stays() {
     let world = world(LinkConditions::default());
-    let (a, b) = (world.node("a"), world.node("b"));
+    let a = world.node("a");
+    let b = world.node("b");
     a.connect_to(&b).await;
 
     sleep(Duration::from_secs(3_650)).await; // the next keep-alive is sent in 50 s
@@ -167,7 +173,8 @@ async fn the_least_recently_used_connection_is_evicted() {
 #[tokio::test(start_paused = true)]
 async fn a_peer_that_connects_over_and_over_holds_two_connections_at_most() {
     let world = world(LinkConditions::default());
-    let (server, greedy) = (world.node("server"), world.node("greedy"));
+    let server = world.node("server");
+    let greedy = world.node("greedy");
 
     let mut max_connections = 0;
     for dials in 1..=8 {
@@ -192,7 +199,8 @@ async fn a_peer_that_connects_over_and_over_holds_two_connections_at_most() {
 #[tokio::test(start_paused = true)]
 async fn a_reload_disconnects_peers_that_are_no_longer_trusted() {
     let world = world(LinkConditions::default());
-    let (a, b) = (world.node("a"), world.node("b"));
+    let a = world.node("a");
+    let b = world.node("b");
     a.connect_to(&b).await;
 
     let renewed = world.authority.issue(&id("a")).unwrap();
@@ -213,7 +221,8 @@ async fn a_reload_disconnects_peers_that_are_no_longer_trusted() {
 #[tokio::test(start_paused = true)]
 async fn a_peer_that_reconnects_in_the_same_epoch_stays_connected() {
     let world = world(LinkConditions::default());
-    let (a, b) = (world.node("a"), world.node("b"));
+    let a = world.node("a");
+    let b = world.node("b");
     a.connect_to(&b).await;
 
     world.network.set_group(a.address(), ISOLATED_GROUP);
@@ -234,7 +243,8 @@ async fn a_peer_that_reconnects_in_the_same_epoch_stays_connected() {
 #[tokio::test(start_paused = true)]
 async fn a_seed_that_is_connected_is_not_connected_twice() {
     let world = world(LinkConditions::default());
-    let (a, b) = (world.node("a"), world.node("b"));
+    let a = world.node("a");
+    let b = world.node("b");
 
     for _ in 0..3 {
         assert_eq!(a.connect_to(&b).await, id("b"));
@@ -251,7 +261,8 @@ async fn a_seed_that_is_connected_is_not_connected_twice() {
 #[tokio::test(start_paused = true)]
 async fn an_abandoned_handshake_is_soon_forgotten() {
     let world = world(LinkConditions::default());
-    let (server, client) = (world.node("server"), world.node("client"));
+    let server = world.node("server");
+    let client = world.node("client");
 
     for timeout_ms in 0..6 {
         for _ in 0..10 {
@@ -278,7 +289,8 @@ async fn either_side_can_replace_a_silent_connection() {
     for (dialler, other) in [("a", "b"), ("b", "a")] {
         for is_replaced_by_dialler in [true, false] {
             let world = world(LinkConditions::default());
-            let (first, second) = (world.node(dialler), world.node(other));
+            let first = world.node(dialler);
+            let second = world.node(other);
             first.connect_to(&second).await;
             sleep(Duration::from_secs(10)).await;
 
@@ -316,7 +328,8 @@ async fn either_side_can_replace_a_silent_connection() {
 #[tokio::test(start_paused = true)]
 async fn a_dialler_whose_address_changes_stays_connected() {
     let world = world(LinkConditions::default());
-    let (a, b) = (world.node("a"), world.node("b"));
+    let a = world.node("a");
+    let b = world.node("b");
     a.connect_to(&b).await;
 
     let endpoint = a.transport.shared.endpoint().unwrap();
@@ -368,7 +381,8 @@ async fn a_restart_with_the_clock_set_back_replaces_the_old_connection() {
 #[tokio::test(start_paused = true)]
 async fn a_new_connection_sends_packets_both_ways_to_extend_its_nat_entry_and_then_idles() {
     let world = world(LinkConditions::default());
-    let (server, dialler) = (world.node("server"), world.node("x"));
+    let server = world.node("server");
+    let dialler = world.node("x");
     dialler.connect_to(&server).await;
     let sent = || packets_sent(&dialler, &server);
 
@@ -422,7 +436,8 @@ async fn a_missing_peer_is_found_as_soon_as_it_serves_and_its_absence_is_not_rep
 #[tokio::test(start_paused = true)]
 async fn a_stopping_peer_is_dialled_until_the_next_process_serves() {
     let world = world(LinkConditions::default());
-    let (dialler, old) = (world.node("a"), world.node("x"));
+    let dialler = world.node("a");
+    let old = world.node("x");
     *lock(&old.host.decision) = AdmissionDecision::Refuse(CloseCode::LEFT, "it stops".into());
 
     dialler.transport.reconnect(&old.id(), old.address());
@@ -453,7 +468,8 @@ mod slow {
                 jitter: latency / 2,
                 ..LinkConditions::default()
             });
-            let (a, b) = (world.node("a"), world.node("b"));
+            let a = world.node("a");
+            let b = world.node("b");
 
             a.transport.dial(&id("b"), b.address());
             sleep(dial_gap).await;

@@ -24,7 +24,8 @@ async fn a_message_dials_if_it_must_and_is_answered_once() {
         duplication: 0.1,
         ..LinkConditions::default()
     });
-    let (a, b) = (world.node("a"), world.node("b"));
+    let a = world.node("a");
+    let b = world.node("b");
 
     let (large, empty) = tokio::join!(
         request(&a, &b, "x", vec![1; 100_000]),
@@ -45,7 +46,8 @@ async fn a_message_dials_if_it_must_and_is_answered_once() {
 #[tokio::test(start_paused = true)]
 async fn an_unreachable_peer_is_reported_with_the_reason() {
     let world = world(LinkConditions::default());
-    let (a, b) = (world.node("a"), world.node("b"));
+    let a = world.node("a");
+    let b = world.node("b");
     b.transport.halt();
 
     let failure = request(&a, &b, "x", vec![]).await.unwrap_err();
@@ -59,7 +61,8 @@ async fn an_unreachable_peer_is_reported_with_the_reason() {
 #[tokio::test(start_paused = true)]
 async fn messages_that_nobody_answers_hold_up_no_exchange() {
     let world = world(LinkConditions::default());
-    let (a, b) = (world.node("a"), world.node("b"));
+    let a = world.node("a");
+    let b = world.node("b");
     a.connect_to(&b).await;
 
     let requests = async {
@@ -96,7 +99,8 @@ async fn messages_that_nobody_answers_hold_up_no_exchange() {
 #[tokio::test(start_paused = true)]
 async fn a_cancelled_message_frees_its_slot() {
     let world = world(LinkConditions::default());
-    let (a, b) = (world.node("a"), world.node("b"));
+    let a = world.node("a");
+    let b = world.node("b");
 
     for round in 1..=3 {
         let requests = (0..DIRECT_OPEN_MAX).map(|_| request(&a, &b, "silence", vec![0; 10]));
@@ -115,7 +119,8 @@ async fn a_cancelled_message_frees_its_slot() {
 #[tokio::test(start_paused = true)]
 async fn a_peer_that_resets_the_stream_kind_is_reported_as_unsupported() {
     let world = world(LinkConditions::default());
-    let (a, b) = (world.node("a"), world.node("b"));
+    let a = world.node("a");
+    let b = world.node("b");
     a.connect_to(&b).await;
 
     // An older version treats a direct message like any unknown kind: see `stream::refuse`.
@@ -137,7 +142,8 @@ async fn a_peer_that_resets_the_stream_kind_is_reported_as_unsupported() {
 #[tokio::test(start_paused = true)]
 async fn a_duplicate_connection_closes_after_its_requests_have_finished() {
     let world = world(LinkConditions::default());
-    let (a, b) = (world.node("a"), world.node("b"));
+    let a = world.node("a");
+    let b = world.node("b");
 
     // Both dial simultaneously, and one of the connections is closed.
     let (reply_to_a, reply_to_b) =

@@ -13,7 +13,8 @@ fn count_events(node: &Node, expected: &StreamEvent) -> usize {
 #[tokio::test(start_paused = true)]
 async fn messages_pass_both_ways_and_large_ones_too() {
     let world = world(LinkConditions::default());
-    let (a, b) = (world.node("a"), world.node("b"));
+    let a = world.node("a");
+    let b = world.node("b");
 
     a.transport.dial(&id("b"), b.address());
     assert!(a.transport.send(&id("b"), Bytes::from_static(b"waits")));
@@ -37,7 +38,8 @@ async fn messages_pass_both_ways_and_large_ones_too() {
 #[tokio::test(start_paused = true)]
 async fn a_flood_is_sent_or_counted_as_dropped() {
     let world = world(LinkConditions::default());
-    let (a, b) = (world.node("a"), world.node("b"));
+    let a = world.node("a");
+    let b = world.node("b");
     a.connect_to(&b).await;
 
     let mut sent = 0;
@@ -59,10 +61,12 @@ async fn exchanges_run_both_ways_to_their_end() {
         duplication: 0.05,
         ..LinkConditions::default()
     });
-    let (a, b) = (world.node("a"), world.node("b"));
+    let a = world.node("a");
+    let b = world.node("b");
     a.connect_to(&b).await;
 
-    let (local_stream, remote_stream) = (opened_stream(0), accepted_stream(0));
+    let local_stream = opened_stream(0);
+    let remote_stream = accepted_stream(0);
     a.transport.open_stream(&id("b"), local_stream);
     for index in 0..5 {
         a.transport
@@ -93,7 +97,8 @@ async fn exchanges_run_both_ways_to_their_end() {
 #[tokio::test(start_paused = true)]
 async fn a_failed_stream_is_reported_as_lost_once() {
     let world = world(LinkConditions::default());
-    let (a, b) = (world.node("a"), world.node("b"));
+    let a = world.node("a");
+    let b = world.node("b");
 
     a.transport.open_stream(&id("b"), opened_stream(0));
     until(|| *lock(&a.host.events) == [(opened_stream(0), StreamEvent::Lost)]).await;
@@ -120,7 +125,8 @@ async fn a_failed_stream_is_reported_as_lost_once() {
 #[tokio::test(start_paused = true)]
 async fn slow_and_oversized_frames_are_refused() {
     let world = world(LinkConditions::default());
-    let (a, b) = (world.node("a"), world.node("b"));
+    let a = world.node("a");
+    let b = world.node("b");
     a.connect_to(&b).await;
     let conn = a.conn_to(&b);
 
@@ -142,7 +148,8 @@ async fn slow_and_oversized_frames_are_refused() {
 #[tokio::test(start_paused = true)]
 async fn an_unknown_kind_costs_only_its_stream() {
     let world = world(LinkConditions::default());
-    let (a, b) = (world.node("a"), world.node("b"));
+    let a = world.node("a");
+    let b = world.node("b");
     a.connect_to(&b).await;
     let conn = a.conn_to(&b);
 
@@ -160,7 +167,8 @@ async fn an_unknown_kind_costs_only_its_stream() {
 #[tokio::test(start_paused = true)]
 async fn the_ninth_stream_waits() {
     let world = world(LinkConditions::default());
-    let (a, b) = (world.node("a"), world.node("b"));
+    let a = world.node("a");
+    let b = world.node("b");
     a.connect_to(&b).await;
 
     for index in 0..20 {
@@ -189,7 +197,8 @@ async fn messages_arrive_despite_loss_and_a_small_mtu() {
         jitter: Duration::from_millis(5),
         ..LinkConditions::default()
     });
-    let (a, b) = (world.node("a"), world.node("b"));
+    let a = world.node("a");
+    let b = world.node("b");
     a.connect_to(&b).await;
 
     for index in 0..20 {
@@ -204,7 +213,8 @@ async fn messages_arrive_despite_loss_and_a_small_mtu() {
 #[tokio::test(start_paused = true)]
 async fn an_exchange_that_trickles_is_reset() {
     let world = world(LinkConditions::default());
-    let (a, b) = (world.node("a"), world.node("server"));
+    let a = world.node("a");
+    let b = world.node("server");
     a.connect_to(&b).await;
     let conn = a.conn_to(&b);
     let (mut send, _recv) = conn.connection.open_bi().await.unwrap();
@@ -243,7 +253,8 @@ async fn a_frame_may_take_minutes_while_its_bytes_arrive_but_may_not_trickle() {
 
     for (kind, bytes_per_second, must_arrive) in cases {
         let world = world(LinkConditions::default());
-        let (a, b) = (world.node("a"), world.node("b"));
+        let a = world.node("a");
+        let b = world.node("b");
         a.connect_to(&b).await;
         let conn = a.conn_to(&b);
         let (mut send, _recv) = conn.connection.open_bi().await.unwrap();
@@ -279,11 +290,13 @@ async fn a_finished_exchange_reports_its_progress_and_ends_when_the_peer_resets_
         loss: 0.08,
         ..LinkConditions::default()
     });
-    let (a, b) = (world.node("a"), world.node("b"));
+    let a = world.node("a");
+    let b = world.node("b");
     // A handshake may time out on this lossy path.
     while a.transport.dial_seed(b.address()).await.is_err() {}
 
-    let (local_stream, remote_stream) = (opened_stream(0), accepted_stream(0));
+    let local_stream = opened_stream(0);
+    let remote_stream = accepted_stream(0);
     a.transport.open_stream(&id("b"), local_stream);
     a.transport
         .send_frame(local_stream, Bytes::from(vec![0; 1_000_000]));
@@ -303,7 +316,8 @@ async fn a_finished_exchange_reports_its_progress_and_ends_when_the_peer_resets_
 #[tokio::test(start_paused = true)]
 async fn a_peer_over_its_datagram_budget_is_paused_closed_and_banned() {
     let world = world(LinkConditions::default());
-    let (a, b) = (world.node("a"), world.node("server"));
+    let a = world.node("a");
+    let b = world.node("server");
     a.connect_to(&b).await;
     let conn = a.conn_to(&b);
 
@@ -342,7 +356,8 @@ async fn a_peer_over_its_datagram_budget_is_paused_closed_and_banned() {
 #[tokio::test(start_paused = true)]
 async fn a_burst_that_the_peer_would_not_read_goes_on_the_stream() {
     let world = world(LinkConditions::default());
-    let (a, b) = (world.node("a"), world.node("b"));
+    let a = world.node("a");
+    let b = world.node("b");
     a.connect_to(&b).await;
 
     let mut sent = 0;
@@ -376,7 +391,8 @@ async fn a_burst_that_the_peer_would_not_read_goes_on_the_stream() {
 #[tokio::test(start_paused = true)]
 async fn a_peer_over_its_record_budget_is_only_paused() {
     let world = world(LinkConditions::default());
-    let (a, b) = (world.node("a"), world.node("b"));
+    let a = world.node("a");
+    let b = world.node("b");
     b.host.records.store(100_000, Relaxed);
     a.connect_to(&b).await;
 
@@ -401,7 +417,8 @@ async fn a_peer_over_its_record_budget_is_only_paused() {
 #[tokio::test(start_paused = true)]
 async fn reconnecting_does_not_refill_a_budget() {
     let world = world(LinkConditions::default());
-    let (a, b) = (world.node("a"), world.node("b"));
+    let a = world.node("a");
+    let b = world.node("b");
     b.host.records.store(150_000, Relaxed);
     let received = || lock(&b.host.messages).len();
 
@@ -435,7 +452,8 @@ async fn reconnecting_does_not_refill_a_budget() {
 #[tokio::test(start_paused = true)]
 async fn messages_that_wait_when_their_connection_ends_are_counted_as_dropped() {
     let world = world(LinkConditions::default());
-    let (a, b) = (world.node("a"), world.node("b"));
+    let a = world.node("a");
+    let b = world.node("b");
     a.connect_to(&b).await;
     world.network.set_group(b.address(), ISOLATED_GROUP);
 
@@ -459,7 +477,8 @@ mod slow {
     #[tokio::test(start_paused = true)]
     async fn a_message_stream_may_be_silent_for_days() {
         let world = world(LinkConditions::default());
-        let (a, b) = (world.node("a"), world.node("b"));
+        let a = world.node("a");
+        let b = world.node("b");
         a.connect_to(&b).await;
 
         for messages in 1..=2 {

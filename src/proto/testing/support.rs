@@ -134,7 +134,8 @@ pub(crate) fn event_nodes(outputs: &[Output], event_kind: EventKind) -> Vec<Stri
 pub(crate) fn connect(a: &mut Protocol, b: &mut Protocol, now: Now) {
     let from_a = a.introduction(Some(b.id()));
     let from_b = b.introduction(Some(a.id()));
-    let (a_id, b_id) = (a.id().clone(), b.id().clone());
+    let a_id = a.id().clone();
+    let b_id = b.id().clone();
     let rtt = Duration::from_micros(500);
 
     a.handle_connected(&b_id, &from_b, Some(b.local_node().address), rtt, now);

@@ -19,7 +19,8 @@ const UNKNOWN_OPTIONAL_PART: Bytes = Bytes::from_static(b"\x01\xc8\x02hi");
 
 /// Node `a`, and real messages that its connected peer `b` sent to it.
 fn node_and_peer_messages() -> (Protocol, Vec<Bytes>) {
-    let (mut a, mut b) = (core("a"), core("b"));
+    let mut a = core("a");
+    let mut b = core("b");
     connect(&mut a, &mut b, at(0));
     publish(&mut b, &StateType::shared("routes"), "k", &"x", 1);
 
@@ -79,7 +80,8 @@ fn no_bytes_make_the_core_panic() {
 }
 
 fn connected_pair() -> (Protocol, Protocol) {
-    let (mut a, mut b) = (core("a"), core("b"));
+    let mut a = core("a");
+    let mut b = core("b");
     connect(&mut a, &mut b, at(0));
     drain(&mut a);
     (a, b)

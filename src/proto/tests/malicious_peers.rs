@@ -27,7 +27,8 @@ const EPOCH_STEP_MAX: u64 = 1_024;
 
 #[test]
 fn an_accusation_of_an_invented_incarnation_raises_the_incarnation_by_one() {
-    let (mut b, mut c) = (core("b"), core("c"));
+    let mut b = core("b");
+    let mut c = core("c");
     connect(&mut b, &mut c, at(0));
 
     let accusation = Accusation {
@@ -45,7 +46,8 @@ fn an_accusation_of_an_invented_incarnation_raises_the_incarnation_by_one() {
 
 #[test]
 fn accusations_from_one_sender_degrade_local_health_once() {
-    let (mut b, mut c) = (core("b"), core("c"));
+    let mut b = core("b");
+    let mut c = core("c");
     connect(&mut b, &mut c, at(0));
 
     for incarnation in 0..5 {
@@ -65,7 +67,8 @@ fn a_remembered_epoch_a_day_or_more_ahead_is_ignored() {
         (day_ms, false),
         (u64::MAX - WALL_MS, false),
     ] {
-        let (mut a, mut b) = (core("a"), core("b"));
+        let mut a = core("a");
+        let mut b = core("b");
 
         introduce_with_epoch(&a, &mut b, WALL_MS + ahead_ms, 0);
 
@@ -124,7 +127,8 @@ fn two_processes_that_raise_the_same_epoch_pick_different_ones() {
 
 #[test]
 fn a_leave_by_an_earlier_run_with_the_same_epoch_raises_the_epoch() {
-    let (mut a, mut b) = (core("a"), core("b"));
+    let mut a = core("a");
+    let mut b = core("b");
     connect(&mut a, &mut b, at(0));
     let epoch = b.local_node().epoch;
 
@@ -378,7 +382,9 @@ fn a_helper_caps_the_wait_for_an_indirect_ping() {
 
 #[test]
 fn an_accused_member_is_warned_once_a_gossip_tick() {
-    let (mut a, mut b, mut c) = (core("a"), core("b"), core("c"));
+    let mut a = core("a");
+    let mut b = core("b");
+    let mut c = core("c");
     connect(&mut a, &mut b, at(0));
     connect(&mut a, &mut c, at(0));
     a.handle_timeout(at(1));
@@ -398,7 +404,8 @@ fn an_accused_member_is_warned_once_a_gossip_tick() {
 
 /// The last hand-off by which `b` spreads these records to `a`, with the given batch number.
 fn handoff(records: usize, number: u64) -> Bytes {
-    let (mut a, mut b) = (core("a"), core("b"));
+    let mut a = core("a");
+    let mut b = core("b");
     connect(&mut a, &mut b, at(0));
     drain(&mut b);
 
@@ -430,7 +437,9 @@ fn handoff(records: usize, number: u64) -> Bytes {
 
 #[test]
 fn a_batch_arrives_although_its_number_was_used_for_another() {
-    let (mut a, mut b, mut c) = (core("a"), core("b"), core("c"));
+    let mut a = core("a");
+    let mut b = core("b");
+    let mut c = core("c");
     connect(&mut a, &mut b, at(0));
     connect(&mut a, &mut c, at(0));
 
@@ -445,7 +454,8 @@ fn a_batch_arrives_although_its_number_was_used_for_another() {
 
 #[test]
 fn a_message_with_too_many_acknowledgements_is_malformed() {
-    let (mut a, mut b) = (core("a"), core("b"));
+    let mut a = core("a");
+    let mut b = core("b");
     connect(&mut a, &mut b, at(0));
 
     for (count, malformed) in [(1_024, 0), (1_025, 1)] {
@@ -459,7 +469,8 @@ fn a_message_with_too_many_acknowledgements_is_malformed() {
 
 #[test]
 fn a_duplicate_id_is_reported_to_all_and_at_most_once_a_minute() {
-    let (mut a, mut b) = (core("a"), core("b"));
+    let mut a = core("a");
+    let mut b = core("b");
     connect(&mut a, &mut b, at(0));
     for core in [&mut a, &mut b] {
         core.handle_timeout(at(5));
@@ -507,7 +518,8 @@ mod slow {
 
     #[test]
     fn busy_sources_do_not_starve_older_gossip() {
-        let (mut a, mut b) = (core("a"), core("b"));
+        let mut a = core("a");
+        let mut b = core("b");
         connect(&mut a, &mut b, at(0));
         wire(&mut a, &mut b, &[]).run(0, 50);
 
@@ -565,7 +577,8 @@ mod slow {
     #[test]
     fn repeated_reports_raise_the_epoch_with_a_growing_back_off() {
         for report in [report_by_gossip, report_by_hello] {
-            let (mut a, mut b) = (core("a"), core("b"));
+            let mut a = core("a");
+            let mut b = core("b");
             connect(&mut a, &mut b, at(0));
 
             let mut raise_seconds = Vec::new();

@@ -66,7 +66,8 @@ pub(super) fn tagged_claim(tag: &str, signer: &str) -> SignedClaim {
 
 /// Node `a`, which is connected to `c`, and knows `b` from a claim with the given incarnation.
 pub(super) fn a_knowing_b(incarnation: u64) -> Protocol {
-    let (mut a, mut c) = (core("a"), core("c"));
+    let mut a = core("a");
+    let mut c = core("c");
     connect(&mut a, &mut c, at(0));
     let claim = claim(|body| body.incarnation = incarnation, "b");
     receive_claim(&mut a, &claim, 0);

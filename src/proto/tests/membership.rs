@@ -41,7 +41,8 @@ fn a_claim_counts_only_if_its_node_signed_it() {
 
 #[test]
 fn a_claim_whose_certificate_is_unknown_is_requested() {
-    let (mut a, mut c) = (core("a"), core("c"));
+    let mut a = core("a");
+    let mut c = core("c");
     connect(&mut a, &mut c, at(0));
     drain(&mut a);
     let without_chain = SignedClaim {
@@ -80,7 +81,8 @@ fn claims_are_ordered_by_epoch_then_incarnation_then_leave() {
 
     for (first_index, first) in claims.iter().enumerate() {
         for (second_index, second) in claims.iter().enumerate() {
-            let (mut a, mut c) = (core("a"), core("c"));
+            let mut a = core("a");
+            let mut c = core("c");
             connect(&mut a, &mut c, at(0));
 
             receive_claim(&mut a, &claim_at(*first), 1);
@@ -215,7 +217,9 @@ fn a_refutation_ends_a_suspicion_and_an_older_claim_does_not() {
 
 #[test]
 fn an_accusation_never_outweighs_a_packet_just_received() {
-    let (mut a, mut b, mut c) = (core("a"), core("b"), core("c"));
+    let mut a = core("a");
+    let mut b = core("b");
+    let mut c = core("c");
     connect(&mut a, &mut b, at(0));
     connect(&mut a, &mut c, at(0));
     drain(&mut a);
@@ -237,7 +241,8 @@ fn an_accusation_never_outweighs_a_packet_just_received() {
 
 #[test]
 fn an_accused_node_refutes_at_most_once_a_gossip_tick() {
-    let (mut b, mut c) = (core("b"), core("c"));
+    let mut b = core("b");
+    let mut c = core("c");
     connect(&mut b, &mut c, at(0));
 
     for round in 0..50 {
@@ -344,7 +349,8 @@ fn two_claims_under_one_incarnation_are_reported_and_the_greater_is_stored() {
 
 /// A node that has received one claim of `b` for each tag, all with the same incarnation.
 fn core_after_tags(tags: &[&str]) -> Protocol {
-    let (mut a, mut c) = (core("a"), core("c"));
+    let mut a = core("a");
+    let mut c = core("c");
     connect(&mut a, &mut c, at(0));
 
     for (tag, ms) in tags.iter().zip(1..) {
@@ -397,7 +403,8 @@ fn differing_claims_under_one_incarnation_are_rate_limited() {
 #[test]
 fn a_node_learns_of_a_later_epoch_under_its_id_by_push_pull() {
     // A second process with the id `b` started and stopped while the first was unreachable.
-    let (mut a, mut b) = (core("a"), core("b"));
+    let mut a = core("a");
+    let mut b = core("b");
     connect(&mut a, &mut b, at(0));
     wire(&mut a, &mut b, &[]).run(1, 20_000);
 
@@ -413,7 +420,8 @@ fn a_node_learns_of_a_later_epoch_under_its_id_by_push_pull() {
 
 #[test]
 fn a_node_below_an_epoch_that_left_is_sent_that_leave_claim() {
-    let (mut a, mut b) = (core("a"), core("b"));
+    let mut a = core("a");
+    let mut b = core("b");
     connect(&mut a, &mut b, at(0));
     wire(&mut a, &mut b, &[]).run(1, 1_000);
 
@@ -527,7 +535,8 @@ fn a_second_process_with_a_live_id_causes_a_check_of_the_incumbent_at_any_addres
 
 #[test]
 fn an_address_change_spreads_without_suspicion() {
-    let (mut a, mut b) = (core("a"), core("b"));
+    let mut a = core("a");
+    let mut b = core("b");
     connect(&mut a, &mut b, at(0));
     drain(&mut a);
     drain(&mut b);
@@ -548,7 +557,8 @@ fn an_address_change_spreads_without_suspicion() {
 
 #[test]
 fn tags_spread_as_a_claim() {
-    let (mut a, mut b) = (core("a"), core("b"));
+    let mut a = core("a");
+    let mut b = core("b");
     connect(&mut a, &mut b, at(0));
     drain(&mut b);
 
@@ -563,7 +573,8 @@ fn tags_spread_as_a_claim() {
 
 #[test]
 fn a_leave_ends_once_it_is_acknowledged_and_after_two_seconds_anyway() {
-    let (mut a, mut b) = (core("a"), core("b"));
+    let mut a = core("a");
+    let mut b = core("b");
     connect(&mut a, &mut b, at(0));
     run(&mut a, 100);
 
@@ -583,7 +594,8 @@ fn a_leave_ends_once_it_is_acknowledged_and_after_two_seconds_anyway() {
 
 #[test]
 fn a_forgotten_node_that_is_still_connected_must_say_hello_again() {
-    let (mut a, mut b) = (core("a"), core("b"));
+    let mut a = core("a");
+    let mut b = core("b");
     connect(&mut a, &mut b, at(0));
     drain(&mut a);
 
@@ -604,10 +616,12 @@ fn a_forgotten_node_that_is_still_connected_must_say_hello_again() {
 
 #[test]
 fn a_peer_that_dials_from_an_unadvertised_address_is_informed() {
-    let (mut a, mut b) = (core("a"), core("b"));
+    let mut a = core("a");
+    let mut b = core("b");
     let public_address = ([203, 0, 113, 7], 40_000).into();
     let rtt = Duration::from_micros(500);
-    let (from_a, from_b) = (a.introduction(None), b.introduction(None));
+    let from_a = a.introduction(None);
+    let from_b = b.introduction(None);
     a.handle_connected(&id("b"), &from_b, None, rtt, at(0));
     b.handle_connected(&id("a"), &from_a, Some(public_address), rtt, at(0));
 
@@ -643,7 +657,8 @@ mod slow {
 
     #[test]
     fn push_pull_resolves_differing_claims_under_one_incarnation() {
-        let (mut a, mut b) = (core("a"), core("b"));
+        let mut a = core("a");
+        let mut b = core("b");
         connect(&mut a, &mut b, at(0));
         wire(&mut a, &mut b, &[]).run(1, 1_000);
 

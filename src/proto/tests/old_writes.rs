@@ -53,7 +53,8 @@ fn keys(core: &Protocol) -> Vec<String> {
 /// Node `a` writes `keys` and stops, and `b` deletes the first. Returns `b` at the time `LATER_MS`,
 /// and the records.
 fn after_a_deletion(keys: &[&str]) -> (Protocol, Vec<SyncableState>) {
-    let (mut a, mut b) = (start_core("a", 0), start_core("b", 0));
+    let mut a = start_core("a", 0);
+    let mut b = start_core("b", 0);
     let provider_records = keys.iter().map(|key| write(&mut a, key, 0)).collect();
     connect_and_sync(&mut a, &mut b, 0);
 
@@ -119,7 +120,8 @@ fn a_cluster_that_restarts_from_its_providers_keeps_its_data_even_of_a_late_node
         .collect();
     let records_of_b = vec![write(&mut start_core("b", 0), "late", 0)];
 
-    let (mut a, mut b) = (start_core("a", LATER_MS), start_core("b", 2 * LATER_MS));
+    let mut a = start_core("a", LATER_MS);
+    let mut b = start_core("b", 2 * LATER_MS);
     a.broadcast_many(records_of_a, at(LATER_MS)).unwrap();
     idle(&mut a, LATER_MS, 2 * LATER_MS);
     b.broadcast_many(records_of_b, at(2 * LATER_MS)).unwrap();
@@ -130,7 +132,8 @@ fn a_cluster_that_restarts_from_its_providers_keeps_its_data_even_of_a_late_node
 
 #[test]
 fn a_removal_before_the_initial_sync_applies_to_older_records_only() {
-    let (mut a, mut b) = (start_core("a", 5_000), start_core("b", 0));
+    let mut a = start_core("a", 5_000);
+    let mut b = start_core("b", 0);
     write(&mut b, "older", 0);
     idle(&mut b, 0, 5_000);
 

@@ -14,7 +14,8 @@ use crate::{
 
 #[test]
 fn a_ping_is_answered_and_measures_the_path() {
-    let (mut a, mut b) = (core("a"), core("b"));
+    let mut a = core("a");
+    let mut b = core("b");
     connect(&mut a, &mut b, at(0));
     drain(&mut a);
 
@@ -35,7 +36,8 @@ fn a_ping_is_answered_and_measures_the_path() {
 
 #[test]
 fn the_outcome_of_the_last_probe_survives_later_messages() {
-    let (mut a, mut b) = (core("a"), core("b"));
+    let mut a = core("a");
+    let mut b = core("b");
     connect(&mut a, &mut b, at(0));
     let last_probe = |a: &Protocol| a.node(&id("b")).unwrap().last_probe;
     assert_eq!(last_probe(&a), None);
@@ -56,7 +58,9 @@ fn the_outcome_of_the_last_probe_survives_later_messages() {
 
 #[test]
 fn a_silent_member_is_suspected_then_declared_dead_then_dialled() {
-    let (mut a, mut b, mut c) = (core("a"), core("b"), core("c"));
+    let mut a = core("a");
+    let mut b = core("b");
+    let mut c = core("c");
     connect(&mut a, &mut b, at(0));
     connect(&mut a, &mut c, at(0));
 
@@ -111,7 +115,9 @@ fn a_silent_member_is_suspected_then_declared_dead_then_dialled() {
 
 #[test]
 fn a_suspect_that_answers_the_last_check_is_not_declared_dead() {
-    let (mut a, mut b, mut c) = (core("a"), core("b"), core("c"));
+    let mut a = core("a");
+    let mut b = core("b");
+    let mut c = core("c");
     connect(&mut a, &mut b, at(0));
     connect(&mut a, &mut c, at(0));
     drain(&mut a);
@@ -137,7 +143,9 @@ fn a_suspect_that_answers_the_last_check_is_not_declared_dead() {
 
 #[test]
 fn a_member_falsely_reported_dead_survives_a_short_pause() {
-    let (mut a, mut b, mut c) = (core("a"), core("b"), core("c"));
+    let mut a = core("a");
+    let mut b = core("b");
+    let mut c = core("c");
     connect(&mut a, &mut b, at(0));
     connect(&mut a, &mut c, at(0));
 
@@ -177,7 +185,9 @@ fn a_member_falsely_reported_dead_survives_a_short_pause() {
 
 #[test]
 fn solicited_peers_ping_a_suspect_and_confirm_the_suspicion() {
-    let (mut a, mut b, mut c) = (core("a"), core("b"), core("c"));
+    let mut a = core("a");
+    let mut b = core("b");
+    let mut c = core("c");
     connect(&mut a, &mut b, at(0));
     connect(&mut a, &mut c, at(0));
     connect(&mut b, &mut c, at(0));
@@ -220,7 +230,9 @@ fn solicited_peers_ping_a_suspect_and_confirm_the_suspicion() {
 
 #[test]
 fn a_probe_without_any_sign_of_life_accuses_nobody() {
-    let (mut a, mut b, mut c) = (core("a"), core("b"), core("c"));
+    let mut a = core("a");
+    let mut b = core("b");
+    let mut c = core("c");
     connect(&mut a, &mut b, at(0));
     connect(&mut a, &mut c, at(0));
 
@@ -234,7 +246,9 @@ fn a_probe_without_any_sign_of_life_accuses_nobody() {
 
 #[test]
 fn a_node_without_answers_reports_isolation_and_dials_the_dead() {
-    let (mut a, mut b, mut c) = (core("a"), core("b"), core("c"));
+    let mut a = core("a");
+    let mut b = core("b");
+    let mut c = core("c");
     connect(&mut a, &mut b, at(0));
     connect(&mut a, &mut c, at(0));
 
@@ -313,7 +327,8 @@ fn a_close_with_the_code_left_is_a_leave_and_any_other_a_reason_to_probe() {
         (CloseCode::LEFT, NodeStatus::Left, 0),
         (CloseCode::UNSPECIFIED, NodeStatus::Alive, 1),
     ] {
-        let (mut a, mut b) = (core("a"), core("b"));
+        let mut a = core("a");
+        let mut b = core("b");
         connect(&mut a, &mut b, at(0));
         let probes = a.counters().probes;
 
@@ -330,7 +345,8 @@ fn a_peer_at_its_connection_limit_is_dialled_only_on_demand() {
         (CloseCode::TOO_MANY_CONNECTIONS, 0),
         (CloseCode::UNSPECIFIED, 1),
     ] {
-        let (mut a, mut b) = (core("a"), core("b"));
+        let mut a = core("a");
+        let mut b = core("b");
         connect(&mut a, &mut b, at(0));
         let probes = a.counters().probes;
 

@@ -28,7 +28,8 @@ fn ping_hourly(config: &mut ProtocolConfig) {
 
 #[test]
 fn a_shorter_interval_applies_immediately_and_a_longer_one_from_the_next_tick() {
-    let (mut a, mut b) = (core_with("a", ping_hourly), core("b"));
+    let mut a = core_with("a", ping_hourly);
+    let mut b = core("b");
     connect(&mut a, &mut b, at(0));
     run(&mut a, 100);
 

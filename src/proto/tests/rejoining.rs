@@ -122,7 +122,8 @@ fn a_member_that_died_meanwhile_is_not_announced() {
 
 #[test]
 fn an_established_member_is_not_announced_by_every_new_peer() {
-    let (mut a, mut b) = (core("a"), core("b"));
+    let mut a = core("a");
+    let mut b = core("b");
     connect(&mut a, &mut b, at(0));
     a.handle_timeout(at(50));
 
@@ -178,7 +179,8 @@ fn an_announcement_by_another_node_suppresses_the_local_one() {
 
 #[test]
 fn a_joiner_lists_a_revoked_node_as_dead_that_its_peer_still_lists_as_alive() {
-    let (mut a, mut c) = (core("a"), core("c"));
+    let mut a = core("a");
+    let mut c = core("c");
     connect(&mut a, &mut c, at(0));
 
     let revoked = revoked_claim(|_| {}, "b");
@@ -216,7 +218,8 @@ fn the_last_claim_of_a_revoked_node_is_stored_without_reviving_it() {
     assert_eq!(a.counters().claims_forged, 0);
 
     // A node that never knew the member learns the same.
-    let (mut a, mut c) = (core("a"), core("c"));
+    let mut a = core("a");
+    let mut c = core("c");
     connect(&mut a, &mut c, at(0));
     wire(&mut a, &mut c, &[]).run(1, 8);
     assert_eq!(report_revoked(&mut a, 7, RowStatus::Dead, 10), (Dead, 7));
@@ -254,7 +257,8 @@ fn report_revoked(
 
 #[test]
 fn an_unknown_member_reported_dead_is_stored_as_dead() {
-    let (mut a, mut c) = (core("a"), core("c"));
+    let mut a = core("a");
+    let mut c = core("c");
     connect(&mut a, &mut c, at(0));
     a.sync_state.set_synced();
     wire(&mut a, &mut c, &[]).run(1, 8); // finish the initial exchange
@@ -268,7 +272,8 @@ fn an_unknown_member_reported_dead_is_stored_as_dead() {
 
 #[test]
 fn a_forgotten_node_that_returns_is_made_to_refute() {
-    let (mut a, mut b) = (core("a"), core("b"));
+    let mut a = core("a");
+    let mut b = core("b");
     connect(&mut a, &mut b, at(0));
     a.handle_disconnected(&id("b"), CloseCode::LEFT, BY_PEER, at(1));
     a.forget(&id("b"), at(2)).unwrap();
@@ -309,7 +314,8 @@ fn an_unsigned_leave_corrects_a_peer_that_declared_the_node_dead() {
 #[test]
 fn an_unsigned_leave_ends_when_the_node_reconnects() {
     // The sender may be lying, to keep two halves of a cluster apart.
-    let (mut a, mut b) = (core("a"), core("b"));
+    let mut a = core("a");
+    let mut b = core("b");
     connect(&mut a, &mut b, at(0));
     a.handle_disconnected(&id("b"), CloseCode::LEFT, BY_PEER, at(1));
     drain(&mut a);
@@ -362,7 +368,8 @@ fn the_status_of_the_latest_epoch_wins() {
 
 #[test]
 fn an_unknown_member_with_an_unsigned_leave_is_stored_as_left() {
-    let (mut a, mut c) = (core("a"), core("c"));
+    let mut a = core("a");
+    let mut c = core("c");
     connect(&mut a, &mut c, at(0));
     a.sync_state.set_synced();
     wire(&mut a, &mut c, &[]).run(1, 8);

@@ -129,7 +129,8 @@ fn a_connected_peer_is_chosen_as_relay_for_an_unconnected_range() {
         }
 
         let before = total_handoffs(&fleet);
-        let (origin, unconnected) = (&names[0], &names[unconnected_index]);
+        let origin = &names[0];
+        let unconnected = &names[unconnected_index];
         let blocked_paths = [(origin, unconnected), (unconnected, origin)];
         write_at(&mut fleet, origin, &1);
         deliver_all(&mut fleet, vec![origin.clone()], 1_000, |from, to| {
@@ -170,7 +171,9 @@ fn a_detour_is_not_detoured_again() {
 
 #[test]
 fn a_duplicate_is_neither_delivered_nor_relayed() {
-    let (mut a, mut b, mut c) = (core("a"), core("b"), core("c"));
+    let mut a = core("a");
+    let mut b = core("b");
+    let mut c = core("c");
     connect(&mut a, &mut b, at(0));
     connect(&mut a, &mut c, at(0));
 

@@ -26,7 +26,8 @@ pub(super) fn routes() -> StateType {
 /// Two connected cores that have had their first exchange; no regular push-pull follows within an
 /// hour.
 pub(super) fn pair() -> (Protocol, Protocol) {
-    let (mut a, mut b) = (core_with("a", sync_rarely), core_with("b", sync_rarely));
+    let mut a = core_with("a", sync_rarely);
+    let mut b = core_with("b", sync_rarely);
     a.sync_state.set_synced();
 
     connect(&mut a, &mut b, at(0));

@@ -77,7 +77,8 @@ fn a_node_is_the_first_only_if_no_peer_connects_and_no_seed_could_lead_to_one() 
 
 #[test]
 fn an_exchange_with_an_unsynced_peer_does_not_sync_a_node() {
-    let (mut a, mut b) = (joining_core("a", 0), joining_core("b", 0));
+    let mut a = joining_core("a", 0);
+    let mut b = joining_core("b", 0);
     connect(&mut a, &mut b, at(0));
 
     let mut link = wire(&mut a, &mut b, &[]);
@@ -93,7 +94,8 @@ fn an_exchange_with_an_unsynced_peer_does_not_sync_a_node() {
 
 #[test]
 fn a_synced_peer_syncs_a_joiner_immediately() {
-    let (mut a, mut b) = (joining_core("a", 1), joining_core("b", 1));
+    let mut a = joining_core("a", 1);
+    let mut b = joining_core("b", 1);
     a.sync_state.set_synced();
     put(&mut a, 7, 0);
 
@@ -110,7 +112,8 @@ fn a_synced_peer_syncs_a_joiner_immediately() {
 #[test]
 fn a_half_synced_node_waits_for_its_lost_peer() {
     for (code, by_peer) in [(CloseCode::UNSPECIFIED, false), (CloseCode::LEFT, true)] {
-        let (mut a, mut b) = (core("a"), joining_core("b", 0));
+        let mut a = core("a");
+        let mut b = joining_core("b", 0);
         a.sync_state.set_synced();
         connect(&mut a, &mut b, at(0)); // and nothing more arrives
 
@@ -159,7 +162,8 @@ fn write_and_confirm(core: &mut Protocol, ms: u64) -> Spread {
 
 #[test]
 fn the_last_synced_node_leaves_once_a_newcomer_has_the_state() {
-    let (mut a, mut b) = (core("a"), joining_core("b", 1));
+    let mut a = core("a");
+    let mut b = joining_core("b", 1);
     a.sync_state.set_synced();
     put(&mut a, 7, 0);
     connect(&mut a, &mut b, at(0));
@@ -201,7 +205,8 @@ fn gaps(times: &[u64]) -> impl Iterator<Item = u64> {
 
 #[test]
 fn a_member_that_left_is_dialled_immediately_and_every_second_until_it_is_forgotten() {
-    let (mut a, mut b) = (core("a"), core("b"));
+    let mut a = core("a");
+    let mut b = core("b");
     connect(&mut a, &mut b, at(0));
     run(&mut a, 1);
 
@@ -241,7 +246,8 @@ fn a_member_is_no_longer_dialled_once_it_is_back_or_another_node_has_its_address
 
 /// A node that has dialled `b` once since `b` left.
 fn after_b_left() -> Protocol {
-    let (mut a, mut b) = (core("a"), core("b"));
+    let mut a = core("a");
+    let mut b = core("b");
     connect(&mut a, &mut b, at(0));
 
     a.handle_disconnected(&id("b"), CloseCode::LEFT, BY_PEER, at(10));
@@ -297,7 +303,8 @@ fn a_silent_seed_is_contacted_every_second_and_a_refusing_one_with_backoff() {
 
 #[test]
 fn a_seed_is_contacted_immediately_when_its_member_leaves() {
-    let (mut a, mut b) = (joining_core("a", 1), core("b"));
+    let mut a = joining_core("a", 1);
+    let mut b = core("b");
     connect(&mut a, &mut b, at(0));
     a.handle_seed_answer(0, SeedAnswer::Member(id("b")), at(1));
     run(&mut a, 2);
@@ -308,7 +315,8 @@ fn a_seed_is_contacted_immediately_when_its_member_leaves() {
 
 #[test]
 fn a_seeds_member_is_pinged_often_enough_to_detect_a_restart_quickly() {
-    let (mut a, mut b) = (joining_core("a", 1), core("b"));
+    let mut a = joining_core("a", 1);
+    let mut b = core("b");
     connect(&mut a, &mut b, at(0));
     a.handle_seed_answer(0, SeedAnswer::Member(id("b")), at(1));
     run(&mut a, 1);

@@ -65,7 +65,9 @@ fn crls_to_validate(outputs: &[Output]) -> Vec<List> {
 
 /// A core connected to two others.
 fn node_with_two_peers() -> Protocol {
-    let (mut a, mut b, mut c) = (core("a"), core("b"), core("c"));
+    let mut a = core("a");
+    let mut b = core("b");
+    let mut c = core("c");
     connect(&mut a, &mut b, at(0));
     connect(&mut a, &mut c, at(0));
     drain(&mut a);
@@ -181,7 +183,8 @@ fn endless_crl_advertisements_do_not_shut_out_other_peers() {
     }
 
     let requests_to = |name: &str| requested_from.iter().filter(|peer| *peer == name).count();
-    let (to_b, to_c) = (requests_to("b"), requests_to("c"));
+    let to_b = requests_to("b");
+    let to_c = requests_to("c");
     assert!(to_c >= 1 && to_b <= 4, "b {to_b}, c {to_c}");
 }
 
@@ -284,7 +287,8 @@ fn more_heads_than_there_are_issuers_end_the_connection() {
 
 #[test]
 fn a_crl_longer_than_a_frame_arrives_in_pieces_although_one_is_lost() {
-    let (mut a, mut b) = (core("a"), core("b"));
+    let mut a = core("a");
+    let mut b = core("b");
     connect(&mut a, &mut b, at(0));
     let bytes: Vec<_> = (0..=250).collect();
     let long_crl = List {
@@ -332,7 +336,8 @@ fn pieces_of_a_crl_are_refused_if_unrequested_of_another_edition_or_endless() {
     let mut a = node_with_two_peers();
     a.handle_message(&id("b"), &advertisement(&[(1, 8)]), at(1));
 
-    let (last, not_last) = (true, false);
+    let last = true;
+    let not_last = false;
     a.handle_message(&id("c"), &piece(8, 0, last), at(2));
     a.handle_message(&id("b"), &piece(8, 1, last), at(2));
     a.handle_message(&id("b"), &piece(9, 0, last), at(2));

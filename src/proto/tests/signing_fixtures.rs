@@ -192,7 +192,9 @@ pub(super) fn write_batch(a: &mut Protocol, key: &str, number: u64, ms: u64) -> 
 
 /// Cores `a`, `b` and the relay `m`, all requiring signatures.
 pub(super) fn signing_trio() -> (Protocol, Protocol, Protocol) {
-    let (mut a, mut b, mut m) = (signing_core("a"), signing_core("b"), signing_core("m"));
+    let mut a = signing_core("a");
+    let mut b = signing_core("b");
+    let mut m = signing_core("m");
     connect(&mut a, &mut b, at(0));
     connect(&mut a, &mut m, at(0));
     connect(&mut b, &mut m, at(0));

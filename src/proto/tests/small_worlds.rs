@@ -148,7 +148,8 @@ impl World {
     }
 
     fn connect(&mut self, node: usize, peer: usize) {
-        let (low, high) = (node.min(peer), node.max(peer));
+        let low = node.min(peer);
+        let high = node.max(peer);
         if self.is_connected(low, high) || self.is_connected(high, low) {
             return;
         }
@@ -507,7 +508,8 @@ fn describe_core(core: &Protocol) -> String {
 /// Explores a scenario, which must reach the given number of states. Plain `cargo test` explores
 /// only a part.
 fn explore(states_min: usize, actions: &[Action]) {
-    let (mut states, mut end_states) = (BTreeSet::new(), BTreeSet::new());
+    let mut states = BTreeSet::new();
+    let mut end_states = BTreeSet::new();
     let mut worlds = vec![World::new()];
     let states_max = if cases::all() {
         usize::MAX

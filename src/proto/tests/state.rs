@@ -27,7 +27,8 @@ fn deliver(from: &mut Protocol, to: &mut Protocol, ms: u64) {
 }
 
 fn pair() -> (Protocol, Protocol) {
-    let (mut a, mut b) = (core("a"), core("b"));
+    let mut a = core("a");
+    let mut b = core("b");
     connect(&mut a, &mut b, at(0));
     drain(&mut a);
     drain(&mut b);
@@ -82,7 +83,8 @@ fn route(key: &str, version: u64, source: &str) -> SyncableState {
 
 #[test]
 fn an_owners_death_hides_its_health_and_circuit_records_but_not_its_orders() {
-    let (mut a, mut b) = (core("a"), core("b"));
+    let mut a = core("a");
+    let mut b = core("b");
     let mut c = core("c");
     connect(&mut a, &mut b, at(0));
     connect(&mut a, &mut c, at(0));
@@ -230,7 +232,8 @@ fn a_confirmation_waits_for_no_timer_even_if_its_poll_overtakes_the_record() {
 fn a_confirmation_separates_members_that_have_the_record_miss_it_or_are_silent() {
     let (mut a, mut b) = pair();
     a.sync_state.set_synced();
-    let (mut c, mut d) = (core("c"), core("d"));
+    let mut c = core("c");
+    let mut d = core("d");
     connect(&mut a, &mut c, at(0));
     connect(&mut a, &mut d, at(0));
 
@@ -354,7 +357,9 @@ mod slow {
     /// The dot must not become known without the record, or no peer would send it again.
     #[test]
     fn a_record_of_a_later_own_epoch_is_accepted_after_the_epoch_is_raised() {
-        let (mut a, mut b, mut c) = (core("a"), core("b"), core("c"));
+        let mut a = core("a");
+        let mut b = core("b");
+        let mut c = core("c");
         connect(&mut a, &mut c, at(0));
         let record: WireRecord = WireRecord {
             seq: 1,

@@ -116,7 +116,8 @@ fn a_newcomer_forgets_expired_flows_as_soon_as_the_others() {
 #[test]
 fn health_records_are_withdrawn_although_their_type_was_disabled_during_a_partition() {
     let state_type = StateType::HEALTH;
-    let (mut a, mut b) = (core("a"), core("b"));
+    let mut a = core("a");
+    let mut b = core("b");
     connect(&mut a, &mut b, at(0));
     publish(&mut a, &state_type, "web-1", &(), 1);
     wire(&mut a, &mut b, &[]).run(1, 5_000);
@@ -143,7 +144,8 @@ fn health_records_are_withdrawn_although_their_type_was_disabled_during_a_partit
 #[test]
 fn a_key_removed_while_its_writer_had_the_type_off_stays_removed() {
     let state_type = StateType::DRAIN;
-    let (mut a, mut b) = (core("a"), core("b"));
+    let mut a = core("a");
+    let mut b = core("b");
     connect(&mut a, &mut b, at(0));
     publish(&mut a, &state_type, "k", &(), 1);
     wire(&mut a, &mut b, &[]).run(1, 5_000);

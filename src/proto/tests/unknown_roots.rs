@@ -14,7 +14,8 @@ use crate::{
 
 #[test]
 fn a_claim_signed_under_an_unknown_root_is_not_forged_and_counts_once() {
-    let (mut a, mut c) = (core("a"), core("c"));
+    let mut a = core("a");
+    let mut c = core("c");
     connect(&mut a, &mut c, at(0));
 
     let untrusted_claim = claim(|body| body.left = true, "b.gone");
@@ -49,7 +50,8 @@ fn a_claim_signed_under_an_unknown_root_is_not_forged_and_counts_once() {
 
 #[test]
 fn a_genuine_claim_of_a_revoked_node_is_refused_and_not_forged() {
-    let (mut a, mut c) = (core("a"), core("c"));
+    let mut a = core("a");
+    let mut c = core("c");
     connect(&mut a, &mut c, at(0));
 
     let genuine = revoked_claim(|_| {}, "b");

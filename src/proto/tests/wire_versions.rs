@@ -107,7 +107,8 @@ fn write(writer: &mut Protocol, to: &mut Protocol) -> (SpreadHead, RecordBatch) 
 #[test]
 fn unknown_fields_of_records_are_relayed_to_version_2_but_not_to_version_1() {
     for version in [1, 2] {
-        let (mut writer, mut relay) = (core("a"), core("b"));
+        let mut writer = core("a");
+        let mut relay = core("b");
         let mut receiver = core_with("c", |config| set_max_version(config, version));
         connect(&mut relay, &mut receiver, at(0));
 
@@ -154,7 +155,8 @@ fn a_proof_with_unknown_fields_is_verified() {
 
 #[test]
 fn a_hand_off_whose_ack_an_older_node_would_wait_for_is_acknowledged_immediately() {
-    let (mut a, mut b) = (core("a"), core("b"));
+    let mut a = core("a");
+    let mut b = core("b");
     connect(&mut a, &mut b, at(0));
     drain(&mut b);
 

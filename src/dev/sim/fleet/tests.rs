@@ -24,7 +24,8 @@ const fn secs(secs: u64) -> Duration {
 /// The violation reported for a fleet of three with a defective balancer and an optional fault.
 fn violation(defect: Defect, fault: Option<FleetFault>) -> String {
     let mut world = World::new(1);
-    let (nodes, zones) = (3, 1);
+    let nodes = 3;
+    let zones = 1;
     let mut fleet = SimFleet::start_with_size(&mut world, nodes, zones, FLOOR);
     fleet.run(&mut world, secs(30));
 
@@ -36,7 +37,9 @@ fn violation(defect: Defect, fault: Option<FleetFault>) -> String {
         }
     }
 
-    let (zone, hanging_backend, drained_backend) = (0, 0, 1);
+    let zone = 0;
+    let hanging_backend = 0;
+    let drained_backend = 1;
     fleet.conditions[zone][hanging_backend] = Condition::Hangs;
 
     // This connection to the drained backend outlasts those of the other balancers, whatever the
@@ -74,7 +77,8 @@ fn violation(defect: Defect, fault: Option<FleetFault>) -> String {
 /// backends. That balancer has the defect, if one is given.
 fn survivor_violation(floor: MinReady, defect: Option<Defect>) -> Option<String> {
     let mut world = World::new(1);
-    let (nodes, zones) = (3, 1);
+    let nodes = 3;
+    let zones = 1;
     let mut fleet = SimFleet::start_with_size(&mut world, nodes, zones, floor);
 
     for (index, host) in fleet.hosts.iter_mut().enumerate() {

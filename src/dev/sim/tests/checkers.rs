@@ -302,7 +302,8 @@ fn agreeing_views() -> (Vec<NodeSnapshot>, Checker, BTreeSet<NodeId>) {
         (id("gone"), (NodeStatus::Left, 1, 1)),
     ]);
     let record_key = (StateType::DRAIN, "k".into(), id("a"));
-    let (version, value) = (1, vec![1]);
+    let version = 1;
+    let value = vec![1];
     let states = BTreeMap::from([(record_key, (version, value))]);
     let views = Vec::from(["a", "b"].map(|observer| NodeSnapshot {
         observer: observer.into(),
@@ -510,7 +511,8 @@ fn apply_instead(
 
 #[test]
 fn an_undelivered_write_is_detected() {
-    let (genuine, forged) = (true, false);
+    let genuine = true;
+    let forged = false;
     let mut arrivals = Arrivals::default();
     let [first, second] = [5, 8].map(|version| record(StateType::CONNTRACK, "a", version));
     arrivals.on_write(100, &first);

@@ -82,7 +82,8 @@ fn run_with_delay(world: &mut World, delay: Duration, span: Duration) {
 fn the_slow_acks_of_a_restart_do_not_delay_the_next_detection() {
     seeds(0..4, |world| {
         let nodes = start_converged(world, 8);
-        let (others, restarted) = (&nodes[..7], &nodes[7]);
+        let others = &nodes[..7];
+        let restarted = &nodes[7];
 
         world.kill(restarted);
         world.run(secs(2));

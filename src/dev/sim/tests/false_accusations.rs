@@ -16,7 +16,8 @@ use crate::{
 fn an_adversary_cannot_evict_a_healthy_node() {
     seeds(0..4, |world| {
         let nodes = start_converged(world, 6);
-        let (adversary, victim) = (&nodes[1], &nodes[4]);
+        let adversary = &nodes[1];
+        let victim = &nodes[4];
 
         for _ in 0..100 {
             for listener in nodes.iter().filter(|id| *id != adversary) {

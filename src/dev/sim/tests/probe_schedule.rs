@@ -29,7 +29,8 @@ fn with_equal_clocks_a_node_probes_once_a_period() {
         start_converged(world, 7);
 
         // The count may be off by one probe for each node.
-        let (node_count, periods) = (7, 20);
+        let node_count = 7;
+        let periods = 20;
         let (probes, missed) = count_probes_during(world, periods);
         assert!(
             probes.abs_diff(node_count * periods) <= node_count && missed == 0,
@@ -46,7 +47,8 @@ fn clocks_that_differ_cost_at_most_one_more_probe_a_period_and_no_suspicion() {
             world.jump_clock(node, jump_ms);
         }
 
-        let (node_count, periods) = (7, 20);
+        let node_count = 7;
+        let periods = 20;
         let (probes, missed) = count_probes_during(world, periods);
 
         // Each node probes once or twice a period, give or take one probe in all.

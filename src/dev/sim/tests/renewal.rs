@@ -149,7 +149,8 @@ fn signatures_that_nobody_has_are_requested_less_and_less_often() {
 
         assert_eq!(holder_count(world, &nodes[0], old_chain), 2);
         let new_pulls = pulls_served(world) - pulls_before;
-        let (holders, pulls_per_holder_max) = (2, 9);
+        let holders = 2;
+        let pulls_per_holder_max = 9;
         let expected_pulls = holders..=holders * pulls_per_holder_max;
         assert!(expected_pulls.contains(&new_pulls), "{new_pulls}");
     });

@@ -471,7 +471,8 @@ fn the_order_ledger_detects_forged_overdue_and_lost_orders() {
         ..OrderLedger::default()
     };
     let both = order_view(&[("a", "order"), ("b", "lease")]);
-    let (complete, incomplete) = (true, false);
+    let complete = true;
+    let incomplete = false;
 
     assert_eq!(ledger.check(&both, complete, lease_end), Ok(()));
     assert!(ledger.check(&both, complete, lease_end + 1).is_err());
@@ -516,7 +517,8 @@ mod slow {
 
             let batches = world.copy_orders(&members[0]);
             let stored: usize = batches.iter().map(|batch| batch.records.len()).sum();
-            let (tombstones_max, live_orders) = (16_384, 1);
+            let tombstones_max = 16_384;
+            let live_orders = 1;
             assert_eq!(stored, tombstones_max + live_orders);
         });
     }

@@ -211,7 +211,8 @@ fn a_confirmation_lists_the_reached_and_the_missing_nodes() {
         world.partition(&[&nodes[..4], &nodes[4..]]);
         world.broadcast(&nodes[0], &StateType::DRAIN, "b1", "on");
         let pid = world.pid_of(&nodes[0]);
-        let (first_ticket, second_ticket) = (7, 8);
+        let first_ticket = 7;
+        let second_ticket = 8;
 
         // Confirm before any node is suspected, since a suspect counts as neither reached nor
         // missing.

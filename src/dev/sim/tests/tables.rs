@@ -120,7 +120,8 @@ impl Fleet {
             6 => order_drain(world, id, tables, &target),
             7 => cancel_drains(world, id, tables, &target),
             8 => {
-                let (open_connections, is_done) = (0, true);
+                let open_connections = 0;
+                let is_done = true;
                 _ = tables.step(now, |fleet, effects| {
                     let drains = &mut fleet.drains;
                     drains.report_progress(&target, open_connections, is_done, &mut effects.drains)

@@ -57,7 +57,8 @@ fn flow_record(port: u16, bytes: &[u8]) -> (StateType, String, Value) {
 
 /// Feeds all of `reader`'s records to a table, and returns how many it could not decode.
 fn count_unreadable<H: TableLogic>(world: &World, reader: &NodeId, mut table: H) -> u64 {
-    let (is_collecting, epoch) = (true, 0);
+    let is_collecting = true;
+    let epoch = 0;
     let mut changes = Changes::new(is_collecting);
     for state_type in H::TYPES {
         for new in world.process(reader).core.states(state_type) {

@@ -129,7 +129,8 @@ fn answer_from_ips(name: &str, ips: Vec<IpAddr>) -> Result<DnsAnswer> {
     }
 
     // Only service records have these.
-    let (port, weight) = (0, 0);
+    let port = 0;
+    let weight = 0;
     let addresses = ips
         .into_iter()
         .map(|ip| (SocketAddr::new(ip, port), weight));

@@ -263,7 +263,8 @@ mod tests {
     #[test]
     fn records_are_tabulated_and_truncated_only_in_text_output() {
         let long = "x".repeat(70_000);
-        let (as_text, as_json) = (false, true);
+        let as_text = false;
+        let as_json = true;
 
         let row = get_report(&long, as_text).text()[2].clone();
         assert!(row.ends_with("x…  a   0.0 s"), "{row}");

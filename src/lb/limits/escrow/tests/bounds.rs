@@ -39,8 +39,11 @@ fn endless_new_keys_take_bounded_memory_and_do_not_free_a_limited_key() {
     const BYTES_PER_KEY_MAX: usize = 64;
     /// The smallest table may take as much memory as this number of keys.
     const KEYS_MIN: usize = 14;
-    let (start, a_minute_later, over_an_hour_later) = (0.0, 60.0, 3_601.0);
-    let (all_tokens, one_token) = (100.0, 1.0);
+    let start = 0.0;
+    let a_minute_later = 60.0;
+    let over_an_hour_later = 3_601.0;
+    let all_tokens = 100.0;
+    let one_token = 1.0;
 
     let cases = [
         (Rate::per_hour(100), 5_000),
