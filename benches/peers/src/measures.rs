@@ -80,7 +80,7 @@ pub const SUMMARY: [(&str, usize, Product, &str); 9] = [
         "zones-loss-p99",
         30,
         Product::Phalanx,
-        "An update across zones, 2 % loss: 99th percentile, ms",
+        "Zones with 2 % loss, 27 updates a second: 99th percentile, ms",
     ),
     (
         "rate",
@@ -221,7 +221,7 @@ pub const MEASURES: &[(&str, Better, &str)] = &[
         Better::Less,
         "{} nodes in three zones, 25 ms one way: median, ms",
     ),
-    ("zones-p99", Better::Less, "… 99th percentile, ms"),
+    ("zones-max", Better::Less, "… the slowest of 200, ms"),
     (
         "zones-lost",
         Better::None,
@@ -232,18 +232,23 @@ pub const MEASURES: &[(&str, Better, &str)] = &[
         Better::Less,
         "The zones with 2 % loss between them: median, ms",
     ),
-    ("zones-loss-p99", Better::Less, "… 99th percentile, ms"),
+    (
+        "zones-loss-p99",
+        Better::Less,
+        "… 99th percentile at 27 updates a second, ms",
+    ),
+    ("zones-loss-max", Better::Less, "… the slowest of 2,000, ms"),
     (
         "zones-loss-lost",
         Better::None,
-        "… of 200 updates, never at all nodes",
+        "… of 2,000 updates, never at all nodes",
     ),
     (
         "zones-death-p50",
         Better::Less,
         "The zones while a node is killed: median, ms",
     ),
-    ("zones-death-p99", Better::Less, "… 99th percentile, ms"),
+    ("zones-death-max", Better::Less, "… the slowest of 200, ms"),
     (
         "zones-death-lost",
         Better::None,

@@ -95,7 +95,7 @@ fn spans(case: &Case) -> (u64, u64) {
     let one = |work: &Work| match work {
         Work::Start => (5, 90),
         Work::Update => (8, 12),
-        Work::Zones => (32, 200),
+        Work::Zones => (100, 300),
         Work::Idle => quick((32, 40), (47, 55)),
         Work::Crash => quick((25, 150), (45, 170)),
         Work::Freeze => (20, 90),

@@ -362,21 +362,30 @@ fn ratio(ours: Figure, theirs: Figure, better: Better) -> Option<f64> {
 }
 
 fn judged(ratio: f64) -> String {
-    if ratio < 1.0 {
-        format!("{} × worse", rounded(1.0 / ratio))
+    let (factor, verdict) = if ratio < 1.0 {
+        (1.0 / ratio, "worse")
     } else {
-        format!("{} × better", rounded(ratio))
+        (ratio, "better")
+    };
+
+    if factor < 1.05 {
+        return "equal".into();
     }
+    format!("{} × {verdict}", rounded(factor))
 }
 
-/// Three digits that count.
+/// Formats a figure with two significant digits, since a time can double between two rounds.
 fn rounded(value: f64) -> String {
-    match value.abs() {
-        whole if whole.fract() == 0.0 => grouped(&format!("{value:.0}")),
-        100.0.. => grouped(&format!("{value:.0}")),
-        10.0.. => format!("{value:.1}"),
-        1.0.. => format!("{value:.2}"),
-        _ => format!("{value:.3}"),
+    let two_digits: f64 = format!("{value:.1e}").parse().unwrap_or(value);
+
+    let is_count = value.fract() == 0.0;
+    match two_digits {
+        _ if is_count => grouped(&format!("{two_digits:.0}")),
+        10.0.. => grouped(&format!("{two_digits:.0}")),
+        1.0.. => format!("{two_digits:.1}"),
+        0.1.. => format!("{two_digits:.2}"),
+        0.01.. => format!("{two_digits:.3}"),
+        _ => format!("{two_digits:.4}"),
     }
 }
 

@@ -23,8 +23,10 @@ const UPDATES: u64 = 50;
 /// The pause between updates divides no interval, so that they meet a tick at every phase.
 pub(super) const INTERVAL: Duration = Duration::from_millis(97);
 pub const NODES_IN_ZONES: usize = 30;
-/// The updates in each condition of the zones: enough for a 99th percentile.
+/// The updates across zones without loss. More would only dilute the seconds after a kill.
 const FAR_UPDATES: u64 = 200;
+/// The updates across zones with loss: twenty of them lie beyond the 99th percentile.
+const LOSSY_UPDATES: u64 = 2_000;
 const FAR_INTERVAL: Duration = Duration::from_millis(37);
 const LOSS_PERCENT: u8 = 2;
 /// The updates that precede the kill. The last of them is still on its way then.
@@ -88,14 +90,20 @@ pub(super) fn across_zones(case: &Case) -> Result<(), Failure> {
     };
     let fleet = Fleet::formed_in(Some(&zones), case.system, shape)?;
     fleet.rest(Duration::from_secs(5)); // connections are made, and round trips measured
-    let mut first = 0;
-    for (measure, percent) in [("zones", 0), ("zones-loss", LOSS_PERCENT)] {
-        zones.lose(percent);
-        let mut series = Series::new(&fleet, case.size);
-        series.write(first..first + FAR_UPDATES, FAR_INTERVAL);
-        report(measure, case.size, &series.finish());
-        first += FAR_UPDATES;
-    }
+
+    let mut series = Series::new(&fleet, case.size);
+    series.write(0..FAR_UPDATES, FAR_INTERVAL);
+    report("zones", case.size, &series.finish());
+
+    zones.lose(LOSS_PERCENT);
+    let mut series = Series::new(&fleet, case.size);
+    series.write(FAR_UPDATES..FAR_UPDATES + LOSSY_UPDATES, FAR_INTERVAL);
+    let times = series.finish();
+    report("zones-loss", case.size, &times);
+    let p99 = table::percentile(&times, 99.0);
+    tell_within("zones-loss-p99", case.size, p99, millis(LATE));
+
+    let first = FAR_UPDATES + LOSSY_UPDATES;
     zones.lose(0);
     let victim = case.size - 1;
     let mut series = Series::new(&fleet, victim);
@@ -112,9 +120,9 @@ pub(super) fn across_zones(case: &Case) -> Result<(), Failure> {
 }
 
 fn report(measure: &str, size: usize, times: &[f64]) {
-    for percent in [50.0, 99.0] {
+    for (name, percent) in [("p50", 50.0), ("max", 100.0)] {
         tell_within(
-            &format!("{measure}-p{percent}"),
+            &format!("{measure}-{name}"),
             size,
             table::percentile(times, percent),
             millis(LATE),
