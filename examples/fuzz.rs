@@ -42,7 +42,7 @@ fn main() -> ExitCode {
     }
 }
 
-fn folder(kind: &str, target: &str) -> PathBuf {
+fn target_dir(kind: &str, target: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("fuzz")
         .join(kind)
@@ -51,7 +51,7 @@ fn folder(kind: &str, target: &str) -> PathBuf {
 
 fn load_corpus(name: &str) -> Vec<Vec<u8>> {
     let mut paths = Vec::new();
-    if let Ok(entries) = fs::read_dir(folder("corpus", name)) {
+    if let Ok(entries) = fs::read_dir(target_dir("corpus", name)) {
         paths.extend(entries.filter_map(Result::ok).map(|entry| entry.path()));
     }
     paths.sort(); // a seed must select the same inputs on every file system
@@ -127,10 +127,10 @@ fn now() -> Instant {
 }
 
 fn save_crash(name: &str, input: &[u8]) -> std::io::Result<PathBuf> {
-    let folder = folder("artifacts", name);
-    fs::create_dir_all(&folder)?;
+    let dir = target_dir("artifacts", name);
+    fs::create_dir_all(&dir)?;
 
-    let path = folder.join(format!("crash-{:016x}", hash(input)));
+    let path = dir.join(format!("crash-{:016x}", hash(input)));
     fs::write(&path, input)?;
     Ok(path)
 }
@@ -157,11 +157,11 @@ fn replay(name: &str, files: &[&str]) -> Result<(), String> {
 /// Writes each target's built-in inputs, its seeds, into its corpus.
 fn write_seeds() -> Result<(), String> {
     for (name, _) in TARGETS {
-        let folder = folder("corpus", name);
-        fs::create_dir_all(&folder).map_err(|error| error.to_string())?;
+        let dir = target_dir("corpus", name);
+        fs::create_dir_all(&dir).map_err(|error| error.to_string())?;
 
         for (number, seed) in seeds(name).iter().enumerate() {
-            let path = folder.join(format!("seed-{number:02}"));
+            let path = dir.join(format!("seed-{number:02}"));
             fs::write(path, seed).map_err(|error| error.to_string())?;
         }
     }

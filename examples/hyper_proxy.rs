@@ -7,7 +7,7 @@
 //! | `LISTEN` | the address for clients, who speak HTTP/1.1 | 127.0.0.1:8080 |
 //! | `METRICS` | the address for Prometheus | none |
 //! | `ANSWER_SECONDS` | the timeout for the head of a backend's response | 60 |
-//! | `CHECK_PATH` | the path of the health check, which needs any status below 500 within 2 s | /health |
+//! | `CHECK_PATH` | the health check's path; any status below 500 within 2 s passes | /health |
 //! | `HTTP2` | if set, the backends speak HTTP/2, and so get no `WebSocket` | |
 
 use std::net::{IpAddr, SocketAddr};
@@ -37,7 +37,7 @@ use tower::{BoxError, ServiceBuilder, ServiceExt, util::BoxCloneSyncService};
 
 /// The time that a client has to send the head of a request. It also ends an idle connection.
 const REQUEST_HEAD_TIMEOUT: Duration = Duration::from_secs(30);
-/// A client's connection ends after a period of this length in which no response made progress.
+/// The time without progress in any response after which a client's connection is closed.
 const STALL_TIMEOUT: Duration = Duration::from_secs(3_600);
 /// The maximum lifetime of a `WebSocket`.
 const TUNNEL_TTL: Duration = Duration::from_secs(3_600);
@@ -45,7 +45,7 @@ const TUNNEL_TTL: Duration = Duration::from_secs(3_600);
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30);
 /// The interval between the health checks of a backend, and the timeout of each.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// The longest time for which the metrics recorder goes without upkeep.
+/// The maximum interval between two calls of the metrics recorder's `run_upkeep`.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The headers that concern only one connection (RFC 9110, 7.6.1).

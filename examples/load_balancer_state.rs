@@ -88,9 +88,9 @@ impl Timeline {
         description: &str,
         condition: impl Fn() -> bool,
     ) -> Result<(), Box<dyn Error>> {
-        let started_at = Instant::now();
+        let step_started_at = Instant::now();
         while !condition() {
-            if started_at.elapsed() > Duration::from_secs(30) {
+            if step_started_at.elapsed() > Duration::from_secs(30) {
                 return Err(format!("it did not come to pass within 30 s: {description}").into());
             }
             tokio::time::sleep(Duration::from_millis(1)).await;
@@ -116,22 +116,22 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let balancers = [&lb_1, &lb_2, &lb_3];
 
     let step = "three balancers see one another";
-    let all_see_all = || balancers.iter().all(|lb| lb.cluster.cluster_size() == 3);
-    timeline.wait_for(step, all_see_all).await?;
+    let all_see_one_another = || balancers.iter().all(|lb| lb.cluster.cluster_size() == 3);
+    timeline.wait_for(step, all_see_one_another).await?;
 
     share_health(&timeline, balancers).await?;
-    share_a_circuit_breaker(&timeline, balancers).await?;
+    share_circuit_breaker(&timeline, balancers).await?;
     sum_counters(&timeline, balancers).await?;
 
     let survivors = [&lb_1, &lb_2];
     let promotions = count_promotions(survivors);
     share_flows(&timeline, balancers).await?;
-    start_the_drain(&timeline, balancers).await?;
+    start_drain(&timeline, balancers).await?;
 
     println!("            lb-3 dies");
     drop(lb_3);
-    observe_the_failover(&timeline, survivors, &promotions).await?;
-    end_the_drain(&timeline, survivors).await?;
+    observe_failover(&timeline, survivors, &promotions).await?;
+    end_drain(&timeline, survivors).await?;
 
     for lb in survivors {
         lb.cluster.stop().await?;
@@ -168,7 +168,7 @@ async fn share_health(
 
 /// One balancer opens a circuit for all. Once the circuit is half-open, only one balancer may send
 /// a request to test the backend.
-async fn share_a_circuit_breaker(
+async fn share_circuit_breaker(
     timeline: &Timeline,
     balancers: [&Balancer; 3],
 ) -> Result<(), Box<dyn Error>> {
@@ -237,10 +237,7 @@ async fn share_flows(timeline: &Timeline, balancers: [&Balancer; 3]) -> Result<(
 }
 
 /// A drain that is ordered at one balancer applies at all.
-async fn start_the_drain(
-    timeline: &Timeline,
-    balancers: [&Balancer; 3],
-) -> Result<(), Box<dyn Error>> {
+async fn start_drain(timeline: &Timeline, balancers: [&Balancer; 3]) -> Result<(), Box<dyn Error>> {
     let [_, _, lb_3] = balancers;
 
     let drain = Drain::new("web", "alice", "kernel update");
@@ -252,7 +249,7 @@ async fn start_the_drain(
 }
 
 /// The survivors take over the dead balancer's flows, ignore its health report, and keep its drain.
-async fn observe_the_failover(
+async fn observe_failover(
     timeline: &Timeline,
     survivors: [&Balancer; 2],
     promotions: &AtomicUsize,
@@ -286,10 +283,7 @@ async fn observe_the_failover(
 
 /// Completes the drain on the survivors. The drain also waits for the dead lb-3, until the cluster
 /// forgets that node.
-async fn end_the_drain(
-    timeline: &Timeline,
-    survivors: [&Balancer; 2],
-) -> Result<(), Box<dyn Error>> {
+async fn end_drain(timeline: &Timeline, survivors: [&Balancer; 2]) -> Result<(), Box<dyn Error>> {
     let [lb_1, lb_2] = survivors;
 
     lb_1.drains.complete("web-3")?;

@@ -34,16 +34,16 @@ async fn main() -> ExitCode {
         .with_env_filter("phalanx=error")
         .init();
 
-    let node_count = match std::env::args().nth(1) {
+    let parsed_count = match std::env::args().nth(1) {
         Some(argument) => argument.parse(),
         None => Ok(DEFAULT_NODE_COUNT),
     };
-    let Ok(nodes @ 2..=512) = node_count else {
+    let Ok(node_count @ 2..=512) = parsed_count else {
         eprintln!("usage: loopback [NODES], 2 to 512; default 64");
         return ExitCode::from(EXIT_USAGE);
     };
 
-    match run(nodes).await {
+    match run(node_count).await {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("{error}");
@@ -52,13 +52,13 @@ async fn main() -> ExitCode {
     }
 }
 
-async fn run(nodes: usize) -> Result<(), Error> {
+async fn run(node_count: usize) -> Result<(), Error> {
     let started_at = Instant::now();
-    let (clusters, receipts) = start(nodes).await?;
+    let (clusters, receipts) = start(node_count).await?;
     let start_time = started_at.elapsed();
     let join_time = wait_for_membership(&clusters).await?;
     println!(
-        "{nodes} nodes started in {start_time:.2?}; all see all {join_time:.2?} after the last start"
+        "{node_count} nodes started in {start_time:.2?}; all see all {join_time:.2?} after the last start"
     );
 
     // Wait for the full mesh, which a long-running cluster would have.
@@ -66,8 +66,8 @@ async fn run(nodes: usize) -> Result<(), Error> {
 
     let mut times = Vec::new();
     for round in 0..BROADCASTS {
-        let source = &clusters[round % nodes];
-        let elapsed = broadcast(source, round, &receipts, nodes)?;
+        let source = &clusters[round % node_count];
+        let elapsed = broadcast(source, round, &receipts, node_count)?;
         times.push(elapsed);
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
@@ -77,7 +77,7 @@ async fn run(nodes: usize) -> Result<(), Error> {
     let p90 = times[BROADCASTS * 9 / 10];
     let worst = times[BROADCASTS - 1];
     println!(
-        "{BROADCASTS} broadcasts reached all {nodes}: median {median:.2?}, p90 {p90:.2?}, worst {worst:.2?}"
+        "{BROADCASTS} broadcasts reached all {node_count}: median {median:.2?}, p90 {p90:.2?}, worst {worst:.2?}"
     );
 
     println!(
@@ -109,13 +109,13 @@ fn sum_counter(clusters: &[Cluster], counter: fn(&ProtoCounters) -> u64) -> u64 
 
 /// Starts the nodes with the first as their seed. Each node reports on the channel when it receives
 /// a record.
-async fn start(nodes: usize) -> Result<(Vec<Cluster>, Receiver<Receipt>), Error> {
+async fn start(node_count: usize) -> Result<(Vec<Cluster>, Receiver<Receipt>), Error> {
     let authority = Authority::generate("loopback")?;
     let (sender, receipts) = mpsc::channel();
     let mut clusters: Vec<Cluster> = Vec::new();
     let mut seeds = Vec::new();
 
-    for number in 0..nodes {
+    for number in 0..node_count {
         let node_id = NodeId::new(format!("node-{number:03}"))?;
         let identity = authority.issue(&node_id)?;
         let mut config = Config::with_identity(identity);
@@ -185,17 +185,17 @@ fn broadcast(
     source: &Cluster,
     round: usize,
     receipts: &Receiver<Receipt>,
-    nodes: usize,
+    node_count: usize,
 ) -> Result<Duration, Error> {
     let key = format!("round-{round}");
     let started_at = Instant::now();
     source.broadcast("loopback", key.as_str(), &round)?;
 
     let mut last_received_at = started_at;
-    for reached_count in 0..nodes {
+    for reached_count in 0..node_count {
         let Ok((_node, _key, received_at)) = receipts.recv_timeout(STEP_TIMEOUT) else {
             let message = format!(
-                "broadcast {round} reached {reached_count} of {nodes} nodes within {STEP_TIMEOUT:?}"
+                "broadcast {round} reached {reached_count} of {node_count} nodes within {STEP_TIMEOUT:?}"
             );
             return Err(message.into());
         };

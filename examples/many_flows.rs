@@ -21,9 +21,9 @@ use tokio::{runtime::Builder, time::sleep};
 
 type Fallible<T> = Result<T, Box<dyn Error>>;
 
-const NODES: u64 = 3;
+const NODE_COUNT: u64 = 3;
 /// The number of peers of each node.
-const PEERS: u64 = NODES - 1;
+const PEER_COUNT: u64 = NODE_COUNT - 1;
 const FIRST_CLIENT_IP: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 0);
 const CLIENT_PORT: u16 = 40_000;
 const PACKET_BYTES: u64 = 100;
@@ -65,7 +65,7 @@ fn main() -> Fallible<()> {
 async fn open(count: u32) -> Fallible<()> {
     let nodes = start_on_loopback().await?;
     let tables = attach(&nodes, OPEN_FLOW_TTL)?;
-    let baseline = resident_bytes()?;
+    let baseline_bytes = resident_bytes()?;
 
     let flows_per_step = OPEN_RATE / STEPS_PER_SECOND;
     for number in 0..count {
@@ -78,8 +78,8 @@ async fn open(count: u32) -> Fallible<()> {
     let has_all_flows = |table: &Conntrack| table.count(BACKEND) == count as usize;
     wait_until(|| tables.iter().all(has_all_flows)).await;
 
-    let sent_bytes = bytes_sent(&nodes) / u64::from(count) / PEERS;
-    let idle_bytes = (resident_bytes()? - baseline) / u64::from(count) / NODES;
+    let sent_bytes = bytes_sent(&nodes) / u64::from(count) / PEER_COUNT;
+    let idle_bytes = (resident_bytes()? - baseline_bytes) / u64::from(count) / NODE_COUNT;
 
     for number in 0..count {
         let backend = tables[0].route(&flow_key(number), PACKET_BYTES);
@@ -88,7 +88,7 @@ async fn open(count: u32) -> Fallible<()> {
         }
     }
 
-    let busy_bytes = (resident_bytes()? - baseline) / u64::from(count) / NODES;
+    let busy_bytes = (resident_bytes()? - baseline_bytes) / u64::from(count) / NODE_COUNT;
 
     let stopped_at = Instant::now();
     nodes[0].stop().await?;
@@ -105,12 +105,12 @@ async fn open(count: u32) -> Fallible<()> {
 }
 
 async fn churn(rate: u32, minutes: u32) -> Fallible<()> {
-    let nodes = TestCluster::start(NODES.try_into()?).await?;
+    let nodes = TestCluster::start(NODE_COUNT.try_into()?).await?;
     let tables = attach(&nodes, ConntrackRules::default().ttl)?;
-    let baseline = resident_bytes()?;
+    let baseline_bytes = resident_bytes()?;
 
-    let per_step = rate / STEPS_PER_SECOND;
-    let flows_in_step = |step: u32| step * per_step..(step + 1) * per_step;
+    let flows_per_step = rate / STEPS_PER_SECOND;
+    let flows_in_step = |step: u32| step * flows_per_step..(step + 1) * flows_per_step;
     let steps_per_minute = 60 * STEPS_PER_SECOND;
 
     for step in 0..minutes * steps_per_minute {
@@ -130,9 +130,9 @@ async fn churn(rate: u32, minutes: u32) -> Fallible<()> {
         if completed_steps % steps_per_minute == 0 {
             let minute = completed_steps / steps_per_minute;
             let peer_flows = tables[1].count(BACKEND);
-            let megabytes = (resident_bytes()? - baseline) / NODES / BYTES_PER_MEGABYTE;
+            let megabytes = (resident_bytes()? - baseline_bytes) / NODE_COUNT / BYTES_PER_MEGABYTE;
             let total_flows = u64::from(flows_in_step(step).end);
-            let sent_bytes = bytes_sent(&nodes) / total_flows / PEERS;
+            let sent_bytes = bytes_sent(&nodes) / total_flows / PEER_COUNT;
             println!(
                 "minute {minute}: a peer knows {peer_flows} flows; {megabytes} MB for each node; {sent_bytes} bytes sent for each flow and peer"
             );
@@ -146,7 +146,7 @@ async fn start_on_loopback() -> Fallible<Vec<Cluster>> {
     let authority = Authority::generate("edge")?;
     let mut nodes = Vec::<Cluster>::new();
 
-    for number in 0..NODES {
+    for number in 0..NODE_COUNT {
         let node_id = NodeId::new(format!("lb-{number}"))?;
         let identity = authority.issue(&node_id)?;
         let mut config = Config::with_identity(identity);

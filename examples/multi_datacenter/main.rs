@@ -120,9 +120,9 @@ impl Timeline {
         description: &str,
         condition: impl Fn() -> bool,
     ) -> Result<Duration, Box<dyn Error>> {
-        let started_at = Instant::now();
+        let step_started_at = Instant::now();
         while !condition() {
-            if started_at.elapsed() > STEP_TIMEOUT {
+            if step_started_at.elapsed() > STEP_TIMEOUT {
                 let message =
                     format!("it did not come to pass within {STEP_TIMEOUT:?}: {description}");
                 return Err(message.into());
@@ -133,9 +133,9 @@ impl Timeline {
         println!(
             "{:6.2} s  ✓ {description}, after {:.1?}",
             self.started_at.elapsed().as_secs_f64(),
-            started_at.elapsed()
+            step_started_at.elapsed()
         );
-        Ok(started_at.elapsed())
+        Ok(step_started_at.elapsed())
     }
 
     fn print(&self, description: &str) {
@@ -166,10 +166,12 @@ async fn main() -> Result<(), Box<dyn Error>> {
     }
 
     let step = "six nodes in three data centres see one another";
-    timeline.wait_for(step, || all_see_all(&nodes)).await?;
+    timeline
+        .wait_for(step, || all_see_one_another(&nodes))
+        .await?;
     print_round_trips(&timeline, &nodes[0], &nodes[1..]);
 
-    broadcast_a_route(&timeline, &nodes).await?;
+    broadcast_route(&timeline, &nodes).await?;
     partition(&timeline, &network, &nodes).await?;
     heal(&timeline, &network, &nodes).await?;
 
@@ -188,7 +190,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
 }
 
 /// Writes a record in one zone, and waits for it there and then in all zones.
-async fn broadcast_a_route(timeline: &Timeline, nodes: &[Node]) -> Result<(), Box<dyn Error>> {
+async fn broadcast_route(timeline: &Timeline, nodes: &[Node]) -> Result<(), Box<dyn Error>> {
     let writer = &nodes[0];
     writer.cluster.broadcast("routes", "/api", "v1")?;
     let has_route = |node: &Node| node.has_route("/api", "v1");
@@ -240,7 +242,9 @@ async fn heal(
     timeline.print("the links are mended");
 
     let step = "all six see one another again";
-    timeline.wait_for(step, || all_see_all(nodes)).await?;
+    timeline
+        .wait_for(step, || all_see_one_another(nodes))
+        .await?;
 
     let step = "and all have what both sides wrote";
     let has_both = |node: &Node| node.has_route("/api", "v2") && node.has_route("/status", "v1");
@@ -254,7 +258,7 @@ fn set_isolated_site(network: &Network, site: Option<u8>) {
     *isolated_site.lock().unwrap_or_else(PoisonError::into_inner) = site;
 }
 
-fn all_see_all(nodes: &[Node]) -> bool {
+fn all_see_one_another(nodes: &[Node]) -> bool {
     nodes
         .iter()
         .all(|node| node.cluster.cluster_size() == nodes.len())

@@ -32,7 +32,7 @@ use crate::{
 pub(crate) const POOL: &str = "web";
 pub(crate) const BACKENDS: [&str; 3] = ["web-1", "web-2", "web-3"];
 /// The number of requests that a node has open at a time.
-const CLIENTS: usize = 4;
+const CLIENT_COUNT: usize = 4;
 /// The delay before a node picks from its pool again after a failure.
 const RETRY_DELAY: Duration = Duration::from_millis(10);
 
@@ -69,7 +69,7 @@ impl Balancer {
             ["stop"] => self.is_stopped.store(true, Ordering::Relaxed),
             _ => {
                 let error = "use add NAME ADDRESS, send, drain NAME or stop".into();
-                self.emitter.emit(NodeMessage::Refused { error });
+                self.emitter.emit(NodeMessage::CommandFailed { error });
             }
         }
 
@@ -97,7 +97,7 @@ impl Balancer {
                 }
                 Err(error) => {
                     let error = error.to_string();
-                    emitter.emit(NodeMessage::Refused { error });
+                    emitter.emit(NodeMessage::CommandFailed { error });
                 }
             }
         });
@@ -114,9 +114,9 @@ async fn send_requests(pool: Pool, is_stopped: Arc<AtomicBool>, emitter: Emitter
         }
     }
 
-    emitter.emit(NodeMessage::Sends);
+    emitter.emit(NodeMessage::Sending);
 
-    let clients = (0..CLIENTS).map(|_| run_client(&pool, &is_stopped, emitter));
+    let clients = (0..CLIENT_COUNT).map(|_| run_client(&pool, &is_stopped, emitter));
     let requests = join_all(clients).await.iter().sum();
 
     emitter.emit(NodeMessage::Sent { requests });

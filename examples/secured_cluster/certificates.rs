@@ -12,8 +12,8 @@ use phalanx::{NodeId, certs::Authority};
 use crate::BoxError;
 
 /// The authority's folder, below the cluster's. Real nodes never see it.
-const AUTHORITY: &str = "authority";
-/// The number of nodes, from the first on, that are the seeds of all.
+const AUTHORITY_DIR: &str = "authority";
+/// The number of seeds. They are the first nodes of the list.
 pub(crate) const SEED_COUNT: usize = 2;
 /// Makes the operating system choose a free port.
 const ANY_PORT: u16 = 0;
@@ -26,7 +26,7 @@ pub(crate) struct Certificates {
 impl Certificates {
     /// Creates the authority of a cluster below `dir`, or loads the one that is there.
     pub(crate) fn open(dir: PathBuf, cluster: &str) -> Result<Self, BoxError> {
-        let authority_dir = dir.join(AUTHORITY);
+        let authority_dir = dir.join(AUTHORITY_DIR);
         let authority = if authority_dir.join("ca.key").exists() {
             Authority::load(&authority_dir)?
         } else {
@@ -48,7 +48,7 @@ impl Certificates {
     }
 
     pub(crate) fn authority_dir(&self) -> PathBuf {
-        self.dir.join(AUTHORITY)
+        self.dir.join(AUTHORITY_DIR)
     }
 
     /// Writes an identity and a configuration file for each node. All nodes have the first two as
@@ -58,9 +58,9 @@ impl Certificates {
         nodes: &[(String, u16)],
     ) -> Result<BTreeMap<String, PathBuf>, BoxError> {
         let ids: Vec<_> = nodes.iter().map(|(id, _)| id.as_str()).collect();
-        if ids.contains(&AUTHORITY) {
+        if ids.contains(&AUTHORITY_DIR) {
             let message = format!(
-                "a node cannot be called {AUTHORITY:?}: the folder {AUTHORITY} is the authority's"
+                "a node cannot be called {AUTHORITY_DIR:?}: the folder {AUTHORITY_DIR} is the authority's"
             );
             return Err(message.into());
         }

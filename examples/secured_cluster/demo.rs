@@ -29,7 +29,7 @@ const DEATH_TIMEOUT: Duration = Duration::from_secs(22);
 /// The number of times that a wait queries the nodes before it gives up.
 pub(crate) const POLL_ATTEMPTS: u32 = 20;
 /// The number of ports, from `FIRST_PORT` on, among which the demo looks for free ones.
-const PORTS_SEARCHED: u16 = 4_000;
+const PORT_RANGE_LEN: u16 = 4_000;
 
 /// A record that the demo broadcasts, as a sample of its type.
 struct Sample {
@@ -84,7 +84,7 @@ pub(crate) struct Demo {
 }
 
 impl Demo {
-    pub(crate) fn new(report: Report, count: usize, dir: PathBuf) -> Self {
+    pub(crate) fn new(report: Report, node_count: usize, dir: PathBuf) -> Self {
         let fleet = Fleet::new();
         Self {
             report,
@@ -94,7 +94,7 @@ impl Demo {
             nodes: Vec::new(),
             configs: BTreeMap::new(),
             alive: BTreeSet::new(),
-            node_count: count,
+            node_count,
         }
     }
 
@@ -132,7 +132,7 @@ impl Demo {
     /// Finds a free port for each node. The returned sockets reserve the ports until the nodes
     /// start.
     fn reserve_ports(&mut self) -> Result<Vec<UdpSocket>, BoxError> {
-        let sockets: Vec<_> = (FIRST_PORT..FIRST_PORT + PORTS_SEARCHED)
+        let sockets: Vec<_> = (FIRST_PORT..FIRST_PORT + PORT_RANGE_LEN)
             .filter_map(|port| UdpSocket::bind(("127.0.0.1", port)).ok())
             .take(self.node_count)
             .collect();
@@ -152,8 +152,8 @@ impl Demo {
     async fn join(&mut self, sockets: Vec<UdpSocket>) -> Result<(), BoxError> {
         let position = self.fleet.journal.position();
         let names: Vec<_> = self.nodes.iter().map(|(name, _)| name.clone()).collect();
-        let mut first_start = u64::MAX;
-        let mut last_start = 0;
+        let mut first_started_at = u64::MAX;
+        let mut last_started_at = 0;
 
         for (index, (name, socket)) in names.iter().zip(sockets).enumerate() {
             // A node that dials the two seeds before they listen has to retry a second later.
@@ -162,20 +162,23 @@ impl Demo {
             }
 
             drop(socket);
-            last_start = self.fleet.start(name, &self.configs[name])?;
-            first_start = first_start.min(last_start);
+            last_started_at = self.fleet.start(name, &self.configs[name])?;
+            first_started_at = first_started_at.min(last_started_at);
             self.alive.insert(name.clone());
         }
 
         let agreed_at = self.wait_for_agreement(JOIN_TIMEOUT).await;
         for name in &names {
-            self.report_address(position, name, first_start);
+            self.report_address(position, name, first_started_at);
         }
 
         let passed = agreed_at.is_some();
         let text = format!("all {} see one another alive", self.node_count);
         let detail = match agreed_at {
-            Some(time) => format!("{} after the last start", format_elapsed(last_start, time)),
+            Some(time) => format!(
+                "{} after the last start",
+                format_elapsed(last_started_at, time)
+            ),
             None => String::new(),
         };
         self.report.check(Check::Joined, passed, &text, &detail);
@@ -194,11 +197,11 @@ impl Demo {
     /// Waits until the seeds have opened their sockets.
     async fn wait_for_seeds(&mut self, position: JournalPosition, seeds: &[String]) {
         let seeds: BTreeSet<_> = seeds.iter().cloned().collect();
-        let is_serving = |message: &NodeMessage| matches!(message, NodeMessage::Serves { .. });
+        let is_listening = |message: &NodeMessage| matches!(message, NodeMessage::Listening { .. });
 
-        let all_serve =
-            |journal: &Journal| journal.times_at_all_nodes(position, &seeds, is_serving);
-        self.fleet.wait_for(STEP_TIMEOUT, all_serve).await;
+        let all_listen =
+            |journal: &Journal| journal.times_at_all_nodes(position, &seeds, is_listening);
+        self.fleet.wait_for(STEP_TIMEOUT, all_listen).await;
     }
 
     /// Waits until the nodes that should be alive see exactly one another. Returns the time since
@@ -209,10 +212,10 @@ impl Demo {
     }
 
     /// Prints a node's address, or the reason why it did not start.
-    fn report_address(&self, position: JournalPosition, name: &str, first_start: u64) {
+    fn report_address(&self, position: JournalPosition, name: &str, first_started_at: u64) {
         let journal = &self.fleet.journal;
         let announcement = journal.find_first(position, name, |message| match message {
-            NodeMessage::Serves { address } => Some(address.clone()),
+            NodeMessage::Listening { address } => Some(address.clone()),
             _ => None,
         });
         let Some((time, address)) = announcement else {
@@ -221,7 +224,8 @@ impl Demo {
         };
 
         let text = format!("{name} serves at {address}");
-        self.report.event(&text, &format_elapsed(first_start, time));
+        self.report
+            .event(&text, &format_elapsed(first_started_at, time));
     }
 
     /// Prints the errors and log lines of a node that did not start.
@@ -460,27 +464,28 @@ impl Demo {
     async fn leave(&mut self) {
         self.report.heading("A node leaves");
         // The last node is the one that has crashed.
-        let leaver = self.node_name(self.node_count - 2);
-        self.alive.remove(&leaver);
+        let leaving_node = self.node_name(self.node_count - 2);
+        self.alive.remove(&leaving_node);
 
         let position = self.fleet.journal.position();
         let started_at = now();
-        self.fleet.send_command(&leaver, "leave").await;
+        self.fleet.send_command(&leaving_node, "leave").await;
 
-        let is_leave = |message: &NodeMessage| is_member_event(message, "node-leave", &leaver);
+        let is_leave =
+            |message: &NodeMessage| is_member_event(message, "node-leave", &leaving_node);
         let all_see_leave =
             |journal: &Journal| journal.times_at_all_nodes(position, &self.alive, is_leave);
         let leave_times = self.fleet.wait_for(STEP_TIMEOUT, all_see_leave).await;
-        let exited_cleanly = self.fleet.wait_for_exit(&leaver, STEP_TIMEOUT).await;
+        let exited_cleanly = self.fleet.wait_for_exit(&leaving_node, STEP_TIMEOUT).await;
         let exited_at = now();
 
         let mut entries = self.fleet.journal.since(position);
         let was_declared_dead =
-            entries.any(|entry| is_member_event(&entry.message, "node-dead", &leaver));
+            entries.any(|entry| is_member_event(&entry.message, "node-dead", &leaving_node));
 
         let passed = leave_times.is_some() && exited_cleanly && !was_declared_dead;
         let text = format!(
-            "{leaver} has left, say all {}; its process ended after {}",
+            "{leaving_node} has left, say all {}; its process ended after {}",
             self.alive.len(),
             format_elapsed(started_at, exited_at)
         );

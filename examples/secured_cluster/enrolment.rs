@@ -50,7 +50,7 @@ impl Demo {
         // The first use of the token enrols the host.
         let started_at = self.fleet.start(NEW_NODE, &config)?;
         self.alive.insert(NEW_NODE.into());
-        let join_time = |journal: &Journal| joined_at(journal, &self.alive);
+        let join_time = |journal: &Journal| now_if_joined(journal, &self.alive);
         let joined_at = self.fleet.wait_for(STEP_TIMEOUT * 2, join_time).await;
 
         let passed = joined_at.is_some();
@@ -114,7 +114,7 @@ impl Demo {
 }
 
 /// Returns the current time, once all `nodes` see the new host and the issuer.
-fn joined_at(journal: &Journal, nodes: &BTreeSet<String>) -> Option<u64> {
+fn now_if_joined(journal: &Journal, nodes: &BTreeSet<String>) -> Option<u64> {
     if nodes.iter().all(|node| sees_new_nodes(journal, node)) {
         Some(now())
     } else {

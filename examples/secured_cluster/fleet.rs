@@ -175,7 +175,7 @@ async fn read_output(
         }
     }
 
-    let exit = TimedMessage::now(NodeMessage::Gone);
+    let exit = TimedMessage::now(NodeMessage::Exited);
     let _ = sender.send((name, exit)).await;
 }
 
@@ -189,8 +189,7 @@ fn node_command(config: &Path) -> io::Result<Command> {
 
 impl Journal {
     fn add(&mut self, node: String, timed_message: TimedMessage) {
-        let time = timed_message.at;
-        let message = timed_message.note;
+        let TimedMessage { time, message } = timed_message;
 
         if let NodeMessage::Started { alive } | NodeMessage::Member { alive, .. } = &message {
             let view = self.views.entry(node.clone()).or_default();

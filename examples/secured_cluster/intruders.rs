@@ -185,14 +185,14 @@ impl Demo {
             self.fleet.send_command(name, "refused").await;
         }
 
-        let is_reply = |message: &NodeMessage| matches!(message, NodeMessage::Counted { .. });
+        let is_reply = |message: &NodeMessage| matches!(message, NodeMessage::RefusalCounts { .. });
         let all_reply =
             |journal: &Journal| journal.times_at_all_nodes(position, &self.alive, is_reply);
         self.fleet.wait_for(STEP_TIMEOUT, all_reply).await;
 
         let mut totals = BTreeMap::new();
         for entry in self.fleet.journal.since(position) {
-            if let NodeMessage::Counted { refused } = &entry.message {
+            if let NodeMessage::RefusalCounts { refused } = &entry.message {
                 for (cause, count) in refused {
                     *totals.entry(cause.clone()).or_default() += count;
                 }

@@ -12,16 +12,17 @@ use serde::{Deserialize, Serialize};
 /// times can be compared.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct TimedMessage {
-    pub(crate) at: u64,
+    #[serde(rename = "at")]
+    pub(crate) time: u64,
     #[serde(flatten)]
-    pub(crate) note: NodeMessage,
+    pub(crate) message: NodeMessage,
 }
 
 impl TimedMessage {
     pub(crate) fn now(message: NodeMessage) -> Self {
         Self {
-            at: now(),
-            note: message,
+            time: now(),
+            message,
         }
     }
 }
@@ -30,7 +31,8 @@ impl TimedMessage {
 #[serde(tag = "note", rename_all = "kebab-case")]
 pub(crate) enum NodeMessage {
     /// The socket is open; peers are served.
-    Serves { address: String },
+    #[serde(rename = "serves")]
+    Listening { address: String },
     /// `start` has returned, whether or not a seed admitted the node.
     Started { alive: BTreeSet<String> },
     /// The node could not be created or started.
@@ -51,15 +53,18 @@ pub(crate) enum NodeMessage {
     /// This node has written a record. The message's time is from before the write.
     Wrote { record: Record },
     /// A command has failed.
-    Refused { error: String },
+    #[serde(rename = "refused")]
+    CommandFailed { error: String },
     /// A `join` has finished. `answered` counts the addresses that admitted the node.
     Joined { answered: usize },
     /// All records that the node stores.
     Records { records: Vec<Record> },
     /// The number of refused connections, by cause.
-    Counted { refused: BTreeMap<String, u64> },
+    #[serde(rename = "counted")]
+    RefusalCounts { refused: BTreeMap<String, u64> },
     /// The node's pool has all backends, and its clients start.
-    Sends,
+    #[serde(rename = "sends")]
+    Sending,
     /// A request got no answer.
     Lost { error: String },
     /// The node's clients have ended. `requests` is their total.
@@ -68,13 +73,15 @@ pub(crate) enum NodeMessage {
     /// it.
     Drained { confirmations: usize },
     /// `stop` was called.
-    Leaves,
+    #[serde(rename = "leaves")]
+    Leaving,
     /// `stop` has returned.
     Stopped,
     /// The library logged something.
     Log { text: String },
     /// The process has ended. The parent adds this message itself.
-    Gone,
+    #[serde(rename = "gone")]
+    Exited,
 }
 
 /// A record of shared state, with its value as JSON.

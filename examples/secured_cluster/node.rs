@@ -88,7 +88,7 @@ async fn serve(config: &Path, emitter: Emitter) -> Result<(), Error> {
                 Some(line) => {
                     if let Err(error) = handle_command(&line, &cluster, &mut balancer, emitter) {
                         let error = error.to_string();
-                        emitter.emit(NodeMessage::Refused { error });
+                        emitter.emit(NodeMessage::CommandFailed { error });
                     }
                 }
                 None if emitter.is_child => break, // the parent has exited
@@ -98,7 +98,7 @@ async fn serve(config: &Path, emitter: Emitter) -> Result<(), Error> {
         }
     }
 
-    emitter.emit(NodeMessage::Leaves);
+    emitter.emit(NodeMessage::Leaving);
     cluster.stop().await?;
     emitter.emit(NodeMessage::Stopped);
     Ok(())
@@ -154,7 +154,7 @@ fn handle_command(
                 .iter()
                 .map(|(cause, count)| ((*cause).into(), *count))
                 .collect();
-            emitter.emit(NodeMessage::Counted { refused });
+            emitter.emit(NodeMessage::RefusalCounts { refused });
         }
         ["join", address] => {
             // A join waits for an answer, and must not block the event loop.
@@ -175,7 +175,7 @@ fn parse_value(text: &str) -> serde_json::Value {
 async fn join(cluster: Cluster, address: String, emitter: Emitter) {
     let message = match cluster.join(&[address]).await {
         Ok(answered) => NodeMessage::Joined { answered },
-        Err(error) => NodeMessage::Refused {
+        Err(error) => NodeMessage::CommandFailed {
             error: error.to_string(),
         },
     };
@@ -210,7 +210,7 @@ fn records(cluster: &Cluster) -> Vec<Record> {
 
 fn message_for_event(event: &ClusterEvent, cluster: &Cluster) -> NodeMessage {
     match (&event.data, &event.node_id) {
-        (EventData::Started { address }, _) => NodeMessage::Serves {
+        (EventData::Started { address }, _) => NodeMessage::Listening {
             address: address.to_string(),
         },
         (EventData::Member { cause, .. }, Some(about)) => NodeMessage::Member {
@@ -306,10 +306,7 @@ impl Emitter {
 
     fn emit_at(self, time: u64, message: NodeMessage) {
         let text = if self.is_child {
-            let timed_message = TimedMessage {
-                at: time,
-                note: message,
-            };
+            let timed_message = TimedMessage { time, message };
             serde_json::to_string(&timed_message).unwrap_or_default()
         } else {
             let millis = time.saturating_sub(self.started_at) / 1_000;
@@ -325,7 +322,7 @@ impl Emitter {
 
 fn format_message(message: &NodeMessage) -> String {
     match message {
-        NodeMessage::Serves { address } => format!("serves at {address}"),
+        NodeMessage::Listening { address } => format!("serves at {address}"),
         NodeMessage::Started { alive } => format!("started; alive: {}", format_names(alive)),
         NodeMessage::Failed { error } => format!("failed: {error}"),
         NodeMessage::Member {
@@ -347,25 +344,25 @@ fn format_message(message: &NodeMessage) -> String {
         NodeMessage::Applied { record } => format!("the provider takes over {record}"),
         NodeMessage::Event { text } | NodeMessage::Log { text } => text.clone(),
         NodeMessage::Wrote { record } => format!("written: {record}"),
-        NodeMessage::Refused { error } => format!("not done: {error}"),
+        NodeMessage::CommandFailed { error } => format!("not done: {error}"),
         NodeMessage::Joined { answered } => format!("{answered} answered"),
         NodeMessage::Records { records } if records.is_empty() => "no records".into(),
         NodeMessage::Records { records } => {
             let lines: Vec<_> = records.iter().map(ToString::to_string).collect();
             lines.join("\n")
         }
-        NodeMessage::Counted { refused } if refused.is_empty() => {
+        NodeMessage::RefusalCounts { refused } if refused.is_empty() => {
             "no connection was refused".into()
         }
-        NodeMessage::Counted { refused } => format!("connections refused: {refused:?}"),
-        NodeMessage::Sends => "sends requests".into(),
+        NodeMessage::RefusalCounts { refused } => format!("connections refused: {refused:?}"),
+        NodeMessage::Sending => "sends requests".into(),
         NodeMessage::Lost { error } => format!("a request is lost: {error}"),
         NodeMessage::Sent { requests } => format!("has sent {requests} requests"),
         NodeMessage::Drained { confirmations } => {
             format!("{confirmations} nodes confirm the drain")
         }
-        NodeMessage::Leaves => "leaves".into(),
-        NodeMessage::Stopped | NodeMessage::Gone => "has left".into(),
+        NodeMessage::Leaving => "leaves".into(),
+        NodeMessage::Stopped | NodeMessage::Exited => "has left".into(),
     }
 }
 

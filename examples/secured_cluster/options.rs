@@ -56,7 +56,7 @@ pub(crate) fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Task,
 
     while let Some(argument) = arguments.next() {
         let missing_value = || format!("{argument} wants a value");
-        let mut value = || arguments.next().ok_or_else(missing_value);
+        let mut next_value = || arguments.next().ok_or_else(missing_value);
 
         match argument.as_str() {
             "--help" | "-h" => raw.help = true,
@@ -64,13 +64,13 @@ pub(crate) fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Task,
             // A hidden option: the node prints JSON lines, and exits at the end of its input.
             "--control" => raw.control = true,
             "--nodes" => {
-                let text = value()?;
+                let text = next_value()?;
                 raw.nodes = Some(parse_node_count(&text)?);
             }
-            "--certs" => raw.certs = Some(value()?.into()),
-            "--config" => raw.config = Some(value()?.into()),
-            "--make-certs" => raw.make_certs = Some(value()?.into()),
-            "--cluster" => raw.cluster = Some(value()?),
+            "--certs" => raw.certs = Some(next_value()?.into()),
+            "--config" => raw.config = Some(next_value()?.into()),
+            "--make-certs" => raw.make_certs = Some(next_value()?.into()),
+            "--cluster" => raw.cluster = Some(next_value()?),
             id if !id.starts_with('-') => raw.ids.push(id.into()),
             unknown => return Err(format!("there is no argument {unknown}")),
         }

@@ -11,8 +11,8 @@ use crate::{
     report::Check,
 };
 
-/// The number of requests for each balancer that web-2 must receive before a stage ends. The three
-/// stages are: before the drain, after the drain, and after the shutdown.
+/// A stage ends once web-2 has received this number of requests per balancer. The three stages
+/// are: before the drain, after the drain, and after the shutdown.
 const STAGE_REQUESTS: usize = 10;
 
 /// The request counts of this phase.
@@ -36,8 +36,8 @@ impl Demo {
         let web_2 = self.add_backend(BACKENDS[1]).await?;
         let web_3 = self.add_backend(BACKENDS[2]).await?;
 
-        let is_sending = |message: &NodeMessage| matches!(message, NodeMessage::Sends);
-        self.command_all("pool send", is_sending).await?;
+        let is_sending = |message: &NodeMessage| matches!(message, NodeMessage::Sending);
+        self.send_command_to_all("pool send", is_sending).await?;
 
         let text = format!(
             "all {} nodes send requests through the pool {POOL}",
@@ -57,7 +57,7 @@ impl Demo {
         web_2.wait_for_requests(stage_requests).await?;
 
         let has_stopped = |message: &NodeMessage| matches!(message, NodeMessage::Sent { .. });
-        self.command_all("pool stop", has_stopped).await?;
+        self.send_command_to_all("pool stop", has_stopped).await?;
 
         let counts = self.count_requests(position, [&web_1, &web_2, &web_3], confirmed_at);
         self.check_counts(position, &counts);
@@ -78,7 +78,7 @@ impl Demo {
     }
 
     /// Sends a command to every node, and waits until each has replied.
-    async fn command_all(
+    async fn send_command_to_all(
         &mut self,
         command: &str,
         is_reply: fn(&NodeMessage) -> bool,
@@ -220,7 +220,7 @@ fn is_drain_order(message: &NodeMessage) -> bool {
 fn drain_outcome(message: &NodeMessage) -> Option<Result<usize, String>> {
     match message {
         NodeMessage::Drained { confirmations } => Some(Ok(*confirmations)),
-        NodeMessage::Refused { error } => Some(Err(error.clone())),
+        NodeMessage::CommandFailed { error } => Some(Err(error.clone())),
         _ => None,
     }
 }

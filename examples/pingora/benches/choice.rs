@@ -23,7 +23,7 @@ use tower::load::{CompleteOnResponse, PendingRequestsDiscover};
 use tower::{Service, service_fn};
 
 const ROUNDS: usize = 101;
-const CHOICES: u32 = 10_000;
+const CHOICES_PER_ROUND: u32 = 10_000;
 /// The maximum number of backends that Pingora's `select` considers for one choice.
 const SELECT_ITERATIONS_MAX: usize = 256;
 /// The number of open requests for each listed backend while all are busy.
@@ -108,18 +108,18 @@ fn next_key() -> [u8; 16] {
 }
 
 /// The standard deviation of the backends' numbers of keys, in percent of their mean.
-fn key_spread(size: u16, port_of: impl Fn(&[u8]) -> Option<u16>) -> f64 {
+fn key_spread(size: u16, port_for_key: impl Fn(&[u8]) -> Option<u16>) -> f64 {
     const KEYS: u32 = 10_000_000;
 
     let mut counts = HashMap::<_, f64>::new();
     for user in 0..KEYS {
-        let port = port_of(format!("user-{user}").as_bytes());
+        let port = port_for_key(format!("user-{user}").as_bytes());
         *counts.entry(port).or_default() += 1.0;
     }
 
     let mean = f64::from(KEYS) / f64::from(size);
-    let squares: f64 = counts.values().map(|count| (count - mean).powi(2)).sum();
-    let standard_deviation = (squares / f64::from(size)).sqrt();
+    let sum_of_squares: f64 = counts.values().map(|count| (count - mean).powi(2)).sum();
+    let standard_deviation = (sum_of_squares / f64::from(size)).sqrt();
     standard_deviation / mean * 100.0
 }
 
@@ -220,8 +220,8 @@ fn compare(choices: &[Choice<'_>], threads: usize) -> String {
 
 /// Measures the nanoseconds of one choice, on the slowest of the threads.
 fn time_choice(choose: Choice<'_>, threads: usize) -> f64 {
-    let start = Barrier::new(threads);
-    let round = || time_round(choose, &start);
+    let barrier = Barrier::new(threads);
+    let round = || time_round(choose, &barrier);
 
     thread::scope(|scope| {
         let rounds: Vec<_> = (0..threads).map(|_| scope.spawn(round)).collect();
@@ -232,12 +232,12 @@ fn time_choice(choose: Choice<'_>, threads: usize) -> f64 {
     })
 }
 
-fn time_round(choose: Choice<'_>, start: &Barrier) -> f64 {
-    start.wait();
+fn time_round(choose: Choice<'_>, barrier: &Barrier) -> f64 {
+    barrier.wait();
 
     let started_at = Instant::now();
-    for _ in 0..CHOICES {
+    for _ in 0..CHOICES_PER_ROUND {
         assert!(choose(), "a backend takes requests");
     }
-    started_at.elapsed().as_secs_f64() * 1e9 / f64::from(CHOICES)
+    started_at.elapsed().as_secs_f64() * 1e9 / f64::from(CHOICES_PER_ROUND)
 }

@@ -18,14 +18,14 @@ const VISITOR_COUNT: usize = 20;
 const IDLE_CONNECTIONS_MAX: usize = 8;
 /// The cookie of a visitor that has no session yet.
 const NO_COOKIE: &str = "";
-/// The argument of `report` for an event that no visitor may notice.
+/// The argument of `check_visits` for an event that no visitor may notice.
 const NOTHING_REMOVED: &str = "";
 
 /// A backend that answers with its name. A download takes one second.
-struct Site(String);
+struct DemoBackend(String);
 
 #[async_trait]
-impl ServeHttp for Site {
+impl ServeHttp for DemoBackend {
     async fn response(&self, session: &mut ServerSession) -> http::Response<Vec<u8>> {
         if session.req_header().uri.path() == "/download" {
             _ = fs::write("downloading", "");
@@ -40,13 +40,13 @@ impl ServeHttp for Site {
     }
 }
 
-pub fn serve_site(name: &str, address: &str) -> Fallible {
+pub fn serve_backend(name: &str, address: &str) -> Fallible {
     let mut server = proxy::build_server(&["-d"])?;
-    let mut site = Service::new(name.into(), Site(name.into()));
-    site.add_tcp(address);
+    let mut service = Service::new(name.into(), DemoBackend(name.into()));
+    service.add_tcp(address);
 
     server
-        .add_service(site)
+        .add_service(service)
         .add_dependency(server.bootstrap_as_a_service());
     server.run_forever()
 }
@@ -170,9 +170,9 @@ impl Drop for Process {
     }
 }
 
-/// Prints an event and its effect. Only visitors of the balancer or backend named `removed` may
-/// notice anything.
-async fn report(event: &str, removed: &str) -> Fallible {
+/// Prints an event and its effect on the requests since the last call. Fails unless only visitors
+/// of the balancer or backend named `removed` were affected.
+async fn check_visits(event: &str, removed: &str) -> Fallible {
     sleep(SECOND).await;
     let visits = take(&mut *VISITS.lock().expect("the lock is not poisoned"));
 
@@ -224,9 +224,9 @@ async fn run_scenario() -> Fallible {
     let started = cluster.start().await?.ok_or("it is enabled")?;
     let seeds = [started.address.to_string()];
 
-    let mut sites = Vec::new();
+    let mut backends = Vec::new();
     for name in ["web-1", "web-2", "web-3"] {
-        sites.push(add_site(&credentials, &fleet, name)?);
+        backends.push(add_backend(&credentials, &fleet, name)?);
     }
 
     credentials.prepare_dir("lb-1", &seeds)?;
@@ -242,15 +242,15 @@ async fn run_scenario() -> Fallible {
         visitors.spawn(Visitor::new(NO_COOKIE).visit(balancers.clone(), first_balancer));
     }
     let event = "2 balancers and 3 backends serve 20 visitors, by TLS and HTTP/2.";
-    report(event, NOTHING_REMOVED).await?;
+    check_visits(event, NOTHING_REMOVED).await?;
 
     drop(lb_1);
     let event = "lb-1 is killed: lb-2 sends its visitors to the backends that know them.";
-    report(event, "lb-1").await?;
+    check_visits(event, "lb-1").await?;
     let _lb_1 = start_balancer("lb-1", &balancers[0], "")?;
 
     let started_at = Instant::now();
-    drop(sites.remove(0));
+    drop(backends.remove(0));
     let is_ready = || fleet.view("web-1").state == BackendState::Ready;
     while is_ready() && started_at.elapsed() < 30 * SECOND {
         sleep(SECOND / 1_000).await;
@@ -258,12 +258,12 @@ async fn run_scenario() -> Fallible {
 
     let elapsed = started_at.elapsed().as_millis();
     let event = format!("web-1 is killed: {elapsed} ms later no balancer sends it anything.");
-    report(&event, "web-1").await?;
+    check_visits(&event, "web-1").await?;
 
     let downloaders = (0..8).map(|_| Visitor::new("backend=web-3"));
-    hang_up(downloaders, &balancers[0]).await?;
+    abort_downloads(downloaders, &balancers[0]).await?;
     let event = "8 clients hang up on a download: that does not count against the backend.";
-    report(event, NOTHING_REMOVED).await?;
+    check_visits(event, NOTHING_REMOVED).await?;
 
     let mut downloader = Visitor::new("backend=web-2");
     let balancer = balancers[1].clone();
@@ -278,21 +278,21 @@ async fn run_scenario() -> Fallible {
     fleet.drains().wait_drained("web-2", 30 * SECOND).await?;
     let elapsed = started_at.elapsed().as_millis();
 
-    drop(sites.remove(0));
+    drop(backends.remove(0));
     assert_eq!(download.await??, "web-2");
     let event = format!("web-2 is drained: {elapsed} ms later its last download ends.");
-    report(&event, "web-2").await?;
+    check_visits(&event, "web-2").await?;
 
-    sites.push(add_site(&credentials, &fleet, "web-4")?);
+    backends.push(add_backend(&credentials, &fleet, "web-4")?);
     sleep(SECOND).await;
     fleet.backends().remove("web-3")?;
-    report("web-4 is added, and web-3 is removed.", "web-3").await?;
+    check_visits("web-4 is added, and web-3 is removed.", "web-3").await?;
 
     let _new_lb_2 = start_balancer("lb-2", &balancers[1], "-u")?;
     kill(lb_2.0, Signal::SIGQUIT)?;
     sleep(8 * SECOND).await; // the old process goes on for 5 s, and then for its grace period
     let event = "lb-2 is replaced: a new process has its sockets, and its place in the cluster.";
-    report(event, "lb-2").await?;
+    check_visits(event, "lb-2").await?;
 
     visitors.shutdown().await;
     check_shared_limit(&cluster, Visitor::new(NO_COOKIE), &balancers).await
@@ -308,12 +308,12 @@ struct Credentials {
 impl Credentials {
     fn generate() -> Fallible<Self> {
         let authority = Authority::generate("demo")?;
-        let https = rcgen::generate_simple_self_signed(["localhost".into()])?;
+        let self_signed = rcgen::generate_simple_self_signed(["localhost".into()])?;
 
         Ok(Self {
             authority,
-            site_cert: https.cert.pem(),
-            site_key: https.signing_key.serialize_pem(),
+            site_cert: self_signed.cert.pem(),
+            site_key: self_signed.signing_key.serialize_pem(),
         })
     }
 
@@ -344,7 +344,7 @@ impl Credentials {
 }
 
 /// Starts a backend, and lists it in the pool.
-fn add_site(credentials: &Credentials, fleet: &Fleet, name: &str) -> Fallible<Process> {
+fn add_backend(credentials: &Credentials, fleet: &Fleet, name: &str) -> Fallible<Process> {
     let address = reserve_address()?;
     credentials.prepare_dir(name, &[])?;
 
@@ -387,7 +387,7 @@ fn pool_entry(address: String) -> Backend {
 }
 
 /// Starts downloads, and closes their connections once web-3 works on one.
-async fn hang_up(visitors: impl Iterator<Item = Visitor>, balancer: &str) -> Fallible {
+async fn abort_downloads(visitors: impl Iterator<Item = Visitor>, balancer: &str) -> Fallible {
     let mut downloads = JoinSet::new();
     for mut visitor in visitors {
         let balancer = balancer.to_owned();

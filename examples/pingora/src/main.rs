@@ -16,7 +16,7 @@ fn main() -> Fallible {
 
     match arguments[..] {
         [] => tokio::runtime::Runtime::new()?.block_on(demo::run()),
-        ["site", name, address] => demo::serve_site(name, address),
+        ["site", name, address] => demo::serve_backend(name, address),
         ["serve", address, ref options @ ..] => proxy::serve(address, options),
         _ => Err(USAGE.into()),
     }

@@ -35,9 +35,9 @@ struct Ctx {
 
 impl Ctx {
     /// Reports the end of a failed attempt. Returns whether another may follow.
-    fn end_attempt(&mut self, report: fn(&Picked)) -> bool {
+    fn end_attempt(&mut self, report_outcome: fn(&Picked)) -> bool {
         if let Some(picked) = self.picked.take() {
-            report(&picked);
+            report_outcome(&picked);
             self.tried.push(picked.name().into());
         }
 
@@ -136,15 +136,15 @@ impl ProxyHttp for Proxy {
         ctx: &mut Ctx,
         _: bool,
     ) -> BError {
-        let has_begun_response = session.response_written().is_some();
+        let has_response_started = session.response_written().is_some();
         // Pingora can send a request's body again only if all of it is still buffered.
-        let can_replay = !has_begun_response && !session.retry_buffer_truncated();
+        let can_replay = !has_response_started && !session.retry_buffer_truncated();
         let is_upstream = error.esource == ErrorSource::Upstream;
         let is_idempotent = session.req_header().method.is_idempotent();
 
         // A request is retried only once, so that a request that crashes its backend cannot crash
         // all of them.
-        let is_safe = can_replay && is_upstream && is_idempotent && !ctx.may_have_arrived;
+        let is_retry_safe = can_replay && is_upstream && is_idempotent && !ctx.may_have_arrived;
         ctx.may_have_arrived = true;
 
         // A client that disconnects does not count against the backend.
@@ -154,7 +154,7 @@ impl ProxyHttp for Proxy {
             ctx.end_attempt(|_| {})
         };
 
-        error.set_retry(is_safe && may_retry);
+        error.set_retry(is_retry_safe && may_retry);
         error
     }
 
