@@ -112,9 +112,30 @@ mod tests {
     mod slow {
         use super::*;
 
+        #[derive(Default)]
+        struct RequestCounts {
+            sent: u32,
+            denied: u32,
+        }
+
+        fn parse_wrk_report(report: &str) -> RequestCounts {
+            let mut counts = RequestCounts::default();
+            for line in report.lines().map(str::trim) {
+                if let Some((count, _)) = line.split_once(" requests in") {
+                    counts.sent += count.parse::<u32>().unwrap();
+                }
+                if let Some(count) = line.strip_prefix("Non-2xx or 3xx responses: ") {
+                    counts.denied += count.parse::<u32>().unwrap();
+                }
+            }
+
+            counts
+        }
+
         #[tokio::test]
         async fn three_servers_enforce_one_limit_under_wrk() {
-            if Command::new("wrk").arg("-v").output().await.is_err() {
+            let wrk_version = Command::new("wrk").arg("-v").output().await;
+            if wrk_version.is_err() {
                 return skip::skip("wrk is not installed");
             }
 
@@ -139,14 +160,9 @@ mod tests {
             let mut denied = 0;
             for run in futures_util::future::join_all(runs).await {
                 let report = String::from_utf8(run.unwrap().stdout).unwrap();
-                for line in report.lines().map(str::trim) {
-                    if let Some((count, _)) = line.split_once(" requests in") {
-                        sent += count.parse::<u32>().unwrap();
-                    }
-                    if let Some(count) = line.strip_prefix("Non-2xx or 3xx responses: ") {
-                        denied += count.parse::<u32>().unwrap();
-                    }
-                }
+                let counts = parse_wrk_report(&report);
+                sent += counts.sent;
+                denied += counts.denied;
             }
 
             // A quarter of the burst may pass without a query to the keeper, and on a busy host the

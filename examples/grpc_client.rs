@@ -50,6 +50,8 @@ async fn call(mut client: HealthClient<PoolChannel>, line: &str) -> Result<(), S
 
     if line == "watch" {
         let mut updates = client.watch(message).await?.into_inner();
+
+        // Discard the updates until the server ends the stream.
         while updates.message().await?.is_some() {}
     } else {
         let mut request = tonic::Request::new(message);

@@ -217,15 +217,9 @@ impl Proxy {
         let tracker = progress.clone();
         let track_progress = move |response: ProxyResponse| tracker.track(response);
 
-        // The limit layer reads the client's address from the request's extensions.
-        let attach_client_ip = move |mut request: Request<Incoming>| {
-            request.extensions_mut().insert(client_ip);
-            request
-        };
-
         let service = ServiceBuilder::new()
             .map_response(track_progress)
-            .map_request(attach_client_ip)
+            .map_request(move |request: Request<Incoming>| with_client_ip(request, client_ip))
             .layer(self.limit.clone())
             .service_fn(move |request| Arc::clone(&self).forward(request, client_ip));
         let service = TowerToHyperService::new(service);
@@ -291,8 +285,10 @@ impl Proxy {
         let picked = response.extensions_mut().remove::<Arc<Picked>>();
         if let (Some(client_upgrade), Some(picked)) = (client_upgrade, picked) {
             add_upgrade_headers(response.headers_mut());
-            let upgrades = [client_upgrade, hyper::upgrade::on(&mut response)];
-            tokio::spawn(tunnel(upgrades, picked, self.is_stopping.subscribe()));
+
+            let backend_upgrade = hyper::upgrade::on(&mut response);
+            let is_stopping = self.is_stopping.subscribe();
+            tokio::spawn(tunnel(client_upgrade, backend_upgrade, picked, is_stopping));
         }
 
         Ok(response)
@@ -309,16 +305,17 @@ impl Proxy {
 
 /// Relays a `WebSocket`. A drain ends it, and the client's script connects again.
 async fn tunnel(
-    upgrades: [OnUpgrade; 2],
+    client_upgrade: OnUpgrade,
+    backend_upgrade: OnUpgrade,
     picked: Arc<Picked>,
     mut is_stopping: watch::Receiver<bool>,
 ) {
-    let [client, backend] = upgrades;
-    let Ok((client, backend)) = tokio::try_join!(client, backend) else {
+    let Ok((client, backend)) = tokio::try_join!(client_upgrade, backend_upgrade) else {
         return;
     };
 
-    let [mut client, mut backend] = [client, backend].map(TokioIo::new);
+    let mut client = TokioIo::new(client);
+    let mut backend = TokioIo::new(backend);
     let shutdown = is_stopping.wait_for(|is_stopping| *is_stopping);
 
     tokio::select! {
@@ -347,9 +344,13 @@ impl Progress {
 
     /// Returns after a full period without progress.
     async fn wait_for_stall(&self) {
-        sleep(STALL_TIMEOUT).await;
-        while self.has_progressed.swap(false, Relaxed) {
+        loop {
             sleep(STALL_TIMEOUT).await;
+
+            let has_progressed = self.has_progressed.swap(false, Relaxed);
+            if !has_progressed {
+                return;
+            }
         }
     }
 }
@@ -382,6 +383,12 @@ impl Body for TrackedBody {
     }
 }
 
+/// Stores the client's address in the request's extensions, where the limit layer reads it.
+fn with_client_ip(mut request: Request<Incoming>, client_ip: IpAddr) -> Request<Incoming> {
+    request.extensions_mut().insert(client_ip);
+    request
+}
+
 fn empty_response(status: StatusCode) -> hyper::http::Result<ProxyResponse> {
     Response::builder().status(status).body(PoolBody::default())
 }
@@ -401,7 +408,8 @@ fn has_valid_host(request: &Request<Incoming>) -> bool {
         return request.version() == hyper::Version::HTTP_10;
     };
 
-    hosts.next().is_none() && Authority::try_from(host.as_bytes()).is_ok()
+    let is_only_host = hosts.next().is_none();
+    is_only_host && Authority::try_from(host.as_bytes()).is_ok()
 }
 
 fn is_websocket(headers: &HeaderMap) -> bool {

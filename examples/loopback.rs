@@ -25,9 +25,6 @@ const EXIT_USAGE: u8 = 2;
 
 type Error = Box<dyn std::error::Error>;
 
-/// The number of the node that received a record, the record's key, and the time.
-type Receipt = (usize, String, Instant);
-
 #[tokio::main]
 async fn main() -> ExitCode {
     tracing_subscriber::fmt()
@@ -54,7 +51,7 @@ async fn main() -> ExitCode {
 
 async fn run(node_count: usize) -> Result<(), Error> {
     let started_at = Instant::now();
-    let (clusters, receipts) = start(node_count).await?;
+    let (clusters, arrival_times) = start(node_count).await?;
     let start_time = started_at.elapsed();
     let join_time = wait_for_membership(&clusters).await?;
     println!(
@@ -67,7 +64,7 @@ async fn run(node_count: usize) -> Result<(), Error> {
     let mut times = Vec::new();
     for round in 0..BROADCASTS {
         let source = &clusters[round % node_count];
-        let elapsed = broadcast(source, round, &receipts, node_count)?;
+        let elapsed = broadcast(source, round, &arrival_times, node_count)?;
         times.push(elapsed);
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
@@ -107,11 +104,11 @@ fn sum_counter(clusters: &[Cluster], counter: fn(&ProtoCounters) -> u64) -> u64 
         .sum()
 }
 
-/// Starts the nodes with the first as their seed. Each node reports on the channel when it receives
-/// a record.
-async fn start(node_count: usize) -> Result<(Vec<Cluster>, Receiver<Receipt>), Error> {
+/// Starts the nodes with the first as their seed. The returned channel gets the time at which each
+/// node receives a record.
+async fn start(node_count: usize) -> Result<(Vec<Cluster>, Receiver<Instant>), Error> {
     let authority = Authority::generate("loopback")?;
-    let (sender, receipts) = mpsc::channel();
+    let (sender, arrival_times) = mpsc::channel();
     let mut clusters: Vec<Cluster> = Vec::new();
     let mut seeds = Vec::new();
 
@@ -126,10 +123,9 @@ async fn start(node_count: usize) -> Result<(Vec<Cluster>, Receiver<Receipt>), E
 
         let sender = sender.clone();
         cluster.subscribe(move |event: &ClusterEvent| {
-            if event.kind == EventKind::StateChanged
-                && let EventData::State { record, .. } = &event.data
-            {
-                let _ = sender.send((number, record.key.clone(), Instant::now()));
+            let has_record = matches!(event.data, EventData::State { .. });
+            if event.kind == EventKind::StateChanged && has_record {
+                let _ = sender.send(Instant::now());
             }
         });
 
@@ -140,7 +136,7 @@ async fn start(node_count: usize) -> Result<(Vec<Cluster>, Receiver<Receipt>), E
         clusters.push(cluster);
     }
 
-    Ok((clusters, receipts))
+    Ok((clusters, arrival_times))
 }
 
 /// Waits until every node sees all nodes, and returns the time that this took.
@@ -184,7 +180,7 @@ fn is_connected_to_all(cluster: &Cluster) -> bool {
 fn broadcast(
     source: &Cluster,
     round: usize,
-    receipts: &Receiver<Receipt>,
+    arrival_times: &Receiver<Instant>,
     node_count: usize,
 ) -> Result<Duration, Error> {
     let key = format!("round-{round}");
@@ -193,7 +189,7 @@ fn broadcast(
 
     let mut last_received_at = started_at;
     for reached_count in 0..node_count {
-        let Ok((_node, _key, received_at)) = receipts.recv_timeout(STEP_TIMEOUT) else {
+        let Ok(received_at) = arrival_times.recv_timeout(STEP_TIMEOUT) else {
             let message = format!(
                 "broadcast {round} reached {reached_count} of {node_count} nodes within {STEP_TIMEOUT:?}"
             );

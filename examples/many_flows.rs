@@ -211,6 +211,8 @@ fn bytes_sent(nodes: &[Cluster]) -> u64 {
 
 fn resident_bytes() -> Fallible<u64> {
     let status = std::fs::read_to_string("/proc/self/status")?;
+
+    // The line reads `VmRSS:  1234 kB`.
     let mut words = status
         .split_whitespace()
         .skip_while(|word| *word != "VmRSS:");

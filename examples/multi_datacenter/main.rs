@@ -46,17 +46,19 @@ impl Node {
     async fn start(
         authority: &Authority,
         network: &Arc<Network>,
-        (zone, number): (usize, u8),
+        zone_index: usize,
+        number: u8,
         seed: Option<SocketAddr>,
     ) -> Result<(Self, SocketAddr), Box<dyn Error>> {
         let front_socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let address = front_socket.local_addr()?;
-        let name = format!("{}-{number}", ZONES[zone]);
+        let zone = ZONES[zone_index];
+        let name = format!("{zone}-{number}");
 
         let node_id = NodeId::new(&*name)?;
         let identity = authority.issue(&node_id)?;
         let mut config = Config::with_identity(identity);
-        config.zone = Some(ZONES[zone].into());
+        config.zone = Some(zone.into());
         config.bind_address = Ipv4Addr::LOCALHOST.into();
         config.bind_port = 0;
         config.advertise_address = Some(address.to_string()); // the relay's address
@@ -74,7 +76,7 @@ impl Node {
         });
 
         let started = cluster.start().await?.ok_or("it is enabled")?;
-        let site = u8::try_from(zone + 1)?;
+        let site = u8::try_from(zone_index + 1)?;
         network.attach(started.address, site, front_socket);
 
         // A real node has `config.seeds`. This one can dial only now that the relays know its port.
@@ -84,7 +86,7 @@ impl Node {
 
         let node = Self {
             name,
-            zone: ZONES[zone],
+            zone,
             cluster,
             events,
         };
@@ -156,9 +158,10 @@ async fn main() -> Result<(), Box<dyn Error>> {
 
     let mut nodes = Vec::new();
     let mut seed = None;
-    for zone in 0..ZONES.len() {
+    for zone_index in 0..ZONES.len() {
         for number in 1..=NODES_PER_ZONE {
-            let (node, address) = Node::start(&authority, &network, (zone, number), seed).await?;
+            let (node, address) =
+                Node::start(&authority, &network, zone_index, number, seed).await?;
             // The first node is the seed of all others.
             seed.get_or_insert(address);
             nodes.push(node);
@@ -166,9 +169,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
     }
 
     let step = "six nodes in three data centres see one another";
-    timeline
-        .wait_for(step, || all_see_one_another(&nodes))
-        .await?;
+    let is_converged = || all_see_one_another(&nodes);
+    timeline.wait_for(step, is_converged).await?;
     print_round_trips(&timeline, &nodes[0], &nodes[1..]);
 
     broadcast_route(&timeline, &nodes).await?;
@@ -242,9 +244,8 @@ async fn heal(
     timeline.print("the links are mended");
 
     let step = "all six see one another again";
-    timeline
-        .wait_for(step, || all_see_one_another(nodes))
-        .await?;
+    let is_converged = || all_see_one_another(nodes);
+    timeline.wait_for(step, is_converged).await?;
 
     let step = "and all have what both sides wrote";
     let has_both = |node: &Node| node.has_route("/api", "v2") && node.has_route("/status", "v1");

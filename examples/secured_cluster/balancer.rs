@@ -117,7 +117,8 @@ async fn send_requests(pool: Pool, is_stopped: Arc<AtomicBool>, emitter: Emitter
     emitter.emit(NodeMessage::Sending);
 
     let clients = (0..CLIENT_COUNT).map(|_| run_client(&pool, &is_stopped, emitter));
-    let requests = join_all(clients).await.iter().sum();
+    let request_counts = join_all(clients).await;
+    let requests = request_counts.iter().sum();
 
     emitter.emit(NodeMessage::Sent { requests });
 }

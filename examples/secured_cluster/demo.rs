@@ -12,7 +12,7 @@ use crate::{
     BoxError,
     certificates::{Certificates, SEED_COUNT},
     fleet::{Fleet, Journal, JournalPosition},
-    messages::{NodeMessage, Record, format_elapsed, format_optional_elapsed, now},
+    messages::{NodeMessage, Record, format_elapsed, format_micros, format_optional_elapsed, now},
     node::WEIGHTS,
     options::FIRST_PORT,
     report::{Check, Report},
@@ -30,6 +30,8 @@ const DEATH_TIMEOUT: Duration = Duration::from_secs(22);
 pub(crate) const POLL_ATTEMPTS: u32 = 20;
 /// The number of ports, from `FIRST_PORT` on, among which the demo looks for free ones.
 const PORT_RANGE_LEN: u16 = 4_000;
+/// The number of broadcasts whose latency is measured.
+const TIMED_BROADCASTS: usize = 100;
 
 /// A record that the demo broadcasts, as a sample of its type.
 struct Sample {
@@ -132,10 +134,15 @@ impl Demo {
     /// Finds a free port for each node. The returned sockets reserve the ports until the nodes
     /// start.
     fn reserve_ports(&mut self) -> Result<Vec<UdpSocket>, BoxError> {
-        let sockets: Vec<_> = (FIRST_PORT..FIRST_PORT + PORT_RANGE_LEN)
-            .filter_map(|port| UdpSocket::bind(("127.0.0.1", port)).ok())
-            .take(self.node_count)
-            .collect();
+        let mut sockets = Vec::new();
+        for port in FIRST_PORT..FIRST_PORT + PORT_RANGE_LEN {
+            if sockets.len() == self.node_count {
+                break;
+            }
+            if let Ok(socket) = UdpSocket::bind(("127.0.0.1", port)) {
+                sockets.push(socket);
+            }
+        }
 
         for (socket, number) in sockets.iter().zip(1..) {
             let port = socket.local_addr()?.port();
@@ -251,7 +258,7 @@ impl Demo {
 
             let passed = elapsed.is_some();
             let text = format!("{}; all {} know", sample.label, members.len());
-            let detail = format_optional_elapsed(0, elapsed);
+            let detail = elapsed.map(format_micros).unwrap_or_default();
             self.report.check(sample.check, passed, &text, &detail);
         }
     }
@@ -283,8 +290,8 @@ impl Demo {
         let members = self.alive.clone();
         let names: Vec<_> = members.iter().cloned().collect();
 
-        let mut times = Vec::with_capacity(100);
-        for number in 0..100 {
+        let mut times = Vec::with_capacity(TIMED_BROADCASTS);
+        for number in 0..TIMED_BROADCASTS {
             let origin = &names[number % names.len()];
             let record = format!("{WEIGHTS} pool-b {number}");
             match self.broadcast(origin, &record, &members).await {
@@ -294,9 +301,9 @@ impl Demo {
         }
         times.sort_unstable();
 
-        let passed = times.len() == 100;
+        let passed = times.len() == TIMED_BROADCASTS;
         let text = format!(
-            "{} of 100 broadcasts, one after the other, each known to all",
+            "{} of {TIMED_BROADCASTS} broadcasts, one after the other, each known to all",
             times.len()
         );
         let detail = format_percentiles(&times);
@@ -343,7 +350,7 @@ impl Demo {
             "while it is away: {} {} = {}",
             record.state_type, record.key, record.value
         );
-        self.report.event(&text, &format_elapsed(0, elapsed));
+        self.report.event(&text, &format_micros(elapsed));
         Some(record)
     }
 
@@ -353,12 +360,13 @@ impl Demo {
         let suspicion = self.fleet.wait_for(DEATH_TIMEOUT / 2, find_suspicion).await;
 
         let passed = suspicion.is_some();
-        let (accuser, detail) = match &suspicion {
-            Some((time, node)) => {
-                let detail = format!("{} after the kill", format_elapsed(killed_at, *time));
-                (node.as_str(), detail)
-            }
-            None => ("anyone", String::new()),
+        let accuser = match &suspicion {
+            Some((_, node)) => node.as_str(),
+            None => "anyone",
+        };
+        let detail = match &suspicion {
+            Some((time, _)) => format!("{} after the kill", format_elapsed(killed_at, *time)),
+            None => String::new(),
         };
         let text = format!("{victim} is suspected, first by {accuser}");
         self.report.check(Check::Suspected, passed, &text, &detail);
@@ -451,8 +459,14 @@ impl Demo {
 
             let all_answer = |journal: &Journal| listed_records(journal, position, &self.alive);
             let answers = self.fleet.wait_for(STEP_TIMEOUT, all_answer).await?;
-            if answers.windows(2).all(|pair| pair[0] == pair[1]) {
-                return answers.first().map(Vec::len).filter(|count| *count > 0);
+            let are_equal = answers.windows(2).all(|pair| pair[0] == pair[1]);
+            if are_equal {
+                let records = answers.first()?;
+                if records.is_empty() {
+                    return None;
+                }
+
+                return Some(records.len());
             }
 
             tokio::time::sleep(STEP_TIMEOUT / POLL_ATTEMPTS).await;
@@ -503,7 +517,8 @@ impl Demo {
 
         let mut all_exited_cleanly = true;
         for name in &self.alive {
-            all_exited_cleanly &= self.fleet.wait_for_exit(name, STEP_TIMEOUT).await;
+            let exited_cleanly = self.fleet.wait_for_exit(name, STEP_TIMEOUT).await;
+            all_exited_cleanly &= exited_cleanly;
         }
 
         let outcome = if all_exited_cleanly {
@@ -525,9 +540,9 @@ fn format_percentiles(sorted_times: &[u64]) -> String {
     let p90 = sorted_times[sorted_times.len() * 90 / 100];
     format!(
         "median {}, p90 {}, worst {}",
-        format_elapsed(0, median),
-        format_elapsed(0, p90),
-        format_elapsed(0, *worst)
+        format_micros(median),
+        format_micros(p90),
+        format_micros(*worst)
     )
 }
 

@@ -8,7 +8,7 @@ use crate::{
     certificates::{Certificates, seed_list},
     demo::{Demo, POLL_ATTEMPTS, STEP_TIMEOUT, is_death, is_member_event},
     fleet::{Journal, JournalPosition},
-    messages::{NodeMessage, format_optional_elapsed, now},
+    messages::{NodeMessage, format_micros, format_optional_elapsed, now},
     node::WEIGHTS,
     report::Check,
 };
@@ -116,7 +116,8 @@ impl Demo {
         self.report.heading("The cluster afterwards");
         let mut problems = Vec::new();
 
-        if self.wait_for_agreement(STEP_TIMEOUT).await.is_none() {
+        let agreed_at = self.wait_for_agreement(STEP_TIMEOUT).await;
+        if agreed_at.is_none() {
             problems.push("the members do not agree on who is alive");
         }
 
@@ -129,7 +130,8 @@ impl Demo {
             problems.push("a broadcast does not reach all");
         }
 
-        if self.wait_for_equal_records().await.is_none() {
+        let record_count = self.wait_for_equal_records().await;
+        if record_count.is_none() {
             problems.push("the members hold different records");
         }
         if self.has_false_death() {
@@ -144,7 +146,7 @@ impl Demo {
             "all {} agree, no intruder came in, and news still spreads",
             members.len()
         );
-        let detail = format_optional_elapsed(0, elapsed);
+        let detail = elapsed.map(format_micros).unwrap_or_default();
         self.report.check(Check::Intact, passed, &text, &detail);
 
         for problem in problems {

@@ -133,9 +133,14 @@ pub(crate) fn now() -> u64 {
     u64::try_from(since_epoch.as_micros()).unwrap_or(u64::MAX)
 }
 
-/// Formats the time between two timestamps: `0.84 ms`, `183 ms`, `7.21 s`.
+/// Formats the time between two timestamps.
 pub(crate) fn format_elapsed(from: u64, to: u64) -> String {
-    let elapsed = Duration::from_micros(to.saturating_sub(from));
+    format_micros(to.saturating_sub(from))
+}
+
+/// Formats a duration in microseconds: `0.84 ms`, `183 ms`, `7.21 s`.
+pub(crate) fn format_micros(micros: u64) -> String {
+    let elapsed = Duration::from_micros(micros);
     let millis = elapsed.as_secs_f64() * 1e3;
 
     match elapsed.as_millis() {

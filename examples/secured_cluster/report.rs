@@ -51,72 +51,57 @@ pub(crate) enum Check {
 }
 
 impl Check {
-    const ALL: [(Self, &str); 19] = [
-        (
-            Self::Joined,
-            "every node joins, and all agree on who is alive",
-        ),
-        (Self::Health, "a health record arrives everywhere"),
-        (
-            Self::CircuitBreaker,
-            "a circuit-breaker record arrives everywhere",
-        ),
-        (Self::Drain, "a drain order arrives everywhere"),
-        (
-            Self::CustomType,
-            "a record of a type of the program's own arrives everywhere, at its provider too",
-        ),
-        (
-            Self::HundredBroadcasts,
-            "each of 100 broadcasts arrives everywhere",
-        ),
-        (Self::Suspected, "the killed node is suspected"),
-        (
-            Self::Dead,
-            "the rest see the killed node's death, and only its",
-        ),
-        (
-            Self::Rejoined,
-            "the killed node comes back with the same certificate",
-        ),
-        (
-            Self::CaughtUp,
-            "it catches up, with what was written while it was away",
-        ),
-        (
-            Self::Left,
-            "a node that leaves is seen as left, never as dead",
-        ),
-        (
-            Self::ForeignCertificate,
-            "a stranger with a certificate of another authority is refused by the members",
-        ),
-        (
-            Self::Impostor,
-            "an impostor whose certificate names another node is refused",
-        ),
-        (
-            Self::Intact,
-            "the cluster is whole afterwards, and still spreads news",
-        ),
-        (
-            Self::Enrolled,
-            "a new host with nothing but a token gets a certificate, and joins",
-        ),
-        (Self::TokenUsed, "the used token is refused"),
-        (
-            Self::DrainConfirmed,
-            "every node confirms a drain, and not before the open requests are answered",
-        ),
-        (
-            Self::NoLateRequest,
-            "no request reaches the drained backend after the confirmation",
-        ),
-        (
-            Self::NoLostRequest,
-            "no request is lost, although the drained backend is shut down",
-        ),
+    const ALL: [Self; 19] = [
+        Self::Joined,
+        Self::Health,
+        Self::CircuitBreaker,
+        Self::Drain,
+        Self::CustomType,
+        Self::HundredBroadcasts,
+        Self::Suspected,
+        Self::Dead,
+        Self::Rejoined,
+        Self::CaughtUp,
+        Self::Left,
+        Self::ForeignCertificate,
+        Self::Impostor,
+        Self::Intact,
+        Self::Enrolled,
+        Self::TokenUsed,
+        Self::DrainConfirmed,
+        Self::NoLateRequest,
+        Self::NoLostRequest,
     ];
+
+    const fn description(self) -> &'static str {
+        match self {
+            Self::Joined => "every node joins, and all agree on who is alive",
+            Self::Health => "a health record arrives everywhere",
+            Self::CircuitBreaker => "a circuit-breaker record arrives everywhere",
+            Self::Drain => "a drain order arrives everywhere",
+            Self::CustomType => {
+                "a record of a type of the program's own arrives everywhere, at its provider too"
+            }
+            Self::HundredBroadcasts => "each of 100 broadcasts arrives everywhere",
+            Self::Suspected => "the killed node is suspected",
+            Self::Dead => "the rest see the killed node's death, and only its",
+            Self::Rejoined => "the killed node comes back with the same certificate",
+            Self::CaughtUp => "it catches up, with what was written while it was away",
+            Self::Left => "a node that leaves is seen as left, never as dead",
+            Self::ForeignCertificate => {
+                "a stranger with a certificate of another authority is refused by the members"
+            }
+            Self::Impostor => "an impostor whose certificate names another node is refused",
+            Self::Intact => "the cluster is whole afterwards, and still spreads news",
+            Self::Enrolled => "a new host with nothing but a token gets a certificate, and joins",
+            Self::TokenUsed => "the used token is refused",
+            Self::DrainConfirmed => {
+                "every node confirms a drain, and not before the open requests are answered"
+            }
+            Self::NoLateRequest => "no request reaches the drained backend after the confirmation",
+            Self::NoLostRequest => "no request is lost, although the drained backend is shut down",
+        }
+    }
 }
 
 /// The printed report. Clones share the set of passed checks.
@@ -203,7 +188,8 @@ impl Report {
     pub(crate) fn print_summary(&self, error: Option<&str>) -> ExitCode {
         let missing: Vec<_> = Check::ALL
             .iter()
-            .filter(|(check, _)| !self.has_passed(*check))
+            .copied()
+            .filter(|check| !self.has_passed(*check))
             .collect();
         let elapsed = format_elapsed(self.started_at, now());
 
@@ -222,9 +208,10 @@ impl Report {
         let count = format!("{} of {} not seen", missing.len(), Check::ALL.len());
         let count = self.paint(BOLD_RED, &count);
         print(&format!("\n{count} in {elapsed}:\n"));
-        for (_, text) in missing {
-            print(&format!("  ✗ {text}\n"));
+        for check in missing {
+            print(&format!("  ✗ {}\n", check.description()));
         }
+
         ExitCode::FAILURE
     }
 
@@ -258,7 +245,10 @@ pub(crate) fn has_colour(out: &impl IsTerminal) -> bool {
 /// Prints without panicking on a closed output, which must not leave processes behind.
 fn print(text: &str) {
     let mut out = io::stdout().lock();
-    let _ = out.write_all(text.as_bytes()).and_then(|()| out.flush());
+    let written = out.write_all(text.as_bytes());
+    if written.is_ok() {
+        let _ = out.flush();
+    }
 }
 
 fn wrap_lines(text: &str, width: usize) -> Vec<String> {

@@ -201,19 +201,21 @@ fn call_tower(balance: &Mutex<impl Service<()>>) -> bool {
 fn compare(choices: &[Choice<'_>], threads: usize) -> String {
     let mut times = vec![Vec::new(); choices.len()];
     for _ in 0..ROUNDS {
-        for (choice, times) in choices.iter().zip(&mut times) {
-            times.push(time_choice(*choice, threads));
+        for (choice, samples) in choices.iter().zip(&mut times) {
+            samples.push(time_choice(*choice, threads));
         }
     }
 
-    for times in &mut times {
-        times.sort_by(f64::total_cmp);
+    let mut medians = Vec::new();
+    for samples in &mut times {
+        samples.sort_by(f64::total_cmp);
+        medians.push(samples[ROUNDS / 2]);
     }
 
-    let first_median = times[0][ROUNDS / 2];
-    let ratios: Vec<_> = times[1..]
+    let first_median = medians[0];
+    let ratios: Vec<_> = medians[1..]
         .iter()
-        .map(|times| format!("{:.2}", first_median / times[ROUNDS / 2]))
+        .map(|median| format!("{:.2}", first_median / median))
         .collect();
     format!("{first_median:.0} ns | {}", ratios.join(" | "))
 }
@@ -224,11 +226,15 @@ fn time_choice(choose: Choice<'_>, threads: usize) -> f64 {
     let round = || time_round(choose, &barrier);
 
     thread::scope(|scope| {
-        let rounds: Vec<_> = (0..threads).map(|_| scope.spawn(round)).collect();
-        rounds
-            .into_iter()
-            .map(|round| round.join().expect("a measuring thread does not panic"))
-            .fold(0.0, f64::max)
+        // Start all threads before joining the first, since they wait for one another.
+        let handles: Vec<_> = (0..threads).map(|_| scope.spawn(round)).collect();
+
+        let mut slowest_nanos = 0.0_f64;
+        for handle in handles {
+            let nanos = handle.join().expect("a measuring thread does not panic");
+            slowest_nanos = slowest_nanos.max(nanos);
+        }
+        slowest_nanos
     })
 }
 

@@ -13,6 +13,11 @@ use tokio::{net::TcpSocket, signal::unix, task::JoinSet, time::Duration, time::s
 use crate::{Fallible, proxy};
 
 const SECOND: Duration = Duration::from_secs(1);
+/// The time limit of a wait for a process or for the cluster.
+const STEP_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// The delay between two requests of a visitor.
+const REQUEST_DELAY: Duration = Duration::from_millis(10);
 const VISITOR_COUNT: usize = 20;
 /// The maximum number of idle connections that a visitor keeps open.
 const IDLE_CONNECTIONS_MAX: usize = 8;
@@ -22,7 +27,9 @@ const NO_COOKIE: &str = "";
 const NOTHING_REMOVED: &str = "";
 
 /// A backend that answers with its name. A download takes one second.
-struct DemoBackend(String);
+struct DemoBackend {
+    name: String,
+}
 
 #[async_trait]
 impl ServeHttp for DemoBackend {
@@ -33,7 +40,7 @@ impl ServeHttp for DemoBackend {
         }
 
         let head = http::Response::builder()
-            .header("Server", &self.0)
+            .header("Server", &self.name)
             .header("Content-Length", 0);
         let response = head.body(Vec::new());
         response.expect("a backend's name is a valid header value")
@@ -42,12 +49,13 @@ impl ServeHttp for DemoBackend {
 
 pub fn serve_backend(name: &str, address: &str) -> Fallible {
     let mut server = proxy::build_server(&["-d"])?;
-    let mut service = Service::new(name.into(), DemoBackend(name.into()));
+    let backend = DemoBackend { name: name.into() };
+    let mut service = Service::new(name.into(), backend);
     service.add_tcp(address);
 
-    server
-        .add_service(service)
-        .add_dependency(server.bootstrap_as_a_service());
+    let service = server.add_service(service);
+    let sockets = server.bootstrap_as_a_service();
+    service.add_dependency(&sockets);
     server.run_forever()
 }
 
@@ -136,13 +144,15 @@ impl Visitor {
             VISITS.lock().expect("the lock is not poisoned").push(visit);
 
             session_backend = result.ok();
-            sleep(SECOND / 100).await;
+            sleep(REQUEST_DELAY).await;
         }
     }
 }
 
 /// A process in the background, killed once this is dropped.
-struct Process(Pid);
+struct Process {
+    pid: Pid,
+}
 
 impl Process {
     fn start(name: &str, arguments: &[&str]) -> Fallible<Self> {
@@ -159,14 +169,14 @@ impl Process {
         }
 
         let pid = fs::read_to_string(format!("{name}/pid"))?;
-        let pid = pid.trim().parse()?;
-        Ok(Self(Pid::from_raw(pid)))
+        let pid = Pid::from_raw(pid.trim().parse()?);
+        Ok(Self { pid })
     }
 }
 
 impl Drop for Process {
     fn drop(&mut self) {
-        _ = kill(self.0, Signal::SIGKILL);
+        _ = kill(self.pid, Signal::SIGKILL);
     }
 }
 
@@ -239,8 +249,10 @@ async fn run_scenario() -> Fallible {
     let mut visitors = JoinSet::new();
     for number in 0..VISITOR_COUNT {
         let first_balancer = number % balancers.len();
-        visitors.spawn(Visitor::new(NO_COOKIE).visit(balancers.clone(), first_balancer));
+        let visitor = Visitor::new(NO_COOKIE);
+        visitors.spawn(visitor.visit(balancers.clone(), first_balancer));
     }
+
     let event = "2 balancers and 3 backends serve 20 visitors, by TLS and HTTP/2.";
     check_visits(event, NOTHING_REMOVED).await?;
 
@@ -250,10 +262,12 @@ async fn run_scenario() -> Fallible {
     let _lb_1 = start_balancer("lb-1", &balancers[0], "")?;
 
     let started_at = Instant::now();
-    drop(backends.remove(0));
+    let web_1 = backends.remove(0);
+    drop(web_1);
+
     let is_ready = || fleet.view("web-1").state == BackendState::Ready;
-    while is_ready() && started_at.elapsed() < 30 * SECOND {
-        sleep(SECOND / 1_000).await;
+    while is_ready() && started_at.elapsed() < STEP_TIMEOUT {
+        sleep(Duration::from_millis(1)).await;
     }
 
     let elapsed = started_at.elapsed().as_millis();
@@ -269,17 +283,21 @@ async fn run_scenario() -> Fallible {
     let balancer = balancers[1].clone();
     let download = tokio::spawn(async move { downloader.get(&balancer, "/download").await });
     while !fs::exists("web-2/downloading")? && !download.is_finished() {
-        sleep(SECOND / 100).await;
+        sleep(POLL_INTERVAL).await;
     }
 
     let started_at = Instant::now();
     let drain = Drain::new("demo", "operator", "kernel update");
-    fleet.drains().start("web-2", drain)?;
-    fleet.drains().wait_drained("web-2", 30 * SECOND).await?;
+    let drains = fleet.drains();
+    drains.start("web-2", drain)?;
+    drains.wait_drained("web-2", STEP_TIMEOUT).await?;
     let elapsed = started_at.elapsed().as_millis();
 
-    drop(backends.remove(0));
-    assert_eq!(download.await??, "web-2");
+    let web_2 = backends.remove(0);
+    drop(web_2);
+
+    let download_backend = download.await??;
+    assert_eq!(download_backend, "web-2");
     let event = format!("web-2 is drained: {elapsed} ms later its last download ends.");
     check_visits(&event, "web-2").await?;
 
@@ -289,7 +307,7 @@ async fn run_scenario() -> Fallible {
     check_visits("web-4 is added, and web-3 is removed.", "web-3").await?;
 
     let _new_lb_2 = start_balancer("lb-2", &balancers[1], "-u")?;
-    kill(lb_2.0, Signal::SIGQUIT)?;
+    kill(lb_2.pid, Signal::SIGQUIT)?;
     sleep(8 * SECOND).await; // the old process goes on for 5 s, and then for its grace period
     let event = "lb-2 is replaced: a new process has its sockets, and its place in the cluster.";
     check_visits(event, "lb-2").await?;
@@ -372,10 +390,10 @@ async fn wait_until_listening(balancers: &[String; 2]) {
     for balancer in balancers {
         loop {
             let has_answered = Visitor::new(NO_COOKIE).get(balancer, "/").await.is_ok();
-            if has_answered || started_at.elapsed() >= 30 * SECOND {
+            if has_answered || started_at.elapsed() >= STEP_TIMEOUT {
                 break;
             }
-            sleep(SECOND / 100).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 }
@@ -400,7 +418,7 @@ async fn abort_downloads(visitors: impl Iterator<Item = Visitor>, balancer: &str
             break;
         }
 
-        sleep(SECOND / 100).await;
+        sleep(POLL_INTERVAL).await;
     }
 
     downloads.shutdown().await;

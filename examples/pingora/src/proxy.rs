@@ -72,7 +72,8 @@ impl ProxyHttp for Proxy {
                 .map(|(name, rule)| rule.charge(name, &key))
                 .collect();
 
-            for decision in limits.check_all(&charges, limits.usual_wait()).await {
+            let decisions = limits.check_all(&charges, limits.usual_wait()).await;
+            for decision in decisions {
                 if !dry_run && let limits::Decision::Denied { retry_after } = decision {
                     refuse(session, retry_after).await?;
                     return Ok(true);
@@ -88,9 +89,12 @@ impl ProxyHttp for Proxy {
 
         // The backend that has the client's session comes first.
         let sticky_name = sticky_backend(session).filter(|name| is_untried(name));
-        let picked = match sticky_name.and_then(|name| self.pick_by_name(name)) {
-            Some(picked) => Ok(picked),
-            None => self.pool.pick_where(|name, _| is_untried(name)),
+        let picked = if let Some(name) = sticky_name
+            && let Some(picked) = self.pick_by_name(name)
+        {
+            Ok(picked)
+        } else {
+            self.pool.pick_where(|name, _| is_untried(name))
         };
         let picked = picked.or_err(HTTPStatus(503), "no backend is ready")?;
         let picked = ctx.picked.insert(picked);
@@ -99,10 +103,12 @@ impl ProxyHttp for Proxy {
         let server_name = String::new();
         let mut peer = HttpPeer::new(picked.address(), uses_tls, server_name);
         peer.options.connection_timeout = Some(Duration::from_secs(1));
+
         // Without these, a backend that hangs would never fail a request, and so never be ejected.
         peer.options.read_timeout = Some(Duration::from_secs(60));
         peer.options.write_timeout = Some(Duration::from_secs(60));
         peer.options.idle_timeout = Some(Duration::from_secs(4)); // shorter than a backend's own
+
         Ok(Box::new(peer))
     }
 

@@ -8,16 +8,22 @@ use phalanx::lb::pool::Picked;
 use pingora::{apps::ServerApp, protocols::Stream, server::ShutdownWatch};
 use tokio::sync::mpsc;
 
+/// A future that completes when a backend starts to drain.
+type DrainStart = Pin<Box<dyn Future<Output = ()> + Send>>;
+
 tokio::task_local! {
-    /// Receives the future that completes when the current connection's backend starts to drain.
-    static DRAINS: mpsc::Sender<Pin<Box<dyn Future<Output = ()> + Send>>>;
+    /// Passes the `DrainStart` of a request's backend to the task of the request's connection.
+    static DRAINS: mpsc::Sender<DrainStart>;
 }
 
 /// Lets a drain of this backend end the current connection. The client's script then connects
 /// again.
 pub fn end_at_drain(picked: &Picked) {
     // A stream of HTTP/2 runs in a task of its own, and is never upgraded.
-    _ = DRAINS.try_with(|drains| drains.try_send(Box::pin(picked.draining())));
+    _ = DRAINS.try_with(|drains| {
+        let drain_start: DrainStart = Box::pin(picked.draining());
+        drains.try_send(drain_start)
+    });
 }
 
 /// A server application whose connections [`end_at_drain`] can end.
