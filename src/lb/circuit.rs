@@ -134,7 +134,8 @@ impl CircuitView {
 /// # fn example(cluster: &phalanx::Cluster) -> Result<(), phalanx::Error> {
 /// let breakers = CircuitBreakers::attach_with(cluster, CircuitRule::AtLeast(2))?;
 /// breakers.open("backend-7", 0.6, Duration::from_secs(30))?;
-/// assert_eq!(breakers.state("backend-7"), CircuitState::Closed); // this node is alone with its opinion
+/// // Only one breaker is open, and the rule requires two.
+/// assert_eq!(breakers.state("backend-7"), CircuitState::Closed);
 /// # Ok(())
 /// # }
 /// # example(&phalanx::Cluster::new(phalanx::Config::default())?)?;
@@ -370,7 +371,7 @@ fn counted_opinions(reports: &NodeReports<Breaker>, live: &LiveNodes) -> Vec<Bre
 /// breakers.open("backend-7", 0.6, Duration::from_secs(30))?;
 /// assert_eq!(breakers.state("backend-7"), CircuitState::Open);
 /// breakers.half_open("backend-7")?;
-/// assert!(breakers.may_pass("backend-7")); // alone in its zone, this node is the one that tries
+/// assert!(breakers.may_pass("backend-7")); // alone in its zone, this node sends the trial request
 /// breakers.recovered("backend-7"); // its request succeeded
 /// assert_eq!(breakers.state("backend-7"), CircuitState::Closed);
 /// # Ok(())

@@ -35,7 +35,7 @@ const REQUESTS_PER_TRIAL: u64 = 200;
 /// backend returns soon after a short failure.
 const TRIAL_DELAY_MIN: Duration = Duration::from_millis(250);
 const TRIAL_DELAY_MAX: Duration = Duration::from_secs(8);
-/// The longest time between two trials, however few the requests.
+/// The maximum time between two trials, however few the requests.
 const TRIAL_INTERVAL_MAX: Duration = Duration::from_secs(15);
 /// The delay before the first trial of a backend whose circuit a peer has opened.
 const PEER_CIRCUIT_TRIAL_DELAY: Duration = Duration::from_secs(1);
@@ -282,12 +282,12 @@ impl ConsecutiveErrors {
         trial.remaining_requests = trial.remaining_requests.saturating_sub(requests);
 
         let now = clock::monotonic();
-        let wait = if trial.remaining_requests == 0 {
+        let required_delay = if trial.remaining_requests == 0 {
             trial.delay
         } else {
             TRIAL_INTERVAL_MAX
         };
-        if now.saturating_duration_since(trial.scheduled_at) < wait {
+        if now.saturating_duration_since(trial.scheduled_at) < required_delay {
             return false;
         }
 

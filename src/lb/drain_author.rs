@@ -26,7 +26,7 @@ impl<'a> DrainAuthor<'a> {
 
     fn parse(author: &'a str) -> Self {
         if let Some(roll) = author.strip_prefix(ROLL_PREFIX) {
-            // The text is `<id>` or `<id> of <user>`.
+            // The rest is `<id>` or `<id> of <user>`.
             let (id, after_id) = roll.split_once(' ').unwrap_or((roll, ""));
             let user = after_id.strip_prefix("of ").unwrap_or(after_id);
             return Self::Roll { id, user };

@@ -65,7 +65,7 @@
 //!
 //! Three situations change these rules:
 //!
-//! - **The node is isolated.** A node that loses over half of the members at once may itself be
+//! - **The node is isolated.** A node that loses over half of the members together may itself be
 //!   separated from them by a partition. For a minute it treats them as alive: its drains wait for
 //!   them, and it takes over only the connections whose packets it gets. Then it goes on without
 //!   them. It keeps all its state, and a balancer should keep its backends too. The last node alive

@@ -47,7 +47,7 @@ pub struct RollClaim {
     pub who: String,
     /// The user's reason.
     pub why: String,
-    /// The roll has won its pools.
+    /// The roll's claim has won, so the roll has started.
     pub is_running: bool,
     /// The backends that the roll has taken out now, for their turn.
     pub backends: Vec<String>,
@@ -84,7 +84,7 @@ impl RollClaim {
             };
 
             let node = nodes.get(&record.source_node);
-            if node.is_some_and(|node| claim.has_ended_at(node)) {
+            if node.is_some_and(|node| claim.is_ended_by(node)) {
                 continue;
             }
 
@@ -98,19 +98,19 @@ impl RollClaim {
     }
 
     /// Whether the claim's node has left or restarted since it wrote the claim.
-    fn has_ended_at(&self, node: &NodeInfo) -> bool {
+    fn is_ended_by(&self, node: &NodeInfo) -> bool {
         let has_restarted = node.epoch > self.epoch;
         let has_left = node.epoch == self.epoch && node.status == NodeStatus::Left;
         has_restarted || has_left
     }
 
-    /// Decides an attempt. `holders` says which nodes have this claim, and `claims` must have been
+    /// Decides an attempt. `holders` lists the nodes that have this claim, and `claims` must have been
     /// read after that was known.
     pub(crate) fn evaluate_attempt(&self, holders: &Holders, claims: &[Self]) -> ClaimAttempt {
         // A running rival has won only if its node is alive. Otherwise its claim may be about to
         // expire.
         let mut running_rivals = self.rivals(claims).filter(|rival| rival.is_running);
-        if let Some(rival) = running_rivals.find(|rival| rival.is_node_among(holders)) {
+        if let Some(rival) = running_rivals.find(|rival| rival.has_node_confirmed(holders)) {
             return ClaimAttempt::Lost(rival.clone());
         }
 
@@ -136,7 +136,7 @@ impl RollClaim {
     }
 
     /// Whether this claim's node has confirmed a record, which shows that the node is alive.
-    fn is_node_among(&self, holders: &Holders) -> bool {
+    fn has_node_confirmed(&self, holders: &Holders) -> bool {
         holders
             .confirmed
             .iter()
@@ -180,7 +180,7 @@ impl RollClaim {
     pub fn progress(&self) -> String {
         let Self { begun, total, .. } = self;
         let backends = short_list(self.backends.iter().map(|name| escaped(name)));
-        let position = if backends.is_empty() {
+        let stage = if backends.is_empty() {
             "under way".into()
         } else {
             format!("at {backends}")
@@ -200,7 +200,7 @@ impl RollClaim {
             format!(": {}", escaped(&self.why))
         };
 
-        format!("{self} is {position}{in_pools} ({begun} of {total}){reason}")
+        format!("{self} is {stage}{in_pools} ({begun} of {total}){reason}")
     }
 }
 

@@ -44,17 +44,17 @@ impl<V> Views<V> {
         inspect(row.map(|(_, view)| view.borrow()))
     }
 
-    /// Returns a key's view, which `make` creates if there is none. `touch` is called with the view
-    /// under the lock of the shard, so the view cannot be removed between the lookup and that call.
+    /// Returns a key's view, which `make` creates if there is none. `on_access` is called with the
+    /// view under the lock of the shard, so that no removal can come between it and the lookup.
     pub(crate) fn get_or_insert_with(
         &self,
         key: &str,
         make: impl FnOnce(Arc<str>) -> V,
-        touch: impl FnOnce(&V),
+        on_access: impl FnOnce(&V),
     ) -> Arc<V> {
         let (hash, shard) = self.shards.locate(key);
         if let Some((_, stored)) = read(shard).find(hash, has_key(key)) {
-            touch(stored);
+            on_access(stored);
             return Arc::clone(stored);
         }
 
@@ -63,7 +63,7 @@ impl<V> Views<V> {
         let entry = shard.entry(hash, has_key(&key), |row| self.row_hash(row));
         let make_row = || (Arc::clone(&key), Arc::new(make(key)));
         let (_, stored) = entry.or_insert_with(make_row).into_mut();
-        touch(stored);
+        on_access(stored);
         Arc::clone(stored)
     }
 
@@ -81,10 +81,10 @@ impl<V> Views<V> {
         }
     }
 
-    /// Removes the views for which `keep` returns `false`.
-    pub(crate) fn retain(&self, keep: impl Fn(&Arc<V>) -> bool) {
+    /// Removes the views for which `is_retained` returns `false`.
+    pub(crate) fn retain(&self, is_retained: impl Fn(&Arc<V>) -> bool) {
         for shard in self.shards.all() {
-            write(shard).retain(|(_, view)| keep(view));
+            write(shard).retain(|(_, view)| is_retained(view));
         }
     }
 

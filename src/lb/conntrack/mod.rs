@@ -41,7 +41,7 @@ use crate::{Cluster, Error, NodeId, StateType, Subscription, Value, util::clock}
 /// use phalanx::lb::conntrack::{Conntrack, ConntrackRules};
 /// # fn example(cluster: &phalanx::Cluster) -> Result<(), phalanx::Error> {
 /// let mut rules = ConntrackRules::default();
-/// rules.ttl = Duration::from_secs(300); // clients may be silent for so long
+/// rules.ttl = Duration::from_secs(300); // the clients' longest idle time
 /// rules.max_per_source = 1_000_000;
 /// let flows = Conntrack::attach_with(cluster, rules)?;
 /// # Ok(())
@@ -210,7 +210,7 @@ pub struct Conntrack(Arc<Inner>);
 
 struct Inner {
     table: AttachedTable<Flows>,
-    /// Permits to count the packets of this node's flows without the table's lock.
+    /// The leases, which count the packets of this node's flows without the table's lock.
     leases: Arc<FlowLeases>,
     handovers: Arc<Subscribers<HandoverBatch>>,
 }
@@ -295,12 +295,19 @@ impl Conntrack {
     /// ```
     /// use std::net::SocketAddr;
     /// use phalanx::lb::conntrack::{Conntrack, Flow, FlowKey};
-    /// fn backend_of(flows: &Conntrack, key: FlowKey, packet: &[u8], choose: fn() -> SocketAddr) -> SocketAddr {
-    ///     flows.route(&key, packet.len() as u64).unwrap_or_else(|| {
-    ///         let backend = choose();
-    ///         flows.insert(key, Flow::new(Some(backend)));
-    ///         backend
-    ///     })
+    /// fn backend_for(
+    ///     flows: &Conntrack,
+    ///     key: FlowKey,
+    ///     packet: &[u8],
+    ///     choose: fn() -> SocketAddr,
+    /// ) -> SocketAddr {
+    ///     if let Some(backend) = flows.route(&key, packet.len() as u64) {
+    ///         return backend;
+    ///     }
+    ///
+    ///     let backend = choose();
+    ///     flows.insert(key, Flow::new(Some(backend)));
+    ///     backend
     /// }
     /// ```
     #[must_use]
@@ -441,7 +448,7 @@ impl Conntrack {
     ///         Handover::Yielded { .. } | Handover::Expired if !is_own => {
     ///             forwarded.remove(key);
     ///         }
-    ///         _ => {} // it has changed hands again
+    ///         _ => {} // the owner has changed again
     ///     }
     /// });
     /// # }

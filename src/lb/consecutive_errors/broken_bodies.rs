@@ -80,7 +80,7 @@ impl ConsecutiveErrors {
         };
         bodies.open_since.get_or_insert(started_at);
 
-        // A failing backend gets single requests as a test. If nobody reads their bodies, they
+        // A failing backend gets only trial requests. If nobody reads their bodies, they
         // neither break nor succeed, so the wait has a limit.
         let is_wait_over = self.is_failing() && bodies.counted_at.elapsed() >= SUCCESS_AGE_MAX;
         is_wait_over || bodies.has_long_lived_response()
@@ -164,7 +164,7 @@ impl ConsecutiveErrors {
         true
     }
 
-    /// Whether a response has been open for so long that it counts as a success.
+    /// Whether an open response has reached the age at which it counts as a success.
     pub(super) fn has_long_lived_response(&self) -> bool {
         // A pick calls this, and must not wait.
         let Ok(errors) = self.details.body_errors.try_lock() else {

@@ -85,10 +85,10 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 }
 
 /// Runs the steps, then heals the cluster and lets it converge.
-fn run_steps<H: TableLogic>(
-    cluster: &mut ModelCluster<H>,
+fn run_steps<L: TableLogic>(
+    cluster: &mut ModelCluster<L>,
     steps: &[Step],
-    mut call_table: impl FnMut(&mut ModelNode<H>, u8, u8, MonoTime),
+    mut call_table: impl FnMut(&mut ModelNode<L>, u8, u8, MonoTime),
 ) {
     for step in steps {
         match *step {
@@ -112,9 +112,9 @@ fn run_steps<H: TableLogic>(
 }
 
 /// Returns the view on which all nodes agree, and fails if they do not.
-fn agreed_view<H: TableLogic, V: PartialEq + Debug>(
-    cluster: &ModelCluster<H>,
-    view: impl Fn(&H) -> V,
+fn agreed_view<L: TableLogic, V: PartialEq + Debug>(
+    cluster: &ModelCluster<L>,
+    view: impl Fn(&L) -> V,
 ) -> Result<V, TestCaseError> {
     let first = &cluster.nodes[0];
     let expected = view(&first.logic);
@@ -360,14 +360,14 @@ fn call_flow_table(node: &mut ModelNode<Flows>, action: u8, key: u8, now: MonoTi
     }
 }
 
-/// Checks that all nodes agree on a flow's owner, and that only this owner carries the flow.
+/// Checks that all nodes agree on a flow's owner, and that only the owner regards it as its own.
 fn check_single_owner(cluster: &ModelCluster<Flows>, key: &FlowKey) -> Result<(), TestCaseError> {
     let mut owners = BTreeMap::new();
-    let mut carrier_count = 0;
+    let mut self_declared_owners = 0;
     for node in &cluster.nodes {
         let view = node.logic.view(key);
         if view.as_ref().is_some_and(|view| view.is_own) {
-            carrier_count += 1;
+            self_declared_owners += 1;
         }
         owners.insert(&node.id, view.map(Ownership::from));
     }
@@ -384,7 +384,7 @@ fn check_single_owner(cluster: &ModelCluster<Flows>, key: &FlowKey) -> Result<()
         Some(_) => 1,
         None => 0,
     };
-    prop_assert_eq!(carrier_count, expected_count);
+    prop_assert_eq!(self_declared_owners, expected_count);
     Ok(())
 }
 

@@ -92,4 +92,4 @@ pub(super) trait TableInputs: TableLogic {
     }
 }
 
-impl<H: TableLogic> TableInputs for H {}
+impl<L: TableLogic> TableInputs for L {}

@@ -66,21 +66,21 @@ impl ModelWrite {
     }
 }
 
-pub(super) struct ModelNode<H> {
+pub(super) struct ModelNode<L> {
     pub(super) id: NodeId,
     epoch: u64,
     clock: u64,
     stored: BTreeMap<RegisterName, ModelWrite>,
     /// The node's view of every node that it has heard of.
     peers: SmallMap<NodeId, LiveNode>,
-    pub(super) logic: H,
+    pub(super) logic: L,
     /// The records that the node has written.
     sent: Vec<ModelWrite>,
 }
 
-pub(super) struct ModelCluster<H: TableLogic> {
-    pub(super) nodes: Vec<ModelNode<H>>,
-    new_logic: Box<dyn Fn(NodeId) -> H>,
+pub(super) struct ModelCluster<L: TableLogic> {
+    pub(super) nodes: Vec<ModelNode<L>>,
+    new_logic: Box<dyn Fn(NodeId) -> L>,
     pub(super) now: MonoTime,
     /// The nodes that are down or isolated.
     absent: BTreeSet<usize>,
@@ -93,8 +93,8 @@ pub(super) fn id(number: usize) -> NodeId {
     NodeId::new(format!("n{number}")).unwrap()
 }
 
-impl<H: TableLogic> ModelNode<H> {
-    fn new(id: NodeId, logic: H) -> Self {
+impl<L: TableLogic> ModelNode<L> {
+    fn new(id: NodeId, logic: L) -> Self {
         Self {
             id,
             epoch: 1,
@@ -200,8 +200,8 @@ impl<H: TableLogic> ModelNode<H> {
     }
 }
 
-impl<H: TableLogic> ModelCluster<H> {
-    pub(super) fn new(count: usize, new_logic: impl Fn(NodeId) -> H + 'static) -> Self {
+impl<L: TableLogic> ModelCluster<L> {
+    pub(super) fn new(count: usize, new_logic: impl Fn(NodeId) -> L + 'static) -> Self {
         let nodes = (0..count)
             .map(|number| ModelNode::new(id(number), new_logic(id(number))))
             .collect();

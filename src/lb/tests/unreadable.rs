@@ -34,9 +34,9 @@ use crate::{
 };
 
 #[derive(Clone, Default)]
-struct Log(Arc<Mutex<Vec<u8>>>);
+struct LogBuffer(Arc<Mutex<Vec<u8>>>);
 
-impl io::Write for Log {
+impl io::Write for LogBuffer {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.0.lock().unwrap().extend(bytes);
         Ok(bytes.len())
@@ -49,7 +49,7 @@ impl io::Write for Log {
 
 /// Runs `action`, and returns the warnings that it logs.
 fn capture_warnings(action: impl FnOnce()) -> Vec<String> {
-    let log = Log::default();
+    let log = LogBuffer::default();
     let writer = log.clone();
     let subscriber = tracing_subscriber::fmt()
         .with_max_level(Level::WARN)
@@ -64,14 +64,14 @@ fn capture_warnings(action: impl FnOnce()) -> Vec<String> {
     text.lines().map(Into::into).collect()
 }
 
-/// Feeds a table a valid value from `n1`, then invalid ones from `n1` and `n2`. `is_visible` says
+/// Feeds a table a valid value from `n1`, then invalid ones from `n1` and `n2`. `is_visible` returns
 /// whether the table's view has the value.
-fn assert_skips_invalid<H: TableLogic>(
-    mut table: H,
+fn assert_skips_invalid<L: TableLogic>(
+    mut table: L,
     (state_type, key): (&StateType, &str),
     valid: &Value,
     invalid: &[Value],
-    is_visible: impl Fn(&H) -> bool,
+    is_visible: impl Fn(&L) -> bool,
 ) {
     table.set_members(alive_nodes(0, 3));
 

@@ -119,14 +119,14 @@ impl LocalClaim {
 }
 
 impl FlowEntry {
-    pub(super) fn claim_of(&self, node: &NodeId) -> Option<&Claim> {
+    pub(super) fn claim_by(&self, node: &NodeId) -> Option<&Claim> {
         self.claims
             .iter()
             .find(|stored| stored.node == *node)
             .map(|stored| &stored.claim)
     }
 
-    pub(super) fn claim_of_mut(&mut self, node: &NodeId) -> Option<&mut Claim> {
+    pub(super) fn claim_by_mut(&mut self, node: &NodeId) -> Option<&mut Claim> {
         self.claims
             .iter_mut()
             .find(|stored| stored.node == *node)
@@ -204,7 +204,7 @@ impl FlowEntry {
         }
 
         let lease = leases.revoke(key);
-        let claim = self.claim_of_mut(local_node);
+        let claim = self.claim_by_mut(local_node);
         let last_packet_at = match (lease, claim) {
             (Some(lease), Some(claim)) => lease.add_to(&mut claim.flow),
             _ => None,

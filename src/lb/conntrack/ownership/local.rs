@@ -98,7 +98,7 @@ impl Flows {
         entry.revoke_lease(key, &live.local_node, &self.leases);
 
         let old = entry.view_for_subscribers(key, &live, changes);
-        let Some(Claim { flow, .. }) = entry.claim_of_mut(&live.local_node) else {
+        let Some(Claim { flow, .. }) = entry.claim_by_mut(&live.local_node) else {
             return false;
         };
 
@@ -163,7 +163,7 @@ impl Flows {
             return false;
         }
 
-        let own_claim = entry.claim_of(&local_node);
+        let own_claim = entry.claim_by(&local_node);
         let is_first_owner = own_claim.is_some_and(|claim| claim.generation == 0);
         let is_only_claim = entry.claims.len() == 1;
         if is_only_claim && is_first_owner {
@@ -173,7 +173,7 @@ impl Flows {
 
         // Earlier owners' claims may still exist, and must not win again.
         self.update_entry(key, changes, |entry| {
-            if let Some(claim) = entry.claim_of_mut(&local_node) {
+            if let Some(claim) = entry.claim_by_mut(&local_node) {
                 claim.closed = true;
             }
             if let Some(own) = &mut entry.own {

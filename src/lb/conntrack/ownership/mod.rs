@@ -163,7 +163,7 @@ impl Flows {
             own.sharing = ShareState::Written(now.into());
 
             let entry = self.entries.get(key)?;
-            let claim = entry.claim_of(&self.live.local_node)?;
+            let claim = entry.claim_by(&self.live.local_node)?;
             value = claim.to_value().ok();
 
             let had_lease = lease != RevokedLease::Absent;
@@ -264,7 +264,7 @@ impl Flows {
     }
 }
 
-/// The facts about a node that decide whether its flows pass to another.
+/// The properties of a node that decide whether its flows pass to another.
 #[derive(PartialEq)]
 struct Availability {
     is_present: bool,

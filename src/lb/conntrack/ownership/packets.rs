@@ -14,7 +14,7 @@ use crate::lb::{
 
 /// After each claim, a live owner keeps its flow for the time to live divided by this number.
 /// Otherwise a flow whose packets alternate between two nodes would cost a write for each packet.
-const OWNER_HOLD_DIVISOR: u32 = 10;
+const TAKEOVER_DELAY_DIVISOR: u32 = 10;
 
 impl Flows {
     /// Handles a packet of any node's flow, and returns its backend.
@@ -68,8 +68,8 @@ impl Flows {
         let claim = highest.claim.next_generation();
         let owner = highest.node.clone();
         let is_expired = highest.is_expired;
-        let owner_hold_period = self.rules.ttl / OWNER_HOLD_DIVISOR;
-        let takeover_at = highest.changed_at.get() + owner_hold_period;
+        let takeover_delay = self.rules.ttl / TAKEOVER_DELAY_DIVISOR;
+        let takeover_at = highest.changed_at.get() + takeover_delay;
 
         if !self.is_alive(&owner) {
             self.promote(*key, claim, now, changes);
@@ -92,7 +92,7 @@ impl Flows {
             return;
         }
 
-        let Some(flow) = entry.claim_of(local_node).map(|claim| &claim.flow) else {
+        let Some(flow) = entry.claim_by(local_node).map(|claim| &claim.flow) else {
             return;
         };
         let backend = flow.nat;

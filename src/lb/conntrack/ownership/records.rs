@@ -102,7 +102,7 @@ impl Flows {
         if is_first_resumption
             && let Some(entry) = self.entries.get(&key)
             && entry.is_owned_by(&self.live.local_node, &key)
-            && let Some(claim) = entry.claim_of(&self.live.local_node)
+            && let Some(claim) = entry.claim_by(&self.live.local_node)
         {
             let flow = claim.flow.clone();
             self.queue_handover(key, Handover::Taken { flow });
@@ -140,7 +140,7 @@ impl Flows {
 
     fn has_claim(&self, key: &FlowKey, node: &NodeId) -> bool {
         let entry = self.entries.get(key);
-        entry.is_some_and(|entry| entry.claim_of(node).is_some())
+        entry.is_some_and(|entry| entry.claim_by(node).is_some())
     }
 
     /// Counts a claim that is skipped, and warns at each power of ten.

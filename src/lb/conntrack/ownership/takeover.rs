@@ -127,14 +127,14 @@ impl Flows {
     /// The other side of a partition takes this node's flows over, and so has the higher claims
     /// afterwards. A claim that has had no packets since must not change the backend, nor end the
     /// flow. Among nodes that have been connected all along, the higher claim is the later
-    /// decision, whatever their clocks say.
+    /// decision, regardless of their clocks.
     fn contesting_claim(&self, key: &FlowKey) -> Option<Claim> {
         let entry = self.entries.get(key)?;
         if entry.claims.len() <= 1 {
             return None;
         }
 
-        let own = entry.claim_of(&self.live.local_node)?;
+        let own = entry.claim_by(&self.live.local_node)?;
         if own.closed {
             return None;
         }

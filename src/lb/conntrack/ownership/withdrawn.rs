@@ -1,8 +1,8 @@
 //! Remembers the claims that this node has withdrawn, until the store confirms that. A change of
 //! the store that arrives earlier is stale.
 //!
-//! A store that is stopped, or does not keep flows, never confirms. But no record outlasts its time
-//! to live, so a key is forgotten after that.
+//! A store that is stopped, or does not replicate flows, never confirms. But no record outlasts its
+//! time to live, so a key is forgotten after that.
 
 use std::{collections::HashSet, time::Duration};
 
