@@ -256,13 +256,15 @@ impl BackendChecker {
             let is_assigned = self.fleet.health().should_check(&self.name);
             if is_assigned || own_result.is_some() {
                 let health = self.check().await;
-                let passes_in_other_pool = match &mut own_result {
-                    Some(own_result) => own_result.track_check(&health),
-                    None => false,
-                };
+                if let Some(own_result) = &mut own_result {
+                    own_result.track_check(&health);
+                }
 
                 // The shared report covers all of the backend's pools. The backend is healthy while
                 // it passes the check of any of its pools.
+                let passes_in_other_pool = own_result
+                    .as_ref()
+                    .is_some_and(PoolCheckResult::passes_other_pool);
                 let is_healthy = health.status == HealthStatus::Healthy;
                 let is_overruled = !is_healthy && passes_in_other_pool;
                 if is_assigned && !is_overruled {
@@ -338,8 +340,8 @@ struct PoolCheckResult<'a> {
 }
 
 impl PoolCheckResult<'_> {
-    /// Counts a check. Returns whether the backend passes the check of another pool.
-    fn track_check(&mut self, health: &Health) -> bool {
+    /// Counts a check, and passes its result to the pool unless it is an unconfirmed change.
+    fn track_check(&mut self, health: &Health) {
         let BackendChecker { fleet, name, .. } = self.checker;
         let threshold = if health.status == HealthStatus::Healthy {
             self.checker.check.rise
@@ -356,7 +358,11 @@ impl PoolCheckResult<'_> {
             self.contradictions = 0;
             fleet.set_pool_check(self.pool, name, Some(health));
         }
+    }
 
+    /// Whether the backend passes the check of another pool.
+    fn passes_other_pool(&self) -> bool {
+        let BackendChecker { fleet, name, .. } = self.checker;
         fleet.passes_other_pool(self.pool, name)
     }
 }

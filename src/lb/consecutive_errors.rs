@@ -54,6 +54,13 @@ pub(super) fn revision() -> u64 {
     REVISION.load(Acquire)
 }
 
+/// Advances the revision, and returns it as a rank. The revision only grows, so it orders the
+/// backends by when they reached the limit.
+fn take_next_rank() -> u64 {
+    let previous_revision = REVISION.fetch_add(1, Release);
+    previous_revision + 1
+}
+
 /// The party that may have caused an error.
 #[derive(Clone, Copy)]
 pub(super) enum ErrorOrigin {
@@ -148,7 +155,8 @@ impl ConsecutiveErrors {
 
         let has_key = matches!(origin, ErrorOrigin::Request(Some(_)));
         let has_waited = !has_key || now >= errors.first_at + KEYED_ATTRIBUTION_DELAY;
-        if errors.count >= ATTRIBUTED_ERRORS_MAX && has_waited && !self.is_proven_faulty() {
+        let has_proof = errors.count >= ATTRIBUTED_ERRORS_MAX && has_waited;
+        if has_proof && !self.is_proven_faulty() {
             self.details.is_proven_faulty.store(true, Relaxed);
             REVISION.fetch_add(1, Release);
         }
@@ -166,13 +174,10 @@ impl ConsecutiveErrors {
 
     /// Handles an error. Returns whether the backend has reached the limit with it.
     pub(super) fn on_error(&self, origin: ErrorOrigin) -> bool {
-        let increment = |errors: u32| Some(errors.saturating_add(1).min(CONSECUTIVE_ERRORS_MAX));
-        // `increment` never refuses, so both cases hold the previous count.
-        let (Ok(previous_errors) | Err(previous_errors)) =
-            self.errors.fetch_update(Relaxed, Relaxed, increment);
-
+        let previous_errors = self.increment_errors();
         let is_first_error = previous_errors == 0;
         let has_other_key = self.track_key(origin, is_first_error);
+
         let errors_before_limit = CONSECUTIVE_ERRORS_MAX - 1;
         if previous_errors < errors_before_limit {
             return false;
@@ -185,16 +190,27 @@ impl ConsecutiveErrors {
 
         let rank = match origin {
             ErrorOrigin::Backend => UNPROVOKED_RANK,
-            // The revision only grows, so it orders the backends by when they reached the limit.
-            ErrorOrigin::Request(_) if reaches_limit => REVISION.fetch_add(1, Release) + 1,
+            ErrorOrigin::Request(_) if reaches_limit => take_next_rank(),
             ErrorOrigin::Request(_) => self.rank(),
         };
+
         // Setting the rank makes the pools recount, which a second key requires too.
-        if reaches_limit || has_other_key || rank != self.rank() {
+        let needs_recount = reaches_limit || has_other_key;
+        if needs_recount || rank != self.rank() {
             self.set_rank(rank);
         }
 
         reaches_limit
+    }
+
+    /// Adds one error, up to the limit. Returns the previous count.
+    fn increment_errors(&self) -> u32 {
+        let increment = |errors: u32| Some(errors.saturating_add(1).min(CONSECUTIVE_ERRORS_MAX));
+        let update = self.errors.fetch_update(Relaxed, Relaxed, increment);
+
+        // `increment` never refuses, and both variants hold the previous count.
+        let (Ok(previous_errors) | Err(previous_errors)) = update;
+        previous_errors
     }
 
     /// Tracks the key of a failed request. Returns whether the errors are no longer those of a

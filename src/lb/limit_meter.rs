@@ -34,8 +34,7 @@ pub enum CheckOutcome {
 pub struct LimitMeter {
     node_id: String,
     unmatched: Counter,
-    /// The checks of each rule, by [`CheckOutcome`].
-    rules: Mutex<SmallMap<String, [Counter; 3]>>,
+    rules: Mutex<SmallMap<String, RuleCounters>>,
 }
 
 impl LimitMeter {
@@ -62,18 +61,42 @@ impl LimitMeter {
         let rule = if has_own_series { rule } else { "other" };
 
         if !rules.contains_key(rule) {
-            // The order is that of the variants of `CheckOutcome`, which index the counters.
-            let outcomes = ["allowed", "denied", "would_deny"];
-            let counters = outcomes.map(|outcome| check_counter(&self.node_id, rule, outcome));
+            let counters = RuleCounters::new(&self.node_id, rule);
             rules.insert(rule.into(), counters);
         }
 
-        rules[rule][outcome as usize].increment(1);
+        rules[rule].count(outcome);
     }
 
     /// Counts a check that no rule has matched.
     pub fn count_unmatched(&self) {
         self.unmatched.increment(1);
+    }
+}
+
+/// The checks under one rule, by outcome.
+struct RuleCounters {
+    allowed: Counter,
+    denied: Counter,
+    would_deny: Counter,
+}
+
+impl RuleCounters {
+    fn new(node_id: &str, rule: &str) -> Self {
+        Self {
+            allowed: check_counter(node_id, rule, "allowed"),
+            denied: check_counter(node_id, rule, "denied"),
+            would_deny: check_counter(node_id, rule, "would_deny"),
+        }
+    }
+
+    fn count(&self, outcome: CheckOutcome) {
+        let counter = match outcome {
+            CheckOutcome::Allowed => &self.allowed,
+            CheckOutcome::Denied => &self.denied,
+            CheckOutcome::WouldDeny => &self.would_deny,
+        };
+        counter.increment(1);
     }
 }
 
@@ -98,7 +121,9 @@ pub(super) fn report_keys(node_id: &NodeId, stats: &LimitStats) {
 }
 
 fn check_counter(node_id: &str, rule: &str, outcome: &'static str) -> Counter {
-    counter!(CHECKS, "node_id" => node_id.to_owned(), "rule" => rule.to_owned(), "outcome" => outcome)
+    let node_id = node_id.to_owned();
+    let rule = rule.to_owned();
+    counter!(CHECKS, "node_id" => node_id, "rule" => rule, "outcome" => outcome)
 }
 
 #[cfg(test)]

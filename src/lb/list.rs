@@ -170,28 +170,22 @@ impl<V: ListEntry> SharedList<V> {
         let mut prior = previous.map(|stored| stored.prior).unwrap_or_default();
 
         let is_own = record.source_node == self.local_node;
-        let (entry, repair) = match V::read(record, is_own, &mut prior) {
-            Ok(decoded) => (decoded.entry, decoded.repair),
+        let decoded = match V::read(record, is_own, &mut prior) {
+            Ok(decoded) => decoded,
             Err(error) => {
                 let after_unlock = &mut changes.after_unlock;
                 self.unreadable.track(record, error, after_unlock);
                 *prior = V::PriorState::default();
-                (None, None)
+                DecodedEntry {
+                    entry: None,
+                    repair: None,
+                }
             }
         };
 
         self.repairs.remove(&*key);
-        if let Some((value, options)) = repair {
-            // Use the next version, so that any write in flight wins, and is read here.
-            let repair_version = record.version.saturating_add(1);
-            let write = TableWrite {
-                state_type: V::TYPE,
-                key: key.to_string(),
-                value: Some(value),
-                options,
-                version: Some(repair_version),
-            };
-            self.repairs.insert(key.to_string(), write);
+        if let Some((value, options)) = decoded.repair {
+            self.queue_repair(record, value, options);
         }
 
         let stored = StoredRecord {
@@ -201,7 +195,21 @@ impl<V: ListEntry> SharedList<V> {
             prior,
         };
         self.stored.insert(Arc::clone(&key), stored);
-        self.set_view(&key, entry, changes);
+        self.set_view(&key, decoded.entry, changes);
+    }
+
+    /// Queues a write that replaces `record`.
+    fn queue_repair(&mut self, record: &SyncableState, value: Value, options: Options) {
+        // Use the next version, so that any write in flight wins, and is read here.
+        let version = record.version.saturating_add(1);
+        let write = TableWrite {
+            state_type: V::TYPE,
+            key: record.key.clone(),
+            value: Some(value),
+            options,
+            version: Some(version),
+        };
+        self.repairs.insert(record.key.clone(), write);
     }
 
     /// Applies a removal: a confirmed one from the store, or a local one.

@@ -61,7 +61,7 @@ pub(crate) struct Observations<R: ViewRule> {
     views: Arc<Views<R::View>>,
     /// Expiry times of other nodes' reports while this node is stopped and has no store to expire
     /// them.
-    peer_expiries: BTreeSet<(MonoTime, Arc<str>, NodeId)>,
+    peer_expiries: BTreeSet<PeerExpiry>,
     /// The keys whose views are older than the current view of the members.
     outdated: BTreeSet<Arc<str>>,
     outdated_since: MonoTime,
@@ -70,6 +70,14 @@ pub(crate) struct Observations<R: ViewRule> {
     deferred: Option<BTreeSet<Arc<str>>>,
     /// The caller is computing the deferred views.
     is_computing: bool,
+}
+
+/// The expiry of another node's report. The order is by time first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct PeerExpiry {
+    expires_at: MonoTime,
+    key: Arc<str>,
+    node: NodeId,
 }
 
 type KeyViews<V> = Vec<(Arc<str>, Option<V>)>;
@@ -205,13 +213,17 @@ impl<R: ViewRule> Observations<R> {
     }
 
     /// The latest possible expiry times of other nodes' reports.
-    fn latest_peer_expiries(&self, now: MonoTime) -> BTreeSet<(MonoTime, Arc<str>, NodeId)> {
+    fn latest_peer_expiries(&self, now: MonoTime) -> BTreeSet<PeerExpiry> {
         let mut expiries = BTreeSet::new();
         for (key, node, value) in self.registers.all() {
             if *node != self.live.local_node
                 && let Some(ttl) = R::ttl_max(value)
             {
-                expiries.insert((now + ttl, Arc::clone(key), node.clone()));
+                expiries.insert(PeerExpiry {
+                    expires_at: now + ttl,
+                    key: Arc::clone(key),
+                    node: node.clone(),
+                });
             }
         }
         expiries
@@ -232,14 +244,20 @@ impl<R: ViewRule> Observations<R> {
             return;
         };
 
-        if let Some(reports) = self.registers.get(&key)
-            && let Some(own) = reports.get(&self.live.local_node)
-            && R::is_obsolete(own, reports, &self.live)
-        {
+        if self.is_own_report_obsolete(&key) {
             self.registers.withdraw(&key);
         }
 
         self.update_view(&key, changes);
+    }
+
+    fn is_own_report_obsolete(&self, key: &str) -> bool {
+        let Some(reports) = self.registers.get(key) else {
+            return false;
+        };
+
+        let own = reports.get(&self.live.local_node);
+        own.is_some_and(|own| R::is_obsolete(own, reports, &self.live))
     }
 
     pub(super) fn apply_members(
@@ -270,16 +288,18 @@ impl<R: ViewRule> Observations<R> {
             self.update_view(&key, changes);
         }
 
-        while let Some((expires_at, key, node)) = self.peer_expiries.first()
-            && *expires_at <= now
-        {
-            let key = Arc::clone(key);
-            let node = node.clone();
-            self.peer_expiries.pop_first();
-
-            self.registers.remove(&key, &node);
-            self.update_view(&key, changes);
+        while let Some(expiry) = self.pop_due_peer_expiry(now) {
+            self.registers.remove(&expiry.key, &expiry.node);
+            self.update_view(&expiry.key, changes);
         }
+    }
+
+    fn pop_due_peer_expiry(&mut self, now: MonoTime) -> Option<PeerExpiry> {
+        let earliest = self.peer_expiries.first()?;
+        if earliest.expires_at > now {
+            return None;
+        }
+        self.peer_expiries.pop_first()
     }
 }
 
@@ -327,11 +347,12 @@ impl<R: ViewRule> TableLogic for Observations<R> {
     }
 
     fn next_timeout(&self) -> Option<MonoTime> {
-        let recompute_at = (!self.outdated.is_empty()).then_some(self.outdated_since);
-        let peer_expiry = self
-            .peer_expiries
-            .first()
-            .map(|(expires_at, ..)| *expires_at);
+        let recompute_at = if self.outdated.is_empty() {
+            None
+        } else {
+            Some(self.outdated_since)
+        };
+        let peer_expiry = self.peer_expiries.first().map(|expiry| expiry.expires_at);
         let own_expiry = self.registers.next_expiry();
 
         [recompute_at, peer_expiry, own_expiry]

@@ -104,8 +104,8 @@ impl RollClaim {
         has_restarted || has_left
     }
 
-    /// Decides an attempt. `holders` lists the nodes that have this claim, and `claims` must have been
-    /// read after that was known.
+    /// Decides an attempt. `holders` lists the nodes that have this claim, and `claims` must have
+    /// been read after that was known.
     pub(crate) fn evaluate_attempt(&self, holders: &Holders, claims: &[Self]) -> ClaimAttempt {
         // A running rival has won only if its node is alive. Otherwise its claim may be about to
         // expire.

@@ -65,15 +65,19 @@ pub struct FlowKey {
 /// Hashes an IPv4 flow in one write, since a data path may look its flow up for every packet.
 impl Hash for FlowKey {
     fn hash<H: Hasher>(&self, state: &mut H) {
-        let (SocketAddr::V4(src), SocketAddr::V4(dst)) = (self.src, self.dst) else {
-            (self.src, self.dst, self.protocol).hash(state);
+        if let SocketAddr::V4(src) = self.src
+            && let SocketAddr::V4(dst) = self.dst
+        {
+            let src = pack_ipv4(src) << (PACKED_IPV4_BITS + u8::BITS);
+            let dst = pack_ipv4(dst) << u8::BITS;
+            let protocol = u128::from(self.protocol.0);
+            state.write_u128(src | dst | protocol);
             return;
-        };
+        }
 
-        let src = pack_ipv4(src) << (PACKED_IPV4_BITS + u8::BITS);
-        let dst = pack_ipv4(dst) << u8::BITS;
-        let protocol = u128::from(self.protocol.0);
-        state.write_u128(src | dst | protocol);
+        self.src.hash(state);
+        self.dst.hash(state);
+        self.protocol.hash(state);
     }
 }
 
@@ -165,13 +169,11 @@ impl FlowKey {
             _ => return None,
         };
 
-        let src = rest.get(..src_len).and_then(parse_address)?;
-        let dst = rest
-            .get(src_len..src_len + dst_len)
-            .and_then(parse_address)?;
+        let (src_bytes, after_src) = rest.split_at_checked(src_len)?;
+        let dst_bytes = after_src.get(..dst_len)?;
         Some(Self {
-            src,
-            dst,
+            src: parse_address(src_bytes)?,
+            dst: parse_address(dst_bytes)?,
             protocol: FlowProtocol(*protocol),
         })
     }
@@ -283,7 +285,7 @@ fn from_base64url(text: &str) -> Option<Vec<u8>> {
         for index in 0..CHUNK_DIGITS {
             let digit = chunk.get(index).copied().unwrap_or(BASE64URL_DIGITS[0]);
             let value = digit_value(digit)?;
-            word = word << DIGIT_BITS | u32::from(value);
+            word = (word << DIGIT_BITS) | u32::from(value);
         }
 
         // Two to four digits encode one to three bytes. A single digit is invalid.
@@ -585,8 +587,13 @@ mod tests {
 
         #[test]
         fn a_claim_round_trips_and_any_bytes_are_decoded_or_refused(
-            generation: u32, closed: bool, nat in proptest::option::of(any_address()),
-            created in 0_u64..1 << 33, age in 0_u64..1 << 33, packets: u64, bytes: u64,
+            generation: u32,
+            closed: bool,
+            nat in proptest::option::of(any_address()),
+            created in 0_u64..1 << 33,
+            age in 0_u64..1 << 33,
+            packets: u64,
+            bytes: u64,
             extra in proptest::collection::vec(any::<u8>(), 0..9),
             junk in proptest::collection::vec(any::<u8>(), 0..40),
         ) {

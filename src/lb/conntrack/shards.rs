@@ -28,6 +28,11 @@ impl HashedKey {
         let upper_half = (self.hash >> u32::BITS) as usize;
         upper_half % count
     }
+
+    #[inline]
+    fn matches<T>(&self, (row_key, _): &(PackedKey, T)) -> bool {
+        *row_key == self.packed
+    }
 }
 
 /// Hashes keys with a secret salt. Otherwise clients could choose ports that all fall into one
@@ -65,13 +70,12 @@ impl<T> Default for FlowRows<T> {
 
 impl<T> FlowRows<T> {
     pub(super) fn get(&self, key: &HashedKey) -> Option<&T> {
-        let (_, value) = self.0.find(key.hash, |(packed, _)| *packed == key.packed)?;
+        let (_, value) = self.0.find(key.hash, |row| key.matches(row))?;
         Some(value)
     }
 
     pub(super) fn get_mut(&mut self, key: &HashedKey) -> Option<&mut T> {
-        let has_key = |(packed, _): &(PackedKey, T)| *packed == key.packed;
-        let (_, value) = self.0.find_mut(key.hash, has_key)?;
+        let (_, value) = self.0.find_mut(key.hash, |row| key.matches(row))?;
         Some(value)
     }
 
@@ -81,15 +85,14 @@ impl<T> FlowRows<T> {
         hasher: &KeyHasher,
         make: impl FnOnce() -> T,
     ) -> &mut T {
-        let has_key = |(packed, _): &(PackedKey, T)| *packed == key.packed;
-        let entry = self.0.entry(key.hash, has_key, |row| hasher.hash_row(row));
+        let rehash = |row: &(PackedKey, T)| hasher.hash_row(row);
+        let entry = self.0.entry(key.hash, |row| key.matches(row), rehash);
         let (_, value) = entry.or_insert_with(|| (key.packed, make())).into_mut();
         value
     }
 
     pub(super) fn remove(&mut self, key: &HashedKey, hasher: &KeyHasher) -> Option<T> {
-        let has_key = |(packed, _): &(PackedKey, T)| *packed == key.packed;
-        let entry = self.0.find_entry(key.hash, has_key).ok()?;
+        let entry = self.0.find_entry(key.hash, |row| key.matches(row)).ok()?;
         let (row, _) = entry.remove();
         let (_, value) = row;
 

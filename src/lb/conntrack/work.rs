@@ -24,20 +24,27 @@ pub(super) enum FlowTask {
     TableWrite,
 }
 
-/// One queue for each `FlowTask`, in the order of its variants. Each has its flows by due time.
+/// Batches of flows, by due time.
+type TaskQueue = BTreeMap<MonoTime, VecDeque<PackedKey>>;
+
+/// One queue for each `FlowTask`.
 #[derive(Default)]
-pub(super) struct WorkQueue([BTreeMap<MonoTime, VecDeque<PackedKey>>; 3]);
+pub(super) struct WorkQueue {
+    reviews: TaskQueue,
+    batches: TaskQueue,
+    writes: TaskQueue,
+}
 
 impl WorkQueue {
     pub(super) fn push(&mut self, task: FlowTask, due_at: MonoTime, key: FlowKey) {
-        let queue = &mut self.0[task as usize];
+        let queue = self.queue_mut(task);
         let batch = queue.entry(round_up_to_batch(due_at)).or_default();
         batch.push_back(key.packed());
     }
 
     /// Dequeues the earliest flow that is due by `now`, with its due time.
     pub(super) fn pop(&mut self, task: FlowTask, now: MonoTime) -> Option<(MonoTime, FlowKey)> {
-        let mut batch = self.0[task as usize].first_entry()?;
+        let mut batch = self.queue_mut(task).first_entry()?;
         let due_at = *batch.key();
         if due_at > now {
             return None;
@@ -51,25 +58,39 @@ impl WorkQueue {
     }
 
     pub(super) fn next_due_at(&self, task: FlowTask) -> Option<MonoTime> {
-        let (due_at, _) = self.0[task as usize].first_key_value()?;
+        let (due_at, _) = self.queue(task).first_key_value()?;
         Some(*due_at)
     }
 
     /// Turns the batches that are due into writes.
     pub(super) fn release_batches(&mut self, now: MonoTime) {
-        let [_, batches, writes] = &mut self.0;
-        while let Some(batch) = batches.first_entry()
+        while let Some(batch) = self.batches.first_entry()
             && *batch.key() <= now
         {
             let immediately = MonoTime::ZERO;
-            let ready = writes.entry(immediately).or_default();
+            let ready = self.writes.entry(immediately).or_default();
             ready.extend(batch.remove());
         }
     }
 
     pub(super) fn unwritten(&self) -> impl Iterator<Item = &PackedKey> {
-        let [_, batches, writes] = &self.0;
-        batches.values().chain(writes.values()).flatten()
+        self.batches.values().chain(self.writes.values()).flatten()
+    }
+
+    const fn queue(&self, task: FlowTask) -> &TaskQueue {
+        match task {
+            FlowTask::Review => &self.reviews,
+            FlowTask::Batch => &self.batches,
+            FlowTask::TableWrite => &self.writes,
+        }
+    }
+
+    const fn queue_mut(&mut self, task: FlowTask) -> &mut TaskQueue {
+        match task {
+            FlowTask::Review => &mut self.reviews,
+            FlowTask::Batch => &mut self.batches,
+            FlowTask::TableWrite => &mut self.writes,
+        }
     }
 }
 

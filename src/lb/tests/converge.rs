@@ -35,6 +35,12 @@ const CALL_KINDS: u8 = 4;
 /// The number of backends that flows have.
 const BACKENDS: u8 = 2;
 
+/// The kinds of call to a table of flows.
+const INSERT_FLOW: u8 = 0;
+const ROUTE_PACKET: u8 = 1;
+const UPDATE_FLOW: u8 = 2;
+const REMOVE_FLOW: u8 = 3;
+
 #[derive(Clone, Copy, Debug)]
 enum Step {
     /// The application calls the table of a node. `action` selects the call and its arguments.
@@ -145,12 +151,11 @@ fn check_health_converges(rule: &HealthRule, steps: &[Step]) -> Result<(), TestC
     });
 
     run_steps(&mut cluster, steps, |node, action, key, _| {
+        let table = &mut node.logic;
         let target = target_name(key);
         match health_for(action) {
-            Some(health) => node
-                .logic
-                .report(&target, health, AFTER_ONE_CHECK, &mut changes()),
-            None => _ = node.logic.withdraw(&target, &mut changes()),
+            Some(health) => table.report(&target, health, AFTER_ONE_CHECK, &mut changes()),
+            None => _ = table.withdraw(&target, &mut changes()),
         }
     });
 
@@ -345,8 +350,8 @@ fn call_flow_table(node: &mut ModelNode<Flows>, action: u8, key: u8, now: MonoTi
     let count_packet = |flow: &mut Flow| flow.packets += 1;
 
     match action % CALL_KINDS {
-        0 => _ = table.insert(key, busy_flow(), now, &mut changes()),
-        1 => {
+        INSERT_FLOW => _ = table.insert(key, busy_flow(), now, &mut changes()),
+        ROUTE_PACKET => {
             // Without a subscriber, so that the flow gets a lease.
             let is_collecting = false;
             let changes = &mut Changes::new(is_collecting);
@@ -355,8 +360,9 @@ fn call_flow_table(node: &mut ModelNode<Flows>, action: u8, key: u8, now: MonoTi
                 table.insert(key, flow_for(action), now, changes);
             }
         }
-        2 => _ = table.update(&key, now, &mut changes(), count_packet),
-        _ => _ = table.remove(&key, now, &mut changes()),
+        UPDATE_FLOW => _ = table.update(&key, now, &mut changes(), count_packet),
+        REMOVE_FLOW => _ = table.remove(&key, now, &mut changes()),
+        kind => panic!("{kind} is not a kind of call"),
     }
 }
 
@@ -453,10 +459,10 @@ fn flow_for(action: u8) -> Flow {
 fn a_restarted_node_resumes_its_latest_claim_in_any_arrival_order() {
     // `n1` inserts a flow, and `n0` takes it over, ends it and restarts.
     let steps = [
-        Step::call(1, 192, 0),
+        Step::call(1, INSERT_FLOW, 0),
         Step::deliver(1, 0, 0),
-        Step::call(0, 92, 0),
-        Step::call(0, 51, 0),
+        Step::call(0, INSERT_FLOW, 0),
+        Step::call(0, REMOVE_FLOW, 0),
         Step::deliver(0, 4, 1),
         Step::deliver(0, 1, 0),
         Step::Restart(0),
@@ -543,7 +549,8 @@ mod slow {
 
         let mut owners = Vec::new();
         for number in 0..flow_count {
-            owners.push(check_surviving_owner(&cluster, dead_nodes, number)?);
+            let owner = check_surviving_owner(&cluster, dead_nodes, number)?;
+            owners.push(owner);
         }
         if !heals {
             return Ok(());

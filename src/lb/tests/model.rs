@@ -22,8 +22,23 @@ const IS_COLLECTING: bool = true;
 /// A node of the model always starts with an empty store.
 const IS_NEW_STORE: bool = true;
 
-/// A register's name; includes the node only for per-node types.
-type RegisterName = (StateType, String, Option<NodeId>);
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct RegisterName {
+    state_type: StateType,
+    key: String,
+    /// Present only for per-node types.
+    node: Option<NodeId>,
+}
+
+/// The order of the records of a register that all nodes share: by version, then by source. On a
+/// tie a tombstone wins, and then the greater value.
+#[derive(PartialEq, PartialOrd)]
+struct WriteRank<'a> {
+    version: u64,
+    source: &'a NodeId,
+    is_tombstone: bool,
+    value: Value,
+}
 
 /// A register's contents; `None` is a tombstone.
 #[derive(Clone, Debug, PartialEq)]
@@ -37,8 +52,7 @@ pub(super) struct ModelWrite {
 
 impl ModelWrite {
     fn wins_against(&self, stored: &Self) -> bool {
-        let (_, _, node) = &self.name;
-        let is_per_node = node.is_some();
+        let is_per_node = self.name.node.is_some();
         if is_per_node {
             // The later epoch wins, and within an epoch the later version.
             return (self.epoch, self.version) > (stored.epoch, stored.version);
@@ -46,16 +60,19 @@ impl ModelWrite {
         self.rank() > stored.rank()
     }
 
-    /// The order of the records of a register that all nodes share: by version, then by source. On
-    /// a tie a tombstone wins, and then the greater value.
-    fn rank(&self) -> (u64, &NodeId, bool, Value) {
-        let is_tombstone = self.value.is_none();
-        let value = self.value.clone().unwrap_or_default();
-        (self.version, &self.source, is_tombstone, value)
+    fn rank(&self) -> WriteRank<'_> {
+        WriteRank {
+            version: self.version,
+            source: &self.source,
+            is_tombstone: self.value.is_none(),
+            value: self.value.clone().unwrap_or_default(),
+        }
     }
 
     fn to_record(&self) -> SyncableState {
-        let (state_type, key, _) = self.name.clone();
+        let RegisterName {
+            state_type, key, ..
+        } = self.name.clone();
         let value = self.value.clone().unwrap_or_default();
         let timestamp = std::time::SystemTime::UNIX_EPOCH + Duration::from_secs(self.version);
         let source = self.source.clone();
@@ -113,10 +130,12 @@ impl<L: TableLogic> ModelNode<L> {
             return;
         }
 
-        let old = self.stored.insert(record.name.clone(), record.clone());
-        let old = old
-            .filter(|old| old.value.is_some())
-            .map(|old| old.to_record());
+        let replaced = self.stored.insert(record.name.clone(), record.clone());
+        let old = match replaced {
+            Some(replaced) if replaced.value.is_some() => Some(replaced.to_record()),
+            _ => None, // there was no record, or only a tombstone
+        };
+
         let change = if record.value.is_some() {
             let new = record.to_record();
             StateChange::Put { new, old }
@@ -156,8 +175,7 @@ impl<L: TableLogic> ModelNode<L> {
         self.logic
             .handle_timeout(now, &mut Changes::new(IS_COLLECTING));
         for write in self.logic.take_writes(now) {
-            let per_node = write.state_type.is_per_node();
-            self.write(write.state_type, write.key, write.value, per_node, now);
+            self.write(write.state_type, write.key, write.value, now);
         }
     }
 
@@ -166,12 +184,20 @@ impl<L: TableLogic> ModelNode<L> {
         state_type: StateType,
         key: String,
         value: Option<Value>,
-        per_node: bool,
         now: MonoTime,
     ) -> ModelWrite {
         self.clock += 1;
-        let node = per_node.then(|| self.id.clone());
-        let name = (state_type, key, node);
+
+        let node = if state_type.is_per_node() {
+            Some(self.id.clone())
+        } else {
+            None
+        };
+        let name = RegisterName {
+            state_type,
+            key,
+            node,
+        };
         let record = ModelWrite {
             name,
             source: self.id.clone(),
@@ -194,8 +220,7 @@ impl<L: TableLogic> ModelNode<L> {
         value: Option<Value>,
         now: MonoTime,
     ) -> SyncableState {
-        let per_node = state_type.is_per_node();
-        let write = self.write(state_type, key.into(), value, per_node, now);
+        let write = self.write(state_type, key.into(), value, now);
         write.to_record()
     }
 }

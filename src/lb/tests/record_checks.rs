@@ -68,64 +68,53 @@ fn readable_values_are_accepted_even_with_unknown_fields() {
     assert!(check_write(&StateType::CONNTRACK, &key.to_key(), &value).is_ok());
 }
 
+/// Asserts that a write is refused, with a message that names the record and contains `expected`.
+#[track_caller]
+fn assert_refused(state_type: &StateType, value: &serde_json::Value, expected: &str) {
+    let Some(message) = error_message(state_type, "web-1", value) else {
+        panic!("{state_type}: {value} is accepted");
+    };
+
+    let prefix = format!("record {state_type}/\"web-1\"");
+    assert!(message.starts_with(&prefix), "{message}");
+    assert!(message.contains(expected), "{message}");
+}
+
 #[test]
 fn unreadable_values_are_refused_with_the_expected_format() {
-    let cases = [
-        (StateType::DRAIN, json!("draining"), "proxy_name"),
-        (
-            StateType::DRAIN,
-            json!({ "proxy": "web" }),
-            "missing field `proxy_name`",
-        ),
-        (StateType::HEALTH, json!("up"), r#"{"status":"healthy"}"#),
-        (
-            StateType::HEALTH,
-            json!({ "status": "up" }),
-            "there is no status \"up\"",
-        ),
-        (
-            StateType::HEALTH,
-            json!({ "status": "healthy", "reason": 7 }),
-            "invalid type",
-        ),
-        (
-            StateType::CIRCUIT_BREAKER,
-            json!({ "state": "ajar" }),
-            "unknown variant `ajar`",
-        ),
-        (
-            StateType::CIRCUIT_BREAKER,
-            json!({ "state": "open", "error_rate": 7.0 }),
-            "from 0 to 1",
-        ),
-        (StateType::COUNTER, json!(7), r#"{"value":12}"#),
-        ("backend".into(), json!("10.0.0.4"), "use ip:port"),
-        (
-            "backend".into(),
-            json!({ "address": "10.0.0.4:80", "weight": "high" }),
-            "invalid type",
-        ),
-        (
-            rules::TYPE,
-            json!({ "keys": "*", "rate": "100" }),
-            "it has no period",
-        ),
-        (
-            rules::TYPE,
-            json!({ "keys": "", "rate": "100/s" }),
-            "1 to 256 bytes",
-        ),
-        (StateType::DRAIN_PROGRESS, json!([7]), "lb::Drains"),
-        (StateType::CONNTRACK, json!({}), "its key is not a flow key"),
-    ];
+    let drain = StateType::DRAIN;
+    assert_refused(&drain, &json!("draining"), "proxy_name");
+    let wrong_field = json!({ "proxy": "web" });
+    assert_refused(&drain, &wrong_field, "missing field `proxy_name`");
 
-    for (state_type, value, expected) in cases {
-        let Some(message) = error_message(&state_type, "web-1", &value) else {
-            panic!("{state_type}: {value} is accepted");
-        };
+    let health = StateType::HEALTH;
+    assert_refused(&health, &json!("up"), r#"{"status":"healthy"}"#);
+    let unknown_status = json!({ "status": "up" });
+    assert_refused(&health, &unknown_status, "there is no status \"up\"");
+    let numeric_reason = json!({ "status": "healthy", "reason": 7 });
+    assert_refused(&health, &numeric_reason, "invalid type");
 
-        let prefix = format!("record {state_type}/\"web-1\"");
-        assert!(message.starts_with(&prefix), "{message}");
-        assert!(message.contains(expected), "{message}");
-    }
+    let breaker = StateType::CIRCUIT_BREAKER;
+    let unknown_state = json!({ "state": "ajar" });
+    assert_refused(&breaker, &unknown_state, "unknown variant `ajar`");
+    let rate_too_high = json!({ "state": "open", "error_rate": 7.0 });
+    assert_refused(&breaker, &rate_too_high, "from 0 to 1");
+
+    let backend: StateType = "backend".into();
+    assert_refused(&backend, &json!("10.0.0.4"), "use ip:port");
+    let string_weight = json!({ "address": "10.0.0.4:80", "weight": "high" });
+    assert_refused(&backend, &string_weight, "invalid type");
+
+    let without_period = json!({ "keys": "*", "rate": "100" });
+    assert_refused(&rules::TYPE, &without_period, "it has no period");
+    let empty_keys = json!({ "keys": "", "rate": "100/s" });
+    assert_refused(&rules::TYPE, &empty_keys, "1 to 256 bytes");
+
+    assert_refused(&StateType::COUNTER, &json!(7), r#"{"value":12}"#);
+    assert_refused(&StateType::DRAIN_PROGRESS, &json!([7]), "lb::Drains");
+    assert_refused(
+        &StateType::CONNTRACK,
+        &json!({}),
+        "its key is not a flow key",
+    );
 }

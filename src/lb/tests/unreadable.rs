@@ -64,8 +64,8 @@ fn capture_warnings(action: impl FnOnce()) -> Vec<String> {
     text.lines().map(Into::into).collect()
 }
 
-/// Feeds a table a valid value from `n1`, then invalid ones from `n1` and `n2`. `is_visible` returns
-/// whether the table's view has the value.
+/// Feeds a table a valid value from `n1`, then invalid ones from `n1` and `n2`. `is_visible`
+/// returns whether the table's view has the value.
 fn assert_skips_invalid<L: TableLogic>(
     mut table: L,
     (state_type, key): (&StateType, &str),
@@ -195,7 +195,8 @@ fn unreadable_progress_is_skipped_counted_and_logged_once_per_node() {
     let valid = encode(&json!({ "order": "", "open": 7, "done": false, "apart": false }));
 
     let mut invalid = malformed_values();
-    invalid.remove(2); // an empty map is a valid report of progress
+    let empty_map = encode(&json!({})); // a valid report of progress
+    invalid.retain(|value| *value != empty_map);
     invalid.push(encode(&json!({ "order": "", "open": -1 })));
     invalid.push(encode(&json!({ "order": "", "done": "almost" })));
 

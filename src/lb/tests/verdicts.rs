@@ -39,6 +39,11 @@ fn rules_with_checkers(rule: HealthRule, checkers: usize) -> HealthRules {
     }
 }
 
+/// Reports a check at the table's own node.
+fn report(table: &mut HealthLogic, target: &str, health: Health) {
+    table.report(target, health, AFTER_ONE_CHECK, &mut changes());
+}
+
 /// The verdict at `n0` for these reports, in this order, and this membership.
 fn verdict(rules: &HealthRules, reports: &[Report], live: &Arc<LiveNodes>) -> HealthStatus {
     let mut table = health_table(rules.clone());
@@ -146,12 +151,7 @@ fn a_returning_node_keeps_a_target_unhealthy_until_it_has_checked_again() {
 
     let partitioned = with_liveness(&all_alive, &[1], Liveness::Dead, RECENTLY);
     table.set_members(Arc::clone(&partitioned));
-    table.report(
-        "b",
-        Health::unhealthy("down"),
-        AFTER_ONE_CHECK,
-        &mut changes(),
-    );
+    report(&mut table, "b", Health::unhealthy("down"));
     assert_eq!(table.status("b").status, Unhealthy);
 
     // The node learns that it was declared dead before it hears from the other checker.
@@ -161,16 +161,16 @@ fn a_returning_node_keeps_a_target_unhealthy_until_it_has_checked_again() {
     assert!(table.reported("b").is_none());
     assert_eq!(table.status("b").status, Unhealthy);
 
-    table.report("b", Health::healthy(), AFTER_ONE_CHECK, &mut changes());
+    report(&mut table, "b", Health::healthy());
     assert_eq!(table.status("b").status, Healthy);
 }
 
 #[test]
 fn exactly_the_share_of_reports_makes_a_target_unhealthy() {
     let rules = rules(HealthRule::Fraction(0.28));
-    let reports: Vec<_> = (1..=25)
-        .map(|node| (node, if node <= 7 { Unhealthy } else { Healthy }))
-        .collect();
+    let unhealthy = (1..=7).map(|node| (node, Unhealthy));
+    let healthy = (8..=25).map(|node| (node, Healthy));
+    let reports: Vec<_> = unhealthy.chain(healthy).collect();
 
     assert_eq!(verdict(&rules, &reports, &alive_nodes(0, 26)), Unhealthy);
 }
@@ -241,25 +241,15 @@ fn a_table_with_too_many_unhealthy_targets_fails_open_with_a_reason() {
         ..HealthRules::default()
     });
     for target in ["a", "b"] {
-        table.report(
-            target,
-            Health::unhealthy("down"),
-            AFTER_ONE_CHECK,
-            &mut changes(),
-        );
+        report(&mut table, target, Health::unhealthy("down"));
     }
     for target in ["c", "d"] {
-        table.report(target, Health::healthy(), AFTER_ONE_CHECK, &mut changes());
+        report(&mut table, target, Health::healthy());
     }
     let status = table.status("a").status;
     assert_eq!(status, Unhealthy, "half of the targets may be unhealthy");
 
-    table.report(
-        "c",
-        Health::unhealthy("down"),
-        AFTER_ONE_CHECK,
-        &mut changes(),
-    );
+    report(&mut table, "c", Health::unhealthy("down"));
     let view = table.status("a");
     assert_eq!(view.status, Healthy);
     assert_eq!(view.verdict, Unhealthy);
@@ -268,6 +258,6 @@ fn a_table_with_too_many_unhealthy_targets_fails_open_with_a_reason() {
     assert!(view.reason.starts_with(expected), "{}", view.reason);
 
     table.withdraw("c", &mut changes());
-    table.report("b", Health::healthy(), AFTER_ONE_CHECK, &mut changes());
+    report(&mut table, "b", Health::healthy());
     assert!(!table.status("a").fails_open);
 }

@@ -188,6 +188,13 @@ impl FlowEntry {
         highest.is_some_and(|highest| highest.node == *local_node)
     }
 
+    /// An expired claim of another node than `owner`.
+    pub(super) fn superseded_claim(&self, owner: &NodeId) -> Option<&NodeClaim> {
+        self.claims
+            .iter()
+            .find(|stored| stored.is_expired && stored.node != *owner)
+    }
+
     pub(super) fn has_lease(&self) -> bool {
         self.own.as_ref().is_some_and(|own| own.has_lease)
     }
@@ -204,11 +211,12 @@ impl FlowEntry {
         }
 
         let lease = leases.revoke(key);
-        let claim = self.claim_by_mut(local_node);
-        let last_packet_at = match (lease, claim) {
-            (Some(lease), Some(claim)) => lease.add_to(&mut claim.flow),
-            _ => None,
-        };
+        let mut last_packet_at = None;
+        if let Some(lease) = lease
+            && let Some(claim) = self.claim_by_mut(local_node)
+        {
+            last_packet_at = lease.add_to(&mut claim.flow);
+        }
 
         if let Some(own) = &mut self.own {
             let leased_packet_at = CompactTime::from(last_packet_at.unwrap_or_default());

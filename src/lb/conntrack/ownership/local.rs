@@ -5,10 +5,10 @@ use std::sync::Arc;
 use super::entry::{LocalClaim, NodeClaim, ShareState};
 use super::{Flows, REFRESHES_PER_TTL};
 use crate::NodeId;
-use crate::lb::conntrack::{
-    Claim, Flow, FlowKey, FlowView, work::FlowTask, work::round_up_to_batch,
-};
-use crate::lb::{live_nodes::Liveness, live_nodes::MonoTime, table::Changes};
+use crate::lb::conntrack::work::{FlowTask, round_up_to_batch};
+use crate::lb::conntrack::{Claim, Flow, FlowKey, FlowView};
+use crate::lb::live_nodes::{Liveness, MonoTime};
+use crate::lb::table::Changes;
 
 impl Flows {
     /// Claims a flow for this node; `false` if it was already the owner.
@@ -60,18 +60,22 @@ impl Flows {
         changes: &mut Changes<FlowView>,
         change: impl FnOnce(&mut Flow),
     ) -> bool {
-        // A node with the `ONLOOKER` tag is not among the live nodes, so its own claim must be
-        // excluded explicitly.
         let entry = self.entries.get(key);
-        if let Some(highest) = entry.and_then(|entry| entry.highest_open(key))
-            && highest.node != self.live.local_node
-            && !self.is_alive(&highest.node)
+        let highest = entry.and_then(|entry| entry.highest_open(key));
+        if let Some(highest) = highest
+            && self.is_unresponsive_peer(&highest.node)
         {
             let claim = highest.claim.next_generation();
             self.promote(*key, claim, now, changes);
         }
 
         self.update_own(key, now, changes, change)
+    }
+
+    fn is_unresponsive_peer(&self, node: &NodeId) -> bool {
+        // A node with the `ONLOOKER` tag is not among the live nodes, so this node must be
+        // excluded explicitly.
+        *node != self.live.local_node && !self.is_alive(node)
     }
 
     pub(super) fn is_alive(&self, node: &NodeId) -> bool {

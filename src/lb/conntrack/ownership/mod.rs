@@ -312,7 +312,7 @@ impl TableLogic for Flows {
     fn next_timeout(&self) -> Option<MonoTime> {
         let review_at = self.work.next_due_at(FlowTask::Review);
         let batch_at = self.work.next_due_at(FlowTask::Batch);
-        let scan_at = (self.scan.remaining_shards > 0).then_some(self.scan.started_at);
+        let scan_at = self.scan.due_at();
 
         [review_at, batch_at, scan_at].into_iter().flatten().min()
     }

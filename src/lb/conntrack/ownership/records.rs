@@ -99,14 +99,21 @@ impl Flows {
 
         // A restarted process does not forward the flow yet, so it is notified as after a takeover.
         let is_first_resumption = own.is_none();
-        if is_first_resumption
-            && let Some(entry) = self.entries.get(&key)
-            && entry.is_owned_by(&self.live.local_node, &key)
-            && let Some(claim) = entry.claim_by(&self.live.local_node)
-        {
+        if is_first_resumption && let Some(claim) = self.winning_own_claim(&key) {
             let flow = claim.flow.clone();
             self.queue_handover(key, Handover::Taken { flow });
         }
+    }
+
+    /// This node's claim on a flow, if this node owns the flow.
+    fn winning_own_claim(&self, key: &FlowKey) -> Option<&Claim> {
+        let local_node = &self.live.local_node;
+        let entry = self.entries.get(key)?;
+        if !entry.is_owned_by(local_node, key) {
+            return None;
+        }
+
+        entry.claim_by(local_node)
     }
 
     /// Stores another node's claim; `false` if that node is over its limit.

@@ -27,6 +27,14 @@ pub(super) struct Scan {
 }
 
 impl Scan {
+    /// The time since which the next page is due, or `None` if no scan is in progress.
+    pub(super) const fn due_at(&self) -> Option<MonoTime> {
+        if self.remaining_shards == 0 {
+            return None;
+        }
+        Some(self.started_at)
+    }
+
     /// Whether the changes of liveness may give a flow another owner.
     fn affects_owner(&self, entry: &FlowEntry) -> bool {
         if self.changed_nodes.is_empty() {

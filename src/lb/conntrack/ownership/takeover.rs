@@ -76,8 +76,7 @@ impl Flows {
 
         // An expired claim is only retained for a takeover. After that it would revive the flow
         // when its successor ends.
-        let is_superseded = |stored: &&NodeClaim| stored.is_expired && stored.node != *owner;
-        if let Some(superseded) = entry.claims.iter().find(is_superseded) {
+        if let Some(superseded) = entry.superseded_claim(owner) {
             let node = superseded.node.clone();
             self.drop_claim(key, &node, now, changes);
             return;
@@ -113,7 +112,9 @@ impl Flows {
 
         // The flow is an orphan.
         let claim = highest.claim.next_generation();
-        let orphaned_since = *entry.orphaned_since.get_or_insert(now.into());
+        let orphaned_since = entry.orphaned_since.unwrap_or_else(|| now.into());
+        entry.orphaned_since = Some(orphaned_since);
+
         let takeover_at = self.takeover_time(key, orphaned_since.get());
         if takeover_at > now {
             self.schedule_review(*key, takeover_at);
@@ -145,6 +146,7 @@ impl Flows {
         let differs = rival.closed || rival.flow.nat != own.flow.nat;
         let rival_lag = own.flow.last_seen.duration_since(rival.flow.last_seen);
         let is_outdated = rival_lag.is_ok_and(|rival_lag| rival_lag >= LAST_SEEN_TOLERANCE);
+
         let rival_node = self.live.get(&highest.node);
         let has_new_status = rival_node.is_some_and(|node| node.is_recent);
         let was_absent = !self.is_alive(&highest.node) || has_new_status;
@@ -217,7 +219,9 @@ impl Flows {
         if let Some(stored) = entry.claims.iter_mut().find(|stored| stored.node == *node) {
             stored.changed_at = now.into();
             stored.is_expired = true;
-            self.schedule_review(*key, now + self.rules.ttl * EXPIRED_RETENTION_TTLS);
+
+            let retention = self.rules.ttl * EXPIRED_RETENTION_TTLS;
+            self.schedule_review(*key, now + retention);
         }
     }
 
@@ -292,6 +296,7 @@ impl Flows {
             Some(shared_at) => shared_at + refresh_interval,
             None => own.claimed_at.get() + min_age,
         };
+
         // A claim is written when it is due, but only if its flow has had packets since the last
         // write.
         let has_unshared_packets = shared_at.is_none_or(|shared_at| last_packet_at > shared_at);
