@@ -29,7 +29,7 @@ pub(crate) struct Links {
     /// Reordered packets per thousand.
     pub(crate) reorder_per_mille: u32,
     /// Bandwidth in bytes per millisecond; 0 is unlimited.
-    pub(crate) rate: u32,
+    pub(crate) bytes_per_milli: u32,
     /// The time until which each link is busy, by its source and destination site.
     pub(crate) busy_until: Mutex<BTreeMap<(u8, u8), Instant>>,
     /// A site whose packets to and from other sites are all dropped.
@@ -54,7 +54,7 @@ impl Links {
             delay: one_way_delay,
             loss_per_mille: 0,
             reorder_per_mille: 0,
-            rate: 0,
+            bytes_per_milli: 0,
             busy_until: Mutex::default(),
             isolated_site: Mutex::default(),
             rng: Mutex::new(fastrand::Rng::with_seed(1)),
@@ -64,13 +64,13 @@ impl Links {
     /// Reserves the link for a packet. Returns its queueing and transmission delay, or `None` if
     /// the queue is full.
     fn reserve_link(&self, sites: (u8, u8), bytes: usize) -> Option<Duration> {
-        let is_unlimited = self.rate == 0;
+        let is_unlimited = self.bytes_per_milli == 0;
         if is_unlimited {
             return Some(Duration::ZERO);
         }
 
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
-        let transmission_micros = bytes.saturating_mul(MICROS_PER_MILLI) / self.rate;
+        let transmission_micros = bytes.saturating_mul(MICROS_PER_MILLI) / self.bytes_per_milli;
 
         let now = Instant::now();
         let mut busy_until = self

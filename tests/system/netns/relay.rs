@@ -72,7 +72,7 @@ pub(crate) async fn serve(words: &str) {
     let links = Arc::new(Links {
         loss_per_mille,
         reorder_per_mille: REORDER_PER_MILLE,
-        rate: RATE,
+        bytes_per_milli: RATE,
         ..Links::new(one_way)
     });
     let nodes = words.map(|node| node.parse().unwrap());
