@@ -1,5 +1,6 @@
 //! One node of a secured cluster, as a program to copy. It reads its certificate from files, joins
-//! through seeds, prints the changes of members, shares a map, and leaves the cluster on Ctrl-C.
+//! through seeds, prints the changes of members, shares a map, and leaves the cluster on Ctrl-C or
+//! SIGTERM.
 //!
 //! Install the `phalanx` command with `cargo install --path . --features cli`. Then make a
 //! certificate authority (CA), and a certificate for each node:
@@ -44,6 +45,8 @@ use std::{env, error::Error, io, net::SocketAddr, path::PathBuf, thread, time::D
 
 use futures_util::StreamExt;
 use phalanx::{Cluster, Config, EventKind, EventStream, Map, MapChanges, TlsOptions};
+#[cfg(unix)]
+use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::filter::LevelFilter;
 
 #[tokio::main]
@@ -53,6 +56,12 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
         .with_max_level(LevelFilter::WARN)
         .with_writer(io::stderr)
         .init();
+
+    // systemd, Docker and Kubernetes stop a program with SIGTERM.
+    #[cfg(unix)]
+    let mut terminate = signal(SignalKind::terminate())?;
+    #[cfg(windows)]
+    let mut terminate = tokio::signal::windows::ctrl_close()?;
 
     let cluster = Cluster::new(read_config()?)?;
     let sessions: Map<String> = cluster.map("sessions")?;
@@ -68,7 +77,10 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
     // A read from the terminal cannot be cancelled, so on the runtime it would delay the exit.
     thread::spawn(move || store_sessions_from_stdin(&sessions));
 
-    tokio::signal::ctrl_c().await?;
+    tokio::select! {
+        result = tokio::signal::ctrl_c() => result?,
+        _ = terminate.recv() => {}
+    }
 
     // Without this call, the peers would treat the exit as a crash.
     cluster.stop().await?;

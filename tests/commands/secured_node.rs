@@ -24,7 +24,7 @@ fn run_example() {
 }
 
 #[tokio::test]
-async fn three_nodes_share_a_session_refuse_a_stranger_and_see_one_of_them_leave() {
+async fn three_nodes_share_a_session_refuse_a_stranger_and_see_two_of_them_leave() {
     let [certificates, members, stranger] = shell_blocks().try_into().unwrap();
     let mut terminals = Terminals {
         nodes: BTreeMap::new(),
@@ -64,6 +64,11 @@ async fn three_nodes_share_a_session_refuse_a_stranger_and_see_one_of_them_leave
     terminals
         .wait_for(&["lb-1", "lb-2"], quoted("node-leave lb-3"))
         .await;
+
+    let terminated = terminals.nodes.get_mut("lb-2").unwrap();
+    terminated.signal("TERM");
+    assert_eq!(terminated.ended().await, Some(0));
+    terminals.wait_for(&["lb-1"], "node-leave lb-2").await;
 }
 
 /// Returns the head's blocks of commands.
