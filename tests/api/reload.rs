@@ -3,6 +3,7 @@
 
 #[cfg(unix)]
 mod mounted;
+#[cfg(feature = "testing")]
 mod renewals;
 
 use std::{
