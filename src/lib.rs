@@ -269,6 +269,8 @@ mod pages {
     struct Balancer;
     #[doc = include_str!("../docs/limits.md")]
     struct RateLimits;
+    #[doc = include_str!("../docs/sessions.md")]
+    struct Sessions;
     #[cfg(feature = "testing")]
     #[doc = include_str!("../docs/records.md")]
     struct Records;

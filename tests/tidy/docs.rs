@@ -155,6 +155,24 @@ fn the_book_has_every_page_for_users_and_no_internals() {
 }
 
 #[test]
+fn the_guide_has_at_most_19_000_words() {
+    let docs = root().join("docs");
+    let summary = fs::read_to_string(docs.join("SUMMARY.md")).unwrap();
+    let (guide, _) = summary.split_once("# Reference").unwrap();
+
+    let mut words = 0;
+    for link in links(guide) {
+        let page = fs::read_to_string(docs.join(link)).unwrap();
+        words += page.split_whitespace().count();
+    }
+
+    assert!(
+        words <= 19_000,
+        "the guide has {words} words; drop a fact, or move it to the reference"
+    );
+}
+
+#[test]
 fn the_index_of_the_internals_has_each_of_their_pages() {
     let internals = root().join("docs/internals");
     let index = internals.join("README.md");
@@ -223,13 +241,23 @@ fn every_test_that_the_security_page_names_exists() {
 
 #[test]
 fn the_specified_notation_decodes_the_golden_bytes() {
+    assert_decoded("--golden", "src/wire/golden.txt");
+}
+
+#[test]
+fn the_specified_notation_decodes_the_test_vectors() {
+    assert_decoded("--vectors", "docs/internals/protocol/vectors.txt");
+}
+
+/// Asserts that `decode.py`, run with this option, explains every byte of the samples in a file.
+fn assert_decoded(option: &str, samples: &str) {
     if !skip::require("python3", "--version") {
         return;
     }
     let decoder = root().join("docs/internals/protocol/decode.py");
     let output = Command::new("python3")
         .arg(decoder)
-        .arg("--golden")
+        .arg(option)
         .output()
         .unwrap();
     assert!(
@@ -238,10 +266,7 @@ fn the_specified_notation_decodes_the_golden_bytes() {
         String::from_utf8_lossy(&output.stderr)
     );
     let listing = String::from_utf8(output.stdout).unwrap();
-    for line in fs::read_to_string(root().join("src/wire/golden.txt"))
-        .unwrap()
-        .lines()
-    {
+    for line in fs::read_to_string(root().join(samples)).unwrap().lines() {
         let (name, bytes) = line.split_once(' ').unwrap();
         let (_, section) = listing.split_once(&format!("# {name}\n")).unwrap();
         let lines = section.lines().take_while(|line| !line.is_empty());

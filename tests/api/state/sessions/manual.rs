@@ -46,7 +46,7 @@ fn accepting(sessions: &[Sessions], cookie: &str) -> usize {
 fn the_manual_has_the_code_that_is_tested() {
     let (_comment, code) = include_str!("recipe.rs").split_once("\n\n").unwrap();
     let code = code.replace("pub(crate) ", "pub ");
-    let manual = include_str!("../../../../docs/library.md");
+    let manual = include_str!("../../../../docs/sessions.md");
     assert!(manual.contains(&format!("```rust\n{code}```")));
 }
 

@@ -1,4 +1,4 @@
-//! The recipe for sessions of docs/library.md, word for word.
+//! The recipe for sessions of docs/sessions.md, word for word.
 
 use std::{sync::Arc, time::Duration};
 
