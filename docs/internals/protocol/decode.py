@@ -3,6 +3,7 @@
 
     decode.py packet HEX   a packet; a body without one: decode.py hello HEX, decode.py spread-head HEX
     decode.py --golden     every message in src/wire/golden.txt
+    decode.py --vectors    every line of vectors.txt
 """
 
 import json
@@ -15,6 +16,8 @@ NOTATION = (HERE / "messages.md").read_text().split("```text\n")[2].split("```")
 TYPES = dict(re.findall(r"^(\w+) +(.+)$", NOTATION, re.MULTILINE))
 KINDS = dict(re.findall(r"^\| (\d+) \| `(\w+)`", (HERE / "messages.md").read_text(), re.MULTILINE))
 BARE = {"hello": "Introduction", "spread-head": "SpreadHead"}
+SIGNED = {"phalanx claim v1": "ClaimBody", "phalanx record v1": "SignedBody"}
+PACKED_STEPS = {"seq": 1, "version": 1, "timestamp_ms": 0, "ttl_ms": 0, "length of key": 0, "length of value": 0}
 
 
 class Reader:
@@ -31,6 +34,21 @@ class Reader:
 
     def note(self, since, depth, text):
         self.lines.append((self.data[since : self.at].hex(" "), "  " * depth + text))
+
+    def leb128(self):
+        number, shift, byte = 0, 0, 128
+        while byte & 128:
+            byte = self.take(1)[0]
+            number |= (byte & 127) << shift
+            shift += 7
+        return number
+
+    def text(self, label):
+        """Reads a string that ends with a zero byte."""
+        since = self.at
+        text = self.take(self.data.index(0, since) + 1 - since)[:-1].decode()
+        self.note(since, 0, f"{label}: {json.dumps(text)}")
+        return text
 
     def skip(self):
         """Passes a value with all that it contains."""
@@ -82,7 +100,10 @@ def read(reader, kind, name, depth=0):
         if length < sum("|absent" not in of for _, of in fields):
             raise ValueError(f"{kind} has {len(fields)} fields, not {length}")
         for field, of in fields[:length]:
-            read(reader, of.removesuffix("|absent"), field, depth + 1)
+            if (kind, field) == ("PackedBatch", "records"):
+                packed_records(reader, depth + 1)
+            else:
+                read(reader, of.removesuffix("|absent"), field, depth + 1)
         for _ in range(len(fields), length):
             since = reader.at
             reader.skip()
@@ -111,12 +132,38 @@ def read(reader, kind, name, depth=0):
     reader.note(since, depth, f"{label}{text}")
 
 
+def packed_records(reader, depth):
+    """Reads the field `records` of a `PackedBatch`."""
+    since = reader.at
+    length = len(reader.value())
+    end = reader.at
+    reader.at -= length
+    reader.note(since, depth, f"records: {length} bytes")
+
+    numbers, key = dict.fromkeys(PACKED_STEPS, 0), b""
+    while reader.at < end:
+        since = reader.at
+        flags, prefix = reader.take(2)
+        for bit, (name, step) in enumerate(PACKED_STEPS.items()):
+            if flags >> bit & 1:
+                zigzag = reader.leb128()
+                step = (zigzag >> 1) ^ -(zigzag & 1)
+            numbers[name] = (numbers[name] + step) % 2**64
+        if prefix > min(64, len(key), numbers["length of key"]):
+            raise ValueError(f"the prefix at {since + 1} is too long")
+        key = key[:prefix] + reader.take(numbers["length of key"] - prefix)
+        value = reader.take(numbers["length of value"])
+
+        record = {name: numbers[name] for name in ("seq", "version", "timestamp_ms")}
+        record["ttl_ms"] = numbers["ttl_ms"] if flags & 128 else None
+        record.update(deleted=bool(flags & 64), key=key.decode(), value=value.hex(" "))
+        reader.note(since, depth + 1, json.dumps(record))
+    if reader.at != end:
+        raise ValueError(f"the packed records end at {reader.at}, not at {end}")
+
+
 def length_of(reader, depth, what):
-    since, length, shift, byte = reader.at, 0, 0, 128
-    while byte & 128:
-        byte = reader.take(1)[0]
-        length |= (byte & 127) << shift
-        shift += 7
+    since, length = reader.at, reader.leb128()
     reader.note(since, depth, f"{what} {length}")
     return reader.at + length
 
@@ -142,6 +189,15 @@ def explain(name, data):
     reader = Reader(data)
     if name in BARE:
         read(reader, BARE[name], "")
+    elif name.endswith("-signed"):
+        body = SIGNED[reader.text("prefix")]
+        reader.text("cluster")
+        read(reader, body, "")
+    elif name.endswith("-signature"):
+        reader.note(0, 0, f"scheme 0x{reader.take(2).hex()}")
+        reader.note(2, 0, f"signature of {len(reader.take(len(data) - 2))} bytes")
+    elif name == "public-key":
+        reader.note(0, 0, f"key of {len(reader.take(len(data)))} bytes")
     elif name.startswith("direct-"):  # what stands before a program's own message: transport.md
         reader.note(0, 0, "an answer is wanted" if reader.take(1)[0] else "no answer is wanted")
         since, channel = reader.at, reader.take(len(data) - 1).decode()
@@ -160,15 +216,17 @@ def show(name, data):
     return "\n".join(f"{code:{width}}   {text}" for code, text in lines)
 
 
-def golden():
-    for line in (HERE / "../../../src/wire/golden.txt").read_text().splitlines():
+def show_file(path):
+    for line in path.read_text().splitlines():
         name, code = line.split()
         print(f"# {name}\n{show(name, bytes.fromhex(code))}\n")
 
 
 if __name__ == "__main__":
     if sys.argv[1:] == ["--golden"]:
-        golden()
+        show_file(HERE / "../../../src/wire/golden.txt")
+    elif sys.argv[1:] == ["--vectors"]:
+        show_file(HERE / "vectors.txt")
     elif len(sys.argv) == 3:
         try:
             print(show(sys.argv[1], bytes.fromhex(sys.argv[2])))
