@@ -214,7 +214,13 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
         let is_own = record.source_node == self.local_node;
         let is_put = matches!(change, StateChange::Put { .. });
 
-        if is_own && self.own.contains_key(key) {
+        if is_own && let Some(report) = self.own.get(key) {
+            // The store's changes arrive late, so this one may be about an earlier report. Its
+            // version would make the present report look older than it is.
+            let is_present_report = is_put && record.value == report.value;
+            if !is_present_report {
+                return None;
+            }
             return self.store_own_version(record);
         }
 

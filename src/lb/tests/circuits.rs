@@ -45,6 +45,17 @@ fn put_breaker(state: CircuitState, version: u64, source: usize) -> StateChange 
     put_value(encode(&breaker(state)), version, source)
 }
 
+/// The arrival of a node's report that the target `b` has recovered.
+fn put_recovery(version: u64, source: usize) -> StateChange {
+    let recovery = Breaker {
+        state: Closed,
+        error_rate: 0.0,
+        period: Duration::ZERO,
+        recovered: true,
+    };
+    put_value(encode(&recovery), version, source)
+}
+
 fn put_value(value: Value, version: u64, source: usize) -> StateChange {
     put(StateType::CIRCUIT_BREAKER, "b", value, version, source)
 }
@@ -189,13 +200,7 @@ fn a_successful_trial_closes_only_earlier_breakers() {
     table.set_members(alive_nodes(0, 4));
     table.begin_reading(NEW_STORE, MonoTime::ZERO);
 
-    let trial = Breaker {
-        state: HalfOpen,
-        error_rate: 0.0,
-        period: Duration::ZERO,
-        recovered: false,
-    };
-    table.report("b", trial, None, &mut changes());
+    table.report("b", breaker(HalfOpen), None, &mut changes());
     assert_eq!(table.take_writes(MonoTime::ZERO).len(), 1);
 
     table.receive(&put_breaker(HalfOpen, 3, 0));
@@ -203,13 +208,7 @@ fn a_successful_trial_closes_only_earlier_breakers() {
     table.receive(&put_breaker(HalfOpen, 4, 1));
     assert_eq!(state(&table), HalfOpen);
 
-    let recovery = Breaker {
-        state: Closed,
-        error_rate: 0.0,
-        period: Duration::ZERO,
-        recovered: true,
-    };
-    table.receive(&put_value(encode(&recovery), 5, 2));
+    table.receive(&put_recovery(5, 2));
     assert_eq!(state(&table), Closed);
     assert!(table.own("b").is_none(), "the local breaker is withdrawn");
     let writes = table.take_writes(MonoTime::ZERO);
@@ -223,6 +222,32 @@ fn a_successful_trial_closes_only_earlier_breakers() {
 
     table.receive(&put_breaker(Open, 7, 3));
     assert_eq!(state(&table), Open);
+}
+
+#[test]
+fn a_late_change_of_an_earlier_breaker_does_not_close_one_that_opened_after_the_recovery() {
+    let trial = put_breaker(HalfOpen, 3, 0);
+    let old = trial.record().unwrap().clone();
+    let late_changes = [
+        StateChange::Removed { old: old.clone() },
+        StateChange::Expired { old },
+        trial.clone(),
+    ];
+
+    for late_change in late_changes {
+        let mut table = circuit_table(0);
+        table.set_members(alive_nodes(0, 4));
+        table.begin_reading(NEW_STORE, MonoTime::ZERO);
+        table.report("b", breaker(HalfOpen), None, &mut changes());
+        table.receive(&trial);
+        table.receive(&put_recovery(5, 2));
+        assert_eq!(state(&table), Closed);
+
+        table.report("b", breaker(Open), None, &mut changes());
+        table.receive(&late_change);
+
+        assert_eq!(state(&table), Open, "{late_change:?}");
+    }
 }
 
 #[test]
