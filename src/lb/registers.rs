@@ -322,21 +322,22 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
         // A withdrawal that is not written yet must still hide the older record.
         self.withdrawn.retain(|key| self.dirty.contains(key));
 
-        let local_node = &self.local_node;
         let mut changed = Vec::new();
-        self.keys.retain(|key, registers| {
+        for (key, registers) in &mut self.keys {
+            // A report that was made here may not have reached the store yet.
+            let has_own_report = self.own.contains_key(key);
+
             let len_before = registers.len();
             registers.retain(|node, register| {
                 let was_seen = register.last_seen_read == self.read_number;
-                // A report that was made here may not have reached the store yet.
-                was_seen || (node == local_node && self.own.contains_key(key))
+                was_seen || (has_own_report && *node == self.local_node)
             });
             if registers.len() != len_before {
                 changed.push(Arc::clone(key));
             }
-            !registers.is_empty()
-        });
+        }
 
+        self.keys.retain(|_, registers| !registers.is_empty());
         changed
     }
 
