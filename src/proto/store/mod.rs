@@ -482,7 +482,7 @@ impl Store {
             .collect()
     }
 
-    /// The epoch in which `source` wrote its register (a record of a per-node type).
+    /// The epoch of the record under this key, if `source` wrote it.
     pub(crate) fn register_epoch(
         &self,
         state_type: &StateType,
