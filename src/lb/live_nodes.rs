@@ -20,7 +20,8 @@ use crate::{NodeId, NodeStatus, util::small_map::SmallMap};
 /// ```
 pub const ONLOOKER: (&str, &str) = ("lb", "none");
 
-pub(crate) fn has_tables(tags: &BTreeMap<String, String>) -> bool {
+/// Whether a node does not have the tag [`ONLOOKER`], and so is assumed to serve traffic.
+pub(crate) fn is_not_onlooker(tags: &BTreeMap<String, String>) -> bool {
     let (tag, onlooker_value) = ONLOOKER;
     tags.get(tag).is_none_or(|value| value != onlooker_value)
 }

@@ -2,6 +2,8 @@
 //!
 //! A `host` holds the lock around one table, or around all tables of a fleet. Its `feed` delivers
 //! the records and the members, and `writes` stores this node's reports.
+//!
+//! A table's *logic* is its state machine, which derives a *view* for each key from the records.
 
 pub(crate) mod changes;
 mod feed;
@@ -77,13 +79,13 @@ impl<L: TableLogic> AttachedTable<L> {
 
     /// Reads the logic under the host's lock, so `reader` must not call any table.
     pub(super) fn with_state<R>(&self, reader: impl FnOnce(&L) -> R) -> R {
-        self.host.catch_up();
+        self.host.run_timers_if_unstarted();
         self.host.with_state(|state| reader(state.table()))
     }
 
     /// The views by key, for the request path: a reader does not wait for the host's lock.
     pub(super) fn views(&self) -> &Views<L::View> {
-        self.host.catch_up();
+        self.host.run_timers_if_unstarted();
         &self.views
     }
 

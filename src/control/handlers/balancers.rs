@@ -50,7 +50,7 @@ async fn share_on_change(service: &Service, fleet: &Fleet) {
         sleep(SHARE_INTERVAL).await;
 
         loop {
-            let fleet_change = timeout(IDLE_SHARE_INTERVAL, fleet.next_step()).await;
+            let fleet_change = timeout(IDLE_SHARE_INTERVAL, fleet.wait_for_step()).await;
             if fleet_change.is_ok() {
                 break;
             }

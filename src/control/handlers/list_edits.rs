@@ -248,7 +248,7 @@ pub(super) async fn edit(
 
         let mut notes = operator_notes(service, fleet, write);
         if let Some(balancers) = &weighted_balancers {
-            notes.extend(fleet.shares(balancers, name));
+            notes.extend(fleet.describe_shares(balancers, name));
         }
 
         answers.push(EntryChange {

@@ -1,4 +1,6 @@
 //! Shared counters: each node writes its own part, and readers see the sum and the maximum.
+//!
+//! A part is either a *level*, which the application sets, or the sum of a sliding *window*.
 
 mod windows;
 
@@ -52,12 +54,14 @@ impl CounterView {
         }
     }
 
+    /// Sets a node's part, and recomputes the sum and the maximum.
     fn insert(&mut self, node: &NodeId, part: CounterPart) {
         self.parts.insert(node.clone(), part);
         *self = Self::from_parts(std::mem::take(&mut self.parts));
     }
 }
 
+/// Combines the live nodes' parts into a counter's view.
 pub(crate) struct SumRule;
 
 impl ViewRule for SumRule {
@@ -115,6 +119,7 @@ impl CounterLogic {
         }
     }
 
+    /// Shares a level. It replaces any window of that key.
     pub(crate) fn set(&mut self, key: &str, value: u64, changes: &mut Changes<CounterView>) {
         let part = CounterPart {
             value,
@@ -142,6 +147,7 @@ impl CounterLogic {
         self.share_new_windows(now, changes);
     }
 
+    /// Withdraws this node's part and drops its window. Returns whether there was either.
     pub(crate) fn withdraw(&mut self, key: &str, changes: &mut Changes<CounterView>) -> bool {
         let had_part = self.observations.withdraw(key, changes);
         let had_window = self.forget_window(key);
@@ -176,6 +182,7 @@ impl CounterLogic {
         }
     }
 
+    /// Drops a window and cancels its next update. Returns whether there was one.
     fn forget_window(&mut self, key: &str) -> bool {
         let Some(timer) = self.windows.remove(key) else {
             return false;
@@ -335,7 +342,7 @@ impl Counters {
         let windows = &self.0.windows;
         let has_started_batch = windows.add(name.as_ref(), amount, window, link.now());
         if has_started_batch {
-            link.wake();
+            link.wake(); // so that the table's thread sets a timer for the batch
         }
 
         Ok(())

@@ -1,5 +1,7 @@
 //! This node's sliding windows. A request locks one of many shards, and never waits for the table
 //! or the store.
+//!
+//! The table *shares* a window by writing its sum as this node's part of the counter.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex};
@@ -42,6 +44,7 @@ impl Window {
         }
     }
 
+    /// Adds to the newest bucket. If its time is over, slides the window and starts another.
     fn add(&mut self, amount: u64, now: MonoTime) {
         let bucket_span = self.bucket_span();
         match self.buckets.back_mut() {
@@ -57,6 +60,7 @@ impl Window {
         self.sum = self.sum.saturating_add(amount);
     }
 
+    /// Drops the buckets that have left the window, and recomputes the sum.
     fn slide(&mut self, now: MonoTime) {
         self.buckets
             .retain(|(started_at, _)| now < *started_at + self.span);
@@ -68,6 +72,7 @@ impl Window {
 
 /// The changes that the table must apply after a window has slid.
 pub(super) struct WindowUpdate {
+    /// The part to share; `None` if no write is due.
     pub(super) report: Option<CounterPart>,
     pub(super) previous_deadline: MonoTime,
     /// `None` if the window was empty and has been removed.
@@ -152,7 +157,9 @@ impl Windows {
         batch.map(|batch| batch.keys).unwrap_or_default()
     }
 
-    /// Slides a window. `reported` is the part that the table last shared for it.
+    /// Slides a window and sets the time of its next update, or removes it if it has emptied.
+    /// `reported` is the part that the table last shared for it. A part that is returned counts as
+    /// shared.
     pub(super) fn slide(
         &self,
         key: &str,

@@ -1,5 +1,8 @@
 //! Counts the embedding application's open requests, and tracks whether it may have some that it
 //! does not count.
+//!
+//! A *target* is a backend, by the name that a drain uses for it. It is *listed* while it is on the
+//! shared list of backends.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
@@ -16,14 +19,14 @@ use crate::util::sync::lock;
 const SEEN_TARGETS_MAX: usize = 1_024;
 
 /// The application's open requests and recent failures for a target.
-#[repr(C)] // keeps the fields that a pick reads together, and so mostly in one cache line
+#[repr(C)] // keeps the fields that backend selection reads mostly in one cache line
 pub(in crate::lb) struct TargetCounter {
     pub(in crate::lb) open: AtomicU64,
     pub(in crate::lb) consecutive_errors: ConsecutiveErrors,
     pub(in crate::lb) failures: FailureRate,
     /// The backend has left the list, so the counter is removed with its last request.
     is_removed: AtomicBool,
-    /// A request was counted since the last sweep.
+    /// A request was counted since the last call of `ApplicationLoad::sweep`.
     was_used: AtomicBool,
     pub(in crate::lb) target: Arc<str>,
 }
@@ -55,8 +58,9 @@ pub(crate) struct ApplicationLoad {
     counters: Views<TargetCounter>,
     /// The application counts its requests.
     is_counting: AtomicBool,
-    /// The application has queried which targets take requests, so it may use any.
-    has_queried: AtomicBool,
+    /// The application may use any target, for example because it has queried which ones take
+    /// requests.
+    may_use_any: AtomicBool,
     /// The targets that the application has seen ready in a view.
     seen_targets: Mutex<BTreeSet<String>>,
 }
@@ -77,10 +81,12 @@ impl ApplicationLoad {
         !was_counting
     }
 
-    pub(in crate::lb) fn mark_queried(&self) {
-        store_if_changed(&self.has_queried, true);
+    pub(in crate::lb) fn mark_may_use_any(&self) {
+        store_if_changed(&self.may_use_any, true);
     }
 
+    /// Records that the application has seen a target ready, and so may use it. Beyond
+    /// `SEEN_TARGETS_MAX` targets, it is assumed to use any.
     pub(in crate::lb) fn mark_seen(&self, target: &str) {
         if self.is_counting() || self.may_use(target) {
             return;
@@ -90,17 +96,18 @@ impl ApplicationLoad {
         if seen_targets.len() < SEEN_TARGETS_MAX {
             seen_targets.insert(target.into());
         } else {
-            self.mark_queried();
+            self.mark_may_use_any();
         }
     }
 
     /// Whether the application has had reason to send the target requests.
     pub(in crate::lb) fn may_use(&self, target: &str) -> bool {
-        self.has_queried.load(SeqCst) || lock(&self.seen_targets).contains(target)
+        self.may_use_any.load(SeqCst) || lock(&self.seen_targets).contains(target)
     }
 
-    /// Counts a request. Returns the counter, and whether it was zero.
-    pub(in crate::lb) fn open(&self, target: &str) -> (Arc<TargetCounter>, bool) {
+    /// Counts a request, and exempts its counter from the next `sweep`. Returns the counter, which
+    /// is created if needed, and whether it was zero.
+    pub(in crate::lb) fn open_request(&self, target: &str) -> (Arc<TargetCounter>, bool) {
         let mut was_idle = false;
         let counters = &self.counters;
         let counter = counters.get_or_insert_with(target, TargetCounter::new, |counter| {
@@ -111,9 +118,10 @@ impl ApplicationLoad {
         (counter, was_idle)
     }
 
-    /// The counter of a listed backend, which stays for as long as the caller keeps it and the
-    /// backend is listed.
-    pub(in crate::lb) fn counter(&self, target: &str) -> Arc<TargetCounter> {
+    /// Registers a listed backend: creates its counter, or cancels the pending removal of the
+    /// existing one. The counter stays for as long as the caller keeps it and the backend is
+    /// listed.
+    pub(in crate::lb) fn register_listed(&self, target: &str) -> Arc<TargetCounter> {
         self.counters
             .get_or_insert_with(target, TargetCounter::new, |counter| {
                 counter.is_removed.store(false, SeqCst);
@@ -155,6 +163,7 @@ impl ApplicationLoad {
         }
     }
 
+    /// Drops the counter of a backend that has left the list, unless a request is still open.
     pub(in crate::lb) fn forget_if_removed(&self, counter: &TargetCounter) {
         if !counter.is_removed.load(SeqCst) {
             return;
@@ -166,7 +175,7 @@ impl ApplicationLoad {
     }
 
     /// Forgets the counters that no request or pool refers to, and that were not used since the
-    /// last call.
+    /// last call. Clears `was_used` on the others.
     pub(super) fn sweep(&self) {
         self.counters.retain(|counter| {
             let was_used = counter.was_used.swap(false, SeqCst);

@@ -1,4 +1,8 @@
 //! An external balancer's report, and its answer on a drain: drained, open or unknown.
+//!
+//! A drain's *target* is a backend's name or a *scope*, which is `pool/name` or an address with its
+//! port. A *selector* is a name, `pool/name`, host or address by which a command refers to servers.
+//! A balancer is *silent* while it does not answer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

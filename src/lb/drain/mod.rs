@@ -182,6 +182,7 @@ impl Drain {
         Some(time_left.max(min_time_left))
     }
 
+    /// Validates the order's strings and its deadline.
     pub(crate) fn check(&self) -> Result<(), Error> {
         validate::text("the proxy's name", &self.proxy_name)?;
         validate::text("who orders it", &self.who)?;
@@ -364,6 +365,7 @@ impl Drains {
         Ok(Self::new(table, Arc::default()))
     }
 
+    /// Validates the rules, and creates the logic of a table that is not attached yet.
     pub(super) fn prepare(cluster: &Cluster, rules: DrainRules) -> Result<DrainLogic, Error> {
         validate::period("the absence", rules.absence)?;
         Ok(DrainLogic::new(cluster.node_id(), rules))
@@ -415,7 +417,8 @@ impl Drains {
         let id = drain_key::order_name(random_bits);
         let key = drain_key::order_key(target, &id);
 
-        // Readers stay unblocked, since the core may wait for a signing key.
+        // Pause only the delivery of the store's changes to the table. Its readers stay unblocked,
+        // since the write may wait for a signing key.
         let table = &self.0.table;
         let record = table.attachment.without_feed(|| {
             let result =
@@ -517,7 +520,7 @@ impl Drains {
 
     fn report_progress(&self, target: &str, open: u64, done: bool) -> Result<(), Error> {
         // An application that reports progress itself may use any target.
-        self.0.application_load.mark_queried();
+        self.0.application_load.mark_may_use_any();
 
         let table = &self.0.table;
         let has_order =
@@ -553,10 +556,13 @@ impl Drains {
 
     /// Whether a target takes new connections. This does not take the table's lock, so it can be
     /// called for each request.
+    ///
+    /// The call shows that the application may use the target, so a drain then waits for this node:
+    /// see [`DrainRules::absence`].
     #[must_use]
     pub fn is_active(&self, target: impl AsRef<str>) -> bool {
         let target = target.as_ref();
-        self.0.application_load.mark_queried();
+        self.0.application_load.mark_may_use_any();
 
         let views = self.0.table.views();
         let has_no_order = views.with_view(target, |view| view.is_none());
@@ -709,7 +715,7 @@ impl Drains {
     }
 }
 
-/// Names a node that a drain waits for, with its blocker if that is known.
+/// Names a node that a drain waits for, with the reason if that is known.
 fn describe_pending_node(node: &NodeId, view: &DrainView) -> String {
     let progress = view.nodes.get(node);
     let blocker =

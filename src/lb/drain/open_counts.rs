@@ -1,5 +1,9 @@
 //! Sums up the requests and connections that this node's application and external balancers have
 //! open, for drain progress.
+//!
+//! A balancer's *answer* on an order is drained, open or unknown. A *selector* is a name,
+//! `pool/name`, host or address by which a command refers to servers. A *scope* is `pool/name`, or
+//! an address with its port.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -71,8 +75,9 @@ impl LocalDrainInputs {
         Some(pools)
     }
 
-    /// Registers a balancer and returns its name, numbered if the name was taken.
-    pub(crate) fn add(&mut self, name: &str) -> String {
+    /// Registers a balancer and returns its name, numbered if the name was taken. It counts as not
+    /// answering until its first report.
+    pub(crate) fn add_balancer(&mut self, name: &str) -> String {
         let mut unique_name = name.to_owned();
         let mut number = 1_u64;
         while unique_name == APPLICATION_NAME || self.balancers.contains_key(&unique_name) {

@@ -6,6 +6,9 @@
 //!
 //! This file keeps the orders. `own_progress` writes this node's reports, and `views` combines the
 //! orders with the reports of all nodes.
+//!
+//! A *plain record* is an order that was written directly to the store, and so has no name. A *full
+//! read* passes all stored records to the table again, after a start or after missed changes.
 
 mod own_progress;
 mod views;
@@ -88,9 +91,10 @@ struct StoredOrder {
 /// Whether this node's application uses a draining target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum TargetUsage {
-    /// Until this time, a query may come from a person looking at the new drain.
+    /// The first period. Until this time, a query of the target's state proves nothing, since it
+    /// may come from a person looking at the new drain.
     New(MonoTime),
-    /// A query before this time shows that the application uses the target.
+    /// The second period. A query before this time shows that the application uses the target.
     Watched(MonoTime),
     Used,
     /// The application is assumed not to use the target, and the node has reported that.
@@ -192,7 +196,9 @@ impl DrainLogic {
             .collect()
     }
 
-    /// Applies an order from the store, or one that was written here.
+    /// Applies an order from the store, or one that was written here. An unreadable order is
+    /// counted, and removes the one with its key. A target's first order starts the detection of
+    /// its `TargetUsage`.
     pub(crate) fn put_order(
         &mut self,
         record: &SyncableState,
@@ -269,6 +275,7 @@ impl DrainLogic {
         self.remove_order(key, changes);
     }
 
+    /// Applies a change of an order or of a node's progress report.
     fn apply_record(
         &mut self,
         change: &StateChange,
@@ -297,6 +304,7 @@ impl DrainLogic {
         }
     }
 
+    /// Removes an order, and updates its target's progress report and view.
     fn remove_order(&mut self, key: &str, changes: &mut Changes<DrainView>) {
         let (target, name) = split_key(key);
         let Some(orders) = self.orders.get_mut(target) else {
@@ -321,6 +329,7 @@ impl DrainLogic {
         self.end_orders(was_not_read, changed_targets, changes);
     }
 
+    /// Advances the usages and expires the orders that are due, and computes the next deadline.
     fn run_timers(&mut self, now: MonoTime, changes: &mut Changes<DrainView>) {
         let is_due = self.next_deadline.is_some_and(|deadline| deadline <= now);
         if !is_due {

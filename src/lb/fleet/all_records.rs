@@ -1,4 +1,7 @@
 //! Reads the records of all nodes: which balancers there are, and where a backend gets no requests.
+//!
+//! A node's *record* is its `BalancerRecord`. The record is *current* if the node's running process
+//! has written it. A floor *retains* a failing backend by keeping it in use.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +9,7 @@ use super::Fleet;
 use super::own_record::BalancerRecord;
 use crate::lb::external::{BalancerCondition, Unused, UnusedCause};
 use crate::lb::{
-    BackendState, BackendView, Hold, HoldCause, live_nodes::has_tables,
+    BackendState, BackendView, Hold, HoldCause, live_nodes::is_not_onlooker,
     steering::drain_hold_for_condition,
 };
 use crate::{
@@ -79,6 +82,7 @@ impl MemberRecord {
 pub(crate) struct BalancerRecords(pub(crate) SmallMap<NodeId, MemberRecord>);
 
 impl BalancerRecords {
+    /// Reads the members' records. An `ONLOOKER` is included only if it has a current one.
     pub(crate) fn collect(cluster: &Cluster, fleet: &Fleet) -> Self {
         let mut records = SmallMap::new();
         for record in cluster.states(&BuiltIn::Balancers.state_type()) {
@@ -94,7 +98,7 @@ impl BalancerRecords {
                 info,
                 last_record: records.remove(&node),
             };
-            if member.current_record().is_some() || has_tables(&member.info.tags) {
+            if member.current_record().is_some() || is_not_onlooker(&member.info.tags) {
                 members.insert(node, member);
             }
         }
@@ -106,6 +110,7 @@ impl BalancerRecords {
         self.0.values().filter(|member| !member.is_dead_or_left())
     }
 
+    /// The current records, by node.
     pub(crate) fn current(&self) -> impl Iterator<Item = (&NodeId, &BalancerRecord)> {
         self.0
             .iter()

@@ -31,8 +31,9 @@ pub struct Balancer {
 }
 
 impl Balancer {
+    /// Registers a balancer with the fleet, under a name that is made unique.
     pub(super) fn new(fleet: &Arc<Inner>, name: &str) -> Self {
-        let name = fleet.update_drain_inputs(|inputs| inputs.add(name));
+        let name = fleet.update_drain_inputs(|inputs| inputs.add_balancer(name));
         Self {
             fleet: Arc::clone(fleet),
             name,
@@ -62,7 +63,7 @@ impl Balancer {
 
     /// Replaces the balancer's entire report, except its [pools](Self::report_pools), in one step.
     pub fn report_all(&self, view: BalancerView) {
-        if self.is_last_report(&view) {
+        if self.equals_last_report(&view) {
             return;
         }
 
@@ -70,7 +71,7 @@ impl Balancer {
             .change_reports(|reports| reports.insert(self.name.clone(), Arc::new(view)));
     }
 
-    fn is_last_report(&self, view: &BalancerView) -> bool {
+    fn equals_last_report(&self, view: &BalancerView) -> bool {
         let reports = self.fleet.reports();
         let last_report = reports.get(&self.name);
         last_report.is_some_and(|last_report| **last_report == *view)
@@ -121,7 +122,7 @@ impl Balancer {
     /// ```
     #[must_use]
     pub fn load_queries(&self) -> LoadQueries {
-        self.fleet.on_demand.add()
+        self.fleet.on_demand.register()
     }
 
     /// Reports all manual settings on the balancer that differ from the fleet's state: one readable
@@ -140,7 +141,7 @@ impl Balancer {
     /// [floor](crate::lb::FloorRules) protects these pools too. Report them before the node starts:
     /// an order for a backend that is in no pool is applied immediately.
     pub fn report_pools(&self, pools: BTreeMap<String, BTreeMap<String, PoolMember>>) {
-        self.fleet.configure(&self.name, pools);
+        self.fleet.set_balancer_pools(&self.name, pools);
     }
 
     /// The balancer's name at this node, with a number appended if the given name was taken.
@@ -171,7 +172,7 @@ impl Balancer {
 impl Drop for Balancer {
     fn drop(&mut self) {
         let no_pools = BTreeMap::new();
-        self.fleet.configure(&self.name, no_pools);
+        self.fleet.set_balancer_pools(&self.name, no_pools);
         self.fleet
             .change_reports(|reports| reports.remove(&self.name));
     }

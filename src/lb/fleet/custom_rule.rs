@@ -10,6 +10,7 @@ use crate::util::sync::{AfterUnlock, lock};
 use crate::{Error, driver::Driver, driver::core_clock};
 
 impl CustomRuleRunner {
+    /// Makes the health table leave its verdicts to the runner, and starts the rule's thread.
     pub(super) fn start(driver: &Driver, host: &Arc<TableHost<RunningFleet>>) -> Result<(), Error> {
         // With a paused clock no time passes while the rule runs, so it needs no thread.
         if core_clock::paused_runtime().is_some() {
@@ -71,5 +72,6 @@ fn run_rule(host: &Weak<TableHost<RunningFleet>>, rule_lock: &Mutex<()>) {
         });
     });
 
+    // The task that feeds the tables may be waiting for these verdicts.
     host.link.wake();
 }

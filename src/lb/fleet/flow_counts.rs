@@ -1,4 +1,7 @@
 //! Lets a fleet's drains wait for the tracked flows of all nodes.
+//!
+//! A *pick* is a pool's choice of a backend for a new flow. It counts as an open request until the
+//! application drops it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -82,7 +85,7 @@ impl FlowCounter {
     }
 
     /// Counts the flows of each backend. The orders are read first, then the states and then the
-    /// flows, so that no flow begins after its count.
+    /// flows, so that no flow begins after its count. Also updates `addresses`.
     fn count(&mut self) -> BalancerView {
         let drains = self.fleet.drains().all();
         let orders = drains.into_values().flat_map(|drain| drain.orders);
@@ -123,6 +126,7 @@ impl FlowCounter {
         report
     }
 
+    /// The cached addresses of a backend's entry in the shared list. Starts a lookup if one is due.
     fn listed_addresses(&self, view: &BackendView) -> Vec<SocketAddr> {
         let Some(host_port) = &view.entry.address else {
             return Vec::new();

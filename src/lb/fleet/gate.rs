@@ -1,5 +1,7 @@
 //! A precomputed set of the backends that take no requests, which the request path reads without
 //! locks.
+//!
+//! This set is called the *gate*. A backend's *exclusion* is the reason why it is in the set.
 
 use std::sync::Arc;
 

@@ -1,5 +1,7 @@
 //! Resolves host names in the background, and chooses the one address of a backend that balancers
 //! and checks both use.
+//!
+//! An address is *allowed* if it lies in `FleetRules::backend_networks`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -60,7 +62,7 @@ struct Lookup {
 }
 
 impl Names {
-    /// Returns the fleet's cache.
+    /// Returns the fleet's cache, which the first call creates.
     #[must_use]
     pub fn new(fleet: &Fleet) -> Self {
         let names = fleet.0.names.get_or_init(|| Self {
@@ -77,7 +79,8 @@ impl Names {
         self.lookup_changes.subscribe()
     }
 
-    /// Returns the address of a listed backend, and whether its first lookup is pending.
+    /// Chooses the address of a listed backend, and stores it as the one in use. Returns it, and
+    /// whether the first lookup is pending. Starts a lookup if one is due.
     #[must_use]
     pub fn address_for(&self, view: &BackendView) -> (Option<SocketAddr>, bool) {
         let Some(host_port) = &view.entry.address else {
@@ -93,8 +96,8 @@ impl Names {
         (allowed.first().copied(), is_pending)
     }
 
-    /// Returns the allowed addresses of a listed backend, beginning with the one in use. Waits for
-    /// the first lookup.
+    /// Returns the allowed addresses of a listed backend in order of preference, and stores the
+    /// first as the one in use. Waits for the first lookup.
     pub async fn listed_address(&self, backend: &str, host_port: &str) -> Vec<SocketAddr> {
         if let Ok(address) = host_port.parse() {
             return vec![address];
@@ -118,8 +121,9 @@ impl Names {
         }
     }
 
-    /// Handles a pool's failure to connect. If the backend's name has other addresses, returns the
-    /// one to use now, and whether that has failed too. Needs no runtime.
+    /// Marks an address as failed after a pool could not connect to it. If the backend's name has
+    /// other addresses, switches to the best one. Returns that, and whether it has failed too.
+    /// Needs no runtime.
     pub(super) fn fail_over(
         &self,
         view: &BackendView,
@@ -157,6 +161,7 @@ impl Names {
         failed_addresses.push(address);
     }
 
+    /// Clears the failure of an address, so that it is no longer tried last.
     pub(in crate::lb) fn mark_reached(&self, backend: &str, address: SocketAddr) {
         if let Some(failed) = lock(&self.cache).failed_addresses.get_mut(backend) {
             failed.retain(|other| *other != address);
@@ -168,7 +173,7 @@ impl Names {
     }
 
     /// Returns the allowed addresses in order of preference, and stores the first as the one in
-    /// use.
+    /// use. If none is allowed, the backend's view shows that.
     fn rank_and_select(
         &self,
         view: &BackendView,
@@ -247,6 +252,7 @@ impl Names {
         Some(lookup.addresses.clone())
     }
 
+    /// Resolves a name, caches the result, and notifies the receivers of `changes` if it is new.
     async fn run_lookup(self, host_port: String) {
         let resolved: BTreeSet<_> = match tokio::net::lookup_host(&host_port).await {
             Ok(addresses) => addresses.collect(),

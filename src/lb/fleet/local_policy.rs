@@ -1,5 +1,9 @@
 //! The part of a fleet that no other node can change: the floor, the allowed networks, and
 //! freezing.
+//!
+//! The *steering* decides, from all tables and the floors, which backends take requests at this
+//! node. A pool's *margin* compares the backends that would remain after an order with the pool's
+//! floor.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -64,7 +68,8 @@ impl Fleet {
             configured_pools.insert(pool, members.collect());
         }
 
-        self.0.configure(APPLICATION_NAME, configured_pools);
+        self.0
+            .set_balancer_pools(APPLICATION_NAME, configured_pools);
     }
 
     /// Returns what a drain of the backend would leave of each of its pools at this node. The list
@@ -205,7 +210,8 @@ impl Fleet {
         self.0.backends.remove(name)
     }
 
-    /// Lets a backend leave its pool at all nodes, even below their floor.
+    /// Writes a waiver, which lets a backend leave its pool at all nodes, even below their floor.
+    /// This node applies it immediately.
     pub(crate) fn waive_floor(&self, name: &str) -> Result<(), Error> {
         let driver = self.0.driver().ok_or(Error::NotRunning)?;
         let value = Value::encode(&true)?;
@@ -256,7 +262,7 @@ impl Fleet {
     }
 
     /// Whether a listed `HOST:PORT` lies in the allowed networks; `None` until its host's first
-    /// lookup has ended.
+    /// lookup has ended. Starts a lookup if one is due.
     #[cfg(all(feature = "control", unix))]
     pub(crate) fn allows_address(&self, host_port: &str) -> Option<bool> {
         let networks = &self.0.local_rules.networks;
@@ -313,12 +319,16 @@ impl Fleet {
 }
 
 impl Inner {
-    pub(super) fn configure(&self, balancer: &str, pools: BalancerPools) {
+    /// Passes the pools of a balancer's own configuration to the steering, unless they are
+    /// unchanged.
+    pub(super) fn set_balancer_pools(&self, balancer: &str, pools: BalancerPools) {
         if !self.with_steering(|steering| steering.is_configured(balancer, &pools)) {
             self.step(|state, now| state.steering.configure(balancer, pools, now));
         }
     }
 
+    /// Freezes or thaws the node, and saves that to the memory file. Returns whether it was a
+    /// change.
     fn set_frozen(&self, is_frozen: bool) -> Result<bool, Error> {
         let has_changed = self.step(|state, now| state.steering.set_frozen(is_frozen, now));
         if let Some(file) = &self.memory_file {

@@ -5,6 +5,7 @@ use super::{state::FleetState, view::FleetRow};
 use crate::lb::{BackendState, BackendView};
 use crate::{NodeId, util::debug_log, util::sync::AfterUnlock};
 
+/// Logs the change of a backend's row (its data in the fleet's state), once the fleet is unlocked.
 pub(super) fn queue_row_change(
     state: &FleetState,
     name: &str,

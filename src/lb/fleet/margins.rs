@@ -3,6 +3,10 @@
 //! record may be half a second old.
 //!
 //! A pool's *margin* compares the backends that would remain after an order with the pool's floor.
+//!
+//! A node's *record* is its `BalancerRecord`. A backend is *idle* if it does not work, although no
+//! order excludes it. A *selector* is a name, `pool/name`, host or address by which a command
+//! refers to servers.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,7 +30,8 @@ use crate::{
 const ALIVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for a suspected node, which is unlikely to answer.
 const SUSPECT_TIMEOUT: Duration = Duration::from_millis(250);
-/// The round trips of a query. A node without a connection needs a handshake and a hello first.
+/// The round trips of a query. A node without a connection needs two handshakes first:
+/// that of QUIC, and that of the cluster protocol.
 const ROUND_TRIPS: u32 = 4;
 
 /// The effect of an order on the pools.
@@ -156,7 +161,8 @@ impl Fleet {
     }
 
     /// Returns the margins that the nodes' records give. Queries the nodes whose records do not
-    /// suffice, unless they are in `answers`, and adds them there.
+    /// suffice, unless they are in `answers`, and adds them there. Answers on another change are
+    /// dropped first.
     pub(crate) async fn query_floors(
         &self,
         cluster: &Cluster,

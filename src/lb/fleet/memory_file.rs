@@ -1,6 +1,9 @@
 //! Saves the steering's state to [`FleetRules::memory_file`](super::FleetRules::memory_file), and
 //! restores it. That state records whether this node is frozen, and which orders it has applied or
 //! held back. Its *revision* numbers its changes, and is `None` while there is nothing to save.
+//!
+//! The *steering* decides, from all tables and the floors, which backends take requests at this
+//! node.
 
 use std::sync::{Arc, Mutex, Weak};
 use std::{io, path::Path, path::PathBuf, time::Duration};
@@ -24,6 +27,7 @@ pub(super) struct MemoryFile {
     saved_revision: Mutex<Option<u64>>,
 }
 
+/// Reads the saved state; `None` if there is no file.
 pub(super) fn read(path: &Path) -> Result<Option<SavedSteering>, Error> {
     let decode = |bytes: Vec<u8>| SavedSteering::decode(&bytes).map_err(io::Error::other);
     let saved_state = files::read(path).and_then(decode);
@@ -106,6 +110,7 @@ async fn wait_for_change(
 }
 
 impl MemoryFile {
+    /// Starts the task that saves each new revision.
     pub(super) fn start(
         path: PathBuf,
         host: &Arc<TableHost<RunningFleet>>,

@@ -3,6 +3,10 @@
 //! The *steering* combines these tables into a decision on each backend. A pool's *floor* is the
 //! smallest part of it that keeps taking requests.
 //!
+//! A *step* applies one input to the fleet's state under its lock. A backend's *row* holds the
+//! tables' views of it, and this node's decision on it. The *feed* is the task that passes the
+//! cluster's records and members to the tables. The *host* holds the lock around the tables.
+//!
 //! | module | job |
 //! |---|---|
 //! | `state`, `running` | the state machine, and the execution of its effects |
@@ -91,7 +95,7 @@ use self::{
     state::{FleetSnapshot, FleetState},
     view::FleetRow,
 };
-use super::live_nodes::{ABSENCE_TIMEOUT, MonoTime, has_tables};
+use super::live_nodes::{ABSENCE_TIMEOUT, MonoTime, is_not_onlooker};
 use super::steering::{Steering, SteeringRules};
 use super::table::{AttachedTable, Attachment, Feed, TableHost, TableSubscribers};
 use super::{
@@ -233,7 +237,8 @@ struct Inner {
     circuits: CircuitBreakers,
     drains: Drains,
     backends: Backends,
-    /// Keeps the records of floor waivers attached, which have no table of their own.
+    /// Keeps the records of waivers attached, which have no table of their own. A waiver lets a
+    /// backend be removed even below the floor.
     _waivers: Attachment,
     host: Arc<TableHost<RunningFleet>>,
     requests: Arc<RequestPath>,
@@ -241,6 +246,7 @@ struct Inner {
     open_for: Duration,
     local_rules: SteeringRules,
     memory_file: Option<Arc<MemoryFile>>,
+    /// The balancers that count their connections only when they are queried.
     on_demand: OnDemandBalancers,
     names: OnceLock<Names>,
     resolver: Mutex<HostResolver>,
@@ -296,7 +302,7 @@ impl Fleet {
             }
         });
 
-        let reports_on_itself = has_tables(&cluster.local_node().tags);
+        let reports_on_itself = is_not_onlooker(&cluster.local_node().tags);
         inner.update_drain_inputs(|inputs| {
             inputs.is_fleet_attached = true;
             inputs.reports_on_itself = reports_on_itself;
@@ -405,8 +411,9 @@ impl Fleet {
         self.0.views(snapshot)
     }
 
+    /// Subscribes to the changes of the views. The first subscriber starts their publication.
     pub(crate) fn peek_changes(&self) -> ChangeStream<BackendView> {
-        self.0.host.catch_up();
+        self.0.host.run_timers_if_unstarted();
 
         self.0.host.update(|fleet, _, _| {
             // Views are not published while nobody reads them, so the first reader needs a
@@ -449,6 +456,8 @@ impl FleetRules {
 }
 
 impl Inner {
+    /// Attaches all tables under one lock, and starts their feed, a custom rule's thread and the
+    /// saving of the memory file.
     fn attach(cluster: &Cluster, rules: FleetRules) -> Result<Self, Error> {
         let driver = cluster.driver();
         let steering = rules.build_steering()?;
@@ -523,7 +532,7 @@ impl Inner {
     /// Reads the state between two steps. `reader` runs under the fleet's lock, and must not use
     /// the fleet.
     fn with_state<R>(&self, reader: impl FnOnce(&FleetState) -> R) -> R {
-        self.host.catch_up();
+        self.host.run_timers_if_unstarted();
         self.host.with_state(|fleet| reader(&fleet.state))
     }
 
@@ -531,6 +540,7 @@ impl Inner {
         self.with_state(|state| reader(&state.steering))
     }
 
+    /// The last report of each external balancer, by name.
     fn reports(&self) -> BTreeMap<String, Arc<BalancerView>> {
         self.with_state(|state| state.drains.local_inputs.balancers.clone())
     }
@@ -542,6 +552,8 @@ impl Inner {
         })
     }
 
+    /// Changes the local inputs of the drains as one step, which recomputes this node's progress
+    /// with every drain.
     fn update_drain_inputs<R>(&self, change: impl FnOnce(&mut drain::LocalDrainInputs) -> R) -> R {
         self.step(|state, _| {
             let all_backends = None;
@@ -586,7 +598,7 @@ impl Inner {
     /// Records that the application may route requests by the views of all backends.
     fn mark_all_seen(&self) {
         if self.local_rules.is_embedded {
-            self.requests.application_load.mark_queried();
+            self.requests.application_load.mark_may_use_any();
         }
     }
 
@@ -614,6 +626,7 @@ impl Inner {
         }
     }
 
+    /// Handles the node's start, its leaving, and the stages of an upgrade.
     fn on_transition(self: &Arc<Self>, transition: Transition<'_>) {
         match transition {
             Transition::Start(runtime) => self.restart_resolver(runtime),

@@ -4,6 +4,11 @@
 //! This data is a record, and not the answer to a query. So a command tests an order without a
 //! query, a status summary has the data without waiting, and the data outlives an agent whose
 //! balancer keeps serving.
+//!
+//! The *steering* decides, from all tables and the floors, which backends take requests at this
+//! node. Its *exceptions* are the backends that do not work, are backups, or are in a pool for
+//! which the list does not have them. A *step* applies one input to the fleet's state under its
+//! lock. An *onlooker* is a node with the tag `ONLOOKER`, which serves no traffic.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use super::{BackendState, Fleet};
 use crate::lb::external::{BalancerStatus, Unused, UnusedCause};
 use crate::lb::steering::{BackendCounts, StateInPool, Steering};
-use crate::lb::{HoldCause, MinReady, backends::POOLS_MAX, live_nodes::has_tables};
+use crate::lb::{HoldCause, MinReady, backends::POOLS_MAX, live_nodes::is_not_onlooker};
 use crate::{
     Cluster, NodeInfo, Options, SyncableState, Value,
     types::built_in::BuiltIn,
@@ -145,13 +150,13 @@ impl BalancerRecord {
 
 impl Fleet {
     /// Waits until the fleet has taken a step since the last call.
-    pub(crate) async fn next_step(&self) {
+    pub(crate) async fn wait_for_step(&self) {
         let stepped = self.0.host.with_state(|fleet| Arc::clone(&fleet.stepped));
         stepped.notified().await;
     }
 
-    /// Writes this node's record, unless it is up to date. A failed write is repeated with the next
-    /// call.
+    /// Writes this node's record, unless it is up to date. An onlooker with nothing to report
+    /// removes its record instead. A failed write is repeated with the next call.
     #[doc(hidden)]
     pub fn share_record(&self, cluster: &Cluster) {
         let state_type = BuiltIn::Balancers.state_type();
@@ -159,7 +164,7 @@ impl Fleet {
         let stored = cluster.get(&state_type, RECORD_KEY);
 
         let has_data_to_report = !record.balancers.is_empty() || record.save_error.is_some();
-        let needs_record = has_tables(&cluster.local_node().tags) || has_data_to_report;
+        let needs_record = is_not_onlooker(&cluster.local_node().tags) || has_data_to_report;
         if !needs_record {
             if stored.is_some() {
                 let _ = cluster.remove(&state_type, RECORD_KEY);
@@ -201,7 +206,7 @@ impl Fleet {
             save_error: cluster.driver().save_error(),
             ..BalancerRecord::default()
         };
-        record.has_balancer = !self.has_no_balancer() && has_tables(&tags);
+        record.has_balancer = !self.has_no_balancer() && is_not_onlooker(&tags);
         if !record.has_balancer {
             return record;
         }
@@ -232,6 +237,7 @@ impl Fleet {
         record
     }
 
+    /// Fills in the record's `balancers`, `pools` and `empty`.
     fn add_balancers(&self, record: &mut BalancerRecord) {
         let mut pools = Some(BTreeSet::new());
         for (name, report) in self.0.reports() {

@@ -1,5 +1,8 @@
 //! Queries other nodes for what is not replicated: the load and the servers of their balancers, and
 //! the margins of their pools.
+//!
+//! A pool's *margin* compares the backends that would remain after an order with the pool's floor.
+//! A *selector* is a name, `pool/name`, host or address by which a command refers to servers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -11,7 +14,7 @@ use tokio::task::JoinSet;
 
 use super::{Fleet, Inner, recount::COUNT_TIMEOUT};
 use crate::lb::{
-    BalancerView, PoolMargin, PoolServer, external::UnusedCause, live_nodes::has_tables,
+    BalancerView, PoolMargin, PoolServer, external::UnusedCause, live_nodes::is_not_onlooker,
     steering::ExcludedBackend,
 };
 use crate::{
@@ -86,7 +89,7 @@ impl Inner {
 
     fn register_load_handler(self: &Arc<Self>, cluster: &Cluster) -> Result<(), Error> {
         let fleet = Arc::downgrade(self);
-        let handler = Box::new(move |_, _| load_answer(&fleet));
+        let handler = Box::new(move |_, _| recount_and_answer(&fleet));
 
         let subscription = cluster
             .driver()
@@ -150,7 +153,7 @@ impl Fleet {
 }
 
 /// Requests fresh counts from the balancers, and returns a future that encodes their reports.
-fn load_answer(fleet: &Weak<Inner>) -> HandlerFuture {
+fn recount_and_answer(fleet: &Weak<Inner>) -> HandlerFuture {
     let recount = start_recount(fleet);
     let fleet = fleet.clone();
 
@@ -183,8 +186,9 @@ fn start_recount(fleet: &Weak<Inner>) -> Option<(Arc<Driver>, impl Future<Output
 }
 
 impl Fleet {
-    /// Queries every node that has tables for the load of each of its balancers, and waits at most
-    /// `limit`. An application's own requests are listed under `program`.
+    /// Queries every live node, except an [`ONLOOKER`](crate::lb::ONLOOKER), for the load of each
+    /// of its balancers, and waits at most `limit`. An application's own requests are listed under
+    /// `program`.
     ///
     /// # Errors
     /// [`Error::NotRunning`]. A node that does not answer has an error as its entry.
@@ -206,7 +210,7 @@ impl Fleet {
         limit: Duration,
     ) -> Result<BTreeMap<NodeId, Result<BTreeMap<String, BalancerView>, Error>>, Error> {
         let driver = self.0.driver().ok_or(Error::NotRunning)?;
-        let members = driver.presences(has_tables).ok_or(Error::NotRunning)?;
+        let members = driver.presences(is_not_onlooker).ok_or(Error::NotRunning)?;
 
         let mut nodes = Vec::new();
         for (node, presence, _since) in members {

@@ -1,5 +1,9 @@
 //! Creates the backend sets of the application's pools, and keeps the addresses of their host names
 //! up to date.
+//!
+//! A *backend set* holds the backends from which one pool picks. The *steering* decides, from all
+//! tables and the floors, which backends take requests at this node. A backend's *row* holds the
+//! tables' views of it, and this node's decision on it.
 
 use std::sync::{Arc, Weak};
 use std::{net::SocketAddr, time::Duration};
@@ -36,8 +40,9 @@ impl Drop for HostResolver {
 }
 
 impl Fleet {
-    /// The backend set of a pool, which is created if the application has none.
-    pub(in crate::lb) fn backend_set(&self, pool: &str) -> Arc<BackendSet> {
+    /// Returns the backend set of a pool. Creating one marks the application as counting its
+    /// requests, and starts the resolver.
+    pub(in crate::lb) fn get_or_create_backend_set(&self, pool: &str) -> Arc<BackendSet> {
         if let Some(backend_set) = self.0.requests.backend_sets.get(pool) {
             return backend_set;
         }
@@ -68,6 +73,7 @@ impl Fleet {
         });
     }
 
+    /// Whether a backend passes the check of a pool other than `pool`.
     pub(in crate::lb) fn passes_other_pool(&self, pool: &str, name: &str) -> bool {
         self.0
             .with_steering(|steering| steering.passes_other_pool(pool, name))
@@ -116,6 +122,8 @@ impl Fleet {
 }
 
 impl Inner {
+    /// Creates and registers a pool's backend set, unless another thread just has. Drops the sets
+    /// that the application no longer uses.
     fn create_backend_set(self: &Arc<Self>, pool: &str) -> Arc<BackendSet> {
         let zone = self.driver().and_then(|driver| driver.local_node().zone);
         let backend_sets = &self.requests.backend_sets;
@@ -157,6 +165,8 @@ impl Inner {
         })
     }
 
+    /// Creates the callback by which a pool reports a backend's last request, or a failure to
+    /// connect.
     fn end_reporter(self: &Arc<Self>) -> Arc<EndReporter> {
         let fleet = Arc::downgrade(self);
 
@@ -212,8 +222,8 @@ async fn run_resolver(fleet: Weak<Inner>, names: Names) {
     }
 }
 
-/// Gives each backend with a host name its current address. Returns whether there is any such
-/// backend.
+/// Gives each backend with a host name its current address, and drops obsolete entries from the
+/// cache of names. Returns whether there is any such backend.
 fn update_addresses(fleet: &Fleet, names: &Names) -> bool {
     let mut has_hosts = false;
     for backend_set in fleet.0.requests.backend_sets.all() {

@@ -1,4 +1,6 @@
 //! Publishes the changes of the backends' views.
+//!
+//! A backend's *row* holds the tables' views of it, and this node's decision on it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -33,6 +35,7 @@ impl PublishedViews {
         self.removed_while_disabled.clear();
     }
 
+    /// Derives a backend's view from its row, and publishes it if it has changed.
     pub(super) fn update(&mut self, state: &FleetState, name: &Arc<str>, row: &FleetRow) {
         if !self.subscribers.has_record_readers() {
             return;

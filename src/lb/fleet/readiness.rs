@@ -1,4 +1,8 @@
 //! Decides whether a fleet's tables are up to date, or at least complete enough to route requests.
+//!
+//! A node that cannot sync may *fall back* on state that it has saved, or inherited in an upgrade.
+//! The *steering* decides, from all tables and the floors, which backends take requests at this
+//! node.
 
 use super::Fleet;
 use crate::driver::{Driver, Fallback};

@@ -38,7 +38,9 @@ impl LoadQueries {
 pub(super) struct OnDemandBalancers(Mutex<Vec<mpsc::Sender<LoadQuery>>>);
 
 impl OnDemandBalancers {
-    pub(super) fn add(&self) -> LoadQueries {
+    /// Registers a balancer and returns its queries. Forgets the balancers that have dropped
+    /// theirs.
+    pub(super) fn register(&self) -> LoadQueries {
         let (sender, receiver) = mpsc::channel(PENDING_QUERIES_MAX);
 
         let mut senders = lock(&self.0);

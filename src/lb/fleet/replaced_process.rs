@@ -7,6 +7,11 @@
 //!
 //! One connection carries one query and one answer, each a MessagePack map. The sender then shuts
 //! its half down.
+//!
+//! The *upgrade socket* is the one through which a process hands the node over to its successor.
+//! The *gate* is the set of backends that take no requests, which the request path reads without a
+//! lock. A *step* applies one input to the fleet's state under its lock. The *steering* is the part
+//! of that state which decides on each backend.
 
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind, Read as _, Write as _};
@@ -83,6 +88,8 @@ impl Inner {
         table.update(|drains, _, changes| drains.set_earlier_load(load, changes));
     }
 
+    /// Ends this process's previous role in an upgrade, and starts a thread that queries the
+    /// replaced processes, if there are any.
     pub(super) fn query_predecessors(self: &Arc<Self>, upgrade_socket: &Path) {
         *lock(&self.upgrade_state) = UpgradeState::default();
 
@@ -147,7 +154,7 @@ fn is_numbered_socket(path: &Path, prefix: &[u8]) -> bool {
     })
 }
 
-/// Queries the replaced processes until all are gone.
+/// Queries the replaced processes until all are gone, and passes their load to the drains.
 fn keep_querying(fleet: &Weak<Inner>, mut sockets: Vec<PathBuf>, stop_signal: &mpsc::Receiver<()>) {
     let mut load = EarlierLoad::new();
     while let Some(fleet) = fleet.upgrade() {
@@ -183,7 +190,8 @@ fn keep_querying(fleet: &Weak<Inner>, mut sockets: Vec<PathBuf>, stop_signal: &m
     }
 }
 
-/// Sums up the answers, and forgets the sockets whose processes are gone.
+/// Queries each process, and sums up the answers. The sockets of processes that are gone are
+/// removed from `sockets` and from the disk.
 fn query_all(sockets: &mut Vec<PathBuf>, drained: BTreeSet<Arc<str>>) -> EarlierLoad {
     let mut total_load: EarlierLoad = drained
         .iter()
@@ -244,6 +252,8 @@ fn query_process(socket: &Path, query: &DrainQuery) -> io::Result<EarlierLoad> {
 
 /// The side of the replaced process.
 impl Inner {
+    /// Ends this process's previous role in an upgrade, and starts to answer the processes that
+    /// replace it.
     pub(super) fn answer_successors(self: &Arc<Self>, upgrade_socket: &Path) {
         *lock(&self.upgrade_state) = UpgradeState::default();
         match self.listen(upgrade_socket) {
@@ -252,6 +262,7 @@ impl Inner {
         }
     }
 
+    /// Binds a numbered socket beside the upgrade socket, and starts the thread that answers on it.
     fn listen(self: &Arc<Self>, upgrade_socket: &Path) -> io::Result<UpgradeState> {
         let mut path = upgrade_socket.as_os_str().to_owned();
         let number = clock::entropy() % SOCKET_NUMBER_COUNT;
@@ -278,6 +289,7 @@ impl Inner {
         Ok(upgrade_state)
     }
 
+    /// Applies the drains that a query names, and answers with the open requests of those backends.
     fn answer_successor(&self, stream: &UnixStream) -> io::Result<()> {
         set_timeouts(stream)?;
         let query: DrainQuery = receive(stream)?;
@@ -285,7 +297,8 @@ impl Inner {
             return Err(ErrorKind::InvalidData.into());
         }
 
-        // The gate closes first, so that no request begins after its backend was counted.
+        // The backends are excluded first, so that no request begins after its backend was
+        // counted.
         self.step(|state, _| state.set_relayed_drains(Some(query.drained.clone())));
 
         // An application that does not count shows by `stop` that its requests have ended.

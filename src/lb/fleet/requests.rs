@@ -35,7 +35,7 @@ impl Fleet {
             return None;
         }
 
-        let (counter, _was_idle) = self.0.requests.application_load.open(name);
+        let (counter, _was_idle) = self.0.requests.application_load.open_request(name);
         let guard = Open {
             fleet: Arc::downgrade(&self.0),
             counter,
@@ -53,12 +53,14 @@ impl Fleet {
     /// unhealthy, and its circuit lets them pass, or the [floor](crate::lb::FloorRules) keeps it.
     /// An unknown backend takes requests. This does not take the fleet's lock, so it can be called
     /// for each request.
+    ///
+    /// From this call on, drains [wait for the application](Self#drains).
     #[must_use]
     pub fn takes_requests(&self, name: impl AsRef<str>) -> bool {
         let name = name.as_ref();
         let fleet = &self.0;
-        fleet.requests.application_load.mark_queried();
-        fleet.host.catch_up();
+        fleet.requests.application_load.mark_may_use_any();
+        fleet.host.run_timers_if_unstarted();
 
         let exclusion = fleet.requests.gate.get(name);
         if exclusion == Some(BackendState::Draining) {
@@ -70,7 +72,7 @@ impl Fleet {
     /// Counts an open request or connection until the guard is dropped, whether or not the backend
     /// takes requests. A drain completes at this node once none is left.
     pub fn opened(&self, name: impl AsRef<str>) -> Open {
-        let (counter, was_idle) = self.0.requests.application_load.open(name.as_ref());
+        let (counter, was_idle) = self.0.requests.application_load.open_request(name.as_ref());
         self.0.begin_counting();
         if was_idle {
             self.0.on_count_changed(&counter);
@@ -94,7 +96,8 @@ impl Inner {
         }
     }
 
-    /// Called when a backend's count of open requests reaches or leaves zero.
+    /// Handles a backend's count of open requests reaching or leaving zero. Updates the progress of
+    /// its drain, and drops the counter of a backend that has left the list.
     pub(super) fn on_count_changed(&self, counter: &TargetCounter) {
         if self.requests.gate.get(&counter.target) == Some(BackendState::Draining) {
             self.step(|state, _| state.drains.mark_load_changed(Some(&counter.target)));
@@ -103,7 +106,7 @@ impl Inner {
         self.requests.application_load.forget_if_removed(counter);
     }
 
-    /// Counts a failure against a backend's circuit.
+    /// Counts a failure, and opens the backend's circuit if too many requests have failed.
     pub(super) fn track_failure(&self, counter: &TargetCounter) {
         let Some(error_rate) = counter.failures.track_failure() else {
             return;

@@ -1,5 +1,9 @@
 //! Steps the fleet's state machine under its one lock, and performs the effects: on the gate (the
 //! table of backends that take no requests), the pools and the subscribers.
+//!
+//! A *step* applies one input. The *steering* decides, from all tables and the floors, which
+//! backends take requests at this node. A backend's *row* holds the tables' views of it, and this
+//! node's decision on it.
 
 use std::sync::Arc;
 
@@ -68,6 +72,7 @@ impl RunningFleet {
         }
     }
 
+    /// Applies an input to the state, and performs all effects of that.
     pub(super) fn step<R>(
         &mut self,
         now: MonoTime,
@@ -80,6 +85,8 @@ impl RunningFleet {
         result
     }
 
+    /// Decides on the changed backends, applies that to the request path, reports on the drains,
+    /// and then notifies the subscribers.
     fn finish_step(
         &mut self,
         mut effects: FleetEffects,
@@ -123,7 +130,8 @@ impl RunningFleet {
         self.stepped.notify_one();
     }
 
-    /// Applies the changed rows to the gate and to the pools.
+    /// Applies the changed rows to the gate and to the pools, and releases the request counters of
+    /// the backends that have left the list.
     fn steer_requests(&self, effects: &FleetEffects, after_unlock: &mut AfterUnlock<'static>) {
         let requests = &*self.requests;
         let is_observing = self.state.steering.rules.observe;

@@ -8,6 +8,11 @@
 //!    then closes the gates, which refuse requests to excluded backends.
 //! 3. `confirm` reads the open requests, and reports on the drains. A request that has passed a
 //!    gate is counted by then.
+//!
+//! The *feed* is the task that passes the cluster's records and members to the tables. The
+//! *steering* decides, from all tables and the floors, which backends take requests at this node. A
+//! backend's *row* holds the tables' views of it, and this node's decision on it. A *waiver* is a
+//! record that lets a backend be removed even below the floor.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::{sync::Arc, time::SystemTime};
@@ -35,7 +40,8 @@ pub(crate) struct FleetState {
     pub(crate) steering: Steering,
     /// The result of the last step. A backend of which nothing is known has no row.
     rows: BTreeMap<Arc<str>, Arc<FleetRow>>,
-    /// The last seen value of the health table's `fails_open`. A change of it affects every row.
+    /// The last seen value of the health table's `fails_open`: the checks are ignored, because too
+    /// many fail. A change of it affects every row.
     fails_open: bool,
     /// The pools in which a balancer does not use each backend, as the steering knows them.
     pub(super) unused: BTreeMap<Arc<str>, Vec<(String, StateInPool)>>,
@@ -172,6 +178,8 @@ impl FleetState {
     }
 
     /// Passes the tables' changes to the steering, and updates the rows of the affected backends.
+    /// The health table learns which of them this node checks, and the drains learn which orders it
+    /// does not apply.
     pub(crate) fn decide(
         &mut self,
         now: MonoTime,
@@ -197,6 +205,8 @@ impl FleetState {
         }
     }
 
+    /// Passes the tables' new views to the steering, and notifies the health table of the backends
+    /// that have left the list.
     fn update_steering(&mut self, now: MonoTime, wall_now: SystemTime, effects: &FleetEffects) {
         for (name, view) in effects.health.new_views() {
             if !is_service(&name) {
@@ -255,15 +265,16 @@ impl FleetState {
         }
     }
 
+    /// Computes a backend's row from the tables and the steering.
     fn current_row(&self, name: &str, wall_now: SystemTime) -> FleetRow {
         let decision = self.steering.decision(name);
-        let is_drained = match &self.relayed_drains {
+        let applies_drain = match &self.relayed_drains {
             Some(relayed_drains) => relayed_drains.contains(name),
             None => decision.is_drained,
         };
 
         let mut row = FleetRow {
-            is_drained,
+            applies_drain,
             fails_open: false,
             decision,
             is_listed: self.list.views().get(name).is_some(),
@@ -288,6 +299,8 @@ impl FleetState {
         row
     }
 
+    /// Stores a changed row, or drops an empty one. Saves the row from before the step in
+    /// `old_rows`.
     fn set_row(
         &mut self,
         name: Arc<str>,

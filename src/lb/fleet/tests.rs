@@ -1,5 +1,7 @@
 //! Properties of the fleet's state machine: three nodes get orders, reports, deaths and syncs in
 //! any order.
+//!
+//! A node's *gate* is its set of backends that take no requests.
 
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering::SeqCst;
@@ -167,6 +169,7 @@ struct ModelFleet {
 }
 
 impl ModelFleet {
+    /// Creates nodes that are still joining, and queues the list of backends for them.
     fn new(floor: MinReady) -> Self {
         let nodes = (0..NODES).map(|number| Node::new(number, floor)).collect();
         let mut fleet = Self {
@@ -198,6 +201,7 @@ impl ModelFleet {
         fleet
     }
 
+    /// Queues a record, or its removal, for delivery to all nodes.
     fn write(&mut self, source: usize, state_type: StateType, key: &str, value: Option<Value>) {
         self.version += 1;
         let record = |value| SyncableState::new(state_type, key, value, self.version, id(source));
@@ -216,6 +220,7 @@ impl ModelFleet {
         }
     }
 
+    /// Applies an input to a node, and sends the records that it writes to all nodes.
     fn step(&mut self, node: usize, input: impl FnOnce(&mut FleetState, &mut FleetEffects)) {
         let fleet = &mut self.nodes[node].fleet;
         fleet.step(self.now, &mut AfterUnlock::default(), input);
@@ -229,6 +234,7 @@ impl ModelFleet {
         self.perform(Action::Deliver(node), node, ANY_BACKEND);
     }
 
+    /// Applies an input from the cluster to a node.
     fn feed(&mut self, node: usize, input: &FeedInput<'_>) {
         let now = self.now;
         self.step(node, |state, effects| state.handle(input, now, effects));
@@ -278,7 +284,8 @@ impl ModelFleet {
             }),
             Action::OpenRequest => {
                 if model.admits_requests(name) {
-                    let (counter, _was_idle) = model.fleet.requests.application_load.open(name);
+                    let (counter, _was_idle) =
+                        model.fleet.requests.application_load.open_request(name);
                     model.requests[backend].push(counter);
                 }
             }

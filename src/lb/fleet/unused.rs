@@ -1,5 +1,9 @@
 //! Reports to the steering which backends this node's balancers do not use, so that the floor does
 //! not count them.
+//!
+//! The *steering* decides, from all tables and the floors, which backends take requests at this
+//! node. A *step* applies one input to the fleet's state under its lock. The *gate* is the set of
+//! backends that take no requests, which the request path reads without a lock.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -9,7 +13,8 @@ use crate::lb::live_nodes::MonoTime;
 use crate::lb::steering::{StateInPool, SteeringInput};
 
 impl Inner {
-    /// Changes the balancers' reports, as one step.
+    /// Changes the balancers' reports as one step, which updates the drains' progress and the
+    /// steering.
     pub(super) fn change_reports<R>(
         &self,
         change: impl FnOnce(&mut BTreeMap<String, Arc<BalancerView>>) -> R,
@@ -25,6 +30,7 @@ impl Inner {
 }
 
 impl FleetState {
+    /// Collects the unused backends from the reports, and passes the changes to the steering.
     fn update_unused(&mut self, now: MonoTime) {
         let reports = self.drains.local_inputs.balancers.values();
         let mut by_backend = BTreeMap::<Arc<str>, Vec<_>>::new();
@@ -43,8 +49,8 @@ impl FleetState {
             }
         }
 
-        // Newly unused backends are passed first, so that no held order is applied on a margin that
-        // no longer exists.
+        // Newly unused backends are passed first. Otherwise the floor would still count them, and
+        // could release an order that it holds back.
         for (name, pools) in &by_backend {
             if self.unused.get(name) != Some(pools) {
                 let input = SteeringInput::Unused(pools.clone());

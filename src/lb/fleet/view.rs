@@ -1,5 +1,9 @@
 //! A backend's row in the fleet's state, and the values derived from it: its entry in the gate (the
 //! set of backends that take no requests), its status in a pool, and its view.
+//!
+//! The *steering* decides, from all tables and the floors, which backends take requests at this
+//! node. A *step* applies one input to the fleet's state under its lock. A *hold* is an order, a
+//! verdict or an address that this node does not follow.
 
 use std::{fmt, sync::Arc, time::SystemTime};
 
@@ -87,7 +91,7 @@ pub(crate) struct FleetRow {
     pub(crate) decision: SteeringDecision,
     /// This process applies a drain. After a hand-over, the new process decides that instead of the
     /// steering.
-    pub(super) is_drained: bool,
+    pub(super) applies_drain: bool,
     /// The checks are ignored, because too many fail.
     pub(super) fails_open: bool,
     pub(super) is_listed: bool,
@@ -102,7 +106,7 @@ impl FleetRow {
     /// Whether each of the reasons for an exclusion applies.
     pub(super) const fn exclusion_flags(&self) -> [bool; 4] {
         [
-            self.is_drained,
+            self.applies_drain,
             self.decision.is_disabled,
             self.decision.is_circuit_open,
             self.decision.is_down,
@@ -119,7 +123,7 @@ impl FleetRow {
 
     /// The backend's entry in the gate.
     pub(super) const fn exclusion(&self) -> Option<BackendState> {
-        if self.is_drained {
+        if self.applies_drain {
             Some(BackendState::Draining)
         } else if self.decision.is_disabled {
             Some(BackendState::Disabled)
@@ -142,7 +146,7 @@ impl FleetRow {
             PickStatus::Ready
         } else if decision.is_disabled {
             PickStatus::Disabled
-        } else if self.is_drained {
+        } else if self.applies_drain {
             PickStatus::Drained
         } else if is_opened_here || is_excluded_as_down {
             PickStatus::Down
@@ -194,7 +198,7 @@ impl FleetRow {
             };
         }
 
-        if self.is_drained {
+        if self.applies_drain {
             if let Some(drain) = &view.drain {
                 return summarize_drain(drain);
             }

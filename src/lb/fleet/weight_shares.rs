@@ -15,7 +15,7 @@ const DEFAULT_WEIGHT: u32 = 1;
 impl Fleet {
     /// Describes the share of requests that the weight of the entry `key` gives: one line for each
     /// pool and share, with its balancers.
-    pub(crate) fn shares(
+    pub(crate) fn describe_shares(
         &self,
         nodes: &BTreeMap<NodeId, BTreeMap<String, BalancerView>>,
         key: &str,

@@ -11,7 +11,7 @@ use super::escrow::shares::{MemberClaims, ShareClaim};
 use super::keeper::message::FORMAT;
 use super::keeper::placement::{Candidacy, Candidate, Candidates, RunId};
 use crate::driver::{Driver, MemberValues};
-use crate::lb::live_nodes::{MonoTime, has_tables};
+use crate::lb::live_nodes::{MonoTime, is_not_onlooker};
 use crate::lb::registers::decode;
 use crate::{
     NodeId, NodeStatus, Options, StateType, Value, types::built_in::BuiltIn,
@@ -120,7 +120,7 @@ impl ClaimRegistry {
     /// Reads the members' claims. A stopped node keeps its last reading, and a node with clustering
     /// disabled is a fleet of one.
     pub(super) fn read(&mut self, driver: &Driver) -> &MemberClaims {
-        if let Some(member_values) = driver.member_values(&claim_type(), KEY, has_tables) {
+        if let Some(member_values) = driver.member_values(&claim_type(), KEY, is_not_onlooker) {
             self.read_from(member_values, &driver.node_id());
         } else {
             self.local = None;

@@ -408,7 +408,7 @@ impl BackendSet {
         old: Option<&SetMember>,
     ) -> Slot {
         let info = &member.info;
-        let counter = self.params.application_load.counter(name);
+        let counter = self.params.application_load.register_listed(name);
         let reporter = Arc::clone(&self.params.reporter);
         info.adjust_errors(&counter.consecutive_errors, old.map(|old| &old.info));
 

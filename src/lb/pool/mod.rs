@@ -61,7 +61,7 @@ impl Fleet {
     #[must_use]
     pub fn pool(&self, name: impl AsRef<str>) -> Pool {
         Pool {
-            backend_set: self.backend_set(name.as_ref()),
+            backend_set: self.get_or_create_backend_set(name.as_ref()),
             fleet: self.clone(),
             scope: PickScope::AllZones,
         }

@@ -330,7 +330,7 @@ pub(super) mod tests {
             weight: Some(weight),
             ..Backend::default()
         });
-        let counter = load.counter(&number.to_string());
+        let counter = load.register_listed(&number.to_string());
         let address = ([127, 0, 0, 1], 80).into();
         Arc::new(Slot::new(entry, address, counter, Arc::new(|_, _| {})))
     }

@@ -5,6 +5,11 @@
 //! not wait behind a backlog of checks.
 //!
 //! A *run* is the time from one start of the node to its stop.
+//!
+//! A *full read* passes all stored records to a table again. A node that cannot sync may *fall
+//! back* on its saved state. A *barrier* is a channel that is closed once the table has applied all
+//! earlier changes. The *core* is the node's protocol state machine, which owns the store of
+//! records. The *host* holds the lock around the tables.
 
 use std::sync::{Arc, Mutex, Weak, atomic::Ordering::SeqCst};
 use std::task::{Context, Poll, Waker};
@@ -14,7 +19,7 @@ use tokio::sync::mpsc;
 
 use super::{FeedInput, HostedState, TableHost, changes::QUEUE_CAPACITY, writes::FlushOutcome};
 use crate::driver::{Driver, RecordCheck, TableInput};
-use crate::lb::live_nodes::{LiveNodes, has_tables};
+use crate::lb::live_nodes::{LiveNodes, is_not_onlooker};
 use crate::map::feed::{FeedThread, MonoTime, NextWake};
 use crate::util::sync::{AfterUnlock, lock, try_lock, write};
 use crate::{Error, StateChange, StateStream, StateType};
@@ -53,7 +58,7 @@ pub(in crate::lb) struct Attachment {
 
 impl Attachment {
     /// Pauses the table's feed, so that no change of the store comes between a direct write and its
-    /// application to the logic.
+    /// application to the logic. Wakes the feed afterwards.
     pub(in crate::lb) fn without_feed<R>(&self, write: impl FnOnce() -> R) -> R {
         let guard = lock(&self.feed_lock);
         let result = write();
@@ -108,7 +113,7 @@ impl Feed {
     }
 
     /// Adds the types of one table, which waits `absence_timeout` for a vanished node and for the
-    /// sync.
+    /// sync. Starts its first full read.
     pub(in crate::lb) fn attach(
         &mut self,
         driver: &Arc<Driver>,
@@ -202,7 +207,7 @@ impl Feed {
     }
 
     /// Applies one batch of each table's changes, runs the timers, and performs one batch of
-    /// writes.
+    /// writes. Also announces a completed sync, and releases the barriers.
     fn run_pass(&mut self, host: &AnyHost, cx: &mut Context<'_>) -> FeedProgress {
         let Some(driver) = host.link.driver() else {
             return FeedProgress::Closed;
@@ -265,6 +270,7 @@ impl Feed {
         }
     }
 
+    /// Performs one batch of writes, and schedules a retry if the core refuses some.
     fn flush_writes(&mut self, host: &AnyHost) -> FlushOutcome {
         let now = host.link.now();
         let table_count = host.with_state(HostedState::tables_with_writes);
@@ -337,7 +343,8 @@ impl ReadProgress {
 }
 
 impl TableFeed {
-    /// Reads and applies one batch of changes.
+    /// Reads and applies one batch of changes, ends a finished full read, and sets the table's next
+    /// timeout. Does nothing while the feed is paused.
     fn run_pass(&mut self, driver: &Driver, host: &AnyHost, cx: &mut Context<'_>) -> FeedProgress {
         self.progress.next_timeout = None;
         let feed_lock = Arc::clone(&self.feed_lock);
@@ -404,6 +411,7 @@ impl TableFeed {
         Some(batch)
     }
 
+    /// Passes a batch to the host. A reset of the store or a lagging stream starts a full read.
     fn apply(&mut self, driver: &Driver, host: &AnyHost, batch: Vec<TableInput>) {
         let members_expire_at = self.progress.members_expire_at;
         let mut have_members_changed =
@@ -488,9 +496,11 @@ impl TableFeed {
             .any(|state_type| driver.disabling_key(state_type).is_some())
     }
 
+    /// Passes the current members, except those with the tag `ONLOOKER`, to the table. Sets the
+    /// time at which that view expires.
     fn update_members(&mut self, driver: &Driver, host: &AnyHost) {
         self.progress.members_expire_at = None;
-        let Some(members) = driver.presences(has_tables) else {
+        let Some(members) = driver.presences(is_not_onlooker) else {
             return;
         };
 
@@ -508,6 +518,7 @@ impl TableFeed {
         self.set_live(host, live);
     }
 
+    /// Stores the members, and passes them to the table if they have changed.
     fn set_live(&mut self, host: &AnyHost, live: LiveNodes) {
         if live != *self.live {
             self.live = Arc::new(live);

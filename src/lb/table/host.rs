@@ -51,6 +51,7 @@ pub(in crate::lb) trait HasTable<L: TableLogic>: HostedState {
 }
 
 pub(in crate::lb) struct TableHost<S: ?Sized> {
+    /// The clock, the node's driver, and the means to wake the feed.
     pub(in crate::lb) link: FeedLink,
     /// The types that may be written. Locked while writing, so that writes reach the store in the
     /// order of the reports.
@@ -77,7 +78,8 @@ impl<S: HostedState + ?Sized> TableHost<S> {
         reader(&read(&self.state))
     }
 
-    /// Changes the state, performs the resulting writes, and then emits the log lines.
+    /// Changes the state, performs the resulting writes, and then emits the log lines. Wakes the
+    /// feed if writes remain or a timer is due sooner.
     pub(in crate::lb) fn update<R>(
         &self,
         change: impl FnOnce(&mut S, MonoTime, &mut AfterUnlock<'static>) -> R,
@@ -120,9 +122,9 @@ impl<S: HostedState + ?Sized> TableHost<S> {
         write(&self.state).handle(input, self.link.now(), &mut after_unlock);
     }
 
-    /// Runs due timers while the feed has no thread yet.
+    /// Runs due timers while the feed has no thread yet, so that a reader sees no expired data.
     #[inline]
-    pub(in crate::lb) fn catch_up(&self) {
+    pub(in crate::lb) fn run_timers_if_unstarted(&self) {
         if self.link.has_started() {
             return;
         }

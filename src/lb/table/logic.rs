@@ -1,4 +1,8 @@
 //! The trait that the rules of every table implement.
+//!
+//! The *feed* is the task that passes the cluster's records and members to the tables. A *full
+//! read* passes all stored records to a table again. The *core* is the node's protocol state
+//! machine, which owns the store of records.
 
 use std::{sync::Arc, time::Duration};
 

@@ -1,4 +1,8 @@
 //! Tables of complete nodes, on a network in memory and on paused time.
+//!
+//! The *feed* is the task that passes the cluster's records and members to the tables. A *full
+//! read* passes all stored records to a table again. The *core* is the node's protocol state
+//! machine, which owns the store of records.
 
 use std::{
     net::{Ipv4Addr, SocketAddr},

@@ -1,4 +1,6 @@
 //! Performs a table's pending writes, and queues those again that the protocol core refuses.
+//!
+//! The *core* is the node's protocol state machine, which owns the store of records.
 
 use super::{HostedState, TableHost};
 use crate::{

@@ -157,7 +157,7 @@ impl SimBalancer {
 
         // Half of the processes let the drain table count their connections.
         let counted_as = if tables.pid.is_multiple_of(2) {
-            Some(tables.fleet.drains.local_inputs.add("proxy"))
+            Some(tables.fleet.drains.local_inputs.add_balancer("proxy"))
         } else {
             None
         };

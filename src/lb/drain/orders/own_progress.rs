@@ -4,6 +4,10 @@
 //! no use of a target for a while reports that the drain need not wait for it.
 //!
 //! A *hold* is this node's refusal to apply an order, such as for a pool at its floor.
+//!
+//! A target's *usage* records whether the application uses it. An *earlier process* is one that an
+//! upgrade has replaced, and that still finishes its requests. The node's *report on itself* states
+//! whether its load would continue after it has left.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
@@ -73,7 +77,8 @@ impl DrainLogic {
         self.report_unused(&target, is_unused, changes);
     }
 
-    /// Marks a draining target as used, since the application has reported on it.
+    /// Marks a draining target as used, since the application has reported on it. Retracts an
+    /// earlier report that it is unused.
     fn mark_used(&mut self, target: &str, changes: &mut Changes<DrainView>) {
         let Some(usage) = self.usages.get_mut(target) else {
             return;
@@ -87,6 +92,7 @@ impl DrainLogic {
         }
     }
 
+    /// Sets `is_unused` in this node's report on a target, and updates the view.
     fn report_unused(
         &mut self,
         target: &Arc<str>,
@@ -115,7 +121,8 @@ impl DrainLogic {
         }
     }
 
-    /// Stores the reason why this node does not apply a target's drain; `None` if it does.
+    /// Stores the reason why this node does not apply a target's drain; `None` if it does. After a
+    /// change, the next `report_loads` updates the report.
     pub(crate) fn set_hold(&mut self, target: &Arc<str>, reason: Option<&str>) {
         let old_reason = match reason {
             Some(reason) => self.hold_reasons.insert(Arc::clone(target), reason.into()),
@@ -153,8 +160,8 @@ impl DrainLogic {
         }
     }
 
-    /// Reports progress where the load or the orders have changed. A fleet calls this last in each
-    /// step.
+    /// Reports progress where the load or the orders have changed, and drops the application's
+    /// unused counters when that is due. A fleet calls this last, after each input.
     pub(crate) fn report_loads(
         &mut self,
         application_load: &ApplicationLoad,
@@ -185,6 +192,7 @@ impl DrainLogic {
         }
     }
 
+    /// Drops the application's unused counters if that is due, and schedules the next time.
     fn sweep_if_due(&mut self, application_load: &ApplicationLoad, now: MonoTime) {
         if self.next_sweep_at.is_some_and(|deadline| deadline <= now) {
             self.next_sweep_at = None;
@@ -211,7 +219,8 @@ impl DrainLogic {
     }
 
     /// Reports progress from the local load, and returns whether the report has changed. A change
-    /// of the count alone waits until `is_count_due`.
+    /// of the count alone waits until `is_count_due`. Also updates the target's usage, and
+    /// schedules the next count.
     fn report_load(
         &mut self,
         target: &Arc<str>,
@@ -307,6 +316,7 @@ fn differs_only_in_count(old: &Progress, new: &Progress) -> bool {
 
 /// Detection of the draining targets that the application does not use.
 impl DrainLogic {
+    /// The usage with which a drain begins: `Used` if the application has declared that.
     pub(super) fn initial_usage(&self, target: &str, now: MonoTime) -> TargetUsage {
         if self.served_targets.contains(target) {
             TargetUsage::Used
@@ -321,6 +331,7 @@ impl DrainLogic {
         self.rules.absence / 2
     }
 
+    /// Stores a target's usage, and sets a timer for the end of its period.
     pub(super) fn set_usage(&mut self, target: &Arc<str>, usage: TargetUsage) {
         self.schedule(usage.deadline());
         self.usages.insert(Arc::clone(target), usage);
@@ -358,7 +369,8 @@ impl DrainLogic {
         }
     }
 
-    /// Returns whether the application has queried a target since the last call.
+    /// Clears a target's query flag. Returns whether the application has queried the target since
+    /// the last call.
     fn take_query_flag(&self, target: &str) -> bool {
         let Some(flag) = self.query_flags.get(target) else {
             return false;
@@ -400,7 +412,8 @@ impl DrainLogic {
         self.report(target, &progress);
     }
 
-    /// Publishes this process's progress, together with the load of earlier processes.
+    /// Publishes this process's progress, together with the load of earlier processes. An empty
+    /// report is withdrawn instead.
     fn report(&mut self, target: &Arc<str>, own_progress: &Progress) {
         let progress = self.with_earlier_load(target, own_progress);
         if progress == *own_progress {

@@ -1,4 +1,7 @@
 //! Combines a target's orders and all nodes' reports into its view, and logs why its drain waits.
+//!
+//! A node has one report for each target, and a *report on itself*, which states whether its load
+//! would continue after it has left.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,7 +23,7 @@ impl DrainLogic {
         }
     }
 
-    /// Recomputes a target's view.
+    /// Recomputes a target's view, and logs any change in why its drain waits.
     pub(super) fn update_view(&mut self, target: &Arc<str>, changes: &mut Changes<DrainView>) {
         let orders = self.orders.get(target);
         let view = orders.map(|orders| self.compute_view(target, orders));
@@ -83,7 +86,8 @@ impl DrainLogic {
         }
     }
 
-    /// Logs the changes in a target's drain since the last call.
+    /// Logs the changes in a target's drain since the last call, once the table is unlocked.
+    /// Remembers what it has logged.
     pub(super) fn log_waits(&mut self, target: &Arc<str>, changes: &mut Changes<DrainView>) {
         let old = self.logged_waits.remove(target).unwrap_or_default();
         if !debug_log::is_on() {
@@ -142,7 +146,8 @@ fn serves_only_other_pools(
         .all(|stored| are_disjoint(&stored.order.drain.pools, served_pools))
 }
 
-/// Adds the progress of a node that may have connections to a drain's view.
+/// Adds the progress of a node that may have connections to a drain's view. If the node is not
+/// done, the drain waits for it or lists it as unconfirmed.
 fn add_node(
     view: &mut DrainView,
     node: &NodeId,
