@@ -1,5 +1,10 @@
 //! Connects the sessions, the local tables and the replicas. Bytes, records and time go in; bytes
 //! and records come out.
+//!
+//! A *session* is one connection from an HAProxy. A *local table* is the agent's copy of one of its
+//! stick tables. A *page* is a cluster record with some of the entries of one HAProxy's table. The
+//! *replicas* are the pages of all agents. In a *resync*, a peer sends all entries of all its
+//! tables.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -39,9 +44,9 @@ pub(super) struct Aggregator {
 struct SharedTable {
     table: LocalTable,
     sessions: BTreeSet<u64>,
-    /// The time of the last change to `sessions`, until `check_sessions` has acted on it.
+    /// The time of the last change to `sessions`, until `apply_session_timeouts` has acted on it.
     sessions_changed_at: Option<Millis>,
-    was_full: bool,
+    has_warned_of_full_table: bool,
 }
 
 impl Aggregator {
@@ -58,7 +63,9 @@ impl Aggregator {
         }
     }
 
-    /// Consumes bytes from a connection. After an error the connection must be closed.
+    /// Consumes bytes from a connection, and updates the local tables. The end of a resync drops
+    /// the entries that only earlier sessions have sent. After an error the connection must be
+    /// closed.
     pub(super) fn receive(
         &mut self,
         id: u64,
@@ -86,10 +93,10 @@ impl Aggregator {
         if is_resynced {
             for shared in self.tables.values_mut() {
                 if shared.sessions.contains(&id) {
-                    shared.table.drop_before(id, now);
+                    shared.table.drop_sessions_before(id, now);
                 }
             }
-            report_tables(session);
+            log_summed_tables(session);
         }
 
         Ok(())
@@ -128,6 +135,7 @@ impl Aggregator {
     }
 
     /// Advances time, and returns the records to write (`Some`) and to remove (`None`), by key.
+    /// These are already applied to the local replicas, and the changed sums are queued.
     pub(super) fn tick(
         &mut self,
         is_member: impl Fn(&NodeId) -> bool,
@@ -147,6 +155,8 @@ impl Aggregator {
         records
     }
 
+    /// Returns the clock record and the pages that are due. Also applies the session timeouts, and
+    /// drops the tables that are no longer in use.
     fn flush(&mut self, now: Millis) -> Vec<(String, Option<StickRecord>)> {
         let reading = ClockReading {
             run: self.run_id,
@@ -160,7 +170,7 @@ impl Aggregator {
         }
 
         for ((balancer, name), shared) in &mut self.tables {
-            shared.check_sessions(balancer, now);
+            shared.apply_session_timeouts(balancer, now);
             for (page_number, entries) in shared.table.flush(now) {
                 let table = shared.table.layout().family();
                 let types = shared.table.layout().summed_types();
@@ -186,6 +196,8 @@ impl Aggregator {
         records
     }
 
+    /// Applies a record to the replicas, and queues the changed sums in every session, ahead of
+    /// those of a resync.
     fn replicate(&mut self, node: NodeId, key: String, record: Option<StickRecord>, now: Millis) {
         self.replicas.apply(node, key, record, now, |table, key| {
             for session in self.sessions.values_mut() {
@@ -232,7 +244,7 @@ impl SharedTable {
             table: LocalTable::new(layout, max_keys),
             sessions: BTreeSet::new(),
             sessions_changed_at: None,
-            was_full: false,
+            has_warned_of_full_table: false,
         }
     }
 
@@ -248,6 +260,8 @@ impl SharedTable {
         self.sessions.last() == Some(&session)
     }
 
+    /// Adds a session to the table. The newest session sets the layout, and another layout clears
+    /// the table.
     fn attach(&mut self, session: u64, layout: &TableLayout, now: Millis) {
         self.sessions.insert(session);
         self.sessions_changed_at = Some(now);
@@ -264,8 +278,8 @@ impl SharedTable {
             self.table.update(session, update, now);
         }
 
-        if self.table.is_full() && !self.was_full {
-            self.was_full = true;
+        if self.table.is_full() && !self.has_warned_of_full_table {
+            self.has_warned_of_full_table = true;
             tracing::warn!(
                 table = self.table.layout().name,
                 advice = "raise max-keys, or the oldest entries leave the sums",
@@ -274,7 +288,9 @@ impl SharedTable {
         }
     }
 
-    fn check_sessions(&mut self, balancer: &str, now: Millis) {
+    /// Clears the table once it has had no session for [`RECONNECT_TIMEOUT`], and warns once it has
+    /// had several for [`OVERLAP_TIMEOUT`].
+    fn apply_session_timeouts(&mut self, balancer: &str, now: Millis) {
         let Some(changed_at) = self.sessions_changed_at else {
             return;
         };
@@ -301,7 +317,8 @@ impl SharedTable {
     }
 }
 
-fn report_tables(session: &PeerSession) {
+/// Logs for each shared table of a session whether HAProxy has a table for its sums.
+fn log_summed_tables(session: &PeerSession) {
     let balancer = session.name();
     for source in session.layouts().filter(|layout| layout.is_shared()) {
         let has_sum_table = session

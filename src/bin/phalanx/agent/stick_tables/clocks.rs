@@ -3,6 +3,9 @@
 //! A rate decays from the moment when it was counted, however late its record arrives. Wall clocks
 //! cannot give that moment: a skew of two seconds would erase every rate with a period of one
 //! second.
+//!
+//! A *run* is one start of an agent. Each agent regularly publishes a *clock record* with its run
+//! and its time. Its stick table entries *count* while they are part of the fleet's sums.
 
 use std::collections::BTreeMap;
 
@@ -95,7 +98,8 @@ impl AgentClocks {
         Some(now.saturating_sub(estimate.offset))
     }
 
-    /// Returns the nodes whose entries must be added up again.
+    /// Decides again whose entries count, and returns the nodes whose entries must be added up
+    /// again. Forgets the nodes that have been silent for [`SILENCE_TIMEOUT`].
     pub(super) fn take_changed_nodes(
         &mut self,
         is_member: impl Fn(&NodeId) -> bool,

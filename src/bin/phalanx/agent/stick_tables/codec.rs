@@ -3,6 +3,8 @@
 //! A connection begins with three lines of text. Each message then has a class and a type of one
 //! byte each and, from type 128 on, a length and a body. Updates belong to the table that their
 //! sender defined last.
+//!
+//! In a *resync*, a peer sends all entries of all its tables.
 
 use super::layout::{
     DATA_TYPES, ELEMENTS_MAX, SERVER_KEY, STRING_KEY_TYPE, StickKey, StoredType, TableLayout,

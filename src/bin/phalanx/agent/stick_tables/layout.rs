@@ -1,4 +1,7 @@
 //! The layout of a stick table: its key type and the data types that it stores.
+//!
+//! A *source* table `NAME` has one HAProxy's counts. The tables `NAME_fleet` and `NAME_others`
+//! receive their *sums* over all balancers.
 
 use std::sync::Arc;
 

@@ -3,6 +3,10 @@
 //! Changed entries move together to the emptiest page, as in a log-structured store. Traffic thus
 //! follows the rate of changes, whereas with a fixed page for each key every change would resend
 //! the unchanged entries of its page.
+//!
+//! A *page* is a cluster record with some of the entries of one HAProxy's table. A *flush* collects
+//! the pages to publish. A *session* is one connection from HAProxy, whose id rises with each
+//! connection. In a *resync*, a peer sends all entries of all its tables.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -38,14 +42,16 @@ pub(super) struct LocalTable {
     layout: TableLayout,
     types: Arc<[StoredType]>,
     max_keys: usize,
-    slots: HashMap<StickKey, Slot>,
+    entries: HashMap<StickKey, LocalEntry>,
+    /// The keys, in the order in which their entries expire.
     expiry: BTreeSet<(Millis, StickKey)>,
+    /// The keys whose entries have changed since they were last moved to a page.
     changed: KeyQueue,
     pages: Vec<Page>,
 }
 
 /// An entry with the data that stays on this node.
-struct Slot {
+struct LocalEntry {
     entry: Arc<StickEntry>,
     /// The number of the page that has the entry; `None` until its first flush.
     page: Option<usize>,
@@ -67,6 +73,7 @@ struct Page {
 }
 
 impl Page {
+    /// Brings the next rewrite forward to `time`, if the page has a record.
     fn schedule_rewrite(&mut self, time: Millis) {
         self.rewrite_at = self.rewrite_at.map(|rewrite_at| rewrite_at.min(time));
     }
@@ -82,7 +89,7 @@ impl LocalTable {
             layout: layout.clone(),
             types: layout.summed_types(),
             max_keys,
-            slots: HashMap::new(),
+            entries: HashMap::new(),
             expiry: BTreeSet::new(),
             changed: KeyQueue::default(),
             pages: Vec::new(),
@@ -95,14 +102,15 @@ impl LocalTable {
 
     /// Whether the table has neither entries nor records.
     pub(super) fn is_empty(&self) -> bool {
-        self.slots.is_empty() && self.pages.iter().all(|page| page.rewrite_at.is_none())
+        self.entries.is_empty() && self.pages.iter().all(|page| page.rewrite_at.is_none())
     }
 
     pub(super) fn is_full(&self) -> bool {
-        self.slots.len() >= self.max_keys
+        self.entries.len() >= self.max_keys
     }
 
-    /// Adopts the layout that a reloaded HAProxy declares. Its resync brings the entries back.
+    /// Adopts the layout that a reloaded HAProxy declares. A changed layout drops all entries,
+    /// which HAProxy's resync brings back.
     pub(super) fn redefine(&mut self, layout: &TableLayout, now: Millis) {
         if self.layout != *layout {
             self.clear(now);
@@ -117,18 +125,18 @@ impl LocalTable {
             session,
             update_id: update.id,
         };
-        let expires = self.expiry_of(origin, &update, now);
+        let expires_at = self.expiry_of(origin, &update, now);
 
         let mut key = update.key;
         let mut page = None;
-        if let Some(old) = self.slots.get(&key) {
+        if let Some(old) = self.entries.get(&key) {
             key = old.entry.key.clone();
             page = old.page;
-            self.expiry.remove(&(old.entry.expires, key.clone()));
+            self.expiry.remove(&(old.entry.expires_at, key.clone()));
 
             // The published copy must not outlive its successor, or a node that joins later would
             // count it.
-            if old.entry.expires > expires
+            if old.entry.expires_at > expires_at
                 && let Some(page) = page
             {
                 self.pages[page].schedule_rewrite(now + CLEANUP_DELAY);
@@ -144,30 +152,30 @@ impl LocalTable {
             now - LIVE_CHANGE_HEAD_START
         };
         self.changed.push(&key, due_at);
-        self.expiry.insert((expires, key.clone()));
+        self.expiry.insert((expires_at, key.clone()));
 
         let entry = Arc::new(StickEntry {
             key: key.clone(),
-            received: now,
-            expires,
+            received_at: now,
+            expires_at,
             numbers: update.numbers.into(),
         });
-        let slot = Slot {
+        let local = LocalEntry {
             entry,
             page,
             origin,
         };
-        self.slots.insert(key, slot);
+        self.entries.insert(key, local);
     }
 
     /// Drops the entries that only sessions before `session` have sent.
-    pub(super) fn drop_before(&mut self, session: u64, now: Millis) {
+    pub(super) fn drop_sessions_before(&mut self, session: u64, now: Millis) {
         let stale: Vec<_> = self
-            .slots
-            .extract_if(|_, slot| slot.origin.session < session)
+            .entries
+            .extract_if(|_, local| local.origin.session < session)
             .collect();
-        for (_, slot) in &stale {
-            self.unlink(slot, now);
+        for (_, local) in &stale {
+            self.unlink(local, now);
         }
 
         if !stale.is_empty() {
@@ -180,14 +188,14 @@ impl LocalTable {
 
     pub(super) fn clear(&mut self, now: Millis) {
         let after_all_sessions = u64::MAX;
-        self.drop_before(after_all_sessions, now);
+        self.drop_sessions_before(after_all_sessions, now);
     }
 
-    /// Returns the pages to publish, with their numbers. The record of an empty page is to be
-    /// removed.
+    /// Drops expired entries, moves changed ones to pages, and returns the pages to publish, with
+    /// their numbers. Schedules the renewal of each. The record of an empty page is to be removed.
     pub(super) fn flush(&mut self, now: Millis) -> Vec<(usize, Vec<Arc<StickEntry>>)> {
-        while let Some((expires, _)) = self.expiry.first()
-            && *expires <= now
+        while let Some((expires_at, _)) = self.expiry.first()
+            && *expires_at <= now
         {
             self.remove_next_to_expire(now);
         }
@@ -208,8 +216,8 @@ impl LocalTable {
             let entries = page
                 .keys
                 .iter()
-                .filter_map(|key| self.slots.get(key))
-                .map(|slot| slot.entry.clone())
+                .filter_map(|key| self.entries.get(key))
+                .map(|local| local.entry.clone())
                 .collect();
             pages.push((number, entries));
         }
@@ -229,11 +237,11 @@ impl LocalTable {
         }
 
         let lifetime = update.lifetime.unwrap_or(self.layout.expire);
-        let expires = now + Millis::from(lifetime);
-        match self.slots.get(&update.key) {
+        let expires_at = now + Millis::from(lifetime);
+        match self.entries.get(&update.key) {
             // After a resync HAProxy repeats its unacknowledged updates, without their lifetimes.
-            Some(old) if old.origin == origin => old.entry.expires.min(expires),
-            _ => expires,
+            Some(old) if old.origin == origin => old.entry.expires_at.min(expires_at),
+            _ => expires_at,
         }
     }
 
@@ -248,7 +256,7 @@ impl LocalTable {
         }
 
         for key in &keys {
-            if let Some(page) = self.slots.get(key).and_then(|slot| slot.page) {
+            if let Some(page) = self.entries.get(key).and_then(|local| local.page) {
                 self.leave_page(page, key, now);
             }
         }
@@ -256,14 +264,14 @@ impl LocalTable {
         let mut page_numbers = BTreeSet::new();
         let capacity = self.page_capacity();
         while !keys.is_empty() {
-            let number = self.emptiest_page(capacity);
+            let number = self.find_or_add_sparse_page(capacity);
             let page = &mut self.pages[number];
             let free_len = capacity - page.keys.len();
             let start = keys.len().saturating_sub(free_len);
 
             for key in keys.drain(start..) {
-                if let Some(slot) = self.slots.get_mut(&key) {
-                    slot.page = Some(number);
+                if let Some(local) = self.entries.get_mut(&key) {
+                    local.page = Some(number);
                 }
                 page.keys.insert(key);
             }
@@ -274,7 +282,7 @@ impl LocalTable {
 
     /// Finds or adds a page that is at most a quarter full, which bounds both resent entries and
     /// the number of pages.
-    fn emptiest_page(&mut self, capacity: usize) -> usize {
+    fn find_or_add_sparse_page(&mut self, capacity: usize) -> usize {
         let quarter_page = capacity / 4;
         let resent_max = if self.pages.len() < SPARSE_PAGES_MAX {
             0
@@ -313,26 +321,28 @@ impl LocalTable {
         let Some((_, key)) = self.expiry.pop_first() else {
             return;
         };
-        if let Some(slot) = self.slots.remove(&key) {
-            self.unlink(&slot, now);
+        if let Some(local) = self.entries.remove(&key) {
+            self.unlink(&local, now);
         }
     }
 
     /// Removes a dropped entry from the expiry index, the queue of changes and its page.
-    fn unlink(&mut self, slot: &Slot, now: Millis) {
-        let entry = &slot.entry;
-        self.expiry.remove(&(entry.expires, entry.key.clone()));
+    fn unlink(&mut self, local: &LocalEntry, now: Millis) {
+        let entry = &local.entry;
+        self.expiry.remove(&(entry.expires_at, entry.key.clone()));
         self.changed.remove(&entry.key);
 
-        let Some(page) = slot.page else { return };
+        let Some(page) = local.page else { return };
         self.leave_page(page, &entry.key, now);
 
         // Other nodes drop an expired entry themselves; an earlier removal must be published.
-        if entry.expires > now {
+        if entry.expires_at > now {
             self.pages[page].schedule_rewrite(now + CLEANUP_DELAY);
         }
     }
 
+    /// Removes a key from a page. A page that becomes empty is scheduled for a rewrite, which
+    /// removes its record.
     fn leave_page(&mut self, number: usize, key: &StickKey, now: Millis) {
         let page = &mut self.pages[number];
         page.keys.remove(key);

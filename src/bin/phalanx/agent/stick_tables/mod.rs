@@ -15,6 +15,9 @@
 //! Agents share each HAProxy's absolute counts, never increments, so nothing that is repeated
 //! counts twice. This file has the sockets and the clock; everything below [`Aggregator`] is free
 //! of I/O.
+//!
+//! A *session* is one connection from HAProxy. A *page* is a cluster record with some of the
+//! entries of one HAProxy's table. The *replicas* are the pages of all agents.
 
 mod aggregator;
 mod clocks;
@@ -126,6 +129,8 @@ impl StickTables {
         }
     }
 
+    /// At each tick, advances the aggregator, wakes the connections' writers, and writes the
+    /// records that are due.
     async fn publish(&self) {
         let mut unsent = BTreeMap::new();
         loop {
@@ -159,7 +164,8 @@ impl StickTables {
         }
     }
 
-    /// Writes or removes a record. Returns `false` if the node's send queue is full.
+    /// Writes or removes a record. Returns `false` if the node's send queue is full. After any
+    /// other error the record is dropped.
     fn try_write_record(&self, key: &str, record: Option<&StickRecord>) -> bool {
         let state_type = self.shared.provider_type();
         let written = if let Some(record) = record {

@@ -4,8 +4,8 @@ use std::collections::{BTreeSet, HashMap};
 
 use super::layout::{Millis, StickKey};
 
-/// Live changes are queued this far in the past, so that they overtake a resync without starving
-/// it.
+/// A change that HAProxy reports as it happens is queued this far in the past. It thus overtakes
+/// the entries of a resync (a transfer of all tables) without starving them.
 pub(super) const LIVE_CHANGE_HEAD_START: Millis = 5_000;
 
 #[derive(Default)]

@@ -60,8 +60,8 @@ pub(super) struct EntryPage {
 #[serde(from = "EncodedEntry", into = "EncodedEntry")]
 pub(super) struct StickEntry {
     pub(super) key: StickKey,
-    pub(super) received: Millis,
-    pub(super) expires: Millis,
+    pub(super) received_at: Millis,
+    pub(super) expires_at: Millis,
     pub(super) numbers: Box<[u64]>,
 }
 
@@ -69,11 +69,11 @@ pub(super) struct StickEntry {
 type EncodedEntry = (StickKey, Millis, Millis, Box<[u64]>);
 
 impl From<EncodedEntry> for StickEntry {
-    fn from((key, received, lifetime, numbers): EncodedEntry) -> Self {
+    fn from((key, received_at, lifetime, numbers): EncodedEntry) -> Self {
         Self {
             key,
-            received,
-            expires: received.saturating_add(lifetime),
+            received_at,
+            expires_at: received_at.saturating_add(lifetime),
             numbers,
         }
     }
@@ -81,7 +81,7 @@ impl From<EncodedEntry> for StickEntry {
 
 impl From<StickEntry> for EncodedEntry {
     fn from(entry: StickEntry) -> Self {
-        let lifetime = entry.expires.saturating_sub(entry.received);
-        (entry.key, entry.received, lifetime, entry.numbers)
+        let lifetime = entry.expires_at.saturating_sub(entry.received_at);
+        (entry.key, entry.received_at, lifetime, entry.numbers)
     }
 }

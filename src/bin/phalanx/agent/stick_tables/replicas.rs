@@ -69,7 +69,8 @@ impl TableReplicas {
         }
     }
 
-    /// Applies a record or its removal, and reports the keys whose sums may have changed.
+    /// Applies a record or its removal, and calls `on_change` for the keys whose sums may have
+    /// changed.
     pub(super) fn apply(
         &mut self,
         node: NodeId,
@@ -101,7 +102,8 @@ impl TableReplicas {
         }
     }
 
-    /// Drops replaced pages, and applies changes of membership. Reports keys like [`Self::apply`].
+    /// Drops expired replaced pages, and applies changes of membership and of clocks. Calls
+    /// `on_change` as [`Self::apply`] does.
     pub(super) fn tick(
         &mut self,
         is_member: impl Fn(&NodeId) -> bool,
@@ -172,19 +174,21 @@ impl TableReplicas {
             };
 
             let entry = &page.entries[*position];
-            if entry.expires > remote_time {
-                let age = remote_time.saturating_sub(entry.received);
+            if entry.expires_at > remote_time {
+                let age = remote_time.saturating_sub(entry.received_at);
                 summands.push(Summand {
                     types: &page.types,
                     numbers: &entry.numbers,
                     age: age.try_into().unwrap_or(0),
-                    lifetime: entry.expires.abs_diff(remote_time),
+                    lifetime: entry.expires_at.abs_diff(remote_time),
                 });
             }
         }
         summands
     }
 
+    /// Points the index at the page's entries, except where a newer page has the key. Calls
+    /// `on_change` for each entry that is new or differs.
     fn index_page(
         &mut self,
         node: &NodeId,
@@ -211,6 +215,8 @@ impl TableReplicas {
         }
     }
 
+    /// Removes the keys that still point at the page. Calls `on_change` for each, unless its entry
+    /// has expired.
     fn unindex_page(
         &mut self,
         node: &NodeId,
@@ -227,7 +233,9 @@ impl TableReplicas {
 
         let remote_time = self.clocks.remote_time(node, page.written.run, now);
         for entry in &page.entries {
-            let StickEntry { key, expires, .. } = entry.as_ref();
+            let StickEntry {
+                key, expires_at, ..
+            } = entry.as_ref();
             let is_newest = index
                 .get(key)
                 .is_some_and(|(newest, _)| Arc::ptr_eq(newest, page));
@@ -236,7 +244,7 @@ impl TableReplicas {
             }
 
             index.remove(key);
-            let has_expired = remote_time.is_some_and(|time| time >= *expires);
+            let has_expired = remote_time.is_some_and(|time| time >= *expires_at);
             if !has_expired {
                 on_change(&page.table, key);
             }

@@ -1,5 +1,9 @@
 //! The state of one connection from HAProxy: handshake, resyncs, acknowledgements, and the sums
 //! that are still to be sent.
+//!
+//! In a *resync*, a peer sends all entries of all its tables. A *source* table has HAProxy's own
+//! counts, and is *shared* if some of them can be added up. A *receiving* table gets their sums
+//! over all balancers, which are computed from the *replicas* of all agents' entries.
 
 use std::collections::BTreeMap;
 
@@ -128,7 +132,8 @@ impl PeerSession {
         }
     }
 
-    /// Returns the next bytes for HAProxy; none if nothing is due.
+    /// Returns the next bytes for HAProxy; none if nothing is due. First decides on the use of
+    /// `gpt0`, if that is pending.
     pub(super) fn transmit(&mut self, replicas: &TableReplicas, now: Millis) -> Vec<u8> {
         self.assign_gpt0(replicas, now);
         let Some(name) = &self.name else {
@@ -164,7 +169,7 @@ impl PeerSession {
     /// Decides whether a receiving table's `gpt0`, HAProxy's general-purpose tag, holds the sum of
     /// `conn_cur`. It does not if the source table has a `gpt0` of its own. In that case the
     /// receiving table's declaration is a copy of the source's, and rules read that field as a
-    /// flag.
+    /// flag. A changed decision queues all sums of the table again.
     fn assign_gpt0(&mut self, replicas: &TableReplicas, now: Millis) {
         if !self.needs_gpt0_assignment {
             return;
@@ -205,6 +210,7 @@ impl PeerSession {
             .map(|table| &table.layout)
     }
 
+    /// Queues the reply to a signal, and schedules another resync after a partial one.
     fn on_signal(&mut self, signal: PeerSignal, now: Millis) -> Option<SessionEvent<'_>> {
         let reply = match signal {
             // HAProxy holds back its updates until it has this answer. Every session gets all sums
@@ -233,6 +239,8 @@ impl PeerSession {
         }
     }
 
+    /// Makes the table the current one, and adds it if it is new. A new receiving table has all its
+    /// sums queued.
     fn on_define(
         &mut self,
         id: u64,
@@ -273,6 +281,8 @@ impl PeerSession {
         Ok(Some(SessionEvent::Defined(&table.layout)))
     }
 
+    /// Tracks the update's id for the acknowledgement. An update of a receiving table queues its
+    /// key's sum.
     fn on_update(&mut self, mut update: EntryUpdate, now: Millis) -> Option<SessionEvent<'_>> {
         let table = self.tables.get_mut(&self.current_table)?;
         let implied_id = table.last_update_id.wrapping_add(1);
@@ -343,6 +353,8 @@ impl OutgoingSums {
         }
     }
 
+    /// Writes the sums that are due to `out`. A sum that is valid only for a time is queued again
+    /// for the end of that time.
     fn write_due(
         &mut self,
         id: u64,

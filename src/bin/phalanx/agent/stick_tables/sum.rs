@@ -107,7 +107,8 @@ impl EntrySum {
         }
     }
 
-    /// Appends the sum of `rates`, each scaled to `period`.
+    /// Appends the sum of `rates`, each scaled to `period`. Shortens `valid_for` if the sum is
+    /// exact only until the first of their periods ends.
     fn push_rate(&mut self, period: u32, rates: &[Rate]) {
         // The time until the first of the periods ends.
         let remaining = rates

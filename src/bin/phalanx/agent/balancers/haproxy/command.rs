@@ -1,4 +1,6 @@
 //! The runtime commands that the agent sends to HAProxy. Does no I/O.
+//!
+//! A server's *row* is its line in `show servers state`.
 
 use std::{fmt, net::SocketAddr};
 
@@ -45,6 +47,7 @@ impl ServerChange {
 }
 
 impl SetServer {
+    /// Whether the server's `row` already shows the change.
     pub(super) fn is_in_effect(&self, row: &Row) -> bool {
         let mut changed = row.clone();
         self.change.apply_to(&mut changed);

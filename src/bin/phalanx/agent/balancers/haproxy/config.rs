@@ -4,6 +4,10 @@
 //! HAProxy takes a server's port from its row in the state file, and a row cannot omit it. With the
 //! configured port known, a row does not undo an edit of the configuration. A server's address
 //! stays unknown unless its line has a literal host and port.
+//!
+//! A *line* is a line of the configuration, and a *row* one of `show servers state` or the state
+//! file. A *slot* is a spare server that gets the address of a backend from the fleet's shared
+//! list.
 
 use std::{
     collections::BTreeMap,
@@ -111,8 +115,9 @@ pub(super) struct ConfigFiles {
 }
 
 impl ConfigFiles {
-    /// Sets the paths from the setting, or else from the command line of the worker.
-    pub(super) fn locate(&mut self, setting: Option<&Path>, worker: Option<HostProcess>) {
+    /// Finds the files from the `setting`, or else from the command line of the `worker`, and reads
+    /// them. Also checks that command line for `-dW`.
+    pub(super) fn locate_and_read(&mut self, setting: Option<&Path>, worker: Option<HostProcess>) {
         if let Some(path) = setting {
             self.paths = vec![path.into()];
         } else if let Some(worker) = worker {
@@ -198,6 +203,7 @@ impl ConfigFiles {
         }
     }
 
+    /// Replaces the settings, sections and servers with those in `text`.
     fn parse(&mut self, text: &str) {
         let lines: Vec<Vec<_>> = text.lines().map(split_words).collect();
 
@@ -468,10 +474,10 @@ mod tests {
 
         let server_id: ServerId = ("web".into(), "a".into());
         let mut config = ConfigFiles::default();
-        config.locate(Some(file.as_path()), None);
+        config.locate_and_read(Some(file.as_path()), None);
         assert!(config.line(&server_id).is_some());
 
-        config.locate(Some(dir.path().join("missing.cfg").as_path()), None);
+        config.locate_and_read(Some(dir.path().join("missing.cfg").as_path()), None);
         assert!(config.sections.is_empty());
         assert_eq!(config.line(&server_id), None);
     }

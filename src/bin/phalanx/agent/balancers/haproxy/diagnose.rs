@@ -1,5 +1,8 @@
 //! Tries an HAProxy's sockets and files for `phalanx doctor`, and checks what the agent relies on
 //! in its configuration.
+//!
+//! A *slot* is a spare server that gets the address of a backend from the fleet's shared list. A
+//! *row* is a server's line in `show servers state` or in the server-state file.
 
 use std::path::{Path, PathBuf};
 
@@ -82,7 +85,7 @@ pub(in crate::agent::balancers) async fn diagnose(settings: &HaProxySettings) ->
         }
 
         let mut config = ConfigFiles::default();
-        config.locate(settings.config.as_deref(), worker);
+        config.locate_and_read(settings.config.as_deref(), worker);
         warnings.extend(unmet_requirements(settings, &runtime, &config));
     }
 

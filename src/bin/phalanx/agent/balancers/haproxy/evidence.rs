@@ -1,4 +1,9 @@
-//! Gathers the evidence on each backend from HAProxy's current worker and its other processes.
+//! Builds the agent's report on each backend from HAProxy's current worker and its old ones.
+//!
+//! An *order* is an operator's request to the fleet, such as a drain. A *scope* is a name by which
+//! an order selects servers, such as a backend in one pool (`api/web-1`) or an address. A *slot* is
+//! a spare server that gets the address of a backend from the fleet's shared list. A server's
+//! *gate* says whether a new request to it can begin.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,8 +27,10 @@ use crate::agent::{
 };
 
 impl HaProxy {
+    /// Reports check results, connections and differences to the fleet. First handles the old
+    /// workers, which may end some of their connections.
     pub(super) async fn report(&mut self) {
-        self.count_old_workers().await;
+        self.track_old_workers().await;
 
         let check_results = self.check_results.update(
             &self.runtime,
@@ -69,6 +76,7 @@ impl HaProxy {
         })
     }
 
+    /// The address of each managed server, with the name of its backend.
     pub(super) fn addresses(&self) -> Addresses {
         self.backends()
             .filter_map(|(row, (_pool, name))| {
@@ -78,6 +86,8 @@ impl HaProxy {
             .collect()
     }
 
+    /// Adds the current worker's servers to the report, and marks the backends that fail HAProxy's
+    /// checks in every section as unusable. Replaces `counted_scopes`.
     fn count_current_worker(&mut self, report: &mut BalancerReport) {
         let mut down_everywhere = BTreeMap::new();
         let mut counted_scopes = BTreeMap::new();
@@ -188,10 +198,12 @@ impl HaProxy {
         former
     }
 
-    /// Takes a process snapshot, unless nothing depends on it. The current worker counts its own
-    /// connections.
-    async fn count_old_workers(&mut self) {
-        // The ledger has addresses only from a reload until its old workers have exited.
+    /// Gives the drain tracker a snapshot of the old workers, and ends those of their connections
+    /// that are past `--then-close`. The snapshot is empty if nothing depends on it. The current
+    /// worker counts its own connections.
+    async fn track_old_workers(&mut self) {
+        // The ledger lists the addresses that old workers may still use. It has some only from a
+        // reload until those workers have exited.
         let is_needed = self.bridge.has_drains()
             || !self.bridge.drain_tracker.ledger.known_addresses.is_empty();
         let snapshot = if is_needed {

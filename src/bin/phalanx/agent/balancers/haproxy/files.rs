@@ -14,6 +14,9 @@
 //! Under `zero-warning` or `-dW`, HAProxy does not start if a row makes it warn. There is then no
 //! row for a failed check, none that enables a `disabled` server, and `maint` replaces
 //! `drain`. An unreadable configuration also gets `maint`.
+//!
+//! A *row* is a server's line in the format of `show servers state`, and its *line* is the one in
+//! the configuration. An *order* is an operator's request to the fleet, such as a drain.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -53,6 +56,7 @@ const UNSAVED_MESSAGE: &str =
     reason = "independent fields of a stored format"
 )]
 pub(super) struct AppliedState {
+    /// The state that phalanx has set, for an order or a verdict.
     pub(super) order: Option<AdminState>,
     /// `order` was set for reasons of health, and must not outlast the agent.
     pub(super) is_verdict: bool,
@@ -90,14 +94,14 @@ pub(super) struct StateFiles {
 }
 
 /// The rows and the applied state that the agent's previous run has saved.
-pub(super) struct SavedState {
+pub(super) struct SavedServers {
     pub(super) rows: Vec<Row>,
     pub(super) applied: BTreeMap<ServerId, AppliedState>,
 }
 
 impl StateFiles {
     /// Returns the files, with the rows and the applied state of the agent's previous run.
-    pub(super) fn open(state_path: Option<PathBuf>, notes_path: PathBuf) -> (Self, SavedState) {
+    pub(super) fn open(state_path: Option<PathBuf>, notes_path: PathBuf) -> (Self, SavedServers) {
         let state_text = state_path
             .as_ref()
             .and_then(|path| read_text(path).ok())
@@ -135,6 +139,8 @@ impl StateFiles {
         self.state_hash = None;
     }
 
+    /// Writes each file whose contents have changed, and adds the servers that get a row in the
+    /// state file to `pinned`.
     pub(super) fn save(
         &mut self,
         runtime: &RuntimeState,
@@ -159,7 +165,8 @@ impl StateFiles {
     }
 }
 
-/// Replaces a file, unless it exists and `written_hash` is the hash of `text`.
+/// Replaces a file and updates `written_hash`, unless the file exists and that is already the hash
+/// of `text`.
 fn write_if_changed(path: &Path, text: &str, written_hash: &mut Option<u64>) -> Result<(), String> {
     let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(text);
     if *written_hash == Some(hash) && path.exists() {
@@ -174,7 +181,7 @@ fn write_if_changed(path: &Path, text: &str, written_hash: &mut Option<u64>) -> 
 }
 
 /// Parses a notes file, a state file of format 1, or a dump of HAProxy.
-fn parse_saved(text: &str) -> SavedState {
+fn parse_saved(text: &str) -> SavedServers {
     let rows = text
         .lines()
         .map(|line| line.trim_start_matches(UNMODIFIED_PREFIX))
@@ -186,7 +193,7 @@ fn parse_saved(text: &str) -> SavedState {
         .filter_map(|json| serde_json::from_str(json).ok())
         .collect();
 
-    SavedState { rows, applied }
+    SavedServers { rows, applied }
 }
 
 fn format_notes_file(rows: &[Row], applied: &BTreeMap<&ServerId, &AppliedState>) -> String {
@@ -421,7 +428,7 @@ mod tests {
             #unmodified:3 web 2 web-2 127.0.0.1 2 0 1 1 10 1 0 0 0 0 0 0 - 42002 - 0 0 - - 0\n";
         fs::write(&state, format_1).unwrap();
 
-        let (mut files, SavedState { rows, applied }) = open();
+        let (mut files, SavedServers { rows, applied }) = open();
         assert_eq!(rows.len(), 2);
         assert_eq!(applied[&web_server("web-1")].order, Some(AdminState::Drain));
 

@@ -8,6 +8,9 @@
 //!
 //! A verdict is the fleet's decision that a service is unhealthy. It puts a server into `maint`. If
 //! HAProxy checks the server too, it gets `drain` instead, so that those checks continue.
+//!
+//! The *shared list* is the fleet's list of backends, and a *slot* is a spare server that gets the
+//! address of a listed backend. An *order* is an operator's request to the fleet, such as a drain.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,17 +32,18 @@ pub(super) struct SectionServer<'a> {
     pub(super) row: &'a Row,
     pub(super) traffic: &'a Traffic,
     pub(super) backend: Option<&'a DesiredBackend>,
-    /// No other section has a server of this name.
-    pub(super) is_unique: bool,
-    /// An order or an operator has taken the server out.
-    pub(super) is_ordered: bool,
+    /// No other section has a server of this name, or the server is a slot.
+    pub(super) has_unique_name: bool,
+    /// An order, an operator or a weight of 0 has taken the server out.
+    pub(super) is_taken_out: bool,
 }
 
 impl SectionServer<'_> {
     /// The results of HAProxy's own checks, and those of the fleet where they apply.
-    fn evidence(&self, fleet: &Fleet, is_shared: bool) -> Evidence {
+    /// `shares_health` means that the server's pool has `shared-health`.
+    fn evidence(&self, fleet: &Fleet, shares_health: bool) -> Evidence {
         let mut evidence = Evidence::default();
-        evidence.is_ordered = self.is_ordered;
+        evidence.is_ordered = self.is_taken_out;
         evidence.fails_for_fleet = self.traffic.is_down;
         evidence.fails_here = self.traffic.is_down;
         evidence.is_unreachable = self.traffic.is_down;
@@ -50,7 +54,7 @@ impl SectionServer<'_> {
             .map(|backend| &backend.verdict);
         let is_checked_by_agent = verdict.is_some_and(|verdict| verdict.is_selected);
         let is_monitored_by_haproxy = self.traffic.is_monitored(self.row);
-        let follows_fleet = is_shared || is_checked_by_agent || !is_monitored_by_haproxy;
+        let follows_fleet = shares_health || is_checked_by_agent || !is_monitored_by_haproxy;
         if !follows_fleet {
             return evidence;
         }
@@ -70,7 +74,7 @@ impl SectionServer<'_> {
     }
 
     fn is_already_out(&self) -> bool {
-        self.traffic.is_down || self.is_ordered
+        self.traffic.is_down || self.is_taken_out
     }
 
     /// Whether the verdict on the backend of the server's name is about this service.
@@ -96,7 +100,7 @@ impl SectionServer<'_> {
 
         // Without any address, the name or the listed pool must identify the server.
         let Some(checked_address) = backend.verdict.address else {
-            return self.is_unique || backend.pool.is_some();
+            return self.has_unique_name || backend.pool.is_some();
         };
         let Some(address) = self.row.address() else {
             return false;
@@ -106,22 +110,22 @@ impl SectionServer<'_> {
         }
 
         // A check of the agent may use a port of its own.
-        let is_from_agent_check = backend.verdict.pool.is_none();
+        let is_checked_by_agent = backend.verdict.pool.is_none();
         let is_same_ip = address.ip() == checked_address.ip();
-        is_from_agent_check && self.is_unique && is_same_ip
+        is_checked_by_agent && self.has_unique_name && is_same_ip
     }
 }
 
 /// Returns which servers of a section the fleet's verdicts take out. HAProxy alone decides on the
-/// servers that it checks, unless the section `is_shared` or a `[[check]]` selects them.
+/// servers that it checks, unless the pool has `shared-health` or a `[[check]]` selects them.
 pub(super) fn excluded_servers(
     fleet: &Fleet,
-    is_shared: bool,
+    shares_health: bool,
     servers: &[SectionServer<'_>],
 ) -> Vec<bool> {
     let evidence: Vec<_> = servers
         .iter()
-        .map(|server| server.evidence(fleet, is_shared))
+        .map(|server| server.evidence(fleet, shares_health))
         .collect();
 
     let pool = servers.first().map_or("", |server| server.row.pool());
@@ -186,8 +190,9 @@ pub(super) struct CheckResults {
 }
 
 impl CheckResults {
-    /// Returns the results by the name under which they are shared: the backend's name if that can
-    /// only mean this service, otherwise its section and address.
+    /// Stores each server's latest result, and returns the results by the name under which they are
+    /// shared: the backend's name if that can only mean this service, otherwise its section and
+    /// address.
     pub(super) fn update(
         &mut self,
         runtime: &RuntimeState,

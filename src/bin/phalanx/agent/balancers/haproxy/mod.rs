@@ -1,5 +1,12 @@
 //! Drives an HAProxy through its runtime socket and server-state file, and reads back its checks
 //! and connections.
+//!
+//! A *poll* reads HAProxy's state, which has a *row* for each server. A *plan* is the list of
+//! commands that reconcile this state with the fleet. An *order* is an operator's request to the
+//! fleet, such as a drain. A *verdict* is the fleet's decision that a backend is unhealthy. A
+//! *slot* is a spare server that gets the address of a backend from the fleet's shared list. A
+//! *scope* is a name by which an order selects servers, such as a backend in one pool (`api/web-1`)
+//! or an address.
 
 mod command;
 mod config;
@@ -35,7 +42,7 @@ pub(in crate::agent) use self::settings::HaProxySettings;
 use self::{
     command::SetServer,
     config::ConfigFiles,
-    files::{SavedState, StateFiles},
+    files::{SavedServers, StateFiles},
     health::{CheckResults, SectionServer},
     plan::{PlanInputs, Reconciler, ServerChanges},
     processes::HaProxyProcesses,
@@ -108,7 +115,7 @@ impl HaProxy {
         notes_path: PathBuf,
     ) -> Self {
         let (files, saved) = StateFiles::open(settings.state_file.clone(), notes_path);
-        let SavedState { mut rows, applied } = saved;
+        let SavedServers { mut rows, applied } = saved;
 
         let reply = runtime_state(&settings.socket, &rows).await;
         if let Ok(runtime) = reply
@@ -143,16 +150,16 @@ impl HaProxy {
         };
 
         let config_path = haproxy.settings.config.as_deref();
-        haproxy.config.locate(config_path, None);
+        haproxy.config.locate_and_read(config_path, None);
 
         haproxy.report_pools();
-        haproxy.report_unread();
+        haproxy.report_saved_servers();
         haproxy
     }
 
     /// Reports the managed sections and the saved servers, so that only their drains wait for the
     /// first poll.
-    fn report_unread(&self) {
+    fn report_saved_servers(&self) {
         if self.settings.pools.is_empty() {
             return;
         }
@@ -164,6 +171,7 @@ impl HaProxy {
         self.bridge.report_unread(Some(pools), servers);
     }
 
+    /// Polls until the agent stops, and then reverts the states that verdicts have set.
     pub(super) async fn run(mut self) {
         loop {
             self.poll().await;
@@ -246,6 +254,7 @@ impl HaProxy {
         !is_fleet_unchanged || have_slots_changed || was_edited
     }
 
+    /// Queries HAProxy, and returns whether the process of the last poll answers.
     async fn is_same_process(&self) -> bool {
         let reply = send_command(&self.settings.socket, "show info").await;
         reply.is_ok_and(|info| RuntimeState::parse(&info).is_same_process_as(&self.runtime))
@@ -305,7 +314,8 @@ impl HaProxy {
         }
     }
 
-    /// Sends the commands, and reads HAProxy's state again.
+    /// Sends the commands, reads HAProxy's state again, and stores the commands that it has
+    /// refused. Clears `is_reconciled` unless the same process answers.
     async fn send_and_verify(&mut self, commands: Vec<SetServer>) {
         let error = self.send_commands(&commands).await;
 
@@ -322,6 +332,8 @@ impl HaProxy {
         }
     }
 
+    /// Handles a start or reload: records the addresses that old workers may still use, finds the
+    /// new processes, reads their configuration, and makes the next plan start afresh.
     async fn on_new_process(&mut self, process: u32, uptime: Duration) {
         let previous_addresses = self.addresses();
         let ledger = &mut self.bridge.drain_tracker.ledger;
@@ -332,7 +344,8 @@ impl HaProxy {
         self.is_stopped = false;
         self.files.on_new_process();
 
-        self.config.locate(self.settings.config.as_deref(), worker);
+        self.config
+            .locate_and_read(self.settings.config.as_deref(), worker);
         let is_config_loaded = self.config.are_older_than(uptime);
         self.sticky.sections = if is_config_loaded {
             self.config.sections.clone()
@@ -388,6 +401,7 @@ impl HaProxy {
         }
     }
 
+    /// Reverts the states that verdicts have set, if the agent may change HAProxy.
     async fn lift_verdicts(&mut self) {
         if self.may_steer() {
             let commands = self.reconciler.lift_verdicts(&mut self.runtime);
@@ -395,7 +409,11 @@ impl HaProxy {
         }
     }
 
-    /// Plans the commands to send: none while the fleet's state is unknown.
+    /// Makes a plan, and returns its commands. Does nothing while the fleet's state is unknown.
+    ///
+    /// Also assigns the slots and publishes their tables, sets `is_reconciled`, and stores the rest
+    /// of the plan in `plan`. If the agent may change HAProxy, the rows are updated as if the
+    /// commands had succeeded.
     fn plan_commands(&mut self) -> Vec<SetServer> {
         if !self.has_fleet_state {
             return Vec::new();
@@ -451,6 +469,7 @@ impl HaProxy {
         commands
     }
 
+    /// Decides which of the servers the orders on scopes take out.
     fn follow_scopes(&mut self) {
         let servers = self.reconciler.pool_servers(&self.runtime, &self.settings);
         self.bridge.follow_scopes(&servers);
@@ -465,7 +484,8 @@ impl HaProxy {
     }
 
     /// Plans the commands for the servers that have started with an outdated port from the state
-    /// file.
+    /// file, and updates their rows. Records the configured addresses, and empties the set of
+    /// `pinned` servers, which have had a row in that file.
     fn restore_ports(&mut self) -> Vec<SetServer> {
         if !self.config.are_older_than(self.runtime.uptime) {
             return Vec::new(); // an edit must not take effect before its reload
@@ -488,7 +508,8 @@ impl HaProxy {
         commands
     }
 
-    /// Sends the commands, and returns HAProxy's first error.
+    /// Sends the commands, and returns HAProxy's first error. Any command makes another plan due,
+    /// and a lost one also clears `is_reconciled`.
     async fn send_commands(&mut self, commands: &[SetServer]) -> Option<String> {
         if !commands.is_empty() {
             self.planned_health_count = None;
@@ -541,8 +562,8 @@ impl HaProxy {
         self.files.save(&self.runtime, &applied, &self.config)
     }
 
-    /// Handles a socket without a listener. The next HAProxy starts from the state file, so that is
-    /// kept current.
+    /// Handles a socket without a listener, and reports whether HAProxy has stopped. The next
+    /// HAProxy starts from the state file, so that is kept current.
     fn on_no_listener(&mut self, error: &io::Error) {
         // No process has read the configuration.
         self.runtime.process = None;
@@ -606,6 +627,7 @@ impl HaProxy {
         processes.is_empty()
     }
 
+    /// Reports and logs that HAProxy does not answer, and makes another plan due.
     fn on_unreachable(&mut self, error: impl Display) {
         let reason = format!(
             "HAProxy does not answer at {}: {error}",
@@ -629,11 +651,11 @@ fn has_no_listener(error: &io::Error) -> bool {
 
 /// Returns which `servers` of one section the fleet's verdicts take out.
 fn excluded_by_fleet(node: &LocalNode, servers: &[SectionServer<'_>]) -> Vec<bool> {
-    let is_shared = servers
+    let shares_health = servers
         .first()
         .is_some_and(|server| node.shared_pools.contains(server.row.pool()));
 
-    health::excluded_servers(&node.fleet, is_shared, servers)
+    health::excluded_servers(&node.fleet, shares_health, servers)
 }
 
 /// Whether a line of HAProxy's reply to a command is an error.

@@ -4,6 +4,8 @@
 //! The kernel is queried wherever the agent can see the processes. A command that the master
 //! forwards to a worker can cost the master one of its ten connections permanently
 //! (haproxy/haproxy#3351, #3070), so that is the last resort, and is used sparingly.
+//!
+//! A process is *visible* if the agent finds it in `/proc`, and *hidden* otherwise.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -118,7 +120,8 @@ fn has_parent_in(process: HostProcess, processes: &BTreeSet<HostProcess>) -> boo
 }
 
 impl HaProxyProcesses {
-    /// Handles a new worker, and returns it if it is visible.
+    /// Handles a new worker: adds it and its related processes to `visible`, and remembers its name
+    /// and files. Returns it if it is visible.
     pub(super) async fn on_new_worker(
         &mut self,
         worker_id: u32,
@@ -161,8 +164,9 @@ impl HaProxyProcesses {
             .find(|name| !name.is_empty())
     }
 
-    /// Adds the `identified` processes, and then those of the `same_name` that are masters,
-    /// workers, predecessors or successors of the known ones.
+    /// Rebuilds `visible`. Drops the processes that have exited, adds the `identified` ones, and
+    /// then those of the `same_name` that are masters, workers, predecessors or successors of the
+    /// known ones.
     fn update_visible(
         &mut self,
         identified: Vec<HostProcess>,
@@ -228,7 +232,8 @@ impl HaProxyProcesses {
         !is_starting
     }
 
-    /// Takes a snapshot of the processes other than the worker whose `state` has just been read.
+    /// Updates `visible`, and takes a snapshot of the processes other than the worker whose `state`
+    /// has just been read.
     pub(super) async fn snapshot(&mut self, state: &RuntimeState) -> ProcessSnapshot {
         let mut snapshot = ProcessSnapshot::default();
         if let Err(error) = self.fill_snapshot(state, &mut snapshot).await {
@@ -237,6 +242,8 @@ impl HaProxyProcesses {
         snapshot
     }
 
+    /// Adds the old workers and their connections to `snapshot`, and forgets the replies of workers
+    /// that have exited. Returns the reason if they cannot be counted.
     async fn fill_snapshot(
         &mut self,
         state: &RuntimeState,
@@ -247,7 +254,7 @@ impl HaProxyProcesses {
         let was_visible = self.visible.contains_key(&current);
 
         // The new worker may have read the state file before it had the order.
-        let mut is_reloading = self.search_for_successor(state);
+        let mut is_reloading = self.update_visible_and_find_successor(state);
         if was_visible && !self.visible.contains_key(&current) {
             return Err(format!(
                 "the worker {current} has just exited, as after a reload"
@@ -296,7 +303,7 @@ impl HaProxyProcesses {
 
         // The kernel does not show all connections, so the workers count their own.
         for worker in &snapshot.old {
-            let servers = self.busy_servers(*worker).await?;
+            let servers = self.query_busy_servers(*worker).await?;
             for server in servers {
                 let remote = server.address;
 
@@ -311,9 +318,12 @@ impl HaProxyProcesses {
         Ok(())
     }
 
-    /// Searches the processes, and returns whether one was started to replace the worker that has
-    /// this `state`.
-    fn search_for_successor(&mut self, state: &RuntimeState) -> bool {
+    /// Rebuilds `visible` from `/proc`, and returns whether a process was started to replace the
+    /// worker that has this `state`.
+    ///
+    /// A process may fork during a listing. So both steps are repeated for each listing, until a
+    /// successor is found or no new process appears.
+    fn update_visible_and_find_successor(&mut self, state: &RuntimeState) -> bool {
         let current = state.process.unwrap_or_default();
         let name = self.process_name(&[]);
 
@@ -347,8 +357,9 @@ impl HaProxyProcesses {
         process.parent()
     }
 
-    /// Queries an old worker through the master, unless its last reply is recent.
-    async fn busy_servers(&mut self, worker: u32) -> Result<Vec<BusyServer>, String> {
+    /// Returns an old worker's servers that have connections. Queries it through the master and
+    /// stores the reply, unless its last reply is recent.
+    async fn query_busy_servers(&mut self, worker: u32) -> Result<Vec<BusyServer>, String> {
         let Some(master) = &self.master else {
             return Err(format!(
                 "the old worker {worker} may still run, and only a `master` socket could count it"
@@ -377,7 +388,7 @@ impl HaProxyProcesses {
         };
 
         for worker in workers {
-            let servers = self.busy_servers(*worker).await.unwrap_or_default();
+            let servers = self.query_busy_servers(*worker).await.unwrap_or_default();
 
             let mut patterns = Vec::new();
             for server in &servers {

@@ -1,5 +1,8 @@
 //! Parses a reply of HAProxy's runtime socket while it arrives, since the reply for ten thousand
 //! servers has 3 MB. Does no I/O.
+//!
+//! The reply has information on the process, a *row* of `show servers state` for each server, and
+//! the servers' statistics as CSV.
 
 use std::{sync::Arc, time::Duration};
 

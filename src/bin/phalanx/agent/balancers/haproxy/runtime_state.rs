@@ -1,5 +1,8 @@
 //! The state of an HAProxy as its runtime socket shows it. Its rows are also those of its
 //! server-state file. Does no I/O.
+//!
+//! A *row* is a server's line in `show servers state`, whereas the server's *line* is the one in
+//! the configuration. An *order* is an operator's request to the fleet, such as a drain.
 
 use std::{
     collections::{BTreeMap, HashMap},

@@ -38,6 +38,7 @@ impl SlotTables {
         true
     }
 
+    /// Broadcasts the tables that have changed here, and clears `edited`.
     pub(super) fn publish(&mut self, cluster: &Cluster) {
         for pool in std::mem::take(&mut self.edited) {
             // After a failed write, the table still applies on this node.

@@ -8,6 +8,10 @@
 //!
 //! A server counts as a slot only if it has the prefix, and its line says `disabled` or its host
 //! name ends in `.invalid`.
+//!
+//! A backend is *listed* if it is in the fleet's shared list. A section's *table* is the fleet's
+//! record of the backend that belongs in each slot. A pool's *floor* is the minimum that must
+//! remain of it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -111,6 +115,7 @@ impl<'a> Slot<'a> {
 }
 
 impl SpareServers {
+    /// Whether the last call of [`Self::fill`] has found the server to be a slot.
     pub(super) fn is_slot(&self, server_id: &ServerId) -> bool {
         self.tenants.contains_key(server_id)
     }
@@ -134,7 +139,7 @@ impl SpareServers {
     }
 
     /// Whether a server is a slot. The name is not enough: a working server may be called `slot1`.
-    pub(super) fn is_spare(
+    pub(super) fn qualifies_as_slot(
         row: &Row,
         applied: Option<&AppliedState>,
         settings: &HaProxySettings,
@@ -148,8 +153,8 @@ impl SpareServers {
         settings.is_slot_name(row.name()) && (row.has_dummy_host() || is_disabled_slot)
     }
 
-    /// Assigns slots to the listed backends that have no server of their own name. Returns those
-    /// that get none, each with the reason.
+    /// Assigns slots to the listed backends that have no server of their own name, and adds them to
+    /// the tables. Returns those that get none, each with the reason.
     pub(super) fn fill<'a>(
         &mut self,
         runtime: &'a RuntimeState,
@@ -157,7 +162,7 @@ impl SpareServers {
         settings: &HaProxySettings,
         applied: impl Fn(&ServerId) -> Option<&'a AppliedState>,
     ) -> BTreeMap<String, String> {
-        let is_slot = |row: &&Row| Self::is_spare(row, applied(&row.id), settings);
+        let is_slot = |row: &&Row| Self::qualifies_as_slot(row, applied(&row.id), settings);
         let mut sections = runtime.sections(settings);
         sections.retain(|_, rows| rows.iter().any(is_slot));
 
@@ -282,8 +287,8 @@ impl SpareServers {
             .collect()
     }
 
-    /// Gives each backend the best slot that it can have now, and returns the names of those that
-    /// get none.
+    /// Gives each backend the best slot that it can have now, and records the result in `tenants`
+    /// and `vacated`. Returns the names of the backends that get none.
     fn assign(
         &mut self,
         mut slots: Vec<Slot<'_>>,
@@ -362,24 +367,25 @@ struct SlotChoice<'a> {
     /// The slots that are assigned to some backend.
     reserved: BTreeSet<usize>,
     /// The free slots that are not reserved.
-    spare: Vec<usize>,
+    unreserved: Vec<usize>,
 }
 
 impl<'a> SlotChoice<'a> {
     fn new(slots: &[Slot<'_>], assigned_slots: &'a BTreeMap<String, usize>) -> Self {
         let reserved: BTreeSet<_> = assigned_slots.values().copied().collect();
-        let spare = (0..slots.len())
+        let unreserved = (0..slots.len())
             .filter(|index| slots[*index].is_free() && !reserved.contains(index))
             .collect();
 
         Self {
             assigned_slots,
             reserved,
-            spare,
+            unreserved,
         }
     }
 
-    /// Chooses the best slot for a backend that is in the `occupied` slots now.
+    /// Chooses the best slot for a backend that is in the `occupied` slots now. A slot from
+    /// `unreserved` is removed from that list.
     fn take_best(
         &mut self,
         slots: &[Slot<'_>],
@@ -399,8 +405,8 @@ impl<'a> SlotChoice<'a> {
             }
         }
 
-        if let Some(spare) = self.spare.pop() {
-            return Some(spare);
+        if let Some(index) = self.unreserved.pop() {
+            return Some(index);
         }
 
         // The section is full, so the backend keeps its slot, even if that must change its address.
@@ -408,8 +414,8 @@ impl<'a> SlotChoice<'a> {
     }
 }
 
-/// Lets the backends of a full section swap slots, at a moment when none of them has a
-/// connection or fails.
+/// Clears the tenants of the slots whose backends must swap in a full section, at a moment when
+/// none of them has a connection or fails.
 fn release_for_swap(slots: &mut [Slot<'_>], assigned_slots: &BTreeMap<String, usize>) {
     // The moves that are needed: from the index of a backend's current slot to that of its assigned
     // one.

@@ -4,6 +4,8 @@
 //! If the running configuration cannot be read, every server with a cookie counts as sticky, and
 //! all servers do if HAProxy has a stick table. Where maintenance may end connections, it also
 //! waits until the server and those that track it are idle.
+//!
+//! A *sticky* client is one that a cookie, a stick table or `use-server` ties to a server.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -94,7 +96,7 @@ impl StickyClients {
         due_for_maint
     }
 
-    /// Whether a new request to the server can begin.
+    /// Whether a new request to the server can begin. `timeout` is the `sticky-timeout`.
     pub(super) fn gate(&self, row: &Row, traffic: &Traffic, timeout: Duration) -> Gate {
         let pool = row.pool();
         let name = row.name();

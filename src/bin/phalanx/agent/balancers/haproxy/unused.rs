@@ -1,4 +1,8 @@
 //! Explains why HAProxy sends a server no requests, where no order is the reason.
+//!
+//! An *order* is an operator's request to the fleet, such as a drain. A *verdict* is the fleet's
+//! decision that a backend is unhealthy. The *plan* is the result of the last comparison of HAProxy
+//! with the fleet.
 
 use std::collections::BTreeSet;
 
@@ -11,6 +15,8 @@ use super::{
 use crate::agent::balancers::report::BalancerReport;
 
 impl HaProxy {
+    /// Adds to the report each server that gets no requests although no order demands that, with
+    /// the reason.
     pub(super) fn add_unused(&self, report: &mut BalancerReport) {
         let active_sections: BTreeSet<_> = self
             .runtime
@@ -47,7 +53,7 @@ impl HaProxy {
     }
 
     /// Marks each backend that the plan found unusable as unused in its pools, except where it is
-    /// `used`.
+    /// `used`. This replaces the report's earlier reasons for the backend.
     fn add_unusable(&self, report: &mut BalancerReport, used: &BTreeSet<(&str, &str)>) {
         for (name, reason) in &self.plan.unusable {
             let Some(backend) = self.bridge.desired_backends().get(name) else {

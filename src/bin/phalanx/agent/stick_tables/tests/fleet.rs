@@ -113,6 +113,7 @@ impl Simulation {
         simulation
     }
 
+    /// Replaces a host's agent. Its HAProxy keeps the sums that it has received.
     pub(super) fn restart_agent(&mut self, host: usize) {
         self.hosts[host] = SimHost {
             sums: std::mem::take(&mut self.hosts[host].sums),
@@ -196,6 +197,8 @@ impl Simulation {
         }
     }
 
+    /// Runs one tick of a host: writes its records, passes its sums to its HAProxy, and delivers
+    /// its records to the hosts.
     fn tick(&mut self, host: usize, members: &[NodeId]) {
         let writer = &mut self.hosts[host];
         let records = writer
@@ -234,6 +237,7 @@ impl Simulation {
         }
     }
 
+    /// Stores or removes a record, counts its bytes, and puts the change in flight to every host.
     fn write(&mut self, key: RecordId, record: Option<StoredRecord>) {
         let value = record.as_ref().map(|record| &record.value);
         self.bytes_written += value.map_or(0, |value| value.as_bytes().len());

@@ -1,6 +1,9 @@
 //! Tests of the rules of summing, on simulated hosts.
 //!
 //! `Simulation::sums` returns `[connections, requests, request rate]`.
+//!
+//! A *summand* is one HAProxy's entry for a key. A *page* is a cluster record with some of the
+//! entries of one HAProxy's table. In a *resync*, a peer sends all entries of all its tables.
 
 use super::fleet::{ENTRY_TTL, Simulation, TICK_INTERVAL, entry, layout};
 use crate::agent::stick_tables::{

@@ -3,6 +3,10 @@
 //!
 //! An *order* is an operator's request to the fleet, such as a drain. A *verdict* is the fleet's
 //! decision that a backend is unhealthy. A *slot* is a spare server for a listed backend.
+//!
+//! The *shared list* is the fleet's list of backends. A *scope* is a name by which an order selects
+//! servers, such as a backend in one pool (`api/web-1`) or an address. A server's *row* is its line
+//! in `show servers state`, and a *plan* is the commands and differences for all servers.
 
 mod server;
 #[cfg(test)]
@@ -174,11 +178,12 @@ impl Reconciler {
 
     pub(super) fn is_slot(&self, row: &Row, settings: &HaProxySettings) -> bool {
         let applied = self.servers.get(&row.id).map(|server| &server.applied);
-        SpareServers::is_spare(row, applied, settings)
+        SpareServers::qualifies_as_slot(row, applied, settings)
     }
 
-    /// Records the line from which a server has started. If the server `is_pinned` by a row
-    /// of the state file to another port than the line's, returns the command that corrects it.
+    /// Records the configuration line from which a server has started. If the server `is_pinned` by
+    /// a row of the state file to another port than the line's, corrects the `row` and returns the
+    /// command for that.
     pub(super) fn on_start(
         &mut self,
         row: &mut Row,
@@ -203,7 +208,8 @@ impl Reconciler {
         Some(ServerChange::Address(address).apply_to(row))
     }
 
-    /// Reverts the states that were set for reasons of health.
+    /// Returns the commands that revert the states that verdicts have set, and updates the rows as
+    /// if they had succeeded.
     pub(super) fn lift_verdicts(&mut self, runtime: &mut RuntimeState) -> Vec<SetServer> {
         let mut commands = Vec::new();
         for row in &mut runtime.rows {
@@ -227,7 +233,8 @@ impl Reconciler {
     }
 
     /// Compares the `runtime` state with the desired backends, and updates its rows as if the
-    /// commands had succeeded.
+    /// commands had succeeded. Forgets the servers that no longer exist, and moves the backends
+    /// without a slot into the plan.
     pub(super) fn reconcile(
         &mut self,
         runtime: &mut RuntimeState,
@@ -252,7 +259,8 @@ impl Reconciler {
         plan
     }
 
-    /// Adds the commands and the differences of one server to the `plan`.
+    /// Adds the commands and the differences of one server to the `plan`, and updates its row and
+    /// its applied state.
     fn reconcile_row(
         &mut self,
         row: &mut Row,
@@ -313,7 +321,7 @@ impl Reconciler {
     }
 
     /// Plans as an agent that has just started would, and returns the commands as differences.
-    /// Changes no server.
+    /// Changes no server, but keeps the resulting assignment of slots for the report.
     pub(super) fn dry_run(
         &mut self,
         runtime: &RuntimeState,
@@ -382,8 +390,8 @@ impl Reconciler {
                         row,
                         traffic: runtime.traffic_of(row),
                         backend,
-                        is_unique: desired.is_slot || name_counts[row.name()] == 1,
-                        is_ordered: self.is_taken_out(row, &desired),
+                        has_unique_name: desired.is_slot || name_counts[row.name()] == 1,
+                        is_taken_out: self.is_taken_out(row, &desired),
                     });
                 }
 

@@ -6,6 +6,11 @@
 //! If the fleet wants the state of a manual change at a restart, the agent treats that change as
 //! its own from then on. A server from `add server` gets its order back immediately. Removing an
 //! entry from the shared list restores the configured weight and address.
+//!
+//! An *order* is an operator's request to the fleet, such as a drain. A *verdict* is the fleet's
+//! decision that a backend is unhealthy. A *slot* is a spare server that gets the address of a
+//! backend from the fleet's shared list. A server's *row* is its line in `show servers state`. A
+//! function that appends a command also updates the row, and the server's [`AppliedState`].
 
 use std::{
     fmt,
@@ -319,6 +324,7 @@ impl ManagedServer {
         applied_address.ip() != configured.ip() && row.host_name().is_none()
     }
 
+    /// Determines who has set the server's present state.
     fn owner(&self, row: &Row, desired: &DesiredServer, is_fresh_start: bool) -> StateOwner {
         let current = row.admin_state();
         let applied = &self.applied;
@@ -359,6 +365,8 @@ impl ManagedServer {
         }
     }
 
+    /// Records the `order` as applied, and appends the commands that lead to its state. Remembers
+    /// the state that they replace.
     fn apply_state(
         &mut self,
         row: &mut Row,

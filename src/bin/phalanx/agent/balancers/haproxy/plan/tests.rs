@@ -1,4 +1,8 @@
 //! Tests of the commands that reconcile an HAProxy, against a model that accepts them all.
+//!
+//! An *order* is an operator's request to the fleet, such as a drain. A *verdict* is the fleet's
+//! decision that a backend is unhealthy. A *slot* is a spare server that gets the address of a
+//! backend from the fleet's shared list.
 
 mod slots;
 
@@ -103,7 +107,7 @@ fn exclude_unhealthy(servers: &[SectionServer<'_>]) -> Vec<bool> {
     servers
         .iter()
         .map(|server| {
-            !server.is_ordered && server.backend.is_some_and(DesiredBackend::is_unhealthy)
+            !server.is_taken_out && server.backend.is_some_and(DesiredBackend::is_unhealthy)
         })
         .collect()
 }

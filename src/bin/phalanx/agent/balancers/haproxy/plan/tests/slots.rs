@@ -1,4 +1,6 @@
 //! Tests of the slots (spare servers) that listed backends get.
+//!
+//! A section's *table* is the fleet's record of the backend that belongs in each slot.
 
 use std::fmt::Write as _;
 
