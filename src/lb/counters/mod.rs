@@ -57,7 +57,9 @@ impl CounterView {
     /// Sets a node's part, and recomputes the sum and the maximum.
     fn insert(&mut self, node: &NodeId, part: CounterPart) {
         self.parts.insert(node.clone(), part);
-        *self = Self::from_parts(std::mem::take(&mut self.parts));
+
+        let parts = std::mem::take(&mut self.parts);
+        *self = Self::from_parts(parts);
     }
 }
 

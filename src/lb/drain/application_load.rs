@@ -111,7 +111,8 @@ impl ApplicationLoad {
         let mut was_idle = false;
         let counters = &self.counters;
         let counter = counters.get_or_insert_with(target, TargetCounter::new, |counter| {
-            was_idle = counter.open.fetch_add(1, SeqCst) == 0;
+            let previous_count = counter.open.fetch_add(1, SeqCst);
+            was_idle = previous_count == 0;
             store_if_changed(&counter.was_used, true);
         });
 
@@ -122,10 +123,9 @@ impl ApplicationLoad {
     /// existing one. The counter stays for as long as the caller keeps it and the backend is
     /// listed.
     pub(in crate::lb) fn register_listed(&self, target: &str) -> Arc<TargetCounter> {
+        let cancel_removal = |counter: &TargetCounter| counter.is_removed.store(false, SeqCst);
         self.counters
-            .get_or_insert_with(target, TargetCounter::new, |counter| {
-                counter.is_removed.store(false, SeqCst);
-            })
+            .get_or_insert_with(target, TargetCounter::new, cancel_removal)
     }
 
     /// The number of open requests; `None` if the target has no counter.

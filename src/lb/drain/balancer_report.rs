@@ -165,7 +165,11 @@ impl PoolServer {
     /// The targets by which an order can distinguish this server from others with its name:
     /// `pool/name`, and its address.
     pub fn scopes(&self) -> impl Iterator<Item = String> + use<> {
-        let pool_scope = (!self.pool.is_empty()).then(|| format!("{}/{}", self.pool, self.name));
+        let pool_scope = if self.pool.is_empty() {
+            None
+        } else {
+            Some(format!("{}/{}", self.pool, self.name))
+        };
         let address_scope = self.address.map(|address| address.to_string());
         pool_scope.into_iter().chain(address_scope)
     }
@@ -427,7 +431,9 @@ impl BalancerView {
         for (remarks, mut new_remarks) in remark_maps {
             for name in part.carried.keys() {
                 remarks.remove(name);
-                remarks.extend(new_remarks.remove_entry(name));
+                if let Some((name, remark)) = new_remarks.remove_entry(name) {
+                    remarks.insert(name, remark);
+                }
             }
         }
 

@@ -182,7 +182,9 @@ fn start_recount(fleet: &Weak<Inner>) -> Option<(Arc<Driver>, impl Future<Output
     let fleet = fleet.upgrade()?;
     let driver = fleet.driver();
     let fresh_reports = fleet.on_demand.request_counts()?;
-    Some((driver?, fresh_reports))
+
+    let driver = driver?;
+    Some((driver, fresh_reports))
 }
 
 impl Fleet {

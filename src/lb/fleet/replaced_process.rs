@@ -279,7 +279,12 @@ impl Inner {
 
         // Until now, the umask may have let other users connect, so drop the waiting connections.
         listener.set_nonblocking(true)?;
-        while listener.accept().is_ok() {}
+        loop {
+            let accepted = listener.accept();
+            if accepted.is_err() {
+                break;
+            }
+        }
         listener.set_nonblocking(false)?;
 
         let fleet = Arc::downgrade(self);
@@ -334,7 +339,10 @@ fn keep_answering(fleet: &Weak<Inner>, listener: &UnixListener, stop_signal: &mp
 
         let Some(fleet) = fleet.upgrade() else { return };
 
-        let result = accepted.and_then(|(stream, _)| fleet.answer_successor(&stream));
+        let result = match accepted {
+            Ok((stream, _address)) => fleet.answer_successor(&stream),
+            Err(error) => Err(error),
+        };
         if let Err(error) = result {
             tracing::debug!(
                 target: "phalanx::lb::fleet::succession",

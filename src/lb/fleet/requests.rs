@@ -152,7 +152,8 @@ impl Open {
 
 impl Drop for Open {
     fn drop(&mut self) {
-        let was_last = self.counter.open.fetch_sub(1, SeqCst) == 1;
+        let previous_count = self.counter.open.fetch_sub(1, SeqCst);
+        let was_last = previous_count == 1;
         if was_last && let Some(fleet) = self.fleet.upgrade() {
             fleet.on_count_changed(&self.counter);
         }

@@ -100,7 +100,8 @@ impl RunningFleet {
         self.state.confirm(application_load, now, &mut effects);
 
         // The drains' log lines come first, so that the log has a cause before its effect.
-        after_unlock.append(std::mem::take(&mut effects.drains.after_unlock));
+        let drain_log_lines = std::mem::take(&mut effects.drains.after_unlock);
+        after_unlock.append(drain_log_lines);
 
         for ChangedRow { name, old, new } in effects.changed_rows(&self.state) {
             log::queue_row_change(&self.state, name, old, &new, after_unlock);

@@ -288,8 +288,7 @@ impl FleetState {
         row.fails_open = self.fails_open && row != FleetRow::default();
 
         // `since` stays for as long as the reasons for the exclusion do.
-        let is_excluded = row.exclusion_flags().contains(&true);
-        if is_excluded && !self.steering.rules.observe {
+        if row.has_exclusion_reason() && !self.steering.rules.observe {
             row.since = match self.rows.get(name) {
                 Some(old) if old.exclusion_flags() == row.exclusion_flags() => old.since,
                 _ => Some(wall_now),

@@ -113,6 +113,13 @@ impl FleetRow {
         ]
     }
 
+    /// Whether any of the reasons for an exclusion applies, even one that is ignored.
+    pub(super) const fn has_exclusion_reason(&self) -> bool {
+        let is_excluded_by_order = self.applies_drain || self.decision.is_disabled;
+        let is_failing = self.decision.is_circuit_open || self.decision.is_down;
+        is_excluded_by_order || is_failing
+    }
+
     /// Whether the backend appears in a table or in an applied order.
     pub(super) const fn is_known(&self) -> bool {
         let has_reports = self.health.is_some() || self.circuits.is_some();

@@ -156,7 +156,12 @@ impl Feed {
     pub(in crate::lb) fn start(mut self, thread: FeedThread) -> Result<(), Error> {
         let host = self.host();
         let mut cx = Context::from_waker(Waker::noop());
-        while self.run_pass(&host, &mut cx) == FeedProgress::Busy {}
+        loop {
+            let progress = self.run_pass(&host, &mut cx);
+            if progress != FeedProgress::Busy {
+                break;
+            }
+        }
 
         host.link.spawn(thread, Box::new(move |cx| self.poll(cx)))
     }
@@ -276,10 +281,10 @@ impl Feed {
         let table_count = host.with_state(HostedState::tables_with_writes);
 
         // Refused writes wait for their retry, unless the number of tables with writes has changed.
-        if let Some(retry) = self.retry
-            && now < retry.retry_at
-            && table_count == retry.table_count
-        {
+        let is_retry_pending = self
+            .retry
+            .is_some_and(|retry| now < retry.retry_at && table_count == retry.table_count);
+        if is_retry_pending {
             return FlushOutcome::Refused;
         }
 
@@ -430,8 +435,9 @@ impl TableFeed {
                     progress.is_restored = false;
                 }
                 TableInput::Reset => {
-                    // The changes so far belong to the previous run.
-                    pass_records(driver, host, std::mem::take(&mut changes));
+                    let previous_run_changes = std::mem::take(&mut changes);
+                    pass_records(driver, host, previous_run_changes);
+
                     let is_new_store = true;
                     self.start_reading(driver, host, is_new_store);
                 }

@@ -24,7 +24,12 @@ pub(super) enum FlushOutcome {
 impl<S: HostedState + ?Sized> TableHost<S> {
     /// Performs the pending writes, as far as the core accepts them.
     pub(in crate::lb) fn flush_all(&self) {
-        while self.flush() == FlushOutcome::MorePending {}
+        loop {
+            let outcome = self.flush();
+            if outcome != FlushOutcome::MorePending {
+                break;
+            }
+        }
     }
 
     /// Performs the next batch of pending writes.
