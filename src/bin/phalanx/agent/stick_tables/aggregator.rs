@@ -171,7 +171,9 @@ impl Aggregator {
 
         for ((balancer, name), shared) in &mut self.tables {
             shared.apply_session_timeouts(balancer, now);
-            for (page_number, entries) in shared.table.flush(now) {
+
+            let due_pages = shared.table.flush(now);
+            for (page_number, entries) in due_pages {
                 let table = shared.table.layout().family();
                 let types = shared.table.layout().summed_types();
                 let page = EntryPage {

@@ -97,6 +97,7 @@ pub(super) struct EntryUpdate {
 /// Consumes the opening lines from `input` and returns the sender's name, or `None` if they are
 /// incomplete.
 pub(super) fn decode_hello(input: &mut &[u8]) -> Result<Option<String>, PeerProtocolError> {
+    // Only the bytes that have arrived are compared.
     let mut prefix = input.iter().zip(b"HAProxyS 2.");
     let has_wrong_prefix = prefix.any(|(byte, expected)| byte != expected);
     if has_wrong_prefix {

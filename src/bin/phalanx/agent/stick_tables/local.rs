@@ -127,6 +127,7 @@ impl LocalTable {
         };
         let expires_at = self.expiry_of(origin, &update, now);
 
+        // A known entry keeps its page, and its key's allocation, which the indexes share.
         let mut key = update.key;
         let mut page = None;
         if let Some(old) = self.entries.get(&key) {
@@ -145,6 +146,7 @@ impl LocalTable {
             self.remove_next_to_expire(now);
         }
 
+        // Only an update of a resync has a lifetime. Other changes are published first.
         let is_resync = update.lifetime.is_some();
         let due_at = if is_resync {
             now

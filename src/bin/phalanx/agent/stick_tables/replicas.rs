@@ -11,7 +11,7 @@ use phalanx::NodeId;
 use super::{
     clocks::AgentClocks,
     layout::{Millis, StickKey, TableFamily},
-    records::{EntryPage, StickEntry, StickRecord},
+    records::{EntryPage, StickRecord},
     sum::Summand,
 };
 
@@ -114,7 +114,8 @@ impl TableReplicas {
             self.unindex_page(&expired.writer, &expired.page, now, &mut on_change);
         }
 
-        for node in self.clocks.take_changed_nodes(is_member, now) {
+        let changed_nodes = self.clocks.take_changed_nodes(is_member, now);
+        for node in changed_nodes {
             for ((writer, _), page) in &self.pages {
                 if *writer != node {
                     continue;
@@ -233,9 +234,7 @@ impl TableReplicas {
 
         let remote_time = self.clocks.remote_time(node, page.written.run, now);
         for entry in &page.entries {
-            let StickEntry {
-                key, expires_at, ..
-            } = entry.as_ref();
+            let key = &entry.key;
             let is_newest = index
                 .get(key)
                 .is_some_and(|(newest, _)| Arc::ptr_eq(newest, page));
@@ -244,7 +243,7 @@ impl TableReplicas {
             }
 
             index.remove(key);
-            let has_expired = remote_time.is_some_and(|time| time >= *expires_at);
+            let has_expired = remote_time.is_some_and(|time| time >= entry.expires_at);
             if !has_expired {
                 on_change(&page.table, key);
             }

@@ -367,7 +367,12 @@ impl OutgoingSums {
             return;
         }
 
-        let excluded_balancer = self.layout.omits_own_counts().then_some(balancer);
+        let excluded_balancer = if self.layout.omits_own_counts() {
+            Some(balancer)
+        } else {
+            None
+        };
+
         for written_count in 0..SUMS_PER_TRANSMIT {
             let Some(key) = self.waiting.pop_due(now) else {
                 return;

@@ -89,6 +89,7 @@ impl HaProxy {
     /// Adds the current worker's servers to the report, and marks the backends that fail HAProxy's
     /// checks in every section as unusable. Replaces `counted_scopes`.
     fn count_current_worker(&mut self, report: &mut BalancerReport) {
+        // For each backend, whether HAProxy's checks fail in all its sections.
         let mut down_everywhere = BTreeMap::new();
         let mut counted_scopes = BTreeMap::new();
 
@@ -169,7 +170,7 @@ impl HaProxy {
         }
 
         let is_ready = row.admin_state() == AdminState::Ready;
-        if !is_ready || self.reconciler.desired_order(&row.id).is_none() {
+        if !is_ready || !self.reconciler.is_ordered_out(&row.id) {
             return None;
         }
 
@@ -235,8 +236,7 @@ impl HaProxy {
     async fn close_in_old_workers(&mut self, workers: &BTreeSet<u32>) {
         let mut closing_addresses = Vec::new();
         for row in &self.runtime.rows {
-            let order = self.reconciler.desired_order(&row.id);
-            if order.is_some_and(|(_state, is_closing)| is_closing) {
+            if self.reconciler.is_ordered_to_close(&row.id) {
                 closing_addresses.push((row.pool(), row.address()));
             }
         }

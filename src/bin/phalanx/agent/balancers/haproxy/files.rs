@@ -292,7 +292,7 @@ fn changed_address(applied: &AppliedState) -> Option<SocketAddr> {
         .is_some_and(|configured| configured != address);
 
     let needs_address = applied.awaits_address || differs_from_line;
-    needs_address.then_some(address)
+    if needs_address { Some(address) } else { None }
 }
 
 /// Whether the next HAProxy gives the server its running address, to which a failed check applies.

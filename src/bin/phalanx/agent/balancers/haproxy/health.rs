@@ -206,11 +206,14 @@ impl CheckResults {
             .rows
             .iter()
             .filter(|row| settings.has_pool(row.pool()) && row.has_checks());
-        let name_counts = tally(checked_rows.clone().map(Row::name));
+        let names = checked_rows.clone().map(Row::name);
         let hosts = checked_rows
             .clone()
             .map(|row| (row.pool(), row.host_name()));
-        let host_counts = tally(hosts);
+        let counts = CheckedServerCounts {
+            by_name: tally(names),
+            by_host: tally(hosts),
+        };
 
         let mut results = BTreeMap::new();
         let mut ambiguous = BTreeSet::new();
@@ -235,19 +238,10 @@ impl CheckResults {
 
             let pool = row.pool();
             let backend = backends.get(name);
-            let listed_pool = backend.and_then(|backend| backend.pool.as_deref());
             let listed_address = backend.and_then(|backend| backend.address);
 
-            let is_in_its_pool = match listed_pool {
-                Some(listed) => listed == pool,
-                None => name_counts[row.name()] == 1,
-            };
-            let is_at_its_address = match listed_address {
-                Some(listed) => listed == address,
-                None => !row.is_dynamic(&host_counts),
-            };
-            let is_named_backend = slots.is_slot(&row.id) || (is_in_its_pool && is_at_its_address);
-
+            let is_named_backend =
+                slots.is_slot(&row.id) || counts.is_identified_by_name(row, backend);
             // Each pool of a backend may check it in another way.
             let has_one_pool = backend.is_none_or(|backend| backend.other_pools.is_empty());
             let is_shared_by_name = has_one_pool && is_named_backend;
@@ -274,5 +268,32 @@ impl CheckResults {
 
         results.retain(|key, _| !ambiguous.contains(key));
         results
+    }
+}
+
+/// The numbers of servers that HAProxy checks.
+struct CheckedServerCounts<'a> {
+    by_name: BTreeMap<&'a str, u64>,
+    /// The counts by section and host name.
+    by_host: BTreeMap<(&'a str, Option<&'a str>), u64>,
+}
+
+impl CheckedServerCounts<'_> {
+    /// Whether a checked server's name can only mean its service: it has the pool and the address
+    /// that the shared list gives the `backend`, or no other server could be meant.
+    fn is_identified_by_name(&self, row: &Row, backend: Option<&DesiredBackend>) -> bool {
+        let listed_pool = backend.and_then(|backend| backend.pool.as_deref());
+        let is_in_its_pool = match listed_pool {
+            Some(listed) => listed == row.pool(),
+            None => self.by_name[row.name()] == 1,
+        };
+
+        let listed_address = backend.and_then(|backend| backend.address);
+        let is_at_its_address = match listed_address {
+            Some(listed) => row.address() == Some(listed),
+            None => !row.is_dynamic(&self.by_host),
+        };
+
+        is_in_its_pool && is_at_its_address
     }
 }

@@ -222,7 +222,8 @@ impl HaProxy {
             }
         }
 
-        match runtime_state(&self.settings.socket, &self.runtime.rows).await {
+        let reply = runtime_state(&self.settings.socket, &self.runtime.rows).await;
+        match reply {
             Ok(runtime) if self.is_plan_current() && runtime.is_equivalent_to(&self.runtime) => {
                 self.runtime = runtime;
             }
@@ -344,8 +345,9 @@ impl HaProxy {
         self.is_stopped = false;
         self.files.on_new_process();
 
-        self.config
-            .locate_and_read(self.settings.config.as_deref(), worker);
+        let config_path = self.settings.config.as_deref();
+        self.config.locate_and_read(config_path, worker);
+
         let is_config_loaded = self.config.are_older_than(uptime);
         self.sticky.sections = if is_config_loaded {
             self.config.sections.clone()
@@ -500,9 +502,8 @@ impl HaProxy {
 
             let is_pinned =
                 pinned_servers.contains(&row.id) && !self.reconciler.is_slot(row, &self.settings);
-            if let Some(command) = self.reconciler.on_start(row, line, is_pinned) {
-                commands.push(command);
-            }
+            let correction = self.reconciler.on_start(row, line, is_pinned);
+            commands.extend(correction);
         }
 
         commands
@@ -570,13 +571,13 @@ impl HaProxy {
         self.runtime.traffic = HashMap::new();
         self.runtime.uptime = Duration::MAX;
 
-        // The plan is made as for a new process. `plan_commands` sets `is_reconciled` only if the
-        // fleet's state is known.
+        // The plan is made as for a new process, and only if the fleet's state is known. It updates
+        // the rows for the state file; there is no process to send its commands to.
         self.is_reconciled = false;
         self.plan_commands();
-        let is_planned = self.is_reconciled;
         self.is_reconciled = false;
 
+        let is_planned = self.has_fleet_state;
         let save_result = if is_planned { self.save() } else { Ok(()) };
 
         // The search for a process that is starting is repeated only for a drain.

@@ -93,6 +93,7 @@ fn is_haproxy_listener(arguments: &[String]) -> bool {
 
 /// The ids of the workers that a process was started to replace.
 fn predecessors(process: HostProcess) -> Vec<u32> {
+    // The ids follow `-sf` (finish) or `-st` (terminate).
     let ids = process
         .arguments()
         .into_iter()
@@ -253,8 +254,11 @@ impl HaProxyProcesses {
         snapshot.current.insert(current);
         let was_visible = self.visible.contains_key(&current);
 
-        // The new worker may have read the state file before it had the order.
+        // During a reload nothing is certain: the new worker may have read the state file before a
+        // drain was written to it.
         let mut is_reloading = self.update_visible_and_find_successor(state);
+
+        // The update has dropped the processes that have exited.
         if was_visible && !self.visible.contains_key(&current) {
             return Err(format!(
                 "the worker {current} has just exited, as after a reload"

@@ -194,23 +194,6 @@ fn parse_traffic<'t>(line: &[&'t str], columns: &Columns) -> (&'t str, Traffic) 
     ] = columns.texts.map(text);
     let [active, queued, total, backup] = columns.numbers.map(number);
 
-    // The prefix marks a check that is in progress.
-    let check_status = check_status.trim_start_matches("* ");
-
-    // A server that has left maintenance has the status `NOLB` until its next check, and shows its
-    // previous result meanwhile.
-    let has_result = !matches!(check_status, "" | "INI");
-    let is_result_outdated = status.starts_with("MAINT") || status.starts_with("NOLB");
-    let last_check = if !has_result || is_result_outdated {
-        None
-    } else if check_detail.is_empty() {
-        Some(check_status.into())
-    } else {
-        // CSV doubles the quotes inside a value.
-        let detail = check_detail.replace("\"\"", "\"");
-        Some(format!("{check_status}: {detail}"))
-    };
-
     // Only the status is reliable: after a start, HAProxy 3.4 counts `check_health` up from 0 while
     // the server is up.
     let is_down = status.starts_with("DOWN");
@@ -228,9 +211,29 @@ fn parse_traffic<'t>(line: &[&'t str], columns: &Columns) -> (&'t str, Traffic) 
             .split_once('/')
             .map(|(pool, name)| (pool.into(), name.into())),
         has_busy_tracker: false,
-        last_check,
+        last_check: describe_last_check(status, check_status, check_detail),
     };
     (name, traffic)
+}
+
+/// Describes the last check of a server that has this `status`; `None` without a current result.
+fn describe_last_check(status: &str, check_status: &str, detail: &str) -> Option<String> {
+    // The prefix marks a check that is in progress.
+    let check_status = check_status.trim_start_matches("* ");
+
+    // A server that has left maintenance has the status `NOLB` until its next check, and shows its
+    // previous result meanwhile.
+    let has_result = !matches!(check_status, "" | "INI");
+    let is_result_outdated = status.starts_with("MAINT") || status.starts_with("NOLB");
+    if !has_result || is_result_outdated {
+        None
+    } else if detail.is_empty() {
+        Some(check_status.into())
+    } else {
+        // CSV doubles the quotes inside a value.
+        let detail = detail.replace("\"\"", "\"");
+        Some(format!("{check_status}: {detail}"))
+    }
 }
 
 /// The value in a `column` of a line; empty if there is no such column.

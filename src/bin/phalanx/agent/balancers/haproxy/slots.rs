@@ -173,21 +173,7 @@ impl SpareServers {
             None
         };
 
-        let mut listed: BTreeMap<&str, Vec<_>> = BTreeMap::new();
-        for backend in backends.values() {
-            if backend.address.is_none() {
-                continue;
-            }
-
-            let implied_pool = if backend.pool.is_none() {
-                only_pool
-            } else {
-                None
-            };
-            for pool in backend.pools().chain(implied_pool) {
-                listed.entry(pool).or_default().push(backend.as_ref());
-            }
-        }
+        let mut listed = backends_by_pool(backends, only_pool);
 
         let mut unplaced = BTreeMap::new();
         self.tenants.clear();
@@ -352,6 +338,30 @@ impl SpareServers {
         }
         unplaced
     }
+}
+
+/// Groups the backends that have an address by pool. One that names no pool goes to `only_pool`.
+fn backends_by_pool<'a>(
+    backends: &'a DesiredBackends,
+    only_pool: Option<&'a str>,
+) -> BTreeMap<&'a str, Vec<&'a DesiredBackend>> {
+    let mut listed: BTreeMap<&str, Vec<&DesiredBackend>> = BTreeMap::new();
+    for backend in backends.values() {
+        if backend.address.is_none() {
+            continue;
+        }
+
+        let implied_pool = if backend.pool.is_none() {
+            only_pool
+        } else {
+            None
+        };
+        for pool in backend.pools().chain(implied_pool) {
+            listed.entry(pool).or_default().push(backend.as_ref());
+        }
+    }
+
+    listed
 }
 
 fn is_listed_in(backends: &DesiredBackends, name: &str, pool: &str) -> bool {

@@ -29,7 +29,7 @@ impl HaProxy {
         // Pairs of pool and backend, where HAProxy uses a backend that is unusable in other pools.
         let mut used = BTreeSet::new();
         for (row, (pool, name)) in self.backends() {
-            if self.reconciler.desired_order(&row.id).is_some() {
+            if self.reconciler.is_ordered_out(&row.id) {
                 continue;
             }
 

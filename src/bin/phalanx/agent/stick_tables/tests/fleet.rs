@@ -27,20 +27,24 @@ pub(super) const HTTP_REQ_CNT: u8 = 9;
 const HTTP_REQ_RATE: u8 = 10;
 const INTEGER_KEY_TYPE: u8 = 2;
 
-/// A table of integers with `conn_cur`, `http_req_cnt` and `http_req_rate`.
-pub(super) fn layout(name: &str) -> TableLayout {
-    let [connections, requests] = [CONN_CUR, HTTP_REQ_CNT].map(|id| StoredType {
+/// A data type that is neither an array nor a rate.
+pub(super) fn counter(id: u8) -> StoredType {
+    StoredType {
         id,
         elements: 1,
         period: 0,
-    });
+    }
+}
+
+/// A table of integers with `conn_cur`, `http_req_cnt` and `http_req_rate`.
+pub(super) fn layout(name: &str) -> TableLayout {
     let expire = ENTRY_TTL.try_into().unwrap();
     TableLayout {
         name: name.into(),
         key_type: INTEGER_KEY_TYPE,
         key_len: 4,
         expire,
-        types: vec![connections, requests, RATE],
+        types: vec![counter(CONN_CUR), counter(HTTP_REQ_CNT), RATE],
     }
 }
 

@@ -82,7 +82,8 @@ fn open_connections_and_tables_without_expire_outlive_their_records() {
     fleet.hosts[1].report_requests(KEY, 5);
 
     fleet.advance(2 * PAGE_RENEWAL_INTERVAL + 2_000);
-    assert_eq!([fleet.sums(0, KEY), fleet.sums(1, KEY)], [[3, 6, 0]; 2]);
+    assert_eq!(fleet.sums(0, KEY), [3, 6, 0]);
+    assert_eq!(fleet.sums(1, KEY), [3, 6, 0]);
 }
 
 #[test]
@@ -98,10 +99,8 @@ fn a_node_that_joins_does_not_count_a_connection_that_has_closed() {
 
     fleet.restart_agent(1);
     fleet.advance(2 * TICK_INTERVAL);
-    assert_eq!(
-        [fleet.sums(1, KEY), fleet.sums(1, OTHER_KEY)],
-        [[0; 3], [1, 1, 0]]
-    );
+    assert_eq!(fleet.sums(1, KEY), [0; 3]);
+    assert_eq!(fleet.sums(1, OTHER_KEY), [1, 1, 0]);
 }
 
 #[test]
@@ -130,13 +129,8 @@ fn a_restarted_agent_does_not_count_twice() {
     fleet.advance(2 * TICK_INTERVAL);
 
     for host in 0..2 {
-        assert_eq!(
-            [
-                fleet.summed_requests(host, KEY),
-                fleet.summed_requests(host, OTHER_KEY)
-            ],
-            [131, 8]
-        );
+        assert_eq!(fleet.summed_requests(host, KEY), 131);
+        assert_eq!(fleet.summed_requests(host, OTHER_KEY), 8);
     }
 }
 
@@ -206,6 +200,8 @@ fn a_stopped_haproxys_counts_and_records_are_removed() {
 fn sums_neither_fall_nor_overshoot_when_records_arrive_out_of_order() {
     let mut fleet = Simulation::new(3, LARGE_MAX_KEYS);
     fleet.arrival_percent = 30;
+
+    // The requests for each of 40 keys at each host, and the sums that the first host last had.
     let mut counts = [[0; 3]; 40];
     let mut last_sums = [0; 40];
 
@@ -275,13 +271,8 @@ fn a_live_change_overtakes_a_resync() {
 
     fleet.hosts[0].report_requests(2_999, 2);
     fleet.advance(TICK_INTERVAL);
-    assert_eq!(
-        [
-            fleet.summed_requests(0, 2_998),
-            fleet.summed_requests(0, 2_999)
-        ],
-        [0, 2]
-    );
+    assert_eq!(fleet.summed_requests(0, 2_998), 0);
+    assert_eq!(fleet.summed_requests(0, 2_999), 2);
 }
 
 mod slow {

@@ -2,7 +2,7 @@
 
 use proptest::{collection::vec, prelude::*};
 
-use super::fleet::{HTTP_REQ_CNT, PERIOD, RATE, layout, read_rate};
+use super::fleet::{HTTP_REQ_CNT, PERIOD, RATE, counter, layout, read_rate};
 use crate::agent::stick_tables::{
     layout::{StoredType, TableLayout},
     sum::{EntrySum, Summand},
@@ -85,11 +85,8 @@ fn sums_saturate_where_haproxy_would_wrap_around() {
     let sum = sum_of(RATE, RATE, &[([0, large / 2, large / 2], 0); 2]);
     assert_eq!(read_rate(&sum.numbers, 0), max);
 
-    let [requests, bytes] = [HTTP_REQ_CNT, BYTES_OUT_CNT].map(|id| StoredType {
-        id,
-        elements: 1,
-        period: 0,
-    });
+    let requests = counter(HTTP_REQ_CNT);
+    let bytes = counter(BYTES_OUT_CNT);
     let entries = [([large], 0); 2];
     assert_eq!(sum_of(requests, requests, &entries).numbers, [max]);
     assert_eq!(sum_of(bytes, bytes, &entries).numbers, [2 * large]);

@@ -111,16 +111,21 @@ impl Reconciler {
             .is_some_and(|server| server.applied.is_verdict)
     }
 
-    /// The state that an order requires of a server, and whether its connections are to be ended.
-    pub(super) fn desired_order(&self, server_id: &ServerId) -> Option<(AdminState, bool)> {
-        let server = self.servers.get(server_id)?;
-        let desired = server.desired.as_ref()?;
-        if desired.is_verdict {
-            return None;
-        }
+    /// Whether an order requires a server to be out of service.
+    pub(super) fn is_ordered_out(&self, server_id: &ServerId) -> bool {
+        self.desired(server_id)
+            .is_some_and(DesiredServer::is_ordered_out)
+    }
 
-        let state = desired.order.filter(|order| *order != AdminState::Ready)?;
-        Some((state, desired.is_closing))
+    /// Whether an order takes a server out, and requires its connections to be ended.
+    pub(super) fn is_ordered_to_close(&self, server_id: &ServerId) -> bool {
+        self.desired(server_id)
+            .is_some_and(|desired| desired.is_ordered_out() && desired.is_closing)
+    }
+
+    fn desired(&self, server_id: &ServerId) -> Option<&DesiredServer> {
+        let server = self.servers.get(server_id)?;
+        server.desired.as_ref()
     }
 
     /// The managed servers that have a backend, under its name.

@@ -46,6 +46,14 @@ pub(super) struct DesiredServer {
     pub(super) address: Option<SocketAddr>,
 }
 
+impl DesiredServer {
+    /// Whether an order, and not a verdict, takes the server out of service.
+    pub(super) fn is_ordered_out(&self) -> bool {
+        let is_out = self.order.is_some_and(|order| order != AdminState::Ready);
+        is_out && !self.is_verdict
+    }
+}
+
 #[derive(Default)]
 pub(super) struct ManagedServer {
     pub(super) applied: AppliedState,
@@ -246,8 +254,7 @@ impl ManagedServer {
         desired: &DesiredServer,
         commands: &mut Vec<SetServer>,
     ) -> bool {
-        let is_out = desired.order.unwrap_or_default() != AdminState::Ready;
-        let is_ordered_out = is_out && !desired.is_verdict;
+        let is_ordered_out = desired.is_ordered_out();
         let should_pause = row.has_agent_check() && is_ordered_out;
         let was_paused = self.applied.pauses_agent_check;
         let is_on = row.is_agent_check_on();

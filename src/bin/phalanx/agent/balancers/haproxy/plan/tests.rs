@@ -56,9 +56,11 @@ impl Model {
         }
     }
 
-    /// Plans once, and returns the commands and the differences.
+    /// Plans once, and returns the commands and the differences. Clears `is_fresh_start`.
     fn reconcile(&mut self, backends: &[DesiredBackend]) -> PlanOutput {
-        let is_fresh_start = std::mem::take(&mut self.is_fresh_start);
+        let is_fresh_start = self.is_fresh_start;
+        self.is_fresh_start = false;
+
         let backends = &backends
             .iter()
             .map(|backend| (backend.name.clone(), backend.clone().into()))

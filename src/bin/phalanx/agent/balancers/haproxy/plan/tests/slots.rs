@@ -67,6 +67,16 @@ impl Model {
         self.runtime.rows.iter().map(served_port).collect()
     }
 
+    /// Calls [`Self::step`] `count` times, and returns each result.
+    fn steps(&mut self, count: usize, backends: &[DesiredBackend]) -> Vec<Vec<u16>> {
+        let mut steps = Vec::new();
+        for _ in 0..count {
+            let ports = self.step(backends);
+            steps.push(ports);
+        }
+        steps
+    }
+
     fn table(&mut self) -> &mut Vec<String> {
         let sections = &mut self.reconciler.slots.tables.sections;
         sections.entry("web".into()).or_default()
@@ -129,7 +139,7 @@ fn a_backend_changes_address_through_another_slot_without_an_outage() {
     haproxy.step(&listed_backends(&[("a", 1)]));
 
     let moved = listed_backends(&[("a", 2)]);
-    let steps: [_; 4] = std::array::from_fn(|_| haproxy.step(&moved));
+    let steps = haproxy.steps(4, &moved);
 
     assert_eq!(steps, [[1, 2], [0, 2], [2, 2], [2, 0]]);
 }
@@ -145,7 +155,7 @@ fn after_a_lost_write_of_the_table_the_backends_swap_slots_without_an_outage() {
 
         // Another agent's table has won, with the backends in other slots.
         haproxy.table()[..backends.len()].rotate_left(1);
-        let steps: [_; 9] = std::array::from_fn(|_| haproxy.step(&backends));
+        let steps = haproxy.steps(9, &backends);
 
         for ports in &steps {
             let serves_all = (1..=3).all(|port| ports.contains(&port));
