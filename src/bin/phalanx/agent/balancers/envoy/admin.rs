@@ -1,4 +1,7 @@
 //! Reads the state of Envoy's endpoints from its admin port.
+//!
+//! An endpoint is a backend's address in one of Envoy's clusters. The agent writes the endpoints of
+//! each pool to a file, which Envoy's endpoint discovery service (EDS) loads.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -56,6 +59,8 @@ pub(super) struct ClusterGauges {
 
 impl ClusterGauges {
     pub(super) async fn read(admin: &str) -> io::Result<Self> {
+        // The filter is a regular expression, in which `%7C` is `|`. It selects the gauges below,
+        // and the `membership_*` gauges of every cluster.
         let path = "/stats?usedonly&type=Gauges&filter=membership_%7Cserver.(parent_c%7Cuptime%7Chot_restart_e%7Cstate)";
         let body = get(admin, path).await?;
 
@@ -104,6 +109,7 @@ pub(super) async fn read_cluster_configs(admin: &str) -> io::Result<Vec<Value>> 
     Ok(clusters)
 }
 
+/// Reads the endpoints of all clusters, by the name of the pool that each cluster reads.
 pub(super) async fn read_pools(admin: &str) -> io::Result<BTreeMap<String, LoadedPool>> {
     // Only the statistics show which clusters have active health checks.
     let counters = get(admin, "/stats?type=Counters&filter=health_check.attempt").await?;
@@ -164,6 +170,7 @@ struct SocketAddress {
     port_value: u16,
 }
 
+/// Reduces a host's statistics to the value of its gauge `rq_active`.
 fn active_requests<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
     let stats = Vec::<Stat<'de>>::deserialize(deserializer)?;
     let Some(active) = stats.iter().find(|stat| stat.name == "rq_active") else {
@@ -190,6 +197,8 @@ struct Health {
     pending_dynamic_removal: bool,
 }
 
+/// Parses the response of `/clusters`. `checked_clusters` names the clusters that have active
+/// health checks.
 fn parse_pools(
     body: &[u8],
     checked_clusters: &BTreeSet<String>,

@@ -35,6 +35,7 @@ pub(in crate::agent::balancers) async fn diagnose(settings: &EnvoySettings) -> B
     }
 
     // The agent creates missing directories, so it needs to write to the nearest one that exists.
+    // `*.json` is not a pattern here: it represents any pool's file, also in the warning.
     let file = settings.endpoints.join("*.json");
     let first_to_create = file.ancestors().find(|path| has_existing_parent(path));
     let blocker = first_to_create.and_then(write_blocker);
@@ -66,8 +67,8 @@ fn diagnose_running(
         }
     }
 
-    // An Envoy is recognised by its watch on the agent's directory. That watch is missing until it
-    // reads a pool.
+    // An Envoy is recognised by its inotify watch on the agent's directory. That watch is missing
+    // until it reads a pool.
     let mut processes = EnvoyProcesses::default();
     processes.refresh(&settings.endpoints);
     if processes.has_no_candidate() && reads_any_pool {
@@ -88,6 +89,7 @@ fn has_existing_parent(path: &Path) -> bool {
     is_working_dir || parent.exists()
 }
 
+/// The name of the pool that a cluster reads: its `service_name`, or else its own name.
 fn pool_of(cluster: &Value) -> &Value {
     cluster["eds_cluster_config"]
         .get("service_name")
@@ -97,6 +99,7 @@ fn pool_of(cluster: &Value) -> &Value {
 /// The manual's requirements that a cluster does not meet, each with its consequence.
 fn unmet_requirements(cluster: &Value, pool: &str) -> Vec<String> {
     let eds = &cluster["eds_cluster_config"]["eds_config"];
+    // The path is in `path_config_source`, or in the older form directly in `eds_config`.
     let source = eds.get("path_config_source").unwrap_or(eds);
     let source_path = Path::new(source["path"].as_str().unwrap_or_default());
     let balancing = &cluster["common_lb_config"];

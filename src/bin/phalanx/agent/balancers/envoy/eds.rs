@@ -1,4 +1,6 @@
-//! Formats a pool's endpoints as an Envoy EDS file. Does no I/O.
+//! Formats a pool's endpoints as a file for Envoy's endpoint discovery service (EDS). Does no I/O.
+//!
+//! The file groups the endpoints into *localities*, one for each zone.
 
 use std::{collections::BTreeMap, fmt::Write as _, net::SocketAddr};
 
@@ -58,14 +60,15 @@ pub(super) fn format_file(
         add_endpoint(lines, *address, r#""health_status": "DRAINING""#);
     }
 
-    let pool = json!(pool);
+    // `json!` quotes and escapes a string.
+    let quoted_pool = json!(pool);
     let localities = lines_by_zone
         .iter()
         .map(|(zone, lines)| format_locality(*zone, lines))
         .collect::<Vec<_>>()
         .join(", ");
     let document = format!(
-        r#"{{"resources": [{{"@type": "{RESOURCE_TYPE}", "cluster_name": {pool}, "endpoints": [{localities}]}}]}}"#
+        r#"{{"resources": [{{"@type": "{RESOURCE_TYPE}", "cluster_name": {quoted_pool}, "endpoints": [{localities}]}}]}}"#
     );
     document + "\n"
 }

@@ -1,6 +1,7 @@
-//! Keeps the EDS file of one pool up to date.
+//! Keeps the endpoint (EDS) file of one pool up to date.
 //!
-//! A verdict is the fleet's decision that a backend is unhealthy.
+//! A verdict is the fleet's decision that a backend is unhealthy. The *neutral* contents are the
+//! file as it would be without verdicts.
 
 use std::{io, net::SocketAddr, path::Path};
 
@@ -13,6 +14,7 @@ use crate::agent::balancers::{
     shared_handles::LocalNode,
 };
 
+/// A pool, and the file from which Envoy reads its endpoints.
 pub(super) struct PoolFile {
     pub(super) name: String,
     pub(super) generated: GeneratedFile,
@@ -31,8 +33,11 @@ impl PoolFile {
         }
     }
 
-    /// Renders the file again. Returns the reason why the file on disk still differs from the
-    /// fleet's desired state, if it does.
+    /// Renders and writes the file, and records its endpoints in `pool`. Returns the reason why the
+    /// file on disk still differs from the fleet's desired state, if it does.
+    ///
+    /// `needs_envoy_counter` selects the addresses whose open requests only Envoy can count. Their
+    /// endpoints drain before they leave the file.
     pub(super) fn write(
         &mut self,
         node: &LocalNode,
@@ -59,7 +64,7 @@ impl PoolFile {
             )));
         }
 
-        // The neutral file has the endpoints that the pool would have without the fleet's verdicts.
+        // Save the neutral contents, from which `lift_verdicts` restores the file.
         let without_verdicts = self.pool.backends_without_verdicts();
         let has_excluded_backends = without_verdicts.len() > serving.len();
         if has_excluded_backends {
@@ -94,7 +99,7 @@ impl PoolFile {
         backends.iter().any(|backend| backend.address.is_some())
     }
 
-    /// Writes the file without the fleet's verdicts, if it has any.
+    /// Replaces the file with its neutral contents, if it has any verdicts.
     pub(super) fn lift_verdicts(&mut self) -> io::Result<()> {
         let Some(neutral) = self.generated.neutral() else {
             return Ok(());

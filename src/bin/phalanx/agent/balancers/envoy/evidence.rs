@@ -2,6 +2,9 @@
 //!
 //! The result is the backend's `Gate`: whether a new request to it can begin. A backend is *listed*
 //! if it is in the fleet's shared list of backends.
+//!
+//! The drain tracker decides whether a drain is done, from *snapshots* of Envoy's processes and
+//! connections. Its *ledger* remembers the addresses at which Envoy may still know each backend.
 
 use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
@@ -71,7 +74,8 @@ impl Envoy {
         self.bridge.report(report);
     }
 
-    /// The reason why Envoy does not have a pool in its desired state.
+    /// The reason why Envoy does not have a pool in its desired state. A pool without backends
+    /// needs neither a cluster nor a current file.
     fn problem(&self, file: &PoolFile) -> Option<String> {
         let pool = &file.pool;
         if !pool.loaded.has_cluster {
@@ -115,6 +119,7 @@ impl Envoy {
             add_unlisted_requests(connections, &file.pool);
         }
 
+        // A pool is stable once Envoy has loaded its file, and none of its endpoints is draining.
         let are_all_stable = self.pools.values().all(|file| file.pool.is_stable());
         self.bridge
             .drain_tracker
@@ -127,6 +132,8 @@ impl Envoy {
             .any(|file| file.pool.loaded.endpoints.contains_key(&address))
     }
 
+    /// Adds a listed backend to the report: its gate, its open requests, its check result, and any
+    /// difference from its desired state.
     fn report_listed(
         &self,
         report: &mut BalancerReport,
@@ -195,7 +202,8 @@ impl Envoy {
     }
 }
 
-/// Adds one connection for each request to a draining endpoint that is no longer listed.
+/// Adds one synthetic connection for each request to a draining endpoint that is no longer listed,
+/// so that the drain tracker waits for these requests. The ids only keep them distinct in the set.
 fn add_unlisted_requests(connections: &mut BTreeSet<UpstreamConnection>, pool: &EnvoyPool) {
     for (&remote, &is_serving) in &pool.written {
         if is_serving || pool.lists_address(remote) {
@@ -219,7 +227,8 @@ fn add_check_result(
         return;
     };
 
-    // The result is shared for all pools of the backend, so it fails only if it does in each.
+    // All pools of a backend share one result, which fails only if the checks fail in each. So a
+    // pass overwrites an earlier result, and a failure does not.
     let is_first_result = !report.check_results.contains_key(&backend.name);
     if is_up || is_first_result {
         let reason = if is_up {

@@ -7,6 +7,9 @@
 //! A verdict is the fleet's decision that a backend is unhealthy. To lift the verdicts is to write
 //! the files as they would be without any. An order, such as a drain, excludes a backend regardless
 //! of its health.
+//!
+//! A backend is *listed* if it is in the fleet's shared list of backends. The `Bridge` is the
+//! driver's link to the fleet: it supplies the desired state, and takes the reports.
 
 mod admin;
 mod diagnose;
@@ -90,7 +93,8 @@ struct Envoy {
     read_at: Option<Instant>,
     /// The number of endpoints at the last read.
     endpoint_count: usize,
-    /// The membership gauges at the last read. A query for fresh counts clears them.
+    /// The gauges that count each cluster's endpoints, as of the last read. A query for the
+    /// backends' open requests clears them, which makes the next read due sooner.
     membership_at_read: String,
     /// When Envoy last started, or the status of a pool's file last changed.
     changed_at: Instant,
@@ -123,6 +127,7 @@ impl RequestCounting<'_> {
     }
 }
 
+/// Drives one Envoy until the agent stops, and then lifts the verdicts from its files.
 pub(super) async fn run(bridge: Bridge, settings: EnvoySettings) {
     let mut envoy = Envoy::new(bridge, settings);
     let write_result = envoy.create_missing_files();
@@ -201,7 +206,11 @@ impl Envoy {
         Ok(())
     }
 
+    /// Updates the files and reads Envoy. Reports to the fleet if anything has changed, or a drain
+    /// waits.
     async fn poll(&mut self) {
+        // These queries for the backends' open requests are completed when they are dropped, after
+        // the report.
         let queries = self.bridge.take_queries();
 
         // This is `None` while the fleet's state is unknown.
@@ -289,6 +298,8 @@ impl Envoy {
     fn assign_backends(&mut self) {
         let is_in_own_pool =
             |backend: &DesiredBackend| has_file(&self.settings, &self.pools, backend);
+        // The predicate only selects the backends that get the orders on their pool or address. The
+        // result has the other backends too, so it is filtered afterwards.
         let mut backends = self.bridge.listed_backends(is_in_own_pool);
         backends.retain(|backend| is_in_own_pool(backend));
 
@@ -309,8 +320,8 @@ impl Envoy {
         self.has_fleet_state = true;
     }
 
-    /// Passes the backends' addresses to the ledger, and finds the addresses that have an order in
-    /// only some of their pools.
+    /// Passes the backends' addresses to the drain tracker, which assigns connections to backends
+    /// by them. Also records the addresses that have an order in only some of their pools.
     fn track_addresses(&mut self, backends: &[Arc<DesiredBackend>]) {
         let mut listed = BTreeSet::new();
         let mut with_order = BTreeSet::new();

@@ -3,6 +3,9 @@
 //! Envoy takes 22 µs to describe one endpoint, on the thread that also loads its files. So an idle
 //! agent reads only a few gauges. It queries the endpoints when the gauges change, when it has
 //! written a file, or when a drain waits for Envoy's counters.
+//!
+//! A pool is *stable* once Envoy has loaded its file, and none of its endpoints is draining. The
+//! *membership* gauges count each cluster's endpoints.
 
 use std::{io, time::Duration};
 
@@ -65,6 +68,8 @@ impl Envoy {
         self.endpoint_count = loaded_pools.values().map(|pool| pool.endpoints.len()).sum();
         self.read_at = Some(clock::now());
         self.membership_at_read.clone_from(&self.gauges.membership);
+        // A file depends on Envoy's state too: a draining endpoint leaves it after its last
+        // request.
         self.needs_render = true;
 
         for file in self.pools.values_mut() {
@@ -119,6 +124,7 @@ impl Envoy {
             GAUGES_INTERVAL_BASE + multiply(GAUGES_INTERVAL_PER_CLUSTER, self.pools.len());
         let delay = self.bridge.drain_poll_delay().unwrap_or(idle_interval);
 
+        // `poll_interval` grows with the number of backends, so this is its minimum.
         let no_backends = 0;
         let delay_min = poll_interval(no_backends);
         delay.min(self.read_interval()).max(delay_min)

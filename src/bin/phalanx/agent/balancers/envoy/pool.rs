@@ -7,6 +7,9 @@
 //!
 //! A verdict is the fleet's decision that a backend is unhealthy. Verdicts remove an endpoint only
 //! if another endpoint remains.
+//!
+//! A backend is *listed* if it is in the fleet's shared list of backends. It is *closed* once no
+//! new request to it can begin.
 
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 
@@ -79,7 +82,7 @@ impl EnvoyPool {
     }
 
     /// The endpoints that stay in the file as `DRAINING`. `needs_envoy_counter` selects the
-    /// addresses whose connections the kernel cannot count.
+    /// addresses whose open requests cannot be counted from Envoy's sockets.
     pub(super) fn draining_endpoints(
         &self,
         serving: &[&DesiredBackend],
@@ -115,11 +118,14 @@ impl EnvoyPool {
         self.loaded.endpoints.get(&address)?.zone.clone()
     }
 
+    /// Whether Envoy has loaded an endpoint as draining, and its last request has ended.
     fn is_drained(&self, address: SocketAddr) -> bool {
         let is_written_as_draining = self.written.get(&address) == Some(&false);
         is_written_as_draining && self.is_loaded() && self.open_requests(address) == 0
     }
 
+    /// Records the endpoints that the file now has, and the listed backends that it omits. After a
+    /// change, the file counts as not loaded until Envoy confirms it.
     pub(super) fn set_written(&mut self, serving: Vec<SocketAddr>, draining: DrainingEndpoints) {
         let serving = serving.into_iter().map(|address| (address, true));
         let draining = draining.into_keys().map(|address| (address, false));
@@ -163,6 +169,8 @@ impl EnvoyPool {
         self.matching_responses = 0;
     }
 
+    /// Stores a response of Envoy, and counts it if it matches the file. Once the file is loaded,
+    /// Envoy is known to have dropped the backends that it omits.
     pub(super) fn set_loaded(&mut self, loaded: LoadedPool) {
         self.loaded = loaded;
         self.matching_responses = if self.response_matches_file() {

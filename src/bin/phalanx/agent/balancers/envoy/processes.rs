@@ -1,5 +1,5 @@
-//! Finds an Envoy's processes: those that watch the directory of its endpoint files. A hot restart
-//! leaves several.
+//! Finds an Envoy's processes: those that have an inotify watch on the directory of its endpoint
+//! files. A hot restart leaves several.
 
 use std::{fs, os::unix::fs::MetadataExt as _, path::Path};
 
@@ -28,6 +28,7 @@ pub(super) enum EnvoyProcesses {
 impl EnvoyProcesses {
     /// Searches the host for the processes that watch `dir`.
     pub(super) fn refresh(&mut self, dir: &Path) {
+        // A directory that cannot be read gets the inode 0, which matches no watch.
         let inode = fs::metadata(dir)
             .map(|metadata| metadata.ino())
             .unwrap_or_default();
@@ -50,6 +51,7 @@ impl EnvoyProcesses {
                 watchers.push(process);
             }
         }
+        // Processes sort by their start, the oldest first.
         watchers.cold_sort();
 
         *self = if !watchers.is_empty() {

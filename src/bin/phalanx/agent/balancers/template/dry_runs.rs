@@ -4,6 +4,9 @@
 //!
 //! If a template names a backend that is not in the shared list, its address is taken from the
 //! lines that a drain changes.
+//!
+//! An address that is written in the template itself is a *literal* address. An order, such as a
+//! drain, excludes a backend regardless of its health.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -68,6 +71,8 @@ impl TemplateDriver {
 
         // The list has one entry for each pool that the backend is in.
         for entry in all_backends.filter(|backend| backend.name == name) {
+            // A weight of 0 would set `.down` even in the ready state. The results are cached, so
+            // they must not depend on the current weight or reason either.
             let normalised = DesiredBackend {
                 weight: Some(1),
                 reason: String::new(),
@@ -131,6 +136,8 @@ impl TemplateDriver {
         ready != without_backend
     }
 
+    /// Performs the dry runs whose results are not cached: for the literal addresses, and for each
+    /// backend that an order excludes.
     fn update_dry_runs(&mut self) {
         if self.dry_runs.literal_addresses.is_none() {
             let mut by_backend = BTreeMap::new();
@@ -141,6 +148,8 @@ impl TemplateDriver {
             self.dry_runs.literal_addresses = Some(by_backend);
         }
 
+        // The map is rebuilt, so that it loses the backends whose order has ended. Without a
+        // `process` setting it stays empty, and no drain counts as ignored.
         let previous = std::mem::take(&mut self.dry_runs.drain_ignored_by_backend);
         if self.settings.process.is_none() {
             return;

@@ -3,6 +3,11 @@
 //!
 //! The result is the backend's `Gate`: whether a new request to it can begin. An order, such as a
 //! drain, excludes a backend regardless of its health.
+//!
+//! The *target* is the file that the agent generates. Its *revision* is a hash of its contents,
+//! which the template can print. A backend is *live* while a serving process may have a file that
+//! uses it. A *scope* names a backend in one pool, or by its address. nginx's *accepting* workers
+//! are those that no reload has replaced.
 
 use std::collections::BTreeSet;
 
@@ -24,7 +29,8 @@ const NO_OPEN_REQUESTS: u64 = 0;
 
 impl TemplateDriver {
     /// Takes a snapshot of the processes, and checks whether the balancer has loaded the file of
-    /// the last reload.
+    /// the last reload. Schedules another reload if one is needed, and passes the snapshot to the
+    /// drain tracker.
     pub(super) async fn inspect(&mut self) {
         if self.backends.is_none() {
             return;
@@ -32,7 +38,7 @@ impl TemplateDriver {
 
         let started_at = clock::now();
         if self.load.is_loaded() {
-            self.finder.require_current_file();
+            self.finder.forget_outdated_workers();
         }
         let snapshot = self.finder.take_snapshot();
 
@@ -42,7 +48,7 @@ impl TemplateDriver {
 
         let evidence = self.check_loaded(&snapshot.current).await;
         self.load.on_inspection(evidence, started_at);
-        self.clear_pending_marker();
+        self.clear_pending_marker_if_done();
         if self.is_written {
             self.load.set_file_backends(Some(self.usable_backends()));
         }
@@ -163,6 +169,8 @@ impl TemplateDriver {
             .collect()
     }
 
+    /// Reports to the fleet the gate of each backend, and where the balancer differs from the
+    /// desired state.
     pub(super) fn report(&mut self) {
         let outdated_reason = self.outdated_reason();
 
@@ -190,6 +198,7 @@ impl TemplateDriver {
             report.removed_backends_gate = open_gate(outdated_reason.as_ref());
         }
 
+        // This is `None` if the template may take backends from any pool.
         let pools = self.source.pools();
         for backend in backends {
             let pool = backend.pool.as_deref().unwrap_or_default();
@@ -236,7 +245,8 @@ impl TemplateDriver {
         }
     }
 
-    /// Whether a verdict excludes the backend, or the balancer has not loaded a file with it.
+    /// Whether the balancer sends a backend no requests, because the backend is unhealthy or no
+    /// loaded file has it.
     fn is_left_out(&self, backend: &DesiredBackend) -> bool {
         let is_excluded_by_verdict =
             backend.is_unhealthy() && !self.dry_runs.ignores_drain(&backend.name);

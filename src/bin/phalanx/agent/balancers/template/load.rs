@@ -2,6 +2,8 @@
 //!
 //! Evidence is a sign that the balancer has the file, such as nginx's new workers. An inspection of
 //! the balancer's processes looks for it.
+//!
+//! A backend is *live* while a serving process may have a file that uses it.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -39,6 +41,7 @@ enum Stage {
     /// The evidence has arrived. Until this time, a request that was in flight may not have its
     /// connection yet.
     Confirmed(Instant),
+    /// The evidence has arrived, and the grace period has ended.
     Loaded,
 }
 
@@ -58,6 +61,7 @@ impl ReloadRequest {
     }
 }
 
+/// Contents that could not be loaded, and the backoff until they are tried again.
 struct Failure {
     contents: String,
     reason: String,
@@ -81,7 +85,8 @@ impl FileLoad {
         }
     }
 
-    /// Records the backends of contents that may be written from now on.
+    /// Marks the backends of contents that may be written from now on as live. Those that are new
+    /// count as not loaded until `set_file_backends` finds the file loaded.
     pub(super) fn add_live_backends(&mut self, backends: BTreeSet<String>) {
         if let Some(live) = &mut self.live_backends {
             self.unloaded_backends
@@ -106,7 +111,8 @@ impl FileLoad {
         });
     }
 
-    /// Records that `check` or `command` has failed.
+    /// Records that these contents were not loaded, and schedules another reload after a backoff.
+    /// The backoff starts again for other contents.
     pub(super) fn on_failure(&mut self, contents: &str, reason: String, now: Instant) {
         let attempts = match &self.failure {
             Some(failure) if failure.contents == contents => failure.attempts,
@@ -131,8 +137,8 @@ impl FileLoad {
         }
     }
 
-    /// Handles the result of an inspection: the evidence for the pending request, or the reason why
-    /// it is missing.
+    /// Advances the file by at most one stage. `evidence` is the result of an inspection: `Ok` if
+    /// the balancer has the file of the pending request, or else the reason why it has not.
     pub(super) fn on_inspection(&mut self, evidence: Result<(), String>, started_at: Instant) {
         self.stage = match (std::mem::take(&mut self.stage), evidence) {
             (Stage::Requested(request) | Stage::Rejected(request), Ok(())) => {
@@ -148,7 +154,9 @@ impl FileLoad {
         };
     }
 
-    /// Records the backends of the current file; `None` if someone else has written it.
+    /// Makes the backends of the current file the only live ones, once that file is loaded. `None`
+    /// means that the file's backends are unknown, as after a manual edit, and makes all backends
+    /// live immediately.
     pub(super) fn set_file_backends(&mut self, backends: Option<BTreeSet<String>>) {
         // Until the file is loaded, the balancer may still use the backends of earlier files.
         let may_use_any_backend = backends.is_none();

@@ -6,6 +6,10 @@
 //!
 //! A verdict is the fleet's decision that a backend is unhealthy. The neutral file is the file as
 //! it would be without verdicts.
+//!
+//! An *inspection* takes a snapshot of the balancer's processes, and looks for evidence that they
+//! have loaded the file. The `Bridge` is the driver's link to the fleet: it supplies the desired
+//! state, and takes the reports. An *observer* is an agent that only reports, and writes nothing.
 
 mod dry_runs;
 mod evidence;
@@ -120,6 +124,7 @@ impl TemplateDriver {
         driver
     }
 
+    /// Drives the balancer until the agent stops, and then loads the neutral file.
     pub(super) async fn run(mut self) {
         let mut last_inspection = clock::now()..clock::now();
         loop {
@@ -135,18 +140,19 @@ impl TemplateDriver {
             let message = self.describe_write_error(&error);
             self.bridge.log_error(Some(message));
         }
-        self.clear_pending_marker();
+        self.clear_pending_marker_if_done();
     }
 
     /// Updates the file. Then inspects the balancer and reports, if an inspection is due.
     /// `last_inspection` has the start and end of the previous inspection.
     async fn poll(&mut self, last_inspection: &mut Range<Instant>) {
+        // Each query waits for a fresh count of the backends' open requests.
         let queries = self.bridge.take_queries();
         let refresh_result = self.source.refresh();
-        let is_edited = refresh_result == Ok(true);
-        let was_rendered = self.render_if_changed(is_edited);
-        let was_modified = self.file.take_modified();
-        let has_changed = was_rendered || was_modified;
+        let is_template_edited = refresh_result == Ok(true);
+        let was_rendered = self.render_if_changed(is_template_edited);
+        let was_file_modified = self.file.take_modified();
+        let has_changed = was_rendered || was_file_modified;
 
         let outdated_reason = self.outdated_reason();
         let is_behind_fleet = self.load.is_in_progress() || outdated_reason.is_some();
@@ -232,8 +238,8 @@ impl TemplateDriver {
         self.finder.has_changed()
     }
 
-    /// Reports the backends that the template selects by name as a pool with the template's name,
-    /// so that the floor applies to them.
+    /// Reports the backends that the template selects by name as a pool with the template's name.
+    /// The floor (the minimum that must remain of a pool) then applies to them.
     fn report_pool(&mut self) {
         let names = self.source.named_backends().into_iter();
         let members = names.map(|name| (name, PoolMember::Unchecked)).collect();
@@ -248,7 +254,8 @@ impl TemplateDriver {
         hidden_sibling(&self.settings.target, "pending")
     }
 
-    fn clear_pending_marker(&self) {
+    /// Removes the marker, unless the balancer still needs a reload.
+    fn clear_pending_marker_if_done(&self) {
         if self.load.needs_no_reload() {
             let _ = files::remove(&self.pending_marker());
         }
@@ -333,18 +340,23 @@ impl TemplateDriver {
         let was_interrupted = self.load.is_untried() && self.pending_marker().exists();
         if was_interrupted || self.load.is_reload_due(&contents, is_stale, clock::now()) {
             self.reload_latest().await?;
+            // `reload_latest` may have rendered the template again, and that may have failed.
             return Ok(self.contents.clone().err());
         }
 
         if !is_stale {
+            // The file is not stale, so this does not write it. It only detects a manual edit, or
+            // else records the contents as the agent's own.
             let status = self.file.reconcile(contents.as_bytes())?;
             if status == FileStatus::ManuallyEdited {
+                // The edited file may use any backend.
                 self.load.set_file_backends(None);
                 return Ok(Some(format!("{path} was changed by hand")));
             }
         }
 
-        // At the agent's start, a file that needs no reload must still be confirmed as loaded.
+        // At the agent's start, a file that needs no reload must still be confirmed as loaded. No
+        // command runs: the request is recorded only so that an inspection looks for evidence.
         if self.load.is_untried() {
             let old_workers = BTreeSet::new();
             self.load
@@ -361,9 +373,10 @@ impl TemplateDriver {
         tokio::time::sleep_until(start_at).await;
         self.next_reload_at = clock::now() + RELOAD_INTERVAL_MIN;
 
+        // Include the changes that have arrived during the wait.
         self.bridge.flush_inbox();
-        let is_edited = false;
-        self.render_if_changed(is_edited);
+        let is_template_edited = false;
+        self.render_if_changed(is_template_edited);
 
         self.is_written = false;
         if let Ok(Some(contents)) = self.contents.clone()
@@ -383,6 +396,7 @@ impl TemplateDriver {
         let backends = self.backends.as_deref()?;
         let precondition = self.source.missing_backends(backends)?;
 
+        // With the marker, the file is the agent's own, from a write that was interrupted.
         let is_foreign = self.file.is_foreign() && !self.pending_marker().exists();
         if is_foreign { Some(precondition) } else { None }
     }
@@ -395,13 +409,14 @@ impl TemplateDriver {
         self.source.render(backends, node.as_str(), &zone)
     }
 
-    /// Renders again if the fleet's state or the template has changed. Returns `false` if neither
-    /// has.
-    fn render_if_changed(&mut self, is_edited: bool) -> bool {
+    /// Renders again if the fleet's state or the template has changed, or a failed rendering is due
+    /// for a retry. Clears `contents` while the fleet's state is unknown. Returns whether it has
+    /// set `contents`.
+    fn render_if_changed(&mut self, is_template_edited: bool) -> bool {
         let is_retry_due =
             self.contents.is_err() && self.rendered_at.elapsed() >= RENDER_RETRY_DELAY;
 
-        if is_edited {
+        if is_template_edited {
             self.dry_runs = TemplateDryRuns::default();
             self.report_pool();
             self.bridge.mark_uses_only_shared_list(self.source.pools());
@@ -414,18 +429,20 @@ impl TemplateDriver {
             return true;
         };
 
-        let needs_rendering = has_fleet_changed || is_edited || is_retry_due;
+        let needs_rendering = has_fleet_changed || is_template_edited || is_retry_due;
         if !needs_rendering {
             return false;
         }
 
-        self.contents = self.render();
+        self.contents = self.render_and_track_backends();
         self.rendered_at = clock::now();
 
         true
     }
 
-    fn render(&mut self) -> Result<Option<String>, String> {
+    /// Renders the fleet's current state, and saves its neutral file. Also records the backends
+    /// that the contents may use, and their addresses.
+    fn render_and_track_backends(&mut self) -> Result<Option<String>, String> {
         let named_backends = self.source.named_backends();
         let may_appear = |backend: &DesiredBackend| may_appear_in_file(backend, &named_backends);
         let listed = self.bridge.listed_backends(may_appear);
@@ -479,7 +496,7 @@ impl TemplateDriver {
         result.map_err(|error| self.describe_write_error(&error))
     }
 
-    /// Loads the file without the fleet's verdicts, if it has any.
+    /// Writes the neutral file and reloads the balancer, if the file has any verdicts.
     async fn lift_verdicts(&mut self) -> io::Result<()> {
         let Some(neutral) = self.file.neutral() else {
             return Ok(());

@@ -1,4 +1,7 @@
 //! Recognises nginx's processes by their titles, and finds out whether one includes a file.
+//!
+//! A process's *title* is the text with which nginx overwrites its command line, and which `ps`
+//! shows. The *target* is the file that the agent generates.
 
 use std::{fs, path::Path};
 
@@ -82,6 +85,8 @@ pub(super) fn is_starting(process: HostProcess, target: &Path) -> bool {
 
 /// Finds the configuration that a process names in the `arguments` of its command line.
 fn find_config(process: HostProcess, arguments: &[String]) -> Option<NginxConfig> {
+    // `-p` sets the prefix of relative paths, and `-c` the main file. Without `-c`, the path is
+    // compiled into nginx, so the usual ones are tried.
     let working_dir = fs::read_link(process.path("cwd")).unwrap_or_default();
     let prefix_option = option_value(arguments, "-p").unwrap_or("");
     let prefix = working_dir.join(prefix_option);
@@ -97,7 +102,8 @@ fn find_config(process: HostProcess, arguments: &[String]) -> Option<NginxConfig
         ],
     };
 
-    // The process may see other files than the agent does, as in a container.
+    // The process may see other files than the agent does, as in a container. If the agent may not
+    // access that root, it uses its own.
     let mut root = process.path("root");
     if !root.exists() {
         root = "/".into();

@@ -1,4 +1,7 @@
 //! Searches a configuration of nginx, and the files that it includes, for a generated file.
+//!
+//! That file is the *target*. The *main file* is the one that nginx reads first, usually
+//! `nginx.conf`.
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -114,6 +117,7 @@ impl NginxConfig {
 
         // A container can have a copy at the same path.
         let is_same_under_root = file_id(&under_root(&self.root, &target)) == Some(target_id);
+        // nginx resolves a relative `include` against the main file's directory.
         let dir = self.main.parent()?;
 
         let mut queue = VecDeque::from([QueuedFile {
@@ -123,6 +127,7 @@ impl NginxConfig {
 
         // Thousands of servers may include the same snippets.
         let mut seen_includes = BTreeSet::new();
+        // This stays set only if every file and pattern can be read.
         let mut is_complete = true;
         let mut has_copy = false;
 
@@ -182,6 +187,7 @@ impl NginxConfig {
         None
     }
 
+    /// Reads the target's hash, and the last change of the target and of each file in `chain`.
     fn read_versions(&self, chain: &[PathBuf], target: &Path) -> Option<IncludeChain> {
         let target_metadata = fs::metadata(target).ok()?;
         let mut changes = vec![last_change(&target_metadata)?];
@@ -217,12 +223,14 @@ impl NginxConfig {
     }
 }
 
+/// A file's `ctime`: the last change of its contents or its metadata.
 fn last_change(file: &fs::Metadata) -> Option<SystemTime> {
     let seconds = file.ctime().try_into().ok()?;
     let nanoseconds = file.ctime_nsec().try_into().ok()?;
     SystemTime::UNIX_EPOCH.checked_add(Duration::new(seconds, nanoseconds))
 }
 
+/// The path at which the agent finds a file that nginx sees at `path`.
 fn under_root(root: &Path, path: &Path) -> PathBuf {
     root.join(path.strip_prefix("/").unwrap_or(path))
 }
@@ -274,6 +282,7 @@ fn included_files(path: &Path) -> Option<Vec<PathBuf>> {
         };
     }
 
+    // Like glob(3), a pattern yields only the paths that exist.
     paths.retain(|path| !is_absent(path));
     Some(paths)
 }

@@ -1,11 +1,15 @@
-//! Finds out whether the workers of nginx have loaded the target. Blocks, and changes nothing.
+//! Finds out whether the workers of nginx have loaded the *target*: the file that the agent
+//! generates. Blocks, and changes nothing on the host.
 //!
 //! The files show only what nginx would load now. A worker has loaded them if they have not changed
 //! since it started. The agent knows this for the workers that follow its own reload. For any other
 //! worker, it compares the start time with the last change of each file.
 //!
-//! A line in the template could make each worker hold a file with the revision open, which would
-//! be simpler to read. But templates without that line would still need all of this.
+//! A line in the template could make each worker hold a file open whose name has the target's
+//! revision (its hash), which would be simpler to read. But templates without that line would still
+//! need all of this.
+//!
+//! The *accepting* workers are those that no reload has replaced.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -51,7 +55,7 @@ pub(super) struct NginxWorkers {
 impl NginxWorkers {
     /// Searches a master's configuration for the target, and remembers the master if the target is
     /// missing.
-    pub(super) fn inclusion(&mut self, master: HostProcess, target: &Path) -> Inclusion {
+    pub(super) fn track_inclusion(&mut self, master: HostProcess, target: &Path) -> Inclusion {
         let inclusion = nginx::inclusion(master, target);
         if inclusion == Inclusion::Absent {
             self.masters_without_target
@@ -62,7 +66,7 @@ impl NginxWorkers {
         inclusion
     }
 
-    /// Records the files that the coming reload will read.
+    /// Records the workers that the coming reload will replace, and the files that it will read.
     pub(super) fn on_reload(&mut self, accepting: &BTreeSet<HostProcess>, target: &Path) {
         self.replaced_workers.clone_from(accepting);
         self.chains_at_reload.clear();
@@ -82,8 +86,8 @@ impl NginxWorkers {
             .retain(|_, version| Some(*version) == current);
     }
 
-    /// Returns the worst case among the workers. A worker that has loaded any version counts as
-    /// loaded.
+    /// Returns the worst case among the workers, and remembers those that have loaded the target.
+    /// Such a worker counts as loaded, whatever its version, until `forget_outdated` drops it.
     pub(super) fn classify(
         &mut self,
         accepting: &BTreeSet<HostProcess>,
@@ -112,13 +116,14 @@ impl NginxWorkers {
         worst
     }
 
+    /// Classifies the workers of one master. If they have loaded the target, records their version.
     fn classify_workers_of(
         &mut self,
         master: HostProcess,
         workers: &[HostProcess],
         target: &Path,
     ) -> WorkerConfig {
-        let chain = match self.inclusion(master, target) {
+        let chain = match self.track_inclusion(master, target) {
             Inclusion::Direct(chain) => chain,
             Inclusion::Copy => return WorkerConfig::Copy,
             Inclusion::Absent => return WorkerConfig::NotIncluded,

@@ -1,9 +1,12 @@
-//! Finds the processes of the balancer that reads a generated file, and their connections. Blocks,
-//! and changes nothing.
+//! Finds the processes of the balancer that reads a generated file (the *target*), and their
+//! connections. Blocks, and changes nothing on the host.
 //!
 //! `pid-file` distinguishes several instances of one balancer. nginx needs none if the agent can
 //! read which instance includes the target. Only nginx's old workers are recognised. The old
 //! workers of another balancer block a drain only while they have a connection.
+//!
+//! A *master* is the main process of any balancer. nginx's *accepting* workers are those that no
+//! reload has replaced, and its *old* workers are the others.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -112,7 +115,8 @@ impl ProcessFinder {
             .any(|process| !process.is_alive())
     }
 
-    /// Searches the processes, and returns the ids of nginx's workers that a reload must replace.
+    /// Searches the processes, and records the files that the coming reload will read. Returns the
+    /// ids of nginx's workers that the reload must replace.
     pub(super) fn prepare_reload(&mut self) -> BTreeSet<u32> {
         self.search();
 
@@ -123,7 +127,7 @@ impl ProcessFinder {
 
     /// Forgets the workers that have an older version of the target, so that they no longer count
     /// as loaded.
-    pub(super) fn require_current_file(&mut self) {
+    pub(super) fn forget_outdated_workers(&mut self) {
         self.workers.forget_outdated(&self.target);
     }
 
@@ -135,6 +139,8 @@ impl ProcessFinder {
             .collect()
     }
 
+    /// Searches the processes and reads their connections. Also updates `worker_config`, `has_run`
+    /// and `uncertainty`.
     pub(super) fn take_snapshot(&mut self) -> ProcessSnapshot {
         self.search();
         let accepting = self.processes_with_title(nginx::WORKER_TITLE);
@@ -177,6 +183,8 @@ impl ProcessFinder {
         namespace_connections(&self.processes)
     }
 
+    /// Finds out which file nginx's workers have, allowing for the `loaded` and `pid-file`
+    /// settings.
     fn classify_workers(&mut self, accepting: &BTreeSet<HostProcess>) -> WorkerConfig {
         // There is nothing to load yet.
         if !self.target.exists() {
@@ -271,10 +279,13 @@ impl ProcessFinder {
         )
     }
 
+    /// Whether nginx is starting, and this run of the agent has not seen it run yet.
     pub(super) fn is_in_first_start(&self) -> bool {
         self.is_nginx && !self.has_run && self.is_nginx_starting()
     }
 
+    /// Updates `processes`. If there are none, sets `uncertainty` when the balancer may be
+    /// starting.
     fn search(&mut self) {
         self.find_running();
 
@@ -321,6 +332,8 @@ impl ProcessFinder {
         parent.is_some_and(|parent| self.last_same_name_processes.contains(&parent))
     }
 
+    /// Sets `processes` to those of the balancer, and remembers what is needed to recognise a
+    /// restart. If there are none, sets `uncertainty` when nginx seems to have restarted.
     fn find_running(&mut self) {
         let mut same_name = self.same_name_processes();
         same_name.cold_sort();
@@ -372,7 +385,9 @@ impl ProcessFinder {
         location == *last || (is_new_container && location.main == last.main)
     }
 
-    /// The balancer's main processes. There are two while nginx upgrades its binary.
+    /// Updates and returns the balancer's main processes. There are two while nginx upgrades its
+    /// binary. Also resets `uncertainty`, and sets it if none is found although the balancer may
+    /// run.
     fn find_masters(&mut self) -> BTreeSet<HostProcess> {
         self.forget_ended_masters();
 
@@ -393,11 +408,12 @@ impl ProcessFinder {
                     self.masters.insert(process, process.group());
                 }
             } else if nginx::is_master(process) {
-                match self.workers.inclusion(process, &self.target) {
+                match self.workers.track_inclusion(process, &self.target) {
                     Inclusion::Direct(_) => {
                         self.masters.insert(process, process.group());
                     }
                     Inclusion::Copy => {
+                        // A copy counts as a missing target only if `process` is set.
                         if self.name.is_some() {
                             is_target_missing = true;
                         }

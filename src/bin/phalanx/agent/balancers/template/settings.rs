@@ -1,4 +1,6 @@
 //! The `[[template]]` table of the agent's configuration.
+//!
+//! The agent renders the template at `source` into the file at `target`.
 
 use std::path::PathBuf;
 
@@ -119,12 +121,14 @@ fn default_name() -> String {
 }
 
 impl TemplateSettings {
+    /// The paths of the table, so that the caller can resolve the relative ones.
     pub(crate) fn paths(&mut self) -> impl Iterator<Item = &mut PathBuf> {
         [&mut self.source, &mut self.target]
             .into_iter()
             .chain(&mut self.pid_file)
     }
 
+    /// Fails if the template cannot be parsed, or does not have the `revision` that `loaded` needs.
     pub(in crate::agent) fn check(&self) -> Result<(), String> {
         let text = TemplateSource::read_valid(&self.source)?;
         if self.loaded.is_some() && !text.contains("revision") {
@@ -137,6 +141,7 @@ impl TemplateSettings {
         Ok(())
     }
 
+    /// Whether the balancer is nginx, according to `process` or else to the text of the commands.
     pub(super) fn is_nginx(&self) -> bool {
         if let Some(process) = &self.process {
             return nginx::is_process_name(process);
@@ -178,6 +183,7 @@ impl TemplateSettings {
     /// Finds each action that the agent could not perform. Runs no command.
     pub(in crate::agent) async fn diagnose(&self) -> BalancerDiagnosis {
         let mut finder = ProcessFinder::new(self);
+        // This also runs the search whose results the checks below read from `finder`.
         let snapshot = finder.take_snapshot();
 
         let mut diagnosis = BalancerDiagnosis::default();
@@ -245,6 +251,7 @@ impl TemplateSettings {
         }
     }
 
+    /// Warns of each keyword that the balancer needs, and that the template is missing.
     fn diagnose_keywords(&self, text: &str, warnings: &mut Vec<String>) {
         let process = self.process.as_deref().unwrap_or_default();
 

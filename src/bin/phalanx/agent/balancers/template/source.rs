@@ -1,8 +1,11 @@
-//! A template's source file and the values that it can use. An edit goes live only once it is
-//! complete.
+//! A template's source file and the values that it can use. An edit goes *live*, and is rendered,
+//! only once it is complete.
 //!
 //! An edit is rejected if it is empty, cannot be parsed, or no longer uses any backend. The
 //! previous template then stays in use.
+//!
+//! A *limit* bounds the time, the memory or the output of one rendering. A *revision* is a hash of
+//! a rendered file, which the template can print into that file.
 
 use std::{
     collections::BTreeSet,
@@ -56,6 +59,8 @@ impl TemplateSource {
             latest: None,
         };
 
+        // The first text goes live without a delay. After an error nothing is live, and `refresh`
+        // reports the cause.
         let latest = source.read_latest().ok();
         source.live = latest.filter(|version| version.template.is_ok());
 
@@ -76,6 +81,7 @@ impl TemplateSource {
     /// but is never rendered.
     pub(super) fn read_usable(path: &Path) -> Result<String, String> {
         let text = read_text(path)?;
+        // The text is parsed only for its errors.
         parse_non_empty(path, &text)?;
 
         Ok(text)
@@ -111,6 +117,7 @@ impl TemplateSource {
 
     /// Returns the file's contents. Parses them only if they have changed.
     fn read_latest(&mut self) -> Result<Arc<Version>, String> {
+        // A failed read leaves `latest` empty, so that the debounce delay starts again.
         let previous = self.latest.take();
         let text = read_text(&self.path)?;
 
@@ -131,8 +138,10 @@ impl TemplateSource {
         Ok(latest)
     }
 
-    /// Renders the text in use; `None` if there has been none. `backends` has one entry for each
-    /// pool of a backend, and those entries are adjacent.
+    /// Renders the live text; `None` if there has been none. `backends` has one entry for each pool
+    /// of a backend, and those entries are adjacent.
+    ///
+    /// After a rendering has reached a limit, its error is repeated for `LIMIT_RETRY_DELAY`.
     pub(super) fn render(
         &self,
         backends: &[DesiredBackend],
@@ -180,8 +189,8 @@ impl TemplateSource {
             .unwrap_or_default()
     }
 
-    /// Names the backends that are missing for the template's loops to produce anything; `None` if
-    /// none are.
+    /// Describes what the shared list needs for the template's loops to produce anything, as a
+    /// clause that can follow "until"; `None` if nothing is missing.
     pub(super) fn missing_backends(&self, backends: &[DesiredBackend]) -> Option<String> {
         let usage = self.usage().filter(|usage| usage.lists_backends())?;
         let listed_pools: BTreeSet<_> = backends
@@ -233,6 +242,7 @@ fn read_text(path: &Path) -> Result<String, String> {
 
     String::from_utf8(bytes).map_err(|error| {
         let valid_prefix = &error.as_bytes()[..error.utf8_error().valid_up_to()];
+        // The first invalid byte is on the last line of the valid prefix.
         let line = valid_prefix.split(|byte| *byte == b'\n').count();
         format!("template {display} line {line}: it has another encoding; save it as UTF-8")
     })

@@ -1,12 +1,16 @@
 //! Tests of a pool's file, against a model of Envoy.
+//!
+//! Envoy *keeps* an endpoint that has left the file for as long as its health checks pass. A
+//! backend is *closed* once no new request to it can begin.
 
 use phalanx::lb::BackendState::{self, Down, Draining, Ready};
 
 use super::*;
 
-/// The values of `needs_envoy_counter`: who can count an endpoint's requests.
+/// The values of `needs_envoy_counter`: whether only Envoy's counter shows an endpoint's requests,
+/// or its sockets do too.
 const ONLY_ENVOY_COUNTS: bool = true;
-const KERNEL_COUNTS: bool = false;
+const SOCKETS_COUNT: bool = false;
 /// The values of `shares_health`: whether the fleet's verdicts apply beside Envoy's own checks.
 const SHARED_HEALTH: bool = true;
 const LOCAL_HEALTH: bool = false;
@@ -78,40 +82,40 @@ fn add_first_endpoint(loaded: &mut LoadedPool) {
 fn draining_pool() -> EnvoyPool {
     let mut pool = EnvoyPool::default();
     set_listed(&mut pool, &[Ready, Ready]);
-    write(&mut pool, KERNEL_COUNTS);
+    write(&mut pool, SOCKETS_COUNT);
     respond(&mut pool, |_| {});
 
     set_listed(&mut pool, &[Draining, Ready]);
     pool
 }
 
-fn is_closed(pool: &EnvoyPool) -> bool {
+fn is_first_closed(pool: &EnvoyPool) -> bool {
     pool.is_closed(&pool.listed[0])
 }
 
 #[test]
 fn a_draining_backend_is_removed_immediately_and_closed_after_two_responses() {
     let mut pool = draining_pool();
-    assert_eq!(write(&mut pool, KERNEL_COUNTS), [2]);
+    assert_eq!(write(&mut pool, SOCKETS_COUNT), [2]);
 
     // Envoy still has the endpoint in its first response.
     respond(&mut pool, add_first_endpoint);
     for _ in 0..MATCHING_RESPONSES_MIN {
-        assert!(!is_closed(&pool));
+        assert!(!is_first_closed(&pool));
         respond(&mut pool, |_| {});
     }
-    assert!(is_closed(&pool));
+    assert!(is_first_closed(&pool));
     assert!(pool.is_stable());
 
     set_listed(&mut pool, &[Draining, Ready, Ready]);
-    write(&mut pool, KERNEL_COUNTS);
+    write(&mut pool, SOCKETS_COUNT);
     assert!(
-        is_closed(&pool),
+        is_first_closed(&pool),
         "an unrelated change leaves the backend closed"
     );
 
     respond(&mut pool, add_first_endpoint);
-    assert!(!is_closed(&pool), "Envoy has the endpoint again");
+    assert!(!is_first_closed(&pool), "Envoy has the endpoint again");
 }
 
 #[test]
@@ -124,7 +128,7 @@ fn an_endpoint_that_only_envoy_can_count_stays_until_its_last_request_has_ended(
         respond(&mut pool, |loaded| {
             first_endpoint(loaded).open_requests = open_requests;
         });
-        assert!(!is_closed(&pool));
+        assert!(!is_first_closed(&pool));
     }
 
     assert_eq!(write(&mut pool, ONLY_ENVOY_COUNTS), [2]);
@@ -133,18 +137,18 @@ fn an_endpoint_that_only_envoy_can_count_stays_until_its_last_request_has_ended(
 #[test]
 fn an_endpoint_that_envoy_keeps_for_its_checks_is_marked_as_draining() {
     let mut pool = draining_pool();
-    write(&mut pool, KERNEL_COUNTS);
+    write(&mut pool, SOCKETS_COUNT);
     respond(&mut pool, |loaded| {
         first_endpoint(loaded).is_pending_removal = true;
     });
 
     for _ in 0..MATCHING_RESPONSES_MIN {
-        assert_eq!(write(&mut pool, KERNEL_COUNTS), [-1, 2]);
+        assert_eq!(write(&mut pool, SOCKETS_COUNT), [-1, 2]);
         respond(&mut pool, |_| {});
     }
 
     for _ in 0..MATCHING_RESPONSES_MIN {
-        assert_eq!(write(&mut pool, KERNEL_COUNTS), [2]);
+        assert_eq!(write(&mut pool, SOCKETS_COUNT), [2]);
         respond(&mut pool, |loaded| {
             *first_endpoint(loaded) = Endpoint {
                 is_pending_removal: true,
@@ -154,7 +158,7 @@ fn an_endpoint_that_envoy_keeps_for_its_checks_is_marked_as_draining() {
         });
     }
 
-    assert!(is_closed(&pool));
+    assert!(is_first_closed(&pool));
     assert!(pool.is_stable());
 }
 
@@ -162,10 +166,10 @@ fn an_endpoint_that_envoy_keeps_for_its_checks_is_marked_as_draining() {
 fn failing_backends_are_left_out_unless_all_fail_or_envoy_checks_them_itself() {
     let mut pool = draining_pool();
     set_listed(&mut pool, &[Down, Ready, Down, Down]);
-    assert_eq!(write(&mut pool, KERNEL_COUNTS), [2]);
+    assert_eq!(write(&mut pool, SOCKETS_COUNT), [2]);
 
     set_listed(&mut pool, &[Down, Down]);
-    assert_eq!(write(&mut pool, KERNEL_COUNTS), [1, 2]);
+    assert_eq!(write(&mut pool, SOCKETS_COUNT), [1, 2]);
 
     set_listed(&mut pool, &[Down, Ready]);
     for (is_up, serving_with_shared_health) in [(false, 2), (true, 1)] {

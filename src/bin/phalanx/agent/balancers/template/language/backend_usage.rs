@@ -1,5 +1,8 @@
 //! Reads from a template's tags which backends and pools it uses. Any form that is not recognised
 //! counts as unknown.
+//!
+//! A *sequence* is a run of tokens at one depth of brackets. A *clause* is a part of it between
+//! words such as `and` and `or`.
 
 use std::collections::BTreeSet;
 
@@ -87,6 +90,7 @@ impl BackendUsage {
                 // Any other use of `backends` treats it as a list.
                 [TagToken::Word("backends"), filters @ ..] => {
                     // The loop's condition applies only if this is the list that it iterates over.
+                    // Equal addresses show that both slices begin at this very token.
                     let list_start = sequence[index..].as_ptr();
                     let for_tag = for_tag.filter(|for_tag| for_tag.list.as_ptr() == list_start);
                     self.list_pools.push(limiting_pools(filters, for_tag));
@@ -130,6 +134,8 @@ fn limiting_pools(
         };
     }
 
+    // The loop's condition counts only if it follows directly: any other filter may have changed
+    // the items.
     if let [TagToken::Word("if"), ..] = filters {
         pool_sets.extend(for_tag.and_then(ForTag::possible_pools));
     }

@@ -1,5 +1,8 @@
 //! A backend as templates see it. It has a row for each of its pools, because its state can differ
 //! between them.
+//!
+//! An *item* represents some of these rows, and a *part* is an item with a single row. A *mark* is
+//! a character that replaces a byte of a value until `percent_encoding` encodes it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -93,6 +96,7 @@ impl RowTable {
             }
         }
 
+        // A lookup of a name that the fleet does not know gets this row.
         rows.push(TemplateRow::default());
         Self {
             rows,
@@ -123,8 +127,10 @@ pub(super) struct BackendItem {
     first_row: usize,
     /// The rows that this item represents; never empty.
     rows: Vec<usize>,
-    /// Whether the template has selected these rows by their pool.
+    /// Whether the template has selected these rows by their pool. If so, a later test of a pool
+    /// does not narrow them again.
     is_selected: bool,
+    /// The flag of the loop that iterates over this part, if the backend has several pools.
     visited: Option<VisitedFlag>,
 }
 
@@ -178,6 +184,8 @@ impl BackendItem {
         }
     }
 
+    /// A copy of this part for a loop, which counts as selected and shares `flag` with the
+    /// backend's other parts.
     pub(super) fn with_visited_flag(&self, flag: &VisitedFlag) -> Self {
         Self {
             visited: Some(Arc::clone(flag)),
@@ -210,6 +218,7 @@ impl BackendItem {
         !was_visited
     }
 
+    /// The row for the fields that are not about the state.
     fn primary_row(&self) -> &TemplateRow {
         &self.table.rows[self.rows[0]]
     }
@@ -303,6 +312,8 @@ impl Object for TemplateLabels {
         let name = undo_marks(marked_name);
 
         let Some(label) = item.primary_row().labels.get(&name) else {
+            // minijinja's error for an undefined value names neither the backend nor the label.
+            // They are recorded for the message, in case the template prints this value.
             *lock(&item.table.missing_label) = Some((item.first_row, key.clone()));
             return None;
         };

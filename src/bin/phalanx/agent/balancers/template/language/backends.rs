@@ -1,5 +1,9 @@
 //! The variable `backends`: a list of the backends that have an address, which can also look up any
 //! backend by its name.
+//!
+//! A *row* describes a backend in one of its pools. A *dry run* renders the template for a
+//! placeholder backend when it is compiled, to learn which names and pools it uses. A *mark* is a
+//! character that replaces a byte of a value until `percent_encoding` encodes it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -71,7 +75,8 @@ impl TemplateBackends {
         }
     }
 
-    /// The list within `backends`, or any other value as it is.
+    /// The list within `backends`, or any other value as it is. `pools` recognises only that list,
+    /// which has no lookup by name.
     pub(super) fn unwrap_list(value: &Value) -> Value {
         match value.downcast_object_ref::<Self>() {
             Some(backends) => Value::from_dyn_object(Arc::clone(&backends.list)),
@@ -84,6 +89,7 @@ impl TemplateBackends {
         self.table.rows.len() - 1
     }
 
+    /// Whether the list has a backend with this name. A backend without an address is not in it.
     pub(super) fn is_listed(&self, name: &str) -> bool {
         self.by_name
             .get(name)
@@ -110,8 +116,8 @@ impl TemplateBackends {
         }
     }
 
-    /// The names that a dry run has looked up, without those that it derived from the placeholder
-    /// backend.
+    /// Removes and returns the names that a dry run has looked up, without those that it derived
+    /// from the placeholder backend.
     pub(super) fn take_lookups(&self) -> RecordedLookups {
         let mut lookups = std::mem::take(&mut *lock(&self.lookups));
         for names in [&mut lookups.names, &mut lookups.pools] {
@@ -121,6 +127,8 @@ impl TemplateBackends {
         lookups
     }
 
+    /// The backend with this name. An unknown name gets the default row, and is recorded so that a
+    /// dry run learns of it.
     fn look_up(&self, name: &str) -> Value {
         if let Some(item) = self.by_name.get(name) {
             return item.clone();
@@ -133,6 +141,7 @@ impl TemplateBackends {
     }
 }
 
+/// Whether `next` describes the backend of `row` in another of its pools.
 fn is_same_backend(row: &TemplateRow, next: &TemplateRow) -> bool {
     row.name == next.name && row.other_pools.contains(&next.pool)
 }

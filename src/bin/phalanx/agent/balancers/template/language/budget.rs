@@ -3,6 +3,9 @@
 //! One unit of minijinja's fuel pays for an instruction or for 64 bytes. But minijinja charges a
 //! list only for its own slots, so a list that contains another one many times is cheap to build
 //! and very expensive to print. Such values are charged here for all that they contain.
+//!
+//! *Fuel* is the allowance of one rendering, which fails when it is used up. To *charge* is to
+//! consume fuel.
 
 use std::{io, time::Duration};
 
@@ -20,8 +23,8 @@ pub(super) const OUTPUT_MAX: usize = 64 * MIB;
 const DEPTH_MAX: usize = 32;
 const FUEL_BASE: u64 = 2_000_000;
 const FUEL_PER_ROW: u64 = 500;
-/// The fuel of a template with only the syntax of 0.1.0. That syntax can build no data, so its fuel
-/// need not bound memory.
+/// The fuel of a template with only the syntax of release 0.1.0. That syntax can build no data, so
+/// its fuel need not bound memory.
 pub(super) const CLASSIC_FUEL: u64 = 200_000_000;
 const BYTES_PER_FUEL: usize = 64;
 /// The minimum charge, so that no number of short values is free.
@@ -50,11 +53,12 @@ impl io::Write for BoundedOutput {
     }
 }
 
+/// The fuel of one rendering. `row_count` counts each backend once for each of its pools.
 pub(super) fn fuel(row_count: usize) -> u64 {
     FUEL_BASE + FUEL_PER_ROW * row_count as u64
 }
 
-/// Fails if the rendering has reached its timeout.
+/// Fails if the rendering has reached its timeout. The first call starts the clock.
 pub(super) fn check_time(state: &mut State<'_, '_>) -> Result<(), Error> {
     let StartTime(started_at) = state.get_or_insert_extension_with(|| StartTime(clock::now()));
     if started_at.elapsed() > RENDER_TIMEOUT {
@@ -70,7 +74,8 @@ pub(super) fn charge_bytes(state: &State<'_, '_>, bytes: usize) -> Result<(), Er
     state.consume_fuel(FUEL_PER_CHARGE + fuel_for_bytes)
 }
 
-/// Charges for a value and all that it contains, except for the fields of backends.
+/// Charges for a value and all that it contains, except for the fields of backends. Also fails if
+/// the value is nested too deeply, as one that contains itself is.
 pub(super) fn charge(state: &State<'_, '_>, value: &Value) -> Result<(), Error> {
     charge_nested(state, value, 0)
 }
@@ -103,6 +108,7 @@ fn charge_nested(state: &State<'_, '_>, value: &Value, depth: usize) -> Result<(
     Ok(())
 }
 
+/// Every limit uses the kind `OutOfFuel`, by which `explain_error` recognises it.
 fn limit_error(reason: String) -> Error {
     Error::new(ErrorKind::OutOfFuel, reason)
 }

@@ -1,4 +1,5 @@
-//! Translates a template that has only the syntax of 0.1.0 into Jinja with the same output.
+//! Translates a template that has only the syntax of release 0.1.0 into Jinja with the same
+//! output.
 //!
 //! That syntax looks like Jinja, but its numbers are strings, its strings have no escapes and are
 //! encoded like values, `and` and `or` give truth values, and any word can name a loop's variable.
@@ -62,6 +63,7 @@ struct Translator<'a> {
 
 impl<'a> Translator<'a> {
     fn translate_line(&mut self, mut rest: &'a str) -> Option<String> {
+        // `translated` collects the whole line, and `tags` only its tags.
         let mut translated = String::new();
         let mut tags = String::new();
         let mut has_output = false;
@@ -107,6 +109,7 @@ impl<'a> Translator<'a> {
             }
             _ => {
                 let (_, after) = text.split_once("#}")?;
+                // The comment is emptied, because Jinja would trim white space at a `-` in it.
                 Some(("{# #}".into(), after))
             }
         }
@@ -115,6 +118,7 @@ impl<'a> Translator<'a> {
     fn translate_value_tag(&mut self, text: &'a str) -> Option<String> {
         self.words = split_words(text)?;
         let value = self.translate_expression(TOP_LEVEL)?;
+        // The old syntax encodes even the template's own strings, which takes `forceescape` now.
         let filter = match self.words.make_contiguous() {
             [] => "|forceescape",
             ["|", "json"] => "|json",
@@ -158,7 +162,8 @@ impl<'a> Translator<'a> {
         Some(format!("{{% {jinja} %}}"))
     }
 
-    /// Translates the text after `for`. The loop's variable is named after its depth.
+    /// Translates the text after `for`, and opens its block. The variable is renamed to `b0`, `b1`
+    /// and so on by its depth, because its own name may be reserved in Jinja.
     fn translate_loop(&mut self, text: &'a str) -> Option<String> {
         let (variable, source) = text.split_once(" in ")?;
         let head = format!("for b{} in backends", self.blocks.len());
@@ -186,6 +191,7 @@ impl<'a> Translator<'a> {
         Some(condition)
     }
 
+    /// Consumes an expression from `words`. `depth` is the number of open brackets around it.
     fn translate_expression(&mut self, depth: usize) -> Option<String> {
         let mut jinja = String::new();
         let mut has_operator = false;
@@ -261,6 +267,7 @@ impl<'a> Translator<'a> {
         let name = self.translate_value(depth + 1)?;
         self.take_one_of(&["]"])?;
 
+        // Appending an empty string turns any other value into a string.
         let to_string = if name.starts_with('"') { "" } else { " ~ ''" };
         Some(format!("backends[{name}{to_string}]"))
     }

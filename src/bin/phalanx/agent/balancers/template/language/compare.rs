@@ -1,5 +1,9 @@
 //! Compares values for templates. A missing label equals the empty string, and is neither less nor
 //! more than anything.
+//!
+//! Values are compared as they were before escaping, which `plain_text` and `unescaped` undo. A
+//! *test* is Jinja's named predicate, as in `x is eq 1`. *Fuel* is minijinja's allowance of work
+//! for one rendering.
 
 use std::cmp::Ordering;
 
@@ -24,6 +28,7 @@ const TESTS: [(&str, &[&str]); 7] = [
 /// The charge for each element of a list that `in` compares.
 const FUEL_PER_COMPARISON: u64 = 1;
 
+/// Replaces minijinja's comparison tests with ours, and adds the filter that evaluates operators.
 pub(super) fn add_to(environment: &mut Environment<'static>) {
     for (operator, names) in TESTS {
         for name in names {
@@ -34,7 +39,7 @@ pub(super) fn add_to(environment: &mut Environment<'static>) {
     environment.add_test("contains", contains);
     environment.add_test("startingwith", starts_with);
     environment.add_test("endingwith", ends_with);
-    environment.add_filter("__compare", compare);
+    environment.add_filter("__compare", compare_hook);
 }
 
 fn add_operator_test(
@@ -50,12 +55,12 @@ fn add_operator_test(
     );
 }
 
-/// Evaluates an operator.
+/// Evaluates an operator. `hooks` rewrites each comparison of a template into a call of this.
 ///
 /// When a template is compiled, a dry run renders it for one placeholder backend. The values that
 /// the placeholder's pool is compared with are recorded, because they are the pools that the
 /// template selects.
-fn compare(
+fn compare_hook(
     state: &State<'_, '_>,
     left: &Value,
     operator: &str,
@@ -122,7 +127,7 @@ fn evaluate_ordering(
 }
 
 /// Single values of different types are equal if they print the same, so `port == "80"` is true as
-/// it was in 0.1.0.
+/// it was in release 0.1.0.
 fn is_equal(state: &State<'_, '_>, left: &Value, right: &Value) -> Result<bool, Error> {
     use ValueKind::{Bool, Number, String, Undefined};
 
@@ -147,6 +152,7 @@ fn contains(state: &State<'_, '_>, container: &Value, item: &Value) -> Result<bo
     is_in(state, item, container)
 }
 
+/// Evaluates `item in container`. A name is in `backends` if a backend of the list has it.
 fn is_in(state: &State<'_, '_>, item: &Value, container: &Value) -> Result<bool, Error> {
     if let Some(backends) = container.downcast_object_ref::<TemplateBackends>()
         && let Some(name) = item.as_str()

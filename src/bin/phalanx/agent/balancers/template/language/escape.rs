@@ -3,6 +3,9 @@
 //!
 //! A *mark* replaces a byte that will be percent-encoded when the file is complete; see
 //! `percent_encoding`.
+//!
+//! *Plain* text has no marks. To *charge* for a value is to count its size against the rendering's
+//! limits; see `budget`.
 
 use std::{borrow::Cow, fmt::Write as _};
 
@@ -21,6 +24,7 @@ use super::{
 /// bytes.
 const INDENT_MAX: usize = 16;
 
+/// Prints the value of a `{{ }}` tag: with marks, unless the template has switched escaping off.
 pub(super) fn print(
     out: &mut Output<'_>,
     state: &mut State<'_, '_>,
@@ -52,7 +56,7 @@ fn printed_text<'a>(state: &State<'_, '_>, value: &'a Value) -> Result<Cow<'a, s
     Ok(add_marks(&plain).into())
 }
 
-/// A value as unescaped text. False is empty, as it was in 0.1.0.
+/// A value as unescaped text. False is empty, as it was in release 0.1.0.
 pub(super) fn plain_text<'a>(
     state: &State<'_, '_>,
     value: &'a Value,
@@ -70,7 +74,8 @@ pub(super) fn plain_text<'a>(
     Ok(plain.to_string().into())
 }
 
-/// A copy of a value in which no string has marks. Fails if any part is undefined.
+/// A copy of a value in which no string has marks. Charges for the copy, and fails if any part is
+/// undefined.
 pub(super) fn unescaped(state: &State<'_, '_>, value: &Value) -> Result<Value, Error> {
     budget::charge(state, value)?;
     without_marks(state, value)
@@ -126,6 +131,8 @@ fn concatenate(state: &State<'_, '_>, pieces: &[Value]) -> Result<Value, Error> 
     }
 }
 
+/// The `join` filter. It escapes each item and the separator by themselves, so that the template's
+/// own strings stay as they are written. Jinja names the separator `d`.
 #[expect(
     clippy::needless_pass_by_value,
     reason = "minijinja passes named arguments by value"
@@ -206,10 +213,13 @@ pub(super) fn preserve_safety(slice: Value, original: &Value) -> Value {
     }
 }
 
+/// The `safe` filter. It undoes the marks too, so that nothing in the text is encoded later.
 pub(super) fn safe(text: &str) -> Value {
     Value::from_safe_string(undo_marks(text).into())
 }
 
+/// The filters `forceescape` and `urlencode`. They percent-encode immediately, even the template's
+/// own strings. The result is safe, so that it is not encoded again.
 pub(super) fn force_escape(state: &State<'_, '_>, value: &Value) -> Result<Value, Error> {
     let plain = plain_text(state, value)?;
     let marked_text = add_marks(&plain);
@@ -255,6 +265,7 @@ pub(super) fn tojson(
     Ok(Value::from_safe_string(escaped))
 }
 
+/// Writes each character as `\uXXXX`, unless `is_plain` accepts it.
 fn with_unicode_escapes(text: &str, is_plain: impl Fn(char) -> bool) -> String {
     let mut escaped = String::with_capacity(text.len());
     for unit in text.encode_utf16() {

@@ -1,6 +1,11 @@
 //! The filters and methods that templates have besides minijinja's, or instead of them.
 //!
-//! Only `hooks` calls the filters whose names begin with `__`.
+//! The filters whose names begin with `__` are *hooks*. A template cannot name them: `hooks`
+//! inserts their calls.
+//!
+//! A *safe* string is one of the template's own, which is printed without escaping. A *mark* is a
+//! character that replaces a byte of a value until `percent_encoding` encodes it. To *charge* for
+//! work is to count it against the rendering's limits; see `budget`.
 
 use minijinja::{
     AutoEscape, Environment, Error, ErrorKind, State, UndefinedBehavior, Value,
@@ -51,7 +56,9 @@ pub(super) fn environment() -> Environment<'static> {
     environment.remove_global("debug");
 
     environment.set_recursion_limit(RECURSION_MAX);
+    // An undefined value is false in a condition, and an error when it is printed or iterated over.
     environment.set_undefined_behavior(UndefinedBehavior::SemiStrict);
+    // A custom mode makes minijinja leave the escaping to the formatter. Its name has no effect.
     environment.set_auto_escape_callback(|_| AutoEscape::Custom("word".into()));
     environment.set_formatter(escape::print);
     environment.set_unknown_method_callback(call_method);
@@ -75,11 +82,12 @@ pub(super) fn environment() -> Environment<'static> {
     environment.add_filter("__once", pass_once);
     environment.add_filter("__percent", percent_format);
     environment.add_filter("__slice_of", escape::preserve_safety);
-    environment.add_filter("__timed", check_loop_time);
+    environment.add_filter("__timed", check_loop);
 
     environment
 }
 
+/// The `bool` filter.
 fn is_true(value: &Value) -> bool {
     value.is_true() && !value.as_str().is_some_and(is_false_word)
 }
@@ -111,6 +119,7 @@ fn default(value: Value, arguments: Rest<ValueOrKwargs>) -> Result<Value, Error>
     Ok(value)
 }
 
+/// Lists each backend once for each of its pools, for a loop that reads or selects them.
 fn by_pool(list: &Value) -> Result<Vec<Value>, Error> {
     pools::by_pool(&TemplateBackends::unwrap_list(list))
 }
@@ -124,6 +133,7 @@ fn pass_once(part: &Value) -> bool {
     }
 }
 
+/// Applies the filter `name`. `hooks` routes every filter of a template through this one.
 fn filter_hook(
     state: &mut State<'_, '_>,
     input: &Value,
@@ -133,8 +143,8 @@ fn filter_hook(
     apply(state, name, input, &arguments.into_values())
 }
 
-/// Applies a filter. A missing label stays missing, so that it is false in a condition and an error
-/// when it is printed.
+/// Applies a filter, and charges for its work and its result. A missing label stays missing, so
+/// that it is false in a condition and an error when it is printed.
 fn apply(
     state: &mut State<'_, '_>,
     name: &str,
@@ -147,8 +157,10 @@ fn apply(
     }
 
     let len = input.as_str().map_or(0, str::len);
+    // Some filters need their input prepared, or a charge in advance.
     let input = match (name, arguments) {
         ("selectattr", [field, test, pool]) if selects_one_pool(field, test) => {
+            // Narrowing the list first saves the filter a pass over all other pools.
             in_pool(state, input, pool)?
         }
         ("lines" | "split", _) => {
@@ -165,6 +177,7 @@ fn apply(
             budget::charge_bytes(state, pair_count)?;
             input.clone()
         }
+        // `default` returns its input, so `backends` must keep its lookup by name.
         ("d" | "default", _) => input.clone(),
         _ => TemplateBackends::unwrap_list(input),
     };
@@ -186,6 +199,7 @@ fn without_marks(text: &str, string: &Value) -> Value {
     }
 }
 
+/// Whether the first two arguments of `selectattr` test for a single pool.
 fn selects_one_pool(field: &Value, test: &Value) -> bool {
     match field.as_str() {
         Some("pool") => matches!(test.as_str(), Some("==" | "eq" | "equalto")),
@@ -194,7 +208,10 @@ fn selects_one_pool(field: &Value, test: &Value) -> bool {
     }
 }
 
-/// Narrows backends to a pool. The dry run that follows compilation records the pool.
+/// Narrows backends to a pool.
+///
+/// When a template is compiled, a *dry run* renders it with a placeholder for `revision` and every
+/// other name. In that run this function also records the pool as one that the template selects.
 fn in_pool(state: &State<'_, '_>, list: &Value, pool: &Value) -> Result<Value, Error> {
     let revision = state.lookup("revision");
     let is_dry_run = revision.is_some_and(|revision| revision.as_str() == Some(PLACEHOLDER_NAME));
@@ -224,8 +241,9 @@ fn percent_format(
     apply(state, "format", format, &values)
 }
 
-/// Returns the list of a loop, unless the rendering has reached its timeout.
-fn check_loop_time(state: &mut State<'_, '_>, list: &Value) -> Result<Value, Error> {
+/// Returns the list of a loop. Fails if the rendering has reached its timeout, or if the list is
+/// undefined.
+fn check_loop(state: &mut State<'_, '_>, list: &Value) -> Result<Value, Error> {
     budget::check_time(state)?;
 
     if list.is_undefined() {
@@ -235,6 +253,8 @@ fn check_loop_time(state: &mut State<'_, '_>, list: &Value) -> Result<Value, Err
     }
 }
 
+/// Charges for a value and returns it, with a lazy list evaluated. Fails if the rendering has
+/// reached any limit, including its timeout.
 fn charge_value(state: &mut State<'_, '_>, value: Value) -> Result<Value, Error> {
     budget::check_time(state)?;
     budget::charge(state, &value)?;
@@ -248,6 +268,8 @@ fn charge_value(state: &mut State<'_, '_>, value: Value) -> Result<Value, Error>
     }
 }
 
+/// Calls one of Python's methods, which minijinja does not have. Any method of a missing label
+/// returns that label, so that it stays missing.
 fn call_method(
     state: &mut State<'_, '_>,
     value: &Value,

@@ -3,6 +3,18 @@
 //!
 //! minijinja has no extension points for strings, comparisons or loops. Each call depends only on
 //! the tokens beside it, or for a loop on its body. Every tag stays on its line.
+//!
+//! | hook | purpose |
+//! |---|---|
+//! | `__timed` | fails if the rendering has timed out, or a loop's list is undefined |
+//! | `__in_pool` | narrows a loop's list to one pool |
+//! | `__by_pool` | lists each backend once for each of its pools |
+//! | `__once` | passes only the first of those entries for each backend |
+//! | `__charged` | counts a value's size and depth against the rendering's limits |
+//! | `__compare` | evaluates a comparison on the unescaped values |
+//! | `__filter` | applies one of the template's filters |
+//! | `__percent` | evaluates `"…" % values` |
+//! | `__slice_of` | keeps a slice of one of the template's own strings from being escaped |
 
 use std::{fmt::Write as _, ops::Range};
 
@@ -46,6 +58,7 @@ pub(super) fn rewrite(
     writer.source
 }
 
+/// Builds the rewritten template.
 struct SourceWriter {
     source: String,
 }
@@ -112,7 +125,8 @@ impl SourceWriter {
         self.push("set ").push_operand(target);
         self.push(" = (").push_expression(value).push(")|__charged");
 
-        // A namespace may contain itself now, which would overflow the stack later.
+        // A namespace may contain itself now, which would overflow the stack later. So a second tag
+        // charges for the target, and fails on its depth. The variable `__` is never read.
         if has_field(target) {
             self.push(" %}{% set __ = [").push_operand(target);
             self.push("]|__charged");
@@ -121,6 +135,7 @@ impl SourceWriter {
         self
     }
 
+    /// Writes an expression, with a hook for each of its comparisons.
     fn push_expression(&mut self, tokens: &[TagToken<'_>]) -> &mut Self {
         for (clause, end) in tokens::clauses(tokens) {
             match TagComparison::parse(clause) {
@@ -155,6 +170,8 @@ impl SourceWriter {
             return self;
         }
 
+        // Append `if a is defined and b is defined`. Without an `else`, this gives an undefined
+        // value where the calculation would fail.
         let mut keyword = "if ";
         for input in tokens.split(is_punct).filter_map(input_variable) {
             self.push(keyword).push_operand(input).push("is defined ");
@@ -218,6 +235,7 @@ impl SourceWriter {
     fn push_token(&mut self, token: &TagToken<'_>) -> &mut Self {
         match token {
             TagToken::Word(text) | TagToken::Punct(text) => self.push(text),
+            // `safe` keeps the template's own strings from being escaped.
             TagToken::Str(quoted) => self.push("(").push(quoted).push("|safe)"),
             TagToken::Field(name) => self.push(".").push(name),
             TagToken::Filter(name) => self.push("|__filter('").push(name).push("')"),
@@ -244,7 +262,8 @@ fn has_field(tokens: &[TagToken<'_>]) -> bool {
     all_tokens.any(|token| matches!(token, TagToken::Field(_)))
 }
 
-/// The variable that a term begins with, and its fields. `None` if the term has a default.
+/// The variable that a term begins with, and its fields. A term is the tokens between two
+/// operators. `None` if the term has a default, or begins with no variable.
 fn input_variable<'t, 'a>(term: &'t [TagToken<'a>]) -> Option<&'t [TagToken<'a>]> {
     let has_default = term
         .iter()

@@ -2,6 +2,9 @@
 //!
 //! Jinja's `trim_blocks` is no substitute: it also joins a line that merely ends in `{% endif %}`
 //! with the next one.
+//!
+//! The text between two tags is a *gap*. A line is left out by shortening the gaps that it
+//! overlaps.
 
 use std::ops::Range;
 
@@ -45,18 +48,18 @@ pub(super) fn retained_gaps(text: &str, tags: &[Tag<'_>]) -> Vec<Range<usize>> {
         let gap = trimmed(text, gaps[index].clone(), tag_before, tag_after);
         let gap_text = &text[gap.clone()];
 
-        if let Some((head, _)) = gap_text.split_once('\n') {
-            if !head.trim().is_empty() {
+        if let Some((before_first_break, _)) = gap_text.split_once('\n') {
+            if !before_first_break.trim().is_empty() {
                 line.is_retained = true;
             }
-            let line_end = gap.start + head.len() + "\n".len();
-            line.finish(&mut gaps[..=index], line_end);
+            let line_end = gap.start + before_first_break.len() + "\n".len();
+            line.remove_if_only_tags(&mut gaps[..=index], line_end);
 
-            let tail = gap_text.rsplit('\n').next().unwrap_or_default();
+            let after_last_break = gap_text.rsplit('\n').next().unwrap_or_default();
             line = Line {
                 first_gap: index,
-                start: gap.end - tail.len(),
-                is_retained: !tail.trim().is_empty(),
+                start: gap.end - after_last_break.len(),
+                is_retained: !after_last_break.trim().is_empty(),
             };
         } else if !gap_text.trim().is_empty() {
             line.is_retained = true;
@@ -73,7 +76,7 @@ pub(super) fn retained_gaps(text: &str, tags: &[Tag<'_>]) -> Vec<Range<usize>> {
         }
     }
 
-    line.finish(&mut gaps, text.len());
+    line.remove_if_only_tags(&mut gaps, text.len());
     gaps
 }
 
@@ -97,7 +100,7 @@ fn trimmed(
 impl Line {
     /// Ends the line at the offset `end`, which is in the last of these gaps. Removes the line's
     /// text from the gaps, unless the line is retained or has no tag.
-    fn finish(&self, gaps: &mut [Range<usize>], end: usize) {
+    fn remove_if_only_tags(&self, gaps: &mut [Range<usize>], end: usize) {
         if self.is_retained {
             return;
         }

@@ -1,5 +1,10 @@
 //! Reads from a loop's own tags how it treats pools: which it selects, and whether its body reads
 //! them.
+//!
+//! In `{% for b in backends if b.pool == "web" %}`, `b` is the *target*, `backends` the *list*, and
+//! the rest the *condition*. A *clause* is a part of a condition between words such as `and` and
+//! `or`. A *conjunct* is an operand of `and`. A *sequence* is a run of tokens at one depth of
+//! brackets.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,6 +28,7 @@ pub(super) struct ForTag<'t, 'a> {
 /// The `for` tags, by their indices among all tags.
 pub(super) type Loops<'t, 'a> = BTreeMap<usize, ForTag<'t, 'a>>;
 
+/// Parses the `for` tags. Also fails if a block is not closed, or the blocks exceed a limit.
 pub(super) fn find_loops<'t, 'a>(tags: &'t [Tag<'a>]) -> Result<Loops<'t, 'a>, String> {
     let blocks = find_blocks(tags)?;
     let macros = macros_that_read_pools(&blocks);
@@ -65,6 +71,7 @@ impl<'t, 'a> ForTag<'t, 'a> {
         })
     }
 
+    /// The loop's variable; `None` if the target unpacks each item into several.
     pub(super) fn variable(&self) -> Option<&'a str> {
         if let [TagToken::Word(name)] = self.target {
             Some(name)
@@ -158,6 +165,7 @@ impl<'t, 'a> PoolTest<'t, 'a> {
         }
     }
 
+    /// Builds the test if `side` ends in `field`, as `b.pool` does.
     fn from_operands(
         side: &'t [TagToken<'a>],
         field: &'a str,
@@ -201,8 +209,11 @@ pub(super) fn literal_pools(pools: &[TagToken<'_>], is_list: bool) -> Option<BTr
         .collect()
 }
 
+/// The pools that a condition limits `variable` to; `None` unless each operand of its `or` names
+/// some.
 fn possible_pools(condition: &[TagToken<'_>], variable: &str) -> Option<BTreeSet<String>> {
     let condition = unwrap_condition(condition);
+    // An inline `if` is not analysed.
     if condition.contains(&TagToken::Word("if")) {
         return None;
     }
@@ -323,6 +334,8 @@ fn reads_any_pool(body: &[Tag<'_>], macros: &BTreeSet<&str>) -> bool {
     })
 }
 
+/// The names of the macros that read a `pool`, themselves or through other macros. Each round adds
+/// the callers of those found so far.
 fn macros_that_read_pools<'a>(blocks: &[Block<'_, 'a>]) -> BTreeSet<&'a str> {
     let mut macros = BTreeSet::new();
     for _ in 0..CALL_DEPTH_MAX {
@@ -354,10 +367,12 @@ struct Block<'t, 'a> {
 struct OpenBlock {
     /// The index of its first tag.
     start: usize,
-    /// The number of branches before it.
+    /// The number of `elif` branches in the enclosing blocks, which is restored at its end.
     earlier_branch_count: usize,
 }
 
+/// Pairs each block with its end tag. Fails if one has none, or if the nesting or the number of
+/// `elif` branches could overflow the stack of minijinja's compiler.
 fn find_blocks<'t, 'a>(tags: &'t [Tag<'a>]) -> Result<Vec<Block<'t, 'a>>, String> {
     let mut blocks = Vec::new();
     let mut open_blocks = Vec::new();

@@ -1,12 +1,16 @@
 //! Compiles and renders templates with minijinja. Every value is escaped, so none can end a line, a
 //! word or a string of the generated file.
 //!
-//! - `classic` translates a template that has only the syntax of 0.1.0.
+//! - `classic` translates a template that has only the syntax of release 0.1.0.
 //! - `tokens` finds the tags. `loops`, `backend_usage` and `unknown_names` read them, and
 //!   `lines` leaves out lines without output.
 //! - `hooks` adds the calls of `filters`, `compare` and `pools`.
 //! - minijinja runs the result on `backends`, each a `backend_value`, within `budget`.
 //!   It prints through `escape` and `percent_encoding`.
+//!
+//! A *row* describes a backend in one of its pools. *Fuel* is minijinja's allowance of work for one
+//! rendering. A *mark* is a character that replaces a byte of a value until `percent_encoding`
+//! encodes it.
 
 mod backend_usage;
 mod backend_value;
@@ -51,6 +55,7 @@ const BYTE_ORDER_MARK: char = '\u{feff}';
 
 pub(super) struct Template {
     environment: Environment<'static>,
+    /// Whether the template has only the syntax of release 0.1.0.
     is_classic: bool,
     /// The fields that the template treats as optional, with `is defined` or `default`.
     optional_fields: BTreeSet<String>,
@@ -74,7 +79,8 @@ pub(super) struct RenderError {
 }
 
 impl Template {
-    /// Parses a template. Errors name the line.
+    /// Parses a template. Errors name the line. The compiler runs on a thread of its own only to
+    /// get a larger stack.
     pub(super) fn parse(text: &str) -> Result<Self, String> {
         thread::scope(|scope| {
             let compiler = thread::Builder::new()
@@ -98,6 +104,8 @@ impl Template {
 
         let tags = tokens::find_tags(text)?;
         let loops = loops::find_loops(&tags)?;
+        // The gaps are the text between the tags. A translation has already lost its lines without
+        // output.
         let gaps = if classic.is_some() {
             lines::gaps(text, &tags)
         } else {
@@ -113,6 +121,8 @@ impl Template {
             .add_template_owned(TEMPLATE_NAME, source)
             .map_err(|error| describe_with_line(&error))?;
 
+        // Only minijinja knows the scopes of variables, so their names are checked after the
+        // compilation.
         let compiled = environment
             .get_template(TEMPLATE_NAME)
             .map_err(|error| describe_with_line(&error))?;
@@ -138,7 +148,8 @@ impl Template {
     }
 
     /// Renders the template without backends, and with one placeholder backend. These dry runs find
-    /// templates that exceed a limit, and the pools and names that the template computes.
+    /// templates that exceed a limit, and add the pools and names that the template computes to
+    /// `usage`. Their output is discarded.
     fn perform_dry_runs(&mut self) -> Result<(), String> {
         let context = RenderContext {
             node: PLACEHOLDER_NAME,
@@ -208,6 +219,7 @@ impl Template {
         self.run(&backends, with_revision)
     }
 
+    /// Renders the template once, with fresh fuel, and percent-encodes the marks of the output.
     fn run(
         &self,
         backends: &Arc<TemplateBackends>,
@@ -270,6 +282,8 @@ fn mentions_undefined(error: &Error) -> bool {
         .is_some_and(|detail| detail.contains("undefined"))
 }
 
+/// Turns minijinja's error into advice for the template's author. For an undefined value, names the
+/// last label that was missing.
 fn explain_error(error: &Error, backends: &TemplateBackends) -> RenderError {
     let kind = RenderErrorKind::from_error(error);
     let has_reached_limit = matches!(

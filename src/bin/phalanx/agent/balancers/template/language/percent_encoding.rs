@@ -7,7 +7,8 @@
 
 use std::{borrow::Cow, fmt::Write as _};
 
-/// The mark of the byte 0.
+/// The mark of the byte 0, in Unicode's last private-use plane. The marks of the other bytes
+/// follow.
 const FIRST_MARK: u32 = 0x0010_fe00;
 const UTF8_CHAR_LEN_MAX: usize = 4;
 
@@ -31,6 +32,7 @@ pub(super) fn add_marks(value: &str) -> String {
 
 /// Replaces each mark with its byte.
 pub(super) fn undo_marks(text: &str) -> Cow<'_, str> {
+    // No mark is ASCII.
     if text.is_ascii() {
         return text.into();
     }

@@ -3,6 +3,9 @@
 //! A list has two views: its backends, and their *parts*, one for each pool. `rejectattr('down')`
 //! filters both, so that a backend that is drained in one pool leaves the list, and is still found
 //! by a later filter or loop that selects another pool.
+//!
+//! A part is *selected* once a filter or a loop has chosen it by its pool. A later test of a pool
+//! does not narrow it again.
 
 use std::{
     collections::BTreeMap,
@@ -50,6 +53,7 @@ impl PoolBackends {
         &self.backends
     }
 
+    /// The selected parts in a pool. The first call builds the index.
     fn pool(&self, pool: &str) -> Value {
         let index = self.by_pool.get_or_init(|| self.index_by_pool());
 
@@ -88,7 +92,8 @@ impl Object for PoolBackends {
     }
 }
 
-/// Applies one of minijinja's filters to its input, which is the first of `arguments`.
+/// Applies one of minijinja's filters to its input, which is the first of `arguments`. A subset of
+/// backends that are in several pools keeps both views.
 pub(super) fn apply(
     state: &mut State<'_, '_>,
     filter: &str,
@@ -126,6 +131,8 @@ pub(super) fn apply(
     }))
 }
 
+/// Applies a filter that reads the field `pool` to the parts, instead of the backends. After a
+/// selection, the remaining parts of each backend are joined again.
 fn apply_by_pool(
     state: &mut State<'_, '_>,
     filter: &str,
@@ -175,6 +182,7 @@ fn uses_pool_field(filter: &str, arguments: &[Value]) -> bool {
 /// are two pools.
 fn set_case_sensitive(arguments: &mut Vec<Value>) -> Result<(), Error> {
     let (positional, kwargs): (&[Value], Kwargs) = from_args(arguments)?;
+    // The template's own arguments follow, so they override this one.
     let mut pairs = vec![("case_sensitive", Value::from(true))];
     for name in kwargs.args() {
         pairs.push((name, kwargs.peek(name)?));
@@ -240,10 +248,12 @@ pub(super) fn by_pool(list: &Value) -> Result<Vec<Value>, Error> {
     Ok(parts)
 }
 
+/// The items of a list. Fails if one of them is an error value.
 fn items(list: &Value) -> Result<Vec<Value>, Error> {
     list.try_iter()?.checked().collect()
 }
 
+/// The parts of a list: those that it has stored, or else its backends split by pool.
 fn parts(list: &Value) -> Result<Vec<Value>, Error> {
     if let Some(list) = list.downcast_object_ref::<PoolBackends>() {
         return Ok(list.parts.clone());

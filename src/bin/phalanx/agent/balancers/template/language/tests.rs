@@ -1,4 +1,8 @@
 //! Tables of templates and their expected output.
+//!
+//! A *row* describes a backend in one of its pools. *Classic* templates have only the syntax of
+//! release 0.1.0. *Hooks* are the calls of our filters that are inserted into a template before it
+//! is compiled.
 
 use phalanx::lb::BackendState;
 
@@ -21,6 +25,8 @@ fn drained(row: TemplateRow) -> TemplateRow {
     }
 }
 
+/// Four backends: one with a zone and a label, a drained one whose name needs escaping, one in
+/// another pool, and one without an address.
 fn fleet() -> Vec<TemplateRow> {
     let labels = [("path".into(), "/a b".into())].into();
     vec![
@@ -148,6 +154,7 @@ fn templates_of_the_first_release_render_as_they_did() {
     assert_all_render(&fleet(), CLASSIC_CASES);
 
     for (text, expected) in COMPATIBLE_CASES {
+        // `set` did not exist in 0.1.0, so the template is now compiled as Jinja.
         let with_newer_syntax = format!("{{% set newer = 1 %}}\n{text}");
         assert_renders(&fleet(), &with_newer_syntax, expected);
     }
@@ -338,6 +345,7 @@ fn a_line_elsewhere_does_not_change_what_an_expression_means() {
         let text = format!("{{% set up = backends | rejectattr('down') | list %}}{text}");
         assert_renders(&rows, &text, expected);
 
+        // Reading `.pool` in another tag must only append its own output.
         let with_pool = format!("{text}{{{{ backends['b'].pool }}}}");
         assert_renders(&rows, &with_pool, &format!("{expected}api"));
     }
@@ -442,6 +450,8 @@ fn the_hooks_do_not_change_other_jinja_syntax() {
         ],
     );
 
+    // With all labels in one variable, any field may exist. So this mistake is found only when it
+    // runs.
     let misspelt = "{% set l = backends[0].labels %}\n{{ 1 if backends[0].dwn }}";
     let error = render(misspelt, fleet()).unwrap_err();
     assert!(error.starts_with("line 2: invalid operation: the field \"dwn\""));
@@ -553,6 +563,8 @@ fn a_template_that_exceeds_a_limit_is_refused() {
 async fn a_rendering_ends_at_its_timeout() {
     let environment = filters::environment();
     let mut state = environment.empty_state();
+
+    // The first check starts the clock.
     assert!(budget::check_time(&mut state).is_ok());
 
     let past_timeout = std::time::Duration::from_secs(6);
@@ -584,6 +596,7 @@ fn loop_usage(list: &str) -> BackendUsage {
     Template::parse(&text).unwrap().usage
 }
 
+/// Concatenates the names in order, so that "ab" means the names "a" and "b".
 fn join_names(names: BTreeSet<String>) -> String {
     names.into_iter().collect()
 }

@@ -82,6 +82,7 @@ impl<'a> Tag<'a> {
 /// The sequence of these tokens, and the sequence within each of their brackets.
 pub(super) fn sequences<'t, 'a>(tokens: &'t [TagToken<'a>]) -> Vec<&'t [TagToken<'a>]> {
     let mut sequences = vec![tokens];
+    // The list is also the queue of a breadth-first search, so it grows during the loop.
     let mut next = 0;
     while let Some(sequence) = sequences.get(next).copied() {
         next += 1;
@@ -207,6 +208,7 @@ impl<'a> Scanner<'a> {
         &self.text[self.offset..]
     }
 
+    /// Consumes and returns the next `len` bytes.
     fn take(&mut self, len: usize) -> &'a str {
         let text = &self.rest()[..len];
         self.offset += len;
@@ -253,6 +255,7 @@ impl<'a> Scanner<'a> {
         })
     }
 
+    /// Skips a comment's text, and returns its closing delimiter.
     fn read_comment_end(&mut self) -> Result<&'a str, String> {
         let Some((comment, _)) = self.rest().split_once("#}") else {
             return Err("syntax error: #} is missing".into());
@@ -302,6 +305,7 @@ impl<'a> Scanner<'a> {
         let rest = self.rest();
         let token = match first {
             '(' | '[' | '{' => {
+                // Skip the opening bracket.
                 self.offset += 1;
                 let (inner, _) = self.read_tokens_until(closing_bracket(first), depth + 1)?;
                 TagToken::Group(first, inner)
@@ -326,6 +330,7 @@ impl<'a> Scanner<'a> {
         Ok(token)
     }
 
+    /// Skips a `.` or a `|`, and returns the name after it.
     fn read_name_after_punct(&mut self) -> &'a str {
         self.offset += 1;
         self.take_while(char::is_whitespace);
@@ -358,6 +363,7 @@ fn opens_tag(after_brace: &str, is_raw: bool) -> bool {
     }
 }
 
+/// The error message for exceeding `CHAIN_MAX` or `NESTING_MAX`.
 pub(super) fn too_many_parts() -> String {
     format!("a tag or a condition has over {CHAIN_MAX} parts or {NESTING_MAX} levels; split it")
 }

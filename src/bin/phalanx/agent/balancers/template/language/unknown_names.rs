@@ -2,6 +2,9 @@
 //! hidden until a drain makes its branch run.
 //!
 //! The check knows no types. A field is wrong only if nothing in the template could have it.
+//!
+//! A *sequence* is a run of tokens at one depth of brackets. A *test* is Jinja's named predicate,
+//! as in `x is odd`.
 
 use std::collections::BTreeSet;
 
@@ -55,6 +58,7 @@ impl<'a> DeclaredNames<'a> {
     pub(super) fn from_tags(tags: &[Tag<'a>]) -> Self {
         let mut declared = Self::default();
         for tag in tags {
+            // The words before any `=` are the variables of a `set`, or the name of a macro.
             if let Some("set" | "macro") = tag.keyword() {
                 let mut sides = tag.tokens[1..].split(|token| *token == TagToken::Punct("="));
                 let target = sides.next().unwrap_or_default();
@@ -261,6 +265,7 @@ fn word_error(
     None
 }
 
+/// Whether a filter exists, and is not one of the internal ones that `hooks` inserts.
 fn is_public_filter(name: &str, environment: &Environment<'_>) -> bool {
     !name.starts_with("__") && is_filter(&environment.empty_state(), name)
 }
@@ -289,6 +294,7 @@ fn as_word<'a>(token: &TagToken<'a>) -> Option<&'a str> {
     }
 }
 
+/// Whether a field is a position, as in `pair.0`.
 fn is_index(name: &str) -> bool {
     name.parse::<usize>().is_ok()
 }

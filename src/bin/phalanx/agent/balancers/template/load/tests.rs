@@ -1,4 +1,7 @@
 //! Tests of a file's stages from its write until it is loaded.
+//!
+//! A backend is *live* while a serving process may have a file that uses it. *Evidence* is a sign
+//! that the balancer has the file, which an *inspection* of its processes looks for.
 
 use super::*;
 
@@ -24,6 +27,8 @@ fn loaded_file() -> (FileLoad, Instant) {
     let no_old_workers = BTreeSet::new();
     let no_grace_period = Duration::ZERO;
     load.on_reload_requested("ab".into(), no_old_workers, no_grace_period, now);
+
+    // The first inspection finds the evidence, and the second the end of the grace period.
     load.on_inspection(Ok(()), now);
     load.on_inspection(Ok(()), now);
     load.set_file_backends(Some(names(&["a", "b"])));
