@@ -100,7 +100,7 @@ impl TemplateDriver {
         }
 
         backends.cold_sort_by(|a, b| a.name.cmp(&b.name));
-        self.render_backends(&backends).unwrap_or_default()
+        self.render_backends(&backends).ok().flatten()
     }
 
     fn render_ready_and_drained(&self, name: &str) -> [Option<String>; 2] {

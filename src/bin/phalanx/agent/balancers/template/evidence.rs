@@ -71,8 +71,7 @@ impl TemplateDriver {
         };
 
         let reason = "nginx was starting during the last reload".into();
-        self.load.on_failure(&contents, reason, now);
-        self.load.set_file_backends(None);
+        self.load.schedule_reload(&contents, reason, now);
     }
 
     /// Whether the balancer is known to serve with the file rendered from the fleet's current
@@ -125,8 +124,7 @@ impl TemplateDriver {
         if let Some(reason) = self.unverified_workers_reason()
             && let Ok(Some(contents)) = &self.contents
         {
-            self.load.on_failure(contents, reason, now);
-            self.load.set_file_backends(None);
+            self.load.schedule_reload(contents, reason, now);
         }
     }
 

@@ -129,6 +129,13 @@ impl FileLoad {
         self.stage = Stage::Unknown;
     }
 
+    /// Schedules a reload of these contents, as after a failure. Until it is loaded, the balancer
+    /// may have any file, so all backends are live.
+    pub(super) fn schedule_reload(&mut self, contents: &str, reason: String, now: Instant) {
+        self.on_failure(contents, reason, now);
+        self.set_file_backends(None);
+    }
+
     /// The reload request for which evidence is missing.
     pub(super) const fn pending_request(&self) -> Option<&ReloadRequest> {
         match &self.stage {

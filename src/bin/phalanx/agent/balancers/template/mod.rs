@@ -340,8 +340,10 @@ impl TemplateDriver {
         let was_interrupted = self.load.is_untried() && self.pending_marker().exists();
         if was_interrupted || self.load.is_reload_due(&contents, is_stale, clock::now()) {
             self.reload_latest().await?;
+
             // `reload_latest` may have rendered the template again, and that may have failed.
-            return Ok(self.contents.clone().err());
+            let render_error = self.contents.clone().err();
+            return Ok(render_error);
         }
 
         if !is_stale {

@@ -83,9 +83,7 @@ pub(super) fn unescaped(state: &State<'_, '_>, value: &Value) -> Result<Value, E
 
 fn without_marks(state: &State<'_, '_>, value: &Value) -> Result<Value, Error> {
     match value.kind() {
-        // An `if` without `else` gives an undefined value that counts as empty. Only minijinja can
-        // distinguish it from other undefined values.
-        ValueKind::Undefined => filters::string(state, value),
+        ValueKind::Undefined => reject_undefined(state, value),
         ValueKind::String => {
             let plain = undo_marks(value.as_str().unwrap_or_default());
             Ok(plain.as_ref().into())
@@ -106,6 +104,13 @@ fn without_marks(state: &State<'_, '_>, value: &Value) -> Result<Value, Error> {
         }
         _ => Ok(value.clone()),
     }
+}
+
+/// Raises minijinja's error for a value that is undefined. The exception is the result of an `if`
+/// without `else`, which becomes the empty string.
+pub(super) fn reject_undefined(state: &State<'_, '_>, undefined: &Value) -> Result<Value, Error> {
+    // Only minijinja can distinguish the two kinds, and its `string` filter does.
+    filters::string(state, undefined)
 }
 
 /// Joins values and the template's own strings. If no piece is such a string, the result is an

@@ -246,11 +246,12 @@ fn percent_format(
 fn check_loop(state: &mut State<'_, '_>, list: &Value) -> Result<Value, Error> {
     budget::check_time(state)?;
 
+    // The hooks that follow this one would treat an undefined list as empty.
     if list.is_undefined() {
-        minijinja::filters::string(state, list)
-    } else {
-        Ok(list.clone())
+        return escape::reject_undefined(state, list);
     }
+
+    Ok(list.clone())
 }
 
 /// Charges for a value and returns it, with a lazy list evaluated. Fails if the rendering has

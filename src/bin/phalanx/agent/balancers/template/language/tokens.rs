@@ -221,6 +221,10 @@ impl<'a> Scanner<'a> {
         self.take(len)
     }
 
+    fn skip_white_space(&mut self) {
+        self.take_while(char::is_whitespace);
+    }
+
     /// The start of the next tag. Within `raw`, only `endraw` is a tag.
     fn next_tag(&self, is_raw: bool) -> Option<usize> {
         let rest = self.rest();
@@ -275,7 +279,7 @@ impl<'a> Scanner<'a> {
     ) -> Result<(Vec<TagToken<'a>>, &'a str), String> {
         let mut tokens = Vec::new();
         loop {
-            self.take_while(char::is_whitespace);
+            self.skip_white_space();
 
             let has_trim_marker = depth == TOP_LEVEL && self.rest().starts_with(TRIM_MARKERS);
             let marker_len = trim_marker_len(has_trim_marker);
@@ -333,7 +337,7 @@ impl<'a> Scanner<'a> {
     /// Skips a `.` or a `|`, and returns the name after it.
     fn read_name_after_punct(&mut self) -> &'a str {
         self.offset += 1;
-        self.take_while(char::is_whitespace);
+        self.skip_white_space();
         self.take_while(is_name_char)
     }
 }
