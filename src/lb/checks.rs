@@ -61,7 +61,7 @@ pub trait CheckPlan: Send + Sync {
 /// Keeps one task for each backend, so that a backend that hangs delays no other. The tasks end
 /// when this future is dropped.
 pub async fn run_checks(fleet: Fleet, plan: Arc<dyn CheckPlan>) {
-    let mut entry_changes = fleet.entry_changes();
+    let mut applied_entry_changes = fleet.applied_entry_changes();
     let mut assignments = fleet.health().assignments();
     let mut checkers = Checkers {
         fleet,
@@ -75,7 +75,7 @@ pub async fn run_checks(fleet: Fleet, plan: Arc<dyn CheckPlan>) {
     loop {
         tokio::select! {
             biased;
-            Some(change) = entry_changes.recv() => checkers.on_entry_change(change),
+            Some(change) = applied_entry_changes.recv() => checkers.on_entry_change(change),
             Some(assigned) = assignments.recv() => {
                 let backend_names = &assigned.0;
                 for name in backend_names.iter() {

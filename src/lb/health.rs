@@ -154,7 +154,7 @@ pub fn service_target(pool: &str, address: SocketAddr) -> String {
     format!("{SERVICE_PREFIX}{pool}/{address}")
 }
 
-pub(super) fn is_service(target: &str) -> bool {
+pub(super) fn is_service_target(target: &str) -> bool {
     let Some(service) = target.strip_prefix(SERVICE_PREFIX) else {
         return false;
     };
@@ -459,13 +459,13 @@ impl HealthTable {
     /// # Errors
     /// [`Error::InvalidReport`] if a rule is out of range; any error of [`attach`](Self::attach).
     pub fn attach_with(cluster: &Cluster, rules: HealthRules) -> Result<Self, Error> {
-        let (logic, make_handle) = Self::prepare(cluster, rules)?;
+        let (logic, make_handle) = Self::build_logic(cluster, rules)?;
         let table = AttachedTable::attach(cluster, logic, check_record)?;
         Ok(make_handle(table))
     }
 
     /// Returns the table's logic, and a function that builds the handle once the logic is attached.
-    pub(super) fn prepare(
+    pub(super) fn build_logic(
         cluster: &Cluster,
         rules: HealthRules,
     ) -> Result<(HealthLogic, impl FnOnce(AttachedTable<HealthLogic>) -> Self), Error> {

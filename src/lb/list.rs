@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use serde::Serialize;
 
 use super::live_nodes::MonoTime;
-use super::registers::{TableWrite, UnreadableValues, shared_key};
+use super::registers::{TableWrite, UnreadableValues, interned_key};
 use super::table::{AttachedTable, Changes, FeedInput, TableLogic};
 use crate::{Error, NodeId, Options, StateChange, StateType, SyncableState, Value};
 use crate::{lb::views::Views, map::feed::FeedThread};
@@ -165,7 +165,7 @@ impl<V: ListEntry> SharedList<V> {
             return;
         }
 
-        let key = shared_key(&self.stored, key);
+        let key = interned_key(&self.stored, key);
         let previous = self.stored.remove(&key);
         let mut prior = previous.map(|stored| stored.prior).unwrap_or_default();
 
@@ -247,7 +247,7 @@ impl<V: ListEntry> SharedList<V> {
     /// Stores an entry that has no record. If the node is switched on later, the cluster's list
     /// replaces all such entries.
     fn set_local_only(&mut self, name: &str, entry: Option<V>, changes: &mut Changes<V>) -> bool {
-        let key = shared_key(&self.stored, name);
+        let key = interned_key(&self.stored, name);
         let was_listed = self.views.get(&key).is_some();
 
         self.stored.remove(&key);
@@ -326,7 +326,7 @@ impl<V: ListEntry> TableLogic for SharedList<V> {
         std::mem::take(&mut self.repairs).into_values().collect()
     }
 
-    fn retry(&mut self, write: &TableWrite) {
+    fn requeue_write(&mut self, write: &TableWrite) {
         self.repairs
             .entry(write.key.clone())
             .or_insert_with(|| write.clone());

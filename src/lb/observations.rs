@@ -369,8 +369,8 @@ impl<R: ViewRule> TableLogic for Observations<R> {
         self.registers.take_writes(R::URGENT, now)
     }
 
-    fn retry(&mut self, write: &TableWrite) {
-        self.registers.retry(write);
+    fn requeue_write(&mut self, write: &TableWrite) {
+        self.registers.requeue_write(write);
     }
 
     fn unreadable(&self) -> u64 {

@@ -103,7 +103,7 @@ pub(super) fn decode<V: DeserializeOwned>(value: &Value) -> Result<V, Error> {
 }
 
 /// Returns the map's own copy of a key, which saves an allocation, or else a new copy.
-pub(super) fn shared_key<V>(map: &BTreeMap<Arc<str>, V>, key: &str) -> Arc<str> {
+pub(super) fn interned_key<V>(map: &BTreeMap<Arc<str>, V>, key: &str) -> Arc<str> {
     match map.get_key_value(key) {
         Some((stored_key, _)) => Arc::clone(stored_key),
         None => key.into(),
@@ -257,7 +257,7 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
         let own = reports.get_mut(&self.local_node)?;
         own.version = record.version;
 
-        Some(shared_key(&self.keys, &record.key))
+        Some(interned_key(&self.keys, &record.key))
     }
 
     fn insert(&mut self, key: &str, node: NodeId, value: V, version: u64, epoch: u64) -> Arc<str> {
@@ -269,7 +269,7 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
             last_seen_read: self.read_number,
         };
 
-        let key = shared_key(&self.keys, key);
+        let key = interned_key(&self.keys, key);
         self.keys
             .entry(Arc::clone(&key))
             .or_default()
@@ -288,7 +288,7 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
             let removed_entry = self.keys.remove_entry(key);
             return removed_entry.map(|(key, _)| key);
         }
-        Some(shared_key(&self.keys, key))
+        Some(interned_key(&self.keys, key))
     }
 
     /// Marks the reports of nodes that were declared dead and came back.
@@ -458,7 +458,7 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
         expired
     }
 
-    pub(super) fn retry(&mut self, write: &TableWrite) {
+    pub(super) fn requeue_write(&mut self, write: &TableWrite) {
         self.dirty.insert(write.key.as_str().into());
     }
 

@@ -1,7 +1,8 @@
 //! Attaches a table's logic to a cluster.
 //!
-//! A `host` holds the lock around one table, or around all tables of a fleet. Its `feed` delivers
-//! the records and the members, and `writes` stores this node's reports.
+//! A *host* holds the lock around one table, or around all tables of a fleet. Its *feed* is the
+//! task that delivers the cluster's records and members. The module `writes` stores this node's
+//! reports.
 //!
 //! A table's *logic* is its state machine, which derives a *view* for each key from the records.
 
@@ -52,14 +53,14 @@ impl<L: TableLogic> AttachedTable<L> {
         let host = Arc::new(TableHost::new(driver, table));
 
         let mut feed = Feed::new(&host);
-        let table = Self::attach_in(driver, host, &mut feed, record_check)?;
+        let table = Self::attach_to_host(driver, host, &mut feed, record_check)?;
         feed.start(L::THREAD)?;
 
         Ok(table)
     }
 
     /// Attaches one of a host's tables, before their feed starts.
-    pub(super) fn attach_in(
+    pub(super) fn attach_to_host(
         driver: &Arc<Driver>,
         host: Arc<TableHost<dyn HasTable<L>>>,
         feed: &mut Feed,
@@ -77,7 +78,8 @@ impl<L: TableLogic> AttachedTable<L> {
         })
     }
 
-    /// Reads the logic under the host's lock, so `reader` must not call any table.
+    /// Reads the logic under the host's lock, so `reader` must not call any table. Until the feed
+    /// has started, this first runs the timers that are due.
     pub(super) fn with_state<R>(&self, reader: impl FnOnce(&L) -> R) -> R {
         self.host.run_timers_if_unstarted();
         self.host.with_state(|state| reader(state.table()))

@@ -355,14 +355,16 @@ fn issue_order(fleet: &Fleet, target: &str, mut drain: Drain) -> Result<(), Refu
             repeats: Some(unix_millis(order.given_at)),
             ..order.drain
         };
-        fleet.drains().replace(target, rewritten, &[key])?;
+        fleet.drains().replace_orders(target, rewritten, &[key])?;
     }
 
     let replaced_keys: Vec<_> = replaced
         .iter()
         .map(|order| drain_key(target, order))
         .collect();
-    fleet.drains().replace(target, drain, &replaced_keys)?;
+    fleet
+        .drains()
+        .replace_orders(target, drain, &replaced_keys)?;
     Ok(())
 }
 

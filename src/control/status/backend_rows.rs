@@ -63,7 +63,7 @@ pub(in crate::control) async fn list(
         }
 
         if uses_reported_verdicts && !balancers.is_empty() {
-            records.replace_verdict(&mut view);
+            records.replace_local_verdict(&mut view);
         }
 
         let has_detail = only_backend.is_some();

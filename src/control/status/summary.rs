@@ -196,7 +196,7 @@ impl SummaryInput {
         for (name, mut view) in fleet.peek_all() {
             let failure = self.reported.failure(&view, &records);
             if uses_reported_verdicts {
-                records.replace_verdict(&mut view);
+                records.replace_local_verdict(&mut view);
             }
             self.add_backend(name, view, failure);
         }

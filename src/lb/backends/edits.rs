@@ -141,7 +141,7 @@ impl Backends {
     pub(crate) fn write_all(&self, writes: &[EntryWrite]) -> Result<(), Error> {
         self.0
             .attachment
-            .without_feed(|| self.write_and_apply(writes))
+            .with_feed_paused(|| self.write_and_apply(writes))
     }
 
     fn write_and_apply(&self, writes: &[EntryWrite]) -> Result<(), Error> {

@@ -220,7 +220,7 @@ impl Inner {
         // The node is about to leave or hand over, so this is its last chance to share young flows.
         if transition.ends_run() {
             self.table.update(|logic, now, _| logic.share_all(now));
-            self.table.host.flush_all();
+            self.table.host.flush_all_writes();
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Shared counters: each node writes its own part, and readers see the sum and the maximum.
 //!
-//! A part is either a *level*, which the application sets, or the sum of a sliding *window*.
+//! A part is either a *level*, which the application sets, or the sum of a sliding *window*. A node
+//! *shares* its part by writing it as a record. New windows are shared together, as a *batch*.
 
 mod windows;
 
@@ -158,21 +159,26 @@ impl CounterLogic {
 
     fn share_new_windows(&mut self, now: MonoTime, changes: &mut Changes<CounterView>) {
         for key in self.windows.take_batch() {
-            self.share_window(key, now, changes);
+            self.share_or_withdraw_window(key, now, changes);
         }
     }
 
     /// Shares a window's sum and schedules its next update, or withdraws a window that has emptied.
-    fn share_window(&mut self, key: Arc<str>, now: MonoTime, changes: &mut Changes<CounterView>) {
+    fn share_or_withdraw_window(
+        &mut self,
+        key: Arc<str>,
+        now: MonoTime,
+        changes: &mut Changes<CounterView>,
+    ) {
         let shared_part = self.observations.own(&key);
-        let Some(update) = self.windows.slide(&key, shared_part, now) else {
+        let Some(update) = self.windows.slide_and_reschedule(&key, shared_part, now) else {
             return;
         };
 
         let old_timer = (update.previous_deadline, Arc::clone(&key));
         self.schedule.remove(&old_timer);
 
-        if let Some(part) = update.report {
+        if let Some(part) = update.part_to_share {
             let expires_at = part.window.map(|span| now + span);
             self.observations.report(&key, part, expires_at, changes);
         }
@@ -200,7 +206,7 @@ impl CounterLogic {
         {
             let key = Arc::clone(key);
             self.schedule.pop_first();
-            self.share_window(key, now, changes);
+            self.share_or_withdraw_window(key, now, changes);
         }
 
         let batch_deadline = self.windows.batch_deadline();
@@ -243,8 +249,8 @@ impl TableLogic for CounterLogic {
         self.observations.take_writes(now)
     }
 
-    fn retry(&mut self, write: &TableWrite) {
-        self.observations.retry(write);
+    fn requeue_write(&mut self, write: &TableWrite) {
+        self.observations.requeue_write(write);
     }
 
     fn unreadable(&self) -> u64 {
@@ -290,7 +296,7 @@ struct Inner {
 impl Drop for Inner {
     fn drop(&mut self) {
         self.table.update(CounterLogic::share_new_windows);
-        self.table.host.flush_all();
+        self.table.host.flush_all_writes();
     }
 }
 
@@ -359,13 +365,13 @@ impl Counters {
     /// The sum of the live nodes' parts.
     #[must_use]
     pub fn sum(&self, name: impl AsRef<str>) -> u64 {
-        self.fold(name.as_ref(), u64::saturating_add)
+        self.combine_parts(name.as_ref(), u64::saturating_add)
     }
 
     /// The greatest of the live nodes' parts.
     #[must_use]
     pub fn max(&self, name: impl AsRef<str>) -> u64 {
-        self.fold(name.as_ref(), u64::max)
+        self.combine_parts(name.as_ref(), u64::max)
     }
 
     /// Returns a counter with each node's part.
@@ -414,7 +420,7 @@ impl Counters {
 
     /// Combines a counter's parts, with this node's window in place of the part that it shared
     /// last.
-    fn fold(&self, name: &str, combine: fn(u64, u64) -> u64) -> u64 {
+    fn combine_parts(&self, name: &str, combine: fn(u64, u64) -> u64) -> u64 {
         let views = self.0.table.views();
         let local_node = self.0.table.node();
         let local_value = self.0.windows.part(name).map(|part| part.value);

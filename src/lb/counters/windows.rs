@@ -19,7 +19,7 @@ const BUCKET_SPAN_MIN: Duration = Duration::from_millis(1);
 /// The time for which new windows are collected before they are shared.
 const BATCH_DELAY: Duration = Duration::from_millis(1);
 
-type Shard = HashMap<Arc<str>, Window>;
+type WindowShard = HashMap<Arc<str>, Window>;
 
 #[derive(Debug, Default)]
 struct Window {
@@ -73,7 +73,7 @@ impl Window {
 /// The changes that the table must apply after a window has slid.
 pub(super) struct WindowUpdate {
     /// The part to share; `None` if no write is due.
-    pub(super) report: Option<CounterPart>,
+    pub(super) part_to_share: Option<CounterPart>,
     pub(super) previous_deadline: MonoTime,
     /// `None` if the window was empty and has been removed.
     pub(super) next_deadline: Option<MonoTime>,
@@ -87,7 +87,7 @@ struct Batch {
 
 #[derive(Default)]
 pub(super) struct Windows {
-    shards: Sharded<Mutex<Shard>>,
+    shards: Sharded<Mutex<WindowShard>>,
     /// The next batch, if any window is new.
     batch: Mutex<Option<Batch>>,
 }
@@ -158,12 +158,12 @@ impl Windows {
     }
 
     /// Slides a window and sets the time of its next update, or removes it if it has emptied.
-    /// `reported` is the part that the table last shared for it. A part that is returned counts as
-    /// shared.
-    pub(super) fn slide(
+    /// `shared_part` is the part that the table last shared for it. A part that is returned counts
+    /// as shared.
+    pub(super) fn slide_and_reschedule(
         &self,
         key: &str,
-        reported: Option<&CounterPart>,
+        shared_part: Option<&CounterPart>,
         now: MonoTime,
     ) -> Option<WindowUpdate> {
         let mut shard = lock(self.shards.shard_for(key));
@@ -174,7 +174,7 @@ impl Windows {
         if window.buckets.is_empty() {
             shard.remove(key);
             return Some(WindowUpdate {
-                report: None,
+                part_to_share: None,
                 previous_deadline,
                 next_deadline: None,
             });
@@ -186,14 +186,14 @@ impl Windows {
             .shared_at
             .is_none_or(|shared_at| now >= shared_at + refresh_interval);
         let part = window.part();
-        let must_share = needs_refresh || reported != Some(&part);
+        let must_share = needs_refresh || shared_part != Some(&part);
         if must_share {
             window.shared_at = Some(now);
         }
 
         window.next_update_at = now + window.bucket_span();
         Some(WindowUpdate {
-            report: must_share.then_some(part),
+            part_to_share: must_share.then_some(part),
             previous_deadline,
             next_deadline: Some(window.next_update_at),
         })

@@ -26,7 +26,7 @@ pub(in crate::lb) struct TargetCounter {
     pub(in crate::lb) failures: FailureRate,
     /// The backend has left the list, so the counter is removed with its last request.
     is_removed: AtomicBool,
-    /// A request was counted since the last call of `ApplicationLoad::sweep`.
+    /// A request was counted since the last call of `ApplicationLoad::drop_unused_counters`.
     was_used: AtomicBool,
     pub(in crate::lb) target: Arc<str>,
 }
@@ -87,7 +87,7 @@ impl ApplicationLoad {
 
     /// Records that the application has seen a target ready, and so may use it. Beyond
     /// `SEEN_TARGETS_MAX` targets, it is assumed to use any.
-    pub(in crate::lb) fn mark_seen(&self, target: &str) {
+    pub(in crate::lb) fn mark_may_use(&self, target: &str) {
         if self.is_counting() || self.may_use(target) {
             return;
         }
@@ -105,8 +105,8 @@ impl ApplicationLoad {
         self.may_use_any.load(SeqCst) || lock(&self.seen_targets).contains(target)
     }
 
-    /// Counts a request, and exempts its counter from the next `sweep`. Returns the counter, which
-    /// is created if needed, and whether it was zero.
+    /// Counts a request, and exempts its counter from the next `drop_unused_counters`. Returns the
+    /// counter, which is created if needed, and whether it was zero.
     pub(in crate::lb) fn open_request(&self, target: &str) -> (Arc<TargetCounter>, bool) {
         let mut was_idle = false;
         let counters = &self.counters;
@@ -176,7 +176,7 @@ impl ApplicationLoad {
 
     /// Forgets the counters that no request or pool refers to, and that were not used since the
     /// last call. Clears `was_used` on the others.
-    pub(super) fn sweep(&self) {
+    pub(super) fn drop_unused_counters(&self) {
         self.counters.retain(|counter| {
             let was_used = counter.was_used.swap(false, SeqCst);
             let is_referenced_elsewhere = Arc::strong_count(counter) > 1;

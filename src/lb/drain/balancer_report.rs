@@ -51,7 +51,7 @@ pub enum DrainAnswer {
 
 impl DrainAnswer {
     /// The answer of two balancers together: unknown if one is, and drained only if both are.
-    pub(crate) fn and(self, other: Self) -> Self {
+    pub(crate) fn combine(self, other: Self) -> Self {
         match (self, other) {
             (Self::Drained, answer) | (answer, Self::Drained) => answer,
             (
@@ -83,7 +83,7 @@ impl fmt::Display for DrainAnswer {
     }
 }
 
-/// Whether a balancer follows the fleet, and if not, in which way.
+/// Whether a balancer applies the fleet's state, and if not, in which way.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -395,7 +395,7 @@ impl BalancerView {
     }
 
     /// The balancer's answer on one order for `target`.
-    pub(super) fn answer_on(&self, target: &str, order: &Order) -> Option<DrainAnswer> {
+    pub(super) fn answer_for_order(&self, target: &str, order: &Order) -> Option<DrainAnswer> {
         if self.is_irrelevant_to(target, &order.drain) {
             return None;
         }
@@ -419,7 +419,7 @@ impl BalancerView {
 
     /// Replaces all data on the backends in `part.carried` with that of `part`. A *remark* is an
     /// entry in one of the maps from a backend to a human-readable string.
-    pub(in crate::lb) fn amend(&mut self, part: Self) {
+    pub(in crate::lb) fn replace_backends(&mut self, part: Self) {
         let remark_maps = [
             (&mut self.differs, part.differs),
             (&mut self.unusable, part.unusable),

@@ -55,7 +55,7 @@ impl DrainWaits {
             && let Some(order) = view.orders.last()
         {
             for (balancer, report) in &inputs.balancers {
-                let answer = report.answer_on(target, order);
+                let answer = report.answer_for_order(target, order);
                 if let Some(reason) = answer.and_then(balancer_wait_reason) {
                     waits.insert(format!("{local_node}/{balancer}"), reason);
                 }

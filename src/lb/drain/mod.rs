@@ -30,7 +30,7 @@ use std::time::{Duration, SystemTime};
 use serde::{Deserialize, Serialize};
 
 #[cfg(unix)]
-pub(super) use self::orders::EarlierLoad;
+pub(super) use self::orders::PredecessorLoad;
 pub(crate) use self::{
     application_load::ApplicationLoad,
     orders::{DrainLogic, Progress},
@@ -183,7 +183,7 @@ impl Drain {
     }
 
     /// Validates the order's strings and its deadline.
-    pub(crate) fn check(&self) -> Result<(), Error> {
+    pub(crate) fn validate(&self) -> Result<(), Error> {
         validate::text("the proxy's name", &self.proxy_name)?;
         validate::text("who orders it", &self.who)?;
         validate::text("the reason", &self.why)?;
@@ -360,13 +360,13 @@ impl Drains {
     /// [`Error::InvalidReport`] unless the absence has 1 ms to 366 days; any error of
     /// [`attach`](Self::attach).
     pub fn attach_with(cluster: &Cluster, rules: DrainRules) -> Result<Self, Error> {
-        let logic = Self::prepare(cluster, rules)?;
+        let logic = Self::build_logic(cluster, rules)?;
         let table = AttachedTable::attach(cluster, logic, check_record)?;
         Ok(Self::new(table, Arc::default()))
     }
 
     /// Validates the rules, and creates the logic of a table that is not attached yet.
-    pub(super) fn prepare(cluster: &Cluster, rules: DrainRules) -> Result<DrainLogic, Error> {
+    pub(super) fn build_logic(cluster: &Cluster, rules: DrainRules) -> Result<DrainLogic, Error> {
         validate::period("the absence", rules.absence)?;
         Ok(DrainLogic::new(cluster.node_id(), rules))
     }
@@ -392,19 +392,19 @@ impl Drains {
     /// [`Error::Forbidden`].
     pub fn start(&self, target: impl AsRef<str>, drain: Drain) -> Result<Order, Error> {
         let target = target.as_ref();
-        let old_keys = self.0.table.with_state(|logic| logic.keys(target));
-        self.replace(target, drain, &old_keys)
+        let old_keys = self.0.table.with_state(|logic| logic.order_keys(target));
+        self.replace_orders(target, drain, &old_keys)
     }
 
     /// Starts an order that replaces the orders with `old_keys`. The target's other orders stay.
-    pub(crate) fn replace(
+    pub(crate) fn replace_orders(
         &self,
         target: &str,
         drain: Drain,
         old_keys: &[String],
     ) -> Result<Order, Error> {
         validate::key_with_limit(target, TARGET_LEN_MAX)?;
-        drain.check()?;
+        drain.validate()?;
 
         let value = Value::encode(&drain)?;
         let options = Options {
@@ -420,7 +420,7 @@ impl Drains {
         // Pause only the delivery of the store's changes to the table. Its readers stay unblocked,
         // since the write may wait for a signing key.
         let table = &self.0.table;
-        let record = table.attachment.without_feed(|| {
+        let record = table.attachment.with_feed_paused(|| {
             let result =
                 driver.replace_records(&StateType::DRAIN, old_keys, (&key, value), options);
             let Some(result) = result else {
@@ -451,7 +451,10 @@ impl Drains {
     /// # Errors
     /// [`Error::NotRunning`]; [`Error::TypeDisabled`]; [`Error::Forbidden`].
     pub fn cancel(&self, target: impl AsRef<str>) -> Result<bool, Error> {
-        let keys = self.0.table.with_state(|logic| logic.keys(target.as_ref()));
+        let keys = self
+            .0
+            .table
+            .with_state(|logic| logic.order_keys(target.as_ref()));
         self.cancel_orders(&keys)?;
         Ok(!keys.is_empty())
     }
@@ -468,7 +471,7 @@ impl Drains {
         }
 
         let table = &self.0.table;
-        table.attachment.without_feed(|| {
+        table.attachment.with_feed_paused(|| {
             for key in keys {
                 let Some(result) = driver.remove_record(&StateType::DRAIN, key) else {
                     return Err(Error::NotRunning);

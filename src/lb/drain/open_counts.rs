@@ -1,9 +1,9 @@
 //! Sums up the requests and connections that this node's application and external balancers have
 //! open, for drain progress.
 //!
-//! A balancer's *answer* on an order is drained, open or unknown. A *selector* is a name,
-//! `pool/name`, host or address by which a command refers to servers. A *scope* is `pool/name`, or
-//! an address with its port.
+//! A balancer's *answer* on an order is drained, open or unknown. Its *remarks* are human-readable
+//! strings, by backend. A *selector* is a name, `pool/name`, host or address by which a command
+//! refers to servers. A *scope* is `pool/name`, or an address with its port.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -95,7 +95,7 @@ impl LocalDrainInputs {
     }
 
     /// The servers that these selectors match, with all others of the same names.
-    pub(in crate::lb) fn servers(&self, selectors: &[String]) -> BTreeSet<PoolServer> {
+    pub(in crate::lb) fn matching_servers(&self, selectors: &[String]) -> BTreeSet<PoolServer> {
         // Most selectors are names, and need not be parsed for each server.
         let (plain_names, other_selectors): (BTreeSet<_>, _) = selectors
             .iter()
@@ -174,10 +174,10 @@ impl LocalDrainInputs {
             .filter_map(|(name, balancer)| balancer_answer(name, balancer, target, order));
         let combined_answer = balancer_answers
             .chain(application_answer)
-            .reduce(DrainAnswer::and);
+            .reduce(DrainAnswer::combine);
 
         let answer = match combined_answer {
-            Some(answer) => answer.and(self.disk_answer(&order.id)),
+            Some(answer) => answer.combine(self.disk_answer(&order.id)),
             // The node has balancers, but none of them has the target.
             None if !self.balancers.is_empty() => {
                 return Some(Progress {
@@ -247,7 +247,7 @@ fn balancer_answer(
     target: &str,
     order: &Order,
 ) -> Option<DrainAnswer> {
-    let answer = balancer.answer_on(target, order)?;
+    let answer = balancer.answer_for_order(target, order)?;
     match answer {
         DrainAnswer::Unknown { because } => Some(DrainAnswer::Unknown {
             because: format!("{name}: {because}"),

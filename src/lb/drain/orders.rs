@@ -7,8 +7,10 @@
 //! This file keeps the orders. `own_progress` writes this node's reports, and `views` combines the
 //! orders with the reports of all nodes.
 //!
-//! A *plain record* is an order that was written directly to the store, and so has no name. A *full
-//! read* passes all stored records to the table again, after a start or after missed changes.
+//! A *target* is a backend, by the name that a drain uses for it. Its *usage* records whether the
+//! application uses it. A *plain record* is an order that was written directly to the store, and so
+//! has no name. A *full read* passes all stored records to the table again, after a start or after
+//! missed changes.
 
 mod own_progress;
 mod views;
@@ -24,7 +26,7 @@ use super::log::DrainWaits;
 use super::open_counts::LocalDrainInputs;
 use super::{Drain, DrainRules, DrainView, Order};
 use crate::lb::live_nodes::{LiveNodes, MonoTime};
-use crate::lb::registers::{Registers, TableWrite, UnreadableValues, decode, shared_key};
+use crate::lb::registers::{Registers, TableWrite, UnreadableValues, decode, interned_key};
 use crate::lb::table::{Changes, FeedInput, TableLogic};
 use crate::lb::views::Views;
 use crate::types::drain_key::{order_key, split_key};
@@ -73,9 +75,9 @@ pub(crate) struct Progress {
     pub(super) pools: Option<BTreeSet<String>>,
 }
 
-/// The open requests of this node's earlier processes, which an upgrade has replaced, by target.
-/// The load on a missing target is unknown.
-pub(in crate::lb) type EarlierLoad = BTreeMap<String, u64>;
+/// The open requests of this process's *predecessors*, by target. These are the earlier processes
+/// of this node, which an upgrade has replaced. The load on a missing target is unknown.
+pub(in crate::lb) type PredecessorLoad = BTreeMap<String, u64>;
 
 #[derive(Clone, Debug)]
 struct StoredOrder {
@@ -131,12 +133,13 @@ pub(crate) struct DrainLogic {
     /// No order expires, and no period of `usages` ends, before this time.
     next_deadline: Option<MonoTime>,
     /// When changed connection counts are reported next.
-    next_count_at: Option<MonoTime>,
+    next_count_report_at: Option<MonoTime>,
     /// When the application's unused counters are removed next.
-    next_sweep_at: Option<MonoTime>,
-    /// `None` unless an earlier process of this node is still running.
-    earlier_load: Option<EarlierLoad>,
-    /// This process's own progress with the targets whose reports include the load of earlier ones.
+    next_counter_cleanup_at: Option<MonoTime>,
+    /// `None` unless a predecessor is still running.
+    predecessor_load: Option<PredecessorLoad>,
+    /// This process's own progress with the targets whose reports include the load of its
+    /// predecessors.
     process_progress: BTreeMap<Arc<str>, Progress>,
     /// The keys of the orders that were removed locally, until the store confirms the removal.
     removed_keys: BTreeSet<String>,
@@ -163,9 +166,9 @@ impl DrainLogic {
             dirty_targets: BTreeSet::new(),
             are_all_targets_dirty: false,
             next_deadline: None,
-            next_count_at: None,
-            next_sweep_at: None,
-            earlier_load: None,
+            next_count_report_at: None,
+            next_counter_cleanup_at: None,
+            predecessor_load: None,
             process_progress: BTreeMap::new(),
             removed_keys: BTreeSet::new(),
             read_generation: 0,
@@ -181,7 +184,7 @@ impl DrainLogic {
     }
 
     /// The keys of a target's active orders.
-    pub(crate) fn keys(&self, target: &str) -> Vec<String> {
+    pub(crate) fn order_keys(&self, target: &str) -> Vec<String> {
         let Some(orders) = self.orders.get(target) else {
             return Vec::new();
         };
@@ -241,7 +244,7 @@ impl DrainLogic {
         };
 
         // An order that is read again keeps its expiry.
-        let target = shared_key(&self.orders, target);
+        let target = interned_key(&self.orders, target);
         let orders = self.orders.entry(Arc::clone(&target)).or_default();
         let previous_expiry = orders.get(name).and_then(|stored| stored.expires_at);
         let new_expiry = ttl.map(|ttl| now + ttl);
@@ -254,7 +257,7 @@ impl DrainLogic {
             expires_at,
         };
         orders.insert(name.into(), stored);
-        self.schedule(expires_at);
+        self.schedule_timer(expires_at);
 
         if !self.usages.contains_key(&target) {
             let unset_flag = Arc::default();
@@ -384,7 +387,7 @@ impl DrainLogic {
     }
 
     /// Makes the timers run no later than `deadline`.
-    fn schedule(&mut self, deadline: Option<MonoTime>) {
+    fn schedule_timer(&mut self, deadline: Option<MonoTime>) {
         let deadlines = [self.next_deadline, deadline];
         self.next_deadline = deadlines.into_iter().flatten().min();
     }
@@ -444,10 +447,14 @@ impl TableLogic for DrainLogic {
     }
 
     fn next_timeout(&self) -> Option<MonoTime> {
-        [self.next_deadline, self.next_count_at, self.next_sweep_at]
-            .into_iter()
-            .flatten()
-            .min()
+        [
+            self.next_deadline,
+            self.next_count_report_at,
+            self.next_counter_cleanup_at,
+        ]
+        .into_iter()
+        .flatten()
+        .min()
     }
 
     fn has_writes(&self) -> bool {
@@ -459,8 +466,8 @@ impl TableLogic for DrainLogic {
         self.progress.take_writes(urgent, now)
     }
 
-    fn retry(&mut self, write: &TableWrite) {
-        self.progress.retry(write);
+    fn requeue_write(&mut self, write: &TableWrite) {
+        self.progress.requeue_write(write);
     }
 
     fn unreadable(&self) -> u64 {

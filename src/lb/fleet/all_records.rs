@@ -184,7 +184,7 @@ impl BalancerRecords {
 
     /// Removes this node's own verdict from a view, and reports instead where a floor keeps the
     /// backend although it fails.
-    pub(crate) fn replace_verdict(&self, view: &mut BackendView) {
+    pub(crate) fn replace_local_verdict(&self, view: &mut BackendView) {
         let hold_cause = view.held.as_ref().map(|hold| hold.cause);
         if hold_cause == Some(HoldCause::Health) {
             view.held = None;
@@ -239,7 +239,7 @@ impl Fleet {
     pub fn unused_backends(&self, cluster: &Cluster) -> Vec<(NodeId, String, Unused)> {
         if !self.has_no_balancer() {
             return self
-                .unused()
+                .unused_at_balancers()
                 .into_iter()
                 .map(|(name, unused)| (cluster.node_id(), name, unused))
                 .collect();

@@ -41,8 +41,8 @@ impl Balancer {
     }
 
     /// Edits the balancer's report, and passes the result to the fleet's state machine.
-    fn update(&self, edit: impl FnOnce(&mut BalancerView)) {
-        self.fleet.change_reports(|reports| {
+    fn edit_report(&self, edit: impl FnOnce(&mut BalancerView)) {
+        self.fleet.update_balancer_reports(|reports| {
             if let Some(report) = reports.get_mut(&self.name) {
                 edit(Arc::make_mut(report));
             }
@@ -51,7 +51,7 @@ impl Balancer {
 
     /// Reports the balancer's current load on all its backends, replacing the previous report.
     pub fn report(&self, load: BTreeMap<String, Carried>) {
-        self.update(|balancer| {
+        self.edit_report(|balancer| {
             balancer.carried = load;
             if balancer.is_silent {
                 // The error only explained why the balancer did not answer.
@@ -68,11 +68,11 @@ impl Balancer {
         }
 
         self.fleet
-            .change_reports(|reports| reports.insert(self.name.clone(), Arc::new(view)));
+            .update_balancer_reports(|reports| reports.insert(self.name.clone(), Arc::new(view)));
     }
 
     fn equals_last_report(&self, view: &BalancerView) -> bool {
-        let reports = self.fleet.reports();
+        let reports = self.fleet.balancer_reports();
         let last_report = reports.get(&self.name);
         last_report.is_some_and(|last_report| **last_report == *view)
     }
@@ -80,18 +80,18 @@ impl Balancer {
     /// Replaces the load and the remarks (such as overrides) of the backends in `part.carried`. The
     /// rest of the last report stays.
     pub fn report_part(&self, part: BalancerView) {
-        self.update(|balancer| balancer.amend(part));
+        self.edit_report(|balancer| balancer.replace_backends(part));
     }
 
     /// Reports that the balancer does not answer. Drains of its backends wait until it does.
     pub fn report_unreachable(&self) {
-        self.update(|balancer| balancer.is_silent = true);
+        self.edit_report(|balancer| balancer.is_silent = true);
     }
 
     /// Reports that the load on the balancer's backends is unknown, and why. Their drains wait for
     /// the next report.
     pub fn report_silence(&self, status: BalancerStatus) {
-        self.update(|balancer| {
+        self.edit_report(|balancer| {
             balancer.is_silent = true;
             balancer.fault = Some(status);
         });
@@ -101,7 +101,7 @@ impl Balancer {
     /// not have that backend.
     #[must_use]
     pub fn answer(&self, backend: impl AsRef<str>) -> Option<DrainAnswer> {
-        let reports = self.fleet.reports();
+        let reports = self.fleet.balancer_reports();
         reports.get(&self.name)?.answer(backend.as_ref())
     }
 
@@ -128,13 +128,13 @@ impl Balancer {
     /// Reports all manual settings on the balancer that differ from the fleet's state: one readable
     /// line per backend.
     pub fn report_overrides(&self, differences: BTreeMap<String, String>) {
-        self.update(|balancer| balancer.differs = differences);
+        self.edit_report(|balancer| balancer.differs = differences);
     }
 
     /// Reports all backends that the balancer cannot use although they are ready, each with the
     /// reason.
     pub fn report_unusable(&self, unusable: BTreeMap<String, String>) {
-        self.update(|balancer| balancer.unusable = unusable);
+        self.edit_report(|balancer| balancer.unusable = unusable);
     }
 
     /// Reports the backends of the balancer's own configuration, by pool and name, so that the
@@ -174,7 +174,7 @@ impl Drop for Balancer {
         let no_pools = BTreeMap::new();
         self.fleet.set_balancer_pools(&self.name, no_pools);
         self.fleet
-            .change_reports(|reports| reports.remove(&self.name));
+            .update_balancer_reports(|reports| reports.remove(&self.name));
     }
 }
 
@@ -203,7 +203,7 @@ mod tests {
         balancer.report(BTreeMap::new());
 
         assert_eq!(
-            balancer.fleet.reports()["haproxy"].status(),
+            balancer.fleet.balancer_reports()["haproxy"].status(),
             BalancerStatus::default()
         );
     }

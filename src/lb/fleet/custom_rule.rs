@@ -1,6 +1,8 @@
 //! Runs an application's [`HealthRule::Custom`](crate::lb::HealthRule::Custom) outside the fleet's
 //! lock and thread, where it would delay drains. The verdicts are passed back to the fleet as an
 //! input.
+//!
+//! The *host* holds the lock around the fleet's state, and a *step* applies one input under it.
 
 use std::sync::{Arc, Mutex, Weak, mpsc};
 
@@ -44,7 +46,7 @@ impl CustomRuleRunner {
 impl RunningFleet {
     /// Runs the rule on the caller's thread, so that the caller can read the verdict on its own
     /// report.
-    pub(super) fn evaluate_after_unlock(&self, after_unlock: &mut AfterUnlock<'static>) {
+    pub(super) fn run_custom_rule_after_unlock(&self, after_unlock: &mut AfterUnlock<'static>) {
         if let Some(rule) = &self.custom_rule
             && !self.are_views_current()
         {

@@ -53,8 +53,8 @@ impl Fleet {
 
         async move {
             loop {
-                if counter.has_all_flows() {
-                    balancer.report_all(counter.count());
+                if counter.is_flow_table_synced() {
+                    balancer.report_all(counter.update_addresses_and_count());
                 }
                 sleep(COUNT_INTERVAL).await;
             }
@@ -70,8 +70,8 @@ struct FlowCounter {
 }
 
 impl FlowCounter {
-    /// Whether the table has applied the state with which the node has synced.
-    fn has_all_flows(&self) -> bool {
+    /// Whether the table of flows has applied the state with which the node has synced.
+    fn is_flow_table_synced(&self) -> bool {
         let driver = self.fleet.0.driver();
         if !self.fleet.is_synced() {
             return false;
@@ -84,9 +84,9 @@ impl FlowCounter {
         driver.has_applied_sync() || !driver.is_synced()
     }
 
-    /// Counts the flows of each backend. The orders are read first, then the states and then the
-    /// flows, so that no flow begins after its count. Also updates `addresses`.
-    fn count(&mut self) -> BalancerView {
+    /// Updates each backend's `addresses`, and counts the flows to them. The orders are read first,
+    /// then the states and then the flows, so that no flow begins after its count.
+    fn update_addresses_and_count(&mut self) -> BalancerView {
         let drains = self.fleet.drains().all();
         let orders = drains.into_values().flat_map(|drain| drain.orders);
         let mut report = BalancerView {
@@ -102,7 +102,7 @@ impl FlowCounter {
 
             let mut addresses = previous_addresses.remove(&name).unwrap_or_default();
             addresses.retain(|address| self.flows.count(*address) > 0);
-            addresses.extend(self.listed_addresses(&view));
+            addresses.extend(self.look_up_listed_addresses(&view));
             if addresses.is_empty() {
                 continue;
             }
@@ -127,7 +127,7 @@ impl FlowCounter {
     }
 
     /// The cached addresses of a backend's entry in the shared list. Starts a lookup if one is due.
-    fn listed_addresses(&self, view: &BackendView) -> Vec<SocketAddr> {
+    fn look_up_listed_addresses(&self, view: &BackendView) -> Vec<SocketAddr> {
         let Some(host_port) = &view.entry.address else {
             return Vec::new();
         };

@@ -11,11 +11,11 @@ use hashbrown::HashTable;
 use super::BackendState;
 use crate::map::sharded::Sharded;
 
-type Shard = ArcSwap<HashTable<(Arc<str>, BackendState)>>;
+type GateShard = ArcSwap<HashTable<(Arc<str>, BackendState)>>;
 
 /// The excluded backends, in shards. A change copies its shard, so that readers need no lock.
 #[derive(Default)]
-pub(super) struct RequestGate(Sharded<Shard>);
+pub(super) struct RequestGate(Sharded<GateShard>);
 
 impl RequestGate {
     /// The reason why a backend takes no requests, if there is one. Every drain counts as

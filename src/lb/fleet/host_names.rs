@@ -92,7 +92,7 @@ impl Names {
         let is_pending = resolved.is_none();
         let addresses = resolved.as_deref().unwrap_or_default();
 
-        let allowed = self.rank_and_select(view, host_port, addresses);
+        let allowed = self.rank_and_store_choice(view, host_port, addresses);
         (allowed.first().copied(), is_pending)
     }
 
@@ -107,7 +107,7 @@ impl Names {
         let Some(fleet) = self.fleet() else {
             return Vec::new();
         };
-        self.rank_and_select(&fleet.peek(backend), host_port, &resolved)
+        self.rank_and_store_choice(&fleet.peek(backend), host_port, &resolved)
     }
 
     /// Returns the addresses of `HOST:PORT`. Waits for the first lookup.
@@ -138,7 +138,7 @@ impl Names {
 
         self.mark_failed(&view.name, host_port, address);
 
-        let allowed = self.rank_and_select(view, host_port, &resolved);
+        let allowed = self.rank_and_store_choice(view, host_port, &resolved);
         let next_address = *allowed.first()?;
         if next_address == address {
             return None;
@@ -174,7 +174,7 @@ impl Names {
 
     /// Returns the allowed addresses in order of preference, and stores the first as the one in
     /// use. If none is allowed, the backend's view shows that.
-    fn rank_and_select(
+    fn rank_and_store_choice(
         &self,
         view: &BackendView,
         host_port: &str,
@@ -417,7 +417,8 @@ mod tests {
     async fn the_address_that_passed_a_check_is_preferred() {
         let (fleet, names) = fleet_with_networks(&[]);
         let [dead, live] = ["10.0.0.1:80", "10.0.0.2:80"].map(|address| address.parse().unwrap());
-        let choose = || names.rank_and_select(&fleet.view("a"), "web.example:80", &[dead, live]);
+        let choose =
+            || names.rank_and_store_choice(&fleet.view("a"), "web.example:80", &[dead, live]);
         assert_eq!(choose(), [dead, live]);
 
         let mut health = Health::healthy();

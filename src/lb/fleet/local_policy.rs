@@ -2,8 +2,8 @@
 //! freezing.
 //!
 //! The *steering* decides, from all tables and the floors, which backends take requests at this
-//! node. A pool's *margin* compares the backends that would remain after an order with the pool's
-//! floor.
+//! node. A backend's *row* holds that decision. A *frozen* node ignores the other nodes' changes. A
+//! pool's *margin* compares the backends that would remain after an order with the pool's floor.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -25,10 +25,10 @@ use crate::{Error, Options, Value};
 const WAIVER_TTL: Duration = Duration::from_secs(600);
 
 impl Fleet {
-    /// The shared list as this node follows it, by name. Unlike
-    /// [`Backends::all`](crate::lb::Backends::all), it keeps a removed entry that the floor holds,
-    /// has no address outside the allowed networks, and does not change while the node is frozen. A
-    /// balancer should take its backends from here.
+    /// The shared list as applied at this node, by name. Unlike
+    /// [`Backends::all`](crate::lb::Backends::all), it keeps a removed entry that the floor still
+    /// needs, has no address outside the allowed networks, and does not change while the node is
+    /// frozen. A balancer should take its backends from here.
     #[must_use]
     pub fn entries(&self) -> BTreeMap<String, Backend> {
         let rows = self.0.with_state(FleetState::snapshot).rows;
@@ -128,7 +128,7 @@ impl Fleet {
             }
         });
 
-        for report in self.0.reports().values() {
+        for report in self.0.balancer_reports().values() {
             // A balancer whose pools are unknown may have any.
             let Some(pools) = &report.pools else {
                 return BTreeSet::new();
@@ -143,7 +143,7 @@ impl Fleet {
     /// listed under `program`.
     #[must_use]
     pub fn balancers(&self) -> BTreeMap<String, BalancerView> {
-        let reports = self.0.reports().into_iter();
+        let reports = self.0.balancer_reports().into_iter();
         let mut views: BTreeMap<_, _> = reports
             .map(|(name, report)| (name, Arc::unwrap_or_clone(report)))
             .collect();
@@ -153,7 +153,7 @@ impl Fleet {
 
         for view in views.values_mut() {
             if view.fault.is_none() {
-                view.fault = self.node_status();
+                view.fault = self.frozen_or_observing_status();
             }
         }
 
@@ -161,7 +161,7 @@ impl Fleet {
     }
 
     /// The status that all balancers have because this node is frozen or only observes.
-    pub(super) fn node_status(&self) -> Option<BalancerStatus> {
+    pub(super) fn frozen_or_observing_status(&self) -> Option<BalancerStatus> {
         if self.is_frozen() {
             let reason = "its node is frozen, and ignores the fleet";
             Some(BalancerStatus::new(BalancerCondition::Frozen, reason))
@@ -227,7 +227,7 @@ impl Fleet {
 
         let input = SteeringInput::Waived(true);
         self.0
-            .step(|state, now| state.steering.handle_input(&name.into(), input, now));
+            .update_state(|state, now| state.steering.handle_input(&name.into(), input, now));
         Ok(())
     }
 
@@ -256,7 +256,7 @@ impl Fleet {
         };
         let input = SteeringInput::Resolved(rejected_address);
         self.0
-            .step(|state, now| state.steering.handle_input(&name, input, now));
+            .update_state(|state, now| state.steering.handle_input(&name, input, now));
 
         allowed
     }
@@ -276,24 +276,24 @@ impl Fleet {
     }
 
     /// Makes this node ignore the fleet until [`thaw`](Self::thaw). It keeps the entries and drains
-    /// that it has now, and follows only its own checks and breakers. A drain that it does not
+    /// that it has now, and applies only its own checks and breakers. A drain that it does not
     /// apply shows this node as the cause of the wait. The call needs no network. Returns `false`
     /// if the node was frozen already.
     ///
     /// # Errors
     /// [`Error::File`] if the [memory file](super::FleetRules::memory_file) cannot be written. The
-    /// node is frozen all the same, but a restart would thaw it.
+    /// node is frozen nevertheless, but a restart would thaw it.
     pub fn freeze(&self) -> Result<bool, Error> {
-        self.0.set_frozen(true)
+        self.0.set_frozen_and_save(true)
     }
 
-    /// Makes a frozen node follow the fleet again. Returns whether it was frozen.
+    /// Makes a frozen node apply the fleet's state again. Returns whether it was frozen.
     ///
     /// # Errors
-    /// [`Error::File`] if the memory file cannot be written. The node is thawed all the same, but a
+    /// [`Error::File`] if the memory file cannot be written. The node is thawed nevertheless, but a
     /// restart would freeze it again.
     pub fn thaw(&self) -> Result<bool, Error> {
-        self.0.set_frozen(false)
+        self.0.set_frozen_and_save(false)
     }
 
     /// Whether this node is [frozen](Self::freeze).
@@ -322,15 +322,15 @@ impl Inner {
     /// Passes the pools of a balancer's own configuration to the steering, unless they are
     /// unchanged.
     pub(super) fn set_balancer_pools(&self, balancer: &str, pools: BalancerPools) {
-        if !self.with_steering(|steering| steering.is_configured(balancer, &pools)) {
-            self.step(|state, now| state.steering.configure(balancer, pools, now));
+        if !self.with_steering(|steering| steering.has_balancer_pools(balancer, &pools)) {
+            self.update_state(|state, now| state.steering.set_balancer_pools(balancer, pools, now));
         }
     }
 
     /// Freezes or thaws the node, and saves that to the memory file. Returns whether it was a
     /// change.
-    fn set_frozen(&self, is_frozen: bool) -> Result<bool, Error> {
-        let has_changed = self.step(|state, now| state.steering.set_frozen(is_frozen, now));
+    fn set_frozen_and_save(&self, is_frozen: bool) -> Result<bool, Error> {
+        let has_changed = self.update_state(|state, now| state.steering.set_frozen(is_frozen, now));
         if let Some(file) = &self.memory_file {
             file.save()?;
         }

@@ -1,5 +1,5 @@
-//! Logs at `debug` when this node excludes a backend or does not follow the fleet on it, and when
-//! that ends. A *hold* is an order, a verdict or an address that this node does not follow.
+//! Logs at `debug` when a backend's exclusion or hold begins or ends at this node. A *hold* is an
+//! order, a verdict or an address that this node does not apply.
 
 use super::{state::FleetState, view::FleetRow};
 use crate::lb::{BackendState, BackendView};

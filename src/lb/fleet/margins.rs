@@ -5,8 +5,10 @@
 //! A pool's *margin* compares the backends that would remain after an order with the pool's floor.
 //!
 //! A node's *record* is its `BalancerRecord`. A backend is *idle* if it does not work, although no
-//! order excludes it. A *selector* is a name, `pool/name`, host or address by which a command
-//! refers to servers.
+//! order excludes it. A change's *losses* are the backends that it excludes or removes, and its
+//! *gains* are those that it adds. A *selector* is a name, `pool/name`, host or address by which a
+//! command refers to servers. The *steering* decides which backends take requests at this node, and
+//! a backend's *row* holds that decision.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -130,7 +132,9 @@ impl Fleet {
             return (Vec::new(), BTreeSet::new());
         }
 
-        let mut by_node = self.query_floors(cluster, change, &mut answers).await;
+        let mut by_node = self
+            .compute_or_query_margins(cluster, change, &mut answers)
+            .await;
         let (queried_margins, mut unresponsive_nodes) = partition_answers(answers.by_node);
         unresponsive_nodes.retain(|node| !by_node.contains_key(node));
         by_node.extend(queried_margins);
@@ -157,13 +161,13 @@ impl Fleet {
             .map(|margin| with_gains(margin, &gains))
             .collect();
 
-        (tightest(margins), unresponsive_nodes)
+        (tightest_per_pool(margins), unresponsive_nodes)
     }
 
     /// Returns the margins that the nodes' records give. Queries the nodes whose records do not
     /// suffice, unless they are in `answers`, and adds them there. Answers on another change are
     /// dropped first.
-    pub(crate) async fn query_floors(
+    pub(crate) async fn compute_or_query_margins(
         &self,
         cluster: &Cluster,
         change: &PoolChange,
@@ -220,7 +224,7 @@ impl Fleet {
     fn record_suffices(&self, record: &BalancerRecord, change: &PoolChange) -> bool {
         change
             .losses()
-            .all(|(name, _)| self.is_listed(name) && record.covers(name))
+            .all(|(name, _)| self.is_listed(name) && record.fully_describes(name))
     }
 
     /// The servers that these selectors match at any balancer, with all others of the same names.
@@ -253,7 +257,7 @@ impl Fleet {
             is_directly_reachable && cluster.is_alive(node)
         });
 
-        let local_servers = self.own_servers(selectors);
+        let local_servers = self.matching_local_servers(selectors);
 
         // Servers that differ only in their weight are one machine.
         let servers = answers
@@ -294,8 +298,10 @@ impl Fleet {
                 return false;
             }
 
-            let record_suffices =
-                are_listed && selectors.iter().all(|selector| record.covers(selector));
+            let record_suffices = are_listed
+                && selectors
+                    .iter()
+                    .all(|selector| record.fully_describes(selector));
             !record_suffices
         })
     }
@@ -323,8 +329,8 @@ impl Fleet {
             .map(|(pool, _)| (pool.clone(), BTreeMap::new()))
             .collect();
 
-        self.0.with_state(|fleet| {
-            for (name, listing) in fleet.list.listings() {
+        self.0.with_state(|fleet_state| {
+            for (name, listing) in fleet_state.list.listings() {
                 // Without an address, no balancer has the backend.
                 if listing.entry.address.is_none() {
                     continue;
@@ -335,7 +341,7 @@ impl Fleet {
                         continue;
                     };
 
-                    let row = fleet.row(name);
+                    let row = fleet_state.row(name);
                     let state = if listing.is_disabled() || row.drain.is_some() {
                         StateInPool::ExcludedByOrder
                     } else if row.decision.is_first_check_pending {
@@ -499,7 +505,7 @@ fn with_gains(mut margin: PoolMargin, gains: &SmallMap<&str, usize>) -> PoolMarg
 }
 
 /// Keeps only the tightest margin of each pool.
-fn tightest(mut margins: Vec<PoolMargin>) -> Vec<PoolMargin> {
+fn tightest_per_pool(mut margins: Vec<PoolMargin>) -> Vec<PoolMargin> {
     // A margin is tighter if it crosses its floor, and then if it loses the last backend. Ties go
     // to the higher floor, and then to fewer remaining backends.
     margins.cold_sort_by_key(|margin| {

@@ -3,7 +3,7 @@
 //! held back. Its *revision* numbers its changes, and is `None` while there is nothing to save.
 //!
 //! The *steering* decides, from all tables and the floors, which backends take requests at this
-//! node.
+//! node. The *host* holds the lock around the fleet's state.
 
 use std::sync::{Arc, Mutex, Weak};
 use std::{io, path::Path, path::PathBuf, time::Duration};
@@ -50,7 +50,7 @@ pub(super) fn read(path: &Path) -> Result<Option<SavedSteering>, Error> {
 
 /// Saves after each change, so that the fleet's state machine never waits for the disk.
 /// `saved_revision` is `None` while there is no file.
-async fn keep_saving(
+async fn save_each_revision(
     file: Weak<MemoryFile>,
     mut revisions: watch::Receiver<Option<u64>>,
     mut saved_revision: Option<u64>,
@@ -116,7 +116,7 @@ impl MemoryFile {
         host: &Arc<TableHost<RunningFleet>>,
         threads: &Threads,
     ) -> Result<Arc<Self>, Error> {
-        let revisions = host.with_state(|fleet| fleet.revisions.subscribe());
+        let revisions = host.with_state(|fleet| fleet.steering_revision.subscribe());
         let saved_revision = path.exists().then_some(RESTORED_REVISION);
         let file = Arc::new(Self {
             path,
@@ -124,7 +124,7 @@ impl MemoryFile {
             saved_revision: Mutex::default(),
         });
 
-        let saving = keep_saving(Arc::downgrade(&file), revisions, saved_revision);
+        let saving = save_each_revision(Arc::downgrade(&file), revisions, saved_revision);
         threads
             .run_task(Box::pin(saving))
             .map_err(|source| Error::NoThread { source })?;

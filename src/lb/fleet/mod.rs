@@ -1,7 +1,7 @@
 //! One handle for the backend list, health, circuit breakers and drains.
 //!
-//! The *steering* combines these tables into a decision on each backend. A pool's *floor* is the
-//! smallest part of it that keeps taking requests.
+//! The *steering* combines these tables into a decision on whether each backend takes requests. A
+//! pool's *floor* is the smallest part of it that keeps taking requests.
 //!
 //! A *step* applies one input to the fleet's state under its lock. A backend's *row* holds the
 //! tables' views of it, and this node's decision on it. The *feed* is the task that passes the
@@ -148,14 +148,14 @@ pub struct FleetRules {
     /// fleet would do, and drains name this node as not applying them. Default: `false`.
     pub observe: bool,
     /// The file in which this node remembers that it is frozen, and which orders it has applied and
-    /// held. Without it, a restart thaws the node and applies the floor to all orders again.
+    /// held back. Without it, a restart thaws the node and applies the floor to all orders again.
     /// Default: `None`.
     pub memory_file: Option<PathBuf>,
     /// The node is `phalanx agent`. It reads the views only for its balancers, has exactly the
     /// floors of its settings, and does not route by saved state. Not stable API.
     #[doc(hidden)]
     pub is_agent: bool,
-    /// The agent has no balancer. It holds no order, and shows what the balancers report. Not
+    /// The agent has no balancer. It holds back no order, and shows what the balancers report. Not
     /// stable API.
     #[doc(hidden)]
     pub has_no_balancer: bool,
@@ -349,7 +349,7 @@ impl Fleet {
     pub fn view(&self, name: impl AsRef<str>) -> BackendView {
         let view = self.peek(name);
         if self.0.local_rules.is_embedded {
-            self.0.mark_seen(&view);
+            self.0.mark_may_use_backend(&view);
         }
 
         view
@@ -360,7 +360,7 @@ impl Fleet {
     /// [wait for the application](Self#drains).
     #[must_use]
     pub fn all(&self) -> BTreeMap<String, BackendView> {
-        self.0.mark_all_seen();
+        self.0.mark_may_use_any_backend();
         self.peek_all()
     }
 
@@ -377,7 +377,7 @@ impl Fleet {
         &self,
         callback: impl Fn(&Change<BackendView>) + Send + Sync + 'static,
     ) -> Subscription {
-        self.0.mark_all_seen();
+        self.0.mark_may_use_any_backend();
 
         // This stream keeps the published views up to date until the callback is subscribed.
         let _stream = self.peek_changes();
@@ -387,7 +387,7 @@ impl Fleet {
     /// Returns a stream of all future changes. From this call on, drains
     /// [wait for the application](Self#drains).
     pub fn changes(&self) -> ChangeStream<BackendView> {
-        self.0.mark_all_seen();
+        self.0.mark_may_use_any_backend();
         self.peek_changes()
     }
 
@@ -464,9 +464,9 @@ impl Inner {
         let local_rules = steering.rules.clone();
         let has_custom_rule = matches!(rules.health.rule, HealthRule::Custom(_));
 
-        let (health, into_health_table) = HealthTable::prepare(cluster, rules.health)?;
+        let (health, into_health_table) = HealthTable::build_logic(cluster, rules.health)?;
         rules.circuits.validate()?;
-        let drains = Drains::prepare(cluster, rules.drains)?;
+        let drains = Drains::build_logic(cluster, rules.drains)?;
         let state = FleetState::new(cluster.node_id(), health, rules.circuits, drains, steering);
 
         let running = RunningFleet::new(driver, state);
@@ -476,11 +476,11 @@ impl Inner {
 
         let mut feed = Feed::new(&host);
         let health =
-            AttachedTable::attach_in(driver, host.clone(), &mut feed, health::check_record)?;
+            AttachedTable::attach_to_host(driver, host.clone(), &mut feed, health::check_record)?;
         let circuits =
-            AttachedTable::attach_in(driver, host.clone(), &mut feed, circuit::check_record)?;
+            AttachedTable::attach_to_host(driver, host.clone(), &mut feed, circuit::check_record)?;
         let drains =
-            AttachedTable::attach_in(driver, host.clone(), &mut feed, drain::check_record)?;
+            AttachedTable::attach_to_host(driver, host.clone(), &mut feed, drain::check_record)?;
         let waivers = feed.attach(
             driver,
             const { &[Steering::WAIVERS] },
@@ -488,7 +488,7 @@ impl Inner {
             ANY_RECORD,
         )?;
         let list =
-            AttachedTable::attach_in(driver, host.clone(), &mut feed, backends::check_record)?;
+            AttachedTable::attach_to_host(driver, host.clone(), &mut feed, backends::check_record)?;
         feed.start(FeedThread::Shared)?;
 
         if has_custom_rule {
@@ -529,8 +529,8 @@ impl Inner {
         self.host.link.driver()
     }
 
-    /// Reads the state between two steps. `reader` runs under the fleet's lock, and must not use
-    /// the fleet.
+    /// Reads the state between two steps. Until the feed has started, this first runs the timers
+    /// that are due. `reader` runs under the fleet's lock, and must not use the fleet.
     fn with_state<R>(&self, reader: impl FnOnce(&FleetState) -> R) -> R {
         self.host.run_timers_if_unstarted();
         self.host.with_state(|fleet| reader(&fleet.state))
@@ -541,12 +541,12 @@ impl Inner {
     }
 
     /// The last report of each external balancer, by name.
-    fn reports(&self) -> BTreeMap<String, Arc<BalancerView>> {
+    fn balancer_reports(&self) -> BTreeMap<String, Arc<BalancerView>> {
         self.with_state(|state| state.drains.local_inputs.balancers.clone())
     }
 
     /// Applies a local input to the state, as one step.
-    fn step<R>(&self, input: impl FnOnce(&mut FleetState, MonoTime) -> R) -> R {
+    fn update_state<R>(&self, input: impl FnOnce(&mut FleetState, MonoTime) -> R) -> R {
         self.host.update(|fleet, now, after_unlock| {
             fleet.step(now, after_unlock, |state, _| input(state, now))
         })
@@ -555,7 +555,7 @@ impl Inner {
     /// Changes the local inputs of the drains as one step, which recomputes this node's progress
     /// with every drain.
     fn update_drain_inputs<R>(&self, change: impl FnOnce(&mut drain::LocalDrainInputs) -> R) -> R {
-        self.step(|state, _| {
+        self.update_state(|state, _| {
             let all_backends = None;
             state.drains.mark_load_changed(all_backends);
             change(&mut state.drains.local_inputs)
@@ -596,17 +596,17 @@ impl Inner {
     }
 
     /// Records that the application may route requests by the views of all backends.
-    fn mark_all_seen(&self) {
+    fn mark_may_use_any_backend(&self) {
         if self.local_rules.is_embedded {
             self.requests.application_load.mark_may_use_any();
         }
     }
 
     /// Records that the application may route requests by this view.
-    fn mark_seen(&self, view: &BackendView) {
+    fn mark_may_use_backend(&self, view: &BackendView) {
         let application_load = &self.requests.application_load;
         if view.state == BackendState::Ready {
-            application_load.mark_seen(&view.name);
+            application_load.mark_may_use(&view.name);
             return;
         }
 
@@ -635,14 +635,14 @@ impl Inner {
                 // Drains keep waiting for a node that leaves with open requests.
                 let has_requests = open_counts.values().any(|open| *open > 0);
                 self.update_drain_inputs(|inputs| inputs.left_with_requests = has_requests);
-                self.host.flush_all(); // even if another thread has begun a flush
+                self.host.flush_all_writes(); // even if another thread has begun a flush
             }
             #[cfg(unix)]
-            Transition::TakeOver(socket) => self.query_predecessors(socket),
+            Transition::TakeOver(socket) => self.start_querying_predecessors(socket),
             #[cfg(unix)]
-            Transition::BeforeHandOver => self.host.flush_all(),
+            Transition::BeforeHandOver => self.host.flush_all_writes(),
             #[cfg(unix)]
-            Transition::HandOver(socket) => self.answer_successors(socket),
+            Transition::HandOver(socket) => self.start_answering_successors(socket),
         }
     }
 }

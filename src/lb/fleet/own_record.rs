@@ -8,7 +8,9 @@
 //! The *steering* decides, from all tables and the floors, which backends take requests at this
 //! node. Its *exceptions* are the backends that do not work, are backups, or are in a pool for
 //! which the list does not have them. A *step* applies one input to the fleet's state under its
-//! lock. An *onlooker* is a node with the tag `ONLOOKER`, which serves no traffic.
+//! lock. An *onlooker* is a node with the tag `ONLOOKER`, which serves no traffic. The *gate* is
+//! the set of backends that take no requests. A backend's *row* holds the tables' views of it, and
+//! this node's decision on it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -138,7 +140,7 @@ impl BalancerRecord {
     }
 
     /// Whether the record contains all that the node knows of a listed backend.
-    pub(super) fn covers(&self, name: &str) -> bool {
+    pub(super) fn fully_describes(&self, name: &str) -> bool {
         if !self.has_balancer {
             return true;
         }
@@ -151,8 +153,11 @@ impl BalancerRecord {
 impl Fleet {
     /// Waits until the fleet has taken a step since the last call.
     pub(crate) async fn wait_for_step(&self) {
-        let stepped = self.0.host.with_state(|fleet| Arc::clone(&fleet.stepped));
-        stepped.notified().await;
+        let step_finished = self
+            .0
+            .host
+            .with_state(|fleet| Arc::clone(&fleet.step_finished));
+        step_finished.notified().await;
     }
 
     /// Writes this node's record, unless it is up to date. An onlooker with nothing to report
@@ -224,7 +229,7 @@ impl Fleet {
             record.has_own_servers = pools.any(|pool| pool.unlisted != BackendCounts::default());
         });
 
-        let mut unused = Vec::from_iter(self.unused());
+        let mut unused = Vec::from_iter(self.unused_at_balancers());
         // Failing backends sort first, so the first omitted one shows whether any of them is
         // omitted.
         unused.cold_sort_by_key(|(_, unused)| unused.cause);
@@ -240,11 +245,11 @@ impl Fleet {
     /// Fills in the record's `balancers`, `pools` and `empty`.
     fn add_balancers(&self, record: &mut BalancerRecord) {
         let mut pools = Some(BTreeSet::new());
-        for (name, report) in self.0.reports() {
+        for (name, report) in self.0.balancer_reports() {
             let status = report
                 .fault
                 .clone()
-                .or_else(|| self.node_status())
+                .or_else(|| self.frozen_or_observing_status())
                 .unwrap_or_else(|| report.status());
             record.balancers.insert(name, status);
 
@@ -270,11 +275,11 @@ impl Fleet {
 
     /// The backends that a balancer of this node uses in none of its pools, although no order
     /// excludes them.
-    pub(super) fn unused(&self) -> BTreeMap<String, Unused> {
+    pub(super) fn unused_at_balancers(&self) -> BTreeMap<String, Unused> {
         let application_load = &self.0.requests.application_load;
         let mut entries = Vec::new();
 
-        for report in self.0.reports().values() {
+        for report in self.0.balancer_reports().values() {
             for (name, reasons) in report.unused.clone() {
                 if let Some(unused) = reasons.into_iter().min_by_key(|unused| unused.cause) {
                     entries.push((name, unused));
@@ -287,7 +292,9 @@ impl Fleet {
             failing_backends.extend(self.0.requests.gate.excluded_as(BackendState::Broken));
             for name in failing_backends {
                 let is_used_by_application = application_load.open_count(&name).is_some();
-                if is_used_by_application && let Some(unused) = self.unused_by_application(&name) {
+                if is_used_by_application
+                    && let Some(unused) = self.application_unused_reason(&name)
+                {
                     entries.push((name.to_string(), unused));
                 }
             }

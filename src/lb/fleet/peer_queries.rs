@@ -83,7 +83,7 @@ impl Inner {
         self.register_handler(cluster, MARGINS_CHANNEL, Fleet::answer_legacy_margins)?;
         self.register_handler(cluster, FLOOR_CHANNEL, Fleet::answer_margins)?;
         self.register_handler(cluster, SERVERS_CHANNEL, |fleet, selectors: Vec<String>| {
-            fleet.own_servers(&selectors)
+            fleet.matching_local_servers(&selectors)
         })
     }
 
@@ -154,7 +154,7 @@ impl Fleet {
 
 /// Requests fresh counts from the balancers, and returns a future that encodes their reports.
 fn recount_and_answer(fleet: &Weak<Inner>) -> HandlerFuture {
-    let recount = start_recount(fleet);
+    let recount = request_fresh_counts(fleet);
     let fleet = fleet.clone();
 
     Box::pin(async move {
@@ -178,7 +178,9 @@ fn recount_and_answer(fleet: &Weak<Inner>) -> HandlerFuture {
 
 /// Requests fresh counts. Returns the driver, for its timer, and a future that waits for the
 /// reports; `None` if there is nothing to wait for.
-fn start_recount(fleet: &Weak<Inner>) -> Option<(Arc<Driver>, impl Future<Output = ()> + use<>)> {
+fn request_fresh_counts(
+    fleet: &Weak<Inner>,
+) -> Option<(Arc<Driver>, impl Future<Output = ()> + use<>)> {
     let fleet = fleet.upgrade()?;
     let driver = fleet.driver();
     let fresh_reports = fleet.on_demand.request_counts()?;
@@ -231,9 +233,9 @@ impl Fleet {
 
     /// The servers that these selectors match at this node's balancers, with all others of the same
     /// names.
-    pub(crate) fn own_servers(&self, selectors: &[String]) -> BTreeSet<PoolServer> {
+    pub(crate) fn matching_local_servers(&self, selectors: &[String]) -> BTreeSet<PoolServer> {
         self.0
-            .with_state(|state| state.drains.local_inputs.servers(selectors))
+            .with_state(|state| state.drains.local_inputs.matching_servers(selectors))
     }
 
     /// Queries some nodes, each with its timeout. The result is empty once the node has stopped.

@@ -3,7 +3,8 @@
 //!
 //! A *backend set* holds the backends from which one pool picks. The *steering* decides, from all
 //! tables and the floors, which backends take requests at this node. A backend's *row* holds the
-//! tables' views of it, and this node's decision on it.
+//! tables' views of it, and this node's decision on it. The fleet's `host` holds the lock around
+//! its state, and a *step* applies one input under that lock.
 
 use std::sync::{Arc, Weak};
 use std::{net::SocketAddr, time::Duration};
@@ -47,17 +48,17 @@ impl Fleet {
             return backend_set;
         }
 
-        self.0.begin_counting();
-        let backend_set = self.0.create_backend_set(pool);
+        self.0.enable_request_counting();
+        let backend_set = self.0.register_backend_set(pool);
         self.ensure_resolver_runs();
         backend_set
     }
 
     /// The future changes of [`Self::entries`].
-    pub(in crate::lb) fn entry_changes(&self) -> SubscriberStream<Change<Backend>> {
+    pub(in crate::lb) fn applied_entry_changes(&self) -> SubscriberStream<Change<Backend>> {
         self.0
             .host
-            .with_state(|fleet| fleet.entries.stream(|_| true))
+            .with_state(|fleet| fleet.applied_entries.stream(|_| true))
     }
 
     /// Sets or withdraws the result of one pool's check of a backend.
@@ -67,7 +68,7 @@ impl Fleet {
         name: &Arc<str>,
         health: Option<&Health>,
     ) {
-        self.0.step(|state, now| {
+        self.0.update_state(|state, now| {
             let input = SteeringInput::from_pool_check(pool, health);
             state.steering.handle_input(name, input, now);
         });
@@ -95,7 +96,7 @@ impl Fleet {
             }
         }
 
-        self.0.track_failure(counter);
+        self.0.on_request_failed(counter);
     }
 
     /// Starts the resolver unless it runs: on the node's runtime, or else on the caller's.
@@ -124,7 +125,7 @@ impl Fleet {
 impl Inner {
     /// Creates and registers a pool's backend set, unless another thread just has. Drops the sets
     /// that the application no longer uses.
-    fn create_backend_set(self: &Arc<Self>, pool: &str) -> Arc<BackendSet> {
+    fn register_backend_set(self: &Arc<Self>, pool: &str) -> Arc<BackendSet> {
         let zone = self.driver().and_then(|driver| driver.local_node().zone);
         let backend_sets = &self.requests.backend_sets;
 
@@ -151,7 +152,7 @@ impl Inner {
                 zone,
                 may_be_emptied: fleet.state.steering.has_no_floor(pool),
                 application_load: Arc::clone(&self.requests.application_load),
-                reporter: self.end_reporter(),
+                reporter: self.request_end_callback(),
             }));
 
             for name in fleet.state.steering.backends_in(pool) {
@@ -167,7 +168,7 @@ impl Inner {
 
     /// Creates the callback by which a pool reports a backend's last request, or a failure to
     /// connect.
-    fn end_reporter(self: &Arc<Self>) -> Arc<EndReporter> {
+    fn request_end_callback(self: &Arc<Self>) -> Arc<EndReporter> {
         let fleet = Arc::downgrade(self);
 
         Arc::new(move |counter, request_end| {
@@ -176,7 +177,7 @@ impl Inner {
             };
 
             match request_end {
-                RequestEnd::Last => fleet.on_count_changed(counter),
+                RequestEnd::Last => fleet.on_idle_or_busy(counter),
                 RequestEnd::Unreachable(address) => Fleet(fleet).on_unreachable(counter, address),
             }
         })
@@ -196,7 +197,7 @@ impl Inner {
 }
 
 async fn run_resolver(fleet: Weak<Inner>, names: Names) {
-    let new_host = match fleet.upgrade() {
+    let lookup_needed = match fleet.upgrade() {
         Some(fleet) => fleet.requests.backend_sets.lookup_needed(),
         None => return,
     };
@@ -204,18 +205,18 @@ async fn run_resolver(fleet: Weak<Inner>, names: Names) {
 
     loop {
         // The task must not keep the fleet alive while it waits.
-        let has_hosts = match fleet.upgrade() {
+        let has_host_names = match fleet.upgrade() {
             Some(fleet) => update_addresses(&Fleet(fleet), &names),
             None => return,
         };
-        if !has_hosts {
-            new_host.notified().await;
+        if !has_host_names {
+            lookup_needed.notified().await;
             continue;
         }
 
         sleep(ADDRESS_UPDATE_INTERVAL_MIN).await;
         tokio::select! {
-            () = new_host.notified() => {}
+            () = lookup_needed.notified() => {}
             _ = lookups.changed() => {}
             () = sleep(ADDRESS_UPDATE_INTERVAL) => {}
         }
@@ -225,10 +226,10 @@ async fn run_resolver(fleet: Weak<Inner>, names: Names) {
 /// Gives each backend with a host name its current address, and drops obsolete entries from the
 /// cache of names. Returns whether there is any such backend.
 fn update_addresses(fleet: &Fleet, names: &Names) -> bool {
-    let mut has_hosts = false;
+    let mut has_host_names = false;
     for backend_set in fleet.0.requests.backend_sets.all() {
         for name in backend_set.backends_with_host_names() {
-            has_hosts = true;
+            has_host_names = true;
 
             let view = fleet.peek(&name);
             let (address, is_pending) = names.address_for(&view);
@@ -238,13 +239,13 @@ fn update_addresses(fleet: &Fleet, names: &Names) -> bool {
         }
     }
 
-    names.retain(|name| has_entry(fleet, name));
+    names.retain(|name| has_applied_entry(fleet, name));
 
-    has_hosts
+    has_host_names
 }
 
-/// Whether this node follows an entry of the shared list for a backend.
-fn has_entry(fleet: &Fleet, name: &str) -> bool {
+/// Whether a backend is on the shared list as applied at this node.
+fn has_applied_entry(fleet: &Fleet, name: &str) -> bool {
     fleet
         .0
         .with_state(|state| state.row(name).decision.entry.is_some())

@@ -36,7 +36,12 @@ impl PublishedViews {
     }
 
     /// Derives a backend's view from its row, and publishes it if it has changed.
-    pub(super) fn update(&mut self, state: &FleetState, name: &Arc<str>, row: &FleetRow) {
+    pub(super) fn publish_if_changed(
+        &mut self,
+        state: &FleetState,
+        name: &Arc<str>,
+        row: &FleetRow,
+    ) {
         if !self.subscribers.has_record_readers() {
             return;
         }

@@ -2,7 +2,7 @@
 //!
 //! A node that cannot sync may *fall back* on state that it has saved, or inherited in an upgrade.
 //! The *steering* decides, from all tables and the floors, which backends take requests at this
-//! node.
+//! node. The *host* holds the lock around the tables.
 
 use super::Fleet;
 use crate::driver::{Driver, Fallback};
@@ -27,7 +27,7 @@ impl Fleet {
             return true;
         }
 
-        self.has_synced() || self.fallback(&driver).is_some()
+        self.has_synced() || self.applied_fallback(&driver).is_some()
     }
 
     /// Whether the tables are up to date: the node is running, synced and not isolated, and its
@@ -52,10 +52,10 @@ impl Fleet {
         if !driver.is_synced() {
             // A node without peers cannot sync, so the latest saved state is as current as it can
             // get.
-            return driver.is_alone() && self.fallback(&driver) == Some(Fallback::Latest);
+            return driver.is_alone() && self.applied_fallback(&driver) == Some(Fallback::Latest);
         }
 
-        driver.cluster_view() == Some(ClusterView::Connected) && self.0.host.is_current()
+        driver.cluster_view() == Some(ClusterView::Connected) && self.0.host.has_applied_sync()
     }
 
     /// Whether the node runs, and has had the complete state from its cluster or was frozen with
@@ -77,7 +77,7 @@ impl Fleet {
     }
 
     /// The saved state that the node has fallen back on, once the tables have applied it.
-    fn fallback(&self, driver: &Driver) -> Option<Fallback> {
+    fn applied_fallback(&self, driver: &Driver) -> Option<Fallback> {
         // An agent does not route requests by saved state.
         if !self.0.local_rules.is_embedded {
             return None;

@@ -8,10 +8,11 @@
 //! One connection carries one query and one answer, each a MessagePack map. The sender then shuts
 //! its half down.
 //!
-//! The *upgrade socket* is the one through which a process hands the node over to its successor.
-//! The *gate* is the set of backends that take no requests, which the request path reads without a
-//! lock. A *step* applies one input to the fleet's state under its lock. The *steering* is the part
-//! of that state which decides on each backend.
+//! The *upgrade socket* is the one through which a process hands the node over to its *successor*.
+//! The replaced processes are that one's *predecessors*. The *gate* is the set of backends that
+//! take no requests, which the request path reads without a lock. A *step* applies one input to the
+//! fleet's state under its lock. The *steering* is the part of that state which decides on each
+//! backend.
 
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind, Read as _, Write as _};
@@ -24,7 +25,7 @@ use std::{fs, net::Shutdown, time::Duration};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::{BackendState, Inner};
-use crate::lb::{drain::EarlierLoad, steering::Steering};
+use crate::lb::{drain::PredecessorLoad, steering::Steering};
 use crate::types::error::OneLine;
 use crate::util::compact_sort::CollectMap as _;
 use crate::util::{clock, files, sync::lock};
@@ -55,7 +56,7 @@ struct DrainQuery {
 struct DrainQueryAnswer {
     format: u32,
     /// A backend is missing if the application may use it, and does not count its requests.
-    open: EarlierLoad,
+    open: PredecessorLoad,
 }
 
 /// This process's role in an upgrade. Dropping it ends its thread.
@@ -83,27 +84,27 @@ fn must_stop(stop_signal: &mpsc::Receiver<()>) -> bool {
 
 /// The side of the process that runs the node.
 impl Inner {
-    fn set_earlier_load(&self, load: Option<EarlierLoad>) {
+    fn set_predecessor_load(&self, load: Option<PredecessorLoad>) {
         let table = self.drains.table();
-        table.update(|drains, _, changes| drains.set_earlier_load(load, changes));
+        table.update(|drains, _, changes| drains.set_predecessor_load(load, changes));
     }
 
     /// Ends this process's previous role in an upgrade, and starts a thread that queries the
     /// replaced processes, if there are any.
-    pub(super) fn query_predecessors(self: &Arc<Self>, upgrade_socket: &Path) {
+    pub(super) fn start_querying_predecessors(self: &Arc<Self>, upgrade_socket: &Path) {
         *lock(&self.upgrade_state) = UpgradeState::default();
 
         // After a failed hand-over, this process runs the node again and applies its own state.
-        self.step(|state, _| state.set_relayed_drains(None));
+        self.update_state(|state, _| state.set_relayed_drains(None));
 
-        let sockets = old_sockets(upgrade_socket);
+        let sockets = predecessor_sockets(upgrade_socket);
         if sockets.is_empty() {
-            self.set_earlier_load(None);
+            self.set_predecessor_load(None);
             return;
         }
 
         // The load on every target is unknown until the replaced processes answer.
-        self.set_earlier_load(Some(EarlierLoad::new()));
+        self.set_predecessor_load(Some(PredecessorLoad::new()));
 
         let (keep_alive, stop_signal) = mpsc::channel();
         let fleet = Arc::downgrade(self);
@@ -116,14 +117,14 @@ impl Inner {
             keep_querying(&fleet, sockets, &stop_signal);
         });
         if let Err(error) = spawned {
-            self.set_earlier_load(None);
+            self.set_predecessor_load(None);
             warn_of_uncounted_requests(&error);
         }
     }
 }
 
 /// The sockets of replaced processes of this user.
-fn old_sockets(upgrade_socket: &Path) -> Vec<PathBuf> {
+fn predecessor_sockets(upgrade_socket: &Path) -> Vec<PathBuf> {
     let user = owner(upgrade_socket);
     let socket_path = upgrade_socket.as_os_str().as_encoded_bytes();
     let prefix = [socket_path, OLD_SOCKET_INFIX.as_bytes()].concat();
@@ -156,7 +157,7 @@ fn is_numbered_socket(path: &Path, prefix: &[u8]) -> bool {
 
 /// Queries the replaced processes until all are gone, and passes their load to the drains.
 fn keep_querying(fleet: &Weak<Inner>, mut sockets: Vec<PathBuf>, stop_signal: &mpsc::Receiver<()>) {
-    let mut load = EarlierLoad::new();
+    let mut load = PredecessorLoad::new();
     while let Some(fleet) = fleet.upgrade() {
         // Before the sync, the query would omit some drains, and the old process would use those
         // backends again.
@@ -168,18 +169,18 @@ fn keep_querying(fleet: &Weak<Inner>, mut sockets: Vec<PathBuf>, stop_signal: &m
             // This query reopens the backends that it does not name, so their earlier counts no
             // longer prove anything.
             load.retain(|name, _| drained.contains(name.as_str()));
-            fleet.set_earlier_load(Some(load));
+            fleet.set_predecessor_load(Some(load));
 
-            load = query_all(&mut sockets, drained);
+            load = query_all_and_prune_exited(&mut sockets, drained);
             if must_stop(stop_signal) {
                 return;
             }
             if sockets.is_empty() {
-                fleet.set_earlier_load(None);
+                fleet.set_predecessor_load(None);
                 return;
             }
 
-            fleet.set_earlier_load(Some(load.clone()));
+            fleet.set_predecessor_load(Some(load.clone()));
         }
 
         drop(fleet);
@@ -192,8 +193,11 @@ fn keep_querying(fleet: &Weak<Inner>, mut sockets: Vec<PathBuf>, stop_signal: &m
 
 /// Queries each process, and sums up the answers. The sockets of processes that are gone are
 /// removed from `sockets` and from the disk.
-fn query_all(sockets: &mut Vec<PathBuf>, drained: BTreeSet<Arc<str>>) -> EarlierLoad {
-    let mut total_load: EarlierLoad = drained
+fn query_all_and_prune_exited(
+    sockets: &mut Vec<PathBuf>,
+    drained: BTreeSet<Arc<str>>,
+) -> PredecessorLoad {
+    let mut total_load: PredecessorLoad = drained
         .iter()
         .map(|name| (name.to_string(), 0))
         .collect_map();
@@ -209,7 +213,7 @@ fn query_all(sockets: &mut Vec<PathBuf>, drained: BTreeSet<Arc<str>>) -> Earlier
                 continue;
             }
             // A process that does not answer has counted no backend.
-            Err(_) => EarlierLoad::new(),
+            Err(_) => PredecessorLoad::new(),
             Ok(open) => open,
         };
         sockets.push(socket);
@@ -231,7 +235,7 @@ fn has_process_exited(error: &io::Error) -> bool {
     )
 }
 
-fn query_process(socket: &Path, query: &DrainQuery) -> io::Result<EarlierLoad> {
+fn query_process(socket: &Path, query: &DrainQuery) -> io::Result<PredecessorLoad> {
     let stream = UnixStream::connect(socket)?;
     // Another user can bind the path only after the replaced process has exited.
     let socket_owner = fs::symlink_metadata(socket)?.uid();
@@ -254,16 +258,19 @@ fn query_process(socket: &Path, query: &DrainQuery) -> io::Result<EarlierLoad> {
 impl Inner {
     /// Ends this process's previous role in an upgrade, and starts to answer the processes that
     /// replace it.
-    pub(super) fn answer_successors(self: &Arc<Self>, upgrade_socket: &Path) {
+    pub(super) fn start_answering_successors(self: &Arc<Self>, upgrade_socket: &Path) {
         *lock(&self.upgrade_state) = UpgradeState::default();
-        match self.listen(upgrade_socket) {
+        match self.bind_and_spawn_responder(upgrade_socket) {
             Ok(upgrade_state) => *lock(&self.upgrade_state) = upgrade_state,
             Err(error) => warn_of_uncounted_requests(&error),
         }
     }
 
     /// Binds a numbered socket beside the upgrade socket, and starts the thread that answers on it.
-    fn listen(self: &Arc<Self>, upgrade_socket: &Path) -> io::Result<UpgradeState> {
+    fn bind_and_spawn_responder(
+        self: &Arc<Self>,
+        upgrade_socket: &Path,
+    ) -> io::Result<UpgradeState> {
         let mut path = upgrade_socket.as_os_str().to_owned();
         let number = clock::entropy() % SOCKET_NUMBER_COUNT;
         path.push(format!("{OLD_SOCKET_INFIX}{number:06}"));
@@ -295,7 +302,7 @@ impl Inner {
     }
 
     /// Applies the drains that a query names, and answers with the open requests of those backends.
-    fn answer_successor(&self, stream: &UnixStream) -> io::Result<()> {
+    fn apply_drains_and_answer(&self, stream: &UnixStream) -> io::Result<()> {
         set_timeouts(stream)?;
         let query: DrainQuery = receive(stream)?;
         if query.format != FORMAT_VERSION {
@@ -304,14 +311,14 @@ impl Inner {
 
         // The backends are excluded first, so that no request begins after its backend was
         // counted.
-        self.step(|state, _| state.set_relayed_drains(Some(query.drained.clone())));
+        self.update_state(|state, _| state.set_relayed_drains(Some(query.drained.clone())));
 
         // An application that does not count shows by `stop` that its requests have ended.
         let has_stopped = self
             .driver()
             .is_none_or(|driver| driver.status() == crate::Status::Stopped);
 
-        let mut open = EarlierLoad::new();
+        let mut open = PredecessorLoad::new();
         for name in &query.drained {
             let count = match self.requests.application_load.known_open_count(name) {
                 Some(count) => count,
@@ -340,7 +347,7 @@ fn keep_answering(fleet: &Weak<Inner>, listener: &UnixListener, stop_signal: &mp
         let Some(fleet) = fleet.upgrade() else { return };
 
         let result = match accepted {
-            Ok((stream, _address)) => fleet.answer_successor(&stream),
+            Ok((stream, _address)) => fleet.apply_drains_and_answer(&stream),
             Err(error) => Err(error),
         };
         if let Err(error) = result {
@@ -410,15 +417,15 @@ mod tests {
         let _listeners = [&upgrade_socket, &silent].map(|path| UnixListener::bind(path).unwrap());
         fs::write(&foreign, "").unwrap();
 
-        let mut sockets = old_sockets(&upgrade_socket);
+        let mut sockets = predecessor_sockets(&upgrade_socket);
         assert_eq!(sockets.len(), 1);
 
-        let load = query_all(&mut sockets, ["web-1".into()].into());
-        assert_eq!(load, EarlierLoad::new());
+        let load = query_all_and_prune_exited(&mut sockets, ["web-1".into()].into());
+        assert_eq!(load, PredecessorLoad::new());
         assert_eq!(sockets, [silent]);
 
         let mut sockets = vec![dir.path().join("lb.old-000003")];
-        let load = query_all(&mut sockets, ["web-1".into()].into());
+        let load = query_all_and_prune_exited(&mut sockets, ["web-1".into()].into());
         assert_eq!(load, [("web-1".into(), 0)].into());
         assert!(sockets.is_empty());
     }

@@ -27,7 +27,7 @@ impl Fleet {
     #[must_use]
     pub fn try_open(&self, name: impl AsRef<str>) -> Option<Open> {
         let name = name.as_ref();
-        self.0.begin_counting();
+        self.0.enable_request_counting();
 
         // Without this first test, every refused request would show in the drain's count for a
         // moment.
@@ -73,9 +73,9 @@ impl Fleet {
     /// takes requests. A drain completes at this node once none is left.
     pub fn opened(&self, name: impl AsRef<str>) -> Open {
         let (counter, was_idle) = self.0.requests.application_load.open_request(name.as_ref());
-        self.0.begin_counting();
+        self.0.enable_request_counting();
         if was_idle {
-            self.0.on_count_changed(&counter);
+            self.0.on_idle_or_busy(&counter);
         }
 
         Open {
@@ -88,26 +88,26 @@ impl Fleet {
 impl Inner {
     /// Notifies the drains that the application counts its requests, so that they need not wait for
     /// its reports.
-    pub(super) fn begin_counting(&self) {
+    pub(super) fn enable_request_counting(&self) {
         let has_changed = self.requests.application_load.begin_counting();
         if has_changed {
             let all_backends = None;
-            self.step(|state, _| state.drains.mark_load_changed(all_backends));
+            self.update_state(|state, _| state.drains.mark_load_changed(all_backends));
         }
     }
 
     /// Handles a backend's count of open requests reaching or leaving zero. Updates the progress of
     /// its drain, and drops the counter of a backend that has left the list.
-    pub(super) fn on_count_changed(&self, counter: &TargetCounter) {
+    pub(super) fn on_idle_or_busy(&self, counter: &TargetCounter) {
         if self.requests.gate.get(&counter.target) == Some(BackendState::Draining) {
-            self.step(|state, _| state.drains.mark_load_changed(Some(&counter.target)));
+            self.update_state(|state, _| state.drains.mark_load_changed(Some(&counter.target)));
         }
 
         self.requests.application_load.forget_if_removed(counter);
     }
 
     /// Counts a failure, and opens the backend's circuit if too many requests have failed.
-    pub(super) fn track_failure(&self, counter: &TargetCounter) {
+    pub(super) fn on_request_failed(&self, counter: &TargetCounter) {
         let Some(error_rate) = counter.failures.track_failure() else {
             return;
         };
@@ -145,7 +145,7 @@ impl Open {
     /// may come from one broken page.
     pub fn failed(&self) {
         if let Some(fleet) = self.fleet.upgrade() {
-            fleet.track_failure(&self.counter);
+            fleet.on_request_failed(&self.counter);
         }
     }
 }
@@ -155,7 +155,7 @@ impl Drop for Open {
         let previous_count = self.counter.open.fetch_sub(1, SeqCst);
         let was_last = previous_count == 1;
         if was_last && let Some(fleet) = self.fleet.upgrade() {
-            fleet.on_count_changed(&self.counter);
+            fleet.on_idle_or_busy(&self.counter);
         }
     }
 }

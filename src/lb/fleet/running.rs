@@ -35,12 +35,13 @@ pub(super) struct RunningFleet {
     pub(super) state: FleetState,
     pub(super) requests: Arc<RequestPath>,
     pub(super) views: PublishedViews,
-    /// The changes of the entries that this node follows.
-    pub(super) entries: TableSubscribers<Backend>,
+    /// The subscribers to the shared list as applied at this node: after the floor, the allowed
+    /// networks and a freeze. `list` has the subscribers to the list as it is stored.
+    pub(super) applied_entries: TableSubscribers<Backend>,
     /// The revision of the steering state that is saved to the memory file.
-    pub(super) revisions: watch::Sender<Option<u64>>,
+    pub(super) steering_revision: watch::Sender<Option<u64>>,
     /// Notified after every step.
-    pub(super) stepped: Arc<Notify>,
+    pub(super) step_finished: Arc<Notify>,
     pub(super) custom_rule: Option<CustomRuleRunner>,
     health: TableSubscribers<HealthView>,
     circuits: TableSubscribers<CircuitView>,
@@ -58,12 +59,12 @@ pub(super) struct CustomRuleRunner {
 impl RunningFleet {
     pub(super) fn new(driver: &Driver, state: FleetState) -> Self {
         Self {
-            stepped: Arc::default(),
-            revisions: watch::Sender::new(state.steering.revision()),
+            step_finished: Arc::default(),
+            steering_revision: watch::Sender::new(state.steering.revision()),
             state,
             requests: Arc::default(),
             views: PublishedViews::new(table_subscribers(driver)),
-            entries: table_subscribers(driver),
+            applied_entries: table_subscribers(driver),
             custom_rule: None,
             health: table_subscribers(driver),
             circuits: table_subscribers(driver),
@@ -85,19 +86,21 @@ impl RunningFleet {
         result
     }
 
-    /// Decides on the changed backends, applies that to the request path, reports on the drains,
-    /// and then notifies the subscribers.
+    /// Recomputes the decisions on the changed backends, applies them to the request path, reports
+    /// this node's progress with the drains, and then notifies the subscribers.
     fn finish_step(
         &mut self,
         mut effects: FleetEffects,
         now: MonoTime,
         after_unlock: &mut AfterUnlock<'static>,
     ) {
-        self.state.decide(now, clock::wall_now(), &mut effects);
-        self.steer_requests(&effects, after_unlock);
+        self.state
+            .update_decisions(now, clock::wall_now(), &mut effects);
+        self.update_request_path(&effects, after_unlock);
 
         let application_load = &self.requests.application_load;
-        self.state.confirm(application_load, now, &mut effects);
+        self.state
+            .report_drain_progress(application_load, now, &mut effects);
 
         // The drains' log lines come first, so that the log has a cause before its effect.
         let drain_log_lines = std::mem::take(&mut effects.drains.after_unlock);
@@ -105,12 +108,12 @@ impl RunningFleet {
 
         for ChangedRow { name, old, new } in effects.changed_rows(&self.state) {
             log::queue_row_change(&self.state, name, old, &new, after_unlock);
-            self.views.update(&self.state, name, &new);
+            self.views.publish_if_changed(&self.state, name, &new);
 
             let old_entry = old.decision.entry.clone();
             let new_entry = new.decision.entry.clone();
             if old_entry != new_entry {
-                self.entries.publish(Change::Changed {
+                self.applied_entries.publish(Change::Changed {
                     key: name.to_string(),
                     old: old_entry,
                     new: new_entry,
@@ -124,16 +127,16 @@ impl RunningFleet {
         effects.list.publish(&self.list, after_unlock);
 
         let revision = self.state.steering.revision();
-        if *self.revisions.borrow() != revision {
-            self.revisions.send_replace(revision);
+        if *self.steering_revision.borrow() != revision {
+            self.steering_revision.send_replace(revision);
         }
 
-        self.stepped.notify_one();
+        self.step_finished.notify_one();
     }
 
     /// Applies the changed rows to the gate and to the pools, and releases the request counters of
     /// the backends that have left the list.
-    fn steer_requests(&self, effects: &FleetEffects, after_unlock: &mut AfterUnlock<'static>) {
+    fn update_request_path(&self, effects: &FleetEffects, after_unlock: &mut AfterUnlock<'static>) {
         let requests = &*self.requests;
         let is_observing = self.state.steering.rules.observe;
 
@@ -182,7 +185,7 @@ impl HostedState for RunningFleet {
         !self.state.health.observations.has_pending_views()
     }
 
-    fn start_callbacks(&self) {
+    fn start_callback_threads(&self) {
         self.health.start_threads();
         self.circuits.start_threads();
         self.drains.start_threads();
@@ -198,8 +201,8 @@ impl HostedState for RunningFleet {
         self.state.take_writes(now)
     }
 
-    fn retry(&mut self, write: &TableWrite) {
-        self.state.retry(write);
+    fn requeue_write(&mut self, write: &TableWrite) {
+        self.state.requeue_write(write);
     }
 }
 
@@ -231,7 +234,12 @@ macro_rules! has_table {
     };
 }
 
-has_table!(health, HealthLogic, HealthView, evaluate_after_unlock);
+has_table!(
+    health,
+    HealthLogic,
+    HealthView,
+    run_custom_rule_after_unlock
+);
 has_table!(circuits, Observations<CircuitViewRule>, CircuitView);
 has_table!(drains, DrainLogic, DrainView);
 has_table!(list, SharedList<Backend>, Backend);

@@ -4,10 +4,10 @@
 //!
 //! 1. An input changes a table: `handle` for the feed, or a method of that table for a local report
 //!    or order.
-//! 2. `decide` passes the changed views to the steering, and updates the backends' rows. The caller
-//!    then closes the gates, which refuse requests to excluded backends.
-//! 3. `confirm` reads the open requests, and reports on the drains. A request that has passed a
-//!    gate is counted by then.
+//! 2. `update_decisions` passes the changed views to the steering, and updates the backends' rows.
+//!    The caller then updates the *gate*, the set of backends to which requests are refused.
+//! 3. `report_drain_progress` reads the open requests, and reports this node's progress with the
+//!    drains. A request that the gate has admitted is counted by then.
 //!
 //! The *feed* is the task that passes the cluster's records and members to the tables. The
 //! *steering* decides, from all tables and the floors, which backends take requests at this node. A
@@ -19,7 +19,7 @@ use std::{sync::Arc, time::SystemTime};
 
 use super::view::FleetRow;
 use crate::lb::drain::{ApplicationLoad, DrainLogic};
-use crate::lb::health::{HealthLogic, is_service};
+use crate::lb::health::{HealthLogic, is_service_target};
 use crate::lb::steering::{StateInPool, Steering, SteeringInput};
 use crate::lb::table::{Changes, FeedInput, TableLogic as _};
 use crate::lb::{
@@ -180,7 +180,7 @@ impl FleetState {
     /// Passes the tables' changes to the steering, and updates the rows of the affected backends.
     /// The health table learns which of them this node checks, and the drains learn which orders it
     /// does not apply.
-    pub(crate) fn decide(
+    pub(crate) fn update_decisions(
         &mut self,
         now: MonoTime,
         wall_now: SystemTime,
@@ -196,12 +196,12 @@ impl FleetState {
         }
 
         for name in changed_backends {
-            let row = self.current_row(&name, wall_now);
+            let row = self.compute_row(&name, wall_now);
             self.health
                 .set_locally_checked(&name, row.decision.is_locally_checked);
             let hold_reason = row.decision.drain_hold.as_deref();
-            self.drains.set_hold(&name, hold_reason);
-            self.set_row(name, row, &mut effects.backends);
+            self.drains.set_hold_reason(&name, hold_reason);
+            self.replace_row(name, row, &mut effects.backends);
         }
     }
 
@@ -209,7 +209,7 @@ impl FleetState {
     /// that have left the list.
     fn update_steering(&mut self, now: MonoTime, wall_now: SystemTime, effects: &FleetEffects) {
         for (name, view) in effects.health.new_views() {
-            if !is_service(&name) {
+            if !is_service_target(&name) {
                 let input = SteeringInput::from_health(view.map(Arc::as_ref), &self.local_node);
                 self.steering.handle_input(&name, input, now);
             }
@@ -235,21 +235,21 @@ impl FleetState {
     }
 
     /// Reports on the drains from the open requests, and copies their new views into the rows.
-    pub(crate) fn confirm(
+    pub(crate) fn report_drain_progress(
         &mut self,
         application_load: &ApplicationLoad,
         now: MonoTime,
         effects: &mut FleetEffects,
     ) {
         self.drains
-            .report_loads(application_load, now, &mut effects.drains);
+            .report_local_progress(application_load, now, &mut effects.drains);
 
         for (name, _) in effects.drains.new_views() {
             let row = FleetRow {
                 drain: self.drains.views().get(&name),
                 ..(*self.row(&name)).clone()
             };
-            self.set_row(name, row, &mut effects.backends);
+            self.replace_row(name, row, &mut effects.backends);
         }
     }
 
@@ -266,7 +266,7 @@ impl FleetState {
     }
 
     /// Computes a backend's row from the tables and the steering.
-    fn current_row(&self, name: &str, wall_now: SystemTime) -> FleetRow {
+    fn compute_row(&self, name: &str, wall_now: SystemTime) -> FleetRow {
         let decision = self.steering.decision(name);
         let applies_drain = match &self.relayed_drains {
             Some(relayed_drains) => relayed_drains.contains(name),
@@ -300,7 +300,7 @@ impl FleetState {
 
     /// Stores a changed row, or drops an empty one. Saves the row from before the step in
     /// `old_rows`.
-    fn set_row(
+    fn replace_row(
         &mut self,
         name: Arc<str>,
         row: FleetRow,
@@ -354,16 +354,16 @@ impl FleetState {
         writes
     }
 
-    pub(crate) fn retry(&mut self, write: &TableWrite) {
+    pub(crate) fn requeue_write(&mut self, write: &TableWrite) {
         let state_type = &write.state_type;
         if *state_type == StateType::HEALTH {
-            self.health.retry(write);
+            self.health.requeue_write(write);
         } else if *state_type == StateType::CIRCUIT_BREAKER {
-            self.circuits.retry(write);
+            self.circuits.requeue_write(write);
         } else if *state_type == StateType::DRAIN_PROGRESS {
-            self.drains.retry(write);
+            self.drains.requeue_write(write);
         } else {
-            self.list.retry(write);
+            self.list.requeue_write(write);
         }
     }
 }

@@ -195,14 +195,14 @@ impl ModelFleet {
             ..Backend::at("10.0.0.1:80")
         };
         for name in BACKENDS {
-            fleet.write(OPERATOR, backends::TYPE, name, Value::encode(&entry).ok());
+            fleet.broadcast(OPERATOR, backends::TYPE, name, Value::encode(&entry).ok());
         }
 
         fleet
     }
 
     /// Queues a record, or its removal, for delivery to all nodes.
-    fn write(&mut self, source: usize, state_type: StateType, key: &str, value: Option<Value>) {
+    fn broadcast(&mut self, source: usize, state_type: StateType, key: &str, value: Option<Value>) {
         self.version += 1;
         let record = |value| SyncableState::new(state_type, key, value, self.version, id(source));
         let change = match value {
@@ -221,12 +221,16 @@ impl ModelFleet {
     }
 
     /// Applies an input to a node, and sends the records that it writes to all nodes.
-    fn step(&mut self, node: usize, input: impl FnOnce(&mut FleetState, &mut FleetEffects)) {
+    fn step_and_broadcast(
+        &mut self,
+        node: usize,
+        input: impl FnOnce(&mut FleetState, &mut FleetEffects),
+    ) {
         let fleet = &mut self.nodes[node].fleet;
         fleet.step(self.now, &mut AfterUnlock::default(), input);
 
         for write in fleet.state.take_writes(self.now) {
-            self.write(node, write.state_type, &write.key, write.value);
+            self.broadcast(node, write.state_type, &write.key, write.value);
         }
 
         // The real feed drops the node's own records that it has since undone. That is equivalent
@@ -237,7 +241,7 @@ impl ModelFleet {
     /// Applies an input from the cluster to a node.
     fn feed(&mut self, node: usize, input: &FeedInput<'_>) {
         let now = self.now;
-        self.step(node, |state, effects| state.handle(input, now, effects));
+        self.step_and_broadcast(node, |state, effects| state.handle(input, now, effects));
     }
 
     fn feed_members(&mut self, node: usize, sync_phase: SyncPhase) {
@@ -276,7 +280,7 @@ impl ModelFleet {
         let model = &mut self.nodes[node];
         match action {
             Action::OrderOrCancel => self.order_or_cancel(backend),
-            Action::Check(status) => self.step(node, |state, effects| {
+            Action::Check(status) => self.step_and_broadcast(node, |state, effects| {
                 let health = Health::new(status, "");
                 state
                     .health
@@ -295,7 +299,9 @@ impl ModelFleet {
                 };
 
                 counter.open.fetch_sub(1, SeqCst);
-                self.step(node, |state, _| state.drains.mark_load_changed(Some(name)));
+                self.step_and_broadcast(node, |state, _| {
+                    state.drains.mark_load_changed(Some(name));
+                });
             }
             Action::Deliver(source) => {
                 let Some(change) = model.inboxes[source].pop_front() else {
@@ -328,7 +334,7 @@ impl ModelFleet {
         };
 
         let key = order_key(BACKENDS[backend], &order);
-        self.write(OPERATOR, StateType::DRAIN, &key, value);
+        self.broadcast(OPERATOR, StateType::DRAIN, &key, value);
     }
 
     fn live(&self) -> impl Iterator<Item = &Node> {

@@ -15,11 +15,11 @@ use crate::lb::steering::{StateInPool, SteeringInput};
 impl Inner {
     /// Changes the balancers' reports as one step, which updates the drains' progress and the
     /// steering.
-    pub(super) fn change_reports<R>(
+    pub(super) fn update_balancer_reports<R>(
         &self,
         change: impl FnOnce(&mut BTreeMap<String, Arc<BalancerView>>) -> R,
     ) -> R {
-        self.step(|state, now| {
+        self.update_state(|state, now| {
             let result = change(&mut state.drains.local_inputs.balancers);
             let all_backends = None;
             state.drains.mark_load_changed(all_backends);
@@ -74,7 +74,7 @@ impl Fleet {
     pub(super) fn application_report(&self) -> BalancerView {
         let mut view = BalancerView::default();
         for (name, open) in self.0.requests.application_load.open_counts() {
-            if let Some(unused) = self.unused_by_application(&name) {
+            if let Some(unused) = self.application_unused_reason(&name) {
                 view.unused.insert(name.clone(), vec![unused]);
             }
             view.carried.insert(name, Carried { open, obeys: true });
@@ -84,7 +84,7 @@ impl Fleet {
     }
 
     /// The reason why the application sends a backend no requests; `None` if it may send some.
-    pub(super) fn unused_by_application(&self, name: &str) -> Option<Unused> {
+    pub(super) fn application_unused_reason(&self, name: &str) -> Option<Unused> {
         let excluded_state = self.0.requests.gate.get(name)?;
         let no_pool = "";
         let unused = match excluded_state {

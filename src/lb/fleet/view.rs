@@ -3,7 +3,7 @@
 //!
 //! The *steering* decides, from all tables and the floors, which backends take requests at this
 //! node. A *step* applies one input to the fleet's state under its lock. A *hold* is an order, a
-//! verdict or an address that this node does not follow.
+//! verdict or an address that this node does not apply.
 
 use std::{fmt, sync::Arc, time::SystemTime};
 
@@ -58,7 +58,7 @@ impl fmt::Display for BackendState {
 pub struct BackendView {
     /// The backend's name.
     pub name: String,
-    /// The backend's entry in the shared list, as far as this node follows it: see `held`.
+    /// The backend's entry in the shared list, as applied at this node: see `held`.
     pub entry: Backend,
     /// Whether it takes new requests at this node.
     pub state: BackendState,
@@ -72,7 +72,7 @@ pub struct BackendView {
     pub circuit: CircuitView,
     /// The drain orders and their progress, if any.
     pub drain: Option<DrainView>,
-    /// An order, a verdict or an address that this node does not follow.
+    /// An order, a verdict or an address that this node does not apply.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub held: Option<Hold>,
     /// The backend is new and has passed no check: see
@@ -160,7 +160,7 @@ impl FleetRow {
         } else if is_down || decision.kept_by_floor_in.iter().any(|other| other == pool) {
             // The backend fails, and stays in use because of a floor or because checks are ignored.
             PickStatus::KeptByFloor
-        } else if decision.is_circuit_open && !decision.passes_here {
+        } else if decision.is_circuit_open && !decision.passes_local_check {
             // Only other nodes' circuits are open, so this node tests the backend with a request.
             PickStatus::OnTrial
         } else {
@@ -322,7 +322,7 @@ fn describe_order(reason: &str, author: &str) -> String {
     }
 }
 
-/// The reason why this node does not follow the fleet on a backend; empty if it does.
+/// The reason for a backend's hold; empty if it has none.
 fn hold_reason(view: &BackendView) -> String {
     match &view.held {
         Some(hold) => hold.why.clone(),

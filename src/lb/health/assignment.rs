@@ -712,8 +712,8 @@ impl TableLogic for HealthLogic {
         self.observations.take_writes(now)
     }
 
-    fn retry(&mut self, write: &TableWrite) {
-        self.observations.retry(write);
+    fn requeue_write(&mut self, write: &TableWrite) {
+        self.observations.requeue_write(write);
     }
 
     fn unreadable(&self) -> u64 {

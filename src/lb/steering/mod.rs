@@ -224,7 +224,7 @@ impl Steering {
     }
 
     /// Replaces the pools of a balancer's own configuration.
-    pub(crate) fn configure(&mut self, balancer: &str, new: BalancerPools, now: MonoTime) {
+    pub(crate) fn set_balancer_pools(&mut self, balancer: &str, new: BalancerPools, now: MonoTime) {
         let old = self.configured.remove(balancer).unwrap_or_default();
         let entries = old
             .iter()
@@ -253,7 +253,7 @@ impl Steering {
         self.recompute_many(changed_names.into_iter().collect(), now);
     }
 
-    pub(crate) fn is_configured(&self, balancer: &str, pools: &BalancerPools) -> bool {
+    pub(crate) fn has_balancer_pools(&self, balancer: &str, pools: &BalancerPools) -> bool {
         match self.configured.get(balancer) {
             Some(stored) => stored == pools,
             None => pools.is_empty(),

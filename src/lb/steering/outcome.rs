@@ -129,7 +129,7 @@ pub(crate) struct SteeringDecision {
     /// This node's own breaker is not closed.
     pub(crate) is_own_breaker_open: bool,
     /// The circuit is open, but this node's own check passes.
-    pub(crate) passes_here: bool,
+    pub(crate) passes_local_check: bool,
     /// The pools whose floors keep the backend, although it fails and no check of this node passes.
     pub(crate) kept_by_floor_in: Vec<String>,
     /// The pools in which health excludes the backend, if another pool keeps it.
@@ -225,7 +225,7 @@ impl Steering {
             is_down,
             is_circuit_open,
             is_own_breaker_open: backend.circuit.own == HealthStatus::Unhealthy,
-            passes_here: has_open_circuit && health.own == HealthStatus::Healthy,
+            passes_local_check: has_open_circuit && health.own == HealthStatus::Healthy,
             kept_by_floor_in,
             down_in,
             is_first_check_pending: is_new,

@@ -534,7 +534,7 @@ fn an_order_is_held_by_any_pool_of_a_balancer() {
     let mut node = Node::synced(rules(), "abcd");
     let api_members = [("a".into(), PoolMember::Unchecked)].into();
     let pools = [("api".into(), api_members)].into();
-    node.update(|steering, now| steering.configure("haproxy", pools, now));
+    node.update(|steering, now| steering.set_balancer_pools("haproxy", pools, now));
 
     let excluded = [("a".into(), None)];
     let removed = [];

@@ -59,7 +59,7 @@ pub(in crate::lb) struct Attachment {
 impl Attachment {
     /// Pauses the table's feed, so that no change of the store comes between a direct write and its
     /// application to the logic. Wakes the feed afterwards.
-    pub(in crate::lb) fn without_feed<R>(&self, write: impl FnOnce() -> R) -> R {
+    pub(in crate::lb) fn with_feed_paused<R>(&self, write: impl FnOnce() -> R) -> R {
         let guard = lock(&self.feed_lock);
         let result = write();
         drop(guard);
@@ -85,7 +85,8 @@ impl Drop for Attachment {
     }
 }
 
-/// The state after one pass over a table. The feed's progress is the maximum over its tables.
+/// The state after one pass over a table, which applies one batch of its changes. The feed's
+/// progress is the maximum over its tables.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum FeedProgress {
     Idle,
@@ -141,7 +142,7 @@ impl Feed {
         };
 
         let is_new_store = true;
-        table.start_reading(driver, &host, is_new_store);
+        table.start_full_read(driver, &host, is_new_store);
         self.tables.push(table);
 
         Ok(Attachment {
@@ -175,7 +176,7 @@ impl Feed {
 
         let is_first_poll = host.link.set_waker(cx);
         if is_first_poll {
-            host.with_state(HostedState::start_callbacks);
+            host.with_state(HostedState::start_callback_threads);
         }
 
         // Checked after the waker is set, so that a later close wakes this thread.
@@ -212,7 +213,7 @@ impl Feed {
     }
 
     /// Applies one batch of each table's changes, runs the timers, and performs one batch of
-    /// writes. Also announces a completed sync, and releases the barriers.
+    /// writes. Also notifies the host of a completed sync, and releases the barriers.
     fn run_pass(&mut self, host: &AnyHost, cx: &mut Context<'_>) -> FeedProgress {
         let Some(driver) = host.link.driver() else {
             return FeedProgress::Closed;
@@ -227,7 +228,7 @@ impl Feed {
 
         let are_views_current = host.with_state(HostedState::are_views_current);
         if are_views_current {
-            self.announce_sync(host);
+            self.notify_host_if_synced(host);
         }
 
         let outcome = self.flush_writes(host);
@@ -248,7 +249,7 @@ impl Feed {
     }
 
     /// Notifies the host once all tables have read the state of a new run.
-    fn announce_sync(&self, host: &AnyHost) {
+    fn notify_host_if_synced(&self, host: &AnyHost) {
         let run = self.tables[0].progress.run;
         let is_new_run = run != NO_RUN && run != host.synced_run.load(SeqCst);
         if !is_new_run {
@@ -291,7 +292,7 @@ impl Feed {
         let outcome = if table_count == 0 {
             FlushOutcome::Complete
         } else {
-            host.flush()
+            host.flush_write_batch()
         };
 
         self.retry = None;
@@ -364,7 +365,7 @@ impl TableFeed {
         };
 
         let is_full = batch.len() >= BATCH_LEN_MAX;
-        self.apply(driver, host, batch);
+        self.apply_batch(driver, host, batch);
         if self.streams.iter().any(StateStream::is_catching_up) {
             return FeedProgress::Busy;
         }
@@ -417,7 +418,7 @@ impl TableFeed {
     }
 
     /// Passes a batch to the host. A reset of the store or a lagging stream starts a full read.
-    fn apply(&mut self, driver: &Driver, host: &AnyHost, batch: Vec<TableInput>) {
+    fn apply_batch(&mut self, driver: &Driver, host: &AnyHost, batch: Vec<TableInput>) {
         let members_expire_at = self.progress.members_expire_at;
         let mut have_members_changed =
             members_expire_at.is_some_and(|expiry| expiry <= host.link.now());
@@ -436,10 +437,10 @@ impl TableFeed {
                 }
                 TableInput::Reset => {
                     let previous_run_changes = std::mem::take(&mut changes);
-                    pass_records(driver, host, previous_run_changes);
+                    deliver_records(driver, host, previous_run_changes);
 
                     let is_new_store = true;
-                    self.start_reading(driver, host, is_new_store);
+                    self.start_full_read(driver, host, is_new_store);
                 }
                 TableInput::Barrier(barrier) => self.barriers.push(barrier),
             }
@@ -447,7 +448,7 @@ impl TableFeed {
 
         if has_lagged {
             let is_new_store = false;
-            self.start_reading(driver, host, is_new_store);
+            self.start_full_read(driver, host, is_new_store);
         }
 
         if have_members_changed && !self.has_disabled_type(driver) {
@@ -455,12 +456,12 @@ impl TableFeed {
             self.update_members(driver, host);
         }
 
-        pass_records(driver, host, changes);
+        deliver_records(driver, host, changes);
     }
 
     /// Starts a full read, unless there is no store to read. With `is_new_store`, the store is
     /// missing the table's writes.
-    fn start_reading(&mut self, driver: &Driver, host: &AnyHost, is_new_store: bool) {
+    fn start_full_read(&mut self, driver: &Driver, host: &AnyHost, is_new_store: bool) {
         let state_type = &self.types[0];
         self.progress = ReadProgress {
             run: driver.run_id().unwrap_or(NO_RUN),
@@ -474,9 +475,9 @@ impl TableFeed {
                 is_new: false,
             });
             host.handle(&FeedInput::EndReading(state_type));
-            self.set_live(host, LiveNodes::alone(driver.node_id()));
+            self.deliver_members_if_changed(host, LiveNodes::alone(driver.node_id()));
         } else if self.progress.run == NO_RUN {
-            self.set_live(host, self.live.stopped());
+            self.deliver_members_if_changed(host, self.live.stopped());
         } else {
             self.progress.unsynced_streams = if driver.is_synced() {
                 0
@@ -521,11 +522,11 @@ impl TableFeed {
         if self.progress.is_joining(now) {
             live = live.joining(&self.live);
         }
-        self.set_live(host, live);
+        self.deliver_members_if_changed(host, live);
     }
 
     /// Stores the members, and passes them to the table if they have changed.
-    fn set_live(&mut self, host: &AnyHost, live: LiveNodes) {
+    fn deliver_members_if_changed(&mut self, host: &AnyHost, live: LiveNodes) {
         if live != *self.live {
             self.live = Arc::new(live);
             host.handle(&FeedInput::Members(&self.types[0], &self.live));
@@ -537,7 +538,7 @@ impl TableFeed {
 ///
 /// A table shows its own reports immediately, so their late echo from the store would bring a
 /// withdrawn one back.
-fn pass_records(driver: &Driver, host: &AnyHost, mut changes: Vec<(StateChange, u64)>) {
+fn deliver_records(driver: &Driver, host: &AnyHost, mut changes: Vec<(StateChange, u64)>) {
     if changes.is_empty() {
         return;
     }

@@ -29,12 +29,12 @@ pub(in crate::lb) trait HostedState: Send + Sync + 'static {
         true
     }
     /// Starts the threads of callbacks that subscribed before the node's first start.
-    fn start_callbacks(&self);
+    fn start_callback_threads(&self);
 
     /// The number of tables that have pending writes.
     fn tables_with_writes(&self) -> usize;
     fn take_writes(&mut self, now: MonoTime) -> Vec<TableWrite>;
-    fn retry(&mut self, write: &TableWrite);
+    fn requeue_write(&mut self, write: &TableWrite);
 }
 
 /// Access to one table of a state.
@@ -102,7 +102,7 @@ impl<S: HostedState + ?Sized> TableHost<S> {
         drop(state);
 
         let outcome = if must_flush {
-            self.flush()
+            self.flush_write_batch()
         } else {
             FlushOutcome::Complete
         };
@@ -136,7 +136,7 @@ impl<S: HostedState + ?Sized> TableHost<S> {
     }
 
     /// Whether the state has applied the node's initial sync.
-    pub(in crate::lb) fn is_current(&self) -> bool {
+    pub(in crate::lb) fn has_applied_sync(&self) -> bool {
         let current_run = self.link.driver().and_then(|driver| driver.run_id());
         current_run == Some(self.synced_run.load(SeqCst))
     }
@@ -186,7 +186,7 @@ impl<L: TableLogic> HostedState for StandaloneTable<L> {
         self.logic.next_timeout()
     }
 
-    fn start_callbacks(&self) {
+    fn start_callback_threads(&self) {
         self.subscribers.start_threads();
     }
 
@@ -199,7 +199,7 @@ impl<L: TableLogic> HostedState for StandaloneTable<L> {
         self.logic.take_writes(now)
     }
 
-    fn retry(&mut self, write: &TableWrite) {
-        self.logic.retry(write);
+    fn requeue_write(&mut self, write: &TableWrite) {
+        self.logic.requeue_write(write);
     }
 }

@@ -87,7 +87,7 @@ pub(crate) trait TableLogic: Send + Sync + 'static {
     /// lock of the protocol core.
     fn take_writes(&mut self, now: MonoTime) -> Vec<TableWrite>;
     /// Queues a write again that the core refused.
-    fn retry(&mut self, write: &TableWrite);
+    fn requeue_write(&mut self, write: &TableWrite);
 
     /// The number of other nodes' values that were skipped as unreadable.
     fn unreadable(&self) -> u64;

@@ -339,7 +339,7 @@ mod slow {
             let checker = scope.spawn(|| {
                 while !is_finished.load(SeqCst) {
                     let attachment = &drains.table().attachment;
-                    attachment.without_feed(|| assert_table_matches_store(&cluster, &drains));
+                    attachment.with_feed_paused(|| assert_table_matches_store(&cluster, &drains));
                 }
             });
 
@@ -356,7 +356,7 @@ mod slow {
     fn assert_table_matches_store(cluster: &Cluster, drains: &Drains) {
         let records = cluster.states(&StateType::DRAIN);
         let stored_keys: Vec<_> = records.into_iter().map(|record| record.key).collect();
-        let table_keys = drains.table().with_state(|logic| logic.keys("b"));
+        let table_keys = drains.table().with_state(|logic| logic.order_keys("b"));
         assert_eq!(table_keys, stored_keys);
     }
 }

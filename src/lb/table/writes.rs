@@ -1,6 +1,7 @@
 //! Performs a table's pending writes, and queues those again that the protocol core refuses.
 //!
-//! The *core* is the node's protocol state machine, which owns the store of records.
+//! The *core* is the node's protocol state machine, which owns the store of records. A *host* holds
+//! the lock around one or more tables.
 
 use super::{HostedState, TableHost};
 use crate::{
@@ -23,9 +24,9 @@ pub(super) enum FlushOutcome {
 
 impl<S: HostedState + ?Sized> TableHost<S> {
     /// Performs the pending writes, as far as the core accepts them.
-    pub(in crate::lb) fn flush_all(&self) {
+    pub(in crate::lb) fn flush_all_writes(&self) {
         loop {
-            let outcome = self.flush();
+            let outcome = self.flush_write_batch();
             if outcome != FlushOutcome::MorePending {
                 break;
             }
@@ -33,7 +34,7 @@ impl<S: HostedState + ?Sized> TableHost<S> {
     }
 
     /// Performs the next batch of pending writes.
-    pub(super) fn flush(&self) -> FlushOutcome {
+    pub(super) fn flush_write_batch(&self) -> FlushOutcome {
         let driver = self.link.driver();
         let attached_types = lock(&self.attached_types);
 
@@ -42,7 +43,7 @@ impl<S: HostedState + ?Sized> TableHost<S> {
         writes.retain(|write| attached_types.contains(&write.state_type));
 
         let refused_writes = match &driver {
-            Some(driver) => perform(driver, &writes),
+            Some(driver) => write_to_store(driver, &writes),
             None => Vec::new(),
         };
         if refused_writes.is_empty() {
@@ -56,14 +57,14 @@ impl<S: HostedState + ?Sized> TableHost<S> {
 
         let mut state = write(&self.state);
         for write in refused_writes {
-            state.retry(write);
+            state.requeue_write(write);
         }
         FlushOutcome::Refused
     }
 }
 
 /// Performs writes in one step of the core. Returns the writes to retry.
-fn perform<'a>(driver: &Driver, writes: &'a [TableWrite]) -> Vec<&'a TableWrite> {
+fn write_to_store<'a>(driver: &Driver, writes: &'a [TableWrite]) -> Vec<&'a TableWrite> {
     let mut refused_writes = Vec::new();
 
     driver.edit_records(|editor| {

@@ -256,7 +256,7 @@ fn check_drains_converge(steps: &[Step]) -> Result<(), TestCaseError> {
 
     let table = &cluster.nodes[0].logic;
     let active: BTreeSet<String> = target_names()
-        .flat_map(|target| table.keys(&target))
+        .flat_map(|target| table.order_keys(&target))
         .collect();
     prop_assert!(active.is_subset(&history.issued));
 
@@ -288,12 +288,12 @@ impl OrderHistory {
 
         match action % CALL_KINDS {
             0 => {
-                let replaced_keys = node.logic.keys(&target);
+                let replaced_keys = node.logic.order_keys(&target);
                 self.issue(node, &target, now);
                 self.cancel(node, replaced_keys, now);
             }
             1 => {
-                let keys = node.logic.keys(&target);
+                let keys = node.logic.order_keys(&target);
                 self.cancel(node, keys, now);
             }
             2 => {

@@ -123,7 +123,7 @@ async fn build_plan(
 ) -> Result<(RollAnswer, BTreeSet<String>), Refusal> {
     // The roll's reason must be valid in a drain order.
     let sample_drain = Drain::new("", "", &params.why);
-    sample_drain.check()?;
+    sample_drain.validate()?;
 
     // A node that is not in sync may be missing a listed pool, which the scope would then leave to
     // the balancers.

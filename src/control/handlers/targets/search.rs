@@ -56,7 +56,7 @@ impl ServerSearch<'_> {
         // node knows.
         let early_queries = async {
             if self.fleet.must_query_for_servers(cluster, self.selectors) {
-                let local_servers = self.fleet.own_servers(self.selectors);
+                let local_servers = self.fleet.matching_local_servers(self.selectors);
                 let names = self.matching_names(&local_servers);
                 self.follow_up(&local_servers, &names, &mut answers).await;
             }
@@ -104,7 +104,9 @@ impl ServerSearch<'_> {
         let floors = async {
             if !change.excluded.is_empty() {
                 let floors = &mut answers.floors;
-                self.fleet.query_floors(cluster, &change, floors).await;
+                self.fleet
+                    .compute_or_query_margins(cluster, &change, floors)
+                    .await;
             }
         };
         let has_scope_target = targets.iter().any(|target| !target.servers.is_empty());

@@ -182,7 +182,7 @@ impl SimFleet {
         let Some(balancer) = &mut host.balancer else {
             return false;
         };
-        if !balancer.tables.fleet.drains.keys(target).is_empty() {
+        if !balancer.tables.fleet.drains.order_keys(target).is_empty() {
             return false;
         }
 
@@ -215,7 +215,7 @@ impl SimFleet {
 
         self.cancelled_at[backend] = world.now;
         let now = Duration::from_micros(world.now);
-        for key in balancer.tables.fleet.drains.keys(BACKENDS[backend]) {
+        for key in balancer.tables.fleet.drains.order_keys(BACKENDS[backend]) {
             let removal = world.remove(&host.id, &StateType::DRAIN, &key);
             if removal.is_some() {
                 balancer.tables.step(now, |fleet, effects| {

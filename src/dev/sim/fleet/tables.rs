@@ -137,7 +137,7 @@ impl Tables {
         }
 
         self.step(now, |fleet, _| {
-            fleet.steering.configure("proxy", pools, now);
+            fleet.steering.set_balancer_pools("proxy", pools, now);
         });
     }
 
@@ -179,9 +179,9 @@ impl Tables {
         let result = input(&mut self.fleet, &mut effects);
 
         let wall_time = SystemTime::UNIX_EPOCH + now;
-        self.fleet.decide(now, wall_time, &mut effects);
+        self.fleet.update_decisions(now, wall_time, &mut effects);
         self.fleet
-            .confirm(&self.application_load, now, &mut effects);
+            .report_drain_progress(&self.application_load, now, &mut effects);
         self.may_have_changed = true;
         result
     }

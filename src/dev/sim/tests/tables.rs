@@ -192,7 +192,7 @@ fn order_drain(world: &mut World, id: &NodeId, tables: &mut Tables, target: &str
 
 fn cancel_drains(world: &mut World, id: &NodeId, tables: &mut Tables, target: &str) {
     let now = Duration::from_micros(world.now);
-    for key in tables.fleet.drains.keys(target) {
+    for key in tables.fleet.drains.order_keys(target) {
         let removal = world.remove(id, &StateType::DRAIN, &key);
         if removal.is_some() {
             tables.step(now, |fleet, effects| {

@@ -334,7 +334,7 @@ impl TableLogic for Flows {
         writes
     }
 
-    fn retry(&mut self, write: &TableWrite) {
+    fn requeue_write(&mut self, write: &TableWrite) {
         let Some(key) = FlowKey::from_key(&write.key) else {
             return;
         };

@@ -5,26 +5,26 @@
 //!
 //! A *hold* is this node's refusal to apply an order, such as for a pool at its floor.
 //!
-//! A target's *usage* records whether the application uses it. An *earlier process* is one that an
-//! upgrade has replaced, and that still finishes its requests. The node's *report on itself* states
-//! whether its load would continue after it has left.
+//! A target's *usage* records whether the application uses it. A *predecessor* is an earlier
+//! process of this node that an upgrade has replaced, and that still finishes its requests. The
+//! node's *report on itself* states whether its load would continue after it has left.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 #[cfg(unix)]
-use super::EarlierLoad;
+use super::PredecessorLoad;
 use super::{DrainLogic, NODE_REPORT_KEY, Progress, TargetUsage};
 use crate::lb::drain::{ApplicationLoad, DrainView};
 use crate::lb::live_nodes::MonoTime;
-use crate::lb::registers::shared_key;
+use crate::lb::registers::interned_key;
 use crate::lb::table::Changes;
 
 /// The interval between reports on remaining connections. Completion is reported immediately.
-const COUNT_INTERVAL: Duration = Duration::from_secs(1);
+const COUNT_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// A backend that is not listed is forgotten after one or two of these intervals without a request.
-const SWEEP_INTERVAL: Duration = Duration::from_secs(15 * 60);
+const COUNTER_CLEANUP_INTERVAL: Duration = Duration::from_secs(15 * 60);
 
 /// Progress that the application reports itself.
 impl DrainLogic {
@@ -40,7 +40,7 @@ impl DrainLogic {
             return false;
         };
 
-        self.mark_used(target, changes);
+        self.mark_used_and_retract_unused(target, changes);
 
         let hold_reason = self.hold_reasons.get(target).cloned();
         let progress = Progress {
@@ -52,8 +52,8 @@ impl DrainLogic {
             ..Progress::default()
         };
 
-        let target = shared_key(&self.orders, target);
-        self.report(&target, &progress);
+        let target = interned_key(&self.orders, target);
+        self.publish_progress(&target, &progress);
         self.update_view(&target, changes);
         true
     }
@@ -65,7 +65,7 @@ impl DrainLogic {
         is_unused: bool,
         changes: &mut Changes<DrainView>,
     ) {
-        self.mark_used(target, changes);
+        self.mark_used_and_retract_unused(target, changes);
 
         let target: Arc<str> = target.into();
         if is_unused {
@@ -79,7 +79,7 @@ impl DrainLogic {
 
     /// Marks a draining target as used, since the application has reported on it. Retracts an
     /// earlier report that it is unused.
-    fn mark_used(&mut self, target: &str, changes: &mut Changes<DrainView>) {
+    fn mark_used_and_retract_unused(&mut self, target: &str, changes: &mut Changes<DrainView>) {
         let Some(usage) = self.usages.get_mut(target) else {
             return;
         };
@@ -102,7 +102,7 @@ impl DrainLogic {
         let mut progress = self.own_progress(target);
         progress.is_unused = is_unused;
 
-        self.report(target, &progress);
+        self.publish_progress(target, &progress);
         self.update_view(target, changes);
     }
 }
@@ -122,8 +122,8 @@ impl DrainLogic {
     }
 
     /// Stores the reason why this node does not apply a target's drain; `None` if it does. After a
-    /// change, the next `report_loads` updates the report.
-    pub(crate) fn set_hold(&mut self, target: &Arc<str>, reason: Option<&str>) {
+    /// change, the next `report_local_progress` updates the report.
+    pub(crate) fn set_hold_reason(&mut self, target: &Arc<str>, reason: Option<&str>) {
         let old_reason = match reason {
             Some(reason) => self.hold_reasons.insert(Arc::clone(target), reason.into()),
             None => self.hold_reasons.remove(target),
@@ -134,17 +134,17 @@ impl DrainLogic {
         }
     }
 
-    /// Stores the load of this node's earlier processes, and updates the reports that it changes.
+    /// Stores the load of this process's predecessors, and updates the reports that it changes.
     #[cfg(unix)]
-    pub(in crate::lb) fn set_earlier_load(
+    pub(in crate::lb) fn set_predecessor_load(
         &mut self,
-        load: Option<EarlierLoad>,
+        load: Option<PredecessorLoad>,
         changes: &mut Changes<DrainView>,
     ) {
-        if load == self.earlier_load {
+        if load == self.predecessor_load {
             return;
         }
-        self.earlier_load = load;
+        self.predecessor_load = load;
 
         for target in self.targets() {
             let own_progress = self.own_progress(&target);
@@ -152,9 +152,9 @@ impl DrainLogic {
                 continue;
             }
 
-            let combined_progress = self.with_earlier_load(&target, &own_progress);
+            let combined_progress = self.with_predecessor_load(&target, &own_progress);
             if combined_progress != self.published_progress(&target) {
-                self.report(&target, &own_progress);
+                self.publish_progress(&target, &own_progress);
                 self.update_view(&target, changes);
             }
         }
@@ -162,27 +162,30 @@ impl DrainLogic {
 
     /// Reports progress where the load or the orders have changed, and drops the application's
     /// unused counters when that is due. A fleet calls this last, after each input.
-    pub(crate) fn report_loads(
+    pub(crate) fn report_local_progress(
         &mut self,
         application_load: &ApplicationLoad,
         now: MonoTime,
         changes: &mut Changes<DrainView>,
     ) {
-        self.sweep_if_due(application_load, now);
+        self.drop_unused_counters_if_due(application_load, now);
 
-        let is_count_due = self.next_count_at.is_some_and(|deadline| deadline <= now);
-        if is_count_due {
-            self.next_count_at = None;
+        let is_count_report_due = self
+            .next_count_report_at
+            .is_some_and(|deadline| deadline <= now);
+        if is_count_report_due {
+            self.next_count_report_at = None;
         }
 
-        if is_count_due || self.are_all_targets_dirty {
+        if is_count_report_due || self.are_all_targets_dirty {
             self.are_all_targets_dirty = false;
             self.dirty_targets.extend(self.orders.keys().cloned());
-            self.report_on_node(application_load);
+            self.publish_node_report(application_load);
         }
 
         while let Some(target) = self.dirty_targets.pop_first() {
-            let has_changed = self.report_load(&target, application_load, is_count_due, now);
+            let has_changed =
+                self.report_target_progress(&target, application_load, is_count_report_due, now);
             if has_changed {
                 self.update_view(&target, changes);
             } else {
@@ -193,19 +196,23 @@ impl DrainLogic {
     }
 
     /// Drops the application's unused counters if that is due, and schedules the next time.
-    fn sweep_if_due(&mut self, application_load: &ApplicationLoad, now: MonoTime) {
-        if self.next_sweep_at.is_some_and(|deadline| deadline <= now) {
-            self.next_sweep_at = None;
-            application_load.sweep();
+    fn drop_unused_counters_if_due(&mut self, application_load: &ApplicationLoad, now: MonoTime) {
+        if self
+            .next_counter_cleanup_at
+            .is_some_and(|deadline| deadline <= now)
+        {
+            self.next_counter_cleanup_at = None;
+            application_load.drop_unused_counters();
         }
 
         if application_load.is_counting() {
-            self.next_sweep_at.get_or_insert(now + SWEEP_INTERVAL);
+            self.next_counter_cleanup_at
+                .get_or_insert(now + COUNTER_CLEANUP_INTERVAL);
         }
     }
 
     /// Updates the node's report on itself.
-    fn report_on_node(&mut self, application_load: &ApplicationLoad) {
+    fn publish_node_report(&mut self, application_load: &ApplicationLoad) {
         let node_report = self.local_inputs.node_report(application_load);
         if !self.local_inputs.reports_on_itself {
             return;
@@ -219,13 +226,13 @@ impl DrainLogic {
     }
 
     /// Reports progress from the local load, and returns whether the report has changed. A change
-    /// of the count alone waits until `is_count_due`. Also updates the target's usage, and
-    /// schedules the next count.
-    fn report_load(
+    /// of the count alone waits until `is_count_report_due`. Also updates the target's usage, and
+    /// schedules the next report of the count.
+    fn report_target_progress(
         &mut self,
         target: &Arc<str>,
         application_load: &ApplicationLoad,
-        is_count_due: bool,
+        is_count_report_due: bool,
         now: MonoTime,
     ) -> bool {
         let Some(order) = self.newest_order_name(target) else {
@@ -266,15 +273,16 @@ impl DrainLogic {
         let is_count_change = differs_only_in_count(&reported, &progress);
         let may_count_change = progress.open > 0 || progress.hold_reason.is_some();
         if is_count_change || may_count_change {
-            self.next_count_at.get_or_insert(now + COUNT_INTERVAL);
+            self.next_count_report_at
+                .get_or_insert(now + COUNT_REPORT_INTERVAL);
         }
 
-        let is_deferred = is_count_change && !is_count_due;
+        let is_deferred = is_count_change && !is_count_report_due;
         if reported == progress || is_deferred {
             return false;
         }
 
-        self.report(target, &progress);
+        self.publish_progress(target, &progress);
         true
     }
 }
@@ -333,7 +341,7 @@ impl DrainLogic {
 
     /// Stores a target's usage, and sets a timer for the end of its period.
     pub(super) fn set_usage(&mut self, target: &Arc<str>, usage: TargetUsage) {
-        self.schedule(usage.deadline());
+        self.schedule_timer(usage.deadline());
         self.usages.insert(Arc::clone(target), usage);
     }
 
@@ -363,7 +371,7 @@ impl DrainLogic {
                     is_unused: true,
                     ..Progress::default()
                 };
-                self.report(&target, &progress);
+                self.publish_progress(&target, &progress);
                 self.update_view(&target, changes);
             }
         }
@@ -409,13 +417,13 @@ impl DrainLogic {
                 ..Progress::default()
             },
         };
-        self.report(target, &progress);
+        self.publish_progress(target, &progress);
     }
 
-    /// Publishes this process's progress, together with the load of earlier processes. An empty
+    /// Publishes this process's progress, together with the load of its predecessors. An empty
     /// report is withdrawn instead.
-    fn report(&mut self, target: &Arc<str>, own_progress: &Progress) {
-        let progress = self.with_earlier_load(target, own_progress);
+    fn publish_progress(&mut self, target: &Arc<str>, own_progress: &Progress) {
+        let progress = self.with_predecessor_load(target, own_progress);
         if progress == *own_progress {
             self.process_progress.remove(target);
         } else {
@@ -431,12 +439,12 @@ impl DrainLogic {
         }
     }
 
-    /// Adds the load of earlier processes to this one's progress with an order.
-    fn with_earlier_load(&self, target: &str, own_progress: &Progress) -> Progress {
+    /// Adds the predecessors' load to this process's progress with an order.
+    fn with_predecessor_load(&self, target: &str, own_progress: &Progress) -> Progress {
         if own_progress.order.is_none() {
             return own_progress.clone();
         }
-        let Some(earlier_load) = &self.earlier_load else {
+        let Some(predecessor_load) = &self.predecessor_load else {
             return own_progress.clone();
         };
 
@@ -446,7 +454,7 @@ impl DrainLogic {
             load_outlives_node: true,
             ..own_progress.clone()
         };
-        match earlier_load.get(target) {
+        match predecessor_load.get(target) {
             Some(0) => own_progress.clone(),
             Some(open) => Progress {
                 open: own_progress.open.saturating_add(*open),

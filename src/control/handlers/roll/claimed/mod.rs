@@ -222,7 +222,7 @@ impl ClaimedRoll {
             drain.pools.clone_from(pools);
 
             let replaced = self.order_keys(key, is_roll_order)?;
-            fleet.drains().replace(key, drain, &replaced)?;
+            fleet.drains().replace_orders(key, drain, &replaced)?;
         }
         Ok(())
     }
