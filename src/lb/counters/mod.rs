@@ -158,7 +158,8 @@ impl CounterLogic {
     }
 
     fn share_new_windows(&mut self, now: MonoTime, changes: &mut Changes<CounterView>) {
-        for key in self.windows.take_batch() {
+        let new_keys = self.windows.take_batch();
+        for key in new_keys {
             self.share_or_withdraw_window(key, now, changes);
         }
     }
@@ -171,7 +172,8 @@ impl CounterLogic {
         changes: &mut Changes<CounterView>,
     ) {
         let shared_part = self.observations.own(&key);
-        let Some(update) = self.windows.slide_and_reschedule(&key, shared_part, now) else {
+        let update = self.windows.slide_and_reschedule(&key, shared_part, now);
+        let Some(update) = update else {
             return;
         };
 

@@ -451,10 +451,9 @@ impl Drains {
     /// # Errors
     /// [`Error::NotRunning`]; [`Error::TypeDisabled`]; [`Error::Forbidden`].
     pub fn cancel(&self, target: impl AsRef<str>) -> Result<bool, Error> {
-        let keys = self
-            .0
-            .table
-            .with_state(|logic| logic.order_keys(target.as_ref()));
+        let table = &self.0.table;
+        let keys = table.with_state(|logic| logic.order_keys(target.as_ref()));
+
         self.cancel_orders(&keys)?;
         Ok(!keys.is_empty())
     }

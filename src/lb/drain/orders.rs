@@ -322,7 +322,8 @@ impl DrainLogic {
 
     /// Drops the orders and the reports that a full read of the store did not include.
     fn finish_full_read(&mut self, changes: &mut Changes<DrainView>) {
-        let mut changed_targets: BTreeSet<_> = self.progress.end_reading().into_iter().collect();
+        let dropped_report_keys = self.progress.end_reading();
+        let mut changed_targets = BTreeSet::from_iter(dropped_report_keys);
         if changed_targets.contains(NODE_REPORT_KEY) {
             changed_targets.extend(self.targets());
         }
@@ -447,14 +448,12 @@ impl TableLogic for DrainLogic {
     }
 
     fn next_timeout(&self) -> Option<MonoTime> {
-        [
+        let deadlines = [
             self.next_deadline,
             self.next_count_report_at,
             self.next_counter_cleanup_at,
-        ]
-        .into_iter()
-        .flatten()
-        .min()
+        ];
+        deadlines.into_iter().flatten().min()
     }
 
     fn has_writes(&self) -> bool {

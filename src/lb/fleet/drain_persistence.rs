@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 use tokio::{sync::Notify, time::sleep};
 
 use super::Fleet;
-use crate::lb::{Change, DrainView, table::changes::follow};
+use crate::lb::{Change, DrainView, table::changes::follow as spawn_change_callback};
 use crate::{Cluster, Subscription};
 
 /// The delay before a failed write is repeated.
@@ -36,7 +36,8 @@ impl Fleet {
 
         let new_order = Arc::new(Notify::new());
         let notifier = Arc::clone(&new_order);
-        let subscription = follow(self.0.drains.changes(), move |change| {
+        let drain_changes = self.0.drains.changes();
+        let subscription = spawn_change_callback(drain_changes, move |change| {
             if has_new_order(change) {
                 notifier.notify_one();
             }

@@ -54,7 +54,8 @@ impl Fleet {
         async move {
             loop {
                 if counter.is_flow_table_synced() {
-                    balancer.report_all(counter.update_addresses_and_count());
+                    let report = counter.update_addresses_and_count();
+                    balancer.report_all(report);
                 }
                 sleep(COUNT_INTERVAL).await;
             }
@@ -102,7 +103,8 @@ impl FlowCounter {
 
             let mut addresses = previous_addresses.remove(&name).unwrap_or_default();
             addresses.retain(|address| self.flows.count(*address) > 0);
-            addresses.extend(self.look_up_listed_addresses(&view));
+            let listed_addresses = self.look_up_listed_addresses(&view);
+            addresses.extend(listed_addresses);
             if addresses.is_empty() {
                 continue;
             }
@@ -132,8 +134,7 @@ impl FlowCounter {
             return Vec::new();
         };
 
-        Names::new(&self.fleet)
-            .lookup(host_port)
-            .unwrap_or_default()
+        let name_cache = Names::new(&self.fleet);
+        name_cache.lookup(host_port).unwrap_or_default()
     }
 }

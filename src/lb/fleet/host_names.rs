@@ -114,7 +114,9 @@ impl Names {
     pub async fn resolve(&self, host_port: &str) -> Vec<SocketAddr> {
         let mut changes = self.changes();
         loop {
-            if let Some(resolved) = self.lookup(host_port) {
+            // The first call starts the lookup.
+            let cached_addresses = self.lookup(host_port);
+            if let Some(resolved) = cached_addresses {
                 return resolved;
             }
             let _ = changes.changed().await; // `self` has the sender
@@ -189,6 +191,7 @@ impl Names {
         let mut allowed = if is_literal {
             resolved.into()
         } else {
+            // If none is allowed, this call also records that in the backend's view.
             fleet.allowed_addresses(&view.name, resolved)
         };
         let healthy_addresses = healthy_addresses(view);
@@ -383,7 +386,8 @@ mod tests {
             started_at: clock::monotonic(),
             has_ended: true,
         };
-        lock(&Names::new(&fleet).cache)
+        let names = Names::new(&fleet);
+        lock(&names.cache)
             .lookups
             .insert("localhost:1".into(), lookup);
 
@@ -417,8 +421,8 @@ mod tests {
     async fn the_address_that_passed_a_check_is_preferred() {
         let (fleet, names) = fleet_with_networks(&[]);
         let [dead, live] = ["10.0.0.1:80", "10.0.0.2:80"].map(|address| address.parse().unwrap());
-        let choose =
-            || names.rank_and_store_choice(&fleet.view("a"), "web.example:80", &[dead, live]);
+        let resolved = [dead, live];
+        let choose = || names.rank_and_store_choice(&fleet.view("a"), "web.example:80", &resolved);
         assert_eq!(choose(), [dead, live]);
 
         let mut health = Health::healthy();

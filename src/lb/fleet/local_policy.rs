@@ -270,7 +270,8 @@ impl Fleet {
             return Some(true);
         }
 
-        let resolved = super::Names::new(self).lookup(host_port)?;
+        let name_cache = super::Names::new(self);
+        let resolved = name_cache.lookup(host_port)?;
         let mut ips = resolved.iter().map(SocketAddr::ip);
         Some(ips.any(|ip| network::allows(networks, ip)))
     }

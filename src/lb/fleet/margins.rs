@@ -153,6 +153,7 @@ impl Fleet {
 
         let gains = self.pool_gains(change);
         for margin in &mut margins {
+            // The order may demand a higher floor than the balancers have.
             margin.raise_floor(change.floors.for_orders(&margin.pool));
         }
 
@@ -298,10 +299,8 @@ impl Fleet {
                 return false;
             }
 
-            let record_suffices = are_listed
-                && selectors
-                    .iter()
-                    .all(|selector| record.fully_describes(selector));
+            let record_suffices =
+                are_listed && selectors.iter().all(|name| record.fully_describes(name));
             !record_suffices
         })
     }

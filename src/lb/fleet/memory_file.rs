@@ -162,6 +162,8 @@ impl MemoryFile {
         }
 
         let replaced_file = files::replace(&self.path, bytes)?;
+
+        // The new name is durable only once its directory is flushed.
         files::sync_name(&replaced_file)
     }
 }

@@ -418,12 +418,14 @@ impl Fleet {
         self.0.host.update(|fleet, _, _| {
             // Views are not published while nobody reads them, so the first reader needs a
             // baseline.
-            if !self.0.subscribers.has_record_readers() {
+            let is_first_reader = !self.0.subscribers.has_record_readers();
+            if is_first_reader {
                 let views = self.0.views(fleet.state.snapshot());
                 fleet.views.set_baseline(views);
             }
 
-            ChangeStream(self.0.subscribers.stream(|_| true))
+            let matches_all = |_: &Change<BackendView>| true;
+            ChangeStream(self.0.subscribers.stream(matches_all))
         })
     }
 }

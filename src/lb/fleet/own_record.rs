@@ -292,9 +292,11 @@ impl Fleet {
             failing_backends.extend(self.0.requests.gate.excluded_as(BackendState::Broken));
             for name in failing_backends {
                 let is_used_by_application = application_load.open_count(&name).is_some();
-                if is_used_by_application
-                    && let Some(unused) = self.application_unused_reason(&name)
-                {
+                if !is_used_by_application {
+                    continue;
+                }
+
+                if let Some(unused) = self.application_unused_reason(&name) {
                     entries.push((name.to_string(), unused));
                 }
             }

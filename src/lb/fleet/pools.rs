@@ -56,9 +56,9 @@ impl Fleet {
 
     /// The future changes of [`Self::entries`].
     pub(in crate::lb) fn applied_entry_changes(&self) -> SubscriberStream<Change<Backend>> {
-        self.0
-            .host
-            .with_state(|fleet| fleet.applied_entries.stream(|_| true))
+        let matches_all = |_: &Change<Backend>| true;
+        let host = &self.0.host;
+        host.with_state(|fleet| fleet.applied_entries.stream(matches_all))
     }
 
     /// Sets or withdraws the result of one pool's check of a backend.
@@ -84,7 +84,8 @@ impl Fleet {
     /// counts for its circuit.
     fn on_unreachable(&self, counter: &TargetCounter, address: SocketAddr) {
         let view = self.peek(&counter.target);
-        let failover = Names::new(self).fail_over(&view, address);
+        let name_cache = Names::new(self);
+        let failover = name_cache.fail_over(&view, address);
         if let Some((next_address, has_next_failed_too)) = failover {
             let listed_address = view.entry.address.as_deref();
             for backend_set in self.0.requests.backend_sets.all() {
@@ -138,9 +139,10 @@ impl Inner {
 
             fleet.step(now, after_unlock, |state, _| {
                 // The steering tracks from which pools the application picks backends.
-                for unused_pool in backend_sets.drop_unused() {
+                let dropped_pools = backend_sets.drop_unused();
+                for dropped_pool in dropped_pools {
                     let is_picked = false;
-                    state.steering.set_picked(&unused_pool, is_picked, now);
+                    state.steering.set_picked(&dropped_pool, is_picked, now);
                 }
 
                 let is_picked = true;
@@ -232,6 +234,7 @@ fn update_addresses(fleet: &Fleet, names: &Names) -> bool {
             has_host_names = true;
 
             let view = fleet.peek(&name);
+            // This also stores the choice in the cache, and starts a lookup if one is due.
             let (address, is_pending) = names.address_for(&view);
             if !is_pending {
                 backend_set.on_lookup(&name, view.entry.address.as_deref(), address);

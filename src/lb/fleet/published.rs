@@ -42,7 +42,8 @@ impl PublishedViews {
         name: &Arc<str>,
         row: &FleetRow,
     ) {
-        if !self.subscribers.has_record_readers() {
+        let has_subscribers = self.subscribers.has_record_readers();
+        if !has_subscribers {
             return;
         }
 

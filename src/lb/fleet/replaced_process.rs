@@ -260,7 +260,9 @@ impl Inner {
     /// replace it.
     pub(super) fn start_answering_successors(self: &Arc<Self>, upgrade_socket: &Path) {
         *lock(&self.upgrade_state) = UpgradeState::default();
-        match self.bind_and_spawn_responder(upgrade_socket) {
+
+        let result = self.bind_and_spawn_responder(upgrade_socket);
+        match result {
             Ok(upgrade_state) => *lock(&self.upgrade_state) = upgrade_state,
             Err(error) => warn_of_uncounted_requests(&error),
         }
@@ -274,6 +276,8 @@ impl Inner {
         let mut path = upgrade_socket.as_os_str().to_owned();
         let number = clock::entropy() % SOCKET_NUMBER_COUNT;
         path.push(format!("{OLD_SOCKET_INFIX}{number:06}"));
+
+        // The path must not lead through another user's symbolic link.
         files::check_links(path.as_ref())?;
         let listener = UnixListener::bind(&path)?;
 

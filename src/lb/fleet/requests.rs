@@ -108,7 +108,8 @@ impl Inner {
 
     /// Counts a failure, and opens the backend's circuit if too many requests have failed.
     pub(super) fn on_request_failed(&self, counter: &TargetCounter) {
-        let Some(error_rate) = counter.failures.track_failure() else {
+        let excessive_error_rate = counter.failures.track_failure();
+        let Some(error_rate) = excessive_error_rate else {
             return;
         };
 

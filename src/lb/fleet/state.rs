@@ -209,6 +209,7 @@ impl FleetState {
     /// that have left the list.
     fn update_steering(&mut self, now: MonoTime, wall_now: SystemTime, effects: &FleetEffects) {
         for (name, view) in effects.health.new_views() {
+            // A target of the form `service:POOL/ADDRESS` is not a backend's name.
             if !is_service_target(&name) {
                 let input = SteeringInput::from_health(view.map(Arc::as_ref), &self.local_node);
                 self.steering.handle_input(&name, input, now);

@@ -477,6 +477,7 @@ impl TableFeed {
             host.handle(&FeedInput::EndReading(state_type));
             self.deliver_members_if_changed(host, LiveNodes::alone(driver.node_id()));
         } else if self.progress.run == NO_RUN {
+            // The members that were alive at the stop may still be.
             self.deliver_members_if_changed(host, self.live.stopped());
         } else {
             self.progress.unsynced_streams = if driver.is_synced() {
@@ -520,6 +521,7 @@ impl TableFeed {
         self.progress.members_expire_at = expires_at;
 
         if self.progress.is_joining(now) {
+            // A joining node does not know all members yet, so it keeps those that it knew before.
             live = live.joining(&self.live);
         }
         self.deliver_members_if_changed(host, live);

@@ -170,9 +170,7 @@ impl DrainLogic {
     ) {
         self.drop_unused_counters_if_due(application_load, now);
 
-        let is_count_report_due = self
-            .next_count_report_at
-            .is_some_and(|deadline| deadline <= now);
+        let is_count_report_due = is_due(self.next_count_report_at, now);
         if is_count_report_due {
             self.next_count_report_at = None;
         }
@@ -197,17 +195,13 @@ impl DrainLogic {
 
     /// Drops the application's unused counters if that is due, and schedules the next time.
     fn drop_unused_counters_if_due(&mut self, application_load: &ApplicationLoad, now: MonoTime) {
-        if self
-            .next_counter_cleanup_at
-            .is_some_and(|deadline| deadline <= now)
-        {
+        if is_due(self.next_counter_cleanup_at, now) {
             self.next_counter_cleanup_at = None;
             application_load.drop_unused_counters();
         }
 
-        if application_load.is_counting() {
-            self.next_counter_cleanup_at
-                .get_or_insert(now + COUNTER_CLEANUP_INTERVAL);
+        if application_load.is_counting() && self.next_counter_cleanup_at.is_none() {
+            self.next_counter_cleanup_at = Some(now + COUNTER_CLEANUP_INTERVAL);
         }
     }
 
@@ -272,9 +266,9 @@ impl DrainLogic {
         // Requests to a held target continue, and nothing signals a change of their count.
         let is_count_change = differs_only_in_count(&reported, &progress);
         let may_count_change = progress.open > 0 || progress.hold_reason.is_some();
-        if is_count_change || may_count_change {
-            self.next_count_report_at
-                .get_or_insert(now + COUNT_REPORT_INTERVAL);
+        let needs_count_report = is_count_change || may_count_change;
+        if needs_count_report && self.next_count_report_at.is_none() {
+            self.next_count_report_at = Some(now + COUNT_REPORT_INTERVAL);
         }
 
         let is_deferred = is_count_change && !is_count_report_due;
@@ -308,6 +302,10 @@ fn progress_from_load(
         ..load
     };
     (progress, TargetUsage::Used)
+}
+
+fn is_due(deadline: Option<MonoTime>, now: MonoTime) -> bool {
+    deadline.is_some_and(|deadline| deadline <= now)
 }
 
 fn differs_only_in_count(old: &Progress, new: &Progress) -> bool {
@@ -350,7 +348,7 @@ impl DrainLogic {
         let expired_usages: Vec<_> = self
             .usages
             .iter()
-            .filter(|(_, usage)| usage.deadline().is_some_and(|deadline| deadline <= now))
+            .filter(|(_, usage)| is_due(usage.deadline(), now))
             .map(|(target, usage)| (Arc::clone(target), *usage))
             .collect();
 
