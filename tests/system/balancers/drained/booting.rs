@@ -41,6 +41,14 @@ async fn drain_while_off(host: &mut Host) -> Agent {
 
     host.load = None;
     host.program.stop().await;
+
+    // A stopping agent waits only a second for its last look at the balancer, which a busy machine
+    // can miss. `shutdown` tests that look.
+    until("the operator knows of the stop", || {
+        let listed = host.desk.run(&operator, &["balancers"], "").out;
+        listed.contains(" stopped ")
+    })
+    .await;
     agent.signal("TERM");
     assert_eq!(agent.ended().await, Some(0));
     host.desk
