@@ -317,7 +317,7 @@ impl Inner {
         // counted.
         self.update_state(|state, _| state.set_relayed_drains(Some(query.drained.clone())));
 
-        // An application that does not count shows by `stop` that its requests have ended.
+        // An application that does not count its requests calls `stop` once they have ended.
         let has_stopped = self
             .driver()
             .is_none_or(|driver| driver.status() == crate::Status::Stopped);

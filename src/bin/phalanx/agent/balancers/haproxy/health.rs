@@ -13,6 +13,7 @@
 //! address of a listed backend. An *order* is an operator's request to the fleet, such as a drain.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use phalanx::lb::{Evidence, Fleet, PoolMember, service_target};
 
@@ -237,7 +238,7 @@ impl CheckResults {
             };
 
             let pool = row.pool();
-            let backend = backends.get(name);
+            let backend = backends.get(name).map(Arc::as_ref);
             let listed_address = backend.and_then(|backend| backend.address);
 
             let is_named_backend =
