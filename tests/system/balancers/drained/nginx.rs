@@ -337,3 +337,39 @@ async fn an_edit_of_the_configuration_is_not_reloaded_while_no_drain_needs_that(
     host.drain(&["web-1", "--strict"], &[0]).await;
     assert_eq!(host.program.children(), workers);
 }
+
+/// Starts an agent whose `command` runs a further step once nginx has its new workers.
+async fn started_with_step_after_reload(step: &str) -> Option<Host> {
+    let mut host = configured().await?;
+    let command_end = format!("-s reload && sleep 0.3 && {step}'");
+    host.program.table = host.program.table.replace("-s reload'", &command_end);
+
+    host.start(2).await;
+    host.settle().await;
+    Some(host)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_command_that_sets_modes_after_its_reload_holds_up_no_drain() {
+    let step = "chmod 644 upstream.conf && touch nginx.conf";
+    let Some(host) = started_with_step_after_reload(step).await else {
+        return;
+    };
+
+    host.drain(&["web-1", "--strict"], &[0]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_command_that_edits_the_configuration_after_its_reload_is_not_repeated_forever() {
+    let Some(host) = started_with_step_after_reload("echo >>nginx.conf").await else {
+        return;
+    };
+
+    host.is_unknown("web-1", "reloads by the agent have not helped");
+    let workers = host.program.children();
+    host.is_unknown("web-1", "reloads by the agent have not helped");
+    assert_eq!(host.program.children(), workers);
+
+    host.program.signal("HUP");
+    host.drain(&["web-1", "--strict"], &[0]).await;
+}

@@ -26,6 +26,9 @@ use crate::agent::{
 const IN_OTHER_POOLS_MESSAGE: &str = "the backend stays in another pool, and a connection does not show its pool; drain it by its name";
 /// The open requests that are reported with a gate. The drain tracker counts connections instead.
 const NO_OPEN_REQUESTS: u64 = 0;
+/// The maximum number of reloads in a row that serve only as proof. The first may race with an
+/// edit. If the second proves nothing either, something edits the files after each reload.
+const PROOF_RELOADS_MAX: u8 = 2;
 
 impl TemplateDriver {
     /// Takes a snapshot of the processes, and checks whether the balancer has loaded the file of
@@ -86,10 +89,14 @@ impl TemplateDriver {
             return self.not_loaded_reason();
         }
 
-        Some(format!(
+        let mut reason = format!(
             "nginx may not have loaded {}: that file, or one that includes it, has changed since the last reload",
             self.settings.target.display()
-        ))
+        );
+        if self.proof_reloads >= PROOF_RELOADS_MAX && self.load.is_loaded() {
+            reason += "; reloads by the agent have not helped, so reload nginx, and let `command` edit no file after its reload";
+        }
+        Some(reason)
     }
 
     /// The reason why nginx's workers are known not to have loaded the file.
@@ -107,6 +114,10 @@ impl TemplateDriver {
     /// Schedules a reload if a drain needs one as its proof. Without a drain there is no reload, so
     /// that an operator's edit does not take effect before the operator intends.
     fn reload_if_unverified(&mut self, now: Instant) {
+        if self.has_current_file() {
+            self.proof_reloads = 0;
+        }
+
         let needs_reload = matches!(
             self.finder.worker_config,
             WorkerConfig::Unverified | WorkerConfig::NotReloaded
@@ -117,7 +128,7 @@ impl TemplateDriver {
             return;
         }
 
-        if !self.bridge.blocks_drain() {
+        if !self.bridge.blocks_drain() || self.proof_reloads >= PROOF_RELOADS_MAX {
             return;
         }
 
@@ -125,6 +136,7 @@ impl TemplateDriver {
             && let Ok(Some(contents)) = &self.contents
         {
             self.load.schedule_reload(contents, reason, now);
+            self.proof_reloads += 1;
         }
     }
 

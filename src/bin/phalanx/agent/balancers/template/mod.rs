@@ -97,6 +97,9 @@ pub(super) struct TemplateDriver {
     /// The contents of a reload that ran during nginx's first start. The reload is repeated once
     /// nginx runs.
     missed_reload: Option<String>,
+    /// The reloads that were scheduled only as a drain's proof, since nginx's workers were last
+    /// known to have the file.
+    proof_reloads: u8,
 }
 
 impl TemplateDriver {
@@ -116,6 +119,7 @@ impl TemplateDriver {
             load: FileLoad::default(),
             next_reload_at: clock::now(),
             missed_reload: None,
+            proof_reloads: 0,
         };
 
         let pools = driver.source.pools();
@@ -573,6 +577,7 @@ impl TemplateDriver {
         }
 
         tracing::info!(%target, "wrote the file and reloaded its program");
+        self.finder.finish_reload();
         let now = clock::now();
         self.load
             .on_reload_requested(contents.into(), old_workers, grace_period, now);

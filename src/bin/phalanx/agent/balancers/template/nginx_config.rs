@@ -57,6 +57,7 @@ pub(super) enum Inclusion {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct IncludeChain {
     pub(super) target: ContentHash,
+    texts: Vec<ContentHash>,
     /// The last change of each file, and of the links and renamed directories in its path. Unlike
     /// the time of modification, no process can set it back.
     changes: Vec<SystemTime>,
@@ -77,6 +78,11 @@ impl ContentHash {
 impl IncludeChain {
     pub(super) fn has_changed_since(&self, time: SystemTime) -> bool {
         self.changes.iter().any(|change| *change > time)
+    }
+
+    /// Whether the files differ at most in their metadata.
+    pub(super) fn has_same_texts(&self, other: &Self) -> bool {
+        self.target == other.target && self.texts == other.texts
     }
 }
 
@@ -187,12 +193,14 @@ impl NginxConfig {
         None
     }
 
-    /// Reads the target's hash, and the last change of the target and of each file in `chain`.
+    /// Reads the hash and the last change of the target, and of each file in `chain`.
     fn read_versions(&self, chain: &[PathBuf], target: &Path) -> Option<IncludeChain> {
         let target_metadata = fs::metadata(target).ok()?;
         let mut changes = vec![last_change(&target_metadata)?];
+        let mut texts = Vec::new();
 
         for file in chain {
+            texts.push(ContentHash::read(file)?);
             let metadata = fs::metadata(file).ok()?;
             changes.push(last_change(&metadata)?);
 
@@ -218,6 +226,7 @@ impl NginxConfig {
         let target_hash = ContentHash::read(target)?;
         Some(IncludeChain {
             target: target_hash,
+            texts,
             changes,
         })
     }

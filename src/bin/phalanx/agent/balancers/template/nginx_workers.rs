@@ -48,7 +48,9 @@ pub(super) struct NginxWorkers {
     masters_without_target: BTreeSet<HostProcess>,
     /// The workers just before the agent's last reload.
     replaced_workers: BTreeSet<HostProcess>,
-    /// The masters' files just before the agent's last reload.
+    /// The masters of `replaced_workers`.
+    reloaded_masters: BTreeSet<HostProcess>,
+    /// The versions of the masters' files that the agent's last reload has read.
     chains_at_reload: Vec<IncludeChain>,
 }
 
@@ -69,11 +71,16 @@ impl NginxWorkers {
     /// Records the workers that the coming reload will replace, and the files that it will read.
     pub(super) fn on_reload(&mut self, accepting: &BTreeSet<HostProcess>, target: &Path) {
         self.replaced_workers.clone_from(accepting);
-        self.chains_at_reload.clear();
+        self.reloaded_masters = accepting.iter().copied().filter_map(master_of).collect();
+        self.chains_at_reload = include_chains(&self.reloaded_masters, target);
+    }
 
-        let masters: BTreeSet<_> = accepting.iter().copied().filter_map(master_of).collect();
-        for master in masters {
-            if let Inclusion::Direct(chain) = nginx::inclusion(master, target) {
+    /// Accepts the metadata that the reload's command has left on the files, as by `chmod`. Any
+    /// later change of metadata may hide an edit that was loaded and then undone.
+    pub(super) fn on_reload_finished(&mut self, target: &Path) {
+        for chain in include_chains(&self.reloaded_masters, target) {
+            let mut chains_before = self.chains_at_reload.iter();
+            if chains_before.any(|before| before.has_same_texts(&chain)) {
                 self.chains_at_reload.push(chain);
             }
         }
@@ -159,4 +166,15 @@ impl NginxWorkers {
 
 fn master_of(worker: HostProcess) -> Option<HostProcess> {
     worker.parent().filter(|parent| nginx::is_master(*parent))
+}
+
+/// The current files through which these masters include the target.
+fn include_chains(masters: &BTreeSet<HostProcess>, target: &Path) -> Vec<IncludeChain> {
+    let mut chains = Vec::new();
+    for master in masters {
+        if let Inclusion::Direct(chain) = nginx::inclusion(*master, target) {
+            chains.push(chain);
+        }
+    }
+    chains
 }

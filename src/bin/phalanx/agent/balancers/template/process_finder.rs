@@ -125,6 +125,11 @@ impl ProcessFinder {
         ids(&accepting)
     }
 
+    /// Records the files as the reload's command has left them.
+    pub(super) fn finish_reload(&mut self) {
+        self.workers.on_reload_finished(&self.target);
+    }
+
     /// Forgets the workers that have an older version of the target, so that they no longer count
     /// as loaded.
     pub(super) fn forget_outdated_workers(&mut self) {
