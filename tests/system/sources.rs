@@ -246,11 +246,14 @@ async fn a_source_shrinks_a_pool_at_once_but_never_empties_it_and_keeps_what_ope
 }
 
 /// A name server with twelve addresses for every name. It puts three into a datagram, as Consul
-/// does, and hangs up on TCP while the file `broken` exists.
+/// does, and hangs up on TCP while the file `broken` exists. With the file `small` it has only
+/// three addresses, and with `moved` others.
 const SHORTENING_SERVER: &str = r#"
 import os, socketserver, struct, sys, threading
 def answer(question, count):
-    records = b"".join(b"\xc0\x0c" + struct.pack(">HHIH4B", 1, 1, 0, 4, 127, 0, 1, n) for n in range(count))
+    if os.path.exists("small"): count = 3
+    subnet = 2 if os.path.exists("moved") else 1
+    records = b"".join(b"\xc0\x0c" + struct.pack(">HHIH4B", 1, 1, 0, 4, 127, 0, subnet, n) for n in range(count))
     return question[:2] + struct.pack(">5H", 0x8580, 1, count, 0, 0) + question[12:] + records
 class Udp(socketserver.BaseRequestHandler):
     def handle(self): self.request[1].sendto(answer(self.request[0], 3), self.client_address)
@@ -285,6 +288,29 @@ async fn failed_queries_over_tcp_do_not_shorten_a_pool() {
     .await;
     assert_eq!(listed(&agent, "web"), all);
     until_says(&agent, "web", "over TCP").await;
+}
+
+#[tokio::test]
+async fn a_pool_that_fits_into_a_datagram_is_followed_after_tcp_has_stopped_working() {
+    if !require("python3", "--version") {
+        return;
+    }
+
+    let desk = Desk::new();
+    let address = reserved_port();
+    desk.write("server.py", SHORTENING_SERVER);
+    desk.write("small", "");
+    let _server = server(&desk, "python3", &format!("server.py {}", address.port()));
+
+    let settings = format!("dns = 'web.test'\nport = 80\nname-server = '{address}'");
+    let agent = start(&desk, "lb-1", "", &source("web", &settings)).await;
+    let before = "web-127.0.1.0-80 web-127.0.1.1-80 web-127.0.1.2-80";
+    until_listed(&agent, "web", before).await;
+
+    desk.write("broken", "");
+    desk.write("moved", "");
+    let after = before.replace("127.0.1", "127.0.2");
+    until_listed(&agent, "web", &after).await;
 }
 
 #[tokio::test]

@@ -81,19 +81,17 @@ async fn fetch(settings: &SourceSettings, tcp_history: &mut TcpHistory) -> Fetch
             records,
             servers,
             tcp,
-        } => {
-            let only_tcp = *tcp || *tcp_history == TcpHistory::Worked;
-            match dns::look_up(name, *records, servers, only_tcp, settings.timeout).await {
-                Ok(answer) => {
-                    fetched.backends = backends_from_dns(&answer, settings);
-                    let is_complete = tcp_history.on_answer(answer.is_fallback);
-                    fetched.may_be_shortened = !is_complete;
-                    fetched.v4_error = answer.v4_error;
-                }
-                Err(error) if only_tcp => fetched.backends = Err(format!("{error} (over TCP)")),
-                Err(error) => fetched.backends = Err(error.to_string()),
+        } => match dns::look_up(name, *records, servers, *tcp, settings.timeout).await {
+            Ok(answer) => {
+                fetched.backends = backends_from_dns(&answer, settings);
+                let addresses = answer.targets.len();
+                let is_complete = tcp_history.on_answer(answer.is_fallback, addresses);
+                fetched.may_be_shortened = !is_complete;
+                fetched.v4_error = answer.v4_error;
             }
-        }
+            Err(error) if *tcp => fetched.backends = Err(format!("{error} (over TCP)")),
+            Err(error) => fetched.backends = Err(error.to_string()),
+        },
     }
 
     fetched

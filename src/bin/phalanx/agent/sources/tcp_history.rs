@@ -10,8 +10,13 @@ const FAILURES_MAX: u8 = 3;
 /// The results of one source's queries over TCP since the agent started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum TcpHistory {
-    Failed { count: u8 },
-    Worked,
+    Failed {
+        count: u8,
+    },
+    /// `addresses` is the size of the last answer over TCP.
+    Worked {
+        addresses: usize,
+    },
 }
 
 impl TcpHistory {
@@ -19,9 +24,9 @@ impl TcpHistory {
 
     /// Records a lookup that was answered; `is_fallback` means over UDP, after TCP has failed.
     /// Returns whether its answer counts as complete.
-    pub(super) fn on_answer(&mut self, is_fallback: bool) -> bool {
+    pub(super) fn on_answer(&mut self, is_fallback: bool, addresses: usize) -> bool {
         if !is_fallback {
-            *self = Self::Worked;
+            *self = Self::Worked { addresses };
             return true;
         }
 
@@ -30,7 +35,10 @@ impl TcpHistory {
                 *count = count.saturating_add(1);
                 *count >= FAILURES_MAX
             }
-            Self::Worked => false,
+            // A datagram of that size cannot shrink the pool.
+            Self::Worked {
+                addresses: tcp_addresses,
+            } => addresses >= *tcp_addresses,
         }
     }
 }
@@ -40,11 +48,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_datagram_is_complete_only_after_tcp_has_failed_repeatedly_and_never_worked() {
+    fn before_tcp_has_worked_a_datagram_is_complete_after_repeated_failures() {
         let mut history = TcpHistory::NEW;
 
-        let answers = [true, true, true, true, false, true];
-        let are_complete = answers.map(|is_fallback| history.on_answer(is_fallback));
-        assert_eq!(are_complete, [false, false, true, true, true, false]);
+        let are_complete = [3; 4].map(|addresses| history.on_answer(true, addresses));
+        assert_eq!(are_complete, [false, false, true, true]);
+    }
+
+    #[test]
+    fn after_tcp_has_worked_a_datagram_is_complete_only_if_it_is_no_shorter() {
+        let mut history = TcpHistory::NEW;
+        assert!(history.on_answer(false, 4));
+
+        let are_complete = [3, 3, 3, 4, 5].map(|addresses| history.on_answer(true, addresses));
+        assert_eq!(are_complete, [false, false, false, true, true]);
     }
 }
