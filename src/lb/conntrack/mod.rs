@@ -387,7 +387,8 @@ impl Conntrack {
         })
     }
 
-    /// Ends a flow. Returns `false` and does nothing if this node does not own it.
+    /// Ends a flow. Returns `false` and does nothing if this node neither owns it, nor is about to
+    /// take it over after a call of [`route`](Self::route).
     #[expect(
         clippy::must_use_candidate,
         reason = "a flow that has passed on ends elsewhere"

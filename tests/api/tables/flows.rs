@@ -116,6 +116,25 @@ async fn a_flow_over_two_nodes_costs_no_write_for_each_packet() -> Result<(), Er
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_flow_ends_where_its_last_packet_arrives_despite_a_stray_one() -> Result<(), Error> {
+    let (_cluster, flows) = with_flows(1).await?;
+    sleep(secs(10)).await;
+
+    assert_eq!(flows[1].route(&client(0), 100), Some(web(1)));
+    sleep(secs(1)).await;
+    assert!(!flows[2].remove(&client(0)), "no packet has come here");
+
+    assert_eq!(flows[0].route(&client(0), 100), Some(web(1)));
+    assert!(flows[0].remove(&client(0)));
+
+    for pause in [1, 10, 120] {
+        sleep(secs(pause)).await;
+        assert!(flows.iter().all(|table| table.count(web(1)) == 0));
+    }
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
 async fn every_packet_of_an_own_flow_is_counted_and_the_eighth_shares_it() -> Result<(), Error> {
     let (_cluster, flows) = with_flows(0).await?;
     flows[0].insert(client(0), Flow::new(Some(web(1))));

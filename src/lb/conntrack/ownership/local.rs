@@ -152,7 +152,7 @@ impl Flows {
         self.work.release_batches(end_of_time);
     }
 
-    /// Ends a flow; `false` if this node does not own it.
+    /// Ends a flow; `false` if this node neither owns it nor waits to take it over.
     pub(crate) fn remove(
         &mut self,
         key: &FlowKey,
@@ -164,7 +164,7 @@ impl Flows {
             return false;
         };
         if !entry.is_owned_by(&local_node, key) {
-            return false;
+            return self.close_pending_takeover(key, now, changes);
         }
 
         let own_claim = entry.claim_by(&local_node);

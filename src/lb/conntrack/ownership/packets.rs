@@ -82,6 +82,31 @@ impl Flows {
         }
     }
 
+    /// Ends a flow whose takeover is still delayed; `false` if there is none. A flow ends only
+    /// once, so this cannot cost a write for each packet.
+    pub(super) fn close_pending_takeover(
+        &mut self,
+        key: &FlowKey,
+        now: MonoTime,
+        changes: &mut Changes<FlowView>,
+    ) -> bool {
+        let Some(entry) = self.entries.get_mut(key) else {
+            return false;
+        };
+        let needs_takeover = std::mem::take(&mut entry.needs_takeover);
+        if !needs_takeover {
+            return false;
+        }
+
+        let Some(highest) = entry.highest_open(key) else {
+            return false;
+        };
+        let mut claim = highest.claim.next_generation();
+        claim.closed = true;
+        self.claim_flow(*key, claim, now, changes);
+        true
+    }
+
     /// Lets packets be counted without this state machine, if this node owns the flow.
     pub(super) fn grant_lease(&mut self, key: &FlowKey, now: MonoTime) {
         let local_node = &self.live.local_node;
