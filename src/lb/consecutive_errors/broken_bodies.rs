@@ -3,7 +3,8 @@
 //!
 //! A restart breaks responses of all ages, and slow readers report that late. So the age to outlive
 //! is the lowest age of a broken response. An open response loses its value as evidence only if a
-//! younger one breaks.
+//! younger one breaks. Those late reports count as no further errors, whereas a backend that breaks
+//! each response at the same age is ejected as soon as enough have broken.
 
 use std::time::Duration;
 
@@ -22,6 +23,8 @@ const DROPPED_SUCCESS_AGE_MIN: Duration = Duration::from_secs(1);
 const DROPPED_AGE_FACTOR: u32 = 2;
 /// Open responses that break within this time have the same cause.
 const SAME_CAUSE_INTERVAL: Duration = Duration::from_millis(100);
+/// Responses whose ages differ by less than this have broken at the same age.
+const SAME_AGE_TOLERANCE: Duration = Duration::from_millis(100);
 
 #[derive(Default)]
 pub(super) struct BodyErrors {
@@ -35,6 +38,8 @@ pub(super) struct BodyErrors {
 struct BrokenBodies {
     /// The lowest age at which one of these responses broke.
     min_age: Duration,
+    max_age: Duration,
+    first_break_at: Instant,
     /// The time of the last break that was counted.
     counted_at: Instant,
     /// The start of a later response that is still open.
@@ -58,6 +63,12 @@ impl BrokenBodies {
             return SUCCESS_AGE_MIN; // an age that high is not worth the wait
         }
         age_with_margin.max(SUCCESS_AGE_MIN)
+    }
+
+    /// Whether a response that began at `started_at` may have broken together with the first.
+    fn may_be_late_report(&self, started_at: Instant) -> bool {
+        let have_same_age = self.max_age < self.min_age + SAME_AGE_TOLERANCE;
+        started_at < self.first_break_at && !have_same_age
     }
 
     fn has_long_lived_response(&self) -> bool {
@@ -142,6 +153,8 @@ impl ConsecutiveErrors {
 
             errors.current = Some(BrokenBodies {
                 min_age: age,
+                max_age: age,
+                first_break_at: now,
                 counted_at: now,
                 open_since: None,
             });
@@ -149,6 +162,7 @@ impl ConsecutiveErrors {
         };
 
         bodies.min_age = bodies.min_age.min(age);
+        bodies.max_age = bodies.max_age.max(age);
 
         // An open response is no evidence any more if it is this one, or an older one.
         if bodies.open_since.is_some_and(|since| since <= started_at) {
@@ -156,7 +170,7 @@ impl ConsecutiveErrors {
         }
 
         let has_same_cause = has_errors_since_head && now < bodies.counted_at + SAME_CAUSE_INTERVAL;
-        if has_same_cause {
+        if has_same_cause || bodies.may_be_late_report(started_at) {
             return false;
         }
 

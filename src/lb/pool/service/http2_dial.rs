@@ -1,26 +1,45 @@
 //! Establishes an HTTP/2 connection in a separate task, so that it outlives the request that
 //! started it. A handshake may take longer than any caller waits.
+//!
+//! An attempt may also hang because it began during an outage. So once a caller has given up, a
+//! later one starts a further attempt beside it.
 
 use std::io;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
-use tokio::{sync::SetOnce, task::AbortHandle, time::timeout};
+use tokio::sync::SetOnce;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout};
 
 use super::BoxError;
 use super::http2_connection::{Http2Connection, NotConnected};
 use crate::lb::pool::client_cache::DIAL_TIMEOUT;
+use crate::util::{clock, sync::lock};
+
+/// The minimum time between the starts of two attempts. TCP repeats its first SYN after this time.
+const ATTEMPT_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 type DialResult = Result<Http2Connection, NotConnected>;
 
-/// One attempt to connect, whose result all waiting requests share. Dropping it ends the attempt.
+/// The attempts to make one connection. All waiting requests share the first result. Dropping this
+/// ends the attempts.
 #[derive(Default)]
 pub(super) struct Http2Dial {
     result: Arc<SetOnce<DialResult>>,
-    task: OnceLock<AbortHandle>,
+    attempts: Mutex<DialAttempts>,
+}
+
+#[derive(Default)]
+struct DialAttempts {
+    tasks: JoinSet<()>,
+    last_started_at: Option<Instant>,
+    /// Whether a caller has stopped waiting since the last attempt started.
+    has_caller_left: bool,
 }
 
 impl Http2Dial {
-    /// Waits for the connection. The first caller starts the future that `open` returns.
+    /// Waits for the connection. If an attempt is due, starts the future that `open` returns.
     pub(super) async fn connection<F>(
         &self,
         open: impl FnOnce() -> F,
@@ -28,27 +47,54 @@ impl Http2Dial {
     where
         F: Future<Output = Result<Http2Connection, BoxError>> + Send + 'static,
     {
-        self.task.get_or_init(|| {
-            let result = PendingResult(Arc::clone(&self.result));
-            let task = tokio::spawn(dial(open(), result));
-            task.abort_handle()
-        });
+        if let Some(result) = self.result() {
+            return result.as_ref().map_err(Clone::clone);
+        }
 
+        self.start_attempt_if_due(open);
+
+        let _caller = WaitingCaller(self);
         let result = self.result.wait().await;
         result.as_ref().map_err(Clone::clone)
     }
 
-    /// The result, unless the attempt is still running.
+    fn start_attempt_if_due<F>(&self, open: impl FnOnce() -> F)
+    where
+        F: Future<Output = Result<Http2Connection, BoxError>> + Send + 'static,
+    {
+        let now = clock::monotonic();
+        let mut attempts = lock(&self.attempts);
+        if !attempts.is_next_due(now) {
+            return;
+        }
+
+        let result = PendingResult(Arc::clone(&self.result));
+        attempts.tasks.spawn(dial(open(), result));
+        attempts.last_started_at = Some(now);
+        attempts.has_caller_left = false;
+    }
+
+    /// The result, unless the attempts are still running.
     pub(super) fn result(&self) -> Option<&DialResult> {
         self.result.get()
     }
 }
 
-impl Drop for Http2Dial {
-    fn drop(&mut self) {
-        if let Some(task) = self.task.get() {
-            task.abort();
+impl DialAttempts {
+    fn is_next_due(&self, now: Instant) -> bool {
+        match self.last_started_at {
+            Some(started_at) => self.has_caller_left && now >= started_at + ATTEMPT_INTERVAL_MIN,
+            None => true,
         }
+    }
+}
+
+/// Records the end of a caller's wait, which matters only if it comes before the result.
+struct WaitingCaller<'a>(&'a Http2Dial);
+
+impl Drop for WaitingCaller<'_> {
+    fn drop(&mut self) {
+        lock(&self.0.attempts).has_caller_left = true;
     }
 }
 
@@ -56,7 +102,13 @@ async fn dial(
     connecting: impl Future<Output = Result<Http2Connection, BoxError>>,
     result: PendingResult,
 ) {
-    let Ok(connection) = timeout(DIAL_TIMEOUT, connecting).await else {
+    let attempt = tokio::select! {
+        biased;
+        _ = result.0.wait() => return, // another attempt has finished
+        attempt = timeout(DIAL_TIMEOUT, connecting) => attempt,
+    };
+
+    let Ok(connection) = attempt else {
         let reason = format!("no connection within {DIAL_TIMEOUT:?}");
         let error = io::Error::new(io::ErrorKind::TimedOut, reason);
         result.set(Err(error.into()));

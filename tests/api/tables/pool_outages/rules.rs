@@ -12,7 +12,7 @@ use hyper_util::rt::TokioIo;
 use phalanx::Cluster;
 use phalanx::lb::{FleetRules, Http2Client, Pool, PoolBody, UpstreamError};
 use tokio::io::DuplexStream;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tower::{ServiceExt as _, service_fn};
 
 use super::outage::{self, Outage, Site};
@@ -124,34 +124,20 @@ async fn streams_that_break_together_are_one_error() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn readers_who_notice_a_restart_late_set_the_backend_aside_once_at_most() {
-    let (cluster, fleet) = alone(FleetRules::default(), None);
+async fn readers_who_notice_a_restart_late_do_not_set_the_backend_aside() {
+    let (_cluster, fleet) = alone(FleetRules::default(), None);
     list(&fleet, 2);
     let pool = fleet.pool("web");
 
     // All streams break after a second, and one reader notices that in each further second.
-    let before = client_for_first(&pool, Site::new(Outage::BrokenBody, secs(1), true));
-    let streams = join_all((0..60).map(|_| open(&before))).await;
-    tokio::spawn(async move {
-        for stream in streams {
-            sleep(secs(1)).await;
-            stream.collect().await.unwrap_err();
-        }
-    });
+    let client = client_for_first(&pool, Site::new(Outage::BrokenBody, secs(1), true));
+    let streams = join_all((0..20).map(|_| open(&client))).await;
+    for stream in streams {
+        sleep(secs(1)).await;
+        stream.collect().await.unwrap_err();
+    }
 
-    let client = client_for_first(&pool, Site::new(Outage::BrokenBody, secs(3_600), false));
-    let restarted = Repaired {
-        _cluster: cluster,
-        pool,
-        client,
-    };
-    sleep(secs(6)).await;
-    let _stream = restarted.trial().await;
-
-    sleep(secs(16)).await;
-    assert!(restarted.has_returned());
-    sleep(secs(10)).await;
-    assert!(restarted.has_returned());
+    assert!(shares(|| pool.pick().unwrap())[&1] > 25);
 }
 
 #[tokio::test(start_paused = true)]
@@ -206,6 +192,40 @@ async fn a_connection_comes_about_although_every_caller_gives_up_first() {
         answers[30..].iter().all(|is_answered| *is_answered),
         "{answers:?}"
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_outage_does_not_last_longer_for_a_dial_that_its_caller_has_given_up() {
+    let repaired_at = Instant::now() + secs(3);
+    let (_cluster, client) = client_with(1, move || async move {
+        if Instant::now() < repaired_at {
+            std::future::pending::<()>().await;
+        }
+        sound_connection()
+    });
+
+    while timeout(secs(1) / 4, open(&client)).await.is_err() {}
+
+    let delay = repaired_at.elapsed();
+    assert!(delay <= secs(1), "{delay:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn callers_that_wait_share_one_slow_dial() {
+    static DIALS: AtomicUsize = AtomicUsize::new(0);
+    let (_cluster, client) = client_with(1, || async {
+        DIALS.fetch_add(1, SeqCst);
+        sleep(secs(5)).await;
+        sound_connection()
+    });
+
+    let client = &client;
+    let callers = (0..4).map(|delay| async move {
+        sleep(secs(delay)).await;
+        open(client).await
+    });
+    join_all(callers).await;
+    assert_eq!(DIALS.load(SeqCst), 1);
 }
 
 #[tokio::test(start_paused = true)]
