@@ -16,7 +16,7 @@ const RUNS: u64 = 3;
 /// The page calls a burst a "load".
 const COLUMNS: [(&str, usize); 8] = [
     ("median", 2),
-    ("99th percentile", 10),
+    ("fifth slowest", 10),
     ("bytes per update", 0),
     ("load", 500),
     ("write beside it", 100),

@@ -65,7 +65,7 @@ struct Told {
     retried: u64,
     ignored: u64,
     median_us: u64,
-    p99_us: u64,
+    longest_us: u64,
 }
 
 pub(crate) fn node(role: &Role) -> Fallible<()> {
@@ -94,15 +94,10 @@ pub(crate) fn node(role: &Role) -> Fallible<()> {
         if std::mem::replace(&mut phase, ordered) != ordered {
             times.clear();
         }
-        let mut at = |part: f64| {
-            let place = (times.len() as f64 * part) as usize;
-            if place < times.len() {
-                *times.select_nth_unstable(place).1
-            } else {
-                0
-            }
-        };
-        let (median_us, p99_us) = (at(0.5), at(0.99));
+        times.sort_unstable();
+        let median_us = times.get(times.len() / 2).copied().unwrap_or(0);
+        let longest_us = times.last().copied().unwrap_or(0);
+
         let net = cluster.stats().net;
         let [suspicions, deaths] = doubts.each_ref().map(|doubts| doubts.load(SeqCst));
         let handshakes = [
@@ -114,7 +109,7 @@ pub(crate) fn node(role: &Role) -> Fallible<()> {
         Ok([
             &[phase, alive, suspicions, deaths][..],
             &handshakes,
-            &[median_us, p99_us],
+            &[median_us, longest_us],
         ]
         .concat())
     })
@@ -131,7 +126,7 @@ fn told(fleet: &Fleet, name: &str) -> Told {
             retried,
             ignored,
             median_us,
-            p99_us,
+            longest_us,
         ] => Told {
             phase,
             alive,
@@ -141,7 +136,7 @@ fn told(fleet: &Fleet, name: &str) -> Told {
             retried,
             ignored,
             median_us,
-            p99_us,
+            longest_us,
         },
         _ => Told::default(),
     }
@@ -356,11 +351,11 @@ impl Moment {
         let ms = |us: u64| us as f64 / 1_000.0;
         let first = &self.nodes[0];
         println!(
-            "  an update reaches it within {:.1} ms, 99 % within {:.0} ms; the slowest other {:.1} and {:.0} ms",
+            "  an update reaches it within {:.1} ms, all within {:.0} ms; the slowest other {:.1} and {:.0} ms",
             ms(first.median_us),
-            ms(first.p99_us),
+            ms(first.longest_us),
             ms(slowest(|told| told.median_us)),
-            ms(slowest(|told| told.p99_us)),
+            ms(slowest(|told| told.longest_us)),
         );
     }
 }
