@@ -369,7 +369,25 @@ async fn a_command_that_edits_the_configuration_after_its_reload_is_not_repeated
     let workers = host.program.children();
     host.is_unknown("web-1", "reloads by the agent have not helped");
     assert_eq!(host.program.children(), workers);
+    assert!(host.desk.log("lb-1").contains("have not helped"));
 
     host.program.signal("HUP");
+    host.drain(&["web-1", "--strict"], &[0]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn an_edit_that_is_loaded_and_undone_during_a_command_is_no_proof() {
+    let Some(host) = started_with_step_after_reload("[ ! -e deploy ] || sh deploy").await else {
+        return;
+    };
+
+    let correct = host.edit("nginx.conf", "include upstream.conf;", WITHOUT_THE_FILE);
+    std::fs::rename(host.desk.path("nginx.conf"), host.desk.path("wrong.conf")).unwrap();
+    host.write("nginx.conf", &correct);
+    host.write("correct.conf", &correct);
+    let deploy = "rm deploy; cp wrong.conf nginx.conf; kill -HUP $(cat nginx.pid); sleep 1; \
+                  cp correct.conf nginx.conf";
+    host.write("deploy", deploy);
+
     host.drain(&["web-1", "--strict"], &[0]).await;
 }

@@ -85,26 +85,32 @@ impl TemplateDriver {
 
     /// The reason why nginx's workers may have a file that is not from one of the agent's reloads.
     fn unverified_workers_reason(&self) -> Option<String> {
+        if let Some(reason) = self.not_loaded_reason() {
+            return Some(reason);
+        }
         if self.finder.worker_config != WorkerConfig::Unverified {
-            return self.not_loaded_reason();
+            return None;
         }
 
-        let mut reason = format!(
+        Some(format!(
             "nginx may not have loaded {}: that file, or one that includes it, has changed since the last reload",
             self.settings.target.display()
-        );
-        if self.proof_reloads >= PROOF_RELOADS_MAX && self.load.is_loaded() {
-            reason += "; reloads by the agent have not helped, so reload nginx, and let `command` edit no file after its reload";
-        }
-        Some(reason)
+        ))
     }
 
-    /// The reason why nginx's workers are known not to have loaded the file.
+    /// The reason why nginx's workers do not count as having the file until the operator acts.
     pub(super) fn not_loaded_reason(&self) -> Option<String> {
+        let has_given_up = self.proof_reloads >= PROOF_RELOADS_MAX && self.load.is_loaded();
+
         match self.finder.worker_config {
             WorkerConfig::NotIncluded => self.finder.check_inclusion().err(),
             WorkerConfig::NotReloaded => Some(format!(
                 "nginx has not loaded {} since its `include` was added; reload nginx",
+                self.settings.target.display()
+            )),
+            WorkerConfig::Unverified if has_given_up => Some(format!(
+                "nginx may not have loaded {}, and reloads by the agent have not helped; \
+                 let `command` edit no file after its reload, and reload nginx",
                 self.settings.target.display()
             )),
             _ => None,

@@ -52,6 +52,8 @@ pub(super) struct NginxWorkers {
     reloaded_masters: BTreeSet<HostProcess>,
     /// The versions of the masters' files that the agent's last reload has read.
     chains_at_reload: Vec<IncludeChain>,
+    /// Whether the files had new metadata, but the same texts, after the last reload's command.
+    has_command_touched_files: bool,
 }
 
 impl NginxWorkers {
@@ -75,15 +77,25 @@ impl NginxWorkers {
         self.chains_at_reload = include_chains(&self.reloaded_masters, target);
     }
 
-    /// Accepts the metadata that the reload's command has left on the files, as by `chmod`. Any
-    /// later change of metadata may hide an edit that was loaded and then undone.
+    /// Accepts the metadata that the reload's command has left on the files, as by `chmod`.
+    ///
+    /// New metadata may also hide an edit that was loaded and then undone. So it is taken for the
+    /// command's own work only if the previous command has left some too.
     pub(super) fn on_reload_finished(&mut self, target: &Path) {
-        for chain in include_chains(&self.reloaded_masters, target) {
-            let mut chains_before = self.chains_at_reload.iter();
-            if chains_before.any(|before| before.has_same_texts(&chain)) {
-                self.chains_at_reload.push(chain);
-            }
+        let mut touched_chains = include_chains(&self.reloaded_masters, target);
+        touched_chains.retain(|chain| self.has_only_new_metadata(chain));
+
+        let was_touched_before = self.has_command_touched_files;
+        self.has_command_touched_files = !touched_chains.is_empty();
+        if was_touched_before {
+            self.chains_at_reload.extend(touched_chains);
         }
+    }
+
+    fn has_only_new_metadata(&self, chain: &IncludeChain) -> bool {
+        self.chains_at_reload
+            .iter()
+            .any(|before| before != chain && before.has_same_texts(chain))
     }
 
     /// Forgets the workers whose version of the target is not the current one.
