@@ -269,7 +269,7 @@ socketserver.UDPServer(address, Udp).serve_forever()
 "#;
 
 #[tokio::test]
-async fn failed_queries_over_tcp_do_not_shorten_a_pool() {
+async fn failed_queries_over_tcp_do_not_shorten_a_pool_to_a_sample() {
     if !require("python3", "--version") {
         return;
     }
@@ -288,6 +288,11 @@ async fn failed_queries_over_tcp_do_not_shorten_a_pool() {
     .await;
     assert_eq!(listed(&agent, "web"), all);
     until_says(&agent, "web", "over TCP").await;
+
+    // A datagram that has none of the twelve shows that they are gone.
+    desk.write("moved", "");
+    let moved = "web-127.0.2.0-80 web-127.0.2.1-80 web-127.0.2.2-80";
+    until_listed(&agent, "web", moved).await;
 }
 
 #[tokio::test]
