@@ -244,7 +244,7 @@ impl FarDials {
         Some(end)
     }
 
-    fn is_known_near(&self, address: SocketAddr) -> bool {
+    pub(super) fn is_known_near(&self, address: SocketAddr) -> bool {
         self.is_far(address) == Some(false)
     }
 

@@ -22,6 +22,9 @@ const INITIAL_DELAY: Duration = Duration::from_secs(1);
 /// The mean time between two of a node's dials, unless its old certificate expires too soon for
 /// that.
 const DIAL_INTERVAL: Duration = Duration::from_secs(1);
+/// The minimum time over which the dials to far peers are spread. The nodes of a site often renew
+/// together, and all their handshakes share one link.
+const FAR_JITTER_MIN: Duration = Duration::from_secs(60);
 /// The longest delay after a failed dial, not counting the jitter.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(600);
 /// The shortest delay. If the certificate's expiry would call for a shorter one, the expiry is
@@ -36,7 +39,7 @@ const REMAINING_LIFETIME_DIVISOR: u32 = 4;
 pub(super) fn replace_outdated(shared: &Arc<Shared>, conns: &[Arc<Conn>]) {
     let current = OwnCertificate::current(shared);
     let conn_count = u32::try_from(conns.len()).unwrap_or(u32::MAX);
-    let jitter_max = DIAL_INTERVAL.saturating_mul(conn_count);
+    let near_jitter_max = DIAL_INTERVAL.saturating_mul(conn_count);
 
     for conn in conns {
         if conn.own_certificate.is_same(current) {
@@ -44,9 +47,17 @@ pub(super) fn replace_outdated(shared: &Arc<Shared>, conns: &[Arc<Conn>]) {
         }
 
         let was_outdated = conn.is_outdated.swap(true, Relaxed);
-        if !was_outdated {
-            shared.spawn(replace(Arc::clone(shared), Arc::clone(conn), jitter_max));
+        if was_outdated {
+            continue;
         }
+
+        let address = conn.connection.remote_address();
+        let jitter_max = if shared.far_dials.is_known_near(address) {
+            near_jitter_max
+        } else {
+            near_jitter_max.max(FAR_JITTER_MIN)
+        };
+        shared.spawn(replace(Arc::clone(shared), Arc::clone(conn), jitter_max));
     }
 }
 

@@ -106,6 +106,37 @@ async fn a_fleet_that_renews_at_once_needs_about_one_handshake_for_each_connecti
 }
 
 #[tokio::test(start_paused = true)]
+async fn far_nodes_that_renew_at_once_spread_their_handshakes_over_a_minute() {
+    const SIZE: usize = 10;
+    const PAIRS: u64 = (SIZE * (SIZE - 1) / 2) as u64;
+
+    let authority = Authority::generate("edge").unwrap();
+    let mut fleet = paused_fleet(&authority, SIZE).await;
+
+    // Only a new connection shows that its peer is far.
+    let numbers: Vec<_> = (0..SIZE).collect();
+    let sites: Vec<_> = numbers.chunks(1).collect();
+    fleet.delay(&sites, Duration::from_millis(25));
+    for number in 0..SIZE {
+        fleet.crash(number);
+        fleet.restart(number).await.unwrap();
+        sleep(Duration::from_secs(5)).await;
+    }
+    sleep(Duration::from_secs(60)).await;
+    let before = dials(&fleet);
+
+    let ends: Vec<_> = fleet.iter().map(|node| renew(&authority, node)).collect();
+    sleep(Duration::from_secs(10)).await;
+    let early_dials = dials(&fleet) - before;
+    assert!(early_dials <= PAIRS * 2 / 3, "{early_dials} dials");
+
+    sleep(Duration::from_secs(55)).await;
+    for (peer, end) in fleet.iter().zip(ends).skip(1) {
+        assert_eq!(shown_end(&fleet[0], peer), Some(end));
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_long_request_finishes_on_the_connection_that_a_renewal_replaces() {
     const WORK: Duration = Duration::from_secs(90);
 
