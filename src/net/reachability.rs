@@ -155,7 +155,7 @@ pub(crate) fn diagnose_blocking(bind_ip: IpAddr, address: SocketAddr) -> Option<
 
     let is_silence = matches!(
         error.kind(),
-        io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut
+        io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut | io::ErrorKind::Interrupted
     );
     if is_silence {
         None

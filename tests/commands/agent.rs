@@ -9,7 +9,7 @@ use std::{
         fd::OwnedFd,
         unix::{
             fs::{MetadataExt, PermissionsExt},
-            net::{UnixDatagram, UnixStream},
+            net::UnixStream,
         },
     },
     process::{Command, Stdio},
@@ -22,20 +22,16 @@ use crate::support::{
     agents::{Agent, Desk},
     nodes::{id, node, started},
     process::{Outcome, Process, outcome},
+    service_manager::ServiceManager,
     skip::require_script,
-    wait::{LIMIT, until},
+    wait::until,
 };
 
 #[tokio::test]
 async fn a_signal_has_the_node_leave_and_clears_up() {
     let desk = Desk::new();
-    let manager = UnixDatagram::bind(desk.path("notify")).unwrap();
-    manager.set_read_timeout(Some(LIMIT)).unwrap();
-    let output = || {
-        let mut bytes = [0; 512];
-        let size = manager.recv(&mut bytes).unwrap();
-        String::from_utf8(bytes[..size].to_vec()).unwrap()
-    };
+    let manager = ServiceManager::bind(&desk);
+    let output = || manager.next_notification();
     let stays = desk.start("stays", &[]).await;
     assert!(output().starts_with("READY=1\nSTATUS=stays serves at 127.0.0.1:"));
     for signal in ["TERM", "INT"] {

@@ -22,5 +22,7 @@ pub(crate) mod ports;
 pub(crate) mod process;
 #[cfg(all(unix, feature = "agent"))]
 pub(crate) mod rolls;
+#[cfg(all(unix, feature = "agent"))]
+pub(crate) mod service_manager;
 pub(crate) mod skip;
 pub(crate) mod wait;

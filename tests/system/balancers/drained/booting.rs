@@ -2,8 +2,6 @@
 //!
 //! `tests/deploying` reboots hosts under systemd itself.
 
-use std::os::unix::net::UnixDatagram;
-
 use crate::support::{
     agents::{Agent, Desk},
     balancers::{
@@ -11,20 +9,12 @@ use crate::support::{
         host::{Host, REST},
         http::Load,
     },
-    wait::{LIMIT, until},
+    service_manager::ServiceManager,
+    wait::until,
 };
 
-/// Returns the socket at which the agents that start from now on notify systemd.
-fn service_manager(desk: &Desk) -> UnixDatagram {
-    let manager = UnixDatagram::bind(desk.path("notify")).unwrap();
-    manager.set_read_timeout(Some(LIMIT)).unwrap();
-    manager
-}
-
-fn await_ready(manager: &UnixDatagram) {
-    let mut bytes = [0; 512];
-    manager.recv(&mut bytes).unwrap();
-    assert!(bytes.starts_with(b"READY=1"));
+fn await_ready(manager: &ServiceManager) {
+    assert!(manager.next_notification().starts_with("READY=1"));
 }
 
 /// Shuts the host down in order, and drains web-1 at the returned operator meanwhile.
@@ -73,7 +63,7 @@ async fn the_files_have_a_missed_drain_when_the_agent_is_ready() {
             "command = 'while [ -e booting ]; do sleep 0.1; done; ",
         );
         let operator = drain_while_off(&mut host).await;
-        let manager = service_manager(&host.desk);
+        let manager = ServiceManager::bind(&host.desk);
         host.write("booting", "");
 
         operator.signal("STOP");
@@ -100,7 +90,7 @@ async fn the_files_have_a_missed_drain_when_the_agent_is_ready() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn an_agent_without_peers_lets_its_balancer_boot_and_warns() {
     let desk = Desk::new();
-    let manager = service_manager(&desk);
+    let manager = ServiceManager::bind(&desk);
     let silent = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     let cluster = format!(
         "bind-port = 0\nseeds = ['{}']",
