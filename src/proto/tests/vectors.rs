@@ -154,7 +154,8 @@ fn routes(records: Vec<WireRecord>) -> RecordBatch {
 
 /// The bytes of a packet as a node sends it to a connected peer of the same build.
 fn as_sent(packet: Packet) -> Bytes {
-    let (mut sender, mut receiver) = (core("lb-1"), core("lb-2"));
+    let mut sender = core("lb-1");
+    let mut receiver = core("lb-2");
     connect(&mut sender, &mut receiver, at(0));
 
     sender.cx.with_version(receiver.id(), packet).into_bytes()
