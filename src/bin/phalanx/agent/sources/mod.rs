@@ -84,8 +84,7 @@ async fn fetch(settings: &SourceSettings, tcp_history: &mut TcpHistory) -> Fetch
         } => match dns::look_up(name, *records, servers, *tcp, settings.timeout).await {
             Ok(answer) => {
                 fetched.backends = backends_from_dns(&answer, settings);
-                let addresses = answer.targets.keys().copied().collect();
-                let is_complete = tcp_history.on_answer(answer.is_fallback, addresses);
+                let is_complete = tcp_history.on_answer(&answer);
                 fetched.may_be_shortened = !is_complete;
                 fetched.v4_error = answer.v4_error;
             }
