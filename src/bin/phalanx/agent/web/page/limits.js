@@ -5,7 +5,7 @@ import { plural } from "./format.js";
 export function showLimits({ rules, limited, count }) {
   byId("limit-section").hidden = count + limited.length === 0;
   const shown = count > rules.length ? `${rules.length} of ` : "";
-  setText(byId("limit-count"), `${display}${plural(count, "rule")}, ${plural(limited.filter((one) => !one.dry_run).length, "key")} limited now`);
+  setText(byId("limit-count"), `${shown}${plural(count, "rule")}, ${plural(limited.filter((one) => !one.dry_run).length, "key")} limited now`);
   fill(byId("rule-rows"), rules, (rule) => rule.name, (rule) => [
     [rule.name, "name"],
     [rule.keys, "key"],
