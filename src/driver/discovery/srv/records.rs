@@ -54,8 +54,6 @@ pub struct DnsAnswer {
     pub v4_error: Option<String>,
     /// TCP has failed, and the answer is a datagram, which the server may have shortened.
     pub is_fallback: bool,
-    /// The hosts and ports in a service's records, of all priorities.
-    pub service_records: BTreeSet<(String, u16)>,
 }
 
 /// Queries `servers`, or the system's if there are none. The first question goes over TCP, and
@@ -78,39 +76,48 @@ pub async fn look_up(
     } else {
         Resolver::new(servers)
     };
+    let host_resolver = Resolver {
+        deadline,
+        ..resolver
+    };
 
     let transport = if only_tcp {
         DnsTransport::Tcp
     } else {
         DnsTransport::TcpFirst(timeout / TCP_TIMEOUT_DIVISOR)
     };
-    let resolver = Resolver {
+    let name_resolver = Resolver {
         transport,
-        deadline,
-        ..resolver
+        ..host_resolver.clone()
     };
 
-    let answer = find(name, records, &resolver).await?;
+    let answer = find(name, records, &name_resolver, &host_resolver).await?;
     Ok(DnsAnswer {
-        is_fallback: resolver.has_fallen_back.load(Relaxed),
+        is_fallback: name_resolver.has_fallen_back.load(Relaxed),
         ..answer
     })
 }
 
-async fn find(name: &str, records: DnsRecords, resolver: &Resolver) -> Result<DnsAnswer> {
-    let search = &resolver.search;
+/// Queries `name_resolver` for the name, and `host_resolver` for the hosts of a service.
+async fn find(
+    name: &str,
+    records: DnsRecords,
+    name_resolver: &Resolver,
+    host_resolver: &Resolver,
+) -> Result<DnsAnswer> {
+    let search = &name_resolver.search;
     let kind = match records {
         DnsRecords::A => TYPE::A,
         DnsRecords::Aaaa => TYPE::AAAA,
         DnsRecords::Addresses => {
-            let query = |name: String| async move { look_up_host(&name, resolver).await };
+            let query = |name: String| async move { look_up_host(&name, name_resolver).await };
             return search.find(name, AfterError::NoFurtherDomain, query).await;
         }
-        DnsRecords::Srv => return look_up_service(name, resolver).await,
+        DnsRecords::Srv => return look_up_service(name, name_resolver, host_resolver).await,
     };
 
     let query = |name: String| async move {
-        let ips = resolver.query_records(&name, kind, parse_ip).await?;
+        let ips = name_resolver.query_records(&name, kind, parse_ip).await?;
         answer_from_ips(&name, ips)
     };
     search.find(name, AfterError::NoFurtherDomain, query).await
@@ -185,29 +192,28 @@ async fn query_targets(
     Ok((targets, additional))
 }
 
-async fn look_up_service(name: &str, resolver: &Resolver) -> Result<DnsAnswer> {
-    let search = &resolver.search;
-    let query = |name| query_targets(name, resolver);
+async fn look_up_service(
+    name: &str,
+    name_resolver: &Resolver,
+    host_resolver: &Resolver,
+) -> Result<DnsAnswer> {
+    let search = &name_resolver.search;
+    let query = |name| query_targets(name, name_resolver);
     let (targets, mut additional) = search
         .find(name, AfterError::NoFurtherDomain, query)
         .await?;
-
-    let mut answer = DnsAnswer::default();
-    for target in &targets {
-        let record = (target.host.clone(), target.port);
-        answer.service_records.insert(record);
-    }
 
     let Some(mut hosts) = first_priority_hosts(targets) else {
         return Err(Error::other(format!("{name:?} has no service records")));
     };
 
+    let mut answer = DnsAnswer::default();
     let mut lookups = JoinSet::new();
     loop {
         while lookups.len() < CONCURRENT_LOOKUPS_MAX
             && let Some((name, ports)) = hosts.pop_first()
         {
-            let resolver = resolver.clone();
+            let resolver = host_resolver.clone();
             let additional_ips = additional.remove(&name);
             lookups.spawn(async move {
                 let host_answer = look_up_target(&name, additional_ips, &resolver).await?;
@@ -233,29 +239,9 @@ async fn look_up_target(
 ) -> Result<DnsAnswer> {
     let result = match additional_ips {
         Some(ips) => answer_from_ips(host, ips),
-        None => look_up_service_host(host, resolver).await,
+        None => look_up_host(host, resolver).await,
     };
     result.map_err(|error| Error::other(format!("the host {host:?}: {error}")))
-}
-
-/// Looks a host up by datagram if that is allowed, since a service may have hundreds of hosts. An
-/// answer with several addresses may be shortened, so that question is repeated over TCP.
-async fn look_up_service_host(host: &str, resolver: &Resolver) -> Result<DnsAnswer> {
-    if resolver.transport == DnsTransport::Tcp {
-        return look_up_host(host, resolver).await;
-    }
-
-    let datagram_resolver = Resolver {
-        transport: DnsTransport::Datagram,
-        ..resolver.clone()
-    };
-    let answer = look_up_host(host, &datagram_resolver).await?;
-
-    let has_tcp_failed = resolver.has_fallen_back.load(Relaxed);
-    if answer.targets.len() == 1 || has_tcp_failed {
-        return Ok(answer);
-    }
-    look_up_host(host, resolver).await
 }
 
 /// The ports and weights of each host of the first priority. `None` if no target is usable.

@@ -84,7 +84,8 @@ async fn fetch(settings: &SourceSettings, tcp_history: &mut TcpHistory) -> Fetch
         } => match dns::look_up(name, *records, servers, *tcp, settings.timeout).await {
             Ok(answer) => {
                 fetched.backends = backends_from_dns(&answer, settings);
-                let is_complete = tcp_history.on_answer(&answer);
+                let addresses = answer.targets.keys().copied().collect();
+                let is_complete = tcp_history.on_answer(answer.is_fallback, addresses);
                 fetched.may_be_shortened = !is_complete;
                 fetched.v4_error = answer.v4_error;
             }

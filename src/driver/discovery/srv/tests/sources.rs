@@ -88,48 +88,6 @@ async fn a_server_that_shortens_its_datagrams_is_queried_over_tcp() {
 }
 
 #[tokio::test]
-async fn a_host_of_a_service_is_not_taken_from_a_shortened_datagram() {
-    let server = server(|question, transport| {
-        if query_type(question) == TYPE::SRV {
-            return vec![correct_answer(question, &[srv_record(0, 1, 7, "h1.test")])];
-        }
-
-        let last = if transport == Via::Tcp { 8 } else { 3 };
-        vec![encode(&reply(question, (1..=last).map(a_record)))]
-    })
-    .await;
-
-    assert_eq!(count_addresses(DnsRecords::Srv, &[server]).await, 8);
-}
-
-#[tokio::test]
-async fn a_service_and_its_hosts_are_found_without_datagrams_if_only_tcp_is_allowed() {
-    let records = [
-        srv_record(0, 1, 7, "h1.test"),
-        srv_record(1, 1, 7, "h2.test"),
-    ];
-    let server = server(move |question, transport| match transport {
-        Via::Tcp => vec![correct_answer(question, &records)],
-        Via::Datagram => Vec::new(),
-    })
-    .await;
-
-    let result = look_up(
-        SERVICE,
-        DnsRecords::Srv,
-        &[server],
-        ONLY_TCP,
-        LOOKUP_TIMEOUT,
-    )
-    .await;
-
-    let answer = result.unwrap();
-    assert_eq!(answer.service_records.len(), 2);
-    let targets: BTreeSet<_> = answer.targets.into_keys().collect();
-    assert_eq!(targets, addresses(1..=1, 7));
-}
-
-#[tokio::test]
 async fn a_long_datagram_of_a_server_without_tcp_is_read_completely() {
     let server = datagram_server(Duration::ZERO, |question| {
         encode(&reply(question, (1..=200).map(a_record)))
