@@ -28,8 +28,8 @@ pub(super) struct StreamLease {
 /// connection ends or has no free stream. hyper-util's `Client` does neither: it sends the
 /// backend's address, and lets a request wait behind the open streams.
 ///
-/// A connection has 10 s to be established, even if the request that started it is dropped. While
-/// requests give up on it, later ones try again beside it, at most once a second.
+/// A connection has 10 s to be established, even if the request that started it is dropped.
+/// Meanwhile later requests try again beside it, at most once a second.
 ///
 /// A head of over 8 KiB shares a connection only with heads of about its size, since the backend
 /// may end the connection for it.

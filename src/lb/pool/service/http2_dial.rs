@@ -1,8 +1,8 @@
 //! Establishes an HTTP/2 connection in a separate task, so that it outlives the request that
 //! started it. A handshake may take longer than any caller waits.
 //!
-//! An attempt may also hang because it began during an outage. So once a caller has given up, a
-//! later one starts a further attempt beside it.
+//! An attempt may also hang because it began during an outage. So a later caller starts a further
+//! attempt beside it.
 
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -34,8 +34,6 @@ pub(super) struct Http2Dial {
 struct DialAttempts {
     tasks: JoinSet<()>,
     last_started_at: Option<Instant>,
-    /// Whether a caller has stopped waiting since the last attempt started.
-    has_caller_left: bool,
 }
 
 impl Http2Dial {
@@ -53,7 +51,6 @@ impl Http2Dial {
 
         self.start_attempt_if_due(open);
 
-        let _caller = WaitingCaller(self);
         let result = self.result.wait().await;
         result.as_ref().map_err(Clone::clone)
     }
@@ -71,7 +68,6 @@ impl Http2Dial {
         let result = PendingResult(Arc::clone(&self.result));
         attempts.tasks.spawn(dial(open(), result));
         attempts.last_started_at = Some(now);
-        attempts.has_caller_left = false;
     }
 
     /// The result, unless the attempts are still running.
@@ -82,19 +78,8 @@ impl Http2Dial {
 
 impl DialAttempts {
     fn is_next_due(&self, now: Instant) -> bool {
-        match self.last_started_at {
-            Some(started_at) => self.has_caller_left && now >= started_at + ATTEMPT_INTERVAL_MIN,
-            None => true,
-        }
-    }
-}
-
-/// Records the end of a caller's wait, which matters only if it comes before the result.
-struct WaitingCaller<'a>(&'a Http2Dial);
-
-impl Drop for WaitingCaller<'_> {
-    fn drop(&mut self) {
-        lock(&self.0.attempts).has_caller_left = true;
+        self.last_started_at
+            .is_none_or(|started_at| now >= started_at + ATTEMPT_INTERVAL_MIN)
     }
 }
 

@@ -211,7 +211,26 @@ async fn an_outage_does_not_last_longer_for_a_dial_that_its_caller_has_given_up(
 }
 
 #[tokio::test(start_paused = true)]
-async fn callers_that_wait_share_one_slow_dial() {
+async fn callers_that_outwait_an_outage_are_served_although_its_dial_hangs() {
+    let repaired_at = Instant::now() + secs(3);
+    let (_cluster, client) = client_with(1, move || async move {
+        if Instant::now() < repaired_at {
+            std::future::pending::<()>().await;
+        }
+        sound_connection()
+    });
+
+    let client = &client;
+    let callers = (0..5).map(|delay| async move {
+        sleep(secs(delay)).await;
+        let sending = client.clone().oneshot(outage::page_request("", 0));
+        outage::is_served(sending, secs(12)).await
+    });
+    assert_eq!(join_all(callers).await, [true; 5]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn callers_that_wait_for_a_slow_dial_add_one_dial_a_second() {
     static DIALS: AtomicUsize = AtomicUsize::new(0);
     let (_cluster, client) = client_with(1, || async {
         DIALS.fetch_add(1, SeqCst);
@@ -220,12 +239,12 @@ async fn callers_that_wait_share_one_slow_dial() {
     });
 
     let client = &client;
-    let callers = (0..4).map(|delay| async move {
-        sleep(secs(delay)).await;
+    let callers = (0..40).map(|number| async move {
+        sleep(secs(number) / 10).await;
         open(client).await
     });
     join_all(callers).await;
-    assert_eq!(DIALS.load(SeqCst), 1);
+    assert_eq!(DIALS.load(SeqCst), 4);
 }
 
 #[tokio::test(start_paused = true)]
