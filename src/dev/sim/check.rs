@@ -516,8 +516,9 @@ impl Checker {
     }
 
     /// Whether the adversary can make a node retire `record` early, and then receive it again from
-    /// a peer. This applies to records that stop counting at their writer's death, if the writer
-    /// has ended, because the adversary can advance a node's cluster clock.
+    /// a peer. This applies to records that stop counting at their writer's death, if the epoch
+    /// of the write has ended, because the adversary can advance a node's cluster clock. A forgery
+    /// ends an epoch too: the writer moves on, and its republished records take time to arrive.
     fn may_be_retired(&self, record: &SyncableState) -> bool {
         if self.adversary.is_none() || !record.state_type.stops_counting_at_death() {
             return false;
@@ -530,8 +531,8 @@ impl Checker {
         };
 
         value_writes(written).any(|((_, version), write)| {
-            let writer_has_ended = self.last_epoch(write) < latest_epoch;
-            *version == record.version && writer_has_ended
+            let has_epoch_ended = write.epoch < latest_epoch;
+            *version == record.version && has_epoch_ended
         })
     }
 
