@@ -123,6 +123,8 @@ pub(crate) struct SimFleet {
     condition_changed_at: Vec<[u64; BACKENDS.len()]>,
     /// The host to which each client's packets go, and since when.
     clients: Vec<(usize, u64)>,
+    /// For each client's flow that has several owners, the first check that found them.
+    shared_since: [Option<u64>; CLIENTS as usize],
     /// The path from each host to each host.
     paths: Vec<Vec<Path>>,
     /// When a fault last began or ended.
@@ -195,6 +197,7 @@ impl SimFleet {
             conditions: vec![[Condition::Healthy; BACKENDS.len()]; zones],
             condition_changed_at: vec![[0; BACKENDS.len()]; zones],
             clients,
+            shared_since: [None; CLIENTS as usize],
             paths: vec![vec![open_path; nodes]; nodes],
             last_fault_at: world.now,
             last_event_at: world.now,

@@ -161,14 +161,16 @@ pub(crate) fn idle_drain_completes(idle_for: Duration) -> Result<(), String> {
 }
 
 /// A connection must have one owner: the balancer that gets its packets. The previous owner keeps
-/// it for a tenth of the time to live, from the arrival of its claim.
+/// it for a tenth of the time to live, from the arrival of its claim. Both own it while the new
+/// claim travels, so `shared_for` says how long it has had several owners.
 pub(crate) fn flow_has_one_owner(
     owners: usize,
     is_receiver_owner: bool,
     routed_for: Duration,
+    shared_for: Duration,
     ttl: Duration,
 ) -> Result<(), String> {
-    let has_two_owners = owners > 1 && routed_for > DOUBLE_OWNER_TIMEOUT;
+    let has_two_owners = shared_for.min(routed_for) > DOUBLE_OWNER_TIMEOUT;
     let handover_delay = ttl / 10;
     let has_wrong_owner = !is_receiver_owner && routed_for > PROPAGATION_TIMEOUT + handover_delay;
 

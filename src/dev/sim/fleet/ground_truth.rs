@@ -464,7 +464,7 @@ impl SimFleet {
             .min()
     }
 
-    fn check_client(&self, world: &World, client: u16) -> Result<(), String> {
+    fn check_client(&mut self, world: &World, client: u16) -> Result<(), String> {
         let (receiver, routed_since) = self.clients[usize::from(client)];
         if !is_active(world, &self.hosts[receiver].id) {
             return Ok(());
@@ -481,11 +481,21 @@ impl SimFleet {
             }
         }
 
+        let shared_since = &mut self.shared_since[usize::from(client)];
+        if owners <= 1 {
+            *shared_since = None;
+        } else if shared_since.is_none() {
+            *shared_since = Some(world.now);
+        }
+        let shared_micros = shared_since.map_or(0, |since| world.now - since);
+        let shared_for = Duration::from_micros(shared_micros);
+
         let active_since = self.paths[receiver][receiver].since;
         let stable_since = routed_since.max(active_since).max(self.last_fault_at);
         let routed_for = Duration::from_micros(world.now - stable_since);
         let is_receiver_owner = self.hosts[receiver].owns_client_flow(client);
-        check::flow_has_one_owner(owners, is_receiver_owner, routed_for, flow_ttl(world))
+        let ttl = flow_ttl(world);
+        check::flow_has_one_owner(owners, is_receiver_owner, routed_for, shared_for, ttl)
     }
 }
 

@@ -142,6 +142,19 @@ fn the_floor_checkers_count_only_working_backends_and_failures_to_connect() {
 }
 
 #[test]
+fn a_flow_may_have_two_owners_only_during_a_handover() {
+    let owners = 2;
+    let is_receiver_owner = true;
+    let routed_for = secs(56);
+    let ttl = secs(600);
+
+    let results = [secs(1), secs(4)].map(|shared_for| {
+        check::flow_has_one_owner(owners, is_receiver_owner, routed_for, shared_for, ttl).is_ok()
+    });
+    assert_eq!(results, [true, false]);
+}
+
+#[test]
 fn tables_stay_correct_through_restarts_pauses_partitions_and_deaths() {
     seeds(0..12, |world| {
         let mut fleet = SimFleet::start(world);
