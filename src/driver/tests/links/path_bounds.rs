@@ -9,7 +9,7 @@ use super::{
     score::{Score, UPDATE_INTERVAL},
     scorecard, secs,
 };
-use crate::dev::sim::seeds_from_env;
+use crate::{dev::sim::seeds_from_env, wire::path::FAR_RTT_MIN};
 
 /// The bytes of values in a full packet.
 pub(super) const PACKET_PAYLOAD: usize = 1_200;
@@ -118,7 +118,8 @@ fn slowest_update(scene: &Scene) -> Duration {
     }
 
     // Packet loss and a faulty host can each cost one copy of an update.
-    let is_sent_twice = is_datagram && bytes_in_flight < PACKET_PAYLOAD;
+    let is_far = scene.links.round_trip >= FAR_RTT_MIN;
+    let is_sent_twice = is_far && is_datagram && bytes_in_flight < PACKET_PAYLOAD;
     let has_loss = scene.loss > 0;
     let has_faulty_host = scene.faulty_host.is_some();
     let may_lose_every_copy = if is_sent_twice {
@@ -280,6 +281,15 @@ mod slow {
             let violations = violations(&scene, &Score::run(&scene));
             assert!(violations.is_empty(), "{scene:?}: {violations:?}");
         }
+    }
+
+    #[test]
+    fn a_dead_relay_costs_an_update_between_near_zones_one_quick_retry() {
+        let scene = Scene::random(3_444_118);
+        assert!(scene.round_trip() < FAR_RTT_MIN);
+        assert_eq!(scene.faulty_host, Some(FaultyHost::Dies));
+
+        assert!(Score::run(&scene).p99 <= ms(35));
     }
 
     #[test]
