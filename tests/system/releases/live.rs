@@ -818,6 +818,14 @@ async fn a_release_obeys_a_prolongation_and_its_removal_wins_over_a_later_one() 
     }
     until("the map has both", || sessions.len() == 2).await;
     program.wait_synced(LIMIT).await.unwrap();
+
+    // If the program has founded the cluster, a slow agent may not be synced yet.
+    until("the release has the cluster's state", || {
+        let answer = agent.connect().ask(&json!({ "command": "info" }));
+        answer["info"]["lacks_state"].is_null()
+    })
+    .await;
+
     let follows_wall_clock = program.get(&"sessions".into(), "alice").unwrap().version > 1 << 32;
     program.stop().await.unwrap();
     if follows_wall_clock {
