@@ -14,19 +14,18 @@ async fn started() -> Option<Host> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_second_entry_for_an_address_in_a_pool_follows_the_same_orders() {
     let Some(host) = started().await else { return };
-    host.run(&[
-        "backends",
-        "add",
-        "twin",
-        &host.backends[0].address.to_string(),
-        "--pool",
-        "web",
-    ]);
+    let address = host.backends[0].address.to_string();
+    host.run(&["backends", "add", "twin", &address, "--pool", "web"]);
+    // A new entry that is drained before its first check would still be down after the drain.
+    until("twin has passed a check", || {
+        host.run(&["backends", "show", "twin"]).contains("is ready")
+    })
+    .await;
+
     host.drain(&["web-1"], &[0]).await;
-    assert!(
-        host.run(&["undrain", "web-1"])
-            .contains("twin takes requests again")
-    );
+
+    let said = host.run(&["undrain", "web-1"]);
+    assert!(said.contains("twin takes requests again"), "{said}");
     host.uses(0).await;
 }
 
