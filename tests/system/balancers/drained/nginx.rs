@@ -338,11 +338,24 @@ async fn an_edit_of_the_configuration_is_not_reloaded_while_no_drain_needs_that(
     assert_eq!(host.program.children(), workers);
 }
 
+/// A script that runs its arguments, and waits until nginx has a newer worker than before.
+const AWAIT_WORKERS: &str = r#"
+master=$(cat nginx.pid) || exit
+newest() { awk '{ print $NF }' "/proc/$master/task/$master/children"; }
+before=$(newest)
+"$@" || exit
+while [ "$(newest)" = "$before" ]; do sleep 0.05; done
+"#;
+
 /// Starts an agent whose `command` runs a further step once nginx has its new workers.
 async fn started_with_step_after_reload(step: &str) -> Option<Host> {
     let mut host = configured().await?;
+    host.write("await-workers", AWAIT_WORKERS);
+
     let command_end = format!("-s reload && sleep 0.3 && {step}'");
-    host.program.table = host.program.table.replace("-s reload'", &command_end);
+    let table = &mut host.program.table;
+    *table = table.replace("command = '", "command = 'sh await-workers ");
+    *table = table.replace("-s reload'", &command_end);
 
     host.start(2).await;
     host.settle().await;
