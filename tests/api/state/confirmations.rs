@@ -58,14 +58,23 @@ async fn a_key_that_this_node_has_never_stored_is_not_said_to_be_missing_elsewhe
 mod slow {
     use super::*;
 
-    /// The records and polls of a burst are about 100 kB. QUIC's window begins at 12 kB and doubles
-    /// in each round trip, so it lets them through in the fourth.
-    const BURST_TIME_MAX: Duration = ROUND_TRIP.saturating_mul(5);
+    /// With an open window, a burst needs no second round trip.
+    const BURST_TIME_MAX: Duration = ROUND_TRIP.saturating_mul(2);
 
     #[tokio::test(start_paused = true)]
     async fn a_burst_of_each_call_waits_only_for_the_congestion_window() {
         let (nodes, map) = two_zones().await;
         let node = &nodes[0];
+
+        // These bursts open the windows. Their time depends on QUIC's slow start, which varies.
+        for name in ["first", "second", "third"] {
+            let map = node.map::<u32>(name).unwrap();
+            let insert = async |key: &str| {
+                let spread = map.insert_confirmed(key, &7, LIMIT).await.unwrap();
+                spread.reached.len() == 5
+            };
+            burst(insert).await;
+        }
 
         let inserts = burst(async |key| {
             let spread = map.insert_confirmed(key, &7, LIMIT).await.unwrap();
