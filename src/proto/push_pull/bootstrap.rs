@@ -259,6 +259,11 @@ fn can_provide_state(member: &Member) -> bool {
     member.status == NodeStatus::Alive && !member.is_unsynced && !member.is_indirect
 }
 
+/// Whether a member has left, is still connected, and is not known to be unsynced.
+fn is_leaving_with_state(member: &Member) -> bool {
+    member.status == NodeStatus::Left && member.is_connected && !member.is_unsynced
+}
+
 /// Whether a connected member started so long before this node that it may be synced.
 fn may_have_founded(member: &Member, members: &Members) -> bool {
     // An epoch is the wall time of a node's start, in milliseconds.
@@ -285,8 +290,26 @@ impl Protocol {
     pub(in crate::proto) fn poll_synced(&mut self) {
         self.check_synced();
         if !self.sync_state.is_synced() {
+            self.ask_last_source();
+
             let next_check = self.cx.now.time + CHECK_INTERVAL;
             self.cx.io.timers.set(Timer::Bootstrap, next_check);
+        }
+    }
+
+    /// Asks a synced member that is leaving for its state, if no other member can provide it. That
+    /// member's leave waits for this request.
+    fn ask_last_source(&mut self) {
+        let members = &self.cx.members;
+        let has_other_source = members.others().any(|(_, other)| can_provide_state(other));
+        if has_other_source || self.swim.leave.has_started() {
+            return;
+        }
+
+        for id in members.ids_where(is_leaving_with_state) {
+            if let Some(stream) = self.sync.open(&mut self.cx, &id) {
+                self.send_open(stream);
+            }
         }
     }
 

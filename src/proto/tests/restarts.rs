@@ -180,6 +180,27 @@ fn the_last_synced_node_leaves_once_a_newcomer_has_the_state() {
     assert_eq!(stored_number(&b), Some(7));
 }
 
+#[test]
+fn a_founder_that_leaves_at_once_syncs_the_peer_that_has_only_seen_it_unsynced() {
+    let mut a = joining_core("a", 0);
+    let mut b = joining_core("b", 1); // its seed keeps it from founding too
+    connect(&mut a, &mut b, at(0));
+
+    let mut link = wire(&mut a, &mut b, &[]);
+    let mut ms = 0;
+    while !link.cores[0].sync_state.is_synced() {
+        link.run(ms, ms + 1);
+        ms += 1;
+    }
+    assert!(!link.cores[1].sync_state.is_synced());
+
+    link.cores[0].leave(at(ms));
+    link.run(ms, ms + 1_000);
+
+    assert!(b.sync_state.is_synced());
+    assert!(a.has_left(), "the leave waits only until then");
+}
+
 /// Runs the core from `from` to `to`, and returns the times at which it dials an absent member.
 fn dial_times(core: &mut Protocol, member: &str, from: u64, to: u64) -> Vec<u64> {
     let mut times = Vec::new();
