@@ -23,9 +23,6 @@ pub(super) const OUTPUT_MAX: usize = 64 * MIB;
 const DEPTH_MAX: usize = 32;
 const FUEL_BASE: u64 = 2_000_000;
 const FUEL_PER_ROW: u64 = 500;
-/// The fuel of a template with only the syntax of release 0.1.0. That syntax can build no data, so
-/// its fuel need not bound memory.
-pub(super) const CLASSIC_FUEL: u64 = 200_000_000;
 const BYTES_PER_FUEL: usize = 64;
 /// The minimum charge, so that no number of short values is free.
 const FUEL_PER_CHARGE: u64 = 1;

@@ -126,8 +126,7 @@ fn evaluate_ordering(
     })
 }
 
-/// Single values of different types are equal if they print the same, so `port == "80"` is true as
-/// it was in release 0.1.0.
+/// Single values of different types are equal if they print the same, so `port == "80"` is true.
 fn is_equal(state: &State<'_, '_>, left: &Value, right: &Value) -> Result<bool, Error> {
     use ValueKind::{Bool, Number, String, Undefined};
 

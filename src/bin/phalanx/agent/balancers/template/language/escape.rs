@@ -56,7 +56,7 @@ fn printed_text<'a>(state: &State<'_, '_>, value: &'a Value) -> Result<Cow<'a, s
     Ok(add_marks(&plain).into())
 }
 
-/// A value as unescaped text. False is empty, as it was in release 0.1.0.
+/// A value as unescaped text. False is empty.
 pub(super) fn plain_text<'a>(
     state: &State<'_, '_>,
     value: &'a Value,

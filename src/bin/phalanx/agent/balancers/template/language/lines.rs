@@ -21,7 +21,7 @@ struct Line {
 }
 
 /// The *gaps* of a template: the ranges of text before each tag, and after the last.
-pub(super) fn gaps(text: &str, tags: &[Tag<'_>]) -> Vec<Range<usize>> {
+fn gaps(text: &str, tags: &[Tag<'_>]) -> Vec<Range<usize>> {
     let mut gaps = Vec::with_capacity(tags.len() + 1);
     let mut start = 0;
     for tag in tags {

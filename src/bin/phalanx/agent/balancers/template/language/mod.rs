@@ -1,7 +1,6 @@
 //! Compiles and renders templates with minijinja. Every value is escaped, so none can end a line, a
 //! word or a string of the generated file.
 //!
-//! - `classic` translates a template that has only the syntax of release 0.1.0.
 //! - `tokens` finds the tags. `loops`, `backend_usage` and `unknown_names` read them, and
 //!   `lines` leaves out lines without output.
 //! - `hooks` adds the calls of `filters`, `compare` and `pools`.
@@ -16,7 +15,6 @@ mod backend_usage;
 mod backend_value;
 mod backends;
 mod budget;
-mod classic;
 mod compare;
 mod escape;
 mod filters;
@@ -55,8 +53,6 @@ const BYTE_ORDER_MARK: char = '\u{feff}';
 
 pub(super) struct Template {
     environment: Environment<'static>,
-    /// Whether the template has only the syntax of release 0.1.0.
-    is_classic: bool,
     /// The fields that the template treats as optional, with `is defined` or `default`.
     optional_fields: BTreeSet<String>,
     pub(super) usage: BackendUsage,
@@ -96,21 +92,10 @@ impl Template {
     }
 
     fn compile(text: &str) -> Result<Self, String> {
-        let classic = classic::translate(text);
-        let text = match &classic {
-            Some(translation) => translation.as_str(),
-            None => text.trim_start_matches(BYTE_ORDER_MARK),
-        };
-
+        let text = text.trim_start_matches(BYTE_ORDER_MARK);
         let tags = tokens::find_tags(text)?;
         let loops = loops::find_loops(&tags)?;
-        // The gaps are the text between the tags. A translation has already lost its lines without
-        // output.
-        let gaps = if classic.is_some() {
-            lines::gaps(text, &tags)
-        } else {
-            lines::retained_gaps(text, &tags)
-        };
+        let gaps = lines::retained_gaps(text, &tags);
         let source = hooks::rewrite(text, &tags, &gaps, &loops);
 
         let mut environment = filters::environment();
@@ -136,13 +121,10 @@ impl Template {
         let optional_fields = declared.optional_names.into_iter().map(Into::into);
         let mut template = Self {
             environment,
-            is_classic: classic.is_some(),
             optional_fields: optional_fields.collect(),
             usage: BackendUsage::from_tags(&tags, &loops),
         };
-        if !template.is_classic {
-            template.perform_dry_runs()?;
-        }
+        template.perform_dry_runs()?;
 
         Ok(template)
     }
@@ -225,11 +207,7 @@ impl Template {
         backends: &Arc<TemplateBackends>,
         context: RenderContext<'_>,
     ) -> Result<String, RenderError> {
-        let fuel = if self.is_classic {
-            budget::CLASSIC_FUEL
-        } else {
-            budget::fuel(backends.row_count())
-        };
+        let fuel = budget::fuel(backends.row_count());
         let mut environment = self.environment.clone();
         environment.set_fuel(Some(fuel));
 

@@ -1,8 +1,7 @@
 //! Tables of templates and their expected output.
 //!
-//! A *row* describes a backend in one of its pools. *Classic* templates have only the syntax of
-//! release 0.1.0. *Hooks* are the calls of our filters that are inserted into a template before it
-//! is compiled.
+//! A *row* describes a backend in one of its pools. *Hooks* are the calls of our filters that are
+//! inserted into a template before it is compiled.
 
 use phalanx::lb::BackendState;
 
@@ -81,8 +80,8 @@ fn assert_renders(rows: &[TemplateRow], text: &str, expected: &str) {
     assert_eq!(output.as_deref(), Ok(expected), "{text}");
 }
 
-/// Templates and their output in 0.1.0. Newer syntax elsewhere in a file does not change them.
-const COMPATIBLE_CASES: &[(&str, &str)] = &[
+/// Templates with only loops, conditions and fields, and their output.
+const PLAIN_CASES: &[(&str, &str)] = &[
     (
         "a { {# c #}\r\n  {% for b in backends if b.pool == \"web\" %} {# c #}\r\n {{ b.name }}{% if b.down %} down{% endif %}\r\n\t{% endfor %}\r\n\r\n}\n",
         "a { \r\n w\r\n x%3B%0A%24 down\r\n\r\n}\n",
@@ -122,41 +121,28 @@ const COMPATIBLE_CASES: &[(&str, &str)] = &[
     ),
 ];
 
-/// Templates and their output in 0.1.0, which Jinja would refuse or render differently.
-const CLASSIC_CASES: &[(&str, &str)] = &[
-    (
-        r#"{{ "%}} \n\" }} {{ "-rf ../é" }} {{ ".." }} { } {"#,
-        "%25%7D%7D%20%5Cn%5C %2Drf%20..%2F%C3%A9 %2E. { } {",
-    ),
-    (
-        "{{ \"é\\\u{1f600}\" | json }}",
-        r#""\u00e9\u005c\ud83d\ude00""#,
-    ),
-    (
-        r#"{{ zone or "none" }} {{ 007 }} {{ 1 == 01 }}{{ not zone | json }}"#,
-        r#"true 007 """#,
-    ),
-    (
-        "{% if 0 %}a{% else %}b{% else %}c{% elif 1 %}d{% endif %}",
-        "a",
-    ),
-    (
-        "{% for loop in backendsif loop.down %}{{ loop.port }}{% endfor %}",
-        "81",
-    ),
-    ("a {#- c -#} b{{ backends[0].zone }}", "a  b"),
-    ("\u{feff}{# c #}\na", "\u{feff}\na"),
-];
+#[test]
+fn plain_templates_print_no_line_for_a_tag_and_compare_values_as_text() {
+    assert_all_render(&fleet(), PLAIN_CASES);
+}
 
 #[test]
-fn templates_of_the_first_release_render_as_they_did() {
-    assert_all_render(&fleet(), COMPATIBLE_CASES);
-    assert_all_render(&fleet(), CLASSIC_CASES);
+fn an_expression_has_jinjas_meaning_with_or_without_a_filter_on_another_line() {
+    for (text, expected) in [
+        (
+            r#"{% for b in backends %}{{ b.zone or "none" }} {% endfor %}"#,
+            "fra none none ",
+        ),
+        (r#"{{ "a b" }}"#, "a b"),
+        (r#"{{ "\n" }}"#, "\n"),
+        ("{% if 0 %}a{% else %}b{% endif %}", "b"),
+        ("a {#- c -#} b", "ab"),
+        ("{{ backends[0].name }}", "w"),
+    ] {
+        assert_renders(&fleet(), text, expected);
 
-    for (text, expected) in COMPATIBLE_CASES {
-        // `set` did not exist in 0.1.0, so the template is now compiled as Jinja.
-        let with_newer_syntax = format!("{{% set newer = 1 %}}\n{text}");
-        assert_renders(&fleet(), &with_newer_syntax, expected);
+        let with_filter = format!("{{% set loud = zone | upper %}}\n{text}");
+        assert_renders(&fleet(), &with_filter, expected);
     }
 }
 
@@ -394,11 +380,6 @@ fn the_bool_filter_treats_labels_such_as_false_and_no_as_false() {
 
         let text = "{{ backends[0].labels.on | bool }}{{ backends[0].labels.no | bool }}";
         assert_renders(&rows, text, expected);
-
-        // In the syntax of 0.1.0, only the empty string is false.
-        let classic_text = "{{ backends[\"a\"].zone or backends[\"a\"].why }}";
-        let classic_expected = if label.is_empty() { "" } else { "true" };
-        assert_renders(&rows, classic_text, classic_expected);
     }
 }
 
