@@ -12,7 +12,6 @@ use crate::support::{
     agents::Desk,
     balancers::request::{Request, allowed},
     ports::reserved_port,
-    process::outcome,
     wait::until,
 };
 
@@ -216,29 +215,25 @@ async fn doctor_and_reload_know_the_ports() {
 
 #[test]
 fn an_agent_that_predates_the_command_is_named_as_the_cause() {
-    let desk = Desk::new();
-    let listener = UnixListener::bind(desk.path("old.sock")).unwrap();
-    let old = std::thread::spawn(move || {
-        let (stream, _) = listener.accept().unwrap();
-        let error = "no request: unknown variant `limits`, expected one of `members`, `info`";
-        let answers = [
-            json!({ "ok": true }),
-            json!({ "ok": false, "error": error }),
-        ];
-        for (answer, _request) in answers.iter().zip(BufReader::new(&stream).lines()) {
-            writeln!(&stream, "{answer}").unwrap();
-        }
-    });
-    let asked = outcome(
-        &desk
-            .command(&["limits", "--socket", "old.sock"])
-            .output()
-            .unwrap(),
-    );
-    assert!(
-        asked.code == Some(3) && asked.err.contains("upgrade the agent"),
-        "{}",
-        asked.err
-    );
-    old.join().unwrap();
+    for (version, advice) in [("0.1.5", "upgrade the agent"), ("0.1.4", "to 0.1.5 first")] {
+        let desk = Desk::new();
+        let listener = UnixListener::bind(desk.path("old.sock")).unwrap();
+        let old = std::thread::spawn(move || {
+            let (stream, _) = listener.accept().unwrap();
+            let error = "no request: unknown variant `limits`, expected one of `members`, `info`";
+            let answers = [
+                json!({ "ok": true, "version": version }),
+                json!({ "ok": false, "error": error }),
+            ];
+            for (answer, _request) in answers.iter().zip(BufReader::new(&stream).lines()) {
+                writeln!(&stream, "{answer}").unwrap();
+            }
+        });
+
+        let asked = desk.run_line("limits --socket old.sock");
+
+        assert_eq!(asked.code, Some(3));
+        assert!(asked.err.contains(advice), "{}", asked.err);
+        old.join().unwrap();
+    }
 }

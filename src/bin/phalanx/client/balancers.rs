@@ -1,6 +1,6 @@
 //! Formats the list of balancers.
 
-use phalanx::lb::BalancerCondition;
+use phalanx::lb::external::BalancerCondition;
 
 use crate::{
     client::{

@@ -65,8 +65,7 @@ pub(super) async fn ask_for_consent(agent: &mut Agent, request: &Request) -> Res
         "The order takes".into()
     };
 
-    // An older agent does not know this request. Any other failure occurs again with the order
-    // itself.
+    // A failure occurs again with the order itself.
     let margins_request = Request::Margins {
         backend,
         also: other_backends,

@@ -40,9 +40,6 @@ pub(super) struct Agent {
     line: Vec<u8>,
     /// Timeout of an answer, on top of the request's own `wait`.
     answer_timeout: Duration,
-    /// Whether the agent runs an older release, which refuses the field `who` in any order but
-    /// `drain` and `disable`.
-    is_older_release: bool,
 }
 
 /// Deserialises an answer.
@@ -72,7 +69,7 @@ impl Agent {
         if let Ok(greeting) = greeting {
             // Every command sends this request, so none may depend on the shape of the latencies.
             let (_, end) = greeting?;
-            agent.is_older_release = end.get("version").is_none();
+            check_release(end["version"].as_str())?;
             return Ok(agent);
         }
 
@@ -127,7 +124,6 @@ impl Agent {
                     stream,
                     line: Vec::new(),
                     answer_timeout: ANSWER_TIMEOUT,
-                    is_older_release: false,
                 };
                 return Ok((agent, path.clone()));
             }
@@ -179,8 +175,7 @@ impl Agent {
                 refusal: Some(refusal),
                 ..
             }) => Err(Failure::new(refusal)),
-            // An older agent does not know this request. Any other failure occurs again with the
-            // next request.
+            // A failure occurs again with the next request.
             _ => Ok(()),
         }
     }
@@ -218,17 +213,7 @@ impl Agent {
     }
 
     pub(super) async fn send(&mut self, request: &Request) -> Result<(), Failure> {
-        let mut fields =
-            serde_json::to_value(request).map_err(|error| connection_failure(&error))?;
-        let always_has_author = matches!(request, Request::Drain { .. } | Request::Disable { .. });
-        if self.is_older_release
-            && !always_has_author
-            && let Value::Object(fields) = &mut fields
-        {
-            fields.remove("who");
-        }
-
-        let mut line = fields.to_string().into_bytes();
+        let mut line = serde_json::to_vec(request).map_err(|error| connection_failure(&error))?;
         line.push(b'\n');
         match self.stream.write_all(&line).await {
             Ok(()) => Ok(()),
@@ -312,6 +297,18 @@ impl RefusalLine {
     }
 }
 
+/// Refuses an agent before 0.1.5, which would answer only some requests of a command. The first
+/// releases name no version.
+fn check_release(version: Option<&str>) -> Result<(), Failure> {
+    if let None | Some("0.1.1" | "0.1.2" | "0.1.3" | "0.1.4") = version {
+        return Err(Failure::new(
+            "the agent's release is too old for this command; upgrade it to 0.1.5 first, and use its own command until then",
+        ));
+    }
+
+    Ok(())
+}
+
 fn connection_failure(error: &impl std::fmt::Display) -> Failure {
     Failure::no_agent(format!(
         "the connection to the agent failed ({error}); see its log"
@@ -357,6 +354,16 @@ mod tests {
     use std::io::ErrorKind::{ConnectionRefused, NotFound, PermissionDenied};
 
     use super::*;
+
+    #[test]
+    fn only_an_agent_before_0_1_5_is_refused() {
+        for version in [None, Some("0.1.1"), Some("0.1.4")] {
+            assert!(check_release(version).is_err(), "{version:?}");
+        }
+        for version in ["0.1.5", env!("CARGO_PKG_VERSION")] {
+            assert!(check_release(Some(version)).is_ok(), "{version}");
+        }
+    }
 
     #[test]
     fn systemctl_is_advised_only_for_the_unserved_socket_of_an_installed_unit() {

@@ -1,6 +1,6 @@
 //! The `limits` commands: their requests, and the formatting of the answers.
 
-use phalanx::lb::Rate;
+use phalanx::lb::limits::Rate;
 use serde_json::Value;
 
 use crate::{

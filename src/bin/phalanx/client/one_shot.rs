@@ -88,8 +88,7 @@ async fn forget(
 ) -> Result<Report, Failure> {
     agent.check_write(FORGETS).await?;
 
-    let was_refused = agent.request(request).await.is_err();
-    if was_refused {
+    if let Err(refusal) = agent.request(request).await {
         // `forget` has one error for all refusals, but an unknown node needs exit code 1.
         let explain = Request::Explain { node: node.into() };
         let answer: ExplainAnswer = agent.query(&explain).await?;
@@ -97,12 +96,7 @@ async fn forget(
             return Ok(with_backend_hint(agent, node, unknown_node_report(node)).await);
         }
 
-        // An agent of an earlier release refuses `who`. Any other refusal occurs again.
-        let without_author = Request::Forget {
-            node: node.into(),
-            who: String::new(),
-        };
-        agent.request(&without_author).await?;
+        return Err(refusal);
     }
 
     report(command, Vec::new(), Value::Null, None, json)

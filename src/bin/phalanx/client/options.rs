@@ -3,7 +3,7 @@
 use std::{fmt, net::SocketAddr, path::PathBuf, str::FromStr};
 
 use clap::{Args, Subcommand};
-use phalanx::lb::{MinReady, Rate};
+use phalanx::lb::{MinReady, limits::Rate};
 
 use crate::client::protocol::{LIMIT, duration};
 

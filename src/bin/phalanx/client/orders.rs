@@ -9,7 +9,7 @@ use std::{
 
 use phalanx::{
     NodeId,
-    lb::{BackendState, DrainAnswer, DrainState, PoolMargin},
+    lb::{BackendState, PoolMargin, drain::DrainState, external::DrainAnswer},
 };
 use serde_json::Value;
 
@@ -413,7 +413,7 @@ mod tests {
         ];
 
         for (held_by, served_by, balancers, expected_suffix) in cases {
-            let report = json!({ "state": "draining", "held_by": held_by, "served_by": served_by, "balancers": balancers });
+            let report = json!({ "state": "draining", "answer": { "is": "open", "count": 1 }, "held_by": held_by, "served_by": served_by, "balancers": balancers });
 
             let effect = effect_of_drain(&serde_json::from_value(report).unwrap());
             assert!(effect.ends_with(expected_suffix), "{effect}");

@@ -127,7 +127,6 @@ pub(super) fn write_report(name: &str, answer: &RecordWritten) -> Report {
         report = report.line(format!("  {node} confirmed second-hand, through {helper}"));
     }
 
-    // Older agents do not send `silent`.
     let silent_nodes = answer.silent.iter().flatten();
     let is_silent = |node: &&str| silent_nodes.clone().any(|silent| silent.as_str() == *node);
     let (mut silent, pending): (Vec<&str>, Vec<&str>) =

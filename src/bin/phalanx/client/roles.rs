@@ -1,6 +1,9 @@
 //! Formats the answers of `phalanx roles`.
 
-use phalanx::{MemberRole, NodeId, ReviewedOrder, Roles, RolesStatus};
+use phalanx::{
+    NodeId,
+    certs::{MemberRole, ReviewedOrder, Roles, RolesStatus},
+};
 
 use crate::{
     client::{

@@ -18,7 +18,7 @@ use self::view::TopView;
 use crate::{
     client::{
         backends, balancers,
-        connection::{Agent, AnswerLine, parse_answer, parse_items},
+        connection::{Agent, parse_answer, parse_items},
         format::{has_colours, sanitize},
         protocol::{
             BackendList, BackendRow, BalancerList, BalancerRow, EventList, InfoAnswer, LatencyList,
@@ -40,25 +40,7 @@ const ROWS_MAX: usize = 256;
 
 pub(super) async fn top(socket: Option<PathBuf>, filter: String) -> Result<(), Failure> {
     let info = node_description(socket.clone()).await?;
-    let mut polling_agent = Agent::connect_without_timeout(socket.clone()).await?;
-
-    // An agent of 0.1.0 keeps no history, so its events are followed from here on.
-    let mut watch = None;
-    let has_history = polling_agent
-        .request(&Request::Events { limit: 1 })
-        .await
-        .is_ok();
-    if !has_history {
-        let request = Request::Watch {
-            state_type: None,
-            nodes: true,
-            backends: false,
-            complete: false,
-        };
-        let mut agent = Agent::connect_without_timeout(socket).await?;
-        agent.send(&request).await?;
-        watch = Some(agent);
-    }
+    let polling_agent = Agent::connect_without_timeout(socket).await?;
 
     let mut view = TopView::new(info, filter);
     let (sender, mut answers) = mpsc::channel(1);
@@ -89,9 +71,6 @@ pub(super) async fn top(socket: Option<PathBuf>, filter: String) -> Result<(), F
                 let snapshot = answer?;
                 view.update(snapshot);
             }
-            Some(AnswerLine::Item(event)) = next_line(watch.as_mut()) => {
-                view.push_event(&event);
-            }
             _ = ticks.tick() => view.advance_time(REFRESH_INTERVAL),
             Some(key) = keys.recv() => {
                 let flow = view.on_key(key);
@@ -102,12 +81,6 @@ pub(super) async fn top(socket: Option<PathBuf>, filter: String) -> Result<(), F
             () = &mut stop => return Ok(()),
         }
     }
-}
-
-/// The next line of the `watch` request, or `None` if there is no such request or it has failed.
-async fn next_line(watch: Option<&mut Agent>) -> Option<AnswerLine> {
-    let agent = watch?;
-    agent.next().await.ok()
 }
 
 async fn node_description(socket: Option<PathBuf>) -> Result<NodeDescription, Failure> {
@@ -182,7 +155,7 @@ pub(super) async fn poll(
     agent: &mut Agent,
     records_max: Option<usize>,
 ) -> Result<TopSnapshot, Failure> {
-    // Older agents refuse these three requests, and applications without a fleet the first two.
+    // An application without a fleet refuses the first two requests.
     let list = match agent.request(&Request::Backends { backend: None }).await {
         Ok((_, answer)) => parse_answer::<BackendList>(answer),
         Err(_) => Ok(BackendList::default()),
@@ -198,8 +171,7 @@ pub(super) async fn poll(
     let BalancerList { balancers, .. } = balancer_list.unwrap_or_default();
 
     let request = Request::Events { limit: ROWS_MAX };
-    let history = agent.query::<EventList<Value>>(&request).await;
-    let events = history.map(|list| list.events).unwrap_or_default();
+    let EventList { events, .. } = agent.query(&request).await?;
 
     let MemberList {
         members, summary, ..
@@ -213,7 +185,7 @@ pub(super) async fn poll(
     };
 
     Ok(TopSnapshot {
-        // The list's own summary has the same counts as the list. An older agent sends none.
+        // The list's own summary has the same counts as the list.
         summary: list_summary.or(summary),
         members,
         backends,

@@ -157,8 +157,7 @@ fn explain_report(node: &str, answer: ExplainAnswer) -> Report {
     sanitized_report(text.lines().map(Into::into)).field("explanation", answer.explanation)
 }
 
-/// Lists the members. The JSON has them as they were sent, without defaults for the fields that an
-/// older agent omits.
+/// Lists the members. The JSON has them as they were sent.
 fn members(answer: MemberList<Value>) -> Result<Report, Failure> {
     let members: Vec<MemberPart> = parse_items(answer.members.clone())?;
     let mut lines = table(&MEMBER_HEADERS, members.iter().map(member_cells)).into_iter();

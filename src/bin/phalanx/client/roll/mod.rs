@@ -43,8 +43,6 @@ const BEGIN_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The longest wait before the first turn. The claim of a roll whose agent is lost has expired by
 /// then.
 const BEGIN_TIMEOUT: Duration = Duration::from_secs(45);
-const OLDER_AGENT_WARNING: &str = "the agent is older than this command: it does not follow a backend to a new address, and cannot \
-    drain one again that fails under traffic; upgrade it";
 const NO_TERMINAL_WARNING: &str =
     "a roll's commands have no terminal, so they cannot ask for a password or confirm a host key";
 
@@ -89,9 +87,6 @@ pub(super) async fn roll(
     for warning in &plan.warnings {
         runner.console.warn(warning);
     }
-    if !plan.can_review {
-        runner.console.warn(OLDER_AGENT_WARNING);
-    }
 
     runner
         .order_by_readiness(&mut plan.turns, &options.ready)
@@ -102,7 +97,6 @@ pub(super) async fn roll(
         concurrency: options.at_once.map_or(1, usize::from),
         steady_period: options.steady.unwrap_or(DEFAULT_STEADY_PERIOD),
         step_timeout: options.wait.unwrap_or(default_timeout),
-        can_review: plan.can_review,
     };
     let mut roll = Roll::new(plan.turns.into_iter().map(|turn| turn.backend), settings);
 

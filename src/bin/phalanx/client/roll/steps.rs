@@ -10,7 +10,7 @@
 
 mod checks;
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
 use super::turn::{Stage, Turn, TurnAction};
 use crate::{
@@ -33,8 +33,6 @@ pub(super) struct RollSettings {
     pub(super) steady_period: Duration,
     /// The timeout of each step.
     pub(super) step_timeout: Duration,
-    /// The agent knows the steps `addresses` and `review`, which an agent of 0.1.2 does not.
-    pub(super) can_review: bool,
 }
 
 /// The next action of a roll. Numbers are indices of turns.
@@ -78,8 +76,6 @@ pub(super) struct Roll {
     /// A backend has failed after its return.
     pub(super) is_release_bad: bool,
     next_renewal_at: Duration,
-    /// The answer to `in-use` of each turn, for an agent that cannot review.
-    in_use_answers: BTreeMap<usize, RollAnswer>,
 }
 
 impl Roll {
@@ -93,7 +89,6 @@ impl Roll {
             has_steady_backend: false,
             is_release_bad: false,
             next_renewal_at: RENEWAL_INTERVAL,
-            in_use_answers: BTreeMap::new(),
         }
     }
 
@@ -116,7 +111,7 @@ impl Roll {
         }
 
         match self.earliest_action() {
-            Some(next) if next.due_at <= now => self.start_action(next.turn, next.action, now),
+            Some(next) if next.due_at <= now => self.start_action(next.turn, next.action),
             _ => Action::Wait,
         }
     }
@@ -239,7 +234,7 @@ impl Roll {
         self.fail(Failure::negative(warning));
     }
 
-    fn start_action(&mut self, index: usize, action: TurnAction, now: Duration) -> Action {
+    fn start_action(&mut self, index: usize, action: TurnAction) -> Action {
         match action {
             TurnAction::Request(step) => Action::Request(index, step),
             TurnAction::Run(endpoint) => {
@@ -250,13 +245,7 @@ impl Roll {
                 self.turns[index].has_running_command = true;
                 Action::Check(index, endpoint)
             }
-            TurnAction::BeginRound if self.settings.can_review => {
-                Action::Request(index, RollStep::Addresses)
-            }
-            TurnAction::BeginRound => {
-                self.begin_round(index, now);
-                self.next(now)
-            }
+            TurnAction::BeginRound => Action::Request(index, RollStep::Addresses),
         }
     }
 
@@ -286,10 +275,7 @@ impl Roll {
                 self.turns[index].returned_at = now;
                 Stage::Requesting(RollStep::InUse)
             }
-            RollStep::InUse => {
-                self.in_use_answers.insert(index, answer);
-                Stage::Steady
-            }
+            RollStep::InUse => Stage::Steady,
             RollStep::Review => return self.end_trial(index, &answer, now),
             _ => Stage::Untouched, // the drain is withdrawn
         };

@@ -8,9 +8,8 @@ use std::{
 
 use phalanx::for_command::BuiltIn;
 use phalanx::for_command::compact_sort::ColdSort as _;
-use serde_json::Value;
 
-use super::{ROWS_MAX, TopSnapshot, TypeRecords};
+use super::{TopSnapshot, TypeRecords};
 use crate::client::{
     backends, balancers,
     connection::GREETING_TIMEOUT,
@@ -112,11 +111,6 @@ impl TopView {
         } else {
             BACKENDS_SECTION
         };
-    }
-
-    pub(super) fn push_event(&mut self, event: &Value) {
-        self.events.truncate(ROWS_MAX - 1);
-        self.events.insert(0, format_item(event));
     }
 
     /// Adds to the time since the agent's last answer.
@@ -463,9 +457,7 @@ impl TopView {
 
 /// The pools under which a backend is shown. The empty name represents no pool.
 fn pools_of(backend: &BackendRow) -> BTreeSet<&str> {
-    // An older agent names a pool only in the entry.
-    let names = backend.pools.iter().chain(&backend.entry.pool);
-    let mut pools: BTreeSet<_> = names.map(String::as_str).collect();
+    let mut pools: BTreeSet<_> = backend.pools.iter().map(String::as_str).collect();
 
     if pools.is_empty() {
         pools.insert("");
@@ -576,6 +568,7 @@ fn fit_groups(groups: Vec<Group>, max_rows: usize) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::Value;
     use serde_json::json;
 
     use super::*;

@@ -37,11 +37,6 @@ impl Roll {
             _ => {}
         }
 
-        self.begin_round(index, now);
-    }
-
-    pub(super) fn begin_round(&mut self, index: usize, now: Duration) {
-        let turn = &mut self.turns[index];
         let checks = turn
             .endpoints
             .iter()
@@ -105,15 +100,8 @@ impl Roll {
                 let has_proved_steady = turn
                     .steady_since
                     .is_some_and(|since| round_started_at >= since + steady_period);
-                if !has_proved_steady {
-                    return;
-                }
-
-                let in_use_answer = self.in_use_answers.remove(&index).unwrap_or_default();
-                if self.settings.can_review {
+                if has_proved_steady {
                     turn.enter(Stage::Requesting(RollStep::Review), now);
-                } else {
-                    self.end_trial(index, &in_use_answer, now);
                 }
             }
             Stage::Recheck => turn.enter(Stage::Done, now),

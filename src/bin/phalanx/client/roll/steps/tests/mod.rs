@@ -8,6 +8,7 @@ use self::model::{
     TICK_INTERVAL, endpoint,
 };
 use super::*;
+use crate::client::protocol::RollTurn;
 
 const SECOND: Duration = Duration::from_secs(1);
 /// The concurrency of a roll that takes its turns in sequence.
@@ -193,7 +194,6 @@ fn every_address_of_a_turn_must_pass_without_a_failure_for_the_steady_time() {
         concurrency: 1,
         steady_period: STEADY_PERIOD,
         step_timeout: SECOND * 3,
-        can_review: false,
     };
     let mut roll = Roll::new(std::iter::once("host".into()), settings);
     roll.turns[0].endpoints = ["web", "api"].map(|name| endpoint(name, "")).into();
@@ -206,6 +206,13 @@ fn every_address_of_a_turn_must_pass_without_a_failure_for_the_steady_time() {
                 let fails = endpoint.name == "api" && now == SECOND;
                 let result = if fails { Err("failed".into()) } else { Ok(()) };
                 roll.on_exit(index, result, now);
+            }
+            Action::Request(index, RollStep::Addresses) => {
+                let mut turn = RollTurn::default();
+                turn.endpoints = roll.turns[index].endpoints.clone();
+                let mut answer = RollAnswer::passed();
+                answer.turns.push(turn);
+                roll.on_addresses(index, answer, now);
             }
             Action::Renew => roll.on_renewal(Ok(RollAnswer::passed()), now),
             Action::Wait => now += TICK_INTERVAL,
@@ -311,22 +318,6 @@ fn an_undrain_at_any_point_fails_the_roll_but_a_maintenance_drain_does_not() {
             assert_success_is_justified(&model, &roll, &case);
         }
     }
-}
-
-#[test]
-fn with_an_older_agent_a_roll_succeeds_and_still_stops_a_bad_release() {
-    let mut model = Model::new();
-    model.is_agent_older = true;
-    let roll = roll_all(&mut model, ONE_AT_A_TIME);
-    assert_eq!(backends_in_stages(&roll, &[Stage::Done]), NAMES);
-
-    model.lifetime = Some(STEADY_PERIOD);
-    let roll = roll_all(&mut model, ONE_AT_A_TIME);
-    assert_eq!(model.runs(), [2, 1, 1, 1]);
-    assert_eq!(
-        messages(&roll)[1],
-        "web-1 could not be drained again, and may still get requests"
-    );
 }
 
 #[test]

@@ -81,7 +81,6 @@ impl ModelBackend {
 }
 
 #[derive(Default)]
-#[expect(clippy::struct_excessive_bools, reason = "independent faults")]
 pub(super) struct Model {
     pub(super) now: Duration,
     pub(super) backends: BTreeMap<String, ModelBackend>,
@@ -97,7 +96,6 @@ pub(super) struct Model {
     pub(super) moves_after: Option<Duration>,
     /// The balancers notice a dead backend.
     pub(super) has_checks: bool,
-    pub(super) is_agent_older: bool,
     pub(super) max_out_of_use: usize,
     pub(super) action_count: usize,
 }
@@ -125,7 +123,6 @@ impl Model {
             concurrency,
             steady_period: STEADY_PERIOD,
             step_timeout: STEP_TIMEOUT,
-            can_review: !self.is_agent_older,
         };
         let mut roll = Roll::new(names.into_iter(), settings);
 
@@ -290,17 +287,10 @@ impl Model {
     }
 
     fn request(&mut self, step: RollStep, name: &str) -> Result<RollAnswer, Failure> {
-        let needs_newer_agent = matches!(step, RollStep::Addresses | RollStep::Review);
-        assert!(
-            !(needs_newer_agent && self.is_agent_older),
-            "an older agent is asked for {step:?}"
-        );
-
         let needs_claim = !matches!(
             step,
             RollStep::Withdraw | RollStep::InUse | RollStep::Review
         );
-        let is_redrain = step == RollStep::Drain && self.backends[name].is_returned;
         match self.interruption {
             Some(Interruption::LostClaim) if needs_claim => {
                 Ok(RollAnswer::new(RollVerdict::Stopped, "lost"))
@@ -311,7 +301,6 @@ impl Model {
                 self.interruption = Some(Interruption::AgentKilled);
                 Err(Failure::no_agent("it hung up"))
             }
-            _ if self.is_agent_older && is_redrain => Err(Failure::new("it has no turn")),
             _ => Ok(self.answer(step, name)),
         }
     }
@@ -415,8 +404,7 @@ impl Model {
             return answer.is_undrained.then_some(answer);
         }
 
-        let reports_down_backends = self.has_checks && !self.is_agent_older;
-        if !reports_down_backends || !matches!(step, RollStep::Room | RollStep::Review) {
+        if !self.has_checks || !matches!(step, RollStep::Room | RollStep::Review) {
             return None;
         }
 
