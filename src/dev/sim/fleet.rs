@@ -3,12 +3,14 @@
 //! truth.
 //!
 //! `tables` and `balancer` make up one node. `events` injects events, and `ground_truth` gathers
-//! the inputs of the invariants in `check`. `circuit` opens circuits and checks them.
+//! the inputs of the invariants in `check`. `circuit` and `flows` open circuits and flows, and
+//! check them.
 
 mod balancer;
 mod check;
 mod circuit;
 mod events;
+mod flows;
 mod ground_truth;
 #[cfg(test)]
 mod known_faults;
@@ -28,6 +30,7 @@ use self::{
     balancer::{CheckStyle, SimBalancer},
     circuit::OpenedCircuit,
     events::FleetEvent,
+    flows::ClientFlow,
 };
 use crate::{
     NodeId,
@@ -123,8 +126,7 @@ pub(crate) struct SimFleet {
     condition_changed_at: Vec<[u64; BACKENDS.len()]>,
     /// The host to which each client's packets go, and since when.
     clients: Vec<(usize, u64)>,
-    /// For each client's flow that has several owners, the first check that found them.
-    shared_since: [Option<u64>; CLIENTS as usize],
+    flows: [ClientFlow; CLIENTS as usize],
     /// The path from each host to each host.
     paths: Vec<Vec<Path>>,
     /// When a fault last began or ended.
@@ -197,7 +199,7 @@ impl SimFleet {
             conditions: vec![[Condition::Healthy; BACKENDS.len()]; zones],
             condition_changed_at: vec![[0; BACKENDS.len()]; zones],
             clients,
-            shared_since: [None; CLIENTS as usize],
+            flows: Default::default(),
             paths: vec![vec![open_path; nodes]; nodes],
             last_fault_at: world.now,
             last_event_at: world.now,

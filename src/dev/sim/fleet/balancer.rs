@@ -3,6 +3,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
     sync::{Arc, atomic::Ordering::SeqCst},
     time::Duration,
 };
@@ -43,6 +44,9 @@ pub(super) enum Defect {
     IsNeverDone,
     /// Claims connections whose packets go to other balancers.
     StealsFlows,
+    LosesFlows,
+    /// Sends the packets of a flow to another backend.
+    MisroutesFlows,
     /// Ignores membership changes.
     IgnoresMembership,
     IgnoresCircuits,
@@ -561,21 +565,34 @@ impl SimBalancer {
         });
     }
 
-    /// Handles a packet of a client's connection.
-    pub(super) fn forward(&mut self, client: u16, now: u64) {
+    /// Handles a packet of a client's flow, and returns the flow's backend if it is known.
+    pub(super) fn route(&mut self, client: u16, now: u64) -> Option<SocketAddr> {
         let key = flow_key(client);
         let now = Duration::from_micros(now);
         let changes = &mut discarded_changes();
-        let flows = &mut self.tables.flows;
 
-        flows.route(&key, now, changes, |flow| flow.packets += 1);
-        if flows.view(&key).is_none() {
-            let flow = Flow {
-                packets: 10,
-                ..Flow::new(None)
-            };
-            flows.insert(key, flow, now, changes);
+        if self.has_defect(Defect::LosesFlows) {
+            return None;
         }
+
+        let flows = &mut self.tables.flows;
+        let backend = flows.route(&key, now, changes, |flow| flow.packets += 1)?;
+        if self.has_defect(Defect::MisroutesFlows) {
+            return Some(SocketAddr::new(backend.ip(), 0));
+        }
+        Some(backend)
+    }
+
+    /// Inserts a client's flow, with enough packets for it to be shared.
+    pub(super) fn open_flow(&mut self, client: u16, backend: SocketAddr, now: u64) {
+        let flow = Flow {
+            packets: 10,
+            ..Flow::new(Some(backend))
+        };
+
+        let now = Duration::from_micros(now);
+        let flows = &mut self.tables.flows;
+        flows.insert(flow_key(client), flow, now, &mut discarded_changes());
     }
 
     pub(super) fn owns_flow(&self, client: u16) -> bool {

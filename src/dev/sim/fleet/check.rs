@@ -1,6 +1,6 @@
 //! The invariants of a fleet's tables. Each has a test in which it fires.
 
-use std::time::Duration;
+use std::{net::SocketAddr, time::Duration};
 
 use super::balancer::CHECK_INTERVAL;
 use crate::lb::live_nodes::ABSENCE_TIMEOUT;
@@ -19,7 +19,7 @@ pub(crate) const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time limit for an idle drain without faults. Balancers without the backend take a minute,
 /// and so do vanished ones.
 pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(180);
-/// The maximum time for which a connection may have two owners.
+/// The maximum time for which a connection may have two owners, or none.
 pub(crate) const DOUBLE_OWNER_TIMEOUT: Duration = Duration::from_secs(3);
 /// The time limit for a death to become certain. A node that loses all peers simultaneously needs
 /// 46 s to declare them dead, and then treats their deaths as uncertain for a minute.
@@ -160,21 +160,39 @@ pub(crate) fn idle_drain_completes(idle_for: Duration) -> Result<(), String> {
     Ok(())
 }
 
+/// A balancer must send a flow to its backend, unless the flow has been idle for its time to live.
+/// `idle_for` counts from the last packet of which this balancer must have learnt.
+pub(crate) fn flow_keeps_its_backend(
+    backend: SocketAddr,
+    routed_to: Option<SocketAddr>,
+    idle_for: Duration,
+    ttl: Duration,
+) -> Result<(), String> {
+    if idle_for >= ttl || routed_to == Some(backend) {
+        return Ok(());
+    }
+
+    match routed_to {
+        Some(other) => Err(format!("its backend has changed from {backend} to {other}")),
+        None => Err(format!("its flow is lost {idle_for:?} after a packet")),
+    }
+}
+
 /// A connection must have one owner: the balancer that gets its packets. The previous owner keeps
 /// it for a tenth of the time to live, from the arrival of its claim. Both own it while the new
-/// claim travels, so `shared_for` says how long it has had several owners.
+/// claim travels, so `unchanged_for` says how long it has had no owner, one, or several.
 pub(crate) fn flow_has_one_owner(
     owners: usize,
     is_receiver_owner: bool,
     routed_for: Duration,
-    shared_for: Duration,
+    unchanged_for: Duration,
     ttl: Duration,
 ) -> Result<(), String> {
-    let has_two_owners = shared_for.min(routed_for) > DOUBLE_OWNER_TIMEOUT;
+    let has_wrong_count = owners != 1 && unchanged_for.min(routed_for) > DOUBLE_OWNER_TIMEOUT;
     let handover_delay = ttl / 10;
     let has_wrong_owner = !is_receiver_owner && routed_for > PROPAGATION_TIMEOUT + handover_delay;
 
-    if has_two_owners || has_wrong_owner {
+    if has_wrong_count || has_wrong_owner {
         return Err(format!(
             "it has {owners} owners after {routed_for:?}, the one that gets its packets among them: {is_receiver_owner}"
         ));

@@ -2,12 +2,10 @@
 
 use std::time::Duration;
 
-#[cfg(test)]
-use super::Defect;
 use super::{
     BACKENDS, CLIENTS, FLOOR, Host, POOLS, Path, QUIET_INTERVALS, SimBalancer, SimFleet,
     check::{self, PoolUse},
-    flow_ttl, is_active,
+    is_active,
 };
 use crate::{
     dev::sim::{World, micros},
@@ -17,9 +15,6 @@ use crate::{
         live_nodes::{LiveNode, Liveness},
     },
 };
-
-/// The time in microseconds after which the network reroutes the packets of a silent balancer.
-const REROUTE_DELAY: u64 = 3_000_000;
 
 /// The time in microseconds for which the result of a vanished checker may still affect a verdict.
 fn vanished_checker_ttl() -> u64 {
@@ -46,7 +41,7 @@ impl SimFleet {
 
         for client in 0..CLIENTS {
             let result = self
-                .check_client(world, client)
+                .check_owners(world, client)
                 .map_err(|error| format!("client {client}: {error}"));
             world.require("fleet", result);
         }
@@ -73,7 +68,7 @@ impl SimFleet {
         self.check_drain(world, host, backend)
     }
 
-    fn is_synced(&self, world: &World, host: usize) -> bool {
+    pub(super) fn is_synced(&self, world: &World, host: usize) -> bool {
         let Host { id, balancer, .. } = &self.hosts[host];
         let balancer = balancer.as_ref();
         is_active(world, id) && balancer.is_some_and(|balancer| balancer.tables.is_synced())
@@ -163,39 +158,6 @@ impl SimFleet {
             .iter()
             .filter(|host| host.is_up)
             .filter_map(|host| Some((host, host.balancer.as_ref()?)))
-    }
-
-    /// Sends each client's packet to the balancer that the network has chosen.
-    fn route_packets(&mut self, world: &mut World) {
-        let now = world.now;
-        for number in 0..CLIENTS {
-            let client = usize::from(number);
-            let (receiver, _) = self.clients[client];
-
-            // A host's path to itself is open while its balancer is active.
-            let path = self.paths[receiver][receiver];
-            let should_reroute = !path.is_open && now - path.since >= REROUTE_DELAY;
-            if should_reroute && let Some(other) = self.random_active_host(world) {
-                self.clients[client] = (other, now);
-            }
-
-            let (receiver, routed_since) = &mut self.clients[client];
-            let host = &mut self.hosts[*receiver];
-            if !is_active(world, &host.id) {
-                *routed_since = now;
-            } else if let Some(balancer) = &mut host.balancer {
-                balancer.forward(number, now);
-            }
-
-            #[cfg(test)]
-            for host in &mut self.hosts {
-                if let Some(balancer) = &mut host.balancer
-                    && balancer.has_defect(Defect::StealsFlows)
-                {
-                    balancer.forward(number, now);
-                }
-            }
-        }
     }
 
     /// Describes the reports and check results for a backend, for a failure message.
@@ -342,7 +304,7 @@ impl SimFleet {
     }
 
     /// Every host, with the path that leads to it from `host`.
-    fn paths_from(&self, host: usize) -> impl Iterator<Item = (&Host, &Path)> {
+    pub(super) fn paths_from(&self, host: usize) -> impl Iterator<Item = (&Host, &Path)> {
         self.hosts.iter().zip(&self.paths[host])
     }
 
@@ -463,40 +425,6 @@ impl SimFleet {
             .map(|(_, path)| path.since)
             .min()
     }
-
-    fn check_client(&mut self, world: &World, client: u16) -> Result<(), String> {
-        let (receiver, routed_since) = self.clients[usize::from(client)];
-        if !is_active(world, &self.hosts[receiver].id) {
-            return Ok(());
-        }
-
-        // After a partition, each side first has to learn which connections the other one has taken
-        // over.
-        let catch_up_delay = micros(check::PROPAGATION_TIMEOUT + check::DOUBLE_OWNER_TIMEOUT);
-        let mut owners = 0;
-        for (index, (host, path)) in self.paths_from(receiver).enumerate() {
-            let has_caught_up = path.is_open && world.now - path.since > catch_up_delay;
-            if (index == receiver || has_caught_up) && host.owns_client_flow(client) {
-                owners += 1;
-            }
-        }
-
-        let shared_since = &mut self.shared_since[usize::from(client)];
-        if owners <= 1 {
-            *shared_since = None;
-        } else if shared_since.is_none() {
-            *shared_since = Some(world.now);
-        }
-        let shared_micros = shared_since.map_or(0, |since| world.now - since);
-        let shared_for = Duration::from_micros(shared_micros);
-
-        let active_since = self.paths[receiver][receiver].since;
-        let stable_since = routed_since.max(active_since).max(self.last_fault_at);
-        let routed_for = Duration::from_micros(world.now - stable_since);
-        let is_receiver_owner = self.hosts[receiver].owns_client_flow(client);
-        let ttl = flow_ttl(world);
-        check::flow_has_one_owner(owners, is_receiver_owner, routed_for, shared_for, ttl)
-    }
 }
 
 impl Host {
@@ -518,11 +446,6 @@ impl Host {
         } else {
             0
         }
-    }
-
-    fn owns_client_flow(&self, client: u16) -> bool {
-        let balancer = self.balancer.as_ref();
-        balancer.is_some_and(|balancer| balancer.owns_flow(client))
     }
 }
 

@@ -142,16 +142,16 @@ fn the_floor_checkers_count_only_working_backends_and_failures_to_connect() {
 }
 
 #[test]
-fn a_flow_may_have_two_owners_only_during_a_handover() {
-    let owners = 2;
-    let is_receiver_owner = true;
+fn a_flow_may_have_two_owners_or_none_only_during_a_handover() {
     let routed_for = secs(56);
     let ttl = secs(600);
 
-    let results = [secs(1), secs(4)].map(|shared_for| {
-        check::flow_has_one_owner(owners, is_receiver_owner, routed_for, shared_for, ttl).is_ok()
-    });
-    assert_eq!(results, [true, false]);
+    for (owners, is_receiver_owner) in [(2, true), (0, false)] {
+        let results = [secs(1), secs(4)].map(|lasted| {
+            check::flow_has_one_owner(owners, is_receiver_owner, routed_for, lasted, ttl).is_ok()
+        });
+        assert_eq!(results, [true, false], "{owners} owners");
+    }
 }
 
 #[test]
@@ -200,6 +200,8 @@ mod slow {
             ),
             (Defect::IsNeverDone, None, "it still drains"),
             (Defect::StealsFlows, None, "owners after"),
+            (Defect::LosesFlows, None, "its flow is lost"),
+            (Defect::MisroutesFlows, None, "its backend has changed"),
             (
                 Defect::IgnoresMembership,
                 Some(crash_host),
