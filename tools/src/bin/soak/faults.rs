@@ -46,7 +46,7 @@ impl Fault {
 impl Soak {
     /// Brings all that is bounded to its bound, so that later growth is a leak.
     ///
-    /// A type keeps its latest 64 ended epochs. And the allocator keeps the memory of the largest
+    /// A type keeps its latest 64 ended epochs. And tables keep the capacity of the largest
     /// burst of handshakes, which follows a node's longest outage. A renewal empties the cache of
     /// session tickets, so the restarts come after it.
     pub(crate) fn warm_up(&mut self) -> Result {

@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use phalanx::{Cluster, Config, EventKind, Options};
+use phalanx::{Cluster, Config, EventKind, state::WriteOptions};
 use serde::{Deserialize, Serialize};
 use serde_json::to_string as json;
 use stats_alloc::{INSTRUMENTED_SYSTEM, StatsAlloc};
@@ -120,11 +120,8 @@ async fn answer(cluster: &Cluster, tables: &Tables, request: &Request) -> Result
         }
         Request::Write(key, None) => _ = cluster.remove(ROUTES, key.to_string())?,
         Request::Lease(key) => {
-            let options = Options {
-                ttl: Some(Duration::from_secs(20)),
-                ..Options::default()
-            };
-            cluster.broadcast_with(LEASES, key.to_string(), &true, options)?;
+            let options = WriteOptions::new().with_ttl(Duration::from_secs(20));
+            cluster.write(LEASES, key.to_string(), &true, options)?;
         }
         Request::ChangeTable(seed) => tables.change(seed)?,
         Request::IsSynced => {

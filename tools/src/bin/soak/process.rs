@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use phalanx::{Authority, NodeId};
+use phalanx::{NodeId, certs::Authority};
 use serde::de::DeserializeOwned;
 
 use crate::{
@@ -55,12 +55,6 @@ impl Process {
         ours.set_read_timeout(Some(LIMIT))?;
         let child = sandbox::command(host)
             .args(["node", &config])
-            // glibc's arenas for the threads of the blocking pool would vary by more than the
-            // allowed growth.
-            .env(
-                "MALLOC_ARENA_MAX",
-                std::env::var_os("MALLOC_ARENA_MAX").unwrap_or_else(|| "1".into()),
-            )
             .stdin(OwnedFd::from(theirs))
             .stderr(log)
             .spawn()?;

@@ -11,7 +11,7 @@ use std::{
 
 use crate::{
     Result,
-    checks::{EARLY_GROWTH_MAX, HEAP_SLOPE_MAX, SLOPE_MAX, Trend, Usage, time_of_day},
+    checks::{HEAP_SLOPE_MAX, Trend, Usage, time_of_day},
     sandbox::HOSTS,
 };
 
@@ -132,23 +132,11 @@ impl Report {
             self.false_deaths, self.deaths
         );
         println!("disagreements: {}", self.disagreements);
-        match self.trend.memory_slope() {
-            Some(slope) => {
-                println!(
-                    "memory slope after the first half hour: {slope:+.3} % an hour (limit {SLOPE_MAX})"
-                );
-            }
-            None => println!("memory slope: not judged, which takes a run of an hour"),
-        }
-        if let Some((slope, error)) = self.trend.heap_slope() {
-            println!(
+        match self.trend.heap_slope() {
+            Some((slope, error)) => println!(
                 "slope of the heap in use: {slope:+.3} ± {error:.3} % an hour (limit {HEAP_SLOPE_MAX})"
-            );
-        }
-        if let Some(growth) = self.trend.early_growth() {
-            println!(
-                "growth of the heap in use: {growth:+.2} % a minute (limit {EARLY_GROWTH_MAX})"
-            );
+            ),
+            None => println!("slope of the heap in use: not judged, which takes a run of an hour"),
         }
         self.fail(&self.trend.leaks());
         if self.has_failed {

@@ -4,13 +4,19 @@ use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
 use phalanx::{
     Cluster,
-    lb::{Backend, Conntrack, Counters, Drain, Fleet, Flow, FlowKey, Health},
+    lb::{
+        Backend, Counters, Fleet,
+        conntrack::{Conntrack, Flow, FlowKey},
+        drain::Drain,
+        health::Health,
+    },
 };
 
 use crate::{Result, maps::Maps};
 
 const BACKENDS: u8 = 8;
 const FLOWS: u16 = 64;
+const PACKET_LEN: u64 = 1_000;
 /// The period of circuits and counter windows, which thus end within the quiet minute.
 const PERIOD: Duration = Duration::from_secs(10);
 /// A backend with this address fails its health checks. Nothing is ever sent to a backend.
@@ -54,7 +60,9 @@ impl Tables {
             }
         }
         for key in (0..FLOWS).map(flow) {
-            self.flows.seen(&key, 1, 1_000);
+            if self.flows.lookup(&key).is_some_and(|view| view.is_own) {
+                _ = self.flows.route(&key, PACKET_LEN);
+            }
         }
         self.maps.tick()
     }
@@ -79,9 +87,17 @@ impl Tables {
             6 => self.counters.set("connections", rng.u64(..1_000))?,
             7 => self.counters.add("requests", 1, PERIOD)?,
             8 => _ = (0..FLOWS).any(|number| self.flows.remove(&flow(number))),
-            _ => _ = self.flows.insert(flow(rng.u16(..FLOWS)), Flow::new(None)),
+            _ => self.receive_packet(flow(rng.u16(..FLOWS)))?,
         }
         self.maps.change(rng.u64(..))
+    }
+
+    /// Takes a flow over, or opens it if no node has it.
+    fn receive_packet(&self, key: FlowKey) -> Result {
+        if self.flows.route(&key, PACKET_LEN).is_none() {
+            self.flows.insert(key, Flow::new(Some(WORKING.parse()?)));
+        }
+        Ok(())
     }
 
     /// The rows on which all nodes must agree.

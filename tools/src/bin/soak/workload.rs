@@ -8,7 +8,7 @@ use std::{
 };
 
 use fastrand::Rng;
-use phalanx::Authority;
+use phalanx::certs::Authority;
 
 use crate::{
     Result,

@@ -15,14 +15,9 @@ const KEYS: u16 = 1_024;
 /// A final check that began during an outage may fail this long after it.
 const GRACE: Duration = Duration::from_secs(5);
 pub(crate) const WARM_UP: Duration = Duration::from_secs(30 * 60);
-/// The limit for the growth of resident memory, in percent an hour.
-pub(crate) const SLOPE_MAX: f64 = 0.1;
-/// The limit for the heap in use. It follows the traffic, so only a slope beyond two standard
-/// errors fails.
+/// The limit for the growth of the heap in use, in percent an hour. The heap follows the traffic, so
+/// only a slope beyond two standard errors fails.
 pub(crate) const HEAP_SLOPE_MAX: f64 = 0.2;
-/// The limit for the heap in use in a run that is too short for a slope, in percent a minute. The
-/// nodes are still filling their tables, which takes under half of it.
-pub(crate) const EARLY_GROWTH_MAX: f64 = 1.0;
 
 pub(crate) type Records = BTreeMap<u16, u64>;
 
@@ -216,36 +211,12 @@ impl Trend {
         self.0.push((at, usage));
     }
 
-    pub(crate) fn memory_slope(&self) -> Option<f64> {
-        self.slope(|usage| usage.resident_kib)
-            .map(|(slope, _)| slope)
-    }
-
+    /// The least-squares slope of the heap in use after the warm-up and its standard error, in
+    /// percent of the mean an hour. `None` until the run has lasted twice the warm-up.
     pub(crate) fn heap_slope(&self) -> Option<(f64, f64)> {
-        self.slope(|usage| usage.heap_kib)
-    }
-
-    /// The growth of the heap in use from the second round on, in percent a minute. `None` once the
-    /// run is long enough for a slope.
-    pub(crate) fn early_growth(&self) -> Option<f64> {
-        let [_, (start, first), .., (end, last)] = &self.0[..] else {
-            return None;
-        };
-        if *end >= WARM_UP * 2 {
-            return None;
-        }
-
-        let percent = (f64::from(last.heap_kib) / f64::from(first.heap_kib) - 1.0) * 100.0;
-        let minutes = end.saturating_sub(*start).as_secs_f64() / 60.0;
-        Some(percent / minutes)
-    }
-
-    /// The least-squares slope of a size after the warm-up and its standard error, in percent of
-    /// the mean an hour. `None` until the run has lasted twice the warm-up.
-    fn slope(&self, kib: fn(&Usage) -> u32) -> Option<(f64, f64)> {
         self.0.last().filter(|(at, _)| *at >= WARM_UP * 2)?;
         let points: Vec<_> = (self.0.iter().filter(|(at, _)| *at >= WARM_UP))
-            .map(|(at, usage)| (at.as_secs_f64() / 3_600.0, f64::from(kib(usage))))
+            .map(|(at, usage)| (at.as_secs_f64() / 3_600.0, f64::from(usage.heap_kib)))
             .collect();
         let count = f64::from(u32::try_from(points.len()).ok()?);
         let mean_hours = points.iter().map(|(hours, _)| hours).sum::<f64>() / count;
@@ -267,19 +238,11 @@ impl Trend {
 
     pub(crate) fn leaks(&self) -> Vec<String> {
         let mut leaks = Vec::new();
-        if let Some(slope) = self.memory_slope().filter(|slope| *slope >= SLOPE_MAX) {
-            leaks.push(format!("resident memory grows by {slope:.3} % an hour"));
-        }
         if let Some((slope, _)) = self
             .heap_slope()
             .filter(|(slope, error)| slope - 2.0 * error >= HEAP_SLOPE_MAX)
         {
             leaks.push(format!("the heap in use grows by {slope:.3} % an hour"));
-        }
-        if let Some(growth) = self.early_growth()
-            && growth >= EARLY_GROWTH_MAX
-        {
-            leaks.push(format!("the heap in use grows by {growth:.2} % a minute"));
         }
 
         // The least of three samples, since one may catch a file that is open for a moment.

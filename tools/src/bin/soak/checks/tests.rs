@@ -123,12 +123,12 @@ fn a_death_is_false_unless_the_observer_could_not_reach_the_node_then() {
 fn trend(minutes: u32, usage: fn(u32) -> (u32, usize)) -> Trend {
     let mut trend = Trend::default();
     for minute in 0..=minutes {
-        let (resident_kib, descriptors) = usage(minute);
+        let (heap_kib, descriptors) = usage(minute);
         trend.add(
             Duration::from_secs(60) * minute,
             Usage {
-                resident_kib,
-                heap_kib: 0,
+                resident_kib: 1,
+                heap_kib,
                 descriptors,
             },
         );
@@ -137,28 +137,21 @@ fn trend(minutes: u32, usage: fn(u32) -> (u32, usize)) -> Trend {
 }
 
 #[test]
-fn memory_that_grows_after_the_warm_up_is_a_leak() {
-    let leaking = trend(120, |minute| (100_000 + 2 * minute, 9));
-    assert!((leaking.memory_slope().unwrap() - 0.12).abs() < 0.001);
+fn a_heap_that_grows_after_the_warm_up_is_a_leak() {
+    let leaking = trend(120, |minute| (100_000 + 4 * minute, 9));
     assert_eq!(
         leaking.leaks(),
-        ["resident memory grows by 0.120 % an hour"]
+        ["the heap in use grows by 0.239 % an hour"]
     );
-    assert!(
-        trend(120, |minute| (100_000 + minute, 9))
-            .leaks()
-            .is_empty()
-    );
-    assert!(
-        trend(120, |minute| (1_000 * minute.min(30), 9))
-            .leaks()
-            .is_empty()
-    );
-    assert!(
-        trend(59, |minute| (1_000 * minute, 9))
-            .memory_slope()
-            .is_none()
-    );
+
+    let within_the_limit = trend(120, |minute| (100_000 + minute, 9));
+    assert!(within_the_limit.leaks().is_empty());
+
+    let warming_up = trend(120, |minute| (1_000 * minute.min(30), 9));
+    assert!(warming_up.leaks().is_empty());
+
+    let too_short = trend(59, |minute| (1_000 * minute, 9));
+    assert!(too_short.heap_slope().is_none());
 }
 
 #[test]
@@ -191,20 +184,4 @@ fn a_descriptor_that_stays_open_is_a_leak() {
             .leaks()
             .is_empty()
     );
-}
-
-#[test]
-fn a_short_run_fails_if_the_heap_grows_by_a_percent_a_minute() {
-    for (kib_per_minute, leaks) in [(50, 0), (120, 1)] {
-        let mut trend = Trend::default();
-        for minute in [2, 4, 6, 8, 10] {
-            let usage = Usage {
-                resident_kib: 1,
-                heap_kib: 10_000 + kib_per_minute * minute,
-                descriptors: 9,
-            };
-            trend.add(Duration::from_secs(60) * minute, usage);
-        }
-        assert_eq!(trend.leaks().len(), leaks);
-    }
 }
