@@ -60,20 +60,23 @@ mod slow {
 
     /// With an open window, a burst needs no second round trip.
     const BURST_TIME_MAX: Duration = ROUND_TRIP.saturating_mul(2);
+    /// A first burst waits for QUIC's slow start, which takes four to five round trips.
+    const COLD_BURST_TIME_MAX: Duration = ROUND_TRIP.saturating_mul(8);
 
     #[tokio::test(start_paused = true)]
     async fn a_burst_of_each_call_waits_only_for_the_congestion_window() {
         let (nodes, map) = two_zones().await;
         let node = &nodes[0];
 
-        // These bursts open the windows. Their time depends on QUIC's slow start, which varies.
+        // These bursts open the windows.
         for name in ["first", "second", "third"] {
             let map = node.map::<u32>(name).unwrap();
             let insert = async |key: &str| {
                 let spread = map.insert_confirmed(key, &7, LIMIT).await.unwrap();
                 spread.reached.len() == 5
             };
-            burst(insert).await;
+            let time = burst(insert).await;
+            assert!(time < COLD_BURST_TIME_MAX, "{name}: {time:?}");
         }
 
         let inserts = burst(async |key| {
