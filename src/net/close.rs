@@ -106,7 +106,11 @@ impl Closed {
     /// Converts to the error of a dial.
     pub(crate) fn into_dial_error(self, address: SocketAddr) -> Error {
         let address = address.to_string();
-        let reason = self.reason.clone();
+        // An old peer's own reason cannot name the step that helps.
+        let reason = match self.cause.code().advice() {
+            Some(advice) if self.by_peer => format!("{}; {advice}", self.reason),
+            _ => self.reason.clone(),
+        };
 
         if self.is_refusal() {
             Error::Refused {

@@ -214,8 +214,6 @@ pub(crate) struct DirectState {
     pub(super) has_requested_more_streams: AtomicBool,
     /// Limits unacknowledged bytes, which would otherwise fill the connection's send window.
     window_permits: Semaphore,
-    /// The peer has reset a direct message's stream, as a release without direct messages does.
-    pub(super) is_unsupported: AtomicBool,
     /// This node has chosen the connection for a direct message.
     pub(super) was_chosen: AtomicBool,
     /// The peer's stream limit; 0 until it has been raised.
@@ -233,7 +231,6 @@ impl DirectState {
             has_requested_more_streams: AtomicBool::new(false),
             stream_permits: Semaphore::new(DIRECT_OPEN_MAX as usize),
             window_permits: Semaphore::new(DIRECT_BYTES_SENT),
-            is_unsupported: AtomicBool::new(false),
             was_chosen: AtomicBool::new(false),
             granted_streams: Mutex::new(0),
             in_progress: AtomicUsize::new(0),

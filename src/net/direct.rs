@@ -10,7 +10,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use quinn::{ReadError, ReadExactError, RecvStream, SendStream, VarInt};
+use quinn::{Connection, ReadError, ReadToEndError, RecvStream, SendStream, VarInt};
 use tokio::{
     sync::oneshot,
     time::{sleep_until, timeout},
@@ -113,10 +113,6 @@ async fn request_once(
     let _stream_permit = directs.stream_permits.acquire().await.map_err(|_| LOST)?;
     request_more_streams_if_exhausted(shared, &conn);
 
-    if directs.is_unsupported.load(Relaxed) {
-        return Err(DirectFault::Unsupported);
-    }
-
     pace(&conn).await;
     let window_permit = directs.reserve_window(body.len()).await;
 
@@ -145,12 +141,7 @@ async fn request_once(
 
     tokio::select! {
         biased;
-        reply = read_reply(&mut recv) => {
-            if reply == Err(DirectFault::Unsupported) {
-                directs.is_unsupported.store(true, Relaxed);
-            }
-            reply
-        }
+        reply = read_reply(&mut recv) => reply,
         () = write_then_wait => Err(LOST),
     }
 }
@@ -168,23 +159,26 @@ fn request_more_streams_if_exhausted(shared: &Arc<Shared>, conn: &Arc<Conn>) {
     }
 }
 
-/// Requests enough streams from the peer for more than one full channel. Releases up to 0.1.2 reset
-/// the stream.
+/// Requests enough streams from the peer for more than one full channel.
 async fn request_more_streams(conn: Arc<Conn>) {
-    let Ok((mut send, mut recv)) = conn.connection.open_bi().await else {
-        return;
-    };
+    let is_granted = ask_for_more_streams(&conn.connection).await.is_ok();
+    if is_granted {
+        let extra_streams = (DIRECT_WIDE_MAX - DIRECT_OPEN_MAX) as usize;
+        conn.directs.stream_permits.add_permits(extra_streams);
+    }
+}
+
+/// Sends the request for more streams, and waits until the peer grants it.
+pub(super) async fn ask_for_more_streams(connection: &Connection) -> Result<(), ReadToEndError> {
+    let (mut send, mut recv) = connection.open_bi().await.map_err(ReadError::from)?;
 
     let _ = write_kind(&mut send, MORE_STREAMS).await; // a failure also fails the read
     let _ = send.finish();
 
     // The peer grants the request by finishing the stream without sending any bytes.
     let answer_len_max = 0;
-    let is_granted = recv.read_to_end(answer_len_max).await.is_ok();
-    if is_granted {
-        let extra_streams = (DIRECT_WIDE_MAX - DIRECT_OPEN_MAX) as usize;
-        conn.directs.stream_permits.add_permits(extra_streams);
-    }
+    recv.read_to_end(answer_len_max).await?;
+    Ok(())
 }
 
 /// Answers `request_more_streams`.
@@ -209,18 +203,9 @@ fn lower_priority_if_long(stream: &SendStream, body: &Bytes) {
     }
 }
 
-pub(super) async fn read_reply(recv: &mut RecvStream) -> Result<Reply, DirectFault> {
+async fn read_reply(recv: &mut RecvStream) -> Result<Reply, DirectFault> {
     let mut outcome = [0];
-    if let Err(error) = recv.read_exact(&mut outcome).await {
-        // A peer that does not know this kind of stream resets it with this code.
-        let unknown_kind = close::varint(CloseCode::PROTOCOL_VIOLATION);
-        return match error {
-            ReadExactError::ReadError(ReadError::Reset(code)) if code == unknown_kind => {
-                Err(DirectFault::Unsupported)
-            }
-            _ => Err(LOST),
-        };
-    }
+    recv.read_exact(&mut outcome).await.map_err(|_| LOST)?;
 
     let size = read_size(recv, DIRECT_LEN_MAX).await.map_err(|_| LOST)?;
     let bytes = read_bytes(recv, size).await.map_err(|_| LOST)?;

@@ -25,7 +25,7 @@ use crate::{
         Closed, Shared, close,
         conn::{Admission, Conn, peer_chain},
         frame::{self, FrameError},
-        handshake,
+        handshake, old_release,
         own_certificate::OwnCertificate,
         progress::with_recovery_time,
         stream,
@@ -46,6 +46,8 @@ const INCUMBENT_TIMEOUT: Duration = Duration::from_millis(500);
 const WELCOME_TIMEOUT: Duration = HELLO_TIMEOUT.saturating_add(INCUMBENT_TIMEOUT);
 /// The maximum number of echo requests allowed before the hello.
 const ECHOES_MAX: usize = 4;
+const REFUSAL_ADVICE: &str = "if the refused node is yours, check its CA, cluster name, zone and clock; otherwise close the \
+                              port to strangers";
 
 /// Serves one handshake to its welcome or refusal.
 pub(crate) async fn accept(
@@ -152,6 +154,7 @@ async fn welcome(
         return Err(closed);
     }
     validate_introduction(shared, &certificate, &introduction, connection).await?;
+    let needs_probe = old_release::needs_probe(shared, &introduction)?;
 
     if has_sent_early_data(connection).await {
         return Err(protocol_violation("it did not wait for the welcome"));
@@ -159,6 +162,13 @@ async fn welcome(
 
     shared.host.before_hello(connection.remote_address());
     let answer = encode(&shared.host.introduce(Some(&introduction.node_id)))?;
+
+    // The peer answers a probe only after the welcome. Without a probe, the welcome comes last, so
+    // that the peer never takes a refused connection for an admitted one.
+    if needs_probe {
+        send_welcome(&mut send, answer.clone()).await;
+        old_release::probe(shared, connection, &introduction).await?;
+    }
 
     let dialled = false;
     let conn = Conn::new(
@@ -172,12 +182,18 @@ async fn welcome(
     shared.admit(&conn, introduction)?;
     shared.counters.accepted.increment();
 
-    // A failed write means that the connection is gone, which its task will notice.
-    let _ = timeout(HELLO_TIMEOUT, frame::write_frame(&mut send, answer)).await;
-    let _ = send.finish();
+    if !needs_probe {
+        send_welcome(&mut send, answer).await;
+    }
 
     shared.notify_host();
     Ok(conn.peer.clone())
+}
+
+async fn send_welcome(send: &mut SendStream, welcome: Bytes) {
+    // A failed write means that the connection is gone, which its next reader will notice.
+    let _ = timeout(HELLO_TIMEOUT, frame::write_frame(send, welcome)).await;
+    let _ = send.finish();
 }
 
 /// Whether the peer sent anything but its hello before the welcome. None of that may reach the
@@ -348,6 +364,10 @@ async fn validate_introduction(
 fn check_versions(remote: &Introduction, local: &Introduction) -> Result<(), Closed> {
     let (min, max) = remote.versions;
     let (local_min, local_max) = local.versions;
+
+    if max == 1 {
+        return Err(old_release::refusal(&remote.node_id));
+    }
 
     let is_range_empty = min > max;
     let are_disjoint = max < local_min || min > local_max;
@@ -547,6 +567,9 @@ pub(super) async fn greet(
     }
 
     validate_introduction(shared, &certificate, &introduction, connection).await?;
+    if old_release::needs_probe(shared, &introduction)? {
+        old_release::probe(shared, connection, &introduction).await?;
+    }
 
     let dialled = true;
     let conn = Conn::new(
@@ -624,8 +647,7 @@ impl Shared {
                 reason = closed.reason,
                 by_peer,
                 times,
-                advice = "if the refused node is yours, check its CA, cluster name, zone and clock; otherwise close the \
-                          port to strangers",
+                advice = closed.cause.code().advice().unwrap_or(REFUSAL_ADVICE),
                 "connection refused"
             );
         }

@@ -29,7 +29,6 @@ pub(super) enum Part {
     Accusation(Accusation),
     Solicit(Solicit),
     Spread(Bytes),
-    AckLater,
     Took(Took),
     GossipDigest(DotList),
     Pull(DotList),
@@ -72,7 +71,6 @@ fn decode(kind: u8, body: &Bytes) -> Result<Part, Malformed> {
         kind::ACCUSATION => Part::Accusation(codec::decode(body)?),
         kind::SOLICIT => Part::Solicit(codec::decode(body)?),
         kind::SPREAD => Part::Spread(body.clone()),
-        kind::ACK_LATER => Part::AckLater,
         kind::TOOK => Part::Took(codec::decode(body)?),
         kind::NEWS => Part::GossipDigest(codec::decode(body)?),
         kind::PULL => Part::Pull(codec::decode(body)?),
@@ -242,7 +240,6 @@ impl Protocol {
             Part::NeedClaim(request) => self.cx.send_claim(from, &request.node_id),
             Part::Solicit(solicit) => self.on_solicit(from, &solicit),
             Part::Spread(body) => self.on_spread(from, &body)?,
-            Part::AckLater => {}
             Part::Took(ack) => self.on_handoff_acks(from, &ack),
             Part::GossipDigest(digest) => self.on_gossip_digest(from, &digest),
             Part::Pull(pull) => self.on_pull(from, &pull),

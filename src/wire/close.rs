@@ -43,4 +43,14 @@ impl CloseCode {
             Self(_) => "unknown",
         }
     }
+
+    /// The step that ends a refusal with this code, if the code alone tells it.
+    pub(crate) const fn advice(self) -> Option<&'static str> {
+        match self {
+            Self::VERSION_UNSUPPORTED => {
+                Some("upgrade the older node; one below 0.1.5 goes to 0.1.5 first")
+            }
+            _ => None,
+        }
+    }
 }

@@ -45,19 +45,9 @@ pub(crate) fn from_slice<'de, T: Deserialize<'de>>(bytes: &'de [u8]) -> Result<T
     T::deserialize(&mut Decoder::new(bytes))
 }
 
-/// Decodes the first value of `bytes`, but returns it only if a later version has appended fields
-/// to one of its structs.
-pub(super) fn decode_if_extended<'de, T: Deserialize<'de>>(bytes: &'de [u8]) -> Option<T> {
-    let mut decoder = Decoder::new(bytes);
-    let value = T::deserialize(&mut decoder).ok()?;
-    decoder.is_extended.then_some(value)
-}
-
 struct Decoder<'de> {
     rest: &'de [u8],
     remaining_depth: usize,
-    /// A struct had appended fields.
-    is_extended: bool,
 }
 
 impl<'de> Decoder<'de> {
@@ -65,7 +55,6 @@ impl<'de> Decoder<'de> {
         Self {
             rest: bytes,
             remaining_depth: DEPTH_MAX,
-            is_extended: false,
         }
     }
 
@@ -103,8 +92,6 @@ impl<'de> Decoder<'de> {
 
     #[cold]
     fn skip_fields(&mut self, count: u32) -> Result<()> {
-        self.is_extended = true;
-
         for _ in 0..count {
             self.skip_value()?;
         }

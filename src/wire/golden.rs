@@ -1,7 +1,6 @@
-//! Compares the encoding of each message with the bytes of the releases: `golden.txt` has those of
-//! wire version 1, and `golden-0.1.1.txt` all others of that release. A build that differs cannot
-//! join older nodes, and needs a new wire version. `PHALANX_GOLDEN=write cargo test --lib golden`
-//! rewrites the files.
+//! Compares the encoding of each message with the released bytes, which `golden.txt` and
+//! `golden-0.1.1.txt` hold. A build that differs cannot join the nodes of the last release, and
+//! needs a new wire version. `PHALANX_GOLDEN=write cargo test --lib golden` rewrites the files.
 
 use std::{collections::BTreeMap, fmt::Write as _, net::SocketAddr};
 
@@ -268,7 +267,7 @@ fn later_claim_samples() -> Vec<Sample> {
         tags: BTreeMap::new(),
     };
     let claim = SignedClaim {
-        body: body.encode(2),
+        body: body.encode(),
         signature: bytes("s"),
         chain_hash: 9,
         chain: Some(bytes("c")),
@@ -514,10 +513,9 @@ fn the_messages_without_a_body_keep_their_kinds() {
         kind::DONE,
         kind::HANDING_OVER,
         kind::BACKLOG,
-        kind::ACK_LATER,
         kind::NEEDS_HELP,
     ];
-    assert_eq!(kinds, [18, 35, 137, 138, 139, 142]);
+    assert_eq!(kinds, [18, 35, 137, 138, 142]);
 }
 
 fn assert_golden(samples: &[Sample], file: &str, golden: &str) {

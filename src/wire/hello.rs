@@ -9,13 +9,13 @@ use serde::{Deserialize, Serialize};
 use crate::NodeId;
 
 /// The oldest wire version this build speaks.
-pub(crate) const VERSION_MIN: u16 = 1;
+pub(crate) const VERSION_MIN: u16 = 2;
 /// The newest wire version this build speaks.
 ///
 /// A cluster is upgraded node by node: two nodes use the newest version that both support. Relayed
 /// data (claims, records) has no version, and must stay readable for the oldest node. Most changes
 /// need no new version, because receivers skip unknown kinds from
-/// [`OPTIONAL_FROM`](super::codec::OPTIONAL_FROM) up and, from version 2 on, unknown fields.
+/// [`OPTIONAL_FROM`](super::codec::OPTIONAL_FROM) up, and unknown fields.
 pub(crate) const VERSION_MAX: u16 = 2;
 /// A mock next version for upgrade tests. Each of its packets has a part that the current version
 /// refuses.

@@ -12,8 +12,7 @@ use crate::Error;
 pub(crate) const KEY_LEN_MAX: usize = 512;
 /// The longest name of a state type, in bytes.
 pub(crate) const TYPE_LEN_MAX: usize = 64;
-/// The maximum number of application types that a node stores, however many its peers send. Up to
-/// 0.1.3 the built-in types count too, and those releases refuse a longer list of types.
+/// The maximum number of application types that a node stores, however many its peers send.
 pub(crate) const TYPES_MAX: usize = 256;
 /// The maximum number of types, including the built-in ones, which are always accepted. It leaves
 /// space for those of later releases.

@@ -34,7 +34,7 @@ pub(crate) mod kind {
     pub(crate) const GONE: u8 = 18;
     pub(crate) const NEED_CHAIN: u8 = 19;
     pub(crate) const CHAIN: u8 = 20;
-    /// Records in the form of `wire::packed`, for peers of version 2.
+    /// Records in the form of `wire::packed`.
     pub(crate) const PACKED: u8 = 21;
 
     // Frames of a push-pull stream.
@@ -57,9 +57,7 @@ pub(crate) mod kind {
     pub(crate) const HANDING_OVER: u8 = 137;
     /// Follows `OPEN` if batches are queued in the message stream. Has no body.
     pub(crate) const BACKLOG: u8 = 138;
-    /// Nodes of release 4dc66b9 put this before a `SPREAD` whose ack may be delayed. It has no
-    /// body, and is ignored.
-    pub(crate) const ACK_LATER: u8 = 139;
+    // 139 is reserved.
     pub(crate) const SPENT: u8 = 140;
     pub(crate) const ABSENCE: u8 = 141;
     /// The sender reaches some members of its own zone only through helpers. Has no body.

@@ -2,6 +2,7 @@
 //! (`codec`, `decoder`, `packed`), direct messages (`direct`), `enrolment`, close codes (`close`)
 //! and `limits`. Contains no I/O and no protocol logic.
 
+mod claim_header;
 pub(crate) mod close;
 pub(crate) mod codec;
 pub(crate) mod decoder;
@@ -19,7 +20,6 @@ pub(crate) mod packed;
 pub(crate) mod path;
 #[cfg(test)]
 mod tests;
-pub(crate) mod version_1;
 
 use std::net::SocketAddr;
 

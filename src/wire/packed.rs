@@ -18,9 +18,6 @@ use crate::{
     },
 };
 
-/// The first wire version that has packed records.
-pub(crate) const SINCE_VERSION: u8 = 2;
-
 /// Shorter runs are not worth packing.
 const RECORDS_MIN: usize = 16;
 /// The longest prefix that a key takes from its predecessor, and the minimum mean size of a record.
@@ -315,7 +312,6 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::wire::version_1;
 
     fn record(seq: u64, key: &str, value: Vec<u8>) -> WireRecord {
         WireRecord {
@@ -424,16 +420,6 @@ mod tests {
         let packed_len = packed_parts(&sample_batch(32)).unwrap().len();
         let record_len_max = 36; // a value of 32 bytes, and 4 for everything else
         assert!(packed_len < 100 * record_len_max);
-    }
-
-    #[test]
-    fn a_relay_unpacks_for_wire_version_1() {
-        let packed = packed_parts(&sample_batch(32)).unwrap();
-
-        let relayed = version_1::without_unknown_fields(&packed);
-
-        let expected = vec![(kind::RECORDS, codec::encode(&sample_batch(32)).into())];
-        assert_eq!(codec::nested_parts(&relayed), Ok(expected));
     }
 
     #[test]

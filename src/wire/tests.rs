@@ -12,7 +12,6 @@ use super::{
     hello::Introduction,
     later_version::with_more_fields,
     message::*,
-    version_1,
 };
 use crate::NodeId;
 
@@ -465,8 +464,6 @@ where
         prop_assert_eq!(&codec::decode::<T>(&valid).expect("intact bytes decode"), &value);
 
         let extended = with_more_fields(&value);
-        let by_version_1 = rmp_serde::from_slice::<T>(&extended);
-        prop_assert!(by_version_1.is_err(), "version 1 refuses unknown fields");
         let decoded = codec::decode::<T>(&extended).expect("unknown fields are skipped");
         prop_assert_eq!(&decoded, &value);
         check_decoded::<T>(&damages[0].apply_to(&extended))?;
@@ -507,11 +504,12 @@ fn a_missing_field_and_a_longer_tuple_are_refused() {
 }
 
 #[test]
-fn a_claim_shows_its_wire_version_and_version_1_reads_it() {
-    proptest!(|(body in claim_body(), signed in signed_claim(), version in 1..4_u16)| {
-        let signed = SignedClaim { body: body.encode(version), ..signed };
-        prop_assert_eq!(version_1::is_from_version_2_or_later(&signed.body), version >= 2);
-        prop_assert_eq!(rmp_serde::from_slice::<ClaimBody>(&signed.body).unwrap(), body);
+fn a_claim_has_the_wide_array_header() {
+    proptest!(|(body in claim_body())| {
+        let encoded = body.encode();
+
+        prop_assert_eq!(&encoded[..3], [0xdc, 0, 7]);
+        prop_assert_eq!(codec::decode::<ClaimBody>(&encoded).unwrap(), body);
     });
 }
 

@@ -283,7 +283,7 @@ pub(super) fn introduction(name: &str, incarnation: u64) -> Introduction {
     };
 
     Introduction {
-        versions: (1, 1),
+        versions: (2, 2),
         cluster: "edge".into(),
         node_id: id(name),
         epoch: WALL_MS,

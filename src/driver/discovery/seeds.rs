@@ -268,12 +268,13 @@ fn warn_of_failure(
     };
 
     let seed = seed.label();
+    let advice = refusal_code.and_then(|code| CloseCode(code).advice());
     tracing::warn!(
         target: "phalanx::driver::seeds",
         seed,
         error = %OneLine(&error),
         times,
-        advice = "check the address, the certificates, and that UDP is open both ways",
+        advice = advice.unwrap_or("check the address, the certificates, and that UDP is open both ways"),
         "cannot join through a seed; retrying"
     );
 }

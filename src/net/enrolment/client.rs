@@ -51,7 +51,7 @@ pub(crate) enum EnrolFailure {
     /// The issuer's final refusal, other than for a revocation.
     Refused(IssuerRefusal),
     /// The issuer claims that the token or certificate was revoked. It has sent these revocation
-    /// lists as proof, unless it runs 0.1.2 or earlier.
+    /// lists as proof.
     Revoked(Vec<Bytes>),
     /// The server is not an issuer of this cluster. It has seen nothing of the client.
     UntrustedServer(String),

@@ -186,7 +186,7 @@ async fn overlapping_wire_versions_are_admitted_by_either_side() {
     let world = world(LinkConditions::default());
     let old = world.node("old");
     let new = world.node("new");
-    lock(&new.host.introduction).versions = (1, 2);
+    lock(&new.host.introduction).versions = (2, 3);
 
     assert_eq!(new.connect_to(&old).await, id("old"));
 
@@ -201,9 +201,9 @@ async fn versions_without_overlap_are_refused() {
     let world = world(LinkConditions::default());
     let server = world.node("server");
     let bad = world.node("bad");
-    lock(&bad.host.introduction).versions = (2, 3);
+    lock(&bad.host.introduction).versions = (3, 4);
 
-    let expected = "wire versions 2 to 3 of the one, 1 to 1 of the other (code 0x21)";
+    let expected = "wire versions 3 to 4 of the one, 2 to 2 of the other";
     world.assert_refused(&server, &bad, expected).await;
 }
 

@@ -117,29 +117,6 @@ async fn a_cancelled_message_frees_its_slot() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_peer_that_resets_the_stream_kind_is_reported_as_unsupported() {
-    let world = world(LinkConditions::default());
-    let a = world.node("a");
-    let b = world.node("b");
-    a.connect_to(&b).await;
-
-    // An older version treats a direct message like any unknown kind: see `stream::refuse`.
-    let conn = a.conn_to(&b);
-    let remote_conn = b.conn_to(&a);
-    let (mut send, mut recv) = conn.connection.open_bi().await.unwrap();
-    let unknown_kind = 99;
-    send.write_all(&[unknown_kind]).await.unwrap();
-
-    assert_eq!(
-        crate::net::direct::read_reply(&mut recv).await,
-        Err(DirectFault::Unsupported)
-    );
-    assert!(remote_conn.directs.is_idle());
-    assert!(conn.directs.is_idle());
-    assert_eq!(a.connection_count(), 1, "only the stream is lost");
-}
-
-#[tokio::test(start_paused = true)]
 async fn a_duplicate_connection_closes_after_its_requests_have_finished() {
     let world = world(LinkConditions::default());
     let a = world.node("a");

@@ -5,6 +5,7 @@ mod admission;
 mod connections;
 mod direct;
 mod messages;
+mod old_releases;
 mod sockets;
 
 use std::{
@@ -152,7 +153,7 @@ fn accepted_stream(index: u64) -> StreamId {
 
 fn introduction(name: &str, epoch: u64) -> Introduction {
     Introduction {
-        versions: (1, 1),
+        versions: (2, 2),
         cluster: "edge".into(),
         node_id: id(name),
         epoch,

@@ -251,9 +251,7 @@ impl Protocol {
             has_local_writes = true;
             self.cx.io.counters.records_spread += batch.records.len() as u64;
 
-            let (_, newest_version) = self.cx.config.versions;
-            let may_pack = is_bulk && newest_version >= u16::from(packed::SINCE_VERSION);
-            let was_packed = may_pack && packed::push(&mut payload, &batch);
+            let was_packed = is_bulk && packed::push(&mut payload, &batch);
             if !was_packed {
                 payload.push(kind::RECORDS, &batch);
             }

@@ -20,7 +20,7 @@ use crate::wire::{AskHeld, AskHeldOf, Held, HeldBy, kind};
 use crate::{Holders, NodeId, NodeStatus, StateType, util::small_map::SmallMap};
 
 /// The delay of the first poll in a burst. Outside a burst, the first poll goes with the write. The
-/// second poll follows after twice this delay; it repairs losses and serves older members.
+/// second poll follows after twice this delay; it repairs losses.
 const FIRST_POLL_DELAY: Duration = Duration::from_millis(2);
 /// The longest interval between polls, which bounds how late a delivery is noticed.
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(500);

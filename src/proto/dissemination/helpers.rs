@@ -10,7 +10,6 @@ use std::time::Duration;
 use super::{Batch, Handoff, Route};
 use crate::NodeId;
 use crate::proto::{Context, Members, Now, Time};
-use crate::util::compact_sort::ColdSort as _;
 use crate::wire::Span;
 
 /// The time for which a peer counts as needing help. The peer repeats its request whenever it
@@ -66,7 +65,7 @@ pub(super) fn route_through_helpers(
 ) -> u64 {
     let mut detours = 0;
     for route in std::mem::take(routes) {
-        let mut helpers = if members.is_direct(&route.to) {
+        let helpers = if members.is_direct(&route.to) {
             Vec::new()
         } else {
             helpers_into(&route.span)
@@ -75,9 +74,6 @@ pub(super) fn route_through_helpers(
             routes.push(route);
             continue;
         }
-
-        // An origin of an older version does not accept its own batch back, so it comes last.
-        helpers.cold_sort_by_key(|helper| *helper == batch.origin);
 
         let copies = if batch.urgent { URGENT_COPIES } else { 1 };
         for helper in helpers.into_iter().take(copies) {

@@ -46,7 +46,7 @@ use self::{
 };
 use crate::NodeId;
 use crate::proto::{Context, Io, Members, Protocol, Time, Timer, membership::Swim};
-use crate::wire::{Packet, Span, SpreadHead, Took, codec, kind, limits, version_1};
+use crate::wire::{Packet, Span, SpreadHead, Took, codec, kind, limits};
 
 /// Payload bytes that fit in a datagram with the headers.
 const BATCH_LEN: usize = 900;
@@ -352,13 +352,6 @@ fn handoff_packet(
         span: span.clone(),
     });
 
-    let is_version_1 = members.get(to).is_some_and(|member| !member.speaks_v2());
-    let payload = if is_version_1 {
-        &version_1::without_unknown_fields(&batch.payload)
-    } else {
-        &batch.payload
-    };
-
     let needs_help = swim.indirect_paths.has_paths()
         && is_handing_back(members, to, span)
         && swim.indirect_paths.has_paths_into_own_zone(members);
@@ -367,6 +360,9 @@ fn handoff_packet(
     if needs_help {
         packet.push_raw(kind::NEEDS_HELP, &[]);
     }
-    packet.push_raw(kind::SPREAD, &[&codec::prefix(head.len()), &head, payload]);
+    packet.push_raw(
+        kind::SPREAD,
+        &[&codec::prefix(head.len()), &head, &batch.payload],
+    );
     packet
 }

@@ -44,7 +44,7 @@ impl PendingPolls {
             return;
         }
 
-        cx.send_bundled(from, kind::LACKED, &answer); // older versions skip it
+        cx.send_bundled(from, kind::LACKED, &answer);
 
         if self.0.len() == PENDING_POLLS_MAX {
             self.0.pop_front();

@@ -51,7 +51,7 @@ pub struct MemberExplanation {
     /// Time until this node's last check of the member, or `None` if the member is not suspect.
     pub suspicion_ends_in: Option<Duration>,
     /// The address that the member sees this node dial from, if its IP differs from the advertised
-    /// one. See [`MembershipStats::seen_at`](crate::MembershipStats::seen_at).
+    /// one. See [`MembershipStats::seen_at`](crate::stats::MembershipStats::seen_at).
     pub sees_this_node_at: Option<SocketAddr>,
 }
 
@@ -77,8 +77,7 @@ counters! {
         pub violations: u64,
         /// Probes started.
         pub probes: u64,
-        /// Extra probes of a member whose scheduled ping did not come. Many indicate clock skew or
-        /// an older version.
+        /// Extra probes of a member whose scheduled ping did not come. Many indicate clock skew.
         pub pings_missed: u64,
         /// Indirect pings requested from peers.
         pub indirect_probes: u64,

@@ -12,7 +12,7 @@ use crate::{NodeId, StateType};
 /// The wrong epochs that one exchange reveals.
 #[derive(Clone, Debug, Default)]
 pub(super) struct FutureEpochs {
-    /// The peer's wall clock when it opened the exchange; `None` if it runs an earlier release.
+    /// The peer's wall clock when it opened the exchange; `None` until that has arrived.
     peer_wall_ms: Option<u64>,
     /// The local vector entries that the peer is missing, and whose epochs both clocks refuse.
     entries: Vec<EntryKey>,

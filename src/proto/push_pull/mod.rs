@@ -97,8 +97,7 @@ struct Exchange {
     refused_range_count: usize,
     refused_orders: RefusedOrders,
     deletions: Deletions,
-    /// The vector entries that the peer has retired; `None` if it runs an earlier release, or is
-    /// new and not synced.
+    /// The vector entries that the peer has retired; `None` if it is new and not synced.
     peer_retirements: Option<PeerRetirements>,
     future_epochs: FutureEpochs,
     /// This side's opening listed its retired entries, which shows that the node is synced or has

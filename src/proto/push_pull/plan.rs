@@ -10,7 +10,7 @@ use super::FRAME_LEN;
 use super::member_rows::{claims_for, forgets_for};
 use super::wants::{is_stored_list_complete, keyed_entries, split_into_frames, to_dots};
 use crate::proto::records::signing::SIGNED_PER_INPUT_MAX;
-use crate::proto::store::{BlockHashes, Cursor, Postponed, StoredDots, strip_tombstone_ttls};
+use crate::proto::store::{BlockHashes, Cursor, Postponed, StoredDots};
 use crate::proto::{Members, Protocol, Store, Vector};
 use crate::wire::{
     Bygone, Covers, Dots, Forget, Packet, RecordBatch, StreamId, Wants, WireRecord, kind, packed,
@@ -25,8 +25,6 @@ const SMALL_RECORD_LEN: usize = 64;
 /// The length of a slice whose records this node may have to sign first: about
 /// `SIGNED_PER_INPUT_MAX` small ones.
 const SIGNING_FRAME_LEN: usize = SMALL_RECORD_LEN * SIGNED_PER_INPUT_MAX;
-/// The first protocol version in which a signed tombstone may have a time to live.
-const TOMBSTONE_TTL_SINCE_VERSION: u8 = 2;
 
 /// The unsent part of the delta.
 #[derive(Clone, Debug, Default)]
@@ -326,7 +324,7 @@ impl Protocol {
         }
 
         while let Some(mut delta) = plan.pop_next_type() {
-            let has_more = self.add_delta(peer, &mut delta, &mut plan.chains, &mut packet);
+            let has_more = self.add_delta(&mut delta, &mut plan.chains, &mut packet);
             if !has_more {
                 return self.finish_type(peer, plan, delta, packet);
             }
@@ -371,24 +369,18 @@ impl Protocol {
     /// Adds the next slice of the delta and returns whether more remains.
     fn add_delta(
         &mut self,
-        peer: &NodeId,
         delta: &mut TypeDelta,
         sent_chains: &mut BTreeSet<(NodeId, u64)>,
         packet: &mut Packet,
     ) -> bool {
         if self.cx.config.signs(delta.state_type.as_str()) {
-            self.add_signed_slice(peer, delta, sent_chains, packet)
+            self.add_signed_slice(delta, sent_chains, packet)
         } else {
-            self.add_unsigned_slice(peer, delta, packet)
+            self.add_unsigned_slice(delta, packet)
         }
     }
 
-    fn add_unsigned_slice(
-        &self,
-        peer: &NodeId,
-        delta: &mut TypeDelta,
-        packet: &mut Packet,
-    ) -> bool {
+    fn add_unsigned_slice(&self, delta: &mut TypeDelta, packet: &mut Packet) -> bool {
         let now = self.cx.now;
         let position = (&delta.peer_vector, &mut delta.postponed);
         let store = &self.store;
@@ -397,15 +389,10 @@ impl Protocol {
 
         let expected_len = if has_more { FRAME_LEN } else { 0 };
         for batch in &batches {
-            let peer_reads_packed = self.cx.version_with(peer) >= packed::SINCE_VERSION;
-            if peer_reads_packed {
-                let was_packed = packed::push(packet, batch);
-                if was_packed {
-                    continue;
-                }
+            let was_packed = packed::push(packet, batch);
+            if !was_packed {
+                packet.push_long(kind::RECORDS, batch, expected_len);
             }
-
-            packet.push_long(kind::RECORDS, batch, expected_len);
         }
 
         has_more
@@ -413,7 +400,6 @@ impl Protocol {
 
     fn add_signed_slice(
         &mut self,
-        peer: &NodeId,
         delta: &mut TypeDelta,
         sent_chains: &mut BTreeSet<(NodeId, u64)>,
         packet: &mut Packet,
@@ -431,12 +417,6 @@ impl Protocol {
         let (mut batches, has_more) =
             store.slice(&delta.state_type, position, max_len, self.cx.now);
         delta.mark_sent(store, &batches);
-
-        if self.cx.version_with(peer) < TOMBSTONE_TTL_SINCE_VERSION {
-            for batch in &mut batches {
-                strip_tombstone_ttls(batch);
-            }
-        }
 
         for batch in &mut batches {
             let is_signed = self.sign_batch(batch);

@@ -9,7 +9,6 @@ use super::{
     Exchange, JOIN_RETRY_DELAY, PushPull, divergence::add_lease_hashes, restart_stall_timer,
 };
 use crate::proto::{Context, Io, Now, Output, Protocol, Store, Timer};
-use crate::util::compact_sort::ColdSort as _;
 use crate::wire::{ExchangeOpen, MoreTypes, Packet, StreamId, SyncStatus, WallClock, kind, limits};
 use crate::{NodeId, StateType};
 
@@ -319,13 +318,8 @@ impl Protocol {
 
 /// The digests with which an exchange begins.
 fn opening_packet(store: &Store, members_hash: u64) -> Packet {
-    let mut stored_types = store.types();
-    if stored_types.len() > limits::TYPES_MAX {
-        // Releases up to 0.1.3 read only the first list, so the built-in types go first.
-        stored_types.cold_sort_by_key(|state_type| !state_type.is_built_in());
-    }
-
-    let mut types: Vec<_> = stored_types
+    let mut types: Vec<_> = store
+        .types()
         .iter()
         .map(|state_type| (state_type.into(), store.digest(state_type)))
         .collect();

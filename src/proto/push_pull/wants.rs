@@ -212,12 +212,6 @@ impl Exchange {
             !self.is_peer_unsynced && peer_digest.is_some() && guesses.has_type(state_type)
         });
 
-        // Old releases refuse a longer list. A peer that has sent one is known to accept one.
-        let peer_accepts_long_list = peer_digests.len() > limits::TYPES_MAX;
-        if types.len() > limits::TYPES_MAX && !peer_accepts_long_list {
-            types.retain(|state_type| peer_digests.contains_key(state_type));
-        }
-
         types
     }
 

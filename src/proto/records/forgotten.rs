@@ -10,8 +10,7 @@ use crate::wire::TypeName;
 use crate::{Error, NodeId, Options, StateType, Value, types::built_in::BuiltIn};
 
 static ORDER_TYPE: StateType = BuiltIn::Forget.state_type();
-/// The prefix of the node's id in a key. No id has a slash, so releases up to 0.1.3 skip the
-/// record.
+/// The prefix of the node's id in a key. No id has a slash, so no bare id is such a key.
 const KEY_PREFIX: &str = "records/";
 
 /// The names of the types to drop, each with the node's last epoch in it.

@@ -146,16 +146,7 @@ impl Protocol {
         let straggler_timeout = STRAGGLER_TIMEOUT.min(self.store.retirement_delay());
         self.retirement.round = self.store.retirement_round(now);
 
-        // A member that speaks only wire version 1 would send back whatever is retired, in every
-        // exchange.
         let members = &self.cx.members;
-        let has_v1_member = members
-            .others()
-            .any(|(_, member)| member.is_live() && !member.speaks_v2());
-        if has_v1_member {
-            return;
-        }
-
         let founded_at = self.retirement.founded_at;
         let awaits_stragglers =
             founded_at.is_some_and(|founded_at| now.time.since(founded_at) < straggler_timeout);

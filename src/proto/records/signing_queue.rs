@@ -61,13 +61,7 @@ impl Entry {
 
     /// A batch of this record alone, with its remaining time to live.
     fn to_batch(&self, source: &NodeId, now: Now) -> RecordBatch {
-        // Nodes of wire version 1 treat a signed tombstone with a time to live as forged.
-        let live_ttl_ms = if self.record.deleted {
-            None
-        } else {
-            self.record.ttl_ms
-        };
-        let ttl_ms = live_ttl_ms.map(|ttl_ms| {
+        let ttl_ms = self.record.ttl_ms.map(|ttl_ms| {
             let elapsed = now.time.since(self.ttl_starts_at);
             let remaining = Duration::from_millis(ttl_ms).saturating_sub(elapsed);
             millis(remaining)

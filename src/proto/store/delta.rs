@@ -411,7 +411,7 @@ impl Store {
         }
 
         let batch = RecordBatch::new(state_type, source, epoch, records);
-        (Some(self.for_any_wire_version(batch)), has_omitted)
+        (Some(batch), has_omitted)
     }
 }
 
@@ -661,11 +661,6 @@ impl Store {
             }
         }
 
-        page.batches = page
-            .batches
-            .into_iter()
-            .map(|batch| self.for_any_wire_version(batch))
-            .collect();
         page
     }
 }

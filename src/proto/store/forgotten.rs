@@ -7,8 +7,7 @@ use crate::proto::Now;
 use crate::{NodeId, StateType, SyncableState};
 
 /// A built-in record whose time to live is at most this is left to expire instead of being dropped.
-/// A release up to 0.1.3 sends dropped records again in every exchange, and forgetting an ordinary
-/// agent must not cause that.
+/// All nodes must agree on this bound, or their digests would differ.
 const LEFT_TO_EXPIRE_TTL_MAX: Duration = Duration::from_secs(7 * 24 * 3_600);
 
 impl Store {

@@ -155,7 +155,7 @@ impl Store {
         let stored = self.stored(state_type, key, source)?;
         let records = vec![to_wire(stored, &mut BytesMut::new(), now)];
         let batch = RecordBatch::new(state_type, stored.source(), stored.epoch(), records);
-        Some(self.for_any_wire_version(batch))
+        Some(batch)
     }
 
     /// Repeats a record as a local write. The next version beats the original, and still loses to a

@@ -512,15 +512,7 @@ impl Store {
         let local_id = &self.config.local_id;
         let mut batch = RecordBatch::new(&state_type, local_id, self.config.epoch, records);
         batch.carried = superseded.to_wire();
-        Some((self.for_any_wire_version(batch), urgent))
-    }
-
-    /// Makes a batch valid for receivers of every wire version.
-    pub(super) fn for_any_wire_version(&self, mut batch: RecordBatch) -> RecordBatch {
-        if self.config.signed.covers(&batch.state_type.name) {
-            strip_tombstone_ttls(&mut batch);
-        }
-        batch
+        Some((batch, urgent))
     }
 }
 
@@ -556,16 +548,6 @@ fn loses(state_type: &StateType, record: &Incoming<'_>, stored: RecordRef<'_>) -
     // An equal version and value is no change, whatever the dot.
     let is_per_node = false;
     is_expiring_copy || !RecordTable::wins(is_per_node, record, stored)
-}
-
-/// Removes the remaining time from tombstones. Wire version 1 ignores it, but in a signed type
-/// treats it as a forgery.
-pub(crate) fn strip_tombstone_ttls(batch: &mut RecordBatch) {
-    for record in &mut batch.records {
-        if record.deleted {
-            record.ttl_ms = None;
-        }
-    }
 }
 
 /// A record's wire form, borrowed.

@@ -57,7 +57,6 @@ pub(crate) use self::{
     delta::{Cursor, PeerReplica, Postponed, StoredDots},
     guarded::Precedence,
     journal::MapBatch,
-    local_writes::strip_tombstone_ttls,
     outbox::SendLane,
     prolonging::is_worth_prolonging,
     proofs::{RecordMatch, SourceCursor},

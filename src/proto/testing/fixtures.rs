@@ -8,7 +8,7 @@ use siphasher::sip::SipHasher13;
 use crate::NodeId;
 use crate::proto::membership::table::{claims::signed_message, stored_claim::chain_hash};
 use crate::proto::{CoreCrypto, CrlRefusal, Now, Output, Protocol, ProtocolConfig, Time};
-use crate::wire::{ClaimBody, SignedClaim, hello::VERSION_MAX};
+use crate::wire::{ClaimBody, SignedClaim};
 
 /// `FakeCrypto` trusts the issuers with a number below this one.
 const TRUSTED_ISSUERS: u64 = 2;
@@ -93,7 +93,7 @@ impl CoreCrypto for FakeCrypto {
 )]
 pub(crate) fn signed(body: &ClaimBody) -> SignedClaim {
     let crypto = FakeCrypto(body.node_id.clone());
-    let encoded = body.encode(VERSION_MAX);
+    let encoded = body.encode();
     let message = signed_message("edge", &encoded);
     let signature = crypto.sign(&message).unwrap_or_default();
     let chain = crypto.chain();

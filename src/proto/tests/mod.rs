@@ -32,6 +32,6 @@ mod signing_queue;
 mod small_worlds;
 mod state;
 mod tombstones;
+mod unknown_fields;
 mod unknown_roots;
 mod vectors;
-mod wire_versions;

@@ -9,11 +9,7 @@ use proptest::prelude::*;
 use crate::{
     Options, StateType, Value,
     dev::cases,
-    proto::{
-        Signed,
-        store::Vector,
-        testing::{lockstep::Lockstep, support::core_with},
-    },
+    proto::{Signed, store::Vector, testing::lockstep::Lockstep},
     wire::message::{Absence, Dots, SpentDates},
 };
 
@@ -203,28 +199,6 @@ fn a_forgotten_nodes_health_records_are_dropped_after_any_ttl_and_return_with_it
 
     cluster.heal_partition();
     cluster.assert_keys(&StateType::HEALTH, &["web-1"]);
-}
-
-#[test]
-fn nothing_is_retired_while_a_member_speaks_only_wire_version_1() {
-    let mut cluster = cluster(3);
-    cluster.cores[2] = core_with("n2", |config| {
-        config.versions = (1, 1);
-        config.epoch += 1;
-    });
-
-    for run in 0..5 {
-        cluster.rejoin(1, 0);
-        cluster.write(1, &routes(), "k", Some(run));
-        cluster.heal_partition();
-    }
-
-    cluster.run_days(3, &[&[0, 1]]);
-    assert_eq!(cluster.entry_count(0), 5);
-
-    cluster.rejoin(2, 0);
-    cluster.run_days(3, &[&[0, 1, 2]]);
-    assert_eq!(cluster.entry_count(0), 2);
 }
 
 /// One step of a model run, at some node.

@@ -87,16 +87,28 @@ fn a_tombstone_keeps_its_remaining_time_in_an_exchange_and_in_the_state_file() {
 }
 
 #[test]
-fn a_signed_tombstone_goes_to_wire_version_1_without_its_remaining_time() {
-    let mut cluster = with_old_tombstone(Signed::All);
-    cluster.cores[1] = core_with("old", |config| {
-        config.versions = (1, 1);
-        config.signed = Signed::All;
-    });
+fn a_signed_tombstone_keeps_its_time_to_live_in_a_hand_off() {
+    for signed in [Signed::None, Signed::All] {
+        let [mut a, mut b] =
+            ["a", "b"].map(|name| core_with(name, |config| config.signed = signed.clone()));
+        connect(&mut a, &mut b, at(0));
+        wire(&mut a, &mut b, &[]).run(0, 5_000);
 
-    cluster.exchange(1, 0);
-    cluster.advance(HOUR * 2);
-    assert_eq!(sweep_and_count(&mut cluster, 1), 1);
+        let state_type = "sessions".into();
+        let options = Options {
+            ttl: Some(HOUR),
+            ..Options::default()
+        };
+        a.broadcast(&state_type, "k", Value::NIL, options, at(5_000))
+            .unwrap();
+        a.remove(&state_type, "k", at(5_000)).unwrap();
+        wire(&mut a, &mut b, &[]).run(5_000, 5_100);
+        assert_eq!(b.store.footprint().1, 1);
+
+        let two_hours_later = at(2 * 3_600_000);
+        b.handle_timeout(two_hours_later);
+        assert_eq!(b.store.footprint().1, 0, "{signed:?}");
+    }
 }
 
 #[test]

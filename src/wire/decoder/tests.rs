@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use serde::{Deserialize, Serialize, de::IgnoredAny};
 use serde_json::Value as Json;
 
-use super::{DEPTH_MAX, Undecodable, decode_if_extended, from_slice};
+use super::{DEPTH_MAX, Undecodable, from_slice};
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 enum Shape {
@@ -84,7 +84,7 @@ fn a_variant_name_without_a_map_does_not_consume_the_next_value() {
 }
 
 #[test]
-fn appended_fields_are_skipped_and_reported() {
+fn appended_fields_are_skipped() {
     #[derive(Debug, PartialEq, Deserialize)]
     struct OneField {
         first: u8,
@@ -92,11 +92,10 @@ fn appended_fields_are_skipped_and_reported() {
 
     let with_extension = b"\x92\x92\x01\xd4\x05\x00\x07";
     assert_eq!(
-        decode_if_extended(with_extension),
-        Some((OneField { first: 1 }, 7_u8))
+        from_slice(with_extension),
+        Ok((OneField { first: 1 }, 7_u8))
     );
 
-    assert_eq!(decode_if_extended::<OneField>(b"\x91\x01"), None);
     assert_eq!(
         from_slice::<OneField>(b"\xdd\xff\xff\xff\xff\x01\x02"),
         Err(Undecodable)

@@ -1,7 +1,7 @@
 //! Malformed and oversized messages from a member.
 
 use bytes::Bytes;
-use phalanx::{EventKind, StateType, lb::CircuitBreakers};
+use phalanx::{EventKind, lb::circuit::CircuitBreakers, state::StateType};
 
 use crate::{
     abuse::{
@@ -313,7 +313,7 @@ async fn w06_what_a_later_version_says_is_skipped_where_it_may_be_and_refused_wh
         assert!(
             ended
                 .reason
-                .contains(&format!("{min} to {max} of the one, 1 to 2 of the other")),
+                .contains(&format!("{min} to {max} of the one, 2 to 2 of the other")),
             "{ended:?}"
         );
     }

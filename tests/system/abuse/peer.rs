@@ -185,7 +185,7 @@ impl Mask {
     pub(crate) fn introduction(&self) -> Introduction {
         let core: wire::CoreHello = (self.sign(&self.body()), 0, Vec::new());
         Introduction {
-            versions: (1, 1),
+            versions: (2, 2),
             cluster: self.cluster.clone(),
             node_id: self.name.clone(),
             epoch: self.epoch,

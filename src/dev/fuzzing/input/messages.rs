@@ -401,7 +401,7 @@ impl FuzzInput<'_> {
         };
 
         Introduction {
-            versions: (1, 1),
+            versions: (2, 2),
             cluster: "edge".into(),
             node_id: node_id.clone(),
             epoch,

@@ -2,17 +2,12 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
-
 use super::{every_nth, ms, named_zones, secs};
 use crate::{
     EventKind, Holders, NodeId, NodeStatus, Options, StateType, Value,
     dev::sim::{LinkSettings, World, Zones, micros, seeds},
     proto::{Signed, testing::support::message},
-    wire::{
-        codec::{self, Packet},
-        message::{Accusation, kind},
-    },
+    wire::message::{Accusation, kind},
 };
 
 /// The delay of one crossing between sites, with its jitter and the hops within the sites.
@@ -341,33 +336,6 @@ fn an_adversary_cannot_evict_a_member_that_is_reached_through_a_hub() {
         world.run(secs(3));
 
         assert_no_event(world, EventKind::NodeDead);
-    });
-}
-
-/// Released versions skip the new parts, which is the same as never receiving them.
-#[test]
-fn an_older_hub_relays_updates_and_confirms_nothing_second_hand() {
-    fn without_new_parts(_: &NodeId, bytes: &Bytes) -> Bytes {
-        let mut packet = Packet::new();
-        packet.set_version(bytes[0]);
-        for (kind, body) in codec::parts(bytes).unwrap() {
-            let is_new = (kind::NEEDS_HELP..=kind::HELD_BY).contains(&kind);
-            if !is_new {
-                packet.push_raw(kind, &[&body]);
-            }
-        }
-
-        packet.into_bytes()
-    }
-
-    seeds(0..4, |world| {
-        let star = Star::start_partitioned(world, 2, 1, WITH_ZONE_NAMES);
-        let (source, target) = star.endpoints();
-        let rewriters = &mut world.packet_rewriters;
-        rewriters.insert(source.clone(), without_new_parts);
-
-        assert!(time_to_all(world, source, Options::default()) <= TWO_CROSSINGS_DELAY);
-        assert!(confirmed_write(world, source).silent.iter().eq([target]));
     });
 }
 

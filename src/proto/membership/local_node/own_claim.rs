@@ -50,7 +50,7 @@ impl Protocol {
         let signed = if self.crypto.is_slow() {
             // The claim has an empty signature until the key answers.
             self.publish_claim();
-            with_signature(&self.cx.config, &body, Bytes::new(), &chain)
+            with_signature(&body, Bytes::new(), &chain)
         } else {
             body.sign(&mut self.cx, &*self.crypto, &chain)
         };
@@ -134,7 +134,7 @@ impl Protocol {
 
         let chain = self.crypto.chain();
         let old_chain_hash = self.cx.members.me().signed_claim.chain_hash;
-        let signed = with_signature(&self.cx.config, body, signature, &chain);
+        let signed = with_signature(body, signature, &chain);
 
         // The chain is attached only when new; peers that are missing it request it.
         let needs_chain = body.incarnation == 0 || signed.chain_hash != old_chain_hash;
@@ -235,18 +235,13 @@ impl ClaimBody {
             cx.io.counters.sign_failures += 1;
         }
 
-        with_signature(&cx.config, self, signature.unwrap_or_default(), chain)
+        with_signature(self, signature.unwrap_or_default(), chain)
     }
 }
 
-fn with_signature(
-    config: &ProtocolConfig,
-    body: &ClaimBody,
-    signature: Bytes,
-    chain: &[u8],
-) -> SignedClaim {
+fn with_signature(body: &ClaimBody, signature: Bytes, chain: &[u8]) -> SignedClaim {
     SignedClaim {
-        body: encode_body(config, body),
+        body: body.encode(),
         signature,
         chain_hash: chain_hash(chain),
         chain: None,
@@ -254,10 +249,5 @@ fn with_signature(
 }
 
 fn claim_message(config: &ProtocolConfig, body: &ClaimBody) -> Vec<u8> {
-    signed_message(&config.cluster, &encode_body(config, body))
-}
-
-fn encode_body(config: &ProtocolConfig, body: &ClaimBody) -> Bytes {
-    let (_, newest_version) = config.versions;
-    body.encode(newest_version)
+    signed_message(&config.cluster, &body.encode())
 }

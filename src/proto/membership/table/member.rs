@@ -205,12 +205,6 @@ impl Member {
         span.zone == self.body.zone && (span.lo..=span.hi).contains(&self.ring_position)
     }
 
-    /// Whether the member speaks wire version 2 or later in the epoch of its claim. Needs no
-    /// connection.
-    pub(crate) fn speaks_v2(&self) -> bool {
-        self.signed_claim.speaks_v2()
-    }
-
     pub(crate) fn was_heard_from_within(&self, window: Duration, now: Time) -> bool {
         self.last_heard
             .is_some_and(|last_heard| now.since(last_heard) < window)

@@ -6,7 +6,7 @@ use std::hash::Hasher as _;
 use bytes::Bytes;
 use siphasher::sip::SipHasher13;
 
-use crate::wire::{SignedClaim, version_1};
+use crate::wire::SignedClaim;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct StoredClaim {
@@ -32,11 +32,6 @@ impl StoredClaim {
 
     pub(crate) fn signature(&self) -> &[u8] {
         &self.bytes[self.body_len..]
-    }
-
-    /// Whether the signer speaks wire version 2 or later.
-    pub(crate) fn speaks_v2(&self) -> bool {
-        version_1::is_from_version_2_or_later(self.body())
     }
 
     pub(crate) fn to_wire(&self, chain: Option<Bytes>) -> SignedClaim {

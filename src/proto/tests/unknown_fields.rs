@@ -1,15 +1,14 @@
-//! Tests a node between peers of wire version 1 and peers that send unknown fields.
+//! Tests a node beside peers that send unknown fields, as a later release may.
 
 use bytes::Bytes;
 
 use super::member_fixtures::{a_knowing_b, claim, receive_claim};
 use crate::{
     proto::{
-        CoreCrypto as _, Protocol, ProtocolConfig, Signed,
+        CoreCrypto as _, Protocol, Signed,
         membership::table::claims::signed_message,
         testing::support::{
             FakeCrypto, at, connect, core, core_with, drain, id, part_bodies, publish, sent,
-            sent_kinds,
         },
     },
     wire::{
@@ -19,29 +18,6 @@ use crate::{
         message::{ClaimBody, Proof, RecordBatch, SignedClaim, Span, SpreadHead, kind},
     },
 };
-
-/// Sets the highest wire version that a node speaks.
-fn set_max_version(config: &mut ProtocolConfig, version: u16) {
-    let (_, max_version) = &mut config.versions;
-    *max_version = version;
-}
-
-#[test]
-fn the_wire_version_of_an_unconnected_member_follows_upgrades_and_downgrades() {
-    let mut a = a_knowing_b(0);
-    for (restarts, version) in [(1, 1), (2, 2), (3, 1)] {
-        let b = core_with("b", |config| {
-            config.epoch += restarts;
-            set_max_version(config, version);
-        });
-        let claim = b.cx.members.claim_with_chain(b.id()).unwrap();
-
-        receive_claim(&mut a, &claim, restarts);
-
-        assert_eq!(a.cx.members.get(b.id()).unwrap().speaks_v2(), version == 2);
-        assert!(a.node(b.id()).unwrap().tags.is_empty());
-    }
-}
 
 #[test]
 fn a_claim_with_unknown_fields_is_relayed_as_signed_unless_it_is_too_long() {
@@ -105,37 +81,28 @@ fn write(writer: &mut Protocol, to: &mut Protocol) -> (SpreadHead, RecordBatch) 
 }
 
 #[test]
-fn unknown_fields_of_records_are_relayed_to_version_2_but_not_to_version_1() {
-    for version in [1, 2] {
-        let mut writer = core("a");
-        let mut relay = core("b");
-        let mut receiver = core_with("c", |config| set_max_version(config, version));
-        connect(&mut relay, &mut receiver, at(0));
+fn unknown_fields_of_records_are_relayed() {
+    let [mut writer, mut relay, mut receiver] = ["a", "b", "c"].map(core);
+    connect(&mut relay, &mut receiver, at(0));
 
-        let (head, batch) = write(&mut writer, &mut relay);
-        let head = with_more_fields(&SpreadHead {
-            span: full_span(),
-            ..head
-        });
+    let (head, batch) = write(&mut writer, &mut relay);
+    let head = with_more_fields(&SpreadHead {
+        span: full_span(),
+        ..head
+    });
 
-        let mut payload = Packet::new();
-        payload.push_raw(kind::RECORDS, &[&with_more_fields(&batch)]);
+    let mut payload = Packet::new();
+    payload.push_raw(kind::RECORDS, &[&with_more_fields(&batch)]);
 
-        let mut packet = Packet::new();
-        let prefix = codec::prefix(head.len());
-        packet.push_raw(kind::SPREAD, &[&prefix, &head, &payload.into_parts()]);
+    let mut packet = Packet::new();
+    let prefix = codec::prefix(head.len());
+    packet.push_raw(kind::SPREAD, &[&prefix, &head, &payload.into_parts()]);
 
-        relay.handle_message(writer.id(), &packet.into_bytes(), at(6));
-        assert!(relay.get(&"routes".into(), "k").is_some());
+    relay.handle_message(writer.id(), &packet.into_bytes(), at(6));
+    assert!(relay.get(&"routes".into(), "k").is_some());
 
-        let expected = if version == 1 {
-            codec::encode(&batch)
-        } else {
-            with_more_fields(&batch)
-        };
-        let (_, relayed_records) = drain_handoff(&mut relay);
-        assert_eq!(relayed_records, expected);
-    }
+    let (_, relayed_records) = drain_handoff(&mut relay);
+    assert_eq!(relayed_records, with_more_fields(&batch));
 }
 
 #[test]
@@ -151,28 +118,4 @@ fn a_proof_with_unknown_fields_is_verified() {
 
     reader.handle_message(writer.id(), &packet.into_bytes(), at(6));
     assert!(reader.get(&"routes".into(), "k").is_some());
-}
-
-#[test]
-fn a_hand_off_whose_ack_an_older_node_would_wait_for_is_acknowledged_immediately() {
-    let mut a = core("a");
-    let mut b = core("b");
-    connect(&mut a, &mut b, at(0));
-    drain(&mut b);
-
-    let head = codec::encode(&SpreadHead {
-        handoff: 77,
-        origin: id("a"),
-        epoch: a.cx.config.epoch,
-        number: 77,
-        span: full_span(),
-    });
-
-    let mut packet = Packet::new();
-    packet.push_raw(kind::ACK_LATER, &[]);
-    packet.push_raw(kind::SPREAD, &[&codec::prefix(head.len()), &head]);
-    b.handle_message(&id("a"), &packet.into_bytes(), at(2));
-
-    assert!(sent_kinds(&drain(&mut b)).contains(&kind::TOOK));
-    assert_eq!(b.cx.io.counters.parts_skipped, 0);
 }
