@@ -24,7 +24,7 @@ use phalanx::{
     lb::{
         Counters,
         circuit::{CircuitBreakers, CircuitState},
-        conntrack::{Conntrack, ConntrackRules, Flow, FlowKey},
+        conntrack::{Conntrack, ConntrackRules, Flow, FlowKey, Handover},
         drain::{Drain, DrainState, Drains},
         health::{Health, HealthStatus, HealthTable},
     },
@@ -211,8 +211,10 @@ fn count_promotions(balancers: [&Balancer; 2]) -> Arc<AtomicUsize> {
     let promotions = Arc::new(AtomicUsize::new(0));
     for lb in balancers {
         let promotions = Arc::clone(&promotions);
-        lb.flows.on_promote(move |_, _| {
-            promotions.fetch_add(1, SeqCst);
+        lb.flows.on_handover(move |_, handover| {
+            if matches!(handover, Handover::Taken { .. }) {
+                promotions.fetch_add(1, SeqCst);
+            }
         });
     }
     promotions

@@ -21,12 +21,12 @@
 //!
 //! | in a load balancer, to | use |
 //! |---|---|
-//! | choose a backend for each request | a [`Pool`](lb::Pool), from a [`Fleet`](lb::Fleet) |
-//! | share the results of health checks | [`HealthTable`](lb::HealthTable) |
-//! | drain a backend at all balancers | [`Drains`](lb::Drains) |
-//! | share circuit breakers | [`CircuitBreakers`](lb::CircuitBreakers) |
-//! | take over the connections of a dead balancer | [`Conntrack`](lb::Conntrack) |
-//! | hold all balancers to one rate limit | [`Limits`](lb::Limits) |
+//! | choose a backend for each request | a [`Pool`](lb::pool::Pool), from a [`Fleet`](lb::Fleet) |
+//! | share the results of health checks | [`HealthTable`](lb::health::HealthTable) |
+//! | drain a backend at all balancers | [`Drains`](lb::drain::Drains) |
+//! | share circuit breakers | [`CircuitBreakers`](lb::circuit::CircuitBreakers) |
+//! | take over the connections of a dead balancer | [`Conntrack`](lb::conntrack::Conntrack) |
+//! | hold all balancers to one rate limit | [`Limits`](lb::limits::Limits) |
 //!
 //! # A tour
 //!
@@ -62,6 +62,14 @@
 //!
 #![doc = include_str!("../docs/features.md")]
 #![cfg_attr(docsrs, feature(doc_cfg))]
+#![cfg_attr(
+    not(feature = "lb"),
+    allow(
+        dead_code,
+        unused_imports,
+        reason = "the driver has methods that only `lb` calls"
+    )
+)]
 
 #[cfg(not(any(feature = "aws-lc-rs", feature = "ring")))]
 compile_error!("phalanx needs one of the features `aws-lc-rs` (the default) and `ring`");
@@ -75,6 +83,7 @@ pub mod control;
 mod dev;
 mod driver;
 mod identity;
+#[cfg(any(test, feature = "lb"))] // the simulator runs the tables
 pub mod lb;
 mod map;
 #[cfg(feature = "metrics")]
@@ -110,28 +119,25 @@ pub use self::{
         provider::SeedSource,
     },
 };
-// The items of `certs`, `state` and `stats` were first released under these paths, so the paths
-// stay permanently.
+// The crate's own short paths. Users find these items in `certs`, `state` and `stats`.
 #[cfg(feature = "authority")]
-#[doc(hidden)]
-pub use self::identity::{
-    Authority, Certificate, Inspected, InspectedCertificate, InspectedKey, InspectedList,
-    InspectedRequest, Issued, Issuer, IssuerInfo, RequestPaths, Rotation, Shown, SigningRequest,
-    Standing, Token, TokenInfo, TokenTerms, Validity, Waiting,
+#[allow(unused_imports, reason = "features and tests decide which are used")]
+pub(crate) use self::identity::{
+    Authority, Issuer, IssuerInfo, Shown, Standing, Token, TokenTerms, Validity,
 };
-#[doc(hidden)]
-pub use self::{
-    driver::{CloseInfo, Explanation, StateStream},
-    identity::{Identity, Paths, SignatureScheme, SigningKey},
-    net::{ConnectionInfo, NetStats},
-    proto::{MemberExplanation, ProtoCounters},
+#[allow(unused_imports, reason = "features and tests decide which are used")]
+pub(crate) use self::{
+    driver::{Explanation, StateStream},
+    identity::{Identity, SignatureScheme, SigningKey},
+    net::NetStats,
+    proto::ProtoCounters,
     statistics::{
         GossipStats, IdentityStats, ListStats, MembershipStats, ProviderStats, Stats, ZoneStats,
     },
     types::{
         grants::Grants,
         node::{LastProbe, ProbeOutcome},
-        provider::{Applied, StateProvider},
+        provider::StateProvider,
         roles::{MemberRole, ReviewedOrder, Roles, RolesStatus},
         state::{
             Holders, Options, Spread, StateChange, StateKey, StateType, SyncableState, Value,
@@ -180,8 +186,7 @@ pub mod state {
         driver::StateStream,
         types::provider::{Applied, StateProvider},
         types::state::{
-            Holders, Options, Spread, StateChange, StateKey, StateType, SyncableState, Value,
-            WriteOptions,
+            Holders, Spread, StateChange, StateKey, StateType, SyncableState, Value, WriteOptions,
         },
     };
 }
@@ -261,12 +266,13 @@ pub mod for_command {
 mod pages {
     #[doc = include_str!("../README.md")]
     struct Readme;
-    #[cfg(all(feature = "testing", unix))]
+    #[cfg(all(feature = "lb", feature = "testing", unix))]
     #[doc = include_str!("../docs/library.md")]
     struct Library;
     #[cfg(all(feature = "control", feature = "tower", unix))]
     #[doc = include_str!("../docs/balancer.md")]
     struct Balancer;
+    #[cfg(feature = "lb")]
     #[doc = include_str!("../docs/limits.md")]
     struct RateLimits;
     #[doc = include_str!("../docs/sessions.md")]
@@ -274,6 +280,7 @@ mod pages {
     #[cfg(feature = "testing")]
     #[doc = include_str!("../docs/records.md")]
     struct Records;
+    #[cfg(feature = "lb")]
     #[doc = include_str!("../docs/tables.md")]
     struct Tables;
 }

@@ -7,7 +7,7 @@
 //! # Examples
 //! ```
 //! use std::time::Duration;
-//! use phalanx::{lb::{Drain, DrainState, Drains}, testing::TestCluster};
+//! use phalanx::{lb::drain::{Drain, DrainState, Drains}, testing::TestCluster};
 //!
 //! // #[tokio::test(start_paused = true)]
 //! async fn a_backend_that_one_balancer_drains_is_drained_by_all() -> Result<(), phalanx::Error> {

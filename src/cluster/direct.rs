@@ -31,8 +31,7 @@ const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 /// [`DirectFault::Busy`](crate::DirectFault::Busy).
 ///
 /// At most 64 requests of one channel, and 512 messages of all channels, are in flight to one node.
-/// Further calls wait within their time limit. This also holds for a node's messages to itself. If
-/// the peer runs version 0.1.2 or earlier, the limit is 64 for all channels together.
+/// Further calls wait within their time limit. This also holds for a node's messages to itself.
 impl Cluster {
     /// Sends a message to an alive or suspected node. Returns once that node has queued it for the
     /// channel's handler, which runs unless it is removed or the process ends first. Use
@@ -48,7 +47,7 @@ impl Cluster {
     ///
     /// # Examples
     /// ```
-    /// # use phalanx::{Authority, Cluster, Config, NodeId};
+    /// # use phalanx::{Cluster, Config, NodeId, certs::Authority};
     /// # async fn example() -> Result<(), phalanx::Error> {
     /// # let mut config = Config::with_identity(Authority::generate("edge")?.issue(&NodeId::new("lb-1")?)?);
     /// # config.bind_address = std::net::Ipv4Addr::LOCALHOST.into();
@@ -92,7 +91,7 @@ impl Cluster {
     ///
     /// # Examples
     /// ```
-    /// # use phalanx::{Authority, Cluster, Config, NodeId};
+    /// # use phalanx::{Cluster, Config, NodeId, certs::Authority};
     /// # async fn example() -> Result<(), phalanx::Error> {
     /// # let mut config = Config::with_identity(Authority::generate("edge")?.issue(&NodeId::new("lb-1")?)?);
     /// # config.bind_address = std::net::Ipv4Addr::LOCALHOST.into();
@@ -210,7 +209,7 @@ impl Cluster {
     ///
     /// # Examples
     /// ```
-    /// # use phalanx::{Authority, Cluster, Config, NodeId};
+    /// # use phalanx::{Cluster, Config, NodeId, certs::Authority};
     /// # async fn example() -> Result<(), phalanx::Error> {
     /// # let mut config = Config::with_identity(Authority::generate("edge")?.issue(&NodeId::new("lb-1")?)?);
     /// # config.bind_address = std::net::Ipv4Addr::LOCALHOST.into();

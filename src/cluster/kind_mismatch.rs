@@ -56,7 +56,6 @@ impl Cluster {
         let times = lock(&self.0.wrong_kind_warnings).record(other.clone(), clock::monotonic());
         if let Some(times) = times {
             tracing::warn!(
-                target: "phalanx::cluster::kinds",
                 fault = %other.wrong_kind_error(),
                 times,
                 advice = "a plain name means a shared type; name the same kind in every call",

@@ -74,7 +74,7 @@ impl Cluster {
     }
 
     /// Waits until this node has the state that two of its peers had when it joined. In a cluster
-    /// of two nodes, one peer is enough. If [`Limits`](crate::lb::Limits) were attached before the
+    /// of two nodes, one peer is enough. If [`Limits`](crate::lb::limits::Limits) were attached before the
     /// start, it also waits for the buckets that it is to keep.
     ///
     /// The first node of a cluster is synced after about three seconds if it has no seeds but
@@ -91,7 +91,7 @@ impl Cluster {
     /// # Examples
     /// ```
     /// use std::time::Duration;
-    /// # use phalanx::{Authority, Cluster, Config, NodeId};
+    /// # use phalanx::{Cluster, Config, NodeId, certs::Authority};
     /// # async fn example() -> Result<(), phalanx::Error> {
     /// # let mut config = Config::with_identity(Authority::generate("edge")?.issue(&NodeId::new("lb-1")?)?);
     /// # config.bind_address = std::net::Ipv4Addr::LOCALHOST.into();
@@ -120,7 +120,7 @@ impl Cluster {
 
     /// Announces that the node leaves, sends the pending writes, and closes every connection.
     ///
-    /// This takes at most about 4 s. A node with [`Limits`](crate::lb::Limits) first sends its
+    /// This takes at most about 4 s. A node with [`Limits`](crate::lb::limits::Limits) first sends its
     /// peers the buckets that they are missing. That usually adds one round trip, and at most ten
     /// seconds.
     ///
@@ -198,7 +198,7 @@ impl Cluster {
     /// drains, and drains wait for its open requests. For that it listens at the path of `socket`,
     /// followed by `.old-` and six digits. It learns of no other change, so it keeps its last list
     /// of backends and their last health. If it does not count its requests, drains wait until it
-    /// calls `stop`. A process of version 0.1.1 or earlier does none of this.
+    /// calls `stop`.
     ///
     /// # Errors
     /// - The errors of [`start`](Self::start).

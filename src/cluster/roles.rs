@@ -5,7 +5,7 @@ use crate::{Cluster, Error, NodeId, RolesStatus, StateType, driver::Core};
 
 /// # Roles
 impl Cluster {
-    /// Returns each member's grants and setting of [`Roles`](crate::Roles), and the problems that
+    /// Returns each member's grants and setting of [`Roles`](crate::certs::Roles), and the problems that
     /// block their enforcement.
     ///
     /// # Errors

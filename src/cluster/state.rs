@@ -24,7 +24,7 @@ impl Cluster {
     /// A [`Value`] is written as it is. If `value`'s `Serialize` panics, the panic reaches the
     /// caller and nothing is written.
     ///
-    /// The value is written in serde's compact forms, which every release reads. Serde cannot read
+    /// The value is written in serde's compact forms. Serde cannot read
     /// an address or a UUID back from those forms within a type that has the attribute `tag`,
     /// `flatten` or `untagged`. Write such a value with a [`Map`](crate::Map).
     ///
@@ -46,7 +46,7 @@ impl Cluster {
     /// # Examples
     /// ```
     /// use phalanx::state::StateType;
-    /// # use phalanx::{Authority, Cluster, Config, NodeId};
+    /// # use phalanx::{Cluster, Config, NodeId, certs::Authority};
     /// # async fn example() -> Result<(), phalanx::Error> {
     /// # let mut config = Config::with_identity(Authority::generate("edge")?.issue(&NodeId::new("lb-1")?)?);
     /// # config.bind_address = std::net::Ipv4Addr::LOCALHOST.into();
@@ -70,23 +70,7 @@ impl Cluster {
         key: impl Into<String>,
         value: &(impl Serialize + ?Sized),
     ) -> Result<Option<SyncableState>, Error> {
-        self.broadcast_with(state_type, key, value, Options::default())
-    }
-
-    /// An earlier form of [`write`](Self::write), whose options cannot grow.
-    ///
-    /// # Errors
-    /// The errors of `write`.
-    #[doc(hidden)]
-    pub fn broadcast_with(
-        &self,
-        state_type: impl Into<StateType>,
-        key: impl Into<String>,
-        value: &(impl Serialize + ?Sized),
-        options: Options,
-    ) -> Result<Option<SyncableState>, Error> {
-        let (state_type, key, value) = self.prepare_write(state_type.into(), key.into(), value)?;
-        self.write_checked(&state_type, &key, value, options)
+        self.write(state_type, key, value, WriteOptions::new())
     }
 
     /// Writes a record whose type and key have passed their checks, whether or not a table can read
@@ -126,10 +110,10 @@ impl Cluster {
         state_type: impl Into<StateType>,
         key: impl Into<String>,
         value: &(impl Serialize + ?Sized),
-        options: impl Into<WriteOptions>,
+        options: WriteOptions,
     ) -> Result<Option<SyncableState>, Error> {
-        let WriteOptions { base } = options.into();
-        self.broadcast_with(state_type, key, value, base)
+        let (state_type, key, value) = self.prepare_write(state_type.into(), key.into(), value)?;
+        self.write_checked(&state_type, &key, value, options.base)
     }
 
     /// Writes a record as [`broadcast`](Self::broadcast) does, and then waits up to `timeout` for
@@ -148,7 +132,7 @@ impl Cluster {
     /// # Examples
     /// ```
     /// use std::time::Duration;
-    /// # use phalanx::{Authority, Cluster, Config, NodeId};
+    /// # use phalanx::{Cluster, Config, NodeId, certs::Authority};
     /// # async fn example() -> Result<(), phalanx::Error> {
     /// # let mut config = Config::with_identity(Authority::generate("edge")?.issue(&NodeId::new("lb-1")?)?);
     /// # config.bind_address = std::net::Ipv4Addr::LOCALHOST.into();
@@ -210,7 +194,7 @@ impl Cluster {
     /// # Examples
     /// ```
     /// use std::time::Duration;
-    /// # use phalanx::{Authority, Cluster, Config, NodeId};
+    /// # use phalanx::{Cluster, Config, NodeId, certs::Authority};
     /// # async fn example() -> Result<(), phalanx::Error> {
     /// # let mut config = Config::with_identity(Authority::generate("edge")?.issue(&NodeId::new("lb-1")?)?);
     /// # config.bind_address = std::net::Ipv4Addr::LOCALHOST.into();
@@ -263,7 +247,7 @@ impl Cluster {
     /// # Examples
     /// ```
     /// use phalanx::state::{SyncableState, Value};
-    /// # use phalanx::{Authority, Cluster, Config, NodeId};
+    /// # use phalanx::{Cluster, Config, NodeId, certs::Authority};
     /// # async fn example() -> Result<(), phalanx::Error> {
     /// # let mut config = Config::with_identity(Authority::generate("edge")?.issue(&NodeId::new("lb-1")?)?);
     /// # config.bind_address = std::net::Ipv4Addr::LOCALHOST.into();
@@ -341,7 +325,7 @@ impl Cluster {
     /// is still in flight survives. [`Map::remove`](crate::Map::remove) has no such race.
     ///
     /// With a backend's name as the key, this also removes drain orders given through
-    /// [`lb::Drains`](crate::lb::Drains).
+    /// [`lb::Drains`](crate::lb::drain::Drains).
     ///
     /// # Errors
     /// - The errors of [`broadcast`](Self::broadcast) for an invalid or disabled type, and for an
@@ -478,7 +462,7 @@ impl Cluster {
     /// ```
     /// use futures_util::StreamExt;
     /// use phalanx::state::StateChange;
-    /// # use phalanx::{Authority, Cluster, Config, NodeId};
+    /// # use phalanx::{Cluster, Config, NodeId, certs::Authority};
     /// # async fn example() -> Result<(), phalanx::Error> {
     /// # let mut config = Config::with_identity(Authority::generate("edge")?.issue(&NodeId::new("lb-1")?)?);
     /// # config.bind_address = std::net::Ipv4Addr::LOCALHOST.into();

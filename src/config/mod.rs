@@ -309,7 +309,7 @@ pub struct Config {
     /// tracked connections it dominates the cost. The notes on [`sign`](Self::sign) apply.
     pub sign_types: Vec<String>,
 
-    /// Whether only certificates with a [grant](crate::Grants) may give orders. Default:
+    /// Whether only certificates with a [grant](crate::certs::Grants) may give orders. Default:
     /// [`Roles::Off`].
     ///
     /// In a running cluster, first set [`Roles::Report`] on all nodes. Set [`Roles::Enforce`] once

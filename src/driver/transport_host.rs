@@ -198,7 +198,6 @@ impl TransportHost for RunHost {
         let Some(run) = self.run() else { return };
 
         tracing::debug!(
-            target: "phalanx::driver::host",
             %peer,
             %address,
             error = %OneLine(error),
@@ -297,7 +296,6 @@ impl TransportHost for RunHost {
             run.step(|protocol, now| protocol.report_duplicate_id(node, reason, now));
         if is_first_report == Some(true) {
             tracing::warn!(
-                target: "phalanx::driver::host",
                 %node,
                 reason,
                 advice = "stop one; if you started only one, revoke its certificate",

@@ -31,7 +31,7 @@ impl Identity {
     /// have. A certificate that nodes share has none. Expiry and revocation are ignored.
     ///
     /// # Examples
-    /// See [`Authority::issue_granted`](crate::Authority::issue_granted).
+    /// See [`Authority::issue_granted`](crate::certs::Authority::issue_granted).
     #[must_use]
     pub fn grants(&self) -> Grants {
         if self.node_id().is_none() || self.named_grants().is_empty() {

@@ -46,7 +46,7 @@ impl SignatureScheme {
 
 /// A private key kept outside the library: in an HSM, behind PKCS#11, or in another process.
 ///
-/// See [`Identity::from_signing_key`](crate::Identity::from_signing_key).
+/// See [`Identity::from_signing_key`](crate::certs::Identity::from_signing_key).
 ///
 /// The key signs once per handshake, per new membership claim, and per record covered by `sign` or
 /// `sign-types`. It gets one call at a time, on a dedicated thread. A call may take up to half a

@@ -128,7 +128,7 @@ impl Identity {
     /// # #[cfg(feature = "authority")] {
     /// # let dir = tempfile::tempdir()?;
     /// # let paths =
-    /// #     phalanx::Authority::generate("edge")?.issue(&phalanx::NodeId::new("a")?)?.write_to(dir.path())?;
+    /// #     phalanx::certs::Authority::generate("edge")?.issue(&phalanx::NodeId::new("a")?)?.write_to(dir.path())?;
     /// let ca = std::fs::read(&paths.ca)?;
     /// let cert = std::fs::read(&paths.cert)?;
     /// let error = Identity::from_signing_key(&ca, &cert, Arc::new(Token)).unwrap_err();

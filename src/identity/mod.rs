@@ -169,7 +169,7 @@ impl Identity {
     /// # Examples
     /// ```
     /// # #[cfg(feature = "authority")] {
-    /// # use phalanx::{Authority, NodeId};
+    /// # use phalanx::{NodeId, certs::Authority};
     /// let authority = Authority::generate("edge")?;
     /// let id = NodeId::new("lb-1")?;
     /// assert_ne!(authority.issue(&id)?.serial(), authority.renew(&id)?.serial());
@@ -187,7 +187,7 @@ impl Identity {
     /// # Examples
     /// ```
     /// # #[cfg(feature = "authority")] {
-    /// # use phalanx::{Authority, NodeId};
+    /// # use phalanx::{NodeId, certs::Authority};
     /// # use std::time::{Duration, SystemTime};
     /// let identity = Authority::generate("edge")?.issue(&NodeId::new("lb-1")?)?;
     /// let left = identity.not_after().duration_since(SystemTime::now()).unwrap();

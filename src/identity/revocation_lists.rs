@@ -38,7 +38,7 @@ impl Identity {
     /// # Examples
     /// ```
     /// # #[cfg(feature = "authority")] {
-    /// # use phalanx::{Authority, NodeId};
+    /// # use phalanx::{NodeId, certs::Authority};
     /// let authority = Authority::generate("edge")?;
     /// let kept = NodeId::new("lb-1")?;
     /// let lost = NodeId::new("lb-2")?;
@@ -61,7 +61,7 @@ impl Identity {
     /// # Examples
     /// ```
     /// # #[cfg(feature = "authority")] {
-    /// # use phalanx::{Authority, NodeId};
+    /// # use phalanx::{NodeId, certs::Authority};
     /// # let identity = Authority::generate("edge")?.issue(&NodeId::new("lb-1")?)?;
     /// let error = identity.with_crl_file("/no/such/file").unwrap_err();
     /// assert!(error.to_string().starts_with("cannot read /no/such/file: "));

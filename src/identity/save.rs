@@ -38,7 +38,7 @@ impl Identity {
     /// # Errors
     /// - [`Error::File`] if the directory cannot be written.
     /// - [`Error::Identity`] if anyone may replace files in it, or if the identity's key is a
-    ///   [`SigningKey`](crate::SigningKey).
+    ///   [`SigningKey`](crate::certs::SigningKey).
     ///
     /// # Examples
     /// See [`Identity`].

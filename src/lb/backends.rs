@@ -72,7 +72,7 @@ pub struct Backend {
     /// The backend's group: HAProxy's backend, Envoy's cluster, nginx's upstream.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub pool: Option<String>,
-    /// The backend's pools besides `pool`, up to 15. Releases up to 0.1.0 know only `pool`.
+    /// The backend's pools besides `pool`, up to 15.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub other_pools: Vec<String>,
     /// Up to 32 attributes of the backend, which templates see. A name has 1 to 128 of
@@ -227,8 +227,7 @@ impl Backend {
         Ok(())
     }
 
-    /// Drops `other_pools` and `labels` if they are invalid. Earlier releases ignore these fields,
-    /// and so continue to use the backend.
+    /// Drops `other_pools` and `labels` if they are invalid. The backend stays in use.
     fn normalised(mut self) -> Self {
         if self.labels.check().is_err() {
             self.labels = BackendLabels::default();
@@ -370,7 +369,7 @@ impl<'de> Deserialize<'de> for Backend {
 /// # Examples
 /// ```
 /// use phalanx::lb::{Backend, Backends};
-/// # use phalanx::{Authority, Cluster, Config, NodeId};
+/// # use phalanx::{Cluster, Config, NodeId, certs::Authority};
 /// # async fn example() -> Result<(), phalanx::Error> {
 /// # let mut config = Config::default();
 /// # config.enabled = true;

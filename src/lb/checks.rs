@@ -286,7 +286,6 @@ impl BackendChecker {
 
         if let Err(error) = table.report_after(&self.name, health, rise, fall) {
             tracing::debug!(
-                target: "phalanx::agent::checks::checker",
                 error = %OneLine(&error),
                 backend = &*self.name,
                 "cannot publish a check result"

@@ -1,4 +1,4 @@
-//! The author of a drain. An order stores it in the string `who`, in forms that all releases read.
+//! The author of a drain. An order stores it in the string `who`.
 
 use std::fmt;
 

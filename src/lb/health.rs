@@ -581,18 +581,6 @@ impl HealthTable {
             .collect()
     }
 
-    /// Whether this node is one of the [`checkers`](Self::checkers) of a target.
-    ///
-    /// Prefer [`should_check`](Self::should_check), which also covers targets that the assigned
-    /// nodes do not have, and withdraws this node's report once another node takes over.
-    #[must_use]
-    pub fn assigned(&self, target: impl AsRef<str>) -> bool {
-        self.0.table.with_state(|logic| {
-            let checkers = logic.checkers(target.as_ref());
-            checkers.contains(&logic.observations.live.local_node)
-        })
-    }
-
     /// Returns whether this node should check a target now. Call it before every check of every
     /// target.
     ///

@@ -144,36 +144,24 @@ pub use self::{
     steering::{FloorRules, Hold, HoldCause, MinReady, PoolMargin},
     table::{Change, ChangeStream},
 };
-// The paths under which these names were released. They must remain valid.
+// The examples of 0.1.5 show these paths.
 #[doc(hidden)]
 pub use self::{
-    circuit::{Breaker, BreakerOpinion, CircuitBreakers, CircuitRule, CircuitState, CircuitView},
-    conntrack::{
-        Conntrack, ConntrackRules, ConntrackStats, Flow, FlowKey, FlowProtocol, FlowView, Handover,
-    },
-    drain::{Drain, DrainRules, DrainState, DrainView, Drains, NodeProgress, Order},
+    drain::{Drain, DrainState, Drains},
+    limits::{LimitRule, LimitRules, Rate},
+};
+// The crate's own short paths. Users find these items in the modules.
+#[allow(unused_imports, reason = "features and tests decide which are used")]
+pub(crate) use self::{
+    circuit::{Breaker, CircuitBreakers, CircuitRule, CircuitState, CircuitView},
+    conntrack::Conntrack,
+    drain::{DrainRules, DrainView, NodeProgress, Order},
     external::{
         Balancer, BalancerCondition, BalancerStatus, BalancerView, Carried, DrainAnswer, Evidence,
-        LoadQueries, LoadQuery, PoolMember, PoolServer, service_target,
+        PoolMember, PoolServer,
     },
-    health::{
-        CheckKind, CustomRule, Health, HealthRule, HealthRules, HealthStatus, HealthTable,
-        HealthView, Opinion,
-    },
-    limits::{
-        Charge, Concurrency, Decision, LimitLease, LimitMode, LimitRule, LimitRules, LimitStats,
-        LimitUsage, Limited, Limits, Rate, client_key,
-    },
-    pool::{NoBackend, Picked, Pool, Upstream},
-};
-#[cfg(feature = "tower")]
-#[doc(hidden)]
-pub use self::{
-    limits::{LimitLayer, RateLimited},
-    pool::{
-        Http2Client, PoolBody, PoolClient, PoolFuture, PoolLayer, PoolService, RequestBody,
-        UpstreamError,
-    },
+    health::{CheckKind, Health, HealthRule, HealthRules, HealthStatus, HealthTable, HealthView},
+    limits::{Decision, LimitStats, LimitUsage, Limits},
 };
 
 pub mod external {

@@ -113,14 +113,9 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> NodeMap<T> {
     ///
     /// # Errors
     /// Fails like [`Map::insert`](crate::Map::insert).
-    pub fn insert_with(
-        &self,
-        key: &str,
-        value: &T,
-        options: impl Into<WriteOptions>,
-    ) -> Result<(), Error> {
+    pub fn insert_with(&self, key: &str, value: &T, options: WriteOptions) -> Result<(), Error> {
         let value = Value::encode_readable(value)?;
-        self.replica.insert(key, value, options.into().base)
+        self.replica.insert(key, value, options.base)
     }
 
     /// Writes this node's value, and waits for confirmations as

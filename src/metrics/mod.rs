@@ -31,7 +31,7 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! Every counter of [`Stats`](crate::Stats) has a metric: `gossip.counters.probes_failed` is
+//! Every counter of [`Stats`](crate::stats::Stats) has a metric: `gossip.counters.probes_failed` is
 //! `phalanx_probes_failed_total`, `net.dials` is `phalanx_net_dials_total`. `docs/metrics.md` lists
 //! the stable metrics.
 //!

@@ -86,8 +86,7 @@ pub struct MemberRole {
     pub is_live: bool,
     /// The grants that its certificate and all intermediates above it have.
     pub grants: Grants,
-    /// The member's setting, or `None` if it has reported none. Roles are then off there, or it
-    /// runs an older version.
+    /// The member's setting, or `None` if it has reported none. Roles are then off there.
     pub roles: Option<Roles>,
     /// Its setting `guard-types`.
     pub guard_types: BTreeSet<String>,
@@ -144,7 +143,7 @@ impl RolesStatus {
         let by_member = [
             (
                 live_without_roles,
-                "roles are off, or the version is older; upgrade, and restart with roles = \"report\"",
+                "roles are off; restart with roles = \"report\"",
             ),
             (
                 dead_without_roles,

@@ -539,25 +539,13 @@ impl SyncableState {
     }
 }
 
-/// An earlier form of [`WriteOptions`], which cannot gain fields.
-///
-/// # Examples
-/// ```
-/// use std::time::Duration;
-/// use phalanx::state::{Options, WriteOptions};
-///
-/// let ttl = Duration::from_secs(30);
-/// assert_eq!(WriteOptions::new().with_ttl(ttl).urgent(), Options { ttl: Some(ttl), urgent: true }.into());
-/// assert!(!Options::default().urgent);
-/// ```
+/// The contents of [`WriteOptions`], which the core copies freely.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[expect(clippy::exhaustive_structs, reason = "users build it")]
-#[doc(hidden)]
-pub struct Options {
+pub(crate) struct Options {
     /// The time to live, or `None` for no expiry. See [`WriteOptions::with_ttl`].
-    pub ttl: Option<Duration>,
+    pub(crate) ttl: Option<Duration>,
     /// Whether the record is sent ahead of others. See [`WriteOptions::urgent`].
-    pub urgent: bool,
+    pub(crate) urgent: bool,
 }
 
 /// The options of one write, for [`Map::insert_with`](crate::Map::insert_with) and
@@ -601,12 +589,6 @@ impl WriteOptions {
     pub fn urgent(mut self) -> Self {
         self.base.urgent = true;
         self
-    }
-}
-
-impl From<Options> for WriteOptions {
-    fn from(base: Options) -> Self {
-        Self { base }
     }
 }
 
@@ -676,9 +658,8 @@ pub struct Holders {
     pub confirmed: BTreeSet<NodeId>,
     /// The nodes that answered that they do not have it yet.
     pub lacking: BTreeSet<NodeId>,
-    /// The nodes that did not answer or could not be queried, and may have it. A node of an older
-    /// version does not answer while it is missing the record. The set includes this node while it
-    /// does not know its peers yet, since it may have the only copy.
+    /// The nodes that did not answer or could not be queried, and may have it. The set includes this
+    /// node while it does not know its peers yet, since it may have the only copy.
     pub silent: BTreeSet<NodeId>,
     /// The nodes in `confirmed` that this node cannot reach, each with the member that passed its
     /// answer on. Such an answer is only as trustworthy as that member.

@@ -57,7 +57,6 @@ fn log_panic(label: &'static str, payload: &(dyn Any + Send)) {
 
     if let Some(times) = times {
         tracing::warn!(
-            target: "phalanx::sync",
             said = message,
             times,
             advice = "fix the panic; only that call was lost",

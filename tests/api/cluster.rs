@@ -10,9 +10,13 @@ use std::{
 
 use futures_util::{StreamExt as _, future::FutureExt as _};
 use phalanx::{
-    Cluster, ClusterEvent, Config, Error, EventData, EventKind, NodeStatus, StateChange, StateType,
-    Status, SyncableState, Value,
-    lb::{CircuitBreakers, CircuitState, Drain, Health},
+    Cluster, ClusterEvent, Config, Error, EventData, EventKind, NodeStatus, Status,
+    lb::{
+        circuit::{CircuitBreakers, CircuitState},
+        drain::Drain,
+        health::Health,
+    },
+    state::{StateChange, StateType, SyncableState, Value},
 };
 
 use crate::support::{

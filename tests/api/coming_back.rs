@@ -6,7 +6,9 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use phalanx::{Authority, Cluster, Config, EventData, EventKind, SeedSource, StateType};
+use phalanx::{
+    Cluster, Config, EventData, EventKind, SeedSource, certs::Authority, state::StateType,
+};
 
 use crate::support::{
     nodes::{authority, id, node, started, text},

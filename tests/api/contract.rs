@@ -16,11 +16,15 @@ use std::{
 
 use futures_util::Stream;
 use phalanx::{
-    Applied, Authority, Cluster, ClusterEvent, Config, DirectFault, Error, ErrorKind, EventData,
-    EventKind, EventStream, Explanation, Identity, IdentityStats, ListStats, NodeId, NodeInfo,
-    NodeStatus, Options, Paths, ProbeOutcome, SignatureScheme, SigningKey, Spread, Started,
-    StateChange, StateKey, StateProvider, StateStream, StateType, Stats, Status, Subscription,
-    SyncableState, Synced, TlsConfig, TlsOptions, Validity, Value, WriteOptions,
+    Cluster, ClusterEvent, Config, DirectFault, Error, ErrorKind, EventData, EventKind,
+    EventStream, NodeId, NodeInfo, NodeStatus, Started, Status, Subscription, Synced, TlsConfig,
+    TlsOptions,
+    certs::{Authority, Identity, Paths, SignatureScheme, SigningKey, Validity},
+    state::{
+        Applied, Spread, StateChange, StateKey, StateProvider, StateStream, StateType,
+        SyncableState, Value, WriteOptions,
+    },
+    stats::{Explanation, IdentityStats, ListStats, ProbeOutcome, Stats},
 };
 use serde::{Serialize, de::DeserializeOwned};
 
@@ -66,8 +70,6 @@ fn methods(cluster: &Cluster, id: &NodeId, of: &StateType, identity: Identity) {
     returns::<Fallible<Synced>>(cluster.wait_synced(Duration::ZERO));
     let _: Option<Explanation> = cluster.explain(id);
     let _: Fallible<()> = cluster.forget(id);
-    let _: Fallible<Option<SyncableState>> =
-        cluster.broadcast_with(of, "key", &1, Options::default());
     let _: Fallible<Option<SyncableState>> = cluster.write(of, "key", &1, WriteOptions::new());
     returns::<Fallible<Spread>>(cluster.broadcast_confirmed("type", "key", &1, Duration::ZERO));
     let _: StateStream = cluster.watch(of);
@@ -222,10 +224,6 @@ fn smaller_types(started: &Started, spread: Spread, event: &ClusterEvent, change
         node_id: _,
         address: _,
     } = started;
-    let _: Options = Options {
-        ttl: Some(Duration::ZERO),
-        urgent: false,
-    };
     let Spread { reached, missing } = spread;
     let _: [BTreeSet<NodeId>; 2] = [reached, missing];
     let ClusterEvent {
@@ -469,7 +467,10 @@ fn events_and_errors_are_read_without_naming_a_variant() {
 
 #[test]
 fn the_tables_of_0_1_0_can_be_used_in_catch_unwind() {
-    use phalanx::lb::{CircuitBreakers, Conntrack, Counters, Drains, HealthTable};
+    use phalanx::lb::{
+        Counters, circuit::CircuitBreakers, conntrack::Conntrack, drain::Drains,
+        health::HealthTable,
+    };
 
     fn passes<T: std::panic::UnwindSafe + std::panic::RefUnwindSafe>(table: &T) -> bool {
         std::panic::catch_unwind(|| _ = std::hint::black_box(table)).is_ok()

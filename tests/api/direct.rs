@@ -11,7 +11,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, future::join_all};
-use phalanx::{Cluster, DirectFault, Error, Value};
+use phalanx::{Cluster, DirectFault, Error, state::Value};
 
 use crate::support::{
     nodes::{authority, fleet, id, node, started, still_serves, text},

@@ -5,8 +5,13 @@ use std::time::Duration;
 
 use futures_util::{FutureExt as _, StreamExt as _};
 use phalanx::{
-    Authority, Cluster, Config, EventKind,
-    lb::{Backend, Drain, DrainState, Fleet, Picked, Pool},
+    Cluster, Config, EventKind,
+    certs::Authority,
+    lb::{
+        Backend, Fleet,
+        drain::{Drain, DrainState},
+        pool::{Picked, Pool},
+    },
 };
 use tempfile::TempDir;
 
@@ -119,8 +124,8 @@ async fn a_provider_gets_what_an_operator_writes_at_its_own_node() {
     let _turn = TURN.lock().await;
     let site = Site::new().await;
     let Program { cluster, fleet, .. } = &site.operator;
-    let weights = Weights::of_type(cluster, phalanx::StateType::per_node("weights"));
-    let orders = Weights::of_type(cluster, phalanx::StateType::DRAIN);
+    let weights = Weights::of_type(cluster, phalanx::state::StateType::per_node("weights"));
+    let orders = Weights::of_type(cluster, phalanx::state::StateType::DRAIN);
     let path = site.dir.path().join("control");
     let _control = phalanx::control::serve(cluster, Some(fleet), &path)
         .await
@@ -138,7 +143,7 @@ async fn a_provider_gets_what_an_operator_writes_at_its_own_node() {
     cluster.wait_synced(LIMIT).await.unwrap();
     cluster
         .broadcast(
-            phalanx::StateType::per_node("weights"),
+            phalanx::state::StateType::per_node("weights"),
             "the program's own",
             &1,
         )

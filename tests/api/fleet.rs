@@ -9,7 +9,12 @@ use std::{
 use futures_util::StreamExt;
 use phalanx::{
     Cluster, Error,
-    lb::{Backend, BackendState, Balancer, Carried, Change, Drain, DrainState, Fleet, Health},
+    lb::{
+        Backend, BackendState, Change, Fleet,
+        drain::{Drain, DrainState},
+        external::{Balancer, Carried},
+        health::Health,
+    },
 };
 use tokio::sync::Mutex;
 
@@ -34,7 +39,7 @@ fn order() -> Drain {
 }
 
 fn has(balancer: &Balancer, backend: &str, open: u64) {
-    balancer.tell(BTreeMap::from([(
+    balancer.report(BTreeMap::from([(
         backend.into(),
         Carried { open, obeys: true },
     )]));
@@ -130,7 +135,7 @@ async fn a_drain_is_done_with_the_last_request_of_programs_and_balancers() {
         view().open == 2 && view().waiting_for.len() == 1
     })
     .await;
-    haproxy.is_silent();
+    haproxy.report_unreachable();
     has(&envoy, "web-2", 8);
     until("nobody knows", || {
         view().nodes[&nodes[1].node_id()].open == Some(2)

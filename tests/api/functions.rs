@@ -9,8 +9,9 @@ use std::{
 };
 
 use phalanx::{
-    Applied, Authority, Cluster, ClusterEvent, EventKind, NodeId, NodeStatus, StateKey,
-    StateProvider, StateType, Status, SyncableState, Value,
+    Cluster, ClusterEvent, EventKind, NodeId, NodeStatus, Status,
+    certs::Authority,
+    state::{Applied, StateKey, StateProvider, StateType, SyncableState, Value},
 };
 
 use crate::support::{

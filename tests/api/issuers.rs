@@ -7,7 +7,11 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use phalanx::{Cluster, Config, Identity, Roles, Sign, testing::TestCluster};
+use phalanx::{
+    Cluster, Config, Sign,
+    certs::{Identity, Roles},
+    testing::TestCluster,
+};
 use tokio::time::{Instant, sleep};
 
 use crate::support::{cases, lines::Lines, mint::Mint};

@@ -11,12 +11,15 @@ use std::{
 
 use futures_util::StreamExt;
 use phalanx::{
-    Applied, Cluster, Config, Error, StateProvider, StateType, SyncableState, Value,
+    Cluster, Config, Error,
     lb::{
-        Change, CircuitBreakers, CircuitRule, CircuitState, Conntrack, ConntrackRules, Counters,
-        Drain, DrainState, Drains, Flow, FlowKey, Health, HealthRule, HealthRules, HealthStatus,
-        HealthTable,
+        Change, Counters,
+        circuit::{CircuitBreakers, CircuitRule, CircuitState},
+        conntrack::{Conntrack, ConntrackRules, Flow, FlowKey},
+        drain::{Drain, DrainState, Drains},
+        health::{Health, HealthRule, HealthRules, HealthStatus, HealthTable},
     },
+    state::{Applied, StateProvider, StateType, SyncableState, Value},
 };
 
 use crate::support::{
@@ -70,8 +73,8 @@ async fn what_the_majority_observed_all_see_and_the_dead_have_no_say() {
     }
     let checkers = tables[0].checkers("b7");
     assert_eq!(checkers.len(), 2);
-    for (table, node) in tables.iter().zip(&fleet) {
-        assert_eq!(table.assigned("b7"), checkers.contains(&node.node_id()));
+    for table in &tables {
+        assert_eq!(table.checkers("b7"), checkers);
     }
     // A newer report of one node replaces its older one, and only that.
     tables[2].report("b7", Health::healthy()).unwrap();
@@ -362,7 +365,11 @@ async fn flows_pass_from_a_dead_node_each_to_one_survivor_that_is_told() {
     let promoted: Arc<Mutex<BTreeMap<FlowKey, usize>>> = Arc::default();
     for table in &tables {
         let promoted = Arc::clone(&promoted);
-        table.on_promote(move |key, _| *promoted.lock().unwrap().entry(*key).or_default() += 1);
+        table.on_handover(move |key, handover| {
+            if matches!(handover, phalanx::lb::conntrack::Handover::Taken { .. }) {
+                *promoted.lock().unwrap().entry(*key).or_default() += 1;
+            }
+        });
     }
     let mut flow = Flow::new(Some("10.0.0.7:8080".parse().unwrap()));
     flow.bytes = 1_000;
@@ -717,8 +724,8 @@ async fn an_unreadable_value_is_refused_only_while_its_table_is_attached() {
     let tables = (
         phalanx::lb::Fleet::attach(&cluster).unwrap(),
         phalanx::lb::Counters::attach(&cluster).unwrap(),
-        phalanx::lb::Conntrack::attach(&cluster).unwrap(),
-        phalanx::lb::LimitRules::attach(&cluster).unwrap(),
+        phalanx::lb::conntrack::Conntrack::attach(&cluster).unwrap(),
+        phalanx::lb::limits::LimitRules::attach(&cluster).unwrap(),
     );
     for of in &types {
         assert!(matches!(write(of), Err(Error::Unreadable { .. })), "{of}");

@@ -4,7 +4,10 @@
 use std::sync::Arc;
 
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
-use phalanx::{Applied, Authority, StateProvider, StateType, SyncableState};
+use phalanx::{
+    certs::Authority,
+    state::{Applied, StateProvider, StateType, SyncableState},
+};
 
 use crate::support::{
     nodes::{authority, node, started},

@@ -13,8 +13,9 @@ use std::{
 
 use futures_util::{StreamExt as _, future::FutureExt as _};
 use phalanx::{
-    Applied, Cluster, ClusterEvent, Config, Error, EventData, EventKind, StateProvider, StateType,
-    Status, Subscription, SyncableState, Validity, Value,
+    Cluster, ClusterEvent, Config, Error, EventData, EventKind, Status, Subscription,
+    certs::Validity,
+    state::{Applied, StateProvider, StateType, SyncableState, Value},
 };
 
 use crate::support::{
@@ -482,7 +483,7 @@ async fn an_identity_that_cannot_be_taken_over_is_named_and_the_old_one_serves_o
     for (identity, says) in [
         (ours.issue(&id("b")).unwrap(), "this node runs as"),
         (
-            phalanx::Authority::generate("core")
+            phalanx::certs::Authority::generate("core")
                 .unwrap()
                 .issue(&id("a"))
                 .unwrap(),

@@ -3,7 +3,7 @@
 
 use std::fs;
 
-use phalanx::{Cluster, Config, Identity, TlsOptions};
+use phalanx::{Cluster, Config, TlsOptions, certs::Identity};
 
 use crate::support::{
     nodes::{config, id, started},

@@ -15,8 +15,13 @@ use std::{
 
 use daemonize::{Daemonize, Outcome};
 use phalanx::{
-    Applied, Cluster, Config, Error, EventKind, NodeId, StateProvider, StateType, SyncableState,
-    lb::{Decision, Drain, Drains, Health, HealthTable, Limits, Rate},
+    Cluster, Config, Error, EventKind, NodeId,
+    lb::{
+        drain::{Drain, Drains},
+        health::{Health, HealthTable},
+        limits::{Decision, Limits, Rate},
+    },
+    state::{Applied, StateProvider, StateType, SyncableState},
 };
 
 use tokio::runtime::Builder;

@@ -12,7 +12,8 @@ use std::{
 };
 
 use phalanx::{
-    Applied, EventKind, NodeId, Options, StateKey, StateProvider, StateType, SyncableState, Value,
+    EventKind, NodeId,
+    state::{Applied, StateKey, StateProvider, StateType, SyncableState, Value, WriteOptions},
 };
 
 use crate::support::{
@@ -315,12 +316,9 @@ async fn a_provider_hears_that_a_time_to_live_is_over() {
     for (node, provider) in fleet.iter().zip(&providers) {
         node.register_provider(Arc::clone(provider) as _).unwrap();
     }
-    let lease = Options {
-        ttl: Some(Duration::from_secs(1)),
-        urgent: false,
-    };
+    let lease = WriteOptions::new().with_ttl(Duration::from_secs(1));
     let written = fleet[1]
-        .broadcast_with("routes", "lease", "held", lease)
+        .write("routes", "lease", "held", lease)
         .unwrap()
         .unwrap();
     let told = |provider: &Mirror| {
@@ -359,13 +357,8 @@ async fn a_queued_remote_record_does_not_replace_a_newer_local_write() {
     fleet[1].broadcast(&of, "first", &1).unwrap();
     until("it is in a call", || provider.waiting.load(SeqCst)).await;
 
-    let lease = Options {
-        ttl: Some(Duration::from_millis(200)),
-        urgent: false,
-    };
-    fleet[0]
-        .broadcast_with(&of, "lease", "held", lease)
-        .unwrap();
+    let lease = WriteOptions::new().with_ttl(Duration::from_millis(200));
+    fleet[0].write(&of, "lease", "held", lease).unwrap();
     for key in ["theirs", "removed"] {
         fleet[1].broadcast(&of, key, "theirs").unwrap();
     }
@@ -562,13 +555,8 @@ async fn a_record_that_makes_a_provider_panic_is_quarantined_until_rewritten() {
     assert_eq!((stats().quarantined, stats().panics), (1, 2));
 
     // What is set aside takes the place of what the provider holds; so does its end.
-    let lease = Options {
-        ttl: Some(Duration::from_millis(500)),
-        urgent: false,
-    };
-    fleet[1]
-        .broadcast_with("routes", "k14", &13, lease)
-        .unwrap();
+    let lease = WriteOptions::new().with_ttl(Duration::from_millis(500));
+    fleet[1].write("routes", "k14", &13, lease).unwrap();
     until("another is set aside", || stats().quarantined == 2).await;
     assert_eq!(held("k14"), Some(14));
     until("it hears of the end", || held("k14").is_none()).await;

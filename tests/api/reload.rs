@@ -18,7 +18,8 @@ use std::{
 };
 
 use phalanx::{
-    Authority, Cluster, Config, EventKind, Identity, SignatureScheme, SigningKey, Validity,
+    Cluster, Config, EventKind,
+    certs::{Authority, Identity, SignatureScheme, SigningKey, Validity},
 };
 use rcgen::{KeyPair, SigningKey as _};
 

@@ -3,7 +3,10 @@
 
 use std::time::{Duration, SystemTime};
 
-use phalanx::{Authority, Cluster, Error, EventKind, Validity};
+use phalanx::{
+    Cluster, Error, EventKind,
+    certs::{Authority, Validity},
+};
 
 use crate::support::{
     nodes::{Log, authority, config, fleet, id, node, started, still_serves, text},
@@ -45,7 +48,8 @@ async fn a_certificate_of_another_authority_is_refused() {
             .unwrap();
         std::fs::read(path).unwrap()
     };
-    let identity = phalanx::Identity::from_pem(both.as_ref(), &read("cert"), &read("key")).unwrap();
+    let identity =
+        phalanx::certs::Identity::from_pem(both.as_ref(), &read("cert"), &read("key")).unwrap();
     let stranger = started(config(identity, &[])).await;
     let name = "unknown_ca";
     let address = member.local_node().address.to_string();

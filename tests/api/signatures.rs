@@ -2,7 +2,11 @@
 
 use std::time::Duration;
 
-use phalanx::{Cluster, Config, EventKind, Identity, Options, Shown, Sign, StateType};
+use phalanx::{
+    Cluster, Config, EventKind, Sign,
+    certs::{Identity, Shown},
+    state::{StateType, WriteOptions},
+};
 
 use crate::support::{
     nodes::{Log, authority, config, fleet_of, id, node, started, text},
@@ -140,13 +144,8 @@ mod slow {
                 .unwrap();
         }
         fleet[0].remove(routes(), "k3").unwrap();
-        let lease = Options {
-            ttl: Some(Duration::from_secs(600)),
-            urgent: false,
-        };
-        fleet[0]
-            .broadcast_with(routes(), "lease", &"held", lease)
-            .unwrap();
+        let lease = WriteOptions::new().with_ttl(Duration::from_secs(600));
+        fleet[0].write(routes(), "lease", &"held", lease).unwrap();
         let has_all = |node: &Cluster| {
             node.states(&routes()).len() == 700
                 && text(node, &routes(), "lease").as_deref() == Some("held")

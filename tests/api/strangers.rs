@@ -1,7 +1,7 @@
 //! Bare QUIC clients and servers whose certificates each have one fault. Checks the close code, the
 //! counter, the log, and that the cluster keeps serving.
 
-use phalanx::{Cluster, Config, Error, Identity};
+use phalanx::{Cluster, Config, Error, certs::Identity};
 use rcgen::{CertificateParams, ExtendedKeyUsagePurpose as Eku, date_time_ymd};
 
 use crate::support::{

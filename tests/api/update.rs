@@ -8,8 +8,8 @@ use std::{
 };
 
 use phalanx::{
-    Applied, Cluster, Config, Error, EventKind, StateProvider, StateType, SyncableState, Updated,
-    Value,
+    Cluster, Config, Error, EventKind, Updated,
+    state::{Applied, StateProvider, StateType, SyncableState, Value},
 };
 
 use crate::support::{

@@ -4,8 +4,9 @@ use std::{future::Future, time::Duration};
 
 use futures_util::{FutureExt as _, StreamExt as _};
 use phalanx::{
-    Cluster, Error, Options, StateChange, StateType,
-    lb::{Drain, Drains},
+    Cluster, Error,
+    lb::drain::{Drain, Drains},
+    state::{StateChange, StateType, WriteOptions},
 };
 
 use crate::support::{
@@ -38,11 +39,8 @@ fn assert_nobody_waits_at(cluster: &Cluster, drains: &Drains) {
         }
     }
     for ttl in [None, Some(Duration::ZERO), Some(Duration::MAX)] {
-        let options = Options { ttl, urgent: false };
-        assert_eq!(
-            cluster.broadcast_with("routes", "x", &1, options).unwrap(),
-            None
-        );
+        let options = ttl.map_or_else(WriteOptions::new, |ttl| WriteOptions::new().with_ttl(ttl));
+        assert_eq!(cluster.write("routes", "x", &1, options).unwrap(), None);
     }
 }
 
@@ -180,12 +178,9 @@ async fn a_record_with_zero_ttl_is_delivered_and_expires_everywhere() {
     let fleet = fleet(&authority, 2).await;
     let of = StateType::shared("routes");
     let mut changes = fleet[0].watch(&of);
-    let lives_for = |ttl| Options {
-        ttl: Some(ttl),
-        urgent: false,
-    };
+    let lives_for = |ttl| WriteOptions::new().with_ttl(ttl);
     let written = fleet[0]
-        .broadcast_with(&of, "x", &1, lives_for(Duration::ZERO))
+        .write(&of, "x", &1, lives_for(Duration::ZERO))
         .unwrap()
         .unwrap();
     let told = [changes.next().await.unwrap(), changes.next().await.unwrap()];
@@ -199,7 +194,7 @@ async fn a_record_with_zero_ttl_is_delivered_and_expires_everywhere() {
     );
     // What comes after it has come, and it has not stayed.
     fleet[0]
-        .broadcast_with(&of, "y", &1, lives_for(Duration::MAX))
+        .write(&of, "y", &1, lives_for(Duration::MAX))
         .unwrap();
     until("the next one arrives", || fleet[1].get(&of, "y").is_some()).await;
     until("it has ended", || {

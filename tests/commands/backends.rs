@@ -10,7 +10,11 @@ use std::{
 
 use phalanx::{
     Cluster, control,
-    lb::{BackendState, BalancerCondition, BalancerStatus, Drain, Fleet, FleetRules},
+    lb::{
+        BackendState, Fleet, FleetRules,
+        drain::Drain,
+        external::{BalancerCondition, BalancerStatus},
+    },
 };
 use serde_json::{Value, json};
 

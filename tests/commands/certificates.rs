@@ -6,7 +6,11 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use phalanx::{Authority, Cluster, Config, EventKind, Identity, Shown, Sign, StateType, Validity};
+use phalanx::{
+    Cluster, Config, EventKind, Sign,
+    certs::{Authority, Identity, Shown, Validity},
+    state::StateType,
+};
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DnType, ExtendedKeyUsagePurpose as Eku,
     IsCa, KeyPair, SanType,

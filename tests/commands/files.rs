@@ -10,7 +10,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use phalanx::{Authority, Cluster, Config, Diagnosis};
+use phalanx::{Cluster, Config, Diagnosis, certs::Authority};
 use serde_json::json;
 use tempfile::TempDir;
 
@@ -205,7 +205,7 @@ async fn seeds_are_found_in_a_file_with_a_byte_order_mark_and_beside_a_line_that
 #[test]
 fn a_request_of_keytool_is_signed() {
     let files = Files::new();
-    let request = phalanx::SigningRequest::generate(&id("lb-3"))
+    let request = phalanx::certs::SigningRequest::generate(&id("lb-3"))
         .unwrap()
         .csr_pem();
     let request = String::from_utf8(request)

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use phalanx::Identity;
+use phalanx::certs::Identity;
 use serde_json::{Value, json};
 
 use crate::support::{agents::Desk, openssl::OpenSsl, ports::reserved_udp_port};

@@ -5,7 +5,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use phalanx::{Cluster, Identity, Sign};
+use phalanx::{Cluster, Sign, certs::Identity};
 use rcgen::{CertificateParams, CustomExtension, date_time_ymd};
 
 use crate::support::{

@@ -10,7 +10,7 @@ use std::{
     process::{Command, Stdio},
 };
 
-use phalanx::Authority;
+use phalanx::certs::Authority;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 

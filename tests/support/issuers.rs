@@ -3,7 +3,7 @@
 
 use std::{fs, io::Write as _, process::Command};
 
-use phalanx::Identity;
+use phalanx::certs::Identity;
 
 use crate::support::{
     agents::{Agent, Desk},

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use phalanx::Identity;
+use phalanx::certs::Identity;
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DnType, ExtendedKeyUsagePurpose as Eku,
     IsCa, KeyPair, KeyUsagePurpose, SanType,

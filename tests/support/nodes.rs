@@ -8,8 +8,9 @@ use std::{
 };
 
 use phalanx::{
-    Applied, Authority, Cluster, ClusterEvent, Config, EventData, EventKind, Identity, NodeId,
-    StateProvider, StateType, SyncableState,
+    Cluster, ClusterEvent, Config, EventData, EventKind, NodeId,
+    certs::{Authority, Identity},
+    state::{Applied, StateProvider, StateType, SyncableState},
 };
 
 use crate::support::wait::until;

@@ -2,7 +2,7 @@
 
 use std::{fs, path::PathBuf, process::Command};
 
-use phalanx::Identity;
+use phalanx::certs::Identity;
 use tempfile::TempDir;
 
 use crate::support::skip::require_openssl;

@@ -2,7 +2,7 @@
 
 use std::{env, fs, mem, net::SocketAddr, path::Path, process::Command};
 
-use phalanx::{Identity, Inspected};
+use phalanx::certs::{Identity, Inspected};
 use serde_json::{Value, json};
 use tokio::net::TcpSocket;
 

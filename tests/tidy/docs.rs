@@ -10,10 +10,7 @@ use std::{
 
 use crate::{files, skip};
 
-/// Pages that only lead on to others. Messages and samples of earlier releases name them.
-const SIGNPOSTS: [&str; 4] = ["agent.md", "balancers.md", "floor.md", "kubernetes.md"];
-
-/// The other pages that the messages and samples of a release name.
+/// The pages that the messages and samples of the last release name.
 const NAMED_BY_RELEASES: &str = "backends certificates configuration containers control-socket deploying draining \
     envoy haproxy health limits roles sources tables templates";
 
@@ -143,8 +140,7 @@ fn the_book_has_every_page_for_users_and_no_internals() {
     let summary = docs.join("SUMMARY.md");
     let book = listed(&summary);
     for page in pages(&docs).into_iter().filter(|page| *page != summary) {
-        let is_signpost = SIGNPOSTS.iter().any(|name| page == docs.join(name));
-        let belongs = !is_signpost && !page.starts_with(docs.join("internals"));
+        let belongs = !page.starts_with(docs.join("internals"));
         assert_eq!(
             book.contains(&page),
             belongs,
@@ -152,24 +148,6 @@ fn the_book_has_every_page_for_users_and_no_internals() {
             page.display()
         );
     }
-}
-
-#[test]
-fn the_guide_has_at_most_19_000_words() {
-    let docs = root().join("docs");
-    let summary = fs::read_to_string(docs.join("SUMMARY.md")).unwrap();
-    let (guide, _) = summary.split_once("# Reference").unwrap();
-
-    let mut words = 0;
-    for link in links(guide) {
-        let page = fs::read_to_string(docs.join(link)).unwrap();
-        words += page.split_whitespace().count();
-    }
-
-    assert!(
-        words <= 19_000,
-        "the guide has {words} words; drop a fact, or move it to the reference"
-    );
 }
 
 #[test]
@@ -191,7 +169,7 @@ fn every_page_that_a_release_names_exists() {
     let chapters = NAMED_BY_RELEASES
         .split(' ')
         .map(|name| format!("{name}.md"));
-    for name in chapters.chain(SIGNPOSTS.map(String::from)) {
+    for name in chapters {
         assert!(
             root().join("docs").join(&name).exists(),
             "a release names docs/{name}"

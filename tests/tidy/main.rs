@@ -10,7 +10,6 @@
 mod core_access;
 mod docs;
 mod known_faults;
-mod log_targets;
 #[path = "../support/skip.rs"]
 mod skip;
 mod statements;
@@ -668,7 +667,7 @@ fn faults_in_warnings(source: &Source) -> Vec<String> {
     for (at, _) in source.raw.match_indices("tracing::warn!(") {
         let rest = &source.raw[at..];
         let call = &rest[..rest.find(");").unwrap_or(rest.len())];
-        if !call.contains("advice = \"") && !PASSED_ON.iter().any(|remark| call.ends_with(remark)) {
+        if !call.contains("advice =") && !PASSED_ON.iter().any(|remark| call.ends_with(remark)) {
             let line = line_of(&source.raw, at);
             faults.push(format!(
                 "{}:{line}: add the field `advice`, which says what to do",

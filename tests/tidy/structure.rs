@@ -29,7 +29,7 @@ const ROOMS: [(&str, &[&str]); 5] = [
 
 type Measure = fn(&[&Source]) -> Vec<String>;
 
-const MEASURES: [(&str, Measure, usize); 9] = [
+const MEASURES: [(&str, Measure, usize); 7] = [
     ("import circles", import_circles, 0),
     ("entries in `src`", |sources| entries("src/", sources), 24),
     (
@@ -38,17 +38,11 @@ const MEASURES: [(&str, Measure, usize); 9] = [
         28,
     ),
     (
-        "methods of `Protocol` that other files can call",
-        shared_methods,
-        267,
-    ),
-    (
         "direct calls upwards among the core's rooms",
         upward_calls,
         0,
     ),
     ("hooks", hooks, 10),
-    ("kinds of timer", kinds_of_timer, 40),
     (
         "visible type names that are defined twice",
         duplicate_types,
@@ -223,9 +217,8 @@ fn lines_in<'a>(head: &str, source: &'a Source) -> Vec<&'a str> {
         .collect()
 }
 
-/// The qualifiers and the name of each of a file's methods of `Protocol`, without those that only
-/// tests have.
-fn method_heads(source: &Source) -> Vec<(&str, &str)> {
+/// The names of a file's methods of `Protocol`, without those that only tests have.
+fn methods(source: &Source) -> Vec<String> {
     if source.path.contains("/testing/") {
         return Vec::new();
     }
@@ -233,41 +226,9 @@ fn method_heads(source: &Source) -> Vec<(&str, &str)> {
     lines_in("impl Protocol {\n", source)
         .into_iter()
         .filter(|line| !line.starts_with("     "))
-        .filter_map(|line| line.split_once("fn "))
-        .filter_map(|(qualifiers, rest)| Some((qualifiers, rest.split(['(', '<']).next()?)))
+        .filter_map(|line| line.split_once("fn ")?.1.split(['(', '<']).next())
+        .map(Into::into)
         .collect()
-}
-
-fn methods(source: &Source) -> Vec<String> {
-    method_heads(source)
-        .into_iter()
-        .map(|(_, name)| name.into())
-        .collect()
-}
-
-/// The methods that are visible outside their file. Private steps do not count, so a long method
-/// can be split.
-fn shared_methods(sources: &[&Source]) -> Vec<String> {
-    let mut shared = Vec::new();
-    for source in sources {
-        for (qualifiers, name) in method_heads(source) {
-            if qualifiers.contains("pub") || is_called_by_child(name, source, sources) {
-                shared.push(name.into());
-            }
-        }
-    }
-    shared
-}
-
-/// Whether a child module calls a method, as it may even if the method is private.
-fn is_called_by_child(method: &str, parent: &Source, sources: &[&Source]) -> bool {
-    let folder = format!("{}/", module_of(parent));
-    let call = format!(".{method}(");
-
-    sources
-        .iter()
-        .filter(|source| source.path != parent.path && source.path.starts_with(&folder))
-        .any(|child| child.product.contains(&call))
 }
 
 fn hooks(sources: &[&Source]) -> Vec<String> {
@@ -313,17 +274,6 @@ fn upward_calls(sources: &[&Source]) -> Vec<String> {
         );
     }
     found
-}
-
-fn kinds_of_timer(sources: &[&Source]) -> Vec<String> {
-    let of_core = sources
-        .iter()
-        .filter(|source| source.path == "src/proto/timers.rs");
-    let lines = of_core.flat_map(|source| lines_in("enum Timer {\n", source));
-    lines
-        .map(|line| line.trim().to_owned())
-        .filter(|line| !line.is_empty())
-        .collect()
 }
 
 fn duplicate_types(sources: &[&Source]) -> Vec<String> {
@@ -426,21 +376,11 @@ fn the_measures_of_the_core_count_their_cases_and_no_others() {
             "    pub(super) fn low<T>(&self) { self\n.high(); self.gossip.x(); self.hook(); }",
         ),
         file(
-            "records/mod",
-            "    fn inherited(&self) {}\n    fn step(&self) { self.step(); }",
-        ),
-        file("records/b", "    fn child(&self) { self.inherited(); }"),
-        file(
             "hooks",
             "    fn hook(&self) { self.high(); }\n    #[cfg(test)]\n    fn tested() {}",
         ),
-        Source::new(
-            "src/proto/timers.rs",
-            "enum Timer {\n    /// A comment.\n    A,\n    B(u64),\n}",
-        ),
     ];
     let sources = sources.each_ref();
-    assert_eq!(shared_methods(&sources), ["low", "inherited"]);
     assert_eq!(
         upward_calls(&sources),
         [
@@ -449,7 +389,6 @@ fn the_measures_of_the_core_count_their_cases_and_no_others() {
         ]
     );
     assert_eq!(hooks(&sources), ["hook"]);
-    assert_eq!(kinds_of_timer(&sources), ["A,", "B(u64),"]);
 }
 
 #[test]

@@ -4,7 +4,9 @@ use std::{fs, mem::take, process::Command, sync::Mutex, time::Instant};
 
 use async_trait::async_trait;
 use nix::{sys::signal::*, unistd::Pid};
-use phalanx::{Cluster, Config, NodeId, certs::Authority, lb::*};
+use phalanx::lb::limits::{LimitRule, LimitRules, Rate};
+use phalanx::lb::{Backend, BackendState, Fleet, drain::Drain};
+use phalanx::{Cluster, Config, NodeId, certs::Authority};
 use pingora::connectors::{ConnectorOptions, http::Connector};
 use pingora::protocols::{ALPN, http::ServerSession};
 use pingora::{apps::http_app::ServeHttp, prelude::*, services::listening::Service};

@@ -7,7 +7,7 @@ use std::{
     time::SystemTime,
 };
 
-use phalanx::{Config, ConfigFault, Diagnosis, Inspected, NodeId};
+use phalanx::{Config, ConfigFault, Diagnosis, NodeId, certs::Inspected};
 use serde_json::json;
 use x509_parser::prelude::{FromDer as _, GeneralName, X509Certificate};
 

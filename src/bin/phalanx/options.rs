@@ -3,7 +3,7 @@
 use std::{path::PathBuf, time::Duration};
 
 use clap::{Args, Parser, Subcommand};
-use phalanx::Grants;
+use phalanx::certs::Grants;
 
 use crate::default_config::SYSTEM_CONFIG;
 

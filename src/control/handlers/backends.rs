@@ -260,7 +260,7 @@ fn set_frozen(service: &Service, mode: Steering) -> Result<FreezeState, Refusal>
         .map_err(|error| format!("the node is {state}, but only until it restarts: {error}"))?;
 
     if changed {
-        tracing::info!(target: "phalanx::control::backends", "this node is {state}");
+        tracing::info!("this node is {state}");
     }
 
     Ok(FreezeState {

@@ -274,8 +274,8 @@ fn row(node: &NodeInfo, name: &str, status: BalancerStatus) -> BalancerRow {
     }
 }
 
-/// Lists all balancers, those with problems first and the departed ones last. Applications and
-/// older agents have no record, but answer the query.
+/// Lists all balancers, those with problems first and the departed ones last. An application
+/// without a control socket has no record, but answers the query.
 pub(in crate::control) async fn list(service: &Service) -> Result<BalancerList, Refusal> {
     let fleet = service.fleet()?;
     let reports = service.shared.balancer_reports.get_or_query(fleet).await?;

@@ -30,7 +30,7 @@ use crate::{
 };
 
 /// The time that a node that has just started waits to learn an entry before it writes a new one.
-/// If only agents of an earlier release store the entry, no node could merge the two.
+/// An entry that `phalanx set` has written has no versions, so no node could merge the two.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum length of the author's name in an entry.
 const AUTHOR_LENGTH_MAX: usize = 120;

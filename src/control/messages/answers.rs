@@ -1,6 +1,6 @@
 //! The control socket's answers about backends, balancers, limits and sources, for the agent that
-//! writes them and the commands that read them. A field that an older agent does not send has its
-//! default.
+//! writes them and the commands that read them. A new field needs a default, since the agent of the
+//! last release does not send it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -42,8 +42,7 @@ impl SummaryLevel {
 pub struct Summary {
     pub level: SummaryLevel,
     pub text: String,
-    /// The most severe finding, in one short sentence. An older agent sends neither this nor the
-    /// lists below.
+    /// The most severe finding, in one short sentence.
     #[serde(default)]
     pub headline: String,
     /// The parts of `text` at the level `bad`.
@@ -183,7 +182,7 @@ pub struct DrainPart {
     pub rest: Map<String, Value>,
 }
 
-/// An [`Order`](crate::lb::Order) with a readable time.
+/// An [`Order`](crate::lb::drain::Order) with a readable time.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
@@ -518,20 +517,12 @@ pub struct DrainReport {
 }
 
 impl DrainReport {
-    /// The answer of all balancers together. An older agent sends only the state.
+    /// The answer of all balancers together.
     #[must_use]
     pub fn answer(&self) -> DrainAnswer {
-        if let Some(answer) = &self.answer {
-            return answer.clone();
-        }
-
-        match self.progress.state {
-            DrainState::Drained => DrainAnswer::Drained,
-            _ => DrainAnswer::Open {
-                count: self.progress.open,
-                why: None,
-            },
-        }
+        self.answer.clone().unwrap_or_else(|| DrainAnswer::Unknown {
+            because: "the agent has sent no answer".into(),
+        })
     }
 }
 
@@ -614,7 +605,7 @@ pub struct RuleUsage {
     pub usage: Option<UsageRow>,
 }
 
-/// A [`LimitUsage`](crate::lb::LimitUsage), with its time in milliseconds.
+/// A [`LimitUsage`](crate::lb::limits::LimitUsage), with its time in milliseconds.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct UsageRow {
@@ -624,7 +615,7 @@ pub struct UsageRow {
     pub keeper: String,
 }
 
-/// A [`Limited`](crate::lb::Limited) with readable times.
+/// A [`Limited`](crate::lb::limits::Limited) with readable times.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct LimitedRow {

@@ -1,8 +1,8 @@
 //! The control socket's answers about the node, its members and its records.
 //!
-//! A field that an older agent does not send has its default. Statuses are strings and unknown
-//! fields go to `rest`, so that a command can show and pass on what a newer agent sends. Durations
-//! are in milliseconds.
+//! A new field needs a default, since the agent of the last release does not send it. Statuses are
+//! strings and unknown fields go to `rest`, so that a command can show and pass on what a newer
+//! agent sends. Durations are in milliseconds.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -122,7 +122,7 @@ pub struct LatencyRow {
 #[serde(default)]
 #[non_exhaustive]
 pub struct StatsAnswer {
-    /// The node's [`Stats`](crate::Stats). Commands list whichever counters the agent has.
+    /// The node's [`Stats`](crate::stats::Stats). Commands list whichever counters the agent has.
     pub stats: Value,
 }
 
@@ -174,7 +174,7 @@ pub struct TypeRow {
     pub rest: Map<String, Value>,
 }
 
-/// A [`SyncableState`](crate::SyncableState) with a readable time and value.
+/// A [`SyncableState`](crate::state::SyncableState) with a readable time and value.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
@@ -211,7 +211,6 @@ pub struct ScanEnd {
 #[serde(default)]
 #[non_exhaustive]
 pub struct RecordWritten {
-    /// An older agent sends no record if it was removed during the wait.
     pub record: Option<RecordRow>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,

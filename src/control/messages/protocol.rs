@@ -259,7 +259,7 @@ pub enum Request {
         #[serde(default, skip_serializing_if = "String::is_empty")]
         who: String,
     },
-    /// Requests the node's [`RolesStatus`](crate::RolesStatus).
+    /// Requests the node's [`RolesStatus`](crate::certs::RolesStatus).
     Roles {},
     /// Writes the disputed orders that a peer stores in this node's name.
     AdoptOrders {

@@ -77,7 +77,7 @@ impl KnownServers {
             self.add(server.clone(), &row.entry);
         }
 
-        // Applications, large balancers and earlier releases report only names.
+        // Applications and large balancers report only names.
         for pool in &row.pools {
             let same_name = self.with_name(&row.name);
             let has_pool = same_name

@@ -217,7 +217,6 @@ impl Drop for ControlSocket {
 fn log_accept_failure(limit: &mut LogLimit, error: &io::Error) {
     if let Some(times) = limit.count_occurrence() {
         tracing::warn!(
-            target: "phalanx::control::socket",
             error = %OneLine(error),
             times,
             advice = "raise TasksMax or LimitNOFILE (ulimit -u, -n), and restart the process",
@@ -229,7 +228,6 @@ fn log_accept_failure(limit: &mut LogLimit, error: &io::Error) {
 fn log_refusal(limit: &mut LogLimit, reason: &str) {
     if let Some(times) = limit.count_occurrence() {
         tracing::warn!(
-            target: "phalanx::control::socket",
             fault = reason,
             times,
             advice = "use the agent's user or root, and close unused clients",

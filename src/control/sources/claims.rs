@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use crate::{
-    Cluster, NodeId, Options, Roles, RolesStatus,
+    Cluster, NodeId, Roles, RolesStatus, WriteOptions,
     control::{
         Service,
         messages::{
@@ -112,12 +112,9 @@ impl SourceCandidate {
     fn share_record(&mut self, record: SourceRecord, now: Instant) {
         let cluster = self.service.cluster();
         let state_type = BuiltIn::SourceClaim.state_type();
-        let options = Options {
-            ttl: Some(RECORD_TTL),
-            urgent: true,
-        };
+        let options = WriteOptions::new().with_ttl(RECORD_TTL).urgent();
 
-        let result = cluster.broadcast_with(state_type, &self.name, &record, options);
+        let result = cluster.write(state_type, &self.name, &record, options);
         self.last_shared = result.is_ok().then_some((record, now));
     }
 

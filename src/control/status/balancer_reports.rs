@@ -63,7 +63,7 @@ impl BalancerReports {
                     }
                     reports.nodes.insert(node, balancers);
                 }
-                // The node has no fleet, or runs an older version.
+                // The node has no fleet.
                 Err(Error::Direct {
                     fault: DirectFault::NoHandler,
                     ..

@@ -1,9 +1,9 @@
 //! Logs every order and its end once, and adds it to the history with its command, author, node and
 //! reason. An order is an operator's change to the fleet, such as a drain or a new weight.
 //!
-//! A line is made from the change of a table, so the orders of applications and older agents have
-//! one too. Only a drain names its author. For other orders the command writes a short-lived author
-//! record, whose key is the text of the line. A reset of a limit changes no table, so its line is
+//! A line is made from the change of a table, so the orders of applications have one too. Only a
+//! drain names its author. For other orders the command writes a short-lived author record, whose
+//! key is the text of the line. A reset of a limit changes no table, so its line is
 //! made from its author record. The lines of `forget` and of the total of an `apply` are made in
 //! the same way.
 //!
@@ -110,10 +110,7 @@ impl Journal {
             };
 
             if !is_all_queued {
-                tracing::debug!(
-                    target: "phalanx::control::journal",
-                    "orders came faster than they could be logged"
-                );
+                tracing::debug!("orders came faster than they could be logged");
             }
         }
     }
@@ -296,11 +293,7 @@ fn log_order(line: OrderLine, origin: OrderOrigin) -> EventRow {
         }
         None => String::new(),
     };
-    tracing::info!(
-        target: "phalanx::control::journal",
-        "{signer_prefix}{}",
-        display::one_line(&text)
-    );
+    tracing::info!("{signer_prefix}{}", display::one_line(&text));
 
     EventRow {
         kind: "order".into(),

@@ -456,7 +456,6 @@ fn build_runtime_and_run(task: BoxedTask, error_sender: std::sync::mpsc::Sender<
         }
         Err(error) => {
             tracing::warn!(
-                target: "phalanx::driver::direct",
                 error = %OneLine(&error),
                 advice = "raise TasksMax or LimitNOFILE (ulimit -u, -n), and restart the process",
                 "no runtime for a message handler; it is not called"
@@ -513,7 +512,6 @@ fn report_panic(result: Result<(), JoinError>, panic_log: &mut LogBackoff, panic
 
     if let Some(times) = panic_log.record(clock::monotonic()) {
         tracing::warn!(
-            target: "phalanx::driver::direct",
             times,
             advice = "fix the panic; only that call was lost",
             "a message handler panicked; it stays registered"

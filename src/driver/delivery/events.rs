@@ -248,7 +248,6 @@ impl<T: Publishable> Subscribers<T> {
 
 fn warn_of_missing_thread(error: &io::Error) {
     tracing::warn!(
-        target: "phalanx::driver::events",
         error = %OneLine(error),
         advice = "raise TasksMax or LimitNOFILE (ulimit -u, -n), and restart the process",
         "no thread for an event subscriber; its queue may overflow"

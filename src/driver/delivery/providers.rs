@@ -148,7 +148,6 @@ impl Providers {
             if !is_idle {
                 let state_type = worker.state_type();
                 tracing::warn!(
-                    target: "phalanx::driver::providers",
                     %state_type,
                     advice = "return from its calls within half a second, or expect it to outlive `stop`",
                     "a provider is still in a call; stopping without waiting for it"

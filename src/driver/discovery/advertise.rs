@@ -74,7 +74,6 @@ pub(in crate::driver) async fn resolve_first(
 fn warn_unresolved(advertise: &Advertise, reason: &str, times: u64) {
     if let Host::Name(name) = &advertise.host {
         tracing::warn!(
-            target: "phalanx::driver::advertise",
             name,
             fault = reason,
             times,
@@ -189,7 +188,6 @@ impl Running {
         let was_replaced = self.address_hints.is_configured_replaced.swap(true, SeqCst);
         if !was_replaced {
             tracing::warn!(
-                target: "phalanx::driver::advertise",
                 %loopback,
                 advice = "remove advertise-address, or give it an address that other hosts can reach",
                 "advertise-address: other hosts cannot reach a loopback; advertising a detected address"
@@ -307,7 +305,6 @@ impl Running {
         let times = lock(&self.address_hints.mismatch_warnings).record(clock::monotonic());
         if let Some(times) = times {
             tracing::warn!(
-                target: "phalanx::driver::advertise",
                 seen = %observed,
                 by = %peer,
                 told = %current,
@@ -349,7 +346,6 @@ impl Running {
         if is_zone_affected == Some(true) {
             let zone = zone.unwrap_or_default();
             tracing::warn!(
-                target: "phalanx::driver::advertise",
                 zone,
                 %through,
                 times,
@@ -361,7 +357,6 @@ impl Running {
             let mismatched = self.read_core(Protocol::mismatched_address).flatten();
             let observed = mismatched.unwrap_or(current);
             tracing::warn!(
-                target: "phalanx::driver::advertise",
                 %peer,
                 %address,
                 %through,

@@ -81,14 +81,12 @@ fn check_expiries(
 fn warn_of_expiry(driver: &Driver, expiry: &CertificateExpiry, reason: String) {
     if expiry.authority().is_some() {
         tracing::warn!(
-            target: "phalanx::driver::certificate_expiry",
             reason,
             advice = "replace the CA or renew the intermediate, as in docs/certificates.md",
             "the node's certificate authority must be replaced"
         );
     } else {
         tracing::warn!(
-            target: "phalanx::driver::certificate_expiry",
             reason,
             advice = "renew it before peers disconnect this node; that needs no restart",
             "the node's certificate must be renewed"
@@ -110,7 +108,6 @@ fn warn_of_stale_crl(driver: &Driver, crl: &ListStats) {
     );
 
     tracing::warn!(
-        target: "phalanx::driver::certificate_expiry",
         reason,
         advice = "publish a new list, and give it to a node as tls.crl",
         "a revocation list is overdue"

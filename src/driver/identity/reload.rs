@@ -106,7 +106,6 @@ impl Reloaded {
             outdated_crl,
         } = self;
         tracing::info!(
-            target: "phalanx::driver::identity_reload",
             closed = closed_connections,
             %identity,
             "a new identity is in force"
@@ -114,7 +113,6 @@ impl Reloaded {
 
         if let Some(error) = outdated_crl {
             tracing::warn!(
-                target: "phalanx::driver::identity_reload",
                 error = %OneLine(error),
                 advice = "replace the file of tls.crl",
                 "the new identity has an outdated revocation list"
@@ -160,7 +158,7 @@ impl Driver {
 
         reloaded.log();
         for warning in warnings {
-            tracing::warn!(target: "phalanx::driver::identity_reload", "{warning}");
+            tracing::warn!("{warning}");
         }
         Ok(())
     }
@@ -285,7 +283,6 @@ impl Driver {
         lock(&self.settings).renewals.failed += 1;
 
         tracing::warn!(
-            target: "phalanx::driver::identity_reload",
             error = %OneLine(&error),
             advice = "correct the files, and reload",
             "identity reload failed; keeping the old identity"
@@ -352,7 +349,6 @@ impl Driver {
             ListOutcome::Invalid(error) => {
                 log.push(move || {
                     tracing::debug!(
-                        target: "phalanx::driver::identity_reload",
                         %from,
                         error = %OneLine(&error),
                         "a revocation list was refused"
@@ -369,7 +365,6 @@ impl Driver {
                     }
                     log.push(move || {
                         tracing::info!(
-                            target: "phalanx::driver::identity_reload",
                             %from,
                             closed,
                             %identity,

@@ -110,7 +110,6 @@ async fn await_readers(feed_barrier: mpsc::Receiver<()>, providers: &Providers) 
     let applied = timeout(APPLY_TIMEOUT, await_barrier(provider_barrier)).await;
     if applied.is_err() {
         tracing::warn!(
-            target: "phalanx::driver::running",
             advice = "look for locks or slow I/O in it; the records still follow",
             "a provider has not applied the initial state within {APPLY_TIMEOUT:?}; continuing"
         );

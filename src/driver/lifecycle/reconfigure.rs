@@ -149,7 +149,7 @@ impl Driver {
         changes.extend(identity_changes);
 
         for warning in &checked.warnings {
-            tracing::warn!(target: "phalanx::driver::reconfigure", "{}", OneLine(warning));
+            tracing::warn!("{}", OneLine(warning));
         }
 
         let setup = Arc::new(setup);
@@ -171,7 +171,6 @@ impl Driver {
 
         for change in &changes {
             tracing::info!(
-                target: "phalanx::driver::reconfigure",
                 change = %OneLine(change),
                 "a setting has changed"
             );

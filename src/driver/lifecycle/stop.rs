@@ -94,7 +94,6 @@ impl Driver {
             .spawn(finish);
         if let Err(error) = spawned {
             tracing::warn!(
-                target: "phalanx::driver",
                 error = %OneLine(&error),
                 advice = "raise TasksMax or LimitNOFILE (ulimit -u, -n), and restart the process",
                 "no thread for a graceful stop; stopping without a leave"
@@ -143,7 +142,6 @@ async fn save_state(run: &Arc<Running>, file: Option<state_file::StateFile>) {
 
     if let Err(error) = state_file::write(Arc::clone(run), file.clone()).await {
         tracing::warn!(
-            target: "phalanx::driver",
             fault = file.describe_write_error(&error),
             advice = "check the free space and the permissions of state-dir",
             "stopping without saving the state file"

@@ -11,8 +11,7 @@
 //! next: ready
 //! old:  yours, once it has released the port, or no longer answers under the node's name
 //! next: serving
-//! old:  the participant's state, up to the end of the stream.
-//!       0.1.1 and earlier neither send nor read it
+//! old:  the participant's state, up to the end of the stream
 //! ```
 
 use std::{
@@ -130,7 +129,6 @@ impl Predecessor {
     fn release(mut self) -> Option<Vec<u8>> {
         if let Err(error) = write_line(&mut self.stream, "serving") {
             tracing::warn!(
-                target: "phalanx::driver::upgrade",
                 error = %OneLine(&error),
                 advice = "if both processes run, stop one",
                 "the previous process has exited or taken the node back"
@@ -284,7 +282,6 @@ impl UpgradeSocket {
                 Ok((user, stream)) if user == self.user || user == ROOT_USER => return stream,
                 Ok((user, _)) => {
                     tracing::warn!(
-                        target: "phalanx::driver::upgrade",
                         user,
                         advice = "run the new process as the same user",
                         "another user's process asked for this node"
@@ -292,7 +289,6 @@ impl UpgradeSocket {
                 }
                 Err(error) => {
                     tracing::debug!(
-                        target: "phalanx::driver::upgrade",
                         error = %OneLine(&error),
                         "the upgrade socket failed to accept; retrying"
                     );
@@ -346,7 +342,6 @@ async fn accept_successors(listener: UpgradeSocket, run: Weak<Running>, driver: 
             .spawn(move || driver.hand_over(&run, stream, socket, &is_handed_over));
         if let Err(error) = spawn_result {
             tracing::warn!(
-                target: "phalanx::driver::upgrade",
                 error = %OneLine(&error),
                 advice = "read the new process's log, and start it again",
                 "hand-over failed; this process keeps the node"
@@ -507,7 +502,6 @@ impl Driver {
             }
             Err(error) => {
                 tracing::warn!(
-                    target: "phalanx::driver::upgrade",
                     error = %OneLine(&error),
                     advice = "read the new process's log, and start it again",
                     "hand-over failed; this process keeps the node"
@@ -578,7 +572,7 @@ impl Driver {
 
         let export = self.request_from_participant(LifecycleRequest::Export);
         if let Ok(exported) = export.blocking_recv() {
-            // Fails if the new process is 0.1.1 or earlier, which has closed the stream.
+            // Fails only if the new process has ended.
             let _ = successor.get_mut().write_all(&exported);
         }
         Ok(())
@@ -609,7 +603,6 @@ impl Driver {
         run.runtime.spawn(boxed(async move {
             if let Err(error) = driver.start_and_listen(socket, Some(initial)).await {
                 tracing::error!(
-                    target: "phalanx::driver::upgrade",
                     error = %OneLine(&error),
                     advice = "restart the program",
                     "cannot resume after a failed hand-over; the node is stopped"

@@ -85,7 +85,6 @@ pub(in crate::driver) fn warn_of_wrong_clock(
     let reason = format!("the clock of {peer} was {amount} {direction} that of {node}");
 
     tracing::warn!(
-        target: "phalanx::driver::log",
         %node,
         %peer,
         fault = reason,
@@ -122,7 +121,6 @@ pub(in crate::driver) fn log_order_decision(node: &NodeId, decision: &OrderDecis
             ..
         }) => {
             tracing::info!(
-                target: "phalanx::driver::log",
                 %node,
                 state_type,
                 key = %OneLine(key),
@@ -138,7 +136,6 @@ pub(in crate::driver) fn log_order_decision(node: &NodeId, decision: &OrderDecis
             ..
         }) => {
             tracing::warn!(
-                target: "phalanx::driver::log",
                 %node,
                 %state_type,
                 key = %OneLine(key),
@@ -149,7 +146,6 @@ pub(in crate::driver) fn log_order_decision(node: &NodeId, decision: &OrderDecis
         }
         OrderDecision::Withheld(peer) => {
             tracing::warn!(
-                target: "phalanx::driver::log",
                 %node,
                 %peer,
                 advice = "if this node stays unsynced, check its clock; then start an operator, and run `phalanx roles` \
@@ -169,7 +165,6 @@ pub(in crate::driver) fn message_span(node: &NodeId, peer: &NodeInfo) -> Span {
 
 pub(in crate::driver) fn warn_of_old_state(node: &NodeId, age: Duration) {
     tracing::warn!(
-        target: "phalanx::driver::log",
         %node,
         hours = age.as_secs() / SECONDS_PER_HOUR,
         advice = "if other nodes have run since, stop this one and remove its state file before it reaches them",

@@ -10,7 +10,6 @@ impl Running {
     pub(in crate::driver) fn warn_of_unverified(&self, peer: &NodeId, reason: &str) {
         let nodes = lock(&self.unverified).reasons.len();
         tracing::warn!(
-            target: "phalanx::driver::log",
             node = %self.node_id,
             %peer,
             reason = %OneLine(reason),
@@ -31,7 +30,6 @@ impl Running {
         };
 
         tracing::warn!(
-            target: "phalanx::driver::log",
             node = %self.node_id,
             %writer,
             %state_type,
@@ -48,7 +46,6 @@ impl Running {
         };
 
         tracing::warn!(
-            target: "phalanx::driver::log",
             node = %self.node_id,
             %peer,
             times,

@@ -153,7 +153,6 @@ impl Driver {
             Err(error) => {
                 let reason = format!("{}: {error}", file.crls_path().display());
                 tracing::warn!(
-                    target: "phalanx::driver::saved_lists",
                     fault = reason,
                     advice = "check the permissions of the file in state-dir",
                     "cannot use the saved revocation lists; peers will send them again"

@@ -352,7 +352,6 @@ impl SavedState {
 
             if let Some(Err(error)) = result {
                 tracing::warn!(
-                    target: "phalanx::driver::state_file",
                     fault = error.0,
                     advice = "nothing is lost, since peers supply that part",
                     "a part of the state file was written by another version"
@@ -618,7 +617,6 @@ impl Driver {
 
     pub(in crate::driver) fn report_state_file_error(&self, reason: String) {
         tracing::warn!(
-            target: "phalanx::driver::state_file",
             fault = reason,
             advice = "check the free space and the permissions of state-dir; an unreadable file is kept until you remove \
                       it or restart the node",

@@ -250,10 +250,9 @@ impl Running {
 fn log_signing_result(result: Result<(), String>) {
     match result {
         Ok(()) => {
-            tracing::info!(target: "phalanx::driver::running", "the private key signs again");
+            tracing::info!("the private key signs again");
         }
         Err(error) => tracing::warn!(
-            target: "phalanx::driver::running",
             error = %OneLine(&error),
             advice = "check the signing device, and that the certificate matches its key",
             "the private key refuses to sign"

@@ -23,7 +23,6 @@ impl Running {
         let has_timed_out = timeout(LEAVE_TIMEOUT, acknowledgement).await.is_err();
         if has_timed_out {
             tracing::warn!(
-                target: "phalanx::driver::running",
                 advice = "check the network if this happens at every stop",
                 "no peer acknowledged the leave; peers will detect it as a failure"
             );
@@ -32,8 +31,8 @@ impl Running {
         let oldest_unsigned = self.read_core(Protocol::oldest_unsigned_number).flatten();
         if oldest_unsigned.is_some() {
             tracing::warn!(
-                target: "phalanx::driver::running",
-                advice = "peers lack them; write with `broadcast_many_flushed`, or set persist-state",
+                advice =
+                    "peers lack them; write with `broadcast_many_flushed`, or set persist-state",
                 "stopping with records that the key has not signed"
             );
         }

@@ -64,7 +64,7 @@ impl Validity {
     ///
     /// # Examples
     /// ```
-    /// # use phalanx::{Authority, NodeId, Validity};
+    /// # use phalanx::{NodeId, certs::{Authority, Validity}};
     /// let authority = Authority::generate("edge")?;
     /// let short = authority.issue_for(&NodeId::new("lb-1")?, Validity::days(7))?;
     /// # drop(short);
@@ -83,7 +83,7 @@ impl Validity {
     ///
     /// # Examples
     /// ```
-    /// # use phalanx::{Authority, NodeId, Validity};
+    /// # use phalanx::{NodeId, certs::{Authority, Validity}};
     /// # use std::time::{Duration, UNIX_EPOCH};
     /// let year = |year: u64| UNIX_EPOCH + Duration::from_secs((year - 1970) * 31_556_952);
     /// let authority = Authority::generate("edge")?;

@@ -13,7 +13,7 @@ use crate::{
 /// Needs the feature `authority`.
 ///
 /// # Examples
-/// See [`SigningRequest`](crate::SigningRequest).
+/// See [`SigningRequest`](crate::certs::SigningRequest).
 #[derive(Clone)]
 pub struct Certificate {
     pub(super) leaf: Leaf,
@@ -26,7 +26,7 @@ impl Certificate {
     /// Returns the node that the certificate names, or `None` if several nodes share it.
     ///
     /// # Examples
-    /// See [`Authority::sign_csr_for`](crate::Authority::sign_csr_for).
+    /// See [`Authority::sign_csr_for`](crate::certs::Authority::sign_csr_for).
     #[must_use]
     pub fn node_id(&self) -> Option<&NodeId> {
         self.leaf.name.node.as_ref()
@@ -35,7 +35,7 @@ impl Certificate {
     /// Returns the serial number in hexadecimal, without leading zeros.
     ///
     /// # Examples
-    /// See [`Authority::renew_certificate`](crate::Authority::renew_certificate).
+    /// See [`Authority::renew_certificate`](crate::certs::Authority::renew_certificate).
     #[must_use]
     pub fn serial(&self) -> &str {
         &self.leaf.serial
@@ -45,7 +45,7 @@ impl Certificate {
     ///
     /// # Examples
     /// ```
-    /// # use phalanx::{Authority, NodeId, SigningRequest};
+    /// # use phalanx::{NodeId, certs::{Authority, SigningRequest}};
     /// let id = NodeId::new("lb-1")?;
     /// let certificate = Authority::generate("edge")?.sign_csr(&SigningRequest::generate(&id)?.csr_pem(), &id)?;
     /// assert!(certificate.not_after() > std::time::SystemTime::now());
@@ -60,7 +60,7 @@ impl Certificate {
     ///
     /// # Examples
     /// ```
-    /// # use phalanx::{Authority, NodeId, SigningRequest};
+    /// # use phalanx::{NodeId, certs::{Authority, SigningRequest}};
     /// let id = NodeId::new("lb-1")?;
     /// let certificate = Authority::generate("edge")?.sign_csr(&SigningRequest::generate(&id)?.csr_pem(), &id)?;
     /// assert!(certificate.pem().starts_with(b"-----BEGIN CERTIFICATE-----"));
@@ -72,14 +72,14 @@ impl Certificate {
     }
 
     /// Writes `ca.pem`, `cert.pem` and, if anything was revoked, `crl.pem` into `dir`, as
-    /// [`Identity::write_to`](crate::Identity::write_to) does. No key is written: `key` of the
+    /// [`Identity::write_to`](crate::certs::Identity::write_to) does. No key is written: `key` of the
     /// result is where the node's key belongs.
     ///
     /// # Errors
-    /// Fails like [`Identity::write_to`](crate::Identity::write_to).
+    /// Fails like [`Identity::write_to`](crate::certs::Identity::write_to).
     ///
     /// # Examples
-    /// See [`SigningRequest`](crate::SigningRequest).
+    /// See [`SigningRequest`](crate::certs::SigningRequest).
     pub fn write_to(&self, dir: impl AsRef<Path>) -> Result<Paths, Error> {
         let dir = dir.as_ref();
         let has_crl = !self.crl_pem.is_empty();

@@ -27,7 +27,7 @@ impl Authority {
     ///
     /// # Examples
     /// ```
-    /// # use phalanx::{Authority, Grants, NodeId};
+    /// # use phalanx::{NodeId, certs::{Authority, Grants}};
     /// let authority = Authority::generate("edge")?;
     /// let id = NodeId::new("ops-1")?;
     /// authority.issue_granted(&id, &Grants::operator())?;
@@ -49,7 +49,7 @@ impl Authority {
     ///
     /// # Examples
     /// ```
-    /// # use phalanx::{Authority, Grants, NodeId, SigningRequest};
+    /// # use phalanx::{NodeId, certs::{Authority, Grants, SigningRequest}};
     /// let authority = Authority::generate("edge")?;
     /// let id = NodeId::new("deploy")?;
     /// authority.grant_next(&id, &Grants::writes("drain")?);

@@ -45,7 +45,7 @@ const OID_ED25519: &str = "1.3.101.112";
 ///
 /// # Examples
 /// ```
-/// # use phalanx::{Authority, Inspected, NodeId};
+/// # use phalanx::{NodeId, certs::{Authority, Inspected}};
 /// # let dir = tempfile::tempdir()?;
 /// let paths = Authority::generate("edge")?.issue(&NodeId::new("lb-1")?)?.write_to(dir.path())?;
 /// let found = Inspected::read_file(&paths.cert)?;
@@ -129,7 +129,7 @@ pub struct InspectedList {
 pub struct InspectedRequest {
     /// Its subject.
     pub subject: String,
-    /// The names that it asks for; an [`Authority`](crate::Authority) ignores them.
+    /// The names that it asks for; an [`Authority`](crate::certs::Authority) ignores them.
     pub asks_for: Vec<String>,
     /// Whether it asks to become an authority, which is ignored too.
     pub asks_for_authority: bool,

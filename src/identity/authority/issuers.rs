@@ -96,7 +96,7 @@ impl Authority {
     ///
     /// # Examples
     /// ```
-    /// # use phalanx::{Authority, Grants, NodeId, TokenTerms, Validity};
+    /// # use phalanx::{NodeId, certs::{Authority, Grants, TokenTerms, Validity}};
     /// let authority = Authority::generate("edge")?;
     /// let drains = Grants::writes("drain")?;
     /// authority.create_issuer_granted("ops", "issuer.example:7947", Validity::days(400), &drains)?;
@@ -208,7 +208,7 @@ impl Authority {
     ///
     /// # Examples
     /// ```
-    /// # use phalanx::{Authority, Standing, Validity};
+    /// # use phalanx::certs::{Authority, Standing, Validity};
     /// let authority = Authority::generate("edge")?;
     /// let issuer = authority.create_issuer("fra", "issuer.example:7947", Validity::days(400))?;
     /// authority.revoke_issuer(&issuer.info().serial)?;

@@ -56,7 +56,7 @@ impl Authority {
     ///
     /// # Examples
     /// ```
-    /// # use phalanx::{Authority, NodeId, Validity};
+    /// # use phalanx::{NodeId, certs::{Authority, Validity}};
     /// let authority = Authority::generate("edge")?;
     /// let long = authority.issue_for(&NodeId::new("lb-1")?, Validity::days(365_000))?;
     /// assert_eq!(long.not_after(), authority.not_after());
@@ -78,7 +78,7 @@ impl Authority {
     ///
     /// # Examples
     /// ```
-    /// # use phalanx::{Authority, NodeId};
+    /// # use phalanx::{NodeId, certs::Authority};
     /// let authority = Authority::generate("edge")?;
     /// let id = NodeId::new("lb-1")?;
     /// authority.pin_zone(&id, Some("fra"))?;
@@ -125,7 +125,7 @@ impl Authority {
     /// or not signed by its key, or if the key is weak or unsupported.
     ///
     /// # Examples
-    /// See [`SigningRequest`](crate::SigningRequest).
+    /// See [`SigningRequest`](crate::certs::SigningRequest).
     pub fn sign_csr(&self, csr_pem: &[u8], node: &NodeId) -> Result<Certificate, Error> {
         let validity = self.validity(NODE_TTL_DAYS)?;
         self.sign_csr_for(csr_pem, node, validity)
@@ -139,7 +139,7 @@ impl Authority {
     ///
     /// # Examples
     /// ```
-    /// # use phalanx::{Authority, NodeId, SigningRequest, Validity};
+    /// # use phalanx::{NodeId, certs::{Authority, SigningRequest, Validity}};
     /// let id = NodeId::new("lb-1")?;
     /// let request = SigningRequest::generate(&id)?.csr_pem();
     /// let week = Authority::generate("edge")?.sign_csr_for(&request, &id, Validity::days(7))?;
@@ -162,7 +162,7 @@ impl Authority {
     ///
     /// # Examples
     /// ```
-    /// # use phalanx::{Authority, NodeId, SigningRequest, Validity};
+    /// # use phalanx::{NodeId, certs::{Authority, SigningRequest, Validity}};
     /// # let id = NodeId::new("lb-1")?;
     /// # let dir = tempfile::tempdir()?;
     /// let request = SigningRequest::generate(&id)?.write_to(dir.path())?;
@@ -209,7 +209,7 @@ impl Authority {
     ///
     /// # Examples
     /// ```
-    /// # use phalanx::{Authority, NodeId};
+    /// # use phalanx::{NodeId, certs::Authority};
     /// # use std::time::{Duration, SystemTime};
     /// let authority = Authority::generate("edge")?;
     /// let month = authority.issue_for(&NodeId::new("lb-1")?, authority.validity(30)?)?;

@@ -41,7 +41,7 @@ pub struct Issued {
     pub serial: String,
     /// The node, or `None` for a certificate that several nodes share.
     pub node_id: Option<NodeId>,
-    /// The zone that it pins ([`Authority::pin_zone`](crate::Authority::pin_zone)), if any.
+    /// The zone that it pins ([`Authority::pin_zone`](crate::certs::Authority::pin_zone)), if any.
     pub zone: Option<String>,
     /// The start of its validity.
     pub not_before: SystemTime,

@@ -171,7 +171,7 @@ impl Authority {
     ///
     /// # Examples
     /// ```
-    /// # use phalanx::{Authority, NodeId, Standing};
+    /// # use phalanx::{NodeId, certs::{Authority, Standing}};
     /// let authority = Authority::generate("edge")?;
     /// let identity = authority.issue(&NodeId::new("lb-1")?)?;
     /// assert_eq!(authority.issued()[0].node_id, identity.node_id());

@@ -39,7 +39,7 @@ impl Authority {
     ///
     /// # Examples
     /// ```
-    /// # use phalanx::{Authority, NodeId, Validity};
+    /// # use phalanx::{NodeId, certs::{Authority, Validity}};
     /// let authority = Authority::generate("edge")?;
     /// let id = NodeId::new("lb-1")?;
     /// assert!(authority.renew_for(&id, Validity::days(7)).is_err()); // there is nothing to renew
@@ -64,7 +64,7 @@ impl Authority {
     ///
     /// # Examples
     /// ```
-    /// # use phalanx::{Authority, NodeId, Validity};
+    /// # use phalanx::{NodeId, certs::{Authority, Validity}};
     /// let authority = Authority::generate("edge")?;
     /// let id = NodeId::new("lb-1")?;
     /// authority.issue(&id)?;

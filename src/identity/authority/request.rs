@@ -25,7 +25,7 @@ use crate::{
 /// Create it on the node and send only the request. The authority takes the public key from it, and
 /// chooses the name, validity and usages itself ([`Authority::sign_csr`]).
 ///
-/// [`Authority::sign_csr`]: crate::Authority::sign_csr
+/// [`Authority::sign_csr`]: crate::certs::Authority::sign_csr
 ///
 /// # Examples
 /// ```
@@ -83,11 +83,11 @@ impl SigningRequest {
     /// Returns [`Error::File`] or [`Error::Identity`], as for the key of
     /// [`Identity::from_pem_files`].
     ///
-    /// [`Identity::from_pem_files`]: crate::Identity::from_pem_files
+    /// [`Identity::from_pem_files`]: crate::certs::Identity::from_pem_files
     ///
     /// # Examples
     /// ```
-    /// # use phalanx::{NodeId, SigningRequest};
+    /// # use phalanx::{NodeId, certs::SigningRequest};
     /// # let id = NodeId::new("lb-1")?;
     /// # let dir = tempfile::tempdir()?;
     /// let paths = SigningRequest::generate(&id)?.write_to(dir.path())?;

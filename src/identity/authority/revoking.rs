@@ -49,7 +49,7 @@ impl Authority {
     ///
     /// # Examples
     /// ```
-    /// # use phalanx::{Authority, NodeId, Standing};
+    /// # use phalanx::{NodeId, certs::{Authority, Standing}};
     /// # let dir = tempfile::tempdir()?;
     /// let authority = Authority::generate("edge")?;
     /// let paths = authority.issue(&NodeId::new("lb-1")?)?.write_to(dir.path())?;
@@ -69,7 +69,7 @@ impl Authority {
     ///
     /// # Examples
     /// ```
-    /// # use phalanx::{Authority, NodeId};
+    /// # use phalanx::{NodeId, certs::Authority};
     /// # let dir = tempfile::tempdir()?;
     /// let authority = Authority::generate("edge")?;
     /// let paths = authority.issue(&NodeId::new("lb-1")?)?.write_to(dir.path())?;
@@ -172,7 +172,7 @@ impl Authority {
     ///
     /// # Examples
     /// ```
-    /// # use phalanx::{Authority, NodeId, Standing};
+    /// # use phalanx::{NodeId, certs::{Authority, Standing}};
     /// let authority = Authority::generate("edge")?;
     /// authority.issue(&NodeId::new("lb-1")?)?;
     /// let serial = &authority.issued()[0].serial;

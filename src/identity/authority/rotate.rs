@@ -70,7 +70,7 @@ pub struct Waiting {
 ///
 /// # Examples
 /// ```
-/// # use phalanx::{Authority, NodeId, Shown};
+/// # use phalanx::{NodeId, certs::{Authority, Shown}};
 /// # let dir = tempfile::tempdir()?;
 /// # let mut authority = Authority::generate("edge")?;
 /// # authority.issue(&NodeId::new("lb-1")?)?.write_to(dir.path().join("lb-1"))?;
@@ -227,7 +227,7 @@ impl Authority {
     ///
     /// # Examples
     /// ```
-    /// # use phalanx::{Authority, NodeId};
+    /// # use phalanx::{NodeId, certs::Authority};
     /// let mut authority = Authority::generate("edge")?;
     /// let old = authority.issue(&NodeId::new("lb-1")?)?;
     /// authority.begin_rotation()?;

@@ -57,7 +57,7 @@ const HOST_NAME_LEN_MAX: usize = 253;
 /// An intermediate authority, with which a running node enrols other nodes and renews their
 /// certificates.
 ///
-/// [`Authority::create_issuer`](crate::Authority::create_issuer) makes one, and
+/// [`Authority::create_issuer`](crate::certs::Authority::create_issuer) makes one, and
 /// [`Cluster::serve_issuer`](crate::Cluster::serve_issuer) runs it. Anyone with its key can
 /// impersonate any node, until the issuer is revoked.
 ///
@@ -102,7 +102,7 @@ pub struct IssuerInfo {
     pub address: String,
     /// The end of its validity, and of every certificate that it signs.
     pub not_after: SystemTime,
-    /// The status, as [`Authority::issuers`](crate::Authority::issuers) reports it. Only the
+    /// The status, as [`Authority::issuers`](crate::certs::Authority::issuers) reports it. Only the
     /// authority knows the status, so other calls always report `Valid`.
     pub standing: Standing,
     /// Whether the root that signed it is the one that a rotation is about to drop.
@@ -116,7 +116,7 @@ impl IssuerInfo {
     ///
     /// # Examples
     /// ```
-    /// # use phalanx::{Authority, Validity};
+    /// # use phalanx::certs::{Authority, Validity};
     /// let issuer = Authority::generate("edge")?.create_issuer("fra", "issuer.example:7947", Validity::days(20))?;
     /// assert!(issuer.info().warning(std::time::SystemTime::now()).is_some());
     /// # Ok::<(), phalanx::Error>(())

@@ -54,7 +54,7 @@ const UTF16_LE_BOM: &[u8] = &[0xff, 0xfe];
 const UTF16_BE_BOM: &[u8] = &[0xfe, 0xff];
 const COPY_AGAIN_REMEDY: &str = "copy the whole line that phalanx token printed, and nothing else";
 
-/// A secret with which a host gets its first certificate from an [`Issuer`](crate::Issuer).
+/// A secret with which a host gets its first certificate from an [`Issuer`](crate::certs::Issuer).
 ///
 /// Needs the feature `authority`.
 ///
@@ -111,7 +111,7 @@ pub struct TokenInfo {
     pub since: SystemTime,
     /// The end of its validity.
     pub not_after: SystemTime,
-    /// The status, as [`Authority::tokens`](crate::Authority::tokens) reports it. Only the
+    /// The status, as [`Authority::tokens`](crate::certs::Authority::tokens) reports it. Only the
     /// authority knows the status, so other calls always report `Valid`.
     pub standing: Standing,
     /// The grants of its nodes.
@@ -123,7 +123,7 @@ pub struct TokenInfo {
     pub under_old_root: bool,
 }
 
-/// The parameters for [`Authority::create_token`](crate::Authority::create_token). By default a
+/// The parameters for [`Authority::create_token`](crate::certs::Authority::create_token). By default a
 /// token lasts an hour.
 ///
 /// Needs the feature `authority`.
@@ -275,7 +275,7 @@ impl TokenInfo {
     ///
     /// # Examples
     /// ```
-    /// # use phalanx::{Authority, NodeId, TokenTerms, Validity};
+    /// # use phalanx::{NodeId, certs::{Authority, TokenTerms, Validity}};
     /// # let authority = Authority::generate("edge")?;
     /// # authority.create_issuer("fra", "issuer.example:7947", Validity::days(400))?;
     /// let token = authority.create_token(&TokenTerms::for_group(NodeId::new("edge")?, 500))?;

@@ -1,14 +1,15 @@
 //! Merges concurrent edits of a backend's entry: each field is a last-writer-wins register of its
 //! own.
 //!
-//! An entry stays one record, which earlier releases read unchanged. The record also has the
-//! version of each field. If the winning record has an older version of a field than the one that
-//! it replaces, a node writes the merged entry, and uses that entry in the meantime.
+//! An entry is one record, which also has the version of each field. If the winning record has an
+//! older version of a field than the one that it replaces, a node writes the merged entry, and uses
+//! that entry in the meantime.
 //!
-//! Earlier releases write whole entries without versions, and drop the fields that they do not
-//! know. Each of their commands changes one field. So a record that changes several fields and
-//! reverts a command's value was written without knowledge of that command. Earlier releases never
-//! repair a record, so one repair is enough.
+//! `phalanx set backend` writes whole entries without versions, and so did the commands of 0.1.0,
+//! whose entries state files still hold. Each of those commands changed one field, and dropped the
+//! fields that it did not know. So a record that changes several fields and reverts a command's
+//! value was written without knowledge of that command. Its writer never repairs a record, so one
+//! repair is enough.
 
 #[cfg(test)]
 mod tests;

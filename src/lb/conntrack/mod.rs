@@ -462,19 +462,6 @@ impl Conntrack {
         self.0.handovers.subscribe(Box::new(subscriber))
     }
 
-    /// Like [`on_handover`](Self::on_handover), for takeovers only. A data path should use
-    /// `on_handover`, because this node may have to yield the flow again.
-    pub fn on_promote(
-        &self,
-        callback: impl Fn(&FlowKey, &Flow) + Send + Sync + 'static,
-    ) -> Subscription {
-        self.on_handover(move |key, handover| {
-            if let Handover::Taken { flow } = handover {
-                callback(key, flow);
-            }
-        })
-    }
-
     /// Calls `callback` with every change of a flow, keyed by its [`FlowKey`] as a string, in
     /// order, on a dedicated thread. This slows down every counted packet, so use it only at low
     /// rates or for debugging.

@@ -128,9 +128,8 @@ pub struct DrainRules {
     /// Default: 60 s.
     pub absence: Duration,
     /// Whether drains also wait for a node that has left without reporting whether its balancers
-    /// keep running. They then treat it like a vanished node. A [`Fleet`](super::Fleet) of this
-    /// version reports that. An agent of an earlier version does not, although its balancer goes on
-    /// serving. Agents set this. Default: `false`.
+    /// keep running. They then treat it like a vanished node. A [`Fleet`](super::Fleet)
+    /// reports that, but a node with only `Drains` does not. Agents set this. Default: `false`.
     pub doubts_leavers: bool,
 }
 
@@ -305,7 +304,7 @@ pub struct DrainView {
 /// # Examples
 /// ```
 /// use phalanx::lb::drain::{Drain, DrainState, Drains};
-/// # use phalanx::{Authority, Cluster, Config, NodeId};
+/// # use phalanx::{Cluster, Config, NodeId, certs::Authority};
 /// # async fn example() -> Result<(), phalanx::Error> {
 /// # let mut config = Config::default();
 /// # config.enabled = true;
@@ -608,7 +607,7 @@ impl Drains {
     /// ```
     /// use std::time::Duration;
     /// use phalanx::lb::drain::{Drain, Drains};
-    /// # use phalanx::{Authority, Cluster, Config, NodeId};
+    /// # use phalanx::{Cluster, Config, NodeId, certs::Authority};
     /// # async fn example() -> Result<(), phalanx::Error> {
     /// # let mut config = Config::default();
     /// # config.enabled = true;

@@ -34,7 +34,7 @@ use crate::{NodeId, StateChange, StateType, SyncableState};
 
 /// The key of a node's report on itself, which exists before any order. The report sets
 /// `load_outlives_node` if the node has balancers or requests that would continue without it, and
-/// otherwise `is_unused`. Earlier releases treat the key as a target that nobody drains.
+/// otherwise `is_unused`.
 const NODE_REPORT_KEY: &str = "#balancers";
 
 /// A node's progress report for a target.
@@ -42,7 +42,7 @@ const NODE_REPORT_KEY: &str = "#balancers";
 #[serde(default)]
 #[expect(
     clippy::struct_excessive_bools,
-    reason = "the fields of a record that all releases read"
+    reason = "the fields of a stored record"
 )]
 pub(crate) struct Progress {
     /// The order reported on; `None` if the report only sets `is_unused`.

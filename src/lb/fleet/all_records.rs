@@ -42,8 +42,8 @@ impl MemberRecord {
         statuses.all(|status| status.condition == BalancerCondition::Stopped)
     }
 
-    /// The complete record of a running process. An earlier release writes none, nor does an
-    /// application without a control socket.
+    /// The complete record of a running process. An application without a control socket writes
+    /// none.
     pub(super) fn current_record(&self) -> Option<&BalancerRecord> {
         let record = self.last_record.as_ref()?;
         if record.epoch != self.info.epoch || self.is_dead_or_left() {

@@ -149,24 +149,6 @@ impl Balancer {
     pub fn name(&self) -> &str {
         &self.name
     }
-
-    /// An earlier name of [`report`](Self::report).
-    #[doc(hidden)]
-    pub fn tell(&self, load: BTreeMap<String, Carried>) {
-        self.report(load);
-    }
-
-    /// An earlier name of [`report_unreachable`](Self::report_unreachable).
-    #[doc(hidden)]
-    pub fn is_silent(&self) {
-        self.report_unreachable();
-    }
-
-    /// An earlier name of [`report_overrides`](Self::report_overrides).
-    #[doc(hidden)]
-    pub fn differs(&self, differences: BTreeMap<String, String>) {
-        self.report_overrides(differences);
-    }
 }
 
 impl Drop for Balancer {

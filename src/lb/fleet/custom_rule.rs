@@ -1,4 +1,4 @@
-//! Runs an application's [`HealthRule::Custom`](crate::lb::HealthRule::Custom) outside the fleet's
+//! Runs an application's [`HealthRule::Custom`](crate::lb::health::HealthRule::Custom) outside the fleet's
 //! lock and thread, where it would delay drains. The verdicts are passed back to the fleet as an
 //! input.
 //!

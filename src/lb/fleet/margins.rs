@@ -17,7 +17,7 @@ use std::time::Duration;
 use super::Fleet;
 use super::all_records::{BalancerRecords, MemberRecord};
 use super::own_record::BalancerRecord;
-use super::peer_queries::{FLOOR_CHANNEL, MARGINS_CHANNEL, SERVERS_CHANNEL};
+use super::peer_queries::{FLOOR_CHANNEL, SERVERS_CHANNEL};
 use crate::lb::steering::{BackendCounts, ExcludedBackend, StateInPool, pools_of};
 use crate::lb::{
     BackendState, FloorRules, HealthStatus, PoolMargin, PoolServer, backends::EntryWrite,
@@ -203,19 +203,8 @@ impl Fleet {
             record_margins.is_none_or(|margins| crosses_any_floor(margins, &gains))
         });
 
-        // A node without a current record may understand only the query of 0.1.1.
-        let (current_nodes, legacy_nodes): (Vec<_>, Vec<_>) = nodes_to_query
-            .into_iter()
-            .partition(|(node, _)| records.0[node].current_record().is_some());
-
         let query = (&change.excluded, &change.removed);
-        let losses: Vec<_> = change.losses().collect();
-        let (current_answers, legacy_answers) = tokio::join!(
-            self.query_each(FLOOR_CHANNEL, &query, current_nodes),
-            self.query_each(MARGINS_CHANNEL, &losses, legacy_nodes)
-        );
-
-        let new_answers = current_answers.into_iter().chain(legacy_answers);
+        let new_answers = self.query_each(FLOOR_CHANNEL, &query, nodes_to_query).await;
         answers.by_node.extend(new_answers);
 
         by_node

@@ -200,7 +200,7 @@ impl Default for FleetRules {
 /// # Examples
 /// ```
 /// use phalanx::lb::{BackendState, Fleet, drain::Drain};
-/// # use phalanx::{Authority, Cluster, Config, NodeId};
+/// # use phalanx::{Cluster, Config, NodeId, certs::Authority};
 /// # async fn example() -> Result<(), phalanx::Error> {
 /// # let mut config = Config::default();
 /// # config.enabled = true;

@@ -25,7 +25,7 @@ use crate::lb::external::{BalancerStatus, Unused, UnusedCause};
 use crate::lb::steering::{BackendCounts, StateInPool, Steering};
 use crate::lb::{HoldCause, MinReady, backends::POOLS_MAX, live_nodes::is_not_onlooker};
 use crate::{
-    Cluster, NodeInfo, Options, SyncableState, Value,
+    Cluster, NodeInfo, SyncableState, Value, WriteOptions,
     types::built_in::BuiltIn,
     util::{
         clock,
@@ -46,7 +46,7 @@ const EXCEPTIONS_MAX: usize = 1_000;
 /// The maximum number of unused backends that a record names. The failing ones come first.
 const UNUSED_MAX: usize = 100;
 
-/// A node's record. Release 0.1.1 writes and reads only the first three fields.
+/// A node's record.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct BalancerRecord {
@@ -55,8 +55,7 @@ pub(crate) struct BalancerRecord {
     pub(super) pools: Option<BTreeSet<String>>,
     /// The pools in which no backend takes requests.
     pub(crate) empty: Vec<String>,
-    /// The node's epoch. A later process may be of an earlier release, and leave the fields below
-    /// as they are.
+    /// The node's epoch. A later process may have no control socket, and leave the record as it is.
     pub(super) epoch: u64,
     /// The node has balancers, or is an application that may send requests.
     pub(crate) has_balancer: bool,
@@ -196,11 +195,8 @@ impl Fleet {
 
         if !is_up_to_date {
             let extra_ttl = TTL_EXTRA_INTERVALS * refresh_interval;
-            let options = Options {
-                ttl: Some(dead_node_ttl.saturating_add(extra_ttl)),
-                urgent: false,
-            };
-            let _ = cluster.broadcast_with(&state_type, RECORD_KEY, &record, options);
+            let options = WriteOptions::new().with_ttl(dead_node_ttl.saturating_add(extra_ttl));
+            let _ = cluster.write(&state_type, RECORD_KEY, &record, options);
         }
     }
 

@@ -25,9 +25,9 @@ use crate::{
 };
 
 const LOAD_CHANNEL: &str = "phalanx.backends";
-/// The query for margins that 0.1.1 sends and answers. It cannot distinguish a removal from a
-/// drain.
-pub(super) const MARGINS_CHANNEL: &str = "phalanx.margins";
+/// The query for margins that 0.1.5 sends to an application without a control socket. It cannot
+/// distinguish a removal from a drain.
+const MARGINS_CHANNEL: &str = "phalanx.margins";
 pub(super) const FLOOR_CHANNEL: &str = "phalanx.floor";
 pub(super) const SERVERS_CHANNEL: &str = "phalanx.servers";
 /// The time by which the timeout of an entire query exceeds that of its slowest request, for a
@@ -38,7 +38,7 @@ const EXTRA_TIMEOUT: Duration = Duration::from_secs(1);
 const SERVERS_MAX: usize = 2_000;
 
 /// Encodes the reports as one message, without their details if it is too long. A
-/// [`Value`](crate::Value) would hold only a few thousand backends.
+/// [`Value`](crate::state::Value) would hold only a few thousand backends.
 fn encode_load(
     mut balancers: BTreeMap<String, BalancerView>,
 ) -> Result<Vec<u8>, rmp_serde::encode::Error> {
@@ -80,7 +80,11 @@ impl Inner {
     ) -> Result<(), Error> {
         self.register_load_handler(cluster)?;
 
-        self.register_handler(cluster, MARGINS_CHANNEL, Fleet::answer_legacy_margins)?;
+        self.register_handler(
+            cluster,
+            MARGINS_CHANNEL,
+            Fleet::answer_margins_without_removals,
+        )?;
         self.register_handler(cluster, FLOOR_CHANNEL, Fleet::answer_margins)?;
         self.register_handler(cluster, SERVERS_CHANNEL, |fleet, selectors: Vec<String>| {
             fleet.matching_local_servers(&selectors)
@@ -147,7 +151,7 @@ impl Fleet {
         self.margins_at_balancers(&excluded, &removed)
     }
 
-    fn answer_legacy_margins(&self, excluded: Vec<ExcludedBackend>) -> Vec<PoolMargin> {
+    fn answer_margins_without_removals(&self, excluded: Vec<ExcludedBackend>) -> Vec<PoolMargin> {
         self.answer_margins((excluded, Vec::new()))
     }
 }

@@ -356,7 +356,6 @@ fn keep_answering(fleet: &Weak<Inner>, listener: &UnixListener, stop_signal: &mp
         };
         if let Err(error) = result {
             tracing::debug!(
-                target: "phalanx::lb::fleet::succession",
                 error = %OneLine(&error),
                 "cannot tell the new process the open requests"
             );
@@ -386,7 +385,6 @@ fn receive<T: DeserializeOwned>(stream: &UnixStream) -> io::Result<T> {
 
 fn warn_of_uncounted_requests(error: &io::Error) {
     tracing::warn!(
-        target: "phalanx::lb::fleet::succession",
         error = %OneLine(error),
         advice = "give no drain until the old process has exited; the upgrade socket needs a writable folder, and a path \
                   with room for 11 more bytes",

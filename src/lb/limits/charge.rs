@@ -82,11 +82,6 @@ pub(super) async fn inspect(
 
     let mut registry = ClaimRegistry::default();
     registry.read(driver);
-    if registry.has_old_peers() {
-        return Err(Error::NoKeeper {
-            reason: "a node of an earlier version shares the limits; upgrade it",
-        });
-    }
 
     let keeper = Ranking::new(&registry.candidates().live)
         .keeper(name.slot())

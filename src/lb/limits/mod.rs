@@ -43,8 +43,8 @@ use std::{fmt, time::Duration};
 
 use tokio::time::timeout;
 
+use self::keeper::message::BucketName;
 use self::keeper::store::{NO_ANSWER_DENIAL, PendingDecision};
-use self::keeper::{message::BucketName, placement};
 #[cfg(feature = "tower")]
 pub use self::layer::{LimitLayer, RateLimited};
 use self::service::{LimitService, LimitState};
@@ -133,12 +133,6 @@ const LEASE_COST: u64 = 1;
 /// Where sites meet at a hub, the hub's nodes keep all keys if they serve limits. A hub of one node
 /// has its deputies in the spokes. If the hub serves no limits, spokes that cannot reach each other
 /// allow a fair limit each, and deny the strict keys that another spoke keeps.
-///
-/// While the fleet has a node of 0.1.1, a strict key that has half of its limit is charged twice
-/// for each request. While a node that serves limits is too old to know keepers, each of n nodes
-/// owns 1/n of every limit and borrows more. A restart then refills that node's share, and each
-/// node may exceed a small fair limit by one request. When the last such node has gone, a client
-/// can get one more burst at most.
 ///
 /// Leases have no keeper. Each node owns 1/n of a concurrency limit and borrows more, for 16,384
 /// keys at a time, or 131,072 / n in a fleet of over 8. If fair leases do not wait, each node may
@@ -297,7 +291,7 @@ impl Limits {
         let name = BucketName::new(key, rate.0, false);
         state.store.draw(&name, -(cost as f64), state.now());
 
-        if self.needs_escrow(rate.0, Duration::ZERO) {
+        if rate.0.mode == LimitMode::Strict {
             let fingerprint = self.fingerprint(key, rate.0);
             state.escrow.refund(fingerprint, rate.0, cost, state.now());
         }
@@ -427,16 +421,9 @@ impl Limits {
         }
     }
 
-    /// Whether the escrow must decide a request: the request is strict and may not wait, or a peer
-    /// is too old to know keepers.
-    #[inline]
-    fn needs_escrow(&self, limit: Allowance, wait: Duration) -> bool {
-        let is_strict_without_wait = limit.mode == LimitMode::Strict && wait.is_zero();
-        is_strict_without_wait || self.state().has_old_peers.load(Relaxed)
-    }
-
+    /// Decides a request that may not wait. A strict one draws on this node's share in the escrow.
     fn check_now(&self, key: &str, limit: Allowance, keeps_use: bool, cost: u64) -> Decision {
-        if self.needs_escrow(limit, Duration::ZERO) {
+        if limit.mode == LimitMode::Strict {
             return self.check_by_escrow(key, limit, keeps_use, cost);
         }
 
@@ -456,32 +443,27 @@ impl Limits {
         self.report_to_keeper(&name, cost, decision)
     }
 
-    /// Starts a request that may wait. Returns `None` if the escrow is to decide it.
+    /// Starts a request that may wait.
     fn begin_request(
         &self,
         key: &str,
         name: &BucketName,
         cost: u64,
         wait: Duration,
-    ) -> Option<PendingDecision> {
+    ) -> PendingDecision {
         if wait.is_zero() {
             let decision = self.check_now(key, name.limit, name.keeps_use, cost);
-            return Some(PendingDecision::Decided(decision));
-        }
-
-        if self.needs_escrow(name.limit, wait) {
-            let denial = self.deny_by_local_copy(key, name, cost);
-            return denial.map(PendingDecision::Decided);
+            return PendingDecision::Decided(decision);
         }
 
         let state = self.state();
-        Some(state.store.request(key, name, cost, wait, state.now()))
+        state.store.request(key, name, cost, wait, state.now())
     }
 
     /// Waits until `deadline` for the decision of a request that `begin_request` has started.
     async fn finish_request(
         &self,
-        pending: Option<PendingDecision>,
+        pending: PendingDecision,
         key: &str,
         name: &BucketName,
         cost: u64,
@@ -489,15 +471,8 @@ impl Limits {
     ) -> Decision {
         let state = self.state();
         let mut answer = match pending {
-            Some(PendingDecision::Decided(decision)) => return decision,
-            Some(PendingDecision::Waiting(answer)) => answer,
-            None => {
-                let wait = deadline.saturating_sub(state.now());
-                let decision = self
-                    .decide_in_escrow_within(key, name.limit, cost, wait)
-                    .await;
-                return self.report_to_keeper(name, cost, decision);
-            }
+            PendingDecision::Decided(decision) => return decision,
+            PendingDecision::Waiting(answer) => answer,
         };
 
         let wait = deadline.saturating_sub(state.now()).min(KEEPER_TIMEOUT);
@@ -614,29 +589,6 @@ impl Limits {
             fingerprint: self.fingerprint(key, limit.0),
             limit,
         }
-    }
-}
-
-impl Cluster {
-    /// The alive node that owns a key, by rendezvous hashing over 1,024 slots; `None` while this
-    /// node does not run. A join or a leave moves only that node's keys. If all nodes have
-    /// [`Limits`], the owner is the key's keeper.
-    ///
-    /// The result is advice, not a lock: while views of the membership differ, as in a partition,
-    /// nodes name different owners.
-    ///
-    /// # Examples
-    /// ```
-    /// # fn example(cluster: &phalanx::Cluster) {
-    /// if cluster.owner("/images/logo.png") == Some(cluster.node_id()) {
-    ///     println!("this node caches it");
-    /// }
-    /// # }
-    /// ```
-    #[must_use]
-    #[doc(hidden)]
-    pub fn owner(&self, key: impl AsRef<str>) -> Option<NodeId> {
-        placement::owner(self.alive_nodes(), key.as_ref())
     }
 }
 

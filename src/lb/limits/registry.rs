@@ -36,8 +36,7 @@ struct ClaimRecord {
     epoch: u64,
     /// The node's share claim. The field's name is part of the record's format.
     seat: ShareClaim,
-    #[serde(default)]
-    candidacy: Option<Candidacy>,
+    candidacy: Candidacy,
 }
 
 impl ClaimRecord {
@@ -47,13 +46,13 @@ impl ClaimRecord {
         self.seat.node ^ self.epoch
     }
 
-    fn candidate(&self, node: &NodeId, zone: Option<String>) -> Option<Candidate> {
-        Some(Candidate {
+    fn candidate(&self, node: &NodeId, zone: Option<String>) -> Candidate {
+        Candidate {
             node: node.clone(),
             run: self.run(),
             zone,
-            candidacy: self.candidacy?,
-        })
+            candidacy: self.candidacy,
+        }
     }
 }
 
@@ -67,7 +66,6 @@ pub(super) struct ClaimRegistry {
     /// The silent (dead or unreachable) nodes that another node has replaced. They stay replaced if
     /// the fleet shrinks later.
     replaced: BTreeSet<RunId>,
-    has_old_peers: bool,
     /// Whether this node reaches some of its peers only through others.
     has_indirect_peers: bool,
     next_write_at: Option<MonoTime>,
@@ -80,11 +78,6 @@ impl ClaimRegistry {
 
     pub(super) const fn candidates(&self) -> &Candidates {
         &self.candidates
-    }
-
-    /// Whether a live node shares the limits but is too old to know keepers.
-    pub(super) const fn has_old_peers(&self) -> bool {
-        self.has_old_peers
     }
 
     /// Whether this node reaches some of its peers only through others.
@@ -146,7 +139,7 @@ impl ClaimRegistry {
         let record = ClaimRecord {
             epoch,
             seat: claim,
-            candidacy: Some(candidacy),
+            candidacy,
         };
         let is_write_due = self.next_write_at.is_none_or(|write_at| now >= write_at);
         if stored == Some(record) && !is_write_due {
@@ -188,7 +181,6 @@ impl ClaimRegistry {
         };
         self.nodes.clear();
         self.candidates = Candidates::default();
-        self.has_old_peers = false;
         self.has_indirect_peers = false;
 
         let mut silent = Vec::new();
@@ -205,7 +197,7 @@ impl ClaimRegistry {
                 NodeStatus::Suspect => !member.may_be_alive,
                 _ => false,
             };
-            let candidate = record.and_then(|record| record.candidate(&node, member.zone));
+            let candidate = record.map(|record| record.candidate(&node, member.zone));
             let is_local = node == *local_node;
             if is_live || is_local {
                 self.candidates.live.extend(candidate.clone());
@@ -228,9 +220,6 @@ impl ClaimRegistry {
             };
 
             if is_live {
-                if record.candidacy.is_none() {
-                    self.has_old_peers = true;
-                }
                 if indirect.contains(&node) {
                     self.has_indirect_peers = true;
                 }
@@ -252,11 +241,9 @@ impl ClaimRegistry {
         let nodes = self.live_nodes();
 
         for (record, candidate) in silent {
-            let has_fleet_regrown = record
-                .candidacy
-                .is_some_and(|candidacy| candidacy.nodes <= nodes);
+            let has_fleet_regrown = record.candidacy.nodes <= nodes;
             let is_replaced = already_replaced.contains(&record.run()) || has_fleet_regrown;
-            if is_replaced && !self.has_old_peers {
+            if is_replaced {
                 self.replaced.insert(record.run());
             } else {
                 self.claims.silent.push(record.seat);

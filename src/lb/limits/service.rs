@@ -7,7 +7,7 @@
 //! The service has a thread, so that a busy runtime does not delay its timers. On paused time it is
 //! a task.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, Weak};
 use std::{future::poll_fn, pin::Pin, task::Context, task::Poll, time::Duration};
 
@@ -63,8 +63,6 @@ const STANDALONE_RUN: RunId = 0;
 pub(super) struct LimitState {
     pub(super) store: Arc<BucketStore>,
     pub(super) escrow: Arc<Buckets>,
-    /// Whether a peer is too old to know keepers, so that the escrow must decide every request.
-    pub(super) has_old_peers: AtomicBool,
     /// The round trip to the farthest keeper, in microseconds.
     pub(super) round_trip: AtomicU64,
     /// Notified when a peer's message may have decided requests that wait.
@@ -123,7 +121,6 @@ impl LimitService {
         let state = Arc::new(LimitState {
             store: Arc::new(store),
             escrow: Arc::new(escrow),
-            has_old_peers: AtomicBool::new(false),
             round_trip: AtomicU64::new(0),
             progress: Notify::new(),
             is_ready: watch::Sender::new(false),
@@ -404,8 +401,6 @@ impl Worker {
 
         let allocation = self.allocator.update(claims, now);
         self.broker.set_allocation(&allocation, now);
-        let has_old_peers = self.registry.has_old_peers();
-        self.state.has_old_peers.store(has_old_peers, Relaxed);
 
         self.update_candidates(driver, now);
         if !self.is_seeded() && self.keeper.has_received_buckets(now) {

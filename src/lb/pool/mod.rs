@@ -36,9 +36,6 @@ use tokio::time::{sleep, timeout};
 
 #[cfg(feature = "tower")]
 pub use self::service::{Http2Client, PoolBody, PoolClient, RequestBody, UpstreamError};
-#[cfg(feature = "tower")]
-#[doc(hidden)]
-pub use self::service::{PoolFuture, PoolLayer, PoolService};
 use self::{
     backend_set::{BackendSet, PickScope},
     checks::Probe,

@@ -19,7 +19,7 @@ use crate::util::small_map::SmallMap;
 const UNNAMED_POOL: &str = "";
 
 /// A backend in a balancer's own configuration: see
-/// [`Balancer::report_pools`](crate::lb::Balancer::report_pools).
+/// [`Balancer::report_pools`](crate::lb::external::Balancer::report_pools).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum PoolMember {

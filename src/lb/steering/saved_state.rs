@@ -22,7 +22,7 @@ pub(crate) struct SavedSteering {
     /// The applied orders, by backend.
     #[serde(rename = "obeyed")]
     applied_orders: BTreeMap<String, Orders>,
-    /// Always empty. 0.1.1 needs the field.
+    /// Always empty. The format requires the field.
     sizes: BTreeMap<String, usize>,
 }
 

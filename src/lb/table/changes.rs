@@ -29,7 +29,7 @@ pub(in crate::lb) fn table_subscribers<V: Clone + Send + Sync + 'static>(
     Arc::new(subscribers.with_queue_capacity(QUEUE_CAPACITY))
 }
 
-/// A change in a table, as delivered by [`changes`](crate::lb::HealthTable::changes).
+/// A change in a table, as delivered by [`changes`](crate::lb::health::HealthTable::changes).
 ///
 /// # Examples
 /// ```

@@ -342,7 +342,6 @@ impl Replica {
         let should_log = progress.warnings.record(clock::monotonic()).is_some();
         if should_log {
             tracing::warn!(
-                target: "phalanx::map",
                 map = %self.state_type,
                 key,
                 unreadable = self.entries.count_unreadable(),

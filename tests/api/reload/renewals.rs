@@ -7,8 +7,10 @@ use std::{
 
 use futures_util::future::{join, join_all, join5};
 use phalanx::{
-    Authority, Cluster, Config, EventKind, Identity, Sign, StateType, Validity,
+    Cluster, Config, EventKind, Sign,
+    certs::{Authority, Identity, Validity},
     lb::limits::{Limits, Rate},
+    state::StateType,
     testing::TestCluster,
 };
 use tokio::time::sleep;

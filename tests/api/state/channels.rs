@@ -1,7 +1,7 @@
 //! Direct messages beside a slow handler, and to the node itself.
 
 use futures_util::{FutureExt as _, future::join_all};
-use phalanx::lb::{Charge, Limits, Rate};
+use phalanx::lb::limits::{Charge, Limits, Rate};
 use phalanx::{DirectFault, Error, testing::TestCluster};
 use tokio::time::{sleep, timeout};
 

@@ -8,7 +8,10 @@ use std::{
 use phalanx::{
     Error, EventKind, NodeId,
     lb::{
-        Change, Conntrack, ConntrackRules, Counters, DrainState, Drains, Flow, Health, HealthTable,
+        Change, Counters,
+        conntrack::{Conntrack, ConntrackRules, Flow},
+        drain::{DrainState, Drains},
+        health::{Health, HealthTable},
     },
     testing::TestCluster,
 };
@@ -126,7 +129,13 @@ mod slow {
     async fn a_report_from_before_an_absence_does_not_revive_a_dead_backend() -> Result<(), Error> {
         let fleet = TestCluster::start(4).await?;
         let health = attached(&fleet, HealthTable::attach);
-        let checkers: Vec<usize> = (0..4).filter(|at| health[*at].assigned("web-3")).collect();
+        let checkers: Vec<usize> = (0..4)
+            .filter(|at| {
+                health[*at]
+                    .checkers("web-3")
+                    .contains(&fleet[*at].node_id())
+            })
+            .collect();
         for at in &checkers {
             health[*at].report("web-3", Health::healthy())?;
         }

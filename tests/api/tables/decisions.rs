@@ -2,8 +2,9 @@
 
 use phalanx::{
     lb::{
-        Fleet, FleetRules, Health, MinReady,
+        Fleet, FleetRules, MinReady,
         external::{BalancerView, Carried},
+        health::Health,
     },
     testing::TestCluster,
 };

@@ -2,7 +2,11 @@
 
 use phalanx::{
     Error,
-    lb::{BalancerView, Carried, DrainRules, DrainState, Drains, Fleet},
+    lb::{
+        Fleet,
+        drain::{DrainRules, DrainState, Drains},
+        external::{BalancerView, Carried},
+    },
     testing::TestCluster,
 };
 use tokio::time::sleep;

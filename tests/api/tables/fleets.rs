@@ -4,8 +4,13 @@
 use std::collections::BTreeMap;
 
 use phalanx::{
-    Cluster, Error, StateType,
-    lb::{Balancer, Carried, DrainState, Fleet},
+    Cluster, Error,
+    lb::{
+        Fleet,
+        drain::DrainState,
+        external::{Balancer, Carried},
+    },
+    state::StateType,
     testing::TestCluster,
 };
 use tokio::time::sleep;

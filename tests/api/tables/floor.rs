@@ -2,7 +2,11 @@
 
 use phalanx::{
     Error,
-    lb::{DrainState, Fleet, FleetRules, Health, HealthTable, MinReady},
+    lb::{
+        Fleet, FleetRules, MinReady,
+        drain::DrainState,
+        health::{Health, HealthTable},
+    },
     testing::TestCluster,
 };
 use tokio::time::sleep;

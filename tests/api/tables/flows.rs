@@ -9,8 +9,10 @@ use std::{
 use phalanx::{
     Error,
     lb::{
-        Backend, CircuitBreakers, CircuitState, Conntrack, Drain, DrainState, Fleet, Flow, FlowKey,
-        Handover,
+        Backend, Fleet,
+        circuit::{CircuitBreakers, CircuitState},
+        conntrack::{Conntrack, Flow, FlowKey, Handover},
+        drain::{Drain, DrainState},
     },
     testing::TestCluster,
 };
@@ -232,7 +234,7 @@ async fn a_take_over_passes_on_young_flows() -> Result<(), Error> {
     let authority = authority();
     let dir = tempfile::tempdir().unwrap();
     let socket = dir.path().join("upgrade");
-    let mut rules = phalanx::lb::ConntrackRules::default();
+    let mut rules = phalanx::lb::conntrack::ConntrackRules::default();
     rules.min_age = rules.ttl;
 
     let old = phalanx::Cluster::new(node(&authority, "lb", &[]))?;

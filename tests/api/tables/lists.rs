@@ -2,7 +2,11 @@
 
 use phalanx::{
     Error,
-    lb::{CircuitBreakers, CircuitState, DrainState, Drains, Health, HealthTable},
+    lb::{
+        circuit::{CircuitBreakers, CircuitState},
+        drain::{DrainState, Drains},
+        health::{Health, HealthTable},
+    },
     testing::TestCluster,
 };
 use tokio::time::sleep;
@@ -72,7 +76,9 @@ mod slow {
         // Those that checked it do not have it any more. Then it dies.
         let rest: Vec<_> = health
             .iter()
-            .filter(|table| !table.assigned("web-1"))
+            .zip(fleet.iter())
+            .filter(|(table, node)| !table.checkers("web-1").contains(&node.node_id()))
+            .map(|(table, _)| table)
             .collect();
         assert_eq!(rest.len(), 1);
         super::super::check(&rest, "web-1", &Health::unhealthy("connection refused"), 20).await;

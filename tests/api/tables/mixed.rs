@@ -4,8 +4,11 @@
 use phalanx::{
     Error, NodeId,
     lb::{
-        CircuitBreakers, CircuitState, Conntrack, Counters, DrainState, Drains, Flow, Health,
-        HealthRule, HealthRules, HealthStatus, HealthTable,
+        Counters,
+        circuit::{CircuitBreakers, CircuitState},
+        conntrack::{Conntrack, Flow},
+        drain::{DrainState, Drains},
+        health::{Health, HealthRule, HealthRules, HealthStatus, HealthTable},
     },
     testing::TestCluster,
 };
@@ -65,7 +68,13 @@ mod slow {
             let health = attached(&fleet, |node| HealthTable::attach_with(node, rules.clone()));
             let all: Vec<_> = health.iter().collect();
             check(&all, "web-1", &Health::healthy(), 3).await;
-            let away = (0..4).find(|at| health[*at].assigned("web-1")).unwrap();
+            let away = (0..4)
+                .find(|at| {
+                    health[*at]
+                        .checkers("web-1")
+                        .contains(&fleet[*at].node_id())
+                })
+                .unwrap();
             let others: Vec<usize> = (0..4).filter(|at| *at != away).collect();
             let rest: Vec<_> = others.iter().map(|at| &health[*at]).collect();
             fleet.partition(&[&[away], &others]);
@@ -102,7 +111,13 @@ mod slow {
             let mut health = attached(&fleet, attach);
             let down = Health::unhealthy("no answer within 3 s");
             check(&health.iter().collect::<Vec<_>>(), "web-1", &down, 3).await;
-            let checkers: Vec<usize> = (0..4).filter(|at| health[*at].assigned("web-1")).collect();
+            let checkers: Vec<usize> = (0..4)
+                .filter(|at| {
+                    health[*at]
+                        .checkers("web-1")
+                        .contains(&fleet[*at].node_id())
+                })
+                .collect();
             for at in checkers {
                 fleet.crash(at);
                 sleep(secs(2)).await;

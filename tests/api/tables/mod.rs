@@ -4,8 +4,8 @@
 //! `restarts`, `absence`, differing `lists`, `mixed` faults, `stale` reports, the `floor`, `fleets`
 //! that report their own drains, and the `evidence` that a success needs. `programs` has what an
 //! embedding program relies on, `pool` its choice of a backend, `pool_faults` and `pool_keys` that
-//! choice under errors and by a key, and `pool_client` and `pool_layer` in tower. `pool_outages`
-//! draws the backends' failures. `flows` follows packets, and `decisions` reads the debug log.
+//! choice under errors and by a key, and `pool_client` and `pool_attempts` in tower.
+//! `pool_outages` draws the backends' failures. `flows` follows packets, and `decisions` reads the debug log.
 
 mod absence;
 mod decisions;
@@ -18,11 +18,11 @@ mod lists;
 mod mixed;
 mod pool;
 #[cfg(feature = "tower")]
+mod pool_attempts;
+#[cfg(feature = "tower")]
 mod pool_client;
 mod pool_faults;
 mod pool_keys;
-#[cfg(feature = "tower")]
-mod pool_layer;
 #[cfg(feature = "tower")]
 mod pool_outages;
 mod programs;
@@ -34,7 +34,12 @@ use std::time::Duration;
 
 use phalanx::{
     Cluster, Error,
-    lb::{Backend, Drain, Fleet, FlowKey, Health, HealthTable},
+    lb::{
+        Backend, Fleet,
+        conntrack::FlowKey,
+        drain::Drain,
+        health::{Health, HealthTable},
+    },
     testing::TestCluster,
 };
 

@@ -12,7 +12,12 @@ use std::{
 
 use phalanx::{
     Cluster, Config, Error,
-    lb::{Backend, BackendState, DrainState, Fleet, FleetRules, Health, MinReady, Picked, Pool},
+    lb::{
+        Backend, BackendState, Fleet, FleetRules, MinReady,
+        drain::DrainState,
+        health::Health,
+        pool::{Picked, Pool},
+    },
     testing::TestCluster,
 };
 use tokio::time::sleep;

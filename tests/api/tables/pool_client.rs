@@ -9,7 +9,10 @@ use futures_util::{StreamExt as _, stream};
 use http_body_util::{BodyExt as _, StreamBody};
 use hyper::body::{Body as _, Bytes, Frame};
 use hyper::{HeaderMap, Request, Response, Version};
-use phalanx::lb::{FleetRules, RequestBody, Upstream, UpstreamError};
+use phalanx::lb::{
+    FleetRules,
+    pool::{RequestBody, Upstream, UpstreamError},
+};
 use tokio::time::{Instant, sleep, timeout};
 use tower::{BoxError, ServiceExt as _, limit::ConcurrencyLimit, service_fn};
 

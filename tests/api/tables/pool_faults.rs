@@ -6,7 +6,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering::SeqCst};
 
 use futures_util::FutureExt as _;
-use phalanx::lb::{FleetRules, Health, HealthStatus, Pool};
+use phalanx::lb::{
+    FleetRules,
+    health::{Health, HealthStatus},
+    pool::Pool,
+};
 use tokio::{net::TcpStream, time::sleep};
 
 use super::pool::{alone, assert_near, hold, set, shares, used};

@@ -1,6 +1,6 @@
 //! Tests a pool's choice by a key.
 
-use phalanx::lb::{FleetRules, Pool};
+use phalanx::lb::{FleetRules, pool::Pool};
 
 use super::list;
 use super::pool::{alone, assert_near, hold, set, shares};

@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 
 use futures_util::{FutureExt as _, StreamExt as _};
 use phalanx::{
-    Error, EventKind, StateChange, StateType, Value, WriteOptions,
-    lb::{Backend, BackendState, Change, DrainState, Fleet, Health},
+    Error, EventKind,
+    lb::{Backend, BackendState, Change, Fleet, drain::DrainState, health::Health},
+    state::{StateChange, StateType, Value, WriteOptions},
     testing::TestCluster,
 };
 use tokio::time::sleep;

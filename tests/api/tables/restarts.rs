@@ -5,8 +5,10 @@ use std::time::Duration;
 use phalanx::{
     Error,
     lb::{
-        CircuitBreakers, CircuitState, Counters, Drains, Health, HealthRule, HealthRules,
-        HealthStatus, HealthTable,
+        Counters,
+        circuit::{CircuitBreakers, CircuitState},
+        drain::Drains,
+        health::{Health, HealthRule, HealthRules, HealthStatus, HealthTable},
     },
     testing::TestCluster,
 };
@@ -182,7 +184,13 @@ mod slow {
             let health = attached(&fleet, |node| HealthTable::attach_with(node, rules.clone()));
             let down = Health::unhealthy("no answer within 3 s");
             check(&health.iter().collect::<Vec<_>>(), "web-1", &down, 3).await;
-            let gone = (0..4).find(|at| health[*at].assigned("web-1")).unwrap();
+            let gone = (0..4)
+                .find(|at| {
+                    health[*at]
+                        .checkers("web-1")
+                        .contains(&fleet[*at].node_id())
+                })
+                .unwrap();
             let rest: Vec<_> = (0..4)
                 .filter(|at| *at != gone)
                 .map(|at| &health[at])

@@ -5,8 +5,11 @@ use futures_util::{FutureExt as _, StreamExt as _};
 use phalanx::{
     Error,
     lb::{
-        Change, CircuitBreakers, Conntrack, Counters, DrainState, Drains, Fleet, Flow, Health,
-        HealthTable,
+        Change, Counters, Fleet,
+        circuit::CircuitBreakers,
+        conntrack::{Conntrack, Flow},
+        drain::{DrainState, Drains},
+        health::{Health, HealthTable},
     },
     testing::TestCluster,
 };

@@ -4,7 +4,8 @@ use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, mpsc};
 
 use phalanx::lb::{
-    Backend, BackendState, Fleet, FleetRules, Health, HealthRule, HealthStatus, MinReady,
+    Backend, BackendState, Fleet, FleetRules, MinReady,
+    health::{Health, HealthRule, HealthStatus},
 };
 
 use super::{order, secs};

@@ -136,7 +136,7 @@ async fn a_bad_token_gets_its_cause_and_leaves_no_directory() {
     ] {
         fs::write(desk.path(name), text).unwrap();
     }
-    let end = phalanx::Token::read_file(desk.path("expired"))
+    let end = phalanx::certs::Token::read_file(desk.path("expired"))
         .unwrap()
         .info()
         .not_after;

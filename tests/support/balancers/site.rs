@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use phalanx::Roles;
+use phalanx::certs::Roles;
 use serde_json::{Value, json};
 use tokio::sync::{Mutex, MutexGuard};
 

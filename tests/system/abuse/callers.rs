@@ -13,8 +13,8 @@ use std::{
 };
 
 use phalanx::{
-    Applied, Cluster, ClusterEvent, EventKind, NodeId, StateKey, StateProvider, StateType, Status,
-    SyncableState, Value,
+    Cluster, ClusterEvent, EventKind, NodeId, Status,
+    state::{Applied, StateKey, StateProvider, StateType, SyncableState, Value},
 };
 
 use crate::{

@@ -6,7 +6,10 @@ use std::{
     time::Duration,
 };
 
-use phalanx::{Cluster, EventKind, Identity, SignatureScheme, SigningKey};
+use phalanx::{
+    Cluster, EventKind,
+    certs::{Identity, SignatureScheme, SigningKey},
+};
 use rcgen::{KeyPair, SigningKey as _};
 
 use crate::{

@@ -7,7 +7,10 @@ use std::{
     process::{Command, Stdio},
 };
 
-use phalanx::{Authority, Cluster, Config, Error, Identity};
+use phalanx::{
+    Cluster, Config, Error,
+    certs::{Authority, Identity},
+};
 
 use crate::support::{
     nodes::{authority, id},

@@ -2,7 +2,11 @@
 
 use std::{net::UdpSocket, process::Command, time::Duration};
 
-use phalanx::{Authority, Cluster, Error, Identity, Value};
+use phalanx::{
+    Cluster, Error,
+    certs::{Authority, Identity},
+    state::Value,
+};
 
 use crate::{
     abuse::{process::Victim, world::name},

@@ -6,7 +6,10 @@ use std::{
     time::Duration,
 };
 
-use phalanx::{Authority, Cluster, EventKind, Identity, TokenTerms, Validity};
+use phalanx::{
+    Cluster, EventKind,
+    certs::{Authority, Identity, TokenTerms, Validity},
+};
 use quinn::{ClientConfig, Connection, Endpoint, crypto::rustls::QuicClientConfig};
 use rustls::pki_types::{CertificateDer, pem::PemObject as _};
 use tempfile::TempDir;

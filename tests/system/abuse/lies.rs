@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use phalanx::{EventKind, NodeInfo, StateType};
+use phalanx::{EventKind, NodeInfo, state::StateType};
 
 use crate::{
     abuse::{

@@ -2,7 +2,7 @@
 
 use std::{sync::Mutex, time::Duration};
 
-use phalanx::{Cluster, Config, EventKind, Identity, StateType, Stats};
+use phalanx::{Cluster, Config, EventKind, certs::Identity, state::StateType, stats::Stats};
 
 use crate::{
     abuse::peer::{Mask, Peer},

@@ -9,7 +9,7 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use phalanx::{Cluster, ClusterView, Config, EventKind, NodeId, SeedSource, Stats};
+use phalanx::{Cluster, ClusterView, Config, EventKind, NodeId, SeedSource, stats::Stats};
 use serde::{Deserialize, Serialize};
 
 use crate::{

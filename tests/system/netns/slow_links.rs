@@ -11,8 +11,9 @@ use std::{
 };
 
 use phalanx::{
-    Cluster, EventKind, StateType,
-    lb::{Drain, Drains},
+    Cluster, EventKind,
+    lb::drain::{Drain, Drains},
+    state::StateType,
 };
 
 use crate::{

@@ -7,7 +7,10 @@ use hyper::{Request, Response, body::Incoming};
 use hyper_rustls::{FixedServerNameResolver, HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::{Client, connect::HttpConnector};
 use hyper_util::rt::TokioExecutor;
-use phalanx::lb::{Backend, Fleet, Http2Client, Pool, PoolBody, RequestBody};
+use phalanx::lb::{
+    Backend, Fleet,
+    pool::{Http2Client, Pool, PoolBody, RequestBody},
+};
 use phalanx::{Cluster, Config};
 use rustls::{ClientConfig, RootCertStore, pki_types::CertificateDer};
 use tonic::transport::{Endpoint, Server, server::TcpIncoming};
@@ -274,7 +277,7 @@ async fn routine_goaways_move_no_key_and_repeat_no_post() {
         homes.insert(
             response
                 .extensions()
-                .get::<phalanx::lb::Upstream>()
+                .get::<phalanx::lb::pool::Upstream>()
                 .unwrap()
                 .address(),
         );

@@ -4,8 +4,9 @@ use std::{fs, ops::Range, path::Path, sync::Arc, time::Duration};
 
 use futures_util::StreamExt as _;
 use phalanx::{
-    Applied, Authority, Cluster, Config, Error, Map, NodeId, StateChange, StateProvider,
-    StateStream, StateType, SyncableState,
+    Cluster, Config, Error, Map, NodeId,
+    certs::Authority,
+    state::{Applied, StateChange, StateProvider, StateStream, StateType, SyncableState},
 };
 
 use super::{Node, Observer, Product, Reporting, Setup, key, name, value};

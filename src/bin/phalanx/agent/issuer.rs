@@ -5,7 +5,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use phalanx::{Config, Issuer};
+use phalanx::{Config, certs::Issuer};
 use serde::Deserialize;
 
 use super::setting_values::{ConfiguredDuration, resolve_path};

@@ -33,10 +33,11 @@ use std::{
 };
 
 use phalanx::{
-    Cluster, Config, Issuer, Started,
+    Cluster, Config, Started,
+    certs::Issuer,
     control::{self as library, Control, ControlSocket, Reloaded},
     for_command::{Names, ended_or_renamed, task::boxed},
-    lb::{Fleet, LimitRules},
+    lb::{Fleet, limits::LimitRules},
 };
 use tokio::{
     signal::unix::{Signal, SignalKind, signal},

@@ -7,7 +7,10 @@ use std::{
     time::Duration,
 };
 
-use phalanx::lb::{FleetRules, HealthRule, HealthRules, IpNetwork, MinReady};
+use phalanx::lb::{
+    FleetRules, IpNetwork, MinReady,
+    health::{HealthRule, HealthRules},
+};
 use serde::{Deserialize, Deserializer, de::Error as _};
 
 use crate::display;

@@ -3,7 +3,10 @@
 
 use std::path::Path;
 
-use phalanx::{Authority, Error, Inspected, Standing};
+use phalanx::{
+    Error,
+    certs::{Authority, Inspected, Standing},
+};
 
 use crate::{
     display,
@@ -113,7 +116,7 @@ pub(crate) fn publish(dir: &Path, out: &Path, with_issuers: bool) -> Result<Repo
         report = report.line(line);
     }
 
-    let no_evidence = phalanx::Shown::default();
+    let no_evidence = phalanx::certs::Shown::default();
     let is_rotating = authority.rotation(&no_evidence).is_some();
     if is_rotating {
         let line = "  a rotation is under way: give it only to nodes whose CA file has both roots";

@@ -7,7 +7,8 @@ use std::{
 };
 
 use phalanx::{
-    NodeId, Token,
+    NodeId,
+    certs::Token,
     for_command::{files::Replacement, settings_of_issuer},
 };
 

@@ -3,7 +3,10 @@
 
 use std::collections::BTreeSet;
 
-use phalanx::{Authority, Grants, NodeId};
+use phalanx::{
+    NodeId,
+    certs::{Authority, Grants},
+};
 
 use crate::{
     options::RevokeOptions,

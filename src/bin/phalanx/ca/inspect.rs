@@ -2,7 +2,9 @@
 
 use std::path::Path;
 
-use phalanx::{Inspected, InspectedCertificate, InspectedKey, InspectedList, InspectedRequest};
+use phalanx::certs::{
+    Inspected, InspectedCertificate, InspectedKey, InspectedList, InspectedRequest,
+};
 use serde_json::{Value, json};
 
 use crate::report::{Failure, Report, utc};

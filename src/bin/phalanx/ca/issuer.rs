@@ -3,7 +3,8 @@
 use std::{net::SocketAddr, path::Path};
 
 use phalanx::{
-    Authority, Grants, Identity, Issuer, IssuerInfo, NodeId, Standing, TokenInfo, Validity,
+    NodeId,
+    certs::{Authority, Grants, Identity, Issuer, IssuerInfo, Standing, TokenInfo, Validity},
 };
 use serde_json::{Value, json};
 

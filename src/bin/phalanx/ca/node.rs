@@ -3,7 +3,8 @@
 use std::{path::Path, time::SystemTime};
 
 use phalanx::{
-    Authority, Grants, Inspected, Issued, NodeId, SigningRequest, Standing, TokenInfo, Validity,
+    NodeId,
+    certs::{Authority, Grants, Inspected, Issued, SigningRequest, Standing, TokenInfo, Validity},
 };
 use serde_json::{Value, json};
 

@@ -2,7 +2,10 @@
 
 use std::path::Path;
 
-use phalanx::{Authority, NodeId, Rotation, Shown, Waiting};
+use phalanx::{
+    NodeId,
+    certs::{Authority, Rotation, Shown, Waiting},
+};
 use serde_json::{Value, json};
 
 use super::authority;

@@ -2,7 +2,10 @@
 
 use std::{collections::BTreeSet, path::Path};
 
-use phalanx::{Authority, NodeId, Standing, TokenInfo, TokenTerms};
+use phalanx::{
+    NodeId,
+    certs::{Authority, Standing, TokenInfo, TokenTerms},
+};
 use serde_json::{Value, json};
 
 use super::{

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    Cluster, Error, NodeId, Roles, RolesStatus,
+    Cluster, Error, NodeId, Roles, RolesStatus, WriteOptions,
     lb::{
         Fleet, Order,
         roll_claim::{CLAIM_TTL, ClaimAttempt, OPTIONS, RENEW_INTERVAL, RollClaim, is_roll_order},
@@ -101,9 +101,12 @@ impl WrittenClaim {
         claim.epoch = self.cluster.local_node().epoch;
 
         let state_type = RollClaim::state_type();
-        let record = self
-            .cluster
-            .broadcast_with(state_type, &claim.id, &claim, OPTIONS)?;
+        let record = self.cluster.write(
+            state_type,
+            &claim.id,
+            &claim,
+            WriteOptions { base: OPTIONS },
+        )?;
         if record.is_none() {
             return Err(Error::NotRunning);
         }

@@ -89,7 +89,7 @@ pub struct RollAnswer {
     /// The facts of a plan that its user may not expect.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
-    /// In a plan: the agent knows the steps `addresses` and `review`.
+    /// Set in every plan. Without it, a command of 0.1.5 skips the steps `addresses` and `review`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub can_review: bool,
     /// The roll stops because somebody has ended its drain.

@@ -6,7 +6,7 @@ use std::{
 };
 
 use crate::{
-    Cluster, NodeId, Options, StateChange, StateType,
+    Cluster, NodeId, StateChange, StateType, WriteOptions,
     control::messages::{
         events::OrderSigner,
         json::unix_millis,
@@ -298,14 +298,11 @@ impl OrderLine {
             who: display::truncated(name, AUTHOR_NAME_LEN_MAX),
             at_ms: unix_millis(self.ordered_at),
         };
-        let options = Options {
-            ttl: Some(AUTHOR_RECORD_TTL),
-            urgent: true,
-        };
+        let options = WriteOptions::new().with_ttl(AUTHOR_RECORD_TTL).urgent();
 
         // If the write fails, the line is logged without its author.
         let state_type = StateType::shared(AUTHOR_RECORDS);
-        let _ = cluster.broadcast_with(state_type, self.author_key(), &author, options);
+        let _ = cluster.write(state_type, self.author_key(), &author, options);
     }
 }
 

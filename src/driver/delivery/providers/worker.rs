@@ -119,7 +119,6 @@ impl Worker {
     pub(in crate::driver) fn start_thread(self: &Arc<Self>) {
         if let Err(error) = self.ensure_thread() {
             tracing::warn!(
-                target: "phalanx::driver::providers",
                 error = %OneLine(&error),
                 state_type = %self.state_type,
                 advice = "raise TasksMax or LimitNOFILE (ulimit -u, -n), and restart the process",
@@ -415,7 +414,6 @@ impl Worker {
             ..
         } = record;
         tracing::warn!(
-            target: "phalanx::driver::providers",
             %state_type,
             key,
             %source_node,
@@ -499,7 +497,6 @@ impl Worker {
             self.counters.rejected.fetch_add(refused as u64, SeqCst);
             let state_type = &self.state_type;
             tracing::debug!(
-                target: "phalanx::driver::providers",
                 %state_type,
                 refused,
                 "a provider offered records of other types or nodes, or no key"
@@ -564,7 +561,6 @@ impl Worker {
 
         let state_type = &self.state_type;
         tracing::warn!(
-            target: "phalanx::driver::providers",
             %state_type,
             error = %OneLine(error),
             times,

@@ -89,7 +89,7 @@ impl SeedLog {
         let should_log = self.record_result(SeedTopic::Address(address), reason);
         if should_log {
             tracing::debug!(
-                target: "phalanx::driver::seeds::dialling",
+                target: "phalanx::driver::seeds",
                 node = %self.node,
                 seed = self.seed,
                 %address,
@@ -103,7 +103,7 @@ impl SeedLog {
         let should_log = self.record_failure(SeedTopic::Address(address), error);
         if should_log {
             tracing::debug!(
-                target: "phalanx::driver::seeds::dialling",
+                target: "phalanx::driver::seeds",
                 node = %self.node,
                 seed = self.seed,
                 %address,
@@ -117,7 +117,7 @@ impl SeedLog {
         let should_log = self.record_result(SeedTopic::Address(address), peer.as_str());
         if should_log {
             tracing::debug!(
-                target: "phalanx::driver::seeds::dialling",
+                target: "phalanx::driver::seeds",
                 node = %self.node,
                 seed = self.seed,
                 %address,

@@ -105,7 +105,6 @@ impl Driver {
 
             let info = service.issuer.info();
             tracing::info!(
-                target: "phalanx::driver::enrolment::issuing",
                 issuer = info.name,
                 address = info.address,
                 "the issuer serves"
@@ -177,7 +176,6 @@ impl IssuerService {
 
         if let Some(token_serial) = token {
             tracing::info!(
-                target: "phalanx::driver::enrolment::issuing",
                 %node,
                 token_serial,
                 %remote,
@@ -194,7 +192,6 @@ impl IssuerService {
             answer.chain.remove(0);
         } else {
             tracing::info!(
-                target: "phalanx::driver::enrolment::issuing",
                 %node,
                 %remote,
                 "a node's certificate was renewed"
@@ -241,7 +238,6 @@ impl IssuerService {
         };
         if let Some(times) = repeats {
             tracing::warn!(
-                target: "phalanx::driver::enrolment::issuing",
                 times,
                 %remote,
                 reason = %OneLine(&reason),

@@ -249,7 +249,7 @@ impl Driver {
             let host = Arc::clone(&pending.enrollee);
             let work = move || async move { enrol(&host, host.issuers(), policy).await };
             let identity = run_on_own_runtime(work).await?;
-            tracing::info!(target: "phalanx::driver::enrolment", %identity, "the node has enrolled");
+            tracing::info!(%identity, "the node has enrolled");
 
             let mut settings = lock(&self.settings);
             settings.supplied_identity = Some(identity.clone());
@@ -384,7 +384,6 @@ impl Driver {
                 && let Err(error) = new_contacts.write_beside(cert)
             {
                 tracing::debug!(
-                    target: "phalanx::driver::enrolment",
                     error = %OneLine(&error),
                     "the addresses of issuers cannot be saved"
                 );
@@ -425,10 +424,10 @@ async fn warn_of_new_zone(run: Weak<Running>) {
     if !zones.is_empty() && !zones.contains(&zone) {
         let other_zones = short_list(&zones);
         tracing::warn!(
-            target: "phalanx::driver::enrolment",
             zone,
             others = other_zones,
-            advice = "unless the zone is new, revoke the node, and give it a token with the right zone",
+            advice =
+                "unless the zone is new, revoke the node, and give it a token with the right zone",
             "no other member has the zone of this node's token"
         );
     }

@@ -40,11 +40,10 @@ const REMINDER_INTERVAL: Duration = Duration::from_secs(24 * 3_600);
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct IssuerNotice {
-    /// The warning of the issuer's expiry. Only earlier releases show the text, which any member
-    /// could have written.
+    /// The warning of the issuer's expiry. Readers only test that it is there, since any member
+    /// could have written the text.
     pub(crate) ending: Option<String>,
-    /// The time of that expiry, in milliseconds since 1970, and the issuer's name. Earlier releases
-    /// omit both.
+    /// The time of that expiry, in milliseconds since 1970, and the issuer's name.
     pub(crate) ends_at_ms: Option<u64>,
     pub(crate) name: Option<String>,
     /// Hosts that have enrolled, and have not joined.
@@ -161,7 +160,6 @@ pub(super) async fn announce(
             && now >= next_reminder
         {
             tracing::warn!(
-                target: "phalanx::driver::enrolment::notice",
                 reason,
                 advice = "run `phalanx issuer renew` at the CA",
                 "the issuer must be renewed"
@@ -175,7 +173,6 @@ pub(super) async fn announce(
             .filter(|node| !last_notice.absent.contains(node));
         for node in newly_absent {
             tracing::warn!(
-                target: "phalanx::driver::enrolment::notice",
                 %node,
                 advice = "start its agent and read its log; the cluster's UDP port must be open both ways",
                 "a host has enrolled, but has not joined"
@@ -185,7 +182,6 @@ pub(super) async fn announce(
         let is_revoked = driver.is_revoked();
         if is_revoked && !was_revoked {
             tracing::warn!(
-                target: "phalanx::driver::enrolment::notice",
                 advice = "stop it, or make a new issuer for its host",
                 "the issuer's node is revoked, so it enrols and renews nobody"
             );

@@ -141,7 +141,6 @@ impl Schedule {
         if let Ok(Err(error)) = saved {
             if let Some(times) = self.record_failure(driver, &error) {
                 tracing::warn!(
-                    target: "phalanx::driver::enrolment::renewal",
                     times,
                     error = %OneLine(&error),
                     advice = "let the node's user write to the folder of tls.cert; until then, a restart returns to the \
@@ -182,7 +181,6 @@ impl Schedule {
 
         if let Some(times) = self.record_failure(driver, &error) {
             tracing::warn!(
-                target: "phalanx::driver::enrolment::renewal",
                 times,
                 error = %OneLine(&error),
                 advice = "start an issuer, or open its UDP port; a node that it refuses needs a new token",
@@ -342,13 +340,7 @@ impl Driver {
 
         let mut renewed = supplied.with_chain(&answer.chain)?;
         if policy.crl_required {
-            // An issuer of 0.1.2 or earlier sends no CRL, but peers may have sent it.
-            let current_crls = self
-                .identity()
-                .map(|identity| identity.crl_ders())
-                .unwrap_or_default();
-            let crls = [answer.lists.clone(), current_crls].concat();
-            renewed = renewed.with_issuer_crl(&crls)?;
+            renewed = renewed.with_issuer_crl(&answer.lists)?;
         }
 
         // The check uses only the CRLs in the files, as the next start will.
@@ -435,7 +427,6 @@ impl Driver {
     /// named.
     fn apply_enrolment(&self, enrolled: Identity) -> Result<(), Error> {
         tracing::info!(
-            target: "phalanx::driver::enrolment::renewal",
             identity = %enrolled,
             "the node has enrolled"
         );

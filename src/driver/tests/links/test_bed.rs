@@ -21,7 +21,7 @@ use super::{
     ms, routes,
 };
 use crate::{
-    Cluster, Config, EventKind, EventStream, Options, SeedSource, StateType,
+    Cluster, Config, EventKind, EventStream, SeedSource, StateType, WriteOptions,
     driver::tests::{PORT, address},
     net::memory::{self, Bottleneck, LinkConditions, Network},
     util::clock,
@@ -260,22 +260,19 @@ impl TestBed {
 
     /// Writes `count` values of `len` bytes together, and returns the number of this write.
     pub(super) fn write(&mut self, writer: usize, (count, len): (usize, usize)) -> usize {
-        self.write_with(writer, routes(), (count, len), Options::default())
+        self.write_with(writer, routes(), (count, len), &WriteOptions::new())
     }
 
     /// Writes one small record of another type.
     pub(super) fn write_other_type(&mut self, writer: usize) -> usize {
         let state_type = StateType::shared("notes");
-        self.write_with(writer, state_type, (1, 32), Options::default())
+        self.write_with(writer, state_type, (1, 32), &WriteOptions::new())
     }
 
     /// Writes an order: a record with the size and the urgency of an operator's drain.
     pub(super) fn write_order(&mut self, writer: usize) -> usize {
-        let options = Options {
-            urgent: true,
-            ..Options::default()
-        };
-        self.write_with(writer, routes(), (1, 200), options)
+        let options = WriteOptions::new().urgent();
+        self.write_with(writer, routes(), (1, 200), &options)
     }
 
     fn write_with(
@@ -283,14 +280,14 @@ impl TestBed {
         writer: usize,
         state_type: StateType,
         (count, len): (usize, usize),
-        options: Options,
+        options: &WriteOptions,
     ) -> usize {
         let value = "x".repeat(len);
         let mut missing = Vec::new();
         for _ in 0..count {
             let key = self.values_written.to_string();
             self.nodes[writer]
-                .broadcast_with(state_type.clone(), &key, &value, options)
+                .write(state_type.clone(), &key, &value, options.clone())
                 .unwrap();
             missing.extend(self.healthy().map(|node| (key.clone(), node)));
             self.values_written += 1;

@@ -163,7 +163,6 @@ impl Flows {
         let max_per_source = self.rules.max_per_source;
         changes.after_unlock.push(move || {
             tracing::warn!(
-                target: "phalanx::lb::conntrack::ownership::takeover",
                 %peer,
                 max_per_source,
                 times,

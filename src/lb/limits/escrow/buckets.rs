@@ -29,7 +29,7 @@ const SMALL_FLEET_NODES: usize = 8;
 /// The number of seconds in which the sweeps visit every shard once.
 const SWEEP_CYCLE_SECONDS: usize = 32;
 
-/// The counts of one node's [`Limits`](crate::lb::Limits).
+/// The counts of one node's [`Limits`](crate::lb::limits::Limits).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct LimitStats {

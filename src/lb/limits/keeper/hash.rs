@@ -17,7 +17,7 @@ pub(super) fn hash(text: &str) -> u64 {
 mod tests {
     use super::hash;
 
-    /// Nodes of all releases must give a key the same name and keeper.
+    /// All nodes must give a key the same name and keeper.
     #[test]
     fn the_hash_is_siphash_1_3_with_the_fixed_key() {
         assert_eq!(hash(""), 0x9125_c52f_923d_083b);

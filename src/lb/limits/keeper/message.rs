@@ -7,8 +7,7 @@ use crate::lb::limits::rate::Allowance;
 use crate::wire::decoder;
 
 pub(crate) const CHANNEL: &str = "phalanx.keepers.1";
-/// The format that this node reads, which its share claim announces. Format 1 has no
-/// [halves](BucketName::half), and announces nothing.
+/// The format that this node reads, which its share claim announces.
 pub(crate) const FORMAT: u8 = 2;
 /// The maximum number of items in one message, which then has about 100 kB.
 pub(super) const ITEMS_MAX: usize = 2_048;

@@ -51,8 +51,6 @@ pub(super) struct KeeperPeer {
     pub(super) needs_flush: bool,
     /// Whether the peer has sent this node all its initial snapshots.
     pub(super) has_sent_initial_snapshots: bool,
-    /// Whether the peer's format has [halves](BucketName::half).
-    pub(super) knows_halves: bool,
     pub(super) is_down: bool,
     pub(super) requests_in_flight: u32,
     /// The time at which the snapshots that are in flight were sent. One message at a time keeps
@@ -65,10 +63,9 @@ pub(super) struct KeeperPeer {
 }
 
 impl KeeperPeer {
-    pub(super) fn new(knows_halves: bool) -> Self {
+    pub(super) fn new() -> Self {
         Self {
             needs_ping: true,
-            knows_halves,
             ..Self::default()
         }
     }
@@ -100,11 +97,6 @@ impl KeeperPeer {
     }
 
     pub(super) fn queue_snapshot(&mut self, name: BucketName, is_lowered: bool) {
-        let is_half = name.half != 0;
-        if is_half && !self.knows_halves {
-            return;
-        }
-
         // A snapshot that is queued as lowered stays so.
         *self.snapshots.entry(name).or_default() |= is_lowered;
     }

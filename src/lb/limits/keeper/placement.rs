@@ -15,14 +15,13 @@ use std::cmp::Reverse;
 use serde::{Deserialize, Serialize};
 
 use super::hash::hash;
-use super::message::{FORMAT, SLOTS, StrictShare, slot_of};
+use super::message::{SLOTS, StrictShare};
 use crate::NodeId;
 
 /// A number that names one run of a node with `Limits`.
 pub(crate) type RunId = u64;
 
-/// The part of a node's claim record that concerns keepers. It is missing from the records of nodes
-/// that are too old to know keepers.
+/// The part of a node's claim record that concerns keepers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Candidacy {
     pub(crate) is_seeded: bool,
@@ -30,6 +29,7 @@ pub(crate) struct Candidacy {
     pub(crate) is_remote: bool,
     /// The live nodes with `Limits` that the node sees, including itself.
     pub(crate) nodes: usize,
+    /// Always `FORMAT`. Nodes of 0.1.5 send no halves to a node that announces less.
     #[serde(default)]
     pub(crate) format: u8,
 }
@@ -40,12 +40,6 @@ pub(crate) struct Candidate {
     pub(crate) run: RunId,
     pub(crate) zone: Option<String>,
     pub(crate) candidacy: Candidacy,
-}
-
-impl Candidate {
-    pub(super) const fn knows_halves(&self) -> bool {
-        self.candidacy.format >= FORMAT
-    }
 }
 
 /// The nodes that can keep buckets, as one member sees them.
@@ -205,7 +199,7 @@ fn keeper_and_deputy<'a>(
     // Prefer a node that reaches all peers, then another zone, then the higher rank. The run breaks
     // ties.
     let deputy = nodes
-        .filter(|(_, candidate)| may_be_deputy(candidate, keeper))
+        .filter(|(_, candidate)| candidate.run != keeper.run)
         .min_by_key(|(node_hash, candidate)| {
             let is_remote = candidate.candidacy.is_remote;
             let is_in_same_zone = candidate.zone == keeper.zone;
@@ -213,24 +207,6 @@ fn keeper_and_deputy<'a>(
             (is_remote, is_in_same_zone, Reverse(rank), candidate.run)
         });
     [Some(keeper.run), deputy.map(|(_, deputy)| deputy.run)]
-}
-
-const fn may_be_deputy(candidate: &Candidate, keeper: &Candidate) -> bool {
-    if candidate.run == keeper.run {
-        return false;
-    }
-
-    // A keeper of format 1 (which knows no halves) takes a deputy only from its own kind: both
-    // reach all peers, or neither does.
-    keeper.knows_halves() || candidate.candidacy.is_remote == keeper.candidacy.is_remote
-}
-
-/// The node with the highest rank for a key.
-pub(crate) fn owner(nodes: impl IntoIterator<Item = NodeId>, key: &str) -> Option<NodeId> {
-    let slot = slot_of(hash(key));
-    nodes
-        .into_iter()
-        .max_by_key(|node| rank(hash(node.as_str()), slot))
 }
 
 /// A node's rendezvous rank for a slot. The constants are those of `SplitMix64` (Steele, Lea and
@@ -246,6 +222,7 @@ const fn rank(node_hash: u64, slot: usize) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::lb::limits::keeper::message::FORMAT;
 
     /// Six seeded nodes, two in each of three zones.
     fn fleet() -> Vec<Candidate> {
@@ -296,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn the_only_node_of_a_hub_has_deputies_in_the_spokes_unless_it_is_of_format_1() {
+    fn the_only_node_of_a_hub_has_deputies_in_the_spokes() {
         let mut fleet = fleet();
         for spoke in &mut fleet[1..] {
             spoke.candidacy.is_remote = true;
@@ -304,14 +281,10 @@ mod tests {
 
         let ranking = Ranking::new(&fleet);
         assert!((0..SLOTS).all(|slot| ranking.replicas(slot).deputy.is_some()));
-
-        fleet[0].candidacy.format = 0;
-        let ranking = Ranking::new(&fleet);
-        assert!((0..SLOTS).all(|slot| ranking.replicas(slot).deputy.is_none()));
     }
 
     #[test]
-    fn a_candidacy_of_0_1_2_announces_format_2() {
+    fn a_candidacy_keeps_its_bytes() {
         let released = b"\x84\xa9is_seeded\xc3\xa9is_remote\xc2\xa5nodes\x06\xa6format\x02";
         let candidacy = Candidacy {
             is_seeded: true,

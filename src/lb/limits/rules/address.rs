@@ -134,27 +134,6 @@ impl AddressBlock {
         };
         parts.concat()
     }
-
-    /// A string with `*` that matches the same clients, if there is one.
-    pub(super) fn as_wildcard(self) -> Option<String> {
-        let part_bits = if self.is_ipv4() {
-            OCTET_BITS
-        } else {
-            GROUP_BITS
-        };
-        let ends_between_parts = self.bits > 0 && self.bits.is_multiple_of(part_bits);
-        if !ends_between_parts || self.is_one_client() {
-            return None;
-        }
-
-        // A group of zeros may be written as `::`.
-        let prefix = self.common_prefix();
-        if prefix.split(':').any(|group| group == "0") {
-            return None;
-        }
-
-        Some(prefix + "*")
-    }
 }
 
 impl fmt::Display for AddressBlock {

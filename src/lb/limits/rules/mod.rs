@@ -34,8 +34,7 @@ use crate::{
 pub(crate) const TYPE: StateType = BuiltIn::LimitRule.state_type();
 /// The longest name or pattern, in bytes.
 const TEXT_LEN_MAX: usize = 256;
-/// The rate that represents no limit. Because it is a rate, it outranks wider rules even at older
-/// nodes, which know no unlimited rules.
+/// The rate that represents no limit.
 const UNLIMITED: Rate = Rate::per_second(1_000_000_000_000);
 
 /// A rate for the keys that match a pattern. Its record is
@@ -62,14 +61,15 @@ pub struct LimitRule {
     pub debt: bool,
 }
 
-/// A rule as it is stored. Older nodes read only the first three fields, and enforce them.
+/// A rule as it is stored.
 #[derive(Serialize, Deserialize)]
 struct RuleRecord {
     keys: String,
     rate: Rate,
     #[serde(default)]
     shared: bool,
-    /// The rule's pattern, if `keys` is a substitute for older nodes.
+    /// The rule's pattern, which overrides `keys`. Stored rules can have a substitute in `keys`, and
+    /// nodes of 0.1.5 skip a dry run without this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pattern: Option<String>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -81,23 +81,15 @@ struct RuleRecord {
 impl From<LimitRule> for RuleRecord {
     fn from(rule: LimitRule) -> Self {
         let LimitRule {
-            keys: pattern,
+            keys,
             rate,
             shared,
             dry_run,
             debt,
         } = rule;
 
-        // No key begins with `(dry run)`, so older nodes list a dry run but never apply it. The
-        // pattern is cut to 60 characters, which fit `TEXT_LEN_MAX`.
-        let keys = if dry_run {
-            format!("(dry run) {pattern:.60}")
-        } else {
-            KeyPattern::new(&pattern).without_networks()
-        };
-
         Self {
-            pattern: (pattern != keys).then_some(pattern),
+            pattern: dry_run.then(|| keys.clone()),
             keys,
             rate,
             shared,
@@ -119,10 +111,10 @@ impl TryFrom<RuleRecord> for LimitRule {
             dry_run,
             debt,
         } = record;
-        // Older nodes enforce `keys`, so a dry run must keep its real pattern in `pattern`.
+        // All nodes must agree on which records are rules.
         if dry_run && pattern.is_none() {
             return Err(
-                "older nodes would enforce this dry run; use `phalanx limits set --dry-run`".into(),
+                "a dry run needs the field `pattern`; use `phalanx limits set --dry-run`".into(),
             );
         }
 

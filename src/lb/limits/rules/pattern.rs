@@ -149,7 +149,7 @@ impl KeyPattern {
 
     /// The string with which every matching key begins, in lower case.
     pub(super) fn prefix(&self) -> Vec<u8> {
-        let text = self.replace_networks(|network| Some(prefix_text(network)));
+        let text = self.replace_networks(prefix_text);
         text.bytes()
             .take_while(|byte| *byte != b'*')
             .map(|byte| byte.to_ascii_lowercase())
@@ -159,7 +159,7 @@ impl KeyPattern {
     /// Ranks the pattern. A network counts like the wildcard for its whole octets, so that it ranks
     /// between that wildcard and its addresses.
     pub(super) fn specificity(&self) -> Specificity {
-        let text = self.replace_networks(|network| Some(specificity_text(network)));
+        let text = self.replace_networks(specificity_text);
         let literal_len = text.split('*').map(str::len).sum();
         let is_exact = !text.contains('*');
 
@@ -174,13 +174,8 @@ impl KeyPattern {
         }
     }
 
-    /// The pattern for nodes that know no networks, as far as wildcards can express them.
-    pub(super) fn without_networks(&self) -> String {
-        self.replace_networks(AddressBlock::as_wildcard)
-    }
-
-    /// The pattern, with each network replaced by the string that `replace` returns for it, if any.
-    fn replace_networks(&self, replace: impl Fn(AddressBlock) -> Option<String>) -> String {
+    /// The pattern, with each network replaced by the string that `replace` returns for it.
+    fn replace_networks(&self, replace: fn(AddressBlock) -> String) -> String {
         let has_networks = self
             .segments
             .iter()
@@ -191,7 +186,7 @@ impl KeyPattern {
 
         let pairs = segments(&self.text).into_iter().zip(&self.segments);
         let replaced = pairs.map(|((name, value), segment)| {
-            let replacement = segment.network.and_then(&replace);
+            let replacement = segment.network.map(replace);
             (name, replacement.unwrap_or_else(|| value.into()))
         });
         joined(replaced)

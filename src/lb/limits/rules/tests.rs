@@ -1,4 +1,4 @@
-//! Tests patterns, the choice among rules, and the records that older nodes read.
+//! Tests patterns, the choice among rules, and their records.
 
 use proptest::prelude::*;
 use serde_json::json;
@@ -185,30 +185,36 @@ fn patterns_that_differ_in_the_case_of_names_apply_together() {
 }
 
 #[test]
-fn a_record_gives_older_nodes_a_pattern_that_is_safe_for_them() {
+fn a_record_has_its_pattern_in_keys_and_a_dry_run_repeats_it() {
+    let keys = "e/ip=192.0.2.0/24";
+    let mut rule = LimitRule::new(keys, Rate::per_second(1));
+    let mut record = json!({ "keys": keys, "rate": "1/s", "shared": false });
+    assert_eq!(json!(rule), record);
+
+    rule.dry_run = true;
+    record["dry_run"] = true.into();
+    assert!(serde_json::from_value::<LimitRule>(record.clone()).is_err());
+
+    record["pattern"] = keys.into();
+    assert_eq!(json!(rule), record);
+    assert_eq!(serde_json::from_value::<LimitRule>(record).unwrap(), rule);
+}
+
+#[test]
+fn the_pattern_of_a_stored_rule_overrides_a_substitute_in_its_keys() {
     let cases = [
-        ("e/ip=*", false, "e/ip=*"),
-        ("e/ip=*", true, "(dry run) e/ip=*"),
-        ("e/ip=192.0.2.0/24/path=/", false, "e/ip=192.0.2.*/path=/"),
-        ("e/ip=192.0.2.0/25", false, "e/ip=192.0.2.0/25"),
-        ("e/ip=2001:db8::/32", false, "e/ip=2001:db8:*"),
-        ("e/ip=2001:db8::/48", false, "e/ip=2001:db8::/48"),
+        ("(dry run) e/ip=*", "e/ip=*", true),
+        ("e/ip=192.0.2.*/path=/", "e/ip=192.0.2.0/24/path=/", false),
+        ("e/ip=2001:db8:*", "e/ip=2001:db8::/32", false),
     ];
-    for (keys, dry_run, keys_for_older_nodes) in cases {
-        let rule = LimitRule {
-            dry_run,
-            ..LimitRule::new(keys, Rate::per_second(1))
-        };
-        let record = serde_json::to_value(&rule).unwrap();
-        assert_eq!(record["keys"], keys_for_older_nodes);
-        assert_eq!(serde_json::from_value::<LimitRule>(record).unwrap(), rule);
+    for (keys, pattern, dry_run) in cases {
+        let record = json!({ "keys": keys, "rate": "1/s", "pattern": pattern, "dry_run": dry_run });
+
+        let rule = serde_json::from_value::<LimitRule>(record).unwrap();
+
+        assert_eq!(rule.keys, pattern);
+        assert_eq!(rule.dry_run, dry_run);
     }
-
-    let plain = json!({ "keys": "*", "rate": "1/s", "shared": false });
-    assert_eq!(json!(LimitRule::new("*", Rate::per_second(1))), plain);
-
-    let enforced_by_older = json!({ "keys": "*", "rate": "1/s", "dry_run": true });
-    assert!(serde_json::from_value::<LimitRule>(enforced_by_older).is_err());
 }
 
 #[test]

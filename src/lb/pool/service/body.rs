@@ -1,10 +1,7 @@
-//! The bodies that pass through a pool's layer. A request's body can be taken back until it is
-//! read; a response's body holds its pick.
+//! The body of a response from a pool, which holds the request's pick.
 
 use std::fmt;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
-use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 
 use http_body::{Body, Frame, SizeHint};
@@ -12,56 +9,15 @@ use pin_project_lite::pin_project;
 
 use super::outcome::{OpenResponse, grpc_server_error};
 use crate::lb::pool::slot::Picked;
-use crate::util::sync::lock;
 
 pin_project! {
-    /// The body of a response from a [`PoolClient`](crate::lb::PoolClient). The response counts as
+    /// The body of a response from a [`PoolClient`](crate::lb::pool::PoolClient). The response counts as
     /// an open request until its body ends or is dropped. The default is empty. Needs the feature
     /// `tower`.
     pub struct PoolBody<B> {
         #[pin]
         inner: Option<B>,
-        // A request's body, until it is first read.
-        shared_body: Option<Arc<SharedBody<B>>>,
         open_response: Option<OpenResponse>,
-    }
-}
-
-/// A request's body, shared by the layer and the client.
-pub(super) struct SharedBody<B> {
-    body: Mutex<Option<B>>,
-    was_accessed: AtomicBool,
-}
-
-impl<B> SharedBody<B> {
-    pub(super) fn new(body: B) -> Arc<Self> {
-        Arc::new(Self {
-            body: Mutex::new(Some(body)),
-            was_accessed: AtomicBool::new(false),
-        })
-    }
-
-    /// Whether the client has requested the body's length or data. The client needs the length to
-    /// write the head, so without an access it has sent nothing.
-    pub(super) fn was_accessed(&self) -> bool {
-        self.was_accessed.load(SeqCst)
-    }
-
-    /// Returns the body if the client has dropped it unread.
-    pub(super) fn take_back(self: Arc<Self>) -> Option<B> {
-        let unshared = Arc::into_inner(self)?;
-        unshared.take()
-    }
-
-    fn take(&self) -> Option<B> {
-        self.was_accessed.store(true, SeqCst);
-        lock(&self.body).take()
-    }
-
-    /// Reads the body, and records the access.
-    fn with_body<R>(&self, read: impl FnOnce(&B) -> R) -> Option<R> {
-        self.was_accessed.store(true, SeqCst);
-        lock(&self.body).as_ref().map(read)
     }
 }
 
@@ -73,26 +29,10 @@ impl<B> PoolBody<B> {
         Some(&open_response.picked)
     }
 
-    pub(super) fn for_request(shared_body: &Arc<SharedBody<B>>) -> Self {
-        Self {
-            inner: None,
-            shared_body: Some(Arc::clone(shared_body)),
-            open_response: None,
-        }
-    }
-
     pub(super) const fn for_response(body: B, open_response: Option<OpenResponse>) -> Self {
         Self {
             inner: Some(body),
-            shared_body: None,
             open_response,
-        }
-    }
-
-    fn with_body<R>(&self, read: impl FnOnce(&B) -> R) -> Option<R> {
-        match &self.shared_body {
-            Some(shared_body) => shared_body.with_body(read),
-            None => self.inner.as_ref().map(read),
         }
     }
 }
@@ -101,7 +41,6 @@ impl<B> Default for PoolBody<B> {
     fn default() -> Self {
         Self {
             inner: None,
-            shared_body: None,
             open_response: None,
         }
     }
@@ -122,12 +61,7 @@ impl<B: Body> Body for PoolBody<B> {
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<B::Data>, B::Error>>> {
-        let mut this = self.project();
-        // The first read moves a request's body here, after which the layer cannot take it back.
-        if let Some(shared_body) = this.shared_body.take() {
-            this.inner.set(shared_body.take());
-        }
-
+        let this = self.project();
         let Some(mut inner) = this.inner.as_pin_mut() else {
             return Poll::Ready(None);
         };
@@ -158,12 +92,14 @@ impl<B: Body> Body for PoolBody<B> {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.with_body(B::is_end_stream).unwrap_or(true)
+        self.inner.as_ref().is_none_or(B::is_end_stream)
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.with_body(B::size_hint)
-            .unwrap_or_else(|| SizeHint::with_exact(0))
+        match &self.inner {
+            Some(body) => body.size_hint(),
+            None => SizeHint::with_exact(0),
+        }
     }
 }
 

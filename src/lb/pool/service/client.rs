@@ -40,7 +40,7 @@ impl Pool {
     /// `tower`.
     ///
     /// `make` returns the client for one backend, and must not block: hyper-util's `Client` for
-    /// HTTP/1, or an [`Http2Client`](crate::lb::Http2Client) for HTTP/2 and gRPC. That client
+    /// HTTP/1, or an [`Http2Client`](crate::lb::pool::Http2Client) for HTTP/2 and gRPC. That client
     /// chooses the name that TLS verifies. Each request reaches the client with the backend's
     /// address in its URI, and its own host in the `Host` header. `make` is also called for a
     /// request that needs a new connection, so it should not clone one client.
@@ -90,7 +90,7 @@ impl Pool {
 ///   connection during a request, its next 200 POSTs get new connections.
 ///
 /// A response's extensions have its [`Upstream`]. The error is a
-/// [`NoBackend`](crate::lb::NoBackend) or an [`UpstreamError`].
+/// [`NoBackend`](crate::lb::pool::NoBackend) or an [`UpstreamError`].
 ///
 /// # Examples
 /// ```

@@ -22,7 +22,7 @@ pub(super) struct StreamLease {
 }
 
 /// An HTTP/2 client for one backend, to be returned by the closure of
-/// [`Pool::client`](crate::lb::Pool::client). Needs the feature `tower`.
+/// [`Pool::client`](crate::lb::pool::Pool::client). Needs the feature `tower`.
 ///
 /// It sends each request's host as `:authority`, over one connection. It opens another when that
 /// connection ends or has no free stream. hyper-util's `Client` does neither: it sends the

@@ -1,9 +1,9 @@
-//! Tower services that send HTTP requests through a pool.
+//! A tower service that sends HTTP requests through a pool.
 //!
-//! `client` keeps a client for each backend, and `layer` wraps one for all. Both use `attempts`,
-//! which chooses backends and decides on retries, with `failure` and `head_copy`. `outcome` reports
-//! the result of a request. `request_body` and `body` carry the bodies, and `http2` is a client
-//! that keeps one connection for all hosts.
+//! `client` keeps a client for each backend. It uses `attempts`, which chooses backends and decides
+//! on retries, with `failure` and `head_copy`. `outcome` reports the result of a request.
+//! `request_body` and `body` carry the bodies, and `http2` is a client that keeps one connection
+//! for all hosts.
 
 mod attempts;
 mod body;
@@ -15,7 +15,6 @@ mod http2;
 mod http2_connection;
 mod http2_dial;
 mod large_head;
-mod layer;
 mod outcome;
 mod request_body;
 
@@ -23,7 +22,6 @@ pub use self::{
     body::PoolBody,
     client::{PoolClient, UpstreamError},
     http2::Http2Client,
-    layer::{PoolFuture, PoolLayer, PoolService},
     request_body::RequestBody,
 };
 

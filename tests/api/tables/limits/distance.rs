@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::{FutureExt as _, future::join_all};
-use phalanx::lb::{Charge, Decision, Limits, Rate};
+use phalanx::lb::limits::{Charge, Decision, Limits, Rate};
 
 use super::fleet::{Balancers, pause};
 

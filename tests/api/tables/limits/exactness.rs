@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use phalanx::lb::{Charge, Concurrency, Decision, Limits, Rate};
+use phalanx::lb::limits::{Charge, Concurrency, Decision, Limits, Rate};
 
 use super::fleet::{Balancers, pause};
 
@@ -75,7 +75,8 @@ async fn a_refund_and_a_reset_reach_the_nodes_that_deny() {
     );
     let before = Limits::reset(&fleet.network[2], &charge).await.unwrap();
     assert_eq!((before.used, before.remaining), (5, 0));
-    assert_eq!(Some(before.keeper), fleet.network[3].owner("ann"));
+    let elsewhere = Limits::usage(&fleet.network[3], &charge).await.unwrap();
+    assert_eq!(elsewhere.keeper, before.keeper);
     pause(100).await;
     assert_eq!(fleet.in_turn(4, 1, "ann", rate).await, 4);
     assert_eq!(

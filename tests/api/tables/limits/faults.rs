@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use phalanx::lb::{Limits, Rate};
+use phalanx::lb::limits::{Limits, Rate};
 use tokio::task::JoinSet;
 
 use super::fleet::{Balancers, pause};

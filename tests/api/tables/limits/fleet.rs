@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use phalanx::{
-    Authority, Cluster, Config, NodeId,
-    lb::{Charge, Decision, Limits, Rate},
+    Cluster, Config, NodeId,
+    certs::Authority,
+    lb::limits::{Charge, Decision, Limits, Rate},
     testing::TestCluster,
 };
 use tokio::time::sleep;

@@ -2,7 +2,7 @@
 //! its true cost.
 
 use futures_util::future::join_all;
-use phalanx::lb::{Charge, Limits, Rate};
+use phalanx::lb::limits::{Charge, Limits, Rate};
 
 use super::{
     faults::DETECTION,

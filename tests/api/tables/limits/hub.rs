@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use phalanx::{
     Cluster,
-    lb::{Limits, Rate},
+    lb::limits::{Limits, Rate},
 };
 
 use super::{

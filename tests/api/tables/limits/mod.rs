@@ -6,4 +6,6 @@ mod faults;
 mod fleet;
 mod halves;
 mod hub;
+#[cfg(feature = "tower")]
+mod layer;
 mod traces;

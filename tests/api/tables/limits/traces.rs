@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use phalanx::lb::{LimitMode, Rate};
+use phalanx::lb::limits::{LimitMode, Rate};
 use tokio::time::{Instant, sleep_until};
 
 use super::fleet::Balancers;

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use hyper::{Response, body::Incoming, http::request::Parts};
 use hyper_util::{client::legacy::Client, rt::TokioExecutor};
-use phalanx::lb::{Http2Client, Pool, PoolBody};
+use phalanx::lb::pool::{Http2Client, Pool, PoolBody};
 use tokio::{task::JoinSet, time::sleep};
 use tower::{BoxError, ServiceExt as _, util::BoxCloneSyncService};
 

@@ -10,7 +10,10 @@ use http_body_util::BodyExt as _;
 use hyper::{Request, Response, Uri, body::Incoming};
 use hyper_util::rt::TokioIo;
 use phalanx::Cluster;
-use phalanx::lb::{FleetRules, Http2Client, Pool, PoolBody, UpstreamError};
+use phalanx::lb::{
+    FleetRules,
+    pool::{Http2Client, Pool, PoolBody, UpstreamError},
+};
 use tokio::io::DuplexStream;
 use tokio::time::{Instant, sleep, timeout};
 use tower::{ServiceExt as _, service_fn};

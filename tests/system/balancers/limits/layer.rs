@@ -7,7 +7,7 @@ use hyper::{Response, server::conn::http1};
 use hyper_util::{rt::TokioIo, service::TowerToHyperService};
 use phalanx::{
     Cluster, Config,
-    lb::{LimitLayer, Limits, Rate},
+    lb::limits::{LimitLayer, Limits, Rate},
 };
 use tokio::net::TcpListener;
 use tower_layer::Layer as _;

@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use http_body_util::BodyExt as _;
 use hyper::{Request, Response, body::Incoming, http::request::Builder};
 use hyper_util::{client::legacy::Client, rt::TokioExecutor};
-use phalanx::lb::PoolBody;
+use phalanx::lb::pool::PoolBody;
 use tokio::time::timeout;
 use tower::{BoxError, ServiceExt as _, service_fn};
 

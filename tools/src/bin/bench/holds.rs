@@ -10,7 +10,11 @@ use std::{
 };
 
 use futures_util::StreamExt as _;
-use phalanx::{Authority, Cluster, Config, NodeId, Options, Sign, SyncableState, Value};
+use phalanx::{
+    Cluster, Config, NodeId, Sign,
+    certs::Authority,
+    state::{SyncableState, Value, WriteOptions},
+};
 use rustix::time::{ClockId, clock_gettime};
 use tokio::runtime::{Builder, Runtime};
 
@@ -114,9 +118,9 @@ fn expire(authority: &Authority, records: usize) -> Fallible<()> {
     node.start()?;
     let end = Instant::now() + Duration::from_secs(3);
     for number in 0..records {
-        let ttl = Some(end.saturating_duration_since(Instant::now()));
-        let options = Options { ttl, urgent: false };
-        node.cluster.broadcast_with(
+        let ttl = end.saturating_duration_since(Instant::now());
+        let options = WriteOptions::new().with_ttl(ttl);
+        node.cluster.write(
             OF,
             format!("{number:016x}"),
             &format!("{number:031x}"),

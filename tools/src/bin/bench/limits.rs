@@ -14,8 +14,12 @@ use std::{
 
 use governor::{Quota, RateLimiter};
 use phalanx::{
-    Authority, Cluster, NodeId,
-    lb::{Counters, Limits, Rate},
+    Cluster, NodeId,
+    certs::Authority,
+    lb::{
+        Counters,
+        limits::{Limits, Rate},
+    },
 };
 use tokio::{net::UdpSocket, runtime::Runtime};
 

@@ -35,7 +35,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use phalanx::{Cluster, Config, Identity};
+use phalanx::{Cluster, Config, certs::Identity};
 
 type Fallible<T> = Result<T, Box<dyn Error + Send + Sync>>;
 

@@ -17,7 +17,7 @@ use std::{
 
 use dashmap::DashMap;
 use futures_util::StreamExt as _;
-use phalanx::{Authority, Cluster, Error, Map, MapChanges, NodeId};
+use phalanx::{Cluster, Error, Map, MapChanges, NodeId, certs::Authority};
 
 use crate::{Fallible, LIMIT, config, until};
 

@@ -13,7 +13,7 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
-use phalanx::{Cluster, ClusterEvent, Config, Identity};
+use phalanx::{Cluster, ClusterEvent, Config, certs::Identity};
 
 use crate::Fallible;
 

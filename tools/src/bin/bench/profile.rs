@@ -3,7 +3,11 @@
 
 use std::time::{Duration, Instant};
 
-use phalanx::{Authority, Cluster, NodeId, SyncableState, Value};
+use phalanx::{
+    Cluster, NodeId,
+    certs::Authority,
+    state::{SyncableState, Value},
+};
 use tokio::runtime::Runtime;
 
 use crate::{Fallible, LIMIT, config};

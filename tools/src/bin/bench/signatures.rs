@@ -4,8 +4,15 @@
 
 use std::time::{Duration, Instant};
 
-use phalanx::lb::{Change, Drain, Drains};
-use phalanx::{Authority, Cluster, Grants, NodeId, Roles, Sign, StateType, SyncableState, Value};
+use phalanx::lb::{
+    Change,
+    drain::{Drain, Drains},
+};
+use phalanx::{
+    Cluster, NodeId, Sign,
+    certs::{Authority, Grants, Roles},
+    state::{StateType, SyncableState, Value},
+};
 
 use crate::{Fallible, LIMIT, config, until};
 

@@ -8,7 +8,10 @@ use std::{
 };
 
 use futures_util::StreamExt;
-use phalanx::{Authority, Cluster, Identity, NodeId, SignatureScheme, SigningKey};
+use phalanx::{
+    Cluster, NodeId,
+    certs::{Authority, Identity, SignatureScheme, SigningKey},
+};
 use tokio::{
     runtime::Builder,
     time::{sleep, timeout},

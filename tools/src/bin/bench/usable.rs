@@ -9,8 +9,9 @@ use std::{
 };
 
 use phalanx::{
-    Authority, Cluster, NodeId,
-    lb::{Health, HealthTable},
+    Cluster, NodeId,
+    certs::Authority,
+    lb::health::{Health, HealthTable},
 };
 
 use crate::{Fallible, config, until};

@@ -8,9 +8,9 @@ use std::{
 };
 
 use phalanx::for_command::files::{self, hidden_sibling, replace};
-use phalanx::lb::{
+use phalanx::lb::external::{
     Balancer, BalancerCondition, BalancerStatus, BalancerView, Carried, LoadQueries, LoadQuery,
-    PoolMember, PoolServer, external::Unused,
+    PoolMember, PoolServer, Unused,
 };
 use tokio::{sync::watch, time::Instant};
 

@@ -164,7 +164,7 @@ fn set_membership(set: &mut BTreeSet<String>, name: &str, is_member: bool) {
 
 #[cfg(test)]
 mod tests {
-    use phalanx::lb::{BackendState, DrainView};
+    use phalanx::lb::{BackendState, drain::DrainView};
     use serde_json::json;
 
     use super::*;

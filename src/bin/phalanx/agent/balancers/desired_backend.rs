@@ -8,8 +8,10 @@ use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 use phalanx::{
     NodeId,
     lb::{
-        Backend, BackendLabels, BackendState, BackendView, CircuitState, Health, HealthStatus,
-        HoldCause, PoolServer,
+        Backend, BackendLabels, BackendState, BackendView, HoldCause,
+        circuit::CircuitState,
+        external::PoolServer,
+        health::{Health, HealthStatus},
     },
 };
 

@@ -88,7 +88,6 @@ impl EmptyStateGuard {
         if !self.was_empty {
             let marker = self.marker.display();
             tracing::warn!(
-                target: "phalanx::agent::balancers::continuity",
                 %marker,
                 advice = "list all backends and repeat all drains in one script, or delete the marker to accept the empty \
                           state; persist-state prevents this",

@@ -6,7 +6,10 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use phalanx::lb::{Fleet, Health, HealthStatus};
+use phalanx::lb::{
+    Fleet,
+    health::{Health, HealthStatus},
+};
 
 use crate::agent::sync::lock;
 

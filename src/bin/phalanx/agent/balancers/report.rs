@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use phalanx::lb::{
-    BackendState, BalancerCondition, BalancerStatus, BalancerView,
-    external::{Unused, UnusedCause},
+    BackendState,
+    external::{BalancerCondition, BalancerStatus, BalancerView, Unused, UnusedCause},
 };
 
 use super::{

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use phalanx::lb::{BackendState, Fleet, PoolServer};
+use phalanx::lb::{BackendState, Fleet, external::PoolServer};
 
 use super::desired_backend::{DesiredBackend, DesiredBackends};
 

@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, net::SocketAddr, sync::Mutex, time::Duration};
 
-use phalanx::{for_command::no_result, lb::Health};
+use phalanx::{for_command::no_result, lb::health::Health};
 use tokio::{task::JoinSet, time::Instant};
 
 use super::{

@@ -8,7 +8,7 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
-use phalanx::lb::client_key;
+use phalanx::lb::limits::client_key;
 
 /// The name of the entry that has the client's address.
 pub(super) const CLIENT_ENTRY: &str = "remote_address";

@@ -7,7 +7,7 @@ use std::{
 };
 
 use phalanx::for_command::gauges::{CheckOutcome, LimitMeter};
-use phalanx::lb::{Charge, Decision, LimitRule, LimitRules, Limits, Rate};
+use phalanx::lb::limits::{Charge, Decision, LimitRule, LimitRules, Limits, Rate};
 use tokio::time::Instant;
 
 use crate::agent::{clock, sync::lock};

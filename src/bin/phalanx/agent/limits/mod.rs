@@ -12,7 +12,10 @@ use phalanx::for_command::gauges::LimitMeter;
 use phalanx::{
     Cluster,
     for_command::task::boxed,
-    lb::{IpNetwork, LimitRules, Limits},
+    lb::{
+        IpNetwork,
+        limits::{LimitRules, Limits},
+    },
 };
 use tokio::{
     net::{TcpListener, TcpSocket, TcpStream},

@@ -41,8 +41,9 @@ use std::{
 };
 
 use phalanx::{
-    Applied, Cluster, Error, NodeId, Options, StateProvider, StateType, SyncableState,
+    Cluster, Error, NodeId,
     for_command::BuiltIn,
+    state::{Applied, StateProvider, StateType, SyncableState, WriteOptions},
 };
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -169,12 +170,8 @@ impl StickTables {
     fn try_write_record(&self, key: &str, record: Option<&StickRecord>) -> bool {
         let state_type = self.shared.provider_type();
         let written = if let Some(record) = record {
-            let options = Options {
-                ttl: Some(record.ttl()),
-                ..Options::default()
-            };
-            self.cluster
-                .broadcast_with(state_type, key, record, options)
+            let options = WriteOptions::new().with_ttl(record.ttl());
+            self.cluster.write(state_type, key, record, options)
         } else {
             self.cluster.remove(&state_type, key)
         };

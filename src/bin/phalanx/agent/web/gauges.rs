@@ -9,7 +9,7 @@ use std::fmt::{Display, Write as _};
 
 use phalanx::for_command::compact_sort::ColdSort as _;
 use phalanx::for_command::gauges::{self, FleetGauge, SERIES_MAX};
-use phalanx::lb::BalancerCondition;
+use phalanx::lb::external::BalancerCondition;
 
 use crate::agent::Service;
 

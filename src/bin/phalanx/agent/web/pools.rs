@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use phalanx::for_command::compact_sort::ColdSort as _;
-use phalanx::lb::DrainAnswer;
+use phalanx::lb::external::DrainAnswer;
 use serde::Serialize;
 use serde_json::{Value, json};
 

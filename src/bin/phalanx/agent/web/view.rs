@@ -7,7 +7,7 @@ use futures_core::Stream as _;
 use hyper::{StatusCode, Uri, body::Bytes};
 use phalanx::{
     Cluster, ClusterEvent, EventData, EventKind, EventStream, NodeId, NodeInfo, NodeStatus,
-    SyncableState, for_command::task::boxed, lb::BackendState,
+    for_command::task::boxed, lb::BackendState, state::SyncableState,
 };
 use serde::Serialize;
 use serde_json::{Value, json};

@@ -10,7 +10,6 @@ use std::time::Duration;
 use super::{KeeperProtocol, SlotState};
 use crate::lb::limits::keeper::message::{Grant, StrictShare, TokenReply, TokenRequest};
 use crate::lb::limits::keeper::peer::{OpenTokenRequest, PeerLag};
-use crate::lb::limits::keeper::placement::Candidate;
 use crate::lb::limits::keeper::store::{KeeperTask, WaitingRequest, decision_of};
 use crate::lb::limits::{params::BucketParams, rate::LimitMode};
 use crate::lb::live_nodes::MonoTime;
@@ -88,23 +87,13 @@ impl KeeperProtocol {
     /// charges its true cost to the key. The half is a bucket of full size, in which everything
     /// costs double.
     fn apply_to_half(&mut self, request: &TokenRequest, half: u8, now: MonoTime) -> TokenReply {
-        let doubled = TokenRequest {
-            cost: request.cost.map(|cost| cost.saturating_mul(2)),
-            ..*request
-        };
-
-        // A node of format 1 merges to the higher count, which covers both sides only if both have
-        // charged twice.
-        let mut all_nodes = self.candidates.live.iter().chain(&self.candidates.silent);
-        if !all_nodes.all(Candidate::knows_halves) {
-            return self.store.apply_request(&doubled, Grant::Granted, now);
-        }
-
         self.halves_needed_at = Some(now);
+
         let half_request = TokenRequest {
             name: request.name.half(half),
+            cost: request.cost.map(|cost| cost.saturating_mul(2)),
             spent: 2.0 * request.spent,
-            ..doubled
+            ..*request
         };
         let used = self.store.used(&request.name, now);
         self.store.raise_used(&half_request.name, used, now);

@@ -54,7 +54,7 @@ impl KeeperProtocol {
                 new_peers.push(candidate.run);
             }
 
-            let peer = existing_peer.unwrap_or_else(|| KeeperPeer::new(candidate.knows_halves()));
+            let peer = existing_peer.unwrap_or_else(KeeperPeer::new);
             self.peers.insert(candidate.run, peer);
         }
 

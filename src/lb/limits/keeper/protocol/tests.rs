@@ -1,4 +1,4 @@
-//! Tests the keeper beside nodes of format 1, and under a load that no fleet in memory reaches.
+//! Tests the keeper with half of a limit, and under a load that no fleet in memory reaches.
 
 use tokio::sync::oneshot::Receiver;
 
@@ -10,17 +10,15 @@ use crate::lb::limits::keeper::store::PendingDecision;
 use crate::lb::{Decision, Rate};
 
 const QUOTA: Rate = Rate::per_day(10).strict();
-/// The format that a node of format 1 appears to have, since it announces none.
-const FORMAT_1: u8 = 0;
 const LOCAL_RUN: RunId = 1;
 const PEER_RUN: RunId = 2;
 
-fn candidate(run: RunId, format: u8) -> Candidate {
+fn candidate(run: RunId) -> Candidate {
     let candidacy = Candidacy {
         is_seeded: true,
         is_remote: false,
         nodes: 2,
-        format,
+        format: FORMAT,
     };
     Candidate {
         node: NodeId::new(format!("n{run}")).unwrap(),
@@ -30,8 +28,8 @@ fn candidate(run: RunId, format: u8) -> Candidate {
     }
 }
 
-/// Creates the node `n1`, with one peer of the given format.
-fn with_peer_of_format(format: u8) -> KeeperProtocol {
+/// Creates the node `n1`, with one peer.
+fn with_one_peer() -> KeeperProtocol {
     let buckets_max = 100_000;
     let secret = 7;
     let wake = Box::new(|| ());
@@ -39,7 +37,7 @@ fn with_peer_of_format(format: u8) -> KeeperProtocol {
     let mut protocol = KeeperProtocol::new(Arc::new(store));
 
     let candidates = Candidates {
-        live: vec![candidate(LOCAL_RUN, FORMAT), candidate(PEER_RUN, format)],
+        live: vec![candidate(LOCAL_RUN), candidate(PEER_RUN)],
         silent: Vec::new(),
         is_complete: true,
     };
@@ -66,52 +64,47 @@ fn request_token(
 }
 
 #[test]
-fn a_half_is_charged_twice_while_the_silent_node_is_of_format_1() {
-    for (format, used) in [(FORMAT, 5.0), (FORMAT_1, 10.0)] {
-        let mut protocol = with_peer_of_format(format);
-        let candidates = Candidates {
-            live: vec![candidate(LOCAL_RUN, FORMAT)],
-            silent: vec![candidate(PEER_RUN, format)],
-            is_complete: true,
-        };
-        protocol.set_candidates(Some(LOCAL_RUN), candidates, MonoTime::ZERO);
+fn a_half_allows_half_of_the_limit_and_charges_the_key_its_true_cost() {
+    let mut protocol = with_one_peer();
+    let candidates = Candidates {
+        live: vec![candidate(LOCAL_RUN)],
+        silent: vec![candidate(PEER_RUN)],
+        is_complete: true,
+    };
+    protocol.set_candidates(Some(LOCAL_RUN), candidates, MonoTime::ZERO);
 
-        let name = quota_bucket("key");
-        let mut answers = Vec::new();
-        for _ in 0..8 {
-            answers.extend(request_token(&protocol, &name, MonoTime::ZERO));
-        }
-        protocol.poll(MonoTime::ZERO);
-
-        let decisions = answers
-            .into_iter()
-            .filter_map(|mut answer| answer.try_recv().ok());
-        assert_eq!(decisions.filter(Decision::is_allowed).count(), 5);
-        assert!((protocol.store.used(&name, MonoTime::ZERO) - used).abs() < 1e-9);
+    let name = quota_bucket("key");
+    let mut answers = Vec::new();
+    for _ in 0..8 {
+        answers.extend(request_token(&protocol, &name, MonoTime::ZERO));
     }
+    protocol.poll(MonoTime::ZERO);
+
+    let decisions = answers
+        .into_iter()
+        .filter_map(|mut answer| answer.try_recv().ok());
+    assert_eq!(decisions.filter(Decision::is_allowed).count(), 5);
+    assert!((protocol.store.used(&name, MonoTime::ZERO) - 5.0).abs() < 1e-9);
 }
 
 #[test]
-fn a_node_of_format_1_is_sent_no_half() {
-    // A current node gets the key's own bucket and both halves.
-    for (format, count) in [(FORMAT, 3), (FORMAT_1, 1)] {
-        let mut protocol = with_peer_of_format(format);
-        let name = quota_bucket("key");
+fn a_reset_sends_the_bucket_and_both_its_halves() {
+    let mut protocol = with_one_peer();
+    let name = quota_bucket("key");
 
-        let reset = KeeperMessage::Inspect { name, resets: true };
-        protocol.answer(None, reset, MonoTime::ZERO);
-        let calls = protocol.poll(MonoTime::ZERO);
+    let reset = KeeperMessage::Inspect { name, resets: true };
+    protocol.answer(None, reset, MonoTime::ZERO);
+    let calls = protocol.poll(MonoTime::ZERO);
 
-        let KeeperMessage::Snapshots { snapshots, .. } = &calls[0].message else {
-            panic!()
-        };
-        assert_eq!(snapshots.len(), count);
-    }
+    let KeeperMessage::Snapshots { snapshots, .. } = &calls[0].message else {
+        panic!()
+    };
+    assert_eq!(snapshots.len(), 3);
 }
 
 #[test]
 fn requests_to_a_far_keeper_leave_within_10_ms_and_in_fewer_messages_than_a_connection_carries() {
-    let mut protocol = with_peer_of_format(FORMAT);
+    let mut protocol = with_one_peer();
     let names = (0..).map(|key| quota_bucket(&key.to_string()));
     let mut remote_names =
         names.filter(|name| protocol.slots[name.slot()].decider == Some(PEER_RUN));

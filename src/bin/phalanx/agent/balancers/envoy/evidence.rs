@@ -8,10 +8,7 @@
 
 use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
-use phalanx::lb::{
-    BalancerCondition,
-    external::{Unused, UnusedCause},
-};
+use phalanx::lb::external::{BalancerCondition, Unused, UnusedCause};
 
 use super::{Envoy, endpoints_file::PoolFile, pool::EnvoyPool, processes::EnvoyProcesses};
 use crate::agent::{

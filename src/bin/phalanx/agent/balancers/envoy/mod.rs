@@ -30,7 +30,7 @@ use std::{
 };
 
 use phalanx::for_command::files;
-use phalanx::lb::BalancerCondition;
+use phalanx::lb::external::BalancerCondition;
 use serde::Deserialize;
 use tokio::time::Instant;
 

@@ -10,7 +10,7 @@ use std::{
     net::SocketAddr,
 };
 
-use phalanx::lb::{BalancerCondition, BalancerStatus};
+use phalanx::lb::external::{BalancerCondition, BalancerStatus};
 
 use super::{
     HaProxy,

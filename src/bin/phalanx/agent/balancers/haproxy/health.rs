@@ -15,7 +15,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use phalanx::lb::{Evidence, Fleet, PoolMember, service_target};
+use phalanx::lb::{
+    Fleet,
+    external::{Evidence, PoolMember, service_target},
+};
 
 use super::{
     runtime_state::{AdminState, Row, RuntimeState, ServerId, Traffic},

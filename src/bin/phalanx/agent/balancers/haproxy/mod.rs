@@ -34,7 +34,7 @@ use std::{
     time::Duration,
 };
 
-use phalanx::lb::BalancerCondition;
+use phalanx::lb::external::BalancerCondition;
 use tokio::time::Instant;
 
 pub(super) use self::diagnose::diagnose;

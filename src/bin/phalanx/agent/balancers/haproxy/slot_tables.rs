@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use phalanx::{Cluster, SyncableState, for_command::BuiltIn};
+use phalanx::{Cluster, for_command::BuiltIn, state::SyncableState};
 
 #[derive(Default)]
 pub(super) struct SlotTables {

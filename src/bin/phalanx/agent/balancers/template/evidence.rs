@@ -11,7 +11,7 @@
 
 use std::collections::BTreeSet;
 
-use phalanx::lb::BalancerCondition;
+use phalanx::lb::external::BalancerCondition;
 use tokio::time::Instant;
 
 use super::{

@@ -32,7 +32,7 @@ use std::{
 };
 
 use phalanx::for_command::files::{self, hidden_sibling};
-use phalanx::lb::PoolMember;
+use phalanx::lb::external::PoolMember;
 use tokio::time::Instant;
 
 pub(in crate::agent) use self::settings::TemplateSettings;

@@ -12,7 +12,7 @@ use std::{convert::Infallible, pin::Pin, sync::Arc, time::Duration};
 
 use hyper::{body::Incoming, server::conn::http2, service::service_fn};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use phalanx::lb::Rate;
+use phalanx::lb::limits::Rate;
 use tokio::net::TcpStream;
 use tonic::{
     Request, Response, Status,

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use phalanx::{NodeId, Value};
+use phalanx::{NodeId, state::Value};
 
 use crate::agent::stick_tables::{
     aggregator::Aggregator,

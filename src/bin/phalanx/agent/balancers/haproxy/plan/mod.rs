@@ -18,7 +18,7 @@ use std::{
     net::SocketAddr,
 };
 
-use phalanx::lb::{BackendState, PoolServer};
+use phalanx::lb::{BackendState, external::PoolServer};
 
 use self::server::{DesiredServer, ManagedServer};
 use super::{

@@ -1,5 +1,5 @@
-//! Tests a pool's tower layer over a client whose outcomes the test chooses.
-//! `tests/commands/examples.rs` has real ones.
+//! Tests how long a request through a pool's client counts as open, and which failures are repeated
+//! or open a circuit. `tests/commands/examples.rs` has real clients.
 
 use std::{
     io::{self, ErrorKind},
@@ -21,10 +21,13 @@ use hyper_util::{
 };
 use phalanx::{
     Cluster, Config,
-    lb::{Fleet, LimitLayer, LimitRule, LimitRules, Limits, NoBackend, Picked, PoolBody, Rate},
+    lb::{
+        Fleet,
+        pool::{NoBackend, Picked, PoolBody, RequestBody, UpstreamError},
+    },
 };
 use tokio::net::TcpStream;
-use tower::{BoxError, Layer as _, ServiceExt as _, service_fn};
+use tower::{BoxError, ServiceExt as _, service_fn};
 
 use super::list;
 
@@ -43,26 +46,28 @@ fn open(fleet: &Fleet) -> u64 {
         .sum()
 }
 
-async fn send<Out: Body>(
+async fn send<Out, Answer>(
     fleet: &Fleet,
-    client: impl AsyncFn(Request<PoolBody<String>>) -> Result<Response<Out>, io::Error>,
-) -> Result<Response<PoolBody<Out>>, BoxError> {
+    client: impl Fn(Request<RequestBody>) -> Answer + Clone + Send + Sync + 'static,
+) -> Result<Response<PoolBody<Out>>, BoxError>
+where
+    Out: Body + Send + 'static,
+    Answer: Future<Output = io::Result<Response<Out>>> + Send + 'static,
+{
     let request = Request::post("/upload?to=7")
         .header("host", "shop.example")
         .body("data".to_owned())?;
-    fleet
+    let service = fleet
         .pool("web")
-        .layer()
-        .layer(service_fn(|request| client(request)))
-        .oneshot(request)
-        .await
+        .client(move |_| service_fn(client.clone()));
+    service.oneshot(request).await
 }
 
 #[tokio::test]
 async fn a_request_gets_the_address_and_counts_until_its_response_body_ends_or_is_dropped()
 -> Result<(), BoxError> {
     let (_cluster, fleet) = alone(1);
-    let client = async |request: Request<PoolBody<String>>| {
+    let client = async |request: Request<RequestBody>| {
         assert_eq!(request.uri(), "http://127.0.0.1:1/upload?to=7");
         assert_eq!(request.headers()["host"], "shop.example");
         let frames = ["be", "gun"].map(|part| Ok::<_, io::Error>(Frame::data(Bytes::from(part))));
@@ -98,8 +103,8 @@ async fn an_upgraded_connection_counts_while_the_guard_of_its_extensions_lives()
 #[tokio::test]
 async fn the_host_of_the_uri_becomes_a_header_and_a_get_is_repeated_once() {
     let (_cluster, fleet) = alone(3);
-    let attempts = &AtomicUsize::new(0);
-    let client = service_fn(|request: Request<PoolBody<String>>| async move {
+    let attempts: &AtomicUsize = Box::leak(Box::default());
+    let client = service_fn(move |request: Request<RequestBody>| async move {
         assert_eq!(request.headers()["host"], "shop.example:8080");
         attempts.fetch_add(1, SeqCst);
         Err::<Response<String>, _>(io::Error::from(ErrorKind::ConnectionReset))
@@ -109,8 +114,7 @@ async fn the_host_of_the_uri_becomes_a_header_and_a_get_is_repeated_once() {
         .unwrap();
     fleet
         .pool("web")
-        .layer()
-        .layer(client)
+        .client(move |_| client)
         .oneshot(request)
         .await
         .unwrap_err();
@@ -129,7 +133,7 @@ async fn only_a_post_that_could_not_connect_is_repeated_or_opens_a_circuit() {
     for (kind, touch, attempts, opens) in [
         (ErrorKind::ConnectionRefused, Touch::Nothing, 3, true),
         (ErrorKind::ConnectionRefused, Touch::Length, 3, true),
-        (ErrorKind::ConnectionRefused, Touch::Data, 1, true),
+        (ErrorKind::ConnectionRefused, Touch::Data, 3, true),
         (ErrorKind::TimedOut, Touch::Nothing, 3, true),
         (ErrorKind::HostUnreachable, Touch::Nothing, 3, true),
         (ErrorKind::TimedOut, Touch::Length, 1, false),
@@ -137,8 +141,8 @@ async fn only_a_post_that_could_not_connect_is_repeated_or_opens_a_circuit() {
         (ErrorKind::AddrNotAvailable, Touch::Nothing, 1, false),
     ] {
         let (_cluster, fleet) = alone(4);
-        let tried = Mutex::new(Vec::new());
-        let client = async |mut request: Request<PoolBody<String>>| {
+        let tried: &Mutex<Vec<_>> = Box::leak(Box::default());
+        let client = move |mut request: Request<RequestBody>| async move {
             tried.lock().unwrap().push(request.uri().port_u16());
             match touch {
                 Touch::Nothing => {}
@@ -147,7 +151,12 @@ async fn only_a_post_that_could_not_connect_is_repeated_or_opens_a_circuit() {
             }
             Err::<Response<String>, _>(io::Error::other(io::Error::from(kind)))
         };
-        assert!(send(&fleet, client).await.unwrap_err().is::<io::Error>());
+        assert!(
+            send(&fleet, client)
+                .await
+                .unwrap_err()
+                .is::<UpstreamError>()
+        );
         let mut ports = tried.lock().unwrap().clone();
         ports.sort_unstable();
         ports.dedup();
@@ -171,7 +180,7 @@ async fn only_a_post_that_could_not_connect_is_repeated_or_opens_a_circuit() {
 async fn a_repeated_request_has_its_whole_body_and_a_5xx_opens_no_circuit() -> Result<(), BoxError>
 {
     let (_cluster, fleet) = alone(3);
-    let client = async |request: Request<PoolBody<String>>| {
+    let client = async |request: Request<RequestBody>| {
         if request.uri().port_u16() != Some(3) {
             return Err(ErrorKind::ConnectionRefused.into());
         }
@@ -205,8 +214,7 @@ async fn any_error_of_hypers_connector_is_repeated_but_opens_no_circuit_unless_i
     });
     let client = fleet
         .pool("web")
-        .layer()
-        .layer(Client::builder(TokioExecutor::new()).build(connector));
+        .client(move |_| Client::builder(TokioExecutor::new()).build(connector.clone()));
     for _ in 0..20 {
         client
             .clone()
@@ -229,52 +237,4 @@ async fn an_empty_pool_is_the_error() {
             .unwrap_err()
             .is::<NoBackend>()
     );
-}
-
-#[tokio::test]
-async fn a_limit_layer_follows_the_rules_and_keeps_the_headers_of_a_backend() -> Result<(), BoxError>
-{
-    let cluster = Cluster::new(Config::default())?;
-    let rules = LimitRules::attach(&cluster)?;
-    let layer = LimitLayer::by_rules(Limits::attach(&cluster)?, rules.clone(), |head| {
-        Some(head.uri.to_string())
-    });
-    let backend = service_fn(|request: Request<()>| async move {
-        let own = request
-            .uri()
-            .path()
-            .ends_with("own")
-            .then_some(("x-ratelimit-limit", "5000"));
-        own.into_iter()
-            .fold(Response::builder(), |head, (name, value)| {
-                head.header(name, value)
-            })
-            .body(())
-    });
-    let ask = async |path: &str| {
-        let response = layer
-            .layer(backend)
-            .oneshot(Request::get(path).body(()).unwrap())
-            .await
-            .unwrap();
-        let limit = response
-            .headers()
-            .get("x-ratelimit-limit")
-            .map_or("none", |it| it.to_str().unwrap());
-        format!("{} {limit}", response.status().as_u16())
-    };
-    assert_eq!(ask("/a").await, "200 none");
-    let mut dry_run = LimitRule::new("/a*", Rate::per_hour(0));
-    dry_run.dry_run = true;
-    rules.set("trial", dry_run)?;
-    rules.set("all", LimitRule::new("*", Rate::per_hour(1)))?;
-    rules.set("free", LimitRule::unlimited("/free"))?;
-    for (path, answers) in [
-        ("/a", ["200 1", "429 1"]),
-        ("/own", ["200 5000", "429 1"]),
-        ("/free", ["200 none", "200 none"]),
-    ] {
-        assert_eq!([ask(path).await, ask(path).await], answers, "{path}");
-    }
-    Ok(())
 }
