@@ -56,8 +56,6 @@ class Fleet:
         shutil.copy(self.package, self.desk.path("."))
         page.follow("Prepare the files")
         self.desk.sh(f"""echo 'lifetime = "{CERTIFICATE_LIFETIME}"' | tee -a issuer.toml issuer-*/agent.toml""")
-        if "require-most-seeds" in self.desk.sh("phalanx doctor --config ops-fra/agent.toml 2>&1 || true"):
-            self.desk.sh("sed -i /^require-most-seeds/d *.toml */agent.toml")  # the program is an earlier release
         for host in self.nodes:
             copy_folder(self.desk, host.name, host)
 

@@ -1,13 +1,16 @@
-//! This build next to a release, whose program `RELEASED_PHALANX` names. `.ci/release releases`
-//! builds each from the repository's history, and `.ci/release arm64` names an emulated agent
+//! This build next to the last release, whose program `RELEASED_PHALANX` names. `.ci/run mixed`
+//! builds that from the repository's history, and `.ci/release arm64` names an emulated agent
 //! instead.
+
+mod limits;
+mod programs;
+mod templates;
 
 use std::{
     ffi::{OsStr, OsString},
     fs,
-    io::{BufRead as _, BufReader, Write as _},
-    net::{Ipv4Addr, SocketAddr, TcpStream},
-    os::unix::process::CommandExt as _,
+    io::{BufRead as _, BufReader},
+    net::SocketAddr,
     process::{Command, Stdio},
 };
 
@@ -16,7 +19,7 @@ use serde_json::{Value, json};
 use crate::support::{
     agents::{Agent, Desk, PHALANX},
     nodes,
-    ports::{reserved_port, reserved_udp_port},
+    ports::reserved_udp_port,
     process::outcome,
     skip::skip,
     wait::{LIMIT, until},
@@ -54,14 +57,6 @@ fn run(desk: &Desk, program: &OsStr, line: &str, code: i32) -> String {
         ran.err
     );
     ran.out + &ran.err
-}
-
-/// Whether a program has the command of this line.
-fn knows(desk: &Desk, program: &OsStr, line: &str) -> bool {
-    let name = line.split(' ').next().unwrap();
-    let mut help = command(desk, program, &format!("{name} --help"));
-    help.arg0("phalanx"); // 0.1.1 shows no help if its path looks like a key
-    help.output().unwrap().status.success()
 }
 
 /// Starts an agent without seeds, at the address of its previous process if there was one.
@@ -225,7 +220,7 @@ async fn each_command_works_with_the_agent_of_the_other_version() {
 }
 
 #[tokio::test]
-async fn a_command_that_came_later_works_with_the_other_version_or_says_that_the_agent_is_older() {
+async fn each_order_works_with_the_agent_of_the_other_version() {
     let Some([old, new]) = programs() else { return };
     for (client, server) in [(&new, &old), (&old, &new)] {
         let desk = Desk::new();
@@ -246,18 +241,8 @@ async fn a_command_that_came_later_works_with_the_other_version_or_says_that_the
             ("limits remove logins", "logins"),
             ("roles", "lb-1"),
         ] {
-            if !knows(&desk, server, line) {
-                assert!(
-                    run(&desk, client, line, 3).contains("the agent is older"),
-                    "{line}"
-                );
-            } else if knows(&desk, client, line) {
-                let text = run(&desk, client, line, 0);
-                assert!(text.contains(words), "{line}: {text}");
-            }
-        }
-        if !knows(&desk, server, "backends") {
-            assert!(run(&desk, client, "watch --backends", 3).contains("the agent is older"));
+            let text = run(&desk, client, line, 0);
+            assert!(text.contains(words), "{line}: {text}");
         }
     }
 }
@@ -267,7 +252,6 @@ async fn orders_outlast_an_upgrade_and_reach_the_other_version() {
     let Some([old, new]) = programs() else { return };
     let desk = Desk::new();
     let mut agent = start(&desk, &old, "lb-1", None).await;
-    // Every release can give orders as plain records.
     run(
         &desk,
         &old,
@@ -337,24 +321,15 @@ async fn a_released_node_carries_the_claim_of_a_roll_and_obeys_its_drains() {
         stores("lb-roll") && stores("drain")
     })
     .await;
-    if knows(&desk, &old, "backends") {
-        until("it obeys", || {
-            run(&desk, &old, "backends", 0).contains("1 drained")
-        })
-        .await;
-    }
+    until("it obeys", || {
+        run(&desk, &old, "backends", 0).contains("1 drained")
+    })
+    .await;
     let second_roll = [&["roll"], &roll[..]].concat();
-    if knows(&desk, &old, "roll") {
-        assert!(
-            desk.fails(&released, &second_roll, 1).contains("alice"),
-            "the release respects the claim"
-        );
-    } else {
-        assert!(
-            desk.fails(&released, &second_roll, 3)
-                .contains("the agent is older")
-        );
-    }
+    assert!(
+        desk.fails(&released, &second_roll, 1).contains("alice"),
+        "the release respects the claim"
+    );
     fs::remove_file(desk.path("hold")).unwrap();
     rolling.ends(0, "rolled 2 of 2").await;
     until("both have ended there", || {
@@ -368,10 +343,6 @@ async fn the_roll_of_each_version_runs_at_the_agent_of_the_other() {
     let Some([old, new]) = programs() else { return };
     for (client, server) in [(&old, &new), (&new, &old)] {
         let desk = Desk::new();
-        if !knows(&desk, &old, "roll") {
-            run(&desk, &old, "roll --pool web", 2);
-            return;
-        }
         let _agent = start(&desk, server, "lb-1", None).await;
         for number in 1..=2 {
             run(
@@ -399,7 +370,7 @@ async fn orders_of_both_versions_on_both_sides_of_a_cut_take_effect() {
         "weight web-1 7",
         "backends add web-1 10.0.0.2:80",
     ];
-    // Which of the orders the release gives, if it has them.
+    // Which of the orders the release gives.
     for by_old in [
         [true, false, false],
         [false, true, false],
@@ -407,9 +378,6 @@ async fn orders_of_both_versions_on_both_sides_of_a_cut_take_effect() {
         [false, true, true],
     ] {
         let desk = Desk::new();
-        if !knows(&desk, &old, "disable") {
-            return assert!(!knows(&desk, &old, "weight"));
-        }
         let sides = [
             start(&desk, &new, "lb-1", None).await,
             start(&desk, &old, "lb-2", None).await,
@@ -489,10 +457,7 @@ async fn a_released_node_shares_orders_under_report_and_receives_them_under_enfo
     })
     .await;
     let text = desk.fails(&operator, &["roles", "--check"], 1);
-    assert!(
-        text.contains("lb-1: roles are off, or the version is older"),
-        "{text}"
-    );
+    assert!(text.contains("lb-1: roles are off"), "{text}");
 
     operator.signal("TERM");
     assert_eq!(operator.ended().await, Some(0));
@@ -528,7 +493,9 @@ fn both_versions_take_turns_at_one_authority() {
             run(&desk, issuer, &format!("node issue {node} --out {node}"), 0);
             run(&desk, revoker, &format!("node revoke {node}"), 0);
         }
-        let issued = phalanx::Authority::load(desk.path("ca")).unwrap().issued();
+        let issued = phalanx::certs::Authority::load(desk.path("ca"))
+            .unwrap()
+            .issued();
         assert_eq!(
             issued
                 .iter()
@@ -540,140 +507,13 @@ fn both_versions_take_turns_at_one_authority() {
     }
 }
 
-/// Checks a request of the client with that number, and returns whether it is allowed.
-fn is_allowed(port: SocketAddr, client: u32) -> bool {
-    let client = Ipv4Addr::from_bits(0x0a00_0000 + client);
-    let mut stream = TcpStream::connect(port).unwrap();
-    let request =
-        format!("GET /check/api HTTP/1.1\r\nHost: a\r\nX-Forwarded-For: {client}\r\n\r\n");
-    stream.write_all(request.as_bytes()).unwrap();
-    BufReader::new(stream)
-        .lines()
-        .next()
-        .unwrap()
-        .unwrap()
-        .contains("200")
-}
-
 #[tokio::test]
-async fn a_strict_limit_holds_at_each_step_of_a_rolling_upgrade() {
-    let Some([old, new]) = programs() else { return };
-    let (desk, mut agents, ports) = (Desk::new(), Vec::new(), NODES.map(|_| reserved_port()));
-    if !knows(&desk, &old, "limits") {
-        return; // this release has no rate limits
-    }
-    let settings = ports.map(|port| format!("limits-http = '{port}'"));
-    for (name, settings) in NODES.iter().zip(&settings) {
-        agents.push(start_with(&desk, &old, name, None, settings).await);
-    }
-    desk.ok(
-        &agents[0],
-        &["join", &agents[1].address, &agents[2].address],
-    );
-    run(
-        &desk,
-        &old,
-        "limits set quota api/remote_address=* 30/d --strict",
-        0,
-    );
-    until_keepers_settle(&desk, &agents).await;
-
-    // While a keeper changes, it may grant its last tokens again (docs/limit-bounds.md). No request
-    // is sent at such a time, so the limit is exact.
-    let mut clients = 1..;
-    for (step, name) in NODES.iter().enumerate() {
-        let old_client = clients.next().unwrap();
-        let mut used = count_allowed(&ports, old_client, 10);
-        let has_keepers = seats(&desk, &agents[0]).iter().all(has_candidacy);
-
-        agents[step].signal("TERM");
-        assert_eq!(agents[step].ended().await, Some(0));
-        agents[step] = start_with(&desk, &new, name, Some(&agents[step]), &settings[step]).await;
-        until_keepers_settle(&desk, &agents).await;
-
-        // Before there were keepers, a restart refilled the node's share.
-        if has_keepers {
-            until("an old client gets the rest of its quota", || {
-                used += count_allowed(&ports, old_client, 60);
-                assert!(used <= 30, "{used} passed across the upgrade of {name}");
-                used >= 28
-            })
-            .await;
-        }
-
-        until("a new client gets nearly all of its quota", || {
-            let passed = count_allowed(&ports, clients.next().unwrap(), 60);
-            assert!(passed <= 30, "{passed} passed after the upgrade of {name}");
-            passed >= 28
-        })
-        .await;
-    }
-}
-
-/// Sends requests of one client to the agents in turn, and returns how many pass.
-fn count_allowed(ports: &[SocketAddr], client: u32, requests: usize) -> usize {
-    let in_turn = ports.iter().cycle().take(requests);
-    in_turn.filter(|port| is_allowed(**port, client)).count()
-}
-
-/// The records by which nodes announce that they serve limits.
-fn seats(desk: &Desk, agent: &Agent) -> Vec<Value> {
-    let records = desk.json(agent, &["get", "lb-limit-seat"])["records"].take();
-    serde_json::from_value(records).unwrap()
-}
-
-/// Whether a seat is that of a version with keepers.
-fn has_candidacy(seat: &Value) -> bool {
-    seat["value"]["candidacy"].is_object()
-}
-
-/// Waits until each agent has the rule, and knows that every running process has its buckets.
-async fn until_keepers_settle(desk: &Desk, agents: &[Agent]) {
-    until("all have the rule, and agree on the keepers", || {
-        agents.iter().all(|agent| {
-            let has_rule = desk.json(agent, &["limits"])["rules"][0]["name"] == "quota";
-            has_rule && knows_all_keepers(desk, agent)
-        })
-    })
-    .await;
-}
-
-fn knows_all_keepers(desk: &Desk, agent: &Agent) -> bool {
-    let members = desk.json(agent, &["members"])["members"].take();
-    let seats = seats(desk, agent);
-    let is_seated = |member: &&Value| seats.iter().any(|seat| is_ready_seat_of(seat, member));
-
-    members.as_array().unwrap().iter().filter(is_seated).count() == NODES.len()
-}
-
-fn is_ready_seat_of(seat: &Value, member: &Value) -> bool {
-    let is_current =
-        seat["source_node"] == member["node_id"] && seat["value"]["epoch"] == member["epoch"];
-    let candidacy = &seat["value"]["candidacy"];
-    let is_seeded = candidacy["is_seeded"] == true && candidacy["nodes"] == NODES.len();
-
-    member["status"] == "alive" && is_current && (is_seeded || !has_candidacy(seat))
-}
-
-#[tokio::test]
-async fn released_nodes_with_their_old_certificates_share_a_cluster_with_enrolled_ones() {
+async fn a_released_node_follows_the_renewals_and_the_revocation_of_an_enrolled_one() {
     let Some([old, new]) = programs() else { return };
     let desk = Desk::new();
     run(&desk, &old, "ca init edge", 0);
     run(&desk, &old, "node issue lb-1 --out lb-1", 0);
     let released = start(&desk, &old, "lb-1", None).await;
-    if !knows(&desk, &old, "issuer") {
-        let refusal = run(
-            &desk,
-            &new,
-            "issuer create fra --address a.example:1 --out fra",
-            3,
-        );
-        assert!(refusal.contains("ca allow-issuers"), "{refusal}");
-        run(&desk, &new, "ca allow-issuers", 0);
-        fs::copy(desk.path("ca/ca.pem"), desk.path("lb-1/ca.pem")).unwrap();
-        run(&desk, &old, "reload", 0);
-    }
 
     let issuer = desk.issuer("fra", &[&released], "lifetime = '8s'").await;
     let enrolled = desk.enrolled("lb-4").await;
@@ -709,9 +549,6 @@ async fn released_nodes_with_their_old_certificates_share_a_cluster_with_enrolle
 #[tokio::test]
 async fn a_node_of_each_version_enrols_and_renews_at_an_issuer_of_the_other() {
     let Some([old, new]) = programs() else { return };
-    if !knows(&Desk::new(), &old, "issuer") {
-        return; // this release has no enrolment
-    }
     for (of_issuer, of_node) in [(&old, &new), (&new, &old)] {
         let desk = Desk::new();
         run(&desk, of_issuer, "ca init edge", 0);
@@ -826,23 +663,9 @@ async fn a_release_obeys_a_prolongation_and_its_removal_wins_over_a_later_one() 
     })
     .await;
 
-    let follows_wall_clock = program.get(&"sessions".into(), "alice").unwrap().version > 1 << 32;
     program.stop().await.unwrap();
-    if follows_wall_clock {
-        let removal = json!({ "command": "remove", "state_type": "sessions", "key": "alice" });
-        assert_eq!(agent.connect().ask(&removal)["ok"], true);
-    } else {
-        // The first release only counts its versions, so it can carry such a removal, but not make
-        // one.
-        let remover = program_beside(&desk, &agent, "remover").await;
-        remover
-            .map::<String>("sessions")
-            .unwrap()
-            .remove_confirmed("alice", LIMIT)
-            .await
-            .unwrap();
-        remover.stop().await.unwrap();
-    }
+    let removal = json!({ "command": "remove", "state_type": "sessions", "key": "alice" });
+    assert_eq!(agent.connect().ask(&removal)["ok"], true);
     agent.signal("STOP"); // so the program has only its saved state
     program.start().await.unwrap();
     for user in ["alice", "bob"] {
@@ -866,31 +689,4 @@ async fn a_release_obeys_a_prolongation_and_its_removal_wins_over_a_later_one() 
     })
     .await;
     assert!(!run(&desk, &old, "get sessions", 0).contains("alice"));
-}
-
-#[tokio::test]
-async fn a_release_that_is_asked_to_widen_a_connection_answers_every_message() {
-    let Some([old, _]) = programs() else { return };
-    let desk = Desk::new();
-    let agent = start(&desk, &old, "lb-1", None).await;
-    let sender = program_beside(&desk, &agent, "sender").await;
-    let to = nodes::id("lb-1");
-    until("they have met", || sender.is_alive(&to)).await;
-    let requests = (0..300).map(|number| sender.request(&to, ["a", "b"][number % 2], "", LIMIT));
-    for answer in futures_util::future::join_all(requests).await {
-        let error = answer.unwrap_err();
-        assert_eq!(error.kind(), phalanx::ErrorKind::Refused, "{error}");
-    }
-    let stats = || desk.json(&agent, &["stats"])["stats"].take();
-    let version = run(&desk, &old, "--version", 0);
-    let cannot_widen = version
-        .split_whitespace()
-        .any(|word| ["0.1.0", "0.1.1", "0.1.2"].contains(&word));
-    if cannot_widen {
-        until("it has refused the stream", || {
-            stats()["net"]["streams_refused"].as_u64() > Some(0)
-        })
-        .await;
-    }
-    assert_eq!(stats()["gossip"]["violations"], 0);
 }

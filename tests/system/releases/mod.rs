@@ -1,5 +1,6 @@
-//! Holds the promises to the releases: their nodes share a cluster with this build, and their
-//! commands and files work with it.
+//! Holds the two promises: the nodes and commands of the last release work with this build, and the
+//! files of every release open.
 
 mod live;
+mod program;
 mod stored;

@@ -22,7 +22,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-RELEASES = ["a471d00", "4dc66b9", "3d93a36e", "3cd97aba", "040b6225", "61e34498"]
+RELEASES = ["a471d00", "4dc66b9", "3d93a36e", "3cd97aba", "040b6225", "61e34498", "49dd9633"]
 HERE = Path(__file__).resolve().parent
 CLONE_NEWNET = 0x40000000
 # The seconds in which agents that share a loopback agree, save their files and reach their HAProxy.
@@ -157,6 +157,8 @@ def store_state(desk: Desk, release: int) -> None:
         orders += ["limits set logins login/* 5/min --strict"]
     if release >= 4:
         orders += ["drain web-3 --why firmware", "limits set tokens llm/* 1000/min --debt"]
+    if release >= 7:
+        orders += ["limits set office edge/remote_address=192.0.2.0/24 9/s", "limits set trial edge/* 1/s --dry-run"]
     desk.do(*(f"{order} --socket lb-1.sock" for order in orders))
     if release >= 3:
         store_enrolled_node(desk)

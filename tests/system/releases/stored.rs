@@ -23,38 +23,83 @@ use crate::support::{
     wait::{Wait, until},
 };
 
+const LAST_RELEASE: &str = include_str!("49dd9633.json");
 /// PKCS #8 of a P-256 key: before its scalar, and between that and its point.
 const KEY_HEAD: &str = "308187020100301306072a8648ce3d020106082a8648ce3d030107046d306b0201010420";
 const KEY_MIDDLE: &str = "a144034200";
 
 #[tokio::test]
-async fn the_files_answers_and_flags_of_the_first_0_1_0_hold() {
+async fn the_files_and_answers_of_the_first_0_1_0_hold() {
     replay(include_str!("a471d00.json")).await;
 }
 
 #[tokio::test]
-async fn the_files_answers_and_flags_of_the_second_0_1_0_hold() {
+async fn the_files_and_answers_of_the_second_0_1_0_hold() {
     replay(include_str!("4dc66b9.json")).await;
 }
 
 #[tokio::test]
-async fn the_files_answers_and_flags_of_0_1_1_hold() {
+async fn the_files_and_answers_of_0_1_1_hold() {
     replay(include_str!("3d93a36e.json")).await;
 }
 
 #[tokio::test]
-async fn the_files_answers_and_flags_of_0_1_2_hold() {
+async fn the_files_and_answers_of_0_1_2_hold() {
     replay(include_str!("3cd97aba.json")).await;
 }
 
 #[tokio::test]
-async fn the_files_answers_and_flags_of_0_1_3_hold() {
+async fn the_files_and_answers_of_0_1_3_hold() {
     replay(include_str!("040b6225.json")).await;
 }
 
 #[tokio::test]
-async fn the_files_answers_and_flags_of_0_1_4_hold() {
+async fn the_files_and_answers_of_0_1_4_hold() {
     replay(include_str!("61e34498.json")).await;
+}
+
+#[tokio::test]
+async fn the_files_and_answers_of_0_1_5_hold() {
+    replay(LAST_RELEASE).await;
+}
+
+#[test]
+fn each_flag_of_the_last_release_exists() {
+    let recording: Value = serde_json::from_str(LAST_RELEASE).unwrap();
+    let desk = Desk::new();
+
+    for (command, flags) in recording["flags"].as_object().unwrap() {
+        let help = desk.line(&format!("{command} --help"), 0);
+        for flag in flags.as_array().unwrap() {
+            assert!(
+                help.split([' ', '\n', '[', '.']).any(|word| word == flag),
+                "{command} has lost {flag}"
+            );
+        }
+    }
+}
+
+#[tokio::test]
+async fn the_root_of_0_1_0_gets_issuers_and_keeps_its_certificates_valid() {
+    let recording = serde_json::from_str(include_str!("a471d00.json")).unwrap();
+    let Some((_net, mut past)) = Past::unpack(&recording) else {
+        return;
+    };
+    let create_issuer = "issuer create fra --address 127.0.0.1:7947 --out fra";
+
+    let refusal = past.run(create_issuer);
+    assert_eq!(refusal["code"], 3);
+    assert!(
+        refusal.to_string().contains("ca allow-issuers"),
+        "{refusal}"
+    );
+
+    assert_eq!(past.run("ca allow-issuers")["code"], 0);
+    assert_eq!(past.run(create_issuer)["code"], 0);
+
+    // A node starts only if its certificate leads to its root.
+    fs::copy(past.desk.path("ca/ca.pem"), past.desk.path("lb-1/ca.pem")).unwrap();
+    past.start("lb-1").await;
 }
 
 #[test]
@@ -76,40 +121,10 @@ fn an_answer_may_gain_fields_but_neither_lose_nor_change_one() {
 
 async fn replay(recording: &str) {
     let recording: Value = serde_json::from_str(recording).unwrap();
-    let Some(mut net) = Net::new(&["ip"]) else {
+    let Some((_net, mut past)) = Past::unpack(&recording) else {
         return;
-    };
-    let Some(faketime) = faketime() else { return };
-    let Some(haproxy) = find("haproxy") else {
-        return;
-    };
-    let age = SystemTime::UNIX_EPOCH
-        .elapsed()
-        .unwrap()
-        .as_secs()
-        .cast_signed()
-        - recording["time"].as_i64().unwrap();
-    let mut past = Past {
-        processes: Vec::new(),
-        host: net.host("past"),
-        desk: Desk::new(),
-        faketime,
-        haproxy,
-        age,
     };
 
-    for (name, file) in recording["files"].as_object().unwrap() {
-        unpack(&past.desk, name, file);
-    }
-    for (command, flags) in recording["flags"].as_object().unwrap() {
-        let help = past.desk.line(&format!("{command} --help"), 0);
-        for flag in flags.as_array().unwrap() {
-            assert!(
-                help.split([' ', '\n', '[', '.']).any(|word| word == flag),
-                "{command} has lost {flag}"
-            );
-        }
-    }
     for step in recording["steps"].as_array().unwrap() {
         let (kind, line) = step
             .as_object()
@@ -134,6 +149,26 @@ struct Past {
 }
 
 impl Past {
+    /// Creates the host with the recording's files, in a network that must outlive it. `None` if
+    /// the test is skipped.
+    fn unpack(recording: &Value) -> Option<(Net, Self)> {
+        let mut net = Net::new(&["ip"])?;
+        let now = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs();
+        let past = Self {
+            processes: Vec::new(),
+            host: net.host("past"),
+            desk: Desk::new(),
+            faketime: faketime()?,
+            haproxy: find("haproxy")?,
+            age: now.cast_signed() - recording["time"].as_i64().unwrap(),
+        };
+
+        for (name, file) in recording["files"].as_object().unwrap() {
+            unpack(&past.desk, name, file);
+        }
+        Some((net, past))
+    }
+
     async fn take_step(&mut self, kind: &str, line: &str, recorded: &Value) {
         if kind == "start" {
             return self.start(line).await;
