@@ -40,7 +40,9 @@ async fn publish(cluster: &Cluster, fleet: &Fleet) -> Result<Infallible, Error> 
     let map = cluster.map::<Vec<String>>("program")?;
     loop {
         let names = fleet.backends().all().into_keys();
-        let used: Vec<_> = names.filter(|name| fleet.takes_requests(name)).collect();
+        let used: Vec<_> = names
+            .filter(|name| fleet.try_open(name).is_some())
+            .collect();
         if map.get("used").as_deref() != Some(&used) {
             map.insert("used", &used)?;
         }
