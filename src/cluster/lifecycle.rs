@@ -74,8 +74,8 @@ impl Cluster {
     }
 
     /// Waits until this node has the state that two of its peers had when it joined. In a cluster
-    /// of two nodes, one peer is enough. If [`Limits`](crate::lb::limits::Limits) were attached before the
-    /// start, it also waits for the buckets that it is to keep.
+    /// of two nodes, one peer is enough. If [`Limits`](crate::lb::limits::Limits) were attached
+    /// before the start, it also waits for the buckets that it is to keep.
     ///
     /// The first node of a cluster is synced after about three seconds if it has no seeds but
     /// itself, remembers no peers and has not been contacted. A node whose seeds do not answer
@@ -120,9 +120,9 @@ impl Cluster {
 
     /// Announces that the node leaves, sends the pending writes, and closes every connection.
     ///
-    /// This takes at most about 4 s. A node with [`Limits`](crate::lb::limits::Limits) first sends its
-    /// peers the buckets that they are missing. That usually adds one round trip, and at most ten
-    /// seconds.
+    /// This takes at most about 4 s. A node with [`Limits`](crate::lb::limits::Limits) first sends
+    /// its peers the buckets that they are missing. That usually adds one round trip, and at most
+    /// ten seconds.
     ///
     /// This method can be called more than once, and every call returns once the node has stopped.
     /// The stop continues if the future is dropped, and can be awaited on any executor.

@@ -5,8 +5,8 @@ use crate::{Cluster, Error, NodeId, RolesStatus, StateType, driver::Core};
 
 /// # Roles
 impl Cluster {
-    /// Returns each member's grants and setting of [`Roles`](crate::certs::Roles), and the problems that
-    /// block their enforcement.
+    /// Returns each member's grants and setting of [`Roles`](crate::certs::Roles), and the problems
+    /// that block their enforcement.
     ///
     /// # Errors
     /// Returns [`Error::NotRunning`] if the node is not running.

@@ -70,9 +70,9 @@ impl Cluster {
     }
 
     /// Makes this running node an issuer until it stops: it enrols hosts that present a
-    /// [`Token`](crate::certs::Token), and renews their certificates. `socket` must receive the packets
-    /// for the issuer's address. Add [`Issuer::tag`](crate::certs::Issuer::tag) to the node's tags. Run
-    /// two issuers, on hosts that take no public traffic.
+    /// [`Token`](crate::certs::Token), and renews their certificates. `socket` must receive the
+    /// packets for the issuer's address. Add [`Issuer::tag`](crate::certs::Issuer::tag) to the
+    /// node's tags. Run two issuers, on hosts that take no public traffic.
     ///
     /// Needs the feature `authority`.
     ///

@@ -110,10 +110,10 @@ impl Cluster {
         state_type: impl Into<StateType>,
         key: impl Into<String>,
         value: &(impl Serialize + ?Sized),
-        options: WriteOptions,
+        options: impl Into<WriteOptions>,
     ) -> Result<Option<SyncableState>, Error> {
         let (state_type, key, value) = self.prepare_write(state_type.into(), key.into(), value)?;
-        self.write_checked(&state_type, &key, value, options.base)
+        self.write_checked(&state_type, &key, value, options.into().base)
     }
 
     /// Writes a record as [`broadcast`](Self::broadcast) does, and then waits up to `timeout` for

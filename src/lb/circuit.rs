@@ -1,7 +1,7 @@
 //! Shared circuit breakers: a circuit that one balancer opens is open in its whole zone.
 //!
-//! A [`Pool`](super::Pool) opens circuits by itself, and sends no requests through open ones. For a
-//! breaker of your own, take the [`CircuitBreakers`] from
+//! A [`Pool`](super::pool::Pool) opens circuits by itself, and sends no requests through open ones.
+//! For a breaker of your own, take the [`CircuitBreakers`] from
 //! [`Fleet::circuits`](super::Fleet::circuits), or attach them alone.
 //!
 //! | to | use |

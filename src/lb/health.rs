@@ -1,7 +1,7 @@
 //! Shared health checks: a few nodes check each target, and all nodes compute a verdict from their
 //! reports.
 //!
-//! An application with a pool only needs [`Pool::check_every`](super::Pool::check_every). For
+//! An application with a pool only needs [`Pool::check_every`](super::pool::Pool::check_every). For
 //! checks of your own, take the [`HealthTable`] from [`Fleet::health`](super::Fleet::health), or
 //! attach one alone.
 //!

@@ -79,6 +79,11 @@
 //!
 //! An application that restarts behind a partition without
 //! [`persist-state`](crate::Config::persist_state) knows no earlier drain until the partition ends.
+//!
+//! [`Pool`]: pool::Pool
+//! [`Pool::pick`]: pool::Pool::pick
+//! [`Pool::check_every`]: pool::Pool::check_every
+//! [`Picked::unreachable`]: pool::Picked::unreachable
 
 pub(crate) mod backends;
 #[cfg_attr(

@@ -113,9 +113,14 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> NodeMap<T> {
     ///
     /// # Errors
     /// Fails like [`Map::insert`](crate::Map::insert).
-    pub fn insert_with(&self, key: &str, value: &T, options: WriteOptions) -> Result<(), Error> {
+    pub fn insert_with(
+        &self,
+        key: &str,
+        value: &T,
+        options: impl Into<WriteOptions>,
+    ) -> Result<(), Error> {
         let value = Value::encode_readable(value)?;
-        self.replica.insert(key, value, options.base)
+        self.replica.insert(key, value, options.into().base)
     }
 
     /// Writes this node's value, and waits for confirmations as

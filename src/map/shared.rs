@@ -147,9 +147,14 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Map<T> {
     /// bans.insert_with("192.0.2.7", &(), WriteOptions::new().with_ttl(Duration::from_secs(60)))?;
     /// # Ok::<(), phalanx::Error>(())
     /// ```
-    pub fn insert_with(&self, key: &str, value: &T, options: WriteOptions) -> Result<(), Error> {
+    pub fn insert_with(
+        &self,
+        key: &str,
+        value: &T,
+        options: impl Into<WriteOptions>,
+    ) -> Result<(), Error> {
         let value = Value::encode_readable(value)?;
-        self.replica.insert(key, value, options.base)
+        self.replica.insert(key, value, options.into().base)
     }
 
     /// Writes an entry as [`insert`](Self::insert) does, and then waits up to `timeout` until every

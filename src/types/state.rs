@@ -658,8 +658,8 @@ pub struct Holders {
     pub confirmed: BTreeSet<NodeId>,
     /// The nodes that answered that they do not have it yet.
     pub lacking: BTreeSet<NodeId>,
-    /// The nodes that did not answer or could not be queried, and may have it. The set includes this
-    /// node while it does not know its peers yet, since it may have the only copy.
+    /// The nodes that did not answer or could not be queried, and may have it. The set includes
+    /// this node while it does not know its peers yet, since it may have the only copy.
     pub silent: BTreeSet<NodeId>,
     /// The nodes in `confirmed` that this node cannot reach, each with the member that passed its
     /// answer on. Such an answer is only as trustworthy as that member.

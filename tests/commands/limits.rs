@@ -12,6 +12,7 @@ use crate::support::{
     agents::Desk,
     balancers::request::{Request, allowed},
     ports::reserved_port,
+    process::outcome,
     wait::until,
 };
 

@@ -72,8 +72,8 @@ impl Certificate {
     }
 
     /// Writes `ca.pem`, `cert.pem` and, if anything was revoked, `crl.pem` into `dir`, as
-    /// [`Identity::write_to`](crate::certs::Identity::write_to) does. No key is written: `key` of the
-    /// result is where the node's key belongs.
+    /// [`Identity::write_to`](crate::certs::Identity::write_to) does. No key is written: `key` of
+    /// the result is where the node's key belongs.
     ///
     /// # Errors
     /// Fails like [`Identity::write_to`](crate::certs::Identity::write_to).

@@ -123,8 +123,8 @@ pub struct TokenInfo {
     pub under_old_root: bool,
 }
 
-/// The parameters for [`Authority::create_token`](crate::certs::Authority::create_token). By default a
-/// token lasts an hour.
+/// The parameters for [`Authority::create_token`](crate::certs::Authority::create_token). By
+/// default a token lasts an hour.
 ///
 /// Needs the feature `authority`.
 ///

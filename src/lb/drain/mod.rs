@@ -2,7 +2,7 @@
 //! ended.
 //!
 //! Take the [`Drains`] from [`Fleet::drains`](super::Fleet::drains), or attach them alone. A
-//! [`Pool`](super::Pool) applies drains and reports its progress by itself.
+//! [`Pool`](super::pool::Pool) applies drains and reports its progress by itself.
 //!
 //! | to | use |
 //! |---|---|

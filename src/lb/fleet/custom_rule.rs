@@ -1,6 +1,6 @@
-//! Runs an application's [`HealthRule::Custom`](crate::lb::health::HealthRule::Custom) outside the fleet's
-//! lock and thread, where it would delay drains. The verdicts are passed back to the fleet as an
-//! input.
+//! Runs an application's [`HealthRule::Custom`](crate::lb::health::HealthRule::Custom) outside the
+//! fleet's lock and thread, where it would delay drains. The verdicts are passed back to the fleet
+//! as an input.
 //!
 //! The *host* holds the lock around the fleet's state, and a *step* applies one input under it.
 

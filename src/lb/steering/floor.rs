@@ -131,8 +131,8 @@ pub struct FloorRules {
     /// leave fewer backends, this node checks the pool itself and follows only its own results. If
     /// those leave too few as well, it uses every backend to which it can connect.
     ///
-    /// Default: [`MinReady::NONE`]. A [`Pool`](crate::lb::pool::Pool) then has a floor of half. In any
-    /// other pool with a name, this node follows its own results once the other nodes' results
+    /// Default: [`MinReady::NONE`]. A [`Pool`](crate::lb::pool::Pool) then has a floor of half. In
+    /// any other pool with a name, this node follows its own results once the other nodes' results
     /// would leave no backend.
     pub health: MinReady,
     /// The floor that applies to drains, disabled backends and weights of 0. An order that would

@@ -5,7 +5,8 @@
 //! that report their own drains, and the `evidence` that a success needs. `programs` has what an
 //! embedding program relies on, `pool` its choice of a backend, `pool_faults` and `pool_keys` that
 //! choice under errors and by a key, and `pool_client` and `pool_attempts` in tower.
-//! `pool_outages` draws the backends' failures. `flows` follows packets, and `decisions` reads the debug log.
+//! `pool_outages` draws the backends' failures. `flows` follows packets, and `decisions` reads the
+//! debug log.
 
 mod absence;
 mod decisions;

@@ -68,8 +68,8 @@ struct RuleRecord {
     rate: Rate,
     #[serde(default)]
     shared: bool,
-    /// The rule's pattern, which overrides `keys`. Stored rules can have a substitute in `keys`, and
-    /// nodes of 0.1.5 skip a dry run without this field.
+    /// The rule's pattern, which overrides `keys`. Stored rules can have a substitute in `keys`,
+    /// and nodes of 0.1.5 skip a dry run without this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pattern: Option<String>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]

@@ -11,9 +11,9 @@ use super::outcome::{OpenResponse, grpc_server_error};
 use crate::lb::pool::slot::Picked;
 
 pin_project! {
-    /// The body of a response from a [`PoolClient`](crate::lb::pool::PoolClient). The response counts as
-    /// an open request until its body ends or is dropped. The default is empty. Needs the feature
-    /// `tower`.
+    /// The body of a response from a [`PoolClient`](crate::lb::pool::PoolClient). The response
+    /// counts as an open request until its body ends or is dropped. The default is empty. Needs the
+    /// feature `tower`.
     pub struct PoolBody<B> {
         #[pin]
         inner: Option<B>,

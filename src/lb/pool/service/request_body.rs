@@ -19,8 +19,8 @@ const BUFFERED_BYTES_MAX: usize = 64 * 1024;
 /// The maximum number of buffered frames, since tiny ones cost more than their bytes.
 const BUFFERED_FRAMES_MAX: usize = 256;
 
-/// The body that a [`PoolClient`](crate::lb::pool::PoolClient) passes to a backend's client. Needs the
-/// feature `tower`.
+/// The body that a [`PoolClient`](crate::lb::pool::PoolClient) passes to a backend's client. Needs
+/// the feature `tower`.
 pub struct RequestBody {
     /// `None` if the body is empty, and its request is idempotent.
     recording: Option<Arc<Mutex<Recording>>>,
