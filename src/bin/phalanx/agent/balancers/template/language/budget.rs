@@ -23,6 +23,11 @@ pub(super) const OUTPUT_MAX: usize = 64 * MIB;
 const DEPTH_MAX: usize = 32;
 const FUEL_BASE: u64 = 2_000_000;
 const FUEL_PER_ROW: u64 = 500;
+/// Pays for a loop over the backends inside another.
+const FUEL_PER_PAIR_OF_ROWS: u64 = 50;
+const FUEL_MAX: u64 = 200_000_000;
+/// The maximum charge for one value. It bounds the memory where the rows grant much fuel.
+const FUEL_PER_VALUE_MAX: u64 = 4_000_000;
 const BYTES_PER_FUEL: usize = 64;
 /// The minimum charge, so that no number of short values is free.
 const FUEL_PER_CHARGE: u64 = 1;
@@ -52,7 +57,9 @@ impl io::Write for BoundedOutput {
 
 /// The fuel of one rendering. `row_count` counts each backend once for each of its pools.
 pub(super) fn fuel(row_count: usize) -> u64 {
-    FUEL_BASE + FUEL_PER_ROW * row_count as u64
+    let rows = row_count as u64;
+    let fuel = FUEL_BASE + FUEL_PER_ROW * rows + FUEL_PER_PAIR_OF_ROWS * rows * rows;
+    fuel.min(FUEL_MAX)
 }
 
 /// Fails if the rendering has reached its timeout. The first call starts the clock.
@@ -72,9 +79,20 @@ pub(super) fn charge_bytes(state: &State<'_, '_>, bytes: usize) -> Result<(), Er
 }
 
 /// Charges for a value and all that it contains, except for the fields of backends. Also fails if
-/// the value is nested too deeply, as one that contains itself is.
+/// the value is too large, or nested too deeply, as one that contains itself is.
 pub(super) fn charge(state: &State<'_, '_>, value: &Value) -> Result<(), Error> {
-    charge_nested(state, value, 0)
+    let consumed_before = consumed_fuel(state);
+    charge_nested(state, value, 0)?;
+
+    if consumed_fuel(state) - consumed_before > FUEL_PER_VALUE_MAX {
+        return Err(limit_error("it takes too much memory".into()));
+    }
+
+    Ok(())
+}
+
+fn consumed_fuel(state: &State<'_, '_>) -> u64 {
+    state.fuel_levels().map_or(0, |(consumed, _)| consumed)
 }
 
 fn charge_nested(state: &State<'_, '_>, value: &Value, depth: usize) -> Result<(), Error> {

@@ -39,7 +39,10 @@ use minijinja::{Environment, Error, ErrorKind, Value};
 
 pub(super) use self::{backend_usage::BackendUsage, backend_value::TemplateRow};
 use self::{
-    backend_value::PLACEHOLDER_NAME, backends::TemplateBackends, budget::BoundedOutput,
+    backend_value::PLACEHOLDER_NAME,
+    backends::TemplateBackends,
+    budget::BoundedOutput,
+    tokens::{Tag, TagComparison, TagToken},
     unknown_names::DeclaredNames,
 };
 
@@ -94,6 +97,8 @@ impl Template {
     fn compile(text: &str) -> Result<Self, String> {
         let text = text.trim_start_matches(BYTE_ORDER_MARK);
         let tags = tokens::find_tags(text)?;
+        tags.iter().try_for_each(check_json_operand)?;
+
         let loops = loops::find_loops(&tags)?;
         let gaps = lines::retained_gaps(text, &tags);
         let source = hooks::rewrite(text, &tags, &gaps, &loops);
@@ -229,6 +234,30 @@ impl Template {
         let marked = String::from_utf8_lossy(&output.bytes);
         Ok(percent_encoding::encode_marks(&marked))
     }
+}
+
+/// Refuses `{{ not b.down | json }}` and `{{ b.port == 80 | json }}`. A filter takes only the last
+/// operand, so either would leave a JSON value empty.
+fn check_json_operand(tag: &Tag<'_>) -> Result<(), String> {
+    let prints_json =
+        tag.keyword().is_none() && tag.tokens.last() == Some(&TagToken::Filter("json"));
+    if !prints_json {
+        return Ok(());
+    }
+
+    let is_condition = match tokens::clauses(&tag.tokens).as_slice() {
+        [.., (_, Some(TagToken::Word("not"))), _] => true,
+        [.., (last, _)] => TagComparison::parse(last).is_some(),
+        [] => false,
+    };
+    if is_condition {
+        let line = tag.line;
+        return Err(format!(
+            "line {line}: `json` takes only the last operand; put the condition in brackets, as in `(not b.down) | json`"
+        ));
+    }
+
+    Ok(())
 }
 
 /// The cause of a failed rendering.

@@ -571,6 +571,47 @@ async fn ten_thousand_backends_in_a_thousand_pools_are_within_the_limits() {
     assert_eq!(output.lines().count(), usize::from(backend_count));
 }
 
+fn rows_of_one_pool(count: u16) -> Vec<TemplateRow> {
+    let row_with_port = |port| row(&format!("b{port}"), "web", port);
+    (1..=count).map(row_with_port).collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_loop_over_all_backends_fits_inside_another() {
+    let text = "{% for a in backends %}\n{% for b in backends %}\n\
+        {% if b.zone == a.zone and b.port == a.port and not b.down %}\n{{ b.name }}\n{% endif %}\n\
+        {% endfor %}\n{% endfor %}";
+
+    let output = render(text, rows_of_one_pool(450)).unwrap();
+
+    assert_eq!(output.lines().count(), 450);
+}
+
+#[tokio::test(start_paused = true)]
+async fn many_backends_allow_no_larger_value() {
+    let growth = repeating_template("{% set n.v = n.v ~ n.v %}");
+    let text = format!("{{% if backends | length > 1 %}}{growth}{{% endif %}}");
+
+    let error = render(&text, rows_of_one_pool(2_000)).unwrap_err();
+
+    assert!(error.contains(": it takes too much memory"), "{error}");
+}
+
+#[test]
+fn json_after_a_condition_needs_brackets() {
+    for condition in ["not b.down", "b.port == 80", "b.only or not b.down"] {
+        let print = |expression| {
+            let text =
+                format!("{{% for b in backends %}}{{{{ {expression} | json }}}}{{% endfor %}}");
+            render(&text, vec![row("a", "web", 80)])
+        };
+
+        let error = print(condition.to_owned()).unwrap_err();
+        assert!(error.contains("in brackets"), "{condition}: {error}");
+        assert_eq!(print(format!("({condition})")).unwrap(), "\"true\"");
+    }
+}
+
 /// The usage of a template that has a single loop over this list.
 fn loop_usage(list: &str) -> BackendUsage {
     let text = format!("{{% for b in {list} %}}{{% endfor %}}");
