@@ -172,7 +172,7 @@ pub(crate) fn spread(handoff: u64, origin: &str, epoch: u64, parts: &[Vec<u8>]) 
 
 /// Kinds and bodies of what came. Panics on what the library should never send.
 pub(crate) fn parts(packet: &[u8]) -> Vec<(u8, Vec<u8>)> {
-    assert_eq!(packet[0], 1, "the version byte");
+    assert!(matches!(packet[0], 1 | 2), "the version byte");
     let mut rest = &packet[1..];
     let mut parts = Vec::new();
     while let Some((kind, after)) = rest.split_first() {
