@@ -145,6 +145,9 @@ pub(crate) struct SimFleet {
     pub(crate) floor: MinReady,
     /// The maximum time from one fault to the next.
     pub(crate) fault_interval_max: Duration,
+    /// Whether a run goes on past a flow without an owner. That fault is in `known_faults`, and
+    /// would keep half of the seeds from the other checks.
+    pub(crate) skips_ownerless_flows: bool,
     pub(crate) stats: FleetStats,
 }
 
@@ -211,6 +214,7 @@ impl SimFleet {
             events: BTreeMap::new(),
             floor,
             fault_interval_max: Duration::from_secs(400),
+            skips_ownerless_flows: false,
             stats: FleetStats::default(),
         };
 

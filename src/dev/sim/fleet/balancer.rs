@@ -5,7 +5,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
     sync::{Arc, atomic::Ordering::SeqCst},
-    time::Duration,
+    time::{Duration, SystemTime},
 };
 
 use super::{BACKENDS, Condition, flow_key, tables::Tables};
@@ -575,8 +575,11 @@ impl SimBalancer {
             return None;
         }
 
-        let flows = &mut self.tables.flows;
-        let backend = flows.route(&key, now, changes, |flow| flow.packets += 1)?;
+        let count_packet = |flow: &mut Flow| {
+            flow.packets += 1;
+            flow.last_seen = SystemTime::UNIX_EPOCH + now;
+        };
+        let backend = self.tables.flows.route(&key, now, changes, count_packet)?;
         if self.has_defect(Defect::MisroutesFlows) {
             return Some(SocketAddr::new(backend.ip(), 0));
         }
@@ -585,12 +588,15 @@ impl SimBalancer {
 
     /// Inserts a client's flow, with enough packets for it to be shared.
     pub(super) fn open_flow(&mut self, client: u16, backend: SocketAddr, now: u64) {
+        let now = Duration::from_micros(now);
+        let wall_time = SystemTime::UNIX_EPOCH + now;
         let flow = Flow {
+            created: wall_time,
+            last_seen: wall_time,
             packets: 10,
             ..Flow::new(Some(backend))
         };
 
-        let now = Duration::from_micros(now);
         let flows = &mut self.tables.flows;
         flows.insert(flow_key(client), flow, now, &mut discarded_changes());
     }

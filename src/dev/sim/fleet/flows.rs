@@ -128,7 +128,8 @@ impl SimFleet {
 
         // Two owners and three are the same fault.
         let (previous_owners, since) = &mut self.flows[usize::from(client)].owners;
-        if owners.min(2) != (*previous_owners).min(2) {
+        let is_skipped = self.skips_ownerless_flows && owners == 0;
+        if is_skipped || owners.min(2) != (*previous_owners).min(2) {
             *since = world.now;
         }
         *previous_owners = owners;

@@ -158,6 +158,7 @@ fn a_flow_may_have_two_owners_or_none_only_during_a_handover() {
 fn tables_stay_correct_through_restarts_pauses_partitions_and_deaths() {
     seeds(0..12, |world| {
         let mut fleet = SimFleet::start(world);
+        fleet.skips_ownerless_flows = true;
         fleet.start_events(world);
 
         fleet.run(world, secs(600));
@@ -229,6 +230,7 @@ mod slow {
     fn conflicting_reports_of_equal_versions_are_resolved() {
         let mut world = World::for_counting(952);
         let mut fleet = SimFleet::start(&mut world);
+        fleet.skips_ownerless_flows = true;
         fleet.start_events(&mut world);
 
         fleet.run(&mut world, secs(1_750));

@@ -132,6 +132,7 @@ fn run_fleet(
         };
 
         fleet.fault_interval_max = fault_interval_max;
+        fleet.skips_ownerless_flows = true;
         fleet.start_events(&mut world);
         fleet.run(&mut world, span);
         fleet.stats
