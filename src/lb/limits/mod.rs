@@ -57,7 +57,7 @@ pub use self::{
     rules::{LimitRule, LimitRules, client_key},
 };
 use super::live_nodes::MonoTime;
-use crate::{Cluster, Error, NodeId};
+use crate::{Cluster, Error};
 
 /// The longest wait for a keeper. It is long enough to give up on two nodes that do not answer.
 const KEEPER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -173,7 +173,7 @@ impl Limits {
     }
 
     #[cfg(feature = "metrics")]
-    pub(super) fn node_id(&self) -> &NodeId {
+    pub(super) fn node_id(&self) -> &crate::NodeId {
         &self.0.node_id
     }
 
