@@ -108,8 +108,8 @@ fn read_config() -> Result<Config, Box<dyn Error>> {
     config.bind_port = listen.port();
     config.seeds = seeds.split_terminator(',').map(String::from).collect();
 
-    // A node that watches its files uses a renewed certificate without a restart.
-    config.set_tls(tls.watch_every(Duration::from_secs(10)));
+    // The node watches its files, and uses a renewed certificate without a restart.
+    config.set_tls(tls);
     Ok(config)
 }
 

@@ -56,8 +56,8 @@ pub struct TlsConfig {
     /// together.
     pub shared_certificate: bool,
 
-    /// Whether to reload the files when their contents change. Default: `false`. This needs `ca`,
-    /// `cert` and `key`.
+    /// Whether to reload the files when their contents change. Default: `true`, since a node
+    /// whose certificate expires is cut off.
     ///
     /// The files are checked together. If they do not match, are not valid now, or name another
     /// node, the current identity stays in use, and
@@ -110,7 +110,7 @@ impl Default for TlsConfig {
             crl: None,
             crl_required: false,
             shared_certificate: false,
-            watch: false,
+            watch: true,
             watch_interval: Duration::from_secs(10),
         }
     }

@@ -540,7 +540,7 @@ mod slow {
     async fn a_running_agent_reveals_no_key() {
         let desk = Desk::new();
         let view = if cfg!(feature = "ui") { "ui = 0" } else { "" };
-        let settings = "bind-port = 0\ntls.watch = true\ntls.watch-interval-ms = 100";
+        let settings = "bind-port = 0\ntls.watch-interval-ms = 100";
         desk.configure("lb-1", settings, view);
         let agent = desk.start_configured("lb-1").await;
         let mut events = agent.connect();

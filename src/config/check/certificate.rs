@@ -161,7 +161,11 @@ impl TlsConfig {
             return;
         }
         if present.is_empty() && self.crl.is_none() {
-            self.validate_without_files(enabled, errors);
+            if enabled {
+                let reason = "the node has no certificate";
+                let remedy = "set tls.ca, tls.cert and tls.key, or give the config an identity";
+                errors.add("tls", "none", reason, remedy);
+            }
             return;
         }
         if missing.is_empty() {
@@ -177,18 +181,6 @@ impl TlsConfig {
             let reason = format!("it is required with {present_keys}");
             let remedy = "tls.ca, tls.cert and tls.key belong together";
             errors.add(key, "none", reason, remedy);
-        }
-    }
-
-    fn validate_without_files(&self, enabled: bool, errors: &mut ConfigErrors) {
-        if self.watch {
-            let reason = "there are no files to be watched";
-            let remedy = "set tls.ca, tls.cert and tls.key, or leave it out";
-            errors.add("tls.watch", self.watch, reason, remedy);
-        } else if enabled {
-            let reason = "the node has no certificate";
-            let remedy = "set tls.ca, tls.cert and tls.key, or give the config an identity";
-            errors.add("tls", "none", reason, remedy);
         }
     }
 }

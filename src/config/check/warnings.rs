@@ -72,9 +72,6 @@ impl Config {
         let is_enrolled = identity.is_some_and(Identity::is_enrolled);
         let mut warn = |message: &str| warnings.push(message.into());
 
-        if self.identity.is_some() && self.tls.watch {
-            warn("tls.watch = true: nothing is watched, the program gave an identity of its own");
-        }
         if is_enrolled && cfg!(not(feature = "authority")) {
             warn("tls.cert: this program cannot renew it; build it with the feature `authority`");
         }

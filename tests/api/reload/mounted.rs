@@ -49,7 +49,6 @@ impl Mount {
         config.tls.ca = Some(self.path("ca.pem"));
         config.tls.cert = Some(self.path("cert.pem"));
         config.tls.key = Some(self.path("key.pem"));
-        config.tls.watch = true;
         config.tls.watch_interval = Duration::from_millis(100);
         config
     }

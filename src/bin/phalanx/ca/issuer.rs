@@ -269,7 +269,7 @@ fn agent_settings(address: &str, seeds: Vec<String>, zone: Option<&str>) -> Stri
     };
 
     format!(
-        "{NODE_SETTINGS}tls.watch = true # copy each new crl.pem here, and it spreads to all nodes\n\
+        "{NODE_SETTINGS}# Copy each new crl.pem here, and it spreads to all nodes.\n\
          seeds = {}\n{}{}\n[agent]\n\n[issuer]\ncert = \"issuer.pem\"\nkey = \"issuer.key\"\n",
         toml::Value::from(seeds),
         zone_line,
