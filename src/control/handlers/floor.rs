@@ -21,8 +21,8 @@ pub(super) struct FloorOutcome {
     pub(super) silent: BTreeSet<NodeId>,
 }
 
-/// Refuses an order that would cross the floor of any balancer. Reuses the `answers` if they are
-/// for this change.
+/// Refuses an order that would cross the floor of any balancer, or empty a pool of two or more.
+/// Reuses the `answers` if they are for this change.
 pub(super) async fn check(
     service: &Service,
     change: &PoolChange,
@@ -33,6 +33,10 @@ pub(super) async fn check(
     let (mut margins, silent) = fleet
         .margins_everywhere(service.cluster(), change, answers)
         .await;
+
+    for margin in &mut margins {
+        margin.crosses_floor |= empties_larger_pool(margin);
+    }
 
     if !below_floor && margins.iter().any(|margin| margin.crosses_floor) {
         margins.retain(|margin| margin.crosses_floor);
@@ -49,4 +53,10 @@ pub(super) async fn check(
         emptied: margins,
         silent,
     })
+}
+
+/// Whether an order takes the last working backend of a pool of two or more. Only commands refuse
+/// that: balancers would hold the removal of a retired pool for ever.
+fn empties_larger_pool(margin: &PoolMargin) -> bool {
+    margin.is_last && !margin.loses_nothing && margin.size > 1
 }

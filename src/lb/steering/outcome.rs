@@ -73,8 +73,7 @@ pub struct PoolMargin {
     pub crosses_floor: bool,
     /// The backend is the last one of the pool that takes requests.
     pub is_last: bool,
-    /// Whether as many backends work without this one, because it is a backup or is down. Earlier
-    /// releases do not report this.
+    /// Whether as many backends work without this one, because it is a backup or is down.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) loses_nothing: bool,
 }

@@ -1,12 +1,7 @@
 //! Orders, addresses and freezing at the floor, with real balancers under traffic. No request may
 //! fail.
 
-use std::{
-    io::Write as _,
-    process::{Command, Stdio},
-    sync::atomic::Ordering::SeqCst,
-    time::Instant,
-};
+use std::{sync::atomic::Ordering::SeqCst, time::Instant};
 
 use crate::support::{
     agents::Desk,
@@ -14,8 +9,6 @@ use crate::support::{
         http::Load,
         site::{FRA, LON, OPERATOR, Site, all_balancers},
     },
-    process::outcome,
-    skip::skip,
     wait::until,
 };
 
@@ -44,55 +37,43 @@ fn summary(site: &Site, agent: usize) -> String {
 }
 
 #[tokio::test]
-async fn without_a_floor_a_terminal_is_asked_and_a_script_is_told_before_a_pool_is_empty() {
+async fn without_a_floor_no_command_empties_a_pool_of_two() {
     let desk = Desk::new();
     desk.configure("lb-1", "bind-port = 0", "");
     let agent = desk.start_configured("lb-1").await;
-    for (name, pool) in [("web-1", "web"), ("api-1", "api")] {
-        desk.ok(
-            &agent,
-            &["backends", "add", name, "127.0.0.1:1", "--pool", pool],
-        );
+    for (name, address, pool) in [
+        ("api-1", "127.0.0.1:1", "api"),
+        ("api-2", "127.0.0.1:2", "api"),
+        ("web-1", "127.0.0.1:3", "web"),
+    ] {
+        desk.ok(&agent, &["backends", "add", name, address, "--pool", pool]);
     }
-    for (answer, state) in [("n\n", "ready"), ("y\n", "disabled")] {
-        let line = format!(
-            "'{}' disable api-1 --socket lb-1.sock",
-            env!("CARGO_BIN_EXE_phalanx")
-        );
-        let mut script = Command::new("script");
-        script
-            .args(["-qec", &line, "/dev/null"])
-            .current_dir(desk.dir.path())
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped());
-        let Ok(mut script) = script.spawn() else {
-            return skip("script, which provides a terminal, is not installed");
-        };
-        script
-            .stdin
-            .as_ref()
-            .unwrap()
-            .write_all(answer.as_bytes())
-            .unwrap();
-        let _input = script.stdin.take(); // stays open, as a terminal does
-        let asked = outcome(&script.wait_with_output().unwrap()).out;
-        assert!(
-            asked.contains("api-1 is the last ready backend of pool api"),
-            "{asked}"
-        );
-        assert_eq!(
-            desk.json(&agent, &["backends"])["backends"][0]["state"],
-            state
-        );
+    desk.ok(&agent, &["drain", "api-1"]);
+
+    for order in [
+        &["drain", "api-2"][..],
+        &["disable", "api-2"],
+        &["weight", "api-2", "0"],
+        &["backends", "remove", "api-2"],
+    ] {
+        let refusal = desk.fails(&agent, order, 1);
+        assert!(refusal.contains("pool api would have 0 of 2"), "{refusal}");
+        assert!(refusal.contains("--below-floor"), "{refusal}");
     }
+
+    desk.ok(&agent, &["disable", "api-2", "--below-floor"]);
     let summary = &desk.json(&agent, &["top"])["summary"];
+    assert_eq!(summary["level"], "bad");
     assert!(
-        summary["level"] == "bad" && summary["text"].to_string().contains("in pool api"),
+        summary["text"].to_string().contains("in pool api"),
         "{summary}"
     );
+
+    // The only backend of a pool must be drained some day, too.
+    let drained = desk.ok(&agent, &["drain", "web-1"]);
     assert!(
-        desk.ok(&agent, &["drain", "web-1"])
-            .contains("pool web has no ready backend left")
+        drained.contains("pool web has no ready backend left"),
+        "{drained}"
     );
 }
 

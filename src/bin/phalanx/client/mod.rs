@@ -3,7 +3,6 @@
 mod apply;
 mod backends;
 mod balancers;
-mod confirm;
 mod connection;
 mod event_line;
 mod first_sync;

@@ -11,7 +11,6 @@ pub(super) use self::{reports::report, requests::request};
 use self::{reports::unknown_node_report, requests::wait_timeout};
 use crate::{
     client::{
-        confirm,
         connection::{Agent, parse_answer},
         first_sync,
         format::sanitize,
@@ -34,13 +33,6 @@ pub(super) async fn run_once(
 
     if let ClientCommand::Forget { node } = command {
         return forget(&mut agent, command, &request, node, json).await;
-    }
-
-    if !json {
-        let has_consent = confirm::ask_for_consent(&mut agent, &request).await?;
-        if !has_consent {
-            return Ok(Report::new("nothing was changed").negative());
-        }
     }
 
     if let ClientCommand::Drain { wait: Some(_), .. } = command {

@@ -656,8 +656,8 @@ pub(crate) fn parse_limits_wait(text: &str) -> Result<std::time::Duration, Strin
 
 #[derive(Clone, Copy, Debug, Args)]
 pub(crate) struct FloorOverride {
-    /// Give the order even if it leaves a pool with fewer ready backends than min-ready. Also skips
-    /// the question that a command at a terminal asks before it empties a pool
+    /// Give the order even if it leaves a pool with fewer ready backends than min-ready, or with
+    /// none
     #[arg(long)]
     pub(crate) below_floor: bool,
 }

@@ -88,7 +88,7 @@ pub(super) fn ended_order_lines(answer: &Undrained) -> impl Iterator<Item = Stri
 }
 
 /// Names the pool of a margin.
-pub(super) fn pool_name(margin: &PoolMargin) -> String {
+fn pool_name(margin: &PoolMargin) -> String {
     if margin.pool.is_empty() {
         "the pool without a name".into()
     } else {
