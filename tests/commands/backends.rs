@@ -165,7 +165,7 @@ async fn a_process_that_takes_the_node_over_has_the_socket_too() {
 }
 
 #[tokio::test]
-async fn set_stores_a_value_that_its_table_cannot_read_and_warns() {
+async fn set_refuses_an_order_that_nobody_can_read_and_warns_of_other_records() {
     let desk = Desk::new();
     let one = desk.start("lb-1", &[]).await;
     let two = desk.start("lb-2", &[&one]).await;
@@ -179,7 +179,7 @@ async fn set_stores_a_value_that_its_table_cannot_read_and_warns() {
     desk.ok(&one, &["set", "backend", "web-1", "10.0.0.1:80"]);
     until("the entry is listed", || listed(&two) == 1).await;
 
-    for of in ["backend", "health", "circuit-breaker", "lb-limit-rule"] {
+    for of in ["health", "circuit-breaker"] {
         let Outcome { code, out, err } = desk.run(&one, &["set", of, "web-1", "up"], "");
         assert_eq!(
             (code, out),
@@ -190,34 +190,15 @@ async fn set_stores_a_value_that_its_table_cannot_read_and_warns() {
             err.starts_with("warning: the record is stored, but "),
             "{err}"
         );
-        assert_eq!(
-            err.contains("the shared list of backends cannot read it"),
-            of == "backend",
-            "{err}"
-        );
         let stored = || desk.run(&two, &["get", of, "web-1", "--json"], "").out;
         until(of, || stored().contains(r#""value":"up""#)).await;
     }
-    until("the list leaves the entry out, as the warning says", || {
-        listed(&two) == 0
-    })
-    .await;
 
-    let waited = desk.run(
-        &one,
-        &["set", "backend", "web-2", "7", "--json", "--wait", "30"],
-        "",
-    );
-    let answer: Value = serde_json::from_str(&waited.out).unwrap();
-    assert_eq!(
-        (waited.code, &answer["reached"]),
-        (Some(0), &json!(["lb-1", "lb-2"])),
-        "{answer}"
-    );
-    assert!(
-        answer["warning"].as_str().unwrap().contains("10.0.0.4:80"),
-        "{answer}"
-    );
+    let refusal = desk.fails(&one, &["set", "backend", "web-1", "10.0.0.1"], 3);
+    assert!(refusal.contains("10.0.0.4:80"), "{refusal}");
+    assert_eq!(listed(&one), 1);
+
+    desk.fails(&one, &["set", "lb-limit-rule", "all", "up"], 3);
     assert!(
         desk.fails(&one, &["set", "drain", "web-1", "{}", "--json"], 3)
             .contains("proxy_name")

@@ -61,7 +61,12 @@ async fn a_missing_key_a_cut_list_and_a_text_in_place_of_an_object_are_told_on_s
     );
     assert_eq!(run(r#"set routes a {"port":1} --json"#).err, "");
     assert_eq!(run(r#"set routes b {"port":1}"#).err, "");
-    assert!(run(r#"set routes a {"port":2}"#).err.contains("--json"));
+    for text in [r#"{"port":2}"#, "off"] {
+        let refused = run(&format!("set routes a {text}"));
+        assert!(refused.code == Some(3) && refused.err.contains("--json"));
+    }
+    assert!(run("get routes a").out.contains('1'));
+    assert_eq!(run(r#"set routes a "off" --json"#).code, Some(0));
     for command in ["get", "keys"] {
         assert!(
             run(&format!("{command} routes --limit 1 --json"))

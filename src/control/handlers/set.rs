@@ -48,35 +48,37 @@ pub(super) async fn set(
 /// Checks and encodes a value, and returns a warning with it if its table cannot read it.
 ///
 /// The agent attaches tables by default, so they must not refuse the records of scripts that use
-/// these types in their own way. Only an unreadable drain is refused: it would put a drained
-/// backend back to work.
+/// these types in their own way. But an unreadable order is refused, since it would cancel the
+/// order that it replaces.
 fn encode(
     cluster: &Cluster,
     state_type: &StateType,
     key: &str,
     value: &serde_json::Value,
 ) -> Result<(Value, Option<String>), Refusal> {
+    let is_order = matches!(
+        BuiltIn::from_name(state_type.as_str()),
+        Some(BuiltIn::Backend | BuiltIn::Drain | BuiltIn::LimitRule)
+    );
+
     match cluster.prepare_write(state_type.clone(), key.into(), value) {
         Ok((.., encoded)) => Ok((encoded, None)),
         Err(Error::Unreadable {
             fault: reason,
             expected,
             ..
-        }) if *state_type != StateType::DRAIN => {
-            let reader = if state_type.as_str() == BuiltIn::Backend.name() {
-                "the shared list of backends"
-            } else {
-                "its table"
-            };
+        }) if !is_order => {
             let warning = format!(
-                "the record is stored, but {reader} cannot read it ({reason}), so balancers treat it as removed; \
+                "the record is stored, but its table cannot read it ({reason}), so balancers treat it as removed; \
                  if it is meant for them, write {expected}"
             );
             let encoded = Value::encode(value)?;
             Ok((encoded, Some(warning)))
         }
-        // Only a drain gets here.
-        Err(error @ Error::Unreadable { .. }) if !value.is_object() => {
+        // An entry of the shared list may also be a plain address.
+        Err(error @ Error::Unreadable { .. })
+            if !value.is_object() && state_type.as_str() != BACKENDS =>
+        {
             Err(format!("{error}; give one with --json").into())
         }
         Err(error) => Err(error.into()),

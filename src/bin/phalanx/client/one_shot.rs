@@ -41,11 +41,9 @@ pub(super) async fn run_once(
         return report(command, Vec::new(), answer, None, json);
     }
 
-    let warning = if json {
-        None
-    } else {
-        missing_json_flag_warning(&mut agent, &request).await
-    };
+    if !json {
+        refuse_text_over_structure(&mut agent, &request).await?;
+    }
 
     let (items, answer) = first_sync::request_when_synced(&mut agent, &request).await?;
     if let ClientCommand::Undrain { wait, .. } = command
@@ -55,7 +53,7 @@ pub(super) async fn run_once(
         return undrain_wait::wait(&mut agent, &undrained, timeout).await;
     }
 
-    let report = report(command, items, answer, None, json)?.warning(warning);
+    let report = report(command, items, answer, None, json)?;
     if report.is_negative()
         && let Some(node) = node_argument(command)
     {
@@ -120,32 +118,31 @@ async fn with_backend_hint(agent: &mut Agent, name: &str, report: Report) -> Rep
         .next(next_step)
 }
 
-/// Warns if `set` is about to replace an object or a list by a string that looks like one.
-async fn missing_json_flag_warning(agent: &mut Agent, request: &Request) -> Option<String> {
+/// Fails if `set` would replace an object or a list by a text, which its readers cannot decode.
+async fn refuse_text_over_structure(agent: &mut Agent, request: &Request) -> Result<(), Failure> {
     let Request::Set {
-        state_type,
-        key,
-        value: Value::String(text),
-        ..
+        state_type, key, ..
     } = request
     else {
-        return None;
+        return Ok(());
     };
-
-    if !text.trim_start().starts_with(['{', '[']) {
-        return None;
-    }
 
     let get = Request::Get {
         state_type: state_type.clone(),
         key: Some(key.clone()),
         limit: 1,
     };
-    let (records, _) = agent.request(&get).await.ok()?;
+    // If this client may not read the record, `set` decides on its own.
+    let Ok((records, _)) = agent.request(&get).await else {
+        return Ok(());
+    };
 
-    let old_record = records.first()?;
-    let old_value = &old_record["value"];
-    let warning = "the value is now a text, which readers of the old value may not understand; to store JSON, add --json";
-    let was_structured = old_value.is_object() || old_value.is_array();
-    was_structured.then(|| warning.into())
+    let is_structured = |record: &Value| record["value"].is_object() || record["value"].is_array();
+    if records.iter().any(is_structured) {
+        return Err(Failure::new(
+            "the record has an object or a list, which a text would replace; nothing was changed: give the value with --json",
+        ));
+    }
+
+    Ok(())
 }

@@ -337,9 +337,10 @@ Examples:
     ///
     /// A new type has one record per key, and the last writer wins.
     ///
-    /// If balancers cannot read the value of a built-in type such as health, the command warns, and
-    /// balancers treat the record as removed. An unreadable drain order is refused, because it
-    /// would cancel the drain.
+    /// A backend, a drain or a limit that balancers cannot read is refused, and so is a text in
+    /// place of an object or a list, except with --json. If balancers cannot read the value of
+    /// another built-in type, such as health, the command warns, and they treat the record as
+    /// removed.
     #[command(after_help = "Example:\n  phalanx set flags checkout off --wait 5")]
     Set {
         /// The type of state
