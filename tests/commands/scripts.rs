@@ -51,6 +51,23 @@ async fn an_agent_without_state_does_not_say_that_there_is_nothing() {
 }
 
 #[tokio::test]
+async fn get_and_keys_list_all_of_a_long_table() {
+    const COUNT: usize = 1_200;
+    let desk = Desk::new();
+    let agent = desk.start("lb-1", &[]).await;
+    let mut socket = agent.connect();
+    for number in 0..COUNT {
+        let key = number.to_string();
+        socket.ask(&json!({ "command": "set", "state_type": "bans", "key": key, "value": 1 }));
+    }
+
+    for (command, field) in [("get", "records"), ("keys", "keys")] {
+        let list = desk.json(&agent, &[command, "bans"]);
+        assert_eq!(list[field].as_array().unwrap().len(), COUNT, "{command}");
+    }
+}
+
+#[tokio::test]
 async fn a_missing_key_a_cut_list_and_a_text_in_place_of_an_object_are_told_on_standard_error() {
     let desk = Desk::new();
     let agent = desk.start("lb-1", &[]).await;

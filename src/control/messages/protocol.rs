@@ -16,7 +16,7 @@ use crate::{lb::Rate, types::built_in::BuiltIn};
 
 /// The longest request in bytes, including the newline. Fits a 256 KiB value as JSON.
 pub const REQUEST_LEN_MAX: usize = 1 << 20;
-/// The default `limit` of a request.
+/// The default `limit` of a request for events.
 pub const LIMIT: usize = 1_000;
 const ROOT_USER_ID: u32 = 0;
 
@@ -54,7 +54,7 @@ pub enum Request {
         state_type: String,
         #[serde(default, skip_serializing_if = "Option::is_none")]
         key: Option<String>,
-        #[serde(default = "default_limit")]
+        #[serde(default = "no_limit")]
         limit: usize,
     },
     Keys {
@@ -62,7 +62,7 @@ pub enum Request {
         state_type: Option<String>,
         #[serde(default)]
         prefix: String,
-        #[serde(default = "default_limit")]
+        #[serde(default = "no_limit")]
         limit: usize,
     },
     Set {
@@ -288,6 +288,10 @@ pub enum Request {
 
 fn default_limit() -> usize {
     LIMIT
+}
+
+fn no_limit() -> usize {
+    usize::MAX
 }
 
 /// The default socket paths in search order: `PHALANX_SOCKET` if set, else the user's own and then

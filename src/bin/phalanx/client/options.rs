@@ -329,9 +329,9 @@ Examples:
         state_type: String,
         /// The key; for a per-node type, shows each node's record
         key: Option<String>,
-        /// How many to show at most
-        #[arg(long, value_name = "COUNT", default_value_t = LIMIT)]
-        limit: usize,
+        /// How many to show at most; by default, all
+        #[arg(long, value_name = "COUNT")]
+        limit: Option<usize>,
     },
     /// Write a record and replicate it to all nodes
     ///
@@ -384,9 +384,9 @@ Examples:
             requires = "state_type"
         )]
         prefix: String,
-        /// How many to show at most
-        #[arg(long, value_name = "COUNT", default_value_t = LIMIT)]
-        limit: usize,
+        /// How many to show at most; by default, all
+        #[arg(long, value_name = "COUNT")]
+        limit: Option<usize>,
     },
     /// Show the node's counters
     #[command(after_help = "Example:\n  phalanx stats --watch 5")]

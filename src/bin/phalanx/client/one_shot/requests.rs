@@ -47,7 +47,7 @@ pub(in crate::client) fn request(command: &ClientCommand, json: bool) -> Result<
         } => Request::Get {
             state_type,
             key,
-            limit,
+            limit: limit.unwrap_or(usize::MAX),
         },
         ClientCommand::Set {
             state_type,
@@ -72,7 +72,7 @@ pub(in crate::client) fn request(command: &ClientCommand, json: bool) -> Result<
         } => Request::Keys {
             state_type,
             prefix,
-            limit,
+            limit: limit.unwrap_or(usize::MAX),
         },
         ClientCommand::Stats { .. } => Request::Stats {},
         ClientCommand::Explain { node } => Request::Explain { node },
