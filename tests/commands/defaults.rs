@@ -1,7 +1,7 @@
 //! The sample configuration, the default path and the manual pages, as the package has them.
 //! `docs/try` installs the package.
 
-use std::{fs, path::Path};
+use std::{fs, os::unix::fs::PermissionsExt as _, path::Path, process::Command};
 
 use crate::support::{
     agents::{Agent, Desk},
@@ -22,6 +22,27 @@ fn without_the_default_file_agent_and_doctor_ask_for_a_configuration() {
             "{error}"
         );
     }
+}
+
+#[test]
+fn a_token_that_is_redirected_into_a_file_is_private() {
+    let desk = Desk::new();
+    desk.line("ca init edge", 0);
+    desk.line("issuer create fra --address 127.0.0.2:7947 --out fra", 0);
+
+    let status = Command::new("sh")
+        .args(["-c", "umask 022; \"$0\" token lb-1 >token 2>log"])
+        .arg(env!("CARGO_BIN_EXE_phalanx"))
+        .current_dir(desk.dir.path())
+        .status()
+        .unwrap();
+
+    assert!(status.success());
+    let mode = fs::metadata(desk.path("token"))
+        .unwrap()
+        .permissions()
+        .mode();
+    assert_eq!(mode & 0o777, 0o600);
 }
 
 #[tokio::test]

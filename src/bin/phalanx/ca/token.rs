@@ -53,6 +53,16 @@ fn create(options: &TokenOptions) -> Result<Report, Failure> {
         .as_deref()
         .and_then(|zone| unknown_zone_warning(&authority, zone));
 
+    #[cfg(unix)]
+    if options.out.is_none() {
+        make_redirected_output_private().map_err(|error| {
+            let reason = format!(
+                "others could read the output file, whose mode cannot be changed ({error})"
+            );
+            Failure::new(format!("{reason}; use --out, or `umask 077`"))
+        })?;
+    }
+
     let token = authority.create_token(&params)?;
     // The token is recorded before anybody has it, so that it can be revoked.
     authority.write_to(&options.home.dir)?;
@@ -85,6 +95,21 @@ fn create(options: &TokenOptions) -> Result<Report, Failure> {
             .field("token", token.reveal())
             .payload(token.reveal()),
     })
+}
+
+/// Gives standard output the mode 600, if it is a file that others may use.
+#[cfg(unix)]
+fn make_redirected_output_private() -> rustix::io::Result<()> {
+    use rustix::fs::{FileType, Mode, fchmod, fstat};
+
+    let output = std::io::stdout();
+    let raw_mode = fstat(&output)?.st_mode;
+    let is_shared = Mode::from_raw_mode(raw_mode).intersects(Mode::RWXG | Mode::RWXO);
+    if FileType::from_raw_mode(raw_mode).is_file() && is_shared {
+        fchmod(&output, Mode::RUSR | Mode::WUSR)?;
+    }
+
+    Ok(())
 }
 
 /// A warning if the authority has no record of a zone. An issuer is often named like its zone.
