@@ -73,17 +73,17 @@ async function interrupted(page, url, nodes, faults) {
   const link = page.locator("#link");
   let release;
   const released = new Promise((next) => { release = next; });
-  await page.route(/state.type=weights/, async (route) => {
+  await page.route(/state.type=health/, async (route) => {
     await released;
     await route.continue().catch(() => {}); // the page has given it up
   });
-  const late = page.waitForRequest(/state.type=weights/);
+  const late = page.waitForRequest(/state.type=health/);
   const ended = Promise.race(["requestfailed", "requestfinished"].map((how) =>
-    page.waitForEvent(how, (request) => /state.type=weights/.test(request.url()))));
-  await page.selectOption("#type", "weights");
+    page.waitForEvent(how, (request) => /state.type=health/.test(request.url()))));
+  await page.selectOption("#type", "health");
   await late;
   assert.equal(await rows.locator("tr").count(), 0, "the last table is not shown under another name");
-  await page.selectOption("#type", "orders");
+  await page.selectOption("#type", "circuit-breaker");
   release();
   await ended;
   await until("the table is there", async () => (await rows.innerText()).includes("web-3"));
@@ -116,7 +116,7 @@ async function interrupted(page, url, nodes, faults) {
   nodes[0].child.kill("SIGSTOP");
   await until("the page says that the agent is silent", async () => (await link.innerText()).includes("does not answer"));
   await until("it says so aloud", async () => (await announced(page)).includes("does not answer"));
-  await nodes[1].ask("set", "orders", "web-3", "drained");
+  await nodes[1].ask("set", "circuit-breaker", "web-3", "drained");
   nodes[0].child.kill("SIGCONT");
   await until("the table is reloaded", async () => (await rows.innerText()).includes("drained"));
   await until("the agent's return is said aloud", async () => (await announced(page)).includes("answers again"));
@@ -303,12 +303,15 @@ async function main() {
   await filtered(page, nodes[1]);
 
   const bad = '<img src=x onerror="document.title=1">';
-  await nodes[1].ask("set", "notes", "web-1", "up");
-  await nodes[2].ask("set", "notes", "web-2", "down: connection refused");
-  await nodes[3].ask("set", "notes", "web-3", bad);
-  await nodes[1].ask("set", "orders", "web-3", "draining");
-  await nodes[4].ask("set", "weights", `${bad}\u2028`, "5"); // no end of a line in JSON, and one to a regular expression
-  await page.selectOption("#type", "notes");
+  await nodes[1].ask("set", "circuit-breaker", "web-1", "up");
+  await nodes[2].ask("set", "circuit-breaker", "web-2", "down: connection refused");
+  await nodes[3].ask("set", "circuit-breaker", "web-3", bad);
+  await nodes[1].ask("set", "logins", "id-4711", "alice");
+  await nodes[4].ask("set", "health", `${bad}\u2028`, "5"); // no end of a line in JSON, and one to a regular expression
+  await page.selectOption("#type", "logins");
+  await until("a program's records are only counted", async () => (await page.locator("#no-state").innerText()).includes("only counts"));
+  assert(!(await page.content()).includes("id-4711"));
+  await page.selectOption("#type", "circuit-breaker");
   await until("the table says who said what", async () => (await page.locator("#state-rows tr").count()) === 3);
   const said = await page.locator("#state-rows").innerText();
   for (const part of ["lb-2", "lb-3", "down: connection refused", bad]) assert(said.includes(part), said);

@@ -218,12 +218,20 @@ async fn a_page_is_served_with_a_policy_that_forbids_what_it_does_not_need() {
     ] {
         assert_eq!(status(&get(site, path)), expected, "{path}");
     }
-    desk.ok(&agent, &["set", "orders", "a b", "<b>"]);
-    let table = get(site, "/state?type=orders&filter=a+b");
+    desk.run(&agent, &["set", "health", "a b", "<b>"], "");
+    let table = get(site, "/state?type=health&filter=a+b");
     assert!(
         table.contains(r#""key":"a b""#) && table.contains(r#""value":"<b>""#),
         "{table}"
     );
+
+    desk.ok(&agent, &["set", "logins", "id-4711", "alice"]);
+    let table = get(site, "/state?type=logins");
+    assert!(
+        !table.contains("id-4711") && !table.contains("alice"),
+        "{table}"
+    );
+
     let post = format!("POST /state HTTP/1.1\r\nHost: {site}\r\nContent-Length: 0\r\n\r\n");
     assert_eq!(status(&send(site, post.as_bytes())), "405");
 }
@@ -268,9 +276,10 @@ async fn events_come_as_they_happen() {
     assert!(lines.any(|line| line == "event: event"));
     let event = lines.next().unwrap();
     assert!(
-        event.contains(r#""kind":"state-changed""#) && event.contains("web-1"),
+        event.contains(r#""kind":"state-changed""#) && event.contains("a wrote orders record"),
         "{event}"
     );
+    assert!(!event.contains("web-1"), "{event}");
 }
 
 #[tokio::test]
@@ -392,7 +401,7 @@ mod slow {
         let key = "\u{1}".repeat(500); // long once it is written down
         let output = (0..5_000)
             .take_while(|_| is_open())
-            .inspect(|_| _ = desk.ok(&agent, &["set", "orders", &key, "x"]))
+            .inspect(|_| _ = desk.run(&agent, &["set", "health", &key, "x"], ""))
             .count();
         assert!(
             (50..5_000).contains(&output),

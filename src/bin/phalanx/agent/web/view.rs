@@ -7,7 +7,9 @@ use futures_core::Stream as _;
 use hyper::{StatusCode, Uri, body::Bytes};
 use phalanx::{
     Cluster, ClusterEvent, EventData, EventKind, EventStream, NodeId, NodeInfo, NodeStatus,
-    for_command::task::boxed, lb::BackendState, state::SyncableState,
+    for_command::{BuiltIn, task::boxed},
+    lb::BackendState,
+    state::SyncableState,
 };
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -312,10 +314,15 @@ impl PageStream {
             ..
         } = &**record;
         let verb = if *removed { "removed" } else { "wrote" };
+        let shown_key = if is_private(state_type.as_str()) {
+            "record"
+        } else {
+            key
+        };
         let message = json!({
             "kind": event.kind.as_str(),
             "timestamp": moment(event.timestamp),
-            "text": format!("{source_node} {verb} {state_type} {key}"),
+            "text": format!("{source_node} {verb} {state_type} {shown_key}"),
             "node_id": event.node_id.as_ref().map(NodeId::as_str),
             "state_type": state_type.as_str(),
         });
@@ -492,6 +499,11 @@ async fn table_answer(
     permit: Option<OwnedSemaphorePermit>,
 ) -> HttpAnswer {
     let type_name = query_field(query, "type");
+    if is_private(&type_name) {
+        let table = json!({ "records": [], "more": false, "is_private": true });
+        return HttpAnswer::ok("application/json", table.to_string());
+    }
+
     let filter = query_field(query, "filter");
     let cluster = service.cluster.clone();
 
@@ -504,6 +516,15 @@ async fn table_answer(
         Ok(table) => HttpAnswer::ok("application/json", table.to_string()),
         Err(_) => plain(StatusCode::SERVICE_UNAVAILABLE, "The agent is ending.\n"),
     }
+}
+
+/// Whether a type has the data of programs or their clients, such as sessions. Every user of the
+/// host can open the live view, so it only counts those records.
+fn is_private(type_name: &str) -> bool {
+    matches!(
+        BuiltIn::from_name(type_name),
+        None | Some(BuiltIn::Conntrack | BuiltIn::Counter | BuiltIn::StickTable)
+    )
 }
 
 fn scan_table(cluster: &Cluster, type_name: &str, filter: &str) -> Value {

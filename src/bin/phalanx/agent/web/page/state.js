@@ -76,7 +76,7 @@ export async function loadState() {
 }
 
 function showState() {
-  const { records = [], more, at, filter } = table ?? {};
+  const { records = [], more, at, filter, type, is_private: isPrivate } = table ?? {};
   const since = performance.now() - at;
   let last;
   fill(byId("state-rows"), records, (record) => JSON.stringify([record.key, record.source]), (record) => {
@@ -89,7 +89,8 @@ function showState() {
       [ago(record.age_ms + since), "number"],
     ];
   });
-  const none = filter ? `No key of this type contains “${filter}”.` : "This type has no records.";
+  const empty = filter ? `No key of this type contains “${filter}”.` : "This type has no records.";
+  const none = isPrivate ? `This page only counts these records. “phalanx get ${type}” shows them.` : empty;
   setText(byId("no-state"), byId("type").value ? none : byId("type").length ? "Only internal state is shared; choose a type to see it." : "No state is shared yet.");
   byId("no-state").hidden = records.length > 0 || (byId("type").value && !table);
   setText(byId("state-more"), fault || (more ? `The first ${records.length} by key; filter to see others.` : ""));
