@@ -22,6 +22,7 @@ use crate::{
     util::{compact_sort::ColdSort as _, display},
 };
 
+const ENABLED: &str = "enabled";
 /// The longest configuration file that is read, in bytes.
 const FILE_LEN_MAX: u64 = 1 << 20;
 /// The maximum number of syntax errors reported for a file: later ones often follow from the first.
@@ -73,7 +74,8 @@ impl Config {
     ///
     /// # Errors
     /// - [`Error::File`] if the file cannot be read, is over 1 MiB or is not UTF-8.
-    /// - [`Error::Config`] with every error in the file and the environment.
+    /// - [`Error::Config`] with every error in the file and the environment. Seeds without
+    ///   `enabled` are an error.
     ///
     /// # Examples
     /// ```
@@ -129,9 +131,7 @@ impl Config {
         let (profile_variables, variables): (Vec<_>, Vec<_>) = variables
             .into_iter()
             .partition(|(name, _)| *name == *variable_for(PROFILE));
-        let has_profile_variable = profile_variables
-            .iter()
-            .any(|(_, value)| !unquoted(&value.to_string_lossy()).is_empty());
+        let has_profile_variable = has_variable(&profile_variables, PROFILE);
         read_variables(profile_variables, &mut config, &mut errors);
 
         let source = Source {
@@ -139,8 +139,17 @@ impl Config {
             path: Some(path),
             profile: has_profile_variable.then_some(config.profile),
         };
+        let has_enabled_variable = has_variable(&variables, ENABLED);
         read_toml(&source, &mut config, &mut errors);
         read_variables(variables, &mut config, &mut errors);
+
+        // A node that is switched off owns every job, and so would each of its peers.
+        let has_seeds = !config.seeds.is_empty() || config.seeds_file.is_some();
+        if has_seeds && !has_enabled_variable && lacks_enabled_key(text) {
+            let reason = "the node has seeds, but would run alone";
+            let remedy = "set enabled = true under [cluster], or false to run alone";
+            errors.add(ENABLED, "none", reason, remedy);
+        }
 
         Ok((config, errors.0))
     }
@@ -184,6 +193,23 @@ fn decode_utf8<'a>(path: &Path, bytes: &'a [u8]) -> Result<&'a str, Error> {
     };
     let source = std::io::Error::new(std::io::ErrorKind::InvalidData, reason);
     Err(Error::file("read", path, source, "save it as UTF-8"))
+}
+
+/// Whether a variable sets this key. An empty one sets nothing.
+fn has_variable(variables: &[(OsString, OsString)], key: &str) -> bool {
+    let wanted = variable_for(key);
+    variables
+        .iter()
+        .any(|(name, value)| *name == *wanted && !unquoted(&value.to_string_lossy()).is_empty())
+}
+
+fn lacks_enabled_key(text: &str) -> bool {
+    let Ok(document) = DeTable::parse(text) else {
+        return false;
+    };
+
+    let cluster = document.get_ref().get("cluster");
+    cluster.is_some_and(|table| table.get_ref().get(ENABLED).is_none())
 }
 
 fn read_toml(source: &Source<'_>, config: &mut Config, errors: &mut ConfigErrors) {

@@ -751,3 +751,22 @@ fn the_parsers_error_for_a_duplicate_key_or_table_is_recognised() {
         assert!(errors[0].ends_with("may appear only once"), "{errors:?}");
     }
 }
+
+#[test]
+fn a_file_with_seeds_must_say_whether_the_node_is_enabled() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("cluster.toml");
+    let load = |keys: &str, pairs: &[(&str, &str)]| {
+        std::fs::write(&path, format!("[cluster]\n{keys}")).unwrap();
+        Config::load_with(&path, variables(pairs))
+    };
+
+    for seeds in ["seeds = ['10.0.0.1']", "seeds-file = 'seeds'"] {
+        let errors = error_messages(load(seeds, &[]));
+        assert!(errors[0].contains("set enabled = true"), "{errors:?}");
+
+        assert!(load(&format!("{seeds}\nenabled = false"), &[]).is_ok());
+        assert!(load(seeds, &[("PHALANX_ENABLED", "false")]).is_ok());
+    }
+    assert!(!load("bind-port = 0", &[]).unwrap().enabled);
+}
