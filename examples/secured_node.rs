@@ -41,7 +41,7 @@
 //! A copy of this program needs the crates `phalanx`, `futures-util`, `tracing-subscriber`, and
 //! `tokio` with the features `macros`, `rt-multi-thread` and `signal`.
 
-use std::{env, error::Error, io, net::SocketAddr, path::PathBuf, thread, time::Duration};
+use std::{env, error::Error, io, net::SocketAddr, path::PathBuf, thread};
 
 use futures_util::StreamExt;
 use phalanx::{Cluster, Config, EventKind, EventStream, Map, MapChanges, TlsOptions};

@@ -252,7 +252,7 @@ mod tests {
         let get = ClientCommand::Get {
             state_type: "notes".into(),
             key: None,
-            limit: 9,
+            limit: Some(9),
         };
         let record = json!({ "key": "k", "value": value, "source_node": "a", "age": 0 });
         let result = report(&get, vec![record], json!({ "per_node": false }), None, json);
