@@ -19,7 +19,7 @@ const DEFAULTS: &str = r#"{
     "sync-conntrack": true, "sign": "claims", "sign-types": [], "roles": "off", "guard-types": [],
     "advertise-address": null, "tags": {},
     "tls": {"ca": null, "cert": null, "key": null, "crl": null, "crl-required": false,
-        "shared-certificate": false, "watch": false, "watch-interval-ms": 10000},
+        "shared-certificate": false, "watch": true, "watch-interval-ms": 10000},
     "dead-node-reclaim-ms": 86400000, "tombstone-ttl-ms": 86400000, "max-connections": 512,
     "kept-connections": 16
 }"#;

@@ -349,9 +349,11 @@ mod slow {
         );
 
         for name in ["web-1", "web-2", "web-3"] {
-            stage
-                .desk
-                .run(&stage.operator, &["backends", "remove", name], ""); // one is gone already
+            stage.desk.run(
+                &stage.operator,
+                &["backends", "remove", name, "--below-floor"],
+                "",
+            ); // one is gone already
         }
         until("a call fails as callers expect", || {
             writeln!(input, "check").unwrap();
@@ -388,9 +390,11 @@ mod slow {
         );
 
         for name in ["web-1", "web-2", "web-3", "web-4"] {
-            stage
-                .desk
-                .run(&stage.operator, &["backends", "remove", name], ""); // one is gone already
+            stage.desk.run(
+                &stage.operator,
+                &["backends", "remove", name, "--below-floor"],
+                "",
+            ); // one is gone already
         }
         let mut client = Client::new("hyper", front);
         let wait = Wait::begin();

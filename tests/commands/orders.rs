@@ -121,7 +121,11 @@ async fn a_confirmed_order_outlasts_a_kill_with_its_author_and_time() {
             &format!("backends add web-{number} 10.0.0.{number}:80"),
         );
     }
-    for line in ["disable web-1", "weight web-2 0", "drain web-3"] {
+    for line in [
+        "disable web-1",
+        "weight web-2 0",
+        "drain web-3 --below-floor",
+    ] {
         order_as(&desk, &agent, "bob", line);
     }
     let times = |agent: &Agent| {

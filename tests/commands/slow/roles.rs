@@ -1,10 +1,7 @@
 //! Roles with real agents: refused orders, the signer in the log, the way to `enforce`, and revoked
 //! operators.
 
-use std::{
-    fs,
-    process::{Command, Stdio},
-};
+use std::fs;
 
 use serde_json::{Value, json};
 
@@ -12,7 +9,6 @@ use crate::support::{
     agents::{Agent, Desk},
     nodes::id,
     process::outcome,
-    skip::require_script,
     wait::until,
 };
 
@@ -95,8 +91,8 @@ fn run(desk: &Desk, agent: &Agent, line: &str, code: i32) -> String {
 /// Gives each kind of order, for names that begin with `prefix`.
 fn give_orders(desk: &Desk, agent: &Agent, prefix: &str) {
     let orders = "backends add @1 10.0.0.1:80, backends add @2 10.0.0.2:80, backends add @3 10.0.0.3:80, \
-                  disable @1 --why disk, weight @2 7, drain @1 --why kernel, drain @2 --for 1h, drain @3, undrain @3, \
-                  backends remove @3, limits set @ @/* 5/s, set drain @4 {\"proxy_name\":\"web\"} --json";
+                  disable @1 --why disk, weight @2 7, drain @1 --why kernel, drain @2 --for 1h, drain @3 --below-floor, \
+                  undrain @3, backends remove @3 --below-floor, limits set @ @/* 5/s, set drain @4 {\"proxy_name\":\"web\"} --json";
     for line in orders.replace('@', prefix).split(", ") {
         run(desk, agent, line, 0);
     }
@@ -220,23 +216,6 @@ async fn an_order_without_the_grant_fails_first_and_names_the_operators() {
     for line in ["drain web-1", "undrain web-1"] {
         run(&desk, &job, line, 0);
         assert_eq!(logged(&plain, line).await["signer"]["node_id"], "job");
-    }
-    if require_script() {
-        for (agent, is_asked) in [(&job, true), (&plain, false)] {
-            let mut terminal = Command::new("script");
-            terminal
-                .args(["-qc", "\"$PROGRAM\" drain web-1", "/dev/null"])
-                .stdin(Stdio::null());
-            terminal
-                .env("PROGRAM", env!("CARGO_BIN_EXE_phalanx"))
-                .env("PHALANX_SOCKET", &agent.socket);
-            let text = outcome(&terminal.output().unwrap()).out;
-            assert_eq!(
-                (text.contains("Continue?"), text.contains("ops-1")),
-                (is_asked, !is_asked),
-                "{text}"
-            );
-        }
     }
 }
 

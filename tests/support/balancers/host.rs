@@ -227,7 +227,7 @@ impl Host {
     }
 
     /// Asserts that `drain --wait` fails, and repeats it until the line of this host's balancer has
-    /// all of `texts`.
+    /// all of `texts`. The backend may be the last of its pool.
     #[track_caller]
     pub(crate) fn waits(&self, word: &str, texts: &[&str]) {
         // A template's driver confirms nothing for a second after a reload, so a shorter wait would
@@ -240,7 +240,7 @@ impl Host {
         let wait = Wait::within(SUCCEEDS_WITHIN);
         let balancer = format!("lb-1/{}: ", self.program.name);
         loop {
-            let said = self.fails(&["drain", word, "--wait", seconds]);
+            let said = self.fails(&["drain", word, "--wait", seconds, "--below-floor"]);
             let mut answers = said
                 .lines()
                 .filter_map(|line| line.trim_start().strip_prefix(&balancer));

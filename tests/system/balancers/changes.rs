@@ -87,7 +87,7 @@ async fn manual_edits_of_files_are_shown_and_survive_an_agent_restart() {
         let name = path.file_name().unwrap().to_str().unwrap();
         // A disabled backend's entry does not depend on checks, so nothing else rewrites the file.
         for backend in &site.backends {
-            site.order(&["disable", backend.name]);
+            site.order(&["disable", backend.name, "--below-floor"]);
         }
         let last = path.with_file_name(format!(".{name}.phalanx-last"));
         until("the file is written", || {

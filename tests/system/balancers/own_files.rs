@@ -85,7 +85,7 @@ async fn an_edit_of_a_drained_server_takes_effect_at_the_next_reload() {
         "web",
     ]);
     host.run(&["drain", "one", "--wait", "120"]);
-    host.run(&["drain", "two", "--wait", "120"]);
+    host.run(&["drain", "two", "--wait", "120", "--below-floor"]);
     host.set_servers("server one @0 ssl verify none check port 2\nserver two @2");
     host.program.reload_haproxy().await;
     // Both workers answer on the socket for a moment.

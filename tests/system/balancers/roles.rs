@@ -230,6 +230,7 @@ async fn no_order_of_a_plain_member_changes_a_balancer() {
     site.load.iter().for_each(|load| drop(load.faults()));
     let (before, since) = (state(&site), Instant::now());
 
+    let quoted_address = format!("{address:?}");
     let orders: [&[&str]; 13] = [
         &["undrain", "web-3"],
         &["backends", "add", "web-1", &address, "--pool", "web"],
@@ -241,7 +242,7 @@ async fn no_order_of_a_plain_member_changes_a_balancer() {
         &["backends", "remove", "web-1", "--below-floor"],
         &["limits", "set", "all", "*", "1/h"],
         &["limits", "remove", "api"],
-        &["set", "backend", "web-2", &address],
+        &["set", "--json", "backend", "web-2", &quoted_address],
         &[
             "set",
             "--json",

@@ -138,11 +138,13 @@ async fn refuse_text_over_structure(agent: &mut Agent, request: &Request) -> Res
     };
 
     let is_structured = |record: &Value| record["value"].is_object() || record["value"].is_array();
-    if records.iter().any(is_structured) {
-        return Err(Failure::new(
-            "the record has an object or a list, which a text would replace; nothing was changed: give the value with --json",
-        ));
+    if !records.iter().any(is_structured) {
+        return Ok(());
     }
 
-    Ok(())
+    // --json would not help a client that may not write the record.
+    agent.check_write(state_type).await?;
+    Err(Failure::new(
+        "the record has an object or a list, which a text would replace; nothing was changed: give the value with --json",
+    ))
 }

@@ -32,7 +32,7 @@ async fn haproxy_with_zero_warning_reloads_and_starts_with_a_failure_a_drain_and
     host.uses(2).await;
     host.backends[1].is_healthy.store(false, SeqCst);
     until("web-2 is down", || states(&host, "web-2") == ["DOWN"]).await;
-    let drained = host.drain(&["web-1"], &[0]).await;
+    let drained = host.drain(&["web-1", "--below-floor"], &[0]).await;
 
     host.program.reload_haproxy().await;
     until("the slots and the drain are back", || {

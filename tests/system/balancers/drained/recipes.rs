@@ -41,7 +41,7 @@ async fn drain_one_after_the_other(recipe: Recipe) {
     .await;
     let first = host.drain(&["web-1"], &[0, 1]).await;
 
-    host.drain(&["web-3"], &[2]).await;
+    host.drain(&["web-3", "--below-floor"], &[2]).await;
     assert!(
         host.client()
             .get("/")
