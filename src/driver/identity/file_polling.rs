@@ -27,6 +27,8 @@ pub(in crate::driver) struct PolledFiles {
     secret: (u64, u64),
     /// The fingerprint of the contents in use.
     applied: Option<u128>,
+    /// The identity that the files had when they were last applied.
+    loaded: Option<Identity>,
     /// The error that was last reported.
     rejected: Option<Rejection>,
     pub(super) polls: u64,
@@ -37,6 +39,7 @@ impl PolledFiles {
         Self {
             secret: (clock::entropy(), clock::entropy()),
             applied: None,
+            loaded: None,
             rejected: None,
             polls: 0,
         }
@@ -135,11 +138,7 @@ impl Driver {
             Err(error) => (Rejection::Unreadable(error.to_string()), error),
             Ok((_, None)) => return,
             Ok((fingerprint, Some(loaded))) => {
-                let applied = match loaded {
-                    Ok(new) if self.is_already_supplied(&new) => Ok(()),
-                    Ok(new) => self.apply_identity(new),
-                    Err(error) => Err(error),
-                };
+                let applied = loaded.and_then(|new| self.apply_loaded(new));
                 let Err(error) = applied else {
                     let polled = &mut lock(&self.settings).polled_files;
                     polled.applied = Some(fingerprint);
@@ -159,6 +158,32 @@ impl Driver {
 
         if is_new {
             self.report_failed_reload(&error);
+        }
+    }
+
+    fn apply_loaded(&self, new: Identity) -> Result<(), Error> {
+        if !self.is_already_supplied(&new) {
+            let identity = self.keep_newer_certificate(&new);
+            self.apply_identity(identity)?;
+        }
+
+        lock(&self.settings).polled_files.loaded = Some(new);
+        Ok(())
+    }
+
+    /// Takes only the CRLs of `new` if nothing else in the files has changed, and the node has got
+    /// another certificate meanwhile. A node cannot save its renewals in a read-only folder.
+    fn keep_newer_certificate(&self, new: &Identity) -> Identity {
+        let settings = lock(&self.settings);
+        let loaded = settings.polled_files.loaded.as_ref();
+        let has_only_new_crls =
+            loaded.is_some_and(|old| old.serial() == new.serial() && old.roots() == new.roots());
+
+        match &settings.identity {
+            Some(current) if has_only_new_crls && current.serial() != new.serial() => {
+                current.clone().with_lists_of(new)
+            }
+            _ => new.clone(),
         }
     }
 

@@ -188,3 +188,34 @@ async fn a_list_put_beside_watched_files_reaches_the_whole_cluster() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn a_new_list_does_not_bring_back_the_older_certificate_beside_it() {
+    let ours = authority();
+    let mount = Mount::new(&ours.issue(&id("a")).unwrap());
+    let mut config = mount.config(&[]);
+    config.tls.crl = Some(mount.path("crl.pem"));
+    let cluster = started(config).await;
+    until("the files are read", || cluster.stats().identity.polls > 1).await;
+
+    let renewed = ours.issue(&id("a")).unwrap();
+    cluster.reload_identity(renewed.clone()).unwrap();
+
+    ours.revoke(&ours.issue(&id("x")).unwrap()).unwrap();
+    let other = tempfile::tempdir().unwrap();
+    ours.issue(&id("b"))
+        .unwrap()
+        .write_to(other.path())
+        .unwrap();
+    fs::copy(other.path().join("crl.pem"), mount.path("crl.pem")).unwrap();
+
+    until("the list is loaded", || {
+        let lists = cluster.stats().identity.revocation_lists;
+        lists.iter().any(|list| list.entries == 1)
+    })
+    .await;
+    assert_eq!(
+        cluster.stats().identity.serial.as_deref(),
+        Some(renewed.serial())
+    );
+}
