@@ -1,7 +1,9 @@
 //! Checks an order against the floor before it is given. Balancers enforce the floor again, because
 //! two commands can race.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::Duration};
+
+use tokio::time::sleep;
 
 use crate::{
     NodeId,
@@ -11,6 +13,11 @@ use crate::{
         fleet::{FloorAnswers, PoolChange},
     },
 };
+
+/// How often, and at which interval, an order that would empty a pool asks the balancers again.
+/// They may not have reported a backend yet that the previous command has put back.
+const RECHECKS: usize = 10;
+const RECHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The consequences of an order that has passed the floor check.
 #[derive(Default)]
@@ -30,12 +37,26 @@ pub(super) async fn check(
     below_floor: bool,
 ) -> Result<FloorOutcome, Refusal> {
     let fleet = service.fleet()?;
-    let (mut margins, silent) = fleet
+    let (mut margins, mut silent) = fleet
         .margins_everywhere(service.cluster(), change, answers)
         .await;
 
-    for margin in &mut margins {
-        margin.crosses_floor |= empties_larger_pool(margin);
+    if !below_floor && takes_a_backend_out(change) {
+        for _ in 0..RECHECKS {
+            let is_refused_anyway = margins.iter().any(|margin| margin.crosses_floor);
+            if is_refused_anyway || !margins.iter().any(empties_larger_pool) {
+                break;
+            }
+
+            sleep(RECHECK_INTERVAL).await;
+            (margins, silent) = fleet
+                .margins_everywhere(service.cluster(), change, FloorAnswers::default())
+                .await;
+        }
+
+        for margin in &mut margins {
+            margin.crosses_floor |= empties_larger_pool(margin);
+        }
     }
 
     if !below_floor && margins.iter().any(|margin| margin.crosses_floor) {
@@ -53,6 +74,12 @@ pub(super) async fn check(
         emptied: margins,
         silent,
     })
+}
+
+/// Whether a change does more than give backends other pools or addresses.
+fn takes_a_backend_out(change: &PoolChange) -> bool {
+    let added: BTreeSet<_> = change.added.iter().map(|(name, _)| name).collect();
+    change.losses().any(|(name, _)| !added.contains(name))
 }
 
 /// Whether an order takes the last working backend of a pool of two or more. Only commands refuse

@@ -61,7 +61,13 @@ async fn without_a_floor_no_command_empties_a_pool_of_two() {
         assert!(refusal.contains("--below-floor"), "{refusal}");
     }
 
-    desk.ok(&agent, &["disable", "api-2", "--below-floor"]);
+    // A backend that returns while the order waits lets it pass.
+    std::thread::scope(|scope| {
+        scope.spawn(|| desk.ok(&agent, &["drain", "api-2"]));
+        desk.ok(&agent, &["undrain", "api-1"]);
+    });
+
+    desk.ok(&agent, &["disable", "api-1", "--below-floor"]);
     let summary = &desk.json(&agent, &["top"])["summary"];
     assert_eq!(summary["level"], "bad");
     assert!(
@@ -75,6 +81,25 @@ async fn without_a_floor_no_command_empties_a_pool_of_two() {
         drained.contains("pool web has no ready backend left"),
         "{drained}"
     );
+}
+
+#[tokio::test]
+async fn without_a_floor_a_pool_can_be_renamed() {
+    let desk = Desk::new();
+    let agent = desk.start("lb-1", &[]).await;
+
+    for pool in ["old", "new"] {
+        let entry = |number| {
+            format!(
+                "[[backend]]\nname = 'web-{number}'\naddress = '127.0.0.1:{number}'\npools = ['{pool}']\n"
+            )
+        };
+        let file = desk.path("list.toml");
+        std::fs::write(&file, entry(1) + &entry(2)).unwrap();
+        desk.ok(&agent, &["apply", file.to_str().unwrap()]);
+    }
+
+    assert!(!desk.ok(&agent, &["export"]).contains("old"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
