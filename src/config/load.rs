@@ -146,8 +146,9 @@ impl Config {
         // A node that is switched off owns every job, and so would each of its peers.
         let has_seeds = !config.seeds.is_empty() || config.seeds_file.is_some();
         if has_seeds && !has_enabled_variable && lacks_enabled_key(text) {
-            let reason = "the node has seeds, but would run alone";
-            let remedy = "set enabled = true under [cluster], or false to run alone";
+            let file = display::path(path);
+            let reason = format!("the node has seeds, but would run alone ({file})");
+            let remedy = "set enabled = true under [cluster]";
             errors.add(ENABLED, "none", reason, remedy);
         }
 

@@ -59,7 +59,9 @@ fn create(options: &TokenOptions) -> Result<Report, Failure> {
             let reason = format!(
                 "others could read the output file, whose mode cannot be changed ({error})"
             );
-            Failure::new(format!("{reason}; use --out, or `umask 077`"))
+            Failure::new(format!(
+                "{reason}; remove it, and run the command again after `umask 077`"
+            ))
         })?;
     }
 
@@ -97,16 +99,17 @@ fn create(options: &TokenOptions) -> Result<Report, Failure> {
     })
 }
 
-/// Gives standard output the mode 600, if it is a file that others may use.
+/// Leaves only the owner's permissions, if standard output is a file.
 #[cfg(unix)]
 fn make_redirected_output_private() -> rustix::io::Result<()> {
     use rustix::fs::{FileType, Mode, fchmod, fstat};
 
     let output = std::io::stdout();
     let raw_mode = fstat(&output)?.st_mode;
-    let is_shared = Mode::from_raw_mode(raw_mode).intersects(Mode::RWXG | Mode::RWXO);
+    let mode = Mode::from_raw_mode(raw_mode);
+    let is_shared = mode.intersects(Mode::RWXG | Mode::RWXO);
     if FileType::from_raw_mode(raw_mode).is_file() && is_shared {
-        fchmod(&output, Mode::RUSR | Mode::WUSR)?;
+        fchmod(&output, mode & Mode::RWXU)?;
     }
 
     Ok(())

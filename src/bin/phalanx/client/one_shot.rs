@@ -16,7 +16,7 @@ use crate::{
         format::sanitize,
         options::ClientCommand,
         orders,
-        protocol::{ExplainAnswer, FORGETS, LIMIT, Request},
+        protocol::{BACKENDS, ExplainAnswer, FORGETS, LIMIT, Request},
         top, undrain_wait,
     },
     report::{Failure, Report, shell_quoted},
@@ -144,7 +144,13 @@ async fn refuse_text_over_structure(agent: &mut Agent, request: &Request) -> Res
 
     // --json would not help a client that may not write the record.
     agent.check_write(state_type).await?;
-    Err(Failure::new(
-        "the record has an object or a list, which a text would replace; nothing was changed: give the value with --json",
-    ))
+
+    let remedy = if state_type == BACKENDS {
+        "use `phalanx backends add`"
+    } else {
+        r#"give JSON with --json, and a text as '"text"' --json"#
+    };
+    Err(Failure::new(format!(
+        "the record has an object or a list, which a text would replace; nothing was changed: {remedy}"
+    )))
 }
