@@ -192,13 +192,14 @@ async fn a_list_put_beside_watched_files_reaches_the_whole_cluster() {
 #[tokio::test]
 async fn a_new_list_does_not_bring_back_the_older_certificate_beside_it() {
     let ours = authority();
+    ours.revoke(&ours.issue(&id("w")).unwrap()).unwrap();
     let mount = Mount::new(&ours.issue(&id("a")).unwrap());
     let mut config = mount.config(&[]);
     config.tls.crl = Some(mount.path("crl.pem"));
     let cluster = started(config).await;
-    until("the files are read", || cluster.stats().identity.polls > 1).await;
+    until("the files are read", || cluster.stats().identity.looks > 1).await;
 
-    let renewed = ours.issue(&id("a")).unwrap();
+    let renewed = ours.issue_for(&id("a"), Validity::days(30)).unwrap();
     cluster.reload_identity(renewed.clone()).unwrap();
 
     ours.revoke(&ours.issue(&id("x")).unwrap()).unwrap();
@@ -211,11 +212,11 @@ async fn a_new_list_does_not_bring_back_the_older_certificate_beside_it() {
 
     until("the list is loaded", || {
         let lists = cluster.stats().identity.revocation_lists;
-        lists.iter().any(|list| list.entries == 1)
+        lists.iter().any(|list| list.entries == 2)
     })
     .await;
     assert_eq!(
-        cluster.stats().identity.serial.as_deref(),
-        Some(renewed.serial())
+        cluster.stats().identity.not_after,
+        Some(renewed.not_after())
     );
 }
