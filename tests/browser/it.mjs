@@ -337,7 +337,7 @@ async function main() {
   console.log("ok  it says what is wrong, with the sick first, and why");
 
   await nodes[1].ask("backends", "add", `${bad}`, address);
-  await nodes[1].ask("drain", `${bad}`, "--why", bad);
+  await nodes[1].ask("drain", `${bad}`, "--why", bad, "--below-floor");
   await page.getByRole("button", { name: bad, exact: true }).click();
   await until("a backend says why it gets nothing", async () =>
     (await page.locator("#backend-rows .cause").allInnerTexts()).some((cause) => cause.includes(bad)));
