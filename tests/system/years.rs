@@ -293,7 +293,11 @@ impl Years {
             .ok(&self.agents["ops"], &["backends", "add", &name, &address]);
         assert_eq!(
             self.desk
-                .run(&self.agents["ops"], &["drain", &name, "--force"], "")
+                .run(
+                    &self.agents["ops"],
+                    &["drain", &name, "--force", "--below-floor"],
+                    ""
+                )
                 .code,
             Some(0)
         );
