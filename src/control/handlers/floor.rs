@@ -36,28 +36,13 @@ pub(super) async fn check(
     answers: FloorAnswers,
     below_floor: bool,
 ) -> Result<FloorOutcome, Refusal> {
-    let fleet = service.fleet()?;
-    let (mut margins, mut silent) = fleet
-        .margins_everywhere(service.cluster(), change, answers)
-        .await;
-
-    if !below_floor && takes_a_backend_out(change) {
-        for _ in 0..RECHECKS {
-            let is_refused_anyway = margins.iter().any(|margin| margin.crosses_floor);
-            if is_refused_anyway || !margins.iter().any(empties_larger_pool) {
-                break;
-            }
-
-            sleep(RECHECK_INTERVAL).await;
-            (margins, silent) = fleet
-                .margins_everywhere(service.cluster(), change, FloorAnswers::default())
-                .await;
-        }
-
-        for margin in &mut margins {
-            margin.crosses_floor |= empties_larger_pool(margin);
-        }
-    }
+    let (mut margins, silent) = if !below_floor && takes_a_backend_out(change) {
+        margins_with_last_backend_kept(service, change, answers).await?
+    } else {
+        let fleet = service.fleet()?;
+        let cluster = service.cluster();
+        fleet.margins_everywhere(cluster, change, answers).await
+    };
 
     if !below_floor && margins.iter().any(|margin| margin.crosses_floor) {
         margins.retain(|margin| margin.crosses_floor);
@@ -74,6 +59,35 @@ pub(super) async fn check(
         emptied: margins,
         silent,
     })
+}
+
+/// The margins and the silent nodes, where emptying a pool of two or more crosses its floor too.
+async fn margins_with_last_backend_kept(
+    service: &Service,
+    change: &PoolChange,
+    mut answers: FloorAnswers,
+) -> Result<(Vec<PoolMargin>, BTreeSet<NodeId>), Refusal> {
+    let fleet = service.fleet()?;
+
+    let mut rechecks = 0;
+    loop {
+        let known_answers = std::mem::take(&mut answers);
+        let (mut margins, silent) = fleet
+            .margins_everywhere(service.cluster(), change, known_answers)
+            .await;
+
+        let is_refused_anyway = margins.iter().any(|margin| margin.crosses_floor);
+        let empties_a_pool = margins.iter().any(empties_larger_pool);
+        if is_refused_anyway || !empties_a_pool || rechecks == RECHECKS {
+            for margin in &mut margins {
+                margin.crosses_floor |= empties_larger_pool(margin);
+            }
+            return Ok((margins, silent));
+        }
+
+        rechecks += 1;
+        sleep(RECHECK_INTERVAL).await;
+    }
 }
 
 /// Whether a change does more than give backends other pools or addresses.
