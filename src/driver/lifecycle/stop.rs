@@ -5,10 +5,12 @@ use std::{
     time::Duration,
 };
 
+use tokio::task::spawn_blocking;
+
 use super::{participant::LifecycleRequest, stages::StopAction, transitions::Transition};
 use crate::{
     EventData, EventKind,
-    driver::{Driver, QUIESCE_TIMEOUT, persistence::state_file, running::Running},
+    driver::{Driver, QUIESCE_TIMEOUT, core_clock, persistence::state_file, running::Running},
     types::error::OneLine,
     util::sync::lock,
 };
@@ -76,6 +78,7 @@ impl Driver {
     /// completes even if its future is dropped or the runtime is gone or stalled.
     pub(in crate::driver) fn stop_gracefully(self: &Arc<Self>, run_id: u64, run: Arc<Running>) {
         let (leave_guard, leave_finished) = mpsc::channel::<()>();
+        let (thread_guard, thread_finished) = mpsc::channel::<()>();
         let leaving_run = Arc::clone(&run);
         let file = self.state_file();
 
@@ -84,11 +87,20 @@ impl Driver {
 
             // Concurrently, so that a slow disk does not delay the leave, nor the leave the file.
             tokio::join!(leaving_run.leave(), save_state(&leaving_run, file));
+            drop(leaving_run);
             drop(leave_guard);
+
+            if core_clock::paused_runtime().is_some() {
+                // A blocking task keeps paused time from advancing while the thread works.
+                let _ = spawn_blocking(move || thread_finished.recv()).await;
+            }
         });
 
         let driver = Arc::clone(self);
-        let finish = move || driver.finish_stop(run_id, &run, &leave_finished);
+        let finish = move || {
+            driver.finish_stop(run_id, &run, &leave_finished);
+            drop(thread_guard);
+        };
         let spawned = std::thread::Builder::new()
             .name("phalanx-stop".into())
             .spawn(finish);
