@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use super::deferred_writes::DeferredWrites;
+use crate::NodeStatus;
 use crate::proto::{Context, Store, Timer, store::PAGE};
 
 /// The interval between two pages. Any delay moves the next page to another input, and a longer one
@@ -24,6 +25,11 @@ pub(in crate::proto) fn collect_page(
     store: &mut Store,
     writes: &mut DeferredWrites,
 ) {
+    let mut statuses = cx.members.others().map(|(_, member)| member.status);
+    if statuses.any(|status| matches!(status, NodeStatus::Suspect | NodeStatus::Dead)) {
+        store.hold_removals(cx.now);
+    }
+
     let collected_count = store.collect_tombstones(cx.now);
     writes.track_collected(store, &cx.members);
 

@@ -64,7 +64,7 @@ pub(crate) use self::{
     table::{BlockHashes, TypeSize, Vector, signer_of},
 };
 use self::{lamport::Lamport, outbox::Outbox, ranges::Ranges};
-use crate::proto::{Now, RoleRules};
+use crate::proto::{Now, RoleRules, Time};
 use crate::wire::{Dots, Signed, TypeName, limits};
 use crate::{
     NodeId, StateChange, StateType, SyncableState,
@@ -164,6 +164,8 @@ pub(crate) struct Store {
     roles: RoleRules,
     /// By type that roles guard, the version up to which tombstones are collected.
     collected: SmallMap<StateType, u64>,
+    /// The time until which the tombstones of removals stay, because a member was missing.
+    removals_held_until: Time,
 }
 
 impl Store {
@@ -182,6 +184,7 @@ impl Store {
             listeners: RecordListeners::default(),
             roles: RoleRules::default(),
             collected: SmallMap::new(),
+            removals_held_until: Time::ZERO,
         }
     }
 

@@ -94,6 +94,8 @@ pub(super) struct RecordTable {
     /// Slots by deadline, like `tombstones`.
     expiries: BTreeSet<(Time, u32)>,
     tombstones: BTreeSet<(Time, u32)>,
+    /// By slot, whether it has a tombstone that an expiry has left at this node.
+    has_expired: Vec<bool>,
     /// Invariant: the sum of the hashes of the vector's ranges and of the records with
     /// `Lifetime::Permanent`. Other records expire at different times on each node, so only their
     /// dots count.
@@ -125,6 +127,7 @@ impl RecordTable {
             cached_entry: 0,
             expiries: BTreeSet::new(),
             tombstones: BTreeSet::new(),
+            has_expired: Vec::new(),
             digest: 0,
             records_digest: None,
             lease_hash: 0,
@@ -391,6 +394,12 @@ impl RecordTable {
         };
         self.rewrite(slot, &tombstone);
 
+        let index = slot as usize;
+        if self.has_expired.len() <= index {
+            self.has_expired.resize(index + 1, false);
+        }
+        self.has_expired[index] = true;
+
         Some((key, record))
     }
 
@@ -420,6 +429,33 @@ impl RecordTable {
     /// The slots of the tombstones.
     pub(super) fn tombstones(&self) -> impl ExactSizeIterator<Item = u32> {
         self.tombstones.iter().map(|(_, slot)| *slot)
+    }
+
+    /// Keeps the next due tombstone until `until`, if it is that of a removal that was written
+    /// after the wall time `written_after_ms`. Returns whether it is.
+    pub(super) fn hold_next_removal(
+        &mut self,
+        now: Time,
+        until: Time,
+        written_after_ms: u64,
+    ) -> bool {
+        let Some(&(collect_at, slot)) = self.tombstones.first() else {
+            return false;
+        };
+        if collect_at > now || self.has_expired.get(slot as usize) == Some(&true) {
+            return false;
+        }
+
+        let stored = self.record_in_slot(slot);
+        let Some(stored) = stored.filter(|stored| stored.timestamp_ms() > written_after_ms) else {
+            return false;
+        };
+
+        let key = stored.key().to_owned();
+        let mut record = stored.to_record();
+        record.head.lifetime = Lifetime::Tombstone(until);
+        self.rewrite(slot, &record.with_key(&key));
+        true
     }
 
     /// Removes the next due tombstone and raises the floor. Returns whether there was one.
@@ -672,6 +708,9 @@ impl RecordTable {
     }
 
     fn remove_from_indexes(&mut self, slot: u32) {
+        if let Some(has_expired) = self.has_expired.get_mut(slot as usize) {
+            *has_expired = false;
+        }
         if self.records_digest.is_some() {
             self.toggle_in_digest(slot);
         }

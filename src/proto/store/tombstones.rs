@@ -137,26 +137,39 @@ impl Store {
         Lifetime::Tombstone(collect_at.min(collect_at_max))
     }
 
-    /// Removes a page of each type's tombstones whose deadlines have passed, and returns their
-    /// number. Their dots stay in the vector, at or below the floor.
+    /// Notes that a member is missing. It may be prolonging a record whose removal it has not seen.
+    /// So the tombstones of removals stay until it has had time to sync, or for `tombstone_ttl`.
+    pub(crate) fn hold_removals(&mut self, now: Now) {
+        let sync_time = EXPIRED_TOMBSTONE_TTL.min(self.config.tombstone_ttl);
+        self.removals_held_until = now.time + sync_time;
+    }
+
+    /// Removes or holds a page of each type's tombstones whose deadlines have passed, and returns
+    /// their number. The dots of the removed ones stay in the vector, at or below the floor.
     pub(crate) fn collect_tombstones(&mut self, now: Now) -> usize {
-        let mut collected_count = 0;
+        let held_until = self.removals_held_until;
+        let written_after_ms = self.tombstones_complete_since_ms(now);
+
+        let mut due_count = 0;
         for (state_type, table) in &mut self.tables {
             // `collect_guarded` handles the types that roles guard.
             if self.roles.guards(state_type.as_str()) {
                 continue;
             }
 
+            // A per-node record has no other writer that could prolong it.
+            let holds_removals = now.time < held_until && !state_type.is_per_node();
             for _ in 0..PAGE {
-                let was_collected = table.collect_next_tombstone(now.time);
-                if !was_collected {
+                let was_held = holds_removals
+                    && table.hold_next_removal(now.time, held_until, written_after_ms);
+                if !was_held && !table.collect_next_tombstone(now.time) {
                     break;
                 }
-                collected_count += 1;
+                due_count += 1;
             }
         }
 
-        collected_count
+        due_count
     }
 }
 
