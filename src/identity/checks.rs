@@ -135,7 +135,7 @@ impl Identity {
             RejectionKind::Revoked if self.is_enrolled() => "enrol again with a new token",
             RejectionKind::Revoked => "issue a new certificate, with a new key",
             RejectionKind::NoList if self.is_enrolled() => {
-                "put a list from phalanx crl publish --with-issuers into tls.crl, or turn tls.crl-required off"
+                "put a list from phalanx crl publish into tls.crl, or turn tls.crl-required off"
             }
             RejectionKind::NoList => {
                 "add its issuer's list to tls.crl, or turn tls.crl-required off"

@@ -104,6 +104,10 @@ async fn an_export_restores_the_list_and_applying_it_changes_nothing() {
     assert!(!before.is_null() && before == version());
 
     assert!(run(&desk, &agent, "apply - --prune", "", 3).contains("would remove all 2"));
+    desk.ok(&agent, &["limits", "set", "login", "edge/*", "5/s"]);
+    let without_rules = "[[backend]]\nname = 'web-1'\naddress = '10.0.0.1:80'";
+    assert!(run(&desk, &agent, "apply - --prune", without_rules, 3).contains("no limit rule"));
+    desk.ok(&agent, &["limits", "remove", "login"]);
     let cut = &exported[..exported.rfind("[[backend]]").unwrap()];
     assert!(run(&desk, &agent, "apply - --prune", cut, 3).contains("cut off"));
     assert!(ok("apply - --prune --allow-empty --dry-run", "").contains("  - web-1"));

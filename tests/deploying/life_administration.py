@@ -13,7 +13,7 @@ from pages import Page
 
 CATCH_UP_TIME = 6  # seconds for a reload of nginx, and for the WebSockets that were open
 INSTALL = "install -m 600 -o phalanx"
-PUBLISH = "phalanx crl publish --with-issuers --out crl.pem; mkdir -p outbox; cp crl.pem outbox/"
+PUBLISH = "phalanx crl publish --out crl.pem; mkdir -p outbox; cp crl.pem outbox/"
 CERTIFIED = ["ops-fra", "ops-lon", "issuer-fra", "issuer-lon", "issuer-ams"]  # these have a `tls.crl`
 TO_CERTIFICATES = "cd /var/lib/phalanx/tls 2>/dev/null || cd /etc/phalanx"
 VERIFY_BY_FIRST_ROOT = f"{TO_CERTIFICATES}; openssl verify -CAfile <(openssl x509 -in ca.pem) -untrusted cert.pem cert.pem"
@@ -176,7 +176,7 @@ def replace_root(event: Event) -> None:
 
     until("the rotation is finished", lambda: fleet.desk.sh(f"phalanx ca rotate finish {ask}"))
     event.say("the old root is dropped")
-    fleet.desk.sh("phalanx crl publish --with-issuers --out crl.pem")
+    fleet.desk.sh("phalanx crl publish --out crl.pem")
     give_all_nodes(fleet, "ca.pem", "crl.pem")
 
 

@@ -170,11 +170,7 @@ fn run(options: Cli, name: &str) -> Result<ExitCode, Failure> {
             home,
             seen: evidence,
         })) => rotate::finish(&home.dir, &evidence),
-        CliCommand::Crl(Crl::Publish {
-            out,
-            with_issuers,
-            home,
-        }) => authority::publish(&home.dir, &out, with_issuers),
+        CliCommand::Crl(Crl::Publish { out, home, .. }) => authority::publish(&home.dir, &out),
         CliCommand::Issuer(IssuerCommand::Create(new_issuer)) => issuer::create(&new_issuer),
         CliCommand::Issuer(IssuerCommand::Renew {
             name,

@@ -358,7 +358,7 @@ pub(crate) enum Crl {
         /// The output file, which nodes read as tls.crl
         #[arg(long, value_name = "FILE")]
         out: PathBuf,
-        /// Add an empty CRL for each issuer, which nodes with tls.crl-required need
+        /// Changes nothing: the file always has an empty CRL for each issuer
         #[arg(long)]
         with_issuers: bool,
         #[command(flatten)]

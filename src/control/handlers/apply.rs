@@ -407,15 +407,15 @@ fn report_undeclared(changes: &mut AppliedChanges, names: Vec<String>, request: 
     }
 }
 
-/// Refuses to prune by an empty file, which may be the output of a program that has failed.
+/// Refuses to prune all backends or all rules. The program that wrote the file may have failed.
 fn check_not_empty(request: &ApplyRequest, report: &ApplyReport) -> Result<(), String> {
-    if request.allow_empty || !request.backends.is_empty() {
+    if request.allow_empty {
         return Ok(());
     }
 
     let removed_backends = report.backends.removed.len();
     let removed_rules = report.limits.removed.len();
-    let (label, count) = if removed_backends > 0 {
+    let (label, count) = if removed_backends > 0 && request.backends.is_empty() {
         ("backend", removed_backends)
     } else if removed_rules > 0 && request.limits.is_empty() {
         ("limit rule", removed_rules)

@@ -337,7 +337,7 @@ async fn a_node_that_was_off_past_its_expiry_returns_through_an_issuer_that_is_y
 async fn a_member_that_requires_lists_admits_enrolled_nodes() {
     let (desk, issuer) = office("").await;
     desk.line("node issue strict --out strict", 0);
-    desk.line("crl publish --with-issuers --out crl.pem", 0);
+    desk.line("crl publish --out crl.pem", 0);
     let settings = format!(
         "bind-port = 0\nseeds = ['{}']\ntls.crl = 'crl.pem'\ntls.crl-required = true",
         issuer.address

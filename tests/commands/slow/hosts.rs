@@ -303,10 +303,11 @@ async fn an_issuer_that_requires_lists_starts_and_enrols_with_the_roots_list_alo
     let desk = office();
     create_issuer(&desk, "fra", "");
     desk.add_settings("fra", "tls.crl-required = true");
-    assert!(
-        desk.line("crl publish --out fra/crl.pem", 0)
-            .contains("--with-issuers")
-    );
+    let publish_roots_list = |file: &str| {
+        let authority = phalanx::certs::Authority::load(desk.path("ca")).unwrap();
+        authority.write_crl(desk.path(file)).unwrap();
+    };
+    publish_roots_list("fra/crl.pem");
     let issuer = start(&desk, "fra").await;
     desk.line("token lb-1 --out token", 0);
     desk.joiner("lb-1", "token");
@@ -317,11 +318,12 @@ async fn an_issuer_that_requires_lists_starts_and_enrols_with_the_roots_list_alo
     desk.ok(&issuer, &["reload"]);
 
     node.kill();
+    publish_roots_list("lb-1/state/tls/crl.pem");
+    let doctor = "doctor --config lb-1/agent.toml";
+    assert!(desk.line(doctor, 1).contains("phalanx crl publish"));
+
     desk.line("crl publish --out lb-1/state/tls/crl.pem", 0);
-    assert!(
-        desk.line("doctor --config lb-1/agent.toml", 1)
-            .contains("--with-issuers")
-    );
+    desk.line(doctor, 0);
 }
 
 #[tokio::test]

@@ -223,6 +223,14 @@ impl Past {
             "lists" => self.run(&format!("stats --socket {line}.sock"))["out"]["stats"]["identity"]
                 ["revocation_lists"]
                 .take(),
+            _ if line.starts_with("crl publish") => {
+                // The changelog lists that the issuers' lists follow the root's.
+                let mut answer = self.run(line);
+                if let Some(lists) = answer["out"]["lists"].as_array_mut() {
+                    lists.retain(|list| !list["issuer"].to_string().contains("phalanx issuer"));
+                }
+                answer
+            }
             _ => self.run(line),
         }
     }

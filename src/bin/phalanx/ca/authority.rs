@@ -79,17 +79,13 @@ pub(crate) fn allow_issuers(dir: &Path) -> Result<Report, Failure> {
     Ok(report.next(create_step).field("changed", changed))
 }
 
-pub(crate) fn publish(dir: &Path, out: &Path, with_issuers: bool) -> Result<Report, Failure> {
+pub(crate) fn publish(dir: &Path, out: &Path) -> Result<Report, Failure> {
     let authority = load(dir)?;
 
     authority.refresh_crl()?;
     // Stored first, so that a CRL number that nodes have seen is never reused.
     authority.write_to(dir)?;
-    if with_issuers {
-        authority.write_crl_with_issuers(out)?;
-    } else {
-        authority.write_crl(out)?;
-    }
+    authority.write_crl_with_issuers(out)?;
 
     let mut report = Report::new(format!("wrote the revocation list {}", out.display()));
     let mut crl_entries = Vec::new();
@@ -109,11 +105,6 @@ pub(crate) fn publish(dir: &Path, out: &Path, with_issuers: bool) -> Result<Repo
         crl_entries.push(serde_json::json!({
             "issuer": crl.issuer, "number": number, "revoked": revoked_count, "this_update": utc(crl.this_update),
         }));
-    }
-
-    if !with_issuers && has_valid_issuer(&authority) {
-        let line = "  it lacks the issuers' lists: if nodes set tls.crl-required, publish with --with-issuers";
-        report = report.line(line);
     }
 
     let no_evidence = phalanx::certs::Shown::default();
