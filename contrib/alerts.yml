@@ -251,7 +251,7 @@ groups:
         annotations:
           summary: "{{ $labels.node_id }} cannot write its state file"
           description: >-
-            It confirms no order, and a restart would lose the latest ones. The summary line of `phalanx top` has the cause;
+            Its latest orders are saved only at other nodes. The summary line of `phalanx top` has the cause;
             check the free space and the rights of `state-dir`.
 
       - alert: PhalanxStoreGrowing
@@ -396,8 +396,7 @@ groups:
         annotations:
           summary: "No rule matches any rate limit check at {{ $labels.node_id }}"
           description: >-
-            Every request passes. Compare the patterns in `phalanx limits` with the keys that the balancer sends. Rules are
-            lost when all nodes restart, unless persist-state is set.
+            Every request passes. Compare the patterns in `phalanx limits` with the keys that the balancer sends.
 
       # An agent without phalanx_build_info counts as one more version. Programs that embed the library have neither gauge.
       - alert: PhalanxVersionsMixed

@@ -9,7 +9,6 @@ data:
     [cluster]
     enabled = true
     state-dir = "/var/lib/phalanx"
-    persist-state = true
     tls.token-file = "/run/secrets/phalanx/token"
     tls.crl-required = true
     roles = "enforce"  # as in the rest of the fleet
@@ -23,7 +22,6 @@ data:
     [haproxy]
     socket = "/run/haproxy/admin.sock"
     master = "/run/haproxy/master.sock"
-    state-file = "/run/haproxy/haproxy.state"
     config = "/etc/phalanx/haproxy.cfg"
   haproxy.cfg: |
     global

@@ -57,6 +57,9 @@ impl Balancer {
             config.seeds = vec![seed.cluster.local_node().address.to_string()];
         }
 
+        // Treat a stopped node like a host that hangs. Its closed port would show that it is gone.
+        config.port_probes = false;
+
         // Detect failures faster than by default, to keep the example short.
         config.ping_interval = Duration::from_millis(200);
         config.ping_timeout = Duration::from_millis(100);

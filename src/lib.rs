@@ -253,6 +253,20 @@ pub mod for_command {
         cluster.driver().ended_or_renamed().await;
     }
 
+    /// Whether the node is not synced, and its peers are about to change that.
+    #[cfg(feature = "agent")]
+    #[must_use]
+    pub fn is_expecting_state(cluster: &crate::Cluster) -> bool {
+        cluster.driver().is_expecting_state()
+    }
+
+    /// Gives a state directory to a configuration that names none.
+    #[cfg(feature = "agent")]
+    pub fn set_default_state_dir(config: &mut crate::Config, dir: std::path::PathBuf) {
+        config.state_dir = Some(dir);
+        config.is_state_dir_default = true;
+    }
+
     /// The metrics that the agent shares with applications that embed a node.
     #[cfg(feature = "agent")]
     pub mod gauges {

@@ -102,8 +102,9 @@ impl Cluster {
     /// an unreachable zone.
     ///
     /// All nodes also drop its per-node records, such as its entries of a
-    /// [`NodeMap`](crate::NodeMap). That works even if the node has long been removed from the
-    /// member lists. A node that returns with its records shares them again.
+    /// [`NodeMap`](crate::NodeMap), and drains no longer wait for its balancers. That works even if
+    /// the node has long been removed from the member lists. A node that returns with its records
+    /// shares them again.
     ///
     /// # Errors
     /// - [`Error::NotForgettable`] if the node may be alive, or is unknown and has left no records.

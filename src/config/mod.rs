@@ -143,27 +143,27 @@ pub struct Config {
     pub seeds_file: Option<PathBuf>,
 
     /// Whether the node founds a cluster only once most of its seeds have answered. Default:
-    /// `false`.
+    /// `true`.
     ///
-    /// Without it, a new site behind a closed firewall founds a second, empty cluster. With it, a
-    /// site cannot start alone unless it has over half of the seeds. A name counts by its
-    /// addresses, and the node's own address has answered. A node that has restored its records
-    /// through `persist-state` is exempt. Set it if the cluster has several sites.
+    /// Without it, a new site behind a closed firewall founds a second, empty cluster. A name
+    /// counts by its addresses. The node's own address has answered, and so has a host whose port
+    /// is closed. A node that has only its issuer's seeds founds none. A node that has restored its
+    /// records is exempt.
     pub require_most_seeds: bool,
 
-    /// The directory in which the node saves its peers and epoch for the next start. Default: none.
+    /// The directory in which the node saves its records, peers and epoch for the next start.
+    /// Default: none, so nothing is written. An agent always has one.
     ///
     /// With it, a cluster that went down as a whole reassembles without seeds, and a node's epoch
-    /// grows even if its clock was set back. The directory is created if needed, and has one file
-    /// for each node id, which only its owner can read. A damaged file is quarantined; neither that
+    /// grows even if its clock was set back. The directory is created if needed, and has files
+    /// for each node id, which only their owner can read. A damaged file is quarantined; neither that
     /// nor a full disk stops the node
     /// ([`EventKind::StateFileFault`](crate::EventKind::StateFileFault)).
     pub state_dir: Option<PathBuf>,
 
-    /// Whether shared records are saved in `state-dir` too. Default: `false`.
+    /// Whether shared records are saved in `state-dir`, if there is one. Default: `true`.
     ///
-    /// Only a cluster that may go down as a whole needs this; a single node recovers from its
-    /// peers. The file is about the size of the records. It is rewritten when the node stops, and
+    /// Turn it off only where records may not be stored. The file is about the size of the records. It is rewritten when the node stops, and
     /// at most every ten seconds after changes. A large file is rewritten less often, so that
     /// writing takes at most a thirtieth of the time.
     pub persist_state: bool,
@@ -405,6 +405,11 @@ pub struct Config {
     /// Warnings about ignored input, logged with those of `check`.
     #[serde(skip)]
     pub(crate) remarks: Vec<String>,
+
+    /// The agent has chosen `state_dir`. The saved peers then delay no founding, since nobody has
+    /// named them.
+    #[serde(skip)]
+    pub(crate) is_state_dir_default: bool,
 }
 
 /// Shows every setting in TOML notation, hiding values that may be private keys.
@@ -490,9 +495,9 @@ impl Default for Config {
             profile: Profile::Lan,
             seeds: Vec::new(),
             seeds_file: None,
-            require_most_seeds: false,
+            require_most_seeds: true,
             state_dir: None,
-            persist_state: false,
+            persist_state: true,
             gossip_interval: Duration::from_millis(200),
             gossip_fanout: 2,
             push_pull_interval: Duration::from_secs(10),
@@ -524,6 +529,7 @@ impl Default for Config {
             identity: None,
             token: None,
             remarks: Vec::new(),
+            is_state_dir_default: false,
         }
     }
 }

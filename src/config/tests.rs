@@ -10,8 +10,8 @@ struct File {
 /// The documented default of every key.
 const DEFAULTS: &str = r#"{
     "enabled": false, "node-id": "auto", "bind-address": "0.0.0.0", "bind-port": 7946, "seeds": [],
-    "profile": "lan", "seeds-file": null, "require-most-seeds": false,
-    "state-dir": null, "persist-state": false,
+    "profile": "lan", "seeds-file": null, "require-most-seeds": true,
+    "state-dir": null, "persist-state": true,
     "gossip-interval-ms": 200, "gossip-fanout": 2, "push-pull-interval-ms": 10000, "max-batch-size": 100,
     "zone": null, "ping-interval-ms": 1000, "ping-timeout-ms": 500, "ping-req-count": 3,
     "suspicion-mult": 3, "fast-detection": false, "port-probes": true,

@@ -480,7 +480,7 @@ impl Service {
             return Vec::new();
         };
 
-        handlers::balancers::rows(&BalancerRecords::collect(self.cluster(), fleet))
+        handlers::balancers::rows(&BalancerRecords::collect(self.cluster(), fleet), fleet)
     }
 
     /// The backends that a stopped roll has left drained. Queries no other node.

@@ -54,6 +54,8 @@ use tokio::time::Instant;
 pub(crate) use self::delivery::direct::HandlerFuture;
 #[cfg(all(feature = "control", unix))]
 pub(crate) use self::delivery::operator_writes::for_operator;
+#[cfg(all(feature = "control", unix))]
+pub(crate) use self::persistence::orders::LastOrders;
 use self::{
     delivery::{
         arrival_times::ArrivalTimes, direct::Channels, providers::Providers,

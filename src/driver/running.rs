@@ -40,7 +40,7 @@ use crate::{
         monitoring::{
             decision_log::DecisionLog, link_history::LinkHistory, unverified_nodes::UnverifiedNodes,
         },
-        persistence::saved_crls::UnsavedCrls,
+        persistence::{journal::OrderJournal, saved_crls::UnsavedCrls},
         yielding::WorkBudget,
     },
     net::Transport,
@@ -75,6 +75,8 @@ pub(super) struct SaveProgress {
     /// A state file exists that this run could not read.
     pub(super) has_unreadable_file: AtomicBool,
     pub(super) unsaved_crls: UnsavedCrls,
+    /// Locked after the driver's `state_file_lock`, and before the core.
+    pub(super) journal: Mutex<OrderJournal>,
     /// The reason why the last write has failed.
     pub(super) last_error: Mutex<Option<String>>,
 }

@@ -68,6 +68,11 @@ impl Driver {
         self.read_core(Protocol::is_synced) == Some(true)
     }
 
+    #[cfg(feature = "agent")]
+    pub(crate) fn is_expecting_state(&self) -> bool {
+        self.read_core(Protocol::is_expecting_state) == Some(true)
+    }
+
     pub(crate) fn cluster_view(&self) -> Option<ClusterView> {
         self.read_core(Protocol::view)
     }

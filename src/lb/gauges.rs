@@ -228,14 +228,14 @@ fn answer_label(drain: &DrainView) -> &'static str {
         .filter_map(|node| drain.nodes.get(node))
         .any(|progress| progress.is_missing || progress.unknown.is_some());
 
-    if has_unknown_progress {
+    if !drain.unconfirmed.is_empty() {
+        "unconfirmed"
+    } else if has_unknown_progress {
         "unknown"
-    } else if drain.state != DrainState::Drained {
-        "open"
-    } else if drain.unconfirmed.is_empty() {
+    } else if drain.state == DrainState::Drained {
         "drained"
     } else {
-        "unconfirmed"
+        "open"
     }
 }
 
@@ -306,6 +306,7 @@ mod tests {
         drain.unconfirmed.insert(node.clone());
         assert_eq!(answer_label(&drain), "unconfirmed");
 
+        drain.unconfirmed.clear();
         drain.state = DrainState::Draining;
         drain.waiting_for.insert(node.clone());
 

@@ -26,8 +26,8 @@ pub(crate) fn is_not_onlooker(tags: &BTreeMap<String, String>) -> bool {
     tags.get(tag).is_none_or(|value| value != onlooker_value)
 }
 
-/// The grace period after a node is gone: its checks count until others replace them, drains wait
-/// for its connections, and a node that may itself be isolated treats it as alive.
+/// The grace period after a node is gone: its checks count until others replace them, and a node
+/// that may itself be isolated treats it as alive.
 pub(crate) const ABSENCE_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,6 +47,8 @@ pub(crate) struct LiveNode {
     /// The node's status or epoch changed within the grace period, which is [`ABSENCE_TIMEOUT`]
     /// unless the table has its own.
     pub(crate) is_recent: bool,
+    /// The node is dead, and this node has found its port closed.
+    pub(crate) is_port_closed: bool,
     pub(crate) epoch: u64,
     /// The number of times that the node was declared dead in this epoch and came back.
     pub(crate) return_count: u32,
@@ -59,6 +61,7 @@ impl LiveNode {
         Self {
             liveness: Liveness::Alive,
             is_recent: false,
+            is_port_closed: false,
             epoch: 0,
             return_count: 0,
             zone,
@@ -82,6 +85,8 @@ pub(crate) enum SyncPhase {
     Synced,
     /// The node has started and may not know all members yet.
     Joining,
+    /// The tables have stopped waiting for the sync, and work with what the node has.
+    Unsynced,
     /// The node is stopped and keeps its last view.
     Stopped,
 }
@@ -127,6 +132,7 @@ impl LiveNodes {
             let node = LiveNode {
                 liveness,
                 is_recent,
+                is_port_closed: presence.is_port_closed,
                 epoch: presence.epoch,
                 return_count: presence.revivals,
                 zone: presence.zone,
@@ -376,6 +382,7 @@ mod tests {
         let presence = Presence {
             status,
             may_be_alive,
+            is_port_closed: false,
             since: crate::proto::Time::ZERO,
             epoch: 1,
             revivals: 0,

@@ -77,8 +77,8 @@
 //!   date once [`wait_synced`](crate::Cluster::wait_synced) returns. After a stop of 5 s or more,
 //!   the balancer must repeat its checks.
 //!
-//! An application that restarts behind a partition without
-//! [`persist-state`](crate::Config::persist_state) knows no earlier drain until the partition ends.
+//! An application that restarts behind a partition without a
+//! [`state-dir`](crate::Config::state_dir) knows no earlier drain until the partition ends.
 //!
 //! [`Pool`]: pool::Pool
 //! [`Pool::pick`]: pool::Pool::pick

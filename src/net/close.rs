@@ -20,6 +20,8 @@ pub(crate) enum CloseCause {
     Tls(u8),
     /// A QUIC transport error (RFC 9000 §20.1), a reset or a timeout.
     Lost,
+    /// A dial got no answer, and the host has reported that the port is closed.
+    PortClosed,
 }
 
 impl CloseCause {
@@ -38,7 +40,7 @@ impl CloseCause {
     pub(crate) const fn code(self) -> CloseCode {
         match self {
             Self::Node(code) => code,
-            Self::Tls(_) | Self::Lost => CloseCode::UNSPECIFIED,
+            Self::Tls(_) | Self::Lost | Self::PortClosed => CloseCode::UNSPECIFIED,
         }
     }
 
@@ -47,7 +49,7 @@ impl CloseCause {
         match self {
             Self::Node(code) => code.0,
             Self::Tls(alert) => TLS_ALERT_BASE + alert as u64,
-            Self::Lost => CloseCode::UNSPECIFIED.0,
+            Self::Lost | Self::PortClosed => CloseCode::UNSPECIFIED.0,
         }
     }
 
@@ -55,7 +57,7 @@ impl CloseCause {
     pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::Tls(_) => "tls-alert",
-            Self::Node(_) | Self::Lost => self.code().name(),
+            Self::Node(_) | Self::Lost | Self::PortClosed => self.code().name(),
         }
     }
 
@@ -63,7 +65,7 @@ impl CloseCause {
     pub(crate) const fn label(self) -> &'static str {
         match self {
             Self::Tls(alert) => alert_name(alert),
-            Self::Node(_) | Self::Lost => self.code().name(),
+            Self::Node(_) | Self::Lost | Self::PortClosed => self.code().name(),
         }
     }
 }
@@ -99,7 +101,7 @@ impl Closed {
     pub(crate) fn is_refusal(&self) -> bool {
         !matches!(
             self.cause,
-            CloseCause::Lost | CloseCause::Node(CloseCode::UNSPECIFIED)
+            CloseCause::Lost | CloseCause::PortClosed | CloseCause::Node(CloseCode::UNSPECIFIED)
         )
     }
 

@@ -7,7 +7,10 @@ use tokio::time::{error::Elapsed, sleep, sleep_until};
 
 use crate::{
     Error, NodeId,
-    net::{Closed, Shared, close, handshake, hello, own_certificate::OwnCertificate, reachability},
+    net::{
+        CloseCause, Closed, Shared, close, handshake, hello, own_certificate::OwnCertificate,
+        reachability,
+    },
     util::clock,
     wire::{CloseCode, limits::FIRST_RESPONSE_TIMEOUT},
 };
@@ -78,6 +81,17 @@ pub(crate) async fn dial(
     expected: Option<&NodeId>,
     answer_timeout: Duration,
 ) -> Result<NodeId, Error> {
+    let outcome = try_dial(shared, address, expected, answer_timeout).await;
+    outcome.map_err(|closed| closed.into_dial_error(address))
+}
+
+/// Like `dial`, with the cause of a failure.
+pub(super) async fn try_dial(
+    shared: &Arc<Shared>,
+    address: SocketAddr,
+    expected: Option<&NodeId>,
+    answer_timeout: Duration,
+) -> Result<NodeId, Closed> {
     let requested_at = clock::monotonic();
     let delayed_start = shared.far_dials.reserve_start(address);
     if let Some(start) = delayed_start {
@@ -129,7 +143,7 @@ pub(crate) async fn dial(
             if closed.is_refusal() {
                 shared.on_not_admitted(address, &closed);
             }
-            Err(closed.into_dial_error(address))
+            Err(closed)
         }
     }
 }
@@ -151,12 +165,8 @@ async fn dial_once(
     let own_certificate = OwnCertificate::current(shared);
     let handshake = handshake::connect(shared, &endpoint, address, answer_timeout)
         .map_err(|error| Closed::lost(error.to_string()))?;
-    let answer = await_answer(shared, address, answer_timeout, handshake).await;
-    let connection = match answer {
-        Ok(Ok(connection)) => connection,
-        Ok(Err(handshake_error)) => return Err(Closed::from_quinn(&handshake_error)),
-        Err(timeout_reason) => return Err(Closed::lost(timeout_reason)),
-    };
+    let answer = await_answer(shared, address, answer_timeout, handshake).await?;
+    let connection = answer.map_err(|error| Closed::from_quinn(&error))?;
 
     // With no peer expected, the address is a seed's, which may be this node's own.
     let self_dial_check = if expected.is_none() {
@@ -181,7 +191,7 @@ async fn await_answer<R>(
     address: SocketAddr,
     answer_timeout: Duration,
     dialling: impl Future<Output = Result<R, Elapsed>>,
-) -> Result<R, String> {
+) -> Result<R, Closed> {
     let mut blocker: Option<reachability::UnreachableReason> = None;
     let mut dialling = pin!(dialling);
     let mut diagnosis = pin!(diagnose(shared, address));
@@ -195,8 +205,12 @@ async fn await_answer<R>(
     };
 
     outcome.map_err(|_| match blocker {
-        Some(blocker) => blocker.text,
-        None => format!("no handshake within {answer_timeout:?}"),
+        Some(blocker) if blocker.is_port_closed => Closed {
+            cause: CloseCause::PortClosed,
+            ..Closed::lost(blocker.text)
+        },
+        Some(blocker) => Closed::lost(blocker.text),
+        None => Closed::lost(format!("no handshake within {answer_timeout:?}")),
     })
 }
 

@@ -96,7 +96,7 @@ use self::{
 };
 pub(crate) use self::{
     channel_limits::ChannelPermits,
-    close::Closed,
+    close::{CloseCause, Closed},
     direct::{BodyHandler, Reply},
 };
 #[cfg(any(all(test, feature = "authority"), feature = "fuzzing"))]
@@ -380,8 +380,9 @@ impl Transport {
 
     #[cfg(test)]
     pub(crate) async fn dial_seed(&self, address: SocketAddr) -> Result<NodeId, Error> {
-        self.dial_seed_within(address, crate::wire::limits::HANDSHAKE_TIMEOUT)
-            .await
+        let timeout = crate::wire::limits::HANDSHAKE_TIMEOUT;
+        let outcome = self.dial_seed_within(address, timeout).await;
+        outcome.map_err(|closed| closed.into_dial_error(address))
     }
 
     /// Dials an unknown node. Returns its id once welcomed, or this node's id if the address leads
@@ -390,9 +391,9 @@ impl Transport {
         &self,
         address: SocketAddr,
         answer_timeout: Duration,
-    ) -> Result<NodeId, Error> {
+    ) -> Result<NodeId, Closed> {
         let expected_peer = None;
-        dial::dial(&self.shared, address, expected_peer, answer_timeout).await
+        dial::try_dial(&self.shared, address, expected_peer, answer_timeout).await
     }
 
     /// Sends a message, as a datagram if it fits the path. Never blocks. Returns `false` if the

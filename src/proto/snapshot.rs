@@ -28,6 +28,10 @@ pub(crate) struct SnapshotProgress {
     dropped_at_start: Option<u64>,
 }
 
+/// The dots of the orders that have been saved, by type.
+#[derive(Clone, Default)]
+pub(crate) struct SavedOrders(BTreeMap<StateType, Vector>);
+
 /// The next part of a type's snapshot.
 pub(crate) enum Slice {
     Partial(Bytes),
@@ -197,21 +201,8 @@ impl Protocol {
             return Slice::Invalid;
         }
 
-        let (batches, has_more) = self.store.delta(state_type, &progress.dots, SLICE_LEN, now);
         let mut packet = Packet::new();
-        for batch in &batches {
-            // Gaps below the last record were superseded by records in this snapshot.
-            let last_seq = batch.records.last().map_or(FIRST_SEQ, |record| record.seq);
-            let ranges = self.store.ranges(state_type, &batch.source, batch.epoch);
-            let covered = ranges.within(FIRST_SEQ, last_seq);
-            let key = (batch.source.clone(), batch.epoch);
-            progress.dots.entry(key).or_default().union(&covered);
-
-            let chains = &self.signatures.chains;
-            chains.add_for_state_file(&self.cx, batch, &mut progress.chains, &mut packet);
-            packet.push(kind::RECORDS, batch);
-        }
-
+        let has_more = self.push_next_records(state_type, progress, &mut packet, now);
         if has_more {
             return Slice::Partial(packet.into_bytes());
         }
@@ -223,6 +214,74 @@ impl Protocol {
             .push_spent_times(state_type, &covers.vectors, &mut packet);
         packet.push(kind::COVERS, &covers);
         Slice::Last(packet.into_bytes())
+    }
+
+    /// Adds a slice's worth of the records that `progress` lacks, and returns whether more remain.
+    fn push_next_records(
+        &self,
+        state_type: &StateType,
+        progress: &mut SnapshotProgress,
+        packet: &mut Packet,
+        now: Now,
+    ) -> bool {
+        let (batches, has_more) = self.store.delta(state_type, &progress.dots, SLICE_LEN, now);
+        for batch in &batches {
+            // Gaps below the last record were superseded by records in this snapshot.
+            let last_seq = batch.records.last().map_or(FIRST_SEQ, |record| record.seq);
+            let ranges = self.store.ranges(state_type, &batch.source, batch.epoch);
+            let covered = ranges.within(FIRST_SEQ, last_seq);
+            let key = (batch.source.clone(), batch.epoch);
+            progress.dots.entry(key).or_default().union(&covered);
+
+            let chains = &self.signatures.chains;
+            chains.add_for_state_file(&self.cx, batch, &mut progress.chains, packet);
+            packet.push(kind::RECORDS, batch);
+        }
+
+        has_more
+    }
+
+    /// The types that commands write, and that are saved before a command is answered.
+    pub(crate) fn order_types(&self) -> Vec<StateType> {
+        let mut types = self.store.types();
+        types.retain(|state_type| {
+            let is_guarded = self.cx.config.roles.guards(state_type.as_str());
+            !state_type.is_per_node() && (state_type.is_built_in() || is_guarded)
+        });
+        types
+    }
+
+    /// The orders that a snapshot has at least, if it begins now.
+    pub(crate) fn current_orders(&self) -> SavedOrders {
+        let mut orders = SavedOrders::default();
+        for state_type in self.order_types() {
+            let vector = self.store.vector(&state_type);
+            orders.0.insert(state_type, vector);
+        }
+        orders
+    }
+
+    /// Encodes a slice of the orders that `saved` lacks, and adds them to it; `None` if there are
+    /// none.
+    ///
+    /// The slice has no version vector. It would hide the deletions that have dropped a record of
+    /// the snapshot without a tombstone.
+    pub(crate) fn unsaved_orders_slice(&self, saved: &mut SavedOrders, now: Now) -> Option<Bytes> {
+        let mut packet = Packet::new();
+        for state_type in self.order_types() {
+            let mut progress = SnapshotProgress {
+                dots: saved.0.remove(&state_type).unwrap_or_default(),
+                ..SnapshotProgress::default()
+            };
+
+            let has_more = self.push_next_records(&state_type, &mut progress, &mut packet, now);
+            saved.0.insert(state_type, progress.dots);
+            if has_more {
+                break;
+            }
+        }
+
+        (!packet.is_empty()).then(|| packet.into_bytes())
     }
 
     /// Encodes the slice that follows those of all types.

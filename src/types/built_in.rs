@@ -122,6 +122,7 @@ table! {
     RollClaim:      "lb-roll",             PerNode, Member,       Unsigned, Ordinary, Internal;
     SourceClaim:    "lb-source",           PerNode, Member,       Unsigned, Ordinary, Internal;
     AgentMarker:    "lb-agent",            Shared,  Member,       Unsigned, Ordinary, Internal;
+    KnownNode:      "lb-known",            Shared,  Member,       Unsigned, Ordinary, Internal;
     Slots:          "lb-slots",            Shared,  Member,       Unsigned, Ordinary, Internal;
 }
 

@@ -9,6 +9,7 @@ pub(crate) mod drain_key;
 pub(crate) mod error;
 pub(crate) mod event;
 pub(crate) mod grants;
+pub(crate) mod known_node;
 pub(crate) mod members;
 pub(crate) mod node;
 pub(crate) mod provider;

@@ -76,6 +76,11 @@ impl Replacement {
         })
     }
 
+    /// A handle that writes at the end of the contents, also once they are published.
+    pub(crate) fn handle(&self) -> io::Result<File> {
+        self.file.try_clone()
+    }
+
     /// Flushes the contents to disk. Publishing does that too.
     ///
     /// # Errors

@@ -221,15 +221,8 @@ async fn a_drain_outlives_its_giver_and_ends_when_all_that_are_left_have_said_so
     .await;
     drop((tables.pop(), fleet.pop()));
     tables[0].progress("b7", 12).unwrap();
-    until("the giver is missing, and its order stands", || {
-        tables.iter().all(|table| {
-            let view = table.status("b7");
-            view.orders == [order.clone()]
-                && view
-                    .nodes
-                    .get(&id("n2"))
-                    .is_some_and(|giver| giver.is_missing)
-        })
+    until("the giver is dead", || {
+        fleet[0].all_nodes()[&id("n2")].status == phalanx::NodeStatus::Dead
     })
     .await;
     fleet[0].forget(&id("n2")).unwrap();

@@ -22,6 +22,8 @@ mod lb;
 mod metrics;
 mod misuse;
 mod names;
+#[cfg(feature = "testing")]
+mod partitions;
 #[cfg(unix)]
 mod processes;
 mod providers;
@@ -29,7 +31,6 @@ mod reload;
 mod restarts;
 mod security;
 mod signatures;
-#[cfg(feature = "testing")]
 mod state;
 mod strangers;
 #[path = "../support/mod.rs"]

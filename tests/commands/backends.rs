@@ -343,16 +343,18 @@ mod slow {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_founder_without_most_seeds_names_them_and_confirms_no_strict_drain() {
+    async fn a_founder_without_most_seeds_names_them_and_confirms_no_drain() {
         let (desk, authority) = (Desk::new(), authority());
         let silent_seed = UdpSocket::bind("127.0.0.1:0").unwrap();
         let silent = silent_seed.local_addr().unwrap().to_string();
         let mut config = node(&authority, "lb-1", &[]);
         config.seeds = vec![silent.clone()];
+        config.require_most_seeds = false;
         let cluster = started(config).await;
 
         let mut config = node(&authority, "lb-2", &[&cluster]);
         config.seeds.push(silent.clone());
+        config.require_most_seeds = false;
         let peer = started(config).await;
         let _peer_fleet = Fleet::attach(&peer).unwrap();
 
@@ -369,10 +371,10 @@ mod slow {
         assert_eq!(top["summary"]["level"], "warn");
         assert!(top["summary"]["text"].as_str().unwrap().contains(&silent));
 
-        let drain = ["drain", "web-1", "--force", "--wait", "60"];
-        assert!(output(&desk, "sock", &drain, 0).contains(&silent));
-        let strict = ["drain", "web-1", "--force", "--wait", "1", "--strict"];
-        assert!(output(&desk, "sock", &strict, 1).contains(&silent));
+        let skipping = ["drain", "web-1", "--force", "--wait", "60", "--skip-lost"];
+        assert!(output(&desk, "sock", &skipping, 0).contains(&silent));
+        let refusal = output(&desk, "sock", &skipping[..5], 1);
+        assert!(refusal.contains(&silent) && refusal.contains("--skip-lost"));
     }
 
     #[tokio::test(flavor = "multi_thread")]

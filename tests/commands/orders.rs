@@ -331,20 +331,16 @@ mod slow {
     }
 
     #[tokio::test]
-    async fn a_node_that_cannot_save_confirms_no_order_and_every_summary_says_so() {
+    async fn one_full_disk_fails_no_order_and_every_summary_names_it() {
         let desk = Desk::new();
         desk.write(
             "list.tmpl",
             "{% for b in backends if not b.down %}{{ b.name }}{% endfor %}",
         );
-        let tables = "[[template]]\nsource = 'list.tmpl'\ntarget = 'list'";
-        desk.configure(
-            "lb-1",
-            "bind-port = 0\nstate-dir = 'state'\npersist-state = true",
-            tables,
-        );
+        let tables = "[[template]]\nsource = 'list.tmpl'\ntarget = 'list'\nbalancer = false";
+        desk.configure("lb-1", "bind-port = 0\nstate-dir = 'state'", tables);
         let saver = desk.start_configured("lb-1").await;
-        let other = desk.start("lb-2", &[&saver]).await;
+        let mut other = desk.start("lb-2", &[&saver]).await;
         order(&desk, &saver, "backends add web-1 10.0.0.1:80");
         until("the file has it", || {
             desk.path("list").exists() && desk.read("list").contains("web-1")
@@ -357,15 +353,14 @@ mod slow {
         })
         .await;
 
-        assert!(
-            desk.fails(&saver, &["weight", "web-1", "2"], 3)
-                .contains("a restart may lose it")
-        );
-        let wait = || desk.run(&other, &["drain", "web-1", "--wait", "2"], "");
-        until("the drain names the cause", || {
-            wait().out.contains("cannot be written")
-        })
-        .await;
+        std::fs::remove_file(desk.path("state/lb-1.journal")).unwrap();
+
+        desk.ok(&saver, &["weight", "web-1", "2"]);
+        let journal = std::fs::read(desk.path(".lb-2.toml.phalanx-state/lb-2.journal")).unwrap();
+        let state = std::fs::read(desk.path(".lb-2.toml.phalanx-state/lb-2.state")).unwrap();
+        assert!(String::from_utf8_lossy(&[journal, state].concat()).contains("weight web-1"));
+
+        desk.ok(&other, &["drain", "web-1", "--wait", "60"]);
         let summary = || desk.json(&other, &["top"])["summary"].take();
         until("the summary has it", || {
             summary()["text"]
@@ -373,11 +368,12 @@ mod slow {
                 .contains("unable to save orders: lb-1")
         })
         .await;
+
+        other.kill();
+        let refusal = desk.fails(&saver, &["weight", "web-1", "3"], 3);
+        assert!(refusal.contains("a restart may lose it"), "{refusal}");
+
         std::fs::remove_dir(draft).unwrap();
-        desk.ok(&other, &["drain", "web-1", "--wait", "60"]);
-        until("that is over", || {
-            !summary()["text"].to_string().contains("unable")
-        })
-        .await;
+        desk.ok(&saver, &["weight", "web-1", "4"]);
     }
 }

@@ -293,11 +293,11 @@ async fn keys_and_state_are_private_under_any_umask() {
     desk.ok(&agent, &["set", "secrets", "k", "v"]);
     agent.signal("TERM");
     assert_eq!(agent.ended().await, Some(0));
-    let modes = "stat -c %a state/lb-1.state $(grep -rl 'PRIVATE KEY' new)";
+    let modes = "stat -c %a state/lb-1.state state/lb-1.journal $(grep -rl 'PRIVATE KEY' new)";
     let modes = desk
         .command_of("sh", &["-c", modes])
         .output()
         .unwrap()
         .stdout;
-    assert_eq!(String::from_utf8_lossy(&modes), "600\n600\n600\n");
+    assert_eq!(String::from_utf8_lossy(&modes), "600\n".repeat(4));
 }

@@ -14,6 +14,10 @@ from life_traffic import DEPLOY_TIME, request
 from reboots import cut_off, reconnect
 
 BALANCERS = [name for name in FOUNDERS if name.startswith("lb-")]
+DEFAULTS_FOR_LAST_RELEASE = (
+    "-e '/^state-dir/a persist-state = true # for 0.1.5' "
+    """-e '/^master/a state-file = "/var/lib/phalanx/haproxy.state" # for 0.1.5'"""
+)
 INCLUDE = "include /etc/nginx/conf.d/\\*.conf"
 OWN_UPSTREAM = "include /etc/nginx/own.conf"
 ORDER_WAIT = 30  # seconds
@@ -92,12 +96,12 @@ def upgrade(event: Event) -> None:
     with fleet.holding(host), fleet.history.during(Fact.LAST_RELEASE, host.name):
         event.say(f"{host.name} goes back to the last release")
         shutil.copy(fleet.last_release, host.path("/tmp/next.deb"))
-        host.sh(f"sed -i 's/^require-most-seeds/#&/' /etc/phalanx/agent.toml; {install}")
+        host.sh(f"sed -i {DEFAULTS_FOR_LAST_RELEASE} /etc/phalanx/agent.toml; {install}")
         event.pause(5, 15)
 
         event.say(f"{host.name} is upgraded")
         shutil.copy(fleet.package, host.path("/tmp/next.deb"))
-        host.sh(f"{install}; sed -i 's/^#require-most-seeds/require-most-seeds/' /etc/phalanx/agent.toml")
+        host.sh(f"{install}; sed -i '/# for 0.1.5$/d' /etc/phalanx/agent.toml")
         until(f"{host.name} is synced", lambda: is_synced(host))
 
 
@@ -157,7 +161,9 @@ def cut_zone(event: Event) -> None:
 
 def drain(event: Event, backends: list[str]) -> None:
     backend = event.draw.choice(backends)
-    is_drained = order(event, f"drain {backend} --wait {ORDER_WAIT} --strict")
+    said = f"/tmp/drain-{backend}"
+    is_proof = f"! grep -q 'old worker' {said}"
+    is_drained = order(event, f"drain {backend} --wait {ORDER_WAIT} >{said} && {is_proof} || {{ cat {said}; false; }}")
     if is_drained:
         with event.fleet.history.during(Fact.DRAINED, backend):
             event.pause(2, 20)
@@ -167,7 +173,7 @@ def drain(event: Event, backends: list[str]) -> None:
 def roll(event: Event, backends: list[str]) -> None:
     backend = event.draw.choice(backends)
     curl = "curl -fsS -o /dev/null http://$BACKEND_ADDRESS"
-    is_done = order(event, f"roll {backend} --run '{curl}/deploy' --ready '{curl}/ready' --strict --steady 1 --wait {ORDER_WAIT}")
+    is_done = order(event, f"roll {backend} --run '{curl}/deploy' --ready '{curl}/ready' --steady 1 --wait {ORDER_WAIT}")
     if not is_done:
         time.sleep(DEPLOY_TIME)
         undrain(event, backend)

@@ -12,7 +12,7 @@ class Fact(Enum):
     EVENT = "the subject is the event's description"
     DOWN = "the test has stopped a host's balancer"
     IN_SERVICE = "a balancer has clients"
-    DRAINED = "a strict drain of a backend has succeeded, and nobody has tried to cancel it"
+    DRAINED = "a drain of a backend has succeeded without an old worker, and nobody has tried to cancel it"
     CUT_OFF = "a host hears no host that is not cut off with it"
     OWN_UPSTREAM = "an nginx may run without the generated file"
     REVOKED = "a node's peers may refuse it"

@@ -1,6 +1,6 @@
 """Judges a life by four properties. The first two rest only on what the clients and the backends saw.
 
-1. After a strict drain has succeeded, the backend gets nothing until its undrain.
+1. After a drain has succeeded, and has named no old worker, the backend gets nothing until its undrain.
 2. No request fails at a running balancer.
 3. Soon after the events end, every node lists every balancer and has every confirmed write, and every operator can drain.
 4. No node says that all is well while it cannot see a running balancer, and no critical alert fires.
@@ -96,7 +96,7 @@ def check_recovery(fleet: Fleet) -> None:
 
 def drain_once(fleet: Fleet, operator: Host) -> None:
     operator.sh(f"phalanx undrain {' '.join(BACKENDS.values())} || [ $? = 1 ]")
-    operator.sh(f"phalanx drain web-1 --wait {SOON} --strict")
+    operator.sh(f"phalanx drain web-1 --wait {SOON}")
     with fleet.history.during(Fact.DRAINED, "web-1"):
         time.sleep(1)
     operator.sh(f"phalanx undrain web-1 --wait {SOON}")

@@ -10,7 +10,6 @@ NODE = """[cluster]
 enabled = true
 bind-address = "127.0.0.1"
 state-dir = "/var/lib/phalanx"
-persist-state = true
 tls = { ca = "ca.pem", cert = "cert.pem", key = "key.pem" }
 """
 SITE = f"server {{ listen {PORT}; location / {{ proxy_pass http://web; }} }}\n"

@@ -1,36 +1,56 @@
-//! A drain waits a minute of real time for a node that is lost.
+//! A drain waits for a node that is lost, until an operator decides otherwise.
 
 use crate::support::{agents::Desk, wait::until};
 
 #[tokio::test]
-async fn a_drain_names_the_node_whose_balancer_never_confirmed() {
+async fn a_drain_waits_for_a_lost_balancer_also_after_all_other_agents_have_restarted() {
     let desk = Desk::new();
-    let one = desk.start("lb-1", &[]).await;
-    let _majority = desk.start("lb-3", &[&one]).await;
+    let mut one = desk.start("lb-1", &[]).await;
+    let mut majority = desk.start("lb-3", &[&one]).await;
     let cluster = format!("bind-port = 0\nseeds = [{:?}]", one.address);
     desk.configure("lb-2", &cluster, "[haproxy]\nsocket = 'nowhere.sock'");
     let mut two = desk.start_configured("lb-2").await;
-    until("all are members", || {
-        desk.status(&one, &["lb-2", "lb-3"]) == ["alive"; 2]
+    until("its balancer is known", || {
+        let keys = desk.run(&one, &["keys"], "").out;
+        keys.contains("lb-balancers") && keys.contains("lb-known")
     })
     .await;
     desk.ok(&one, &["backends", "add", "web-1", "10.0.0.1:80"]);
-    until("its balancer is known", || {
-        desk.ok(&one, &["keys"]).contains("lb-balancers")
-    })
-    .await;
+
     two.kill();
-    assert!(
-        desk.fails(&one, &["drain", "web-1", "--wait", "2s"], 1)
-            .contains("lb-2")
-    );
+    until("it is dead", || desk.status(&one, &["lb-2"]) == ["dead"]).await;
+    let wait = ["drain", "web-1", "--wait", "2s"];
+    assert!(desk.fails(&one, &wait, 1).contains("phalanx forget lb-2"));
     let at = desk.json(&one, &["backends"])["backends"][0]["balancers"][0].take();
     assert!(
         at["node_id"] == "lb-2" && at["answer"]["because"].is_string(),
         "{at}"
     );
-    let lenient = desk.fails(&one, &["drain", "web-1", "--wait", "2m"], 0);
-    assert!(lenient.contains("lb-2 never confirmed"), "{lenient}");
-    let strict = desk.fails(&one, &["drain", "web-1", "--wait", "--strict"], 1);
-    assert!(strict.contains("lb-2 never confirmed"), "{strict}");
+
+    majority.kill();
+    desk.restart(&mut one).await;
+    until("it is synced", || {
+        desk.json(&one, &["info"])["info"]["synced"] == true
+    })
+    .await;
+    let refusal = desk.fails(&one, &wait, 1);
+    assert!(refusal.contains("phalanx forget lb-2"), "{refusal}");
+    assert!(refusal.contains("--skip-lost"), "{refusal}");
+    let listed = desk.run(&one, &["balancers"], "").out;
+    assert!(
+        listed.contains("lb-2") && listed.contains("unattended"),
+        "{listed}"
+    );
+    let summary = desk.json(&one, &["top"])["summary"].to_string();
+    assert!(summary.contains("lb-2"), "{summary}");
+
+    let skipping = desk.ok(&one, &["drain", "web-1", "--wait", "--skip-lost"]);
+    assert!(skipping.contains("lb-2 never confirmed"), "{skipping}");
+
+    desk.ok(&one, &["forget", "lb-2"]);
+    assert!(
+        !desk
+            .ok(&one, &["drain", "web-1", "--wait"])
+            .contains("lb-2")
+    );
 }

@@ -26,12 +26,6 @@ impl Config {
             );
         }
 
-        if self.persist_state && self.state_dir.is_none() {
-            let reason = "there is no directory to write to";
-            let remedy = "set state-dir, or leave it out";
-            errors.add("persist-state", self.persist_state, reason, remedy);
-        }
-
         // Assigning the `profile` field in code does not apply the profile's presets.
         if self.profile != Profile::Lan && self.timings() == Self::default().timings() {
             let name = format!("{:?}", self.profile).to_lowercase();

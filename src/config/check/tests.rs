@@ -143,10 +143,6 @@ fn each_error_is_reported_with_key_value_reason_and_remedy() {
             "zone = \"\": it is empty; name a zone or leave the key out",
         ),
         (
-            |config| config.persist_state = true,
-            "persist-state = true: there is no directory to write to; set state-dir, or leave it out",
-        ),
-        (
             |config| config.profile = Profile::Wan,
             "profile = wan: the intervals are still those of lan; begin with Config::for_profile",
         ),

@@ -67,9 +67,9 @@ fn every_key_sets_its_own_field() {
         bind-port = 1
         seeds = ["a:1", "b:2"]
         seeds-file = "seeds"
-        require-most-seeds = true
+        require-most-seeds = false
         state-dir = "state"
-        persist-state = true
+        persist-state = false
         gossip-interval-ms = 2
         gossip-fanout = 3
         push-pull-interval-ms = 4
@@ -111,7 +111,7 @@ fn every_key_sets_its_own_field() {
 
     let mut expected = serde_json::json!({
         "enabled": true, "node-id": "lb-1", "bind-address": "::1", "bind-port": 1, "seeds": ["a:1", "b:2"],
-        "profile": "wan", "seeds-file": "seeds", "state-dir": "state", "persist-state": true,
+        "profile": "wan", "seeds-file": "seeds", "state-dir": "state", "persist-state": false,
         "gossip-interval-ms": 2, "gossip-fanout": 3, "push-pull-interval-ms": 4, "max-batch-size": 5,
         "zone": "fra", "advertise-address": "10.0.0.1", "ping-interval-ms": 6, "ping-timeout-ms": 7,
         "ping-req-count": 8, "suspicion-mult": 9, "fast-detection": true, "port-probes": false,
@@ -126,7 +126,7 @@ fn every_key_sets_its_own_field() {
     // One more key would exceed the macro's recursion limit.
     expected["roles"] = "report".into();
     expected["guard-types"] = ["a:1", "b:2"].into();
-    expected["require-most-seeds"] = true.into();
+    expected["require-most-seeds"] = false.into();
 
     let from_file = Config::from_toml(text).unwrap();
     assert_eq!(serde_json::to_value(from_file).unwrap(), expected);

@@ -150,6 +150,7 @@ pub(super) async fn answer(
             zone,
             then_close,
             strict,
+            skip_lost,
             why,
             who,
             lasts: ttl,
@@ -170,7 +171,7 @@ pub(super) async fn answer(
             };
 
             let strict = Strictness {
-                includes_lost_nodes: strict,
+                includes_lost_nodes: !skip_lost,
                 includes_old_workers: strict,
             };
             let request = DrainRequest {

@@ -1,6 +1,7 @@
 //! Shares this node's record, and lists the balancers of all nodes.
 
 use std::{
+    collections::BTreeSet,
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -154,7 +155,7 @@ pub(in crate::control) fn unanswered_balancers(
             balancer: name.clone(),
             silent: true,
             answer: Some(DrainAnswer::Unknown {
-                because: absence_reason(&member.info),
+                because: absence_reason(node, Some(&member.info)),
             }),
             ..AtBalancer::default()
         }));
@@ -167,9 +168,15 @@ pub(in crate::control) fn unanswered_balancers(
 ///
 /// No drain waits for these nodes. They are listed anyway, because no node can distinguish a
 /// scale-in from a host whose balancer has booted again without its agent.
-pub(super) fn departed_members(records: &BalancerRecords) -> impl Iterator<Item = &MemberRecord> {
+fn departed_members(records: &BalancerRecords) -> impl Iterator<Item = &MemberRecord> {
     let members = records.0.values();
     members.filter(|member| member.has_left_cleanly())
+}
+
+pub(super) fn departed_nodes(records: &BalancerRecords) -> BTreeSet<NodeId> {
+    departed_members(records)
+        .map(|member| member.info.node_id.clone())
+        .collect()
 }
 
 fn departed_rows(records: &BalancerRecords) -> Vec<BalancerRow> {
@@ -186,7 +193,7 @@ fn departed_rows(records: &BalancerRecords) -> Vec<BalancerRow> {
             rows.push(BalancerRow {
                 level: SummaryLevel::Ok,
                 departed: true,
-                ..row(info, name, status)
+                ..row(&info.node_id, info.zone.clone(), name, status)
             });
         }
     }
@@ -195,9 +202,11 @@ fn departed_rows(records: &BalancerRecords) -> Vec<BalancerRow> {
 }
 
 /// The balancers as the records describe them, without those of departed hosts.
-pub(in crate::control) fn rows(records: &BalancerRecords) -> Vec<BalancerRow> {
+pub(in crate::control) fn rows(records: &BalancerRecords, fleet: &Fleet) -> Vec<BalancerRow> {
+    let mut lost_nodes = fleet.drains().lost_nodes();
+
     let mut rows = Vec::new();
-    for member in records.0.values() {
+    for (node, member) in &records.0 {
         if member.has_left_cleanly() {
             continue;
         }
@@ -207,15 +216,33 @@ pub(in crate::control) fn rows(records: &BalancerRecords) -> Vec<BalancerRow> {
 
         for (name, status) in &record.balancers {
             let status = if member.is_dead_or_left() {
-                BalancerStatus::new(BalancerCondition::Unattended, absence_reason(&member.info))
+                unattended(node, Some(&member.info))
             } else {
                 status.clone()
             };
-            rows.push(row(&member.info, name, status));
+            rows.push(row(node, member.info.zone.clone(), name, status));
+            lost_nodes.remove(node);
+        }
+    }
+
+    // Drains also wait for lost programs, and for nodes that are no members any more.
+    for (node, known) in lost_nodes {
+        let info = records.0.get(&node).map(|member| &member.info);
+        for name in &known.balancers {
+            rows.push(row(
+                &node,
+                known.zone.clone(),
+                name,
+                unattended(&node, info),
+            ));
         }
     }
 
     rows
+}
+
+fn unattended(node: &NodeId, member: Option<&NodeInfo>) -> BalancerStatus {
+    BalancerStatus::new(BalancerCondition::Unattended, absence_reason(node, member))
 }
 
 pub(in crate::control) fn empty_pools_message<'a>(
@@ -233,25 +260,25 @@ pub(super) fn is_behind_hub(node: &NodeInfo) -> bool {
 }
 
 /// Explains why a node that is gone or silent does not steer its balancers.
-pub(super) fn absence_reason(node: &NodeInfo) -> String {
-    if is_behind_hub(node)
-        && let Some(hub) = &node.reached_through
+pub(super) fn absence_reason(node: &NodeId, member: Option<&NodeInfo>) -> String {
+    if let Some(member) = member.filter(|member| is_behind_hub(member))
+        && let Some(hub) = &member.reached_through
     {
         return format!("its agent is reached only through {hub}; ask there");
     }
 
-    let agent_state = match node.status {
-        NodeStatus::Left => "has left",
-        NodeStatus::Dead => "is dead",
-        _ => "does not answer",
+    let agent_state = match member.map(|member| member.status) {
+        Some(NodeStatus::Left) => "has left",
+        Some(NodeStatus::Dead) => "is dead",
+        Some(_) => "does not answer",
+        None => "is no member",
     };
     format!(
-        "its agent {agent_state}, and the balancer may still run; if it does not: phalanx forget {}",
-        node.node_id
+        "its agent {agent_state}, and the balancer may still run; if it does not: phalanx forget {node}"
     )
 }
 
-fn row(node: &NodeInfo, name: &str, status: BalancerStatus) -> BalancerRow {
+fn row(node: &NodeId, zone: Option<String>, name: &str, status: BalancerStatus) -> BalancerRow {
     use BalancerCondition::{Ok, Outdated, Refusing, Unreachable};
 
     let condition = status.condition;
@@ -262,9 +289,9 @@ fn row(node: &NodeInfo, name: &str, status: BalancerStatus) -> BalancerRow {
     };
 
     BalancerRow {
-        node_id: node.node_id.to_string(),
+        node_id: node.to_string(),
         balancer: name.into(),
-        zone: node.zone.clone(),
+        zone,
         condition,
         level,
         why: status.why,
@@ -285,7 +312,7 @@ pub(in crate::control) async fn list(service: &Service) -> Result<BalancerList, 
     fleet.share_record(service.cluster());
     let records = BalancerRecords::collect(service.cluster(), fleet);
 
-    let mut balancers = rows(&records);
+    let mut balancers = rows(&records, fleet);
     // The rows of a node that has answered are built from its answer below.
     balancers.retain(|row| !reports.nodes.contains_key(row.node_id.as_str()));
     mark_silent_rows(&mut balancers, &records, &reports);
@@ -295,7 +322,7 @@ pub(in crate::control) async fn list(service: &Service) -> Result<BalancerList, 
             continue;
         };
 
-        let mut row = row(info, name, view.status());
+        let mut row = row(node, info.zone.clone(), name, view.status());
         if !view.is_silent {
             let open_counts = view.carried.values().map(|carried| carried.open);
             row.backends = Some(view.carried.len());

@@ -185,12 +185,14 @@ pub(in crate::control) async fn answer(
     };
 
     // An order is saved to disk before it is acknowledged.
-    if is_order && result.is_ok() {
-        let saved = cluster.driver().save().await;
-        if let Err(error) = saved {
-            let reason = format!("the order is in force, but a restart may lose it: {error}");
-            result = Err(reason.into());
-        }
+    if is_order
+        && result.is_ok()
+        && let Err(error) = save_orders(service).await
+    {
+        let reason = format!(
+            "the order is in force, but a restart may lose it: {error}; make room there, or set state-dir"
+        );
+        result = Err(reason.into());
     }
 
     let line = match result {
@@ -199,6 +201,20 @@ pub(in crate::control) async fn answer(
     };
     refusals.log_if_refused(cluster, &line);
     client.send(&line).await
+}
+
+/// Saves the orders at this node or, if that fails, at another.
+async fn save_orders(service: &Service) -> Result<(), String> {
+    let cluster = service.cluster();
+    let result = cluster.driver().save().await;
+
+    if result.is_err()
+        && let Ok(fleet) = service.fleet()
+        && fleet.save_elsewhere(cluster).await
+    {
+        return Ok(());
+    }
+    result
 }
 
 /// The error for a request for which the embedding application has no callback.

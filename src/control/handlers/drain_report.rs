@@ -16,15 +16,44 @@ use crate::{
         },
         status::balancer_reports::BalancerReports,
     },
-    lb::{DrainAnswer, DrainState, DrainView, NodeProgress},
-    util::compact_sort::CollectMap as _,
+    lb::{DrainAnswer, DrainState, DrainView, Fleet, NodeProgress},
+    util::{compact_sort::CollectMap as _, display::short_list},
 };
+
+pub(super) const NOT_JOINED_MESSAGE: &str =
+    "this node has not joined its cluster; check its seeds and its log";
 
 /// The uncertainties that keep a drain from succeeding, instead of only being reported.
 #[derive(Clone, Copy)]
 pub(super) struct Strictness {
     pub(super) includes_lost_nodes: bool,
     pub(super) includes_old_workers: bool,
+}
+
+/// The view of a target's drain. If lost nodes are not waited for, they are only `unconfirmed`.
+pub(super) fn status(
+    service: &Service,
+    fleet: &Fleet,
+    strict: Strictness,
+    target: &str,
+) -> DrainView {
+    let mut view = fleet.drains().status(target);
+    if strict.includes_lost_nodes || service.is_joining() {
+        return view;
+    }
+
+    let lost_nodes = view.nodes.extract_if(.., |_, progress| progress.is_missing);
+    for (node, progress) in lost_nodes {
+        view.open = view.open.saturating_sub(progress.open.unwrap_or(0));
+        if view.waiting_for.remove(&node) {
+            view.unconfirmed.insert(node);
+        }
+    }
+
+    if view.waiting_for.is_empty() && !view.unconfirmed.is_empty() {
+        view.state = DrainState::Drained;
+    }
+    view
 }
 
 pub(super) async fn build(
@@ -94,10 +123,9 @@ pub(super) fn progress(service: &Service, backend: &str, view: &DrainView) -> Dr
             held_by.insert(node.clone(), reason.clone());
         }
 
-        if progress.is_missing
-            && let Some(info) = service.cluster().all_nodes().get(node)
-        {
-            unknown.insert(node.clone(), absence_reason(info));
+        if progress.is_missing {
+            let members = service.cluster().all_nodes();
+            unknown.insert(node.clone(), absence_reason(node, members.get(node)));
         } else if let Some(reason) = &progress.unknown {
             unknown.insert(node.clone(), reason.clone());
         }
@@ -117,10 +145,20 @@ pub(super) fn progress(service: &Service, backend: &str, view: &DrainView) -> Dr
         waiting_for: view.waiting_for.clone(),
         held_by,
         unknown,
-        unconfirmed: view.unconfirmed.clone(),
+        lost: lost_nodes(view),
+        unconfirmed: &view.unconfirmed - &view.waiting_for,
         old_workers: notes_by_node(view, |progress| &progress.old_worker),
         caveats,
     }
+}
+
+/// The missing nodes that a drain waits for.
+fn lost_nodes(view: &DrainView) -> BTreeSet<NodeId> {
+    let nodes = view.nodes.iter();
+    nodes
+        .filter(|(node, progress)| progress.is_missing && view.waiting_for.contains(*node))
+        .map(|(node, _)| node.clone())
+        .collect()
 }
 
 /// Collects one optional field from each node's progress.
@@ -167,34 +205,27 @@ async fn unproven_reason(
     target: &OrderTarget,
     view: &DrainView,
 ) -> Option<String> {
-    // A drain waits for this node's first sync only as long as `DrainRules::absence` allows.
     if service.is_joining() {
-        return Some("this node has not joined its cluster; check its seeds and its log".into());
+        return Some(NOT_JOINED_MESSAGE.into());
     }
 
-    if strict.includes_lost_nodes {
-        let warnings = service.cluster().driver().visibility_warnings();
-        if let Some(warning) = warnings.into_iter().next() {
-            return Some(warning);
-        }
+    if strict.includes_lost_nodes
+        && let Some(reason) = service.cluster().driver().reason_for_unknown_balancers()
+    {
+        return Some(format!("{reason}; --skip-lost goes on without them"));
     }
 
-    let lost_nodes: Vec<_> = view.unconfirmed.iter().map(NodeId::as_str).collect();
+    // The other side of a partition may be the whole fleet.
     let is_isolated = service.cluster().view() != ClusterView::Connected;
-    let needs_confirmation = strict.includes_lost_nodes || is_isolated;
-    if lost_nodes.is_empty() || !needs_confirmation {
-        return targets::find_scope_unaware_balancer(service, target).await;
+    if is_isolated && !view.unconfirmed.is_empty() {
+        return Some(format!(
+            "this node is cut off from most of its cluster, and {} never confirmed; phalanx forget \
+             removes a node whose balancer is gone",
+            short_list(view.unconfirmed.iter().map(NodeId::as_str))
+        ));
     }
 
-    let cause = if is_isolated {
-        "this node is cut off from most of its cluster, and "
-    } else {
-        ""
-    };
-    Some(format!(
-        "{cause}{} never confirmed; phalanx forget removes a node whose balancer is gone",
-        lost_nodes.join(", ")
-    ))
+    targets::find_scope_unaware_balancer(service, target).await
 }
 
 /// The balancers of the pending nodes at which a backend is not drained.

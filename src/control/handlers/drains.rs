@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, io, slice, time::Duration};
 use tokio::time::{interval, sleep};
 
 use super::{
-    balancers::{departed_members, ignoring_nodes},
+    balancers::{departed_nodes, ignoring_nodes},
     drain_report::{self, Strictness},
     floor::{self, FloorOutcome},
     targets::{self, BackendSelection, OrderTarget, Purpose},
@@ -26,7 +26,8 @@ use crate::{
         },
     },
     lb::{
-        Drain, DrainState, DrainView, Fleet, Order, fleet::BalancerRecords, roll_claim::RollClaim,
+        Drain, DrainAnswer, DrainState, DrainView, Fleet, Order, fleet::BalancerRecords,
+        roll_claim::RollClaim,
     },
 };
 
@@ -88,7 +89,7 @@ async fn order_and_wait(
 
     let views = match request.wait {
         Some(timeout) => wait(service, request, &mut orders, timeout, client).await?,
-        None => orders.views(fleet),
+        None => orders.views(service, fleet, request.strict),
     };
     let IssuedOrders {
         targets,
@@ -105,15 +106,17 @@ async fn order_and_wait(
     let balancer_reports = balancer_reports.as_ref();
 
     let records = BalancerRecords::collect(service.cluster(), fleet);
-    let departed_nodes: BTreeSet<_> = departed_members(&records)
-        .map(|member| member.info.node_id.clone())
-        .collect();
+    let departed = departed_nodes(&records);
 
     let mut reports = Vec::new();
     for (target, view) in targets.iter().zip(&views) {
         let mut report =
             drain_report::build(service, request.strict, target, view, balancer_reports).await;
-        report.departed.clone_from(&departed_nodes);
+        if request.wait.is_some() && view.waiting_for.is_empty() && service.is_joining() {
+            let because = drain_report::NOT_JOINED_MESSAGE.into();
+            report.answer = Some(DrainAnswer::Unknown { because });
+        }
+        report.departed.clone_from(&departed);
         add_ignoring_nodes(&mut report, view, balancer_reports, &records);
 
         tracing::debug!(
@@ -174,7 +177,7 @@ async fn wait(
     let mut has_timed_out = false;
 
     loop {
-        let views = orders.views(fleet);
+        let views = orders.views(service, fleet, request.strict);
         // A backend is active only while it has no order.
         let cancelled_index = views
             .iter()
@@ -274,10 +277,10 @@ struct IssuedOrders {
 }
 
 impl IssuedOrders {
-    fn views(&self, fleet: &Fleet) -> Vec<DrainView> {
+    fn views(&self, service: &Service, fleet: &Fleet, strict: Strictness) -> Vec<DrainView> {
         self.targets
             .iter()
-            .map(|target| fleet.drains().status(&target.key))
+            .map(|target| drain_report::status(service, fleet, strict, &target.key))
             .collect()
     }
 

@@ -417,9 +417,12 @@ pub struct DrainProgress {
     pub held_by: BTreeMap<NodeId, String>,
     /// The pending nodes whose answer is unknown, each with the cause.
     pub unknown: BTreeMap<NodeId, String>,
-    /// The lost nodes that have never confirmed, and are no longer waited for.
+    /// The pending nodes that are dead, are cut off or have left.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub lost: BTreeSet<NodeId>,
+    /// The lost nodes that have never confirmed, and that `skip_lost` has gone on without.
     pub unconfirmed: BTreeSet<NodeId>,
-    /// The old or unseen workers that may still send a request, by node. Only a strict drain waits
+    /// The old workers that may still send a request, by node. Only a strict drain waits
     /// for them.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub old_workers: BTreeMap<NodeId, String>,
@@ -438,7 +441,7 @@ impl DrainProgress {
         } else if self.unknown.is_empty() {
             "the cluster to confirm".into()
         } else {
-            "old workers to exit, or to be seen".into()
+            "old workers to exit".into()
         };
 
         let open = self.open;
@@ -450,7 +453,17 @@ impl DrainProgress {
     /// Like [`still_open`](Self::still_open), with the causes of unknown answers.
     #[must_use]
     pub fn still_open_or_unknown(&self) -> String {
-        self.still_open() + &self.reason_clauses(&self.unknown)
+        self.still_open() + &self.reason_clauses(&self.unknown) + self.advice_on_lost_nodes()
+    }
+
+    /// A clause that names the way around the lost nodes; empty if there are none.
+    #[must_use]
+    pub fn advice_on_lost_nodes(&self) -> &'static str {
+        if self.lost.is_empty() {
+            ""
+        } else {
+            "; --skip-lost goes on without lost nodes"
+        }
     }
 
     /// Lists each reason once, with its nodes.
@@ -490,6 +503,26 @@ impl DrainProgress {
             .chain(&self.caveats)
             .map(|(node, caveat)| format!("{node}/{caveat}"))
     }
+}
+
+/// Names the hosts that have shut down in order, if there are any.
+#[must_use]
+pub fn describe_departed(nodes: &BTreeSet<NodeId>) -> Option<String> {
+    const NAMED_MAX: usize = 5;
+
+    if nodes.is_empty() {
+        return None;
+    }
+
+    let names: Vec<_> = nodes.iter().take(NAMED_MAX).map(NodeId::as_str).collect();
+    let more = match nodes.len() - names.len() {
+        0 => String::new(),
+        count => format!(" and {count} more"),
+    };
+    Some(format!(
+        "departed, and not asked: {}{more}; a balancer that has started there without its agent lacks this drain",
+        names.join(", ")
+    ))
 }
 
 /// The answer to `drain`.

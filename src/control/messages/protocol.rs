@@ -145,9 +145,12 @@ pub enum Request {
         /// Milliseconds after which open connections are ended.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         then_close: Option<u64>,
-        /// Does not count the backend as drained while a lost node has not confirmed.
+        /// Also waits for quiet old workers.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         strict: bool,
+        /// Does not wait for lost nodes.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        skip_lost: bool,
         #[serde(default)]
         why: String,
         #[serde(default)]

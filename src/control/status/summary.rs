@@ -204,7 +204,7 @@ impl SummaryInput {
         self.unused_pools
             .retain(|pool| records.is_pool_missing_everywhere(pool));
 
-        self.balancers = balancers::rows(&records);
+        self.balancers = balancers::rows(&records, fleet);
         self.reported.is_every_balancer_stopped = self.is_every_balancer_stopped(&records);
 
         let empty_pools = &mut self.local.empty_pools;

@@ -56,12 +56,19 @@ impl Driver {
             registered.map(SeedOrigin::Source).collect()
         };
 
+        #[cfg(feature = "authority")]
+        let has_sources = !origins.is_empty();
+
         let known_peers: Vec<_> = run.peers.all().into_iter().map(|(peer, _)| peer).collect();
         if !known_peers.is_empty() {
             origins.push(SeedOrigin::KnownPeers(known_peers));
         }
         #[cfg(feature = "authority")]
-        origins.extend(self.seeds_of_issuer());
+        {
+            let issuers_seeds = self.seeds_of_issuer();
+            lock(&run.seed_tracker).has_no_own_seeds = !issuers_seeds.is_empty() && !has_sources;
+            origins.extend(issuers_seeds);
+        }
 
         let mut outcomes = self.start_background(run, origins);
         run.step(Protocol::start_peer_search);

@@ -1,8 +1,9 @@
 //! Counts the seeds that have ever answered, and decides what that means for founding.
 //!
 //! A new site behind a closed firewall cannot be distinguished from the first site of a cluster. So
-//! a node that founds a cluster without most of its seeds logs a warning, and `require-most-seeds`
-//! forbids it.
+//! `require-most-seeds` forbids founding without most of the seeds. A host whose port is closed has
+//! answered that no node runs there. A firewall that rejects looks the same, so a node that founds
+//! a cluster without the nodes of most seeds logs a warning.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -22,6 +23,8 @@ const BLOCKED_WARNING_DELAY: Duration = Duration::from_secs(10);
 pub(super) struct SeedCount {
     pub(super) answered: BTreeSet<SocketAddr>,
     pub(super) silent: BTreeSet<SocketAddr>,
+    /// The silent addresses whose hosts have reported a closed port.
+    pub(super) closed: BTreeSet<SocketAddr>,
     /// The names that have no address. Each counts as one silent seed.
     pub(super) unresolved: Vec<String>,
 }
@@ -38,6 +41,8 @@ pub(in crate::driver) struct SeedTracker {
     by_seed: SmallMap<u64, SeedCount>,
     stage: FoundingStage,
     warnings: LogBackoff,
+    /// The node has only the seeds that its issuer has named. They may all be as new as it is.
+    pub(super) has_no_own_seeds: bool,
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
@@ -129,8 +134,8 @@ impl SeedTracker {
         };
         self.count_members_as_answered(core);
 
-        let is_blocked = may_block && self.silent_if_half_or_more().is_some();
-        core.set_founding_forbidden(is_blocked);
+        let is_blocked = may_block && self.are_half_without_answer();
+        core.set_founding_forbidden(is_blocked || (may_block && self.has_no_own_seeds));
 
         self.stage = match self.stage {
             FoundingStage::Starting if is_blocked => FoundingStage::Blocked {
@@ -190,7 +195,21 @@ impl SeedTracker {
         }
     }
 
-    /// The seeds that have never answered, if they are half of all or more.
+    /// Whether half of the seeds or more have not even reported a closed port.
+    fn are_half_without_answer(&self) -> bool {
+        let Some(silent) = self.silent_if_half_or_more() else {
+            return false;
+        };
+
+        let counts = self.by_seed.values();
+        let closed: BTreeSet<_> = counts
+            .flat_map(|count| &count.closed)
+            .map(SocketAddr::to_string)
+            .collect();
+        silent.names.difference(&closed).count() * 2 >= silent.total
+    }
+
+    /// The seeds at which no node has ever answered, if they are half of all or more.
     fn silent_if_half_or_more(&self) -> Option<SilentSeeds> {
         let counts = || self.by_seed.values();
         let answered: BTreeSet<_> = counts().flat_map(|count| &count.answered).collect();
@@ -235,7 +254,7 @@ mod tests {
         let mut count = SeedCount {
             answered: addresses(&["[2001:db8::1]:7"]),
             silent: addresses(&["[2001:db8::2]:7", "10.0.0.1:7", "10.0.0.2:7"]),
-            unresolved: Vec::new(),
+            ..SeedCount::default()
         };
 
         count.keep_one_family();

@@ -213,7 +213,8 @@ pub(in crate::driver) async fn contact(
             && (started_at.elapsed() >= ABSENCE_TIMEOUT || running.peers.are_all_overdue());
         let is_abandoned = is_overdue && has_live_peers(&running);
 
-        let answer = if is_overdue {
+        let is_awaited = !is_known_peers || awaits_known_peers(&running);
+        let answer = if is_overdue || !is_awaited {
             SeedAnswer::NoNewNodes
         } else {
             outcome.answer(&seed)
@@ -241,6 +242,12 @@ pub(in crate::driver) async fn contact(
             return;
         }
     }
+}
+
+/// Whether a lone node stays unsynced while the peers of its previous run are silent.
+fn awaits_known_peers(run: &Running) -> bool {
+    run.driver()
+        .is_none_or(|driver| !driver.setup().config.is_state_dir_default)
 }
 
 fn has_live_peers(run: &Running) -> bool {

@@ -1,7 +1,5 @@
 //! Tracks which of a running node's seeds have answered, and warns of those that never have.
 
-use std::sync::atomic::Ordering::SeqCst;
-
 use super::seed_tracker::{SeedCount, SilentSeeds};
 use crate::driver::{Driver, running::Running};
 use crate::util::sync::lock;
@@ -15,7 +13,7 @@ impl Running {
             .is_some_and(|driver| driver.setup().config.require_most_seeds);
         // A node whose saved state had all of the cluster's records is exempt from
         // `require-most-seeds`.
-        let may_block = is_required && !self.saving.was_complete.load(SeqCst);
+        let may_block = is_required && !self.had_complete_state();
 
         self.step(|core, _| lock(&self.seed_tracker).update(core, seed_number, count, may_block));
     }

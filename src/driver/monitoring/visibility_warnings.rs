@@ -61,15 +61,27 @@ impl crate::driver::Driver {
     pub(crate) fn visibility_warnings(&self) -> Vec<String> {
         let mut descriptions = Vec::new();
         descriptions.extend(self.silent_seeds().map(|seeds| seeds.describe()));
-
-        let Some(run) = self.run() else {
-            return descriptions;
-        };
-        let unverified = lock(&run.unverified);
-        if let Some(reason) = unverified.reasons.values().next() {
-            let nodes = crate::util::display::short_list(unverified.reasons.keys());
-            descriptions.push(format!("this node cannot verify {nodes} ({reason})"));
-        }
+        descriptions.extend(self.describe_unverified());
         descriptions
+    }
+
+    /// The reason why a balancer may exist that this node has no record of. Saved records name the
+    /// balancers behind silent seeds.
+    pub(crate) fn reason_for_unknown_balancers(&self) -> Option<String> {
+        let run = self.run()?;
+        if run.had_complete_state() {
+            return self.describe_unverified();
+        }
+
+        self.visibility_warnings().into_iter().next()
+    }
+
+    fn describe_unverified(&self) -> Option<String> {
+        let run = self.run()?;
+        let unverified = lock(&run.unverified);
+
+        let reason = unverified.reasons.values().next()?;
+        let nodes = crate::util::display::short_list(unverified.reasons.keys());
+        Some(format!("this node cannot verify {nodes} ({reason})"))
     }
 }

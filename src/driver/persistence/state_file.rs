@@ -1,6 +1,7 @@
 //! The state file: a node's peers, epoch and version clock and, with `persist-state`, its records.
 //! It is replaced atomically and read once per start. Errors are reported, and the node runs
-//! without it. A file that could not be read is never replaced.
+//! without it. A file that could not be read is never replaced. The `journal` has the orders since
+//! the last write.
 
 mod format;
 #[cfg(test)]
@@ -19,7 +20,11 @@ use std::{
 use tokio::{task::spawn_blocking, time::timeout};
 
 pub(in crate::driver) use self::format::{SavedState, parse};
-use self::format::{StateOrigin, StateSummary, StateWriter};
+use self::format::{StateSummary, StateWriter};
+use super::{
+    journal::{self, FILE_MODE},
+    origin::StateOrigin,
+};
 use crate::{
     EventData, EventKind, NodeId, StateType,
     driver::{
@@ -49,8 +54,6 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(3_600);
 /// time would misstate the downtime.
 const CLOCK_STEP_THRESHOLD: Duration = Duration::from_secs(10);
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(1);
-/// The file mode that lets only the owner read and write.
-const FILE_MODE: u32 = 0o600;
 const MS_PER_SECOND: u64 = 1_000;
 
 /// The state that a run starts from: read from disk, or handed over by another process.
@@ -76,8 +79,8 @@ pub(in crate::driver) enum StateReadError {
 /// The location and mode of a node's state file.
 #[derive(Clone, Debug)]
 pub(in crate::driver) struct StateFile {
-    path: PathBuf,
-    with_records: bool,
+    pub(super) path: PathBuf,
+    pub(super) with_records: bool,
     write_lock: Arc<Mutex<()>>,
 }
 
@@ -118,13 +121,31 @@ impl StateFile {
             _ => files::read(&self.path).map_err(|error| self.unreadable_error(&error))?,
         };
 
-        let saved = parse(&bytes.into()).map_err(|reason| self.quarantine(reason))?;
+        let mut saved = parse(&bytes.into()).map_err(|reason| self.quarantine(reason))?;
         if saved.summary.cluster != cluster {
             let reason = format!("it belongs to cluster {:?}", saved.summary.cluster);
             return Err(self.quarantine(&reason));
         }
 
+        if let Some(id) = saved.journal_id {
+            saved.journal = journal::parse(&self.read_journal()?.into(), id);
+        }
         Ok(saved)
+    }
+
+    /// The bytes of the journal. A state file from a backup may have none.
+    fn read_journal(&self) -> Result<Vec<u8>, StateReadError> {
+        let path = self.journal_path();
+        match files::read(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+            result => result.map_err(|error| {
+                self.unreadable_error(&format_args!("its journal {}: {error}", path.display()))
+            }),
+        }
+    }
+
+    pub(super) fn journal_path(&self) -> PathBuf {
+        self.path.with_extension("journal")
     }
 
     pub(in crate::driver) fn unreadable_error(&self, cause: &dyn Display) -> StateReadError {
@@ -200,8 +221,28 @@ impl StateFile {
             run.saving.has_unreadable_file.store(false, SeqCst);
         }
 
-        replace(&self.path, |out| write_to(out, run, self.with_records))?;
+        if self.with_records {
+            self.write_and_compact(run)?;
+        } else {
+            replace(&self.path, |out| write_to(out, run, Contents::NoRecords))?;
+            lock(&run.saving.journal).remove(&self.journal_path());
+        }
         crls_result
+    }
+
+    /// Writes the file with its records. Meanwhile orders go on being appended to the journal.
+    fn write_and_compact(&self, run: &Running) -> io::Result<()> {
+        let journal = lock(&run.saving.journal);
+        let orders = run.read_core(Protocol::current_orders);
+        let checkpoint = journal.checkpoint(orders.ok_or_else(stopped_error)?);
+        drop(journal);
+
+        let origin = run.state_origin();
+        let journal_id = Some(checkpoint.id);
+        let contents = Contents::Records { origin, journal_id };
+        replace(&self.path, |out| write_to(out, run, contents))?;
+
+        lock(&run.saving.journal).compact(&self.journal_path(), checkpoint, origin)
     }
 
     fn write_crls(&self, bytes: &[u8]) -> io::Result<()> {
@@ -230,24 +271,38 @@ fn replace(
 pub(in crate::driver) fn serialize_state(run: &Running) -> io::Result<Vec<u8>> {
     run.remember_peers();
 
-    let with_records = true;
     loop {
-        let result = write_to(Vec::new(), run, with_records);
+        let contents = Contents::Records {
+            origin: run.state_origin(),
+            journal_id: None,
+        };
+        let result = write_to(Vec::new(), run, contents);
         if !is_interrupted(&result) {
             return result;
         }
     }
 }
 
-fn write_to<W: Write>(out: W, run: &Running, with_records: bool) -> io::Result<W> {
+#[derive(Clone, Copy)]
+enum Contents {
+    NoRecords,
+    Records {
+        origin: StateOrigin,
+        journal_id: Option<u64>,
+    },
+}
+
+fn write_to<W: Write>(out: W, run: &Running, contents: Contents) -> io::Result<W> {
     let mut writer = StateWriter::new(out)?;
     let written_ms = proto::time::wall_ms(clock::wall_now());
 
-    let mut origin = StateOrigin::Synced;
-    if with_records {
-        origin = run.state_origin();
-        write_records(&mut writer, run)?;
-    }
+    let (origin, journal_id) = match contents {
+        Contents::NoRecords => (StateOrigin::Synced, None),
+        Contents::Records { origin, journal_id } => {
+            write_records(&mut writer, run)?;
+            (origin, journal_id)
+        }
+    };
 
     // Last, so that the clock covers all records and a run that ends meanwhile leaves no valid
     // file.
@@ -262,7 +317,7 @@ fn write_to<W: Write>(out: W, run: &Running, with_records: bool) -> io::Result<W
         written_ms,
         peers: peers_last_seen(run, written_ms),
     };
-    writer.finish(&summary, origin)
+    writer.finish(&summary, origin, journal_id)
 }
 
 fn write_records<W: Write>(writer: &mut StateWriter<W>, run: &Running) -> io::Result<()> {
@@ -312,7 +367,7 @@ fn peers_last_seen(run: &Running, now_ms: u64) -> Vec<(SocketAddr, u64)> {
         .collect()
 }
 
-fn stopped_error() -> io::Error {
+pub(super) fn stopped_error() -> io::Error {
     io::Error::other("the node has stopped")
 }
 
@@ -342,10 +397,13 @@ impl SavedState {
     }
 
     pub(in crate::driver) fn restore(&self, run: &Running) {
-        let written_ms = self.summary.written_ms;
-        let mut failures = RestoreFailures::default();
+        let file_slices = self.slices.iter();
+        let file_slices = file_slices.map(|slice| (slice, self.summary.written_ms));
+        let frames = self.journal.iter();
+        let journal_slices = frames.map(|frame| (&frame.slice, frame.written_ms));
 
-        for slice in &self.slices {
+        let mut failures = RestoreFailures::default();
+        for (slice, written_ms) in file_slices.chain(journal_slices) {
             run.yield_core_lock();
             let result =
                 run.step(|protocol, now| protocol.restore(slice, written_ms, &mut failures, now));
@@ -384,10 +442,15 @@ impl Running {
         self.peers.track_live(&peers, self.run_id, self.uptime());
     }
 
-    fn state_origin(&self) -> StateOrigin {
+    /// Whether the saved state that this run has restored had all of the cluster's records.
+    pub(in crate::driver) fn had_complete_state(&self) -> bool {
+        self.saving.was_complete.load(SeqCst)
+    }
+
+    pub(super) fn state_origin(&self) -> StateOrigin {
         if self.read_core(Protocol::is_synced) == Some(true) {
             StateOrigin::Synced
-        } else if self.saving.was_complete.load(SeqCst) {
+        } else if self.had_complete_state() {
             StateOrigin::Restored
         } else {
             StateOrigin::Partial
@@ -542,7 +605,7 @@ fn write_and_track_error(run: &Running, file: &StateFile) -> io::Result<()> {
 }
 
 /// Whether the write was abandoned because the records changed meanwhile, and must be repeated.
-fn is_interrupted<T>(result: &io::Result<T>) -> bool {
+pub(super) fn is_interrupted<T>(result: &io::Result<T>) -> bool {
     result
         .as_ref()
         .is_err_and(|error| error.kind() == io::ErrorKind::Interrupted)
@@ -573,46 +636,6 @@ impl Driver {
             advertised: self.advertised_ip().await,
             ..InitialState::default()
         }
-    }
-
-    /// With `persist-state`, writes the records to the disk now. Returns the reason if they could
-    /// not be saved.
-    #[cfg(all(feature = "control", unix))]
-    pub(crate) async fn save(&self) -> Result<(), String> {
-        let Some(file) = self.state_file().filter(|file| file.with_records) else {
-            return Ok(());
-        };
-
-        // A file that is written before the old one is loaded would be missing its records.
-        let restored_run = self.run().filter(|run| run.saving.is_restored.load(SeqCst));
-        let run = restored_run.ok_or("the node does not run")?;
-
-        loop {
-            let result = write(Arc::clone(&run), file.clone()).await;
-            if !is_interrupted(&result) {
-                break;
-            }
-        }
-
-        match self.save_error() {
-            Some(reason) => Err(reason),
-            None => Ok(()),
-        }
-    }
-
-    /// With `persist-state`, the reason why a restart would lose records.
-    #[cfg(all(feature = "control", unix))]
-    pub(crate) fn save_error(&self) -> Option<String> {
-        let file = self.state_file().filter(|file| file.with_records)?;
-        let run = self.run()?;
-
-        if run.saving.has_unreadable_file.load(SeqCst) {
-            return Some(format!(
-                "{} could not be read, and so is not replaced",
-                file.path.display()
-            ));
-        }
-        lock(&run.saving.last_error).clone()
     }
 
     pub(in crate::driver) fn report_state_file_error(&self, reason: String) {

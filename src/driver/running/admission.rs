@@ -4,7 +4,14 @@
 use std::{net::SocketAddr, sync::atomic::Ordering::Relaxed, time::Duration};
 
 use super::Running;
+use crate::net::{CloseCause, Closed};
 use crate::{Error, NodeId, util::sync::lock, wire::CloseCode};
+
+pub(in crate::driver) struct SeedFailure {
+    pub(in crate::driver) error: Error,
+    /// The host has answered that no node runs there.
+    pub(in crate::driver) is_port_closed: bool,
+}
 
 impl Running {
     /// Dials a seed. Returns the peer that admitted this node, or `None` if the address leads back
@@ -13,22 +20,33 @@ impl Running {
         &self,
         address: SocketAddr,
         timeout: Duration,
-    ) -> Result<Option<NodeId>, Error> {
-        let transport = self.transport().ok_or(Error::NotRunning)?;
-        let result = transport.dial_seed_within(address, timeout).await;
-        if let Err(error) = &result
-            && let Some(address) = duplicate_address(error)
-        {
-            *lock(&self.duplicate_address) = Some(address);
-        }
+    ) -> Result<Option<NodeId>, SeedFailure> {
+        let transport = self.transport().ok_or(SeedFailure {
+            error: Error::NotRunning,
+            is_port_closed: false,
+        })?;
 
-        let peer = result?;
+        let result = transport.dial_seed_within(address, timeout).await;
+        let peer = result.map_err(|closed| self.on_seed_failed(address, closed))?;
         if peer == self.node_id {
             return Ok(None);
         }
 
         self.is_admitted.store(true, Relaxed);
         Ok(Some(peer))
+    }
+
+    fn on_seed_failed(&self, address: SocketAddr, closed: Closed) -> SeedFailure {
+        let is_port_closed = closed.cause == CloseCause::PortClosed;
+        let error = closed.into_dial_error(address);
+        if let Some(address) = duplicate_address(&error) {
+            *lock(&self.duplicate_address) = Some(address);
+        }
+
+        SeedFailure {
+            error,
+            is_port_closed,
+        }
     }
 
     /// Waits for the first connection to a peer.

@@ -31,8 +31,7 @@ impl Running {
         let oldest_unsigned = self.read_core(Protocol::oldest_unsigned_number).flatten();
         if oldest_unsigned.is_some() {
             tracing::warn!(
-                advice =
-                    "peers lack them; write with `broadcast_many_flushed`, or set persist-state",
+                advice = "peers lack them; write with `broadcast_many_flushed`, or set state-dir",
                 "stopping with records that the key has not signed"
             );
         }

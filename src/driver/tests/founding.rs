@@ -97,7 +97,8 @@ mod slow {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn by_default_a_new_site_founds_a_cluster_and_reports_it_until_its_seeds_answer() {
+    async fn without_require_most_seeds_a_new_site_founds_a_cluster_and_reports_it_until_its_seeds_answer()
+     {
         let env = env_with_service_name();
         let setup = Setup {
             requires_most_seeds: false,

@@ -301,8 +301,7 @@ pub struct BalancerView {
     pub lingering: BTreeMap<String, String>,
     /// The backends whose drain an old worker process does not know of, each with that worker's
     /// description. Such a backend is drained once the worker has not used it for a while, but a
-    /// strict wait continues until the worker has exited. An agent that cannot see a balancer's
-    /// processes enters its drained backends here too.
+    /// strict wait continues until the worker has exited.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub old_workers: BTreeMap<String, String>,
     /// The drained backends for which the evidence proves less than usual, each with the reason.

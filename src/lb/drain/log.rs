@@ -1,8 +1,7 @@
 //! Logs at `debug` where each drain waits, and why. A mere change in the number of connections is
 //! not logged.
 //!
-//! A *strict* wait for a drain also waits for the balancers' old worker processes, and fails if a
-//! lost node has never confirmed the drain.
+//! A *strict* wait for a drain also waits for the balancers' old worker processes.
 
 use std::collections::BTreeMap;
 
@@ -13,8 +12,6 @@ use super::{
 use crate::NodeId;
 
 const OPEN_REASON: &str = "requests or connections are open";
-const LOST_REASON: &str =
-    "the node is lost and has never confirmed, which only fails a strict wait";
 
 /// The state of a drain, and the reasons why it waits.
 #[derive(Clone, Default, PartialEq, Eq)]
@@ -39,10 +36,6 @@ impl DrainWaits {
                 let reason = format!("only a strict wait goes on: {worker}");
                 waits.insert(node.to_string(), reason);
             }
-        }
-
-        for node in &view.unconfirmed {
-            waits.insert(node.to_string(), LOST_REASON.into());
         }
 
         let waits_for_no_node = view.waiting_for.is_empty();

@@ -45,6 +45,7 @@ use crate::driver::Driver;
 use crate::lb::views::Views;
 use crate::types::drain_key;
 pub(super) use crate::types::drain_key::TARGET_LEN_MAX;
+use crate::types::known_node::KnownNode;
 use crate::util::{clock, display::one_line};
 use crate::{Cluster, Error, NodeId, Options, StateType, Subscription, Value};
 
@@ -109,7 +110,7 @@ pub struct Drain {
 /// use phalanx::lb::drain::{DrainRules, Drains};
 /// # fn example(cluster: &phalanx::Cluster) -> Result<(), phalanx::Error> {
 /// let mut rules = DrainRules::default();
-/// // A balancer that hangs may take five minutes to come back.
+/// // A program may take five minutes to finish its downloads after it has left.
 /// rules.absence = Duration::from_secs(300);
 /// let drains = Drains::attach_with(cluster, rules)?;
 /// # Ok(())
@@ -120,16 +121,13 @@ pub struct Drain {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DrainRules {
-    /// How long a drain waits for a node that may still have connections: one that vanished without
-    /// leaving, or that left while its [`Fleet`](super::Fleet) counted open requests. An
-    /// application has the same time to show that it has the target, by reporting progress or by
-    /// calling [`Drains::is_active`] in the second half of the period. A shorter time risks the
-    /// connections of balancers that come back; a longer one keeps drains waiting for dead nodes.
-    /// Default: 60 s.
+    /// How long a drain waits for a program that has left while its [`Fleet`](super::Fleet) counted
+    /// open requests. An application has the same time to show that it has the target, by reporting
+    /// progress or by calling [`Drains::is_active`] in the second half of the period. A shorter time
+    /// risks those connections; a longer one delays drains. Default: 60 s.
     pub absence: Duration,
     /// Whether drains also wait for a node that has left without reporting whether its balancers
-    /// keep running. They then treat it like a vanished node. A [`Fleet`](super::Fleet)
-    /// reports that, but a node with only `Drains` does not. Agents set this. Default: `false`.
+    /// keep running. They then treat it like a vanished node. Agents set this. Default: `false`.
     pub doubts_leavers: bool,
 }
 
@@ -241,7 +239,7 @@ pub struct NodeProgress {
     pub done: bool,
     /// The node sends requests to the target, so the drain waits for it.
     pub serves: bool,
-    /// The node is gone, and may still have connections: see [`DrainRules::absence`].
+    /// The node is dead, is cut off or has left, and may still have connections.
     #[serde(default)]
     pub is_missing: bool,
     /// The reason why the node does not apply the order: a pool is at its floor, or the node is
@@ -280,8 +278,8 @@ pub struct DrainView {
     pub waiting_for: BTreeSet<NodeId>,
     /// The progress of each live or missing node.
     pub nodes: BTreeMap<NodeId, NodeProgress>,
-    /// The nodes that are no longer waited for, and have never confirmed. Their balancers may still
-    /// use the target.
+    /// The nodes of `waiting_for` that have been missing for longer than [`DrainRules::absence`].
+    /// [Forget](crate::Cluster::forget) those whose balancers are gone.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub unconfirmed: BTreeSet<NodeId>,
 }
@@ -292,12 +290,15 @@ pub struct DrainView {
 /// or this node is stopped. An order wins over a concurrent cancel, which ends only the orders that
 /// its node has seen.
 ///
-/// The target is drained once every node that has it has called [`complete`](Self::complete). The
-/// drain does not wait for a node that left, unless its [balancer](super::Fleet::balancer) keeps
-/// running. For such a node, and for one that has vanished, it waits a minute
-/// ([`DrainRules::absence`]) or until the node is [forgotten](crate::Cluster::forget). An
-/// application that neither reports progress nor keeps calling [`is_active`](Self::is_active) for a
-/// minute is assumed not to have the target; [`set_serving`](Self::set_serving) avoids that wait.
+/// The target is drained once every node that has it has called [`complete`](Self::complete). A
+/// node that has vanished may still use the target. So the drain waits for it until it returns, is
+/// [forgotten](crate::Cluster::forget), or has been silent for 30 days. The drain does not wait for
+/// a node that has left or whose port is closed, unless its [balancer](super::Fleet::balancer) may
+/// still run.
+///
+/// An application that neither reports progress nor keeps calling [`is_active`](Self::is_active)
+/// for a minute is assumed not to have the target; [`set_serving`](Self::set_serving) avoids that
+/// wait.
 ///
 /// Clones are cheap. The table is detached when the last clone is dropped.
 ///
@@ -367,7 +368,10 @@ impl Drains {
     /// Validates the rules, and creates the logic of a table that is not attached yet.
     pub(super) fn build_logic(cluster: &Cluster, rules: DrainRules) -> Result<DrainLogic, Error> {
         validate::period("the absence", rules.absence)?;
-        Ok(DrainLogic::new(cluster.node_id(), rules))
+
+        let mut logic = DrainLogic::new(cluster.node_id(), rules);
+        logic.set_member_ttl(cluster.driver().dead_node_reclaim());
+        Ok(logic)
     }
 
     pub(super) fn new(
@@ -594,9 +598,7 @@ impl Drains {
     /// Waits until a target is drained, even if the order has not reached this node yet. A zero
     /// limit checks once.
     ///
-    /// After [`DrainRules::absence`], a node that is cut off or has never joined counts only the
-    /// nodes that it reaches. Before you stop the backend, check [`Cluster::wait_synced`] and
-    /// [`DrainView::unconfirmed`].
+    /// It succeeds only once this node is synced, and every known balancer has confirmed.
     ///
     /// # Errors
     /// [`Error::Timeout`] after `limit`, naming the pending nodes; [`Error::NotDraining`] if the
@@ -678,6 +680,7 @@ impl Drains {
 
         let remedy = match view.state {
             DrainState::Active => "no order is in force; start one".into(),
+            _ if pending_nodes.is_empty() => "this node is not synced; check its seeds".into(),
             _ => format!(
                 "{} connections are open; waiting for {}",
                 view.open,
@@ -711,6 +714,12 @@ impl Drains {
         self.0.table.with_state(TableLogic::unreadable)
     }
 
+    /// The nodes that are dead, have left or are no members any more, and whose balancers may run.
+    #[cfg(all(feature = "control", unix))]
+    pub(crate) fn lost_nodes(&self) -> BTreeMap<NodeId, KnownNode> {
+        self.0.table.with_state(DrainLogic::lost_nodes)
+    }
+
     pub(super) fn table(&self) -> &AttachedTable<DrainLogic> {
         &self.0.table
     }
@@ -719,6 +728,10 @@ impl Drains {
 /// Names a node that a drain waits for, with the reason if that is known.
 fn describe_pending_node(node: &NodeId, view: &DrainView) -> String {
     let progress = view.nodes.get(node);
+    if progress.is_some_and(|progress| progress.is_missing) {
+        return format!("{node} (missing; call `Cluster::forget` if its balancer is gone)");
+    }
+
     let blocker =
         progress.and_then(|progress| progress.held.as_ref().or(progress.unknown.as_ref()));
 
@@ -730,9 +743,15 @@ fn describe_pending_node(node: &NodeId, view: &DrainView) -> String {
 
 /// Refuses a local write that the table could not read.
 pub(super) fn check_record(state_type: &StateType, key: &str, value: &Value) -> Result<(), Error> {
-    if *state_type == StateType::DRAIN_PROGRESS {
+    if *state_type != StateType::DRAIN {
+        let outcome = if *state_type == KnownNode::TYPE {
+            record_check::check_decodable::<KnownNode>(value)
+        } else {
+            record_check::check_decodable::<Progress>(value)
+        };
+
         let expected = "what phalanx::lb::Drains writes";
-        return record_check::check_decodable::<Progress>(value)
+        return outcome
             .map_err(|cause| record_check::unreadable_error(state_type, key, &cause, expected));
     }
 

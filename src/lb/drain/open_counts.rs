@@ -17,6 +17,10 @@ pub(in crate::lb) const APPLICATION_NAME: &str = "program";
 
 /// The reports of this node's balancers, and the other local inputs on which its progress depends.
 #[derive(Default)]
+#[expect(
+    clippy::struct_excessive_bools,
+    reason = "independent facts about the node"
+)]
 pub(crate) struct LocalDrainInputs {
     /// The fleet is attached, and knows whether a replaced process is still running. Until then,
     /// the node confirms no drain.
@@ -24,13 +28,17 @@ pub(crate) struct LocalDrainInputs {
     /// The node reports to the other nodes whether its load continues after it has left. A node
     /// with the tag `ONLOOKER` need not.
     pub(in crate::lb) reports_on_itself: bool,
+    /// The node is an agent that only checks backends.
+    pub(in crate::lb) has_no_balancer: bool,
+    /// The node is leaving, or has left and not started again.
+    pub(in crate::lb) has_left: bool,
     /// The application had requests open when the node last left.
     pub(in crate::lb) left_with_requests: bool,
     /// Shared, so that a reader copies a large report outside the fleet's lock.
     pub(crate) balancers: BTreeMap<String, Arc<BalancerView>>,
-    /// The ids of the orders that are on this node's disk, or the reason why none can be saved.
-    /// `None` if the node does not persist its records.
-    pub(in crate::lb) saved_orders: Option<Result<BTreeSet<String>, String>>,
+    /// The ids of the orders that are on this node's disk. `None` if the node saves no records, or
+    /// cannot: the other nodes' copies suffice.
+    pub(in crate::lb) saved_orders: Option<BTreeSet<String>>,
 }
 
 impl LocalDrainInputs {
@@ -45,6 +53,19 @@ impl LocalDrainInputs {
             pools: self.served_pools(application_load),
             ..Progress::default()
         }
+    }
+
+    /// The balancers that drains must wait for if this node is lost.
+    pub(super) fn balancer_names(&self) -> BTreeSet<String> {
+        let has_departed = self.has_left && !self.has_running_balancer();
+        if has_departed || self.has_no_balancer {
+            return BTreeSet::new();
+        }
+        if self.balancers.is_empty() {
+            return [APPLICATION_NAME.into()].into();
+        }
+
+        self.balancers.keys().cloned().collect()
     }
 
     fn has_running_balancer(&self) -> bool {
@@ -144,14 +165,11 @@ impl LocalDrainInputs {
     /// not saved.
     pub(super) fn disk_answer(&self, order_id: &str) -> DrainAnswer {
         match &self.saved_orders {
-            Some(Ok(saved)) if !saved.contains(order_id) => DrainAnswer::Open {
+            Some(saved) if !saved.contains(order_id) => DrainAnswer::Open {
                 count: 0,
                 why: None,
             },
-            Some(Err(reason)) => DrainAnswer::Unknown {
-                because: reason.clone(),
-            },
-            Some(Ok(_)) | None => DrainAnswer::Drained,
+            _ => DrainAnswer::Drained,
         }
     }
 

@@ -5,13 +5,14 @@
 //! order of arrival.
 //!
 //! This file keeps the orders. `own_progress` writes this node's reports, and `views` combines the
-//! orders with the reports of all nodes.
+//! orders with the reports of all nodes. `known_nodes` tracks which nodes have balancers.
 //!
 //! A *target* is a backend, by the name that a drain uses for it. Its *usage* records whether the
 //! application uses it. A *plain record* is an order that was written directly to the store, and so
 //! has no name. A *full read* passes all stored records to the table again, after a start or after
 //! missed changes.
 
+mod known_nodes;
 mod own_progress;
 mod views;
 
@@ -22,6 +23,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use self::known_nodes::KnownNodes;
 use super::log::DrainWaits;
 use super::open_counts::LocalDrainInputs;
 use super::{Drain, DrainRules, DrainView, Order};
@@ -30,6 +32,7 @@ use crate::lb::registers::{Registers, TableWrite, UnreadableValues, decode, inte
 use crate::lb::table::{Changes, FeedInput, TableLogic};
 use crate::lb::views::Views;
 use crate::types::drain_key::{order_key, split_key};
+use crate::types::known_node::KnownNode;
 use crate::{NodeId, StateChange, StateType, SyncableState};
 
 /// The key of a node's report on itself, which exists before any order. The report sets
@@ -147,6 +150,7 @@ pub(crate) struct DrainLogic {
     read_generation: u64,
     unreadable: UnreadableValues,
     progress: Registers<Progress>,
+    known: KnownNodes,
     views: Arc<Views<DrainView>>,
     /// The last logged explanation of each active drain.
     logged_waits: BTreeMap<Arc<str>, DrainWaits>,
@@ -174,9 +178,15 @@ impl DrainLogic {
             read_generation: 0,
             unreadable: UnreadableValues::default(),
             progress: Registers::new(StateType::DRAIN_PROGRESS, local_node),
+            known: KnownNodes::default(),
             views: Arc::default(),
             logged_waits: BTreeMap::new(),
         }
+    }
+
+    /// Sets how long the cluster remembers a dead member.
+    pub(super) const fn set_member_ttl(&mut self, ttl: Duration) {
+        self.known.member_ttl = ttl;
     }
 
     pub(crate) fn query_flags(&self) -> Arc<Views<AtomicBool>> {
@@ -278,7 +288,7 @@ impl DrainLogic {
         self.remove_order(key, changes);
     }
 
-    /// Applies a change of an order or of a node's progress report.
+    /// Applies a change of an order, of a node's progress report or of its known balancers.
     fn apply_record(
         &mut self,
         change: &StateChange,
@@ -299,6 +309,8 @@ impl DrainLogic {
                 Some(target) => self.update_view(&target, changes),
                 None => {}
             }
+        } else if record.state_type == KnownNode::TYPE {
+            self.apply_known_node(change, record, now, changes);
         } else if matches!(change, StateChange::Put { .. }) {
             self.put_order(record, now, changes);
         } else {
@@ -324,17 +336,22 @@ impl DrainLogic {
     fn finish_full_read(&mut self, changes: &mut Changes<DrainView>) {
         let dropped_report_keys = self.progress.end_reading();
         let mut changed_targets = BTreeSet::from_iter(dropped_report_keys);
-        if changed_targets.contains(NODE_REPORT_KEY) {
+        let generation = self.read_generation;
+        let has_dropped_node = self.known.finish_full_read(generation);
+        if has_dropped_node || changed_targets.contains(NODE_REPORT_KEY) {
             changed_targets.extend(self.targets());
         }
 
-        let generation = self.read_generation;
         let was_not_read = |stored: &StoredOrder| stored.read_generation != generation;
         self.end_orders(was_not_read, changed_targets, changes);
     }
 
     /// Advances the usages and expires the orders that are due, and computes the next deadline.
     fn run_timers(&mut self, now: MonoTime, changes: &mut Changes<DrainView>) {
+        if self.known.next_timeout().is_some_and(|due| due <= now) {
+            self.publish_own_record(now);
+        }
+
         let is_due = self.next_deadline.is_some_and(|deadline| deadline <= now);
         if !is_due {
             return;
@@ -416,7 +433,7 @@ impl DrainLogic {
 impl TableLogic for DrainLogic {
     type View = DrainView;
 
-    const TYPES: &[StateType] = &[StateType::DRAIN, StateType::DRAIN_PROGRESS];
+    const TYPES: &[StateType] = &[StateType::DRAIN, StateType::DRAIN_PROGRESS, KnownNode::TYPE];
 
     fn views(&self) -> Arc<Views<DrainView>> {
         Arc::clone(&self.views)
@@ -431,6 +448,8 @@ impl TableLogic for DrainLogic {
             FeedInput::Record(change, epoch) => self.apply_record(change, epoch, now, changes),
             FeedInput::Members(_, live) => {
                 self.live = Arc::clone(live);
+                self.publish_own_record(now);
+                self.empty_records_of_gone_members();
                 self.update_all_views(changes);
             }
             FeedInput::BeginReading {
@@ -440,6 +459,9 @@ impl TableLogic for DrainLogic {
                 self.read_generation += 1;
                 self.removed_keys.clear();
                 self.progress.begin_reading(is_new_store);
+                if is_new_store {
+                    self.known.on_new_store();
+                }
             }
             FeedInput::EndReading(_) => self.finish_full_read(changes),
             FeedInput::Timeout => self.run_timers(now, changes),
@@ -452,21 +474,28 @@ impl TableLogic for DrainLogic {
             self.next_deadline,
             self.next_count_report_at,
             self.next_counter_cleanup_at,
+            self.known.next_timeout(),
         ];
         deadlines.into_iter().flatten().min()
     }
 
     fn has_writes(&self) -> bool {
-        self.progress.has_writes()
+        self.progress.has_writes() || self.known.has_writes()
     }
 
     fn take_writes(&mut self, now: MonoTime) -> Vec<TableWrite> {
         let urgent = true;
-        self.progress.take_writes(urgent, now)
+        let mut writes = self.progress.take_writes(urgent, now);
+        writes.extend(self.known.take_writes());
+        writes
     }
 
     fn requeue_write(&mut self, write: &TableWrite) {
-        self.progress.requeue_write(write);
+        if write.state_type == KnownNode::TYPE {
+            self.known.requeue_write(write);
+        } else {
+            self.progress.requeue_write(write);
+        }
     }
 
     fn unreadable(&self) -> u64 {

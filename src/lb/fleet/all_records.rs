@@ -255,7 +255,7 @@ impl Fleet {
         entries
     }
 
-    /// For the agent's metrics: whether a restart would lose records in spite of `persist-state`.
+    /// For the agent's metrics: whether the node fails to save its records.
     #[doc(hidden)]
     #[must_use]
     pub fn cannot_save(&self) -> bool {

@@ -1,16 +1,29 @@
-//! Keeps a drain unconfirmed at a node with `persist-state` until it is on that node's disk.
+//! Keeps a drain unconfirmed at a node until it is on that node's disk, and has another node save
+//! the orders of one whose disk is full.
 
 use std::collections::BTreeSet;
 use std::{sync::Arc, time::Duration};
 
+use bytes::Bytes;
 use tokio::{sync::Notify, time::sleep};
 
 use super::Fleet;
 use crate::lb::{Change, DrainView, table::changes::follow as spawn_change_callback};
-use crate::{Cluster, Subscription};
+use crate::{
+    Cluster, Error, NodeId, NodeStatus, Subscription,
+    driver::{Driver, HandlerFuture, LastOrders},
+    util::compact_sort::ColdSort as _,
+    wire::decoder,
+};
 
 /// The delay before a failed write is repeated.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
+const SAVE_CHANNEL: &str = "phalanx.save";
+/// How long another node may take to receive and save the orders.
+const SAVE_TIMEOUT: Duration = Duration::from_secs(2);
+const ARRIVAL_POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// The number of nodes that are asked in turn. It bounds the wait if no disk works.
+const ASKED_PEERS_MAX: usize = 4;
 
 /// When dropped, lets the node confirm drains again without waiting for the disk.
 struct SavingGuard<'a> {
@@ -30,10 +43,6 @@ impl Drop for SavingGuard<'_> {
 impl Fleet {
     /// Saves the node's records whenever a new drain order arrives, for as long as this is polled.
     pub(crate) async fn save_drains(&self, cluster: &Cluster) {
-        if !cluster.config().persist_state {
-            return;
-        }
-
         let new_order = Arc::new(Notify::new());
         let notifier = Arc::clone(&new_order);
         let drain_changes = self.0.drains.changes();
@@ -47,8 +56,9 @@ impl Fleet {
             subscription: Some(subscription),
         };
 
-        let nothing_saved = Ok(BTreeSet::new());
-        self.set_saved_orders(Some(nothing_saved));
+        if cluster.driver().saves_records() {
+            self.set_saved_orders(Some(BTreeSet::new()));
+        }
 
         loop {
             let ids = self.active_order_ids();
@@ -58,11 +68,11 @@ impl Fleet {
                 cluster.driver().save().await
             };
 
-            let has_failed = result.is_err();
-            let saved_ids = result.map(|()| ids);
-            self.set_saved_orders(Some(saved_ids));
+            // A node that cannot save holds up no drain, since the other nodes' copies suffice.
+            let has_saved = result.is_ok() && cluster.driver().saves_records();
+            self.set_saved_orders(has_saved.then_some(ids));
 
-            if has_failed {
+            if result.is_err() {
                 sleep(RETRY_DELAY).await;
             } else {
                 new_order.notified().await;
@@ -76,12 +86,63 @@ impl Fleet {
         orders.map(|order| order.id).collect()
     }
 
-    /// Sets the ids of the orders that are on the disk, or the write's error. With `None`, drains
-    /// do not wait for the disk.
-    fn set_saved_orders(&self, saved_orders: Option<Result<BTreeSet<String>, String>>) {
+    /// Sets the ids of the orders that are on the disk. With `None`, drains do not wait for it.
+    fn set_saved_orders(&self, saved_orders: Option<BTreeSet<String>>) {
         self.0
             .update_drain_inputs(|inputs| inputs.saved_orders = saved_orders);
     }
+}
+
+impl Fleet {
+    /// Has the nearest node that can do so save this node's orders. Returns whether one has.
+    pub(crate) async fn save_elsewhere(&self, cluster: &Cluster) -> bool {
+        let mut peers = Vec::from_iter(cluster.all_nodes().into_values());
+        peers.retain(|peer| peer.status == NodeStatus::Alive && peer.node_id != cluster.node_id());
+        peers.cold_sort_by_key(|peer| peer.rtt.unwrap_or(Duration::MAX));
+
+        let orders = cluster.driver().last_orders();
+        for peer in peers.into_iter().take(ASKED_PEERS_MAX) {
+            let node = vec![(peer.node_id, SAVE_TIMEOUT)];
+            let answers = self.query_each(SAVE_CHANNEL, &orders, node).await;
+            if matches!(answers.values().next(), Some(Ok(true))) {
+                return true;
+            }
+        }
+
+        false
+    }
+}
+
+/// Lets other nodes ask this one to save their orders.
+pub(super) fn answer_save_requests(cluster: &Cluster) -> Result<Subscription, Error> {
+    let weak_driver = Arc::downgrade(cluster.driver());
+    let handler = Box::new(move |source: NodeId, query: Bytes| -> HandlerFuture {
+        let driver = weak_driver.upgrade();
+
+        Box::pin(async move {
+            let driver = driver.ok_or(Error::NotRunning)?;
+            let orders = decoder::from_slice(&query)?;
+
+            let saving = save_once_received(Arc::clone(&driver), source, orders);
+            let is_saved = driver.wait_with_timeout(SAVE_TIMEOUT, saving).await?;
+            Ok(rmp_serde::to_vec(&(is_saved == Some(true)))?.into())
+        })
+    });
+
+    cluster
+        .driver()
+        .handle_internal_channel(SAVE_CHANNEL, handler)
+}
+
+async fn save_once_received(driver: Arc<Driver>, source: NodeId, orders: LastOrders) -> bool {
+    if !driver.saves_records() {
+        return false;
+    }
+
+    while !driver.has_orders(&source, &orders) {
+        sleep(ARRIVAL_POLL_INTERVAL).await;
+    }
+    driver.save().await.is_ok()
 }
 
 fn has_new_order(change: &Change<DrainView>) -> bool {

@@ -303,8 +303,10 @@ impl Fleet {
         });
 
         let reports_on_itself = is_not_onlooker(&cluster.local_node().tags);
+        let has_no_balancer = inner.local_rules.has_no_balancer;
         inner.update_drain_inputs(|inputs| {
             inputs.is_fleet_attached = true;
+            inputs.has_no_balancer = has_no_balancer;
             inputs.reports_on_itself = reports_on_itself;
         });
 
@@ -631,12 +633,18 @@ impl Inner {
     /// Handles the node's start, its leaving, and the stages of an upgrade.
     fn on_transition(self: &Arc<Self>, transition: Transition<'_>) {
         match transition {
-            Transition::Start(runtime) => self.restart_resolver(runtime),
+            Transition::Start(runtime) => {
+                self.update_drain_inputs(|inputs| inputs.has_left = false);
+                self.restart_resolver(runtime);
+            }
             Transition::Leave => {
                 let open_counts = self.requests.application_load.open_counts();
                 // Drains keep waiting for a node that leaves with open requests.
                 let has_requests = open_counts.values().any(|open| *open > 0);
-                self.update_drain_inputs(|inputs| inputs.left_with_requests = has_requests);
+                self.update_drain_inputs(|inputs| {
+                    inputs.has_left = true;
+                    inputs.left_with_requests = has_requests;
+                });
                 self.host.flush_all_writes(); // even if another thread has begun a flush
             }
             #[cfg(unix)]

@@ -79,6 +79,8 @@ impl Inner {
         cluster: &Cluster,
     ) -> Result<(), Error> {
         self.register_load_handler(cluster)?;
+        #[cfg(all(feature = "control", unix))]
+        lock(&self.subscriptions).push(super::drain_persistence::answer_save_requests(cluster)?);
 
         self.register_handler(
             cluster,

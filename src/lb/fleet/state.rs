@@ -361,7 +361,7 @@ impl FleetState {
             self.health.requeue_write(write);
         } else if *state_type == StateType::CIRCUIT_BREAKER {
             self.circuits.requeue_write(write);
-        } else if *state_type == StateType::DRAIN_PROGRESS {
+        } else if DrainLogic::TYPES.contains(state_type) {
             self.drains.requeue_write(write);
         } else {
             self.list.requeue_write(write);

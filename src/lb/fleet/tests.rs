@@ -419,11 +419,14 @@ fn nodes_with_the_same_inputs_agree_whatever_their_order() {
         }
         fleet.converge();
 
+        let has_dead_node = fleet.nodes.iter().any(|node| node.is_dead);
         for (name, order) in BACKENDS.into_iter().zip(&fleet.orders) {
             let views: Vec<_> = fleet.live().map(|node| node.view(name)).collect();
             for view in &views {
                 prop_assert_eq!(view, &views[0]);
-                prop_assert_eq!(view.state == BackendState::Drained, order.is_some());
+                let is_drained = view.state == BackendState::Drained;
+                let awaits_the_dead = view.state == BackendState::Draining && has_dead_node;
+                prop_assert_eq!(is_drained || awaits_the_dead, order.is_some());
             }
         }
     });

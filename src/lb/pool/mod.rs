@@ -161,7 +161,7 @@ impl Pool {
         let remedy = if self.fleet.is_synced() {
             "a host name of a backend has not been resolved yet; check the name server"
         } else {
-            "start the node, and check that its seeds answer; with persist-state it can start while they are down"
+            "start the node, and check that its seeds answer; with a state-dir it can start while they are down"
         };
 
         let pool = display::quoted(self.backend_set.name());

@@ -18,8 +18,8 @@ use std::{ops::ControlFlow, time::Duration};
 use tokio::sync::mpsc;
 
 use super::{FeedInput, HostedState, TableHost, changes::QUEUE_CAPACITY, writes::FlushOutcome};
-use crate::driver::{Driver, RecordCheck, TableInput};
-use crate::lb::live_nodes::{LiveNodes, is_not_onlooker};
+use crate::driver::{Driver, Fallback, RecordCheck, TableInput};
+use crate::lb::live_nodes::{LiveNodes, SyncPhase, is_not_onlooker};
 use crate::map::feed::{FeedThread, MonoTime, NextWake};
 use crate::util::sync::{AfterUnlock, lock, try_lock, write};
 use crate::{Error, StateChange, StateStream, StateType};
@@ -382,6 +382,12 @@ impl TableFeed {
             return FeedProgress::Behind;
         }
 
+        let has_synced_late =
+            self.live.phase == SyncPhase::Unsynced && self.progress.unsynced_streams == 0;
+        if has_synced_late {
+            self.update_members(driver, host);
+        }
+
         let progress = &mut self.progress;
         let deadlines = [progress.read_deadline, progress.members_expire_at];
         progress.is_restored = had_fallen_back;
@@ -523,6 +529,9 @@ impl TableFeed {
         if self.progress.is_joining(now) {
             // A joining node does not know all members yet, so it keeps those that it knew before.
             live = live.joining(&self.live);
+        } else if self.progress.unsynced_streams > 0 && driver.fallback() != Some(Fallback::Latest)
+        {
+            live.phase = SyncPhase::Unsynced;
         }
         self.deliver_members_if_changed(host, live);
     }

@@ -15,8 +15,9 @@ use crate::{
     lb::{
         drain::{Drain, DrainLogic, DrainRules, DrainState},
         live_nodes::{LiveNodes, Liveness, MonoTime, SyncPhase},
+        table::TableLogic as _,
     },
-    types::drain_key::order_name,
+    types::{drain_key::order_name, known_node::KnownNode},
 };
 
 /// For `report_progress`: whether the node has completed the drain.
@@ -87,13 +88,13 @@ fn a_target_is_drained_only_when_all_live_nodes_confirm_an_active_order() {
     table.set_members(Arc::clone(&all_alive));
     assert_eq!(state(&table), DrainState::Draining);
 
-    // The drain waits a minute for a member that has vanished, but not for one that has left.
+    // The drain waits for a member that has vanished, but not for one that has left.
     let cases = [
         (Liveness::Left, RECENTLY, DrainState::Drained),
         (Liveness::Dead, RECENTLY, DrainState::Draining),
-        (Liveness::Dead, LONG_AGO, DrainState::Drained),
+        (Liveness::Dead, LONG_AGO, DrainState::Draining),
         (Liveness::Unreachable, RECENTLY, DrainState::Draining),
-        (Liveness::Unreachable, LONG_AGO, DrainState::Drained),
+        (Liveness::Unreachable, LONG_AGO, DrainState::Draining),
     ];
     for (liveness, is_recent, expected) in cases {
         table.set_members(with_liveness(&all_alive, &[3], liveness, is_recent));
@@ -218,4 +219,72 @@ fn a_report_on_balancers_missing_from_a_full_read_no_longer_counts() {
     table.receive(&put_order(1, 1));
     table.end_reading(MonoTime::ZERO, &mut changes());
     assert_eq!(table.view("b").unwrap().waiting_for, [id(0)].into());
+}
+
+/// The arrival of a node's record of its balancers.
+fn put_balancers(node: usize, names: &[&str]) -> StateChange {
+    let record = KnownNode {
+        balancers: names.iter().map(ToString::to_string).collect(),
+        ..KnownNode::default()
+    };
+    put(KnownNode::TYPE, id(node).as_str(), encode(&record), 1, node)
+}
+
+/// The table of `n0` in a cluster of two. Only `n1` has yet to confirm a drain.
+fn table_that_awaits_n1() -> DrainLogic {
+    let mut table = drain_table();
+    table.set_members(alive_nodes(0, 2));
+    table.receive(&put_order(1, 1));
+    table.report_progress("b", 0, DONE, &mut changes());
+    table
+}
+
+#[test]
+fn a_balancer_that_is_no_member_holds_up_drains_until_its_record_expires() {
+    let mut table = table_that_awaits_n1();
+    let known = put_balancers(1, &["haproxy"]);
+    table.receive(&known);
+    table.set_members(alive_nodes(0, 1));
+    assert_eq!(table.view("b").unwrap().unconfirmed, [id(1)].into());
+    assert_eq!(state(&table), DrainState::Draining);
+
+    let old = known.record().unwrap().clone();
+    table.receive(&StateChange::Expired { old });
+    assert_eq!(state(&table), DrainState::Drained);
+}
+
+#[test]
+fn a_closed_port_ends_the_wait_for_a_program_and_not_for_an_agent() {
+    for (name, is_gone) in [("program", true), ("haproxy", false)] {
+        let mut table = table_that_awaits_n1();
+        table.receive(&put_balancers(1, &[name]));
+
+        let dead = with_liveness(&alive_nodes(0, 2), &[1], Liveness::Dead, RECENTLY);
+        let mut killed = LiveNodes::clone(&dead);
+        killed.nodes.get_mut(&id(1)).unwrap().is_port_closed = true;
+        table.set_members(Arc::new(killed));
+
+        let writes = table.take_writes(MonoTime::ZERO);
+        let tells_the_others = writes.iter().any(|write| write.key == id(1).as_str());
+        assert_eq!(state(&table) == DrainState::Drained, is_gone, "{name}");
+        assert_eq!(tells_the_others, is_gone, "{name}");
+    }
+}
+
+#[test]
+fn a_node_renews_its_record_of_thirty_days_every_hour() {
+    let mut table = drain_table();
+    let mut members = LiveNodes::clone(&alive_nodes(0, 1));
+    members.nodes.get_mut(&id(0)).unwrap().epoch = 7;
+    table.set_members(Arc::new(members));
+
+    for hour in 1..3 {
+        let writes = table.take_writes(MonoTime::ZERO);
+        assert_eq!(writes.len(), 1);
+        assert_eq!(writes[0].options.ttl, Some(secs(30 * 24 * 3_600)));
+
+        let due = secs(hour * 3_600);
+        assert_eq!(table.next_timeout(), Some(due));
+        table.handle(&crate::lb::table::FeedInput::Timeout, due, &mut changes());
+    }
 }

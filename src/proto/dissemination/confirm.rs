@@ -2,7 +2,8 @@
 //!
 //! A node that does not know the members yet confirms nothing, since it may be killed before it
 //! meets them. A node that suspects that it is isolated also confirms nothing: the members that it
-//! has lost may be alive, and count as silent.
+//! has lost may be alive, and count as silent. Of two equal halves, only the one with the lowest
+//! node id confirms.
 //!
 //! A member that this node cannot reach is polled through a helper, and its answer is marked as
 //! second-hand.
@@ -139,7 +140,7 @@ impl Protocol {
 
         let Some((source, epoch, seq)) = self.store.last_dot(state_type, key) else {
             // A poll needs a dot, and there is none. Any member may still have the key.
-            let is_unverified = |member: &Member| self.swim.isolation.is_death_unverified(member);
+            let is_unverified = |member: &Member| self.swim.isolation.may_confirm_elsewhere(member);
             let others = replicas(&self.cx.members, state_type, is_unverified);
             let holders = Holders {
                 lacking: BTreeSet::from([self.me.clone()]),
@@ -222,7 +223,7 @@ impl Protocol {
         let members = &self.cx.members;
         let confirm = &self.confirms.0[&ticket];
         let is_burst = self.confirms.0.len() > REDUNDANT_MAX;
-        let is_unverified = |member: &Member| self.swim.isolation.is_death_unverified(member);
+        let is_unverified = |member: &Member| self.swim.isolation.may_confirm_elsewhere(member);
         let is_in_flight = |id| members.get(id).is_some_and(|to| confirm.is_in_flight(to));
 
         confirm
@@ -268,7 +269,7 @@ impl Protocol {
             return;
         };
 
-        let is_unverified = |member: &Member| self.swim.isolation.is_death_unverified(member);
+        let is_unverified = |member: &Member| self.swim.isolation.may_confirm_elsewhere(member);
         let is_confirmed_by_all = confirm
             .unconfirmed(&self.cx.members, is_unverified)
             .next()
@@ -284,7 +285,7 @@ impl Protocol {
             return;
         };
 
-        let is_unverified = |member: &Member| self.swim.isolation.is_death_unverified(member);
+        let is_unverified = |member: &Member| self.swim.isolation.may_confirm_elsewhere(member);
         let (missing, mut silent): (BTreeSet<_>, BTreeSet<_>) = confirm
             .unconfirmed(&self.cx.members, is_unverified)
             .cloned()

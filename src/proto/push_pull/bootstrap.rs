@@ -287,6 +287,17 @@ impl Protocol {
         self.bootstrap.is_founding_forbidden = is_forbidden;
     }
 
+    /// Whether this node is not synced, and has a peer that can send it the state, or with which it
+    /// may found the cluster.
+    #[cfg(feature = "agent")]
+    pub(crate) fn is_expecting_state(&self) -> bool {
+        let may_found = !self.bootstrap.is_founding_forbidden;
+        let mut peers = self.cx.members.others().map(|(_, member)| member);
+        let has_useful_peer =
+            peers.any(|peer| peer.status == NodeStatus::Alive && (may_found || !peer.is_unsynced));
+        has_useful_peer && !self.sync_state.is_synced()
+    }
+
     pub(in crate::proto) fn poll_synced(&mut self) {
         self.check_synced();
         if !self.sync_state.is_synced() {

@@ -4,8 +4,11 @@
 //! The order is a record, so absent nodes get it too. While the order lasts and its node is not a
 //! member, the node's vector entries are removed and refused. That deletes nothing at the writer:
 //! if it returns with its records, push-pull spreads them again.
+//!
+//! The record of the node's balancers is shared, so it is emptied by an ordinary write.
 
 use crate::proto::{Members, Protocol, Store};
+use crate::types::known_node::KnownNode;
 use crate::wire::TypeName;
 use crate::{Error, NodeId, Options, StateType, Value, types::built_in::BuiltIn};
 
@@ -24,6 +27,33 @@ pub(super) fn has_leftover_records(core: &Protocol, node: &NodeId) -> bool {
 
     let registers = core.store.long_lived_registers(node, core.cx.now);
     !registers.is_empty()
+}
+
+/// Whether drains know balancers of a node.
+pub(super) fn has_balancers(store: &Store, node: &NodeId) -> bool {
+    let Some((.., record)) = store.live_record(&KnownNode::TYPE, node.as_str()) else {
+        return false;
+    };
+
+    let known = record.value.decode_compact::<KnownNode>();
+    known.is_ok_and(|known| !known.balancers.is_empty())
+}
+
+/// Empties the record of a node's balancers, if it has any. A node that returns writes it again.
+pub(super) fn drop_balancers(core: &mut Protocol, node: &NodeId) -> Result<(), Error> {
+    if !has_balancers(&core.store, node) {
+        return Ok(());
+    }
+
+    // An epoch is the wall time of a start, so this covers all runs so far.
+    let now = core.cx.now;
+    let value = Value::encode(&KnownNode::without_balancers(now.wall_ms))?;
+    let options = Options {
+        ttl: Some(KnownNode::TTL),
+        urgent: true,
+    };
+    core.broadcast(&KnownNode::TYPE, node.as_str(), value, options, now)?;
+    Ok(())
 }
 
 /// Orders all nodes to drop the permanent records of a node, if it has any.

@@ -19,6 +19,8 @@ pub(crate) struct Presence {
     pub(crate) status: NodeStatus,
     /// Unreachable but possibly alive: its zone is lost, or this node is isolated.
     pub(crate) may_be_alive: bool,
+    /// The member is dead, and this node has found its port closed.
+    pub(crate) is_port_closed: bool,
     /// The time of the latest status change or restart.
     pub(crate) since: Time,
     pub(crate) epoch: u64,
@@ -314,6 +316,7 @@ impl Protocol {
         Presence {
             status: member.status,
             may_be_alive: is_in_lost_zone || self.swim.isolation.is_death_unverified(member),
+            is_port_closed: member.status == NodeStatus::Dead && member.was_port_closed,
             since: member.since,
             epoch: body.epoch,
             revivals: member.revivals,

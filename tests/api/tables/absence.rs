@@ -174,7 +174,8 @@ mod slow {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_drain_names_a_vanished_balancer_and_waits_a_minute_for_it() -> Result<(), Error> {
+    async fn a_drain_waits_for_a_vanished_balancer_until_it_confirms_or_is_forgotten()
+    -> Result<(), Error> {
         for comes_back in [true, false] {
             let fleet = TestCluster::start(4).await?;
             let drains = attached(&fleet, Drains::attach);
@@ -209,6 +210,9 @@ mod slow {
                     "it still has them"
                 );
                 drains[3].complete("web-1")?;
+            } else {
+                assert!(drains[0].wait_drained("web-1", secs(600)).await.is_err());
+                fleet[0].forget(&n3)?;
             }
             drains[0].wait_drained("web-1", secs(60)).await?;
         }
@@ -216,14 +220,19 @@ mod slow {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn survivors_stop_waiting_for_a_dead_rack_after_a_minute_or_forget() -> Result<(), Error>
-    {
+    async fn survivors_stop_counting_a_dead_rack_but_drains_wait_until_it_is_forgotten()
+    -> Result<(), Error> {
         let racks = [(3, 1, 100), (2, 1, 100), (6, 2, 200)];
         let count = if cases::all() { racks.len() } else { 1 };
         for (all, left, sum) in racks.into_iter().take(count) {
             for forgets in [true, false] {
                 let found = after_the_death_of_most(all, left, forgets).await?;
-                assert_eq!(found, (sum, 100, 0), "{left} of {all}, forgets: {forgets}");
+                let awaited = if forgets { 0 } else { all - left };
+                assert_eq!(
+                    found,
+                    (sum, 100, awaited),
+                    "{left} of {all}, forgets: {forgets}"
+                );
             }
         }
         Ok(())

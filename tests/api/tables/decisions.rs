@@ -218,6 +218,8 @@ mod slow {
             .into(),
         );
         nodes.crash(2);
+        sleep(secs(120)).await;
+        nodes[0].forget(&nodes[2].node_id()).unwrap();
         fleets[0]
             .drains()
             .wait_drained("web-1", secs(300))
@@ -226,10 +228,6 @@ mod slow {
         fleets[0].drains().cancel("web-1").unwrap();
         assert_once(&lines, &["a drain no longer waits", "at=\"n1\""]);
         assert_once(&lines, &["a drain waits", "at=\"n2\"", "the node is gone"]);
-        assert_once(
-            &lines,
-            &["a drain waits", "at=\"n2\"", "has never confirmed"],
-        );
         assert_once(&lines, &["a drain is complete"]);
         assert_once(&lines, &["a drain was cancelled"]);
     }

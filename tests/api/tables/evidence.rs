@@ -59,8 +59,8 @@ async fn a_leaver_is_waited_for_unless_it_said_that_no_balancer_outlasts_it() ->
             drains.status("web-1").state == DrainState::Drained,
             has_said
         );
-        let ended = drains.wait_drained("web-1", secs(40)).await?;
-        assert_eq!(ended.unconfirmed.contains(&nodes[1].node_id()), !has_said);
+        let ended = drains.wait_drained("web-1", secs(400)).await;
+        assert_eq!(ended.is_ok(), has_said, "{ended:?}");
     }
     Ok(())
 }

@@ -200,7 +200,7 @@ mod slow {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_drain_waits_a_minute_for_connections_that_outlast_a_leave() -> Result<(), Error> {
+    async fn a_drain_waits_for_a_balancer_that_outlasts_a_leave() -> Result<(), Error> {
         for comes_back in [true, false] {
             let nodes = TestCluster::start(3).await?;
             let fleets = attached(&nodes, Fleet::attach);
@@ -211,7 +211,7 @@ mod slow {
                 .until("it waits", |_| fleets[0].drains().status("web-1").open == 2)
                 .await;
             nodes[2].stop().await?;
-            sleep(secs(55)).await;
+            sleep(secs(300)).await;
             assert_eq!(
                 fleets[0].drains().status("web-1").waiting_for,
                 [nodes[2].node_id()].into()
@@ -227,6 +227,8 @@ mod slow {
                     "it still has them"
                 );
                 tells(&haproxy, [("web-1".into(), 0)]);
+            } else {
+                nodes[0].forget(&nodes[2].node_id())?;
             }
             fleets[0].drains().wait_drained("web-1", secs(10)).await?;
         }

@@ -6,7 +6,7 @@
 //! embedding program relies on, `pool` its choice of a backend, `pool_faults` and `pool_keys` that
 //! choice under errors and by a key, and `pool_client` and `pool_attempts` in tower.
 //! `pool_outages` draws the backends' failures. `flows` follows packets, and `decisions` reads the
-//! debug log.
+//! debug log. `lost` has the balancers that drains wait for although their nodes are gone.
 
 mod absence;
 mod decisions;
@@ -16,6 +16,7 @@ mod floor;
 mod flows;
 mod limits;
 mod lists;
+mod lost;
 mod mixed;
 mod pool;
 #[cfg(feature = "tower")]

@@ -73,10 +73,7 @@ async fn a_later_drain_waits_for_a_program_that_left_with_a_request_open() -> Re
         [nodes[2].node_id()].into()
     );
     let view = fleets[0].drains().wait_drained("web-1", secs(20)).await?;
-    assert_eq!(
-        (view.state, view.unconfirmed),
-        (DrainState::Drained, [nodes[2].node_id()].into())
-    );
+    assert_eq!(view.state, DrainState::Drained);
     Ok(())
 }
 

@@ -393,7 +393,7 @@ async fn a_roll_waits_for_room_and_a_lost_balancer_stops_it() {
     desk.configure(
         "lb-1",
         &format!("bind-port = 0\nseeds = ['{}']", agent.address),
-        "[[check]]\npool = 'other'\ntcp = true",
+        "[haproxy]\nsocket = 'nowhere.sock'",
     );
     let mut lost = desk.start_configured("lb-1").await;
     until("it is a member", || {
@@ -402,12 +402,16 @@ async fn a_roll_waits_for_room_and_a_lost_balancer_stops_it() {
     .await;
     lost.kill();
     until("it is dead", || desk.status(agent, &["lb-1"]) == ["dead"]).await;
+    let said = desk.fails(agent, &roll(&["web-1", "--wait", "2"]), 1);
     assert!(
-        desk.fails(agent, &roll(&["web-1", "--wait", "2"]), 1)
-            .contains("lb-1")
+        said.contains("lb-1") && said.contains("--skip-lost"),
+        "{said}"
     );
     assert_eq!(runs(&desk), [""; 0]);
     assert!(desk.ok(agent, &["backends"]).contains("2 ready"));
+
+    let said = desk.ok(agent, &roll(&["web-1", "--skip-lost"]));
+    assert!(said.contains("lb-1 never confirmed"), "{said}");
 }
 
 #[tokio::test]

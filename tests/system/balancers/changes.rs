@@ -15,8 +15,8 @@ use crate::support::{
 async fn templates_see_unlisted_backends_and_a_failed_check_keeps_the_old_file() {
     let desk = Desk::new();
     fs::write(desk.path("in"), "{{ backends[\"db\"].state }}").unwrap();
-    let tables = "[[template]]\nsource = 'in'\ntarget = 'a'\n\
-        [[template]]\nsource = 'in'\ntarget = 'b'\ncheck = '! grep disabled b'\ncommand = 'cat b >>loaded'";
+    let tables = "[[template]]\nsource = 'in'\ntarget = 'a'\nbalancer = false\n\
+        [[template]]\nsource = 'in'\ntarget = 'b'\nbalancer = false\ncheck = '! grep disabled b'\ncommand = 'cat b >>loaded'";
     desk.configure("lb-1", "bind-port = 0", tables);
     let agent = desk.start_configured("lb-1").await;
     let read = |name| fs::read_to_string(desk.path(name)).unwrap_or_default();
@@ -212,6 +212,7 @@ async fn balancers_stay_as_they_are_when_all_agents_lose_their_state() {
     let drained = site.drain(&site.backends[0]);
     for agent in [LON, FRA, OPERATOR] {
         site.agents[agent].kill();
+        site.desk.lose_state(&site.agents[agent].name);
     }
     for agent in [LON, FRA, OPERATOR] {
         site.restart_agent(agent).await;

@@ -63,7 +63,11 @@ async fn without_a_floor_no_command_empties_a_pool_of_two() {
 
     // A backend that returns while the order waits lets it pass.
     std::thread::scope(|scope| {
-        scope.spawn(|| desk.ok(&agent, &["drain", "api-2"]));
+        let mut talk = agent.connect();
+        talk.say(b"{\"command\":\"drain\",\"backend\":\"api-2\"}\n");
+        scope.spawn(move || assert_eq!(talk.line()["ok"], true));
+
+        // The agent has the order already, and a new process needs far longer than its first check.
         desk.ok(&agent, &["undrain", "api-1"]);
     });
 

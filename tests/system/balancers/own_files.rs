@@ -377,3 +377,40 @@ async fn removing_a_server_of_haproxy_cfg_says_where_it_comes_from() {
         "{said}"
     );
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn without_state_file_the_agent_writes_the_one_that_haproxy_names_also_at_a_boot() {
+    let Some(mut host) =
+        Host::new(|desk, backends| Program::haproxy(desk, "haproxy", backends)).await
+    else {
+        return;
+    };
+    host.set_servers("server one @0\nserver two @1\nserver three @2");
+    let absolute = format!(
+        "server-state-file {}",
+        host.desk.path("haproxy.state").display()
+    );
+    host.edit("haproxy.cfg", "server-state-file haproxy.state", &absolute);
+    host.program.table = "[haproxy]\nsocket = 'haproxy.sock'".into();
+    host.program.start().await;
+    host.start_agent("").await;
+    until("the agent reports", || {
+        host.run(&["backends"]).contains("three")
+    })
+    .await;
+
+    host.run(&["drain", "one", "--wait", "120"]);
+    assert!(host.state_file().contains(" one "));
+
+    host.agent.take().unwrap().kill();
+    host.program.stop().await;
+    fs::remove_file(host.desk.path("haproxy.state")).unwrap();
+    host.start_agent("").await;
+    until("the file is written before HAProxy starts", || {
+        host.desk.path("haproxy.state").exists() && host.state_file().contains(" one ")
+    })
+    .await;
+
+    host.program.start().await;
+    host.run(&["undrain", "one", "--wait", "120"]);
+}

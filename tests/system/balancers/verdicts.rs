@@ -115,6 +115,7 @@ async fn generated_files_lose_their_verdicts_when_the_agent_stops_or_cannot_foll
         agent.signal(signal);
         agent.ended().await;
         // A restarted agent finds an empty cluster.
+        desk.lose_state("lb-1");
         let _restarted = if signal == "KILL" {
             Some(desk.start_configured("lb-1").await)
         } else {

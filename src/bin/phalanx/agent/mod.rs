@@ -18,6 +18,7 @@ mod setting_values;
 mod settings;
 mod socket_group;
 mod sources;
+mod state_dir;
 mod stick_tables;
 mod sync;
 mod web;
@@ -183,11 +184,12 @@ async fn serve(
 
     let config = read_config(&options.config, settings)?;
     let bind_address = config.bind_address;
-    // The file in which the applied orders survive a restart.
-    let memory_file = settings.memory_file(&config);
+    state_dir::warn_if_missing(&config);
     let issuer = bind_issuer(settings, &config)?;
 
     let cluster = Cluster::new(config).map_err(|error| error.to_string())?;
+    // The file in which the applied orders survive a restart.
+    let memory_file = settings.memory_file(&cluster.config(), &cluster.node_id());
     let fleet = attach_fleet(&cluster, settings, &memory_file)?;
     let host_names = Names::new(&fleet);
     let rules = LimitRules::attach(&cluster).map_err(|error| error.to_string())?;
@@ -462,6 +464,7 @@ async fn notify_ready(files_written: impl Future<Output = ()>, started: &Started
 /// wait for it.
 fn read_config(path: &Path, settings: &AgentSettings) -> Result<Config, String> {
     let mut config = Config::load(path).map_err(|error| error.to_string())?;
+    state_dir::set_default(&mut config, path);
 
     if settings.checks.is_empty() && !settings.balancers.has_balancer() {
         let (tag, value) = phalanx::lb::ONLOOKER;

@@ -40,18 +40,9 @@ fn apply(cluster: &Cluster, startup: &StartupInput<'_>, log: &Log) -> Result<Rel
 
     // A setting that needs a restart must not block a new certificate.
     if let Err(Error::NeedsRestart { changes }) = &updated {
-        let reloadable = without_restart_only_changes(config.clone(), cluster);
-        let running = cluster.config();
         needs_restart.extend(describe(changes));
 
-        // `persist-state` is held back together with a changed `state-dir`.
-        if reloadable.persist_state != config.persist_state {
-            needs_restart.push(format!(
-                "persist-state: {} to {}",
-                running.persist_state, config.persist_state
-            ));
-        }
-
+        let reloadable = without_restart_only_changes(config, cluster);
         updated = cluster.update_config(reloadable);
     }
     let updated = updated.map_err(|error| error.to_string())?;
@@ -77,11 +68,7 @@ fn without_restart_only_changes(config: Config, cluster: &Cluster) -> Config {
     reloadable.enabled = running.enabled;
     reloadable.bind_address = running.bind_address;
     reloadable.bind_port = running.bind_port;
-    if reloadable.state_dir != running.state_dir {
-        // `persist-state` is invalid without a directory, so both change together.
-        reloadable.state_dir = running.state_dir;
-        reloadable.persist_state = running.persist_state;
-    }
+    reloadable.state_dir = running.state_dir;
 
     reloadable.zone = running.zone;
     reloadable.sign = running.sign;

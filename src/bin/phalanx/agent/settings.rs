@@ -9,7 +9,7 @@ use std::{
 };
 
 use phalanx::{
-    Config,
+    Config, NodeId,
     for_command::files::hidden_sibling,
     lb::{IpNetwork, MinReady},
 };
@@ -290,13 +290,14 @@ impl AgentSettings {
     /// The file in which the agent remembers whether it is frozen, and which of the operator's
     /// orders it has applied. Without a state directory, it is placed next to a file that the agent
     /// writes anyway.
-    pub(super) fn memory_file(&self, config: &Config) -> PathBuf {
-        if let Some(dir) = &config.state_dir {
-            return dir.join("steering");
-        }
-
+    pub(super) fn memory_file(&self, config: &Config, node: &NodeId) -> PathBuf {
         let sibling = self.balancers.first_file().unwrap_or_else(|| self.socket());
-        hidden_sibling(&sibling, "steering")
+        let sibling = hidden_sibling(&sibling, "steering");
+
+        match &config.state_dir {
+            Some(dir) => super::state_dir::memory_file(dir, node, sibling),
+            None => sibling,
+        }
     }
 
     pub(super) fn socket(&self) -> PathBuf {

@@ -195,10 +195,8 @@ Examples:
         /// only HAProxy can
         #[arg(long, value_name = "SECONDS", value_parser = parse_seconds_from_zero)]
         then_close: Option<std::time::Duration>,
-        /// Also wait for a balancer's idle old workers to exit, and fail if a lost agent has never
-        /// confirmed the drain. Needs --wait
-        #[arg(long, requires = "wait")]
-        strict: bool,
+        #[command(flatten)]
+        flags: DrainFlags,
         /// Cancel the order automatically after this long
         #[arg(long = "for", value_name = "SECONDS", value_parser = parse_seconds)]
         lasts: Option<std::time::Duration>,
@@ -400,7 +398,7 @@ Examples:
         /// The node's id
         node: String,
     },
-    /// Remove a dead or departed node, and its per-node records
+    /// Remove a dead, lost or departed node, and its per-node records
     #[command(after_help = "Example:\n  phalanx forget lb-2")]
     Forget {
         /// The node's id
@@ -537,7 +535,7 @@ pub(crate) struct ApplyOptions {
     /// Check the file and show the changes, but make none; this needs no grant
     #[arg(long)]
     pub(crate) dry_run: bool,
-    /// Let --prune remove all backends if the file has none
+    /// Let --prune remove all backends, or all rules, if the file has none
     #[arg(long, requires = "prune")]
     pub(crate) allow_empty: bool,
     #[command(flatten)]
@@ -586,12 +584,38 @@ pub(crate) struct RollOptions {
     /// backend
     #[arg(long)]
     pub(crate) strict: bool,
+    /// Go on without lost nodes, although their balancers may still use a backend
+    #[arg(long)]
+    pub(crate) skip_lost: bool,
     /// The reason, shown wherever the roll and its backends are listed
     #[arg(long)]
     pub(crate) why: Option<String>,
     /// Show the order of the backends and the commands, and change nothing
     #[arg(long)]
     pub(crate) dry_run: bool,
+}
+
+/// The options that change what `drain --wait` waits for. They are displayed as they were given.
+#[derive(Clone, Copy, Debug, Args)]
+pub(crate) struct DrainFlags {
+    /// Also wait for a balancer's idle old workers to exit. Needs --wait
+    #[arg(long, requires = "wait")]
+    pub(crate) strict: bool,
+    /// Go on without lost nodes, although their balancers may still use the backend. Needs --wait
+    #[arg(long, requires = "wait")]
+    pub(crate) skip_lost: bool,
+}
+
+impl fmt::Display for DrainFlags {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.strict {
+            f.write_str(" --strict")?;
+        }
+        if self.skip_lost {
+            f.write_str(" --skip-lost")?;
+        }
+        Ok(())
+    }
 }
 
 /// A value of a roll's `--min-ready`: `COUNT` for all pools, or `POOL=COUNT`.

@@ -17,9 +17,10 @@ use crate::{
     client::{
         backends::{balancer_line, entry_fields},
         format::{sanitize, sanitized_report},
+        options::DrainFlags,
         protocol::{
             DrainProgress, DrainReport, EntryChange, EntryRemoval, ForEach, FreezeState, OrderPart,
-            Undrained,
+            Undrained, describe_departed,
         },
     },
     report::{Report, shell_quoted},
@@ -199,7 +200,7 @@ pub(super) fn show_progress(item: Value, json: bool) {
 /// *drained*.
 pub(super) fn drain_report(
     wait_timeout: Option<Duration>,
-    is_strict: bool,
+    flags: DrainFlags,
     answer: &ForEach<DrainReport>,
 ) -> Report {
     let mut lines: Vec<_> = answer
@@ -216,7 +217,8 @@ pub(super) fn drain_report(
         lines.push(line.into());
     }
     if pending.is_empty() {
-        lines.extend(departed_line(&answer.first.departed));
+        let departed = describe_departed(&answer.first.departed);
+        lines.extend(departed.map(|text| format!("  {text}")));
     }
     lines.extend(consequences(&answer.emptied, &answer.silent));
 
@@ -235,29 +237,17 @@ pub(super) fn drain_report(
         return report.next(wait);
     }
 
-    let strict = if is_strict { " --strict" } else { "" };
-    let keep_waiting = format!("phalanx drain {backends} --wait 600{strict}   (keeps waiting)");
-    let undrain = format!("phalanx undrain {backends}");
-    report.next(keep_waiting).next(undrain).negative()
-}
-
-/// The line on the hosts that have shut down cleanly, if there are any.
-fn departed_line(nodes: &BTreeSet<NodeId>) -> Option<String> {
-    const NAMED_MAX: usize = 5;
-
-    if nodes.is_empty() {
-        return None;
+    let command = format!("phalanx drain {backends} --wait 600{flags}");
+    report = report.next(format!("{command}   (keeps waiting)"));
+    if pending.iter().any(|drain| !drain.progress.lost.is_empty()) {
+        report = report.next(format!(
+            "{command} --skip-lost   (goes on without lost nodes)"
+        ));
     }
 
-    let names: Vec<_> = nodes.iter().take(NAMED_MAX).map(NodeId::as_str).collect();
-    let more = match nodes.len() - names.len() {
-        0 => String::new(),
-        count => format!(" and {count} more"),
-    };
-    Some(format!(
-        "  departed, and not asked: {}{more}; a balancer that has started there without its agent lacks this drain",
-        names.join(", ")
-    ))
+    report
+        .next(format!("phalanx undrain {backends}"))
+        .negative()
 }
 
 fn drain_lines(wait_timeout: Option<Duration>, report: &DrainReport) -> Vec<String> {

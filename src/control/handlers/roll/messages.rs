@@ -23,6 +23,9 @@ pub struct RollTerms {
     pub min_ready_in: BTreeMap<String, MinReady>,
     /// Drains also wait for quiet old workers.
     pub strict: bool,
+    /// Drains do not wait for lost nodes.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub skip_lost: bool,
     /// Milliseconds after which open connections are ended.
     pub then_close: Option<u64>,
     pub why: String,

@@ -7,10 +7,10 @@ use tokio::{sync::mpsc, task::JoinSet};
 
 use super::{AddressGroups, SeedOrigin, SeedOutcome, canonical, log::SeedLog};
 use crate::{
-    Error, NodeId, NodeStatus,
+    NodeId, NodeStatus,
     driver::{
         discovery::{routes::is_local, seed_tracker::SeedCount},
-        running::Running,
+        running::{Running, admission::SeedFailure},
     },
     net::reachability,
     proto::Protocol,
@@ -160,10 +160,14 @@ impl SeedDialler {
         let Some(count) = &mut self.count else { return };
 
         let SeedCount {
-            answered, silent, ..
+            answered,
+            silent,
+            closed,
+            ..
         } = count;
         *silent = memberless.into_iter().collect();
         silent.retain(|address| !answered.contains(address));
+        closed.retain(|address| silent.contains(address));
         *answered = listed
             .filter(|address| !silent.contains(address))
             .copied()
@@ -224,7 +228,7 @@ impl SeedDialler {
         &mut self,
         run: &Running,
         address: SocketAddr,
-        result: Result<Option<NodeId>, Error>,
+        result: Result<Option<NodeId>, SeedFailure>,
         outcome: SeedOutcome,
     ) -> SeedOutcome {
         match result {
@@ -241,9 +245,14 @@ impl SeedDialler {
                 self.own_addresses.insert(address);
                 outcome
             }
-            Err(error) => {
-                self.log.on_dial_failed(address, &error);
-                outcome.merge_failure(error)
+            Err(failure) => {
+                if failure.is_port_closed
+                    && let Some(count) = &mut self.count
+                {
+                    count.closed.insert(address);
+                }
+                self.log.on_dial_failed(address, &failure.error);
+                outcome.merge_failure(failure.error)
             }
         }
     }

@@ -1,7 +1,7 @@
 //! The bytes of the state file: a first line, a frame for each slice of the snapshot, a frame for
 //! the header, and a hash.
 //!
-//! Format 2 is also a valid file of format 1. A downgraded node therefore keeps its state, and
+//! Formats 2 and 3 are also valid files of format 1. A downgraded node therefore keeps its state, and
 //! there is no second file that could go stale. Readers of format 1 refuse unknown parts and longer
 //! arrays, but skip unknown names in a map. So the header is a map, and the slices' optional parts
 //! are stored in it.
@@ -16,11 +16,12 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 
+use crate::driver::persistence::{journal::Frame, origin::StateOrigin};
 use crate::wire::codec::{self, Malformed, OPTIONAL_FROM, Packet};
 
 /// The first line names the oldest format whose readers understand the file.
 const MAGIC: &[u8] = b"phalanx state 1\n";
-const FORMAT: u32 = 2;
+const FORMAT: u32 = 3;
 /// The end marker: an empty frame, followed by a hash of everything before.
 const END: [u8; 4] = [0; 4];
 const HASH_LEN: usize = 8;
@@ -50,7 +51,7 @@ pub(in crate::driver) struct StateSummary {
     pub(super) peers: Vec<(SocketAddr, u64)>,
 }
 
-/// The fields that format 2 adds to the header.
+/// The fields that later formats add to the header.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 struct HeaderAdditions {
@@ -60,30 +61,9 @@ struct HeaderAdditions {
     /// The origin of the records. The field's name is part of the file format.
     #[serde(skip_serializing_if = "StateOrigin::is_synced")]
     basis: StateOrigin,
-}
-
-/// The origin of the records in a file. Readers that do not know this field skip it.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub(in crate::driver) enum StateOrigin {
-    /// The writer was synced, or its release does not record the origin.
-    #[default]
-    Synced,
-    /// The writer was not synced, but had restored a complete state.
-    Restored,
-    /// The writer never had the cluster's complete state.
-    #[serde(other)]
-    Partial,
-}
-
-impl StateOrigin {
-    #[expect(
-        clippy::trivially_copy_pass_by_ref,
-        reason = "serde passes a reference"
-    )]
-    fn is_synced(&self) -> bool {
-        *self == Self::Synced
-    }
+    /// The id of the journal that continues the file, from format 3 on.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    journal: Option<u64>,
 }
 
 /// An optional part, and its position among all parts of its slice.
@@ -101,6 +81,9 @@ pub(in crate::driver) struct SavedState {
     pub(in crate::driver) summary: StateSummary,
     pub(super) slices: Vec<Bytes>,
     pub(super) origin: StateOrigin,
+    pub(super) journal_id: Option<u64>,
+    /// The orders that were saved after the file was written.
+    pub(super) journal: Vec<Frame>,
 }
 
 /// Writes a state file slice by slice.
@@ -146,11 +129,17 @@ impl<W: Write> StateWriter<W> {
         self.write_frame(&required.into_bytes())
     }
 
-    pub(super) fn finish(mut self, summary: &StateSummary, origin: StateOrigin) -> io::Result<W> {
+    pub(super) fn finish(
+        mut self,
+        summary: &StateSummary,
+        origin: StateOrigin,
+        journal_id: Option<u64>,
+    ) -> io::Result<W> {
         let additions = HeaderAdditions {
             format: FORMAT,
             sections: std::mem::take(&mut self.optional_parts),
             basis: origin,
+            journal: journal_id,
         };
         let header = StateFileHeader { summary, additions };
         let encoded = rmp_serde::to_vec_named(&header).map_err(io::Error::other)?;
@@ -234,6 +223,8 @@ fn decode(mut frames: Vec<Bytes>) -> Option<SavedState> {
         summary,
         slices: frames,
         origin: additions.basis,
+        journal_id: additions.journal,
+        journal: Vec::new(),
     })
 }
 
@@ -285,7 +276,9 @@ mod tests {
         for slice in slices {
             writer.write_slice(slice).unwrap();
         }
-        let bytes = writer.finish(&summary(), StateOrigin::Synced).unwrap();
+        let bytes = writer
+            .finish(&summary(), StateOrigin::Synced, None)
+            .unwrap();
         bytes.into()
     }
 
@@ -330,7 +323,7 @@ mod tests {
             StateOrigin::Partial,
         ] {
             let writer = StateWriter::new(Vec::new()).unwrap();
-            let file = writer.finish(&summary(), origin).unwrap().into();
+            let file = writer.finish(&summary(), origin, None).unwrap().into();
             assert_eq!(parse(&file).unwrap().origin, origin);
 
             let header = split_frames(&file).unwrap().pop().unwrap();
@@ -348,9 +341,9 @@ mod tests {
     #[test]
     fn unknown_fields_of_the_header_are_skipped() {
         let mut by_name = rmp_serde::to_vec_named(&summary()).unwrap();
-        // Adds two entries, `format: 3` and `later: [1]`. The map's first byte has their count.
+        // Adds two entries, `format: 4` and `later: [1]`. The map's first byte has their count.
         by_name[0] += 2;
-        by_name.extend(b"\xa6format\x03\xa5later\x91\x01");
+        by_name.extend(b"\xa6format\x04\xa5later\x91\x01");
 
         for header in [by_name, with_more_fields(&summary())] {
             let writer = StateWriter::new(Vec::new()).unwrap();

@@ -122,7 +122,7 @@ fn backdate(path: &Path, by_ms: i64) {
     for slice in &saved.slices {
         writer.write_slice(slice).unwrap();
     }
-    writer.finish(&saved.summary, saved.origin).unwrap();
+    writer.finish(&saved.summary, saved.origin, None).unwrap();
 }
 
 async fn await_full_membership(fleet: &[Cluster]) {
@@ -220,7 +220,7 @@ fn a_damaged_file_or_one_of_another_cluster_is_quarantined() {
         ..StateSummary::default()
     };
     let writer = StateWriter::new(Vec::new()).unwrap();
-    let foreign_file = writer.finish(&summary, StateOrigin::Synced).unwrap();
+    let foreign_file = writer.finish(&summary, StateOrigin::Synced, None).unwrap();
 
     for (contents, expected_text) in [
         (&b"phalanx state 1\ntorn"[..], "damaged"),

@@ -179,6 +179,7 @@ impl DrainLogic {
             self.are_all_targets_dirty = false;
             self.dirty_targets.extend(self.orders.keys().cloned());
             self.publish_node_report(application_load);
+            self.publish_own_record(now);
         }
 
         while let Some(target) = self.dirty_targets.pop_first() {

@@ -3,7 +3,7 @@
 //! A node has one report for each target, and a *report on itself*, which states whether its load
 //! would continue after it has left.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::{DrainLogic, NODE_REPORT_KEY, Progress, StoredOrder};
@@ -34,11 +34,10 @@ impl DrainLogic {
 
     /// The view of a drain: its orders, and the progress of each node that may have connections.
     fn compute_view(&self, target: &str, orders: &BTreeMap<String, StoredOrder>) -> DrainView {
-        // A joining node does not know all members yet.
-        let state = if self.live.phase == SyncPhase::Joining {
-            DrainState::Draining
-        } else {
-            DrainState::Drained
+        // An unsynced node does not know all balancers.
+        let state = match self.live.phase {
+            SyncPhase::Joining | SyncPhase::Unsynced => DrainState::Draining,
+            SyncPhase::Synced | SyncPhase::Stopped => DrainState::Drained,
         };
         let mut view = DrainView {
             state,
@@ -52,27 +51,33 @@ impl DrainLogic {
             let target_report = current_report(target_reports, node, peer);
             let node_report = current_report(node_reports, node, peer);
 
-            let progress = target_report.cloned().unwrap_or_default();
-            let reported_order = progress.order.as_ref();
-            let is_for_active_order = reported_order.is_some_and(|name| orders.contains_key(name));
+            let order_report = target_report.filter(|report| is_for_active_order(report, orders));
+            let reports = [node_report, order_report];
+            if self.is_gone(node, peer) && !may_be_finishing_requests(peer, reports) {
+                continue;
+            }
 
-            // A node that has left matters only if its load may continue without it.
-            let serves_after_leaving = match node_report {
-                Some(report) => report.load_outlives_node,
-                None => self.rules.doubts_leavers,
+            let served_pools = node_report.and_then(|report| report.pools.as_ref());
+            add_node(&mut view, orders, (node, peer), target_report, served_pools);
+        }
+
+        for (node, record) in self.former_members() {
+            let peer = LiveNode {
+                liveness: Liveness::Dead,
+                // The node may be a member that this one has yet to learn of.
+                is_recent: state == DrainState::Draining,
+                epoch: record.epoch,
+                ..LiveNode::alive(record.zone.clone())
             };
-            let load_may_continue =
-                serves_after_leaving || (is_for_active_order && progress.load_outlives_node);
-            if peer.liveness == Liveness::Left && !load_may_continue {
-                continue;
-            }
-
-            let is_missing_without_report = !peer.is_present() && !is_for_active_order;
-            if is_missing_without_report && serves_only_other_pools(node_report, orders) {
-                continue;
-            }
-
-            add_node(&mut view, node, peer, progress, is_for_active_order);
+            let target_report = current_report(target_reports, node, &peer);
+            let served_pools = record.pools.as_ref();
+            add_node(
+                &mut view,
+                orders,
+                (node, &peer),
+                target_report,
+                served_pools,
+            );
         }
 
         view
@@ -121,7 +126,7 @@ fn oldest_first(orders: &BTreeMap<String, StoredOrder>) -> Vec<Order> {
 }
 
 /// A node's report, unless it is from an earlier epoch.
-fn current_report<'a>(
+pub(super) fn current_report<'a>(
     reports: Option<&'a NodeReports<Progress>>,
     node: &NodeId,
     peer: &LiveNode,
@@ -135,35 +140,44 @@ fn current_report<'a>(
     Some(&register.value)
 }
 
-/// Whether a node's report on itself shows that it serves none of the pools of these orders.
-fn serves_only_other_pools(
-    node_report: Option<&Progress>,
-    orders: &BTreeMap<String, StoredOrder>,
-) -> bool {
-    let served_pools = node_report.and_then(|report| report.pools.as_ref());
-    orders
-        .values()
-        .all(|stored| are_disjoint(&stored.order.drain.pools, served_pools))
+fn is_for_active_order(report: &Progress, orders: &BTreeMap<String, StoredOrder>) -> bool {
+    let reported_order = report.order.as_ref();
+    reported_order.is_some_and(|name| orders.contains_key(name))
+}
+
+/// Whether a node has just left with requests open. It cannot report their end any more.
+fn may_be_finishing_requests(peer: &LiveNode, reports: [Option<&Progress>; 2]) -> bool {
+    let has_just_left = peer.liveness == Liveness::Left && peer.is_recent;
+    let mut reports = reports.into_iter().flatten();
+    has_just_left && reports.any(|report| report.load_outlives_node)
 }
 
 /// Adds the progress of a node that may have connections to a drain's view. If the node is not
-/// done, the drain waits for it or lists it as unconfirmed.
+/// done, the drain waits for it.
 fn add_node(
     view: &mut DrainView,
-    node: &NodeId,
-    peer: &LiveNode,
-    progress: Progress,
-    is_for_active_order: bool,
+    orders: &BTreeMap<String, StoredOrder>,
+    (node, peer): (&NodeId, &LiveNode),
+    report: Option<&Progress>,
+    served_pools: Option<&BTreeSet<String>>,
 ) {
+    let progress = report.cloned().unwrap_or_default();
+    let is_for_active_order = is_for_active_order(&progress, orders);
+
+    let is_missing_without_report = !peer.is_present() && !is_for_active_order;
+    let is_for_other_pools =
+        |stored: &StoredOrder| are_disjoint(&stored.order.drain.pools, served_pools);
+    if is_missing_without_report && orders.values().all(is_for_other_pools) {
+        return;
+    }
+
     let done = is_for_active_order && progress.done;
     let is_pending = !done && !progress.is_unused;
-
-    // The drain has stopped waiting for a node that has been missing for too long.
     if !peer.is_present() && !peer.is_recent {
-        if is_pending {
-            view.unconfirmed.insert(node.clone());
+        if !is_pending {
+            return;
         }
-        return;
+        view.unconfirmed.insert(node.clone());
     }
 
     if is_pending {

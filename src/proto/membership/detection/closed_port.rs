@@ -106,6 +106,12 @@ impl PortChecks {
         check.is_some_and(|check| check.stage == Stage::Pings(seq))
     }
 
+    /// Whether a member's port has refused this node, and the member has then failed its pings.
+    pub(in crate::proto) fn has_proved_closed(&self, id: &NodeId) -> bool {
+        let check = self.running.get(id);
+        check.is_some_and(|check| matches!(check.stage, Stage::LateAckWait | Stage::LastProbe))
+    }
+
     /// Starts a check, if the budget for its reason allows.
     fn begin(&mut self, cx: &mut Context, id: &NodeId, reason: PortProbeReason) {
         let budget = &mut self.budgets[reason as usize];
@@ -376,12 +382,14 @@ impl Protocol {
     }
 
     fn declare_killed(&mut self, id: &NodeId, check: PortCheck) {
-        self.swim.end_port_check(&mut self.cx, id);
         if !self.cx.members.has_status(id, NodeStatus::Suspect) {
+            self.swim.end_port_check(&mut self.cx, id);
             return;
         }
 
+        // The death comes first, since it records the check's result.
         self.set_dead(id, "its port is closed, and there was no answer to pings");
+        self.swim.end_port_check(&mut self.cx, id);
 
         // Peers without evidence of their own check a reported death for only one ping timeout. An
         // earlier report would let one deceived node make them all mistake a pause for a death.

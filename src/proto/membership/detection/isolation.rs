@@ -1,7 +1,7 @@
 //! Detects that this node has probably lost its network, and keeps the records of unreachable
 //! members in effect meanwhile.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 use super::suspicion;
 use crate::proto::{Context, Member, Protocol, Time, time::wall_time};
@@ -16,6 +16,9 @@ pub(in crate::proto) struct Isolation {
     last_heard: Time,
     /// The recent deaths and their times, oldest first.
     deaths: VecDeque<(Time, NodeId)>,
+    /// The other half of a cluster that may have split evenly, if that half has the lowest id. Its
+    /// nodes confirm writes without this half, so this half must not do the same.
+    leading_half: BTreeSet<NodeId>,
     /// The current isolation, if any.
     disconnection: Option<Disconnection>,
     /// The member count in an `IsolationSuspected` event that no `IsolationEnded` has followed yet.
@@ -54,6 +57,7 @@ impl Isolation {
     /// majority.
     pub(in crate::proto) fn forget_death(&mut self, id: &NodeId) {
         self.deaths.retain(|(_, dead_id)| dead_id != id);
+        self.leading_half.remove(id);
     }
 
     /// Whether a member was declared dead during the current isolation.
@@ -61,6 +65,13 @@ impl Isolation {
         member.status == NodeStatus::Dead
             && member.is_death_unverified
             && self.disconnection.is_some()
+    }
+
+    /// Whether a dead member may be on the side of a partition that confirms writes.
+    pub(in crate::proto) fn may_confirm_elsewhere(&self, member: &Member) -> bool {
+        let is_in_leading_half =
+            member.status == NodeStatus::Dead && self.leading_half.contains(&member.body.node_id);
+        is_in_leading_half || self.is_death_unverified(member)
     }
 
     /// Returns a new isolation if nothing has arrived for the maximum suspicion timeout. From then
@@ -102,6 +113,10 @@ impl Isolation {
         let &(since, _) = self.deaths.front()?;
         let live_before = live_now + self.deaths.len();
 
+        if self.deaths.len() == live_now {
+            self.break_tie(cx);
+        }
+
         let has_lost_majority = self.deaths.len() * 2 > live_before;
         if self.disconnection.is_some() || !has_lost_majority {
             return None;
@@ -113,6 +128,22 @@ impl Isolation {
             since,
             wall_ms: cx.now.wall_ms,
         })
+    }
+
+    /// Decides between this node's half of the cluster, and the half that has just died.
+    fn break_tie(&mut self, cx: &Context) {
+        let dead: BTreeSet<_> = self.deaths.iter().map(|(_, id)| id.clone()).collect();
+
+        let members = cx.members.iter();
+        let voters = members.filter(|(id, member)| member.is_live() || dead.contains(*id));
+        let Some((lowest_id, lowest)) = voters.min_by_key(|(id, _)| *id) else {
+            return;
+        };
+
+        // A killed process leads no half.
+        if dead.contains(lowest_id) && !lowest.was_port_closed {
+            self.leading_half.extend(dead);
+        }
     }
 
     fn drop_old_deaths(&mut self, cx: &Context) {

@@ -319,6 +319,11 @@ impl Protocol {
 
     pub(in crate::proto) fn set_dead(&mut self, id: &NodeId, cause: &str) {
         let now = self.cx.now;
+        let was_port_closed = self.swim.port_checks.has_proved_closed(id);
+        self.cx.members.update_local(id, |member| {
+            member.was_port_closed = was_port_closed;
+        });
+
         self.swim.stop_watching(&mut self.cx, id);
         self.cx.io.counters.deaths += 1;
         self.on_death(id);

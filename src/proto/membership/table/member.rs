@@ -47,6 +47,8 @@ pub(crate) struct Member {
     pub(crate) wire_version: u16,
     /// The member was declared dead while this node was isolated.
     pub(crate) is_death_unverified: bool,
+    /// This node found the member's port closed when it last declared the member dead.
+    pub(crate) was_port_closed: bool,
     /// The number of times that the member came back after being declared dead, except for
     /// unverified deaths.
     pub(crate) revivals: u32,
@@ -138,6 +140,7 @@ impl Member {
             is_indirect: false,
             wire_version: 0,
             is_death_unverified: false,
+            was_port_closed: false,
             revivals: 0,
             validity: None,
             details: None,

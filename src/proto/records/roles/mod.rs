@@ -125,7 +125,13 @@ impl Protocol {
         self.enter(now);
 
         if forgotten::has_leftover_records(self, node) {
+            forgotten::drop_balancers(self, node)?;
             return forgotten::order_drop(self, node);
+        }
+
+        let is_member = self.cx.members.get(node).is_some();
+        if !is_member && forgotten::has_balancers(&self.store, node) {
+            return forgotten::drop_balancers(self, node);
         }
 
         // The record names the epoch and incarnation to forget. They are read before `forget`
@@ -144,6 +150,7 @@ impl Protocol {
             self.broadcast(&state_type, node.as_str(), value, options, now)?;
         }
 
+        forgotten::drop_balancers(self, node)?;
         forgotten::order_drop(self, node)
     }
 

@@ -59,18 +59,11 @@ fn has_fault(host: &Host, text: &str) {
     );
 }
 
-/// Asserts that a drain ends with a note on what the agent cannot see, that a strict one does not,
-/// and that `doctor` knows.
-pub(super) async fn is_drained_but_not_proved(host: &Host, backend: usize, note: &str) {
+/// Asserts that a drain's answer is unknown for what the agent cannot see, and that `doctor` knows.
+pub(super) async fn is_unknown_and_a_fault(host: &Host, backend: usize, note: &str) {
     let name = host.backends[backend].name;
-    host.drain(&[name], &[backend]).await;
-    let said = host.run(&["drain", name, "--wait", "45"]);
-    assert!(said.contains(note), "{said}");
-    host.fails_saying(
-        &["drain", name, "--wait", "2", "--strict"],
-        &["unknown", note],
-    )
-    .await;
+    host.fails_saying(&["drain", name, "--wait", "2"], &["unknown", note])
+        .await;
     has_fault(host, note);
 }
 
@@ -148,7 +141,7 @@ async fn a_program_that_the_agent_only_reloads_proves_no_drain() {
     host.program.table = host.program.table.replace("process = 'caddy'", "");
     host.agent_wrapper = &CONTAINER;
     host.start(2).await;
-    is_drained_but_not_proved(&host, 0, "set `process`").await;
+    is_unknown_and_a_fault(&host, 0, "set `process`").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
@@ -164,7 +157,7 @@ async fn an_haproxy_of_which_the_agent_has_only_the_socket_proves_no_drain() {
         host.program.children().len() == 1
     })
     .await;
-    is_drained_but_not_proved(&host, 0, "set `master`").await;
+    is_unknown_and_a_fault(&host, 0, "set `master`").await;
 }
 
 /// Starts nginx with an agent that may not look into its master. `settings` continue the template's
@@ -192,7 +185,7 @@ async fn an_agent_of_the_user_of_nginxs_workers_counts_no_other_programs_connect
     };
     host.settle().await;
     // The agent may not read the master's working directory.
-    is_drained_but_not_proved(&host, 1, "cannot read nginx's configuration").await;
+    is_unknown_and_a_fault(&host, 1, "cannot read nginx's configuration").await;
     host.undrain("web-2", 1).await;
 
     let prefix = format!("-p {}", host.desk.dir.path().display());

@@ -210,22 +210,16 @@ async fn the_old_process_of_a_hot_restart_holds_a_drain_also_if_the_restart_fail
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn an_agent_that_cannot_see_envoys_sockets_goes_by_its_counters_and_says_so() {
+async fn an_agent_that_sees_no_process_of_envoy_counts_its_requests_and_confirms_no_drain() {
     let Some(mut host) = configured().await.filter(|_| has_containers()) else {
         return;
     };
     host.agent_wrapper = &CONTAINER;
     host.start(2).await;
-    super::change_the_address_under_a_request(&host).await;
-    host.undrain("web-1", 2).await;
     let request = host.open_request(1).await;
     host.waits("web-2", &["1 open"]);
     request.finish().await;
-    super::containers::is_drained_but_not_proved(&host, 1, "sees no process of Envoy").await;
-    assert!(
-        host.run(&["drain", "web-2", "--wait", "120"])
-            .contains(BY_COUNTERS)
-    );
+    super::containers::is_unknown_and_a_fault(&host, 1, "sees no process of Envoy").await;
     host.program.stop().await;
     host.is_unknown("web-1", "Envoy does not answer");
 }

@@ -137,7 +137,7 @@ async fn a_template_that_ignores_the_state_is_unknown() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn the_agents_own_hanging_check_holds_no_drain() {
+async fn the_agents_own_hanging_check_is_no_open_connection() {
     let Some(mut host) = configured().await else {
         return;
     };
@@ -156,7 +156,9 @@ async fn the_agents_own_hanging_check_holds_no_drain() {
         "web",
     ]);
     until("its first check hangs", || backend.slow_requests() > 0).await;
-    host.drain(&["web-3"], &[2]).await;
+    let says = ["  0 connections open", "lb-1/any: unknown"];
+    host.fails_saying(&["drain", "web-3", "--wait", "3"], &says)
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]

@@ -101,7 +101,16 @@ async fn a_command_that_starts_a_daemon_is_done_at_once_and_runs_once() {
         desk.ok(&agent, &["balancers"]).contains("all answer, obey")
     })
     .await;
-    desk.ok(&agent, &["drain", "db", "--wait", "20"]); // below a command's time limit
+    desk.ok(&agent, &["drain", "db"]);
+    let limit = std::time::Duration::from_secs(20); // below a command's time limit
+    let wait = crate::support::wait::Wait::within(limit);
+    while !desk
+        .run(&agent, &["backends", "show", "db"], "")
+        .out
+        .contains("sees no process")
+    {
+        wait.pause("the command has ended").await;
+    }
     let ids = daemons.ids();
     assert_eq!(ids.len(), 2, "one run for each file");
     for id in ids {

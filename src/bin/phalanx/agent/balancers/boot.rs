@@ -1,12 +1,13 @@
 //! Holds a booting balancer back until its files have the fleet's state.
 //!
 //! The files on disk are missing the drains that were ordered while the host was down. systemd
-//! starts the balancer once the agent is ready, so the agent reports that only after this wait.
+//! starts the balancer once the agent is ready, so the agent reports that only after this wait. An
+//! agent without a balancer waits for the state too, or a restart of the next agent could lose it.
 
 use std::time::Duration;
 
-use phalanx::Cluster;
-use tokio::{sync::watch, time::timeout};
+use phalanx::{Cluster, for_command::is_expecting_state};
+use tokio::{sync::watch, time::sleep};
 
 use crate::agent::clock;
 
@@ -14,22 +15,19 @@ use crate::agent::clock;
 const PEER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The total timeout, which applies while a peer is sending the state. systemd gives a start 90 s.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(60);
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Returns once every driver has dropped its receiver of `files_pending`, or the wait has timed
-/// out.
+/// Returns once the node is synced and every driver has dropped its receiver of `files_pending`, or
+/// the wait has timed out.
 pub(super) async fn files_written(cluster: &Cluster, files_pending: &watch::Sender<()>) {
     let started_at = clock::now();
     let mut deadline = started_at + PEER_TIMEOUT;
 
-    loop {
-        let are_files_written = timeout(POLL_INTERVAL, files_pending.closed()).await.is_ok();
-        if are_files_written {
-            return;
-        }
+    while !files_pending.is_closed() || !cluster.is_synced() {
+        sleep(POLL_INTERVAL).await;
 
         let now = clock::now();
-        if is_syncing(cluster) {
+        if is_expecting_state(cluster) {
             deadline = (now + PEER_TIMEOUT).min(started_at + SYNC_TIMEOUT);
         }
 
@@ -41,10 +39,4 @@ pub(super) async fn files_written(cluster: &Cluster, files_pending: &watch::Send
             return;
         }
     }
-}
-
-fn is_syncing(cluster: &Cluster) -> bool {
-    // The count of alive members includes this node.
-    let has_peer = || cluster.stats().membership.alive_count > 1;
-    !cluster.is_synced() && has_peer()
 }

@@ -493,14 +493,13 @@ impl Bridge {
                 .insert(name.clone(), describe_old_worker(worker));
         }
 
-        let status = evaluate_drain(evidence);
-        let mut is_pending = !matches!(status, DrainStatus::Drained { .. });
-
-        // On nodes of every release, an entry in `old_workers` blocks only a strict wait.
-        if !is_pending && let Some(reason) = self.drain_tracker.hidden_reason() {
-            view.old_workers.insert(name.clone(), reason.clone());
-            is_pending = true;
+        let mut status = evaluate_drain(evidence);
+        if matches!(status, DrainStatus::Drained { .. })
+            && let Some(reason) = self.drain_tracker.hidden_reason().cloned()
+        {
+            status = DrainStatus::Unknown { reason };
         }
+        let is_pending = !matches!(status, DrainStatus::Drained { .. });
 
         let (details, text) = match status {
             DrainStatus::Drained { caveat } => (&mut view.caveats, caveat),

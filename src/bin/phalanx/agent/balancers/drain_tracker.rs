@@ -8,8 +8,8 @@
 //! 3. No process runs that began before the order and never received it. Such an *old worker* can
 //!    always send one more request: a retry, or an upload that it has buffered.
 //!
-//! An agent that cannot see the balancer's processes proves neither of the last two, so a strict
-//! wait (`--wait` with `--strict`) keeps waiting.
+//! An agent that cannot see the balancer's processes proves neither of the last two, so its answer
+//! is unknown.
 
 #[cfg(test)]
 mod tests;

@@ -90,7 +90,7 @@ impl EmptyStateGuard {
             tracing::warn!(
                 %marker,
                 advice = "list all backends and repeat all drains in one script, or delete the marker to accept the empty \
-                          state; persist-state prevents this",
+                          state; a state-dir that lasts prevents this",
                 "the cluster lacks its backends and drains; the balancer stays as it is"
             );
         }

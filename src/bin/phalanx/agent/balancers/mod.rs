@@ -31,7 +31,6 @@ use std::{
     time::Duration,
 };
 
-use phalanx::for_command::files::hidden_sibling;
 use phalanx::for_command::follow;
 use phalanx::{Cluster, Subscription, lb::Fleet};
 use tokio::{sync::watch, task::JoinSet};
@@ -207,16 +206,13 @@ impl Balancers {
         };
 
         for (index, settings) in settings.haproxy.iter().cloned().enumerate() {
-            let bridge = Bridge::new(&node, &settings.name, settings.state_file.as_deref());
-            let applied_file = if let Some(state_file) = &settings.state_file {
-                hidden_sibling(state_file, "notes")
-            } else {
-                let prefix = setup.applied_file_prefix.display();
-                let table_number = index + 1;
-                format!("{prefix}-haproxy-{table_number}").into()
-            };
+            let prefix = setup.applied_file_prefix.display();
+            let table_number = index + 1;
+            let own_notes = format!("{prefix}-haproxy-{table_number}").into();
+            let location = haproxy::FileLocation::new(&settings, own_notes);
 
-            let create = haproxy::HaProxy::new(bridge, settings, applied_file);
+            let bridge = Bridge::new(&node, &settings.name, location.state_file());
+            let create = haproxy::HaProxy::new(bridge, settings, location);
             let driver = DriverThread::prepare(create, haproxy::HaProxy::run).await;
             balancers.drivers.push(driver);
         }

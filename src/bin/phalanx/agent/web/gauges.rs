@@ -30,7 +30,7 @@ pub(super) fn render(service: &Service) -> String {
     let cannot_save = [([], u8::from(service.fleet.cannot_save()))];
     page.write_gauge(
         "phalanx_state_unsaved",
-        "1 while a node with persist-state cannot write its file",
+        "1 while a node cannot write its state file",
         cannot_save,
     );
 

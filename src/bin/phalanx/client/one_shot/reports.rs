@@ -94,12 +94,12 @@ pub(in crate::client) fn report(
         ClientCommand::Drain {
             wait,
             then_close,
-            strict,
+            flags,
             ..
         } => {
             let timeout = wait_timeout(*wait, *then_close);
             render(answer, |drains| {
-                orders::drain_report(timeout, *strict, drains)
+                orders::drain_report(timeout, *flags, drains)
             })
         }
         ClientCommand::Roles {

@@ -128,6 +128,7 @@ pub(super) fn request(options: &RollOptions) -> Result<Request, Failure> {
         .filter_map(|(pool, floor)| pool.map(|pool| (pool, floor)))
         .collect();
     params.strict = options.strict;
+    params.skip_lost = options.skip_lost;
     params.then_close = options
         .then_close
         .map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX));

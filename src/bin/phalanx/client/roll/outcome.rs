@@ -145,6 +145,9 @@ fn resume_command(backends: &[&str], options: &RollOptions, global_options: &[St
     if options.strict {
         words.push("--strict".into());
     }
+    if options.skip_lost {
+        words.push("--skip-lost".into());
+    }
 
     words.extend(global_options.iter().map(|word| quoted(word)));
     words.join(" ")

@@ -19,14 +19,16 @@ use crate::{
     control::{
         Service,
         handlers::{
+            balancers::departed_nodes,
             drain_report::{self, Strictness},
             targets::{OrderTarget, Purpose},
         },
-        messages::refusal::Refusal,
+        messages::{answers::describe_departed, refusal::Refusal},
         status::journal::{OrderLine, drain_key},
     },
     lb::{
         Drain, DrainAnswer, DrainView, Order,
+        fleet::BalancerRecords,
         roll_claim::{RollClaim, is_roll_order},
     },
     util::{
@@ -235,24 +237,32 @@ impl ClaimedRoll {
         let mut answer = RollAnswer::passed();
         let mut open_drains = Vec::new();
         let strictness = Strictness {
-            includes_lost_nodes: true,
+            includes_lost_nodes: !self.params.skip_lost,
             includes_old_workers: self.params.strict,
         };
+        let fleet = self.service.fleet()?;
         for target in &self.turn(selector)?.targets {
-            let view = self.service.fleet()?.drains().status(&target.key);
-            if !view.unconfirmed.is_empty() {
+            let view = drain_report::status(&self.service, fleet, strictness, &target.key);
+            let unconfirmed = short_list(view.unconfirmed.iter().map(NodeId::as_str));
+            if !view.unconfirmed.is_empty() && !self.params.skip_lost {
                 return Ok(RollAnswer::stopped(format!(
-                    "{} is lost, and may still send {selector} requests: start its agent, or run phalanx forget if its \
-                     balancer is gone",
-                    short_list(view.unconfirmed.iter().map(NodeId::as_str))
+                    "{unconfirmed} is lost, and may still send {selector} requests: start its agent, run phalanx forget \
+                     if its balancer is gone, or add --skip-lost"
                 )));
             }
 
             let report = drain_report::build(&self.service, strictness, target, &view, None).await;
             answer.notes.extend(report.progress.notes());
+            if !view.unconfirmed.is_empty() {
+                let note = format!("{unconfirmed} never confirmed, and may still send it requests");
+                answer.notes.push(note);
+            }
+
             let reason = match report.answer() {
                 DrainAnswer::Drained => continue,
-                DrainAnswer::Unknown { because } => because,
+                DrainAnswer::Unknown { because } => {
+                    because + report.progress.advice_on_lost_nodes()
+                }
                 DrainAnswer::Open { .. } => report.progress.still_open() + self.advice_on(&view),
             };
             open_drains.push(PendingDrain {
@@ -275,6 +285,10 @@ impl ClaimedRoll {
         if has_new_backends {
             return Ok(RollAnswer::waiting("it has got another backend"));
         }
+
+        let records = BalancerRecords::collect(self.service.cluster(), self.service.fleet()?);
+        let departed = departed_nodes(&records);
+        answer.notes.extend(describe_departed(&departed));
         Ok(answer)
     }
 

@@ -49,12 +49,6 @@ pub(in crate::agent::balancers) async fn diagnose(settings: &HaProxySettings) ->
         ));
     }
 
-    if let Some(file) = settings.state_file.as_deref()
-        && let Some(blocker) = write_blocker(file)
-    {
-        warnings.push(format!("{blocker}, or a restarted HAProxy forgets drains"));
-    }
-
     if let Some(path) = &settings.config
         && let Err(error) = std::fs::File::open(path)
     {
@@ -64,6 +58,7 @@ pub(in crate::agent::balancers) async fn diagnose(settings: &HaProxySettings) ->
         ));
     }
 
+    let mut config = ConfigFiles::default();
     if let Ok(runtime) = reply
         && let Some(id) = runtime.process
     {
@@ -78,18 +73,27 @@ pub(in crate::agent::balancers) async fn diagnose(settings: &HaProxySettings) ->
             warnings.push(warning.into());
         }
 
+        config.locate_and_read(settings.config.as_deref(), worker);
         if let Some(worker) = worker
-            && let Some(file) = &settings.state_file
+            && let Some(file) = state_file(settings, &config)
         {
             check_state_file_access(worker, file, &mut warnings);
         }
 
-        let mut config = ConfigFiles::default();
-        config.locate_and_read(settings.config.as_deref(), worker);
         warnings.extend(unmet_requirements(settings, &runtime, &config));
     }
 
+    if let Some(blocker) = state_file(settings, &config).and_then(write_blocker) {
+        warnings.push(format!("{blocker}, or a restarted HAProxy forgets drains"));
+    }
+
     BalancerDiagnosis { errors, warnings }
+}
+
+/// The state file that the agent is to write.
+fn state_file<'a>(settings: &'a HaProxySettings, config: &'a ConfigFiles) -> Option<&'a Path> {
+    let configured = settings.state_file.as_deref();
+    configured.or_else(|| super::file_location::named_state_file(config))
 }
 
 /// A warning if the agent cannot see HAProxy's processes or their sockets.
@@ -175,8 +179,10 @@ fn unmet_requirements(
 
 /// A warning if the next HAProxy would not start from the agent's state file.
 fn state_file_warning(settings: &HaProxySettings, config: &ConfigFiles) -> Option<String> {
-    let Some(agent_file) = &settings.state_file else {
-        return Some(format!("`state-file` is not set, {FORGETS_DRAINS_MESSAGE}"));
+    let Some(agent_file) = state_file(settings, config) else {
+        return Some(format!(
+            "it has no `server-state-file` with an absolute path, and `state-file` is not set, {FORGETS_DRAINS_MESSAGE}"
+        ));
     };
 
     if config.forbids_warnings && !agent_file.exists() {

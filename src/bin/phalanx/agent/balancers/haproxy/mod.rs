@@ -12,6 +12,7 @@ mod command;
 mod config;
 mod diagnose;
 mod evidence;
+mod file_location;
 mod files;
 mod health;
 mod plan;
@@ -38,6 +39,7 @@ use phalanx::lb::external::BalancerCondition;
 use tokio::time::Instant;
 
 pub(super) use self::diagnose::diagnose;
+pub(super) use self::file_location::FileLocation;
 pub(in crate::agent) use self::settings::HaProxySettings;
 use self::{
     command::SetServer,
@@ -85,6 +87,7 @@ pub(super) struct HaProxy {
     has_fleet_state: bool,
     /// Whether the current process has been reconciled with the fleet.
     is_reconciled: bool,
+    location: FileLocation,
     files: StateFiles,
     config: ConfigFiles,
     check_results: CheckResults,
@@ -112,9 +115,10 @@ impl HaProxy {
     pub(super) async fn new(
         bridge: Bridge,
         settings: HaProxySettings,
-        notes_path: PathBuf,
+        location: FileLocation,
     ) -> Self {
-        let (files, saved) = StateFiles::open(settings.state_file.clone(), notes_path);
+        let state_file = location.state_file().map(PathBuf::from);
+        let (files, saved) = StateFiles::open(state_file, location.notes_file());
         let SavedServers { mut rows, applied } = saved;
 
         let reply = runtime_state(&settings.socket, &rows).await;
@@ -136,6 +140,7 @@ impl HaProxy {
             has_fleet_state: false,
             settings,
             is_reconciled: false,
+            location,
             files,
             config: ConfigFiles::default(),
             check_results: CheckResults::default(),
@@ -151,10 +156,27 @@ impl HaProxy {
 
         let config_path = haproxy.settings.config.as_deref();
         haproxy.config.locate_and_read(config_path, None);
+        haproxy.follow_state_file();
 
         haproxy.report_pools();
         haproxy.report_saved_servers();
         haproxy
+    }
+
+    /// Moves to the state file that HAProxy's configuration names.
+    fn follow_state_file(&mut self) {
+        if self.bridge.is_observing() || !self.location.follow(&self.config) {
+            return;
+        }
+
+        let state_file = self.location.state_file().map(PathBuf::from);
+        let (files, saved) = StateFiles::open(state_file, self.location.notes_file());
+        self.files = files;
+
+        // The notes tell which of the states that HAProxy has loaded an earlier run has set.
+        if self.reconciler.applied_states().next().is_none() {
+            self.reconciler = Reconciler::new(saved.applied);
+        }
     }
 
     /// Reports the managed sections and the saved servers, so that only their drains wait for the
@@ -249,6 +271,9 @@ impl HaProxy {
         };
 
         let was_edited = self.config.refresh();
+        if was_edited {
+            self.follow_state_file();
+        }
 
         // An unknown state of the fleet counts as a change.
         let is_fleet_unchanged = fleet_refresh == Some(false);
@@ -279,8 +304,8 @@ impl HaProxy {
         }
 
         // A deleted state file must be written again.
-        let state_file = self.settings.state_file.as_ref();
-        state_file.is_none_or(|file| file.exists())
+        let state_file = self.location.state_file();
+        state_file.is_none_or(std::path::Path::exists)
     }
 
     /// Reconciles HAProxy with the fleet from a fresh `runtime` state, and reports the result.
@@ -347,6 +372,7 @@ impl HaProxy {
 
         let config_path = self.settings.config.as_deref();
         self.config.locate_and_read(config_path, worker);
+        self.follow_state_file();
 
         let is_config_loaded = self.config.are_older_than(uptime);
         self.sticky.sections = if is_config_loaded {

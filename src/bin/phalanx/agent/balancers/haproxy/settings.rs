@@ -20,7 +20,7 @@ pub(in crate::agent) struct HaProxySettings {
     pub(super) socket: PathBuf,
     /// The master socket, which reaches the old workers after a reload.
     pub(super) master: Option<PathBuf>,
-    /// HAProxy's `server-state-file`.
+    /// HAProxy's `server-state-file`, if the agent cannot take it from HAProxy's configuration.
     pub(in crate::agent) state_file: Option<PathBuf>,
     /// HAProxy's configuration file or directory, if the agent cannot see HAProxy's command line.
     pub(super) config: Option<PathBuf>,

@@ -360,8 +360,8 @@ impl TemplateDriver {
         let can_detect_load =
             settings.process.is_some() || settings.command.is_some() || settings.loaded.is_some();
         if !can_detect_load {
-            let reason = "nothing tells whether a program has loaded the file; set `process`, `command` or `loaded`";
-            return Gate::Unproven(reason.into());
+            let reason = "nothing tells whether a program has loaded the file; set `process` and `command` or `loaded`, or `balancer = false` if it is no balancer";
+            return Gate::Unknown(reason.into());
         }
 
         Gate::Closed

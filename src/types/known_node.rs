@@ -1,0 +1,38 @@
+//! The record by which drains know a node's balancers, also once the node is no longer a member.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use serde::{Deserialize, Serialize};
+
+use super::built_in::BuiltIn;
+use crate::StateType;
+
+/// The balancers of one node, under the node's id.
+///
+/// The type is shared, so that another node can empty the record: one that sees a program's port
+/// closed, or through which an operator forgets the node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct KnownNode {
+    /// The record describes the node's runs up to this epoch.
+    pub(crate) epoch: u64,
+    /// The names of the balancers. Empty if the node sends no requests, or is gone.
+    pub(crate) balancers: BTreeSet<String>,
+    pub(crate) zone: Option<String>,
+    /// The only pools that the balancers can serve.
+    pub(crate) pools: Option<BTreeSet<String>>,
+}
+
+impl KnownNode {
+    pub(crate) const TYPE: StateType = BuiltIn::KnownNode.state_type();
+    /// How long a silent node's balancers stay known. A forgotten node stays forgotten as long, or
+    /// a node that was away would bring it back.
+    pub(crate) const TTL: Duration = Duration::from_secs(30 * 24 * 3_600);
+
+    pub(crate) fn without_balancers(epoch: u64) -> Self {
+        Self {
+            epoch,
+            ..Self::default()
+        }
+    }
+}
