@@ -62,7 +62,7 @@ async fn set_wait_names_the_nodes_that_did_not_answer() {
     let write = ["set", "routes", "web", "x", "--wait", "0.5"];
     let output = desk.fails(&one, &write, 1);
     assert!(
-        output.ends_with("known to 1 node\n  no answer from lb-2, which may have it\n"),
+        output.contains("known to 1 node\n  no answer from lb-2, which may have it\n"),
         "{output}"
     );
     let write = ["set", "routes", "web", "7", "--wait", "0.5", "--json"];

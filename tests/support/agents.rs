@@ -206,7 +206,7 @@ impl Desk {
 
     /// Deletes the state file in the default folder of an agent that does not run.
     pub(crate) fn lose_state(&self, name: &str) {
-        fs::remove_file(self.path(&format!(".{name}.toml.phalanx-state/{name}.state"))).unwrap();
+        fs::remove_file(self.path(&format!("{name}.toml.state/{name}.state"))).unwrap();
     }
 
     /// Kills an agent if it still runs, and starts it again.

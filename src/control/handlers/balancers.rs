@@ -20,7 +20,7 @@ use crate::{
     },
     lb::{
         BalancerCondition, BalancerStatus, DrainAnswer, DrainView, Fleet,
-        fleet::{BalancerRecords, MemberRecord},
+        fleet::{BalancerRecords, MemberRecord, save_known_nodes},
     },
     util::{clock, compact_sort::ColdSort as _, display::short_list, sync::lock},
 };
@@ -33,13 +33,15 @@ const IDLE_SHARE_INTERVAL: Duration = Duration::from_secs(4);
 /// Short compared with [`SHARE_INTERVAL`], by which the records lag anyway.
 const POOL_CACHE_TTL: Duration = Duration::from_millis(20);
 
-/// Keeps this node's record up to date, and saves new drains, until the socket closes.
+/// Keeps this node's record up to date, and saves what drains rely on, until the socket closes.
 pub(in crate::control) async fn keep_record_shared(service: &Service) {
     let Ok(fleet) = service.fleet() else { return };
 
     let sharing = share_on_change(service, fleet);
+    let saving_drains = fleet.save_drains(service.cluster());
+    let saving_nodes = save_known_nodes(service.cluster());
     tokio::select! {
-        _ = async { tokio::join!(sharing, fleet.save_drains(service.cluster())) } => {}
+        _ = async { tokio::join!(sharing, saving_drains, saving_nodes) } => {}
         () = service.stopped() => {}
     }
 }

@@ -112,9 +112,13 @@ async fn order_and_wait(
     for (target, view) in targets.iter().zip(&views) {
         let mut report =
             drain_report::build(service, request.strict, target, view, balancer_reports).await;
-        if request.wait.is_some() && view.waiting_for.is_empty() && service.is_joining() {
+        if request.wait.is_some() && service.is_joining() {
             let because = drain_report::NOT_JOINED_MESSAGE.into();
             report.answer = Some(DrainAnswer::Unknown { because });
+
+            // To a node that has not joined, every other one looks lost.
+            report.progress.lost.clear();
+            report.progress.unknown.clear();
         }
         report.departed.clone_from(&departed);
         add_ignoring_nodes(&mut report, view, balancer_reports, &records);

@@ -59,7 +59,7 @@ impl ClientAccess {
 /// Whether a request gives an order, which must be on the disk before it is confirmed.
 pub(in crate::control) fn is_order(request: &Request) -> bool {
     match request {
-        Request::Set { .. } | Request::Remove { .. } => false,
+        Request::Set { .. } | Request::Remove { .. } | Request::ClaimRoll(_) => false,
         // Only the last part of an `apply` writes, and not in a dry run.
         Request::Apply(part) => !part.dry_run && !part.more,
         request => matches!(Action::for_request(request), Action::Write(_)),

@@ -51,6 +51,11 @@ impl Driver {
             return;
         }
 
+        if let Some(file) = file.as_ref().filter(|_| !saved.is_empty()) {
+            let file = file.path.display();
+            tracing::info!(target: "phalanx::node", %file, "the node starts from its saved state");
+        }
+
         run.expect_peers(&saved.summary);
         let new_run = Arc::clone(run);
         let restoring = spawn_blocking(move || {

@@ -2,9 +2,10 @@
 //! the orders of one whose disk is full.
 
 use std::collections::BTreeSet;
-use std::{sync::Arc, time::Duration};
+use std::{future::poll_fn, pin::Pin, sync::Arc, task::Poll, time::Duration};
 
 use bytes::Bytes;
+use futures_core::Stream as _;
 use tokio::{sync::Notify, time::sleep};
 
 use super::Fleet;
@@ -12,6 +13,7 @@ use crate::lb::{Change, DrainView, table::changes::follow as spawn_change_callba
 use crate::{
     Cluster, Error, NodeId, NodeStatus, Subscription,
     driver::{Driver, HandlerFuture, LastOrders},
+    types::known_node::KnownNode,
     util::compact_sort::ColdSort as _,
     wire::decoder,
 };
@@ -110,6 +112,26 @@ impl Fleet {
         }
 
         false
+    }
+}
+
+/// Saves the node's records whenever a [`KnownNode`] changes, for as long as this is polled. After
+/// a crash of all nodes, drains then still wait for a balancer that had just joined.
+pub(crate) async fn save_known_nodes(cluster: &Cluster) {
+    let mut changes = cluster.watch(&KnownNode::TYPE);
+
+    loop {
+        poll_fn(|context| {
+            let mut outcome = Poll::Pending;
+            while let Poll::Ready(Some(_)) = Pin::new(&mut changes).poll_next(context) {
+                outcome = Poll::Ready(());
+            }
+            outcome
+        })
+        .await;
+
+        // The periodic save tries again, and reports a failure.
+        let _ = cluster.driver().save().await;
     }
 }
 

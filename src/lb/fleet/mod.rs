@@ -79,6 +79,7 @@ use self::running::{RequestPath, RunningFleet};
 #[cfg(all(feature = "control", unix))]
 pub(crate) use self::{
     all_records::{BalancerRecords, MemberRecord},
+    drain_persistence::save_known_nodes,
     margins::{FloorAnswers, PoolChange},
 };
 pub use self::{

@@ -10,7 +10,7 @@ use crate::support::{
     wait::until,
 };
 
-const STATE_DIR: &str = ".lb-1.toml.phalanx-state";
+const STATE_DIR: &str = "lb-1.toml.state";
 /// The system calls with which the agent appends to its journal, and replaces its files.
 const SAVING_CALLS: [&str; 4] = ["write", "fdatasync", "fsync", "renameat"];
 

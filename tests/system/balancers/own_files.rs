@@ -399,8 +399,18 @@ async fn without_state_file_the_agent_writes_the_one_that_haproxy_names_also_at_
     })
     .await;
 
+    let dump = host.program.ask_haproxy("show servers state");
+    fs::write(host.desk.path("haproxy.state"), dump).unwrap();
     host.run(&["drain", "one", "--wait", "120"]);
-    assert!(host.state_file().contains(" one "));
+    assert!(host.state_file().contains(" one - "));
+    assert!(
+        host.state_file().contains(" two 127.0.0.1 "),
+        "`init-addr last` needs the dumped address"
+    );
+    until("the agent notes that the file has orders", || {
+        host.desk.path(".haproxy.state.phalanx-in-use").exists()
+    })
+    .await;
 
     host.agent.take().unwrap().kill();
     host.program.stop().await;

@@ -5,10 +5,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use phalanx::{
-    Config, NodeId,
-    for_command::{files::hidden_sibling, set_default_state_dir},
-};
+use phalanx::{Config, NodeId, for_command::set_default_state_dir};
 use rustix::fs::{Access, access};
 
 /// Gives a configuration without `state-dir` systemd's state directory, or else a folder beside its
@@ -33,10 +30,13 @@ fn has_random_id(config: &Config) -> bool {
 }
 
 fn folder_beside(config_file: &Path) -> Option<PathBuf> {
-    let config_file = std::path::absolute(config_file).ok()?;
-    config_file
-        .is_file()
-        .then(|| hidden_sibling(&config_file, "state"))
+    if !config_file.is_file() {
+        return None;
+    }
+
+    let mut folder = std::path::absolute(config_file).ok()?.into_os_string();
+    folder.push(".state");
+    Some(folder.into())
 }
 
 /// Whether files can be created in a directory, or the directory itself.

@@ -239,7 +239,8 @@ pub(super) fn drain_report(
 
     let command = format!("phalanx drain {backends} --wait 600{flags}");
     report = report.next(format!("{command}   (keeps waiting)"));
-    if pending.iter().any(|drain| !drain.progress.lost.is_empty()) {
+    let has_lost_nodes = pending.iter().any(|drain| !drain.progress.lost.is_empty());
+    if has_lost_nodes && !flags.skip_lost {
         report = report.next(format!(
             "{command} --skip-lost   (goes on without lost nodes)"
         ));

@@ -146,7 +146,8 @@ pub(super) fn write_report(name: &str, answer: &RecordWritten) -> Report {
 
     if !silent.is_empty() {
         let line = format!("  no answer from {}, which may have it", silent.join(", "));
-        report = report.line(line).negative();
+        let forget = format!("phalanx forget {}   (if it is gone for good)", silent[0]);
+        report = report.line(line).next(forget).negative();
     }
 
     report

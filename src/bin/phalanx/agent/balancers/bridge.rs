@@ -125,18 +125,7 @@ impl Bridge {
             None
         };
 
-        // An observer writes no files.
-        let file = if is_observing { None } else { file };
-        let ledger_file = file.map(|file| hidden_sibling(file, "addresses"));
-        let saved = ledger_file
-            .as_ref()
-            .and_then(|path| files::read(path).ok())
-            .unwrap_or_default();
-
-        let mut tracker = DrainTracker::default();
-        tracker.ledger = AddressLedger::from_saved(&saved);
-
-        let bridge = Self {
+        let mut bridge = Self {
             node: node.clone(),
             name: balancer.as_ref().map_or(name, Balancer::name).into(),
             queries: balancer.as_ref().map(Balancer::load_queries),
@@ -146,12 +135,12 @@ impl Bridge {
             is_final_poll: false,
             balancer,
             scopes: Scopes::default(),
-            drain_tracker: tracker,
-            ledger_file: ledger_file.map(|path| (path, saved)),
+            drain_tracker: DrainTracker::default(),
+            ledger_file: None,
             inbox,
             desired: DesiredState::default(),
             pending_queries: Vec::new(),
-            empty_state_guard: file.map(EmptyStateGuard::new),
+            empty_state_guard: None,
             desired_known_at: clock::now(),
             server_count: 0,
             pools: ConfiguredPools::new(),
@@ -163,9 +152,26 @@ impl Bridge {
             logged_error: None,
         };
 
+        // An observer writes no files.
+        if let Some(file) = file.filter(|_| !is_observing) {
+            bridge.keep_state_beside(file);
+        }
+
         let unknown_pools = None;
         bridge.report_unread(unknown_pools, Vec::new());
         bridge
+    }
+
+    /// Keeps what must outlive the agent beside the balancer's `file`, and loads what is there.
+    pub(super) fn keep_state_beside(&mut self, file: &Path) {
+        let ledger_file = hidden_sibling(file, "addresses");
+        let saved = files::read(&ledger_file).unwrap_or_default();
+        if !saved.is_empty() {
+            self.drain_tracker.ledger = AddressLedger::from_saved(&saved);
+        }
+
+        self.ledger_file = Some((ledger_file, saved));
+        self.empty_state_guard = Some(EmptyStateGuard::new(file));
     }
 
     /// Reports a balancer that has not been read yet. It can serve only the `pools`, and is known

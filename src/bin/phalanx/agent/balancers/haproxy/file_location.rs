@@ -14,7 +14,7 @@ use crate::agent::balancers::file::write_blocker;
 pub(in crate::agent) struct FileLocation {
     state_file: Option<PathBuf>,
     /// The table has `state-file`.
-    is_configured: bool,
+    pub(super) is_configured: bool,
     /// The notes of an HAProxy without a state file.
     own_notes: PathBuf,
 }

@@ -15,6 +15,9 @@
 //! row for a failed check, none that enables a `disabled` server, and `maint` replaces
 //! `drain`. An unreadable configuration also gets `maint`.
 //!
+//! A file that only HAProxy's configuration names may hold an operator's dumps, on which
+//! `init-addr last` relies. Their rows stay as long as they agree with the running servers.
+//!
 //! A *row* is a server's line in the format of `show servers state`, and its *line* is the one in
 //! the configuration. An *order* is an operator's request to the fleet, such as a drain.
 
@@ -31,7 +34,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     config::ConfigFiles,
-    runtime_state::{AdminState, Row, RuntimeState, ServerId},
+    file_location::FileLocation,
+    runtime_state::{AdminState, FIELD_COUNT, Row, RuntimeState, ServerId},
 };
 
 const STATE_HEADER: &str = "1\n# be_id be_name srv_id srv_name srv_addr srv_op_state srv_admin_state srv_uweight srv_iweight \
@@ -84,6 +88,7 @@ pub(super) struct AppliedState {
 pub(super) struct StateFiles {
     state_path: Option<PathBuf>,
     notes_path: PathBuf,
+    keeps_dumped_rows: bool,
     /// The hashes of the notes file and the state file as they were last written; `None` if they
     /// may have been overwritten.
     notes_hash: Option<u64>,
@@ -101,7 +106,9 @@ pub(super) struct SavedServers {
 
 impl StateFiles {
     /// Returns the files, with the rows and the applied state of the agent's previous run.
-    pub(super) fn open(state_path: Option<PathBuf>, notes_path: PathBuf) -> (Self, SavedServers) {
+    pub(super) fn open(location: &FileLocation) -> (Self, SavedServers) {
+        let state_path = location.state_file().map(PathBuf::from);
+        let notes_path = location.notes_file();
         let state_text = state_path
             .as_ref()
             .and_then(|path| read_text(path).ok())
@@ -126,6 +133,7 @@ impl StateFiles {
         let files = Self {
             state_path,
             notes_path,
+            keeps_dumped_rows: !location.is_configured,
             notes_hash: None,
             state_hash: None,
             pinned,
@@ -149,35 +157,71 @@ impl StateFiles {
     ) -> Result<(), String> {
         let rows = state_rows(runtime, applied, config);
         let mut state_text = STATE_HEADER.to_owned();
-        for (server_id, row) in rows {
+        for (server_id, row) in &rows {
             let _ = writeln!(state_text, "{row}");
-            self.pinned.insert(server_id);
+            self.pinned.insert(server_id.clone());
         }
 
         // A failure to write the notes file must not keep the state file from being written.
         let notes_text = format_notes_file(&runtime.rows, applied);
-        let notes_result = write_if_changed(&self.notes_path, &notes_text, &mut self.notes_hash);
+        let notes_result = write_if_changed(
+            &self.notes_path,
+            &notes_text,
+            String::new,
+            &mut self.notes_hash,
+        );
+
         if let Some(path) = &self.state_path {
-            write_if_changed(path, &state_text, &mut self.state_hash)?;
+            let appendix = || {
+                let dump = self.keeps_dumped_rows.then(|| read_text(path).ok());
+                valid_dumped_rows(&dump.flatten().unwrap_or_default(), &runtime.rows, &rows)
+            };
+            write_if_changed(path, &state_text, appendix, &mut self.state_hash)?;
         }
 
         notes_result
     }
 }
 
-/// Replaces a file and updates `written_hash`, unless the file exists and that is already the hash
-/// of `text`.
-fn write_if_changed(path: &Path, text: &str, written_hash: &mut Option<u64>) -> Result<(), String> {
+/// Replaces a file by `text` and `appendix`, and updates `written_hash`, unless the file exists and
+/// that is already the hash of `text`.
+fn write_if_changed(
+    path: &Path,
+    text: &str,
+    appendix: impl FnOnce() -> String,
+    written_hash: &mut Option<u64>,
+) -> Result<(), String> {
     let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(text);
     if *written_hash == Some(hash) && path.exists() {
         return Ok(());
     }
 
-    replace(path, text.as_bytes())
+    let contents = [text, &appendix()].concat();
+    replace(path, contents.as_bytes())
         .map_err(|error| format!("{UNSAVED_MESSAGE} ({}: {error})", path.display()))?;
 
     *written_hash = Some(hash);
     Ok(())
+}
+
+/// The rows of `text` that HAProxy has dumped for servers which are in service as they say, and
+/// have none of `own_rows`.
+fn valid_dumped_rows(text: &str, running: &[Row], own_rows: &BTreeMap<ServerId, String>) -> String {
+    let running: BTreeMap<_, _> = running.iter().map(|row| (&row.id, row)).collect();
+    let values = |row: &Row| (row.admin_state(), row.weight, row.address());
+    let is_valid = |row: Row| {
+        let agrees = running
+            .get(&row.id)
+            .is_none_or(|server| values(server) == values(&row));
+        agrees && row.admin_state() == AdminState::Ready && !own_rows.contains_key(&row.id)
+    };
+
+    // Only a dump has the optional fields.
+    text.lines()
+        .filter(|line| line.split_ascii_whitespace().count() > FIELD_COUNT)
+        .filter(|line| Row::parse(line).is_some_and(is_valid))
+        .flat_map(|line| [line, "\n"])
+        .collect()
 }
 
 /// Parses a notes file, a state file of format 1, or a dump of HAProxy.
@@ -421,7 +465,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let state = dir.path().join("state");
 
-        let open = || StateFiles::open(Some(state.clone()), dir.path().join("notes"));
+        let settings = toml::from_str(&format!("socket = 's'\nstate-file = '{}'", state.display()));
+        let location = FileLocation::new(&settings.unwrap(), PathBuf::new());
+        let open = || StateFiles::open(&location);
         let format_1 = "1\n# be_id be_name srv_id srv_name srv_addr\n\
             # phalanx notes [[\"web\",\"web-1\"],{\"address\":null,\"is_held\":false,\"order\":\"Drain\",\"weight\":null}]\n\
             3 web 1 web-1 127.0.0.1 2 8 1 1 9 15 3 4 6 0 0 0 - 42001 - 0 0 - - 0\n\

@@ -30,7 +30,6 @@ use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
     fmt::Display,
     io,
-    path::PathBuf,
     sync::atomic::Ordering::SeqCst,
     time::Duration,
 };
@@ -117,8 +116,7 @@ impl HaProxy {
         settings: HaProxySettings,
         location: FileLocation,
     ) -> Self {
-        let state_file = location.state_file().map(PathBuf::from);
-        let (files, saved) = StateFiles::open(state_file, location.notes_file());
+        let (files, saved) = StateFiles::open(&location);
         let SavedServers { mut rows, applied } = saved;
 
         let reply = runtime_state(&settings.socket, &rows).await;
@@ -169,8 +167,12 @@ impl HaProxy {
             return;
         }
 
-        let state_file = self.location.state_file().map(PathBuf::from);
-        let (files, saved) = StateFiles::open(state_file, self.location.notes_file());
+        if let Some(file) = self.location.state_file() {
+            tracing::info!(file = %file.display(), "the agent writes HAProxy's server-state-file");
+            self.bridge.keep_state_beside(file);
+        }
+
+        let (files, saved) = StateFiles::open(&self.location);
         self.files = files;
 
         // The notes tell which of the states that HAProxy has loaded an earlier run has set.

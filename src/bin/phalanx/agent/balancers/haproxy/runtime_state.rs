@@ -61,7 +61,7 @@ pub(super) struct Row {
 }
 
 /// The number of fields that HAProxy requires in version 1 of the format.
-const FIELD_COUNT: usize = 20;
+pub(super) const FIELD_COUNT: usize = 20;
 
 /// The bits of a check's state.
 const IN_PROGRESS: u32 = 0x01;
