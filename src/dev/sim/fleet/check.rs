@@ -17,7 +17,7 @@ pub(crate) const CHECK_TIMEOUT: Duration = ABSENCE_TIMEOUT;
 /// The time limit for the connections of a reachable balancer to become known.
 pub(crate) const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time limit for an idle drain without faults. Balancers without the backend take a minute,
-/// and so do vanished ones.
+/// and so do those that left with connections.
 pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(180);
 /// The maximum time for which a connection may have two owners, or none.
 pub(crate) const DOUBLE_OWNER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -125,13 +125,13 @@ pub(crate) fn backend_has_checker(unchecked_for: Duration) -> Result<(), String>
 pub(crate) fn drain_waits_for_connections(
     open: usize,
     is_reachable: bool,
+    has_left: bool,
     path_age: Duration,
 ) -> Result<(), String> {
-    // The wait starts when the balancer is declared dead, which is after it vanished.
     let must_wait = if is_reachable {
         path_age > PROPAGATION_TIMEOUT
     } else {
-        path_age < ABSENCE_TIMEOUT
+        !has_left || path_age < ABSENCE_TIMEOUT
     };
 
     if open > 0 && must_wait {

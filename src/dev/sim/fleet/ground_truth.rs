@@ -1,6 +1,6 @@
 //! Gathers a fleet's ground truth and checks each balancer's tables against it.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use super::{
     BACKENDS, CLIENTS, FLOOR, Host, POOLS, Path, QUIET_INTERVALS, SimBalancer, SimFleet,
@@ -344,6 +344,13 @@ impl SimFleet {
         let started_at = self.hosts[host].since;
 
         if view.state != DrainState::Drained {
+            // Nobody can know that a silent balancer has no connections.
+            let silent_hosts = self.paths_from(host).filter(|(_, path)| !path.is_open);
+            let silent: BTreeSet<_> = silent_hosts.map(|(other, _)| other.id.clone()).collect();
+            if !view.waiting_for.is_empty() && view.waiting_for.is_subset(&silent) {
+                return Ok(());
+            }
+
             let idle_since = self
                 .last_fault_at
                 .max(self.used_at[backend])
@@ -382,7 +389,11 @@ impl SimFleet {
 
             let connections = other.connection_count(world, backend);
             let path_age = Duration::from_micros(world.now - path.since);
-            check::drain_waits_for_connections(connections, path.is_open, path_age)
+            let has_left = other
+                .balancer
+                .as_ref()
+                .is_some_and(|balancer| balancer.restarts_in_process);
+            check::drain_waits_for_connections(connections, path.is_open, has_left, path_age)
                 .map_err(|error| format!("{error}: {}", other.id))?;
         }
 

@@ -11,7 +11,7 @@ const SPAN: Duration = Duration::from_secs(600);
 #[test]
 #[should_panic(expected = "it has 1 owners after")]
 fn a_flow_stays_with_the_node_that_gets_its_packets() {
-    seeds(101..102, |world| {
+    seeds(185..186, |world| {
         let mut fleet = SimFleet::start(world);
         fleet.skips_ownerless_flows = true;
         fleet.start_events(world);
