@@ -42,8 +42,12 @@ pub(super) fn status(
         return view;
     }
 
-    let lost_nodes = view.nodes.extract_if(.., |_, progress| progress.is_missing);
-    for (node, progress) in lost_nodes {
+    for (node, progress) in std::mem::take(&mut view.nodes) {
+        if !progress.is_missing {
+            view.nodes.insert(node, progress);
+            continue;
+        }
+
         view.open = view.open.saturating_sub(progress.open.unwrap_or(0));
         if view.waiting_for.remove(&node) {
             view.unconfirmed.insert(node);

@@ -98,7 +98,7 @@ impl Fleet {
 impl Fleet {
     /// Has the nearest node that can do so save this node's orders. Returns whether one has.
     pub(crate) async fn save_elsewhere(&self, cluster: &Cluster) -> bool {
-        let mut peers = Vec::from_iter(cluster.all_nodes().into_values());
+        let mut peers: Vec<_> = cluster.all_nodes().into_values().collect();
         peers.retain(|peer| peer.status == NodeStatus::Alive && peer.node_id != cluster.node_id());
         peers.cold_sort_by_key(|peer| peer.rtt.unwrap_or(Duration::MAX));
 
