@@ -20,14 +20,7 @@ async fn templates_see_unlisted_backends_and_a_failed_check_keeps_the_old_file()
     desk.configure("lb-1", "bind-port = 0", tables);
     let agent = desk.start_configured("lb-1").await;
     let read = |name| fs::read_to_string(desk.path(name)).unwrap_or_default();
-    until("the backend is known", || {
-        desk.run(&agent, &["backends", "show", "db"], "").code == Some(0)
-    })
-    .await;
-    assert_eq!(
-        desk.run(&agent, &["drain", "db", "--wait", "120"], "").code,
-        Some(0)
-    );
+    desk.ok(&agent, &["drain", "db", "--force", "--wait", "120"]);
     until("both files say so", || {
         read("a") == "drained" && read("loaded").ends_with("drained")
     })
