@@ -107,6 +107,13 @@ impl ConsecutiveErrors {
         self.has_errors() && lock(&self.details.body_errors).current.is_some()
     }
 
+    /// Whether the last error was in a body, and the first of those came before `time`.
+    pub(in crate::lb) fn has_broken_body_before(&self, time: Instant) -> bool {
+        let errors = lock(&self.details.body_errors);
+        let bodies = errors.current.as_ref();
+        bodies.is_some_and(|bodies| bodies.first_break_at <= time)
+    }
+
     /// Handles a response that its client drops before the end. Returns whether it is a success.
     pub(in crate::lb) fn on_dropped_body(&self, started_at: Instant) -> bool {
         if !self.has_errors() {

@@ -149,13 +149,13 @@ impl Inner {
                 state.steering.set_picked(pool, is_picked, now);
             });
 
-            let backend_set = Arc::new(BackendSet::new(BackendSetParams {
+            let backend_set = BackendSet::new(BackendSetParams {
                 name: pool.into(),
                 zone,
                 may_be_emptied: fleet.state.steering.has_no_floor(pool),
                 application_load: Arc::clone(&self.requests.application_load),
                 reporter: self.request_end_callback(),
-            }));
+            });
 
             for name in fleet.state.steering.backends_in(pool) {
                 let row = fleet.state.row(name);

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, RwLock};
+use std::sync::{Arc, Mutex, RwLock, Weak};
 
 use arc_swap::ArcSwap;
 use tokio::sync::{Notify, watch};
@@ -162,6 +162,8 @@ pub(in crate::lb) struct BackendSet {
     members: Mutex<BTreeMap<Arc<str>, SetMember>>,
     snapshot: ArcSwap<Snapshot>,
     successes: Arc<ConsecutiveSuccesses>,
+    /// For the slots, which refer to their set.
+    weak_self: Weak<Self>,
 }
 
 /// The state of a backend in one set.
@@ -202,13 +204,14 @@ struct Snapshot {
 }
 
 impl BackendSet {
-    pub(in crate::lb) fn new(params: BackendSetParams) -> Self {
-        Self {
+    pub(in crate::lb) fn new(params: BackendSetParams) -> Arc<Self> {
+        Arc::new_cyclic(|weak_self| Self {
             params,
             members: Mutex::default(),
             snapshot: ArcSwap::default(),
             successes: Arc::default(),
-        }
+            weak_self: Weak::clone(weak_self),
+        })
     }
 
     pub(super) const fn name(&self) -> &Arc<str> {
@@ -239,6 +242,18 @@ impl BackendSet {
         let snapshot = self.snapshot.load();
         let ready = snapshot.subset(Subset::Ready);
         ready.slots().any(|slot| !slot.is_kept_by_floor)
+    }
+
+    /// Whether another backend's responses get past the age at which one of `slot` has broken.
+    #[cfg(feature = "tower")]
+    pub(super) fn do_others_get_past(&self, slot: &Slot, age: std::time::Duration) -> bool {
+        let snapshot = self.snapshot.load();
+        [Subset::Ready, Subset::Down]
+            .into_iter()
+            .flat_map(|subset| snapshot.subset(subset).slots())
+            .filter(|other| !Arc::ptr_eq(&other.counter, &slot.counter))
+            .filter(|other| !other.counter.consecutive_errors.is_failing())
+            .any(|other| other.clients.bodies.get_past(age))
     }
 
     /// Drops the clients that one `PoolClient` has made.
@@ -415,6 +430,7 @@ impl BackendSet {
         let mut slot = Slot::new(Arc::clone(&info.entry), address, counter, reporter);
         slot.is_kept_by_floor = info.status == PickStatus::KeptByFloor;
         slot.pool_successes = Arc::clone(&self.successes);
+        slot.backend_set = Weak::clone(&self.weak_self);
         slot.is_excluded_by_order = member.is_excluded_by_order.clone();
 
         #[cfg(feature = "tower")]

@@ -8,7 +8,7 @@ use std::{any::Any, time::Duration};
 use arc_swap::ArcSwap;
 use tokio::time::Instant;
 
-use super::unresponsive::AnswerCount;
+use super::{recent_bodies::RecentBodies, unresponsive::AnswerCount};
 use crate::util::{clock, small_map::SmallMap, sync::lock};
 
 /// The number of requests that avoid reused connections after a reset. A time limit instead of this
@@ -24,6 +24,7 @@ pub(super) struct ClientCache {
     new_connection_requests: AtomicU32,
     evicted_at: Mutex<Option<Instant>>,
     pub(super) answers: AnswerCount,
+    pub(super) bodies: RecentBodies,
 }
 
 impl ClientCache {

@@ -23,6 +23,8 @@ mod keyed;
 mod no_backend;
 mod outliers;
 #[cfg(feature = "tower")]
+mod recent_bodies;
+#[cfg(feature = "tower")]
 mod service;
 pub(super) mod slot;
 #[cfg(feature = "tower")]

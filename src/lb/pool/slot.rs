@@ -1,14 +1,16 @@
 //! A backend that a pool can pick, and the guard of a request that has picked it.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::{Arc, Weak};
 use std::{fmt, net::SocketAddr, num::NonZero};
 
 use tokio::sync::watch;
 
 #[cfg(feature = "tower")]
 use super::client_cache::ClientCache;
-use super::{consecutive_successes::ConsecutiveSuccesses, upstream::Upstream};
+use super::{
+    backend_set::BackendSet, consecutive_successes::ConsecutiveSuccesses, upstream::Upstream,
+};
 use crate::lb::{Backend, consecutive_errors::ErrorOrigin, drain::TargetCounter};
 use crate::types::{error::OneLine, members::owner_hash};
 
@@ -38,6 +40,7 @@ pub(super) struct Slot {
     /// consistent-hashing rings.
     pub(super) hash: u64,
     pub(super) upstream: Upstream,
+    pub(super) backend_set: Weak<BackendSet>,
     /// Becomes true when an order takes the backend out of the pool. The channel outlives the slot.
     pub(super) is_excluded_by_order: watch::Sender<bool>,
     #[cfg(feature = "tower")]
@@ -61,6 +64,7 @@ impl Slot {
             upstream: Upstream::new(Arc::clone(&counter.target), address, entry),
             is_kept_by_floor: false,
             pool_successes: Arc::default(),
+            backend_set: Weak::new(),
             is_excluded_by_order: watch::Sender::default(),
             #[cfg(feature = "tower")]
             clients: Arc::default(),

@@ -181,8 +181,10 @@ async fn a_fault_anywhere_in_the_answer_sets_a_backend_aside() {
                 let _ = response.unwrap().collect().await;
             }
         }
+        // A broken body counts only once the other backend has completed one.
+        let uncounted = usize::from(matches!(fault, "grpc trailers" | "body"));
         assert_eq!(
-            asked.load(SeqCst) == 5,
+            (5..=5 + uncounted).contains(&asked.load(SeqCst)),
             fault != "not found",
             "{fault}: {asked:?}"
         );

@@ -11,7 +11,7 @@ use super::outcome::{OpenResponse, PendingAttempt, grpc_server_error};
 use super::{
     BoxError,
     body::PoolBody,
-    failure::{AttemptFailure, is_connection_error, is_refused_stream},
+    failure::{AttemptFailure, is_refused_stream},
     head_copy::HeadCopy,
 };
 use crate::lb::pool::{NoBackend, Pool, Upstream, error_chain::causes, slot::Slot};
@@ -23,8 +23,7 @@ pub(super) struct Attempts {
     scheme: Scheme,
     /// The hash of the request's key.
     key: Option<u64>,
-    /// Whether the first attempt has met a routine GOAWAY, which must not move a key to another
-    /// backend.
+    /// Whether the first attempt has met a GOAWAY, which must not move a key to another backend.
     may_reuse_backend: bool,
     pub(super) failures: Vec<(Upstream, AttemptFailure)>,
 }
@@ -117,11 +116,6 @@ impl Attempts {
         // backend does not reach all of them (RFC 9110, 9.2.2).
         let may_send_twice = self.is_idempotent() && !self.may_have_arrived();
         self.failures.push((picked.upstream().clone(), failure));
-
-        // This request may have ended the connection, and would end those of further backends.
-        if failure == AttemptFailure::MaybeProcessed && causes(error).any(is_connection_error) {
-            return false;
-        }
 
         let is_safe_to_repeat = failure != AttemptFailure::MaybeProcessed || may_send_twice;
         self.failures.len() < ATTEMPTS_MAX && is_safe_to_repeat

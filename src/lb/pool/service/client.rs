@@ -86,8 +86,8 @@ impl Pool {
 /// - **A request is repeated where that is safe,** in up to three attempts. Any request is repeated
 ///   if the backend provably has not processed it. An idempotent one is also repeated once if no
 ///   response has begun. So a POST is never processed twice. No request is repeated once more than
-///   64 KiB of its body were read, or after a GOAWAY with an error. If a backend closes an HTTP/1
-///   connection during a request, its next 200 POSTs get new connections.
+///   64 KiB of its body were read. If a backend closes an HTTP/1 connection during a request, its
+///   next 200 POSTs get new connections.
 ///
 /// A response's extensions have its [`Upstream`]. The error is a
 /// [`NoBackend`](crate::lb::pool::NoBackend) or an [`UpstreamError`].

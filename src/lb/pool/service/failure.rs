@@ -64,25 +64,11 @@ pub(super) struct AnswerTimeout(pub(super) Duration);
 pub(super) fn is_refused_stream(error: &(dyn Error + 'static)) -> bool {
     if let Some(error) = error.downcast_ref::<h2::Error>() {
         // h2 passes a GOAWAY only to the streams after the last one that the backend has accepted.
-        let harmless_reason = if error.is_go_away() {
-            h2::Reason::NO_ERROR
-        } else {
-            h2::Reason::REFUSED_STREAM
-        };
-        return error.is_remote() && error.reason() == Some(harmless_reason);
+        let is_refused = error.is_go_away() || error.reason() == Some(h2::Reason::REFUSED_STREAM);
+        return error.is_remote() && is_refused;
     }
 
     error.is::<UnsentRequest>()
-}
-
-/// Whether the backend has ended an HTTP/2 connection with an error (RFC 9113, 5.4.1).
-pub(super) fn is_connection_error(error: &(dyn Error + 'static)) -> bool {
-    let Some(error) = error.downcast_ref::<h2::Error>() else {
-        return false;
-    };
-
-    let is_go_away_from_backend = error.is_remote() && error.is_go_away();
-    is_go_away_from_backend && error.reason() != Some(h2::Reason::NO_ERROR)
 }
 
 /// Whether the request has timed out or was cancelled. Neither proves by itself that nothing was

@@ -28,8 +28,8 @@ pub(super) struct StreamLease {
 /// connection ends or has no free stream. hyper-util's `Client` does neither: it sends the
 /// backend's address, and lets a request wait behind the open streams.
 ///
-/// A connection has 10 s to be established, even if the request that started it is dropped.
-/// Meanwhile later requests try again beside it, at most once a second.
+/// A connection has 10 s until the backend's first frame, even if the request that started it is
+/// dropped. Meanwhile later requests try again beside it, at most once a second.
 ///
 /// A head of over 8 KiB shares a connection only with heads of about its size, since the backend
 /// may end the connection for it.
@@ -119,10 +119,6 @@ where
                 });
                 let connection = connecting.await?;
 
-                // The first stream is within any limit, and need not wait to learn it.
-                if streams_ahead > 0 {
-                    connection.wait_for_settings().await;
-                }
                 if streams_ahead < connection.streams_max() {
                     let sender = connection.sender.clone();
                     break (lease, sender);

@@ -59,7 +59,7 @@ impl Http2Connection {
 
         let (sender, mut dispatcher) = builder.handshake(stream).await?;
 
-        let (limit_sender, streams_max) = watch::channel(STREAMS_UNKNOWN);
+        let (limit_sender, mut streams_max) = watch::channel(STREAMS_UNKNOWN);
         // Each poll of the dispatcher also publishes the backend's current limit of streams.
         let dispatcher = poll_fn(move |cx| {
             let current_limit = dispatcher.current_max_send_streams();
@@ -74,6 +74,12 @@ impl Http2Connection {
         // The task ends after the last sender and the last stream. The requests report its errors.
         tokio::spawn(async move { tokio::join!(biased; socket, dispatcher) });
 
+        // hyper's handshake ends before the backend has said anything (RFC 9113, 3.4).
+        let settings = streams_max.wait_for(|limit| *limit != STREAMS_UNKNOWN);
+        if settings.await.is_err() {
+            return Err("the backend has closed the connection without speaking HTTP/2".into());
+        }
+
         Ok(Self {
             sender,
             streams_max,
@@ -83,16 +89,6 @@ impl Http2Connection {
     pub(super) fn streams_max(&self) -> usize {
         let backend_limit = *self.streams_max.borrow();
         backend_limit.clamp(1, STREAMS_MAX)
-    }
-
-    /// Waits until the backend has announced its limit of streams, or the connection has ended.
-    pub(super) async fn wait_for_settings(&self) {
-        if *self.streams_max.borrow() != STREAMS_UNKNOWN {
-            return;
-        }
-
-        let mut receiver = self.streams_max.clone();
-        let _ = receiver.wait_for(|limit| *limit != STREAMS_UNKNOWN).await;
     }
 }
 

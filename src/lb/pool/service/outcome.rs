@@ -7,6 +7,7 @@ use tokio::time::Instant;
 
 use super::{failure::AttemptFailure, http2::StreamLease};
 use crate::lb::consecutive_errors::ErrorOrigin;
+use crate::lb::pool::recent_bodies::{BodyEnd, OpenBody};
 use crate::lb::pool::{slot::Picked, unresponsive::RequestStart};
 
 /// A request that has no answer yet. It is dropped when the client disconnects, or at a caller's
@@ -72,10 +73,16 @@ impl Drop for PendingAttempt {
 /// its backend has last failed.
 pub(super) struct OpenResponse {
     pub(super) picked: Picked,
-    started_at: Instant,
-    /// The backend's consecutive errors after the head; `None` once the response has its result.
-    errors_at_head: Option<u32>,
+    /// `None` once the response has its result.
+    pending: Option<PendingBody>,
     _stream: Option<StreamLease>,
+}
+
+#[derive(Clone, Copy)]
+struct PendingBody {
+    body: OpenBody,
+    /// The backend's consecutive errors after the head.
+    errors_at_head: u32,
 }
 
 impl OpenResponse {
@@ -98,23 +105,21 @@ impl OpenResponse {
             }
         }
 
-        let errors_at_head = match error {
-            None => Some(counter.consecutive_errors.errors()),
-            Some(_) => None,
-        };
+        let pending = error.is_none().then(|| PendingBody {
+            body: picked.slot().clients.bodies.on_start(started_at),
+            errors_at_head: counter.consecutive_errors.errors(),
+        });
 
         Self {
-            errors_at_head,
             picked,
-            started_at,
+            pending,
             _stream: stream,
         }
     }
 
     /// Reports that the body has ended successfully.
     pub(super) fn succeed(mut self) {
-        let was_pending = self.errors_at_head.is_some();
-        self.errors_at_head = None;
+        let was_pending = self.end(BodyEnd::Whole).is_some();
 
         // Unless the backend's last error was in a body, the head has counted as the success.
         let errors = &self.picked.slot().counter.consecutive_errors;
@@ -125,27 +130,45 @@ impl OpenResponse {
 
     /// Reports that the body has broken off, or has ended with an error.
     pub(super) fn fail(mut self, error: &dyn Display) {
-        let Some(errors_at_head) = self.errors_at_head.take() else {
+        let Some(pending) = self.end(BodyEnd::Broken) else {
             return;
         };
+        let started_at = pending.body.started_at;
+        let slot = self.picked.slot();
+        let errors = &slot.counter.consecutive_errors;
 
-        let picked = &self.picked;
-        let errors = &picked.slot().counter.consecutive_errors;
-        let is_further_error = errors.on_broken_body(self.started_at, errors_at_head);
-        if is_further_error {
-            picked.count_error(picked.request_origin(), error);
+        let backend_set = slot.backend_set.upgrade();
+        let age = started_at.elapsed();
+        if !backend_set.is_some_and(|set| set.do_others_get_past(slot, age)) {
+            // This is how responses end in the pool. One that began after the errors ends them.
+            if errors.has_broken_body_before(started_at) {
+                self.picked.succeeded();
+            }
+            return;
         }
+
+        let is_further_error = errors.on_broken_body(started_at, pending.errors_at_head);
+        if is_further_error {
+            self.picked.count_error(self.picked.request_origin(), error);
+        }
+    }
+
+    /// Notes the end of the body; `None` if the response had its result before.
+    fn end(&mut self, end: BodyEnd) -> Option<PendingBody> {
+        let pending = self.pending.take()?;
+        self.picked.slot().clients.bodies.on_end(pending.body, end);
+        Some(pending)
     }
 }
 
 impl Drop for OpenResponse {
     fn drop(&mut self) {
-        if self.errors_at_head.is_none() {
+        let Some(pending) = self.end(BodyEnd::Dropped) else {
             return;
-        }
+        };
 
         let errors = &self.picked.slot().counter.consecutive_errors;
-        let is_success = errors.on_dropped_body(self.started_at);
+        let is_success = errors.on_dropped_body(pending.body.started_at);
         if is_success {
             self.picked.succeeded();
         }

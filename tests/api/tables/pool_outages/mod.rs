@@ -5,6 +5,7 @@
 mod outage;
 mod pipes;
 mod rules;
+mod streams;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;

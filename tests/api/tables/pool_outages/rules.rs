@@ -24,7 +24,7 @@ use crate::tables::pool::{alone, shares};
 use crate::tables::{list, secs};
 
 /// A pool of two backends with streams that last for an hour. The first has been set aside for
-/// five streams that broke at an age, and is repaired.
+/// five streams that broke at an age which the second's got past, and is repaired.
 struct Repaired {
     _cluster: Cluster,
     pool: Pool,
@@ -36,6 +36,7 @@ impl Repaired {
         let (cluster, fleet) = alone(FleetRules::default(), None);
         list(&fleet, 2);
         let pool = fleet.pool("web");
+        complete_stream_at_second(&pool, age).await;
 
         let breaking = client_for_first(&pool, Site::new(Outage::BrokenBody, age, true));
         for _ in 0..5 {
@@ -66,14 +67,24 @@ impl Repaired {
     }
 }
 
-/// A client whose requests have changing keys that all belong to the first backend.
+/// Shows that responses can last this long, so that those that break count.
+async fn complete_stream_at_second(pool: &Pool, age: Duration) {
+    let client = client_for("web-2", pool, Site::new(Outage::BrokenBody, age, false));
+    open(&client).await.collect().await.unwrap();
+}
+
 fn client_for_first(pool: &Pool, site: Arc<Site>) -> Upstreams {
+    client_for("web-1", pool, site)
+}
+
+/// A client whose requests have changing keys that all belong to one backend.
+fn client_for(backend: &str, pool: &Pool, site: Arc<Site>) -> Upstreams {
     // A pool without errors shows the keys' homes.
     let (_cluster, fleet) = alone(FleetRules::default(), None);
     list(&fleet, 2);
     let keys: Vec<_> = (0..20)
         .map(|number| number.to_string())
-        .filter(|key| fleet.pool("web").pick_by(key).unwrap().name() == "web-1")
+        .filter(|key| fleet.pool("web").pick_by(key).unwrap().name() == backend)
         .collect();
 
     let next = AtomicUsize::new(0);
@@ -119,6 +130,7 @@ async fn streams_that_break_together_are_one_error() {
     let (_cluster, fleet) = alone(FleetRules::default(), None);
     list(&fleet, 2);
     let pool = fleet.pool("web");
+    complete_stream_at_second(&pool, secs(3)).await;
     let client = client_for_first(&pool, Site::new(Outage::BrokenBody, secs(3), true));
 
     let streams = (0..50).map(|_| async { open(&client).await.collect().await.unwrap_err() });
@@ -131,6 +143,7 @@ async fn readers_who_notice_a_restart_late_do_not_set_the_backend_aside() {
     let (_cluster, fleet) = alone(FleetRules::default(), None);
     list(&fleet, 2);
     let pool = fleet.pool("web");
+    complete_stream_at_second(&pool, secs(30)).await;
 
     // All streams break after a second, and one reader notices that in each further second.
     let client = client_for_first(&pool, Site::new(Outage::BrokenBody, secs(1), true));
@@ -293,7 +306,7 @@ async fn a_large_head_shares_a_connection_only_with_similar_ones() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn no_request_is_repeated_after_a_goaway_with_an_error() {
+async fn an_unprocessed_request_is_repeated_after_a_goaway_with_an_error() {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
     /// Empty SETTINGS, and a GOAWAY with `ENHANCE_YOUR_CALM` that takes no stream.
@@ -304,8 +317,10 @@ async fn no_request_is_repeated_after_a_goaway_with_an_error() {
         DIALS.fetch_add(1, SeqCst);
         let (near, mut far) = tokio::io::duplex(1 << 16);
         tokio::spawn(async move {
+            let (settings, go_away) = REFUSAL.split_at(9);
+            far.write_all(settings).await?;
             sleep(secs(1)).await; // the request has arrived by then
-            far.write_all(REFUSAL).await?;
+            far.write_all(go_away).await?;
             far.read_to_end(&mut Vec::new()).await
         });
         near
@@ -315,5 +330,30 @@ async fn no_request_is_repeated_after_a_goaway_with_an_error() {
         .oneshot(outage::page_request("", 0))
         .await
         .unwrap_err();
-    assert_eq!(DIALS.load(SeqCst), 1);
+    assert_eq!(DIALS.load(SeqCst), 3);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_connection_that_is_accepted_but_never_greets_is_replaced() {
+    static DIALS: AtomicUsize = AtomicUsize::new(0);
+    let (_cluster, client) = client_with(1, || async {
+        if DIALS.fetch_add(1, SeqCst) > 0 {
+            return sound_connection();
+        }
+
+        let (near, far) = tokio::io::duplex(1 << 16);
+        tokio::spawn(async move {
+            let _open = far;
+            std::future::pending::<()>().await;
+        });
+        near
+    });
+
+    let client = &client;
+    let callers = [0, 2].map(|delay| async move {
+        sleep(secs(delay)).await;
+        let sending = client.clone().oneshot(outage::page_request("", 0));
+        outage::is_served(sending, secs(5)).await
+    });
+    assert_eq!(join_all(callers).await, [true; 2]);
 }
