@@ -100,6 +100,12 @@ pub(crate) struct LiveNodes {
 }
 
 impl LiveNodes {
+    /// The number of times that this node has returned after an absence.
+    pub(super) fn local_return_count(&self) -> u32 {
+        self.get(&self.local_node)
+            .map_or(0, |node| node.return_count)
+    }
+
     pub(crate) fn alone(local_node: NodeId) -> Self {
         Self {
             nodes: SmallMap::from([(local_node.clone(), LiveNode::alive(None))]),

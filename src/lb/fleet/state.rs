@@ -142,6 +142,10 @@ impl FleetState {
 
         match input {
             FeedInput::Timeout => self.steering.handle_timeout(now),
+            FeedInput::Members(_, live) => {
+                self.steering
+                    .set_return_count(live.local_return_count(), now);
+            }
             FeedInput::Synced => self.steering.on_synced(now),
             // An agent leaves its balancers unchanged until it is synced, since their state may be
             // newer than its saved one.

@@ -583,7 +583,7 @@ impl HealthLogic {
     ) {
         let previous = &self.observations.live;
         let is_no_longer_recent = is_local_node_recent(previous) && !is_local_node_recent(&live);
-        let was_absent = local_return_count(previous) < local_return_count(&live);
+        let was_absent = previous.local_return_count() < live.local_return_count();
 
         self.observations.apply_members(live, now, changes);
         if was_absent {
@@ -618,12 +618,6 @@ impl HealthLogic {
 fn is_local_node_recent(live: &LiveNodes) -> bool {
     live.get(&live.local_node)
         .is_some_and(|node| node.is_recent)
-}
-
-/// The number of times that this node has returned after an absence.
-fn local_return_count(live: &LiveNodes) -> u32 {
-    live.get(&live.local_node)
-        .map_or(0, |node| node.return_count)
 }
 
 fn has_known_status(report: &Register<Health>) -> bool {

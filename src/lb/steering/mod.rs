@@ -64,6 +64,10 @@ pub(crate) struct SteeringRules {
 /// Envoy's panic threshold is the same.
 const PICKED_POOL_FLOOR: MinReady = MinReady::percent(50);
 
+/// The time in which a node that was cut off receives the reports that it has missed. An order may
+/// arrive before them, and is never taken back.
+const CATCH_UP_DELAY: Duration = Duration::from_secs(3);
+
 #[derive(Default)]
 pub(crate) struct Steering {
     pub(crate) rules: SteeringRules,
@@ -85,6 +89,10 @@ pub(crate) struct Steering {
     /// Whether the tables have received the cluster's complete state. Before that, a pool's size is
     /// unknown.
     has_synced: bool,
+    /// How often this node has returned after an absence.
+    return_count: u32,
+    /// Set after a return, while the health results may be those from before the absence.
+    catches_up_until: Option<MonoTime>,
     /// Whether the applied orders come from a [`SavedSteering`].
     is_restored: bool,
     /// While frozen: whether the node had synced, so that the frozen state is complete.
@@ -315,6 +323,14 @@ impl Steering {
         self.recompute_everything(now);
     }
 
+    /// Notes this node's returns. After each, the floors hold new orders for a moment.
+    pub(crate) fn set_return_count(&mut self, return_count: u32, now: MonoTime) {
+        let previous_count = std::mem::replace(&mut self.return_count, return_count);
+        if return_count > previous_count && self.rules.floors.can_hold_orders() {
+            self.catches_up_until = Some(now + CATCH_UP_DELAY);
+        }
+    }
+
     /// Freezes or unfreezes this node. Returns whether that is a change.
     pub(crate) fn set_frozen(&mut self, is_frozen: bool, now: MonoTime) -> bool {
         if is_frozen == self.is_frozen() {
@@ -443,6 +459,10 @@ impl Steering {
             return is_last_working && (floor.is_enabled() || has_unchecked_replacement);
         }
 
+        if floor.is_enabled() && self.catches_up_until.is_some() {
+            return true;
+        }
+
         let mut excluded = BackendCounts::default();
         excluded.add(pool_entry.state, 1);
         let pool_name = ""; // only the margin's flags are read
@@ -560,6 +580,11 @@ impl Steering {
             self.recompute(&name, now);
         }
 
+        let has_caught_up = self.catches_up_until.take_if(|end| *end <= now).is_some();
+        if has_caught_up {
+            self.dirty_pools.extend(self.pools.keys().cloned());
+        }
+
         self.dirty_pools
             .extend(self.pools_with_timeout.iter().cloned());
         self.reconcile_pools(now);
@@ -586,6 +611,7 @@ impl Steering {
             .iter()
             .filter_map(|pool| self.pools.get(pool)?.checks_until)
             .chain(first_check)
+            .chain(self.catches_up_until)
             .min()
     }
 }

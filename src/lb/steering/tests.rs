@@ -231,6 +231,20 @@ fn is_ready(decision: &SteeringDecision) -> bool {
 }
 
 #[test]
+fn an_order_that_arrives_with_a_return_waits_for_the_missed_reports() {
+    for (health_of_a, is_obeyed) in [(Unhealthy, false), (Healthy, true)] {
+        let mut node = Node::synced(rules(), "abc");
+
+        node.update(|steering, now| steering.set_return_count(1, now));
+        node.drain('c');
+        node.check('a', health_of_a, Unknown);
+        node.wait(CATCH_UP_DELAY);
+
+        assert_eq!(node.decisions["c"].drain_hold.is_none(), is_obeyed);
+    }
+}
+
+#[test]
 fn below_the_floor_a_node_checks_the_pool_and_follows_only_its_own_results() {
     let mut node = Node::synced(rules(), "abcd");
 
