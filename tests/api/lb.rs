@@ -380,7 +380,10 @@ async fn flows_pass_from_a_dead_node_each_to_one_survivor_that_is_told() {
         (shadow.owner, shadow.is_own, shadow.flow.bytes),
         (id("n2"), false, 1_000)
     );
-    assert!(!tables[0].seen(&flow_key(1), 1, 1), "it is another's");
+    assert!(
+        !tables[0].update(&flow_key(1), shadow.flow),
+        "it is another's"
+    );
     drop((tables.pop(), fleet.pop()));
     let own = |table: &Conntrack| table.stats().own;
     until("each has one owner", || {

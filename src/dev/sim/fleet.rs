@@ -12,8 +12,6 @@ mod circuit;
 mod events;
 mod flows;
 mod ground_truth;
-#[cfg(test)]
-mod known_faults;
 mod tables;
 #[cfg(test)]
 mod tests;
@@ -47,7 +45,11 @@ const POOLS: [&str; BACKENDS.len()] = ["web", "web", "web", "api", "api", "web",
 const FLOOR: MinReady = MinReady::percent(50);
 /// The number of backends that all balancers have. Only some have the rest, like a canary.
 const COMMON_BACKENDS: usize = 5;
-const CLIENTS: u16 = 8;
+const CLIENTS: u16 = 24;
+/// The number of clients that send a packet at every check. The others pause.
+const BUSY_CLIENTS: u16 = 8;
+/// The number of balancers up to which further ones join.
+const HOSTS_MAX: usize = 6;
 
 /// Intervals, in microseconds, at which tables are fed, balancers run and invariants are checked.
 #[derive(Clone, Copy)]
@@ -104,6 +106,8 @@ struct Host {
     is_up: bool,
     /// When `is_up` last changed.
     since: u64,
+    /// Whether the network sends clients to the host. It does so once the host is synced.
+    is_in_rotation: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -114,6 +118,8 @@ pub(crate) struct FleetStats {
     pub(crate) completed_drain_checks: u64,
     pub(crate) dead_backend_checks: u64,
     pub(crate) open_circuit_checks: u64,
+    /// Packets that had to find their flow after a pause of over half its time to live.
+    pub(crate) quiet_flow_checks: u64,
     /// Checks of a pool in which the floor kept a backend against a verdict or an order.
     pub(crate) floor_checks: u64,
 }
@@ -145,9 +151,6 @@ pub(crate) struct SimFleet {
     pub(crate) floor: MinReady,
     /// The maximum time from one fault to the next.
     pub(crate) fault_interval_max: Duration,
-    /// Whether a run goes on past a flow without an owner. That fault is in `known_faults`, and
-    /// would keep half of the seeds from the other checks.
-    pub(crate) skips_ownerless_flows: bool,
     pub(crate) stats: FleetStats,
 }
 
@@ -214,7 +217,6 @@ impl SimFleet {
             events: BTreeMap::new(),
             floor,
             fault_interval_max: Duration::from_secs(400),
-            skips_ownerless_flows: false,
             stats: FleetStats::default(),
         };
 
@@ -265,6 +267,24 @@ impl SimFleet {
             self.last_event_at = world.now;
             self.run_event(world, event);
             self.track_hosts(world);
+        }
+    }
+
+    /// Starts a balancer that the fleet has not had before.
+    fn add_host(&mut self, world: &mut World) {
+        for id in world.start(1) {
+            let mut host = Host::random(world, id);
+            host.since = world.now;
+            self.hosts.push(host);
+        }
+
+        let closed_path = Path {
+            is_open: false,
+            since: world.now,
+        };
+        self.paths.push(Vec::new());
+        for paths in &mut self.paths {
+            paths.resize(self.hosts.len(), closed_path);
         }
     }
 
@@ -348,6 +368,7 @@ impl Host {
             cannot_reach_backends: false,
             is_up: true,
             since: 0,
+            is_in_rotation: false,
         }
     }
 

@@ -79,6 +79,9 @@ impl Default for ConntrackRules {
 impl ConntrackRules {
     fn validate(self) -> Result<(), Error> {
         validate::period("the time to live", self.ttl)?;
+        if self.min_age > self.ttl {
+            validate::period("the minimum age", self.min_age)?;
+        }
         validate::count("max-per-source", self.max_per_source)
     }
 }
@@ -285,8 +288,8 @@ impl Conntrack {
     /// is unknown or has no backend; choose one then, and [`insert`](Self::insert) the flow.
     ///
     /// A flow that gets these calls does not expire, whichever node makes them. This node takes
-    /// another node's flow over, but not within a tenth of the time to live after that node has
-    /// claimed it. So a flow whose packets alternate between two nodes changes its owner only that
+    /// another node's flow over, but not within a tenth of the time to live after giving it up
+    /// itself. So a flow whose packets alternate between two nodes goes back and forth only that
     /// often. Packets that come while another node owns the flow are not counted.
     ///
     /// For a flow that this node owns, this takes no lock that all flows share.
@@ -354,8 +357,9 @@ impl Conntrack {
         })
     }
 
-    /// Replaces a flow's data after packets have arrived. It takes the flow over, or returns
-    /// `false`, in the same cases as [`seen`](Self::seen). A new backend is shared immediately.
+    /// Replaces a flow's data after packets have arrived. It takes the flow over if its owner is
+    /// suspect or gone, and returns `false` if the flow is unknown or another live node owns it. A
+    /// new backend is shared immediately.
     #[expect(
         clippy::must_use_candidate,
         reason = "a flow that has passed on needs no update"
@@ -366,9 +370,8 @@ impl Conntrack {
         table.update(|logic, now, changes| logic.update(&key.normalized(), now, changes, replace))
     }
 
-    /// Counts packets of a flow, and takes it over if its owner is suspect or gone. Returns `false`
-    /// and does nothing if the flow is unknown or another live node owns it. A data path
-    /// should call [`route`](Self::route), which takes such a flow over too.
+    /// Counts packets of a flow, and takes it over as [`route`](Self::route) does. Returns `false`
+    /// if the flow is unknown, or another node still owns it.
     #[expect(
         clippy::must_use_candidate,
         reason = "a flow that has passed on needs no update"
@@ -381,10 +384,15 @@ impl Conntrack {
         }
 
         // No lease covers the packets, so they are counted under the table's lock.
-        let count_packets = |flow: &mut Flow| flow.count_packets(packets, bytes);
+        let mut is_counted = false;
+        let count_packets = |flow: &mut Flow| {
+            flow.count_packets(packets, bytes);
+            is_counted = true;
+        };
         table.update(|logic, now, changes| {
-            logic.update(&key.normalized(), now, changes, count_packets)
-        })
+            logic.route(&key.normalized(), now, changes, count_packets)
+        });
+        is_counted
     }
 
     /// Ends a flow. Returns `false` and does nothing if this node neither owns it, nor is about to

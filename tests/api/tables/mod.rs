@@ -28,6 +28,7 @@ mod pool_keys;
 #[cfg(feature = "tower")]
 mod pool_outages;
 mod programs;
+mod quiet_flows;
 mod restarts;
 mod stale;
 mod threads;

@@ -14,7 +14,7 @@ use crate::{
     dev::sim::{Pid, micros, process::Process},
     lb::{
         PoolMember,
-        conntrack::Flow,
+        conntrack::{Flow, FlowKey, Handover},
         counters::CounterView,
         drain::DrainView,
         external::{BalancerView, Carried},
@@ -23,6 +23,7 @@ use crate::{
         registers::TableWrite,
         table::{Changes, TableLogic as _},
     },
+    util::sync::lock,
 };
 
 /// How often a backend is checked.
@@ -122,6 +123,8 @@ pub(crate) struct SimBalancer {
     reported_loads: [Option<Carried>; BACKENDS.len()],
     /// Whether the node has stopped, and will start again in the same process.
     pub(super) restarts_in_process: bool,
+    /// When the balancer has last given up each flow.
+    pub(super) yielded_at: BTreeMap<FlowKey, u64>,
     /// The configured backends, each with the time of its next check.
     next_checks: Vec<(usize, u64)>,
     /// Whether the balancer reports a check's result only if it has changed.
@@ -172,6 +175,7 @@ impl SimBalancer {
             counted_as,
             reported_loads: Default::default(),
             restarts_in_process: false,
+            yielded_at: BTreeMap::new(),
             tables,
             next_checks,
             reports_only_changes,
@@ -192,6 +196,12 @@ impl SimBalancer {
         if self.tables.may_have_changed {
             self.tables.may_have_changed = false;
             self.views = CachedViews::from_tables(&self.tables);
+        }
+
+        for (key, handover) in lock(&self.tables.handovers).drain(..) {
+            if matches!(handover, Handover::Yielded { .. }) {
+                self.yielded_at.insert(key, micros(now));
+            }
         }
 
         writes

@@ -178,23 +178,21 @@ pub(crate) fn flow_keeps_its_backend(
     }
 }
 
-/// A connection must have one owner: the balancer that gets its packets. The previous owner keeps
-/// it for a tenth of the time to live, from the arrival of its claim. Both own it while the new
-/// claim travels, so `unchanged_for` says how long it has had no owner, one, or several.
+/// A connection must have one owner: the balancer that gets its packets, unless that has just
+/// yielded it. Two own it while a claim travels, so `unchanged_for` says how long it has had no
+/// owner, one, or several. `entitled_for` counts from when the receiver may take it.
 pub(crate) fn flow_has_one_owner(
     owners: usize,
     is_receiver_owner: bool,
-    routed_for: Duration,
+    entitled_for: Duration,
     unchanged_for: Duration,
-    ttl: Duration,
 ) -> Result<(), String> {
-    let has_wrong_count = owners != 1 && unchanged_for.min(routed_for) > DOUBLE_OWNER_TIMEOUT;
-    let handover_delay = ttl / 10;
-    let has_wrong_owner = !is_receiver_owner && routed_for > PROPAGATION_TIMEOUT + handover_delay;
+    let has_wrong_count = owners != 1 && unchanged_for.min(entitled_for) > DOUBLE_OWNER_TIMEOUT;
+    let has_wrong_owner = !is_receiver_owner && entitled_for > PROPAGATION_TIMEOUT;
 
     if has_wrong_count || has_wrong_owner {
         return Err(format!(
-            "it has {owners} owners after {routed_for:?}, the one that gets its packets among them: {is_receiver_owner}"
+            "it has {owners} owners after {entitled_for:?}, the one that gets its packets among them: {is_receiver_owner}"
         ));
     }
 

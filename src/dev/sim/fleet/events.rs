@@ -2,7 +2,7 @@
 
 use std::{ops::Range, time::Duration};
 
-use super::{BACKENDS, Condition, SimFleet, is_active};
+use super::{BACKENDS, Condition, HOSTS_MAX, SimFleet, is_active};
 use crate::{
     NodeId, Options, StateType, Value,
     dev::sim::{World, micros},
@@ -18,6 +18,8 @@ const FAULT_INTERVAL_MIN_MS: u64 = 5_000;
 #[derive(Clone, Copy, Debug)]
 pub(super) enum FleetEvent {
     Start(usize),
+    /// A new balancer starts.
+    Join,
     /// The end of a pause.
     Resume(usize),
     Heal,
@@ -33,6 +35,9 @@ pub(super) enum FleetEvent {
 impl SimFleet {
     /// Starts the recurring faults, backend changes and drains.
     pub(crate) fn start_events(&mut self, world: &mut World) {
+        // Partitions, pauses and crashes can hide a leave.
+        world.checks.allow_lost_leaves();
+
         for event in [
             FleetEvent::Fault,
             FleetEvent::BackendChange,
@@ -41,6 +46,7 @@ impl SimFleet {
         ] {
             self.schedule_within(world, 1..30_000, event);
         }
+        self.schedule_within(world, 1..400_000, FleetEvent::Join);
     }
 
     /// Schedules an event after a random delay from the range.
@@ -76,6 +82,15 @@ impl SimFleet {
                     world.restart(id);
                 }
                 self.last_fault_at = world.now;
+            }
+            FleetEvent::Join if self.hosts.len() >= HOSTS_MAX => {}
+            FleetEvent::Join => {
+                // A new host would be on both sides of a partition.
+                if world.cuts.is_empty() {
+                    self.add_host(world);
+                    self.last_fault_at = world.now;
+                }
+                self.schedule_within(world, 30_000..600_000, FleetEvent::Join);
             }
             FleetEvent::Resume(host) => {
                 self.last_fault_at = world.now;

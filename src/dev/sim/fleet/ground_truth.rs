@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use super::{
-    BACKENDS, CLIENTS, FLOOR, Host, POOLS, Path, QUIET_INTERVALS, SimBalancer, SimFleet,
+    BACKENDS, BUSY_CLIENTS, FLOOR, Host, POOLS, Path, QUIET_INTERVALS, SimBalancer, SimFleet,
     check::{self, PoolUse},
     is_active,
 };
@@ -39,7 +39,7 @@ impl SimFleet {
             }
         }
 
-        for client in 0..CLIENTS {
+        for client in 0..BUSY_CLIENTS {
             let result = self
                 .check_owners(world, client)
                 .map_err(|error| format!("client {client}: {error}"));

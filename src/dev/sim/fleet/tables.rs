@@ -57,19 +57,17 @@ pub(crate) struct Tables {
     pub(crate) flows: Flows,
     /// The targets that the balancer should check immediately.
     pub(crate) requested_checks: Mailbox<Arc<str>>,
-    /// The flows that this node has taken over.
-    pub(crate) promoted_flows: Mailbox<FlowKey>,
+    pub(crate) handovers: Mailbox<(FlowKey, Handover)>,
 }
 
 impl Tables {
     pub(crate) fn new(id: &NodeId, pid: Pid, ttl: Duration, now: MonoTime) -> Self {
         let requested_checks = Mailbox::default();
-        let promoted_flows = Mailbox::default();
+        let handovers = Mailbox::default();
         let check_mailbox = Arc::clone(&requested_checks);
-        let flow_mailbox = Arc::clone(&promoted_flows);
+        let flow_mailbox = Arc::clone(&handovers);
         let on_assigned = Box::new(move |targets: Vec<_>| deliver(&check_mailbox, targets));
-        let on_handover =
-            Box::new(move |flows: Vec<_>| deliver(&flow_mailbox, taken_over_keys(flows)));
+        let on_handover = Box::new(move |flows: Vec<_>| deliver(&flow_mailbox, flows));
 
         let rules = ConntrackRules {
             ttl,
@@ -95,7 +93,7 @@ impl Tables {
             counters: CounterLogic::new(id.clone()),
             flows: Flows::new(rules, id.clone(), on_handover),
             requested_checks,
-            promoted_flows,
+            handovers,
         };
 
         tables.start(pid, now);
@@ -309,12 +307,4 @@ fn is_due(deadline: Option<MonoTime>, now: MonoTime) -> bool {
 fn deliver<T>(mailbox: &Mailbox<T>, items: impl IntoIterator<Item = T>) {
     let mut mailbox = mailbox.lock().expect("the mailbox is not poisoned");
     mailbox.extend(items);
-}
-
-/// The keys of the flows that this node has taken over.
-fn taken_over_keys(handovers: Vec<(FlowKey, Handover)>) -> impl Iterator<Item = FlowKey> {
-    handovers
-        .into_iter()
-        .filter(|(_, handover)| matches!(handover, Handover::Taken { .. }))
-        .map(|(key, _)| key)
 }

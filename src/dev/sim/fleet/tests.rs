@@ -143,12 +143,11 @@ fn the_floor_checkers_count_only_working_backends_and_failures_to_connect() {
 
 #[test]
 fn a_flow_may_have_two_owners_or_none_only_during_a_handover() {
-    let routed_for = secs(56);
-    let ttl = secs(600);
+    let entitled_for = secs(5);
 
     for (owners, is_receiver_owner) in [(2, true), (0, false)] {
         let results = [secs(1), secs(4)].map(|lasted| {
-            check::flow_has_one_owner(owners, is_receiver_owner, routed_for, lasted, ttl).is_ok()
+            check::flow_has_one_owner(owners, is_receiver_owner, entitled_for, lasted).is_ok()
         });
         assert_eq!(results, [true, false], "{owners} owners");
     }
@@ -158,7 +157,6 @@ fn a_flow_may_have_two_owners_or_none_only_during_a_handover() {
 fn tables_stay_correct_through_restarts_pauses_partitions_and_deaths() {
     seeds(0..12, |world| {
         let mut fleet = SimFleet::start(world);
-        fleet.skips_ownerless_flows = true;
         fleet.start_events(world);
 
         fleet.run(world, secs(600));
@@ -230,7 +228,6 @@ mod slow {
     fn conflicting_reports_of_equal_versions_are_resolved() {
         let mut world = World::for_counting(952);
         let mut fleet = SimFleet::start(&mut world);
-        fleet.skips_ownerless_flows = true;
         fleet.start_events(&mut world);
 
         fleet.run(&mut world, secs(1_750));

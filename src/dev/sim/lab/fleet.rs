@@ -94,6 +94,7 @@ fn print_totals(runs: &[(u64, Result<FleetStats, String>)], violations: usize, e
     let dead_checks = total(|stats| stats.dead_backend_checks);
     let drain_checks = total(|stats| stats.completed_drain_checks);
     let circuit_checks = total(|stats| stats.open_circuit_checks);
+    let flow_checks = total(|stats| stats.quiet_flow_checks);
     let floor_checks = total(|stats| stats.floor_checks);
 
     let mut table = Table::new(&["of all fleets", ""]);
@@ -105,6 +106,7 @@ fn print_totals(runs: &[(u64, Result<FleetStats, String>)], violations: usize, e
     row("checks of backends found dead", dead_checks.to_string());
     row("checks of completed drains", drain_checks.to_string());
     row("checks of open circuits", circuit_checks.to_string());
+    row("checks of quiet flows", flow_checks.to_string());
     row(
         "checks of pools that the floor kept up",
         floor_checks.to_string(),
@@ -132,7 +134,6 @@ fn run_fleet(
         };
 
         fleet.fault_interval_max = fault_interval_max;
-        fleet.skips_ownerless_flows = true;
         fleet.start_events(&mut world);
         fleet.run(&mut world, span);
         fleet.stats

@@ -12,7 +12,7 @@ use crate::{
     dev::sim::{FaultKind, World, fleet::Tables, micros, seeds},
     lb::{
         circuit::{Breaker, CircuitState},
-        conntrack::{ConntrackRules, Flow, FlowKey, Flows},
+        conntrack::{ConntrackRules, Flow, FlowKey, Flows, Handover},
         drain::Drain,
         health::{Health, HealthStatus},
         registers::TableWrite,
@@ -365,7 +365,11 @@ mod slow {
 
             let mut promoted: Vec<FlowKey> = Vec::new();
             for tables in fleet.live_tables(world) {
-                promoted.extend(tables.promoted_flows.lock().unwrap().iter());
+                for (key, handover) in tables.handovers.lock().unwrap().iter() {
+                    if matches!(handover, Handover::Taken { .. }) {
+                        promoted.push(*key);
+                    }
+                }
             }
             promoted.sort_unstable();
 

@@ -22,6 +22,8 @@ pub(super) struct FlowEntry {
     /// The time of the next review, which checks the flow's timers. Queue entries with other times
     /// are stale.
     pub(super) review_at: Option<CompactTime>,
+    /// The time at which this node last gave the flow up.
+    pub(super) yielded_at: Option<CompactTime>,
     /// A packet has come here while another node owned the flow.
     pub(super) needs_takeover: bool,
 }
@@ -34,7 +36,7 @@ pub(super) struct NodeClaim {
     pub(super) last_seen_read: u32,
     /// The time at which the claim arrived or expired.
     pub(super) changed_at: CompactTime,
-    /// The claim expired while its node was unresponsive, so the node may still forward the flow.
+    /// The claim's record has expired, but its node may still forward the flow.
     pub(super) is_expired: bool,
 }
 
@@ -69,7 +71,8 @@ pub(super) enum ShareState {
         is_stored: bool,
     },
     Written(CompactTime),
-    /// Read back after a restart, with no packet since: the claim ends when its record does.
+    /// Read back after a restart, with no packet since: a later record of the earlier run replaces
+    /// the claim, and a removal ends it.
     Resumed(CompactTime),
 }
 

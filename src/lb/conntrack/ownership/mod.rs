@@ -204,10 +204,12 @@ impl Flows {
         };
 
         let node = &record.source_node;
+        let has_expired = matches!(change, StateChange::Expired { .. });
         if *node == self.live.local_node {
-            self.on_own_record_ended(&key, now, changes);
-        } else if matches!(change, StateChange::Expired { .. }) && !self.is_alive(node) {
+            self.on_own_record_ended(&key, has_expired, now, changes);
+        } else if has_expired {
             self.retain_expired(&key, node, now);
+            self.take_over_if_needed(&key, now, changes);
             self.resolve_owner(&key, now, changes);
         } else {
             self.drop_claim(&key, node, now, changes);

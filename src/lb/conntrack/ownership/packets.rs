@@ -11,8 +11,9 @@ use crate::lb::{
     live_nodes::MonoTime,
     table::Changes,
 };
+use crate::util::clock;
 
-/// After each claim, a live owner keeps its flow for the time to live divided by this number.
+/// A node that has yielded a flow takes it back only after the time to live divided by this number.
 /// Otherwise a flow whose packets alternate between two nodes would cost a write for each packet.
 const TAKEOVER_DELAY_DIVISOR: u32 = 10;
 
@@ -42,7 +43,7 @@ impl Flows {
         backend
     }
 
-    /// Takes over a flow whose packets have come here, now or once its owner's claim is old enough.
+    /// Takes over a flow whose packets have come here, now or some time after this node yielded it.
     /// No further packet is needed for that, so even a single one keeps the flow from expiring.
     pub(super) fn take_over_if_needed(
         &mut self,
@@ -69,14 +70,16 @@ impl Flows {
         let owner = highest.node.clone();
         let is_expired = highest.is_expired;
         let takeover_delay = self.rules.ttl / TAKEOVER_DELAY_DIVISOR;
-        let takeover_at = highest.changed_at.get() + takeover_delay;
+        let takeover_at = entry
+            .yielded_at
+            .map_or(now, |yielded_at| yielded_at.get() + takeover_delay);
 
         if !self.is_alive(&owner) {
             self.promote(*key, claim, now, changes);
         } else if is_expired || now >= takeover_at {
             self.take_over(*key, claim, now, changes);
         } else if let Some(entry) = self.entries.get_mut(key) {
-            // The owner's claim is too recent, so the takeover waits for the next review.
+            // This node has just yielded the flow, so the takeover waits for the next review.
             entry.needs_takeover = true;
             self.schedule_review(*key, takeover_at);
         }
@@ -103,6 +106,7 @@ impl Flows {
         };
         let mut claim = highest.claim.next_generation();
         claim.closed = true;
+        claim.flow.last_seen = clock::wall_now(); // or the owner would contest the end as outdated
         self.claim_flow(*key, claim, now, changes);
         true
     }

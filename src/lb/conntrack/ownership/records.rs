@@ -56,6 +56,7 @@ impl Flows {
     pub(super) fn on_own_record_ended(
         &mut self,
         key: &FlowKey,
+        has_expired: bool,
         now: MonoTime,
         changes: &mut Changes<FlowView>,
     ) {
@@ -69,7 +70,10 @@ impl Flows {
 
         // Any other claim stays: its record expired while the flow was idle, and the next packets
         // write it again.
-        if was_resumed {
+        if was_resumed && has_expired {
+            // The earlier run may have counted packets after its last write.
+            self.queue_write(*key, now);
+        } else if was_resumed {
             self.expire(key, changes);
             self.resolve_owner(key, now, changes);
         }

@@ -22,6 +22,9 @@ const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(2);
 /// The retention of an unresponsive node's expired claim, as a multiple of the time to live.
 /// Confirming the node's death may take that long.
 const EXPIRED_RETENTION_TTLS: u32 = 2;
+/// The retention of a live node's expired claim. Its next write may be on its way, as when that node
+/// has restarted or this one was paused.
+const EXPIRED_GRACE: Duration = Duration::from_secs(3);
 /// The minimum difference at which one claim's last packet counts as earlier than another's. Times
 /// are shared in whole seconds, and by different clocks.
 const LAST_SEEN_TOLERANCE: Duration = Duration::from_secs(2);
@@ -103,6 +106,7 @@ impl Flows {
                 self.successors.insert(owner.clone(), now);
             }
             if must_yield {
+                entry.yielded_at = Some(now.into());
                 self.counts.yielded += 1;
                 self.withdraw(key, now, changes);
                 self.queue_handover(*key, Handover::Yielded { to: owner });
@@ -127,8 +131,8 @@ impl Flows {
     ///
     /// The other side of a partition takes this node's flows over, and so has the higher claims
     /// afterwards. A claim that has had no packets since must not change the backend, nor end the
-    /// flow. Among nodes that have been connected all along, the higher claim is the later
-    /// decision, regardless of their clocks.
+    /// flow, nor let it expire early. Among nodes that have been connected all along, the higher
+    /// claim is the later decision, regardless of their clocks.
     fn contesting_claim(&self, key: &FlowKey) -> Option<Claim> {
         let entry = self.entries.get(key)?;
         if entry.claims.len() <= 1 {
@@ -143,7 +147,6 @@ impl Flows {
         let highest = entry.highest(key)?;
         let rival = &highest.claim;
 
-        let differs = rival.closed || rival.flow.nat != own.flow.nat;
         let rival_lag = own.flow.last_seen.duration_since(rival.flow.last_seen);
         let is_outdated = rival_lag.is_ok_and(|rival_lag| rival_lag >= LAST_SEEN_TOLERANCE);
 
@@ -151,7 +154,7 @@ impl Flows {
         let has_new_status = rival_node.is_some_and(|node| node.is_recent);
         let was_absent = !self.is_alive(&highest.node) || has_new_status;
 
-        let must_contest = differs && is_outdated && was_absent;
+        let must_contest = is_outdated && was_absent;
         if !must_contest {
             return None;
         }
@@ -209,8 +212,7 @@ impl Flows {
         self.claim_flow(key, claim, now, changes);
     }
 
-    /// Retains a claim that expired while its node was unresponsive: another node may still take
-    /// the flow over.
+    /// Retains another node's expired claim for a while, in which a packet still finds the flow.
     pub(super) fn retain_expired(&mut self, key: &FlowKey, node: &NodeId, now: MonoTime) {
         let Some(entry) = self.entries.get_mut(key) else {
             return;
@@ -219,13 +221,11 @@ impl Flows {
         if let Some(stored) = entry.claims.iter_mut().find(|stored| stored.node == *node) {
             stored.changed_at = now.into();
             stored.is_expired = true;
-
-            let retention = self.rules.ttl * EXPIRED_RETENTION_TTLS;
-            self.schedule_review(*key, now + retention);
+            self.schedule_review(*key, now + EXPIRED_GRACE);
         }
     }
 
-    /// Drops expired claims once their node is back without them, or after some time.
+    /// Drops the expired claims whose retention is over.
     pub(super) fn drop_expired(
         &mut self,
         key: &FlowKey,
@@ -236,20 +236,28 @@ impl Flows {
             return;
         };
 
-        let nodes: Vec<_> = entry
+        let expired: Vec<_> = entry
             .claims
             .iter()
-            .filter(|stored| self.should_drop_expired(stored, now))
-            .map(|stored| stored.node.clone())
+            .filter(|stored| stored.is_expired)
+            .map(|stored| (stored.node.clone(), self.retention_end(stored)))
             .collect();
-        for node in &nodes {
-            self.drop_claim(key, node, now, changes);
+        for (node, retained_until) in expired {
+            if now >= retained_until {
+                self.drop_claim(key, &node, now, changes);
+            } else {
+                self.schedule_review(*key, retained_until);
+            }
         }
     }
 
-    fn should_drop_expired(&self, stored: &NodeClaim, now: MonoTime) -> bool {
-        let retained_until = stored.changed_at.get() + self.rules.ttl * EXPIRED_RETENTION_TTLS;
-        stored.is_expired && (self.is_alive(&stored.node) || now >= retained_until)
+    fn retention_end(&self, expired: &NodeClaim) -> MonoTime {
+        let retention = if self.is_alive(&expired.node) {
+            EXPIRED_GRACE
+        } else {
+            self.rules.ttl * EXPIRED_RETENTION_TTLS
+        };
+        expired.changed_at.get() + retention
     }
 
     pub(super) fn queue_handover(&mut self, key: FlowKey, handover: Handover) {
