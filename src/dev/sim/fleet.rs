@@ -91,6 +91,7 @@ struct Path {
 }
 
 /// A host, with its current or most recent balancer.
+#[expect(clippy::struct_excessive_bools, reason = "independent facts")]
 struct Host {
     id: NodeId,
     zone: usize,
