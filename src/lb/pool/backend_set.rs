@@ -244,16 +244,25 @@ impl BackendSet {
         ready.slots().any(|slot| !slot.is_kept_by_floor)
     }
 
-    /// Whether another backend's responses get past the age at which one of `slot` has broken.
+    /// Whether a body that has broken at this age counts against the backend of `slot`.
     #[cfg(feature = "tower")]
-    pub(super) fn do_others_get_past(&self, slot: &Slot, age: std::time::Duration) -> bool {
+    pub(super) fn does_break_count(&self, slot: &Slot, age: std::time::Duration) -> bool {
         let snapshot = self.snapshot.load();
-        [Subset::Ready, Subset::Down]
-            .into_iter()
-            .flat_map(|subset| snapshot.subset(subset).slots())
-            .filter(|other| !Arc::ptr_eq(&other.counter, &slot.counter))
-            .filter(|other| !other.counter.consecutive_errors.is_failing())
-            .any(|other| other.clients.bodies.get_past(age))
+        let others = || {
+            [Subset::Ready, Subset::Down]
+                .into_iter()
+                .flat_map(|subset| snapshot.subset(subset).slots())
+                .filter(|other| !Arc::ptr_eq(&other.counter, &slot.counter))
+                .filter(|other| !other.counter.consecutive_errors.is_failing())
+                .map(|other| &other.clients.bodies)
+        };
+
+        if others().any(|bodies| bodies.get_past(age)) {
+            return true;
+        }
+
+        // If one key has all the traffic, only moving it shows whether the others do better.
+        others().next().is_some() && others().all(|bodies| bodies.is_idle(age))
     }
 
     /// Drops the clients that one `PoolClient` has made.

@@ -12,6 +12,11 @@ use crate::util::{clock, sync::lock};
 /// The least difference between two ages that is not chance.
 const AGE_TOLERANCE: Duration = Duration::from_millis(100);
 
+/// A whole response adds one to a backend's score, and a broken one takes `BREAK_PENALTY`. So the
+/// score stays high while fewer than a quarter break.
+const BREAK_PENALTY: u32 = 3;
+const SCORE_MAX: u32 = 16;
+
 #[derive(Default)]
 pub(super) struct RecentBodies(Mutex<BodyHistory>);
 
@@ -23,6 +28,8 @@ struct BodyHistory {
     watched_since: Option<Instant>,
     /// The age of the last response that ended in any way.
     last_age: Duration,
+    last_ended_at: Option<Instant>,
+    score: u32,
     /// The age of the last whole response, unless one has broken since.
     whole_age: Option<Duration>,
     youngest_break: Option<BodyBreak>,
@@ -78,12 +85,13 @@ impl RecentBodies {
         };
 
         history.last_age = age;
+        history.last_ended_at = Some(now);
         if body.is_watched {
             history.watched_since = None;
         }
 
         match end {
-            BodyEnd::Whole => history.whole_age = Some(age),
+            BodyEnd::Whole => history.on_whole(age),
             BodyEnd::Broken => history.on_break(BodyBreak { age, time: now }, body.started_at),
             BodyEnd::Dropped => {}
         }
@@ -99,18 +107,36 @@ impl RecentBodies {
         // Shorter responses say nothing about a time limit, until it would have shown here too.
         let needed_age = clearly_longer(age);
         let has_lasted = |since: Instant| since.elapsed() >= needed_age;
+        if history.score >= SCORE_MAX / 2 && history.serving_since.is_some_and(has_lasted) {
+            return true;
+        }
+
         let similar_break = history.youngest_break.filter(|last| last.age < needed_age);
         let unbroken_since = similar_break.map_or(history.serving_since, |last| Some(last.time));
 
-        let has_example = history.whole_age.is_some()
-            || history.last_age >= needed_age
-            || history.watched_since.is_some_and(has_lasted);
+        let watched_age = history.watched_since.map(|since| since.elapsed());
+        let longest_age = history.last_age.max(watched_age.unwrap_or_default());
+        let has_example = history.whole_age.is_some() || longest_age > age + AGE_TOLERANCE;
         has_example && unbroken_since.is_some_and(has_lasted)
+    }
+
+    /// Whether the backend has had no response that could show what happens at this age.
+    pub(super) fn is_idle(&self, age: Duration) -> bool {
+        let history = lock(&self.0);
+        let is_long_ago = |time: Instant| time.elapsed() >= clearly_longer(age);
+        history.watched_since.is_none() && history.last_ended_at.is_none_or(is_long_ago)
     }
 }
 
 impl BodyHistory {
+    fn on_whole(&mut self, age: Duration) {
+        self.whole_age = Some(age);
+        self.score = SCORE_MAX.min(self.score + 1);
+    }
+
     fn on_break(&mut self, new: BodyBreak, started_at: Instant) {
+        self.score = self.score.saturating_sub(BREAK_PENALTY);
+
         // The previous response has reached this age, so no time limit has caused the break.
         let whole_age = self.whole_age.take();
         if whole_age.is_some_and(|whole| reaches(whole, new.age)) {

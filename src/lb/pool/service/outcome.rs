@@ -139,7 +139,7 @@ impl OpenResponse {
 
         let backend_set = slot.backend_set.upgrade();
         let age = started_at.elapsed();
-        if !backend_set.is_some_and(|set| set.do_others_get_past(slot, age)) {
+        if !backend_set.is_some_and(|set| set.does_break_count(slot, age)) {
             // This is how responses end in the pool. One that began after the errors ends them.
             if errors.has_broken_body_before(started_at) {
                 self.picked.succeeded();

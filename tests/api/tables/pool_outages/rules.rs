@@ -125,6 +125,50 @@ async fn a_trial_that_its_visitor_drops_counts_only_well_past_the_earlier_breaks
     }
 }
 
+/// Whether the first of two backends is set aside once six of its streams have broken after 8 s.
+/// Before each, `at_second` gives the second backend its traffic.
+async fn is_set_aside_beside(at_second: impl AsyncFn(&Pool)) -> bool {
+    let (_cluster, fleet) = alone(FleetRules::default(), None);
+    list(&fleet, 2);
+    let pool = fleet.pool("web");
+    let breaking = client_for_first(&pool, Site::new(Outage::BrokenBody, secs(8), true));
+
+    for _ in 0..6 {
+        at_second(&pool).await;
+        open(&breaking).await.collect().await.unwrap_err();
+    }
+    shares(|| pool.pick().unwrap())
+        .get(&1)
+        .is_none_or(|share| *share < 5)
+}
+
+#[tokio::test(start_paused = true)]
+async fn broken_bodies_count_beside_a_backend_without_traffic() {
+    assert!(is_set_aside_beside(async |_| {}).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn broken_bodies_count_beside_streams_whose_visitors_stay_a_little_longer() {
+    let visit = async |pool: &Pool| {
+        let site = Site::new(Outage::BrokenBody, secs(3_600), false);
+        let _stream = open(&client_for("web-2", pool, site)).await;
+        sleep(secs(10)).await;
+    };
+    assert!(is_set_aside_beside(visit).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn broken_bodies_count_beside_a_backend_at_which_few_break_alike() {
+    let calls = async |pool: &Pool| {
+        for _ in 0..20 {
+            complete_stream_at_second(pool, Duration::ZERO).await;
+        }
+        let client = client_for("web-2", pool, Site::new(Outage::BrokenBody, secs(8), true));
+        open(&client).await.collect().await.unwrap_err();
+    };
+    assert!(is_set_aside_beside(calls).await);
+}
+
 #[tokio::test(start_paused = true)]
 async fn streams_that_break_together_are_one_error() {
     let (_cluster, fleet) = alone(FleetRules::default(), None);

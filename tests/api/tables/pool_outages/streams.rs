@@ -86,7 +86,7 @@ impl Case {
             backends: rng.u16(3..=6),
             has_keys: rng.bool(),
             stream_time: rng.choice([10, 20, 30]).map(secs).unwrap(),
-            short_share: rng.choice([0.1, 0.3]).unwrap(),
+            short_share: rng.choice([0.1, 0.3, 0.5, 0.9]).unwrap(),
             rate: rng.choice([5, 10]).unwrap(),
         }
     }
