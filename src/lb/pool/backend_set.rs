@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, RwLock, Weak};
+use std::sync::{Arc, Mutex, RwLock};
 
 use arc_swap::ArcSwap;
 use tokio::sync::{Notify, watch};
@@ -162,8 +162,8 @@ pub(in crate::lb) struct BackendSet {
     members: Mutex<BTreeMap<Arc<str>, SetMember>>,
     snapshot: ArcSwap<Snapshot>,
     successes: Arc<ConsecutiveSuccesses>,
-    /// For the slots, which refer to their set.
-    weak_self: Weak<Self>,
+    #[cfg(feature = "tower")]
+    break_judge: Arc<super::slot::BreakJudge>,
 }
 
 /// The state of a backend in one set.
@@ -205,12 +205,23 @@ struct Snapshot {
 
 impl BackendSet {
     pub(in crate::lb) fn new(params: BackendSetParams) -> Arc<Self> {
+        #[cfg_attr(not(feature = "tower"), expect(unused_variables))]
         Arc::new_cyclic(|weak_self| Self {
             params,
             members: Mutex::default(),
             snapshot: ArcSwap::default(),
             successes: Arc::default(),
-            weak_self: Weak::clone(weak_self),
+            #[cfg(feature = "tower")]
+            break_judge: Self::break_judge(weak_self.clone()),
+        })
+    }
+
+    /// The reference is weak, because the set owns the slots that keep the judge.
+    #[cfg(feature = "tower")]
+    fn break_judge(set: std::sync::Weak<Self>) -> Arc<super::slot::BreakJudge> {
+        Arc::new(move |slot, age| {
+            let set = set.upgrade();
+            set.is_some_and(|set| set.does_break_count(slot, age))
         })
     }
 
@@ -246,7 +257,7 @@ impl BackendSet {
 
     /// Whether a body that has broken at this age counts against the backend of `slot`.
     #[cfg(feature = "tower")]
-    pub(super) fn does_break_count(&self, slot: &Slot, age: std::time::Duration) -> bool {
+    fn does_break_count(&self, slot: &Slot, age: std::time::Duration) -> bool {
         let snapshot = self.snapshot.load();
         let others = || {
             [Subset::Ready, Subset::Down]
@@ -439,8 +450,12 @@ impl BackendSet {
         let mut slot = Slot::new(Arc::clone(&info.entry), address, counter, reporter);
         slot.is_kept_by_floor = info.status == PickStatus::KeptByFloor;
         slot.pool_successes = Arc::clone(&self.successes);
-        slot.backend_set = Weak::clone(&self.weak_self);
         slot.is_excluded_by_order = member.is_excluded_by_order.clone();
+
+        #[cfg(feature = "tower")]
+        {
+            slot.break_judge = Some(Arc::clone(&self.break_judge));
+        }
 
         #[cfg(feature = "tower")]
         if let Some(old_slot) = old.and_then(|old| old.slot.as_ref()) {

@@ -1,16 +1,14 @@
 //! A backend that a pool can pick, and the guard of a request that has picked it.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
-use std::sync::{Arc, Weak};
 use std::{fmt, net::SocketAddr, num::NonZero};
 
 use tokio::sync::watch;
 
 #[cfg(feature = "tower")]
 use super::client_cache::ClientCache;
-use super::{
-    backend_set::BackendSet, consecutive_successes::ConsecutiveSuccesses, upstream::Upstream,
-};
+use super::{consecutive_successes::ConsecutiveSuccesses, upstream::Upstream};
 use crate::lb::{Backend, consecutive_errors::ErrorOrigin, drain::TargetCounter};
 use crate::types::{error::OneLine, members::owner_hash};
 
@@ -24,6 +22,11 @@ pub(in crate::lb) enum RequestEnd {
 }
 
 pub(in crate::lb) type EndReporter = dyn Fn(&TargetCounter, RequestEnd) + Send + Sync;
+
+/// Decides whether a body that has broken at some age counts against a slot's backend. Only the
+/// pool can tell, which knows the other backends.
+#[cfg(feature = "tower")]
+pub(super) type BreakJudge = dyn Fn(&Slot, std::time::Duration) -> bool + Send + Sync;
 
 /// A backend with one entry and address. Any change closes the slot permanently, and the backend
 /// set creates a new one.
@@ -40,7 +43,8 @@ pub(super) struct Slot {
     /// consistent-hashing rings.
     pub(super) hash: u64,
     pub(super) upstream: Upstream,
-    pub(super) backend_set: Weak<BackendSet>,
+    #[cfg(feature = "tower")]
+    pub(super) break_judge: Option<Arc<BreakJudge>>,
     /// Becomes true when an order takes the backend out of the pool. The channel outlives the slot.
     pub(super) is_excluded_by_order: watch::Sender<bool>,
     #[cfg(feature = "tower")]
@@ -64,7 +68,8 @@ impl Slot {
             upstream: Upstream::new(Arc::clone(&counter.target), address, entry),
             is_kept_by_floor: false,
             pool_successes: Arc::default(),
-            backend_set: Weak::new(),
+            #[cfg(feature = "tower")]
+            break_judge: None,
             is_excluded_by_order: watch::Sender::default(),
             #[cfg(feature = "tower")]
             clients: Arc::default(),

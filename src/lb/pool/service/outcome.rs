@@ -137,9 +137,9 @@ impl OpenResponse {
         let slot = self.picked.slot();
         let errors = &slot.counter.consecutive_errors;
 
-        let backend_set = slot.backend_set.upgrade();
+        let judge = slot.break_judge.as_ref();
         let age = started_at.elapsed();
-        if !backend_set.is_some_and(|set| set.does_break_count(slot, age)) {
+        if !judge.is_some_and(|does_count| does_count(slot, age)) {
             // This is how responses end in the pool. One that began after the errors ends them.
             if errors.has_broken_body_before(started_at) {
                 self.picked.succeeded();
