@@ -195,9 +195,14 @@ impl SimFleet {
 
         let balancer = self.hosts[receiver].balancer.as_ref();
         let yielded_at = balancer.and_then(|balancer| balancer.yielded_at.get(&flow_key(client)));
+
+        // Only a former receiver's claim excuses a wait. It may itself have waited with that claim.
         let takeover_delay = micros(flow_ttl(world) / 10);
+        let last_claim_at = stable_since + takeover_delay + micros(CATCH_UP_DELAY);
         let entitled_since = match yielded_at {
-            Some(time) if !is_receiver_owner => stable_since.max(time + takeover_delay),
+            Some(&time) if !is_receiver_owner && time <= last_claim_at => {
+                stable_since.max(time + takeover_delay)
+            }
             _ => stable_since,
         };
         let entitled_for = Duration::from_micros(world.now.saturating_sub(entitled_since));

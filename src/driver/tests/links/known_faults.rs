@@ -77,13 +77,11 @@ fn assert_no_violation(mut scene: Scene, bursts: usize) {
 mod slow {
     use super::*;
 
-    #[test]
-    #[should_panic(expected = "SyncedWithoutState")]
-    fn a_new_site_behind_a_low_bandwidth_link_is_not_synced_without_the_state() {
+    fn assert_new_site_gets_the_state(new_nodes: usize) {
         for sim_seed in 16_733_746..16_733_746 + SIM_SEED_COUNT {
             let case = LinkCase {
                 sim_seed,
-                zones: vec![3, 3],
+                zones: vec![3, new_nodes],
                 round_trip: ms(80),
                 kbit: 256,
                 order: StartOrder::NewSites,
@@ -93,6 +91,17 @@ mod slow {
             let violations = on_paused_time(async { phases::start(&mut TestBed::new(case)).await });
             assert!(violations.is_empty(), "{violations:?}");
         }
+    }
+
+    #[test]
+    fn a_new_site_with_half_of_the_seeds_waits_for_the_state_behind_a_low_bandwidth_link() {
+        assert_new_site_gets_the_state(3);
+    }
+
+    #[test]
+    #[should_panic(expected = "SyncedWithoutState")]
+    fn a_new_site_behind_a_low_bandwidth_link_is_not_synced_without_the_state() {
+        assert_new_site_gets_the_state(5);
     }
 
     #[test]
@@ -110,7 +119,7 @@ mod slow {
     #[test]
     #[should_panic(expected = "FalseDeath")]
     fn large_values_get_no_low_bandwidth_host_declared_dead() {
-        let mut scene = with_low_bandwidth_host(&[2, 4, 2], 50, 4_181);
+        let mut scene = with_low_bandwidth_host(&[2, 4, 2], 50, 4_227);
         scene.jitter = ms(25);
 
         let bursts = 4;
