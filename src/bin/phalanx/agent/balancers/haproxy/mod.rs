@@ -272,14 +272,20 @@ impl HaProxy {
             self.reconciler.slots.tables.refresh(cluster)
         };
 
-        let was_edited = self.config.refresh();
-        if was_edited {
-            self.follow_state_file();
-        }
+        let was_edited = self.refresh_config();
 
         // An unknown state of the fleet counts as a change.
         let is_fleet_unchanged = fleet_refresh == Some(false);
         !is_fleet_unchanged || have_slots_changed || was_edited
+    }
+
+    /// Reads HAProxy's configuration if it has changed, and returns whether it has.
+    fn refresh_config(&mut self) -> bool {
+        let was_edited = self.config.refresh();
+        if was_edited {
+            self.follow_state_file();
+        }
+        was_edited
     }
 
     /// Queries HAProxy, and returns whether the process of the last poll answers.
@@ -514,9 +520,11 @@ impl HaProxy {
     }
 
     /// Plans the commands for the servers that have started with an outdated port from the state
-    /// file, and updates their rows. Records the configured addresses, and empties the set of
-    /// `pinned` servers, which have had a row in that file.
+    /// file, and updates their rows. Records the configured addresses, and removes the other
+    /// servers from the `pinned` ones, which have had a row in that file.
     fn restore_ports(&mut self) -> Vec<SetServer> {
+        // An edit and its reload may both have come after this poll began.
+        self.refresh_config();
         if !self.config.are_older_than(self.runtime.uptime) {
             return Vec::new(); // an edit must not take effect before its reload
         }
@@ -531,6 +539,11 @@ impl HaProxy {
             let is_pinned =
                 pinned_servers.contains(&row.id) && !self.reconciler.is_slot(row, &self.settings);
             let correction = self.reconciler.on_start(row, line, is_pinned);
+
+            // The next process may have read the same row already.
+            if correction.is_some() {
+                self.files.pinned.insert(row.server_id());
+            }
             commands.extend(correction);
         }
 
