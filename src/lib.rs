@@ -244,6 +244,7 @@ pub mod for_command {
     pub use crate::{
         driver::discovery::srv::records as dns,
         lb::checks::{BackendCheck, CheckPlan, ProbeFuture, no_result, run_checks},
+        lb::limits::rate::retry_seconds,
         lb::{drain::log::log_active_drains, fleet::Names, table::changes::follow},
     };
 

@@ -12,7 +12,7 @@ use http::{
 use tower_layer::Layer;
 use tower_service::Service;
 
-use super::{Charge, Decision, LimitRules, Limits, Rate, rules::NamedRule};
+use super::{Charge, Decision, LimitRules, Limits, Rate, rate::retry_seconds, rules::NamedRule};
 #[cfg(feature = "metrics")]
 use crate::lb::limit_meter::{CheckOutcome, LimitMeter};
 
@@ -27,9 +27,9 @@ type KeyFn = dyn Fn(&Parts) -> Option<String> + Send + Sync;
 
 /// A tower layer that limits requests by a key, over all nodes together. Needs the feature `tower`.
 ///
-/// A denied request gets 429 with `Retry-After`, or `RESOURCE_EXHAUSTED` if it is gRPC. Answers
-/// carry `X-RateLimit-Limit`, `-Remaining` and `-Reset`, unless the service has set any of them
-/// itself.
+/// A denied request gets 429, or `RESOURCE_EXHAUSTED` if it is gRPC, with `Retry-After` if waiting
+/// helps. Answers carry `X-RateLimit-Limit`, `-Remaining` and `-Reset`, unless the service has set
+/// any of them itself.
 ///
 /// Stacked layers report the limit with the fewest requests left. An outer layer counts a request
 /// that an inner one denies, so put the narrowest limit outside. Layers with equal keys and rates
@@ -293,7 +293,7 @@ where
                 Decision::Allowed { remaining } => {
                     let mut response = inner.call(request).await?;
                     let reset_seconds = seconds_rounded_up(rate.time_to_fill(remaining));
-                    write_limit_headers(&mut response, rate, remaining, reset_seconds);
+                    write_limit_headers(&mut response, rate, remaining, Some(reset_seconds));
                     Ok(response)
                 }
                 Decision::Denied { retry_after } => {
@@ -310,13 +310,14 @@ fn denial_response<B: Default>(
     retry_after: Duration,
 ) -> Response<B> {
     let mut response = Response::default();
-    // A `Retry-After` of 0 would invite an immediate retry.
-    let retry_seconds = seconds_rounded_up(retry_after).max(1);
+    let retry_seconds = retry_seconds(retry_after);
     let remaining = 0;
     write_limit_headers(&mut response, rate, remaining, retry_seconds);
 
     let headers = response.headers_mut();
-    headers.insert(RETRY_AFTER, retry_seconds.into());
+    if let Some(seconds) = retry_seconds {
+        headers.insert(RETRY_AFTER, seconds.into());
+    }
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
 
     let grpc_content_type = request_headers
@@ -344,7 +345,7 @@ fn write_limit_headers<B>(
     response: &mut Response<B>,
     rate: Rate,
     remaining: u64,
-    reset_seconds: u64,
+    reset_seconds: Option<u64>,
 ) {
     let may_write = match response.extensions().get() {
         Some(ReportedRemaining(inner_remaining)) => remaining < *inner_remaining,
@@ -360,7 +361,9 @@ fn write_limit_headers<B>(
     let headers = response.headers_mut();
     headers.insert(LIMIT_HEADER, rate.count().into());
     headers.insert(REMAINING_HEADER, remaining.into());
-    headers.insert(RESET_HEADER, reset_seconds.into());
+    if let Some(seconds) = reset_seconds {
+        headers.insert(RESET_HEADER, seconds.into());
+    }
 }
 
 fn has_limit_header(headers: &HeaderMap) -> bool {

@@ -30,7 +30,7 @@ pub(crate) mod keeper;
 mod layer;
 mod limited_keys;
 mod params;
-mod rate;
+pub(crate) mod rate;
 mod registry;
 pub(super) mod rules;
 mod service;

@@ -71,6 +71,20 @@ impl Decision {
     }
 }
 
+/// The `Retry-After` of a denial in seconds, rounded up so that a client does not retry too early.
+/// It is `None` if waiting does not help: clients would obey a year, and outlast the rule.
+#[cfg(any(feature = "tower", feature = "agent"))]
+#[must_use]
+pub fn retry_seconds(retry_after: Duration) -> Option<u64> {
+    if retry_after >= PERIOD_MAX {
+        return None;
+    }
+
+    // A value of 0 would invite an immediate retry.
+    let seconds = retry_after.as_secs() + u64::from(retry_after.subsec_nanos() > 0);
+    Some(seconds.max(1))
+}
+
 /// A rate limit: a token bucket that gains `count` tokens in each period and holds `burst` at most.
 ///
 /// # Examples

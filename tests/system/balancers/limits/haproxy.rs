@@ -7,11 +7,11 @@ use crate::support::balancers::{pair::Pair, request::Request};
 
 #[tokio::test]
 async fn two_haproxies_keep_one_rate_limit() {
-    let sections = excerpt("localpeer")
+    let sections = excerpt("peers phalanx")
         .replace("(1s)", "(1h)")
         .replace("10s", "1h")
         .replace("ge 100", "ge 7");
-    let Some(peers) = Pair::of_peers(&sections).await else {
+    let Some(mut peers) = Pair::of_peers(&sections).await else {
         return;
     };
     peers.request("/", [3, 3]).await;
@@ -28,11 +28,45 @@ async fn two_haproxies_keep_one_rate_limit() {
             status
         );
     }
+
+    peers.programs[1].restart().await;
+    peers.hands_back(1, "phalanx/rates", 3).await;
+    for front in peers.fronts() {
+        Request::get("/").until(front, 429).await;
+    }
+}
+
+#[tokio::test]
+async fn haproxy_counts_an_ipv6_client_by_its_network() {
+    let sections = excerpt("peers phalanx")
+        .replace("(1s)", "(1h)")
+        .replace("10s", "1h")
+        .replace("ge 100", "ge 2")
+        .replace(":8080", ":8080\n    http-request set-src hdr(x-client)");
+    let Some(peers) = Pair::of_peers(&sections).await else {
+        return;
+    };
+
+    for (client, status) in [
+        ("2001:db8::1", 200),
+        ("2001:db8::2", 200),
+        ("2001:db8::3", 429),
+        ("2001:db8:0:1::1", 200),
+        // A listener for both families sees IPv4 clients in this form.
+        ("::ffff:192.0.2.1", 200),
+        ("::ffff:192.0.2.2", 200),
+        ("::ffff:192.0.2.3", 200),
+    ] {
+        let request = Request::get("/").header("X-Client", client);
+        let reply = request.send(peers.programs[0].front).await;
+        assert_eq!(reply.status, status, "{client}");
+    }
 }
 
 #[tokio::test]
 async fn two_haproxies_keep_one_maxconn() {
-    let Some(peers) = Pair::of_peers(&excerpt("localpeer").replace("gt 5000", "gt 6")).await else {
+    let Some(peers) = Pair::of_peers(&excerpt("peers phalanx").replace("gt 5000", "gt 6")).await
+    else {
         return;
     };
     // After the connections that waited for the start.

@@ -1,7 +1,7 @@
 //! Completes the excerpts in `docs/limits.md` to configurations that listen on loopback and contact
 //! nobody else.
 
-use std::{fs, net::SocketAddr, path::Path};
+use std::{fs, net::SocketAddr, path::Path, process::Command};
 
 use crate::support::{
     balancers::{Program, pair::Pair, request::Request},
@@ -25,12 +25,10 @@ impl Pair {
     /// Like `documented`, but `edit` gets each complete configuration.
     pub(super) async fn edited(kind: Kind, edit: impl Fn(String) -> String) -> Option<Self> {
         let pair = Self::start(|desk, node, backend| {
-            program(
-                kind,
-                &desk.path(&format!("{node}-balancer")),
-                backend.address,
-                &edit,
-            )
+            let dir = desk.path(&format!("{node}-balancer"));
+            program(kind, &dir, |front| {
+                edit(documented(kind, front, backend.address))
+            })
         })
         .await?;
         for front in pair.fronts() {
@@ -40,12 +38,12 @@ impl Pair {
     }
 }
 
-/// Configures a balancer in `dir` that asks its agent.
-fn program(
+/// Configures a balancer in `dir` that asks its agent. `configuration` gets the address for clients,
+/// and returns a text with the manual's other ports. For nginx that is a shell script.
+pub(super) fn program(
     kind: Kind,
     dir: &Path,
-    backend: SocketAddr,
-    edit: impl Fn(String) -> String,
+    configuration: impl Fn(SocketAddr) -> String,
 ) -> Option<Program> {
     let (name, file, arguments) = match kind {
         Kind::Nginx => ("nginx", "nginx.conf", "-p . -c nginx.conf -e nginx.log"),
@@ -64,7 +62,13 @@ fn program(
         ),
     };
     let mut program = Program::new(name, name, dir)?;
+    let fallback = reserved_port().port().to_string();
     program.arguments = arguments.replace("@FRONT", &program.front.to_string());
+    if kind == Kind::Traefik {
+        let options = excerpt("--ping").trim_end().replace('\n', " ");
+        program.arguments += &format!(" {}", options.replace(":8948", &format!(":{fallback}")));
+    }
+
     let agent = reserved_port();
     let setting = if kind == Kind::Envoy {
         "limits-envoy"
@@ -76,21 +80,32 @@ fn program(
     program.table = format!(
         "{setting} = '{agent}'\nlimits-wait = '5s'\nlimits-trusted-proxies = ['127.0.0.7']"
     );
-    let text = match kind {
-        Kind::Nginx => nginx(program.front, backend),
-        Kind::Traefik => traefik(backend),
-        Kind::Caddy => caddy(program.front, backend),
-        Kind::Envoy => envoy(program.front, backend),
-    };
-    let text = text
+    let text = configuration(program.front)
         .replace("127.0.0.1:8947", &agent.to_string())
+        .replace(":8948", &format!(":{fallback}"))
         .replace("port_value: 8081", &format!("port_value: {}", agent.port()))
         // A check that times out on a busy machine would let a request pass.
         .replace("500ms", "60s")
         .replace("0.5s", "60s");
+
     fs::create_dir(dir).unwrap();
-    fs::write(dir.join(file), edit(text)).unwrap();
+    if kind == Kind::Nginx {
+        let script = text.replace("/etc/nginx", &dir.display().to_string());
+        let status = Command::new("sh").args(["-ec", &script]).status();
+        assert!(status.unwrap().success());
+    } else {
+        fs::write(dir.join(file), text).unwrap();
+    }
     Some(program)
+}
+
+fn documented(kind: Kind, front: SocketAddr, backend: SocketAddr) -> String {
+    match kind {
+        Kind::Nginx => nginx(front, backend),
+        Kind::Traefik => traefik(backend),
+        Kind::Caddy => caddy(front, backend),
+        Kind::Envoy => envoy(front, backend),
+    }
 }
 
 /// The code block that contains `mark`.
@@ -108,36 +123,40 @@ pub(super) fn excerpt(mark: &str) -> &'static str {
 }
 
 fn nginx(front: SocketAddr, backend: SocketAddr) -> String {
-    let site = excerpt("auth_request").replace("8080", &front.to_string());
+    let site = excerpt("listen 8080").replace("8080", &front.to_string());
+    nginx_script(&format!("upstream web {{ server {backend}; }}\n{site}"))
+}
+
+/// A script that writes the recipe's files, and an `nginx.conf` with these lines in its `http`.
+pub(super) fn nginx_script(http: &str) -> String {
+    let recipe = excerpt("mkdir -p snippets");
     format!(
-        "daemon off;
+        "{recipe}cat >nginx.conf <<'END'
+daemon off;
 pid nginx.pid;
 events {{}}
 http {{
 access_log off;
 client_body_temp_path tmp; proxy_temp_path tmp; fastcgi_temp_path tmp; uwsgi_temp_path tmp; scgi_temp_path tmp;
-upstream web {{ server {backend}; }}
-{site}}}
+{http}}}
+END
 "
     )
 }
 
 fn traefik(backend: SocketAddr) -> String {
-    let middleware = excerpt("forwardAuth").trim_end();
-    format!(
-        "{middleware}
-  routers:
-    web: {{ rule: 'PathPrefix(`/`)', service: web, middlewares: [limit] }}
-  services:
-    web: {{ loadBalancer: {{ servers: [{{ url: 'http://{backend}' }}] }} }}
-"
-    )
+    let router = "web: { rule: 'PathPrefix(`/`)', service: web, middlewares: [limit] }";
+    let service =
+        format!("web: {{ loadBalancer: {{ servers: [{{ url: 'http://{backend}' }}] }} }}");
+
+    excerpt("forwardAuth")
+        .replace("  routers:\n", &format!("  routers:\n    {router}\n"))
+        .replace("  services:\n", &format!("  services:\n    {service}\n"))
 }
 
 fn caddy(front: SocketAddr, backend: SocketAddr) -> String {
     let sites = excerpt("forward_auth")
         .replace(":8080", &format!(":{}", front.port()))
-        .replace(":8948", &format!(":{}", reserved_port().port()))
         .replace("10.0.0.4:80", &backend.to_string());
     format!(
         "{{\nadmin off\nauto_https off\npersist_config off\ndefault_bind 127.0.0.1\n}}\n{sites}"

@@ -5,6 +5,7 @@ mod envoy;
 mod haproxy;
 mod layer;
 mod manual;
+mod sites;
 mod tonic_layer;
 
 use self::manual::Kind;
@@ -13,7 +14,7 @@ use crate::support::balancers::{
     request::{Reply, Request, allowed},
 };
 
-async fn keep_one_limit(kind: Kind, without_agent: u16) {
+async fn keep_one_limit(kind: Kind) {
     let Some(mut pair) = Pair::documented(kind).await else {
         return;
     };
@@ -42,6 +43,10 @@ async fn keep_one_limit(kind: Kind, without_agent: u16) {
         .parse()
         .unwrap();
     assert!((1..=86_400).contains(&retry_after), "{retry_after}");
+
+    // A client that obeyed the header would stay away long after the rule has ended.
+    let closed = blocked.send(fronts[0]).await;
+    assert_eq!((closed.status, closed.header("retry-after")), (429, None));
 
     let headers = |reply: Reply| {
         ["limit", "remaining", "reset"].map(|name| {
@@ -98,7 +103,7 @@ async fn keep_one_limit(kind: Kind, without_agent: u16) {
     );
 
     pair.agents[1].kill();
-    assert_eq!(blocked.send(fronts[1]).await.status, without_agent);
+    assert_eq!(blocked.send(fronts[1]).await.status, 200);
     assert_eq!(
         client.send(fronts[0]).await.status,
         429,
@@ -120,27 +125,28 @@ async fn keep_one_limit(kind: Kind, without_agent: u16) {
 
 #[tokio::test]
 async fn two_nginx_keep_one_limit() {
-    keep_one_limit(Kind::Nginx, 200).await;
+    keep_one_limit(Kind::Nginx).await;
 }
 
 #[tokio::test]
 async fn two_traefiks_keep_one_limit() {
-    keep_one_limit(Kind::Traefik, 500).await;
+    keep_one_limit(Kind::Traefik).await;
 }
 
 #[tokio::test]
 async fn two_caddies_keep_one_limit() {
-    keep_one_limit(Kind::Caddy, 200).await;
+    keep_one_limit(Kind::Caddy).await;
 }
 
 #[tokio::test]
 async fn two_envoys_keep_one_limit() {
-    keep_one_limit(Kind::Envoy, 200).await;
+    keep_one_limit(Kind::Envoy).await;
 }
 
 #[tokio::test]
 async fn nginx_charges_once_despite_an_internal_redirect() {
-    let redirect = "location /page { try_files /missing /; } location / {";
+    let redirect =
+        "location /page { include snippets/limit.conf; try_files /missing /; } location / {";
     let Some(pair) = Pair::edited(Kind::Nginx, |text| text.replace("location / {", redirect)).await
     else {
         return;

@@ -174,7 +174,7 @@ async fn sums_decay_and_expire_with_their_summands() {
 }
 
 #[tokio::test]
-async fn a_reload_keeps_the_counts_of_an_haproxy_and_a_restart_drops_them() {
+async fn an_haproxy_keeps_its_counts_through_a_reload_and_a_restart() {
     let Some(mut peers) = Pair::of_peers(TABLES).await else {
         return;
     };
@@ -193,13 +193,39 @@ async fn a_reload_keeps_the_counts_of_an_haproxy_and_a_restart_drops_them() {
         .await;
 
     peers.programs[1].restart().await;
+    peers.hands_back(1, "phalanx/ip", 9).await;
     peers.request("/ip", [0, 1]).await;
     peers
-        .both_show("phalanx/ip_fleet", "http_req_rate", 7)
+        .both_show("phalanx/ip_fleet", "http_req_rate", 16)
         .await;
     peers
-        .both_show("phalanx/string_fleet", "http_req_cnt", 5)
+        .both_show("phalanx/string_fleet", "http_req_cnt", 13)
         .await;
+}
+
+#[tokio::test]
+async fn a_stopped_haproxy_keeps_its_counts_but_no_open_connection() {
+    let Some(mut peers) = Pair::of_peers(TABLES).await else {
+        return;
+    };
+    peers.request("/ip", [5, 8]).await;
+    let backend = peers.backend.clone();
+    let _gate = backend.gate.lock().await;
+    let mut client = peers.client(1);
+    let _request = tokio::spawn(async move { client.get("/slow").await });
+    peers.both_show("phalanx/ip_fleet", "gpt0", 1).await;
+
+    peers.programs[1].stop().await;
+    until("the connection has left the sum", || {
+        peers.value(0, "phalanx/ip_fleet", "gpt0") == Some(0)
+    })
+    .await;
+    let requests = peers.value(0, "phalanx/ip_fleet", "http_req_rate");
+    assert_eq!(requests, Some(14));
+
+    peers.programs[1].start().await;
+    peers.hands_back(1, "phalanx/ip", 9).await;
+    assert_eq!(peers.value(1, "phalanx/ip", "conn_cur"), Some(0));
 }
 
 #[tokio::test]

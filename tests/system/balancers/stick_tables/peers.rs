@@ -65,6 +65,14 @@ impl Pair {
         Some(field.split_once('=')?.1.into())
     }
 
+    /// Waits until a started HAProxy has its request rate again.
+    pub(crate) async fn hands_back(&self, index: usize, table: &str, rate: u64) {
+        until("the agent has handed the counts back", || {
+            self.value(index, table, "http_req_rate") == Some(rate)
+        })
+        .await;
+    }
+
     pub(crate) async fn both_show(&self, table: &str, data_type: &str, value: u64) {
         let shows = |index| self.value(index, table, data_type) == Some(value);
         until(&format!("{data_type} of {table} is {value}"), || {

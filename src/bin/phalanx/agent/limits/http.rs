@@ -156,18 +156,24 @@ fn client_address(headers: &HeaderMap, proxies: &[IpNetwork]) -> Result<IpAddr, 
 /// connection instead of reusing it.
 fn build_response(strictest: Option<RuleDecision>, denial_status: StatusCode) -> Response<String> {
     let mut response = Response::default();
+    let headers = response.headers_mut();
+
+    // A balancer that cached an allowed check would limit nobody.
+    headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
     let Some(strictest) = strictest else {
         return response;
     };
 
-    let headers = response.headers_mut();
     headers.insert("x-ratelimit-limit", strictest.rate.count().into());
     headers.insert("x-ratelimit-remaining", strictest.remaining().into());
-    headers.insert("x-ratelimit-reset", strictest.seconds_until_reset().into());
-
+    if let Some(seconds) = strictest.seconds_until_reset() {
+        headers.insert("x-ratelimit-reset", seconds.into());
+    }
     if let Some(seconds) = strictest.retry_after() {
         headers.insert(RETRY_AFTER, seconds.into());
-        headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    }
+
+    if !strictest.decision.is_allowed() {
         *response.status_mut() = denial_status;
     }
     response

@@ -7,6 +7,7 @@ use std::{
 };
 
 use phalanx::for_command::gauges::{CheckOutcome, LimitMeter};
+use phalanx::for_command::retry_seconds;
 use phalanx::lb::limits::{Charge, Decision, LimitRule, LimitRules, Limits, Rate};
 use tokio::time::Instant;
 
@@ -300,9 +301,9 @@ fn three_quarters(duration: Duration) -> Duration {
 impl RuleDecision {
     /// Whether this decision denies for longer, or else leaves fewer tokens.
     fn is_stricter_than(&self, other: &Self) -> bool {
-        // An allowed request has no `retry_after`, and `None` is less than any delay.
-        if self.retry_after() != other.retry_after() {
-            return self.retry_after() > other.retry_after();
+        // An allowed request has no delay, and `None` is less than any.
+        if self.delay() != other.delay() {
+            return self.delay() > other.delay();
         }
 
         self.remaining() < other.remaining()
@@ -315,22 +316,27 @@ impl RuleDecision {
         }
     }
 
-    /// The `Retry-After` of a denial in seconds, rounded up so that a client does not retry too
-    /// early.
+    /// The time for which the request is denied.
+    pub(super) const fn delay(&self) -> Option<Duration> {
+        match self.decision {
+            Decision::Allowed { .. } => None,
+            Decision::Denied { retry_after } => Some(retry_after),
+        }
+    }
+
+    /// The `Retry-After` in seconds; `None` unless the request is denied, and waiting helps.
     pub(super) fn retry_after(&self) -> Option<u64> {
-        let Decision::Denied { retry_after } = self.decision else {
-            return None;
-        };
-        Some(ceil_seconds(retry_after).max(1))
+        retry_seconds(self.delay()?)
     }
 
     /// The `X-RateLimit-Reset` in seconds: until the bucket is full, or until a denied request
-    /// would pass.
-    pub(super) fn seconds_until_reset(&self) -> u64 {
-        if let Some(seconds) = self.retry_after() {
-            return seconds;
+    /// would pass. It is `None` if the request never would.
+    pub(super) fn seconds_until_reset(&self) -> Option<u64> {
+        if !self.decision.is_allowed() {
+            return self.retry_after();
         }
-        ceil_seconds(self.rate.time_to_fill(self.remaining()))
+
+        Some(ceil_seconds(self.rate.time_to_fill(self.remaining())))
     }
 }
 

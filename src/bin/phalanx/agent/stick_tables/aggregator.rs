@@ -20,7 +20,8 @@ use super::{
     session::{PeerSession, SessionEvent, TABLES_MAX},
 };
 
-/// The time for which a disconnected HAProxy's entries count. It redials within about two seconds.
+/// The time for which a disconnected HAProxy's open connections count. It redials within about two
+/// seconds.
 const RECONNECT_TIMEOUT: Millis = 3_000;
 /// If two processes share a name for longer than this timeout, they are not the old and the new
 /// process of a reload.
@@ -86,6 +87,13 @@ impl Aggregator {
                     update_table(&mut self.tables, id, layout, update, now);
                 }
                 SessionEvent::Resynced => is_resynced = true,
+                SessionEvent::Started(handback) => {
+                    for ((owner, _), SharedTable { table, .. }) in &self.tables {
+                        if owner == balancer {
+                            handback.add_table(table.layout(), table.entries_before(id));
+                        }
+                    }
+                }
             }
             Ok(())
         })?;
@@ -290,8 +298,8 @@ impl SharedTable {
         }
     }
 
-    /// Clears the table once it has had no session for [`RECONNECT_TIMEOUT`], and warns once it has
-    /// had several for [`OVERLAP_TIMEOUT`].
+    /// Ends the table's open connections once it has had no session for [`RECONNECT_TIMEOUT`], and
+    /// warns once it has had several for [`OVERLAP_TIMEOUT`].
     fn apply_session_timeouts(&mut self, balancer: &str, now: Millis) {
         let Some(changed_at) = self.sessions_changed_at else {
             return;
@@ -308,7 +316,7 @@ impl SharedTable {
 
         self.sessions_changed_at = None;
         if self.sessions.is_empty() {
-            self.table.clear(now);
+            self.table.end_connections(now);
         } else if self.sessions.len() > 1 {
             tracing::warn!(
                 balancer,

@@ -3,7 +3,7 @@
 //! A *source* table `NAME` has one HAProxy's counts. The tables `NAME_fleet` and `NAME_others`
 //! receive their *sums* over all balancers.
 
-use std::sync::Arc;
+use std::{ops::Range, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 
@@ -77,12 +77,25 @@ pub(super) fn find_numbers<'a>(
     types: &[StoredType],
     numbers: &'a [u64],
 ) -> Option<(StoredType, &'a [u64])> {
+    let (stored, range) = locate(id, types)?;
+    Some((stored, numbers.get(range)?))
+}
+
+/// Sets the numbers of the data type `id` to 0, in an entry that stores `types`.
+pub(super) fn clear_numbers(id: u8, types: &[StoredType], numbers: &mut [u64]) {
+    if let Some((_, range)) = locate(id, types)
+        && let Some(numbers) = numbers.get_mut(range)
+    {
+        numbers.fill(0);
+    }
+}
+
+fn locate(id: u8, types: &[StoredType]) -> Option<(StoredType, Range<usize>)> {
     let index = types.iter().position(|stored| stored.id == id)?;
     let stored = types[index];
 
     let start: usize = types[..index].iter().map(|earlier| earlier.width()).sum();
-    let numbers = numbers.get(start..start + stored.width())?;
-    Some((stored, numbers))
+    Some((stored, start..start + stored.width()))
 }
 
 /// A table as one HAProxy declares it.

@@ -121,6 +121,11 @@ impl LocalTable {
 
     /// Stores an entry. A full table drops the entry that would expire first.
     pub(super) fn update(&mut self, session: u64, update: EntryUpdate, now: Millis) {
+        self.store(session, update, now, now);
+    }
+
+    /// Like `update`, for numbers that HAProxy has sent at `received_at`.
+    fn store(&mut self, session: u64, update: EntryUpdate, received_at: Millis, now: Millis) {
         let origin = UpdateOrigin {
             session,
             update_id: update.id,
@@ -158,7 +163,7 @@ impl LocalTable {
 
         let entry = Arc::new(StickEntry {
             key: key.clone(),
-            received_at: now,
+            received_at,
             expires_at,
             numbers: update.numbers.into(),
         });
@@ -188,7 +193,45 @@ impl LocalTable {
         }
     }
 
-    pub(super) fn clear(&mut self, now: Millis) {
+    /// The entries that only sessions before `session` have sent.
+    pub(super) fn entries_before(&self, session: u64) -> Vec<Arc<StickEntry>> {
+        self.entries
+            .values()
+            .filter(|local| local.origin.session < session)
+            .map(|local| local.entry.clone())
+            .collect()
+    }
+
+    /// Counts no open connections any more, because their process has ended. The other counts stay
+    /// until they expire.
+    pub(super) fn end_connections(&mut self, now: Millis) {
+        let tracked: Vec<_> = self
+            .entries
+            .values()
+            .filter(|local| self.is_tracked(&local.entry.numbers))
+            .map(|local| (local.origin.session, local.entry.clone()))
+            .collect();
+
+        for (session, entry) in tracked {
+            let mut numbers = entry.numbers.to_vec();
+            layout::clear_numbers(CONN_CUR, &self.types, &mut numbers);
+
+            let update = EntryUpdate {
+                id: None,
+                lifetime: None,
+                key: entry.key.clone(),
+                numbers,
+            };
+            self.store(session, update, entry.received_at, now);
+        }
+    }
+
+    fn is_tracked(&self, numbers: &[u64]) -> bool {
+        let connections = layout::find_numbers(CONN_CUR, &self.types, numbers);
+        connections.is_some_and(|(_, open_count)| open_count != [0])
+    }
+
+    fn clear(&mut self, now: Millis) {
         let after_all_sessions = u64::MAX;
         self.drop_sessions_before(after_all_sessions, now);
     }
@@ -228,9 +271,7 @@ impl LocalTable {
 
     fn expiry_of(&self, origin: UpdateOrigin, update: &EntryUpdate, now: Millis) -> Millis {
         // HAProxy keeps an entry as long as a connection tracks it.
-        let connections = layout::find_numbers(CONN_CUR, &self.types, &update.numbers);
-        let is_tracked = connections.is_some_and(|(_, open_count)| open_count != [0]);
-        if is_tracked {
+        if self.is_tracked(&update.numbers) {
             return now + TRACKED_TTL;
         }
 

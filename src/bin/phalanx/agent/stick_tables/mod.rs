@@ -5,8 +5,9 @@
 //! own requests immediately, whereas a flood passes a rule on `NAME_fleet` until the next sum
 //! arrives.
 //!
-//! When an agent dies, its counts are removed from the other balancers' sums. HAProxy does not send
-//! `clear table`, so the sums keep cleared counts until they change or expire.
+//! When an agent dies, its counts are removed from the other balancers' sums. When an HAProxy stops,
+//! its counts stay, and its next process gets them back. HAProxy does not send `clear table`, so the
+//! sums keep cleared counts until they change or expire.
 //!
 //! ```text
 //! HAProxy → session → local table → pages → (cluster) → replicas → sum → session → HAProxy
@@ -22,6 +23,7 @@
 mod aggregator;
 mod clocks;
 mod codec;
+mod handback;
 mod layout;
 mod local;
 mod queue;

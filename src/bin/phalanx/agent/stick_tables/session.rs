@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 
 use super::{
     codec::{self, EntryUpdate, PeerMessage, PeerProtocolError, PeerSignal, PeerWriter},
+    handback::Handback,
     layout::{CONN_CUR, GPT0, Millis, StickKey, StoredType, TableFamily, TableLayout},
     queue::KeyQueue,
     replicas::TableReplicas,
@@ -33,6 +34,8 @@ pub(super) enum SessionEvent<'a> {
     Updated(&'a TableLayout, EntryUpdate),
     /// HAProxy has sent all its entries.
     Resynced,
+    /// HAProxy has started, and asks for its entries. The handler adds them.
+    Started(&'a mut Handback),
 }
 
 #[derive(Default)]
@@ -42,6 +45,7 @@ pub(super) struct PeerSession {
     unread: Vec<u8>,
     unsent: PeerWriter,
     replies: Vec<PeerSignal>,
+    handback: Option<Handback>,
     /// The tables, by HAProxy's id, which the agent uses for its own messages too.
     tables: BTreeMap<u64, SessionTable>,
     current_table: u64,
@@ -145,6 +149,13 @@ impl PeerSession {
             out.signal(signal);
         }
 
+        if let Some(handback) = &mut self.handback {
+            let is_done = handback.write_next(now, &mut out);
+            if is_done {
+                self.handback = None;
+            }
+        }
+
         for (id, table) in &mut self.tables {
             if let Some(update_id) = table.unacknowledged_id.take() {
                 out.ack(*id, update_id);
@@ -213,9 +224,12 @@ impl PeerSession {
     /// Queues the reply to a signal, and schedules another resync after a partial one.
     fn on_signal(&mut self, signal: PeerSignal, now: Millis) -> Option<SessionEvent<'_>> {
         let reply = match signal {
-            // HAProxy holds back its updates until it has this answer. Every session gets all sums
-            // anyway.
-            PeerSignal::ResyncRequest => PeerSignal::ResyncFinished,
+            // HAProxy holds back its updates until it has the answer. That needs no sums, which
+            // every session gets anyway.
+            PeerSignal::ResyncRequest => {
+                let handback = self.handback.insert(Handback::default());
+                return Some(SessionEvent::Started(handback));
+            }
             PeerSignal::ResyncFinished => {
                 self.is_resynced = true;
                 self.needs_gpt0_assignment = true;

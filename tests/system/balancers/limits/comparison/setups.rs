@@ -41,7 +41,7 @@ impl Setup {
 }
 
 async fn haproxy(limit: Option<u32>) -> Option<Running> {
-    let documented = excerpt("localpeer");
+    let documented = excerpt("peers phalanx");
     let sections = match limit {
         Some(limit) => documented.replace("ge 100", &format!("ge {limit}")),
         None => replace(documented, "tcp-request".."default_backend", ""),
@@ -56,7 +56,7 @@ async fn haproxy(limit: Option<u32>) -> Option<Running> {
 
 async fn asking(kind: Kind, limit: Option<u32>) -> Option<Running> {
     let limiter = match kind {
-        Kind::Nginx => "auth_request ".."auth_request_set",
+        Kind::Nginx => "auth_request /".."auth_request_set",
         Kind::Traefik => ", middlewares:".." }",
         Kind::Caddy => "forward_auth".."route {",
         Kind::Envoy => "- name: ratelimit".."- name: router",

@@ -12,6 +12,7 @@ use std::{convert::Infallible, pin::Pin, sync::Arc, time::Duration};
 
 use hyper::{body::Incoming, server::conn::http2, service::service_fn};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use phalanx::for_command::retry_seconds;
 use phalanx::lb::limits::Rate;
 use tokio::net::TcpStream;
 use tonic::{
@@ -195,13 +196,9 @@ fn override_rate(limit: RateLimitOverride) -> Option<Rate> {
 }
 
 fn build_response(decisions: &[Option<RuleDecision>]) -> RateLimitResponse {
-    let retry_after = decisions
-        .iter()
-        .flatten()
-        .filter_map(RuleDecision::retry_after)
-        .max();
-    // Only a denial has a time after which to retry.
-    let overall_code = if retry_after.is_some() {
+    let delays = decisions.iter().flatten().filter_map(RuleDecision::delay);
+    let longest_delay = delays.max();
+    let overall_code = if longest_delay.is_some() {
         LimitCode::OverLimit
     } else {
         LimitCode::Ok
@@ -211,7 +208,9 @@ fn build_response(decisions: &[Option<RuleDecision>]) -> RateLimitResponse {
         .iter()
         .map(|decision| descriptor_status(decision.as_ref()))
         .collect();
-    let retry_header = retry_after.map(retry_after_header);
+    let retry_header = longest_delay
+        .and_then(retry_seconds)
+        .map(retry_after_header);
 
     RateLimitResponse {
         overall_code: overall_code.into(),
@@ -248,16 +247,15 @@ fn descriptor_status(strictest: Option<&RuleDecision>) -> DescriptorStatus {
         requests_per_unit,
         unit: unit.into(),
     };
-    let seconds = i32::try_from(strictest.seconds_until_reset()).unwrap_or(i32::MAX);
-    let until_reset = WholeSeconds {
-        seconds: seconds.into(),
-    };
+    let until_reset = strictest.seconds_until_reset().map(|seconds| WholeSeconds {
+        seconds: i32::try_from(seconds).unwrap_or(i32::MAX).into(),
+    });
 
     DescriptorStatus {
         code: code.into(),
         current_limit: Some(current_limit),
         limit_remaining: strictest.remaining().try_into().unwrap_or(u32::MAX),
-        duration_until_reset: Some(until_reset),
+        duration_until_reset: until_reset,
     }
 }
 

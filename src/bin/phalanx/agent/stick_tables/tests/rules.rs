@@ -184,13 +184,22 @@ fn a_sum_whose_summands_vanished_while_the_agent_was_down_is_reset() {
 }
 
 #[test]
-fn a_stopped_haproxys_counts_and_records_are_removed() {
+fn a_stopped_haproxys_connections_end_and_its_other_counts_stay_until_they_expire() {
     let mut fleet = fleet_with_counts();
+    let open_connections = 3;
+    fleet.hosts[1].report_counts(KEY, open_connections, 30);
     fleet.hosts[1].disconnect();
 
-    for requests in [130, 100] {
-        fleet.advance(2_500);
-        assert_eq!(fleet.summed_requests(0, KEY), requests);
+    for (elapsed, sums) in [
+        (2_500, [3, 130, 130]),
+        (2_500, [0, 130, 130]),
+        (10_000, [0, 130, 65]),
+        (ENTRY_TTL, [0, 0, 0]),
+    ] {
+        fleet.advance(elapsed);
+        let [connections, requests, rate] = fleet.sums(0, KEY);
+        assert_eq!([connections, requests], sums[..2]);
+        assert!(rate.abs_diff(sums[2]) <= 1, "{rate} is not {}", sums[2]);
     }
 
     assert!(fleet.records.keys().all(|(host, _)| *host == 0));
