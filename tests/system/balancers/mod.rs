@@ -4,6 +4,7 @@ mod alerts;
 mod block_list;
 mod changes;
 mod drained;
+mod envoy_health;
 mod floor;
 mod jinja;
 mod limits;

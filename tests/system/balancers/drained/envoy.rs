@@ -1,5 +1,7 @@
 //! Drains through Envoy.
 
+use std::process::Command;
+
 use tokio::net::{TcpSocket, TcpStream};
 
 use crate::support::{
@@ -11,6 +13,17 @@ const BY_COUNTERS: &str = "only Envoy's own counters were read";
 
 async fn configured() -> Option<Host> {
     Host::new(|desk, _| Program::envoy(desk)).await
+}
+
+/// The answer of Envoy's admin port; empty if there is none.
+fn ask_admin(host: &Host, path: &str) -> String {
+    let (_, admin) = host.program.table.split_once("admin = '").unwrap();
+    let url = format!("http://{}{path}", admin.trim_end_matches(['\'', '\n']));
+
+    let output = Command::new("curl")
+        .args(["-s", "--noproxy", "*", &url])
+        .output();
+    String::from_utf8(output.unwrap().stdout).unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
@@ -179,7 +192,7 @@ async fn a_request_that_waits_for_its_connection_holds_a_drain() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn the_old_process_of_a_hot_restart_holds_a_drain_also_if_the_restart_fails() {
+async fn a_drain_counts_the_old_process_of_a_hot_restart_and_waits_if_the_restart_fails() {
     let Some(mut host) = configured().await else {
         return;
     };
@@ -199,13 +212,37 @@ async fn the_old_process_of_a_hot_restart_holds_a_drain_also_if_the_restart_fail
         host.backends[0].slow_requests() > before
     })
     .await;
-    host.is_unknown("web-2", "the old worker");
+    host.waits("web-1", &[" open"]);
+    host.run(&["undrain", "web-1"]);
     successor.kill();
     host.is_unknown("web-2", "Envoy does not answer");
     request.finish().await;
     host.write("envoy.yaml", &correct);
     host.program.stop().await;
     host.drain(&["web-2", "--strict"], &[1]).await;
+    std::fs::remove_file(format!("/dev/shm/envoy_shared_memory_{base}0")).unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn an_old_process_that_follows_the_file_holds_up_no_strict_drain() {
+    let Some(mut host) = configured().await else {
+        return;
+    };
+    let base = host.program.front.port().to_string();
+    let arguments = &mut host.program.arguments;
+    *arguments = arguments.replace("--disable-hot-restart", &format!("--base-id {base}"));
+    host.start(2).await;
+    let request = host.open_request(0).await;
+
+    let _successor = host.program.spawn(&["--restart-epoch", "1"]);
+    until("the new process has the admin port", || {
+        ask_admin(&host, "/server_info").contains("\"restart_epoch\": 1")
+    })
+    .await;
+
+    host.waits("web-1", &["1 open"]);
+    request.finish().await;
+    host.drain(&["web-1", "--strict"], &[0]).await;
     std::fs::remove_file(format!("/dev/shm/envoy_shared_memory_{base}0")).unwrap();
 }
 

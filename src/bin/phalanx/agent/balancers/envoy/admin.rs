@@ -28,6 +28,9 @@ pub(super) struct Endpoint {
     pub(super) zone: Option<String>,
     /// The result of Envoy's active health checks, if any.
     pub(super) is_up: Option<bool>,
+    /// Outlier detection has ejected the endpoint. This is no check's result: a verdict would take
+    /// the endpoint out of the file, and Envoy would forget the ejection.
+    pub(super) is_ejected: bool,
 }
 
 /// A pool as Envoy has loaded it.
@@ -47,6 +50,8 @@ pub(super) struct LoadedPool {
 pub(super) struct ClusterGauges {
     /// The lines that count each cluster's endpoints: all, healthy, degraded and not yet checked.
     pub(super) membership: String,
+    /// The lines that change when Envoy gets new clusters from a file or a server.
+    pub(super) cluster_updates: String,
     /// The seconds since Envoy started.
     uptime: u64,
     /// The number of hot restarts that have led to this process.
@@ -61,7 +66,7 @@ impl ClusterGauges {
     pub(super) async fn read(admin: &str) -> io::Result<Self> {
         // The filter is a regular expression, in which `%7C` is `|`. It selects the gauges below,
         // and the `membership_*` gauges of every cluster.
-        let path = "/stats?usedonly&type=Gauges&filter=membership_%7Cserver.(parent_c%7Cuptime%7Chot_restart_e%7Cstate)";
+        let path = "/stats?usedonly&type=Gauges&filter=membership_%7Cserver.(parent_c%7Cuptime%7Chot_restart_e%7Cstate)%7Ccluster_manager.(cds.update_time%7Cwarming)";
         let body = get(admin, path).await?;
 
         let mut gauges = Self::default();
@@ -72,6 +77,7 @@ impl ClusterGauges {
                 "server.hot_restart_epoch" => gauges.epoch = value.parse().unwrap_or_default(),
                 "server.state" => gauges.state = value.parse().ok(),
                 "server.parent_connections" => gauges.parent_connections = value.parse().ok(),
+                _ if name.starts_with("cluster_manager.") => gauges.cluster_updates.push_str(line),
                 _ => gauges.membership.push_str(line),
             }
         }
@@ -109,24 +115,25 @@ pub(super) async fn read_cluster_configs(admin: &str) -> io::Result<Vec<Value>> 
     Ok(clusters)
 }
 
-/// Reads the endpoints of all clusters, by the name of the pool that each cluster reads.
-pub(super) async fn read_pools(admin: &str) -> io::Result<BTreeMap<String, LoadedPool>> {
-    // Only the statistics show which clusters have active health checks.
-    let counters = get(admin, "/stats?type=Counters&filter=health_check.attempt").await?;
-    let checked_clusters = String::from_utf8_lossy(&counters)
-        .lines()
-        .filter_map(checked_cluster_name)
-        .collect();
+/// The names of the clusters that have active health checks. The statistics cannot tell: a cluster
+/// may rename them, and Envoy may keep none.
+pub(super) async fn read_checked_clusters(admin: &str) -> io::Result<BTreeSet<String>> {
+    let configs = read_cluster_configs(admin).await?;
 
-    let body = get(admin, "/clusters?format=json").await?;
-    parse_pools(&body, &checked_clusters)
+    let names = configs
+        .iter()
+        .filter(|config| config["health_checks"].is_array())
+        .filter_map(|config| config["name"].as_str());
+    Ok(names.map(Into::into).collect())
 }
 
-/// The name of the cluster in a line with a `health_check.attempt` counter.
-fn checked_cluster_name(line: &str) -> Option<String> {
-    let counter = line.strip_prefix("cluster.")?;
-    let (cluster, _) = counter.rsplit_once(".health_check.attempt:")?;
-    Some(cluster.into())
+/// Reads the endpoints of all clusters, by the name of the pool that each cluster reads.
+pub(super) async fn read_pools(
+    admin: &str,
+    checked_clusters: &BTreeSet<String>,
+) -> io::Result<BTreeMap<String, LoadedPool>> {
+    let body = get(admin, "/clusters?format=json").await?;
+    parse_pools(&body, checked_clusters)
 }
 
 #[derive(Deserialize)]
@@ -190,9 +197,11 @@ struct Stat<'a> {
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
+#[expect(clippy::struct_excessive_bools, reason = "these are Envoy's flags")]
 struct Health {
     eds_health_status: String,
     failed_active_health_check: bool,
+    failed_outlier_check: bool,
     pending_active_hc: bool,
     pending_dynamic_removal: bool,
 }
@@ -212,9 +221,7 @@ fn parse_pools(
 
     let mut pools = BTreeMap::<_, LoadedPool>::new();
     for cluster in clusters.cluster_statuses {
-        // Envoy replaces colons in the names of its statistics.
-        let name_in_stats = cluster.name.replace(':', "_");
-        let has_checks = checked_clusters.contains(&name_in_stats);
+        let has_checks = checked_clusters.contains(&cluster.name);
 
         let service_name = cluster.eds_service_name.filter(|name| !name.is_empty());
         let pool_name = service_name.unwrap_or(cluster.name);
@@ -258,6 +265,9 @@ fn add_host(pool: &mut LoadedPool, host: Host, has_checks: bool) {
     }
     if health.pending_dynamic_removal {
         endpoint.is_pending_removal = true;
+    }
+    if health.failed_outlier_check {
+        endpoint.is_ejected = true;
     }
 
     let has_check_result = has_checks && !health.pending_active_hc;

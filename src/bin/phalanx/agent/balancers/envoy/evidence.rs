@@ -160,6 +160,7 @@ impl Envoy {
             self.bridge.add_difference(report, backend, difference);
         }
 
+        add_ejection(report, file, backend);
         add_check_result(report, file, backend, address);
     }
 
@@ -171,11 +172,6 @@ impl Envoy {
         backend: Option<&DesiredBackend>,
         problem: Option<&String>,
     ) -> Gate {
-        let sees_sockets = matches!(self.processes, EnvoyProcesses::Visible(_));
-        if !sees_sockets && self.gauges.may_have_parent() {
-            return Gate::Unknown("the old process of a hot restart may still serve".into());
-        }
-
         let is_closed = match backend {
             Some(backend) => file.pool.is_closed(backend),
             None => file.pool.is_loaded(),
@@ -188,11 +184,15 @@ impl Envoy {
         }
 
         // While Envoy has an endpoint at the address, its counters replace the sockets.
+        let sees_sockets = matches!(self.processes, EnvoyProcesses::Visible(_));
         let address = backend.and_then(|backend| backend.address);
         let is_counted_by_sockets =
             sees_sockets && !address.is_some_and(|address| self.has_endpoint(address));
         if is_counted_by_sockets {
             Gate::Closed
+        } else if self.gauges.may_have_parent() {
+            // The counters are those of the new process.
+            Gate::Unknown("the old process of a hot restart may still serve".into())
         } else {
             Gate::Unproven(COUNTERS_ONLY_MESSAGE.into())
         }
@@ -209,6 +209,15 @@ fn add_unlisted_requests(connections: &mut BTreeSet<UpstreamConnection>, pool: &
 
         let request_ids = 0..pool.open_requests(remote);
         connections.extend(request_ids.map(|id| UpstreamConnection { remote, id }));
+    }
+}
+
+/// Marks a backend as unusable while Envoy's outlier detection has ejected it.
+fn add_ejection(report: &mut BalancerReport, file: &PoolFile, backend: &DesiredBackend) {
+    let endpoint = file.pool.loaded_endpoint(backend);
+    if endpoint.is_some_and(|endpoint| endpoint.is_ejected) && backend.is_ready() {
+        let reason = format!("Envoy has ejected it from {}", file.name);
+        report.view.unusable.insert(backend.name.clone(), reason);
     }
 }
 
@@ -259,11 +268,13 @@ fn add_unused(report: &mut BalancerReport, file: &PoolFile, backend: &DesiredBac
     let endpoint = file.pool.loaded_endpoint(backend);
     let active_endpoint = endpoint.filter(|endpoint| !endpoint.is_draining);
     let reason = if let Some(endpoint) = active_endpoint {
-        let fails_checks = endpoint.is_up == Some(false);
-        if !fails_checks {
+        if endpoint.is_up == Some(false) {
+            "its checks fail".into()
+        } else if endpoint.is_ejected {
+            "Envoy has ejected it as an outlier".into()
+        } else {
             return;
         }
-        "its checks fail".into()
     } else if backend.address.is_none() {
         "its address is not known".into()
     } else if !file.pool.loaded.has_cluster {

@@ -37,7 +37,7 @@ use tokio::time::Instant;
 pub(super) use self::diagnose::diagnose;
 use self::{
     admin::ClusterGauges, eds::DrainingEndpoints, endpoints_file::PoolFile,
-    processes::EnvoyProcesses,
+    polling::CheckedClusters, processes::EnvoyProcesses,
 };
 use crate::agent::{
     balancers::{bridge::Bridge, desired_backend::DesiredBackend},
@@ -89,6 +89,7 @@ struct Envoy {
     /// Whether the list or Envoy's endpoints may have changed since the files were rendered.
     needs_render: bool,
     gauges: ClusterGauges,
+    checked_clusters: CheckedClusters,
     /// When the endpoints were last read; `None` after an error.
     read_at: Option<Instant>,
     /// The number of endpoints at the last read.
@@ -179,6 +180,7 @@ impl Envoy {
             has_fleet_state: false,
             needs_render: true,
             gauges: ClusterGauges::default(),
+            checked_clusters: CheckedClusters::default(),
             read_at: None,
             membership_at_read: String::new(),
             changed_at: clock::now(),

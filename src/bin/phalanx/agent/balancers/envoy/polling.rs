@@ -7,7 +7,9 @@
 //! A pool is *stable* once Envoy has loaded its file, and none of its endpoints is draining. The
 //! *membership* gauges count each cluster's endpoints.
 
-use std::{io, time::Duration};
+use std::{collections::BTreeSet, io, time::Duration};
+
+use tokio::time::Instant;
 
 use super::{
     Envoy,
@@ -41,6 +43,34 @@ const UNSTABLE_WAIT_DIVISOR: u32 = 8;
 /// gauges is divided by this factor.
 const STARTUP_POLL_SPEEDUP: u32 = 4;
 
+/// The longest time for which a cluster's configuration is trusted. The gauges announce a change
+/// sooner, unless Envoy's `stats_matcher` hides them.
+const CONFIG_AGE_MAX: Duration = Duration::from_secs(30);
+
+/// The clusters that have active health checks, by their configuration.
+#[derive(Default)]
+pub(super) struct CheckedClusters {
+    names: BTreeSet<String>,
+    read_at: Option<Instant>,
+    /// The gauges of the clusters' updates, as of the last read.
+    updates_at_read: String,
+}
+
+impl CheckedClusters {
+    /// Reads the configuration, if it may have changed.
+    async fn refresh(&mut self, admin: &str, gauges: &ClusterGauges) -> io::Result<()> {
+        let is_recent = self.read_at.is_some_and(|at| at.elapsed() < CONFIG_AGE_MAX);
+        if is_recent && self.updates_at_read == gauges.cluster_updates {
+            return Ok(());
+        }
+
+        self.names = admin::read_checked_clusters(admin).await?;
+        self.read_at = Some(clock::now());
+        self.updates_at_read.clone_from(&gauges.cluster_updates);
+        Ok(())
+    }
+}
+
 impl Envoy {
     /// Reads the gauges, and the endpoints if their interval has passed. Returns whether it has
     /// read the endpoints. `has_query` is set if a query for the backends' open requests is
@@ -60,11 +90,13 @@ impl Envoy {
         if is_first_read {
             self.processes.refresh(&self.settings.endpoints);
             self.changed_at = clock::now();
+            self.checked_clusters = CheckedClusters::default();
         } else if !self.is_read_due() {
             return Ok(false);
         }
 
-        let mut loaded_pools = admin::read_pools(admin).await?;
+        self.checked_clusters.refresh(admin, &self.gauges).await?;
+        let mut loaded_pools = admin::read_pools(admin, &self.checked_clusters.names).await?;
         self.endpoint_count = loaded_pools.values().map(|pool| pool.endpoints.len()).sum();
         self.read_at = Some(clock::now());
         self.membership_at_read.clone_from(&self.gauges.membership);

@@ -5,8 +5,7 @@
 //! cookies reach all others too. The exception is an endpoint whose requests only Envoy can count:
 //! it stays as `DRAINING` until its last one ends.
 //!
-//! A verdict is the fleet's decision that a backend is unhealthy. Verdicts remove an endpoint only
-//! if another endpoint remains.
+//! A verdict is the fleet's decision that a backend is unhealthy.
 //!
 //! A backend is *listed* if it is in the fleet's shared list of backends. It is *closed* once no
 //! new request to it can begin.
@@ -43,15 +42,7 @@ impl EnvoyPool {
     /// Envoy has checks of its own.
     pub(super) fn serving_backends(&self, shares_health: bool) -> Vec<&DesiredBackend> {
         let mut serving = self.backends_without_verdicts();
-
-        // Like Envoy's own checks, verdicts never empty a cluster.
-        let are_all_excluded = serving
-            .iter()
-            .all(|backend| self.is_excluded(backend, shares_health));
-        if !are_all_excluded {
-            serving.retain(|backend| !self.is_excluded(backend, shares_health));
-        }
-
+        serving.retain(|backend| !self.is_excluded(backend, shares_health));
         serving
     }
 

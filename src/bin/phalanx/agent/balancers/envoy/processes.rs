@@ -3,8 +3,6 @@
 
 use std::{fs, os::unix::fs::MetadataExt as _, path::Path};
 
-use phalanx::for_command::compact_sort::ColdSort as _;
-
 use crate::agent::balancers::{
     drain_tracker::ProcessSnapshot,
     process::HostProcess,
@@ -19,7 +17,7 @@ pub(super) enum EnvoyProcesses {
     NeverSeen,
     /// An Envoy runs whose open files the agent may not read, so it may be another instance.
     Hidden,
-    /// These processes watch the directory, the oldest first.
+    /// These processes watch the directory.
     Visible(Vec<HostProcess>),
     /// All processes that the agent has seen have ended.
     Exited,
@@ -51,8 +49,6 @@ impl EnvoyProcesses {
                 watchers.push(process);
             }
         }
-        // Processes sort by their start, the oldest first.
-        watchers.cold_sort();
 
         *self = if !watchers.is_empty() {
             Self::Visible(watchers)
@@ -80,18 +76,15 @@ impl EnvoyProcesses {
     }
 
     /// The processes and their connections; `None` unless the agent can see their sockets. Only the
-    /// newest process has the admin port.
+    /// newest process has the admin port, but all follow the files.
     pub(super) fn snapshot(&self) -> Option<ProcessSnapshot> {
         let Self::Visible(processes) = self else {
             return None;
         };
-        let (newest, older) = processes.split_last()?;
 
-        let old = older.iter().map(|process| process.id).collect();
         let open = owned_connections(processes).ok()?;
         Some(ProcessSnapshot {
-            current: [newest.id].into(),
-            old,
+            current: processes.iter().map(|process| process.id).collect(),
             open,
             ..ProcessSnapshot::default()
         })

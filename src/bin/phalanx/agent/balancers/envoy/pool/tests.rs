@@ -163,13 +163,14 @@ fn an_endpoint_that_envoy_keeps_for_its_checks_is_marked_as_draining() {
 }
 
 #[test]
-fn failing_backends_are_left_out_unless_all_fail_or_envoy_checks_them_itself() {
+fn failing_backends_are_left_out_unless_envoy_checks_them_itself() {
     let mut pool = draining_pool();
     set_listed(&mut pool, &[Down, Ready, Down, Down]);
     assert_eq!(write(&mut pool, SOCKETS_COUNT), [2]);
 
+    // The fleet's floor has decided already, and Envoy may have a standby.
     set_listed(&mut pool, &[Down, Down]);
-    assert_eq!(write(&mut pool, SOCKETS_COUNT), [1, 2]);
+    assert_eq!(write(&mut pool, SOCKETS_COUNT), [0; 0]);
 
     set_listed(&mut pool, &[Down, Ready]);
     for (is_up, serving_with_shared_health) in [(false, 2), (true, 1)] {
