@@ -24,6 +24,7 @@ use crate::{
     lb::{
         Backend, Backends, BalancerView, Fleet,
         backends::{Author, EntryField, EntryOwner, EntryWrite},
+        external::BalancerCondition,
         fleet::{BalancerRecords, FloorAnswers, PoolChange},
     },
     util::{clock, display},
@@ -291,7 +292,11 @@ async fn balancers_applying_weights(
     });
 
     for balancers in nodes.values_mut() {
-        balancers.retain(|_, view| view.fault.is_none());
+        // A balancer that only cannot prove its drains still follows the list.
+        balancers.retain(|_, view| {
+            let condition = view.status().condition;
+            view.fault.is_none() || condition == BalancerCondition::Unsure
+        });
     }
 
     Ok(nodes)

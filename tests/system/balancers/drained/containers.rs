@@ -5,6 +5,7 @@ use std::{fs, net::TcpStream, os::unix::fs::PermissionsExt as _};
 
 use super::{
     haproxy::{PLAIN, configured, start},
+    nginx_marks::marks_in,
     old_workers::without_master,
 };
 use crate::support::{
@@ -73,14 +74,15 @@ async fn nginx_with_mount(source: &str, point: &str) -> Option<Host> {
     let mut host = Host::new(|desk, _| Program::nginx(desk))
         .await
         .filter(|_| has_containers())?;
-    for dir in ["outside", "inside"] {
+    for dir in ["outside", "inside", "logs"] {
         fs::create_dir(host.desk.path(dir)).unwrap();
     }
     host.write("inside/upstream.conf", "");
     host.edit("nginx.conf", "upstream.conf", "inside/upstream.conf");
+    host.edit("upstream.conf.tmpl", ".phalanx", "logs/.phalanx");
     host.write(
         "mount",
-        &format!("mount --bind {source} {point} && exec \"$@\""),
+        &format!("mount -t tmpfs none logs && mount --bind {source} {point} && exec \"$@\""),
     );
     host.program.wrapper = &WITH_MOUNT;
     host.program.generated = None;
@@ -118,6 +120,16 @@ async fn an_nginx_that_mounts_the_directory_is_proved_to_be_drained() {
     host.waits("web-1", &["1 open"]);
     request.finish().await;
     host.drain(&["web-1", "--strict"], &[0]).await;
+
+    // Only the container has the directory of the marks.
+    host.undrain("web-1", 0).await;
+    let logs = host.desk.path("logs");
+    let logs = format!("/proc/{}/root{}", host.read("master"), logs.display());
+    host.drain(&["web-2", "--strict"], &[1]).await;
+    until("the old marks are deleted", || {
+        marks_in(&host, &logs) == [0]
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
@@ -166,53 +178,58 @@ async fn nginx_with_agent_as_nobody(settings: &str, wrapper: &'static [&str]) ->
     let mut host = Host::new(|desk, _| Program::nginx(desk))
         .await
         .filter(|_| has_containers())?;
-    host.program.table = format!(
-        "[[template]]\nname = 'nginx'\nprocess = 'nginx'\nsource = 'upstream.conf.tmpl'\n\
-         target = 'upstream.conf'\ncommand = 'kill -HUP $(cat nginx.pid)'\n{settings}\n"
-    );
     host.program.wrapper = wrapper;
-    host.agent_wrapper = &AS_NOBODY;
-    std::os::unix::fs::chown(host.desk.dir.path(), Some(65534), None).unwrap();
-    host.start(2).await;
+    start_with_agent_as_nobody(&mut host, settings).await;
     host.program.wrapper = &[]; // the master must end by a signal that lets it stop its worker
     Some(host)
 }
 
+async fn start_with_agent_as_nobody(host: &mut Host, settings: &str) {
+    host.program.table = format!(
+        "[[template]]\nname = 'nginx'\nprocess = 'nginx'\nsource = 'upstream.conf.tmpl'\n\
+         target = 'upstream.conf'\ncommand = 'kill -HUP $(cat nginx.pid)'\n{settings}\n"
+    );
+    host.agent_wrapper = &AS_NOBODY;
+    std::os::unix::fs::chown(host.desk.dir.path(), Some(65534), None).unwrap();
+    host.start(2).await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn an_agent_of_the_user_of_nginxs_workers_counts_no_other_programs_connection() {
-    let Some(mut host) = nginx_with_agent_as_nobody("pid-file = 'nginx.pid'", &[]).await else {
+    let Some(host) = nginx_with_agent_as_nobody("pid-file = 'nginx.pid'", &[]).await else {
         return;
     };
     host.settle().await;
-    // The agent may not read the master's working directory.
-    is_unknown_and_a_fault(&host, 1, "cannot read nginx's configuration").await;
-    host.undrain("web-2", 1).await;
 
-    let prefix = format!("-p {}", host.desk.dir.path().display());
-    host.program.arguments = host.program.arguments.replace("-p .", &prefix);
-    host.program.restart().await;
     let _monitor = TcpStream::connect(host.backends[0].address).unwrap();
     host.drain(&["web-1", "--strict"], &[0]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_second_nginx_that_the_agent_cannot_tell_from_its_own_is_no_stop() {
+async fn the_mark_tells_its_own_nginx_from_a_second_whose_configurations_the_agent_cannot_read() {
     let Some(host) = nginx_with_agent_as_nobody("", &WITH_SLOW_WORKERS).await else {
         return;
     };
     let Some(_second) = nginx_with_agent_as_nobody("", &[]).await else {
         return;
     };
-    let balancers = || {
-        host.desk
-            .run(host.agent.as_ref().unwrap(), &["balancers", "--json"], "")
-            .out
+
+    let request = host.open_request(0).await;
+    host.waits("web-1", &["1 open"]);
+    request.finish().await;
+    host.drain(&["web-1", "--strict"], &[0]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn an_agent_that_may_not_read_the_open_files_of_nginx_proves_no_drain() {
+    let host = Host::new(|desk, _| Program::nginx(desk)).await;
+    let Some(mut host) = host.filter(|_| has_containers()) else {
+        return;
     };
-    until("the agent has seen the second nginx", || {
-        balancers().contains("pid-file")
-    })
-    .await;
-    host.is_unknown("web-1", "set `pid-file`");
+    host.edit("nginx.conf", "daemon off;", "daemon off; user daemon;");
+    start_with_agent_as_nobody(&mut host, "pid-file = 'nginx.pid'").await;
+
+    is_unknown_and_a_fault(&host, 0, "may not read the open files of nginx").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]

@@ -12,6 +12,7 @@ mod harmless;
 mod large;
 mod machines;
 mod nginx;
+mod nginx_marks;
 mod old_workers;
 mod pools;
 mod recipes;

@@ -10,17 +10,18 @@ use crate::support::{
     wait::until,
 };
 
-const TEMPLATE: &str = "upstream.conf.tmpl";
+pub(super) const MARK: &str = "access_log .phalanx-{{ revision }} combined if=0;";
+pub(super) const TEMPLATE: &str = "upstream.conf.tmpl";
 /// Takes the place of the generated file's `include`. Its pattern has that file's ending, but does
 /// not match it.
 const WITHOUT_THE_FILE: &str = "upstream web { server @0; server @1; } include extra*.conf;";
 const NOT_INCLUDED: &str = "nginx runs, but does not include";
 
-async fn configured() -> Option<Host> {
+pub(super) async fn configured() -> Option<Host> {
     Host::new(|desk, _| Program::nginx(desk)).await
 }
 
-async fn started() -> Option<Host> {
+pub(super) async fn started() -> Option<Host> {
     let mut host = configured().await?;
     host.start(2).await;
     host.settle().await;
@@ -111,7 +112,7 @@ async fn a_backend_that_only_the_template_names_is_counted_at_the_address_writte
     let server = r#"server @0{% if backends["db"].down %} down{% endif %};"#;
     host.write(
         TEMPLATE,
-        &format!("upstream web {{\n{server}\nserver @1;\n}}\n"),
+        &format!("upstream web {{\n{server}\nserver @1;\n}}\n{MARK}\n"),
     );
     host.start(0).await;
     host.settle().await;
@@ -317,9 +318,6 @@ async fn an_include_that_was_added_without_a_reload_proves_nothing_to_a_restarte
     })
     .await;
     host.agent.as_mut().unwrap().kill();
-    // Only the dates tell, and a process's start is known to 10 ms.
-    host.uses(0).await;
-    host.uses(0).await;
     host.write("nginx.conf", &correct);
 
     host.desk.restart(host.agent.as_mut().unwrap()).await;
@@ -365,28 +363,12 @@ async fn started_with_step_after_reload(step: &str) -> Option<Host> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_command_that_sets_modes_after_its_reload_holds_up_no_drain() {
-    let step = "chmod 644 upstream.conf && touch nginx.conf";
+async fn a_command_that_changes_files_after_its_reload_holds_up_no_drain() {
+    let step = "chmod 644 upstream.conf && echo >>nginx.conf";
     let Some(host) = started_with_step_after_reload(step).await else {
         return;
     };
 
-    host.drain(&["web-1", "--strict"], &[0]).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_command_that_edits_the_configuration_after_its_reload_is_not_repeated_forever() {
-    let Some(host) = started_with_step_after_reload("echo >>nginx.conf").await else {
-        return;
-    };
-
-    host.is_unknown("web-1", "reloads by the agent have not helped");
-    let workers = host.program.children();
-    host.is_unknown("web-1", "reloads by the agent have not helped");
-    assert_eq!(host.program.children(), workers);
-    assert!(host.desk.log("lb-1").contains("have not helped"));
-
-    host.program.signal("HUP");
     host.drain(&["web-1", "--strict"], &[0]).await;
 }
 

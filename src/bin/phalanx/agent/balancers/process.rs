@@ -5,12 +5,7 @@ use std::{
     fs,
     os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
-    time::{Duration, SystemTime},
 };
-
-use rustix::time::{ClockId, clock_gettime};
-
-use crate::agent::clock;
 
 /// The positions in `/proc/ID/stat`, counted after the name, which may contain anything.
 const STATE_FIELD: usize = 0;
@@ -18,13 +13,6 @@ const PARENT_FIELD: usize = 1;
 const GROUP_FIELD: usize = 2;
 const FLAGS_FIELD: usize = 6;
 const START_TIME_FIELD: usize = 19;
-/// The unit of `START_TIME_FIELD`, which Linux keeps the same whatever its timer's frequency.
-const TICK_MILLIS: u64 = 10;
-/// The clock of `START_TIME_FIELD`. systemd's `ProcSubset=pid` hides `/proc/uptime`.
-#[cfg(target_os = "linux")]
-const SINCE_BOOT: ClockId = ClockId::Boottime;
-#[cfg(not(target_os = "linux"))]
-const SINCE_BOOT: ClockId = ClockId::Monotonic;
 /// The flag `PF_FORKNOEXEC`.
 const FORKED_WITHOUT_EXEC: u32 = 0x40;
 /// A balancer forks at most twice to start a worker: into the background, and from the master.
@@ -114,14 +102,6 @@ impl HostProcess {
 
     pub(super) fn name(self) -> String {
         read_name(self.id)
-    }
-
-    /// The start of the process by the wall clock, rounded up to a tick.
-    pub(super) fn started_at(self) -> SystemTime {
-        let uptime = Duration::try_from(clock_gettime(SINCE_BOOT)).unwrap_or_default();
-        let booted_at = clock::wall_now() - uptime;
-        let ticks_rounded_up = self.start_ticks + 1;
-        booted_at + Duration::from_millis(ticks_rounded_up * TICK_MILLIS)
     }
 
     pub(super) fn parent(self) -> Option<Self> {

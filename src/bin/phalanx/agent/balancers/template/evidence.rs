@@ -15,7 +15,9 @@ use phalanx::lb::external::BalancerCondition;
 use tokio::time::Instant;
 
 use super::{
-    TemplateDriver, nginx_workers::WorkerConfig, process_finder::SearchUncertainty,
+    TemplateDriver,
+    nginx_proof::{NginxProof, not_loaded_message},
+    process_finder::SearchUncertainty,
     source::revision_in,
 };
 use crate::agent::{
@@ -26,9 +28,6 @@ use crate::agent::{
 const IN_OTHER_POOLS_MESSAGE: &str = "the backend stays in another pool, and a connection does not show its pool; drain it by its name";
 /// The open requests that are reported with a gate. The drain tracker counts connections instead.
 const NO_OPEN_REQUESTS: u64 = 0;
-/// The maximum number of reloads in a row that serve only as proof. The first may race with an
-/// edit. If the second proves nothing either, something edits the files after each reload.
-const PROOF_RELOADS_MAX: u8 = 2;
 
 impl TemplateDriver {
     /// Takes a snapshot of the processes, and checks whether the balancer has loaded the file of
@@ -40,14 +39,7 @@ impl TemplateDriver {
         }
 
         let started_at = clock::now();
-        if self.load.is_loaded() {
-            self.finder.forget_outdated_workers();
-        }
         let snapshot = self.finder.take_snapshot();
-
-        if self.finder.has_run {
-            self.reschedule_missed_reload(started_at);
-        }
 
         let evidence = self.check_loaded(&snapshot.current).await;
         self.load.on_inspection(evidence, started_at);
@@ -56,7 +48,11 @@ impl TemplateDriver {
             self.load.set_file_backends(Some(self.usable_backends()));
         }
 
-        self.reload_if_unverified(started_at);
+        self.mismatch = self.find_mismatch(&snapshot.current).await;
+        self.reload_after_mismatch(started_at);
+        if self.has_current_file() && !self.bridge.is_observing() {
+            self.finder.delete_unused_marks();
+        }
 
         // Host names in the template may resolve to other addresses by now.
         self.update_addresses();
@@ -67,87 +63,55 @@ impl TemplateDriver {
             .on_snapshot(snapshot, is_loaded, started_at);
     }
 
-    /// Schedules the repetition of a reload that ran during nginx's first start, if there was one.
-    fn reschedule_missed_reload(&mut self, now: Instant) {
-        let Some(contents) = self.missed_reload.take() else {
-            return;
-        };
-
-        let reason = "nginx was starting during the last reload".into();
-        self.load.schedule_reload(&contents, reason, now);
-    }
-
     /// Whether the balancer is known to serve with the file rendered from the fleet's current
     /// state.
     fn has_current_file(&self) -> bool {
-        self.is_written && self.load.is_loaded() && self.unverified_workers_reason().is_none()
+        self.is_written && self.load.is_loaded() && self.mismatch.is_none()
     }
 
-    /// The reason why nginx's workers may have a file that is not from one of the agent's reloads.
-    fn unverified_workers_reason(&self) -> Option<String> {
-        if let Some(reason) = self.not_loaded_reason() {
-            return Some(reason);
-        }
-        if self.finder.worker_config != WorkerConfig::Unverified {
+    /// The reason why nginx does not run the file, although no reload is under way. It may have
+    /// started with an earlier file, or have been reloaded without the `include`.
+    async fn find_mismatch(&self, accepting: &BTreeSet<u32>) -> Option<String> {
+        if !self.load.is_loaded() {
             return None;
         }
 
-        Some(format!(
-            "nginx may not have loaded {}: that file, or one that includes it, has changed since the last reload",
-            self.settings.target.display()
-        ))
+        let proof = self.finder.proof;
+        if !proof.is_unavailable() || accepting.is_empty() {
+            return proof.check(&self.settings.target).err();
+        }
+
+        let Ok(Some(contents)) = &self.contents else {
+            return None;
+        };
+        if !self.is_written {
+            return None;
+        }
+        self.check_loaded_url(contents).await.err()
     }
 
-    /// The reason why nginx's workers do not count as having the file until the operator acts.
-    pub(super) fn not_loaded_reason(&self) -> Option<String> {
-        let has_given_up = self.proof_reloads >= PROOF_RELOADS_MAX && self.load.is_loaded();
+    /// Schedules a reload if nginx runs another version of the file. If it runs none, the operator
+    /// may still be editing its configuration, so only a drain is reason enough.
+    fn reload_after_mismatch(&mut self, now: Instant) {
+        let is_needed = match self.finder.proof {
+            NginxProof::OtherVersion => true,
+            NginxProof::NotIncluded => false,
+            _ => self.bridge.blocks_drain(),
+        };
+        let can_reload = self.settings.command.is_some() && self.is_written;
 
-        match self.finder.worker_config {
-            WorkerConfig::NotIncluded => self.finder.check_inclusion().err(),
-            WorkerConfig::NotReloaded => Some(format!(
-                "nginx has not loaded {} since its `include` was added; reload nginx",
-                self.settings.target.display()
-            )),
-            WorkerConfig::Unverified if has_given_up => Some(format!(
-                "nginx may not have loaded {}, and reloads by the agent have not helped; \
-                 let `command` edit no file after its reload, and reload nginx",
-                self.settings.target.display()
-            )),
-            _ => None,
-        }
-    }
-
-    /// Schedules a reload if a drain needs one as its proof. Without a drain there is no reload, so
-    /// that an operator's edit does not take effect before the operator intends.
-    fn reload_if_unverified(&mut self, now: Instant) {
-        if self.has_current_file() {
-            self.proof_reloads = 0;
-        }
-
-        let needs_reload = matches!(
-            self.finder.worker_config,
-            WorkerConfig::Unverified | WorkerConfig::NotReloaded
-        );
-        let is_file_loaded = self.is_written && self.load.is_loaded();
-        let can_reload = self.settings.command.is_some() && is_file_loaded;
-        if !needs_reload || !can_reload {
-            return;
-        }
-
-        if !self.bridge.blocks_drain() || self.proof_reloads >= PROOF_RELOADS_MAX {
-            return;
-        }
-
-        if let Some(reason) = self.unverified_workers_reason()
+        if is_needed
+            && can_reload
+            && !self.bridge.is_observing()
+            && let Some(reason) = &self.mismatch
             && let Ok(Some(contents)) = &self.contents
         {
-            self.load.schedule_reload(contents, reason, now);
-            self.proof_reloads += 1;
+            self.load.schedule_reload(contents, reason.clone(), now);
         }
     }
 
-    /// Fails unless the balancer reads the target file itself, nginx's `accepting` workers are new,
-    /// and the `loaded` URL shows the revision.
+    /// Fails unless the balancer has the file of the pending reload, as far as the mark and the
+    /// `loaded` URL show. `accepting` has nginx's workers.
     async fn check_loaded(&self, accepting: &BTreeSet<u32>) -> Result<(), String> {
         let Some(request) = self.load.pending_request() else {
             return Ok(());
@@ -155,23 +119,31 @@ impl TemplateDriver {
 
         self.finder.check_reads_target()?;
 
-        let are_workers_new = accepting.is_disjoint(&request.old_workers);
-        let shows_revision = match &self.settings.loaded {
-            Some(url) => {
-                let body = url.get().await?;
-                revision_in(&request.contents).is_some_and(|revision| body.contains(revision))
-            }
-            None => true,
-        };
-
-        if !are_workers_new || !shows_revision {
-            let target = self.settings.target.display();
-            return Err(format!(
-                "the program has not loaded {target}; see the balancer's error log"
-            ));
+        // The request at the agent's start runs no command, so waiting changes no mark. It is left
+        // to `find_mismatch`.
+        let target = &self.settings.target;
+        let is_retry = self.load.failure_reason().is_some();
+        if is_retry || !request.old_workers.is_empty() {
+            self.finder.proof.check(target)?;
+        }
+        if !accepting.is_disjoint(&request.old_workers) {
+            return Err(not_loaded_message(target));
         }
 
-        Ok(())
+        self.check_loaded_url(&request.contents).await
+    }
+
+    /// Fails if a `loaded` URL is set, and does not show the revision of these contents.
+    async fn check_loaded_url(&self, contents: &str) -> Result<(), String> {
+        let Some(url) = &self.settings.loaded else {
+            return Ok(());
+        };
+
+        let body = url.get().await?;
+        match revision_in(contents) {
+            Some(revision) if body.contains(revision) => Ok(()),
+            _ => Err(not_loaded_message(&self.settings.target)),
+        }
     }
 
     /// The backends that the current contents let the balancer use. A backend that only fails its
@@ -210,7 +182,9 @@ impl TemplateDriver {
         for memberships in backends.chunk_by(|a, b| a.name == b.name) {
             self.add_gates(&mut report, memberships, outdated_reason.as_ref());
         }
-        if !self.has_current_file() {
+        if let Some(reason) = self.finder.no_proof_reason() {
+            report.removed_backends_gate = Gate::Unknown(reason.into());
+        } else if !self.has_current_file() {
             report.removed_backends_gate = open_gate(outdated_reason.as_ref());
         }
 
@@ -228,6 +202,13 @@ impl TemplateDriver {
         }
 
         report.add_error(BalancerCondition::Outdated, outdated_reason);
+
+        // This condition must not hide that the node follows no orders at all.
+        if !self.bridge.is_observing() && !self.bridge.node.fleet.is_frozen() {
+            let reason = self.finder.no_proof_reason().map(Into::into);
+            report.add_error(BalancerCondition::Unsure, reason);
+        }
+
         report.view.servers = backends.iter().map(DesiredBackend::server).collect();
         report.view.pools = pools;
         self.bridge.report(report);
@@ -345,12 +326,18 @@ impl TemplateDriver {
             return Gate::Unknown(reason.into());
         }
 
-        if self.load.is_live(name) {
+        let no_proof_reason = self.finder.no_proof_reason();
+        let lacks_only_proof = no_proof_reason.is_some() && self.is_written;
+        if self.load.is_live(name) && !lacks_only_proof {
             return open_gate(outdated_reason);
         }
 
-        if let Some(reason) = self.unverified_workers_reason() {
-            return Gate::Unknown(reason);
+        if let Some(reason) = no_proof_reason {
+            return Gate::Unknown(outdated_reason.cloned().unwrap_or_else(|| reason.into()));
+        }
+
+        if let Some(reason) = &self.mismatch {
+            return Gate::Unknown(reason.clone());
         }
 
         if self.dry_runs.backends_without_address.contains(name) {

@@ -1,7 +1,7 @@
 //! Tracks a generated file from its write until the balancer has loaded it. Does no I/O.
 //!
-//! Evidence is a sign that the balancer has the file, such as nginx's new workers. An inspection of
-//! the balancer's processes looks for it.
+//! Evidence is a sign that the balancer has the file, such as the mark that nginx's workers hold.
+//! An inspection of the balancer's processes looks for it.
 //!
 //! A backend is *live* while a serving process may have a file that uses it.
 
@@ -73,8 +73,8 @@ impl FileLoad {
     /// Whether to write these contents and reload now. `is_stale` means that the file has other
     /// contents.
     pub(super) fn is_reload_due(&self, contents: &str, is_stale: bool, now: Instant) -> bool {
-        // While nginx replaces its workers, the workers of a second reload could not be
-        // distinguished from those of the first.
+        // If the contents returned to those that nginx's workers have, their mark would count as
+        // evidence while nginx is still loading the file in between.
         if let Stage::Requested(request) = &self.stage {
             return is_stale && request.old_workers.is_empty();
         }

@@ -17,7 +17,8 @@ mod language;
 mod load;
 mod nginx;
 mod nginx_config;
-mod nginx_workers;
+mod nginx_mark;
+mod nginx_proof;
 mod process_finder;
 mod settings;
 mod source;
@@ -94,12 +95,8 @@ pub(super) struct TemplateDriver {
     finder: ProcessFinder,
     /// The earliest start of the next reload.
     next_reload_at: Instant,
-    /// The contents of a reload that ran during nginx's first start. The reload is repeated once
-    /// nginx runs.
-    missed_reload: Option<String>,
-    /// The reloads that were scheduled only as a drain's proof, since nginx's workers were last
-    /// known to have the file.
-    proof_reloads: u8,
+    /// The reason why nginx is known to run another file than the last one that it was given.
+    mismatch: Option<String>,
 }
 
 impl TemplateDriver {
@@ -118,8 +115,7 @@ impl TemplateDriver {
             is_written: false,
             load: FileLoad::default(),
             next_reload_at: clock::now(),
-            missed_reload: None,
-            proof_reloads: 0,
+            mismatch: None,
         };
 
         let pools = driver.source.pools();
@@ -200,7 +196,7 @@ impl TemplateDriver {
 
         match self.load.failure_reason().or(self.difference.as_ref()) {
             Some(reason) => Some(reason.clone()),
-            None => self.not_loaded_reason(),
+            None => self.mismatch.clone(),
         }
     }
 
@@ -230,12 +226,8 @@ impl TemplateDriver {
             return true;
         }
 
-        let is_search_due = age >= PROCESS_SEARCH_INTERVAL;
-        let should_search = self.finder.has_run || is_search_due;
+        let should_search = self.finder.has_run || age >= PROCESS_SEARCH_INTERVAL;
         if self.finder.is_missing() && should_search {
-            return true;
-        }
-        if self.missed_reload.is_some() && is_search_due {
             return true;
         }
 
@@ -532,15 +524,6 @@ impl TemplateDriver {
         let old_file = self.file.snapshot()?;
         self.file.reconcile(contents.as_bytes())?;
 
-        // An nginx that starts later reads this file. The reload cannot wait for one that is
-        // already starting: with `master_process off`, nginx always looks as if it were starting.
-        let is_first_start = command.is_some() && self.finder.is_in_first_start();
-        self.missed_reload = if is_first_start {
-            Some(contents.into())
-        } else {
-            None
-        };
-
         let check_started_at = clock::now();
         let output = hidden_sibling(&target, "output");
         let target = target.display();
@@ -554,8 +537,8 @@ impl TemplateDriver {
         let check_duration = check_started_at.elapsed();
         let grace_period = GRACE_PERIOD_MIN.max(check_duration * GRACE_PERIOD_PER_CHECK_DURATION);
 
-        // The command only signals nginx: new workers are the evidence.
-        let old_workers = self.finder.prepare_reload();
+        // The command only signals nginx, which may reject the file and keep its workers.
+        let old_workers = self.finder.accepting_workers();
 
         // A command that tolerates a stopped nginx would succeed without reloading it.
         let is_nginx_starting =
@@ -577,7 +560,6 @@ impl TemplateDriver {
         }
 
         tracing::info!(%target, "wrote the file and reloaded its program");
-        self.finder.finish_reload();
         let now = clock::now();
         self.load
             .on_reload_requested(contents.into(), old_workers, grace_period, now);

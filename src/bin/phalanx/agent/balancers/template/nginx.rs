@@ -76,11 +76,7 @@ pub(super) fn is_starting(process: HostProcess, target: &Path) -> bool {
         return false;
     }
 
-    let is_target_unused = matches!(
-        inclusion(process, target),
-        Inclusion::Copy | Inclusion::Absent
-    );
-    !is_target_unused
+    inclusion(process, target) != Inclusion::Absent
 }
 
 /// Finds the configuration that a process names in the `arguments` of its command line.

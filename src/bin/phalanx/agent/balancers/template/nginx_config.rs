@@ -2,15 +2,15 @@
 //!
 //! That file is the *target*. The *main file* is the one that nginx reads first, usually
 //! `nginx.conf`.
+//!
+//! This tells which of several nginx is the balancer. The files do not show what nginx has loaded.
 
 use std::{
     collections::{BTreeSet, VecDeque},
     fs,
-    hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher},
     io::ErrorKind,
     os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
-    time::{Duration, SystemTime},
 };
 
 use glob::{MatchOptions, Pattern};
@@ -42,55 +42,13 @@ struct FileId {
 }
 
 /// The relation between the current files of a configuration and the target.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Inclusion {
     /// The files include the target, or name its path.
-    Direct(IncludeChain),
-    /// Another file has the target's text.
-    Copy,
+    Included,
     Absent,
     /// The answer depends on something that the agent cannot read.
     Unreadable,
-}
-
-/// The version of each file in the chain of includes from the main file to the target.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct IncludeChain {
-    pub(super) target: ContentHash,
-    texts: Vec<ContentHash>,
-    /// The last change of each file, and of the links and renamed directories in its path. Unlike
-    /// the time of modification, no process can set it back.
-    changes: Vec<SystemTime>,
-}
-
-/// Identifies a file's text, whatever its owner and timestamps.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct ContentHash(u64);
-
-impl ContentHash {
-    pub(super) fn read(file: &Path) -> Option<Self> {
-        let bytes = fs::read(file).ok()?;
-        let hasher = BuildHasherDefault::<DefaultHasher>::default();
-        Some(Self(hasher.hash_one(bytes)))
-    }
-}
-
-impl IncludeChain {
-    pub(super) fn has_changed_since(&self, time: SystemTime) -> bool {
-        self.changes.iter().any(|change| *change > time)
-    }
-
-    /// Whether the files differ at most in their metadata.
-    pub(super) fn has_same_texts(&self, other: &Self) -> bool {
-        self.target == other.target && self.texts == other.texts
-    }
-}
-
-/// A file that the search has yet to read.
-struct QueuedFile {
-    path: PathBuf,
-    /// The chain of files that include this one, starting with the main file.
-    included_by: Vec<PathBuf>,
 }
 
 impl NginxConfig {
@@ -119,33 +77,22 @@ impl NginxConfig {
     fn search(&self, target: &Path) -> Option<Inclusion> {
         let target = std::path::absolute(target).ok()?;
         let target_id = file_id(&target)?;
-        let target_text = fs::read_to_string(&target).unwrap_or_default();
 
         // A container can have a copy at the same path.
         let is_same_under_root = file_id(&under_root(&self.root, &target)) == Some(target_id);
         // nginx resolves a relative `include` against the main file's directory.
         let dir = self.main.parent()?;
 
-        let mut queue = VecDeque::from([QueuedFile {
-            path: under_root(&self.root, &self.main),
-            included_by: Vec::new(),
-        }]);
+        let mut queue = VecDeque::from([under_root(&self.root, &self.main)]);
 
         // Thousands of servers may include the same snippets.
         let mut seen_includes = BTreeSet::new();
         // This stays set only if every file and pattern can be read.
         let mut is_complete = true;
-        let mut has_copy = false;
 
         for _ in 0..FILES_MAX {
-            let Some(QueuedFile { path, included_by }) = queue.pop_front() else {
-                if !is_complete {
-                    return None;
-                }
-                if has_copy {
-                    return Some(Inclusion::Copy);
-                }
-                return Some(Inclusion::Absent);
+            let Some(path) = queue.pop_front() else {
+                return is_complete.then_some(Inclusion::Absent);
             };
 
             let Ok(bytes) = fs::read(&path) else {
@@ -159,16 +106,8 @@ impl NginxConfig {
             let names_target =
                 is_same_under_root && words.iter().any(|word| Path::new(word) == target);
             let is_target = file_id(&path) == Some(target_id);
-
-            let mut chain = included_by;
-            chain.push(path);
             if names_target || is_target {
-                let versions = self.read_versions(&chain, &target)?;
-                return Some(Inclusion::Direct(versions));
-            }
-
-            if !target_text.is_empty() && text.contains(&target_text) {
-                has_copy = true;
+                return Some(Inclusion::Included);
             }
 
             for argument in include_arguments(&words) {
@@ -183,60 +122,12 @@ impl NginxConfig {
                     continue;
                 };
 
-                queue.extend(paths.into_iter().map(|path| QueuedFile {
-                    path,
-                    included_by: chain.clone(),
-                }));
+                queue.extend(paths);
             }
         }
 
         None
     }
-
-    /// Reads the hash and the last change of the target, and of each file in `chain`.
-    fn read_versions(&self, chain: &[PathBuf], target: &Path) -> Option<IncludeChain> {
-        let target_metadata = fs::metadata(target).ok()?;
-        let mut changes = vec![last_change(&target_metadata)?];
-        let mut texts = Vec::new();
-
-        for file in chain {
-            texts.push(ContentHash::read(file)?);
-            let metadata = fs::metadata(file).ok()?;
-            changes.push(last_change(&metadata)?);
-
-            // A deploy may switch to other files by replacing their directory, or a link to it.
-            for part in file.ancestors().take_while(|part| *part != self.root) {
-                let entry = fs::symlink_metadata(part).ok()?;
-                let change = last_change(&entry)?;
-
-                // Creating a file in a directory sets both its change and modification times.
-                // Renaming the directory sets only the change time.
-                let was_renamed = if entry.is_dir() {
-                    let modified_at = entry.modified().ok()?;
-                    modified_at != change
-                } else {
-                    false
-                };
-                if entry.is_symlink() || was_renamed {
-                    changes.push(change);
-                }
-            }
-        }
-
-        let target_hash = ContentHash::read(target)?;
-        Some(IncludeChain {
-            target: target_hash,
-            texts,
-            changes,
-        })
-    }
-}
-
-/// A file's `ctime`: the last change of its contents or its metadata.
-fn last_change(file: &fs::Metadata) -> Option<SystemTime> {
-    let seconds = file.ctime().try_into().ok()?;
-    let nanoseconds = file.ctime_nsec().try_into().ok()?;
-    SystemTime::UNIX_EPOCH.checked_add(Duration::new(seconds, nanoseconds))
 }
 
 /// The path at which the agent finds a file that nginx sees at `path`.
@@ -253,7 +144,7 @@ fn file_id(path: &Path) -> Option<FileId> {
 }
 
 /// Splits a configuration into its words, without comments.
-fn split_words(text: &str) -> Vec<&str> {
+pub(super) fn split_words(text: &str) -> Vec<&str> {
     let is_separator = |character: char| character.is_whitespace() || ";{}\"'".contains(character);
 
     text.lines()
@@ -347,16 +238,12 @@ mod tests {
         }
 
         let main = dir.path().join("nginx.conf");
-        match search_from(&main, &dir.path().join(target)) {
-            Inclusion::Direct(_) => Some(true),
-            Inclusion::Copy | Inclusion::Absent => Some(false),
+        let config = NginxConfig::find("/".into(), vec![main]).unwrap();
+        match config.inclusion(&dir.path().join(target)) {
+            Inclusion::Included => Some(true),
+            Inclusion::Absent => Some(false),
             Inclusion::Unreadable => None,
         }
-    }
-
-    fn search_from(main: &Path, target: &Path) -> Inclusion {
-        let config = NginxConfig::find("/".into(), vec![main.into()]).unwrap();
-        config.inclusion(target)
     }
 
     #[test]
@@ -389,33 +276,6 @@ mod tests {
         ] {
             let result = search(&format!("include {pattern};"), target);
             assert_eq!(result, Some(false), "{pattern} and {target}");
-        }
-    }
-
-    #[test]
-    fn a_renamed_directory_is_a_change_and_a_new_file_in_it_is_not() {
-        let dir = tempfile::tempdir().unwrap();
-        let config = dir.path().join("config");
-        let renamed = dir.path().join("renamed");
-        let target = dir.path().join("web.conf");
-        fs::create_dir(&config).unwrap();
-        fs::write(config.join("nginx.conf"), "include ../web.conf;").unwrap();
-        fs::write(&target, "").unwrap();
-
-        let main = config.join("nginx.conf");
-        let search = || search_from(&main, &target);
-
-        let before = search();
-        fs::write(config.join("other"), "").unwrap();
-        assert_eq!(search(), before);
-
-        // File times advance in steps of some milliseconds.
-        let mut rounds = 0;
-        while search() == before {
-            fs::rename(&config, &renamed).unwrap();
-            fs::rename(&renamed, &config).unwrap();
-            rounds += 1;
-            assert!(rounds < 100_000, "the renames go unnoticed");
         }
     }
 

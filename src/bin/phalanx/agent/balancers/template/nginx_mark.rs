@@ -1,192 +1,199 @@
-//! Finds out whether the workers of nginx have loaded the *target*: the file that the agent
-//! generates. Blocks, and changes nothing on the host.
+//! Reads from nginx's processes which generated file they run.
 //!
-//! The files show only what nginx would load now. A worker has loaded them if they have not changed
-//! since it started. The agent knows this for the workers that follow its own reload. For any other
-//! worker, it compares the start time with the last change of each file.
-//!
-//! A line in the template could make each worker hold a file open whose name has the target's
-//! revision (its hash), which would be simpler to read. But templates without that line would still
-//! need all of this.
-//!
-//! The *accepting* workers are those that no reload has replaced.
+//! The template names a log after the file's revision, and nginx never writes to it. That log is
+//! the *mark*. Each process that runs the file holds the mark open, whenever and however it has
+//! started.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    path::Path,
+    fs, io,
+    path::{Path, PathBuf},
 };
 
-use super::{
-    nginx,
-    nginx_config::{ContentHash, IncludeChain, Inclusion},
-};
-use crate::agent::balancers::process::HostProcess;
+use super::{nginx_config::split_words, source::revision_in};
+use crate::agent::balancers::{process::HostProcess, sockets::descriptors};
 
-/// The agent's knowledge of the file that the accepting workers have, from the best case to the
-/// worst.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum WorkerConfig {
-    #[default]
-    Loaded,
-    /// nginx's configuration cannot be read.
-    Unreadable,
-    /// nginx includes a copy of the target.
-    Copy,
-    /// The target, or a file that includes it, has changed since a worker started.
-    Unverified,
-    /// The `include` is new, and nginx has not been reloaded since.
-    NotReloaded,
-    NotIncluded,
+/// The kernel appends this to the name of an open file that has been deleted.
+const DELETED_SUFFIX: &str = " (deleted)";
+
+/// The mark of one version of a generated file.
+pub(super) struct Mark {
+    /// The log's name. Its directory is of no use, because a container has its own.
+    name: String,
+    /// The parts of the name before and after the revision, which all versions share.
+    prefix: String,
+    suffix: String,
 }
 
+/// The mark that a process holds, from the best case to the worst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum HeldMark {
+    Current,
+    /// The agent may not read the process's open files.
+    Hidden,
+    Missing,
+    /// The mark of another version.
+    Other,
+}
+
+impl Mark {
+    /// Finds the `access_log` of a generated file whose name has the file's revision.
+    pub(super) fn in_file(contents: &str) -> Option<Self> {
+        let words = split_words(contents);
+        let mut logs = words.windows(2).filter(|pair| pair[0] == "access_log");
+        logs.find_map(|pair| Self::from_path(Path::new(pair[1])))
+    }
+
+    fn from_path(path: &Path) -> Option<Self> {
+        let name = path.file_name()?.to_str()?;
+        let (prefix, suffix) = name.split_once(revision_in(name)?)?;
+
+        Some(Self {
+            name: name.into(),
+            prefix: prefix.into(),
+            suffix: suffix.into(),
+        })
+    }
+
+    fn is_at(&self, path: &Path) -> bool {
+        path.ends_with(&self.name)
+    }
+
+    /// Whether a path is the mark of this or another version of the file.
+    fn is_like(&self, path: &Path) -> bool {
+        let other = Self::from_path(path);
+        other.is_some_and(|other| other.prefix == self.prefix && other.suffix == self.suffix)
+    }
+}
+
+/// The marks that nginx's processes hold.
 #[derive(Default)]
-pub(super) struct NginxWorkers {
-    /// The workers that have loaded the target, each with the version that it has.
-    loaded_versions: BTreeMap<HostProcess, ContentHash>,
-    /// The masters whose configuration was once missing the target, and that have not loaded it
-    /// since.
-    masters_without_target: BTreeSet<HostProcess>,
-    /// The workers just before the agent's last reload.
-    replaced_workers: BTreeSet<HostProcess>,
-    /// The masters of `replaced_workers`.
-    reloaded_masters: BTreeSet<HostProcess>,
-    /// The versions of the masters' files that the agent's last reload has read.
-    chains_at_reload: Vec<IncludeChain>,
-    /// Whether the files had new metadata, but the same texts, after the last reload's command.
-    has_command_touched_files: bool,
+pub(super) struct OpenMarks {
+    /// The workers that have been seen with a mark. A worker keeps its configuration for life, and
+    /// may have tens of thousands of open files.
+    seen_at_workers: BTreeMap<HostProcess, PathBuf>,
+    /// The mark whose predecessors were last deleted.
+    cleaned_for: Option<String>,
 }
 
-impl NginxWorkers {
-    /// Searches a master's configuration for the target, and remembers the master if the target is
-    /// missing.
-    pub(super) fn track_inclusion(&mut self, master: HostProcess, target: &Path) -> Inclusion {
-        let inclusion = nginx::inclusion(master, target);
-        if inclusion == Inclusion::Absent {
-            self.masters_without_target
-                .retain(|master| master.is_alive());
-            self.masters_without_target.insert(master);
+impl OpenMarks {
+    pub(super) fn retain_workers(&mut self, workers: &BTreeSet<HostProcess>) {
+        self.seen_at_workers
+            .retain(|worker, _| workers.contains(worker));
+    }
+
+    pub(super) fn held_by_worker(&mut self, worker: HostProcess, mark: &Mark) -> HeldMark {
+        let seen = self.seen_at_workers.get(&worker);
+        if seen.is_some_and(|path| mark.is_at(path)) {
+            return HeldMark::Current;
         }
 
-        inclusion
-    }
-
-    /// Records the workers that the coming reload will replace, and the files that it will read.
-    pub(super) fn on_reload(&mut self, accepting: &BTreeSet<HostProcess>, target: &Path) {
-        self.replaced_workers.clone_from(accepting);
-        self.reloaded_masters = accepting.iter().copied().filter_map(master_of).collect();
-        self.chains_at_reload = include_chains(&self.reloaded_masters, target);
-    }
-
-    /// Accepts the metadata that the reload's command has left on the files, as by `chmod`.
-    ///
-    /// New metadata may also hide an edit that was loaded and then undone. So it is taken for the
-    /// command's own work only if the previous command has left some too.
-    pub(super) fn on_reload_finished(&mut self, target: &Path) {
-        let mut touched_chains = include_chains(&self.reloaded_masters, target);
-        touched_chains.retain(|chain| self.has_only_new_metadata(chain));
-
-        let was_touched_before = self.has_command_touched_files;
-        self.has_command_touched_files = !touched_chains.is_empty();
-        if was_touched_before {
-            self.chains_at_reload.extend(touched_chains);
+        let (held, path) = find(worker, mark);
+        if let Some(path) = path {
+            self.seen_at_workers.insert(worker, path);
         }
+        held
     }
 
-    fn has_only_new_metadata(&self, chain: &IncludeChain) -> bool {
-        self.chains_at_reload
-            .iter()
-            .any(|before| before != chain && before.has_same_texts(chain))
-    }
-
-    /// Forgets the workers whose version of the target is not the current one.
-    pub(super) fn forget_outdated(&mut self, target: &Path) {
-        let current = ContentHash::read(target);
-        self.loaded_versions
-            .retain(|_, version| Some(*version) == current);
-    }
-
-    /// Returns the worst case among the workers, and remembers those that have loaded the target.
-    /// Such a worker counts as loaded, whatever its version, until `forget_outdated` drops it.
-    pub(super) fn classify(
-        &mut self,
-        accepting: &BTreeSet<HostProcess>,
-        target: &Path,
-    ) -> WorkerConfig {
-        self.loaded_versions
-            .retain(|worker, _| accepting.contains(worker));
-
-        let mut unverified_by_master = BTreeMap::<_, Vec<_>>::new();
-        for worker in accepting {
-            if !self.loaded_versions.contains_key(worker) {
-                let workers = unverified_by_master.entry(master_of(*worker)).or_default();
-                workers.push(*worker);
-            }
+    /// Deletes the earlier marks that none of the `processes` holds, once a worker has the current
+    /// one. A held mark stays, because nginx opens it again when its logs are rotated.
+    pub(super) fn delete_unused(&mut self, mark: &Mark, processes: &[HostProcess]) {
+        if self.cleaned_for.as_ref() == Some(&mark.name) {
+            return;
         }
-
-        let mut worst = WorkerConfig::Loaded;
-        for (master, workers) in unverified_by_master {
-            let config = match master {
-                Some(master) => self.classify_workers_of(master, &workers, target),
-                None => WorkerConfig::Unverified,
-            };
-            worst = worst.max(config);
-        }
-
-        worst
-    }
-
-    /// Classifies the workers of one master. If they have loaded the target, records their version.
-    fn classify_workers_of(
-        &mut self,
-        master: HostProcess,
-        workers: &[HostProcess],
-        target: &Path,
-    ) -> WorkerConfig {
-        let chain = match self.track_inclusion(master, target) {
-            Inclusion::Direct(chain) => chain,
-            Inclusion::Copy => return WorkerConfig::Copy,
-            Inclusion::Absent => return WorkerConfig::NotIncluded,
-            Inclusion::Unreadable => return WorkerConfig::Unreadable,
+        let Some(dir) = self.directory_of(mark) else {
+            return;
         };
+        self.cleaned_for = Some(mark.name.clone());
 
-        let are_all_newer = workers
+        let held: BTreeSet<_> = processes
             .iter()
-            .all(|worker| self.started_after(*worker, &chain));
-        if !are_all_newer {
-            if self.masters_without_target.contains(&master) {
-                return WorkerConfig::NotReloaded;
+            .flat_map(|process| open_marks(*process, mark).unwrap_or_default())
+            .filter_map(|path| path.file_name().map(ToOwned::to_owned))
+            .collect();
+
+        for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
+            let is_unused = mark.is_like(&entry.path()) && !held.contains(&entry.file_name());
+            if is_unused && is_empty_file(&entry) {
+                // An agent that may not write there proves its drains all the same.
+                let _ = fs::remove_file(entry.path());
             }
-            return WorkerConfig::Unverified;
         }
-
-        self.masters_without_target.remove(&master);
-        for worker in workers {
-            self.loaded_versions.insert(*worker, chain.target);
-        }
-
-        WorkerConfig::Loaded
     }
 
-    /// Whether a worker started after the last change of these files.
-    fn started_after(&self, worker: HostProcess, chain: &IncludeChain) -> bool {
-        // This needs no clock, so a reload decides it even if a file has a timestamp in the future.
-        let follows_reload =
-            self.chains_at_reload.contains(chain) && !self.replaced_workers.contains(&worker);
-        follows_reload || !chain.has_changed_since(worker.started_at())
+    /// The directory of the marks as the agent reaches it, also in another mount namespace.
+    fn directory_of(&self, mark: &Mark) -> Option<PathBuf> {
+        let mut seen = self.seen_at_workers.iter();
+        let (worker, path) = seen.find(|(_, path)| mark.is_at(path))?;
+
+        let dir = path.parent()?.strip_prefix("/").ok()?;
+        Some(worker.path("root").join(dir))
     }
 }
 
-fn master_of(worker: HostProcess) -> Option<HostProcess> {
-    worker.parent().filter(|parent| nginx::is_master(*parent))
+pub(super) fn held_by(process: HostProcess, mark: &Mark) -> HeldMark {
+    let (held, _) = find(process, mark);
+    held
 }
 
-/// The current files through which these masters include the target.
-fn include_chains(masters: &BTreeSet<HostProcess>, target: &Path) -> Vec<IncludeChain> {
-    let mut chains = Vec::new();
-    for master in masters {
-        if let Inclusion::Direct(chain) = nginx::inclusion(*master, target) {
-            chains.push(chain);
+/// The mark that a process holds, and its path if it is the current one.
+fn find(process: HostProcess, mark: &Mark) -> (HeldMark, Option<PathBuf>) {
+    let Ok(paths) = open_marks(process, mark) else {
+        return (HeldMark::Hidden, None);
+    };
+    if paths.is_empty() {
+        return (HeldMark::Missing, None);
+    }
+
+    match paths.into_iter().find(|path| mark.is_at(path)) {
+        Some(path) => (HeldMark::Current, Some(path)),
+        None => (HeldMark::Other, None),
+    }
+}
+
+/// The paths of the marks of any version that a process has open.
+fn open_marks(process: HostProcess, mark: &Mark) -> io::Result<Vec<PathBuf>> {
+    let paths = descriptors(process)?
+        .iter()
+        .map(|(_, link)| Path::new(link.strip_suffix(DELETED_SUFFIX).unwrap_or(link)))
+        .filter(|path| mark.is_like(path))
+        .map(Into::into)
+        .collect();
+    Ok(paths)
+}
+
+fn is_empty_file(entry: &fs::DirEntry) -> bool {
+    let metadata = entry.metadata();
+    metadata.is_ok_and(|metadata| metadata.is_file() && metadata.len() == 0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const REVISION: &str = "rev0123456789abcdef";
+
+    #[test]
+    fn only_an_access_log_that_is_named_after_the_revision_is_a_mark() {
+        for (line, is_mark) in [
+            ("access_log /logs/.phalanx-@ combined if=0;", true),
+            ("upstream web {}access_log\t\"logs/@.log\" main;\r", true),
+            ("# access_log /logs/.phalanx-@ combined if=0;", false),
+            ("access_log /logs/@/access.log;", false),
+            ("access_log off; return 200 @;", false),
+        ] {
+            let mark = Mark::in_file(&line.replace('@', REVISION));
+            assert_eq!(mark.is_some(), is_mark, "{line}");
         }
     }
-    chains
+
+    #[test]
+    fn a_mark_is_like_those_of_other_revisions_and_no_other_file() {
+        let mark = Mark::from_path(Path::new(&format!(".phalanx-{REVISION}"))).unwrap();
+
+        assert!(mark.is_like(Path::new("/logs/.phalanx-revfedcba9876543210")));
+        for other in [".other-revfedcba9876543210", ".phalanx-rev1", "access.log"] {
+            assert!(!mark.is_like(Path::new(other)), "{other}");
+        }
+    }
 }

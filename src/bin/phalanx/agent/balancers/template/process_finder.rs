@@ -1,5 +1,5 @@
 //! Finds the processes of the balancer that reads a generated file (the *target*), and their
-//! connections. Blocks, and changes nothing on the host.
+//! connections. Blocks.
 //!
 //! `pid-file` distinguishes several instances of one balancer. nginx needs none if the agent can
 //! read which instance includes the target. Only nginx's old workers are recognised. The old
@@ -19,7 +19,8 @@ use phalanx::for_command::compact_sort::ColdSort as _;
 use super::{
     TemplateSettings, nginx,
     nginx_config::{ConfigLocation, Inclusion},
-    nginx_workers::{NginxWorkers, WorkerConfig},
+    nginx_mark::{self, HeldMark, OpenMarks},
+    nginx_proof::{self, HIDDEN_MARK_MESSAGE, NO_MARK_MESSAGE, NginxProof},
 };
 use crate::agent::balancers::{
     address_ledger::UpstreamConnection,
@@ -34,9 +35,6 @@ const PROCESS_NAME_LEN_MAX: usize = 15;
 
 const NO_PROCESS_MESSAGE: &str = "the agent sees no process of the program, so it may miss connections; \
     set `process`, and run the agent in the program's PID namespace, or set `balancer = false` if it is none";
-
-const UNREADABLE_CONFIG_MESSAGE: &str = "the agent cannot read nginx's configuration, so it cannot tell whether nginx \
-    includes the file; run the agent as root, or set `loaded`";
 
 /// Recognises a balancer's processes, and remembers the results of earlier searches.
 #[derive(Default)]
@@ -59,9 +57,9 @@ pub(super) struct ProcessFinder {
     last_same_name_processes: Vec<HostProcess>,
     /// The location of the configuration with which nginx last ran.
     config_location: Option<ConfigLocation>,
-    workers: NginxWorkers,
-    /// The file that nginx's workers had at the last snapshot.
-    pub(super) worker_config: WorkerConfig,
+    marks: OpenMarks,
+    /// The file that nginx ran at the last snapshot.
+    pub(super) proof: NginxProof,
     /// Whether this run of the agent has seen the balancer.
     pub(super) has_run: bool,
     pub(super) uncertainty: Option<SearchUncertainty>,
@@ -115,53 +113,51 @@ impl ProcessFinder {
             .any(|process| !process.is_alive())
     }
 
-    /// Searches the processes, and records the files that the coming reload will read. Returns the
-    /// ids of nginx's workers that the reload must replace.
-    pub(super) fn prepare_reload(&mut self) -> BTreeSet<u32> {
+    /// Searches the processes, and returns the ids of nginx's workers that a reload must replace.
+    pub(super) fn accepting_workers(&mut self) -> BTreeSet<u32> {
         self.search();
-
-        let accepting = self.processes_with_title(nginx::WORKER_TITLE);
-        self.workers.on_reload(&accepting, &self.target);
-        ids(&accepting)
+        self.ids_with_title(nginx::WORKER_TITLE)
     }
 
-    /// Records the files as the reload's command has left them.
-    pub(super) fn finish_reload(&mut self) {
-        self.workers.on_reload_finished(&self.target);
+    /// Deletes the marks of the files that no nginx runs any more.
+    pub(super) fn delete_unused_marks(&mut self) {
+        if self.is_nginx
+            && let Some(mark) = nginx_proof::read_mark(&self.target)
+        {
+            self.marks
+                .delete_unused(&mark, &self.last_same_name_processes);
+        }
     }
 
-    /// Forgets the workers that have an older version of the target, so that they no longer count
-    /// as loaded.
-    pub(super) fn forget_outdated_workers(&mut self) {
-        self.workers.forget_outdated(&self.target);
-    }
-
-    fn processes_with_title(&self, title: &str) -> BTreeSet<HostProcess> {
+    fn ids_with_title(&self, title: &str) -> BTreeSet<u32> {
         self.processes
             .iter()
-            .copied()
             .filter(|process| process.title() == title)
+            .map(|process| process.id)
             .collect()
     }
 
-    /// Searches the processes and reads their connections. Also updates `worker_config`, `has_run`
-    /// and `uncertainty`.
+    /// Searches the processes and reads their connections. Also updates `proof`, `has_run` and
+    /// `uncertainty`.
     pub(super) fn take_snapshot(&mut self) -> ProcessSnapshot {
         self.search();
-        let accepting = self.processes_with_title(nginx::WORKER_TITLE);
-        self.worker_config = self.classify_workers(&accepting);
-
         let mut snapshot = ProcessSnapshot {
-            current: ids(&accepting),
-            old: ids(&self.processes_with_title(nginx::OLD_WORKER_TITLE)),
+            current: self.ids_with_title(nginx::WORKER_TITLE),
+            old: self.ids_with_title(nginx::OLD_WORKER_TITLE),
             ..ProcessSnapshot::default()
         };
+
+        if self.is_nginx {
+            self.proof = NginxProof::read(&self.processes, &self.target, &mut self.marks);
+        }
 
         if self.is_missing() {
             return snapshot;
         }
 
-        snapshot.hidden_reason = self.inconclusive_reason();
+        if self.processes.is_empty() {
+            snapshot.hidden_reason = Some(NO_PROCESS_MESSAGE.into());
+        }
         match self.read_connections() {
             Ok(connections) => snapshot.open = connections,
             Err(error) => {
@@ -188,36 +184,12 @@ impl ProcessFinder {
         namespace_connections(&self.processes)
     }
 
-    /// Finds out which file nginx's workers have, allowing for the `loaded` and `pid-file`
-    /// settings.
-    fn classify_workers(&mut self, accepting: &BTreeSet<HostProcess>) -> WorkerConfig {
-        // There is nothing to load yet.
-        if !self.target.exists() {
-            return WorkerConfig::Loaded;
-        }
-
-        // With a pid file, `command` may copy the target into place, and may modify the copy.
-        let may_copy = self.pid_file.is_some();
-        match self.workers.classify(accepting, &self.target) {
-            WorkerConfig::Unreadable if self.has_loaded_url => WorkerConfig::Loaded,
-            WorkerConfig::NotIncluded if may_copy && self.has_loaded_url => WorkerConfig::Copy,
-            WorkerConfig::Copy if !may_copy => WorkerConfig::NotIncluded,
-            config => config,
-        }
-    }
-
-    /// The reason why the processes of the last snapshot prove nothing about the file.
-    fn inconclusive_reason(&self) -> Option<String> {
-        if self.processes.is_empty() {
-            return Some(NO_PROCESS_MESSAGE.into());
-        }
-
-        match self.worker_config {
-            WorkerConfig::Unreadable => Some(UNREADABLE_CONFIG_MESSAGE.into()),
-            WorkerConfig::Copy => Some(format!(
-                "nginx does not include {} itself; include it, and not a copy",
-                self.target.display()
-            )),
+    /// The reason why nothing shows which file the nginx of the last snapshot runs.
+    pub(super) const fn no_proof_reason(&self) -> Option<&'static str> {
+        match self.proof {
+            _ if self.has_loaded_url => None,
+            NginxProof::NoMark => Some(NO_MARK_MESSAGE),
+            NginxProof::Hidden => Some(HIDDEN_MARK_MESSAGE),
             _ => None,
         }
     }
@@ -233,21 +205,18 @@ impl ProcessFinder {
             return Err(mounts::remedy(&self.target));
         }
 
-        self.check_inclusion()
+        Ok(())
     }
 
     /// Fails if the last snapshot has found that nginx runs without the target.
     pub(super) fn check_inclusion(&self) -> Result<(), String> {
         let is_absent =
             self.is_missing() && self.uncertainty == Some(SearchUncertainty::NotIncluded);
-        if !is_absent && self.worker_config != WorkerConfig::NotIncluded {
-            return Ok(());
+        if is_absent || self.proof == NginxProof::NotIncluded {
+            return Err(nginx_proof::not_included_message(&self.target));
         }
 
-        Err(format!(
-            "nginx runs, but does not include {}; include that file itself, and reload nginx",
-            self.target.display()
-        ))
+        Ok(())
     }
 
     /// Whether any process with the balancer's name has the target mounted as a single file.
@@ -282,11 +251,6 @@ impl ProcessFinder {
             |name| self.matches_name(name),
             |processes| processes.iter().any(is_starting),
         )
-    }
-
-    /// Whether nginx is starting, and this run of the agent has not seen it run yet.
-    pub(super) fn is_in_first_start(&self) -> bool {
-        self.is_nginx && !self.has_run && self.is_nginx_starting()
     }
 
     /// Updates `processes`. If there are none, sets `uncertainty` when the balancer may be
@@ -400,7 +364,7 @@ impl ProcessFinder {
         let pid_text = pid_file.map(|file| fs::read_to_string(file).unwrap_or_default());
 
         let mut unreadable = Vec::new();
-        let mut is_target_missing = false;
+        let mut without_target = Vec::new();
         for process in self.processes.iter().copied() {
             if self.masters.contains_key(&process) {
                 continue;
@@ -413,20 +377,18 @@ impl ProcessFinder {
                     self.masters.insert(process, process.group());
                 }
             } else if nginx::is_master(process) {
-                match self.workers.track_inclusion(process, &self.target) {
-                    Inclusion::Direct(_) => {
+                match nginx::inclusion(process, &self.target) {
+                    Inclusion::Included => {
                         self.masters.insert(process, process.group());
                     }
-                    Inclusion::Copy => {
-                        // A copy counts as a missing target only if `process` is set.
-                        if self.name.is_some() {
-                            is_target_missing = true;
-                        }
-                    }
-                    Inclusion::Absent => is_target_missing = true,
+                    Inclusion::Absent => without_target.push(process),
                     Inclusion::Unreadable => unreadable.push(process),
                 }
             }
+        }
+
+        if self.masters.is_empty() {
+            self.adopt_holders_of_the_mark(unreadable.iter().chain(&without_target));
         }
 
         self.uncertainty = None;
@@ -443,11 +405,29 @@ impl ProcessFinder {
 
         if !unreadable.is_empty() {
             self.uncertainty = Some(SearchUncertainty::Ambiguous);
-        } else if is_target_missing && !self.has_run {
+        } else if !without_target.is_empty() && !self.has_run {
             self.uncertainty = Some(SearchUncertainty::NotIncluded);
         }
 
         BTreeSet::new()
+    }
+
+    /// Takes the masters whose workers hold the target's mark for the balancer. They run a copy of
+    /// the target, or a configuration that the agent cannot read.
+    fn adopt_holders_of_the_mark<'a>(&mut self, masters: impl Iterator<Item = &'a HostProcess>) {
+        for master in masters {
+            let Some(mark) = nginx_proof::read_mark(&self.target) else {
+                return;
+            };
+
+            let mut workers = self
+                .processes
+                .iter()
+                .filter(|process| process.parent() == Some(*master));
+            if workers.any(|worker| nginx_mark::held_by(*worker, &mark) == HeldMark::Current) {
+                self.masters.insert(*master, master.group());
+            }
+        }
     }
 
     /// Removes the masters that have ended, and remembers their process groups.
@@ -480,8 +460,4 @@ fn belongs_to_instance(
     }
 
     orphaned_groups.contains(&process.group()) && nginx::is_orphan(process)
-}
-
-fn ids(processes: &BTreeSet<HostProcess>) -> BTreeSet<u32> {
-    processes.iter().map(|process| process.id).collect()
 }

@@ -8,6 +8,7 @@ use serde::Deserialize;
 
 use super::{
     nginx,
+    nginx_proof::{HIDDEN_MARK_MESSAGE, NO_MARK_MESSAGE, NginxProof},
     process_finder::{ProcessFinder, SearchUncertainty},
     source::TemplateSource,
 };
@@ -213,6 +214,11 @@ impl TemplateSettings {
             diagnosis.errors.push(mounts::remedy(&self.target));
         }
 
+        if self.is_nginx() && self.loaded.is_none() {
+            let error = no_proof_error(&text, finder.proof);
+            diagnosis.errors.extend(error.map(Into::into));
+        }
+
         let expects_balancer = self.command.is_some() || self.loaded.is_some();
         if expects_balancer {
             diagnosis.errors.extend(snapshot.hidden_reason);
@@ -238,9 +244,9 @@ impl TemplateSettings {
 
     fn diagnose_processes(&self, finder: &ProcessFinder, warnings: &mut Vec<String>) {
         warnings.extend(self.no_evidence_reason());
-        if let Err(error) = finder.check_inclusion() {
-            warnings.push(error);
-        }
+        let inclusion = finder.check_inclusion();
+        let loaded = inclusion.and_then(|()| finder.proof.check(&self.target));
+        warnings.extend(loaded.err());
 
         // A missing `include` has its own warning, above.
         if finder.is_missing() && finder.uncertainty != Some(SearchUncertainty::NotIncluded) {
@@ -264,4 +270,18 @@ impl TemplateSettings {
             }
         }
     }
+}
+
+/// The reason why nginx cannot prove a drain with a template. The template's `text` tells before a
+/// file is generated, and while nginx is stopped.
+fn no_proof_error(text: &str, proof: NginxProof) -> Option<&'static str> {
+    let has_mark = text.lines().any(|line| {
+        let (directives, _comment) = line.split_once('#').unwrap_or((line, ""));
+        directives.contains("access_log") && directives.contains("revision")
+    });
+
+    if !has_mark && !text.is_empty() {
+        return Some(NO_MARK_MESSAGE);
+    }
+    (proof == NginxProof::Hidden).then_some(HIDDEN_MARK_MESSAGE)
 }
