@@ -281,6 +281,21 @@ async fn drain_and_drop_the_include(host: &Host) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_reload_for_another_order_confirms_no_drain_while_the_include_is_missing() {
+    let Some(mut host) = configured().await else {
+        return;
+    };
+    host.start(3).await;
+    drain_and_drop_the_include(&host).await;
+    host.is_unknown("web-1", NOT_INCLUDED);
+
+    host.run(&["weight", "web-2", "7"]);
+
+    host.fails(&["drain", "web-1", "--wait", "3"]);
+    assert!(host.run(&["balancers"]).contains("outdated"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_confirmed_drain_is_unknown_after_a_reload_without_the_include() {
     for setting in ["", "pid-file = 'nginx.pid'\n"] {
         let Some(mut host) = configured().await else {

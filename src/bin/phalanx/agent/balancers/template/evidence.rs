@@ -69,11 +69,12 @@ impl TemplateDriver {
         self.is_written && self.load.is_loaded() && self.mismatch.is_none()
     }
 
-    /// The reason why nginx does not run the file, although no reload is under way. It may have
-    /// started with an earlier file, or have been reloaded without the `include`.
+    /// The reason why nginx does not run the file that it was last seen to load. It may have started
+    /// with an earlier file, or have been reloaded without the `include`.
     async fn find_mismatch(&self, accepting: &BTreeSet<u32>) -> Option<String> {
+        // A reload that is under way may mend nothing.
         if !self.load.is_loaded() {
-            return None;
+            return self.mismatch.clone();
         }
 
         let proof = self.finder.proof;
@@ -98,7 +99,8 @@ impl TemplateDriver {
             NginxProof::NotIncluded => false,
             _ => self.bridge.blocks_drain(),
         };
-        let can_reload = self.settings.command.is_some() && self.is_written;
+        let can_reload =
+            self.settings.command.is_some() && self.is_written && self.load.is_loaded();
 
         if is_needed
             && can_reload
@@ -338,6 +340,13 @@ impl TemplateDriver {
 
         if let Some(reason) = &self.mismatch {
             return Gate::Unknown(reason.clone());
+        }
+
+        // Also during a reload, a worker without any mark may use any backend.
+        if self.finder.proof.has_unmarked_worker()
+            && let Err(reason) = self.finder.proof.check(&settings.target)
+        {
+            return Gate::Unknown(reason);
         }
 
         if self.dry_runs.backends_without_address.contains(name) {

@@ -10,6 +10,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use phalanx::for_command::files;
+
 use super::{nginx_config::split_words, source::revision_in};
 use crate::agent::balancers::{process::HostProcess, sockets::descriptors};
 
@@ -116,7 +118,7 @@ impl OpenMarks {
             let is_unused = mark.is_like(&entry.path()) && !held.contains(&entry.file_name());
             if is_unused && is_empty_file(&entry) {
                 // An agent that may not write there proves its drains all the same.
-                let _ = fs::remove_file(entry.path());
+                let _ = files::remove(&entry.path());
             }
         }
     }

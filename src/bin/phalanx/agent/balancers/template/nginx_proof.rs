@@ -61,6 +61,10 @@ impl NginxProof {
         matches!(self, Self::NoMark | Self::Hidden)
     }
 
+    pub(super) const fn has_unmarked_worker(self) -> bool {
+        matches!(self, Self::NotLoaded | Self::NotIncluded)
+    }
+
     /// Fails if nginx is known to run without the target.
     pub(super) fn check(self, target: &Path) -> Result<(), String> {
         match self {
