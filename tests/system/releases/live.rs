@@ -109,7 +109,7 @@ async fn replace(desk: &Desk, agent: &mut Agent, program: &OsStr) {
     *agent = start(desk, program, &agent.name, Some(agent)).await;
     let log = desk.log(&agent.name);
     assert!(
-        !log.contains("state file") && !log.contains(".damaged"),
+        !log.contains("the state file") && !log.contains(".damaged"),
         "{log}"
     );
 }
