@@ -1,26 +1,36 @@
 //! Converts between tokio's clock and the core's `Time`.
 
+use std::time::Duration;
+
 use tokio::time::Instant;
 
 use crate::{
     proto::{self, Now, Time},
-    util::clock::{monotonic, wall_now},
+    util::clock::{monotonic, time_asleep, wall_now},
 };
 
 /// The clock of one run. The core's `Time` is zero at its creation.
+///
+/// It counts a suspend of the host. Otherwise the records that have expired meanwhile would live on
+/// here, and return to all peers.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CoreClock {
     // tokio's clock, not std's: tests pause it.
     start: Instant,
+    asleep_at_start: Duration,
 }
 
 impl CoreClock {
     pub(crate) fn new() -> Self {
-        Self { start: monotonic() }
+        Self {
+            start: monotonic(),
+            asleep_at_start: time_asleep(),
+        }
     }
 
     pub(crate) fn now(self) -> Now {
-        let micros = u64::try_from(self.start.elapsed().as_micros()).unwrap_or(u64::MAX);
+        let elapsed = self.start.elapsed() + self.time_asleep();
+        let micros = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX);
         Now {
             time: Time::from_micros(micros),
             wall_ms: proto::time::wall_ms(wall_now()),
@@ -35,7 +45,12 @@ impl CoreClock {
 
         self.start
             .checked_add(after_start)?
-            .checked_sub(before_start)
+            .checked_sub(before_start + self.time_asleep())
+    }
+
+    /// The time for which the host has been suspended during this run.
+    fn time_asleep(self) -> Duration {
+        time_asleep().saturating_sub(self.asleep_at_start)
     }
 }
 
@@ -51,8 +66,6 @@ pub(crate) fn paused_runtime() -> Option<tokio::runtime::Handle> {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     #[tokio::test(start_paused = true)]

@@ -110,8 +110,6 @@ use crate::{
 
 /// How long `start` waits for a seed to answer.
 const FIRST_ROUND_TIMEOUT: Duration = Duration::from_secs(2);
-/// The time limit for reading a saved file.
-const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a stop waits for a provider's last call, and for a write of the state file.
 const QUIESCE_TIMEOUT: Duration = Duration::from_millis(500);
 

@@ -40,7 +40,7 @@ use crate::{
         monitoring::{
             decision_log::DecisionLog, link_history::LinkHistory, unverified_nodes::UnverifiedNodes,
         },
-        persistence::{journal::OrderJournal, saved_crls::UnsavedCrls},
+        persistence::{journal::OrderJournal, saved_crls::UnsavedCrls, slow_disk::DiskWait},
         yielding::WorkBudget,
     },
     net::Transport,
@@ -79,6 +79,9 @@ pub(super) struct SaveProgress {
     pub(super) journal: Mutex<OrderJournal>,
     /// The reason why the last write has failed.
     pub(super) last_error: Mutex<Option<String>>,
+    pub(super) pending_file: DiskWait,
+    #[cfg(all(feature = "control", unix))]
+    pub(super) pending_append: DiskWait,
 }
 
 pub(crate) struct Running {

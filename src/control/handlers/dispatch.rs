@@ -1,8 +1,9 @@
 //! Passes each control request to its handler, and answers those about members and this node.
 
-use std::{io, time::Duration};
+use std::{io, pin::pin, time::Duration};
 
 use serde_json::{Map, json};
+use tokio::time::timeout;
 
 use super::{
     apply, backends, limits,
@@ -36,6 +37,9 @@ use crate::{
         status::{journal::OrderLine, roles},
     },
 };
+
+/// The time after which another node is asked to save an order that this one is still saving.
+const SLOW_SAVE: Duration = Duration::from_secs(2);
 
 /// The state that lasts from one request of a client to the next, and ends with its connection.
 #[derive(Default)]
@@ -190,7 +194,7 @@ pub(in crate::control) async fn answer(
         && let Err(error) = save_orders(service).await
     {
         let reason = format!(
-            "the order is in force, but a restart may lose it: {error}; make room there, or set state-dir"
+            "the order is in force, but a restart may lose it: {error}; repair that disk or make room there, or set state-dir"
         );
         result = Err(reason.into());
     }
@@ -203,18 +207,25 @@ pub(in crate::control) async fn answer(
     client.send(&line).await
 }
 
-/// Saves the orders at this node or, if that fails, at another.
+/// Saves the orders at this node or, if that fails or is slow, at another.
 async fn save_orders(service: &Service) -> Result<(), String> {
     let cluster = service.cluster();
-    let result = cluster.driver().save().await;
+    let mut saving = pin!(cluster.driver().save());
+    let early_result = timeout(SLOW_SAVE, &mut saving).await;
+    if early_result == Ok(Ok(())) {
+        return Ok(());
+    }
 
-    if result.is_err()
-        && let Ok(fleet) = service.fleet()
+    if let Ok(fleet) = service.fleet()
         && fleet.save_elsewhere(cluster).await
     {
         return Ok(());
     }
-    result
+
+    match early_result {
+        Ok(result) => result,
+        Err(_) => saving.await,
+    }
 }
 
 /// The error for a request for which the embedding application has no callback.

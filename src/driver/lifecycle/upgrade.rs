@@ -108,7 +108,7 @@ impl Predecessor {
 
         let mut state = Vec::new();
         stream.by_ref().take(length).read_to_end(&mut state)?;
-        let saved = state_file::parse(&state.into()).map_err(io::Error::other)?;
+        let saved = state_file::parse(io::Cursor::new(state)).map_err(io::Error::other)?;
 
         write_line(&mut stream, "ready")?;
         expect_line(&mut stream, "yours")?;
@@ -586,7 +586,7 @@ impl Driver {
         }
 
         let saved = match state_file::serialize_state(run) {
-            Ok(state) => state_file::parse(&state.into()).unwrap_or_default(),
+            Ok(state) => state_file::parse(io::Cursor::new(state)).unwrap_or_default(),
             Err(_) => SavedState::default(),
         };
         let initial = InitialState {

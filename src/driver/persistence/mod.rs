@@ -7,4 +7,5 @@ pub(super) mod orders;
 mod origin;
 mod restore;
 pub(super) mod saved_crls;
+pub(super) mod slow_disk;
 pub(super) mod state_file;

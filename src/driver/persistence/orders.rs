@@ -3,9 +3,10 @@
 use std::{
     io,
     sync::{Arc, atomic::Ordering::SeqCst},
+    time::Duration,
 };
 
-use tokio::task::spawn_blocking;
+use tokio::{task::spawn_blocking, time::timeout};
 
 use super::state_file::{self, StateFile, is_interrupted, stopped_error};
 use crate::{
@@ -14,6 +15,11 @@ use crate::{
     proto,
     util::{clock, sync::lock},
 };
+
+/// The time after which an append to the journal shows that the disk hangs.
+const APPEND_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time after which a write of the state file shows that. The file may have a gigabyte.
+const FILE_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// A node's last write in each type of orders: the type's name, the epoch and the sequence number.
 pub(crate) type LastOrders = Vec<(String, u64, u64)>;
@@ -35,20 +41,27 @@ impl Driver {
         let restored_run = self.run().filter(|run| run.saving.is_restored.load(SeqCst));
         let run = restored_run.ok_or("the node does not run")?;
 
+        // Each further attempt would block a thread.
+        if is_disk_hung(&run) {
+            return Err(describe_hung_disk(&file));
+        }
+
         let appending = spawn_blocking({
             let run = Arc::clone(&run);
             let file = file.clone();
-            move || append(&run, &file)
+            move || run.saving.pending_append.track(|| append(&run, &file))
         });
-        if matches!(appending.await, Ok(Ok(()))) {
-            return Ok(());
+        match timeout(APPEND_TIMEOUT, appending).await {
+            Ok(Ok(Ok(()))) => return Ok(()),
+            Ok(_) => {}
+            Err(_) => return Err(describe_hung_disk(&file)),
         }
 
-        loop {
-            let result = state_file::write(Arc::clone(&run), file.clone()).await;
-            if !is_interrupted(&result) {
-                break;
-            }
+        let writing = async {
+            while is_interrupted(&state_file::write(Arc::clone(&run), file.clone()).await) {}
+        };
+        if timeout(FILE_TIMEOUT, writing).await.is_err() {
+            return Err(describe_hung_disk(&file));
         }
 
         match self.save_error() {
@@ -67,6 +80,9 @@ impl Driver {
                 "{} could not be read, and so is not replaced",
                 file.path.display()
             ));
+        }
+        if is_disk_hung(&run) {
+            return Some(describe_hung_disk(&file));
         }
         lock(&run.saving.last_error).clone()
     }
@@ -98,6 +114,18 @@ impl Driver {
         });
         has_all == Some(true)
     }
+}
+
+fn is_disk_hung(run: &Running) -> bool {
+    run.saving.pending_append.is_older_than(APPEND_TIMEOUT)
+        || run.saving.pending_file.is_older_than(FILE_TIMEOUT)
+}
+
+fn describe_hung_disk(file: &StateFile) -> String {
+    format!(
+        "{} cannot be written: its disk does not answer",
+        file.path.display()
+    )
 }
 
 /// Appends the unsaved orders to the journal. If that fails, only a new state file saves them.

@@ -2,10 +2,13 @@
 
 use std::sync::{Arc, atomic::Ordering::SeqCst};
 
-use tokio::{task::spawn_blocking, time::timeout};
+use tokio::task::spawn_blocking;
 
-use super::state_file::{self, StateReadError};
-use crate::driver::{Driver, READ_TIMEOUT, running::Running};
+use super::{
+    slow_disk::read_patiently,
+    state_file::{self, StateReadError},
+};
+use crate::driver::{Driver, running::Running};
 
 impl Driver {
     pub(in crate::driver) fn state_file(&self) -> Option<state_file::StateFile> {
@@ -27,14 +30,14 @@ impl Driver {
             return (state_file::SavedState::default(), None);
         };
 
-        // Built first, because `file` moves to the reading thread.
-        let timeout_error =
-            file.unreadable_error(&format_args!("it was not read within {READ_TIMEOUT:?}"));
-        let reading = spawn_blocking(move || file.read(identity.cluster_name()));
-        match timeout(READ_TIMEOUT, reading).await {
-            Ok(Ok(result)) => result,
-            // The read has timed out, or its task has failed.
-            Err(_) | Ok(Err(_)) => (state_file::SavedState::default(), Some(timeout_error)),
+        let reader = file.clone();
+        let read = move || reader.read(identity.cluster_name());
+        match read_patiently(&file.path, read).await {
+            Ok(result) => result,
+            Err(error) => (
+                state_file::SavedState::default(),
+                Some(file.unreadable_error(&error)),
+            ),
         }
     }
 
@@ -59,7 +62,10 @@ impl Driver {
         run.expect_peers(&saved.summary);
         let new_run = Arc::clone(run);
         let restoring = spawn_blocking(move || {
-            saved.restore(&new_run);
+            if let Err(error) = saved.restore(&new_run) {
+                new_run.saving.was_complete.store(false, SeqCst);
+                return file.map(|file| file.unreadable_error(&error));
+            }
 
             // A process that has inherited its state has not read the file, so it knows no error
             // yet.

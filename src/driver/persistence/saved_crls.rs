@@ -12,11 +12,12 @@ use std::{
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use tokio::{sync::Notify, task::spawn_blocking, time::timeout};
+use tokio::sync::Notify;
 
+use super::slow_disk::read_patiently;
 use crate::{
     Identity,
-    driver::{Driver, READ_TIMEOUT},
+    driver::Driver,
     identity::ListOutcome,
     util::{files, sync::lock},
     wire::decoder,
@@ -134,20 +135,10 @@ impl Driver {
         };
 
         let path = file.crls_path();
-        let reading = spawn_blocking(move || {
-            let saved = read(&path)?;
-            Ok(saved.merge_into(&identity))
-        });
-        let result = match timeout(READ_TIMEOUT, reading).await {
-            Ok(Ok(result)) => result,
-            Ok(Err(join_error)) => Err(io::Error::other(join_error)),
-            Err(_) => {
-                let message = format!("it was not read within {READ_TIMEOUT:?}");
-                Err(io::Error::other(message))
-            }
-        };
+        let read_and_merge = move || read(&path).map(|saved| saved.merge_into(&identity));
+        let result = read_patiently(&file.crls_path(), read_and_merge).await;
 
-        match result {
+        match result.and_then(|merged| merged) {
             Ok(None) => {}
             Ok(Some(with_crls)) => self.apply_saved_crls(&with_crls),
             Err(error) => {

@@ -10,17 +10,18 @@ mod tests;
 use std::{
     fmt::Display,
     fs,
-    io::{self, BufWriter, Write},
+    io::{self, BufReader, BufWriter, Write},
     net::{IpAddr, SocketAddr},
     path::{Path, PathBuf},
     sync::{Arc, Mutex, MutexGuard, TryLockError, Weak, atomic::Ordering::SeqCst},
     time::Duration,
 };
 
+use bytes::Bytes;
 use tokio::{task::spawn_blocking, time::timeout};
 
+use self::format::{ParseError, StateSummary, StateWriter};
 pub(in crate::driver) use self::format::{SavedState, parse};
-use self::format::{StateSummary, StateWriter};
 use super::{
     journal::{self, FILE_MODE},
     origin::StateOrigin,
@@ -48,6 +49,8 @@ const QUARANTINED_FILES_MAX: u32 = 9;
 const WRITE_INTERVAL: Duration = Duration::from_secs(10);
 /// The minimum delay after a write, as a multiple of the time that the write took.
 const WRITE_DELAY_FACTOR: u32 = 30;
+/// The maximum of that delay. It bounds what a crash loses after one slow write.
+const WRITE_DELAY_MAX: Duration = Duration::from_secs(30);
 /// How often the file is written when nothing has changed but the ages of its contents.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(3_600);
 /// The file is also written when the wall clock has stepped by at least this amount: its write
@@ -109,7 +112,7 @@ impl StateFile {
 
     /// Returns the saved state, which is empty if there is no file.
     fn load(&self, cluster: &str) -> Result<SavedState, StateReadError> {
-        let bytes = match fs::metadata(&self.path) {
+        let file = match fs::metadata(&self.path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 return Ok(SavedState::default());
             }
@@ -117,11 +120,14 @@ impl StateFile {
                 let error = io::Error::other("it is not a regular file");
                 return Err(self.unreadable_error(&error));
             }
-            // Any other error recurs in the read, which reports it.
-            _ => files::read(&self.path).map_err(|error| self.unreadable_error(&error))?,
+            // Any other error recurs in the call, which reports it.
+            _ => files::open(&self.path).map_err(|error| self.unreadable_error(&error))?,
         };
 
-        let mut saved = parse(&bytes.into()).map_err(|reason| self.quarantine(reason))?;
+        let mut saved = parse(BufReader::new(file)).map_err(|error| match error {
+            ParseError::Io(error) => self.unreadable_error(&error),
+            invalid => self.quarantine(&invalid.to_string()),
+        })?;
         if saved.summary.cluster != cluster {
             let reason = format!("it belongs to cluster {:?}", saved.summary.cluster);
             return Err(self.quarantine(&reason));
@@ -396,26 +402,30 @@ impl SavedState {
         }
     }
 
-    pub(in crate::driver) fn restore(&self, run: &Running) {
-        let file_slices = self.slices.iter();
-        let file_slices = file_slices.map(|slice| (slice, self.summary.written_ms));
-        let frames = self.journal.iter();
-        let journal_slices = frames.map(|frame| (&frame.slice, frame.written_ms));
-
+    /// Loads the records into the run. After an error, it has only a part of them.
+    pub(in crate::driver) fn restore(self, run: &Running) -> io::Result<()> {
         let mut failures = RestoreFailures::default();
-        for (slice, written_ms) in file_slices.chain(journal_slices) {
-            run.yield_core_lock();
-            let result =
-                run.step(|protocol, now| protocol.restore(slice, written_ms, &mut failures, now));
-
-            if let Some(Err(error)) = result {
-                tracing::warn!(
-                    fault = error.0,
-                    advice = "nothing is lost, since peers supply that part",
-                    "a part of the state file was written by another version"
-                );
-            }
+        for slice in self.slices {
+            restore_slice(run, &slice?, self.summary.written_ms, &mut failures);
         }
+
+        for frame in self.journal {
+            restore_slice(run, &frame.slice, frame.written_ms, &mut failures);
+        }
+        Ok(())
+    }
+}
+
+fn restore_slice(run: &Running, slice: &Bytes, written_ms: u64, failures: &mut RestoreFailures) {
+    run.yield_core_lock();
+    let result = run.step(|protocol, now| protocol.restore(slice, written_ms, failures, now));
+
+    if let Some(Err(error)) = result {
+        tracing::warn!(
+            fault = error.0,
+            advice = "nothing is lost, since peers supply that part",
+            "a part of the state file was written by another version"
+        );
     }
 }
 
@@ -516,7 +526,7 @@ pub(in crate::driver) async fn write_periodically(run: Weak<Running>, driver: We
 
         let started_at = clock::monotonic();
         let result = write(run, file.clone()).await;
-        delay = WRITE_INTERVAL.max(started_at.elapsed() * WRITE_DELAY_FACTOR);
+        delay = delay_after_write(started_at.elapsed());
 
         let Err(error) = result else {
             last_write = Some(CompletedWrite {
@@ -538,6 +548,10 @@ pub(in crate::driver) async fn write_periodically(run: Weak<Running>, driver: We
             driver.report_state_file_error(file.describe_write_error(&error));
         }
     }
+}
+
+fn delay_after_write(duration: Duration) -> Duration {
+    (duration * WRITE_DELAY_FACTOR).clamp(WRITE_INTERVAL, WRITE_DELAY_MAX)
 }
 
 /// Summarises the contents of the file, so that a change can be detected without encoding them.
@@ -588,7 +602,7 @@ pub(in crate::driver) async fn write(run: Arc<Running>, file: StateFile) -> io::
 
 /// Writes the file, and stores the reason for a failure in the run.
 fn write_and_track_error(run: &Running, file: &StateFile) -> io::Result<()> {
-    let result = file.write(run);
+    let result = run.saving.pending_file.track(|| file.write(run));
     if is_interrupted(&result) {
         return result;
     }

@@ -7,9 +7,11 @@
 //! are stored in it.
 
 use std::{
+    collections::VecDeque,
     hash::Hasher as _,
-    io::{self, Write},
+    io::{self, Read, Seek, SeekFrom, Write},
     net::SocketAddr,
+    ops::Range,
 };
 
 use bytes::Bytes;
@@ -25,6 +27,8 @@ const FORMAT: u32 = 3;
 /// The end marker: an empty frame, followed by a hash of everything before.
 const END: [u8; 4] = [0; 4];
 const HASH_LEN: usize = 8;
+/// The most that is allocated for a frame before its bytes have been read.
+const PREALLOCATED_MAX: usize = 16 << 20;
 // The first bytes of a MessagePack map, by its number of entries.
 const FIXMAP_FIRST: u8 = 0x80;
 const FIXMAP_LAST: u8 = 0x8f;
@@ -76,14 +80,43 @@ struct OptionalPart {
 }
 
 /// A parsed state file.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(in crate::driver) struct SavedState {
     pub(in crate::driver) summary: StateSummary,
-    pub(super) slices: Vec<Bytes>,
+    pub(super) slices: Slices,
     pub(super) origin: StateOrigin,
     pub(super) journal_id: Option<u64>,
     /// The orders that were saved after the file was written.
     pub(super) journal: Vec<Frame>,
+}
+
+/// The slices of a file that has been checked. They are read one at a time, because a node may have
+/// no room for the whole file beside its records.
+#[derive(Default)]
+pub(super) struct Slices {
+    /// The file, positioned at the next slice.
+    file: Option<Box<dyn Read + Send + Sync>>,
+    indexes: Range<usize>,
+    optional_parts: VecDeque<OptionalPart>,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(in crate::driver) enum ParseError {
+    #[error("it is not a state file of this version")]
+    OtherFormat,
+    #[error("it is damaged, or was cut short")]
+    Damaged,
+    #[error(transparent)]
+    Io(io::Error),
+}
+
+impl From<io::Error> for ParseError {
+    fn from(error: io::Error) -> Self {
+        match error.kind() {
+            io::ErrorKind::UnexpectedEof => Self::Damaged,
+            _ => Self::Io(error),
+        }
+    }
 }
 
 /// Writes a state file slice by slice.
@@ -168,64 +201,120 @@ impl<W: Write> StateWriter<W> {
     }
 }
 
-pub(in crate::driver) fn parse(file: &Bytes) -> Result<SavedState, &'static str> {
-    if !file.starts_with(MAGIC) {
-        return Err("it is not a state file of this version");
-    }
+/// Checks the whole file, and decodes its header.
+pub(in crate::driver) fn parse(
+    mut file: impl Read + Seek + Send + Sync + 'static,
+) -> Result<SavedState, ParseError> {
+    let (slice_count, header) = verify(&mut file)?;
+    let (summary, additions) = decode_header(&header).ok_or(ParseError::Damaged)?;
 
-    split_frames(file)
-        .and_then(decode)
-        .ok_or("it is damaged, or was cut short")
+    file.seek(SeekFrom::Start(MAGIC.len() as u64))?;
+    let slices = Slices {
+        file: Some(Box::new(file)),
+        indexes: 0..slice_count,
+        optional_parts: additions.sections.into(),
+    };
+
+    Ok(SavedState {
+        summary,
+        slices,
+        origin: additions.basis,
+        journal_id: additions.journal,
+        journal: Vec::new(),
+    })
 }
 
-/// Checks the hash and splits the file.
-fn split_frames(file: &Bytes) -> Option<Vec<Bytes>> {
-    let (hashed, hash) = file.split_last_chunk::<HASH_LEN>()?;
-    let expected_hash = SipHasher13::new().hash(hashed);
-    if expected_hash.to_be_bytes() != *hash {
-        return None;
+/// Checks the first line and the hash. Returns the number of slices, and the header.
+fn verify(file: &mut impl Read) -> Result<(usize, Bytes), ParseError> {
+    if read_at_most(file, MAGIC.len())? != MAGIC {
+        return Err(ParseError::OtherFormat);
+    }
+    let mut hasher = SipHasher13::new();
+    hasher.write(MAGIC);
+
+    let mut frame_count: usize = 0;
+    let mut last_frame = Bytes::new();
+    loop {
+        let frame = read_frame(file)?;
+        let len = u32::try_from(frame.len()).map_err(io::Error::other)?;
+        hasher.write(&len.to_be_bytes());
+        if frame.is_empty() {
+            break;
+        }
+
+        hasher.write(&frame);
+        frame_count += 1;
+        last_frame = frame;
     }
 
-    let mut remaining = hashed.strip_prefix(MAGIC)?;
-    let mut frames = Vec::new();
-    while remaining != END {
-        let (len, after_len) = remaining.split_first_chunk()?;
-        let len = usize::try_from(u32::from_be_bytes(*len)).ok()?;
-
-        let (frame, after_frame) = after_len.split_at_checked(len)?;
-        frames.push(file.slice_ref(frame));
-        remaining = after_frame;
+    // One byte more shows that nothing follows the hash.
+    if read_at_most(file, HASH_LEN + 1)? != hasher.finish().to_be_bytes() {
+        return Err(ParseError::Damaged);
     }
-    Some(frames)
+    let slice_count = frame_count.checked_sub(1).ok_or(ParseError::Damaged)?;
+    Ok((slice_count, last_frame))
 }
 
-fn decode(mut frames: Vec<Bytes>) -> Option<SavedState> {
-    let header = frames.pop()?;
+fn read_frame(file: &mut impl Read) -> io::Result<Bytes> {
+    let mut len = [0; 4];
+    file.read_exact(&mut len)?;
+    let len = usize::try_from(u32::from_be_bytes(len)).map_err(io::Error::other)?;
+
+    let frame = read_at_most(file, len)?;
+    if frame.len() < len {
+        return Err(io::ErrorKind::UnexpectedEof.into());
+    }
+    Ok(frame.into())
+}
+
+fn read_at_most(file: &mut impl Read, len: usize) -> io::Result<Vec<u8>> {
+    // A damaged length must not allocate much more than the file has.
+    let mut bytes = Vec::with_capacity(len.min(PREALLOCATED_MAX));
+    file.take(len as u64).read_to_end(&mut bytes)?;
+    Ok(bytes)
+}
+
+fn decode_header(header: &Bytes) -> Option<(StateSummary, HeaderAdditions)> {
     let marker = *header.first()?;
 
     // A header that is not a map has no additions.
     let is_map = matches!(marker, FIXMAP_FIRST..=FIXMAP_LAST | MAP_16 | MAP_32);
     let additions = if is_map {
-        codec::decode(&header).ok()?
+        codec::decode(header).ok()?
     } else {
         HeaderAdditions::default()
     };
 
-    let by_slice = additions.sections.chunk_by(|a, b| a.slice == b.slice);
-    for optional_parts in by_slice {
-        let slice_index = optional_parts[0].slice;
-        let slice = frames.get_mut(slice_index)?;
-        *slice = with_optional_parts(slice, optional_parts)?;
-    }
+    let summary = codec::decode(header).ok()?;
+    Some((summary, additions))
+}
 
-    let summary = codec::decode(&header).ok()?;
-    Some(SavedState {
-        summary,
-        slices: frames,
-        origin: additions.basis,
-        journal_id: additions.journal,
-        journal: Vec::new(),
-    })
+impl Slices {
+    pub(super) fn is_empty(&self) -> bool {
+        self.indexes.is_empty()
+    }
+}
+
+impl Iterator for Slices {
+    type Item = io::Result<Bytes>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        let index = self.indexes.next()?;
+        let frame = read_frame(self.file.as_mut()?);
+
+        let count = self
+            .optional_parts
+            .partition_point(|part| part.slice <= index);
+        if count == 0 {
+            return Some(frame);
+        }
+
+        let optional: Vec<_> = self.optional_parts.drain(..count).collect();
+        Some(frame.and_then(|frame| {
+            with_optional_parts(&frame, &optional)
+                .ok_or_else(|| io::Error::other(ParseError::Damaged))
+        }))
+    }
 }
 
 /// Puts a slice's optional parts back at their positions.
@@ -282,6 +371,17 @@ mod tests {
         bytes.into()
     }
 
+    fn parse(file: &Bytes) -> Result<SavedState, ParseError> {
+        super::parse(io::Cursor::new(file.clone()))
+    }
+
+    /// The frames of a file, as a reader of format 1 sees them.
+    fn frames(file: &Bytes) -> Vec<Bytes> {
+        let mut remaining = &file[MAGIC.len()..];
+        let frames = std::iter::repeat_with(|| read_frame(&mut remaining).unwrap());
+        frames.take_while(|frame| !frame.is_empty()).collect()
+    }
+
     #[test]
     fn a_truncated_or_changed_file_is_never_accepted() {
         let intact = file(&[slice(&[14, 200])]);
@@ -306,9 +406,10 @@ mod tests {
             slice(&[204]),
         ];
         let file = file(&slices);
-        assert_eq!(parse(&file).unwrap().slices, slices);
+        let restored: io::Result<Vec<_>> = parse(&file).unwrap().slices.collect();
+        assert_eq!(restored.unwrap(), slices);
 
-        let mut frames = split_frames(&file).unwrap();
+        let mut frames = frames(&file);
         let header = frames.pop().unwrap();
         let decoded: StateSummary = rmp_serde::from_slice(&header).unwrap();
         assert_eq!(decoded, summary());
@@ -326,7 +427,7 @@ mod tests {
             let file = writer.finish(&summary(), origin, None).unwrap().into();
             assert_eq!(parse(&file).unwrap().origin, origin);
 
-            let header = split_frames(&file).unwrap().pop().unwrap();
+            let header = frames(&file).pop().unwrap();
             let field_name = b"basis";
             let has_origin_field = header
                 .windows(field_name.len())

@@ -1,7 +1,6 @@
 //! Tests of complete nodes that restart from their state files, on the in-memory network and paused
 //! time.
 
-use bytes::Bytes;
 use tempfile::TempDir;
 use tokio::time::{advance, sleep};
 
@@ -110,7 +109,7 @@ impl TestSite {
 
 /// Moves the times in a state file into the past.
 fn backdate(path: &Path, by_ms: i64) {
-    let mut saved = parse(&fs::read(path).unwrap().into()).unwrap();
+    let mut saved = parse(io::Cursor::new(fs::read(path).unwrap())).unwrap();
 
     let summary = &mut saved.summary;
     summary.written_ms = summary.written_ms.saturating_add_signed(-by_ms);
@@ -119,8 +118,8 @@ fn backdate(path: &Path, by_ms: i64) {
     }
 
     let mut writer = StateWriter::new(fs::File::create(path).unwrap()).unwrap();
-    for slice in &saved.slices {
-        writer.write_slice(slice).unwrap();
+    for slice in saved.slices {
+        writer.write_slice(&slice.unwrap()).unwrap();
     }
     writer.finish(&saved.summary, saved.origin, None).unwrap();
 }
@@ -152,6 +151,13 @@ async fn the_file_of_an_idle_node_is_refreshed_hourly() {
 }
 
 #[test]
+fn one_slow_write_delays_the_next_by_half_a_minute_at_most() {
+    let seconds = Duration::from_secs;
+    assert_eq!(delay_after_write(Duration::ZERO), seconds(10));
+    assert_eq!(delay_after_write(seconds(4)), seconds(30));
+}
+
+#[test]
 fn the_file_is_outdated_once_the_wall_clock_is_set() {
     for (step_ms, expected) in [
         (0, false),
@@ -172,7 +178,7 @@ fn the_file_is_outdated_once_the_wall_clock_is_set() {
 /// record.
 #[test]
 fn a_file_of_0_1_0_is_restored_and_unknown_optional_parts_are_skipped() {
-    let saved = parse(&Bytes::from_static(include_bytes!("0.1.0.state"))).unwrap();
+    let saved = parse(io::Cursor::new(include_bytes!("0.1.0.state"))).unwrap();
     assert_eq!(saved.summary.cluster.as_str(), "edge");
     assert_eq!(saved.summary.peers.len(), 1);
 
@@ -181,7 +187,7 @@ fn a_file_of_0_1_0_is_restored_and_unknown_optional_parts_are_skipped() {
         wall_ms: saved.summary.written_ms,
         ..at(0)
     };
-    for slice in &saved.slices {
+    for slice in saved.slices.map(Result::unwrap) {
         let unknown_optional_kind = 255;
         let parts = &slice[1..]; // without the packet's leading byte
 
