@@ -2,12 +2,12 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    path::{Path, PathBuf},
+    path::Path,
     sync::Arc,
     time::Duration,
 };
 
-use phalanx::for_command::files::{self, hidden_sibling, replace};
+use phalanx::for_command::files::{self, hidden_sibling};
 use phalanx::lb::external::{
     Balancer, BalancerCondition, BalancerStatus, BalancerView, Carried, LoadQueries, LoadQuery,
     PoolMember, PoolServer, Unused,
@@ -16,6 +16,7 @@ use tokio::{sync::watch, time::Instant};
 
 use super::{
     address_ledger::AddressLedger,
+    background_file::BackgroundFile,
     desired::DesiredState,
     desired_backend::{DesiredBackend, DesiredBackends},
     drain_tracker::{
@@ -27,6 +28,7 @@ use super::{
     report::{BalancerReport, append_note, mark_partly_used},
     scopes::{Scopes, ServerKey},
     shared_handles::LocalNode,
+    watchdog::WatchedBalancer,
 };
 use crate::agent::{clock, sync::lock};
 
@@ -55,11 +57,11 @@ pub(super) struct Bridge {
     pub(super) node: LocalNode,
     pub(super) name: String,
     /// `None` for a template that feeds no balancer. Such a template is not reported to the fleet.
-    balancer: Option<Balancer>,
+    balancer: Option<Arc<WatchedBalancer>>,
     pub(super) scopes: Scopes,
     pub(super) drain_tracker: DrainTracker,
-    /// The file in which the drain tracker's ledger outlives the agent, and its contents.
-    ledger_file: Option<(PathBuf, Vec<u8>)>,
+    /// The file in which the drain tracker's ledger outlives the agent.
+    ledger_file: Option<BackgroundFile>,
     inbox: Arc<ChangeInbox>,
     desired: DesiredState,
     queries: Option<LoadQueries>,
@@ -83,7 +85,9 @@ pub(super) struct Bridge {
     follows_only_list: bool,
     /// The orders that the last report covered.
     reported_orders: BTreeSet<String>,
-    /// The time since which one of those orders has needed another poll.
+    /// The only orders that the balancer's files have; `None` if no other order waits for them.
+    saved_orders: Option<BTreeSet<String>>,
+    /// The time since which a reported order has needed another poll.
     pending_since: Option<Instant>,
     /// The time that the last poll and its report took; `None` until the first.
     last_poll_duration: Option<Duration>,
@@ -133,7 +137,7 @@ impl Bridge {
             start: StartPhase::Resolving,
             final_poll: Some(node.final_poll.subscribe()),
             is_final_poll: false,
-            balancer,
+            balancer: balancer.map(WatchedBalancer::new),
             scopes: Scopes::default(),
             drain_tracker: DrainTracker::default(),
             ledger_file: None,
@@ -147,6 +151,7 @@ impl Bridge {
             usable_pools: None,
             follows_only_list: false,
             reported_orders: BTreeSet::new(),
+            saved_orders: None,
             pending_since: None,
             last_poll_duration: None,
             logged_error: None,
@@ -164,13 +169,13 @@ impl Bridge {
 
     /// Keeps what must outlive the agent beside the balancer's `file`, and loads what is there.
     pub(super) fn keep_state_beside(&mut self, file: &Path) {
-        let ledger_file = hidden_sibling(file, "addresses");
-        let saved = files::read(&ledger_file).unwrap_or_default();
-        if !saved.is_empty() {
+        let mut ledger_file = BackgroundFile::new(hidden_sibling(file, "addresses"));
+        if let Ok(saved) = files::read(ledger_file.path()) {
             self.drain_tracker.ledger = AddressLedger::from_saved(&saved);
+            ledger_file.assume_contents(&saved);
         }
 
-        self.ledger_file = Some((ledger_file, saved));
+        self.ledger_file = Some(ledger_file);
         self.empty_state_guard = Some(EmptyStateGuard::new(file));
     }
 
@@ -184,7 +189,7 @@ impl Bridge {
         view.pools = pools;
         view.servers = servers;
 
-        self.notify_fleet(|balancer| balancer.report_all(view));
+        self.notify_fleet(|balancer| balancer.report(view));
         self.report_no_desired_state();
     }
 
@@ -312,7 +317,7 @@ impl Bridge {
         }
     }
 
-    fn notify_fleet(&self, notify: impl FnOnce(&Balancer)) {
+    fn notify_fleet(&self, notify: impl FnOnce(&WatchedBalancer)) {
         if let Some(balancer) = &self.balancer {
             notify(balancer);
         }
@@ -325,7 +330,7 @@ impl Bridge {
             members.insert(name, PoolMember::Ordered);
         }
 
-        self.notify_fleet(|balancer| balancer.report_pools(pools));
+        self.notify_fleet(|balancer| balancer.handle.report_pools(pools));
     }
 
     /// Counts a server for its backend, and for each of its scopes that has an order.
@@ -394,6 +399,13 @@ impl Bridge {
         std::mem::take(&mut self.pending_queries)
     }
 
+    /// Whether the balancer counts as outdated until the next report, since a poll was stuck.
+    pub(super) fn is_report_overdue(&self) -> bool {
+        self.balancer
+            .as_ref()
+            .is_some_and(|balancer| balancer.is_overdue())
+    }
+
     /// Replaces the balancer's connection counts, check results and differences from the fleet.
     pub(super) fn report(&mut self, report: BalancerReport) {
         let BalancerReport {
@@ -439,7 +451,7 @@ impl Bridge {
             let host_results = &self.node.check_results;
             host_results.report(&self.node.fleet, &self.name, check_results);
         }
-        self.notify_fleet(|balancer| balancer.report_all(view));
+        self.notify_fleet(|balancer| balancer.report(view));
 
         self.save_ledger();
         self.last_poll_duration = Some(self.desired_known_at.elapsed());
@@ -501,7 +513,7 @@ impl Bridge {
 
         let mut status = evaluate_drain(evidence);
         if matches!(status, DrainStatus::Drained { .. })
-            && let Some(reason) = self.drain_tracker.hidden_reason().cloned()
+            && let Some(reason) = self.unconfirmed_reason(&name)
         {
             status = DrainStatus::Unknown { reason };
         }
@@ -546,20 +558,36 @@ impl Bridge {
         }
     }
 
-    fn save_ledger(&mut self) {
-        let Some((path, saved_contents)) = &mut self.ledger_file else {
-            return;
-        };
-
-        let contents = self.drain_tracker.ledger.serialize();
-        if contents == *saved_contents {
-            return;
+    /// The reason why a drain is not confirmed, although the balancer has nothing open for it.
+    fn unconfirmed_reason(&self, target: &str) -> Option<String> {
+        let order = self.desired.draining.get(target)?;
+        if self
+            .saved_orders
+            .as_ref()
+            .is_some_and(|saved| !saved.contains(order))
+        {
+            return Some(
+                "its agent is still saving the order for a restart of the balancer".into(),
+            );
         }
 
-        // A directory that cannot be written is reported for the balancer's own file.
-        let result = replace(path, &contents);
-        if result.is_ok() {
-            *saved_contents = contents;
+        self.drain_tracker.hidden_reason().cloned()
+    }
+
+    /// Leaves the drains that were not reported yet unconfirmed, until [`Self::end_save`].
+    pub(super) fn hold_drains_for_save(&mut self) {
+        self.saved_orders
+            .get_or_insert_with(|| self.reported_orders.clone());
+    }
+
+    pub(super) fn end_save(&mut self) {
+        self.saved_orders = None;
+    }
+
+    /// A directory that cannot be written is reported for the balancer's own file.
+    fn save_ledger(&mut self) {
+        if let Some(file) = &mut self.ledger_file {
+            file.save_eventually(&self.drain_tracker.ledger.serialize());
         }
     }
 
@@ -641,6 +669,13 @@ impl Bridge {
     pub(super) async fn wait(&mut self, delay: Duration) -> bool {
         self.allow_boot();
 
+        self.notify_fleet(WatchedBalancer::end_poll);
+        let is_running = self.wait_for_input(delay).await;
+        self.notify_fleet(WatchedBalancer::begin_poll);
+        is_running
+    }
+
+    async fn wait_for_input(&mut self, delay: Duration) -> bool {
         if self.is_final_poll {
             self.final_poll = None;
         }

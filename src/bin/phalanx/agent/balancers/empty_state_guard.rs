@@ -17,7 +17,10 @@ use phalanx::{
         files::{self, hidden_sibling},
     },
 };
-use tokio::time::Instant;
+use tokio::{
+    task::{JoinHandle, spawn_blocking},
+    time::Instant,
+};
 
 use crate::agent::clock;
 
@@ -34,6 +37,8 @@ pub(super) struct EmptyStateGuard {
     was_empty: bool,
     /// When a cluster that was empty first had orders or the record.
     merging_since: Option<Instant>,
+    /// The last creation or removal of the marker file.
+    update: Option<JoinHandle<()>>,
 }
 
 impl EmptyStateGuard {
@@ -44,6 +49,7 @@ impl EmptyStateGuard {
             marker,
             was_empty: false,
             merging_since: None,
+            update: None,
         }
     }
 
@@ -74,14 +80,27 @@ impl EmptyStateGuard {
         if has_orders && !has_marker_record {
             let _ = cluster.broadcast(state_type, key, &true);
         }
-        if has_orders && !has_marker_file {
-            let _ = files::create_marker(&self.marker);
-        }
-        if !has_orders && has_marker_file {
-            let _ = files::remove(&self.marker);
+        if has_orders != has_marker_file {
+            self.update_marker(has_orders);
         }
 
         true
+    }
+
+    /// Creates or removes the marker file on another thread, since the disk may hang.
+    fn update_marker(&mut self, has_orders: bool) {
+        if self.update.as_ref().is_some_and(|task| !task.is_finished()) {
+            return;
+        }
+
+        let marker = self.marker.clone();
+        self.update = Some(spawn_blocking(move || {
+            if has_orders {
+                let _ = files::create_marker(&marker);
+            } else {
+                let _ = files::remove(&marker);
+            }
+        }));
     }
 
     fn on_empty_cluster(&mut self) {

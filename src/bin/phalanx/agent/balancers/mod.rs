@@ -2,6 +2,7 @@
 //! open connections.
 
 mod address_ledger;
+mod background_file;
 mod boot;
 mod bridge;
 mod desired;
@@ -22,6 +23,7 @@ mod shared_handles;
 mod sockets;
 mod template;
 mod thread;
+mod watchdog;
 
 use std::{
     collections::BTreeSet,

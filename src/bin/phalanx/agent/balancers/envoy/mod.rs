@@ -224,7 +224,7 @@ impl Envoy {
         let is_unchanged = is_fleet_unchanged && are_files_unchanged;
         let write_error = write_result.err().map(describe_write_error);
 
-        let has_query = !queries.is_empty();
+        let has_query = !queries.is_empty() || self.bridge.is_report_overdue();
         let read_error = match self.read_admin_port(has_query).await {
             Ok(has_read_endpoints) => {
                 self.has_responded = true;

@@ -24,12 +24,13 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt::Write as _,
-    hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher},
+    io,
     net::SocketAddr,
-    path::{Path, PathBuf},
+    path::PathBuf,
+    time::Duration,
 };
 
-use phalanx::for_command::files::{read_text, replace};
+use phalanx::for_command::files::read_text;
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -37,6 +38,7 @@ use super::{
     file_location::FileLocation,
     runtime_state::{AdminState, FIELD_COUNT, Row, RuntimeState, ServerId},
 };
+use crate::agent::balancers::background_file::BackgroundFile;
 
 const STATE_HEADER: &str = "1\n# be_id be_name srv_id srv_name srv_addr srv_op_state srv_admin_state srv_uweight srv_iweight \
     srv_time_since_last_change srv_check_status srv_check_result srv_check_health srv_check_state srv_agent_state \
@@ -86,13 +88,9 @@ pub(super) struct AppliedState {
 }
 
 pub(super) struct StateFiles {
-    state_path: Option<PathBuf>,
-    notes_path: PathBuf,
+    state_file: Option<BackgroundFile>,
+    notes_file: BackgroundFile,
     keeps_dumped_rows: bool,
-    /// The hashes of the notes file and the state file as they were last written; `None` if they
-    /// may have been overwritten.
-    notes_hash: Option<u64>,
-    state_hash: Option<u64>,
     /// The servers that have had a row in the state file, which overrides their configuration:
     /// since HAProxy started, or before.
     pub(super) pinned: BTreeSet<ServerId>,
@@ -131,11 +129,9 @@ impl StateFiles {
             .collect();
 
         let files = Self {
-            state_path,
-            notes_path,
+            state_file: state_path.map(BackgroundFile::new),
+            notes_file: BackgroundFile::new(notes_path),
             keeps_dumped_rows: !location.is_configured,
-            notes_hash: None,
-            state_hash: None,
             pinned,
         };
         (files, saved)
@@ -144,17 +140,20 @@ impl StateFiles {
     /// Makes the next save write the state file. An operator's dump for a reload stays until the
     /// new process has read it.
     pub(super) fn on_new_process(&mut self) {
-        self.state_hash = None;
+        if let Some(file) = &mut self.state_file {
+            file.forget_contents();
+        }
     }
 
     /// Writes each file whose contents have changed, and adds the servers that get a row in the
-    /// state file to `pinned`.
-    pub(super) fn save(
+    /// state file to `pinned`. Fails with `TimedOut` while a write takes longer than `patience`.
+    pub(super) async fn save(
         &mut self,
         runtime: &RuntimeState,
         applied: &BTreeMap<&ServerId, &AppliedState>,
         config: &ConfigFiles,
-    ) -> Result<(), String> {
+        patience: Duration,
+    ) -> io::Result<()> {
         let rows = state_rows(runtime, applied, config);
         let mut state_text = STATE_HEADER.to_owned();
         for (server_id, row) in &rows {
@@ -164,44 +163,34 @@ impl StateFiles {
 
         // A failure to write the notes file must not keep the state file from being written.
         let notes_text = format_notes_file(&runtime.rows, applied);
-        let notes_result = write_if_changed(
-            &self.notes_path,
-            &notes_text,
-            String::new,
-            &mut self.notes_hash,
-        );
+        let notes_result =
+            save_file(&mut self.notes_file, &notes_text, String::new, patience).await;
 
-        if let Some(path) = &self.state_path {
+        if let Some(file) = &mut self.state_file {
+            let dump_path = self.keeps_dumped_rows.then(|| file.path().to_owned());
             let appendix = || {
-                let dump = self.keeps_dumped_rows.then(|| read_text(path).ok());
-                valid_dumped_rows(&dump.flatten().unwrap_or_default(), &runtime.rows, &rows)
+                let dump = dump_path.and_then(|path| read_text(&path).ok());
+                valid_dumped_rows(&dump.unwrap_or_default(), &runtime.rows, &rows)
             };
-            write_if_changed(path, &state_text, appendix, &mut self.state_hash)?;
+            save_file(file, &state_text, appendix, patience).await?;
         }
 
         notes_result
     }
 }
 
-/// Replaces a file by `text` and `appendix`, and updates `written_hash`, unless the file exists and
-/// that is already the hash of `text`.
-fn write_if_changed(
-    path: &Path,
+/// Saves a file, and adds its path and the consequence to an error.
+async fn save_file(
+    file: &mut BackgroundFile,
     text: &str,
     appendix: impl FnOnce() -> String,
-    written_hash: &mut Option<u64>,
-) -> Result<(), String> {
-    let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(text);
-    if *written_hash == Some(hash) && path.exists() {
-        return Ok(());
-    }
-
-    let contents = [text, &appendix()].concat();
-    replace(path, contents.as_bytes())
-        .map_err(|error| format!("{UNSAVED_MESSAGE} ({}: {error})", path.display()))?;
-
-    *written_hash = Some(hash);
-    Ok(())
+    patience: Duration,
+) -> io::Result<()> {
+    let result = file.save(text.as_bytes(), appendix, patience).await;
+    result.map_err(|error| {
+        let path = file.path().display();
+        io::Error::new(error.kind(), format!("{UNSAVED_MESSAGE} ({path}: {error})"))
+    })
 }
 
 /// The rows of `text` that HAProxy has dumped for servers which are in service as they say, and
@@ -460,8 +449,8 @@ mod tests {
         );
     }
 
-    #[test]
-    fn the_applied_state_survives_a_dump_and_is_taken_over_from_a_state_file_of_format_1() {
+    #[tokio::test]
+    async fn the_applied_state_survives_a_dump_and_is_taken_over_from_a_state_file_of_format_1() {
         let dir = tempfile::tempdir().unwrap();
         let state = dir.path().join("state");
 
@@ -484,11 +473,17 @@ mod tests {
         };
         let applied_refs = applied.iter().collect();
         let config = ConfigFiles::from_text("backend web");
-        let mut save = || files.save(&runtime, &applied_refs, &config).unwrap();
+        let patience = Duration::from_secs(60);
+        let mut save = async || {
+            files
+                .save(&runtime, &applied_refs, &config, patience)
+                .await
+                .unwrap()
+        };
 
-        save();
+        save().await;
         fs::write(&state, "1\n").unwrap();
-        save();
+        save().await;
         let text = fs::read_to_string(&state).unwrap();
         assert_eq!(text, "1\n", "the dump stays for the reload");
 
@@ -497,7 +492,7 @@ mod tests {
         assert_eq!(reopened.applied, applied);
 
         fs::remove_file(&state).unwrap();
-        save();
+        save().await;
         let text = fs::read_to_string(&state).unwrap();
         assert!(text.ends_with("\n3 web 1 web-1 - 2 8 1 1 0 1 0 0 0 0 0 0 - 42001 -\n"));
     }

@@ -74,6 +74,11 @@ const QUERY_POLL_INTERVAL_DIVISOR: u32 = 10;
 /// plans repeat failed writes of the files, and detect the exit of old workers.
 const IDLE_PLAN_INTERVAL_BASE: Duration = Duration::from_secs(1);
 const IDLE_PLAN_INTERVAL_PER_SERVER: Duration = Duration::from_millis(6);
+/// The time for which a poll of a running HAProxy waits for each of its files.
+const SAVE_PATIENCE: Duration = Duration::from_millis(500);
+/// The time for which new drains, a start of HAProxy and a stop of the agent wait for the files.
+/// After it, the save counts as failed.
+const SAVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) struct HaProxy {
     bridge: Bridge,
@@ -88,6 +93,8 @@ pub(super) struct HaProxy {
     is_reconciled: bool,
     location: FileLocation,
     files: StateFiles,
+    /// The time since which the files have been waiting for the disk.
+    unsaved_since: Option<Instant>,
     config: ConfigFiles,
     check_results: CheckResults,
     /// The end of the last full poll.
@@ -140,6 +147,7 @@ impl HaProxy {
             is_reconciled: false,
             location,
             files,
+            unsaved_since: None,
             config: ConfigFiles::default(),
             check_results: CheckResults::default(),
             polled_at: clock::now(),
@@ -212,7 +220,7 @@ impl HaProxy {
             // Save no check failures: once the agent has stopped, nothing would remove them from
             // the state file.
             self.runtime.traffic.clear();
-            let save_result = self.save();
+            let save_result = self.save(SAVE_TIMEOUT).await;
             self.bridge.log_error(save_result.err());
         }
     }
@@ -231,7 +239,8 @@ impl HaProxy {
         let drain_delay = self.bridge.drain_poll_delay();
         let is_drain_due = drain_delay.is_some_and(|delay| plan_age >= delay);
 
-        let needs_plan = has_changed || is_query_due || is_drain_due || !self.is_reconciled;
+        let is_report_due = is_query_due || is_drain_due || self.bridge.is_report_overdue();
+        let needs_plan = has_changed || is_report_due || !self.is_reconciled;
         if needs_plan {
             self.planned_health_count = None;
         }
@@ -253,7 +262,7 @@ impl HaProxy {
             }
             Ok(runtime) if runtime.process.is_some() => self.on_runtime_state(runtime).await,
             Ok(_) => self.on_unreachable("the reply is not from a stats socket"),
-            Err(error) if has_no_listener(&error) => self.on_no_listener(&error),
+            Err(error) if has_no_listener(&error) => self.on_no_listener(&error).await,
             Err(error) => self.on_unreachable(error),
         }
 
@@ -334,7 +343,7 @@ impl HaProxy {
         }
 
         if self.is_reconciled {
-            let save_result = self.save();
+            let save_result = self.save(SAVE_PATIENCE).await;
             let error = self.refusal().or(save_result.err());
             self.bridge.log_error(error);
 
@@ -595,18 +604,38 @@ impl HaProxy {
     }
 
     /// Updates the files, so that a restarted HAProxy follows the orders from its first request.
-    fn save(&mut self) -> Result<(), String> {
+    ///
+    /// A write that takes longer than `patience` goes on while the driver applies further orders.
+    async fn save(&mut self, patience: Duration) -> Result<(), String> {
         if !self.may_steer() {
             return Ok(());
         }
 
         let applied = self.reconciler.applied_states().collect();
-        self.files.save(&self.runtime, &applied, &self.config)
+        let started_at = clock::now();
+        let result = self
+            .files
+            .save(&self.runtime, &applied, &self.config, patience)
+            .await;
+
+        let is_unfinished = result
+            .as_ref()
+            .is_err_and(|error| error.kind() == io::ErrorKind::TimedOut);
+        let unsaved_since = self.unsaved_since.unwrap_or(started_at);
+        self.unsaved_since = is_unfinished.then_some(unsaved_since);
+
+        if is_unfinished && unsaved_since.elapsed() < SAVE_TIMEOUT {
+            self.bridge.hold_drains_for_save();
+            return Ok(());
+        }
+
+        self.bridge.end_save();
+        result.map_err(|error| error.to_string())
     }
 
     /// Handles a socket without a listener, and reports whether HAProxy has stopped. The next
     /// HAProxy starts from the state file, so that is kept current.
-    fn on_no_listener(&mut self, error: &io::Error) {
+    async fn on_no_listener(&mut self, error: &io::Error) {
         // No process has read the configuration.
         self.runtime.process = None;
         self.runtime.traffic = HashMap::new();
@@ -619,7 +648,11 @@ impl HaProxy {
         self.is_reconciled = false;
 
         let is_planned = self.has_fleet_state;
-        let save_result = if is_planned { self.save() } else { Ok(()) };
+        let save_result = if is_planned {
+            self.save(SAVE_TIMEOUT).await
+        } else {
+            Ok(())
+        };
 
         // The search for a process that is starting is repeated only for a drain.
         let has_pending_drain = || self.bridge.drain_poll_delay().is_some();

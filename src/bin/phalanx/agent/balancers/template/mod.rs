@@ -161,7 +161,7 @@ impl TemplateDriver {
         }
 
         let needs_report = has_changed || self.outdated_reason() != outdated_reason;
-        let has_query = !queries.is_empty();
+        let has_query = !queries.is_empty() || self.bridge.is_report_overdue();
         if needs_report || self.is_inspection_due(last_inspection, has_query) {
             last_inspection.start = clock::now();
             self.inspect().await;
