@@ -180,6 +180,16 @@ groups:
             At 16 MiB writes fail with `Overloaded`. Write less, or in batches with `broadcast_many_flushed`, which waits
             for room.
 
+      - alert: PhalanxStoreFillsUp
+        expr: phalanx_store_size_bytes / phalanx_store_limit_bytes > 0.75
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "The store of {{ $labels.node_id }} is at {{ $value | humanizePercentage }} of its limit"
+          description: >-
+            At `max-store-mib`, the writes of programs fail; orders and removals still work. `phalanx_stored_bytes` shows which
+            type grows. Remove records or give them a time to live, or raise the limit if every node has the memory.
+
       - alert: PhalanxProviderBehind
         expr: phalanx_provider_pending > 4096
         for: 5m

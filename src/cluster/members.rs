@@ -27,7 +27,7 @@ impl Cluster {
 
     /// Returns a stream of all future events. The stream ends when the last handle is dropped.
     ///
-    /// Up to 1,024 events are buffered. If the reader falls further behind, events are dropped, and
+    /// Up to 1,024 events and 16 MiB are buffered. If the reader falls further behind, events are dropped, and
     /// a `Lagged` event gives their number. Events about records never cause other events to be
     /// dropped.
     ///

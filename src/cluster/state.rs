@@ -41,6 +41,7 @@ impl Cluster {
     /// - [`Error::WrongKind`] if this node's provider or map of that name is per-node and the type
     ///   is shared, or the reverse.
     /// - [`Error::TooManyTypes`] if its type would be the 257th.
+    /// - [`Error::StoreFull`] if it would take the store beyond `max-store-mib`.
     /// - [`Error::Overloaded`] if more than 16 MiB wait to be spread (12 MiB for `conntrack`).
     ///
     /// # Examples
@@ -449,7 +450,7 @@ impl Cluster {
     /// appear only as `Removed` or `Expired`. Folding the stream gives the same result as
     /// [`states`](Self::states).
     ///
-    /// While 1,024 changes wait, further ones are merged by key. A slow reader then skips versions,
+    /// While 1,024 changes or 16 MiB wait, further ones are merged by key. A slow reader then skips versions,
     /// but still gets the newest state of each key, removals included. Once it has caught up,
     /// `Lagged` says how many changes it has skipped. Its copy is correct at that point, so it
     /// should just read on. A stream that nobody reads can grow to a copy of the type.

@@ -23,7 +23,7 @@ pub(super) type ReasonAndRemedy = (String, &'static str);
 
 /// Every key, and the field that it sets. This is the only list of keys: the names of the
 /// environment variables are derived from it.
-const KEYS: [(&str, ConfigField); 46] = [
+const KEYS: [(&str, ConfigField); 47] = [
     ("enabled", ConfigField::Flag(|config| &mut config.enabled)),
     ("node-id", ConfigField::Text(|config| &mut config.node_id)),
     (
@@ -159,6 +159,10 @@ const KEYS: [(&str, ConfigField); 46] = [
     (
         "tombstone-ttl-ms",
         ConfigField::Millis(|config| &mut config.tombstone_ttl),
+    ),
+    (
+        "max-store-mib",
+        ConfigField::Usize(|config| &mut config.max_store_mib),
     ),
     (
         "max-connections",

@@ -375,6 +375,14 @@ pub struct Config {
     #[serde(rename = "tombstone-ttl-ms", with = "millis")]
     pub tombstone_ttl: Duration,
 
+    /// The size of the store beyond which this node refuses the writes of programs, with
+    /// [`Error::StoreFull`](crate::Error::StoreFull). Unit: MiB, 1 to 1,048,576. Default: 1,024.
+    ///
+    /// Each record and tombstone counts with its key, its value and 100 bytes. The node still
+    /// takes all records of its peers, so it needs the memory for the highest limit of any writer.
+    /// Removals, orders and the other built-in types are never refused.
+    pub max_store_mib: usize,
+
     /// The maximum number of open connections. At the limit, the least recently used one is closed.
     /// Unit: connections, 1 to 65,536. Default: 512.
     ///
@@ -524,6 +532,7 @@ impl Default for Config {
             names: None,
             dead_node_reclaim: day,
             tombstone_ttl: day,
+            max_store_mib: 1_024,
             max_connections: 512,
             kept_connections: 16,
             identity: None,

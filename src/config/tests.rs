@@ -21,7 +21,7 @@ const DEFAULTS: &str = r#"{
     "tls": {"ca": null, "cert": null, "key": null, "crl": null, "crl-required": false,
         "shared-certificate": false, "watch": true, "watch-interval-ms": 10000},
     "dead-node-reclaim-ms": 86400000, "tombstone-ttl-ms": 86400000, "max-connections": 512,
-    "kept-connections": 16
+    "kept-connections": 16, "max-store-mib": 1024
 }"#;
 
 #[test]

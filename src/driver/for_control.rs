@@ -22,6 +22,15 @@ impl Driver {
         )
     }
 
+    /// The store's size in percent of its limit, and a description of its largest types.
+    pub(crate) fn store_usage(&self) -> Option<(usize, String)> {
+        self.read_core(|core| {
+            let store = core.as_store();
+            let percent = store.total_size() / (store.size_limit() / 100);
+            (percent, store.describe_largest_types())
+        })
+    }
+
     pub(crate) fn subscribe_without_records(
         &self,
         callback: Box<dyn Fn(&ClusterEvent) + Send + Sync>,

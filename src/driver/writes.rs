@@ -15,7 +15,7 @@ use tokio::{sync::watch, task::yield_now};
 use crate::{
     Error, StateType, SyncableState,
     driver::Driver,
-    proto::{Now, Protocol},
+    proto::{Now, Protocol, store::Store},
 };
 
 /// The number of records of a long batch that are written per lock acquisition.
@@ -42,6 +42,7 @@ impl Driver {
             }
         }
 
+        self.check_room_for_batch(&states)?;
         let backlog_check =
             self.read_core(|protocol| protocol.check_backlog_for_many(&type_samples));
         if let Some(Err(error)) = backlog_check {
@@ -56,6 +57,21 @@ impl Driver {
             accepted += count.unwrap_or(0);
         }
         Ok(accepted)
+    }
+
+    /// Refuses a long batch for which the store has no room, before any of it is written.
+    fn check_room_for_batch(&self, states: &[SyncableState]) -> Result<(), Error> {
+        let max_growth = Store::max_growth_by(states);
+        if self.read_core(|core| core.as_store().has_room(max_growth)) != Some(false) {
+            return Ok(());
+        }
+
+        let growth = states
+            .chunks(BATCH_LEN_MAX)
+            .filter_map(|slice| self.batch_command(|core, _| core.as_store().growth_by(slice)))
+            .sum();
+        self.read_core(|core| core.as_store().check_room(growth))
+            .unwrap_or(Ok(()))
     }
 
     /// Like `command`, but lets a thread that waits for the core go first.
@@ -97,6 +113,8 @@ impl Driver {
                 yield_now().await;
             }
         }
+
+        self.check_room_for_batch(&states)?;
 
         let count = states.len();
         let accepted = Arc::new(AtomicUsize::new(0));
@@ -263,6 +281,7 @@ fn write_slice(
     let slice_len = SLICE_LEN.min(unwritten.len());
     let slice = &unwritten.as_slice()[..slice_len];
     protocol.check_many(slice, now)?;
+    protocol.as_store().check_room_for_many(slice)?; // others may have filled the store meanwhile
     protocol.check_backlog_for_many(slice)?;
 
     let records = unwritten.take(SLICE_LEN).collect();

@@ -122,6 +122,7 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Map<T> {
     /// - [`Error::ValueTooLarge`] if the value has more than 256 KiB.
     /// - [`Error::Encode`], [`Error::MalformedValue`] or [`Error::Decode`] if `T` cannot be
     ///   serialised and read back.
+    /// - [`Error::StoreFull`] if the entry would take the store beyond `max-store-mib`.
     /// - [`Error::Overloaded`] if more than 16 MiB wait to be sent.
     /// - [`Error::WrongKind`] if this node knows the name as per-node and the map is shared, or the
     ///   reverse.

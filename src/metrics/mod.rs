@@ -134,6 +134,8 @@ pub(crate) struct GaugeValues {
     /// The number of entries that each map cannot decode.
     pub(crate) unreadable: Vec<(StateType, usize)>,
     pub(crate) unsent_bytes: usize,
+    pub(crate) store_size: usize,
+    pub(crate) store_limit: usize,
     pub(crate) queues: Vec<QueueLength>,
     pub(crate) connections: usize,
     pub(crate) is_isolated: bool,

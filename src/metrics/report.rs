@@ -298,6 +298,18 @@ impl Reporter {
                 "Local writes not yet sent; the limit is 16 MiB.",
                 values.unsent_bytes,
             ),
+            (
+                "phalanx_store_size_bytes",
+                Unit::Bytes,
+                "The size of the store, as its limit counts it.",
+                values.store_size,
+            ),
+            (
+                "phalanx_store_limit_bytes",
+                Unit::Bytes,
+                "The size of the store beyond which the writes of programs are refused.",
+                values.store_limit,
+            ),
         ];
 
         for (name, unit, description, value) in gauges {

@@ -78,6 +78,8 @@ fn distinct_stats() -> (Stats, GaugeValues) {
         sizes: vec![(StateType::HEALTH, size)],
         unreadable: vec![(StateType::HEALTH, next() as usize)],
         unsent_bytes: next() as usize,
+        store_size: next() as usize,
+        store_limit: next() as usize,
         queues: vec![QueueLength {
             name: "pings",
             length: next() as usize,
@@ -177,6 +179,8 @@ fn every_number_of_stats_is_reported() {
     let (_, unreadable) = gauges.unreadable[0];
     let expected_gauges = [
         gauges.unsent_bytes,
+        gauges.store_size,
+        gauges.store_limit,
         queue.length,
         queue.peak_length,
         gauges.connections,

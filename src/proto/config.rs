@@ -45,6 +45,8 @@ pub(crate) struct ProtocolConfig {
     pub(crate) confirmations: usize,
     pub(crate) dead_node_reclaim: Duration,
     pub(crate) tombstone_ttl: Duration,
+    /// The size in bytes beyond which the local writes of programs are refused.
+    pub(crate) store_size_limit: usize,
     /// The maximum number of connections that are dialled in advance. Further peers are dialled on
     /// demand.
     pub(crate) max_connections: usize,
@@ -83,6 +85,7 @@ impl ProtocolConfig {
             confirmations: CONFIRMATIONS,
             dead_node_reclaim: Duration::from_secs(86_400),
             tombstone_ttl: Duration::from_secs(86_400),
+            store_size_limit: 1 << 30,
             max_connections: 512,
             overlay_degree: 16,
             disabled: BTreeSet::new(),

@@ -148,6 +148,7 @@ impl Protocol {
             epoch: config.epoch,
             started_ms: now.wall_ms,
             tombstone_ttl: config.tombstone_ttl,
+            size_limit: config.store_size_limit,
             max_batch_size: config.max_batch_size,
             disabled: config.disabled.clone(),
             signed: config.signed.clone(),

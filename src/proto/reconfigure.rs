@@ -47,8 +47,7 @@ impl Protocol {
         };
 
         let config = &self.cx.config;
-        self.store
-            .reconfigure(config.tombstone_ttl, config.max_batch_size);
+        self.store.reconfigure(config);
 
         let new_timers = config.periodic_timers();
         for ((timer, interval), (_, old_interval)) in new_timers.into_iter().zip(old_timers) {

@@ -285,6 +285,18 @@ pub enum Error {
         /// The maximum number of bytes that may be queued.
         limit: usize,
     },
+    /// The node's store has no room for the record. Removals, and writes that make no record
+    /// longer, are still accepted.
+    #[error(
+        "the store is at its limit, max-store-mib = {limit_mib}; the largest types are {largest_types}; remove records, or raise the limit on nodes that have the memory"
+    )]
+    #[non_exhaustive]
+    StoreFull {
+        /// The value of [`Config::max_store_mib`](crate::Config::max_store_mib).
+        limit_mib: usize,
+        /// The largest types with their sizes, for people.
+        largest_types: String,
+    },
     /// The limit on concurrent confirmations is reached. The call's write, if it has one, is stored
     /// and spreads like any other.
     #[error(

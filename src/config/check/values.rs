@@ -98,6 +98,7 @@ impl Config {
             ("max-batch-size", self.max_batch_size, 1, 10_000),
             ("ping-req-count", self.ping_req_count, 0, 64),
             ("suspicion-mult", suspicion_mult, 1, 100),
+            ("max-store-mib", self.max_store_mib, 1, 1_048_576),
             ("max-connections", self.max_connections, 1, 65_536),
             ("kept-connections", self.kept_connections, 4, 65_536),
         ] {

@@ -93,6 +93,7 @@ fn every_key_sets_its_own_field() {
         guard-types = ["a:1", "b:2"]
         dead-node-reclaim-ms = 10
         tombstone-ttl-ms = 11
+        max-store-mib = 13
         max-connections = 12
         kept-connections = 5
         tags = { rack = "r1" }
@@ -124,6 +125,7 @@ fn every_key_sets_its_own_field() {
         "tls.token-file": "token", "tls.names": "*.lb.example.com",
     });
     // One more key would exceed the macro's recursion limit.
+    expected["max-store-mib"] = 13.into();
     expected["roles"] = "report".into();
     expected["guard-types"] = ["a:1", "b:2"].into();
     expected["require-most-seeds"] = false.into();

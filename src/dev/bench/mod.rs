@@ -56,6 +56,7 @@ impl Records {
             disabled: std::collections::BTreeSet::new(),
             hash_key: (1, 2),
             index_key: (3, 4),
+            size_limit: usize::MAX,
             signed: Signed::None,
         });
 

@@ -11,6 +11,9 @@ use crate::{net::Peak, util::sync::lock};
 
 /// The default capacity.
 pub(crate) const DEFAULT_QUEUE_CAPACITY: usize = 1_024;
+/// The bytes of records at which a queue is full, whatever its length. A reader that has stopped
+/// would otherwise keep a thousand long values that the store has dropped.
+pub(super) const QUEUED_BYTES_MAX: usize = 16 << 20;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(in crate::driver) enum Item<T> {
@@ -22,8 +25,9 @@ pub(in crate::driver) enum Item<T> {
 /// Decides when an item is dropped from a full queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum QueuePriority {
-    /// The item comes in bursts. It is dropped while the queue is full of any items.
-    Bulk,
+    /// The item comes in bursts, and has this many bytes. It is dropped while the queue is full of
+    /// any items.
+    Bulk(usize),
     /// The item is dropped while the queue is full of items that are not bulk.
     Normal,
     /// The item is rare, and never dropped.
@@ -45,6 +49,7 @@ struct State<T> {
     len: usize,
     /// The number of `items` that are bulk.
     bulk_len: usize,
+    bulk_bytes: usize,
     is_closed: bool,
     waker: Option<Waker>,
 }
@@ -55,6 +60,7 @@ impl<T> BoundedQueue<T> {
             items: VecDeque::new(),
             len: 0,
             bulk_len: 0,
+            bulk_bytes: 0,
             is_closed: false,
             waker: None,
         };
@@ -78,7 +84,9 @@ impl<T> BoundedQueue<T> {
         }
 
         let is_full = match priority {
-            QueuePriority::Bulk => state.len >= self.capacity,
+            QueuePriority::Bulk(_) => {
+                state.len >= self.capacity || state.bulk_bytes >= QUEUED_BYTES_MAX
+            }
             QueuePriority::Normal => state.len - state.bulk_len >= self.capacity,
             QueuePriority::Critical => false,
         };
@@ -92,8 +100,9 @@ impl<T> BoundedQueue<T> {
         let was_empty = state.items.is_empty();
         state.items.push_back((Item::Next(item), priority));
         state.len += 1;
-        if priority == QueuePriority::Bulk {
+        if let QueuePriority::Bulk(bytes) = priority {
             state.bulk_len += 1;
+            state.bulk_bytes += bytes;
         }
         self.peak_len.track(state.len);
 
@@ -127,6 +136,7 @@ impl<T> BoundedQueue<T> {
             state.is_closed = true;
             state.len = 0;
             state.bulk_len = 0;
+            state.bulk_bytes = 0;
             std::mem::take(&mut state.items)
         };
 
@@ -188,8 +198,9 @@ impl<T> State<T> {
 
     fn pop(&mut self) -> Option<Item<T>> {
         let (item, priority) = self.items.pop_front()?;
-        if priority == QueuePriority::Bulk {
+        if let QueuePriority::Bulk(bytes) = priority {
             self.bulk_len -= 1;
+            self.bulk_bytes -= bytes;
         }
         if matches!(item, Item::Next(_)) {
             self.len -= 1;
@@ -232,9 +243,9 @@ mod tests {
     fn bulk_items_do_not_displace_others_and_a_critical_item_is_never_dropped() {
         let queue = BoundedQueue::with_capacity(2);
         let priorities = [
-            QueuePriority::Bulk,
-            QueuePriority::Bulk,
-            QueuePriority::Bulk,
+            QueuePriority::Bulk(0),
+            QueuePriority::Bulk(0),
+            QueuePriority::Bulk(0),
             QueuePriority::Normal,
             QueuePriority::Normal,
             QueuePriority::Normal,

@@ -9,6 +9,7 @@ use std::task::{Context, Poll, Waker};
 
 use tokio::sync::mpsc;
 
+use super::bounded_queue::QUEUED_BYTES_MAX;
 use crate::{NodeId, StateChange, SyncableState};
 
 /// The epoch of an input for which no reader needs one.
@@ -30,6 +31,19 @@ pub(crate) enum TableInput {
     /// A barrier: the table's feed (its reader of this queue) drops it once it has applied all
     /// earlier inputs.
     Barrier(mpsc::Sender<()>),
+}
+
+impl TableInput {
+    fn value_bytes(&self) -> usize {
+        let len = |record: &SyncableState| record.value.as_bytes().len();
+        match self {
+            Self::Record(StateChange::Put { new, old }, _) => {
+                len(new) + old.as_ref().map_or(0, len)
+            }
+            Self::Record(change, _) => change.record().map_or(0, len),
+            _ => 0,
+        }
+    }
 }
 
 /// The reader of a queue, which decides what a full queue does.
@@ -68,6 +82,8 @@ pub(in crate::driver) struct WaitingChanges {
     by_number: BTreeMap<u64, Box<TableInput>>,
     /// Each register's last change, if that arrived while the queue was full.
     mergeable: BTreeMap<RegisterName, Mergeable>,
+    /// The bytes of the values in `by_number`.
+    bytes: usize,
 }
 
 #[derive(Clone, Copy)]
@@ -100,7 +116,7 @@ impl ChangeQueue {
             return;
         };
 
-        if self.waiting.by_number.len() < self.capacity {
+        if self.waiting.by_number.len() < self.capacity && self.waiting.bytes < QUEUED_BYTES_MAX {
             // Merging a later change into an earlier one would let it overtake this change.
             if !self.waiting.mergeable.is_empty() {
                 self.waiting.mergeable.remove(&register_name(record));
@@ -133,7 +149,8 @@ impl ChangeQueue {
         // The reader never had the record, so its insertion and its removal cancel out.
         let is_removal = !matches!(change, StateChange::Put { .. });
         if mergeable.can_cancel_out && is_removal {
-            self.waiting.by_number.remove(&mergeable.number);
+            let insertion = self.waiting.by_number.remove(&mergeable.number);
+            self.waiting.bytes -= insertion.map_or(0, |input| input.value_bytes());
             self.waiting.mergeable.remove(&name);
             self.missed += 2; // the insertion and the removal
             return;
@@ -142,7 +159,11 @@ impl ChangeQueue {
         if let Some(input) = self.waiting.by_number.get_mut(&mergeable.number)
             && let TableInput::Record(earlier, _) = &**input
         {
-            **input = TableInput::Record(merged(earlier, change.clone()), epoch);
+            let combined = TableInput::Record(merged(earlier, change.clone()), epoch);
+            self.waiting.bytes += combined.value_bytes();
+            self.waiting.bytes -= input.value_bytes();
+
+            **input = combined;
             self.missed += 1;
         }
     }
@@ -169,6 +190,7 @@ impl ChangeQueue {
     /// Queues an input whatever the queue's length.
     pub(in crate::driver) fn push(&mut self, input: TableInput) {
         self.last_number += 1;
+        self.waiting.bytes += input.value_bytes();
         let input = Box::new(input);
         self.waiting.by_number.insert(self.last_number, input);
 
@@ -226,6 +248,7 @@ impl Iterator for WaitingChanges {
 
     fn next(&mut self) -> Option<TableInput> {
         let (number, input) = self.by_number.pop_first()?;
+        self.bytes -= input.value_bytes();
         if !self.mergeable.is_empty() {
             self.forget_mergeable(number, &input);
         }
@@ -365,6 +388,27 @@ mod tests {
             prop_assert_eq!(copy, store);
             prop_assert_eq!(accounted, pushed);
         });
+    }
+
+    #[test]
+    fn a_reader_that_has_stopped_keeps_few_expired_values() {
+        let value = Value::encode(&"x".repeat(100_000)).unwrap();
+
+        for reader in [ChangeReader::Application, ChangeReader::Client] {
+            let mut queue = ChangeQueue::new(reader, 1_024);
+            for key in 0..500 {
+                let mut new = record(key, 1);
+                new.value = value.clone();
+                let expiry = StateChange::Expired { old: new.clone() };
+
+                queue.push_change(&StateChange::Put { new, old: None }, NO_EPOCH, false);
+                queue.push_change(&expiry, NO_EPOCH, false);
+            }
+
+            let mut waiting = queue.take_all();
+            assert!(waiting.by_ref().count() < 200, "{reader:?}");
+            assert_eq!(waiting.bytes, 0);
+        }
     }
 
     #[test]

@@ -278,8 +278,13 @@ impl Publishable for ClusterEvent {
     }
 
     fn priority(&self) -> QueuePriority {
+        let bytes = match &self.data {
+            EventData::State { record, .. } => record.value.as_bytes().len(),
+            _ => 0,
+        };
+
         match self.kind {
-            EventKind::StateChanged | EventKind::RecordQuarantined => QueuePriority::Bulk,
+            EventKind::StateChanged | EventKind::RecordQuarantined => QueuePriority::Bulk(bytes),
             EventKind::ClusterHandedOver => QueuePriority::Critical,
             _ => QueuePriority::Normal,
         }

@@ -261,6 +261,9 @@ impl Driver {
             confirmations: CONFIRMATIONS,
             dead_node_reclaim: config.dead_node_reclaim,
             tombstone_ttl: config.tombstone_ttl,
+            store_size_limit: config
+                .max_store_mib
+                .saturating_mul(crate::proto::store::MIB),
             max_connections: config.max_connections,
             overlay_degree: config.kept_connections,
             disabled: read(&self.disabled_types).clone(),

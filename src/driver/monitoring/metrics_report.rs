@@ -108,6 +108,8 @@ impl Driver {
         let gauges = self.read_core(|protocol| GaugeValues {
             sizes: protocol.as_store().sizes(),
             unsent_bytes: protocol.unsent_bytes(),
+            store_size: protocol.as_store().total_size(),
+            store_limit: protocol.as_store().size_limit(),
             is_isolated: matches!(protocol.view(), ClusterView::Isolated(_)),
             ..GaugeValues::default()
         });

@@ -36,6 +36,8 @@ impl Protocol {
         self.store.check_backlog(lane)?;
         self.check_signing_backlog(state_type, options.urgent)?;
         self.store.check_types([state_type])?;
+        self.store
+            .check_room_for(state_type, key, value.as_bytes())?;
 
         let mut effects = Vec::new();
         let bytes = value.into_bytes();
@@ -71,6 +73,8 @@ impl Protocol {
             return Ok(None);
         }
 
+        self.store
+            .check_room_for(state_type, key, value.as_bytes())?;
         self.store.observe_version(version, now);
         let mut effects = Vec::new();
         let versioned = (version, value.into_bytes());
@@ -105,6 +109,7 @@ impl Protocol {
         now: Now,
     ) -> Result<usize, Error> {
         self.check_many(&states, now)?;
+        self.store.check_room_for_many(&states)?;
         self.check_backlog_for_many(&states)?;
         Ok(self.write_many(states, now))
     }

@@ -37,6 +37,7 @@ mod proofs;
 pub(super) mod ranges;
 mod retired;
 mod retirement;
+mod size_limit;
 mod slots;
 mod table;
 #[cfg(test)]
@@ -61,10 +62,11 @@ pub(crate) use self::{
     prolonging::is_worth_prolonging,
     proofs::{RecordMatch, SourceCursor},
     retirement::MemberPresence,
+    size_limit::MIB,
     table::{BlockHashes, TypeSize, Vector, signer_of},
 };
 use self::{lamport::Lamport, outbox::Outbox, ranges::Ranges};
-use crate::proto::{Now, RoleRules, Time};
+use crate::proto::{Now, ProtocolConfig, RoleRules, Time};
 use crate::wire::{Dots, Signed, TypeName, limits};
 use crate::{
     NodeId, StateChange, StateType, SyncableState,
@@ -107,6 +109,8 @@ pub(crate) struct StoreConfig {
     pub(crate) started_ms: u64,
     pub(crate) tombstone_ttl: Duration,
     pub(crate) max_batch_size: usize,
+    /// In bytes.
+    pub(crate) size_limit: usize,
     pub(crate) disabled: BTreeSet<StateType>,
     pub(crate) signed: Signed,
     pub(crate) hash_key: (u64, u64),
@@ -507,9 +511,10 @@ impl Store {
 /// Settings.
 impl Store {
     /// Applies new limits. Existing tombstones keep their deadlines.
-    pub(crate) fn reconfigure(&mut self, tombstone_ttl: Duration, max_batch_size: usize) {
-        self.config.tombstone_ttl = tombstone_ttl;
-        self.config.max_batch_size = max_batch_size;
+    pub(crate) fn reconfigure(&mut self, config: &ProtocolConfig) {
+        self.config.tombstone_ttl = config.tombstone_ttl;
+        self.config.max_batch_size = config.max_batch_size;
+        self.config.size_limit = config.store_size_limit;
     }
 
     /// Whether a type is replicated here.

@@ -71,6 +71,7 @@ fn store() -> Store {
         signed: Signed::None,
         hash_key: derive_hash_key("edge"),
         index_key: (3, 4),
+        size_limit: usize::MAX,
     });
 
     merge_sample(&mut store, &StateType::shared("routes"));

@@ -30,7 +30,7 @@ pub enum ErrorKind {
     Unreachable,
     /// The time limit passed.
     TimedOut,
-    /// A queue is full; the call may succeed later.
+    /// A queue or the store is full; the call may succeed later.
     Overloaded,
 }
 
@@ -83,7 +83,9 @@ impl Error {
             Self::Refused { .. } => ErrorKind::Refused,
             Self::Unreachable { .. } | Self::NoKeeper { .. } => ErrorKind::Unreachable,
             Self::Timeout { .. } => ErrorKind::TimedOut,
-            Self::Overloaded { .. } | Self::TooManyConfirmations { .. } => ErrorKind::Overloaded,
+            Self::Overloaded { .. }
+            | Self::StoreFull { .. }
+            | Self::TooManyConfirmations { .. } => ErrorKind::Overloaded,
             Self::Direct { fault: error, .. } => error.kind(),
         }
     }

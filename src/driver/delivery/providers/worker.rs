@@ -525,9 +525,11 @@ impl Worker {
         has_own_type && is_local && has_valid_key
     }
 
-    /// Offers records to the core. Returns `false` if the node is not running.
+    /// Offers records to the core. Returns `false` if they must be offered again, because the node
+    /// is not running or its store is full.
     fn offer_in_chunks(&self, records: &[SyncableState]) -> bool {
         let mut rejected = 0;
+        let mut had_room = true;
         for chunk in records.chunks(OFFER_CHUNK_LEN) {
             let Some(chunk_result) = self.offer(chunk) else {
                 return false;
@@ -543,6 +545,8 @@ impl Worker {
                 };
                 let Err(error) = result else { continue };
 
+                had_room &= !matches!(error, Error::StoreFull { .. });
+
                 // Only the first rejection is logged.
                 rejected += 1;
                 if rejected == 1 {
@@ -552,7 +556,7 @@ impl Worker {
         }
 
         self.counters.rejected.fetch_add(rejected, SeqCst);
-        true
+        had_room
     }
 
     fn log_rejection(&self, error: &Error) {
@@ -565,7 +569,7 @@ impl Worker {
             error = %OneLine(error),
             times,
             advice = "keep the keys and values of `sync_state` within their limits",
-            "a provider offered invalid records"
+            "records of a provider were refused"
         );
     }
 

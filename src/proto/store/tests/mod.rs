@@ -44,6 +44,7 @@ fn config(name: &str) -> StoreConfig {
         signed: Signed::None,
         hash_key: (1, 2),
         index_key: (3, 4),
+        size_limit: usize::MAX,
     }
 }
 

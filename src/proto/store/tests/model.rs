@@ -35,6 +35,7 @@ pub(super) fn store(name: &str) -> Store {
         signed: Signed::None,
         hash_key: (1, 2),
         index_key: (3, 4),
+        size_limit: usize::MAX,
     })
 }
 

@@ -1,0 +1,123 @@
+//! Refuses the local writes of programs once the store has reached `max-store-mib`.
+//!
+//! Records from peers are never refused, or the nodes would not converge. Nor are removals and the
+//! built-in types, so that a program that writes without end cannot keep an order from spreading.
+
+use std::cmp::Reverse;
+
+use super::{Store, TypeSize};
+use crate::util::compact_sort::ColdSort as _;
+use crate::{Error, StateType, SyncableState};
+
+/// About the memory that a record or a tombstone needs beside its key and value.
+const RECORD_COST: usize = 100;
+/// The number of types that an error names.
+const LARGEST_TYPES_NAMED: usize = 3;
+pub(crate) const MIB: usize = 1 << 20;
+
+impl TypeSize {
+    const fn cost(self) -> usize {
+        self.bytes + RECORD_COST * (self.records + self.tombstones)
+    }
+}
+
+impl Store {
+    /// The bytes that count against the limit.
+    pub(crate) fn total_size(&self) -> usize {
+        self.tables.values().map(|table| table.size().cost()).sum()
+    }
+
+    pub(crate) const fn size_limit(&self) -> usize {
+        self.config.size_limit
+    }
+
+    pub(crate) fn has_room(&self, growth: usize) -> bool {
+        growth == 0 || self.total_size().saturating_add(growth) <= self.size_limit()
+    }
+
+    /// Refuses writes that would add `growth` bytes to a store without room for them.
+    pub(crate) fn check_room(&self, growth: usize) -> Result<(), Error> {
+        if self.has_room(growth) {
+            return Ok(());
+        }
+
+        Err(Error::StoreFull {
+            limit_mib: self.size_limit() / MIB,
+            largest_types: self.describe_largest_types(),
+        })
+    }
+
+    pub(crate) fn check_room_for(
+        &self,
+        state_type: &StateType,
+        key: &str,
+        value: &[u8],
+    ) -> Result<(), Error> {
+        // Far from the limit, no write needs a lookup of the record that it replaces.
+        if self.has_room(cost_of(key, value)) {
+            return Ok(());
+        }
+        self.check_room(self.growth(state_type, key, value))
+    }
+
+    pub(crate) fn check_room_for_many(&self, states: &[SyncableState]) -> Result<(), Error> {
+        if self.has_room(Self::max_growth_by(states)) {
+            return Ok(());
+        }
+        self.check_room(self.growth_by(states))
+    }
+
+    /// The bytes that records add if none replaces another.
+    pub(crate) fn max_growth_by(states: &[SyncableState]) -> usize {
+        states
+            .iter()
+            .map(|state| cost_of(&state.key, state.value.as_bytes()))
+            .sum()
+    }
+
+    /// The bytes that records add, without those that the limit does not apply to.
+    pub(crate) fn growth_by(&self, states: &[SyncableState]) -> usize {
+        states
+            .iter()
+            .filter(|state| !state.deleted)
+            .map(|state| self.growth(&state.state_type, &state.key, state.value.as_bytes()))
+            .sum()
+    }
+
+    fn growth(&self, state_type: &StateType, key: &str, value: &[u8]) -> usize {
+        if state_type.is_built_in() {
+            return 0;
+        }
+
+        match self.stored(state_type, key, &self.config.local_id) {
+            Some(stored) => value.len().saturating_sub(stored.value().len()),
+            None => cost_of(key, value),
+        }
+    }
+
+    /// Lists the largest types with their sizes, such as `cache (980 MiB), routes (2 MiB)`.
+    pub(crate) fn describe_largest_types(&self) -> String {
+        let mut sizes: Vec<_> = self
+            .tables
+            .iter()
+            .map(|(state_type, table)| (state_type, table.size().cost()))
+            .collect();
+        sizes.cold_sort_by_key(|(_, size)| Reverse(*size));
+
+        let is_worth_naming = |index: usize, size: usize| index == 0 || size >= MIB;
+        let largest = sizes.iter().take(LARGEST_TYPES_NAMED).enumerate();
+        let descriptions: Vec<_> = largest
+            .filter(|(index, (_, size))| is_worth_naming(*index, *size))
+            .map(|(_, (state_type, size))| format!("{state_type} ({} MiB)", size.div_ceil(MIB)))
+            .collect();
+
+        if descriptions.is_empty() {
+            return "none".into();
+        }
+        descriptions.join(", ")
+    }
+}
+
+const fn cost_of(key: &str, value: &[u8]) -> usize {
+    key.len() + value.len() + RECORD_COST
+}
