@@ -266,6 +266,7 @@ impl Control {
             tokio::join!(
                 status::latency::measure(&task_service),
                 status::journal::log_orders(&task_service),
+                status::balancer_events::record(&task_service),
                 handlers::balancers::keep_record_shared(&task_service),
                 socket.serve(&task_service)
             );

@@ -282,14 +282,18 @@ impl fmt::Display for ClusterEvent {
                 let position = if *on { "on" } else { "off" };
                 write!(f, ": {state_type} is switched {position}")
             }
+            EventData::Synced { peers: 1 } => f.write_str(" with 1 peer"),
             EventData::Synced { peers } => write!(f, " with {peers} peers"),
             EventData::Isolation { alive, before } => {
                 write!(f, ": {alive} of {before} members are reachable")
             }
-            EventData::Zone { zone, nodes } => match zone {
-                Some(zone) => write!(f, " {zone}: {nodes} nodes"),
-                None => write!(f, ": {nodes} nodes without a zone"),
-            },
+            EventData::Zone { zone, nodes } => {
+                let noun = if *nodes == 1 { "node" } else { "nodes" };
+                match zone {
+                    Some(zone) => write!(f, " {zone}: {nodes} {noun}"),
+                    None => write!(f, ": {nodes} {noun} without a zone"),
+                }
+            }
             EventData::Reason(reason) => write!(f, ": {reason}"),
             EventData::Lagged { missed } => write!(f, ": {missed} events left out"),
         }

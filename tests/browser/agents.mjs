@@ -56,13 +56,14 @@ export async function cluster(phalanx, zones, more = () => ['bind-address = "127
   return [url, [first, ...others]];
 }
 
-/** Starts an HAProxy with these sections, whose stats socket has `level`. Returns the settings of its agent. */
-export function haproxy(home, level, sections) {
+/** Starts an HAProxy with these sections, whose stats socket has `level`. Returns the settings of its agent, and adds its
+ * process to `processes`. */
+export function haproxy(home, level, sections, processes = []) {
   writeFileSync(join(home, "haproxy.cfg"), [
     "global", `stats socket ${home}/admin level ${level}`, "maxconn 1000", "nbthread 1",
     "defaults", "timeout connect 5s", "timeout client 1h", "timeout server 1h", ...sections, "",
   ].join("\n"));
-  start("haproxy", "-db", "-f", join(home, "haproxy.cfg"));
+  processes.push(start("haproxy", "-db", "-f", join(home, "haproxy.cfg")).child);
   return ["[haproxy]", 'socket = "admin"'];
 }
 

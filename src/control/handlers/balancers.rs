@@ -9,7 +9,7 @@ use std::{
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
-    Cluster, NodeId, NodeInfo, NodeStatus,
+    Cluster, NodeId, NodeInfo, NodeStatus, ProbeOutcome,
     control::{
         Service,
         messages::{
@@ -32,6 +32,10 @@ const SHARE_INTERVAL: Duration = Duration::from_millis(500);
 const IDLE_SHARE_INTERVAL: Duration = Duration::from_secs(4);
 /// Short compared with [`SHARE_INTERVAL`], by which the records lag anyway.
 const POOL_CACHE_TTL: Duration = Duration::from_millis(20);
+/// The time for which an unanswered probe makes a member silent. A lone survivor probes more often
+/// than this. In a large cluster, the next probe of a member that has recovered may be minutes away.
+const UNANSWERED_PROBE_TTL: Duration = Duration::from_secs(15);
+const SILENT_AGENT_REASON: &str = "its agent does not answer";
 
 /// Keeps this node's record up to date, and saves what drains rely on, until the socket closes.
 pub(in crate::control) async fn keep_record_shared(service: &Service) {
@@ -219,6 +223,8 @@ pub(in crate::control) fn rows(records: &BalancerRecords, fleet: &Fleet) -> Vec<
         for (name, status) in &record.balancers {
             let status = if member.is_dead_or_left() {
                 unattended(node, Some(&member.info))
+            } else if is_silent(&member.info) {
+                BalancerStatus::new(BalancerCondition::Unattended, SILENT_AGENT_REASON)
             } else {
                 status.clone()
             };
@@ -261,6 +267,20 @@ pub(super) fn is_behind_hub(node: &NodeInfo) -> bool {
     node.status == NodeStatus::Alive && node.reached_through.is_some()
 }
 
+/// Whether a member that is not dead has stopped answering. A node that has lost all its peers at
+/// once suspects none of them for a long time, since the fault may be its own.
+pub(in crate::control) fn is_silent(node: &NodeInfo) -> bool {
+    if node.status != NodeStatus::Alive {
+        return node.status == NodeStatus::Suspect;
+    }
+
+    node.last_probe.is_some_and(|probe| {
+        let is_unanswered = matches!(probe.outcome, ProbeOutcome::Failed | ProbeOutcome::Void);
+        let is_recent = probe.at.elapsed().unwrap_or_default() < UNANSWERED_PROBE_TTL;
+        is_unanswered && is_recent && node.last_seen < probe.at && !is_behind_hub(node)
+    })
+}
+
 /// Explains why a node that is gone or silent does not steer its balancers.
 pub(super) fn absence_reason(node: &NodeId, member: Option<&NodeInfo>) -> String {
     if let Some(member) = member.filter(|member| is_behind_hub(member))
@@ -280,22 +300,23 @@ pub(super) fn absence_reason(node: &NodeId, member: Option<&NodeInfo>) -> String
     )
 }
 
-fn row(node: &NodeId, zone: Option<String>, name: &str, status: BalancerStatus) -> BalancerRow {
+pub(in crate::control) const fn level_of(condition: BalancerCondition) -> SummaryLevel {
     use BalancerCondition::{Ok, Outdated, Refusing, Unreachable};
 
-    let condition = status.condition;
-    let level = match condition {
+    match condition {
         Ok => SummaryLevel::Ok,
         Unreachable | Refusing | Outdated => SummaryLevel::Bad,
         _ => SummaryLevel::Warn,
-    };
+    }
+}
 
+fn row(node: &NodeId, zone: Option<String>, name: &str, status: BalancerStatus) -> BalancerRow {
     BalancerRow {
         node_id: node.to_string(),
         balancer: name.into(),
         zone,
-        condition,
-        level,
+        condition: status.condition,
+        level: level_of(status.condition),
         why: status.why,
         backends: None,
         open: None,
@@ -314,10 +335,22 @@ pub(in crate::control) async fn list(service: &Service) -> Result<BalancerList, 
     fleet.share_record(service.cluster());
     let records = BalancerRecords::collect(service.cluster(), fleet);
 
-    let mut balancers = rows(&records, fleet);
+    let mut balancers = queried_rows(&records, fleet, &reports);
+    balancers.extend(departed_rows(&records));
+    Ok(BalancerList { balancers })
+}
+
+/// The balancers as their nodes' answers describe them, or else their records. Those with problems
+/// come first.
+pub(in crate::control) fn queried_rows(
+    records: &BalancerRecords,
+    fleet: &Fleet,
+    reports: &BalancerReports,
+) -> Vec<BalancerRow> {
+    let mut balancers = rows(records, fleet);
     // The rows of a node that has answered are built from its answer below.
     balancers.retain(|row| !reports.nodes.contains_key(row.node_id.as_str()));
-    mark_silent_rows(&mut balancers, &records, &reports);
+    mark_silent_rows(&mut balancers, records, reports);
 
     for (node, name, view) in reports.balancers() {
         let Some(MemberRecord { info, last_record }) = records.0.get(node) else {
@@ -348,8 +381,7 @@ pub(in crate::control) async fn list(service: &Service) -> Result<BalancerList, 
             .then_with(|| a.node_id.cmp(&b.node_id))
             .then_with(|| a.balancer.cmp(&b.balancer))
     });
-    balancers.extend(departed_rows(&records));
-    Ok(BalancerList { balancers })
+    balancers
 }
 
 /// Marks the balancers of the nodes that did not answer the query. A node behind a hub never does.
@@ -369,7 +401,7 @@ fn mark_silent_rows(
         if silent_nodes.contains(&row.node_id.as_str()) {
             row.condition = BalancerCondition::Unattended;
             row.level = SummaryLevel::Warn;
-            row.why = "its agent does not answer".into();
+            row.why = SILENT_AGENT_REASON.into();
         }
     }
 }

@@ -129,6 +129,12 @@ pub struct BackendRow {
     /// sends none without an order to that effect.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub used_at: Option<usize>,
+    /// All balancers answer, and each lacks the backend or has set it aside.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub unused: bool,
+    /// The time until the backend's drain ends by itself, if it does.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub drain_ends_in: Option<Number>,
     /// The authors of the entry's `disabled` and `weight`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub authors: BTreeMap<String, AuthorPart>,

@@ -3,8 +3,11 @@
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::node_answers::RecordRow;
-use crate::{NodeId, lb::BackendState};
+use super::{answers::SummaryLevel, node_answers::RecordRow};
+use crate::{
+    NodeId,
+    lb::{BackendState, BalancerCondition},
+};
 
 /// The answer to `events`. Commands read it with `E = Value`, because a newer agent may have other
 /// kinds of event.
@@ -14,7 +17,7 @@ pub struct EventList<E> {
     pub events: Vec<E>,
 }
 
-/// An event of the cluster, a backend's change of state, or an order.
+/// An event of the cluster, a change of a backend or balancer, or an order.
 #[derive(Clone, Debug, Serialize)]
 #[non_exhaustive]
 pub struct EventRow {
@@ -40,6 +43,16 @@ pub enum EventDetail {
         backend: String,
         state: BackendState,
         was: BackendState,
+        /// The backend fails, and its state is `ready` only because of a floor.
+        #[serde(skip_serializing_if = "std::ops::Not::not")]
+        kept: bool,
+    },
+    #[non_exhaustive]
+    Balancer {
+        node_id: NodeId,
+        balancer: String,
+        condition: BalancerCondition,
+        level: SummaryLevel,
     },
     #[non_exhaustive]
     Order {

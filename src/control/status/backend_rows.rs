@@ -1,6 +1,7 @@
 //! Lists the backends as the balancers use them: where each takes requests, and why not elsewhere.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use serde_json::Value;
 
@@ -11,14 +12,15 @@ use crate::{
         Service,
         handlers::{balancers, roll, targets},
         messages::{
-            answers::{AtBalancer, AuthorPart, BackendList, BackendRow},
+            answers::{AtBalancer, AuthorPart, BackendList, BackendRow, BalancerRow},
             json::{millis, moment, plain, readable_as},
             refusal::Refusal,
         },
     },
     lb::{
-        BackendState, BackendView,
+        BackendState, BackendView, DrainView,
         backends::{EntryOwner, Listing},
+        drain::Order,
         external::{Unused, UnusedCause},
         fleet::BalancerRecords,
     },
@@ -46,6 +48,11 @@ pub(in crate::control) async fn list(
 
     let pools = pools_by_backend(&reports);
     let uses_reported_verdicts = records.overrides_local_verdicts(fleet);
+
+    let lists_every_use = lists_every_use(
+        &reports,
+        &balancers::queried_rows(&records, fleet, &reports),
+    );
 
     let mut backends = Vec::new();
     for name in &names {
@@ -75,6 +82,13 @@ pub(in crate::control) async fn list(
         row.balancers = balancers;
         add_usage(&mut row);
 
+        row.unused = lists_every_use
+            && row.state == BackendState::Ready
+            && row.balancers.iter().all(is_set_aside);
+        if row.unused && row.why.is_empty() {
+            row.why = "no balancer has it".into();
+        }
+
         if row.state == BackendState::Ready
             && let Some(pool) = pool_missing_everywhere(&row, &records)
         {
@@ -90,7 +104,7 @@ pub(in crate::control) async fn list(
     let cluster = service.cluster();
     let summary = match only_backend {
         Some(_) => None,
-        None => Some(summary::from_backend_rows(cluster, fleet, &backends)),
+        None => Some(summary::from_query(cluster, fleet, &backends, &reports)),
     };
 
     Ok(BackendList {
@@ -103,6 +117,33 @@ pub(in crate::control) async fn list(
         rolls: roll::running(cluster),
         unread: reports.unread().collect(),
     })
+}
+
+/// Whether there are balancers, and their reports have every backend that they may use. A program
+/// reports only the backends that it has used so far.
+fn lists_every_use(reports: &BalancerReports, balancers: &[BalancerRow]) -> bool {
+    let have_all_answered =
+        reports.silent.is_empty() && balancers.iter().all(|row| row.backends.is_some());
+    let are_all_agents = reports.balancers().all(|(.., view)| view.knows_scopes);
+    !balancers.is_empty() && have_all_answered && are_all_agents
+}
+
+fn is_set_aside(balancer: &AtBalancer) -> bool {
+    !balancer.unused.is_empty() && balancer.unused.iter().all(Unused::is_set_aside)
+}
+
+/// The time until the last order of a drain expires; `None` if one lasts until it is cancelled.
+fn time_until_end(drain: &DrainView) -> Option<Duration> {
+    let mut remaining = None;
+    for Order {
+        drain, given_at, ..
+    } in &drain.orders
+    {
+        let counted_from = drain.first_order_time().unwrap_or(*given_at);
+        let age = counted_from.elapsed().unwrap_or_default();
+        remaining = remaining.max(Some(drain.deadline?.saturating_sub(age)));
+    }
+    remaining
 }
 
 /// The first of a backend's listed pools that no balancer has.
@@ -187,6 +228,7 @@ fn local_row(mut view: BackendView, listing: Listing, has_detail: bool) -> Backe
         .since
         .map(|since| millis(since.elapsed().unwrap_or_default()));
     row.pools = view.entry.pools().map(Into::into).collect();
+    row.drain_ends_in = view.drain.as_ref().and_then(time_until_end).map(millis);
     row.authors = authors;
     if let EntryOwner::Source(source) = listing.owner {
         row.source = Some(source);

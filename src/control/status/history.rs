@@ -1,29 +1,42 @@
-//! A ring buffer of recent node and backend events, and of orders.
+//! Keeps the recent events of nodes, backends and balancers, and the recent orders.
 //!
 //! Record changes are left out: they would evict everything else.
 
 use std::{
-    collections::VecDeque,
+    collections::{BTreeMap, VecDeque},
     sync::{Arc, Mutex},
+    time::{Duration, SystemTime},
 };
 
 use tokio::sync::watch;
 
+use super::backend_events::{self, STARTUP_DELAY};
 use crate::{
     Cluster, ClusterEvent, EventKind, Subscription,
     control::messages::{
         events::{EventDetail, EventRow},
         json::{event_row, moment},
     },
-    lb::{BackendView, Change, Fleet, table::changes::follow},
+    lb::{Change, Fleet, table::changes::follow},
     util::{clock, compact_sort::ColdSort as _, sync::lock},
 };
 
+/// The number of events that are kept of each [`Topic`].
 const EVENTS_MAX: usize = 500;
+
+/// Only events of the same topic evict each other, so that a backend that flaps evicts no order.
+#[derive(Clone, Copy)]
+enum Topic {
+    Order,
+    Backend,
+    Other,
+}
 
 #[derive(Default)]
 struct EventBuffer {
-    events: VecDeque<EventRow>,
+    by_number: BTreeMap<usize, EventRow>,
+    /// The numbers of each topic's events, the oldest first.
+    numbers: [VecDeque<usize>; 3],
     /// Total number of events, including evicted ones.
     count: usize,
 }
@@ -31,6 +44,7 @@ struct EventBuffer {
 type SharedBuffer = Arc<Mutex<EventBuffer>>;
 
 pub(in crate::control) struct History {
+    pub(super) started_at: SystemTime,
     buffer: SharedBuffer,
     subscriptions: Vec<Subscription>,
 }
@@ -39,11 +53,12 @@ impl History {
     /// Records the cluster's events, and signals `closed` when the node is handed over to another
     /// process.
     pub(in crate::control) fn new(cluster: &Cluster, closed: Arc<watch::Sender<bool>>) -> Self {
+        let started_at = clock::wall_now();
         let buffer = SharedBuffer::default();
 
         let callback_buffer = Arc::clone(&buffer);
         let callback = Box::new(move |event: &ClusterEvent| {
-            push_event(&callback_buffer, event_row(event));
+            push_event(&callback_buffer, cluster_event(event, started_at));
             if event.kind == EventKind::ClusterHandedOver {
                 closed.send_replace(true);
             }
@@ -51,6 +66,7 @@ impl History {
         let subscription = cluster.driver().subscribe_without_records(callback);
 
         Self {
+            started_at,
             buffer,
             subscriptions: vec![subscription],
         }
@@ -59,9 +75,17 @@ impl History {
     /// Also records changes of backend state.
     pub(in crate::control) fn follow(&mut self, fleet: &Fleet) {
         let buffer = Arc::clone(&self.buffer);
+        let callback_fleet = fleet.clone();
+        let started_at = self.started_at;
+
         let subscription = follow(fleet.peek_changes(), move |change| {
             if let Change::Changed { old, new, .. } = change
-                && let Some(event) = backend_event(old.as_deref(), new.as_deref())
+                && let Some(event) = backend_events::for_change(
+                    &callback_fleet,
+                    started_at,
+                    old.as_deref(),
+                    new.as_deref(),
+                )
             {
                 push_event(&buffer, event);
             }
@@ -73,7 +97,7 @@ impl History {
     /// The last `limit` events, the oldest first.
     pub(in crate::control) fn last(&self, limit: usize) -> Vec<EventRow> {
         let buffer = lock(&self.buffer);
-        let mut events: Vec<_> = buffer.events.iter().cloned().collect();
+        let mut events: Vec<_> = buffer.by_number.values().cloned().collect();
 
         // An order is added once its author is known, and belongs before its effects. So among
         // events with the same timestamp, orders sort first.
@@ -93,10 +117,9 @@ impl History {
     /// Returns the total count, and the retained events that follow the first `offset`.
     pub(in crate::control) fn after(&self, offset: usize) -> (usize, Vec<EventRow>) {
         let buffer = lock(&self.buffer);
-        let new_count = buffer.count.saturating_sub(offset);
-        let first_new = buffer.events.len().saturating_sub(new_count);
+        let new_events = buffer.by_number.range(offset..);
 
-        let events = buffer.events.iter().skip(first_new).cloned().collect();
+        let events = new_events.map(|(_, event)| event.clone()).collect();
         (buffer.count, events)
     }
 }
@@ -110,42 +133,40 @@ impl Drop for History {
 }
 
 fn push_event(buffer: &SharedBuffer, event: EventRow) {
-    let mut buffer = lock(buffer);
-    if buffer.events.len() == EVENTS_MAX {
-        buffer.events.pop_front();
+    let topic = match event.detail {
+        EventDetail::Order { .. } => Topic::Order,
+        EventDetail::Backend { .. } => Topic::Backend,
+        _ => Topic::Other,
+    };
+
+    let buffer = &mut *lock(buffer);
+    let numbers = &mut buffer.numbers[topic as usize];
+    if numbers.len() == EVENTS_MAX
+        && let Some(oldest) = numbers.pop_front()
+    {
+        buffer.by_number.remove(&oldest);
     }
 
-    buffer.events.push_back(event);
+    numbers.push_back(buffer.count);
+    buffer.by_number.insert(buffer.count, event);
     buffer.count += 1;
 }
 
-/// The event for a backend's change, or `None` if its state is unchanged.
-fn backend_event(old: Option<&BackendView>, new: Option<&BackendView>) -> Option<EventRow> {
-    let state = |view: Option<&BackendView>| view.map(|view| view.state).unwrap_or_default();
-    let old_state = state(old);
-    let new_state = state(new);
-    if old_state == new_state {
-        return None;
+/// The row of an event. A node that starts sees every member join, so a member that is older than
+/// the node gets the time of its own start, which is its epoch.
+fn cluster_event(event: &ClusterEvent, started_at: SystemTime) -> EventRow {
+    let mut row = event_row(event);
+
+    if event.kind == EventKind::NodeJoin
+        && event.timestamp < started_at + STARTUP_DELAY
+        && let Some(member) = event.member()
+        && let Some(member_start) =
+            SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(member.epoch))
+        && member_start < started_at
+    {
+        row.timestamp = moment(member_start);
     }
-
-    let view = new.or(old)?;
-    let text = match new {
-        None => format!("backend {} is no longer known", view.name),
-        Some(new) if new.why.is_empty() => format!("backend {} is {new_state}", view.name),
-        Some(new) => format!("backend {} is {new_state}: {}", view.name, new.why),
-    };
-    let detail = EventDetail::Backend {
-        backend: view.name.clone(),
-        state: new_state,
-        was: old_state,
-    };
-
-    Some(EventRow {
-        kind: "backend".into(),
-        timestamp: moment(clock::wall_now()),
-        text,
-        detail,
-    })
+    row
 }
 
 #[cfg(test)]
@@ -173,12 +194,40 @@ mod tests {
             .collect()
     }
 
-    #[test]
-    fn recent_events_are_retained_and_a_reader_gets_each_once() {
-        let history = History {
+    fn empty_history() -> History {
+        History {
+            started_at: SystemTime::UNIX_EPOCH,
             buffer: SharedBuffer::default(),
             subscriptions: Vec::new(),
+        }
+    }
+
+    #[test]
+    fn a_flood_of_other_events_evicts_no_order() {
+        let history = empty_history();
+        let detail = EventDetail::Order {
+            what: "drain web-1".into(),
+            who: String::new(),
+            why: String::new(),
+            node_id: None,
+            signer: None,
         };
+        history.add(EventRow {
+            detail,
+            ..numbered_event(7)
+        });
+
+        for _ in 0..2 * EVENTS_MAX {
+            history.add(numbered_event(0));
+        }
+
+        let (_, events) = history.after(0);
+        assert_eq!(numbers(&events)[..2], [7, 0]);
+    }
+
+    #[test]
+    fn recent_events_are_retained_and_a_reader_gets_each_once() {
+        let history = empty_history();
         let evicted_count = 3;
         for number in 0..EVENTS_MAX + evicted_count {
             history.add(numbered_event(number));

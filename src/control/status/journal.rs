@@ -26,6 +26,7 @@ use tokio::{
 
 use self::order_line::{AUTHOR_RECORDS, OrderAuthor};
 pub(in crate::control) use self::order_line::{OrderLine, drain_key};
+use super::backend_events::STARTUP_DELAY;
 use crate::{
     Cluster, NodeId, StateType, Subscription,
     control::{
@@ -43,9 +44,6 @@ use crate::{
 /// The longest wait for an author record that follows its order.
 const AUTHOR_TIMEOUT: Duration = Duration::from_millis(250);
 const AUTHOR_POLL_INTERVAL: Duration = Duration::from_millis(2);
-/// Until this delay after its start has passed, a node logs only orders that were given since the
-/// start. The others are its initial state.
-const STARTUP_DELAY: Duration = Duration::from_secs(10);
 /// The maximum number of queued lines; further ones are dropped.
 const QUEUED_LINES_MAX: usize = 65_536;
 

@@ -1,8 +1,8 @@
 //! Decides which backends count as ready, for the summary, the live view and `phalanx top` alike.
 //!
-//! A backend is ready if no operator's order keeps it out, and it fails at no balancer. Its state
-//! does not say that: a floor (a pool's minimum of backends in use) leaves a dead backend in the
-//! state `ready`, and so does a failure at only some balancers.
+//! A backend is ready if no operator's order keeps it out, it fails at no balancer, and some
+//! balancer may use it. Its state does not say that: a floor (a pool's minimum of backends in use)
+//! leaves a dead backend in the state `ready`, and so does a failure at only some balancers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,6 +28,8 @@ pub(super) enum Readiness {
     Down,
     /// An order keeps the backend out.
     Out,
+    /// No balancer has the backend, or each has set it aside.
+    Unused,
 }
 
 impl Readiness {
@@ -42,19 +44,21 @@ impl Readiness {
 }
 
 impl BackendRow {
-    /// Whether the backend counts as ready: no order keeps it out, and it fails at no balancer.
+    /// Whether the backend counts as ready: no order keeps it out, it fails at no balancer, and
+    /// some balancer may use it.
     #[must_use]
     pub fn is_ready(&self) -> bool {
         self.readiness() == Readiness::Ready
     }
 
-    /// The state for display. It is `failing` or `partly down` if the state is `ready`, but the
-    /// backend does not count as ready.
+    /// The state for display. It is `failing`, `partly down` or `unused` if the state is `ready`,
+    /// but the backend does not count as ready.
     #[must_use]
     pub fn condition(&self) -> String {
         match (self.state, self.readiness()) {
             (BackendState::Ready, Readiness::Down) => "failing".into(),
             (BackendState::Ready, Readiness::PartlyDown) => "partly down".into(),
+            (BackendState::Ready, Readiness::Unused) => "unused".into(),
             (state, _) => state.to_string(),
         }
     }
@@ -78,6 +82,8 @@ impl BackendRow {
             Readiness::PartlyDown
         } else if fails_somewhere || is_kept_by_floor {
             Readiness::Down
+        } else if self.unused && by_state == Readiness::Ready {
+            Readiness::Unused
         } else {
             by_state
         }
@@ -108,6 +114,8 @@ pub(super) struct ReadinessTotals {
     all: ReadinessCounts,
     pools: BTreeMap<String, ReadinessCounts>,
     zones: BTreeMap<String, ReadinessCounts>,
+    /// The backends that are down or partly down.
+    failing: Vec<(String, Readiness)>,
 }
 
 #[derive(Default)]
@@ -123,17 +131,22 @@ impl ReadinessTotals {
         let mut totals = Self::default();
         for row in rows {
             let pools = row.pools.iter().map(String::as_str);
-            totals.add(row.readiness(), pools, row.entry.zone.as_deref());
+            totals.add(&row.name, row.readiness(), pools, row.entry.zone.as_deref());
         }
         totals
     }
 
     pub(super) fn add<'a>(
         &mut self,
+        name: &str,
         readiness: Readiness,
         pools: impl IntoIterator<Item = &'a str>,
         zone: Option<&str>,
     ) {
+        if matches!(readiness, Readiness::Down | Readiness::PartlyDown) {
+            self.failing.push((name.into(), readiness));
+        }
+
         self.all.add(readiness);
         for pool in pools {
             self.pools.entry(pool.into()).or_default().add(readiness);
@@ -154,6 +167,13 @@ impl ReadinessTotals {
     /// The backends that fail at some balancer, or at all of them.
     pub(super) const fn failing(&self) -> usize {
         self.all.down + self.all.partly_down
+    }
+
+    pub(super) fn failing_names(&self, readiness: Readiness) -> impl Iterator<Item = &String> {
+        self.failing
+            .iter()
+            .filter(move |(_, own)| *own == readiness)
+            .map(|(name, _)| name)
     }
 
     /// Whether some balancer has a working backend in the pool.
@@ -232,7 +252,7 @@ impl ReadinessCounts {
             Readiness::Ready => self.ready += 1,
             Readiness::PartlyDown => self.partly_down += 1,
             Readiness::Down => self.down += 1,
-            Readiness::Out => {}
+            Readiness::Out | Readiness::Unused => {}
         }
     }
 
@@ -313,7 +333,7 @@ mod tests {
         let mut totals = ReadinessTotals::default();
         for &(size, readiness, pool, zone) in groups {
             for _ in 0..size {
-                totals.add(readiness, [pool], Some(zone));
+                totals.add("web-1", readiness, [pool], Some(zone));
             }
         }
         totals

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use self::line::{SummaryLine, plural, without_detail};
 use super::{
+    balancer_reports::BalancerReports,
     certificates,
     readiness::{Readiness, ReadinessTotals},
     roles,
@@ -37,6 +38,8 @@ use crate::{
 const CAUSE_LEN_MAX: usize = 160;
 /// A node that has not synced cannot know which members and balancers exist.
 const UNSYNCED_WARNING: &str = "this node has not synced with its cluster yet";
+/// The share of `max-store-mib` from which the summary warns, as `contrib/alerts.yml` does.
+const STORE_WARNING_PERCENT: usize = 75;
 
 /// The data from which a summary is made.
 #[derive(Default)]
@@ -44,11 +47,15 @@ struct SummaryInput {
     is_isolated: bool,
     /// The members that have not left.
     nodes: Vec<NodeEntry>,
+    /// The members that count as alive, but have not answered their last probe or query.
+    silent_nodes: BTreeSet<String>,
     unreachable_zones: BTreeSet<String>,
     /// The alive members without a direct path, each with the member that reaches it.
     reached_through: BTreeMap<String, String>,
     backends: Vec<(String, BackendState)>,
     totals: ReadinessTotals,
+    /// The totals come from a query, so they cover the failures that the records omit.
+    is_queried: bool,
     /// The balancers of all nodes, except this node's frozen and observing ones, which `local`
     /// covers.
     balancers: Vec<BalancerRow>,
@@ -60,6 +67,7 @@ struct SummaryInput {
     /// The backends that a stopped roll has left drained, each with that roll.
     abandoned_drains: Vec<String>,
     certificates: Vec<(Level, String)>,
+    store_warning: Option<String>,
     /// The reasons why this node may not see all of its cluster.
     visibility_warnings: Vec<String>,
     /// The members that have roles off, while others enforce them.
@@ -111,18 +119,22 @@ pub(in crate::control) fn from_replica(cluster: &Cluster, fleet: Option<&Fleet>)
     summarise(cluster, fleet, None)
 }
 
-/// Summarises with the totals taken from `backends`, the list of all backends, so that the summary
-/// and the list agree when they are displayed together.
-pub(super) fn from_backend_rows(
+/// Summarises with the list of all `backends` and the `reports` that it was made from, so that the
+/// summary and the lists agree when they are displayed together.
+pub(super) fn from_query(
     cluster: &Cluster,
     fleet: &Fleet,
     backends: &[BackendRow],
+    reports: &BalancerReports,
 ) -> Summary {
-    let totals = ReadinessTotals::from_rows(backends);
-    summarise(cluster, Some(fleet), Some(totals))
+    summarise(cluster, Some(fleet), Some((backends, reports)))
 }
 
-fn summarise(cluster: &Cluster, fleet: Option<&Fleet>, totals: Option<ReadinessTotals>) -> Summary {
+fn summarise(
+    cluster: &Cluster,
+    fleet: Option<&Fleet>,
+    query: Option<(&[BackendRow], &BalancerReports)>,
+) -> Summary {
     if cluster.status() != Status::Running {
         let text = format!("this node is {}: its view is out of date", cluster.status());
         let mut line = SummaryLine::default();
@@ -132,13 +144,29 @@ fn summarise(cluster: &Cluster, fleet: Option<&Fleet>, totals: Option<ReadinessT
 
     let mut input = SummaryInput::from_cluster(cluster);
     if let Some(fleet) = fleet {
-        input.add_fleet(cluster, fleet);
+        input.add_fleet(cluster, fleet, query.map(|(_, reports)| reports));
     }
-    if let Some(totals) = totals {
-        input.totals = totals;
+    if let Some((backends, reports)) = query {
+        input.is_queried = true;
+        input.totals = ReadinessTotals::from_rows(backends);
+        input
+            .silent_nodes
+            .extend(reports.silent.iter().map(ToString::to_string));
     }
 
     input.summary()
+}
+
+/// Describes a store that nears or has reached its limit.
+fn store_warning(cluster: &Cluster) -> Option<String> {
+    let (percent, largest_types) = cluster.driver().store_usage()?;
+    if percent < STORE_WARNING_PERCENT {
+        return None;
+    }
+
+    Some(format!(
+        "this node's store is at {percent} % of max-store-mib: {largest_types}"
+    ))
 }
 
 impl SummaryInput {
@@ -156,6 +184,7 @@ impl SummaryInput {
         let rolls = roll::running(cluster);
         input.rolls = rolls.iter().map(RollClaim::progress).collect();
         input.certificates = certificates::findings(cluster);
+        input.store_warning = store_warning(cluster);
         input.visibility_warnings = cluster.driver().visibility_warnings();
         input.nodes_without_roles = roles::nodes_without_roles(cluster);
         input.is_isolated = matches!(cluster.view(), ClusterView::Isolated(_));
@@ -180,6 +209,10 @@ impl SummaryInput {
                     .insert(id.to_string(), relay.to_string());
             }
 
+            if balancers::is_silent(&node) {
+                self.silent_nodes.insert(id.to_string());
+            }
+
             self.nodes.push(NodeEntry {
                 name: id.to_string(),
                 status: node.status,
@@ -188,23 +221,31 @@ impl SummaryInput {
         }
     }
 
-    fn add_fleet(&mut self, cluster: &Cluster, fleet: &Fleet) {
+    fn add_fleet(&mut self, cluster: &Cluster, fleet: &Fleet, reports: Option<&BalancerReports>) {
         let records = BalancerRecords::collect(cluster, fleet);
         let uses_reported_verdicts = records.overrides_local_verdicts(fleet);
         self.reported = ReportedExceptions::from_records(&records);
 
         for (name, mut view) in fleet.peek_all() {
             let failure = self.reported.failure(&view, &records);
+            let reported = failure.or_else(|| {
+                records
+                    .is_unused_everywhere(&view)
+                    .then_some(Readiness::Unused)
+            });
             if uses_reported_verdicts {
                 records.replace_local_verdict(&mut view);
             }
-            self.add_backend(name, view, failure);
+            self.add_backend(name, view, reported);
         }
 
         self.unused_pools
             .retain(|pool| records.is_pool_missing_everywhere(pool));
 
-        self.balancers = balancers::rows(&records, fleet);
+        self.balancers = match reports {
+            Some(reports) => balancers::queried_rows(&records, fleet, reports),
+            None => balancers::rows(&records, fleet),
+        };
         self.reported.is_every_balancer_stopped = self.is_every_balancer_stopped(&records);
 
         let empty_pools = &mut self.local.empty_pools;
@@ -228,10 +269,10 @@ impl SummaryInput {
         }
     }
 
-    fn add_backend(&mut self, name: String, view: BackendView, failure: Option<Readiness>) {
-        let readiness = readiness(&view, failure);
+    fn add_backend(&mut self, name: String, view: BackendView, reported: Option<Readiness>) {
+        let readiness = readiness(&view, reported);
         let zone = view.entry.zone.as_deref();
-        self.totals.add(readiness, view.entry.pools(), zone);
+        self.totals.add(&name, readiness, view.entry.pools(), zone);
 
         let pools = view.entry.pools().map(str::to_owned);
         self.unused_pools.extend(pools);
@@ -278,8 +319,10 @@ impl SummaryInput {
         line.add_named(Level::Warn, "source", "not followed", sources);
         let save_errors = self.reported.save_errors.iter();
         line.add_named(Level::Bad, "node", "unable to save orders", save_errors);
-        let kept_by_floor = self.reported.kept_by_floor.clone();
-        self.local.report(&mut line, kept_by_floor);
+        if let Some(warning) = &self.store_warning {
+            line.add(Level::Warn, warning.clone());
+        }
+        self.local.report(&mut line);
 
         line.add(Level::Ok, self.describe_counts());
         let excluded = self.reported.excluded.iter();
@@ -307,7 +350,7 @@ impl SummaryInput {
     /// Describes how many nodes are alive, and how many backends are ready.
     fn describe_counts(&self) -> String {
         let total = self.nodes.len();
-        let alive = self.nodes_with(NodeStatus::Alive).count();
+        let alive = self.nodes_with(NodeStatus::Alive).count() - self.silent_alive_nodes().count();
         let nodes = if alive < total {
             format!("{alive} of {total} nodes alive")
         } else if total == 1 {
@@ -352,6 +395,11 @@ impl SummaryInput {
         let suspects = self.names_in_reachable_zones(NodeStatus::Suspect);
         line.add_named(Level::Warn, "node", "suspected", suspects);
 
+        let silent = self
+            .silent_alive_nodes()
+            .filter(|node| !self.unreachable_zones.contains(&node.zone));
+        line.add_named(Level::Warn, "node", "silent", silent.map(|node| &node.name));
+
         self.report_indirect(line);
 
         let label = "with roles off, which others enforce";
@@ -363,6 +411,13 @@ impl SummaryInput {
         self.nodes_with(status)
             .filter(|node| !self.unreachable_zones.contains(&node.zone))
             .map(|node| &node.name)
+    }
+
+    /// A member behind a hub answers no query, and is reported for that.
+    fn silent_alive_nodes(&self) -> impl Iterator<Item = &NodeEntry> {
+        self.nodes_with(NodeStatus::Alive).filter(|node| {
+            self.silent_nodes.contains(&node.name) && !self.reached_through.contains_key(&node.name)
+        })
     }
 
     fn nodes_with(&self, status: NodeStatus) -> impl Iterator<Item = &NodeEntry> {
@@ -400,33 +455,7 @@ impl SummaryInput {
     }
 
     fn report_backends(&self, line: &mut SummaryLine) {
-        let down = self.backends_in(BackendState::Down);
-        line.add_named(Level::Bad, "backend", "down", down);
-        let broken = self.backends_in(BackendState::Broken);
-        line.add_named(Level::Bad, "backend", "broken", broken);
-
-        // The backends that were just named are not repeated.
-        let mut failing = self.reported.failing.clone();
-        for state in [BackendState::Down, BackendState::Broken] {
-            for name in self.backends_in(state) {
-                failing.remove(name);
-            }
-        }
-
-        let or_more = if self.reported.is_partial {
-            "or more "
-        } else {
-            ""
-        };
-        let label = format!("{or_more}down at a balancer");
-        line.add_named(Level::Bad, "backend", &label, failing.values());
-
-        // The records may name no failure: they lag behind a queried list, and cannot hold all the
-        // names of a mass failure.
-        if self.totals.failing() > 0 && !self.names_a_failure() {
-            let backends = plural(self.totals.failing(), "backend");
-            line.add(Level::Bad, format!("{backends} failing"));
-        }
+        self.report_failures(line);
 
         let has_ready_backend = self.backends_in(BackendState::Ready).next().is_some();
         if !self.backends.is_empty() && !has_ready_backend {
@@ -439,28 +468,66 @@ impl SummaryInput {
         line.add_named(Level::Warn, "backend", label, self.abandoned_drains.iter());
     }
 
+    /// Names the failing backends, by the way in which they fail.
+    fn report_failures(&self, line: &mut SummaryLine) {
+        let down: Vec<_> = self.backends_in(BackendState::Down).collect();
+        let broken: Vec<_> = self.backends_in(BackendState::Broken).collect();
+
+        let mut kept: BTreeSet<_> = self.reported.kept_by_floor.iter().collect();
+        kept.extend(self.local.backends_with_hold(HoldCause::Health));
+
+        let mut at_a_balancer = self.reported.failing.clone();
+        for name in down.iter().chain(&broken) {
+            at_a_balancer.remove(*name);
+        }
+
+        // A floor splits one outage into the backends that it keeps and the others. The records lag
+        // behind a query, and cannot hold all the names of a mass failure.
+        let not_kept_count = down.len() + broken.len() + at_a_balancer.len();
+        let is_split = !kept.is_empty() && not_kept_count > 0;
+        let lacks_names = not_kept_count + kept.len() < self.totals.failing();
+        if self.totals.failing() > 0 && (is_split || lacks_names) {
+            self.report_failure_totals(line);
+            if !kept.is_empty() {
+                line.add(Level::Bad, "some are failing, but kept by the floor".into());
+            }
+            return;
+        }
+
+        line.add_named(Level::Bad, "backend", "down", down.iter());
+        line.add_named(Level::Bad, "backend", "broken", broken.iter());
+
+        let label = self.count_label("down at a balancer");
+        line.add_named(Level::Bad, "backend", &label, at_a_balancer.values());
+        let label = "failing, but kept by the floor";
+        line.add_named(Level::Bad, "backend", label, kept.iter());
+    }
+
+    /// Names the failing backends as the headline counts them.
+    fn report_failure_totals(&self, line: &mut SummaryLine) {
+        for (readiness, label) in [
+            (Readiness::Down, "down"),
+            (Readiness::PartlyDown, "down at a balancer"),
+        ] {
+            let names = self.totals.failing_names(readiness);
+            line.add_named(Level::Bad, "backend", &self.count_label(label), names);
+        }
+    }
+
+    /// The words after a count of failing backends, which may be too low.
+    fn count_label(&self, label: &str) -> String {
+        if self.reported.is_partial && !self.is_queried {
+            format!("or more {label}")
+        } else {
+            label.into()
+        }
+    }
+
     fn backends_in(&self, state: BackendState) -> impl Iterator<Item = &String> {
         self.backends
             .iter()
             .filter(move |(_, backend_state)| *backend_state == state)
             .map(|(name, _)| name)
-    }
-
-    /// Whether some part of the summary names a failing backend.
-    fn names_a_failure(&self) -> bool {
-        let has_down_backend = self
-            .backends
-            .iter()
-            .any(|(_, state)| Readiness::from_state(*state) == Readiness::Down);
-        let has_health_hold = self
-            .local
-            .backends_with_hold(HoldCause::Health)
-            .next()
-            .is_some();
-        let has_reported_failure =
-            !self.reported.failing.is_empty() || !self.reported.kept_by_floor.is_empty();
-
-        has_down_backend || has_health_hold || has_reported_failure
     }
 
     /// Names the empty pools, and the nodes of those that are not empty everywhere.
@@ -601,15 +668,15 @@ impl ReportedExceptions {
     }
 }
 
-/// Applies the rule of [`BackendRow::is_ready`] to a backend of the replica, with the `failure`
-/// that the records report.
-fn readiness(view: &BackendView, failure: Option<Readiness>) -> Readiness {
+/// Applies the rule of [`BackendRow::is_ready`] to a backend of the replica, with the readiness
+/// that the records have `reported`.
+fn readiness(view: &BackendView, reported: Option<Readiness>) -> Readiness {
     let by_state = Readiness::from_state(view.state);
     if by_state != Readiness::Ready {
         return by_state;
     }
-    if let Some(failure) = failure {
-        return failure;
+    if let Some(reported) = reported {
+        return reported;
     }
 
     // A health hold keeps a failing backend in use, so its state is still `Ready`.
@@ -625,7 +692,7 @@ fn readiness(view: &BackendView, failure: Option<Readiness>) -> Readiness {
 }
 
 impl LocalExceptions {
-    fn report(&self, line: &mut SummaryLine, mut kept_by_floor: BTreeSet<String>) {
+    fn report(&self, line: &mut SummaryLine) {
         if self.is_frozen {
             let text = "this node is frozen, and ignores the fleet";
             line.add(Level::Warn, text.into());
@@ -633,10 +700,6 @@ impl LocalExceptions {
         if self.is_observing {
             line.add(Level::Warn, "this node only observes".into());
         }
-
-        kept_by_floor.extend(self.backends_with_hold(HoldCause::Health).cloned());
-        let label = "failing, but kept by the floor";
-        line.add_named(Level::Bad, "backend", label, kept_by_floor.iter());
 
         let orders = self.backends_with_hold(HoldCause::Order);
         let removals = self.backends_with_hold(HoldCause::Removal);

@@ -272,6 +272,12 @@ impl Unused {
     pub fn by_order() -> Self {
         Self::new("", UnusedCause::Pending, "an order keeps it out")
     }
+
+    /// Whether the balancer's configuration or operator keeps the backend out of all its pools.
+    #[cfg(all(feature = "control", unix))]
+    pub(crate) fn is_set_aside(&self) -> bool {
+        self.cause == UnusedCause::SetAside && !self.is_used_elsewhere
+    }
 }
 
 /// The last known state of one of a node's balancers.

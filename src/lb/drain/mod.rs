@@ -157,7 +157,7 @@ impl Drain {
     }
 
     /// The time of the order that this one repeats.
-    fn first_order_time(&self) -> Option<SystemTime> {
+    pub(crate) fn first_order_time(&self) -> Option<SystemTime> {
         let since_unix_epoch = Duration::from_millis(self.repeats?);
         SystemTime::UNIX_EPOCH.checked_add(since_unix_epoch)
     }

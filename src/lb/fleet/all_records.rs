@@ -168,6 +168,27 @@ impl BalancerRecords {
             })
     }
 
+    /// Whether the fleet has balancers, and each lacks the backend's pools or has set it aside.
+    pub(crate) fn is_unused_everywhere(&self, view: &BackendView) -> bool {
+        let is_unused_at = |member: &MemberRecord| {
+            let record = member.current_record();
+            let unused = record.and_then(|record| record.unused.get(&view.name));
+            if unused.is_some_and(Unused::is_set_aside) {
+                return true;
+            }
+
+            let mut pools = view.entry.pools().peekable();
+            pools.peek().is_some() && pools.all(|pool| member.is_known_to_omit(pool))
+        };
+
+        let mut serving_members = self
+            .0
+            .values()
+            .filter(|member| member.may_serve())
+            .peekable();
+        serving_members.peek().is_some() && serving_members.all(is_unused_at)
+    }
+
     /// Whether a node's floor keeps a backend although it fails. If the node's record may omit such
     /// backends, this node's verdict decides.
     pub(crate) fn is_retained_by_floor_at(&self, node: &str, view: &BackendView) -> bool {

@@ -81,6 +81,7 @@ pub(crate) use self::{
     all_records::{BalancerRecords, MemberRecord},
     drain_persistence::save_known_nodes,
     margins::{FloorAnswers, PoolChange},
+    own_record::BalancerRecord,
 };
 pub use self::{
     balancer::Balancer,

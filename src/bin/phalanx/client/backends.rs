@@ -86,9 +86,15 @@ fn remarks_on_ready(backends: &[BackendRow]) -> Vec<String> {
     let partly_used = backends
         .iter()
         .filter(|backend| backend.state == BackendState::Ready && backend.used_at.is_some())
+        .filter(|backend| !backend.unused)
         .count();
     if partly_used > 0 {
         remarks.push(format!("{partly_used} not in use at every balancer"));
+    }
+
+    let unused = backends.iter().filter(|backend| backend.unused).count();
+    if unused > 0 {
+        remarks.push(format!("{unused} in use at no balancer"));
     }
 
     remarks
@@ -116,11 +122,13 @@ pub(super) fn matches(backend: &BackendRow, filter: &str) -> bool {
         ..
     } = &backend.entry;
     let labels = labels(&backend.entry);
+    let in_pool = |pool| format!("{pool}/{}", backend.name);
+    let scopes: Vec<_> = backend.pools.iter().map(in_pool).collect();
 
     let texts = [&backend.name, &state]
         .into_iter()
         .chain(&labels)
-        .chain(&backend.pools)
+        .chain(&scopes)
         .chain(address)
         .chain(zone)
         .chain(pool);
@@ -224,9 +232,21 @@ fn row(backend: &BackendRow, state: String) -> [String; 10] {
     })
 }
 
-/// The reason for the state, and the connections per balancer:
-/// `kernel update; open: lb-1/haproxy 7, lb-2/envoy 5`.
+/// The reason for the state, the end of a timed drain, and the connections per balancer:
+/// `kernel update; ends in 9 min; open: lb-1/haproxy 7, lb-2/envoy 5`.
 fn detail(backend: &BackendRow) -> String {
+    let reason = Some(backend.why.clone()).filter(|why| !why.is_empty());
+    let ends_in = backend.drain_ends_in.as_ref();
+    let end = ends_in.map(|millis| format!("ends in {}", ago(Some(millis))));
+
+    let parts: Vec<_> = [reason, end, open_counts(backend)]
+        .into_iter()
+        .flatten()
+        .collect();
+    parts.join("; ")
+}
+
+fn open_counts(backend: &BackendRow) -> Option<String> {
     let counts: Vec<_> = backend
         .balancers
         .iter()
@@ -234,7 +254,7 @@ fn detail(backend: &BackendRow) -> String {
         .map(|balancer| format!("{} {}", balancer_name(balancer), balancer.open))
         .collect();
     if counts.is_empty() {
-        return backend.why.clone();
+        return None;
     }
 
     let listed_count = counts.len().min(BALANCERS_MAX);
@@ -243,8 +263,7 @@ fn detail(backend: &BackendRow) -> String {
         0 => String::new(),
         omitted => format!(" and {omitted} more"),
     };
-    let separator = if backend.why.is_empty() { "" } else { "; " };
-    format!("{}{separator}open: {listed}{more}", backend.why)
+    Some(format!("open: {listed}{more}"))
 }
 
 fn balancer_name(balancer: &AtBalancer) -> String {

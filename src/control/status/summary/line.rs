@@ -76,10 +76,10 @@ impl SummaryLine {
     }
 }
 
-/// Shortens a long part: first by its cause, then by its names, and then to its first clause.
+/// Shortens a long part: first by its cause, and then by its names.
 pub(super) fn without_detail(part: &str) -> String {
     let mut text = part;
-    for separator in [" (", "; ", ": ", ", "] {
+    for separator in [" (", "; ", ": "] {
         if text.chars().count() > HEADLINE_LEN_MAX
             && let Some((prefix, _)) = text.split_once(separator)
         {

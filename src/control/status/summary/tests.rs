@@ -19,8 +19,8 @@ fn nodes(groups: &[(NodeStatus, usize, &str)]) -> Vec<NodeEntry> {
 
 fn totals(backends: &[(&str, BackendState)]) -> ReadinessTotals {
     let mut totals = ReadinessTotals::default();
-    for (_, state) in backends {
-        totals.add(Readiness::from_state(*state), ["web"], None);
+    for (name, state) in backends {
+        totals.add(name, Readiness::from_state(*state), ["web"], None);
     }
     totals
 }
@@ -88,7 +88,7 @@ fn the_headline_is_the_worst_finding_without_its_detail() {
                 is_isolated: true,
                 ..with_unreachable_zone()
             },
-            "This node is cut off from most of its cluster",
+            "This node is cut off from most of its cluster, and steers alone",
         ),
         (
             SummaryInput {
@@ -136,7 +136,43 @@ fn failures_that_no_record_names_are_still_reported() {
     let summary = input.summary();
 
     assert_eq!(summary.level, Level::Bad);
-    assert_eq!(summary.headline, "1 backend failing");
+    assert_eq!(summary.headline, "1 backend down: a");
+}
+
+#[test]
+fn an_outage_that_a_floor_splits_has_one_count() {
+    let mut input = summary_input(
+        Vec::new(),
+        &[],
+        &[("a", BackendState::Down), ("c", BackendState::Ready)],
+    );
+    input.totals.add("b", Readiness::Down, ["web"], None);
+    input.local.holds.push(("b".into(), HoldCause::Health));
+
+    let summary = input.summary();
+
+    assert_eq!(summary.headline, "2 of 3 backends are down");
+    assert_eq!(
+        summary.faults,
+        [
+            "2 backends down: a, b",
+            "Some are failing, but kept by the floor"
+        ]
+    );
+}
+
+#[test]
+fn silent_nodes_are_not_counted_as_alive() {
+    let mut input = summary_input(nodes(&[(NodeStatus::Alive, 3, "")]), &[], &[]);
+    input.silent_nodes = ["lb-1".into(), "lb-2".into()].into();
+
+    let summary = input.summary();
+
+    assert_eq!(summary.level, Level::Warn);
+    assert_eq!(
+        summary.text,
+        "2 nodes silent: lb-1, lb-2; 1 of 3 nodes alive"
+    );
 }
 
 #[test]

@@ -117,7 +117,7 @@ fn write_balancers(page: &mut GaugePage, service: &Service) {
     });
     page.write_gauge(
         "phalanx_balancer_unattended",
-        "1 for each balancer of another node whose agent has left or is dead",
+        "1 for each balancer of another node whose agent has left, is dead or is silent",
         samples,
     );
 }

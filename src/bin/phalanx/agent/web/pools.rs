@@ -131,7 +131,12 @@ fn matches_filter(backend: &BackendRow, words: &[String]) -> bool {
     }
 
     let mut fields = vec![backend.name.clone(), backend.condition()];
-    fields.extend(backend.pools.iter().cloned());
+    fields.extend(
+        backend
+            .pools
+            .iter()
+            .map(|pool| format!("{pool}/{}", backend.name)),
+    );
     fields.extend(backend.entry.zone.clone());
     fields.extend(backend.entry.address.clone());
 

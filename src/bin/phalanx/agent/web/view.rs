@@ -362,6 +362,7 @@ struct EventMessage<'a> {
     detail: Option<&'a str>,
     zone: Option<&'a str>,
     state: Option<BackendState>,
+    level: Option<SummaryLevel>,
     what: Option<&'a str>,
     who: Option<&'a str>,
     why: Option<&'a str>,
@@ -385,7 +386,9 @@ fn event_message(event: &EventRow) -> Value {
                 _ => {}
             }
         }
+        EventDetail::Backend { kept: true, .. } => message.level = Some(SummaryLevel::Bad),
         EventDetail::Backend { state, .. } => message.state = Some(*state),
+        EventDetail::Balancer { level, .. } => message.level = Some(*level),
         EventDetail::Order {
             what: label,
             who,
@@ -433,6 +436,7 @@ fn snapshot(service: &Service, nodes: &BTreeMap<NodeId, NodeInfo>) -> Value {
         "node_id": local_id.as_str(),
         "status": stats.status.as_str(),
         "summary": service.control.summary(),
+        "interval_ms": TICK_INTERVAL.as_millis() * ticks_per_snapshot(nodes.len()) as u128,
         "nodes": node_rows(service, nodes),
         "lost_zones": lost_zones,
         "latencies": service.control.latencies(),

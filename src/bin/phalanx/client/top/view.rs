@@ -12,14 +12,14 @@ use phalanx::for_command::compact_sort::ColdSort as _;
 use super::{TopSnapshot, TypeRecords};
 use crate::client::{
     backends, balancers,
-    connection::GREETING_TIMEOUT,
     event_line::format_item,
     format::{
         MEMBER_HEADERS, ago, colourize, latency, member_cells, plural, sanitize, stale_view_notice,
         status_counts, table, truncated_value, worst_first, wrapped,
     },
     protocol::{
-        BackendRow, BalancerRow, LatencyRow, MemberPart, NodeDescription, Summary, TypeRow,
+        BackendRow, BalancerRow, LatencyRow, MemberPart, NodeDescription, Summary, SummaryLevel,
+        TypeRow,
     },
 };
 
@@ -40,6 +40,9 @@ const ROWS_PER_ZONE_LINE: usize = 8;
 const GROUP_OVERHEAD_ROWS: usize = 2;
 /// A group shows at least one item.
 const GROUP_ROWS_MIN: usize = GROUP_OVERHEAD_ROWS + 1;
+
+/// The age at which the view is out of date. A poll takes up to two seconds while a node is silent.
+const STALE_AFTER: Duration = Duration::from_secs(4);
 
 const ESCAPE: u8 = 0x1b;
 const BACKSPACE: u8 = 0x08;
@@ -183,8 +186,13 @@ impl TopView {
         lines
     }
 
-    /// The cluster's summary, this node's name, and a notice if the view is out of date.
+    /// The cluster's summary and this node's name, or only a notice if the view is out of date.
     fn summary_lines(&self, columns: usize, is_terminal: bool, use_colours: bool) -> Vec<String> {
+        if self.since_last_answer >= STALE_AFTER {
+            let notice = stale_view_notice(self.since_last_answer);
+            return vec![colourize(SummaryLevel::Bad.as_str(), &notice, use_colours)];
+        }
+
         let summary = sanitize(&self.summary.text);
         let headline = sanitize(&self.summary.headline);
         let mut lines = wrapped(&summary, columns);
@@ -204,10 +212,6 @@ impl TopView {
         let cluster = sanitize(self.info.cluster.as_deref().unwrap_or("?"));
         let counts = status_counts(&self.members.iter());
         lines.push(format!("{node} of cluster {cluster}: {counts}"));
-
-        if self.since_last_answer >= GREETING_TIMEOUT {
-            lines.push(stale_view_notice(self.since_last_answer));
-        }
         lines
     }
 
@@ -274,7 +278,16 @@ impl TopView {
             return vec![notice.into()];
         }
         if self.backends.is_empty() {
-            return vec!["No backends yet.".into()];
+            let is_every_balancer_ok = self
+                .balancers
+                .iter()
+                .all(|row| row.level == SummaryLevel::Ok);
+            let notice = if is_every_balancer_ok {
+                "No backends yet."
+            } else {
+                "No backend is known: a balancer lists its own only while it runs and answers."
+            };
+            return vec![notice.into()];
         }
 
         let mut pools = self.matching_pools();

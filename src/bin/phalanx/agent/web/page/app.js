@@ -2,7 +2,7 @@
 // Browsers allow six connections per host, so a hidden page closes its own.
 import { isCut, showBackends, takeBackends, takeBalancers } from "./backends.js";
 import { showBalancers } from "./balancers.js";
-import { takeListSummary, takeView } from "./banner.js";
+import { showStale, takeListSummary, takeView } from "./banner.js";
 import { byId, setText } from "./dom.js";
 import { list, note, noteAll, say } from "./events.js";
 import { readFilter, words } from "./filter.js";
@@ -12,12 +12,13 @@ import { showLimits } from "./limits.js";
 import { showNodes, takeNodes } from "./nodes.js";
 import { loadState, readState, showTypes } from "./state.js";
 
-const SILENT_MS = 8000; // the agent sends a snapshot every 1 to 5 s
+const GRACE_MS = 3000; // beyond the interval between two snapshots
 const AGAIN_MS = 2000;
 const TYPING_MS = 500;
 
 const HANDLERS = {
   view: (view) => {
+    interval = view.interval_ms ?? interval;
     takeView(view);
     takeNodes(view);
     showLatencies(view.latencies);
@@ -52,6 +53,7 @@ let connection;
 let asked = ""; // the filter with which the stream was opened
 let typing; // the timer that waits for a pause in typing
 let summary;
+let interval = 5000; // between two snapshots; the longest, until the agent has told it
 let heard; // time of the last message
 let isOld = false; // the page shows stale data
 let isLost = false; // the stream failed, rather than being paused
@@ -78,7 +80,7 @@ async function listen(ending) {
   let silence;
   const expect = () => {
     clearTimeout(silence);
-    silence = setTimeout(() => ending.abort(), SILENT_MS);
+    silence = setTimeout(() => ending.abort(), interval + GRACE_MS);
   };
   expect();
   try {
@@ -89,10 +91,10 @@ async function listen(ending) {
     for (let rest = ""; ; ) {
       const { value, done } = await pieces.read();
       if (done) return NO_ANSWER;
-      expect();
       const messages = (rest + value).split("\n\n");
       rest = messages.pop();
       messages.forEach(take);
+      expect();
     }
   } catch {
     return NO_ANSWER;
@@ -122,6 +124,7 @@ function age(state, text) {
   if (!heard || isOld) return;
   isOld = true;
   document.body.classList.add("old");
+  showStale(`Out of date since ${clock(heard)}`, text);
   setText(byId("seen-by"), `as it was at ${clock(heard)}`);
   document.title = `out of date · ${byId("cluster").textContent}`;
 }

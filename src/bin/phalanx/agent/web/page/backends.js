@@ -9,18 +9,20 @@ const UNFOLDED_MAX = 15; // with more backends, the ready ones would push the tr
 const FOLDED_ROWS = 12; // shared by the troubled pools, so that one cannot push another out of sight
 const MORE_ROWS = 100; // a browser takes long to lay out many more rows of cells
 const NAMED_MAX = 3; // balancers named for the commonest reason
-const STATUS = { failing: "down", "partly down": "warn" };
+const STATUS = { failing: "down", "partly down": "warn", unused: "warn" };
 
 const openedBackends = new Set(); // the keys of their rows
 const unfolded = new Map(); // the reader's choice, by pool
 const limits = new Map(); // the rows that the reader has asked for, by pool
 let last = {};
 let withoutColumn = 0;
+let isAnyBalancerOff = false;
 
 /** Whether the agent has left backends out, so that only it can apply a filter. */
 export const isCut = () => last.count > last.backends?.length;
 
-export function takeBalancers({ balancers = [], count = 0 }) {
+export function takeBalancers({ balancers = [], count = 0, ok = 0 }) {
+  isAnyBalancerOff = ok < count;
   withoutColumn = takeColumns(balancers) + count - balancers.length;
   showBackends();
 }
@@ -43,7 +45,8 @@ export function showBackends() {
   showLegend(new Set(rows.flatMap((row) => row.grid ?? []).map((cell) => cell.kind)));
   showFound("backend", isFoundByAgent() ? last.matching : new Set(groups.flatMap((pool) => pool.shown)).size);
   const isSearching = isCut() && !isFoundByAgent();
-  setText(byId("no-backends"), !count ? "No backends yet." : isSearching ? "Searching …" : "No backend matches the filter.");
+  const none = isAnyBalancerOff ? "No backend is known: a balancer lists its own only while it runs and answers." : "No backends yet.";
+  setText(byId("no-backends"), !count ? none : isSearching ? "Searching …" : "No backend matches the filter.");
   byId("no-backends").hidden = rows.length > 0;
   const notes = rows.some(({ key }) => key[0] === "backend") ? ["Click a backend for its reasons."] : [];
   if (withoutColumn > 0) notes.push(`The grid leaves out ${plural(withoutColumn, "balancer")}; troubled ones get a column first.`);
@@ -73,7 +76,7 @@ function group(pool, members) {
 /** The agent has the same rule, for the backends that it leaves out. */
 function isMatch(pool, backend) {
   const { name, condition, entry, balancers } = backend;
-  return matches(name, pool, ...valuesIn(pool, backend, "address"), entry.zone, condition, balancers.some(isUnknown) ? "unknown" : null);
+  return matches(name, pool && `${pool}/${name}`, ...valuesIn(pool, backend, "address"), entry.zone, condition, balancers.some(isUnknown) ? "unknown" : null);
 }
 
 /** The rows of a pool. If it is folded, at most `room` backends have one. */
@@ -134,15 +137,16 @@ const gridCell = (grid) => (cell) => {
 };
 
 function backendRows(pool, backend) {
-  const { name, condition, entry, since_ago: since } = backend;
+  const { name, condition, entry, since_ago: since, drain_ends_in: endsIn } = backend;
   const key = ["backend", pool, name];
   const isOpened = openedBackends.has(JSON.stringify(key));
   const grid = backendCells(pool, backend);
   // `since` dates the state, and not a failure that has left it unchanged.
   const age = since == null || condition !== backend.state ? "" : `for ${span(since)}`;
+  const end = endsIn == null ? "" : `ends in ${span(endsIn)}`;
   const cells = [
     [name, "name member", "", String(isOpened)],
-    [condition, `status ${STATUS[condition] ?? condition}`, age],
+    [condition, `status ${STATUS[condition] ?? condition}`, [age, end].filter(Boolean).join(", ")],
     gridCell(grid),
     [entry.zone ?? "–", "wide zone"],
     [fieldIn(pool, backend, "address"), "wide address"],
@@ -181,10 +185,12 @@ function reasons(pool, backend) {
   const busy = backend.balancers.filter((at) => !at.answer && at.open > 0).sort((a, b) => b.open - a.open);
   if (busy.length > 0) known.push(`Open: ${busy.map((at) => `${at.open} at ${placeOf(at)}`).join(", ")}`);
   if (all.length === 0) known.push("No balancer reports this backend.");
-  // The agent's own reason then only repeats those of the balancers.
-  const isRepeated = backend.used_at != null || backend.balancers.some((at) => at.kept);
+  // The agent's reason for a backend that is still ready then only repeats those of the balancers.
+  const isRepeated = backend.state === "ready" && (backend.used_at != null || backend.balancers.some((at) => at.kept));
   const otherHold = backend.held?.cause === "health" ? "" : backend.held?.why;
-  const cause = [isRepeated ? otherHold : reasonOf(backend)].filter(Boolean);
+  const own = isRepeated ? otherHold : reasonOf(backend);
+  const checks = backend.health.verdict === "unhealthy" && !own?.includes(backend.health.reason) ? backend.health.reason : "";
+  const cause = [own, checks].filter((line) => line && !all.some(({ why }) => why === line));
   // A phone has no room for these columns.
   const narrow = [`${fieldIn(pool, backend, "address")}, zone ${backend.entry.zone ?? "–"}, weight ${fieldIn(pool, backend, "weight")}, ${backend.open ?? "–"} open`];
   return { cause, unknown, known, narrow };

@@ -19,7 +19,16 @@ export function takeView(next) {
 
 export function takeListSummary(summary) {
   ofList = summary;
-  if (view) showBanner();
+  if (view && byId("verdict").dataset.level !== "stale") showBanner();
+}
+
+/** Replaces the summary, which may no longer be true, until the next view arrives. */
+export function showStale(headline, cause) {
+  ofList = undefined;
+  byId("verdict").dataset.level = "stale";
+  setText(byId("headline"), headline);
+  setText(byId("counts"), cause);
+  showFindings([]);
 }
 
 function showBanner() {

@@ -3,7 +3,7 @@
 const PLACES_MAX = 4;
 
 export const compare = new Intl.Collator("en", { numeric: true }).compare; // lb-2 before lb-10
-const ORDER = ["dead", "suspect", "alive", "left", "down", "broken", "failing", "partly down", "draining", "drained", "disabled", "ready"];
+const ORDER = ["dead", "suspect", "alive", "left", "down", "broken", "failing", "partly down", "draining", "drained", "disabled", "unused", "ready"];
 export const worstFirst = (a, b) => ORDER.indexOf(a) - ORDER.indexOf(b);
 export const STATUS_WORDS = { alive: "alive", suspect: "suspected", dead: "dead", left: "left" };
 const LEVELS = ["bad", "warn", "ok"];

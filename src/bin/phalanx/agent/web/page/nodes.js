@@ -8,10 +8,7 @@ const PROBE_WORDS = { answered: "answered", reached: "indirect", failed: "no ans
 let nodes = [];
 
 export function takeNodes(view) {
-  for (const name of opened.keys()) {
-    const [before, now] = [nodes, view.nodes].map((all) => all.find((node) => node.node_id === name)?.status);
-    if (before !== now) explain(name);
-  }
+  for (const name of opened.keys()) explain(name);
   nodes = view.nodes.sort((a, b) => compare(a.zone ?? "", b.zone ?? "") || compare(a.node_id, b.node_id));
   setText(byId("node-count"), summary());
   showNodes();
@@ -47,10 +44,13 @@ export function showNodes() {
 
 // The output of `phalanx explain` for each expanded node.
 const opened = new Map();
+const pending = new Set(); // the nodes whose explanation is being fetched
 
 async function explain(name) {
-  opened.set(name, "…");
+  if (!opened.has(name)) opened.set(name, "…");
   showNodes();
+  if (pending.has(name)) return;
+  pending.add(name);
   let text;
   try {
     const answer = await fetch(`explain?${new URLSearchParams({ node: name })}`);
@@ -58,6 +58,7 @@ async function explain(name) {
   } catch {
     text = "The agent does not answer.";
   }
+  pending.delete(name);
   if (opened.has(name)) opened.set(name, text);
   showNodes();
 }
