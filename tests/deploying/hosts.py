@@ -2,14 +2,15 @@
 
 import json
 import os
+import shutil
 import signal
 import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +18,7 @@ HERE = Path(__file__).resolve().parent
 ROOT = HERE.parent.parent
 FOLDER = "/srv/test-host"  # where commands run
 LIMIT = 120  # seconds, for each command and each wait
+FILLER_SIZE = 16 << 20  # bytes
 
 
 class Failed(Exception):
@@ -77,6 +79,8 @@ class Host:
     def __init__(self, name: str, address: str, home: Path, group: Path) -> None:
         self.name, self.address, self.folder, self.group = name, address, home / name, group / name
         self.init = 0
+        self.folder.mkdir()
+        run("mount", "-t", "tmpfs", "tmpfs", self.folder)
         run("ip", "netns", "add", name)
         run("ip", "link", "add", "name", name, "up", "master", "switch", "type", "veth", "peer", "eth0", "netns", name)
         run("ip", "-n", name, "address", "add", f"{address}/8", "dev", "eth0")
@@ -106,6 +110,20 @@ class Host:
             self.sh("systemctl --no-block exit")
         until(f"{self.name} shuts down", lambda: self.parent.poll() is not None)
         self.power_off()
+
+    @contextmanager
+    def disk_full(self) -> Iterator[None]:
+        """A tmpfs cannot shrink below its use, which changes meanwhile. So it keeps some room, which a file then fills."""
+        disk = shutil.disk_usage(self.folder)
+        filler = self.folder / "filler"
+        run("mount", "-o", f"remount,size={disk.used + FILLER_SIZE}", self.folder)
+        with suppress(OSError):
+            filler.write_bytes(bytes(2 * FILLER_SIZE))
+        try:
+            yield
+        finally:
+            filler.unlink()
+            run("mount", "-o", f"remount,size={disk.total}", self.folder)
 
     def sh(self, script: str, code: int = 0) -> str:
         """Runs commands as root, as if through sudo, and stops at the first that fails."""

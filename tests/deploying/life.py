@@ -21,8 +21,9 @@ from random import Random
 import life_administration as administration
 import life_events as events
 import life_judge as judge
+import life_odd_hosts as odd_hosts
 import package
-from hosts import Failed, boot_all, isolated
+from hosts import Failed, at_once, boot_all, isolated
 from life_fleet import ADDRESSES, Fleet
 from life_history import Fact, clock
 
@@ -49,6 +50,7 @@ LANES: dict[str, tuple[float, Kinds]] = {
             "deploy": events.deploy_nginx,
         },
     ),
+    "odd hosts": (30, {"suspend": odd_hosts.suspend, "hung disk": odd_hosts.hang_disk, "full disk": odd_hosts.fill_disk}),
     "sites": (200, {"cut": events.cut_zone, "lost zone": events.lose_zone}),
     "workstation": (
         30,
@@ -90,6 +92,7 @@ def run_lane(fleet: Fleet, seed: int, lane: str) -> list[str]:
 def live(seed: int, packages: Path, home: Path, group: Path) -> int:
     begun = time.time()
     fleet = Fleet(boot_all(ADDRESSES, home, group), packages)
+    at_once(fleet.nodes, partial(odd_hosts.prepare, folder=packages))
     fleet.build()
     judge.check_recovery(fleet)
     watcher = judge.Watcher(fleet)
@@ -137,6 +140,7 @@ def main(seeds: str) -> int:
     with tempfile.TemporaryDirectory(prefix="phalanx-packages-") as packages:
         package.build(Path(packages, "released"), 1, "RELEASED_PHALANX")
         package.build(Path(packages, "new"), 2)
+        odd_hosts.build(Path(packages))
         codes = [isolated(sys.executable, "-B", __file__, str(seed), packages) for seed in range(first, end)]
     return int(any(codes))
 

@@ -47,7 +47,8 @@ def reboot(event: Event) -> None:
     with event.fleet.holding(host), event.fleet.history.during(Fact.DOWN, host.name):
         event.say(f"{host.name} shuts down")
         host.shut_down()
-        boot_later(event, [host])
+        event.pause(2, 20)
+        boot(event, [host])
 
 
 def cut_power(event: Event) -> None:
@@ -64,15 +65,16 @@ def switch_off(event: Event, hosts: list[Host]) -> None:
     with event.fleet.holding(*hosts), event.fleet.history.during(Fact.DOWN, *names):
         event.say(f"the power fails at {', '.join(names)}")
         at_once(hosts, Host.power_off)
-        boot_later(event, hosts)
+        with event.fleet.history.during(Fact.SILENT, *names):
+            event.pause(2, 20)
+        boot(event, hosts)
 
 
-def boot_later(event: Event, hosts: list[Host]) -> None:
-    event.pause(2, 20)
+def boot(event: Event, hosts: list[Host]) -> None:
     silence = event.draw.uniform(0, 5)
     event.say(f"{', '.join(host.name for host in hosts)} booting, and hearing no peer for {silence:.1f} s")
 
-    def boot(host: Host) -> None:
+    def boot_one(host: Host) -> None:
         cut_off(host)
         network = threading.Timer(silence, reconnect, [host])
         network.start()
@@ -81,7 +83,7 @@ def boot_later(event: Event, hosts: list[Host]) -> None:
         if host.name.startswith("lb-"):
             until_it_serves(host)
 
-    at_once(hosts, boot)
+    at_once(hosts, boot_one)
 
 
 def until_it_serves(balancer: Host) -> None:
@@ -125,7 +127,8 @@ def stop_balancer(event: Event) -> None:
     with event.fleet.holding(host), event.fleet.history.during(Fact.DOWN, host.name):
         event.say(f"{host.name} stops")
         host.sh(f"systemctl stop {kind_of(host)}")
-        event.pause(2, 20)
+        with event.fleet.history.during(Fact.SILENT, host.name):
+            event.pause(2, 20)
 
         event.say(f"{host.name} starts")
         host.sh(f"systemctl start {kind_of(host)}")

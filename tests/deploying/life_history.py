@@ -11,6 +11,8 @@ from enum import Enum
 class Fact(Enum):
     EVENT = "the subject is the event's description"
     DOWN = "the test has stopped a host's balancer"
+    SILENT = "a host does not answer, or its balancer has stopped or cannot obey"
+    BAD_DISK = "a host's disk hangs or is full"
     IN_SERVICE = "a balancer has clients"
     DRAINED = "a drain of a backend has succeeded without an old worker, and nobody has tried to cancel it"
     CUT_OFF = "a host hears no host that is not cut off with it"

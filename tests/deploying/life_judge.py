@@ -1,9 +1,10 @@
-"""Judges a life by four properties. The first two rest only on what the clients and the backends saw.
+"""Judges a life by five properties. The first two rest only on what the clients and the backends saw.
 
 1. After a drain has succeeded, and has named no old worker, the backend gets nothing until its undrain.
 2. No request fails at a running balancer.
 3. Soon after the events end, every node lists every balancer and has every confirmed write, and every operator can drain.
-4. No node says that all is well while it cannot see a running balancer, and no critical alert fires.
+4. No node says for over 5 s that all is well while a balancer is out of its sight, silent or disobeys. No critical alert fires.
+5. A host that wakes has no record that has expired during its sleep. Its event checks that.
 """
 
 import json
@@ -20,7 +21,7 @@ from life_history import Fact, History, Span, clock
 from traffic import BACKENDS, get
 
 SOON = 45  # seconds
-NOTICE_TIME = 20  # seconds, in which a node must notice that it cannot see a balancer
+NOTICE_TIME = 5  # seconds, in which a node must notice that a balancer is out of its sight, silent or disobeys
 RELOAD_TIME = 3  # seconds, in which a deploy of nginx takes effect
 ALERT_DELAY = 15  # seconds, for a scrape and an evaluation
 LOOK_PAUSE = 0.7  # seconds between two looks, each at one node
@@ -119,7 +120,8 @@ class Watcher:
         }
         fleet.desk.path("/etc/prometheus/prometheus.yml").write_text(json.dumps(settings))
         fleet.desk.sh("systemctl restart prometheus")
-        threading.Thread(target=self.watch, daemon=True).start()
+        self.thread = threading.Thread(target=self.watch, daemon=True)
+        self.thread.start()
 
     def watch(self) -> None:
         while True:
@@ -140,14 +142,24 @@ class Watcher:
         if top["summary"]["level"] != "ok" or history.meets(Fact.LAST_RELEASE, node.name, start, end):
             return
 
+        if troubled := self.troubled_balancers(node, gone, start, end) & self.known[node.name]:
+            text = f"{node.name} misses the trouble at {sorted(troubled)}, and says: {top['summary']['text']}"
+            self.report_once(node.name, "4: all is well", text, node.name)
+
+    def troubled_balancers(self, node: Host, gone: set[str], start: float, end: float) -> set[str]:
+        """The balancers that were silent, disobeyed or were out of the node's sight for all of this time."""
+        history = self.fleet.history
         cuts = [span for span in history.spans if span.fact is Fact.CUT_OFF and span.covers(start, end)]
-        for balancer in self.fleet.named("lb-"):
-            is_served = any(span.covers(start, end) for span in history.find(Fact.IN_SERVICE, balancer.name))
-            is_running = is_served and not history.meets(Fact.DOWN, balancer.name, start, end)
-            is_apart = any((node.name in cut.subjects) != (balancer.name in cut.subjects) for cut in cuts)
-            if is_running and (is_apart or balancer.name in gone):
-                text = f"{node.name} cannot see {balancer.name}, and says: {top['summary']['text']}"
-                self.report_once(node.name, "4: all is well", text, node.name)
+
+        troubled = set()
+        for name in (balancer.name for balancer in self.fleet.named("lb-")):
+            is_served = any(span.covers(start, end) for span in history.find(Fact.IN_SERVICE, name))
+            is_running = is_served and not history.meets(Fact.DOWN, name, start, end)
+            is_apart = any((node.name in cut.subjects) != (name in cut.subjects) for cut in cuts)
+            is_silent = any(span.covers(start, end) for span in history.find(Fact.SILENT, name))
+            if is_silent or (is_running and (is_apart or name in gone)):
+                troubled.add(name)
+        return troubled
 
     def report_once(self, key: object, broken: str, text: str, *hosts: str) -> None:
         if key not in self.reported:
@@ -155,6 +167,7 @@ class Watcher:
             self.fleet.history.report(broken, time.time(), text, *hosts)
 
     def stop(self) -> None:
+        expect(self.thread.is_alive(), "the summaries were read until the end")
         self.is_over.set()
         query = "ALERTS{severity='critical',alertstate='firing'}[1h]"
         for series in json.loads(get(self.fleet.desk, 9090, f"/api/v1/query?query={query}"))["data"]["result"]:

@@ -18,6 +18,7 @@ mod checks;
 mod links;
 mod lost_nodes;
 mod netns;
+mod odd_hosts;
 mod pool;
 mod releases;
 mod skipping;
