@@ -37,7 +37,11 @@ async function site(context) {
 
 const text = (page, selector) => page.locator(selector).innerText();
 const level = (page) => page.locator("#verdict").getAttribute("data-level");
-const shows = (page, selector, pattern) => until(`${selector} shows ${pattern}`, async () => pattern.test(await text(page, selector)));
+
+async function shows(page, selector, pattern) {
+  const waiting = until(`${selector} shows ${pattern}`, async () => pattern.test(await text(page, selector)));
+  await waiting.catch(async () => assert.match(await text(page, selector), pattern));
+}
 
 async function noticed(page, what) {
   const begun = Date.now();
@@ -52,7 +56,7 @@ async function orders({ page, nodes }) {
   await shows(page, "#backend-rows", /web-3\s+unused/);
 
   await nodes[1].ask("drain", "web-1", "--for", "10m", "--below-floor");
-  await shows(page, "#backend-rows", /web-1\s+drained\s+for .*, ends in 10 min/);
+  await shows(page, "#backend-rows", /web-1\s+drained\s*for .*, ends in 10 min/);
   await nodes[1].ask("undrain", "web-1");
 
   await page.fill("#find", "api/api-37");
