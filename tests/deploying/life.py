@@ -94,6 +94,7 @@ def live(seed: int, packages: Path, home: Path, group: Path) -> int:
     fleet = Fleet(boot_all(ADDRESSES, home, group), packages)
     at_once(fleet.nodes, partial(odd_hosts.prepare, folder=packages))
     fleet.build()
+    at_once(fleet.nodes, odd_hosts.check_prepared)
     judge.check_recovery(fleet)
     watcher = judge.Watcher(fleet)
 

@@ -15,7 +15,7 @@ from life_history import Fact
 LIBRARY = "/usr/local/lib/odd_host.so"
 SETTINGS = "/etc/odd_host"
 LAYOUT = struct.Struct("qqq")  # `struct host` of odd_host.c
-DROP_IN = "/etc/systemd/system/phalanx.service.d"
+DROP_IN = "/etc/systemd/system/phalanx-agent.service.d"
 BAN_TIME = 5  # seconds; less than any sleep
 
 
@@ -29,6 +29,10 @@ def prepare(host: Host, folder: Path) -> None:
     host.path(SETTINGS).write_bytes(LAYOUT.pack(0, 0, 0))
     host.sh(f"mkdir -p {DROP_IN}")
     host.path(f"{DROP_IN}/odd_host.conf").write_text(f"[Service]\nEnvironment=LD_PRELOAD={LIBRARY} ODD_HOST={SETTINGS}\n")
+
+
+def check_prepared(host: Host) -> None:
+    host.sh(f"grep -q {LIBRARY} /proc/$(systemctl show -P MainPID phalanx-agent)/maps")
 
 
 def adjust(host: Host, *, slept: int = 0, is_disk_hung: bool = False) -> None:
