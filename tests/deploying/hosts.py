@@ -108,8 +108,15 @@ class Host:
         """Stops all units in the order of a real shutdown."""
         with suppress(Failed):  # the command ends with the host
             self.sh("systemctl --no-block exit")
-        until(f"{self.name} shuts down", lambda: self.parent.poll() is not None)
+        until(f"{self.name} shuts down", self.has_stopped_its_units)
         self.power_off()
+
+    def has_stopped_its_units(self) -> bool:
+        """systemd then waits for up to three minutes for the test's commands, which are not its children."""
+        with suppress(OSError):
+            if Path(f"/proc/{self.init}/comm").read_text().startswith("systemd-shutdow"):
+                return True
+        return self.parent.poll() is not None
 
     @contextmanager
     def disk_full(self) -> Iterator[None]:

@@ -17,6 +17,7 @@ SETTINGS = "/etc/odd_host"
 LAYOUT = struct.Struct("qqq")  # `struct host` of odd_host.c
 DROP_IN = "/etc/systemd/system/phalanx-agent.service.d"
 BAN_TIME = 5  # seconds; less than any sleep
+WAKE_TIME = 1.5  # seconds; the first timer after a sleep is due within a probe's interval
 
 
 def build(folder: Path) -> None:
@@ -62,6 +63,7 @@ def suspend(event: Event) -> None:
         (host.group / "cgroup.freeze").write_text("0")
 
         event.say(f"{host.name} wakes")
+        time.sleep(WAKE_TIME)
         if host.sh(f"phalanx get bans {ban} || true").startswith("ssh"):
             history.report("5: nothing expired returns", time.time(), f"{host.name} still has the ban {ban}", host.name)
         if host.name in BALANCERS:

@@ -6,6 +6,8 @@ use super::{Source, line_of, none, sources};
 const FILES: &str = "src/util/files";
 /// Only tests compile this file, which writes their samples.
 const GOLDEN: &str = "src/wire/golden.rs";
+/// Deletes empty files below `/proc/PID/root`, a link that belongs to the user of nginx's workers.
+const NGINX_MARKS: &str = "src/bin/phalanx/agent/balancers/template/nginx_mark.rs";
 const SHELL: &str = "src/bin/phalanx/shell.rs";
 /// The table of the built-in types of records.
 const TYPES: &str = "src/types/built_in.rs";
@@ -109,7 +111,7 @@ fn faults(source: &Source) -> Vec<String> {
             "assign each part in a statement of its own",
         ));
     }
-    if !source.path.starts_with(FILES) && source.path != GOLDEN {
+    if !source.path.starts_with(FILES) && ![GOLDEN, NGINX_MARKS].contains(&source.path.as_str()) {
         for (at, _) in REPLACING.iter().flat_map(|word| code.match_indices(word)) {
             found.push((
                 line_of(code, at),

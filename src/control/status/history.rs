@@ -5,12 +5,12 @@
 use std::{
     collections::{BTreeMap, VecDeque},
     sync::{Arc, Mutex},
-    time::{Duration, SystemTime},
+    time::SystemTime,
 };
 
 use tokio::sync::watch;
 
-use super::backend_events::{self, STARTUP_DELAY};
+use super::backend_events;
 use crate::{
     Cluster, ClusterEvent, EventKind, Subscription,
     control::messages::{
@@ -53,12 +53,11 @@ impl History {
     /// Records the cluster's events, and signals `closed` when the node is handed over to another
     /// process.
     pub(in crate::control) fn new(cluster: &Cluster, closed: Arc<watch::Sender<bool>>) -> Self {
-        let started_at = clock::wall_now();
         let buffer = SharedBuffer::default();
 
         let callback_buffer = Arc::clone(&buffer);
         let callback = Box::new(move |event: &ClusterEvent| {
-            push_event(&callback_buffer, cluster_event(event, started_at));
+            push_event(&callback_buffer, event_row(event));
             if event.kind == EventKind::ClusterHandedOver {
                 closed.send_replace(true);
             }
@@ -66,7 +65,7 @@ impl History {
         let subscription = cluster.driver().subscribe_without_records(callback);
 
         Self {
-            started_at,
+            started_at: clock::wall_now(),
             buffer,
             subscriptions: vec![subscription],
         }
@@ -150,23 +149,6 @@ fn push_event(buffer: &SharedBuffer, event: EventRow) {
     numbers.push_back(buffer.count);
     buffer.by_number.insert(buffer.count, event);
     buffer.count += 1;
-}
-
-/// The row of an event. A node that starts sees every member join, so a member that is older than
-/// the node gets the time of its own start, which is its epoch.
-fn cluster_event(event: &ClusterEvent, started_at: SystemTime) -> EventRow {
-    let mut row = event_row(event);
-
-    if event.kind == EventKind::NodeJoin
-        && event.timestamp < started_at + STARTUP_DELAY
-        && let Some(member) = event.member()
-        && let Some(member_start) =
-            SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(member.epoch))
-        && member_start < started_at
-    {
-        row.timestamp = moment(member_start);
-    }
-    row
 }
 
 #[cfg(test)]

@@ -270,6 +270,28 @@ async fn an_nginx_that_ran_without_the_file_holds_up_no_drain_once_it_has_stoppe
     host.drain(&["web-1", "--strict"], &[0]).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn the_marks_of_earlier_files_are_deleted() {
+    let Some(mut host) = configured().await else {
+        return;
+    };
+    host.start(2).await;
+    for weight in ["4", "5", "6", "7"] {
+        host.run(&["weight", "web-2", weight]);
+        host.drain(&["web-1", "--strict"], &[0]).await;
+        host.undrain("web-1", 0).await;
+    }
+
+    until("only the marks that a process may hold are left", || {
+        let entries = std::fs::read_dir(host.desk.path(".")).unwrap();
+        let names = entries.map(|entry| entry.unwrap().file_name());
+        let marks = names.filter(|name| name.to_string_lossy().starts_with(".phalanx-rev"));
+        let is_loaded = host.read("upstream.conf").contains("weight=7");
+        is_loaded && marks.count() <= 2
+    })
+    .await;
+}
+
 /// Leaves web-1 drained, and nginx reloaded without the file. Returns the correct configuration.
 async fn drain_and_drop_the_include(host: &Host) -> String {
     host.drain(&["web-1"], &[0]).await;

@@ -399,6 +399,11 @@ impl Bridge {
         std::mem::take(&mut self.pending_queries)
     }
 
+    /// Notes that the current poll runs the operator's commands, which may take a few seconds.
+    pub(super) fn begin_command(&self) {
+        self.notify_fleet(WatchedBalancer::begin_command);
+    }
+
     /// Whether the balancer counts as outdated until the next report, since a poll was stuck.
     pub(super) fn is_report_overdue(&self) -> bool {
         self.balancer

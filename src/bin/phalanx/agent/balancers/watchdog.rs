@@ -10,12 +10,33 @@ use tokio::time::{Instant, sleep};
 
 use crate::agent::{clock, sync::lock};
 
-/// The time after which a poll without a report is overdue. It is longer than the timeout for a
-/// balancer that does not answer, which is the better explanation.
-const POLL_TIMEOUT: Duration = Duration::from_millis(2_500);
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-const OVERDUE_REASON: &str =
-    "its agent is stuck in a poll; check the disk, and the commands that it runs";
+
+/// The part of a poll in which a driver is.
+#[derive(Clone, Copy, Default)]
+enum Activity {
+    #[default]
+    Polling,
+    RunningCommand,
+}
+
+impl Activity {
+    /// The age of a poll at which its report is overdue, and the reason to give.
+    const fn limit(self) -> (Duration, &'static str) {
+        match self {
+            // Longer than the timeout for a balancer that does not answer, which explains more.
+            Self::Polling => (
+                Duration::from_millis(2_500),
+                "its agent is stuck in a poll; check its disk",
+            ),
+            // The check and the reload of a large configuration take seconds.
+            Self::RunningCommand => (
+                Duration::from_millis(4_500),
+                "its `check` or `command` is still running",
+            ),
+        }
+    }
+}
 
 /// A balancer whose reports are watched.
 pub(super) struct WatchedBalancer {
@@ -28,6 +49,7 @@ pub(super) struct WatchedBalancer {
 struct Progress {
     /// The start of the current poll, or its last report; `None` while the driver waits.
     busy_since: Option<Instant>,
+    activity: Activity,
     last_report: LastReport,
 }
 
@@ -51,7 +73,14 @@ impl WatchedBalancer {
     }
 
     pub(super) fn begin_poll(&self) {
-        lock(&self.progress).busy_since = Some(clock::now());
+        let mut progress = lock(&self.progress);
+        progress.busy_since = Some(clock::now());
+        progress.activity = Activity::Polling;
+    }
+
+    /// Gives the rest of the current poll the time limit of a command.
+    pub(super) fn begin_command(&self) {
+        lock(&self.progress).activity = Activity::RunningCommand;
     }
 
     pub(super) fn end_poll(&self) {
@@ -83,13 +112,14 @@ impl WatchedBalancer {
 
     fn check(&self) {
         let mut progress = lock(&self.progress);
+        let (timeout, reason) = progress.activity.limit();
         let is_stuck = progress
             .busy_since
-            .is_some_and(|since| since.elapsed() >= POLL_TIMEOUT);
+            .is_some_and(|since| since.elapsed() >= timeout);
 
         if is_stuck && progress.last_report == LastReport::Current {
             progress.last_report = LastReport::Overdue;
-            let status = BalancerStatus::new(BalancerCondition::Outdated, OVERDUE_REASON);
+            let status = BalancerStatus::new(BalancerCondition::Outdated, reason);
             self.handle.report_silence(status);
         }
     }

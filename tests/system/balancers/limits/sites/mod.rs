@@ -40,8 +40,9 @@ const REFUSED: [(&str, u16); 5] = [
     ("/private", 401),
 ];
 /// The requests whose status depends on the site.
-const OTHERS: [&str; 9] = [
+const OTHERS: [&str; 10] = [
     "/down",
+    "/recursive",
     "/status/404",
     "/.git",
     "/either",

@@ -524,6 +524,7 @@ impl TemplateDriver {
         let old_file = self.file.snapshot()?;
         self.file.reconcile(contents.as_bytes())?;
 
+        self.bridge.begin_command();
         let check_started_at = clock::now();
         let output = hidden_sibling(&target, "output");
         let target = target.display();

@@ -10,8 +10,6 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use phalanx::for_command::files;
-
 use super::{nginx_config::split_words, source::revision_in};
 use crate::agent::balancers::{process::HostProcess, sockets::descriptors};
 
@@ -118,7 +116,7 @@ impl OpenMarks {
             let is_unused = mark.is_like(&entry.path()) && !held.contains(&entry.file_name());
             if is_unused && is_empty_file(&entry) {
                 // An agent that may not write there proves its drains all the same.
-                let _ = files::remove(&entry.path());
+                let _ = fs::remove_file(entry.path());
             }
         }
     }
