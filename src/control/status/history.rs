@@ -15,7 +15,7 @@ use crate::{
     Cluster, ClusterEvent, EventKind, Subscription,
     control::messages::{
         events::{EventDetail, EventRow},
-        json::{event_row, moment},
+        json::event_row,
     },
     lb::{Change, Fleet, table::changes::follow},
     util::{clock, compact_sort::ColdSort as _, sync::lock},

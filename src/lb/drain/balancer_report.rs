@@ -377,6 +377,15 @@ impl BalancerView {
         })
     }
 
+    /// Marks the balancer as silent. One that had stopped may have started with any backend, which
+    /// its last report cannot show.
+    pub(crate) fn fall_silent(&mut self) {
+        if self.status().condition == BalancerCondition::Stopped {
+            self.carried.clear();
+        }
+        self.is_silent = true;
+    }
+
     /// Whether `target` is a scope of one of the balancer's servers.
     fn has_scope(&self, target: &str) -> bool {
         // Only `pool/name` and an address with its port are scopes.

@@ -85,14 +85,14 @@ impl Balancer {
 
     /// Reports that the balancer does not answer. Drains of its backends wait until it does.
     pub fn report_unreachable(&self) {
-        self.edit_report(|balancer| balancer.is_silent = true);
+        self.edit_report(BalancerView::fall_silent);
     }
 
     /// Reports that the load on the balancer's backends is unknown, and why. Their drains wait for
     /// the next report.
     pub fn report_silence(&self, status: BalancerStatus) {
         self.edit_report(|balancer| {
-            balancer.is_silent = true;
+            balancer.fall_silent();
             balancer.fault = Some(status);
         });
     }
@@ -173,6 +173,24 @@ mod tests {
     use super::*;
     use crate::lb::{BalancerCondition, Fleet};
     use crate::{Cluster, Config};
+
+    #[tokio::test]
+    async fn a_balancer_that_was_stopped_and_is_now_silent_may_have_any_backend() {
+        let cluster = Cluster::new(Config::default()).unwrap();
+        let balancer = Fleet::attach(&cluster).unwrap().balancer("nginx");
+        balancer.report_all(BalancerView {
+            carried: [("web-2".into(), Carried::default())].into(),
+            fault: Some(BalancerStatus::new(BalancerCondition::Stopped, "")),
+            ..BalancerView::default()
+        });
+
+        balancer.report_silence(BalancerStatus::new(BalancerCondition::Outdated, "stuck"));
+
+        assert!(matches!(
+            balancer.answer("web-1"),
+            Some(DrainAnswer::Unknown { .. })
+        ));
+    }
 
     #[tokio::test]
     async fn a_report_clears_the_status_of_a_silent_balancer() {
