@@ -9,6 +9,8 @@
 //! | `ANSWER_SECONDS` | the timeout for the head of a backend's response | 60 |
 //! | `CHECK_PATH` | the health check's path; any status below 500 within 2 s passes | /health |
 //! | `HTTP2` | if set, the backends speak HTTP/2, and so get no `WebSocket` | |
+//! | `RETRY_STATUS` | a status after which an idempotent request goes to another backend | none |
+//! | `SLOW_START_SECONDS` | the time in which a new backend reaches its full share | 0 |
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -134,7 +136,11 @@ pub(crate) async fn main() -> Result<(), BoxError> {
 
 /// Starts a pool's health checks, waits until it is ready, and builds its HTTP client.
 async fn open_pool(fleet: &Fleet, name: &str) -> Result<(Pool, Upstreams), BoxError> {
-    let pool = fleet.pool(name);
+    let mut pool = fleet.pool(name);
+    if let Ok(seconds) = env::var("SLOW_START_SECONDS") {
+        pool = pool.slow_start(Duration::from_secs(seconds.parse()?));
+    }
+
     let is_http2 = env::var_os("HTTP2").is_some();
 
     let check_path = env::var("CHECK_PATH");
@@ -153,9 +159,18 @@ async fn open_pool(fleet: &Fleet, name: &str) -> Result<(Pool, Upstreams), BoxEr
         Err(_) => Duration::from_secs(60),
     };
 
+    let retry_status: Option<StatusCode> = match env::var("RETRY_STATUS") {
+        Ok(status) => Some(status.parse()?),
+        Err(_) => None,
+    };
+
     let upstreams = if is_http2 {
         let client = pool.client(move |_| Http2Client::new(connector.clone()));
-        Upstreams::new(client.answer_within(response_timeout))
+        Upstreams::new(
+            client
+                .answer_within(response_timeout)
+                .retry_on(retry_status),
+        )
     } else {
         // The idle timeout must be shorter than a backend's own, or a POST could meet a connection
         // that is closing. It works only with a timer.
@@ -164,7 +179,11 @@ async fn open_pool(fleet: &Fleet, name: &str) -> Result<(Pool, Upstreams), BoxEr
         http1.pool_idle_timeout(Duration::from_secs(4));
 
         let client = pool.client(move |_| http1.build(connector.clone()));
-        Upstreams::new(client.answer_within(response_timeout))
+        Upstreams::new(
+            client
+                .answer_within(response_timeout)
+                .retry_on(retry_status),
+        )
     };
 
     Ok((pool, upstreams))

@@ -1,4 +1,5 @@
-//! One cluster across three data centres 80 ms apart, one of which is disconnected and reconnected.
+//! One cluster across three data centres 80 ms apart. Requests stay in one until its backend dies,
+//! and another is disconnected and reconnected.
 //! `cargo run --release --example multi_datacenter`
 //!
 //! Six nodes run in this process, with all packets passing through a relay. Each step is printed
@@ -11,6 +12,7 @@
 
 mod links;
 mod relay;
+mod requests;
 
 use std::{
     error::Error,
@@ -173,6 +175,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     timeline.wait_for(step, is_converged).await?;
     print_round_trips(&timeline, &nodes[0], &nodes[1..]);
 
+    requests::fail_over(&timeline, &nodes).await?;
     broadcast_route(&timeline, &nodes).await?;
     partition(&timeline, &network, &nodes).await?;
     heal(&timeline, &network, &nodes).await?;

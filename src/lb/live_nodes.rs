@@ -185,7 +185,7 @@ impl LiveNodes {
         self.nodes.get(node)
     }
 
-    pub(super) fn local_zone(&self) -> Option<&str> {
+    pub(crate) fn local_zone(&self) -> Option<&str> {
         let local_node = self.nodes.get(&self.local_node)?;
         local_node.zone.as_deref()
     }

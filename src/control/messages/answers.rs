@@ -61,6 +61,9 @@ pub struct Summary {
 #[serde(default)]
 #[non_exhaustive]
 pub struct BackendList {
+    /// Where each zone's requests go, for the pools that prefer their zone.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub routes: Vec<ZoneRoute>,
     pub backends: Vec<BackendRow>,
     /// The nodes that have not answered.
     pub silent: Vec<NodeId>,
@@ -206,6 +209,21 @@ pub struct AuthorPart {
     pub given_at: String,
 }
 
+/// The balancers of one zone that send a pool's requests to the same place.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct ZoneRoute {
+    pub pool: String,
+    pub zone: Option<String>,
+    /// The requests stay in the zone. Otherwise they go to all zones.
+    pub stays: bool,
+    /// Each as `node/balancer`.
+    pub balancers: Vec<String>,
+    /// All of this as a sentence.
+    pub text: String,
+}
+
 /// A backend at one balancer.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -218,6 +236,9 @@ pub struct AtBalancer {
     pub obeys: bool,
     /// The balancer or its node does not answer.
     pub silent: bool,
+    /// The pools whose requests stay in the balancer's zone, which is not the backend's.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub standby_in: Vec<String>,
     pub differs: Option<String>,
     pub unusable: Option<String>,
     /// The backend fails, but a floor keeps it in use.

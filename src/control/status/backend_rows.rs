@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use super::{balancer_reports::BalancerReports, summary};
+use super::{balancer_reports::BalancerReports, summary, zone_routes};
 use crate::{
     NodeId,
     control::{
@@ -108,6 +108,7 @@ pub(in crate::control) async fn list(
     };
 
     Ok(BackendList {
+        routes: zone_routes::all(&reports, &records),
         summary,
         backends,
         silent: reports.silent.clone(),
@@ -178,6 +179,7 @@ fn reporting_balancers(
         // A balancer sets `obeys` if it sends the backend no new requests because of an order.
         let is_in_use = !balancer.obeys && balancer.why_unused().is_none();
         balancer.kept = is_in_use && records.is_retained_by_floor_at(&balancer.node_id, view);
+        balancer.standby_in = zone_routes::standby_pools(&view.entry, balancer, reports, records);
     }
     balancers
 }

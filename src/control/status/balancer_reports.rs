@@ -148,6 +148,7 @@ impl BalancerReports {
                 open: load.open,
                 obeys: load.obeys,
                 silent: view.is_silent,
+                standby_in: Vec::new(),
                 differs: view.differs.get(backend).cloned(),
                 unusable: view.unusable.get(backend).cloned(),
                 kept: false,

@@ -12,3 +12,4 @@ mod readiness;
 pub(super) mod roles;
 mod signer;
 pub(super) mod summary;
+mod zone_routes;

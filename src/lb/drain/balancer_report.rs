@@ -330,6 +330,9 @@ pub struct BalancerView {
     /// balancer without a report holds up only the drains in these pools.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pools: Option<BTreeSet<String>>,
+    /// For each pool that prefers the node's zone, whether its requests stay there now.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub stays_in_zone: BTreeMap<String, bool>,
     /// The balancer takes all its backends from the shared list. If its node is lost, it holds up
     /// only the drains in its `pools`.
     #[serde(skip)]

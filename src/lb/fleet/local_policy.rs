@@ -95,6 +95,18 @@ impl Fleet {
             .with_steering(|steering| steering.margins_of(excluded, removed))
     }
 
+    /// For each of the agent's pools with `prefer-zone`, whether its requests stay in the zone.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn zone_preferences(&self) -> BTreeMap<String, bool> {
+        self.0.with_steering(|steering| {
+            let pools = steering.rules.prefer_zone.iter();
+            pools
+                .map(|pool| (pool.clone(), steering.stays_in_zone(pool)))
+                .collect()
+        })
+    }
+
     /// The margins of those pools that a balancer of this node has.
     pub(super) fn margins_at_balancers(
         &self,

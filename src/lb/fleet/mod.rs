@@ -161,6 +161,10 @@ pub struct FleetRules {
     /// stable API.
     #[doc(hidden)]
     pub has_no_balancer: bool,
+    /// The agent's pools with `prefer-zone`. An application calls
+    /// [`Pool::prefer_zone`](super::pool::Pool::prefer_zone).
+    #[doc(hidden)]
+    pub prefer_zone: BTreeSet<String>,
 }
 
 impl Default for FleetRules {
@@ -177,6 +181,7 @@ impl Default for FleetRules {
             memory_file: None,
             is_agent: false,
             has_no_balancer: false,
+            prefer_zone: BTreeSet::new(),
         }
     }
 }
@@ -449,6 +454,7 @@ impl FleetRules {
             observe: self.observe,
             is_embedded: !self.is_agent,
             has_no_balancer: self.has_no_balancer,
+            prefer_zone: self.prefer_zone.clone(),
         });
 
         if let Some(path) = &self.memory_file

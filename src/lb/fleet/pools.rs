@@ -160,9 +160,11 @@ impl Inner {
             for name in fleet.state.steering.backends_in(pool) {
                 let row = fleet.state.row(name);
                 let status = row.status_in_pool(pool, self.local_rules.observe);
-                backend_set.update(name, row.decision.entry.as_ref(), status);
+                let cold_since = None;
+                backend_set.update(name, row.decision.entry.as_ref(), status, cold_since);
             }
 
+            backend_set.set_failed_over(fleet.state.steering.has_failed_over(pool));
             backend_sets.add(&backend_set);
             backend_set
         })

@@ -80,6 +80,10 @@ impl RunningFleet {
         after_unlock: &mut AfterUnlock<'static>,
         input: impl FnOnce(&mut FleetState, &mut FleetEffects) -> R,
     ) -> R {
+        // The backends that arrive with the first sync are not new.
+        let is_established = self.state.steering.has_synced();
+        self.requests.backend_sets.set_established(is_established);
+
         let mut effects = FleetEffects::default();
         let result = input(&mut self.state, &mut effects);
         self.finish_step(effects, now, after_unlock);
@@ -97,6 +101,7 @@ impl RunningFleet {
         self.state
             .update_decisions(now, clock::wall_now(), &mut effects);
         self.update_request_path(&effects, after_unlock);
+        self.update_failovers();
 
         let application_load = &self.requests.application_load;
         self.state
@@ -132,6 +137,16 @@ impl RunningFleet {
         }
 
         self.step_finished.notify_one();
+    }
+
+    /// Tells the pools whether failures keep their requests from this node's zone.
+    fn update_failovers(&mut self) {
+        let steering = &mut self.state.steering;
+        while let Some(pool) = steering.moved_pools.pop_first() {
+            if let Some(backend_set) = self.requests.backend_sets.get(&pool) {
+                backend_set.set_failed_over(steering.has_failed_over(&pool));
+            }
+        }
     }
 
     /// Applies the changed rows to the gate and to the pools, and releases the request counters of

@@ -143,6 +143,7 @@ impl FleetState {
         match input {
             FeedInput::Timeout => self.steering.handle_timeout(now),
             FeedInput::Members(_, live) => {
+                self.steering.set_zone(live.local_zone(), now);
                 self.steering
                     .set_return_count(live.local_return_count(), now);
             }

@@ -73,6 +73,10 @@ impl Fleet {
     /// The application's own requests, as a balancer would report them.
     pub(super) fn application_report(&self) -> BalancerView {
         let mut view = BalancerView::default();
+        for backend_set in self.0.requests.backend_sets.all() {
+            view.stays_in_zone.extend(backend_set.zone_preference());
+        }
+
         for (name, open) in self.0.requests.application_load.open_counts() {
             if let Some(unused) = self.application_unused_reason(&name) {
                 view.unused.insert(name.clone(), vec![unused]);

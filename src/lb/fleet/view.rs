@@ -83,6 +83,9 @@ pub struct BackendView {
     /// another pool keeps it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub down_in: Vec<String>,
+    /// The pools in which an agent's `prefer-zone` keeps requests from this backend of another zone.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub standby_in: Vec<String>,
 }
 
 /// The tables' views of a backend and the decision on it, all as of the end of one step.
@@ -183,6 +186,7 @@ impl FleetRow {
             held: self.decision.hold.clone(),
             awaits_check: self.decision.is_first_check_pending,
             down_in,
+            standby_in: self.decision.standby_in.clone(),
             ..BackendView::default()
         };
 

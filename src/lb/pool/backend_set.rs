@@ -6,20 +6,28 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, RwLock};
+use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use tokio::sync::{Notify, watch};
+use tokio::{
+    sync::{Notify, watch},
+    time::Instant,
+};
 
 use super::no_backend::{NoBackend, StatusCounts};
 use super::slot::{EndReporter, Picked, Slot, weight_of};
 use super::weighted::WeightedSet;
-use super::{consecutive_successes::ConsecutiveSuccesses, outliers::Outliers};
+use super::{consecutive_successes::ConsecutiveSuccesses, outliers::Outliers, slow_start};
 use crate::lb::{
-    Backend, consecutive_errors::ConsecutiveErrors, drain::ApplicationLoad, steering::pools_of,
+    Backend,
+    consecutive_errors::ConsecutiveErrors,
+    drain::ApplicationLoad,
+    steering::{is_zone_well, pools_of},
 };
-use crate::util::small_map::SmallMap;
 use crate::util::sync::{AfterUnlock, lock, read, write};
+use crate::util::{clock, small_map::SmallMap};
 
 /// Sets without backends and handles are dropped when the number of sets is a multiple of this. An
 /// application may name its pools after its clients' input, so unused sets must not accumulate.
@@ -40,17 +48,19 @@ pub(in crate::lb) enum PickStatus {
     Down,
 }
 
-/// The backends that a pick considers first.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum PickScope {
-    AllZones,
-    OwnZoneFirst,
+/// The options of a handle to a pool.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct PickOptions {
+    pub(super) prefers_zone: bool,
+    pub(super) slow_start: Option<Duration>,
 }
 
 #[derive(Default)]
 pub(in crate::lb) struct BackendSets {
     by_pool: RwLock<SmallMap<Arc<str>, Arc<BackendSet>>>,
     lookup_needed: Arc<Notify>,
+    /// The node has had the cluster's state, so a backend that becomes usable now is cold.
+    is_established: AtomicBool,
 }
 
 impl BackendSets {
@@ -77,6 +87,10 @@ impl BackendSets {
             .filter(|slot| slot.counter.consecutive_errors.is_failing_for(None))
             .map(|slot| slot.name().to_owned())
             .collect()
+    }
+
+    pub(in crate::lb) fn set_established(&self, is_established: bool) {
+        self.is_established.store(is_established, Relaxed);
     }
 
     /// Returns the signal that a host name needs a lookup.
@@ -138,7 +152,8 @@ impl BackendSets {
                 .and_then(|member| member.slot.clone());
             after_unlock.push(|| drop(slot));
 
-            backend_set.update(name, new_entry, status_in(backend_set.name()));
+            let cold_since = self.is_established.load(Relaxed).then(clock::monotonic);
+            backend_set.update(name, new_entry, status_in(backend_set.name()), cold_since);
             if backend_set.has_pending_lookup() {
                 self.lookup_needed.notify_one();
             }
@@ -162,6 +177,8 @@ pub(in crate::lb) struct BackendSet {
     members: Mutex<BTreeMap<Arc<str>, SetMember>>,
     snapshot: ArcSwap<Snapshot>,
     successes: Arc<ConsecutiveSuccesses>,
+    /// Some handle prefers this node's zone.
+    is_zone_preferred: AtomicBool,
     #[cfg(feature = "tower")]
     break_judge: Arc<super::slot::BreakJudge>,
 }
@@ -174,6 +191,8 @@ struct BackendInfo {
     /// A host name keeps the previous address until a lookup finds one that is allowed.
     address: Option<SocketAddr>,
     is_lookup_pending: bool,
+    /// When the backend last began to take requests, unless that was before this node had synced.
+    cold_since: Option<Instant>,
 }
 
 struct SetMember {
@@ -198,6 +217,8 @@ struct Snapshot {
     subsets: [WeightedSet; 3],
     /// The weight of all backends of this node's zone, ready or not.
     zone_weight: u64,
+    /// The steering keeps the requests from this node's zone, which has had failures.
+    has_failed_over: bool,
     counts: StatusCounts,
     pending_lookups: usize,
     outliers: Outliers,
@@ -211,6 +232,7 @@ impl BackendSet {
             members: Mutex::default(),
             snapshot: ArcSwap::default(),
             successes: Arc::default(),
+            is_zone_preferred: AtomicBool::new(false),
             #[cfg(feature = "tower")]
             break_judge: Self::break_judge(weak_self.clone()),
         })
@@ -231,13 +253,20 @@ impl BackendSet {
 
     pub(super) fn pick(
         &self,
-        scope: PickScope,
+        options: PickOptions,
         key: Option<u64>,
         accept: &impl Fn(&Slot) -> bool,
     ) -> Result<Picked, NoBackend> {
         loop {
             let snapshot = self.snapshot.load();
-            let Some(slot) = snapshot.choose(scope, key, accept) else {
+            let choose = || snapshot.choose(options, key, accept);
+
+            // A key moves once, and not at each step of a ramp.
+            let chosen = match options.slow_start {
+                Some(window) if key.is_none() => slow_start::choose(window, choose),
+                _ => choose(),
+            };
+            let Some(slot) = chosen else {
                 return Err(NoBackend::new(self.name(), snapshot.counts));
             };
 
@@ -247,6 +276,34 @@ impl BackendSet {
                 return Ok(picked);
             }
         }
+    }
+
+    pub(super) fn mark_zone_preferred(&self) {
+        // Only a change writes, since a program may make a handle for each request.
+        if !self.is_zone_preferred.load(Relaxed) {
+            self.is_zone_preferred.store(true, Relaxed);
+        }
+    }
+
+    /// The pool's name and whether its requests stay in this node's zone; `None` if no handle
+    /// prefers that.
+    pub(in crate::lb) fn zone_preference(&self) -> Option<(String, bool)> {
+        if !self.is_zone_preferred.load(Relaxed) {
+            return None;
+        }
+
+        let snapshot = self.snapshot.load();
+        let stays = snapshot.stays_in_zone(snapshot.subset(Subset::Ready));
+        Some((self.name().to_string(), stays))
+    }
+
+    pub(in crate::lb) fn set_failed_over(&self, has_failed_over: bool) {
+        let _members = lock(&self.members);
+        let snapshot = Snapshot {
+            has_failed_over,
+            ..Snapshot::clone(&self.snapshot.load())
+        };
+        self.snapshot.store(Arc::new(snapshot));
     }
 
     pub(super) fn has_working_backend(&self) -> bool {
@@ -302,18 +359,19 @@ impl BackendSet {
     }
 
     /// Stores a backend's entry and status. An entry that is missing, or is not in this pool,
-    /// removes the backend.
+    /// removes the backend. One that begins to take requests is `cold_since` that time.
     pub(in crate::lb) fn update(
         &self,
         name: &Arc<str>,
         entry: Option<&Arc<Backend>>,
         status: PickStatus,
+        cold_since: Option<Instant>,
     ) {
         let mut members = lock(&self.members);
         let old = members.get(name).map(|member| &member.info);
 
         let entry = entry.filter(|entry| pools_of(entry).any(|pool| pool == &*self.params.name));
-        let info = entry.map(|entry| BackendInfo::new(entry, status, old));
+        let info = entry.map(|entry| BackendInfo::new(entry, status, cold_since, old));
         self.replace(&mut members, name, info);
     }
 
@@ -449,6 +507,7 @@ impl BackendSet {
 
         let mut slot = Slot::new(Arc::clone(&info.entry), address, counter, reporter);
         slot.is_kept_by_floor = info.status == PickStatus::KeptByFloor;
+        slot.cold_since = info.cold_since;
         slot.pool_successes = Arc::clone(&self.successes);
         slot.is_excluded_by_order = member.is_excluded_by_order.clone();
 
@@ -485,13 +544,24 @@ impl BackendSet {
 }
 
 impl BackendInfo {
-    fn new(entry: &Arc<Backend>, status: PickStatus, old: Option<&Self>) -> Self {
+    fn new(
+        entry: &Arc<Backend>,
+        status: PickStatus,
+        cold_since: Option<Instant>,
+        old: Option<&Self>,
+    ) -> Self {
         let mut info = Self {
             entry: Arc::clone(entry),
             status,
             address: literal_address(entry),
             is_lookup_pending: false,
+            cold_since: None,
         };
+
+        if info.takes_requests() {
+            let warm = old.filter(|old| old.takes_requests());
+            info.cold_since = warm.map_or(cold_since, |old| old.cold_since);
+        }
 
         if has_host_name(entry) {
             info.address = old.and_then(|old| old.address);
@@ -506,6 +576,10 @@ impl BackendInfo {
     fn is_excluded_by_order(&self) -> bool {
         let is_excluded = matches!(self.status, PickStatus::Drained | PickStatus::Disabled);
         is_excluded || weight_of(&self.entry) == 0
+    }
+
+    fn takes_requests(&self) -> bool {
+        self.status != PickStatus::Down && !self.is_excluded_by_order()
     }
 
     /// Adjusts a backend's errors to its new status. `old` is `None` if it was not in the pool.
@@ -548,7 +622,7 @@ impl Snapshot {
 
     fn choose(
         &self,
-        scope: PickScope,
+        options: PickOptions,
         key: Option<u64>,
         accept: &impl Fn(&Slot) -> bool,
     ) -> Option<&Arc<Slot>> {
@@ -563,8 +637,7 @@ impl Snapshot {
         };
         let is_ejected = |slot: &Slot| self.is_ejected(candidates, slot, key);
 
-        let stays_in_zone =
-            scope == PickScope::OwnZoneFirst && self.is_half_of_zone_usable(candidates);
+        let stays_in_zone = options.prefers_zone && self.stays_in_zone(candidates);
         if stays_in_zone && let Some(slot) = local.choose_working(key, accept, is_ejected) {
             return Some(slot);
         }
@@ -604,12 +677,12 @@ impl Snapshot {
         self.refreshed_outliers(candidates).is_ejected(slot, key)
     }
 
-    /// Whether at least half of the weight of this node's zone is ready and not ejected.
+    /// Applies the steering's rule for zones, in which only the pool knows whom it has ejected.
     #[inline]
-    fn is_half_of_zone_usable(&self, candidates: &WeightedSet) -> bool {
+    fn stays_in_zone(&self, candidates: &WeightedSet) -> bool {
         let ready_weight = self.subset(Subset::Local).total_weight();
         let ejected_weight = self.refreshed_outliers(candidates).ejected_local_weight();
-        (ready_weight - ejected_weight) * 2 >= self.zone_weight
+        !self.has_failed_over && is_zone_well(ready_weight - ejected_weight, self.zone_weight)
     }
 
     #[inline]

@@ -27,6 +27,7 @@ mod recent_bodies;
 #[cfg(feature = "tower")]
 mod service;
 pub(super) mod slot;
+mod slow_start;
 #[cfg(feature = "tower")]
 mod unresponsive;
 mod upstream;
@@ -39,7 +40,7 @@ use tokio::time::{sleep, timeout};
 #[cfg(feature = "tower")]
 pub use self::service::{Http2Client, PoolBody, PoolClient, RequestBody, UpstreamError};
 use self::{
-    backend_set::{BackendSet, PickScope},
+    backend_set::{BackendSet, PickOptions},
     checks::Probe,
     slot::Slot,
 };
@@ -62,7 +63,7 @@ impl Fleet {
         Pool {
             backend_set: self.get_or_create_backend_set(name.as_ref()),
             fleet: self.clone(),
-            scope: PickScope::AllZones,
+            options: PickOptions::default(),
         }
     }
 }
@@ -71,8 +72,7 @@ impl Fleet {
 ///
 /// A pick draws two different ready backends by weight, which defaults to 1. It keeps the first,
 /// unless the second works and would have fewer open requests for its weight. So a slow backend
-/// gets less, and none gets over three times its share. There are no latency averages and no slow
-/// start.
+/// gets less, and none gets over three times its share. There are no latency averages.
 ///
 /// - Consecutive errors eject a backend at this node, which the log calls "set aside".
 ///   `docs/balancer.md` has the rule, under "Failing backends".
@@ -121,19 +121,32 @@ impl Fleet {
 pub struct Pool {
     fleet: Fleet,
     backend_set: Arc<BackendSet>,
-    scope: PickScope,
+    options: PickOptions,
 }
 
 impl Pool {
     /// Makes this handle stay in the node's [zone](crate::Config::zone) while half of that zone's
-    /// weight is ready and not ejected. Otherwise it uses all zones. It also does so if the
-    /// filter of [`pick_where`](Self::pick_where) accepts no backend of the zone.
+    /// weight works and is not ejected. Otherwise it uses all zones. After failed checks or open
+    /// circuits, it returns once the zone has been well for 10 s.
+    ///
+    /// A pick also leaves the zone if the filter of [`pick_where`](Self::pick_where) accepts none
+    /// of its backends.
     #[must_use]
-    pub fn prefer_zone(self) -> Self {
-        Self {
-            scope: PickScope::OwnZoneFirst,
-            ..self
-        }
+    pub fn prefer_zone(mut self) -> Self {
+        self.backend_set.mark_zone_preferred();
+        self.options.prefers_zone = true;
+        self
+    }
+
+    /// Makes this handle start a backend slowly that is added, undrained or healthy again. Its
+    /// weight grows from a tenth to the whole within `window`.
+    ///
+    /// The backends that a node finds at its start are warm, so a balancer that restarts ramps
+    /// none. [`pick_by`](Self::pick_by) ignores the ramp, so each key moves only once.
+    #[must_use]
+    pub const fn slow_start(mut self, window: Duration) -> Self {
+        self.options.slow_start = Some(window);
+        self
     }
 
     /// Waits until the pool knows its backends and their drains: the fleet
@@ -181,7 +194,7 @@ impl Pool {
     /// [`NoBackend`], immediately, if no backend is ready.
     pub fn pick(&self) -> Result<Picked, NoBackend> {
         let key_hash = None;
-        self.backend_set.pick(self.scope, key_hash, &accept_any)
+        self.backend_set.pick(self.options, key_hash, &accept_any)
     }
 
     /// Like [`pick`](Self::pick), but chooses by a key and not by load. This suits caches and
@@ -200,7 +213,7 @@ impl Pool {
     pub fn pick_by(&self, key: impl AsRef<[u8]>) -> Result<Picked, NoBackend> {
         let key_hash = owner_hash(key.as_ref());
         self.backend_set
-            .pick(self.scope, Some(key_hash), &accept_any)
+            .pick(self.options, Some(key_hash), &accept_any)
     }
 
     /// Whether the pool has a ready backend, not counting failing ones that only the floor keeps in
@@ -230,7 +243,7 @@ impl Pool {
     pub fn pick_where(&self, accept: impl Fn(&str, &Backend) -> bool) -> Result<Picked, NoBackend> {
         let accept_slot = |slot: &Slot| accept(slot.name(), slot.upstream.entry());
         let key_hash = None;
-        self.backend_set.pick(self.scope, key_hash, &accept_slot)
+        self.backend_set.pick(self.options, key_hash, &accept_slot)
     }
 
     /// Returns a future that runs `check` for each backend at every `interval`, until it is
@@ -291,7 +304,7 @@ impl fmt::Debug for Pool {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Pool")
             .field("name", self.backend_set.name())
-            .field("scope", &self.scope)
+            .field("options", &self.options)
             .finish_non_exhaustive()
     }
 }

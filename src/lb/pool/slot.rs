@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::{fmt, net::SocketAddr, num::NonZero};
 
-use tokio::sync::watch;
+use tokio::{sync::watch, time::Instant};
 
 #[cfg(feature = "tower")]
 use super::client_cache::ClientCache;
@@ -43,6 +43,8 @@ pub(super) struct Slot {
     /// consistent-hashing rings.
     pub(super) hash: u64,
     pub(super) upstream: Upstream,
+    /// The start of the backend's slow start, if it has one.
+    pub(super) cold_since: Option<Instant>,
     #[cfg(feature = "tower")]
     pub(super) break_judge: Option<Arc<BreakJudge>>,
     /// Becomes true when an order takes the backend out of the pool. The channel outlives the slot.
@@ -67,6 +69,7 @@ impl Slot {
             hash: owner_hash(counter.target.as_bytes()),
             upstream: Upstream::new(Arc::clone(&counter.target), address, entry),
             is_kept_by_floor: false,
+            cold_since: None,
             pool_successes: Arc::default(),
             #[cfg(feature = "tower")]
             break_judge: None,

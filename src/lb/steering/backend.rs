@@ -61,7 +61,7 @@ impl Orders {
             .is_some_and(|entry| entry.address.is_some())
     }
 
-    fn pools(&self) -> impl Iterator<Item = &str> {
+    pub(super) fn pools(&self) -> impl Iterator<Item = &str> {
         self.entry.as_deref().into_iter().flat_map(pools_of)
     }
 
@@ -356,7 +356,29 @@ impl SteeredBackend {
         !fails || is_about_other_service
     }
 
-    pub(super) fn current_pool_entries(&self, networks: &[IpNetwork]) -> Box<[PoolEntry]> {
+    /// Whether the applied entry is in this `zone`. No backend is in the zone of a node without one.
+    pub(super) fn is_in_zone(&self, zone: Option<&str>) -> bool {
+        let entry = self.applied.entry.as_ref();
+        zone.is_some() && entry.is_some_and(|entry| entry.zone.as_deref() == zone)
+    }
+
+    /// The weight with which the backend counts for a pool's part in this `zone`. A new backend
+    /// counts from its first good check, or adding several would send the requests away.
+    fn weight_in_zone(&self, pool: &str, zone: Option<&str>) -> u32 {
+        let is_established = self.first_check_deadline.is_none();
+        if !self.is_in_zone(zone) || !self.applied.names_pool(pool) || !is_established {
+            return 0;
+        }
+
+        let entry = self.applied.entry.as_ref();
+        entry.and_then(|entry| entry.weight).unwrap_or(1)
+    }
+
+    pub(super) fn current_pool_entries(
+        &self,
+        networks: &[IpNetwork],
+        zone: Option<&str>,
+    ) -> Box<[PoolEntry]> {
         let desired = self.desired_orders(networks);
         let desired_pools = self.served_pools(&desired);
         let health_pools = self.health_pools();
@@ -380,6 +402,7 @@ impl SteeredBackend {
                 state: self.state_in(pool),
                 held_since: is_held_here.then(|| self.ordered_at()),
                 evidence: decides_health.then(|| self.evidence(pool)),
+                weight_in_zone: self.weight_in_zone(pool, zone),
                 has_verdict: has_verdict && self.applied.names_pool(pool),
             });
         }

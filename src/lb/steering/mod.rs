@@ -7,7 +7,7 @@
 //! operator's drain, disabled entry, weight of 0 or removal.
 //!
 //! `input` is the input and `outcome` the result. `backend` is one backend, `pool` has the counts,
-//! `floor` has the rules, and `saved_state` is the state that survives a restart.
+//! `floor` has the rules, `zone` keeps requests near, and `saved_state` survives a restart.
 
 mod backend;
 mod floor;
@@ -17,12 +17,12 @@ mod pool;
 mod saved_state;
 #[cfg(test)]
 mod tests;
+mod zone;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-pub(super) use self::backend::pools_of;
 #[cfg(all(feature = "control", unix))]
 pub(crate) use self::outcome::drain_hold_for_condition;
 pub use self::{
@@ -30,6 +30,7 @@ pub use self::{
     floor::{Evidence, FloorRules, MinReady},
     outcome::{Hold, HoldCause, PoolMargin},
 };
+pub(super) use self::{backend::pools_of, zone::is_zone_well};
 use self::{
     backend::{Orders, SteeredBackend},
     floor::{EvidenceCounts, HealthFloor},
@@ -58,6 +59,8 @@ pub(crate) struct SteeringRules {
     pub(crate) is_embedded: bool,
     /// Whether the node is an agent without a balancer. Such a node holds no order.
     pub(crate) has_no_balancer: bool,
+    /// The pools whose backends in other zones are marked as standbys.
+    pub(crate) prefer_zone: BTreeSet<String>,
 }
 
 /// The floor for health of a pool that the application picks from, unless its rules set one.
@@ -71,6 +74,8 @@ const CATCH_UP_DELAY: Duration = Duration::from_secs(3);
 #[derive(Default)]
 pub(crate) struct Steering {
     pub(crate) rules: SteeringRules,
+    /// This node's zone.
+    zone: Option<String>,
     backends: BTreeMap<Arc<str>, Box<SteeredBackend>>,
     pub(in crate::lb) pools: BTreeMap<String, PoolCounts>,
     /// The listed backends that do not work here, or that are also in a pool in which they are not
@@ -82,7 +87,7 @@ pub(crate) struct Steering {
     picked_pools: BTreeSet<String>,
     /// The pools whose counts have changed since they were last reconciled.
     dirty_pools: BTreeSet<String>,
-    /// The pools that this node checks until a deadline.
+    /// The pools that this node checks until a deadline, or whose requests return to its zone then.
     pools_with_timeout: BTreeSet<String>,
     /// The new backends, by the end of their wait for a first check.
     first_check_deadlines: BTreeSet<(MonoTime, Arc<str>)>,
@@ -101,6 +106,8 @@ pub(crate) struct Steering {
     revision: u64,
     /// The backends on which the decision may have changed since the caller last emptied this set.
     pub(crate) changed: BTreeSet<Arc<str>>,
+    /// The picked pools whose requests may have left or returned to this zone, likewise.
+    pub(crate) moved_pools: BTreeSet<String>,
 }
 
 impl Steering {
@@ -124,7 +131,6 @@ impl Steering {
         self.frozen.is_some()
     }
 
-    #[cfg(any(unix, test))]
     pub(crate) const fn has_synced(&self) -> bool {
         self.has_synced
     }
@@ -323,6 +329,28 @@ impl Steering {
         self.recompute_everything(now);
     }
 
+    /// Sets this node's zone, which a certificate may determine after the steering was created.
+    pub(crate) fn set_zone(&mut self, zone: Option<&str>, now: MonoTime) {
+        if self.zone.as_deref() != zone {
+            self.zone = zone.map(Into::into);
+            self.recompute_everything(now);
+        }
+    }
+
+    /// Whether a pool's requests stay in this node's zone, at a balancer that prefers it.
+    pub(crate) fn stays_in_zone(&self, pool: &str) -> bool {
+        self.pools
+            .get(pool)
+            .is_some_and(|pool| pool.own_zone.keeps_requests())
+    }
+
+    /// Whether failures have sent a pool's requests to the other zones, and they have not returned.
+    pub(crate) fn has_failed_over(&self, pool: &str) -> bool {
+        self.pools
+            .get(pool)
+            .is_some_and(|pool| pool.own_zone.has_failed_over())
+    }
+
     /// Notes this node's returns. After each, the floors hold new orders for a moment.
     pub(crate) fn set_return_count(&mut self, return_count: u32, now: MonoTime) {
         let previous_count = std::mem::replace(&mut self.return_count, return_count);
@@ -479,7 +507,7 @@ impl Steering {
             return;
         };
 
-        let pool_entries = backend.current_pool_entries(&self.rules.networks);
+        let pool_entries = backend.current_pool_entries(&self.rules.networks, self.zone.as_deref());
         let previous_entries = std::mem::replace(&mut backend.pool_entries, pool_entries);
         if backend.is_exception() {
             self.exceptions.insert(Arc::clone(name));
@@ -517,11 +545,29 @@ impl Steering {
         }
     }
 
+    /// Decides whether a pool's requests stay in this zone, and marks what that changes.
+    fn update_zone(&mut self, name: &str, now: MonoTime) {
+        let Some(pool) = self.pools.get_mut(name) else {
+            return;
+        };
+        if !pool.own_zone.update(self.has_synced, now) {
+            return;
+        }
+
+        if self.rules.prefer_zone.contains(name) {
+            self.changed.extend(pool.backends.iter().cloned());
+        }
+        if self.picked_pools.contains(name) {
+            self.moved_pools.insert(name.into());
+        }
+    }
+
     /// Brings the pools whose counts have changed up to date.
     fn reconcile_pools(&mut self, now: MonoTime) {
         while let Some(name) = self.dirty_pools.pop_first() {
             self.update_trust(&name, now);
             self.apply_held_orders(&name, now);
+            self.update_zone(&name, now);
 
             if let Some(pool) = self.pools.get(&name)
                 && pool.backends.is_empty()
@@ -529,8 +575,8 @@ impl Steering {
                 self.pools.remove(&name);
             }
 
-            let checks_until = self.pools.get(&name).and_then(|pool| pool.checks_until);
-            if checks_until.is_some() {
+            let timeout = self.pools.get(&name).and_then(PoolCounts::next_timeout);
+            if timeout.is_some() {
                 self.pools_with_timeout.insert(name);
             } else {
                 self.pools_with_timeout.remove(&name);
@@ -609,7 +655,7 @@ impl Steering {
 
         self.pools_with_timeout
             .iter()
-            .filter_map(|pool| self.pools.get(pool)?.checks_until)
+            .filter_map(|pool| self.pools.get(pool)?.next_timeout())
             .chain(first_check)
             .chain(self.catches_up_until)
             .min()

@@ -133,6 +133,8 @@ pub(crate) struct SteeringDecision {
     pub(crate) kept_by_floor_in: Vec<String>,
     /// The pools in which health excludes the backend, if another pool keeps it.
     pub(crate) down_in: Vec<String>,
+    /// The pools whose requests stay in this node's zone, which is not the backend's.
+    pub(crate) standby_in: Vec<String>,
     /// The backend is new and has passed no check, whether or not the floor keeps it in use.
     pub(crate) is_first_check_pending: bool,
     /// This node checks the backend even if it is not assigned to it.
@@ -227,11 +229,25 @@ impl Steering {
             passes_local_check: has_open_circuit && health.own == HealthStatus::Healthy,
             kept_by_floor_in,
             down_in,
+            standby_in: self.standby_pools(backend),
             is_first_check_pending: is_new,
             is_locally_checked: is_new || self.is_any_locally_checked(&pools),
             hold,
             drain_hold,
         }
+    }
+
+    fn standby_pools(&self, backend: &SteeredBackend) -> Vec<String> {
+        if backend.is_in_zone(self.zone.as_deref()) {
+            return Vec::new();
+        }
+
+        backend
+            .applied
+            .pools()
+            .filter(|pool| self.rules.prefer_zone.contains(*pool) && self.stays_in_zone(pool))
+            .map(Into::into)
+            .collect()
     }
 
     /// Whether the pools are not known yet. Until they are, every order counts, and none is

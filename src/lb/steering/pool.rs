@@ -8,6 +8,7 @@ use std::time::{Duration, SystemTime};
 use super::floor::{
     BackendCounts, Evidence, EvidenceCounts, HealthFloor, StateInPool, TrustedSource, add_if,
 };
+use super::zone::OwnZone;
 use crate::lb::live_nodes::MonoTime;
 
 /// The time for which a node continues to check a pool after the fleet's verdicts leave enough
@@ -34,6 +35,8 @@ pub(in crate::lb) struct PoolEntry {
     pub(super) evidence: Option<Evidence>,
     /// The backend is listed in this pool and has a verdict, so somebody checks the pool.
     pub(super) has_verdict: bool,
+    /// The backend's weight if it is in this node's zone, and otherwise 0.
+    pub(super) weight_in_zone: u32,
 }
 
 #[derive(Debug, Default)]
@@ -50,7 +53,8 @@ pub(in crate::lb) struct PoolCounts {
     pub(super) trusted_source: TrustedSource,
     evidence: EvidenceCounts,
     /// The time until which this node checks the pool itself, although it trusts the fleet again.
-    pub(super) checks_until: Option<MonoTime>,
+    checks_until: Option<MonoTime>,
+    pub(super) own_zone: OwnZone,
 }
 
 impl PoolCounts {
@@ -78,6 +82,8 @@ impl PoolCounts {
             self.unlisted.add(pool_entry.state, delta);
         }
 
+        self.own_zone
+            .add(pool_entry.weight_in_zone, pool_entry.state, delta);
         add_if(&mut self.new_backends, pool_entry.is_new, delta);
         add_if(
             &mut self.backends_with_verdict,
@@ -115,6 +121,11 @@ impl PoolCounts {
         let has_new_source = self.trusted_source != previous_source;
         let has_toggled_checks = self.is_locally_checked() != was_locally_checked;
         has_new_source || has_toggled_checks
+    }
+
+    pub(super) fn next_timeout(&self) -> Option<MonoTime> {
+        let timeouts = [self.checks_until, self.own_zone.returns_at()];
+        timeouts.into_iter().flatten().min()
     }
 
     pub(super) fn is_locally_checked(&self) -> bool {

@@ -26,6 +26,7 @@ mod pool_client;
 mod pool_faults;
 mod pool_keys;
 #[cfg(feature = "tower")]
+mod pool_options;
 mod pool_outages;
 mod programs;
 mod quiet_flows;

@@ -19,3 +19,4 @@ mod story;
 mod twin;
 mod unused;
 mod verdicts;
+mod zones;

@@ -39,6 +39,8 @@ pub(super) struct PoolSettings {
     min_ready: Option<MinReady>,
     /// The fleet's verdicts apply to this pool even at a balancer that runs its own checks of it.
     shared_health: bool,
+    /// The pool's requests stay in this node's zone while half of its weight there works.
+    prefer_zone: bool,
 }
 
 /// The `[health]` table: see [`HealthRules`].
@@ -123,6 +125,9 @@ impl FleetPolicy {
         for (name, pool) in &self.pools {
             if let Some(min_ready) = pool.min_ready {
                 rules.min_ready.pools.insert(name.clone(), min_ready);
+            }
+            if pool.prefer_zone {
+                rules.prefer_zone.insert(name.clone());
             }
         }
 

@@ -43,7 +43,8 @@ pub(super) fn list(answer: &BackendList) -> Report {
     let table = rows(&sorted, state_text, unlimited_width, has_colours());
     report = report
         .lines(table)
-        .lines(backends.iter().flat_map(differences));
+        .lines(backends.iter().flat_map(differences))
+        .lines(answer.routes.iter().map(|route| sanitize(&route.text)));
     with_remarks(report, answer).fields(answer)
 }
 

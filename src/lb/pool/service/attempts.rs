@@ -26,6 +26,8 @@ pub(super) struct Attempts {
     /// Whether the first attempt has met a GOAWAY, which must not move a key to another backend.
     may_reuse_backend: bool,
     pub(super) failures: Vec<(Upstream, AttemptFailure)>,
+    /// The backends that have answered with a status after which the request was repeated.
+    rejected_by: Vec<Upstream>,
 }
 
 impl Attempts {
@@ -36,6 +38,7 @@ impl Attempts {
             key,
             may_reuse_backend: false,
             failures: Vec::new(),
+            rejected_by: Vec::new(),
         }
     }
 
@@ -43,14 +46,43 @@ impl Attempts {
     /// accepted a connection may get another attempt.
     pub(super) fn pick(&self, pool: &Pool) -> Result<PendingAttempt, NoBackend> {
         let backends = &pool.backend_set;
-        let is_untried = |slot: &Slot| self.may_reuse_backend || self.failure_at(slot).is_none();
-        if let Ok(picked) = backends.pick(pool.scope, self.key, &is_untried) {
+        let is_untried = |slot: &Slot| self.may_reuse_backend || self.is_untried(slot);
+        if let Ok(picked) = backends.pick(pool.options, self.key, &is_untried) {
             return Ok(PendingAttempt::new(picked));
         }
 
         let has_connected = |slot: &Slot| self.has_connected_to(slot);
-        let picked = backends.pick(pool.scope, self.key, &has_connected)?;
+        let picked = backends.pick(pool.options, self.key, &has_connected)?;
         Ok(PendingAttempt::new(picked))
+    }
+
+    /// Picks another backend for a request to which the `current` attempt has an unwanted answer;
+    /// `None` if the request may not be repeated, or no untried backend is left.
+    pub(super) fn pick_after_status(
+        &mut self,
+        pool: &Pool,
+        current: &PendingAttempt,
+    ) -> Option<PendingAttempt> {
+        self.rejected_by.push(current.picked().upstream().clone());
+        self.may_reuse_backend = false;
+        if !self.is_idempotent() || self.count() >= ATTEMPTS_MAX {
+            return None;
+        }
+
+        let is_untried = |slot: &Slot| self.is_untried(slot);
+        let picked = pool.backend_set.pick(pool.options, self.key, &is_untried);
+        picked.ok().map(PendingAttempt::new)
+    }
+
+    /// The number of attempts that have ended.
+    const fn count(&self) -> usize {
+        self.failures.len() + self.rejected_by.len()
+    }
+
+    fn is_untried(&self, slot: &Slot) -> bool {
+        let mut rejected_by = self.rejected_by.iter();
+        self.failure_at(slot).is_none()
+            && !rejected_by.any(|upstream| is_same_backend(upstream, slot))
     }
 
     /// Whether the last failed attempt at a backend had a connection.
@@ -109,7 +141,7 @@ impl Attempts {
         attempt.report(failure, root_cause);
         let picked = attempt.end();
 
-        let is_first_keyed_attempt = self.key.is_some() && self.failures.is_empty();
+        let is_first_keyed_attempt = self.key.is_some() && self.count() == 0;
         self.may_reuse_backend = is_first_keyed_attempt && causes(error).any(is_refused_stream);
 
         // A request that may have arrived is repeated only once, so that one that crashes its
@@ -118,7 +150,7 @@ impl Attempts {
         self.failures.push((picked.upstream().clone(), failure));
 
         let is_safe_to_repeat = failure != AttemptFailure::MaybeProcessed || may_send_twice;
-        self.failures.len() < ATTEMPTS_MAX && is_safe_to_repeat
+        self.count() < ATTEMPTS_MAX && is_safe_to_repeat
     }
 
     pub(super) fn is_idempotent(&self) -> bool {

@@ -8,7 +8,9 @@ use std::{error::Error, fmt, io, pin::Pin, pin::pin, time::Duration};
 use bytes::Bytes;
 use http::header::{CONTENT_LENGTH, COOKIE, HOST, TRANSFER_ENCODING};
 use http::uri::{InvalidUri, Scheme};
-use http::{HeaderMap, HeaderValue, Method, Request, Response, Version, request::Parts};
+use http::{
+    HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Version, request::Parts,
+};
 use http_body::Body;
 use hyper_util::client::legacy;
 use tokio::{sync::Semaphore, time::timeout};
@@ -22,6 +24,7 @@ use super::{
     body::PoolBody,
     failure::{AnswerTimeout, AttemptFailure},
     outcome::PendingAttempt,
+    status_retries::StatusRetries,
 };
 use crate::lb::pool::{
     Pool, Upstream,
@@ -64,6 +67,7 @@ impl Pool {
             scheme: Scheme::HTTP,
             hash_key: None,
             answer_timeout: None,
+            status_retries: None,
         };
 
         PoolClient(Arc::new(Sender {
@@ -127,6 +131,7 @@ struct SendOptions {
     scheme: Scheme,
     hash_key: Option<Arc<KeyHash>>,
     answer_timeout: Option<Duration>,
+    status_retries: Option<Arc<StatusRetries>>,
 }
 
 struct Clients<S> {
@@ -165,6 +170,20 @@ impl<S> PoolClient<S> {
     pub fn answer_within(self, limit: Duration) -> Self {
         self.with_options(SendOptions {
             answer_timeout: Some(limit),
+            ..self.0.options.clone()
+        })
+    }
+
+    /// Repeats an idempotent request at another backend if its response has one of these statuses,
+    /// such as 502 and 503. The caller gets the last response. By default no response is repeated.
+    ///
+    /// A request still has at most three attempts, and none after 64 KiB of its body were read.
+    /// The client has a budget of 100 such repetitions, to which every second response with another
+    /// status adds one. So a pool that fails everywhere gets little extra load.
+    pub fn retry_on(self, statuses: impl IntoIterator<Item = StatusCode>) -> Self {
+        let retries = StatusRetries::new(statuses.into_iter().collect());
+        self.with_options(SendOptions {
+            status_retries: Some(Arc::new(retries)),
             ..self.0.options.clone()
         })
     }
@@ -278,32 +297,92 @@ where
         upload: Upload,
         mut call: BackendCall<S::Future, Out>,
     ) -> Result<Response<PoolBody<Out>>, BoxError> {
+        let mut rejected_response = None;
         loop {
             let answer_timeout = self.options.answer_timeout;
-            let error = match await_answer(answer_timeout, &upload, pin!(call)).await {
-                Ok(response) => return Ok(attempts.on_response(attempt, response)),
-                Err(source) => UpstreamError {
-                    upstream: attempt.picked().upstream().clone(),
-                    source,
-                },
+            let (next_attempt, body) = match await_answer(answer_timeout, &upload, pin!(call)).await
+            {
+                Ok(response) => {
+                    let next = self.attempt_after_status(
+                        &mut attempts,
+                        &attempt,
+                        &upload,
+                        response.status(),
+                    );
+                    let response = attempts.on_response(attempt, response);
+                    let Some(next) = next else {
+                        return Ok(response);
+                    };
+
+                    // Boxed, so that the future of every request need not have room for it.
+                    rejected_response = Some(Box::new(response));
+                    next
+                }
+                Err(source) => {
+                    let upstream = attempt.picked().upstream().clone();
+                    let error = UpstreamError { upstream, source };
+                    let Some(next) =
+                        self.attempt_after_error(&mut attempts, attempt, &upload, &error)
+                    else {
+                        // The backend's error says more than the absence of another backend.
+                        return rejected_response
+                            .map(|response| *response)
+                            .ok_or_else(|| error.into());
+                    };
+                    next
+                }
             };
 
-            let may_repeat = report_failure(&mut attempts, attempt, &upload, &error);
-            if !may_repeat {
-                return Err(error.into());
-            }
-            let Some(body) = upload.body_for_attempt() else {
-                return Err(error.into());
-            };
-
-            let Ok(next_attempt) = attempts.pick(&self.clients.pool) else {
-                // The backend's error says more than the absence of another backend.
-                return Err(error.into());
-            };
             attempt = next_attempt;
             let original_head = None; // the first attempt has consumed it
             call = self.start_attempt(&attempts, &attempt, original_head, body);
         }
+    }
+
+    /// The next attempt, if the request is to be repeated after a response with this status.
+    fn attempt_after_status(
+        &self,
+        attempts: &mut Attempts,
+        attempt: &PendingAttempt,
+        upload: &Upload,
+        status: StatusCode,
+    ) -> Option<(PendingAttempt, RequestBody)> {
+        let retries = self.options.status_retries.as_ref()?;
+        if !retries.applies_to(status) {
+            retries.deposit();
+            return None;
+        }
+
+        // The body is taken last, because that ends the current attempt's upload.
+        let next = attempts.pick_after_status(&self.clients.pool, attempt)?;
+        let body = if retries.withdraw() {
+            upload.body_for_attempt()
+        } else {
+            None
+        };
+        let Some(body) = body else {
+            drop(next.end()); // nothing was sent, so there is nothing to report
+            return None;
+        };
+        Some((next, body))
+    }
+
+    /// Reports a failed attempt, and returns the next if one may follow.
+    fn attempt_after_error(
+        &self,
+        attempts: &mut Attempts,
+        attempt: PendingAttempt,
+        upload: &Upload,
+        error: &UpstreamError,
+    ) -> Option<(PendingAttempt, RequestBody)> {
+        let may_repeat = report_failure(attempts, attempt, upload, error);
+        if !may_repeat {
+            return None;
+        }
+
+        let body = upload.body_for_attempt()?;
+        let next = attempts.pick(&self.clients.pool).ok()?;
+        Some((next, body))
     }
 }
 

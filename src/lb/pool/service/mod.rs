@@ -17,6 +17,7 @@ mod http2_dial;
 mod large_head;
 mod outcome;
 mod request_body;
+mod status_retries;
 
 pub use self::{
     body::PoolBody,

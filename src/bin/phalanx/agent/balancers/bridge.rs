@@ -419,6 +419,7 @@ impl Bridge {
             removed_backends_gate,
             check_results,
             can_close,
+            ignores_standbys,
         } = report;
 
         // The details of a backend are displayed only if it is reported, so a backend that is
@@ -450,6 +451,7 @@ impl Bridge {
         view.knows_scopes = true;
         view.follows_only_list = self.follows_only_list;
         self.usable_pools.clone_from(&view.pools);
+        view.stays_in_zone = self.zone_preferences(&view, ignores_standbys);
 
         // An observer's check results would steer the balancers of other nodes.
         if !self.is_observing() {
@@ -460,6 +462,23 @@ impl Bridge {
 
         self.save_ledger();
         self.last_poll_duration = Some(self.desired_known_at.elapsed());
+    }
+
+    /// For each of the balancer's pools with `prefer-zone`, whether its requests stay in the zone.
+    fn zone_preferences(
+        &self,
+        view: &BalancerView,
+        ignores_standbys: bool,
+    ) -> BTreeMap<String, bool> {
+        let mut preferences = self.node.fleet.zone_preferences();
+        preferences.retain(|pool, _| view.pools.as_ref().is_none_or(|pools| pools.contains(pool)));
+
+        if ignores_standbys || self.is_observing() {
+            for stays in preferences.values_mut() {
+                *stays = false;
+            }
+        }
+        preferences
     }
 
     /// The backends that must be reported even if the driver has no `evidence` on them.

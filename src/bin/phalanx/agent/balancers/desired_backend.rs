@@ -46,6 +46,8 @@ pub(super) struct DesiredBackend {
     pub(super) labels: BackendLabels,
     /// The pools in which health excludes the backend, although another pool keeps it ready.
     pub(super) down_in: Vec<String>,
+    /// The pools whose requests stay in this node's zone, which is not the backend's.
+    pub(super) standby_in: Vec<String>,
     pub(super) state: BackendState,
     pub(super) reason: String,
     /// A drain is active, even if this node holds it back.
@@ -139,6 +141,7 @@ impl DesiredBackend {
             other_pools: entry.other_pools.clone(),
             labels: entry.labels.clone(),
             down_in: view.down_in.clone(),
+            standby_in: view.standby_in.clone(),
             state: view.state,
             reason: view.why.clone(),
             verdict: Verdict::new(view, local_id, checks),
@@ -158,6 +161,15 @@ impl DesiredBackend {
             .iter()
             .chain(&self.other_pools)
             .map(String::as_str)
+    }
+
+    pub(super) fn is_standby_in(&self, pool: &str) -> bool {
+        self.standby_in.iter().any(|own_pool| own_pool == pool)
+    }
+
+    /// Whether the backend is a standby in its `pool`.
+    pub(super) fn is_standby(&self) -> bool {
+        self.is_standby_in(self.pool.as_deref().unwrap_or_default())
     }
 
     /// Whether the backend's entry applies in a pool: it names that one, or none.

@@ -24,6 +24,8 @@ pub(super) struct BalancerReport {
     pub(super) check_results: BTreeMap<String, BalancerCheck>,
     /// The balancer supports a command to end connections.
     pub(super) can_close: bool,
+    /// The balancer sends requests to standbys as to any other backend.
+    pub(super) ignores_standbys: bool,
 }
 
 impl BalancerReport {

@@ -1,8 +1,13 @@
 //! Formats a pool's endpoints as a file for Envoy's endpoint discovery service (EDS). Does no I/O.
 //!
-//! The file groups the endpoints into *localities*, one for each zone.
+//! The file groups the endpoints into *localities*, one for each zone. Those with standbys have the
+//! priority 1, to which Envoy turns when too little of the priority 0 is healthy.
 
-use std::{collections::BTreeMap, fmt::Write as _, net::SocketAddr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::Write as _,
+    net::SocketAddr,
+};
 
 use serde_json::json;
 
@@ -13,6 +18,10 @@ use crate::agent::balancers::desired_backend::{DesiredBackend, weight_scaler};
 pub(super) type DrainingEndpoints = BTreeMap<SocketAddr, Option<String>>;
 
 const RESOURCE_TYPE: &str = "type.googleapis.com/envoy.config.endpoint.v3.ClusterLoadAssignment";
+/// Envoy keeps all requests at a priority while its healthy weight, times this percentage, is 100 %.
+/// So it leaves the zone when the steering would: below half.
+const PRIORITY_POLICY: &str =
+    r#""policy": {"overprovisioning_factor": 200, "weighted_priority_health": true}, "#;
 
 /// The file name of a pool, percent-encoded so that it cannot leave the directory.
 pub(super) fn file_name(pool: &str) -> String {
@@ -50,7 +59,7 @@ pub(super) fn format_file(
             continue;
         };
 
-        let fields = serving_fields(&backend.name, backend.weight.map(&scale_weight));
+        let fields = serving_fields(backend, backend.weight.map(&scale_weight));
         let lines = lines_by_zone.entry(backend.zone.as_deref()).or_default();
         add_endpoint(lines, address, &fields);
     }
@@ -60,28 +69,45 @@ pub(super) fn format_file(
         add_endpoint(lines, *address, r#""health_status": "DRAINING""#);
     }
 
+    let has_standbys = serving.iter().any(|backend| backend.is_standby());
+    let preferred_zones: BTreeSet<_> = serving
+        .iter()
+        .filter(|backend| !backend.is_standby())
+        .map(|backend| backend.zone.as_deref())
+        .collect();
+
+    let mut localities = Vec::new();
+    for (zone, lines) in &lines_by_zone {
+        let is_standby = has_standbys && !preferred_zones.contains(zone);
+        localities.push(format_locality(*zone, u8::from(is_standby), lines));
+    }
+    let localities = localities.join(", ");
+
     // `json!` quotes and escapes a string.
     let quoted_pool = json!(pool);
-    let localities = lines_by_zone
-        .iter()
-        .map(|(zone, lines)| format_locality(*zone, lines))
-        .collect::<Vec<_>>()
-        .join(", ");
+    let policy = if has_standbys { PRIORITY_POLICY } else { "" };
     let document = format!(
-        r#"{{"resources": [{{"@type": "{RESOURCE_TYPE}", "cluster_name": {quoted_pool}, "endpoints": [{localities}]}}]}}"#
+        r#"{{"resources": [{{"@type": "{RESOURCE_TYPE}", "cluster_name": {quoted_pool}, {policy}"endpoints": [{localities}]}}]}}"#
     );
     document + "\n"
 }
 
 /// The fields of an endpoint that takes requests, besides its address.
-fn serving_fields(backend: &str, weight: Option<u32>) -> String {
+fn serving_fields(backend: &DesiredBackend, weight: Option<u32>) -> String {
     let weight_field = match weight {
         Some(weight) => format!(r#""load_balancing_weight": {weight}, "#),
         None => String::new(),
     };
+
+    // Envoy's subsets select by the metadata under this name.
+    let labels = if backend.labels.is_empty() {
+        String::new()
+    } else {
+        format!(r#", "envoy.lb": {}"#, json!(backend.labels))
+    };
     let metadata = format!(
-        r#"{{"filter_metadata": {{"phalanx": {{"backend": {}}}}}}}"#,
-        json!(backend)
+        r#"{{"filter_metadata": {{"phalanx": {{"backend": {}}}{labels}}}}}"#,
+        json!(backend.name)
     );
 
     format!(r#""health_status": "HEALTHY", {weight_field}"metadata": {metadata}"#)
@@ -104,13 +130,18 @@ fn add_endpoint(lines: &mut String, address: SocketAddr, other_fields: &str) {
     );
 }
 
-fn format_locality(zone: Option<&str>, lines: &str) -> String {
+fn format_locality(zone: Option<&str>, priority: u8, lines: &str) -> String {
     let zone = match zone {
         Some(zone) => format!(r#""locality": {{"zone": {}}}, "#, json!(zone)),
         None => String::new(),
     };
 
-    format!("{{{zone}\"lb_endpoints\": [{lines}\n]}}")
+    let priority = match priority {
+        0 => String::new(),
+        _ => format!(r#""priority": {priority}, "#),
+    };
+
+    format!("{{{zone}{priority}\"lb_endpoints\": [{lines}\n]}}")
 }
 
 #[cfg(test)]

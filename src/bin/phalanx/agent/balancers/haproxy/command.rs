@@ -47,6 +47,15 @@ impl ServerChange {
 }
 
 impl SetServer {
+    /// Sorts a weight above 0 before all other changes, and a weight of 0 after them.
+    pub(super) const fn rank(&self) -> u8 {
+        match self.change {
+            ServerChange::Weight(0) => 2,
+            ServerChange::Weight(_) => 0,
+            _ => 1,
+        }
+    }
+
     /// Whether the server's `row` already shows the change.
     pub(super) fn is_in_effect(&self, row: &Row) -> bool {
         let mut changed = row.clone();

@@ -120,9 +120,11 @@ impl HaProxy {
     /// floor (the minimum that must remain of a pool) before it has any order.
     pub(super) async fn new(
         bridge: Bridge,
-        settings: HaProxySettings,
+        mut settings: HaProxySettings,
         location: FileLocation,
     ) -> Self {
+        settings.zone_pools = bridge.node.fleet.zone_preferences().into_keys().collect();
+
         let (files, saved) = StateFiles::open(&location);
         let SavedServers { mut rows, applied } = saved;
 

@@ -33,6 +33,9 @@ pub(in crate::agent) struct HaProxySettings {
     /// A draining server with sticky clients goes to maintenance once none has come within this
     /// timeout.
     sticky_timeout: Option<ConfiguredDuration>,
+    /// The pools whose `[pool.NAME]` has `prefer-zone`.
+    #[serde(skip)]
+    pub(super) zone_pools: Vec<String>,
 }
 
 fn default_name() -> String {
@@ -58,6 +61,10 @@ impl HaProxySettings {
 
     pub(super) fn has_pool(&self, pool: &str) -> bool {
         self.pools.is_empty() || self.pools.iter().any(|managed| managed == pool)
+    }
+
+    pub(super) fn prefers_zone(&self, pool: &str) -> bool {
+        self.zone_pools.iter().any(|zone_pool| zone_pool == pool)
     }
 
     pub(super) fn is_slot_name(&self, server: &str) -> bool {

@@ -9,6 +9,9 @@
 //! A server counts as a slot only if it has the prefix, and its line says `disabled` or its host
 //! name ends in `.invalid`.
 //!
+//! In a pool that prefers its zone, the slots with `backup` are *fallback slots*. Each backend has
+//! one of those too, since HAProxy cannot turn a server into a backup while it runs.
+//!
 //! A backend is *listed* if it is in the fleet's shared list. A section's *table* is the fleet's
 //! record of the backend that belongs in each slot. A pool's *floor* is the minimum that must
 //! remain of it.
@@ -39,7 +42,15 @@ pub(super) struct SpareServers {
     /// The slots that no backend has chosen. Each keeps its address while its tenant's new slot
     /// awaits a check.
     vacated: BTreeMap<ServerId, Option<SocketAddr>>,
+    fallback_slots: BTreeSet<ServerId>,
     pub(super) tables: SlotTables,
+}
+
+/// The slots of a section that share a table.
+struct SlotGroup<'a> {
+    pool: &'a str,
+    table: String,
+    slots: Vec<Slot<'a>>,
 }
 
 struct Slot<'a> {
@@ -99,7 +110,7 @@ impl<'a> Slot<'a> {
 
     /// Whether the slot takes no requests yet, although no check has failed.
     fn awaits_check(&self) -> bool {
-        !self.traffic.accepts_requests && !self.traffic.is_down
+        !self.traffic.accepts_requests && !self.traffic.is_down && self.row.weight > 0
     }
 
     fn is_set_up_for(&self, backend: &DesiredBackend) -> bool {
@@ -118,6 +129,10 @@ impl SpareServers {
     /// Whether the last call of [`Self::fill`] has found the server to be a slot.
     pub(super) fn is_slot(&self, server_id: &ServerId) -> bool {
         self.tenants.contains_key(server_id)
+    }
+
+    pub(super) fn is_fallback_slot(&self, server_id: &ServerId) -> bool {
+        self.fallback_slots.contains(server_id)
     }
 
     /// The name of the backend at a server; `None` for a free slot.
@@ -178,6 +193,7 @@ impl SpareServers {
         let mut unplaced = BTreeMap::new();
         self.tenants.clear();
         self.vacated.clear();
+        self.fallback_slots.clear();
 
         for (pool, rows) in sections {
             let (slot_rows, other_rows): (Vec<_>, Vec<_>) = rows.into_iter().partition(is_slot);
@@ -189,45 +205,76 @@ impl SpareServers {
                 .iter()
                 .map(|backend| (backend.address, &backend.name))
                 .collect();
-            let mut slots: Vec<_> = slot_rows
+            let (fallback_slots, slots): (Vec<_>, Vec<_>) = slot_rows
                 .into_iter()
                 .map(|row| Slot::new(row, runtime.traffic_of(row), applied(&row.id), &by_address))
-                .collect();
-            let usable_count = slots.iter().filter(|slot| slot.is_usable()).count();
+                .partition(|slot| slot.traffic.is_backup && settings.prefers_zone(pool));
 
-            // A leaving backend is listed only to keep the pool at its floor. Its slot goes to a
-            // replacement if there are too few slots for both.
-            desired.cold_sort_by_key(|backend| backend.is_leaving);
-            let staying_count = desired.partition_point(|backend| !backend.is_leaving);
-            desired.truncate(staying_count.max(usable_count));
+            if !fallback_slots.is_empty() {
+                let ids = fallback_slots.iter().map(|slot| slot.row.server_id());
+                self.fallback_slots.extend(ids);
 
-            let assigned_slots = self.update_table(pool, &slots, &desired, backends);
-            release_for_swap(&mut slots, &assigned_slots);
-
-            let reason = if usable_count == 0 {
-                UNRESOLVED_SLOTS_MESSAGE
-            } else {
-                "has no free slot for it"
-            };
-            let without_slot = self.assign(slots, &desired, &assigned_slots);
-            for name in without_slot {
-                unplaced.insert(name, format!("{pool} {reason}"));
+                // No section's name has a space. A backend without a fallback slot still works.
+                let table = format!("{pool} backup");
+                let group = SlotGroup {
+                    pool,
+                    table,
+                    slots: fallback_slots,
+                };
+                self.fill_group(group, desired.clone(), backends);
             }
+
+            let group = SlotGroup {
+                pool,
+                table: pool.into(),
+                slots,
+            };
+            unplaced.extend(self.fill_group(group, desired, backends));
         }
 
         unplaced
     }
 
-    /// Adds the backends that are missing from the section's table, and returns the slot index of
+    /// Assigns a group's slots. Returns the backends that get none, each with the reason.
+    fn fill_group(
+        &mut self,
+        mut group: SlotGroup<'_>,
+        mut desired: Vec<&DesiredBackend>,
+        backends: &DesiredBackends,
+    ) -> Vec<(String, String)> {
+        let usable_count = group.slots.iter().filter(|slot| slot.is_usable()).count();
+
+        // A leaving backend is listed only to keep the pool at its floor. Its slot goes to a
+        // replacement if there are too few slots for both.
+        desired.cold_sort_by_key(|backend| backend.is_leaving);
+        let staying_count = desired.partition_point(|backend| !backend.is_leaving);
+        desired.truncate(staying_count.max(usable_count));
+
+        let assigned_slots = self.update_table(&group, &desired, backends);
+        release_for_swap(&mut group.slots, &assigned_slots);
+
+        let reason = if usable_count == 0 && !group.slots.is_empty() {
+            UNRESOLVED_SLOTS_MESSAGE
+        } else {
+            "has no free slot for it"
+        };
+        let without_slot = self.assign(group.slots, &desired, &assigned_slots);
+        without_slot
+            .into_iter()
+            .map(|name| (name, format!("{} {reason}", group.pool)))
+            .collect()
+    }
+
+    /// Adds the backends that are missing from the group's table, and returns the slot index of
     /// each backend that has one.
     fn update_table(
         &mut self,
-        pool: &str,
-        slots: &[Slot<'_>],
+        group: &SlotGroup<'_>,
         desired: &[&DesiredBackend],
         backends: &DesiredBackends,
     ) -> BTreeMap<String, usize> {
-        let table = self.tables.sections.entry(pool.into()).or_default();
+        let SlotGroup { pool, slots, .. } = group;
+        let table = self.tables.sections.entry(group.table.clone()).or_default();
         if table.len() < slots.len() {
             table.resize(slots.len(), String::new());
         }
@@ -262,7 +309,7 @@ impl SpareServers {
 
             missing.remove(name);
             table[index].clone_from(name);
-            self.tables.edited.insert(pool.into());
+            self.tables.edited.insert(group.table.clone());
         }
 
         table[..slots.len()]

@@ -29,7 +29,10 @@ impl HaProxy {
         // Pairs of pool and backend, where HAProxy uses a backend that is unusable in other pools.
         let mut used = BTreeSet::new();
         for (row, (pool, name)) in self.backends() {
-            if self.reconciler.is_ordered_out(&row.id) {
+            // A backend's fallback slot says nothing that its other slot does not.
+            if self.reconciler.is_ordered_out(&row.id)
+                || self.reconciler.slots.is_fallback_slot(&row.id)
+            {
                 continue;
             }
 
@@ -38,6 +41,13 @@ impl HaProxy {
                 Some((UnusedCause::Failing, "the fleet's checks fail".into()))
             } else if self.reconciler.applied_order(&row.id).is_some() {
                 Some((UnusedCause::Pending, "an order keeps it out".into()))
+            } else if self.reconciler.is_standing_by(&row.id)
+                && row.admin_state() == AdminState::Ready
+            {
+                // A standby that works counts for the floor.
+                traffic
+                    .is_down
+                    .then(|| (UnusedCause::Failing, "its checks fail".into()))
             } else {
                 reason_in_haproxy(row, traffic, active_sections.contains(row.pool()))
             };

@@ -213,6 +213,7 @@ impl TemplateDriver {
 
         report.view.servers = backends.iter().map(DesiredBackend::server).collect();
         report.view.pools = pools;
+        report.ignores_standbys = !self.source.mentions_standby();
         self.bridge.report(report);
     }
 

@@ -182,6 +182,12 @@ impl TemplateSource {
         self.usage()?.pools()
     }
 
+    /// Whether the template can read a backend's field `standby`.
+    pub(super) fn mentions_standby(&self) -> bool {
+        let latest = self.latest.as_ref();
+        latest.is_some_and(|version| version.text.contains("standby"))
+    }
+
     /// The backends that the template selects by name.
     pub(super) fn named_backends(&self) -> BTreeSet<String> {
         self.usage()
@@ -340,6 +346,7 @@ fn template_row(backend: &DesiredBackend) -> TemplateRow {
         reason: backend.reason.clone(),
         is_down: !backend.is_ready() || backend.weight == Some(0),
         is_unhealthy: backend.is_unhealthy(),
+        is_standby: backend.is_standby(),
     }
 }
 

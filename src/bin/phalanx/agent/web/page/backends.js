@@ -1,6 +1,6 @@
 // The backends, by pool, as a grid with a column for each balancer.
 // A folded pool shows only its first troubled backends. An expanded backend gives its reasons.
-import { byId, clicked, fillRows, setText } from "./dom.js";
+import { byId, clicked, element, fillRows, setText } from "./dom.js";
 import { matches, showFound, words } from "./filter.js";
 import { byLevel, compare, listed, placeOf, plural, span, worstFirst } from "./format.js";
 import { backendCells, cellAt, describe, poolCells, showCells, showLegend, takeColumns } from "./grid.js";
@@ -33,7 +33,8 @@ export function takeBackends(report, find) {
 }
 
 export function showBackends() {
-  const { backends = [], pools = [], count = 0, ready = 0, silent = [] } = last;
+  const { backends = [], pools = [], count = 0, ready = 0, silent = [], routes = [] } = last;
+  byId("routes").replaceChildren(...routes.map(({ text, stays }) => element("li", text[0].toUpperCase() + text.slice(1), `status ${stays ? "note" : "warn"}`)));
   setText(byId("backend-count"), count ? `${ready} of ${count} ready` : "");
   const members = new Map(pools.map((pool) => [pool.name, []]));
   for (const backend of backends) for (const pool of backend.pools.length ? backend.pools : [null]) members.get(pool).push(backend);

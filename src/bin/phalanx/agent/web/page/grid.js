@@ -16,6 +16,7 @@ const KINDS = {
   kept: "fails, but kept by the floor",
   open: "draining",
   out: "out of use",
+  standby: "a standby in another zone",
   differs: "differs from the orders",
   unknown: "not known",
   absent: "not at this balancer",
@@ -67,6 +68,7 @@ export function cellAt(pool, backend, at) {
   if (at.unusable) return { kind: "failing", why: at.unusable };
   if (at.differs) return { kind: "differs", why: at.differs };
   if (at.obeys) return { kind: "out", why: backend.state };
+  if (at.standby_in?.includes(pool)) return { kind: "standby", why: KINDS.standby };
   return { kind: "used", why: KINDS.used };
 }
 

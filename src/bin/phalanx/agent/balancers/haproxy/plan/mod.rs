@@ -18,6 +18,7 @@ use std::{
     net::SocketAddr,
 };
 
+use phalanx::for_command::compact_sort::ColdSort as _;
 use phalanx::lb::{BackendState, external::PoolServer};
 
 use self::server::{DesiredServer, ManagedServer};
@@ -115,6 +116,12 @@ impl Reconciler {
     pub(super) fn is_ordered_out(&self, server_id: &ServerId) -> bool {
         self.desired(server_id)
             .is_some_and(DesiredServer::is_ordered_out)
+    }
+
+    /// Whether a server has the weight 0 only because its pool prefers the zone.
+    pub(super) fn is_standing_by(&self, server_id: &ServerId) -> bool {
+        self.desired(server_id)
+            .is_some_and(|desired| desired.is_standing_by)
     }
 
     /// Whether an order takes a server out, and requires its connections to be ended.
@@ -261,6 +268,11 @@ impl Reconciler {
             }
         }
 
+        // Standbys come in before the zone's servers go out, and leave after those have returned.
+        if !inputs.settings.zone_pools.is_empty() {
+            plan.commands.cold_sort_by_key(SetServer::rank);
+        }
+
         plan
     }
 
@@ -384,6 +396,10 @@ impl Reconciler {
             for (row, backend) in rows.iter().copied().zip(backends.iter().copied()) {
                 let mut desired = self.desired_by_orders(row, backend, inputs);
                 desired.weight = desired.weight.map(&scale_weight);
+                if self.is_to_stand_by(row, runtime.traffic_of(row), backend) {
+                    desired.is_standing_by = true;
+                    desired.weight = Some(0);
+                }
 
                 let is_in_pool = if desired.is_slot {
                     desired.address.is_some()
@@ -446,6 +462,7 @@ impl Reconciler {
             is_verdict: false,
             is_closing: backend.is_some_and(|backend| backend.is_closing),
             weight: backend.and_then(|backend| weight_in(row.pool(), backend)),
+            is_standing_by: false,
             address,
         }
     }
@@ -462,7 +479,28 @@ impl Reconciler {
             .order
             .is_some_and(|order| order != AdminState::Ready);
 
-        is_manual || is_ordered || row.weight == 0
+        let was_standing_by = server.is_some_and(|server| server.applied.weight == Some(0));
+        is_manual || is_ordered || (row.weight == 0 && !was_standing_by)
+    }
+
+    /// Whether a server gets the weight 0 for `prefer-zone`. A standby has its weight only at its
+    /// fallback slot, to which HAProxy turns by itself once no other server is left.
+    fn is_to_stand_by(
+        &self,
+        row: &Row,
+        traffic: &Traffic,
+        backend: Option<&DesiredBackend>,
+    ) -> bool {
+        let Some(backend) = backend else {
+            return false;
+        };
+
+        let is_standby = backend.is_standby_in(row.pool());
+        if self.slots.is_fallback_slot(&row.id) {
+            !is_standby
+        } else {
+            is_standby && !traffic.is_backup
+        }
     }
 
     /// The backend at a server, with the orders on its scopes applied.

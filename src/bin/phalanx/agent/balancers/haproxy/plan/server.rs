@@ -43,6 +43,8 @@ pub(super) struct DesiredServer {
     /// The server's open connections are to be ended.
     pub(super) is_closing: bool,
     pub(super) weight: Option<u32>,
+    /// The weight is 0 only because the pool prefers its zone.
+    pub(super) is_standing_by: bool,
     pub(super) address: Option<SocketAddr>,
 }
 

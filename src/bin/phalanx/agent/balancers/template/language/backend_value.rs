@@ -23,7 +23,7 @@ use phalanx::lb::{BackendLabels, BackendState};
 use super::percent_encoding::undo_marks;
 use crate::agent::sync::lock;
 
-pub(super) const FIELDS: [&str; 14] = [
+pub(super) const FIELDS: [&str; 15] = [
     "address",
     "down",
     "host",
@@ -33,6 +33,7 @@ pub(super) const FIELDS: [&str; 14] = [
     "pool",
     "pools",
     "port",
+    "standby",
     "state",
     "unhealthy",
     "weight",
@@ -59,6 +60,7 @@ pub(in super::super) struct TemplateRow {
     pub(crate) reason: String,
     pub(crate) is_down: bool,
     pub(crate) is_unhealthy: bool,
+    pub(crate) is_standby: bool,
 }
 
 impl TemplateRow {
@@ -279,6 +281,7 @@ impl Object for BackendItem {
             ("weight", _) => row.weight.max(1).into(),
             ("down", _) => self.worst_row().is_down.into(),
             ("unhealthy", _) => self.worst_row().is_unhealthy.into(),
+            ("standby", _) => row.is_standby.into(),
             ("state", _) => self.worst_row().state.to_string().into(),
             ("why", _) => self.worst_row().reason.as_str().into(),
             ("labels", _) => Value::from_object(TemplateLabels {

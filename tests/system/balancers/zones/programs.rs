@@ -1,0 +1,146 @@
+//! The balancers of a zone, configured by the recipes of docs/multi-datacenter.md, and their twin.
+
+use std::{net::SocketAddr, time::Duration};
+
+use http_body_util::BodyExt as _;
+use hyper::{Request, Response, server::conn::http1, service::service_fn};
+use hyper_util::{
+    client::legacy::Client,
+    rt::{TokioExecutor, TokioIo},
+};
+use phalanx::{Cluster, lb::Fleet};
+use serde_json::json;
+use tokio::net::{TcpListener, TcpStream};
+use tower::{BoxError, ServiceExt as _};
+
+use super::backend::MortalBackend;
+use crate::support::{
+    agents::{Agent, Desk},
+    balancers::{HAPROXY_CFG, Program},
+    nodes,
+    ports::reserved_port,
+};
+
+const MANUAL: &str = include_str!("../../../../docs/multi-datacenter.md");
+
+/// The first block of code under a heading of the manual.
+fn recipe(heading: &str) -> &'static str {
+    let (_, section) = MANUAL.split_once(&format!("### {heading}\n")).unwrap();
+    let block = section.split("```").nth(1).unwrap();
+    block.split_once('\n').unwrap().1
+}
+
+/// Replaces the part of a file that begins with `from` and ends before `to`.
+fn splice(desk: &Desk, file: &str, from: &str, to: &str, text: &str) {
+    let old = desk.read(file);
+    let start = old.find(from).unwrap();
+    let end = start + old[start..].find(to).unwrap();
+    desk.write(file, [&old[..start], text, &old[end..]].concat());
+}
+
+/// The five programs that an agent steers; `None` if one is not installed.
+pub(super) fn steered(desk: &Desk) -> Option<Vec<Program>> {
+    let mut haproxy = Program::new("haproxy", "haproxy", desk.dir.path())?;
+    let (head, _) = HAPROXY_CFG.split_once("frontend front").unwrap();
+    let front = format!(
+        "frontend front\n    bind {}\n    default_backend web\n",
+        haproxy.front
+    );
+    desk.write(
+        "haproxy.cfg",
+        [&head.replace("@NAME", "haproxy"), &front, recipe("HAProxy")].concat(),
+    );
+    haproxy.arguments = "-W -f haproxy.cfg".into();
+    haproxy.table = "[haproxy]\nsocket = 'haproxy.sock'\nstate-file = 'haproxy.state'\n".into();
+
+    let nginx = Program::nginx(desk)?;
+    splice(
+        desk,
+        "upstream.conf.tmpl",
+        "    server {{",
+        "{% endfor",
+        recipe("nginx"),
+    );
+
+    let traefik = Program::traefik(desk)?;
+    let services = recipe("Traefik").replace("127.0.0.1:1", &reserved_port().to_string());
+    splice(
+        desk,
+        "traefik.yml.tmpl",
+        "    web:\n      loadBalancer",
+        "  serversTransports",
+        &services,
+    );
+
+    let caddy = Program::caddy(desk)?;
+    let own = desk.read("Caddyfile.tmpl");
+    let (options, site) = own.split_at(own.find("\n:").unwrap() + 1);
+    let (site, _) = site.split_once("\n\treverse_proxy").unwrap();
+    desk.write(
+        "Caddyfile.tmpl",
+        [options, &recipe("Caddy").replace(":8080 {", site)].concat(),
+    );
+
+    Some(vec![haproxy, Program::envoy(desk)?, nginx, traefik, caddy])
+}
+
+/// An Envoy with priorities and its own checks, and no agent. It needs a desk of its own.
+pub(super) fn twin(desk: &Desk, backends: &[MortalBackend]) -> Option<Program> {
+    let mut twin = Program::envoy(desk)?;
+    twin.name = "twin";
+
+    let locality = |backend: &MortalBackend| {
+        let address = json!({ "address": "127.0.0.1", "port_value": backend.address.port() });
+        json!({
+            "locality": { "zone": backend.name },
+            "priority": u8::from(backend.zone != super::OWN_ZONE),
+            "lb_endpoints": [{ "endpoint": { "address": { "socket_address": address } } }],
+        })
+    };
+    let assignment = json!({
+        "@type": "type.googleapis.com/envoy.config.endpoint.v3.ClusterLoadAssignment",
+        "cluster_name": "web",
+        "policy": { "overprovisioning_factor": 200 },
+        "endpoints": backends.iter().map(locality).collect::<Vec<_>>(),
+    });
+
+    std::fs::create_dir(desk.path("eds")).unwrap();
+    desk.write(
+        "eds/web.json",
+        json!({ "resources": [assignment] }).to_string(),
+    );
+    Some(twin)
+}
+
+/// A proxy on `Pool::prefer_zone`, with a node of its own. Returns its address.
+pub(super) async fn rust_proxy(desk: &Desk, seed: &Agent) -> SocketAddr {
+    let mut config = nodes::node(&desk.authority, "program", &[]);
+    config.seeds = vec![seed.address.clone()];
+    config.zone = Some(super::OWN_ZONE.into());
+    let cluster = Cluster::new(config).unwrap();
+    let pool = Fleet::attach(&cluster).unwrap().pool("web").prefer_zone();
+    cluster.start().await.unwrap();
+    pool.wait_ready(Duration::from_secs(60)).await.unwrap();
+    tokio::spawn(pool.check_every(Duration::from_millis(500), TcpStream::connect));
+
+    let client = pool.client(|_| Client::builder(TokioExecutor::new()).build_http());
+    let forward = service_fn(move |request: Request<hyper::body::Incoming>| {
+        let response = client.clone().oneshot(request);
+        async move {
+            let body = response.await?.into_body().collect().await?.to_bytes();
+            Ok::<_, BoxError>(Response::new(http_body_util::Full::new(body)))
+        }
+    });
+
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    tokio::spawn(async move {
+        let _node = cluster;
+        while let Ok((stream, _)) = listener.accept().await {
+            tokio::spawn(
+                http1::Builder::new().serve_connection(TokioIo::new(stream), forward.clone()),
+            );
+        }
+    });
+    address
+}
