@@ -82,7 +82,7 @@ def run_lane(fleet: Fleet, seed: int, lane: str) -> list[str]:
         done.append(kind)
         try:
             kinds[kind](events.Event(fleet, kind, Random(draw.random())))
-        except Failed as failure:
+        except (Failed, OSError) as failure:  # a host that another lane has lost has no files
             hosts = [name for name in ADDRESSES if name in str(failure).splitlines()[0].replace(",", " ").split()]
             fleet.history.report(f"the event `{kind}` can be completed", time.time(), str(failure), *hosts)
             break
