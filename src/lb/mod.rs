@@ -181,7 +181,7 @@ pub mod external {
         },
         fleet::{Balancer, LoadQueries, LoadQuery},
         health::service_target,
-        steering::{Evidence, PoolMember},
+        steering::{Evidence, PoolMember, ScopeDecisions, ScopeExclusion},
     };
 }
 

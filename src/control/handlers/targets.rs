@@ -553,7 +553,7 @@ pub(super) async fn find_scope_unaware_balancer(
             let key = display::escaped(&target.key);
             let name = display::escaped(&server.name);
             return Some(format!(
-                "{node}/{balancer} is a program, and knows {key} only as {name}"
+                "{node}/{balancer} is a program that knows {key} only as {name}"
             ));
         }
     }

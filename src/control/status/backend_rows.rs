@@ -6,6 +6,7 @@ use std::time::Duration;
 use serde_json::Value;
 
 use super::{balancer_reports::BalancerReports, summary, zone_routes};
+use crate::lb::drain::APPLICATION_NAME;
 use crate::{
     NodeId,
     control::{
@@ -125,7 +126,9 @@ pub(in crate::control) async fn list(
 fn lists_every_use(reports: &BalancerReports, balancers: &[BalancerRow]) -> bool {
     let have_all_answered =
         reports.silent.is_empty() && balancers.iter().all(|row| row.backends.is_some());
-    let are_all_agents = reports.balancers().all(|(.., view)| view.knows_scopes);
+    let are_all_agents = reports
+        .balancers()
+        .all(|(_, name, _)| name != APPLICATION_NAME);
     !balancers.is_empty() && have_all_answered && are_all_agents
 }
 

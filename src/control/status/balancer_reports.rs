@@ -133,11 +133,9 @@ impl BalancerReports {
             };
 
             let mut unused = view.unused.get(backend).cloned().unwrap_or_default();
-            // An agent sets `obeys` only while an order keeps new requests from the backend. An
-            // embedded balancer may set it without any order. Agents are recognised by
-            // `knows_scopes`. A drain needs no entry here, since `answer` reports on it.
-            let is_from_agent = view.knows_scopes;
-            let is_out_by_other_order = is_from_agent && load.obeys && drain.is_none();
+            // A balancer that knows scopes sets `obeys` only while an order keeps new requests from
+            // the backend. A drain needs no entry here, since `answer` reports on it.
+            let is_out_by_other_order = view.knows_scopes && load.obeys && drain.is_none();
             if is_out_by_other_order {
                 unused.push(Unused::by_order());
             }

@@ -61,6 +61,8 @@ pub(crate) struct ApplicationLoad {
     /// The application may use any target, for example because it has queried which ones take
     /// requests.
     may_use_any: AtomicBool,
+    /// The application chooses backends itself, by names that show no pool and no address.
+    chooses_by_name: AtomicBool,
     /// The targets that the application has seen ready in a view.
     seen_targets: Mutex<BTreeSet<String>>,
 }
@@ -83,6 +85,14 @@ impl ApplicationLoad {
 
     pub(in crate::lb) fn mark_may_use_any(&self) {
         store_if_changed(&self.may_use_any, true);
+    }
+
+    pub(in crate::lb) fn mark_chooses_by_name(&self) {
+        store_if_changed(&self.chooses_by_name, true);
+    }
+
+    pub(in crate::lb) fn chooses_by_name(&self) -> bool {
+        self.chooses_by_name.load(SeqCst)
     }
 
     /// Records that the application has seen a target ready, and so may use it. Beyond

@@ -174,7 +174,7 @@ impl PoolServer {
         pool_scope.into_iter().chain(address_scope)
     }
 
-    fn has_scope(&self, target: &str) -> bool {
+    pub(in crate::lb) fn has_scope(&self, target: &str) -> bool {
         let name_in_pool = target
             .strip_prefix(&self.pool)
             .and_then(|rest| rest.strip_prefix('/'));

@@ -33,11 +33,12 @@ use serde::{Deserialize, Serialize};
 pub(super) use self::orders::PredecessorLoad;
 pub(crate) use self::{
     application_load::ApplicationLoad,
+    open_counts::APPLICATION_NAME,
     orders::{DrainLogic, Progress},
 };
 pub(super) use self::{
     application_load::TargetCounter,
-    open_counts::{APPLICATION_NAME, LocalDrainInputs},
+    open_counts::{LocalDrainInputs, ScopeLoad},
 };
 use super::table::{AttachedTable, TableLogic};
 use super::{Change, ChangeStream, live_nodes::ABSENCE_TIMEOUT, record_check, validate};

@@ -13,7 +13,15 @@ use super::balancer_report::{BalancerCondition, BalancerView, DrainAnswer, PoolS
 use super::{ApplicationLoad, Order, Progress};
 
 /// The name under which the embedding application is listed among the balancers.
-pub(in crate::lb) const APPLICATION_NAME: &str = "program";
+pub(crate) const APPLICATION_NAME: &str = "program";
+
+/// The requests of the application's pools to the backends of a scope that an order takes out.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct ScopeLoad {
+    pub(in crate::lb) open: u64,
+    /// Why a floor keeps one of the backends in use.
+    pub(in crate::lb) hold_reason: Option<String>,
+}
 
 /// The reports of this node's balancers, and the other local inputs on which its progress depends.
 #[derive(Default)]
@@ -36,6 +44,7 @@ pub(crate) struct LocalDrainInputs {
     pub(in crate::lb) left_with_requests: bool,
     /// Shared, so that a reader copies a large report outside the fleet's lock.
     pub(crate) balancers: BTreeMap<String, Arc<BalancerView>>,
+    pub(in crate::lb) scope_loads: BTreeMap<String, ScopeLoad>,
     /// The ids of the orders that are on this node's disk. `None` if the node saves no records, or
     /// cannot: the other nodes' copies suffice.
     pub(in crate::lb) saved_orders: Option<BTreeSet<String>>,
@@ -181,7 +190,11 @@ impl LocalDrainInputs {
         order: &Order,
         application_load: &ApplicationLoad,
     ) -> Option<Progress> {
-        let request_count = application_load.open_count(target);
+        let scope_load = self.scope_loads.get(target);
+        let request_count = match (application_load.open_count(target), scope_load) {
+            (count, Some(load)) => Some(count.unwrap_or(0) + load.open),
+            (count, None) => count,
+        };
         let application_answer = request_count.map(|count| match count {
             0 => DrainAnswer::Drained,
             count => DrainAnswer::Open { count, why: None },
@@ -231,6 +244,7 @@ impl LocalDrainInputs {
             old_worker: self.first_remark(target, |view| &view.old_workers),
             caveat: self.first_remark(target, |view| &view.caveats),
             counts_requests: request_count.is_some(),
+            hold_reason: scope_load.and_then(|load| load.hold_reason.clone()),
             ..Progress::default()
         })
     }

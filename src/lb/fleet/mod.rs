@@ -48,6 +48,7 @@ mod memory_file;
 #[cfg(all(feature = "control", unix))]
 mod own_record;
 mod peer_queries;
+mod pool_scopes;
 mod pools;
 mod published;
 mod readiness;

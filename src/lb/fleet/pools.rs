@@ -154,6 +154,7 @@ impl Inner {
                 zone,
                 may_be_emptied: fleet.state.steering.has_no_floor(pool),
                 application_load: Arc::clone(&self.requests.application_load),
+                scope_orders: backend_sets.scope_orders(),
                 reporter: self.request_end_callback(),
             });
 
@@ -166,6 +167,9 @@ impl Inner {
 
             backend_set.set_failed_over(fleet.state.steering.has_failed_over(pool));
             backend_sets.add(&backend_set);
+
+            // The floor has yet to judge the orders on this pool's scopes.
+            fleet.step(now, after_unlock, |_, _| ());
             backend_set
         })
     }

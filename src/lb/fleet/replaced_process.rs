@@ -322,6 +322,7 @@ impl Inner {
             .driver()
             .is_none_or(|driver| driver.status() == crate::Status::Stopped);
 
+        let scope_loads = self.with_state(|state| state.drains.local_inputs.scope_loads.clone());
         let mut open = PredecessorLoad::new();
         for name in &query.drained {
             let count = match self.requests.application_load.known_open_count(name) {
@@ -330,7 +331,13 @@ impl Inner {
                 // A backend that the answer omits has an unknown load.
                 None => continue,
             };
-            open.insert(name.to_string(), count);
+
+            let scope_count = match scope_loads.get(&**name) {
+                Some(load) if load.hold_reason.is_some() => continue,
+                Some(load) => load.open,
+                None => 0,
+            };
+            open.insert(name.to_string(), count + scope_count);
         }
 
         let answer = DrainQueryAnswer {

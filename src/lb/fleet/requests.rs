@@ -60,6 +60,7 @@ impl Fleet {
         let name = name.as_ref();
         let fleet = &self.0;
         fleet.requests.application_load.mark_may_use_any();
+        fleet.requests.application_load.mark_chooses_by_name();
         fleet.host.run_timers_if_unstarted();
 
         let exclusion = fleet.requests.gate.get(name);
@@ -72,6 +73,8 @@ impl Fleet {
     /// Counts an open request or connection until the guard is dropped, whether or not the backend
     /// takes requests. A drain completes at this node once none is left.
     pub fn opened(&self, name: impl AsRef<str>) -> Open {
+        self.0.requests.application_load.mark_chooses_by_name();
+
         let (counter, was_idle) = self.0.requests.application_load.open_request(name.as_ref());
         self.0.enable_request_counting();
         if was_idle {

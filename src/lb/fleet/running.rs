@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use tokio::sync::{Notify, watch};
 
+use super::pool_scopes::{self, PoolScopes};
 use super::state::{ChangedRow, FleetEffects, FleetState};
 use super::{gate::RequestGate, log, published::PublishedViews};
 use crate::lb::drain::{ApplicationLoad, DrainLogic};
@@ -43,6 +44,7 @@ pub(super) struct RunningFleet {
     /// Notified after every step.
     pub(super) step_finished: Arc<Notify>,
     pub(super) custom_rule: Option<CustomRuleRunner>,
+    scopes: PoolScopes,
     health: TableSubscribers<HealthView>,
     circuits: TableSubscribers<CircuitView>,
     drains: TableSubscribers<DrainView>,
@@ -66,6 +68,7 @@ impl RunningFleet {
             views: PublishedViews::new(table_subscribers(driver)),
             applied_entries: table_subscribers(driver),
             custom_rule: None,
+            scopes: PoolScopes::default(),
             health: table_subscribers(driver),
             circuits: table_subscribers(driver),
             drains: table_subscribers(driver),
@@ -86,7 +89,7 @@ impl RunningFleet {
 
         let mut effects = FleetEffects::default();
         let result = input(&mut self.state, &mut effects);
-        self.finish_step(effects, now, after_unlock);
+        self.finish_step(effects, is_established, now, after_unlock);
         result
     }
 
@@ -95,6 +98,7 @@ impl RunningFleet {
     fn finish_step(
         &mut self,
         mut effects: FleetEffects,
+        had_synced: bool,
         now: MonoTime,
         after_unlock: &mut AfterUnlock<'static>,
     ) {
@@ -102,6 +106,11 @@ impl RunningFleet {
             .update_decisions(now, clock::wall_now(), &mut effects);
         self.update_request_path(&effects, after_unlock);
         self.update_failovers();
+
+        let backend_sets = &self.requests.backend_sets;
+        let excluded_by_scopes =
+            self.scopes
+                .follow(&mut self.state, backend_sets, had_synced, after_unlock);
 
         let application_load = &self.requests.application_load;
         self.state
@@ -137,6 +146,13 @@ impl RunningFleet {
         }
 
         self.step_finished.notify_one();
+
+        // The floors must no longer count these backends, which takes a step of its own.
+        if let Some(pools) = excluded_by_scopes {
+            let steering = &mut self.state.steering;
+            steering.set_balancer_pools(pool_scopes::BALANCER_NAME, pools, now);
+            self.finish_step(FleetEffects::default(), had_synced, now, after_unlock);
+        }
     }
 
     /// Tells the pools whether failures keep their requests from this node's zone.
@@ -151,11 +167,20 @@ impl RunningFleet {
 
     /// Applies the changed rows to the gate and to the pools, and releases the request counters of
     /// the backends that have left the list.
-    fn update_request_path(&self, effects: &FleetEffects, after_unlock: &mut AfterUnlock<'static>) {
+    fn update_request_path(
+        &mut self,
+        effects: &FleetEffects,
+        after_unlock: &mut AfterUnlock<'static>,
+    ) {
         let requests = &*self.requests;
         let is_observing = self.state.steering.rules.observe;
 
-        for ChangedRow { name, old, new } in effects.changed_rows(&self.state) {
+        for row in effects.changed_rows(&self.state) {
+            if !is_observing {
+                self.scopes.on_changed(&row);
+            }
+
+            let ChangedRow { name, old, new } = row;
             let exclusion = if is_observing { None } else { new.exclusion() };
             requests.gate.set(name, exclusion);
 

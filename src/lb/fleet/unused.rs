@@ -72,16 +72,35 @@ impl FleetState {
 impl Fleet {
     /// The application's own requests, as a balancer would report them.
     pub(super) fn application_report(&self) -> BalancerView {
-        let mut view = BalancerView::default();
+        let application_load = &self.0.requests.application_load;
+        let mut view = BalancerView {
+            knows_scopes: !application_load.chooses_by_name(),
+            ..BalancerView::default()
+        };
         for backend_set in self.0.requests.backend_sets.all() {
             view.stays_in_zone.extend(backend_set.zone_preference());
         }
 
-        for (name, open) in self.0.requests.application_load.open_counts() {
+        for (name, open) in application_load.open_counts() {
             if let Some(unused) = self.application_unused_reason(&name) {
                 view.unused.insert(name.clone(), vec![unused]);
             }
-            view.carried.insert(name, Carried { open, obeys: true });
+
+            // With `knows_scopes`, a reader takes `obeys` as the sign of an order.
+            let is_draining = self.0.requests.gate.get(&name) == Some(BackendState::Draining);
+            let obeys = is_draining || !view.knows_scopes;
+            view.carried.insert(name, Carried { open, obeys });
+        }
+
+        let scope_loads = self
+            .0
+            .with_state(|state| state.drains.local_inputs.scope_loads.clone());
+        for (scope, load) in scope_loads {
+            let carried = view.carried.entry(scope.clone()).or_default();
+            carried.open += load.open;
+            carried.obeys = load.hold_reason.is_none();
+            view.lingering
+                .extend(load.hold_reason.map(|reason| (scope, reason)));
         }
 
         view

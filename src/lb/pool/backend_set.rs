@@ -17,11 +17,12 @@ use tokio::{
 };
 
 use super::no_backend::{NoBackend, StatusCounts};
+use super::scope_orders::{ClosedSlots, ScopeOrder, ScopeOrders, pool_server};
 use super::slot::{EndReporter, Picked, Slot, weight_of};
 use super::weighted::WeightedSet;
 use super::{consecutive_successes::ConsecutiveSuccesses, outliers::Outliers, slow_start};
 use crate::lb::{
-    Backend,
+    Backend, PoolServer,
     consecutive_errors::ConsecutiveErrors,
     drain::ApplicationLoad,
     steering::{is_zone_well, pools_of},
@@ -61,6 +62,8 @@ pub(in crate::lb) struct BackendSets {
     lookup_needed: Arc<Notify>,
     /// The node has had the cluster's state, so a backend that becomes usable now is cold.
     is_established: AtomicBool,
+    /// Shared with each set, so that they apply to a backend from its first pick.
+    scope_orders: Arc<Mutex<ScopeOrders>>,
 }
 
 impl BackendSets {
@@ -91,6 +94,35 @@ impl BackendSets {
 
     pub(in crate::lb) fn set_established(&self, is_established: bool) {
         self.is_established.store(is_established, Relaxed);
+    }
+
+    pub(in crate::lb) fn scope_orders(&self) -> Arc<Mutex<ScopeOrders>> {
+        Arc::clone(&self.scope_orders)
+    }
+
+    /// Replaces the orders on scopes, and applies them to all backends.
+    pub(in crate::lb) fn set_scope_orders(
+        &self,
+        orders: ScopeOrders,
+        after_unlock: &mut AfterUnlock<'_>,
+    ) {
+        if *lock(&self.scope_orders) == orders {
+            return;
+        }
+        *lock(&self.scope_orders) = orders;
+
+        for backend_set in self.all() {
+            // The old slots may own clients of the application, so they are dropped after unlocking.
+            let old_snapshot = backend_set.snapshot.load_full();
+            after_unlock.push(|| drop(old_snapshot));
+
+            backend_set.apply_scope_orders(self.cold_since());
+        }
+    }
+
+    /// The start of the slow start of a backend that becomes usable now.
+    fn cold_since(&self) -> Option<Instant> {
+        self.is_established.load(Relaxed).then(clock::monotonic)
     }
 
     /// Returns the signal that a host name needs a lookup.
@@ -152,8 +184,8 @@ impl BackendSets {
                 .and_then(|member| member.slot.clone());
             after_unlock.push(|| drop(slot));
 
-            let cold_since = self.is_established.load(Relaxed).then(clock::monotonic);
-            backend_set.update(name, new_entry, status_in(backend_set.name()), cold_since);
+            let status = status_in(backend_set.name());
+            backend_set.update(name, new_entry, status, self.cold_since());
             if backend_set.has_pending_lookup() {
                 self.lookup_needed.notify_one();
             }
@@ -168,6 +200,7 @@ pub(in crate::lb) struct BackendSetParams {
     /// Whether the rules have switched the pool's floor off.
     pub(in crate::lb) may_be_emptied: bool,
     pub(in crate::lb) application_load: Arc<ApplicationLoad>,
+    pub(in crate::lb) scope_orders: Arc<Mutex<ScopeOrders>>,
     pub(in crate::lb) reporter: Arc<EndReporter>,
 }
 
@@ -176,6 +209,7 @@ pub(in crate::lb) struct BackendSet {
     /// Locked while the snapshot is replaced.
     members: Mutex<BTreeMap<Arc<str>, SetMember>>,
     snapshot: ArcSwap<Snapshot>,
+    closed_slots: Mutex<ClosedSlots>,
     successes: Arc<ConsecutiveSuccesses>,
     /// Some handle prefers this node's zone.
     is_zone_preferred: AtomicBool,
@@ -186,6 +220,8 @@ pub(in crate::lb) struct BackendSet {
 /// The state of a backend in one set.
 #[derive(Clone, PartialEq, Eq)]
 struct BackendInfo {
+    /// The entry and the status before the orders on the backend's scopes.
+    unscoped: (Arc<Backend>, PickStatus),
     entry: Arc<Backend>,
     status: PickStatus,
     /// A host name keeps the previous address until a lookup finds one that is allowed.
@@ -231,6 +267,7 @@ impl BackendSet {
             params,
             members: Mutex::default(),
             snapshot: ArcSwap::default(),
+            closed_slots: Mutex::default(),
             successes: Arc::default(),
             is_zone_preferred: AtomicBool::new(false),
             #[cfg(feature = "tower")]
@@ -371,8 +408,48 @@ impl BackendSet {
         let old = members.get(name).map(|member| &member.info);
 
         let entry = entry.filter(|entry| pools_of(entry).any(|pool| pool == &*self.params.name));
-        let info = entry.map(|entry| BackendInfo::new(entry, status, cold_since, old));
-        self.replace(&mut members, name, info);
+        let info = entry.map(|entry| BackendInfo::new(entry, status, old));
+        self.replace(&mut members, name, info, cold_since);
+    }
+
+    fn apply_scope_orders(&self, cold_since: Option<Instant>) {
+        let mut members = lock(&self.members);
+        let infos: Vec<_> = members
+            .iter()
+            .map(|(name, member)| (Arc::clone(name), member.info.clone()))
+            .collect();
+
+        for (name, info) in infos {
+            self.replace(&mut members, &name, Some(info), cold_since);
+        }
+    }
+
+    /// The backends that have one of these scopes.
+    pub(in crate::lb) fn servers_with(&self, scopes: &[&str]) -> Vec<PoolServer> {
+        let pool = &**self.name();
+        let names: BTreeSet<_> = scopes
+            .iter()
+            .filter_map(|scope| scope.strip_prefix(pool)?.strip_prefix('/'))
+            .collect();
+        let addresses: BTreeSet<SocketAddr> = scopes
+            .iter()
+            .filter_map(|scope| scope.parse().ok())
+            .collect();
+
+        let mut servers = Vec::new();
+        for (name, member) in &*lock(&self.members) {
+            let address = member.info.address;
+            let has_address = address.is_some_and(|address| addresses.contains(&address));
+            if has_address || names.contains(&**name) {
+                servers.push(pool_server(pool, name, address));
+            }
+        }
+        servers
+    }
+
+    /// The requests that remain of those that began before an order on `scope` was applied.
+    pub(in crate::lb) fn open_count_of(&self, scope: &str) -> usize {
+        lock(&self.closed_slots).open_count(self.name(), scope)
     }
 
     /// Stores the result of a lookup, unless the backend's address is no longer `listed_address`.
@@ -396,7 +473,8 @@ impl BackendSet {
             is_lookup_pending: false,
             ..old.clone()
         };
-        self.replace(&mut members, name, Some(info));
+        let cold_since = None;
+        self.replace(&mut members, name, Some(info), cold_since);
     }
 
     /// Replaces or removes a member, and publishes a new snapshot.
@@ -404,9 +482,16 @@ impl BackendSet {
         &self,
         members: &mut BTreeMap<Arc<str>, SetMember>,
         name: &Arc<str>,
-        info: Option<BackendInfo>,
+        mut info: Option<BackendInfo>,
+        cold_since: Option<Instant>,
     ) {
-        if members.get(name).map(|member| &member.info) == info.as_ref() {
+        let old_info = members.get(name).map(|member| &member.info);
+        if let Some(info) = &mut info {
+            let orders = lock(&self.params.scope_orders);
+            info.apply(orders.for_backend(self.name(), name, info.address));
+            info.begin_or_continue_ramp(old_info, cold_since);
+        }
+        if old_info == info.as_ref() {
             return;
         }
 
@@ -430,6 +515,7 @@ impl BackendSet {
         let Some(old) = old else { return };
         if let Some(slot) = old.slot {
             slot.close();
+            lock(&self.closed_slots).add(&slot);
         }
         if is_excluded_by_order {
             old.is_excluded_by_order.send_replace(true);
@@ -544,24 +630,15 @@ impl BackendSet {
 }
 
 impl BackendInfo {
-    fn new(
-        entry: &Arc<Backend>,
-        status: PickStatus,
-        cold_since: Option<Instant>,
-        old: Option<&Self>,
-    ) -> Self {
+    fn new(entry: &Arc<Backend>, status: PickStatus, old: Option<&Self>) -> Self {
         let mut info = Self {
+            unscoped: (Arc::clone(entry), status),
             entry: Arc::clone(entry),
             status,
             address: literal_address(entry),
             is_lookup_pending: false,
             cold_since: None,
         };
-
-        if info.takes_requests() {
-            let warm = old.filter(|old| old.takes_requests());
-            info.cold_since = warm.map_or(cold_since, |old| old.cold_since);
-        }
 
         if has_host_name(entry) {
             info.address = old.and_then(|old| old.address);
@@ -571,6 +648,24 @@ impl BackendInfo {
         }
 
         info
+    }
+
+    fn apply(&mut self, order: ScopeOrder) {
+        let (entry, status) = &self.unscoped;
+        self.status = order.status.unwrap_or(*status);
+        self.entry = Arc::clone(entry);
+
+        if order.weight.is_some() && weight_of(entry) > 0 {
+            Arc::make_mut(&mut self.entry).weight = order.weight;
+        }
+    }
+
+    fn begin_or_continue_ramp(&mut self, old: Option<&Self>, cold_since: Option<Instant>) {
+        self.cold_since = match old {
+            _ if !self.takes_requests() => None,
+            Some(old) if old.takes_requests() => old.cold_since,
+            _ => cold_since,
+        };
     }
 
     fn is_excluded_by_order(&self) -> bool {

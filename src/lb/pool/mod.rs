@@ -24,6 +24,7 @@ mod no_backend;
 mod outliers;
 #[cfg(feature = "tower")]
 mod recent_bodies;
+pub(super) mod scope_orders;
 #[cfg(feature = "tower")]
 mod service;
 pub(super) mod slot;

@@ -101,6 +101,11 @@ impl Slot {
         }
     }
 
+    /// The open requests to this backend, in all its pools.
+    pub(super) fn open_at_backend(&self) -> u64 {
+        self.counter.open.load(SeqCst)
+    }
+
     pub(super) fn close(&self) {
         self.is_open.store(false, SeqCst);
     }

@@ -7,7 +7,8 @@
 //! operator's drain, disabled entry, weight of 0 or removal.
 //!
 //! `input` is the input and `outcome` the result. `backend` is one backend, `pool` has the counts,
-//! `floor` has the rules, `zone` keeps requests near, and `saved_state` survives a restart.
+//! `floor` has the rules, `scopes` applies them to the orders for one pool or address, `zone`
+//! keeps requests near, and `saved_state` survives a restart.
 
 mod backend;
 mod floor;
@@ -15,6 +16,7 @@ mod input;
 mod outcome;
 mod pool;
 mod saved_state;
+mod scopes;
 #[cfg(test)]
 mod tests;
 mod zone;
@@ -29,6 +31,7 @@ pub use self::{
     backend::PoolMember,
     floor::{Evidence, FloorRules, MinReady},
     outcome::{Hold, HoldCause, PoolMargin},
+    scopes::{ScopeDecisions, ScopeExclusion},
 };
 pub(super) use self::{backend::pools_of, zone::is_zone_well};
 use self::{

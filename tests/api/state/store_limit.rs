@@ -27,7 +27,7 @@ async fn start(limits: &[usize]) -> TestCluster {
 
 fn fill(node: &Cluster, count: usize) {
     for key in 0..count {
-        node.broadcast("cache", &key.to_string(), &long_value())
+        node.broadcast("cache", key.to_string(), &long_value())
             .unwrap();
     }
 }
@@ -142,7 +142,7 @@ async fn the_refused_records_of_a_provider_are_offered_again_once_there_is_room(
     nodes.until("two records fit", has_provided(2)).await;
 
     for key in 0..3 {
-        node.remove("cache", &key.to_string()).unwrap();
+        node.remove("cache", key.to_string()).unwrap();
     }
 
     nodes.until("all records fit", has_provided(5)).await;

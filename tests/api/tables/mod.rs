@@ -28,6 +28,7 @@ mod pool_keys;
 #[cfg(feature = "tower")]
 mod pool_options;
 mod pool_outages;
+mod pool_scopes;
 mod programs;
 mod quiet_flows;
 mod restarts;

@@ -113,15 +113,17 @@ async fn serve(
     told: watch::Receiver<Fault>,
     arrivals: Arrivals,
 ) -> Result<(), BoxError> {
-    /// Empty SETTINGS, and a GOAWAY whose last stream is 0.
-    const TAKES_NOTHING: &[u8] = b"\0\0\0\x04\0\0\0\0\0\0\0\x08\x07\0\0\0\0\0\0\0\0\0\0\0\0\0";
+    const EMPTY_SETTINGS: &[u8] = b"\0\0\0\x04\0\0\0\0\0";
+    /// A GOAWAY whose last stream is 0.
+    const TAKES_NOTHING: &[u8] = b"\0\0\x08\x07\0\0\0\0\0\0\0\0\0\0\0\0\0";
 
     stream.set_nodelay(true)?;
     let fault = *told.borrow();
     match fault {
         Fault::AcceptsAndCloses => {}
         Fault::GoAwayAtOnce => {
-            stream.read_exact(&mut [0; 80]).await?; // beyond the preface and the settings
+            stream.write_all(EMPTY_SETTINGS).await?;
+            stream.read_exact(&mut [0; 80]).await?; // into the first request
             stream.write_all(TAKES_NOTHING).await?;
             tokio::io::copy(&mut stream, &mut tokio::io::sink()).await?;
         }

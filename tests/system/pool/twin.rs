@@ -2,6 +2,7 @@
 //! the table.
 
 mod outages;
+mod slow_start;
 mod visitors;
 
 use std::{net::SocketAddr, time::Duration};

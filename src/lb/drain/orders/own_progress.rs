@@ -9,6 +9,7 @@
 //! process of this node that an upgrade has replaced, and that still finishes its requests. The
 //! node's *report on itself* states whether its load would continue after it has left.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
@@ -16,7 +17,7 @@ use std::time::Duration;
 #[cfg(unix)]
 use super::PredecessorLoad;
 use super::{DrainLogic, NODE_REPORT_KEY, Progress, TargetUsage};
-use crate::lb::drain::{ApplicationLoad, DrainView};
+use crate::lb::drain::{ApplicationLoad, DrainView, ScopeLoad};
 use crate::lb::live_nodes::MonoTime;
 use crate::lb::registers::interned_key;
 use crate::lb::table::Changes;
@@ -118,6 +119,15 @@ impl DrainLogic {
 
         if let Some((target, _)) = self.orders.get_key_value(target) {
             self.dirty_targets.insert(Arc::clone(target));
+        }
+    }
+
+    pub(in crate::lb) fn set_scope_loads(&mut self, loads: BTreeMap<String, ScopeLoad>) {
+        if loads != self.local_inputs.scope_loads {
+            self.local_inputs.scope_loads = loads;
+
+            let all_targets = None;
+            self.mark_load_changed(all_targets);
         }
     }
 
@@ -293,6 +303,7 @@ fn progress_from_load(
         return (Progress { order, ..load }, TargetUsage::Unused);
     }
 
+    let hold_reason = hold_reason.or_else(|| load.hold_reason.clone());
     let done = load.done && hold_reason.is_none();
     let progress = Progress {
         order,

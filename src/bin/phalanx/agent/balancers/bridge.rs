@@ -258,7 +258,7 @@ impl Bridge {
         let has_changed = std::mem::take(&mut self.desired.has_changed);
 
         // The floor may release a scope's order that it holds back at any time.
-        Some(has_changed || !self.scopes.hold_reasons.is_empty())
+        Some(has_changed || !self.scopes.decisions.hold_reasons.is_empty())
     }
 
     /// The desired state as of the last [`Self::refresh`].
@@ -299,12 +299,12 @@ impl Bridge {
 
     /// Decides on the orders for the scopes of the balancer's servers.
     pub(super) fn follow_scopes(&mut self, servers: &[PoolServer]) {
-        let previously_excluded = self.scopes.excluded.clone();
+        let previously_excluded = self.scopes.decisions.excluded.clone();
         self.scopes
             .follow(&self.node.fleet, servers, &self.desired.backends);
         self.server_count = servers.len();
 
-        if self.scopes.excluded != previously_excluded {
+        if self.scopes.decisions.excluded != previously_excluded {
             self.send_pools();
         }
     }
@@ -325,7 +325,7 @@ impl Bridge {
 
     fn send_pools(&self) {
         let mut pools = self.pools.clone();
-        for (pool, name) in self.scopes.excluded.iter().cloned() {
+        for (pool, name) in self.scopes.decisions.excluded.iter().cloned() {
             let members = pools.entry(pool).or_default();
             members.insert(name, PoolMember::Ordered);
         }
@@ -559,13 +559,14 @@ impl Bridge {
     /// Adds the reasons for which this node holds orders back.
     fn add_hold_reasons(&self, view: &mut BalancerView) {
         let backend_reasons = self.desired.hold_reasons.iter();
-        for (name, reason) in backend_reasons.chain(&self.scopes.hold_reasons) {
+        for (name, reason) in backend_reasons.chain(&self.scopes.decisions.hold_reasons) {
             if view.carried.contains_key(name) {
                 append_note(&mut view.differs, name, reason);
             }
         }
 
-        view.lingering.extend(self.scopes.hold_reasons.clone());
+        view.lingering
+            .extend(self.scopes.decisions.hold_reasons.clone());
     }
 
     /// Adds a note to each backend with open connections that its drain is meant to close.

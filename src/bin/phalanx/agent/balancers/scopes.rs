@@ -1,12 +1,10 @@
-//! Applies the orders that name a backend in one pool (`api/web-1`) or by its address.
-//!
-//! The fleet knows such a *scope* only as a backend that is in no pool. So this module enforces the
-//! pool's floor (the minimum that must remain of it) for these orders, and reports to the fleet
-//! which servers it has excluded.
+//! Applies the orders that name a backend in one pool (`api/web-1`) or by its address to the
+//! desired state of the servers that have such a *scope*.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use phalanx::lb::{BackendState, Fleet, external::PoolServer};
+use phalanx::lb::external::{PoolServer, ScopeDecisions, ScopeExclusion};
+use phalanx::lb::{BackendState, Fleet};
 
 use super::desired_backend::{DesiredBackend, DesiredBackends};
 
@@ -20,32 +18,12 @@ fn is_scope_with_order(backend: &DesiredBackend) -> bool {
     is_named_like_scope && has_order
 }
 
-/// Whether the server's pool would cross its floor without the server and those that are
-/// `newly_excluded`.
-fn crosses_floor(fleet: &Fleet, newly_excluded: &[&PoolServer], server: &PoolServer) -> bool {
-    let mut servers: Vec<_> = newly_excluded
-        .iter()
-        .map(|other| (other.name.clone(), Some(other.pool.clone())))
-        .collect();
-    servers.push((server.name.clone(), Some(server.pool.clone())));
-
-    let removed = [];
-    let margins = fleet.margins_of(&servers, &removed);
-    margins
-        .iter()
-        .any(|margin| margin.pool == server.pool && margin.crosses_floor)
-}
-
 #[derive(Default)]
 pub(super) struct Scopes {
     /// The orders on the scopes of each server.
     orders: BTreeMap<ServerKey, Vec<DesiredBackend>>,
-    /// The servers that an order on a scope has excluded. The floor never puts them back.
-    pub(super) excluded: BTreeSet<ServerKey>,
-    /// The scopes whose orders the floor holds back, each with the reason.
-    pub(super) hold_reasons: BTreeMap<String, String>,
-    /// False until the first call of `follow`. The orders of that call count as applied already:
-    /// someone may be rebooting those machines.
+    pub(super) decisions: ScopeDecisions,
+    /// False until the first call of `follow`. The orders of that call count as applied already.
     has_started: bool,
 }
 
@@ -56,10 +34,10 @@ impl Scopes {
         servers: &[PoolServer],
         backends: &DesiredBackends,
     ) {
-        let scopes: BTreeMap<&String, &DesiredBackend> = backends
+        let scopes: BTreeMap<&str, &DesiredBackend> = backends
             .values()
             .filter(|backend| is_scope_with_order(backend))
-            .map(|backend| (&backend.name, &**backend))
+            .map(|backend| (backend.name.as_str(), &**backend))
             .collect();
 
         let previous = std::mem::take(self);
@@ -68,44 +46,29 @@ impl Scopes {
             return;
         }
 
-        let mut newly_excluded = Vec::new();
         for server in servers {
             let orders: Vec<_> = server
                 .scopes()
                 .filter(|scope| *scope != server.name)
-                .filter_map(|scope| scopes.get(&scope).copied().cloned())
+                .filter_map(|scope| scopes.get(scope.as_str()).copied().cloned())
                 .collect();
-            if orders.is_empty() {
-                continue;
+            if !orders.is_empty() {
+                let key = (server.pool.clone(), server.name.clone());
+                self.orders.insert(key, orders);
             }
+        }
 
-            let key = (server.pool.clone(), server.name.clone());
-            let exclusions: Vec<_> = orders.iter().filter(|order| order.is_ordered()).collect();
-            if !exclusions.is_empty() {
-                let is_new = previous.has_started && !previous.excluded.contains(&key);
-                let is_forced = exclusions.iter().any(|order| order.below_floor);
-
-                if is_new && !is_forced && crosses_floor(fleet, &newly_excluded, server) {
-                    self.hold_back(&exclusions, &server.pool);
-                } else {
-                    if is_new {
-                        newly_excluded.push(server);
-                    }
-                    self.excluded.insert(key.clone());
-                }
+        let exclusion_of = |scope: &str| {
+            let order = scopes.get(scope).filter(|order| order.is_ordered())?;
+            if order.below_floor || !previous.has_started {
+                Some(ScopeExclusion::Unconditional)
+            } else {
+                Some(ScopeExclusion::AboveFloor)
             }
-
-            self.orders.insert(key, orders);
-        }
-    }
-
-    /// Records that the floor of `pool` holds these orders back.
-    fn hold_back(&mut self, orders: &[&DesiredBackend], pool: &str) {
-        let reason = format!("the order is held, because pool {pool} is at its floor");
-
-        for order in orders {
-            self.hold_reasons.insert(order.name.clone(), reason.clone());
-        }
+        };
+        let removed = [];
+        let margins_of = |excluded: &[_]| fleet.margins_of(excluded, &removed);
+        self.decisions = previous.decisions.next(servers, exclusion_of, margins_of);
     }
 
     /// The scopes of a server that have an order.
@@ -137,7 +100,7 @@ impl Scopes {
                 backend.scope_weight = order.weight;
             }
 
-            let excludes_server = order.is_ordered() && self.excluded.contains(key);
+            let excludes_server = order.is_ordered() && self.decisions.excluded.contains(key);
             if excludes_server {
                 // An existing order on the backend is replaced only by `Disabled`, which is
                 // stricter.

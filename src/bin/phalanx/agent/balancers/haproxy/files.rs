@@ -478,7 +478,7 @@ mod tests {
             files
                 .save(&runtime, &applied_refs, &config, patience)
                 .await
-                .unwrap()
+                .unwrap();
         };
 
         save().await;

@@ -35,6 +35,7 @@ const RELOAD_DURATION_MAX: Duration = Duration::from_secs(60);
 
 /// The desired state of a server. `None` leaves a property to HAProxy.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[expect(clippy::struct_excessive_bools, reason = "independent properties")]
 pub(super) struct DesiredServer {
     pub(super) is_slot: bool,
     pub(super) order: Option<AdminState>,
