@@ -104,7 +104,9 @@ def upgrade(event: Event) -> None:
         event.say(f"{host.name} is upgraded")
         shutil.copy(fleet.package, host.path("/tmp/next.deb"))
         host.sh(f"{install}; sed -i '/# for 0.1.5$/d' /etc/phalanx/agent.toml")
-        until(f"{host.name} is synced", lambda: is_synced(host))
+
+    # A revoked host syncs only after another event has brought it a token.
+    until(f"{host.name} is synced", lambda: is_synced(host))
 
 
 def reload_balancer(event: Event) -> None:

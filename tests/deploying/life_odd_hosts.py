@@ -96,8 +96,12 @@ def order_and_pause(event: Event, host: Host) -> None:
         event.pause(10, 25)
         return
 
+    # A full disk gets room when any program deletes a file, and the agent then obeys.
+    end = time.time() + event.draw.uniform(10, 25)
+    upstream = host.path("/etc/nginx/conf.d/upstream.conf")
     with event.fleet.history.during(Fact.SILENT, host.name):
-        event.pause(10, 25)
+        while time.time() < end and f"weight={weight}" not in upstream.read_text():
+            time.sleep(0.2)
 
 
 def has_weight(host: Host, weight: int) -> bool:

@@ -1,10 +1,12 @@
 //! Tests how a `Pool` obeys the orders on a backend in one pool, and on an address.
 
-use phalanx::lb::{Backend, Fleet, drain::DrainState, pool::Picked, pool::Pool};
+use phalanx::lb::pool::{Picked, Pool};
+use phalanx::lb::{Backend, Fleet, FleetRules, MinReady, drain::DrainState};
+use phalanx::testing::TestCluster;
 use tokio::time::sleep;
 
 use super::pool::{assert_near, set, shares, used};
-use super::{entry, fleets, order, secs};
+use super::{attached, entry, fleets, order, secs};
 
 /// Lists three backends, each in the pools `web` and `api`.
 fn list_in_two_pools(fleet: &Fleet) {
@@ -16,7 +18,7 @@ fn list_in_two_pools(fleet: &Fleet) {
 }
 
 fn request_to(pool: &Pool, name: &str) -> Picked {
-    let mut picks = std::iter::repeat_with(|| pool.pick().unwrap());
+    let mut picks = (0..1_000).map(|key| pool.pick_by(key.to_string()).unwrap());
     picks.find(|picked| picked.name() == name).unwrap()
 }
 
@@ -45,7 +47,8 @@ async fn a_drain_in_one_pool_waits_for_that_pools_requests_alone() {
     api_request.draining().await;
     sleep(secs(60)).await;
 
-    assert_eq!((used(&web), used(&api)), (vec![1, 2, 3], vec![2, 3]));
+    drop(request_to(&web, "web-1"));
+    assert!((0..100).all(|key| api.pick_by(key.to_string()).unwrap().name() != "web-1"));
     assert!(!is_drained(operator, "api/web-1"));
 
     drop(api_request);
@@ -54,7 +57,7 @@ async fn a_drain_in_one_pool_waits_for_that_pools_requests_alone() {
 
     operator.drains().cancel("api/web-1").unwrap();
     sleep(secs(2)).await;
-    assert_eq!(used(&api), [1, 2, 3]);
+    drop(request_to(&api, "web-1"));
 }
 
 #[tokio::test(start_paused = true)]
@@ -77,7 +80,10 @@ async fn a_drain_of_an_address_applies_in_every_pool_and_in_one_that_is_made_lat
 #[tokio::test(start_paused = true)]
 async fn the_floor_holds_an_order_on_a_scope_and_counts_those_that_it_has_applied() {
     for last_target in ["api/web-3", "web-3"] {
-        let (_cluster, fleets) = fleets(2).await;
+        let mut rules = FleetRules::default();
+        rules.min_ready.orders = MinReady::count(1);
+        let cluster = TestCluster::start(2).await.unwrap();
+        let fleets = attached(&cluster, |node| Fleet::attach_with(node, rules.clone()));
         let [operator, balancer] = [&fleets[0], &fleets[1]];
         let api = balancer.pool("api");
         list_in_two_pools(operator);
