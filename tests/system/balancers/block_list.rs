@@ -125,7 +125,7 @@ async fn live_with_the_list(host: &mut Host) -> Duration {
     // An agent that restarts without its state must lift no ban.
     let silent = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     let seeds = format!(
-        "bind-port = 0\nseeds = ['{}']",
+        "bind-port = 0\npersist-state = false\nseeds = ['{}']",
         silent.local_addr().unwrap()
     );
     host.desk.configure("lb-1", &seeds, "");
@@ -135,7 +135,8 @@ async fn live_with_the_list(host: &mut Host) -> Duration {
     assert!(!serves(front, "127.0.0.8"));
 
     // A new cluster has another list.
-    host.desk.configure("lb-1", "bind-port = 0", "");
+    host.desk
+        .configure("lb-1", "bind-port = 0\npersist-state = false", "");
     host.desk.restart(host.agent.as_mut().unwrap()).await;
     until("the old ban is lifted", || serves(front, "127.0.0.8")).await;
     effect_of(
