@@ -102,6 +102,32 @@ async fn a_drain_ends_a_websocket_and_sigterm_waits_for_a_request() {
 }
 
 #[tokio::test]
+async fn the_commands_drain_a_backend_in_one_of_its_pools() {
+    let proxy = Proxy::start(&[]).await;
+    let backends = [Backend::start("web-1").await, Backend::start("web-2").await];
+    for Backend { name, address, .. } in &backends {
+        proxy.order(&format!(
+            "backends add {name} {address} --pool web --pool api"
+        ));
+    }
+    let is_first_used = async || {
+        let mut answers = String::new();
+        for _ in 0..40 {
+            answers += &get(proxy.front).await;
+        }
+        answers.contains("web-1")
+    };
+    assert!(is_first_used().await);
+
+    proxy.order("drain api/web-1 --wait 20");
+    assert!(is_first_used().await);
+    proxy.order("undrain api/web-1");
+
+    proxy.order("drain web/web-1 --wait 20");
+    assert!(!is_first_used().await);
+}
+
+#[tokio::test]
 async fn a_second_host_is_refused_and_a_chunked_get_keeps_its_body() {
     let proxy = Proxy::start(&[]).await;
     let backend = TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -116,3 +116,24 @@ async fn a_program_without_a_control_socket_obeys_and_keeps_its_floor_at_each_st
     let _program = Program::released(&desk, &old);
     assert_orders_work(&desk, &agent, &old).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_order_for_one_pool_is_refused_while_a_released_program_has_the_backend() {
+    let Some([old, new]) = programs() else { return };
+    let desk = Desk::new();
+    let agent = start(&desk, &new, "lb-1", None).await;
+    for number in 1..=3 {
+        let line = format!("backends add web-{number} 10.0.0.{number}:80 --pool web --pool api");
+        run(&desk, &new, &line, 0);
+    }
+
+    configure_program(&desk, &agent);
+    let _program = Program::released(&desk, &old);
+    until_used(&desk, &agent, &["web-1", "web-2", "web-3"]).await;
+
+    let refusal = run(&desk, &new, "drain web/web-1 --wait 20", 3);
+    assert!(
+        refusal.contains("knows web/web-1 only as web-1"),
+        "{refusal}"
+    );
+}
