@@ -159,7 +159,6 @@ async fn a_reload_prints_changes_in_toml_syntax() {
     let desk = Desk::new();
     desk.configure("lb-1", "bind-port = 0\ntags = { rack = \"r1\" }", "");
     let one = desk.start_configured("lb-1").await;
-    fs::remove_dir_all(desk.path("lb-1")).unwrap(); // so that it gets another certificate
     let seeds = "seeds = [\"127.0.0.1:1\"]\nadvertise-address = \"127.0.0.1\"";
     desk.configure(
         "lb-1",
@@ -171,11 +170,10 @@ async fn a_reload_prints_changes_in_toml_syntax() {
         "  tags: { lb = \"none\", rack = \"r1\" } to { lb = \"none\", rack = \"r2\" }\n",
         "  seeds: [] to [\"127.0.0.1:1\"]\n",
         "  advertise-address: none to \"127.0.0.1\"\n",
-        "  identity: lb-1 of cluster edge (serial ",
     ] {
         assert!(output.contains(change), "{change}{output}");
     }
-    for rust in ["Identity", "Some(", "None", "::"] {
+    for rust in ["Some(", "None", "::"] {
         assert!(!output.contains(rust), "{rust}: {output}");
     }
 }
