@@ -266,6 +266,10 @@ impl Protocol {
     ///
     /// The slice has no version vector. It would hide the deletions that have dropped a record of
     /// the snapshot without a tombstone.
+    #[cfg_attr(
+        not(all(feature = "control", unix)),
+        expect(dead_code, reason = "only the control socket waits for the disk")
+    )]
     pub(crate) fn unsaved_orders_slice(&self, saved: &mut SavedOrders, now: Now) -> Option<Bytes> {
         let mut packet = Packet::new();
         for state_type in self.order_types() {

@@ -126,12 +126,20 @@ impl OrderJournal {
     }
 
     /// Whether appending suffices to save a state of this origin.
+    #[cfg_attr(
+        not(all(feature = "control", unix)),
+        expect(dead_code, reason = "only the control socket waits for the disk")
+    )]
     pub(super) fn can_append(&self, origin: StateOrigin) -> bool {
         self.open.as_ref().is_some_and(|open| open.origin == origin)
     }
 
     /// Appends the slices that `next_slice` returns, and waits for the disk. After a failure, only
     /// a compaction makes the journal usable again: a frame that was cut short hides later ones.
+    #[cfg_attr(
+        not(all(feature = "control", unix)),
+        expect(dead_code, reason = "only the control socket waits for the disk")
+    )]
     pub(super) fn append(
         &mut self,
         written_ms: u64,

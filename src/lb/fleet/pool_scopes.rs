@@ -6,7 +6,8 @@ use std::sync::Arc;
 
 use super::state::{ChangedRow, FleetState};
 use super::view::FleetRow;
-use crate::lb::pool::backend_set::{BackendSet, BackendSets, PickStatus};
+use crate::lb::pool::backend_set::{BackendSet, BackendSets};
+use crate::lb::pool::pick_status::PickStatus;
 use crate::lb::pool::scope_orders::{ScopeOrder, ScopeOrders};
 use crate::lb::steering::{BalancerPools, PoolMember, ScopeDecisions, ScopeExclusion};
 use crate::lb::{PoolServer, drain::ScopeLoad};

@@ -13,7 +13,7 @@ use crate::lb::{
     Backend, CircuitState, CircuitView, DrainState, DrainView, HealthStatus, HealthView, Hold,
 };
 use crate::lb::{
-    health::HealthEvaluator, pool::backend_set::PickStatus, steering::SteeringDecision,
+    health::HealthEvaluator, pool::pick_status::PickStatus, steering::SteeringDecision,
 };
 
 /// Whether a backend takes new requests, and if not, why. The precedence is: disabled, drained,

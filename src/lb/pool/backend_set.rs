@@ -16,14 +16,15 @@ use tokio::{
     time::Instant,
 };
 
+use super::backend_info::{BackendInfo, has_host_name};
 use super::no_backend::{NoBackend, StatusCounts};
-use super::scope_orders::{ClosedSlots, ScopeOrder, ScopeOrders, pool_server};
+use super::pick_status::PickStatus;
+use super::scope_orders::{ClosedSlots, ScopeOrders, pool_server};
 use super::slot::{EndReporter, Picked, Slot, weight_of};
 use super::weighted::WeightedSet;
 use super::{consecutive_successes::ConsecutiveSuccesses, outliers::Outliers, slow_start};
 use crate::lb::{
     Backend, PoolServer,
-    consecutive_errors::ConsecutiveErrors,
     drain::ApplicationLoad,
     steering::{is_zone_well, pools_of},
 };
@@ -33,21 +34,6 @@ use crate::util::{clock, small_map::SmallMap};
 /// Sets without backends and handles are dropped when the number of sets is a multiple of this. An
 /// application may name its pools after its clients' input, so unused sets must not accumulate.
 const SETS_PER_SWEEP: usize = 64;
-
-/// The fleet's decision on a backend in one pool.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::lb) enum PickStatus {
-    Ready,
-    /// Only a peer's circuit excludes the backend, so it gets a trial request: one request that
-    /// tests whether it works from this node.
-    OnTrial,
-    /// The backend fails, but the pool's floor (its minimum of backends in use) keeps it in use.
-    KeptByFloor,
-    Drained,
-    Disabled,
-    /// The backend's checks fail, or its circuit is open.
-    Down,
-}
 
 /// The options of a handle to a pool.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -215,20 +201,6 @@ pub(in crate::lb) struct BackendSet {
     is_zone_preferred: AtomicBool,
     #[cfg(feature = "tower")]
     break_judge: Arc<super::slot::BreakJudge>,
-}
-
-/// The state of a backend in one set.
-#[derive(Clone, PartialEq, Eq)]
-struct BackendInfo {
-    /// The entry and the status before the orders on the backend's scopes.
-    unscoped: (Arc<Backend>, PickStatus),
-    entry: Arc<Backend>,
-    status: PickStatus,
-    /// A host name keeps the previous address until a lookup finds one that is allowed.
-    address: Option<SocketAddr>,
-    is_lookup_pending: bool,
-    /// When the backend last began to take requests, unless that was before this node had synced.
-    cold_since: Option<Instant>,
 }
 
 struct SetMember {
@@ -629,86 +601,6 @@ impl BackendSet {
     }
 }
 
-impl BackendInfo {
-    fn new(entry: &Arc<Backend>, status: PickStatus, old: Option<&Self>) -> Self {
-        let mut info = Self {
-            unscoped: (Arc::clone(entry), status),
-            entry: Arc::clone(entry),
-            status,
-            address: literal_address(entry),
-            is_lookup_pending: false,
-            cold_since: None,
-        };
-
-        if has_host_name(entry) {
-            info.address = old.and_then(|old| old.address);
-            let has_looked_up_same_name =
-                old.is_some_and(|old| !old.is_lookup_pending && old.entry.address == entry.address);
-            info.is_lookup_pending = !has_looked_up_same_name;
-        }
-
-        info
-    }
-
-    fn apply(&mut self, order: ScopeOrder) {
-        let (entry, status) = &self.unscoped;
-        self.status = order.status.unwrap_or(*status);
-        self.entry = Arc::clone(entry);
-
-        if order.weight.is_some() && weight_of(entry) > 0 {
-            Arc::make_mut(&mut self.entry).weight = order.weight;
-        }
-    }
-
-    fn begin_or_continue_ramp(&mut self, old: Option<&Self>, cold_since: Option<Instant>) {
-        self.cold_since = match old {
-            _ if !self.takes_requests() => None,
-            Some(old) if old.takes_requests() => old.cold_since,
-            _ => cold_since,
-        };
-    }
-
-    fn is_excluded_by_order(&self) -> bool {
-        let is_excluded = matches!(self.status, PickStatus::Drained | PickStatus::Disabled);
-        is_excluded || weight_of(&self.entry) == 0
-    }
-
-    fn takes_requests(&self) -> bool {
-        self.status != PickStatus::Down && !self.is_excluded_by_order()
-    }
-
-    /// Adjusts a backend's errors to its new status. `old` is `None` if it was not in the pool.
-    fn adjust_errors(&self, errors: &ConsecutiveErrors, old: Option<&Self>) {
-        let old_status = old.map(|old| old.status);
-        let was_failing = matches!(old_status, Some(PickStatus::Down | PickStatus::KeptByFloor));
-        let has_recovered = was_failing && self.status == PickStatus::Ready;
-        let has_new_address = old.is_none_or(|old| old.address != self.address);
-
-        if self.status != PickStatus::OnTrial {
-            errors.clear_peer_circuit();
-        }
-        if has_recovered || has_new_address {
-            errors.readmit();
-        }
-        if self.status == PickStatus::OnTrial && old_status != Some(PickStatus::OnTrial) {
-            errors.on_peer_circuit_open();
-        }
-    }
-
-    /// The field of `counts` in which this backend is counted.
-    fn status_count_in<'a>(&self, counts: &'a mut StatusCounts) -> &'a mut usize {
-        match self.status {
-            PickStatus::Drained => &mut counts.drained,
-            PickStatus::Disabled => &mut counts.disabled,
-            // Only a node in observe mode considers a backend without weight ready.
-            _ if weight_of(&self.entry) == 0 => &mut counts.disabled,
-            _ if self.address.is_none() => &mut counts.without_address,
-            PickStatus::Down => &mut counts.down,
-            PickStatus::Ready | PickStatus::OnTrial | PickStatus::KeptByFloor => &mut counts.ready,
-        }
-    }
-}
-
 impl Snapshot {
     #[inline]
     const fn subset(&self, subset: Subset) -> &WeightedSet {
@@ -786,12 +678,4 @@ impl Snapshot {
         self.outliers.refresh(candidates, local);
         &self.outliers
     }
-}
-
-fn literal_address(entry: &Backend) -> Option<SocketAddr> {
-    entry.address.as_ref()?.parse().ok()
-}
-
-fn has_host_name(entry: &Backend) -> bool {
-    entry.address.is_some() && literal_address(entry).is_none()
 }

@@ -13,6 +13,7 @@
 // `backend_set` stores a pool's backends, `weighted` and `keyed` choose among them, and `slot`
 // counts a request. `checks` runs health checks. `service` does all of it for tower.
 
+mod backend_info;
 pub(super) mod backend_set;
 mod checks;
 #[cfg(feature = "tower")]
@@ -22,6 +23,7 @@ mod error_chain;
 mod keyed;
 mod no_backend;
 mod outliers;
+pub(super) mod pick_status;
 #[cfg(feature = "tower")]
 mod recent_bodies;
 pub(super) mod scope_orders;

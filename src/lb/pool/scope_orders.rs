@@ -1,11 +1,11 @@
-//! What the orders on *scopes*, which are `pool/name` and addresses, mean for the backends of the
-//! application's pools, and how many requests a drain of a scope waits for.
+//! Finds the orders on a backend's *scopes*, which are `pool/name` and its address, and counts the
+//! requests that a drain of a scope waits for.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 
-use super::{backend_set::PickStatus, slot::Slot};
+use super::{pick_status::PickStatus, slot::Slot};
 use crate::lb::PoolServer;
 
 /// The orders on one scope, or on all scopes of one backend.
