@@ -14,7 +14,7 @@ use crate::support::{
 const ON_ODD_HOST: &[&str] = &["env", "LD_PRELOAD=./odd_host.so", "ODD_HOST=odd-host"];
 const VALUE_LEN: usize = 100_000;
 
-/// The fields of `struct host` in odd_host.c that these tests set, by their offsets.
+/// The fields of `struct host` in `odd_host.c` that these tests set, by their offsets.
 #[derive(Clone, Copy)]
 enum Oddity {
     SecondsAsleep = 8,

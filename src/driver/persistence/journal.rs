@@ -137,7 +137,7 @@ impl OrderJournal {
     /// Appends the slices that `next_slice` returns, and waits for the disk. After a failure, only
     /// a compaction makes the journal usable again: a frame that was cut short hides later ones.
     #[cfg_attr(
-        not(all(feature = "control", unix)),
+        not(any(test, all(feature = "control", unix))),
         expect(dead_code, reason = "only the control socket waits for the disk")
     )]
     pub(super) fn append(

@@ -103,7 +103,8 @@ async fn a_loaded_url_replaces_the_mark_and_notices_a_reload_without_the_file() 
     let loaded = reserved_port();
     let server = format!("server {{ listen {loaded}; return 200 {{{{ revision }}}}; }}");
     host.edit(TEMPLATE, MARK, &server);
-    host.program.table += &format!("loaded = 'http://{loaded}/'\n");
+    let setting = format!("loaded = 'http://{loaded}/'\n");
+    host.program.table += &setting;
     host.start(2).await;
     host.drain(&["web-1", "--strict"], &[0]).await;
 

@@ -66,7 +66,8 @@ pub(super) fn program(
     program.arguments = arguments.replace("@FRONT", &program.front.to_string());
     if kind == Kind::Traefik {
         let options = excerpt("--ping").trim_end().replace('\n', " ");
-        program.arguments += &format!(" {}", options.replace(":8948", &format!(":{fallback}")));
+        let arguments = format!(" {}", options.replace(":8948", &format!(":{fallback}")));
+        program.arguments += &arguments;
     }
 
     let agent = reserved_port();

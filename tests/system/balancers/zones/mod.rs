@@ -164,7 +164,8 @@ impl Site {
         let mut row = format!("| {scene} |");
         for (name, _) in &self.loads {
             let (failed_here, left_here) = (failed[*name], left.get(*name).copied().unwrap_or(0));
-            row += &format!(" {name} {failed_here}/{left_here} |");
+            let cell = format!(" {name} {failed_here}/{left_here} |");
+            row += &cell;
 
             let allowed = match cause {
                 Cause::Deaths => failed["twin"] + MARGIN,

@@ -1,5 +1,5 @@
 //! Each recipe of `docs/limits.md` on a site that exists already: with passwords, address lists,
-//! single sign-on, a cache, its own headers and error pages, WebSockets and IPv6.
+//! single sign-on, a cache, its own headers and error pages, a WebSocket and IPv6.
 //!
 //! Each site runs twice, with the recipe and without. `curl` compares the two.
 
@@ -130,7 +130,8 @@ async fn compare(kind: Kind) {
 
         if kind == Kind::Traefik {
             let port = program.front.port();
-            program.arguments += &format!(" --entryPoints.six.address=[::1]:{port}");
+            let entry_point = format!(" --entryPoints.six.address=[::1]:{port}");
+            program.arguments += &entry_point;
         }
         Some(program)
     });
