@@ -120,9 +120,9 @@ impl Cluster {
 
     /// Announces that the node leaves, sends the pending writes, and closes every connection.
     ///
-    /// This takes at most about 4 s. A node with [`Limits`](crate::lb::limits::Limits) first sends
-    /// its peers the buckets that they are missing. That usually adds one round trip, and at most
-    /// ten seconds.
+    /// This takes at most about 4 s, or as long as the saving of its records makes progress. A node
+    /// with [`Limits`](crate::lb::limits::Limits) first sends its peers the buckets that they are
+    /// missing. That usually adds one round trip, and at most ten seconds.
     ///
     /// This method can be called more than once, and every call returns once the node has stopped.
     /// The stop continues if the future is dropped, and can be awaited on any executor.

@@ -80,6 +80,8 @@ pub(super) struct SaveProgress {
     /// The reason why the last write has failed.
     pub(super) last_error: Mutex<Option<String>>,
     pub(super) pending_file: DiskWait,
+    /// Counts the slices that have been encoded for the state file, which shows a write's progress.
+    pub(super) slice_count: AtomicU64,
     #[cfg(all(feature = "control", unix))]
     pub(super) pending_append: DiskWait,
 }

@@ -116,7 +116,7 @@ impl Driver {
 
     /// Waits for a run's leave, closes the run, and ends it once its providers are idle.
     fn finish_stop(&self, run_id: u64, run: &Running, leave_finished: &mpsc::Receiver<()>) {
-        let _ = leave_finished.recv_timeout(STOP_TIMEOUT); // returns when the sender is dropped
+        wait_while_saving(run, leave_finished);
 
         // A writer of the state file finishes first or finds the run ended: the file never changes
         // after a stop.
@@ -141,6 +141,21 @@ impl Driver {
         if has_ended {
             #[cfg(feature = "metrics")]
             self.report_metrics();
+        }
+    }
+}
+
+/// Waits until the sender is dropped, or the state file has made no progress for `STOP_TIMEOUT`.
+/// A large store may take longer than that, and a hung disk must not hold the stop up.
+fn wait_while_saving(run: &Running, leave_finished: &mpsc::Receiver<()>) {
+    loop {
+        let count_before = run.saving.slice_count.load(SeqCst);
+        let outcome = leave_finished.recv_timeout(STOP_TIMEOUT);
+
+        let has_timed_out = outcome == Err(mpsc::RecvTimeoutError::Timeout);
+        let has_progressed = run.saving.slice_count.load(SeqCst) != count_before;
+        if !has_timed_out || !has_progressed {
+            return;
         }
     }
 }

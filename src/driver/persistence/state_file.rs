@@ -352,6 +352,7 @@ fn write_type<W: Write>(
         let slice = run
             .step(|protocol, now| protocol.snapshot_slice(state_type, &mut progress, now))
             .ok_or_else(stopped_error)?;
+        run.saving.slice_count.fetch_add(1, SeqCst);
 
         match slice {
             Slice::Partial(slice) => writer.write_slice(&slice)?,

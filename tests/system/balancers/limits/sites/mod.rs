@@ -186,6 +186,7 @@ async fn the_recipe_for_haproxy_changes_no_response() {
                 .replace("127.0.0.1:8949", &agent.to_string())
                 .replace("127.0.0.1:8950", &reserved_port().to_string())
                 .replace("(1s)", "(1h)")
+                .replace("expire 10s", "expire 1h")
         } else {
             without_recipe(&site)
         };
