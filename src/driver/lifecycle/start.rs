@@ -85,7 +85,9 @@ impl Driver {
         let fallback = saved.fallback(is_inherited);
         run.saving.was_complete.store(fallback.is_some(), SeqCst);
         self.restore(&run, saved, initial.read_error).await;
-        if let Some(fallback) = fallback.filter(|_| run.had_complete_state()) {
+        if let Some(fallback) = fallback
+            && run.had_complete_state()
+        {
             let task = fallback::fall_back_when_alone(Arc::downgrade(&run), fallback);
             run.spawn(task);
         }
