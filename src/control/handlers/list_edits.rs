@@ -241,6 +241,8 @@ pub(super) async fn edit(
         None
     };
 
+    let mut remaining_orders = remaining_orders(fleet, &edit.order, &writes);
+
     let mut answers = Vec::new();
     for write in &writes {
         let name = &write.name;
@@ -248,6 +250,7 @@ pub(super) async fn edit(
         let entry = fleet.backends().get(name).unwrap_or_default();
 
         let mut notes = operator_notes(service, fleet, write);
+        notes.extend(remaining_orders.remove(name).unwrap_or_default());
         if let Some(balancers) = &weighted_balancers {
             notes.extend(fleet.describe_shares(balancers, name));
         }
@@ -263,6 +266,44 @@ pub(super) async fn edit(
     }
 
     Ok(combine_answers(fleet, answers, floor_outcome, ignored_by))
+}
+
+/// Notes on the orders that limit the effect of this one, by the key that it has written. A weight
+/// for `POOL/NAME` overrules that for `NAME`, and a disabled `NAME` stays out of every pool.
+fn remaining_orders(
+    fleet: &Fleet,
+    order: &EntryOrder,
+    writes: &[EntryWrite],
+) -> BTreeMap<String, Vec<String>> {
+    let mut notes = BTreeMap::<_, Vec<_>>::new();
+    let name_of = |scope: &str| scope.split_once('/').map(|(_, name)| name.to_owned());
+
+    match order {
+        EntryOrder::Weight(_) => {
+            let weights = fleet.backends().select(|scope, listing| {
+                let weight = listing.operator_weight?;
+                let note = format!("{} keeps the weight {weight}", display::escaped(scope));
+                Some((name_of(scope)?, note))
+            });
+            for (name, note) in weights {
+                notes.entry(name).or_default().push(note);
+            }
+        }
+        EntryOrder::Disable(None) => {
+            for write in writes {
+                if let Some(name) = name_of(&write.name)
+                    && let Some(entry) = fleet.backends().get(&name)
+                    && entry.disabled.is_some()
+                {
+                    let note = format!("{} is still disabled", display::escaped(&name));
+                    notes.insert(write.name.clone(), vec![note]);
+                }
+            }
+        }
+        EntryOrder::Add(..) | EntryOrder::Disable(Some(_)) => {}
+    }
+
+    notes
 }
 
 /// The targets that their writes switch off. `writes` has one write for each target.

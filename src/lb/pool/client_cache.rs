@@ -8,7 +8,7 @@ use std::{any::Any, time::Duration};
 use arc_swap::ArcSwap;
 use tokio::time::Instant;
 
-use super::{recent_bodies::RecentBodies, unresponsive::AnswerCount};
+use super::{recent_bodies::RecentBodies, rejections::Rejections, unresponsive::AnswerCount};
 use crate::util::{clock, small_map::SmallMap, sync::lock};
 
 /// The number of requests that avoid reused connections after a reset. A time limit instead of this
@@ -25,6 +25,7 @@ pub(super) struct ClientCache {
     evicted_at: Mutex<Option<Instant>>,
     pub(super) answers: AnswerCount,
     pub(super) bodies: RecentBodies,
+    pub(super) rejections: Rejections,
 }
 
 impl ClientCache {

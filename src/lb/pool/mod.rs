@@ -26,6 +26,8 @@ mod outliers;
 pub(super) mod pick_status;
 #[cfg(feature = "tower")]
 mod recent_bodies;
+#[cfg(feature = "tower")]
+mod rejections;
 pub(super) mod scope_orders;
 #[cfg(feature = "tower")]
 mod service;

@@ -23,8 +23,9 @@ struct Outcome {
     attempts: usize,
 }
 
-/// Sends requests to four backends, which answer as `answer` says for their number.
-async fn send_all(method: Method, answer: fn(u16) -> io::Result<u16>) -> Outcome {
+/// Sends requests to four backends, which answer as `answer` says for their number. The requests
+/// take the `methods` in turn.
+async fn send_all(methods: &[Method], answer: fn(u16) -> io::Result<u16>) -> Outcome {
     let (_cluster, fleet) = alone(FleetRules::default(), None);
     list(&fleet, 4);
 
@@ -45,9 +46,9 @@ async fn send_all(method: Method, answer: fn(u16) -> io::Result<u16>) -> Outcome
     let client = client.retry_on([StatusCode::SERVICE_UNAVAILABLE]);
 
     let mut failed = 0;
-    for _ in 0..REQUEST_COUNT {
+    for method in methods.iter().cycle().take(REQUEST_COUNT) {
         let request = Request::builder()
-            .method(&method)
+            .method(method)
             .uri("http://shop.example/");
         let response = client
             .clone()
@@ -72,7 +73,7 @@ fn one_fails_half(number: u16) -> io::Result<u16> {
 #[tokio::test(start_paused = true)]
 async fn an_idempotent_request_is_repeated_at_another_backend_after_a_named_status() {
     for method in [Method::GET, Method::PUT] {
-        let outcome = send_all(method, one_fails_half).await;
+        let outcome = send_all(&[method], one_fails_half).await;
         assert!(
             outcome.failed == 0 && outcome.attempts > REQUEST_COUNT,
             "{outcome:?}"
@@ -83,18 +84,25 @@ async fn an_idempotent_request_is_repeated_at_another_backend_after_a_named_stat
 #[tokio::test(start_paused = true)]
 async fn neither_a_post_nor_another_status_is_repeated() {
     assert_eq!(
-        send_all(Method::POST, one_fails_half).await.attempts,
+        send_all(&[Method::POST], one_fails_half).await.attempts,
         REQUEST_COUNT
     );
     assert_eq!(
-        send_all(Method::GET, |_| Ok(500)).await.attempts,
+        send_all(&[Method::GET], |_| Ok(500)).await.attempts,
         REQUEST_COUNT
     );
 }
 
+/// Without that, an eighth of the 1,500 POSTs would fail.
+#[tokio::test(start_paused = true)]
+async fn posts_avoid_a_backend_whose_rejected_requests_others_serve() {
+    let outcome = send_all(&[Method::GET, Method::POST], one_fails_half).await;
+    assert!(outcome.failed < 50, "{outcome:?}");
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_pool_that_fails_everywhere_gets_only_the_budget() {
-    let outcome = send_all(Method::GET, |_| Ok(503)).await;
+    let outcome = send_all(&[Method::GET], |_| Ok(503)).await;
     assert_eq!(outcome.attempts, REQUEST_COUNT + 100);
 }
 

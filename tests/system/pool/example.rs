@@ -125,6 +125,15 @@ async fn the_commands_drain_a_backend_in_one_of_its_pools() {
 
     proxy.order("drain web/web-1 --wait 20");
     assert!(!is_first_used().await);
+
+    // An order says which other order on the same backend limits its effect.
+    proxy.order("weight api/web-1 5");
+    let answer = proxy.order("weight web-1 default");
+    assert!(answer.contains("api/web-1 keeps the weight 5"), "{answer}");
+
+    proxy.order("disable web-1");
+    let answer = proxy.order("enable api/web-1");
+    assert!(answer.contains("web-1 is still disabled"), "{answer}");
 }
 
 #[tokio::test]

@@ -59,7 +59,7 @@ impl Proxy {
     }
 
     #[track_caller]
-    fn order(&self, line: &str) {
+    fn order(&self, line: &str) -> String {
         let outcome = self.desk.run_line(&format!("{line} --socket proxy.sock"));
         assert_eq!(
             outcome.code,
@@ -68,6 +68,7 @@ impl Proxy {
             outcome.out,
             outcome.err
         );
+        outcome.out
     }
 }
 

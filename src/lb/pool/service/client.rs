@@ -180,6 +180,9 @@ impl<S> PoolClient<S> {
     /// A request still has at most three attempts, and none after 64 KiB of its body were read.
     /// The client has a budget of 100 such repetitions, to which every second response with another
     /// status adds one. So a pool that fails everywhere gets little extra load.
+    ///
+    /// If a backend rejects half of the idempotent requests, and other backends serve them, then
+    /// POSTs without a [key](Self::by_key) avoid that backend for 10 s.
     pub fn retry_on(self, statuses: impl IntoIterator<Item = StatusCode>) -> Self {
         let retries = StatusRetries::new(statuses.into_iter().collect());
         self.with_options(SendOptions {
@@ -223,7 +226,9 @@ where
             None => None,
         };
         let attempts = Attempts::new(&head, options.scheme.clone(), key_hash);
-        let attempt = match attempts.pick(&self.0.clients.pool) {
+        let pool = &self.0.clients.pool;
+        let attempt = match attempts.pick(pool) {
+            Ok(first) if options.status_retries.is_some() => attempts.avoid_rejections(pool, first),
             Ok(attempt) => attempt,
             Err(error) => return Box::pin(async { Err(error.into()) }),
         };
@@ -350,6 +355,9 @@ where
         let retries = self.options.status_retries.as_ref()?;
         if !retries.applies_to(status) {
             retries.deposit();
+            if !status.is_server_error() {
+                attempts.on_served(attempt);
+            }
             return None;
         }
 

@@ -39,11 +39,6 @@ impl Case {
     const fn margin(self) -> usize {
         10 * self.broken + REQUESTS / 50
     }
-
-    /// The manual names the case in which the pool stays behind.
-    fn is_known_to_be_behind(self) -> bool {
-        self.outage == Outage::Share && self.broken == 2
-    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -68,7 +63,7 @@ async fn in_an_outage_the_proxy_fails_about_as_few_requests_as_the_best_twin() {
         for (case, failed) in join_all(cases.map(compare)).await.into_iter().flatten() {
             println!("outage: {case:?}: ours, nginx, Envoy and others fail {failed:?}");
             let best = failed[1..].iter().min().unwrap();
-            if failed[0] > best + case.margin() && !case.is_known_to_be_behind() {
+            if failed[0] > best + case.margin() {
                 behind.push((case, failed));
             }
         }
@@ -141,7 +136,7 @@ async fn accept(listener: TcpListener, site: Arc<Site>) {
 async fn start_proxy(case: Case, command: Command, backends: [SocketAddr; 3]) -> Proxy {
     let mut variables = vec![("ANSWER_SECONDS", "1")];
     variables.extend(case.is_http2.then_some(("HTTP2", "1")));
-    if case.outage == Outage::Share {
+    if matches!(case.outage, Outage::Share | Outage::ServerError) {
         variables.push(("RETRY_STATUS", "503")); // as nginx has it
     }
 
