@@ -83,6 +83,7 @@ pub mod control;
 mod dev;
 mod driver;
 mod identity;
+pub mod jobs;
 #[cfg(any(test, feature = "lb"))] // the simulator runs the tables
 pub mod lb;
 mod map;
@@ -290,6 +291,8 @@ mod pages {
     #[cfg(feature = "lb")]
     #[doc = include_str!("../docs/limits.md")]
     struct RateLimits;
+    #[doc = include_str!("../docs/jobs.md")]
+    struct Jobs;
     #[doc = include_str!("../docs/sessions.md")]
     struct Sessions;
     #[cfg(feature = "testing")]

@@ -90,6 +90,9 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(15);
 /// as quickly as in a real cluster.
 pub struct TestCluster {
     network: Arc<Network>,
+    authority: Authority,
+    /// Nodes that are created later find the shared clocks while these exist.
+    _clocks: Arc<TestClocks>,
     nodes: Vec<Cluster>,
     /// The partition of each node, running or not; `DEFAULT_PARTITION` if it has no entry.
     partitions: Mutex<BTreeMap<usize, u8>>,
@@ -130,20 +133,17 @@ impl TestCluster {
         let authority = Authority::generate("test")?;
         let network = Network::new(NETWORK_RNG_SEED, LinkConditions::default());
         memory::enter(&network);
-        // The nodes keep these clocks after the guard is dropped.
-        let _clocks = TestClocks::enter();
 
         let mut cluster = Self {
             network,
+            authority,
+            _clocks: TestClocks::enter(),
             nodes: Vec::new(),
             partitions: Mutex::default(),
         };
 
         for index in 0..node_count {
-            let config = default_config(index, &authority)?;
-            let node = Cluster::new(configure(index, config))?;
-            node.start().await?;
-            cluster.nodes.push(node);
+            cluster.add(|config| configure(index, config)).await?;
         }
 
         cluster.until("all see all", is_converged).await;
@@ -154,7 +154,26 @@ impl TestCluster {
             let _ = node.wait_synced(SYNC_TIMEOUT).await;
         }
 
+        cluster
+            .until("all know who is synced", knows_who_is_synced)
+            .await;
         Ok(cluster)
+    }
+
+    /// Starts a further node, and returns its index. `configure` can change its configuration.
+    /// Like [`restart`](Self::restart), this does not wait until the node is synced.
+    ///
+    /// # Errors
+    /// Fails like [`Cluster::new`] and [`Cluster::start`].
+    pub async fn add(&mut self, configure: impl FnOnce(Config) -> Config) -> Result<usize, Error> {
+        let index = self.nodes.len();
+        self.plug_in(index);
+
+        let config = default_config(index, &self.authority)?;
+        let node = Cluster::new(configure(config))?;
+        node.start().await?;
+        self.nodes.push(node);
+        Ok(index)
     }
 
     /// Partitions the network by node index. Nodes that are not listed form one more partition.
@@ -238,19 +257,17 @@ impl TestCluster {
         self.nodes[index].driver().crash();
     }
 
-    /// Starts a crashed or stopped node, in the partition currently assigned to it.
+    /// Starts a crashed or stopped node, in the partition currently assigned to it. Like a new
+    /// process, it has only the tags of its configuration.
     ///
     /// # Errors
     /// Fails like [`Cluster::start`].
     pub async fn restart(&mut self, index: usize) -> Result<(), Error> {
-        memory::enter(&self.network);
-        let partition = lock(&self.partitions)
-            .get(&index)
-            .copied()
-            .unwrap_or(DEFAULT_PARTITION);
-        self.network.set_group(address(index), partition);
+        self.plug_in(index);
 
         let node = &self.nodes[index];
+        node.driver().reset_tags();
+
         let mut config = node.config();
         if config.seeds.is_empty() && self.nodes.len() > 1 {
             // The first node has no seeds, and would bootstrap a new cluster without them.
@@ -264,6 +281,16 @@ impl TestCluster {
 
         node.start().await?;
         Ok(())
+    }
+
+    /// Puts the address of a node that is about to start on the network, in its partition.
+    fn plug_in(&self, index: usize) {
+        memory::enter(&self.network);
+        let partition = lock(&self.partitions)
+            .get(&index)
+            .copied()
+            .unwrap_or(DEFAULT_PARTITION);
+        self.network.set_group(address(index), partition);
     }
 
     /// Waits for a condition, and returns the virtual time that has elapsed.
@@ -322,6 +349,18 @@ fn default_config(index: usize, authority: &Authority) -> Result<Config, Error> 
 /// Whether every node believes that all nodes are alive.
 fn is_converged(nodes: &[Cluster]) -> bool {
     nodes.iter().all(|node| node.cluster_size() == nodes.len())
+}
+
+/// Whether no node takes a synced one for one that is still syncing.
+fn knows_who_is_synced(nodes: &[Cluster]) -> bool {
+    let synced = nodes.iter().filter(|node| node.is_synced());
+    let synced_ids: Vec<_> = synced.map(Cluster::node_id).collect();
+
+    nodes.iter().all(|node| {
+        let members = node.members();
+        let mut syncing = members.iter().filter(|member| member.is_syncing);
+        !syncing.any(|member| synced_ids.contains(&member.node_id))
+    })
 }
 
 fn address(index: usize) -> SocketAddr {

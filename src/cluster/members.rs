@@ -87,7 +87,8 @@ impl Cluster {
     }
 
     /// Replaces this node's tags and announces them. A stopped node announces them at its next
-    /// start.
+    /// start. A [new configuration](Self::update_config) keeps the tags that this call has added or
+    /// changed.
     ///
     /// # Errors
     /// - [`Error::TooLarge`] if there are more than 64 tags, or more than 4 KiB in all.

@@ -17,8 +17,9 @@ impl Cluster {
     ///
     /// The node id can never change. `enabled`, `bind-address`, `bind-port`, `state-dir`, `zone`,
     /// `sign`, `sign-types`, `roles`, `guard-types`, `tls.names` and `tls.shared-certificate` can
-    /// change only while the node is stopped. Every setting is replaced, including tags from
-    /// [`set_tags`](Self::set_tags), so start from [`config`](Self::config) to change only a few.
+    /// change only while the node is stopped. Every setting is replaced, so start from
+    /// [`config`](Self::config) to change only a few. A tag that [`set_tags`](Self::set_tags) has
+    /// added or changed stays, and only `set_tags` changes it again.
     ///
     /// Certificate files are read again, and a new identity is applied as by
     /// [`reload_identity`](Self::reload_identity). If the configured identity is unchanged, the one

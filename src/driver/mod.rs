@@ -164,6 +164,8 @@ struct Settings {
     renewals: Renewals,
     polled_files: PolledFiles,
     tags: BTreeMap<String, String>,
+    /// The tags that `set_tags` has added or changed, which a new configuration does not replace.
+    own_tags: BTreeMap<String, String>,
     last_epoch: u64,
 }
 
@@ -182,12 +184,13 @@ impl Driver {
             renewals: Renewals::new(checked.identity.as_ref()),
             polled_files: PolledFiles::new(),
             tags: config.tags.clone(),
+            own_tags: BTreeMap::new(),
             last_epoch: 0,
         };
 
         let threads = Arc::<Threads>::default();
         let lifecycle = Lifecycle::default();
-        lifecycle.set_enabled(config.enabled);
+        lifecycle.set_enabled(&checked.node_id, config.enabled);
 
         let version_clock = Lamport::default();
         #[cfg(feature = "testing")]
@@ -341,7 +344,19 @@ impl Driver {
 
     pub(crate) fn set_tags(&self, tags: BTreeMap<String, String>) {
         let _updating_guard = lock(&self.updating);
+
+        let setup = self.setup();
+        let mut own_tags = tags.clone();
+        own_tags.retain(|name, value| setup.config.tags.get(name) != Some(value));
+        lock(&self.settings).own_tags = own_tags;
+
         self.set_tags_locked(tags);
+    }
+
+    /// Returns to the tags of the configuration, as a new process would.
+    #[cfg(feature = "testing")]
+    pub(crate) fn reset_tags(&self) {
+        self.set_tags(self.setup().config.tags.clone());
     }
 
     /// Like `set_tags`, for callers that hold `updating`.

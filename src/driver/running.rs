@@ -8,6 +8,7 @@
 pub(super) mod admission;
 pub(super) mod confirmations;
 mod identity_change;
+pub(super) mod last_writes;
 mod open;
 mod outputs;
 mod shutdown;

@@ -27,6 +27,9 @@ pub(crate) struct ProtocolConfig {
     pub(crate) address: SocketAddr,
     pub(crate) zone: Option<String>,
     pub(crate) tags: BTreeMap<String, String>,
+    /// Whether the first claim says that the node is syncing. The host must then call
+    /// `announce_synced`.
+    pub(crate) announces_sync: bool,
     pub(crate) gossip_interval: Duration,
     pub(crate) gossip_fanout: usize,
     pub(crate) push_pull_interval: Duration,
@@ -72,6 +75,7 @@ impl ProtocolConfig {
             address: ([10, 0, 0, 1], 7946).into(),
             zone: None,
             tags: BTreeMap::new(),
+            announces_sync: false,
             gossip_interval: Duration::from_millis(200),
             gossip_fanout: 2,
             push_pull_interval: Duration::from_secs(10),

@@ -4,19 +4,19 @@ use bytes::Bytes;
 
 use crate::wire::{codec, message::ClaimBody};
 
-/// The header of an array of seven, in its shortest form.
-const SEVEN_FIELDS: u8 = 0x97;
-/// The header of an array of seven, with a 16-bit length.
-const SEVEN_FIELDS_WIDE: [u8; 3] = [0xdc, 0, 7];
+/// The marker of a short array, whose low four bits are its length.
+const SHORT_ARRAY: u8 = 0x90;
+/// The marker of an array with a 16-bit length.
+const WIDE_ARRAY: u8 = 0xdc;
 
 impl ClaimBody {
     /// Encodes the claim with the wide header. Nodes of 0.1.5 take a claim with the short header
     /// for one of wire version 1, and then retire no epoch.
     pub(crate) fn encode(&self) -> Bytes {
         let mut bytes = codec::encode(self);
-        debug_assert_eq!(bytes[0], SEVEN_FIELDS);
+        let field_count = bytes[0] - SHORT_ARRAY;
 
-        bytes.splice(..1, SEVEN_FIELDS_WIDE);
+        bytes.splice(..1, [WIDE_ARRAY, 0, field_count]);
         bytes.into()
     }
 }

@@ -139,6 +139,7 @@ fn membership_samples() -> Vec<Sample> {
         address: address(),
         zone: Some("fra".into()),
         tags: BTreeMap::from([("rack".into(), "r1".into())]),
+        is_syncing: false,
     };
     let claim = SignedClaim {
         body: codec::encode(&body).into(),
@@ -265,6 +266,7 @@ fn later_claim_samples() -> Vec<Sample> {
         address: address(),
         zone: None,
         tags: BTreeMap::new(),
+        is_syncing: false,
     };
     let claim = SignedClaim {
         body: body.encode(),

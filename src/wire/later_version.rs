@@ -44,9 +44,10 @@ fn extend(compact: &mut &[u8], named: &mut &[u8], out: &mut Vec<u8>) {
     }
 
     // Only the last field can be omitted. Its default must be written out before further fields
-    // follow: a record's empty proof, or a hello's `Signed::None`.
+    // follow: a record's empty proof, a claim's `false`, or a hello's `Signed::None`.
     let omitted_field: &[u8] = match keys[..] {
         [.., "ttl_ms", "value"] => b"\xc4\x00",
+        [.., "left", "address", "zone", "tags"] => b"\xc2",
         ["claim", .., "disabled"] => b"\xa1n",
         _ => b"",
     };

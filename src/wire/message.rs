@@ -143,6 +143,9 @@ pub(crate) struct ClaimBody {
     pub(crate) address: SocketAddr,
     pub(crate) zone: Option<String>,
     pub(crate) tags: BTreeMap<String, String>,
+    /// Whether the node still waits for the cluster's state, so that its peers keep its jobs.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_syncing: bool,
 }
 
 /// A claim with its signature. Relayed unchanged, so that the signature stays valid.

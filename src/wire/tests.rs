@@ -81,8 +81,9 @@ prop_compose! {
         address in address(),
         zone in optional(".{0,9}"),
         tags in prop::collection::btree_map(".{0,9}", ".{0,9}", 0..4),
+        is_syncing in any::<bool>(),
     ) -> ClaimBody {
-        ClaimBody { node_id, epoch, incarnation, left, address, zone, tags }
+        ClaimBody { node_id, epoch, incarnation, left, address, zone, tags, is_syncing }
     }
 }
 

@@ -17,6 +17,8 @@ mod fleet;
 mod functions;
 #[cfg(feature = "testing")]
 mod issuers;
+#[cfg(feature = "testing")]
+mod jobs;
 mod lb;
 #[cfg(feature = "metrics")]
 mod metrics;

@@ -28,7 +28,7 @@ const VOCABULARY: [&str; 2] = ["types", "util"];
 
 /// What each room may use besides itself and the vocabulary; `a::b` allows that one module of `a`.
 /// A module that is listed itself has rules of its own.
-const MAY_USE: [(&str, &[&str]); 21] = [
+const MAY_USE: [(&str, &[&str]); 22] = [
     ("util", &[]),
     ("types", &["wire::limits"]), // the bounds of a value
     ("wire", &[]),
@@ -78,6 +78,10 @@ const MAY_USE: [(&str, &[&str]); 21] = [
             "driver::identity",
         ],
     ), // what a start would find, without starting
+    (
+        "jobs",
+        &["cluster", "driver", "wire::codec", "wire::limits"],
+    ),
     (
         "lb",
         &["cluster", "driver", "map", "wire::decoder", "wire::limits"],

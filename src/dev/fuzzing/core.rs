@@ -274,6 +274,7 @@ pub(super) fn introduction(name: &str, incarnation: u64) -> Introduction {
         address: ([10, 0, 0, 2], 7_000).into(),
         zone: None,
         tags: std::collections::BTreeMap::new(),
+        is_syncing: false,
     };
     let hello = CoreHello {
         claim: signed(&body),

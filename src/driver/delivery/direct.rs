@@ -134,7 +134,15 @@ impl Driver {
         time_limit: Duration,
         was_sent: &AtomicBool,
     ) -> Result<Result<Bytes, DirectFault>, Error> {
-        let wait_result = self.wait_with_timeout(time_limit, pending_reply).await;
+        let wait_result = if self.is_enabled() {
+            self.wait_with_timeout(time_limit, pending_reply).await
+        } else {
+            tokio::select! {
+                biased;
+                reply = pending_reply => Ok(Some(reply)),
+                () = Self::timer(Some(self), time_limit) => Ok(None),
+            }
+        };
         let may_have_arrived = was_sent.load(SeqCst);
 
         // The node stopped meanwhile. A caller that retries must know that the message may have
@@ -168,8 +176,7 @@ impl Driver {
         message: Bytes,
         was_sent: &Arc<AtomicBool>,
     ) -> Result<Result<PendingReply, DirectFault>, Error> {
-        let run = self.run().ok_or(Error::NotRunning)?;
-
+        // A node that is not enabled has no run, and answers its own requests all the same.
         if *to == self.node_id {
             let channels = Arc::clone(&self.channels);
             let reply =
@@ -177,6 +184,7 @@ impl Driver {
             return Ok(Ok(Box::pin(reply)));
         }
 
+        let run = self.run().ok_or(Error::NotRunning)?;
         let lookup = run.read_core(|protocol| protocol.node(to));
         let peer = lookup.ok_or(Error::NotRunning)?;
         let Some(peer) = peer else {
@@ -672,6 +680,15 @@ impl DirectMessage {
         self.reply.send(Outcome::Answer, answer.into());
     }
 
+    /// Tells the sender that no handler has seen the request, so that it may be repeated.
+    pub(crate) fn decline(self) {
+        self.reply.send(Outcome::NoHandler, Bytes::new());
+    }
+
+    pub(crate) fn set_bytes(&mut self, bytes: Bytes) {
+        self.bytes = bytes;
+    }
+
     /// Fails the sender's request with a reason.
     pub fn refuse(self, reason: impl Into<String>) {
         let reason: String = reason.into();
@@ -761,7 +778,7 @@ impl Drop for DirectMessages {
 
         self.messages.close();
         while let Ok(message) = self.messages.try_recv() {
-            message.reply.send(Outcome::NoHandler, Bytes::new());
+            message.decline();
         }
     }
 }

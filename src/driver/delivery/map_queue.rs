@@ -263,7 +263,7 @@ impl MapQueues {
     }
 
     /// Forwards a table input to the maps that it concerns.
-    pub(super) fn notify(&self, input: &TableInput) {
+    pub(in crate::driver) fn notify(&self, input: &TableInput) {
         self.push_to_each(|state_type| match input {
             TableInput::Reset if state_type.is_per_node() => Some(MapInput::Members),
             TableInput::Synced => Some(MapInput::Synced),

@@ -12,6 +12,7 @@ use crate::driver::{
     Driver, LifecycleRequest, TableInput, core_clock, delivery::providers::Providers,
     running::Running,
 };
+use crate::proto::Protocol;
 
 /// How long the first sync waits for providers to apply the state.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -89,6 +90,7 @@ fn mark_run_synced(run: &Weak<Running>) {
     if let Some(run) = run.upgrade()
         && let Some(driver) = run.driver()
     {
+        run.step(Protocol::announce_synced);
         driver.lifecycle.mark_synced(&run);
     }
 }

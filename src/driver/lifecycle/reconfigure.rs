@@ -1,12 +1,13 @@
 //! Applies a new configuration to an existing handle, entirely or not at all.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
     sync::{Arc, atomic::Ordering::SeqCst},
     time::Duration,
 };
 
+use crate::wire::limits;
 use crate::{
     Config, ConfigFault, Error, EventData, EventKind, Sign, StateType, Status, Updated,
     config::CheckedConfig,
@@ -124,11 +125,17 @@ impl Driver {
         let config = config.with_default_files();
         let checked = config.check()?; // reads files: before any lock
         self.check_node_id(&config, &checked)?;
-        let setup = Setup::new(config, checked);
-        let Setup { config, checked } = &setup;
+        let mut setup = Setup::new(config, checked);
 
         let _updating_guard = lock(&self.updating);
-        let mut changes = self.config().changes_to(config);
+        let tags = self.merge_own_tags(&mut setup.config.tags)?;
+        let Setup { config, checked } = &setup;
+        let effective = Config {
+            tags: tags.clone(),
+            ..config.clone()
+        };
+
+        let mut changes = self.config().changes_to(&effective);
         if matches!(self.status(), Status::Starting | Status::Running) {
             let restart_changes: Vec<_> = changes
                 .iter()
@@ -154,7 +161,8 @@ impl Driver {
 
         let setup = Arc::new(setup);
         *write(&self.setup) = Arc::clone(&setup);
-        self.lifecycle.set_enabled(setup.config.enabled);
+        self.lifecycle
+            .set_enabled(&self.node_id, setup.config.enabled);
         self.batch_len.store(setup.config.max_batch_size, SeqCst);
 
         if let Some(run) = self.run() {
@@ -163,7 +171,7 @@ impl Driver {
             self.update_background(&run);
         }
 
-        self.set_tags_locked(setup.config.tags.clone());
+        self.set_tags_locked(tags);
         for switch in &SWITCHES {
             let is_enabled = switch.is_on(&mut setup.config.clone());
             self.set_switch(switch, is_enabled);
@@ -179,6 +187,21 @@ impl Driver {
         #[cfg(feature = "authority")]
         self.enrolment.wake(); // there may be a new token
         Ok(Updated { changes })
+    }
+
+    /// Returns the `configured` tags with the program's own. Takes those out of `configured`, where
+    /// they are if the configuration has come from `config`.
+    fn merge_own_tags(
+        &self,
+        configured: &mut BTreeMap<String, String>,
+    ) -> Result<BTreeMap<String, String>, Error> {
+        let own_tags = lock(&self.settings).own_tags.clone();
+        configured.retain(|name, value| own_tags.get(name) != Some(value));
+
+        let mut tags = configured.clone();
+        tags.extend(own_tags);
+        limits::check_tags(&tags)?;
+        Ok(tags)
     }
 
     /// Refuses a change of node id: providers and tables depend on it.
@@ -248,6 +271,7 @@ impl Driver {
             address,
             zone: config.zone.clone(),
             tags: lock(&self.settings).tags.clone(),
+            announces_sync: true,
             gossip_interval: config.gossip_interval,
             gossip_fanout: config.gossip_fanout,
             push_pull_interval: config.push_pull_interval,

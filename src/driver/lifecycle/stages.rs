@@ -38,7 +38,8 @@ struct Stage {
     is_ending: bool,
     hand_over: HandOver,
     members: LiveMembers,
-    is_disabled: bool,
+    /// The id of the node, if it has `enabled = false`.
+    alone_as: Option<NodeId>,
     /// The id of the node, once this run is synced.
     synced_as: Option<NodeId>,
 }
@@ -50,8 +51,8 @@ impl Stage {
 
     /// Decides which jobs this node may run. The members of a cluster divide the jobs among them.
     fn job_ownership(&self) -> JobOwnership {
-        if self.is_disabled {
-            return JobOwnership::AllJobs;
+        if let Some(node_id) = &self.alone_as {
+            return JobOwnership::AllJobs(node_id.clone());
         }
 
         let is_running = self.is_in(self.run_id, Status::Running);
@@ -213,9 +214,9 @@ impl Lifecycle {
         }
     }
 
-    pub(in crate::driver) fn set_enabled(&self, is_enabled: bool) {
+    pub(in crate::driver) fn set_enabled(&self, node_id: &NodeId, is_enabled: bool) {
         let mut stage = lock(&self.stage);
-        stage.is_disabled = !is_enabled;
+        stage.alone_as = (!is_enabled).then(|| node_id.clone());
         self.publish_members(&stage);
     }
 

@@ -178,6 +178,27 @@ impl Store {
         })
     }
 
+    /// The dots of a source's epoch in each of the types that programs write.
+    pub(crate) fn program_dots(&self, source: &NodeId, epoch: u64) -> Vec<Dots> {
+        let mut all_dots = Vec::new();
+        for state_type in self.tables.keys() {
+            let ranges = self.ranges(state_type, source, epoch);
+            if !state_type.is_reserved() && !ranges.is_empty() {
+                all_dots.push(Dots::new(state_type, source, epoch, ranges.to_wire()));
+            }
+        }
+        all_dots
+    }
+
+    /// Whether any of these dots is still to come.
+    pub(crate) fn lacks_any(&self, dots: &Dots) -> bool {
+        self.replicated_dots(dots)
+            .is_some_and(|(state_type, ranges)| {
+                let known = self.ranges(&state_type, &dots.source, dots.epoch);
+                !ranges.minus(known).is_empty()
+            })
+    }
+
     pub(crate) fn knows_dot(
         &self,
         state_type: &StateType,

@@ -685,6 +685,7 @@ mod slow {
             address: ([10, 0, 0, 3], 7_000).into(),
             zone: None,
             tags: [("x".to_owned(), tag.to_owned())].into(),
+            is_syncing: false,
         };
         signed(&body)
     }

@@ -58,6 +58,7 @@ impl Forger<'_> {
             address,
             zone: self.false_zone(FALSE_ZONE_ODDS),
             tags: tags.into(),
+            is_syncing: false,
         };
         self.sign(&body)
     }

@@ -44,6 +44,7 @@ impl Protocol {
             address: self.cx.config.address,
             zone: self.cx.config.zone.clone(),
             tags: self.cx.config.tags.clone(),
+            is_syncing: self.cx.config.announces_sync,
         };
 
         let chain = self.crypto.chain();
@@ -203,6 +204,19 @@ impl Protocol {
             body.incarnation = body.incarnation.saturating_add(1);
         });
         self.emit_member_event(EventKind::NodeUpdate, &self.me.clone(), "its tags were set");
+    }
+
+    /// Tells the members that this node has applied the cluster's state, and takes jobs.
+    pub(crate) fn announce_synced(&mut self, now: Now) {
+        self.enter(now);
+        if !self.cx.members.me().body.is_syncing || self.swim.leave.has_started() {
+            return;
+        }
+
+        self.update_claim(|body| {
+            body.is_syncing = false;
+            body.incarnation = body.incarnation.saturating_add(1);
+        });
     }
 
     /// Advertises a new address. Existing connections stay.
