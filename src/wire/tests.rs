@@ -509,7 +509,7 @@ fn a_claim_has_the_wide_array_header() {
     proptest!(|(body in claim_body())| {
         let encoded = body.encode();
 
-        prop_assert_eq!(&encoded[..3], [0xdc, 0, 7]);
+        prop_assert_eq!(&encoded[..3], [0xdc, 0, 7 + u8::from(body.is_syncing)]);
         prop_assert_eq!(codec::decode::<ClaimBody>(&encoded).unwrap(), body);
     });
 }
