@@ -20,7 +20,8 @@ use phalanx::{Cluster, Config, TlsOptions};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::{task::JoinSet, time::interval, time::timeout};
+use tokio::task::JoinSet;
+use tokio::time::{MissedTickBehavior, interval, timeout};
 use tracing_subscriber::filter::LevelFilter;
 
 pub(crate) const FEED_COUNT: usize = 24;
@@ -76,6 +77,7 @@ pub(crate) async fn serve<F: Future<Output = ()>>(
 async fn read_feed(mut job: Job, process: impl Fn(&str, u64)) -> Result<(), Failure> {
     let mut progress: Progress = job.load()?.unwrap_or_default();
     let mut items = interval(ITEM_INTERVAL);
+    items.set_missed_tick_behavior(MissedTickBehavior::Delay); // a node that wakes has lost its feeds
 
     loop {
         tokio::select! {

@@ -51,7 +51,12 @@ impl Job {
     /// A job without requests awaits this too, beside its work. It is safe to cancel, as in
     /// `tokio::select!`.
     pub async fn next_request(&mut self) -> Option<DirectMessage> {
-        self.requests.recv().await
+        loop {
+            let request = self.requests.recv().await?;
+            if !request.is_abandoned() {
+                return Some(request);
+            }
+        }
     }
 }
 

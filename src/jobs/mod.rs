@@ -135,9 +135,9 @@ impl Jobs {
     /// job moves, the request waits for its next task. It arrives at most once.
     ///
     /// # Errors
-    /// - [`Error::Timeout`] if no task has taken the request within `timeout`. It is safe to
+    /// - [`Error::Timeout`] if the request has reached no task within `timeout`. It is safe to
     ///   repeat.
-    /// - The errors of [`Cluster::request`], such as when the job's node crashes with the request.
+    /// - The errors of [`Cluster::request`], if the task is too slow, or its node crashes.
     ///
     /// # Panics
     /// Outside a tokio runtime with timers.

@@ -35,9 +35,9 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 enum WorkerStage {
     /// The other nodes do not know of this one yet.
     Syncing,
-    /// The node takes the jobs that it is given, but none without a holder. Other nodes that join
-    /// at the same time would take those too.
-    Joining,
+    /// The node's new status is on its way. It takes the jobs that it is given, but none without a
+    /// holder: other nodes that join or leave at the same time would take those too.
+    Announcing,
     Working,
     Leaving,
 }
@@ -111,9 +111,7 @@ where
     }
 
     pub(super) async fn join(&mut self) -> Result<(), Error> {
-        self.board.announce(WorkerStatus::Working)?;
-        self.stage = WorkerStage::Joining;
-        self.serve_until_confirmed().await?;
+        self.announce(WorkerStatus::Working).await?;
 
         self.stage = WorkerStage::Working;
         self.settle_all();
@@ -122,8 +120,7 @@ where
 
     pub(super) async fn hand_over(mut self) -> Result<(), Error> {
         // The jobs keep running until the heirs know of the leave, or those would pass them back.
-        self.board.announce(WorkerStatus::Leaving)?;
-        self.serve_until_confirmed().await?;
+        self.announce(WorkerStatus::Leaving).await?;
 
         self.stage = WorkerStage::Leaving;
         self.resting.clear();
@@ -133,6 +130,12 @@ where
         }
 
         // The status `Stopped`, which the drop announces, must not overtake the last claims.
+        self.serve_until_confirmed().await
+    }
+
+    async fn announce(&mut self, status: WorkerStatus) -> Result<(), Error> {
+        self.board.announce(status)?;
+        self.stage = WorkerStage::Announcing;
         self.serve_until_confirmed().await
     }
 

@@ -27,6 +27,9 @@ use crate::{
 const LINGER_TIMEOUT: Duration = Duration::from_millis(500);
 /// The linger time when the peer is the one that should close it.
 const PEER_CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The number of a peer's replaced connections that may linger at once. A node that restarts dials
+/// a peer as a seed and as a member, while that peer dials it too.
+const LINGERING_MAX: usize = 3;
 /// The longest extra wait for direct messages and exchanges in progress.
 const IN_PROGRESS_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time between two checks of whether a replaced connection has become idle.
@@ -352,9 +355,14 @@ impl Shared {
 /// Closes those of a peer's connections that are neither `current` nor `replaced` by the admission
 /// of `admitted`.
 ///
-/// Only the connection just replaced may linger. Older ones have lingered already, and would tie up
+/// Up to `LINGERING_MAX` connections may linger, since they may carry requests. More would tie up
 /// resources.
 fn close_older(peer_conns: &[Arc<Conn>], admitted: &Conn, current: Option<&Conn>, replaced: &Conn) {
+    let open_count = peer_conns.iter().filter(|conn| conn.is_open()).count();
+    if open_count <= 1 + LINGERING_MAX {
+        return;
+    }
+
     for conn in peer_conns {
         let is_current = current.is_some_and(|current| current.id == conn.id);
         if is_current || conn.id == replaced.id {

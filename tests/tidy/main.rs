@@ -80,7 +80,7 @@ const MAY_USE: [(&str, &[&str]); 22] = [
     ), // what a start would find, without starting
     (
         "jobs",
-        &["cluster", "driver", "wire::codec", "wire::limits"],
+        &["cluster", "driver", "map", "wire::codec", "wire::limits"],
     ),
     (
         "lb",

@@ -670,7 +670,7 @@ impl DirectMessage {
     }
 
     /// Whether the sender asked for an answer but has stopped waiting.
-    fn is_abandoned(&self) -> bool {
+    pub(crate) fn is_abandoned(&self) -> bool {
         let sender = self.reply.sender.as_ref();
         sender.is_some_and(oneshot::Sender::is_closed)
     }

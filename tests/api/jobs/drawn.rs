@@ -129,6 +129,13 @@ impl Service {
             rng: fastrand::Rng::with_seed(seed),
         };
 
+        let zones: Vec<Vec<_>> = (0..ZONE_COUNT)
+            .map(|zone| (zone..NODES_MAX).step_by(ZONE_COUNT).collect())
+            .collect();
+        let zones: Vec<_> = zones.iter().map(Vec::as_slice).collect();
+        let one_way = [1, 10, 40][service.rng.usize(..3)];
+        service.cluster.delay(&zones, millis(one_way));
+
         for index in 0..NODES_MIN {
             service.spawn(index);
         }
@@ -140,11 +147,16 @@ impl Service {
         let (sigterm, termination) = oneshot::channel();
         let (observed, rng) = (Arc::clone(&self.observed), self.rng.fork());
 
+        // A node that may be slow gets clients only once it is synced, as with a readiness probe.
+        let is_probed = index >= NODES_MIN;
+
         let task = tokio::spawn(async move {
             let items = Arc::clone(&observed);
             let process = move |feed: &str, item| items.lock().unwrap().on_item(feed, item);
             let front = async |jobs| {
-                node.wait_synced(secs(600)).await.unwrap(); // as a readiness probe would
+                if is_probed {
+                    node.wait_synced(secs(600)).await.unwrap();
+                }
                 send_requests(jobs, observed, rng, termination).await;
             };
             example::serve(&node, process, front).await
@@ -338,7 +350,7 @@ async fn run(seed: u64) -> Vec<(Event, Figures)> {
 
 #[test]
 fn an_orderly_change_loses_nothing_and_a_crash_little() {
-    let seeds = std::env::var("PHALANX_JOB_SEEDS").unwrap_or("0..2".into());
+    let seeds = std::env::var("PHALANX_JOB_SEEDS").unwrap_or("0..3".into());
     let (first, end) = seeds.split_once("..").unwrap();
     let mut totals = BTreeMap::<Event, Figures>::new();
 

@@ -1,10 +1,13 @@
 //! `Jobs` with tasks that fail, are dropped, or run twice.
 
 use std::{
+    collections::BTreeSet,
     future::pending,
     sync::atomic::{AtomicUsize, Ordering::SeqCst},
+    sync::{Arc, Mutex},
 };
 
+use futures_util::future::try_join_all;
 use phalanx::{
     Cluster, Error,
     jobs::{Job, Jobs},
@@ -128,6 +131,48 @@ async fn after_a_partition_each_job_goes_on_from_the_side_that_has_come_further(
     sleep(secs(60)).await;
     assert_counts(&cluster[2], 21).await;
     assert_counts(&cluster[1], 22).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_job_runs_twice_while_all_nodes_stop_at_once() {
+    let cluster = TestCluster::start(4).await.unwrap();
+    cluster.delay(&[&[0, 1]], millis(150));
+    let running = Arc::new(Mutex::new(BTreeSet::new()));
+
+    let runs = cluster.iter().map(async |node| {
+        let work = |mut job: Job| {
+            let running = Arc::clone(&running);
+            async move {
+                assert!(running.lock().unwrap().insert(job.name().to_owned()));
+                job.next_request().await;
+                running.lock().unwrap().remove(job.name());
+                Ok(())
+            }
+        };
+        jobs_at(node).run(NAMES, work, sleep(secs(5))).await
+    });
+
+    try_join_all(runs).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_that_restarts_far_away_loses_no_request_to_its_duplicate_connections() {
+    let mut cluster = TestCluster::start(3).await.unwrap();
+    cluster.delay(&[&[2]], millis(40));
+    spawn_counting(&cluster[2]);
+    assert_counts(&cluster[1], 1).await;
+
+    for index in [0, 1].into_iter().cycle().take(8) {
+        cluster[index].stop().await.unwrap();
+        cluster.restart(index).await.unwrap();
+
+        let jobs = jobs_at(&cluster[index]);
+        let requests = (0..50).map(async |number| {
+            sleep(millis(10 * number)).await;
+            jobs.request("a", "", secs(5)).await
+        });
+        try_join_all(requests).await.unwrap();
+    }
 }
 
 #[tokio::test(start_paused = true)]
