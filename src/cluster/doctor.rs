@@ -367,7 +367,11 @@ fn seed_route_warnings(config: &Config) -> Vec<String> {
     let (sender, results) = mpsc::channel();
     for seed in config.seeds.iter().take(SEEDS_MAX) {
         let seed = seed.clone();
-        let bind_address = config.bind_address;
+        let advertised = config
+            .advertise_address
+            .as_ref()
+            .and_then(|text| text.parse().ok());
+        let bind_address = reachability::bind_ip(config.bind_address, advertised);
         let sender = sender.clone();
         // Each seed gets a thread, because name resolution has no timeout.
         thread::spawn(move || sender.send(seed_route_warning(&seed, bind_address)));

@@ -3,7 +3,7 @@
 
 use std::{
     io,
-    net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
     time::Duration,
 };
 
@@ -15,6 +15,15 @@ const INITIAL_PACKET_LEN: usize = 1_200;
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 /// Only the arrival of an answer matters, so its buffer may be too short for it.
 const ANSWER_BUFFER_LEN: usize = 64;
+/// The port of the destination in a route lookup. Nothing is sent to it.
+pub(crate) const DISCARD_PORT: u16 = 9;
+/// Documentation addresses (RFC 5737, RFC 3849): nobody has them, so the default route leads there.
+pub(crate) const UNASSIGNED_IPV4: SocketAddr =
+    SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), DISCARD_PORT);
+pub(crate) const UNASSIGNED_IPV6: SocketAddr = SocketAddr::new(
+    IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)),
+    DISCARD_PORT,
+);
 
 /// The reason why an address is unreachable.
 #[derive(Debug)]
@@ -72,6 +81,23 @@ fn is_too_long(error: &io::Error) -> bool {
 #[cfg(not(unix))]
 fn is_too_long(_: &io::Error) -> bool {
     false
+}
+
+/// The address that a node binds. In place of `0.0.0.0` that is `::`, which serves both families,
+/// if the node advertises IPv6, or the host's only default route is for IPv6.
+pub(crate) fn bind_ip(configured: IpAddr, advertised: Option<IpAddr>) -> IpAddr {
+    if configured != Ipv4Addr::UNSPECIFIED {
+        return configured;
+    }
+
+    let any_ipv6 = Ipv6Addr::UNSPECIFIED.into();
+    let has_route = |address| connect(any_ipv6, address).is_ok();
+    let needs_ipv6 = match advertised {
+        Some(advertised) => advertised.to_canonical().is_ipv6(),
+        None => !has_route(UNASSIGNED_IPV4) && has_route(UNASSIGNED_IPV6),
+    };
+
+    if needs_ipv6 { any_ipv6 } else { configured }
 }
 
 /// The reason, if a socket bound to `bound` cannot reach the address's family.
@@ -174,8 +200,6 @@ fn await_answer(bind_ip: IpAddr, address: SocketAddr) -> io::Result<usize> {
 
 #[cfg(test)]
 mod tests {
-    use std::net::Ipv6Addr;
-
     use super::*;
 
     #[test]

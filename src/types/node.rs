@@ -27,6 +27,10 @@ pub struct NodeId {
     text: Arc<str>, // checked once, in `new`; no other code checks again
 }
 
+/// The tag with which a node says that it is a pod of Kubernetes, and names that. A pod that has
+/// gone does not return at its address, and its balancer never starts without it.
+pub(crate) const POD_TAG: &str = "phalanx-pod";
+
 const NODE_ID_LEN_MAX: usize = 128;
 /// The number of characters in `prefix`.
 const PREFIX_LEN: usize = size_of::<u64>();

@@ -77,6 +77,25 @@ fn refused(desk: &Desk, arguments: &[&str]) -> String {
 }
 
 #[tokio::test]
+async fn the_ready_file_waits_for_the_clusters_state() {
+    let desk = Desk::new();
+    let seed = desk.start("lb-1", &[]).await;
+    until("the seed is ready", || desk.path("lb-1.ready").exists()).await;
+    seed.signal("STOP");
+
+    let joiner = desk.start("lb-2", &[&seed]).await;
+    assert!(!desk.path("lb-2.ready").exists());
+    seed.signal("CONT");
+
+    until("it is ready", || desk.path("lb-2.ready").exists()).await;
+    assert_eq!(desk.json(&joiner, &["info"])["info"]["synced"], true);
+    assert_eq!(
+        desk.read("lb-2.ready"),
+        format!("lb-2 {}\n", joiner.address)
+    );
+}
+
+#[tokio::test]
 async fn an_agent_that_cannot_start_says_why_and_harms_nobody() {
     let desk = Desk::new();
     let one = desk.start("lb-1", &[]).await;

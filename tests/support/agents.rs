@@ -13,11 +13,13 @@ use std::{
 use phalanx::certs::Authority;
 use serde_json::{Value, json};
 use tempfile::TempDir;
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _};
+use tokio::time::timeout;
 
 use crate::support::{
     nodes::id,
     process::{Outcome, Process, outcome, without_settings},
-    wait::{LIMIT, until},
+    wait::{LIMIT, Wait, until},
 };
 
 /// The program under test.
@@ -166,18 +168,19 @@ impl Desk {
         self.agent(name, self.logged(name, &mut command))
     }
 
-    /// Starts an agent with `spawn`, and waits until it serves.
+    /// Starts an agent with `spawn`, and waits until it answers. It need not be synced by then.
     pub(crate) async fn serving(&self, name: &str, spawn: impl FnOnce() -> Agent) -> Agent {
-        let ready = format!("{name}.ready");
-        let _ = fs::remove_file(self.path(&ready)); // a killed agent leaves it
         let mut agent = spawn();
-        until(&format!("{name} serves"), || {
+        let wait = Wait::begin();
+
+        loop {
             assert!(!agent.process.has_ended(), "{name} has ended");
-            self.path(&ready).exists()
-        })
-        .await;
-        agent.address = self.read(&ready).split_whitespace().nth(1).unwrap().into();
-        agent
+            if let Ok(Some(address)) = timeout(LIMIT, address_at(&agent.socket)).await {
+                agent.address = address;
+                return agent;
+            }
+            wait.pause(&format!("{name} serves")).await;
+        }
     }
 
     pub(crate) fn log(&self, name: &str) -> String {
@@ -196,12 +199,7 @@ impl Desk {
     }
 
     pub(crate) async fn start_configured(&self, name: &str) -> Agent {
-        let agent = self.serving(name, || self.spawn(name)).await;
-        assert_eq!(
-            self.read(&format!("{name}.ready")).trim(),
-            format!("{name} {}", agent.address)
-        );
-        agent
+        self.serving(name, || self.spawn(name)).await
     }
 
     /// Deletes the state file in the default folder of an agent that does not run.
@@ -308,6 +306,16 @@ impl Agent {
         stream.set_write_timeout(Some(LIMIT)).unwrap();
         Talk(BufReader::new(stream))
     }
+}
+
+/// The address of the node whose agent answers at this socket, if one does.
+async fn address_at(socket: &Path) -> Option<String> {
+    let mut stream = tokio::net::UnixStream::connect(socket).await.ok()?;
+    stream.write_all(b"{\"command\":\"info\"}\n").await.ok()?;
+
+    let mut lines = tokio::io::BufReader::new(stream).lines();
+    let answer: Value = serde_json::from_str(&lines.next_line().await.ok()??).ok()?;
+    answer["info"]["address"].as_str().map(String::from)
 }
 
 pub(crate) struct Talk(pub(crate) BufReader<UnixStream>);

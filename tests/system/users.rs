@@ -15,7 +15,6 @@ use crate::support::{
     nodes::node,
     process::{Process, outcome},
     skip::skip,
-    wait::until,
 };
 
 const SERVICE_ID: u32 = 61_001;
@@ -99,9 +98,7 @@ impl SharedDesk {
     }
 
     async fn start(&self, socket: &str) -> Agent {
-        let ready = format!("run/{}.ready", socket.replace('/', "-"));
-        let line =
-            format!("agent --config lb-1.toml --socket {socket} --ready-file {ready} --log error");
+        let line = format!("agent --config lb-1.toml --socket {socket} --log error");
         let process = Process::spawn(&mut self.command(SERVICE, &line));
         let agent = Agent {
             name: "lb-1".into(),
@@ -109,8 +106,7 @@ impl SharedDesk {
             address: String::new(),
             socket: self.0.path(socket),
         };
-        until("the agent serves", || self.0.path(&ready).exists()).await;
-        agent
+        self.0.serving("lb-1", || agent).await
     }
 }
 

@@ -8,6 +8,7 @@ use std::{
 
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::types::node::POD_TAG;
 use crate::{
     Cluster, NodeId, NodeInfo, NodeStatus, ProbeOutcome,
     control::{
@@ -173,10 +174,11 @@ pub(in crate::control) fn unanswered_balancers(
 /// The nodes that have left after all their balancers had stopped.
 ///
 /// No drain waits for these nodes. They are listed anyway, because no node can distinguish a
-/// scale-in from a host whose balancer has booted again without its agent.
+/// scale-in from a host whose balancer has booted again without its agent. A pod's balancer
+/// cannot do that.
 fn departed_members(records: &BalancerRecords) -> impl Iterator<Item = &MemberRecord> {
     let members = records.0.values();
-    members.filter(|member| member.has_left_cleanly())
+    members.filter(|member| member.has_left_cleanly() && !member.info.tags.contains_key(POD_TAG))
 }
 
 pub(super) fn departed_nodes(records: &BalancerRecords) -> BTreeSet<NodeId> {
@@ -321,6 +323,7 @@ fn row(node: &NodeId, zone: Option<String>, name: &str, status: BalancerStatus) 
         backends: None,
         open: None,
         departed: false,
+        pod: None,
     }
 }
 
@@ -373,6 +376,11 @@ pub(in crate::control) fn queried_rows(
         }
 
         balancers.push(row);
+    }
+
+    for row in &mut balancers {
+        let member = records.0.get(row.node_id.as_str());
+        row.pod = member.and_then(|member| member.info.tags.get(POD_TAG).cloned());
     }
 
     balancers.cold_sort_by(|a, b| {

@@ -304,6 +304,9 @@ pub struct BalancerRow {
     /// The agent has left after the balancer had stopped.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub departed: bool,
+    /// The pod of Kubernetes that the node runs in.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub pod: Option<String>,
 }
 
 impl BalancerRow {

@@ -5,13 +5,12 @@ use std::{
     sync::{Mutex, atomic::AtomicBool},
 };
 
+use crate::net::reachability::{DISCARD_PORT, UNASSIGNED_IPV4, UNASSIGNED_IPV6};
 use crate::{config::Seed, util::log_backoff::LogBackoff};
 
 /// The maximum number of seed addresses, and of peer addresses, that are considered. Each costs a
 /// route lookup.
 pub(super) const ROUTES_MAX: usize = 32;
-/// The port of the destination in a route lookup. Nothing is sent to it.
-const DISCARD_PORT: u16 = 9;
 
 /// Inputs to the choice of the advertised address, and the back-off of its warnings.
 pub(in crate::driver) struct AddressHints {
@@ -136,15 +135,9 @@ pub(super) fn choose(
 
 /// The source address of the default route. A routable IPv6 address takes precedence.
 fn default_route_source(route: impl Fn(SocketAddr) -> Option<IpAddr>) -> Option<IpAddr> {
-    // Documentation addresses (RFC 5737, RFC 3849): nobody has them, so the default route leads
-    // there.
-    let unassigned_v4 = SocketAddr::from((Ipv4Addr::new(192, 0, 2, 1), DISCARD_PORT));
-    let unassigned_v6 =
-        SocketAddr::from((Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1), DISCARD_PORT));
-
-    route(unassigned_v6)
+    route(UNASSIGNED_IPV6)
         .filter(|from| is_routable(*from))
-        .or_else(|| route(unassigned_v4))
+        .or_else(|| route(UNASSIGNED_IPV4))
 }
 
 /// The loopback address of the same IP version as `bound`.

@@ -21,6 +21,7 @@ use super::{
 };
 #[cfg(feature = "metrics")]
 use crate::metrics::Meter;
+use crate::net::reachability;
 use crate::{
     Config, Error, Identity, NodeId,
     driver::{
@@ -70,7 +71,7 @@ impl Running {
             key: Mutex::default(),
         });
 
-        let bind = bind_address(config, previous_port);
+        let bind = bind_address(config, advertised_ip, previous_port);
         let net_config = NetConfig {
             bind,
             cluster: identity.cluster_name().into(),
@@ -177,8 +178,13 @@ impl Running {
 }
 
 /// The configured address. If that leaves the port to the system, a previous process's is reused.
-fn bind_address(config: &Config, previous_port: Option<u16>) -> SocketAddr {
+fn bind_address(
+    config: &Config,
+    advertised: Option<IpAddr>,
+    previous_port: Option<u16>,
+) -> SocketAddr {
     let mut address = config.bind_socket_address();
+    address.set_ip(reachability::bind_ip(address.ip(), advertised));
     if address.port() == 0
         && let Some(port) = previous_port
     {

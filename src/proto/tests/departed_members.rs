@@ -207,3 +207,24 @@ fn the_last_node_keeps_nothing_of_forgotten_members() {
     let debug_text = format!("{state:?}");
     assert!(!debug_text.contains("pod-"), "{debug_text}");
 }
+
+#[test]
+fn a_pod_that_has_left_is_not_dialled() {
+    let count_dials = |tag: &str| {
+        let leave = |body: &mut ClaimBody| {
+            body.incarnation = 1;
+            body.left = true;
+            body.tags.insert(tag.into(), "edge-7".into());
+        };
+        let mut a = a_knowing_b(0);
+        receive_claim(&mut a, &claim(leave, "b"), 10);
+
+        let outputs = run(&mut a, 300_000);
+        let is_dial =
+            |output: &&Output| matches!(output, Output::DialMissing { to, .. } if *to == id("b"));
+        outputs.iter().filter(is_dial).count()
+    };
+
+    assert!(count_dials("host") > 100);
+    assert_eq!(count_dials("phalanx-pod"), 0);
+}

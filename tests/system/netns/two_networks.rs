@@ -266,3 +266,25 @@ async fn a_seed_of_a_family_that_the_node_has_not_is_named_as_such() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn hosts_that_have_only_ipv6_join_with_default_settings() {
+    let Some(mut net) = Net::new(&["ip"]) else {
+        return;
+    };
+    let (router, desk) = (net.router("lan"), Desk::new());
+    let hosts = [1, 2].map(|number| net.plug(&router, (LAN, number), &format!("n{number}")));
+    for (host, number) in hosts.iter().zip(1..) {
+        host.ip(&format!(
+            "address flush dev eth0 scope global\naddress add fd00::{number}/64 dev eth0 nodad\nroute add ::/0 dev eth0"
+        ));
+    }
+
+    // The second has the address of its pod, as in contrib/kubernetes.yaml.
+    let first = desk.plan("n1", &[], "");
+    let second = desk.plan("n2", &["[fd00::1]:7946"], "advertise-address = 'fd00::2'");
+    let mut nodes = vec![first.start(&hosts[0]).await, second.start(&hosts[1]).await];
+
+    until_seen(&mut nodes, "they meet", |seen| agree(seen, 2)).await;
+    assert_eq!(nodes[1].look().await.at["n1"], "[fd00::1]:7946");
+}

@@ -258,25 +258,20 @@ async fn serve(
     // The node runs now, so an error must not return early: the shutdown below has to follow.
     let limit_tasks = limit_ports.map(LimitPorts::listen).transpose();
     let issuer_result = serve_issuer(&cluster, issuer);
-    let ready_file = match (&limit_tasks, &issuer_result) {
-        (Err(error), _) | (_, Err(error)) => Err(error.clone()),
-        (Ok(_), Ok(())) => write_ready_file(settings, &started),
-    };
 
     let reload = || reload::reload(&cluster, &service.fleet, startup, log);
-    let outcome = match &ready_file {
-        Ok(_) => tokio::select! {
+    let outcome = match (&limit_tasks, &issuer_result) {
+        (Err(error), _) | (_, Err(error)) => Err(error.clone()),
+        (Ok(_), Ok(())) => tokio::select! {
             outcome = supervise(&cluster, &mut signals, &mut request_receiver, reload) => outcome,
-            never = notify_ready(files_written, &started) => match never {},
+            Err(error) = announce_ready(files_written, settings, &started) => Err(error),
         },
-        Err(error) => Err(error.clone()),
     };
 
     let will_restart = matches!(outcome, Ok(StopCause::NewId));
     if !will_restart {
         notify::send_to_systemd("STOPPING=1");
     }
-    drop(ready_file);
 
     if let Ok(Some(mut tasks)) = limit_tasks {
         tasks.shutdown().await; // first, because a node that has left has no share of any rate
@@ -437,25 +432,20 @@ async fn supervise(
     }
 }
 
-fn write_ready_file(
+/// Announces that the agent is ready, once the balancers may start: to systemd, and by the ready
+/// file, which lasts until the future is dropped.
+async fn announce_ready(
+    files_written: impl Future<Output = ()>,
     settings: &AgentSettings,
     started: &Started,
-) -> Result<Option<ReadyFile>, String> {
-    let Some(path) = settings.ready_file() else {
-        return Ok(None);
-    };
-
-    let address = started.address.to_string();
-    ReadyFile::write(path, started.node_id.as_str(), &address).map(Some)
-}
-
-/// Notifies systemd that the agent is ready, once the balancers may start.
-async fn notify_ready(files_written: impl Future<Output = ()>, started: &Started) -> Infallible {
+) -> Result<Infallible, String> {
     let Started {
         node_id, address, ..
     } = started;
-
     files_written.await;
+
+    let write = |path| ReadyFile::write(path, node_id.as_str(), &address.to_string());
+    let _ready_file = settings.ready_file().map(write).transpose()?;
     notify::send_to_systemd(&format!("READY=1\nSTATUS={node_id} serves at {address}"));
     std::future::pending().await
 }

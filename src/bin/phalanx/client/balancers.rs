@@ -99,13 +99,19 @@ pub(super) fn rows(
 
 fn row_cells(row: &BalancerRow, condition: String) -> [String; 6] {
     let or_dash = |cell: Option<String>| cell.unwrap_or_else(|| "-".into());
+    let detail = match &row.pod {
+        Some(pod) if row.why.is_empty() => format!("pod {pod}"),
+        Some(pod) => format!("pod {pod}: {}", row.why),
+        None => row.why.clone(),
+    };
+
     [
         format!("{}/{}", row.node_id, row.balancer),
         condition,
         or_dash(row.zone.clone()),
         or_dash(row.backends.map(|count| count.to_string())),
         or_dash(row.open.map(|count| count.to_string())),
-        row.why.clone(),
+        detail,
     ]
 }
 

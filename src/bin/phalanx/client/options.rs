@@ -26,7 +26,7 @@ pub(crate) struct AgentOptions {
     /// The log filter: error, warn, info (the default), debug, trace, or `info,phalanx::net=debug`
     #[arg(long, value_name = "LEVEL")]
     pub(crate) log: Option<String>,
-    /// A file that exists while the node is up, with its name and address
+    /// A file that exists while the node is up and its balancers may start, with its name and address
     #[arg(long, value_name = "FILE")]
     pub(crate) ready_file: Option<PathBuf>,
     /// Serve Prometheus metrics under /metrics; a bare port listens on localhost

@@ -5,6 +5,7 @@ use std::{cmp::Reverse, collections::BTreeSet, net::SocketAddr, time::Duration};
 
 use crate::proto::membership::Swim;
 use crate::proto::{Context, Member, Members, Output, Protocol, RingPlace, Timer};
+use crate::types::node::POD_TAG;
 use crate::wire::CloseCode;
 use crate::{NodeId, NodeStatus, util::compact_sort::ColdSort as _};
 
@@ -92,6 +93,7 @@ impl Protocol {
             // A sole survivor's probes accuse nobody for a long time, so the member may still count
             // as alive.
             NodeStatus::Alive => !member.is_unresponsive(),
+            NodeStatus::Left if member.body.left && is_pod(member) => true,
             _ => self.cx.now.time.since(member.since) >= REDIAL_TIMEOUT,
         };
         if should_stop || is_address_reused(&self.cx.members, id, address) {
@@ -151,6 +153,11 @@ impl Protocol {
             self.cx.dial(id);
         }
     }
+}
+
+/// Whether a member is a pod, whose address goes to another pod. If it returns, it dials its seeds.
+fn is_pod(member: &Member) -> bool {
+    member.body.tags.contains_key(POD_TAG)
 }
 
 /// Whether another live member has the address by now.
@@ -224,7 +231,7 @@ fn latest_absent(cx: &Context) -> Vec<(RingPlace, SocketAddr)> {
         let is_shutting_down = member.status != NodeStatus::Dead && member.is_connected;
 
         let needs_dial = !member.refuses_dials && !is_being_redialled && !is_shutting_down;
-        if is_last_at_address && needs_dial {
+        if is_last_at_address && needs_dial && !is_pod(member) {
             absent_members.push((RingPlace::for_member(member), member.body.address));
         }
 

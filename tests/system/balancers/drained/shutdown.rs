@@ -69,7 +69,12 @@ async fn a_pod_whose_haproxy_never_started_holds_up_nothing_once_it_has_left() {
     let desk = Desk::new();
     let operator = desk.start("operator", &[]).await;
     desk.ok(&operator, &["backends", "add", "web-1", "127.0.0.1:1"]);
-    let cluster = format!("bind-port = 0\nseeds = [{:?}]", operator.address);
+    // HAProxy 3.2 leaves this behind when it refuses its configuration.
+    drop(std::os::unix::net::UnixListener::bind(desk.path("master.sock")).unwrap());
+    let cluster = format!(
+        "bind-port = 0\nseeds = [{:?}]\ntags.phalanx-pod = 'edge-7'",
+        operator.address
+    );
     desk.configure(
         "pod",
         &cluster,
@@ -94,7 +99,7 @@ async fn a_pod_whose_haproxy_never_started_holds_up_nothing_once_it_has_left() {
     until("its balancer is known", || {
         desk.run(&operator, &["balancers"], "")
             .out
-            .contains("pod/haproxy")
+            .contains("pod edge-7")
     })
     .await;
     assert_ne!(
@@ -104,7 +109,10 @@ async fn a_pod_whose_haproxy_never_started_holds_up_nothing_once_it_has_left() {
     );
     desk.ok(&pod, &["leave"]);
     assert_eq!(pod.ended().await, Some(0));
-    desk.ok(&operator, &["drain", "web-1", "--strict", "--wait", "30"]);
+
+    let drained = desk.ok(&operator, &["drain", "web-1", "--strict", "--wait", "30"]);
+    let listed = desk.ok(&operator, &["balancers"]);
+    assert!(!(drained + &listed).contains("departed"), "{listed}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]

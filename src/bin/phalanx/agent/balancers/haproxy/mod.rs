@@ -663,7 +663,7 @@ impl HaProxy {
             self.is_stopped = self.processes.have_all_exited();
         }
 
-        if self.bridge.is_final_poll && self.has_never_started() {
+        if self.bridge.is_final_poll && self.has_never_started().await {
             self.bridge.report_stopped(STOPPED_MESSAGE);
             return;
         }
@@ -685,18 +685,22 @@ impl HaProxy {
         self.bridge.log_error(Some(STOPPED_MESSAGE.into()));
     }
 
-    /// Whether no HAProxy has run here: there is no saved server, socket or process. Both
-    /// sockets must be missing, since the path of a single one may be misspelt.
-    fn has_never_started(&self) -> bool {
+    /// Whether no HAProxy has run here: there is no saved server, listener or process. Both
+    /// sockets must be without a listener, since the path of a single one may be misspelt. A file
+    /// proves nothing: HAProxy 3.2 creates its master socket before it refuses its configuration.
+    async fn has_never_started(&self) -> bool {
         let Some(master) = &self.settings.master else {
             return false;
         };
-
-        let has_no_sockets = [master, &self.settings.socket]
-            .iter()
-            .all(|socket| matches!(socket.try_exists(), Ok(false)));
-        if !has_no_sockets || !self.runtime.rows.is_empty() {
+        if !self.runtime.rows.is_empty() {
             return false;
+        }
+
+        for socket in [master, &self.settings.socket] {
+            let connected = tokio::net::UnixStream::connect(socket).await;
+            if !connected.is_err_and(|error| has_no_listener(&error)) {
+                return false;
+            }
         }
 
         let processes =
