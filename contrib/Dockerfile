@@ -1,11 +1,14 @@
 # A phalanx agent in a container. From the root of the repository:
 #
 #   docker build -f contrib/Dockerfile -t phalanx .
-#   docker run --name lb-1 -p 7946:7946/udp -v ./lb-1:/etc/phalanx:ro phalanx
+#
+# To run a node whose folder lb-1 has its agent.toml and its certificates, as root:
+#
+#   chown -R 10001 lb-1
+#   docker run -d --name lb-1 -p 7946:7946/udp -v "$PWD/lb-1:/etc/phalanx:ro" -v lb-1:/var/lib/phalanx phalanx
 #   docker exec lb-1 phalanx members
 #
-# /etc/phalanx holds agent.toml and the node's certificates, readable to user 10001. Set advertise-address to where the
-# other nodes reach the container.
+# Set advertise-address to where the other nodes reach the container.
 
 FROM rust:1-slim-bookworm AS build
 WORKDIR /src
@@ -17,7 +20,7 @@ FROM debian:bookworm-slim
 RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates && rm -rf /var/lib/apt/lists/*
 RUN install -d -o 10001 -g 10001 -m 0711 /run/phalanx && install -d -o 10001 -g 10001 -m 0700 /var/lib/phalanx
 COPY --from=build /out/bin/phalanx /usr/local/bin/phalanx
-ENV PHALANX_SOCKET=/run/phalanx/agent.sock
+ENV PHALANX_SOCKET=/run/phalanx/agent.sock STATE_DIRECTORY=/var/lib/phalanx
 USER 10001:10001
 EXPOSE 7946/udp
 STOPSIGNAL SIGTERM

@@ -1,5 +1,5 @@
 # Three HAProxies, each with an agent that joins an existing fleet by a group token. Needs Kubernetes 1.29 or newer.
-# docs/containers.md has the commands, the limits, and what of this file was tested.
+# docs/containers.md has the commands and the limits.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -79,15 +79,19 @@ spec:
             - name: PHALANX_ADVERTISE_ADDRESS
               valueFrom:
                 fieldRef: { fieldPath: status.podIP }
+            - name: POD
+              valueFrom:
+                fieldRef: { fieldPath: metadata.name }
+            - { name: PHALANX_TAGS, value: "phalanx-pod=$(POD)" } # nobody dials or lists a pod that has left
           ports:
             - { name: cluster, containerPort: 7946, protocol: UDP }
             - { name: metrics, containerPort: 9946 }
-          startupProbe:
+          startupProbe: # HAProxy starts once its state file has the fleet's drains
             exec:
-              command: [phalanx, info]
-            periodSeconds: 2
+              command: [test, -e, /run/phalanx/ready]
+            periodSeconds: 1
             timeoutSeconds: 6
-            failureThreshold: 60
+            failureThreshold: 120
           resources:
             requests: { cpu: 50m, memory: 64Mi }
           securityContext:
@@ -131,7 +135,7 @@ spec:
         - name: token
           secret: { secretName: phalanx-token, defaultMode: 0440 }
         - { name: state, emptyDir: {} }
-        - { name: control, emptyDir: {} }
+        - { name: control, emptyDir: { medium: Memory } } # so that no ready file survives a reboot
         - { name: haproxy, emptyDir: {} }
 ---
 apiVersion: v1

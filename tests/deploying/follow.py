@@ -20,7 +20,6 @@ from pathlib import Path
 import later
 import nginx
 import package
-import pods
 import reboots
 from balancers import start_balancer
 from hosts import Failed, Host, at_once, boot_all, expect, isolated, until
@@ -30,11 +29,8 @@ from traffic import ALL, Clients, all_use, get, start_backends
 PROGRAMS = [
     "curl",
     "dpkg-shlibdeps",
-    "etcd",
     "haproxy",
     "ip",
-    "kube-apiserver",
-    "kubectl",
     "man",
     "nft",
     "nginx",
@@ -51,8 +47,6 @@ ADDRESSES = {
     "issuer-lon": "10.2.0.101",
     **{f"lb-{n}": f"10.{1 if n <= 4 else 2}.0.{n}" for n in range(1, 9)},
     "lb-9": "10.1.0.9",
-    "pod-1": "10.1.2.1",
-    "pod-2": "10.1.2.2",
 }
 
 
@@ -82,14 +76,12 @@ class Deployment:
         expect(clients.since(drained) == ALL - {"web-1"}, "no request reaches the drained backend")
         print(f"ok  {len(clients.answers)} requests: none failed, and none reached web-1 after its drain", flush=True)
         self.check_guards()
-        pods.start_api_server(self.desk)
         self.restart_all()
         self.page.follow("Afterwards")
         until("web-1 is back", lambda: all_use(ALL, self.balancers))
         self.page.finish()
         reboots.check(self.hosts, [self.hosts["lb-2"], self.hosts["lb-4"]])
         self.settle("ok")
-        pods.follow(Page("docs/containers.md", [self.desk]), self.hosts)
         later.troubleshoot(self.hosts)
         later.add_rebuild_and_retire(self.hosts)
         nginx.follow(self.newcomer)

@@ -79,6 +79,7 @@ class Host:
     def __init__(self, name: str, address: str, home: Path, group: Path) -> None:
         self.name, self.address, self.folder, self.group = name, address, home / name, group / name
         self.init = 0
+        self.port = 80  # of its balancer
         self.folder.mkdir()
         run("mount", "-t", "tmpfs", "tmpfs", self.folder)
         run("ip", "netns", "add", name)

@@ -6,12 +6,22 @@ from collections.abc import Iterable
 from http.client import HTTPConnection, HTTPException
 from http.server import BaseHTTPRequestHandler
 from socketserver import ThreadingTCPServer
+from typing import Protocol
 
-from hosts import LIMIT, Failed, Host, expect, run
+from hosts import LIMIT, Failed, expect, run
 
 BACKENDS = {"10.1.1.1": "web-1", "10.1.1.2": "web-2", "10.2.1.3": "web-3", "10.2.1.4": "web-4"}
 ALL = set(BACKENDS.values())
 REQUESTS_MAX = 5_000  # of each client
+REQUEST_LIMIT = 15  # seconds
+
+
+class Front(Protocol):
+    """A host with a balancer, or a Service of Kubernetes."""
+
+    name: str
+    address: str
+    port: int
 
 
 class Backend(BaseHTTPRequestHandler):
@@ -39,7 +49,7 @@ def start_backends(handler: type[Backend] = Backend) -> None:
     threading.Thread(target=Server(("", 80), handler).serve_forever, daemon=True).start()
 
 
-def get(host: Host, port: int, path: str, timeout: float = LIMIT) -> str:
+def get(host: Front, port: int, path: str, timeout: float = LIMIT) -> str:
     connection = HTTPConnection(host.address, port, timeout=timeout)
     try:
         connection.request("GET", path)
@@ -52,28 +62,29 @@ def get(host: Host, port: int, path: str, timeout: float = LIMIT) -> str:
         connection.close()
 
 
-def all_use(backends: set[str], balancers: Iterable[Host], port: int = 80) -> bool:
+def all_use(backends: set[str], balancers: Iterable[Front]) -> bool:
     """Whether each balancer sends requests to exactly these backends."""
-    return all({get(host, port, "/") for _ in range(24)} == backends for host in balancers)
+    return all({get(host, host.port, "/", REQUEST_LIMIT) for _ in range(24)} == backends for host in balancers)
 
 
 class Clients:
     """Keeps one request open at each balancer."""
 
-    def __init__(self, balancers: Iterable[Host]) -> None:
+    def __init__(self, balancers: Iterable[Front]) -> None:
         self.answers: list[tuple[float, str]] = []  # the start of each request, and its backend or error
         self.done = threading.Event()
         self.threads = [threading.Thread(target=self.request, args=[host], daemon=True) for host in balancers]
         for thread in self.threads:
             thread.start()
 
-    def request(self, host: Host) -> None:
+    def request(self, host: Front) -> None:
         for _ in range(REQUESTS_MAX):
             begun = time.monotonic()
             try:
-                self.answers.append((begun, get(host, 80, "/slow")))
+                self.answers.append((begun, get(host, host.port, "/slow", REQUEST_LIMIT)))
             except Failed as failure:
                 self.answers.append((begun, str(failure)))
+                time.sleep(0.1)  # or a closed port would use up the requests
             if self.done.is_set():
                 return
 
