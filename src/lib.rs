@@ -240,7 +240,7 @@ pub mod for_command {
     #[cfg(feature = "authority")]
     pub use crate::driver::identity::enrolment::settings_of_issuer;
     pub use crate::types::built_in::BuiltIn;
-    pub use crate::util::{backoff, compact_sort, display, files, parse::duration, task, utc};
+    pub use crate::util::{backoff, display, files, parse::duration, task, text, utc};
     #[cfg(feature = "agent")]
     pub use crate::{
         driver::discovery::srv::records as dns,

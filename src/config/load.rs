@@ -2,6 +2,7 @@
 //! the values.
 
 use std::{
+    borrow::Cow,
     ffi::{OsStr, OsString},
     path::{Path, PathBuf},
 };
@@ -12,21 +13,22 @@ use super::{
     Config, enrolment,
     errors::{ConfigErrors, add_unreported},
     file::read_bounded,
-    keys::{ConfigField, PROFILE, RawSetting, field_for, file_keys, unquoted, variable_for},
+    keys::{
+        ConfigField, PROFILE, RawSetting, ReasonAndRemedy, field_for, file_keys, unquoted,
+        variable_for,
+    },
     misplaced,
     suggestions::{distance, nearest},
-    syntax::{self, Source, line_number_at},
+    syntax::Source,
 };
 use crate::{
     ConfigFault, Error,
-    util::{compact_sort::ColdSort as _, display},
+    util::{display, text},
 };
 
 const ENABLED: &str = "enabled";
 /// The longest configuration file that is read, in bytes.
 const FILE_LEN_MAX: u64 = 1 << 20;
-/// The maximum number of syntax errors reported for a file: later ones often follow from the first.
-const SYNTAX_ERRORS_MAX: usize = 10;
 /// The number of leading characters of a variable's name that are compared with the keys. No key has
 /// as many, and the edit distance of a long name is costly.
 const COMPARED_NAME_LEN_MAX: usize = 48;
@@ -36,8 +38,9 @@ const LETTERS_PER_EDIT: usize = 4;
 const DISPLAYED_NUMBER_LEN_MAX: usize = 40;
 /// A longer key is quoted in errors.
 const PLAIN_KEY_LEN_MAX: usize = 64;
-/// The byte order marks of UTF-16: little-endian and big-endian.
-const UTF16_BYTE_ORDER_MARKS: [[u8; 2]; 2] = [[0xff, 0xfe], [0xfe, 0xff]];
+const KEY_FILE: &str = "tls.key";
+/// The length of the shortest private key in any encoding: 32 bytes in base64.
+const KEY_LEN_MIN: usize = 43;
 
 impl Config {
     /// Reads the `[cluster]` table of a TOML string. It ignores other tables and the environment,
@@ -73,7 +76,7 @@ impl Config {
     /// directory.
     ///
     /// # Errors
-    /// - [`Error::File`] if the file cannot be read, is over 1 MiB or is not UTF-8.
+    /// - [`Error::File`] if the file cannot be read, is over 1 MiB or is neither UTF-8 nor UTF-16.
     /// - [`Error::Config`] with every error in the file and the environment. Seeds without
     ///   `enabled` are an error.
     ///
@@ -122,7 +125,7 @@ impl Config {
         variables: impl IntoIterator<Item = (OsString, OsString)>,
     ) -> Result<(Self, Vec<ConfigFault>), Error> {
         let bytes = read_bounded(path, FILE_LEN_MAX)?;
-        let text = decode_utf8(path, &bytes)?;
+        let text = &decode(path, &bytes)?;
 
         let mut errors = ConfigErrors::default();
         let mut config = Self::default();
@@ -177,23 +180,12 @@ impl Config {
     }
 }
 
-fn decode_utf8<'a>(path: &Path, bytes: &'a [u8]) -> Result<&'a str, Error> {
-    let offset = match std::str::from_utf8(bytes) {
-        Ok(text) => return Ok(text),
-        Err(error) => error.valid_up_to(),
-    };
-
-    let line = line_number_at(bytes, offset);
-    let is_utf16 = UTF16_BYTE_ORDER_MARKS
-        .iter()
-        .any(|mark| bytes.starts_with(mark));
-    let reason = if is_utf16 {
-        "it is UTF-16".into()
-    } else {
-        format!("line {line} is not UTF-8 (byte {offset})")
-    };
-    let source = std::io::Error::new(std::io::ErrorKind::InvalidData, reason);
-    Err(Error::file("read", path, source, "save it as UTF-8"))
+fn decode<'a>(path: &Path, bytes: &'a [u8]) -> Result<Cow<'a, str>, Error> {
+    text::decode(bytes).map_err(|error| {
+        let reason = format!("line {} is not UTF-8", error.line);
+        let source = std::io::Error::new(std::io::ErrorKind::InvalidData, reason);
+        Error::file("read", path, source, "save it as UTF-8")
+    })
 }
 
 /// Whether a variable sets this key. An empty one sets nothing.
@@ -214,12 +206,15 @@ fn lacks_enabled_key(text: &str) -> bool {
 }
 
 fn read_toml(source: &Source<'_>, config: &mut Config, errors: &mut ConfigErrors) {
-    let (document, syntax_errors) = DeTable::parse_recoverable(source.text);
-    if !syntax_errors.is_empty() {
-        // The recovered document is only a guess, so it is not read.
-        add_syntax_errors(source, &syntax_errors, errors);
-        return;
-    }
+    let document = match DeTable::parse(source.text) {
+        Ok(document) => document,
+        Err(error) => {
+            let (location, reason) = source.describe(&error);
+            let remedy = "write it as TOML, with quotes around a text: zone = \"fra\"";
+            errors.add(location, "…", reason, remedy);
+            return;
+        }
+    };
     let document = document.get_ref();
 
     let Some(cluster) = document.get("cluster") else {
@@ -247,40 +242,31 @@ fn read_toml(source: &Source<'_>, config: &mut Config, errors: &mut ConfigErrors
     config.remarks.extend(warnings);
 }
 
-/// Reports one error per line, since further errors in a line follow from the first.
-fn add_syntax_errors(
-    source: &Source<'_>,
-    syntax_errors: &[toml::de::Error],
-    errors: &mut ConfigErrors,
-) {
-    if let Some((reason, remedy)) = syntax::other_format(source.text) {
-        let name = source.path.map_or_else(|| "the text".into(), display::path);
-        errors.add("configuration", name, reason, remedy);
-        return;
+/// Stores a setting's value. For `tls.key`, it refuses what may be the key itself in any encoding,
+/// since later messages would show it as a path.
+fn set(
+    (key, field): (&str, ConfigField),
+    raw: RawSetting,
+    directory: Option<&Path>,
+    config: &mut Config,
+) -> Result<(), ReasonAndRemedy> {
+    let may_be_key = matches!(&raw, RawSetting::Text(text)
+        if text.len() >= KEY_LEN_MIN && !text.contains('.') && Path::new(text).is_relative());
+    field.set(config, raw, directory)?;
+
+    if key == KEY_FILE && may_be_key && config.tls.key.take_if(|path| !path.exists()).is_some() {
+        let remedy = "name the file of the key; begin with ./ if it is yet to be written";
+        return Err(("there is no such file".into(), remedy));
     }
+    Ok(())
+}
 
-    // A line alone may not show that it is part of a private key, so the whole document is tested.
-    let may_be_key = display::may_be_key(source.text);
-
-    let mut reported_locations = Vec::new();
-    for error in syntax_errors {
-        let offset = error.span().map_or(source.text.len(), |span| span.start);
-        let location = source.location(offset);
-        let line = source.line(offset);
-        if reported_locations.contains(&location) || reported_locations.len() == SYNTAX_ERRORS_MAX {
-            continue;
-        }
-
-        let reason = error.message().lines().collect::<Vec<_>>().join(", ");
-        let may_be_secret = may_be_key || source.may_be_header(offset);
-        if may_be_secret {
-            let remedy = "correct the line";
-            errors.add(location.as_str(), display::HIDDEN, reason, remedy);
-        } else {
-            let remedy = syntax::remedy(line, syntax::SyntaxErrorKind::from_error(error));
-            errors.add(location.as_str(), display::quoted(line), reason, remedy);
-        }
-        reported_locations.push(location);
+/// Hides the refused value of `tls.key`.
+fn shown_value(key: &str, value: String) -> String {
+    if key == KEY_FILE {
+        display::HIDDEN.into()
+    } else {
+        value
     }
 }
 
@@ -296,7 +282,7 @@ fn read_table(
     // The profile comes first, since it presets other keys. The rest keep the order of the file,
     // and so do their errors.
     let mut entries: Vec<_> = table.iter().collect();
-    entries.cold_sort_by_key(|(key, _)| {
+    entries.sort_by_key(|(key, _)| {
         let is_other_key = key.get_ref() != PROFILE;
         (is_other_key, key.span().start)
     });
@@ -307,12 +293,18 @@ fn read_table(
         let value = value.get_ref();
 
         if let Some(field) = field_for(&name) {
-            let result = field.set(config, RawSetting::from_toml(value), directory);
+            let result = set(
+                (&name, field),
+                RawSetting::from_toml(value),
+                directory,
+                config,
+            );
             if let Err((reason, remedy)) = result {
                 let misplaced_setting = misplaced::setting_in_tags_error(field, value);
                 let (reason, remedy) = misplaced_setting.unwrap_or((reason, remedy.into()));
                 let reason = format!("{reason} ({})", source.location(offset));
-                errors.add(name, display_value(value), reason, remedy);
+                let shown = shown_value(&name, display_value(value));
+                errors.add(name, shown, reason, remedy);
             } else if matches!(field, ConfigField::Profile)
                 && let Some(profile) = source.profile
             {
@@ -362,8 +354,8 @@ fn read_variables(
 
     // The environment has no order of its own. The profile comes first, since it presets other
     // keys.
-    variables.cold_sort();
-    variables.cold_sort_by_key(|(name, _)| *name != *variable_for(PROFILE));
+    variables.sort();
+    variables.sort_by_key(|(name, _)| *name != *variable_for(PROFILE));
 
     let mut applied = Vec::new();
     let mut empty_names = Vec::new();
@@ -400,10 +392,13 @@ fn read_variables(
             None => Err(("it is not UTF-8".into(), "correct the variable")),
         };
 
-        let result = raw.and_then(|raw| field.set(config, raw, None));
+        let result = raw.and_then(|raw| set((key, field), raw, None, config));
         match result {
             Ok(()) => applied.push((key, name.into_owned())),
-            Err((reason, remedy)) => errors.add(name, display::quoted(&text), reason, remedy),
+            Err((reason, remedy)) => {
+                let shown = shown_value(key, display::quoted(&text));
+                errors.add(name, shown, reason, remedy);
+            }
         }
     }
 

@@ -8,7 +8,6 @@ use super::{
     suggestions::nearest,
     syntax::Source,
 };
-use crate::util::compact_sort::ColdSort as _;
 
 /// The keys of the `[agent]` table.
 const AGENT_KEYS: [&str; 5] = ["socket", "log", "ready-file", "metrics", "ui"];
@@ -23,7 +22,7 @@ pub(super) fn warnings(
         .iter()
         .filter(|(name, _)| name.get_ref() != "cluster")
         .collect();
-    entries.cold_sort_by_key(|(name, _)| name.span().start);
+    entries.sort_by_key(|(name, _)| name.span().start);
 
     let mut warnings = Vec::new();
     let mut top_level_settings = Vec::new();

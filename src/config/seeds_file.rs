@@ -1,68 +1,42 @@
 //! Parses the seeds file.
 
 use super::Seed;
-use crate::util::display;
 
 /// The longest file that is read, in bytes.
 pub(crate) const SEEDS_FILE_LEN_MAX: u64 = 1 << 20;
-/// The DER tag of an integer, which precedes a private key's version.
-const DER_INTEGER_TAG: char = '\u{2}';
 const NO_BREAK_SPACE: char = '\u{a0}';
 const BYTE_ORDER_MARK: char = '\u{feff}';
 
 /// Parses seeds separated by newlines, commas or spaces. `#` starts a comment. Each error names its
-/// line.
+/// line, and quotes nothing: the file may be a key.
 pub(crate) fn parse_seeds_file(bytes: &[u8]) -> Vec<Result<Seed, String>> {
-    let text = decode(bytes).replace("\r\n", "\n");
-
-    // If the file may be a private key, no line of it is quoted.
-    let may_be_key = display::may_be_key(&text) || text.contains(DER_INTEGER_TAG);
+    // A comment may be in any encoding, so malformed bytes are no error by themselves.
+    let (text, _, _) = encoding_rs::UTF_8.decode(bytes);
+    let text = text.replace("\r\n", "\n");
 
     let mut seeds = Vec::new();
     for (line_number, line) in (1_usize..).zip(text.split(['\n', '\r'])) {
         let line = line.split('#').next().unwrap_or(line);
         for entry in line.split([',', ';', ' ', '\t']) {
-            let entry = entry.trim_matches(['"', '\'', NO_BREAK_SPACE]);
+            let entry = entry.trim_matches(['"', '\'', NO_BREAK_SPACE, BYTE_ORDER_MARK]);
             // A dash is the bullet of a YAML list.
             if matches!(entry, "" | "-") {
                 continue;
             }
-            seeds.push(parse_entry(entry, line_number, may_be_key));
+            seeds.push(parse_entry(entry, line_number));
         }
     }
 
     seeds
 }
 
-fn parse_entry(entry: &str, line_number: usize, may_be_key: bool) -> Result<Seed, String> {
-    match Seed::parse(entry) {
-        Ok(seed) => Ok(seed),
-        Err(_) if may_be_key => Err(format!(
-            "line {line_number}: it is not an address, and may be a part of a key"
-        )),
-        Err((reason, remedy)) => {
-            let entry = display::quoted(entry);
-            Err(format!("line {line_number}, {entry}: {reason}; {remedy}"))
-        }
-    }
-}
-
-fn decode_utf16(bytes: &[u8], unit_from_bytes: fn([u8; 2]) -> u16) -> String {
-    let units = bytes
-        .chunks_exact(2)
-        .map(|pair| unit_from_bytes([pair[0], pair[1]]));
-    String::from_utf16_lossy(&units.collect::<Vec<_>>())
-}
-
-/// Decodes UTF-8 or UTF-16, dropping byte order marks.
-fn decode(bytes: &[u8]) -> String {
-    // The byte order mark identifies UTF-16.
-    let text = match bytes {
-        [0xff, 0xfe, ..] => decode_utf16(bytes, u16::from_le_bytes),
-        [0xfe, 0xff, ..] => decode_utf16(bytes, u16::from_be_bytes),
-        _ => String::from_utf8_lossy(bytes).into_owned(),
+fn parse_entry(entry: &str, line_number: usize) -> Result<Seed, String> {
+    let reason = if entry.contains(['\0', char::REPLACEMENT_CHARACTER]) {
+        "it is not UTF-8; save it as UTF-8"
+    } else {
+        "it is not an address; write HOST:PORT, such as lb-1:7946 or [fd00::1]:7946"
     };
-    text.replace(BYTE_ORDER_MARK, "")
+    Seed::parse(entry).map_err(|_| format!("line {line_number}: {reason}"))
 }
 
 #[cfg(test)]
@@ -104,10 +78,7 @@ mod tests {
         let [Err(error), Ok(_)] = &entries[..] else {
             panic!("expected one error and one seed")
         };
-        assert_eq!(
-            error,
-            "line 2, \"127.0.0.1:1796l\": \"1796l\" is not a port; use a port from 1 to 65535"
-        );
+        assert!(error.starts_with("line 2: it is not an address"), "{error}");
     }
 
     #[test]

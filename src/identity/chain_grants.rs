@@ -16,7 +16,6 @@ use super::{
     x509::{self, ParsedCertificate, unix_time},
 };
 use crate::Grants;
-use crate::util::compact_sort::ColdSort as _;
 
 /// The grants of all paths of a chain that were valid at any time.
 #[derive(Default)]
@@ -90,7 +89,7 @@ impl ChainGrants {
         let mut issuers = authorities.with_intermediates(sent);
         // webpki gives up after 100 signatures. The order of the chain must not decide which paths
         // it has seen by then.
-        issuers.cold_sort_by(|a, b| a[..].cmp(&b[..]));
+        issuers.sort_by(|a, b| a[..].cmp(&b[..]));
 
         let grants = RefCell::new(Self::default());
         let on_path = |path: &VerifiedPath<'_>| {
@@ -175,7 +174,7 @@ fn candidate_times(leaf: &ParsedCertificate, issuers: &[CertificateDer<'_>]) -> 
         .collect();
     times.push(leaf.not_before);
 
-    times.cold_sort();
+    times.sort();
     times.dedup();
     times
 }

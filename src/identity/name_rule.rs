@@ -10,10 +10,7 @@ use super::{
     spiffe::{SpiffeName, cluster_name_problem},
     x509,
 };
-use crate::{
-    NodeId,
-    util::{compact_sort::ColdSort as _, display},
-};
+use crate::{NodeId, util::display};
 
 const REMEDY: &str = "use a DNS pattern such as \"*.lb.example.com\", or a SPIFFE prefix such as \
                       \"spiffe://example.com/ns/edge/sa\"";
@@ -112,7 +109,7 @@ impl NameRule {
         };
 
         let mut nodes: Vec<_> = names.iter().filter_map(|name| rule.node_of(name)).collect();
-        nodes.cold_sort();
+        nodes.sort();
         nodes.dedup();
 
         if names.is_empty() {

@@ -3,20 +3,17 @@
 //! around rustls-pki-types.
 
 mod blocks;
-mod other_formats;
 
+use data_encoding::BASE64;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
 use rustls_pemfile::Item;
+use x509_parser::asn1_rs::{FromDer as _, Header, Tag};
 use zeroize::Zeroizing;
 
 use self::blocks::{Damage, RawBlock};
 use super::file::identity_error;
 use crate::Error;
 
-/// Base64 encodes each group of three bytes as four digits of six bits.
-const BYTES_PER_GROUP: usize = 3;
-const DIGITS_PER_GROUP: usize = 4;
-const BITS_PER_DIGIT: usize = 6;
 /// The bytes that fill a line of 64 digits.
 const BYTES_PER_LINE: usize = 48;
 /// An upper bound for the length of a BEGIN or END line without its label.
@@ -288,8 +285,16 @@ fn read(pem: &[u8], label: &str, expected: &ExpectedBlocks) -> Result<Vec<Item>,
         identity_error(label, reason, "copy the file again")
     })?;
     if raw_blocks.is_empty() {
-        let (reason, remedy) = other_formats::explain(pem, expected);
-        return Err(identity_error(label, reason, remedy));
+        let ExpectedBlocks {
+            command,
+            pkcs12_options,
+            ..
+        } = expected;
+        let remedy = format!(
+            "convert DER with `{command} -inform DER -in FILE -out FILE.pem`, and PKCS#12 with \
+             `openssl pkcs12 -in FILE {pkcs12_options} -out FILE.pem`"
+        );
+        return Err(identity_error(label, "it is not PEM", remedy));
     }
 
     if let Some(block) = find_unusable_block(&raw_blocks, expected) {
@@ -416,7 +421,7 @@ fn decode(block: &RawBlock) -> Result<Item, (&'static str, &'static str)> {
         _ => return Ok(item), // a key, which is checked when it is loaded
     };
 
-    let Some((header_len, content_len)) = other_formats::sequence_lengths(der) else {
+    let Some((header_len, content_len)) = sequence_lengths(der) else {
         return Ok(item);
     };
     let item_len = header_len + content_len;
@@ -442,13 +447,23 @@ fn decode(block: &RawBlock) -> Result<Item, (&'static str, &'static str)> {
     Ok(Item::X509Certificate(certificate.into()))
 }
 
+/// The header and content lengths of the DER sequence at the start of `der`.
+fn sequence_lengths(der: &[u8]) -> Option<(usize, usize)> {
+    let (contents, header) = Header::from_der(der).ok()?;
+    header.assert_tag(Tag::Sequence).ok()?;
+    header.assert_constructed().ok()?;
+
+    let content_len = header.length().definite().ok()?;
+    Some((der.len() - contents.len(), content_len))
+}
+
 /// Whether OpenSSL's auxiliary data after a certificate lists trusted or rejected uses.
 fn has_trust_limits(auxiliary: &[u8]) -> bool {
     // The DER tags of the two fields.
     const TRUSTED_USES_TAG: u8 = 0x30;
     const REJECTED_USES_TAG: u8 = 0xa0;
 
-    let Some((header_len, _)) = other_formats::sequence_lengths(auxiliary) else {
+    let Some((header_len, _)) = sequence_lengths(auxiliary) else {
         return false;
     };
 
@@ -487,7 +502,7 @@ pub(crate) fn encode(label: &str, der: &[u8]) -> String {
     // The buffer is allocated in full: a growing one would leave copies of a secret behind.
     let boundary_len = label.len() + BOUNDARY_OVERHEAD_MAX;
     let boundaries_len = 2 * boundary_len; // BEGIN and END
-    let base64_len = der.len().div_ceil(BYTES_PER_GROUP) * DIGITS_PER_GROUP;
+    let base64_len = BASE64.encode_len(der.len());
     let line_count = der.len() / BYTES_PER_LINE + 1;
     let mut text = String::with_capacity(boundaries_len + base64_len + line_count);
     let capacity = text.capacity();
@@ -497,9 +512,7 @@ pub(crate) fn encode(label: &str, der: &[u8]) -> String {
     text += "-----\n";
 
     for line in der.chunks(BYTES_PER_LINE) {
-        for group in line.chunks(BYTES_PER_GROUP) {
-            push_base64(&mut text, group);
-        }
+        BASE64.encode_append(line, &mut text);
         text.push('\n');
     }
 
@@ -509,26 +522,6 @@ pub(crate) fn encode(label: &str, der: &[u8]) -> String {
 
     debug_assert_eq!(text.capacity(), capacity, "it was moved");
     text
-}
-
-/// Appends the four base64 characters for a group of one to three bytes.
-fn push_base64(text: &mut String, group: &[u8]) {
-    const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-    const DIGIT_MASK: u32 = (1 << BITS_PER_DIGIT) - 1;
-
-    let byte = |index: usize| group.get(index).copied().unwrap_or(0);
-    let bits = u32::from_be_bytes([0, byte(0), byte(1), byte(2)]);
-
-    // A group needs one digit more than it has bytes. The rest is padding.
-    for digit in 0..DIGITS_PER_GROUP {
-        if digit > group.len() {
-            text.push('=');
-        } else {
-            let later_digits = DIGITS_PER_GROUP - 1 - digit;
-            let value = (bits >> (later_digits * BITS_PER_DIGIT)) & DIGIT_MASK;
-            text.push(char::from(ALPHABET[value as usize]));
-        }
-    }
 }
 
 #[cfg(test)]

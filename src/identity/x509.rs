@@ -4,12 +4,10 @@
 //!
 //! A "list" is a certificate revocation list (CRL).
 
-use std::{
-    fmt::Write,
-    time::{Duration, SystemTime, UNIX_EPOCH},
-};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rustls::pki_types::{CertificateDer, UnixTime};
+use time::ext::SystemTimeExt as _;
 use x509_parser::{
     asn1_rs::{Any, Class, Tag},
     certificate::X509Certificate,
@@ -519,22 +517,12 @@ pub(super) fn is_same_name(first: &[u8], second: &[u8]) -> bool {
 }
 
 pub(super) fn hex(bytes: &[u8]) -> String {
-    let mut text = String::with_capacity(bytes.len() * 2);
-    for byte in bytes {
-        let _ = write!(text, "{byte:02x}"); // writing to a `String` cannot fail
-    }
-    text
+    data_encoding::HEXLOWER.encode(bytes)
 }
 
 /// Formats a time in UTC.
 pub(crate) fn format_time(time: SystemTime) -> String {
-    let seconds = match time.duration_since(UNIX_EPOCH) {
-        Ok(after) => i64::try_from(after.as_secs()).unwrap_or(i64::MAX),
-        Err(before) => {
-            i64::try_from(before.duration().as_secs()).map_or(i64::MIN, |seconds| -seconds)
-        }
-    };
-
+    let seconds = time.signed_duration_since(UNIX_EPOCH).whole_seconds();
     match ASN1Time::from_timestamp(seconds) {
         Ok(time) => time.to_string(),
         Err(_) => format!("{seconds} s after 1970"),

@@ -8,7 +8,6 @@ use metrics::{Label, describe_gauge, gauge};
 
 use super::{BackendState, BackendView, DrainState, DrainView, Fleet, HoldCause};
 use crate::NodeId;
-use crate::util::compact_sort::ColdSort as _;
 
 /// The maximum number of series of one gauge. Any peer can add pools and balancers, and Prometheus
 /// stores each series once per node.
@@ -132,7 +131,7 @@ pub fn pool_gauges(sizes: BTreeMap<String, (usize, usize)>) -> [FleetGauge; 2] {
     // The pools with the smallest ready share come first, so that `SERIES_MAX` omits the pools
     // that need no alert.
     let mut pools: Vec<_> = sizes.into_iter().collect();
-    pools.cold_sort_by_key(|(_, (size, ready))| ready_per_mille(*ready, *size));
+    pools.sort_by_key(|(_, (size, ready))| ready_per_mille(*ready, *size));
 
     let sizes = pools.iter().map(|(pool, (size, _))| (pool, *size));
     let ready = pools.iter().map(|(pool, (_, ready))| (pool, *ready));

@@ -2,13 +2,14 @@
 
 use std::{fmt, net::IpAddr, str::FromStr};
 
+use ipnet::IpNet;
 use serde::Deserialize;
 
 use crate::lb::validate;
 use crate::{Error, util::display};
 
 /// The length of the prefix `::ffff:0:0/96` of IPv4-mapped IPv6 addresses.
-const IPV4_MAPPED_PREFIX_LEN: u32 = 96;
+const IPV4_MAPPED_PREFIX_LEN: u8 = 96;
 
 /// An IP network such as `10.0.0.0/8` or `fd00::/8`, or a single address.
 ///
@@ -20,16 +21,23 @@ const IPV4_MAPPED_PREFIX_LEN: u32 = 96;
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
-pub struct IpNetwork {
-    address: IpAddr,
-    prefix: u32,
+pub struct IpNetwork(IpNet);
+
+/// Parses a network or a single address. Unlike ipnet's parser, it refuses an octet such as `010`,
+/// which other programs read as 8.
+pub(super) fn parse(text: &str) -> Option<IpNet> {
+    match text.split_once('/') {
+        Some((address, prefix)) => IpNet::new(address.parse().ok()?, prefix.parse().ok()?).ok(),
+        None => text.parse::<IpAddr>().ok().map(IpNet::from),
+    }
 }
 
-/// An address as a number, and its length in bits.
-fn bits(address: IpAddr) -> (u128, u32) {
-    match address {
-        IpAddr::V4(address) => (address.to_bits().into(), u32::BITS),
-        IpAddr::V6(address) => (address.to_bits(), u128::BITS),
+/// The IPv4 network for one of IPv4-mapped addresses, and any other network as it is.
+pub(super) fn to_canonical(network: IpNet) -> IpNet {
+    let address = network.addr().to_canonical();
+    match network.prefix_len().checked_sub(IPV4_MAPPED_PREFIX_LEN) {
+        Some(prefix_len) if address.is_ipv4() => IpNet::new_assert(address, prefix_len),
+        _ => network,
     }
 }
 
@@ -38,45 +46,7 @@ impl IpNetwork {
     /// address.
     #[must_use]
     pub fn contains(&self, address: IpAddr) -> bool {
-        let (network_bits, len) = bits(self.address);
-        let (address_bits, address_len) = bits(address.to_canonical());
-        let is_same_family = len == address_len;
-        if !is_same_family {
-            return false;
-        }
-
-        // The shift overflows for `::/0`, which has no prefix to compare.
-        let host_len = len - self.prefix;
-        let differing_bits = network_bits ^ address_bits;
-        let differing_prefix = differing_bits.checked_shr(host_len).unwrap_or(0);
-        differing_prefix == 0
-    }
-
-    fn parse(text: &str) -> Option<Self> {
-        let mut parts = text.trim().splitn(2, '/');
-        let address_text = parts.next()?;
-        let address: IpAddr = address_text.parse().ok()?;
-
-        let (_, len) = bits(address);
-        let prefix: u32 = match parts.next() {
-            Some(prefix_text) => prefix_text.parse().ok()?,
-            None => len,
-        };
-        if prefix > len {
-            return None;
-        }
-
-        // A network of IPv4-mapped addresses is that IPv4 network.
-        let canonical = address.to_canonical();
-        let is_ipv4_mapped = address.is_ipv6() && canonical.is_ipv4();
-        if is_ipv4_mapped && prefix >= IPV4_MAPPED_PREFIX_LEN {
-            return Some(Self {
-                address: canonical,
-                prefix: prefix - IPV4_MAPPED_PREFIX_LEN,
-            });
-        }
-
-        Some(Self { address, prefix })
+        self.0.contains(&address.to_canonical())
     }
 }
 
@@ -85,7 +55,9 @@ impl FromStr for IpNetwork {
 
     fn from_str(text: &str) -> Result<Self, Error> {
         let reason = "use an address with a prefix length, such as 10.0.0.0/8 or fd00::/8";
-        Self::parse(text)
+        parse(text.trim())
+            .map(to_canonical)
+            .map(Self)
             .ok_or_else(|| validate::invalid_argument("the network", display::quoted(text), reason))
     }
 }
@@ -100,7 +72,7 @@ impl TryFrom<String> for IpNetwork {
 
 impl fmt::Display for IpNetwork {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.address, self.prefix)
+        self.0.fmt(f)
     }
 }
 

@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 use crate::{
     NodeId,
     net::{Closed, conn::Conn},
-    util::{compact_sort::ColdSort as _, small_map::SmallMap},
+    util::small_map::SmallMap,
     wire::CloseCode,
 };
 
@@ -333,7 +333,7 @@ impl ConnectionPool {
             .filter(|conn| conn.is_open() && Some(conn.id) != newest)
             .cloned()
             .collect();
-        candidates.cold_sort_by_key(|conn| {
+        candidates.sort_by_key(|conn| {
             let is_busy = !conn.directs.is_idle();
             (is_busy, conn.last_used.load(Relaxed))
         });

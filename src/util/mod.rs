@@ -7,11 +7,6 @@
 )]
 pub mod backoff;
 pub(crate) mod clock;
-#[cfg_attr(
-    not(feature = "cli"),
-    allow(unreachable_pub, reason = "only `for_command` exports it")
-)]
-pub mod compact_sort;
 pub(crate) mod debug_log;
 #[cfg_attr(
     not(feature = "cli"),
@@ -35,6 +30,11 @@ pub(crate) mod sync;
     allow(unreachable_pub, reason = "only `for_command` exports it")
 )]
 pub mod task;
+#[cfg_attr(
+    not(feature = "cli"),
+    allow(unreachable_pub, reason = "only `for_command` exports it")
+)]
+pub mod text;
 #[cfg(any(feature = "cli", all(feature = "control", unix)))]
 #[cfg_attr(
     not(feature = "cli"),

@@ -3,15 +3,6 @@
 
 use std::time::Duration;
 
-/// The units in milliseconds, longest first. The first name of each unit is used for output.
-pub(crate) const UNITS: [(u64, &[&str]); 5] = [
-    (86_400_000, &["d", "day", "days"]),
-    (3_600_000, &["h", "hour", "hours"]),
-    (60_000, &["min", "m", "mins", "minute", "minutes"]),
-    (1_000, &["s", "sec", "secs", "second", "seconds"]),
-    (1, &["ms"]),
-];
-
 /// Parses one or more numbers with units: `2s`, `1.5h`, `1h30m`. The meaning of a number without a
 /// unit is left to the caller.
 #[must_use]
@@ -20,43 +11,11 @@ pub(crate) const UNITS: [(u64, &[&str]); 5] = [
     allow(unreachable_pub, reason = "`control` exports it")
 )]
 pub fn duration(text: &str) -> Option<Duration> {
-    let mut rest = text.trim();
-    let mut total: Option<Duration> = None;
-
-    while !rest.is_empty() {
-        let number_len = rest.find(|c| !is_numeral(c))?;
-        let (number, after_number) = rest.split_at(number_len);
-
-        let unit_len = after_number.find(is_numeral).unwrap_or(after_number.len());
-        let (unit_name, after_unit) = after_number.split_at(unit_len);
-        rest = after_unit;
-
-        let unit = parse_unit(unit_name.trim())?;
-        let part = multiply(unit, number)?;
-        let sum = part.checked_add(total.unwrap_or_default())?;
-        total = Some(sum);
+    // humantime reads `5M` as months, where people mean minutes. It also takes a bare zero.
+    if text.contains('M') || text == "0" {
+        return None;
     }
-
-    total
-}
-
-fn is_numeral(c: char) -> bool {
-    c.is_ascii_digit() || c == '.'
-}
-
-fn parse_unit(name: &str) -> Option<Duration> {
-    let (millis, _) = UNITS.iter().find(|(_, names)| names.contains(&name))?;
-    Some(Duration::from_millis(*millis))
-}
-
-/// Multiplies `unit` by a decimal number. An integer is multiplied exactly.
-fn multiply(unit: Duration, number: &str) -> Option<Duration> {
-    if let Ok(integer) = number.parse() {
-        return unit.checked_mul(integer);
-    }
-
-    let factor: f64 = number.parse().ok()?;
-    Duration::try_from_secs_f64(factor * unit.as_secs_f64()).ok()
+    humantime::parse_duration(text).ok()
 }
 
 /// Whether the host in `HOST:PORT` is not a valid IP address, but would be mistaken for one:
@@ -103,6 +62,7 @@ mod tests {
         let overflowing = "9".repeat(400) + "d";
         let invalid = [
             "",
+            "0",
             "2",
             "s",
             "-2s",

@@ -197,7 +197,7 @@ async fn seeds_are_found_in_a_file_with_a_byte_order_mark_and_beside_a_line_that
     }
     let warnings = diagnose(&files.path("lb-2.toml")).warnings;
     assert!(
-        warnings.len() == 1 && warnings[0].contains("seeds.txt line 1, \"127.0.0.1:1796l\""),
+        warnings.len() == 1 && warnings[0].contains("seeds.txt line 1: it is not an address"),
         "{warnings:?}"
     );
 }
@@ -260,7 +260,7 @@ fn each_file_is_taken_as_it_was_meant_or_its_fault_is_named() {
             good("").replace("\"lb-1.key\"", &format!("'''\n{key}'''")),
             Refused("it is a private key, not the path of one"),
         ),
-        (key.clone(), Refused("it is PEM, not TOML")),
+        (key.clone(), Refused("line 1 = …")),
         (with(&[("cert", "bom.pem")]), Starts),
         (with(&[("cert", "utf16.pem")]), Starts),
         (with(&[("cert", "indented.pem")]), Starts),
@@ -293,10 +293,7 @@ fn each_file_is_taken_as_it_was_meant_or_its_fault_is_named() {
             good("seeds = [\"127.0.0.1:7946, 127.0.0.1:7947\"]"),
             Refused("it is more than one address"),
         ),
-        (
-            good("zone = fra"),
-            Refused("put the value in quotes: zone = \"fra\""),
-        ),
+        (good("zone = fra"), Refused("with quotes around a text")),
         (good("port = 7946"), Refused("did you mean bind-port?")),
         (
             good("").replace("tls.ca", "ca"),
@@ -308,15 +305,15 @@ fn each_file_is_taken_as_it_was_meant_or_its_fault_is_named() {
         ),
         (
             with(&[("cert", "lb-1.p12")]),
-            Refused("it is PKCS#12, not PEM; convert it: openssl pkcs12"),
+            Refused("PKCS#12 with `openssl pkcs12"),
         ),
         (
             "cluster:\n  enabled: true\n  seeds:\n    - 127.0.0.1:7946\n".into(),
-            Refused("it is YAML, not TOML"),
+            Refused("write it as TOML"),
         ),
         (
             "{ \"cluster\": { \"enabled\": true } }".into(),
-            Refused("it is JSON, not TOML"),
+            Refused("write it as TOML"),
         ),
     ] {
         let path = files.path("tried.toml");

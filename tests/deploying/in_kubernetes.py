@@ -179,7 +179,7 @@ class Pods:
 
     def certificate_of(self, pod: str) -> str:
         info = json.loads(self.desk.sh(f"kubectl exec {pod} -- phalanx info --json"))["info"]
-        return str(info["certificate"]["serial"])
+        return str(info["certificate_end"])
 
     def has_other_certificate(self, pod: str, old: str) -> bool:
         return self.certificate_of(pod) != old

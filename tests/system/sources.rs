@@ -319,7 +319,7 @@ async fn a_pool_that_fits_into_a_datagram_is_followed_after_tcp_has_stopped_work
 }
 
 #[tokio::test]
-async fn a_source_that_answers_with_samples_is_warned_of_unless_it_holds_them() {
+async fn the_backends_of_a_source_that_answers_with_samples_are_held() {
     let desk = Desk::new();
     // Each run prints the next of two backends.
     desk.write(
@@ -332,10 +332,15 @@ async fn a_source_that_answers_with_samples_is_warned_of_unless_it_holds_them() 
     ];
     let agent = start(&desk, "lb-1", "", &sources.concat()).await;
 
-    until("the agent warns", || {
-        desk.log("lb-1").contains("hold-obsolete")
-    })
-    .await;
+    let runs = || desk.read("plain").lines().count();
+    until("the samples are recognised", || runs() >= 12).await;
+    let drains = || desk.ok(&agent, &["events"]).matches("drain plain-").count();
+    let drains_before = drains();
+    let runs_before = runs();
+    until("more samples have come", || runs() >= runs_before + 4).await;
+
+    assert_eq!(drains(), drains_before);
+    until_listed(&agent, "plain", "plain-127.0.0.1-80 plain-127.0.0.1-81").await;
     until_listed(&agent, "held", "held-127.0.0.1-80 held-127.0.0.1-81").await;
     let events = desk.ok(&agent, &["events"]);
     assert!(!events.contains("drain held-"), "{events}");

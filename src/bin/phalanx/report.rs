@@ -348,14 +348,8 @@ pub(crate) fn has_reader(written: io::Result<()>) -> Result<bool, Failure> {
 
 /// Quotes a path for the shell.
 pub(crate) fn shell_quoted(path: &Path) -> String {
-    let text = path.display().to_string();
-    let is_plain =
-        |c: char| c.is_ascii_alphanumeric() || matches!(c, '/' | '.' | '_' | '-' | '+' | ',' | '=');
-    if !text.is_empty() && text.chars().all(is_plain) {
-        return text;
-    }
-
-    format!("'{}'", text.replace('\'', r"'\''"))
+    let text = path.to_string_lossy();
+    shlex::try_quote(&text).unwrap_or_default().into() // no path has a NUL
 }
 
 /// ` --dir DIR`, or nothing for the default directory.

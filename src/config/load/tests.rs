@@ -329,12 +329,12 @@ fn bad_syntax_and_duplicate_keys_name_their_line() {
     for (text, line, reason) in [
         (
             "[cluster]\nbind-port = 1\nbind-port = 2",
-            "line 3 = \"bind-port = 2\"",
+            "line 3 = …",
             "duplicate key",
         ),
         ("[cluster]\nbind-port = ", "line 2 = ", ""),
         ("[cluster]\n\nbind-port : 1", "line 3 = ", ""),
-        ("[cluster\nbind-port = 1", "line 1 = \"[cluster\"", ""),
+        ("[cluster\nbind-port = 1", "line 1 = …", ""),
         ("[cluster]\n[cluster]", "line 2 = ", "duplicate key"),
     ] {
         let messages = error_messages(Config::from_toml(text));
@@ -703,7 +703,7 @@ fn files_that_cannot_be_read_are_refused_with_the_reason() {
 
     std::fs::write(&path, b"[cluster]\nzone = \"\xff\"").unwrap();
     let error = load(&path);
-    assert!(error.contains("line 2 is not UTF-8 (byte 18)"), "{error}");
+    assert!(error.contains("line 2 is not UTF-8"), "{error}");
     assert!(error.contains("lb.toml"), "{error}");
 
     let file = std::fs::File::create(&path).unwrap();
@@ -740,17 +740,33 @@ fn equal_errors_of_different_keys_are_all_reported() {
 #[test]
 fn an_interval_with_a_unit_gets_a_remedy_that_works() {
     let messages = error_messages(Config::from_toml("[cluster]\nping-interval-ms = 2s"));
-    assert!(messages[0].ends_with("= \"2s\""));
+    assert!(messages[0].contains("must be quoted"), "{messages:?}");
 
     let config = Config::from_toml("[cluster]\nping-interval-ms = '2s'").unwrap();
     assert_eq!(config.ping_interval.as_millis(), 2_000);
 }
 
 #[test]
-fn the_parsers_error_for_a_duplicate_key_or_table_is_recognised() {
-    for text in ["[cluster]\nzone = 'a'\nzone = 'b'", "[cluster]\n[cluster]"] {
-        let errors = error_messages(Config::from_toml(text));
-        assert!(errors[0].ends_with("may appear only once"), "{errors:?}");
+fn a_character_that_is_hard_to_see_is_named() {
+    for (line, character) in [("zone = “fra”", "'“'"), ("zone\u{a0}= 'a'", "'\\u{a0}'")] {
+        let errors = error_messages(Config::from_toml(&format!("[cluster]\n{line}")));
+        assert!(errors[0].contains(character), "{errors:?}");
+    }
+}
+
+#[test]
+fn a_key_in_any_encoding_is_not_shown_as_the_path_of_its_file() {
+    let hexadecimal = "5ec4e7".repeat(11);
+    let base64 = "q7Zr1Kx9Tb4Wm2/Ld8Vf3Hs6Jn0Pc+5Yg7Ra1Ue4Xo9=";
+
+    for key in [&hexadecimal, base64] {
+        let in_file = Config::from_toml(&format!("[cluster]\ntls.key = '{key}'"));
+        let in_variable = from_env(&[("PHALANX_TLS_KEY", key)]);
+
+        for errors in [in_file, in_variable].map(error_messages) {
+            assert!(errors[0].contains("there is no such file"), "{errors:?}");
+            assert!(!errors.concat().contains(&key[..10]), "{errors:?}");
+        }
     }
 }
 

@@ -30,7 +30,7 @@ use crate::{
         fleet::{FloorAnswers, PoolChange},
         limit_input,
     },
-    util::{compact_sort::ColdSort as _, display},
+    util::display,
 };
 
 /// The first node of a cluster is synced three seconds after its start.
@@ -192,7 +192,7 @@ async fn apply(service: &Service, mut request: ApplyRequest) -> Result<ApplyRepo
     if report.changed && !request.dry_run {
         let count = writes.len() + rules.len();
         // Balancers apply the writes one by one, and a pool must not be empty in between.
-        writes.cold_sort_by_key(EntryWrite::removes_from_a_pool);
+        writes.sort_by_key(EntryWrite::removes_from_a_pool);
         write(service, &request, writes, rules)?;
         OrderLine::for_apply(count).publish_author(service.cluster(), &request.who);
     }

@@ -23,7 +23,7 @@ use crate::{
         BalancerCondition, BalancerStatus, DrainAnswer, DrainView, Fleet,
         fleet::{BalancerRecords, MemberRecord, save_known_nodes},
     },
-    util::{clock, compact_sort::ColdSort as _, display::short_list, sync::lock},
+    util::{clock, display::short_list, sync::lock},
 };
 
 /// The minimum time between two records of a node.
@@ -383,7 +383,7 @@ pub(in crate::control) fn queried_rows(
         row.pod = member.and_then(|member| member.info.tags.get(POD_TAG).cloned());
     }
 
-    balancers.cold_sort_by(|a, b| {
+    balancers.sort_by(|a, b| {
         let worst_level_first = b.level.cmp(&a.level);
         worst_level_first
             .then_with(|| a.node_id.cmp(&b.node_id))

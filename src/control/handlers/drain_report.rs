@@ -17,7 +17,7 @@ use crate::{
         status::balancer_reports::BalancerReports,
     },
     lb::{DrainAnswer, DrainState, DrainView, Fleet, NodeProgress},
-    util::{compact_sort::CollectMap as _, display::short_list},
+    util::display::short_list,
 };
 
 pub(super) const NOT_JOINED_MESSAGE: &str =
@@ -176,7 +176,7 @@ fn notes_by_node(
             let note = field(progress).as_ref()?;
             Some((node.clone(), note.clone()))
         })
-        .collect_map()
+        .collect()
 }
 
 /// Marks as unknown the progress of each pending node that did not answer the query.

@@ -6,17 +6,19 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use data_encoding::HEXLOWER;
 use serde::{
     Deserialize, Deserializer, Serialize,
     de::{DeserializeOwned, Error as _, MapAccess, SeqAccess, Visitor},
 };
 use serde_json::{Map, Number, Value, json};
+use time::macros::format_description;
 
 use super::{
     events::{EventDetail, EventRow, EventSubject},
     node_answers::RecordRow,
 };
-use crate::{ClusterEvent, EventData, SyncableState, util::utc::utc};
+use crate::{ClusterEvent, EventData, SyncableState, util::utc};
 
 const MICROS_PER_MILLI: u16 = 1_000;
 
@@ -97,10 +99,9 @@ pub fn millis(duration: Duration) -> Number {
 /// A time in UTC, with millisecond precision.
 #[must_use]
 pub fn moment(time: SystemTime) -> String {
-    let millis = time
-        .duration_since(SystemTime::UNIX_EPOCH)
-        .map_or(0, |since_epoch| since_epoch.subsec_millis());
-    format!("{}.{millis:03}Z", utc(time).trim_end_matches('Z'))
+    let description =
+        format_description!("[year]-[month]-[day]T[hour]:[minute]:[second].[subsecond digits:3]Z");
+    utc::format(time, description)
 }
 
 pub(in crate::control) fn record_row(record: &SyncableState) -> RecordRow {
@@ -151,18 +152,8 @@ pub fn of_value(value: &crate::Value) -> Value {
         Ok(DecodedJson(decoded)) => decoded,
         // Values are validated on arrival. If one still cannot be converted, its bytes are
         // displayed.
-        Err(_) => json!({ "$messagepack": hex(value.as_bytes()) }),
+        Err(_) => json!({ "$messagepack": HEXLOWER.encode(value.as_bytes()) }),
     }
-}
-
-fn hex(bytes: &[u8]) -> String {
-    use fmt::Write;
-
-    let mut text = String::with_capacity(bytes.len() * 2);
-    for byte in bytes {
-        let _ = write!(text, "{byte:02x}"); // cannot fail
-    }
-    text
 }
 
 struct DecodedJson(Value);
@@ -206,7 +197,7 @@ impl<'de> Visitor<'de> for AnyValueVisitor {
     }
 
     fn visit_bytes<E>(self, value: &[u8]) -> Result<Value, E> {
-        Ok(json!({ "$bytes": hex(value) }))
+        Ok(json!({ "$bytes": HEXLOWER.encode(value) }))
     }
 
     fn visit_unit<E>(self) -> Result<Value, E> {
@@ -215,7 +206,7 @@ impl<'de> Visitor<'de> for AnyValueVisitor {
 
     fn visit_newtype_struct<D: Deserializer<'de>>(self, extension: D) -> Result<Value, D::Error> {
         let (kind, bytes) = <(i8, serde_bytes::ByteBuf)>::deserialize(extension)?;
-        Ok(json!({ "$extension": [kind, hex(&bytes)] }))
+        Ok(json!({ "$extension": [kind, HEXLOWER.encode(&bytes)] }))
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Value, A::Error> {

@@ -22,7 +22,7 @@ use crate::{
         },
     },
     types::built_in::BuiltIn,
-    util::{clock, compact_sort::ColdSort as _, small_map::SmallMap},
+    util::{clock, small_map::SmallMap},
 };
 
 /// A record expires, so that a node that has restarted without the source loses its claim.
@@ -216,9 +216,7 @@ fn rows(cluster: &Cluster, only_source: Option<&str>) -> Vec<SourceRow> {
 /// All records, sorted by source, then by state (the best candidate first), then by node.
 pub(in crate::control) fn list(cluster: &Cluster) -> SourceList {
     let mut sources = rows(cluster, None);
-    sources.cold_sort_by(|a, b| {
-        (&a.source, a.state, &a.node_id).cmp(&(&b.source, b.state, &b.node_id))
-    });
+    sources.sort_by(|a, b| (&a.source, a.state, &a.node_id).cmp(&(&b.source, b.state, &b.node_id)));
     SourceList { sources }
 }
 

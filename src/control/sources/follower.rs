@@ -71,12 +71,6 @@ impl SourceFollower {
         self
     }
 
-    /// A backend that keeps vanishing from the answers and returning, if there is one.
-    #[must_use]
-    pub fn returning(&self) -> Option<&str> {
-        self.vanished.flapping_backend()
-    }
-
     /// The reasons why the last step could not follow the answer; empty if there were none.
     #[must_use]
     pub fn trouble(&self) -> String {

@@ -5,6 +5,7 @@
 
 mod claims;
 mod follower;
+mod samples;
 mod vanished;
 
 pub(super) use self::claims::{list, running, with_problems, without_grant};

@@ -1,8 +1,8 @@
 //! Tracks the backends that a source's answers omit. Does no I/O.
 //!
 //! Some name servers answer with another sample of the backends each time. An omitted backend
-//! therefore stays in use for a time, the *hold*. Without a hold, such backends are drained and
-//! return repeatedly, which is worth a warning.
+//! therefore stays in use for the configured time, the *hold*, or while the answers show that they
+//! are samples.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,10 +11,7 @@ use std::{
 
 use tokio::time::Instant;
 
-/// The time after which a backend's returns are forgotten, if it has neither vanished nor returned.
-const RETURNS_TTL: Duration = Duration::from_secs(600);
-/// A deploy and its rollback make a backend return twice.
-const RETURNS_TO_WARN: u32 = 3;
+use super::samples::Samples;
 
 #[derive(Default)]
 pub(super) struct VanishedBackends {
@@ -22,14 +19,7 @@ pub(super) struct VanishedBackends {
     pub(super) hold: Duration,
     /// The listed backends that every answer has omitted since that time.
     missing_since: BTreeMap<String, Instant>,
-    /// The backends that were missing for longer than the hold.
-    expired: BTreeMap<String, Absences>,
-}
-
-struct Absences {
-    is_absent: bool,
-    returns: u32,
-    changed_at: Instant,
+    samples: Option<Samples>,
 }
 
 impl VanishedBackends {
@@ -39,49 +29,29 @@ impl VanishedBackends {
         for name in missing {
             let since = previously_missing.get(name).copied().unwrap_or(now);
             self.missing_since.insert(name.clone(), since);
-
-            let is_hold_over = now - since >= self.hold;
-            if is_hold_over {
-                let previous = self.expired.get(name);
-                let returns = previous.map_or(0, |absences| absences.returns);
-                let absences = Absences {
-                    is_absent: true,
-                    returns,
-                    changed_at: now,
-                };
-                self.expired.insert(name.clone(), absences);
-            }
         }
 
-        self.expired
-            .retain(|_, absences| now - absences.changed_at < RETURNS_TTL);
-
-        for (name, absences) in &mut self.expired {
-            if absences.is_absent && present.contains(name.as_str()) {
-                absences.is_absent = false;
-                absences.returns += 1;
-                absences.changed_at = now;
-            }
+        match &mut self.samples {
+            Some(samples) if samples.is_continued_by(present, now) => samples.add(present, now),
+            _ => self.samples = Some(Samples::new(present, now)),
         }
     }
 
     /// Whether a backend that the last answer omits must stay in use.
     pub(super) fn is_held(&self, name: &str, now: Instant) -> bool {
-        self.missing_since
-            .get(name)
-            .is_some_and(|since| now - *since < self.hold)
-    }
-
-    /// A backend that keeps returning after its hold, if there is one.
-    pub(super) fn flapping_backend(&self) -> Option<&str> {
-        let mut expired = self.expired.iter();
-        let (name, _) = expired.find(|(_, absences)| absences.returns >= RETURNS_TO_WARN)?;
-        Some(name)
+        let since = self.missing_since.get(name);
+        let is_in_hold = since.is_some_and(|since| now - *since < self.hold);
+        is_in_hold
+            || self
+                .samples
+                .as_ref()
+                .is_some_and(|samples| samples.holds(name))
     }
 
     /// Begins each hold again, since answers were missed.
     pub(super) fn restart_holds(&mut self) {
         self.missing_since.clear();
+        self.samples = None;
     }
 }
 
@@ -91,55 +61,76 @@ mod tests {
     use crate::util::clock;
 
     const SECOND: Duration = Duration::from_secs(1);
+    const NAMES: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
 
-    /// Gives one answer each second, which has the backend at each `+`. Returns `h` for each second
-    /// in which the backend is held, and `!` for each with a warning.
-    fn follow(hold: Duration, answers: &str) -> String {
+    /// Gives one answer each second, with a letter for each of its backends. Returns the backends
+    /// that are in use after each.
+    fn follow(hold: Duration, answers: &str) -> Vec<String> {
         let mut vanished = VanishedBackends {
             hold,
             ..VanishedBackends::default()
         };
         let mut now = clock::monotonic();
-        let mut results = String::new();
+        let mut listed = BTreeSet::new();
+        let mut results = Vec::new();
 
-        for answer in answers.chars() {
+        for answer in answers.split_whitespace() {
             now += SECOND;
-            let is_present = answer == '+';
-            if is_present {
-                let missing = [];
-                vanished.on_answer(&["a"].into(), &missing, now);
-            } else {
-                let present = BTreeSet::new();
-                vanished.on_answer(&present, &["a".into()], now);
-            }
+            let present: BTreeSet<_> = NAMES
+                .into_iter()
+                .filter(|name| answer.contains(name))
+                .collect();
+            let missing: Vec<_> = listed
+                .difference(&present)
+                .map(ToString::to_string)
+                .collect();
+            vanished.on_answer(&present, &missing, now);
 
-            let symbol = match vanished.flapping_backend() {
-                Some(_) => '!',
-                None if vanished.is_held("a", now) => 'h',
-                None => '.',
-            };
-            results.push(symbol);
+            listed.retain(|name| vanished.is_held(name, now));
+            listed.extend(present);
+            results.push(listed.iter().copied().collect());
         }
         results
     }
 
+    fn in_use_after(answers: &str) -> String {
+        follow(Duration::ZERO, answers).pop().unwrap_or_default()
+    }
+
     #[test]
     fn a_backend_is_held_from_the_first_answer_that_omits_it() {
-        assert_eq!(follow(2 * SECOND, "+--+---"), ".hh.hh.");
-        assert_eq!(follow(Duration::ZERO, "+--"), "...");
+        let in_use = follow(2 * SECOND, "a - - a - - -");
+        assert_eq!(in_use, ["a", "a", "a", "a", "a", "a", ""]);
     }
 
     #[test]
-    fn only_returns_after_the_hold_lead_to_a_warning() {
-        assert_eq!(follow(Duration::ZERO, "+-+--++-+"), "........!");
-        assert!(!follow(2 * SECOND, "+-+--++-+-+").contains('!'));
+    fn the_backends_of_samples_stay_until_they_are_overdue() {
+        let samples = "ab cd ac bd ad bc ".repeat(3);
+        assert_eq!(in_use_after(&samples), "abcd");
+
+        let without_d = |rounds| samples.clone() + &"ab bc ac ".repeat(rounds);
+        assert_eq!(in_use_after(&without_d(5)), "abcd");
+        assert_eq!(in_use_after(&without_d(11)), "abc");
     }
 
     #[test]
-    fn the_warning_ends_once_the_backend_has_stayed() {
-        let seconds_present = usize::try_from(RETURNS_TTL.as_secs()).unwrap() + 1;
-        let answers = format!("-+-+-{}", "+".repeat(seconds_present));
+    fn an_answer_that_shrinks_or_stays_the_same_ends_the_samples() {
+        let samples = "ab cd ac bd ad bc ".repeat(3);
 
-        assert!(follow(Duration::ZERO, &answers).ends_with("!."));
+        assert_eq!(in_use_after(&format!("{samples} a")), "a");
+        assert_eq!(in_use_after(&(samples + &"ab ".repeat(7))), "ab");
+    }
+
+    #[test]
+    fn an_ordinary_source_is_followed_at_once() {
+        for answers in [
+            "abc bc ".repeat(9),            // a backend crashes again and again
+            "abc bc ac ab ".repeat(9),      // rolling restarts
+            "abc abd ".repeat(9),           // two backends take turns beside others
+            "ab cd ab cd ab cd".to_owned(), // deploys and rollbacks
+            "ab bc cd de ef".to_owned(),    // new backends replace the old
+        ] {
+            assert_eq!(follow(Duration::ZERO, &answers).join(" "), answers.trim());
+        }
     }
 }

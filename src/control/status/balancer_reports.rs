@@ -11,7 +11,7 @@ use crate::{
         BalancerView, Carried, DrainView, Fleet, PoolServer, external::Unused,
         steering::drain_hold_for_condition,
     },
-    util::{clock, compact_sort::ColdSort as _},
+    util::clock,
 };
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -59,7 +59,7 @@ impl BalancerReports {
             match balancers {
                 Ok(mut balancers) => {
                     for view in balancers.values_mut() {
-                        view.servers.cold_sort_by(|a, b| a.name.cmp(&b.name));
+                        view.servers.sort_by(|a, b| a.name.cmp(&b.name));
                     }
                     reports.nodes.insert(node, balancers);
                 }

@@ -18,7 +18,7 @@ use crate::{
         json::event_row,
     },
     lb::{Change, Fleet, table::changes::follow},
-    util::{clock, compact_sort::ColdSort as _, sync::lock},
+    util::{clock, sync::lock},
 };
 
 /// The number of events that are kept of each [`Topic`].
@@ -100,7 +100,7 @@ impl History {
 
         // An order is added once its author is known, and belongs before its effects. So among
         // events with the same timestamp, orders sort first.
-        events.cold_sort_by_cached_key(|event| {
+        events.sort_by_cached_key(|event| {
             let is_effect = event.kind != "order";
             (event.timestamp.clone(), is_effect)
         });

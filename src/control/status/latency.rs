@@ -11,7 +11,7 @@ use crate::{
         Service,
         messages::{json::millis, node_answers::LatencyRow},
     },
-    util::{compact_sort::ColdSort as _, small_map::SmallMap},
+    util::small_map::SmallMap,
 };
 
 /// Measures until the socket closes.
@@ -40,7 +40,7 @@ pub(in crate::control) fn rows(
 }
 
 fn row(writer: &NodeId, mut latencies: Vec<Duration>) -> LatencyRow {
-    latencies.cold_sort();
+    latencies.sort();
 
     // The nearest-rank method, whose ranks begin at 1.
     let count = latencies.len();

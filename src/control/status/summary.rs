@@ -28,7 +28,6 @@ use crate::{
         fleet::BalancerRecords, roll_claim::RollClaim,
     },
     util::{
-        compact_sort::ColdSort as _,
         display::{self, short_list},
         small_map::SmallMap,
     },
@@ -605,7 +604,7 @@ impl ReportedExceptions {
 
         for (name, mut reports) in records.unused() {
             // Only the reports with a backend's worst cause, which sorts first, are described.
-            reports.cold_sort_by_key(|(_, unused)| unused.cause);
+            reports.sort_by_key(|(_, unused)| unused.cause);
             let (_, worst) = reports[0];
             reports.retain(|(_, unused)| unused.cause == worst.cause);
 

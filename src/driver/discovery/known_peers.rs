@@ -5,7 +5,6 @@
 
 use std::{collections::BTreeSet, net::SocketAddr, sync::Mutex, time::Duration};
 
-use crate::util::compact_sort::ColdSort as _;
 use crate::util::small_map::SmallMap;
 use crate::util::sync::lock;
 
@@ -64,7 +63,7 @@ impl KnownPeers {
         by_peer.retain(|_, absence| live.is_empty() || *absence < ABSENCE_TIMEOUT);
         if by_peer.len() > PEERS_MAX {
             let mut peers = Vec::from_iter(std::mem::take(by_peer));
-            peers.cold_sort_by_key(|(_, absence)| *absence);
+            peers.sort_by_key(|(_, absence)| *absence);
             by_peer.extend(peers.into_iter().take(PEERS_MAX));
         }
     }

@@ -9,8 +9,7 @@ mod search;
 use std::{
     collections::BTreeSet,
     io::{Error, ErrorKind, Result},
-    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
-    path::Path,
+    net::{IpAddr, Ipv4Addr, SocketAddr},
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
@@ -18,7 +17,13 @@ use std::{
     time::Duration,
 };
 
-use simple_dns::{Packet, PacketFlag, RCODE, TYPE, rdata::RData};
+use hickory_resolver::{
+    proto::{
+        op::{Message, Query, ResponseCode},
+        rr::{Name, RData, RecordType},
+    },
+    system_conf::read_system_conf,
+};
 use tokio::{
     sync::Semaphore,
     task::{JoinSet, spawn_blocking},
@@ -26,13 +31,10 @@ use tokio::{
 };
 
 use self::{
-    query::{DnsTransport, Query},
+    query::DnsTransport,
     search::{AfterError, SearchList, not_found},
 };
-use crate::{
-    config::read_bounded,
-    util::{clock, compact_sort::ColdSort as _, small_map::SmallMap},
-};
+use crate::util::{clock, small_map::SmallMap};
 
 /// Time limit of a seed's query.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -50,7 +52,6 @@ pub(super) const ALL_HOSTS_MAX: usize = 256;
 const RANDOM_HOSTS: usize = 4;
 /// The maximum number of addresses of one host, for each family.
 const ADDRESSES_MAX: usize = 8;
-const FILE_LEN_MAX: u64 = 1 << 16;
 const DNS_PORT: u16 = 53;
 /// Added to every weight in a draw, so that a target of weight 0 has a small chance.
 const WEIGHT_OFFSET: f64 = 0.01;
@@ -103,16 +104,19 @@ impl Resolver {
     /// The system's name servers and search domains, read again for each lookup because they change
     /// with the network.
     pub(super) async fn from_system() -> Self {
-        let reading = spawn_blocking(|| read_bounded(Path::new("/etc/resolv.conf"), FILE_LEN_MAX));
-        let bytes = match reading.await {
-            Ok(Ok(bytes)) => bytes,
-            _ => Vec::new(),
+        let Ok(Ok((config, options))) = spawn_blocking(read_system_conf).await else {
+            return Self::new(&[(Ipv4Addr::LOCALHOST, DNS_PORT).into()]); // as in resolv.conf(5)
         };
-        let text = String::from_utf8_lossy(&bytes);
 
+        let servers = config.name_servers.iter().take(SERVERS_MAX);
+        let servers: Vec<_> = servers.map(|server| (server.ip, DNS_PORT).into()).collect();
+        let search = SearchList {
+            domains: config.search.iter().map(host_name).collect(),
+            ndots: options.ndots,
+        };
         Self {
-            search: Arc::new(SearchList::parse(&text)),
-            ..Self::new(&parse_name_servers(&text))
+            search: Arc::new(search),
+            ..Self::new(&servers)
         }
     }
 
@@ -165,7 +169,9 @@ impl Resolver {
     }
 
     async fn targets(&self, name: String) -> Result<Vec<Target>> {
-        let targets = self.query_records(&name, TYPE::SRV, parse_target).await?;
+        let targets = self
+            .query_records(&name, RecordType::SRV, parse_target)
+            .await?;
         if targets.is_empty() {
             return Err(not_found(format!("{name:?} has no service records")));
         }
@@ -175,8 +181,8 @@ impl Resolver {
 
     async fn addresses(&self, host: &str) -> Result<Vec<IpAddr>> {
         let (v4, v6) = tokio::join!(
-            self.query_records(host, TYPE::A, parse_ip),
-            self.query_records(host, TYPE::AAAA, parse_ip)
+            self.query_records(host, RecordType::A, RData::ip_addr),
+            self.query_records(host, RecordType::AAAA, RData::ip_addr)
         );
         // One IP version suffices, so only the failure of both queries is an error.
         let (v4, v6) = match (v4, v6) {
@@ -199,12 +205,12 @@ impl Resolver {
     async fn query_records<T>(
         &self,
         name: &str,
-        kind: TYPE,
-        read: fn(&RData<'_>) -> Option<T>,
+        kind: RecordType,
+        read: fn(&RData) -> Option<T>,
     ) -> Result<Vec<T>> {
-        self.query_servers(name, kind, |packet| {
-            let records = packet.answers.iter();
-            records.filter_map(|record| read(&record.rdata)).collect()
+        self.query_servers(name, kind, |message| {
+            let records = message.answers.iter();
+            records.filter_map(|record| read(&record.data)).collect()
         })
         .await
     }
@@ -213,13 +219,15 @@ impl Resolver {
     async fn query_servers<T>(
         &self,
         name: &str,
-        kind: TYPE,
-        read: impl Fn(&Packet<'_>) -> T,
+        kind: RecordType,
+        read: impl Fn(&Message) -> T,
     ) -> Result<T> {
         let deadline = self
             .deadline
             .unwrap_or_else(|| clock::monotonic() + QUERY_TIMEOUT);
-        let query = Arc::new(Query::new(name, kind));
+        let mut full_name = Name::from_ascii(name).map_err(Error::other)?;
+        full_name.set_fqdn(true);
+
         let count = self.servers.len();
         let preferred_index = self.preferred_index.load(Relaxed);
         let mut untried = (0..count).cycle().skip(preferred_index).take(count);
@@ -229,10 +237,10 @@ impl Resolver {
         loop {
             let mut wait_until = deadline;
             if let Some(index) = untried.next() {
-                let query = Arc::clone(&query);
+                let query = Query::query(full_name.clone(), kind);
                 let server = self.servers[index];
                 let transport = self.transport;
-                queries.spawn(async move { (index, query.send_to(server, transport).await) });
+                queries.spawn(async move { (index, query::send(query, server, transport).await) });
                 reasons.insert(index, format!("name server {server} does not answer"));
                 wait_until = deadline.min(clock::monotonic() + NEXT_SERVER_DELAY);
             }
@@ -262,8 +270,7 @@ impl Resolver {
                 }
             };
 
-            let packet = query.parse_response(&answer.bytes)?;
-            if let Some(reason) = self.rejection_reason(&packet) {
+            if let Some(reason) = self.rejection_reason(&answer.response) {
                 reasons.insert(index, format!("name server {server} {reason}"));
                 continue;
             }
@@ -273,20 +280,24 @@ impl Resolver {
                 self.has_fallen_back.store(true, Relaxed);
             }
 
-            return match packet.rcode() {
-                RCODE::NameError => Err(not_found(format!("{name:?} does not exist"))),
-                _ => Ok(read(&packet)),
+            return match answer.response.response_code {
+                ResponseCode::NXDomain => Err(not_found(format!("{name:?} does not exist"))),
+                _ => Ok(read(&answer.response)),
             };
         }
     }
 
     /// The reason why a response is inconclusive, so that another server must be queried.
-    fn rejection_reason(&self, packet: &Packet<'_>) -> Option<String> {
-        let is_incomplete = self.deadline.is_some() && packet.has_flags(PacketFlag::TRUNCATION);
-        match packet.rcode() {
-            RCODE::NoError if is_incomplete => Some("has more records than fit one answer".into()),
-            RCODE::NoError if is_referral(packet) => Some("does not resolve this name".into()),
-            RCODE::NoError | RCODE::NameError => None,
+    fn rejection_reason(&self, message: &Message) -> Option<String> {
+        let is_incomplete = self.deadline.is_some() && message.truncation;
+        match message.response_code {
+            ResponseCode::NoError if is_incomplete => {
+                Some("has more records than fit one answer".into())
+            }
+            ResponseCode::NoError if is_referral(message) => {
+                Some("does not resolve this name".into())
+            }
+            ResponseCode::NoError | ResponseCode::NXDomain => None,
             code => Some(format!("has no answer: {code:?}")),
         }
     }
@@ -294,46 +305,40 @@ impl Resolver {
 
 /// Whether an empty response only points to other servers, and so does not say that there is no
 /// record (RFC 2308 §2.2).
-fn is_referral(packet: &Packet<'_>) -> bool {
-    let is_authoritative = packet.has_flags(PacketFlag::AUTHORITATIVE_ANSWER);
-    let has_recursed =
-        packet.has_flags(PacketFlag::RECURSION_AVAILABLE) && !has_authority(packet, TYPE::NS);
-    if is_authoritative || has_recursed {
+fn is_referral(message: &Message) -> bool {
+    let has_recursed = message.recursion_available && !has_authority(message, RecordType::NS);
+    if message.authoritative || has_recursed {
         return false;
     }
 
     // An SOA record marks a negative answer.
-    packet.answers.is_empty() && !has_authority(packet, TYPE::SOA)
+    message.answers.is_empty() && !has_authority(message, RecordType::SOA)
 }
 
 /// Whether the response's authority section has a record of this type.
-fn has_authority(packet: &Packet<'_>, kind: TYPE) -> bool {
-    packet
-        .name_servers
+fn has_authority(message: &Message, kind: RecordType) -> bool {
+    message
+        .authorities
         .iter()
-        .any(|record| record.rdata.type_code() == kind)
+        .any(|record| record.record_type() == kind)
 }
 
-fn parse_target(data: &RData<'_>) -> Option<Target> {
+fn parse_target(data: &RData) -> Option<Target> {
     let RData::SRV(record) = data else {
         return None;
     };
 
-    let host = record.target.to_string().to_ascii_lowercase();
     Some(Target {
         priority: record.priority,
         weight: record.weight,
         port: record.port,
-        host,
+        host: host_name(&record.target),
     })
 }
 
-fn parse_ip(data: &RData<'_>) -> Option<IpAddr> {
-    match data {
-        RData::A(record) => Some(Ipv4Addr::from(record.address).into()),
-        RData::AAAA(record) => Some(Ipv6Addr::from(record.address).into()),
-        _ => None,
-    }
+/// A name in lower case, without its last dot.
+fn host_name(name: &Name) -> String {
+    name.to_lowercase().to_ascii().trim_end_matches('.').into()
 }
 
 /// Selects targets by priority, and within a priority at random in proportion to weight.
@@ -349,7 +354,7 @@ fn select_targets(targets: Vec<Target>, count: usize) -> impl Iterator<Item = Ta
         .into_iter()
         .map(|target| (draw(&target), target))
         .collect();
-    drawn.cold_sort_by(|(left_draw, left), (right_draw, right)| {
+    drawn.sort_by(|(left_draw, left), (right_draw, right)| {
         let by_priority = left.priority.cmp(&right.priority);
         by_priority.then(left_draw.total_cmp(right_draw))
     });
@@ -360,37 +365,6 @@ fn select_targets(targets: Vec<Target>, count: usize) -> impl Iterator<Item = Ta
         random.shuffle(&mut drawn[ranked_count..]);
     }
     drawn.into_iter().map(|(_, target)| target).take(count)
-}
-
-/// The name servers in a resolv.conf, or localhost if there are none.
-fn parse_name_servers(text: &str) -> Vec<SocketAddr> {
-    let servers: Vec<_> = text
-        .lines()
-        .filter_map(parse_name_server)
-        .take(SERVERS_MAX)
-        .collect();
-    if servers.is_empty() {
-        vec![(Ipv4Addr::LOCALHOST, DNS_PORT).into()]
-    } else {
-        servers
-    }
-}
-
-/// The name server that a line of a resolv.conf names, if any.
-fn parse_name_server(line: &str) -> Option<SocketAddr> {
-    let mut words = line.split_whitespace();
-    if words.next()? != "nameserver" {
-        return None;
-    }
-
-    let host = words.next()?;
-    if let Ok(ip) = host.parse() {
-        return Some(SocketAddr::new(ip, DNS_PORT));
-    }
-
-    // Only a socket address can have a scope id. Numeric ones are accepted, interface names are
-    // not.
-    format!("[{host}]:53").parse().ok()
 }
 
 #[cfg(all(test, feature = "authority"))]

@@ -32,7 +32,7 @@ use crate::{
         subject_attributes::SubjectAttributes,
         x509::{self, ParsedCertificate},
     },
-    util::{clock, compact_sort::ColdSort as _, display},
+    util::{clock, display},
 };
 
 /// The maximum time by which a revocation can be ahead of the clock and still delay a group's
@@ -185,7 +185,7 @@ impl Authority {
             .filter_map(|record| self.describe_issuer(record))
             .collect();
 
-        issuers.cold_sort_by(|a, b| (&a.name, a.not_after).cmp(&(&b.name, b.not_after)));
+        issuers.sort_by(|a, b| (&a.name, a.not_after).cmp(&(&b.name, b.not_after)));
         issuers
     }
 
@@ -363,7 +363,7 @@ impl Authority {
 
         let preferred_name = params.issuer().or(params.zone());
         // The preferred issuers come first. Among equals, the one that expires last comes first.
-        issuers.cold_sort_by_key(|issuer| {
+        issuers.sort_by_key(|issuer| {
             let is_preferred = Some(issuer.name.as_str()) == preferred_name;
             (!is_preferred, Reverse(issuer.not_after))
         });
@@ -396,7 +396,7 @@ impl Authority {
             .filter_map(|record| self.describe_token(record))
             .collect();
 
-        tokens.cold_sort_by_key(|token| token.since);
+        tokens.sort_by_key(|token| token.since);
         tokens
     }
 

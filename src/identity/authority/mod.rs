@@ -45,7 +45,7 @@ use self::{
 use super::{pem::certificates_pem, spiffe::check_cluster_name, x509};
 use crate::{
     Error,
-    util::{clock, compact_sort::ColdSort as _, sync::lock},
+    util::{clock, sync::lock},
 };
 
 const NO_RECORD: &str = "this authority has no record of a certificate for it";
@@ -187,7 +187,7 @@ impl Authority {
             .map(|leaf| self.describe(leaf))
             .collect();
 
-        issued.cold_sort_by(|a, b| {
+        issued.sort_by(|a, b| {
             let a_key = (&a.node_id, a.not_before, &a.serial);
             let b_key = (&b.node_id, b.not_before, &b.serial);
             a_key.cmp(&b_key)

@@ -16,7 +16,7 @@ use crate::{
         file::{self, PEM_LEN_MAX, file_label, identity_error},
         pem, x509,
     },
-    util::{clock, compact_sort::ColdSort as _},
+    util::clock,
 };
 
 /// The maximum number of certificates that an error lists.
@@ -331,7 +331,7 @@ impl Authority {
         }
 
         // The order is by node, and then by expiry.
-        waiting.cold_sort_by(|a, b| (&a.node_id, a.not_after).cmp(&(&b.node_id, b.not_after)));
+        waiting.sort_by(|a, b| (&a.node_id, a.not_after).cmp(&(&b.node_id, b.not_after)));
         waiting
     }
 

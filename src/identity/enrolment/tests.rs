@@ -222,7 +222,7 @@ fn a_damaged_token_is_refused_with_its_cause_and_never_quoted() {
         (format!("{line}\n{line}\n").into(), "several tokens"),
         (with_gap.into(), "missing or was changed"),
         (line.replacen("-1.", "-2.", 1).into(), "a newer version"),
-        (utf_16, "UTF-16"),
+        (utf_16[2..].into(), "it is not UTF-8"), // without its byte order mark
         (b" \n".into(), "empty"),
         (vec![b'x'; 70_000], "too long"),
     ] {
@@ -235,6 +235,8 @@ fn a_damaged_token_is_refused_with_its_cause_and_never_quoted() {
     for text in [line.clone(), format!("\u{feff}  {line}\r\n\r\n")] {
         assert_eq!(text.parse::<Token>().unwrap().reveal(), line);
     }
+
+    assert_eq!(Token::parse(&utf_16, "token").unwrap().reveal(), line);
 
     let token: Token = line.parse().unwrap();
     let part_of_payload = &line[100..120];

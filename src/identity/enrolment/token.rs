@@ -10,8 +10,8 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use bytes::Bytes;
+use data_encoding::BASE64URL_NOPAD;
 use rustls::{
     pki_types::{CertificateDer, PrivateKeyDer},
     sign::CertifiedKey,
@@ -27,7 +27,10 @@ use crate::{
         spiffe::{cluster_name_problem, zone_name_problem},
         x509::{self, ParsedCertificate},
     },
-    util::display::{self, TOKEN_PREFIX},
+    util::{
+        display::{self, TOKEN_PREFIX},
+        text,
+    },
 };
 
 const VERSION: &str = "1";
@@ -48,10 +51,6 @@ const TOKEN_TTL_MIN: Duration = Duration::from_secs(1);
 /// A line has a version, a payload and a checksum.
 const FIELD_COUNT: usize = 3;
 const HEX_DIGITS_PER_BYTE: usize = 2;
-// The byte order marks with which editors begin a file.
-const UTF8_BOM: char = '\u{feff}';
-const UTF16_LE_BOM: &[u8] = &[0xff, 0xfe];
-const UTF16_BE_BOM: &[u8] = &[0xfe, 0xff];
 const COPY_AGAIN_REMEDY: &str = "copy the whole line that phalanx token printed, and nothing else";
 
 /// A secret with which a host gets its first certificate from an [`Issuer`](crate::certs::Issuer).
@@ -457,12 +456,28 @@ impl Token {
     }
 
     pub(crate) fn parse(bytes: &[u8], label: &str) -> Result<Self, Error> {
-        let payload = extract_payload(bytes)
+        if bytes.len() as u64 > LEN_MAX {
+            return Err(identity_error(
+                label,
+                "it is far too long",
+                COPY_AGAIN_REMEDY,
+            ));
+        }
+        let Ok(text) = text::decode(bytes) else {
+            return Err(identity_error(label, "it is not UTF-8", "save it as UTF-8"));
+        };
+
+        let text = Zeroizing::new(text.into_owned());
+        let payload = extract_payload(text.trim())
             .map_err(|(reason, remedy)| identity_error(label, reason, remedy))?;
 
         // Invalid base64 passes only with a forged checksum. `decode` then refuses the empty
         // payload.
-        let decoded = Zeroizing::new(URL_SAFE_NO_PAD.decode(payload).unwrap_or_default());
+        let decoded = Zeroizing::new(
+            BASE64URL_NOPAD
+                .decode(payload.as_bytes())
+                .unwrap_or_default(),
+        );
         Self::decode(&decoded, label)
     }
 
@@ -494,7 +509,7 @@ impl Token {
         let fields = (certificate, key, &self.pins, &self.addresses);
         let packed = Zeroizing::new(rmp_serde::to_vec(&fields).unwrap_or_default());
 
-        let payload = URL_SAFE_NO_PAD.encode(packed);
+        let payload = BASE64URL_NOPAD.encode(&packed);
         format!("{TOKEN_PREFIX}{VERSION}.{payload}.{}", checksum(&payload))
     }
 
@@ -532,21 +547,9 @@ impl Token {
 }
 
 /// The encoded part of a token's line. `Err` has the reason and its remedy.
-fn extract_payload(bytes: &[u8]) -> Result<&str, (&'static str, &'static str)> {
+fn extract_payload(text: &str) -> Result<&str, (&'static str, &'static str)> {
     let damaged = |reason| Err((reason, COPY_AGAIN_REMEDY));
 
-    if bytes.len() as u64 > LEN_MAX {
-        return damaged("it is far too long");
-    }
-    let has_utf16_bom = bytes.starts_with(UTF16_LE_BOM) || bytes.starts_with(UTF16_BE_BOM);
-    if bytes.contains(&b'\0') || has_utf16_bom {
-        return Err(("it is UTF-16 or binary", "save it as UTF-8"));
-    }
-    let Ok(text) = str::from_utf8(bytes) else {
-        return damaged("it is not text");
-    };
-
-    let text = text.trim_start_matches(UTF8_BOM).trim();
     let Some((before, rest)) = text.split_once(TOKEN_PREFIX) else {
         let reason = if text.is_empty() {
             "it is empty"

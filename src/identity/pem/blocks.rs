@@ -3,8 +3,6 @@
 
 use zeroize::Zeroizing;
 
-use crate::util::display::is_random;
-
 /// The minimum length of a line of base64 that is an error outside a block.
 const STRAY_BASE64_LEN_MIN: usize = 60;
 const LABEL_LEN_MAX: usize = 64;
@@ -42,7 +40,7 @@ impl Damage {
 /// Finds all blocks that are not commented out. `is_known_label` selects the labels that matter.
 pub(super) fn find(text: &[u8], is_known_label: fn(&str) -> bool) -> Result<Vec<RawBlock>, Damage> {
     // NUL bytes mean that all or part of the text is UTF-16, as Windows shells append it. Only
-    // ASCII matters here, so they are dropped.
+    // ASCII matters here, so they are dropped. A decoder would hide the blocks of one of the parts.
     let ascii: Zeroizing<Vec<u8>>;
     let text = if text.contains(&0) {
         ascii = Zeroizing::new(text.iter().copied().filter(|byte| *byte != 0).collect());
@@ -396,7 +394,9 @@ fn stray_data_reason(line: &[u8]) -> Option<&'static str> {
 
     let is_base64 = |byte: &u8| byte.is_ascii_alphanumeric() || matches!(byte, b'+' | b'/');
     let is_long = base64.len() >= STRAY_BASE64_LEN_MIN;
-    if is_long && base64.iter().all(is_base64) && is_random(base64) {
+    let is_hash = base64.iter().all(u8::is_ascii_hexdigit);
+    let has_letters = base64.iter().any(u8::is_ascii_alphabetic); // unlike a rule of `/` or `+`
+    if is_long && base64.iter().all(is_base64) && has_letters && !is_hash {
         return Some("there is base64 that belongs to no block: a BEGIN or END line is missing");
     }
 

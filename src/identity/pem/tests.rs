@@ -303,17 +303,13 @@ fn the_error_for_a_wrong_file_says_what_it_contains() {
         .filter(|line| !line.starts_with('-'))
         .collect();
 
-    let cases: [(&[u8], &str); 17] = [
+    let cases: [(&[u8], &str); 13] = [
         (b"", "it is empty"),
         (b" \n", "it is empty"),
-        (b"\x30\x82\x01\x00", "it is DER, not PEM; convert it: openssl pkey -inform DER"),
-        (b"\x30\x82\x05\x46\x02\x01\x03\x30\x82", "it is PKCS#12, not PEM; convert it: openssl pkcs12 -in FILE -nocerts"),
-        (b"\xfe\xed\xfe\xed\0\0\0\x02", "a Java key store"),
-        (b"<!DOCTYPE html>\n<html>", "it is a web page"),
-        (b"LS0tLS1CRUdJTiBQUklWQVRFIEtFWS0tLS0t\n", "as Kubernetes shows secrets; decode it: base64 -d"),
-        (base64.as_bytes(), "base64 without BEGIN"),
+        (b"\x30\x82\x01\x00", "convert DER with `openssl pkey -inform DER"),
+        (b"\x30\x82\x05\x46\x02\x01\x03\x30\x82", "PKCS#12 with `openssl pkcs12 -in FILE -nocerts"),
+        (base64.as_bytes(), "it is not PEM"),
         (b"hello", "it is not PEM"),
-        (b"0 is no DER", "it is not PEM"),
         (certificate.as_bytes(), "holds no private key, but a certificate"),
         (&encode("PUBLIC KEY", b"abc").into_bytes(), "holds no private key, but a public key"),
         (

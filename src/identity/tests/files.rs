@@ -164,7 +164,7 @@ fn a_key_file_that_is_invalid_or_readable_by_others_is_refused() {
 
     let der_sequence_header = [0x30, 0x82, 0x01, 0x00];
     fs::write(&paths.key, der_sequence_header).unwrap();
-    assert_key_refused(&paths, "it is DER, not PEM");
+    assert_key_refused(&paths, "it is not PEM");
 
     fs::write(&paths.key, pem::encode("PUBLIC KEY", b"x")).unwrap();
     assert_key_refused(&paths, "it holds no private key, but a public key");

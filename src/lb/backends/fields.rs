@@ -22,9 +22,7 @@ use serde::{Deserialize, Serialize, Serializer};
 use super::listing::{Author, EntryField, EntryOwner, Listing};
 use super::{Backend, or_default};
 use crate::lb::list::{DecodedEntry, ListEntry};
-use crate::{
-    Error, NodeId, Options, StateType, SyncableState, Value, util::compact_sort::CollectMap as _,
-};
+use crate::{Error, NodeId, Options, StateType, SyncableState, Value};
 
 /// The time to live of an entry whose last field was unset. It stays as a record, because a removal
 /// would win over concurrent edits.
@@ -90,7 +88,7 @@ impl Serialize for VersionedListing {
             .into_iter()
             .filter(|field| self.is_edited(*field))
             .map(|field| (field.name().into(), self.version(field)))
-            .collect_map();
+            .collect();
 
         let Listing {
             entry,

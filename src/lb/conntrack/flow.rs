@@ -6,6 +6,7 @@ use std::hash::{Hash, Hasher};
 use std::net::{IpAddr, SocketAddr, SocketAddrV4};
 use std::time::{Duration, SystemTime};
 
+use data_encoding::BASE64URL_NOPAD;
 use serde::{Deserialize, Serialize};
 
 use crate::{Error, Value, util::clock};
@@ -120,7 +121,7 @@ impl FlowKey {
     }
 
     pub(crate) fn to_key(self) -> String {
-        base64url(self.packed().as_bytes())
+        BASE64URL_NOPAD.encode(self.packed().as_bytes())
     }
 
     pub(super) fn packed(&self) -> PackedKey {
@@ -151,7 +152,7 @@ impl FlowKey {
 
     /// Parses a record's key.
     pub(crate) fn from_key(key: &str) -> Option<Self> {
-        let bytes = from_base64url(key)?;
+        let bytes = BASE64URL_NOPAD.decode(key.as_bytes()).ok()?;
         Self::from_bytes(&bytes)
     }
 
@@ -250,78 +251,6 @@ fn parse_address(bytes: &[u8]) -> Option<SocketAddr> {
         IpAddr::from(octets)
     };
     Some(SocketAddr::new(ip, u16::from_be_bytes(*port)))
-}
-
-/// The alphabet of base64url (RFC 4648 §5), which is used without padding.
-const BASE64URL_DIGITS: &[u8; 64] =
-    b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
-const DIGIT_BITS: usize = 6;
-const DIGIT_MASK: u32 = (1 << DIGIT_BITS) - 1;
-/// Base64 encodes each chunk of three bytes as four digits.
-const CHUNK_BYTES: usize = 3;
-const CHUNK_DIGITS: usize = 4;
-
-fn base64url(bytes: &[u8]) -> String {
-    bytes.chunks(CHUNK_BYTES).flat_map(encode_chunk).collect()
-}
-
-/// Encodes one to three bytes as two to four digits.
-#[inline]
-fn encode_chunk(chunk: &[u8]) -> impl Iterator<Item = char> {
-    let byte = |index: usize| u32::from(chunk.get(index).copied().unwrap_or(0));
-    let word = (byte(0) << (2 * u8::BITS)) | (byte(1) << u8::BITS) | byte(2);
-
-    (0..=chunk.len()).map(move |index| {
-        let later_digits = CHUNK_DIGITS - 1 - index;
-        let value = (word >> (DIGIT_BITS * later_digits)) & DIGIT_MASK;
-        char::from(BASE64URL_DIGITS[value as usize])
-    })
-}
-
-fn from_base64url(text: &str) -> Option<Vec<u8>> {
-    let mut bytes = Vec::with_capacity(text.len() * CHUNK_BYTES / CHUNK_DIGITS);
-    for chunk in text.as_bytes().chunks(CHUNK_DIGITS) {
-        let mut word = 0_u32;
-        for index in 0..CHUNK_DIGITS {
-            let digit = chunk.get(index).copied().unwrap_or(BASE64URL_DIGITS[0]);
-            let value = digit_value(digit)?;
-            word = (word << DIGIT_BITS) | u32::from(value);
-        }
-
-        // Two to four digits encode one to three bytes. A single digit is invalid.
-        let byte_count = chunk.len() - 1;
-        if byte_count == 0 {
-            return None;
-        }
-
-        let [_, chunk_bytes @ ..] = word.to_be_bytes();
-        let (decoded, padding) = chunk_bytes.split_at(byte_count);
-
-        // Padding bits must be zero, or one flow would have several keys.
-        if padding.iter().any(|byte| *byte != 0) {
-            return None;
-        }
-
-        bytes.extend(decoded);
-    }
-    Some(bytes)
-}
-
-/// The position of a digit in `BASE64URL_DIGITS`.
-fn digit_value(digit: u8) -> Option<u8> {
-    const LOWERCASE_START: u8 = 26;
-    const NUMERALS_START: u8 = 52;
-    const MINUS_POSITION: u8 = 62;
-    const UNDERSCORE_POSITION: u8 = 63;
-
-    match digit {
-        b'A'..=b'Z' => Some(digit - b'A'),
-        b'a'..=b'z' => Some(digit - b'a' + LOWERCASE_START),
-        b'0'..=b'9' => Some(digit - b'0' + NUMERALS_START),
-        b'-' => Some(MINUS_POSITION),
-        b'_' => Some(UNDERSCORE_POSITION),
-        _ => None,
-    }
 }
 
 /// A tracked flow.
@@ -608,18 +537,5 @@ mod tests {
                 prop_assert_eq!(round_trip(&decoded), decoded);
             }
         }
-    }
-
-    #[test]
-    fn base64url_follows_rfc_4648() {
-        assert_eq!(base64url(b"foobar"), "Zm9vYmFy");
-        assert_eq!(base64url(b"foob"), "Zm9vYg");
-        assert_eq!(base64url(&[0xfb, 0xff]), "-_8");
-
-        let nonzero_padding = "Zm9vYh";
-        assert_eq!(from_base64url(nonzero_padding), None);
-
-        let incomplete_byte = "Zm9vY";
-        assert_eq!(from_base64url(incomplete_byte), None);
     }
 }

@@ -11,7 +11,6 @@ use std::sync::{Arc, Mutex};
 
 use crate::lb::views::Views;
 use crate::lb::{consecutive_errors::ConsecutiveErrors, failure_rate::FailureRate};
-use crate::util::compact_sort::CollectMap as _;
 use crate::util::sync::lock;
 
 /// The maximum number of targets that are remembered as seen. An application that has seen more may
@@ -162,7 +161,7 @@ impl ApplicationLoad {
             .all()
             .into_iter()
             .map(|(target, counter)| (target, counter.open.load(SeqCst)))
-            .collect_map()
+            .collect()
     }
 
     /// Forgets a backend that has left the list, now or with its last request.

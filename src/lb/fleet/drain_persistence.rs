@@ -14,7 +14,6 @@ use crate::{
     Cluster, Error, NodeId, NodeStatus, Subscription,
     driver::{Driver, HandlerFuture, LastOrders},
     types::known_node::KnownNode,
-    util::compact_sort::ColdSort as _,
     wire::decoder,
 };
 
@@ -100,7 +99,7 @@ impl Fleet {
     pub(crate) async fn save_elsewhere(&self, cluster: &Cluster) -> bool {
         let mut peers: Vec<_> = cluster.all_nodes().into_values().collect();
         peers.retain(|peer| peer.status == NodeStatus::Alive && peer.node_id != cluster.node_id());
-        peers.cold_sort_by_key(|peer| peer.rtt.unwrap_or(Duration::MAX));
+        peers.sort_by_key(|peer| peer.rtt.unwrap_or(Duration::MAX));
 
         let orders = cluster.driver().last_orders();
         for peer in peers.into_iter().take(ASKED_PEERS_MAX) {

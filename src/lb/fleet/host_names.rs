@@ -14,7 +14,6 @@ use tokio::{sync::watch, time::Instant};
 
 use super::{Fleet, Inner};
 use crate::lb::{BackendView, HealthStatus};
-use crate::util::compact_sort::ColdSort as _;
 use crate::util::task::boxed;
 use crate::util::{clock, parse::is_mistyped_ip, sync::lock};
 
@@ -200,7 +199,7 @@ impl Names {
         // equals the previous address stays, so that round-robin DNS causes no reloads.
         let cache = &mut *lock(&self.cache);
         let previous = cache.chosen_addresses.get(&view.name).copied();
-        allowed.cold_sort_by_key(|address| {
+        allowed.sort_by_key(|address| {
             let failure_rank = cache.failure_rank(&view.name, *address);
             let has_passed_check = healthy_addresses.contains(address);
             let is_previous = Some(*address) == previous;

@@ -22,10 +22,7 @@ use crate::lb::steering::{BackendCounts, ExcludedBackend, StateInPool, pools_of}
 use crate::lb::{
     BackendState, FloorRules, HealthStatus, PoolMargin, PoolServer, backends::EntryWrite,
 };
-use crate::{
-    Cluster, DirectFault, Error, NodeId, NodeStatus,
-    util::{compact_sort::ColdSort as _, small_map::SmallMap},
-};
+use crate::{Cluster, DirectFault, Error, NodeId, NodeStatus, util::small_map::SmallMap};
 
 /// The timeout for a live node's answer, in addition to the round trips. A loaded machine must not
 /// cause a refusal.
@@ -496,7 +493,7 @@ fn with_gains(mut margin: PoolMargin, gains: &SmallMap<&str, usize>) -> PoolMarg
 fn tightest_per_pool(mut margins: Vec<PoolMargin>) -> Vec<PoolMargin> {
     // A margin is tighter if it crosses its floor, and then if it loses the last backend. Ties go
     // to the higher floor, and then to fewer remaining backends.
-    margins.cold_sort_by_key(|margin| {
+    margins.sort_by_key(|margin| {
         let fewest = Reverse(margin.remaining);
         (margin.crosses_floor, margin.is_last, margin.floor, fewest)
     });

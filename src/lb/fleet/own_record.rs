@@ -25,12 +25,7 @@ use crate::lb::external::{BalancerStatus, Unused, UnusedCause};
 use crate::lb::steering::{BackendCounts, StateInPool, Steering};
 use crate::lb::{HoldCause, MinReady, backends::POOLS_MAX, live_nodes::is_not_onlooker};
 use crate::{
-    Cluster, NodeInfo, SyncableState, Value, WriteOptions,
-    types::built_in::BuiltIn,
-    util::{
-        clock,
-        compact_sort::{ColdSort as _, CollectMap as _},
-    },
+    Cluster, NodeInfo, SyncableState, Value, WriteOptions, types::built_in::BuiltIn, util::clock,
 };
 
 /// The bounds of the time after which an unchanged record is written again.
@@ -228,11 +223,11 @@ impl Fleet {
         let mut unused = Vec::from_iter(self.unused_at_balancers());
         // Failing backends sort first, so the first omitted one shows whether any of them is
         // omitted.
-        unused.cold_sort_by_key(|(_, unused)| unused.cause);
+        unused.sort_by_key(|(_, unused)| unused.cause);
         let first_omitted = unused.get(UNUSED_MAX);
         record.omits_failing =
             first_omitted.is_some_and(|(_, unused)| unused.cause == UnusedCause::Failing);
-        record.unused = unused.into_iter().take(UNUSED_MAX).collect_map();
+        record.unused = unused.into_iter().take(UNUSED_MAX).collect();
         record.kept_by_floor = self.retained_by_floor(&record);
 
         record
@@ -301,7 +296,7 @@ impl Fleet {
         entries.retain(|(_, unused)| {
             !unused.is_used_elsewhere && unused.cause != UnusedCause::Pending
         });
-        entries.into_iter().collect_map()
+        entries.into_iter().collect()
     }
 
     /// The failing backends that the floor keeps in use, up to the record's limit.

@@ -27,7 +27,6 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use super::{BackendState, Inner};
 use crate::lb::{drain::PredecessorLoad, steering::Steering};
 use crate::types::error::OneLine;
-use crate::util::compact_sort::CollectMap as _;
 use crate::util::{clock, files, sync::lock};
 use crate::wire::decoder;
 
@@ -197,10 +196,8 @@ fn query_all_and_prune_exited(
     sockets: &mut Vec<PathBuf>,
     drained: BTreeSet<Arc<str>>,
 ) -> PredecessorLoad {
-    let mut total_load: PredecessorLoad = drained
-        .iter()
-        .map(|name| (name.to_string(), 0))
-        .collect_map();
+    let mut total_load: PredecessorLoad =
+        drained.iter().map(|name| (name.to_string(), 0)).collect();
     let query = DrainQuery {
         format: FORMAT_VERSION,
         drained,

@@ -10,7 +10,6 @@ use super::{
 use crate::lb::live_nodes::{LiveNode, LiveNodes};
 use crate::lb::observations::ViewRule;
 use crate::lb::registers::{NodeReports, Register};
-use crate::util::compact_sort::ColdSort as _;
 use crate::util::sync::{AfterUnlock, call_user_code};
 use crate::{NodeId, StateType};
 
@@ -102,7 +101,7 @@ impl HealthEvaluator {
             .collect();
 
         // The latest report comes first.
-        substitutes.cold_sort_by(|a, b| recency(b).cmp(&recency(a)));
+        substitutes.sort_by(|a, b| recency(b).cmp(&recency(a)));
 
         let missing_checkers = if known_opinions.is_empty() {
             substitutes.len()
@@ -396,7 +395,7 @@ impl ViewRule for HealthEvaluator {
 
         let mut opinions = current;
         opinions.extend(deciding.iter().filter(|opinion| opinion.is_past).cloned());
-        opinions.cold_sort_by(|a, b| a.node.cmp(&b.node));
+        opinions.sort_by(|a, b| a.node.cmp(&b.node));
         if opinions.is_empty() {
             return None;
         }

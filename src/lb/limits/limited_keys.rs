@@ -8,9 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::rate::Allowance;
 use crate::driver::Driver;
 use crate::lb::registers::decode;
-use crate::{
-    Cluster, NodeId, Options, Value, types::built_in::BuiltIn, util::compact_sort::ColdSort as _,
-};
+use crate::{Cluster, NodeId, Options, Value, types::built_in::BuiltIn};
 
 const KEY: &str = "keys";
 const KEYS_PER_NODE_MAX: usize = 32;
@@ -45,7 +43,7 @@ pub(super) fn publish(driver: &Driver, mut keys: Vec<(u64, Arc<str>, Allowance)>
     }
 
     // The most denied keys come first. The key and the limit break ties.
-    keys.cold_sort_by(|a, b| b.cmp(a));
+    keys.sort_by(|a, b| b.cmp(a));
     let keys = keys
         .iter()
         .take(KEYS_PER_NODE_MAX)
@@ -77,7 +75,7 @@ pub(super) fn gather(cluster: &Cluster) -> Vec<Limited> {
             let (sum, nodes) = totals.entry((key, limit)).or_default();
             *sum = sum.saturating_add(denied);
             nodes.push(record.source_node.clone());
-            nodes.cold_sort();
+            nodes.sort();
             nodes.dedup(); // a node's keeper and its escrow may both list a key
         }
     });
@@ -91,7 +89,7 @@ pub(super) fn gather(cluster: &Cluster) -> Vec<Limited> {
             nodes,
         })
         .collect();
-    keys.cold_sort_by_key(|limited| Reverse(limited.denied));
+    keys.sort_by_key(|limited| Reverse(limited.denied));
     keys.truncate(LISTED_KEYS_MAX);
     keys
 }

@@ -6,7 +6,16 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 use crate::Error;
 use crate::util::display;
-use crate::util::parse::{UNITS, duration};
+use crate::util::parse::duration;
+
+/// The units of a period in milliseconds, longest first.
+const UNITS: [(u64, &str); 5] = [
+    (86_400_000, "d"),
+    (3_600_000, "h"),
+    (60_000, "min"),
+    (1_000, "s"),
+    (1, "ms"),
+];
 
 const NANOS_PER_MS: u32 = 1_000_000;
 const SECOND_MS: u64 = 1_000;
@@ -345,8 +354,8 @@ impl fmt::Display for Allowance {
             .iter()
             .find(|(unit_ms, _)| self.is_rate() && period_ms.is_multiple_of(*unit_ms));
         match period_unit {
-            Some((unit_ms, names)) if period_ms == *unit_ms => write!(f, "{count}/{}", names[0])?,
-            Some((unit_ms, names)) => write!(f, "{count}/{}{}", period_ms / unit_ms, names[0])?,
+            Some((unit_ms, unit)) if period_ms == *unit_ms => write!(f, "{count}/{unit}")?,
+            Some((unit_ms, unit)) => write!(f, "{count}/{}{unit}", period_ms / unit_ms)?,
             None => write!(f, "{count} at once")?,
         }
 

@@ -46,7 +46,7 @@ pub(crate) use self::{
     saved_state::SavedSteering,
 };
 use super::{HealthStatus, IpNetwork, live_nodes::MonoTime};
-use crate::{StateType, types::built_in::BuiltIn, util::compact_sort::ColdSort as _};
+use crate::{StateType, types::built_in::BuiltIn};
 
 /// The backends in a balancer's own configuration, by pool and name.
 pub(crate) type BalancerPools = BTreeMap<String, BTreeMap<String, PoolMember>>;
@@ -385,9 +385,8 @@ impl Steering {
             self.recount(name);
         }
 
-        names.cold_sort_by_cached_key(|name| {
-            self.backends.get(name).map(|backend| backend.ordered_at())
-        });
+        names
+            .sort_by_cached_key(|name| self.backends.get(name).map(|backend| backend.ordered_at()));
         for name in &names {
             self.recompute(name, now);
         }

@@ -8,7 +8,6 @@ use serde::{Deserialize, Serialize};
 
 use super::{Steering, backend::Orders};
 use crate::lb::live_nodes::MonoTime;
-use crate::util::compact_sort::CollectMap as _;
 use crate::wire::decoder;
 
 /// The version of the saved state's format.
@@ -64,7 +63,7 @@ impl Steering {
             .iter()
             .filter(|(_, backend)| backend.applied != Orders::default())
             .map(|(name, backend)| (name.to_string(), backend.applied.clone()))
-            .collect_map();
+            .collect();
 
         Some(SavedSteering {
             format: FORMAT,

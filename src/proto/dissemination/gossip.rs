@@ -7,7 +7,6 @@ use std::{ops::Range, time::Duration};
 use crate::NodeId;
 use crate::proto::records::path::RecordPath;
 use crate::proto::{Context, EntryKey, Now, Protocol, Ranges, Store, Time};
-use crate::util::compact_sort::ColdSort as _;
 use crate::util::small_map::SmallMap;
 use crate::wire::{DotList, Dots, Packet, kind, limits};
 
@@ -166,7 +165,7 @@ impl Gossip {
             .filter(|(_, entry)| now.time.since(entry.since) >= GOSSIP_DELAY)
             .map(|(key, entry)| (entry.since, key))
             .collect();
-        ready_entries.cold_sort();
+        ready_entries.sort();
 
         let mut digest = DotList { dots: Vec::new() };
         let mut size = 0;

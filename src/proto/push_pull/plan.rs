@@ -15,7 +15,7 @@ use crate::proto::{Members, Protocol, Store, Vector};
 use crate::wire::{
     Bygone, Covers, Dots, Forget, Packet, RecordBatch, StreamId, Wants, WireRecord, kind, packed,
 };
-use crate::{NodeId, StateType, util::compact_sort::CollectMap as _};
+use crate::{NodeId, StateType};
 
 /// The length of a slice of signed records, about a hundred. It is short because the receiver
 /// merges none of them before it has verified all.
@@ -469,7 +469,7 @@ fn stored_dots_by_type(store: &Store, wants: &Wants) -> BTreeMap<StateType, Stor
             let block_hashes = BlockHashes::new();
             (state_type, StoredDots { dots, block_hashes })
         })
-        .collect_map();
+        .collect();
 
     for received in &wants.sums {
         let Some(state_type) = store.replicated_type(&received.state_type) else {

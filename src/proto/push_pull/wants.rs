@@ -9,7 +9,7 @@ use crate::proto::records::expiry_guesses::ExpiryGuesses;
 use crate::proto::unknown_roots::UnknownRoots;
 use crate::proto::{Context, EntryKey, Protocol, Ranges, Store, Vector, store::BlockHashes};
 use crate::wire::{DotSums, Dots, Malformed, Packet, StreamId, Wants, kind, limits};
-use crate::{NodeId, StateType, util::compact_sort::ColdSort as _};
+use crate::{NodeId, StateType};
 
 /// The maximum number of vector entries per frame, each up to about 250 bytes plus its ranges.
 const ENTRIES_PER_FRAME: usize = 512;
@@ -296,7 +296,7 @@ impl Exchange {
         let mut total_ranges = 0;
 
         // Registers go first, since they must fit completely.
-        compared_types.cold_sort_by_key(|state_type| !state_type.is_per_node());
+        compared_types.sort_by_key(|state_type| !state_type.is_per_node());
         for state_type in std::mem::take(compared_types) {
             let stored = store.stored_dots_and_hashes(&state_type);
             let entry_count = stored.dots.len();

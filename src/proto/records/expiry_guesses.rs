@@ -10,7 +10,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use crate::proto::{Effect, EntryKey, Now, Protocol, Store, Time, Vector, time::millis};
 use crate::wire::{Proof, RecordBatch, WireRecord, codec};
-use crate::{NodeId, StateType, util::compact_sort::CollectMap as _};
+use crate::{NodeId, StateType};
 
 /// The maximum number of guesses per type; further records expire by the wall clock. Each may leave
 /// a gap in a vector entry, which can have at most 32,768 gaps.
@@ -103,7 +103,7 @@ impl ExpiryGuesses {
                 let dots = records.keys().copied().collect();
                 (entry, dots)
             })
-            .collect_map()
+            .collect()
     }
 
     /// Removes the records whose times to live are guessed. A peer that no longer stores one may

@@ -9,9 +9,7 @@ use std::collections::BTreeMap;
 
 use crate::proto::store::{ProviderBatch, Store, listeners::RecordListeners};
 use crate::proto::{Effect, Member, Now, Output, Protocol, Time, Timer};
-use crate::{
-    NodeId, NodeStatus, StateChange, StateType, SyncableState, util::compact_sort::CollectMap as _,
-};
+use crate::{NodeId, NodeStatus, StateChange, StateType, SyncableState};
 
 /// A member, as the tables of load balancers see it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -381,5 +379,5 @@ fn visible_registers(core: &Protocol, id: &NodeId) -> BTreeMap<(StateType, Strin
             let type_and_key = (record.state_type.clone(), record.key.clone());
             (type_and_key, record)
         })
-        .collect_map()
+        .collect()
 }

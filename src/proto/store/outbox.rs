@@ -9,7 +9,7 @@ use bytes::Bytes;
 use crate::StateType;
 use crate::proto::store::ranges::Ranges;
 use crate::types::built_in::{BuiltIn, Priority};
-use crate::util::{compact_sort::ColdSort as _, small_map::SmallMap};
+use crate::util::small_map::SmallMap;
 
 /// More than two datagrams of one type go as bulk: a stream costs less than datagrams that are each
 /// acknowledged.
@@ -244,7 +244,7 @@ impl Outbox {
     /// The entries in the order in which the next batch takes them.
     pub(super) fn iter(&self) -> impl Iterator<Item = &QueuedWrite> {
         let mut queues: Vec<_> = self.queues.values().collect();
-        queues.cold_sort_by_key(|queue| queue.rank());
+        queues.sort_by_key(|queue| queue.rank());
         queues.into_iter().flat_map(|queue| queue.order.values())
     }
 

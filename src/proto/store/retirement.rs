@@ -19,7 +19,7 @@ use super::{
     table::EntrySummary,
 };
 use crate::proto::{Now, time::millis};
-use crate::util::{compact_sort::ColdSort as _, small_map::SmallMap};
+use crate::util::small_map::SmallMap;
 use crate::wire::{Dots, Packet, SpentDates, kind, limits};
 use crate::{NodeId, StateType, SyncableState};
 
@@ -167,7 +167,7 @@ impl Store {
                 empty_types.push((last_epoch, state_type.clone()));
             }
         }
-        empty_types.cold_sort();
+        empty_types.sort();
 
         for (_, state_type) in empty_types.into_iter().take(excess) {
             let Some(table) = self.tables.remove(&state_type) else {

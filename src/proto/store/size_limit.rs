@@ -6,7 +6,6 @@
 use std::cmp::Reverse;
 
 use super::{Store, TypeSize};
-use crate::util::compact_sort::ColdSort as _;
 use crate::{Error, StateType, SyncableState};
 
 /// About the memory that a record or a tombstone needs beside its key and value.
@@ -102,7 +101,7 @@ impl Store {
             .iter()
             .map(|(state_type, table)| (state_type, table.size().cost()))
             .collect();
-        sizes.cold_sort_by_key(|(_, size)| Reverse(*size));
+        sizes.sort_by_key(|(_, size)| Reverse(*size));
 
         let is_worth_naming = |index: usize, size: usize| index == 0 || size >= MIB;
         let largest = sizes.iter().take(LARGEST_TYPES_NAMED).enumerate();

@@ -92,7 +92,7 @@ async fn a_roll_reports_each_step_and_skips_what_others_have_taken_out() {
     desk.ok(agent, &["disable", "web-3"]);
     let plan = desk.ok(agent, &roll(&["--pool", "web", "--dry-run"]));
     assert!(
-        plan.contains("BACKEND=web-1 BACKEND_HOST=10.0.0.1 BACKEND_ADDRESS='10.0.0.1:80' sh -c"),
+        plan.contains("BACKEND=web-1 BACKEND_HOST=10.0.0.1 BACKEND_ADDRESS=10.0.0.1:80 sh -c"),
         "{plan}"
     );
     assert_eq!(runs(&desk), [""; 0]);

@@ -75,7 +75,7 @@ fn c05_whatever_stands_in_a_keys_place_is_told_with_all_other_faults() {
         (dir.path().into(), "it is a directory"),
         (pipe, "it is not a regular file"),
         (put("empty", b""), "it is empty"),
-        (put("der", &[0x30, 0x82, 1, 0]), "it is DER, not PEM"),
+        (put("der", &[0x30, 0x82, 1, 0]), "it is not PEM"),
         (
             put("encrypted", &block("ENCRYPTED PRIVATE KEY")),
             "it is encrypted",

@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use phalanx::for_command::text;
 use phalanx::{
     Config, NodeId,
     for_command::files::hidden_sibling,
@@ -156,7 +157,8 @@ struct File {
 impl AgentSettings {
     /// Whether the file has an `[agent]` table; `None` if it is unreadable or not TOML.
     pub(super) fn has_agent_table(path: &Path) -> Option<bool> {
-        let text = std::fs::read_to_string(path).ok()?;
+        let bytes = std::fs::read(path).ok()?;
+        let text = text::decode(&bytes).ok()?;
         let tables: toml::Table = toml::from_str(&text).ok()?;
         Some(tables.contains_key("agent"))
     }
@@ -183,11 +185,13 @@ impl AgentSettings {
     /// Reads the settings. Missing tables mean defaults.
     pub(super) fn read(path: &Path) -> Result<Self, String> {
         let display_path = path.display();
-        let text = std::fs::read_to_string(path).map_err(|error| {
+        let bytes = std::fs::read(path).map_err(|error| {
             format!(
                 "configuration {display_path}: it cannot be read ({error}); check path and rights"
             )
         })?;
+        let text = text::decode(&bytes)
+            .map_err(|error| format!("configuration {display_path} {error}"))?;
 
         let with_location = |reason: String| format!("configuration {display_path}: {reason}");
         check_tables(&text).map_err(with_location)?;
@@ -524,10 +528,8 @@ impl AgentSettings {
 
 /// The line of `text` in which an error begins, or 0 if it has no location.
 fn line_number(text: &str, error: &toml::de::Error) -> usize {
-    let Some(span) = error.span() else {
-        return 0;
-    };
-    text[..span.start].matches('\n').count() + 1
+    let span = error.span();
+    span.map_or(0, |span| text::line_number_at(text, span.start))
 }
 
 /// Whether a directive of a log filter is `LEVEL` or `TARGET=LEVEL`.

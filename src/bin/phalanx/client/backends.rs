@@ -1,6 +1,5 @@
 //! Formats the list of backends, and one backend in detail.
 
-use phalanx::for_command::compact_sort::ColdSort as _;
 use phalanx::lb::{Backend, BackendState, external::UnusedCause};
 use serde_json::{Number, json};
 
@@ -111,7 +110,7 @@ fn is_kept_by_floor(backend: &BackendRow) -> bool {
 /// Puts the worst state first.
 pub(super) fn sort(backends: &mut [&BackendRow]) {
     let sort_key = |backend: &&BackendRow| worst_first(&backend.state.to_string(), &backend.name);
-    backends.cold_sort_by_cached_key(sort_key);
+    backends.sort_by_cached_key(sort_key);
 }
 
 pub(super) fn matches(backend: &BackendRow, filter: &str) -> bool {

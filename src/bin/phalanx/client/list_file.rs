@@ -7,8 +7,10 @@ use std::{
     path::Path,
 };
 
+use phalanx::for_command::text;
 use serde::Deserialize;
 use toml::Spanned;
+use toml_writer::{ToTomlKey as _, ToTomlValue as _, TomlStringBuilder};
 
 use crate::{
     client::protocol::{
@@ -63,7 +65,8 @@ impl ListFile {
             ));
         }
 
-        let text = decode_text(&bytes).map_err(|reason| format!("{name} {reason}"))?;
+        let text = text::decode(&bytes).map_err(|error| format!("{name} {error}"))?;
+        let text = text.into_owned();
         let mut file = Self {
             name,
             text,
@@ -139,8 +142,7 @@ impl ListFile {
     }
 
     fn message_at(&self, offset: usize, reason: &str) -> String {
-        let newlines = self.text.match_indices('\n');
-        let line = 1 + newlines.take_while(|(index, _)| *index < offset).count();
+        let line = text::line_number_at(&self.text, offset);
         format!("{} line {line}: {reason}", self.name)
     }
 }
@@ -187,43 +189,6 @@ fn reword_parse_error(message: &str) -> String {
     message
 }
 
-/// Decodes UTF-8, or the UTF-16 that a Windows shell writes. The error begins with the line number.
-pub(crate) fn decode_text(bytes: &[u8]) -> Result<String, String> {
-    // The error of this step is a line number.
-    let first_line = 1;
-    let text = match bytes {
-        // A byte order mark of UTF-16.
-        [0xff, 0xfe, rest @ ..] => decode_utf16(rest, u16::from_le_bytes).ok_or(first_line),
-        [0xfe, 0xff, rest @ ..] => decode_utf16(rest, u16::from_be_bytes).ok_or(first_line),
-        // UTF-16 without that mark: an ASCII character has a zero byte.
-        [0, ..] | [_, 0, ..] => Err(first_line),
-        _ => decode_utf8(bytes),
-    };
-
-    text.map_err(|line| format!("line {line}: it is not UTF-8; save it as UTF-8"))
-}
-
-/// Decodes UTF-8, and drops its byte order mark. The error is the number of the invalid line.
-fn decode_utf8(bytes: &[u8]) -> Result<String, usize> {
-    match str::from_utf8(bytes) {
-        Ok(text) => Ok(text.trim_start_matches('\u{feff}').into()),
-        Err(error) => {
-            let valid = &bytes[..error.valid_up_to()];
-            Err(valid.split(|byte| *byte == b'\n').count())
-        }
-    }
-}
-
-fn decode_utf16(bytes: &[u8], read_unit: fn([u8; 2]) -> u16) -> Option<String> {
-    let (pairs, odd_byte) = bytes.as_chunks::<2>();
-    if !odd_byte.is_empty() {
-        return None;
-    }
-
-    let units: Vec<_> = pairs.iter().copied().map(read_unit).collect();
-    String::from_utf16(&units).ok()
-}
-
 /// Writes a list with one line for each value, so that a change makes a small diff.
 pub(super) fn to_toml(list: &DeclaredList) -> String {
     let mut text = format!("{FIRST_LINE}\n");
@@ -252,11 +217,7 @@ fn write_backend(text: &mut String, backend: &DeclaredBackend) {
     write_table(text, "backend", &values);
 
     for (label, value) in backend.labels.iter() {
-        let label = if label.contains(['.', '/']) {
-            quoted(label)
-        } else {
-            label.clone()
-        };
+        let label = label.as_str().to_toml_key();
         let _ = writeln!(text, "labels.{label} = {}", quoted(value)); // cannot fail
     }
 }
@@ -283,17 +244,7 @@ fn write_table(text: &mut String, name: &str, values: &[(&str, Option<String>)])
     }
 }
 
-/// A TOML string on one line. The library would write a string with line breaks on several lines.
+/// A TOML string on one line.
 fn quoted(text: &str) -> String {
-    let mut quoted = String::from('"');
-    for character in text.chars() {
-        match character {
-            '"' | '\\' => quoted.extend(['\\', character]),
-            _ if character.is_control() => {
-                let _ = write!(quoted, "\\u{:04X}", u32::from(character)); // cannot fail
-            }
-            _ => quoted.push(character),
-        }
-    }
-    quoted + "\""
+    TomlStringBuilder::new(text).as_basic().to_toml_value()
 }

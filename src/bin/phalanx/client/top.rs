@@ -8,7 +8,6 @@ use std::{
     time::Duration,
 };
 
-use phalanx::for_command::compact_sort::ColdSort as _;
 use phalanx::for_command::task::boxed;
 use serde::Serialize;
 use serde_json::Value;
@@ -231,9 +230,7 @@ async fn fetch_state(agent: &mut Agent, limit: usize) -> Result<Vec<TypeRecords>
         let (items, _) = agent.request(&request).await?;
 
         let mut items: Vec<RecordRow> = parse_items(items)?;
-        items.cold_sort_by_cached_key(|record| {
-            (sanitize(&record.key), sanitize(&record.source_node))
-        });
+        items.sort_by_cached_key(|record| (sanitize(&record.key), sanitize(&record.source_node)));
         states.push(TypeRecords { row, items });
     }
 

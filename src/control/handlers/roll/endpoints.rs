@@ -15,10 +15,7 @@ use crate::{
         selection::{AddressOrigin, KnownServer},
     },
     lb::{Backend, Fleet},
-    util::{
-        compact_sort::ColdSort as _,
-        display::{self, escaped},
-    },
+    util::display::{self, escaped},
 };
 
 /// The pools from which a roll takes its backends.
@@ -87,7 +84,7 @@ impl TurnEndpoints {
 
         let mut servers = servers.to_vec();
         // Listed servers come first, because they decide on the hosts of the others.
-        servers.cold_sort_by_key(|known_server| known_server.origin);
+        servers.sort_by_key(|known_server| known_server.origin);
 
         let has_listed_server = servers
             .iter()
@@ -122,7 +119,7 @@ impl TurnEndpoints {
 
         // The roll's own pool comes first. Ties go by the origin of the address, the shared list
         // first.
-        ranked.cold_sort();
+        ranked.sort();
         let has_own_pool = ranked
             .first()
             .is_some_and(|(is_in_other_pool, ..)| !is_in_other_pool);

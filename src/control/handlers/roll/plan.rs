@@ -14,10 +14,7 @@ use crate::{
         messages::refusal::Refusal,
     },
     lb::PoolServer,
-    util::{
-        compact_sort::ColdSort as _,
-        display::{escaped, short_list},
-    },
+    util::display::{escaped, short_list},
 };
 
 /// The turns in their order.
@@ -42,7 +39,7 @@ pub(super) async fn turns(
     };
     if selectors.is_empty() {
         selectors.extend(pool_selectors);
-        selectors.cold_sort_by_cached_key(|selector| natural_sort_key(selector));
+        selectors.sort_by_cached_key(|selector| natural_sort_key(selector));
     }
 
     if selectors.is_empty() || selectors.len() > SELECTORS_MAX {
@@ -83,7 +80,7 @@ pub(super) async fn turns(
     }
 
     // Backends that are out or down go first, because their return helps the floors.
-    turns.cold_sort_by_key(|resolved| match resolved.turn.standing {
+    turns.sort_by_key(|resolved| match resolved.turn.standing {
         TurnStanding::Skipped { .. } => 0,
         TurnStanding::Inherited => 1,
         TurnStanding::Down => 2,

@@ -14,7 +14,7 @@ use crate::{
     },
     net::reachability,
     proto::Protocol,
-    util::{clock, compact_sort::ColdSort as _, debug_log, small_map::SmallMap},
+    util::{clock, debug_log, small_map::SmallMap},
     wire::limits,
 };
 
@@ -107,7 +107,7 @@ impl SeedDialler {
             .iter()
             .partition(|address| self.last_dial_to.contains_key(address));
         // The addresses that were dialled longest ago come first.
-        failed.cold_sort_by_key(|address| self.last_dial_to.get(address));
+        failed.sort_by_key(|address| self.last_dial_to.get(address));
 
         let mut outcome = SeedOutcome::AlreadyKnown;
         if !untried.is_empty() {

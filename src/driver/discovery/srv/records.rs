@@ -9,16 +9,18 @@ use std::{
     time::Duration,
 };
 
-use simple_dns::{Packet, TYPE};
+use hickory_resolver::proto::{
+    op::Message,
+    rr::{RData, RecordType},
+};
 use tokio::task::JoinSet;
 
 use super::{
-    Resolver, Target, parse_ip, parse_target,
+    Resolver, Target, host_name, parse_target,
     query::DnsTransport,
     search::{AfterError, not_found},
 };
 use crate::util::clock;
-use crate::util::compact_sort::CollectMap as _;
 use crate::util::small_map::SmallMap;
 
 /// The maximum number of a service's hosts that are looked up concurrently.
@@ -107,8 +109,8 @@ async fn find(
 ) -> Result<DnsAnswer> {
     let search = &name_resolver.search;
     let kind = match records {
-        DnsRecords::A => TYPE::A,
-        DnsRecords::Aaaa => TYPE::AAAA,
+        DnsRecords::A => RecordType::A,
+        DnsRecords::Aaaa => RecordType::AAAA,
         DnsRecords::Addresses => {
             let query = |name: String| async move { look_up_host(&name, name_resolver).await };
             return search.find(name, AfterError::NoFurtherDomain, query).await;
@@ -117,7 +119,9 @@ async fn find(
     };
 
     let query = |name: String| async move {
-        let ips = name_resolver.query_records(&name, kind, parse_ip).await?;
+        let ips = name_resolver
+            .query_records(&name, kind, RData::ip_addr)
+            .await?;
         answer_from_ips(&name, ips)
     };
     search.find(name, AfterError::NoFurtherDomain, query).await
@@ -135,14 +139,17 @@ fn answer_from_ips(name: &str, ips: Vec<IpAddr>) -> Result<DnsAnswer> {
         .into_iter()
         .map(|ip| (SocketAddr::new(ip, port), weight));
     Ok(DnsAnswer {
-        targets: addresses.collect_map(),
+        targets: addresses.collect(),
         ..DnsAnswer::default()
     })
 }
 
 /// A host's IPv4 addresses, or else its IPv6 addresses.
 async fn look_up_host(name: &str, resolver: &Resolver) -> Result<DnsAnswer> {
-    let v4_error = match resolver.query_records(name, TYPE::A, parse_ip).await {
+    let v4_error = match resolver
+        .query_records(name, RecordType::A, RData::ip_addr)
+        .await
+    {
         Ok(ips) if !ips.is_empty() => return answer_from_ips(name, ips),
         Ok(_) => None,
         Err(error) => Some(error),
@@ -150,7 +157,9 @@ async fn look_up_host(name: &str, resolver: &Resolver) -> Result<DnsAnswer> {
 
     // Some servers refuse the query for a family that they have no records of, so the caller
     // decides whether that error matters.
-    let v6_ips = resolver.query_records(name, TYPE::AAAA, parse_ip).await;
+    let v6_ips = resolver
+        .query_records(name, RecordType::AAAA, RData::ip_addr)
+        .await;
     match v6_ips.and_then(|ips| answer_from_ips(name, ips)) {
         Ok(answer) => Ok(DnsAnswer {
             v4_error: v4_error.map(|error| error.to_string()),
@@ -162,19 +171,19 @@ async fn look_up_host(name: &str, resolver: &Resolver) -> Result<DnsAnswer> {
 
 /// The targets of a service, and the IPv4 addresses that the server has added for their hosts (RFC
 /// 2782).
-fn parse_service(packet: &Packet<'_>) -> (Vec<Target>, BTreeMap<String, Vec<IpAddr>>) {
+fn parse_service(message: &Message) -> (Vec<Target>, BTreeMap<String, Vec<IpAddr>>) {
     let mut additional = BTreeMap::<_, Vec<_>>::new();
-    for record in &packet.additional_records {
-        if let Some(address) = parse_ip(&record.rdata).filter(IpAddr::is_ipv4) {
-            let host = record.name.to_string().to_ascii_lowercase();
+    for record in &message.additionals {
+        if let Some(address) = record.data.ip_addr().filter(IpAddr::is_ipv4) {
+            let host = host_name(&record.name);
             additional.entry(host).or_default().push(address);
         }
     }
 
-    let targets = packet
+    let targets = message
         .answers
         .iter()
-        .filter_map(|record| parse_target(&record.rdata))
+        .filter_map(|record| parse_target(&record.data))
         .collect();
     (targets, additional)
 }
@@ -184,7 +193,7 @@ async fn query_targets(
     resolver: &Resolver,
 ) -> Result<(Vec<Target>, BTreeMap<String, Vec<IpAddr>>)> {
     let (targets, additional) = resolver
-        .query_servers(&name, TYPE::SRV, parse_service)
+        .query_servers(&name, RecordType::SRV, parse_service)
         .await?;
     if targets.is_empty() {
         return Err(not_found(format!("{name:?} has no service records")));

@@ -2,20 +2,15 @@
 
 use std::io::{Error, ErrorKind, Result};
 
-use simple_dns::Name;
-
-/// The maximum number of search domains. Kubernetes allows as many.
-const DOMAINS_MAX: usize = 32;
-/// A higher `ndots` counts as this, as in resolv.conf(5).
-const NDOTS_MAX: usize = 15;
+use hickory_resolver::proto::rr::Name;
 
 /// The domains in which a name is looked for. The default has none.
 #[derive(Default)]
 pub(super) struct SearchList {
-    domains: Vec<String>,
+    pub(super) domains: Vec<String>,
     /// The number of dots from which a name is first tried as it is written. With fewer, it is
     /// tried that way last.
-    ndots: usize,
+    pub(super) ndots: usize,
 }
 
 /// The next step after a query that has failed without saying that the name is absent. The name as
@@ -31,32 +26,6 @@ pub(super) enum AfterError {
 }
 
 impl SearchList {
-    /// Reads a resolv.conf. The last `search` or `domain` line counts.
-    pub(super) fn parse(text: &str) -> Self {
-        let mut domains = Vec::new();
-        let mut ndots = 1;
-        for line in text.lines() {
-            let mut words = line
-                .split_whitespace()
-                .take_while(|word| !word.starts_with(['#', ';']));
-            match words.next() {
-                Some("search") => domains = words.take(DOMAINS_MAX).collect(),
-                Some("domain") => domains = words.take(1).collect(),
-                Some("options") => ndots = words.filter_map(parse_ndots).last().unwrap_or(ndots),
-                _ => {}
-            }
-        }
-
-        let domains = domains
-            .into_iter()
-            .map(|domain| domain.trim_matches('.'))
-            .filter(|domain| !domain.is_empty());
-        Self {
-            domains: domains.map(Into::into).collect(),
-            ndots,
-        }
-    }
-
     /// Returns the first answer of `query` for the full names that `name` may represent. `query`
     /// reports a name without the requested records as [`not_found`].
     pub(super) async fn find<T, F: Future<Output = Result<T>>>(
@@ -104,8 +73,11 @@ impl SearchList {
             return vec![name.into()];
         }
 
-        let completed = self.domains.iter().map(|domain| format!("{name}.{domain}"));
-        let mut candidates: Vec<_> = completed.filter(|full| Name::new(full).is_ok()).collect();
+        let domains = self.domains.iter().filter(|domain| !domain.is_empty());
+        let completed = domains.map(|domain| format!("{name}.{domain}"));
+        let mut candidates: Vec<_> = completed
+            .filter(|full| Name::from_ascii(full).is_ok())
+            .collect();
 
         let index = if name.matches('.').count() >= self.ndots {
             0
@@ -122,38 +94,32 @@ pub(super) fn not_found(message: String) -> Error {
     Error::new(ErrorKind::NotFound, message)
 }
 
-fn parse_ndots(option: &str) -> Option<usize> {
-    let digits = option.strip_prefix("ndots:")?;
-    let ndots: usize = digits.parse().ok()?;
-    Some(ndots.min(NDOTS_MAX))
-}
-
 #[cfg(test)]
 mod tests {
     use std::{cell::RefCell, future::ready};
 
     use super::*;
 
+    fn search_list(domains: &[&str], ndots: usize) -> SearchList {
+        let domains = domains.iter().map(ToString::to_string).collect();
+        SearchList { domains, ndots }
+    }
+
     #[test]
     fn a_name_is_completed_in_the_order_of_resolv_conf() {
-        for (text, name, candidates) in [
-            ("", "a", "a"),
-            ("search x y. # z", "a", "a.x a.y a"),
-            ("search x y", "a.b", "a.b a.b.x a.b.y"),
-            (
-                "search x\noptions rotate ndots:2\noptions edns0",
-                "a.b",
-                "a.b.x a.b",
-            ),
-            ("search x\noptions ndots:5", "a.b.", "a.b."),
-            ("search x\noptions ndots:0", "a", "a a.x"),
-            ("search x\noptions ndots:many", "a", "a.x a"),
-            ("search x\ndomain y z", "a", "a.y a"),
-            ("domain y\nsearch .\n;search x", "a", "a"),
-            (&format!("search {} y", "x".repeat(64)), "a", "a.y a"),
+        let too_long = "x".repeat(64);
+
+        for (domains, ndots, name, candidates) in [
+            (&[""][..], 1, "a", "a"),
+            (&["x", "y"], 1, "a", "a.x a.y a"),
+            (&["x", "y"], 1, "a.b", "a.b a.b.x a.b.y"),
+            (&["x"], 2, "a.b", "a.b.x a.b"),
+            (&["x"], 5, "a.b.", "a.b."),
+            (&["x"], 0, "a", "a a.x"),
+            (&[&too_long, "y"], 1, "a", "a.y a"),
         ] {
-            let actual = SearchList::parse(text).candidates(name).join(" ");
-            assert_eq!(actual, candidates, "{text}");
+            let actual = search_list(domains, ndots).candidates(name).join(" ");
+            assert_eq!(actual, candidates, "{domains:?}");
         }
     }
 
@@ -174,7 +140,7 @@ mod tests {
                 ready(Err::<(), _>(kind.into()))
             };
 
-            SearchList::parse("search x y")
+            search_list(&["x", "y"], 1)
                 .find(name, after_error, fail)
                 .await
                 .unwrap_err();

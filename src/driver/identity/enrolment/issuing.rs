@@ -25,7 +25,7 @@ use crate::{
     net::enrolment::port::{Decide, IssuerPort},
     proto::Protocol,
     types::{error::OneLine, roles::FleetRoles},
-    util::{clock, compact_sort::ColdSort as _, log_backoff::KeyedLogBackoff, sync::lock},
+    util::{clock, log_backoff::KeyedLogBackoff, sync::lock},
     wire::enrolment::{EnrolAnswer, EnrolRequest},
 };
 
@@ -285,7 +285,7 @@ impl IssuerService {
             .collect();
         // The members that have run longest are the likeliest to be there at the client's next
         // start.
-        peers.cold_sort_by_key(|member| member.epoch);
+        peers.sort_by_key(|member| member.epoch);
 
         let peer_seeds = peers.iter().take(EXTRA_SEEDS).map(|member| member.address);
         [run.advertised()].into_iter().chain(peer_seeds).collect()

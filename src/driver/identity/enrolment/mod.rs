@@ -44,7 +44,7 @@ use crate::{
     },
     proto::Protocol,
     types::error::OneLine,
-    util::{backoff, clock, compact_sort::ColdSort as _, display::short_list, sync::lock},
+    util::{backoff, clock, display::short_list, sync::lock},
     wire::enrolment::{EnrolAnswer, EnrolRequest},
 };
 
@@ -355,7 +355,7 @@ impl Driver {
             .filter(|member| member.status != NodeStatus::Left && member.node_id != self.node_id)
             .collect();
         // Live members come first.
-        members.cold_sort_by_key(|member| member.status != NodeStatus::Alive);
+        members.sort_by_key(|member| member.status != NodeStatus::Alive);
 
         let tagged_issuers = members
             .into_iter()
@@ -447,7 +447,7 @@ fn enrolment_error(
     mut failures: Vec<(String, EnrolFailure)>,
     remedy_if_refused: &str,
 ) -> Error {
-    failures.cold_sort_by_key(|(_, failure)| match failure {
+    failures.sort_by_key(|(_, failure)| match failure {
         EnrolFailure::Unusable(_) => 0,
         EnrolFailure::Refused(_) | EnrolFailure::Revoked(_) => 1,
         EnrolFailure::Lost(_) => 2,

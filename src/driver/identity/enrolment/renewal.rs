@@ -31,7 +31,7 @@ use crate::{
     },
     net::enrolment::client::{EnrolFailure, IssuerAnswers, request_from_all},
     types::error::OneLine,
-    util::{backoff, clock, compact_sort::ColdSort as _, log_backoff::LogBackoff, sync::lock},
+    util::{backoff, clock, log_backoff::LogBackoff, sync::lock},
     wire::enrolment::{EnrolAnswer, EnrolRequest},
 };
 
@@ -316,7 +316,7 @@ impl Driver {
     fn apply_best_renewal(&self, answers: &mut IssuerAnswers) -> bool {
         answers
             .granted
-            .cold_sort_by_key(|(_, answer)| Reverse(issuer_expiry(&answer.chain)));
+            .sort_by_key(|(_, answer)| Reverse(issuer_expiry(&answer.chain)));
 
         for (address, answer) in &answers.granted {
             match self.apply_renewal(answer) {

@@ -14,7 +14,7 @@ use crate::lb::drain::{DrainState, DrainView, NodeProgress, Order};
 use crate::lb::live_nodes::{LiveNode, Liveness, SyncPhase};
 use crate::lb::registers::NodeReports;
 use crate::lb::table::Changes;
-use crate::util::{compact_sort::ColdSort as _, debug_log};
+use crate::util::debug_log;
 
 impl DrainLogic {
     pub(super) fn update_all_views(&mut self, changes: &mut Changes<DrainView>) {
@@ -117,7 +117,7 @@ impl DrainLogic {
 /// The orders by version. The name breaks a tie.
 fn oldest_first(orders: &BTreeMap<String, StoredOrder>) -> Vec<Order> {
     let mut sorted: Vec<_> = orders.iter().collect();
-    sorted.cold_sort_by_key(|(name, stored)| (stored.version, *name));
+    sorted.sort_by_key(|(name, stored)| (stored.version, *name));
 
     sorted
         .into_iter()

@@ -5,7 +5,6 @@ use std::{cmp::Reverse, ops::Mul as _};
 
 use super::message::{BucketShare, NodeNumber, Position, Urgency};
 use super::params::{BucketParams, ROUNDING_TOLERANCE, covers};
-use crate::util::compact_sort::ColdSort as _;
 
 /// The rate that a node gets for each unit of its demand, while there is enough for all.
 const HEADROOM: f64 = 1.5;
@@ -116,7 +115,7 @@ fn divide_rate(active: &mut [&mut NodePlan], total_share: f64, size: f64) {
     // Nodes with waiting requests come first, then busy ones. The order is otherwise fixed: if
     // capacity followed the latest request, it would always lag behind a client that rotates among
     // the nodes.
-    active.cold_sort_by_key(|plan| {
+    active.sort_by_key(|plan| {
         let is_waiting = plan.position.urgency == Urgency::Waiting;
         (!is_waiting, !is_busy(&plan.position), plan.node)
     });
@@ -163,7 +162,7 @@ fn divide_rate(active: &mut [&mut NodePlan], total_share: f64, size: f64) {
 /// Covers the open leases, and assigns the free ones in whole numbers, to the most urgent nodes
 /// first.
 fn divide_leases(active: &mut [&mut NodePlan], total_share: f64, size: f64) {
-    active.cold_sort_by_key(|plan| (Reverse(plan.position.urgency), plan.node));
+    active.sort_by_key(|plan| (Reverse(plan.position.urgency), plan.node));
 
     let open_leases: f64 = active.iter().map(|plan| plan.position.floor).sum();
     let free_leases = total_share * size - open_leases + ROUNDING_TOLERANCE;

@@ -25,9 +25,8 @@ use crate::lb::{Change, ChangeStream, record_check, validate};
 use crate::util::display;
 use crate::util::sync::{read, write};
 use crate::{
-    Cluster, Error, StateType, Subscription, SyncableState, Value,
-    types::built_in::BuiltIn,
-    util::{compact_sort::ColdSort as _, small_map::SmallMap},
+    Cluster, Error, StateType, Subscription, SyncableState, Value, types::built_in::BuiltIn,
+    util::small_map::SmallMap,
 };
 
 /// The type of the rules' records.
@@ -308,7 +307,7 @@ impl RuleIndex {
         }
 
         // The most specific pattern comes first. The name breaks ties.
-        rules.cold_sort_by_key(|(name, indexed)| (Reverse(indexed.specificity), *name));
+        rules.sort_by_key(|(name, indexed)| (Reverse(indexed.specificity), *name));
 
         rules
             .into_iter()

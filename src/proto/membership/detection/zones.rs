@@ -6,7 +6,6 @@ use std::ops::Range;
 use crate::NodeId;
 use crate::proto::membership::{links::connections::HASH_MULTIPLIER, table::members};
 use crate::proto::{Context, Member, Members, RingPlace};
-use crate::util::compact_sort::ColdSort as _;
 use crate::wire::path::FAR_RTT_MIN;
 use crate::wire::{Accusation, Solicit, Span};
 
@@ -105,7 +104,7 @@ impl Context {
         // Alive members come first, and among them the connected ones. The sort is stable, so
         // members of equal rank stay shuffled.
         self.io.rng.shuffle(&mut zone_peers);
-        zone_peers.cold_sort_by_key(|id| {
+        zone_peers.sort_by_key(|id| {
             let member = self.members.get(id)?;
             Some((member.status, !member.is_connected))
         });

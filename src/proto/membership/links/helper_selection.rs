@@ -6,7 +6,6 @@ use std::cmp::Reverse;
 use super::{indirect_paths::distinct, overlay};
 use crate::NodeId;
 use crate::proto::{Context, Members, RingPlace, membership::Swim};
-use crate::util::compact_sort::ColdSort as _;
 
 /// The maximum number of members queried when no helper is known. Most may be in this node's own
 /// site, where they cannot help.
@@ -98,7 +97,7 @@ fn relays_farthest_first(members: &Members) -> impl Iterator<Item = &NodeId> {
         .filter(|(_, member)| member.can_relay())
         .collect();
 
-    relays.cold_sort_by_key(|(_, member)| {
+    relays.sort_by_key(|(_, member)| {
         let is_local = member.body.zone == *my_zone;
         let min_rtt = member.rtt().map(|rtt| rtt.min);
         (is_local, Reverse(min_rtt))
@@ -164,7 +163,7 @@ fn unconnected_partners_of(cx: &mut Context, target_place: &RingPlace) -> Vec<No
     });
 
     // Members of other zones come first.
-    partners.cold_sort_by_key(|partner| partner.zone == *members.my_zone());
+    partners.sort_by_key(|partner| partner.zone == *members.my_zone());
 
     let partner_ids = partners.into_iter().map(|partner| &partner.node_id);
     let partner_ids = distinct(partner_ids, SEARCH_DIALS_MAX);

@@ -10,10 +10,7 @@ use std::{collections::BTreeMap, time::Duration};
 use crate::proto::membership::table::rate_limit::RateLimit;
 use crate::proto::{Context, Member, Members, Now, Protocol, RingPlace, Time};
 use crate::wire::kind;
-use crate::{
-    NodeId, NodeInfo, NodeStatus,
-    util::{compact_sort::ColdSort as _, small_map::SmallMap},
-};
+use crate::{NodeId, NodeInfo, NodeStatus, util::small_map::SmallMap};
 
 /// The first sweep after this time probes a path again. Its direct ping dials, so a direct path
 /// that has returned is found within a minute.
@@ -362,7 +359,7 @@ fn follow_up_targets(
         .filter(|(_, member)| member.body.zone == *zone && is_missing_path(member))
         .filter(|(_, member)| !member.was_heard_from_within(cx.config.ping_interval, cx.now.time))
         .collect();
-    quiet_members.cold_sort_by_key(|(_, member)| member.last_heard);
+    quiet_members.sort_by_key(|(_, member)| member.last_heard);
 
     // Probe the members that have never been heard from, and then those that have been quiet the
     // longest.

@@ -7,7 +7,7 @@ use crate::proto::membership::Swim;
 use crate::proto::{Context, Member, Members, Output, Protocol, RingPlace, Timer};
 use crate::types::node::POD_TAG;
 use crate::wire::CloseCode;
-use crate::{NodeId, NodeStatus, util::compact_sort::ColdSort as _};
+use crate::{NodeId, NodeStatus};
 
 /// Roughly the time that a process needs to restart.
 const FIRST_DIAL_DELAY: Duration = Duration::from_millis(50);
@@ -221,7 +221,7 @@ fn latest_absent(cx: &Context) -> Vec<(RingPlace, SocketAddr)> {
         .iter()
         .map(|member| member.body.address)
         .collect();
-    departed_members.cold_sort_by_key(|member| Reverse(member.since));
+    departed_members.sort_by_key(|member| Reverse(member.since));
 
     let mut absent_members = Vec::new();
     for member in departed_members {

@@ -23,9 +23,8 @@ use crate::proto::{
 };
 use crate::wire::{Dots, Packet, RecordBatch, WireRecord, codec, kind};
 use crate::{
-    Error, NodeId, NodeStatus, ReviewedOrder, StateType,
-    types::built_in::BuiltIn,
-    util::{compact_sort::ColdSort as _, small_map::SmallMap},
+    Error, NodeId, NodeStatus, ReviewedOrder, StateType, types::built_in::BuiltIn,
+    util::small_map::SmallMap,
 };
 
 /// The maximum bytes of refused orders retained per peer, some 5,000 orders. The rest follows once
@@ -327,7 +326,7 @@ impl Disputes {
     pub(super) fn list_open(&self) -> Vec<ReviewedOrder> {
         // Live orders go before deletions, so that the limit drops the deletions first.
         let mut open: Vec<_> = self.open.iter().collect();
-        open.cold_sort_by_key(|&(_, dispute)| {
+        open.sort_by_key(|&(_, dispute)| {
             let order = dispute.order();
             (order.deleted, &dispute.batch.state_type, &order.key)
         });

@@ -65,7 +65,7 @@ async fn a_pool_of_one_stops_a_roll_until_it_has_a_floor_of_its_own() {
     assert!(
         stopped
             .err
-            .contains("--min-ready '75%' --min-ready admin=0"),
+            .contains("--min-ready '75%' --min-ready 'admin=0'"),
         "{}",
         stopped.err
     );

@@ -7,7 +7,6 @@
 mod command;
 mod output;
 mod settings;
-mod tcp_history;
 
 use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -21,8 +20,8 @@ use tokio::{
     time::{Instant, timeout},
 };
 
+use self::settings::SourceKind;
 pub(super) use self::settings::{SourceSettings, check_names};
-use self::{settings::SourceKind, tcp_history::TcpHistory};
 use crate::{
     agent::{Service, clock},
     client::protocol::{BACKENDS_MAX, DeclaredBackend},
@@ -32,6 +31,9 @@ use crate::{
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The interval at which a persistent error is logged again.
 const WARNING_INTERVAL: Duration = Duration::from_secs(600);
+/// Answers over UDP are followed once TCP has failed in this many lookups in a row. Some name
+/// servers shorten a datagram without saying so, and one failure must not drain what it omits.
+const TCP_FAILURES_MAX: u8 = 3;
 
 struct FetchResult {
     started_at: Instant,
@@ -47,9 +49,9 @@ pub(super) async fn run(service: Service, settings: SourceSettings) {
     let refetch = Notify::new();
 
     let fetching = async {
-        let mut tcp_history = TcpHistory::NEW;
+        let mut tcp_failures = 0;
         loop {
-            let fetched = fetch(&settings, &mut tcp_history).await;
+            let fetched = fetch(&settings, &mut tcp_failures).await;
             result_sender.send_replace(Some(Arc::new(fetched)));
             // The next fetch follows the interval or a notification, whichever comes first.
             let _ = timeout(settings.interval, refetch.notified()).await;
@@ -63,7 +65,7 @@ pub(super) async fn run(service: Service, settings: SourceSettings) {
     }
 }
 
-async fn fetch(settings: &SourceSettings, tcp_history: &mut TcpHistory) -> FetchResult {
+async fn fetch(settings: &SourceSettings, tcp_failures: &mut u8) -> FetchResult {
     let mut fetched = FetchResult {
         started_at: clock::now(),
         backends: Ok(Vec::new()),
@@ -84,9 +86,12 @@ async fn fetch(settings: &SourceSettings, tcp_history: &mut TcpHistory) -> Fetch
         } => match dns::look_up(name, *records, servers, *tcp, settings.timeout).await {
             Ok(answer) => {
                 fetched.backends = backends_from_dns(&answer, settings);
-                let addresses = answer.targets.keys().copied().collect();
-                let is_complete = tcp_history.on_answer(answer.is_fallback, addresses);
-                fetched.may_be_shortened = !is_complete;
+                *tcp_failures = if answer.is_fallback {
+                    tcp_failures.saturating_add(1)
+                } else {
+                    0
+                };
+                fetched.may_be_shortened = answer.is_fallback && *tcp_failures < TCP_FAILURES_MAX;
                 fetched.v4_error = answer.v4_error;
             }
             Err(error) if *tcp => fetched.backends = Err(format!("{error} (over TCP)")),
@@ -173,7 +178,6 @@ async fn follow(
         source: &settings.name,
         failure_warned_at: None,
         difference_warned_at: None,
-        flapping_warned_at: None,
         last_claim: None,
     };
 
@@ -210,7 +214,6 @@ async fn follow(
                 follower.stand_by();
             } else if should_step && let Ok(backends) = &backends {
                 needs_step = follower.step(backends).await;
-                log.warn_of_flapping(follower.returning());
             }
 
             let next_result = timeout(POLL_INTERVAL, results.changed()).await;
@@ -229,26 +232,11 @@ struct SourceLog<'a> {
     failure_warned_at: Option<Instant>,
     /// The time of the last warning that the list differs from the source, while it does.
     difference_warned_at: Option<Instant>,
-    /// The time of the last warning that backends keep returning, while they do.
-    flapping_warned_at: Option<Instant>,
     /// The start of this agent's claim at the last report; `None` if it had none.
     last_claim: Option<Instant>,
 }
 
 impl SourceLog<'_> {
-    fn warn_of_flapping(&mut self, backend: Option<&str>) {
-        let should_warn = track_warning(&mut self.flapping_warned_at, backend.is_some());
-        if should_warn {
-            tracing::warn!(
-                source = self.source,
-                backend,
-                advice = "if each answer has only some of the backends, set or raise the source's hold-obsolete; see \
-                          docs/sources.md",
-                "a backend keeps vanishing from its source and returning"
-            );
-        }
-    }
-
     fn report_state(&mut self, claim: Option<Instant>, error: Option<&str>, difference: &str) {
         let source = self.source;
 

@@ -6,12 +6,11 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
+use phalanx::for_command::text;
+
 use super::settings::{SourceSettings, check_name};
 use crate::{
-    client::{
-        list_file::decode_text,
-        protocol::{BACKENDS_MAX, DeclaredBackend},
-    },
+    client::protocol::{BACKENDS_MAX, DeclaredBackend},
     display,
 };
 
@@ -21,7 +20,7 @@ pub(super) fn read(
     output: &[u8],
     settings: &SourceSettings,
 ) -> Result<Vec<DeclaredBackend>, String> {
-    let text = decode_text(output).map_err(|reason| format!("the command's output, {reason}"))?;
+    let text = text::decode(output).map_err(|error| format!("the command's output, {error}"))?;
 
     let mut backends = BTreeMap::<String, DeclaredBackend>::new();
     for (number, line) in (1_usize..).zip(text.lines()) {

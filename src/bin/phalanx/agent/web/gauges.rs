@@ -7,7 +7,6 @@
 
 use std::fmt::{Display, Write as _};
 
-use phalanx::for_command::compact_sort::ColdSort as _;
 use phalanx::for_command::gauges::{self, FleetGauge, SERIES_MAX};
 use phalanx::lb::external::BalancerCondition;
 
@@ -59,7 +58,7 @@ pub(super) fn render(service: &Service) -> String {
 fn write_unused(page: &mut GaugePage, service: &Service) {
     let mut backends = service.fleet.unused_backends(&service.cluster);
     // This order makes the bound on series drop the failing backends last.
-    backends.cold_sort_by_key(|(.., unused)| unused.cause);
+    backends.sort_by_key(|(.., unused)| unused.cause);
 
     let causes: Vec<_> = backends
         .iter()

@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 
-use phalanx::for_command::compact_sort::ColdSort as _;
 use phalanx::lb::external::DrainAnswer;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -120,7 +119,7 @@ fn most_relevant_first(backends: Vec<BackendRow>, words: &[String]) -> Vec<Backe
         ranked.push((sort_key, backend));
     }
 
-    ranked.cold_sort_by_key(|(sort_key, _)| *sort_key);
+    ranked.sort_by_key(|(sort_key, _)| *sort_key);
     ranked.into_iter().map(|(_, backend)| backend).collect()
 }
 

@@ -9,8 +9,6 @@ use std::{
     time::Duration,
 };
 
-use phalanx::for_command::compact_sort::ColdSort as _;
-
 use super::{Runner, TICK_INTERVAL, commands, steps::RENEWAL_INTERVAL};
 use crate::{
     agent::clock,
@@ -50,7 +48,7 @@ impl Runner {
         }
 
         let failing = self.find_failing(&working, ready_command).await?;
-        turns.cold_sort_by_key(|turn| match turn.standing {
+        turns.sort_by_key(|turn| match turn.standing {
             TurnStanding::Working if failing.contains(&turn.backend) => TurnRank::FailsCheck,
             TurnStanding::Working => TurnRank::PassesCheck,
             _ => TurnRank::NotWorking,

@@ -7,7 +7,6 @@ use std::{
 };
 
 use phalanx::for_command::BuiltIn;
-use phalanx::for_command::compact_sort::ColdSort as _;
 
 use super::{TopSnapshot, TypeRecords};
 use crate::client::{
@@ -355,7 +354,7 @@ impl TopView {
             // Backends that are not ready come first. The second sort is stable, so it keeps the
             // usual order otherwise.
             backends::sort(&mut backends);
-            backends.cold_sort_by_key(|backend| backend.is_ready());
+            backends.sort_by_key(|backend| backend.is_ready());
 
             let label = if name.is_empty() {
                 "without a pool".into()
@@ -371,7 +370,7 @@ impl TopView {
         }
 
         // Pools with a backend that is not ready come first, and named pools before the rest.
-        pools.cold_sort_by_key(|pool| (pool.is_fully_ready, pool.is_unnamed));
+        pools.sort_by_key(|pool| (pool.is_fully_ready, pool.is_unnamed));
         pools
     }
 
@@ -499,7 +498,7 @@ fn zones(members: &[MemberPart]) -> String {
 /// The member table, worst status first, so that healthy nodes are the first to be cut.
 fn nodes(members: &[MemberPart], max_rows: usize, use_colours: bool) -> Vec<String> {
     let mut members: Vec<_> = members.iter().collect();
-    members.cold_sort_by_cached_key(|node| worst_first(&node.status, &node.node_id));
+    members.sort_by_cached_key(|node| worst_first(&node.status, &node.node_id));
 
     // The usual member table, with one more column: how long the member has had its status.
     let [node_header, status_header, other_headers @ ..] = MEMBER_HEADERS;

@@ -10,7 +10,7 @@ use crate::{
         },
         messages::refusal::Refusal,
     },
-    util::{compact_sort::ColdSort as _, display::short_list},
+    util::display::short_list,
 };
 
 /// The maximum number of earlier backends that the client checks again after a turn, so that a
@@ -116,7 +116,7 @@ impl ClaimedRoll {
             .values_mut()
             .filter(|turn| can_recheck(turn, selector, fleet_servers))
             .collect();
-        earlier_turns.cold_sort_by_key(|turn| turn.checked_at_turn);
+        earlier_turns.sort_by_key(|turn| turn.checked_at_turn);
 
         let mut turns = Vec::new();
         for turn in earlier_turns.into_iter().take(max) {

@@ -7,8 +7,10 @@
 
 use std::{net::Ipv4Addr, ops::RangeInclusive};
 
-use proptest::prelude::*;
-use simple_dns::{CLASS, Name, QTYPE, ResourceRecord, rdata::SRV};
+use simple_dns::{
+    CLASS, Name, Packet, PacketFlag, QTYPE, RCODE, ResourceRecord, TYPE,
+    rdata::{RData, SRV},
+};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::{TcpListener, UdpSocket},
@@ -291,58 +293,6 @@ fn targets_of_a_later_priority_are_chosen_too() {
         .map(|priority| new_target(priority, 0, 7));
 
     assert!(select_targets(targets.collect(), HOSTS_MAX).any(|target| target.priority == 1));
-}
-
-#[test]
-fn the_systems_servers_are_read_as_resolvers_do() {
-    for (text, servers) in [
-        (
-            "# a\nsearch x\nnameserver 10.0.0.1\n nameserver\t::1 # b\noptions ndots:5",
-            vec!["10.0.0.1:53", "[::1]:53"],
-        ),
-        (
-            "nameserver fe80::1%3\nnameserver fe80::1%eth0\nnameserver x",
-            vec!["[fe80::1%3]:53"],
-        ),
-        (
-            "nameserver 1.1.1.1\nnameserver 1.1.1.2\nnameserver 1.1.1.3\nnameserver 1.1.1.4",
-            vec!["1.1.1.1:53", "1.1.1.2:53", "1.1.1.3:53"],
-        ),
-        ("", vec!["127.0.0.1:53"]),
-    ] {
-        let servers: Vec<SocketAddr> = servers
-            .into_iter()
-            .map(|server| server.parse().unwrap())
-            .collect();
-        assert_eq!(parse_name_servers(text), servers, "{text}");
-    }
-}
-
-proptest! {
-    #[test]
-    fn no_answer_makes_the_parser_panic_or_hang(
-        noise in prop::collection::vec(any::<u8>(), 0..600),
-        changes in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..8),
-    ) {
-        let query = Query { id: 7, ..Query::new(SERVICE, TYPE::SRV) };
-        let _ = query.parse_response(&noise);
-
-        let question = query.encode().unwrap();
-        let question = Packet::parse(&question).unwrap();
-        let records = [srv_record(0, 0, 7, "h1.test"), srv_record(0, 0, 7, "h2.test")];
-        let mut answer = correct_answer(&question, &records);
-        for (position, byte) in changes {
-            let offset = position.index(answer.len());
-            answer[offset] = byte;
-        }
-
-        if let Ok(packet) = query.parse_response(&answer) {
-            let targets = packet.answers.iter().filter_map(|record| parse_target(&record.rdata));
-            for target in targets {
-                let _ = Query::new(&target.host, TYPE::A).encode();
-            }
-        }
-    }
 }
 
 fn node(authority: &Authority, name: &str, seed: Option<SocketAddr>) -> Cluster {

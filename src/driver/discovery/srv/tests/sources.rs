@@ -1,6 +1,6 @@
 //! Tests the lookups of the agent's sources against the quirks of real name servers.
 
-use std::sync::atomic::Ordering::SeqCst;
+use std::{net::Ipv6Addr, sync::atomic::Ordering::SeqCst};
 
 use simple_dns::rdata::NS;
 

@@ -7,7 +7,6 @@ use hashbrown::HashTable;
 use crate::lb::limits::keeper::bucket::{BucketBudget, BucketTable, LocalBucket};
 use crate::lb::limits::keeper::message::BucketName;
 use crate::lb::limits::{charge::shortened, rate::Allowance};
-use crate::util::compact_sort::ColdSort as _;
 
 /// The time after its last denial for which a key counts as limited, in seconds.
 const LIMITED_TTL_SECONDS: f64 = 5.0;
@@ -113,7 +112,7 @@ impl DeniedKeys {
 
         if self.len() == LIMITED_MAX {
             let mut listed: Vec<_> = self.0.drain().collect();
-            listed.cold_sort_by_key(|denials| Reverse((denials.count, denials.name)));
+            listed.sort_by_key(|denials| Reverse((denials.count, denials.name)));
             // The half with fewer denials is dropped, since an unlisted key may have more.
             for denials in listed.into_iter().take(LIMITED_MAX / 2) {
                 self.insert(denials);

@@ -17,7 +17,6 @@ use std::{
     time::Duration,
 };
 
-use phalanx::for_command::compact_sort::ColdSort as _;
 use phalanx::for_command::files::FileStamp;
 
 use super::runtime_state::{AdminState, Row, ServerId};
@@ -294,7 +293,7 @@ fn config_files_at(path: &Path) -> Vec<PathBuf> {
 
     let mut files: Vec<_> = dir.flatten().map(|entry| entry.path()).collect();
     files.retain(|file| file.extension().is_some_and(|extension| extension == "cfg"));
-    files.cold_sort();
+    files.sort();
     files
 }
 

@@ -21,8 +21,6 @@ use std::{
     net::SocketAddr,
 };
 
-use phalanx::for_command::compact_sort::ColdSort as _;
-
 use super::{
     files::AppliedState,
     runtime_state::{AdminState, Row, RuntimeState, ServerId, Traffic},
@@ -246,7 +244,7 @@ impl SpareServers {
 
         // A leaving backend is listed only to keep the pool at its floor. Its slot goes to a
         // replacement if there are too few slots for both.
-        desired.cold_sort_by_key(|backend| backend.is_leaving);
+        desired.sort_by_key(|backend| backend.is_leaving);
         let staying_count = desired.partition_point(|backend| !backend.is_leaving);
         desired.truncate(staying_count.max(usable_count));
 
@@ -294,7 +292,7 @@ impl SpareServers {
         // The order of preference: slots whose current backend is missing from the table, so that
         // it stays where it is; then free slots, which have no connection left; and on a tie, slots
         // whose table entry is empty.
-        assignable.cold_sort_by_key(|&index| {
+        assignable.sort_by_key(|&index| {
             let slot = &slots[index];
             let keeps_tenant = slot.tenant_among(&missing).is_some();
             let was_used = !table[index].is_empty();
@@ -346,7 +344,7 @@ impl SpareServers {
             let mut occupied = slots_by_tenant.remove(&tenant).unwrap_or_default();
 
             // Slots that still serve come first, and among them those with the right address.
-            occupied.cold_sort_by_key(|&index| {
+            occupied.sort_by_key(|&index| {
                 let slot = &slots[index];
                 let is_being_closed = slot.applied_address.is_none();
                 let needs_new_address = !slot.is_set_up_for(backend);

@@ -13,7 +13,6 @@ use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr},
 };
 
-use phalanx::for_command::compact_sort::ColdSort as _;
 use phalanx::lb::BackendState;
 
 use super::{TemplateDriver, source::addresses_affected_by_drain};
@@ -99,7 +98,7 @@ impl TemplateDriver {
             }
         }
 
-        backends.cold_sort_by(|a, b| a.name.cmp(&b.name));
+        backends.sort_by(|a, b| a.name.cmp(&b.name));
         self.render_backends(&backends).ok().flatten()
     }
 

@@ -14,8 +14,6 @@ use std::{
     path::PathBuf,
 };
 
-use phalanx::for_command::compact_sort::ColdSort as _;
-
 use super::{
     TemplateSettings, nginx,
     nginx_config::{ConfigLocation, Inclusion},
@@ -305,7 +303,7 @@ impl ProcessFinder {
     /// restart. If there are none, sets `uncertainty` when nginx seems to have restarted.
     fn find_running(&mut self) {
         let mut same_name = self.same_name_processes();
-        same_name.cold_sort();
+        same_name.sort();
         self.processes.clone_from(&same_name);
 
         if self.is_nginx || self.pid_file.is_some() {

@@ -14,8 +14,6 @@ use super::{
 };
 use crate::agent::balancers::{BalancerDiagnosis, file::write_blocker, http, mounts};
 
-const BYTE_ORDER_MARK: char = '\u{feff}';
-
 /// A keyword of the manual's recipes that a drain relies on.
 struct RequiredKeyword {
     balancer: &'static str,
@@ -196,7 +194,7 @@ impl TemplateSettings {
             }
         };
 
-        self.diagnose_files(&text, &mut diagnosis.warnings);
+        self.diagnose_files(&mut diagnosis.warnings);
         if !self.balancer {
             return diagnosis;
         }
@@ -230,14 +228,7 @@ impl TemplateSettings {
         diagnosis
     }
 
-    fn diagnose_files(&self, text: &str, warnings: &mut Vec<String>) {
-        if text.starts_with(BYTE_ORDER_MARK) {
-            warnings.push(format!(
-                "template {}: its byte order mark may reach the file; save it without one",
-                self.source.display()
-            ));
-        }
-
+    fn diagnose_files(&self, warnings: &mut Vec<String>) {
         warnings.extend(self.same_file_error());
         warnings.extend(write_blocker(&self.target));
     }

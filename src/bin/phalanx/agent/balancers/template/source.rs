@@ -19,6 +19,8 @@ use std::{
 
 use tokio::time::Instant;
 
+use phalanx::for_command::text;
+
 use super::language::{BackendUsage, REVISION_PREFIX, Template, TemplateRow};
 use crate::agent::{balancers::desired_backend::DesiredBackend, clock, sync::lock};
 
@@ -240,18 +242,8 @@ fn read_text(path: &Path) -> Result<String, String> {
         ));
     }
 
-    if is_utf16(&bytes) {
-        return Err(format!(
-            "template {display}: it is UTF-16; save it as UTF-8"
-        ));
-    }
-
-    String::from_utf8(bytes).map_err(|error| {
-        let valid_prefix = &error.as_bytes()[..error.utf8_error().valid_up_to()];
-        // The first invalid byte is on the last line of the valid prefix.
-        let line = valid_prefix.split(|byte| *byte == b'\n').count();
-        format!("template {display} line {line}: it has another encoding; save it as UTF-8")
-    })
+    let text = text::decode(&bytes).map_err(|error| format!("template {display} {error}"))?;
+    Ok(text.into_owned())
 }
 
 fn read_at_most(path: &Path, len_max: u64) -> io::Result<Vec<u8>> {
@@ -260,13 +252,6 @@ fn read_at_most(path: &Path, len_max: u64) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     file.take(len_max).read_to_end(&mut bytes)?;
     Ok(bytes)
-}
-
-/// Whether a file starts with a byte order mark of UTF-16, or with two ASCII characters in UTF-16.
-const fn is_utf16(bytes: &[u8]) -> bool {
-    let has_byte_order_mark = matches!(bytes, [0xff, 0xfe, ..] | [0xfe, 0xff, ..]);
-    let has_ascii_pair = matches!(bytes, [_, 0, _, 0, ..] | [0, _, 0, _, ..]);
-    has_byte_order_mark || has_ascii_pair
 }
 
 fn parse_non_empty(path: &Path, text: &str) -> Result<Template, String> {
@@ -427,11 +412,7 @@ mod tests {
     #[test]
     fn a_file_in_another_encoding_is_refused_with_the_cause() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        for (bytes, cause) in [
-            (&b"\xff\xfea\0"[..], "UTF-16"),
-            (b"{\0{\0", "UTF-16"),
-            (b"\n\xe9", "line 2"),
-        ] {
+        for (bytes, cause) in [(&b"{\0{\0"[..], "it is not UTF-8"), (b"\n\xe9", "line 2")] {
             fs::write(&file, bytes).unwrap();
 
             let error = TemplateSource::read_valid(file.path()).unwrap_err();

@@ -18,7 +18,6 @@ use std::{
     net::SocketAddr,
 };
 
-use phalanx::for_command::compact_sort::ColdSort as _;
 use phalanx::lb::{BackendState, external::PoolServer};
 
 use self::server::{DesiredServer, ManagedServer};
@@ -270,7 +269,7 @@ impl Reconciler {
 
         // Standbys come in before the zone's servers go out, and leave after those have returned.
         if !inputs.settings.zone_pools.is_empty() {
-            plan.commands.cold_sort_by_key(SetServer::rank);
+            plan.commands.sort_by_key(SetServer::rank);
         }
 
         plan

@@ -52,7 +52,6 @@ const TEMPLATE_NAME: &str = "template";
 /// The stack size of the compiler's thread. minijinja's compiler recurses once for each operator of
 /// a chain and for each `elif`, up to the bounds in `tokens`.
 const COMPILER_STACK_SIZE: usize = 256 * budget::MIB;
-const BYTE_ORDER_MARK: char = '\u{feff}';
 
 pub(super) struct Template {
     environment: Environment<'static>,
@@ -95,7 +94,6 @@ impl Template {
     }
 
     fn compile(text: &str) -> Result<Self, String> {
-        let text = text.trim_start_matches(BYTE_ORDER_MARK);
         let tags = tokens::find_tags(text)?;
         tags.iter().try_for_each(check_json_operand)?;
 

@@ -180,7 +180,7 @@ fn everyday_jinja_renders_as_its_users_expect() {
                 "fra?",
             ),
             (
-                "\u{feff}{# a\n b #}\n{% raw %}\n{{ env \"A\" }}\n{% endraw %}\n",
+                "{# a\n b #}\n{% raw %}\n{{ env \"A\" }}\n{% endraw %}\n",
                 "{{ env \"A\" }}\n",
             ),
             (
