@@ -6,6 +6,7 @@
     reason = "figures are printed in round numbers"
 )]
 
+mod calls;
 #[path = "../../../../tests/support/flood.rs"]
 #[expect(clippy::unwrap_used, reason = "this is a part of the tests' harness")]
 mod flood;
@@ -30,6 +31,7 @@ mod usable;
 use std::{
     error::Error,
     net::Ipv4Addr,
+    path::Path,
     str::FromStr,
     thread,
     time::{Duration, Instant},
@@ -43,7 +45,8 @@ type Fallible<T> = Result<T, Box<dyn Error + Send + Sync>>;
 const LIMIT: Duration = Duration::from_secs(600);
 
 const USAGE: &str = "\
-usage: bench floods [NODES SECONDS]
+usage: bench calls [KEYS [PHALANX]]
+       bench floods [NODES SECONDS]
        bench holds [RECORDS SIGNED]
        bench limits [checks|faults]
        bench map [KEYS]
@@ -57,6 +60,9 @@ fn main() -> Fallible<()> {
     let words: Vec<String> = std::env::args().skip(1).collect();
     let words: Vec<&str> = words.iter().map(String::as_str).collect();
     match words[..] {
+        ["calls", ref rest @ ..] => {
+            calls::run(number(rest, 0, 10_000)?, rest.get(1).map(Path::new))
+        }
         ["floods", ref rest @ ..] => floods::run(number(rest, 0, 16)?, number(rest, 1, 20)?),
         ["flooded-node", dir, name, seed] => floods::node(&processes::Role::new(dir, name, seed)),
         ["holds", ref rest @ ..] => {
