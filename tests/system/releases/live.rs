@@ -2,6 +2,7 @@
 //! builds that from the repository's history, and `.ci/release arm64` names an emulated agent
 //! instead.
 
+mod jobs;
 mod limits;
 mod programs;
 mod templates;

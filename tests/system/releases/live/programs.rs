@@ -50,7 +50,7 @@ impl Program {
     }
 }
 
-fn configure_program(desk: &Desk, seed: &Agent) {
+pub(super) fn configure_program(desk: &Desk, seed: &Agent) {
     desk.certify("program");
     let config = format!(
         "enabled = true\nbind-address = '127.0.0.1'\nbind-port = {}\nseeds = ['{}']\nsign = 'all'\n\
