@@ -39,7 +39,7 @@ impl Cluster {
     /// Returns how many nodes are believed alive, this one included.
     #[must_use]
     pub fn cluster_size(&self) -> usize {
-        self.members().alive().count()
+        self.members().alive_count()
     }
 
     /// Returns whether a node is known and believed alive.

@@ -428,18 +428,23 @@ impl Cluster {
     /// # flows
     /// # }
     /// ```
-    pub fn for_each(&self, state_type: &StateType, mut visit: impl FnMut(SyncableState)) {
+    pub fn for_each(&self, state_type: &StateType, visit: impl FnMut(SyncableState)) {
+        self.records(state_type).for_each(visit);
+    }
+
+    /// The records that [`for_each`](Self::for_each) visits. Each page is read when it is reached.
+    pub(crate) fn records(&self, state_type: &StateType) -> impl Iterator<Item = SyncableState> {
         let other_kind = self.read(|core| core.type_of_other_kind(state_type));
         self.warn_wrong_kind(other_kind);
 
         let mut cursor = Some(0);
-        while let Some(start) = cursor {
+        let pages = std::iter::from_fn(move || {
+            let start = cursor?;
             let (page, next_start) = self.read(|core| core.visible_page(state_type, start));
-            for record in page {
-                visit(record);
-            }
             cursor = next_start;
-        }
+            Some(page)
+        });
+        pages.flatten()
     }
 
     /// Returns a stream of a type's existing records, each as a `Put`, followed by every change in

@@ -240,6 +240,10 @@ impl Driver {
         self.lifecycle.status()
     }
 
+    pub(crate) fn is_running(&self) -> bool {
+        self.lifecycle.is_running()
+    }
+
     /// Returns a flag that is set while the status is `Running`, for callers that take no lock.
     pub(crate) fn running_flag(&self) -> Arc<AtomicBool> {
         self.lifecycle.running_flag()

@@ -1,6 +1,7 @@
 //! The rows of a map by key. A change briefly locks one of many shards, so readers never wait for a
 //! writer's other work.
 
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, RwLock};
 use std::{any::Any, collections::BTreeMap, num::NonZeroU64};
 
@@ -113,7 +114,15 @@ impl MapRow<dyn Any + Send + Sync> {
     }
 }
 
-pub(super) struct Rows<V>(Sharded<RwLock<RowShard<V>>>);
+pub(super) struct Rows<V> {
+    shards: Sharded<RwLock<RowShard<V>>>,
+    value_count: ValueCount,
+}
+
+/// The number of rows that have a value. Aligned, so that a change takes no cache line from readers.
+#[derive(Default)]
+#[repr(align(64))]
+struct ValueCount(AtomicUsize);
 
 /// Each row is split into an `IndexedValue` and a `RowHead`, so that only the smaller part pays for
 /// the empty slots of a hash table. The table grows without hashing a key again.
@@ -121,8 +130,6 @@ struct RowShard<V> {
     index: HashTable<IndexedValue<V>>,
     heads: Vec<RowHead>,
     expiries: Expiries,
-    /// Invariant: the number of rows that have a value.
-    value_count: usize,
 }
 
 struct IndexedValue<V> {
@@ -169,7 +176,10 @@ impl Expiries {
 
 impl<V> Default for Rows<V> {
     fn default() -> Self {
-        Self(Sharded::default())
+        Self {
+            shards: Sharded::default(),
+            value_count: ValueCount::default(),
+        }
     }
 }
 
@@ -179,7 +189,6 @@ impl<V> Default for RowShard<V> {
             index: HashTable::new(),
             heads: Vec::new(),
             expiries: Expiries::default(),
-            value_count: 0,
         }
     }
 }
@@ -187,19 +196,19 @@ impl<V> Default for RowShard<V> {
 impl<V> Rows<V> {
     #[inline]
     pub(super) fn get(&self, key: &str) -> Option<Arc<V>> {
-        let (hash, shard) = self.0.locate(key);
+        let (hash, shard) = self.shards.locate(key);
         read(shard).value(hash, key).cloned()
     }
 
     pub(super) fn contains_key(&self, key: &str) -> bool {
-        let (hash, shard) = self.0.locate(key);
+        let (hash, shard) = self.shards.locate(key);
         read(shard).value(hash, key).is_some()
     }
 
     /// Whether a key has a value, and the expiry of its record.
     #[inline]
     pub(super) fn presence(&self, key: &str) -> (bool, Expiry) {
-        let (hash, shard) = self.0.locate(key);
+        let (hash, shard) = self.shards.locate(key);
         let shard = read(shard);
         let Some(row) = shard.find(hash, key) else {
             return (false, Expiry::NEVER);
@@ -211,7 +220,7 @@ impl<V> Rows<V> {
 
     /// Applies `MapRow::swap_if_later` to the row of a key.
     pub(super) fn swap_if_later(&self, key: &str, row: &mut MapRow<V>, source: RowSource) -> bool {
-        let (hash, shard) = self.0.locate(key);
+        let (hash, shard) = self.shards.locate(key);
         let shard = &mut *write(shard);
         let must_keep = row.must_keep(source);
 
@@ -238,9 +247,9 @@ impl<V> Rows<V> {
         // `row` now contains the previous row.
         let was_present = row.value.is_some();
         if is_present && !was_present {
-            shard.value_count += 1;
+            self.value_count.0.fetch_add(1, Relaxed);
         } else if was_present && !is_present {
-            shard.value_count -= 1;
+            self.value_count.0.fetch_sub(1, Relaxed);
         }
 
         if !must_keep {
@@ -251,7 +260,7 @@ impl<V> Rows<V> {
 
     pub(super) fn all(&self) -> BTreeMap<String, Arc<V>> {
         let mut entries = BTreeMap::new();
-        for shard in self.0.all() {
+        for shard in self.shards.all() {
             // The rows are sorted after the lock is released, because a writer that waits for the
             // lock blocks the readers.
             let rows = read(shard).clone_entries();
@@ -261,8 +270,7 @@ impl<V> Rows<V> {
     }
 
     pub(super) fn len(&self) -> usize {
-        let shards = self.0.all();
-        shards.iter().map(|shard| read(shard).value_count).sum()
+        self.value_count.0.load(Relaxed)
     }
 
     pub(super) fn shard_of(&self, key: &str) -> usize {
@@ -271,13 +279,13 @@ impl<V> Rows<V> {
 
     #[inline]
     fn hash_key(&self, key: &str) -> u64 {
-        let (hash, _shard) = self.0.locate(key);
+        let (hash, _shard) = self.shards.locate(key);
         hash
     }
 
     /// The keys of a shard's rows whose sequence numbers are below a limit.
     pub(super) fn keys_in(&self, shard: usize, sequence_limit: u64) -> Vec<SmolStr> {
-        let shard = read(&self.0.all()[shard]);
+        let shard = read(&self.shards.all()[shard]);
         shard
             .heads
             .iter()

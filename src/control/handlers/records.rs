@@ -1,6 +1,6 @@
 //! Handlers for the control requests that read, list and remove records.
 
-use std::{collections::BTreeSet, io};
+use std::{collections::BTreeSet, io, mem::take};
 
 use serde_json::{Map, Value, json};
 use tokio::{sync::mpsc, task::spawn_blocking};
@@ -14,13 +14,14 @@ use crate::{
             node_answers::{RecordRemoval, RecordRow, ScanEnd, TypeList, TypeRow},
             refusal::Refusal,
         },
-        server::connection::{ControlClient, item, success},
+        server::connection::{ControlClient, item, line, success},
     },
 };
 
-/// The number of records that are buffered for a slow client before the table scan blocks. As JSON,
-/// a record can grow thirtyfold.
-const BUFFERED_RECORDS_MAX: usize = 4;
+/// A scan sends its lines once they have this many bytes, since each write wakes two threads.
+const CHUNK_LEN_MIN: usize = 32 * 1024;
+/// The number of chunks that are buffered for a slow client before the scan blocks.
+const BUFFERED_CHUNKS_MAX: usize = 1;
 
 /// Looks a type up by name, since the name alone does not say whether it is per-node or shared.
 pub(super) fn type_by_name(cluster: &Cluster, name: &str) -> StateType {
@@ -131,9 +132,7 @@ pub(super) async fn keys(
 ) -> io::Result<()> {
     let mut sent_keys = BTreeSet::new(); // a per-node type repeats a key for each node
     let to_line = move |record: SyncableState| {
-        // One key beyond the limit shows the scan that there are more.
-        let has_enough_keys = sent_keys.len() > limit;
-        if has_enough_keys || !record.key.starts_with(&prefix) {
+        if !record.key.starts_with(&prefix) {
             return None;
         }
 
@@ -154,7 +153,7 @@ async fn scan(
     to_line: impl FnMut(SyncableState) -> Option<Value> + Send + 'static,
     client: &mut ControlClient,
 ) -> io::Result<()> {
-    let (sender, mut lines) = mpsc::channel(BUFFERED_RECORDS_MAX);
+    let (sender, mut chunks) = mpsc::channel(BUFFERED_CHUNKS_MAX);
     let per_node = state_type.is_per_node();
 
     // Read before the scan, since the first sync may end during it.
@@ -162,13 +161,11 @@ async fn scan(
     let cluster = service.cluster().clone();
     let task = spawn_blocking(move || queue_lines(&cluster, &state_type, limit, to_line, &sender));
 
-    let mut count = 0;
-    while let Some(line) = lines.recv().await {
-        client.send(&line).await?;
-        count += 1;
+    while let Some(chunk) = chunks.recv().await {
+        client.send_lines(&chunk).await?;
     }
 
-    let has_more = task.await.unwrap_or_default();
+    let (count, has_more) = task.await?;
     let end = ScanEnd {
         count,
         more: has_more,
@@ -178,33 +175,27 @@ async fn scan(
     client.send(&success(json!(end))).await
 }
 
-/// Queues the lines of at most `limit` records. Returns whether the scan was cut short, by the
-/// limit or because the client has disconnected.
+/// Queues the lines of at most `limit` records. Returns their number, and whether the scan was cut
+/// short, by the limit or because the client has disconnected.
 fn queue_lines(
     cluster: &Cluster,
     state_type: &StateType,
     limit: usize,
-    mut to_line: impl FnMut(SyncableState) -> Option<Value>,
-    sender: &mpsc::Sender<Value>,
-) -> bool {
-    let mut remaining = limit;
-    let mut is_over_limit = false;
-    let mut is_disconnected = false;
+    to_line: impl FnMut(SyncableState) -> Option<Value>,
+    sender: &mpsc::Sender<Vec<u8>>,
+) -> (usize, bool) {
+    let mut items = cluster.records(state_type).filter_map(to_line).fuse();
+    let mut count = 0;
+    let mut chunk = Vec::new();
 
-    cluster.for_each(state_type, |record| {
-        if is_over_limit || is_disconnected {
-            return;
+    for item in items.by_ref().take(limit) {
+        chunk.extend(line(&item));
+        count += 1;
+        if chunk.len() >= CHUNK_LEN_MIN && sender.blocking_send(take(&mut chunk)).is_err() {
+            return (count, true);
         }
-        let Some(line) = to_line(record) else { return };
-        if remaining == 0 {
-            is_over_limit = true;
-            return;
-        }
+    }
 
-        remaining -= 1;
-        let result = sender.blocking_send(line);
-        is_disconnected = result.is_err();
-    });
-
-    is_over_limit || is_disconnected
+    let is_disconnected = sender.blocking_send(chunk).is_err();
+    (count, is_disconnected || items.next().is_some())
 }

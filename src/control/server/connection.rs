@@ -119,7 +119,12 @@ impl ControlClient {
 
     /// Writes one line of an answer; fails if it is not read in time.
     pub(in crate::control) async fn send(&mut self, answer: &Value) -> io::Result<()> {
-        timeout(ANSWER_TIMEOUT, self.send_untimed(answer)).await?
+        self.send_lines(&line(answer)).await
+    }
+
+    /// Writes whole lines of an answer; fails if they are not read in time.
+    pub(in crate::control) async fn send_lines(&mut self, lines: &[u8]) -> io::Result<()> {
+        timeout(ANSWER_TIMEOUT, self.0.write_all(lines)).await?
     }
 
     /// Writes one line without a timeout.

@@ -2,6 +2,7 @@
 
 pub(super) mod background;
 mod first_sync;
+mod member_views;
 pub(super) mod participant;
 pub(super) mod reconfigure;
 pub(super) mod runtime_check;

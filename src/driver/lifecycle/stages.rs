@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex};
 
 use tokio::sync::watch;
 
+use super::member_views::MemberViews;
 use crate::{
     Membership, NodeId, Status,
     driver::running::Running,
@@ -27,6 +28,7 @@ pub(in crate::driver) struct Lifecycle {
     is_handed_over: watch::Sender<bool>,
     /// The members of the run that answers reads, or none.
     members: watch::Sender<MemberSnapshot>,
+    member_views: MemberViews,
 }
 
 #[derive(Default)]
@@ -229,8 +231,7 @@ impl Lifecycle {
     }
 
     pub(in crate::driver) fn is_synced(&self) -> bool {
-        // The jobs are owned by node id only while the node is running and synced.
-        matches!(self.members.borrow().jobs, JobOwnership::OwnedBy(_))
+        self.members().is_synced()
     }
 
     fn publish_members(&self, stage: &Stage) {
@@ -250,11 +251,15 @@ impl Lifecycle {
     }
 
     pub(in crate::driver) fn members(&self) -> Membership {
-        Membership::new(self.members.subscribe())
+        self.member_views.latest(&self.members)
     }
 
     pub(in crate::driver) fn status(&self) -> Status {
         lock(&self.stage).status
+    }
+
+    pub(in crate::driver) fn is_running(&self) -> bool {
+        self.is_running.load(SeqCst)
     }
 
     pub(in crate::driver) fn running_flag(&self) -> Arc<AtomicBool> {
