@@ -2,7 +2,6 @@
 //! the values.
 
 use std::{
-    borrow::Cow,
     ffi::{OsStr, OsString},
     path::{Path, PathBuf},
 };
@@ -180,7 +179,7 @@ impl Config {
     }
 }
 
-fn decode<'a>(path: &Path, bytes: &'a [u8]) -> Result<Cow<'a, str>, Error> {
+fn decode(path: &Path, bytes: &[u8]) -> Result<String, Error> {
     text::decode(bytes).map_err(|error| {
         let reason = format!("line {} is not UTF-8", error.line);
         let source = std::io::Error::new(std::io::ErrorKind::InvalidData, reason);
@@ -210,7 +209,7 @@ fn read_toml(source: &Source<'_>, config: &mut Config, errors: &mut ConfigErrors
         Ok(document) => document,
         Err(error) => {
             let (location, reason) = source.describe(&error);
-            let remedy = "write it as TOML, with quotes around a text: zone = \"fra\"";
+            let remedy = r#"correct the line; TOML writes a text as "fra" or as 'C:\certs'"#;
             errors.add(location, "…", reason, remedy);
             return;
         }

@@ -26,7 +26,7 @@ impl Source<'_> {
 
     pub(super) fn line(&self, offset: usize) -> &str {
         let number = line_number_at(self.text, offset);
-        self.text.lines().nth(number - 1).unwrap_or("").trim()
+        self.text.lines().nth(number - 1).unwrap_or("").trim_ascii()
     }
 
     /// The location of a syntax error, and the parser's reason. The line is not quoted, since it
@@ -37,11 +37,7 @@ impl Source<'_> {
         let reason = error.message().lines().collect::<Vec<_>>().join(", ");
 
         // A curly quote or a no-break space is hard to see.
-        let rest_of_line = self
-            .text
-            .get(span.start..)
-            .and_then(|rest| rest.lines().next());
-        let culprit = rest_of_line.and_then(|rest| rest.chars().find(|c| !c.is_ascii()));
+        let culprit = self.line(span.start).chars().find(|c| !c.is_ascii());
         match culprit {
             Some(c) => (
                 location,

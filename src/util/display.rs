@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use data_encoding::BASE64;
+use data_encoding::{BASE64, HEXLOWER_PERMISSIVE};
 use rustls::pki_types::PrivateKeyDer;
 
 /// The maximum number of characters of a value that a message shows.
@@ -19,8 +19,10 @@ const KEY_MARKS: [&str; 5] = [
     "\"kty",
     "Private-Key:",
 ];
-/// The leading digits of base64 that tell a private key, as DER or as PEM.
-const BASE64_HEAD_LEN: usize = 48;
+/// The leading digits of base64 or hexadecimal that tell a private key, as DER or as PEM.
+const HEAD_LEN: usize = 48;
+/// The number of bytes in a bare key of Ed25519 or P-256.
+const BARE_KEY_LEN: usize = 32;
 /// With a shorter payload, a text that begins like a token is the name of a file.
 const TOKEN_PAYLOAD_LEN_MIN: usize = 32;
 /// The prefix of every token.
@@ -113,15 +115,19 @@ pub fn path(path: &Path) -> String {
     escaped
 }
 
-/// Whether a string contains a private key: as PEM, in a token, or in base64.
+/// Whether a string contains a private key: as PEM, in a token, in base64 or in hexadecimal.
 pub(crate) fn is_key(text: &str) -> bool {
-    // In base64, DER begins with the first of these letters, and PEM with the second.
-    let mut heads = text
-        .match_indices(['M', 'L'])
-        .filter_map(|(offset, _)| text.get(offset..offset + BASE64_HEAD_LEN))
-        .filter_map(|digits| BASE64.decode(digits.as_bytes()).ok());
+    // The first digit of DER and of PEM in base64, and of DER in hexadecimal.
+    let starts = text.match_indices(['M', 'L', '3']);
+    let heads = starts.filter_map(|(offset, _)| text.get(offset..offset + HEAD_LEN));
 
-    has_key_label(text) || is_token(text) || heads.any(|head| begins_key(&head))
+    has_key_label(text) || is_token(text) || heads.flat_map(decodings).any(|head| begins_key(&head))
+}
+
+/// The bytes that a text stands for, if it is base64 or hexadecimal.
+fn decodings(text: &str) -> impl Iterator<Item = Vec<u8>> {
+    let encodings = [&BASE64, &HEXLOWER_PERMISSIVE].into_iter();
+    encodings.filter_map(|encoding| encoding.decode(text.as_bytes()).ok())
 }
 
 fn has_key_label(text: &str) -> bool {
@@ -156,10 +162,15 @@ pub fn is_pem(text: &str) -> bool {
     text.contains("-----BEGIN ") || is_key(text)
 }
 
-/// Whether a string is a key, or has a mark that a key has too. No message shows such a string.
+/// Whether a string is a key, or has the mark or the length of one. No message shows such a string.
 #[must_use]
 pub fn may_be_key(text: &str) -> bool {
-    KEY_MARKS.iter().any(|mark| text.contains(mark)) || is_key(text)
+    let words = text.split(['"', '\'', '`', ' ', '\n']);
+    let has_bare_key = words
+        .flat_map(decodings)
+        .any(|bytes| bytes.len() == BARE_KEY_LEN);
+
+    has_bare_key || KEY_MARKS.iter().any(|mark| text.contains(mark)) || is_key(text)
 }
 
 /// Joins the first five names, and appends the number of the others.
@@ -213,6 +224,22 @@ mod tests {
 
     fn base64(bytes: &[u8]) -> String {
         BASE64.encode(bytes)
+    }
+
+    #[test]
+    fn a_bare_key_and_one_in_hexadecimal_are_redacted() {
+        let mut rng = fastrand::Rng::with_seed(2);
+        let secret: [u8; 32] = std::array::from_fn(|_| rng.u8(..));
+        let hex = |bytes: &[u8]| HEXLOWER_PERMISSIVE.encode(bytes);
+
+        for (name, prefix) in KEY_PREFIXES {
+            assert!(is_key(&hex(&[prefix, &secret].concat())), "{name}");
+        }
+        for key in [hex(&secret), hex(&secret).to_uppercase(), base64(&secret)] {
+            assert!(!is_key(&key), "a tag may contain a hash");
+            assert_eq!(quoted(&key), HIDDEN);
+            assert_eq!(redacted(format!("{key:?}")), HIDDEN);
+        }
     }
 
     #[test]

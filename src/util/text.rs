@@ -1,7 +1,5 @@
 //! Turns the files that people write into text.
 
-use std::borrow::Cow;
-
 /// A file is in an encoding that cannot be read.
 #[derive(Debug, thiserror::Error)]
 #[error("line {line}: it is not UTF-8; save it as UTF-8")]
@@ -13,13 +11,14 @@ pub struct EncodingError {
 ///
 /// # Errors
 /// For any other encoding.
-pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, EncodingError> {
+pub fn decode(bytes: &[u8]) -> Result<String, EncodingError> {
     let (text, _, is_malformed) = encoding_rs::UTF_8.decode(bytes);
 
     // No text has a NUL. UTF-16 without the mark is full of them.
     let is_invalid = |c| c == '\0' || (is_malformed && c == char::REPLACEMENT_CHARACTER);
     let Some(offset) = text.find(is_invalid) else {
-        return Ok(text);
+        // An editor that does not know the mark keeps it, and may add another.
+        return Ok(text.trim_start_matches('\u{feff}').into());
     };
 
     let line = line_number_at(&text, offset);
@@ -43,7 +42,7 @@ mod tests {
 
     #[test]
     fn a_byte_order_mark_is_followed() {
-        let marked = "\u{feff}é\r\n\u{fffd}";
+        let marked = "\u{feff}\u{feff}é\r\n\u{fffd}";
 
         for bytes in [
             marked.into(),

@@ -293,7 +293,7 @@ fn each_file_is_taken_as_it_was_meant_or_its_fault_is_named() {
             good("seeds = [\"127.0.0.1:7946, 127.0.0.1:7947\"]"),
             Refused("it is more than one address"),
         ),
-        (good("zone = fra"), Refused("with quotes around a text")),
+        (good("zone = fra"), Refused("TOML writes a text as")),
         (good("port = 7946"), Refused("did you mean bind-port?")),
         (
             good("").replace("tls.ca", "ca"),
@@ -309,11 +309,11 @@ fn each_file_is_taken_as_it_was_meant_or_its_fault_is_named() {
         ),
         (
             "cluster:\n  enabled: true\n  seeds:\n    - 127.0.0.1:7946\n".into(),
-            Refused("write it as TOML"),
+            Refused("correct the line; TOML"),
         ),
         (
             "{ \"cluster\": { \"enabled\": true } }".into(),
-            Refused("write it as TOML"),
+            Refused("correct the line; TOML"),
         ),
     ] {
         let path = files.path("tried.toml");

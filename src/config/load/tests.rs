@@ -748,7 +748,11 @@ fn an_interval_with_a_unit_gets_a_remedy_that_works() {
 
 #[test]
 fn a_character_that_is_hard_to_see_is_named() {
-    for (line, character) in [("zone = “fra”", "'“'"), ("zone\u{a0}= 'a'", "'\\u{a0}'")] {
+    for (line, character) in [
+        ("zone = “fra”", "'“'"),
+        ("\u{feff}[agent]", "'\\u{feff}'"),
+        ("zone\u{a0}= 'a'", "'\\u{a0}'"),
+    ] {
         let errors = error_messages(Config::from_toml(&format!("[cluster]\n{line}")));
         assert!(errors[0].contains(character), "{errors:?}");
     }

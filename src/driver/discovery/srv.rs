@@ -9,7 +9,8 @@ mod search;
 use std::{
     collections::BTreeSet,
     io::{Error, ErrorKind, Result},
-    net::{IpAddr, Ipv4Addr, SocketAddr},
+    net::{IpAddr, SocketAddr},
+    path::Path,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
@@ -17,12 +18,9 @@ use std::{
     time::Duration,
 };
 
-use hickory_resolver::{
-    proto::{
-        op::{Message, Query, ResponseCode},
-        rr::{Name, RData, RecordType},
-    },
-    system_conf::read_system_conf,
+use hickory_resolver::proto::{
+    op::{Message, Query, ResponseCode},
+    rr::{Name, RData, RecordType},
 };
 use tokio::{
     sync::Semaphore,
@@ -34,6 +32,7 @@ use self::{
     query::DnsTransport,
     search::{AfterError, SearchList, not_found},
 };
+use crate::config::read_bounded;
 use crate::util::{clock, small_map::SmallMap};
 
 /// Time limit of a seed's query.
@@ -52,6 +51,7 @@ pub(super) const ALL_HOSTS_MAX: usize = 256;
 const RANDOM_HOSTS: usize = 4;
 /// The maximum number of addresses of one host, for each family.
 const ADDRESSES_MAX: usize = 8;
+const FILE_LEN_MAX: u64 = 1 << 16;
 const DNS_PORT: u16 = 53;
 /// Added to every weight in a draw, so that a target of weight 0 has a small chance.
 const WEIGHT_OFFSET: f64 = 0.01;
@@ -104,16 +104,32 @@ impl Resolver {
     /// The system's name servers and search domains, read again for each lookup because they change
     /// with the network.
     pub(super) async fn from_system() -> Self {
-        let Ok(Ok((config, options))) = spawn_blocking(read_system_conf).await else {
-            return Self::new(&[(Ipv4Addr::LOCALHOST, DNS_PORT).into()]); // as in resolv.conf(5)
+        let reading = spawn_blocking(|| read_bounded(Path::new("/etc/resolv.conf"), FILE_LEN_MAX));
+        match reading.await {
+            Ok(Ok(bytes)) => Self::from_resolv_conf(&bytes),
+            _ => Self::from_resolv_conf(b""),
+        }
+    }
+
+    /// Skips the lines that it does not understand, as the system's resolver does.
+    fn from_resolv_conf(bytes: &[u8]) -> Self {
+        let (config, _errors) = resolv_conf::Config::parse_with_errors(bytes);
+
+        let servers = config
+            .get_nameservers_or_local()
+            .into_iter()
+            .take(SERVERS_MAX);
+        let servers: Vec<_> = servers
+            .map(|ip| SocketAddr::new(ip.into(), DNS_PORT))
+            .collect();
+        let domains = config.get_last_search_or_domain();
+        let search = SearchList {
+            domains: domains
+                .map(|domain| domain.trim_matches('.').into())
+                .collect(),
+            ndots: config.ndots as usize,
         };
 
-        let servers = config.name_servers.iter().take(SERVERS_MAX);
-        let servers: Vec<_> = servers.map(|server| (server.ip, DNS_PORT).into()).collect();
-        let search = SearchList {
-            domains: config.search.iter().map(host_name).collect(),
-            ndots: options.ndots,
-        };
         Self {
             search: Arc::new(search),
             ..Self::new(&servers)

@@ -170,7 +170,7 @@ impl Inspected {
         let text = file::read(path, "file", CRL_LEN_MAX)?;
         let damaged_file_error = |reason| identity_error(&label, reason, "copy the file again");
 
-        if display::is_token(&String::from_utf8_lossy(&text)) {
+        if display::is_token(&encoding_rs::UTF_8.decode(&text).0) {
             let token = Token::read_file(path)?;
             let mut description =
                 describe_certificate(token.certificate()).map_err(damaged_file_error)?;

@@ -467,7 +467,7 @@ impl Token {
             return Err(identity_error(label, "it is not UTF-8", "save it as UTF-8"));
         };
 
-        let text = Zeroizing::new(text.into_owned());
+        let text = Zeroizing::new(text);
         let payload = extract_payload(text.trim())
             .map_err(|(reason, remedy)| identity_error(label, reason, remedy))?;
 

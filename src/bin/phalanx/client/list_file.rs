@@ -66,7 +66,6 @@ impl ListFile {
         }
 
         let text = text::decode(&bytes).map_err(|error| format!("{name} {error}"))?;
-        let text = text.into_owned();
         let mut file = Self {
             name,
             text,

@@ -13,15 +13,15 @@ use hickory_resolver::{
         runtime::TokioRuntimeProvider,
         xfer::{DnsHandle as _, FirstAnswer as _},
     },
-    proto::op::{DnsRequestOptions, DnsResponse, Query},
+    proto::op::{DnsRequestOptions, DnsResponse, Query, ResponseCode},
 };
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 /// The time between the three sendings of a datagram. Earlier ones may still be answered.
 const RESEND_DELAY: Duration = Duration::from_secs(1);
 /// hickory's own time limit, which is longer than that of any caller.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(3_600);
-/// The longest datagram that is requested from a server without TCP. hickory reads no longer ones.
+/// The longest datagram that hickory reads.
 const DATAGRAM_MAX: u16 = 4_096;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,21 +49,17 @@ pub(super) async fn send(
     server: SocketAddr,
     transport: DnsTransport,
 ) -> Result<DnsReply, NetError> {
-    let mut options = DnsRequestOptions::default();
-    options.retry_interval = RESEND_DELAY;
-    let over_tcp = || exchange(&query, server, ConnectionConfig::tcp(), options);
     let mut is_fallback = false;
 
     let response = match transport {
-        DnsTransport::Datagram => send_by_datagram(&query, server, options).await?,
-        DnsTransport::Tcp => over_tcp().await?,
+        DnsTransport::Datagram => send_by_datagram(&query, server).await?,
+        DnsTransport::Tcp => send_over_tcp(&query, server).await?,
         DnsTransport::TcpFirst(tcp_timeout) => {
-            if let Ok(Ok(response)) = timeout(tcp_timeout, over_tcp()).await {
+            if let Ok(Ok(response)) = timeout(tcp_timeout, send_over_tcp(&query, server)).await {
                 response
             } else {
                 is_fallback = true;
-                options.edns_payload_len = DATAGRAM_MAX;
-                send_by_datagram(&query, server, options).await?
+                send_by_datagram(&query, server).await?
             }
         }
     };
@@ -75,24 +71,37 @@ pub(super) async fn send(
 }
 
 /// Sends a datagram, and turns to TCP if the answer is truncated.
-async fn send_by_datagram(
-    query: &Query,
-    server: SocketAddr,
-    options: DnsRequestOptions,
-) -> Result<DnsResponse, NetError> {
-    let response = exchange(query, server, ConnectionConfig::udp(), options).await?;
-    if !response.truncation {
-        return Ok(response);
-    }
+///
+/// Some servers refuse EDNS, so the question has none. Others answer it with over 512 bytes, which
+/// hickory reads only after a question with EDNS. One follows if no answer comes.
+async fn send_by_datagram(query: &Query, server: SocketAddr) -> Result<DnsResponse, NetError> {
+    let with_edns = async {
+        sleep(RESEND_DELAY).await;
+        let result = exchange(query, server, ConnectionConfig::udp(), true).await;
+        result
+            .ok()
+            .filter(|response| response.response_code == ResponseCode::NoError)
+    };
+    let response = tokio::select! {
+        result = exchange(query, server, ConnectionConfig::udp(), false) => result?,
+        Some(response) = with_edns => response,
+    };
 
-    exchange(query, server, ConnectionConfig::tcp(), options).await
+    if response.truncation {
+        return send_over_tcp(query, server).await;
+    }
+    Ok(response)
+}
+
+async fn send_over_tcp(query: &Query, server: SocketAddr) -> Result<DnsResponse, NetError> {
+    exchange(query, server, ConnectionConfig::tcp(), false).await
 }
 
 async fn exchange(
     query: &Query,
     server: SocketAddr,
     mut config: ConnectionConfig,
-    options: DnsRequestOptions,
+    has_edns: bool,
 ) -> Result<DnsResponse, NetError> {
     config.port = server.port();
     let mut settings = ResolverOpts::default();
@@ -105,6 +114,10 @@ async fn exchange(
     let connecting = runtime.new_connection(server.ip(), &config, &context)?;
     let connection = connecting.await?;
 
+    let mut options = DnsRequestOptions::default();
+    options.retry_interval = RESEND_DELAY;
+    options.use_edns = has_edns;
+    options.edns_payload_len = DATAGRAM_MAX;
     connection
         .lookup(query.clone(), options)
         .first_answer()

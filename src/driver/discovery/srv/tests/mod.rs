@@ -295,6 +295,35 @@ fn targets_of_a_later_priority_are_chosen_too() {
     assert!(select_targets(targets.collect(), HOSTS_MAX).any(|target| target.priority == 1));
 }
 
+#[test]
+fn a_resolv_conf_keeps_its_search_list_without_a_server_and_beside_unknown_options() {
+    let resolver =
+        Resolver::from_resolv_conf(b"search x y. # z\noptions retrans:1\noptions ndots:5");
+
+    assert_eq!(resolver.servers[0], (Ipv4Addr::LOCALHOST, DNS_PORT).into());
+    assert_eq!(resolver.search.domains, ["x", "y"]);
+    assert_eq!(resolver.search.ndots, 5);
+}
+
+#[tokio::test]
+async fn a_server_that_refuses_edns_is_used() {
+    let server = server(|question, _| {
+        if question.opt().is_none() {
+            return vec![correct_answer(question, &[srv_record(0, 0, 7, "h1.test")])];
+        }
+
+        let mut refusal = reply(question, []);
+        *refusal.rcode_mut() = RCODE::FormatError;
+        vec![encode(&refusal)]
+    })
+    .await;
+
+    assert_eq!(
+        look_up_service(server).await.unwrap(),
+        [addresses(1..=1, 7)]
+    );
+}
+
 fn node(authority: &Authority, name: &str, seed: Option<SocketAddr>) -> Cluster {
     let seeds = seed
         .into_iter()

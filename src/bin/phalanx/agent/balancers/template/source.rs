@@ -243,7 +243,13 @@ fn read_text(path: &Path) -> Result<String, String> {
     }
 
     let text = text::decode(&bytes).map_err(|error| format!("template {display} {error}"))?;
-    Ok(text.into_owned())
+    if str::from_utf8(&bytes).is_err() {
+        // Lines that were appended in UTF-8 would reach the balancer as garbage.
+        return Err(format!(
+            "template {display}: it is UTF-16; save it as UTF-8"
+        ));
+    }
+    Ok(text)
 }
 
 fn read_at_most(path: &Path, len_max: u64) -> io::Result<Vec<u8>> {
@@ -412,7 +418,11 @@ mod tests {
     #[test]
     fn a_file_in_another_encoding_is_refused_with_the_cause() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        for (bytes, cause) in [(&b"{\0{\0"[..], "it is not UTF-8"), (b"\n\xe9", "line 2")] {
+        for (bytes, cause) in [
+            (&b"\xff\xfea\0"[..], "UTF-16"),
+            (b"{\0{\0", "it is not UTF-8"),
+            (b"\n\xe9", "line 2"),
+        ] {
             fs::write(&file, bytes).unwrap();
 
             let error = TemplateSource::read_valid(file.path()).unwrap_err();
