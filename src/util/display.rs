@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use data_encoding::{BASE64, HEXLOWER_PERMISSIVE};
+use data_encoding::{BASE64, Encoding, HEXLOWER_PERMISSIVE};
 use rustls::pki_types::PrivateKeyDer;
 
 /// The maximum number of characters of a value that a message shows.
@@ -126,7 +126,9 @@ pub(crate) fn is_key(text: &str) -> bool {
 
 /// The bytes that a text stands for, if it is base64 or hexadecimal.
 fn decodings(text: &str) -> impl Iterator<Item = Vec<u8>> {
-    let encodings = [&BASE64, &HEXLOWER_PERMISSIVE].into_iter();
+    static ENCODINGS: [Encoding; 2] = [BASE64, HEXLOWER_PERMISSIVE];
+
+    let encodings = ENCODINGS.iter();
     encodings.filter_map(|encoding| encoding.decode(text.as_bytes()).ok())
 }
 

@@ -3,7 +3,6 @@
 import json
 import re
 import time
-from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
@@ -11,17 +10,10 @@ import engines
 from hosts import ROOT, Host, expect, until
 from pages import Page
 from scenes import DRAINED, check_drain, scene
-from traffic import ALL, all_use
+from traffic import ALL, Service, all_use
 
 EDGE = "deployment/phalanx-edge"
 BACKENDS = ALL - {DRAINED}
-
-
-@dataclass
-class Service:
-    name: str
-    address: str
-    port: int = 80
 
 
 class Pods:

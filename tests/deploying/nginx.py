@@ -3,7 +3,7 @@
 import re
 
 from hosts import ROOT, Host, expect, until
-from traffic import all_use
+from traffic import Service, all_use
 
 PORT = 8080
 NODE = """[cluster]
@@ -42,12 +42,13 @@ def follow(host: Host) -> None:
             file.parent.mkdir(exist_ok=True)
             file.write_text(code)
 
-    until("nginx uses the backends that the agent had saved", lambda: all_use({"web-1", "web-2"}, [host], PORT))
+    fronts = [Service(host.name, host.address, PORT)]
+    until("nginx uses the backends that the agent had saved", lambda: all_use({"web-1", "web-2"}, fronts))
     # The shell's own connection would hold up the drain if the agent could not tell it from those of nginx.
     host.sh("exec 3<>/dev/tcp/10.1.1.1/80; phalanx drain web-1 --wait 60 --strict")
-    expect(all_use({"web-2"}, [host], PORT), "nginx obeys the drain")
+    expect(all_use({"web-2"}, fronts), "nginx obeys the drain")
     host.sh("systemctl restart nginx; systemctl reload phalanx-agent; phalanx undrain web-1 --wait 60")
-    until("web-1 is back", lambda: all_use({"web-1", "web-2"}, [host], PORT))
+    until("web-1 is back", lambda: all_use({"web-1", "web-2"}, fronts))
     host.sh("phalanx doctor")
     print("ok  docs/templates.md: the service drains nginx with the drop-in", flush=True)
 

@@ -3,6 +3,7 @@
 import threading
 import time
 from collections.abc import Iterable
+from dataclasses import dataclass
 from http.client import HTTPConnection, HTTPException
 from http.server import BaseHTTPRequestHandler
 from socketserver import ThreadingTCPServer
@@ -22,6 +23,13 @@ class Front(Protocol):
     name: str
     address: str
     port: int
+
+
+@dataclass
+class Service:
+    name: str
+    address: str
+    port: int = 80
 
 
 class Backend(BaseHTTPRequestHandler):

@@ -248,7 +248,7 @@ impl Service {
             }
             Event::SlowJoiner => self.join_slowly().await,
             Event::Crash => {
-                let victim = self.rng.usize(..NODES_MIN + 1);
+                let victim = self.rng.usize(..=NODES_MIN);
                 self.lose_nodes(NODES_MIN + 1, &[victim]).await;
             }
             Event::LostZone => {
