@@ -83,6 +83,7 @@ async fn send_by_datagram(query: &Query, server: SocketAddr) -> Result<DnsRespon
             .filter(|response| response.response_code == ResponseCode::NoError)
     };
     let response = tokio::select! {
+        biased;
         result = exchange(query, server, ConnectionConfig::udp(), false) => result?,
         Some(response) = with_edns => response,
     };
