@@ -269,7 +269,7 @@ socketserver.UDPServer(address, Udp).serve_forever()
 "#;
 
 #[tokio::test]
-async fn failed_queries_over_tcp_do_not_shorten_a_pool_to_a_sample() {
+async fn a_short_datagram_is_followed_only_after_three_failures_of_tcp() {
     if !require("python3", "--version") {
         return;
     }
@@ -279,17 +279,12 @@ async fn failed_queries_over_tcp_do_not_shorten_a_pool_to_a_sample() {
     let settings = format!("dns = 'web.test'\nport = 80\nname-server = '{at}'");
     let agent = start(&desk, "lb-1", "", &source("web", &settings)).await;
     until("all are listed", || pool(&agent, "web").len() == 12).await;
-    let all = listed(&agent, "web");
 
     desk.write("broken", "");
-    until("ten queries have failed", || {
-        desk.log("python3").lines().count() >= 10
-    })
-    .await;
-    assert_eq!(listed(&agent, "web"), all);
-    until_says(&agent, "web", "over TCP").await;
+    until("the pool shrinks", || pool(&agent, "web").len() < 12).await;
+    let failed_queries = desk.log("python3").lines().count();
+    assert!(failed_queries >= 3, "{failed_queries}");
 
-    // A datagram that has none of the twelve shows that they are gone.
     desk.write("moved", "");
     let moved = "web-127.0.2.0-80 web-127.0.2.1-80 web-127.0.2.2-80";
     until_listed(&agent, "web", moved).await;
@@ -321,7 +316,7 @@ async fn a_pool_that_fits_into_a_datagram_is_followed_after_tcp_has_stopped_work
 #[tokio::test]
 async fn the_backends_of_a_source_that_answers_with_samples_are_held() {
     let desk = Desk::new();
-    // Each run prints the next of two backends.
+    // Each run prints the next of two backends, and adds a line to the file of its source.
     desk.write(
         "sample",
         "echo >>$1; echo 127.0.0.1:$((80 + $(wc -l <$1) % 2))",
@@ -333,18 +328,20 @@ async fn the_backends_of_a_source_that_answers_with_samples_are_held() {
     let agent = start(&desk, "lb-1", "", &sources.concat()).await;
 
     let runs = || desk.read("plain").lines().count();
-    until("the samples are recognised", || runs() >= 12).await;
     let drains = || desk.ok(&agent, &["events"]).matches("drain plain-").count();
+    until("the source is followed", || drains() > 0).await;
+    let first_run = runs();
+    until("the samples are recognised", || runs() >= first_run + 30).await;
+
     let drains_before = drains();
     let runs_before = runs();
-    until("more samples have come", || runs() >= runs_before + 4).await;
+    until("more samples have come", || runs() >= runs_before + 6).await;
 
     assert_eq!(drains(), drains_before);
     until_listed(&agent, "plain", "plain-127.0.0.1-80 plain-127.0.0.1-81").await;
     until_listed(&agent, "held", "held-127.0.0.1-80 held-127.0.0.1-81").await;
     let events = desk.ok(&agent, &["events"]);
     assert!(!events.contains("drain held-"), "{events}");
-    assert!(events.contains("drain plain-"), "{events}");
 }
 
 #[tokio::test]

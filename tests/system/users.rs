@@ -98,7 +98,10 @@ impl SharedDesk {
     }
 
     async fn start(&self, socket: &str) -> Agent {
-        let line = format!("agent --config lb-1.toml --socket {socket} --log error");
+        // The service may not write the ready file of the configuration.
+        let ready = format!("run/{}.ready", socket.replace('/', "-"));
+        let line =
+            format!("agent --config lb-1.toml --socket {socket} --ready-file {ready} --log error");
         let process = Process::spawn(&mut self.command(SERVICE, &line));
         let agent = Agent {
             name: "lb-1".into(),

@@ -214,6 +214,10 @@ async fn a_stopped_haproxy_keeps_its_counts_but_no_open_connection() {
     let mut client = peers.client(1);
     let _request = tokio::spawn(async move { client.get("/slow").await });
     peers.both_show("phalanx/ip_fleet", "gpt0", 1).await;
+    // HAProxy counts the connection before its request.
+    peers
+        .both_show("phalanx/ip_fleet", "http_req_rate", 14)
+        .await;
 
     peers.programs[1].stop().await;
     until("the connection has left the sum", || {
