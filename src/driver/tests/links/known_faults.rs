@@ -61,14 +61,14 @@ fn with_low_bandwidth_host(zones: &[usize], round_trip_ms: u64, sim_seed: u64) -
     scene
 }
 
-/// Runs the updates of a scene and some bursts, and panics with the violations of the first bad
-/// run.
-fn assert_no_violation(mut scene: Scene, bursts: usize) {
+/// Runs the updates of a scene and some bursts, and panics at the first violation of this kind. One
+/// scene can show several of the known faults.
+fn assert_no_violation(kind: &str, mut scene: Scene, bursts: usize) {
     for _ in 0..SIM_SEED_COUNT {
         let run = async { Score::measure_writes(&mut scene.bed(), &scene, bursts).await };
         let score = on_paused_time(run);
-        let violations = violations(&scene, &score);
-        assert!(violations.is_empty(), "{violations:?}");
+        let violations = format!("{:?}", violations(&scene, &score));
+        assert!(!violations.contains(kind), "{violations}");
 
         scene.links.sim_seed += 1;
     }
@@ -113,17 +113,18 @@ mod slow {
         scene.dead_zone_size = 12;
 
         let bursts = 0;
-        assert_no_violation(scene, bursts);
+        assert_no_violation("FalseDeath", scene, bursts);
     }
 
     #[test]
     #[should_panic(expected = "FalseDeath")]
     fn large_values_get_no_low_bandwidth_host_declared_dead() {
-        let mut scene = with_low_bandwidth_host(&[2, 4, 2], 50, 4_227);
-        scene.jitter = ms(25);
+        let mut scene = with_low_bandwidth_host(&[2, 2], 20, 8_330);
+        scene.links.kbit = 100_000;
+        scene.loss = 2;
 
         let bursts = 4;
-        assert_no_violation(scene, bursts);
+        assert_no_violation("FalseDeath", scene, bursts);
     }
 
     #[test]
@@ -135,7 +136,7 @@ mod slow {
         scene.loss = 2;
 
         let bursts = 0;
-        assert_no_violation(scene, bursts);
+        assert_no_violation("P99", scene, bursts);
     }
 
     #[test]
@@ -146,6 +147,6 @@ mod slow {
         scene.loss = 2;
 
         let bursts = 4;
-        assert_no_violation(scene, bursts);
+        assert_no_violation("WriteBesideBurst", scene, bursts);
     }
 }
