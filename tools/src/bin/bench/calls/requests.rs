@@ -50,7 +50,6 @@ fn requests(key: &str) -> Vec<(String, Value)> {
         "info",
         "members",
         "stats",
-        "latency",
         "events",
         "roles",
         "balancers",
@@ -100,14 +99,6 @@ fn requests(key: &str) -> Vec<(String, Value)> {
         (
             "drain web-0",
             json!({ "command": "drain", "backend": "web-0" }),
-        ),
-        (
-            "undrain web-0",
-            json!({ "command": "undrain", "backend": "web-0" }),
-        ),
-        (
-            "limits show a",
-            json!({ "command": "show-limit", "key": "a" }),
         ),
     ];
 
