@@ -3,26 +3,25 @@
 
 use std::borrow::Borrow;
 use std::collections::BTreeMap;
-use std::sync::{Arc, RwLock};
+use std::sync::Arc;
 
 use hashbrown::HashTable;
 
-use crate::map::sharded::Sharded;
-use crate::util::sync::{read, write};
+use crate::map::shard_locks::ShardLocks;
 
 type Row<V> = (Arc<str>, Arc<V>);
 /// A hash table whose caller supplies the hashes, so that one hash of a key finds both its shard
 /// and its row.
-type Shard<V> = RwLock<HashTable<Row<V>>>;
+type Shard<V> = HashTable<Row<V>>;
 
 pub(crate) struct Views<V> {
-    shards: Sharded<Shard<V>>,
+    shards: ShardLocks<Shard<V>>,
 }
 
 impl<V> Default for Views<V> {
     fn default() -> Self {
         Self {
-            shards: Sharded::default(),
+            shards: ShardLocks::default(),
         }
     }
 }
@@ -31,7 +30,8 @@ impl<V> Views<V> {
     #[inline]
     pub(crate) fn get(&self, key: &str) -> Option<Arc<V>> {
         let (hash, shard) = self.shards.locate(key);
-        read(shard)
+        shard
+            .read()?
             .find(hash, has_key(key))
             .map(|(_, view)| Arc::clone(view))
     }
@@ -39,8 +39,8 @@ impl<V> Views<V> {
     /// Calls `inspect` with a key's view. It runs under the lock of the shard, so it must be quick.
     pub(crate) fn with_view<R>(&self, key: &str, inspect: impl FnOnce(Option<&V>) -> R) -> R {
         let (hash, shard) = self.shards.locate(key);
-        let rows = read(shard);
-        let row = rows.find(hash, has_key(key));
+        let rows = shard.read();
+        let row = rows.as_ref().and_then(|rows| rows.find(hash, has_key(key)));
         inspect(row.map(|(_, view)| view.borrow()))
     }
 
@@ -53,13 +53,15 @@ impl<V> Views<V> {
         on_access: impl FnOnce(&V),
     ) -> Arc<V> {
         let (hash, shard) = self.shards.locate(key);
-        if let Some((_, stored)) = read(shard).find(hash, has_key(key)) {
+        if let Some(rows) = shard.read()
+            && let Some((_, stored)) = rows.find(hash, has_key(key))
+        {
             on_access(stored);
             return Arc::clone(stored);
         }
 
         let key: Arc<str> = key.into();
-        let mut shard = write(shard);
+        let mut shard = shard.write();
         let entry = shard.entry(hash, has_key(&key), |row| self.row_hash(row));
         let make_row = || (Arc::clone(&key), Arc::new(make(key)));
         let (_, stored) = entry.or_insert_with(make_row).into_mut();
@@ -70,7 +72,9 @@ impl<V> Views<V> {
     /// Removes a key's view if it is obsolete.
     pub(crate) fn remove_if(&self, key: &str, is_obsolete: impl FnOnce(&V) -> bool) {
         let (hash, shard) = self.shards.locate(key);
-        let mut rows = write(shard);
+        let Some(mut rows) = shard.write_if_used() else {
+            return;
+        };
         let Ok(entry) = rows.find_entry(hash, has_key(key)) else {
             return;
         };
@@ -83,8 +87,8 @@ impl<V> Views<V> {
 
     /// Removes the views for which `is_retained` returns `false`.
     pub(crate) fn retain(&self, is_retained: impl Fn(&Arc<V>) -> bool) {
-        for shard in self.shards.all() {
-            write(shard).retain(|(_, view)| is_retained(view));
+        for mut rows in self.shards.all().filter_map(|shard| shard.write_if_used()) {
+            rows.retain(|(_, view)| is_retained(view));
         }
     }
 
@@ -97,17 +101,18 @@ impl<V> Views<V> {
 
         let (hash, shard) = self.shards.locate(key);
         let row = (Arc::clone(key), Arc::clone(view));
-        let mut rows = write(shard);
+        let mut rows = shard.write();
         let entry = rows.entry(hash, has_key(key), |row| self.row_hash(row));
         entry.insert(row);
     }
 
     pub(crate) fn all(&self) -> BTreeMap<String, Arc<V>> {
         let mut all = BTreeMap::new();
-        for shard in self.shards.all() {
+        for shard in self.shards.all().filter_map(|shard| shard.read()) {
             // The rows are sorted after unlocking: a writer that waits for the lock blocks the
             // readers.
-            let rows: Vec<_> = read(shard).iter().cloned().collect();
+            let rows: Vec<_> = shard.iter().cloned().collect();
+            drop(shard);
             all.extend(rows.into_iter().map(|(key, view)| (key.to_string(), view)));
         }
         all

@@ -67,8 +67,6 @@ pub(super) struct MapEntries<V> {
 #[derive(Default)]
 struct Streams {
     by_id: SmallMap<u64, StreamBacklog>,
-    /// The number of rows that have a value, which `Rows` could only count by locking every shard.
-    entry_count: usize,
     last_id: u64,
     is_closed: bool,
 }
@@ -130,7 +128,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> TypedEntries for MapEntries<T>
     }
 
     fn is_empty(&self) -> bool {
-        lock(&self.streams).entry_count == 0 && self.unreadable_count() == 0
+        self.rows.len() == 0 && self.unreadable_count() == 0
     }
 
     fn close(&self) {
@@ -181,11 +179,6 @@ impl<V> MapEntries<V> {
 
         // `row` now contains the previous row.
         let was_present = row.value.is_some();
-        if is_present && !was_present {
-            streams.entry_count += 1;
-        } else if was_present && !is_present {
-            streams.entry_count -= 1;
-        }
         self.update_unreadable_count(row.is_unreadable(), is_unreadable);
 
         // A stream reports nothing for a key that has a value neither before nor after.

@@ -6,8 +6,8 @@
 //!
 //! A `replica` decodes the changes of one type, and performs the application's writes. `entries`
 //! reports the changes to the streams, and `node_entries` hides the entries of departed nodes.
-//! `open_maps` lists a node's maps, and `feed` runs their thread. The tables of `lb` use `feed` and
-//! `sharded` too.
+//! `open_maps` lists a node's maps, and `feed` runs their thread. The tables of `lb` use `feed`,
+//! `sharded` and `shard_locks` too.
 
 mod changes;
 mod deadlines;
@@ -18,6 +18,7 @@ mod open_maps;
 mod per_node;
 mod replica;
 mod rows;
+pub(crate) mod shard_locks;
 pub(crate) mod sharded;
 mod shared;
 #[cfg(test)]

@@ -16,7 +16,7 @@ use crate::util::sync::{lock, read, write};
 use crate::{Error, StateType, util::small_map::SmallMap};
 
 /// The maximum number of idle maps that stay open, for an application that opens an empty map for
-/// each request. Each has about 25 kB, and costs every write a comparison.
+/// each request. Each has at least 1 kB, and costs every write a comparison.
 const IDLE_MAX: usize = 16;
 
 /// The maps by name and by the application's type.

@@ -1,16 +1,16 @@
 //! The rows of a map by key. A change briefly locks one of many shards, so readers never wait for a
 //! writer's other work.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-use std::sync::{Arc, RwLock};
 use std::{any::Any, collections::BTreeMap, num::NonZeroU64};
 
 use hashbrown::HashTable;
 use smol_str::SmolStr;
 
 use super::feed::MonoTime;
-use super::sharded::{Sharded, shard_index};
-use crate::util::sync::{read, write};
+use super::shard_locks::ShardLocks;
+use super::sharded::shard_index;
 
 /// The ratio of capacity to rows above which a shard shrinks.
 const SPARSE_CAPACITY_FACTOR: usize = 8;
@@ -115,7 +115,7 @@ impl MapRow<dyn Any + Send + Sync> {
 }
 
 pub(super) struct Rows<V> {
-    shards: Sharded<RwLock<RowShard<V>>>,
+    shards: ShardLocks<RowShard<V>>,
     value_count: ValueCount,
 }
 
@@ -177,7 +177,7 @@ impl Expiries {
 impl<V> Default for Rows<V> {
     fn default() -> Self {
         Self {
-            shards: Sharded::default(),
+            shards: ShardLocks::default(),
             value_count: ValueCount::default(),
         }
     }
@@ -197,31 +197,34 @@ impl<V> Rows<V> {
     #[inline]
     pub(super) fn get(&self, key: &str) -> Option<Arc<V>> {
         let (hash, shard) = self.shards.locate(key);
-        read(shard).value(hash, key).cloned()
+        shard.read()?.value(hash, key).cloned()
     }
 
     pub(super) fn contains_key(&self, key: &str) -> bool {
         let (hash, shard) = self.shards.locate(key);
-        read(shard).value(hash, key).is_some()
+        shard
+            .read()
+            .is_some_and(|shard| shard.value(hash, key).is_some())
     }
 
     /// Whether a key has a value, and the expiry of its record.
     #[inline]
     pub(super) fn presence(&self, key: &str) -> (bool, Expiry) {
         let (hash, shard) = self.shards.locate(key);
-        let shard = read(shard);
-        let Some(row) = shard.find(hash, key) else {
-            return (false, Expiry::NEVER);
-        };
+        if let Some(shard) = shard.read()
+            && let Some(row) = shard.find(hash, key)
+        {
+            let expiry = shard.expiries.get(row.head_index as usize);
+            return (row.value.is_some(), expiry);
+        }
 
-        let expiry = shard.expiries.get(row.head_index as usize);
-        (row.value.is_some(), expiry)
+        (false, Expiry::NEVER)
     }
 
     /// Applies `MapRow::swap_if_later` to the row of a key.
     pub(super) fn swap_if_later(&self, key: &str, row: &mut MapRow<V>, source: RowSource) -> bool {
         let (hash, shard) = self.shards.locate(key);
-        let shard = &mut *write(shard);
+        let shard = &mut *shard.write();
         let must_keep = row.must_keep(source);
 
         let (head, indexed, expiries) = shard.find_or_add(hash, key);
@@ -260,10 +263,11 @@ impl<V> Rows<V> {
 
     pub(super) fn all(&self) -> BTreeMap<String, Arc<V>> {
         let mut entries = BTreeMap::new();
-        for shard in self.shards.all() {
+        for shard in self.shards.all().filter_map(|shard| shard.read()) {
             // The rows are sorted after the lock is released, because a writer that waits for the
             // lock blocks the readers.
-            let rows = read(shard).clone_entries();
+            let rows = shard.clone_entries();
+            drop(shard);
             entries.extend(rows.into_iter().map(|(key, value)| (key.into(), value)));
         }
         entries
@@ -285,7 +289,10 @@ impl<V> Rows<V> {
 
     /// The keys of a shard's rows whose sequence numbers are below a limit.
     pub(super) fn keys_in(&self, shard: usize, sequence_limit: u64) -> Vec<SmolStr> {
-        let shard = read(&self.shards.all()[shard]);
+        let Some(shard) = self.shards.at(shard).read() else {
+            return Vec::new();
+        };
+
         shard
             .heads
             .iter()

@@ -8,14 +8,15 @@ use siphasher::sip::SipHasher13;
 /// cheap to copy.
 pub(super) const SHARDS: usize = 256;
 
-pub(crate) struct Sharded<T> {
+/// Several shards may share one `T`, if there are fewer of those.
+pub(crate) struct Sharded<T, const LEN: usize = SHARDS> {
     shards: Vec<T>,
     /// The hasher has a secret key, since clients choose the names. It hashes a string in one call,
     /// which the standard library's hasher cannot.
     hasher: SipHasher13,
 }
 
-impl<T: Default> Default for Sharded<T> {
+impl<T: Default, const LEN: usize> Default for Sharded<T, LEN> {
     fn default() -> Self {
         let random = RandomState::new();
         let first_key = random.hash_one(0);
@@ -23,18 +24,18 @@ impl<T: Default> Default for Sharded<T> {
         let hasher = SipHasher13::new_with_keys(first_key, second_key);
 
         Self {
-            shards: std::iter::repeat_with(T::default).take(SHARDS).collect(),
+            shards: std::iter::repeat_with(T::default).take(LEN).collect(),
             hasher,
         }
     }
 }
 
-impl<T> Sharded<T> {
+impl<T, const LEN: usize> Sharded<T, LEN> {
     /// Returns a key's hash and its shard.
     #[inline]
     pub(crate) fn locate(&self, key: &str) -> (u64, &T) {
         let hash = self.hasher.hash(key.as_bytes());
-        (hash, &self.shards[shard_index(hash)])
+        (hash, &self.shards[shard_index(hash) % LEN])
     }
 
     pub(crate) fn shard_for(&self, key: &str) -> &T {

@@ -11,9 +11,10 @@ mod pattern;
 #[cfg(test)]
 mod tests;
 
-use std::sync::{Arc, RwLock};
+use std::sync::{Arc, PoisonError};
 use std::{cmp::Reverse, collections::BTreeMap, fmt};
 
+use crossbeam_utils::sync::ShardedLock;
 use serde::{Deserialize, Serialize};
 
 pub use self::address::client_key;
@@ -23,7 +24,6 @@ use crate::lb::list::{DecodedEntry, ListEntry, SharedList};
 use crate::lb::table::{AttachedTable, TableLogic};
 use crate::lb::{Change, ChangeStream, record_check, validate};
 use crate::util::display;
-use crate::util::sync::{read, write};
 use crate::{
     Cluster, Error, StateType, Subscription, SyncableState, Value, types::built_in::BuiltIn,
     util::small_map::SmallMap,
@@ -132,7 +132,7 @@ impl TryFrom<RuleRecord> for LimitRule {
 
 impl ListEntry for LimitRule {
     type PriorState = ();
-    type Index = Arc<RwLock<RuleIndex>>;
+    type Index = Arc<ShardedLock<RuleIndex>>;
 
     const TYPE: StateType = TYPE;
 
@@ -142,7 +142,8 @@ impl ListEntry for LimitRule {
         _: Option<&Self>,
         new: Option<&Self>,
     ) {
-        write(index).set(name, new);
+        let mut index = index.write().unwrap_or_else(PoisonError::into_inner);
+        index.set(name, new);
     }
 
     fn read(record: &SyncableState, _: bool, (): &mut ()) -> Result<DecodedEntry<Self>, Error> {
@@ -365,7 +366,7 @@ fn select_applying(mut matching: Vec<NamedRule>) -> Vec<NamedRule> {
 #[derive(Clone)]
 pub struct LimitRules {
     table: Arc<AttachedTable<SharedList<LimitRule>>>,
-    index: Arc<RwLock<RuleIndex>>,
+    index: Arc<ShardedLock<RuleIndex>>,
 }
 
 impl fmt::Debug for LimitRules {
@@ -431,7 +432,7 @@ impl LimitRules {
     /// literal text comes first.
     #[must_use]
     pub fn matching(&self, key: impl AsRef<str>) -> Vec<(Arc<str>, Arc<LimitRule>)> {
-        let mut rules = read(&self.index).matching(key.as_ref());
+        let mut rules = self.by_specificity(key.as_ref());
         rules.retain(|(_, rule)| !rule.dry_run);
         rules
     }
@@ -446,7 +447,7 @@ impl LimitRules {
     /// tie a pattern without wildcards wins, and then that of the first rule by name.
     #[must_use]
     pub fn applying(&self, key: impl AsRef<str>) -> Vec<(Arc<str>, Arc<LimitRule>)> {
-        select_applying(read(&self.index).matching(key.as_ref()))
+        select_applying(self.by_specificity(key.as_ref()))
     }
 
     /// Calls `callback` with every change of a rule, in order, on a dedicated thread.
@@ -466,6 +467,11 @@ impl LimitRules {
     #[must_use]
     pub fn unreadable(&self) -> u64 {
         self.table.with_state(TableLogic::unreadable)
+    }
+
+    fn by_specificity(&self, key: &str) -> Vec<NamedRule> {
+        let index = self.index.read().unwrap_or_else(PoisonError::into_inner);
+        index.matching(key)
     }
 }
 
