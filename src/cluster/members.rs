@@ -90,6 +90,8 @@ impl Cluster {
     /// start. A [new configuration](Self::update_config) keeps the tags that this call has added or
     /// changed.
     ///
+    /// After a change, those of the next 20 ms share one announcement. So peers may skip a value.
+    ///
     /// # Errors
     /// - [`Error::TooLarge`] if there are more than 64 tags, or more than 4 KiB in all.
     /// - [`Error::InvalidKey`] if a tag's name is empty.

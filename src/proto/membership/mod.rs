@@ -28,6 +28,8 @@ pub(super) struct Swim {
     pub(super) report_limit: table::rate_limit::RateLimit,
     suspicion_limit: table::rate_limit::RateLimit,
     own_claim: local_node::own_claim::ClaimSigning,
+    /// Until this time, a change of the tags waits for further ones.
+    tags_interval_end: Time,
     refutation: local_node::refutation::Refutation,
     epoch_guard: local_node::epoch::EpochGuard,
     pub(super) leave: local_node::leave::Leave,
@@ -55,6 +57,7 @@ impl Swim {
             report_limit: table::rate_limit::RateLimit::for_reports(),
             suspicion_limit: table::rate_limit::RateLimit::for_suspicions(),
             own_claim: local_node::own_claim::ClaimSigning::default(),
+            tags_interval_end: now,
             refutation: local_node::refutation::Refutation::default(),
             epoch_guard: local_node::epoch::EpochGuard::default(),
             leave: local_node::leave::Leave::default(),

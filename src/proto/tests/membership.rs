@@ -572,6 +572,31 @@ fn tags_spread_as_a_claim() {
 }
 
 #[test]
+fn a_burst_of_tags_spreads_its_first_and_its_last_claim() {
+    let mut a = core("a");
+    let mut b = core("b");
+    connect(&mut a, &mut b, at(0));
+    drain(&mut a);
+    drain(&mut b);
+
+    for load in 1..=100 {
+        b.set_tags([("load".into(), load.to_string())].into(), at(1));
+    }
+    assert_eq!(b.local_node().tags["load"], "100");
+
+    for ms in 2..=22 {
+        b.handle_timeout(at(ms));
+        for (_, bytes) in sent(&drain(&mut b)) {
+            a.handle_message(&id("b"), &bytes, at(ms));
+        }
+    }
+
+    assert_eq!(a.node(&id("b")).unwrap().tags["load"], "100");
+    let update = (EventKind::NodeUpdate, "b".into());
+    assert_eq!(events(&drain(&mut a)), [update.clone(), update]);
+}
+
+#[test]
 fn a_leave_ends_once_it_is_acknowledged_and_after_two_seconds_anyway() {
     let mut a = core("a");
     let mut b = core("b");

@@ -19,6 +19,9 @@ const SIGN_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The time after which a slow key's missing answer counts as a failure. It counts again after each
 /// further timeout, and the request is not withdrawn.
 const SIGN_TIMEOUT: Duration = Duration::from_secs(3);
+/// Further changes of the tags within this time share one claim. Every peer verifies each claim, and
+/// accepts only `limits::MEMBER_REPORTS` of them.
+const TAGS_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The progress of signing the claim with a slow key: one that the host calls asynchronously.
 /// `Timer::Sign` is set for as long as the current claim is unsigned.
@@ -199,11 +202,29 @@ impl Protocol {
             return;
         }
 
-        self.update_claim(|body| {
-            body.tags = tags;
-            body.incarnation = body.incarnation.saturating_add(1);
-        });
+        self.cx
+            .members
+            .update(&self.me, self.cx.now.time, |member| {
+                member.body.tags = tags;
+                member.body.incarnation = member.body.incarnation.saturating_add(1);
+            });
+        self.publish_tags();
         self.emit_member_event(EventKind::NodeUpdate, &self.me.clone(), "its tags were set");
+    }
+
+    /// Publishes the claim now, or at the end of the interval that an earlier change has begun.
+    fn publish_tags(&mut self) {
+        let now = self.cx.now.time;
+        let interval_end = self.swim.tags_interval_end;
+
+        // A slow key signs one claim at a time anyway.
+        if now < interval_end && !self.crypto.is_slow() {
+            self.cx.io.timers.set_at_latest(Timer::Sign, interval_end);
+            return;
+        }
+
+        self.swim.tags_interval_end = now + TAGS_INTERVAL;
+        self.publish_claim();
     }
 
     /// Tells the members that this node has applied the cluster's state, and takes jobs.
