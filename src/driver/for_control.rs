@@ -9,17 +9,42 @@ use super::{
         change_queue::ChangeReader,
     },
 };
-use crate::{ClusterEvent, StateType};
+use crate::{ClusterEvent, StateType, SyncableState};
+
+/// The most changes that wait for a client. A stalled client then costs about 7 MB, beside the
+/// values.
+const CLIENT_QUEUE_CAPACITY_MAX: usize = 16_384;
 
 impl Driver {
-    /// Watches a type for a client that discards its copy after `Lagged`.
+    /// Watches a type for a client that discards its copy after `Lagged`, and lists the type again.
+    /// Up to the number of records, it is cheaper to queue the changes.
     pub(crate) fn watch_for_client(self: &Arc<Self>, state_type: &StateType) -> StateStream {
-        StateStream::new(
-            self,
-            state_type,
-            DEFAULT_QUEUE_CAPACITY,
-            ChangeReader::Client,
-        )
+        let size = self.read_core(|core| core.as_store().size_of(state_type));
+        let record_count = size.unwrap_or_default().records;
+        let capacity = record_count.clamp(DEFAULT_QUEUE_CAPACITY, CLIENT_QUEUE_CAPACITY_MAX);
+
+        StateStream::new(self, state_type, capacity, ChangeReader::Client)
+    }
+
+    /// Returns the type, or its other kind (shared or per-node) if only that has records.
+    pub(crate) fn stored_kind_of(&self, state_type: StateType) -> StateType {
+        let other_kind = state_type.with_other_kind();
+        let has_only_other_kind = self.read_core(|core| {
+            let store = core.as_store();
+            !store.has_live_records(&state_type) && store.has_live_records(&other_kind)
+        });
+
+        if has_only_other_kind == Some(true) {
+            other_kind
+        } else {
+            state_type
+        }
+    }
+
+    /// The visible records under a key. A per-node type has one for each source.
+    pub(crate) fn records_under(&self, state_type: &StateType, key: &str) -> Vec<SyncableState> {
+        self.read_core(|core| core.records_under(state_type, key))
+            .unwrap_or_default()
     }
 
     /// The store's size in percent of its limit, and a description of its largest types.

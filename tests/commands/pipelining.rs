@@ -69,6 +69,29 @@ async fn answers_keep_their_order_and_wait_for_no_later_request_and_their_writes
 }
 
 #[tokio::test]
+async fn a_burst_does_not_make_a_watch_list_a_larger_type_again() {
+    const RECORDS: usize = 6_000;
+    const BURST: usize = 5_000;
+
+    let desk = Desk::new();
+    let agent = desk.start("lb-1", &[]).await;
+    answers(&agent, &sets(0..RECORDS), RECORDS).await;
+
+    let mut watcher = agent.connect();
+    let watch = json!({ "command": "watch", "state_type": "t", "complete": true });
+    watcher.say(format!("{watch}\n").as_bytes());
+    while watcher.line()["item"]["kind"] != "complete" {}
+
+    let new_numbers = RECORDS..RECORDS + BURST;
+    answers(&agent, &sets(new_numbers.clone()), BURST).await;
+
+    for number in new_numbers {
+        let line = watcher.line();
+        assert_eq!(line["item"]["record"]["value"], number, "{line}");
+    }
+}
+
+#[tokio::test]
 async fn a_client_that_never_reads_is_stopped_and_holds_up_no_drain() {
     let desk = Desk::new();
     let agent = desk.start("lb-1", &[]).await;

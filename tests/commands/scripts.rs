@@ -133,3 +133,13 @@ async fn a_command_of_the_agent_cannot_notify_systemd_in_its_name() {
     until("the command has run", || desk.path("variables").exists()).await;
     assert!(!desk.read("variables").contains("NOTIFY_SOCKET"));
 }
+
+#[tokio::test]
+async fn a_limit_hides_no_shared_record_that_is_asked_for_by_its_key() {
+    let desk = Desk::new();
+    let agent = desk.start("lb-1", &[]).await;
+    desk.ok(&agent, &["set", "t", "k", "v"]);
+
+    let value = desk.ok(&agent, &["get", "t", "k", "--limit", "0"]);
+    assert_eq!(value.trim(), "v");
+}

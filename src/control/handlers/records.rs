@@ -1,8 +1,8 @@
 //! Handlers for the control requests that read, list and remove records.
 
-use std::{collections::BTreeSet, io, mem::take};
+use std::{collections::HashSet, io, mem::take};
 
-use serde_json::{Map, Value, json};
+use serde_json::{Map, json};
 use tokio::{sync::mpsc, task::spawn_blocking};
 
 use crate::{
@@ -10,11 +10,12 @@ use crate::{
     control::{
         Service,
         messages::{
-            json::{millis, record_row},
-            node_answers::{RecordRemoval, RecordRow, ScanEnd, TypeList, TypeRow},
+            json::record_row,
+            node_answers::{RecordRemoval, ScanEnd, TypeList, TypeRow},
+            record_lines::LineBuffer,
             refusal::Refusal,
         },
-        server::connection::{ControlClient, item, line, success},
+        server::connection::{ControlClient, success},
     },
 };
 
@@ -29,9 +30,7 @@ pub(super) fn type_by_name(cluster: &Cluster, name: &str) -> StateType {
         return declared;
     }
 
-    let mut stored_types = cluster.state_types().into_keys();
-    let stored = stored_types.find(|state_type| state_type.as_str() == name);
-    stored.unwrap_or_else(|| name.into())
+    cluster.driver().stored_kind_of(name.into())
 }
 
 pub(super) fn types(service: &Service) -> TypeList {
@@ -79,48 +78,47 @@ pub(super) async fn get(
     client: &mut ControlClient,
 ) -> io::Result<()> {
     let state_type = type_by_name(service.cluster(), state_type);
-    if let Some(key) = &key
-        && !state_type.is_per_node()
-    {
-        return get_shared(service, &state_type, key, client).await;
+    if let Some(key) = key {
+        let lines = lines_under_key(service, &state_type, &key, limit);
+        return client.send_lines(&lines.bytes).await;
     }
 
-    let to_line = move |record: SyncableState| {
-        let is_match = key.as_ref().is_none_or(|key| record.key == *key);
-        is_match.then(|| item(&row_with_age(&record)))
+    let listing = Listing {
+        state_type,
+        limit,
+        is_listed: |_: &SyncableState| true,
+        push_line: LineBuffer::push_record,
     };
-    scan(service, state_type, limit, to_line, client).await
+    scan(service, listing, client).await
 }
 
-/// Sends the record of a shared type. A key has at most one, so no scan is needed.
-async fn get_shared(
+/// The whole answer about one key. It has one record, or one for each node, so no scan is needed.
+fn lines_under_key(
     service: &Service,
     state_type: &StateType,
     key: &str,
-    client: &mut ControlClient,
-) -> io::Result<()> {
+    limit: usize,
+) -> LineBuffer {
+    let per_node = state_type.is_per_node();
     let is_state_missing = service.is_missing_state();
-    let record = service.cluster().get(state_type, key);
-    if let Some(record) = &record {
-        client.send(&item(&row_with_age(record))).await?;
+    let records = service.cluster().driver().records_under(state_type, key);
+
+    // A shared type's only record is no list that a limit could shorten.
+    let limit = if per_node { limit } else { usize::MAX };
+
+    let mut lines = LineBuffer::default();
+    for record in records.iter().take(limit) {
+        lines.push_record(record);
     }
 
     let end = ScanEnd {
-        count: usize::from(record.is_some()),
-        more: false,
-        per_node: false,
-        lacks_state: is_state_missing && record.is_none(),
+        count: records.len().min(limit),
+        more: records.len() > limit,
+        per_node,
+        lacks_state: is_state_missing && (per_node || records.is_empty()),
     };
-    client.send(&success(json!(end))).await
-}
-
-/// A record with its age, according to its writer's clock.
-fn row_with_age(record: &SyncableState) -> RecordRow {
-    let age = millis(record.timestamp.elapsed().unwrap_or_default());
-    RecordRow {
-        age: Some(age),
-        ..record_row(record)
-    }
+    lines.push(&success(json!(end)));
+    lines
 }
 
 pub(super) async fn keys(
@@ -130,36 +128,41 @@ pub(super) async fn keys(
     limit: usize,
     client: &mut ControlClient,
 ) -> io::Result<()> {
-    let mut sent_keys = BTreeSet::new(); // a per-node type repeats a key for each node
-    let to_line = move |record: SyncableState| {
-        if !record.key.starts_with(&prefix) {
-            return None;
-        }
-
-        let is_new = sent_keys.insert(record.key.clone());
-        is_new.then(|| item(&record.key))
+    let mut sent_keys = HashSet::new(); // a per-node type repeats a key for each node
+    let is_listed = move |record: &SyncableState| {
+        record.key.starts_with(&prefix) && sent_keys.insert(record.key.clone())
     };
 
-    let state_type = type_by_name(service.cluster(), state_type);
-    scan(service, state_type, limit, to_line, client).await
+    let listing = Listing {
+        state_type: type_by_name(service.cluster(), state_type),
+        limit,
+        is_listed,
+        push_line: LineBuffer::push_key,
+    };
+    scan(service, listing, client).await
 }
 
-/// Scans a table on a blocking thread, since it may be large, and sends the lines that `to_line`
-/// returns.
-async fn scan(
-    service: &Service,
+/// The records that a scan sends, and the form of their lines.
+struct Listing<F> {
     state_type: StateType,
     limit: usize,
-    to_line: impl FnMut(SyncableState) -> Option<Value> + Send + 'static,
+    is_listed: F,
+    push_line: fn(&mut LineBuffer, &SyncableState),
+}
+
+/// Scans a table on a blocking thread, since it may be large, and sends the lines.
+async fn scan(
+    service: &Service,
+    listing: Listing<impl FnMut(&SyncableState) -> bool + Send + 'static>,
     client: &mut ControlClient,
 ) -> io::Result<()> {
     let (sender, mut chunks) = mpsc::channel(BUFFERED_CHUNKS_MAX);
-    let per_node = state_type.is_per_node();
+    let per_node = listing.state_type.is_per_node();
 
     // Read before the scan, since the first sync may end during it.
     let is_state_missing = service.is_missing_state();
     let cluster = service.cluster().clone();
-    let task = spawn_blocking(move || queue_lines(&cluster, &state_type, limit, to_line, &sender));
+    let task = spawn_blocking(move || queue_lines(&cluster, listing, &sender));
 
     while let Some(chunk) = chunks.recv().await {
         client.send_lines(&chunk).await?;
@@ -175,27 +178,28 @@ async fn scan(
     client.send(&success(json!(end))).await
 }
 
-/// Queues the lines of at most `limit` records. Returns their number, and whether the scan was cut
-/// short, by the limit or because the client has disconnected.
+/// Queues the lines of a listing. Returns their number, and whether the scan was cut short, by the
+/// limit or because the client has disconnected.
 fn queue_lines(
     cluster: &Cluster,
-    state_type: &StateType,
-    limit: usize,
-    to_line: impl FnMut(SyncableState) -> Option<Value>,
+    listing: Listing<impl FnMut(&SyncableState) -> bool>,
     sender: &mpsc::Sender<Vec<u8>>,
 ) -> (usize, bool) {
-    let mut items = cluster.records(state_type).filter_map(to_line).fuse();
+    let all_records = cluster.records(&listing.state_type);
+    let mut records = all_records.filter(listing.is_listed).fuse();
     let mut count = 0;
-    let mut chunk = Vec::new();
+    let mut lines = LineBuffer::default();
 
-    for item in items.by_ref().take(limit) {
-        chunk.extend(line(&item));
+    for record in records.by_ref().take(listing.limit) {
+        (listing.push_line)(&mut lines, &record);
         count += 1;
-        if chunk.len() >= CHUNK_LEN_MIN && sender.blocking_send(take(&mut chunk)).is_err() {
+
+        let is_chunk_full = lines.bytes.len() >= CHUNK_LEN_MIN;
+        if is_chunk_full && sender.blocking_send(take(&mut lines.bytes)).is_err() {
             return (count, true);
         }
     }
 
-    let is_disconnected = sender.blocking_send(chunk).is_err();
-    (count, is_disconnected || items.next().is_some())
+    let is_disconnected = sender.blocking_send(lines.bytes).is_err();
+    (count, is_disconnected || records.next().is_some())
 }

@@ -1,5 +1,5 @@
 //! Writes the frequent lines about records straight into a buffer: the answer to `set`, and the
-//! items of a watch.
+//! items of `get`, `keys` and a watch.
 //!
 //! The bytes are the same as with generic serialization through `serde_json::Value`, which sorts
 //! the keys.
@@ -9,7 +9,7 @@ use std::time::SystemTime;
 use serde::Serialize;
 use serde_json::Value;
 
-use super::json::{moment, of_value};
+use super::json::{millis, moment, of_value};
 use crate::{StateChange, SyncableState};
 
 /// Lines that wait to be sent to a client.
@@ -29,6 +29,20 @@ impl LineBuffer {
     pub(in crate::control) fn push_written(&mut self, record: &SyncableState) {
         self.write_raw(r#"{"ok":true,"record":"#);
         self.write_record(record);
+        self.write_raw("}\n");
+    }
+
+    /// Adds a record with its age, according to its writer's clock.
+    pub(in crate::control) fn push_record(&mut self, record: &SyncableState) {
+        let age = millis(record.timestamp.elapsed().unwrap_or_default());
+        self.write_field(r#"{"item":{"age":"#, &age);
+        self.write_raw(",");
+        self.write_record_fields(record);
+        self.write_raw("}}\n");
+    }
+
+    pub(in crate::control) fn push_key(&mut self, record: &SyncableState) {
+        self.write_field(r#"{"item":"#, &record.key);
         self.write_raw("}\n");
     }
 
@@ -55,7 +69,13 @@ impl LineBuffer {
     }
 
     fn write_record(&mut self, record: &SyncableState) {
-        self.write_field(r#"{"key":"#, &record.key);
+        self.write_raw("{");
+        self.write_record_fields(record);
+        self.write_raw("}");
+    }
+
+    fn write_record_fields(&mut self, record: &SyncableState) {
+        self.write_field(r#""key":"#, &record.key);
         self.write_field(r#","source_node":"#, record.source_node.as_str());
         self.write_field(r#","state_type":"#, record.state_type.as_str());
 
@@ -69,7 +89,6 @@ impl LineBuffer {
 
         self.write_field(r#","value":"#, &of_value(&record.value));
         self.write_field(r#","version":"#, &record.version);
-        self.write_raw("}");
     }
 
     fn write_field(&mut self, prefix: &str, value: &(impl Serialize + ?Sized)) {
@@ -85,6 +104,8 @@ impl LineBuffer {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use proptest::prelude::*;
     use serde_json::json;
 
@@ -114,6 +135,18 @@ mod tests {
         let mut generic = LineBuffer::default();
         direct.push_written(&new);
         generic.push(&json!({ "record": record, "ok": true }));
+        direct.push_key(&new);
+        generic.push(&json!({ "item": new.key }));
+
+        // A record from a clock that is ahead has the same age whenever it is listed.
+        let from_future = SyncableState {
+            timestamp: new.timestamp + Duration::from_secs(86_400),
+            ..new.clone()
+        };
+        let mut row_with_age = record_row(&from_future);
+        row_with_age.age = Some(0.into());
+        direct.push_record(&from_future);
+        generic.push(&json!({ "item": row_with_age }));
 
         for (item, change) in [
             (

@@ -4,7 +4,6 @@
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     fmt,
-    ops::RangeInclusive,
     pin::Pin,
     sync::{
         Arc, Mutex, RwLock, Weak,
@@ -33,7 +32,8 @@ struct Watcher {
 /// The queues of all `StateStream`s, by type.
 #[derive(Default)]
 pub(crate) struct Watchers {
-    queues: RwLock<BTreeMap<(StateType, u64), Watcher>>,
+    /// Invariant: each type has a watcher.
+    queues: RwLock<BTreeMap<StateType, BTreeMap<u64, Watcher>>>,
     pub(super) maps: MapQueues,
     last_id: AtomicU64,
     is_closed: AtomicBool,
@@ -66,8 +66,8 @@ impl Watchers {
     pub(super) fn streamed_types(&self) -> BTreeSet<StateType> {
         let queues = read(&self.queues);
         let mut types = BTreeSet::new();
-        for ((state_type, _id), watcher) in &*queues {
-            if !watcher.is_for_table {
+        for (state_type, watchers) in &*queues {
+            if watchers.values().any(|watcher| !watcher.is_for_table) {
                 types.insert(state_type.clone());
             }
         }
@@ -80,15 +80,15 @@ impl Watchers {
         epoch: u64,
         is_recipient: impl Fn(&StateType, &Watcher) -> bool,
     ) {
-        let queues = read(&self.queues);
-        if queues.is_empty() {
-            return;
-        }
         let Some(state_type) = change.record().map(|record| &record.state_type) else {
             return;
         };
+        let queues = read(&self.queues);
+        let Some(watchers) = queues.get(state_type) else {
+            return;
+        };
 
-        for (_, watcher) in queues.range(key_range(state_type)) {
+        for watcher in watchers.values() {
             if is_recipient(state_type, watcher) {
                 let mut queue = lock(&watcher.queue);
                 queue.push_change(change, epoch, self.readers_have_old_records.load(SeqCst));
@@ -108,16 +108,17 @@ impl Watchers {
         matches_type: impl Fn(&StateType) -> bool,
     ) {
         let queues = read(&self.queues);
-        for ((state_type, _), watcher) in &*queues {
-            if watcher.is_for_table && matches_type(state_type) {
-                lock(&watcher.queue).push(input.clone());
+        for (state_type, watchers) in &*queues {
+            for watcher in watchers.values() {
+                if watcher.is_for_table && matches_type(state_type) {
+                    lock(&watcher.queue).push(input.clone());
+                }
             }
         }
     }
 
     pub(crate) fn is_watching(&self, state_type: &StateType) -> bool {
-        let keys = key_range(state_type);
-        read(&self.queues).range(keys).next().is_some()
+        read(&self.queues).contains_key(state_type)
     }
 
     /// Each watcher's queue length, and its peak since the last call.
@@ -125,6 +126,7 @@ impl Watchers {
     pub(crate) fn take_lengths(&self) -> Vec<(usize, usize)> {
         read(&self.queues)
             .values()
+            .flat_map(BTreeMap::values)
             .map(|watcher| lock(&watcher.queue).take_lengths())
             .collect()
     }
@@ -142,25 +144,35 @@ impl Watchers {
             is_for_table: reader == ChangeReader::Feed,
         };
 
-        write(&self.queues).insert((state_type.clone(), id), watcher);
+        write(&self.queues)
+            .entry(state_type.clone())
+            .or_default()
+            .insert(id, watcher);
         if self.is_closed.load(SeqCst) {
             self.close(); // the watcher was added after the close
         }
         (id, queue)
     }
 
+    fn remove(&self, state_type: &StateType, id: u64) {
+        let mut queues = write(&self.queues);
+        let Some(watchers) = queues.get_mut(state_type) else {
+            return;
+        };
+
+        watchers.remove(&id);
+        if watchers.is_empty() {
+            queues.remove(state_type);
+        }
+    }
+
     pub(crate) fn close(&self) {
         self.is_closed.store(true, SeqCst);
         let queues = std::mem::take(&mut *write(&self.queues));
-        for watcher in queues.values() {
+        for watcher in queues.values().flat_map(BTreeMap::values) {
             lock(&watcher.queue).close();
         }
     }
-}
-
-/// The keys of all watchers of a type.
-fn key_range(state_type: &StateType) -> RangeInclusive<(StateType, u64)> {
-    (state_type.clone(), 0)..=(state_type.clone(), u64::MAX)
 }
 
 /// A stream of a type's records, followed by every change.
@@ -171,8 +183,8 @@ fn key_range(state_type: &StateType) -> RangeInclusive<(StateType, u64)> {
 pub struct StateStream {
     driver: Weak<Driver>,
     watchers: Arc<Watchers>,
-    /// The watched type and the watcher's id, which are its key in `Watchers::queues`.
-    key: (StateType, u64),
+    state_type: StateType,
+    watcher_id: u64,
     queue: Arc<Mutex<ChangeQueue>>,
     is_for_table: bool,
     /// The start of the next page of existing records; `None` after the last.
@@ -195,7 +207,8 @@ impl StateStream {
         let mut stream = Self {
             driver: Arc::downgrade(driver),
             watchers,
-            key: (state_type.clone(), id),
+            state_type: state_type.clone(),
+            watcher_id: id,
             queue,
             is_for_table: reader == ChangeReader::Feed,
             next_page: Some(0),
@@ -205,11 +218,6 @@ impl StateStream {
 
         stream.read_page(); // immediately, however late the first poll comes
         stream
-    }
-
-    fn watched_type(&self) -> &StateType {
-        let (state_type, _id) = &self.key;
-        state_type
     }
 
     /// Replays all existing records.
@@ -275,10 +283,10 @@ impl StateStream {
         page_start: u32,
     ) -> (Vec<(SyncableState, u64)>, Option<u32>) {
         if self.is_for_table {
-            return core.stored_page(self.watched_type(), page_start);
+            return core.stored_page(&self.state_type, page_start);
         }
 
-        let (records, next_start) = core.visible_page(self.watched_type(), page_start);
+        let (records, next_start) = core.visible_page(&self.state_type, page_start);
         let page = records
             .into_iter()
             .map(|record| (record, NO_EPOCH))
@@ -331,14 +339,14 @@ impl Stream for StateStream {
 
 impl Drop for StateStream {
     fn drop(&mut self) {
-        write(&self.watchers.queues).remove(&self.key);
+        self.watchers.remove(&self.state_type, self.watcher_id);
     }
 }
 
 impl fmt::Debug for StateStream {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("StateStream")
-            .field("state_type", self.watched_type())
+            .field("state_type", &self.state_type)
             .finish_non_exhaustive()
     }
 }

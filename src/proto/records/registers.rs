@@ -160,6 +160,21 @@ impl Protocol {
         Some(record)
     }
 
+    /// The visible records under a key. A per-node type has one for each source.
+    #[cfg(all(feature = "control", unix))]
+    pub(crate) fn records_under(&self, state_type: &StateType, key: &str) -> Vec<SyncableState> {
+        if !state_type.is_per_node() || !self.store.is_replicated(state_type) {
+            return Vec::from_iter(self.get(state_type, key));
+        }
+
+        self.store
+            .live_records_by_source(state_type, key)
+            .into_iter()
+            .filter(|(record, epoch)| self.is_visible(state_type, &record.source_node, *epoch))
+            .map(|(record, _)| record)
+            .collect()
+    }
+
     /// The records, whether or not they are visible.
     pub(crate) fn as_store(&self) -> &Store {
         &self.store
