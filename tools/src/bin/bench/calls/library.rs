@@ -1,12 +1,14 @@
 //! Times the library's calls, on one thread and on two.
 
 use std::{
+    future::pending,
     hint::black_box,
     thread,
     time::{Duration, Instant},
 };
 
 use phalanx::{
+    jobs::{Job, Jobs},
     lb::{
         Counters,
         conntrack::{Conntrack, Flow, FlowKey},
@@ -26,13 +28,14 @@ const BATCH_LEN_MAX: usize = 1_024;
 
 pub(super) fn measure(scene: &Scene, runtime: &Runtime) -> Fallible<()> {
     println!(
-        "{:34}{:>12}{:>12}{:>8}",
+        "{:42}{:>12}{:>12}{:>8}",
         "ns a call", "1 thread", "2 threads", "ratio"
     );
     members(scene);
     backends(scene, runtime)?;
     traffic(scene)?;
     round_trips(scene, runtime)?;
+    jobs(scene, runtime)?;
     state(scene)
 }
 
@@ -47,6 +50,9 @@ fn members(scene: &Scene) {
     row("is_synced", |_| node.is_synced());
     row("members, then is_mine", |n| {
         node.members().is_mine(scene.key(n))
+    });
+    row("members, then worker", |n| {
+        node.members().worker(scene.key(n)).is_some()
     });
     row("alive_nodes", |_| node.alive_nodes());
     row("node_id", |_| node.node_id());
@@ -63,6 +69,12 @@ fn backends(scene: &Scene, runtime: &Runtime) -> Fallible<()> {
 
     row("Pool::pick", |_| pool.pick());
     row("Pool::pick_by", |n| pool.pick_by(scene.key(n)));
+    let careful_pool = pool.clone().prefer_zone().slow_start(MINUTE);
+    row("Pool::pick, zone and slow start", |_| careful_pool.pick());
+    row("Fleet::takes_requests", |n| {
+        fleet.takes_requests(scene.backend(n))
+    });
+    row("Fleet::try_open", |n| fleet.try_open(scene.backend(n)));
     row("HealthTable::is_usable", |n| {
         fleet.health().is_usable(scene.backend(n))
     });
@@ -127,6 +139,29 @@ fn round_trips(scene: &Scene, runtime: &Runtime) -> Fallible<()> {
     Ok(())
 }
 
+/// A peer runs the job.
+fn jobs(scene: &Scene, runtime: &Runtime) -> Fallible<()> {
+    let jobs_at_peer = Jobs::attach(&scene.peer, "bench")?;
+    let worker =
+        runtime.spawn(async move { jobs_at_peer.run(["job"], answer_all, pending()).await });
+
+    let jobs = Jobs::attach(&scene.node, "bench")?;
+    runtime.block_on(jobs.request("job", "", LIMIT))?;
+    row("Jobs::request", |_| {
+        runtime.block_on(jobs.request("job", "", LIMIT))
+    });
+
+    worker.abort();
+    Ok(())
+}
+
+async fn answer_all(mut job: Job) -> Fallible<()> {
+    while let Some(request) = job.next_request().await {
+        request.answer("");
+    }
+    Ok(())
+}
+
 fn state(scene: &Scene) -> Fallible<()> {
     let node = &scene.node;
     let map = node.map::<u64>("map")?;
@@ -145,6 +180,9 @@ fn state(scene: &Scene) -> Fallible<()> {
     row("next_version", |_| node.next_version());
     row("Map::insert", |n| map.insert(scene.key(n), &(n as u64)));
     row("broadcast", |n| node.broadcast("plain", scene.key(n), &n));
+    row("set_tags", |n| {
+        node.set_tags([("load".into(), n.to_string())].into())
+    });
     Ok(())
 }
 
@@ -158,7 +196,7 @@ fn row<T>(name: &str, call: impl Fn(usize) -> T + Sync) {
     });
 
     println!(
-        "{name:34}{alone:12.0}{together:12.0}{:8.1}",
+        "{name:42}{alone:12.0}{together:12.0}{:8.1}",
         together / alone
     );
 }

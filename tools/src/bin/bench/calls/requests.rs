@@ -19,6 +19,9 @@ use crate::Fallible;
 /// The time that the peers get for the writes of the library's rows.
 const REST: Duration = Duration::from_secs(2);
 
+/// The words of a command, with the request that does its work.
+type Step = (String, Value);
+
 pub(super) fn measure(scene: &Scene, runtime: &Runtime, program: Option<&Path>) -> Fallible<()> {
     let dir = tempfile::tempdir()?;
     let socket = dir.path().join("control.sock");
@@ -30,22 +33,28 @@ pub(super) fn measure(scene: &Scene, runtime: &Runtime, program: Option<&Path>) 
     let mut connection = BufReader::new(UnixStream::connect(&socket)?);
     thread::park_timeout(REST);
 
-    println!("{:34}{:>12}{:>12}", "µs a request", "socket", "command");
-    for (words, request) in requests(scene.key(0)) {
-        let by_socket = median_micros(|| ask(&mut connection, &request))?;
+    println!("{:46}{:>12}{:>12}", "µs a request", "socket", "command");
+    let single_steps = requests(scene.key(0)).into_iter().map(|step| vec![step]);
+    for steps in single_steps.chain(changes_and_reversals()) {
+        let by_socket = median_micros(&steps, |(_, request)| ask(&mut connection, request))?;
         let by_command = match program {
-            Some(program) => median_micros(|| run(program, &socket, &words))?.to_string(),
+            Some(program) => {
+                median_micros(&steps, |(words, _)| run(program, &socket, words))?.to_string()
+            }
             None => "-".into(),
         };
-        println!("{words:34}{by_socket:12}{by_command:>12}");
+
+        let words = steps.iter().map(|(words, _)| words.as_str());
+        let words = words.collect::<Vec<_>>().join("; ");
+        println!("{words:46}{by_socket:12}{by_command:>12}");
     }
 
     runtime.block_on(serving.close());
     Ok(())
 }
 
-/// Each command, with the request that does its work.
-fn requests(key: &str) -> Vec<(String, Value)> {
+/// The commands that can be repeated.
+fn requests(key: &str) -> Vec<Step> {
     let plain = [
         "info",
         "members",
@@ -89,6 +98,10 @@ fn requests(key: &str) -> Vec<(String, Value)> {
             json!({ "command": "set", "state_type": "plain", "key": "a", "value": "b" }),
         ),
         (
+            "set plain a b --wait 5",
+            json!({ "command": "set", "state_type": "plain", "key": "a", "value": "b", "wait": 5_000 }),
+        ),
+        (
             "backends show web-0",
             json!({ "command": "backends", "backend": "web-0" }),
         ),
@@ -96,15 +109,45 @@ fn requests(key: &str) -> Vec<(String, Value)> {
             "weight web-0 50",
             json!({ "command": "weight", "backend": "web-0", "weight": 50 }),
         ),
-        (
-            "drain web-0",
-            json!({ "command": "drain", "backend": "web-0" }),
-        ),
     ];
 
     let all = plain.into_iter().chain(others);
     all.map(|(words, request)| (words.to_owned(), request))
         .collect()
+}
+
+/// The commands that can be repeated only in turn with their reversal. Both are timed together.
+fn changes_and_reversals() -> [Vec<Step>; 6] {
+    let step = |words: &str, request| (words.to_owned(), request);
+    let order = |command: &str| {
+        let request = json!({ "command": command, "backend": "web-0" });
+        (format!("{command} web-0"), request)
+    };
+
+    let set = json!({ "command": "set", "state_type": "t", "key": "a", "value": "b" });
+    let remove = json!({ "command": "remove", "state_type": "t", "key": "a" });
+    let add_backend = json!({ "command": "add-backend", "backend": "a", "weight": 1 });
+    let remove_backend = json!({ "command": "remove-backend", "backend": "a" });
+    let set_limit = json!({ "command": "set-limit", "name": "a", "keys": "a", "rate": "5/s" });
+    let remove_limit = json!({ "command": "remove-limit", "name": "a" });
+
+    [
+        vec![step("set t a b", set), step("remove t a", remove)],
+        vec![order("drain"), order("undrain")],
+        vec![order("disable"), order("enable")],
+        vec![
+            step("backends add a --weight 1", add_backend),
+            step("backends remove a", remove_backend),
+        ],
+        vec![
+            step("limits set a a 5/s", set_limit),
+            step("limits remove a", remove_limit),
+        ],
+        vec![
+            step("freeze", json!({ "command": "freeze" })),
+            step("thaw", json!({ "command": "thaw" })),
+        ],
+    ]
 }
 
 /// Reads the items of an answer, and its last line.
@@ -136,12 +179,14 @@ fn run(program: &Path, socket: &Path, words: &str) -> Fallible<()> {
     Ok(())
 }
 
-fn median_micros(mut call: impl FnMut() -> Fallible<()>) -> Fallible<u128> {
+fn median_micros(steps: &[Step], mut call: impl FnMut(&Step) -> Fallible<()>) -> Fallible<u128> {
     let begun = Instant::now();
     let mut times = Vec::new();
     while begun.elapsed() < TIME_PER_CALL {
         let called_at = Instant::now();
-        call()?;
+        for step in steps {
+            call(step)?;
+        }
         times.push(called_at.elapsed());
     }
 
