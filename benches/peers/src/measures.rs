@@ -45,7 +45,7 @@ pub const COMPARISONS: [Comparison; 4] = [
 ];
 
 /// The rows of Choosing: a measure, its size, the side of `phalanx` that does it, and a caption.
-pub const SUMMARY: [(&str, usize, Product, &str); 9] = [
+pub const SUMMARY: [(&str, usize, Product, &str); 10] = [
     (
         "store-read",
         5,
@@ -61,8 +61,14 @@ pub const SUMMARY: [(&str, usize, Product, &str); 9] = [
     (
         "store-confirm",
         5,
-        Product::PhalanxAgent,
+        Product::Phalanx,
         "A write that five nodes have confirmed, ms",
+    ),
+    (
+        "store-confirm",
+        5,
+        Product::PhalanxAgent,
+        "… through the agent, ms",
     ),
     (
         "store-pipeline",

@@ -123,6 +123,11 @@ pub trait Node: Send + Sync {
         0
     }
 
+    /// Writes a key, and returns the number of nodes that have confirmed it.
+    fn confirm(&self) -> Result<usize, Failure> {
+        Err("this system confirms no write".into())
+    }
+
     /// Reads a key, as the path of a request would.
     fn has(&self, _key: &str) -> bool {
         false

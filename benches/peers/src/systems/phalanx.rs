@@ -8,6 +8,7 @@ use phalanx::{
     certs::Authority,
     state::{Applied, StateChange, StateProvider, StateStream, StateType, SyncableState},
 };
+use tokio::runtime::Handle;
 
 use super::{Node, Observer, Product, Reporting, Setup, key, name, value};
 use crate::Failure;
@@ -17,6 +18,7 @@ const OF: &str = "updates";
 const DAY: Duration = Duration::from_hours(24);
 /// The pause of a writer whose node has too much unsent.
 const RETRY: Duration = Duration::from_millis(1);
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) fn prepare(home: &Path, nodes: usize) -> Result<(), Failure> {
     let authority = Authority::generate("peers")?;
@@ -54,7 +56,11 @@ pub(super) async fn start(setup: &Setup, observer: Observer) -> Result<Box<dyn N
         listen(&cluster, setup, observer)?;
     }
     cluster.start().await?;
-    Ok(Box::new(Started { cluster, map }))
+    Ok(Box::new(Started {
+        cluster,
+        map,
+        runtime: Handle::current(),
+    }))
 }
 
 /// Passes updates and deaths to `observer`. Updates are read by a task, as those of `iroh-gossip`
@@ -96,6 +102,7 @@ struct Started {
     cluster: Cluster,
     /// `None` for the columns that use the untyped store.
     map: Option<Map<String>>,
+    runtime: Handle,
 }
 
 impl Started {
@@ -126,6 +133,15 @@ impl Node for Started {
                 std::thread::park_timeout(RETRY);
             }
         }
+    }
+
+    fn confirm(&self) -> Result<usize, Failure> {
+        let map = self.map.as_ref().ok_or("this column has no map")?;
+        let value = value(0, 0);
+
+        let confirmation = map.insert_confirmed("k", &value, CONFIRM_TIMEOUT);
+        let spread = self.runtime.block_on(confirmation)?;
+        Ok(spread.reached.len())
     }
 
     fn has(&self, key: &str) -> bool {

@@ -13,9 +13,12 @@ use crate::{Failure, machine, table, zones, zones::Zones};
 pub const NODES: usize = 5;
 const KEYS: u64 = 200_000;
 const PAUSE: Duration = Duration::from_millis(10);
+/// The time that a new cluster gets to come to rest.
+const SETTLE: Duration = Duration::from_secs(3);
 
 pub(super) fn store(case: &Case) -> Result<(), Failure> {
     if case.system.product == Product::Phalanx {
+        confirm_in_library(case)?;
         return read_in_process(case);
     }
     on_loopback(case)?;
@@ -24,6 +27,23 @@ pub(super) fn store(case: &Case) -> Result<(), Failure> {
     } else {
         Ok(())
     }
+}
+
+/// Each node has a process of its own, as a server has. The writer's is this one.
+fn confirm_in_library(case: &Case) -> Result<(), Failure> {
+    let shape = Shape {
+        nodes: NODES,
+        children: NODES - 1,
+        at_once: false,
+        quiet: false,
+        reporting: Reporting::Off,
+    };
+    let fleet = Fleet::formed(case.system, shape)?;
+    fleet.rest(SETTLE);
+
+    let confirm = || Ok(fleet.nodes[0].confirm()? == NODES);
+    tell("store-confirm", NODES, median(100, PAUSE, confirm)?);
+    Ok(())
 }
 
 fn read_in_process(case: &Case) -> Result<(), Failure> {
@@ -143,7 +163,7 @@ fn form(case: &Case, home: &Path, zones: Option<&Zones>) -> Result<Vec<StoreNode
             ..setup(case, home, number)
         })?);
     }
-    sleep(Duration::from_secs(3));
+    sleep(SETTLE);
     until(|| nodes[0].confirm())?;
     Ok(nodes)
 }
