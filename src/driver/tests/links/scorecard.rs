@@ -12,6 +12,8 @@ use super::{
 const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tools/scorecard.md");
 /// The number of sim seeds whose median is recorded, so that no single run's luck decides.
 const RUNS: u64 = 3;
+/// With loss, the time of a burst varies tenfold between sim seeds.
+const RUNS_WITH_LOSS: u64 = 39;
 /// The columns, each with the noise that a result may have beyond a quarter of the recorded one.
 /// The page calls a burst a "load".
 const COLUMNS: [(&str, usize); 8] = [
@@ -139,7 +141,8 @@ fn a_result_beyond_its_noise_and_a_missing_row_are_regressions() {
 }
 
 fn medians(scene: &Scene) -> RowResults {
-    let scenes = (0..RUNS).map(|run| scene.clone().with(|scene| scene.links.sim_seed = run));
+    let run_count = if scene.loss > 0 { RUNS_WITH_LOSS } else { RUNS };
+    let scenes = (0..run_count).map(|run| scene.clone().with(|scene| scene.links.sim_seed = run));
     let mut runs: Vec<_> = scenes
         .map(|scene| row_results(&Score::run(&scene)))
         .collect();
