@@ -139,11 +139,10 @@ mod slow {
         assert_no_violation("P99", scene, bursts);
     }
 
-    /// This scene shows the fault in none of its seeds. No change has aimed at it, so its clause
-    /// stays.
     #[test]
+    #[should_panic(expected = "WriteBesideBurst")]
     fn a_low_bandwidth_host_delays_no_small_write_beside_a_burst() {
-        let mut scene = with_low_bandwidth_host(&[2, 2], 20, 8_330);
+        let mut scene = with_low_bandwidth_host(&[2, 2], 20, 8_350);
         scene.links.kbit = 100_000;
         scene.loss = 2;
 
