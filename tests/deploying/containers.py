@@ -16,7 +16,7 @@ import kubernetes
 import package
 from hosts import Failed, Host, at_once, boot_all, isolated, until
 from in_kubernetes import Pods
-from pages import Page
+from pages import Page, fleet_page
 from traffic import BACKENDS, start_backends
 
 ADDRESSES = {
@@ -33,7 +33,7 @@ ADDRESSES = {
 
 
 def start_fleet(desk: Host, fleet: list[Host], packages: Path) -> None:
-    page = Page("docs/deploying.md", [desk, *fleet])
+    page = fleet_page([desk, *fleet])
     shutil.copy(next(packages.iterdir()), desk.path("."))
     page.follow("Prepare the files")
     for host in fleet:

@@ -22,8 +22,8 @@ import nginx
 import package
 import reboots
 from balancers import start_balancer
-from hosts import Failed, Host, at_once, boot_all, expect, isolated, until
-from pages import Page
+from hosts import HERE, Failed, Host, at_once, boot_all, expect, isolated, until
+from pages import fleet_page
 from traffic import ALL, Clients, all_use, get, start_backends
 
 PROGRAMS = [
@@ -54,7 +54,7 @@ class Deployment:
     def __init__(self, hosts: dict[str, Host], packages: Path) -> None:
         self.hosts, self.newcomer = hosts, hosts["lb-9"]
         first_hosts = [host for host in hosts.values() if host is not self.newcomer]
-        self.page = Page("docs/deploying.md", first_hosts)
+        self.page = fleet_page(first_hosts)
         self.old, self.new = sorted(packages.iterdir())
         self.desk, self.operator = hosts["workstation"], hosts["ops-fra"]
         self.balancers = [host for host in first_hosts if host.name.startswith("lb-")]
@@ -192,7 +192,8 @@ def main() -> int:
     with tempfile.TemporaryDirectory(prefix="phalanx-packages-") as packages:
         with ThreadPoolExecutor() as pool:
             list(pool.map(lambda revision: package.build(Path(packages), revision), [1, 2]))
-        return isolated(sys.executable, "-B", __file__, packages)
+        code = isolated(sys.executable, "-B", HERE / "three_hosts.py", min(Path(packages).iterdir()))
+        return code or isolated(sys.executable, "-B", __file__, packages)
 
 
 if __name__ == "__main__":

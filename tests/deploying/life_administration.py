@@ -9,7 +9,7 @@ from later import copy_folder, install_anew
 from life_events import BALANCERS, Event
 from life_fleet import ZONES, Fleet, is_synced
 from life_history import Fact
-from pages import Page
+from pages import Page, fleet_page
 
 CATCH_UP_TIME = 6  # seconds for a reload of nginx, and for the WebSockets that were open
 INSTALL = "install -m 600 -o phalanx"
@@ -74,7 +74,7 @@ def add_zone(event: Event) -> None:
     publish_crl(event)
     fleet.desk.sh("cp crl.pem issuer-ams/; for to in issuer-ams ops-ams lb-10; do cp phalanx_*.deb haproxy.sed $to/; done")
 
-    deploying = Page("docs/deploying.md", [])
+    deploying = fleet_page([])
     deploying.blocks("Prepare the files")
     _, (_, _, start_issuer) = deploying.blocks("Start the operators and the issuers")
     _, (_, _, start_balancer), _ = Page("docs/hosts.md", []).blocks("Add a host")

@@ -11,7 +11,7 @@ from hosts import Host, at_once, run, until
 from later import copy_folder
 from life_history import Fact, History
 from life_traffic import Traffic
-from pages import Page
+from pages import Page, fleet_page
 
 ZONES = {"fra": "10.1.0.", "lon": "10.2.0.", "ams": "10.3.0."}
 FOUNDERS = {
@@ -48,7 +48,7 @@ class Fleet:
         return [host for host in self.nodes if host.name.startswith(prefix)]
 
     def build(self) -> None:
-        page = Page("docs/deploying.md", [self.desk, *self.nodes])
+        page = fleet_page([self.desk, *self.nodes])
         at_once(self.hosts.values(), lambda host: host.sh(KEEP_JOURNAL))
         balancers = [host for name, host in self.hosts.items() if name.startswith("lb-")]
         at_once(balancers, lambda host: start_balancer(host, page.text))

@@ -53,6 +53,13 @@ class Page:
         expect(not self.unread, f"every section of {self.name} was run")
 
 
+def fleet_page(hosts: list[Host]) -> Page:
+    """The part of docs/deploying.md that sets up the fleet in two zones."""
+    page = Page("docs/deploying.md", hosts)
+    page.blocks("Three hosts")
+    return page
+
+
 def run_steps(host: Host, steps: list[tuple[str, str]], manner: str | None) -> None:
     for command, shown in steps:
         attempt = partial(run_step, host, command, shown, 1 if manner == "fails" else 0)
