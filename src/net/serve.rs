@@ -27,9 +27,9 @@ use crate::{
 const LINGER_TIMEOUT: Duration = Duration::from_millis(500);
 /// The linger time when the peer is the one that should close it.
 const PEER_CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The number of a peer's replaced connections that may linger at once. A node that restarts dials
-/// a peer as a seed and as a member, while that peer dials it too.
-const LINGERING_MAX: usize = 3;
+/// The number of a peer's replaced connections that may linger at once. After restarts, each of two
+/// nodes can dial the other three times: as a seed, as a peer of its last start, and as a member.
+const LINGERING_MAX: usize = 5;
 /// The longest extra wait for direct messages and exchanges in progress.
 const IN_PROGRESS_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time between two checks of whether a replaced connection has become idle.
@@ -352,18 +352,14 @@ impl Shared {
     }
 }
 
-/// Closes those of a peer's connections that are neither `current` nor `replaced` by the admission
-/// of `admitted`.
-///
-/// Up to `LINGERING_MAX` connections may linger, since they may carry requests. More would tie up
-/// resources.
+/// Closes a peer's connections beyond the current one and `LINGERING_MAX` others, since they would
+/// tie up resources. Those that carry no request go first, and among them the oldest.
 fn close_older(peer_conns: &[Arc<Conn>], admitted: &Conn, current: Option<&Conn>, replaced: &Conn) {
-    let open_count = peer_conns.iter().filter(|conn| conn.is_open()).count();
-    if open_count <= 1 + LINGERING_MAX {
-        return;
-    }
+    let open_conns: Vec<_> = peer_conns.iter().filter(|conn| conn.is_open()).collect();
+    let surplus_count = open_conns.len().saturating_sub(1 + LINGERING_MAX);
 
-    for conn in peer_conns {
+    let mut closable = Vec::new();
+    for conn in open_conns {
         let is_current = current.is_some_and(|current| current.id == conn.id);
         if is_current || conn.id == replaced.id {
             continue;
@@ -372,9 +368,14 @@ fn close_older(peer_conns: &[Arc<Conn>], admitted: &Conn, current: Option<&Conn>
         // A connection from before this node's renewal stays open: if both ends have dialled
         // simultaneously, it is still finishing its requests.
         if conn.own_certificate.is_same(admitted.own_certificate) {
-            let closed = Closed::local(CloseCode::DUPLICATE_CONNECTION, "two newer ones stand");
-            conn.close(closed);
+            closable.push(conn);
         }
+    }
+
+    closable.sort_by_cached_key(|conn| (!conn.directs.is_idle(), conn.id));
+    for conn in closable.into_iter().take(surplus_count) {
+        let closed = Closed::local(CloseCode::DUPLICATE_CONNECTION, "newer ones stand");
+        conn.close(closed);
     }
 }
 

@@ -171,7 +171,7 @@ async fn the_least_recently_used_connection_is_evicted() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_peer_that_connects_over_and_over_holds_four_connections_at_most() {
+async fn a_peer_that_connects_over_and_over_holds_six_connections_at_most() {
     let world = world(LinkConditions::default());
     let server = world.node("server");
     let greedy = world.node("greedy");
@@ -185,7 +185,7 @@ async fn a_peer_that_connects_over_and_over_holds_four_connections_at_most() {
         })
         .await;
     }
-    assert_eq!(max_connections, 4, "the current one, and three that linger");
+    assert_eq!(max_connections, 6, "the current one, and five that linger");
 
     assert!(greedy.send_to(&server, b"x"));
     until(|| lock(&server.host.messages).len() == 1).await;
