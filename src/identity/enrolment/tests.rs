@@ -207,12 +207,18 @@ fn a_damaged_token_is_refused_with_its_cause_and_never_quoted() {
     // The offsets below are arbitrary: 16 is just after the prefix and the version, and the others
     // lie in the payload.
     let with_gap = format!("{}{}", &line[..300], &line[310..]);
+    // A payload has a key, whose digits are those of plain base64 if its offset is a multiple of 3.
+    let key = rcgen::KeyPair::generate().unwrap();
+    let from_its_key = data_encoding::BASE64URL_NOPAD.encode(key.serialized_der());
+    let pem = key.serialize_pem();
 
     for (text, cause) in [
         (Vec::from(&line[..line.len() - 1]), "cut short"),
         (line[..300].into(), "cut short"),
         (line[..16].into(), "cut short"),
         (line[20..].into(), "its beginning is cut off"),
+        (from_its_key.into(), "its beginning is cut off"),
+        (pem.into(), "a key or a certificate"),
         (wrapped, "wrapped over lines"),
         (format!("\"{line}\"\n").into(), "in quotes"),
         (format!("'{line}'").into(), "in quotes"),

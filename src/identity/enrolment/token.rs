@@ -553,7 +553,7 @@ fn extract_payload(text: &str) -> Result<&str, (&'static str, &'static str)> {
     let Some((before, rest)) = text.split_once(TOKEN_PREFIX) else {
         let reason = if text.is_empty() {
             "it is empty"
-        } else if display::is_pem(text) {
+        } else if text.contains("-----BEGIN ") {
             "it is a key or a certificate, not a token"
         } else {
             "it does not begin with \"phalanx-token\", so it is no token or its beginning is cut off"
