@@ -368,7 +368,8 @@ pub struct Config {
     /// a day.
     ///
     /// Each tombstone costs memory. If the record had a time to live, as a tracked connection does,
-    /// its tombstone is kept for at most ten minutes past the record's expiry.
+    /// its tombstone is dropped ten minutes after the record's expiry, unless a member is suspect
+    /// or dead.
     ///
     /// A node that was away for longer than `tombstone-ttl-ms` does not bring deleted records back.
     /// But a value that reaches no other node within this time may survive a later deletion.

@@ -1,4 +1,5 @@
-//! Connects the protocol core to clocks, sockets, threads and user code. Contains no protocol rule.
+//! Connects the protocol core to clocks, sockets, threads and user code. Its only rules of the
+//! protocol are those for seeds, in `discovery`.
 //!
 //! `Driver` holds the state that survives restarts. A *run* lasts from one start to its stop:
 //! `lifecycle` ensures that there is at most one, `running` holds its core and transport, and

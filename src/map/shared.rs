@@ -188,8 +188,8 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Map<T> {
     /// last call. An entry without a time to live stays permanent.
     ///
     /// Unlike an insert, this loses to a removal or a newer value that has not arrived here yet. A
-    /// removal is remembered until ten minutes after the entry would have expired. A node that is
-    /// partitioned for longer, and goes on prolonging the entry, brings it back.
+    /// node that is partitioned for longer than the [removal](Self::remove) is remembered, and goes
+    /// on prolonging the entry, brings it back.
     ///
     /// # Errors
     /// Returns the errors of [`insert`](Self::insert) that are not about the value.
@@ -218,9 +218,10 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Map<T> {
     ///
     /// For that, each call writes a tombstone, which costs every node a record without a value. If
     /// the entry had a time to live, the tombstone is dropped ten minutes after the entry would
-    /// have expired. The tombstone of a permanent or absent key lasts for `tombstone-ttl-ms`, a day
-    /// by default. So do not call this for every key that a client names. A repeated removal keeps
-    /// the earlier tombstone's time, or ten minutes if that is longer.
+    /// have expired, unless a member is suspect or dead. The tombstone of a permanent or absent key
+    /// lasts for `tombstone-ttl-ms`, a day by default. So do not call this for every key that a
+    /// client names. A repeated removal keeps the earlier tombstone's time, or ten minutes if that
+    /// is longer.
     ///
     /// # Errors
     /// Returns the errors of [`insert`](Self::insert) that are not about the value. It returns

@@ -83,6 +83,7 @@ impl Decision {
 /// The `Retry-After` of a denial in seconds, rounded up so that a client does not retry too early.
 /// It is `None` if waiting does not help: clients would obey a year, and outlast the rule.
 #[cfg(any(feature = "tower", feature = "agent"))]
+#[cfg_attr(not(feature = "agent"), expect(unreachable_pub))] // only the agent imports it
 #[must_use]
 pub fn retry_seconds(retry_after: Duration) -> Option<u64> {
     if retry_after >= PERIOD_MAX {

@@ -1,6 +1,5 @@
 //! The escrow behind leases, and behind strict requests that may not wait: state machines without
-//! clock, thread or network. While the fleet has a node that is too old to know keepers, the escrow
-//! decides every request.
+//! clock, thread or network.
 //!
 //! A limit is a token bucket. Each node owns a fraction of its rate and of its size, and decides
 //! from that alone. The fractions never add up to more than one, since a node gives up a fraction
