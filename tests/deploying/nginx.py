@@ -55,6 +55,8 @@ def follow(host: Host) -> None:
 
 def start_without_template(host: Host) -> None:
     """Starts nginx with a fixed backend, and the service as the user phalanx."""
+    # The disk of the logs has no room for a further file, which must not keep an order from nginx.
+    host.sh("mount -t tmpfs -o nr_inodes=3 logs /var/log/nginx; touch /var/log/nginx/access.log /var/log/nginx/error.log")
     host.path("/etc/nginx/conf.d/site.conf").write_text(SITE)
     host.path("/etc/nginx/conf.d/upstream.conf").write_text("upstream web { server 10.1.1.1:80; }\n")
     host.sh("dpkg -i phalanx_*.deb; phalanx ca init alone; phalanx node issue nginx-1 --out nginx-1")

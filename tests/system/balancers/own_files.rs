@@ -269,7 +269,7 @@ async fn files_that_phalanx_did_not_write_stay_until_their_pool_has_a_backend() 
     let template = UPSTREAM_TEMPLATE;
     assert!(
         include_str!("../../../docs/templates.md")
-            .replace("/var/log/nginx/.phalanx", ".phalanx")
+            .replace("/run/.phalanx", ".phalanx")
             .contains(template),
         "the manual's template is the tested one"
     );

@@ -6,7 +6,7 @@ use super::nginx::{MARK, TEMPLATE, configured, started};
 use crate::support::{balancers::host::Host, ports::reserved_port, wait::until};
 
 const NOT_LOADED: &str = "the program has not loaded";
-const LINE_TO_ADD: &str = "access_log /var/log/nginx/.phalanx-{{ revision }} combined if=0;";
+const LINE_TO_ADD: &str = "access_log /run/.phalanx-{{ revision }} combined if=0;";
 
 fn signal(process: &str, name: &str) {
     let status = Command::new("kill").args(["-s", name, process]).status();
