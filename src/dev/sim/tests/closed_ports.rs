@@ -3,7 +3,9 @@
 
 use std::time::Duration;
 
-use super::{every_nth, has_declared_dead, ms, named_zones, secs, start_converged};
+use super::{
+    every_nth, has_declared_dead, hubs::confirmed_write, ms, named_zones, secs, start_converged,
+};
 use crate::{
     EventKind, NodeId, NodeStatus, StateType,
     dev::sim::{World, link::PortFault, micros, seeds},
@@ -42,6 +44,26 @@ fn all_detect_a_killed_process_soon_after_the_first_missed_ping() {
             assert!(suspected_at + micros(ms(25)) <= dead_at);
         });
     }
+}
+
+#[test]
+fn half_of_the_nodes_confirm_writes_if_one_of_the_other_half_was_killed() {
+    seeds(0..4, |world| {
+        let nodes = start_converged(world, 4);
+        world.crash(&nodes[0]);
+        world.run_until(secs(30), |world| world.all_see(&nodes[0], NodeStatus::Dead));
+
+        world.kill(&nodes[1]);
+        for survivor in &nodes[2..] {
+            trigger_hand_offs(world, survivor);
+        }
+        world.run_until(secs(5), |world| world.all_see(&nodes[1], NodeStatus::Dead));
+
+        for survivor in &nodes[2..] {
+            let silent = confirmed_write(world, survivor).silent;
+            assert!(silent.is_empty(), "{survivor} waits for {silent:?}");
+        }
+    });
 }
 
 #[test]

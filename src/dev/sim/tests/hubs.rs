@@ -126,7 +126,7 @@ fn measure_paths(world: &mut World, writer: &NodeId) {
     }
 }
 
-fn confirmed_write(world: &mut World, writer: &NodeId) -> Holders {
+pub(super) fn confirmed_write(world: &mut World, writer: &NodeId) -> Holders {
     let state_type = StateType::shared("routes");
     let ticket = world.now;
     world.broadcast(writer, &state_type, "confirmed", &ticket.to_string());

@@ -136,12 +136,15 @@ impl Isolation {
 
         let members = cx.members.iter();
         let voters = members.filter(|(id, member)| member.is_live() || dead.contains(*id));
-        let Some((lowest_id, lowest)) = voters.min_by_key(|(id, _)| *id) else {
+        let Some((lowest_id, _)) = voters.min_by_key(|(id, _)| *id) else {
             return;
         };
 
-        // A killed process leads no half.
-        if dead.contains(lowest_id) && !lowest.was_port_closed {
+        // Without a process that was killed, the others are less than half.
+        let mut dead_members = dead.iter().filter_map(|id| cx.members.get(id));
+        let was_any_killed = dead_members.any(|member| member.was_port_closed);
+
+        if dead.contains(lowest_id) && !was_any_killed {
             self.leading_half.extend(dead);
         }
     }
