@@ -44,6 +44,8 @@ pub(crate) struct LocalDrainInputs {
     pub(in crate::lb) left_with_requests: bool,
     /// Shared, so that a reader copies a large report outside the fleet's lock.
     pub(crate) balancers: BTreeMap<String, Arc<BalancerView>>,
+    /// The names among `balancers` that only count the application's flows, and end with it.
+    pub(in crate::lb) flow_counters: BTreeSet<String>,
     pub(in crate::lb) scope_loads: BTreeMap<String, ScopeLoad>,
     /// The ids of the orders that are on this node's disk. `None` if the node saves no records, or
     /// cannot: the other nodes' copies suffice.
@@ -70,7 +72,9 @@ impl LocalDrainInputs {
         if has_departed || self.has_no_balancer {
             return BTreeSet::new();
         }
-        if self.balancers.is_empty() {
+
+        let mut names = self.balancers.keys();
+        if names.all(|name| self.flow_counters.contains(name)) {
             return [APPLICATION_NAME.into()].into();
         }
 
@@ -114,6 +118,8 @@ impl LocalDrainInputs {
             number += 1;
             unique_name = format!("{name}-{number}");
         }
+
+        self.flow_counters.remove(&unique_name); // the name may have been a counter's before
 
         let report = BalancerView {
             is_silent: true,

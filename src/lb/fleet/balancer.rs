@@ -40,6 +40,20 @@ impl Balancer {
         }
     }
 
+    /// Registers a balancer that only counts the application's flows.
+    pub(super) fn flow_counter(fleet: &Arc<Inner>) -> Self {
+        let name = fleet.update_drain_inputs(|inputs| {
+            let name = inputs.add_balancer("flows");
+            inputs.flow_counters.insert(name.clone());
+            name
+        });
+
+        Self {
+            fleet: Arc::clone(fleet),
+            name,
+        }
+    }
+
     /// Edits the balancer's report, and passes the result to the fleet's state machine.
     fn edit_report(&self, edit: impl FnOnce(&mut BalancerView)) {
         self.fleet.update_balancer_reports(|reports| {

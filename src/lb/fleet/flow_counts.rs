@@ -11,7 +11,7 @@ use std::{
 
 use tokio::time::sleep;
 
-use super::{BackendState, BackendView, Fleet, host_names::Names};
+use super::{BackendState, BackendView, Fleet, balancer::Balancer, host_names::Names};
 use crate::lb::{BalancerView, Carried, conntrack::Conntrack};
 
 /// The delay that counting adds to a drain. Each count reads all backends.
@@ -24,7 +24,7 @@ impl Fleet {
     /// Call this before the node starts, and keep each [`Picked`](crate::lb::pool::Picked) until
     /// its flow is inserted. Drop the future before [`Cluster::stop`](crate::Cluster::stop).
     /// Otherwise the other nodes must assume that this one still forwards packets, and their drains
-    /// name it as lost.
+    /// wait a minute for it.
     ///
     /// # Panics
     /// If the future is polled outside a tokio runtime with timers.
@@ -44,7 +44,7 @@ impl Fleet {
     /// # }
     /// ```
     pub fn count_flows(&self, flows: &Conntrack) -> impl Future<Output = ()> + Send + use<> {
-        let balancer = self.balancer("flows");
+        let balancer = Balancer::flow_counter(&self.0);
         let mut counter = FlowCounter {
             fleet: self.clone(),
             flows: flows.clone(),

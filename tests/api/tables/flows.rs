@@ -301,6 +301,22 @@ async fn a_drain_waits_until_the_flows_of_a_node_that_has_left_have_ended() -> R
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_program_that_counts_flows_is_not_lost_once_it_has_ended() -> Result<(), Error> {
+    let (cluster, flows) = with_flows(0).await?;
+    let fleets = attached(&cluster, Fleet::attach);
+    let _counting = [0, 1, 2].map(|node| tokio::spawn(fleets[node].count_flows(&flows[node])));
+    let backend = Backend::at(web(1).to_string());
+    fleets[1].backends().set("web-1", backend)?;
+    sleep(secs(1)).await;
+
+    cluster[0].stop().await?;
+    let drains = fleets[1].drains();
+    drains.start("web-1", Drain::new("web", "alice", ""))?;
+    drains.wait_drained("web-1", secs(90)).await?;
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_data_path_learns_of_an_expiry_but_not_of_its_own_removal() -> Result<(), Error> {
     let (cluster, flows) = with_flows(2).await?;
     let events = Arc::new(Mutex::new(Vec::new()));
