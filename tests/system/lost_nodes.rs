@@ -1,5 +1,7 @@
 //! A drain waits for a node that is lost, until an operator decides otherwise.
 
+use std::time::{Duration, Instant};
+
 use crate::support::{agents::Desk, wait::until};
 
 #[tokio::test]
@@ -27,6 +29,12 @@ async fn a_drain_waits_for_a_lost_balancer_also_after_all_other_agents_have_rest
         "{at}"
     );
 
+    // Its agent may only be restarting.
+    let began = Instant::now();
+    let skipping = desk.ok(&one, &[&wait[..], &["--skip-lost"]].concat());
+    assert!(skipping.contains("lb-2 never confirmed"), "{skipping}");
+    assert!(began.elapsed() >= Duration::from_secs(2));
+
     majority.kill();
     desk.restart(&mut one).await;
     until("it is synced", || {
@@ -53,4 +61,29 @@ async fn a_drain_waits_for_a_lost_balancer_also_after_all_other_agents_have_rest
             .ok(&one, &["drain", "web-1", "--wait"])
             .contains("lb-2")
     );
+}
+
+#[tokio::test]
+async fn a_strict_drain_fails_after_a_restart_while_the_seeds_are_silent() {
+    let desk = Desk::new();
+    let mut seed = desk.start("lb-1", &[]).await;
+    let mut two = desk.start("lb-2", &[&seed]).await;
+    let is_synced = |agent: &_| desk.json(agent, &["info"])["info"]["synced"] == true;
+    until("it is synced", || is_synced(&two)).await;
+    desk.ok(&two, &["backends", "add", "web-1", "10.0.0.1:80"]);
+    desk.ok(&two, &["drain", "web-1", "--wait"]);
+
+    seed.kill();
+    until("it is dead", || desk.status(&two, &["lb-1"]) == ["dead"]).await;
+    two.signal("TERM");
+    two.ended().await;
+    let two = desk.start_configured("lb-2").await;
+    let _peer = desk.start("lb-3", &[&two]).await; // a lone node would wait for its seed
+    until("it is synced again", || is_synced(&two)).await;
+
+    let strict = ["drain", "web-1", "--wait", "--strict"];
+    let refusal = desk.fails(&two, &strict, 1);
+    assert!(refusal.contains(&seed.address), "{refusal}");
+    desk.ok(&two, &strict[..3]);
+    desk.ok(&two, &[&strict[..], &["--skip-lost"]].concat());
 }

@@ -170,10 +170,7 @@ pub(super) async fn answer(
                 ..Drain::default()
             };
 
-            let strict = Strictness {
-                includes_lost_nodes: !skip_lost,
-                includes_old_workers: strict,
-            };
+            let strict = Strictness::from_flags(strict, skip_lost);
             let request = DrainRequest {
                 selection: BackendSelection::new(backend, also, zone),
                 drain,

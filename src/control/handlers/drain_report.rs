@@ -26,11 +26,45 @@ pub(super) const NOT_JOINED_MESSAGE: &str =
 /// The uncertainties that keep a drain from succeeding, instead of only being reported.
 #[derive(Clone, Copy)]
 pub(super) struct Strictness {
-    pub(super) includes_lost_nodes: bool,
-    pub(super) includes_old_workers: bool,
+    pub(super) lost_nodes: LostNodes,
+    /// The flag `--strict`: idle old workers, and seeds that have not answered since a restart.
+    pub(super) is_strict: bool,
 }
 
-/// The view of a target's drain. If lost nodes are not waited for, they are only `unconfirmed`.
+/// A drain's treatment of missing nodes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum LostNodes {
+    Awaited,
+    /// A node is skipped once it has been missing for a minute. Until then, its agent may only be
+    /// restarting, while its balancer uses the backend.
+    SkippedAfterAbsence,
+    Skipped,
+}
+
+impl Strictness {
+    pub(super) const fn from_flags(is_strict: bool, skips_lost: bool) -> Self {
+        let lost_nodes = if skips_lost {
+            LostNodes::SkippedAfterAbsence
+        } else {
+            LostNodes::Awaited
+        };
+
+        Self {
+            lost_nodes,
+            is_strict,
+        }
+    }
+
+    /// The strictness once the client waits no longer. `--skip-lost` never fails for a lost node.
+    pub(super) fn at_timeout(mut self) -> Self {
+        if self.lost_nodes == LostNodes::SkippedAfterAbsence {
+            self.lost_nodes = LostNodes::Skipped;
+        }
+        self
+    }
+}
+
+/// The view of a target's drain. The lost nodes that it skips are only `unconfirmed`.
 pub(super) fn status(
     service: &Service,
     fleet: &Fleet,
@@ -38,12 +72,13 @@ pub(super) fn status(
     target: &str,
 ) -> DrainView {
     let mut view = fleet.drains().status(target);
-    if strict.includes_lost_nodes || service.is_joining() {
+    if strict.lost_nodes == LostNodes::Awaited || service.is_joining() {
         return view;
     }
 
     for (node, progress) in std::mem::take(&mut view.nodes) {
-        if !progress.is_missing {
+        let is_due = strict.lost_nodes == LostNodes::Skipped || view.unconfirmed.contains(&node);
+        if !progress.is_missing || !is_due {
             view.nodes.insert(node, progress);
             continue;
         }
@@ -71,7 +106,7 @@ pub(super) async fn build(
     if let Some(reports) = reports {
         mark_silent_nodes(service, &mut progress, view, reports);
     }
-    if strict.includes_old_workers {
+    if strict.is_strict {
         progress.unknown.append(&mut progress.old_workers);
     }
 
@@ -213,8 +248,8 @@ async fn unproven_reason(
         return Some(NOT_JOINED_MESSAGE.into());
     }
 
-    if strict.includes_lost_nodes
-        && let Some(reason) = service.cluster().driver().reason_for_unknown_balancers()
+    if strict.lost_nodes == LostNodes::Awaited
+        && let Some(reason) = reason_for_unknown_balancers(service, strict)
     {
         return Some(format!("{reason}; --skip-lost goes on without them"));
     }
@@ -230,6 +265,16 @@ async fn unproven_reason(
     }
 
     targets::find_scope_unaware_balancer(service, target).await
+}
+
+fn reason_for_unknown_balancers(service: &Service, strict: Strictness) -> Option<String> {
+    let driver = service.cluster().driver();
+    if !strict.is_strict {
+        return driver.reason_for_unknown_balancers();
+    }
+
+    // Saved records lack the hosts that had departed, and those may be running again.
+    driver.visibility_warnings().into_iter().next()
 }
 
 /// The balancers of the pending nodes at which a backend is not drained.

@@ -181,7 +181,13 @@ async fn wait(
     let mut has_timed_out = false;
 
     loop {
-        let views = orders.views(service, fleet, request.strict);
+        let strict = if has_timed_out {
+            request.strict.at_timeout()
+        } else {
+            request.strict
+        };
+        let views = orders.views(service, fleet, strict);
+
         // A backend is active only while it has no order.
         let cancelled_index = views
             .iter()
@@ -266,7 +272,7 @@ fn is_pending(view: &DrainView, request: &DrainRequest) -> bool {
         return true;
     }
 
-    if !request.strict.includes_old_workers {
+    if !request.strict.is_strict {
         return false;
     }
 

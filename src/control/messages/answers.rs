@@ -492,7 +492,7 @@ impl DrainProgress {
         if self.lost.is_empty() {
             ""
         } else {
-            "; --skip-lost goes on without lost nodes"
+            "; --skip-lost goes on without a node that has been lost for a minute"
         }
     }
 

@@ -410,8 +410,15 @@ async fn a_roll_waits_for_room_and_a_lost_balancer_stops_it() {
     assert_eq!(runs(&desk), [""; 0]);
     assert!(desk.ok(agent, &["backends"]).contains("2 ready"));
 
-    let said = desk.ok(agent, &roll(&["web-1", "--skip-lost"]));
-    assert!(said.contains("lb-1 never confirmed"), "{said}");
+    // The agent may only be restarting, so the roll first waits for it.
+    let rolled = desk.run(agent, &roll(&["web-1", "--skip-lost"]), "");
+    assert_eq!(rolled.code, Some(0), "{}", rolled.err);
+    assert!(rolled.err.contains("draining, 20 s"), "{}", rolled.err);
+    assert!(
+        rolled.out.contains("lb-1 never confirmed"),
+        "{}",
+        rolled.out
+    );
 }
 
 #[tokio::test]

@@ -580,11 +580,12 @@ pub(crate) struct RollOptions {
     /// cannot, deploy anyway
     #[arg(long, value_name = "SECONDS", value_parser = parse_seconds_from_zero)]
     pub(crate) then_close: Option<std::time::Duration>,
-    /// Wait until a balancer's old workers have exited, even if they have no connection to the
-    /// backend
+    /// Wait for a balancer's idle old workers to exit, and stop at a restarted agent whose seeds are
+    /// silent
     #[arg(long)]
     pub(crate) strict: bool,
-    /// Go on without lost nodes, although their balancers may still use a backend
+    /// Go on without the nodes that have been lost for a minute, although their balancers may still
+    /// use a backend
     #[arg(long)]
     pub(crate) skip_lost: bool,
     /// The reason, shown wherever the roll and its backends are listed
@@ -598,10 +599,12 @@ pub(crate) struct RollOptions {
 /// The options that change what `drain --wait` waits for. They are displayed as they were given.
 #[derive(Clone, Copy, Debug, Args)]
 pub(crate) struct DrainFlags {
-    /// Also wait for a balancer's idle old workers to exit. Needs --wait
+    /// Also wait for a balancer's idle old workers to exit, and fail at a restarted agent whose
+    /// seeds are silent. Needs --wait
     #[arg(long, requires = "wait")]
     pub(crate) strict: bool,
-    /// Go on without lost nodes, although their balancers may still use the backend. Needs --wait
+    /// Go on without lost nodes after a minute, or at the end of --wait, although their balancers
+    /// may still use the backend. Needs --wait
     #[arg(long, requires = "wait")]
     pub(crate) skip_lost: bool,
 }

@@ -23,7 +23,7 @@ pub struct RollTerms {
     pub min_ready_in: BTreeMap<String, MinReady>,
     /// Drains also wait for quiet old workers.
     pub strict: bool,
-    /// Drains do not wait for lost nodes.
+    /// Drains wait only a minute for lost nodes.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub skip_lost: bool,
     /// Milliseconds after which open connections are ended.

@@ -236,10 +236,7 @@ impl ClaimedRoll {
 
         let mut answer = RollAnswer::passed();
         let mut open_drains = Vec::new();
-        let strictness = Strictness {
-            includes_lost_nodes: !self.params.skip_lost,
-            includes_old_workers: self.params.strict,
-        };
+        let strictness = Strictness::from_flags(self.params.strict, self.params.skip_lost);
         let fleet = self.service.fleet()?;
         for target in &self.turn(selector)?.targets {
             let view = drain_report::status(&self.service, fleet, strictness, &target.key);
