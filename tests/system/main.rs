@@ -15,6 +15,7 @@
 mod abuse;
 mod balancers;
 mod checks;
+mod known_faults;
 mod links;
 mod lost_nodes;
 mod netns;

@@ -1,6 +1,8 @@
 //! Agents at two sites behind NAT that reach a hub but not each other, with an HAProxy at the
 //! second site.
 
+mod known_faults;
+
 use std::{
     io::{BufRead as _, BufReader, Read as _, Write as _},
     net::SocketAddr,
@@ -139,12 +141,8 @@ async fn start(net: &mut Net) -> (Relay, Sites) {
     (relay, sites)
 }
 
-#[tokio::test]
-async fn a_drain_in_one_spoke_reaches_the_haproxy_of_the_other_through_the_hub() {
-    let Some(mut net) = Net::new(&["ip", "nft"]).filter(|_| require("haproxy", "-v")) else {
-        return;
-    };
-    let (_relay, sites) = start(&mut net).await;
+/// Waits until the spokes are synced through the hub, and one knows the other's HAProxy.
+async fn until_steered(sites: &Sites) {
     let begun = Instant::now();
     for (name, other) in [("east-1", "west"), ("west-1", "east")] {
         let knows_hub = || {
@@ -168,6 +166,15 @@ async fn a_drain_in_one_spoke_reaches_the_haproxy_of_the_other_through_the_hub()
             .any(|row| row.contains("west-1") && row.contains(" ok"))
     };
     until("HAProxy is steered", is_steered).await;
+}
+
+#[tokio::test]
+async fn a_drain_in_one_spoke_reaches_the_haproxy_of_the_other_through_the_hub() {
+    let Some(mut net) = Net::new(&["ip", "nft"]).filter(|_| require("haproxy", "-v")) else {
+        return;
+    };
+    let (_relay, sites) = start(&mut net).await;
+    until_steered(&sites).await;
 
     // Only the other spoke's HAProxy knows the name, and no query gets there.
     let (drain, mut times) = (
