@@ -3,6 +3,7 @@
 import assert from "node:assert/strict";
 import { once } from "node:events";
 import { writeFileSync } from "node:fs";
+import { createServer as createHttpServer } from "node:http";
 import { connect, createServer } from "node:net";
 import { join, resolve } from "node:path";
 import { browser, cluster, ending, haproxy, until } from "./agents.mjs";
@@ -255,11 +256,16 @@ async function dead(context) {
     const template = ["[[template]]", 'source = "list.tmpl"', 'target = "list.conf"', 'command = "true"'];
     return ['bind-address = "127.0.0.1"', "bind-port = 0", "[[check]]", 'http = "/"', "interval = 0.2", ...template];
   });
-  const closing = createServer((client) => client.destroy()).listen(0, "127.0.0.1");
-  await once(closing, "listening");
-  for (const name of ["web-1", "web-2"]) await node.ask("backends", "add", name, `127.0.0.1:${closing.address().port}`, "--pool", "web");
+  let status = 200;
+  const backend = createHttpServer((_, response) => response.writeHead(status).end()).listen(0, "127.0.0.1");
+  await once(backend, "listening");
+  for (const name of ["web-1", "web-2"]) await node.ask("backends", "add", name, `127.0.0.1:${backend.address().port}`, "--pool", "web");
   const page = await context.newPage();
   await page.goto(url);
+
+  // The floor avoids a backend that has never passed a check.
+  await shows(page, "backend", /^Pool web 2 of 2 ready$/, /^web-1 ready/, /^web-2 ready/);
+  status = 503;
   await shows(page, "backend", /^Pool web 0 of 2 ready 2 failing$/, /^web-1 failing/, /^web-2 failing/);
   await until("the outage leads", async () => /^All 2 backends are down.*0 of 2 backends ready/s.test(await page.locator("#verdict").innerText()));
   await until("the grid shows the floor", async () => (await page.locator("#backend-rows .kept").count()) === 2);
