@@ -29,7 +29,7 @@ pub(crate) fn wall_now() -> SystemTime {
 
 /// Makes this thread's wall clock advance with paused time. Otherwise its nodes look freshly
 /// started for the whole test.
-#[cfg(test)]
+#[cfg(all(test, feature = "testing"))]
 pub(crate) fn tie_wall_clock_to_tokio() {
     WALL_ORIGIN.set(Some((SystemTime::now(), monotonic())));
 }

@@ -33,6 +33,7 @@ mod reload;
 mod restarts;
 mod security;
 mod signatures;
+#[cfg(feature = "testing")]
 mod state;
 mod strangers;
 #[path = "../support/mod.rs"]

@@ -8,6 +8,7 @@ mod members;
 mod node_map;
 mod records;
 mod sessions;
+mod stopping;
 mod store_limit;
 mod threads;
 
