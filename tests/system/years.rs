@@ -417,11 +417,20 @@ impl Years {
         }
     }
 
+    /// The records of `lb-known` that name a balancer. The empty ones expire after an hour of the
+    /// real clock.
+    fn known_balancer_count(&self) -> u64 {
+        let answer = self.desk.json(&self.agents["ops"], &["get", "lb-known"]);
+        let records = answer["records"].as_array().unwrap().iter();
+        let with_balancers = records.filter(|record| record["value"]["balancers"][0].is_string());
+        with_balancers.count() as u64
+    }
+
     /// Waits until only the present nodes have records. Twenty others have come and gone.
     async fn await_nothing_left(&self) {
         let orders = self.orders.len() as u64;
         let most = |state_type: &str| match state_type {
-            "lb-balancers" => self.enrolled().count() as u64,
+            "lb-balancers" | "lb-known" => self.enrolled().count() as u64,
             "lb-drain-progress" => self.agents.len() as u64 * (orders + 1),
             "lb-roles" => self.agents.len() as u64,
             "backend" | "drain" | "lb-order" => orders,
@@ -429,7 +438,8 @@ impl Years {
         };
         let wait = Wait::begin();
         loop {
-            let records = Self::records_at(&self.agents["ops"]);
+            let mut records = Self::records_at(&self.agents["ops"]);
+            records.insert("lb-known".into(), self.known_balancer_count());
             if records.iter().all(|(of, records)| *records <= most(of)) {
                 return;
             }
