@@ -265,10 +265,10 @@ mod slow {
         drains[..4]
             .iter()
             .try_for_each(|table| table.complete("web-1"))?;
+        let lost_node = [NodeId::new("n4")?];
+        let waits_for_lost_node = || drains[0].status("web-1").waiting_for.iter().eq(&lost_node);
         fleet
-            .until("drained", |_| {
-                drains[0].status("web-1").state == DrainState::Drained
-            })
+            .until("the living have drained", |_| waits_for_lost_node())
             .await;
         fleet.partition(&[&[0], &[1, 2, 3]]);
         for second in 0..180 {
@@ -278,7 +278,7 @@ mod slow {
             sleep(secs(1)).await;
             let sum = counters[0].sum("connections");
             assert!(
-                sum <= 400 && drains[0].status("web-1").waiting_for.is_empty(),
+                sum <= 400 && waits_for_lost_node(),
                 "{sum} after {second} s"
             );
         }

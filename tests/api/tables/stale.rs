@@ -164,9 +164,8 @@ mod slow {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_restarted_node_waits_for_a_missing_balancer_for_a_minute_at_most()
-    -> Result<(), Error> {
-        for (gone_for, state) in [(20, DrainState::Draining), (600, DrainState::Drained)] {
+    async fn a_restarted_node_sees_a_lost_balancer_as_the_others_do() -> Result<(), Error> {
+        for gone_for in [20, 600] {
             let mut fleet = TestCluster::start(4).await?;
             let (drains, health) = (
                 attached(&fleet, Drains::attach),
@@ -191,9 +190,16 @@ mod slow {
                     drains[at].status("web-1").state,
                     health[at].is_usable("web-2"),
                 );
-                assert_eq!(seen, (state, gone_for > 60), "n{at} after {gone_for} s");
+                let expected = (DrainState::Draining, gone_for > 60);
+                assert_eq!(seen, expected, "n{at} after {gone_for} s");
                 assert_eq!(counters[at].sum("connections"), 0);
             }
+
+            fleet[0].forget(&fleet[2].node_id())?;
+            let is_drained = |at: usize| drains[at].status("web-1").state == DrainState::Drained;
+            fleet
+                .until("drained", |_| is_drained(0) && is_drained(3))
+                .await;
         }
         Ok(())
     }

@@ -9,7 +9,7 @@ use std::{
 use crate::support::{
     balancers::{
         http::{Client, Load},
-        site::{LON, OPERATOR, STATE_LOST, Site, all_balancers},
+        site::{LON, OPERATOR, Site, all_balancers},
     },
     wait::until,
 };
@@ -169,7 +169,10 @@ async fn a_zone_is_cut_off(site: &mut Site) {
         .await;
 
     site.restart_agent(LON).await;
-    site.logs_for_each(LON, STATE_LOST).await;
+    until("lb-2 serves from its saved state", || {
+        site.desk.json(&site.agents[LON], &["info"])["info"]["synced"] == true
+    })
+    .await;
     site.is_unused(&site.backends[0], drained, "after a restart during the cut")
         .await;
     site.all_use(&site.backends[2]).await;
