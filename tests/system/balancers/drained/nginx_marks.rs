@@ -96,6 +96,26 @@ async fn a_template_without_the_mark_applies_orders_and_names_the_line_to_add() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn doctor_finds_a_mark_that_was_added_within_the_upstream() {
+    let Some(mut host) = configured().await else {
+        return;
+    };
+    host.edit(TEMPLATE, MARK, "");
+    host.start(2).await;
+    host.uses(0).await;
+
+    let misplaced = format!("upstream web {{\n{MARK}");
+    host.edit(TEMPLATE, "upstream web {", &misplaced);
+    until("nginx has refused the file", || {
+        host.run(&["balancers"]).contains("the check failed")
+    })
+    .await;
+
+    let findings = host.doctor();
+    assert!(findings.contains("lacks its template's mark"), "{findings}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_loaded_url_replaces_the_mark_and_notices_a_reload_without_the_file() {
     let Some(mut host) = configured().await else {
         return;

@@ -213,8 +213,7 @@ impl TemplateSettings {
         }
 
         if self.is_nginx() && self.loaded.is_none() {
-            let error = no_proof_error(&text, finder.proof);
-            diagnosis.errors.extend(error.map(Into::into));
+            self.diagnose_mark(&text, finder.proof, &mut diagnosis);
         }
 
         let expects_balancer = self.command.is_some() || self.loaded.is_some();
@@ -248,6 +247,23 @@ impl TemplateSettings {
         }
     }
 
+    /// Finds the reason why nginx cannot prove a drain. The template's `text` tells before a file is
+    /// generated, and while nginx is stopped.
+    fn diagnose_mark(&self, text: &str, proof: NginxProof, diagnosis: &mut BalancerDiagnosis) {
+        if !has_mark(text) && !text.is_empty() {
+            diagnosis.errors.push(NO_MARK_MESSAGE.into());
+        } else if proof == NginxProof::Hidden {
+            diagnosis.errors.push(HIDDEN_MARK_MESSAGE.into());
+        } else if proof == NginxProof::NoMark && has_mark(text) {
+            // Only a warning, since the agent may be about to write the file.
+            diagnosis.warnings.push(format!(
+                "{} lacks its template's mark, so no drain succeeds; nginx refuses a mark within an \
+                 `upstream`, and `phalanx balancers` shows whether the check has failed",
+                self.target.display()
+            ));
+        }
+    }
+
     /// Warns of each keyword that the balancer needs, and that the template is missing.
     fn diagnose_keywords(&self, text: &str, warnings: &mut Vec<String>) {
         let process = self.process.as_deref().unwrap_or_default();
@@ -263,16 +279,9 @@ impl TemplateSettings {
     }
 }
 
-/// The reason why nginx cannot prove a drain with a template. The template's `text` tells before a
-/// file is generated, and while nginx is stopped.
-fn no_proof_error(text: &str, proof: NginxProof) -> Option<&'static str> {
-    let has_mark = text.lines().any(|line| {
+fn has_mark(template: &str) -> bool {
+    template.lines().any(|line| {
         let (directives, _comment) = line.split_once('#').unwrap_or((line, ""));
         directives.contains("access_log") && directives.contains("revision")
-    });
-
-    if !has_mark && !text.is_empty() {
-        return Some(NO_MARK_MESSAGE);
-    }
-    (proof == NginxProof::Hidden).then_some(HIDDEN_MARK_MESSAGE)
+    })
 }
