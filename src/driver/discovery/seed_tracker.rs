@@ -1,9 +1,9 @@
 //! Counts the seeds that have ever answered, and decides what that means for founding.
 //!
 //! A new site behind a closed firewall cannot be distinguished from the first site of a cluster. So
-//! `require-most-seeds` forbids founding without most of the seeds. A host whose port is closed has
-//! answered that no node runs there. A firewall that rejects looks the same, so a node that founds
-//! a cluster without the nodes of most seeds logs a warning.
+//! `require-most-seeds` forbids founding without most of the seeds. By default, a host whose port is
+//! closed has answered that no node runs there. A firewall that rejects looks the same, so a node
+//! that founds a cluster without the nodes of most seeds logs a warning.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -27,6 +27,16 @@ pub(super) struct SeedCount {
     pub(super) closed: BTreeSet<SocketAddr>,
     /// The names that have no address. Each counts as one silent seed.
     pub(super) unresolved: Vec<String>,
+}
+
+/// The answers that a node needs before it founds a cluster.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum FoundingRule {
+    Free,
+    /// Most seeds have answered, or their hosts have reported a closed port.
+    MostHosts,
+    /// A node has answered at most seeds.
+    MostNodes,
 }
 
 /// The seeds that have never answered, if they are half of all or more.
@@ -115,14 +125,13 @@ impl SilentSeeds {
 }
 
 impl SeedTracker {
-    /// Replaces or drops a seed's count. With `may_block`, silent seeds keep the core from
-    /// founding.
+    /// Replaces or drops a seed's count, and tells the core whether `rule` forbids founding.
     pub(super) fn update(
         &mut self,
         core: &mut Protocol,
         seed: u64,
         count: Option<SeedCount>,
-        may_block: bool,
+        rule: FoundingRule,
     ) {
         if self.stage == FoundingStage::Finished {
             return;
@@ -134,8 +143,13 @@ impl SeedTracker {
         };
         self.count_members_as_answered(core);
 
-        let is_blocked = may_block && self.are_half_without_answer();
-        core.set_founding_forbidden(is_blocked || (may_block && self.has_no_own_seeds));
+        let is_blocked = match rule {
+            FoundingRule::Free => false,
+            FoundingRule::MostHosts => self.are_half_without_answer(),
+            FoundingRule::MostNodes => self.silent_if_half_or_more().is_some(),
+        };
+        let lacks_seeds = rule != FoundingRule::Free && self.has_no_own_seeds;
+        core.set_founding_forbidden(is_blocked || lacks_seeds);
 
         self.stage = match self.stage {
             FoundingStage::Starting if is_blocked => FoundingStage::Blocked {

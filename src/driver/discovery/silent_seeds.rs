@@ -1,6 +1,6 @@
 //! Tracks which of a running node's seeds have answered, and warns of those that never have.
 
-use super::seed_tracker::{SeedCount, SilentSeeds};
+use super::seed_tracker::{FoundingRule, SeedCount, SilentSeeds};
 use crate::driver::{Driver, running::Running};
 use crate::util::sync::lock;
 
@@ -8,14 +8,24 @@ impl Running {
     /// Replaces a seed's count, or with `None` drops it. Call it before the core gets the seed's
     /// answer, which may let it found a cluster.
     pub(super) fn set_seed_count(&self, seed_number: u64, count: Option<SeedCount>) {
-        let is_required = self
-            .driver()
-            .is_some_and(|driver| driver.setup().config.require_most_seeds);
-        // A node whose saved state had all of the cluster's records is exempt from
-        // `require-most-seeds`.
-        let may_block = is_required && !self.had_complete_state();
+        let rule = self.founding_rule();
+        self.step(|core, _| lock(&self.seed_tracker).update(core, seed_number, count, rule));
+    }
 
-        self.step(|core, _| lock(&self.seed_tracker).update(core, seed_number, count, may_block));
+    fn founding_rule(&self) -> FoundingRule {
+        let Some(driver) = self.driver() else {
+            return FoundingRule::Free;
+        };
+        let config = &driver.setup().config;
+
+        // A node whose saved state had all of the cluster's records is exempt.
+        if !config.require_most_seeds || self.had_complete_state() {
+            FoundingRule::Free
+        } else if config.names_require_most_seeds {
+            FoundingRule::MostNodes
+        } else {
+            FoundingRule::MostHosts
+        }
     }
 
     /// Repeats the warning of silent seeds, if one is due.

@@ -16,15 +16,15 @@ fn is_synced(desk: &Desk, agent: &Agent) -> bool {
 }
 
 /// Starts two agents whose seeds are the first of them, and `other_seed`.
-async fn pair_beside(desk: &Desk, other_seed: &str) -> [Agent; 2] {
+async fn pair_beside(desk: &Desk, other_seed: &str, setting: &str) -> [Agent; 2] {
     let first = reserved_udp_port();
-    let seeds = format!("seeds = ['{first}', '{other_seed}']");
+    let shared = format!("seeds = ['{first}', '{other_seed}']\n{setting}");
     desk.configure(
         "lb-1",
-        &format!("bind-port = {}\n{seeds}", first.port()),
+        &format!("bind-port = {}\n{shared}", first.port()),
         "",
     );
-    desk.configure("lb-2", &format!("bind-port = 0\n{seeds}"), "");
+    desk.configure("lb-2", &format!("bind-port = 0\n{shared}"), "");
 
     let one = desk.start_configured("lb-1").await;
     let two = desk.start_configured("lb-2").await;
@@ -34,7 +34,7 @@ async fn pair_beside(desk: &Desk, other_seed: &str) -> [Agent; 2] {
 #[tokio::test]
 async fn a_seed_whose_port_is_closed_allows_a_founding_that_warns() {
     let desk = Desk::new();
-    let agents = pair_beside(&desk, &reserved_udp_port().to_string()).await;
+    let agents = pair_beside(&desk, &reserved_udp_port().to_string(), "").await;
     until("both are synced", || {
         agents.iter().all(|agent| is_synced(&desk, agent))
     })
@@ -45,12 +45,26 @@ async fn a_seed_whose_port_is_closed_allows_a_founding_that_warns() {
 }
 
 #[tokio::test]
+async fn a_file_that_requires_most_seeds_takes_no_closed_port_for_an_answer() {
+    let desk = Desk::new();
+    let rejecting = reserved_udp_port().to_string();
+    let agents = pair_beside(&desk, &rejecting, "require-most-seeds = true").await;
+
+    until("it says why it waits, or founds a cluster", || {
+        let summary = desk.summary(&agents[0]);
+        summary.contains("waits for most of its seeds") || is_synced(&desk, &agents[0])
+    })
+    .await;
+    assert!(agents.iter().all(|agent| !is_synced(&desk, agent)));
+}
+
+#[tokio::test]
 async fn a_silent_seed_of_two_forbids_a_founding_and_delays_no_boot_for_long() {
     let desk = Desk::new();
     let manager = ServiceManager::bind(&desk);
     let silent = UdpSocket::bind("127.0.0.1:0").unwrap();
     let began = std::time::Instant::now();
-    let agents = pair_beside(&desk, &silent.local_addr().unwrap().to_string()).await;
+    let agents = pair_beside(&desk, &silent.local_addr().unwrap().to_string(), "").await;
 
     assert!(manager.next_notification().starts_with("READY=1"));
     assert!(began.elapsed() < Duration::from_secs(55));
