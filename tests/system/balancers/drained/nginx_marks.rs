@@ -111,8 +111,11 @@ async fn doctor_finds_a_mark_that_was_added_within_the_upstream() {
     })
     .await;
 
-    let findings = host.doctor();
-    assert!(findings.contains("lacks its template's mark"), "{findings}");
+    // Each time that the agent repeats the check, the refused file is in place for a moment.
+    until("doctor names the missing mark", || {
+        host.doctor().contains("lacks its template's mark")
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
