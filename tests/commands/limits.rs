@@ -118,6 +118,22 @@ async fn an_agent_without_balancers_edits_rules_and_sees_who_is_limited() {
     );
 }
 
+/// A balancer whose write fails takes the agent for down, and lets the client pass.
+#[tokio::test]
+async fn a_check_that_is_too_large_can_be_sent_whole_and_gets_its_refusal() {
+    let (desk, port) = (Desk::new(), reserved_port());
+    desk.configure("lb-1", "bind-port = 0", &format!("limits-http = '{port}'"));
+    let _agent = desk.start_configured("lb-1").await;
+    let more_than_sockets_hold = "x".repeat(32 << 20);
+    let check = format!("GET /check/edge HTTP/1.1\r\nCookie: {more_than_sockets_hold}\r\n\r\n");
+
+    let mut stream = TcpStream::connect(port).unwrap();
+    stream.write_all(check.as_bytes()).unwrap();
+
+    let answer = io::read_to_string(stream).unwrap();
+    assert!(answer.starts_with("HTTP/1.1 431"), "{answer}");
+}
+
 #[tokio::test]
 async fn only_a_rule_with_debt_charges_a_cost_above_what_is_left() {
     let (desk, port) = (Desk::new(), reserved_port());

@@ -13,7 +13,11 @@ use hyper::{
 };
 use hyper_util::rt::{TokioIo, TokioTimer};
 use phalanx::lb::IpNetwork;
-use tokio::net::TcpStream;
+use tokio::{
+    io::{self, AsyncWriteExt},
+    net::TcpStream,
+    time::timeout,
+};
 
 use super::{
     key,
@@ -25,11 +29,13 @@ use crate::display;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(180);
 /// Large enough for a client's cookies, if the balancer passes them on.
 const REQUEST_LEN_MAX: usize = 64 * 1024;
+/// The time for which a balancer may go on sending a request that has been refused.
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
 const USAGE: &str = "use /check/DOMAIN, then any of /header=NAME, /cost=NUMBER and /status=403";
 
 /// Serves one connection of a balancer.
 pub(super) async fn serve(
-    stream: TcpStream,
+    mut stream: TcpStream,
     limiter: &Limiter,
     proxies: &[IpNetwork],
 ) -> hyper::Result<()> {
@@ -38,12 +44,24 @@ pub(super) async fn serve(
         Ok::<_, Infallible>(response)
     });
 
-    http1::Builder::new()
+    let result = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(IDLE_TIMEOUT)
         .max_buf_size(REQUEST_LEN_MAX)
-        .serve_connection(TokioIo::new(stream), handler)
-        .await
+        .serve_connection(TokioIo::new(&mut stream), handler)
+        .await;
+
+    if result.as_ref().is_err_and(hyper::Error::is_parse) {
+        let _ = timeout(DISCARD_TIMEOUT, discard_rest(&mut stream)).await; // closed in any case
+    }
+    result
+}
+
+/// Lets the balancer finish a refused request. Closing with unread bytes would reset the
+/// connection: the balancer would miss the refusal, take the agent for down, and let the client pass.
+async fn discard_rest(stream: &mut TcpStream) -> io::Result<u64> {
+    stream.shutdown().await?;
+    io::copy(stream, &mut io::sink()).await
 }
 
 async fn handle(
