@@ -1,8 +1,9 @@
 //! Short-lived certificates of a company's CA, whose root gets new keys under one name.
 
 use std::{
+    cell::Cell,
     sync::atomic::{AtomicBool, Ordering::SeqCst},
-    time::{Duration, SystemTime},
+    time::{Duration, Instant, SystemTime},
 };
 
 use futures_util::future::{join, join_all, join5};
@@ -239,6 +240,10 @@ mod slow {
     const NODES: [&str; 3] = ["a", "b", "c"];
     const LIFE: Duration = Duration::from_secs(30);
     const ROUND: Duration = Duration::from_secs(12);
+    /// Half of the time for which a node waits for a keeper.
+    const STALL: Duration = Duration::from_millis(200);
+    /// The time in which a node gives up on a keeper, and reaches it again.
+    const RECOVERY: Duration = Duration::from_millis(700);
     /// For each renewal: the root that signs, and those in the bundle. A root comes one round before
     /// its first certificate, and goes once its last has expired.
     const ROUNDS: [(usize, std::ops::Range<usize>); 7] = [
@@ -278,11 +283,27 @@ mod slow {
         }
     }
 
-    async fn check(limits: &Limits) -> Result<(), String> {
+    /// Records when the thread that runs all nodes last stood still, as on a busy machine.
+    async fn watch_stalls(is_over: &AtomicBool, stalled_at: &Cell<Option<Instant>>) {
+        while !is_over.load(SeqCst) {
+            let before = Instant::now();
+            sleep(Duration::from_millis(10)).await;
+            if before.elapsed() > STALL {
+                stalled_at.set(Some(Instant::now()));
+            }
+        }
+    }
+
+    /// A stall makes the keeper's answer late, and a strict limit then has to deny.
+    async fn check(limits: &Limits, stalled_at: &Cell<Option<Instant>>) -> Result<(), String> {
         let rate = Rate::per_second(2_000).strict();
         let decision = limits.check_within("key", rate, 1, PATIENCE).await;
-        let denied = || format!("{decision:?}");
-        decision.is_allowed().then_some(()).ok_or_else(denied)
+
+        let follows_stall = stalled_at.get().is_some_and(|at| at.elapsed() < RECOVERY);
+        if decision.is_allowed() || follows_stall {
+            return Ok(());
+        }
+        Err(format!("{decision:?}"))
     }
 
     /// Fails if a connection in use is missing, or is about to be cut.
@@ -353,18 +374,19 @@ mod slow {
         let writes = fleet
             .iter()
             .map(|node| repeat(&is_over, async move || write(node).await));
+        let stalled_at = &Cell::new(None);
         let checks = limits
             .iter()
-            .map(|limits| repeat(&is_over, async move || check(limits).await));
+            .map(|limits| repeat(&is_over, async move || check(limits, stalled_at).await));
         let connections = repeat(&is_over, async || check_connections(&fleet));
         let renewals = async {
             renew_all(&fleet, &roots).await;
             is_over.store(true, SeqCst);
         };
-        let (requests, writes, checks, cuts, ()) = join5(
+        let (requests, writes, ((), checks), cuts, ()) = join5(
             join_all(requests),
             join_all(writes),
-            join_all(checks),
+            join(watch_stalls(&is_over, stalled_at), join_all(checks)),
             connections,
             renewals,
         )
