@@ -1,7 +1,5 @@
 //! A drain waits for a node that is lost, until an operator decides otherwise.
 
-use std::time::{Duration, Instant};
-
 use crate::support::{agents::Desk, wait::until};
 
 #[tokio::test]
@@ -30,10 +28,8 @@ async fn a_drain_waits_for_a_lost_balancer_also_after_all_other_agents_have_rest
     );
 
     // Its agent may only be restarting.
-    let began = Instant::now();
-    let skipping = desk.ok(&one, &[&wait[..], &["--skip-lost"]].concat());
-    assert!(skipping.contains("lb-2 never confirmed"), "{skipping}");
-    assert!(began.elapsed() >= Duration::from_secs(2));
+    let too_soon = desk.fails(&one, &[&wait[..], &["--skip-lost"]].concat(), 1);
+    assert!(too_soon.contains("lb-2"), "{too_soon}");
 
     majority.kill();
     desk.restart(&mut one).await;

@@ -170,7 +170,10 @@ pub(super) async fn answer(
                 ..Drain::default()
             };
 
-            let strict = Strictness::from_flags(strict, skip_lost);
+            let strict = Strictness {
+                skips_lost: skip_lost,
+                is_strict: strict,
+            };
             let request = DrainRequest {
                 selection: BackendSelection::new(backend, also, zone),
                 drain,

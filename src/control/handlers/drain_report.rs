@@ -20,48 +20,14 @@ use crate::{
     util::display::short_list,
 };
 
-pub(super) const NOT_JOINED_MESSAGE: &str =
-    "this node has not joined its cluster; check its seeds and its log";
-
 /// The uncertainties that keep a drain from succeeding, instead of only being reported.
 #[derive(Clone, Copy)]
 pub(super) struct Strictness {
-    pub(super) lost_nodes: LostNodes,
+    /// The flag `--skip-lost`: a node is skipped once it has been missing for a minute. Until then,
+    /// its agent may only be restarting, while its balancer uses the backend.
+    pub(super) skips_lost: bool,
     /// The flag `--strict`: idle old workers, and seeds that have not answered since a restart.
     pub(super) is_strict: bool,
-}
-
-/// A drain's treatment of missing nodes.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum LostNodes {
-    Awaited,
-    /// A node is skipped once it has been missing for a minute. Until then, its agent may only be
-    /// restarting, while its balancer uses the backend.
-    SkippedAfterAbsence,
-    Skipped,
-}
-
-impl Strictness {
-    pub(super) const fn from_flags(is_strict: bool, skips_lost: bool) -> Self {
-        let lost_nodes = if skips_lost {
-            LostNodes::SkippedAfterAbsence
-        } else {
-            LostNodes::Awaited
-        };
-
-        Self {
-            lost_nodes,
-            is_strict,
-        }
-    }
-
-    /// The strictness once the client waits no longer. `--skip-lost` never fails for a lost node.
-    pub(super) fn at_timeout(mut self) -> Self {
-        if self.lost_nodes == LostNodes::SkippedAfterAbsence {
-            self.lost_nodes = LostNodes::Skipped;
-        }
-        self
-    }
 }
 
 /// The view of a target's drain. The lost nodes that it skips are only `unconfirmed`.
@@ -72,12 +38,12 @@ pub(super) fn status(
     target: &str,
 ) -> DrainView {
     let mut view = fleet.drains().status(target);
-    if strict.lost_nodes == LostNodes::Awaited || service.is_joining() {
+    if !strict.skips_lost || service.is_joining() {
         return view;
     }
 
     for (node, progress) in std::mem::take(&mut view.nodes) {
-        let is_due = strict.lost_nodes == LostNodes::Skipped || view.unconfirmed.contains(&node);
+        let is_due = view.unconfirmed.contains(&node);
         if !progress.is_missing || !is_due {
             view.nodes.insert(node, progress);
             continue;
@@ -245,10 +211,10 @@ async fn unproven_reason(
     view: &DrainView,
 ) -> Option<String> {
     if service.is_joining() {
-        return Some(NOT_JOINED_MESSAGE.into());
+        return Some(not_joined_reason(service));
     }
 
-    if strict.lost_nodes == LostNodes::Awaited
+    if !strict.skips_lost
         && let Some(reason) = reason_for_unknown_balancers(service, strict)
     {
         return Some(format!("{reason}; --skip-lost goes on without them"));
@@ -265,6 +231,13 @@ async fn unproven_reason(
     }
 
     targets::find_scope_unaware_balancer(service, target).await
+}
+
+pub(super) fn not_joined_reason(service: &Service) -> String {
+    let warnings = service.cluster().driver().visibility_warnings();
+    let cause = warnings.first().map(String::as_str);
+    let advice = cause.unwrap_or("check its seeds and its log");
+    format!("this node has not joined its cluster; {advice}")
 }
 
 fn reason_for_unknown_balancers(service: &Service, strict: Strictness) -> Option<String> {

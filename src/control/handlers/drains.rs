@@ -113,7 +113,7 @@ async fn order_and_wait(
         let mut report =
             drain_report::build(service, request.strict, target, view, balancer_reports).await;
         if request.wait.is_some() && service.is_joining() {
-            let because = drain_report::NOT_JOINED_MESSAGE.into();
+            let because = drain_report::not_joined_reason(service);
             report.answer = Some(DrainAnswer::Unknown { because });
 
             // To a node that has not joined, every other one looks lost.
@@ -181,12 +181,7 @@ async fn wait(
     let mut has_timed_out = false;
 
     loop {
-        let strict = if has_timed_out {
-            request.strict.at_timeout()
-        } else {
-            request.strict
-        };
-        let views = orders.views(service, fleet, strict);
+        let views = orders.views(service, fleet, request.strict);
 
         // A backend is active only while it has no order.
         let cancelled_index = views

@@ -148,7 +148,7 @@ pub enum Request {
         /// Also waits for quiet old workers.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         strict: bool,
-        /// Does not wait for lost nodes.
+        /// Goes on without the nodes that have been lost for a minute.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         skip_lost: bool,
         #[serde(default)]

@@ -56,6 +56,10 @@ async fn a_file_that_requires_most_seeds_takes_no_closed_port_for_an_answer() {
     })
     .await;
     assert!(agents.iter().all(|agent| !is_synced(&desk, agent)));
+
+    let drain = ["drain", "web-1", "--force", "--wait", "1"];
+    let refusal = desk.fails(&agents[0], &drain, 1);
+    assert!(refusal.contains(&rejecting), "{refusal}");
 }
 
 #[tokio::test]

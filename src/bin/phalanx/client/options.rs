@@ -603,8 +603,8 @@ pub(crate) struct DrainFlags {
     /// seeds are silent. Needs --wait
     #[arg(long, requires = "wait")]
     pub(crate) strict: bool,
-    /// Go on without lost nodes after a minute, or at the end of --wait, although their balancers
-    /// may still use the backend. Needs --wait
+    /// Go on without the nodes that have been lost for a minute, although their balancers may still
+    /// use the backend. Needs --wait
     #[arg(long, requires = "wait")]
     pub(crate) skip_lost: bool,
 }

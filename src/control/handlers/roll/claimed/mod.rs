@@ -236,7 +236,10 @@ impl ClaimedRoll {
 
         let mut answer = RollAnswer::passed();
         let mut open_drains = Vec::new();
-        let strictness = Strictness::from_flags(self.params.strict, self.params.skip_lost);
+        let strictness = Strictness {
+            skips_lost: self.params.skip_lost,
+            is_strict: self.params.strict,
+        };
         let fleet = self.service.fleet()?;
         for target in &self.turn(selector)?.targets {
             let view = drain_report::status(&self.service, fleet, strictness, &target.key);
