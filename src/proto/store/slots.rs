@@ -162,6 +162,7 @@ impl<'a> SlotRef<'a> {
     }
 
     /// The total length of key, proof and value.
+    #[inline]
     pub(super) fn len(self) -> usize {
         let proof_and_value_len = self.payload.len() - self.proof_range().start;
         usize::from(self.slot.key_len) + proof_and_value_len
