@@ -553,6 +553,41 @@ fn loses(state_type: &StateType, record: &Incoming<'_>, stored: RecordRef<'_>) -
 /// A record's wire form, borrowed.
 #[inline]
 pub(super) fn to_wire_borrowed(stored: RecordRef<'_>, now: Now) -> ReadRecord<'_> {
+    let value = serde_bytes::Bytes::new(stored.value());
+    let proof = serde_bytes::Bytes::new(stored.proof());
+    wire_record(stored, now, stored.key(), value, proof)
+}
+
+/// A record's wire form, copied into `buffer` so that many records share one allocation.
+pub(super) fn to_wire(stored: RecordRef<'_>, buffer: &mut BytesMut, now: Now) -> WireRecord {
+    let (key, value, proof) = (stored.key_bytes(), stored.value(), stored.proof());
+    let is_long = value.len() > COPIED_VALUE_LEN_MAX;
+    let shared_len = if is_long { value.len() } else { 0 };
+    buffer.reserve(stored.size() - shared_len);
+
+    let key = ByteString::try_from(copy_into(buffer, key)).expect("keys are UTF-8");
+    let value = if is_long {
+        stored.value_bytes()
+    } else {
+        copy_into(buffer, value)
+    };
+    let proof = if proof.is_empty() {
+        Bytes::new()
+    } else {
+        copy_into(buffer, proof)
+    };
+
+    wire_record(stored, now, key, value, proof)
+}
+
+#[inline]
+fn wire_record<K, B>(
+    stored: RecordRef<'_>,
+    now: Now,
+    key: K,
+    value: B,
+    proof: B,
+) -> WireRecord<K, B> {
     let ttl_ms = match stored.lifetime() {
         Lifetime::Expires(deadline) | Lifetime::Tombstone(deadline) => {
             Some(millis(deadline.since(now.time)))
@@ -562,37 +597,14 @@ pub(super) fn to_wire_borrowed(stored: RecordRef<'_>, now: Now) -> ReadRecord<'_
 
     WireRecord {
         seq: stored.seq(),
-        key: stored.key(),
+        key,
         version: stored.version(),
         timestamp_ms: stored.timestamp_ms(),
         deleted: stored.is_deleted(),
         ttl_ms,
-        value: serde_bytes::Bytes::new(stored.value()),
-        proof: serde_bytes::Bytes::new(stored.proof()),
+        value,
+        proof,
     }
-}
-
-/// A record's wire form, copied into `buffer` so that many records share one allocation.
-pub(super) fn to_wire(stored: RecordRef<'_>, buffer: &mut BytesMut, now: Now) -> WireRecord {
-    let is_long = stored.value().len() > COPIED_VALUE_LEN_MAX;
-    let shared_value = is_long.then(|| stored.value_bytes());
-    let shared_len = shared_value.as_ref().map_or(0, Bytes::len);
-    buffer.reserve(stored.size() - shared_len);
-
-    let record = to_wire_borrowed(stored, now);
-    let key = copy_into(buffer, record.key.as_bytes());
-    let key = ByteString::try_from(key).expect("keys are UTF-8");
-    let value = match shared_value {
-        Some(value) => value,
-        None => copy_into(buffer, record.value),
-    };
-    let proof = if record.proof.is_empty() {
-        Bytes::new()
-    } else {
-        copy_into(buffer, record.proof)
-    };
-
-    record.with_parts(key, value, proof)
 }
 
 #[inline]
