@@ -385,18 +385,26 @@ mod tests {
         Tls::new(CurrentCredentials::new(&identity, Policy::default()).unwrap())
     }
 
-    /// One side's pending handshake data, split at key changes.
-    fn pending_data(write: &mut dyn FnMut(&mut Vec<u8>) -> bool) -> Vec<Vec<u8>> {
+    /// One side's pending handshake data, split at key changes. `space` follows that side's keys.
+    fn pending_data(
+        space: &mut quic::Space,
+        write: &mut dyn FnMut(&mut Vec<u8>) -> Option<quic::KeyChange>,
+    ) -> Vec<(quic::Space, Vec<u8>)> {
         let mut parts = Vec::new();
         loop {
             let mut part = Vec::new();
-            let has_new_keys = write(&mut part);
+            let key_change = write(&mut part);
 
-            let is_last = part.is_empty() && !has_new_keys;
-            parts.push(part);
-            if is_last {
-                parts.retain(|part| !part.is_empty());
-                return parts;
+            let is_empty = part.is_empty();
+            if !is_empty {
+                parts.push((*space, part));
+            }
+
+            match key_change {
+                Some(quic::KeyChange::Handshake { .. }) => *space = quic::Space::Handshake,
+                Some(quic::KeyChange::OneRtt { .. }) => *space = quic::Space::ApplicationData,
+                None if is_empty => return parts,
+                None => {}
             }
         }
     }
@@ -424,20 +432,24 @@ mod tests {
             quic::ServerConnection::new(Arc::clone(server), quic::Version::V1, server_params)
                 .unwrap();
 
+        let mut dialler_space = quic::Space::Initial;
+        let mut acceptor_space = quic::Space::Initial;
         let mut late_messages = 0;
         loop {
-            let to_acceptor = pending_data(&mut |bytes| dialler.write_hs(bytes).is_some());
-            for part in &to_acceptor {
-                acceptor.read_hs(part).unwrap();
+            let to_acceptor =
+                pending_data(&mut dialler_space, &mut |bytes| dialler.write_hs(bytes));
+            for (space, part) in &to_acceptor {
+                acceptor.read_hs_in_space(part, *space).unwrap();
             }
 
             let is_finished = !dialler.is_handshaking() && !acceptor.is_handshaking();
-            let to_dialler = pending_data(&mut |bytes| acceptor.write_hs(bytes).is_some());
+            let to_dialler =
+                pending_data(&mut acceptor_space, &mut |bytes| acceptor.write_hs(bytes));
             if is_finished {
                 late_messages += to_dialler.len();
             }
-            for part in &to_dialler {
-                dialler.read_hs(part).unwrap();
+            for (space, part) in &to_dialler {
+                dialler.read_hs_in_space(part, *space).unwrap();
             }
 
             if to_acceptor.is_empty() && to_dialler.is_empty() {

@@ -2,14 +2,14 @@
 
 use std::{sync::Arc, time::Duration};
 
-use hmac::{Hmac, Mac};
+use hmac::{Hmac, KeyInit, Mac};
 use phalanx::{Cluster, Error, Map, state::WriteOptions};
 use sha2::Sha256;
 use uuid::Uuid;
 
-const IDLE: Duration = Duration::from_secs(30 * 60);
+const IDLE: Duration = Duration::from_mins(30);
 /// Twice as long as a login's, so that the data cannot expire first.
-const DATA_IDLE: Duration = Duration::from_secs(60 * 60);
+const DATA_IDLE: Duration = Duration::from_hours(1);
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 
 type Cart = Vec<String>;
@@ -43,7 +43,8 @@ impl Sessions {
         self.logins.insert_with(&id, &user, options)?;
 
         let tag = self.key.clone().chain_update(&id).finalize().into_bytes();
-        Ok(Some(format!("{id}.{tag:.32x}")))
+        let tag = u128::from_be_bytes(*tag.first_chunk().expect("the tag has 32 bytes"));
+        Ok(Some(format!("{id}.{tag:032x}")))
     }
 
     /// Prolongs a session, and returns its user and its cart.
