@@ -107,7 +107,7 @@ fn grpc_timeout(request: &Request<Body>) -> Option<Duration> {
     let (digits, unit_letter) = text.split_at(unit_offset);
 
     let unit = match unit_letter {
-        "H" => Duration::from_secs(3_600),
+        "H" => Duration::from_hours(1),
         "M" => Duration::from_secs(60),
         "S" => Duration::from_secs(1),
         "m" => Duration::from_millis(1),

@@ -40,9 +40,9 @@ use tower::{BoxError, ServiceBuilder, ServiceExt, util::BoxCloneSyncService};
 /// The time that a client has to send the head of a request. It also ends an idle connection.
 const REQUEST_HEAD_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time without progress in any response after which a client's connection is closed.
-const STALL_TIMEOUT: Duration = Duration::from_secs(3_600);
+const STALL_TIMEOUT: Duration = Duration::from_hours(1);
 /// The maximum lifetime of a `WebSocket`.
-const TUNNEL_TTL: Duration = Duration::from_secs(3_600);
+const TUNNEL_TTL: Duration = Duration::from_hours(1);
 /// The time that open requests have to finish when their connection shuts down.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30);
 /// The interval between the health checks of a backend, and the timeout of each.

@@ -35,7 +35,7 @@ const STEPS_PER_SECOND: u32 = 10;
 /// The number of flows that the `open` command starts each second.
 const OPEN_RATE: u32 = 25_000;
 /// The time to live of the `open` command's flows, which must not expire during the run.
-const OPEN_FLOW_TTL: Duration = Duration::from_secs(1_800);
+const OPEN_FLOW_TTL: Duration = Duration::from_mins(30);
 /// The age in steps at which the `churn` command removes half of its flows. The others expire.
 const FLOW_LIFETIME_STEPS: u32 = 20;
 

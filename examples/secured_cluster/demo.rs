@@ -258,7 +258,7 @@ impl Demo {
 
             let passed = elapsed.is_some();
             let text = format!("{}; all {} know", sample.label, members.len());
-            let detail = elapsed.map(format_micros).unwrap_or_default();
+            let detail = elapsed.map_or_default(format_micros);
             self.report.check(sample.check, passed, &text, &detail);
         }
     }
@@ -425,7 +425,7 @@ impl Demo {
             "{victim} is back with the same certificate; all {} agree",
             self.node_count
         );
-        let detail = agreed_at.map(since_start).unwrap_or_default();
+        let detail = agreed_at.map_or_default(since_start);
         self.report.check(Check::Rejoined, passed, &text, &detail);
         if !passed {
             self.quote_failure(position, victim);
@@ -443,7 +443,7 @@ impl Demo {
         let passed = caught_up_at.is_some() && record_count.is_some();
         let count = record_count.unwrap_or_default();
         let text = format!("{victim} has what it missed; all hold the same {count} records");
-        let detail = caught_up_at.map(since_start).unwrap_or_default();
+        let detail = caught_up_at.map_or_default(since_start);
         self.report.check(Check::CaughtUp, passed, &text, &detail);
         Ok(())
     }
@@ -459,7 +459,7 @@ impl Demo {
 
             let all_answer = |journal: &Journal| listed_records(journal, position, &self.alive);
             let answers = self.fleet.wait_for(STEP_TIMEOUT, all_answer).await?;
-            let are_equal = answers.windows(2).all(|pair| pair[0] == pair[1]);
+            let are_equal = answers.array_windows().all(|[one, next]| one == next);
             if are_equal {
                 let records = answers.first()?;
                 if records.is_empty() {

@@ -146,7 +146,7 @@ impl Demo {
             "all {} agree, no intruder came in, and news still spreads",
             members.len()
         );
-        let detail = elapsed.map(format_micros).unwrap_or_default();
+        let detail = elapsed.map_or_default(format_micros);
         self.report.check(Check::Intact, passed, &text, &detail);
 
         for problem in problems {

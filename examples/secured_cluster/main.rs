@@ -166,7 +166,7 @@ fn spawn_watchdog(report: Report, temp_dir: Option<PathBuf>) -> mpsc::Sender<()>
     let (sender, receiver) = mpsc::channel();
     thread::spawn(move || {
         if receiver.recv_timeout(WATCHDOG_TIMEOUT) == Err(RecvTimeoutError::Timeout) {
-            report.print_summary(Some("it hangs"));
+            let _ = report.print_summary(Some("it hangs"));
             if let Some(dir) = temp_dir {
                 let _ = fs::remove_dir_all(dir);
             }

@@ -152,5 +152,5 @@ pub(crate) fn format_micros(micros: u64) -> String {
 
 /// Formats the time until an event, or returns an empty string if the event did not happen.
 pub(crate) fn format_optional_elapsed(from: u64, to: Option<u64>) -> String {
-    to.map(|to| format_elapsed(from, to)).unwrap_or_default()
+    to.map_or_default(|to| format_elapsed(from, to))
 }

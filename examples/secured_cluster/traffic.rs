@@ -243,7 +243,8 @@ mod tests {
         // This process is one of the nodes if the variable is set: see `this_test_as_a_node`.
         if let Some(config) = env::var_os(NODE_CONFIG) {
             let is_child = true;
-            runtime()?.block_on(node::run(config.as_ref(), is_child));
+            let code = runtime()?.block_on(node::run(config.as_ref(), is_child));
+            assert_eq!(code, std::process::ExitCode::SUCCESS);
             return Ok(());
         }
 

@@ -145,7 +145,7 @@ impl Diagnosis {
             node_id: identity.and_then(Identity::node_id),
             cluster: identity.map(|identity| identity.cluster_name().to_owned()),
             not_after: identity.map(Identity::not_after),
-            anchors: identity.map(Identity::anchors).unwrap_or_default(),
+            anchors: identity.map_or_default(Identity::anchors),
         }
     }
 

@@ -325,6 +325,8 @@ pub(crate) fn is_loopback(ip: IpAddr) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -494,7 +496,7 @@ mod tests {
 
         for (text, port) in [("lb-1.example", 7_000), ("lb-1:7946", 7_946)] {
             let advertise = Advertise::parse(text).unwrap();
-            assert!(matches!(&advertise.host, Host::Name(name) if text.starts_with(name.as_str())));
+            assert_matches!(&advertise.host, Host::Name(name) if text.starts_with(name.as_str()));
             assert_eq!(advertise.socket_address(bound.ip(), bound).port(), port);
         }
 

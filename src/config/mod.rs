@@ -501,7 +501,7 @@ pub enum Sign {
 
 impl Default for Config {
     fn default() -> Self {
-        let day = Duration::from_secs(24 * 60 * 60);
+        let day = Duration::from_hours(24);
         Self {
             enabled: false,
             node_id: AUTO.into(),

@@ -9,6 +9,7 @@ mod long_jobs;
 mod signing_queue;
 
 use std::{
+    assert_matches,
     collections::BTreeMap,
     net::{Ipv4Addr, SocketAddr},
     sync::{Arc, Mutex},
@@ -427,10 +428,7 @@ async fn a_start_that_is_no_longer_polled_does_not_delay_a_stop() {
     cluster.stop().await.unwrap();
 
     assert!(cluster.start().await.unwrap().is_some());
-    assert!(matches!(
-        abandoned_start.await,
-        Err(Error::StoppedWhileStarting)
-    ));
+    assert_matches!(abandoned_start.await, Err(Error::StoppedWhileStarting));
     assert!(
         cluster.is_running(),
         "the abandoned start does not affect the next one"

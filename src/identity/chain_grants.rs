@@ -64,9 +64,7 @@ impl Identity {
     }
 
     fn named_grants(&self) -> Grants {
-        x509::parse_certificate(&self.chain()[0])
-            .map(|leaf| leaf.grants)
-            .unwrap_or_default()
+        x509::parse_certificate(&self.chain()[0]).map_or_default(|leaf| leaf.grants)
     }
 }
 

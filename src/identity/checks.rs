@@ -161,8 +161,7 @@ impl Identity {
         let last_der = self.chain().last();
         let missing_issuer = last_der
             .and_then(|der| x509::parse_certificate(der).ok())
-            .map(|certificate| x509::format_name(&certificate.issuer))
-            .unwrap_or_default();
+            .map_or_default(|certificate| x509::format_name(&certificate.issuer));
 
         format!(
             "the certificate of {missing_issuer:?} is missing: if that is an intermediate authority, append it to tls.cert; if it is \

@@ -191,7 +191,7 @@ impl Identity {
     /// # use std::time::{Duration, SystemTime};
     /// let identity = Authority::generate("edge")?.issue(&NodeId::new("lb-1")?)?;
     /// let left = identity.not_after().duration_since(SystemTime::now()).unwrap();
-    /// assert!(left > Duration::from_secs(80 * 86_400)); // about 90 days, unless asked for otherwise
+    /// assert!(left > Duration::from_hours(80 * 24)); // about 90 days, unless asked for otherwise
     /// # }
     /// # Ok::<(), phalanx::Error>(())
     /// ```
@@ -255,8 +255,7 @@ impl Identity {
     /// The subject and the expiry of each authority at which a peer's chain may end.
     pub(crate) fn anchors(&self) -> Vec<(String, SystemTime)> {
         authorities::Authorities::new(&self.roots)
-            .map(|authorities| authorities.anchor_names())
-            .unwrap_or_default()
+            .map_or_default(|authorities| authorities.anchor_names())
     }
 
     pub(crate) fn crls(&self) -> &[Arc<RevocationList>] {

@@ -8,7 +8,7 @@ use super::{
     x509::{self, ParsedCertificate},
 };
 
-const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+const DAY: Duration = Duration::from_hours(24);
 
 /// A warning gives the remaining time in hours from this many minutes on.
 const SHOW_HOURS_FROM_MINUTES: u64 = 120;
@@ -263,9 +263,10 @@ mod tests {
     use super::*;
 
     const MINUTE: Duration = Duration::from_secs(60);
-    const HOUR: Duration = Duration::from_secs(3_600);
+    const HOUR: Duration = Duration::from_hours(1);
 
     fn period(lifetime: Duration) -> ValidityPeriod {
+        #[expect(clippy::duration_suboptimal_units, reason = "a Unix time")]
         let start = SystemTime::UNIX_EPOCH + Duration::from_secs(1_800_000_000);
         ValidityPeriod {
             start,

@@ -500,7 +500,7 @@ impl CircuitBreakers {
     #[must_use]
     pub fn state(&self, target: impl AsRef<str>) -> CircuitState {
         self.0.views().with_view(target.as_ref(), |view| {
-            view.map(|view| view.state).unwrap_or_default()
+            view.map_or_default(|view| view.state)
         })
     }
 

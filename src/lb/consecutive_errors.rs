@@ -206,7 +206,7 @@ impl ConsecutiveErrors {
     /// Adds one error, up to the limit. Returns the previous count.
     fn increment_errors(&self) -> u32 {
         let increment = |errors: u32| Some(errors.saturating_add(1).min(CONSECUTIVE_ERRORS_MAX));
-        let update = self.errors.fetch_update(Relaxed, Relaxed, increment);
+        let update = self.errors.try_update(Relaxed, Relaxed, increment);
 
         // `increment` never refuses, and both variants hold the previous count.
         let (Ok(previous_errors) | Err(previous_errors)) = update;

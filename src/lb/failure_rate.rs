@@ -17,7 +17,7 @@ pub(super) struct FailureRate(AtomicU32);
 impl FailureRate {
     pub(super) fn track_success(&self) {
         // The rate is usually zero, and then nothing is written.
-        let _ = self.0.fetch_update(Relaxed, Relaxed, |rate| match rate {
+        let _ = self.0.try_update(Relaxed, Relaxed, |rate| match rate {
             0 => None,
             _ => Some(rate - rate.div_ceil(SMOOTHING_DIVISOR)),
         });
@@ -27,7 +27,7 @@ impl FailureRate {
     /// one more failure reopens the circuit.
     pub(super) fn track_failure(&self) -> Option<f64> {
         let stored_rate_max = OPEN_THRESHOLD - 1;
-        let update = self.0.fetch_update(Relaxed, Relaxed, |rate| {
+        let update = self.0.try_update(Relaxed, Relaxed, |rate| {
             Some(after_failure(rate).min(stored_rate_max))
         });
         // The closure never refuses, and both variants hold the previous rate.

@@ -144,8 +144,7 @@ impl<V: ListEntry> SharedList<V> {
     pub(super) fn prior_state(&self, name: &str) -> V::PriorState {
         self.stored
             .get(name)
-            .map(|stored| (*stored.prior).clone())
-            .unwrap_or_default()
+            .map_or_default(|stored| (*stored.prior).clone())
     }
 
     pub(super) fn prior_states(&self) -> impl Iterator<Item = (&str, &V::PriorState)> {
@@ -167,7 +166,7 @@ impl<V: ListEntry> SharedList<V> {
 
         let key = interned_key(&self.stored, key);
         let previous = self.stored.remove(&key);
-        let mut prior = previous.map(|stored| stored.prior).unwrap_or_default();
+        let mut prior = previous.map_or_default(|stored| stored.prior);
 
         let is_own = record.source_node == self.local_node;
         let decoded = match V::read(record, is_own, &mut prior) {

@@ -150,7 +150,7 @@ impl ClosableSocket {
             let total = pending_bytes + len_with_headers;
             Some(total.min(SOCKET_BUFFER_LEN))
         };
-        let _ = self.offload_bytes.fetch_update(Relaxed, Relaxed, add); // never fails
+        let _ = self.offload_bytes.try_update(Relaxed, Relaxed, add); // never fails
     }
 
     pub(crate) fn errors(&self) -> u64 {
@@ -294,7 +294,7 @@ impl AsyncUdpSocket for ClosableSocket {
             0 => None,
             _ => Some(bytes.saturating_sub(len)),
         };
-        let _ = self.offload_bytes.fetch_update(Relaxed, Relaxed, subtract);
+        let _ = self.offload_bytes.try_update(Relaxed, Relaxed, subtract);
 
         // Some paths drop packets with ECN marks, and quinn stops marking only after an ack (RFC
         // 9000 §13.4.2).

@@ -27,7 +27,7 @@ impl KnownNode {
     pub(crate) const TYPE: StateType = BuiltIn::KnownNode.state_type();
     /// How long a silent node's balancers stay known. A forgotten node stays forgotten as long, or
     /// a node that was away would bring it back.
-    pub(crate) const TTL: Duration = Duration::from_secs(30 * 24 * 3_600);
+    pub(crate) const TTL: Duration = Duration::from_hours(30 * 24);
 
     pub(crate) fn without_balancers(epoch: u64) -> Self {
         Self {

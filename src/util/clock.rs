@@ -38,6 +38,7 @@ pub(crate) fn tie_wall_clock_to_tokio() {
 /// reproducible.
 #[cfg(test)]
 pub(crate) fn replay(seed: u64) {
+    #[expect(clippy::duration_suboptimal_units, reason = "a Unix time")]
     const YEAR_2026: Duration = Duration::from_secs(1_767_225_600);
     const DAY_MS: u64 = 86_400_000;
 

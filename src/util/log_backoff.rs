@@ -11,7 +11,7 @@ use crate::util::small_map::SmallMap;
 const LOG_INTERVALS: [Duration; 3] = [
     Duration::from_secs(60),
     Duration::from_secs(600),
-    Duration::from_secs(3_600),
+    Duration::from_hours(1),
 ];
 /// The back-off of a warning restarts if the warning has not occurred within this timeout.
 const RESET_TIMEOUT: Duration = LOG_INTERVALS[2];

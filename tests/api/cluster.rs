@@ -2,6 +2,7 @@
 //! user code.
 
 use std::{
+    assert_matches,
     collections::BTreeMap,
     net::{Ipv4Addr, UdpSocket},
     sync::{Mutex, mpsc},
@@ -171,7 +172,7 @@ fn a_start_without_a_runtime_is_an_error_that_says_so() {
         .now_or_never()
         .expect("it ends at once")
         .unwrap_err();
-    assert!(matches!(error, Error::NoRuntime));
+    assert_matches!(error, Error::NoRuntime);
     assert!(
         error.to_string().contains("outside a tokio runtime"),
         "{error}"
@@ -648,7 +649,7 @@ async fn a_file_makes_a_node() {
 
 #[tokio::test]
 async fn withdrawals_in_the_first_moments_after_a_start_reach_all() {
-    let (authority, hour) = (authority(), Duration::from_secs(3_600));
+    let (authority, hour) = (authority(), Duration::from_hours(1));
     let mut fleet = fleet(&authority, 2).await;
     let seen = CircuitBreakers::attach(&fleet[0]).unwrap();
     CircuitBreakers::attach(&fleet[1])
@@ -680,6 +681,8 @@ async fn withdrawals_in_the_first_moments_after_a_start_reach_all() {
 }
 
 mod slow {
+    use std::assert_matches;
+
     use super::*;
 
     #[tokio::test]
@@ -725,12 +728,12 @@ mod slow {
         let refused = fleet[0]
             .broadcast_many_flushed(vec![foreign], Duration::from_secs(1))
             .await;
-        assert!(matches!(refused, Err(Error::ForeignSource { .. })));
+        assert_matches!(refused, Err(Error::ForeignSource { .. }));
         fleet[0].stop().await.unwrap();
         let stopped = fleet[0]
             .broadcast_many_flushed(all, Duration::from_secs(1))
             .await;
-        assert!(matches!(stopped, Err(Error::NotRunning)));
+        assert_matches!(stopped, Err(Error::NotRunning));
     }
 
     #[tokio::test]

@@ -1,6 +1,7 @@
 //! Direct messages on real sockets: delivery, answers, refusals and isolation.
 
 use std::{
+    assert_matches,
     sync::{
         Arc, Mutex,
         atomic::{AtomicUsize, Ordering::SeqCst},
@@ -101,10 +102,7 @@ async fn each_refusal_has_its_own_fault() {
         large,
         "length of a direct message in bytes: 1048577 is over the limit of 1048576"
     );
-    assert!(matches!(
-        fleet[2].send(&to, "x", "").await,
-        Err(Error::NotRunning)
-    ));
+    assert_matches!(fleet[2].send(&to, "x", "").await, Err(Error::NotRunning));
     let _silent = fleet[1].messages("silent").unwrap();
     let limit = Duration::from_millis(200);
     let late = fault(a.request(&to, "silent", "", limit).await);
@@ -209,10 +207,10 @@ async fn values_round_trip_and_mismatches_are_reported() {
             .unwrap(),
         6
     );
-    assert!(matches!(
+    assert_matches!(
         a.request_value::<String>(&to, "sum", &[1], SOON).await,
         Err(Error::Decode { .. })
-    ));
+    );
     let refused = fault(a.request_value::<u64>(&to, "sum", "text", SOON).await).to_string();
     assert!(
         refused.contains("does not decode into the type asked for"),
@@ -316,7 +314,7 @@ async fn a_message_dials_a_connection_and_reports_its_loss() {
         // With room for one, a connection may give way to another at any time: then it is for the
         // program to try again.
         while let Err(error) = a.send(&other.node_id(), "x", "").await {
-            assert!(matches!(fault::<()>(Err(error)), DirectFault::Lost { .. }));
+            assert_matches!(fault::<()>(Err(error)), DirectFault::Lost { .. });
         }
         assert_eq!(messages.next().await.unwrap().from(), &id("a"));
     }

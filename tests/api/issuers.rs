@@ -116,7 +116,7 @@ impl Mix {
             let issuer = number.checked_sub(2).and_then(|edge| edges[edge]);
             let name = format!("spiffe://edge/node/n{number}");
             let leaf = issuer.unwrap_or(&root).certificate(&name, |_| {});
-            let chain = leaf.pem + &issuer.map(Mint::roots).unwrap_or_default();
+            let chain = leaf.pem + &issuer.map_or_default(Mint::roots);
 
             let mut authorities = root.roots();
             let mut lists = root.list(1, YEAR_OF_NEXT_LIST);

@@ -1,6 +1,7 @@
 //! Tests the load balancer tables between real nodes.
 
 use std::{
+    assert_matches,
     collections::BTreeMap,
     sync::{
         Arc, Mutex,
@@ -206,10 +207,7 @@ async fn a_drain_outlives_its_giver_and_ends_when_all_that_are_left_have_said_so
     let authority = authority();
     let mut fleet = fleet(&authority, 3).await;
     let mut tables = attached(&fleet, Drains::attach);
-    assert!(matches!(
-        tables[1].complete("b7"),
-        Err(Error::NotDraining { .. })
-    ));
+    assert_matches!(tables[1].complete("b7"), Err(Error::NotDraining { .. }));
     let order = tables[2]
         .start("b7", Drain::new("web", "alice", "kernel update"))
         .unwrap();
@@ -291,10 +289,7 @@ async fn a_drain_waits_for_those_only_who_serve_and_ends_at_its_deadline() {
         tables.iter().all(|table| table.is_active("b7"))
     })
     .await;
-    assert!(matches!(
-        waiting.await.unwrap(),
-        Err(Error::NotDraining { .. })
-    ));
+    assert_matches!(waiting.await.unwrap(), Err(Error::NotDraining { .. }));
 }
 
 /// Writes the order like `phalanx --json set drain b7 …`.
@@ -635,10 +630,10 @@ async fn a_type_is_switched_off_and_on_while_the_node_runs() {
     assert!(fleet[0].set_sync(&StateType::DRAIN, false).unwrap());
     assert!(!fleet[0].config().sync_health && fleet[0].config().sync_conntrack);
     assert!(fleet[0].states(&StateType::HEALTH).is_empty());
-    assert!(matches!(
+    assert_matches!(
         fleet[0].broadcast(StateType::HEALTH, "b7", "x"),
         Err(Error::TypeDisabled { .. })
-    ));
+    );
     until("its opinion is taken back", || {
         health[1].status("b7").status == HealthStatus::Unknown
     })
@@ -804,15 +799,12 @@ async fn rules_and_reports_that_make_no_sense_are_refused_and_change_nothing() {
         .into_iter()
         .chain([(0.5, Duration::ZERO), (0.5, Duration::MAX)])
     {
-        assert!(matches!(
+        assert_matches!(
             circuits.open("b7", rate, period),
             Err(Error::InvalidReport { .. })
-        ));
+        );
     }
-    assert!(matches!(
-        circuits.open("", 0.5, LIMIT),
-        Err(Error::InvalidKey { .. })
-    ));
+    assert_matches!(circuits.open("", 0.5, LIMIT), Err(Error::InvalidKey { .. }));
     assert!((circuits.own("b7").unwrap().error_rate - 0.5).abs() < f64::EPSILON);
     let drains = Drains::attach(&cluster).unwrap();
     assert!(drains.start("x".repeat(480), Drain::default()).is_err());

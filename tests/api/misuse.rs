@@ -467,7 +467,7 @@ async fn an_identity_that_cannot_be_taken_over_is_named_and_the_old_one_serves_o
         reason = "a certificate's time is the time of people"
     )]
     let now = SystemTime::now();
-    let hour = Duration::from_secs(3_600);
+    let hour = Duration::from_hours(1);
     let cluster = started(node(&ours, "a", &[])).await;
     let log = Log::of(&cluster);
     let expired = ours
@@ -520,10 +520,7 @@ async fn a_certificate_that_ends_is_told_before_and_after_until_a_new_one_is_the
         reason = "a certificate's time is the time of people"
     )]
     let now = SystemTime::now();
-    let validity = Validity::between(
-        now - Duration::from_secs(3_600),
-        now + Duration::from_secs(3),
-    );
+    let validity = Validity::between(now - Duration::from_hours(1), now + Duration::from_secs(3));
     let cluster = Cluster::new(config(ours.issue_for(&id("a"), validity).unwrap(), &[])).unwrap();
     let log = Log::of(&cluster);
     cluster.start().await.unwrap();

@@ -476,7 +476,7 @@ fn fragile() {
     static EXPECTED: AtomicUsize = AtomicUsize::new(0);
     std::panic::set_hook(Box::new(|panic| {
         if EXPECTED
-            .fetch_update(SeqCst, SeqCst, |count| count.checked_sub(1))
+            .try_update(SeqCst, SeqCst, |count| count.checked_sub(1))
             .is_err()
         {
             eprintln!("ends the process: {panic}");

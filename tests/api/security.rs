@@ -93,7 +93,7 @@ async fn a_certificate_outside_its_time_is_refused_before_it_is_used() {
         reason = "a certificate's time is the time of people"
     )]
     let now = SystemTime::now();
-    let hour = Duration::from_secs(3_600);
+    let hour = Duration::from_hours(1);
     for (from, to, says) in [
         (now - 3 * hour, now - hour, "expired"),
         (now + hour, now + 3 * hour, "valid from"),

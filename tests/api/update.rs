@@ -1,7 +1,7 @@
 //! Reconfiguring a running node: changes apply entirely or are refused.
 
 use std::{
-    fs,
+    assert_matches, fs,
     net::UdpSocket,
     sync::{Arc, Mutex},
     time::Duration,
@@ -56,10 +56,10 @@ async fn changes_apply_at_once_and_survive_a_restart() {
             .is_some_and(|rack| rack == tag)
     };
     until("the other hears of the tags", || tagged("r7")).await;
-    assert!(matches!(
+    assert_matches!(
         fleet[1].broadcast(StateType::DRAIN, "x", &1),
         Err(Error::TypeDisabled { .. })
-    ));
+    );
     for restarted in [false, true] {
         if restarted {
             fleet[1].stop().await.unwrap();

@@ -25,7 +25,7 @@ use crate::support::{
     wait::until,
 };
 
-const HOUR: Duration = Duration::from_secs(3_600);
+const HOUR: Duration = Duration::from_hours(1);
 
 fn now() -> SystemTime {
     #[expect(

@@ -450,7 +450,7 @@ fn keys() -> Vec<(&'static str, String, String)> {
 
 fn base64(bytes: &[u8]) -> String {
     const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-    let digits = bytes.chunks_exact(3).flat_map(|group| {
+    let digits = bytes.as_chunks::<3>().0.iter().flat_map(|group| {
         let bits = group
             .iter()
             .fold(0, |bits, byte| bits << 8 | usize::from(*byte));

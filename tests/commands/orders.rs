@@ -315,8 +315,7 @@ mod slow {
             order_as(&desk, &agents[1], "alice", line);
             let why = line
                 .split_once("--why ")
-                .map(|(_, why)| format!(": {why}"))
-                .unwrap_or_default();
+                .map_or_default(|(_, why)| format!(": {why}"));
             let text = format!("order: {logged}, by alice, at lb-2{why}");
             for agent in &agents {
                 until(&format!("{} logs `{line}`", agent.name), || {

@@ -405,7 +405,7 @@ mod slow {
         };
         let end = now() + Duration::from_secs(10);
         let ends = |authority: &mut CertificateParams| {
-            let day = Duration::from_secs(86_400);
+            let day = Duration::from_hours(24);
             authority.not_before = (SystemTime::UNIX_EPOCH + end - day).into();
             authority.not_after = (SystemTime::UNIX_EPOCH + end).into();
         };

@@ -23,7 +23,7 @@ use crate::support::{
     wait::{Wait, until},
 };
 
-const DAY: Duration = Duration::from_secs(86_400);
+const DAY: Duration = Duration::from_hours(24);
 /// The days of one jump. A node with less than ten days left is due, so none can miss its renewal.
 const STEP: u32 = 9;
 const LAST_DAY: u32 = 122 * STEP;

@@ -2,11 +2,6 @@
 //! where the clock is, how long a file may be, and a few more. Runs nothing of the library. Each
 //! check has a test in which it fires.
 
-#![expect(
-    clippy::unwrap_used,
-    reason = "helpers of tests, outside test functions"
-)]
-
 mod core_access;
 mod docs;
 mod known_faults;

@@ -92,10 +92,7 @@ fn groups(root: &Command) -> String {
 }
 
 fn command_line(command: &Command, width: usize) -> String {
-    let about = command
-        .get_about()
-        .map(ToString::to_string)
-        .unwrap_or_default();
+    let about = command.get_about().map_or_default(ToString::to_string);
     format!("  {:width$}  {about}", command.get_name())
 }
 

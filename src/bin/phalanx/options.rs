@@ -511,10 +511,7 @@ mod tests {
 
     /// The arguments of each example in a command's help, up to the first operator of the shell.
     fn examples(command: &Command) -> Vec<Vec<String>> {
-        let help = command
-            .get_after_help()
-            .map(ToString::to_string)
-            .unwrap_or_default();
+        let help = command.get_after_help().map_or_default(ToString::to_string);
         let help = help.replace("\\\n", "");
 
         let lines = help

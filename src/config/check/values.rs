@@ -17,8 +17,8 @@ use crate::{
     wire::limits,
 };
 
-pub(super) const DAY: Duration = Duration::from_secs(24 * 60 * 60);
-pub(super) const YEAR: Duration = Duration::from_secs(365 * 24 * 60 * 60);
+pub(super) const DAY: Duration = Duration::from_hours(24);
+pub(super) const YEAR: Duration = Duration::from_hours(365 * 24);
 /// The shortest value of any interval.
 const INTERVAL_MIN: Duration = Duration::from_millis(1);
 /// The shortest interval for watching files.

@@ -70,8 +70,7 @@ pub(super) async fn export(
 
     let rules = service
         .limit_rules()
-        .map(crate::lb::LimitRules::all)
-        .unwrap_or_default();
+        .map_or_default(crate::lb::LimitRules::all);
     let rules: Vec<_> = rules
         .iter()
         .map(|(name, rule)| limits::declaration(name, rule))

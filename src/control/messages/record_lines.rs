@@ -140,7 +140,7 @@ mod tests {
 
         // A record from a clock that is ahead has the same age whenever it is listed.
         let from_future = SyncableState {
-            timestamp: new.timestamp + Duration::from_secs(86_400),
+            timestamp: new.timestamp + Duration::from_hours(24),
             ..new.clone()
         };
         let mut row_with_age = record_row(&from_future);

@@ -453,6 +453,8 @@ impl LogLimit {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[tokio::test]
@@ -473,7 +475,7 @@ mod tests {
         drop(lock);
 
         let result = second.await.unwrap();
-        assert!(matches!(result, Err(Error::SocketTaken { .. })));
+        assert_matches!(result, Err(Error::SocketTaken { .. }));
         net::UnixStream::connect(&path).unwrap();
         let file_count = fs::read_dir(dir.path()).unwrap().count();
         assert_eq!(file_count, 1, "no lock file remains");

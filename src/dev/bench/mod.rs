@@ -26,7 +26,7 @@ use crate::{
 const WALL_MS: u64 = 1_767_225_600_000;
 /// A byte limit that never applies.
 const UNLIMITED_BYTES: usize = usize::MAX;
-const TOMBSTONE_TTL: std::time::Duration = std::time::Duration::from_secs(86_400);
+const TOMBSTONE_TTL: std::time::Duration = std::time::Duration::from_hours(24);
 
 /// A node's store, with records of one type: keys of 16 bytes, values of 32.
 pub struct Records {

@@ -11,8 +11,8 @@ use crate::{
 
 /// The maximum length of an error message. A message that grew with its input would flood a log.
 const ERROR_LEN_MAX: usize = 64 * 1024;
-const DAY: Duration = Duration::from_secs(86_400);
-const YEAR: Duration = Duration::from_secs(31_536_000);
+const DAY: Duration = Duration::from_hours(24);
+const YEAR: Duration = Duration::from_hours(365 * 24);
 /// The maximum number of times that one placeholder is replaced in an input.
 const EXPANSIONS_MAX: usize = 2;
 /// The length that an error which quotes untrusted text must stay below.
@@ -259,7 +259,7 @@ fn generate_fixture() -> Result<IdentityFixture, Error> {
         .iter()
         .flat_map(|der| armoured("CERTIFICATE", der))
         .collect();
-    let key = identity.secret().map(encode_pem_key).unwrap_or_default();
+    let key = identity.secret().map_or_default(encode_pem_key);
 
     Ok(IdentityFixture {
         trust: Trust::new(&identity, Policy::default())?,

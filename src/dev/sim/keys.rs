@@ -20,7 +20,7 @@ const FULL_DAY_SEED_PERIOD: u64 = 3;
 const FAULT_KIND_PERCENT: u32 = 35;
 const SHORT_DAY: Duration = Duration::from_secs(30);
 /// A lease is a key with this time to live. It outlasts the run, but not a boot with a wrong clock.
-const LEASE_TTL: Duration = Duration::from_secs(10 * 3_600);
+const LEASE_TTL: Duration = Duration::from_hours(10);
 /// The number of keys above which one is removed for each new one.
 const TARGET_KEYS: usize = 8;
 /// A value of this length takes seconds on a low-bandwidth link.

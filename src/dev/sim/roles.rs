@@ -186,7 +186,7 @@ impl World {
             timestamp_ms: now.wall_ms,
             deleted: value.is_none(),
             ttl_ms: None,
-            value: encoded.map(Value::into_bytes).unwrap_or_default(),
+            value: encoded.map_or_default(Value::into_bytes),
             proof: Bytes::new(),
         };
 

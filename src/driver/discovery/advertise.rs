@@ -236,8 +236,7 @@ impl Running {
     fn seeds_and_peers(&self, newcomer: Option<SocketAddr>) -> Vec<SocketAddr> {
         let mut peers = self
             .transport()
-            .map(|transport| transport.remote_addresses(ROUTES_MAX))
-            .unwrap_or_default();
+            .map_or_default(|transport| transport.remote_addresses(ROUTES_MAX));
         peers.extend(newcomer);
 
         if is_loopback(self.advertised().ip()) {

@@ -9,7 +9,7 @@ use crate::util::small_map::SmallMap;
 use crate::util::sync::lock;
 
 /// The absence after which a peer is overdue.
-pub(super) const ABSENCE_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
+pub(super) const ABSENCE_TIMEOUT: Duration = Duration::from_hours(24);
 /// The maximum number of addresses; those absent longest are dropped first. Any one of them leads
 /// to the cluster.
 const PEERS_MAX: usize = 4_096;
@@ -98,7 +98,7 @@ impl KnownPeers {
 mod tests {
     use super::*;
 
-    const HOUR: Duration = Duration::from_secs(3_600);
+    const HOUR: Duration = Duration::from_hours(1);
 
     fn address(port: u16) -> SocketAddr {
         ([10, 0, 0, 1], port).into()

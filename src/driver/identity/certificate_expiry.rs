@@ -97,10 +97,7 @@ fn warn_of_expiry(driver: &Driver, expiry: &CertificateExpiry, reason: String) {
 }
 
 fn warn_of_stale_crl(driver: &Driver, crl: &ListStats) {
-    let since = crl
-        .next_update
-        .map(identity::format_time)
-        .unwrap_or_default();
+    let since = crl.next_update.map_or_default(identity::format_time);
     let number = &crl.number;
     let reason = format!(
         "the list with the number {number} was due for an update at {since}, so any later revocation \

@@ -46,7 +46,7 @@ pub(in crate::driver) struct Renewals {
 impl Renewals {
     pub(in crate::driver) fn new(identity: Option<&Identity>) -> Self {
         Self {
-            crls: identity.map(crl_stats).unwrap_or_default(),
+            crls: identity.map_or_default(crl_stats),
             ..Self::default()
         }
     }

@@ -409,9 +409,7 @@ impl Driver {
         use ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
 
         let identity = self.identity();
-        let cluster = identity
-            .map(|identity| identity.cluster_name().to_owned())
-            .unwrap_or_default();
+        let cluster = identity.map_or_default(|identity| identity.cluster_name().to_owned());
         let node = self.node_id();
         let socket = socket.to_owned();
         let bind_address = self.setup().config.bind_socket_address();

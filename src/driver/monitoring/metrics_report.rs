@@ -137,10 +137,7 @@ impl Driver {
     /// Reads the length of each queue, and resets its peak. Where each reader has a queue, the
     /// numbers are the maxima over the readers.
     fn take_queue_lengths(&self) -> Vec<QueueReading> {
-        let mut queues = self
-            .run()
-            .map(|run| run.take_queue_lengths())
-            .unwrap_or_default();
+        let mut queues = self.run().map_or_default(|run| run.take_queue_lengths());
 
         for (name, lengths) in [
             ("events to a subscriber", self.subscribers.take_lengths()),

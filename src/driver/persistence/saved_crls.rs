@@ -46,7 +46,7 @@ pub(in crate::driver) struct UnsavedCrls {
 impl UnsavedCrls {
     /// Schedules a save of the CRLs of `identity` that are missing from the operator's identity.
     pub(in crate::driver) fn set(&self, identity: &Identity, supplied_identity: Option<&Identity>) {
-        let supplied_crls = supplied_identity.map(Identity::lists).unwrap_or_default();
+        let supplied_crls = supplied_identity.map_or_default(Identity::lists);
         let crls = identity
             .lists()
             .into_iter()

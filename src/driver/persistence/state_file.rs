@@ -52,7 +52,7 @@ const WRITE_DELAY_FACTOR: u32 = 30;
 /// The maximum of that delay. It bounds what a crash loses after one slow write.
 const WRITE_DELAY_MAX: Duration = Duration::from_secs(30);
 /// How often the file is written when nothing has changed but the ages of its contents.
-const REFRESH_INTERVAL: Duration = Duration::from_secs(3_600);
+const REFRESH_INTERVAL: Duration = Duration::from_hours(1);
 /// The file is also written when the wall clock has stepped by at least this amount: its write
 /// time would misstate the downtime.
 const CLOCK_STEP_THRESHOLD: Duration = Duration::from_secs(10);

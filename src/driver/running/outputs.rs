@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// How long the timer task sleeps if the core has no deadline.
-const IDLE_TIMER_DELAY: Duration = Duration::from_secs(3_600);
+const IDLE_TIMER_DELAY: Duration = Duration::from_hours(1);
 
 impl Running {
     /// Performs the core's outputs and rearms the timer.

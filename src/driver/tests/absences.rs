@@ -1,5 +1,7 @@
 //! Nodes that stop, restart or are absent for a long time.
 
+use std::assert_matches;
+
 use super::*;
 use crate::DirectFault;
 
@@ -80,7 +82,7 @@ async fn a_wait_that_a_stop_interrupts_is_dropped_before_the_error_is_returned()
 
     assert!(node.stop().now_or_never().is_none());
 
-    assert!(matches!(wait.now_or_never(), Some(Err(Error::NotRunning))));
+    assert_matches!(wait.now_or_never(), Some(Err(Error::NotRunning)));
     assert!(sender.is_closed());
 }
 

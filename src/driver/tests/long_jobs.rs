@@ -1,7 +1,7 @@
 //! Long jobs keep their cryptography outside the core's lock, and let the application's tasks run
 //! between their steps.
 
-use std::{future::poll_fn, pin::pin, time::Duration};
+use std::{assert_matches, future::poll_fn, pin::pin, time::Duration};
 
 use futures_util::StreamExt as _;
 
@@ -152,10 +152,10 @@ async fn the_limit_on_types_holds_across_the_slices_of_a_batch() {
     }
 
     let result = writer.broadcast_many(batch.clone());
-    assert!(matches!(result, Err(Error::TooManyTypes { .. })));
+    assert_matches!(result, Err(Error::TooManyTypes { .. }));
 
     let result = writer.broadcast_many_flushed(batch, TIMEOUT).await;
-    assert!(matches!(result, Err(Error::TooManyTypes { .. })));
+    assert_matches!(result, Err(Error::TooManyTypes { .. }));
     assert_eq!(stored_count(&writer), 0);
 }
 

@@ -25,7 +25,7 @@ use crate::{
     util::clock,
 };
 
-pub(in crate::identity) const DAY: Duration = Duration::from_secs(86_400);
+pub(in crate::identity) const DAY: Duration = Duration::from_hours(24);
 pub(super) const AUTHORITY_TTL: Duration = DAY.saturating_mul(AUTHORITY_TTL_DAYS);
 const AUTHORITY_TTL_DAYS: u32 = 3_650;
 /// A node certificate's lifetime: short enough to keep revocations few, long enough for a monthly
@@ -169,8 +169,7 @@ pub(in crate::identity) fn serial_hex(params: &CertificateParams) -> String {
     params
         .serial_number
         .as_ref()
-        .map(|serial| x509::hex(serial.as_ref()))
-        .unwrap_or_default()
+        .map_or_default(|serial| x509::hex(serial.as_ref()))
 }
 
 /// A unique name for a root. Issuers are found by name, so equal names would be confused during a

@@ -349,8 +349,7 @@ fn key_algorithm(info: &SubjectPublicKeyInfo<'_>) -> String {
     let params = info.algorithm.parameters.as_ref();
     let curve = params
         .and_then(|params| params.as_oid().ok())
-        .map(|oid| oid.to_id_string())
-        .unwrap_or_default();
+        .map_or_default(|oid| oid.to_id_string());
 
     if let Ok(PublicKey::RSA(key)) = info.parsed() {
         let significant_bytes = key.modulus.iter().skip_while(|byte| **byte == 0);

@@ -72,7 +72,7 @@ const HOST_NAME_LEN_MAX: usize = 253;
 /// Authority::generate("edge")?.create_issuer("fra", "issuer.example:7947", Validity::days(400))?.write_to(dir.path())?;
 ///
 /// let issuer = Issuer::from_pem_files(dir.path().join("issuer.pem"), dir.path().join("issuer.key"))?;
-/// let issuer = issuer.with_lifetime(Duration::from_secs(7 * 86_400))?.with_grace(Duration::ZERO);
+/// let issuer = issuer.with_lifetime(Duration::from_hours(7 * 24))?.with_grace(Duration::ZERO);
 /// assert_eq!(issuer.tag(), ("phalanx-issuer".into(), issuer.info().address.clone()));
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```

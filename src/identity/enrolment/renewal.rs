@@ -51,8 +51,7 @@ impl Identity {
     fn issuer_crls_among(&self, crls: &[Bytes]) -> Vec<Bytes> {
         self.chain()
             .get(ISSUER_INDEX)
-            .map(|issuer| crls_signed_by(issuer, crls))
-            .unwrap_or_default()
+            .map_or_default(|issuer| crls_signed_by(issuer, crls))
     }
 
     /// Adds the revocation list of the certificate's issuer from `received_crls`, unless the

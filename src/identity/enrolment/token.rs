@@ -46,7 +46,7 @@ const SUFFIX_BYTES: usize = 10;
 /// The maximum number of uses of a group token. An issuer counts them in one directory at each
 /// enrolment.
 const USES_MAX: u32 = 100_000;
-const DEFAULT_TOKEN_TTL: Duration = Duration::from_secs(3_600);
+const DEFAULT_TOKEN_TTL: Duration = Duration::from_hours(1);
 const TOKEN_TTL_MIN: Duration = Duration::from_secs(1);
 /// A line has a version, a payload and a checksum.
 const FIELD_COUNT: usize = 3;
@@ -132,7 +132,7 @@ pub struct TokenInfo {
 /// use std::time::Duration;
 /// use phalanx::{NodeId, certs::TokenTerms};
 ///
-/// let terms = TokenTerms::for_group(NodeId::new("edge")?, 500).valid_for(Duration::from_secs(90 * 86_400));
+/// let terms = TokenTerms::for_group(NodeId::new("edge")?, 500).valid_for(Duration::from_hours(90 * 24));
 /// # Ok::<(), phalanx::Error>(())
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -497,11 +497,7 @@ impl Token {
     /// See [`Token`].
     #[must_use]
     pub fn reveal(&self) -> String {
-        let key_der = self
-            .key
-            .secret()
-            .map(PrivateKeyDer::secret_der)
-            .unwrap_or_default();
+        let key_der = self.key.secret().map_or_default(PrivateKeyDer::secret_der);
         let certificate = serde_bytes::Bytes::new(&self.certificate);
         let key = serde_bytes::Bytes::new(key_der);
 

@@ -1,6 +1,6 @@
 //! Tests of untidy PEM files: every block is read, or the error names its line.
 
-use std::fmt::Write as _;
+use std::{assert_matches, fmt::Write as _};
 
 use proptest::prelude::*;
 
@@ -354,6 +354,6 @@ fn a_key_may_share_a_file_with_its_parameters_and_certificate() {
         + &pem_block("CERTIFICATE", 1);
 
     let key = private_key(text.as_bytes(), "x").unwrap();
-    assert!(matches!(key, PrivateKeyDer::Sec1(_)));
+    assert_matches!(key, PrivateKeyDer::Sec1(_));
     assert_eq!(certificates(text.as_bytes(), "x").unwrap().len(), 1);
 }

@@ -1,5 +1,7 @@
 //! Tests of peer admission, with the text of each refusal.
 
+use std::assert_matches;
+
 use super::*;
 
 // The DER tags of a sequence, and of the kinds of `GeneralName` (RFC 5280 §4.2.1.6).
@@ -44,10 +46,7 @@ fn a_peer_without_a_certificate_is_refused() {
     let rejection = authenticate(&trust(&node), &[]).unwrap_err();
 
     assert_eq!(rejection.kind, RejectionKind::NoCertificate);
-    assert!(matches!(
-        rejection.error,
-        rustls::Error::NoCertificatesPresented
-    ));
+    assert_matches!(rejection.error, rustls::Error::NoCertificatesPresented);
 }
 
 #[test]

@@ -34,8 +34,8 @@ use rustls::AlertDescription;
 use super::{trust::Rejection, x509::unix_time, *};
 use crate::{Error, util::clock};
 
-const HOUR: Duration = Duration::from_secs(3_600);
-const DAY: Duration = Duration::from_secs(86_400);
+const HOUR: Duration = Duration::from_hours(1);
+const DAY: Duration = Duration::from_hours(24);
 
 // The TLS alerts of RFC 8446 §6.
 const UNSUPPORTED_CERTIFICATE: u8 = 43;

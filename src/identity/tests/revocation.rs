@@ -1,6 +1,6 @@
 //! Tests of certificate revocation lists ("lists" below): their effect, scope and precedence.
 
-use std::collections::BTreeSet;
+use std::{assert_matches, collections::BTreeSet};
 
 use bytes::Bytes;
 use rcgen::{CrlIssuingDistributionPoint, CrlScope};
@@ -348,7 +348,7 @@ fn the_list_of_the_former_intermediate_stays_active_after_renewals_under_another
     let updated = with_lists(&first, build_list(&former, CRL_NUMBER + 1, &[3], None));
     let newer = &updated.lists()[0];
     let outcome = renewed.with_list_of_peer(&newer.der, &newer.recency);
-    assert!(matches!(outcome, ListOutcome::Newer(_)));
+    assert_matches!(outcome, ListOutcome::Newer(_));
 }
 
 fn with_serial(number: u8) -> impl FnOnce(&mut CertificateParams) {
@@ -599,12 +599,12 @@ fn a_list_of_a_peer_is_accepted_only_if_it_is_newer_and_valid() {
 
     for list in [&first, &second] {
         let outcome = receive(&with_second, list);
-        assert!(matches!(outcome, ListOutcome::NotNewer));
+        assert_matches!(outcome, ListOutcome::NotNewer);
     }
 
     let announced = with_second.lists()[0].recency.clone();
     let outcome = with_first.with_list_of_peer(&second, &announced);
-    assert!(matches!(outcome, ListOutcome::Newer(_)));
+    assert_matches!(outcome, ListOutcome::Newer(_));
 
     let outcome = a.with_list_of_peer(&first, &announced);
     assert!(

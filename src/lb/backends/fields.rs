@@ -26,7 +26,7 @@ use crate::{Error, NodeId, Options, StateType, SyncableState, Value};
 
 /// The time to live of an entry whose last field was unset. It stays as a record, because a removal
 /// would win over concurrent edits.
-const EMPTY_ENTRY_TTL: Duration = Duration::from_secs(24 * 3_600);
+const EMPTY_ENTRY_TTL: Duration = Duration::from_hours(24);
 
 /// The fields that a record has in addition to those of [`Backend`].
 #[derive(Default, Serialize, Deserialize)]

@@ -64,7 +64,7 @@ const REPEATED_ORDER_TTL_MIN: Duration = Duration::from_secs(1);
 /// use std::time::Duration;
 /// use phalanx::lb::drain::Drain;
 /// let mut drain = Drain::new("web", "alice", "kernel update");
-/// drain.deadline = Some(Duration::from_secs(3_600));
+/// drain.deadline = Some(Duration::from_hours(1));
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]

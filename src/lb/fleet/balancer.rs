@@ -184,6 +184,8 @@ impl fmt::Debug for Balancer {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::lb::{BalancerCondition, Fleet};
     use crate::{Cluster, Config};
@@ -200,10 +202,7 @@ mod tests {
 
         balancer.report_silence(BalancerStatus::new(BalancerCondition::Outdated, "stuck"));
 
-        assert!(matches!(
-            balancer.answer("web-1"),
-            Some(DrainAnswer::Unknown { .. })
-        ));
+        assert_matches!(balancer.answer("web-1"), Some(DrainAnswer::Unknown { .. }));
     }
 
     #[tokio::test]

@@ -20,7 +20,7 @@ use crate::util::{clock, parse::is_mistyped_ip, sync::lock};
 const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 /// A name that nobody has looked up during this time is forgotten. The longest interval of checks
 /// is an hour.
-const UNUSED_NAME_TTL: Duration = Duration::from_secs(2 * 3_600);
+const UNUSED_NAME_TTL: Duration = Duration::from_hours(2);
 
 /// A cache of lookups, shared by a node's pools, balancers and checks. Its methods need a tokio
 /// runtime.
@@ -310,6 +310,8 @@ fn healthy_addresses(view: &BackendView) -> BTreeSet<SocketAddr> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::lb::{FleetRules, Health};
     use crate::{Cluster, Config};
@@ -353,7 +355,7 @@ mod tests {
         names.resolve("localhost:80").await;
 
         let result = names.address_for(&resolvable);
-        assert!(matches!(result, (Some(address), false) if address.ip().is_loopback()));
+        assert_matches!(result, (Some(address), false) if address.ip().is_loopback());
         assert_eq!(names.address_for(&unresolvable), (None, false));
     }
 

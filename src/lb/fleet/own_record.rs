@@ -30,7 +30,7 @@ use crate::{
 
 /// The bounds of the time after which an unchanged record is written again.
 const REFRESH_INTERVAL_MIN: Duration = Duration::from_secs(5);
-const REFRESH_INTERVAL_MAX: Duration = Duration::from_secs(3_600);
+const REFRESH_INTERVAL_MAX: Duration = Duration::from_hours(1);
 /// The number of refresh intervals by which a record outlives the time for which a dead node is
 /// remembered.
 const TTL_EXTRA_INTERVALS: u32 = 2;

@@ -157,7 +157,7 @@ mod tests {
     fn the_counter_measures_short_times_and_the_system_corrects_its_jumps() {
         let (counter, ticks) = quanta::Clock::mock();
         let clock = LimitClock::with_counter(counter);
-        let day = Duration::from_secs(86_400);
+        let day = Duration::from_hours(24);
 
         let anchored_at = clock.seconds();
         ticks.increment(Duration::from_millis(9));
@@ -183,7 +183,7 @@ mod tests {
         let before = clock.seconds();
 
         tokio::time::pause();
-        tokio::time::advance(Duration::from_secs(3_600)).await;
+        tokio::time::advance(Duration::from_hours(1)).await;
 
         assert!(clock.seconds() >= before + 3_600.0);
     }

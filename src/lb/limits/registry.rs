@@ -21,7 +21,7 @@ use crate::{
 const KEY: &str = "seat";
 /// The time after which an unchanged claim is written again. It expires only after its node would
 /// have been forgotten.
-const REFRESH_INTERVAL: Duration = Duration::from_secs(3_600);
+const REFRESH_INTERVAL: Duration = Duration::from_hours(1);
 /// The time after which a write that failed is repeated.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 

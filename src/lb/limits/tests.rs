@@ -1,5 +1,7 @@
 //! Tests `Limits` on whole nodes, in memory and on paused time.
 
+use std::assert_matches;
+
 use futures_util::{FutureExt as _, future::join_all};
 use tokio::time::{Instant, sleep};
 
@@ -39,7 +41,7 @@ fn a_node_with_clustering_disabled_has_the_whole_limit_for_each_key_and_rate() {
     let rate = Rate::per_day(10).strict();
 
     let attached_again = Limits::attach(&cluster);
-    assert!(matches!(attached_again, Err(Error::TableAttached { .. })));
+    assert_matches!(attached_again, Err(Error::TableAttached { .. }));
 
     let decision = limits.check_cost("a", rate, 7);
     assert_eq!(decision, Decision::Allowed { remaining: 3 });

@@ -503,9 +503,7 @@ impl BackendSet {
     ) -> SetMember {
         // Once an order has taken the backend out, it starts again with a new flag and no clients.
         let old = old.filter(|old| !old.info.is_excluded_by_order());
-        let is_excluded_by_order = old
-            .map(|old| old.is_excluded_by_order.clone())
-            .unwrap_or_default();
+        let is_excluded_by_order = old.map_or_default(|old| old.is_excluded_by_order.clone());
 
         *info.status_count_in(&mut snapshot.counts) += 1;
         if info.is_lookup_pending {

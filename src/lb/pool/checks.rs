@@ -22,7 +22,7 @@ const SOLE_GROUP: (usize, Option<String>) = (0, None);
 /// The resolution of tokio's timers.
 const INTERVAL_MIN: Duration = Duration::from_millis(1);
 /// A bound that can be added to an `Instant` on every platform.
-const INTERVAL_MAX: Duration = Duration::from_secs(366 * 24 * 3_600);
+const INTERVAL_MAX: Duration = Duration::from_hours(366 * 24);
 
 pub(super) type Probe =
     dyn Fn(SocketAddr) -> Pin<Box<dyn Future<Output = ProbeResult> + Send>> + Send + Sync;

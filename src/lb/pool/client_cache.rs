@@ -80,7 +80,7 @@ impl ClientCache {
         let decrement = |remaining: u32| remaining.checked_sub(1);
         let update = self
             .new_connection_requests
-            .fetch_update(Relaxed, Relaxed, decrement);
+            .try_update(Relaxed, Relaxed, decrement);
         update.is_ok()
     }
 

@@ -70,7 +70,7 @@ impl SteeringInput {
 
         Self::Health(HealthResults {
             fleet: view.verdict,
-            own: own_report.map(|report| report.status).unwrap_or_default(),
+            own: own_report.map_or_default(|report| report.status),
             is_unreachable: own_report.is_some_and(|report| report.is_unreachable),
         })
     }

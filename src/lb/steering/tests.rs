@@ -494,7 +494,7 @@ fn a_removal_takes_effect_immediately_unless_no_working_backend_would_remain() {
     node.list('x', Some(entry("10.0.0.2:80")));
     node.list('a', None);
     node.check('x', Unhealthy, Unhealthy);
-    node.wait(Duration::from_secs(3_600));
+    node.wait(Duration::from_hours(1));
     assert_eq!(node.ready(), "a");
     assert_eq!(node.hold_cause('a'), Some(HoldCause::Removal));
 

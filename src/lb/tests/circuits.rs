@@ -61,7 +61,7 @@ fn put_value(value: Value, version: u64, source: usize) -> StateChange {
 }
 
 fn state(table: &CircuitTable) -> CircuitState {
-    table.view("b").map(|view| view.state).unwrap_or_default()
+    table.view("b").map_or_default(|view| view.state)
 }
 
 /// The state in a cluster of four nodes after these reports, in this order.

@@ -65,7 +65,7 @@ fn put_completion(number: usize, node: usize, version: u64) -> StateChange {
 }
 
 fn state(table: &DrainLogic) -> DrainState {
-    table.view("b").map(|view| view.state).unwrap_or_default()
+    table.view("b").map_or_default(|view| view.state)
 }
 
 #[test]

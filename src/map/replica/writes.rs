@@ -21,7 +21,7 @@ use crate::{Error, Options, Spread, SyncableState, Value};
 /// The shortest lease. A renewal may then be 40 s late.
 const LEASE_TTL_MIN: Duration = Duration::from_secs(60);
 /// The longest lease. A longer one saves traffic, and keeps the records of more departed nodes.
-const LEASE_TTL_MAX: Duration = Duration::from_secs(3_600);
+const LEASE_TTL_MAX: Duration = Duration::from_hours(1);
 const RENEWALS_PER_LEASE: u32 = 3;
 /// The maximum number of leases that are renewed under one lock of the core.
 const RENEWAL_BATCH_LEN: usize = 128;

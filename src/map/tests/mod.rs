@@ -86,7 +86,7 @@ async fn maps_and_members_are_read_while_the_core_is_locked() {
 
 #[tokio::test(start_paused = true)]
 async fn an_entry_with_nothing_to_prolong_is_touched_while_the_core_is_locked() {
-    const IDLE_TTL: Duration = Duration::from_secs(1_800);
+    const IDLE_TTL: Duration = Duration::from_mins(30);
 
     let nodes = TestCluster::start(2).await.unwrap();
     let [sessions, remote] = [0, 1].map(|index| nodes[index].map("sessions").unwrap());

@@ -1,6 +1,6 @@
 //! Compares maps, and the copies that readers build from their streams, with the store.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{assert_matches, collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::{FutureExt as _, Stream, StreamExt as _};
 use proptest::prelude::*;
@@ -263,7 +263,7 @@ async fn run(steps: Vec<(usize, u32, Step)>) {
         let node = nodes[index].clone();
         if !node.is_running() {
             let result = apps[index].prices.insert("0", &0);
-            assert!(matches!(result, Err(Error::NotRunning)));
+            assert_matches!(result, Err(Error::NotRunning));
 
             runs.insert(node.node_id(), step_number);
             nodes.restart(index).await.unwrap();

@@ -117,7 +117,7 @@ async fn a_second_cluster_of_the_same_ca_is_refused() {
     let now = clock::wall_now();
     let validity = Validity {
         not_before: now - Duration::from_secs(60),
-        not_after: now + Duration::from_secs(3_600),
+        not_after: now + Duration::from_hours(1),
     };
     let name = SpiffeName {
         cluster: "core".into(),

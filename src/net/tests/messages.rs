@@ -484,7 +484,7 @@ mod slow {
         for messages in 1..=2 {
             assert!(a.transport.send(&id("b"), Bytes::from(vec![0; 2_000])));
             until(|| lock(&b.host.messages).len() == messages).await;
-            let more_than_a_day = Duration::from_secs(25 * 3_600);
+            let more_than_a_day = Duration::from_hours(25);
             sleep(more_than_a_day).await;
         }
         assert_eq!(*lock(&b.host.log), ["connected a 1"]);

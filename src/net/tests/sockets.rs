@@ -1,5 +1,7 @@
 //! Transports on real sockets.
 
+use std::assert_matches;
+
 use super::*;
 
 fn node_on_socket(name: &str, authority: &Authority, bind: SocketAddr) -> Node {
@@ -42,7 +44,7 @@ async fn real_sockets_carry_messages_and_are_freed() {
     let identity = authority.issue(&id("c")).unwrap();
     let host = host(introduction("c", 1));
     let result = Transport::bind(same_port, credentials(&identity), host);
-    assert!(matches!(result, Err(Error::Bind { .. })));
+    assert_matches!(result.err(), Some(Error::Bind { .. }));
 
     b.transport.shutdown(CloseCode::LEFT, "bye").await;
     until(|| a.host.count_logged("disconnected b 0x1 bye") == 1).await;

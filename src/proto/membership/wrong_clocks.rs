@@ -12,7 +12,7 @@ use crate::util::small_map::SmallMap;
 const DIFFERENCE_MIN_MS: u64 = 10 * 60 * 1_000;
 /// The interval between warnings about one node. A wrong clock persists, and would otherwise fill
 /// the log.
-const WARNING_INTERVAL: Duration = Duration::from_secs(3_600);
+const WARNING_INTERVAL: Duration = Duration::from_hours(1);
 /// The maximum number of nodes reported in that interval. If this node's clock is the wrong one,
 /// all others differ.
 const WARNINGS_MAX: usize = 16;

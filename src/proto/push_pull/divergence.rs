@@ -592,7 +592,7 @@ mod tests {
         let now = cluster.now();
         let value = crate::Value::encode(&1).unwrap();
         let lease = crate::Options {
-            ttl: Some(Duration::from_secs(3_600)),
+            ttl: Some(Duration::from_hours(1)),
             ..crate::Options::default()
         };
         cluster.cores[0]

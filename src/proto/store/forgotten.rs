@@ -8,7 +8,7 @@ use crate::{NodeId, StateType, SyncableState};
 
 /// A built-in record whose time to live is at most this is left to expire instead of being dropped.
 /// All nodes must agree on this bound, or their digests would differ.
-const LEFT_TO_EXPIRE_TTL_MAX: Duration = Duration::from_secs(7 * 24 * 3_600);
+const LEFT_TO_EXPIRE_TTL_MAX: Duration = Duration::from_hours(7 * 24);
 
 impl Store {
     /// The names of the per-node types in which a node has records to drop, each with the last

@@ -116,8 +116,7 @@ impl Store {
     pub(crate) fn stored_dots(&self, state_type: &StateType) -> Vector {
         self.tables
             .get(state_type)
-            .map(RecordTable::stored_dots)
-            .unwrap_or_default()
+            .map_or_default(RecordTable::stored_dots)
     }
 
     /// The dots of the records and tombstones that `matches` selects by source, epoch, signing

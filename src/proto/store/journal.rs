@@ -69,7 +69,7 @@ impl MapJournal {
         }
 
         let is_deleted = live.is_none();
-        let value = live.map(|(value, _)| value).unwrap_or_default();
+        let value = live.map_or_default(|(value, _)| value);
         let timestamp = UNIX_EPOCH; // a map exposes no timestamps
         let records = &mut batch.records;
         records.add(key, value, version, timestamp, is_deleted);

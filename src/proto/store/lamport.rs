@@ -111,7 +111,7 @@ impl Lamport {
         let min_version = min_version(wall_ms);
         let advance = |last| Some(next_version(last, min_version));
         // `advance` never returns `None`, so the update always succeeds.
-        let (Ok(previous) | Err(previous)) = self.0.last.fetch_update(SeqCst, SeqCst, advance);
+        let (Ok(previous) | Err(previous)) = self.0.last.try_update(SeqCst, SeqCst, advance);
         next_version(previous, min_version)
     }
 
@@ -121,7 +121,7 @@ impl Lamport {
 
         // If the application has chosen a version at or above the tick, continue from that version.
         let advance = |chosen| next_chosen_version(chosen, tick);
-        match self.0.max_chosen.fetch_update(SeqCst, SeqCst, advance) {
+        match self.0.max_chosen.try_update(SeqCst, SeqCst, advance) {
             Ok(previous_chosen) => previous_chosen.saturating_add(1),
             Err(_chosen_below_tick) => tick,
         }

@@ -103,7 +103,7 @@ fn all_records(
     let (batch, _) = core
         .store
         .records_at(state_type, writer, *epoch, &all_dots, no_limit, now);
-    batch.map(|batch| batch.records).unwrap_or_default()
+    batch.map_or_default(|batch| batch.records)
 }
 
 fn records_not_in<'a>(records: &'a [WireRecord], others: &[WireRecord]) -> Vec<&'a WireRecord> {

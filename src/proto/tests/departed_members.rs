@@ -1,7 +1,7 @@
 //! Dead and left members: how long they are remembered, what they cost, and what remains after they
 //! are forgotten.
 
-use std::time::Duration;
+use std::{assert_matches, time::Duration};
 
 use super::member_fixtures::{a_knowing_b, claim, leave_claim, receive_claim, run, status};
 use crate::{
@@ -65,10 +65,7 @@ fn report_departure(a: &mut Protocol, row_status: RowStatus) {
 #[track_caller]
 fn assert_forgotten_after_an_hour(mut a: Protocol) {
     a.as_of(at(HOUR_MS - 1_000)).sweep();
-    assert!(matches!(
-        status(&a),
-        Some(NodeStatus::Dead | NodeStatus::Left)
-    ));
+    assert_matches!(status(&a), Some(NodeStatus::Dead | NodeStatus::Left));
 
     a.as_of(at(HOUR_MS + 1_000)).sweep();
     assert_eq!(status(&a), None);
@@ -191,7 +188,7 @@ fn the_last_node_keeps_nothing_of_forgotten_members() {
     }
 
     run(&mut a, 90_000);
-    assert!(matches!(a.view(), ClusterView::Isolated(_)));
+    assert_matches!(a.view(), ClusterView::Isolated(_));
 
     assert!(run(&mut a, 500_000).contains(&Output::Forgotten(id("pod-1"))));
     assert_eq!(a.view(), ClusterView::Connected);

@@ -1,6 +1,6 @@
 //! Claims, accusations, refutation, leaves and the admission of peers.
 
-use std::time::Duration;
+use std::{assert_matches, time::Duration};
 
 use bytes::Bytes;
 
@@ -271,10 +271,10 @@ fn only_dead_or_left_members_can_be_forgotten_and_old_claims_do_not_revive_them(
         "node b is alive; only dead and left nodes can be forgotten"
     );
 
-    assert!(matches!(
+    assert_matches!(
         a.forget(&id("nobody"), at(1)),
         Err(Error::NotForgettable { .. })
-    ));
+    );
 
     receive_claim(&mut a, &leave_claim(1), 2);
     a.forget(&id("b"), at(3)).unwrap();

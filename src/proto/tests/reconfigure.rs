@@ -23,7 +23,7 @@ fn reconfigure_with(a: &mut Protocol, ms: u64, change: impl FnOnce(&mut Protocol
 }
 
 fn ping_hourly(config: &mut ProtocolConfig) {
-    config.ping_interval = Duration::from_secs(3_600);
+    config.ping_interval = Duration::from_hours(1);
 }
 
 #[test]

@@ -37,7 +37,7 @@ pub(super) fn pair() -> (Protocol, Protocol) {
 }
 
 fn sync_rarely(config: &mut ProtocolConfig) {
-    config.push_pull_interval = Duration::from_secs(3_600);
+    config.push_pull_interval = Duration::from_hours(1);
     config.epoch -= 60_000; // a new node syncs more often
 }
 

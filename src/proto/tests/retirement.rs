@@ -13,7 +13,7 @@ use crate::{
     wire::message::{Absence, Dots, SpentDates},
 };
 
-const DAY: Duration = Duration::from_secs(86_400);
+const DAY: Duration = Duration::from_hours(24);
 
 fn routes() -> StateType {
     StateType::shared("routes")

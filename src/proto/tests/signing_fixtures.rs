@@ -122,7 +122,7 @@ pub(super) fn renewable_in(
     let mut config = config(name);
     let port_offset = name.bytes().fold(0_u8, u8::wrapping_add);
     config.address.set_port(7_000 + u16::from(port_offset));
-    config.push_pull_interval = Duration::from_secs(3_600);
+    config.push_pull_interval = Duration::from_hours(1);
     config.signed = signed;
     config.cluster = cluster.into();
 

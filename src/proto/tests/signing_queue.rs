@@ -280,6 +280,8 @@ fn a_new_key_signs_its_claim_then_new_records_then_the_old_ones_again() {
 }
 
 mod slow {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -289,7 +291,7 @@ mod slow {
 
         let outcome = (0..70).try_for_each(|key| pair.try_write(&routes(), key, &value));
 
-        assert!(matches!(outcome, Err(Error::Overloaded { .. })));
+        assert_matches!(outcome, Err(Error::Overloaded { .. }));
         assert!(pair.try_write(&StateType::DRAIN, 0, &value).is_ok());
     }
 }

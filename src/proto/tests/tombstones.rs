@@ -13,7 +13,7 @@ use crate::{
     },
 };
 
-const HOUR: Duration = Duration::from_secs(3_600);
+const HOUR: Duration = Duration::from_hours(1);
 
 // Values for the `is_enabled` argument of `set_sync`.
 const ENABLED: bool = true;

@@ -1,6 +1,7 @@
 //! `Jobs` with tasks that fail, are dropped, or run twice.
 
 use std::{
+    assert_matches,
     collections::BTreeSet,
     future::pending,
     sync::atomic::{AtomicUsize, Ordering::SeqCst},
@@ -183,5 +184,5 @@ async fn a_run_ends_when_its_node_stops() {
 
     cluster[0].stop().await.unwrap();
 
-    assert!(matches!(run.await.unwrap(), Err(Error::NotRunning)));
+    assert_matches!(run.await.unwrap(), Err(Error::NotRunning));
 }

@@ -75,7 +75,7 @@ async fn watched_files_that_are_swapped_are_taken_over_and_bad_ones_are_told_onc
 
     // Each has a different fault, which is reported once although the files are polled repeatedly.
     let other = ours.issue(&id("a")).unwrap();
-    let far = clock() + Duration::from_secs(300 * 86_400);
+    let far = clock() + Duration::from_hours(300 * 24);
     let early = ours
         .issue_for(
             &id("a"),

@@ -23,7 +23,7 @@ use crate::support::{
     wait::until,
 };
 
-const DAY: Duration = Duration::from_secs(86_400);
+const DAY: Duration = Duration::from_hours(24);
 const PATIENCE: Duration = Duration::from_secs(10);
 
 /// A certificate from `issuer` that lasts for `life`, with the roots `trusted`.

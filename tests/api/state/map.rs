@@ -1,5 +1,6 @@
 //! A shared map: its values, removals, streams and errors.
 
+use std::assert_matches;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -168,7 +169,7 @@ async fn a_slow_reader_gets_the_newest_state_of_each_key_and_nothing_of_keys_tha
     );
     drop(nodes);
     assert_eq!(changes.next().await, None);
-    assert!(matches!(prices.insert("late", &1), Err(Error::NotRunning)));
+    assert_matches!(prices.insert("late", &1), Err(Error::NotRunning));
 }
 
 #[tokio::test(start_paused = true)]
@@ -182,8 +183,8 @@ async fn a_stopped_node_refuses_writes_and_has_the_clusters_entries_once_it_is_s
     let mut changes = maps[1].changes();
     ready(&mut changes);
     nodes.crash(1);
-    assert!(matches!(maps[1].insert("x", &1), Err(Error::NotRunning)));
-    assert!(matches!(maps[1].remove("kept"), Err(Error::NotRunning)));
+    assert_matches!(maps[1].insert("x", &1), Err(Error::NotRunning));
+    assert_matches!(maps[1].remove("kept"), Err(Error::NotRunning));
     maps[0].remove("removed").unwrap();
     maps[0].insert("new", &1).unwrap();
     sleep(secs(10)).await;
@@ -343,21 +344,21 @@ async fn a_bad_key_or_value_is_refused_and_changes_nothing() {
         large.ends_with("the limit is 262144; split it, or share a reference to it"),
         "{large}"
     );
-    assert!(matches!(
+    assert_matches!(
         texts.insert("", &String::new()),
         Err(Error::InvalidKey { .. })
-    ));
-    assert!(matches!(
+    );
+    assert_matches!(
         texts.remove(&"k".repeat(513)),
         Err(Error::InvalidKey { .. })
-    ));
-    assert!(matches!(
+    );
+    assert_matches!(
         nodes[0]
             .map("odd")
             .unwrap()
             .insert("k", &OneWay { read: 1 }),
         Err(Error::Decode { .. })
-    ));
+    );
     assert!(texts.is_empty() && nodes[0].state_types().is_empty());
 }
 
@@ -383,10 +384,7 @@ async fn a_reserved_name_and_a_name_of_the_other_kind_are_refused() {
             "{name}"
         );
     }
-    assert!(matches!(
-        nodes[0].map::<()>(""),
-        Err(Error::InvalidStateType { .. })
-    ));
+    assert_matches!(nodes[0].map::<()>(""), Err(Error::InvalidStateType { .. }));
 
     let early = nodes[2].map("online").unwrap();
     let online = nodes[0].node_map("online").unwrap();
@@ -410,11 +408,11 @@ async fn a_reserved_name_and_a_name_of_the_other_kind_are_refused() {
     nodes[1]
         .broadcast(StateType::shared("prices"), "7", &1)
         .unwrap();
-    assert!(matches!(
+    assert_matches!(
         nodes[1].node_map::<u8>("prices"),
         Err(Error::WrongKind {
             is_per_node: false,
             ..
         })
-    ));
+    );
 }

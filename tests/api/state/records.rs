@@ -1,6 +1,6 @@
 //! The untyped calls: `watch` through bursts, a time to live of zero, and plain names.
 
-use std::collections::BTreeSet;
+use std::{assert_matches, collections::BTreeSet};
 
 use phalanx::state::{StateChange, StateType};
 use phalanx::{Config, Error, Sign, testing::TestCluster};
@@ -70,14 +70,11 @@ async fn a_plain_name_that_misses_a_per_node_type_fails_or_is_logged() {
         node.broadcast(StateType::per_node(name), "alice", &())
             .unwrap();
     }
-    assert!(matches!(
-        node.remove("online", "alice"),
-        Err(Error::WrongKind { .. })
-    ));
-    assert!(matches!(
+    assert_matches!(node.remove("online", "alice"), Err(Error::WrongKind { .. }));
+    assert_matches!(
         node.holders("online", "alice", secs(1)).await,
         Err(Error::WrongKind { .. })
-    ));
+    );
     assert!(node.get(&"get".into(), "alice").is_none() && node.states(&"states".into()).is_empty());
     drop(node.watch(&"watch".into()));
     node.broadcast("write", "bob", &()).unwrap();

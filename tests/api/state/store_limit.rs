@@ -1,6 +1,6 @@
 //! The limit on the store's size: what it refuses, and what it must not.
 
-use std::sync::Arc;
+use std::{assert_matches, sync::Arc};
 
 use phalanx::{
     Cluster, Error,
@@ -60,10 +60,10 @@ async fn a_full_store_refuses_only_the_writes_that_make_it_grow() {
     let error = node.broadcast("cache", "more", &long_value()).unwrap_err();
     let expected = "max-store-mib = 1; the largest types are cache (1 MiB);";
     assert!(error.to_string().contains(expected), "{error}");
-    assert!(matches!(
+    assert_matches!(
         map.insert("id", &long_value()),
         Err(Error::StoreFull { .. })
-    ));
+    );
     assert!(map.is_empty());
 
     fill(node, 10);
@@ -80,12 +80,12 @@ async fn a_batch_without_room_is_refused_whole_and_one_that_replaces_records_is_
         records(node, "cache", 11, &long_value()),
         records(node, "cache", 20_000, ""),
     ] {
-        assert!(matches!(
+        assert_matches!(
             node.broadcast_many(batch.clone()),
             Err(Error::StoreFull { .. })
-        ));
+        );
         let flushed = node.broadcast_many_flushed(batch, secs(5)).await;
-        assert!(matches!(flushed, Err(Error::StoreFull { .. })));
+        assert_matches!(flushed, Err(Error::StoreFull { .. }));
         assert_eq!(count(node, "cache"), 0);
     }
 
@@ -108,10 +108,10 @@ async fn a_node_with_a_lower_limit_still_replicates_everything() {
     nodes.restart(1).await.unwrap();
     sleep(secs(30)).await;
     assert_eq!(count(&nodes[1], "cache"), 30);
-    assert!(matches!(
+    assert_matches!(
         nodes[1].broadcast("other", "key", &1),
         Err(Error::StoreFull { .. })
-    ));
+    );
 }
 
 /// A provider whose records never change.

@@ -324,9 +324,7 @@ async fn a_node_that_was_off_past_its_expiry_returns_through_an_issuer_that_is_y
     })
     .await;
     let _node = desk.start_in("lb-1", &[], "127.0.0.1:0").await;
-    assert!(
-        desk.identity("lb-1").not_after() > SystemTime::now() + Duration::from_secs(29 * 86_400)
-    );
+    assert!(desk.identity("lb-1").not_after() > SystemTime::now() + Duration::from_hours(29 * 24));
     until("it is back", || {
         desk.status(&second, &["lb-1"]) == ["alive"]
     })

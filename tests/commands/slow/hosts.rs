@@ -337,7 +337,7 @@ async fn a_node_that_requires_lists_renews_at_a_later_issuer_and_starts_again() 
     // It outlasts the old one, so nodes prefer it.
     create_issuer(&desk, "new", &format!("--days 500 --seed {}", old.address));
     let new = start(&desk, "new").await;
-    let tomorrow = SystemTime::now() + Duration::from_secs(86_400);
+    let tomorrow = SystemTime::now() + Duration::from_hours(24);
     until("it has a certificate of the new one", || {
         desk.identity("lb-1/state/tls").not_after() > tomorrow
     })
@@ -421,7 +421,7 @@ async fn an_ending_issuer_quotes_its_cure_and_nodes_renew_at_the_one_that_lasts_
     let _node = desk
         .start_in("lb-1", &["--token-file", "token"], ANY_PORT)
         .await;
-    let tomorrow = SystemTime::now() + Duration::from_secs(86_400);
+    let tomorrow = SystemTime::now() + Duration::from_hours(24);
     until("it has a certificate of the new one", || {
         desk.identity("lb-1").not_after() > tomorrow
     })

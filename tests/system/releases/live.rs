@@ -672,7 +672,7 @@ async fn a_release_obeys_a_prolongation_and_its_removal_wins_over_a_later_one() 
     for user in ["alice", "bob"] {
         assert!(
             sessions
-                .touch(user, std::time::Duration::from_secs(3_600))
+                .touch(user, std::time::Duration::from_hours(1))
                 .unwrap()
         );
         assert_eq!(

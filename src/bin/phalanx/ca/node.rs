@@ -506,7 +506,7 @@ impl<'a> NewCertificate<'a> {
             .issued()
             .into_iter()
             .find(|leaf| leaf.serial == serial);
-        let grants = recorded.map(|leaf| leaf.grants).unwrap_or_default();
+        let grants = recorded.map_or_default(|leaf| leaf.grants);
 
         Self {
             id,

@@ -21,7 +21,7 @@ use crate::{
 pub(super) const AUTHOR_RECORDS: &str = BuiltIn::OrderAuthor.name();
 /// The lifetime of an author record. A node that is unreachable for longer logs the order without
 /// its author.
-const AUTHOR_RECORD_TTL: Duration = Duration::from_secs(3_600);
+const AUTHOR_RECORD_TTL: Duration = Duration::from_hours(1);
 /// The maximum length of an author record's key.
 const AUTHOR_KEY_LEN_MAX: usize = 120;
 /// The maximum length of the name in an author record.

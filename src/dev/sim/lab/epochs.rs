@@ -16,7 +16,7 @@ pub(super) const COMMAND: Command = Command {
     run,
 };
 
-const DAY: Duration = Duration::from_secs(86_400);
+const DAY: Duration = Duration::from_hours(24);
 /// The number of keys that are overwritten and removed.
 const KEYS: u32 = 16;
 /// The number of rows in the printed table.

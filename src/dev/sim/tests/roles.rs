@@ -1,6 +1,6 @@
 //! Tests that only signers with a grant give orders, and that revoking one changes no view.
 
-use std::slice;
+use std::{assert_matches, slice};
 
 use bytes::Bytes;
 
@@ -164,9 +164,9 @@ fn no_majority_of_plain_members_gives_an_order_but_an_operator_can_adopt_it() {
         assert_eq!(roles_status(world, &operator).disputed[0].holders.len(), 3);
 
         let by_member = adopt(world, &members[0], &members[1]);
-        assert!(matches!(by_member, Err(Error::Forbidden { .. })));
+        assert_matches!(by_member, Err(Error::Forbidden { .. }));
         let from_itself = adopt(world, &operator, &operator);
-        assert!(matches!(from_itself, Err(Error::NotCompared { .. })));
+        assert_matches!(from_itself, Err(Error::NotCompared { .. }));
 
         assert_eq!(adopt(world, &operator, &members[1]).unwrap(), 1);
         assert_converges_to(world, &[("web-1", "first"), ("web-2", "theirs")]);
@@ -427,7 +427,7 @@ fn only_an_operator_can_order_a_member_to_be_forgotten() {
         });
 
         let by_member = order_forget(world, &members[0], &members[3]);
-        assert!(matches!(by_member, Err(Error::Forbidden { .. })));
+        assert_matches!(by_member, Err(Error::Forbidden { .. }));
 
         world.forget(&members[0], &members[3]);
         let unsigned = Forget {

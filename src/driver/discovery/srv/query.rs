@@ -20,7 +20,7 @@ use tokio::time::{sleep, timeout};
 /// The time between the three sendings of a datagram. Earlier ones may still be answered.
 const RESEND_DELAY: Duration = Duration::from_secs(1);
 /// hickory's own time limit, which is longer than that of any caller.
-const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(3_600);
+const EXCHANGE_TIMEOUT: Duration = Duration::from_hours(1);
 /// The longest datagram that hickory reads.
 const DATAGRAM_MAX: u16 = 4_096;
 

@@ -25,7 +25,7 @@ const KEY: &str = "notice";
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The record expires, so that a departed issuer leaves nothing behind. A running one writes it
 /// again.
-const RECORD_TTL: Duration = Duration::from_secs(3_600);
+const RECORD_TTL: Duration = Duration::from_hours(1);
 /// A host that enrols at its start is a member within this time.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// The minimum time for which a host is tracked, so that it is overdue before it is forgotten.
@@ -35,7 +35,7 @@ const PENDING_HOSTS_MAX: usize = 1_024;
 /// The maximum number of hosts that the record names.
 const REPORTED_HOSTS_MAX: usize = 16;
 /// The log repeats the expiry warning, since it applies for 60 days.
-const REMINDER_INTERVAL: Duration = Duration::from_secs(24 * 3_600);
+const REMINDER_INTERVAL: Duration = Duration::from_hours(24);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]

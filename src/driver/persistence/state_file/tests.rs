@@ -13,7 +13,7 @@ use crate::{
     wire::codec::Packet,
 };
 
-const HOUR: Duration = Duration::from_secs(3_600);
+const HOUR: Duration = Duration::from_hours(1);
 const HOUR_MS: i64 = 3_600_000;
 const WEEKEND_MS: i64 = 60 * HOUR_MS;
 const NO_DOWNTIME_MS: i64 = 0;

@@ -19,7 +19,7 @@ use crate::types::known_node::KnownNode;
 use crate::{NodeId, Options, StateChange, SyncableState, Value};
 
 /// The interval at which a node writes its unchanged record again.
-const RENEWAL_INTERVAL: Duration = Duration::from_secs(3_600);
+const RENEWAL_INTERVAL: Duration = Duration::from_hours(1);
 /// The delay before a node restores its record after another's write. It bounds the writes of two
 /// nodes that disagree.
 const RESTORE_DELAY: Duration = Duration::from_secs(1);

@@ -25,7 +25,7 @@ use crate::lb::table::Changes;
 /// The interval between reports on remaining connections. Completion is reported immediately.
 const COUNT_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// A backend that is not listed is forgotten after one or two of these intervals without a request.
-const COUNTER_CLEANUP_INTERVAL: Duration = Duration::from_secs(15 * 60);
+const COUNTER_CLEANUP_INTERVAL: Duration = Duration::from_mins(15);
 
 /// Progress that the application reports itself.
 impl DrainLogic {

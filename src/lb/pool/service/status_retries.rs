@@ -32,12 +32,12 @@ impl StatusRetries {
     /// Counts a response with another status. While the budget is full, this writes nothing.
     pub(super) fn deposit(&self) {
         let refill = |budget| (budget < BUDGET_MAX).then_some(budget + 1);
-        let _ = self.budget.fetch_update(Relaxed, Relaxed, refill);
+        let _ = self.budget.try_update(Relaxed, Relaxed, refill);
     }
 
     /// Pays for a repetition, and returns whether the budget allows it.
     pub(super) fn withdraw(&self) -> bool {
         let pay = |budget: u32| budget.checked_sub(RETRY_COST);
-        self.budget.fetch_update(Relaxed, Relaxed, pay).is_ok()
+        self.budget.try_update(Relaxed, Relaxed, pay).is_ok()
     }
 }

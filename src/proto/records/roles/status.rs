@@ -15,7 +15,7 @@ use crate::{
 const SETTING_KEY: &str = "setting";
 /// The record lasts as long as a dead node is remembered, within these bounds.
 const SETTING_TTL_MIN: Duration = Duration::from_secs(30);
-const SETTING_TTL_MAX: Duration = Duration::from_secs(24 * 3_600);
+const SETTING_TTL_MAX: Duration = Duration::from_hours(24);
 /// The number of renewals of the record within its time to live.
 const RENEWALS_PER_TTL: u32 = 3;
 
@@ -136,12 +136,10 @@ impl Protocol {
         };
         Some(MemberRole {
             is_live: member.is_live(),
-            grants: rights.map(|rights| rights.grants).unwrap_or_default(),
+            grants: rights.map_or_default(|rights| rights.grants),
             roles: setting.as_ref().map(|setting| setting.roles),
             orphans: setting.as_ref().map_or(0, |setting| setting.orphans),
-            guard_types: setting
-                .map(|setting| setting.guard_types)
-                .unwrap_or_default(),
+            guard_types: setting.map_or_default(|setting| setting.guard_types),
         })
     }
 

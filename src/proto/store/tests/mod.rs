@@ -591,7 +591,7 @@ fn the_tombstone_of_an_expiring_record_is_collected_early() {
     let mut a = store("a");
     let mut b = store("b");
     for store in [&mut a, &mut b] {
-        store.config.tombstone_ttl = Duration::from_secs(86_400);
+        store.config.tombstone_ttl = Duration::from_hours(24);
     }
 
     let ttl = Some(Duration::from_secs(120));

@@ -3,7 +3,7 @@
 mod manual;
 mod recipe;
 
-use std::time::Duration;
+use std::{assert_matches, time::Duration};
 
 use phalanx::{Cluster, Config, Error, Map, testing::TestCluster};
 use tokio::time::sleep;
@@ -142,10 +142,7 @@ async fn a_backlog_refuses_only_the_removal_of_an_unknown_key() {
 
     maps[0].remove("alice").unwrap();
     maps[0].remove("alice").unwrap();
-    assert!(matches!(
-        maps[0].remove("bob"),
-        Err(Error::Overloaded { .. })
-    ));
+    assert_matches!(maps[0].remove("bob"), Err(Error::Overloaded { .. }));
 }
 
 #[tokio::test(start_paused = true)]
@@ -154,10 +151,7 @@ async fn a_stopped_node_refuses_to_prolong_even_a_fresh_session() {
     nodes[1].stop().await.unwrap();
 
     for key in ["alice", "absent"] {
-        assert!(matches!(
-            maps[1].touch(key, secs(IDLE)),
-            Err(Error::NotRunning)
-        ));
+        assert_matches!(maps[1].touch(key, secs(IDLE)), Err(Error::NotRunning));
     }
 }
 

@@ -50,7 +50,7 @@ async fn remaining_and_the_time_of_a_retry_are_those_of_the_fleet() {
             Decision::Allowed { remaining }
         );
     }
-    assert_eq!(rate.time_to_fill(40), Duration::from_secs(36 * 60));
+    assert_eq!(rate.time_to_fill(40), Duration::from_mins(36));
     let rate = Rate::per_minute(5).strict();
     assert_eq!(fleet.in_turn(5, 0, "ann", rate).await, 5);
     pause(3_000).await;

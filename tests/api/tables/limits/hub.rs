@@ -26,7 +26,7 @@ async fn start() -> (Balancers, [Cluster; 2]) {
     // `TestCluster`'s, and have no delay.
     fleet
         .network
-        .delay(&[&[0, 2], &[1, 3]], Duration::from_secs(86_400));
+        .delay(&[&[0, 2], &[1, 3]], Duration::from_hours(24));
     let indirect = |node: &Cluster| {
         node.all_nodes()
             .values()
@@ -51,7 +51,7 @@ mod slow {
         fleet.add(3, "hub").await;
         fleet
             .network
-            .delay(&[&[0, 1], &[2]], Duration::from_secs(86_400));
+            .delay(&[&[0, 1], &[2]], Duration::from_hours(24));
         let is_indirect = |node: &Cluster| {
             node.all_nodes()
                 .values()

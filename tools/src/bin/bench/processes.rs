@@ -107,17 +107,14 @@ impl Role {
         let ordered = Arc::clone(&order);
         std::thread::spawn(move || {
             for line in std::io::stdin().lines().map_while(Result::ok) {
-                ordered
-                    .lock()
-                    .map(|mut order| *order = line)
-                    .unwrap_or_default();
+                ordered.lock().map_or_default(|mut order| *order = line);
             }
             std::process::exit(0); // the parent is gone
         });
         let (mut written, mut told) = (0_u64, Instant::now());
         loop {
             tokio::time::sleep(writes.every).await;
-            let order = order.lock().map(|order| order.clone()).unwrap_or_default();
+            let order = order.lock().map_or_default(|order| order.clone());
             if order == "leave" {
                 return Ok(cluster.stop().await?);
             }
@@ -205,10 +202,7 @@ impl Fleet {
                     .split(' ')
                     .filter_map(|number| number.parse().ok())
                     .collect();
-                heard
-                    .lock()
-                    .map(|mut told| *told = numbers)
-                    .unwrap_or_default();
+                heard.lock().map_or_default(|mut told| *told = numbers);
             }
         });
         self.processes.insert(
@@ -236,8 +230,7 @@ impl Fleet {
         self.processes[name]
             .told
             .lock()
-            .map(|told| told.clone())
-            .unwrap_or_default()
+            .map_or_default(|told| told.clone())
     }
 
     /// Waits for a condition, and returns the time taken.

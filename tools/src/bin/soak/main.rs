@@ -64,7 +64,7 @@ fn run(args: &[&str]) -> Result<ExitCode> {
 }
 
 fn parse(args: &[&str]) -> Result<(Duration, u64)> {
-    let (mut length, mut seed) = (Duration::from_secs(2 * 3_600), fastrand::u64(..1_000_000));
+    let (mut length, mut seed) = (Duration::from_hours(2), fastrand::u64(..1_000_000));
     for option in args.chunks(2) {
         match option {
             ["--hours", hours] => {

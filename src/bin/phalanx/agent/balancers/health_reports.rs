@@ -126,11 +126,7 @@ fn merge_results(results: &[(&str, &BalancerCheck)]) -> Option<Health> {
 
 /// Shortens a reason to the health table's limit, without splitting a character.
 fn truncate_reason(reason: &mut String) {
-    let mut end = REASON_LEN_MAX.min(reason.len());
-    while !reason.is_char_boundary(end) {
-        end -= 1;
-    }
-    reason.truncate(end);
+    reason.truncate(reason.floor_char_boundary(REASON_LEN_MAX));
 }
 
 fn report(fleet: &Fleet, name: &str, merged: Option<Health>) {

@@ -236,6 +236,8 @@ fn describe(error: &io::Error) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use tokio::{io::AsyncReadExt as _, net::TcpListener};
 
     use super::*;
@@ -341,7 +343,7 @@ mod tests {
         let settings = toml::from_str(&table).unwrap();
 
         let result = check(server.local_addr().unwrap(), "a", &settings).await;
-        assert!(matches!(result, Err(CheckFailure::Local(_))));
+        assert_matches!(result, Err(CheckFailure::Local(_)));
     }
 
     #[tokio::test]
@@ -387,9 +389,9 @@ mod tests {
         }
 
         let no_network = classify_connect_error(&Errno::NETUNREACH.into());
-        assert!(matches!(no_network, CheckFailure::NoRoute(_)));
+        assert_matches!(no_network, CheckFailure::NoRoute(_));
 
         let no_host = classify_connect_error(&Errno::HOSTUNREACH.into());
-        assert!(matches!(no_host, CheckFailure::Silent(_)));
+        assert_matches!(no_host, CheckFailure::Silent(_));
     }
 }

@@ -433,7 +433,7 @@ fn parse_duration(
     raw: Option<ConfiguredDuration>,
     default: Duration,
 ) -> Result<Duration, String> {
-    let range = Duration::from_millis(50)..=Duration::from_secs(3_600);
+    let range = Duration::from_millis(50)..=Duration::from_hours(1);
     value_in_range(range, raw, default).map_err(|duration| {
         format!(
             "{name} = {}: use seconds from 0.05 to 3600, or a unit as in \"500ms\"",
@@ -504,7 +504,7 @@ mod tests {
         let CheckProtocol::Http { expected, .. } = settings.protocol else {
             panic!("expected an HTTP check")
         };
-        assert_eq!(expected, [200..=399]);
+        assert_eq!(expected, std::slice::from_ref(&(200..=399)));
 
         let frequent =
             read("tcp = true\ninterval = 0.2\nbackends = { db = \"10.0.0.7:5432\" }").unwrap();

@@ -371,6 +371,6 @@ fn certificates(pem: &[u8]) -> Option<Vec<CertificateDer<'static>>> {
 }
 
 fn file_error(key: &str, path: Option<&Path>, reason: &str) -> String {
-    let path = path.map(display::path).unwrap_or_default();
+    let path = path.map_or_default(display::path);
     format!("tls.{key} {path}: {reason}")
 }

@@ -24,7 +24,7 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(30);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(600);
 /// Long enough for a backend's name to contain a source's name and any host name.
 const NAME_LEN_MAX: usize = 200;
-const DURATION_MAX: Duration = Duration::from_secs(24 * 3_600);
+const DURATION_MAX: Duration = Duration::from_hours(24);
 
 const DNS_LABEL_LEN_MAX: usize = 63;
 const DNS_NAME_LEN_MAX: usize = 253;

@@ -323,10 +323,7 @@ impl Client {
             return Ok(());
         }
 
-        let port = host
-            .port()
-            .map(|port| format!(":{port}"))
-            .unwrap_or_default();
+        let port = host.port().map_or_default(|port| format!(":{port}"));
         let remedy = format!(
             "Use an IP address, as in http://127.0.0.1{port}/: names allow DNS rebinding.\n"
         );

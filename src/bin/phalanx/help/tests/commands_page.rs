@@ -136,7 +136,7 @@ fn row(arg: &Arg) -> String {
 }
 
 fn text(help: Option<&StyledStr>) -> String {
-    help.map(ToString::to_string).unwrap_or_default()
+    help.map_or_default(ToString::to_string)
 }
 
 /// Puts options into code spans, and escapes `*`. The book would otherwise print an option's two

@@ -200,7 +200,7 @@ impl HotKey {
             self.track_gain(grant.tokens);
         }
 
-        let position = grant.map(|grant| grant.position).unwrap_or_default();
+        let position = grant.map_or_default(|grant| grant.position);
         self.on_position(lender, position);
         !self.peers.is_in_round(self.account.now())
     }

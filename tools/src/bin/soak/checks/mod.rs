@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 const KEYS: u16 = 1_024;
 /// A final check that began during an outage may fail this long after it.
 const GRACE: Duration = Duration::from_secs(5);
-pub(crate) const WARM_UP: Duration = Duration::from_secs(30 * 60);
+pub(crate) const WARM_UP: Duration = Duration::from_mins(30);
 /// The limit for the growth of the heap in use, in percent an hour. The heap follows the traffic,
 /// so only a slope beyond two standard errors fails.
 pub(crate) const HEAP_SLOPE_MAX: f64 = 0.2;

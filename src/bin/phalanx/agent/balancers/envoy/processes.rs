@@ -27,9 +27,7 @@ impl EnvoyProcesses {
     /// Searches the host for the processes that watch `dir`.
     pub(super) fn refresh(&mut self, dir: &Path) {
         // A directory that cannot be read gets the inode 0, which matches no watch.
-        let inode = fs::metadata(dir)
-            .map(|metadata| metadata.ino())
-            .unwrap_or_default();
+        let inode = fs::metadata(dir).map_or_default(|metadata| metadata.ino());
         // The `fdinfo` file of an inotify descriptor has this field for each watched inode.
         let inode_field = format!(" ino:{inode:x} ");
 

@@ -123,7 +123,7 @@ impl ConfigFiles {
             self.paths = config_paths(worker);
         }
 
-        let arguments = worker.map(HostProcess::arguments).unwrap_or_default();
+        let arguments = worker.map_or_default(HostProcess::arguments);
         self.has_zero_warning_flag = arguments.iter().any(|argument| argument == "-dW");
 
         self.stamps = self.current_stamps();

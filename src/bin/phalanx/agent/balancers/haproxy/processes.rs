@@ -194,7 +194,7 @@ impl HaProxyProcesses {
             .iter()
             .find(|process| process.id == current)
             .copied();
-        let replaced_ids = worker.map(predecessors).unwrap_or_default();
+        let replaced_ids = worker.map_or_default(predecessors);
         let masterless_worker = worker.filter(|worker| !has_parent_in(*worker, &related));
 
         for &process in same_name {

@@ -157,9 +157,9 @@ pub(super) fn split_words(text: &str) -> Vec<&str> {
 /// The word after each `include`.
 fn include_arguments<'a>(words: &[&'a str]) -> impl Iterator<Item = &'a str> {
     words
-        .windows(2)
-        .filter(|pair| pair[0] == "include")
-        .map(|pair| pair[1])
+        .array_windows()
+        .filter(|[keyword, _]| *keyword == "include")
+        .map(|[_, pattern]| *pattern)
 }
 
 /// The files that an `include` of this path reads; `None` if its pattern is not understood.

@@ -193,8 +193,7 @@ impl TemplateSource {
     /// The backends that the template selects by name.
     pub(super) fn named_backends(&self) -> BTreeSet<String> {
         self.usage()
-            .map(|usage| usage.named_backends.clone())
-            .unwrap_or_default()
+            .map_or_default(|usage| usage.named_backends.clone())
     }
 
     /// Describes what the shared list needs for the template's loops to produce anything, as a

@@ -95,7 +95,7 @@ fn grpc_timeout(text: &str) -> Option<Duration> {
     let unit_offset = text.len().checked_sub(1)?;
     let (digits, suffix) = text.split_at_checked(unit_offset)?;
     let unit = match suffix {
-        "H" => Duration::from_secs(3_600),
+        "H" => Duration::from_hours(1),
         "M" => Duration::from_secs(60),
         "S" => Duration::from_secs(1),
         "m" => Duration::from_millis(1),
