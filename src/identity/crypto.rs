@@ -23,6 +23,10 @@ use super::x509::{self, ParsedCertificate};
 ///
 /// The provider is passed to every builder, because rustls' process-wide default depends on what
 /// else the application links.
+#[cfg_attr(
+    not(feature = "aws-lc-rs"),
+    expect(deprecated, reason = "ring is the build's own choice")
+)]
 pub(crate) fn provider() -> Arc<CryptoProvider> {
     static PROVIDER: OnceLock<Arc<CryptoProvider>> = OnceLock::new();
     Arc::clone(PROVIDER.get_or_init(|| Arc::new(backend::default_provider())))

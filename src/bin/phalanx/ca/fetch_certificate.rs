@@ -49,6 +49,10 @@ pub(crate) fn certificate(address: &str) -> Result<CertificateDer<'static>, Stri
 }
 
 async fn presented_by(address: SocketAddr) -> Result<CertificateDer<'static>, String> {
+    #[cfg_attr(
+        not(feature = "aws-lc-rs"),
+        expect(deprecated, reason = "ring is the build's own choice")
+    )]
     let provider = Arc::new(backend::default_provider());
     let recorder = Arc::new(CertificateRecorder {
         provider: Arc::clone(&provider),

@@ -203,6 +203,10 @@ impl CheckTls {
     }
 
     fn load(&self, contents: FileContents) -> Result<LoadedFiles, String> {
+        #[cfg_attr(
+            not(feature = "aws-lc-rs"),
+            expect(deprecated, reason = "ring is the build's own choice")
+        )]
         let provider = Arc::new(backend::default_provider());
         let FileContents { ca, cert, key } = &contents;
         let verifier = self.verifier(ca, &provider)?;
