@@ -198,7 +198,7 @@ fn issuer(name: &str, end: SystemTime, above: Option<&Issuer>) -> Issuer {
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.not_before = (end - 365 * 24 * HOUR).into();
     params.not_after = end.into();
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     match above {
         None => CertifiedIssuer::self_signed(params, key).unwrap(),
         Some(above) => CertifiedIssuer::signed_by(params, key, above).unwrap(),
@@ -225,7 +225,7 @@ async fn an_authority_that_ends_soon_is_reported_by_doctor_and_by_the_node() {
         params.extended_key_usages = vec![Eku::ServerAuth, Eku::ClientAuth];
         params.not_before = (now() - HOUR).into();
         params.not_after = later.into();
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let chain = params.signed_by(&key, issuer).unwrap().pem() + &issuer.pem();
         let desk = Desk::new();
         desk.configure("lb-1", "bind-port = 0", ""); // for a key file that only its owner may read

@@ -350,7 +350,7 @@ async fn a_key_that_never_leaves_its_node_is_certified() {
 #[test]
 fn of_a_hostile_request_only_the_key_counts() {
     let desk = Desk::with_authority();
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.subject_alt_names = ["spiffe://edge/node/lb-9", "spiffe://core/node/lb-1"]
@@ -404,7 +404,8 @@ fn of_a_hostile_request_only_the_key_counts() {
     );
     // Another's key under one's own signature.
     let mut stolen = request.der().to_vec();
-    let (mine, theirs) = (key.public_key_raw(), KeyPair::generate().unwrap());
+    let mine = key.public_key_raw();
+    let theirs = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let at = stolen
         .windows(mine.len())
         .position(|part| part == mine)

@@ -41,13 +41,13 @@ impl Mint {
 
     pub(crate) fn root(name: &str, change: impl FnOnce(&mut CertificateParams)) -> Self {
         let params = authority(name, change);
-        Self(CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap())
+        Self(CertifiedIssuer::self_signed(params, new_key()).unwrap())
     }
 
     /// An authority that this one has certified.
     pub(crate) fn below(&self, name: &str, change: impl FnOnce(&mut CertificateParams)) -> Self {
         let params = authority(name, change);
-        Self(CertifiedIssuer::signed_by(params, KeyPair::generate().unwrap(), &self.0).unwrap())
+        Self(CertifiedIssuer::signed_by(params, new_key(), &self.0).unwrap())
     }
 
     /// A good certificate for the name, but for what `change` does to it.
@@ -61,7 +61,7 @@ impl Mint {
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![Eku::ServerAuth, Eku::ClientAuth];
         change(&mut params);
-        let key = KeyPair::generate().unwrap();
+        let key = new_key();
         let leaf = params.signed_by(&key, &self.0).unwrap();
         Certificate {
             chain: vec![leaf.der().clone()],
@@ -217,6 +217,10 @@ pub(crate) fn secret(shown: &Certificate) -> PrivateKeyDer<'static> {
     PrivateKeyDer::Pkcs8(shown.key.serialize_der().into())
 }
 
+#[cfg_attr(
+    not(feature = "aws-lc-rs"),
+    expect(deprecated, reason = "ring is the build's own choice")
+)]
 fn provider() -> Arc<CryptoProvider> {
     Arc::new(backend::default_provider())
 }
@@ -316,4 +320,9 @@ impl ClientCertVerifier for Anybody {
             .signature_verification_algorithms
             .supported_schemes()
     }
+}
+
+/// A key of the kind that phalanx makes.
+fn new_key() -> KeyPair {
+    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap()
 }

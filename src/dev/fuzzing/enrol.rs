@@ -53,7 +53,8 @@ fn check_request(request: &EnrolRequest) {
 /// Seed inputs: requests, answers, and a token in its text and binary forms. None has a private
 /// key.
 pub(super) fn inputs() -> Vec<Vec<u8>> {
-    let key = KeyPair::generate().expect("the system has randomness");
+    let key =
+        KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("the system has randomness");
     let csr = CertificateParams::default()
         .serialize_request(&key)
         .expect("the key can sign a request");

@@ -208,7 +208,7 @@ fn a_damaged_token_is_refused_with_its_cause_and_never_quoted() {
     // lie in the payload.
     let with_gap = format!("{}{}", &line[..300], &line[310..]);
     // A payload has a key, whose digits are those of plain base64 if its offset is a multiple of 3.
-    let key = rcgen::KeyPair::generate().unwrap();
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let from_its_key = data_encoding::BASE64URL_NOPAD.encode(key.serialized_der());
     let pem = key.serialize_pem();
 

@@ -193,7 +193,7 @@ fn ca_params(name: &str) -> CertificateParams {
 }
 
 fn new_key() -> KeyPair {
-    KeyPair::generate().unwrap()
+    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap()
 }
 
 fn copy_key(key: &KeyPair) -> KeyPair {
@@ -207,7 +207,7 @@ struct TestCa {
 
 impl TestCa {
     fn new(name: &str) -> Self {
-        Self::with_key(name, KeyPair::generate().unwrap())
+        Self::with_key(name, new_key())
     }
 
     fn with_key(name: &str, key: KeyPair) -> Self {
@@ -255,7 +255,7 @@ impl TestCa {
         params.extended_key_usages = vec![Eku::ServerAuth, Eku::ClientAuth];
         change(&mut params);
 
-        let key = KeyPair::generate().unwrap();
+        let key = new_key();
         let certificate = params.signed_by(&key, &self.issuer).unwrap();
         (certificate.der().clone(), key)
     }

@@ -36,7 +36,7 @@ pub(crate) fn run(records: usize, updates: usize) -> Fallible<()> {
 /// Signs and verifies a record-sized message with the default curve and provider.
 fn primitives() -> Fallible<()> {
     let provider = rustls::crypto::aws_lc_rs::default_provider();
-    let key = rcgen::KeyPair::generate()?;
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
     let der = rustls::pki_types::PrivateKeyDer::try_from(key.serialize_der())?;
     let signing = provider.key_provider.load_private_key(der)?;
     let scheme = rustls::SignatureScheme::ECDSA_NISTP256_SHA256;

@@ -27,13 +27,13 @@ pub(crate) fn prepare(home: &Path, nodes: usize) -> Result<(), Failure> {
     authority
         .distinguished_name
         .push(DnType::CommonName, "peers");
-    let key = KeyPair::generate()?;
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
     let root = authority.self_signed(&key)?;
     let issuer = Issuer::new(authority, key);
     for number in 0..nodes {
         let dir = home.join(name(number));
         fs::create_dir(&dir)?;
-        let key = KeyPair::generate()?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         let leaf = CertificateParams::new(vec![SERVER.into()])?.signed_by(&key, &issuer)?;
         fs::write(dir.join("ca"), root.der())?;
         fs::write(dir.join("cert"), leaf.der())?;
