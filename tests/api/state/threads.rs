@@ -12,8 +12,6 @@ fn fill(map: &Map<u32>, keys: u32) {
 }
 
 mod slow {
-    use std::assert_matches;
-
     use super::*;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -79,7 +77,7 @@ mod slow {
             .await
             .unwrap();
         processes[1].wait_synced(LIMIT).await.unwrap();
-        assert_matches!(old.insert("late", &1), Err(phalanx::Error::NotRunning));
+        std::assert_matches!(old.insert("late", &1), Err(phalanx::Error::NotRunning));
         assert_eq!((old.len(), new.len()), (2_000, 2_000));
         assert_eq!(
             processes
