@@ -251,7 +251,7 @@ async fn q15_a_reason_full_of_escapes_is_logged_as_one_harmless_line() {
         told[0]
     );
     assert!(told[0].len() < 2_000, "{} bytes", told[0].len());
-    assert!(lines.with(&["fake INFO line"]).len() == 1);
+    assert_eq!(lines.with(&["fake INFO line"]).len(), 1);
     let close = world
         .victim()
         .explain(&id("a-painter"))

@@ -83,7 +83,7 @@ fn table_names_every_test_and_every_named_test_is_there() {
                     let (number, _) = test.split_once('_').unwrap();
                     let number = format!(
                         "{}{}",
-                        &number[..1].to_uppercase(),
+                        number[..1].to_uppercase(),
                         number[1..].trim_start_matches('0')
                     );
                     assert_eq!(number, *case, "{test}");

@@ -84,8 +84,7 @@ async fn a_json_list_stays_as_it_is_while_a_printed_label_is_missing() {
     let agent = desk.start_configured("lb-1").await;
     let list = || {
         fs::read(desk.path("list"))
-            .map(|it| serde_json::from_slice::<Value>(&it).unwrap())
-            .unwrap_or_default()
+            .map_or_default(|it| serde_json::from_slice::<Value>(&it).unwrap())
     };
     desk.ok(
         &agent,

@@ -44,7 +44,7 @@ impl Host {
             .lines()
             .map(|row| row.split(' ').collect::<Vec<_>>())
             .find(|row| row.get(3) == Some(&server));
-        row.map(|row| row[column].into()).unwrap_or_default()
+        row.map_or_default(|row| row[column].into())
     }
 
     async fn has_port_of(&self, server: &str, backend: usize) {

@@ -214,11 +214,7 @@ pub(crate) async fn serve(config: &Path) {
     let told = Arc::new(Mutex::new(Vec::new()));
     let events = Arc::clone(&told);
     cluster.subscribe(move |event| {
-        let about = event
-            .node_id
-            .as_ref()
-            .map(ToString::to_string)
-            .unwrap_or_default();
+        let about = event.node_id.as_ref().map_or_default(ToString::to_string);
         if event.kind != EventKind::StateChanged {
             events.lock().unwrap().push((event.kind, about));
         }
@@ -235,9 +231,7 @@ pub(crate) async fn serve(config: &Path) {
             ("stats", ..) => say(&serde_json::to_string::<Stats>(&cluster.stats()).unwrap()),
             ("explain", Some(node), _) => {
                 let explanation = cluster.explain(&NodeId::new(node).unwrap());
-                say(&explanation
-                    .map(|why| why.to_string().replace('\n', ";"))
-                    .unwrap_or_default());
+                say(&explanation.map_or_default(|why| why.to_string().replace('\n', ";")));
             }
             ("write", Some(key), Some(value)) => {
                 cluster

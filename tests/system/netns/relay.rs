@@ -59,7 +59,7 @@ impl Relay {
 
     /// Cuts all links of the zone with that number, or of none.
     pub(crate) async fn cut(&mut self, zone: Option<u8>) {
-        let zone = zone.map(|zone| zone.to_string()).unwrap_or_default();
+        let zone = zone.map_or_default(|zone| zone.to_string());
         assert_eq!(self.0.ask(&zone).await, "done");
     }
 }
