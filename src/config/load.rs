@@ -210,7 +210,7 @@ fn read_toml(source: &Source<'_>, config: &mut Config, errors: &mut ConfigErrors
         Ok(document) => document,
         Err(error) => {
             let (location, reason) = source.describe(&error);
-            let remedy = r#"correct the line; TOML writes a text as "fra" or as 'C:\certs'"#;
+            let remedy = r#"correct the line; TOML writes a text as "fra" or as 'C:\certs', and a switch as true or false"#;
             errors.add(location, "…", reason, remedy);
             return;
         }
