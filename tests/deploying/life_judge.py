@@ -44,11 +44,9 @@ def check_drains(fleet: Fleet) -> None:
 
 def is_excused(history: History, sender: str, at: float, drained: Span) -> bool:
     """The limits that drain-proof.md states."""
-    # "Removing the `include` undoes the drains that this balancer has confirmed. While its agent is cut off, those still count."
+    # "A deploy that removes the `include` undoes the drains that had succeeded before it."
     for deploy in history.find(Fact.OWN_UPSTREAM, sender):
-        noticed_at = deploy.start + RELOAD_TIME
-        could_not_retract = any(cut.covers(noticed_at, drained.start) for cut in history.find(Fact.CUT_OFF, sender))
-        if deploy.covers(at, at) and (drained.start < noticed_at or could_not_retract):
+        if deploy.covers(at, at) and drained.start < deploy.start + RELOAD_TIME:
             return True
 
     # "If no peer admits the agent within about 8 s, the balancer starts with the files that it had."
