@@ -560,7 +560,10 @@ pub(super) fn to_wire_borrowed(stored: RecordRef<'_>, now: Now) -> ReadRecord<'_
 
 /// A record's wire form, copied into `buffer` so that many records share one allocation.
 pub(super) fn to_wire(stored: RecordRef<'_>, buffer: &mut BytesMut, now: Now) -> WireRecord {
-    let (key, value, proof) = (stored.key_bytes(), stored.value(), stored.proof());
+    let key = stored.key_bytes();
+    let value = stored.value();
+    let proof = stored.proof();
+
     let is_long = value.len() > COPIED_VALUE_LEN_MAX;
     let shared_len = if is_long { value.len() } else { 0 };
     buffer.reserve(stored.size() - shared_len);
