@@ -5,7 +5,10 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use phalanx::{Cluster, Sign, certs::Identity};
+use phalanx::{
+    Cluster, Sign,
+    certs::{Authority, Identity},
+};
 use rcgen::{CertificateParams, CustomExtension, date_time_ymd};
 
 use crate::support::{
@@ -519,4 +522,24 @@ async fn the_warning_of_a_refusal_names_the_certificate_and_the_cause_once() {
             && line.contains("no certificate authority trusted here")
     };
     assert_eq!(log.lines().filter(is_warning).count(), 1, "{log}");
+}
+
+#[test]
+fn openssl_finds_the_list_that_phalanx_signs_for_a_root_made_by_openssl() {
+    let Some(openssl) = OpenSsl::new() else {
+        return;
+    };
+    let extensions = format!("{AUTHORITY}subjectAltName=URI:spiffe://test\n");
+    openssl.issue("ca", "ca", &extensions);
+    openssl.list("crl.pem", "ca", &[], "");
+
+    let authority = Authority::load(openssl.path("")).unwrap();
+    let kept = authority.issue(&id("kept")).unwrap();
+    kept.write_to(openssl.path("kept")).unwrap();
+    authority.issue(&id("lost")).unwrap();
+    authority.revoke_node(&id("lost")).unwrap();
+    authority.write_crl(openssl.path("new.crl")).unwrap();
+
+    let verify = "verify -CAfile ca.pem -CRLfile new.crl -crl_check kept/cert.pem";
+    openssl.run(&verify.split(' ').collect::<Vec<_>>());
 }

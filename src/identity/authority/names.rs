@@ -2,7 +2,7 @@
 //! unit (OU). rcgen keeps one value for each type of attribute, so it can neither write several
 //! units nor copy them from an issuer. Its output is therefore edited, and signed again.
 
-use rcgen::{CertificateParams, Issuer, KeyPair, PublicKeyData, SigningKey as _};
+use rcgen::{CertificateParams, Issuer, KeyIdMethod, KeyPair, PublicKeyData, SigningKey as _};
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer};
 use x509_parser::{asn1_rs::Any, prelude::FromDer as _};
 
@@ -24,13 +24,22 @@ const SET: u8 = 0x31;
 /// The identifier 2.5.4.11 in DER.
 const ORGANISATIONAL_UNIT: [u8; 5] = [0x06, 3, 0x55, 4, 11];
 
-/// An authority's key, with its exact name in DER.
+/// An authority's key, with its exact name in DER and the key identifier of its certificate.
 pub(in crate::identity) struct NamedSigner<'a> {
     pub(in crate::identity) issuer: &'a Issuer<'static, KeyPair>,
     pub(in crate::identity) name: &'a [u8],
+    pub(in crate::identity) key_id: Option<&'a [u8]>,
 }
 
 impl NamedSigner<'_> {
+    /// Repeats the certificate's key identifier, by which OpenSSL finds an authority's lists.
+    pub(super) fn key_id_method(&self) -> KeyIdMethod {
+        match self.key_id {
+            Some(key_id) => KeyIdMethod::PreSpecified(key_id.into()),
+            None => KeyIdMethod::Sha256,
+        }
+    }
+
     /// Signs a certificate, whose subject ends in one unit for each grant.
     pub(in crate::identity) fn certify(
         &self,

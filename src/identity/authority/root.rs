@@ -7,8 +7,8 @@ use std::{
 
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DistinguishedName,
-    DnType, DnValue, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, PublicKeyData,
-    RevokedCertParams, SerialNumber,
+    DnType, DnValue, IsCa, Issuer, KeyPair, KeyUsagePurpose, PublicKeyData, RevokedCertParams,
+    SerialNumber,
 };
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer};
 use x509_parser::{asn1_rs::Tag, x509::X509Name};
@@ -50,6 +50,7 @@ pub(super) struct Root {
     pub(super) not_after: SystemTime,
     /// The subject in DER, which identifies the certificates that this root issued.
     subject: Vec<u8>,
+    key_id: Option<Vec<u8>>,
     issuer: Issuer<'static, KeyPair>,
     /// Stays locked while a revocation list is signed, which takes little time.
     revocations: Mutex<Revocations>,
@@ -113,6 +114,7 @@ impl Root {
         let signer = NamedSigner {
             issuer: &issuer,
             name: &parsed.subject,
+            key_id: parsed.key_id.as_deref(),
         };
         let revocations = make_revocations(&signer)?;
 
@@ -120,6 +122,7 @@ impl Root {
             certificate,
             not_after: parsed.not_after,
             subject: parsed.subject,
+            key_id: parsed.key_id,
             issuer,
             revocations: Mutex::new(revocations),
         })
@@ -138,6 +141,7 @@ impl Root {
         NamedSigner {
             issuer: &self.issuer,
             name: &self.subject,
+            key_id: self.key_id.as_deref(),
         }
     }
 
@@ -167,9 +171,7 @@ impl Root {
         params.subject_alt_names = vec![trust_domain_uri];
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(ROOT_PATH_LEN));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        params.key_identifier_method = parsed
-            .key_id
-            .map_or(KeyIdMethod::Sha256, KeyIdMethod::PreSpecified);
+        params.key_identifier_method = self.signer().key_id_method();
 
         let signed = params
             .self_signed(self.issuer.key())
@@ -327,7 +329,7 @@ impl Revocations {
             crl_number: SerialNumber::from_slice(&number.to_be_bytes()),
             issuing_distribution_point: None,
             revoked_certs,
-            key_identifier_method: KeyIdMethod::Sha256,
+            key_identifier_method: signer.key_id_method(),
         };
         let crl = params
             .signed_by(signer.issuer)

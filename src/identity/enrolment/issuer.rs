@@ -306,6 +306,7 @@ impl Issuer {
         NamedSigner {
             issuer: &self.signer,
             name: &self.parsed.subject,
+            key_id: self.parsed.key_id.as_deref(),
         }
     }
 
