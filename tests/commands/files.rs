@@ -672,3 +672,15 @@ mod slow {
         }
     }
 }
+
+#[test]
+fn doctor_refuses_a_number_that_is_too_large_for_the_agent() {
+    let desk = Desk::new();
+    desk.configure("lb-1", "bind-port = 0", "metrics = 9223372036854775808");
+
+    let mut doctor = desk.command(&["doctor", "--config", "lb-1.toml"]);
+    let told = outcome(&doctor.output().unwrap());
+
+    assert_eq!(told.code, Some(1), "{}", told.out);
+    assert!(told.out.contains("lb-1.toml line"), "{}", told.out);
+}

@@ -159,8 +159,10 @@ impl AgentSettings {
     pub(super) fn has_agent_table(path: &Path) -> Option<bool> {
         let bytes = std::fs::read(path).ok()?;
         let text = text::decode(&bytes).ok()?;
-        let tables: toml::Table = toml::from_str(&text).ok()?;
-        Some(tables.contains_key("agent"))
+
+        // Only the syntax counts here. `toml::Table` would also refuse a number that is too large.
+        let tables = toml::de::DeTable::parse(&text).ok()?;
+        Some(tables.get_ref().get("agent").is_some())
     }
 
     /// Reads the settings and validates the node's too. Reports all errors, the node's first.
