@@ -44,9 +44,12 @@ def check_drains(fleet: Fleet) -> None:
 
 def is_excused(history: History, sender: str, at: float, drained: Span) -> bool:
     """The limits that drain-proof.md states."""
-    # "A deploy that removes the `include` undoes the drains that had succeeded before it."
+    # "Removing the `include` undoes the drains that this balancer has confirmed. While its agent is cut off, those still count."
+    # The second sentence is a known fault: `a_silent_agent_confirms_no_drain_after_its_nginx_has_lost_the_include`.
     for deploy in history.find(Fact.OWN_UPSTREAM, sender):
-        if deploy.covers(at, at) and drained.start < deploy.start + RELOAD_TIME:
+        noticed_at = deploy.start + RELOAD_TIME
+        could_not_retract = any(cut.covers(noticed_at, drained.start) for cut in history.find(Fact.CUT_OFF, sender))
+        if deploy.covers(at, at) and (drained.start < noticed_at or could_not_retract):
             return True
 
     # "If no peer admits the agent within about 8 s, the balancer starts with the files that it had."

@@ -1,8 +1,17 @@
 //! The faults of the agent that docs/internals/known-faults.md lists. Each test expects to fail.
 
+use std::time::Duration;
+
+use phalanx::{
+    Config,
+    lb::drain::{Drain, Drains},
+};
+
 use crate::support::{
     agents::{Agent, Desk, PHALANX},
-    wait::until,
+    balancers::{Program, host::Host},
+    nodes,
+    wait::{LIMIT, until},
 };
 
 const TEMPLATE: &str = "{% for backend in backends %}{{ backend.address }}\n{% endfor %}";
@@ -44,4 +53,43 @@ async fn an_agent_that_restarts_without_a_name_server_keeps_the_addresses_of_nam
     until("it has web-2", || desk.read("out").contains("10.0.0.2:80")).await;
     let has_web_1 = desk.read("out").contains("10.0.0.1:80");
     assert!(has_web_1, "web-1 keeps its address");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[should_panic(expected = "the drain is no success")]
+async fn a_silent_agent_confirms_no_drain_after_its_nginx_has_lost_the_include() {
+    let mut host = Host::new(|desk, _| Program::nginx(desk)).await.unwrap();
+    host.start(2).await;
+    host.settle().await;
+    let agent = host.agent.as_ref().unwrap();
+
+    let seeds = format!("bind-port = 0\nseeds = [{:?}]", agent.address);
+    host.desk.configure("program", &seeds, "");
+    let program = nodes::started(Config::load(host.desk.path("program.toml")).unwrap()).await;
+    let drains = Drains::attach(&program).unwrap();
+    program.wait_synced(LIMIT).await.unwrap();
+
+    // The program's own connection holds the drain up, so that its success comes after the reload.
+    drains
+        .start("web-1", Drain::new("web", "alice", ""))
+        .unwrap();
+    drains.progress("web-1", 1).unwrap();
+    until("the agent has confirmed", || {
+        let progress = drains.status("web-1").nodes;
+        progress
+            .get(&nodes::id("lb-1"))
+            .is_some_and(|node| node.done)
+    })
+    .await;
+
+    agent.signal("STOP");
+    let own_upstream = "upstream web { server @0; server @1; }";
+    host.edit("nginx.conf", "include upstream.conf;", own_upstream);
+    host.program.signal("HUP");
+    host.uses(0).await;
+
+    drains.complete("web-1").unwrap();
+    let result = drains.wait_drained("web-1", Duration::from_secs(3)).await;
+    agent.signal("CONT");
+    assert!(result.is_err(), "the drain is no success");
 }

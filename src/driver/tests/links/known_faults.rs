@@ -23,9 +23,9 @@ pub(super) fn explains_case_violation(case: &LinkCase, violation: &LinkViolation
     matches!(violation, LinkViolation::SyncedWithoutState { .. }) && case.kbit <= 512
 }
 
-/// Whether a known fault explains a violation in a random scene. All need a host below 2 Mbit/s.
+/// Whether a known fault explains a violation in a random scene. All need a host on a slow link.
 pub(super) fn explains_scene_violation(scene: &Scene, violation: &SceneViolation) -> bool {
-    let Some(FaultyHost::LowBandwidth(kbit @ ..LOW_BANDWIDTH_KBIT)) = scene.faulty_host else {
+    let Some(FaultyHost::LowBandwidth(kbit)) = scene.faulty_host else {
         return false;
     };
 
@@ -43,7 +43,7 @@ pub(super) fn explains_scene_violation(scene: &Scene, violation: &SceneViolation
         SceneViolation::Time {
             metric: SceneMetric::P99,
             ..
-        } => scene.loss > 0 && scene.links.value_len > PACKET_PAYLOAD,
+        } => kbit < LOW_BANDWIDTH_KBIT && scene.loss > 0 && scene.links.value_len > PACKET_PAYLOAD,
         SceneViolation::Time {
             metric: SceneMetric::WriteBesideBurst,
             ..
@@ -147,6 +147,16 @@ mod slow {
         scene.loss = 2;
 
         let bursts = 4;
+        assert_no_violation("WriteBesideBurst", scene, bursts);
+    }
+
+    #[test]
+    #[should_panic(expected = "WriteBesideBurst")]
+    fn a_host_at_4_mbit_delays_no_small_write_beside_a_burst() {
+        let scene = Scene::random(4_234_256);
+        assert_eq!(scene.faulty_host, Some(FaultyHost::LowBandwidth(4_000)));
+
+        let bursts = scene.burst_count();
         assert_no_violation("WriteBesideBurst", scene, bursts);
     }
 }
