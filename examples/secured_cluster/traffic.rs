@@ -101,8 +101,11 @@ impl Demo {
     /// Has lb-1 drain web-1, and returns the time of the confirmation.
     async fn drain(&mut self, web_1: &Backend) -> Result<u64, BoxError> {
         // The stall makes sure that the order meets open requests, however slow the machine is.
+        // The pools avoid a backend that holds requests already, so no further one may come.
         web_1.stall();
-        web_1.wait_for_requests(1).await?;
+        if web_1.open_requests() == 0 {
+            web_1.wait_for_requests(1).await?;
+        }
 
         let position = self.fleet.journal.position();
         let ordered_at = now();
