@@ -8,7 +8,7 @@ use rustls::crypto::aws_lc_rs as backend;
 #[cfg(all(feature = "ring", not(feature = "aws-lc-rs")))]
 use rustls::crypto::ring as backend;
 use rustls::{
-    SupportedCipherSuite,
+    NamedGroup, SupportedCipherSuite,
     crypto::{
         CryptoProvider,
         hash::{Hash, HashAlgorithm},
@@ -23,13 +23,24 @@ use super::x509::{self, ParsedCertificate};
 ///
 /// The provider is passed to every builder, because rustls' process-wide default depends on what
 /// else the application links.
+pub(crate) fn provider() -> Arc<CryptoProvider> {
+    static PROVIDER: OnceLock<Arc<CryptoProvider>> = OnceLock::new();
+    Arc::clone(PROVIDER.get_or_init(|| Arc::new(new_provider())))
+}
+
 #[cfg_attr(
     not(feature = "aws-lc-rs"),
     expect(deprecated, reason = "ring is the build's own choice")
 )]
-pub(crate) fn provider() -> Arc<CryptoProvider> {
-    static PROVIDER: OnceLock<Arc<CryptoProvider>> = OnceLock::new();
-    Arc::clone(PROVIDER.get_or_init(|| Arc::new(backend::default_provider())))
+fn new_provider() -> CryptoProvider {
+    let mut provider = backend::default_provider();
+
+    // If both sides offer P-384, rustls takes it in place of the cheaper X25519, whatever their
+    // order. Every node has X25519.
+    let groups = &mut provider.kx_groups;
+    groups.retain(|group| group.name() != NamedGroup::secp384r1);
+
+    provider
 }
 
 /// SHA-256, by the provider in use.
