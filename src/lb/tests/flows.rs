@@ -158,6 +158,32 @@ fn a_node_that_yields_a_flow_is_notified() {
 }
 
 #[test]
+fn a_third_node_keeps_a_flow_while_the_new_owners_claim_is_on_its_way() {
+    let rules = rules_without_min_age();
+    let mut cluster = ModelCluster::new(3, move |node| Flows::new(rules, node, Box::new(drop)));
+    let key = flow_key(1);
+    insert_flow(&mut cluster.nodes[0].logic, 1);
+    cluster.repair();
+
+    // n1 takes the flow over, and only n0 hears of that.
+    let now = cluster.now;
+    let new_owner = &mut cluster.nodes[1].logic;
+    new_owner.route(&key, now, &mut changes(), count_packet);
+    cluster.advance(secs(1));
+    cluster.deliver_all(1, 0);
+    assert_eq!(cluster.nodes[0].logic.view(&key).unwrap().owner, id(1));
+
+    cluster.advance(secs(1));
+    cluster.deliver_all(0, 2);
+    assert!(cluster.nodes[2].logic.view(&key).is_some());
+
+    // The old claim still goes long before it would expire.
+    cluster.advance(secs(3));
+    cluster.deliver_all(0, 2);
+    assert_eq!(cluster.nodes[2].logic.view(&key), None);
+}
+
+#[test]
 fn a_restarted_process_is_notified_of_its_own_flows() {
     let (mut table, handovers) = table_with_handover_log();
     table.begin_reading(NEW_STORE, MonoTime::ZERO);

@@ -322,6 +322,13 @@ impl<L: TableLogic> ModelCluster<L> {
         self.nodes[to].run_timers(self.now);
     }
 
+    /// Delivers all of a node's records to another node.
+    pub(super) fn deliver_all(&mut self, from: usize, to: usize) {
+        for index in 0..self.nodes[from].sent.len() {
+            self.deliver(from, to, index);
+        }
+    }
+
     /// Advances the time, and runs the timers of all nodes.
     pub(super) fn advance(&mut self, duration: Duration) {
         self.now += duration;

@@ -246,15 +246,16 @@ impl Flows {
         }
     }
 
+    /// Forgets this node's claim now, and removes its record at `remove_at`.
     pub(super) fn withdraw(
         &mut self,
         key: &FlowKey,
-        now: MonoTime,
+        remove_at: MonoTime,
         changes: &mut Changes<FlowView>,
     ) {
         let is_stored = self.forget_own_claim(key, changes);
         if is_stored {
-            self.work.push(FlowTask::Batch, now, *key);
+            self.work.push(FlowTask::Batch, remove_at, *key);
         }
     }
 

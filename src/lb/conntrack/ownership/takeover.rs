@@ -25,6 +25,9 @@ const EXPIRED_RETENTION_TTLS: u32 = 2;
 /// The retention of a live node's expired claim. Its next write may be on its way, as when that node
 /// has restarted or this one was paused.
 const EXPIRED_GRACE: Duration = Duration::from_secs(3);
+/// The time for which the record of a yielded claim stays. Its removal could otherwise reach a third
+/// node before the higher claim does, and that node would give the next packet another backend.
+const YIELDED_RETENTION: Duration = Duration::from_secs(3);
 /// The minimum difference at which one claim's last packet counts as earlier than another's. Times
 /// are shared in whole seconds, and by different clocks.
 const LAST_SEEN_TOLERANCE: Duration = Duration::from_secs(2);
@@ -108,7 +111,7 @@ impl Flows {
             if must_yield {
                 entry.yielded_at = Some(now.into());
                 self.counts.yielded += 1;
-                self.withdraw(key, now, changes);
+                self.withdraw(key, now + YIELDED_RETENTION, changes);
                 self.queue_handover(*key, Handover::Yielded { to: owner });
             }
             return;
