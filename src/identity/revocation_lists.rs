@@ -198,14 +198,16 @@ impl Identity {
     pub(crate) fn with_lists_of(mut self, current: &Self) -> Self {
         // A list whose issuer is unknown would be neither forwarded nor replaced. So the former
         // intermediates stay known, since peers may still have certificates from them.
+        let own_issuers = &current.certificate.chain[1..];
+        let mut former_issuers = [own_issuers, &current.peer_intermediates].concat();
+        former_issuers.retain(|issuer| !self.signer_ders().contains(&issuer));
+        former_issuers.retain(|issuer| current.has_list_issued_by(issuer));
+
         let keeps_all_roots = current.roots.iter().all(|root| self.roots.contains(root));
-        if keeps_all_roots {
-            let own_issuers = &current.certificate.chain[1..];
-            let mut former_issuers = [own_issuers, &current.peer_intermediates].concat();
-            former_issuers.retain(|issuer| !self.signer_ders().contains(&issuer));
-            former_issuers.retain(|issuer| current.has_list_issued_by(issuer));
-            self = self.with_authorities(former_issuers);
+        if !keeps_all_roots {
+            former_issuers.retain(|issuer| self.has_root_that_issued(issuer));
         }
+        self = self.with_authorities(former_issuers);
 
         let signers = self.parsed_signers();
         for list in &*current.crls {
@@ -217,6 +219,16 @@ impl Identity {
         }
 
         self
+    }
+
+    fn has_root_that_issued(&self, intermediate: &CertificateDer<'_>) -> bool {
+        let Ok(intermediate) = x509::parse_certificate(intermediate) else {
+            return false;
+        };
+        self.roots
+            .iter()
+            .filter_map(|root| x509::parse_certificate(root).ok())
+            .any(|root| authorities::has_issued(&root, &intermediate))
     }
 
     fn has_list_issued_by(&self, issuer: &CertificateDer<'_>) -> bool {

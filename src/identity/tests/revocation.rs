@@ -351,6 +351,28 @@ fn the_list_of_the_former_intermediate_stays_active_after_renewals_under_another
     assert_matches!(outcome, ListOutcome::Newer(_));
 }
 
+#[test]
+fn the_list_of_an_intermediate_stays_active_when_another_root_is_dropped() {
+    let old_root = TestCa::new("old");
+    let new_root = TestCa::new("new");
+    let old_issuer = intermediate_below(&old_root);
+    let new_issuer = intermediate_below(&new_root);
+    let (leaf, key) = new_root.leaf_and_key(with_serial(1));
+    let chain = [leaf];
+
+    let both_roots = new_root.pem() + &old_root.pem();
+    let rotating = load_identity(&both_roots, &chain, &key);
+    let rotating = rotating.with_authorities(vec![old_issuer.der(), new_issuer.der()]);
+    let rotating = with_lists(&rotating, list(&new_issuer, &[2]));
+    let expected = rotating.lists();
+    let rotating = with_lists(&rotating, list(&old_issuer, &[3]));
+    assert_eq!(rotating.lists().len(), 2);
+
+    let finished = load_identity(&new_root.pem(), &chain, &key).with_lists_of(&rotating);
+
+    assert_eq!(finished.lists(), expected);
+}
+
 fn with_serial(number: u8) -> impl FnOnce(&mut CertificateParams) {
     move |leaf| leaf.serial_number = Some(vec![number].into())
 }
