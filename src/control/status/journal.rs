@@ -158,7 +158,13 @@ pub(in crate::control) async fn log_orders(service: &Service) {
 
         let origin = find_origin(cluster, &line, queued_at, started_at, &mut used_records).await;
 
-        let predates_start = unix_millis(origin.ordered_at) < unix_millis(started_at);
+        // A start replays the saved changes, and so may end a drain once more. Without an author
+        // record, it is only known that such an end came after its drain.
+        let earliest = match line.drained_at {
+            Some(drained_at) if origin.author.is_empty() => drained_at,
+            _ => origin.ordered_at,
+        };
+        let predates_start = unix_millis(earliest) < unix_millis(started_at);
         if predates_start && !has_initial_state(service, started_at) {
             continue;
         }

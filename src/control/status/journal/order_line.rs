@@ -44,6 +44,8 @@ pub(in crate::control) struct OrderLine {
     pub(super) ordered_at: SystemTime,
     pub(super) author: OrderAuthor,
     pub(super) signer: Option<OrderSigner>,
+    /// The time at which the drain was ordered that an `undrain` ends.
+    pub(super) drained_at: Option<SystemTime>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -67,6 +69,7 @@ impl OrderLine {
             ordered_at: clock::wall_now(),
             author: OrderAuthor::Pending(state_type, key.into()),
             signer: None,
+            drained_at: None,
         }
     }
 
@@ -110,6 +113,7 @@ impl OrderLine {
             line.author = OrderAuthor::Expiry;
         } else {
             line.signer = OrderSigner::find::<Drain>(cluster, DRAINS, &drain_key(name, last), None);
+            line.drained_at = Some(last.given_at);
         }
         line
     }
@@ -136,6 +140,7 @@ impl OrderLine {
                 name: drain.who.clone(),
                 node: order.given_through.clone(),
             },
+            drained_at: None,
             signer: OrderSigner::find(cluster, DRAINS, &drain_key(name, order), Some(drain)),
         }
     }
@@ -283,6 +288,7 @@ impl OrderLine {
                 name: author.who,
                 node: new.source_node,
             },
+            drained_at: None,
         })
     }
 
