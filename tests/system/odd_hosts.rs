@@ -167,6 +167,9 @@ async fn the_summary_is_not_green_while_two_of_three_hosts_are_silent() {
     two.signal("STOP");
     three.signal("STOP");
 
+    // An agent reuses the nodes' answers for this long.
+    tokio::time::sleep(std::time::Duration::from_millis(500)).await;
+
     let listed = desk.json(&one, &["backends"]);
     assert_ne!(listed["summary"]["level"], "ok", "{listed}");
 }
