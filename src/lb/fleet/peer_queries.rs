@@ -30,9 +30,6 @@ const LOAD_CHANNEL: &str = "phalanx.backends";
 const MARGINS_CHANNEL: &str = "phalanx.margins";
 pub(super) const FLOOR_CHANNEL: &str = "phalanx.floor";
 pub(super) const SERVERS_CHANNEL: &str = "phalanx.servers";
-/// The time by which the timeout of an entire query exceeds that of its slowest request, for a
-/// loaded machine.
-const EXTRA_TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum number of a balancer's servers that are sent. The servers are only displayed, a few
 /// hundred at a time.
 const SERVERS_MAX: usize = 2_000;
@@ -251,9 +248,9 @@ impl Fleet {
         query: &impl Serialize,
         nodes: Vec<(NodeId, Duration)>,
     ) -> BTreeMap<NodeId, Result<A, Error>> {
-        let Some(max_timeout) = nodes.iter().map(|(_, timeout)| *timeout).max() else {
+        if nodes.is_empty() {
             return BTreeMap::new();
-        };
+        }
         let Some(driver) = self.0.driver() else {
             return BTreeMap::new();
         };
@@ -276,9 +273,9 @@ impl Fleet {
             tasks.join_all().await.into_iter().collect()
         };
 
-        // Each request has its own timeout, so this one is only a safeguard.
-        let overall_timeout = max_timeout.saturating_add(EXTRA_TIMEOUT);
-        match driver.wait_with_timeout(overall_timeout, all_answers).await {
+        // Each request has its own timeout. One for all of them could fire first after a pause of
+        // the process, and the result would then name no node as silent.
+        match driver.wait_with_timeout(Duration::MAX, all_answers).await {
             Ok(Some(answers)) => answers,
             Ok(None) | Err(_) => BTreeMap::new(),
         }

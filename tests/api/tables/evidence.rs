@@ -1,5 +1,7 @@
 //! Tests that neither a write nor a drain counts as confirmed by nodes that have not answered.
 
+use std::assert_matches;
+
 use phalanx::{
     Error,
     lb::{
@@ -9,7 +11,7 @@ use phalanx::{
     },
     testing::TestCluster,
 };
-use tokio::time::sleep;
+use tokio::time::{advance, sleep};
 
 use super::{order, secs};
 
@@ -98,5 +100,25 @@ async fn a_query_gets_a_fresh_count_of_twenty_thousand_backends_or_else_the_last
             20_000
         );
     }
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_query_names_a_silent_node_although_the_process_was_paused_meanwhile() -> Result<(), Error>
+{
+    let nodes = TestCluster::start(2).await?;
+    let asking = Fleet::attach(&nodes[0])?;
+    let _silent = Fleet::attach(&nodes[1])?;
+    nodes.partition(&[&[0]]);
+
+    let pause = async {
+        sleep(secs(1)).await;
+        advance(secs(10)).await;
+    };
+    let (answers, ()) = tokio::join!(asking.everywhere(secs(2)), pause);
+
+    let answers = answers?;
+    assert_matches!(answers.get(&nodes[0].node_id()), Some(Ok(_)));
+    assert_matches!(answers.get(&nodes[1].node_id()), Some(Err(_)));
     Ok(())
 }
