@@ -28,6 +28,9 @@ use crate::{
 const ENABLED: &str = "enabled";
 /// The longest configuration file that is read, in bytes.
 const FILE_LEN_MAX: u64 = 1 << 20;
+/// The maximum number of syntax errors that are reported, since later ones often follow from the
+/// first.
+const SYNTAX_ERRORS_MAX: usize = 10;
 /// The number of leading characters of a variable's name that are compared with the keys. No key has
 /// as many, and the edit distance of a long name is costly.
 const COMPARED_NAME_LEN_MAX: usize = 48;
@@ -206,15 +209,13 @@ fn lacks_enabled_key(text: &str) -> bool {
 }
 
 fn read_toml(source: &Source<'_>, config: &mut Config, errors: &mut ConfigErrors) {
-    let document = match DeTable::parse(source.text) {
-        Ok(document) => document,
-        Err(error) => {
-            let (location, reason) = source.describe(&error);
-            let remedy = r#"correct the line; TOML writes a text as "fra" or as 'C:\certs', and a switch as true or false"#;
-            errors.add(location, "…", reason, remedy);
-            return;
-        }
-    };
+    let (document, syntax_errors) = DeTable::parse_recoverable(source.text);
+    if !syntax_errors.is_empty() {
+        // The recovered settings are only a guess, so they are not read.
+        let lines_max = reported_lines_max(document.get_ref());
+        source.report_syntax_errors(syntax_errors, lines_max, errors);
+        return;
+    }
     let document = document.get_ref();
 
     let Some(cluster) = document.get("cluster") else {
@@ -240,6 +241,15 @@ fn read_toml(source: &Source<'_>, config: &mut Config, errors: &mut ConfigErrors
 
     let warnings = misplaced::warnings(source, document, table);
     config.remarks.extend(warnings);
+}
+
+/// The number of lines whose syntax errors are reported. A file without a `[cluster]` table may be
+/// of another format, in which every line is wrong.
+fn reported_lines_max(recovered: &DeTable<'_>) -> usize {
+    let cluster = recovered.get("cluster");
+    let has_table = cluster.is_some_and(|value| value.get_ref().is_table());
+
+    if has_table { SYNTAX_ERRORS_MAX } else { 1 }
 }
 
 /// Stores a setting's value. For `tls.key`, it refuses what may be the key itself in any encoding,

@@ -2,8 +2,10 @@
 
 use std::path::Path;
 
-use super::Profile;
+use super::{Profile, errors::ConfigErrors};
 use crate::util::{display, text::line_number_at};
+
+const SYNTAX_REMEDY: &str = r#"correct the line; TOML writes a text as "fra" or as 'C:\certs', and a switch as true or false"#;
 
 /// A TOML document and where it came from.
 pub(super) struct Source<'a> {
@@ -29,21 +31,50 @@ impl Source<'_> {
         self.text.lines().nth(number - 1).unwrap_or("").trim_ascii()
     }
 
-    /// The location of a syntax error, and the parser's reason. The line is not quoted, since it
-    /// may hold a secret.
-    pub(super) fn describe(&self, error: &toml::de::Error) -> (String, String) {
-        let span = error.span().unwrap_or(self.text.len()..self.text.len());
-        let location = self.location(span.start);
+    /// Reports the first syntax error of each line, since the others in that line follow from it.
+    /// No line is quoted, since it may hold a secret.
+    pub(super) fn report_syntax_errors(
+        &self,
+        mut found: Vec<toml::de::Error>,
+        lines_max: usize,
+        errors: &mut ConfigErrors,
+    ) {
+        found.sort_by_key(|error| self.offset_of(error));
+
+        let mut remaining = found.as_slice();
+        for _ in 0..lines_max {
+            let Some(error) = remaining.first() else {
+                break;
+            };
+
+            let offset = self.offset_of(error);
+            errors.add(
+                self.location(offset),
+                "…",
+                self.reason(error),
+                SYNTAX_REMEDY,
+            );
+
+            let line = line_number_at(self.text, offset);
+            let in_this_line = remaining
+                .partition_point(|other| line_number_at(self.text, self.offset_of(other)) == line);
+            remaining = &remaining[in_this_line..];
+        }
+    }
+
+    fn offset_of(&self, error: &toml::de::Error) -> usize {
+        error.span().map_or(self.text.len(), |span| span.start)
+    }
+
+    /// The parser's reason for a syntax error.
+    fn reason(&self, error: &toml::de::Error) -> String {
         let reason = error.message().lines().collect::<Vec<_>>().join(", ");
 
         // A curly quote or a no-break space is hard to see.
-        let culprit = self.line(span.start).chars().find(|c| !c.is_ascii());
-        match culprit {
-            Some(c) => (
-                location,
-                format!("{reason} (the line has {c:?}, which is not ASCII)"),
-            ),
-            None => (location, reason),
+        let line = self.line(self.offset_of(error));
+        match line.chars().find(|c| !c.is_ascii()) {
+            Some(c) => format!("{reason} (the line has {c:?}, which is not ASCII)"),
+            None => reason,
         }
     }
 }

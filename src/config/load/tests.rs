@@ -345,6 +345,23 @@ fn bad_syntax_and_duplicate_keys_name_their_line() {
 }
 
 #[test]
+fn each_line_with_bad_syntax_is_reported_once_and_in_order() {
+    let text = "[cluster]\nzone = 'a'\nzone = 'b'\nenabled = true\nseeds = [a, b]\nprofile = wan\n";
+
+    let messages = error_messages(Config::from_toml(text));
+
+    let locations: Vec<_> = messages.iter().map(|message| &message[..6]).collect();
+    assert_eq!(locations, ["line 3", "line 5", "line 6"], "{messages:?}");
+}
+
+#[test]
+fn at_most_ten_lines_with_bad_syntax_are_reported() {
+    let text = format!("[cluster]\n{}", "not toml\n".repeat(1_000));
+
+    assert_eq!(error_messages(Config::from_toml(&text)).len(), 10);
+}
+
+#[test]
 fn a_document_without_the_cluster_table_is_refused() {
     for text in ["", "bind-port = 1", "[custer]\nbind-port = 1"] {
         assert_eq!(
