@@ -163,15 +163,20 @@ async fn nginx_on_a_hung_disk_is_outdated_until_it_has_the_order() {
 async fn the_summary_is_not_green_while_two_of_three_hosts_are_silent() {
     let desk = Desk::new();
     let [one, two, three] = desk.three().await;
+    let summary = || desk.json(&one, &["backends"])["summary"].take();
+
+    // Until the agent is synced, its summary warns for that reason.
+    until("it is green", || summary()["level"] == "ok").await;
 
     two.signal("STOP");
     three.signal("STOP");
 
-    // An agent reuses the nodes' answers for this long.
-    tokio::time::sleep(std::time::Duration::from_millis(500)).await;
-
-    let listed = desk.json(&one, &["backends"]);
-    assert_ne!(listed["summary"]["level"], "ok", "{listed}");
+    // Agents without a balancer are not queried, so only unanswered probes show their silence.
+    until("it warns of silent nodes", || {
+        summary()["warnings"].to_string().contains("silent")
+    })
+    .await;
+    assert_ne!(summary()["level"], "ok");
 }
 
 #[tokio::test]
