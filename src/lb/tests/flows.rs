@@ -157,21 +157,28 @@ fn a_node_that_yields_a_flow_is_notified() {
     assert_eq!(*handovers.lock().unwrap(), expected);
 }
 
-#[test]
-fn a_third_node_keeps_a_flow_while_the_new_owners_claim_is_on_its_way() {
+/// Three nodes, of which `n1` has taken flow 1 over from `n0`. Only `n0` has heard of that.
+pub(super) fn after_a_takeover_unknown_to_the_third_node() -> ModelCluster<Flows> {
     let rules = rules_without_min_age();
     let mut cluster = ModelCluster::new(3, move |node| Flows::new(rules, node, Box::new(drop)));
     let key = flow_key(1);
     insert_flow(&mut cluster.nodes[0].logic, 1);
     cluster.repair();
 
-    // n1 takes the flow over, and only n0 hears of that.
     let now = cluster.now;
     let new_owner = &mut cluster.nodes[1].logic;
     new_owner.route(&key, now, &mut changes(), count_packet);
     cluster.advance(secs(1));
     cluster.deliver_all(1, 0);
     assert_eq!(cluster.nodes[0].logic.view(&key).unwrap().owner, id(1));
+
+    cluster
+}
+
+#[test]
+fn a_third_node_keeps_a_flow_while_the_new_owners_claim_is_on_its_way() {
+    let mut cluster = after_a_takeover_unknown_to_the_third_node();
+    let key = flow_key(1);
 
     cluster.advance(secs(1));
     cluster.deliver_all(0, 2);

@@ -10,6 +10,7 @@ mod converge;
 mod counters;
 mod drains;
 mod flows;
+mod known_faults;
 mod model;
 mod paging;
 mod record_checks;
