@@ -93,3 +93,37 @@ async fn a_silent_agent_confirms_no_drain_after_its_nginx_has_lost_the_include()
     agent.signal("CONT");
     assert!(result.is_err(), "the drain is no success");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[should_panic(expected = "the host is still listed")]
+async fn a_departed_host_stays_listed_after_a_restart_of_all_nodes() {
+    let mut host = Host::new(|desk, _| Program::nginx(desk)).await.unwrap();
+    host.start(2).await;
+    let mut agent = host.agent.take().unwrap();
+    let mut operator = host.desk.start("operator", &[&agent]).await;
+    let balancers = |at: &Agent| host.desk.run(at, &["balancers"], "").out;
+    until("the balancer is known", || {
+        balancers(&operator).contains("all answer, obey")
+    })
+    .await;
+
+    host.load = None;
+    host.program.stop().await;
+    agent.signal("TERM");
+    agent.ended().await;
+    until("the host has departed", || {
+        balancers(&operator).contains("1 departed")
+    })
+    .await;
+
+    operator.signal("TERM");
+    operator.ended().await;
+    let operator = host.desk.start("operator", &[]).await;
+    until("it is synced", || {
+        host.desk.json(&operator, &["info"])["info"]["synced"] == true
+    })
+    .await;
+
+    let is_listed = balancers(&operator).contains("lb-1");
+    assert!(is_listed, "the host is still listed");
+}

@@ -8,9 +8,9 @@ use crate::{
 };
 
 const HOUR_MS: i64 = 3_600_000;
-const TEN_YEARS_MS: i64 = 10 * 365 * 24 * HOUR_MS;
+pub(super) const TEN_YEARS_MS: i64 = 10 * 365 * 24 * HOUR_MS;
 
-fn routes() -> StateType {
+pub(super) fn routes() -> StateType {
     StateType::shared("routes")
 }
 
@@ -68,7 +68,7 @@ fn write_lease(world: &mut World, node: &NodeId, key: &str, seconds: u64) {
 }
 
 /// Restarts a node with its state file, after its clock has jumped by `jump_ms`.
-fn reboot_with_clock_jump(world: &mut World, node: &NodeId, jump_ms: i64) {
+pub(super) fn reboot_with_clock_jump(world: &mut World, node: &NodeId, jump_ms: i64) {
     let file = world.state_file(node);
     world.crash(node);
     world.jump_clock(node, jump_ms);

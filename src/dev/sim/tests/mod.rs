@@ -9,6 +9,7 @@ mod dials;
 mod false_accusations;
 mod forgotten;
 mod hubs;
+mod known_faults;
 mod ledger;
 mod lifetimes;
 mod long_uptime;

@@ -400,6 +400,8 @@ async fn a_node_joins_through_the_service_that_its_seed_names() {
 }
 
 #[cfg(feature = "agent")]
+mod known_faults;
+#[cfg(feature = "agent")]
 mod sources;
 
 mod slow {

@@ -7,12 +7,12 @@ use simple_dns::rdata::NS;
 use super::*;
 use crate::driver::discovery::srv::records::{DnsRecords, look_up};
 
-const LOOKUP_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const LOOKUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// The values of `look_up`'s parameter `only_tcp`.
-const ONLY_TCP: bool = true;
+pub(super) const ONLY_TCP: bool = true;
 const ANY_TRANSPORT: bool = false;
 
-fn a_record<'a>(host: u8) -> RData<'a> {
+pub(super) fn a_record<'a>(host: u8) -> RData<'a> {
     RData::A(Ipv4Addr::new(10, 0, 0, host).into())
 }
 
