@@ -28,9 +28,6 @@ use crate::{
 const ENABLED: &str = "enabled";
 /// The longest configuration file that is read, in bytes.
 const FILE_LEN_MAX: u64 = 1 << 20;
-/// The maximum number of syntax errors that are reported, since later ones often follow from the
-/// first.
-const SYNTAX_ERRORS_MAX: usize = 10;
 /// The number of leading characters of a variable's name that are compared with the keys. No key has
 /// as many, and the edit distance of a long name is costly.
 const COMPARED_NAME_LEN_MAX: usize = 48;
@@ -212,8 +209,7 @@ fn read_toml(source: &Source<'_>, config: &mut Config, errors: &mut ConfigErrors
     let (document, syntax_errors) = DeTable::parse_recoverable(source.text);
     if !syntax_errors.is_empty() {
         // The recovered settings are only a guess, so they are not read.
-        let lines_max = reported_lines_max(document.get_ref());
-        source.report_syntax_errors(syntax_errors, lines_max, errors);
+        source.report_syntax_errors(syntax_errors, document.get_ref(), errors);
         return;
     }
     let document = document.get_ref();
@@ -241,15 +237,6 @@ fn read_toml(source: &Source<'_>, config: &mut Config, errors: &mut ConfigErrors
 
     let warnings = misplaced::warnings(source, document, table);
     config.remarks.extend(warnings);
-}
-
-/// The number of lines whose syntax errors are reported. A file without a `[cluster]` table may be
-/// of another format, in which every line is wrong.
-fn reported_lines_max(recovered: &DeTable<'_>) -> usize {
-    let cluster = recovered.get("cluster");
-    let has_table = cluster.is_some_and(|value| value.get_ref().is_table());
-
-    if has_table { SYNTAX_ERRORS_MAX } else { 1 }
 }
 
 /// Stores a setting's value. For `tls.key`, it refuses what may be the key itself in any encoding,

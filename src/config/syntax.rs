@@ -2,10 +2,17 @@
 
 use std::path::Path;
 
+use toml::de::DeTable;
+
 use super::{Profile, errors::ConfigErrors};
 use crate::util::{display, text::line_number_at};
 
-const SYNTAX_REMEDY: &str = r#"correct the line; TOML writes a text as "fra" or as 'C:\certs', and a switch as true or false"#;
+/// The maximum number of syntax errors that are reported, since later ones often follow from the
+/// first.
+const SYNTAX_ERRORS_MAX: usize = 10;
+const LINE_REMEDY: &str = r#"correct the line; write each table and setting once, as in zone = "fra", state-dir = 'C:\state' or enabled = true"#;
+const FILE_REMEDY: &str =
+    r#"name a TOML file, which has the line [cluster], and below it lines such as zone = "fra""#;
 
 /// A TOML document and where it came from.
 pub(super) struct Source<'a> {
@@ -36,9 +43,15 @@ impl Source<'_> {
     pub(super) fn report_syntax_errors(
         &self,
         mut found: Vec<toml::de::Error>,
-        lines_max: usize,
+        recovered: &DeTable<'_>,
         errors: &mut ConfigErrors,
     ) {
+        // A file without this table may be of another format, in which every line is wrong.
+        let cluster = recovered.get("cluster");
+        let has_table = cluster.is_some_and(|value| value.get_ref().is_table());
+        let lines_max = if has_table { SYNTAX_ERRORS_MAX } else { 1 };
+        let remedy = if has_table { LINE_REMEDY } else { FILE_REMEDY };
+
         found.sort_by_key(|error| self.offset_of(error));
 
         let mut remaining = found.as_slice();
@@ -48,12 +61,7 @@ impl Source<'_> {
             };
 
             let offset = self.offset_of(error);
-            errors.add(
-                self.location(offset),
-                "…",
-                self.reason(error),
-                SYNTAX_REMEDY,
-            );
+            errors.add(self.location(offset), "…", self.reason(error), remedy);
 
             let line = line_number_at(self.text, offset);
             let in_this_line = remaining

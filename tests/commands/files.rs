@@ -260,7 +260,7 @@ fn each_file_is_taken_as_it_was_meant_or_its_fault_is_named() {
             good("").replace("\"lb-1.key\"", &format!("'''\n{key}'''")),
             Refused("it is a private key, not the path of one"),
         ),
-        (key.clone(), Refused("line 1 = …")),
+        (key.clone(), Refused("name a TOML file")),
         (with(&[("cert", "bom.pem")]), Starts),
         (with(&[("cert", "utf16.pem")]), Starts),
         (with(&[("cert", "indented.pem")]), Starts),
@@ -293,7 +293,7 @@ fn each_file_is_taken_as_it_was_meant_or_its_fault_is_named() {
             good("seeds = [\"127.0.0.1:7946, 127.0.0.1:7947\"]"),
             Refused("it is more than one address"),
         ),
-        (good("zone = fra"), Refused("TOML writes a text as")),
+        (good("zone = fra"), Refused("as in zone = \"fra\"")),
         (good("port = 7946"), Refused("did you mean bind-port?")),
         (
             good("").replace("tls.ca", "ca"),
@@ -309,11 +309,11 @@ fn each_file_is_taken_as_it_was_meant_or_its_fault_is_named() {
         ),
         (
             "cluster:\n  enabled: true\n  seeds:\n    - 127.0.0.1:7946\n".into(),
-            Refused("correct the line; TOML"),
+            Refused("name a TOML file"),
         ),
         (
             "{ \"cluster\": { \"enabled\": true } }".into(),
-            Refused("correct the line; TOML"),
+            Refused("name a TOML file"),
         ),
     ] {
         let path = files.path("tried.toml");
