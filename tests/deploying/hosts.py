@@ -103,7 +103,15 @@ class Host:
     def power_off(self) -> None:
         self.parent.kill()
         self.parent.wait()
+        until(f"the commands on {self.name} end", lambda: not self.continue_commands())
         remove_group(self.group)
+
+    def continue_commands(self) -> bool:
+        """Returns whether any command still runs.
+
+        A shutdown stops all processes, and nsenter stops with its child. The host cannot end until that child is reaped.
+        """
+        return subprocess.call(["pkill", "-CONT", "--full", f"^nsenter --all --target {self.init} "]) == 0
 
     def shut_down(self) -> None:
         """Stops all units in the order of a real shutdown."""
