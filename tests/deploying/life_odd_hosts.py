@@ -107,5 +107,5 @@ def order_and_pause(event: Event, host: Host) -> None:
 def has_weight(host: Host, weight: int) -> bool:
     time.sleep(1)
     with suppress(Failed):
-        return bool(host.ask("backends show web-1")["backend"]["entry"]["weight"] == weight)
+        return bool(host.ask("backends show web-1")["backend"]["entry"].get("weight") == weight)
     return False
