@@ -171,12 +171,16 @@ async fn the_summary_is_not_green_while_two_of_three_hosts_are_silent() {
     two.signal("STOP");
     three.signal("STOP");
 
-    // Agents without a balancer are not queried, so only unanswered probes show their silence.
-    until("it warns of silent nodes", || {
-        summary()["warnings"].to_string().contains("silent")
+    // Agents without a balancer are not queried, so only unanswered probes show their silence. They
+    // are then silent or suspected, depending on the order of those probes.
+    until("neither counts as alive", || {
+        let summary = summary();
+        let text = summary["text"].to_string();
+        let is_noticed = text.contains("1 of 3 nodes alive");
+        assert!(!is_noticed || summary["level"] != "ok", "{summary}");
+        is_noticed
     })
     .await;
-    assert_ne!(summary()["level"], "ok");
 }
 
 #[tokio::test]
