@@ -105,3 +105,40 @@ impl JobBoard {
         (is_member || is_alone) && self.status_of(&holder.node_id) != Some(WorkerStatus::Stopped)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::fmt::Debug;
+
+    use serde::de::DeserializeOwned;
+
+    use super::*;
+    use crate::state::Value;
+
+    /// Asserts that a map writes the entry as these bytes, and reads it from them.
+    fn assert_bytes<T: Debug + PartialEq + Serialize + DeserializeOwned>(entry: &T, bytes: &[u8]) {
+        assert_eq!(Value::encode_readable(entry).unwrap().into_bytes(), bytes);
+        assert_eq!(Value::decode_readable::<T>(bytes).unwrap(), *entry);
+    }
+
+    #[test]
+    fn the_encoding_matches_release_0_2_0() {
+        let holder = JobHolder {
+            node_id: NodeId::new("lb-1").unwrap(),
+            epoch: 7,
+        };
+        let claim = JobClaim {
+            holder: Some(holder),
+            progress: 3,
+            state: Some("s".into()),
+        };
+
+        assert_bytes(
+            &claim,
+            b"\x83\xa6holder\x82\xa7node_id\xa4lb-1\xa5epoch\x07\xa8progress\x03\xa5state\xc4\x01s",
+        );
+        assert_bytes(&WorkerStatus::Working, b"\xa7working");
+        assert_bytes(&WorkerStatus::Leaving, b"\xa7leaving");
+        assert_bytes(&WorkerStatus::Stopped, b"\xa7stopped");
+    }
+}

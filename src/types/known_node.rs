@@ -36,3 +36,26 @@ impl KnownNode {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::Value;
+
+    #[test]
+    fn the_encoding_matches_release_0_2_0() {
+        let known = KnownNode {
+            epoch: 7,
+            balancers: ["haproxy".into()].into(),
+            zone: Some("fra".into()),
+            pools: Some(["web".into()].into()),
+        };
+        let bytes =
+            b"\x84\xa5epoch\x07\xa9balancers\x91\xa7haproxy\xa4zone\xa3fra\xa5pools\x91\xa3web";
+
+        let value = Value::encode(&known).unwrap();
+        assert_eq!(value.decode_compact::<KnownNode>().unwrap(), known);
+        assert_eq!(value.into_bytes(), bytes[..]);
+        assert_eq!(KnownNode::TYPE.as_str(), "lb-known");
+    }
+}

@@ -509,6 +509,25 @@ fn further_types_keep_their_bytes() {
 }
 
 #[test]
+fn the_claim_of_a_syncing_node_keeps_its_bytes() {
+    let body = ClaimBody {
+        node_id: id("a"),
+        epoch: 1,
+        incarnation: 2,
+        left: false,
+        address: address(),
+        zone: None,
+        tags: BTreeMap::new(),
+        is_syncing: true,
+    };
+    let bytes =
+        b"\xdc\0\x08\xa1a\x01\x02\xc2\x81\xa2V4\x92\x94\x0a\0\0\x01\xcd\x1f\x0a\xc0\x80\xc3";
+
+    assert_eq!(body.encode(), bytes[..]);
+    assert_eq!(codec::decode::<ClaimBody>(bytes).unwrap(), body);
+}
+
+#[test]
 fn the_messages_without_a_body_keep_their_kinds() {
     let kinds = [
         kind::GONE,

@@ -131,3 +131,20 @@ async fn poll_member(transport: Transport, member: Arc<LiveMember>, poll: Bytes)
         delay = backoff::doubled(delay, POLL_DELAY_MAX);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_encoding_matches_release_0_2_0() {
+        // The writes 1 to 3 of `lb-1`, in its epoch 7, to the shared type `t`.
+        let poll = b"\x91\x94\x92\xa1t\xc2\xa4lb-1\x07\x91\x92\x01\x03";
+
+        let all_dots = codec::decode::<Vec<Dots>>(poll).unwrap();
+        assert_eq!(all_dots[0].source.as_str(), "lb-1");
+        assert_eq!(all_dots[0].epoch, 7);
+        assert_eq!(codec::encode(&all_dots), poll);
+        assert_eq!(head(), b"\x01phalanx.written"[..]);
+    }
+}
