@@ -22,7 +22,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-RELEASES = ["a471d00", "4dc66b9", "3d93a36e", "3cd97aba", "040b6225", "61e34498", "49dd9633"]
+RELEASES = ["a471d00", "4dc66b9", "3d93a36e", "3cd97aba", "040b6225", "61e34498", "49dd9633", "351e2046"]
 HERE = Path(__file__).resolve().parent
 CLONE_NEWNET = 0x40000000
 # The seconds in which agents that share a loopback agree, save their files and reach their HAProxy.
@@ -142,6 +142,8 @@ def store_state(desk: Desk, release: int) -> None:
     if release >= 2:
         config += "[haproxy]\nsocket = '../haproxy.sock'\nstate-file = '../haproxy.state'\n"
         config += "[[template]]\nsource = '../fields.tmpl'\ntarget = '../fields.txt'\n"
+        if release >= 8:
+            config += "balancer = false\n"
         (desk.path / "haproxy.cfg").write_text(HAPROXY)
         (desk.path / "fields.tmpl").write_text(template(release))
         desk.start("haproxy")
@@ -165,6 +167,23 @@ def store_state(desk: Desk, release: int) -> None:
         desk.do("freeze --socket lb-1.sock")
     time.sleep(SETTLING)
     desk.stop()
+    if release >= 8:
+        store_journal(desk)
+
+
+def store_journal(desk: Desk) -> None:
+    """Kills lb-1 after an order, which only its journal then has."""
+    desk.start("haproxy")
+    desk.start("lb-1")
+    # The first order of a run may be saved by a write of the whole state file.
+    for name in ["saved", "journalled"]:
+        desk.do(f"limits set {name} {name}/* 7/min --socket lb-1.sock")
+        time.sleep(1)
+    desk.processes[-1].kill()
+    desk.stop()
+
+    holders = [path.suffix for path in (desk.path / "lb-1/state").iterdir() if b"journalled/*" in path.read_bytes()]
+    assert holders == [".journal"], f"the last order is in {holders}"
 
 
 def store_enrolled_node(desk: Desk) -> None:

@@ -23,44 +23,49 @@ use crate::support::{
     wait::{Wait, until},
 };
 
-const LAST_RELEASE: &str = include_str!("49dd9633.json");
+const LAST_RELEASE: &str = include_str!("351e2046.json");
 /// PKCS #8 of a P-256 key: before its scalar, and between that and its point.
 const KEY_HEAD: &str = "308187020100301306072a8648ce3d020106082a8648ce3d030107046d306b0201010420";
 const KEY_MIDDLE: &str = "a144034200";
 
 #[tokio::test]
 async fn the_files_and_answers_of_the_first_0_1_0_hold() {
-    replay(include_str!("a471d00.json")).await;
+    replay(include_str!("a471d00.json"), Upgrade::To0_2).await;
 }
 
 #[tokio::test]
 async fn the_files_and_answers_of_the_second_0_1_0_hold() {
-    replay(include_str!("4dc66b9.json")).await;
+    replay(include_str!("4dc66b9.json"), Upgrade::To0_2).await;
 }
 
 #[tokio::test]
 async fn the_files_and_answers_of_0_1_1_hold() {
-    replay(include_str!("3d93a36e.json")).await;
+    replay(include_str!("3d93a36e.json"), Upgrade::To0_2).await;
 }
 
 #[tokio::test]
 async fn the_files_and_answers_of_0_1_2_hold() {
-    replay(include_str!("3cd97aba.json")).await;
+    replay(include_str!("3cd97aba.json"), Upgrade::To0_2).await;
 }
 
 #[tokio::test]
 async fn the_files_and_answers_of_0_1_3_hold() {
-    replay(include_str!("040b6225.json")).await;
+    replay(include_str!("040b6225.json"), Upgrade::To0_2).await;
 }
 
 #[tokio::test]
 async fn the_files_and_answers_of_0_1_4_hold() {
-    replay(include_str!("61e34498.json")).await;
+    replay(include_str!("61e34498.json"), Upgrade::To0_2).await;
 }
 
 #[tokio::test]
 async fn the_files_and_answers_of_0_1_5_hold() {
-    replay(LAST_RELEASE).await;
+    replay(include_str!("49dd9633.json"), Upgrade::To0_2).await;
+}
+
+#[tokio::test]
+async fn the_files_and_answers_of_0_2_0_hold() {
+    replay(LAST_RELEASE, Upgrade::None).await;
 }
 
 #[test]
@@ -82,7 +87,7 @@ fn each_flag_of_the_last_release_exists() {
 #[tokio::test]
 async fn the_root_of_0_1_0_gets_issuers_and_keeps_its_certificates_valid() {
     let recording = serde_json::from_str(include_str!("a471d00.json")).unwrap();
-    let Some((_net, mut past)) = Past::unpack(&recording) else {
+    let Some((_net, mut past)) = Past::unpack(&recording, Upgrade::To0_2) else {
         return;
     };
     let create_issuer = "issuer create fra --address 127.0.0.1:7947 --out fra";
@@ -119,9 +124,16 @@ fn an_answer_may_gain_fields_but_neither_lose_nor_change_one() {
     assert!(differs(json!({ "name": "web-1", "pools": ["web"] })));
 }
 
-async fn replay(recording: &str) {
+/// The upgrade steps that a recording needs, with the changes in the answers that come with them.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Upgrade {
+    None,
+    To0_2,
+}
+
+async fn replay(recording: &str, upgrade: Upgrade) {
     let recording: Value = serde_json::from_str(recording).unwrap();
-    let Some((_net, mut past)) = Past::unpack(&recording) else {
+    let Some((_net, mut past)) = Past::unpack(&recording, upgrade) else {
         return;
     };
 
@@ -133,7 +145,9 @@ async fn replay(recording: &str) {
             .find(|(key, _)| *key != "answer")
             .unwrap();
         let mut answer = step["answer"].clone();
-        remove_rows_of_template(&mut answer);
+        if upgrade == Upgrade::To0_2 {
+            remove_rows_of_template(&mut answer);
+        }
         past.take_step(kind, line.as_str().unwrap(), &answer).await;
     }
 }
@@ -172,12 +186,13 @@ struct Past {
     haproxy: PathBuf,
     /// The seconds since the recording.
     age: i64,
+    upgrade: Upgrade,
 }
 
 impl Past {
     /// Creates the host with the recording's files, in a network that must outlive it. `None` if
     /// the test is skipped.
-    fn unpack(recording: &Value) -> Option<(Net, Self)> {
+    fn unpack(recording: &Value, upgrade: Upgrade) -> Option<(Net, Self)> {
         let mut net = Net::new(&["ip"])?;
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs();
         let past = Self {
@@ -187,18 +202,21 @@ impl Past {
             faketime: faketime()?,
             haproxy: find("haproxy")?,
             age: now.cast_signed() - recording["time"].as_i64().unwrap(),
+            upgrade,
         };
 
         for (name, file) in recording["files"].as_object().unwrap() {
             unpack(&past.desk, name, file);
         }
 
-        // The changelog's step for a template that no balancer reads.
-        let config_file = past.desk.path("lb-1/agent.toml");
-        let target = "target = '../fields.txt'";
-        let config = fs::read_to_string(&config_file).unwrap();
-        let config = config.replace(target, &format!("{target}\nbalancer = false"));
-        fs::write(config_file, config).unwrap();
+        // The step for a template that no balancer reads.
+        if upgrade == Upgrade::To0_2 {
+            let config_file = past.desk.path("lb-1/agent.toml");
+            let target = "target = '../fields.txt'";
+            let config = fs::read_to_string(&config_file).unwrap();
+            let config = config.replace(target, &format!("{target}\nbalancer = false"));
+            fs::write(config_file, config).unwrap();
+        }
 
         Some((net, past))
     }
@@ -257,8 +275,9 @@ impl Past {
             "lists" => self.run(&format!("stats --socket {line}.sock"))["out"]["stats"]["identity"]
                 ["revocation_lists"]
                 .take(),
+            _ if self.upgrade == Upgrade::None => self.run(line),
             _ if line.starts_with("crl publish") || line == "inspect new.pem" => {
-                // The changelog lists that the issuers' lists follow the root's.
+                // The recorded answers lack the issuers' lists, which follow the root's.
                 let mut answer = self.run(line);
                 for field in ["/out/lists", "/out/items"] {
                     if let Some(Value::Array(lists)) = answer.pointer_mut(field) {
