@@ -48,7 +48,7 @@ spec:
         seccompProfile: { type: RuntimeDefault }
       containers:
         - name: proxy
-          image: registry.example/phalanx-proxy:0.2.0 # yours, from contrib/Dockerfile.proxy
+          image: registry.example/phalanx-proxy:0.3.0 # yours, from contrib/Dockerfile.proxy
           workingDir: /run/proxy
           env:
             - name: POD

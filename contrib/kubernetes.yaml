@@ -72,7 +72,7 @@ spec:
         # A sidecar: it starts before HAProxy and stops after it.
         - name: agent
           restartPolicy: Always
-          image: registry.example/phalanx:0.2.0 # yours, from contrib/Dockerfile
+          image: registry.example/phalanx:0.3.0 # yours, from contrib/Dockerfile
           command: [phalanx, agent]
           env:
             - { name: PHALANX_SOCKET, value: /run/phalanx/agent.sock }

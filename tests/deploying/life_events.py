@@ -14,10 +14,6 @@ from life_traffic import DEPLOY_TIME, request
 from reboots import cut_off, reconnect
 
 BALANCERS = [name for name in FOUNDERS if name.startswith("lb-")]
-DEFAULTS_FOR_LAST_RELEASE = (
-    "-e '/^state-dir/a persist-state = true # for 0.1.5' "
-    """-e '/^master/a state-file = "/var/lib/phalanx/haproxy.state" # for 0.1.5'"""
-)
 INCLUDE = "include /etc/nginx/conf.d/\\*.conf"
 OWN_UPSTREAM = "include /etc/nginx/own.conf"
 ORDER_WAIT = 30  # seconds
@@ -95,15 +91,15 @@ def upgrade(event: Event) -> None:
     fleet = event.fleet
     host = event.host(list(FOUNDERS))
     install = "dpkg -i --force-confold /tmp/next.deb"
-    with fleet.holding(host), fleet.history.during(Fact.LAST_RELEASE, host.name):
+    with fleet.holding(host):
         event.say(f"{host.name} goes back to the last release")
         shutil.copy(fleet.last_release, host.path("/tmp/next.deb"))
-        host.sh(f"sed -i {DEFAULTS_FOR_LAST_RELEASE} /etc/phalanx/agent.toml; {install}")
+        host.sh(install)
         event.pause(5, 15)
 
         event.say(f"{host.name} is upgraded")
         shutil.copy(fleet.package, host.path("/tmp/next.deb"))
-        host.sh(f"{install}; sed -i '/# for 0.1.5$/d' /etc/phalanx/agent.toml")
+        host.sh(install)
 
     # A revoked host syncs only after another event has brought it a token.
     until(f"{host.name} is synced", lambda: is_synced(host))

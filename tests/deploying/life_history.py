@@ -18,7 +18,6 @@ class Fact(Enum):
     CUT_OFF = "a host hears no host that is not cut off with it"
     OWN_UPSTREAM = "an nginx may run without the generated file"
     REVOKED = "a node's peers may refuse it"
-    LAST_RELEASE = "a host's agent is that of the last release"
 
 
 @dataclass

@@ -135,14 +135,13 @@ class Watcher:
                     self.look_at(node)
 
     def look_at(self, node: Host) -> None:
-        history = self.fleet.history
         start = time.time() - NOTICE_TIME
         top = node.ask("top")
         end = time.time()
         listed = {balancer["node_id"] for balancer in top["balancers"]}
         gone = self.known[node.name] - listed
         self.known[node.name] |= listed
-        if top["summary"]["level"] != "ok" or history.meets(Fact.LAST_RELEASE, node.name, start, end):
+        if top["summary"]["level"] != "ok":
             return
 
         if troubled := self.troubled_balancers(node, gone, start, end) & self.known[node.name]:
@@ -177,12 +176,12 @@ class Watcher:
             labels = series["metric"]
             node = labels.get("node_id", "")
             first_fired = series["values"][0][0]
-            if not is_alert_expected(self.fleet.history, labels["alertname"], node, first_fired):
+            if not is_alert_expected(self.fleet.history, labels["alertname"], first_fired):
                 self.fleet.history.report("4: no critical alert", first_fired, str(labels), *filter(None, [node]))
 
 
-def is_alert_expected(history: History, alert: str, node: str, at: float) -> bool:
-    """A cut is no routine event, and the last release has false alarms of its own."""
+def is_alert_expected(history: History, alert: str, at: float) -> bool:
+    """A cut is no routine event."""
     since = at - ALERT_DELAY
     is_cut = any(span.fact is Fact.CUT_OFF and span.meets(since, at) for span in history.spans)
-    return (is_cut and alert in PARTITION_ALERTS) or history.meets(Fact.LAST_RELEASE, node, since, at)
+    return is_cut and alert in PARTITION_ALERTS

@@ -11,8 +11,9 @@ use std::{
 use crate::{files, skip};
 
 /// The pages that the messages and samples of the last release name.
-const NAMED_BY_RELEASES: &str = "backends certificates configuration containers control-socket deploying draining \
-    envoy haproxy health limits roles sources tables templates";
+const NAMED_BY_RELEASES: &str = "backends balancer block-list certificates commands configuration containers \
+    control-socket deploying envoy features haproxy health jobs library limits metrics multi-datacenter \
+    records roles sessions sources tables template-language templates";
 
 fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))

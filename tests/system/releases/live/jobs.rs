@@ -1,23 +1,18 @@
-//! Jobs in a cluster whose other members never say whether they are synced.
+//! Jobs in a cluster with a node of the release.
 
 use phalanx::{Config, Membership};
 
 use super::{programs, programs::configure_program, start};
 use crate::support::{agents::Desk, nodes, wait::until};
 
-fn workers(members: &Membership) -> Vec<String> {
-    let worker_of = |job: String| {
-        // The release does a job if it is the owner.
-        assert_eq!(members.worker(&job), members.owner(&job), "{job}");
-        members.worker(&job).unwrap().to_string()
-    };
-    (0..60)
-        .map(|number| worker_of(format!("job-{number}")))
-        .collect()
+/// Whether that node works on one of many jobs. A node that is still syncing has none.
+fn has_job(members: &Membership, name: &str) -> bool {
+    let mut workers = (0..60).filter_map(|number| members.worker(&format!("job-{number}")));
+    workers.any(|worker| worker.as_str() == name)
 }
 
 #[tokio::test]
-async fn every_job_has_the_worker_that_the_release_expects() {
+async fn a_released_node_gets_jobs_once_it_is_synced() {
     let Some([released, _]) = programs() else {
         return;
     };
@@ -28,8 +23,9 @@ async fn every_job_has_the_worker_that_the_release_expects() {
     let node = nodes::started(Config::load(desk.path("program.toml")).unwrap()).await;
     until("the new node is synced", || node.is_synced()).await;
 
-    let workers = workers(&node.members());
-    for name in ["lb-1", "program"] {
-        assert!(workers.contains(&name.into()), "{name}: {workers:?}");
-    }
+    until("both nodes have jobs", || {
+        let members = node.members();
+        has_job(&members, "lb-1") && has_job(&members, "program")
+    })
+    .await;
 }
