@@ -25,7 +25,7 @@ use crate::{
         Closed, Shared, close,
         conn::{Admission, Conn, peer_chain},
         frame::{self, FrameError},
-        handshake, old_release,
+        handshake,
         own_certificate::OwnCertificate,
         progress::with_recovery_time,
         stream,
@@ -154,7 +154,6 @@ async fn welcome(
         return Err(closed);
     }
     validate_introduction(shared, &certificate, &introduction, connection).await?;
-    let needs_probe = old_release::needs_probe(shared, &introduction)?;
 
     if has_sent_early_data(connection).await {
         return Err(protocol_violation("it did not wait for the welcome"));
@@ -162,13 +161,6 @@ async fn welcome(
 
     shared.host.before_hello(connection.remote_address());
     let answer = encode(&shared.host.introduce(Some(&introduction.node_id)))?;
-
-    // The peer answers a probe only after the welcome. Without a probe, the welcome comes last, so
-    // that the peer never takes a refused connection for an admitted one.
-    if needs_probe {
-        send_welcome(&mut send, answer.clone()).await;
-        old_release::probe(shared, connection, &introduction).await?;
-    }
 
     let dialled = false;
     let conn = Conn::new(
@@ -182,9 +174,9 @@ async fn welcome(
     shared.admit(&conn, introduction)?;
     shared.counters.accepted.increment();
 
-    if !needs_probe {
-        send_welcome(&mut send, answer).await;
-    }
+    // The welcome comes last, so that the peer never takes a refused connection for an admitted
+    // one.
+    send_welcome(&mut send, answer).await;
 
     shared.notify_host();
     Ok(conn.peer.clone())
@@ -365,8 +357,12 @@ fn check_versions(remote: &Introduction, local: &Introduction) -> Result<(), Clo
     let (min, max) = remote.versions;
     let (local_min, local_max) = local.versions;
 
-    if max == 1 {
-        return Err(old_release::refusal(&remote.node_id));
+    // Only the releases before 0.2.0 offer version 1. Most of them offer version 2 as well, but
+    // would only half work: some split rate limits by other rules.
+    if min == 1 {
+        let node = &remote.node_id;
+        let reason = format!("the release of {node} is too old; upgrade it to 0.2.0 first");
+        return Err(Closed::local(CloseCode::VERSION_UNSUPPORTED, reason));
     }
 
     let is_range_empty = min > max;
@@ -567,9 +563,6 @@ pub(super) async fn greet(
     }
 
     validate_introduction(shared, &certificate, &introduction, connection).await?;
-    if old_release::needs_probe(shared, &introduction)? {
-        old_release::probe(shared, connection, &introduction).await?;
-    }
 
     let dialled = true;
     let conn = Conn::new(

@@ -91,7 +91,6 @@ impl Shared {
             handshake_gate: Mutex::new(gate),
             bans: Mutex::default(),
             peer_budgets: Mutex::default(),
-            release_verdicts: Mutex::default(),
             refusal_log: Mutex::default(),
             slow_link_log: Mutex::default(),
             admission_permits: Arc::new(Semaphore::new(limits::UNWELCOMED_MAX)),

@@ -48,7 +48,7 @@ impl CloseCode {
     pub(crate) const fn advice(self) -> Option<&'static str> {
         match self {
             Self::VERSION_UNSUPPORTED => {
-                Some("upgrade the older node; one below 0.1.5 goes to 0.1.5 first")
+                Some("upgrade the older node; one below 0.2.0 goes to 0.2.0 first")
             }
             _ => None,
         }

@@ -232,7 +232,7 @@ async fn doctor_and_reload_know_the_ports() {
 
 #[test]
 fn an_agent_that_predates_the_command_is_named_as_the_cause() {
-    for (version, advice) in [("0.1.5", "upgrade the agent"), ("0.1.4", "to 0.1.5 first")] {
+    for (version, advice) in [("0.2.0", "upgrade the agent"), ("0.1.5", "to 0.2.0 first")] {
         let desk = Desk::new();
         let listener = UnixListener::bind(desk.path("old.sock")).unwrap();
         let old = std::thread::spawn(move || {

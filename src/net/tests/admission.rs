@@ -197,6 +197,24 @@ async fn overlapping_wire_versions_are_admitted_by_either_side() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_node_that_offers_wire_version_1_is_refused_with_the_upgrade_step() {
+    for versions in [(1, 1), (1, 2)] {
+        let world = world(LinkConditions::default());
+        let server = world.node("server");
+        let old = world.node("old");
+        lock(&old.host.introduction).versions = versions;
+
+        let expected = "the release of old is too old; upgrade it to 0.2.0 first";
+        world.assert_refused(&server, &old, expected).await;
+
+        // Without a common version the old listener refuses first, and gives its own reason.
+        let error = server.dial_error(&old).await;
+        assert!(error.contains("to 0.2.0 first"), "{versions:?}: {error}");
+        assert_eq!(server.host.count_logged("connected old"), 0);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn versions_without_overlap_are_refused() {
     let world = world(LinkConditions::default());
     let server = world.node("server");

@@ -5,7 +5,6 @@ mod admission;
 mod connections;
 mod direct;
 mod messages;
-mod old_releases;
 mod sockets;
 
 use std::{

@@ -297,12 +297,12 @@ impl RefusalLine {
     }
 }
 
-/// Refuses an agent before 0.1.5, which would answer only some requests of a command. The first
-/// releases name no version.
+/// Refuses an agent before 0.2.0, at which a roll could stop halfway. The first releases name no
+/// version.
 fn check_release(version: Option<&str>) -> Result<(), Failure> {
-    if let None | Some("0.1.1" | "0.1.2" | "0.1.3" | "0.1.4") = version {
+    if version.is_none_or(|version| version.starts_with("0.1.")) {
         return Err(Failure::new(
-            "the agent's release is too old for this command; upgrade it to 0.1.5 first, and use its own command until then",
+            "the agent's release is too old for this command; upgrade it to 0.2.0 first, and use its own command until then",
         ));
     }
 
@@ -356,11 +356,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_an_agent_before_0_1_5_is_refused() {
-        for version in [None, Some("0.1.1"), Some("0.1.4")] {
+    fn only_an_agent_before_0_2_0_is_refused() {
+        for version in [None, Some("0.1.1"), Some("0.1.5")] {
             assert!(check_release(version).is_err(), "{version:?}");
         }
-        for version in ["0.1.5", env!("CARGO_PKG_VERSION")] {
+        for version in ["0.2.0", "0.10.0", env!("CARGO_PKG_VERSION")] {
             assert!(check_release(Some(version)).is_ok(), "{version}");
         }
     }
