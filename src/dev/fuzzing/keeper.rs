@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use crate::{
     NodeId,
     lb::limits::keeper::{
-        message::{FORMAT, KeeperMessage, TokenReply},
+        message::{KeeperMessage, TokenReply},
         placement::{Candidacy, Candidate, Candidates},
         protocol::KeeperProtocol,
         store::BucketStore,
@@ -67,7 +67,6 @@ fn candidate(run: u64) -> Candidate {
             is_seeded: true,
             is_remote: false,
             nodes: 2,
-            format: FORMAT,
         },
     }
 }

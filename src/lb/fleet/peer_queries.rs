@@ -25,9 +25,6 @@ use crate::{
 };
 
 const LOAD_CHANNEL: &str = "phalanx.backends";
-/// The query for margins that 0.1.5 sends to an application without a control socket. It cannot
-/// distinguish a removal from a drain.
-const MARGINS_CHANNEL: &str = "phalanx.margins";
 pub(super) const FLOOR_CHANNEL: &str = "phalanx.floor";
 pub(super) const SERVERS_CHANNEL: &str = "phalanx.servers";
 /// The maximum number of a balancer's servers that are sent. The servers are only displayed, a few
@@ -79,11 +76,6 @@ impl Inner {
         #[cfg(all(feature = "control", unix))]
         lock(&self.subscriptions).push(super::drain_persistence::answer_save_requests(cluster)?);
 
-        self.register_handler(
-            cluster,
-            MARGINS_CHANNEL,
-            Fleet::answer_margins_without_removals,
-        )?;
         self.register_handler(cluster, FLOOR_CHANNEL, Fleet::answer_margins)?;
         self.register_handler(cluster, SERVERS_CHANNEL, |fleet, selectors: Vec<String>| {
             fleet.matching_local_servers(&selectors)
@@ -148,10 +140,6 @@ type FloorQuery = (Vec<ExcludedBackend>, Vec<ExcludedBackend>);
 impl Fleet {
     fn answer_margins(&self, (excluded, removed): FloorQuery) -> Vec<PoolMargin> {
         self.margins_at_balancers(&excluded, &removed)
-    }
-
-    fn answer_margins_without_removals(&self, excluded: Vec<ExcludedBackend>) -> Vec<PoolMargin> {
-        self.answer_margins((excluded, Vec::new()))
     }
 }
 

@@ -8,7 +8,6 @@ use serde::{Deserialize, Serialize};
 
 use super::escrow::message::NodeNumber;
 use super::escrow::shares::{MemberClaims, ShareClaim};
-use super::keeper::message::FORMAT;
 use super::keeper::placement::{Candidacy, Candidate, Candidates, RunId};
 use crate::driver::{Driver, MemberValues};
 use crate::lb::live_nodes::{MonoTime, is_not_onlooker};
@@ -97,7 +96,6 @@ impl ClaimRegistry {
             is_seeded,
             is_remote: self.has_indirect_peers,
             nodes: self.live_nodes(),
-            format: FORMAT,
         }
     }
 

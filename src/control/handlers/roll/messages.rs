@@ -92,9 +92,6 @@ pub struct RollAnswer {
     /// The facts of a plan that its user may not expect.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
-    /// Set in every plan. Without it, a command of 0.1.5 skips the steps `addresses` and `review`.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub can_review: bool,
     /// The roll stops because somebody has ended its drain.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_undrained: bool,

@@ -167,7 +167,6 @@ async fn build_plan(
     let answer = RollAnswer {
         turns: turns.into_iter().map(|resolved| resolved.turn).collect(),
         warnings,
-        can_review: true,
         ..RollAnswer::passed()
     };
     Ok((answer, pools))

@@ -7,8 +7,6 @@ use crate::lb::limits::rate::Allowance;
 use crate::wire::decoder;
 
 pub(crate) const CHANNEL: &str = "phalanx.keepers.1";
-/// The format that this node reads, which its share claim announces.
-pub(crate) const FORMAT: u8 = 2;
 /// The maximum number of items in one message, which then has about 100 kB.
 pub(super) const ITEMS_MAX: usize = 2_048;
 /// The maximum number of tokens in a message: above any burst, and far from overflow.

@@ -29,9 +29,6 @@ pub(crate) struct Candidacy {
     pub(crate) is_remote: bool,
     /// The live nodes with `Limits` that the node sees, including itself.
     pub(crate) nodes: usize,
-    /// Always `FORMAT`. Nodes of 0.1.5 send no halves to a node that announces less.
-    #[serde(default)]
-    pub(crate) format: u8,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -222,7 +219,6 @@ const fn rank(node_hash: u64, slot: usize) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::lb::limits::keeper::message::FORMAT;
 
     /// Six seeded nodes, two in each of three zones.
     fn fleet() -> Vec<Candidate> {
@@ -230,7 +226,6 @@ mod tests {
             is_seeded: true,
             is_remote: false,
             nodes: 6,
-            format: FORMAT,
         };
         let node = |run| NodeId::new(format!("n{run}")).unwrap();
         (0..6)
@@ -284,13 +279,12 @@ mod tests {
     }
 
     #[test]
-    fn a_candidacy_keeps_its_bytes() {
+    fn a_candidacy_of_release_0_2_0_is_read() {
         let released = b"\x84\xa9is_seeded\xc3\xa9is_remote\xc2\xa5nodes\x06\xa6format\x02";
         let candidacy = Candidacy {
             is_seeded: true,
             is_remote: false,
             nodes: 6,
-            format: 2,
         };
 
         let decoded: Candidacy = rmp_serde::from_slice(released).unwrap();

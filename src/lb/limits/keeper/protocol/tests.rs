@@ -4,7 +4,6 @@ use tokio::sync::oneshot::Receiver;
 
 use super::*;
 use crate::NodeId;
-use crate::lb::limits::keeper::message::FORMAT;
 use crate::lb::limits::keeper::placement::{Candidacy, Candidate};
 use crate::lb::limits::keeper::store::PendingDecision;
 use crate::lb::{Decision, Rate};
@@ -18,7 +17,6 @@ fn candidate(run: RunId) -> Candidate {
         is_seeded: true,
         is_remote: false,
         nodes: 2,
-        format: FORMAT,
     };
     Candidate {
         node: NodeId::new(format!("n{run}")).unwrap(),
