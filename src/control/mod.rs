@@ -56,7 +56,7 @@ use self::{
 pub use self::{
     messages::{json, protocol},
     server::socket::ControlSocket,
-    sources::{SourceCandidate, SourceCandidate as SourceSeat, SourceFollower},
+    sources::{SourceCandidate, SourceFollower},
 };
 use crate::{
     Cluster, ClusterView, Error, NodeStatus,

@@ -149,24 +149,18 @@ pub use self::{
     steering::{FloorRules, Hold, HoldCause, MinReady, PoolMargin},
     table::{Change, ChangeStream},
 };
-// The examples of 0.1.5 show these paths.
-#[doc(hidden)]
-pub use self::{
-    drain::{Drain, DrainState, Drains},
-    limits::{LimitRule, LimitRules, Rate},
-};
 // The crate's own short paths. Users find these items in the modules.
 #[allow(unused_imports, reason = "features and tests decide which are used")]
 pub(crate) use self::{
     circuit::{Breaker, CircuitBreakers, CircuitRule, CircuitState, CircuitView},
     conntrack::Conntrack,
-    drain::{DrainRules, DrainView, NodeProgress, Order},
+    drain::{Drain, DrainRules, DrainState, DrainView, Drains, NodeProgress, Order},
     external::{
         Balancer, BalancerCondition, BalancerStatus, BalancerView, Carried, DrainAnswer, Evidence,
         PoolMember, PoolServer,
     },
     health::{CheckKind, Health, HealthRule, HealthRules, HealthStatus, HealthTable, HealthView},
-    limits::{Decision, LimitStats, LimitUsage, Limits},
+    limits::{Decision, LimitRule, LimitRules, LimitStats, LimitUsage, Limits, Rate},
 };
 
 pub mod external {

@@ -96,7 +96,7 @@ async fn a_value_that_the_agents_tables_cannot_read_is_answered_with_what_is_exp
             r#"{"state": "opened"}"#,
             r#"{"state":"open""#,
         ),
-        ("lb-drain-progress", "[]", "lb::Drains"),
+        ("lb-drain-progress", "[]", "lb::drain::Drains"),
     ] {
         let is_refused = of == "drain";
         let output = desk.run(&one, &["set", of, "web-1", bad, "--json"], "");

@@ -751,13 +751,13 @@ pub(super) fn check_record(state_type: &StateType, key: &str, value: &Value) -> 
             record_check::check_decodable::<Progress>(value)
         };
 
-        let expected = "what phalanx::lb::Drains writes";
+        let expected = "what phalanx::lb::drain::Drains writes";
         return outcome
             .map_err(|cause| record_check::unreadable_error(state_type, key, &cause, expected));
     }
 
     let expected =
-        r#"{"proxy_name":"web","who":"alice","why":"update"}, as phalanx::lb::Drain has it"#;
+        r#"{"proxy_name":"web","who":"alice","why":"update"}, as phalanx::lb::drain::Drain has it"#;
     record_check::check_decodable::<Drain>(value)
         .map_err(|cause| record_check::unreadable_error(state_type, key, &cause, expected))
 }

@@ -111,7 +111,7 @@ fn unreadable_values_are_refused_with_the_expected_format() {
     assert_refused(&rules::TYPE, &empty_keys, "1 to 256 bytes");
 
     assert_refused(&StateType::COUNTER, &json!(7), r#"{"value":12}"#);
-    assert_refused(&StateType::DRAIN_PROGRESS, &json!([7]), "lb::Drains");
+    assert_refused(&StateType::DRAIN_PROGRESS, &json!([7]), "lb::drain::Drains");
     assert_refused(
         &StateType::CONNTRACK,
         &json!({}),

@@ -68,7 +68,7 @@ struct RuleRecord {
     #[serde(default)]
     shared: bool,
     /// The rule's pattern, which overrides `keys`. Stored rules can have a substitute in `keys`,
-    /// and nodes of 0.1.5 skip a dry run without this field.
+    /// and nodes of 0.2.0 skip a dry run without this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pattern: Option<String>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -477,7 +477,8 @@ impl LimitRules {
 
 /// Refuses a local write that the table could not read.
 fn check_record(state_type: &StateType, key: &str, value: &Value) -> Result<(), Error> {
-    let expected = r#"{"keys":"ip/*","rate":"100/s burst 50"}, as phalanx::lb::LimitRule has it"#;
+    let expected =
+        r#"{"keys":"ip/*","rate":"100/s burst 50"}, as phalanx::lb::limits::LimitRule has it"#;
     let result = check_name(key).and_then(|()| record_check::check_decodable::<LimitRule>(value));
     result.map_err(|cause| record_check::unreadable_error(state_type, key, &cause, expected))
 }
