@@ -326,7 +326,7 @@ pub(crate) struct ActiveCrl {
     pub(crate) number: String,
     pub(crate) entries: usize,
     pub(crate) next_update: Option<SystemTime>,
-    /// Whether nodes of version 0.1 can use this list.
+    /// Whether this list may be announced under its issuer's id. All nodes must agree on that.
     pub(crate) is_legacy_compatible: bool,
 }
 

@@ -1,4 +1,4 @@
-//! Encodes the body of a claim, whose array header shows the node's wire version.
+//! Encodes the body of a claim, whose array header has a 16-bit length.
 
 use bytes::Bytes;
 
@@ -10,8 +10,8 @@ const SHORT_ARRAY: u8 = 0x90;
 const WIDE_ARRAY: u8 = 0xdc;
 
 impl ClaimBody {
-    /// Encodes the claim with the wide header. Nodes of 0.1.5 take a claim with the short header
-    /// for one of wire version 1, and then retire no epoch.
+    /// Encodes the claim with the wide header. Readers also accept the short one, but the golden
+    /// bytes and the signed test vectors have the wide one.
     pub(crate) fn encode(&self) -> Bytes {
         let mut bytes = codec::encode(self);
         let field_count = bytes[0] - SHORT_ARRAY;

@@ -13,8 +13,7 @@ use crate::wire::{
     message::{ReadRecord, RecordBatch, WireRecord},
 };
 
-/// The first byte of a new packet, and the lowest that is read. State files have it, and nodes of
-/// 0.1.5 send it to a peer that they do not count as connected yet.
+/// The first byte of a new packet, and the lowest that is read. State files have it.
 pub(crate) const PACKET_VERSION: u8 = 1;
 /// The first kind that a receiver may skip.
 pub(crate) const OPTIONAL_FROM: u8 = 128;

@@ -441,8 +441,8 @@ pub(in crate::driver) async fn verify_peer_crls(
 }
 
 /// The current CRLs for the core, each under the id of its partition (the part of a CA's
-/// certificates that it covers). A CA's newest CRL also goes under the CA's id, the only one that
-/// version 0.1 knows.
+/// certificates that it covers). A CA's newest CRL also goes under the CA's id, under which
+/// peers advertise it.
 pub(in crate::driver) fn crls_to_announce(identity: &Identity) -> Vec<List> {
     let crls = identity.lists();
     let mut announced = Vec::new();
