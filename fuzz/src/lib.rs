@@ -8,8 +8,8 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 #[macro_export]
 macro_rules! program {
     ($name:literal) => {
-        const TARGET: phalanx::fuzzing::Target =
-            phalanx::fuzzing::target($name).expect("a known target");
+        const TARGET: phalanx_sim::fuzzing::Target =
+            phalanx_sim::fuzzing::target($name).expect("a known target");
         libfuzzer_sys::fuzz_target!(|bytes: &[u8]| TARGET(bytes));
     };
 }

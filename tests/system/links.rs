@@ -6,7 +6,7 @@ use std::{
     path::Path,
 };
 
-use phalanx::for_command::files::{self, Replacement};
+use phalanx_node::util::files::{self, Replacement};
 
 use crate::support::{
     agents::{Agent, Desk},

@@ -6,9 +6,10 @@ use std::{
     time::SystemTime,
 };
 
+use phalanx_proto::{NodeId, NodeInfo, NodeStatus, Status, proto::ProtoCounters};
 use serde::Serialize;
 
-use crate::{Config, NetStats, NodeId, NodeInfo, NodeStatus, ProtoCounters, Status};
+use crate::{Config, net::NetStats};
 
 /// A node's statistics, which [`Cluster::stats`](crate::Cluster::stats) returns. They can be
 /// serialised with serde.
@@ -75,7 +76,7 @@ pub struct ZoneStats {
     /// Nodes that left and are not forgotten yet.
     pub left_count: usize,
     /// Whether none of its nodes answers. See
-    /// [`EventKind::ZoneUnreachable`](crate::EventKind::ZoneUnreachable).
+    /// [`EventKind::ZoneUnreachable`](phalanx_proto::EventKind::ZoneUnreachable).
     pub unreachable: bool,
 }
 

@@ -1,39 +1,4 @@
-//! Clusters for the tests of your application.
-//!
-//! A test cluster consists of complete nodes, with certificates and QUIC. The network is in memory
-//! and time is paused, so a simulated minute takes milliseconds. This module needs the feature
-//! `testing`.
-//!
-//! # Examples
-//! ```
-//! use std::time::Duration;
-//! use phalanx::{lb::drain::{Drain, DrainState, Drains}, testing::TestCluster};
-//!
-//! // #[tokio::test(start_paused = true)]
-//! async fn a_backend_that_one_balancer_drains_is_drained_by_all() -> Result<(), phalanx::Error> {
-//!     let mut cluster = TestCluster::start(3).await?;
-//!     let drains = cluster.iter().map(Drains::attach).collect::<Result<Vec<_>, _>>()?;
-//!     let is_draining = |drains: &Drains| drains.status("web-1").state == DrainState::Draining;
-//!     cluster.partition(&[&[0, 1], &[2]]);
-//!     drains[0].start("web-1", Drain::new("web", "alice", "kernel update"))?;
-//!     cluster.until("the second drains it", |_| is_draining(&drains[1])).await;
-//!     assert!(!is_draining(&drains[2]));
-//!     cluster.heal();
-//!     cluster.until("all drain it", |_| drains.iter().all(is_draining)).await;
-//!     cluster.crash(0);
-//!     cluster.until("its death is known", |nodes| nodes[1].is_dead(&nodes[0].node_id())).await;
-//!     cluster.restart(0).await?;
-//!     cluster.until("it is back", |nodes| nodes.iter().all(|node| node.cluster_size() == 3)).await;
-//!     Ok(())
-//! }
-//! # tokio::runtime::Builder::new_current_thread()
-//! #     .enable_all()
-//! #     .start_paused(true)
-//! #     .build()
-//! #     .unwrap()
-//! #     .block_on(a_backend_that_one_balancer_drains_is_drained_by_all())?;
-//! # Ok::<(), phalanx::Error>(())
-//! ```
+//! Clusters for the tests of applications: complete nodes, on a network in memory.
 
 use std::{
     collections::BTreeMap,
@@ -43,14 +8,16 @@ use std::{
     time::Duration,
 };
 
+use phalanx_proto::{Error, NodeId, internals::LiveMemberInternals};
 use tokio::{
     runtime::{Handle, RuntimeFlavor},
     time::{Instant, sleep},
 };
 
 use crate::{
-    Authority, Cluster, Config, Error, NodeId,
+    Cluster, Config,
     driver::test_clocks::TestClocks,
+    identity::Authority,
     net::memory::{self, Bottleneck, LinkConditions, Network},
     util::sync::lock,
 };
@@ -81,8 +48,8 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(15);
 /// Until it is dropped, every node that starts on its thread is on its network, and has no real
 /// socket.
 ///
-/// Attach [tables](crate::lb) inside the test, so that they follow simulated time. Subscribers run
-/// on their own threads, so wait for them with [`until`](Self::until).
+/// Attach [tables](../lb/index.html) inside the test, so that they follow simulated time.
+/// Subscribers run on their own threads, so wait for them with [`until`](Self::until).
 ///
 /// The wall clock is the machine's and barely advances during a test. All nodes therefore look
 /// freshly started, and compare their state more often than they later would. They share one
@@ -358,7 +325,7 @@ fn knows_who_is_synced(nodes: &[Cluster]) -> bool {
 
     nodes.iter().all(|node| {
         let members = node.members();
-        let mut syncing = members.iter().filter(|member| member.is_syncing);
+        let mut syncing = members.iter().filter(|member| member.is_syncing());
         !syncing.any(|member| synced_ids.contains(&member.node_id))
     })
 }

@@ -1,6 +1,5 @@
-//! Runs the targets of `phalanx::fuzzing` on random mutations of the corpus, without external
-//! tools. `cargo run --features fuzzing --example fuzz -- run --seconds 60`. With coverage:
-//! `fuzz/README.md`.
+//! Runs the fuzz targets on random mutations of the corpus, without external tools:
+//! `cargo mutate run --seconds 60`. `fuzz/README.md` describes runs that are guided by coverage.
 
 use std::{
     fs,
@@ -9,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use phalanx::fuzzing::{Mutator, TARGETS, seeds, target};
+use phalanx_sim::fuzzing::{Mutator, TARGETS, seeds, target};
 
 /// The number of executions between two readings of the clock.
 const BATCH_SIZE: u16 = 16;
@@ -44,7 +43,7 @@ fn main() -> ExitCode {
 
 fn target_dir(kind: &str, target: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("fuzz")
+        .join("../../fuzz")
         .join(kind)
         .join(target)
 }
@@ -101,7 +100,7 @@ fn run(options: &[&str]) -> Result<(), String> {
                     Err(error) => error.to_string(),
                 };
                 return Err(format!(
-                    "{name}: {}\nrepeat it: cargo run --features fuzzing --example fuzz -- replay {name} {path}",
+                    "{name}: {}\nrepeat it: cargo mutate replay {name} {path}",
                     crash.message
                 ));
             }

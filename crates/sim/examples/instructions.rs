@@ -15,11 +15,11 @@ use std::{
     process::{Command, ExitCode},
 };
 
-use phalanx::bench::{Batch, Hub, Pair, Records};
+use phalanx_sim::bench::{Batch, Hub, Pair, Records};
 
 /// The limit, in percent of the baseline.
 const MOST: u64 = 105;
-const KNOWN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/instructions.csv");
+const KNOWN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tools/instructions.csv");
 
 /// A path's name, and a function that runs it a number of times.
 type Way = (&'static str, fn(usize));

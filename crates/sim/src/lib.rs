@@ -1,25 +1,11 @@
-//! Tools for developers of phalanx: the simulator, fuzz targets and benchmark fixtures. Not stable
-//! API.
+//! The tools for developers of phalanx: the simulator (`sim`), the fuzz targets (`fuzzing`), and
+//! the fixtures of the benchmarks (`bench`).
+//!
+//! **This crate is internal, and promises nothing.** It is not published.
 
-#[cfg(feature = "bench")]
-#[doc(hidden)]
+#![cfg(any(test, feature = "test-hooks"))]
+
 pub mod bench;
-#[cfg(any(test, feature = "sim"))]
-pub(crate) mod cases;
-#[cfg(any(all(test, feature = "authority"), feature = "fuzzing"))]
-#[doc(hidden)]
 pub mod fuzzing;
-#[cfg(any(test, feature = "sim"))]
-#[cfg_attr(
-    not(all(test, feature = "sim")),
-    allow(dead_code, reason = "the tests and `simulate` each use a part")
-)]
-#[doc(hidden)]
+#[cfg_attr(not(test), allow(dead_code, reason = "`simulate` uses only a part"))]
 pub mod sim;
-
-/// Formats bytes in hexadecimal, for tests that compare them with the bytes of a release.
-#[cfg(test)]
-pub(crate) fn hex(bytes: &[u8]) -> String {
-    let pairs: Vec<_> = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-    pairs.concat()
-}

@@ -23,7 +23,8 @@ mod systemd_unit;
 use std::{env, process::ExitCode};
 
 use clap::{ArgMatches, CommandFactory, FromArgMatches};
-use phalanx::for_command::{display, utc};
+use phalanx_node::util::utc;
+use phalanx_proto::util::display;
 
 use self::{
     ca::{authority, enrol, inspect, issuer, node, rotate, token},

@@ -7,7 +7,7 @@ use clap_mangen::{
     Man,
     roff::{Roff, roman},
 };
-use phalanx::for_command::files;
+use phalanx_node::util::files;
 
 use crate::{
     options::Cli,

@@ -500,7 +500,8 @@ pub(crate) enum TokenCommand {
 }
 
 fn parse_lifetime(text: &str) -> Result<Duration, &'static str> {
-    phalanx::for_command::duration(text).ok_or("use a number with a unit, such as 30m, 1h or 90d")
+    phalanx_node::util::parse::duration(text)
+        .ok_or("use a number with a unit, such as 30m, 1h or 90d")
 }
 
 #[cfg(test)]

@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use phalanx::for_command::files;
+use phalanx_node::util::files;
 use rustix::process::{Pid, Signal, kill_process, kill_process_group, setsid};
 use tokio::{
     process::{Child, Command},

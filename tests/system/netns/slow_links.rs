@@ -3,7 +3,7 @@
 //!
 //! Times are printed for the manual, and not asserted. They depend on the packets that the link
 //! drops: a trial of a second peer may restart a value, and so double a short transfer.
-//! `src/dev/sim/tests/slow_links.rs` bounds them in virtual time.
+//! `crates/sim/src/sim/tests/slow_links.rs` bounds them in virtual time.
 
 use std::{
     sync::OnceLock,

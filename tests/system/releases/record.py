@@ -105,7 +105,8 @@ def known_key(number: int) -> bytes:
 def build(commit: str, into: Path) -> Path:
     archive = subprocess.run(["git", "archive", commit], cwd=HERE.parents[2], capture_output=True, check=True)
     subprocess.run(["tar", "-x"], cwd=into, input=archive.stdout, check=True)
-    source = into / "src/identity/authority/builders.rs"
+    folder = next(into.glob("**/src/identity/authority"))
+    source = folder / "builders.rs"
     if not source.exists():
         source = source.with_name("make.rs")  # up to 0.1.4
     source.write_text(source.read_text().replace(RANDOM_KEY, KNOWN_KEY))

@@ -1,25 +1,5 @@
 //! The control socket, through which `phalanx members`, `phalanx drain` and the other commands
 //! reach a running node.
-//!
-//! The agent serves it, and so can any application that embeds a node. This module needs the
-//! feature `control`, and Unix.
-//!
-//! ```no_run
-//! use phalanx::{Cluster, Config, control, lb::Fleet};
-//!
-//! # async fn run() -> Result<(), phalanx::Error> {
-//! let cluster = Cluster::new(Config::load("lb-1.toml")?)?;
-//! let fleet = Fleet::attach(&cluster)?;
-//! cluster.start().await?;
-//! let control = control::serve(&cluster, Some(&fleet), "/run/balancer/phalanx.sock").await?;
-//! // phalanx drain web-1 --wait 600 --socket /run/balancer/phalanx.sock
-//! control.close().await;
-//! cluster.stop().await
-//! # }
-//! ```
-//!
-//! Only the application's user and root may connect, unless [`Control::with_readers`] admits a
-//! group for reading. `docs/control-socket.md` in the repository describes the protocol.
 
 mod handlers;
 mod messages;
@@ -36,6 +16,8 @@ use std::{
     time::Duration,
 };
 
+use phalanx_node::{Cluster, internals::ClusterInternals};
+use phalanx_proto::{ClusterView, Error, NodeStatus, internals::ErrorInternals};
 use tokio::{
     runtime::Handle,
     sync::{Semaphore, watch},
@@ -52,16 +34,12 @@ use self::{
     },
     status::{balancer_reports::BalancerReportCache, history::History, journal::Journal},
 };
-#[doc(hidden)]
 pub use self::{
     messages::{json, protocol},
     server::socket::ControlSocket,
     sources::{SourceCandidate, SourceFollower},
 };
-use crate::{
-    Cluster, ClusterView, Error, NodeStatus,
-    lb::{Fleet, LimitRules, fleet::BalancerRecords},
-};
+use crate::lb::{Fleet, fleet::BalancerRecords, limits::LimitRules};
 
 /// Time allowed for a process that hands its node over to close its socket.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -231,7 +209,7 @@ impl Control {
         // A predecessor may still have the socket open.
         let opening = timeout(HAND_OVER_TIMEOUT, open_when_free(path, self.readers));
         let Ok(open_result) = opening.await else {
-            return Err(Error::SocketTaken { path: path.into() });
+            return Err(Error::socket_taken(path.into()));
         };
 
         let socket = open_result?;
@@ -240,16 +218,13 @@ impl Control {
 
     /// Serves watches of records and events on the node's runtime, so that a change wakes no second
     /// thread.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn with_watches_on(mut self, runtime: Handle) -> Self {
+    pub(crate) fn with_watches_on(mut self, runtime: Handle) -> Self {
         self.watch_runtime = Some(runtime);
         self
     }
 
     /// Serves on a socket that is already open.
-    #[doc(hidden)]
-    pub fn serve_at(self, socket: ControlSocket) -> Serving {
+    pub(crate) fn serve_at(self, socket: ControlSocket) -> Serving {
         let shared = ServiceState {
             control: self,
             socket: socket.path().into(),
@@ -331,9 +306,7 @@ impl Serving {
         }
     }
 
-    #[doc(hidden)]
-    #[must_use]
-    pub fn service(&self) -> &Service {
+    pub(crate) fn service(&self) -> &Service {
         &self.service
     }
 }
@@ -353,7 +326,6 @@ impl fmt::Debug for Serving {
 }
 
 /// State shared by the request handlers and the agent's live view.
-#[doc(hidden)]
 #[derive(Clone)]
 pub struct Service {
     shared: Arc<ServiceState>,

@@ -19,6 +19,15 @@ use std::{
     sync::Arc,
 };
 
+use phalanx_node::{Cluster, Subscription, util::parse};
+use phalanx_proto::{
+    Error,
+    types::{
+        built_in::BuiltIn,
+        state::{StateType, Value},
+    },
+    util::display,
+};
 use serde::{Deserialize, Deserializer, Serialize, de};
 
 use self::fields::VersionedListing;
@@ -30,11 +39,6 @@ pub(crate) use self::{
 };
 use super::table::{AttachedTable, TableLogic};
 use super::{Change, ChangeStream, list::SharedList, record_check, validate};
-use crate::{
-    Cluster, Error, StateType, Subscription, Value,
-    types::built_in::BuiltIn,
-    util::{display, parse},
-};
 
 /// The type of the list's records.
 pub(super) const TYPE: StateType = BuiltIn::Backend.state_type();
@@ -131,7 +135,7 @@ impl Backend {
 
     /// The entry as a server of each of its pools; none if it has no address.
     #[cfg(all(feature = "control", unix))]
-    pub(crate) fn servers(&self, name: &str) -> Vec<super::PoolServer> {
+    pub(crate) fn servers(&self, name: &str) -> Vec<super::drain::balancer_report::PoolServer> {
         let Some(raw_address) = &self.address else {
             return Vec::new();
         };
@@ -148,12 +152,12 @@ impl Backend {
         let unnamed_pool = self.pool.is_none().then_some("");
         self.pools()
             .chain(unnamed_pool)
-            .map(|pool| super::PoolServer {
+            .map(|pool| super::drain::balancer_report::PoolServer {
                 pool: pool.into(),
                 name: name.into(),
                 address,
                 host: host.map(Into::into),
-                ..super::PoolServer::default()
+                ..super::drain::balancer_report::PoolServer::default()
             })
             .collect()
     }
@@ -361,8 +365,8 @@ impl<'de> Deserialize<'de> for Backend {
 
 /// The shared list of backends, by name. An entry outlives the node through which it was written.
 ///
-/// With [`enabled = false`](crate::Config::enabled) the list accepts writes too, and belongs to
-/// this process alone. If the node is switched on later, the cluster's list replaces it.
+/// With [`enabled = false`](phalanx_node::Config::enabled) the list accepts writes too, and belongs
+/// to this process alone. If the node is switched on later, the cluster's list replaces it.
 ///
 /// Clones are cheap. The table is detached when the last clone is dropped.
 ///

@@ -4,13 +4,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::{net::SocketAddr, pin::Pin, sync::Arc, time::Duration};
 
+use phalanx_node::util::{clock, task::boxed};
+use phalanx_proto::types::error::OneLine;
 use tokio::sync::{Notify, Semaphore};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep_until};
 
-use super::{Backend, Change, Fleet, Health, HealthStatus, fleet::Names};
-use crate::types::error::OneLine;
-use crate::util::{clock, task::boxed};
+use super::{
+    Backend, Change, Fleet,
+    fleet::Names,
+    health::{Health, HealthStatus},
+};
 
 /// The maximum number of addresses of one host name that a check tries.
 const ADDRESSES_MAX: usize = 4;
@@ -286,6 +290,7 @@ impl BackendChecker {
 
         if let Err(error) = table.report_after(&self.name, health, rise, fall) {
             tracing::debug!(
+                target: "phalanx::lb::checks",
                 error = %OneLine(&error),
                 backend = &*self.name,
                 "cannot publish a check result"

@@ -1,21 +1,12 @@
 //! Shared circuit breakers: a circuit that one balancer opens is open in its whole zone.
-//!
-//! A [`Pool`](super::pool::Pool) opens circuits by itself, and sends no requests through open ones.
-//! For a breaker of your own, take the [`CircuitBreakers`] from
-//! [`Fleet::circuits`](super::Fleet::circuits), or attach them alone.
-//!
-//! | to | use |
-//! |---|---|
-//! | stop the requests to a target for a time | [`CircuitBreakers::open`] |
-//! | let one node try it again | [`CircuitBreakers::half_open`], then [`CircuitBreakers::recovered`] |
-//! | check whether a request may be sent | [`CircuitBreakers::may_pass`] |
-//! | require several balancers to agree | [`CircuitRule`] |
-//!
-//! A *trial* is a request that one node sends through a half-open circuit, to find out whether the
-//! target has recovered.
 
 use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
+use phalanx_node::{Cluster, Subscription, util::sync::AfterUnlock};
+use phalanx_proto::{
+    Error, NodeId,
+    types::state::{StateType, Value},
+};
 use serde::{Deserialize, Serialize};
 
 use super::live_nodes::{LiveNodes, rank};
@@ -23,7 +14,6 @@ use super::observations::{Observations, ViewRule};
 use super::registers::{NodeReports, Register};
 use super::table::{AttachedTable, TableLogic};
 use super::{Change, ChangeStream, record_check, validate};
-use crate::{Cluster, Error, NodeId, StateType, Subscription, Value, util::sync::AfterUnlock};
 
 /// Whether requests pass. The order is that of severity.
 #[derive(
@@ -60,6 +50,15 @@ pub struct Breaker {
 }
 
 impl Breaker {
+    pub(crate) const fn open(error_rate: f64, period: Duration) -> Self {
+        Self {
+            state: CircuitState::Open,
+            error_rate,
+            period,
+            recovered: false,
+        }
+    }
+
     const fn without_period(state: CircuitState) -> Self {
         Self {
             state,
@@ -200,7 +199,7 @@ const HALF_OPEN_TTL: Duration = Duration::from_secs(30);
 /// counts again, and causes another trial.
 const RECOVERY_TTL_MIN: Duration = Duration::from_secs(60);
 
-pub(crate) struct CircuitViewRule(pub(crate) CircuitRule);
+pub struct CircuitViewRule(pub CircuitRule);
 
 /// Only the breakers of this zone count, since another zone's failures may be due to its network
 /// path. They count until they expire, even if their node is gone.
@@ -351,12 +350,12 @@ fn counted_opinions(reports: &NodeReports<Breaker>, live: &LiveNodes) -> Vec<Bre
 ///
 /// Each node has its own breaker for a target, and by default the most severe one counts. An open
 /// breaker is sent ahead of other state. It closes everywhere when its period ends, even if its
-/// node is gone, or when that node is [forgotten](crate::Cluster::forget). A half-open breaker
-/// closes when the target has [`recovered`](Self::recovered), or after 30 s, since the node chosen
-/// for the trial may have no traffic for it.
+/// node is gone, or when that node is [forgotten](phalanx_node::Cluster::forget). A half-open
+/// breaker closes when the target has [`recovered`](Self::recovered), or after 30 s, since the node
+/// chosen for the trial may have no traffic for it.
 ///
-/// Where nodes have zones ([`Config::zone`](crate::Config::zone)), a circuit is open in the zone
-/// whose nodes opened it.
+/// Where nodes have zones ([`Config::zone`](phalanx_node::Config::zone)), a circuit is open in the
+/// zone whose nodes opened it.
 ///
 /// Clones are cheap. The table is detached when the last clone is dropped. While the cluster is
 /// stopped, the table keeps its last view. With `sync-circuit-breaker = false` it shows only this
@@ -428,12 +427,7 @@ impl CircuitBreakers {
         validate::rate("the error rate", error_rate)?;
         validate::period("the period", period)?;
 
-        let breaker = Breaker {
-            state: CircuitState::Open,
-            error_rate,
-            period,
-            recovered: false,
-        };
+        let breaker = Breaker::open(error_rate, period);
         self.report(target.as_ref(), breaker)
     }
 
@@ -569,8 +563,9 @@ pub(super) fn check_record(state_type: &StateType, key: &str, value: &Value) -> 
 
 #[cfg(test)]
 mod tests {
+    use phalanx_node::Config;
+
     use super::*;
-    use crate::Config;
 
     #[test]
     fn exactly_the_share_of_breakers_opens_a_circuit() {

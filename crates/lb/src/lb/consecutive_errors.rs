@@ -12,11 +12,11 @@ use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
 use std::time::Duration;
 
+use phalanx_node::util::{clock, sync::lock};
 use tokio::time::Instant;
 
 #[cfg(feature = "tower")]
 use self::broken_bodies::BodyErrors;
-use crate::util::{clock, sync::lock};
 
 /// The number of consecutive errors that eject a backend. Envoy's outlier detection has the same
 /// default.

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use super::Order;
+use super::drain::Order;
 
 // User names have no spaces, so none begins with these prefixes.
 const ROLL_PREFIX: &str = "roll ";

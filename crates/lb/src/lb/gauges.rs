@@ -5,9 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::SystemTime;
 
 use metrics::{Label, describe_gauge, gauge};
+use phalanx_proto::NodeId;
 
-use super::{BackendState, BackendView, DrainState, DrainView, Fleet, HoldCause};
-use crate::NodeId;
+use super::{
+    BackendState, BackendView, Fleet, HoldCause,
+    drain::{DrainState, DrainView},
+};
 
 /// The maximum number of series of one gauge. Any peer can add pools and balancers, and Prometheus
 /// stores each series once per node.

@@ -1,16 +1,5 @@
 //! Shared health checks: a few nodes check each target, and all nodes compute a verdict from their
 //! reports.
-//!
-//! An application with a pool only needs [`Pool::check_every`](super::pool::Pool::check_every). For
-//! checks of your own, take the [`HealthTable`] from [`Fleet::health`](super::Fleet::health), or
-//! attach one alone.
-//!
-//! | to | use |
-//! |---|---|
-//! | run a check if it is assigned to this node | [`HealthTable::check_with`] |
-//! | report a result | [`HealthTable::report`] with a [`Health`] |
-//! | read the verdict | [`HealthTable::is_usable`], or [`HealthTable::status`] with its reasons |
-//! | set how many reports make a target unhealthy | [`HealthRules`] |
 
 mod assignment;
 mod verdict;
@@ -20,13 +9,21 @@ use std::sync::{Arc, atomic::Ordering::SeqCst};
 use std::time::{Duration, SystemTime};
 use std::{fmt, net::SocketAddr};
 
+use phalanx_node::{
+    Cluster, Subscription,
+    driver::{Driver, Publishable, SubscriberStream, Subscribers},
+    internals::ClusterInternals,
+    util::clock,
+};
+use phalanx_proto::{
+    Error, NodeId,
+    types::state::{StateType, Value},
+};
 use serde::{Deserialize, Serialize};
 
-pub(crate) use self::{assignment::HealthLogic, verdict::HealthEvaluator};
+pub use self::{assignment::HealthLogic, verdict::HealthEvaluator};
 use super::table::{AttachedTable, TableLogic};
 use super::{Change, ChangeStream, record_check, registers::decode, validate};
-use crate::driver::{Driver, Publishable, SubscriberStream, Subscribers};
-use crate::{Cluster, Error, NodeId, StateType, Subscription, Value, util::clock};
 
 /// Whether a target is up.
 #[derive(
@@ -397,7 +394,7 @@ impl Publishable for NewAssignments {
 /// A report replaces the node's earlier one for the same target. When a node dies or leaves, its
 /// last report counts until others have checked, for a minute at most, so a restart does not put a
 /// dead target back in use. The report of a node that was away yields to current ones until it has
-/// checked again. With zones ([`Config::zone`](crate::Config::zone)), each zone uses its own
+/// checked again. With zones ([`Config::zone`](phalanx_node::Config::zone)), each zone uses its own
 /// reports, and falls back to other zones' only if it has none. [`HealthRules::per_zone`] switches
 /// that off.
 ///

@@ -3,12 +3,10 @@
 use std::sync::Mutex;
 
 use metrics::{Counter, counter, describe_counter, describe_gauge, gauge};
+use phalanx_node::util::sync::lock;
+use phalanx_proto::{NodeId, util::small_map::SmallMap};
 
-use crate::{
-    NodeId,
-    lb::LimitStats,
-    util::{small_map::SmallMap, sync::lock},
-};
+use crate::lb::limits::escrow::buckets::LimitStats;
 
 const CHECKS: &str = "phalanx_limit_checks_total";
 const KEYS: &str = "phalanx_limit_keys";

@@ -2,13 +2,17 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use phalanx_node::map::feed::FeedThread;
+use phalanx_proto::{
+    Error, NodeId,
+    types::state::{Options, StateChange, StateType, SyncableState, Value},
+};
 use serde::Serialize;
 
 use super::live_nodes::MonoTime;
 use super::registers::{TableWrite, UnreadableValues, interned_key};
 use super::table::{AttachedTable, Changes, FeedInput, TableLogic};
-use crate::{Error, NodeId, Options, StateChange, StateType, SyncableState, Value};
-use crate::{lb::views::Views, map::feed::FeedThread};
+use crate::lb::views::Views;
 
 /// A value that a list can hold.
 pub(crate) trait ListEntry: Clone + PartialEq + Send + Sync + 'static {

@@ -2,11 +2,10 @@
 
 use std::{collections::BTreeMap, hash::Hasher as _, time::Duration};
 
+use phalanx_node::driver::Presence;
+pub use phalanx_node::map::feed::MonoTime;
+use phalanx_proto::{NodeId, NodeStatus, util::small_map::SmallMap};
 use siphasher::sip::SipHasher13;
-
-use crate::driver::Presence;
-pub(crate) use crate::map::feed::MonoTime;
-use crate::{NodeId, NodeStatus, util::small_map::SmallMap};
 
 /// The tag of a node that serves no traffic and has none of these tables, as `phalanx agent` sets
 /// it. Such a node is assigned no health checks, trial requests or flows, drains do not wait for
@@ -28,10 +27,10 @@ pub(crate) fn is_not_onlooker(tags: &BTreeMap<String, String>) -> bool {
 
 /// The grace period after a node is gone: its checks count until others replace them, and a node
 /// that may itself be isolated treats it as alive.
-pub(crate) const ABSENCE_TIMEOUT: Duration = Duration::from_secs(60);
+pub const ABSENCE_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Liveness {
+pub enum Liveness {
     Alive,
     Suspected,
     /// The node does not answer but may be alive: its zone is unreachable, or the local node is
@@ -42,14 +41,14 @@ pub(crate) enum Liveness {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct LiveNode {
-    pub(crate) liveness: Liveness,
+pub struct LiveNode {
+    pub liveness: Liveness,
     /// The node's status or epoch changed within the grace period, which is [`ABSENCE_TIMEOUT`]
     /// unless the table has its own.
     pub(crate) is_recent: bool,
     /// The node is dead, and this node has found its port closed.
     pub(crate) is_port_closed: bool,
-    pub(crate) epoch: u64,
+    pub epoch: u64,
     /// The number of times that the node was declared dead in this epoch and came back.
     pub(crate) return_count: u32,
     pub(crate) zone: Option<String>,
@@ -69,7 +68,7 @@ impl LiveNode {
     }
 
     /// Whether the node takes part: its reports count, and it can be given work.
-    pub(crate) const fn is_present(&self) -> bool {
+    pub const fn is_present(&self) -> bool {
         matches!(self.liveness, Liveness::Alive | Liveness::Suspected)
     }
 
@@ -93,9 +92,9 @@ pub(crate) enum SyncPhase {
 
 /// The nodes that have tables, as this node sees them: itself, and all that its cluster remembers.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct LiveNodes {
-    pub(crate) local_node: NodeId,
-    pub(crate) nodes: SmallMap<NodeId, LiveNode>,
+pub struct LiveNodes {
+    pub local_node: NodeId,
+    pub nodes: SmallMap<NodeId, LiveNode>,
     pub(crate) phase: SyncPhase,
 }
 
@@ -106,7 +105,7 @@ impl LiveNodes {
             .map_or(0, |node| node.return_count)
     }
 
-    pub(crate) fn alone(local_node: NodeId) -> Self {
+    pub fn alone(local_node: NodeId) -> Self {
         Self {
             nodes: SmallMap::from([(local_node.clone(), LiveNode::alive(None))]),
             local_node,
@@ -116,7 +115,7 @@ impl LiveNodes {
 
     /// Builds the view, and returns when it next changes by itself. Each member comes with the end
     /// of its grace period.
-    pub(crate) fn from_members(
+    pub fn from_members(
         local_node: NodeId,
         members: impl IntoIterator<Item = (NodeId, Presence, MonoTime)>,
         now: MonoTime,
@@ -156,7 +155,8 @@ impl LiveNodes {
 
     /// Adds the nodes that were known before a restart: they may still be alive, and this node has
     /// not heard of all members yet.
-    pub(crate) fn joining(mut self, previous: &Self) -> Self {
+    #[must_use]
+    pub fn joining(mut self, previous: &Self) -> Self {
         self.phase = SyncPhase::Joining;
         for (node, peer) in previous.stopped().nodes {
             self.nodes.entry(node).or_insert(peer);
@@ -165,7 +165,8 @@ impl LiveNodes {
     }
 
     /// The view of a stopped node: members that were alive at the stop may still be.
-    pub(crate) fn stopped(&self) -> Self {
+    #[must_use]
+    pub fn stopped(&self) -> Self {
         let mut live = Self {
             phase: SyncPhase::Stopped,
             ..self.clone()
@@ -389,7 +390,7 @@ mod tests {
             status,
             may_be_alive,
             is_port_closed: false,
-            since: crate::proto::Time::ZERO,
+            since: phalanx_proto::proto::Time::ZERO,
             epoch: 1,
             revivals: 0,
             zone: None,

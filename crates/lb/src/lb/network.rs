@@ -3,10 +3,10 @@
 use std::{fmt, net::IpAddr, str::FromStr};
 
 use ipnet::IpNet;
+use phalanx_proto::{Error, util::display};
 use serde::Deserialize;
 
 use crate::lb::validate;
-use crate::{Error, util::display};
 
 /// The length of the prefix `::ffff:0:0/96` of IPv4-mapped IPv6 addresses.
 const IPV4_MAPPED_PREFIX_LEN: u8 = 96;

@@ -5,20 +5,24 @@
 use std::collections::BTreeSet;
 use std::{sync::Arc, time::Duration};
 
+use phalanx_node::util::sync::AfterUnlock;
+use phalanx_proto::{
+    NodeId,
+    types::state::{StateChange, StateType},
+};
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::live_nodes::{LiveNodes, MonoTime, SyncPhase};
 use super::registers::{NodeReports, Register, Registers, TableWrite};
 use super::table::{Changes, FeedInput, TableLogic};
 use crate::lb::views::Views;
-use crate::{NodeId, StateChange, StateType, util::sync::AfterUnlock};
 
 /// The maximum number of views recomputed in one call, which bounds how long a report waits for the
 /// lock.
 const VIEWS_PER_PAGE: usize = 128;
 
 /// Combines the nodes' reports under a key into one view.
-pub(crate) trait ViewRule: Send + Sync + 'static {
+pub trait ViewRule: Send + Sync + 'static {
     type Value: Clone + PartialEq + Serialize + DeserializeOwned + Send + Sync;
     type View: Clone + PartialEq + Send + Sync + 'static;
 
@@ -54,7 +58,7 @@ pub(crate) trait ViewRule: Send + Sync + 'static {
     fn track_view(&self, _old: Option<&Self::View>, _new: Option<&Self::View>) {}
 }
 
-pub(crate) struct Observations<R: ViewRule> {
+pub struct Observations<R: ViewRule> {
     pub(super) rules: Arc<R>,
     pub(super) live: Arc<LiveNodes>,
     pub(super) registers: Registers<R::Value>,
@@ -83,7 +87,7 @@ struct PeerExpiry {
 type KeyViews<V> = Vec<(Arc<str>, Option<V>)>;
 
 impl<R: ViewRule> Observations<R> {
-    pub(crate) fn new(rules: R, local_node: NodeId) -> Self {
+    pub fn new(rules: R, local_node: NodeId) -> Self {
         Self {
             rules: Arc::new(rules),
             live: Arc::new(LiveNodes::alone(local_node.clone())),
@@ -97,8 +101,8 @@ impl<R: ViewRule> Observations<R> {
         }
     }
 
-    #[cfg(any(test, feature = "sim"))]
-    pub(crate) fn view(&self, key: &str) -> Option<Arc<R::View>> {
+    #[cfg(any(test, feature = "test-hooks"))]
+    pub fn view(&self, key: &str) -> Option<Arc<R::View>> {
         self.views.get(key)
     }
 
@@ -112,7 +116,7 @@ impl<R: ViewRule> Observations<R> {
         clippy::needless_pass_by_value,
         reason = "callers have no more use for it"
     )]
-    pub(crate) fn report(
+    pub fn report(
         &mut self,
         key: &str,
         value: R::Value,
@@ -125,7 +129,7 @@ impl<R: ViewRule> Observations<R> {
     }
 
     /// Withdraws this node's report; `false` if there was none.
-    pub(crate) fn withdraw(&mut self, key: &str, changes: &mut Changes<R::View>) -> bool {
+    pub fn withdraw(&mut self, key: &str, changes: &mut Changes<R::View>) -> bool {
         let Some(key) = self.registers.withdraw(key) else {
             return false;
         };

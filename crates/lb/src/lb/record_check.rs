@@ -1,10 +1,14 @@
 //! Helps tables to validate local writes to their types, so that an application gets an error for a
 //! record that they would skip.
 
+use phalanx_proto::{
+    Error,
+    internals::ErrorInternals,
+    types::state::{StateType, Value},
+};
 use serde::de::DeserializeOwned;
 
 use super::registers::decode;
-use crate::{Error, StateType, Value};
 
 pub(super) fn check_decodable<V: DeserializeOwned>(value: &Value) -> Result<(), Error> {
     decode::<V>(value).map(drop)
@@ -17,12 +21,7 @@ pub(super) fn unreadable_error(
     cause: &Error,
     expected: &'static str,
 ) -> Error {
-    Error::Unreadable {
-        state_type: state_type.to_string(),
-        key: key.into(),
-        fault: describe(cause),
-        expected,
-    }
+    Error::unreadable(state_type, key, describe(cause), expected)
 }
 
 /// Describes why a value cannot be read.

@@ -4,23 +4,28 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use phalanx_node::util::sync::AfterUnlock;
+use phalanx_proto::{
+    Error, NodeId,
+    internals::ValueInternals,
+    types::{
+        error::OneLine,
+        state::{Options, StateChange, StateType, SyncableState, Value},
+    },
+    util::small_map::SmallMap,
+};
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::live_nodes::{LiveNode, LiveNodes, Liveness, MonoTime};
-use crate::util::sync::AfterUnlock;
-use crate::{
-    Error, NodeId, Options, StateChange, StateType, SyncableState, Value, types::error::OneLine,
-    util::small_map::SmallMap,
-};
 
 /// A write that a table requests from the core.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct TableWrite {
-    pub(crate) state_type: StateType,
-    pub(crate) key: String,
+pub struct TableWrite {
+    pub state_type: StateType,
+    pub key: String,
     /// The new value, or `None` to remove the record.
-    pub(crate) value: Option<Value>,
-    pub(crate) options: Options,
+    pub value: Option<Value>,
+    pub options: Options,
     /// The record's version, if it is not to be the latest. The write is dropped if the store has a
     /// later one.
     pub(crate) version: Option<u64>,
@@ -31,7 +36,7 @@ pub(crate) type NodeReports<V> = SmallMap<NodeId, Register<V>>;
 
 /// One node's report under one key.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Register<V> {
+pub struct Register<V> {
     pub(super) version: u64,
     pub(super) value: V,
     /// The epoch of its node when it was reported.
@@ -149,6 +154,7 @@ impl UnreadableValues {
         } = record.clone();
         after_unlock.push(move || {
             tracing::warn!(
+                target: "phalanx::lb::registers",
                 %state_type,
                 key,
                 %source_node,
@@ -353,7 +359,12 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
             Ok(pair) => pair,
             Err(error) => {
                 debug_assert!(false, "a report that was let in cannot be written: {error}");
-                tracing::error!(error = %OneLine(&error), key, "a report cannot be written");
+                tracing::error!(
+                    target: "phalanx::lb::registers",
+                    error = %OneLine(&error),
+                    key,
+                    "a report cannot be written"
+                );
                 return None;
             }
         };

@@ -12,19 +12,23 @@ use std::{
     time::Duration,
 };
 
-use serde::{Deserialize, Serialize};
-
-use crate::{
-    Holders, NodeId, NodeInfo, NodeStatus, Options, StateType, SyncableState,
-    lb::{Order, drain_author::DrainAuthor},
-    types::built_in::BuiltIn,
+use phalanx_proto::{
+    NodeId, NodeInfo, NodeStatus,
+    internals::ValueInternals,
+    types::{
+        built_in::BuiltIn,
+        state::{Holders, Options, StateType, SyncableState},
+    },
     util::display::{escaped, short_list},
 };
+use serde::{Deserialize, Serialize};
+
+use crate::lb::{drain::Order, drain_author::DrainAuthor};
 
 /// A claim expires, so that a roll whose agent is gone does not keep its pools indefinitely.
 pub(crate) const CLAIM_TTL: Duration = Duration::from_secs(30);
-pub(crate) const RENEW_INTERVAL: Duration = Duration::from_secs(10);
-pub(crate) const OPTIONS: Options = Options {
+pub const RENEW_INTERVAL: Duration = Duration::from_secs(10);
+pub const OPTIONS: Options = Options {
     ttl: Some(CLAIM_TTL),
     urgent: true,
 };
@@ -59,7 +63,7 @@ pub struct RollClaim {
 
 /// The result of one attempt to claim pools.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum ClaimAttempt {
+pub enum ClaimAttempt {
     Won,
     /// The roll must withdraw its claim, and may try again after a random delay.
     Undecided(String),

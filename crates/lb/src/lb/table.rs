@@ -6,7 +6,7 @@
 //!
 //! A table's *logic* is its state machine, which derives a *view* for each key from the records.
 
-pub(crate) mod changes;
+pub mod changes;
 mod feed;
 mod host;
 mod logic;
@@ -14,10 +14,16 @@ mod writes;
 
 use std::sync::Arc;
 
-pub use self::changes::{Change, ChangeStream};
+use phalanx_node::{
+    Cluster, Subscription,
+    driver::{Driver, RecordCheck},
+    internals::ClusterInternals,
+};
+use phalanx_proto::{Error, NodeId};
+
 use self::host::StandaloneTable;
-pub(crate) use self::{
-    changes::Changes,
+pub use self::{
+    changes::{Change, ChangeStream, Changes},
     logic::{FeedInput, TableLogic},
 };
 pub(super) use self::{
@@ -26,8 +32,6 @@ pub(super) use self::{
     host::{HasTable, HostedState, TableHost},
 };
 use super::{live_nodes::MonoTime, views::Views};
-use crate::driver::{Driver, RecordCheck};
-use crate::{Cluster, Error, NodeId, Subscription};
 
 /// A table attached to a cluster. Dropping it detaches it, but does not withdraw its records.
 pub(crate) struct AttachedTable<L: TableLogic> {

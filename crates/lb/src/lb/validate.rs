@@ -3,8 +3,7 @@
 
 use std::time::Duration;
 
-use crate::Error;
-use crate::wire::limits;
+use phalanx_proto::{Error, wire::limits};
 
 pub(super) fn invalid_argument(label: &str, value: String, reason: &str) -> Error {
     Error::InvalidReport {

@@ -6,15 +6,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use hashbrown::HashTable;
-
-use crate::map::shard_locks::ShardLocks;
+use phalanx_node::map::shard_locks::ShardLocks;
 
 type Row<V> = (Arc<str>, Arc<V>);
 /// A hash table whose caller supplies the hashes, so that one hash of a key finds both its shard
 /// and its row.
 type Shard<V> = HashTable<Row<V>>;
 
-pub(crate) struct Views<V> {
+pub struct Views<V> {
     shards: ShardLocks<Shard<V>>,
 }
 
@@ -28,7 +27,7 @@ impl<V> Default for Views<V> {
 
 impl<V> Views<V> {
     #[inline]
-    pub(crate) fn get(&self, key: &str) -> Option<Arc<V>> {
+    pub fn get(&self, key: &str) -> Option<Arc<V>> {
         let (hash, shard) = self.shards.locate(key);
         shard
             .read()?
@@ -37,7 +36,8 @@ impl<V> Views<V> {
     }
 
     /// Calls `inspect` with a key's view. It runs under the lock of the shard, so it must be quick.
-    pub(crate) fn with_view<R>(&self, key: &str, inspect: impl FnOnce(Option<&V>) -> R) -> R {
+    #[inline]
+    pub fn with_view<R>(&self, key: &str, inspect: impl FnOnce(Option<&V>) -> R) -> R {
         let (hash, shard) = self.shards.locate(key);
         let rows = shard.read();
         let row = rows.as_ref().and_then(|rows| rows.find(hash, has_key(key)));

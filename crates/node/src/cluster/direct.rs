@@ -4,13 +4,18 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use phalanx_proto::{
+    Error, NodeId,
+    internals::ValueInternals,
+    types::state::Value,
+    util::display,
+    wire::{direct, limits},
+};
 use serde::{Serialize, de::DeserializeOwned};
 
 use crate::{
-    Cluster, Error, NodeId, Subscription, Value,
+    Cluster, Subscription,
     driver::{DirectMessages, HandlerFuture},
-    util::display,
-    wire::{direct, limits},
 };
 
 /// How long [`Cluster::send`] waits for the peer to accept the message.
@@ -28,7 +33,7 @@ const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 ///
 /// A channel queues up to 256 messages and 4 MiB from each peer, and up to 1,024 messages and
 /// 16 MiB in total. When the queue is full, senders get
-/// [`DirectFault::Busy`](crate::DirectFault::Busy).
+/// [`DirectFault::Busy`](phalanx_proto::DirectFault::Busy).
 ///
 /// At most 64 requests of one channel, and 512 messages of all channels, are in flight to one node.
 /// Further calls wait within their time limit. This also holds for a node's messages to itself.
@@ -87,7 +92,8 @@ impl Cluster {
     /// # Errors
     /// Fails like [`send`](Self::send), with `timeout` as the time limit, and also if the handler
     /// fails. A retry is safe unless
-    /// [`DirectFault::may_have_arrived`](crate::DirectFault::may_have_arrived) returns true.
+    /// [`DirectFault::may_have_arrived`](phalanx_proto::DirectFault::may_have_arrived) returns
+    /// true.
     ///
     /// # Examples
     /// ```

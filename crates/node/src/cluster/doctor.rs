@@ -9,15 +9,17 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use phalanx_proto::{ConfigFault, Error, NodeId, internals::ConfigFaultInternals, util::display};
+
 use crate::{
-    Config, ConfigFault, Error, Identity, NodeId,
+    Config,
     config::{
         Advertise, CheckedConfig, Host, SEEDS_FILE_LEN_MAX, Seed, add_unreported, is_loopback,
         parse_seeds_file, read_bounded,
     },
-    identity::{ExpiryPhase, diagnose},
+    identity::{ExpiryPhase, Identity, diagnose},
     net::reachability,
-    util::{clock, display, files::Replacement},
+    util::{clock, files::Replacement},
 };
 #[cfg(feature = "authority")]
 use crate::{driver::identity::enrolment::dry_run, identity::enrolment::contacts::Contacts};

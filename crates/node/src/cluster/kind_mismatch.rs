@@ -4,9 +4,10 @@
 //! Released applications may use one name for both kinds. So a call fails only if it clearly means
 //! the other kind, and is otherwise logged.
 
+use phalanx_proto::{Error, internals::StateTypeInternals, types::state::StateType};
+
 use super::Cluster;
 use crate::util::{clock, sync::lock};
-use crate::{Error, StateType};
 
 impl Cluster {
     /// The type of this node's provider or map with that name.
@@ -56,6 +57,7 @@ impl Cluster {
         let times = lock(&self.0.wrong_kind_warnings).record(other.clone(), clock::monotonic());
         if let Some(times) = times {
             tracing::warn!(
+                target: "phalanx::cluster::kind_mismatch",
                 fault = %other.wrong_kind_error(),
                 times,
                 advice = "a plain name means a shared type; name the same kind in every call",

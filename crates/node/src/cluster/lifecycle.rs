@@ -5,11 +5,10 @@ use std::{
     time::Duration,
 };
 
+use phalanx_proto::{ConfigFault, Error, Status, internals::ConfigFaultInternals, util::display};
+
 use super::{Cluster, Handle};
-use crate::{
-    Config, ConfigFault, Error, SeedSource, Started, Status, Synced, config::Seed, driver::Driver,
-    map::OpenMaps, util::display,
-};
+use crate::{Config, SeedSource, Started, Synced, config::Seed, driver::Driver, map::OpenMaps};
 
 /// # Starting and stopping
 impl Cluster {
@@ -74,7 +73,7 @@ impl Cluster {
     }
 
     /// Waits until this node has the state that two of its peers had when it joined. In a cluster
-    /// of two nodes, one peer is enough. If [`Limits`](crate::lb::limits::Limits) were attached
+    /// of two nodes, one peer is enough. If [`Limits`](lb/limits/struct.Limits.html) were attached
     /// before the start, it also waits for the buckets that it is to keep.
     ///
     /// The first node of a cluster is synced after about three seconds if it has no seeds but
@@ -125,8 +124,8 @@ impl Cluster {
     /// 2 s for their answers, but their handlers can no longer write.
     ///
     /// This takes at most 5 s, or as long as the saving of its records makes progress. A node
-    /// with [`Limits`](crate::lb::limits::Limits) first sends its peers the buckets that they are
-    /// missing. That usually adds one round trip, and at most ten seconds.
+    /// with [`Limits`](lb/limits/struct.Limits.html) first sends its peers the buckets that they
+    /// are missing. That usually adds one round trip, and at most ten seconds.
     ///
     /// This method can be called more than once, and every call returns once the node has stopped.
     /// The stop continues if the future is dropped, and can be awaited on any executor.
@@ -193,12 +192,12 @@ impl Cluster {
     ///
     /// `socket` is the path of a Unix socket that only the processes' user can open. The old
     /// process passes on all state and the buckets of rate limits, so no write is lost. It then
-    /// refuses writes as if stopped, while reads and [tables](crate::lb) keep the last state so
+    /// refuses writes as if stopped, while reads and [tables](lb/index.html) keep the last state so
     /// that it can finish its requests. It learns of that from [`handed_over`](Self::handed_over),
     /// and should call [`stop`](Self::stop) before it exits. If the new process fails to start, the
     /// old one resumes.
     ///
-    /// If both processes have a [`Fleet`](crate::lb::Fleet), the old process continues to apply
+    /// If both processes have a [`Fleet`](lb/struct.Fleet.html), the old process continues to apply
     /// drains, and drains wait for its open requests. For that it listens at the path of `socket`,
     /// followed by `.old-` and six digits. It learns of no other change, so it keeps its last list
     /// of backends and their last health. If it does not count its requests, drains wait until it

@@ -1,9 +1,14 @@
 //! The methods of `Cluster` that open typed maps.
 
+use phalanx_proto::{
+    Error,
+    internals::{ErrorInternals, StateTypeInternals},
+    types::state::StateType,
+};
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::{Cluster, check_type};
-use crate::{Error, Map, NodeMap, StateType};
+use crate::{Map, NodeMap};
 
 /// # Maps
 ///
@@ -59,9 +64,7 @@ impl Cluster {
     fn check_map(&self, state_type: &StateType) -> Result<(), Error> {
         check_type(state_type)?;
         if state_type.is_reserved() {
-            return Err(Error::ReservedName {
-                name: state_type.to_string(),
-            });
+            return Err(Error::reserved_name(state_type));
         }
 
         self.check_kind(state_type)

@@ -2,8 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use phalanx_proto::{NodeId, NodeInfo, NodeStatus};
+
 use super::Cluster;
-use crate::{NodeId, NodeInfo, NodeStatus, driver::Core};
+use crate::driver::Core;
 
 /// # Membership queries
 ///

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use phalanx_proto::{ClusterEvent, Error, NodeId, NodeInfo, wire::limits};
+
 use super::Cluster;
-use crate::{
-    ClusterEvent, Error, EventStream, Membership, NodeId, NodeInfo, Subscription, wire::limits,
-};
+use crate::{EventStream, Membership, Subscription};
 
 /// # Members and events
 ///

@@ -28,14 +28,12 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-#[cfg(all(feature = "control", unix))]
-pub(crate) use crate::wire::limits::check_key;
+use phalanx_proto::{Error, types::state::StateType, util::display, wire::limits};
+
 use crate::{
-    Error, StateType,
     driver::{Core, Driver},
     map::OpenMaps,
-    util::{display, log_backoff::KeyedLogBackoff},
-    wire::limits,
+    util::log_backoff::KeyedLogBackoff,
 };
 
 /// A handle to one node of a cluster. Clones are cheap and refer to the same node.

@@ -1,7 +1,12 @@
 //! The methods of `Cluster` that report a node's statistics and health.
 
+use phalanx_proto::{ClusterView, NodeId};
+
 use super::Cluster;
-use crate::{ClusterView, Explanation, NodeId, Stats, driver::Core};
+use crate::{
+    driver::{Core, Explanation},
+    statistics::Stats,
+};
 
 /// # Monitoring
 impl Cluster {
@@ -52,7 +57,7 @@ impl Cluster {
         self.read(Core::view)
     }
 
-    /// Updates the [`metrics`](crate::metrics) recorder now, for instance before a scrape. A
+    /// Updates the [`metrics`](metrics/index.html) recorder now, for instance before a scrape. A
     /// running node also does so every 5 seconds.
     ///
     /// Needs the feature `metrics`.

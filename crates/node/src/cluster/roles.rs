@@ -1,12 +1,17 @@
 //! The methods of `Cluster` for roles: which nodes may write *orders*, the records of guarded
 //! types, and what blocks enforcement.
 
-use crate::{Cluster, Error, NodeId, RolesStatus, StateType, driver::Core};
+use phalanx_proto::{
+    Error, NodeId,
+    types::{roles::RolesStatus, state::StateType},
+};
+
+use crate::{Cluster, driver::Core};
 
 /// # Roles
 impl Cluster {
-    /// Returns each member's grants and setting of [`Roles`](crate::certs::Roles), and the problems
-    /// that block their enforcement.
+    /// Returns each member's grants and setting of [`Roles`](phalanx_proto::types::roles::Roles),
+    /// and the problems that block their enforcement.
     ///
     /// # Errors
     /// Returns [`Error::NotRunning`] if the node is not running.

@@ -1,7 +1,9 @@
 //! The methods of `Cluster` for its configuration and its certificates.
 
+use phalanx_proto::Error;
+
 use super::Cluster;
-use crate::{Config, Error, Identity, Updated};
+use crate::{Config, Updated, identity::Identity};
 
 /// # Settings and certificates
 impl Cluster {
@@ -71,8 +73,8 @@ impl Cluster {
     }
 
     /// Makes this running node an issuer until it stops: it enrols hosts that present a
-    /// [`Token`](crate::certs::Token), and renews their certificates. `socket` must receive the
-    /// packets for the issuer's address. Add [`Issuer::tag`](crate::certs::Issuer::tag) to the
+    /// [`Token`](crate::identity::Token), and renews their certificates. `socket` must receive the
+    /// packets for the issuer's address. Add [`Issuer::tag`](crate::identity::Issuer::tag) to the
     /// node's tags. Run two issuers, on hosts that take no public traffic.
     ///
     /// Needs the feature `authority`.
@@ -128,7 +130,7 @@ impl Cluster {
     #[cfg(feature = "authority")]
     pub fn serve_issuer(
         &self,
-        issuer: crate::Issuer,
+        issuer: crate::identity::Issuer,
         socket: std::net::UdpSocket,
     ) -> Result<(), Error> {
         self.driver().serve_issuer(issuer, socket)

@@ -3,13 +3,22 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use phalanx_proto::{
+    Error,
+    internals::WriteOptionsInternals,
+    types::{
+        drain_key,
+        state::{Holders, Options, Spread, StateType, SyncableState, Value, WriteOptions},
+    },
+    wire::limits,
+};
 use serde::Serialize;
 
 use super::{Cluster, check_type};
 use crate::driver::Confirmation;
 use crate::{
-    Error, Holders, Options, Spread, StateProvider, StateStream, StateType, SyncableState, Value,
-    WriteOptions, driver::Core, types::drain_key, wire::limits,
+    driver::{Core, StateStream},
+    types::provider::StateProvider,
 };
 
 /// # Records
@@ -36,8 +45,8 @@ impl Cluster {
     /// - The errors of [`Value::encode`].
     /// - [`Error::Forbidden`] if roles are enforced, and this node does not have the grant for the
     ///   write.
-    /// - [`Error::Unreadable`] if this node has a [table](crate::lb) and no provider for the type,
-    ///   and the table cannot read the value.
+    /// - [`Error::Unreadable`] if this node has a [table](lb/index.html) and no provider for the
+    ///   type, and the table cannot read the value.
     /// - [`Error::WrongKind`] if this node's provider or map of that name is per-node and the type
     ///   is shared, or the reverse.
     /// - [`Error::TooManyTypes`] if its type would be the 257th.
@@ -114,7 +123,7 @@ impl Cluster {
         options: impl Into<WriteOptions>,
     ) -> Result<Option<SyncableState>, Error> {
         let (state_type, key, value) = self.prepare_write(state_type.into(), key.into(), value)?;
-        self.write_checked(&state_type, &key, value, options.into().base)
+        self.write_checked(&state_type, &key, value, options.into().base())
     }
 
     /// Writes a record as [`broadcast`](Self::broadcast) does, and then waits up to `timeout` for
@@ -326,7 +335,7 @@ impl Cluster {
     /// is still in flight survives. [`Map::remove`](crate::Map::remove) has no such race.
     ///
     /// With a backend's name as the key, this also removes drain orders given through
-    /// [`lb::Drains`](crate::lb::drain::Drains).
+    /// [`lb::Drains`](lb/drain/struct.Drains.html).
     ///
     /// # Errors
     /// - The errors of [`broadcast`](Self::broadcast) for an invalid or disabled type, and for an

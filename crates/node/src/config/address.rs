@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use crate::util::display;
+use phalanx_proto::util::display;
 
 const SEED_REMEDY: &str = "use ip:port, [ipv6]:port or host:port";
 /// The maximum length of a DNS name, and of each of its labels.
@@ -13,7 +13,7 @@ const INTERFACE_LEN_MAX: usize = 15;
 
 /// A node to contact for joining the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) enum Seed {
+pub enum Seed {
     Address(SocketAddr),
     /// A name, resolved at each attempt. Includes IPv6 addresses with an interface name
     /// (`fe80::1%eth0`).

@@ -1,6 +1,6 @@
 //! Compares two configurations key by key, and identifies the changes that need a restart.
 
-use crate::ConfigChange;
+use phalanx_proto::{ConfigChange, internals::ConfigChangeInternals};
 
 use super::{Config, keys};
 
@@ -45,10 +45,9 @@ impl Config {
     }
 }
 
-impl ConfigChange {
-    pub(crate) fn needs_restart(&self) -> bool {
-        RESTART_KEYS.contains(&self.key.as_str())
-    }
+/// Whether a change takes effect only at the next start.
+pub(crate) fn needs_restart(change: &ConfigChange) -> bool {
+    RESTART_KEYS.contains(&change.key.as_str())
 }
 
 #[cfg(test)]
@@ -82,7 +81,7 @@ mod tests {
 
         let restart_changes: Vec<_> = changes
             .iter()
-            .filter(|change| change.needs_restart())
+            .filter(|change| needs_restart(change))
             .collect();
         assert_eq!(restart_changes.len(), 1, "{restart_changes:?}");
         assert_eq!(restart_changes[0].key, "zone");

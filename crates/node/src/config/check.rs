@@ -8,17 +8,19 @@ mod tests;
 mod values;
 mod warnings;
 
+use phalanx_proto::{ConfigFault, Error, NodeId};
+
 use super::{
     Config,
     address::{Advertise, Seed},
     enrolment::PendingEnrolment,
     errors::ConfigErrors,
 };
-use crate::{ConfigFault, Error, Identity, NodeId};
+use crate::identity::Identity;
 
 /// The values derived from a valid `Config`.
 #[derive(Debug)]
-pub(crate) struct CheckedConfig {
+pub struct CheckedConfig {
     /// The id: as configured, as certified, or a new UUID under a shared certificate.
     pub(crate) node_id: NodeId,
     /// `None` only if the config is not enabled, or the node has yet to enrol.
@@ -26,7 +28,7 @@ pub(crate) struct CheckedConfig {
     pub(crate) enrolment: Option<PendingEnrolment>,
     /// The zone: as configured, or else as the node's token pins it.
     pub(crate) zone: Option<String>,
-    pub(crate) seeds: Vec<Seed>,
+    pub seeds: Vec<Seed>,
     pub(crate) advertise: Option<Advertise>,
     /// Warnings to log about settings that are valid but probably unintended.
     pub(crate) warnings: Vec<String>,

@@ -5,12 +5,15 @@ use std::path::Path;
 #[cfg(feature = "authority")]
 use std::sync::Arc;
 
+use phalanx_proto::{Error, NodeId};
+
 use super::Config;
-use crate::{Error, NodeId};
 #[cfg(feature = "authority")]
 use crate::{
-    Token,
-    identity::enrolment::host_files::{EnrollingHost, needs_token},
+    identity::{
+        Token,
+        enrolment::host_files::{EnrollingHost, needs_token},
+    },
     util::clock,
 };
 
@@ -58,7 +61,7 @@ impl Config {
     /// The key and value under which errors in the token are reported.
     pub(crate) fn token_setting(&self) -> (&'static str, String) {
         match self.token_file_in_use() {
-            Some(path) => ("tls.token-file", crate::util::display::path(path)),
+            Some(path) => ("tls.token-file", phalanx_proto::util::display::path(path)),
             None => (TOKEN_VARIABLE, "…".into()),
         }
     }
@@ -96,7 +99,7 @@ impl Config {
         let instruction = if self.token.is_some() {
             format!("restart the node with it in {TOKEN_VARIABLE}")
         } else if let Some(path) = &self.token_file {
-            format!("put it into {}", crate::util::display::path(path))
+            format!("put it into {}", phalanx_proto::util::display::path(path))
         } else {
             "restart the node with its file as tls.token-file or --token-file".into()
         };

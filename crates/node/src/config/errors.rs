@@ -2,8 +2,9 @@
 
 use std::fmt::Display;
 
+use phalanx_proto::{ConfigFault, Error, internals::ConfigFaultInternals};
+
 use super::keys;
-use crate::{ConfigFault, Error};
 
 /// Adds the errors that are not yet reported, under their key or its environment variable.
 pub(crate) fn add_unreported(errors: &mut Vec<ConfigFault>, candidates: Vec<ConfigFault>) {

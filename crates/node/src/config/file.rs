@@ -2,7 +2,7 @@
 
 use std::{io::Read, path::Path};
 
-use crate::Error;
+use phalanx_proto::{Error, internals::ErrorInternals};
 
 /// The reason and a remedy, unless `path` is a regular file. Opens nothing: a FIFO would wait for
 /// its writer.

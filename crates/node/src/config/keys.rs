@@ -10,13 +10,11 @@ use std::{
     time::Duration,
 };
 
+use phalanx_proto::{internals::RolesInternals, types::roles::Roles, util::display};
 use toml::de::{DeArray, DeTable, DeValue};
 
 use super::{Config, Profile, Sign};
-use crate::{
-    Roles,
-    util::{display, parse::duration},
-};
+use crate::util::parse::duration;
 
 /// The reason why a value is refused, and a remedy.
 pub(super) type ReasonAndRemedy = (String, &'static str);
@@ -569,10 +567,6 @@ pub(super) fn unquoted(text: &str) -> &str {
 
 /// Resolves a path. `~` is the home directory, unless the literal path exists.
 #[must_use]
-#[cfg_attr(
-    not(all(feature = "control", unix)),
-    allow(unreachable_pub, reason = "`control` exports it")
-)]
 pub fn located(text: &str, directory: Option<&Path>) -> PathBuf {
     let literal_path = match directory {
         Some(directory) => directory.join(text),

@@ -6,6 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use phalanx_proto::{ConfigFault, Error, internals::ErrorInternals, util::display};
 use toml::de::{DeTable, DeValue};
 
 use super::{
@@ -20,10 +21,7 @@ use super::{
     suggestions::{distance, nearest},
     syntax::Source,
 };
-use crate::{
-    ConfigFault, Error,
-    util::{display, text},
-};
+use crate::util::text;
 
 const ENABLED: &str = "enabled";
 /// The longest configuration file that is read, in bytes.

@@ -28,12 +28,10 @@ use std::{
     time::Duration,
 };
 
+pub(crate) use self::changes::needs_restart;
+use phalanx_proto::{types::roles::Roles, util::display};
 use serde::{Deserialize, Serialize};
 
-#[cfg(all(feature = "control", unix))]
-pub use self::keys::located;
-#[cfg(all(feature = "control", unix))]
-pub(crate) use self::suggestions::distance;
 pub(crate) use self::{
     address::{Advertise, Host, Seed, is_loopback},
     check::CheckedConfig,
@@ -42,7 +40,8 @@ pub(crate) use self::{
     seeds_file::{SEEDS_FILE_LEN_MAX, parse_seeds_file},
 };
 pub use self::{changes::Updated, profile::Profile, tls::TlsConfig, tls_options::TlsOptions};
-use crate::{Identity, Roles, util::display};
+pub use self::{keys::located, suggestions::distance};
+use crate::identity::Identity;
 
 /// The settings of a node.
 ///
@@ -160,7 +159,7 @@ pub struct Config {
     /// grows even if its clock was set back. The directory is created if needed, and has files
     /// for each node id, which only their owner can read. A damaged file is quarantined; neither that
     /// nor a full disk stops the node
-    /// ([`EventKind::StateFileFault`](crate::EventKind::StateFileFault)).
+    /// ([`EventKind::StateFileFault`](phalanx_proto::EventKind::StateFileFault)).
     pub state_dir: Option<PathBuf>,
 
     /// Whether shared records are saved in `state-dir`, if there is one. Default: `true`.
@@ -297,11 +296,11 @@ pub struct Config {
     ///
     /// A signed record keeps its writer's signature when relayed. A node refuses an altered or
     /// forged record and reports its sender
-    /// ([`EventKind::RecordForged`](crate::EventKind::RecordForged)). Signing costs some 90 bytes
-    /// per record on the wire and in memory, one signature when it is first sent, and one check at
-    /// each node; see SECURITY.md for its limits. Use the same value on all nodes and restart them
-    /// together: nodes that disagree about signing a type do not synchronise it. Nodes that share a
-    /// certificate cannot sign records, since each could sign as any other.
+    /// ([`EventKind::RecordForged`](phalanx_proto::EventKind::RecordForged)). Signing costs some 90
+    /// bytes per record on the wire and in memory, one signature when it is first sent, and one
+    /// check at each node; see SECURITY.md for its limits. Use the same value on all nodes and
+    /// restart them together: nodes that disagree about signing a type do not synchronise it. Nodes
+    /// that share a certificate cannot sign records, since each could sign as any other.
     pub sign: Sign,
 
     /// The types to sign if [`sign`](Self::sign) is not `All`, such as
@@ -311,8 +310,8 @@ pub struct Config {
     /// tracked connections it dominates the cost. The notes on [`sign`](Self::sign) apply.
     pub sign_types: Vec<String>,
 
-    /// Whether only certificates with a [grant](crate::certs::Grants) may give orders. Default:
-    /// [`Roles::Off`].
+    /// Whether only certificates with a [grant](phalanx_proto::types::grants::Grants) may give
+    /// orders. Default: [`Roles::Off`].
     ///
     /// In a running cluster, first set [`Roles::Report`] on all nodes. Set [`Roles::Enforce`] once
     /// [`Cluster::roles`](crate::Cluster::roles) finds no blocker. Orders, health, circuits and
@@ -379,7 +378,8 @@ pub struct Config {
     pub tombstone_ttl: Duration,
 
     /// The size of the store beyond which this node refuses the writes of programs, with
-    /// [`Error::StoreFull`](crate::Error::StoreFull). Unit: MiB, 1 to 1,048,576. Default: 1,024.
+    /// [`Error::StoreFull`](phalanx_proto::Error::StoreFull). Unit: MiB, 1 to 1,048,576. Default:
+    /// 1,024.
     ///
     /// Each record and tombstone counts with its key, its value and 100 bytes. The node still
     /// takes all records of its peers, so it needs the memory for the highest limit of any writer.
@@ -553,3 +553,11 @@ impl Default for Config {
 
 /// The `node-id` that selects the certificate's id.
 const AUTO: &str = "auto";
+
+impl Config {
+    /// Gives a state directory to a configuration that names none.
+    pub(crate) fn set_default_state_dir(&mut self, dir: PathBuf) {
+        self.state_dir = Some(dir);
+        self.is_state_dir_default = true;
+    }
+}

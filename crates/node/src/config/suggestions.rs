@@ -107,7 +107,7 @@ fn by_spelling<'a>(name: &str, keys: &[&'a str]) -> Option<&'a str> {
 /// The edit distance, counting insertions, deletions, substitutions and adjacent swaps.
 ///
 /// Its cost is the product of both lengths, so callers truncate `from`.
-pub(crate) fn distance(from: &[char], to: &str) -> usize {
+pub fn distance(from: &[char], to: &str) -> usize {
     strsim::osa_distance(&from.iter().collect::<String>(), to)
 }
 

@@ -2,10 +2,11 @@
 
 use std::path::Path;
 
+use phalanx_proto::util::display;
 use toml::de::DeTable;
 
 use super::{Profile, errors::ConfigErrors};
-use crate::util::{display, text::line_number_at};
+use crate::util::text::line_number_at;
 
 /// The maximum number of syntax errors that are reported, since later ones often follow from the
 /// first.

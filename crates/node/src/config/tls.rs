@@ -2,12 +2,10 @@
 
 use std::{fmt, path::PathBuf, time::Duration};
 
+use phalanx_proto::util::display;
 use serde::{Deserialize, Serialize};
 
-use crate::{
-    identity::{FilePaths, Policy},
-    util::display,
-};
+use crate::identity::{FilePaths, Policy};
 
 /// The TLS settings as a [`Config`](crate::Config) stores them. `ca`, `cert` and `key` must be set
 /// together.
@@ -61,7 +59,8 @@ pub struct TlsConfig {
     ///
     /// The files are checked together. If they do not match, are not valid now, or name another
     /// node, the current identity stays in use, and
-    /// [`EventKind::IdentityReloadFailed`](crate::EventKind::IdentityReloadFailed) says why.
+    /// [`EventKind::IdentityReloadFailed`](phalanx_proto::EventKind::IdentityReloadFailed) says
+    /// why.
     pub watch: bool,
 
     /// The time between checks of watched files. Unit: whole milliseconds, 100 to a day. Default:

@@ -2,12 +2,10 @@
 
 use std::time::Duration;
 
+use phalanx_proto::proto::{self, Now, Time};
 use tokio::time::Instant;
 
-use crate::{
-    proto::{self, Now, Time},
-    util::clock::{monotonic, time_asleep, wall_now},
-};
+use crate::util::clock::{monotonic, time_asleep, wall_now};
 
 /// The clock of one run. The core's `Time` is zero at its creation.
 ///
@@ -55,7 +53,7 @@ impl CoreClock {
 }
 
 /// The test runtime with paused time, if this thread's clusters use the in-memory network.
-pub(crate) fn paused_runtime() -> Option<tokio::runtime::Handle> {
+pub fn paused_runtime() -> Option<tokio::runtime::Handle> {
     #[cfg(any(test, feature = "testing"))]
     if crate::net::memory::current().is_some() {
         return tokio::runtime::Handle::try_current().ok();

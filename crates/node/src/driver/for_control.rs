@@ -2,6 +2,12 @@
 
 use std::sync::Arc;
 
+use phalanx_proto::{
+    ClusterEvent,
+    internals::StateTypeInternals,
+    types::state::{StateType, SyncableState},
+};
+
 use super::{
     Driver, StateStream, Subscription,
     delivery::{
@@ -9,7 +15,6 @@ use super::{
         change_queue::ChangeReader,
     },
 };
-use crate::{ClusterEvent, StateType, SyncableState};
 
 /// The most changes that wait for a client. A stalled client then costs about 7 MB, beside the
 /// values.
@@ -18,7 +23,7 @@ const CLIENT_QUEUE_CAPACITY_MAX: usize = 16_384;
 impl Driver {
     /// Watches a type for a client that discards its copy after `Lagged`, and lists the type again.
     /// Up to the number of records, it is cheaper to queue the changes.
-    pub(crate) fn watch_for_client(self: &Arc<Self>, state_type: &StateType) -> StateStream {
+    pub fn watch_for_client(self: &Arc<Self>, state_type: &StateType) -> StateStream {
         let size = self.read_core(|core| core.as_store().size_of(state_type));
         let record_count = size.unwrap_or_default().records;
         let capacity = record_count.clamp(DEFAULT_QUEUE_CAPACITY, CLIENT_QUEUE_CAPACITY_MAX);
@@ -27,7 +32,7 @@ impl Driver {
     }
 
     /// Returns the type, or its other kind (shared or per-node) if only that has records.
-    pub(crate) fn stored_kind_of(&self, state_type: StateType) -> StateType {
+    pub fn stored_kind_of(&self, state_type: StateType) -> StateType {
         let other_kind = state_type.with_other_kind();
         let has_only_other_kind = self.read_core(|core| {
             let store = core.as_store();
@@ -42,13 +47,13 @@ impl Driver {
     }
 
     /// The visible records under a key. A per-node type has one for each source.
-    pub(crate) fn records_under(&self, state_type: &StateType, key: &str) -> Vec<SyncableState> {
+    pub fn records_under(&self, state_type: &StateType, key: &str) -> Vec<SyncableState> {
         self.read_core(|core| core.records_under(state_type, key))
             .unwrap_or_default()
     }
 
     /// The store's size in percent of its limit, and a description of its largest types.
-    pub(crate) fn store_usage(&self) -> Option<(usize, String)> {
+    pub fn store_usage(&self) -> Option<(usize, String)> {
         self.read_core(|core| {
             let store = core.as_store();
             let percent = store.total_size() / (store.size_limit() / 100);
@@ -56,7 +61,7 @@ impl Driver {
         })
     }
 
-    pub(crate) fn subscribe_without_records(
+    pub fn subscribe_without_records(
         &self,
         callback: Box<dyn Fn(&ClusterEvent) + Send + Sync>,
     ) -> Subscription {
@@ -65,7 +70,7 @@ impl Driver {
             .spawn_callback(callback)
     }
 
-    pub(crate) fn arrivals(&self) -> &ArrivalTimes {
+    pub fn arrivals(&self) -> &ArrivalTimes {
         &self.arrivals
     }
 }

@@ -19,12 +19,12 @@
 //!    `enrolment`, `last_seen`, `transitions`, `participant`, `arrivals` and the other fields of
 //!    `Running`
 
-pub(crate) mod core_clock;
+pub mod core_clock;
 mod delivery;
-pub(crate) mod discovery;
+pub mod discovery;
 #[cfg(all(feature = "control", unix))]
 mod for_control;
-pub(crate) mod identity;
+pub mod identity;
 mod lifecycle;
 mod monitoring;
 mod persistence;
@@ -50,17 +50,49 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+/// The only type of the core that tables see. They reach the core through `table_access`.
+pub use phalanx_proto::proto::Presence;
+/// The core's types, for `Cluster` and the maps. A `SendLane` is the send priority of a write.
+pub(crate) use phalanx_proto::proto::{
+    Protocol as Core,
+    store::{SendLane, is_worth_prolonging},
+};
+use phalanx_proto::{
+    ClusterEvent, Error, NodeId, NodeInfo, Status,
+    proto::{self, Now, Protocol, store::lamport::Lamport},
+    types::{error::OneLine, node::stopped_node, state::StateType},
+};
 use tokio::time::Instant;
 
-pub(crate) use self::delivery::direct::HandlerFuture;
+pub(crate) use self::{
+    delivery::map_queue::{MapInput, MapQueue, MapReader, QueuedBatch},
+    running::confirmations::Confirmation,
+    yielding::StreamBudget,
+};
 #[cfg(all(feature = "control", unix))]
-pub(crate) use self::delivery::operator_writes::for_operator;
-#[cfg(all(feature = "control", unix))]
-pub(crate) use self::persistence::orders::LastOrders;
+pub use self::{delivery::operator_writes::for_operator, persistence::orders::LastOrders};
+pub use self::{
+    delivery::{
+        arrival_times::ArrivalTimes,
+        change_queue::TableInput,
+        direct::{DirectMessage, DirectMessages, HandlerFuture},
+        events::{EventStream, Publishable, SubscriberStream, Subscribers, Subscription},
+        threads::Threads,
+        watchers::StateStream,
+    },
+    lifecycle::{
+        participant::{LifecycleReply, LifecycleRequest, LifecycleRequests},
+        transitions::{Transition, TransitionListener},
+    },
+    results::{CloseInfo, Explanation, Started, Synced},
+    running::Fallback,
+    table_access::{MemberValues, RecordEditor},
+    table_types::{ANY_RECORD, RecordCheck},
+};
 use self::{
     delivery::{
-        arrival_times::ArrivalTimes, direct::Channels, providers::Providers,
-        vanished_records::LastSeenRecords, watchers::Watchers,
+        direct::Channels, providers::Providers, vanished_records::LastSeenRecords,
+        watchers::Watchers,
     },
     discovery::{first_round::SeedSources, known_peers::KnownPeers},
     identity::{file_polling::PolledFiles, reload::Renewals},
@@ -70,42 +102,9 @@ use self::{
     },
     running::Running,
 };
-pub(crate) use self::{
-    delivery::{
-        change_queue::TableInput,
-        events::{Publishable, SubscriberStream, Subscribers},
-        map_queue::{MapInput, MapQueue, MapReader, QueuedBatch},
-        threads::Threads,
-    },
-    lifecycle::{
-        participant::{LifecycleReply, LifecycleRequest, LifecycleRequests},
-        transitions::{Transition, TransitionListener},
-    },
-    running::{Fallback, confirmations::Confirmation},
-    table_access::{MemberValues, RecordEditor},
-    table_types::{ANY_RECORD, RecordCheck},
-    yielding::StreamBudget,
-};
-pub use self::{
-    delivery::{
-        direct::{DirectMessage, DirectMessages},
-        events::{EventStream, Subscription},
-        watchers::StateStream,
-    },
-    results::{CloseInfo, Explanation, Started, Synced},
-};
-/// The core's types, for `Cluster` and the maps. Tables use `table_access`. A `SendLane` is the
-/// send priority of a write.
-pub(crate) use crate::proto::{
-    Presence, Protocol as Core,
-    store::{SendLane, is_worth_prolonging},
-};
 use crate::{
-    ClusterEvent, Config, Error, Identity, Membership, NodeId, NodeInfo, NodeStatus, StateType,
-    Status,
-    identity::Policy,
-    proto::{self, Now, Protocol, store::lamport::Lamport},
-    types::error::OneLine,
+    Config, Membership,
+    identity::{Identity, Policy},
     util::{clock, sync::lock},
 };
 
@@ -114,7 +113,7 @@ const FIRST_ROUND_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a stop waits for a provider's last call, and for a write of the state file.
 const QUIESCE_TIMEOUT: Duration = Duration::from_millis(500);
 
-pub(crate) struct Driver {
+pub struct Driver {
     node_id: NodeId,
     setup: RwLock<Arc<Setup>>,
     /// Serialises changes of settings. A start holds it from reading them until its run accepts
@@ -171,11 +170,11 @@ struct Settings {
 }
 
 impl Driver {
-    pub(crate) fn new(config: Config) -> Result<Arc<Self>, Error> {
+    pub fn new(config: Config) -> Result<Arc<Self>, Error> {
         let config = config.with_default_files();
         let checked = config.check()?;
         for warning in &checked.warnings {
-            tracing::warn!("{}", OneLine(warning));
+            tracing::warn!(target: "phalanx::driver", "{}", OneLine(warning));
         }
 
         let settings = Settings {
@@ -237,7 +236,7 @@ impl Driver {
 
     // Reading.
 
-    pub(crate) fn status(&self) -> Status {
+    pub fn status(&self) -> Status {
         self.lifecycle.status()
     }
 
@@ -250,20 +249,20 @@ impl Driver {
         self.lifecycle.running_flag()
     }
 
-    pub(crate) fn is_enabled(&self) -> bool {
+    pub fn is_enabled(&self) -> bool {
         self.setup().config.enabled
     }
 
     /// Whether the status is `Running`, but the runtime does not run the node's tasks.
-    pub(crate) fn is_stalled(&self) -> bool {
+    pub fn is_stalled(&self) -> bool {
         self.run().is_some_and(|run| run.is_stalled())
     }
 
-    pub(crate) fn node_id(&self) -> NodeId {
+    pub fn node_id(&self) -> NodeId {
         self.node_id.clone()
     }
 
-    pub(crate) fn identity(&self) -> Option<Identity> {
+    pub fn identity(&self) -> Option<Identity> {
         lock(&self.settings).identity.clone()
     }
 
@@ -273,7 +272,7 @@ impl Driver {
     }
 
     /// The id of the run that answers reads.
-    pub(crate) fn run_id(&self) -> Option<u64> {
+    pub fn run_id(&self) -> Option<u64> {
         self.lifecycle.readable().map(|run| run.run_id)
     }
 
@@ -283,7 +282,7 @@ impl Driver {
 
     /// The members whose tags match, each with the time of its last change; `None` if the node is
     /// not running.
-    pub(crate) fn presences(
+    pub fn presences(
         &self,
         matches_tags: impl Fn(&BTreeMap<String, String>) -> bool,
     ) -> Option<Vec<(NodeId, Presence, Instant)>> {
@@ -295,7 +294,13 @@ impl Driver {
         self.lifecycle.readable()?.read_core(read)
     }
 
-    pub(crate) fn local_node(&self) -> NodeInfo {
+    /// Runs a test's code while the core is locked; `None` if the node is not running.
+    #[cfg(feature = "test-hooks")]
+    pub fn while_core_is_locked<R>(&self, run: impl FnOnce() -> R) -> Option<R> {
+        self.read_core(|_| run())
+    }
+
+    pub fn local_node(&self) -> NodeInfo {
         if let Some(node) = self.read_core(Protocol::local_node) {
             return node;
         }
@@ -304,22 +309,13 @@ impl Driver {
         let tags = lock(&self.settings).tags.clone();
         let identity = self.identity();
 
-        NodeInfo {
-            node_id: self.node_id(),
-            address: setup.config.bind_socket_address(),
-            incarnation: 0,
-            epoch: 0,
-            status: NodeStatus::Left,
-            join_time: self.created_at,
-            last_seen: self.created_at,
-            last_probe: None,
-            reached_through: None,
-            zone: setup.config.zone.clone(),
-            tags,
-            rtt: None,
-            certificate_end: identity.as_ref().map(Identity::not_after),
-            renew_by: identity.as_ref().map(Identity::renew_by),
-        }
+        let address = setup.config.bind_socket_address();
+        let mut node = stopped_node(self.node_id(), address, self.created_at);
+        node.zone.clone_from(&setup.config.zone);
+        node.tags = tags;
+        node.certificate_end = identity.as_ref().map(Identity::not_after);
+        node.renew_by = identity.as_ref().map(Identity::renew_by);
+        node
     }
 
     pub(crate) fn explain(&self, node: &NodeId) -> Option<Explanation> {

@@ -2,11 +2,10 @@
 
 use std::{fmt, net::SocketAddr, time::SystemTime};
 
+use phalanx_proto::{NodeId, NodeInfo, NodeStatus, proto::MemberExplanation};
 use serde::{Deserialize, Serialize};
 
-use crate::{
-    NodeId, NodeInfo, NodeStatus, identity, net::ConnectionInfo, proto::MemberExplanation,
-};
+use crate::{identity, net::ConnectionInfo};
 
 /// The result of [`Cluster::start`](crate::Cluster::start).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

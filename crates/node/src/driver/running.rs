@@ -24,6 +24,12 @@ use std::{
     },
 };
 
+use phalanx_proto::{
+    NodeId,
+    proto::{Now, Protocol, ProtocolConfig, Time, revocation_lists::List},
+    types::state::Holders,
+    util::small_map::SmallMap,
+};
 use tokio::{
     runtime::Handle,
     sync::{Notify, mpsc, oneshot, watch},
@@ -32,7 +38,6 @@ use tokio::{
 };
 
 use crate::{
-    Holders, NodeId,
     driver::{
         Driver, Presence,
         core_clock::CoreClock,
@@ -45,11 +50,7 @@ use crate::{
         yielding::WorkBudget,
     },
     net::Transport,
-    proto::{Now, Protocol, ProtocolConfig, Time, revocation_lists::List},
-    util::{
-        clock, log_backoff::LogBackoff, small_map::SmallMap, step_lock::StepLock, sync::lock,
-        task::boxed,
-    },
+    util::{clock, log_backoff::LogBackoff, step_lock::StepLock, sync::lock, task::boxed},
 };
 
 #[cfg(feature = "metrics")]
@@ -57,7 +58,7 @@ use crate::{driver::monitoring::metrics_report::QueueReading, metrics::Meter};
 
 /// The state that an unsynced node serves from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Fallback {
+pub enum Fallback {
     /// The state was complete when it was saved. The cluster may have changed since.
     Saved,
     /// The state was inherited from the previous process, which served from it.
@@ -158,7 +159,7 @@ struct Core {
     is_sealed: bool,
     /// The peak length of each protocol queue since the last report.
     #[cfg(feature = "metrics")]
-    peak_queue_lens: [usize; crate::proto::QUEUE_COUNT],
+    peak_queue_lens: [usize; phalanx_proto::proto::QUEUE_COUNT],
 }
 
 impl Running {

@@ -6,21 +6,23 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::Driver;
-use crate::{
-    ClusterView, Error, NodeId, NodeStatus, Options, StateChange, StateType, SyncableState, Value,
+use phalanx_proto::{
+    ClusterView, Error, NodeId, NodeStatus,
     proto::{Now, Presence, Protocol},
+    types::state::{Options, StateChange, StateType, SyncableState, Value},
 };
 
+use super::Driver;
+
 /// Each node's value under one key of a per-node type, and the membership at the same moment.
-pub(crate) struct MemberValues {
-    pub(crate) values: BTreeMap<NodeId, Value>,
-    pub(crate) members: BTreeMap<NodeId, Presence>,
+pub struct MemberValues {
+    pub values: BTreeMap<NodeId, Value>,
+    pub members: BTreeMap<NodeId, Presence>,
     /// The members whose tags match.
-    pub(crate) matching: BTreeMap<NodeId, Presence>,
+    pub matching: BTreeMap<NodeId, Presence>,
     /// The writers of `values` that this node reaches only through another member.
-    pub(crate) indirect: BTreeSet<NodeId>,
-    pub(crate) is_synced: bool,
+    pub indirect: BTreeSet<NodeId>,
+    pub is_synced: bool,
 }
 
 impl MemberValues {
@@ -64,39 +66,38 @@ impl MemberValues {
 
 /// Reads.
 impl Driver {
-    pub(crate) fn is_synced(&self) -> bool {
+    pub fn is_synced(&self) -> bool {
         self.read_core(Protocol::is_synced) == Some(true)
     }
 
-    #[cfg(feature = "agent")]
-    pub(crate) fn is_expecting_state(&self) -> bool {
+    pub fn is_expecting_state(&self) -> bool {
         self.read_core(Protocol::is_expecting_state) == Some(true)
     }
 
-    pub(crate) fn cluster_view(&self) -> Option<ClusterView> {
+    pub fn cluster_view(&self) -> Option<ClusterView> {
         self.read_core(Protocol::view)
     }
 
     /// Whether the node is running, and knows no other member in any status.
-    pub(crate) fn is_alone(&self) -> bool {
+    pub fn is_alone(&self) -> bool {
         let member_count = self.read_core(|protocol| protocol.nodes().len());
         member_count == Some(1) // the count includes this node
     }
 
     /// The reason why no direct answer can come from a node, if the membership knows one.
-    pub(crate) fn unreachable_reason(&self, node: &NodeId) -> Option<String> {
+    pub fn unreachable_reason(&self, node: &NodeId) -> Option<String> {
         self.read_core(|protocol| unreachable_reason(protocol, node))
             .flatten()
     }
 
     #[cfg(feature = "metrics")]
-    pub(crate) fn record_counts(&self) -> Option<BTreeMap<StateType, usize>> {
+    pub fn record_counts(&self) -> Option<BTreeMap<StateType, usize>> {
         self.read_core(Protocol::state_types)
     }
 
     /// The record or the tombstone under a key.
     #[cfg(all(feature = "control", unix))]
-    pub(crate) fn last_write(&self, state_type: &StateType, key: &str) -> Option<SyncableState> {
+    pub fn last_write(&self, state_type: &StateType, key: &str) -> Option<SyncableState> {
         self.read_core(|protocol| protocol.as_store().last_write(state_type, key))
             .flatten()
     }
@@ -104,7 +105,7 @@ impl Driver {
     /// Drops the changes of this node's own records in per-node types that a later write has
     /// undone: puts of records that the store no longer has, and removals of records that it has
     /// again.
-    pub(crate) fn drop_undone_local_changes(&self, changes: &mut Vec<(StateChange, u64)>) {
+    pub fn drop_undone_local_changes(&self, changes: &mut Vec<(StateChange, u64)>) {
         let has_local_change = changes
             .iter()
             .any(|(change, _)| self.own_per_node_record(change).is_some());
@@ -150,7 +151,7 @@ impl Driver {
         is_own.then_some(record)
     }
 
-    pub(crate) fn member_values(
+    pub fn member_values(
         &self,
         state_type: &StateType,
         key: &str,
@@ -177,11 +178,11 @@ fn unreachable_reason(protocol: &Protocol, node: &NodeId) -> Option<String> {
 /// Writes.
 impl Driver {
     /// Fails if this node's certificate does not allow it to write the type.
-    pub(crate) fn check_grant(&self, state_type: &StateType) -> Option<Result<(), Error>> {
+    pub fn check_grant(&self, state_type: &StateType) -> Option<Result<(), Error>> {
         self.command(|protocol, now| protocol.check_grant(state_type, now))
     }
 
-    pub(crate) fn write_record(
+    pub fn write_record(
         &self,
         state_type: &StateType,
         key: &str,
@@ -192,7 +193,7 @@ impl Driver {
     }
 
     /// Writes a record, and removes those under the `old` keys in the same step.
-    pub(crate) fn replace_records(
+    pub fn replace_records(
         &self,
         state_type: &StateType,
         old: &[String],
@@ -203,7 +204,7 @@ impl Driver {
     }
 
     /// Removes a record, if there is one. Fails without the grant for its type.
-    pub(crate) fn remove_record(
+    pub fn remove_record(
         &self,
         state_type: &StateType,
         key: &str,
@@ -216,38 +217,35 @@ impl Driver {
 
     /// Runs `edit` under the core's lock, so that no peer's record comes between its reads and its
     /// writes.
-    pub(crate) fn edit_records<R>(
-        &self,
-        edit: impl FnOnce(&mut RecordEditor<'_>) -> R,
-    ) -> Option<R> {
+    pub fn edit_records<R>(&self, edit: impl FnOnce(&mut RecordEditor<'_>) -> R) -> Option<R> {
         self.command(|protocol, now| edit(&mut RecordEditor { protocol, now }))
     }
 }
 
 /// Access to the records during one step of the core.
-pub(crate) struct RecordEditor<'a> {
+pub struct RecordEditor<'a> {
     protocol: &'a mut Protocol,
     now: Now,
 }
 
 impl RecordEditor<'_> {
-    pub(crate) fn check_grant(&self, state_type: &StateType) -> Result<(), Error> {
+    pub fn check_grant(&self, state_type: &StateType) -> Result<(), Error> {
         self.protocol.check_grant(state_type, self.now)
     }
 
     /// The record or the tombstone under a key.
-    pub(crate) fn last_write(&self, state_type: &StateType, key: &str) -> Option<SyncableState> {
+    pub fn last_write(&self, state_type: &StateType, key: &str) -> Option<SyncableState> {
         self.protocol.as_store().last_write(state_type, key)
     }
 
     /// A version for a write that is to win over `version`, which was found in `record`.
-    pub(crate) fn version_above(&self, version: u64, record: Option<&SyncableState>) -> u64 {
+    pub fn version_above(&self, version: u64, record: Option<&SyncableState>) -> u64 {
         self.protocol.version_above(version, record, self.now)
     }
 
     /// Writes a record with the given version, or else with the clock's next one. `None` if the
     /// stored record wins.
-    pub(crate) fn write(
+    pub fn write(
         &mut self,
         state_type: &StateType,
         key: &str,
@@ -264,7 +262,7 @@ impl RecordEditor<'_> {
         Ok(Some(record))
     }
 
-    pub(crate) fn remove(&mut self, state_type: &StateType, key: &str) -> Option<SyncableState> {
+    pub fn remove(&mut self, state_type: &StateType, key: &str) -> Option<SyncableState> {
         self.protocol.remove(state_type, key, self.now)
     }
 }

@@ -1,18 +1,23 @@
 //! Reserves types for the tables that are attached to a node, and lets each table validate the
 //! application's writes to them.
 
+use phalanx_proto::{
+    Error,
+    types::state::{StateType, Value},
+};
+
 use super::Driver;
-use crate::{Error, StateType, Value, util::sync::lock};
+use crate::util::sync::lock;
 
 /// Refuses a key and a value that a table could not read.
-pub(crate) type RecordCheck = fn(&StateType, &str, &Value) -> Result<(), Error>;
+pub type RecordCheck = fn(&StateType, &str, &Value) -> Result<(), Error>;
 
 /// The check of a table that refuses nothing.
-pub(crate) const ANY_RECORD: RecordCheck = |_, _, _| Ok(());
+pub const ANY_RECORD: RecordCheck = |_, _, _| Ok(());
 
 impl Driver {
     /// Reserves types for one table.
-    pub(crate) fn attach(&self, types: &[StateType], check: RecordCheck) -> Result<(), Error> {
+    pub fn attach(&self, types: &[StateType], check: RecordCheck) -> Result<(), Error> {
         let mut tables = lock(&self.tables);
         let reserved_type = types
             .iter()
@@ -29,13 +34,13 @@ impl Driver {
         Ok(())
     }
 
-    pub(crate) fn detach(&self, types: &[StateType]) {
+    pub fn detach(&self, types: &[StateType]) {
         lock(&self.tables).retain(|state_type, _| !types.contains(state_type));
     }
 
     /// Refuses a value that a table attached to this node could not read. Without a table, or with
     /// a provider of its own, the application decides on the format.
-    pub(crate) fn check_for_table(
+    pub fn check_for_table(
         &self,
         state_type: &StateType,
         key: &str,

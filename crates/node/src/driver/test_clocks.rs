@@ -4,10 +4,12 @@
 use std::cell::RefCell;
 use std::sync::{Arc, Mutex, Weak};
 
+use phalanx_proto::proto::{
+    store::lamport::{self, Lamport},
+    time::{millis, wall_ms},
+};
 use tokio::{runtime::Handle, time::Instant};
 
-use crate::proto::store::lamport::{self, Lamport};
-use crate::proto::time::{millis, wall_ms};
 use crate::util::{clock, sync::lock};
 
 /// The maximum number of milliseconds that one call of `advance` adds. The clock cannot run more

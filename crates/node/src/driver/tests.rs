@@ -6,6 +6,7 @@ mod costs;
 mod founding;
 mod links;
 mod long_jobs;
+mod signed_vectors;
 mod signing_queue;
 
 use std::{
@@ -17,11 +18,16 @@ use std::{
 };
 
 use futures_util::{FutureExt, StreamExt};
+use phalanx_proto::{
+    Error, NodeId, NodeStatus,
+    types::state::{StateChange, StateType, SyncableState},
+};
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    Authority, Cluster, Config, Error, Identity, NodeId, NodeStatus, SignatureScheme, SigningKey,
-    StateChange, StateStream, StateType, SyncableState, Validity,
+    Cluster, Config,
+    driver::StateStream,
+    identity::{Authority, Identity, SignatureScheme, SigningKey, Validity},
     net::memory::{self, LinkConditions, Network},
     util::{clock, sync::lock},
 };
@@ -181,7 +187,7 @@ fn next_epoch(node: &Cluster, saved_epoch: u64) -> u64 {
 #[tokio::test(start_paused = true)]
 async fn an_epoch_exceeds_the_saved_one_unless_peers_would_refuse_that() {
     let node = test_env(LinkConditions::default()).node(1).await;
-    let now = crate::proto::time::wall_ms(clock::wall_now());
+    let now = phalanx_proto::proto::time::wall_ms(clock::wall_now());
     let in_a_minute = now + MINUTE_MS;
     let in_an_hour = now + HOUR_MS;
     let in_two_days = now + 48 * HOUR_MS;
@@ -203,7 +209,7 @@ async fn an_epoch_exceeds_the_saved_one_unless_peers_would_refuse_that() {
 #[tokio::test(start_paused = true)]
 async fn runs_that_start_from_one_saved_epoch_ahead_of_the_clock_get_random_epochs() {
     let node = test_env(LinkConditions::default()).node(1).await;
-    let saved_epoch = crate::proto::time::wall_ms(clock::wall_now()) + HOUR_MS;
+    let saved_epoch = phalanx_proto::proto::time::wall_ms(clock::wall_now()) + HOUR_MS;
 
     let mut epochs = Vec::new();
     for _ in 0..8 {
@@ -234,6 +240,7 @@ fn apply_changes(
                 _ = copy.remove(&old.key);
             }
             lagged @ StateChange::Lagged { .. } => panic!("{lagged:?}"),
+            other => panic!("an unknown change: {other:?}"),
         }
     }
 }
@@ -478,9 +485,9 @@ async fn take_over_does_not_replace_a_file_that_is_not_a_socket() {
 #[cfg(feature = "metrics")]
 mod recorded {
     use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusRecorder};
+    use phalanx_proto::ClusterView;
 
     use super::*;
-    use crate::ClusterView;
 
     /// Reads a gauge. `series` is its name and its labels, without the closing brace.
     fn gauge(recorder: &PrometheusRecorder, node: &Cluster, series: &str) -> usize {

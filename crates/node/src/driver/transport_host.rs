@@ -7,18 +7,24 @@ use std::{
 };
 
 use bytes::Bytes;
-
-use crate::{
+use phalanx_proto::{
     Error, NodeId,
-    driver::{CloseInfo, delivery::direct, running::Running, running::last_writes},
-    net::{BodyHandler, Closed, ConnectionInfo, HostWork, Reply, SendMode, TransportHost},
     proto::{Now, Protocol, SignedRecords, VerifiedSignatures},
     types::error::OneLine,
-    util::{clock, sync::lock},
     wire::{
         AdmissionDecision, CloseCode, StreamEvent, StreamId,
         hello::{Introduction, VERSION_MAX, VERSION_MIN},
     },
+};
+
+use crate::{
+    driver::{
+        CloseInfo,
+        delivery::direct,
+        running::{Running, last_writes},
+    },
+    net::{BodyHandler, Closed, ConnectionInfo, HostWork, Reply, SendMode, TransportHost},
+    util::{clock, sync::lock},
 };
 
 /// The length from which a packet counts as a step of a long job, and lets other threads take the
@@ -198,6 +204,7 @@ impl TransportHost for RunHost {
         let Some(run) = self.run() else { return };
 
         tracing::debug!(
+            target: "phalanx::driver::transport_host",
             %peer,
             %address,
             error = %OneLine(error),
@@ -302,6 +309,7 @@ impl TransportHost for RunHost {
             run.step(|protocol, now| protocol.report_duplicate_id(node, reason, now));
         if is_first_report == Some(true) {
             tracing::warn!(
+                target: "phalanx::driver::transport_host",
                 %node,
                 reason,
                 advice = "stop one; if you started only one, revoke its certificate",

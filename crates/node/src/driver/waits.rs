@@ -7,13 +7,13 @@ use std::{
     time::Duration,
 };
 
+use phalanx_proto::Error;
 use tokio::{
     runtime::Handle,
     time::{sleep, timeout},
 };
 
 use crate::{
-    Error,
     config::Seed,
     driver::{Driver, Synced, discovery::seeds},
     util::{sync::lock, task::boxed},
@@ -21,7 +21,7 @@ use crate::{
 
 impl Driver {
     /// Whether the core is synced, and its readers have applied that state.
-    pub(crate) fn has_applied_sync(&self) -> bool {
+    pub fn has_applied_sync(&self) -> bool {
         self.lifecycle.is_synced()
     }
 
@@ -55,7 +55,7 @@ impl Driver {
     ///
     /// Runs on the node's runtime, since the caller may be on another or on none. `future` makes no
     /// progress after the return, so the caller can determine how far it got.
-    pub(crate) async fn wait_with_timeout<R: Send + 'static>(
+    pub async fn wait_with_timeout<R: Send + 'static>(
         &self,
         time_limit: Duration,
         future: impl Future<Output = R> + Send + 'static,
@@ -88,10 +88,7 @@ impl Driver {
 
     /// A timer for a caller that may be on any executor. It runs on the node's runtime, or else on
     /// the caller's; without either it never ends.
-    pub(crate) fn timer(
-        driver: Option<&Self>,
-        time_limit: Duration,
-    ) -> impl Future<Output = ()> + use<> {
+    pub fn timer(driver: Option<&Self>, time_limit: Duration) -> impl Future<Output = ()> + use<> {
         let node_runtime = driver.and_then(Self::run).map(|run| run.runtime.clone());
         async move {
             let runtime = node_runtime.or_else(|| Handle::try_current().ok());

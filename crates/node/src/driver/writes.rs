@@ -10,13 +10,14 @@ use std::{
     vec,
 };
 
+use phalanx_proto::{
+    Error,
+    proto::{Now, Protocol, store::Store},
+    types::state::{StateType, SyncableState},
+};
 use tokio::{sync::watch, task::yield_now};
 
-use crate::{
-    Error, StateType, SyncableState,
-    driver::Driver,
-    proto::{Now, Protocol, store::Store},
-};
+use crate::driver::Driver;
 
 /// The number of records of a long batch that are written per lock acquisition.
 const SLICE_LEN: usize = 512;

@@ -9,6 +9,7 @@ use std::{
     time::SystemTime,
 };
 
+use phalanx_proto::{Error, internals::GrantsInternals, types::grants::Grants};
 use rustls::pki_types::{CertificateDer, TrustAnchor, UnixTime};
 use tokio::sync::Notify;
 use webpki::VerifiedPath;
@@ -22,10 +23,7 @@ use super::{
     pem,
     x509::{self, ParsedCertificate, unix_time},
 };
-use crate::{
-    Error, Grants,
-    util::{clock, sync::lock},
-};
+use crate::util::{clock, sync::lock};
 
 /// The maximum number of intermediate authorities learned from peers: far more than a cluster has.
 pub(super) const PEER_INTERMEDIATES_MAX: usize = 64;

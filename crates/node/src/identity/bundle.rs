@@ -5,6 +5,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use phalanx_proto::Error;
 use siphasher::sip128::{Hasher128, SipHasher13};
 use zeroize::Zeroizing;
 
@@ -12,7 +13,6 @@ use super::{
     Identity, Labels, NameRule,
     file::{self, CRL_LEN_MAX, PEM_LEN_MAX, file_label},
 };
-use crate::Error;
 
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct FilePaths {

@@ -5,6 +5,7 @@
 
 use std::{cell::RefCell, sync::Arc, time::SystemTime};
 
+use phalanx_proto::types::grants::Grants;
 use rustls::pki_types::CertificateDer;
 use webpki::{EndEntityCert, KeyUsage, VerifiedPath};
 
@@ -15,7 +16,6 @@ use super::{
     crypto::provider,
     x509::{self, ParsedCertificate, unix_time},
 };
-use crate::Grants;
 
 /// The grants of all paths of a chain that were valid at any time.
 #[derive(Default)]
@@ -30,7 +30,7 @@ impl Identity {
     /// have. A certificate that nodes share has none. Expiry and revocation are ignored.
     ///
     /// # Examples
-    /// See [`Authority::issue_granted`](crate::certs::Authority::issue_granted).
+    /// See [`Authority::issue_granted`](crate::identity::Authority::issue_granted).
     #[must_use]
     pub fn grants(&self) -> Grants {
         if self.node_id().is_none() || self.named_grants().is_empty() {

@@ -2,6 +2,8 @@
 
 use std::time::SystemTime;
 
+use phalanx_proto::Error;
+
 use super::{
     ALLOW_ISSUERS_REMEDY, ActiveCrl, Identity, Policy, Rejection, RejectionKind, Role, Trust,
     constraints, crl,
@@ -9,7 +11,6 @@ use super::{
     invalid_intermediate,
     x509::{self, ParsedCertificate},
 };
-use crate::Error;
 
 impl Identity {
     /// A warning for each revocation list whose issuer is unknown, and for grants without effect.

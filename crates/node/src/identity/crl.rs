@@ -11,6 +11,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use phalanx_proto::{Error, util::small_map::SmallMap};
 use rustls::pki_types::CertificateRevocationListDer;
 use siphasher::sip::SipHasher13;
 use webpki::BorrowedCertRevocationList;
@@ -21,10 +22,7 @@ use super::{
     subject_attributes::EnrolmentOrigin,
     x509::{self, ParsedCertificate, ParsedCrl, Scope},
 };
-use crate::{
-    Error,
-    util::{small_map::SmallMap, sync::lock},
-};
+use crate::util::sync::lock;
 
 /// The bits of an issuer id that distinguish its lists of different scopes.
 const SCOPE_MASK: u64 = 0xff_ffff;
@@ -33,7 +31,7 @@ const SIGNATURE_CACHE_MAX: usize = 64;
 
 /// A parsed revocation list.
 #[derive(Debug)]
-pub(crate) struct RevocationList {
+pub struct RevocationList {
     der: Bytes,
     /// The issuer's name in DER, and its key identifier.
     issuer: Vec<u8>,
@@ -94,7 +92,7 @@ impl RevocationList {
         }
     }
 
-    pub(crate) fn der(&self) -> &Bytes {
+    pub fn der(&self) -> &Bytes {
         &self.der
     }
 
@@ -315,7 +313,7 @@ pub(super) fn belongs_to_issuer(list_id: u64, issuer_id: u64) -> bool {
 
 /// A list that is in use, as reported to operators and peers.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct ActiveCrl {
+pub struct ActiveCrl {
     pub(crate) issuer: u64,
     /// The id of the issuer's lists of this scope.
     pub(crate) scope_id: u64,

@@ -4,10 +4,10 @@
 use std::{sync::Arc, time::SystemTime};
 
 use arc_swap::{ArcSwap, Guard};
+use phalanx_proto::Error;
 use rustls::sign::CertifiedKey;
 
 use super::{Identity, Policy, Signer, Trust, authorities::NewAuthorities};
-use crate::Error;
 
 /// An identity, prepared for handshakes and signing.
 pub(crate) struct Credentials {

@@ -3,6 +3,7 @@
 
 use std::path::Path;
 
+use phalanx_proto::{Error, util::display};
 use rustls::pki_types::CertificateDer;
 use zeroize::Zeroizing;
 
@@ -12,7 +13,6 @@ use super::{
     file::{self, CRL_LEN_MAX, PEM_LEN_MAX, file_label, identity_error},
     pem, provider, x509,
 };
-use crate::{Error, util::display};
 
 /// A warning for each PEM block of a kind that is ignored in its file. Several settings may name
 /// the same file.

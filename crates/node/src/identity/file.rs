@@ -7,17 +7,12 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use phalanx_proto::{Error, internals::ErrorInternals, util::display};
 use zeroize::{Zeroize, Zeroizing};
 
 #[cfg(unix)]
 use super::key_permissions;
-use crate::{
-    Error,
-    util::{
-        display,
-        files::{self, Replacement},
-    },
-};
+use crate::util::files::{self, Replacement};
 
 /// The longest certificate or key file, in bytes: a bundle of hundreds of certificates fits.
 pub(super) const PEM_LEN_MAX: u64 = 1 << 20;

@@ -5,11 +5,11 @@ use std::{
     sync::Arc,
 };
 
+use phalanx_proto::Error;
 use rustls::{SignatureAlgorithm, pki_types::PrivateKeyDer, sign::SigningKey as TlsKey};
 use zeroize::Zeroize;
 
 use super::{crypto::provider, device::Device, file::identity_error};
-use crate::Error;
 
 /// The signature algorithm of a [`SigningKey`], from those of TLS 1.3 (RFC 8446 §4.2.3).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -46,7 +46,7 @@ impl SignatureScheme {
 
 /// A private key kept outside the library: in an HSM, behind PKCS#11, or in another process.
 ///
-/// See [`Identity::from_signing_key`](crate::certs::Identity::from_signing_key).
+/// See [`Identity::from_signing_key`](crate::identity::Identity::from_signing_key).
 ///
 /// The key signs once per handshake, per new membership claim, and per record covered by `sign` or
 /// `sign-types`. It gets one call at a time, on a dedicated thread. A call may take up to half a

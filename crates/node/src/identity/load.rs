@@ -3,6 +3,7 @@
 
 use std::{path::Path, sync::Arc, time::SystemTime};
 
+use phalanx_proto::Error;
 use rustls::{pki_types::CertificateDer, sign::CertifiedKey};
 
 use super::{
@@ -14,7 +15,6 @@ use super::{
     key::Key,
     pem, signer, validity, x509,
 };
-use crate::Error;
 
 impl Identity {
     /// Reads an identity from three PEM files: the certificate authorities' certificates, the

@@ -41,6 +41,7 @@ mod x509;
 
 use std::{fmt, sync::Arc, time::SystemTime};
 
+use phalanx_proto::NodeId;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 #[cfg(feature = "authority")]
@@ -65,13 +66,12 @@ pub(crate) use self::{
     name_rule::NameRule,
     revocation_lists::ListOutcome,
     signer::{Signer, is_signed_by_chain},
-    spiffe::SpiffeName,
-    trust::{Peer, Policy, Rejection, RejectionKind, Role, Trust},
+    trust::{Peer, Rejection, RejectionKind},
     validity::{CertificateExpiry, ExpiryPhase},
     x509::format_time,
 };
-#[cfg(any(all(test, feature = "authority"), feature = "fuzzing"))]
-pub(crate) use self::{
+#[cfg(feature = "authority")]
+pub use self::{
     authority::request::verified_key as requested_key,
     pem::{encode as encode_pem, encode_key as encode_pem_key},
     x509::unix_time,
@@ -79,8 +79,9 @@ pub(crate) use self::{
 pub use self::{
     key::{SignatureScheme, SigningKey},
     save::Paths,
+    spiffe::SpiffeName,
+    trust::{Policy, Role, Trust},
 };
-use crate::NodeId;
 
 /// The maximum number of certificates in a chain without its root: webpki follows at most six
 /// intermediates.
@@ -325,10 +326,6 @@ impl Labels {
         }
     }
 }
-
-#[cfg(all(doctest, feature = "authority"))]
-#[doc = include_str!("../../certs/README.md")]
-struct CertificatesReadme;
 
 #[cfg(all(test, feature = "authority"))]
 mod tests;

@@ -3,6 +3,7 @@
 
 use std::fmt;
 
+use phalanx_proto::{NodeId, util::display};
 use rustls::pki_types::CertificateDer;
 use webpki::EndEntityCert;
 
@@ -10,7 +11,6 @@ use super::{
     spiffe::{SpiffeName, cluster_name_problem},
     x509,
 };
-use crate::{NodeId, util::display};
 
 const REMEDY: &str = "use a DNS pattern such as \"*.lb.example.com\", or a SPIFFE prefix such as \
                       \"spiffe://example.com/ns/edge/sa\"";

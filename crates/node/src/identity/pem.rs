@@ -5,6 +5,7 @@
 mod blocks;
 
 use data_encoding::BASE64;
+use phalanx_proto::Error;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
 use rustls_pemfile::Item;
 use x509_parser::asn1_rs::{FromDer as _, Header, Tag};
@@ -12,7 +13,6 @@ use zeroize::Zeroizing;
 
 use self::blocks::{Damage, RawBlock};
 use super::file::identity_error;
-use crate::Error;
 
 /// The bytes that fill a line of 64 digits.
 const BYTES_PER_LINE: usize = 48;
@@ -473,7 +473,7 @@ fn has_trust_limits(auxiliary: &[u8]) -> bool {
 }
 
 /// Encodes a private key in the format in which it was read. The caller wipes the result.
-pub(crate) fn encode_key(key: &PrivateKeyDer<'_>) -> String {
+pub fn encode_key(key: &PrivateKeyDer<'_>) -> String {
     let label = match key {
         PrivateKeyDer::Pkcs1(_) => "RSA PRIVATE KEY",
         PrivateKeyDer::Sec1(_) => "EC PRIVATE KEY",
@@ -498,7 +498,7 @@ pub(super) fn certificates_pem<'a>(
 }
 
 /// One PEM block (RFC 7468).
-pub(crate) fn encode(label: &str, der: &[u8]) -> String {
+pub fn encode(label: &str, der: &[u8]) -> String {
     // The buffer is allocated in full: a growing one would leave copies of a secret behind.
     let boundary_len = label.len() + BOUNDARY_OVERHEAD_MAX;
     let boundaries_len = 2 * boundary_len; // BEGIN and END

@@ -3,6 +3,7 @@
 
 use std::{collections::BTreeSet, path::Path, sync::Arc, time::SystemTime};
 
+use phalanx_proto::Error;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer};
 
 use super::{
@@ -10,7 +11,6 @@ use super::{
     file::{self, CRL_LEN_MAX, file_label, identity_error},
     pem, x509,
 };
-use crate::Error;
 
 /// The outcome of receiving a revocation list from a peer.
 #[derive(Debug)]

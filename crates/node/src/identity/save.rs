@@ -3,6 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
+use phalanx_proto::Error;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use zeroize::Zeroizing;
 
@@ -11,7 +12,6 @@ use super::{
     file::{self, PendingFile, identity_error},
     pem,
 };
-use crate::Error;
 
 /// The paths written by [`Identity::write_to`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,7 +38,7 @@ impl Identity {
     /// # Errors
     /// - [`Error::File`] if the directory cannot be written.
     /// - [`Error::Identity`] if anyone may replace files in it, or if the identity's key is a
-    ///   [`SigningKey`](crate::certs::SigningKey).
+    ///   [`SigningKey`](crate::identity::SigningKey).
     ///
     /// # Examples
     /// See [`Identity`].

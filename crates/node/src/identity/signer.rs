@@ -4,6 +4,7 @@
 use std::{sync::Arc, time::SystemTime};
 
 use bytes::{BufMut, Bytes, BytesMut};
+use phalanx_proto::{Error, NodeId, types::grants::SignerRights};
 use rustls::{
     SignatureScheme,
     pki_types::{CertificateDer, UnixTime},
@@ -19,7 +20,6 @@ use super::{
     validity,
     x509::{self, ParsedCertificate},
 };
-use crate::{Error, NodeId, types::grants::SignerRights};
 
 /// The length of the signature scheme that precedes each signature, in bytes.
 const SCHEME_LEN: usize = 2;

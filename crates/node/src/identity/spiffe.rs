@@ -5,10 +5,10 @@
 
 use std::fmt;
 
+use phalanx_proto::{Error, NodeId, util::display, wire::limits::ZONE_LEN_MAX};
 use rustls::pki_types::CertificateDer;
 
 use super::x509;
-use crate::{Error, NodeId, util::display, wire::limits::ZONE_LEN_MAX};
 
 /// The longest cluster name, in bytes.
 const CLUSTER_LEN_MAX: usize = 255;
@@ -17,8 +17,8 @@ const DISPLAY_LEN_MAX: usize = 80;
 
 /// The identity that a certificate asserts.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct SpiffeName {
-    pub(crate) cluster: String,
+pub struct SpiffeName {
+    pub cluster: String,
     /// The pinned zone, if any.
     pub(crate) zone: Option<String>,
     /// `None`: a certificate that several nodes share.
@@ -27,12 +27,12 @@ pub(crate) struct SpiffeName {
 
 impl SpiffeName {
     /// Reads the name from the certificate's only URI. `Err` is a one-line reason.
-    pub(crate) fn from_certificate(der: &CertificateDer<'_>) -> Result<Self, String> {
+    pub fn from_certificate(der: &CertificateDer<'_>) -> Result<Self, String> {
         let uri = x509::only_uri(der)?;
         Self::parse(&uri)
     }
 
-    pub(crate) fn parse(uri: &str) -> Result<Self, String> {
+    pub fn parse(uri: &str) -> Result<Self, String> {
         let error = |reason: &str| format!("{} {reason}", display::quoted(uri));
 
         let Some(name) = uri.strip_prefix("spiffe://") else {

@@ -1,12 +1,11 @@
 //! Reads grants from the organisational units of a subject. Earlier releases ignore the subject,
 //! whereas they refuse a longer or a second URI.
 
+use phalanx_proto::{internals::GrantsInternals, types::grants::Grants};
 use x509_parser::{
     asn1_rs::Tag,
     x509::{AttributeTypeAndValue, X509Name},
 };
-
-use crate::Grants;
 
 pub(super) const PREFIX: &str = "phalanx:";
 

@@ -7,6 +7,7 @@ mod chain_error;
 
 use std::{cell::Cell, fmt, sync::Arc, time::SystemTime};
 
+use phalanx_proto::{Error, NodeId};
 use rustls::{
     CertificateError, ExtendedKeyPurpose,
     crypto::CryptoProvider,
@@ -27,11 +28,10 @@ use super::{
     name_rule::NameRule,
     x509::{self, ParsedCertificate},
 };
-use crate::{Error, NodeId};
 
 /// The operator's requirements on peers, beyond a valid chain.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Policy {
+pub struct Policy {
     /// Nodes may share a certificate that names none.
     pub(crate) shared_certificate: bool,
     /// An authority without a revocation list is not trusted.
@@ -40,7 +40,7 @@ pub(crate) struct Policy {
 
 /// The use for which a certificate is validated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Role {
+pub enum Role {
     /// The peer was dialled: it is the server.
     Dialled,
     /// The peer dialled this node: it is the client.
@@ -55,7 +55,7 @@ pub(crate) enum Role {
 
 /// The identity of an authenticated peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Peer {
+pub struct Peer {
     pub(crate) cluster: String,
     /// The pinned zone, if any.
     pub(crate) zone: Option<String>,
@@ -74,12 +74,12 @@ impl Peer {
 
 /// The reason why a chain was refused.
 #[derive(Debug)]
-pub(crate) struct Rejection {
+pub struct Rejection {
     pub(crate) kind: RejectionKind,
     /// The error for rustls, which selects the TLS alert.
     pub(crate) error: rustls::Error,
     /// One escaped line for the log.
-    pub(crate) reason: String,
+    pub reason: String,
     /// Whether the leaf is valid, and the error is in an intermediate authority.
     pub(super) is_in_intermediate: bool,
 }
@@ -126,7 +126,7 @@ pub(crate) enum RejectionKind {
 }
 
 /// The roots, lists and policy that validate chains. Immutable; a reload creates a new one.
-pub(crate) struct Trust {
+pub struct Trust {
     pub(super) authorities: Authorities,
     lists: Vec<Arc<RevocationList>>,
     /// The ids of the authorities whose lists are accepted from peers.
@@ -140,7 +140,7 @@ pub(crate) struct Trust {
 }
 
 impl Trust {
-    pub(crate) fn new(identity: &Identity, policy: Policy) -> Result<Self, Error> {
+    pub fn new(identity: &Identity, policy: Policy) -> Result<Self, Error> {
         Self::reporting_to(identity, policy, Arc::default())
     }
 
@@ -206,7 +206,7 @@ impl Trust {
     }
 
     /// Validates `chain`, leaf first, for `role` at `now`.
-    pub(crate) fn authenticate(
+    pub fn authenticate(
         &self,
         chain: &[CertificateDer<'_>],
         role: Role,

@@ -6,6 +6,7 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use phalanx_proto::types::grants::Grants;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use time::ext::SystemTimeExt as _;
 use x509_parser::{
@@ -20,7 +21,6 @@ use x509_parser::{
 };
 
 use super::{subject_attributes::SubjectAttributes, subject_grants::grants_in};
-use crate::Grants;
 
 /// The parsed fields of a certificate.
 #[derive(Clone, Debug)]
@@ -548,6 +548,6 @@ fn system_time(time: ASN1Time) -> SystemTime {
     converted.unwrap_or(UNIX_EPOCH)
 }
 
-pub(crate) fn unix_time(time: SystemTime) -> UnixTime {
+pub fn unix_time(time: SystemTime) -> UnixTime {
     UnixTime::since_unix_epoch(time.duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO))
 }

@@ -7,9 +7,10 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use phalanx_proto::{Error, LiveMember, NodeId, internals::LiveMemberInternals};
 use serde::{Deserialize, Serialize};
 
-use crate::{Cluster, Error, LiveMember, Map, Membership, NodeId, NodeMap};
+use crate::{Cluster, Map, Membership, NodeMap};
 
 /// The per-node map of all sets, whose keys are their names.
 const STATUSES_MAP: &str = "job-workers";
@@ -98,7 +99,7 @@ impl JobBoard {
     /// a missing one proves nothing.
     pub(super) fn is_live(&self, holder: &JobHolder, members: &Membership) -> bool {
         let is_same_run =
-            |member: &LiveMember| member.epoch == holder.epoch && !member.is_in_unreachable_zone;
+            |member: &LiveMember| member.epoch == holder.epoch && !member.is_in_unreachable_zone();
         let is_member = members.get(&holder.node_id).is_some_and(is_same_run);
         let is_alone = !self.cluster.driver().is_enabled();
 
@@ -110,10 +111,11 @@ impl JobBoard {
 mod tests {
     use std::fmt::Debug;
 
+    use phalanx_proto::internals::ValueInternals;
+    use phalanx_proto::types::state::Value;
     use serde::de::DeserializeOwned;
 
     use super::*;
-    use crate::state::Value;
 
     /// Asserts that a map writes the entry as these bytes, and reads it from them.
     fn assert_bytes<T: Debug + PartialEq + Serialize + DeserializeOwned>(entry: &T, bytes: &[u8]) {

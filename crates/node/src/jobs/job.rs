@@ -6,11 +6,12 @@ use std::{
 };
 
 use bytes::Bytes;
+use phalanx_proto::{Error, internals::ValueInternals, types::state::Value};
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::sync::mpsc;
 
 use super::claim::{JobBoard, JobClaim};
-use crate::{DirectMessage, Error, Value, util::sync::lock};
+use crate::{DirectMessage, util::sync::lock};
 
 /// A job that runs at this node. [`Jobs::run`](super::Jobs::run) passes it to the job's task.
 pub struct Job {

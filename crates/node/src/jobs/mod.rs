@@ -1,12 +1,4 @@
 //! Jobs that are shared out among the nodes, and move between them with their state.
-//!
-//! Each node calls [`Jobs::run`], which starts a task for each of the node's jobs. The task gets a
-//! [`Job`], through which it loads and saves the job's state, and receives its requests. Any node
-//! reaches that task with [`Jobs::request`].
-//!
-//! When a node joins or stops, a job moves in order: its task ends, and only then does the next
-//! one start, from the last state that was saved. After a crash, the job resumes from the last
-//! state that had reached its heir. **In a partition, both sides run the job.**
 
 // `claim` is the shared record of a job, `worker` decides which tasks run at this node, and `job`
 // is a task's handle.
@@ -18,15 +10,12 @@ mod worker;
 use std::{fmt, future::pending, pin::pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use phalanx_proto::{Error, util::display, wire::codec};
 use tokio::time::sleep;
 
 pub use self::job::Job;
 use self::{claim::JobBoard, worker::JobWorker};
-use crate::{
-    Cluster, Error,
-    util::{clock, display},
-    wire::codec,
-};
+use crate::{Cluster, util::clock};
 
 /// The pause before a request is repeated that has not reached its job. A move takes a round trip.
 const RETRY_DELAY: Duration = Duration::from_millis(10);

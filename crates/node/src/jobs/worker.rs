@@ -9,6 +9,11 @@ use std::{
 };
 
 use futures_core::Stream;
+use phalanx_proto::{
+    Error, LiveMember, NodeId,
+    types::error::OneLine,
+    wire::{codec, limits},
+};
 use tokio::{
     sync::mpsc,
     task::{JoinError, JoinSet},
@@ -20,12 +25,7 @@ use super::{
     claim::{JobBoard, JobClaim, JobHolder, WorkerStatus},
     job::{HeldClaim, Job},
 };
-use crate::{
-    DirectMessage, DirectMessages, Error, LiveMember, MapChanges, Membership, NodeId,
-    types::error::OneLine,
-    util::clock,
-    wire::{codec, limits},
-};
+use crate::{DirectMessage, DirectMessages, MapChanges, Membership, util::clock};
 
 /// The pause after a task has ended by itself, or a claim could not be written. Without it, a
 /// lasting error would keep a core busy.
@@ -327,6 +327,7 @@ where
 
     fn warn_of_failure(&self, job: &str, error: &(dyn std::error::Error + 'static)) {
         tracing::warn!(
+            target: "phalanx::jobs::worker",
             node = %self.node_id,
             set = %OneLine(&self.board.name),
             job = %OneLine(job),

@@ -6,13 +6,15 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 
+use phalanx_proto::{
+    Error, NodeId, internals::ValueInternals, types::state::Value, util::small_map::SmallMap,
+};
 use serde::de::DeserializeOwned;
 use smol_str::SmolStr;
 
 use super::rows::{MapRow, RowSource, Rows};
 use super::sharded::SHARDS;
 use crate::util::sync::{call_user_code, lock};
-use crate::{Error, NodeId, Value, util::small_map::SmallMap};
 
 /// The number of keys that a new stream lists in one step. The stream lists the others as it is
 /// read, so that it never blocks a writer for long.

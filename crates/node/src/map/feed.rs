@@ -10,24 +10,24 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::task::{Context, Poll, Wake, Waker};
 use std::{future::poll_fn, ops::ControlFlow, thread::Thread, time::Duration};
 
+use phalanx_proto::Error;
 use tokio::{
     runtime::Handle,
     time::{Instant, timeout},
 };
 
-use crate::Error;
 use crate::driver::{Driver, Threads, core_clock};
 use crate::util::{clock, task::boxed};
 
 /// Monotonic time since the follower was created.
-pub(crate) type MonoTime = Duration;
+pub type MonoTime = Duration;
 /// The result of a feed's work: either the feed ends, or it sleeps until it is woken or the delay
 /// has passed.
-pub(crate) type NextWake = ControlFlow<(), Option<Duration>>;
+pub type NextWake = ControlFlow<(), Option<Duration>>;
 type FeedWork = dyn FnMut(&mut Context<'_>) -> NextWake + Send;
 
 #[derive(Clone, Copy)]
-pub(crate) enum FeedThread {
+pub enum FeedThread {
     /// The node's background thread, which drains depend on.
     Shared,
     /// A thread of this name, for work that runs the application's code or has no bound.
@@ -35,7 +35,7 @@ pub(crate) enum FeedThread {
 }
 
 /// A follower's connection to its node and its feed. It keeps neither alive.
-pub(crate) struct FeedLink {
+pub struct FeedLink {
     driver: Weak<Driver>,
     threads: Arc<Threads>,
     created_at: Instant,
@@ -48,7 +48,7 @@ pub(crate) struct FeedLink {
 }
 
 impl FeedLink {
-    pub(crate) fn new(driver: &Arc<Driver>) -> Self {
+    pub fn new(driver: &Arc<Driver>) -> Self {
         Self {
             driver: Arc::downgrade(driver),
             threads: Arc::clone(driver.threads()),
@@ -60,27 +60,27 @@ impl FeedLink {
         }
     }
 
-    pub(crate) fn driver(&self) -> Option<Arc<Driver>> {
+    pub fn driver(&self) -> Option<Arc<Driver>> {
         self.driver.upgrade()
     }
 
-    pub(crate) fn now(&self) -> MonoTime {
+    pub fn now(&self) -> MonoTime {
         // A subscriber's thread has no runtime, and would read a clock that is not paused.
         let _clock = self.paused_runtime.as_ref().map(Handle::enter);
         self.to_mono_time(clock::monotonic())
     }
 
-    pub(crate) fn to_mono_time(&self, instant: Instant) -> MonoTime {
+    pub fn to_mono_time(&self, instant: Instant) -> MonoTime {
         instant.saturating_duration_since(self.created_at)
     }
 
     /// Whether the cluster's first `start` has given the feed its thread.
-    pub(crate) fn has_started(&self) -> bool {
+    pub fn has_started(&self) -> bool {
         self.threads.has_started()
     }
 
     /// Calls `work` in the background whenever it is due, until it returns `Break`.
-    pub(crate) fn spawn(&self, thread: FeedThread, work: Box<FeedWork>) -> Result<(), Error> {
+    pub fn spawn(&self, thread: FeedThread, work: Box<FeedWork>) -> Result<(), Error> {
         let is_time_paused = self.paused_runtime.is_some();
         let result = if let FeedThread::Dedicated(name) = thread
             && !is_time_paused
@@ -100,25 +100,25 @@ impl FeedLink {
 
     /// Stores the feed's waker, which is the same each time, and returns whether it is new. The
     /// feed calls this before it looks for work.
-    pub(crate) fn set_waker(&self, cx: &Context<'_>) -> bool {
+    pub fn set_waker(&self, cx: &Context<'_>) -> bool {
         self.waker.set(cx.waker().clone()).is_ok()
     }
 
     /// Wakes the feed, so that it checks the follower again for work and for its next timeout.
-    pub(crate) fn wake(&self) {
+    pub fn wake(&self) {
         if let Some(waker) = self.waker.get() {
             waker.wake_by_ref();
         }
     }
 
     /// Ends the feed once its current work is done.
-    pub(crate) fn close(&self) {
+    pub fn close(&self) {
         self.is_closed.store(true, SeqCst);
         self.wake();
         self.threads.cancel_deferred(self.job_id.get().copied());
     }
 
-    pub(crate) fn is_closed(&self) -> bool {
+    pub fn is_closed(&self) -> bool {
         self.is_closed.load(SeqCst)
     }
 }

@@ -12,14 +12,14 @@
 mod changes;
 mod deadlines;
 mod entries;
-pub(crate) mod feed;
+pub mod feed;
 mod node_entries;
 mod open_maps;
 mod per_node;
 mod replica;
 mod rows;
-pub(crate) mod shard_locks;
-pub(crate) mod sharded;
+pub mod shard_locks;
+pub mod sharded;
 mod shared;
 #[cfg(test)]
 #[cfg(feature = "testing")]

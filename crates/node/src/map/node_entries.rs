@@ -7,13 +7,16 @@ use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::{Arc, Mutex};
 
+use phalanx_proto::{
+    Error, NodeId, internals::ValueInternals, types::state::Value, util::small_map::SmallMap,
+};
 use serde::de::DeserializeOwned;
 use smol_str::SmolStr;
 
 use super::entries::{AnyEntry, MapEntries, RowChange, TypedEntries, discard};
 use super::rows::MapRow;
-use crate::util::{small_map::SmallMap, sync::lock};
-use crate::{Error, Membership, NodeId, Value};
+use crate::Membership;
+use crate::util::sync::lock;
 
 /// The epoch of an entry that was written without a cluster. It is visible although there are no
 /// members.

@@ -6,6 +6,8 @@ use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::sync::{Arc, Mutex, RwLock};
 
+use phalanx_proto::{Error, types::state::StateType, util::small_map::SmallMap};
+
 use super::feed::{FeedLink, FeedThread, NextWake};
 use super::{
     entries::TypedEntries,
@@ -13,7 +15,6 @@ use super::{
 };
 use crate::driver::Driver;
 use crate::util::sync::{lock, read, write};
-use crate::{Error, StateType, util::small_map::SmallMap};
 
 /// The maximum number of idle maps that stay open, for an application that opens an empty map for
 /// each request. Each has at least 1 kB, and costs every write a comparison.

@@ -2,11 +2,16 @@
 
 use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
+use phalanx_proto::{
+    Error,
+    internals::{ValueInternals, WriteOptionsInternals},
+    types::state::{Spread, StateType, Value, WriteOptions},
+};
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::node_entries::{ByNode, NodeEntries};
 use super::{MapChanges, OpenMaps, replica::ReplicaHandle, rows::Rows};
-use crate::{Error, Spread, StateType, Value, WriteOptions, driver::Driver};
+use crate::driver::Driver;
 
 /// A map in which each node has its own value under a key.
 ///
@@ -120,7 +125,7 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> NodeMap<T> {
         options: impl Into<WriteOptions>,
     ) -> Result<(), Error> {
         let value = Value::encode_readable(value)?;
-        self.replica.insert(key, value, options.into().base)
+        self.replica.insert(key, value, options.into().base())
     }
 
     /// Writes this node's value, and waits for confirmations as

@@ -17,10 +17,10 @@ const SHARDS_PER_LOCK: usize = SHARDS / LOCK_COUNT;
 type GroupLock<T> = OnceLock<Box<ShardedLock<[T; SHARDS_PER_LOCK]>>>;
 
 #[derive(Default)]
-pub(crate) struct ShardLocks<T>(Sharded<GroupLock<T>, LOCK_COUNT>);
+pub struct ShardLocks<T>(Sharded<GroupLock<T>, LOCK_COUNT>);
 
 /// One shard, not yet locked.
-pub(crate) struct ShardLock<'a, T> {
+pub struct ShardLock<'a, T> {
     group: &'a GroupLock<T>,
     index_in_group: usize,
 }
@@ -34,7 +34,7 @@ struct ShardGuard<G> {
 impl<T> ShardLocks<T> {
     /// Returns a key's hash and its shard.
     #[inline]
-    pub(crate) fn locate(&self, key: &str) -> (u64, ShardLock<'_, T>) {
+    pub fn locate(&self, key: &str) -> (u64, ShardLock<'_, T>) {
         let (hash, _group) = self.0.locate(key);
         (hash, self.at(shard_index(hash)))
     }
@@ -47,7 +47,7 @@ impl<T> ShardLocks<T> {
         }
     }
 
-    pub(crate) fn all(&self) -> impl Iterator<Item = ShardLock<'_, T>> {
+    pub fn all(&self) -> impl Iterator<Item = ShardLock<'_, T>> {
         (0..SHARDS).map(|index| self.at(index))
     }
 }
@@ -55,7 +55,7 @@ impl<T> ShardLocks<T> {
 impl<'a, T: Default> ShardLock<'a, T> {
     /// Returns `None` for a shard that is empty because its group has never been written.
     #[inline]
-    pub(crate) fn read(&self) -> Option<impl Deref<Target = T> + use<'a, T>> {
+    pub fn read(&self) -> Option<impl Deref<Target = T> + use<'a, T>> {
         let result = self.group.get()?.read();
         Some(ShardGuard {
             group: result.unwrap_or_else(PoisonError::into_inner),
@@ -63,7 +63,7 @@ impl<'a, T: Default> ShardLock<'a, T> {
         })
     }
 
-    pub(crate) fn write(&self) -> impl DerefMut<Target = T> + use<'a, T> {
+    pub fn write(&self) -> impl DerefMut<Target = T> + use<'a, T> {
         let result = self.group.get_or_init(Box::default).write();
         ShardGuard {
             group: result.unwrap_or_else(PoisonError::into_inner),
@@ -72,8 +72,7 @@ impl<'a, T: Default> ShardLock<'a, T> {
     }
 
     /// Like `write`, for a removal. Returns `None` where `read` does.
-    #[cfg(any(test, feature = "lb"))]
-    pub(crate) fn write_if_used(&self) -> Option<impl DerefMut<Target = T> + use<'a, T>> {
+    pub fn write_if_used(&self) -> Option<impl DerefMut<Target = T> + use<'a, T>> {
         self.group.get()?;
         Some(self.write())
     }

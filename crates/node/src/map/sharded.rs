@@ -9,7 +9,7 @@ use siphasher::sip::SipHasher13;
 pub(super) const SHARDS: usize = 256;
 
 /// Several shards may share one `T`, if there are fewer of those.
-pub(crate) struct Sharded<T, const LEN: usize = SHARDS> {
+pub struct Sharded<T, const LEN: usize = SHARDS> {
     shards: Vec<T>,
     /// The hasher has a secret key, since clients choose the names. It hashes a string in one call,
     /// which the standard library's hasher cannot.
@@ -33,17 +33,17 @@ impl<T: Default, const LEN: usize> Default for Sharded<T, LEN> {
 impl<T, const LEN: usize> Sharded<T, LEN> {
     /// Returns a key's hash and its shard.
     #[inline]
-    pub(crate) fn locate(&self, key: &str) -> (u64, &T) {
+    pub fn locate(&self, key: &str) -> (u64, &T) {
         let hash = self.hasher.hash(key.as_bytes());
         (hash, &self.shards[shard_index(hash) % LEN])
     }
 
-    pub(crate) fn shard_for(&self, key: &str) -> &T {
+    pub fn shard_for(&self, key: &str) -> &T {
         let (_hash, shard) = self.locate(key);
         shard
     }
 
-    pub(crate) fn all(&self) -> &[T] {
+    pub fn all(&self) -> &[T] {
         &self.shards
     }
 }

@@ -2,10 +2,15 @@
 
 use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
+use phalanx_proto::{
+    Error,
+    internals::{ValueInternals, WriteOptionsInternals},
+    types::state::{Spread, StateType, Value, WriteOptions},
+};
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::{MapChanges, OpenMaps, entries::MapEntries, replica::ReplicaHandle, rows::Rows};
-use crate::{Error, Spread, StateType, Value, WriteOptions, driver::Driver};
+use crate::driver::Driver;
 
 /// A map from strings to `T` that all nodes share.
 ///
@@ -155,7 +160,7 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Map<T> {
         options: impl Into<WriteOptions>,
     ) -> Result<(), Error> {
         let value = Value::encode_readable(value)?;
-        self.replica.insert(key, value, options.into().base)
+        self.replica.insert(key, value, options.into().base())
     }
 
     /// Writes an entry as [`insert`](Self::insert) does, and then waits up to `timeout` until every

@@ -1,43 +1,4 @@
-//! Reports a node's metrics through the [`metrics`](https://docs.rs/metrics) facade. Needs the
-//! feature `metrics`.
-//!
-//! Install a recorder, then start the node. Recorders for other versions of the facade than 0.25
-//! receive nothing.
-//!
-//! ```standalone_crate
-//! # // The recorder is global, and merged examples can share a process, in which other nodes are named lb-1.
-//! use metrics_exporter_prometheus::{Matcher, PrometheusBuilder};
-//! use phalanx::{Cluster, Config, NodeId, metrics, certs::Authority};
-//!
-//! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
-//! let prometheus = PrometheusBuilder::new()
-//!     .set_buckets_for_metric(Matcher::Suffix("_seconds".into()), &metrics::SECONDS)?
-//!     .set_buckets_for_metric(Matcher::Suffix("_bytes".into()), &metrics::BYTES)?
-//!     .install_recorder()?;
-//!
-//! let mut config = Config::with_identity(Authority::generate("edge")?.issue(&NodeId::new("lb-1")?)?);
-//! # config.bind_address = std::net::Ipv4Addr::LOCALHOST.into();
-//! # config.bind_port = 0;
-//! let cluster = Cluster::new(config)?;
-//! cluster.start().await?;
-//!
-//! cluster.report_metrics(); // optional: otherwise numbers are up to 5 seconds old
-//! let page = prometheus.render();
-//! assert!(page.contains("phalanx_members{node_id=\"lb-1\",zone=\"\",status=\"alive\"} 1"));
-//! # cluster.stop().await?;
-//! # Ok(())
-//! # }
-//! # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(example())?;
-//! # Ok::<(), Box<dyn std::error::Error>>(())
-//! ```
-//!
-//! Every counter of [`Stats`](crate::stats::Stats) has a metric: `gossip.counters.probes_failed` is
-//! `phalanx_probes_failed_total`, `net.dials` is `phalanx_net_dials_total`. `docs/metrics.md` lists
-//! the stable metrics.
-//!
-//! Each series has the label `node_id`, so that several nodes in one process can be distinguished.
-//! Counters continue when a `Cluster` stops and starts again. Labels that peers choose (zones and
-//! state types) have at most 64 values; further ones are summed under `other`.
+//! Reports a node's metrics through the `metrics` facade.
 
 mod report;
 #[cfg(test)]
@@ -46,9 +7,13 @@ mod tests;
 use std::time::Duration;
 
 use metrics::{Histogram, SharedString, Unit, histogram};
+use phalanx_proto::{
+    NodeId,
+    proto::{Sample, store::TypeSize},
+    types::state::StateType,
+};
 
 pub(crate) use self::report::Reporter;
-use crate::{NodeId, StateType, proto::Sample, proto::store::TypeSize};
 
 /// Buckets for the histograms in seconds, from a loopback round trip to the transfer of a large
 /// store.

@@ -7,9 +7,10 @@ use std::{
 };
 
 use metrics::{Label, Unit, counter, gauge, with_recorder};
+use phalanx_proto::{NodeStatus, internals::ProtoCountersInternals, util::small_map::SmallMap};
 
 use super::{GaugeValues, HISTOGRAMS};
-use crate::{NodeStatus, ProviderStats, Stats, util::small_map::SmallMap};
+use crate::statistics::{ProviderStats, Stats};
 
 /// The maximum number of distinct values of a label that peers choose. Recorders keep every series
 /// indefinitely.

@@ -3,13 +3,13 @@
 
 use std::{sync::Arc, time::Duration};
 
+use phalanx_proto::wire::CloseCode;
 use quinn::ConnectionStats;
 use tokio::time::Instant;
 
 use crate::{
     net::{Closed, Shared, conn::Conn, endpoint, silence_detector::SILENCE_TIMEOUT},
     util::{clock, sync::lock},
-    wire::CloseCode,
 };
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);

@@ -8,13 +8,14 @@ use std::{
     time::Duration,
 };
 
-use tokio::time::Instant;
-
-use crate::{
+use phalanx_proto::{
     NodeId,
-    util::{backoff, small_map::SmallMap, sync::lock},
+    util::{backoff, small_map::SmallMap},
     wire::limits::{self, RateBudget},
 };
+use tokio::time::Instant;
+
+use crate::util::sync::lock;
 
 /// The maximum number of addresses tracked. At the limit, those with a full bucket are forgotten.
 const ADDRESSES_MAX: usize = 4_096;

@@ -4,12 +4,10 @@
 use std::sync::{Arc, Mutex, Weak};
 
 use bytes::Bytes;
+use phalanx_proto::{util::small_map::SmallMap, wire::limits::DIRECT_OPEN_MAX};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::{
-    util::{small_map::SmallMap, sync::lock},
-    wire::limits::DIRECT_OPEN_MAX,
-};
+use crate::util::sync::lock;
 
 /// The permits for messages to one node, in one semaphore for each header. So a `send`, which waits
 /// only for its receipt, does not queue behind the requests of its channel.

@@ -3,9 +3,8 @@
 
 use std::net::SocketAddr;
 
+use phalanx_proto::{Error, util::display::one_line, wire::CloseCode};
 use quinn::{ConnectionError, RecvStream, SendStream, TransportErrorCode, VarInt};
-
-use crate::{Error, util::display::one_line, wire::CloseCode};
 
 /// QUIC carries TLS alerts as 0x100 + the alert.
 const TLS_ALERT_BASE: u64 = 0x100;
@@ -72,7 +71,7 @@ impl CloseCause {
 
 /// How a connection ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Closed {
+pub struct Closed {
     pub(crate) cause: CloseCause,
     /// Escaped, one line.
     pub(crate) reason: String,
@@ -225,7 +224,7 @@ mod tests {
     fn a_peers_reason_stays_on_one_line() {
         assert_eq!(one_line("a\n\u{1b}[31mb"), "a\\n\\u{1b}[31mb");
         let many_newlines = "\n".repeat(65_536);
-        let escaped_len_max = 2 * crate::util::display::REASON_LEN_MAX;
+        let escaped_len_max = 2 * phalanx_proto::util::display::REASON_LEN_MAX;
         assert!(one_line(&many_newlines).len() <= escaped_len_max);
         assert_eq!(one_line("it is \"x\""), "it is \"x\"");
     }

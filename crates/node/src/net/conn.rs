@@ -9,6 +9,14 @@ use std::{
 };
 
 use bytes::Bytes;
+use phalanx_proto::{
+    NodeId,
+    wire::{
+        hello::Introduction,
+        limits::{self, DIRECT_BYTES_SENT, DIRECT_OPEN_MAX},
+        path::PathReport,
+    },
+};
 use rustls::pki_types::CertificateDer;
 use tokio::{
     sync::{Semaphore, SemaphorePermit, mpsc},
@@ -16,18 +24,12 @@ use tokio::{
 };
 
 use crate::{
-    NodeId,
     net::{
         ChannelPermits, Closed, ConnectionInfo, Shared, budget::Budgets, close,
         congestion::Congestion, own_certificate::OwnCertificate, path::FrameArrivals,
         silence_detector::SilenceDetector,
     },
     util::{clock, sync::lock},
-    wire::{
-        hello::Introduction,
-        limits::{self, DIRECT_BYTES_SENT, DIRECT_OPEN_MAX},
-        path::PathReport,
-    },
 };
 
 /// An admitted connection.

@@ -3,16 +3,18 @@
 
 use std::{net::SocketAddr, pin::pin, sync::Arc, time::Duration};
 
+use phalanx_proto::{
+    Error, NodeId,
+    wire::{CloseCode, limits::FIRST_RESPONSE_TIMEOUT},
+};
 use tokio::time::{error::Elapsed, sleep, sleep_until};
 
 use crate::{
-    Error, NodeId,
     net::{
         CloseCause, Closed, Shared, close, handshake, hello, own_certificate::OwnCertificate,
         reachability,
     },
     util::clock,
-    wire::{CloseCode, limits::FIRST_RESPONSE_TIMEOUT},
 };
 
 /// The time without an answer after which a dial is diagnosed with `reachability`.

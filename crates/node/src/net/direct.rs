@@ -10,6 +10,16 @@ use std::{
 };
 
 use bytes::Bytes;
+use phalanx_proto::{
+    DirectFault, NodeId,
+    wire::{
+        CloseCode,
+        direct::HEAD_LEN_MAX,
+        limits::{
+            DIRECT_FRAME_TIMEOUT, DIRECT_LEN_MAX, DIRECT_OPEN_MAX, DIRECT_WIDE_MAX, FRAME_TIMEOUT,
+        },
+    },
+};
 use quinn::{Connection, ReadError, ReadToEndError, RecvStream, SendStream, VarInt};
 use tokio::{
     sync::oneshot,
@@ -17,7 +27,6 @@ use tokio::{
 };
 
 use crate::{
-    DirectFault, NodeId,
     net::{
         Shared, close,
         conn::{Conn, InFlight},
@@ -27,13 +36,6 @@ use crate::{
         progress::write_long,
     },
     util::{clock, sync::lock},
-    wire::{
-        CloseCode,
-        direct::HEAD_LEN_MAX,
-        limits::{
-            DIRECT_FRAME_TIMEOUT, DIRECT_LEN_MAX, DIRECT_OPEN_MAX, DIRECT_WIDE_MAX, FRAME_TIMEOUT,
-        },
-    },
 };
 
 /// A longer body gets a lower priority than all other streams. A shorter one shares the connection

@@ -5,6 +5,10 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use phalanx_proto::{
+    Error,
+    wire::limits::{DIRECT_OPEN_MAX, DIRECT_WIDE_MAX, STREAMS_OPEN_MAX, UNWELCOMED_MAX},
+};
 use quinn::{
     ClientConfig, Connection, EndpointConfig, IdleTimeout, ServerConfig, TimeSource,
     TransportConfig, VarInt,
@@ -17,11 +21,9 @@ use rustls::{
 };
 
 use crate::{
-    Error,
     identity::{self, Identity},
     net::{congestion::CongestionFactory, initial_filter::InitialFilter, tls::Tls},
     util::clock,
-    wire::limits::{DIRECT_OPEN_MAX, DIRECT_WIDE_MAX, STREAMS_OPEN_MAX, UNWELCOMED_MAX},
 };
 
 /// Long, so that keep-alives cost little even with many connections. `ack_timeout` detects dead
@@ -248,16 +250,14 @@ impl HmacKey for ResetKey {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::{
-        net::silence_detector::SILENCE_TIMEOUT,
-        wire::limits::{
-            DIRECT_BYTES_SENT, DIRECT_LEN_MAX, DIRECT_SENT, EXCHANGE_IDLE_TIMEOUT,
-            EXCHANGE_RATE_CHECK_DELAY, FRAME_LEN_MAX, FRAME_TIMEOUT, HANDSHAKE_TIMEOUT,
-            HEADER_TIMEOUT, HELLO_LEN_MAX, HELLO_TIMEOUT, OVER_BUDGET_TIMEOUT, STREAMS_ALL,
-            UNVALIDATED_MAX,
-        },
+    use phalanx_proto::wire::limits::{
+        DIRECT_BYTES_SENT, DIRECT_LEN_MAX, DIRECT_SENT, EXCHANGE_IDLE_TIMEOUT,
+        EXCHANGE_RATE_CHECK_DELAY, FRAME_LEN_MAX, FRAME_TIMEOUT, HANDSHAKE_TIMEOUT, HEADER_TIMEOUT,
+        HELLO_LEN_MAX, HELLO_TIMEOUT, OVER_BUDGET_TIMEOUT, STREAMS_ALL, UNVALIDATED_MAX,
     };
+
+    use super::*;
+    use crate::net::silence_detector::SILENCE_TIMEOUT;
 
     #[test]
     fn the_limits_of_phalanx_are_reached_before_those_of_quinn() {

@@ -5,10 +5,11 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use phalanx_proto::wire::CloseCode;
+
 use crate::{
     net::{Closed, Shared, conn::Conn, renewal},
     util::{clock, sync::lock},
-    wire::CloseCode,
 };
 
 /// The longest time between checks for expired certificates: the wall clock may jump.

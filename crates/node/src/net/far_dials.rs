@@ -18,12 +18,13 @@ use std::{
     time::Duration,
 };
 
-use tokio::time::{Instant, sleep_until};
-
-use crate::{
-    util::{clock, small_map::SmallMap, sync::lock},
+use phalanx_proto::{
+    util::small_map::SmallMap,
     wire::{limits::HANDSHAKE_TIMEOUT, path::FAR_RTT_MIN},
 };
+use tokio::time::{Instant, sleep_until};
+
+use crate::util::{clock, sync::lock};
 
 /// The maximum number of hosts, and of addresses, that are remembered. Beyond it, all are forgotten
 /// and learnt again.
@@ -273,9 +274,9 @@ fn canonical(address: SocketAddr) -> SocketAddr {
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt as _;
+    use phalanx_proto::wire::limits::FIRST_RESPONSE_TIMEOUT;
 
     use super::*;
-    use crate::wire::limits::FIRST_RESPONSE_TIMEOUT;
 
     fn address(host: u8) -> SocketAddr {
         ([10, 0, 0, host], 7946).into()

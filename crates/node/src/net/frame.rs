@@ -4,13 +4,12 @@
 use std::time::Duration;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
+use phalanx_proto::wire::limits::{FRAME_STEP, FRAME_TIMEOUT, HEADER_TIMEOUT};
 use quinn::{RecvStream, SendStream};
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _},
     time::timeout,
 };
-
-use crate::wire::limits::{FRAME_STEP, FRAME_TIMEOUT, HEADER_TIMEOUT};
 
 /// The first byte of a stream.
 pub(crate) const HELLO: u8 = 0;
@@ -28,7 +27,7 @@ const HEADER_LEN: usize = size_of::<u32>();
 
 /// Why a stream cannot continue.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum FrameError {
+pub enum FrameError {
     /// The stream was reset or truncated, or the connection is closed.
     Lost,
     /// No frame began in time.
@@ -39,7 +38,7 @@ pub(crate) enum FrameError {
 
 /// Reads a frame of at most `max` bytes, which must begin within `start_timeout`. Returns `None` at
 /// the end of the stream.
-pub(crate) async fn read_frame(
+pub async fn read_frame(
     recv: &mut (impl AsyncRead + Unpin),
     start_timeout: Duration,
     max: usize,

@@ -16,6 +16,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use phalanx_proto::wire::limits::HANDSHAKE_TIMEOUT;
 use quinn::{
     AsyncTimer, AsyncUdpSocket, ConnectError, Connection, ConnectionError, Endpoint, Incoming,
     Runtime, TokioRuntime,
@@ -29,7 +30,6 @@ use tokio::{
 use crate::{
     net::{Shared, client_hello::HelloGate, far_dials::is_short_timeout},
     util::task::BoxedTask,
-    wire::limits::HANDSHAKE_TIMEOUT,
 };
 
 /// The outer error is a timeout; the inner one is a failure of the connection.

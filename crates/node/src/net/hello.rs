@@ -11,6 +11,15 @@ use std::{
 };
 
 use bytes::Bytes;
+use phalanx_proto::{
+    NodeId,
+    wire::{
+        AdmissionDecision, CloseCode,
+        codec::{self, Malformed},
+        hello::Introduction,
+        limits::{CHAIN_LEN_MAX, HANDSHAKE_TIMEOUT, HEADER_TIMEOUT, HELLO_LEN_MAX, HELLO_TIMEOUT},
+    },
+};
 use quinn::{Connection, Incoming, RecvStream, SendStream};
 use tokio::{sync::OwnedSemaphorePermit, time::timeout};
 use tracing::{
@@ -19,7 +28,6 @@ use tracing::{
 };
 
 use crate::{
-    NodeId,
     identity::{self, RejectionKind, Role},
     net::{
         Closed, Shared, close,
@@ -31,12 +39,6 @@ use crate::{
         stream,
     },
     util::{clock, sync::lock},
-    wire::{
-        AdmissionDecision, CloseCode,
-        codec::{self, Malformed},
-        hello::Introduction,
-        limits::{CHAIN_LEN_MAX, HANDSHAKE_TIMEOUT, HEADER_TIMEOUT, HELLO_LEN_MAX, HELLO_TIMEOUT},
-    },
 };
 
 /// How long the incumbent, an earlier process with the id of a connecting peer, has to prove that
@@ -283,7 +285,7 @@ fn encode(introduction: &Introduction) -> Result<Bytes, Closed> {
     Ok(bytes.into())
 }
 
-pub(crate) fn decode(bytes: &[u8]) -> Result<Introduction, Closed> {
+pub fn decode(bytes: &[u8]) -> Result<Introduction, Closed> {
     codec::decode(bytes)
         .map_err(|Malformed(reason)| protocol_violation(format!("a malformed hello: {reason}")))
 }
@@ -634,6 +636,7 @@ impl Shared {
         let times = lock(&self.refusal_log).record((name, refused_ip), clock::monotonic());
         if let Some(times) = times {
             tracing::warn!(
+                target: "phalanx::net::hello",
                 %remote,
                 code,
                 name,

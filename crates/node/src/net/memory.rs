@@ -45,7 +45,7 @@ thread_local! {
 }
 
 /// Makes transports created on this thread bind to `network`.
-pub(crate) fn enter(network: &Arc<Network>) {
+pub fn enter(network: &Arc<Network>) {
     leave(network);
     ENTERED.with_borrow_mut(|entered| entered.push(Arc::clone(network)));
 }
@@ -62,7 +62,7 @@ pub(crate) fn current() -> Option<Arc<Network>> {
     ENTERED.with_borrow(|entered| entered.last().cloned())
 }
 
-pub(crate) struct Network(Mutex<State>);
+pub struct Network(Mutex<State>);
 
 struct State {
     rng: fastrand::Rng,
@@ -87,7 +87,7 @@ struct State {
 
 /// The simulated latency and loss of every path.
 #[derive(Clone)]
-pub(crate) struct LinkConditions {
+pub struct LinkConditions {
     pub(crate) latency: Duration,
     pub(crate) jitter: Duration,
     pub(crate) loss: f64,
@@ -130,7 +130,7 @@ impl Inbox {
 }
 
 impl Network {
-    pub(crate) fn new(seed: u64, conditions: LinkConditions) -> Arc<Self> {
+    pub fn new(seed: u64, conditions: LinkConditions) -> Arc<Self> {
         Arc::new(Self(Mutex::new(State {
             rng: fastrand::Rng::with_seed(seed),
             sockets: BTreeMap::new(),

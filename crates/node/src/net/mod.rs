@@ -36,7 +36,7 @@ mod handshake;
 mod hello;
 mod initial_filter;
 #[cfg(any(test, feature = "testing"))]
-pub(crate) mod memory;
+pub mod memory;
 mod own_certificate;
 mod path;
 mod pool;
@@ -69,6 +69,12 @@ use std::{
 };
 
 use bytes::Bytes;
+use phalanx_proto::{
+    DirectFault, Error, NodeId,
+    wire::{
+        AdmissionDecision, CloseCode, StreamEvent, StreamId, hello::Introduction, path::PathReport,
+    },
+};
 use quinn::{AsyncUdpSocket, Endpoint};
 use rustls::pki_types::UnixTime;
 use serde::Serialize;
@@ -95,24 +101,20 @@ use self::{
 };
 pub(crate) use self::{
     channel_limits::ChannelPermits,
-    close::{CloseCause, Closed},
+    close::CloseCause,
     direct::{BodyHandler, Reply},
 };
-#[cfg(any(all(test, feature = "authority"), feature = "fuzzing"))]
-pub(crate) use self::{
+pub use self::{
+    close::Closed,
     frame::{FrameError, read_frame},
     hello::decode as decode_hello,
 };
 use crate::{
-    DirectFault, Error, NodeId,
     identity::CurrentCredentials,
     util::{
         clock,
         log_backoff::{KeyedLogBackoff, LogBackoff},
         sync::lock,
-    },
-    wire::{
-        AdmissionDecision, CloseCode, StreamEvent, StreamId, hello::Introduction, path::PathReport,
     },
 };
 
@@ -378,7 +380,7 @@ impl Transport {
 
     #[cfg(test)]
     pub(crate) async fn dial_seed(&self, address: SocketAddr) -> Result<NodeId, Error> {
-        let timeout = crate::wire::limits::HANDSHAKE_TIMEOUT;
+        let timeout = phalanx_proto::wire::limits::HANDSHAKE_TIMEOUT;
         let outcome = self.dial_seed_within(address, timeout).await;
         outcome.map_err(|closed| closed.into_dial_error(address))
     }

@@ -3,9 +3,8 @@
 
 use std::time::{Duration, Instant};
 
+use phalanx_proto::wire::path::PathReport;
 use quinn::FrameStats;
-
-use crate::wire::path::PathReport;
 
 /// The length from which a packet counts as full. Pings and acks are much shorter.
 const FULL_PACKET_LEN: u64 = 1_000;

@@ -8,14 +8,10 @@ use std::{
 };
 
 use bytes::Bytes;
+use phalanx_proto::{NodeId, util::small_map::SmallMap, wire::CloseCode};
 use tokio::sync::oneshot;
 
-use crate::{
-    NodeId,
-    net::{Closed, conn::Conn},
-    util::small_map::SmallMap,
-    wire::CloseCode,
-};
+use crate::net::{Closed, conn::Conn};
 
 /// Limits on the messages queued while a peer is being dialled.
 const WAITING_MAX: usize = 64;

@@ -8,12 +8,10 @@ use std::{
     time::Duration,
 };
 
+use phalanx_proto::NodeId;
 use tokio::{net::UdpSocket, time::timeout};
 
-use crate::{
-    NodeId,
-    net::{Transport, reachability},
-};
+use crate::net::{Transport, reachability};
 
 /// The maximum number of probes in flight. Further ones are dropped, which the core treats as
 /// silence.

@@ -8,6 +8,9 @@ use std::{
 };
 
 use bytes::Bytes;
+use phalanx_proto::wire::limits::{
+    EXCHANGE_RATE_MIN, FRAME_LEN_MAX, FRAME_STEP, FRAME_TIMEOUT, HEADER_TIMEOUT, PROGRESS_INTERVAL,
+};
 use quinn::{Connection, RecvStream, SendStream};
 use tokio::time::{Instant, timeout};
 
@@ -19,10 +22,6 @@ use crate::{
         shaper,
     },
     util::{clock, sync::lock},
-    wire::limits::{
-        EXCHANGE_RATE_MIN, FRAME_LEN_MAX, FRAME_STEP, FRAME_TIMEOUT, HEADER_TIMEOUT,
-        PROGRESS_INTERVAL,
-    },
 };
 
 /// A stream is logged as slow if it delivers fewer bytes per second than this, about a megabit,

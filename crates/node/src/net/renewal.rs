@@ -9,12 +9,12 @@ use std::{
     time::Duration,
 };
 
+use phalanx_proto::wire::limits::HANDSHAKE_TIMEOUT;
 use tokio::time::{sleep, sleep_until};
 
 use crate::{
     net::{Shared, conn::Conn, dial, own_certificate::OwnCertificate, pool::DIAL_DURATION_MAX},
     util::{clock, sync::lock},
-    wire::limits::HANDSHAKE_TIMEOUT,
 };
 
 /// The shortest wait before a dial. If the peer renews meanwhile, one handshake serves both.

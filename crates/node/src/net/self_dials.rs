@@ -3,9 +3,10 @@
 
 use std::sync::Mutex;
 
+use phalanx_proto::util::small_map::SmallMap;
 use quinn::Connection;
 
-use crate::util::{small_map::SmallMap, sync::lock};
+use crate::util::sync::lock;
 
 /// Exported keying material (RFC 8446 §7.5).
 type Secret = [u8; 32];

@@ -10,17 +10,19 @@ use std::{
 };
 
 use bytes::Bytes;
+use phalanx_proto::{
+    Error, NodeId,
+    wire::{CloseCode, hello::Introduction, limits},
+};
 use quinn::{AcceptBi, ConnectionError, RecvStream, SendStream};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::{
-    Error, NodeId,
     net::{
         Closed, SendMode, Shared, budget::BudgetStatus, conn::Conn, datagram, endpoint,
         pool::InsertOutcome, stream,
     },
     util::{clock, sync::lock, task::race},
-    wire::{CloseCode, hello::Introduction, limits},
 };
 
 /// How long the replaced one of two duplicate connections is still read.

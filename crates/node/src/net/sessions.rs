@@ -11,10 +11,10 @@ use std::{
     sync::{Arc, Mutex},
 };
 
+use phalanx_proto::Error;
 use quinn::{ClientConfig, ServerConfig};
 
 use crate::{
-    Error,
     identity::Credentials,
     net::{endpoint, tls::Tls},
     util::sync::lock,

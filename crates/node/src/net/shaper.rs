@@ -16,13 +16,11 @@ use std::{
     time::Duration,
 };
 
+use phalanx_proto::{util::small_map::SmallMap, wire::limits::FRAME_TIMEOUT};
 use quinn::Connection;
 use tokio::time::{Instant, timeout};
 
-use crate::{
-    util::{clock, small_map::SmallMap, sync::lock},
-    wire::limits::FRAME_TIMEOUT,
-};
+use crate::util::{clock, sync::lock};
 
 /// The shortest time that a sample spans.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(400);

@@ -13,6 +13,10 @@ use std::{
     time::Duration,
 };
 
+use phalanx_proto::{
+    Error, NodeId,
+    wire::{CloseCode, limits, path::PathReport},
+};
 use quinn::{AsyncUdpSocket, Endpoint};
 use tokio::{
     runtime::Handle,
@@ -21,7 +25,6 @@ use tokio::{
 };
 
 use crate::{
-    Error, NodeId,
     identity::{CurrentCredentials, Role},
     net::{
         Closed, NetConfig, Shared, TransportHost,
@@ -40,7 +43,6 @@ use crate::{
         tls::Tls,
     },
     util::{clock, sync::lock, task::boxed},
-    wire::{CloseCode, limits, path::PathReport},
 };
 
 impl Shared {

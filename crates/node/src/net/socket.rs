@@ -13,6 +13,7 @@ use std::{
     time::Duration,
 };
 
+use phalanx_proto::{Error, types::error::OneLine};
 use quinn::{
     AsyncUdpSocket, UdpPoller,
     udp::{RecvMeta, Transmit, UdpSocketState},
@@ -20,9 +21,7 @@ use quinn::{
 use tokio::io::Interest;
 
 use crate::{
-    Error,
     net::shaper::{self, Shapers},
-    types::error::OneLine,
     util::sync::{lock, read, write},
 };
 
@@ -104,6 +103,7 @@ impl ClosableSocket {
         };
         if bytes < SOCKET_BUFFER_LEN / 2 {
             tracing::info!(
+                target: "phalanx::net::socket",
                 bytes,
                 wanted = SOCKET_BUFFER_LEN,
                 "the system gives the socket a small receive buffer; a burst may overflow it (net.core.rmem_max)"
@@ -241,6 +241,7 @@ impl ClosableSocket {
         let earlier_errors = self.errors.fetch_add(1, Relaxed);
         if earlier_errors == 0 {
             tracing::warn!(
+                target: "phalanx::net::socket",
                 error = %OneLine(error),
                 advice = "check the memory and the network interfaces",
                 "the socket fails to receive; trying again every 10 ms"

@@ -11,6 +11,17 @@ use std::{
 };
 
 use bytes::Bytes;
+use phalanx_proto::{
+    NodeId,
+    util::small_map::SmallMap,
+    wire::{
+        CloseCode, StreamEvent, StreamId, codec,
+        limits::{
+            BACKLOG_LEN_MAX, BACKLOG_MAX, EXCHANGE_IDLE_TIMEOUT, EXCHANGE_RATE_CHECK_DELAY,
+            EXCHANGE_RATE_MIN, FRAME_LEN_MAX, FRAME_TIMEOUT, HEADER_TIMEOUT, PROGRESS_INTERVAL,
+        },
+    },
+};
 use quinn::{RecvStream, SendStream};
 use tokio::{
     sync::{mpsc, oneshot},
@@ -20,7 +31,6 @@ use tokio::{
 use tracing::{Instrument as _, field::Empty};
 
 use crate::{
-    NodeId,
     net::{
         Closed, SendMode, Shared, close,
         conn::Conn,
@@ -33,14 +43,7 @@ use crate::{
             ReceiveProgress, SendProgress, while_delivering, with_recovery_time, write_long,
         },
     },
-    util::{clock, small_map::SmallMap, sync::lock},
-    wire::{
-        CloseCode, StreamEvent, StreamId, codec,
-        limits::{
-            BACKLOG_LEN_MAX, BACKLOG_MAX, EXCHANGE_IDLE_TIMEOUT, EXCHANGE_RATE_CHECK_DELAY,
-            EXCHANGE_RATE_MIN, FRAME_LEN_MAX, FRAME_TIMEOUT, HEADER_TIMEOUT, PROGRESS_INTERVAL,
-        },
-    },
+    util::{clock, sync::lock},
 };
 
 /// Frames queued per exchange. The core keeps fewer in flight.
@@ -450,7 +453,11 @@ impl<'a> Exchange<'a> {
         let mut yield_timer = YieldTimer::start();
         while let Some(frame) = frames.recv().await {
             if overrun.load(Relaxed) {
-                tracing::error!(peer = %conn.peer, "the frame queue overflowed; resetting the stream");
+                tracing::error!(
+                    target: "phalanx::net::stream",
+                    peer = %conn.peer,
+                    "the frame queue overflowed; resetting the stream"
+                );
                 return Err(FrameError::Lost);
             }
 

@@ -7,6 +7,7 @@ use std::{
     sync::{Arc, Mutex},
 };
 
+use phalanx_proto::{Error, util::display::one_line};
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use rustls::{
     DigitallySignedStruct, DistinguishedName, SignatureScheme,
@@ -24,10 +25,9 @@ use rustls::{
 };
 
 use crate::{
-    Error,
     identity::{self, CurrentCredentials, Device, Peer, Rejection, RejectionKind, Role},
     net::unix_now,
-    util::{clock, display::one_line, log_backoff::KeyedLogBackoff, sync::lock},
+    util::{clock, log_backoff::KeyedLogBackoff, sync::lock},
 };
 
 /// The wire version, as the handshake negotiates it.
@@ -97,13 +97,14 @@ impl Tls {
 
         if let Some(times) = times {
             tracing::warn!(
+                target: "phalanx::net::tls",
                 reason,
                 times,
                 advice = "if that node is yours, run `phalanx doctor` there and here",
                 "a certificate was refused"
             );
         } else {
-            tracing::debug!(reason, "a certificate was refused");
+            tracing::debug!(target: "phalanx::net::tls", reason, "a certificate was refused");
         }
     }
 
@@ -375,10 +376,11 @@ impl ResolvesClientCert for Verifier {
 
 #[cfg(test)]
 mod tests {
+    use phalanx_proto::NodeId;
     use rustls::{HandshakeKind, NamedGroup, quic};
 
     use super::*;
-    use crate::{Authority, NodeId, identity::Policy};
+    use crate::identity::{Authority, Policy};
 
     fn tls(authority: &Authority, name: &str) -> Arc<Tls> {
         let identity = authority.issue(&NodeId::new(name).unwrap()).unwrap();

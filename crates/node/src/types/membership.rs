@@ -1,18 +1,13 @@
 //! A snapshot of the live members, and the owner of a key among them.
 
-use std::{collections::BTreeMap, fmt, iter, net::SocketAddr, slice, sync::Arc};
+use std::{fmt, iter, slice, sync::Arc};
 
-use siphasher::sip::SipHasher13;
+use phalanx_proto::{
+    LiveMember, NodeId, NodeStatus,
+    internals::LiveMemberInternals,
+    types::members::{LiveMembers, owner_hash},
+};
 use tokio::sync::watch;
-
-use crate::{NodeId, NodeStatus};
-
-/// The key of the hash that chooses owners. Nodes of all releases must agree on it.
-const OWNER_KEY: &[u8; 16] = b"phalanx owner v1";
-
-/// The members in the order of their ids. Consecutive lists share the members that have not
-/// changed.
-pub(crate) type LiveMembers = Arc<[Arc<LiveMember>]>;
 
 /// The content of a [`Membership`].
 #[derive(Clone, Default, PartialEq)]
@@ -31,30 +26,6 @@ pub(crate) enum JobOwnership {
     OwnedBy(NodeId),
     /// The node has `enabled = false`, and this id.
     AllJobs(NodeId),
-}
-
-/// A member that is alive or suspect.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct LiveMember {
-    /// The member's id.
-    pub node_id: NodeId,
-    /// Its advertised address.
-    pub address: SocketAddr,
-    /// The number that identifies the member's current run. It changes when the member restarts.
-    pub epoch: u64,
-    /// The member's status, which is `Alive` or `Suspect`.
-    pub status: NodeStatus,
-    /// The zone that it claims.
-    pub zone: Option<String>,
-    /// Its metadata.
-    pub tags: BTreeMap<String, String>,
-    /// Whether it is suspect because its whole zone does not answer, which can last for a day.
-    pub(crate) is_in_unreachable_zone: bool,
-    /// Whether it still waits for the cluster's state.
-    pub(crate) is_syncing: bool,
-    /// The `owner_hash` of its id.
-    pub(crate) hash: u64,
 }
 
 /// The alive and suspect members at one moment, this node included. See
@@ -151,11 +122,10 @@ impl Membership {
         mut is_eligible: impl FnMut(&LiveMember) -> bool,
     ) -> Option<&NodeId> {
         let key_hash = owner_hash(key.as_ref());
-        let rendezvous_weight = |member: &&LiveMember| mix(member.hash.wrapping_add(key_hash));
 
         self.iter()
             .filter(|member| is_eligible(member))
-            .max_by_key(rendezvous_weight)
+            .max_by_key(|member| member.rendezvous_weight(key_hash))
             .map(|member| &member.node_id)
     }
 
@@ -181,8 +151,7 @@ impl Membership {
             return Some(local_id);
         }
 
-        let can_work = |member: &LiveMember| !member.is_syncing && !member.is_in_unreachable_zone;
-        self.owner_where(job, |member| can_work(member) && is_eligible(member))
+        self.owner_where(job, |member| member.can_work() && is_eligible(member))
     }
 
     /// Returns whether this node is a job's [`worker`](Self::worker).
@@ -269,19 +238,10 @@ impl fmt::Debug for Membership {
     }
 }
 
-pub(crate) fn owner_hash(bytes: &[u8]) -> u64 {
-    SipHasher13::new_with_key(OWNER_KEY).hash(bytes)
-}
-
-/// The finaliser of `SplitMix64`, so that a member costs two multiplications in place of a hash.
-pub(crate) const fn mix(mut bits: u64) -> u64 {
-    bits = (bits ^ (bits >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    bits = (bits ^ (bits >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    bits ^ (bits >> 31)
-}
-
 #[cfg(test)]
 mod tests {
+    use phalanx_proto::proto::testing::fixtures::live_member;
+
     use super::*;
 
     fn members(count: usize) -> Membership {
@@ -295,17 +255,7 @@ mod tests {
 
     fn member(number: usize) -> Arc<LiveMember> {
         let node_id = NodeId::new(format!("lb-{number}")).unwrap();
-        Arc::new(LiveMember {
-            hash: owner_hash(node_id.as_str().as_bytes()),
-            node_id,
-            address: ([10, 0, 0, 1], 7946).into(),
-            epoch: 1,
-            status: NodeStatus::Alive,
-            zone: None,
-            tags: BTreeMap::new(),
-            is_in_unreachable_zone: false,
-            is_syncing: false,
-        })
+        Arc::new(live_member(node_id))
     }
 
     fn owners(members: &Membership, keys: usize) -> Vec<String> {

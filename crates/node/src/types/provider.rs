@@ -2,7 +2,10 @@
 
 use std::collections::HashMap;
 
-use crate::{NodeId, StateKey, StateType, SyncableState};
+use phalanx_proto::{
+    NodeId,
+    types::state::{StateKey, StateType, SyncableState},
+};
 
 /// The counts that a provider reports for a batch of records.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -162,7 +165,7 @@ pub trait StateProvider: Send + Sync + 'static {
     ///
     /// After a panic the batch is delivered again, record by record. A record that panics by itself
     /// is quarantined, by key and source, until another version arrives. It is counted in
-    /// [`ProviderStats::quarantined`](crate::stats::ProviderStats), and named in an event.
+    /// [`ProviderStats::quarantined`](crate::statistics::ProviderStats), and named in an event.
     fn apply_remote_state(&self, states: Vec<SyncableState>) -> Applied;
 
     /// Notifies the provider that a node was declared dead. The default does nothing.

@@ -18,7 +18,7 @@ thread_local! {
     static SEEDED_RNG: std::cell::RefCell<Option<fastrand::Rng>> = const { std::cell::RefCell::new(None) };
 }
 
-pub(crate) fn wall_now() -> SystemTime {
+pub fn wall_now() -> SystemTime {
     #[cfg(test)]
     if let Some((wall, origin)) = WALL_ORIGIN.get() {
         return wall + origin.elapsed();
@@ -58,7 +58,7 @@ pub(crate) fn is_replaying() -> bool {
 }
 
 /// The monotonic clock, which follows tokio's paused time in tests.
-pub(crate) fn monotonic() -> Instant {
+pub fn monotonic() -> Instant {
     Instant::now()
 }
 
@@ -122,7 +122,7 @@ pub(crate) fn move_timer(mut timer: Pin<&mut Sleep>, deadline: Instant) {
 }
 
 /// An unpredictable number, for seeding random generators.
-pub(crate) fn entropy() -> u64 {
+pub fn entropy() -> u64 {
     #[cfg(test)]
     if let Some(number) = seeded_entropy() {
         return number;

@@ -5,6 +5,6 @@ use tracing::level_filters::LevelFilter;
 /// Whether any subscriber has debug logging enabled. Unlike `enabled!`, this function calls no
 /// subscriber, so it is safe under a lock.
 #[inline]
-pub(crate) fn is_on() -> bool {
+pub fn is_on() -> bool {
     LevelFilter::current() >= LevelFilter::DEBUG
 }

@@ -197,7 +197,7 @@ pub fn create_new(path: &Path, mode: u32) -> io::Result<File> {
 
 /// Opens or creates a file to take a lock on. It is never a link.
 #[cfg(all(feature = "control", unix))]
-pub(crate) fn open_lock(path: &Path) -> io::Result<File> {
+pub fn open_lock(path: &Path) -> io::Result<File> {
     SafePath::for_name(path)?.open_or_create(0o600)
 }
 
@@ -210,7 +210,7 @@ pub fn remove(path: &Path) -> io::Result<()> {
 }
 
 /// Removes an empty directory.
-pub(crate) fn remove_dir(dir: &Path) -> io::Result<()> {
+pub fn remove_dir(dir: &Path) -> io::Result<()> {
     SafePath::for_name(dir)?.remove_folder()
 }
 
@@ -225,25 +225,25 @@ pub fn check_links(path: &Path) -> io::Result<()> {
 
 /// Sets the mode of a socket or a directory, and never of a link's target.
 #[cfg(unix)]
-pub(crate) fn set_mode(path: &Path, mode: u32) -> io::Result<()> {
+pub fn set_mode(path: &Path, mode: u32) -> io::Result<()> {
     SafePath::for_name(path)?.set_mode(mode)
 }
 
 /// Sets the group of a file, and never of a link's target.
 #[cfg(all(feature = "control", unix))]
-pub(crate) fn set_group(path: &Path, group: u32) -> io::Result<()> {
+pub fn set_group(path: &Path, group: u32) -> io::Result<()> {
     SafePath::for_name(path)?.set_group(group)
 }
 
 /// Creates one directory that only this user may enter.
 #[cfg(all(feature = "control", unix))]
-pub(crate) fn create_private_dir(dir: &Path) -> io::Result<()> {
+pub fn create_private_dir(dir: &Path) -> io::Result<()> {
     SafePath::for_name(dir)?.create_folder(0o700)
 }
 
 /// Whether a user is root or the user of this process.
 #[cfg(unix)]
-pub(crate) fn is_trusted_user(user: u32) -> bool {
+pub fn is_trusted_user(user: u32) -> bool {
     const ROOT: u32 = 0;
 
     user == ROOT || user == rustix::process::geteuid().as_raw()
@@ -303,7 +303,7 @@ fn rename_without_sync(from: &Path, to: &Path) -> io::Result<()> {
 }
 
 /// Makes a new name durable, by flushing its directory.
-pub(crate) fn sync_name(path: &Path) -> io::Result<()> {
+pub fn sync_name(path: &Path) -> io::Result<()> {
     sync_dir(parent(path))
 }
 

@@ -3,9 +3,8 @@
 
 use std::time::Duration;
 
+use phalanx_proto::util::small_map::SmallMap;
 use tokio::time::Instant;
-
-use crate::util::small_map::SmallMap;
 
 /// The intervals after the first, the second and each later log line.
 const LOG_INTERVALS: [Duration; 3] = [

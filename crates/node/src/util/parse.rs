@@ -6,10 +6,6 @@ use std::time::Duration;
 /// Parses one or more numbers with units: `2s`, `1.5h`, `1h30m`. The meaning of a number without a
 /// unit is left to the caller.
 #[must_use]
-#[cfg_attr(
-    not(all(feature = "control", unix)),
-    allow(unreachable_pub, reason = "`control` exports it")
-)]
 pub fn duration(text: &str) -> Option<Duration> {
     // humantime reads `5M` as months, where people mean minutes. It also takes a bare zero.
     if text.contains('M') || text == "0" {
@@ -21,10 +17,6 @@ pub fn duration(text: &str) -> Option<Duration> {
 /// Whether the host in `HOST:PORT` is not a valid IP address, but would be mistaken for one:
 /// resolvers read `127.0.0.010` as `127.0.0.8`.
 #[must_use]
-#[cfg_attr(
-    not(all(feature = "control", unix)),
-    allow(unreachable_pub, reason = "`control` exports it")
-)]
 pub fn is_mistyped_ip(address: &str) -> bool {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
 

@@ -28,7 +28,7 @@ impl<T> StepLock<T> {
 
     pub(crate) fn lock(&self) -> impl DerefMut<Target = T> {
         let guard = self.acquire();
-        #[cfg(feature = "bench")]
+        #[cfg(feature = "test-hooks")]
         let guard = super::lock_probe::ProbedGuard::new(guard);
         guard
     }

@@ -8,16 +8,18 @@ use std::{
     },
 };
 
-use crate::util::{clock, display::one_line, log_backoff::KeyedLogBackoff};
+use phalanx_proto::util::display::one_line;
+
+use crate::util::{clock, log_backoff::KeyedLogBackoff};
 
 /// Locks a mutex and ignores poisoning: all checks precede the first change, so a panic leaves the
 /// data consistent.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Locks like `lock`, but returns `None` if another thread holds the lock.
-pub(crate) fn try_lock<T>(mutex: &Mutex<T>) -> Option<MutexGuard<'_, T>> {
+pub fn try_lock<T>(mutex: &Mutex<T>) -> Option<MutexGuard<'_, T>> {
     match mutex.try_lock() {
         Ok(guard) => Some(guard),
         Err(TryLockError::Poisoned(poisoned)) => Some(poisoned.into_inner()),
@@ -25,11 +27,11 @@ pub(crate) fn try_lock<T>(mutex: &Mutex<T>) -> Option<MutexGuard<'_, T>> {
     }
 }
 
-pub(crate) fn read<T: ?Sized>(lock: &RwLock<T>) -> RwLockReadGuard<'_, T> {
+pub fn read<T: ?Sized>(lock: &RwLock<T>) -> RwLockReadGuard<'_, T> {
     lock.read().unwrap_or_else(PoisonError::into_inner)
 }
 
-pub(crate) fn write<T: ?Sized>(lock: &RwLock<T>) -> RwLockWriteGuard<'_, T> {
+pub fn write<T: ?Sized>(lock: &RwLock<T>) -> RwLockWriteGuard<'_, T> {
     lock.write().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -38,7 +40,7 @@ pub(crate) fn write<T: ?Sized>(lock: &RwLock<T>) -> RwLockWriteGuard<'_, T> {
 static PANICS: Mutex<KeyedLogBackoff<(&str, String)>> = Mutex::new(KeyedLogBackoff::new());
 
 /// Calls user code. If the code panics, logs the panic and returns `None`.
-pub(crate) fn call_user_code<R>(label: &'static str, call: impl FnOnce() -> R) -> Option<R> {
+pub fn call_user_code<R>(label: &'static str, call: impl FnOnce() -> R) -> Option<R> {
     match catch_unwind(AssertUnwindSafe(call)) {
         Ok(result) => Some(result),
         Err(payload) => {
@@ -57,6 +59,7 @@ fn log_panic(label: &'static str, payload: &(dyn Any + Send)) {
 
     if let Some(times) = times {
         tracing::warn!(
+            target: "phalanx::util::sync",
             said = message,
             times,
             advice = "fix the panic; only that call was lost",
@@ -66,7 +69,7 @@ fn log_panic(label: &'static str, payload: &(dyn Any + Send)) {
 }
 
 /// The message of a panic, or an empty string if its payload is not a string.
-pub(crate) fn panic_message(payload: &(dyn Any + Send)) -> String {
+pub fn panic_message(payload: &(dyn Any + Send)) -> String {
     if let Some(message) = payload.downcast_ref::<&str>() {
         return (*message).to_owned();
     }
@@ -86,19 +89,19 @@ pub(crate) fn drop_panic_payload(payload: Box<dyn Any + Send>) {
 /// Calls, mostly log lines, that are collected under a lock and run on drop, after the lock is
 /// released. A blocked log must not block readers.
 #[derive(Default)]
-pub(crate) struct AfterUnlock<'a>(Vec<Box<dyn FnOnce() + 'a>>);
+pub struct AfterUnlock<'a>(Vec<Box<dyn FnOnce() + 'a>>);
 
 impl<'a> AfterUnlock<'a> {
-    pub(crate) fn push(&mut self, call: impl FnOnce() + 'a) {
+    pub fn push(&mut self, call: impl FnOnce() + 'a) {
         self.0.push(Box::new(call));
     }
 
-    pub(crate) fn append(&mut self, mut other: Self) {
+    pub fn append(&mut self, mut other: Self) {
         self.0.append(&mut other.0);
     }
 
     /// Adds a call that runs before the others, so that a blocked log cannot delay it.
-    pub(crate) fn push_first(&mut self, call: impl FnOnce() + 'a) {
+    pub fn push_first(&mut self, call: impl FnOnce() + 'a) {
         self.0.insert(0, Box::new(call));
     }
 }

@@ -17,7 +17,7 @@ pub fn utc(time: SystemTime) -> String {
 }
 
 /// A peer's clock may give a time that no calendar has.
-pub(crate) fn format(time: SystemTime, description: &[BorrowedFormatItem<'_>]) -> String {
+pub fn format(time: SystemTime, description: &[BorrowedFormatItem<'_>]) -> String {
     let since_epoch = time.signed_duration_since(UNIX_EPOCH);
     let date = OffsetDateTime::UNIX_EPOCH.checked_add(since_epoch);
 

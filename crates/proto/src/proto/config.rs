@@ -3,70 +3,70 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::{net::SocketAddr, time::Duration};
 
-pub(crate) use crate::wire::{
+pub use crate::wire::{
     hello::{VERSION_MAX, VERSION_MIN},
     message::Signed,
 };
-use crate::{NodeId, StateType, proto::role_rules::RoleRules};
+use crate::{NodeId, proto::role_rules::RoleRules, types::state::StateType};
 
 /// Lifeguard's K: more confirmations of a suspicion change nothing.
-pub(crate) const CONFIRMATIONS: usize = 3;
+pub const CONFIRMATIONS: usize = 3;
 
 /// The core's settings. Checked by `config::check` before they get here.
 #[derive(Clone, Debug)]
-pub(crate) struct ProtocolConfig {
-    pub(crate) node_id: NodeId,
+pub struct ProtocolConfig {
+    pub node_id: NodeId,
     /// The cluster's name: part of every signed claim, and the key of every hash that orders nodes.
-    pub(crate) cluster: String,
+    pub cluster: String,
     /// Identifies this run of the node: the wall clock at start in ms, or above the epoch of the
     /// previous run.
-    pub(crate) epoch: u64,
+    pub epoch: u64,
     /// The oldest and newest supported wire version. Only upgrade tests change it.
-    pub(crate) versions: (u16, u16),
+    pub versions: (u16, u16),
     /// The advertised address.
-    pub(crate) address: SocketAddr,
-    pub(crate) zone: Option<String>,
-    pub(crate) tags: BTreeMap<String, String>,
+    pub address: SocketAddr,
+    pub zone: Option<String>,
+    pub tags: BTreeMap<String, String>,
     /// Whether the first claim says that the node is syncing. The host must then call
     /// `announce_synced`.
-    pub(crate) announces_sync: bool,
-    pub(crate) gossip_interval: Duration,
-    pub(crate) gossip_fanout: usize,
-    pub(crate) push_pull_interval: Duration,
+    pub announces_sync: bool,
+    pub gossip_interval: Duration,
+    pub gossip_fanout: usize,
+    pub push_pull_interval: Duration,
     /// The maximum number of records in one batch.
-    pub(crate) max_batch_size: usize,
+    pub max_batch_size: usize,
     /// SWIM's protocol period.
-    pub(crate) ping_interval: Duration,
-    pub(crate) ping_timeout: Duration,
-    pub(crate) ping_req_count: usize,
-    pub(crate) suspicion_mult: u32,
+    pub ping_interval: Duration,
+    pub ping_timeout: Duration,
+    pub ping_req_count: usize,
+    pub suspicion_mult: u32,
     /// Whether a closed port speeds up the detection of a killed process.
-    pub(crate) port_probes: bool,
+    pub port_probes: bool,
     /// Overrides the minimum suspicion timeout. For simulations only.
-    pub(crate) suspicion: Option<Duration>,
+    pub suspicion: Option<Duration>,
     /// The number of confirmations that shrink a suspicion to its minimum.
-    pub(crate) confirmations: usize,
-    pub(crate) dead_node_reclaim: Duration,
-    pub(crate) tombstone_ttl: Duration,
+    pub confirmations: usize,
+    pub dead_node_reclaim: Duration,
+    pub tombstone_ttl: Duration,
     /// The size in bytes beyond which the local writes of programs are refused.
-    pub(crate) store_size_limit: usize,
+    pub store_size_limit: usize,
     /// The maximum number of connections that are dialled in advance. Further peers are dialled on
     /// demand.
-    pub(crate) max_connections: usize,
+    pub max_connections: usize,
     /// The mean degree of the overlay. Up to twice as many nodes form a full mesh.
-    pub(crate) overlay_degree: usize,
+    pub overlay_degree: usize,
     /// Types that this node neither publishes nor stores at startup. The store tracks later changes
     /// to this set.
-    pub(crate) disabled: BTreeSet<StateType>,
+    pub disabled: BTreeSet<StateType>,
     /// Types whose records must be signed whatever the roles. Peers compare this setting.
-    pub(crate) signed: Signed,
-    pub(crate) roles: RoleRules,
+    pub signed: Signed,
+    pub roles: RoleRules,
 }
 
 impl ProtocolConfig {
     /// The defaults of the public configuration, for simulated nodes.
-    #[cfg(any(test, feature = "sim", feature = "fuzzing", feature = "bench"))]
-    pub(crate) fn with_defaults(name: &str, epoch: u64) -> Self {
+    #[cfg(any(test, feature = "test-hooks"))]
+    pub fn with_defaults(name: &str, epoch: u64) -> Self {
         Self {
             node_id: NodeId::new(name).expect("a valid name"),
             cluster: "edge".into(),
@@ -99,7 +99,8 @@ impl ProtocolConfig {
     }
 
     /// Applies the `fast-detection` preset: about a second to detect a crash.
-    pub(crate) fn with_fast_detection(self) -> Self {
+    #[must_use]
+    pub fn with_fast_detection(self) -> Self {
         Self {
             ping_interval: Duration::from_millis(200),
             ping_timeout: Duration::from_millis(100),
@@ -115,7 +116,7 @@ impl ProtocolConfig {
         self.signed.covers(name) || self.roles.signs(name)
     }
 
-    pub(crate) fn signs_nothing(&self) -> bool {
+    pub fn signs_nothing(&self) -> bool {
         self.signed.is_none() && !self.roles.is_on()
     }
 

@@ -6,14 +6,14 @@ use crate::{NodeId, types::grants::SignerRights};
 
 /// A certificate chain's expiry and renewal deadline, in milliseconds since 1970.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct ChainValidity {
-    pub(crate) end_ms: u64,
-    pub(crate) renew_by_ms: u64,
+pub struct ChainValidity {
+    pub end_ms: u64,
+    pub renew_by_ms: u64,
 }
 
 /// The reason why a chain may not sign claims, although it leads to a trusted root.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum CrlRefusal {
+pub enum CrlRefusal {
     Revoked,
     /// A revocation list is required, and may still arrive.
     NoList,
@@ -21,18 +21,18 @@ pub(crate) enum CrlRefusal {
 
 /// A current certificate revocation list (CRL).
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct List {
-    pub(crate) issuer: u64,
+pub struct List {
+    pub issuer: u64,
     /// The list's number and timestamp. Among the lists of one issuer, a bytewise greater one is
     /// newer.
-    pub(crate) age: Bytes,
-    pub(crate) bytes: Bytes,
+    pub age: Bytes,
+    pub bytes: Bytes,
     /// The list is also stored under another issuer id, and only that one is advertised.
-    pub(crate) is_alias: bool,
+    pub is_alias: bool,
 }
 
 /// Signs this node's claims and records, and verifies those of peers.
-pub(crate) trait CoreCrypto: Send + Sync {
+pub trait CoreCrypto: Send + Sync {
     /// This node's encoded certificate chain.
     fn chain(&self) -> Bytes;
 

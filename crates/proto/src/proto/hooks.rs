@@ -5,7 +5,7 @@
 use crate::proto::records::forgotten;
 use crate::proto::{Protocol, records::path::RecordPath};
 use crate::wire::{Digests, Packet, RecordBatch, WireRecord};
-use crate::{NodeId, StateType};
+use crate::{NodeId, types::state::StateType};
 
 /// A change to one member that concerns the layers above `membership`.
 #[derive(Clone, Copy, Debug)]

@@ -115,7 +115,7 @@ pub(super) fn split_parts(
     let (_, newest) = config.versions;
     let newest = u8::try_from(newest).unwrap_or(u8::MAX);
     let parts = codec::parts_up_to(newest, packet)?;
-    #[cfg(test)]
+    #[cfg(any(test, feature = "test-hooks"))]
     let parts = super::testing::next_version::read(packet, parts);
     Ok(parts)
 }
@@ -176,7 +176,7 @@ impl Io {
 impl Protocol {
     /// Handles a message from a peer's stream. A malformed one corrupts the stream, so the
     /// connection is closed.
-    pub(crate) fn handle_message(&mut self, from: &NodeId, bytes: &Bytes, now: Now) {
+    pub fn handle_message(&mut self, from: &NodeId, bytes: &Bytes, now: Now) {
         let result = self.receive_message(from, bytes, now);
         if let Err(Malformed(reason)) = result {
             self.cx.io.outputs.push_back(Output::Close {
@@ -188,12 +188,12 @@ impl Protocol {
     }
 
     /// Handles a datagram. A malformed one is dropped as if lost, since no other depends on it.
-    pub(crate) fn handle_datagram(&mut self, from: &NodeId, bytes: &Bytes, now: Now) {
+    pub fn handle_datagram(&mut self, from: &NodeId, bytes: &Bytes, now: Now) {
         let _ = self.receive_message(from, bytes, now); // the error is counted
     }
 
     /// Records that more bytes of a long message have arrived.
-    pub(crate) fn handle_part_of_message(&mut self, from: &NodeId, now: Now) {
+    pub fn handle_part_of_message(&mut self, from: &NodeId, now: Now) {
         self.enter(now);
         if *from != self.me && self.cx.members.get(from).is_some() {
             self.on_direct_message(from);

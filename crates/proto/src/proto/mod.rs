@@ -24,27 +24,27 @@
 //! `unknown_roots` handles data signed under a root that is not trusted. `role_rules` names the
 //! types that need a grant.
 
-pub(crate) mod config;
+pub mod config;
 pub(crate) mod crypto;
 mod dissemination;
 mod hooks;
 mod inbox;
 mod io;
-pub(crate) mod membership;
-pub(crate) mod output;
+pub mod membership;
+pub mod output;
 mod push_pull;
 mod reconfigure;
 mod records;
-pub(crate) mod revocation_lists;
+pub mod revocation_lists;
 pub(crate) mod role_rules;
-pub(crate) mod snapshot;
-pub(crate) mod store;
+pub mod snapshot;
+pub mod store;
 mod sync_state;
-#[cfg(any(test, feature = "sim", feature = "fuzzing", feature = "bench"))]
-pub(crate) mod testing;
+#[cfg(any(test, feature = "test-hooks"))]
+pub mod testing;
 #[cfg(test)]
 mod tests;
-pub(crate) mod time;
+pub mod time;
 mod timers;
 mod unknown_roots;
 
@@ -52,12 +52,12 @@ use std::{collections::BTreeSet, hash::Hasher as _, sync::Arc, time::Duration};
 
 use siphasher::sip::SipHasher13;
 
-pub use self::io::counters::{MemberExplanation, ProtoCounters};
 #[cfg(feature = "metrics")]
-pub(crate) use self::io::samples::Sample;
-pub(crate) use self::{
+pub use self::io::samples::Sample;
+pub use self::{
     config::{ProtocolConfig, Signed},
     crypto::{ChainValidity, CoreCrypto, CrlRefusal},
+    io::counters::{MemberExplanation, ProtoCounters},
     membership::{local_node::epoch::EPOCH_STEP_MAX_MS, table::claims::AHEAD_MAX_MS},
     output::Output,
     records::{precheck::SignedRecords, registers::Presence, signatures::VerifiedSignatures},
@@ -100,12 +100,12 @@ const WAKEUP_DELAY_MAX: Duration = Duration::from_millis(100);
 /// The capacity for outputs that is retained after a burst.
 const OUTPUTS_CAPACITY: usize = 16;
 /// The length of `Protocol::queues`.
-#[cfg(any(test, feature = "sim", feature = "fuzzing", feature = "metrics"))]
-pub(crate) const QUEUE_COUNT: usize = 10;
+#[cfg(any(test, feature = "test-hooks", feature = "metrics"))]
+pub const QUEUE_COUNT: usize = 10;
 
 /// The protocol state of one node.
-#[cfg_attr(any(test, feature = "fuzzing"), derive(Clone))]
-pub(crate) struct Protocol {
+#[cfg_attr(any(test, feature = "test-hooks"), derive(Clone))]
+pub struct Protocol {
     cx: Context,
     me: NodeId,
     crypto: Arc<dyn CoreCrypto>,
@@ -130,12 +130,7 @@ pub(crate) struct Protocol {
 }
 
 impl Protocol {
-    pub(crate) fn new(
-        config: ProtocolConfig,
-        crypto: Arc<dyn CoreCrypto>,
-        seed: u64,
-        now: Now,
-    ) -> Self {
+    pub fn new(config: ProtocolConfig, crypto: Arc<dyn CoreCrypto>, seed: u64, now: Now) -> Self {
         let me = config.node_id.clone();
         let hash_key = derive_hash_key(&config.cluster);
 
@@ -202,7 +197,7 @@ impl Protocol {
     }
 
     /// Runs all timers that are due.
-    pub(crate) fn handle_timeout_on(&mut self, paths: PathReports<'_>, now: Now) {
+    pub fn handle_timeout_on(&mut self, paths: PathReports<'_>, now: Now) {
         self.enter(now);
         while let Some(timer) = self.cx.io.timers.pop_due(now.time) {
             self.handle_timer(timer, paths);
@@ -210,8 +205,8 @@ impl Protocol {
     }
 
     /// Runs the timers of a core that has no transport.
-    #[cfg(any(test, feature = "fuzzing", feature = "bench"))]
-    pub(crate) fn handle_timeout(&mut self, now: Now) {
+    #[cfg(any(test, feature = "test-hooks"))]
+    pub fn handle_timeout(&mut self, now: Now) {
         self.handle_timeout_on(&|_| None, now);
     }
 
@@ -278,13 +273,13 @@ impl Protocol {
     }
 
     /// Handles the result of an `Output::ContactSeed`.
-    pub(crate) fn handle_seed_answer(&mut self, number: u64, answer: SeedAnswer, now: Now) {
+    pub fn handle_seed_answer(&mut self, number: u64, answer: SeedAnswer, now: Now) {
         self.enter(now);
         self.on_seed_answer(number, answer);
         self.check_synced();
     }
 
-    pub(crate) fn poll_output(&mut self) -> Option<Output> {
+    pub fn poll_output(&mut self) -> Option<Output> {
         // The store's journal comes first, so that maps receive the records of a sync before its
         // end is reported.
         if let Some(batch) = self.store.poll_journal() {
@@ -294,7 +289,7 @@ impl Protocol {
         self.cx.next_output()
     }
 
-    pub(crate) fn poll_timeout(&self) -> Option<Time> {
+    pub fn poll_timeout(&self) -> Option<Time> {
         self.cx.io.timers.next()
     }
 
@@ -357,20 +352,20 @@ impl Protocol {
 
 /// Queries.
 impl Protocol {
-    pub(crate) fn is_synced(&self) -> bool {
+    pub fn is_synced(&self) -> bool {
         self.sync_state.is_synced()
     }
 
-    pub(crate) fn node(&self, id: &NodeId) -> Option<NodeInfo> {
+    pub fn node(&self, id: &NodeId) -> Option<NodeInfo> {
         let member = self.cx.members.get(id)?;
         Some(self.swim.indirect_paths.info_of(&self.cx.members, member))
     }
 
-    pub(crate) fn local_node(&self) -> NodeInfo {
+    pub fn local_node(&self) -> NodeInfo {
         self.cx.members.me().info()
     }
 
-    pub(crate) fn alive_ids(&self) -> BTreeSet<NodeId> {
+    pub fn alive_ids(&self) -> BTreeSet<NodeId> {
         self.cx
             .members
             .iter()
@@ -381,7 +376,7 @@ impl Protocol {
 
     /// The alive and suspect members. Unchanged members are shared with `previous`, an earlier
     /// result.
-    pub(crate) fn live_members(&self, previous: &[Arc<LiveMember>]) -> LiveMembers {
+    pub fn live_members(&self, previous: &[Arc<LiveMember>]) -> LiveMembers {
         self.cx
             .members
             .iter()
@@ -395,7 +390,7 @@ impl Protocol {
             .collect()
     }
 
-    pub(crate) fn explain(&self, id: &NodeId) -> Option<MemberExplanation> {
+    pub fn explain(&self, id: &NodeId) -> Option<MemberExplanation> {
         let member = self.cx.members.get(id)?;
         let now = self.cx.io.last_input;
 
@@ -416,7 +411,7 @@ impl Protocol {
         })
     }
 
-    pub(crate) fn counters(&self) -> ProtoCounters {
+    pub fn counters(&self) -> ProtoCounters {
         ProtoCounters {
             health_score: self.swim.health_score(),
             records_held: self.store.len(),
@@ -425,7 +420,7 @@ impl Protocol {
     }
 
     /// The number of records received, whether accepted or not.
-    pub(crate) fn records_received(&self) -> u64 {
+    pub fn records_received(&self) -> u64 {
         let counters = &self.cx.io.counters;
         counters.records_accepted
             + counters.records_superseded
@@ -434,14 +429,14 @@ impl Protocol {
     }
 
     /// Hashes of the member table and the store; equal on nodes that have converged.
-    #[cfg(any(test, feature = "sim"))]
-    pub(crate) fn fingerprint(&self) -> (u64, u64) {
+    #[cfg(any(test, feature = "test-hooks"))]
+    pub fn fingerprint(&self) -> (u64, u64) {
         self.hashes()
     }
 
     /// The epoch and incarnation of each member.
-    #[cfg(any(test, feature = "sim", feature = "fuzzing"))]
-    pub(crate) fn incarnations(&self) -> impl Iterator<Item = (&NodeId, (u64, u64))> {
+    #[cfg(any(test, feature = "test-hooks"))]
+    pub fn incarnations(&self) -> impl Iterator<Item = (&NodeId, (u64, u64))> {
         self.cx
             .members
             .iter()
@@ -449,8 +444,8 @@ impl Protocol {
     }
 
     /// The name and length of each queue that peers or time can grow.
-    #[cfg(any(test, feature = "sim", feature = "fuzzing", feature = "metrics"))]
-    pub(crate) fn queues(&self) -> [(&'static str, usize); QUEUE_COUNT] {
+    #[cfg(any(test, feature = "test-hooks", feature = "metrics"))]
+    pub fn queues(&self) -> [(&'static str, usize); QUEUE_COUNT] {
         [
             ("pings", self.swim.prober.pending_pings().len()),
             ("probes", self.swim.prober.running_probes().len()),
@@ -468,18 +463,18 @@ impl Protocol {
         ]
     }
 
-    #[cfg(test)]
-    pub(crate) fn version_with(&self, peer: &NodeId) -> u8 {
+    #[cfg(any(test, feature = "test-hooks"))]
+    pub fn version_with(&self, peer: &NodeId) -> u8 {
         self.cx.version_with(peer)
     }
 
-    #[cfg(test)]
-    pub(crate) fn verified_in_core(&self) -> u64 {
+    #[cfg(any(test, feature = "test-hooks"))]
+    pub fn verified_in_core(&self) -> u64 {
         self.signatures.verified_in_core
     }
 
-    #[cfg(test)]
-    pub(crate) fn id(&self) -> &NodeId {
+    #[cfg(any(test, feature = "test-hooks"))]
+    pub fn id(&self) -> &NodeId {
         &self.me
     }
 }

@@ -10,13 +10,17 @@ use crate::proto::{
 };
 use crate::wire::{CloseCode, StreamId};
 use crate::{
-    ClusterEvent, Holders, NodeId, ProbeOutcome, ReviewedOrder, StateChange, StateType,
-    SyncableState,
+    ClusterEvent, NodeId,
+    types::{
+        node::ProbeOutcome,
+        roles::ReviewedOrder,
+        state::{Holders, StateChange, StateType, SyncableState},
+    },
 };
 
 /// An effect for the host to perform.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Output {
+pub enum Output {
     /// Send a message, unreliably: as a datagram if it fits, else on the peer's message stream.
     /// While the peer is being dialled, it waits in a bounded queue.
     Send { to: NodeId, bytes: Bytes },
@@ -133,7 +137,7 @@ pub(crate) enum Output {
 /// A decision that has no event. The core reports it whatever the log's level, and so stays a
 /// function of its inputs.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum CoreDecision {
+pub enum CoreDecision {
     /// A hand-off to `relay` was sent again, to `next`.
     HandoffRepeated {
         relay: NodeId,
@@ -154,7 +158,7 @@ pub(crate) enum CoreDecision {
 
 /// A decision on orders without a valid signer.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum OrderDecision {
+pub enum OrderDecision {
     Adopted(ReviewedOrder),
     Dropped(SyncableState),
     /// The peer stores such orders, so its push-pull does not count for the initial sync.

@@ -1,13 +1,13 @@
 //! Applies new settings to a running node. Its identity, address, signed types and roles stay
 //! fixed.
 
-use crate::StateType;
 use crate::proto::{Context, Now, Protocol, ProtocolConfig, Timer};
+use crate::types::state::StateType;
 
 impl Protocol {
     /// Starts or stops replicating a type. After stopping, the caller must run `drop_page` to its
     /// end.
-    pub(crate) fn set_sync(&mut self, state_type: &StateType, is_enabled: bool, now: Now) {
+    pub fn set_sync(&mut self, state_type: &StateType, is_enabled: bool, now: Now) {
         self.enter(now);
 
         // A running exchange would mark dots as known whose records were skipped.
@@ -19,7 +19,7 @@ impl Protocol {
     }
 
     /// Signs the claim and the records again after a certificate change.
-    pub(crate) fn on_new_certificate(&mut self, now: Now) {
+    pub fn on_new_certificate(&mut self, now: Now) {
         self.enter(now);
         self.on_roots_changed();
         self.re_sign_claim();
@@ -28,7 +28,7 @@ impl Protocol {
     }
 
     /// Applies new intervals and limits immediately. For types see `set_sync`, for tags `set_tags`.
-    pub(crate) fn reconfigure(&mut self, new: &ProtocolConfig, now: Now) {
+    pub fn reconfigure(&mut self, new: &ProtocolConfig, now: Now) {
         self.enter(now);
 
         let old_timers = self.cx.config.periodic_timers();

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-pub(crate) use super::crypto::List;
+pub use super::crypto::List;
 use crate::NodeId;
 use crate::proto::membership::detection::schedule::log10_ceil;
 use crate::proto::{Context, CoreCrypto, Now, Output, Protocol, Time};
@@ -51,7 +51,7 @@ const DOWNLOADS_MAX: usize = 4;
 
 /// The host's verdict on a list from a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ListVerdict {
+pub enum ListVerdict {
     /// Newer, and applied through `set_lists`.
     Newer,
     /// No newer than the current list.
@@ -140,7 +140,7 @@ pub(super) struct Lists {
 
 impl Protocol {
     /// Replaces the current lists after a reload, and advertises them if any is newer.
-    pub(crate) fn set_lists(&mut self, lists: Vec<List>, now: Now) {
+    pub fn set_lists(&mut self, lists: Vec<List>, now: Now) {
         self.enter(now);
         self.on_trust_changed();
 
@@ -151,7 +151,7 @@ impl Protocol {
     }
 
     /// Handles the host's verdict on an `Output::List`.
-    pub(crate) fn on_list_verdict(&mut self, from: &NodeId, verdict: ListVerdict, now: Now) {
+    pub fn on_list_verdict(&mut self, from: &NodeId, verdict: ListVerdict, now: Now) {
         self.enter(now);
         match verdict {
             ListVerdict::Newer => self.cx.io.counters.lists_taken += 1,
@@ -175,8 +175,8 @@ impl Protocol {
         }
     }
 
-    #[cfg(any(test, feature = "sim"))]
-    pub(crate) fn lists(&self) -> Vec<List> {
+    #[cfg(any(test, feature = "test-hooks"))]
+    pub fn lists(&self) -> Vec<List> {
         self.lists.current.values().cloned().collect()
     }
 }
@@ -560,7 +560,7 @@ impl Lists {
             .retain(|_, served| now.time.since(served.sent_at) < SERVE_INTERVAL_MIN);
     }
 
-    #[cfg(any(test, feature = "sim", feature = "fuzzing", feature = "metrics"))]
+    #[cfg(any(test, feature = "test-hooks", feature = "metrics"))]
     pub(super) fn queue_len(&self) -> usize {
         self.requests.len() + self.distrusted_peers.len()
     }

@@ -4,16 +4,19 @@
 use std::collections::BTreeSet;
 
 use crate::{
-    Grants, Roles,
-    types::built_in::{BuiltIn, Writer},
+    types::{
+        built_in::{BuiltIn, Writer},
+        grants::Grants,
+        roles::Roles,
+    },
     wire::{Covers, Signed},
 };
 
 #[derive(Clone, Debug, Default)]
-pub(crate) struct RoleRules {
-    pub(crate) mode: Roles,
+pub struct RoleRules {
+    pub mode: Roles,
     /// The setting `guard-types`.
-    pub(crate) extra_types: BTreeSet<String>,
+    pub extra_types: BTreeSet<String>,
 }
 
 impl RoleRules {

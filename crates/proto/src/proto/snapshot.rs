@@ -10,7 +10,7 @@ use crate::proto::membership::table::{claims::is_future, stored_claim::chain_has
 use crate::proto::records::{expiry_guesses::ExpiryGuesses, roles::schedule_early_review};
 use crate::proto::{Context, Effect, EntryKey, Now, Protocol, Ranges, Store, Vector};
 use crate::wire::{Chain, Covers, Dots, Malformed, Packet, RecordBatch, SpentDates, codec, kind};
-use crate::{NodeId, StateType};
+use crate::{NodeId, types::state::StateType};
 
 /// Record bytes per slice; bounds how long a save or a restore blocks the core.
 const SLICE_LEN: usize = 64 * 1024;
@@ -19,7 +19,7 @@ const FIRST_SEQ: u64 = 1;
 
 /// Progress of one type's snapshot.
 #[derive(Default)]
-pub(crate) struct SnapshotProgress {
+pub struct SnapshotProgress {
     /// Dots that were written or have no record.
     dots: Vector,
     chains: BTreeSet<(NodeId, u64)>,
@@ -30,10 +30,10 @@ pub(crate) struct SnapshotProgress {
 
 /// The dots of the orders that have been saved, by type.
 #[derive(Clone, Default)]
-pub(crate) struct SavedOrders(BTreeMap<StateType, Vector>);
+pub struct SavedOrders(BTreeMap<StateType, Vector>);
 
 /// The next part of a type's snapshot.
-pub(crate) enum Slice {
+pub enum Slice {
     Partial(Bytes),
     /// The final slice, which includes the version vector.
     Last(Bytes),
@@ -44,7 +44,7 @@ pub(crate) enum Slice {
 
 /// The parts of a snapshot that could not be restored.
 #[derive(Default)]
-pub(crate) struct RestoreFailures {
+pub struct RestoreFailures {
     refused_dots: BTreeMap<EntryKey, Ranges>,
     /// A slice was unreadable. A later version vector may cover its records, which would then count
     /// as deleted.
@@ -148,7 +148,7 @@ fn coverage(store: &Store, state_type: &StateType) -> Covers {
 
 impl Protocol {
     /// The addresses of the other live members.
-    pub(crate) fn peer_addresses(&self) -> BTreeSet<SocketAddr> {
+    pub fn peer_addresses(&self) -> BTreeSet<SocketAddr> {
         self.cx
             .members
             .others()
@@ -159,7 +159,7 @@ impl Protocol {
 
     /// The addresses of members that left. Empty while this node is leaving: the whole cluster may
     /// be stopping, and its nodes must find each other again.
-    pub(crate) fn left_addresses(&self) -> BTreeSet<SocketAddr> {
+    pub fn left_addresses(&self) -> BTreeSet<SocketAddr> {
         if self.swim.leave.has_started() {
             return BTreeSet::new();
         }
@@ -173,23 +173,23 @@ impl Protocol {
     }
 
     /// The epoch and the greatest version seen.
-    pub(crate) fn epoch_and_clock(&self) -> (u64, u64) {
+    pub fn epoch_and_clock(&self) -> (u64, u64) {
         (self.cx.members.me().body.epoch, self.store.clock())
     }
 
     /// Hashes of the member table and the store, to detect whether a snapshot is stale.
-    pub(crate) fn hashes(&self) -> (u64, u64) {
+    pub fn hashes(&self) -> (u64, u64) {
         let members_hash = self.cx.members.hash();
         let store_hash = self.store.digest_all(&BTreeSet::new());
         (members_hash, store_hash)
     }
 
-    pub(crate) fn replicated_types(&self) -> Vec<StateType> {
+    pub fn replicated_types(&self) -> Vec<StateType> {
         self.store.types()
     }
 
     /// Encodes the next slice of a type's records.
-    pub(crate) fn snapshot_slice(
+    pub fn snapshot_slice(
         &self,
         state_type: &StateType,
         progress: &mut SnapshotProgress,
@@ -242,7 +242,7 @@ impl Protocol {
     }
 
     /// The types that commands write, and that are saved before a command is answered.
-    pub(crate) fn order_types(&self) -> Vec<StateType> {
+    pub fn order_types(&self) -> Vec<StateType> {
         let mut types = self.store.types();
         types.retain(|state_type| {
             let is_guarded = self.cx.config.roles.guards(state_type.as_str());
@@ -252,7 +252,7 @@ impl Protocol {
     }
 
     /// The orders that a snapshot has at least, if it begins now.
-    pub(crate) fn current_orders(&self) -> SavedOrders {
+    pub fn current_orders(&self) -> SavedOrders {
         let mut orders = SavedOrders::default();
         for state_type in self.order_types() {
             let vector = self.store.vector(&state_type);
@@ -266,11 +266,7 @@ impl Protocol {
     ///
     /// The slice has no version vector. It would hide the deletions that have dropped a record of
     /// the snapshot without a tombstone.
-    #[cfg_attr(
-        not(all(feature = "control", unix)),
-        expect(dead_code, reason = "only the control socket waits for the disk")
-    )]
-    pub(crate) fn unsaved_orders_slice(&self, saved: &mut SavedOrders, now: Now) -> Option<Bytes> {
+    pub fn unsaved_orders_slice(&self, saved: &mut SavedOrders, now: Now) -> Option<Bytes> {
         let mut packet = Packet::new();
         for state_type in self.order_types() {
             let mut progress = SnapshotProgress {
@@ -289,7 +285,7 @@ impl Protocol {
     }
 
     /// Encodes the slice that follows those of all types.
-    pub(crate) fn closing_slice(&self, now: Now) -> Bytes {
+    pub fn closing_slice(&self, now: Now) -> Bytes {
         let mut packet = Packet::new();
         let mut written_chains = BTreeSet::new();
 
@@ -307,12 +303,12 @@ impl Protocol {
     }
 
     /// Advances the version clock to that of the previous run.
-    pub(crate) fn restore_clock(&mut self, version: u64, now: Now) {
+    pub fn restore_clock(&mut self, version: u64, now: Now) {
         self.store.observe_version(version, now);
     }
 
     /// Restores a slice of a file that was written at the wall time `written_ms`.
-    pub(crate) fn restore(
+    pub fn restore(
         &mut self,
         slice: &Bytes,
         written_ms: u64,
@@ -400,10 +396,13 @@ impl Protocol {
 mod tests {
     use super::*;
     use crate::{
-        Options, Roles, Value,
         proto::{
             Signed,
             testing::support::{at, core, core_with, drain},
+        },
+        types::{
+            roles::Roles,
+            state::{Options, Value},
         },
     };
 

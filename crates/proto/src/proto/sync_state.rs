@@ -3,8 +3,8 @@
 
 use std::collections::VecDeque;
 
-use crate::StateType;
 use crate::proto::{EntryKey, Ranges, Time};
+use crate::types::state::StateType;
 
 #[derive(Clone, Debug)]
 pub(crate) struct SyncState {

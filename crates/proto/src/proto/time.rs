@@ -9,17 +9,17 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 /// Earlier times are negative, so that a member that died an hour before this node started does not
 /// seem to have just died.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct Time(i64);
+pub struct Time(i64);
 
 impl Time {
-    pub(crate) const ZERO: Self = Self(0);
+    pub const ZERO: Self = Self(0);
 
-    pub(crate) fn from_micros(micros: u64) -> Self {
+    pub fn from_micros(micros: u64) -> Self {
         Self(i64::try_from(micros).unwrap_or(i64::MAX))
     }
 
-    #[cfg(any(test, feature = "sim"))]
-    pub(crate) fn as_micros(self) -> u64 {
+    #[cfg(any(test, feature = "test-hooks"))]
+    pub fn as_micros(self) -> u64 {
         u64::try_from(self.0).unwrap_or(0)
     }
 
@@ -32,7 +32,7 @@ impl Time {
     }
 
     /// Time elapsed since `earlier`; zero if that is in the future.
-    pub(crate) const fn since(self, earlier: Self) -> Duration {
+    pub const fn since(self, earlier: Self) -> Duration {
         if self.0 <= earlier.0 {
             return Duration::ZERO;
         }
@@ -75,20 +75,20 @@ impl fmt::Debug for Time {
 
 /// The clock readings when an input arrives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Now {
+pub struct Now {
     /// Monotonic time.
-    pub(crate) time: Time,
+    pub time: Time,
     /// The wall clock, in milliseconds since 1970: for people, for epochs and for bounds. May jump.
-    pub(crate) wall_ms: u64,
+    pub wall_ms: u64,
 }
 
 impl Now {
-    pub(crate) fn wall(self) -> SystemTime {
+    pub fn wall(self) -> SystemTime {
         wall_time(self.wall_ms)
     }
 }
 
-pub(crate) fn wall_time(wall_ms: u64) -> SystemTime {
+pub fn wall_time(wall_ms: u64) -> SystemTime {
     // A peer's number may be beyond what the platform can represent.
     UNIX_EPOCH
         .checked_add(Duration::from_millis(wall_ms))
@@ -96,11 +96,12 @@ pub(crate) fn wall_time(wall_ms: u64) -> SystemTime {
 }
 
 /// Milliseconds since 1970; zero for earlier times.
-pub(crate) fn wall_ms(time: SystemTime) -> u64 {
+#[inline]
+pub fn wall_ms(time: SystemTime) -> u64 {
     time.duration_since(UNIX_EPOCH).map_or(0, millis)
 }
 
 /// The whole milliseconds of a duration, saturating.
-pub(crate) fn millis(duration: Duration) -> u64 {
+pub fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }

@@ -175,7 +175,7 @@ impl Protocol {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{StateType, proto::testing::fixtures::id, wire::message::Dots};
+    use crate::{proto::testing::fixtures::id, types::state::StateType, wire::message::Dots};
 
     #[test]
     fn refused_records_are_suppressed_only_for_their_sender_and_for_a_time() {

@@ -65,7 +65,6 @@ macro_rules! table {
     ($($variant:ident: $name:literal, $kind:expr, $writer:expr, $signature:expr, $priority:expr, $audience:expr;)*) => {
         /// A type of records that phalanx itself writes.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-        #[non_exhaustive]
         pub enum BuiltIn {
             $(#[doc = concat!("`", $name, "`")] $variant,)*
         }
@@ -203,7 +202,7 @@ mod tests {
 
     #[test]
     fn the_manual_has_the_same_table() {
-        let page = include_str!("../../docs/internals/protocol/state.md");
+        let page = include_str!("../../../../docs/internals/protocol/state.md");
         let rows: Vec<_> = page
             .lines()
             .skip_while(|line| !line.starts_with("| type | kind |"))

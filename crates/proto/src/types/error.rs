@@ -1,6 +1,7 @@
 //! The crate's error types. Each message names the problem, the value, the remedy and the resulting
 //! state.
 
+mod constructors;
 mod kind;
 
 use std::{
@@ -292,7 +293,7 @@ pub enum Error {
     )]
     #[non_exhaustive]
     StoreFull {
-        /// The value of [`Config::max_store_mib`](crate::Config::max_store_mib).
+        /// The value of [`Config::max_store_mib`](struct.Config.html#structfield.max_store_mib).
         limit_mib: usize,
         /// The largest types with their sizes, for people.
         largest_types: String,
@@ -307,7 +308,7 @@ pub enum Error {
         /// The maximum number of concurrent confirmations.
         limit: usize,
     },
-    /// A [table](crate::lb) that is attached to this node cannot read the value. Nothing was
+    /// A [table](lb/index.html) that is attached to this node cannot read the value. Nothing was
     /// written.
     #[error(
         "record {state_type}/{key:?}: no load balancer can read its value ({fault}); write {expected}"
@@ -681,7 +682,7 @@ impl std::fmt::Display for ConfigFault {
 }
 
 /// Escapes control characters, so that an untrusted value stays on one log line.
-pub(crate) struct OneLine<T>(pub(crate) T);
+pub struct OneLine<T>(pub T);
 
 impl<T: Display> Display for OneLine<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

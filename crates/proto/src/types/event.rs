@@ -4,7 +4,7 @@ use std::{fmt, net::SocketAddr, time::SystemTime};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{NodeId, NodeInfo, SyncableState};
+use crate::{NodeId, NodeInfo, types::state::SyncableState};
 
 /// The kind of a [`ClusterEvent`].
 ///
@@ -68,16 +68,16 @@ pub enum EventKind {
     IdentityReloadFailed,
     /// A revocation list is overdue. It still applies, but may be missing recent revocations.
     RevocationListStale,
-    /// The state file in [`Config::state_dir`](crate::Config::state_dir) cannot be written, or was
-    /// unreadable and has been quarantined. The node runs without it.
+    /// The state file in [`Config::state_dir`](struct.Config.html#structfield.state_dir) cannot be
+    /// written, or was unreadable and has been quarantined. The node runs without it.
     StateFileFault,
     /// This node has started.
     ClusterStarted,
     /// This node has stopped.
     ClusterStopped,
     /// Another process has taken this node over. See
-    /// [`Cluster::take_over`](crate::Cluster::take_over). The last known state stays readable until
-    /// this one stops.
+    /// [`Cluster::take_over`](struct.Cluster.html#method.take_over). The last known state stays
+    /// readable until this one stops.
     ClusterHandedOver,
     /// The reader was too slow, and events were dropped.
     Lagged,

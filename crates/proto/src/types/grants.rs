@@ -39,15 +39,15 @@ pub struct Grants {
 
 /// The rights of the certificate that signed a record.
 #[derive(Clone, Debug)]
-pub(crate) struct SignerRights {
+pub struct SignerRights {
     /// The grants that the certificate and every intermediate above it have. Revocation does not
     /// change them.
-    pub(crate) grants: Grants,
+    pub grants: Grants,
     /// The serial number in hexadecimal, without leading zeros.
-    pub(crate) serial: String,
+    pub serial: String,
     /// The end of the certificate's own validity, in milliseconds since 1970.
-    pub(crate) not_after_ms: u64,
-    pub(crate) is_revoked: bool,
+    pub not_after_ms: u64,
+    pub is_revoked: bool,
 }
 
 impl Grants {

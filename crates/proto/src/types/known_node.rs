@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, time::Duration};
 use serde::{Deserialize, Serialize};
 
 use super::built_in::BuiltIn;
-use crate::StateType;
+use crate::types::state::StateType;
 
 /// The balancers of one node, under the node's id.
 ///
@@ -13,23 +13,23 @@ use crate::StateType;
 /// closed, or through which an operator forgets the node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct KnownNode {
+pub struct KnownNode {
     /// The record describes the node's runs up to this epoch.
-    pub(crate) epoch: u64,
+    pub epoch: u64,
     /// The names of the balancers. Empty if the node sends no requests, or is gone.
-    pub(crate) balancers: BTreeSet<String>,
-    pub(crate) zone: Option<String>,
+    pub balancers: BTreeSet<String>,
+    pub zone: Option<String>,
     /// The only pools that the balancers can serve.
-    pub(crate) pools: Option<BTreeSet<String>>,
+    pub pools: Option<BTreeSet<String>>,
 }
 
 impl KnownNode {
-    pub(crate) const TYPE: StateType = BuiltIn::KnownNode.state_type();
+    pub const TYPE: StateType = BuiltIn::KnownNode.state_type();
     /// How long a silent node's balancers stay known. A forgotten node stays forgotten as long, or
     /// a node that was away would bring it back.
-    pub(crate) const TTL: Duration = Duration::from_hours(30 * 24);
+    pub const TTL: Duration = Duration::from_hours(30 * 24);
 
-    pub(crate) fn without_balancers(epoch: u64) -> Self {
+    pub fn without_balancers(epoch: u64) -> Self {
         Self {
             epoch,
             ..Self::default()
@@ -40,7 +40,7 @@ impl KnownNode {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::Value;
+    use crate::types::state::Value;
 
     #[test]
     fn the_encoding_matches_release_0_2_0() {

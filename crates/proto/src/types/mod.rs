@@ -1,17 +1,12 @@
-//! The data that the API and all modules share: nodes, records, events, providers and errors.
+//! The data that the API and all crates share: nodes, records, events and errors.
 
-#[cfg_attr(
-    not(feature = "cli"),
-    allow(unreachable_pub, dead_code, reason = "`for_command` exports it")
-)]
-pub(crate) mod built_in;
-pub(crate) mod drain_key;
-pub(crate) mod error;
+pub mod built_in;
+pub mod drain_key;
+pub mod error;
 pub(crate) mod event;
-pub(crate) mod grants;
-pub(crate) mod known_node;
-pub(crate) mod members;
-pub(crate) mod node;
-pub(crate) mod provider;
-pub(crate) mod roles;
-pub(crate) mod state;
+pub mod grants;
+pub mod known_node;
+pub mod members;
+pub mod node;
+pub mod roles;
+pub mod state;

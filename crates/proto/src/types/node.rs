@@ -29,7 +29,7 @@ pub struct NodeId {
 
 /// The tag with which a node says that it is a pod of Kubernetes, and names that. A pod that has
 /// gone does not return at its address, and its balancer never starts without it.
-pub(crate) const POD_TAG: &str = "phalanx-pod";
+pub const POD_TAG: &str = "phalanx-pod";
 
 const NODE_ID_LEN_MAX: usize = 128;
 /// The number of characters in `prefix`.
@@ -251,7 +251,7 @@ pub struct LastProbe {
     pub at: SystemTime,
 }
 
-/// Whether a node sees its cluster. See [`Cluster::view`](crate::Cluster::view).
+/// Whether a node sees its cluster. See [`Cluster::view`](struct.Cluster.html#method.view).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
@@ -283,13 +283,14 @@ pub struct NodeInfo {
     /// The time when this node first saw it alive in this epoch.
     pub join_time: SystemTime,
     /// The time when this node last received anything from it. That may be long ago in a large
-    /// cluster, where only [some members](crate::Config::kept_connections) are connected.
+    /// cluster, where only [some members](struct.Config.html#structfield.kept_connections) are
+    /// connected.
     pub last_seen: SystemTime,
     /// This node's last probe of it. It is `None` before the first probe, and for this node itself.
     #[serde(default)]
     pub last_probe: Option<LastProbe>,
     /// The member through which this node reaches it, if there is no direct path. Records and their
-    /// confirmations take that path; [direct messages](crate::Cluster::request) do not.
+    /// confirmations take that path; [direct messages](struct.Cluster.html#method.request) do not.
     #[serde(default)]
     pub reached_through: Option<NodeId>,
     /// The zone that it claims.
@@ -345,7 +346,7 @@ impl NodeInfo {
 }
 
 /// Whole days from `now` to `end`: 0 on the last day, -1 on the first day after it.
-pub(crate) fn days_left(end: SystemTime, now: SystemTime) -> i64 {
+pub fn days_left(end: SystemTime, now: SystemTime) -> i64 {
     match end.duration_since(now) {
         Ok(remaining) => full_days(remaining),
         Err(overdue) => -1 - full_days(overdue.duration()),
@@ -357,7 +358,27 @@ fn full_days(span: Duration) -> i64 {
     i64::try_from(days).unwrap_or(i64::MAX - 1)
 }
 
-/// The lifecycle state of a [`Cluster`](crate::Cluster).
+/// Describes a local node that does not run, without its zone, tags and certificate.
+pub fn stopped_node(node_id: NodeId, address: SocketAddr, created_at: SystemTime) -> NodeInfo {
+    NodeInfo {
+        node_id,
+        address,
+        incarnation: 0,
+        epoch: 0,
+        status: NodeStatus::Left,
+        join_time: created_at,
+        last_seen: created_at,
+        last_probe: None,
+        reached_through: None,
+        zone: None,
+        tags: BTreeMap::new(),
+        rtt: None,
+        certificate_end: None,
+        renew_by: None,
+    }
+}
+
+/// The lifecycle state of a [`Cluster`](struct.Cluster.html).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[expect(clippy::exhaustive_enums, reason = "users match on every variant")]

@@ -12,7 +12,7 @@ use super::{grants::Grants, node::NodeId};
 /// Whether only certificates with a [grant](Grants) may give orders.
 ///
 /// An *order* is a record of a guarded type: `backend`, `drain`, `lb-limit-rule`, and those in
-/// [`Config::guard_types`](crate::Config::guard_types).
+/// [`Config::guard_types`](../struct.Config.html#structfield.guard_types).
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -49,15 +49,14 @@ impl fmt::Display for Roles {
 }
 
 /// The settings `roles` and `guard-types` of an issuer's node, which a new host adopts.
-#[cfg(feature = "authority")]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct FleetRoles {
-    pub(crate) mode: Roles,
-    pub(crate) guard_types: BTreeSet<String>,
+pub struct FleetRoles {
+    pub mode: Roles,
+    pub guard_types: BTreeSet<String>,
 }
 
-/// The roles in a cluster, as one node knows them. [`Cluster::roles`](crate::Cluster::roles)
-/// returns it.
+/// The roles in a cluster, as one node knows them.
+/// [`Cluster::roles`](../struct.Cluster.html#method.roles) returns it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]

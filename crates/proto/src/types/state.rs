@@ -168,10 +168,6 @@ impl StateType {
     }
 }
 
-#[cfg_attr(
-    not(feature = "cli"),
-    allow(unreachable_pub, reason = "only `for_command` exports it")
-)]
 impl BuiltIn {
     /// The type, with its kind.
     #[must_use]
@@ -393,7 +389,7 @@ impl Value {
     }
 
     /// Decodes the value: from serde's compact forms, or else from the human-readable ones that a
-    /// [`Map`](crate::Map) and `phalanx set` write.
+    /// [`Map`](../struct.Map.html) and `phalanx set` write.
     ///
     /// # Errors
     /// Returns [`Error::Decode`] if the bytes are not a `T`.
@@ -517,7 +513,11 @@ impl SyncableState {
         version: u64,
         source_node: NodeId,
     ) -> Self {
-        let timestamp = crate::util::clock::wall_now();
+        #[expect(
+            clippy::disallowed_methods,
+            reason = "only programs and tests call this"
+        )]
+        let timestamp = SystemTime::now();
         Self {
             state_type: state_type.into(),
             key: key.into(),
@@ -541,15 +541,15 @@ impl SyncableState {
 
 /// The contents of [`WriteOptions`], which the core copies freely.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Options {
+pub struct Options {
     /// The time to live, or `None` for no expiry. See [`WriteOptions::with_ttl`].
-    pub(crate) ttl: Option<Duration>,
+    pub ttl: Option<Duration>,
     /// Whether the record is sent ahead of others. See [`WriteOptions::urgent`].
-    pub(crate) urgent: bool,
+    pub urgent: bool,
 }
 
-/// The options of one write, for [`Map::insert_with`](crate::Map::insert_with) and
-/// [`Cluster::write`](crate::Cluster::write).
+/// The options of one write, for [`Map::insert_with`](../struct.Map.html#method.insert_with) and
+/// [`Cluster::write`](../struct.Cluster.html#method.write).
 ///
 /// # Examples
 /// ```
@@ -565,7 +565,7 @@ pub(crate) struct Options {
 #[non_exhaustive]
 #[must_use]
 pub struct WriteOptions {
-    pub(crate) base: Options,
+    base: Options,
 }
 
 impl WriteOptions {
@@ -590,9 +590,18 @@ impl WriteOptions {
         self.base.urgent = true;
         self
     }
+
+    pub(crate) const fn from_base(base: Options) -> Self {
+        Self { base }
+    }
+
+    #[inline]
+    pub(crate) const fn base(&self) -> Options {
+        self.base
+    }
 }
 
-/// A change reported by [`watch`](crate::Cluster::watch).
+/// A change reported by [`watch`](../struct.Cluster.html#method.watch).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum StateChange {
@@ -635,8 +644,29 @@ impl StateChange {
     }
 }
 
+/// Combines two changes of one register: `later`, applied to the record that `earlier` has
+/// replaced.
+pub fn merged_change(earlier: &StateChange, mut later: StateChange) -> StateChange {
+    let replaced = match earlier {
+        StateChange::Put { old, .. } => old.clone(),
+        removal => removal.record().cloned(),
+    };
+
+    match &mut later {
+        StateChange::Put { old, .. } => *old = replaced,
+        StateChange::Removed { old } | StateChange::Expired { old } => {
+            if let Some(replaced) = replaced {
+                *old = replaced;
+            }
+        }
+        StateChange::Lagged { .. } => {}
+    }
+
+    later
+}
+
 /// The result of a confirmed write, such as
-/// [`Map::insert_confirmed`](crate::Map::insert_confirmed).
+/// [`Map::insert_confirmed`](../struct.Map.html#method.insert_confirmed).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(
     clippy::exhaustive_structs,
@@ -650,7 +680,8 @@ pub struct Spread {
     pub missing: BTreeSet<NodeId>,
 }
 
-/// The nodes' answers on whether they have a record. See [`holders`](crate::Cluster::holders).
+/// The nodes' answers on whether they have a record. See
+/// [`holders`](../struct.Cluster.html#method.holders).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Holders {

@@ -4,12 +4,12 @@
 use std::path::Path;
 
 use data_encoding::{BASE64, Encoding, HEXLOWER_PERMISSIVE};
-use rustls::pki_types::PrivateKeyDer;
+use rustls_pki_types::PrivateKeyDer;
 
 /// The maximum number of characters of a value that a message shows.
 const DISPLAY_LEN_MAX: usize = 120;
 /// The placeholder for a string that may be a key.
-pub(crate) const HIDDEN: &str = "(not shown: it may be a key)";
+pub const HIDDEN: &str = "(not shown: it may be a key)";
 /// The ends of PEM, its beginning in base64, and the marks of a JSON Web Key and of
 /// `openssl pkey -text`.
 const KEY_MARKS: [&str; 5] = [
@@ -26,14 +26,14 @@ const BARE_KEY_LEN: usize = 32;
 /// With a shorter payload, a text that begins like a token is the name of a file.
 const TOKEN_PAYLOAD_LEN_MIN: usize = 32;
 /// The prefix of every token.
-pub(crate) const TOKEN_PREFIX: &str = "phalanx-token-";
+pub const TOKEN_PREFIX: &str = "phalanx-token-";
 /// The length in bytes, after escaping, at which a reason that is sent or stored is truncated. The
 /// last character and the ellipsis may exceed it.
-pub(crate) const REASON_LEN_MAX: usize = 256;
+pub const REASON_LEN_MAX: usize = 256;
 
 /// Escapes and truncates `text`, so that a peer cannot inject lines or terminal sequences into a
 /// log.
-pub(crate) fn one_line(text: &str) -> String {
+pub fn one_line(text: &str) -> String {
     let mut line = String::new();
 
     for character in text.chars() {
@@ -78,7 +78,7 @@ fn redact_and_truncate(text: &str, max_len: usize, format: impl Fn(&str) -> Stri
 }
 
 /// Returns the first `max_len` characters of a name, unescaped.
-pub(crate) fn truncated(text: &str, max_len: usize) -> String {
+pub fn truncated(text: &str, max_len: usize) -> String {
     redact_and_truncate(text, max_len, str::to_owned)
 }
 
@@ -116,7 +116,7 @@ pub fn path(path: &Path) -> String {
 }
 
 /// Whether a string contains a private key: as PEM, in a token, in base64 or in hexadecimal.
-pub(crate) fn is_key(text: &str) -> bool {
+pub fn is_key(text: &str) -> bool {
     // The first digit of DER and of PEM in base64, and of DER in hexadecimal.
     let starts = text.match_indices(['M', 'L', '3']);
     let heads = starts.filter_map(|(offset, _)| text.get(offset..offset + HEAD_LEN));
@@ -176,7 +176,7 @@ pub fn may_be_key(text: &str) -> bool {
 }
 
 /// Joins the first five names, and appends the number of the others.
-pub(crate) fn short_list(names: impl IntoIterator<Item: AsRef<str>>) -> String {
+pub fn short_list(names: impl IntoIterator<Item: AsRef<str>>) -> String {
     const LISTED_NAMES_MAX: usize = 5;
 
     let mut names = names.into_iter();

@@ -18,35 +18,35 @@ const EXACT_LEN_MAX: usize = 64;
 
 /// Entries in the order of their keys.
 #[derive(Clone, PartialEq, Eq)]
-pub(crate) struct SmallMap<K, V>(Vec<(K, V)>);
+pub struct SmallMap<K, V>(Vec<(K, V)>);
 
 /// An iterator over the keys, the values or both. An `impl Iterator` would borrow the map until the
 /// end of its scope.
 type ProjectedIter<'a, K, V, Part> = iter::Map<slice::Iter<'a, (K, V)>, fn(&'a (K, V)) -> Part>;
 
 impl<K, V> SmallMap<K, V> {
-    pub(crate) const fn new() -> Self {
+    pub const fn new() -> Self {
         Self(Vec::new())
     }
 
-    pub(crate) const fn len(&self) -> usize {
+    pub const fn len(&self) -> usize {
         self.0.len()
     }
 
-    pub(crate) const fn is_empty(&self) -> bool {
+    pub const fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    pub(crate) fn clear(&mut self) {
+    pub fn clear(&mut self) {
         self.0 = Vec::new();
     }
 
-    pub(crate) fn retain(&mut self, mut predicate: impl FnMut(&K, &mut V) -> bool) {
+    pub fn retain(&mut self, mut predicate: impl FnMut(&K, &mut V) -> bool) {
         self.0.retain_mut(|(key, value)| predicate(key, value));
         self.release_capacity();
     }
 
-    pub(crate) fn pop_first(&mut self) -> Option<(K, V)> {
+    pub fn pop_first(&mut self) -> Option<(K, V)> {
         if self.is_empty() {
             None
         } else {
@@ -54,23 +54,23 @@ impl<K, V> SmallMap<K, V> {
         }
     }
 
-    pub(crate) fn iter(&self) -> ProjectedIter<'_, K, V, (&K, &V)> {
+    pub fn iter(&self) -> ProjectedIter<'_, K, V, (&K, &V)> {
         self.0.iter().map(|(key, value)| (key, value))
     }
 
-    pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = (&K, &mut V)> {
+    pub fn iter_mut(&mut self) -> impl Iterator<Item = (&K, &mut V)> {
         self.0.iter_mut().map(|(key, value)| (&*key, value))
     }
 
-    pub(crate) fn keys(&self) -> ProjectedIter<'_, K, V, &K> {
+    pub fn keys(&self) -> ProjectedIter<'_, K, V, &K> {
         self.0.iter().map(|(key, _)| key)
     }
 
-    pub(crate) fn values(&self) -> ProjectedIter<'_, K, V, &V> {
+    pub fn values(&self) -> ProjectedIter<'_, K, V, &V> {
         self.0.iter().map(|(_, value)| value)
     }
 
-    pub(crate) fn values_mut(&mut self) -> impl Iterator<Item = &mut V> {
+    pub fn values_mut(&mut self) -> impl Iterator<Item = &mut V> {
         self.0.iter_mut().map(|(_, value)| value)
     }
 
@@ -78,7 +78,7 @@ impl<K, V> SmallMap<K, V> {
         self.0.into_iter().map(|(key, _)| key)
     }
 
-    pub(crate) fn into_values(self) -> impl DoubleEndedIterator<Item = V> {
+    pub fn into_values(self) -> impl DoubleEndedIterator<Item = V> {
         self.0.into_iter().map(|(_, value)| value)
     }
 
@@ -109,14 +109,14 @@ impl<K, V> SmallMap<K, V> {
 }
 
 impl<K: Ord, V> SmallMap<K, V> {
-    pub(crate) fn contains_key<Q: Ord + ?Sized>(&self, key: &Q) -> bool
+    pub fn contains_key<Q: Ord + ?Sized>(&self, key: &Q) -> bool
     where
         K: Borrow<Q>,
     {
         self.find(key).is_ok()
     }
 
-    pub(crate) fn get<Q: Ord + ?Sized>(&self, key: &Q) -> Option<&V>
+    pub fn get<Q: Ord + ?Sized>(&self, key: &Q) -> Option<&V>
     where
         K: Borrow<Q>,
     {
@@ -125,7 +125,7 @@ impl<K: Ord, V> SmallMap<K, V> {
         Some(value)
     }
 
-    pub(crate) fn get_mut<Q: Ord + ?Sized>(&mut self, key: &Q) -> Option<&mut V>
+    pub fn get_mut<Q: Ord + ?Sized>(&mut self, key: &Q) -> Option<&mut V>
     where
         K: Borrow<Q>,
     {
@@ -134,7 +134,7 @@ impl<K: Ord, V> SmallMap<K, V> {
         Some(value)
     }
 
-    pub(crate) fn insert(&mut self, key: K, value: V) -> Option<V> {
+    pub fn insert(&mut self, key: K, value: V) -> Option<V> {
         match self.find(&key) {
             Ok(index) => {
                 let (_, stored) = &mut self.0[index];
@@ -147,7 +147,7 @@ impl<K: Ord, V> SmallMap<K, V> {
         }
     }
 
-    pub(crate) fn remove<Q: Ord + ?Sized>(&mut self, key: &Q) -> Option<V>
+    pub fn remove<Q: Ord + ?Sized>(&mut self, key: &Q) -> Option<V>
     where
         K: Borrow<Q>,
     {
@@ -156,7 +156,7 @@ impl<K: Ord, V> SmallMap<K, V> {
         Some(value)
     }
 
-    pub(crate) const fn entry(&mut self, key: K) -> SmallEntry<'_, K, V> {
+    pub const fn entry(&mut self, key: K) -> SmallEntry<'_, K, V> {
         SmallEntry { map: self, key }
     }
 
@@ -171,24 +171,24 @@ impl<K: Ord, V> SmallMap<K, V> {
 }
 
 /// The entry for a key, which may be missing from the map.
-pub(crate) struct SmallEntry<'a, K, V> {
+pub struct SmallEntry<'a, K, V> {
     map: &'a mut SmallMap<K, V>,
     key: K,
 }
 
 impl<'a, K: Ord, V> SmallEntry<'a, K, V> {
-    pub(crate) fn or_insert(self, value: V) -> &'a mut V {
+    pub fn or_insert(self, value: V) -> &'a mut V {
         self.or_insert_with(|| value)
     }
 
-    pub(crate) fn or_default(self) -> &'a mut V
+    pub fn or_default(self) -> &'a mut V
     where
         V: Default,
     {
         self.or_insert_with(V::default)
     }
 
-    pub(crate) fn or_insert_with(self, make_value: impl FnOnce() -> V) -> &'a mut V {
+    pub fn or_insert_with(self, make_value: impl FnOnce() -> V) -> &'a mut V {
         let index = match self.map.find(&self.key) {
             Ok(index) => index,
             Err(index) => {

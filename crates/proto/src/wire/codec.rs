@@ -16,7 +16,7 @@ use crate::wire::{
 /// The first byte of a new packet, and the lowest that is read. State files have it.
 pub(crate) const PACKET_VERSION: u8 = 1;
 /// The first kind that a receiver may skip.
-pub(crate) const OPTIONAL_FROM: u8 = 128;
+pub const OPTIONAL_FROM: u8 = 128;
 /// Maximum nesting of a message. Record values are opaque byte strings and do not count.
 const DEPTH_MAX: usize = 12;
 /// Enough for the head of a hand-off, which is encoded once for each relay.
@@ -36,15 +36,15 @@ const PADDED_ZERO: [u8; 3] = [VARINT_CONTINUES, VARINT_CONTINUES, 0];
 
 /// A decoding error. The text is static, so that it never repeats bytes that a peer chose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Malformed(pub(crate) &'static str);
+pub struct Malformed(pub &'static str);
 
 /// A packet under construction.
 #[derive(Clone, Debug)]
-pub(crate) struct Packet {
+pub struct Packet {
     bytes: Vec<u8>,
 }
 
-#[cfg(test)]
+#[cfg(any(test, feature = "test-hooks"))]
 impl AsRef<[u8]> for Packet {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
@@ -52,14 +52,14 @@ impl AsRef<[u8]> for Packet {
 }
 
 impl Packet {
-    pub(crate) fn new() -> Self {
+    pub fn new() -> Self {
         let mut bytes = Vec::with_capacity(USUAL_PACKET_LEN);
         bytes.push(PACKET_VERSION);
         Self { bytes }
     }
 
     /// A packet of one part.
-    pub(crate) fn with_part<T: Serialize>(kind: u8, body: &T) -> Self {
+    pub fn with_part<T: Serialize>(kind: u8, body: &T) -> Self {
         let mut packet = Self::new();
         packet.push(kind, body);
         packet
@@ -79,7 +79,7 @@ impl Packet {
         self.bytes[0] = version;
     }
 
-    pub(crate) fn push<T: Serialize>(&mut self, kind: u8, body: &T) {
+    pub fn push<T: Serialize>(&mut self, kind: u8, body: &T) {
         let len_placeholder = 0;
         self.bytes.extend_from_slice(&[kind, len_placeholder]);
         let start = self.bytes.len();
@@ -123,7 +123,7 @@ impl Packet {
     }
 
     /// Adds a part whose body is the concatenation of these slices.
-    pub(crate) fn push_raw(&mut self, kind: u8, body: &[&[u8]]) {
+    pub fn push_raw(&mut self, kind: u8, body: &[&[u8]]) {
         self.bytes.push(kind);
         let len = body.iter().map(|slice| slice.len()).sum();
         put_varint(&mut self.bytes, len);
@@ -134,22 +134,22 @@ impl Packet {
     }
 
     /// Adds encoded parts, as returned by [`Packet::into_parts`].
-    pub(crate) fn push_parts(&mut self, parts: &[u8]) {
+    pub fn push_parts(&mut self, parts: &[u8]) {
         self.bytes.extend_from_slice(parts);
     }
 
-    pub(crate) fn into_bytes(self) -> Bytes {
+    pub fn into_bytes(self) -> Bytes {
         self.bytes.into()
     }
 
     /// The parts without the version byte, to be put into another packet.
-    pub(crate) fn into_parts(self) -> Bytes {
+    pub fn into_parts(self) -> Bytes {
         self.into_bytes().slice(1..)
     }
 }
 
 /// Encodes a body as MessagePack.
-pub(crate) fn encode<T: Serialize>(body: &T) -> Vec<u8> {
+pub fn encode<T: Serialize>(body: &T) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(USUAL_BODY_LEN);
     encode_into(&mut bytes, body);
     bytes
@@ -161,7 +161,7 @@ fn encode_into<T: Serialize>(bytes: &mut Vec<u8>, body: &T) {
 
 /// Decodes exactly one MessagePack value, after checking its depth and that its lengths fit the
 /// input. Skips unknown fields.
-pub(crate) fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, Malformed> {
+pub fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, Malformed> {
     check_bounds(bytes)?;
     decoder::from_slice(bytes).map_err(|_| Malformed("not the message its kind promises"))
 }
@@ -176,7 +176,7 @@ fn check_bounds(bytes: &[u8]) -> Result<(), Malformed> {
 
 /// Returns the name at the end of a frame, without the fields that a later version may add after a
 /// zero byte.
-pub(crate) fn trailing_name(bytes: &[u8]) -> Option<&str> {
+pub fn trailing_name(bytes: &[u8]) -> Option<&str> {
     let name = bytes.split(|byte| *byte == 0).next()?;
     str::from_utf8(name).ok()
 }
@@ -212,7 +212,7 @@ fn share_record(body: &Bytes, record: &ReadRecord<'_>) -> WireRecord {
 }
 
 /// Splits a packet into parts. Fails as a whole if any part's framing is malformed.
-pub(crate) fn parts(packet: &Bytes) -> Result<Vec<(u8, Bytes)>, Malformed> {
+pub fn parts(packet: &Bytes) -> Result<Vec<(u8, Bytes)>, Malformed> {
     let newest = u8::try_from(VERSION_MAX).unwrap_or(u8::MAX);
     parts_up_to(newest, packet)
 }
@@ -229,7 +229,7 @@ pub(crate) fn parts_up_to(newest: u8, packet: &Bytes) -> Result<Vec<(u8, Bytes)>
 }
 
 /// Splits parts that are nested in another part, and so have no version byte.
-pub(crate) fn nested_parts(bytes: &Bytes) -> Result<Vec<(u8, Bytes)>, Malformed> {
+pub fn nested_parts(bytes: &Bytes) -> Result<Vec<(u8, Bytes)>, Malformed> {
     let mut parts = Vec::new();
     let mut offset = 0;
     while offset < bytes.len() {
@@ -248,7 +248,7 @@ pub(crate) fn nested_parts(bytes: &Bytes) -> Result<Vec<(u8, Bytes)>, Malformed>
 }
 
 /// Splits a body into its length-prefixed head and the rest.
-pub(crate) fn head_and_rest(body: &Bytes) -> Result<(Bytes, Bytes), Malformed> {
+pub fn head_and_rest(body: &Bytes) -> Result<(Bytes, Bytes), Malformed> {
     let (len, width) = read_varint(body)?;
     let end = width.checked_add(len).filter(|end| *end <= body.len());
     let end = end.ok_or(Malformed("a head claims more than follows"))?;
@@ -257,7 +257,7 @@ pub(crate) fn head_and_rest(body: &Bytes) -> Result<(Bytes, Bytes), Malformed> {
 }
 
 /// Encodes the length prefix of a head.
-pub(crate) fn prefix(len: usize) -> Vec<u8> {
+pub fn prefix(len: usize) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(5);
     put_varint(&mut bytes, len);
     bytes

@@ -30,7 +30,7 @@ const DEPTH_MAX: usize = 32;
 /// The bytes are not a value of the expected type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the bytes are not the expected message")]
-pub(crate) struct Undecodable;
+pub struct Undecodable;
 
 impl de::Error for Undecodable {
     fn custom<T: Display>(_: T) -> Self {
@@ -41,7 +41,7 @@ impl de::Error for Undecodable {
 type Result<T> = std::result::Result<T, Undecodable>;
 
 /// Decodes the first value of `bytes`.
-pub(crate) fn from_slice<'de, T: Deserialize<'de>>(bytes: &'de [u8]) -> Result<T> {
+pub fn from_slice<'de, T: Deserialize<'de>>(bytes: &'de [u8]) -> Result<T> {
     T::deserialize(&mut Decoder::new(bytes))
 }
 

@@ -5,18 +5,18 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use crate::wire::{codec, limits::CHANNEL_LEN_MAX};
 
 /// The longest head, in bytes, with space for the fields of later versions.
-pub(crate) const HEAD_LEN_MAX: usize = 1024;
+pub const HEAD_LEN_MAX: usize = 1024;
 
 /// The header of a direct message: one byte for `wants_answer`, then the channel's name.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Head {
-    pub(crate) channel: String,
+pub struct Head {
+    pub channel: String,
     /// Whether the sender waits for the handler's reply, or only until the message is queued.
-    pub(crate) wants_answer: bool,
+    pub wants_answer: bool,
 }
 
 impl Head {
-    pub(crate) fn encode(&self) -> Bytes {
+    pub fn encode(&self) -> Bytes {
         let mut head = BytesMut::with_capacity(1 + self.channel.len());
         head.put_u8(self.wants_answer.into());
         head.put_slice(self.channel.as_bytes());
@@ -24,7 +24,7 @@ impl Head {
     }
 
     /// Returns `None` for an invalid channel or an unknown first byte.
-    pub(crate) fn decode(head: &[u8]) -> Option<Self> {
+    pub fn decode(head: &[u8]) -> Option<Self> {
         let (flag, channel) = head.split_first()?;
         let wants_answer = match flag {
             0 => false,
@@ -41,14 +41,14 @@ impl Head {
 }
 
 /// Whether `name` is a valid channel name.
-pub(crate) fn is_channel(name: &str) -> bool {
+pub fn is_channel(name: &str) -> bool {
     (1..=CHANNEL_LEN_MAX).contains(&name.len()) && !name.chars().any(char::is_control)
 }
 
 /// The status byte of a response. A frame follows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-pub(crate) enum Outcome {
+pub enum Outcome {
     /// The message is queued for its handler. The frame is empty.
     Queued = 0,
     /// The handler's answer.
@@ -65,7 +65,7 @@ pub(crate) enum Outcome {
 
 impl Outcome {
     /// Decodes statuses of later versions as `Unknown`.
-    pub(crate) fn decode(byte: u8) -> Self {
+    pub fn decode(byte: u8) -> Self {
         let outcomes = [
             Self::Queued,
             Self::Answer,

@@ -8,28 +8,28 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::roles::FleetRoles;
 
-pub(crate) const ALPN: &[u8] = b"phalanx-enrol/1";
+pub const ALPN: &[u8] = b"phalanx-enrol/1";
 /// Ten times the length of a signing request with an RSA key of 4,096 bits.
-pub(crate) const REQUEST_LEN_MAX: usize = 16 * 1024;
+pub const REQUEST_LEN_MAX: usize = 16 * 1024;
 /// The longest revocation list, and a mebibyte for the rest.
-pub(crate) const ANSWER_LEN_MAX: usize = 17 * 1024 * 1024;
+pub const ANSWER_LEN_MAX: usize = 17 * 1024 * 1024;
 /// The time for a request and its answer, after the handshake.
-pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A request for a certificate. The client's certificate identifies the subject.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct EnrolRequest {
+pub struct EnrolRequest {
     /// A signing request (PKCS #10) in DER. Empty in a renewal, whose key the handshake has proved.
-    pub(crate) csr: Bytes,
+    pub csr: Bytes,
     /// The request is a dry run: the client only wants to know whether it would be refused, so the
     /// issuer logs nothing. The answer's chain then omits the client's certificate.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) is_trial: bool,
+    pub is_trial: bool,
 }
 
 impl EnrolRequest {
     /// A dry run, which uses up no token, since it has no key.
-    pub(crate) fn trial() -> Self {
+    pub fn trial() -> Self {
         Self {
             csr: Bytes::new(),
             is_trial: true,
@@ -39,31 +39,31 @@ impl EnrolRequest {
 
 /// A certificate, or the reason why there is none. All certificates and lists are in DER.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct EnrolAnswer {
+pub struct EnrolAnswer {
     /// Empty in a refusal.
-    pub(crate) chain: Vec<Bytes>,
-    pub(crate) reason: String,
+    pub chain: Vec<Bytes>,
+    pub reason: String,
     /// Repeating the request would change nothing.
-    pub(crate) is_final: bool,
+    pub is_final: bool,
     /// Members to join through.
-    pub(crate) seeds: Vec<SocketAddr>,
+    pub seeds: Vec<SocketAddr>,
     /// The trusted roots, sent only to a client with a token. The client keeps those that its token
     /// pins.
-    pub(crate) roots: Vec<Bytes>,
+    pub roots: Vec<Bytes>,
     /// The revocation lists. A client with a token gets all of them, as does a revoked client, as
     /// proof. A renewal gets only the issuer's own list.
-    pub(crate) lists: Vec<Bytes>,
+    pub lists: Vec<Bytes>,
     /// The fleet's roles, sent only to a client with a token, and only if the issuer's node has
     /// roles on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) roles: Option<FleetRoles>,
+    pub roles: Option<FleetRoles>,
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::{
-        Roles,
+        types::roles::Roles,
         wire::codec::{decode, encode},
     };
 

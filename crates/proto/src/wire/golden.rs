@@ -1,6 +1,7 @@
 //! Compares the encoding of each message with the released bytes, which `golden.txt` and
 //! `golden-0.1.1.txt` hold. A build that differs cannot join the nodes of the last release, and
-//! needs a new wire version. `PHALANX_GOLDEN=write cargo test --lib golden` rewrites the files.
+//! needs a new wire version. `PHALANX_GOLDEN=write cargo test -p phalanx-proto golden` rewrites the
+//! files.
 
 use std::{collections::BTreeMap, fmt::Write as _, net::SocketAddr};
 
@@ -498,7 +499,7 @@ fn a_notice_of_a_backlog_keeps_its_bytes() {
 
 #[test]
 fn further_types_keep_their_bytes() {
-    let state_type = crate::StateType::shared("t");
+    let state_type = crate::types::state::StateType::shared("t");
     let types = vec![(TypeName::from(&state_type), 8)];
     let bytes = packet(kind::MORE_TYPES, &MoreTypes { types });
 

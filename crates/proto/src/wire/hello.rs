@@ -9,35 +9,35 @@ use serde::{Deserialize, Serialize};
 use crate::NodeId;
 
 /// The oldest wire version this build speaks.
-pub(crate) const VERSION_MIN: u16 = 2;
+pub const VERSION_MIN: u16 = 2;
 /// The newest wire version this build speaks.
 ///
 /// A cluster is upgraded node by node: two nodes use the newest version that both support. Relayed
 /// data (claims, records) has no version, and must stay readable for the oldest node. Most changes
 /// need no new version, because receivers skip unknown kinds from
 /// [`OPTIONAL_FROM`](super::codec::OPTIONAL_FROM) up, and unknown fields.
-pub(crate) const VERSION_MAX: u16 = 2;
+pub const VERSION_MAX: u16 = 2;
 /// A mock next version for upgrade tests. Each of its packets has a part that the current version
 /// refuses.
-#[cfg(test)]
-pub(crate) const VERSION_NEXT: u16 = VERSION_MAX + 1;
+#[cfg(any(test, feature = "test-hooks"))]
+pub const VERSION_NEXT: u16 = VERSION_MAX + 1;
 
 /// A node's description of itself, sent as hello or welcome.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Introduction {
+pub struct Introduction {
     /// The oldest and newest wire version it speaks.
-    pub(crate) versions: (u16, u16),
-    pub(crate) cluster: String,
-    pub(crate) node_id: NodeId,
+    pub versions: (u16, u16),
+    pub cluster: String,
+    pub node_id: NodeId,
     /// Identifies this run of the node.
-    pub(crate) epoch: u64,
-    pub(crate) incarnation: u64,
-    pub(crate) zone: Option<String>,
+    pub epoch: u64,
+    pub incarnation: u64,
+    pub zone: Option<String>,
     /// The advertised address, which may differ from the one it dials from.
-    pub(crate) listen: Option<SocketAddr>,
+    pub listen: Option<SocketAddr>,
     /// The receiver's greatest epoch known to the sender, or 0. A node that lost its state or its
     /// clock learns from it that it must raise its epoch.
-    pub(crate) your_epoch: u64,
+    pub your_epoch: u64,
     /// An encoded `CoreHello`, opaque to the transport.
-    pub(crate) core: Bytes,
+    pub core: Bytes,
 }

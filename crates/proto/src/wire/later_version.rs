@@ -1,6 +1,8 @@
 //! Encodes wire types for tests as a later version might: with more fields after those of every
 //! struct.
 
+#![allow(clippy::unwrap_used, reason = "only tests call this")]
+
 use serde::Serialize;
 
 use crate::wire::{codec, limits::msgpack::scan_header};
@@ -11,7 +13,7 @@ const EXTRA_FIELD_COUNT: u8 = 2;
 /// The marker of an array with a 16-bit length.
 const ARRAY_16: u8 = 0xdc;
 
-pub(crate) fn with_more_fields<T: Serialize>(value: &T) -> Vec<u8> {
+pub fn with_more_fields<T: Serialize>(value: &T) -> Vec<u8> {
     let compact = codec::encode(value);
     let named = rmp_serde::to_vec_named(value).unwrap();
 

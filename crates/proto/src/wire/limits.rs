@@ -5,41 +5,42 @@ pub(super) mod msgpack;
 
 use std::{collections::BTreeMap, time::Duration};
 
-pub(crate) use self::msgpack::{CappedWriter, check_value, scan};
+pub(crate) use self::msgpack::CappedWriter;
+pub use self::msgpack::{check_value, scan};
 use crate::Error;
 
 /// The longest key, in bytes.
-pub(crate) const KEY_LEN_MAX: usize = 512;
+pub const KEY_LEN_MAX: usize = 512;
 /// The longest name of a state type, in bytes.
-pub(crate) const TYPE_LEN_MAX: usize = 64;
+pub const TYPE_LEN_MAX: usize = 64;
 /// The maximum number of application types that a node stores, however many its peers send.
-pub(crate) const TYPES_MAX: usize = 256;
+pub const TYPES_MAX: usize = 256;
 /// The maximum number of types, including the built-in ones, which are always accepted. It leaves
 /// space for those of later releases.
 pub(crate) const ALL_TYPES_MAX: usize = TYPES_MAX + 64;
 /// The longest value, in bytes of MessagePack.
-pub(crate) const VALUE_LEN_MAX: usize = 256 * 1024;
+pub const VALUE_LEN_MAX: usize = 256 * 1024;
 /// How deep arrays and maps of a value may nest.
-pub(crate) const VALUE_DEPTH_MAX: usize = 32;
+pub const VALUE_DEPTH_MAX: usize = 32;
 /// The maximum number of tags a node may have.
-pub(crate) const TAGS_MAX: usize = 64;
+pub const TAGS_MAX: usize = 64;
 /// The length of all tags together, keys and values, in bytes.
-pub(crate) const TAGS_LEN_MAX: usize = 4 * 1024;
+pub const TAGS_LEN_MAX: usize = 4 * 1024;
 /// The longest zone name, in bytes.
-pub(crate) const ZONE_LEN_MAX: usize = 64;
+pub const ZONE_LEN_MAX: usize = 64;
 /// The longest frame on a stream, in bytes.
-pub(crate) const FRAME_LEN_MAX: usize = 1024 * 1024;
+pub const FRAME_LEN_MAX: usize = 1024 * 1024;
 /// The longest direct message, and the longest answer to one, in bytes: each goes as one frame.
-pub(crate) const DIRECT_LEN_MAX: usize = FRAME_LEN_MAX;
+pub const DIRECT_LEN_MAX: usize = FRAME_LEN_MAX;
 /// The longest name of a channel of direct messages, in bytes.
-pub(crate) const CHANNEL_LEN_MAX: usize = 64;
+pub const CHANNEL_LEN_MAX: usize = 64;
 /// The longest hello or welcome, in bytes: a certificate chain, a claim and tags fit.
-pub(crate) const HELLO_LEN_MAX: usize = 32 * 1024;
+pub const HELLO_LEN_MAX: usize = 32 * 1024;
 /// The longest message that SWIM sends as a datagram, in bytes. Ordinary loss can pass for an MTU
 /// black hole, after which a path carries 1,162.
 pub(crate) const DATAGRAM_LEN_MAX: usize = 1_150;
 /// The longest certificate chain in a claim, in bytes.
-pub(crate) const CHAIN_LEN_MAX: usize = 16 * 1024;
+pub const CHAIN_LEN_MAX: usize = 16 * 1024;
 /// The longest body of a claim, in bytes. Its known fields take under 5 KiB; unknown ones are
 /// stored and relayed too.
 pub(crate) const CLAIM_LEN_MAX: usize = 8 * 1024;
@@ -51,29 +52,29 @@ pub(crate) const PROOF_LEN_MAX: usize = 1_200;
 pub(crate) const LIST_LEN_MAX: usize = FRAME_LEN_MAX - 1024;
 
 /// The maximum number of confirmations that a node runs concurrently.
-pub(crate) const CONFIRMS_MAX: usize = 1_024;
+pub const CONFIRMS_MAX: usize = 1_024;
 
 /// The parameters of a token bucket. Reading pauses while a peer is over a budget. Datagrams have
 /// no flow control, so a lasting excess of them closes the connection.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct RateBudget {
-    pub(crate) per_second: u32,
-    pub(crate) burst: u32,
+pub struct RateBudget {
+    pub per_second: u32,
+    pub burst: u32,
 }
 
 /// Datagrams received from one peer.
-pub(crate) const DATAGRAMS: RateBudget = RateBudget {
+pub const DATAGRAMS: RateBudget = RateBudget {
     per_second: 5_000,
     burst: 10_000,
 };
 /// Datagrams sent to one peer; the excess takes the message stream, which has flow control. Below
 /// [`DATAGRAMS`], because clocks differ and a path may bunch packets.
-pub(crate) const DATAGRAMS_SENT: RateBudget = RateBudget {
+pub const DATAGRAMS_SENT: RateBudget = RateBudget {
     per_second: 4_000,
     burst: 8_000,
 };
 /// Records received from one peer outside exchanges.
-pub(crate) const RECORDS: RateBudget = RateBudget {
+pub const RECORDS: RateBudget = RateBudget {
     per_second: 200_000,
     burst: 200_000,
 };
@@ -84,97 +85,97 @@ pub(crate) const MEMBER_REPORTS: RateBudget = RateBudget {
     burst: 2_000,
 };
 /// Streams opened by one peer, excluding direct messages.
-pub(crate) const STREAMS: RateBudget = RateBudget {
+pub const STREAMS: RateBudget = RateBudget {
     per_second: 20,
     burst: 40,
 };
 /// Concurrent streams of one peer, excluding direct messages: one for messages, the rest for
 /// exchanges and echoes.
-pub(crate) const STREAMS_OPEN_MAX: u32 = 8;
+pub const STREAMS_OPEN_MAX: u32 = 8;
 /// Streams of any kind that a peer opens.
-pub(crate) const STREAMS_ALL: RateBudget = RateBudget {
+pub const STREAMS_ALL: RateBudget = RateBudget {
     per_second: 5_000,
     burst: 10_000,
 };
 /// Direct messages sent to one peer. Below [`STREAMS_ALL`], so that they never delay an exchange.
-pub(crate) const DIRECT_SENT: RateBudget = RateBudget {
+pub const DIRECT_SENT: RateBudget = RateBudget {
     per_second: 4_000,
     burst: 8_000,
 };
 /// Direct messages of one channel that are in flight to one node or await its reply. Further ones
 /// wait at the sender. All channels share this limit until the peer has raised the connection's
 /// stream limit.
-pub(crate) const DIRECT_OPEN_MAX: u32 = 64;
+pub const DIRECT_OPEN_MAX: u32 = 64;
 /// The maximum number of direct messages of all channels, once the peer has raised the connection's
 /// stream limit.
-pub(crate) const DIRECT_WIDE_MAX: u32 = 8 * DIRECT_OPEN_MAX;
+pub const DIRECT_WIDE_MAX: u32 = 8 * DIRECT_OPEN_MAX;
 /// Unacknowledged bytes of direct messages or replies to one peer: half the window that its streams
 /// share.
-pub(crate) const DIRECT_BYTES_SENT: usize = 2 * 1024 * 1024;
+pub const DIRECT_BYTES_SENT: usize = 2 * 1024 * 1024;
 /// Direct messages that are queued or being handled on one channel.
-pub(crate) const DIRECT_WAITING_MAX: usize = 1_024;
+pub const DIRECT_WAITING_MAX: usize = 1_024;
 /// The bytes of those messages.
-pub(crate) const DIRECT_WAITING_BYTES_MAX: usize = 16 * 1024 * 1024;
+pub const DIRECT_WAITING_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// One peer may use both limits divided by this number.
-pub(crate) const DIRECT_WAITING_SHARES: usize = 4;
+pub const DIRECT_WAITING_SHARES: usize = 4;
 /// [`FRAME_TIMEOUT`] for direct messages and replies, of which long ones have the lowest priority.
 /// The sender has its own time-out.
-pub(crate) const DIRECT_FRAME_TIMEOUT: Duration = Duration::from_secs(20);
+pub const DIRECT_FRAME_TIMEOUT: Duration = Duration::from_secs(20);
 /// Direct messages that one handler works on at a time.
-pub(crate) const DIRECT_RUNNING_MAX: usize = 64;
+pub const DIRECT_RUNNING_MAX: usize = 64;
 /// Concurrent push-pull exchanges in each direction. Incoming ones must be from different peers.
 pub(crate) const EXCHANGES_MAX: usize = 2;
 /// The maximum number of bytes of hand-offs that wait in the stream to one relay. At 10 Mbit/s,
 /// even a full outbox stays below it. Push-pull delivers what exceeds it.
-pub(crate) const BACKLOG_LEN_MAX: usize = 8 * 1024 * 1024;
+pub const BACKLOG_LEN_MAX: usize = 8 * 1024 * 1024;
 /// The maximum number of hand-offs that wait in streams.
-pub(crate) const BACKLOG_MAX: usize = 16_384;
+pub const BACKLOG_MAX: usize = 16_384;
 /// Dots in one pull. A node that is missing more starts a push-pull.
 pub(crate) const PULL_MAX: u64 = 64;
 /// Handshakes from one address. The burst admits all nodes of one test machine together.
-pub(crate) const HANDSHAKES: RateBudget = RateBudget {
+pub const HANDSHAKES: RateBudget = RateBudget {
     per_second: 20,
     burst: 160,
 };
 /// Handshakes from all addresses: both the rate per second and the burst.
-pub(crate) const HANDSHAKES_ALL: u32 = 500;
+pub const HANDSHAKES_ALL: u32 = 500;
 /// The maximum number of connections that have not been sent a welcome yet.
-pub(crate) const UNWELCOMED_MAX: usize = 1_024;
+pub const UNWELCOMED_MAX: usize = 1_024;
 /// Pending handshakes from unvalidated addresses at which new ones must validate their address
 /// first.
-pub(crate) const UNVALIDATED_MAX: usize = 64;
+pub const UNVALIDATED_MAX: usize = 64;
 
 /// How long a handshake may take.
-pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time for the first response to a dial that is repeated every second. By then quinn has sent its
 /// fourth packet.
-pub(crate) const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_millis(950);
+pub const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_millis(950);
 /// Time for the hello, from the end of the handshake.
-pub(crate) const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
+pub const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time for a stream's first byte, and for the rest of a frame header once it has begun. A long
 /// path gets more.
-pub(crate) const HEADER_TIMEOUT: Duration = Duration::from_secs(2);
+pub const HEADER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time for the next [`FRAME_STEP`] bytes of a frame's body, or for its end.
-pub(crate) const FRAME_TIMEOUT: Duration = Duration::from_secs(10);
+pub const FRAME_TIMEOUT: Duration = Duration::from_secs(10);
 /// The bytes that count as progress: about a packet.
-pub(crate) const FRAME_STEP: usize = 1_024;
+pub const FRAME_STEP: usize = 1_024;
 /// The shortest interval at which the transport reports the progress of a frame.
-pub(crate) const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
+pub const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 /// How long an exchange may be idle in both directions.
-pub(crate) const EXCHANGE_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+pub const EXCHANGE_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The age from which an exchange must have averaged [`EXCHANGE_RATE_MIN`].
-pub(crate) const EXCHANGE_RATE_CHECK_DELAY: Duration = Duration::from_secs(60);
+pub const EXCHANGE_RATE_CHECK_DELAY: Duration = Duration::from_secs(60);
 /// Bytes a second, both directions together.
-pub(crate) const EXCHANGE_RATE_MIN: u64 = 1_024;
+pub const EXCHANGE_RATE_MIN: u64 = 1_024;
 /// How long a peer may stay over its budget of datagrams.
-pub(crate) const OVER_BUDGET_TIMEOUT: Duration = Duration::from_secs(2);
+pub const OVER_BUDGET_TIMEOUT: Duration = Duration::from_secs(2);
 /// The first ban of a peer that was closed for exceeding its budget. The ban doubles each time.
-pub(crate) const BAN_TTL_MIN: Duration = Duration::from_secs(1);
+pub const BAN_TTL_MIN: Duration = Duration::from_secs(1);
 /// The longest ban.
-pub(crate) const BAN_TTL_MAX: Duration = Duration::from_secs(60);
+pub const BAN_TTL_MAX: Duration = Duration::from_secs(60);
 
 /// Refuses a key that is empty or too long.
-pub(crate) fn check_key(key: &str) -> Result<(), Error> {
+pub fn check_key(key: &str) -> Result<(), Error> {
     if key.is_empty() || key.len() > KEY_LEN_MAX {
         return Err(Error::InvalidKey {
             size: key.len(),
@@ -185,7 +186,7 @@ pub(crate) fn check_key(key: &str) -> Result<(), Error> {
 }
 
 /// Refuses tags over a limit, and one without a name.
-pub(crate) fn check_tags(tags: &BTreeMap<String, String>) -> Result<(), Error> {
+pub fn check_tags(tags: &BTreeMap<String, String>) -> Result<(), Error> {
     let size = tags
         .iter()
         .map(|(key, value)| key.len() + value.len())
@@ -217,7 +218,7 @@ pub(crate) fn check_tags(tags: &BTreeMap<String, String>) -> Result<(), Error> {
 
 /// Finds the first control, line-separator or bidirectional character in `name`. Names are logged
 /// unescaped.
-pub(crate) fn find_disruptive_char(name: &str) -> Option<char> {
+pub fn find_disruptive_char(name: &str) -> Option<char> {
     name.chars().find(|c| c.is_control() || alters_layout(*c))
 }
 

@@ -10,45 +10,45 @@ use bytes::Bytes;
 use bytestring::ByteString;
 use serde::{Deserialize, Serialize};
 
-use crate::{NodeId, StateType};
+use crate::{NodeId, types::state::StateType};
 
 /// The kinds of parts. Numbers are on the wire and never change.
-pub(crate) mod kind {
-    pub(crate) const PING: u8 = 1;
-    pub(crate) const ACK: u8 = 2;
-    pub(crate) const PING_REQ: u8 = 3;
-    pub(crate) const NACK: u8 = 4;
-    pub(crate) const REACHED: u8 = 5;
-    pub(crate) const CLAIM: u8 = 6;
-    pub(crate) const NEED_CLAIM: u8 = 7;
-    pub(crate) const ACCUSATION: u8 = 8;
-    pub(crate) const SOLICIT: u8 = 9;
-    pub(crate) const SPREAD: u8 = 10;
-    pub(crate) const TOOK: u8 = 11;
-    pub(crate) const NEWS: u8 = 12;
-    pub(crate) const PULL: u8 = 13;
-    pub(crate) const RECORDS: u8 = 14;
-    pub(crate) const FORGET: u8 = 15;
-    pub(crate) const ASK_HELD: u8 = 16;
-    pub(crate) const HELD: u8 = 17;
-    pub(crate) const GONE: u8 = 18;
-    pub(crate) const NEED_CHAIN: u8 = 19;
-    pub(crate) const CHAIN: u8 = 20;
+pub mod kind {
+    pub const PING: u8 = 1;
+    pub const ACK: u8 = 2;
+    pub const PING_REQ: u8 = 3;
+    pub const NACK: u8 = 4;
+    pub const REACHED: u8 = 5;
+    pub const CLAIM: u8 = 6;
+    pub const NEED_CLAIM: u8 = 7;
+    pub const ACCUSATION: u8 = 8;
+    pub const SOLICIT: u8 = 9;
+    pub const SPREAD: u8 = 10;
+    pub const TOOK: u8 = 11;
+    pub const NEWS: u8 = 12;
+    pub const PULL: u8 = 13;
+    pub const RECORDS: u8 = 14;
+    pub const FORGET: u8 = 15;
+    pub const ASK_HELD: u8 = 16;
+    pub const HELD: u8 = 17;
+    pub const GONE: u8 = 18;
+    pub const NEED_CHAIN: u8 = 19;
+    pub const CHAIN: u8 = 20;
     /// Records in the form of `wire::packed`.
     pub(crate) const PACKED: u8 = 21;
 
     // Frames of a push-pull stream.
-    pub(crate) const OPEN: u8 = 32;
-    pub(crate) const WANTS: u8 = 33;
-    pub(crate) const COVERS: u8 = 34;
-    pub(crate) const DONE: u8 = 35;
-    pub(crate) const BYGONE: u8 = 36;
-    pub(crate) const ANEW: u8 = 37;
+    pub const OPEN: u8 = 32;
+    pub const WANTS: u8 = 33;
+    pub const COVERS: u8 = 34;
+    pub const DONE: u8 = 35;
+    pub const BYGONE: u8 = 36;
+    pub const ANEW: u8 = 37;
 
     // Optional kinds, which a receiver may skip. 128 stays unassigned, for tests of skipping.
-    pub(crate) const LISTS: u8 = 129;
-    pub(crate) const NEED_LIST: u8 = 130;
-    pub(crate) const LIST: u8 = 131;
+    pub const LISTS: u8 = 129;
+    pub const NEED_LIST: u8 = 130;
+    pub const LIST: u8 = 131;
     pub(crate) const CONFLICT: u8 = 132;
     pub(crate) const SEEN_AT: u8 = 133;
     pub(crate) const SYNCED: u8 = 134;
@@ -61,9 +61,9 @@ pub(crate) mod kind {
     pub(crate) const SPENT: u8 = 140;
     pub(crate) const ABSENCE: u8 = 141;
     /// The sender reaches some members of its own zone only through helpers. Has no body.
-    pub(crate) const NEEDS_HELP: u8 = 142;
-    pub(crate) const ASK_HELD_OF: u8 = 143;
-    pub(crate) const HELD_BY: u8 = 144;
+    pub const NEEDS_HELP: u8 = 142;
+    pub const ASK_HELD_OF: u8 = 143;
+    pub const HELD_BY: u8 = 144;
     pub(crate) const COLLECTED: u8 = 150;
     pub(crate) const NEED_PIECE: u8 = 151;
     pub(crate) const LIST_PIECE: u8 = 152;
@@ -74,107 +74,107 @@ pub(crate) mod kind {
     pub(crate) const LAPSED: u8 = 170;
     pub(crate) const LEASES: u8 = 171;
     /// The `Dots` of orders without a valid signer, which most members are missing.
-    pub(crate) const OVERRULE: u8 = 172;
+    pub const OVERRULE: u8 = 172;
     /// The `Span` to which a backlog of hand-offs is in flight.
     pub(crate) const IN_TRANSIT: u8 = 173;
     pub(crate) const MORE_TYPES: u8 = 174;
 
     /// Sent by the mock next version, and refused by the current one.
-    #[cfg(test)]
+    #[cfg(any(test, feature = "test-hooks"))]
     pub(crate) const NEXT: u8 = 127;
 }
 
 /// Hashes by which two nodes detect that their replicas differ.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Digests {
+pub struct Digests {
     /// Hash of the records of the types that both store.
-    pub(crate) state: u64,
+    pub state: u64,
     /// Hash of the member table; 0, and ignored, if the table has just changed.
-    pub(crate) members: u64,
+    pub members: u64,
     /// Whether the state has been stable for a while. Only then does a difference mean a missed
     /// update.
-    pub(crate) settled: bool,
+    pub settled: bool,
 }
 
 /// A direct probe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Ping {
-    pub(crate) seq: u64,
-    pub(crate) digests: Digests,
+pub struct Ping {
+    pub seq: u64,
+    pub digests: Digests,
 }
 
 /// The answer to a [`Ping`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Ack {
-    pub(crate) seq: u64,
-    pub(crate) digests: Digests,
+pub struct Ack {
+    pub seq: u64,
+    pub digests: Digests,
 }
 
 /// Requests an indirect ping of `target` (SWIM §3.1).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct PingReq {
-    pub(crate) seq: u64,
-    pub(crate) target: NodeId,
+pub struct PingReq {
+    pub seq: u64,
+    pub target: NodeId,
     /// Milliseconds without an ack after which the helper sends a [`Nack`].
-    pub(crate) nack_ms: u32,
+    pub nack_ms: u32,
 }
 
 /// Reports that the target of an indirect ping is still silent, and so that the helper is reachable
 /// (Lifeguard).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Nack {
-    pub(crate) seq: u64,
+pub struct Nack {
+    pub seq: u64,
 }
 
 /// Reports that the target of an indirect ping answered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Reached {
-    pub(crate) seq: u64,
+pub struct Reached {
+    pub seq: u64,
 }
 
 /// A node's description of itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct ClaimBody {
-    pub(crate) node_id: NodeId,
-    pub(crate) epoch: u64,
-    pub(crate) incarnation: u64,
+pub struct ClaimBody {
+    pub node_id: NodeId,
+    pub epoch: u64,
+    pub incarnation: u64,
     /// Whether the node has left the cluster.
-    pub(crate) left: bool,
-    pub(crate) address: SocketAddr,
-    pub(crate) zone: Option<String>,
-    pub(crate) tags: BTreeMap<String, String>,
+    pub left: bool,
+    pub address: SocketAddr,
+    pub zone: Option<String>,
+    pub tags: BTreeMap<String, String>,
     /// Whether the node still waits for the cluster's state, so that its peers keep its jobs.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) is_syncing: bool,
+    pub is_syncing: bool,
 }
 
 /// A claim with its signature. Relayed unchanged, so that the signature stays valid.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct SignedClaim {
+pub struct SignedClaim {
     /// A `ClaimBody`, as its signer encoded it.
-    pub(crate) body: Bytes,
-    pub(crate) signature: Bytes,
+    pub body: Bytes,
+    pub signature: Bytes,
     /// Hash of the certificate chain whose key signed.
-    pub(crate) chain_hash: u64,
+    pub chain_hash: u64,
     /// The chain itself; omitted if the receiver should have it.
-    pub(crate) chain: Option<Bytes>,
+    pub chain: Option<Bytes>,
 }
 
 /// Requests a member's claim with its certificate chain.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct NeedClaim {
-    pub(crate) node_id: NodeId,
+pub struct NeedClaim {
+    pub node_id: NodeId,
 }
 
 /// Reports a member as suspect or dead. Receivers treat it as a hint and check for themselves.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Accusation {
-    pub(crate) node_id: NodeId,
-    pub(crate) epoch: u64,
-    pub(crate) incarnation: u64,
+pub struct Accusation {
+    pub node_id: NodeId,
+    pub epoch: u64,
+    pub incarnation: u64,
     /// Whether the accuser has declared it dead.
-    pub(crate) dead: bool,
-    pub(crate) accuser: NodeId,
+    pub dead: bool,
+    pub accuser: NodeId,
 }
 
 /// Reports that the sender met two live processes with one node id. Only a hint, for operators.
@@ -198,43 +198,43 @@ pub(crate) struct SyncStatus {
 
 /// Asks the receiver to ping a suspect now, and to confirm the suspicion if it is silent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Solicit {
-    pub(crate) node_id: NodeId,
-    pub(crate) epoch: u64,
-    pub(crate) incarnation: u64,
+pub struct Solicit {
+    pub node_id: NodeId,
+    pub epoch: u64,
+    pub incarnation: u64,
 }
 
 /// A part of the ring: the nodes of one zone whose hash lies in `lo..=hi`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) struct Span {
-    pub(crate) zone: Option<String>,
-    pub(crate) lo: u64,
-    pub(crate) hi: u64,
+pub struct Span {
+    pub zone: Option<String>,
+    pub lo: u64,
+    pub hi: u64,
 }
 
 /// The head of a hand-off. The parts to be relayed follow it unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct SpreadHead {
+pub struct SpreadHead {
     /// The sender's number of this hand-off, for its acknowledgement.
-    pub(crate) handoff: u64,
-    pub(crate) origin: NodeId,
-    pub(crate) epoch: u64,
+    pub handoff: u64,
+    pub origin: NodeId,
+    pub epoch: u64,
     /// The origin's number of this batch.
-    pub(crate) number: u64,
-    pub(crate) span: Span,
+    pub number: u64,
+    pub span: Span,
 }
 
 /// Acknowledges hand-offs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Took {
-    pub(crate) handoffs: Vec<u64>,
+pub struct Took {
+    pub handoffs: Vec<u64>,
 }
 
 /// The wire form of a [`StateType`].
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) struct TypeName {
-    pub(crate) name: String,
-    pub(crate) per_node: bool,
+pub struct TypeName {
+    pub name: String,
+    pub per_node: bool,
 }
 
 impl From<&StateType> for TypeName {
@@ -246,6 +246,7 @@ impl From<&StateType> for TypeName {
     }
 }
 
+#[doc(hidden)] // rustdoc would list it on the page of the public type
 impl From<&TypeName> for StateType {
     fn from(name: &TypeName) -> Self {
         if name.per_node {
@@ -257,24 +258,19 @@ impl From<&TypeName> for StateType {
 }
 
 /// Sequence numbers as ascending, disjoint, inclusive ranges.
-pub(crate) type WireRanges = Vec<(u64, u64)>;
+pub type WireRanges = Vec<(u64, u64)>;
 
 /// A set of dots of one type, source and epoch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Dots {
-    pub(crate) state_type: TypeName,
-    pub(crate) source: NodeId,
-    pub(crate) epoch: u64,
-    pub(crate) ranges: WireRanges,
+pub struct Dots {
+    pub state_type: TypeName,
+    pub source: NodeId,
+    pub epoch: u64,
+    pub ranges: WireRanges,
 }
 
 impl Dots {
-    pub(crate) fn new(
-        state_type: &StateType,
-        source: &NodeId,
-        epoch: u64,
-        ranges: WireRanges,
-    ) -> Self {
+    pub fn new(state_type: &StateType, source: &NodeId, epoch: u64, ranges: WireRanges) -> Self {
         Self {
             state_type: state_type.into(),
             source: source.clone(),
@@ -291,32 +287,32 @@ impl Dots {
 
 /// For each block of a source's dots, the sum of the hashes of the stored records.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct DotSums {
-    pub(crate) state_type: TypeName,
-    pub(crate) source: NodeId,
-    pub(crate) epoch: u64,
-    pub(crate) blocks: Vec<(u64, u64)>,
+pub struct DotSums {
+    pub state_type: TypeName,
+    pub source: NodeId,
+    pub epoch: u64,
+    pub blocks: Vec<(u64, u64)>,
 }
 
 /// Recent changes of a version vector (`kind::NEWS`), or a request for missing records
 /// (`kind::PULL`).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct DotList {
-    pub(crate) dots: Vec<Dots>,
+pub struct DotList {
+    pub dots: Vec<Dots>,
 }
 
 /// A record, without the fields that its batch has in common. It borrows or shares the buffer it
 /// was decoded from.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct WireRecord<K = ByteString, B = Bytes> {
-    pub(crate) seq: u64,
-    pub(crate) key: K,
-    pub(crate) version: u64,
-    pub(crate) timestamp_ms: u64,
-    pub(crate) deleted: bool,
+pub struct WireRecord<K = ByteString, B = Bytes> {
+    pub seq: u64,
+    pub key: K,
+    pub version: u64,
+    pub timestamp_ms: u64,
+    pub deleted: bool,
     /// The remaining time to live, or the time for which a tombstone is still kept.
-    pub(crate) ttl_ms: Option<u64>,
-    pub(crate) value: B,
+    pub ttl_ms: Option<u64>,
+    pub value: B,
     /// A `Proof`, as its signer encoded it. Omitted from unsigned records, where it costs no byte.
     #[serde(
         default = "B::default",
@@ -326,7 +322,7 @@ pub(crate) struct WireRecord<K = ByteString, B = Bytes> {
             serialize = "B: Serialize + AsRef<[u8]>"
         )
     )]
-    pub(crate) proof: B,
+    pub proof: B,
 }
 
 impl<K, B> WireRecord<K, B> {
@@ -382,21 +378,21 @@ pub(crate) struct Lease {
 
 /// Requests the certificate chain with which a node signed.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) struct NeedChain {
-    pub(crate) node_id: NodeId,
-    pub(crate) chain_hash: u64,
+pub struct NeedChain {
+    pub node_id: NodeId,
+    pub chain_hash: u64,
 }
 
 /// The answer to [`NeedChain`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Chain {
-    pub(crate) node_id: NodeId,
-    pub(crate) chain: Bytes,
+pub struct Chain {
+    pub node_id: NodeId,
+    pub chain: Bytes,
 }
 
 /// The state types for which a node signs its records and requires signatures from others.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Signed {
+pub enum Signed {
     #[default]
     #[serde(rename = "n")]
     None,
@@ -407,7 +403,7 @@ pub(crate) enum Signed {
 }
 
 impl Signed {
-    pub(crate) fn covers(&self, name: &str) -> bool {
+    pub fn covers(&self, name: &str) -> bool {
         match self {
             Self::None => false,
             Self::All => true,
@@ -422,23 +418,18 @@ impl Signed {
 
 /// Records of one type, source and epoch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct RecordBatch<R = WireRecord> {
-    pub(crate) state_type: TypeName,
-    pub(crate) source: NodeId,
-    pub(crate) epoch: u64,
-    pub(crate) records: Vec<R>,
+pub struct RecordBatch<R = WireRecord> {
+    pub state_type: TypeName,
+    pub source: NodeId,
+    pub epoch: u64,
+    pub records: Vec<R>,
     /// Dots besides the records' own that were superseded by records of this batch.
-    pub(crate) carried: WireRanges,
+    pub carried: WireRanges,
 }
 
 impl<R> RecordBatch<R> {
     /// A batch that carries no further dots.
-    pub(crate) fn new(
-        state_type: &StateType,
-        source: &NodeId,
-        epoch: u64,
-        records: Vec<R>,
-    ) -> Self {
+    pub fn new(state_type: &StateType, source: &NodeId, epoch: u64, records: Vec<R>) -> Self {
         Self {
             state_type: state_type.into(),
             source: source.clone(),
@@ -456,69 +447,69 @@ impl<R> RecordBatch<R> {
 
 /// Removes a dead or left member from the table until it shows that it is alive.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Forget {
-    pub(crate) node_id: NodeId,
-    pub(crate) epoch: u64,
-    pub(crate) incarnation: u64,
+pub struct Forget {
+    pub node_id: NodeId,
+    pub epoch: u64,
+    pub incarnation: u64,
 }
 
 /// Asks whether the receiver knows a dot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct AskHeld {
-    pub(crate) ticket: u64,
-    pub(crate) state_type: TypeName,
-    pub(crate) source: NodeId,
-    pub(crate) epoch: u64,
-    pub(crate) seq: u64,
+pub struct AskHeld {
+    pub ticket: u64,
+    pub state_type: TypeName,
+    pub source: NodeId,
+    pub epoch: u64,
+    pub seq: u64,
 }
 
 /// The answer to [`AskHeld`]: yes as `kind::HELD`, no as `kind::LACKED`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Held {
-    pub(crate) ticket: u64,
+pub struct Held {
+    pub ticket: u64,
 }
 
 /// Requests that an [`AskHeld`] be forwarded to a member that the sender cannot reach.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct AskHeldOf {
-    pub(crate) target: NodeId,
-    pub(crate) ask: AskHeld,
+pub struct AskHeldOf {
+    pub target: NodeId,
+    pub ask: AskHeld,
 }
 
 /// The second-hand answer to [`AskHeldOf`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct HeldBy {
-    pub(crate) ticket: u64,
-    pub(crate) node_id: NodeId,
-    pub(crate) holds: bool,
+pub struct HeldBy {
+    pub ticket: u64,
+    pub node_id: NodeId,
+    pub holds: bool,
 }
 
 /// Identifies the revocation list that a node has from one issuer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct ListHead {
+pub struct ListHead {
     /// A hash of the authority's name and key.
-    pub(crate) issuer: u64,
+    pub issuer: u64,
     /// The list's number and timestamp, encoded so that a newer list compares greater.
-    pub(crate) age: Bytes,
+    pub age: Bytes,
 }
 
 /// Announces the sender's revocation lists.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct ListHeads {
-    pub(crate) heads: Vec<ListHead>,
+pub struct ListHeads {
+    pub heads: Vec<ListHead>,
 }
 
 /// Requests the revocation list of one issuer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct NeedList {
-    pub(crate) issuer: u64,
+pub struct NeedList {
+    pub issuer: u64,
 }
 
 /// The answer to [`NeedList`]: the list as its issuer signed it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct TheList {
-    pub(crate) issuer: u64,
-    pub(crate) list: Bytes,
+pub struct TheList {
+    pub issuer: u64,
+    pub list: Bytes,
 }
 
 /// Requests a further piece of a long revocation list.
@@ -548,25 +539,25 @@ pub(crate) struct Collected {
 
 /// The core's part of a hello.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct CoreHello {
-    pub(crate) claim: SignedClaim,
+pub struct CoreHello {
+    pub claim: SignedClaim,
     /// The greatest version seen.
-    pub(crate) clock: u64,
+    pub clock: u64,
     /// Types this node does not replicate.
-    pub(crate) disabled: Vec<TypeName>,
+    pub disabled: Vec<TypeName>,
     /// Types whose records must be signed.
     #[serde(default, skip_serializing_if = "Signed::is_none")]
-    pub(crate) signed: Signed,
+    pub signed: Signed,
 }
 
 /// The first frame of a push-pull, from both sides.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct ExchangeOpen {
-    pub(crate) clock: u64,
-    pub(crate) members: u64,
-    pub(crate) types: Vec<(TypeName, u64)>,
+pub struct ExchangeOpen {
+    pub clock: u64,
+    pub members: u64,
+    pub types: Vec<(TypeName, u64)>,
     /// Types this node does not replicate, which may have changed since the hello.
-    pub(crate) disabled: Vec<TypeName>,
+    pub disabled: Vec<TypeName>,
 }
 
 /// The digests that do not fit in the [`ExchangeOpen`] before it.
@@ -577,20 +568,20 @@ pub(crate) struct MoreTypes {
 
 /// A row of the sender's member table.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct MemberRow {
-    pub(crate) node_id: NodeId,
-    pub(crate) epoch: u64,
-    pub(crate) incarnation: u64,
+pub struct MemberRow {
+    pub node_id: NodeId,
+    pub epoch: u64,
+    pub incarnation: u64,
     /// Hash of the claim that the sender accepted. One incarnation may have two claims.
-    pub(crate) claim: u64,
-    pub(crate) standing: RowStatus,
+    pub claim: u64,
+    pub standing: RowStatus,
     /// Time since the member died or left.
-    pub(crate) since_ms: u64,
+    pub since_ms: u64,
 }
 
 /// The wire form of a member's status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) enum RowStatus {
+pub enum RowStatus {
     #[serde(rename = "a")]
     Alive,
     #[serde(rename = "s")]
@@ -616,34 +607,34 @@ impl RowStatus {
 /// The sender's version vectors and members, from which the receiver computes the delta. May span
 /// several frames.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Wants {
+pub struct Wants {
     /// The types that differ.
-    pub(crate) types: Vec<TypeName>,
+    pub types: Vec<TypeName>,
     /// The digest of each of `types`, taken together with `vectors`.
-    pub(crate) digests: Vec<u64>,
+    pub digests: Vec<u64>,
     /// Types whose vectors were equal but whose records differed. `held` and `sums` describe the
     /// sender's records of them; the receiver sends any others as `kind::ANEW`.
-    pub(crate) compared: Vec<TypeName>,
-    pub(crate) held: Vec<Dots>,
-    pub(crate) sums: Vec<DotSums>,
+    pub compared: Vec<TypeName>,
+    pub held: Vec<Dots>,
+    pub sums: Vec<DotSums>,
     /// The full version vector of each of `types`.
-    pub(crate) vectors: Vec<Dots>,
+    pub vectors: Vec<Dots>,
     /// For each entry of `vectors`, a hash of its stored records, excluding tombstones and expiring
     /// records.
-    pub(crate) stays: Vec<u64>,
+    pub stays: Vec<u64>,
     /// The complete member table, if it differs.
-    pub(crate) members: Option<Vec<MemberRow>>,
+    pub members: Option<Vec<MemberRow>>,
     /// Whether this is the last frame.
-    pub(crate) last: bool,
+    pub last: bool,
 }
 
 /// The version vector of a type. Sent after the complete delta, or replicas with equal vectors
 /// could differ indefinitely.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Covers {
-    pub(crate) vectors: Vec<Dots>,
+pub struct Covers {
+    pub vectors: Vec<Dots>,
     /// For each entry of `vectors`, the greatest dot whose tombstone may have been collected.
-    pub(crate) floors: Vec<u64>,
+    pub floors: Vec<u64>,
 }
 
 /// For each entry of the [`Covers`] that follows in the same packet, the wall time at which it
@@ -689,6 +680,6 @@ pub(crate) struct WallClock {
 /// Dots that both nodes know and for which the sender has no record. Sent to a peer that may have
 /// missed a tombstone before it was collected. Within a type, they ascend by source, epoch and dot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Bygone {
-    pub(crate) dots: Vec<Dots>,
+pub struct Bygone {
+    pub dots: Vec<Dots>,
 }

@@ -4,20 +4,19 @@
 
 mod claim_header;
 pub(crate) mod close;
-pub(crate) mod codec;
-pub(crate) mod decoder;
-pub(crate) mod direct;
-#[cfg(feature = "authority")]
-pub(crate) mod enrolment;
+pub mod codec;
+pub mod decoder;
+pub mod direct;
+pub mod enrolment;
 #[cfg(test)]
 mod golden;
-pub(crate) mod hello;
-#[cfg(test)]
-pub(crate) mod later_version;
-pub(crate) mod limits;
-pub(crate) mod message;
-pub(crate) mod packed;
-pub(crate) mod path;
+pub mod hello;
+#[cfg(any(test, feature = "test-hooks"))]
+pub mod later_version;
+pub mod limits;
+pub mod message;
+pub mod packed;
+pub mod path;
 #[cfg(test)]
 mod tests;
 
@@ -25,18 +24,18 @@ use std::net::SocketAddr;
 
 use bytes::Bytes;
 
-pub(crate) use self::close::CloseCode;
-pub(crate) use self::codec::{Malformed, Packet};
-pub(crate) use self::message::*;
+pub(crate) use self::codec::Malformed;
+pub use self::message::*;
+pub use self::{close::CloseCode, codec::Packet};
 
 /// Identifies a bidirectional stream, uniquely for one core. The core gives odd numbers to the
 /// streams it opens; the driver gives even numbers, from 2, to those that peers open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct StreamId(pub(crate) u64);
+pub struct StreamId(pub u64);
 
 /// An event on a stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum StreamEvent {
+pub enum StreamEvent {
     /// The peer opened it.
     Opened,
     /// A complete frame arrived.
@@ -57,7 +56,7 @@ pub(crate) enum StreamEvent {
 
 /// The core's decision on a peer's introduction.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum AdmissionDecision {
+pub enum AdmissionDecision {
     Admit,
     Refuse(CloseCode, String),
     /// A member with this id is alive in another epoch. It must be found silent first, unless the

@@ -56,7 +56,7 @@ struct PackedBatch<'a> {
 }
 
 /// Adds a batch in packed form if that is possible and worthwhile. Returns whether it did.
-pub(crate) fn push<K: AsRef<str>, B: AsRef<[u8]>>(
+pub fn push<K: AsRef<str>, B: AsRef<[u8]>>(
     packet: &mut Packet,
     batch: &RecordBatch<WireRecord<K, B>>,
 ) -> bool {

@@ -5,20 +5,20 @@ use std::time::Duration;
 
 /// The shortest round trip from which a path leads to another site, so that its peer counts as
 /// *far*.
-pub(crate) const FAR_RTT_MIN: Duration = Duration::from_millis(10);
+pub const FAR_RTT_MIN: Duration = Duration::from_millis(10);
 
 /// The state of a connection, as QUIC sees it. The time since an event that has not happened is the
 /// connection's age.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct PathReport {
+pub struct PathReport {
     /// An upper bound on the time since an authenticated packet arrived.
-    pub(crate) since_arrival: Duration,
+    pub since_arrival: Duration,
     /// The time since the peer acknowledged a packet, which shows that both directions work.
-    pub(crate) since_ack: Duration,
+    pub since_ack: Duration,
     /// The time since the peer acknowledged a full packet, such as those of a stream.
-    pub(crate) since_delivery: Duration,
+    pub since_delivery: Duration,
     /// The time within which a packet should be answered at present.
-    pub(crate) answer_timeout: Duration,
+    pub answer_timeout: Duration,
     /// Packets wait in a queue on the path.
-    pub(crate) is_queued: bool,
+    pub is_queued: bool,
 }

@@ -5,13 +5,13 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-
-use crate::{
-    NodeId, Options, StateType, Value,
+use phalanx_proto::{
+    NodeId,
     proto::{
         Output, Protocol,
         testing::fixtures::{at, core_with, drain},
     },
+    types::state::{Options, StateType, Value},
     wire::{
         codec::{self, Packet},
         message::{Digests, Ping, SpreadHead, Took, kind},

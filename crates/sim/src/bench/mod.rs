@@ -1,26 +1,24 @@
-//! Exposes internals to the benchmarks in `tools` that count instructions: a store, encoded
-//! records, a protocol core in a cluster (`Hub`) and two cores that exchange many records (`Pair`).
-//! `probe_holds` lets a benchmark measure how long the core's lock is held. Behind the feature
-//! `bench`; not stable API.
+//! The fixtures of the example `instructions`: a store, encoded records, a protocol core in a
+//! cluster (`Hub`) and two cores that exchange many records (`Pair`).
 
 mod hub;
 mod pair;
 
 use bytes::Bytes;
-
-pub use self::{hub::Hub, pair::Pair};
-pub use crate::util::lock_probe::probe_holds;
-use crate::{
-    NodeId, Options, StateType,
+use phalanx_proto::{
+    NodeId,
     proto::{
         Now, Signed, Time,
         store::{Store, StoreConfig, Vector},
     },
+    types::state::{Options, StateType},
     wire::{
         codec::{self, Packet},
         message::{RecordBatch, kind},
     },
 };
+
+pub use self::{hub::Hub, pair::Pair};
 
 /// The fixed wall clock: 2026-01-01.
 const WALL_MS: u64 = 1_767_225_600_000;

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use crate::{
-    StateType, SyncableState, Value,
+use phalanx_proto::{
     proto::{
         Output, Protocol,
         store::listeners::{ListenerInterest, RecordListeners},
         testing::fixtures::{at, core_with, drain, id},
         time::wall_time,
     },
+    types::state::{StateType, SyncableState, Value},
     wire::{StreamEvent, StreamId},
 };
 
@@ -64,14 +64,16 @@ impl Pair {
         self.record_count += count;
 
         numbers
-            .map(|number| SyncableState {
-                state_type: self.state_type.clone(),
-                key: format!("{number:016x}"),
-                value: Value::encode(&format!("{number:031x}")).expect("a short string"),
-                version: self.writer.next_version(now),
-                source_node: source.clone(),
-                timestamp: wall_time(now.wall_ms),
-                deleted: false,
+            .map(|number| {
+                let key = format!("{number:016x}");
+                let value = Value::encode(&format!("{number:031x}")).expect("a short string");
+                let version = self.writer.next_version(now);
+                let state_type = self.state_type.clone();
+
+                let mut record =
+                    SyncableState::new(state_type, key, value, version, source.clone());
+                record.timestamp = wall_time(now.wall_ms);
+                record
             })
             .collect()
     }

@@ -7,8 +7,7 @@ use std::{
 };
 
 use bytes::Bytes;
-
-use crate::{
+use phalanx_proto::{
     ClusterEvent, EventKind, NodeId, NodeStatus,
     proto::{
         AHEAD_MAX_MS, Now, Output, Protocol, ProtocolConfig,
@@ -348,7 +347,7 @@ fn check_message(bytes: &Bytes) {
 }
 
 /// Checks that a record that is delivered to a provider is within the limits.
-fn check_delivered(record: &crate::SyncableState) {
+fn check_delivered(record: &phalanx_proto::types::state::SyncableState) {
     let key_len = record.key.len();
     assert!(
         (1..=limits::KEY_LEN_MAX).contains(&key_len),

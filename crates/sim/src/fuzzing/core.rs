@@ -10,19 +10,15 @@ use std::{
 };
 
 use bytes::Bytes;
-use tokio::{
-    io::{AsyncRead, ReadBuf},
-    runtime::{Builder, Runtime},
-};
-
-use super::{checked_core::CheckedCore, input::FuzzInput};
-use crate::{
-    NodeId, Options, StateType, Value,
-    net::{FrameError, decode_hello, read_frame},
+use phalanx_node::net::{FrameError, decode_hello, read_frame};
+use phalanx_proto::{
+    NodeId,
+    internals::ValueInternals,
     proto::{
         Now,
         testing::fixtures::{WALL_MS, at, id, signed},
     },
+    types::state::{Options, StateType, Value},
     wire::{
         AdmissionDecision, StreamEvent, StreamId,
         codec::{self, Packet},
@@ -31,6 +27,12 @@ use crate::{
         message::{ClaimBody, CoreHello, Signed, Took, kind},
     },
 };
+use tokio::{
+    io::{AsyncRead, ReadBuf},
+    runtime::{Builder, Runtime},
+};
+
+use super::{checked_core::CheckedCore, input::FuzzInput};
 
 /// The size of the length that precedes each frame, in bytes.
 const LEN_PREFIX_SIZE: usize = 4;

@@ -2,8 +2,9 @@
 
 use std::{fs, path::PathBuf};
 
+use phalanx_proto::proto::testing::cases;
+
 use super::{Mutator, TARGETS, seeds, target};
-use crate::dev::cases;
 
 /// The largest corpus that the repository may contain, in bytes.
 const CORPUS_SIZE_MAX: usize = 800 * 1024;
@@ -13,7 +14,7 @@ const INPUTS_MIN: usize = 3;
 /// Reads the inputs in `fuzz/<folder>/<target>`, in the order of their paths.
 fn stored_inputs(folder: &str, target: &str) -> Vec<(PathBuf, Vec<u8>)> {
     let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR"))
-        .join("fuzz")
+        .join("../../fuzz")
         .join(folder)
         .join(target);
 

@@ -1,6 +1,6 @@
 //! The fuzz target for the header of a direct message and the status of its response.
 
-use crate::wire::{
+use phalanx_proto::wire::{
     direct::{Head, Outcome},
     limits::CHANNEL_LEN_MAX,
 };

@@ -1,16 +1,15 @@
 //! The fuzz target for everything that enrolment parses: a request to an issuer, its answer, and a
 //! token.
 
-use rcgen::{CertificateParams, KeyPair, PublicKeyData as _};
-
-use crate::{
-    Token,
-    identity::requested_key,
-    wire::{
-        codec::{decode, encode},
-        enrolment::{EnrolAnswer, EnrolRequest},
-    },
+use phalanx_node::{
+    identity::{Token, requested_key},
+    internals::TokenInternals,
 };
+use phalanx_proto::wire::{
+    codec::{decode, encode},
+    enrolment::{EnrolAnswer, EnrolRequest},
+};
+use rcgen::{CertificateParams, KeyPair, PublicKeyData as _};
 
 /// The length that the message of an error must stay below, whatever the input.
 const ERROR_LEN_BOUND: usize = 400;

@@ -2,12 +2,15 @@
 
 use std::{ffi::OsString, sync::LazyLock, time::Duration};
 
-use rustls::pki_types::CertificateDer;
-
-use crate::{
-    Authority, Config, Error, Identity, NodeId,
-    identity::{Policy, Role, SpiffeName, Trust, encode_pem, encode_pem_key, unix_time},
+use phalanx_node::{
+    Config,
+    identity::{
+        Authority, Identity, Policy, Role, SpiffeName, Trust, encode_pem, encode_pem_key, unix_time,
+    },
+    internals::{ConfigInternals, IdentityInternals},
 };
+use phalanx_proto::{Error, NodeId};
+use rustls::pki_types::CertificateDer;
 
 /// The maximum length of an error message. A message that grew with its input would flood a log.
 const ERROR_LEN_MAX: usize = 64 * 1024;
@@ -37,7 +40,7 @@ pub(super) fn config(bytes: &[u8]) {
     };
 
     // The input may name any path, and no file must be read.
-    config.tls = crate::TlsConfig::default();
+    config.tls = phalanx_node::TlsConfig::default();
     config.enabled = false;
 
     match config.check() {

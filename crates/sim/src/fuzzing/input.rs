@@ -12,10 +12,10 @@ use std::{collections::BTreeMap, net::SocketAddr, sync::LazyLock};
 
 use ::arbitrary::Unstructured;
 use bytes::Bytes;
-
-use crate::{
-    NodeId, StateType,
+use phalanx_proto::{
+    NodeId,
     proto::testing::fixtures::{WALL_MS, id},
+    types::state::StateType,
     wire::{codec, limits, message::TypeName},
 };
 

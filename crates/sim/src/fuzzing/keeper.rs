@@ -2,15 +2,13 @@
 
 use std::{sync::Arc, time::Duration};
 
-use crate::{
-    NodeId,
-    lb::limits::keeper::{
-        message::{KeeperMessage, TokenReply},
-        placement::{Candidacy, Candidate, Candidates},
-        protocol::KeeperProtocol,
-        store::BucketStore,
-    },
+use phalanx_lb::lb::limits::keeper::{
+    message::{KeeperMessage, TokenReply},
+    placement::{Candidacy, Candidate, Candidates},
+    protocol::KeeperProtocol,
+    store::BucketStore,
 };
+use phalanx_proto::NodeId;
 
 /// The ids of the two nodes' runs. A run is one start of a node's process.
 const KEEPER_RUN: u64 = 1;

@@ -1,6 +1,5 @@
 //! Fuzz targets: functions that take arbitrary bytes and panic only if an invariant of the library
-//! is violated. They use no socket or clock. Behind the feature `fuzzing`; not stable API. The unit
-//! tests replay the inputs in `fuzz`.
+//! is violated. They use no socket or clock. The unit tests replay the inputs in `fuzz`.
 //!
 //! The targets are in `core`, `direct`, `enrol`, `keeper`, `script`, `value` and `files`. `input`
 //! generates messages, `checked_core` checks a core, `seeds` has initial inputs, and `mutate` is a
@@ -17,7 +16,7 @@ mod input;
 mod keeper;
 mod mutate;
 mod script;
-mod seeds;
+pub mod seeds;
 mod value;
 
 pub use self::{

@@ -2,8 +2,9 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
+use phalanx_node::util::sync::panic_message;
+
 use super::{TARGETS, Target};
-use crate::util::sync::panic_message;
 
 /// The maximum length of a generated input.
 const INPUT_LEN_MAX: usize = 4_096;

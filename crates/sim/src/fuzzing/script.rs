@@ -8,16 +8,18 @@ use std::{
 };
 
 use bytes::Bytes;
+use phalanx_proto::{
+    NodeId,
+    internals::ValueInternals,
+    proto::{Now, Output, Time, testing::fixtures::WALL_MS},
+    types::state::{Options, StateType, SyncableState, Value},
+    wire::{CloseCode, StreamEvent, StreamId},
+};
 
 use super::{
     checked_core::CheckedCore,
     core::check_writable,
     input::{FuzzInput, node_id_at},
-};
-use crate::{
-    NodeId, Options, StateType, SyncableState, Value,
-    proto::{Now, Output, Time, testing::fixtures::WALL_MS},
-    wire::{CloseCode, StreamEvent, StreamId},
 };
 
 /// The maximum number of calls in one script. More calls would only take longer.
@@ -580,15 +582,15 @@ impl Endpoint {
         };
 
         // The corpus depends on the order in which these fields consume the input.
-        SyncableState {
-            state_type: input.state_type(),
-            value: Value::from_checked(input.valid_value()),
-            key: input.valid_key(),
-            version: input.number(),
-            source_node,
-            timestamp: now.wall(),
-            deleted: input.rarely(),
-        }
+        let state_type = input.state_type();
+        let value = Value::from_checked(input.valid_value());
+        let key = input.valid_key();
+        let version = input.number();
+
+        let mut record = SyncableState::new(state_type, key, value, version, source_node);
+        record.timestamp = now.wall();
+        record.deleted = input.rarely();
+        record
     }
 
     fn remove(&mut self, input: &mut FuzzInput<'_>, now: Now) {

@@ -4,24 +4,27 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use phalanx_node::internals::IdentityInternals;
+use phalanx_proto::{
+    NodeId,
+    internals::ValueInternals,
+    proto::{
+        Now, Output,
+        testing::fixtures::{at, id},
+    },
+    types::state::{Options, StateType, Value},
+    wire::{
+        StreamEvent, StreamId, codec,
+        message::{RecordBatch, WireRecord, kind},
+        packed,
+    },
+};
 
 use super::{
     checked_core::CheckedCore,
     core::{introduction, populated_core},
     files::FIXTURE,
     input::FuzzInput,
-};
-use crate::{
-    NodeId, Options, StateType, Value,
-    proto::{
-        Now, Output,
-        testing::fixtures::{at, id},
-    },
-    wire::{
-        StreamEvent, StreamId, codec,
-        message::{RecordBatch, WireRecord, kind},
-        packed,
-    },
 };
 
 // The first byte of an input selects how the target reads the rest.

@@ -2,15 +2,14 @@
 
 use std::{collections::BTreeMap, fmt};
 
+use phalanx_proto::{
+    types::state::Value,
+    wire::{codec, limits},
+};
 use serde::{
     Deserialize, Deserializer, Serialize, Serializer,
     de::{IgnoredAny, MapAccess, SeqAccess, Visitor},
     ser::{SerializeMap as _, SerializeSeq as _},
-};
-
-use crate::{
-    Value,
-    wire::{codec, limits},
 };
 
 /// Checks that the validation and both readers accept exactly one value of bounded depth, and that
@@ -65,8 +64,8 @@ fn decode_common_types(value: &Value) {
     let _ = value.decode::<Vec<u8>>();
     let _ = value.decode::<serde_bytes::ByteBuf>();
     let _ = value.decode::<BTreeMap<String, Vec<Option<u16>>>>();
-    let _ = value.decode::<crate::NodeId>();
-    let _ = value.decode::<crate::SyncableState>();
+    let _ = value.decode::<phalanx_proto::NodeId>();
+    let _ = value.decode::<phalanx_proto::types::state::SyncableState>();
     let _ = value.decode::<std::net::SocketAddr>();
     let _ = value.decode::<std::time::Duration>();
 }

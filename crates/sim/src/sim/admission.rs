@@ -3,17 +3,18 @@
 
 use std::{net::SocketAddr, time::Duration};
 
-use crate::{
+use phalanx_proto::{
     NodeId,
-    dev::sim::{
-        FaultKind, Pid, Step, World,
-        link::{ACCEPTOR_END, DIAL_TIMEOUT, DIALLER_END, Dial, DialReason, EndState, SimConn},
-        micros,
-        network::{KEEP_ALIVE_INTERVAL, RETRY_INTERVAL},
-        process::CoreInput,
-    },
     proto::membership::links::seeds::SeedAnswer,
     wire::{AdmissionDecision, CloseCode, hello::Introduction},
+};
+
+use crate::sim::{
+    FaultKind, Pid, Step, World,
+    link::{ACCEPTOR_END, DIAL_TIMEOUT, DIALLER_END, Dial, DialReason, EndState, SimConn},
+    micros,
+    network::{KEEP_ALIVE_INTERVAL, RETRY_INTERVAL},
+    process::CoreInput,
 };
 
 /// Retransmission delay of a lost handshake packet.

@@ -4,12 +4,12 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
-
-use super::{fault_kinds::Lie, process::Pid};
-use crate::wire::{
+use phalanx_proto::wire::{
     codec,
     message::{Ping, RecordBatch, SignedClaim, SpreadHead, WireRecord, kind},
 };
+
+use super::{fault_kinds::Lie, process::Pid};
 
 /// The maximum number of entries in each queue of captured traffic. The oldest is dropped first.
 const CAPTURED_MAX: usize = 48;

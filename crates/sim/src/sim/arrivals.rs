@@ -3,7 +3,12 @@
 
 use std::collections::{HashMap, VecDeque};
 
-use crate::{NodeId, StateType, SyncableState, dev::sim::process::Pid};
+use phalanx_proto::{
+    NodeId,
+    types::state::{StateType, SyncableState},
+};
+
+use crate::sim::process::Pid;
 
 type TypeAndKey = (StateType, String);
 

@@ -3,7 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use crate::{Grants, NodeId, types::grants::SignerRights};
+use phalanx_proto::{
+    NodeId,
+    types::grants::{Grants, SignerRights},
+};
 
 /// The issuer of the certificate revocation lists (CRLs). CRL number n contains the first n
 /// revocations.

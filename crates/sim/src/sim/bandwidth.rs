@@ -7,15 +7,16 @@ use std::{
     time::Duration,
 };
 
+use phalanx_proto::{
+    NodeId,
+    wire::{StreamEvent, limits, path::PathReport},
+};
+
 use super::{
     link::{EndState, HalfStreamKey, StreamChunk},
     network::{BYTES_PER_MICRO, DATAGRAM_MAX},
 };
-use crate::{
-    NodeId,
-    dev::sim::{FaultKind, Pid, Step, World, micros, process::CoreInput},
-    wire::{StreamEvent, limits, path::PathReport},
-};
+use crate::sim::{FaultKind, Pid, Step, World, micros, process::CoreInput};
 
 /// The bytes of IP, UDP and QUIC around a packet's payload.
 const HEADER_LEN: usize = 60;

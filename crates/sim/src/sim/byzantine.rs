@@ -18,18 +18,19 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
-
-use self::forge::{Forger, push_hand_off};
-use super::adversary::{Adversary, CapturedTraffic, Forgeries};
-use crate::{
-    NodeId, StateType,
-    dev::sim::{Pid, Step, World, fault_kinds::Lie, network::STREAM_ID_STEP, process::CoreInput},
+use phalanx_proto::{
+    NodeId,
+    types::state::StateType,
     wire::{
         CloseCode, StreamEvent, StreamId,
         codec::{self, Packet},
         message::{RecordBatch, kind},
     },
 };
+
+use self::forge::{Forger, push_hand_off};
+use super::adversary::{Adversary, CapturedTraffic, Forgeries};
+use crate::sim::{Pid, Step, World, fault_kinds::Lie, network::STREAM_ID_STEP, process::CoreInput};
 
 /// Mean intervals between lies, of which a sim seed draws one. With a long interval, the nodes
 /// converge between lies; with a short one, they never do.
@@ -437,8 +438,9 @@ fn has_hand_off(packet: &Bytes) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use phalanx_proto::wire::message::Ping;
+
     use super::*;
-    use crate::wire::message::Ping;
 
     #[test]
     fn most_forged_pings_have_the_true_hash_of_the_members() {

@@ -10,13 +10,16 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-pub(crate) use self::convergence::{NodeSnapshot, check_acknowledged, check_synced, disagreement};
-use crate::{
-    ClusterEvent, EventKind, NodeId, NodeStatus, StateType, SyncableState,
-    dev::sim::{WALL_BASE_MS, arrivals::Arrivals, clock::micros, fault_kinds::Lie, process::Pid},
+use phalanx_proto::{
+    ClusterEvent, EventKind, NodeId, NodeStatus,
+    internals::StateTypeInternals,
     proto::Signed,
+    types::state::{StateType, SyncableState},
     wire::CloseCode,
 };
+
+pub(crate) use self::convergence::{NodeSnapshot, check_acknowledged, check_synced, disagreement};
+use crate::sim::{WALL_BASE_MS, arrivals::Arrivals, clock::micros, fault_kinds::Lie, process::Pid};
 
 /// The maximum number of steps at one instant. More count as an endless loop.
 pub(crate) const STEPS_PER_INSTANT_MAX: u64 = 20_000;

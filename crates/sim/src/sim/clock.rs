@@ -1,6 +1,6 @@
 //! The monotonic clock of a simulated process, which may drift from world time.
 
-use crate::proto::{Now, Time};
+use phalanx_proto::proto::{Now, Time};
 
 const MILLION: i128 = 1_000_000;
 

@@ -10,15 +10,15 @@ use std::{
 };
 
 use bytes::Bytes;
-use siphasher::sip::SipHasher13;
-
-use crate::{
+use phalanx_node::util::sync::lock;
+use phalanx_proto::{
     NodeId,
-    dev::sim::authority::SimAuthority,
     proto::{CoreCrypto, revocation_lists::List},
     types::grants::SignerRights,
-    util::sync::lock,
 };
+use siphasher::sip::SipHasher13;
+
+use crate::sim::authority::SimAuthority;
 
 /// The cryptography of one simulated process.
 pub(super) struct KeyedHashes {

@@ -1,7 +1,9 @@
 //! The kinds of faults: those that are counted, those that are scheduled, and the lies of a
 //! Byzantine member.
 
-use crate::{NodeId, dev::sim::link::LinkSettings, proto::testing::footprint::SavedSlices};
+use phalanx_proto::{NodeId, proto::testing::footprint::SavedSlices};
+
+use crate::sim::link::LinkSettings;
 
 /// A kind of injected fault, under which the simulator counts it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -3,10 +3,12 @@
 
 use std::{collections::BTreeSet, ops::Range, time::Duration};
 
-use crate::{
-    NodeId, Options, StateType, Value,
-    dev::sim::{World, Zones, fault_kinds::ScheduledFault},
+use phalanx_proto::{
+    NodeId,
+    types::state::{Options, StateType, Value},
 };
+
+use crate::sim::{World, Zones, fault_kinds::ScheduledFault};
 
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(300);
 /// Mean intervals between writes, of which a sim seed draws one. With a short interval, digests

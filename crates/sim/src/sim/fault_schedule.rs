@@ -4,11 +4,10 @@
 
 use std::{collections::BTreeSet, ops::Range, time::Duration};
 
+use phalanx_proto::{NodeId, NodeStatus};
+
 use super::fault_kinds::{FAULT_INTERVALS, FaultAction, ScheduledFault};
-use crate::{
-    NodeId, NodeStatus,
-    dev::sim::{FaultKind, LinkSettings, Step, World},
-};
+use crate::sim::{FaultKind, LinkSettings, Step, World};
 
 /// Kinds with which a leave may go unnoticed, and look like a death.
 const FAULTS_THAT_HIDE_LEAVES: [ScheduledFault; 12] = [

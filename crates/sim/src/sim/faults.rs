@@ -3,11 +3,12 @@
 
 use std::{net::SocketAddr, time::Duration};
 
-use crate::{
+use phalanx_proto::{
     NodeId,
-    dev::sim::{FaultKind, LinkSettings, Pid, Step, World},
     proto::{Protocol, testing::footprint::SavedSlices},
 };
+
+use crate::sim::{FaultKind, LinkSettings, Pid, Step, World};
 
 impl World {
     /// Drops all packets from `from` to `to`. The other direction keeps working.

@@ -21,6 +21,9 @@ use std::{
     time::Duration,
 };
 
+use phalanx_lb::lb::{MinReady, conntrack::FlowKey, registers::TableWrite};
+use phalanx_proto::NodeId;
+
 #[cfg(test)]
 use self::balancer::Defect;
 pub(crate) use self::tables::Tables;
@@ -30,11 +33,7 @@ use self::{
     events::FleetEvent,
     flows::ClientFlow,
 };
-use crate::{
-    NodeId,
-    dev::sim::{LinkSettings, World, Zones, micros},
-    lb::{MinReady, conntrack::FlowKey, registers::TableWrite},
-};
+use crate::sim::{LinkSettings, World, Zones, micros};
 
 const BACKENDS: [&str; 8] = [
     "web-0", "web-1", "web-2", "web-3", "web-4", "web-5", "web-6", "web-7",

@@ -8,25 +8,28 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
-use crate::{
-    ClusterEvent, EventData, NodeId, StateChange,
-    dev::sim::{
-        FaultKind, Pid, Step, WALL_BASE_MS, World,
-        check::Checker,
-        clock::DriftClock,
-        crypto::{KeyedHashes, signed_crl},
-        link::DialReason,
-        process::{CoreInput, OutputLog, Process},
-        trace::TraceLine,
-    },
+use phalanx_node::util::sync::lock;
+use phalanx_proto::{
+    ClusterEvent, EventData, NodeId,
+    internals::StateTypeInternals,
     proto::{
         Now, Output, Protocol, ProtocolConfig, Time,
         membership::links::seeds::SeedAnswer,
         revocation_lists::{List, ListVerdict},
         time,
     },
-    util::sync::lock,
+    types::state::StateChange,
     wire::CloseCode,
+};
+
+use crate::sim::{
+    FaultKind, Pid, Step, WALL_BASE_MS, World,
+    check::Checker,
+    clock::DriftClock,
+    crypto::{KeyedHashes, signed_crl},
+    link::DialReason,
+    process::{CoreInput, OutputLog, Process},
+    trace::TraceLine,
 };
 
 /// The inbox length at which a paused or slow process starts to drop datagrams.

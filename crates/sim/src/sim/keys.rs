@@ -7,10 +7,12 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use crate::{
-    NodeId, Options, StateType, Value,
-    dev::sim::{WALL_BASE_MS, World, Zones, fault_kinds::ScheduledFault, micros},
+use phalanx_proto::{
+    NodeId,
+    types::state::{Options, StateType, Value},
 };
+
+use crate::sim::{WALL_BASE_MS, World, Zones, fault_kinds::ScheduledFault, micros};
 
 const HOUR_MS: i64 = 3_600_000;
 const DAY_MS: u64 = 86_400_000;

@@ -7,12 +7,12 @@ use std::{
 };
 
 use bytes::Bytes;
-
-use crate::{
+use phalanx_proto::{
     NodeId,
-    dev::sim::process::Pid,
     wire::{CloseCode, StreamId, hello::Introduction, limits},
 };
+
+use crate::sim::process::Pid;
 
 pub(super) const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
 

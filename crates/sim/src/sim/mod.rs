@@ -26,7 +26,6 @@ mod faults;
 pub(crate) mod fleet;
 mod host;
 mod keys;
-#[cfg(feature = "sim")]
 mod lab;
 mod link;
 mod network;
@@ -51,7 +50,16 @@ use std::{
     time::Duration,
 };
 
-#[cfg(feature = "sim")]
+use phalanx_proto::{
+    NodeId,
+    proto::{
+        ProtocolConfig,
+        testing::cases::{self, seeds_from_env},
+    },
+    types::state::{StateType, SyncableState},
+    wire::CloseCode,
+};
+
 pub use self::lab::simulate;
 use self::{
     adversary::Adversary,
@@ -65,7 +73,6 @@ use self::{
     queue::{Step, StepQueue},
     trace::{Trace, TraceLine},
 };
-use crate::{NodeId, StateType, SyncableState, dev::cases, proto::ProtocolConfig, wire::CloseCode};
 
 /// The virtual wall clock at the start of the simulation: 2026-01-01.
 const WALL_BASE_MS: u64 = 1_767_225_600_000;
@@ -443,29 +450,10 @@ fn report_failure(world: &World) {
 
     eprintln!(
         "sim seed {} failed at {time:?} of virtual time; the last lines:\n{}\nfaults: {:?}\n\
-         replay: PHALANX_SIM_SEED={}{all_cases} cargo test --lib {name}",
+         replay: PHALANX_SIM_SEED={}{all_cases} cargo test -p phalanx-sim {name}",
         world.seed,
         world.trace.tail(),
         world.fault_counts,
         world.seed,
     );
-}
-
-/// The sim seeds that `PHALANX_SIM_SEED` or `PHALANX_SIM_SEEDS` selects, if either is set.
-pub(crate) fn seeds_from_env() -> Option<Range<u64>> {
-    if let Ok(seed) = std::env::var("PHALANX_SIM_SEED") {
-        let seed: u64 = seed.parse().expect("PHALANX_SIM_SEED is a number");
-        return Some(seed..seed + 1);
-    }
-
-    let range = std::env::var("PHALANX_SIM_SEEDS").ok()?;
-    let (start, end) = range
-        .split_once("..")
-        .expect("PHALANX_SIM_SEEDS is a range such as 0..200");
-    Some(parse_bound(start)..parse_bound(end))
-}
-
-fn parse_bound(text: &str) -> u64 {
-    text.parse()
-        .expect("PHALANX_SIM_SEEDS is a range of numbers")
 }

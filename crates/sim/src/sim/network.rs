@@ -6,16 +6,16 @@
 use std::{net::SocketAddr, time::Duration};
 
 use bytes::Bytes;
+use phalanx_proto::{
+    NodeId,
+    wire::{CloseCode, StreamEvent, StreamId, codec, message::kind},
+};
 
 use super::link::{
     ACCEPTOR_END, DIALLER_END, EndState, HalfStreamKey, MESSAGE_STREAM, SimStream, StreamChunk,
 };
-use crate::{
-    NodeId,
-    dev::sim::{
-        FaultKind, LinkSettings, Pid, Step, World, check::Checker, micros, process::CoreInput,
-    },
-    wire::{CloseCode, StreamEvent, StreamId, codec, message::kind},
+use crate::sim::{
+    FaultKind, LinkSettings, Pid, Step, World, check::Checker, micros, process::CoreInput,
 };
 
 /// A larger message travels on the peer's message stream.

@@ -2,10 +2,9 @@
 
 use std::net::SocketAddr;
 
-use crate::{
-    NodeId,
-    dev::sim::{Pid, Step, World, link::PortFault, process::CoreInput},
-};
+use phalanx_proto::NodeId;
+
+use crate::sim::{Pid, Step, World, link::PortFault, process::CoreInput};
 
 /// The interval between refusals under `PortFault::RateLimited`, in microseconds.
 const REFUSAL_INTERVAL_MICROS: u64 = 1_000_000;

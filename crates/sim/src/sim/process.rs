@@ -7,13 +7,14 @@ use std::{
 };
 
 use bytes::Bytes;
-
-use crate::{
-    ClusterEvent, Holders, NodeId, Spread, StateChange, SyncableState,
-    dev::sim::clock::DriftClock,
+use phalanx_proto::{
+    ClusterEvent, NodeId,
     proto::{Protocol, Time, membership::links::seeds::SeedAnswer},
+    types::state::{Holders, Spread, StateChange, SyncableState},
     wire::{CloseCode, StreamEvent, StreamId, hello::Introduction},
 };
+
+use crate::sim::clock::DriftClock;
 
 /// A process's index in `World::procs`; never reused.
 pub(crate) type Pid = usize;

@@ -5,13 +5,14 @@ use std::{
     collections::{BinaryHeap, VecDeque},
 };
 
+use phalanx_proto::{NodeId, wire::CloseCode};
+
 use super::{
     bandwidth::ThrottleKey,
     fault_kinds::FaultAction,
     link::HalfStreamKey,
     process::{CoreInput, Pid},
 };
-use crate::{NodeId, wire::CloseCode};
 
 /// An event of the simulation.
 #[derive(Debug)]

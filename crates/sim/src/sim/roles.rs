@@ -13,14 +13,20 @@ use std::{
 };
 
 use bytes::Bytes;
-
-use super::{World, authority::ISSUER, fault_kinds::Lie, micros};
-use crate::{
-    Grants, NodeId, Options, Roles, StateType, Value,
+use phalanx_node::util::sync::lock;
+use phalanx_proto::{
+    NodeId,
+    internals::ValueInternals,
     proto::{Protocol, store::lamport},
-    util::sync::lock,
+    types::{
+        grants::Grants,
+        roles::Roles,
+        state::{Options, StateType, Value},
+    },
     wire::{Packet, RecordBatch, WireRecord, kind},
 };
+
+use super::{World, authority::ISSUER, fault_kinds::Lie, micros};
 
 const KEY_COUNT: u32 = 16;
 const PLAIN_MEMBERS: usize = 4;

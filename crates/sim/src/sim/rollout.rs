@@ -4,11 +4,9 @@
 
 use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
-use crate::{
-    NodeId, NodeStatus, StateType,
-    dev::sim::{Pid, WALL_BASE_MS, World, check, micros},
-    proto::time::wall_ms,
-};
+use phalanx_proto::{NodeId, NodeStatus, proto::time::wall_ms, types::state::StateType};
+
+use crate::sim::{Pid, WALL_BASE_MS, World, check, micros};
 
 /// The seeds with which each node restarts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -4,9 +4,8 @@
 use std::{collections::VecDeque, fmt, hash::Hasher as _};
 
 use bytes::Bytes;
+use phalanx_proto::{NodeId, wire::StreamEvent};
 use siphasher::sip::SipHasher13;
-
-use crate::{NodeId, wire::StreamEvent};
 
 /// The number of lines in a failure's report.
 const TAIL_LINES: usize = 60;

@@ -8,17 +8,19 @@ use std::{
 };
 
 use bytes::Bytes;
-
-use crate::{
-    EventKind, NodeId, NodeInfo, NodeStatus, Options, StateType, SyncableState, Value,
-    dev::sim::{
-        Pid, World,
-        check::{self, NodeSnapshot},
-        crypto::signed_crl,
-        process::Process,
-    },
+use phalanx_node::util::sync::lock;
+use phalanx_proto::{
+    EventKind, NodeId, NodeInfo, NodeStatus,
+    internals::StateTypeInternals,
     proto::Protocol,
-    util::sync::lock,
+    types::state::{Options, StateType, SyncableState, Value},
+};
+
+use crate::sim::{
+    Pid, World,
+    check::{self, NodeSnapshot},
+    crypto::signed_crl,
+    process::Process,
 };
 
 /// The maximum number of seeds of a new node. They are the first live nodes.

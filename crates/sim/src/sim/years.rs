@@ -7,14 +7,17 @@
 
 use std::{collections::BTreeSet, ops::Range, time::Duration};
 
-use crate::{
-    NodeId, Options, StateType, Value,
-    dev::sim::{Pid, World, process::OutputLog, view::host_address},
+use phalanx_proto::{
+    NodeId,
+    internals::ValueInternals,
     proto::testing::{
         fixtures,
         footprint::{Footprint, SavedSlices},
     },
+    types::state::{Options, StateType, Value},
 };
+
+use crate::sim::{Pid, World, process::OutputLog, view::host_address};
 
 const DAY: Duration = Duration::from_secs(60);
 /// Time for a cluster to form after all its hosts have started.

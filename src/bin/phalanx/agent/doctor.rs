@@ -4,7 +4,8 @@
 
 use std::path::Path;
 
-use phalanx::{Config, control::ControlSocket};
+use phalanx::Config;
+use phalanx_lb::control::ControlSocket;
 
 use super::{notify::ReadyFile, read_config, settings::AgentSettings};
 use crate::{

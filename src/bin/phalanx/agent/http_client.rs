@@ -20,7 +20,7 @@ use hyper::{
     rt::Executor,
 };
 use hyper_util::rt::TokioIo;
-use phalanx::for_command::task::boxed;
+use phalanx_node::util::task::boxed;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     task::JoinSet,

@@ -36,10 +36,15 @@ use std::{
 use phalanx::{
     Cluster, Config, Started,
     certs::Issuer,
-    control::{self as library, Control, ControlSocket, Reloaded},
-    for_command::{Names, ended_or_renamed, task::boxed},
+    control::{Control, Reloaded},
     lb::{Fleet, limits::LimitRules},
 };
+use phalanx_lb::{
+    control::ControlSocket,
+    internals::{ControlInternals, ServingInternals},
+    lb::fleet::Names,
+};
+use phalanx_node::{internals::ClusterInternals, util::task::boxed};
 use tokio::{
     signal::unix::{Signal, SignalKind, signal},
     sync::{mpsc, oneshot, watch},
@@ -69,7 +74,7 @@ const NODE_STOPPED: &str =
 struct Service {
     cluster: Cluster,
     fleet: Fleet,
-    control: library::Service,
+    control: phalanx_lb::control::Service,
     shutdown: watch::Receiver<bool>,
 }
 
@@ -422,7 +427,7 @@ async fn supervise(
                 Some(MainRequest::Leave(done)) => return Ok(StopCause::Leave(done)),
                 None => return Ok(StopCause::Signal),
             },
-            () = ended_or_renamed(cluster) => {
+            () = cluster.driver().ended_or_renamed() => {
                 if cluster.is_running() {
                     return Ok(StopCause::NewId);
                 }

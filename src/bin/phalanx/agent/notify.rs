@@ -8,7 +8,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use phalanx::for_command::files::{self, Replacement};
+use phalanx_node::util::files::{self, Replacement};
 
 /// Sends a state such as `READY=1` to systemd, if it started the agent (`sd_notify(3)`).
 pub(super) fn send_to_systemd(state: &str) {

@@ -11,6 +11,7 @@ use phalanx::lb::{
     FleetRules, IpNetwork, MinReady,
     health::{HealthRule, HealthRules},
 };
+use phalanx_lb::internals::FleetRulesInternals;
 use serde::{Deserialize, Deserializer, de::Error as _};
 
 use crate::display;
@@ -122,20 +123,21 @@ impl FleetPolicy {
 
         rules.min_ready.health = self.min_ready.unwrap_or(HEALTH_FLOOR);
         rules.min_ready.orders = self.min_ready.unwrap_or_default();
+
+        let mut prefer_zone = BTreeSet::new();
         for (name, pool) in &self.pools {
             if let Some(min_ready) = pool.min_ready {
                 rules.min_ready.pools.insert(name.clone(), min_ready);
             }
             if pool.prefer_zone {
-                rules.prefer_zone.insert(name.clone());
+                prefer_zone.insert(name.clone());
             }
         }
 
         rules.backend_networks.clone_from(&self.networks);
         rules.first_check = Some(FIRST_CHECK_TIMEOUT);
         rules.observe = self.observe;
-        rules.is_agent = true;
-        rules.has_no_balancer = !self.has_balancer;
+        rules.set_agent(self.has_balancer, prefer_zone);
         // Drains also wait for a node that has left without reporting whether its balancers still
         // run.
         rules.drains.doubts_leavers = true;

@@ -1,9 +1,8 @@
 //! Applies a changed configuration file, and lists the changes that need a restart. An invalid file
 //! changes nothing.
 
-use phalanx::{
-    Cluster, Config, Error, control::Reloaded, for_command::log_active_drains, lb::Fleet,
-};
+use phalanx::{Cluster, Config, Error, control::Reloaded, lb::Fleet};
+use phalanx_lb::lb::drain::log::log_active_drains;
 
 use crate::agent::{log::Log, read_config, settings::StartupInput};
 

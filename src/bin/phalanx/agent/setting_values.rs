@@ -8,18 +8,13 @@ use std::{
     time::Duration,
 };
 
+use phalanx_node::{config::located, util::parse::duration};
 use serde::{
     Deserialize, Deserializer,
     de::{self, Error as _},
 };
 
-use crate::{
-    client::{
-        options::parse_web_address,
-        protocol::{duration, located},
-    },
-    display,
-};
+use crate::{client::options::parse_web_address, display};
 
 /// A number of seconds, or a string with units.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -8,12 +8,11 @@ use std::{
     time::Duration,
 };
 
-use phalanx::for_command::text;
 use phalanx::{
     Config, NodeId,
-    for_command::files::hidden_sibling,
     lb::{IpNetwork, MinReady},
 };
+use phalanx_node::util::{files::hidden_sibling, text};
 use serde::{Deserialize, Deserializer, de::Error as _};
 use tracing_subscriber::filter::{LevelFilter, Targets};
 

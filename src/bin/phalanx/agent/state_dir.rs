@@ -5,7 +5,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use phalanx::{Config, NodeId, for_command::set_default_state_dir};
+use phalanx::{Config, NodeId};
+use phalanx_node::internals::ConfigInternals;
 use rustix::fs::{Access, access};
 
 /// Gives a configuration without `state-dir` systemd's state directory, or else a folder beside its
@@ -20,7 +21,7 @@ pub(super) fn set_default(config: &mut Config, config_file: &Path) {
         None => folder_beside(config_file),
     };
     if let Some(dir) = dir.filter(|dir| is_writable(dir)) {
-        set_default_state_dir(config, dir);
+        config.set_default_state_dir(dir);
     }
 }
 

@@ -6,11 +6,8 @@ use std::{
     path::Path,
 };
 
-use phalanx::{
-    NodeId,
-    certs::Token,
-    for_command::{files::Replacement, settings_of_issuer},
-};
+use phalanx::{NodeId, certs::Token};
+use phalanx_node::{driver::identity::enrolment::settings_of_issuer, util::files::Replacement};
 
 use crate::{
     default_config::SYSTEM_CONFIG,

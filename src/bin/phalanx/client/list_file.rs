@@ -7,7 +7,7 @@ use std::{
     path::Path,
 };
 
-use phalanx::for_command::text;
+use phalanx_node::util::text;
 use serde::Deserialize;
 use toml::Spanned;
 use toml_writer::{ToTomlKey as _, ToTomlValue as _, TomlStringBuilder};

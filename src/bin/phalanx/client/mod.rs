@@ -29,8 +29,8 @@ use std::{
 };
 
 #[cfg(feature = "ui")]
-pub(crate) use phalanx::control::json;
-pub(crate) use phalanx::control::protocol;
+pub(crate) use phalanx_lb::control::json;
+pub(crate) use phalanx_lb::control::protocol;
 use tokio::{
     runtime::{self, Runtime},
     signal::unix::{Signal, SignalKind, signal},

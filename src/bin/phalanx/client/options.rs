@@ -4,8 +4,7 @@ use std::{fmt, net::SocketAddr, path::PathBuf, str::FromStr};
 
 use clap::{Args, Subcommand};
 use phalanx::lb::{MinReady, limits::Rate};
-
-use crate::client::protocol::duration;
+use phalanx_node::util::parse::duration;
 
 /// The timeout of a wait, unless the user has named one.
 pub(crate) const DEFAULT_WAIT_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(600);

@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use phalanx::for_command::task::boxed;
+use phalanx_node::util::task::boxed;
 use serde::Serialize;
 use serde_json::Value;
 use tokio::{sync::mpsc, time::interval};

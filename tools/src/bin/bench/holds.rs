@@ -44,7 +44,7 @@ struct Samples {
 }
 
 pub(crate) fn run(records: usize, signed: usize) -> Fallible<()> {
-    phalanx::bench::probe_holds(begin_hold, end_hold);
+    phalanx_node::util::lock_probe::probe_holds(begin_hold, end_hold);
     println!(
         "| case | thread | took, s | held, s | 99 % | longest | over 2 ms | longest, wall | gap |"
     );

@@ -2,13 +2,14 @@
 
 use std::{collections::BTreeSet, io, time::Duration};
 
+use phalanx_node::Cluster;
+use phalanx_proto::util::display;
 use serde::Serialize;
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
 use super::{floor, limits, list_plan};
 use crate::{
-    Cluster,
     control::{
         OPEN_RETRY_INTERVAL, Service,
         messages::{
@@ -25,12 +26,12 @@ use crate::{
         status::{journal::OrderLine, roles},
     },
     lb::{
-        Backend, Fleet, LimitRule,
+        Backend, Fleet,
         backends::{EntryField, EntryOwner, EntryWrite, Listing},
         fleet::{FloorAnswers, PoolChange},
         limit_input,
+        limits::LimitRule,
     },
-    util::display,
 };
 
 /// The first node of a cluster is synced three seconds after its start.
@@ -70,7 +71,7 @@ pub(super) async fn export(
 
     let rules = service
         .limit_rules()
-        .map_or_default(crate::lb::LimitRules::all);
+        .map_or_default(crate::lb::limits::LimitRules::all);
     let rules: Vec<_> = rules
         .iter()
         .map(|(name, rule)| limits::declaration(name, rule))

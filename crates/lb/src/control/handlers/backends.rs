@@ -6,6 +6,7 @@ use std::{
     time::Duration,
 };
 
+use phalanx_node::util::clock;
 use serde_json::Value;
 use tokio::time::interval;
 
@@ -31,9 +32,9 @@ use crate::{
         status::backend_rows::{self, brief_json},
     },
     lb::{
-        Backend, BackendState, BackendView, Change, ChangeStream, Drain, Fleet, fleet::FloorAnswers,
+        Backend, BackendState, BackendView, Change, ChangeStream, Fleet, drain::Drain,
+        fleet::FloorAnswers,
     },
-    util::clock,
 };
 
 /// Interval at which a watch checks whether the node has synced, and whether its client is gone.
@@ -261,7 +262,7 @@ fn set_frozen(service: &Service, mode: Steering) -> Result<FreezeState, Refusal>
         .map_err(|error| format!("the node is {state}, but only until it restarts: {error}"))?;
 
     if changed {
-        tracing::info!("this node is {state}");
+        tracing::info!(target: "phalanx::control::handlers::backends", "this node is {state}");
     }
 
     Ok(FreezeState {

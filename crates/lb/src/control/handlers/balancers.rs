@@ -6,11 +6,18 @@ use std::{
     time::Duration,
 };
 
+use phalanx_node::{
+    Cluster,
+    util::{clock, sync::lock},
+};
+use phalanx_proto::{
+    NodeId, NodeInfo, NodeStatus,
+    types::node::{POD_TAG, ProbeOutcome},
+    util::display::short_list,
+};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::types::node::POD_TAG;
 use crate::{
-    Cluster, NodeId, NodeInfo, NodeStatus, ProbeOutcome,
     control::{
         Service,
         messages::{
@@ -20,10 +27,13 @@ use crate::{
         status::balancer_reports::BalancerReports,
     },
     lb::{
-        BalancerCondition, BalancerStatus, DrainAnswer, DrainView, Fleet,
+        Fleet,
+        drain::{
+            DrainView,
+            balancer_report::{BalancerCondition, BalancerStatus, DrainAnswer},
+        },
         fleet::{BalancerRecords, MemberRecord, save_known_nodes},
     },
-    util::{clock, display::short_list, sync::lock},
 };
 
 /// The minimum time between two records of a node.

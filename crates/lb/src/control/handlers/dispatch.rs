@@ -2,6 +2,8 @@
 
 use std::{io, pin::pin, time::Duration};
 
+use phalanx_node::{Cluster, internals::ClusterInternals};
+use phalanx_proto::{NodeId, NodeInfo, NodeStatus, types::state::Options};
 use serde_json::{Map, json};
 use tokio::time::timeout;
 
@@ -13,29 +15,26 @@ use super::{
     set::set,
     watching::ClientWatch,
 };
-use crate::{
-    Cluster, NodeId, NodeInfo, NodeStatus, Options,
-    control::{
-        Reloaded, Service,
-        messages::{
-            answers::{AdoptedOrders, WriteCheck},
-            events::EventList,
-            json::{millis, moment, plain, readable_as},
-            node_answers::{
-                EmptyAnswer, ExplainAnswer, InfoAnswer, JoinAnswer, LatencyList, MemberList,
-                MemberPart, NodeDescription, ReloadAnswer, StatsAnswer,
-            },
-            protocol::{ApplyRequest, Request},
-            refusal::{Refusal, failure, to_answer},
+use crate::control::{
+    Reloaded, Service,
+    messages::{
+        answers::{AdoptedOrders, WriteCheck},
+        events::EventList,
+        json::{millis, moment, plain, readable_as},
+        node_answers::{
+            EmptyAnswer, ExplainAnswer, InfoAnswer, JoinAnswer, LatencyList, MemberList,
+            MemberPart, NodeDescription, ReloadAnswer, StatsAnswer,
         },
-        server::{
-            access::{self, ClientAccess},
-            connection::{ControlClient, success},
-            refusal_log::RefusalLog,
-        },
-        sources,
-        status::{journal::OrderLine, roles},
+        protocol::{ApplyRequest, Request},
+        refusal::{Refusal, failure, to_answer},
     },
+    server::{
+        access::{self, ClientAccess},
+        connection::{ControlClient, success},
+        refusal_log::RefusalLog,
+    },
+    sources,
+    status::{journal::OrderLine, roles},
 };
 
 /// The time after which another node is asked to save an order that this one is still saving.

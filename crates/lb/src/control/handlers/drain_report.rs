@@ -2,12 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use phalanx_node::internals::ClusterInternals;
+use phalanx_proto::{ClusterView, NodeId, util::display::short_list};
+
 use super::{
     balancers::{absence_reason, is_behind_hub},
     targets::{self, OrderTarget},
 };
 use crate::{
-    ClusterView, NodeId,
     control::{
         Service,
         messages::{
@@ -16,8 +18,10 @@ use crate::{
         },
         status::balancer_reports::BalancerReports,
     },
-    lb::{DrainAnswer, DrainState, DrainView, Fleet, NodeProgress},
-    util::display::short_list,
+    lb::{
+        Fleet,
+        drain::{DrainState, DrainView, NodeProgress, balancer_report::DrainAnswer},
+    },
 };
 
 /// The uncertainties that keep a drain from succeeding, instead of only being reported.

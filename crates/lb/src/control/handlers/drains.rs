@@ -26,7 +26,9 @@ use crate::{
         },
     },
     lb::{
-        Drain, DrainAnswer, DrainState, DrainView, Fleet, Order, fleet::BalancerRecords,
+        Fleet,
+        drain::{Drain, DrainState, DrainView, Order, balancer_report::DrainAnswer},
+        fleet::BalancerRecords,
         roll_claim::RollClaim,
     },
 };

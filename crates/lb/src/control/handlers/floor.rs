@@ -3,10 +3,10 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
+use phalanx_proto::NodeId;
 use tokio::time::sleep;
 
 use crate::{
-    NodeId,
     control::{Service, messages::refusal::Refusal},
     lb::{
         PoolMargin,

@@ -3,8 +3,9 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use phalanx_proto::{Error, util::display};
+
 use crate::{
-    Error,
     control::{
         Service,
         messages::{
@@ -18,8 +19,10 @@ use crate::{
         },
         status::journal::OrderLine,
     },
-    lb::{LimitRule, LimitUsage, Limits, Rate, limit_input},
-    util::display,
+    lb::{
+        limit_input,
+        limits::{LimitRule, LimitUsage, Limits, Rate},
+    },
 };
 
 /// A rule as a request specifies it, not yet validated.

@@ -2,6 +2,8 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use phalanx_node::util::clock;
+use phalanx_proto::{NodeId, util::display};
 use serde::Deserialize as _;
 
 use super::{
@@ -11,7 +13,6 @@ use super::{
     targets::{self, OrderTarget},
 };
 use crate::{
-    NodeId,
     control::{
         Service,
         messages::{
@@ -22,12 +23,11 @@ use crate::{
         status::journal::OrderLine,
     },
     lb::{
-        Backend, Backends, BalancerView, Fleet,
+        Backend, Backends, Fleet,
         backends::{Author, EntryField, EntryOwner, EntryWrite},
-        external::BalancerCondition,
+        drain::balancer_report::{BalancerCondition, BalancerView},
         fleet::{BalancerRecords, FloorAnswers, PoolChange},
     },
-    util::{clock, display},
 };
 
 /// The time that a node that has just started waits to learn an entry before it writes a new one.

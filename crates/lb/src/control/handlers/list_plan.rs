@@ -1,13 +1,14 @@
 //! Turns declarations into writes of the shared list that keep the operators' orders.
 
+use phalanx_node::util::clock;
+use phalanx_proto::Error;
+
 use crate::{
-    Error,
     control::{Service, status::journal::OrderLine},
     lb::{
         Backend, Fleet,
         backends::{EntryOwner, EntryWrite, Listing},
     },
-    util::clock,
 };
 
 /// The maximum number of writes in one step whose log lines name their author. Each attribution is

@@ -6,11 +6,16 @@
 
 use std::time::Duration;
 
+use phalanx_node::{Cluster, internals::ClusterInternals};
+use phalanx_proto::{
+    internals::StateTypeInternals,
+    types::state::{Options, StateType, Value},
+    wire::limits::check_key,
+};
 use serde::Deserialize;
 
 use super::records::type_by_name;
 use crate::control::messages::record_lines::LineBuffer;
-use crate::{Cluster, Options, StateType, Value};
 
 /// The maximum number of requests under one lock of the core, for which pings have to wait.
 const BATCH_MAX: usize = 256;
@@ -47,7 +52,7 @@ impl<'a> PlainWrite<'a> {
         if set.command != "set" || !is_object {
             return None;
         }
-        if crate::cluster::check_key(set.key).is_err() {
+        if check_key(set.key).is_err() {
             return None;
         }
 
@@ -147,8 +152,9 @@ fn plain_type(cluster: &Cluster, first: &PlainWrite<'_>) -> Option<StateType> {
 
 #[cfg(test)]
 mod tests {
+    use phalanx_node::Config;
+
     use super::*;
-    use crate::Config;
 
     #[test]
     fn a_refused_write_costs_no_decoding_of_the_requests_behind_it() {

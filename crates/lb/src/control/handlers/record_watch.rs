@@ -8,9 +8,15 @@ use std::{
 };
 
 use futures_core::Stream as _;
+use phalanx_node::{
+    Cluster,
+    driver::StateStream,
+    internals::{ClusterInternals, StateStreamInternals},
+};
+use phalanx_proto::types::state::{StateChange, StateType};
 use tokio::time::sleep;
 
-use crate::{Cluster, StateChange, StateStream, StateType, control::Service};
+use crate::control::Service;
 
 /// The interval at which a watch checks whether the node has received its cluster's state.
 const STATE_POLL_INTERVAL: Duration = Duration::from_millis(50);

@@ -2,21 +2,23 @@
 
 use std::{collections::HashSet, io, mem::take};
 
+use phalanx_node::{Cluster, internals::ClusterInternals};
+use phalanx_proto::{
+    Error,
+    types::state::{StateType, SyncableState},
+};
 use serde_json::{Map, json};
 use tokio::{sync::mpsc, task::spawn_blocking};
 
-use crate::{
-    Cluster, Error, StateType, SyncableState,
-    control::{
-        Service,
-        messages::{
-            json::record_row,
-            node_answers::{RecordRemoval, ScanEnd, TypeList, TypeRow},
-            record_lines::LineBuffer,
-            refusal::Refusal,
-        },
-        server::connection::{ControlClient, success},
+use crate::control::{
+    Service,
+    messages::{
+        json::record_row,
+        node_answers::{RecordRemoval, ScanEnd, TypeList, TypeRow},
+        record_lines::LineBuffer,
+        refusal::Refusal,
     },
+    server::connection::{ControlClient, success},
 };
 
 /// A scan sends its lines once they have this many bytes, since each write wakes two threads.

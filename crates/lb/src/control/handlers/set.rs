@@ -2,13 +2,20 @@
 
 use std::time::Duration;
 
+use phalanx_node::{Cluster, internals::ClusterInternals};
+use phalanx_proto::{
+    Error,
+    types::{
+        built_in::BuiltIn,
+        state::{Options, Spread, StateType, Value},
+    },
+};
+
 use super::list_edits;
 use crate::control::Service;
 use crate::control::messages::{
     json::record_row, node_answers::RecordWritten, protocol::BACKENDS, refusal::Refusal,
 };
-use crate::types::built_in::BuiltIn;
-use crate::{Cluster, Error, Options, Spread, StateType, Value};
 
 pub(super) async fn set(
     service: &Service,

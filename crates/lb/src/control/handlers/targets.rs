@@ -10,9 +10,11 @@ mod search;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use phalanx_node::config;
+use phalanx_proto::util::display;
+
 use self::search::{SearchResult, ServerSearch};
 use crate::{
-    config,
     control::{
         Service,
         messages::refusal::Refusal,
@@ -20,10 +22,10 @@ use crate::{
         status::balancer_reports::BalancerReports,
     },
     lb::{
-        Backend, Fleet, PoolServer,
+        Backend, Fleet,
+        drain::balancer_report::PoolServer,
         fleet::{FloorAnswers, PoolChange},
     },
-    util::display,
 };
 
 /// The maximum number of selectors of one order. Each is compared with every server.

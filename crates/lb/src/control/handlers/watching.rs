@@ -8,6 +8,11 @@ use std::{
     os::unix::net::UnixStream,
 };
 
+use phalanx_node::{Cluster, EventStream};
+use phalanx_proto::{
+    ClusterEvent, EventData, EventKind,
+    types::state::{StateChange, SyncableState},
+};
 use serde_json::json;
 use tokio::{
     io::{Interest, Ready},
@@ -18,14 +23,11 @@ use tokio::{
 };
 
 use super::record_watch::RecordWatch;
-use crate::{
-    Cluster, ClusterEvent, EventData, EventKind, EventStream, StateChange, SyncableState,
-    control::{
-        Service,
-        messages::{events::WatchEnd, json::event_row, record_lines::LineBuffer},
-        server::connection::{
-            ANSWER_TIMEOUT, ControlClient, DISCONNECT_POLL_INTERVAL, item, line, next, success,
-        },
+use crate::control::{
+    Service,
+    messages::{events::WatchEnd, json::event_row, record_lines::LineBuffer},
+    server::connection::{
+        ANSWER_TIMEOUT, ControlClient, DISCONNECT_POLL_INTERVAL, item, line, next, success,
     },
 };
 

@@ -4,15 +4,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use phalanx_proto::NodeId;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Number, Value};
 
-use crate::{
-    NodeId,
-    lb::{
-        Backend, BackendState, BalancerCondition, DrainAnswer, DrainState, Hold, PoolMargin,
-        PoolServer, are_disjoint, external::Unused, roll_claim::RollClaim,
+use crate::lb::{
+    Backend, BackendState, Hold, PoolMargin, are_disjoint,
+    drain::{
+        DrainState,
+        balancer_report::{BalancerCondition, DrainAnswer, PoolServer, Unused},
     },
+    roll_claim::RollClaim,
 };
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -199,7 +201,7 @@ pub struct OrderPart {
     pub id: String,
     pub given_through: String,
     pub given_at: String,
-    pub drain: crate::lb::Drain,
+    pub drain: crate::lb::drain::Drain,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -372,7 +374,8 @@ impl IgnoringNodes {
         let mut sentences = Vec::new();
         for (nodes, cause) in causes {
             if !nodes.is_empty() {
-                let nodes = crate::util::display::short_list(nodes.iter().map(NodeId::as_str));
+                let nodes =
+                    phalanx_proto::util::display::short_list(nodes.iter().map(NodeId::as_str));
                 sentences.push(format!(
                     "nothing changes at {nodes}: the balancers there {cause}"
                 ));

@@ -5,12 +5,10 @@ use std::{
     fmt,
 };
 
+use phalanx_proto::NodeId;
 use serde::{Deserialize, Deserializer, Serialize, de};
 
-use crate::{
-    NodeId,
-    lb::{Backend, BackendLabels, Backends, PoolMargin, backends},
-};
+use crate::lb::{Backend, BackendLabels, Backends, PoolMargin, backends};
 
 /// The maximum number of backends in a file or a source.
 pub const BACKENDS_MAX: usize = backends::BACKENDS_MAX;

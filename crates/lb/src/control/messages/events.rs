@@ -1,13 +1,11 @@
 //! The events of the history, and the items of a watch, as the control socket sends them.
 
+use phalanx_proto::NodeId;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::{answers::SummaryLevel, node_answers::RecordRow};
-use crate::{
-    NodeId,
-    lb::{BackendState, BalancerCondition},
-};
+use crate::lb::{BackendState, drain::balancer_report::BalancerCondition};
 
 /// The answer to `events`. Commands read it with `E = Value`, because a newer agent may have other
 /// kinds of event.
@@ -64,7 +62,7 @@ pub enum EventDetail {
     },
 }
 
-/// An [`EventData`](crate::EventData) with readable times and values.
+/// An [`EventData`](phalanx_proto::EventData) with readable times and values.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]

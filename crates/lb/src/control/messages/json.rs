@@ -7,6 +7,10 @@ use std::{
 };
 
 use data_encoding::HEXLOWER;
+use phalanx_node::util::utc;
+use phalanx_proto::{
+    ClusterEvent, EventData, internals::ValueInternals, types::state::SyncableState,
+};
 use serde::{
     Deserialize, Deserializer, Serialize,
     de::{DeserializeOwned, Error as _, MapAccess, SeqAccess, Visitor},
@@ -18,7 +22,6 @@ use super::{
     events::{EventDetail, EventRow, EventSubject},
     node_answers::RecordRow,
 };
-use crate::{ClusterEvent, EventData, SyncableState, util::utc};
 
 const MICROS_PER_MILLI: u16 = 1_000;
 
@@ -147,7 +150,7 @@ pub(in crate::control) fn event_row(event: &ClusterEvent) -> EventRow {
 /// Converts any MessagePack value. Bytes become `{"$bytes": "00ff"}`, extensions
 /// `{"$extension": [type, "00ff"]}`, NaN and infinities their names, and non-string keys their JSON
 /// text.
-pub fn of_value(value: &crate::Value) -> Value {
+pub fn of_value(value: &phalanx_proto::types::state::Value) -> Value {
     match value.decode_compact::<DecodedJson>() {
         Ok(DecodedJson(decoded)) => decoded,
         // Values are validated on arrival. If one still cannot be converted, its bytes are
@@ -252,14 +255,14 @@ mod tests {
     use super::*;
 
     fn decoded(bytes: &[u8]) -> Value {
-        of_value(&crate::Value::from_bytes(bytes.to_vec()).unwrap())
+        of_value(&phalanx_proto::types::state::Value::from_bytes(bytes.to_vec()).unwrap())
     }
 
     #[test]
     fn any_messagepack_value_is_converted_even_if_json_cannot_express_it() {
         let document = json!({ "up": true, "list": [1, -2, 0.5, null], "deep": { "text": "ä" } });
         assert_eq!(
-            of_value(&crate::Value::encode(&document).unwrap()),
+            of_value(&phalanx_proto::types::state::Value::encode(&document).unwrap()),
             document
         );
 
@@ -275,7 +278,7 @@ mod tests {
             json!({ "1": "a", "true": null })
         );
 
-        let not_a_number = crate::Value::encode(&f64::NAN).unwrap();
+        let not_a_number = phalanx_proto::types::state::Value::encode(&f64::NAN).unwrap();
         assert_eq!(of_value(&not_a_number), json!("NaN"));
 
         let largest_integer = [0xcf, 255, 255, 255, 255, 255, 255, 255, 255];

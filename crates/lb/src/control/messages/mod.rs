@@ -6,11 +6,9 @@ pub(super) mod answers;
 pub(super) mod declarations;
 #[allow(missing_docs, reason = "docs/control-socket.md describes the events")]
 pub(super) mod events;
-#[doc(hidden)]
 pub mod json;
 #[allow(missing_docs, reason = "docs/control-socket.md describes the answers")]
 pub(super) mod node_answers;
-#[doc(hidden)]
 pub mod protocol;
 pub(super) mod record_lines;
 pub(super) mod refusal;

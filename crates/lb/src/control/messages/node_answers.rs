@@ -6,11 +6,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use phalanx_proto::NodeId;
 use serde::{Deserialize, Deserializer, Serialize, de::DeserializeOwned};
 use serde_json::{Map, Number, Value};
 
 use super::answers::{Summary, default_true};
-use crate::NodeId;
 
 /// The answer to a request that has only success to report.
 #[derive(Serialize)]
@@ -25,8 +25,8 @@ pub struct MemberList<M = MemberPart> {
     pub summary: Option<Summary>,
 }
 
-/// A [`NodeInfo`](crate::NodeInfo) with readable times, and with ages, which do not depend on the
-/// client's clock.
+/// A [`NodeInfo`](phalanx_proto::NodeInfo) with readable times, and with ages, which do not depend
+/// on the client's clock.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
@@ -75,7 +75,7 @@ pub struct NodeDescription {
     pub address: String,
     pub zone: Option<String>,
     pub tags: BTreeMap<String, String>,
-    /// A [`ClusterView`](crate::ClusterView) with a readable time.
+    /// A [`ClusterView`](phalanx_proto::ClusterView) with a readable time.
     pub view: Value,
     pub synced: bool,
     /// Present while the node has neither its cluster's state nor a saved one.
@@ -122,7 +122,8 @@ pub struct LatencyRow {
 #[serde(default)]
 #[non_exhaustive]
 pub struct StatsAnswer {
-    /// The node's [`Stats`](crate::stats::Stats). Commands list whichever counters the agent has.
+    /// The node's [`Stats`](phalanx_node::statistics::Stats). Commands list whichever counters the
+    /// agent has.
     pub stats: Value,
 }
 
@@ -174,7 +175,7 @@ pub struct TypeRow {
     pub rest: Map<String, Value>,
 }
 
-/// A [`SyncableState`](crate::state::SyncableState) with a readable time and value.
+/// A [`SyncableState`](phalanx_proto::types::state::SyncableState) with a readable time and value.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]

@@ -3,16 +3,13 @@
 
 use std::{collections::BTreeMap, path::PathBuf};
 
+use phalanx_proto::types::built_in::BuiltIn;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 pub use super::{answers::*, declarations::*, events::*, node_answers::*};
 pub use crate::control::{handlers::roll::messages::*, selection::usage::ServerUsage};
-pub use crate::{
-    config::located,
-    util::parse::{duration, is_mistyped_ip},
-};
-use crate::{lb::Rate, types::built_in::BuiltIn};
+use crate::lb::limits::Rate;
 
 /// The longest request in bytes, including the newline. Fits a 256 KiB value as JSON.
 pub const REQUEST_LEN_MAX: usize = 1 << 20;
@@ -262,7 +259,7 @@ pub enum Request {
         #[serde(default, skip_serializing_if = "String::is_empty")]
         who: String,
     },
-    /// Requests the node's [`RolesStatus`](crate::certs::RolesStatus).
+    /// Requests the node's [`RolesStatus`](phalanx_proto::types::roles::RolesStatus).
     Roles {},
     /// Writes the disputed orders that a peer stores in this node's name.
     AdoptOrders {

@@ -6,11 +6,11 @@
 
 use std::time::SystemTime;
 
+use phalanx_proto::types::state::{StateChange, SyncableState};
 use serde::Serialize;
 use serde_json::Value;
 
 use super::json::{millis, moment, of_value};
-use crate::{StateChange, SyncableState};
 
 /// Lines that wait to be sent to a client.
 #[derive(Default)]
@@ -58,6 +58,7 @@ impl LineBuffer {
             StateChange::Removed { .. } => self.write_raw(r#""removed""#),
             StateChange::Expired { .. } => self.write_raw(r#""expired""#),
             StateChange::Lagged { missed } => self.write_field(r#""lagged","missed":"#, missed),
+            _ => self.write_raw(r#""unknown""#), // `StateChange` is `non_exhaustive`
         }
 
         if let Some(record) = change.record() {
@@ -106,11 +107,12 @@ impl LineBuffer {
 mod tests {
     use std::time::Duration;
 
+    use phalanx_proto::NodeId;
     use proptest::prelude::*;
     use serde_json::json;
 
     use super::*;
-    use crate::{NodeId, control::messages::json::record_row};
+    use crate::control::messages::json::record_row;
 
     #[test]
     fn the_lines_have_the_same_bytes_as_generic_serialization() {
@@ -122,13 +124,13 @@ mod tests {
 
     /// Writes every kind of line directly, and through `serde_json::Value`.
     fn write_both_ways(text: &str, version: u64, number: f64) -> (LineBuffer, LineBuffer) {
-        let value = crate::Value::encode(&json!({ "z": [number, null], text: text })).unwrap();
+        let value =
+            phalanx_proto::types::state::Value::encode(&json!({ "z": [number, null], text: text }))
+                .unwrap();
         let source = NodeId::new("a").unwrap();
         let new = SyncableState::new("t\"", format!("{text}\n"), value, version, source);
-        let old = SyncableState {
-            timestamp: SystemTime::UNIX_EPOCH,
-            ..new.clone()
-        };
+        let mut old = new.clone();
+        old.timestamp = SystemTime::UNIX_EPOCH;
         let record = record_row(&new);
 
         let mut direct = LineBuffer::default();
@@ -139,10 +141,8 @@ mod tests {
         generic.push(&json!({ "item": new.key }));
 
         // A record from a clock that is ahead has the same age whenever it is listed.
-        let from_future = SyncableState {
-            timestamp: new.timestamp + Duration::from_hours(24),
-            ..new.clone()
-        };
+        let mut from_future = new.clone();
+        from_future.timestamp = new.timestamp + Duration::from_hours(24);
         let mut row_with_age = record_row(&from_future);
         row_with_age.age = Some(0.into());
         direct.push_record(&from_future);

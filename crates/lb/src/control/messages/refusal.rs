@@ -2,15 +2,15 @@
 
 use std::collections::BTreeSet;
 
+use phalanx_proto::{
+    Error, NodeId,
+    util::display::{self, short_list},
+};
 use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::declarations::DeclaredMistake;
-use crate::{
-    Error, NodeId,
-    lb::PoolMargin,
-    util::display::{self, short_list},
-};
+use crate::lb::PoolMargin;
 
 pub(in crate::control) enum Refusal {
     /// The request has failed for a reason that needs no further fields.

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use self::usage::{BackendUse, ServerUsage};
 use super::messages::answers::{BackendList, BackendRow};
-use crate::lb::{Backend, PoolServer};
+use crate::lb::{Backend, drain::balancer_report::PoolServer};
 
 /// The servers of the shared list and of the balancers, by name.
 #[derive(Default)]

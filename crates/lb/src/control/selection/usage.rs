@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::{
     control::messages::answers::{AtBalancer, BackendRow},
     lb::{
-        BackendState, PoolServer,
-        external::{Unused, UnusedCause},
+        BackendState,
+        drain::balancer_report::{PoolServer, Unused, UnusedCause},
     },
 };
 

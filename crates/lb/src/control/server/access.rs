@@ -3,14 +3,12 @@
 //! The check precedes every handler, so that a refused order has no partial effect and never passes
 //! as "nothing to do".
 
-use crate::{
-    Cluster, StateType,
-    control::{
-        messages::protocol::{
-            ApplyRequest, BACKENDS, DRAINS, FORGETS, LIMIT_RULES, Request, RollStep,
-        },
-        status::roles,
-    },
+use phalanx_node::Cluster;
+use phalanx_proto::types::state::StateType;
+
+use crate::control::{
+    messages::protocol::{ApplyRequest, BACKENDS, DRAINS, FORGETS, LIMIT_RULES, Request, RollStep},
+    status::roles,
 };
 
 const READ_ONLY: &str = "this user may only read from the control socket; become the agent's user, or root; nothing was changed";

@@ -130,8 +130,9 @@ impl SlotPool {
 
 #[cfg(test)]
 mod tests {
+    use phalanx_node::util::clock;
+
     use super::*;
-    use crate::util::clock;
 
     #[tokio::test(start_paused = true)]
     async fn a_client_gets_the_slot_of_one_that_has_just_disconnected() {

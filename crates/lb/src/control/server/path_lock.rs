@@ -8,12 +8,13 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use phalanx_node::util::files;
 use rustix::{
     fs::{FlockOperation, flock},
     io::retry_on_intr,
 };
 
-use crate::{control::messages::protocol::me, util::files};
+use crate::control::messages::protocol::me;
 
 /// An exclusive `flock` on a file next to the socket. The system releases it if the process is
 /// killed.

@@ -1,10 +1,11 @@
 //! Logs at `debug` why a command that would change something was refused. Otherwise only its client
 //! would know.
 
+use phalanx_node::{Cluster, util::debug_log};
 use serde_json::{Value, json};
 
 use super::access;
-use crate::{Cluster, control::messages::protocol::Request, util::debug_log};
+use crate::control::messages::protocol::Request;
 
 /// The request that is being answered, if its refusal would be logged.
 pub(in crate::control) struct RefusalLog(Option<Value>);

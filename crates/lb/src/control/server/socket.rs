@@ -14,6 +14,11 @@ use std::{
     time::Duration,
 };
 
+use phalanx_node::{
+    driver::for_operator,
+    util::{clock, files, task::boxed},
+};
+use phalanx_proto::{Error, internals::ErrorInternals, types::error::OneLine};
 use socket2::{Domain, SockAddr, Socket, Type};
 use tokio::{
     net::{UnixListener, UnixStream},
@@ -27,19 +32,13 @@ use super::{
     connection::{ControlClient, line},
     path_lock::PathLock,
 };
-use crate::{
-    Error,
-    control::{
-        Service,
-        handlers::{
-            dispatch::{self, ClientState},
-            pipelined::Pipeline,
-        },
-        messages::{protocol::me, refusal::failure},
+use crate::control::{
+    Service,
+    handlers::{
+        dispatch::{self, ClientState},
+        pipelined::Pipeline,
     },
-    driver::for_operator,
-    types::error::OneLine,
-    util::{clock, files, task::boxed},
+    messages::{protocol::me, refusal::failure},
 };
 
 /// The system lowers this to its own maximum.
@@ -217,6 +216,7 @@ impl Drop for ControlSocket {
 fn log_accept_failure(limit: &mut LogLimit, error: &io::Error) {
     if let Some(times) = limit.count_occurrence() {
         tracing::warn!(
+            target: "phalanx::control::server::socket",
             error = %OneLine(error),
             times,
             advice = "raise TasksMax or LimitNOFILE (ulimit -u, -n), and restart the process",
@@ -228,6 +228,7 @@ fn log_accept_failure(limit: &mut LogLimit, error: &io::Error) {
 fn log_refusal(limit: &mut LogLimit, reason: &str) {
     if let Some(times) = limit.count_occurrence() {
         tracing::warn!(
+            target: "phalanx::control::server::socket",
             fault = reason,
             times,
             advice = "use the agent's user or root, and close unused clients",
@@ -336,10 +337,7 @@ fn unusable_path_error(path: &Path, problem: &str, error: &io::Error) -> Error {
 }
 
 fn socket_error(path: &Path, reason: String) -> Error {
-    Error::Socket {
-        path: path.into(),
-        fault: reason,
-    }
+    Error::socket(path.into(), reason)
 }
 
 /// Removes a stale socket. Fails if a process listens there, or if the file is not a socket.
@@ -363,7 +361,7 @@ fn remove_stale(path: &Path) -> Result<(), Error> {
                 format!("another user's program may listen there ({error}); name another path");
             Err(socket_error(path, reason))
         }
-        Ok(_) => Err(Error::SocketTaken { path: path.into() }),
+        Ok(_) => Err(Error::socket_taken(path.into())),
     }
 }
 

@@ -9,20 +9,26 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
+use phalanx_node::{Cluster, util::clock};
+use phalanx_proto::{
+    NodeId,
+    internals::ValueInternals,
+    types::{
+        built_in::BuiltIn,
+        roles::{Roles, RolesStatus},
+        state::WriteOptions,
+    },
+    util::small_map::SmallMap,
+};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use crate::{
-    Cluster, NodeId, Roles, RolesStatus, WriteOptions,
-    control::{
-        Service,
-        messages::{
-            answers::{SourceList, SourceRow, SourceState},
-            protocol::{BACKENDS, DRAINS},
-        },
+use crate::control::{
+    Service,
+    messages::{
+        answers::{SourceList, SourceRow, SourceState},
+        protocol::{BACKENDS, DRAINS},
     },
-    types::built_in::BuiltIn,
-    util::{clock, small_map::SmallMap},
 };
 
 /// A record expires, so that a node that has restarted without the source loses its claim.

@@ -10,11 +10,12 @@ use std::{
     time::Duration,
 };
 
+use phalanx_node::util::clock;
+use phalanx_proto::{Error, types::state::StateType, util::display};
 use tokio::time::Instant;
 
 use super::vanished::VanishedBackends;
 use crate::{
-    Error, StateType,
     control::{
         Service,
         handlers::list_plan,
@@ -22,12 +23,12 @@ use crate::{
         status::journal::{OrderLine, drain_key},
     },
     lb::{
-        BackendState, Drain, DrainState, Fleet, PoolMargin,
+        BackendState, Fleet, PoolMargin,
         backends::EntryOwner,
+        drain::{Drain, DrainState},
         drain_author::DrainAuthor,
         fleet::{FloorAnswers, PoolChange},
     },
-    util::{clock, display},
 };
 
 /// The time by which a drain outlasts its backend's removal. A node that learnt of the drain's end
@@ -248,6 +249,7 @@ impl SourceFollower {
                 let backend = display::escaped(name);
                 let open = drain.open;
                 tracing::warn!(
+                    target: "phalanx::control::sources::follower",
                     backend,
                     open,
                     advice = "raise drain-timeout if connections last longer; `phalanx balancers` shows a balancer that \

@@ -10,7 +10,7 @@ mod vanished;
 
 pub(super) use self::claims::{list, running, with_problems, without_grant};
 pub use self::{claims::SourceCandidate, follower::SourceFollower};
-use crate::lb::{Order, drain_author::DrainAuthor};
+use crate::lb::{drain::Order, drain_author::DrainAuthor};
 
 /// Whether a source has given a drain, and so will cancel it.
 pub(super) fn is_source_order(order: &Order) -> bool {

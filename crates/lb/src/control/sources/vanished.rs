@@ -57,8 +57,9 @@ impl VanishedBackends {
 
 #[cfg(test)]
 mod tests {
+    use phalanx_node::util::clock;
+
     use super::*;
-    use crate::util::clock;
 
     const SECOND: Duration = Duration::from_secs(1);
     const NAMES: [&str; 6] = ["a", "b", "c", "d", "e", "f"];

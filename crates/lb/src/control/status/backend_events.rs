@@ -5,13 +5,14 @@
 
 use std::time::{Duration, SystemTime};
 
+use phalanx_node::util::clock;
+
 use crate::{
     control::messages::{
         events::{EventDetail, EventRow},
         json::moment,
     },
     lb::{BackendState, BackendView, Fleet, HoldCause, backends::Author},
-    util::clock,
 };
 
 /// The time after its start in which a node may still be receiving the state from before it.

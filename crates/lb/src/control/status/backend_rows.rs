@@ -3,12 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use phalanx_proto::{
+    NodeId,
+    util::{display::short_list, small_map::SmallMap},
+};
 use serde_json::Value;
 
 use super::{balancer_reports::BalancerReports, summary, zone_routes};
 use crate::lb::drain::APPLICATION_NAME;
 use crate::{
-    NodeId,
     control::{
         Service,
         handlers::{balancers, roll, targets},
@@ -19,13 +22,14 @@ use crate::{
         },
     },
     lb::{
-        BackendState, BackendView, DrainView,
+        BackendState, BackendView,
         backends::{EntryOwner, Listing},
-        drain::Order,
-        external::{Unused, UnusedCause},
+        drain::{
+            DrainView, Order,
+            balancer_report::{Unused, UnusedCause},
+        },
         fleet::BalancerRecords,
     },
-    util::{display::short_list, small_map::SmallMap},
 };
 
 /// Lists all backends, or only one, with the open connections at each balancer.

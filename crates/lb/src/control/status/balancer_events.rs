@@ -2,8 +2,17 @@
 
 use std::collections::BTreeMap;
 
+use phalanx_node::util::clock;
+use phalanx_proto::{
+    NodeId,
+    internals::ValueInternals,
+    types::{
+        built_in::BuiltIn,
+        state::{StateChange, SyncableState},
+    },
+};
+
 use crate::{
-    NodeId, StateChange, SyncableState,
     control::{
         Service,
         handlers::balancers::level_of,
@@ -13,9 +22,10 @@ use crate::{
         },
         server::connection::next,
     },
-    lb::{BalancerCondition, BalancerStatus, fleet::BalancerRecord},
-    types::built_in::BuiltIn,
-    util::clock,
+    lb::{
+        drain::balancer_report::{BalancerCondition, BalancerStatus},
+        fleet::BalancerRecord,
+    },
 };
 
 /// The last condition of each of a node's balancers, by name.
@@ -48,7 +58,7 @@ pub(in crate::control) async fn record(service: &Service) {
             StateChange::Removed { old } | StateChange::Expired { old } => {
                 by_node.remove(&old.source_node);
             }
-            StateChange::Lagged { .. } => {}
+            _ => {}
         }
     }
 }

@@ -2,16 +2,20 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use phalanx_node::util::clock;
+use phalanx_proto::{DirectFault, Error, NodeId};
 use tokio::{sync::Mutex, time::Instant};
 
 use crate::{
-    DirectFault, Error, NodeId,
     control::messages::answers::{AtBalancer, UnreadBalancer},
     lb::{
-        BalancerView, Carried, DrainView, Fleet, PoolServer, external::Unused,
+        Fleet,
+        drain::{
+            DrainView,
+            balancer_report::{BalancerView, Carried, PoolServer, Unused},
+        },
         steering::drain_hold_for_condition,
     },
-    util::clock,
 };
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);

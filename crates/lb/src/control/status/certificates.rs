@@ -3,16 +3,18 @@
 #[cfg(feature = "authority")]
 use std::time::{Duration, UNIX_EPOCH};
 
-use crate::{
+#[cfg(feature = "authority")]
+use phalanx_node::driver::identity::enrolment::notice::IssuerNotice;
+use phalanx_node::{
     Cluster,
-    control::messages::answers::SummaryLevel as Level,
+    internals::{ClusterInternals, IdentityInternals},
     util::{clock, utc::utc},
 };
+use phalanx_proto::internals::ValueInternals;
 #[cfg(feature = "authority")]
-use crate::{
-    NodeId, driver::identity::enrolment::notice::IssuerNotice, types::built_in::BuiltIn,
-    util::display,
-};
+use phalanx_proto::{NodeId, types::built_in::BuiltIn, util::display};
+
+use crate::control::messages::answers::SummaryLevel as Level;
 
 /// The maximum number of characters of a finding, which may quote a long error or list of nodes.
 #[cfg(feature = "authority")]

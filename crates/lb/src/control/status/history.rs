@@ -8,17 +8,21 @@ use std::{
     time::SystemTime,
 };
 
+use phalanx_node::{
+    Cluster, Subscription,
+    internals::ClusterInternals,
+    util::{clock, sync::lock},
+};
+use phalanx_proto::{ClusterEvent, EventKind};
 use tokio::sync::watch;
 
 use super::backend_events;
 use crate::{
-    Cluster, ClusterEvent, EventKind, Subscription,
     control::messages::{
         events::{EventDetail, EventRow},
         json::event_row,
     },
     lb::{Change, Fleet, table::changes::follow},
-    util::{clock, sync::lock},
 };
 
 /// The number of events that are kept of each [`Topic`].

@@ -19,6 +19,8 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use phalanx_node::{Cluster, Subscription, util::clock};
+use phalanx_proto::{NodeId, internals::ValueInternals, types::state::StateType, util::display};
 use tokio::{
     sync::mpsc,
     time::{Instant, sleep},
@@ -28,7 +30,6 @@ use self::order_line::{AUTHOR_RECORDS, OrderAuthor};
 pub(in crate::control) use self::order_line::{OrderLine, drain_key};
 use super::backend_events::STARTUP_DELAY;
 use crate::{
-    Cluster, NodeId, StateType, Subscription,
     control::{
         Service,
         messages::{
@@ -37,8 +38,7 @@ use crate::{
         },
         server::connection::next,
     },
-    lb::{Change, Fleet, LimitRules, backends::Author, table::changes::follow},
-    util::{clock, display},
+    lb::{Change, Fleet, backends::Author, limits::LimitRules, table::changes::follow},
 };
 
 /// The longest wait for an author record that follows its order.
@@ -108,7 +108,10 @@ impl Journal {
             };
 
             if !is_all_queued {
-                tracing::debug!("orders came faster than they could be logged");
+                tracing::debug!(
+                    target: "phalanx::control::status::journal",
+                    "orders came faster than they could be logged"
+                );
             }
         }
     }
@@ -297,7 +300,11 @@ fn log_order(line: OrderLine, origin: OrderOrigin) -> EventRow {
         }
         None => String::new(),
     };
-    tracing::info!("{signer_prefix}{}", display::one_line(&text));
+    tracing::info!(
+        target: "phalanx::control::status::journal",
+        "{signer_prefix}{}",
+        display::one_line(&text)
+    );
 
     EventRow {
         kind: "order".into(),

@@ -3,15 +3,13 @@
 
 use std::time::Duration;
 
+use phalanx_node::internals::ClusterInternals;
+use phalanx_proto::{NodeId, util::small_map::SmallMap};
 use serde_json::Map;
 
-use crate::{
-    NodeId,
-    control::{
-        Service,
-        messages::{json::millis, node_answers::LatencyRow},
-    },
-    util::small_map::SmallMap,
+use crate::control::{
+    Service,
+    messages::{json::millis, node_answers::LatencyRow},
 };
 
 /// Measures until the socket closes.

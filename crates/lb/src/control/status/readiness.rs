@@ -6,11 +6,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use phalanx_proto::{NodeId, util::display};
+
 use crate::{
-    NodeId,
     control::messages::answers::{AtBalancer, BackendRow},
-    lb::{BackendState, external::UnusedCause},
-    util::display,
+    lb::{BackendState, drain::balancer_report::UnusedCause},
 };
 
 /// Failures become the headline once at least one in this number of backends fails. With fewer, a
@@ -278,7 +278,7 @@ fn name_or_count(noun: &str, names: impl IntoIterator<Item: AsRef<str>>) -> Opti
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::lb::external::Unused;
+    use crate::lb::drain::balancer_report::Unused;
 
     #[test]
     fn a_backend_is_ready_only_if_it_fails_at_no_balancer() {

@@ -3,12 +3,17 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use crate::{
-    Cluster, Error, MemberRole, NodeId, Roles, RolesStatus,
-    control::sources,
-    types::built_in::BuiltIn,
-    util::{clock, display::short_list},
+use phalanx_node::{Cluster, internals::ClusterInternals, util::clock};
+use phalanx_proto::{
+    Error, NodeId,
+    types::{
+        built_in::BuiltIn,
+        roles::{MemberRole, Roles, RolesStatus},
+    },
+    util::display::short_list,
 };
+
+use crate::control::sources;
 
 /// A member's setting is expected to arrive within this time after its start.
 const SETTING_ARRIVAL_TIMEOUT: Duration = Duration::from_secs(10);

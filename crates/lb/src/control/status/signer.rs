@@ -1,8 +1,13 @@
 //! Finds the certificate that signed an order.
 
+use phalanx_node::{Cluster, internals::ClusterInternals};
+use phalanx_proto::{
+    internals::ValueInternals,
+    types::state::{StateType, SyncableState},
+};
 use serde::de::DeserializeOwned;
 
-use crate::{Cluster, StateType, SyncableState, control::messages::events::OrderSigner};
+use crate::control::messages::events::OrderSigner;
 
 impl OrderSigner {
     /// The signer of the record that gives a key this value, or of its tombstone if `value` is

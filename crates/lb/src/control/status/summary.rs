@@ -6,6 +6,15 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use phalanx_node::{Cluster, internals::ClusterInternals};
+use phalanx_proto::{
+    ClusterView, NodeId, NodeStatus, Status,
+    util::{
+        display::{self, short_list},
+        small_map::SmallMap,
+    },
+};
+
 use self::line::{SummaryLine, plural, without_detail};
 use super::{
     balancer_reports::BalancerReports,
@@ -14,7 +23,6 @@ use super::{
     roles,
 };
 use crate::{
-    Cluster, ClusterView, NodeId, NodeStatus, Status,
     control::{
         handlers::{
             balancers::{self, empty_pools_message},
@@ -24,12 +32,10 @@ use crate::{
         sources,
     },
     lb::{
-        BackendState, BackendView, BalancerCondition, Fleet, HoldCause, external::UnusedCause,
-        fleet::BalancerRecords, roll_claim::RollClaim,
-    },
-    util::{
-        display::{self, short_list},
-        small_map::SmallMap,
+        BackendState, BackendView, Fleet, HoldCause,
+        drain::balancer_report::{BalancerCondition, UnusedCause},
+        fleet::BalancerRecords,
+        roll_claim::RollClaim,
     },
 };
 

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use phalanx_proto::util::display::short_list;
+
 use super::balancer_reports::BalancerReports;
 use crate::{
     control::messages::answers::{AtBalancer, ZoneRoute},
     lb::{Backend, fleet::BalancerRecords},
-    util::display::short_list,
 };
 
 pub(super) fn all(reports: &BalancerReports, records: &BalancerRecords) -> Vec<ZoneRoute> {

@@ -2,11 +2,16 @@
 
 use std::collections::BTreeMap;
 
+use phalanx_node::driver::RecordEditor;
+use phalanx_proto::{
+    Error,
+    types::state::{Options, SyncableState},
+    util::small_map::SmallMap,
+};
+
 use super::listing::{EntryField, Listing};
 use super::{Backend, Backends, TYPE, fields::PriorEntry};
-use crate::driver::RecordEditor;
 use crate::lb::{drain::TARGET_LEN_MAX, list::SharedList, validate};
-use crate::{Error, Options, SyncableState, util::small_map::SmallMap};
 
 /// The maximum number of entries that commands and sources may add to the list. The agent's cost is
 /// measured at half this size.

@@ -17,12 +17,16 @@ mod tests;
 use std::sync::Arc;
 use std::{borrow::Cow, collections::BTreeMap, time::Duration};
 
+use phalanx_proto::{
+    Error, NodeId,
+    internals::ValueInternals,
+    types::state::{Options, StateType, SyncableState, Value},
+};
 use serde::{Deserialize, Serialize, Serializer};
 
 use super::listing::{Author, EntryField, EntryOwner, Listing};
 use super::{Backend, or_default};
 use crate::lb::list::{DecodedEntry, ListEntry};
-use crate::{Error, NodeId, Options, StateType, SyncableState, Value};
 
 /// The time to live of an entry whose last field was unset. It stays as a record, because a removal
 /// would win over concurrent edits.

@@ -2,9 +2,10 @@
 
 use std::{collections::BTreeMap, fmt, ops::Index, sync::Arc};
 
+use phalanx_proto::{Error, util::display};
 use serde::{Deserialize, Serialize, Serializer};
 
-use crate::{Error, lb::validate::invalid_argument, util::display};
+use crate::lb::validate::invalid_argument;
 
 const LABELS_MAX: usize = 32;
 const NAME_LEN_MAX: usize = 128;

@@ -7,9 +7,9 @@ use std::net::{IpAddr, SocketAddr, SocketAddrV4};
 use std::time::{Duration, SystemTime};
 
 use data_encoding::BASE64URL_NOPAD;
+use phalanx_node::util::clock;
+use phalanx_proto::{Error, internals::ValueInternals, types::state::Value};
 use serde::{Deserialize, Serialize};
-
-use crate::{Error, Value, util::clock};
 
 /// A flow's transport protocol, by its number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

@@ -7,15 +7,14 @@
 
 use std::{net::SocketAddr, sync::Mutex, time::SystemTime};
 
+use phalanx_node::util::{clock, sync::lock};
+
 use super::{
     compact_time::CompactTime,
     flow::{Flow, FlowKey},
     shards::{FlowRows, HashedKey, KeyHasher},
 };
-use crate::{
-    lb::live_nodes::MonoTime,
-    util::{clock, sync::lock},
-};
+use crate::lb::live_nodes::MonoTime;
 
 /// Enough shards that threads seldom contend. At a million flows, growing one takes about 0.1 ms.
 const SHARDS: usize = 256;

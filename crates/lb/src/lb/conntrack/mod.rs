@@ -1,15 +1,5 @@
 //! Shared connection tracking: each flow has one owner, and passes to another node when its packets
 //! move there, or the owner dies.
-//!
-//! This is for balancers that forward packets. A [`Conntrack`] is attached alone, and needs no
-//! fleet.
-//!
-//! | to | use |
-//! |---|---|
-//! | track a new connection | [`Conntrack::insert`] with a [`FlowKey`] and a [`Flow`] |
-//! | find the backend of a packet, whichever node has had the flow | [`Conntrack::route`] |
-//! | let drains wait for flows | [`Conntrack::count`], or [`Fleet::count_flows`](super::Fleet::count_flows) |
-//! | learn which connections this node takes over or gives up | [`Conntrack::on_handover`] |
 
 // `flow` encodes flows, `ownership` decides owners, `shards` stores entries and `work` schedules
 // them. `leases` counts packets without the table's lock.
@@ -23,15 +13,25 @@ mod work;
 
 use std::{fmt, net::SocketAddr, sync::Arc, time::Duration};
 
+use phalanx_node::{
+    Cluster, Subscription,
+    driver::{Publishable, Subscribers, Transition, TransitionListener},
+    internals::ClusterInternals,
+    util::clock,
+};
+use phalanx_proto::{
+    Error, NodeId,
+    types::state::{StateType, Value},
+};
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::flow::Claim;
-pub use self::flow::{Flow, FlowKey, FlowProtocol};
-pub(crate) use self::ownership::Flows;
+pub use self::{
+    flow::{Flow, FlowKey, FlowProtocol},
+    ownership::Flows,
+};
 use self::{leases::FlowLeases, shards::SHARDS};
 use super::{Change, ChangeStream, record_check, table::AttachedTable, validate};
-use crate::driver::{Publishable, Subscribers, Transition, TransitionListener};
-use crate::{Cluster, Error, NodeId, StateType, Subscription, Value, util::clock};
 
 /// How a [`Conntrack`] shares flows.
 ///
@@ -159,6 +159,7 @@ impl HandoverBatch {
             }
             Self::Lagged(missed) => {
                 tracing::warn!(
+                    target: "phalanx::lb::conntrack",
                     missed,
                     advice = "do less in it, and read the rest with `Conntrack::all`",
                     "a callback for promoted flows is too slow; batches were dropped"

@@ -8,10 +8,10 @@
 
 use std::time::Duration;
 
+use phalanx_node::util::{clock, sync::lock};
 use tokio::time::Instant;
 
 use super::ConsecutiveErrors;
-use crate::util::{clock, sync::lock};
 
 /// The minimum age at which an open response counts as a success. A stream may never end.
 const SUCCESS_AGE_MIN: Duration = Duration::from_secs(15);

@@ -8,6 +8,11 @@ mod windows;
 use std::collections::{BTreeMap, BTreeSet};
 use std::{fmt, sync::Arc, time::Duration};
 
+use phalanx_node::{Cluster, Subscription, util::sync::AfterUnlock};
+use phalanx_proto::{
+    Error, NodeId,
+    types::state::{StateType, Value},
+};
 use serde::{Deserialize, Serialize};
 
 use self::windows::Windows;
@@ -17,7 +22,6 @@ use super::registers::{NodeReports, Register, TableWrite};
 use super::table::{AttachedTable, Changes, FeedInput, TableLogic};
 use super::{Change, ChangeStream, record_check, validate};
 use crate::lb::views::Views;
-use crate::{Cluster, Error, NodeId, StateType, Subscription, Value, util::sync::AfterUnlock};
 
 /// One node's part of a counter.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -103,7 +107,7 @@ fn is_from_live_node(node: &NodeId, register: &Register<CounterPart>, live: &Liv
 }
 
 /// Sums of parts, and the schedule on which this node's windows are shared.
-pub(crate) struct CounterLogic {
+pub struct CounterLogic {
     observations: Observations<SumRule>,
     windows: Arc<Windows>,
     /// The next update of each window, in order of time.
@@ -111,7 +115,7 @@ pub(crate) struct CounterLogic {
 }
 
 impl CounterLogic {
-    pub(crate) fn new(local_node: NodeId) -> Self {
+    pub fn new(local_node: NodeId) -> Self {
         Self {
             observations: Observations::new(SumRule, local_node),
             windows: Arc::default(),
@@ -120,7 +124,7 @@ impl CounterLogic {
     }
 
     /// Shares a level. It replaces any window of that key.
-    pub(crate) fn set(&mut self, key: &str, value: u64, changes: &mut Changes<CounterView>) {
+    pub fn set(&mut self, key: &str, value: u64, changes: &mut Changes<CounterView>) {
         let part = CounterPart {
             value,
             window: None,
@@ -264,7 +268,7 @@ impl TableLogic for CounterLogic {
 /// sliding window. A part stops counting when its node dies or leaves, or when its window passes
 /// without a write. `add` counts in memory, where this node reads it immediately. Subscribers and
 /// other nodes lag by up to a tenth of the window, or 6 s if that is less, plus the network delay.
-/// So a limit that must hold needs [`Limits`](super::Limits).
+/// So a limit that must hold needs [`Limits`](super::limits::Limits).
 ///
 /// Clones are cheap. The table is detached when the last clone is dropped.
 ///
@@ -452,8 +456,9 @@ fn check_record(state_type: &StateType, key: &str, value: &Value) -> Result<(), 
 #[cfg(test)]
 #[cfg(feature = "testing")]
 mod tests {
+    use phalanx_node::testing::TestCluster;
+
     use super::*;
-    use crate::testing::TestCluster;
 
     #[tokio::test(start_paused = true)]
     async fn a_count_is_visible_locally_first_and_shared_in_a_batch_or_when_the_table_is_dropped() {

@@ -7,10 +7,10 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use phalanx_node::{map::sharded::Sharded, util::sync::lock};
+
 use super::CounterPart;
 use crate::lb::live_nodes::MonoTime;
-use crate::map::sharded::Sharded;
-use crate::util::sync::lock;
 
 /// Buckets per window. The window slides, and changes are shared, at least once per bucket.
 const BUCKETS_PER_WINDOW: u32 = 10;

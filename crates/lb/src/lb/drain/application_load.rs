@@ -9,9 +9,10 @@ use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex};
 
+use phalanx_node::util::sync::lock;
+
 use crate::lb::views::Views;
 use crate::lb::{consecutive_errors::ConsecutiveErrors, failure_rate::FailureRate};
-use crate::util::sync::lock;
 
 /// The maximum number of targets that are remembered as seen. An application that has seen more may
 /// use any target.
@@ -53,7 +54,7 @@ fn store_if_changed(flag: &AtomicBool, value: bool) {
 
 /// The load of the application that embeds the node, as opposed to that of external balancers.
 #[derive(Default)]
-pub(crate) struct ApplicationLoad {
+pub struct ApplicationLoad {
     counters: Views<TargetCounter>,
     /// The application counts its requests.
     is_counting: AtomicBool,

@@ -5,11 +5,12 @@
 
 use std::collections::BTreeMap;
 
+use phalanx_proto::NodeId;
+
 use super::{
     DrainState, DrainView, NodeProgress, balancer_report::DrainAnswer,
     open_counts::LocalDrainInputs,
 };
-use crate::NodeId;
 
 const OPEN_REASON: &str = "requests or connections are open";
 
@@ -145,7 +146,6 @@ fn balancer_wait_reason(answer: DrainAnswer) -> Option<String> {
 
 /// Logs why each active drain waits, after the log level was raised. A drain that a node does not
 /// apply may not change for hours.
-#[cfg(feature = "agent")]
 pub fn log_active_drains(drains: &super::Drains) {
     let table = drains.table();
     table.update(|logic, _, changes| logic.log_all_waits(changes));

@@ -1,23 +1,13 @@
 //! Shared drains: every balancer stops using a backend, and reports when its last request there has
 //! ended.
-//!
-//! Take the [`Drains`] from [`Fleet::drains`](super::Fleet::drains), or attach them alone. A
-//! [`Pool`](super::pool::Pool) applies drains and reports its progress by itself.
-//!
-//! | to | use |
-//! |---|---|
-//! | take a backend out | [`Drains::start`] with a [`Drain`] |
-//! | wait for its last request | [`Drains::wait_drained`] |
-//! | put it back | [`Drains::cancel`] |
-//! | apply drains without a fleet | [`Drains::is_active`], then [`Drains::complete`] |
 
 // `orders` has the logic. `open_counts` sums up this node's open requests, `application_load`
 // counts those of the application, and `balancer_report` is a balancer's report. `log` explains why
 // a drain waits.
 
 mod application_load;
-pub(super) mod balancer_report;
-pub(crate) mod log;
+pub mod balancer_report;
+pub mod log;
 mod open_counts;
 mod orders;
 
@@ -27,28 +17,32 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::{Duration, SystemTime};
 
+use phalanx_node::{
+    Cluster, Subscription, driver::Driver, internals::ClusterInternals, util::clock,
+};
+pub(super) use phalanx_proto::types::drain_key::TARGET_LEN_MAX;
+use phalanx_proto::{
+    Error, NodeId,
+    types::{
+        drain_key,
+        known_node::KnownNode,
+        state::{Options, StateType, Value},
+    },
+    util::display::one_line,
+};
 use serde::{Deserialize, Serialize};
 
 #[cfg(unix)]
 pub(super) use self::orders::PredecessorLoad;
-pub(crate) use self::{
-    application_load::ApplicationLoad,
-    open_counts::APPLICATION_NAME,
-    orders::{DrainLogic, Progress},
-};
+pub use self::{application_load::ApplicationLoad, orders::DrainLogic};
 pub(super) use self::{
     application_load::TargetCounter,
     open_counts::{LocalDrainInputs, ScopeLoad},
 };
+pub(crate) use self::{open_counts::APPLICATION_NAME, orders::Progress};
 use super::table::{AttachedTable, TableLogic};
 use super::{Change, ChangeStream, live_nodes::ABSENCE_TIMEOUT, record_check, validate};
-use crate::driver::Driver;
 use crate::lb::views::Views;
-use crate::types::drain_key;
-pub(super) use crate::types::drain_key::TARGET_LEN_MAX;
-use crate::types::known_node::KnownNode;
-use crate::util::{clock, display::one_line};
-use crate::{Cluster, Error, NodeId, Options, StateType, Subscription, Value};
 
 /// The minimum time that a repeated order has left before its deadline.
 const REPEATED_ORDER_TTL_MIN: Duration = Duration::from_secs(1);
@@ -79,7 +73,7 @@ pub struct Drain {
     pub why: String,
     /// How long the order lasts before the target is active again; `None` means until it is
     /// cancelled. An order written as a plain record, without [`Drains::start`], expires only
-    /// through its [time to live](crate::state::WriteOptions::with_ttl).
+    /// through its [time to live](phalanx_proto::types::state::WriteOptions::with_ttl).
     #[serde(default, rename = "deadline_ms", with = "super::ms_option")]
     pub deadline: Option<Duration>,
     /// Balancers apply the order even if that takes a pool below its [floor](super::FloorRules).
@@ -280,7 +274,7 @@ pub struct DrainView {
     /// The progress of each live or missing node.
     pub nodes: BTreeMap<NodeId, NodeProgress>,
     /// The nodes of `waiting_for` that have been missing for longer than [`DrainRules::absence`].
-    /// [Forget](crate::Cluster::forget) those whose balancers are gone.
+    /// [Forget](phalanx_node::Cluster::forget) those whose balancers are gone.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub unconfirmed: BTreeSet<NodeId>,
 }
@@ -293,9 +287,9 @@ pub struct DrainView {
 ///
 /// The target is drained once every node that has it has called [`complete`](Self::complete). A
 /// node that has vanished may still use the target. So the drain waits for it until it returns, is
-/// [forgotten](crate::Cluster::forget), or has been silent for 30 days. The drain does not wait for
-/// a node that has left or whose port is closed, unless its [balancer](super::Fleet::balancer) may
-/// still run.
+/// [forgotten](phalanx_node::Cluster::forget), or has been silent for 30 days. The drain does not
+/// wait for a node that has left or whose port is closed, unless its
+/// [balancer](super::Fleet::balancer) may still run.
 ///
 /// An application that neither reports progress nor keeps calling [`is_active`](Self::is_active)
 /// for a minute is assumed not to have the target; [`set_serving`](Self::set_serving) avoids that

@@ -29,7 +29,7 @@ pub(crate) struct ScopeLoad {
     clippy::struct_excessive_bools,
     reason = "independent facts about the node"
 )]
-pub(crate) struct LocalDrainInputs {
+pub struct LocalDrainInputs {
     /// The fleet is attached, and knows whether a replaced process is still running. Until then,
     /// the node confirms no drain.
     pub(crate) is_fleet_attached: bool,
@@ -43,7 +43,7 @@ pub(crate) struct LocalDrainInputs {
     /// The application had requests open when the node last left.
     pub(in crate::lb) left_with_requests: bool,
     /// Shared, so that a reader copies a large report outside the fleet's lock.
-    pub(crate) balancers: BTreeMap<String, Arc<BalancerView>>,
+    pub balancers: BTreeMap<String, Arc<BalancerView>>,
     /// The names among `balancers` that only count the application's flows, and end with it.
     pub(in crate::lb) flow_counters: BTreeSet<String>,
     pub(in crate::lb) scope_loads: BTreeMap<String, ScopeLoad>,
@@ -111,7 +111,7 @@ impl LocalDrainInputs {
 
     /// Registers a balancer and returns its name, numbered if the name was taken. It counts as not
     /// answering until its first report.
-    pub(crate) fn add_balancer(&mut self, name: &str) -> String {
+    pub fn add_balancer(&mut self, name: &str) -> String {
         let mut unique_name = name.to_owned();
         let mut number = 1_u64;
         while unique_name == APPLICATION_NAME || self.balancers.contains_key(&unique_name) {

@@ -21,6 +21,14 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
+use phalanx_proto::{
+    NodeId,
+    types::{
+        drain_key::{order_key, split_key},
+        known_node::KnownNode,
+        state::{StateChange, StateType, SyncableState},
+    },
+};
 use serde::{Deserialize, Serialize};
 
 use self::known_nodes::KnownNodes;
@@ -31,9 +39,6 @@ use crate::lb::live_nodes::{LiveNodes, MonoTime};
 use crate::lb::registers::{Registers, TableWrite, UnreadableValues, decode, interned_key};
 use crate::lb::table::{Changes, FeedInput, TableLogic};
 use crate::lb::views::Views;
-use crate::types::drain_key::{order_key, split_key};
-use crate::types::known_node::KnownNode;
-use crate::{NodeId, StateChange, StateType, SyncableState};
 
 /// The key of a node's report on itself, which exists before any order. The report sets
 /// `load_outlives_node` if the node has balancers or requests that would continue without it, and
@@ -116,7 +121,7 @@ impl TargetUsage {
     }
 }
 
-pub(crate) struct DrainLogic {
+pub struct DrainLogic {
     live: Arc<LiveNodes>,
     rules: DrainRules,
     /// The active orders, by target and by name.
@@ -126,7 +131,7 @@ pub(crate) struct DrainLogic {
     served_targets: BTreeSet<Arc<str>>,
     /// A flag for each draining target, which is set when the application queries that target.
     query_flags: Arc<Views<AtomicBool>>,
-    pub(crate) local_inputs: LocalDrainInputs,
+    pub local_inputs: LocalDrainInputs,
     /// The drains that this node holds back, that is, does not apply, each with the reason.
     hold_reasons: BTreeMap<Arc<str>, String>,
     /// The draining targets whose local load may have changed.
@@ -157,7 +162,7 @@ pub(crate) struct DrainLogic {
 }
 
 impl DrainLogic {
-    pub(crate) fn new(local_node: NodeId, rules: DrainRules) -> Self {
+    pub fn new(local_node: NodeId, rules: DrainRules) -> Self {
         Self {
             live: Arc::new(LiveNodes::alone(local_node.clone())),
             rules,
@@ -189,12 +194,12 @@ impl DrainLogic {
         self.known.member_ttl = ttl;
     }
 
-    pub(crate) fn query_flags(&self) -> Arc<Views<AtomicBool>> {
+    pub fn query_flags(&self) -> Arc<Views<AtomicBool>> {
         Arc::clone(&self.query_flags)
     }
 
     /// The keys of a target's active orders.
-    pub(crate) fn order_keys(&self, target: &str) -> Vec<String> {
+    pub fn order_keys(&self, target: &str) -> Vec<String> {
         let Some(orders) = self.orders.get(target) else {
             return Vec::new();
         };
@@ -212,7 +217,7 @@ impl DrainLogic {
     /// Applies an order from the store, or one that was written here. An unreadable order is
     /// counted, and removes the one with its key. A target's first order starts the detection of
     /// its `TargetUsage`.
-    pub(crate) fn put_order(
+    pub fn put_order(
         &mut self,
         record: &SyncableState,
         now: MonoTime,
@@ -282,7 +287,7 @@ impl DrainLogic {
     }
 
     /// Applies the removal of an order through this node.
-    pub(crate) fn on_order_cancelled(&mut self, key: &str, changes: &mut Changes<DrainView>) {
+    pub fn on_order_cancelled(&mut self, key: &str, changes: &mut Changes<DrainView>) {
         // Pending store changes for this key are older.
         self.removed_keys.insert(key.into());
         self.remove_order(key, changes);

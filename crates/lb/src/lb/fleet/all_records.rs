@@ -5,15 +5,18 @@
 
 use std::collections::BTreeMap;
 
+use phalanx_node::Cluster;
+use phalanx_proto::{
+    NodeId, NodeInfo, NodeStatus, internals::ValueInternals, types::built_in::BuiltIn,
+    util::small_map::SmallMap,
+};
+
 use super::Fleet;
 use super::own_record::BalancerRecord;
-use crate::lb::external::{BalancerCondition, Unused, UnusedCause};
+use crate::lb::drain::balancer_report::{BalancerCondition, Unused, UnusedCause};
 use crate::lb::{
     BackendState, BackendView, Hold, HoldCause, live_nodes::is_not_onlooker,
     steering::drain_hold_for_condition,
-};
-use crate::{
-    Cluster, NodeId, NodeInfo, NodeStatus, types::built_in::BuiltIn, util::small_map::SmallMap,
 };
 
 /// A member that has a record, or may have a balancer.
@@ -255,9 +258,7 @@ impl BalancerRecords {
 impl Fleet {
     /// For the agent's metrics: the nodes at which each backend gets no requests. A node that has
     /// balancers reports only on itself.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn unused_backends(&self, cluster: &Cluster) -> Vec<(NodeId, String, Unused)> {
+    pub(crate) fn unused_backends(&self, cluster: &Cluster) -> Vec<(NodeId, String, Unused)> {
         if !self.has_no_balancer() {
             return self
                 .unused_at_balancers()
@@ -277,9 +278,7 @@ impl Fleet {
     }
 
     /// For the agent's metrics: whether the node fails to save its records.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn cannot_save(&self) -> bool {
+    pub(crate) fn cannot_save(&self) -> bool {
         self.0
             .driver()
             .is_some_and(|driver| driver.save_error().is_some())

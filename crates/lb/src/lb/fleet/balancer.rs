@@ -3,8 +3,11 @@
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
 use super::{Inner, LoadQueries};
-use crate::lb::external::Carried;
-use crate::lb::{BalancerStatus, BalancerView, DrainAnswer, PoolMember};
+use crate::lb::drain::balancer_report::Carried;
+use crate::lb::{
+    drain::balancer_report::{BalancerStatus, BalancerView, DrainAnswer},
+    steering::PoolMember,
+};
 
 /// A handle for reporting an external balancer's load: see
 /// [`Fleet::balancer`](super::Fleet::balancer). Dropping it unregisters the balancer.
@@ -186,9 +189,10 @@ impl fmt::Debug for Balancer {
 mod tests {
     use std::assert_matches;
 
+    use phalanx_node::{Cluster, Config};
+
     use super::*;
-    use crate::lb::{BalancerCondition, Fleet};
-    use crate::{Cluster, Config};
+    use crate::lb::{Fleet, drain::balancer_report::BalancerCondition};
 
     #[tokio::test]
     async fn a_balancer_that_was_stopped_and_is_now_silent_may_have_any_backend() {

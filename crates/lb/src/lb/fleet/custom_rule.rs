@@ -6,10 +6,14 @@
 
 use std::sync::{Arc, Mutex, Weak, mpsc};
 
+use phalanx_node::{
+    driver::{Driver, core_clock},
+    util::sync::{AfterUnlock, lock},
+};
+use phalanx_proto::Error;
+
 use super::running::{CustomRuleRunner, RunningFleet};
 use crate::lb::table::{HostedState as _, TableHost};
-use crate::util::sync::{AfterUnlock, lock};
-use crate::{Error, driver::Driver, driver::core_clock};
 
 impl CustomRuleRunner {
     /// Makes the health table leave its verdicts to the runner, and starts the rule's thread.

@@ -6,16 +6,16 @@ use std::{future::poll_fn, pin::Pin, sync::Arc, task::Poll, time::Duration};
 
 use bytes::Bytes;
 use futures_core::Stream as _;
+use phalanx_node::{
+    Cluster, Subscription,
+    driver::{Driver, HandlerFuture, LastOrders},
+    internals::ClusterInternals,
+};
+use phalanx_proto::{Error, NodeId, NodeStatus, types::known_node::KnownNode, wire::decoder};
 use tokio::{sync::Notify, time::sleep};
 
 use super::Fleet;
-use crate::lb::{Change, DrainView, table::changes::follow as spawn_change_callback};
-use crate::{
-    Cluster, Error, NodeId, NodeStatus, Subscription,
-    driver::{Driver, HandlerFuture, LastOrders},
-    types::known_node::KnownNode,
-    wire::decoder,
-};
+use crate::lb::{Change, drain::DrainView, table::changes::follow as spawn_change_callback};
 
 /// The delay before a failed write is repeated.
 const RETRY_DELAY: Duration = Duration::from_secs(2);

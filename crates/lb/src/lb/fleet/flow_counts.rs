@@ -12,7 +12,10 @@ use std::{
 use tokio::time::sleep;
 
 use super::{BackendState, BackendView, Fleet, balancer::Balancer, host_names::Names};
-use crate::lb::{BalancerView, Carried, conntrack::Conntrack};
+use crate::lb::{
+    conntrack::Conntrack,
+    drain::balancer_report::{BalancerView, Carried},
+};
 
 /// The delay that counting adds to a drain. Each count reads all backends.
 const COUNT_INTERVAL: Duration = Duration::from_millis(250);
@@ -22,7 +25,7 @@ impl Fleet {
     /// it. The node lists that as a balancer named `flows`.
     ///
     /// Call this before the node starts, and keep each [`Picked`](crate::lb::pool::Picked) until
-    /// its flow is inserted. Drop the future before [`Cluster::stop`](crate::Cluster::stop).
+    /// its flow is inserted. Drop the future before [`Cluster::stop`](phalanx_node::Cluster::stop).
     /// Otherwise the other nodes must assume that this one still forwards packets, and their drains
     /// wait a minute for it.
     ///

@@ -7,9 +7,9 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use hashbrown::HashTable;
+use phalanx_node::map::sharded::Sharded;
 
 use super::BackendState;
-use crate::map::sharded::Sharded;
 
 type GateShard = ArcSwap<HashTable<(Arc<str>, BackendState)>>;
 

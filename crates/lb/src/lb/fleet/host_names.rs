@@ -10,12 +10,11 @@ use std::{
     time::Duration,
 };
 
+use phalanx_node::util::{clock, parse::is_mistyped_ip, sync::lock, task::boxed};
 use tokio::{sync::watch, time::Instant};
 
 use super::{Fleet, Inner};
-use crate::lb::{BackendView, HealthStatus};
-use crate::util::task::boxed;
-use crate::util::{clock, parse::is_mistyped_ip, sync::lock};
+use crate::lb::{BackendView, health::HealthStatus};
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 /// A name that nobody has looked up during this time is forgotten. The longest interval of checks
@@ -312,9 +311,10 @@ fn healthy_addresses(view: &BackendView) -> BTreeSet<SocketAddr> {
 mod tests {
     use std::assert_matches;
 
+    use phalanx_node::{Cluster, Config};
+
     use super::*;
-    use crate::lb::{FleetRules, Health};
-    use crate::{Cluster, Config};
+    use crate::lb::{FleetRules, health::Health};
 
     fn fleet_with_networks(networks: &[&str]) -> (Fleet, Names) {
         let cluster = Cluster::new(Config::default()).unwrap();

@@ -10,14 +10,20 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use phalanx_proto::{
+    Error,
+    types::state::{Options, Value},
+};
+
 use super::{Fleet, Inner, state::FleetState};
 use crate::lb::drain::APPLICATION_NAME;
 use crate::lb::network;
 use crate::lb::steering::{BackendCounts, BalancerPools, ExcludedBackend, Steering, SteeringInput};
 use crate::lb::{
-    Backend, BalancerCondition, BalancerStatus, BalancerView, Evidence, PoolMargin, PoolMember,
+    Backend, PoolMargin,
+    drain::balancer_report::{BalancerCondition, BalancerStatus, BalancerView},
+    steering::{Evidence, PoolMember},
 };
-use crate::{Error, Options, Value};
 
 /// The lifetime of a waiver: a record that lets a backend be removed even below the floor. A node
 /// that is partitioned for longer misses the waiver, and keeps a pool's last backend until that
@@ -84,9 +90,7 @@ impl Fleet {
 
     /// The margins after some backends are excluded and others are removed, each from one pool or
     /// from all.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn margins_of(
+    pub(crate) fn margins_of(
         &self,
         excluded: &[(String, Option<String>)],
         removed: &[(String, Option<String>)],
@@ -96,9 +100,7 @@ impl Fleet {
     }
 
     /// For each of the agent's pools with `prefer-zone`, whether its requests stay in the zone.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn zone_preferences(&self) -> BTreeMap<String, bool> {
+    pub(crate) fn zone_preferences(&self) -> BTreeMap<String, bool> {
         self.0.with_steering(|steering| {
             let pools = steering.rules.prefer_zone.iter();
             pools
@@ -186,9 +188,7 @@ impl Fleet {
     }
 
     /// The number of backends in each pool, and how many of them take requests at this node.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn pool_sizes(&self) -> BTreeMap<String, (usize, usize)> {
+    pub(crate) fn pool_sizes(&self) -> BTreeMap<String, (usize, usize)> {
         self.0.with_steering(|steering| {
             steering
                 .pool_sizes()
@@ -323,9 +323,7 @@ impl Fleet {
 
     /// Applies the floor for health to a pool whose servers a balancer names itself. Returns for
     /// each server whether it is excluded as unhealthy.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn excluded_by_health(&self, pool: &str, servers: &[Evidence]) -> Vec<bool> {
+    pub(crate) fn excluded_by_health(&self, pool: &str, servers: &[Evidence]) -> Vec<bool> {
         self.0
             .with_steering(|steering| steering.excluded_by_health(pool, servers))
     }

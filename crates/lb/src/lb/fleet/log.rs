@@ -1,9 +1,11 @@
 //! Logs at `debug` when a backend's exclusion or hold begins or ends at this node. A *hold* is an
 //! order, a verdict or an address that this node does not apply.
 
+use phalanx_node::util::{debug_log, sync::AfterUnlock};
+use phalanx_proto::NodeId;
+
 use super::{state::FleetState, view::FleetRow};
 use crate::lb::{BackendState, BackendView};
-use crate::{NodeId, util::debug_log, util::sync::AfterUnlock};
 
 /// Logs the change of a backend's row (its data in the fleet's state), once the fleet is unlocked.
 pub(super) fn queue_row_change(

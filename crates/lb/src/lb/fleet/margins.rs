@@ -14,15 +14,18 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use phalanx_node::Cluster;
+use phalanx_proto::{DirectFault, Error, NodeId, NodeStatus, util::small_map::SmallMap};
+
 use super::Fleet;
 use super::all_records::{BalancerRecords, MemberRecord};
 use super::own_record::BalancerRecord;
 use super::peer_queries::{FLOOR_CHANNEL, SERVERS_CHANNEL};
 use crate::lb::steering::{BackendCounts, ExcludedBackend, StateInPool, pools_of};
 use crate::lb::{
-    BackendState, FloorRules, HealthStatus, PoolMargin, PoolServer, backends::EntryWrite,
+    BackendState, FloorRules, PoolMargin, backends::EntryWrite, drain::balancer_report::PoolServer,
+    health::HealthStatus,
 };
-use crate::{Cluster, DirectFault, Error, NodeId, NodeStatus, util::small_map::SmallMap};
 
 /// The timeout for a live node's answer, in addition to the round trips. A loaded machine must not
 /// cause a refusal.

@@ -8,12 +8,15 @@
 use std::sync::{Arc, Mutex, Weak};
 use std::{io, path::Path, path::PathBuf, time::Duration};
 
+use phalanx_node::{
+    driver::Threads,
+    util::{files, sync::lock},
+};
+use phalanx_proto::{Error, internals::ErrorInternals, types::error::OneLine};
 use tokio::{sync::watch, time::timeout};
 
 use super::running::RunningFleet;
 use crate::lb::{steering::SavedSteering, table::TableHost};
-use crate::util::{files, sync::lock};
-use crate::{Error, driver::Threads, types::error::OneLine};
 
 /// The delay before a failed write is repeated.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
@@ -89,6 +92,7 @@ async fn save_each_revision(
             && !has_failed
         {
             tracing::warn!(
+                target: "phalanx::lb::fleet::memory_file",
                 error = %OneLine(error),
                 advice = "let the node write to that directory, or a restart thaws it",
                 "the obeyed and held orders cannot be saved"

@@ -35,10 +35,6 @@ mod custom_rule;
 mod drain_persistence;
 mod flow_counts;
 mod gate;
-#[cfg_attr(
-    not(feature = "agent"),
-    allow(unreachable_pub, reason = "only the agent is outside the crate")
-)]
 mod host_names;
 mod local_policy;
 mod log;
@@ -59,7 +55,7 @@ mod replaced_process;
 mod reporting;
 mod requests;
 mod running;
-pub(crate) mod state;
+pub mod state;
 #[cfg(test)]
 mod tests;
 mod unused;
@@ -71,10 +67,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::{fmt, path::PathBuf, time::Duration};
 
-#[cfg_attr(
-    not(feature = "agent"),
-    allow(unreachable_pub, reason = "only the agent is outside the crate")
-)]
+use phalanx_node::{
+    Cluster, Subscription,
+    driver::{ANY_RECORD, Driver, Threads, Transition, TransitionListener},
+    internals::ClusterInternals,
+    map::feed::FeedThread,
+    util::sync::lock,
+};
+use phalanx_proto::Error;
+
 pub use self::host_names::Names;
 use self::running::{RequestPath, RunningFleet};
 #[cfg(all(feature = "control", unix))]
@@ -102,12 +103,12 @@ use super::live_nodes::{ABSENCE_TIMEOUT, MonoTime, is_not_onlooker};
 use super::steering::{Steering, SteeringRules};
 use super::table::{AttachedTable, Attachment, Feed, TableHost, TableSubscribers};
 use super::{
-    Backends, BalancerView, Change, ChangeStream, CircuitBreakers, CircuitRule, DrainRules, Drains,
-    FloorRules, HealthRule, HealthRules, HealthTable, IpNetwork, backends, circuit, drain, health,
+    Backends, Change, ChangeStream, FloorRules, IpNetwork, backends,
+    circuit::{self, CircuitBreakers, CircuitRule},
+    drain::{self, DrainRules, Drains, balancer_report::BalancerView},
+    health::{self, HealthRule, HealthRules, HealthTable},
     validate,
 };
-use crate::driver::{ANY_RECORD, Driver, Threads, Transition, TransitionListener};
-use crate::{Cluster, Error, Subscription, map::feed::FeedThread, util::sync::lock};
 
 /// Settings of a [`Fleet`]. Use the same `health`, `circuits` and `drains` on all nodes; the others
 /// are local.
@@ -155,17 +156,22 @@ pub struct FleetRules {
     /// Default: `None`.
     pub memory_file: Option<PathBuf>,
     /// The node is `phalanx agent`. It reads the views only for its balancers, has exactly the
-    /// floors of its settings, and does not route by saved state. Not stable API.
-    #[doc(hidden)]
-    pub is_agent: bool,
-    /// The agent has no balancer. It holds back no order, and shows what the balancers report. Not
-    /// stable API.
-    #[doc(hidden)]
-    pub has_no_balancer: bool,
+    /// floors of its settings, and does not route by saved state.
+    pub(crate) is_agent: bool,
+    /// The agent has no balancer. It holds back no order, and shows what the balancers report.
+    pub(crate) has_no_balancer: bool,
     /// The agent's pools with `prefer-zone`. An application calls
     /// [`Pool::prefer_zone`](super::pool::Pool::prefer_zone).
-    #[doc(hidden)]
-    pub prefer_zone: BTreeSet<String>,
+    pub(crate) prefer_zone: BTreeSet<String>,
+}
+
+impl FleetRules {
+    /// Makes these the rules of an agent, whose pools in `prefer_zone` keep requests in their zone.
+    pub(crate) fn set_agent(&mut self, has_balancer: bool, prefer_zone: BTreeSet<String>) {
+        self.is_agent = true;
+        self.has_no_balancer = !has_balancer;
+        self.prefer_zone = prefer_zone;
+    }
 }
 
 impl Default for FleetRules {
@@ -408,7 +414,7 @@ impl Fleet {
     }
 }
 
-/// Reads for an operator's commands, which send no requests and so hold up no drain.
+// Reads for an operator's commands, which send no requests and so hold up no drain.
 impl Fleet {
     pub(crate) fn peek(&self, name: impl AsRef<str>) -> BackendView {
         let name = name.as_ref();

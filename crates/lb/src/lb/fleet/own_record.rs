@@ -18,15 +18,21 @@ use std::{
     time::Duration,
 };
 
+use phalanx_node::{Cluster, internals::ClusterInternals, util::clock};
+use phalanx_proto::{
+    NodeInfo,
+    internals::ValueInternals,
+    types::{
+        built_in::BuiltIn,
+        state::{SyncableState, Value, WriteOptions},
+    },
+};
 use serde::{Deserialize, Serialize};
 
 use super::{BackendState, Fleet};
-use crate::lb::external::{BalancerStatus, Unused, UnusedCause};
+use crate::lb::drain::balancer_report::{BalancerStatus, Unused, UnusedCause};
 use crate::lb::steering::{BackendCounts, StateInPool, Steering};
 use crate::lb::{HoldCause, MinReady, backends::POOLS_MAX, live_nodes::is_not_onlooker};
-use crate::{
-    Cluster, NodeInfo, SyncableState, Value, WriteOptions, types::built_in::BuiltIn, util::clock,
-};
 
 /// The bounds of the time after which an unchanged record is written again.
 const REFRESH_INTERVAL_MIN: Duration = Duration::from_secs(5);
@@ -156,8 +162,7 @@ impl Fleet {
 
     /// Writes this node's record, unless it is up to date. An onlooker with nothing to report
     /// removes its record instead. A failed write is repeated with the next call.
-    #[doc(hidden)]
-    pub fn share_record(&self, cluster: &Cluster) {
+    pub(crate) fn share_record(&self, cluster: &Cluster) {
         let state_type = BuiltIn::Balancers.state_type();
         let mut record = self.compute_record(cluster);
         let stored = cluster.get(&state_type, RECORD_KEY);

@@ -9,19 +9,25 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use phalanx_node::{
+    Cluster,
+    driver::{Driver, HandlerFuture, Threads},
+    internals::ClusterInternals,
+    util::sync::lock,
+};
+use phalanx_proto::{
+    DirectFault, Error, NodeId, NodeStatus, Status,
+    wire::{decoder, limits::DIRECT_LEN_MAX},
+};
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::task::JoinSet;
 
 use super::{Fleet, Inner, recount::COUNT_TIMEOUT};
 use crate::lb::{
-    BalancerView, PoolMargin, PoolServer, external::UnusedCause, live_nodes::is_not_onlooker,
+    PoolMargin,
+    drain::balancer_report::{BalancerView, PoolServer, UnusedCause},
+    live_nodes::is_not_onlooker,
     steering::ExcludedBackend,
-};
-use crate::{
-    Cluster, DirectFault, Error, NodeId, NodeStatus, Status,
-    driver::{Driver, HandlerFuture, Threads},
-    util::sync::lock,
-    wire::{decoder, limits::DIRECT_LEN_MAX},
 };
 
 const LOAD_CHANNEL: &str = "phalanx.backends";
@@ -32,7 +38,7 @@ pub(super) const SERVERS_CHANNEL: &str = "phalanx.servers";
 const SERVERS_MAX: usize = 2_000;
 
 /// Encodes the reports as one message, without their details if it is too long. A
-/// [`Value`](crate::state::Value) would hold only a few thousand backends.
+/// [`Value`](phalanx_proto::types::state::Value) would hold only a few thousand backends.
 fn encode_load(
     mut balancers: BTreeMap<String, BalancerView>,
 ) -> Result<Vec<u8>, rmp_serde::encode::Error> {

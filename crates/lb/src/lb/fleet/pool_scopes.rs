@@ -4,14 +4,15 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use phalanx_node::util::sync::AfterUnlock;
+
 use super::state::{ChangedRow, FleetState};
 use super::view::FleetRow;
+use crate::lb::drain::{ScopeLoad, balancer_report::PoolServer};
 use crate::lb::pool::backend_set::{BackendSet, BackendSets};
 use crate::lb::pool::pick_status::PickStatus;
 use crate::lb::pool::scope_orders::{ScopeOrder, ScopeOrders};
 use crate::lb::steering::{BalancerPools, PoolMember, ScopeDecisions, ScopeExclusion};
-use crate::lb::{PoolServer, drain::ScopeLoad};
-use crate::util::sync::AfterUnlock;
 
 /// The name under which the steering knows the backends that are out by an order on a scope.
 pub(super) const BALANCER_NAME: &str = "the program's pools";

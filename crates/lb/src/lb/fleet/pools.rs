@@ -9,14 +9,16 @@
 use std::sync::{Arc, Weak};
 use std::{net::SocketAddr, time::Duration};
 
+use phalanx_node::{
+    driver::SubscriberStream,
+    util::{sync::lock, task::boxed},
+};
 use tokio::{runtime::Handle, task::AbortHandle, time::sleep};
 
 use super::{Fleet, Inner, Names};
 use crate::lb::pool::backend_set::{BackendSet, BackendSetParams};
 use crate::lb::pool::slot::{EndReporter, RequestEnd};
-use crate::lb::{Backend, Change, Health, drain::TargetCounter, steering::SteeringInput};
-use crate::util::task::boxed;
-use crate::{driver::SubscriberStream, util::sync::lock};
+use crate::lb::{Backend, Change, drain::TargetCounter, health::Health, steering::SteeringInput};
 
 /// The interval at which the backends' addresses are chosen again. A lookup is repeated far less
 /// often, but a check may have found that another address of the name works.

@@ -4,10 +4,11 @@
 //! The *steering* decides, from all tables and the floors, which backends take requests at this
 //! node. The *host* holds the lock around the tables.
 
+use phalanx_node::driver::{Driver, Fallback};
+use phalanx_proto::{ClusterView, Status};
+
 use super::Fleet;
-use crate::driver::{Driver, Fallback};
 use crate::lb::steering::Steering;
-use crate::{ClusterView, Status};
 
 impl Fleet {
     /// Whether this node knows enough of the backends and their drains to send requests. A starting
@@ -15,9 +16,10 @@ impl Fleet {
     ///
     /// The node must be running, and must have received the cluster's complete state. A frozen node
     /// must have had that state when it was frozen. If no peer answers for 2 s,
-    /// [saved](crate::Config::persist_state) or [inherited](crate::Cluster::take_over) state is
-    /// enough. Unlike [`is_current`](Self::is_current), this stays true while the node is isolated.
-    /// With `enabled = false` it is always true.
+    /// [saved](phalanx_node::Config::persist_state) or
+    /// [inherited](phalanx_node::Cluster::take_over) state is enough. Unlike
+    /// [`is_current`](Self::is_current), this stays true while the node is isolated. With
+    /// `enabled = false` it is always true.
     #[must_use]
     pub fn is_synced(&self) -> bool {
         let Some(driver) = self.0.driver() else {

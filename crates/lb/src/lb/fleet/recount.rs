@@ -2,9 +2,8 @@
 
 use std::{sync::Mutex, time::Duration};
 
+use phalanx_node::util::sync::lock;
 use tokio::sync::{mpsc, oneshot};
-
-use crate::util::sync::lock;
 
 /// The time that a query waits for the counts before it gets the last reports. Agents wait a second
 /// for the answer.

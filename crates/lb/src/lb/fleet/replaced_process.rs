@@ -22,13 +22,12 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak, mpsc};
 use std::{fs, net::Shutdown, time::Duration};
 
+use phalanx_node::util::{clock, files, sync::lock};
+use phalanx_proto::{types::error::OneLine, wire::decoder};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::{BackendState, Inner};
 use crate::lb::{drain::PredecessorLoad, steering::Steering};
-use crate::types::error::OneLine;
-use crate::util::{clock, files, sync::lock};
-use crate::wire::decoder;
 
 const FORMAT_VERSION: u32 = 1;
 /// A replaced process's socket name is the upgrade socket's name, this string, and six digits.
@@ -317,7 +316,7 @@ impl Inner {
         // An application that does not count its requests calls `stop` once they have ended.
         let has_stopped = self
             .driver()
-            .is_none_or(|driver| driver.status() == crate::Status::Stopped);
+            .is_none_or(|driver| driver.status() == phalanx_proto::Status::Stopped);
 
         let scope_loads = self.with_state(|state| state.drains.local_inputs.scope_loads.clone());
         let mut open = PredecessorLoad::new();
@@ -360,6 +359,7 @@ fn keep_answering(fleet: &Weak<Inner>, listener: &UnixListener, stop_signal: &mp
         };
         if let Err(error) = result {
             tracing::debug!(
+                target: "phalanx::lb::fleet::replaced_process",
                 error = %OneLine(&error),
                 "cannot tell the new process the open requests"
             );
@@ -389,6 +389,7 @@ fn receive<T: DeserializeOwned>(stream: &UnixStream) -> io::Result<T> {
 
 fn warn_of_uncounted_requests(error: &io::Error) {
     tracing::warn!(
+        target: "phalanx::lb::fleet::replaced_process",
         error = %OneLine(error),
         advice = "give no drain until the old process has exited; the upgrade socket needs a writable folder, and a path \
                   with room for 11 more bytes",

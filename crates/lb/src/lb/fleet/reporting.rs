@@ -3,10 +3,12 @@
 
 use std::sync::{Arc, Mutex};
 
+use phalanx_node::{Cluster, internals::ClusterInternals, util::sync::lock};
+use phalanx_proto::NodeId;
+
 use super::Fleet;
 use crate::lb::gauges::{self, FleetGauge, RecordedSeries};
 use crate::lb::limits::rules;
-use crate::{Cluster, NodeId, util::sync::lock};
 
 impl Fleet {
     pub(super) fn register_gauges(&self, cluster: &Cluster) {

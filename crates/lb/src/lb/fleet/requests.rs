@@ -5,7 +5,7 @@ use std::fmt;
 use std::sync::{Arc, Weak, atomic::Ordering::SeqCst};
 
 use super::{BackendState, Fleet, Inner};
-use crate::lb::CircuitState;
+use crate::lb::circuit::CircuitState;
 use crate::lb::drain::TargetCounter;
 
 impl Fleet {

@@ -7,6 +7,10 @@
 
 use std::sync::Arc;
 
+use phalanx_node::{
+    driver::Driver,
+    util::{clock, sync::AfterUnlock},
+};
 use tokio::sync::{Notify, watch};
 
 use super::pool_scopes::{self, PoolScopes};
@@ -17,12 +21,13 @@ use crate::lb::table::{
     Changes, FeedInput, HasTable, HostedState, TableSubscribers, table_subscribers,
 };
 use crate::lb::{
-    Backend, Change, CircuitView, DrainView, HealthView, circuit::CircuitViewRule,
-    health::HealthLogic,
+    Backend, Change,
+    circuit::{CircuitView, CircuitViewRule},
+    drain::DrainView,
+    health::{HealthLogic, HealthView},
 };
 use crate::lb::{list::SharedList, live_nodes::MonoTime, observations::Observations};
 use crate::lb::{pool::backend_set::BackendSets, registers::TableWrite};
-use crate::{driver::Driver, util::clock, util::sync::AfterUnlock};
 
 /// The part of a fleet that requests use without its lock.
 #[derive(Default)]

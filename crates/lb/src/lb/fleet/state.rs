@@ -17,27 +17,33 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::{sync::Arc, time::SystemTime};
 
+use phalanx_proto::{
+    NodeId,
+    types::state::{StateChange, StateType},
+};
+
 use super::view::FleetRow;
 use crate::lb::drain::{ApplicationLoad, DrainLogic};
 use crate::lb::health::{HealthLogic, is_service_target};
 use crate::lb::steering::{StateInPool, Steering, SteeringInput};
 use crate::lb::table::{Changes, FeedInput, TableLogic as _};
 use crate::lb::{
-    Backend, BalancerView, CircuitRule, CircuitView, DrainView, HealthView,
-    circuit::CircuitViewRule,
+    Backend,
+    circuit::{CircuitRule, CircuitView, CircuitViewRule},
+    drain::{DrainView, balancer_report::BalancerView},
+    health::HealthView,
 };
 use crate::lb::{
     list::SharedList, live_nodes::MonoTime, observations::Observations, registers::TableWrite,
 };
-use crate::{NodeId, StateChange, StateType};
 
-pub(crate) struct FleetState {
+pub struct FleetState {
     pub(super) local_node: NodeId,
-    pub(crate) health: HealthLogic,
-    pub(crate) circuits: Observations<CircuitViewRule>,
-    pub(crate) drains: DrainLogic,
+    pub health: HealthLogic,
+    pub circuits: Observations<CircuitViewRule>,
+    pub drains: DrainLogic,
     pub(crate) list: SharedList<Backend>,
-    pub(crate) steering: Steering,
+    pub steering: Steering,
     /// The result of the last step. A backend of which nothing is known has no row.
     rows: BTreeMap<Arc<str>, Arc<FleetRow>>,
     /// The last seen value of the health table's `fails_open`: the checks are ignored, because too
@@ -58,10 +64,10 @@ pub(super) struct FleetSnapshot {
 
 /// The changes of one step.
 #[derive(Default)]
-pub(crate) struct FleetEffects {
-    pub(crate) health: Changes<HealthView>,
-    pub(crate) circuits: Changes<CircuitView>,
-    pub(crate) drains: Changes<DrainView>,
+pub struct FleetEffects {
+    pub health: Changes<HealthView>,
+    pub circuits: Changes<CircuitView>,
+    pub drains: Changes<DrainView>,
     pub(crate) list: Changes<Backend>,
     /// The backends that have changed, each with its row before the step.
     pub(super) backends: BTreeMap<Arc<str>, Arc<FleetRow>>,
@@ -100,7 +106,7 @@ impl FleetEffects {
 }
 
 impl FleetState {
-    pub(crate) fn new(
+    pub fn new(
         local_node: NodeId,
         health: HealthLogic,
         circuits: CircuitRule,
@@ -121,12 +127,7 @@ impl FleetState {
         }
     }
 
-    pub(crate) fn handle(
-        &mut self,
-        input: &FeedInput<'_>,
-        now: MonoTime,
-        effects: &mut FleetEffects,
-    ) {
+    pub fn handle(&mut self, input: &FeedInput<'_>, now: MonoTime, effects: &mut FleetEffects) {
         if input.is_for(HealthLogic::TYPES) {
             self.health.handle(input, now, &mut effects.health);
         }
@@ -185,7 +186,7 @@ impl FleetState {
     /// Passes the tables' changes to the steering, and updates the rows of the affected backends.
     /// The health table learns which of them this node checks, and the drains learn which orders it
     /// does not apply.
-    pub(crate) fn update_decisions(
+    pub fn update_decisions(
         &mut self,
         now: MonoTime,
         wall_now: SystemTime,
@@ -241,7 +242,7 @@ impl FleetState {
     }
 
     /// Reports on the drains from the open requests, and copies their new views into the rows.
-    pub(crate) fn report_drain_progress(
+    pub fn report_drain_progress(
         &mut self,
         application_load: &ApplicationLoad,
         now: MonoTime,
@@ -259,7 +260,7 @@ impl FleetState {
         }
     }
 
-    pub(crate) fn row(&self, name: &str) -> Arc<FleetRow> {
+    pub fn row(&self, name: &str) -> Arc<FleetRow> {
         self.rows.get(name).cloned().unwrap_or_default()
     }
 
@@ -326,7 +327,7 @@ impl FleetState {
         old_rows.entry(name).or_insert(old);
     }
 
-    pub(crate) fn next_timeout(&self) -> Option<MonoTime> {
+    pub fn next_timeout(&self) -> Option<MonoTime> {
         let table_timeouts = [
             self.health.next_timeout(),
             self.circuits.next_timeout(),
@@ -339,7 +340,7 @@ impl FleetState {
             .min()
     }
 
-    pub(crate) fn tables_with_writes(&self) -> usize {
+    pub fn tables_with_writes(&self) -> usize {
         let has_writes = [
             self.drains.has_writes(),
             self.circuits.has_writes(),
@@ -352,7 +353,7 @@ impl FleetState {
             .count()
     }
 
-    pub(crate) fn take_writes(&mut self, now: MonoTime) -> Vec<TableWrite> {
+    pub fn take_writes(&mut self, now: MonoTime) -> Vec<TableWrite> {
         let mut writes = self.drains.take_writes(now);
         writes.extend(self.circuits.take_writes(now));
         writes.extend(self.list.take_writes(now));

@@ -6,16 +6,26 @@
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering::SeqCst;
 
+use phalanx_node::{Config, util::sync::AfterUnlock};
+use phalanx_proto::{
+    NodeId,
+    internals::ValueInternals,
+    proto::testing::cases,
+    types::{
+        drain_key::{order_key, order_name},
+        state::{StateChange, StateType, SyncableState, Value},
+    },
+};
 use proptest::prelude::*;
 
 use super::{state::FleetEffects, *};
 use crate::lb::drain::{DrainLogic, TargetCounter};
 use crate::lb::live_nodes::{LiveNode, LiveNodes, Liveness, SyncPhase};
 use crate::lb::table::FeedInput;
-use crate::lb::{Backend, Drain, DrainState, Health, HealthStatus, MinReady};
-use crate::types::drain_key::{order_key, order_name};
-use crate::{
-    Config, NodeId, StateChange, StateType, SyncableState, Value, util::sync::AfterUnlock,
+use crate::lb::{
+    Backend, MinReady,
+    drain::{Drain, DrainState},
+    health::{Health, HealthStatus},
 };
 
 const NODES: usize = 3;
@@ -360,7 +370,7 @@ impl ModelFleet {
 }
 
 fn cases() -> ProptestConfig {
-    crate::dev::cases::proptest(512)
+    ProptestConfig::with_cases(cases::count(512))
 }
 
 #[test]

@@ -8,7 +8,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use super::{BackendState, Fleet, Inner, state::FleetState};
-use crate::lb::external::{BalancerView, Carried, Unused, UnusedCause};
+use crate::lb::drain::balancer_report::{BalancerView, Carried, Unused, UnusedCause};
 use crate::lb::live_nodes::MonoTime;
 use crate::lb::steering::{StateInPool, SteeringInput};
 

@@ -10,7 +10,10 @@ use std::{fmt, sync::Arc, time::SystemTime};
 use serde::{Deserialize, Serialize};
 
 use crate::lb::{
-    Backend, CircuitState, CircuitView, DrainState, DrainView, HealthStatus, HealthView, Hold,
+    Backend, Hold,
+    circuit::{CircuitState, CircuitView},
+    drain::{DrainState, DrainView},
+    health::{HealthStatus, HealthView},
 };
 use crate::lb::{
     health::HealthEvaluator, pool::pick_status::PickStatus, steering::SteeringDecision,
@@ -90,8 +93,8 @@ pub struct BackendView {
 
 /// The tables' views of a backend and the decision on it, all as of the end of one step.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct FleetRow {
-    pub(crate) decision: SteeringDecision,
+pub struct FleetRow {
+    pub decision: SteeringDecision,
     /// This process applies a drain. After a hand-over, the new process decides that instead of the
     /// steering.
     pub(super) applies_drain: bool,

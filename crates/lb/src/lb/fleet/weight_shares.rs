@@ -2,11 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use super::Fleet;
-use crate::lb::{Backend, BalancerView, PoolServer, external::UnusedCause};
-use crate::{
+use phalanx_proto::{
     NodeId,
     util::{display, small_map::SmallMap},
+};
+
+use super::Fleet;
+use crate::lb::{
+    Backend,
+    drain::balancer_report::{BalancerView, PoolServer, UnusedCause},
 };
 
 /// The weight of a server for which neither the shared list nor its balancer gives one.

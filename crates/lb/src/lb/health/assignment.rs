@@ -4,6 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::{sync::Arc, time::Duration};
 
+use phalanx_proto::{NodeId, types::state::StateType};
+
 use super::verdict::{HealthEvaluator, is_up_to_date};
 use super::{Health, HealthRule, HealthRules, HealthStatus, HealthView};
 use crate::lb::live_nodes::{
@@ -13,7 +15,6 @@ use crate::lb::observations::Observations;
 use crate::lb::registers::{Register, TableWrite};
 use crate::lb::table::{Changes, FeedInput, TableLogic};
 use crate::lb::views::Views;
-use crate::{NodeId, StateType};
 
 /// How long a node waits for reports on a target from nodes of higher rank, before it concludes
 /// that they do not have it. The lower its own rank, the longer it waits, up to twice as long:
@@ -70,7 +71,7 @@ struct StoppedPeriod {
     checked_targets: BTreeSet<Arc<str>>,
 }
 
-pub(crate) struct HealthLogic {
+pub struct HealthLogic {
     pub(in crate::lb) observations: Observations<HealthEvaluator>,
     checks: BTreeMap<Arc<str>, AssignedCheck>,
     reassign_queue: BTreeSet<(MonoTime, Arc<str>)>,
@@ -89,7 +90,7 @@ pub(crate) struct HealthLogic {
 }
 
 impl HealthLogic {
-    pub(crate) fn new(rules: HealthRules, local_node: NodeId, sink: AssignmentSink) -> Self {
+    pub fn new(rules: HealthRules, local_node: NodeId, sink: AssignmentSink) -> Self {
         Self {
             observations: Observations::new(HealthEvaluator::new(rules), local_node),
             checks: BTreeMap::new(),
@@ -136,7 +137,7 @@ impl HealthLogic {
         live.alive_where(move |other| rules.share_checks(zone, other))
     }
 
-    pub(crate) fn reported(&self, target: &str) -> Option<&Health> {
+    pub fn reported(&self, target: &str) -> Option<&Health> {
         let report = self.current_report(target, &self.observations.live.local_node)?;
         Some(&report.value)
     }
@@ -157,8 +158,8 @@ impl HealthLogic {
             .flatten()
     }
 
-    #[cfg(any(test, feature = "sim"))]
-    pub(crate) fn status(&self, target: &str) -> HealthView {
+    #[cfg(any(test, feature = "test-hooks"))]
+    pub fn status(&self, target: &str) -> HealthView {
         let view = self.observations.view(target);
         self.observations.rules.visible_view(view.as_deref())
     }
@@ -181,7 +182,7 @@ impl HealthLogic {
     }
 
     /// Records a check's result. A change of status needs `required_checks` consecutive results.
-    pub(crate) fn report(
+    pub fn report(
         &mut self,
         target: &str,
         health: Health,
@@ -311,7 +312,7 @@ impl HealthLogic {
 
     /// Withdraws this node's report on a target that the application does not have any more.
     /// Returns whether there was one.
-    pub(crate) fn withdraw(&mut self, target: &str, changes: &mut Changes<HealthView>) -> bool {
+    pub fn withdraw(&mut self, target: &str, changes: &mut Changes<HealthView>) -> bool {
         self.pending_statuses.remove(target);
         self.remove_check(target);
         self.observations.withdraw(target, changes)
@@ -329,7 +330,7 @@ impl HealthLogic {
     }
 
     /// Records the application's query, and returns whether this node should check the target now.
-    pub(crate) fn should_check(
+    pub fn should_check(
         &mut self,
         target: &str,
         now: MonoTime,

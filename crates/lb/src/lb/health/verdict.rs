@@ -3,6 +3,9 @@
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 
+use phalanx_node::util::sync::{AfterUnlock, call_user_code};
+use phalanx_proto::{NodeId, types::state::StateType};
+
 use super::{
     CustomRule, Health, HealthRule, HealthRules, HealthStatus, HealthView, Opinion,
     has_unhealthy_verdict,
@@ -10,20 +13,18 @@ use super::{
 use crate::lb::live_nodes::{LiveNode, LiveNodes};
 use crate::lb::observations::ViewRule;
 use crate::lb::registers::{NodeReports, Register};
-use crate::util::sync::{AfterUnlock, call_user_code};
-use crate::{NodeId, StateType};
 
 /// The health rules, with the counts needed for failing open: if too many targets are unhealthy,
 /// all are reported as healthy.
 #[derive(Default)]
-pub(crate) struct HealthEvaluator {
+pub struct HealthEvaluator {
     pub(super) rules: HealthRules,
     pub(super) targets: AtomicUsize,
     unhealthy: AtomicUsize,
 }
 
 impl HealthEvaluator {
-    pub(crate) fn new(rules: HealthRules) -> Self {
+    pub fn new(rules: HealthRules) -> Self {
         Self {
             rules,
             ..Self::default()

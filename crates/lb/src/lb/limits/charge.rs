@@ -2,13 +2,14 @@
 
 use std::{borrow::Cow, time::Duration};
 
+use phalanx_node::{Cluster, internals::ClusterInternals};
+use phalanx_proto::{Error, NodeId, internals::ErrorInternals};
 use siphasher::sip128::SipHasher13;
 
 use super::keeper::message::{BucketName, CHANNEL, KeeperMessage, TokenReply};
 use super::keeper::placement::Ranking;
 use super::params::{BucketParams, floor_tokens};
 use super::{escrow::message::KEY_LEN_MAX, rate::Rate, registry::ClaimRegistry};
-use crate::{Cluster, Error, NodeId};
 
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -86,9 +87,9 @@ pub(super) async fn inspect(
     let keeper = Ranking::new(&registry.candidates().live)
         .keeper(name.slot())
         .map(|candidate| candidate.node.clone());
-    let keeper = keeper.ok_or(Error::NoKeeper {
-        reason: "no running node serves rate limits; start one",
-    })?;
+    let keeper = keeper.ok_or(Error::no_keeper(
+        "no running node serves rate limits; start one",
+    ))?;
 
     let message = KeeperMessage::Inspect { name, resets }.encode().into();
     let answer = driver
@@ -97,9 +98,9 @@ pub(super) async fn inspect(
 
     let replies = TokenReply::decode_all(&answer).unwrap_or_default();
     let used = replies.first().map(TokenReply::used);
-    let used = used.ok_or(Error::NoKeeper {
-        reason: "its answer is malformed; see that node's log",
-    })?;
+    let used = used.ok_or(Error::no_keeper(
+        "its answer is malformed; see that node's log",
+    ))?;
 
     let params = BucketParams::new(charge.rate.0);
     // `floor_tokens` turns negative amounts into 0, so at most one of these two is above 0.

@@ -7,13 +7,13 @@
 
 use std::{cell::Cell, sync::OnceLock};
 
+use phalanx_node::util::clock::monotonic;
 use tokio::{
     runtime::{Handle, RuntimeFlavor},
     time::Instant,
 };
 
 use crate::lb::live_nodes::MonoTime;
-use crate::util::clock::monotonic;
 
 /// The time for which a reading of the system's clock is used. A counter that is 500 ppm off errs
 /// by 5 µs within it.

@@ -3,12 +3,18 @@
 
 use std::{cmp::Reverse, collections::BTreeMap, sync::Arc, time::Duration};
 
+use phalanx_node::{Cluster, driver::Driver};
+use phalanx_proto::{
+    NodeId,
+    types::{
+        built_in::BuiltIn,
+        state::{Options, Value},
+    },
+};
 use serde::{Deserialize, Serialize};
 
 use super::rate::Allowance;
-use crate::driver::Driver;
 use crate::lb::registers::decode;
-use crate::{Cluster, NodeId, Options, Value, types::built_in::BuiltIn};
 
 const KEY: &str = "keys";
 const KEYS_PER_NODE_MAX: usize = 32;

@@ -1,11 +1,4 @@
 //! Rate and concurrency limits that hold for the whole fleet.
-//!
-//! | to | use |
-//! |---|---|
-//! | limit the requests of a key, such as a client | [`Limits`] with a [`Rate`] |
-//! | limit how many of them are open concurrently | [`Limits`] with a [`Concurrency`] |
-//! | let operators set the rate of each key | [`LimitRules`] |
-//! | apply those rules in a tower service | `LimitLayer`, with the feature `tower` |
 
 // `keeper` and `escrow` implement the protocols, and `service` runs them. In the *escrow*, each
 // node owns a share of every limit, and borrows more from its peers.
@@ -24,13 +17,13 @@
 
 mod charge;
 mod clock;
-mod escrow;
-pub(crate) mod keeper;
+pub(super) mod escrow;
+pub mod keeper;
 #[cfg(feature = "tower")]
 mod layer;
 mod limited_keys;
 mod params;
-pub(crate) mod rate;
+pub mod rate;
 mod registry;
 pub(super) mod rules;
 mod service;
@@ -41,6 +34,8 @@ mod tests;
 use std::sync::{Arc, atomic::Ordering::Relaxed};
 use std::{fmt, time::Duration};
 
+use phalanx_node::{Cluster, internals::ClusterInternals};
+use phalanx_proto::Error;
 use tokio::time::timeout;
 
 use self::keeper::message::BucketName;
@@ -57,7 +52,6 @@ pub use self::{
     rules::{LimitRule, LimitRules, client_key},
 };
 use super::live_nodes::MonoTime;
-use crate::{Cluster, Error};
 
 /// The longest wait for a keeper. It is long enough to give up on two nodes that do not answer.
 const KEEPER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -173,7 +167,7 @@ impl Limits {
     }
 
     #[cfg(feature = "metrics")]
-    pub(super) fn node_id(&self) -> &crate::NodeId {
+    pub(super) fn node_id(&self) -> &phalanx_proto::NodeId {
         &self.0.node_id
     }
 

@@ -2,11 +2,9 @@
 
 use std::{fmt, str::FromStr, time::Duration};
 
+use phalanx_node::util::parse::duration;
+use phalanx_proto::{Error, util::display};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
-
-use crate::Error;
-use crate::util::display;
-use crate::util::parse::duration;
 
 /// The units of a period in milliseconds, longest first.
 const UNITS: [(u64, &str); 5] = [
@@ -82,8 +80,6 @@ impl Decision {
 
 /// The `Retry-After` of a denial in seconds, rounded up so that a client does not retry too early.
 /// It is `None` if waiting does not help: clients would obey a year, and outlast the rule.
-#[cfg(any(feature = "tower", feature = "agent"))]
-#[cfg_attr(not(feature = "agent"), expect(unreachable_pub))] // only the agent imports it
 #[must_use]
 pub fn retry_seconds(retry_after: Duration) -> Option<u64> {
     if retry_after >= PERIOD_MAX {

@@ -4,18 +4,22 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use phalanx_node::driver::{Driver, MemberValues};
+use phalanx_proto::{
+    NodeId, NodeStatus,
+    types::{
+        built_in::BuiltIn,
+        state::{Options, StateType, Value},
+    },
+    util::small_map::SmallMap,
+};
 use serde::{Deserialize, Serialize};
 
 use super::escrow::message::NodeNumber;
 use super::escrow::shares::{MemberClaims, ShareClaim};
 use super::keeper::placement::{Candidacy, Candidate, Candidates, RunId};
-use crate::driver::{Driver, MemberValues};
 use crate::lb::live_nodes::{MonoTime, is_not_onlooker};
 use crate::lb::registers::decode;
-use crate::{
-    NodeId, NodeStatus, Options, StateType, Value, types::built_in::BuiltIn,
-    util::small_map::SmallMap,
-};
 
 const KEY: &str = "seat";
 /// The time after which an unchanged claim is written again. It expires only after its node would

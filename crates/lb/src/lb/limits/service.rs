@@ -12,6 +12,16 @@ use std::sync::{Arc, Mutex, Weak};
 use std::{future::poll_fn, pin::Pin, task::Context, task::Poll, time::Duration};
 
 use futures_core::Stream as _;
+use phalanx_node::{
+    DirectMessage, DirectMessages,
+    driver::{
+        ANY_RECORD, Driver, LifecycleReply, LifecycleRequest, LifecycleRequests, StateStream,
+        core_clock,
+    },
+    internals::StateStreamInternals,
+    util::{clock, sync::lock, task::boxed},
+};
+use phalanx_proto::{Error, NodeId, types::error::OneLine, wire::decoder};
 use tokio::{
     runtime::Builder,
     sync::{Notify, watch},
@@ -28,15 +38,7 @@ use super::keeper::placement::{Candidate, RunId};
 use super::keeper::{bucket::BUCKETS_MAX, protocol::KeeperProtocol, store::BucketStore};
 use super::registry::{self, ClaimRegistry, claim_type};
 use super::{clock::LimitClock, limited_keys};
-use crate::driver::{
-    ANY_RECORD, Driver, LifecycleReply, LifecycleRequest, LifecycleRequests, core_clock,
-};
 use crate::lb::live_nodes::MonoTime;
-use crate::util::{clock, sync::lock};
-use crate::{
-    DirectMessage, DirectMessages, Error, NodeId, StateStream, types::error::OneLine,
-    util::task::boxed, wire::decoder,
-};
 
 /// The channel of loan requests. Their fields are encoded by position, so a new format needs a new
 /// channel number.
@@ -233,6 +235,7 @@ impl Worker {
             Ok(runtime) => runtime.block_on(self.run()),
             Err(error) => {
                 tracing::warn!(
+                    target: "phalanx::lb::limits::service",
                     error = %OneLine(&error),
                     advice = "raise TasksMax or LimitNOFILE (ulimit -u, -n), and restart the process",
                     "no runtime for the limits; they are not shared"

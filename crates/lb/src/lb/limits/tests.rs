@@ -3,10 +3,10 @@
 use std::assert_matches;
 
 use futures_util::{FutureExt as _, future::join_all};
+use phalanx_node::{Config, testing::TestCluster, util::clock};
 use tokio::time::{Instant, sleep};
 
 use super::{escrow::tests::traffic::BoundChecker, *};
-use crate::{Config, testing::TestCluster, util::clock};
 
 const WAIT: Duration = Duration::from_millis(200);
 /// The cost of an ordinary request.

@@ -11,6 +11,11 @@ use std::sync::{Arc, Mutex, RwLock};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use phalanx_node::util::{
+    clock,
+    sync::{AfterUnlock, lock, read, write},
+};
+use phalanx_proto::util::small_map::SmallMap;
 use tokio::{
     sync::{Notify, watch},
     time::Instant,
@@ -24,12 +29,10 @@ use super::slot::{EndReporter, Picked, Slot, weight_of};
 use super::weighted::WeightedSet;
 use super::{consecutive_successes::ConsecutiveSuccesses, outliers::Outliers, slow_start};
 use crate::lb::{
-    Backend, PoolServer,
-    drain::ApplicationLoad,
+    Backend,
+    drain::{ApplicationLoad, balancer_report::PoolServer},
     steering::{is_zone_well, pools_of},
 };
-use crate::util::sync::{AfterUnlock, lock, read, write};
-use crate::util::{clock, small_map::SmallMap};
 
 /// Sets without backends and handles are dropped when the number of sets is a multiple of this. An
 /// application may name its pools after its clients' input, so unused sets must not accumulate.

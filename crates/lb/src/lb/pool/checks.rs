@@ -2,12 +2,17 @@
 
 use std::{any::Any, error::Error, fmt, io, net::SocketAddr, pin::Pin, sync::Arc, time::Duration};
 
+use phalanx_node::driver::core_clock;
 use tokio::{net::TcpStream, time::timeout};
 
 use super::error_chain::{io_kinds, is_unreachable};
-use crate::driver::core_clock;
 use crate::lb::checks::{BackendCheck, CheckPlan, ProbeFuture, run_checks};
-use crate::lb::{Backend, Fleet, Health, HealthStatus, fleet::Names, steering::pools_of};
+use crate::lb::{
+    Backend, Fleet,
+    fleet::Names,
+    health::{Health, HealthStatus},
+    steering::pools_of,
+};
 
 /// The number of consecutive checks that mark a backend up. The agent has the same default, and so
 /// has HAProxy.

@@ -6,10 +6,11 @@ use std::sync::{Arc, Mutex};
 use std::{any::Any, time::Duration};
 
 use arc_swap::ArcSwap;
+use phalanx_node::util::{clock, sync::lock};
+use phalanx_proto::util::small_map::SmallMap;
 use tokio::time::Instant;
 
 use super::{recent_bodies::RecentBodies, rejections::Rejections, unresponsive::AnswerCount};
-use crate::util::{clock, small_map::SmallMap, sync::lock};
 
 /// The number of requests that avoid reused connections after a reset. A time limit instead of this
 /// count could use up the host's ports.

@@ -11,9 +11,9 @@
 
 use std::sync::{Arc, OnceLock};
 
+use phalanx_proto::{types::members::mix, util::small_map::SmallMap};
+
 use super::slot::Slot;
-use crate::types::members::mix;
-use crate::util::small_map::SmallMap;
 
 /// More rings spread the keys more evenly. Each costs four bytes for each backend.
 const RINGS: u32 = 512;
@@ -206,6 +206,7 @@ fn exponential_distance(distance: u32) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use phalanx_proto::proto::testing::cases;
     use proptest::prelude::*;
 
     use super::*;
@@ -218,7 +219,7 @@ mod tests {
     fn a_search_finds_the_backend_that_a_scan_finds() {
         let weights =
             proptest::collection::vec(prop_oneof![1..HEAVY_WEIGHT, Just(u32::MAX)], 1..200);
-        let config = crate::dev::cases::proptest(256);
+        let config = ProptestConfig::with_cases(cases::count(256));
         proptest!(config, |(weights in weights, keys: [u64; 20], refused_quarters in 0..4_u64)| {
             let load = ApplicationLoad::default();
             let slots: Vec<_> = weights

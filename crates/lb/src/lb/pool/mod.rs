@@ -1,14 +1,4 @@
 //! The choice of a backend for each request.
-//!
-//! [`Fleet::pool`] returns a [`Pool`], which follows the fleet's list of backends, drains, health
-//! checks and circuits.
-//!
-//! | to | use |
-//! |---|---|
-//! | send HTTP requests, with retries | `Pool::client`, with the feature `tower` |
-//! | choose a backend for any other protocol | [`Pool::pick`] |
-//! | keep a session or a cache key on one backend | [`Pool::pick_by`] |
-//! | check the backends' health | [`Pool::check_every`] |
 
 // `backend_set` stores a pool's backends, `weighted` and `keyed` choose among them, and `slot`
 // counts a request. `checks` runs health checks. `service` does all of it for tower.
@@ -40,6 +30,7 @@ mod weighted;
 
 use std::{fmt, net::SocketAddr, sync::Arc, time::Duration};
 
+use phalanx_proto::{Error, types::members::owner_hash, util::display};
 use tokio::time::{sleep, timeout};
 
 #[cfg(feature = "tower")]
@@ -51,7 +42,6 @@ use self::{
 };
 pub use self::{no_backend::NoBackend, slot::Picked, upstream::Upstream};
 use super::{Backend, Fleet};
-use crate::{Error, types::members::owner_hash, util::display};
 
 /// The interval at which `wait_ready` tests its condition.
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -94,7 +84,7 @@ impl Fleet {
 ///   time.
 ///
 /// Clones are cheap, and keep their [`Fleet`] attached. A pool works with
-/// [`enabled = false`](crate::Config::enabled) too. There are no drains then; set an entry's
+/// [`enabled = false`](phalanx_node::Config::enabled) too. There are no drains then; set an entry's
 /// [`disabled`](super::Backend::disabled) instead.
 ///
 /// # Examples
@@ -130,9 +120,9 @@ pub struct Pool {
 }
 
 impl Pool {
-    /// Makes this handle stay in the node's [zone](crate::Config::zone) while half of that zone's
-    /// weight works and is not ejected. Otherwise it uses all zones. After failed checks or open
-    /// circuits, it returns once the zone has been well for 10 s.
+    /// Makes this handle stay in the node's [zone](phalanx_node::Config::zone) while half of that
+    /// zone's weight works and is not ejected. Otherwise it uses all zones. After failed checks or
+    /// open circuits, it returns once the zone has been well for 10 s.
     ///
     /// A pick also leaves the zone if the filter of [`pick_where`](Self::pick_where) accepts none
     /// of its backends.
@@ -254,9 +244,9 @@ impl Pool {
     /// Returns a future that runs `check` for each backend at every `interval`, until it is
     /// dropped. The caller spawns it, so no thread starts before an application daemonizes.
     ///
-    /// The nodes [share the checks](super::HealthTable::should_check), so use the same one on all
-    /// of them. A check that has not ended after `interval` has failed. Three failures mark a
-    /// backend down, and two successes up. The first result for a backend counts immediately. At
+    /// The nodes [share the checks](super::health::HealthTable::should_check), so use the same one
+    /// on all of them. A check that has not ended after `interval` has failed. Three failures mark
+    /// a backend down, and two successes up. The first result for a backend counts immediately. At
     /// most 256 checks run at a time.
     ///
     /// If so many checks fail that the pool would fall below its floor, it uses failing backends

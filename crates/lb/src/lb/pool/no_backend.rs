@@ -2,7 +2,7 @@
 
 use std::{fmt, sync::Arc};
 
-use crate::util::display;
+use phalanx_proto::util::display;
 
 /// The numbers of a pool's backends that are ready, or excluded for each reason.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

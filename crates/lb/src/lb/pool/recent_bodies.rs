@@ -5,9 +5,8 @@
 
 use std::{sync::Mutex, time::Duration};
 
+use phalanx_node::util::{clock, sync::lock};
 use tokio::time::Instant;
-
-use crate::util::{clock, sync::lock};
 
 /// The least difference between two ages that is not chance.
 const AGE_TOLERANCE: Duration = Duration::from_millis(100);

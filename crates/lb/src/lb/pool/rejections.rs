@@ -4,10 +4,10 @@
 use std::sync::Mutex;
 use std::time::Duration;
 
+use phalanx_node::util::{clock, sync::lock};
 use tokio::time::Instant;
 
 use crate::lb::failure_rate::FailureRate;
-use crate::util::{clock, sync::lock};
 
 /// The time for which requests that cannot be repeated avoid a backend. Only other requests test
 /// it meanwhile, and those may cease. nginx's `fail_timeout` has the same default.

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 
 use super::{pick_status::PickStatus, slot::Slot};
-use crate::lb::PoolServer;
+use crate::lb::drain::balancer_report::PoolServer;
 
 /// The orders on one scope, or on all scopes of one backend.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

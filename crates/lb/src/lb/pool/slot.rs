@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::{fmt, net::SocketAddr, num::NonZero};
 
+use phalanx_proto::types::{error::OneLine, members::owner_hash};
 use tokio::{sync::watch, time::Instant};
 
 #[cfg(feature = "tower")]
 use super::client_cache::ClientCache;
 use super::{consecutive_successes::ConsecutiveSuccesses, upstream::Upstream};
 use crate::lb::{Backend, consecutive_errors::ErrorOrigin, drain::TargetCounter};
-use crate::types::{error::OneLine, members::owner_hash};
 
 /// The end of a request that must be reported to the fleet.
 #[derive(Clone, Copy)]
@@ -250,6 +250,7 @@ impl Picked {
         let should_warn = errors.take_warning();
         if should_warn {
             tracing::warn!(
+                target: "phalanx::lb::pool::slot",
                 backend = self.name(),
                 error = %OneLine(&error),
                 advice = "check the backend; the pool still uses it if the others fail too, and after a successful trial",
@@ -260,6 +261,7 @@ impl Picked {
 
     fn log_recovery(&self) {
         tracing::debug!(
+            target: "phalanx::lb::pool::slot",
             backend = self.name(),
             "a request has succeeded; the backend gets its share again"
         );

@@ -5,8 +5,9 @@
 
 use std::{sync::Arc, time::Duration};
 
+use phalanx_node::util::clock;
+
 use super::slot::Slot;
-use crate::util::clock;
 
 /// The share of its weight with which a backend begins, as in Envoy.
 const WARMTH_MIN: f64 = 0.1;

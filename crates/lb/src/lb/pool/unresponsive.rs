@@ -5,9 +5,8 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
+use phalanx_node::util::{clock, sync::lock};
 use tokio::time::Instant;
-
-use crate::util::{clock, sync::lock};
 
 /// The time without an answer after which a backend counts as unresponsive. At a backend with
 /// little traffic, a client may drop many requests between two answers.

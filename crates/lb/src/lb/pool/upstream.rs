@@ -46,7 +46,7 @@ impl Upstream {
 
 impl fmt::Display for Upstream {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let name = crate::util::display::escaped(self.name());
+        let name = phalanx_proto::util::display::escaped(self.name());
         write!(f, "{name} at {}", self.address())
     }
 }

@@ -316,6 +316,7 @@ fn running_sums(weights: impl ExactSizeIterator<Item = u64>) -> Vec<u64> {
 pub(super) mod tests {
     use std::collections::BTreeMap;
 
+    use phalanx_proto::proto::testing::cases;
     use proptest::prelude::*;
 
     use super::*;
@@ -338,7 +339,7 @@ pub(super) mod tests {
     #[test]
     fn each_backend_has_as_many_points_as_its_weight_after_any_changes() {
         let changes = proptest::collection::vec((0_usize..400, 0_u32..4), 0..900);
-        proptest!(crate::dev::cases::proptest(16), |(changes in changes)| {
+        proptest!(ProptestConfig::with_cases(cases::count(16)), |(changes in changes)| {
             let load = ApplicationLoad::default();
             let mut set = WeightedSet::default();
             let mut members = BTreeMap::new();

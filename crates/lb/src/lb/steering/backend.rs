@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::{net::SocketAddr, sync::Arc, time::SystemTime};
 
+use phalanx_proto::util::small_map::SmallMap;
 use serde::{Deserialize, Serialize};
 
 use super::input::{DrainOrder, HealthResults};
@@ -12,14 +13,13 @@ use super::{
     pool::PoolEntry,
 };
 use crate::lb::network::{self, IpNetwork};
-use crate::lb::{Backend, HealthStatus, live_nodes::MonoTime};
-use crate::util::small_map::SmallMap;
+use crate::lb::{Backend, health::HealthStatus, live_nodes::MonoTime};
 
 /// The pool of the backends that name none.
 const UNNAMED_POOL: &str = "";
 
 /// A backend in a balancer's own configuration: see
-/// [`Balancer::report_pools`](crate::lb::external::Balancer::report_pools).
+/// [`Balancer::report_pools`](crate::lb::fleet::Balancer::report_pools).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum PoolMember {

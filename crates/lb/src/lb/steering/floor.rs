@@ -3,11 +3,11 @@
 
 use std::{collections::BTreeMap, fmt, str::FromStr};
 
+use phalanx_proto::{Error, util::display};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 use super::PoolMargin;
 use crate::lb::validate;
-use crate::{Error, util::display};
 
 /// A floor: the smallest part of a pool that must keep taking requests. As a string it is a number
 /// or a share: `2`, `50%`.
@@ -247,7 +247,6 @@ pub(super) enum HealthFloor {
 }
 
 /// The evidence against one backend of a pool.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 #[expect(clippy::struct_excessive_bools, reason = "independent findings")]

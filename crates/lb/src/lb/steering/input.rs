@@ -2,9 +2,15 @@
 
 use std::{net::SocketAddr, sync::Arc, time::SystemTime};
 
+use phalanx_proto::NodeId;
+
 use super::floor::{Evidence, StateInPool};
-use crate::NodeId;
-use crate::lb::{Backend, CircuitState, CircuitView, DrainView, Health, HealthStatus, HealthView};
+use crate::lb::{
+    Backend,
+    circuit::{CircuitState, CircuitView},
+    drain::DrainView,
+    health::{Health, HealthStatus, HealthView},
+};
 
 /// A change of the information about one backend.
 #[derive(Clone, Debug)]

@@ -25,12 +25,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use phalanx_proto::types::{built_in::BuiltIn, state::StateType};
+
 #[cfg(all(feature = "control", unix))]
 pub(crate) use self::outcome::drain_hold_for_condition;
 pub use self::{
     backend::PoolMember,
     floor::{Evidence, FloorRules, MinReady},
-    outcome::{Hold, HoldCause, PoolMargin},
+    outcome::{Hold, HoldCause, PoolMargin, SteeringDecision},
+    saved_state::SavedSteering,
     scopes::{ScopeDecisions, ScopeExclusion},
 };
 pub(super) use self::{backend::pools_of, zone::is_zone_well};
@@ -42,28 +45,26 @@ use self::{
 pub(crate) use self::{
     floor::{BackendCounts, StateInPool},
     input::SteeringInput,
-    outcome::{ExcludedBackend, SteeringDecision},
-    saved_state::SavedSteering,
+    outcome::ExcludedBackend,
 };
-use super::{HealthStatus, IpNetwork, live_nodes::MonoTime};
-use crate::{StateType, types::built_in::BuiltIn};
+use super::{IpNetwork, health::HealthStatus, live_nodes::MonoTime};
 
 /// The backends in a balancer's own configuration, by pool and name.
-pub(crate) type BalancerPools = BTreeMap<String, BTreeMap<String, PoolMember>>;
+pub type BalancerPools = BTreeMap<String, BTreeMap<String, PoolMember>>;
 
 /// The local part of [`FleetRules`](super::FleetRules).
 #[derive(Clone, Debug, Default)]
-pub(crate) struct SteeringRules {
-    pub(crate) floors: FloorRules,
-    pub(crate) networks: Vec<IpNetwork>,
-    pub(crate) first_check_timeout: Option<Duration>,
-    pub(crate) observe: bool,
+pub struct SteeringRules {
+    pub floors: FloorRules,
+    pub networks: Vec<IpNetwork>,
+    pub first_check_timeout: Option<Duration>,
+    pub observe: bool,
     /// Whether the node is embedded in an application, and is not the agent.
-    pub(crate) is_embedded: bool,
+    pub is_embedded: bool,
     /// Whether the node is an agent without a balancer. Such a node holds no order.
-    pub(crate) has_no_balancer: bool,
+    pub has_no_balancer: bool,
     /// The pools whose backends in other zones are marked as standbys.
-    pub(crate) prefer_zone: BTreeSet<String>,
+    pub prefer_zone: BTreeSet<String>,
 }
 
 /// The floor for health of a pool that the application picks from, unless its rules set one.
@@ -75,7 +76,7 @@ const PICKED_POOL_FLOOR: MinReady = MinReady::percent(50);
 const CATCH_UP_DELAY: Duration = Duration::from_secs(3);
 
 #[derive(Default)]
-pub(crate) struct Steering {
+pub struct Steering {
     pub(crate) rules: SteeringRules,
     /// This node's zone.
     zone: Option<String>,
@@ -117,7 +118,7 @@ impl Steering {
     /// The type of the records that let a backend leave its pool below the floor.
     pub(crate) const WAIVERS: StateType = BuiltIn::FloorWaiver.state_type();
 
-    pub(crate) fn new(rules: SteeringRules) -> Self {
+    pub fn new(rules: SteeringRules) -> Self {
         Self {
             rules,
             ..Self::default()
@@ -241,7 +242,7 @@ impl Steering {
     }
 
     /// Replaces the pools of a balancer's own configuration.
-    pub(crate) fn set_balancer_pools(&mut self, balancer: &str, new: BalancerPools, now: MonoTime) {
+    pub fn set_balancer_pools(&mut self, balancer: &str, new: BalancerPools, now: MonoTime) {
         let old = self.configured.remove(balancer).unwrap_or_default();
         let entries = old
             .iter()

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::{fmt, sync::Arc};
 
+use phalanx_proto::util::small_map::SmallMap;
 use serde::{Deserialize, Serialize};
 
 use super::backend::{Orders, SteeredBackend};
@@ -13,8 +14,7 @@ use super::{
     input::HealthResults,
     pool::PoolCounts,
 };
-use crate::lb::{Backend, HealthStatus};
-use crate::util::small_map::SmallMap;
+use crate::lb::{Backend, health::HealthStatus};
 
 /// The reason why a node does not follow the fleet on a backend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -117,14 +117,14 @@ pub(crate) type ExcludedBackend = (String, Option<String>);
     clippy::struct_excessive_bools,
     reason = "independent grounds for an exclusion"
 )]
-pub(crate) struct SteeringDecision {
+pub struct SteeringDecision {
     pub(crate) entry: Option<Arc<Backend>>,
-    pub(crate) is_drained: bool,
+    pub is_drained: bool,
     pub(crate) is_disabled: bool,
     /// Health checks exclude the backend.
-    pub(crate) is_down: bool,
+    pub is_down: bool,
     /// An open circuit excludes the backend.
-    pub(crate) is_circuit_open: bool,
+    pub is_circuit_open: bool,
     /// This node's own breaker is not closed.
     pub(crate) is_own_breaker_open: bool,
     /// The circuit is open, but this node's own check passes.
@@ -141,7 +141,7 @@ pub(crate) struct SteeringDecision {
     pub(crate) is_locally_checked: bool,
     pub(crate) hold: Option<Hold>,
     /// The reason why this node must not confirm the backend's drain.
-    pub(crate) drain_hold: Option<String>,
+    pub drain_hold: Option<String>,
 }
 
 const FROZEN_REASON: &str = "the balancer is frozen";
@@ -150,8 +150,10 @@ const OBSERVING_REASON: &str = "the balancer only observes";
 /// The reason that a balancer in this condition gives for holding any drain; `None` if it may apply
 /// drains.
 #[cfg(all(feature = "control", unix))]
-pub(crate) fn drain_hold_for_condition(condition: crate::lb::BalancerCondition) -> Option<String> {
-    use crate::lb::BalancerCondition::{Frozen, Observing};
+pub(crate) fn drain_hold_for_condition(
+    condition: crate::lb::drain::balancer_report::BalancerCondition,
+) -> Option<String> {
+    use crate::lb::drain::balancer_report::BalancerCondition::{Frozen, Observing};
 
     match condition {
         Observing => Some(OBSERVING_REASON.into()),
@@ -164,7 +166,7 @@ fn describe_pool(pool: &str) -> String {
     if pool.is_empty() {
         "the pool without a name".into()
     } else {
-        format!("pool {}", crate::util::display::escaped(pool))
+        format!("pool {}", phalanx_proto::util::display::escaped(pool))
     }
 }
 

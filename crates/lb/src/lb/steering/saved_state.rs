@@ -4,17 +4,17 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use phalanx_proto::wire::decoder;
 use serde::{Deserialize, Serialize};
 
 use super::{Steering, backend::Orders};
 use crate::lb::live_nodes::MonoTime;
-use crate::wire::decoder;
 
 /// The version of the saved state's format.
 const FORMAT: u32 = 1;
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct SavedSteering {
+pub struct SavedSteering {
     format: u32,
     /// Present while the node is frozen: whether it had synced before.
     frozen: Option<bool>,
@@ -53,7 +53,7 @@ impl Steering {
         self.may_deviate() && has_decided
     }
 
-    pub(crate) fn saved_state(&self) -> Option<SavedSteering> {
+    pub fn saved_state(&self) -> Option<SavedSteering> {
         if !self.has_state_to_save() {
             return None;
         }
@@ -74,7 +74,7 @@ impl Steering {
     }
 
     /// Resumes from a saved state, before any input has arrived.
-    pub(crate) fn restore(&mut self, saved: SavedSteering, now: MonoTime) {
+    pub fn restore(&mut self, saved: SavedSteering, now: MonoTime) {
         self.frozen = saved.frozen;
         if !self.may_deviate() {
             return;

@@ -4,10 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{ExcludedBackend, PoolMargin};
-use crate::lb::PoolServer;
+use crate::lb::drain::balancer_report::PoolServer;
 
 /// An order that takes the servers of a scope out of use.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ScopeExclusion {
@@ -18,7 +17,6 @@ pub enum ScopeExclusion {
 }
 
 /// Which of a balancer's servers the orders on scopes take out, each by pool and name.
-#[doc(hidden)]
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ScopeDecisions {

@@ -6,7 +6,7 @@ use super::input::{DrainOrder, HealthResults};
 use super::*;
 use crate::lb::{
     Backend,
-    HealthStatus::{Healthy, Unhealthy, Unknown},
+    health::HealthStatus::{Healthy, Unhealthy, Unknown},
 };
 
 const HALF: MinReady = MinReady::percent(50);

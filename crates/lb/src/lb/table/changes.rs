@@ -8,12 +8,12 @@ use std::{
 };
 
 use futures_core::Stream;
-
-use crate::{
+use phalanx_node::{
     driver::{Driver, Publishable, SubscriberStream, Subscribers},
-    lb::views::Views,
     util::sync::AfterUnlock,
 };
+
+use crate::lb::views::Views;
 
 /// Capacity of the change queues into and out of a table. A joining node gets records faster than a
 /// table applies them, and the death of a node may change all views together. A queued change costs
@@ -83,14 +83,10 @@ pub struct ChangeStream<V: Clone + Send + Sync + 'static>(
 
 /// Calls a quick internal callback with each change, on the node's background thread.
 #[cfg(all(feature = "control", unix))]
-#[cfg_attr(
-    not(feature = "agent"),
-    allow(unreachable_pub, reason = "only the agent is outside the crate")
-)]
 pub fn follow<V: Clone + Send + Sync>(
     changes: ChangeStream<V>,
     callback: impl Fn(&Change<V>) + Send + 'static,
-) -> crate::Subscription {
+) -> phalanx_node::Subscription {
     changes.0.spawn_callback(callback)
 }
 
@@ -109,7 +105,7 @@ impl<V: Clone + Send + Sync + 'static> fmt::Debug for ChangeStream<V> {
 }
 
 /// The changes made during one call; only collected if there are subscribers.
-pub(crate) struct Changes<V> {
+pub struct Changes<V> {
     is_collecting: bool,
     entries: Vec<Change<V>>,
     pub(in crate::lb) after_unlock: AfterUnlock<'static>,
@@ -123,7 +119,7 @@ impl<V> Default for Changes<V> {
 }
 
 impl<V> Changes<V> {
-    pub(crate) fn new(is_collecting: bool) -> Self {
+    pub fn new(is_collecting: bool) -> Self {
         Self {
             is_collecting,
             entries: Vec::new(),

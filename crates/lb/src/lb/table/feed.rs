@@ -15,14 +15,20 @@ use std::sync::{Arc, Mutex, Weak, atomic::Ordering::SeqCst};
 use std::task::{Context, Poll, Waker};
 use std::{ops::ControlFlow, time::Duration};
 
+use phalanx_node::{
+    driver::{Driver, Fallback, RecordCheck, StateStream, TableInput},
+    internals::StateStreamInternals,
+    map::feed::{FeedThread, MonoTime, NextWake},
+    util::sync::{AfterUnlock, lock, try_lock, write},
+};
+use phalanx_proto::{
+    Error,
+    types::state::{StateChange, StateType},
+};
 use tokio::sync::mpsc;
 
 use super::{FeedInput, HostedState, TableHost, changes::QUEUE_CAPACITY, writes::FlushOutcome};
-use crate::driver::{Driver, Fallback, RecordCheck, TableInput};
 use crate::lb::live_nodes::{LiveNodes, SyncPhase, is_not_onlooker};
-use crate::map::feed::{FeedThread, MonoTime, NextWake};
-use crate::util::sync::{AfterUnlock, lock, try_lock, write};
-use crate::{Error, StateChange, StateStream, StateType};
 
 /// The maximum number of changes that are applied under one lock, so that readers and other tables
 /// never wait for long.

@@ -9,10 +9,15 @@
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, RwLock};
 
+use phalanx_node::{
+    driver::Driver,
+    map::feed::FeedLink,
+    util::sync::{AfterUnlock, read, write},
+};
+use phalanx_proto::types::state::StateType;
+
 use super::{Changes, FeedInput, TableLogic, TableSubscribers, writes::FlushOutcome};
 use crate::lb::{live_nodes::MonoTime, registers::TableWrite};
-use crate::util::sync::{AfterUnlock, read, write};
-use crate::{StateType, driver::Driver, map::feed::FeedLink};
 
 /// A state machine with its subscribers. It publishes its changes under the host's lock, which
 /// keeps them in order.

@@ -6,19 +6,18 @@
 
 use std::{sync::Arc, time::Duration};
 
+use phalanx_node::map::feed::FeedThread;
+use phalanx_proto::types::state::{StateChange, StateType, SyncableState};
+
 use super::changes::Changes;
-use crate::{
-    StateChange, StateType, SyncableState,
-    lb::{
-        live_nodes::{ABSENCE_TIMEOUT, LiveNodes, MonoTime},
-        registers::TableWrite,
-        views::Views,
-    },
-    map::feed::FeedThread,
+use crate::lb::{
+    live_nodes::{ABSENCE_TIMEOUT, LiveNodes, MonoTime},
+    registers::TableWrite,
+    views::Views,
 };
 
 /// An input from the cluster. Its record type, if any, selects the table.
-pub(crate) enum FeedInput<'a> {
+pub enum FeedInput<'a> {
     /// A change of a record, with the epoch in which its source wrote it.
     Record(&'a StateChange, u64),
     /// The current members, for the table that has this type.
@@ -47,7 +46,7 @@ impl FeedInput<'_> {
     }
 
     /// Whether the input concerns the table that has these types.
-    pub(crate) fn is_for(&self, types: &[StateType]) -> bool {
+    pub fn is_for(&self, types: &[StateType]) -> bool {
         match self {
             Self::Record(change, _) => change
                 .record()
@@ -61,7 +60,7 @@ impl FeedInput<'_> {
 }
 
 /// The rules of a table: a state machine without clock, thread or cluster.
-pub(crate) trait TableLogic: Send + Sync + 'static {
+pub trait TableLogic: Send + Sync + 'static {
     /// The value that readers see under a key.
     type View: Clone + Send + Sync + 'static;
 

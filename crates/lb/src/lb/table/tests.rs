@@ -13,19 +13,28 @@ use std::{
     time::Duration,
 };
 
+use phalanx_node::{
+    Cluster, Config,
+    driver::ANY_RECORD,
+    identity::Authority,
+    internals::ClusterInternals,
+    net::memory::{self, LinkConditions, Network},
+};
+use phalanx_proto::{
+    NodeId,
+    proto::testing::cases,
+    types::state::{Options, StateType, Value},
+};
 use tokio::time::{sleep, timeout};
 use tracing::{Event, Subscriber};
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
 
 use super::AttachedTable;
-use crate::{
-    Authority, Cluster, Config, NodeId, Options, StateType, Value,
-    driver::ANY_RECORD,
-    lb::{
-        CircuitBreakers, CircuitState, Counters, Drain, Drains, Health, HealthRule, HealthRules,
-        HealthStatus, HealthTable, health::HealthLogic,
-    },
-    net::memory::{self, LinkConditions, Network},
+use crate::lb::{
+    Counters,
+    circuit::{CircuitBreakers, CircuitState},
+    drain::{Drain, Drains},
+    health::{Health, HealthLogic, HealthRule, HealthRules, HealthStatus, HealthTable},
 };
 
 const PORT: u16 = 7946;
@@ -47,14 +56,12 @@ async fn start_nodes(size: u8) -> Vec<Cluster> {
         } else {
             vec![address(1).to_string()]
         };
-        let config = Config {
-            enabled: true,
-            bind_address: address(number).ip(),
-            bind_port: PORT,
-            seeds,
-            identity: Some(authority.issue(&node_id).unwrap()),
-            ..Config::default()
-        };
+        let mut config = Config::default();
+        config.enabled = true;
+        config.bind_address = address(number).ip();
+        config.bind_port = PORT;
+        config.seeds = seeds;
+        config.identity = Some(authority.issue(&node_id).unwrap());
 
         let cluster = Cluster::new(config).unwrap();
         cluster.start().await.unwrap();
@@ -144,7 +151,7 @@ async fn a_drain_query_does_not_wait_for_the_core() {
     let table = drains.table();
 
     std::thread::scope(|scope| {
-        cluster.driver().read_core(|_| {
+        cluster.driver().while_core_is_locked(|| {
             scope.spawn(|| drains.start("b", Drain::new("web", "alice", "")).unwrap());
 
             // The other thread takes this lock just before it writes, and then waits for the core.
@@ -333,7 +340,7 @@ mod slow {
         let cluster = start_nodes(1).await.remove(0);
         let drains = Drains::attach(&cluster).unwrap();
         let is_finished = AtomicBool::new(false);
-        let rounds = if crate::dev::cases::all() { 2_000 } else { 250 };
+        let rounds = if cases::all() { 2_000 } else { 250 };
 
         std::thread::scope(|scope| {
             let checker = scope.spawn(|| {

@@ -3,13 +3,14 @@
 //! The *core* is the node's protocol state machine, which owns the store of records. A *host* holds
 //! the lock around one or more tables.
 
-use super::{HostedState, TableHost};
-use crate::{
-    Error,
+use phalanx_node::{
     driver::Driver,
-    lb::registers::TableWrite,
     util::sync::{lock, write},
 };
+use phalanx_proto::Error;
+
+use super::{HostedState, TableHost};
+use crate::lb::registers::TableWrite;
 
 /// The result of one batch of writes.
 #[derive(Clone, Copy, PartialEq, Eq)]

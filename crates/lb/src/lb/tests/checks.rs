@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use phalanx_proto::types::state::StateType;
+
 use super::{
     TableInputs as _,
     support::{
@@ -9,17 +11,14 @@ use super::{
         with_liveness, zoned_nodes,
     },
 };
-use crate::{
-    StateType,
-    lb::{
-        health::{
-            Health, HealthLogic, HealthRule, HealthRules,
-            HealthStatus::{self, Healthy, Unhealthy},
-        },
-        live_nodes::{LiveNodes, Liveness, MonoTime},
-        registers::TableWrite,
-        table::TableLogic,
+use crate::lb::{
+    health::{
+        Health, HealthLogic, HealthRule, HealthRules,
+        HealthStatus::{self, Healthy, Unhealthy},
     },
+    live_nodes::{LiveNodes, Liveness, MonoTime},
+    registers::TableWrite,
+    table::TableLogic,
 };
 
 /// A table at the local node of `live`.

@@ -3,6 +3,8 @@
 
 use std::{sync::Arc, time::Duration};
 
+use phalanx_proto::types::state::{StateChange, StateType, Value};
+
 use super::{
     TableInputs as _,
     model::id,
@@ -10,18 +12,15 @@ use super::{
         LONG_AGO, NEW_STORE, alive_nodes, changes, encode, put, secs, with_liveness, zoned_nodes,
     },
 };
-use crate::{
-    StateChange, StateType, Value,
-    lb::{
-        circuit::{
-            Breaker, CircuitRule,
-            CircuitState::{self, Closed, HalfOpen, Open},
-            CircuitViewRule,
-        },
-        live_nodes::{LiveNodes, Liveness, MonoTime},
-        observations::Observations,
-        table::TableLogic,
+use crate::lb::{
+    circuit::{
+        Breaker, CircuitRule,
+        CircuitState::{self, Closed, HalfOpen, Open},
+        CircuitViewRule,
     },
+    live_nodes::{LiveNodes, Liveness, MonoTime},
+    observations::Observations,
+    table::TableLogic,
 };
 
 type CircuitTable = Observations<CircuitViewRule>;

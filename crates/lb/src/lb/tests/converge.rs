@@ -7,24 +7,22 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use phalanx_proto::{NodeId, proto::testing::cases, types::state::StateType};
 use proptest::prelude::*;
 
 use super::{
     model::{ModelCluster, ModelNode, id},
     support::{AFTER_ONE_CHECK, changes, encode, order_key},
 };
-use crate::{
-    NodeId, StateType,
-    lb::{
-        circuit::{Breaker, CircuitRule, CircuitState, CircuitViewRule},
-        conntrack::{ConntrackRules, Flow, FlowKey, FlowView, Flows},
-        counters::CounterLogic,
-        drain::{Drain, DrainLogic, DrainRules},
-        health::{Health, HealthLogic, HealthRule, HealthRules, HealthStatus},
-        live_nodes::MonoTime,
-        observations::Observations,
-        table::{Changes, TableLogic},
-    },
+use crate::lb::{
+    circuit::{Breaker, CircuitRule, CircuitState, CircuitViewRule},
+    conntrack::{ConntrackRules, Flow, FlowKey, FlowView, Flows},
+    counters::CounterLogic,
+    drain::{Drain, DrainLogic, DrainRules},
+    health::{Health, HealthLogic, HealthRule, HealthRules, HealthStatus},
+    live_nodes::MonoTime,
+    observations::Observations,
+    table::{Changes, TableLogic},
 };
 
 const NODES: usize = 5;
@@ -472,7 +470,7 @@ fn a_restarted_node_resumes_its_latest_claim_in_any_arrival_order() {
 }
 
 proptest! {
-    #![proptest_config(crate::dev::cases::proptest(256))]
+    #![proptest_config(ProptestConfig::with_cases(cases::count(256)))]
 
     #[test]
     fn health_converges_under_every_rule(steps in steps(), index in 0_usize..5) {
@@ -516,7 +514,7 @@ mod slow {
     use super::*;
 
     proptest! {
-        #![proptest_config(crate::dev::cases::proptest(256))]
+        #![proptest_config(ProptestConfig::with_cases(cases::count(256)))]
 
         #[test]
         fn each_flow_of_a_dead_node_passes_to_exactly_one_survivor(

@@ -2,6 +2,12 @@
 
 use std::sync::{Arc, atomic::Ordering::SeqCst};
 
+use phalanx_proto::types::{
+    drain_key::order_name,
+    known_node::KnownNode,
+    state::{StateChange, StateType},
+};
+
 use super::{
     TableInputs as _,
     model::id,
@@ -10,14 +16,10 @@ use super::{
         secs, with_liveness,
     },
 };
-use crate::{
-    StateChange, StateType,
-    lb::{
-        drain::{Drain, DrainLogic, DrainRules, DrainState},
-        live_nodes::{LiveNodes, Liveness, MonoTime, SyncPhase},
-        table::TableLogic as _,
-    },
-    types::{drain_key::order_name, known_node::KnownNode},
+use crate::lb::{
+    drain::{Drain, DrainLogic, DrainRules, DrainState},
+    live_nodes::{LiveNodes, Liveness, MonoTime, SyncPhase},
+    table::TableLogic as _,
 };
 
 /// For `report_progress`: whether the node has completed the drain.

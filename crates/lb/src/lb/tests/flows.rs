@@ -5,6 +5,8 @@ use std::{
     time::Duration,
 };
 
+use phalanx_proto::types::state::{StateChange, StateType};
+
 use super::{
     TableInputs as _,
     model::{ModelCluster, id},
@@ -13,13 +15,10 @@ use super::{
         next_timeout_by, open_claim, put, put_claim, secs,
     },
 };
-use crate::{
-    StateChange, StateType,
-    lb::{
-        conntrack::{Claim, ConntrackRules, Flow, FlowKey, Flows, Handover},
-        live_nodes::MonoTime,
-        table::TableLogic,
-    },
+use crate::lb::{
+    conntrack::{Claim, ConntrackRules, Flow, FlowKey, Flows, Handover},
+    live_nodes::MonoTime,
+    table::TableLogic,
 };
 
 type HandoverLog = Arc<Mutex<Vec<(FlowKey, Handover)>>>;

@@ -20,14 +20,15 @@ mod verdicts;
 
 use std::sync::Arc;
 
+use phalanx_proto::types::state::StateChange;
+
 use super::{
-    CounterView, DrainView,
+    CounterView,
     counters::CounterLogic,
-    drain::DrainLogic,
+    drain::{DrainLogic, DrainView},
     live_nodes::{LiveNodes, MonoTime},
     table::{Changes, FeedInput, TableLogic},
 };
-use crate::StateChange;
 
 impl DrainLogic {
     pub(crate) fn view(&self, target: &str) -> Option<Arc<DrainView>> {

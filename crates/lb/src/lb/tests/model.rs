@@ -7,14 +7,16 @@ use std::{
     time::Duration,
 };
 
-use crate::{
-    NodeId, StateChange, StateType, SyncableState, Value,
-    lb::{
-        live_nodes::{LiveNode, LiveNodes, Liveness, MonoTime, SyncPhase},
-        table::{Changes, TableLogic},
-        tests::TableInputs as _,
-    },
+use phalanx_proto::{
+    NodeId,
+    types::state::{StateChange, StateType, SyncableState, Value},
     util::small_map::SmallMap,
+};
+
+use crate::lb::{
+    live_nodes::{LiveNode, LiveNodes, Liveness, MonoTime, SyncPhase},
+    table::{Changes, TableLogic},
+    tests::TableInputs as _,
 };
 
 /// The tables compute their changes, as they do for a subscriber.
@@ -76,10 +78,10 @@ impl ModelWrite {
         let value = self.value.clone().unwrap_or_default();
         let timestamp = std::time::SystemTime::UNIX_EPOCH + Duration::from_secs(self.version);
         let source = self.source.clone();
-        SyncableState {
-            timestamp,
-            ..SyncableState::new(state_type, key, value, self.version, source)
-        }
+
+        let mut record = SyncableState::new(state_type, key, value, self.version, source);
+        record.timestamp = timestamp;
+        record
     }
 }
 

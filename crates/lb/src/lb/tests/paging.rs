@@ -2,6 +2,8 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
+use phalanx_proto::{NodeId, types::state::StateChange};
+
 use super::{
     TableInputs as _,
     model::id,
@@ -10,13 +12,10 @@ use super::{
         put_claim, secs,
     },
 };
-use crate::{
-    NodeId, StateChange,
-    lb::{
-        conntrack::{ConntrackRules, Flow, Flows},
-        live_nodes::{LiveNode, LiveNodes, MonoTime, SyncPhase},
-        table::TableLogic,
-    },
+use crate::lb::{
+    conntrack::{ConntrackRules, Flow, Flows},
+    live_nodes::{LiveNode, LiveNodes, MonoTime, SyncPhase},
+    table::TableLogic,
 };
 
 /// The number of flows, which fill more than a few pages.

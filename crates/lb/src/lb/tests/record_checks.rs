@@ -1,10 +1,19 @@
 //! Each attached table refuses the local writes that it could not read.
 
+use phalanx_node::{Cluster, Config, internals::ClusterInternals};
+use phalanx_proto::{
+    Error,
+    types::state::{StateType, Value},
+};
 use serde_json::json;
 
 use crate::lb::conntrack::{Claim, Flow, FlowKey};
-use crate::lb::{CheckKind, Conntrack, Counters, Fleet, Health, LimitRules, limits::rules};
-use crate::{Cluster, Config, Error, StateType, Value};
+use crate::lb::{
+    Counters, Fleet,
+    conntrack::Conntrack,
+    health::{CheckKind, Health},
+    limits::{LimitRules, rules},
+};
 
 fn check_write(state_type: &StateType, key: &str, value: &Value) -> Result<(), Error> {
     let cluster = Cluster::new(Config::default()).unwrap();

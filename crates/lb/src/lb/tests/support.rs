@@ -2,18 +2,18 @@
 
 use std::{sync::Arc, time::Duration};
 
+use phalanx_proto::types::{
+    drain_key::{self, order_name},
+    state::{StateChange, StateType, SyncableState, Value},
+};
 use serde::Serialize;
 
 use super::{TableInputs as _, model::id};
-use crate::{
-    StateChange, StateType, SyncableState, Value,
-    lb::{
-        conntrack::{Claim, ConntrackRules, Flow, FlowKey, Flows},
-        health::Health,
-        live_nodes::{LiveNode, LiveNodes, Liveness, MonoTime, SyncPhase},
-        table::{Changes, TableLogic},
-    },
-    types::drain_key::{self, order_name},
+use crate::lb::{
+    conntrack::{Claim, ConntrackRules, Flow, FlowKey, Flows},
+    health::Health,
+    live_nodes::{LiveNode, LiveNodes, Liveness, MonoTime, SyncPhase},
+    table::{Changes, TableLogic},
 };
 
 /// For `with_liveness`: the node's status has changed within the grace period.

@@ -7,6 +7,7 @@ use std::{
     sync::{Arc, Mutex},
 };
 
+use phalanx_proto::types::state::{StateType, Value};
 use serde::Serialize;
 use serde_json::json;
 use tracing::Level;
@@ -19,18 +20,15 @@ use super::{
         open_claim, order_key, put, put_claim, secs,
     },
 };
-use crate::{
-    StateType, Value,
-    lb::{
-        circuit::{Breaker, CircuitRule, CircuitState, CircuitViewRule},
-        conntrack::{Claim, ConntrackRules, Flow, Flows},
-        counters::CounterLogic,
-        drain::{Drain, DrainLogic, DrainRules},
-        health::{Health, HealthLogic, HealthRules},
-        live_nodes::{LiveNodes, MonoTime},
-        observations::Observations,
-        table::TableLogic,
-    },
+use crate::lb::{
+    circuit::{Breaker, CircuitRule, CircuitState, CircuitViewRule},
+    conntrack::{Claim, ConntrackRules, Flow, Flows},
+    counters::CounterLogic,
+    drain::{Drain, DrainLogic, DrainRules},
+    health::{Health, HealthLogic, HealthRules},
+    live_nodes::{LiveNodes, MonoTime},
+    observations::Observations,
+    table::TableLogic,
 };
 
 #[derive(Clone, Default)]

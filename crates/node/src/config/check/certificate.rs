@@ -2,14 +2,14 @@
 
 use std::path::Path;
 
+use phalanx_proto::{Error, NodeId, util::display};
+
 use crate::{
-    Error, Identity, NodeId,
     config::{
         AUTO, Config, TlsConfig, enrolment::PendingEnrolment, errors::ConfigErrors,
         file::regular_file_error,
     },
-    identity::{FilePaths, Files, NameRule},
-    util::display,
+    identity::{FilePaths, Files, Identity, NameRule},
 };
 
 impl Config {

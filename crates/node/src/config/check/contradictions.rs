@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use crate::{
-    Roles, StateType,
-    config::{Config, Profile, Sign, errors::ConfigErrors},
-    types::built_in::BuiltIn,
+use phalanx_proto::{
+    types::{built_in::BuiltIn, roles::Roles, state::StateType},
     util::display,
     wire::limits,
 };
+
+use crate::config::{Config, Profile, Sign, errors::ConfigErrors};
 
 /// Each guarded type counts permanently against the cluster's limit of types, so guarded types may
 /// take only half of it.

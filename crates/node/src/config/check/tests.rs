@@ -283,7 +283,7 @@ fn invalid_signing_and_role_settings_are_reported() {
         ),
         (
             |config| {
-                config.roles = crate::Roles::Report;
+                config.roles = phalanx_proto::types::roles::Roles::Report;
                 config.tls.shared_certificate = true;
             },
             &[
@@ -470,7 +470,7 @@ fn missing_files_and_other_errors_are_reported_together() {
 #[cfg(feature = "authority")]
 mod with_an_authority {
     use super::*;
-    use crate::Authority;
+    use crate::identity::Authority;
 
     fn enabled_config(identity: Option<Identity>) -> Config {
         Config {

@@ -5,16 +5,13 @@ use std::{
     time::Duration,
 };
 
-use crate::{
-    Error, NodeId,
-    config::{
-        AUTO, Config,
-        address::{Advertise, Seed},
-        errors::ConfigErrors,
-        keys,
-    },
-    util::display,
-    wire::limits,
+use phalanx_proto::{Error, NodeId, util::display, wire::limits};
+
+use crate::config::{
+    AUTO, Config,
+    address::{Advertise, Seed},
+    errors::ConfigErrors,
+    keys,
 };
 
 pub(super) const DAY: Duration = Duration::from_hours(24);

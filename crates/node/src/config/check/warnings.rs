@@ -1,14 +1,18 @@
 //! Warns of settings that are valid but probably unintended.
 
+use phalanx_proto::{
+    internals::StateTypeInternals,
+    types::{roles::Roles, state::StateType},
+    util::display,
+};
+
 use crate::{
-    Identity, Roles, StateType,
     config::{
         Config, TlsConfig,
         address::{Host, Seed, is_loopback},
         suggestions,
     },
-    identity::diagnose::ignored_block_warnings,
-    util::display,
+    identity::{Identity, diagnose::ignored_block_warnings},
 };
 
 impl Config {

@@ -10,10 +10,9 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
-use crate::{
-    NodeId,
-    util::{clock, sync::lock},
-};
+use phalanx_proto::NodeId;
+
+use crate::util::{clock, sync::lock};
 
 /// The maximum number of samples, across all writers.
 const SAMPLES_MAX: usize = 5_000;
@@ -21,7 +20,7 @@ const SAMPLES_MAX: usize = 5_000;
 /// Arrival times by batch. The records of a batch share one write time, so no record needs to be
 /// read.
 #[derive(Default)]
-pub(crate) struct ArrivalTimes {
+pub struct ArrivalTimes {
     /// The number of `sample_until` calls in progress. Without one, nothing is recorded.
     readers: AtomicUsize,
     /// Each batch's writer, propagation delay and number of records.
@@ -49,7 +48,7 @@ impl ArrivalTimes {
 
     /// Collects samples until `end`.
     #[cfg(all(feature = "control", unix))]
-    pub(crate) async fn sample_until(&self, end: impl Future<Output = ()>) {
+    pub async fn sample_until(&self, end: impl Future<Output = ()>) {
         self.readers.fetch_add(1, Relaxed);
         end.await;
         self.readers.fetch_sub(1, Relaxed);
@@ -58,7 +57,7 @@ impl ArrivalTimes {
     /// The writer and the propagation delay of each sample, newest first. Each record of a batch
     /// counts as one sample.
     #[cfg(all(feature = "control", unix))]
-    pub(crate) fn samples(&self) -> Vec<(NodeId, Duration)> {
+    pub fn samples(&self) -> Vec<(NodeId, Duration)> {
         let batches = lock(&self.batches).clone();
         let newest_first = batches.into_iter().rev();
 

@@ -24,7 +24,7 @@ pub(in crate::driver) enum Item<T> {
 
 /// Decides when an item is dropped from a full queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum QueuePriority {
+pub enum QueuePriority {
     /// The item comes in bursts, and has this many bytes. It is dropped while the queue is full of
     /// any items.
     Bulk(usize),

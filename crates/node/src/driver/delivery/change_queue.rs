@@ -7,10 +7,13 @@
 use std::collections::BTreeMap;
 use std::task::{Context, Poll, Waker};
 
+use phalanx_proto::{
+    NodeId,
+    types::state::{StateChange, SyncableState, merged_change},
+};
 use tokio::sync::mpsc;
 
 use super::bounded_queue::QUEUED_BYTES_MAX;
-use crate::{NodeId, StateChange, SyncableState};
 
 /// The epoch of an input for which no reader needs one.
 pub(super) const NO_EPOCH: u64 = 0;
@@ -18,7 +21,7 @@ pub(super) const NO_EPOCH: u64 = 0;
 /// An input to a table. Inputs arrive in the order in which they happened.
 #[derive(Clone, Debug)]
 #[expect(clippy::large_enum_variant, reason = "nearly all are records")]
-pub(crate) enum TableInput {
+pub enum TableInput {
     /// A record change and, for types that are hidden when their source dies, the epoch of the
     /// write.
     Record(StateChange, u64),
@@ -159,7 +162,7 @@ impl ChangeQueue {
         if let Some(input) = self.waiting.by_number.get_mut(&mergeable.number)
             && let TableInput::Record(earlier, _) = &**input
         {
-            let combined = TableInput::Record(merged(earlier, change.clone()), epoch);
+            let combined = TableInput::Record(merged_change(earlier, change.clone()), epoch);
             self.waiting.bytes += combined.value_bytes();
             self.waiting.bytes -= input.value_bytes();
 
@@ -282,33 +285,13 @@ fn register_name(record: &SyncableState) -> RegisterName {
     }
 }
 
-/// Combines two changes of one register: `later`, applied to the record that `earlier` has
-/// replaced.
-fn merged(earlier: &StateChange, mut later: StateChange) -> StateChange {
-    let replaced = match earlier {
-        StateChange::Put { old, .. } => old.clone(),
-        removal => removal.record().cloned(),
-    };
-
-    match &mut later {
-        StateChange::Put { old, .. } => *old = replaced,
-        StateChange::Removed { old } | StateChange::Expired { old } => {
-            if let Some(replaced) = replaced {
-                *old = replaced;
-            }
-        }
-        StateChange::Lagged { .. } => {}
-    }
-
-    later
-}
-
 #[cfg(test)]
 mod tests {
+    use phalanx_proto::internals::ValueInternals;
+    use phalanx_proto::types::state::Value;
     use proptest::prelude::*;
 
     use super::*;
-    use crate::Value;
 
     type Records = BTreeMap<String, SyncableState>;
 
@@ -347,6 +330,7 @@ mod tests {
                 assert_eq!(copy.remove(&old.key), Some(old));
             }
             StateChange::Lagged { missed } => return Some(missed),
+            other => panic!("an unknown change: {other:?}"),
         }
         Some(1)
     }

@@ -14,6 +14,18 @@ use std::{
 
 use bytes::Bytes;
 use futures_core::Stream;
+use phalanx_proto::{
+    DirectFault, Error, NodeId, NodeStatus,
+    types::error::OneLine,
+    util::{display::one_line, small_map::SmallMap},
+    wire::{
+        direct::{Head, Outcome},
+        limits::{
+            DIRECT_LEN_MAX, DIRECT_RUNNING_MAX, DIRECT_WAITING_BYTES_MAX, DIRECT_WAITING_MAX,
+            DIRECT_WAITING_SHARES,
+        },
+    },
+};
 use tokio::{
     runtime::Builder,
     sync::{Notify, mpsc, oneshot, watch},
@@ -24,24 +36,14 @@ use tracing::Instrument as _;
 
 use super::threads::Threads;
 use crate::{
-    DirectFault, Error, NodeId, NodeStatus, Subscription,
+    Subscription,
     driver::{Driver, core_clock, monitoring::log},
     net::{BodyHandler, ChannelPermits, Peak, Reply},
-    types::error::OneLine,
     util::{
         clock,
-        display::one_line,
         log_backoff::LogBackoff,
-        small_map::SmallMap,
         sync::{drop_panic_payload, lock, read, write},
         task::{BoxedTask, boxed},
-    },
-    wire::{
-        direct::{Head, Outcome},
-        limits::{
-            DIRECT_LEN_MAX, DIRECT_RUNNING_MAX, DIRECT_WAITING_BYTES_MAX, DIRECT_WAITING_MAX,
-            DIRECT_WAITING_SHARES,
-        },
     },
 };
 
@@ -54,11 +56,11 @@ const LOCAL_BUSY_TIMEOUT: Duration = Duration::from_millis(100);
 
 pub(crate) type HandlerResult = Result<Bytes, Box<dyn std::error::Error + Send + Sync>>;
 /// A handler's work on one message.
-pub(crate) type HandlerFuture = Pin<Box<dyn Future<Output = HandlerResult> + Send>>;
+pub type HandlerFuture = Pin<Box<dyn Future<Output = HandlerResult> + Send>>;
 type Handler = dyn Fn(NodeId, Bytes) -> HandlerFuture + Send + Sync;
 
 impl Driver {
-    pub(crate) fn read_channel(&self, name: &str) -> Result<DirectMessages, Error> {
+    pub fn read_channel(&self, name: &str) -> Result<DirectMessages, Error> {
         self.channels.add_reader(name)
     }
 
@@ -77,7 +79,7 @@ impl Driver {
     }
 
     /// Registers a non-blocking internal handler, which runs on the background thread.
-    pub(crate) fn handle_internal_channel(
+    pub fn handle_internal_channel(
         &self,
         name: &str,
         handler: Box<Handler>,
@@ -86,7 +88,7 @@ impl Driver {
     }
 
     /// Sends a request on one of the library's internal channels.
-    pub(crate) async fn request(
+    pub async fn request(
         &self,
         to: &NodeId,
         channel: &str,
@@ -464,6 +466,7 @@ fn build_runtime_and_run(task: BoxedTask, error_sender: std::sync::mpsc::Sender<
         }
         Err(error) => {
             tracing::warn!(
+                target: "phalanx::driver::delivery::direct",
                 error = %OneLine(&error),
                 advice = "raise TasksMax or LimitNOFILE (ulimit -u, -n), and restart the process",
                 "no runtime for a message handler; it is not called"
@@ -520,6 +523,7 @@ fn report_panic(result: Result<(), JoinError>, panic_log: &mut LogBackoff, panic
 
     if let Some(times) = panic_log.record(clock::monotonic()) {
         tracing::warn!(
+            target: "phalanx::driver::delivery::direct",
             times,
             advice = "fix the panic; only that call was lost",
             "a message handler panicked; it stays registered"

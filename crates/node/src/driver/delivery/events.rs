@@ -12,23 +12,23 @@ use std::{
 };
 
 use futures_core::Stream;
+use phalanx_proto::{
+    ClusterEvent, EventData, EventKind, internals::ClusterEventInternals, types::error::OneLine,
+    util::small_map::SmallMap,
+};
 
 use super::{
     bounded_queue::{BoundedQueue, DEFAULT_QUEUE_CAPACITY, Item, QueuePriority},
     threads::{ThreadJob, Threads},
 };
-use crate::{
-    ClusterEvent, EventData, EventKind,
-    types::error::OneLine,
-    util::{
-        clock,
-        small_map::SmallMap,
-        sync::{call_user_code, read, write},
-    },
+use crate::util::{
+    clock,
+    sync::{call_user_code, read, write},
 };
 
 /// An item that can be published to subscribers.
-pub(crate) trait Publishable: Clone + Send + Sync + 'static {
+#[doc(hidden)] // rustdoc would list it on the pages of public types
+pub trait Publishable: Clone + Send + Sync + 'static {
     /// The item that represents `missed` dropped items.
     fn lagged(missed: u64) -> Self;
 
@@ -43,7 +43,7 @@ pub(crate) trait Publishable: Clone + Send + Sync + 'static {
 
 type Callback<T> = dyn Fn(&T) + Send + Sync;
 
-pub(crate) struct Subscribers<T> {
+pub struct Subscribers<T> {
     readers: RwLock<SmallMap<u64, Reader<T>>>,
     last_id: AtomicU64,
     panics: Arc<AtomicU64>,
@@ -53,7 +53,7 @@ pub(crate) struct Subscribers<T> {
 }
 
 impl<T> Subscribers<T> {
-    pub(crate) fn new(threads: Arc<Threads>) -> Self {
+    pub fn new(threads: Arc<Threads>) -> Self {
         Self {
             threads,
             readers: RwLock::default(),
@@ -97,11 +97,12 @@ struct Subscriber<T> {
 }
 
 impl<T: Publishable> Subscribers<T> {
-    pub(crate) fn with_queue_capacity(self, capacity: usize) -> Self {
+    #[must_use]
+    pub fn with_queue_capacity(self, capacity: usize) -> Self {
         Self { capacity, ..self }
     }
 
-    pub(crate) fn publish(&self, event: T) {
+    pub fn publish(&self, event: T) {
         let readers = read(&self.readers);
         if readers.is_empty() {
             return;
@@ -130,7 +131,7 @@ impl<T: Publishable> Subscribers<T> {
     }
 
     /// Starts the threads of callbacks that subscribed before the first start.
-    pub(crate) fn start_threads(&self) {
+    pub fn start_threads(&self) {
         for reader in read(&self.readers).values() {
             if let Reader::Callback(subscriber) = reader {
                 let _ = self.start_thread(subscriber); // the next event tries again
@@ -139,11 +140,11 @@ impl<T: Publishable> Subscribers<T> {
     }
 
     /// Whether any reader wants the changes of records.
-    pub(crate) fn has_record_readers(&self) -> bool {
+    pub fn has_record_readers(&self) -> bool {
         !read(&self.readers).values().all(Reader::skips_records)
     }
 
-    pub(crate) fn subscribe(self: &Arc<Self>, callback: Box<Callback<T>>) -> Subscription {
+    pub fn subscribe(self: &Arc<Self>, callback: Box<Callback<T>>) -> Subscription {
         let subscriber = Arc::new(Subscriber {
             queue: BoundedQueue::with_capacity(self.capacity),
             callback,
@@ -164,7 +165,7 @@ impl<T: Publishable> Subscribers<T> {
         }
     }
 
-    pub(crate) fn stream(self: &Arc<Self>, filter: fn(&T) -> bool) -> SubscriberStream<T> {
+    pub fn stream(self: &Arc<Self>, filter: fn(&T) -> bool) -> SubscriberStream<T> {
         let skips_records = false;
         self.add_stream(filter, skips_records)
     }
@@ -196,7 +197,7 @@ impl<T: Publishable> Subscribers<T> {
     }
 
     /// Ends each reader once it has drained its queue.
-    pub(crate) fn close(&self) {
+    pub fn close(&self) {
         self.is_closed.store(true, SeqCst);
         let readers = std::mem::take(&mut *write(&self.readers));
         for reader in readers.values() {
@@ -248,6 +249,7 @@ impl<T: Publishable> Subscribers<T> {
 
 fn warn_of_missing_thread(error: &io::Error) {
     tracing::warn!(
+        target: "phalanx::driver::delivery::events",
         error = %OneLine(error),
         advice = "raise TasksMax or LimitNOFILE (ulimit -u, -n), and restart the process",
         "no thread for an event subscriber; its queue may overflow"
@@ -330,21 +332,21 @@ impl fmt::Debug for Subscription {
 }
 
 /// A stream of published items, which unsubscribes on drop.
-pub(crate) struct SubscriberStream<T: Publishable> {
+pub struct SubscriberStream<T: Publishable> {
     subscribers: Arc<Subscribers<T>>,
     queue: Arc<BoundedQueue<Arc<T>>>,
     id: u64,
 }
 
 impl<T: Publishable> SubscriberStream<T> {
-    pub(crate) async fn recv(&mut self) -> Option<T> {
+    pub async fn recv(&mut self) -> Option<T> {
         tokio::task::consume_budget().await;
         std::future::poll_fn(|cx| Pin::new(&mut *self).poll_next(cx)).await
     }
 
     /// Calls a non-blocking internal callback with each item, on the background thread.
     #[cfg(all(feature = "control", unix))]
-    pub(crate) fn spawn_callback(mut self, callback: impl Fn(&T) + Send + 'static) -> Subscription {
+    pub fn spawn_callback(mut self, callback: impl Fn(&T) + Send + 'static) -> Subscription {
         let subscribers = Arc::clone(&self.subscribers);
         let id = self.id;
 

@@ -7,11 +7,13 @@
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, RwLock, Weak};
 
+use phalanx_proto::{
+    proto::store::{MapBatch, TypeSize},
+    types::state::StateType,
+};
 use tokio::{sync::mpsc, time::Instant};
 
-use crate::StateType;
 use crate::driver::{Core, Driver, TableInput, core_clock::CoreClock};
-use crate::proto::store::{MapBatch, TypeSize};
 use crate::util::sync::{lock, read, write};
 
 /// The number of bytes that may be queued for a map, however small its type is.

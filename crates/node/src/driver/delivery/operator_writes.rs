@@ -4,7 +4,10 @@
 //! application does not know of an operator's writes. Commands write in many ways, directly and
 //! through tables, so the mark is on the task that answers them.
 
-use crate::{StateChange, SyncableState, proto::Protocol};
+use phalanx_proto::{
+    proto::Protocol,
+    types::state::{StateChange, SyncableState},
+};
 
 tokio::task_local! {
     static OPERATOR: ();
@@ -12,7 +15,7 @@ tokio::task_local! {
 
 /// Runs `command`, and passes its writes to the node's providers as if another node had made them.
 #[cfg(all(feature = "control", unix))]
-pub(crate) fn for_operator<F: Future>(command: F) -> impl Future<Output = F::Output> {
+pub fn for_operator<F: Future>(command: F) -> impl Future<Output = F::Output> {
     OPERATOR.scope((), command)
 }
 

@@ -3,9 +3,10 @@
 
 use std::collections::{HashMap, VecDeque};
 
-use crate::{
-    NodeId, SyncableState,
+use phalanx_proto::{
+    NodeId,
     proto::store::{Delivery, ProviderBatch},
+    types::state::SyncableState,
 };
 
 /// Queue length from which a newer version replaces a queued one of the same key. Below it a
@@ -148,8 +149,10 @@ fn register_name(record: &SyncableState) -> (String, Option<NodeId>) {
 
 #[cfg(test)]
 mod tests {
+    use phalanx_proto::proto::testing::cases;
+    use phalanx_proto::types::state::Value;
+
     use super::*;
-    use crate::Value;
 
     fn record(key: usize, version: u64) -> SyncableState {
         let value = Value::encode(&version).unwrap();
@@ -225,7 +228,7 @@ mod tests {
         fn the_newest_version_is_never_lost_nor_overtaken_by_an_older_one() {
             use proptest::prelude::*;
             let steps = proptest::collection::vec((0_usize..6_000, 0_usize..300), 1..60);
-            proptest!(crate::dev::cases::proptest(32), |(steps in steps)| {
+            proptest!(ProptestConfig::with_cases(cases::count(32)), |(steps in steps)| {
                 let mut queue = ProviderQueue::default();
                 let mut version = 0;
                 let mut written = HashMap::new();

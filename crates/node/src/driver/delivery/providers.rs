@@ -10,16 +10,20 @@ use std::{
     time::Duration,
 };
 
+use phalanx_proto::{
+    Error, NodeId,
+    proto::store::Delivery,
+    types::state::{StateType, SyncableState},
+    util::small_map::SmallMap,
+};
 use tokio::sync::mpsc;
 
 use self::worker::OfferMode;
 pub(in crate::driver) use self::worker::Worker;
 use crate::{
-    Error, NodeId, ProviderStats, StateType, SyncableState,
-    proto::store::Delivery,
+    statistics::ProviderStats,
     util::{
         clock,
-        small_map::SmallMap,
         sync::{read, write},
     },
 };
@@ -148,6 +152,7 @@ impl Providers {
             if !is_idle {
                 let state_type = worker.state_type();
                 tracing::warn!(
+                    target: "phalanx::driver::delivery::providers",
                     %state_type,
                     advice = "return from its calls within half a second, or expect it to outlive `stop`",
                     "a provider is still in a call; stopping without waiting for it"

@@ -3,6 +3,13 @@
 
 use std::sync::Arc;
 
+use phalanx_proto::{
+    ClusterEvent, Error, EventData, EventKind,
+    internals::ClusterEventInternals,
+    proto::store::listeners::{ListenerInterest, RecordListeners},
+    types::state::{StateChange, StateType},
+};
+
 use super::{
     bounded_queue::DEFAULT_QUEUE_CAPACITY,
     change_queue::{ChangeReader, TableInput},
@@ -12,9 +19,8 @@ use super::{
     watchers::StateStream,
 };
 use crate::{
-    ClusterEvent, Error, EventData, EventKind, StateChange, StateProvider, StateType,
     driver::{Driver, monitoring::log},
-    proto::store::listeners::{ListenerInterest, RecordListeners},
+    types::provider::StateProvider,
     util::clock,
 };
 
@@ -40,7 +46,7 @@ impl Driver {
     }
 
     /// Watches a type for a table, which also receives the records of dead nodes.
-    pub(crate) fn watch_for_table(
+    pub fn watch_for_table(
         self: &Arc<Self>,
         state_type: &StateType,
         capacity: usize,

@@ -15,14 +15,13 @@ use std::{
     time::Duration,
 };
 
+use phalanx_proto::{Error, util::small_map::SmallMap};
 use tokio::{runtime::Builder, sync::mpsc, task::spawn_blocking, time::Instant};
 
 use crate::{
-    Error,
     driver::{Driver, core_clock},
     util::{
         clock,
-        small_map::SmallMap,
         sync::lock,
         task::{BoxedTask, boxed},
     },
@@ -35,7 +34,7 @@ const BLOCKING_THREADS_MAX: usize = 2;
 
 pub(super) type ThreadJob = Box<dyn FnOnce() + Send>;
 
-pub(crate) struct Threads {
+pub struct Threads {
     has_started: AtomicBool,
     deferred: Mutex<DeferredJobs>,
     spawn: fn(&str, ThreadJob) -> io::Result<()>,
@@ -126,7 +125,7 @@ impl Threads {
 
     /// Runs a job on its own thread. Before the first `start` it is deferred, and its id for
     /// `cancel_deferred` is returned.
-    pub(crate) fn run(
+    pub fn run(
         &self,
         name: &'static str,
         job: impl FnOnce() + Send + 'static,
@@ -149,7 +148,7 @@ impl Threads {
 
     /// Like `run`, for a task of the background thread. It must not block, and has timers but no
     /// sockets.
-    pub(crate) fn run_task(&self, task: BoxedTask) -> io::Result<Option<u64>> {
+    pub fn run_task(&self, task: BoxedTask) -> io::Result<Option<u64>> {
         // Paused time advances as soon as the test's runtime is idle, and would not wait for a
         // thread.
         if let Some(runtime) = core_clock::paused_runtime() {
@@ -171,7 +170,7 @@ impl Threads {
     }
 
     /// Moves a task's slow work to a temporary thread. Returns `None` if it panics.
-    pub(crate) async fn run_blocking<R: Send + 'static>(
+    pub async fn run_blocking<R: Send + 'static>(
         work: impl FnOnce() -> R + Send + 'static,
     ) -> Option<R> {
         if core_clock::paused_runtime().is_some() {
@@ -193,7 +192,7 @@ impl Threads {
         Ok(queue)
     }
 
-    pub(crate) fn cancel_deferred(&self, id: Option<u64>) {
+    pub fn cancel_deferred(&self, id: Option<u64>) {
         let Some(id) = id else { return };
         let job = lock(&self.deferred).jobs.remove(&id);
         let task = lock(&self.deferred).tasks.remove(&id);
@@ -280,7 +279,7 @@ fn serve_tasks(mut tasks: mpsc::Receiver<BoxedTask>) {
 }
 
 impl Driver {
-    pub(crate) fn threads(&self) -> &Arc<Threads> {
+    pub fn threads(&self) -> &Arc<Threads> {
         &self.threads
     }
 

@@ -7,10 +7,14 @@
 
 use std::{collections::BTreeMap, sync::atomic::Ordering::SeqCst};
 
-use crate::{
-    NodeId, StateChange, StateType, SyncableState, driver::Driver, proto::Protocol,
-    util::sync::lock,
+use phalanx_proto::{
+    NodeId,
+    internals::SyncableStateInternals,
+    proto::Protocol,
+    types::state::{StateChange, StateType, SyncableState},
 };
+
+use crate::{driver::Driver, util::sync::lock};
 
 /// The number of records that are compared under one lock of the core.
 const PAGE_LEN: usize = 1_024;

@@ -13,13 +13,16 @@ use std::{
 };
 
 use futures_core::Stream;
+use phalanx_proto::{
+    internals::StateTypeInternals,
+    proto::{Protocol, store::PAGE},
+    types::state::{StateChange, StateType, SyncableState},
+};
 
 use super::change_queue::{ChangeQueue, ChangeReader, NO_EPOCH, TableInput};
 use super::map_queue::MapQueues;
 use crate::{
-    StateChange, StateType, SyncableState,
     driver::{Driver, StreamBudget},
-    proto::{Protocol, store::PAGE},
     util::sync::{lock, read, write},
 };
 
@@ -358,8 +361,8 @@ mod tests {
     use super::*;
 
     fn put(state_type: &str) -> StateChange {
-        let value = crate::Value::encode(&1).unwrap();
-        let source = crate::NodeId::new("a").unwrap();
+        let value = phalanx_proto::types::state::Value::encode(&1).unwrap();
+        let source = phalanx_proto::NodeId::new("a").unwrap();
         let new = SyncableState::new(state_type, "k", value, 1, source);
         StateChange::Put { new, old: None }
     }

@@ -13,19 +13,21 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use phalanx_proto::{
+    NodeId, NodeInfo,
+    proto::{Protocol, time::wall_ms},
+    types::{error::OneLine, node::ProbeOutcome},
+    wire::limits::HANDSHAKE_TIMEOUT,
+};
 use tokio::time::{sleep, timeout};
 
 use super::routes::{
     ROUTES_MAX, choose, is_link_local, is_local, is_other_host, is_routable, source_address,
 };
 use crate::{
-    NodeId, NodeInfo, ProbeOutcome,
     config::{Advertise, Host, is_loopback},
     driver::running::Running,
-    proto::{Protocol, time::wall_ms},
-    types::error::OneLine,
     util::{clock, log_backoff::LogBackoff, sync::lock},
-    wire::limits::HANDSHAKE_TIMEOUT,
 };
 
 /// How often an advertised name is resolved.
@@ -74,6 +76,7 @@ pub(in crate::driver) async fn resolve_first(
 fn warn_unresolved(advertise: &Advertise, reason: &str, times: u64) {
     if let Host::Name(name) = &advertise.host {
         tracing::warn!(
+            target: "phalanx::driver::discovery::advertise",
             name,
             fault = reason,
             times,
@@ -188,6 +191,7 @@ impl Running {
         let was_replaced = self.address_hints.is_configured_replaced.swap(true, SeqCst);
         if !was_replaced {
             tracing::warn!(
+                target: "phalanx::driver::discovery::advertise",
                 %loopback,
                 advice = "remove advertise-address, or give it an address that other hosts can reach",
                 "advertise-address: other hosts cannot reach a loopback; advertising a detected address"
@@ -304,6 +308,7 @@ impl Running {
         let times = lock(&self.address_hints.mismatch_warnings).record(clock::monotonic());
         if let Some(times) = times {
             tracing::warn!(
+                target: "phalanx::driver::discovery::advertise",
                 seen = %observed,
                 by = %peer,
                 told = %current,
@@ -345,6 +350,7 @@ impl Running {
         if is_zone_affected == Some(true) {
             let zone = zone.unwrap_or_default();
             tracing::warn!(
+                target: "phalanx::driver::discovery::advertise",
                 zone,
                 %through,
                 times,
@@ -356,6 +362,7 @@ impl Running {
             let mismatched = self.read_core(Protocol::mismatched_address).flatten();
             let observed = mismatched.unwrap_or(current);
             tracing::warn!(
+                target: "phalanx::driver::discovery::advertise",
                 %peer,
                 %address,
                 %through,

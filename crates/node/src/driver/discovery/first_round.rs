@@ -2,6 +2,7 @@
 
 use std::{net::IpAddr, sync::Arc};
 
+use phalanx_proto::{Error, proto::Protocol};
 use tokio::time::timeout;
 
 use super::{
@@ -9,9 +10,8 @@ use super::{
     seeds::{self, SeedOrigin, SeedOutcome},
 };
 use crate::{
-    Error, SeedSource,
+    SeedSource,
     driver::{Driver, FIRST_ROUND_TIMEOUT, running::Running},
-    proto::Protocol,
     util::sync::lock,
 };
 

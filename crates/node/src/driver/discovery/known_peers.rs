@@ -5,7 +5,8 @@
 
 use std::{collections::BTreeSet, net::SocketAddr, sync::Mutex, time::Duration};
 
-use crate::util::small_map::SmallMap;
+use phalanx_proto::util::small_map::SmallMap;
+
 use crate::util::sync::lock;
 
 /// The absence after which a peer is overdue.

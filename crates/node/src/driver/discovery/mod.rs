@@ -9,4 +9,4 @@ pub(super) mod seed_tracker;
 pub(super) mod seeds;
 mod silent_seeds;
 #[cfg(feature = "srv")]
-pub(crate) mod srv;
+pub mod srv;

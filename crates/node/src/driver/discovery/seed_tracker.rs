@@ -9,10 +9,13 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use phalanx_proto::{
+    proto::Protocol,
+    util::{display, small_map::SmallMap},
+};
 use tokio::time::Instant;
 
-use crate::proto::Protocol;
-use crate::util::{clock, display, log_backoff::LogBackoff, small_map::SmallMap};
+use crate::util::{clock, log_backoff::LogBackoff};
 
 /// The delay before a node warns that it may not found a cluster. Every start has a short period in
 /// which no seed has answered yet.

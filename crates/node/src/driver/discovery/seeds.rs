@@ -15,6 +15,13 @@ use std::{
     time::Duration,
 };
 
+use phalanx_proto::{
+    Error, NodeId,
+    proto::{Protocol, membership::links::seeds::SeedAnswer},
+    types::error::OneLine,
+    util::display,
+    wire::{CloseCode, limits},
+};
 use tokio::{
     sync::{Notify, mpsc},
     task::JoinSet,
@@ -25,19 +32,16 @@ use self::dialling::{CONCURRENT_DIALS_MAX, SeedDialler};
 use self::log::SeedLog;
 use super::known_peers::ABSENCE_TIMEOUT;
 use crate::{
-    Error, NodeId, SeedSource,
+    SeedSource,
     config::{SEEDS_FILE_LEN_MAX, Seed, parse_seeds_file, read_bounded},
     driver::running::{Running, admission::duplicate_address},
-    proto::{Protocol, membership::links::seeds::SeedAnswer},
-    types::error::OneLine,
     util::{
-        clock, display,
+        clock,
         files::FileStamp,
         log_backoff::KeyedLogBackoff,
         sync::{call_user_code, lock},
         task::spawn_blocking,
     },
-    wire::{CloseCode, limits},
 };
 
 #[cfg(feature = "srv")]

@@ -2,7 +2,6 @@
 //! authenticates itself. Caches nothing, and a dropped lookup leaves no task behind.
 
 mod query;
-#[cfg(feature = "agent")]
 pub mod records;
 mod search;
 
@@ -22,6 +21,7 @@ use hickory_resolver::proto::{
     op::{Message, Query, ResponseCode},
     rr::{Name, RData, RecordType},
 };
+use phalanx_proto::util::small_map::SmallMap;
 use tokio::{
     sync::Semaphore,
     task::{JoinSet, spawn_blocking},
@@ -33,7 +33,7 @@ use self::{
     search::{AfterError, SearchList, not_found},
 };
 use crate::config::read_bounded;
-use crate::util::{clock, small_map::SmallMap};
+use crate::util::clock;
 
 /// Time limit of a seed's query.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);

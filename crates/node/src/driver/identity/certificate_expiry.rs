@@ -6,12 +6,13 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use phalanx_proto::{EventData, EventKind};
 use tokio::time::sleep;
 
 use crate::{
-    EventData, EventKind, Identity, ListStats,
     driver::{Driver, running::Running},
-    identity::{self, CertificateExpiry, ExpiryPhase},
+    identity::{self, CertificateExpiry, ExpiryPhase, Identity},
+    statistics::ListStats,
     util::{clock, sync::lock},
 };
 
@@ -81,12 +82,14 @@ fn check_expiries(
 fn warn_of_expiry(driver: &Driver, expiry: &CertificateExpiry, reason: String) {
     if expiry.authority().is_some() {
         tracing::warn!(
+            target: "phalanx::driver::identity::certificate_expiry",
             reason,
             advice = "replace the CA or renew the intermediate, as in docs/certificates.md",
             "the node's certificate authority must be replaced"
         );
     } else {
         tracing::warn!(
+            target: "phalanx::driver::identity::certificate_expiry",
             reason,
             advice = "renew it before peers disconnect this node; that needs no restart",
             "the node's certificate must be renewed"
@@ -105,6 +108,7 @@ fn warn_of_stale_crl(driver: &Driver, crl: &ListStats) {
     );
 
     tracing::warn!(
+        target: "phalanx::driver::identity::certificate_expiry",
         reason,
         advice = "publish a new list, and give it to a node as tls.crl",
         "a revocation list is overdue"

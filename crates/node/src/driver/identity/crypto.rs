@@ -3,12 +3,14 @@
 use std::{sync::Mutex, time::SystemTime};
 
 use bytes::Bytes;
-
-use crate::{
-    Identity, NodeId,
-    identity::{self, CurrentCredentials, RejectionKind},
+use phalanx_proto::{
+    NodeId,
     proto::{self, ChainValidity, CoreCrypto, CrlRefusal},
     types::grants::SignerRights,
+};
+
+use crate::{
+    identity::{self, CurrentCredentials, Identity, RejectionKind},
     util::sync::lock,
 };
 

@@ -3,13 +3,15 @@
 use std::{sync::mpsc, time::Duration};
 
 use bytes::Bytes;
+use phalanx_proto::{
+    Error,
+    proto::{Now, Protocol},
+};
 use tokio::{task::spawn_blocking, time::timeout};
 
 use crate::{
-    Error,
     driver::{core_clock, running::Running},
     identity::KeyUse,
-    proto::{Now, Protocol},
 };
 
 /// How long a start waits for the signature of the first claim.

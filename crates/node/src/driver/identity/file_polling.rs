@@ -6,12 +6,12 @@
 
 use std::{sync::Weak, time::Duration};
 
+use phalanx_proto::Error;
 use tokio::{task::spawn_blocking, time::sleep};
 
 use crate::{
-    Error, Identity,
     driver::Driver,
-    identity::{FilePaths, Files, NameRule},
+    identity::{FilePaths, Files, Identity, NameRule},
     util::{clock, sync::lock},
 };
 

@@ -5,6 +5,6 @@ pub(super) mod certificate_expiry;
 pub(super) mod crypto;
 mod device_signing;
 #[cfg(feature = "authority")]
-pub(crate) mod enrolment;
+pub mod enrolment;
 pub(super) mod file_polling;
 pub(super) mod reload;

@@ -7,15 +7,19 @@ use std::{
 };
 
 use bytes::Bytes;
+use phalanx_proto::{
+    ConfigChange, Error, EventData, EventKind, NodeId,
+    internals::ConfigChangeInternals,
+    proto::revocation_lists::{List, ListVerdict},
+    types::{error::OneLine, node::days_left},
+};
 use rustls::pki_types::CertificateDer;
 use tokio::sync::mpsc;
 
 use crate::{
-    ConfigChange, Error, EventData, EventKind, Identity, IdentityStats, ListStats, NodeId,
     driver::{Driver, Settings},
-    identity::{ListOutcome, NewAuthorities, Policy},
-    proto::revocation_lists::{List, ListVerdict},
-    types::{error::OneLine, node::days_left},
+    identity::{Identity, ListOutcome, NewAuthorities, Policy},
+    statistics::{IdentityStats, ListStats},
     util::{
         clock,
         sync::{AfterUnlock, lock},
@@ -106,6 +110,7 @@ impl Reloaded {
             outdated_crl,
         } = self;
         tracing::info!(
+            target: "phalanx::driver::identity::reload",
             closed = closed_connections,
             %identity,
             "a new identity is in force"
@@ -113,6 +118,7 @@ impl Reloaded {
 
         if let Some(error) = outdated_crl {
             tracing::warn!(
+                target: "phalanx::driver::identity::reload",
                 error = %OneLine(error),
                 advice = "replace the file of tls.crl",
                 "the new identity has an outdated revocation list"
@@ -132,7 +138,7 @@ impl Driver {
 
     /// Whether the certificate in use is revoked, according to a CRL or to an issuer.
     #[cfg(any(feature = "authority", all(feature = "control", unix)))]
-    pub(crate) fn is_revoked(&self) -> bool {
+    pub fn is_revoked(&self) -> bool {
         let settings = lock(&self.settings);
         let Some(serial) = settings.identity.as_ref().map(Identity::serial) else {
             return false;
@@ -158,7 +164,7 @@ impl Driver {
 
         reloaded.log();
         for warning in warnings {
-            tracing::warn!("{warning}");
+            tracing::warn!(target: "phalanx::driver::identity::reload", "{warning}");
         }
         Ok(())
     }
@@ -283,6 +289,7 @@ impl Driver {
         lock(&self.settings).renewals.failed += 1;
 
         tracing::warn!(
+            target: "phalanx::driver::identity::reload",
             error = %OneLine(&error),
             advice = "correct the files, and reload",
             "identity reload failed; keeping the old identity"
@@ -349,6 +356,7 @@ impl Driver {
             ListOutcome::Invalid(error) => {
                 log.push(move || {
                     tracing::debug!(
+                        target: "phalanx::driver::identity::reload",
                         %from,
                         error = %OneLine(&error),
                         "a revocation list was refused"
@@ -365,6 +373,7 @@ impl Driver {
                     }
                     log.push(move || {
                         tracing::info!(
+                            target: "phalanx::driver::identity::reload",
                             %from,
                             closed,
                             %identity,

@@ -6,13 +6,13 @@ use std::{
     time::Duration,
 };
 
+use phalanx_proto::proto::Protocol;
 use tokio::{sync::mpsc, task::spawn_blocking, time::timeout};
 
 use crate::driver::{
     Driver, LifecycleRequest, TableInput, core_clock, delivery::providers::Providers,
     running::Running,
 };
-use crate::proto::Protocol;
 
 /// How long the first sync waits for providers to apply the state.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -112,6 +112,7 @@ async fn await_readers(feed_barrier: mpsc::Receiver<()>, providers: &Providers) 
     let applied = timeout(APPLY_TIMEOUT, await_barrier(provider_barrier)).await;
     if applied.is_err() {
         tracing::warn!(
+            target: "phalanx::driver::lifecycle::first_sync",
             advice = "look for locks or slow I/O in it; the records still follow",
             "a provider has not applied the initial state within {APPLY_TIMEOUT:?}; continuing"
         );

@@ -8,7 +8,7 @@ use std::sync::{
 
 use tokio::sync::watch;
 
-use crate::{Membership, types::members::MemberSnapshot, util::sync::lock};
+use crate::{Membership, types::membership::MemberSnapshot, util::sync::lock};
 
 /// Further threads share the views.
 const VIEW_COUNT: usize = 64;

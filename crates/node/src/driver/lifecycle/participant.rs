@@ -11,7 +11,7 @@ use crate::{driver::Driver, util::sync::lock};
 const REQUESTS_MAX: usize = 8;
 
 /// A step for which the node waits. The participant drops the reply's sender when it is done.
-pub(crate) enum LifecycleRequest {
+pub enum LifecycleRequest {
     /// Fetch from the peers the state that is needed before the node counts as synced.
     BecomeReady,
     /// Send the peers the state that they are missing. The participant applies its own timeout.
@@ -26,8 +26,8 @@ pub(crate) enum LifecycleRequest {
     Import(Vec<u8>),
 }
 
-pub(crate) type LifecycleReply = oneshot::Sender<Vec<u8>>;
-pub(crate) type LifecycleRequests = mpsc::Receiver<(LifecycleRequest, LifecycleReply)>;
+pub type LifecycleReply = oneshot::Sender<Vec<u8>>;
+pub type LifecycleRequests = mpsc::Receiver<(LifecycleRequest, LifecycleReply)>;
 
 #[derive(Default)]
 pub(in crate::driver) struct ParticipantLink {
@@ -38,7 +38,7 @@ pub(in crate::driver) struct ParticipantLink {
 
 impl Driver {
     /// Makes the caller the node's participant, until it drops the result.
-    pub(crate) fn participate(&self) -> LifecycleRequests {
+    pub fn participate(&self) -> LifecycleRequests {
         let (sender, requests) = mpsc::channel(REQUESTS_MAX);
         let mut link = lock(&self.participant);
 

@@ -7,16 +7,21 @@ use std::{
     time::Duration,
 };
 
-use crate::wire::limits;
-use crate::{
-    Config, ConfigFault, Error, EventData, EventKind, Sign, StateType, Status, Updated,
-    config::CheckedConfig,
-    driver::Driver,
+use phalanx_proto::{
+    ConfigFault, Error, EventData, EventKind, Status,
+    internals::ConfigFaultInternals,
     proto::{
         ProtocolConfig, RoleRules, Signed,
         config::{CONFIRMATIONS, VERSION_MAX, VERSION_MIN},
     },
-    types::error::OneLine,
+    types::{error::OneLine, state::StateType},
+    wire::limits,
+};
+
+use crate::{
+    Config, Sign, Updated,
+    config::{CheckedConfig, needs_restart},
+    driver::Driver,
     util::sync::{lock, read, write},
 };
 
@@ -117,7 +122,7 @@ impl Driver {
         Arc::clone(&read(&self.setup))
     }
 
-    pub(crate) fn dead_node_reclaim(&self) -> Duration {
+    pub fn dead_node_reclaim(&self) -> Duration {
         self.setup().config.dead_node_reclaim
     }
 
@@ -139,7 +144,7 @@ impl Driver {
         if matches!(self.status(), Status::Starting | Status::Running) {
             let restart_changes: Vec<_> = changes
                 .iter()
-                .filter(|change| change.needs_restart())
+                .filter(|change| needs_restart(change))
                 .cloned()
                 .collect();
             if !restart_changes.is_empty() {
@@ -156,7 +161,11 @@ impl Driver {
         changes.extend(identity_changes);
 
         for warning in &checked.warnings {
-            tracing::warn!("{}", OneLine(warning));
+            tracing::warn!(
+                target: "phalanx::driver::lifecycle::reconfigure",
+                "{}",
+                OneLine(warning)
+            );
         }
 
         let setup = Arc::new(setup);
@@ -179,6 +188,7 @@ impl Driver {
 
         for change in &changes {
             tracing::info!(
+                target: "phalanx::driver::lifecycle::reconfigure",
                 change = %OneLine(change),
                 "a setting has changed"
             );
@@ -231,7 +241,7 @@ impl Driver {
     }
 
     /// The supplied configuration with all later changes applied.
-    pub(crate) fn config(&self) -> Config {
+    pub fn config(&self) -> Config {
         let settings = lock(&self.settings);
         let mut config = self.setup().config.clone();
 
@@ -287,7 +297,7 @@ impl Driver {
             tombstone_ttl: config.tombstone_ttl,
             store_size_limit: config
                 .max_store_mib
-                .saturating_mul(crate::proto::store::MIB),
+                .saturating_mul(phalanx_proto::proto::store::MIB),
             max_connections: config.max_connections,
             overlay_degree: config.kept_connections,
             disabled: read(&self.disabled_types).clone(),
@@ -310,7 +320,7 @@ impl Driver {
     }
 
     /// The configuration key that switches a type off here, if it is off.
-    pub(crate) fn disabling_key(&self, state_type: &StateType) -> Option<&'static str> {
+    pub fn disabling_key(&self, state_type: &StateType) -> Option<&'static str> {
         let disabled_types = read(&self.disabled_types);
         if disabled_types.is_empty() || !disabled_types.contains(state_type) {
             return None;

@@ -4,9 +4,10 @@
 
 use std::{panic::catch_unwind, time::Duration};
 
+use phalanx_proto::Error;
 use tokio::runtime::Handle;
 
-use crate::{Error, driver::core_clock};
+use crate::driver::core_clock;
 
 /// Fails unless a node can run on the current runtime.
 pub(in crate::driver) fn check() -> Result<(), Error> {

@@ -7,13 +7,14 @@
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, Mutex};
 
+use phalanx_proto::{NodeId, Status, types::members::LiveMembers};
 use tokio::sync::watch;
 
 use super::member_views::MemberViews;
 use crate::{
-    Membership, NodeId, Status,
+    Membership,
     driver::running::Running,
-    types::members::{JobOwnership, LiveMembers, MemberSnapshot},
+    types::membership::{JobOwnership, MemberSnapshot},
     util::sync::lock,
 };
 

@@ -2,11 +2,12 @@
 
 use std::sync::{Arc, atomic::Ordering::SeqCst};
 
+use phalanx_proto::{Error, EventData, EventKind, Status, proto};
+
 use super::{runtime_check, stages::StartDecision, transitions::Transition};
 #[cfg(feature = "metrics")]
 use crate::driver::monitoring::metrics_report;
 use crate::{
-    Error, EventData, EventKind, Identity, Status,
     driver::{
         Driver,
         identity::certificate_expiry,
@@ -15,7 +16,7 @@ use crate::{
         running::Running,
         transport_host,
     },
-    proto,
+    identity::Identity,
     util::{clock, sync::lock, task::BoxedCall},
 };
 

@@ -5,13 +5,12 @@ use std::{
     time::Duration,
 };
 
+use phalanx_proto::{EventData, EventKind, types::error::OneLine};
 use tokio::task::spawn_blocking;
 
 use super::{participant::LifecycleRequest, stages::StopAction, transitions::Transition};
 use crate::{
-    EventData, EventKind,
     driver::{Driver, QUIESCE_TIMEOUT, core_clock, persistence::state_file, running::Running},
-    types::error::OneLine,
     util::sync::lock,
 };
 
@@ -106,6 +105,7 @@ impl Driver {
             .spawn(finish);
         if let Err(error) = spawned {
             tracing::warn!(
+                target: "phalanx::driver::lifecycle::stop",
                 error = %OneLine(&error),
                 advice = "raise TasksMax or LimitNOFILE (ulimit -u, -n), and restart the process",
                 "no thread for a graceful stop; stopping without a leave"
@@ -169,6 +169,7 @@ async fn save_state(run: &Arc<Running>, file: Option<state_file::StateFile>) {
 
     if let Err(error) = state_file::write(Arc::clone(run), file.clone()).await {
         tracing::warn!(
+            target: "phalanx::driver::lifecycle::stop",
             fault = file.describe_write_error(&error),
             advice = "check the free space and the permissions of state-dir",
             "stopping without saving the state file"

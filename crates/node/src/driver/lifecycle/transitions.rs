@@ -9,7 +9,7 @@ use crate::{driver::Driver, util::sync::lock};
 
 /// A step that the node is about to take. The hook runs on the caller's thread, under no lock.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Transition<'a> {
+pub enum Transition<'a> {
     /// The application has called `start`, perhaps with `enabled = false`.
     Start(Option<&'a tokio::runtime::Handle>),
     /// The node leaves. Records that the hook writes are still disseminated.
@@ -28,7 +28,7 @@ pub(crate) enum Transition<'a> {
 
 impl Transition<'_> {
     /// Whether this process is about to lose the node, and this is its last chance to write.
-    pub(crate) const fn ends_run(self) -> bool {
+    pub const fn ends_run(self) -> bool {
         match self {
             Self::Start(_) => false,
             Self::Leave => true,
@@ -42,7 +42,7 @@ impl Transition<'_> {
 
 /// The tables that have a hook, in the order in which the hooks run.
 #[derive(Clone, Copy)]
-pub(crate) enum TransitionListener {
+pub enum TransitionListener {
     Conntrack,
     Fleet,
 }
@@ -63,7 +63,7 @@ pub(in crate::driver) struct Transitions {
 
 impl Driver {
     /// Replaces a listener's hook, and repeats the node's start for it.
-    pub(crate) fn on_transition(
+    pub fn on_transition(
         &self,
         listener: TransitionListener,
         hook: impl Fn(Transition<'_>) + Send + Sync + 'static,

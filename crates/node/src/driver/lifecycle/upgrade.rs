@@ -30,22 +30,21 @@ use std::{
     time::Duration,
 };
 
+use phalanx_proto::{
+    Error, EventData, EventKind, NodeId, Status, proto::Protocol, types::error::OneLine,
+    util::display::one_line,
+};
 use tokio::{net::UnixListener, task::spawn_blocking, time::sleep};
 
 use super::runtime_check;
 use crate::{
-    Error, EventData, EventKind, NodeId, Status,
     driver::{
         Driver, LifecycleRequest, QUIESCE_TIMEOUT, Started, Transition,
         persistence::state_file::{self, InitialState, SavedState},
         running::Running,
     },
-    proto::Protocol,
-    types::error::OneLine,
     util::{
-        clock,
-        display::one_line,
-        files,
+        clock, files,
         task::{BoxedCall, boxed},
     },
 };
@@ -129,6 +128,7 @@ impl Predecessor {
     fn release(mut self) -> Option<Vec<u8>> {
         if let Err(error) = write_line(&mut self.stream, "serving") {
             tracing::warn!(
+                target: "phalanx::driver::lifecycle::upgrade",
                 error = %OneLine(&error),
                 advice = "if both processes run, stop one",
                 "the previous process has exited or taken the node back"
@@ -282,6 +282,7 @@ impl UpgradeSocket {
                 Ok((user, stream)) if user == self.user || user == ROOT_USER => return stream,
                 Ok((user, _)) => {
                     tracing::warn!(
+                        target: "phalanx::driver::lifecycle::upgrade",
                         user,
                         advice = "run the new process as the same user",
                         "another user's process asked for this node"
@@ -289,6 +290,7 @@ impl UpgradeSocket {
                 }
                 Err(error) => {
                     tracing::debug!(
+                        target: "phalanx::driver::lifecycle::upgrade",
                         error = %OneLine(&error),
                         "the upgrade socket failed to accept; retrying"
                     );
@@ -342,6 +344,7 @@ async fn accept_successors(listener: UpgradeSocket, run: Weak<Running>, driver: 
             .spawn(move || driver.hand_over(&run, stream, socket, &is_handed_over));
         if let Err(error) = spawn_result {
             tracing::warn!(
+                target: "phalanx::driver::lifecycle::upgrade",
                 error = %OneLine(&error),
                 advice = "read the new process's log, and start it again",
                 "hand-over failed; this process keeps the node"
@@ -500,6 +503,7 @@ impl Driver {
             }
             Err(error) => {
                 tracing::warn!(
+                    target: "phalanx::driver::lifecycle::upgrade",
                     error = %OneLine(&error),
                     advice = "read the new process's log, and start it again",
                     "hand-over failed; this process keeps the node"
@@ -601,6 +605,7 @@ impl Driver {
         run.runtime.spawn(boxed(async move {
             if let Err(error) = driver.start_and_listen(socket, Some(initial)).await {
                 tracing::error!(
+                    target: "phalanx::driver::lifecycle::upgrade",
                     error = %OneLine(&error),
                     advice = "restart the program",
                     "cannot resume after a failed hand-over; the node is stopped"

@@ -3,11 +3,9 @@
 
 use std::sync::Mutex;
 
-use crate::{
-    NodeId,
-    proto::output::CoreDecision,
-    util::{clock, log_backoff::KeyedLogBackoff, sync::lock},
-};
+use phalanx_proto::{NodeId, proto::output::CoreDecision};
+
+use crate::util::{clock, log_backoff::KeyedLogBackoff, sync::lock};
 
 /// The back-offs are separate, so that the repeated hand-offs of a lossy network do not hide a
 /// refused order.

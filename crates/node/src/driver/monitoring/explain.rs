@@ -3,12 +3,15 @@
 
 use std::time::SystemTime;
 
+use phalanx_proto::{
+    NodeId, NodeInfo,
+    proto::{MemberExplanation, Protocol},
+};
+
 use super::link_history::LinkHistory;
 use crate::{
-    NodeId, NodeInfo,
     driver::{Explanation, running::Running},
     net::ConnectionInfo,
-    proto::{MemberExplanation, Protocol},
     util::sync::lock,
 };
 

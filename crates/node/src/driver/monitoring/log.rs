@@ -3,13 +3,12 @@
 
 use std::time::Duration;
 
-use tracing::{Span, field::display};
-
-use crate::proto::output::OrderDecision;
-use crate::{
-    ClusterEvent, EventData, EventKind, NodeId, NodeInfo, ProbeOutcome, ReviewedOrder,
-    SyncableState, types::error::OneLine,
+use phalanx_proto::{
+    ClusterEvent, EventData, EventKind, NodeId, NodeInfo,
+    proto::output::OrderDecision,
+    types::{error::OneLine, node::ProbeOutcome, roles::ReviewedOrder, state::SyncableState},
 };
+use tracing::{Span, field::display};
 
 const SECONDS_PER_MINUTE: u64 = 60;
 const MINUTES_PER_HOUR: u64 = 60;
@@ -85,6 +84,7 @@ pub(in crate::driver) fn warn_of_wrong_clock(
     let reason = format!("the clock of {peer} was {amount} {direction} that of {node}");
 
     tracing::warn!(
+        target: "phalanx::driver::monitoring::log",
         %node,
         %peer,
         fault = reason,
@@ -121,6 +121,7 @@ pub(in crate::driver) fn log_order_decision(node: &NodeId, decision: &OrderDecis
             ..
         }) => {
             tracing::info!(
+                target: "phalanx::driver::monitoring::log",
                 %node,
                 state_type,
                 key = %OneLine(key),
@@ -136,6 +137,7 @@ pub(in crate::driver) fn log_order_decision(node: &NodeId, decision: &OrderDecis
             ..
         }) => {
             tracing::warn!(
+                target: "phalanx::driver::monitoring::log",
                 %node,
                 %state_type,
                 key = %OneLine(key),
@@ -146,6 +148,7 @@ pub(in crate::driver) fn log_order_decision(node: &NodeId, decision: &OrderDecis
         }
         OrderDecision::Withheld(peer) => {
             tracing::warn!(
+                target: "phalanx::driver::monitoring::log",
                 %node,
                 %peer,
                 advice = "if this node stays unsynced, check its clock; then start an operator, and run `phalanx roles` \
@@ -165,6 +168,7 @@ pub(in crate::driver) fn message_span(node: &NodeId, peer: &NodeInfo) -> Span {
 
 pub(in crate::driver) fn warn_of_old_state(node: &NodeId, age: Duration) {
     tracing::warn!(
+        target: "phalanx::driver::monitoring::log",
         %node,
         hours = age.as_secs() / SECONDS_PER_HOUR,
         advice = "if other nodes have run since, stop this one and remove its state file before it reaches them",

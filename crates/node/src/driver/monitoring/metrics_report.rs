@@ -5,13 +5,13 @@ use std::{
     time::Duration,
 };
 
+use phalanx_proto::{ClusterView, util::small_map::SmallMap};
 use tokio::time::Instant;
 
 use crate::{
-    ClusterView,
     driver::Driver,
     metrics::{GaugeValues, QueueLength, Reporter},
-    util::{clock, small_map::SmallMap, sync::lock},
+    util::{clock, sync::lock},
 };
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
@@ -85,7 +85,7 @@ impl Peaks {
 impl Driver {
     /// Registers a table's report, which runs with the node's. Replaces an earlier one of that
     /// name.
-    pub(crate) fn set_table_reporter(
+    pub fn set_table_reporter(
         &self,
         table: &'static str,
         report: impl Fn() + Send + Sync + 'static,

@@ -5,9 +5,16 @@ use std::{
     net::SocketAddr,
 };
 
+use phalanx_proto::{
+    NodeId, NodeInfo, NodeStatus, Status,
+    proto::{ProtoCounters, Protocol},
+};
+
 use crate::{
-    GossipStats, MembershipStats, NetStats, NodeId, NodeInfo, NodeStatus, ProtoCounters, Stats,
-    Status, ZoneStats, driver::Driver, proto::Protocol, util::clock,
+    driver::Driver,
+    net::NetStats,
+    statistics::{GossipStats, MembershipStats, Stats, ZoneStats},
+    util::clock,
 };
 
 /// The core's part of the statistics, which is read under one lock.

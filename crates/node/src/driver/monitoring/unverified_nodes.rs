@@ -1,7 +1,8 @@
 //! Keeps the nodes whose claims the core cannot verify, for the log and the summary.
 
-use crate::NodeId;
-use crate::util::{clock, log_backoff::LogBackoff, small_map::SmallMap};
+use phalanx_proto::{NodeId, util::small_map::SmallMap};
+
+use crate::util::{clock, log_backoff::LogBackoff};
 
 /// The nodes that the core reports as unverified, each with the reason.
 #[derive(Default)]

@@ -1,15 +1,19 @@
 //! Warns of the parts of the cluster that this node may not see: silent seeds, nodes whose claims
 //! or records it cannot verify, and peers that sign other types.
 
+use phalanx_proto::{
+    NodeId,
+    types::{error::OneLine, state::StateType},
+};
+
 use crate::driver::running::Running;
-use crate::types::error::OneLine;
 use crate::util::{clock, sync::lock};
-use crate::{NodeId, StateType};
 
 impl Running {
     pub(in crate::driver) fn warn_of_unverified(&self, peer: &NodeId, reason: &str) {
         let nodes = lock(&self.unverified).reasons.len();
         tracing::warn!(
+            target: "phalanx::driver::monitoring::visibility_warnings",
             node = %self.node_id,
             %peer,
             reason = %OneLine(reason),
@@ -30,6 +34,7 @@ impl Running {
         };
 
         tracing::warn!(
+            target: "phalanx::driver::monitoring::visibility_warnings",
             node = %self.node_id,
             %writer,
             %state_type,
@@ -46,6 +51,7 @@ impl Running {
         };
 
         tracing::warn!(
+            target: "phalanx::driver::monitoring::visibility_warnings",
             node = %self.node_id,
             %peer,
             times,
@@ -58,7 +64,7 @@ impl Running {
 #[cfg(all(feature = "control", unix))]
 impl crate::driver::Driver {
     /// A sentence for each reason why this node may not know all balancers.
-    pub(crate) fn visibility_warnings(&self) -> Vec<String> {
+    pub fn visibility_warnings(&self) -> Vec<String> {
         let mut descriptions = Vec::new();
         descriptions.extend(self.silent_seeds().map(|seeds| seeds.describe()));
         descriptions.extend(self.describe_unverified());
@@ -67,7 +73,7 @@ impl crate::driver::Driver {
 
     /// The reason why a balancer may exist that this node has no record of. Saved records name the
     /// balancers behind silent seeds.
-    pub(crate) fn reason_for_unknown_balancers(&self) -> Option<String> {
+    pub fn reason_for_unknown_balancers(&self) -> Option<String> {
         let run = self.run()?;
         if run.had_complete_state() {
             return self.describe_unverified();
@@ -81,7 +87,7 @@ impl crate::driver::Driver {
         let unverified = lock(&run.unverified);
 
         let reason = unverified.reasons.values().next()?;
-        let nodes = crate::util::display::short_list(unverified.reasons.keys());
+        let nodes = phalanx_proto::util::display::short_list(unverified.reasons.keys());
         Some(format!("this node cannot verify {nodes} ({reason})"))
     }
 }

@@ -51,7 +51,7 @@ fn fall_back(run: &Running, fallback: Fallback) {
 
 impl Driver {
     /// The state that the running node has fallen back on, if any.
-    pub(crate) fn fallback(&self) -> Option<Fallback> {
+    pub fn fallback(&self) -> Option<Fallback> {
         let run = self.run()?;
         run.fallback.get().copied()
     }

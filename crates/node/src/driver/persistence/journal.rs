@@ -16,15 +16,13 @@ use std::{
 };
 
 use bytes::Bytes;
+use phalanx_proto::proto::snapshot::SavedOrders;
 use siphasher::sip::SipHasher13;
 
 use super::origin::StateOrigin;
-use crate::{
-    proto::snapshot::SavedOrders,
-    util::{
-        clock,
-        files::{self, Replacement},
-    },
+use crate::util::{
+    clock,
+    files::{self, Replacement},
 };
 
 const MAGIC: &[u8] = b"phalanx journal 1\n";

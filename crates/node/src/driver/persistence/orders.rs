@@ -6,13 +6,12 @@ use std::{
     time::Duration,
 };
 
+use phalanx_proto::{NodeId, proto, types::state::StateType};
 use tokio::{task::spawn_blocking, time::timeout};
 
 use super::state_file::{self, StateFile, is_interrupted, stopped_error};
 use crate::{
-    NodeId, StateType,
     driver::{Driver, running::Running},
-    proto,
     util::{clock, sync::lock},
 };
 
@@ -22,17 +21,17 @@ const APPEND_TIMEOUT: Duration = Duration::from_secs(10);
 const FILE_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// A node's last write in each type of orders: the type's name, the epoch and the sequence number.
-pub(crate) type LastOrders = Vec<(String, u64, u64)>;
+pub type LastOrders = Vec<(String, u64, u64)>;
 
 impl Driver {
     /// Whether the node is configured to save its records.
-    pub(crate) fn saves_records(&self) -> bool {
+    pub fn saves_records(&self) -> bool {
         self.state_file().is_some_and(|file| file.with_records)
     }
 
     /// Writes the orders to the disk now, if the node saves its records. Returns the reason if that
     /// fails.
-    pub(crate) async fn save(&self) -> Result<(), String> {
+    pub async fn save(&self) -> Result<(), String> {
         let Some(file) = self.state_file().filter(|file| file.with_records) else {
             return Ok(());
         };
@@ -71,7 +70,7 @@ impl Driver {
     }
 
     /// The reason why a restart would lose records, although the node is to save them.
-    pub(crate) fn save_error(&self) -> Option<String> {
+    pub fn save_error(&self) -> Option<String> {
         let file = self.state_file().filter(|file| file.with_records)?;
         let run = self.run()?;
 
@@ -87,7 +86,7 @@ impl Driver {
         lock(&run.saving.last_error).clone()
     }
 
-    pub(crate) fn last_orders(&self) -> LastOrders {
+    pub fn last_orders(&self) -> LastOrders {
         let last_orders = self.read_core(|core| {
             let (epoch, _clock) = core.epoch_and_clock();
 
@@ -104,7 +103,7 @@ impl Driver {
     }
 
     /// Whether these writes of `source` have reached this node.
-    pub(crate) fn has_orders(&self, source: &NodeId, orders: &LastOrders) -> bool {
+    pub fn has_orders(&self, source: &NodeId, orders: &LastOrders) -> bool {
         let has_all = self.read_core(|core| {
             orders.iter().all(|(name, epoch, seq)| {
                 let state_type = StateType::shared(name);

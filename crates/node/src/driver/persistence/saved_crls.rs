@@ -11,16 +11,15 @@ use std::{
 };
 
 use bytes::Bytes;
+use phalanx_proto::wire::decoder;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
 use super::slow_disk::read_patiently;
 use crate::{
-    Identity,
     driver::Driver,
-    identity::ListOutcome,
+    identity::{Identity, ListOutcome},
     util::{files, sync::lock},
-    wire::decoder,
 };
 
 const MAGIC: &[u8] = b"phalanx lists 1\n";
@@ -144,6 +143,7 @@ impl Driver {
             Err(error) => {
                 let reason = format!("{}: {error}", file.crls_path().display());
                 tracing::warn!(
+                    target: "phalanx::driver::persistence::saved_crls",
                     fault = reason,
                     advice = "check the permissions of the file in state-dir",
                     "cannot use the saved revocation lists; peers will send them again"

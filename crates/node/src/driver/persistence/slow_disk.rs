@@ -24,6 +24,7 @@ pub(super) async fn read_patiently<T: Send + 'static>(
     }
 
     tracing::warn!(
+        target: "phalanx::driver::persistence::slow_disk",
         file = %path.display(),
         advice = "check the disk of state-dir",
         "the node starts once this file has been read"

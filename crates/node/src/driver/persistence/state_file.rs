@@ -18,6 +18,14 @@ use std::{
 };
 
 use bytes::Bytes;
+use phalanx_proto::{
+    EventData, EventKind, NodeId,
+    proto::{
+        self, Now, Protocol,
+        snapshot::{RestoreFailures, Slice, SnapshotProgress},
+    },
+    types::state::StateType,
+};
 use tokio::{task::spawn_blocking, time::timeout};
 
 use self::format::{ParseError, StateSummary, StateWriter};
@@ -27,14 +35,9 @@ use super::{
     origin::StateOrigin,
 };
 use crate::{
-    EventData, EventKind, NodeId, StateType,
     driver::{
         Driver, core_clock,
         running::{Fallback, Running},
-    },
-    proto::{
-        self, Now, Protocol,
-        snapshot::{RestoreFailures, Slice, SnapshotProgress},
     },
     util::{
         clock,
@@ -423,6 +426,7 @@ fn restore_slice(run: &Running, slice: &Bytes, written_ms: u64, failures: &mut R
 
     if let Some(Err(error)) = result {
         tracing::warn!(
+            target: "phalanx::driver::persistence::state_file",
             fault = error.0,
             advice = "nothing is lost, since peers supply that part",
             "a part of the state file was written by another version"
@@ -655,6 +659,7 @@ impl Driver {
 
     pub(in crate::driver) fn report_state_file_error(&self, reason: String) {
         tracing::warn!(
+            target: "phalanx::driver::persistence::state_file",
             fault = reason,
             advice = "check the free space and the permissions of state-dir; an unreadable file is kept until you remove \
                       it or restart the node",

@@ -3,9 +3,11 @@
 
 use std::{net::SocketAddr, sync::atomic::Ordering::Relaxed, time::Duration};
 
+use phalanx_proto::{Error, NodeId, wire::CloseCode};
+
 use super::Running;
 use crate::net::{CloseCause, Closed};
-use crate::{Error, NodeId, util::sync::lock, wire::CloseCode};
+use crate::util::sync::lock;
 
 pub(in crate::driver) struct SeedFailure {
     pub(in crate::driver) error: Error,

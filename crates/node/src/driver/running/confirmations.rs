@@ -3,16 +3,20 @@
 
 use std::time::Duration;
 
+use phalanx_proto::{
+    Error,
+    internals::ErrorInternals,
+    proto::{Now, Protocol},
+    types::state::{Holders, Spread, StateType},
+    wire::limits::CONFIRMS_MAX,
+};
 use tokio::sync::oneshot;
 
 use super::Core;
 use crate::driver::Driver;
-use crate::proto::{Now, Protocol};
-use crate::wire::limits::CONFIRMS_MAX;
-use crate::{Error, Holders, Spread, StateType};
 
 /// A confirmation that has started, or was refused.
-pub(crate) struct Confirmation<'a> {
+pub struct Confirmation<'a> {
     driver: &'a Driver,
     run_id: u64,
     result: Result<oneshot::Receiver<Holders>, Error>,
@@ -72,9 +76,7 @@ impl Core {
         now: Now,
     ) -> Result<oneshot::Receiver<Holders>, Error> {
         if self.pending_confirmations.len() >= CONFIRMS_MAX {
-            return Err(Error::TooManyConfirmations {
-                limit: CONFIRMS_MAX,
-            });
+            return Err(Error::too_many_confirmations(CONFIRMS_MAX));
         }
 
         let (sender, receiver) = oneshot::channel();
@@ -89,7 +91,7 @@ impl Core {
 
 impl Confirmation<'_> {
     /// Waits for the nodes that store the record.
-    pub(crate) async fn holders_of_record(self) -> Result<Holders, Error> {
+    pub async fn holders_of_record(self) -> Result<Holders, Error> {
         if !self.is_removal {
             return self.holders_of_last_write().await;
         }
@@ -97,11 +99,11 @@ impl Confirmation<'_> {
         // Only a node with the tombstone is known not to have the record.
         let holders = self.holders_of_last_write().await?;
         let Spread { reached, missing } = holders.into();
-        Ok(Holders {
-            lacking: reached,
-            silent: missing,
-            ..Holders::default()
-        })
+
+        let mut removal = Holders::default();
+        removal.lacking = reached;
+        removal.silent = missing;
+        Ok(removal)
     }
 
     /// Waits for the nodes that store the record or the tombstone.

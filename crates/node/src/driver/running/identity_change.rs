@@ -1,11 +1,14 @@
 //! Applies a new certificate, new roots or new CRLs to the core and the transport together.
 
+use phalanx_proto::{
+    Error,
+    proto::{Now, Protocol},
+};
+
 use super::Running;
 use crate::{
-    Error, Identity,
     driver::identity::{crypto::chain_validity, reload},
-    identity::Policy,
-    proto::{Now, Protocol},
+    identity::{Identity, Policy},
     util::clock,
 };
 

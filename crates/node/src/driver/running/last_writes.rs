@@ -7,6 +7,14 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use phalanx_proto::{
+    LiveMember, NodeStatus,
+    util::backoff,
+    wire::{
+        Dots, codec,
+        direct::{Head, Outcome},
+    },
+};
 use tokio::{
     sync::{mpsc, oneshot},
     task::JoinSet,
@@ -15,14 +23,8 @@ use tokio::{
 
 use super::Running;
 use crate::{
-    LiveMember, NodeStatus,
     driver::{Driver, TableInput},
     net::{Reply, Transport},
-    util::backoff,
-    wire::{
-        Dots, codec,
-        direct::{Head, Outcome},
-    },
 };
 
 const CHANNEL: &str = "phalanx.written";

@@ -9,6 +9,10 @@ use std::{
     },
 };
 
+use phalanx_proto::{
+    Error, NodeId,
+    proto::{CoreCrypto, Now, Protocol, Time, revocation_lists::List},
+};
 use tokio::{
     runtime::Handle,
     sync::{mpsc, watch},
@@ -23,7 +27,7 @@ use super::{
 use crate::metrics::Meter;
 use crate::net::reachability;
 use crate::{
-    Config, Error, Identity, NodeId,
+    Config,
     driver::{
         Driver,
         core_clock::CoreClock,
@@ -35,9 +39,8 @@ use crate::{
         monitoring::decision_log::DecisionLog,
         yielding::WorkBudget,
     },
-    identity::CurrentCredentials,
+    identity::{CurrentCredentials, Identity},
     net::{NetConfig, Transport, TransportHost},
-    proto::{CoreCrypto, Now, Protocol, Time, revocation_lists::List},
     util::{clock, step_lock::StepLock},
 };
 
@@ -114,7 +117,7 @@ impl Running {
             last_ticket: 0,
             is_sealed: false,
             #[cfg(feature = "metrics")]
-            peak_queue_lens: [0; crate::proto::QUEUE_COUNT],
+            peak_queue_lens: [0; phalanx_proto::proto::QUEUE_COUNT],
         };
 
         let run = Arc::new_cyclic(|weak_self| Self {

@@ -2,12 +2,14 @@
 
 use std::time::Duration;
 
+use phalanx_proto::{
+    proto::{Output, Protocol},
+    types::{error::OneLine, node::ProbeOutcome},
+};
+
 use super::{Core, Running};
 use crate::{
-    ProbeOutcome,
     driver::{Driver, TableInput, delivery::operator_writes, monitoring::log},
-    proto::{Output, Protocol},
-    types::error::OneLine,
     util::{
         clock, debug_log,
         sync::{AfterUnlock, lock},
@@ -250,9 +252,13 @@ impl Running {
 fn log_signing_result(result: Result<(), String>) {
     match result {
         Ok(()) => {
-            tracing::info!("the private key signs again");
+            tracing::info!(
+                target: "phalanx::driver::running::outputs",
+                "the private key signs again"
+            );
         }
         Err(error) => tracing::warn!(
+            target: "phalanx::driver::running::outputs",
             error = %OneLine(&error),
             advice = "check the signing device, and that the certificate matches its key",
             "the private key refuses to sign"

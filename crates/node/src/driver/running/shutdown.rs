@@ -2,10 +2,11 @@
 
 use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 
+use phalanx_proto::{proto::Protocol, wire::CloseCode};
 use tokio::time::{sleep, timeout};
 
 use super::Running;
-use crate::{proto::Protocol, util::clock, util::sync::lock, wire::CloseCode};
+use crate::util::{clock, sync::lock};
 
 /// Time limit for the leave to be acknowledged. The core gives up earlier by itself.
 const LEAVE_TIMEOUT: Duration = Duration::from_millis(2_500);
@@ -37,6 +38,7 @@ impl Running {
         let has_timed_out = timeout(LEAVE_TIMEOUT, acknowledgement).await.is_err();
         if has_timed_out {
             tracing::warn!(
+                target: "phalanx::driver::running::shutdown",
                 advice = "check the network if this happens at every stop",
                 "no peer acknowledged the leave; peers will detect it as a failure"
             );
@@ -45,6 +47,7 @@ impl Running {
         let oldest_unsigned = self.read_core(Protocol::oldest_unsigned_number).flatten();
         if oldest_unsigned.is_some() {
             tracing::warn!(
+                target: "phalanx::driver::running::shutdown",
                 advice = "peers lack them; write with `broadcast_many_flushed`, or set state-dir",
                 "stopping with records that the key has not signed"
             );

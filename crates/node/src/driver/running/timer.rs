@@ -7,12 +7,13 @@ use std::{
     time::Duration,
 };
 
-use super::{Core, Running};
-use crate::{
+use phalanx_proto::{
     NodeId, Status,
     proto::{Now, Protocol},
-    util::sync::lock,
 };
+
+use super::{Core, Running};
+use crate::util::sync::lock;
 
 /// A node whose timer is this late counts as stalled. By default its peers declare it dead after
 /// that time.

@@ -2,8 +2,9 @@
 
 use std::assert_matches;
 
+use phalanx_proto::DirectFault;
+
 use super::*;
-use crate::DirectFault;
 
 /// The network's groups during a partition. Packets pass only within a group.
 const MAIN_GROUP: u8 = 0;

@@ -4,16 +4,18 @@
 use std::{assert_matches, future::poll_fn, pin::pin, time::Duration};
 
 use futures_util::StreamExt as _;
-
-use super::{id, start_node, test_env, until};
-use crate::{
-    Cluster, Config, Error, Sign, SyncableState, Value,
-    driver::transport_host::verify_unlocked,
-    net::memory::LinkConditions,
+use phalanx_proto::{
+    Error,
     proto::{
         Protocol,
         snapshot::{Slice, SnapshotProgress},
     },
+    types::state::{SyncableState, Value},
+};
+
+use super::{id, start_node, test_env, until};
+use crate::{
+    Cluster, Config, Sign, driver::transport_host::verify_unlocked, net::memory::LinkConditions,
 };
 
 const TIMEOUT: Duration = Duration::from_secs(60);

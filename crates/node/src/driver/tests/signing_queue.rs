@@ -4,8 +4,9 @@
 
 use std::sync::Condvar;
 
+use phalanx_proto::{internals::ValueInternals, types::state::Value};
+
 use super::*;
-use crate::Value;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 

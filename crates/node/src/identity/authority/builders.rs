@@ -6,6 +6,7 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
+use phalanx_proto::Error;
 use rcgen::{
     CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, KeyPair,
     KeyUsagePurpose, SanType, SerialNumber,
@@ -14,7 +15,6 @@ use rustls::pki_types::PrivateKeyDer;
 use time::OffsetDateTime;
 
 use crate::{
-    Error,
     identity::{
         crypto::provider,
         file::{self, PEM_LEN_MAX, PendingFile, file_label, identity_error},

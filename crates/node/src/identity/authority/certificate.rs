@@ -2,18 +2,17 @@
 
 use std::{fmt, path::Path, time::SystemTime};
 
+use phalanx_proto::{Error, NodeId};
+
 use super::{builders::public_file, ledger::Leaf};
-use crate::{
-    Error, NodeId,
-    identity::{Paths, file, pem, x509},
-};
+use crate::identity::{Paths, file, pem, x509};
 
 /// A node's certificate without its key, together with the trust roots and revocation lists.
 ///
 /// Needs the feature `authority`.
 ///
 /// # Examples
-/// See [`SigningRequest`](crate::certs::SigningRequest).
+/// See [`SigningRequest`](crate::identity::SigningRequest).
 #[derive(Clone)]
 pub struct Certificate {
     pub(super) leaf: Leaf,
@@ -26,7 +25,7 @@ impl Certificate {
     /// Returns the node that the certificate names, or `None` if several nodes share it.
     ///
     /// # Examples
-    /// See [`Authority::sign_csr_for`](crate::certs::Authority::sign_csr_for).
+    /// See [`Authority::sign_csr_for`](crate::identity::Authority::sign_csr_for).
     #[must_use]
     pub fn node_id(&self) -> Option<&NodeId> {
         self.leaf.name.node.as_ref()
@@ -35,7 +34,7 @@ impl Certificate {
     /// Returns the serial number in hexadecimal, without leading zeros.
     ///
     /// # Examples
-    /// See [`Authority::renew_certificate`](crate::certs::Authority::renew_certificate).
+    /// See [`Authority::renew_certificate`](crate::identity::Authority::renew_certificate).
     #[must_use]
     pub fn serial(&self) -> &str {
         &self.leaf.serial
@@ -72,14 +71,14 @@ impl Certificate {
     }
 
     /// Writes `ca.pem`, `cert.pem` and, if anything was revoked, `crl.pem` into `dir`, as
-    /// [`Identity::write_to`](crate::certs::Identity::write_to) does. No key is written: `key` of
-    /// the result is where the node's key belongs.
+    /// [`Identity::write_to`](crate::identity::Identity::write_to) does. No key is written: `key`
+    /// of the result is where the node's key belongs.
     ///
     /// # Errors
-    /// Fails like [`Identity::write_to`](crate::certs::Identity::write_to).
+    /// Fails like [`Identity::write_to`](crate::identity::Identity::write_to).
     ///
     /// # Examples
-    /// See [`SigningRequest`](crate::certs::SigningRequest).
+    /// See [`SigningRequest`](crate::identity::SigningRequest).
     pub fn write_to(&self, dir: impl AsRef<Path>) -> Result<Paths, Error> {
         let dir = dir.as_ref();
         let has_crl = !self.crl_pem.is_empty();

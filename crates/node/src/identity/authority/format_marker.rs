@@ -3,11 +3,10 @@
 
 use std::path::Path;
 
+use phalanx_proto::Error;
+
 use super::builders::public_file;
-use crate::{
-    Error,
-    identity::file::{self, PEM_LEN_MAX, file_label, identity_error},
-};
+use crate::identity::file::{self, PEM_LEN_MAX, file_label, identity_error};
 
 const FILE: &str = "ca.format";
 /// The first line is this prefix, followed by the oldest format whose readers may use the
@@ -67,8 +66,10 @@ pub(super) fn write_marker(dir: &Path) -> Result<(), Error> {
 mod tests {
     use std::fs;
 
+    use phalanx_proto::NodeId;
+
     use super::*;
-    use crate::{Authority, NodeId};
+    use crate::identity::Authority;
 
     #[test]
     fn an_authority_is_used_without_a_marker_or_with_unknown_lines_but_not_in_a_later_format() {

@@ -3,18 +3,18 @@
 
 use std::collections::BTreeSet;
 
+use phalanx_proto::{Error, NodeId, types::grants::Grants};
+
 use super::{
     Authority,
     builders::{NODE_TTL_DAYS, unix_seconds},
     ledger::{Leaf, Standing},
 };
-use crate::{
-    Error, Grants, Identity, NodeId,
-    identity::{
-        crl::{serial_for_node, serial_for_token_nodes},
-        enrolment::{issuer::IssuerInfo, token::TokenInfo},
-        file::identity_error,
-    },
+use crate::identity::{
+    Identity,
+    crl::{serial_for_node, serial_for_token_nodes},
+    enrolment::{issuer::IssuerInfo, token::TokenInfo},
+    file::identity_error,
 };
 
 /// # Grants

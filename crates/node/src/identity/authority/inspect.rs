@@ -5,6 +5,7 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
+use phalanx_proto::{Error, types::grants::Grants, util::display};
 use rcgen::{KeyPair, PublicKeyData};
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
 use x509_parser::{
@@ -18,16 +19,12 @@ use x509_parser::{
 };
 
 use super::request::verified_key;
-use crate::{
-    Error, Grants,
-    identity::{
-        SpiffeName, digest,
-        enrolment::token::Token,
-        file::{self, CRL_LEN_MAX, file_label, identity_error},
-        pem::{self, Block},
-        x509,
-    },
-    util::display,
+use crate::identity::{
+    SpiffeName, digest,
+    enrolment::token::Token,
+    file::{self, CRL_LEN_MAX, file_label, identity_error},
+    pem::{self, Block},
+    x509,
 };
 
 /// The maximum number of characters that are displayed of a string from a file.
@@ -129,7 +126,7 @@ pub struct InspectedList {
 pub struct InspectedRequest {
     /// Its subject.
     pub subject: String,
-    /// The names that it asks for; an [`Authority`](crate::certs::Authority) ignores them.
+    /// The names that it asks for; an [`Authority`](crate::identity::Authority) ignores them.
     pub asks_for: Vec<String>,
     /// Whether it asks to become an authority, which is ignored too.
     pub asks_for_authority: bool,

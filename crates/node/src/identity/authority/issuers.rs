@@ -3,6 +3,7 @@
 
 use std::{cmp::Reverse, path::Path, time::SystemTime};
 
+use phalanx_proto::{Error, NodeId, types::grants::Grants, util::display};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, ExtendedKeyUsagePurpose, IsCa,
     KeyUsagePurpose,
@@ -18,7 +19,6 @@ use super::{
     root::Revocations,
 };
 use crate::{
-    Error, Grants, NodeId,
     identity::{
         ALLOW_ISSUERS_REMEDY,
         crl::{serial_for_node, serial_for_token_nodes},
@@ -32,7 +32,7 @@ use crate::{
         subject_attributes::SubjectAttributes,
         x509::{self, ParsedCertificate},
     },
-    util::{clock, display},
+    util::clock,
 };
 
 /// The maximum time by which a revocation can be ahead of the clock and still delay a group's

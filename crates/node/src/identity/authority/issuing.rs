@@ -3,6 +3,7 @@
 
 use std::{path::Path, time::Duration};
 
+use phalanx_proto::{Error, NodeId, types::grants::Grants};
 use rcgen::{DistinguishedName, PublicKeyData};
 use rustls::pki_types::{CertificateRevocationListDer, PrivateKeyDer};
 
@@ -15,9 +16,8 @@ use super::{
     root::Root,
 };
 use crate::{
-    Error, Grants, Identity, NodeId,
     identity::{
-        Labels, SpiffeName,
+        Identity, Labels, SpiffeName,
         file::{self, PEM_LEN_MAX, file_label, identity_error},
         key::Key,
         pem::crls_pem,
@@ -125,7 +125,7 @@ impl Authority {
     /// or not signed by its key, or if the key is weak or unsupported.
     ///
     /// # Examples
-    /// See [`SigningRequest`](crate::certs::SigningRequest).
+    /// See [`SigningRequest`](crate::identity::SigningRequest).
     pub fn sign_csr(&self, csr_pem: &[u8], node: &NodeId) -> Result<Certificate, Error> {
         let validity = self.validity(NODE_TTL_DAYS)?;
         self.sign_csr_for(csr_pem, node, validity)

@@ -9,17 +9,16 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use phalanx_proto::{
+    Error, NodeId, internals::ErrorInternals, types::grants::Grants, util::small_map::SmallMap,
+};
 use rustls::pki_types::CertificateDer;
 
 use super::builders::{Validity, public_file, unix_seconds};
-use crate::{
-    Error, Grants, NodeId,
-    identity::{
-        SpiffeName,
-        file::{self, PEM_LEN_MAX, file_label, identity_error},
-        pem, x509,
-    },
-    util::small_map::SmallMap,
+use crate::identity::{
+    SpiffeName,
+    file::{self, PEM_LEN_MAX, file_label, identity_error},
+    pem, x509,
 };
 
 pub(super) const NODES_DIR: &str = "issued";
@@ -41,7 +40,8 @@ pub struct Issued {
     pub serial: String,
     /// The node, or `None` for a certificate that several nodes share.
     pub node_id: Option<NodeId>,
-    /// The zone that it pins ([`Authority::pin_zone`](crate::certs::Authority::pin_zone)), if any.
+    /// The zone that it pins ([`Authority::pin_zone`](crate::identity::Authority::pin_zone)), if
+    /// any.
     pub zone: Option<String>,
     /// The start of its validity.
     pub not_before: SystemTime,

@@ -28,6 +28,7 @@ use std::{
     time::SystemTime,
 };
 
+use phalanx_proto::Error;
 use rustls::pki_types::CertificateDer;
 
 pub use self::{
@@ -43,10 +44,7 @@ use self::{
     root::Root,
 };
 use super::{pem::certificates_pem, spiffe::check_cluster_name, x509};
-use crate::{
-    Error,
-    util::{clock, sync::lock},
-};
+use crate::util::{clock, sync::lock};
 
 const NO_RECORD: &str = "this authority has no record of a certificate for it";
 

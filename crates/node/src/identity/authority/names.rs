@@ -2,15 +2,13 @@
 //! unit (OU). rcgen keeps one value for each type of attribute, so it can neither write several
 //! units nor copy them from an issuer. Its output is therefore edited, and signed again.
 
+use phalanx_proto::{Error, internals::GrantsInternals, types::grants::Grants};
 use rcgen::{CertificateParams, Issuer, KeyIdMethod, KeyPair, PublicKeyData, SigningKey as _};
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer};
 use x509_parser::{asn1_rs::Any, prelude::FromDer as _};
 
 use super::builders::failed_to;
-use crate::{
-    Error, Grants,
-    identity::{file::identity_error, subject_grants::PREFIX, x509},
-};
+use crate::identity::{file::identity_error, subject_grants::PREFIX, x509};
 
 /// An enrolled node's chain has its grants up to three times, in 90 bytes each, and must stay under
 /// 16 KiB.

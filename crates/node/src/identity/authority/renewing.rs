@@ -1,5 +1,6 @@
 //! Renews a node's newest certificate on record, unless that is revoked.
 
+use phalanx_proto::{Error, NodeId};
 use rcgen::SubjectPublicKeyInfo;
 
 use super::{
@@ -8,10 +9,7 @@ use super::{
     certificate::Certificate,
     ledger::{Leaf, Standing},
 };
-use crate::{
-    Error, Identity, NodeId,
-    identity::{file::identity_error, x509},
-};
+use crate::identity::{Identity, file::identity_error, x509};
 
 /// # Renewing
 impl Authority {

@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use phalanx_proto::{Error, NodeId};
 use rcgen::{CertificateParams, KeyPair, SubjectPublicKeyInfo};
 use x509_parser::{certification_request::X509CertificationRequest, prelude::FromDer};
 
@@ -9,13 +10,10 @@ use super::{
     builders::{common_name, failed_to, new_key, public_file, read_key_pair, secret_file},
     names::SEQUENCE,
 };
-use crate::{
-    Error, NodeId,
-    identity::{
-        crypto::provider,
-        file::{self, PEM_LEN_MAX, file_label, identity_error},
-        pem, x509,
-    },
+use crate::identity::{
+    crypto::provider,
+    file::{self, PEM_LEN_MAX, file_label, identity_error},
+    pem, x509,
 };
 
 /// A node's private key and a certificate signing request for it.
@@ -25,7 +23,7 @@ use crate::{
 /// Create it on the node and send only the request. The authority takes the public key from it, and
 /// chooses the name, validity and usages itself ([`Authority::sign_csr`]).
 ///
-/// [`Authority::sign_csr`]: crate::certs::Authority::sign_csr
+/// [`Authority::sign_csr`]: crate::identity::Authority::sign_csr
 ///
 /// # Examples
 /// ```
@@ -83,7 +81,7 @@ impl SigningRequest {
     /// Returns [`Error::File`] or [`Error::Identity`], as for the key of
     /// [`Identity::from_pem_files`].
     ///
-    /// [`Identity::from_pem_files`]: crate::certs::Identity::from_pem_files
+    /// [`Identity::from_pem_files`]: crate::identity::Identity::from_pem_files
     ///
     /// # Examples
     /// ```
@@ -183,7 +181,7 @@ pub(super) fn requested_key(pem: &[u8], label: &str) -> Result<SubjectPublicKeyI
 }
 
 /// The public key of a DER request, after checking proof of possession.
-pub(crate) fn verified_key(der: &[u8]) -> Result<SubjectPublicKeyInfo, String> {
+pub fn verified_key(der: &[u8]) -> Result<SubjectPublicKeyInfo, String> {
     let (trailing_bytes, request) = X509CertificationRequest::from_der(der)
         .map_err(|error| format!("it cannot be read ({error})"))?;
     if !trailing_bytes.is_empty() {

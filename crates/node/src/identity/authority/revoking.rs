@@ -3,20 +3,18 @@
 
 use std::path::Path;
 
+use phalanx_proto::{Error, NodeId, util::display};
 use rustls::pki_types::CertificateDer;
 
 use super::{
     Authority, NO_RECORD,
     ledger::{self, Issued, Leaf, SERIAL_DISPLAY_LEN_MAX, Standing},
 };
-use crate::{
-    Error, Identity, NodeId,
-    identity::{
-        file::{self, PEM_LEN_MAX, file_label, identity_error},
-        pem::{self, crls_pem},
-        x509,
-    },
-    util::display,
+use crate::identity::{
+    Identity,
+    file::{self, PEM_LEN_MAX, file_label, identity_error},
+    pem::{self, crls_pem},
+    x509,
 };
 
 /// # Revoking

@@ -5,6 +5,7 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
+use phalanx_proto::{Error, types::grants::Grants};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DistinguishedName,
     DnType, DnValue, IsCa, Issuer, KeyPair, KeyUsagePurpose, PublicKeyData, RevokedCertParams,
@@ -22,7 +23,6 @@ use super::{
     names::NamedSigner,
 };
 use crate::{
-    Error, Grants,
     identity::{
         crl::{self, RevocationList},
         crypto::provider,

@@ -3,6 +3,7 @@
 
 use std::{fs, path::Path, time::SystemTime};
 
+use phalanx_proto::{Error, NodeId};
 use rustls::pki_types::CertificateDer;
 
 use super::{
@@ -11,7 +12,6 @@ use super::{
     root::Root,
 };
 use crate::{
-    Error, NodeId,
     identity::{
         file::{self, PEM_LEN_MAX, file_label, identity_error},
         pem, x509,

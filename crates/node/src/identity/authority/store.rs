@@ -13,6 +13,7 @@ use std::{
     sync::Mutex,
 };
 
+use phalanx_proto::{Error, internals::ErrorInternals};
 use rcgen::{KeyPair, PublicKeyData};
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivatePkcs8KeyDer};
 
@@ -24,7 +25,6 @@ use super::{
     root::{Root, cluster_named_by, newest_crls},
 };
 use crate::{
-    Error,
     identity::{
         authorities::parse_ca_file,
         file::{self, CRL_LEN_MAX, PEM_LEN_MAX, PendingFile, file_label, identity_error},

@@ -8,12 +8,14 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use super::issuer::address_problem;
-use crate::{
-    Error, Roles,
-    identity::file::{self, PEM_LEN_MAX, identity_error},
-    types::roles::FleetRoles,
+use phalanx_proto::{
+    Error,
+    internals::RolesInternals,
+    types::roles::{FleetRoles, Roles},
 };
+
+use super::issuer::address_problem;
+use crate::identity::file::{self, PEM_LEN_MAX, identity_error};
 
 /// The maximum number of addresses of each kind. Members can advertise any address, and each costs
 /// a dial while no issuer answers.

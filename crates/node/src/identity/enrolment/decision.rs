@@ -3,6 +3,7 @@
 
 use std::time::SystemTime;
 
+use phalanx_proto::{Error, NodeId, types::grants::Grants};
 use rcgen::{PublicKeyData as _, SubjectPublicKeyInfo};
 use rustls::pki_types::{CertificateDer, UnixTime};
 
@@ -12,19 +13,16 @@ use super::{
     token::{TokenInfo, is_group_node_id},
     token_uses::TokenUses,
 };
-use crate::{
-    Error, Grants, NodeId,
-    identity::{
-        authorities::ValidPath,
-        authority::{
-            builders::{CLOCK_SKEW_MAX, new_key, unix_seconds},
-            request::verified_key,
-        },
-        spiffe::SpiffeName,
-        subject_attributes::EnrolmentOrigin,
-        trust::{Rejection, RejectionKind, Role, Trust},
-        x509::{self, ParsedCertificate, unix_time},
+use crate::identity::{
+    authorities::ValidPath,
+    authority::{
+        builders::{CLOCK_SKEW_MAX, new_key, unix_seconds},
+        request::verified_key,
     },
+    spiffe::SpiffeName,
+    subject_attributes::EnrolmentOrigin,
+    trust::{Rejection, RejectionKind, Role, Trust},
+    x509::{self, ParsedCertificate, unix_time},
 };
 
 /// A new certificate.

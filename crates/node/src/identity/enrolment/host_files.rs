@@ -10,6 +10,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use phalanx_proto::{Error, NodeId, internals::ErrorInternals, types::roles::FleetRoles};
 use rcgen::{CertificateParams, KeyPair, PublicKeyData as _};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
@@ -19,9 +20,8 @@ use super::{
     token::{Token, is_group_node_id, root_pin},
 };
 use crate::{
-    Error, Identity, NodeId,
     identity::{
-        Labels, RevocationList,
+        Identity, Labels, RevocationList,
         authorities::parse_ca_file,
         authority::builders::{failed_to, new_key, read_key_pair, unix_seconds},
         bundle::{FilePaths, Files},
@@ -33,7 +33,6 @@ use crate::{
         trust::Policy,
         x509::{self, ParsedCertificate},
     },
-    types::roles::FleetRoles,
     util::files,
 };
 

@@ -8,6 +8,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use phalanx_proto::{Error, types::grants::Grants};
 use rcgen::{
     CertificateParams, DistinguishedName, ExtendedKeyUsagePurpose, KeyPair, PublicKeyData,
 };
@@ -17,8 +18,8 @@ use rustls::{
 };
 
 use crate::{
-    Error, Grants, Standing, Validity,
     identity::{
+        Standing, Validity,
         authorities::has_issued,
         authority::{
             builders::{
@@ -57,7 +58,7 @@ const HOST_NAME_LEN_MAX: usize = 253;
 /// An intermediate authority, with which a running node enrols other nodes and renews their
 /// certificates.
 ///
-/// [`Authority::create_issuer`](crate::certs::Authority::create_issuer) makes one, and
+/// [`Authority::create_issuer`](crate::identity::Authority::create_issuer) makes one, and
 /// [`Cluster::serve_issuer`](crate::Cluster::serve_issuer) runs it. Anyone with its key can
 /// impersonate any node, until the issuer is revoked.
 ///
@@ -102,8 +103,8 @@ pub struct IssuerInfo {
     pub address: String,
     /// The end of its validity, and of every certificate that it signs.
     pub not_after: SystemTime,
-    /// The status, as [`Authority::issuers`](crate::certs::Authority::issuers) reports it. Only the
-    /// authority knows the status, so other calls always report `Valid`.
+    /// The status, as [`Authority::issuers`](crate::identity::Authority::issuers) reports it. Only
+    /// the authority knows the status, so other calls always report `Valid`.
     pub standing: Standing,
     /// Whether the root that signed it is the one that a rotation is about to drop.
     pub under_old_root: bool,

@@ -4,21 +4,18 @@
 use std::{sync::Arc, time::SystemTime};
 
 use bytes::Bytes;
+use phalanx_proto::util::display;
 use rustls::{
     pki_types::{CertificateDer, UnixTime},
     sign::CertifiedKey,
 };
 
 use super::{issuer::split_name, token::root_pin};
-use crate::{
-    Identity,
-    identity::{
-        ListOutcome, RevocationList,
-        authorities::has_issued,
-        trust::{Policy, Role, Trust},
-        x509,
-    },
-    util::display,
+use crate::identity::{
+    Identity, ListOutcome, RevocationList,
+    authorities::has_issued,
+    trust::{Policy, Role, Trust},
+    x509,
 };
 
 /// A client of issuers: the certificate that it presents, and the roots that it expects.

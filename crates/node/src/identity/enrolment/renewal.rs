@@ -9,6 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use phalanx_proto::{Error, internals::ErrorInternals};
 use rustls::{pki_types::CertificateDer, sign::CertifiedKey};
 
 use super::{
@@ -17,9 +18,8 @@ use super::{
     issuer_check::{ExpectedRoots, IssuerClient, crls_signed_by},
 };
 use crate::{
-    Error, Identity,
     identity::{
-        Labels, NodeCertificate,
+        Identity, Labels, NodeCertificate,
         file::{self, file_label, identity_error},
         pem, x509,
     },

@@ -8,6 +8,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use phalanx_proto::{NodeId, types::grants::Grants, util::display};
 use rustls::pki_types::CertificateDer;
 
 use super::{
@@ -16,15 +17,15 @@ use super::{
     token_uses::TokenUses,
 };
 use crate::{
-    Authority, Grants, Identity, Issuer, NodeId, Shown, Token, TokenTerms, Validity,
     identity::{
-        FilePaths, Policy, Role, Signer, Trust,
+        Authority, FilePaths, Identity, Issuer, Policy, Role, Shown, Signer, Token, TokenTerms,
+        Trust, Validity,
         authority::builders::{DAY, base_params, key_pair, leaf_params, new_key},
         crl::serial_for_node,
         subject_attributes::SubjectAttributes,
         x509::{self, unix_time},
     },
-    util::{clock::wall_now, display},
+    util::clock::wall_now,
 };
 
 // The positions of the two issuers in `Fixture::issuers`, by their names.

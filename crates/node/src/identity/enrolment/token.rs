@@ -12,6 +12,11 @@ use std::{
 
 use bytes::Bytes;
 use data_encoding::BASE64URL_NOPAD;
+use phalanx_proto::{
+    Error, NodeId,
+    types::grants::Grants,
+    util::display::{self, TOKEN_PREFIX},
+};
 use rustls::{
     pki_types::{CertificateDer, PrivateKeyDer},
     sign::CertifiedKey,
@@ -19,18 +24,15 @@ use rustls::{
 use zeroize::Zeroizing;
 
 use crate::{
-    Error, Grants, NodeId, Standing,
     identity::{
+        Standing,
         crypto::digest,
         file::{self, file_label, identity_error},
         key::Key,
         spiffe::{cluster_name_problem, zone_name_problem},
         x509::{self, ParsedCertificate},
     },
-    util::{
-        display::{self, TOKEN_PREFIX},
-        text,
-    },
+    util::text,
 };
 
 const VERSION: &str = "1";
@@ -53,7 +55,8 @@ const FIELD_COUNT: usize = 3;
 const HEX_DIGITS_PER_BYTE: usize = 2;
 const COPY_AGAIN_REMEDY: &str = "copy the whole line that phalanx token printed, and nothing else";
 
-/// A secret with which a host gets its first certificate from an [`Issuer`](crate::certs::Issuer).
+/// A secret with which a host gets its first certificate from an
+/// [`Issuer`](crate::identity::Issuer).
 ///
 /// Needs the feature `authority`.
 ///
@@ -110,8 +113,8 @@ pub struct TokenInfo {
     pub since: SystemTime,
     /// The end of its validity.
     pub not_after: SystemTime,
-    /// The status, as [`Authority::tokens`](crate::certs::Authority::tokens) reports it. Only the
-    /// authority knows the status, so other calls always report `Valid`.
+    /// The status, as [`Authority::tokens`](crate::identity::Authority::tokens) reports it. Only
+    /// the authority knows the status, so other calls always report `Valid`.
     pub standing: Standing,
     /// The grants of its nodes.
     pub grants: Grants,
@@ -122,7 +125,7 @@ pub struct TokenInfo {
     pub under_old_root: bool,
 }
 
-/// The parameters for [`Authority::create_token`](crate::certs::Authority::create_token). By
+/// The parameters for [`Authority::create_token`](crate::identity::Authority::create_token). By
 /// default a token lasts an hour.
 ///
 /// Needs the feature `authority`.

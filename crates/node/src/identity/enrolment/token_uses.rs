@@ -9,9 +9,10 @@ use std::{
     time::SystemTime,
 };
 
+use phalanx_proto::{Error, internals::ErrorInternals};
+
 use super::token::TokenInfo;
 use crate::{
-    Error,
     identity::{
         authority::builders::{DAY, unix_seconds},
         crypto::digest,

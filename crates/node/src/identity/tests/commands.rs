@@ -8,7 +8,7 @@ use super::*;
 
 /// The code blocks for the CA, a node, an operator and a revocation list.
 fn readme_scripts() -> [&'static str; 4] {
-    let readme = include_str!("../../../certs/README.md");
+    let readme = include_str!("../../../../../certs/README.md");
     let (_, rest) = readme.split_once("\n## openssl\n").unwrap();
     let chapter = rest.split("\n## ").next().unwrap();
 

@@ -1,9 +1,9 @@
 //! Tests of grants: how chains carry them, and how an authority gives and ends them.
 
+use phalanx_proto::types::grants::{Grants, SignerRights};
 use rcgen::{DnValue, date_time_ymd};
 
 use super::*;
-use crate::{Grants, types::grants::SignerRights};
 
 const OPERATOR: &str = "phalanx:operator";
 

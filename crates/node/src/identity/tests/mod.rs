@@ -15,7 +15,7 @@ mod requests;
 mod revocation;
 mod rotation;
 #[cfg(unix)]
-#[path = "../../../tests/support/skip.rs"]
+#[path = "../../../../../tests/support/skip.rs"]
 mod skip;
 
 use std::{
@@ -24,6 +24,7 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
+use phalanx_proto::Error;
 use proptest::prelude::*;
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, CustomExtension, DnType,
@@ -32,7 +33,7 @@ use rcgen::{
 use rustls::AlertDescription;
 
 use super::{trust::Rejection, x509::unix_time, *};
-use crate::{Error, util::clock};
+use crate::util::clock;
 
 const HOUR: Duration = Duration::from_hours(1);
 const DAY: Duration = Duration::from_hours(24);

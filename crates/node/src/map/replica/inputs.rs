@@ -342,6 +342,7 @@ impl Replica {
         let should_log = progress.warnings.record(clock::monotonic()).is_some();
         if should_log {
             tracing::warn!(
+                target: "phalanx::map::replica::inputs",
                 map = %self.state_type,
                 key,
                 unreadable = self.entries.count_unreadable(),

@@ -14,13 +14,14 @@ use std::num::NonZeroU64;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex, Weak};
 
+use phalanx_proto::{Error, NodeId, internals::StateTypeInternals, types::state::StateType};
+
 use self::handle::HandleCount;
 pub(super) use self::handle::ReplicaHandle;
 use self::inputs::QueueProgress;
 use self::writes::{LocalWrites, NO_EXPIRY};
 use super::{entries::TypedEntries, feed::FeedLink};
 use crate::driver::{Core, Driver, MapQueue};
-use crate::{Error, NodeId, StateType};
 
 pub(super) struct Replica {
     link: Arc<FeedLink>,

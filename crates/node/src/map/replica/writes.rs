@@ -7,6 +7,11 @@ use std::collections::VecDeque;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use phalanx_proto::{
+    Error,
+    types::state::{Options, Spread, SyncableState, Value},
+    wire::limits,
+};
 use smol_str::SmolStr;
 
 use super::{Replica, check_kind};
@@ -15,8 +20,6 @@ use crate::map::entries::{AnyEntry, RowChange, discard};
 use crate::map::rows::{Expiry, MapRow, RowSource};
 use crate::map::{deadlines::Deadlines, feed::MonoTime, node_entries::LOCAL_EPOCH};
 use crate::util::sync::lock;
-use crate::wire::limits;
-use crate::{Error, Options, Spread, SyncableState, Value};
 
 /// The shortest lease. A renewal may then be 40 s late.
 const LEASE_TTL_MIN: Duration = Duration::from_secs(60);

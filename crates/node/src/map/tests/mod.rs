@@ -8,12 +8,16 @@ mod queue;
 use std::sync::{Barrier, mpsc};
 use std::time::Duration;
 
+use phalanx_proto::{
+    NodeId,
+    types::state::{Options, StateType, Value, WriteOptions},
+};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 use super::{OpenMaps, entries::MapEntries};
 use crate::testing::TestCluster;
-use crate::{Authority, Cluster, Config, NodeId, Options, StateType, Value, WriteOptions};
+use crate::{Cluster, Config, identity::Authority};
 
 fn paused_runtime() -> tokio::runtime::Runtime {
     tokio::runtime::Builder::new_current_thread()

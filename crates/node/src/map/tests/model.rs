@@ -3,15 +3,17 @@
 use std::{assert_matches, collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::{FutureExt as _, Stream, StreamExt as _};
+use phalanx_proto::{
+    Error, NodeId,
+    proto::testing::cases,
+    types::state::{StateChange, StateType, WriteOptions},
+};
 use proptest::prelude::*;
 use tokio::time::sleep;
 
 use super::{paused_runtime, start_real_nodes};
 use crate::testing::TestCluster;
-use crate::{
-    Cluster, Error, Map, MapChanges, NodeId, NodeMap, StateChange, StateStream, StateType,
-    WriteOptions,
-};
+use crate::{Cluster, Map, MapChanges, NodeMap, driver::StateStream};
 
 const NODE_COUNT: usize = 3;
 /// More keys than the queue of a `watch` holds.
@@ -157,6 +159,7 @@ impl Application {
                     self.watched_versions.remove(&old.key);
                 }
                 StateChange::Lagged { .. } => {}
+                other => panic!("an unknown change: {other:?}"),
             }
         }
     }
@@ -332,7 +335,7 @@ mod slow {
     fn maps_and_their_copies_equal_the_store_after_bursts_partitions_expiry_and_restarts() {
         let config = ProptestConfig {
             max_shrink_iters: 50,
-            ..crate::dev::cases::proptest(80)
+            ..ProptestConfig::with_cases(cases::count(80))
         };
         proptest!(config, |(steps in steps())| {
             paused_runtime().block_on(run(steps));
@@ -344,7 +347,7 @@ mod slow {
         let nodes = start_real_nodes(NODE_COUNT).await;
         let mut apps: Vec<_> = nodes.iter().map(Application::open).collect();
         let runs = nodes.iter().map(|node| (node.node_id(), 0)).collect();
-        let rounds = if crate::dev::cases::all() { 10 } else { 3 };
+        let rounds = if cases::all() { 10 } else { 3 };
 
         for round in 0..rounds {
             std::thread::scope(|scope| {

@@ -3,12 +3,13 @@
 use std::sync::Mutex;
 use std::time::Duration;
 
+use phalanx_proto::types::state::{SyncableState, Value, WriteOptions};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 use super::{MapEntries, OpenMaps, paused_runtime, start_real_nodes};
 use crate::testing::TestCluster;
-use crate::{Cluster, Map, SyncableState, Value, WriteOptions};
+use crate::{Cluster, Map};
 
 /// Enough keys that the allocations of one more handshake do not affect the result.
 const KEY_COUNT: u32 = 15_000;

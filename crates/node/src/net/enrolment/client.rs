@@ -8,6 +8,15 @@ use std::{
 };
 
 use bytes::Bytes;
+use phalanx_proto::{
+    Error,
+    util::display::one_line,
+    wire::{
+        codec,
+        enrolment::{ALPN, ANSWER_LEN_MAX, EnrolAnswer, EnrolRequest, REQUEST_TIMEOUT},
+        limits::HANDSHAKE_TIMEOUT,
+    },
+};
 use quinn::{ClientConfig, Connection, Endpoint, crypto::rustls::QuicClientConfig};
 use rustls::{
     CertificateError,
@@ -21,18 +30,12 @@ use tokio::{
 };
 
 use crate::{
-    Error,
     identity::{
         Role,
         enrolment::{issuer_check::IssuerClient, refusal::IssuerRefusal},
     },
     net::tls::{self, HandshakeSide},
-    util::{clock, display::one_line, sync::lock},
-    wire::{
-        codec,
-        enrolment::{ALPN, ANSWER_LEN_MAX, EnrolAnswer, EnrolRequest, REQUEST_TIMEOUT},
-        limits::HANDSHAKE_TIMEOUT,
-    },
+    util::{clock, sync::lock},
 };
 
 /// The time between the dials of two issuers (RFC 8305 §5).

@@ -7,10 +7,10 @@ pub(crate) mod port;
 
 use std::{io, net::UdpSocket, sync::Arc};
 
+use phalanx_proto::wire::enrolment::REQUEST_TIMEOUT;
 use quinn::{Endpoint, EndpointConfig, ServerConfig, TokioRuntime, TransportConfig, VarInt};
 
 use super::{endpoint::INITIAL_RTT, socket::ClosableSocket};
-use crate::wire::enrolment::REQUEST_TIMEOUT;
 
 /// Configures a connection without datagrams, on which the peer may open `streams` and send
 /// `window` bytes ahead.

@@ -7,6 +7,14 @@ use std::{
     sync::{Arc, Mutex},
 };
 
+use phalanx_proto::{
+    Error,
+    wire::{
+        codec,
+        enrolment::{ALPN, EnrolAnswer, EnrolRequest, REQUEST_LEN_MAX, REQUEST_TIMEOUT},
+        limits::{HANDSHAKE_TIMEOUT, HANDSHAKES, HANDSHAKES_ALL, RateBudget, UNWELCOMED_MAX},
+    },
+};
 use quinn::{Endpoint, Incoming, ServerConfig, crypto::rustls::QuicServerConfig};
 use rustls::{
     pki_types::{CertificateDer, UnixTime},
@@ -18,7 +26,6 @@ use tokio::{
 };
 
 use crate::{
-    Error,
     identity::{CurrentCredentials, Role, enrolment::decision},
     net::{
         budget::{Bucket, HandshakeGate},
@@ -28,11 +35,6 @@ use crate::{
         tls::{self, HandshakeSide},
     },
     util::{clock, sync::lock},
-    wire::{
-        codec,
-        enrolment::{ALPN, EnrolAnswer, EnrolRequest, REQUEST_LEN_MAX, REQUEST_TIMEOUT},
-        limits::{HANDSHAKE_TIMEOUT, HANDSHAKES, HANDSHAKES_ALL, RateBudget, UNWELCOMED_MAX},
-    },
 };
 
 /// The request rate of one token or node. The burst admits a group that starts simultaneously, and

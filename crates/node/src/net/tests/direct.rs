@@ -1,7 +1,8 @@
 //! Direct messages between transports: each has its own stream and delays nothing else.
 
+use phalanx_proto::wire::limits::DIRECT_OPEN_MAX;
+
 use super::*;
-use crate::wire::limits::DIRECT_OPEN_MAX;
 
 async fn request(
     from: &Node,

@@ -2,7 +2,7 @@
 
 use super::*;
 
-const OVERSIZED_FRAME_LEN: usize = crate::wire::limits::FRAME_LEN_MAX + 1;
+const OVERSIZED_FRAME_LEN: usize = phalanx_proto::wire::limits::FRAME_LEN_MAX + 1;
 
 /// The number of times that a node's host has received `expected`, on any stream.
 fn count_events(node: &Node, expected: &StreamEvent) -> usize {
@@ -230,7 +230,7 @@ async fn an_exchange_that_trickles_is_reset() {
         );
     }
 
-    assert!(started_at.elapsed() >= crate::wire::limits::EXCHANGE_RATE_CHECK_DELAY);
+    assert!(started_at.elapsed() >= phalanx_proto::wire::limits::EXCHANGE_RATE_CHECK_DELAY);
     assert_eq!(
         send.stopped().await.unwrap(),
         Some(close::varint(CloseCode::TOO_SLOW))

@@ -14,16 +14,14 @@ use std::{
 };
 
 use bytes::Bytes;
+use phalanx_proto::wire::limits;
 use tokio::time::{sleep, timeout};
 
 use super::{
     memory::{LinkConditions, Network},
     *,
 };
-use crate::{
-    identity::{Authority, Identity, Policy, SpiffeName, Validity},
-    wire::limits,
-};
+use crate::identity::{Authority, Identity, Policy, SpiffeName, Validity};
 
 /// The outcome bytes of `TestHost`'s replies to direct messages.
 const ANSWERED: u8 = 1;

@@ -14,13 +14,12 @@ use std::{
     sync::Arc,
 };
 
+use phalanx_proto::util::display;
 use rustix::{
     fs::{self, AtFlags, CWD, FileType, Mode, OFlags, Stat},
     io::Errno,
     process::geteuid,
 };
-
-use crate::util::display;
 
 /// The maximum number of symbolic links that are followed, as in Linux.
 const LINKS_MAX: usize = 40;

@@ -18,7 +18,11 @@ use super::forwarded_polls::forwarder_in_zone_of;
 use crate::proto::{Context, Member, Members, Now, Output, Protocol, RingPlace, Time, Timer};
 use crate::util::backoff;
 use crate::wire::{AskHeld, AskHeldOf, Held, HeldBy, kind};
-use crate::{Holders, NodeId, NodeStatus, StateType, util::small_map::SmallMap};
+use crate::{
+    NodeId, NodeStatus,
+    types::state::{Holders, StateType},
+    util::small_map::SmallMap,
+};
 
 /// The delay of the first poll in a burst. Outside a burst, the first poll goes with the write. The
 /// second poll follows after twice this delay; it repairs losses.
@@ -128,7 +132,7 @@ impl Confirms {
 impl Protocol {
     /// Finds out which live nodes have the current record or tombstone under a key. Ends in
     /// `Output::Confirmed`.
-    pub(crate) fn confirm(
+    pub fn confirm(
         &mut self,
         state_type: &StateType,
         key: &str,
@@ -369,7 +373,7 @@ impl Protocol {
         }
     }
 
-    #[cfg(any(test, feature = "fuzzing"))]
+    #[cfg(any(test, feature = "test-hooks"))]
     pub(in crate::proto) fn running_confirms(&self) -> impl DoubleEndedIterator<Item = &u64> {
         self.confirms.0.keys()
     }

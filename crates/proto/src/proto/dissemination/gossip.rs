@@ -65,7 +65,7 @@ impl Gossip {
         self.changes.retain(|(_, source, _), _| source != member);
     }
 
-    #[cfg(any(test, feature = "sim", feature = "fuzzing", feature = "metrics"))]
+    #[cfg(any(test, feature = "test-hooks", feature = "metrics"))]
     pub(crate) fn queue_len(&self) -> usize {
         self.changes.len()
     }

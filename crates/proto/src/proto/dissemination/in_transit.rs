@@ -10,7 +10,7 @@ use std::time::Duration;
 use super::{Disseminator, follow_up};
 use crate::proto::{Context, Member, Time, store::SendLane};
 use crate::wire::{Packet, Span, kind, limits};
-use crate::{NodeId, StateType, util::small_map::SmallMap};
+use crate::{NodeId, types::state::StateType, util::small_map::SmallMap};
 
 /// The interval between notices for one range.
 const NOTICE_INTERVAL: Duration = Duration::from_secs(1);

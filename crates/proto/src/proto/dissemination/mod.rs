@@ -178,13 +178,13 @@ impl Disseminator {
             .count()
     }
 
-    #[cfg(any(test, feature = "sim", feature = "fuzzing", feature = "metrics"))]
+    #[cfg(any(test, feature = "test-hooks", feature = "metrics"))]
     pub(super) fn handoff_count(&self) -> usize {
         self.handoffs.len()
     }
 
     /// The unacknowledged hand-offs, and whether updates wait for a batch.
-    #[cfg(any(test, feature = "fuzzing"))]
+    #[cfg(any(test, feature = "test-hooks"))]
     pub(super) fn pending_work(&self) -> (impl DoubleEndedIterator<Item = u64>, bool) {
         (self.handoffs.keys().copied(), self.batcher.has_updates())
     }

@@ -87,7 +87,7 @@ impl Context {
     /// Sets a packet to the newest wire version that its receiver speaks.
     pub(in crate::proto) fn with_version(&self, to: &NodeId, mut packet: Packet) -> Packet {
         packet.set_version(self.version_with(to));
-        #[cfg(test)]
+        #[cfg(any(test, feature = "test-hooks"))]
         crate::proto::testing::next_version::write(&mut packet);
         packet
     }

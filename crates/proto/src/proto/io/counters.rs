@@ -26,7 +26,7 @@ macro_rules! counters {
             }
 
             /// Gives each counter a distinct value.
-            #[cfg(test)]
+            #[cfg(any(test, feature = "test-hooks"))]
             pub(crate) fn numbered(mut next: impl FnMut() -> u32) -> Self {
                 Self { $($field: next().into(),)+ }
             }
@@ -51,7 +51,8 @@ pub struct MemberExplanation {
     /// Time until this node's last check of the member, or `None` if the member is not suspect.
     pub suspicion_ends_in: Option<Duration>,
     /// The address that the member sees this node dial from, if its IP differs from the advertised
-    /// one. See [`MembershipStats::seen_at`](crate::stats::MembershipStats::seen_at).
+    /// one. See
+    /// [`MembershipStats::seen_at`](../stats/struct.MembershipStats.html#structfield.seen_at).
     pub sees_this_node_at: Option<SocketAddr>,
 }
 

@@ -48,7 +48,7 @@ impl Io {
         }
     }
 
-    #[cfg(any(test, feature = "sim"))]
+    #[cfg(any(test, feature = "test-hooks"))]
     pub(super) fn has_output(&self) -> bool {
         !self.outputs.is_empty() || !self.bundles.is_empty()
     }

@@ -10,7 +10,7 @@ use crate::wire::{RecordBatch, WireRecord};
 const BUFFERED_MAX: usize = 1_024;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) enum Sample {
+pub enum Sample {
     /// From a ping to its ack, on an established connection.
     RoundTrip(Duration),
     /// From the write of a batch's newest record, by the writer's clock, to its acceptance here.
@@ -49,7 +49,7 @@ impl Sample {
 }
 
 impl Protocol {
-    pub(crate) fn take_samples(&mut self) -> Vec<Sample> {
+    pub fn take_samples(&mut self) -> Vec<Sample> {
         std::mem::take(&mut self.samples)
     }
 }

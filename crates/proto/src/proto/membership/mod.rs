@@ -3,7 +3,7 @@
 //! `timeouts` decides how long to wait, and `wrong_clocks` reports members whose clocks differ.
 
 pub(super) mod detection;
-pub(crate) mod links;
+pub mod links;
 pub(super) mod local_node;
 pub(super) mod table;
 pub(super) mod timeouts;

@@ -276,21 +276,20 @@ fn may_have_founded(member: &Member, members: &Members) -> bool {
 impl Protocol {
     /// Records that the host started looking for peers. From now on this node may conclude that it
     /// is the first.
-    pub(crate) fn start_peer_search(&mut self, now: Now) {
+    pub fn start_peer_search(&mut self, now: Now) {
         self.enter(now);
         self.bootstrap.started_at.get_or_insert(now.time);
         self.poll_synced();
     }
 
     /// Forbids or allows that this node founds a cluster. It can join one in either case.
-    pub(crate) fn set_founding_forbidden(&mut self, is_forbidden: bool) {
+    pub fn set_founding_forbidden(&mut self, is_forbidden: bool) {
         self.bootstrap.is_founding_forbidden = is_forbidden;
     }
 
     /// Whether this node is not synced, and has a peer that can send it the state, or with which it
     /// may found the cluster.
-    #[cfg(feature = "agent")]
-    pub(crate) fn is_expecting_state(&self) -> bool {
+    pub fn is_expecting_state(&self) -> bool {
         let may_found = !self.bootstrap.is_founding_forbidden;
         let mut peers = self.cx.members.others().map(|(_, member)| member);
         let has_useful_peer =

@@ -15,7 +15,7 @@ use super::{ENTRIES_MAX, Exchange, PushPull};
 use crate::proto::store::PAGE;
 use crate::proto::{Context, EntryKey, Members, Protocol, Ranges, Store, SyncState, Timer, Vector};
 use crate::wire::{Covers, Dots, Malformed, RecordBatch, SpentDates, StreamId, WireRecord};
-use crate::{NodeId, StateType};
+use crate::{NodeId, types::state::StateType};
 
 /// Above this number of ranges, only the dots of live local records are retained.
 const RANGES_MAX: usize = 1 << 18;

@@ -15,7 +15,7 @@ use crate::proto::records::path::RecordPath;
 use crate::proto::store::{PeerReplica, StoredDots};
 use crate::proto::{Context, Members, Now, Protocol, Store, Time, Timer, Vector, time::millis};
 use crate::wire::{Bygone, Dots, LeaseHashes, Packet, RecordBatch, StreamId, Wants, kind, limits};
-use crate::{NodeId, StateType, util::small_map::SmallMap};
+use crate::{NodeId, types::state::StateType, util::small_map::SmallMap};
 
 /// The minimum interval between full comparisons, which are linear in the store and not needed
 /// among honest nodes.
@@ -590,10 +590,10 @@ mod tests {
         let state_type = StateType::shared("routes");
         let mut cluster = Lockstep::new(2, |config| config.tombstone_ttl = Duration::from_secs(30));
         let now = cluster.now();
-        let value = crate::Value::encode(&1).unwrap();
-        let lease = crate::Options {
+        let value = crate::types::state::Value::encode(&1).unwrap();
+        let lease = crate::types::state::Options {
             ttl: Some(Duration::from_hours(1)),
-            ..crate::Options::default()
+            ..crate::types::state::Options::default()
         };
         cluster.cores[0]
             .broadcast(&state_type, "key", value, lease, now)

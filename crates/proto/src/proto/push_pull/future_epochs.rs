@@ -7,7 +7,7 @@
 use super::Exchange;
 use crate::proto::{EntryKey, Now, Protocol, Store, Vector, membership::table::claims::is_future};
 use crate::wire::StreamId;
-use crate::{NodeId, StateType};
+use crate::{NodeId, types::state::StateType};
 
 /// The wrong epochs that one exchange reveals.
 #[derive(Clone, Debug, Default)]

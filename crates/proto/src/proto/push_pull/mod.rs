@@ -409,12 +409,12 @@ impl Protocol {
         self.request_next_delta();
     }
 
-    #[cfg(any(test, feature = "sim", feature = "fuzzing", feature = "metrics"))]
+    #[cfg(any(test, feature = "test-hooks", feature = "metrics"))]
     pub(super) fn running_exchanges(&self) -> impl ExactSizeIterator<Item = &StreamId> {
         self.sync.exchanges.keys()
     }
 
-    #[cfg(any(test, feature = "fuzzing"))]
+    #[cfg(any(test, feature = "test-hooks"))]
     pub(super) fn has_purges(&self) -> bool {
         !self.sync_state.purges.is_empty()
     }

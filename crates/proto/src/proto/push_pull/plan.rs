@@ -15,7 +15,7 @@ use crate::proto::{Members, Protocol, Store, Vector};
 use crate::wire::{
     Bygone, Covers, Dots, Forget, Packet, RecordBatch, StreamId, Wants, WireRecord, kind, packed,
 };
-use crate::{NodeId, StateType};
+use crate::{NodeId, types::state::StateType};
 
 /// The length of a slice of signed records, about a hundred. It is short because the receiver
 /// merges none of them before it has verified all.

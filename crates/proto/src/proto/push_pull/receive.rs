@@ -18,7 +18,7 @@ use crate::wire::{
     SignedClaim, SpentDates, StreamEvent, StreamId, SyncStatus, WallClock, Wants, WireRecord,
     codec, kind, limits, packed,
 };
-use crate::{NodeId, StateType};
+use crate::{NodeId, types::state::StateType};
 
 /// The wait for a peer's backlog of hand-offs. After an outage QUIC overestimates the round trip,
 /// and paces the stream accordingly: on loopback 400 kB then take 0.75 s.
@@ -28,13 +28,7 @@ const BACKLOG_DELAY: Duration = Duration::from_millis(1_500);
 const UNSYNCED_BACKLOG_DELAY: Duration = Duration::from_millis(100);
 
 impl Protocol {
-    pub(crate) fn handle_stream(
-        &mut self,
-        peer: &NodeId,
-        stream: StreamId,
-        event: StreamEvent,
-        now: Now,
-    ) {
+    pub fn handle_stream(&mut self, peer: &NodeId, stream: StreamId, event: StreamEvent, now: Now) {
         self.enter(now);
 
         match event {

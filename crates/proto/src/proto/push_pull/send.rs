@@ -10,7 +10,7 @@ use super::{
 };
 use crate::proto::{Context, Io, Now, Output, Protocol, Store, Timer};
 use crate::wire::{ExchangeOpen, MoreTypes, Packet, StreamId, SyncStatus, WallClock, kind, limits};
-use crate::{NodeId, StateType};
+use crate::{NodeId, types::state::StateType};
 
 /// The maximum number of frames in flight per exchange. It bounds what the transport buffers; the
 /// rest of a delta is not built yet.

@@ -9,7 +9,7 @@ use crate::proto::records::expiry_guesses::ExpiryGuesses;
 use crate::proto::unknown_roots::UnknownRoots;
 use crate::proto::{Context, EntryKey, Protocol, Ranges, Store, Vector, store::BlockHashes};
 use crate::wire::{DotSums, Dots, Malformed, Packet, StreamId, Wants, kind, limits};
-use crate::{NodeId, StateType};
+use crate::{NodeId, types::state::StateType};
 
 /// The maximum number of vector entries per frame, each up to about 250 bytes plus its ranges.
 const ENTRIES_PER_FRAME: usize = 512;

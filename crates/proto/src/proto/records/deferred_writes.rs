@@ -15,7 +15,10 @@ use crate::proto::{
     Context, Members, Now, Output, Protocol, Store, SyncState, Timer, time::wall_ms,
 };
 use crate::wire::{Collected, Packet, kind};
-use crate::{StateType, SyncableState, Value, util::small_map::SmallMap};
+use crate::{
+    types::state::{StateType, SyncableState, Value},
+    util::small_map::SmallMap,
+};
 
 /// The number of buckets into which types are hashed. It bounds what is remembered of types that
 /// are gone.
@@ -194,7 +197,7 @@ fn was_written_before(record: &SyncableState, cutoff_ms: u64, now: Now) -> bool 
 
 impl Protocol {
     /// Like `remove`; before the initial sync it also removes an older record that the sync brings.
-    pub(crate) fn remove_or_defer(
+    pub fn remove_or_defer(
         &mut self,
         state_type: &StateType,
         key: &str,

@@ -10,7 +10,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use crate::proto::{Effect, EntryKey, Now, Protocol, Store, Time, Vector, time::millis};
 use crate::wire::{Proof, RecordBatch, WireRecord, codec};
-use crate::{NodeId, StateType};
+use crate::{NodeId, types::state::StateType};
 
 /// The maximum number of guesses per type; further records expire by the wall clock. Each may leave
 /// a gap in a vector entry, which can have at most 32,768 gaps.
@@ -208,7 +208,7 @@ impl Protocol {
     }
 
     /// Guesses again, because the wall clock has been set.
-    pub(crate) fn handle_clock_step(&mut self, now: Now) {
+    pub fn handle_clock_step(&mut self, now: Now) {
         self.enter(now);
 
         for (entry_key, saved) in self.restored.guesses.saved.clone() {

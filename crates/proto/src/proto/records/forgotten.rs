@@ -10,7 +10,13 @@
 use crate::proto::{Members, Protocol, Store};
 use crate::types::known_node::KnownNode;
 use crate::wire::TypeName;
-use crate::{Error, NodeId, Options, StateType, Value, types::built_in::BuiltIn};
+use crate::{
+    Error, NodeId,
+    types::{
+        built_in::BuiltIn,
+        state::{Options, StateType, Value},
+    },
+};
 
 static ORDER_TYPE: StateType = BuiltIn::Forget.state_type();
 /// The prefix of the node's id in a key. No id has a slash, so no bare id is such a key.

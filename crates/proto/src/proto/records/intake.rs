@@ -6,7 +6,7 @@ use crate::proto::store::{BatchOutcome, lamport};
 use crate::proto::{Members, Now, Output, Protocol, Store};
 use crate::types::built_in::BuiltIn;
 use crate::wire::{RecordBatch, WireRecord};
-use crate::{NodeId, StateType};
+use crate::{NodeId, types::state::StateType};
 
 /// The margin above the version bound before a version is a violation. A node whose clock is ahead
 /// accepts versions that others still refuse, and then legitimately writes higher ones.

@@ -16,17 +16,17 @@ use crate::proto::membership::table::stored_claim::chain_hash;
 use crate::proto::store::Precedence;
 use crate::proto::{CoreCrypto, Now, Protocol};
 use crate::wire::{Chain, Malformed, Proof, RecordBatch, WireRecord, codec, kind, limits};
-use crate::{NodeId, StateType};
+use crate::{NodeId, types::state::StateType};
 
 /// The signed records of a message or frame, and the chains that came with them.
 #[derive(Default)]
-pub(crate) struct SignedRecords {
+pub struct SignedRecords {
     batches: Vec<RecordBatch>,
     chains: BTreeMap<u64, Bytes>,
 }
 
 /// A signature that the core expects to need.
-pub(crate) struct Precheck<'a> {
+pub struct Precheck<'a> {
     batch: &'a RecordBatch,
     record: &'a WireRecord,
     proof: Proof,
@@ -36,7 +36,7 @@ pub(crate) struct Precheck<'a> {
 impl SignedRecords {
     /// Decodes a packet; `None` if it has no signed record, or is malformed, which the core will
     /// report.
-    pub(crate) fn find(packet: &Bytes) -> Option<Self> {
+    pub fn find(packet: &Bytes) -> Option<Self> {
         let records = Self::decode(packet).ok()?;
         if records.batches.is_empty() {
             return None;
@@ -65,7 +65,7 @@ impl SignedRecords {
     }
 
     /// Selects the signatures of new and renewed records. Does no cryptography for a record.
-    pub(crate) fn select(&self, core: &mut Protocol, from: &NodeId, now: Now) -> Vec<Precheck<'_>> {
+    pub fn select(&self, core: &mut Protocol, from: &NodeId, now: Now) -> Vec<Precheck<'_>> {
         let mut checks = Vec::new();
         if !core.swim.report_limit.has_token(from, now.time) {
             return checks;
@@ -173,12 +173,7 @@ impl VerifiedSignatures {
     /// Verifies a signature, and keeps it if it is valid. After `false` the host must leave the
     /// rest of the packet to the core, whose rate limit bounds the verifications that a forger can
     /// waste.
-    pub(crate) fn verify(
-        &mut self,
-        crypto: &dyn CoreCrypto,
-        cluster: &str,
-        check: Precheck<'_>,
-    ) -> bool {
+    pub fn verify(&mut self, crypto: &dyn CoreCrypto, cluster: &str, check: Precheck<'_>) -> bool {
         let Precheck {
             batch,
             record,
@@ -199,7 +194,7 @@ impl VerifiedSignatures {
     }
 
     /// Runs one input, in which the core does not verify these signatures again.
-    pub(crate) fn run_with(&mut self, core: &mut Protocol, input: impl FnOnce(&mut Protocol)) {
+    pub fn run_with(&mut self, core: &mut Protocol, input: impl FnOnce(&mut Protocol)) {
         std::mem::swap(self, &mut core.signatures.verified);
         input(core);
         std::mem::swap(self, &mut core.signatures.verified);

@@ -9,28 +9,31 @@ use std::collections::BTreeMap;
 
 use crate::proto::store::{ProviderBatch, Store, listeners::RecordListeners};
 use crate::proto::{Effect, Member, Now, Output, Protocol, Time, Timer};
-use crate::{NodeId, NodeStatus, StateChange, StateType, SyncableState};
+use crate::{
+    NodeId, NodeStatus,
+    types::state::{StateChange, StateType, SyncableState},
+};
 
 /// A member, as the tables of load balancers see it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Presence {
-    pub(crate) status: NodeStatus,
+pub struct Presence {
+    pub status: NodeStatus,
     /// Unreachable but possibly alive: its zone is lost, or this node is isolated.
-    pub(crate) may_be_alive: bool,
+    pub may_be_alive: bool,
     /// The member is dead, and this node has found its port closed.
-    pub(crate) is_port_closed: bool,
+    pub is_port_closed: bool,
     /// The time of the latest status change or restart.
-    pub(crate) since: Time,
-    pub(crate) epoch: u64,
+    pub since: Time,
+    pub epoch: u64,
     /// How often the member came back after being declared dead.
-    pub(crate) revivals: u32,
-    pub(crate) zone: Option<String>,
+    pub revivals: u32,
+    pub zone: Option<String>,
 }
 
 /// Reports of changes.
 impl Protocol {
     /// Limits record outputs to the types that have listeners.
-    pub(crate) fn set_listeners(&mut self, listeners: RecordListeners) {
+    pub fn set_listeners(&mut self, listeners: RecordListeners) {
         self.store.set_listeners(listeners);
     }
 
@@ -103,12 +106,7 @@ impl Protocol {
 
     /// Drops a page of a disabled type and reports its records as removed. Returns the start of the
     /// next page.
-    pub(crate) fn drop_page(
-        &mut self,
-        state_type: &StateType,
-        first_slot: u32,
-        now: Now,
-    ) -> Option<u32> {
+    pub fn drop_page(&mut self, state_type: &StateType, first_slot: u32, now: Now) -> Option<u32> {
         self.enter(now);
 
         let (page, _) = self.store.page(state_type, first_slot);
@@ -151,7 +149,7 @@ impl Protocol {
 
 /// Reads.
 impl Protocol {
-    pub(crate) fn get(&self, state_type: &StateType, key: &str) -> Option<SyncableState> {
+    pub fn get(&self, state_type: &StateType, key: &str) -> Option<SyncableState> {
         let (source, epoch, _, record) = self.store.live_record(state_type, key)?;
         if !self.store.is_replicated(state_type) || !self.is_visible(state_type, &source, epoch) {
             return None;
@@ -161,8 +159,7 @@ impl Protocol {
     }
 
     /// The visible records under a key. A per-node type has one for each source.
-    #[cfg(all(feature = "control", unix))]
-    pub(crate) fn records_under(&self, state_type: &StateType, key: &str) -> Vec<SyncableState> {
+    pub fn records_under(&self, state_type: &StateType, key: &str) -> Vec<SyncableState> {
         if !state_type.is_per_node() || !self.store.is_replicated(state_type) {
             return Vec::from_iter(self.get(state_type, key));
         }
@@ -176,13 +173,13 @@ impl Protocol {
     }
 
     /// The records, whether or not they are visible.
-    pub(crate) fn as_store(&self) -> &Store {
+    pub fn as_store(&self) -> &Store {
         &self.store
     }
 
     /// The type with this name and the other kind (shared or per-node), if that has records and the
     /// given type was never written.
-    pub(crate) fn type_of_other_kind(&self, state_type: &StateType) -> Option<StateType> {
+    pub fn type_of_other_kind(&self, state_type: &StateType) -> Option<StateType> {
         if self.store.has_type(state_type) {
             return None;
         }
@@ -195,12 +192,12 @@ impl Protocol {
         Some(other_type)
     }
 
-    pub(crate) fn state_types(&self) -> BTreeMap<StateType, usize> {
+    pub fn state_types(&self) -> BTreeMap<StateType, usize> {
         self.store.record_counts()
     }
 
-    #[cfg(any(test, feature = "sim"))]
-    pub(crate) fn states(&self, state_type: &StateType) -> Vec<SyncableState> {
+    #[cfg(any(test, feature = "test-hooks"))]
+    pub fn states(&self, state_type: &StateType) -> Vec<SyncableState> {
         if !self.store.is_replicated(state_type) {
             return Vec::new();
         }
@@ -213,7 +210,7 @@ impl Protocol {
     }
 
     /// Returns a page of visible records and the start of the next page.
-    pub(crate) fn visible_page(
+    pub fn visible_page(
         &self,
         state_type: &StateType,
         first_slot: u32,
@@ -232,7 +229,7 @@ impl Protocol {
     }
 
     /// Returns a page of records with their epochs, including hidden ones.
-    pub(crate) fn stored_page(
+    pub fn stored_page(
         &self,
         state_type: &StateType,
         first_slot: u32,
@@ -245,13 +242,13 @@ impl Protocol {
     }
 
     /// The slot of a record's key, which determines its page; `None` if the key is not stored.
-    pub(crate) fn slot_of(&self, record: &SyncableState) -> Option<u32> {
+    pub fn slot_of(&self, record: &SyncableState) -> Option<u32> {
         self.store
             .slot_of(&record.state_type, &record.key, &record.source_node)
     }
 
     /// The local writes and removals that are newer than these records of the same keys.
-    pub(crate) fn newer_local_writes(&self, records: &ProviderBatch) -> Vec<SyncableState> {
+    pub fn newer_local_writes(&self, records: &ProviderBatch) -> Vec<SyncableState> {
         let mut versions = records.versions();
         let is_no_local_write_newer =
             versions.all(|version| version >= self.store.max_own_version());
@@ -267,7 +264,7 @@ impl Protocol {
     }
 
     /// Whether readers see any record under the record's key.
-    pub(crate) fn is_key_visible(&self, record: &SyncableState) -> bool {
+    pub fn is_key_visible(&self, record: &SyncableState) -> bool {
         let SyncableState {
             state_type,
             key,
@@ -281,8 +278,8 @@ impl Protocol {
             && self.is_visible(state_type, source_node, epoch)
     }
 
-    #[cfg(any(test, feature = "sim"))]
-    pub(crate) fn remote_states(&self, state_type: &StateType) -> Vec<SyncableState> {
+    #[cfg(any(test, feature = "test-hooks"))]
+    pub fn remote_states(&self, state_type: &StateType) -> Vec<SyncableState> {
         self.states(state_type)
             .into_iter()
             .filter(|record| record.source_node != self.me)
@@ -309,7 +306,7 @@ impl Protocol {
     }
 
     /// The members with matching tags. Changes with [`Protocol::presence_revision`].
-    pub(crate) fn presences(
+    pub fn presences(
         &self,
         matches_tags: impl Fn(&BTreeMap<String, String>) -> bool,
     ) -> BTreeMap<NodeId, Presence> {
@@ -338,7 +335,7 @@ impl Protocol {
     }
 
     /// A number that grows with every change of membership or status.
-    pub(crate) fn presence_revision(&self) -> u64 {
+    pub fn presence_revision(&self) -> u64 {
         self.cx.members.revision()
     }
 

@@ -13,7 +13,7 @@ use super::{path::RecordPath, signing::RecordSigningKey, signing_queue::SigningQ
 use crate::proto::{Context, Protocol, Store, Time, Timer, store::SourceCursor};
 use crate::util::backoff;
 use crate::wire::{DotList, Dots, kind, limits::PULL_MAX};
-use crate::{NodeId, StateType, util::small_map::SmallMap};
+use crate::{NodeId, types::state::StateType, util::small_map::SmallMap};
 
 /// The interval between two pages of the store, in which other work runs.
 const PAGE_INTERVAL: Duration = Duration::from_millis(10);

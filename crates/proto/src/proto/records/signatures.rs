@@ -20,7 +20,7 @@ use crate::proto::{
     Time, output::CoreDecision, store::RecordMatch,
 };
 use crate::wire::{Chain, Proof, RecordBatch, WireRecord, codec, limits};
-use crate::{EventData, EventKind, NodeId, StateType, util::small_map::SmallMap};
+use crate::{EventData, EventKind, NodeId, types::state::StateType, util::small_map::SmallMap};
 
 /// The minimum interval between `RecordForged` events for one sender, who could otherwise flood the
 /// subscribers.
@@ -130,7 +130,7 @@ pub(super) enum RecordStatus {
 
 /// Valid signatures, each with the chain whose key made it and the message that it covers.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct VerifiedSignatures {
+pub struct VerifiedSignatures {
     by_signature: BTreeMap<Bytes, VerifiedMessage>,
 }
 
@@ -160,7 +160,7 @@ pub(crate) struct Signatures {
     /// The signatures of the current input that the host has verified.
     pub(super) verified: VerifiedSignatures,
     /// The number of signatures that the core had to verify itself.
-    #[cfg(test)]
+    #[cfg(any(test, feature = "test-hooks"))]
     pub(in crate::proto) verified_in_core: u64,
     pub(in crate::proto) chains: WriterChains,
     pub(super) backoff: KeyBackoff,
@@ -170,7 +170,7 @@ pub(crate) struct Signatures {
 }
 
 impl Signatures {
-    #[cfg(any(test, feature = "sim", feature = "fuzzing", feature = "metrics"))]
+    #[cfg(any(test, feature = "test-hooks", feature = "metrics"))]
     pub(crate) fn pending_chain_requests(&self) -> usize {
         self.chains.request_count()
     }
@@ -412,7 +412,7 @@ impl Protocol {
         let message = signed_message(cluster, batch, record, proof, &value_digest);
         let verified_by_host = &self.signatures.verified;
         let is_verified = verified_by_host.contains(&chain, &message, &proof.signature);
-        #[cfg(test)]
+        #[cfg(any(test, feature = "test-hooks"))]
         if !is_verified {
             self.signatures.verified_in_core += 1;
         }

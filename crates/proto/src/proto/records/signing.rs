@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::StateType;
 use crate::proto::membership::table::stored_claim::chain_hash;
 use crate::proto::store::signer_of;
 use crate::proto::{Context, CoreCrypto, Io, Now, Protocol, ProtocolConfig, Store, Time, Timer};
+use crate::types::state::StateType;
 use crate::wire::{Lease, Proof, RecordBatch, WireRecord, codec};
 
 /// The wait after the key failed to sign. A shorter one recovers sooner, and loads a failing key
@@ -24,7 +24,7 @@ impl Protocol {
     ///
     /// Returns `false` if records were removed because the key is slow or fails. They are spread
     /// once they are signed.
-    pub(in crate::proto) fn sign_batch(&mut self, batch: &mut RecordBatch) -> bool {
+    pub fn sign_batch(&mut self, batch: &mut RecordBatch) -> bool {
         if !must_sign(&self.cx, batch) {
             return true;
         }

@@ -14,7 +14,7 @@ use super::signing::{RecordSigningKey, attach_proof, has_usable_proof};
 use crate::proto::store::SendLane;
 use crate::proto::{Context, Now, Protocol, ProtocolConfig, Ranges, Store, Time, time::millis};
 use crate::wire::{Packet, Proof, RecordBatch, WireRecord, kind};
-use crate::{Error, NodeId, StateType};
+use crate::{Error, NodeId, types::state::StateType};
 
 /// Queued bytes above which writes of signed types fail with `Error::Overloaded`. It bounds the
 /// queue's memory.
@@ -295,7 +295,7 @@ impl SigningQueue {
 
 impl Protocol {
     /// The arrival number of the latest record queued for signing, if this type is signed.
-    pub(crate) fn latest_unsigned_number(&self, state_type: &StateType) -> Option<u64> {
+    pub fn latest_unsigned_number(&self, state_type: &StateType) -> Option<u64> {
         if !self.cx.config.signs(state_type.as_str()) {
             return None;
         }
@@ -304,13 +304,13 @@ impl Protocol {
     }
 
     /// The arrival number of the oldest record that waits for its first signature.
-    pub(crate) fn oldest_unsigned_number(&self) -> Option<u64> {
+    pub fn oldest_unsigned_number(&self) -> Option<u64> {
         self.signatures.queue.oldest_unsigned()
     }
 
     /// Returns the next record for the host to sign, one at a time. The host answers with
     /// `handle_record_signature`.
-    pub(crate) fn poll_record_to_sign(&mut self, now: Now) -> Option<Vec<u8>> {
+    pub fn poll_record_to_sign(&mut self, now: Now) -> Option<Vec<u8>> {
         self.enter(now);
         let queue = &mut self.signatures.queue;
         if queue.entries.is_empty() || queue.signing.is_some() {
@@ -326,7 +326,7 @@ impl Protocol {
     }
 
     /// Handles the signature for `poll_record_to_sign`; `None` if the key failed.
-    pub(crate) fn handle_record_signature(&mut self, signature: Option<Bytes>, now: Now) {
+    pub fn handle_record_signature(&mut self, signature: Option<Bytes>, now: Now) {
         self.enter(now);
         let Some(signature) = signature else {
             self.signatures.backoff.on_failure(&mut self.cx);

@@ -14,7 +14,7 @@ use std::{ops::RangeInclusive, time::Duration};
 use super::retirement::Retirement;
 use crate::proto::{AHEAD_MAX_MS, Io, Members, Now, Protocol, Ranges, Store, SyncState, Vector};
 use crate::wire::{Retired, limits};
-use crate::{NodeId, StateType, util::small_map::SmallMap};
+use crate::{NodeId, types::state::StateType, util::small_map::SmallMap};
 
 /// A restored state needs a check once it is older than the retirement delay divided by this.
 const UNCHECKED_AGE_DIVISOR: u32 = 2;

@@ -144,7 +144,7 @@ impl WriterChains {
         self.requested.remove(key).is_some()
     }
 
-    #[cfg(any(test, feature = "sim", feature = "fuzzing", feature = "metrics"))]
+    #[cfg(any(test, feature = "test-hooks", feature = "metrics"))]
     pub(super) fn request_count(&self) -> usize {
         self.requested.len()
     }

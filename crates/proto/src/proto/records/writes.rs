@@ -5,10 +5,13 @@ use super::path::RecordPath;
 use crate::proto::store::SendLane;
 use crate::proto::store::lamport::{self, Lamport};
 use crate::proto::{Now, Protocol, time::wall_ms};
-use crate::{Error, Options, StateType, SyncableState, Value};
+use crate::{
+    Error,
+    types::state::{Options, StateType, SyncableState, Value},
+};
 
 impl Protocol {
-    pub(crate) fn broadcast(
+    pub fn broadcast(
         &mut self,
         state_type: &StateType,
         key: &str,
@@ -22,7 +25,7 @@ impl Protocol {
 
     /// Writes a record and removes the keys in `old_keys`, in one batch, so that peers see both
     /// changes together.
-    pub(crate) fn replace(
+    pub fn replace(
         &mut self,
         state_type: &StateType,
         old_keys: &[String],
@@ -56,7 +59,7 @@ impl Protocol {
 
     /// Writes a record with a chosen version. Returns `None` if the stored record or tombstone has
     /// that or a later one.
-    pub(crate) fn write_at(
+    pub fn write_at(
         &mut self,
         (state_type, key): (&StateType, &str),
         (version, value): (u64, Value),
@@ -91,23 +94,14 @@ impl Protocol {
 
     /// A new version above `version`, which comes from the value of `record` and may have been
     /// produced by a wrong clock.
-    pub(crate) fn version_above(
-        &self,
-        version: u64,
-        record: Option<&SyncableState>,
-        now: Now,
-    ) -> u64 {
+    pub fn version_above(&self, version: u64, record: Option<&SyncableState>, now: Now) -> u64 {
         let timestamp_ms = record.map_or(0, |record| wall_ms(record.timestamp));
         let next_version = self.store.next_version(now);
         lamport::version_above(next_version, (version, timestamp_ms), now.wall_ms)
     }
 
     /// Writes records with their own versions. All are validated before the first is written.
-    pub(crate) fn broadcast_many(
-        &mut self,
-        states: Vec<SyncableState>,
-        now: Now,
-    ) -> Result<usize, Error> {
+    pub fn broadcast_many(&mut self, states: Vec<SyncableState>, now: Now) -> Result<usize, Error> {
         self.check_many(&states, now)?;
         self.store.check_room_for_many(&states)?;
         self.check_backlog_for_many(&states)?;
@@ -116,7 +110,7 @@ impl Protocol {
 
     /// Writes validated records regardless of the backlog. Returns how many were stored or
     /// deferred.
-    pub(crate) fn write_many(&mut self, mut states: Vec<SyncableState>, now: Now) -> usize {
+    pub fn write_many(&mut self, mut states: Vec<SyncableState>, now: Now) -> usize {
         self.enter(now);
         self.store.prefetch(&states);
 
@@ -155,7 +149,7 @@ impl Protocol {
     }
 
     /// Refuses a batch if the backlog is too large.
-    pub(crate) fn check_backlog_for_many(&self, states: &[SyncableState]) -> Result<(), Error> {
+    pub fn check_backlog_for_many(&self, states: &[SyncableState]) -> Result<(), Error> {
         let is_urgent = false;
         for record in states {
             self.check_signing_backlog(&record.state_type, is_urgent)?;
@@ -177,7 +171,7 @@ impl Protocol {
     }
 
     /// Validates records for `write_many`.
-    pub(crate) fn check_many(&self, states: &[SyncableState], now: Now) -> Result<(), Error> {
+    pub fn check_many(&self, states: &[SyncableState], now: Now) -> Result<(), Error> {
         if self.cx.config.roles.is_enforcing() {
             for record in states {
                 self.check_grant(&record.state_type, now)?;
@@ -187,12 +181,7 @@ impl Protocol {
         self.store.check_writes(states, now)
     }
 
-    pub(crate) fn remove(
-        &mut self,
-        state_type: &StateType,
-        key: &str,
-        now: Now,
-    ) -> Option<SyncableState> {
+    pub fn remove(&mut self, state_type: &StateType, key: &str, now: Now) -> Option<SyncableState> {
         self.enter(now);
         if self.check_grant(state_type, now).is_err() {
             return None;
@@ -210,12 +199,7 @@ impl Protocol {
     }
 
     /// Like `remove`, but also wins over another node's earlier write that has not arrived.
-    pub(crate) fn erase(
-        &mut self,
-        state_type: &StateType,
-        key: &str,
-        now: Now,
-    ) -> Result<(), Error> {
+    pub fn erase(&mut self, state_type: &StateType, key: &str, now: Now) -> Result<(), Error> {
         self.enter(now);
         self.check_grant(state_type, now)?;
         if state_type.is_per_node() {
@@ -242,19 +226,19 @@ impl Protocol {
         Ok(())
     }
 
-    #[cfg(any(test, feature = "fuzzing", feature = "bench"))]
-    pub(crate) fn next_version(&mut self, now: Now) -> u64 {
+    #[cfg(any(test, feature = "test-hooks"))]
+    pub fn next_version(&mut self, now: Now) -> u64 {
         self.enter(now);
         self.store.next_version(now)
     }
 
     /// The positions in the outbox of the latest write and of the oldest unsent one.
-    pub(crate) fn outbox_positions(&self) -> (u64, u64) {
+    pub fn outbox_positions(&self) -> (u64, u64) {
         self.store.latest_and_oldest_unsent()
     }
 
     #[cfg(any(test, feature = "metrics"))]
-    pub(crate) fn unsent_bytes(&self) -> usize {
+    pub fn unsent_bytes(&self) -> usize {
         self.store.unsent_bytes()
     }
 
@@ -265,7 +249,7 @@ impl Protocol {
     }
 
     /// Replaces the version clock. Call before any record is written or received.
-    pub(crate) fn set_clock(&mut self, clock: Lamport) {
+    pub fn set_clock(&mut self, clock: Lamport) {
         self.store.set_clock(clock);
     }
 }

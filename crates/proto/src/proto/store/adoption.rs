@@ -8,7 +8,7 @@
 use bytes::Bytes;
 
 use super::{Lifetime, PAGE, RecordTable, Store, retirement::SPENT_MAX};
-use crate::StateType;
+use crate::types::state::StateType;
 
 /// The number of earlier epochs that keep their records. These are the epochs with the most
 /// records, since a restart should not resend a large table.

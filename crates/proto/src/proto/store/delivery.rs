@@ -8,7 +8,10 @@ use bytes::Bytes;
 
 use super::table::Incoming;
 use crate::proto::time::wall_time;
-use crate::{NodeId, StateType, SyncableState, Value};
+use crate::{
+    NodeId,
+    types::state::{StateType, SyncableState, Value},
+};
 
 /// The bytes reserved for each key.
 const TYPICAL_KEY_LEN: usize = 32;
@@ -17,7 +20,7 @@ const TYPICAL_VALUE_LEN: usize = 64;
 
 /// Records of one type and source, in the order of their acceptance.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Delivery {
+pub struct Delivery {
     state_type: StateType,
     source: NodeId,
     keys: String,
@@ -37,14 +40,14 @@ struct Head {
 
 /// The records for one call of a provider: first `unpacked`, then `packed`.
 #[derive(Default)]
-pub(crate) struct ProviderBatch {
-    pub(crate) unpacked: Vec<SyncableState>,
-    pub(crate) packed: Vec<Delivery>,
+pub struct ProviderBatch {
+    pub unpacked: Vec<SyncableState>,
+    pub packed: Vec<Delivery>,
 }
 
 impl ProviderBatch {
     /// Copies of the records.
-    pub(crate) fn to_vec(&self) -> Vec<SyncableState> {
+    pub fn to_vec(&self) -> Vec<SyncableState> {
         let mut records = self.unpacked.clone();
         for delivery in &self.packed {
             records.extend(delivery.records());
@@ -52,13 +55,13 @@ impl ProviderBatch {
         records
     }
 
-    pub(crate) fn versions(&self) -> impl Iterator<Item = u64> {
+    pub fn versions(&self) -> impl Iterator<Item = u64> {
         let unpacked = self.unpacked.iter().map(|record| record.version);
         let packed_heads = self.packed.iter().flat_map(|delivery| &delivery.heads);
         unpacked.chain(packed_heads.map(|head| head.version))
     }
 
-    pub(crate) fn has_source(&self, source: &NodeId) -> bool {
+    pub fn has_source(&self, source: &NodeId) -> bool {
         let in_unpacked = |record: &SyncableState| record.source_node == *source;
         let in_packed = |delivery: &Delivery| delivery.source == *source;
         self.unpacked.iter().any(in_unpacked) || self.packed.iter().any(in_packed)
@@ -83,25 +86,25 @@ impl Delivery {
         }
     }
 
-    pub(crate) fn state_type(&self) -> &StateType {
+    pub fn state_type(&self) -> &StateType {
         &self.state_type
     }
 
-    pub(crate) fn len(&self) -> usize {
+    pub fn len(&self) -> usize {
         self.heads.len()
     }
 
-    pub(crate) fn source(&self) -> &NodeId {
+    pub fn source(&self) -> &NodeId {
         &self.source
     }
 
     /// The bytes of the keys and values.
-    pub(crate) fn bytes(&self) -> usize {
+    pub fn bytes(&self) -> usize {
         self.keys.len() + self.values.len()
     }
 
     /// The key and the version of a record, and its value unless it is deleted.
-    pub(crate) fn record_parts(&self, index: usize) -> (&str, u64, Option<&[u8]>) {
+    pub fn record_parts(&self, index: usize) -> (&str, u64, Option<&[u8]>) {
         let head = &self.heads[index];
         let value = (!head.deleted).then(|| &self.values[head.value.clone()]);
         (&self.keys[head.key.clone()], head.version, value)
@@ -109,7 +112,7 @@ impl Delivery {
 
     /// Unpacks the records. Each owns its bytes, so that a provider that keeps one does not pin the
     /// others.
-    pub(crate) fn records(&self) -> impl Iterator<Item = SyncableState> {
+    pub fn records(&self) -> impl Iterator<Item = SyncableState> {
         self.heads.iter().map(|head| SyncableState {
             state_type: self.state_type.clone(),
             key: self.keys[head.key.clone()].to_owned(),

@@ -13,7 +13,7 @@ use super::table::{BlockHashes, RecordRef};
 use super::{PAGE, RECORD_OVERHEAD, RecordTable, Store, Vector};
 use crate::proto::{Now, Time};
 use crate::wire::{Dots, ReadRecord, RecordBatch};
-use crate::{NodeId, StateType};
+use crate::{NodeId, types::state::StateType};
 
 /// The maximum number of records scanned per slice of bygone dots.
 const SCANNED_RECORDS_MAX: usize = 4_096;
@@ -121,7 +121,7 @@ impl Store {
             .collect()
     }
 
-    pub(crate) fn vector(&self, state_type: &StateType) -> Vector {
+    pub fn vector(&self, state_type: &StateType) -> Vector {
         self.vector_entries(state_type)
             .map(|(source, epoch, known)| ((source.clone(), epoch), known.clone()))
             .collect()
@@ -141,7 +141,7 @@ impl Store {
         table.into_iter().flat_map(RecordTable::vector)
     }
 
-    pub(crate) fn ranges(&self, state_type: &StateType, source: &NodeId, epoch: u64) -> &Ranges {
+    pub fn ranges(&self, state_type: &StateType, source: &NodeId, epoch: u64) -> &Ranges {
         self.tables
             .get(state_type)
             .and_then(|table| table.ranges(source, epoch))
@@ -179,7 +179,7 @@ impl Store {
     }
 
     /// The dots of a source's epoch in each of the types that programs write.
-    pub(crate) fn program_dots(&self, source: &NodeId, epoch: u64) -> Vec<Dots> {
+    pub fn program_dots(&self, source: &NodeId, epoch: u64) -> Vec<Dots> {
         let mut all_dots = Vec::new();
         for state_type in self.tables.keys() {
             let ranges = self.ranges(state_type, source, epoch);
@@ -191,7 +191,7 @@ impl Store {
     }
 
     /// Whether any of these dots is still to come.
-    pub(crate) fn lacks_any(&self, dots: &Dots) -> bool {
+    pub fn lacks_any(&self, dots: &Dots) -> bool {
         self.replicated_dots(dots)
             .is_some_and(|(state_type, ranges)| {
                 let known = self.ranges(&state_type, &dots.source, dots.epoch);
@@ -225,7 +225,7 @@ impl Store {
 
     /// The next slice of the records that `peer_vector` is missing, in dot order, and whether more
     /// remain. The cost depends on the missing records, not on the size of the store.
-    pub(crate) fn delta(
+    pub fn delta(
         &self,
         state_type: &StateType,
         peer_vector: &Vector,

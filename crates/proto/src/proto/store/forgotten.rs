@@ -4,7 +4,10 @@ use std::time::Duration;
 
 use super::{Lifetime, Store};
 use crate::proto::Now;
-use crate::{NodeId, StateType, SyncableState};
+use crate::{
+    NodeId,
+    types::state::{StateType, SyncableState},
+};
 
 /// A built-in record whose time to live is at most this is left to expire instead of being dropped.
 /// All nodes must agree on this bound, or their digests would differ.

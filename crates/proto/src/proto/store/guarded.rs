@@ -15,7 +15,7 @@ use super::{
 };
 use crate::proto::{Now, role_rules::RoleRules};
 use crate::wire::{RecordBatch, WireRecord};
-use crate::{NodeId, StateType};
+use crate::{NodeId, types::state::StateType};
 
 /// The number of tombstones of a guarded type that are retained at any age. A joiner verifies as
 /// many signatures in under two seconds (docs/internals/benchmarks.md has the rate).

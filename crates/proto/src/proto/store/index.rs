@@ -91,7 +91,7 @@ impl Index {
         }
     }
 
-    #[cfg(any(test, feature = "fuzzing"))]
+    #[cfg(any(test, feature = "test-hooks"))]
     pub(super) fn len(&self) -> usize {
         self.0.iter().map(|shard| shard.len).sum()
     }

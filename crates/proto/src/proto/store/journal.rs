@@ -4,7 +4,7 @@ use std::{collections::VecDeque, time::UNIX_EPOCH};
 
 use super::{Delivery, Lifetime, PAGE, Store};
 use crate::proto::Time;
-use crate::{NodeId, StateType};
+use crate::{NodeId, types::state::StateType};
 
 /// The size in bytes at which a batch or a page is full. The core's lock is held while a page is
 /// copied.
@@ -12,15 +12,15 @@ const BATCH_BYTES_MAX: usize = 256 * 1024;
 
 /// Changes of one type, source and epoch.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct MapBatch {
-    pub(crate) records: Delivery,
-    pub(crate) epoch: u64,
+pub struct MapBatch {
+    pub records: Delivery,
+    pub epoch: u64,
     /// The expiry of each record, up to the last that has one.
     expiries: Vec<Option<Time>>,
 }
 
 impl MapBatch {
-    pub(crate) fn expiry(&self, index: usize) -> Option<Time> {
+    pub fn expiry(&self, index: usize) -> Option<Time> {
         self.expiries.get(index).copied().flatten()
     }
 
@@ -108,7 +108,7 @@ impl Store {
     }
 
     /// A page of live records, and the start of the next.
-    pub(crate) fn packed_page(
+    pub fn packed_page(
         &self,
         state_type: &StateType,
         first_slot: u32,

@@ -4,7 +4,7 @@
 //!
 //! A record whose version lies further ahead is accepted, because applications may choose their
 //! versions, and clusters have stored such records. It does not move the clock, and so affects only
-//! the writes to its own key: see [`version_above`].
+//! the writes to its own key: see `version_above`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
@@ -17,7 +17,7 @@ pub(super) const AHEAD_MAX_MS: u64 = 24 * 3_600 * 1_000;
 const BOUND_GROWTH_PER_MS: u64 = 1 << 20;
 /// Versions per wall-clock millisecond. Stays below 2^53 until 2089, so JSON readers with doubles
 /// are exact.
-pub(crate) const VERSIONS_PER_MS: u64 = 1 << 12;
+pub const VERSIONS_PER_MS: u64 = 1 << 12;
 /// A clock that leads the wall clock by more versions than this, twice the tolerance, is reset.
 const LEAD_VERSIONS_MAX: u64 = 2 * AHEAD_MAX_MS * VERSIONS_PER_MS;
 /// The limit of the step above a record with a wrong timestamp: 50 days, which the clock passes in
@@ -29,7 +29,7 @@ const BOUND_MAX: u64 = u64::MAX - (1 << 48);
 
 /// The greatest version accepted now. The bound only grows, so a refused version may be accepted
 /// later.
-pub(crate) fn bound(wall_ms: u64) -> u64 {
+pub fn bound(wall_ms: u64) -> u64 {
     wall_ms
         .saturating_sub(ORIGIN_MS)
         .saturating_add(AHEAD_MAX_MS)
@@ -38,7 +38,7 @@ pub(crate) fn bound(wall_ms: u64) -> u64 {
 }
 
 /// The lowest version that is given to a write at `wall_ms`.
-pub(crate) fn min_version(wall_ms: u64) -> u64 {
+pub fn min_version(wall_ms: u64) -> u64 {
     wall_ms
         .saturating_sub(ORIGIN_MS)
         .saturating_mul(VERSIONS_PER_MS)
@@ -85,7 +85,7 @@ pub(crate) fn version_above(tick: u64, (version, timestamp_ms): (u64, u64), wall
 
 /// Issues versions. Shared by a handle and its successive cores.
 #[derive(Debug, Default)]
-pub(crate) struct Lamport(Arc<ClockState>);
+pub struct Lamport(Arc<ClockState>);
 
 #[derive(Debug, Default)]
 struct ClockState {
@@ -97,11 +97,12 @@ struct ClockState {
 
 impl Lamport {
     /// Returns another handle to this clock.
-    pub(crate) fn share(&self) -> Self {
+    #[must_use]
+    pub fn share(&self) -> Self {
         Self(Arc::clone(&self.0))
     }
 
-    pub(crate) fn last(&self) -> u64 {
+    pub fn last(&self) -> u64 {
         self.0.last.load(SeqCst)
     }
 
@@ -116,7 +117,8 @@ impl Lamport {
     }
 
     /// Like `tick`, but also above the versions that the application has chosen.
-    pub(crate) fn tick_for_application(&self, wall_ms: u64) -> u64 {
+    #[inline]
+    pub fn tick_for_application(&self, wall_ms: u64) -> u64 {
         let tick = self.tick(wall_ms);
 
         // If the application has chosen a version at or above the tick, continue from that version.
@@ -128,7 +130,7 @@ impl Lamport {
     }
 
     /// Advances the clock to a version, unless that is beyond the tolerance.
-    pub(crate) fn observe(&self, version: u64, wall_ms: u64) {
+    pub fn observe(&self, version: u64, wall_ms: u64) {
         if version <= max_tolerated_version(wall_ms) {
             self.0.last.fetch_max(version, SeqCst);
         }
@@ -165,7 +167,7 @@ fn next_chosen_version(chosen: u64, tick: u64) -> Option<u64> {
 }
 
 /// A clone is independent, so that a cloned core does not affect the original.
-#[cfg(any(test, feature = "fuzzing"))]
+#[cfg(any(test, feature = "test-hooks"))]
 impl Clone for Lamport {
     fn clone(&self) -> Self {
         Self(Arc::new(ClockState {

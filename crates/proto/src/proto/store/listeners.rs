@@ -3,17 +3,17 @@
 
 use std::{fmt, sync::Arc};
 
-use crate::StateType;
+use crate::types::state::StateType;
 
 /// The effects of a type that have listeners.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct ListenerInterest {
+pub struct ListenerInterest {
     /// Local and remote changes, as `StateChange` events.
-    pub(crate) changes: bool,
+    pub changes: bool,
     /// Peers' records, for a provider.
-    pub(crate) records: bool,
+    pub records: bool,
     /// Every change, in the journal.
-    pub(crate) map: bool,
+    pub map: bool,
 }
 
 type InterestCallback = dyn Fn(&StateType) -> ListenerInterest + Send + Sync;
@@ -21,12 +21,10 @@ type InterestCallback = dyn Fn(&StateType) -> ListenerInterest + Send + Sync;
 /// The callback that reports a type's listeners. Without one, all effects are built, and no
 /// journal is kept.
 #[derive(Clone, Default)]
-pub(crate) struct RecordListeners(Option<Arc<InterestCallback>>);
+pub struct RecordListeners(Option<Arc<InterestCallback>>);
 
 impl RecordListeners {
-    pub(crate) fn new(
-        callback: impl Fn(&StateType) -> ListenerInterest + Send + Sync + 'static,
-    ) -> Self {
+    pub fn new(callback: impl Fn(&StateType) -> ListenerInterest + Send + Sync + 'static) -> Self {
         Self(Some(Arc::new(callback)))
     }
 

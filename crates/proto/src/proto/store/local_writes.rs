@@ -15,7 +15,10 @@ use super::{
 use crate::proto::Now;
 use crate::proto::time::{millis, wall_ms};
 use crate::wire::{ReadRecord, RecordBatch, WireRecord};
-use crate::{NodeId, Options, StateType, SyncableState};
+use crate::{
+    NodeId,
+    types::state::{Options, StateType, SyncableState},
+};
 
 /// The buffer size for encoding many records.
 pub(super) const ENCODE_BUFFER_SIZE: usize = 16 * 1024;
@@ -27,7 +30,7 @@ const RECENT_VERSION_AGE_MAX_MS: u64 = 60_000;
 
 impl Store {
     /// Writes a record with the next version.
-    pub(crate) fn put(
+    pub fn put(
         &mut self,
         state_type: &StateType,
         key: &str,
@@ -108,7 +111,7 @@ impl Store {
     }
 
     /// The record or the tombstone under a key.
-    pub(crate) fn last_write(&self, state_type: &StateType, key: &str) -> Option<SyncableState> {
+    pub fn last_write(&self, state_type: &StateType, key: &str) -> Option<SyncableState> {
         let stored = self.stored(state_type, key, &self.config.local_id)?;
         Some(stored.to_state(state_type))
     }
@@ -436,11 +439,7 @@ impl Store {
     }
 
     /// Removes at least one unsent record of one type and lane. Also returns whether any is urgent.
-    pub(crate) fn take_unsent(
-        &mut self,
-        bytes_max: usize,
-        now: Now,
-    ) -> Option<(RecordBatch, bool)> {
+    pub fn take_unsent(&mut self, bytes_max: usize, now: Now) -> Option<(RecordBatch, bool)> {
         self.take_unsent_up_to(self.config.max_batch_size, bytes_max, now)
     }
 

@@ -10,7 +10,7 @@ use super::{
 };
 use crate::proto::Now;
 use crate::wire::{RecordBatch, WireRecord, limits};
-use crate::{NodeId, StateType};
+use crate::{NodeId, types::state::StateType};
 
 /// The fields that the records of one batch share, and the records accepted for the provider so
 /// far.
@@ -49,7 +49,7 @@ impl BatchMerge<'_> {
 impl Store {
     /// Merges a batch. Each record is accepted, superseded, known or refused; a refused dot stays
     /// unknown.
-    pub(crate) fn merge<K: AsRef<str>, B: AsRef<[u8]>>(
+    pub fn merge<K: AsRef<str>, B: AsRef<[u8]>>(
         &mut self,
         batch: &RecordBatch<WireRecord<K, B>>,
         now: Now,

@@ -27,8 +27,8 @@ mod forgotten;
 mod guarded;
 mod index;
 mod journal;
-pub(crate) mod lamport;
-pub(crate) mod listeners;
+pub mod lamport;
+pub mod listeners;
 mod local_writes;
 mod merge;
 mod outbox;
@@ -53,22 +53,29 @@ use bytes::Bytes;
 use self::listeners::{ListenerInterest, RecordListeners};
 use self::slots::{Lifetime, RecordHead};
 use self::table::{Incoming, OwnedRecord, RecordRef, RecordTable};
-pub(crate) use self::{
+pub use self::{
     delivery::{Delivery, ProviderBatch},
-    delta::{Cursor, PeerReplica, Postponed, StoredDots},
-    guarded::Precedence,
     journal::MapBatch,
     outbox::SendLane,
     prolonging::is_worth_prolonging,
+    size_limit::MIB,
+    table::{TypeSize, Vector},
+};
+pub(crate) use self::{
+    delta::{Cursor, PeerReplica, Postponed, StoredDots},
+    guarded::Precedence,
     proofs::{RecordMatch, SourceCursor},
     retirement::MemberPresence,
-    size_limit::MIB,
-    table::{BlockHashes, TypeSize, Vector, signer_of},
+    table::{BlockHashes, signer_of},
 };
 use self::{lamport::Lamport, outbox::Outbox, ranges::Ranges};
 use crate::proto::{Now, ProtocolConfig, RoleRules, Time};
 use crate::wire::{Dots, Signed, TypeName, limits};
-use crate::{NodeId, StateChange, StateType, SyncableState, util::small_map::SmallMap};
+use crate::{
+    NodeId,
+    types::state::{StateChange, StateType, SyncableState},
+    util::small_map::SmallMap,
+};
 
 /// The maximum number of vector entries per type. Beyond that, only epochs backed by a member's
 /// signed claim are added.
@@ -85,7 +92,7 @@ const EPOCH_AHEAD_MAX_MS: u64 = 24 * 3_600 * 1_000;
 /// not clock skew.
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(60);
 /// Slots per page; bounds how long a scan blocks the core.
-pub(crate) const PAGE: u32 = 512;
+pub const PAGE: u32 = 512;
 /// Keys whose index entries are prefetched together; few enough to stay in the first-level cache
 /// and the TLB.
 const PREFETCH_KEYS: usize = 32;
@@ -97,27 +104,27 @@ const PROOF_SIZE: usize = 90;
 /// Names a version vector entry: type, source and epoch.
 pub(crate) type EntryKey = (StateType, NodeId, u64);
 
-#[cfg_attr(any(test, feature = "fuzzing"), derive(Clone))]
+#[cfg_attr(any(test, feature = "test-hooks"), derive(Clone))]
 #[derive(Debug)]
-pub(crate) struct StoreConfig {
-    pub(crate) local_id: NodeId,
-    pub(crate) epoch: u64,
+pub struct StoreConfig {
+    pub local_id: NodeId,
+    pub epoch: u64,
     /// The wall clock when this run started.
-    pub(crate) started_ms: u64,
-    pub(crate) tombstone_ttl: Duration,
-    pub(crate) max_batch_size: usize,
+    pub started_ms: u64,
+    pub tombstone_ttl: Duration,
+    pub max_batch_size: usize,
     /// In bytes.
-    pub(crate) size_limit: usize,
-    pub(crate) disabled: BTreeSet<StateType>,
-    pub(crate) signed: Signed,
-    pub(crate) hash_key: (u64, u64),
+    pub size_limit: usize,
+    pub disabled: BTreeSet<StateType>,
+    pub signed: Signed,
+    pub hash_key: (u64, u64),
     /// The secret key of the key index.
-    pub(crate) index_key: (u64, u64),
+    pub index_key: (u64, u64),
 }
 
 /// An externally visible result of a change.
 #[derive(Debug, PartialEq)]
-pub(crate) enum Effect {
+pub enum Effect {
     /// Records for the type's provider: accepted from a peer, or expired.
     Apply(Delivery),
     /// The value under a key changed, locally or remotely.
@@ -126,8 +133,8 @@ pub(crate) enum Effect {
 
 /// The result of merging a batch.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct BatchOutcome {
-    pub(crate) accepted: u64,
+pub struct BatchOutcome {
+    pub accepted: u64,
     pub(crate) superseded: u64,
     pub(crate) known: u64,
     /// Sequence numbers that stay unknown.
@@ -143,9 +150,9 @@ pub(crate) struct BatchOutcome {
 }
 
 /// This node's replica of the shared state.
-#[cfg_attr(any(test, feature = "fuzzing"), derive(Clone))]
+#[cfg_attr(any(test, feature = "test-hooks"), derive(Clone))]
 #[derive(Debug)]
-pub(crate) struct Store {
+pub struct Store {
     config: StoreConfig,
     clock: Lamport,
     /// The greatest version ever stored. A write must read the record that it replaces only if this
@@ -170,7 +177,7 @@ pub(crate) struct Store {
 }
 
 impl Store {
-    pub(crate) fn new(config: StoreConfig) -> Self {
+    pub fn new(config: StoreConfig) -> Self {
         Self {
             config,
             clock: Lamport::default(),
@@ -202,7 +209,7 @@ impl Store {
     }
 
     /// The epoch of this node's writes.
-    pub(crate) fn epoch(&self) -> u64 {
+    pub fn epoch(&self) -> u64 {
         self.config.epoch
     }
 
@@ -360,26 +367,26 @@ impl Store {
     }
 
     /// Whether the last write to a key is a removal, or has expired.
-    pub(crate) fn has_tombstone(&self, state_type: &StateType, key: &str) -> bool {
+    pub fn has_tombstone(&self, state_type: &StateType, key: &str) -> bool {
         self.stored(state_type, key, &self.config.local_id)
             .is_some_and(|stored| stored.is_deleted())
     }
 
-    pub(crate) fn size_of(&self, state_type: &StateType) -> TypeSize {
+    pub fn size_of(&self, state_type: &StateType) -> TypeSize {
         self.tables
             .get(state_type)
             .map_or_default(RecordTable::size)
     }
 
     #[cfg(feature = "metrics")]
-    pub(crate) fn sizes(&self) -> Vec<(StateType, TypeSize)> {
+    pub fn sizes(&self) -> Vec<(StateType, TypeSize)> {
         self.tables
             .iter()
             .map(|(state_type, table)| (state_type.clone(), table.size()))
             .collect()
     }
 
-    pub(crate) fn has_live_records(&self, state_type: &StateType) -> bool {
+    pub fn has_live_records(&self, state_type: &StateType) -> bool {
         self.tables
             .get(state_type)
             .is_some_and(|table| table.live_count() > 0)
@@ -400,7 +407,7 @@ impl Store {
     }
 
     /// Whether the record has a time to live.
-    #[cfg(any(test, feature = "sim"))]
+    #[cfg(any(test, feature = "test-hooks"))]
     pub(crate) fn has_expiry(&self, state_type: &StateType, key: &str, source: &NodeId) -> bool {
         self.stored(state_type, key, source)
             .is_some_and(|stored| matches!(stored.lifetime(), Lifetime::Expires(_)))
@@ -440,7 +447,6 @@ impl Store {
     }
 
     /// Each source's live record under a key of a per-node type, with its epoch.
-    #[cfg(all(feature = "control", unix))]
     pub(crate) fn live_records_by_source(
         &self,
         state_type: &StateType,
@@ -484,7 +490,7 @@ impl Store {
         is_newer.then(|| stored.to_state(&record.state_type))
     }
 
-    pub(crate) fn is_live(&self, state_type: &StateType, key: &str, source: &NodeId) -> bool {
+    pub fn is_live(&self, state_type: &StateType, key: &str, source: &NodeId) -> bool {
         self.stored(state_type, key, source)
             .is_some_and(|stored| !stored.is_deleted())
     }
@@ -507,7 +513,7 @@ impl Store {
     }
 
     /// The epoch of the record under this key, if `source` wrote it.
-    pub(crate) fn register_epoch(
+    pub fn register_epoch(
         &self,
         state_type: &StateType,
         key: &str,
@@ -583,7 +589,7 @@ impl Store {
     }
 
     /// Panics if an index or hash disagrees with the records.
-    #[cfg(any(test, feature = "fuzzing"))]
+    #[cfg(any(test, feature = "test-hooks"))]
     pub(crate) fn check(&self) {
         for table in self.tables.values() {
             table.check();

@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use crate::StateType;
 use crate::proto::store::ranges::Ranges;
 use crate::types::built_in::{BuiltIn, Priority};
+use crate::types::state::StateType;
 use crate::util::small_map::SmallMap;
 
 /// More than two datagrams of one type go as bulk: a stream costs less than datagrams that are each
@@ -17,7 +17,7 @@ const BULK_THRESHOLD: usize = 1_800;
 
 /// A *lane* is a send priority. Membership updates have their own queue, ahead of all lanes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum SendLane {
+pub enum SendLane {
     /// Circuit breakers, drains, and writes marked urgent.
     Urgent,
     State,

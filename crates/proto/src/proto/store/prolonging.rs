@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::{Lifetime, Store};
 use crate::proto::Now;
-use crate::{StateType, Value};
+use crate::types::state::{StateType, Value};
 
 /// The number of versions, and so of seconds of prolonging, that a removal still beats even if its
 /// writer's clock is behind. The clock issues as many versions in a millisecond.
@@ -16,14 +16,14 @@ const REMOVAL_LEAD: u64 = 4_096;
 
 /// Whether to write an entry again, given its `remaining` time to live and the `ttl` that it would
 /// get.
-pub(crate) fn is_worth_prolonging(remaining: Duration, ttl: Duration) -> bool {
+pub fn is_worth_prolonging(remaining: Duration, ttl: Duration) -> bool {
     remaining <= ttl / 2
 }
 
 impl Store {
     /// The version and the value of the write that prolongs a record; `None` if it is absent,
     /// permanent or still fresh.
-    pub(crate) fn prolongation(
+    pub fn prolongation(
         &self,
         state_type: &StateType,
         key: &str,

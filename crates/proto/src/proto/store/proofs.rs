@@ -12,7 +12,7 @@ use super::table::{RecordRef, RecordTable, signer_of};
 use super::{PAGE, Store, ranges::Ranges, slots::Lifetime};
 use crate::proto::Now;
 use crate::wire::{RecordBatch, WireRecord};
-use crate::{NodeId, StateType};
+use crate::{NodeId, types::state::StateType};
 
 /// How a received record compares with the one stored under its dot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Ranges(Vec<(u64, u64)>);
+pub struct Ranges(Vec<(u64, u64)>);
 
 /// A union inserts at most this number of ranges one by one.
 const INSERT_SINGLY_MAX: usize = 8;
@@ -45,7 +45,7 @@ impl Ranges {
         self.0.partition_point(|(_, hi)| *hi < seq)
     }
 
-    pub(crate) fn contains(&self, seq: u64) -> bool {
+    pub fn contains(&self, seq: u64) -> bool {
         self.0
             .get(self.first_index_reaching(seq))
             .is_some_and(|(lo, _)| *lo <= seq)
@@ -237,7 +237,7 @@ impl Ranges {
         self.0.first().map(|(lo, _)| *lo)
     }
 
-    pub(crate) fn max(&self) -> Option<u64> {
+    pub fn max(&self) -> Option<u64> {
         self.0.last().map(|(_, hi)| *hi)
     }
 }
@@ -259,6 +259,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::proto::testing::cases;
 
     /// The greatest generated gap, which `wire_ranges` turns into a step backwards.
     const BACKWARDS_GAP: u64 = 11;
@@ -286,7 +287,7 @@ mod tests {
             prop_oneof![8 => 0..6_u64, 1 => Just(u64::MAX)],
         );
 
-        proptest!(crate::dev::cases::proptest(1_024), |(
+        proptest!(ProptestConfig::with_cases(cases::count(1_024)), |(
             steps in prop::collection::vec(step, 0..8),
             start in prop_oneof![Just(0), Just(1), Just(u64::MAX - 40)],
         )| {

@@ -9,7 +9,11 @@
 use super::{Store, ranges::Ranges};
 use crate::proto::Now;
 use crate::wire::limits;
-use crate::{NodeId, StateType, SyncableState, util::small_map::SmallMap};
+use crate::{
+    NodeId,
+    types::state::{StateType, SyncableState},
+    util::small_map::SmallMap,
+};
 
 /// The maximum number of ranges per type. Beyond that the oldest gap is closed.
 const SPANS_MAX: usize = 16;

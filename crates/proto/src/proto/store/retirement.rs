@@ -21,7 +21,10 @@ use super::{
 use crate::proto::{Now, time::millis};
 use crate::util::small_map::SmallMap;
 use crate::wire::{Dots, Packet, SpentDates, kind, limits};
-use crate::{NodeId, StateType, SyncableState};
+use crate::{
+    NodeId,
+    types::state::{StateType, SyncableState},
+};
 
 /// The shortest retirement delay. The absence of a node must be detected well before the delay
 /// ends.
@@ -242,7 +245,7 @@ impl Store {
     }
 
     /// The numbers of vector entries, and of records with tombstones.
-    #[cfg(any(test, feature = "sim"))]
+    #[cfg(any(test, feature = "test-hooks"))]
     pub(crate) fn footprint(&self) -> (usize, usize) {
         let entries = || self.tables.values().flat_map(RecordTable::summaries);
         let stored_count = entries().map(|entry| entry.stored_count).sum();

@@ -6,13 +6,16 @@
 use std::cmp::Reverse;
 
 use super::{Store, TypeSize};
-use crate::{Error, StateType, SyncableState};
+use crate::{
+    Error,
+    types::state::{StateType, SyncableState},
+};
 
 /// About the memory that a record or a tombstone needs beside its key and value.
 const RECORD_COST: usize = 100;
 /// The number of types that an error names.
 const LARGEST_TYPES_NAMED: usize = 3;
-pub(crate) const MIB: usize = 1 << 20;
+pub const MIB: usize = 1 << 20;
 
 impl TypeSize {
     const fn cost(self) -> usize {
@@ -22,20 +25,20 @@ impl TypeSize {
 
 impl Store {
     /// The bytes that count against the limit.
-    pub(crate) fn total_size(&self) -> usize {
+    pub fn total_size(&self) -> usize {
         self.tables.values().map(|table| table.size().cost()).sum()
     }
 
-    pub(crate) const fn size_limit(&self) -> usize {
+    pub const fn size_limit(&self) -> usize {
         self.config.size_limit
     }
 
-    pub(crate) fn has_room(&self, growth: usize) -> bool {
+    pub fn has_room(&self, growth: usize) -> bool {
         growth == 0 || self.total_size().saturating_add(growth) <= self.size_limit()
     }
 
     /// Refuses writes that would add `growth` bytes to a store without room for them.
-    pub(crate) fn check_room(&self, growth: usize) -> Result<(), Error> {
+    pub fn check_room(&self, growth: usize) -> Result<(), Error> {
         if self.has_room(growth) {
             return Ok(());
         }
@@ -59,7 +62,7 @@ impl Store {
         self.check_room(self.growth(state_type, key, value))
     }
 
-    pub(crate) fn check_room_for_many(&self, states: &[SyncableState]) -> Result<(), Error> {
+    pub fn check_room_for_many(&self, states: &[SyncableState]) -> Result<(), Error> {
         if self.has_room(Self::max_growth_by(states)) {
             return Ok(());
         }
@@ -67,7 +70,7 @@ impl Store {
     }
 
     /// The bytes that records add if none replaces another.
-    pub(crate) fn max_growth_by(states: &[SyncableState]) -> usize {
+    pub fn max_growth_by(states: &[SyncableState]) -> usize {
         states
             .iter()
             .map(|state| cost_of(&state.key, state.value.as_bytes()))
@@ -75,7 +78,7 @@ impl Store {
     }
 
     /// The bytes that records add, without those that the limit does not apply to.
-    pub(crate) fn growth_by(&self, states: &[SyncableState]) -> usize {
+    pub fn growth_by(&self, states: &[SyncableState]) -> usize {
         states
             .iter()
             .filter(|state| !state.deleted)
@@ -95,7 +98,7 @@ impl Store {
     }
 
     /// Lists the largest types with their sizes, such as `cache (980 MiB), routes (2 MiB)`.
-    pub(crate) fn describe_largest_types(&self) -> String {
+    pub fn describe_largest_types(&self) -> String {
         let mut sizes: Vec<_> = self
             .tables
             .iter()

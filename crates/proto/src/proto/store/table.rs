@@ -7,7 +7,7 @@
 //! A *dot* identifies a write: its source, epoch and sequence number. A *slot* is the position of a
 //! record in the table.
 
-#[cfg(any(test, feature = "fuzzing"))]
+#[cfg(any(test, feature = "test-hooks"))]
 mod check;
 mod entries;
 mod record;
@@ -37,18 +37,18 @@ const SAMPLED_KEYS: usize = 2;
 const KEY_SEPARATOR: u8 = 0xff;
 
 /// A version vector: the known dots of each source and epoch.
-pub(crate) type Vector = BTreeMap<(NodeId, u64), Ranges>;
+pub type Vector = BTreeMap<(NodeId, u64), Ranges>;
 
 /// The hash of each block of stored records, by source and epoch.
 pub(crate) type BlockHashes = BTreeMap<(NodeId, u64), BTreeMap<u64, u64>>;
 
 /// The amount that is stored of one type.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct TypeSize {
-    pub(crate) records: usize,
-    pub(crate) tombstones: usize,
+pub struct TypeSize {
+    pub records: usize,
+    pub tombstones: usize,
     /// The bytes of the keys and values of both.
-    pub(crate) bytes: usize,
+    pub bytes: usize,
 }
 
 /// The known dots and stored records of one epoch of a source.

@@ -8,7 +8,10 @@ use std::time::Duration;
 use super::{Effect, Lifetime, PAGE, RecordTable, Store, ranges::Ranges};
 use crate::proto::{Now, Time, time::millis};
 use crate::wire::RecordBatch;
-use crate::{NodeId, StateChange, StateType, SyncableState};
+use crate::{
+    NodeId,
+    types::state::{StateChange, StateType, SyncableState},
+};
 
 /// How long the tombstone of a record with a time to live outlasts the expiry.
 const EXPIRED_TOMBSTONE_TTL: Duration = Duration::from_secs(600);

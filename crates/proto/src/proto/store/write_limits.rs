@@ -5,7 +5,10 @@ use std::collections::BTreeSet;
 use super::{SendLane, Store, lamport};
 use crate::proto::Now;
 use crate::wire::limits;
-use crate::{Error, StateType, SyncableState};
+use crate::{
+    Error,
+    types::state::{StateType, SyncableState},
+};
 
 /// Unsent bytes above which writes fail with `Error::Overloaded`. It bounds the backlog of a fast
 /// writer.
@@ -90,7 +93,7 @@ impl Store {
 
     /// Refuses a write while too much is unsent. The limit depends on the write's lane (its
     /// priority in the outbox). Urgent records are never refused.
-    pub(crate) fn check_backlog(&self, lane: SendLane) -> Result<(), Error> {
+    pub fn check_backlog(&self, lane: SendLane) -> Result<(), Error> {
         let limit = match lane {
             SendLane::Urgent => return Ok(()),
             SendLane::State => UNSENT_BYTES_MAX,

@@ -2,17 +2,20 @@
 
 use crate::proto::{Now, Protocol, Ranges, Vector};
 use crate::wire::WireRecord;
-use crate::{NodeId, StateType, SyncableState};
+use crate::{
+    NodeId,
+    types::state::{StateType, SyncableState},
+};
 
 impl Protocol {
     /// Whether the stored record has a time to live.
-    pub(crate) fn has_expiring_record(&self, record: &SyncableState) -> bool {
+    pub fn has_expiring_record(&self, record: &SyncableState) -> bool {
         self.store
             .has_expiry(&record.state_type, &record.key, &record.source_node)
     }
 
     /// Describes the first difference in version vectors or records.
-    pub(crate) fn describe_difference(&self, other: &Self) -> Option<String> {
+    pub fn describe_difference(&self, other: &Self) -> Option<String> {
         let mut types = self.store.types();
         types.extend(other.store.types());
         let state_type = types

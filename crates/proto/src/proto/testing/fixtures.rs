@@ -1,14 +1,14 @@
 //! Cores with fake certificates, for unit tests, fuzzing and benchmarks.
 
-use std::{hash::Hasher as _, sync::Arc};
+use std::{collections::BTreeMap, hash::Hasher as _, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use siphasher::sip::SipHasher13;
 
-use crate::NodeId;
 use crate::proto::membership::table::{claims::signed_message, stored_claim::chain_hash};
 use crate::proto::{CoreCrypto, CrlRefusal, Now, Output, Protocol, ProtocolConfig, Time};
-use crate::wire::{ClaimBody, SignedClaim};
+use crate::wire::{ClaimBody, Packet, SignedClaim};
+use crate::{LiveMember, NodeId, NodeStatus, types::members::owner_hash};
 
 /// `FakeCrypto` trusts the issuers with a number below this one.
 const TRUSTED_ISSUERS: u64 = 2;
@@ -16,19 +16,19 @@ const TRUSTED_ISSUERS: u64 = 2;
 /// The lowest port of a test's node. Its name decides the offset.
 const BASE_PORT: u16 = 7_000;
 
-pub(crate) fn id(name: &str) -> NodeId {
+pub fn id(name: &str) -> NodeId {
     NodeId::new(name).expect("a test's name is valid")
 }
 
 /// The defaults of the public configuration.
-pub(crate) fn config(name: &str) -> ProtocolConfig {
+pub fn config(name: &str) -> ProtocolConfig {
     ProtocolConfig::with_defaults(name, WALL_MS)
 }
 
 /// Fake cryptography: a signature is a keyed hash, and a chain is the node's name with an optional
 /// `#` and number. The suffix `#revoked` marks a revoked chain, `.gone` one under an untrusted
 /// root.
-pub(crate) struct FakeCrypto(pub(crate) NodeId);
+pub struct FakeCrypto(pub NodeId);
 
 pub(crate) fn fake_signature(node: &str, message: &[u8]) -> u64 {
     let mut hasher = SipHasher13::new_with_keys(7, 7);
@@ -87,11 +87,7 @@ impl CoreCrypto for FakeCrypto {
 }
 
 /// A claim signed by its own node, with the chain attached.
-#[cfg_attr(
-    not(any(test, feature = "fuzzing")),
-    allow(dead_code, reason = "benchmarks make no claims")
-)]
-pub(crate) fn signed(body: &ClaimBody) -> SignedClaim {
+pub fn signed(body: &ClaimBody) -> SignedClaim {
     let crypto = FakeCrypto(body.node_id.clone());
     let encoded = body.encode();
     let message = signed_message("edge", &encoded);
@@ -107,17 +103,22 @@ pub(crate) fn signed(body: &ClaimBody) -> SignedClaim {
 }
 
 /// The wall clock at the start of tests: 2026-01-01.
-pub(crate) const WALL_MS: u64 = 1_767_225_600_000;
+pub const WALL_MS: u64 = 1_767_225_600_000;
 
 /// The time `ms` milliseconds after the start of a test.
-pub(crate) fn at(ms: u64) -> Now {
+pub fn at(ms: u64) -> Now {
     Now {
         time: Time::from_micros(ms * 1_000),
         wall_ms: WALL_MS + ms,
     }
 }
 
-pub(crate) fn core_with(name: &str, change: impl FnOnce(&mut ProtocolConfig)) -> Protocol {
+/// A core with the given name, at an address of its own.
+pub fn core(name: &str) -> Protocol {
+    core_with(name, |_| ())
+}
+
+pub fn core_with(name: &str, change: impl FnOnce(&mut ProtocolConfig)) -> Protocol {
     let seed = name.bytes().map(u64::from).sum();
     seeded_core_with(name, seed, change)
 }
@@ -136,6 +137,40 @@ pub(crate) fn seeded_core_with(
 }
 
 /// Removes and returns all pending outputs.
-pub(crate) fn drain(core: &mut Protocol) -> Vec<Output> {
+pub fn drain(core: &mut Protocol) -> Vec<Output> {
     std::iter::from_fn(|| core.cx.next_output()).collect()
+}
+
+/// Connects two cores, as the transport does once both have admitted one another.
+pub fn connect(a: &mut Protocol, b: &mut Protocol, now: Now) {
+    let from_a = a.introduction(Some(b.id()));
+    let from_b = b.introduction(Some(a.id()));
+    let a_id = a.id().clone();
+    let b_id = b.id().clone();
+    let rtt = Duration::from_micros(500);
+
+    a.handle_connected(&b_id, &from_b, Some(b.local_node().address), rtt, now);
+    b.handle_connected(&a_id, &from_a, Some(a.local_node().address), rtt, now);
+}
+
+/// A message of one part.
+pub fn message<T: serde::Serialize>(kind: u8, body: &T) -> Bytes {
+    let mut packet = Packet::new();
+    packet.push(kind, body);
+    packet.into_bytes()
+}
+
+/// A member that is alive and synced.
+pub fn live_member(node_id: NodeId) -> LiveMember {
+    LiveMember {
+        hash: owner_hash(node_id.as_str().as_bytes()),
+        node_id,
+        address: ([10, 0, 0, 1], 7946).into(),
+        epoch: 1,
+        status: NodeStatus::Alive,
+        zone: None,
+        tags: BTreeMap::new(),
+        is_in_unreachable_zone: false,
+        is_syncing: false,
+    }
 }

@@ -8,24 +8,24 @@ use crate::wire::codec;
 
 /// The sizes that must not grow with a cluster's age.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Footprint {
-    pub(crate) members: usize,
-    pub(crate) entries: usize,
+pub struct Footprint {
+    pub members: usize,
+    pub entries: usize,
     /// Records and tombstones.
-    pub(crate) stored: usize,
-    pub(crate) file_bytes: usize,
+    pub stored: usize,
+    pub file_bytes: usize,
 }
 
 /// The records of a state file.
 #[derive(Clone, Debug)]
-pub(crate) struct SavedSlices {
+pub struct SavedSlices {
     slices: Vec<Bytes>,
     wall_ms: u64,
     epoch: u64,
 }
 
 impl Protocol {
-    pub(crate) fn footprint(&self, now: Now) -> Footprint {
+    pub fn footprint(&self, now: Now) -> Footprint {
         let (entries, stored) = self.store.footprint();
         let file_bytes = self.save(now).slices.iter().map(Bytes::len).sum();
 
@@ -39,7 +39,7 @@ impl Protocol {
 
     /// The bytes of the claims that a joiner receives. The records that it receives have the same
     /// size as in the state file.
-    pub(crate) fn membership_bytes(&self) -> usize {
+    pub fn membership_bytes(&self) -> usize {
         let members = &self.cx.members;
         let claims = members
             .iter()
@@ -48,7 +48,7 @@ impl Protocol {
     }
 
     /// Saves all types, except one that is being purged.
-    pub(crate) fn save(&self, now: Now) -> SavedSlices {
+    pub fn save(&self, now: Now) -> SavedSlices {
         let mut slices = Vec::new();
         for state_type in self.replicated_types() {
             let mut progress = SnapshotProgress::default();
@@ -73,7 +73,7 @@ impl Protocol {
         }
     }
 
-    pub(crate) fn load(&mut self, saved: &SavedSlices, now: Now) {
+    pub fn load(&mut self, saved: &SavedSlices, now: Now) {
         self.cx.now = now;
 
         let (current_epoch, _) = self.epoch_and_clock();

@@ -2,7 +2,7 @@
 
 use crate::proto::{Now, Protocol, Vector};
 use crate::wire::{ClaimBody, RecordBatch, SignedClaim};
-use crate::{NodeId, StateType};
+use crate::{NodeId, types::state::StateType};
 
 impl Protocol {
     /// Signs any claim with this node's key.
@@ -11,7 +11,7 @@ impl Protocol {
     }
 
     /// Signs a claim and attaches this node's chain.
-    pub(crate) fn forge_claim(&mut self, body: &ClaimBody) -> SignedClaim {
+    pub fn forge_claim(&mut self, body: &ClaimBody) -> SignedClaim {
         let chain = self.crypto.chain();
         SignedClaim {
             chain: Some(chain.clone()),
@@ -20,27 +20,27 @@ impl Protocol {
     }
 
     /// Signs records as this node's, if their type requires it.
-    pub(crate) fn forge_records(&mut self, batch: &mut RecordBatch, now: Now) {
+    pub fn forge_records(&mut self, batch: &mut RecordBatch, now: Now) {
         self.cx.now = now;
         self.sign_batch(batch);
     }
 
     /// Stores records without verifying their signatures.
-    pub(crate) fn store_unchecked(&mut self, batch: &RecordBatch, now: Now) {
+    pub fn store_unchecked(&mut self, batch: &RecordBatch, now: Now) {
         let mut effects = Vec::new();
         self.store.merge(batch, now, &mut effects);
         self.perform_effects(effects);
     }
 
     /// All records and tombstones of a type, to be replayed.
-    pub(crate) fn stored_batches(&self, state_type: &StateType, now: Now) -> Vec<RecordBatch> {
+    pub fn stored_batches(&self, state_type: &StateType, now: Now) -> Vec<RecordBatch> {
         let no_limit = usize::MAX;
         let (batches, _) = self.store.delta(state_type, &Vector::new(), no_limit, now);
         batches
     }
 
     /// The digest of a guarded type, if this node is synced and has found no orphan in it.
-    pub(crate) fn stable_digest(&self, state_type: &StateType) -> Option<u64> {
+    pub fn stable_digest(&self, state_type: &StateType) -> Option<u64> {
         if !self.is_synced() || self.guard.orphans.for_type(state_type).is_some() {
             return None;
         }
@@ -49,7 +49,7 @@ impl Protocol {
     }
 
     /// A member's claim, as this node would forward it.
-    pub(crate) fn relayed_claim(&self, node: &NodeId) -> Option<SignedClaim> {
+    pub fn relayed_claim(&self, node: &NodeId) -> Option<SignedClaim> {
         self.cx.members.claim_with_chain(node)
     }
 }

@@ -20,7 +20,7 @@ const QUEUES_MAX: [(&str, usize); 10] = [
 
 impl Protocol {
     /// Panics if an invariant is broken.
-    pub(crate) fn check(&self) {
+    pub fn check(&self) {
         self.check_members();
         self.check_paths();
         self.check_timers();
@@ -35,7 +35,7 @@ impl Protocol {
     }
 
     /// The numbers of the latest pings, hand-offs and confirmations that await an answer.
-    pub(crate) fn pending_numbers(&self) -> impl Iterator<Item = u64> {
+    pub fn pending_numbers(&self) -> impl Iterator<Item = u64> {
         let pings = self.swim.prober.pending_pings().rev().take(3);
         let tickets = self.running_confirms().rev().take(2);
         let (handoffs, _) = self.disseminator.pending_work();

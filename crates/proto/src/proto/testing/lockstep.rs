@@ -7,18 +7,18 @@ use std::{sync::Arc, time::Duration};
 
 use super::fixtures::{FakeCrypto, WALL_MS, at, config, drain, id};
 use crate::proto::{Now, Output, Protocol, ProtocolConfig};
+use crate::types::state::{Options, StateType, Value};
 use crate::wire::{CloseCode, StreamEvent, StreamId};
-use crate::{Options, StateType, Value};
 
-pub(crate) struct Lockstep {
-    pub(crate) cores: Vec<Protocol>,
+pub struct Lockstep {
+    pub cores: Vec<Protocol>,
     settings: ProtocolConfig,
     ms: u64,
 }
 
 impl Lockstep {
     /// Creates a cluster in which all nodes know one another.
-    pub(crate) fn new(nodes: usize, change: impl FnOnce(&mut ProtocolConfig)) -> Self {
+    pub fn new(nodes: usize, change: impl FnOnce(&mut ProtocolConfig)) -> Self {
         let mut settings = config("n0");
         change(&mut settings);
 
@@ -48,28 +48,22 @@ impl Lockstep {
         Protocol::new(config, Arc::new(FakeCrypto(id(name))), seed, self.now())
     }
 
-    pub(crate) fn now(&self) -> Now {
+    pub fn now(&self) -> Now {
         at(self.ms)
     }
 
-    pub(crate) fn advance(&mut self, duration: Duration) {
+    pub fn advance(&mut self, duration: Duration) {
         self.ms += u64::try_from(duration.as_millis()).expect("the milliseconds fit in a u64");
     }
 
     /// Replaces a node by a new process without state.
-    pub(crate) fn restart(&mut self, node: usize) {
+    pub fn restart(&mut self, node: usize) {
         self.ms += 1;
         self.cores[node] = self.core(self.cores[node].me.as_str());
     }
 
     /// Writes a number under a key, or removes the key.
-    pub(crate) fn write(
-        &mut self,
-        node: usize,
-        state_type: &StateType,
-        key: &str,
-        number: Option<u64>,
-    ) {
+    pub fn write(&mut self, node: usize, state_type: &StateType, key: &str, number: Option<u64>) {
         self.ms += 1;
         let now = self.now();
         let core = &mut self.cores[node];
@@ -85,7 +79,7 @@ impl Lockstep {
         discard_unsent(core, now);
     }
 
-    pub(crate) fn sweep(&mut self, node: usize) {
+    pub fn sweep(&mut self, node: usize) {
         let now = self.now();
         let core = &mut self.cores[node];
 
@@ -107,7 +101,7 @@ impl Lockstep {
 
     /// Connects two nodes for one push-pull, after which the first counts as synced. Returns the
     /// bytes of all frames.
-    pub(crate) fn exchange(&mut self, initiator: usize, responder: usize) -> usize {
+    pub fn exchange(&mut self, initiator: usize, responder: usize) -> usize {
         let now = self.now();
         let mut ends = self
             .cores

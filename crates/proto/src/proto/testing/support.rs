@@ -1,15 +1,20 @@
 //! Helpers for the core's unit tests.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
 use super::fixtures::seeded_core_with;
-pub(crate) use super::fixtures::{FakeCrypto, WALL_MS, at, config, core_with, drain, id};
+pub(crate) use super::fixtures::{
+    FakeCrypto, WALL_MS, at, config, connect, core, core_with, drain, id, message,
+};
 use crate::proto::{Now, Output, Protocol};
 use crate::wire::message::{ExchangeOpen, Wants};
-use crate::wire::{Packet, StreamEvent, StreamId, codec, kind};
-use crate::{EventKind, NodeId, Options, StateType, SyncableState, Value};
+use crate::wire::{StreamEvent, StreamId, codec};
+use crate::{
+    EventKind, NodeId,
+    types::state::{Options, StateType, SyncableState, Value},
+};
 
 /// For `handle_disconnected`: the peer closed the connection.
 pub(crate) const BY_PEER: bool = true;
@@ -18,11 +23,6 @@ pub(crate) const NOT_BY_PEER: bool = false;
 
 /// The number that a `Wire` gives to the first stream at the accepting end.
 const FIRST_ACCEPTED_STREAM: u64 = 1_000;
-
-/// A core with the given name, at an address of its own.
-pub(crate) fn core(name: &str) -> Protocol {
-    core_with(name, |_| ())
-}
 
 pub(crate) fn core_seeded(name: &str, seed: u64) -> Protocol {
     seeded_core_with(name, seed, |_| ())
@@ -33,33 +33,6 @@ impl Protocol {
     pub(crate) fn as_of(&mut self, now: Now) -> &mut Self {
         self.cx.now = now;
         self
-    }
-
-    pub(crate) fn own_chain_hash(&self) -> u64 {
-        self.cx.members.me().signed_claim.chain_hash
-    }
-
-    pub(crate) fn has_entry(&self, state_type: &StateType, source: &NodeId, epoch: u64) -> bool {
-        !self.store.ranges(state_type, source, epoch).is_empty()
-    }
-
-    /// All records of a type, as the answer to a pull.
-    pub(crate) fn packet_of(&self, state_type: &StateType, now: Now) -> Bytes {
-        let no_limit = usize::MAX;
-        let (batches, _) = self
-            .store
-            .delta(state_type, &BTreeMap::new(), no_limit, now);
-
-        let mut packet = Packet::new();
-        for batch in batches {
-            packet.push(kind::RECORDS, &batch);
-        }
-        packet.into_bytes()
-    }
-
-    /// Whether this chain of the writer signed a stored record.
-    pub(crate) fn has_records_by(&self, writer: &NodeId, chain_hash: u64) -> bool {
-        self.store.has_signer(writer, chain_hash)
     }
 }
 
@@ -128,25 +101,6 @@ pub(crate) fn event_nodes(outputs: &[Output], event_kind: EventKind) -> Vec<Stri
         .filter(|(kind, _)| *kind == event_kind)
         .map(|(_, node)| node)
         .collect()
-}
-
-/// Connects two cores, as the transport does once both have admitted one another.
-pub(crate) fn connect(a: &mut Protocol, b: &mut Protocol, now: Now) {
-    let from_a = a.introduction(Some(b.id()));
-    let from_b = b.introduction(Some(a.id()));
-    let a_id = a.id().clone();
-    let b_id = b.id().clone();
-    let rtt = Duration::from_micros(500);
-
-    a.handle_connected(&b_id, &from_b, Some(b.local_node().address), rtt, now);
-    b.handle_connected(&a_id, &from_a, Some(a.local_node().address), rtt, now);
-}
-
-/// A message of one part.
-pub(crate) fn message<T: serde::Serialize>(kind: u8, body: &T) -> Bytes {
-    let mut packet = Packet::new();
-    packet.push(kind, body);
-    packet.into_bytes()
 }
 
 /// Delivers a message of one part to a core.

@@ -6,8 +6,11 @@ use bytes::Bytes;
 use proptest::prelude::*;
 
 use crate::{
-    StateType,
-    proto::{Output, Protocol, testing::support::*},
+    proto::{
+        Output, Protocol,
+        testing::{cases, support::*},
+    },
+    types::state::StateType,
     wire::{
         CloseCode, StreamEvent, StreamId,
         message::{Dots, ExchangeOpen, TypeName, Wants, kind},
@@ -54,7 +57,7 @@ fn no_bytes_make_the_core_panic() {
     let (_, messages) = node_and_peer_messages();
     assert!(messages.len() > 5);
 
-    proptest!(crate::dev::cases::proptest(2_000), |(
+    proptest!(ProptestConfig::with_cases(cases::count(2_000)), |(
         message_index in 0..messages.len(),
         cut in any::<prop::sample::Index>(),
         flips in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 0..4),

@@ -4,12 +4,12 @@ use std::{collections::VecDeque, time::Duration};
 
 use super::signing_fixtures::{batches, routes, signing_core};
 use crate::{
-    Options, Value,
     proto::{
         Protocol,
         snapshot::{RestoreFailures, Slice, SnapshotProgress},
         testing::support::*,
     },
+    types::state::{Options, Value},
 };
 
 /// Writes records of 80 bytes within one millisecond, so that they wait in the outbox.

@@ -4,8 +4,8 @@
 use bytes::Bytes;
 
 use crate::{
-    StateType,
     proto::{Output, Protocol, testing::support::*},
+    types::state::StateType,
     wire::{
         codec::{self, Packet},
         message::{AskHeld, AskHeldOf, Held, HeldBy, Span, SpreadHead, kind},

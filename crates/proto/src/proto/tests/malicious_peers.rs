@@ -8,8 +8,9 @@ use std::{
 use bytes::Bytes;
 
 use crate::{
-    EventKind, NodeId, NodeStatus, StateType,
+    EventKind, NodeId, NodeStatus,
     proto::{Protocol, testing::support::*, timers::Timer},
+    types::state::StateType,
     wire::{
         codec::{self, Packet},
         message::{

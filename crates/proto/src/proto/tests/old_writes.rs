@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use crate::{
-    StateType, SyncableState,
     proto::{Output, Protocol, testing::support::*},
+    types::state::{StateType, SyncableState},
     wire::CloseCode,
 };
 

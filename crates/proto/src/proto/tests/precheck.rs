@@ -2,8 +2,8 @@
 
 use super::signing_fixtures::{renewable, signing_trio, stored_number, write_batch};
 use crate::{
-    Value,
     proto::{Protocol, Signed, SignedRecords, VerifiedSignatures, testing::support::*},
+    types::state::Value,
     wire::{RecordBatch, kind, limits},
 };
 

@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use super::member_fixtures::{a_knowing_b, receive_death_report, receive_suspicion, run, status};
 use crate::{
-    EventKind, NodeStatus, ProbeOutcome, StateType,
+    EventKind, NodeStatus,
     proto::{Now, Output, Protocol, revocation_lists::ListVerdict, testing::support::*},
+    types::{node::ProbeOutcome, state::StateType},
     wire::{
         CloseCode, codec,
         message::{Ack, Digests, Ping, kind},

@@ -7,8 +7,9 @@ use super::{
     repair::{pair, put, receive_exchange, routes, stored_number},
 };
 use crate::{
-    NodeStatus, Value,
+    NodeStatus,
     proto::{Output, Protocol, store::ranges::Ranges, testing::support::*, timers::Timer},
+    types::state::Value,
     wire::{
         StreamEvent, StreamId,
         message::{Bygone, Covers, Dots, ExchangeOpen, RecordBatch, TypeName, WireRecord, kind},

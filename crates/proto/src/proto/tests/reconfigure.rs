@@ -99,7 +99,7 @@ fn dials_to_b(outputs: &[Output]) -> usize {
 fn reconfiguration_keeps_the_nodes_identity() {
     let mut a = core_with("a", |config| config.zone = Some("fra".into()));
     let is_enabled = false;
-    a.set_sync(&crate::StateType::HEALTH, is_enabled, at(0));
+    a.set_sync(&crate::types::state::StateType::HEALTH, is_enabled, at(0));
     let before = a.local_node();
 
     reconfigure_with(&mut a, 1, |new| {
@@ -110,5 +110,8 @@ fn reconfiguration_keeps_the_nodes_identity() {
     assert_eq!(a.local_node(), before);
     assert_eq!(&*a.cx.config.cluster, "edge");
     assert_eq!(a.cx.config.epoch, config("a").epoch);
-    assert!(!a.store.is_replicated(&crate::StateType::HEALTH));
+    assert!(
+        !a.store
+            .is_replicated(&crate::types::state::StateType::HEALTH)
+    );
 }

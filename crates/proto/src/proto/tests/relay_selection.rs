@@ -5,8 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use proptest::prelude::*;
 
 use crate::{
-    NodeId, StateType,
+    NodeId,
     proto::{Protocol, testing::support::*},
+    types::state::StateType,
     wire::CloseCode,
 };
 

@@ -3,8 +3,8 @@
 
 use super::signing_fixtures::{batches, put, renewable, routes, signing_core, write_batch};
 use crate::{
-    SyncableState,
     proto::{Protocol, Signed, Vector, testing::support::*},
+    types::state::SyncableState,
     wire::{
         codec,
         message::{DotList, Dots, Proof, RecordBatch, kind},

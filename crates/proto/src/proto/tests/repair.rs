@@ -5,12 +5,12 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::{
-    StateType, Value,
     proto::{
         Output, Protocol, ProtocolConfig, Vector,
         store::{lamport, ranges::Ranges},
         testing::support::*,
     },
+    types::state::{StateType, Value},
     wire::{
         CloseCode, StreamEvent, StreamId, codec,
         message::{

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use crate::{
-    EventKind, Spread, StateType,
+    EventKind,
     proto::{Output, Protocol, membership::links::seeds::SeedAnswer, testing::support::*},
+    types::state::{Spread, StateType},
     wire::CloseCode,
 };
 

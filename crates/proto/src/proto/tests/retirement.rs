@@ -7,9 +7,12 @@ use std::{collections::BTreeMap, time::Duration};
 use proptest::prelude::*;
 
 use crate::{
-    Options, StateType, Value,
-    dev::cases,
-    proto::{Signed, store::Vector, testing::lockstep::Lockstep},
+    proto::{
+        Signed,
+        store::Vector,
+        testing::{cases, lockstep::Lockstep},
+    },
+    types::state::{Options, StateType, Value},
     wire::message::{Absence, Dots, SpentDates},
 };
 

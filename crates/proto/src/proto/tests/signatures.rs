@@ -10,13 +10,14 @@ use super::signing_fixtures::{
     write_batch,
 };
 use crate::{
-    EventKind, Options, StateType, Value,
+    EventKind,
     proto::{
         Now, Protocol, Signed,
         membership::table::stored_claim::chain_hash,
         store::{RecordMatch, ranges::Ranges},
         testing::support::*,
     },
+    types::state::{Options, StateType, Value},
     wire::{
         CloseCode, StreamEvent, StreamId,
         codec::{self, Packet},

@@ -11,11 +11,12 @@ use std::{
 use bytes::Bytes;
 
 use crate::{
-    NodeId, StateType,
+    NodeId,
     proto::{
         CoreCrypto, Output, Protocol, Signed,
         testing::{fixtures::fake_signature, support::*},
     },
+    types::state::StateType,
     wire::{
         codec,
         message::{RecordBatch, kind},

@@ -6,8 +6,9 @@ use super::signing_fixtures::{
     RenewableKeys, put, routes, signing_core, stored_number, with_slow_key,
 };
 use crate::{
-    Error, NodeStatus, Options, StateType, Value,
+    Error, NodeStatus,
     proto::{CoreCrypto, Protocol, testing::support::*},
+    types::state::{Options, StateType, Value},
 };
 
 /// The core `a` with a slow key, connected to `b`.

@@ -9,9 +9,13 @@ use std::{
 use bytes::Bytes;
 
 use crate::{
-    NodeId, NodeStatus, Options, StateType, Value,
-    dev::cases,
-    proto::{Now, Output, Protocol, membership::table::members::rank, testing::support::*},
+    NodeId, NodeStatus,
+    proto::{
+        Now, Output, Protocol,
+        membership::table::members::rank,
+        testing::{cases, support::*},
+    },
+    types::state::{Options, StateType, Value},
     wire::{
         CloseCode, StreamEvent, StreamId,
         codec::{self, Packet},

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use crate::{
-    Error, EventKind, NodeStatus, Options, StateChange, StateType, SyncableState, Value,
+    Error, EventKind, NodeStatus,
     proto::{Output, Protocol, store::lamport, testing::support::*},
+    types::state::{Options, StateChange, StateType, SyncableState, Value},
     wire::message::{Held, RecordBatch, WireRecord, kind},
 };
 

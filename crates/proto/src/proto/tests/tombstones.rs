@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use crate::{
-    Options, StateType, Value,
     proto::{
         Protocol, Signed,
         testing::{
@@ -11,6 +10,7 @@ use crate::{
             support::{at, connect, core, core_with, drain, publish, wire},
         },
     },
+    types::state::{Options, StateType, Value},
 };
 
 const HOUR: Duration = Duration::from_hours(1);

@@ -15,7 +15,7 @@ const RESERVED_MARKER: u8 = 0xc1;
 /// Iterative and without allocation: a hostile value costs its length and no stack. rmp-serde's own
 /// depth limit misses newtype enums, and its decoding can cost 136 times the input.
 #[inline]
-pub(crate) fn check_value(bytes: &[u8]) -> Result<(), Error> {
+pub fn check_value(bytes: &[u8]) -> Result<(), Error> {
     if bytes.len() > VALUE_LEN_MAX {
         return Err(Error::ValueTooLarge {
             size: bytes.len(),
@@ -45,7 +45,7 @@ fn malformed(offset: usize, reason: &'static str) -> Error {
 }
 
 /// Returns the length of the first value in `bytes`, or the offset and description of the error.
-pub(crate) fn scan(bytes: &[u8], depth_max: usize) -> Result<usize, (usize, &'static str)> {
+pub fn scan(bytes: &[u8], depth_max: usize) -> Result<usize, (usize, &'static str)> {
     let (mut offset, mut remaining) = scan_header(bytes, 0)?;
     if remaining == 0 {
         return Ok(offset);

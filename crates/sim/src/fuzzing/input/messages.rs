@@ -4,9 +4,7 @@
 //! the stored corpus depends on that order.
 
 use bytes::Bytes;
-
-use super::FuzzInput;
-use crate::{
+use phalanx_proto::{
     NodeId,
     proto::testing::fixtures::{WALL_MS, signed},
     wire::{
@@ -20,6 +18,8 @@ use crate::{
         },
     },
 };
+
+use super::FuzzInput;
 
 impl FuzzInput<'_> {
     fn claim_body(&mut self, node_id: NodeId) -> ClaimBody {
@@ -260,7 +260,7 @@ impl FuzzInput<'_> {
     }
 
     /// A message of a few parts.
-    pub(in crate::dev::fuzzing) fn message(&mut self) -> Bytes {
+    pub(in crate::fuzzing) fn message(&mut self) -> Bytes {
         let mut packet = Packet::new();
         for _ in 0..=self.below(3) {
             self.push_part(&mut packet);
@@ -365,7 +365,7 @@ impl FuzzInput<'_> {
     }
 
     /// A frame of an exchange.
-    pub(in crate::dev::fuzzing) fn frame(&mut self) -> Bytes {
+    pub(in crate::fuzzing) fn frame(&mut self) -> Bytes {
         let mut packet = Packet::new();
         for _ in 0..=self.below(3) {
             match self.below(10) {
@@ -387,7 +387,7 @@ impl FuzzInput<'_> {
         packet.into_bytes()
     }
 
-    pub(in crate::dev::fuzzing) fn introduction(&mut self, node_id: &NodeId) -> Introduction {
+    pub(in crate::fuzzing) fn introduction(&mut self, node_id: &NodeId) -> Introduction {
         let claim = self.claim_for(node_id.clone());
         let epoch = match codec::decode::<ClaimBody>(&claim.body) {
             Ok(body) => body.epoch,

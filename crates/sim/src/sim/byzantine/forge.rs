@@ -4,14 +4,10 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-
-use crate::{
-    NodeId, NodeInfo, StateType,
-    dev::sim::{
-        adversary::{CapturedTraffic, Forgeries},
-        fault_kinds::Lie,
-    },
+use phalanx_proto::{
+    NodeId, NodeInfo,
     proto::{Now, Protocol},
+    types::state::StateType,
     wire::{
         codec::{self, Packet},
         message::{
@@ -20,6 +16,11 @@ use crate::{
             SpreadHead, TheList, Took, TypeName, kind,
         },
     },
+};
+
+use crate::sim::{
+    adversary::{CapturedTraffic, Forgeries},
+    fault_kinds::Lie,
 };
 
 pub(super) const DAY_MS: u64 = 86_400_000;

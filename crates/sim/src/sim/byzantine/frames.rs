@@ -1,18 +1,15 @@
 //! Forges push-pull traffic: complete exchanges, and frames to inject into a genuine one.
 
 use bytes::Bytes;
-
-use super::forge::Forger;
-use crate::{
-    dev::sim::fault_kinds::Lie,
-    wire::{
-        codec::Packet,
-        message::{
-            Bygone, Covers, DotSums, Dots, ExchangeOpen, MemberRow, RecordBatch, RowStatus, Wants,
-            kind,
-        },
+use phalanx_proto::wire::{
+    codec::Packet,
+    message::{
+        Bygone, Covers, DotSums, Dots, ExchangeOpen, MemberRow, RecordBatch, RowStatus, Wants, kind,
     },
 };
+
+use super::forge::Forger;
+use crate::sim::fault_kinds::Lie;
 
 /// The number of consecutive dots that one block hash covers.
 const DOTS_PER_BLOCK: u64 = 256;

@@ -1,17 +1,18 @@
 //! Forges claims and records, in the adversary's own name and in the names of other members.
 
 use bytes::Bytes;
-
-use super::forge::{DAY_MS, Forger, SEQ_LIMIT};
-use crate::{
-    Value,
-    dev::sim::fault_kinds::Lie,
+use phalanx_proto::{
+    internals::ValueInternals,
     proto::store::lamport,
+    types::state::Value,
     wire::{
         codec,
         message::{ClaimBody, Dots, RecordBatch, SignedClaim, WireRecord},
     },
 };
+
+use super::forge::{DAY_MS, Forger, SEQ_LIMIT};
+use crate::sim::fault_kinds::Lie;
 
 /// One of the adversary's own claims in this number names a zone that does not exist.
 const FALSE_ZONE_ODDS: u32 = 8;

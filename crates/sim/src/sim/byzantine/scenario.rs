@@ -7,11 +7,12 @@ use std::{
     time::Duration,
 };
 
-use crate::{
+use phalanx_proto::{
     NodeId,
-    dev::sim::{World, arrivals::PendingWrite, fault_kinds::Lie, fault_scenario, micros},
     proto::{ProtoCounters, Signed},
 };
+
+use crate::sim::{World, arrivals::PendingWrite, fault_kinds::Lie, fault_scenario, micros};
 
 /// Time for an honest write to reach all honest nodes.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(120);

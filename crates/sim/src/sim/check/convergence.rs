@@ -3,8 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use phalanx_proto::{NodeId, NodeStatus, types::state::StateType};
+
 use super::{Checker, Exit};
-use crate::{NodeId, NodeStatus, StateType};
 
 /// Time allowed for a write to propagate, in microseconds.
 const PROPAGATION_DELAY_MICROS: u64 = 1_000_000;

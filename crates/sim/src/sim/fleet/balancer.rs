@@ -8,23 +8,24 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use super::{BACKENDS, Condition, flow_key, tables::Tables};
-use crate::{
-    NodeId,
-    dev::sim::{Pid, micros, process::Process},
-    lb::{
-        PoolMember,
-        conntrack::{Flow, FlowKey, Handover},
-        counters::CounterView,
-        drain::DrainView,
-        external::{BalancerView, Carried},
-        health::{Health, HealthStatus},
-        live_nodes::MonoTime,
-        registers::TableWrite,
-        table::{Changes, TableLogic as _},
+use phalanx_lb::lb::{
+    conntrack::{Flow, FlowKey, Handover},
+    counters::CounterView,
+    drain::{
+        DrainView,
+        balancer_report::{BalancerView, Carried},
     },
-    util::sync::lock,
+    health::{Health, HealthStatus},
+    live_nodes::MonoTime,
+    registers::TableWrite,
+    steering::PoolMember,
+    table::{Changes, TableLogic as _},
 };
+use phalanx_node::util::sync::lock;
+use phalanx_proto::NodeId;
+
+use super::{BACKENDS, Condition, flow_key, tables::Tables};
+use crate::sim::{Pid, micros, process::Process};
 
 /// How often a backend is checked.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -600,12 +601,10 @@ impl SimBalancer {
     pub(super) fn open_flow(&mut self, client: u16, backend: SocketAddr, now: u64) {
         let now = Duration::from_micros(now);
         let wall_time = SystemTime::UNIX_EPOCH + now;
-        let flow = Flow {
-            created: wall_time,
-            last_seen: wall_time,
-            packets: 10,
-            ..Flow::new(Some(backend))
-        };
+        let mut flow = Flow::new(Some(backend));
+        flow.created = wall_time;
+        flow.last_seen = wall_time;
+        flow.packets = 10;
 
         let flows = &mut self.tables.flows;
         flows.insert(flow_key(client), flow, now, &mut discarded_changes());

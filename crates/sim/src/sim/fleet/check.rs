@@ -2,8 +2,9 @@
 
 use std::{net::SocketAddr, time::Duration};
 
+use phalanx_lb::lb::live_nodes::ABSENCE_TIMEOUT;
+
 use super::balancer::CHECK_INTERVAL;
-use crate::lb::live_nodes::ABSENCE_TIMEOUT;
 
 /// The time limit for detecting a change. It covers a check and its timeout, another interval for a
 /// balancer that reports only changes, and network delay.

@@ -3,11 +3,10 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
+use phalanx_lb::{internals::BreakerInternals, lb::circuit::Breaker};
+
 use super::{BACKENDS, SimFleet, check};
-use crate::{
-    dev::sim::{Pid, World, micros},
-    lb::{Breaker, CircuitState},
-};
+use crate::sim::{Pid, World, micros};
 
 /// The minimum time in microseconds from the end of one circuit to the opening of the next.
 fn circuit_gap_min() -> u64 {
@@ -48,12 +47,7 @@ impl SimFleet {
             return;
         };
 
-        let breaker = Breaker {
-            state: CircuitState::Open,
-            error_rate: 1.0,
-            period,
-            recovered: false,
-        };
+        let breaker = Breaker::open(1.0, period);
         let tables = &mut balancer.tables;
         let until = Some(Duration::from_micros(ends_at));
         tables.step(Duration::from_micros(opened_at), |fleet, effects| {

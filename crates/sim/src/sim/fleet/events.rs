@@ -2,13 +2,17 @@
 
 use std::{ops::Range, time::Duration};
 
-use super::{BACKENDS, Condition, HOSTS_MAX, SimFleet, is_active};
-use crate::{
-    NodeId, Options, StateType, Value,
-    dev::sim::{World, micros},
-    lb::drain::Drain,
-    types::drain_key::{order_key, order_name},
+use phalanx_lb::lb::drain::Drain;
+use phalanx_proto::{
+    NodeId,
+    types::{
+        drain_key::{order_key, order_name},
+        state::{Options, StateType, Value},
+    },
 };
+
+use super::{BACKENDS, Condition, HOSTS_MAX, SimFleet, is_active};
+use crate::sim::{World, micros};
 
 const MICROS_PER_MS: u64 = 1_000;
 /// The minimum time from one fault to the next, in milliseconds.

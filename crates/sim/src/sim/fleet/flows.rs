@@ -2,11 +2,12 @@
 
 use std::{collections::BTreeMap, mem::replace, net::SocketAddr, time::Duration};
 
+use phalanx_lb::lb::live_nodes::LiveNode;
+
 #[cfg(test)]
 use super::Defect;
 use super::{BUSY_CLIENTS, CLIENTS, Host, SimFleet, check, flow_key, flow_ttl, is_active};
-use crate::dev::sim::{World, micros, process::Pid};
-use crate::lb::live_nodes::LiveNode;
+use crate::sim::{World, micros, process::Pid};
 
 /// The time in microseconds after which the network reroutes the packets of a silent balancer.
 const REROUTE_DELAY: u64 = 3_000_000;

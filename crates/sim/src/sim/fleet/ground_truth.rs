@@ -2,19 +2,18 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
+use phalanx_lb::lb::{
+    drain::DrainState,
+    health::HealthStatus,
+    live_nodes::{LiveNode, Liveness},
+};
+
 use super::{
     BACKENDS, BUSY_CLIENTS, FLOOR, Host, POOLS, Path, QUIET_INTERVALS, SimBalancer, SimFleet,
     check::{self, PoolUse},
     is_active,
 };
-use crate::{
-    dev::sim::{World, micros},
-    lb::{
-        drain::DrainState,
-        health::HealthStatus,
-        live_nodes::{LiveNode, Liveness},
-    },
-};
+use crate::sim::{World, micros};
 
 /// The time in microseconds for which the result of a vanished checker may still affect a verdict.
 fn vanished_checker_ttl() -> u64 {

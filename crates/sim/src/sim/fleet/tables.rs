@@ -1,28 +1,30 @@
 //! Feeds one simulated node's tables from its core, like the real feeder but without threads.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     sync::{Arc, Mutex},
     time::{Duration, SystemTime},
 };
 
-use super::{BACKENDS, POOLS};
-use crate::{
-    NodeId, StateType,
-    dev::sim::{Pid, process::Process},
-    lb::{
-        CircuitRule, FloorRules, MinReady, PoolMember,
-        conntrack::{ConntrackRules, FlowKey, Flows, Handover},
-        counters::CounterLogic,
-        drain::{ApplicationLoad, DrainLogic, DrainRules},
-        fleet::state::{FleetEffects, FleetState},
-        health::{HealthLogic, HealthRules},
-        live_nodes::{ABSENCE_TIMEOUT, LiveNodes, MonoTime},
-        registers::TableWrite,
-        steering::{BalancerPools, SavedSteering, Steering, SteeringDecision, SteeringRules},
-        table::{Changes, FeedInput, TableLogic},
+use phalanx_lb::lb::{
+    FloorRules, MinReady,
+    circuit::CircuitRule,
+    conntrack::{ConntrackRules, FlowKey, Flows, Handover},
+    counters::CounterLogic,
+    drain::{ApplicationLoad, DrainLogic, DrainRules},
+    fleet::state::{FleetEffects, FleetState},
+    health::{HealthLogic, HealthRules},
+    live_nodes::{ABSENCE_TIMEOUT, LiveNodes, MonoTime},
+    registers::TableWrite,
+    steering::{
+        BalancerPools, PoolMember, SavedSteering, Steering, SteeringDecision, SteeringRules,
     },
+    table::{Changes, FeedInput, TableLogic},
 };
+use phalanx_proto::{NodeId, types::state::StateType};
+
+use super::{BACKENDS, POOLS};
+use crate::sim::{Pid, process::Process};
 
 /// The state types that the tables read, one for each table.
 static TYPES: [StateType; 5] = [
@@ -69,11 +71,9 @@ impl Tables {
         let on_assigned = Box::new(move |targets: Vec<_>| deliver(&check_mailbox, targets));
         let on_handover = Box::new(move |flows: Vec<_>| deliver(&flow_mailbox, flows));
 
-        let rules = ConntrackRules {
-            ttl,
-            min_age: Duration::from_millis(100),
-            ..ConntrackRules::default()
-        };
+        let mut rules = ConntrackRules::default();
+        rules.ttl = ttl;
+        rules.min_age = Duration::from_millis(100);
         let mut tables = Self {
             pid,
             revision: NO_REVISION,
@@ -106,11 +106,9 @@ impl Tables {
         saved_steering: Option<SavedSteering>,
         now: MonoTime,
     ) -> Self {
-        let floors = FloorRules {
-            health: floor,
-            orders: floor,
-            pools: BTreeMap::new(),
-        };
+        let mut floors = FloorRules::default();
+        floors.health = floor;
+        floors.orders = floor;
         self.fleet.steering = Steering::new(SteeringRules {
             floors,
             ..SteeringRules::default()

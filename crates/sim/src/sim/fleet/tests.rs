@@ -5,14 +5,13 @@ use std::{
     time::Duration,
 };
 
+use phalanx_lb::lb::MinReady;
+
 use super::{
     BACKENDS, Condition, Defect, FLOOR, SimFleet,
     check::{self, PoolUse},
 };
-use crate::{
-    dev::sim::{World, micros, seeds},
-    lb::MinReady,
-};
+use crate::sim::{World, micros, seeds};
 
 /// A fault to inject into a running fleet.
 type FleetFault = fn(&mut SimFleet, &mut World);

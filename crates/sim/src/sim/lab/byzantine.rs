@@ -3,17 +3,16 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use phalanx_node::util::clock;
+use phalanx_proto::proto::ProtoCounters;
+
 use super::{
     Args, Command, Failure, parallel,
     table::{Table, describe_seconds, sorted_seconds},
 };
-use crate::{
-    dev::sim::{
-        byzantine::scenario::{ByzantineOptions, ByzantineOutcome, run_with_adversary},
-        fault_kinds::Lie,
-    },
-    proto::ProtoCounters,
-    util::clock,
+use crate::sim::{
+    byzantine::scenario::{ByzantineOptions, ByzantineOutcome, run_with_adversary},
+    fault_kinds::Lie,
 };
 
 pub(super) const COMMAND: Command = Command {

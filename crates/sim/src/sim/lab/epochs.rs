@@ -3,8 +3,9 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use phalanx_proto::{proto::testing::lockstep::Lockstep, types::state::StateType};
+
 use super::{Args, Command, Failure, table::Table};
-use crate::{StateType, proto::testing::lockstep::Lockstep};
 
 pub(super) const COMMAND: Command = Command {
     name: "epochs",

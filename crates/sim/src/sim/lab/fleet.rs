@@ -6,17 +6,16 @@ use std::{
     time::Duration,
 };
 
+use phalanx_lb::lb::MinReady;
+use phalanx_node::util::clock;
+
 use super::{
     Args, Command, Failure, parallel,
     table::{Table, full_hours},
 };
-use crate::{
-    dev::sim::{
-        World,
-        fleet::{FleetStats, SimFleet},
-    },
-    lb::MinReady,
-    util::clock,
+use crate::sim::{
+    World,
+    fleet::{FleetStats, SimFleet},
 };
 
 pub(super) const COMMAND: Command = Command {
@@ -75,8 +74,8 @@ fn run(args: &Args) -> Result<(), Failure> {
         return Ok(());
     };
     let message = format!(
-        "{} of {} seeds failed; the first again, with every step: cargo run --release --features sim --example \
-         simulate -- fleet --span {}s --gap {}s --floor {} --seeds {seed} --trace yes",
+        "{} of {} seeds failed; the first again, with every step: cargo simulate \
+         fleet --span {}s --gap {}s --floor {} --seeds {seed} --trace yes",
         failed.len(),
         runs.len(),
         span.as_secs(),

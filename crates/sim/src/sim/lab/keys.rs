@@ -10,7 +10,7 @@ use super::{
     Args, Command, Failure, parallel,
     table::{Table, full_hours},
 };
-use crate::dev::sim::{World, keys::run_key_scenario};
+use crate::sim::{World, keys::run_key_scenario};
 
 pub(super) const COMMAND: Command = Command {
     name: "keys",

@@ -6,14 +6,13 @@ use std::{
     time::Duration,
 };
 
+use phalanx_node::util::clock;
+
 use super::{
     Args, Command, Failure, parallel,
     table::{Table, describe_seconds, sorted_seconds},
 };
-use crate::{
-    dev::sim::{fault_kinds::ScheduledFault, fault_scenario},
-    util::clock,
-};
+use crate::sim::{fault_kinds::ScheduledFault, fault_scenario};
 
 pub(super) const COMMAND: Command = Command {
     name: "run",

@@ -12,10 +12,11 @@ use std::{
     time::Duration,
 };
 
+use phalanx_node::util::clock;
 use tokio::time::Instant;
 
 use super::Failure;
-use crate::{dev::sim::World, util::clock};
+use crate::sim::World;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -135,9 +136,7 @@ pub(super) fn report_failures<'a, T: 'a>(
     let Some((seed, _)) = failed.first() else {
         return Ok(());
     };
-    let replay = format!(
-        "cargo run --release --features sim --example simulate -- {command} --seeds {seed} --trace yes"
-    );
+    let replay = format!("cargo simulate {command} --seeds {seed} --trace yes");
     let message = format!(
         "{} of {} seeds failed; replay the first: {replay}",
         failed.len(),

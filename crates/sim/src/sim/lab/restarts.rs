@@ -6,7 +6,7 @@ use super::{
     Args, Command, Failure, parallel,
     table::{Table, percentile, sorted_seconds},
 };
-use crate::dev::sim::rollout::{self, RolloutOutcome, SeedChoice};
+use crate::sim::rollout::{self, RolloutOutcome, SeedChoice};
 
 pub(super) const COMMAND: Command = Command {
     name: "restarts",

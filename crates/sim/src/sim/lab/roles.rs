@@ -7,7 +7,7 @@ use super::{
     Args, Command, Failure, parallel,
     table::{Table, full_hours},
 };
-use crate::dev::sim::{FaultKind, roles::run_roles_scenario};
+use crate::sim::{FaultKind, roles::run_roles_scenario};
 
 pub(super) const COMMAND: Command = Command {
     name: "roles",

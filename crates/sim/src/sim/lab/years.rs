@@ -1,7 +1,7 @@
 //! `simulate years`: runs the scenario of a long-lived fleet, and prints its sizes by month.
 
 use super::{Args, Command, Failure, table::Table};
-use crate::dev::sim::{
+use crate::sim::{
     World,
     years::{self, DAY_SIZES},
 };

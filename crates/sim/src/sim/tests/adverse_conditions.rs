@@ -1,13 +1,11 @@
 //! Tests membership under clock jumps, pauses, lossy hosts and mass failures.
 
-use super::{has_declared_dead, ms, record_count, secs, start_converged};
-use crate::{
-    EventKind, NodeId, NodeStatus, StateType,
-    dev::{
-        cases,
-        sim::{FaultKind, World, micros, seeds},
-    },
+use phalanx_proto::{
+    EventKind, NodeId, NodeStatus, proto::testing::cases, types::state::StateType,
 };
+
+use super::{has_declared_dead, ms, record_count, secs, start_converged};
+use crate::sim::{FaultKind, World, micros, seeds};
 
 const HOUR_MS: i64 = 3_600_000;
 

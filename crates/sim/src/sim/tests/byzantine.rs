@@ -1,7 +1,7 @@
 //! Tests that a Byzantine member does no lasting harm to honest nodes.
 
 use super::secs;
-use crate::dev::sim::{
+use crate::sim::{
     World,
     byzantine::scenario::{ByzantineOptions, run_with_adversary},
     seeds,

@@ -8,19 +8,22 @@ use std::{
     time::UNIX_EPOCH,
 };
 
-use crate::{
-    ClusterEvent, EventData, EventKind, NodeId, NodeStatus, StateType, SyncableState, Value,
-    dev::sim::{
-        arrivals::Arrivals,
-        check::{
-            Checker, FRAMES_WAITING_MAX, NodeSnapshot, OUTPUTS_PER_INPUT_MAX,
-            STEPS_PER_INSTANT_MAX, disagreement,
-        },
-        fault_kinds::Lie,
-        micros,
-    },
+use phalanx_proto::{
+    ClusterEvent, EventData, EventKind, NodeId, NodeStatus,
+    internals::{ClusterEventInternals, ValueInternals},
     proto::Signed,
+    types::state::{StateType, SyncableState, Value},
     wire::CloseCode,
+};
+
+use crate::sim::{
+    arrivals::Arrivals,
+    check::{
+        Checker, FRAMES_WAITING_MAX, NodeSnapshot, OUTPUTS_PER_INPUT_MAX, STEPS_PER_INSTANT_MAX,
+        disagreement,
+    },
+    fault_kinds::Lie,
+    micros,
 };
 
 /// The id of the adversary, in the tests that have one.
@@ -152,19 +155,15 @@ fn a_record_that_nobody_wrote_is_detected() {
         |record| record.deleted = true,
     ];
     for change in changes {
-        let mut record = SyncableState {
-            version: 2,
-            ..written.clone()
-        };
+        let mut record = written.clone();
+        record.version = 2;
         change(&mut record);
         assert!(checker.check_delivery(0, &record).is_err(), "{record:?}");
     }
 
-    let removed = SyncableState {
-        version: 3,
-        deleted: true,
-        ..written
-    };
+    let mut removed = written;
+    removed.version = 3;
+    removed.deleted = true;
     checker.on_remove(WRITER, EPOCH, (&StateType::DRAIN, "k", &id("a")));
 
     assert!(checker.check_delivery(0, &removed).is_ok());
@@ -463,15 +462,11 @@ fn apply_after_removal(mut checker: Checker, seconds: u64) -> Result<(), String>
 #[test]
 fn a_record_altered_by_an_adversary_is_detected_if_records_are_signed() {
     let written = record(StateType::DRAIN, "a", 1);
-    let altered = SyncableState {
-        value: Value::encode("lies").unwrap(),
-        ..written.clone()
-    };
-    let tombstone = SyncableState {
-        value: Value::NIL,
-        deleted: true,
-        ..written.clone()
-    };
+    let mut altered = written.clone();
+    altered.value = Value::encode("lies").unwrap();
+    let mut tombstone = written.clone();
+    tombstone.value = Value::NIL;
+    tombstone.deleted = true;
 
     let checker = checker_with_adversary(&Signed::All, &[Lie::Bygone]);
     assert!(apply_instead(&written, &altered, checker).is_err());
@@ -490,10 +485,8 @@ fn a_record_altered_by_an_adversary_is_detected_if_records_are_signed() {
     let result = apply_instead(&written, &tombstone, checker);
     assert!(result.is_ok(), "any member may report an old deletion");
 
-    let adversary_record = SyncableState {
-        source_node: id(ADVERSARY),
-        ..altered
-    };
+    let mut adversary_record = altered;
+    adversary_record.source_node = id(ADVERSARY);
     let checker = checker_with_adversary(&Signed::All, &[]);
     let result = apply_instead(&written, &adversary_record, checker);
     assert!(result.is_ok(), "the adversary may write its own records");

@@ -1,11 +1,13 @@
 //! Tests wall clocks that are temporarily wrong, either at a write or at a boot.
 
-use super::{ms, record_count, secs, start_converged};
-use crate::{
-    NodeId, Options, StateType, Value,
-    dev::sim::{World, seeds},
+use phalanx_proto::{
+    NodeId,
     proto::Signed,
+    types::state::{Options, StateType, Value},
 };
+
+use super::{ms, record_count, secs, start_converged};
+use crate::sim::{World, seeds};
 
 const HOUR_MS: i64 = 3_600_000;
 pub(super) const TEN_YEARS_MS: i64 = 10 * 365 * 24 * HOUR_MS;

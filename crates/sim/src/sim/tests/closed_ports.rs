@@ -3,14 +3,12 @@
 
 use std::time::Duration;
 
+use phalanx_proto::{EventKind, NodeId, NodeStatus, proto::Protocol, types::state::StateType};
+
 use super::{
     every_nth, has_declared_dead, hubs::confirmed_write, ms, named_zones, secs, start_converged,
 };
-use crate::{
-    EventKind, NodeId, NodeStatus, StateType,
-    dev::sim::{World, link::PortFault, micros, seeds},
-    proto::Protocol,
-};
+use crate::sim::{World, link::PortFault, micros, seeds};
 
 /// Writes at a node. The node hands the write to its peers and expects acks, so it notices a silent
 /// peer immediately.

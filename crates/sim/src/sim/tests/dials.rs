@@ -2,14 +2,10 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
+use phalanx_proto::{NodeId, NodeStatus, proto::testing::cases, types::state::StateType};
+
 use super::secs;
-use crate::{
-    NodeId, NodeStatus, StateType,
-    dev::{
-        cases,
-        sim::{LinkSettings, World, seeds},
-    },
-};
+use crate::sim::{LinkSettings, World, seeds};
 
 const fn micros(micros: u64) -> Duration {
     Duration::from_micros(micros)

@@ -1,16 +1,16 @@
 //! Tests false accusations and forged claims from an authenticated peer.
 
 use bytes::Bytes;
-
-use super::{ms, secs, start_converged};
-use crate::{
+use phalanx_proto::{
     EventKind, NodeStatus,
-    dev::sim::seeds,
     wire::{
         codec::{self, Packet},
         message::{Accusation, ClaimBody, SignedClaim, kind},
     },
 };
+
+use super::{ms, secs, start_converged};
+use crate::sim::seeds;
 
 #[test]
 fn an_adversary_cannot_evict_a_healthy_node() {

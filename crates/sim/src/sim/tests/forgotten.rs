@@ -1,7 +1,9 @@
 //! Tests of the per-node records of forgotten nodes.
 
+use phalanx_proto::{NodeId, internals::ValueInternals, types::state::StateType};
+
 use super::{record_count, secs, start_converged};
-use crate::{NodeId, StateType, dev::sim::World};
+use crate::sim::World;
 
 fn per_node_type() -> StateType {
     StateType::per_node("notes")
@@ -23,7 +25,7 @@ fn start_with_records() -> (World, Vec<NodeId>) {
     (world, nodes)
 }
 
-fn forget(world: &mut World, operator: &NodeId, node: &NodeId) -> Result<(), crate::Error> {
+fn forget(world: &mut World, operator: &NodeId, node: &NodeId) -> Result<(), phalanx_proto::Error> {
     world.command(world.pid_of(operator), |core, now| {
         core.order_forget(node, now)
     })

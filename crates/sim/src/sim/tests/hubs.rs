@@ -2,13 +2,15 @@
 
 use std::time::Duration;
 
-use super::{every_nth, ms, named_zones, secs};
-use crate::{
-    EventKind, Holders, NodeId, NodeStatus, Options, StateType, Value,
-    dev::sim::{LinkSettings, World, Zones, micros, seeds},
-    proto::{Signed, testing::support::message},
+use phalanx_proto::{
+    EventKind, NodeId, NodeStatus,
+    proto::{Signed, testing::fixtures::message},
+    types::state::{Holders, Options, StateType, Value},
     wire::message::{Accusation, kind},
 };
+
+use super::{every_nth, ms, named_zones, secs};
+use crate::sim::{LinkSettings, World, Zones, micros, seeds};
 
 /// The delay of one crossing between sites, with its jitter and the hops within the sites.
 const ONE_CROSSING_DELAY: Duration = ms(45);

@@ -4,7 +4,7 @@ use super::{
     clocks::{TEN_YEARS_MS, reboot_with_clock_jump, routes},
     secs, start_converged,
 };
-use crate::dev::sim::seeds;
+use crate::sim::seeds;
 
 #[test]
 #[should_panic(expected = "the write has spread")]

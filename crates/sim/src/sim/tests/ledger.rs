@@ -3,11 +3,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{ms, secs, start_converged};
-use crate::{
-    NodeId, Options, StateType, Value,
-    dev::sim::{World, micros, seeds},
+use phalanx_proto::{
+    NodeId,
+    types::state::{Options, StateType, Value},
 };
+
+use super::{ms, secs, start_converged};
+use crate::sim::{World, micros, seeds};
 
 const KEYS: u32 = 6;
 

@@ -3,11 +3,13 @@
 
 use std::time::Duration;
 
-use super::{secs, start_converged};
-use crate::{
-    NodeId, StateType, SyncableState,
-    dev::sim::{World, seeds},
+use phalanx_proto::{
+    NodeId,
+    types::state::{StateType, SyncableState},
 };
+
+use super::{secs, start_converged};
+use crate::sim::{World, seeds};
 
 /// The time to live of tombstones in these tests.
 const TOMBSTONE_TTL: Duration = secs(20);

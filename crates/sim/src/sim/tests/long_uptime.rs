@@ -1,10 +1,9 @@
 //! Tests wrong clocks, and timeouts that are longer than the life of any one process.
 
+use phalanx_proto::{NodeId, NodeStatus, types::state::StateType};
+
 use super::{every_nth, named_zones, secs, start_converged};
-use crate::{
-    NodeId, NodeStatus, StateType,
-    dev::sim::{World, seeds},
-};
+use crate::sim::{World, seeds};
 
 const THREE_DAYS_MS: i64 = 3 * 86_400_000;
 

@@ -1,10 +1,9 @@
 //! Tests of many nodes that start together, and of relays under overload.
 
+use phalanx_proto::{NodeId, types::state::StateType};
+
 use super::{ms, secs, start_converged};
-use crate::{
-    NodeId, StateType,
-    dev::sim::{World, seeds},
-};
+use crate::sim::{World, seeds};
 
 const NODES: usize = 48;
 

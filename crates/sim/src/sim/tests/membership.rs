@@ -2,12 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use phalanx_proto::{EventKind, NodeId, NodeStatus, wire::CloseCode};
+
 use super::{assert_never_emitted, ms, secs, start_converged};
-use crate::{
-    EventKind, NodeId, NodeStatus,
-    dev::sim::{FaultKind, World, micros, seeds},
-    wire::CloseCode,
-};
+use crate::sim::{FaultKind, World, micros, seeds};
 
 #[test]
 fn a_crash_is_seen_by_all_within_the_longest_suspicion_and_not_before_the_shortest() {

@@ -25,7 +25,7 @@ mod renewal;
 mod restarts;
 mod revocation_lists;
 mod roles;
-#[cfg(all(feature = "control", unix))]
+#[cfg(unix)]
 mod rolls;
 mod signatures;
 mod slow_links;
@@ -40,10 +40,9 @@ mod zones;
 
 use std::time::Duration;
 
-use crate::{
-    EventKind, NodeId, StateType,
-    dev::sim::{LinkSettings, World, Zones},
-};
+use phalanx_proto::{EventKind, NodeId, types::state::StateType};
+
+use crate::sim::{LinkSettings, World, Zones};
 
 const fn secs(secs: u64) -> Duration {
     Duration::from_secs(secs)

@@ -2,12 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use super::{ms, record_count, secs, start_converged};
-use crate::{
-    NodeId, StateType,
-    dev::sim::{World, keys, seeds},
+use phalanx_proto::{
+    NodeId,
     proto::{Signed, testing::footprint::SavedSlices},
+    types::state::StateType,
 };
+
+use super::{ms, record_count, secs, start_converged};
+use crate::sim::{World, keys, seeds};
 
 fn routes() -> StateType {
     StateType::shared("routes")

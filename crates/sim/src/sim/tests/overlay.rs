@@ -1,10 +1,9 @@
 //! Tests of clusters that are too large for a full mesh.
 
+use phalanx_proto::{EventKind, NodeId, NodeStatus, types::state::StateType};
+
 use super::{assert_never_emitted, ms, secs, start_converged};
-use crate::{
-    EventKind, NodeId, NodeStatus, StateType,
-    dev::sim::{World, Zones, fault_scenario::run_with_faults, link::PortFault, seeds},
-};
+use crate::sim::{World, Zones, fault_scenario::run_with_faults, link::PortFault, seeds};
 
 const NODES: usize = 24;
 const OVERLAY_DEGREE: usize = 10;

@@ -2,11 +2,10 @@
 
 use std::time::Duration;
 
+use phalanx_proto::{EventKind, NodeId, NodeStatus};
+
 use super::{assert_never_emitted, ms, secs, start_converged};
-use crate::{
-    EventKind, NodeId, NodeStatus,
-    dev::sim::{World, seeds},
-};
+use crate::sim::{World, seeds};
 
 fn start_idle(world: &mut World, count: usize) -> Vec<NodeId> {
     world.zones = None;

@@ -1,10 +1,9 @@
 //! Tests connections that go silent between live nodes, as when a NAT drops its mappings.
 
+use phalanx_proto::{EventKind, NodeId, types::state::StateType};
+
 use super::{assert_never_emitted, secs, start_converged};
-use crate::{
-    EventKind, NodeId, StateType,
-    dev::sim::{World, seeds},
-};
+use crate::sim::{World, seeds};
 
 #[test]
 fn a_member_behind_silent_connections_is_redialled_and_never_declared_dead() {

@@ -1,11 +1,10 @@
 //! Tests that members are monitored twice a period with one probe each, and what happens if clocks
 //! differ.
 
+use phalanx_proto::{EventKind, NodeStatus};
+
 use super::{assert_never_emitted, ms, secs, start_converged};
-use crate::{
-    EventKind, NodeStatus,
-    dev::sim::{World, seeds},
-};
+use crate::sim::{World, seeds};
 
 /// The probe period.
 const PERIOD_MS: u64 = 1_000;

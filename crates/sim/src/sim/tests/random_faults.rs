@@ -1,10 +1,9 @@
 //! Tests convergence after a random mix of faults.
 
+use phalanx_proto::proto::testing::cases;
+
 use super::secs;
-use crate::dev::{
-    cases,
-    sim::{fault_scenario::run_with_faults, seeds},
-};
+use crate::sim::{fault_scenario::run_with_faults, seeds};
 
 mod slow {
     use super::*;

@@ -3,12 +3,14 @@
 
 use std::sync::atomic::Ordering;
 
-use super::{ms, secs, start_converged};
-use crate::{
-    NodeId, StateType,
-    dev::sim::{World, seeds},
+use phalanx_proto::{
+    NodeId,
     proto::{Protocol, Signed},
+    types::state::StateType,
 };
+
+use super::{ms, secs, start_converged};
+use crate::sim::{World, seeds};
 
 /// The number of keys of each type. It is large enough to need more than one page and one pull.
 const KEYS: usize = 150;

@@ -2,11 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use phalanx_proto::{NodeId, types::state::StateType};
+
 use super::{ms, named_zones, secs, start_converged};
-use crate::{
-    NodeId, StateType,
-    dev::sim::{World, check, rollout::roll_out, seeds},
-};
+use crate::sim::{World, check, rollout::roll_out, seeds};
 
 /// The time of a check of lost writes, and that of a write too recent to count, in microseconds.
 const CHECKED_AT: u64 = 5_000_000;

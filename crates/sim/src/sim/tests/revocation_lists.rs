@@ -1,12 +1,10 @@
 //! Tests that a certificate revocation list (CRL) installed at one node reaches all nodes, even
 //! those that were absent. A list with a higher number is newer.
 
+use phalanx_proto::{NodeId, proto::ProtoCounters};
+
 use super::{ms, secs, start_converged};
-use crate::{
-    NodeId,
-    dev::sim::{FaultKind, World, seeds},
-    proto::ProtoCounters,
-};
+use crate::sim::{FaultKind, World, seeds};
 
 /// The authority that issues every list.
 const ISSUER: u64 = 1;

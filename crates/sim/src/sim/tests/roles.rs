@@ -3,18 +3,23 @@
 use std::{assert_matches, slice};
 
 use bytes::Bytes;
+use phalanx_node::util::sync::lock;
+use phalanx_proto::{
+    Error, EventKind, NodeId, NodeStatus,
+    proto::Protocol,
+    types::{
+        grants::Grants,
+        roles::{Roles, RolesStatus},
+        state::{Options, StateType, Value},
+    },
+    wire::{Bygone, Covers, Dots, ExchangeOpen, Forget, Packet, RecordBatch, StreamId, kind},
+};
 
 use super::{record_count, secs};
-use crate::{
-    Error, EventKind, Grants, NodeId, NodeStatus, Options, Roles, RolesStatus, StateType, Value,
-    dev::sim::{
-        WALL_BASE_MS, World,
-        roles::{OrderLedger, OrderView, backend_type, run_roles_scenario},
-        seeds,
-    },
-    proto::Protocol,
-    util::sync::lock,
-    wire::{Bygone, Covers, Dots, ExchangeOpen, Forget, Packet, RecordBatch, StreamId, kind},
+use crate::sim::{
+    WALL_BASE_MS, World,
+    roles::{OrderLedger, OrderView, backend_type, run_roles_scenario},
+    seeds,
 };
 
 /// A sequence number above that of every order in these tests.

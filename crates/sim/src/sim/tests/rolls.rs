@@ -3,12 +3,14 @@
 
 use std::time::Duration;
 
-use super::{ms, secs, start_converged};
-use crate::{
-    Holders, NodeId, Value,
-    dev::sim::{World, clock::micros, process::Pid, seeds},
-    lb::roll_claim::{ClaimAttempt, OPTIONS, RENEW_INTERVAL, RollClaim},
+use phalanx_lb::lb::roll_claim::{ClaimAttempt, OPTIONS, RENEW_INTERVAL, RollClaim};
+use phalanx_proto::{
+    NodeId,
+    types::state::{Holders, Value},
 };
+
+use super::{ms, secs, start_converged};
+use crate::sim::{World, clock::micros, process::Pid, seeds};
 
 const TICK_INTERVAL: Duration = ms(20);
 /// The time limit for the halves of a healed partition to meet and exchange their records.

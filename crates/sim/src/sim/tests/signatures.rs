@@ -3,17 +3,18 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use bytes::Bytes;
-
-use super::{ms, secs, start_converged};
-use crate::{
-    EventKind, NodeId, StateType,
-    dev::sim::{FaultKind, World, seeds},
+use phalanx_proto::{
+    EventKind, NodeId,
     proto::Signed,
+    types::state::StateType,
     wire::{
         codec::{self, Packet},
         message::{RecordBatch, kind},
     },
 };
+
+use super::{ms, secs, start_converged};
+use crate::sim::{FaultKind, World, seeds};
 
 /// Replaces the value of every record that `relay` forwards.
 fn alter_relayed_records(relay: &NodeId, packet: &Bytes) -> Bytes {

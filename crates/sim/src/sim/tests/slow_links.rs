@@ -2,11 +2,10 @@
 
 use std::time::Duration;
 
+use phalanx_proto::{EventKind, NodeId, NodeStatus, types::state::StateType};
+
 use super::{ms, record_count, secs, start_converged};
-use crate::{
-    EventKind, NodeId, NodeStatus, StateType,
-    dev::sim::{World, seeds},
-};
+use crate::sim::{World, seeds};
 
 /// 128 kbit/s, in bytes per second.
 const LOW_BANDWIDTH: u64 = 16_000;

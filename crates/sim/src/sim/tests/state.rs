@@ -2,15 +2,14 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use super::{assert_never_emitted, ms, record_count, secs, start_converged};
-use crate::{
-    EventKind, NodeId, StateType, SyncableState, Value,
-    dev::{
-        cases,
-        sim::{FaultKind, World, seeds},
-    },
-    proto::{Now, Protocol},
+use phalanx_proto::{
+    EventKind, NodeId,
+    proto::{Now, Protocol, testing::cases},
+    types::state::{StateType, SyncableState, Value},
 };
+
+use super::{assert_never_emitted, ms, record_count, secs, start_converged};
+use crate::sim::{FaultKind, World, seeds};
 
 #[test]
 fn a_restarted_node_gets_what_it_missed() {

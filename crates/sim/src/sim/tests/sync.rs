@@ -2,13 +2,15 @@
 
 use std::ops::Range;
 
-use super::{ms, record_count, secs, start_converged};
-use crate::{
-    NodeId, StateType, SyncableState, Value,
-    dev::sim::{World, seeds},
+use phalanx_proto::{
+    NodeId,
     proto::{Now, Protocol},
+    types::state::{StateType, SyncableState, Value},
     wire::limits,
 };
+
+use super::{ms, record_count, secs, start_converged};
+use crate::sim::{World, seeds};
 
 const STATE_TYPE: StateType = StateType::CONNTRACK;
 const KEY_BYTES: u64 = 16;

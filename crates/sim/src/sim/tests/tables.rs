@@ -6,21 +6,28 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use super::{ms, secs, start_converged};
-use crate::{
-    NodeId, Options, StateType, Value,
-    dev::sim::{FaultKind, World, fleet::Tables, micros, seeds},
+use phalanx_lb::{
+    internals::BreakerInternals,
     lb::{
-        circuit::{Breaker, CircuitState},
+        circuit::Breaker,
         conntrack::{ConntrackRules, Flow, FlowKey, Flows, Handover},
         drain::Drain,
         health::{Health, HealthStatus},
         registers::TableWrite,
         table::{Changes, FeedInput, TableLogic as _},
     },
-    types::drain_key::{order_key, order_name},
+};
+use phalanx_proto::{
+    NodeId,
+    types::{
+        drain_key::{order_key, order_name},
+        state::{Options, StateType, Value},
+    },
     wire::message::WireRecord,
 };
+
+use super::{ms, secs, start_converged};
+use crate::sim::{FaultKind, World, fleet::Tables, micros, seeds};
 
 /// The tables of every node in a world.
 struct Fleet {
@@ -160,12 +167,7 @@ fn report_health(tables: &mut Tables, target: &str, status: HealthStatus, now: D
 }
 
 fn open_circuit(tables: &mut Tables, target: &str, period: Duration, now: Duration) {
-    let breaker = Breaker {
-        state: CircuitState::Open,
-        error_rate: 0.5,
-        period,
-        recovered: false,
-    };
+    let breaker = Breaker::open(0.5, period);
     let until = Some(now + period);
 
     tables.step(now, |fleet, effects| {
@@ -210,20 +212,17 @@ fn flow_key(client_port: u16) -> FlowKey {
 
 fn flow() -> Flow {
     let time = SystemTime::UNIX_EPOCH;
-    Flow {
-        packets: 10,
-        created: time,
-        last_seen: time,
-        ..Flow::new(None)
-    }
+    let mut flow = Flow::new(None);
+    flow.packets = 10;
+    flow.created = time;
+    flow.last_seen = time;
+    flow
 }
 
 #[test]
 fn a_flow_costs_less_than_80_bytes_on_the_wire() {
-    let rules = ConntrackRules {
-        min_packets: 0,
-        ..ConntrackRules::default()
-    };
+    let mut rules = ConntrackRules::default();
+    rules.min_packets = 0;
     let mut table = Flows::new(rules, NodeId::new("lb-1").unwrap(), Box::new(drop));
     let mut flow = Flow::new(Some("10.0.0.7:8080".parse().unwrap()));
     flow.packets = 100_000;
@@ -313,13 +312,13 @@ mod slow {
             "{first_id} and {second_id} differ in the circuit of {target}"
         );
         assert_eq!(
-            first.fleet.drains.view(&target),
-            second.fleet.drains.view(&target),
+            first.fleet.drains.views().get(&target),
+            second.fleet.drains.views().get(&target),
             "{first_id} and {second_id} differ in the drain of {target}"
         );
         assert_eq!(
-            first.counters.view(&target),
-            second.counters.view(&target),
+            first.counters.views().get(&target),
+            second.counters.views().get(&target),
             "{first_id} and {second_id} differ in the counter {target}"
         );
 

@@ -1,11 +1,7 @@
 //! Tests that a node relays values unchanged even if it cannot decode them.
 
-use serde_json::json;
-
-use super::{secs, start_converged};
-use crate::{
-    NodeId, Options, StateChange, StateType, SyncableState, Value,
-    dev::sim::{FaultKind, World, seeds},
+use phalanx_lb::{
+    internals::FlowKeyInternals,
     lb::{
         circuit::{CircuitRule, CircuitViewRule},
         conntrack::{ConntrackRules, FlowKey, Flows},
@@ -16,6 +12,14 @@ use crate::{
         table::{Changes, FeedInput, TableLogic},
     },
 };
+use phalanx_proto::{
+    NodeId,
+    types::state::{Options, StateChange, StateType, SyncableState, Value},
+};
+use serde_json::json;
+
+use super::{secs, start_converged};
+use crate::sim::{FaultKind, World, seeds};
 
 /// For each type, a value of the wrong shape and one with an unknown field.
 fn foreign_values() -> Vec<(StateType, String, Value)> {

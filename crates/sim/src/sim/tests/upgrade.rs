@@ -1,11 +1,13 @@
 //! Tests a rolling upgrade and downgrade between two wire versions.
 
-use super::{secs, start_converged};
-use crate::{
-    EventKind, NodeId, StateType,
-    dev::sim::{World, seeds},
+use phalanx_proto::{
+    EventKind, NodeId,
+    types::state::StateType,
     wire::hello::{VERSION_MAX, VERSION_MIN, VERSION_NEXT},
 };
+
+use super::{secs, start_converged};
+use crate::sim::{World, seeds};
 
 fn routes() -> StateType {
     StateType::shared("routes")

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::dev::sim::{World, fault_scenario::run_with_faults, seeds};
+use crate::sim::{World, fault_scenario::run_with_faults, seeds};
 
 #[test]
 fn five_nodes_join_through_one_seed() {

@@ -1,10 +1,9 @@
 //! Tests clusters that run for longer than tombstones and dead members are retained.
 
+use phalanx_proto::proto::testing::cases;
+
 use super::secs;
-use crate::dev::{
-    cases,
-    sim::{fault_scenario::run_with_faults, seeds, years},
-};
+use crate::sim::{fault_scenario::run_with_faults, seeds, years};
 
 #[test]
 fn a_growing_size_is_detected() {

@@ -2,11 +2,13 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use super::{assert_never_emitted, every_nth, hubs::time_to_all, ms, named_zones, secs};
-use crate::{
-    ClusterView, EventData, EventKind, NodeId, NodeStatus, Options, StateType,
-    dev::sim::{LinkSettings, World, seeds},
+use phalanx_proto::{
+    ClusterView, EventData, EventKind, NodeId, NodeStatus,
+    types::state::{Options, StateType},
 };
+
+use super::{assert_never_emitted, every_nth, hubs::time_to_all, ms, named_zones, secs};
+use crate::sim::{LinkSettings, World, seeds};
 
 /// Starts three zones of `zone_size` nodes, with a round trip of 80 ms between them.
 fn start_three_zones(world: &mut World, zone_size: usize, loss: f64) -> [Vec<NodeId>; 3] {

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use phalanx::for_command::files::replace;
+use phalanx_node::util::files::replace;
 use tokio::{
     sync::oneshot::{self, error::TryRecvError},
     task::spawn_blocking,

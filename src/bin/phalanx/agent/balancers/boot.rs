@@ -6,7 +6,8 @@
 
 use std::time::Duration;
 
-use phalanx::{Cluster, for_command::is_expecting_state};
+use phalanx::Cluster;
+use phalanx_node::internals::ClusterInternals;
 use tokio::{sync::watch, time::sleep};
 
 use crate::agent::clock;
@@ -27,7 +28,7 @@ pub(super) async fn files_written(cluster: &Cluster, files_pending: &watch::Send
         sleep(POLL_INTERVAL).await;
 
         let now = clock::now();
-        if is_expecting_state(cluster) {
+        if cluster.driver().is_expecting_state() {
             deadline = (now + PEER_TIMEOUT).min(started_at + SYNC_TIMEOUT);
         }
 

@@ -7,11 +7,12 @@ use std::{
     time::Duration,
 };
 
-use phalanx::for_command::files::{self, hidden_sibling};
 use phalanx::lb::external::{
     Balancer, BalancerCondition, BalancerStatus, BalancerView, Carried, LoadQueries, LoadQuery,
     PoolMember, PoolServer, Unused,
 };
+use phalanx_lb::internals::FleetInternals;
+use phalanx_node::util::files::{self, hidden_sibling};
 use tokio::{sync::watch, time::Instant};
 
 use super::{

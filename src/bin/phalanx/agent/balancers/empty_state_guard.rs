@@ -10,13 +10,9 @@ use std::{
     time::Duration,
 };
 
-use phalanx::{
-    Cluster,
-    for_command::{
-        BuiltIn,
-        files::{self, hidden_sibling},
-    },
-};
+use phalanx::Cluster;
+use phalanx_node::util::files::{self, hidden_sibling};
+use phalanx_proto::types::built_in::BuiltIn;
 use tokio::{
     task::{JoinHandle, spawn_blocking},
     time::Instant,

@@ -12,7 +12,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use phalanx::for_command::files::{self, FileStamp, Replacement, hidden_sibling, replace};
+use phalanx_node::util::files::{self, FileStamp, Replacement, hidden_sibling, replace};
 use rustix::fs::Access;
 
 /// The maximum number of backups besides the latest. The first ones stay, since the user's original

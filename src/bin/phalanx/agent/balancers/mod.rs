@@ -33,8 +33,8 @@ use std::{
     time::Duration,
 };
 
-use phalanx::for_command::follow;
 use phalanx::{Cluster, Subscription, lb::Fleet};
+use phalanx_lb::{internals::FleetInternals, lb::table::changes::follow};
 use tokio::{sync::watch, task::JoinSet};
 
 use self::{

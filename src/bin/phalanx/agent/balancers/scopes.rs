@@ -3,8 +3,12 @@
 
 use std::collections::BTreeMap;
 
-use phalanx::lb::external::{PoolServer, ScopeDecisions, ScopeExclusion};
+use phalanx::lb::external::PoolServer;
 use phalanx::lb::{BackendState, Fleet};
+use phalanx_lb::{
+    internals::FleetInternals,
+    lb::steering::{ScopeDecisions, ScopeExclusion},
+};
 
 use super::desired_backend::{DesiredBackend, DesiredBackends};
 

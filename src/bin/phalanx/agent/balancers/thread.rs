@@ -4,7 +4,7 @@
 //! agent's workers that would delay commands, and the allocator would keep the memory of a poll
 //! once for each thread.
 
-use phalanx::for_command::task::boxed;
+use phalanx_node::util::task::boxed;
 use tokio::{
     runtime::Builder,
     sync::{oneshot, watch},

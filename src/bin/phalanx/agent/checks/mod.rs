@@ -17,8 +17,8 @@ use std::{
     time::Duration,
 };
 
-use phalanx::for_command::{BackendCheck, CheckPlan, ProbeFuture, run_checks};
 use phalanx::lb::{Backend, Fleet};
+use phalanx_lb::lb::checks::{BackendCheck, CheckPlan, ProbeFuture, run_checks};
 use rustix::process::{Resource, getrlimit};
 use tokio::sync::watch;
 

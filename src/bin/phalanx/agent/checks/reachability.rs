@@ -5,7 +5,8 @@
 
 use std::{collections::BTreeMap, net::SocketAddr, sync::Mutex, time::Duration};
 
-use phalanx::{for_command::no_result, lb::health::Health};
+use phalanx::lb::health::Health;
+use phalanx_lb::lb::checks::no_result;
 use tokio::{task::JoinSet, time::Instant};
 
 use super::{

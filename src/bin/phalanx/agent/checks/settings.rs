@@ -8,6 +8,7 @@ use hyper::{
     http::uri::{Authority, PathAndQuery},
 };
 use phalanx::lb::Backend;
+use phalanx_node::util::parse::is_mistyped_ip;
 use serde::Deserialize;
 
 use super::{
@@ -19,7 +20,6 @@ use crate::{
         http_client,
         setting_values::{ConfiguredDuration, is_visible_ascii, value_in_range},
     },
-    client::protocol::is_mistyped_ip,
     display,
 };
 

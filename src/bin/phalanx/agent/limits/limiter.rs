@@ -6,9 +6,11 @@ use std::{
     time::Duration,
 };
 
-use phalanx::for_command::gauges::{CheckOutcome, LimitMeter};
-use phalanx::for_command::retry_seconds;
 use phalanx::lb::limits::{Charge, Decision, LimitRule, LimitRules, Limits, Rate};
+use phalanx_lb::lb::{
+    limit_meter::{CheckOutcome, LimitMeter},
+    limits::rate::retry_seconds,
+};
 use tokio::time::Instant;
 
 use crate::agent::{clock, sync::lock};

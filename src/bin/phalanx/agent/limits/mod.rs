@@ -8,15 +8,15 @@ mod limiter;
 
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
-use phalanx::for_command::gauges::LimitMeter;
 use phalanx::{
     Cluster,
-    for_command::task::boxed,
     lb::{
         IpNetwork,
         limits::{LimitRules, Limits},
     },
 };
+use phalanx_lb::lb::limit_meter::LimitMeter;
+use phalanx_node::util::task::boxed;
 use tokio::{
     net::{TcpListener, TcpSocket, TcpStream},
     task::JoinSet,

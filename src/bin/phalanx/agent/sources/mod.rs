@@ -11,10 +11,8 @@ mod settings;
 use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
 
 use metrics::{describe_gauge, gauge};
-use phalanx::{
-    control::{SourceCandidate, SourceFollower},
-    for_command::dns::{self, DnsAnswer},
-};
+use phalanx_lb::control::{SourceCandidate, SourceFollower};
+use phalanx_node::driver::discovery::srv::records::{self as dns, DnsAnswer};
 use tokio::{
     sync::{Notify, watch},
     time::{Instant, timeout},

@@ -6,7 +6,7 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
-use phalanx::for_command::text;
+use phalanx_node::util::text;
 
 use super::settings::{SourceSettings, check_name};
 use crate::{

@@ -8,7 +8,8 @@ use std::{
     time::Duration,
 };
 
-use phalanx::{for_command::dns::DnsRecords, lb::BackendLabels};
+use phalanx::lb::BackendLabels;
+use phalanx_node::driver::discovery::srv::records::DnsRecords;
 use serde::Deserialize;
 
 use crate::{

@@ -44,9 +44,9 @@ use std::{
 
 use phalanx::{
     Cluster, Error, NodeId,
-    for_command::BuiltIn,
     state::{Applied, StateProvider, StateType, SyncableState, WriteOptions},
 };
+use phalanx_proto::types::built_in::BuiltIn;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{

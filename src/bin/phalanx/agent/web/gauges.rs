@@ -7,8 +7,11 @@
 
 use std::fmt::{Display, Write as _};
 
-use phalanx::for_command::gauges::{self, FleetGauge, SERIES_MAX};
 use phalanx::lb::external::BalancerCondition;
+use phalanx_lb::{
+    internals::FleetInternals,
+    lb::gauges::{self, FleetGauge, SERIES_MAX},
+};
 
 use crate::agent::Service;
 

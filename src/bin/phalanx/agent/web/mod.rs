@@ -28,7 +28,7 @@ use hyper::{
     service::service_fn,
 };
 use hyper_util::rt::{TokioIo, TokioTimer};
-use phalanx::for_command::task::boxed;
+use phalanx_node::util::task::boxed;
 use socket2::SockRef;
 use tokio::{
     net::{TcpListener, TcpStream},

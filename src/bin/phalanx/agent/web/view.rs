@@ -7,10 +7,10 @@ use futures_core::Stream as _;
 use hyper::{StatusCode, Uri, body::Bytes};
 use phalanx::{
     Cluster, ClusterEvent, EventData, EventKind, EventStream, NodeId, NodeInfo, NodeStatus,
-    for_command::{BuiltIn, task::boxed},
-    lb::BackendState,
-    state::SyncableState,
+    lb::BackendState, state::SyncableState,
 };
+use phalanx_node::util::task::boxed;
+use phalanx_proto::types::built_in::BuiltIn;
 use serde::Serialize;
 use serde_json::{Value, json};
 use tokio::{

@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use phalanx::for_command::files;
+use phalanx_node::util::files;
 use serde_json::json;
 
 use super::{

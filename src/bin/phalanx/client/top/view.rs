@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use phalanx::for_command::BuiltIn;
+use phalanx_proto::types::built_in::BuiltIn;
 
 use super::{TopSnapshot, TypeRecords};
 use crate::client::{

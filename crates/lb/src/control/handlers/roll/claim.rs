@@ -2,15 +2,21 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use phalanx_node::{Cluster, util::clock};
+use phalanx_proto::{
+    Error, NodeId,
+    internals::WriteOptionsInternals,
+    types::{
+        roles::{Roles, RolesStatus},
+        state::WriteOptions,
+    },
+};
 use tokio::time::{Instant, sleep};
 
-use crate::{
-    Cluster, Error, NodeId, Roles, RolesStatus, WriteOptions,
-    lb::{
-        Fleet, Order,
-        roll_claim::{CLAIM_TTL, ClaimAttempt, OPTIONS, RENEW_INTERVAL, RollClaim, is_roll_order},
-    },
-    util::clock,
+use crate::lb::{
+    Fleet,
+    drain::Order,
+    roll_claim::{CLAIM_TTL, ClaimAttempt, OPTIONS, RENEW_INTERVAL, RollClaim, is_roll_order},
 };
 
 /// A node that takes longer to confirm a claim is probably about to be declared dead.
@@ -105,7 +111,7 @@ impl WrittenClaim {
             state_type,
             &claim.id,
             &claim,
-            WriteOptions { base: OPTIONS },
+            WriteOptions::from_base(OPTIONS),
         )?;
         if record.is_none() {
             return Err(Error::NotRunning);

@@ -5,16 +5,16 @@
 
 use std::time::Duration;
 
+use phalanx_node::util::clock;
+use phalanx_proto::NodeId;
 use tokio::time::Instant;
 
 use crate::{
-    NodeId,
     control::{
         handlers::drain_report::pending_balancers, messages::answers::AtBalancer,
         status::balancer_reports::BalancerReports,
     },
-    lb::{DrainAnswer, DrainView},
-    util::clock,
+    lb::drain::{DrainView, balancer_report::DrainAnswer},
 };
 
 /// The time that short requests get to end after the last balancer has applied the order, unless
@@ -158,7 +158,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::lb::{Drain, Order};
+    use crate::lb::drain::{Drain, Order};
 
     /// The notes for a drain of `a` that waits for the nginx of lb-1. The arguments change its
     /// progress and its report.

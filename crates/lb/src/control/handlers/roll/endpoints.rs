@@ -8,6 +8,8 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
+use phalanx_proto::util::display::{self, escaped};
+
 use super::messages::RollEndpoint;
 use crate::{
     control::{
@@ -15,7 +17,6 @@ use crate::{
         selection::{AddressOrigin, KnownServer},
     },
     lb::{Backend, Fleet},
-    util::display::{self, escaped},
 };
 
 /// The pools from which a roll takes its backends.
@@ -241,11 +242,12 @@ fn is_plain_word(text: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use phalanx_node::{Cluster, Config};
+
     use super::*;
     use crate::{
-        Cluster, Config,
         control::selection::{KnownServers, server_without_address},
-        lb::{FleetRules, PoolServer},
+        lb::{FleetRules, drain::balancer_report::PoolServer},
     };
 
     /// The accepted addresses of the name `a`, and the number of refused ones. The name is listed

@@ -3,6 +3,8 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
+use phalanx_proto::util::display::{self, short_list};
+
 use super::{
     endpoints::{RollScope, TurnEndpoints},
     messages::{RollTurn, TurnStanding},
@@ -22,8 +24,14 @@ use crate::{
         sources,
         status::balancer_reports::BalancerReports,
     },
-    lb::{BalancerView, Fleet, Order, PoolServer, are_disjoint, roll_claim::is_roll_order},
-    util::display::{self, short_list},
+    lb::{
+        Fleet, are_disjoint,
+        drain::{
+            Order,
+            balancer_report::{BalancerView, PoolServer},
+        },
+        roll_claim::is_roll_order,
+    },
 };
 
 /// The servers of the fleet at one point in time.

@@ -3,13 +3,20 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use phalanx_proto::{
+    NodeId,
+    util::{
+        display::{escaped, short_list},
+        small_map::SmallMap,
+    },
+};
+
 use super::{
     fleet_servers::ResolvedTurn,
     messages::{RollTerms, TurnStanding},
     plan::resolve,
 };
 use crate::{
-    NodeId,
     control::{
         Service,
         handlers::targets::{self, OrderTarget, Purpose},
@@ -18,10 +25,6 @@ use crate::{
     lb::{
         FloorRules, MinReady, PoolMargin,
         fleet::{BalancerRecords, FloorAnswers, PoolChange},
-    },
-    util::{
-        display::{escaped, short_list},
-        small_map::SmallMap,
     },
 };
 

@@ -18,6 +18,8 @@ mod plan;
 
 use std::collections::BTreeSet;
 
+use phalanx_proto::util::display;
+
 use self::{
     claim::WrittenClaim,
     endpoints::RollScope,
@@ -32,10 +34,9 @@ pub(in crate::control) use self::{
 use crate::{
     control::{Service, messages::refusal::Refusal},
     lb::{
-        Drain,
+        drain::Drain,
         roll_claim::{ClaimAttempt, RollClaim},
     },
-    util::display,
 };
 
 /// The maximum number of characters of a user's name in the author of a drain.

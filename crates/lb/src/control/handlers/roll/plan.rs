@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use phalanx_proto::util::display::{escaped, short_list};
+
 use super::{
     endpoints::{RollScope, host_of},
     fleet_servers::{FleetServers, ResolvedTurn},
@@ -13,8 +15,7 @@ use crate::{
         handlers::targets::{self, BackendSelection, OrderTarget, Purpose, SELECTORS_MAX},
         messages::refusal::Refusal,
     },
-    lb::PoolServer,
-    util::display::{escaped, short_list},
+    lb::drain::balancer_report::PoolServer,
 };
 
 /// The turns in their order.

@@ -8,14 +8,15 @@
 
 use std::collections::BTreeSet;
 
+use phalanx_proto::NodeId;
+
 use super::{OrderTarget, Purpose, TakesOutOfUse, aliases, take_out_change, targets_of};
 use crate::{
-    NodeId,
     control::{
         Service,
         selection::{KnownServer, KnownServers},
     },
-    lb::{Backend, Fleet, PoolServer, fleet::FloorAnswers},
+    lb::{Backend, Fleet, drain::balancer_report::PoolServer, fleet::FloorAnswers},
 };
 
 pub(super) struct ServerSearch<'a> {

@@ -5,16 +5,29 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use phalanx_node::{Cluster, util::clock};
+use phalanx_proto::{
+    NodeId,
+    internals::ValueInternals,
+    types::{
+        built_in::BuiltIn,
+        state::{StateChange, StateType, WriteOptions},
+    },
+    util::display,
+};
+
 use crate::{
-    Cluster, NodeId, StateChange, StateType, WriteOptions,
     control::messages::{
         events::OrderSigner,
         json::unix_millis,
         protocol::{BACKENDS, DRAINS, LIMIT_RULES},
     },
-    lb::{Backend, Drain, DrainView, LimitRule, Order, backends::Author},
-    types::built_in::BuiltIn,
-    util::{clock, display},
+    lb::{
+        Backend,
+        backends::Author,
+        drain::{Drain, DrainView, Order},
+        limits::LimitRule,
+    },
 };
 
 /// The type of the records that name the author of an order.

@@ -1,9 +1,8 @@
 //! Assembles the findings into the text and the headline of a summary.
 
-use crate::{
-    control::messages::answers::{Summary, SummaryLevel as Level},
-    util::display::short_list,
-};
+use phalanx_proto::util::display::short_list;
+
+use crate::control::messages::answers::{Summary, SummaryLevel as Level};
 
 /// A part with more characters loses its names and causes when it becomes the headline.
 const HEADLINE_LEN_MAX: usize = 60;

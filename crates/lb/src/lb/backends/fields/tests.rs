@@ -110,10 +110,8 @@ fn a_whole_entry_replaces_all_fields_at_every_node() {
 
 #[test]
 fn no_field_reappears_from_before_a_removal() {
-    let tombstone = SyncableState {
-        deleted: true,
-        ..record(&(), 40)
-    };
+    let mut tombstone = record(&(), 40);
+    tombstone.deleted = true;
     let removed = node_with_disabled_entry().current(Some(&tombstone), &tombstone.source_node);
     let added = removed.edited(&[Address], &Backend::at("b:1").into(), 50);
 

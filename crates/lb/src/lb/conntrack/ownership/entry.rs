@@ -2,7 +2,8 @@
 
 use std::net::SocketAddr;
 
-use crate::NodeId;
+use phalanx_proto::NodeId;
+
 use crate::lb::conntrack::{
     Claim, FlowKey, FlowView, compact_time::CompactTime, leases::FlowLeases,
 };

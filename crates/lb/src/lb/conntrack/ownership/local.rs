@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
+use phalanx_proto::NodeId;
+
 use super::entry::{LocalClaim, NodeClaim, ShareState};
 use super::{Flows, REFRESHES_PER_TTL};
-use crate::NodeId;
 use crate::lb::conntrack::work::{FlowTask, round_up_to_batch};
 use crate::lb::conntrack::{Claim, Flow, FlowKey, FlowView};
 use crate::lb::live_nodes::{Liveness, MonoTime};
@@ -12,7 +13,7 @@ use crate::lb::table::Changes;
 
 impl Flows {
     /// Claims a flow for this node; `false` if it was already the owner.
-    pub(crate) fn insert(
+    pub fn insert(
         &mut self,
         key: FlowKey,
         mut flow: Flow,
@@ -153,7 +154,7 @@ impl Flows {
     }
 
     /// Ends a flow; `false` if this node neither owns it nor waits to take it over.
-    pub(crate) fn remove(
+    pub fn remove(
         &mut self,
         key: &FlowKey,
         now: MonoTime,

@@ -17,6 +17,12 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use phalanx_proto::{
+    NodeId,
+    types::state::{Options, StateChange, StateType},
+    util::small_map::SmallMap,
+};
+
 use self::backend_counts::FlowsByBackend;
 use self::entry::{FlowEntry, LocalClaim, RevokedLease, ShareState};
 use self::scan::Scan;
@@ -27,14 +33,13 @@ use super::{ConntrackRules, ConntrackStats, FlowKey, FlowView, Handover, shards:
 use crate::lb::live_nodes::{LiveNode, LiveNodes, MonoTime};
 use crate::lb::registers::{TableWrite, UnreadableValues};
 use crate::lb::table::{Changes, FeedInput, TableLogic};
-use crate::{NodeId, Options, StateChange, StateType, util::small_map::SmallMap};
 
 /// A claim whose flow has had packets is written again this number of times per time to live.
 const REFRESHES_PER_TTL: u32 = 3;
 
 pub(crate) type HandoverSink = Box<dyn FnMut(Vec<(FlowKey, Handover)>) + Send + Sync>;
 
-pub(crate) struct Flows {
+pub struct Flows {
     rules: ConntrackRules,
     live: Arc<LiveNodes>,
     entries: Shards<FlowEntry>,
@@ -59,7 +64,7 @@ pub(crate) struct Flows {
 }
 
 impl Flows {
-    pub(crate) fn new(rules: ConntrackRules, local_node: NodeId, sink: HandoverSink) -> Self {
+    pub fn new(rules: ConntrackRules, local_node: NodeId, sink: HandoverSink) -> Self {
         let salt = 0; // until `with_salt` replaces it
         Self {
             rules,
@@ -90,7 +95,7 @@ impl Flows {
         }
     }
 
-    pub(crate) fn len(&self) -> usize {
+    pub fn len(&self) -> usize {
         self.entries.len()
     }
 
@@ -108,7 +113,7 @@ impl Flows {
         self.backends.get(backend)
     }
 
-    pub(crate) fn view(&self, key: &FlowKey) -> Option<FlowView> {
+    pub fn view(&self, key: &FlowKey) -> Option<FlowView> {
         let entry = self.entries.get(key)?;
         self.entry_view(key, entry)
     }

@@ -2,6 +2,8 @@
 
 use std::net::SocketAddr;
 
+use phalanx_node::util::clock;
+
 use super::{
     Flows, REFRESHES_PER_TTL,
     entry::{RevokedLease, ShareState},
@@ -11,7 +13,6 @@ use crate::lb::{
     live_nodes::MonoTime,
     table::Changes,
 };
-use crate::util::clock;
 
 /// A node that has yielded a flow takes it back only after the time to live divided by this number.
 /// Otherwise a flow whose packets alternate between two nodes would cost a write for each packet.
@@ -19,7 +20,7 @@ const TAKEOVER_DELAY_DIVISOR: u32 = 10;
 
 impl Flows {
     /// Handles a packet of any node's flow, and returns its backend.
-    pub(crate) fn route(
+    pub fn route(
         &mut self,
         key: &FlowKey,
         now: MonoTime,

@@ -1,10 +1,11 @@
 //! Applies the store's records of flows: other nodes' claims, and this node's from an earlier run.
 
+use phalanx_proto::{Error, NodeId, types::state::SyncableState};
+
 use super::entry::{NodeClaim, ShareState};
 use super::{Flows, REFRESHES_PER_TTL};
 use crate::lb::conntrack::{Claim, FlowKey, FlowView, Handover};
 use crate::lb::{live_nodes::MonoTime, table::Changes};
-use crate::{Error, NodeId, SyncableState};
 
 impl Flows {
     pub(super) fn apply_put(
@@ -167,6 +168,7 @@ impl Flows {
         let max_per_source = self.rules.max_per_source;
         changes.after_unlock.push(move || {
             tracing::warn!(
+                target: "phalanx::lb::conntrack::ownership::records",
                 %peer,
                 max_per_source,
                 times,

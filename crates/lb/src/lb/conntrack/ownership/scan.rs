@@ -3,12 +3,14 @@
 
 use std::collections::BTreeSet;
 
+use phalanx_proto::NodeId;
+
 use super::Flows;
 use super::entry::{FlowEntry, LocalClaim, NodeClaim, ShareState};
 use crate::lb::conntrack::{
     FlowKey, FlowView, shards::SHARDS, work::FLOWS_PER_PAGE, work::FlowTask,
 };
-use crate::{NodeId, lb::live_nodes::MonoTime, lb::table::Changes};
+use crate::lb::{live_nodes::MonoTime, table::Changes};
 
 /// A pass over all flows, shard by shard.
 #[derive(Debug, Default)]

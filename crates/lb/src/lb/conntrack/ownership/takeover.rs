@@ -6,11 +6,13 @@
 
 use std::{sync::Arc, time::Duration};
 
+use phalanx_proto::NodeId;
+
 use super::entry::{FlowEntry, NodeClaim, RevokedLease};
 use super::{Flows, REFRESHES_PER_TTL};
 use crate::lb::conntrack::{Claim, ConntrackRules, FlowKey, FlowView, Handover};
 use crate::lb::live_nodes::{LiveNode, MonoTime, rank};
-use crate::{NodeId, lb::table::Changes};
+use crate::lb::table::Changes;
 
 /// The delay before the first successor takes over an orphan, so that a node that returns from a
 /// partition sees earlier takeovers.

@@ -10,13 +10,19 @@
 use std::collections::BTreeMap;
 use std::{sync::Arc, time::Duration};
 
+use phalanx_proto::{
+    NodeId,
+    types::{
+        known_node::KnownNode,
+        state::{Options, StateChange, SyncableState, Value},
+    },
+};
+
 use super::{DrainLogic, NODE_REPORT_KEY, Progress, views::current_report};
 use crate::lb::drain::{APPLICATION_NAME, DrainView};
 use crate::lb::live_nodes::{LiveNode, Liveness, MonoTime, SyncPhase};
 use crate::lb::registers::{TableWrite, decode};
 use crate::lb::table::Changes;
-use crate::types::known_node::KnownNode;
-use crate::{NodeId, Options, StateChange, SyncableState, Value};
 
 /// The interval at which a node writes its unchanged record again.
 const RENEWAL_INTERVAL: Duration = Duration::from_hours(1);

@@ -30,7 +30,7 @@ const COUNTER_CLEANUP_INTERVAL: Duration = Duration::from_mins(15);
 /// Progress that the application reports itself.
 impl DrainLogic {
     /// Reports this node's progress. Returns `false` if the target has no active order.
-    pub(crate) fn report_progress(
+    pub fn report_progress(
         &mut self,
         target: &str,
         open: u64,
@@ -111,7 +111,7 @@ impl DrainLogic {
 /// Progress that follows from the local load.
 impl DrainLogic {
     /// Marks the local load as changed on one target or, with `None`, on all.
-    pub(crate) fn mark_load_changed(&mut self, target: Option<&str>) {
+    pub fn mark_load_changed(&mut self, target: Option<&str>) {
         let Some(target) = target else {
             self.are_all_targets_dirty = true;
             return;

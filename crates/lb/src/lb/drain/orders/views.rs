@@ -6,15 +6,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use phalanx_node::util::debug_log;
+use phalanx_proto::NodeId;
+
 use super::{DrainLogic, NODE_REPORT_KEY, Progress, StoredOrder};
-use crate::NodeId;
 use crate::lb::drain::balancer_report::are_disjoint;
 use crate::lb::drain::log::DrainWaits;
 use crate::lb::drain::{DrainState, DrainView, NodeProgress, Order};
 use crate::lb::live_nodes::{LiveNode, Liveness, SyncPhase};
 use crate::lb::registers::NodeReports;
 use crate::lb::table::Changes;
-use crate::util::debug_log;
 
 impl DrainLogic {
     pub(super) fn update_all_views(&mut self, changes: &mut Changes<DrainView>) {
@@ -84,7 +85,6 @@ impl DrainLogic {
     }
 
     /// Logs the waits that began while debug lines were off.
-    #[cfg(feature = "agent")]
     pub(in crate::lb::drain) fn log_all_waits(&mut self, changes: &mut Changes<DrainView>) {
         for target in self.targets() {
             self.log_waits(&target, changes);

@@ -3,10 +3,11 @@
 //! Whatever the callers request, two sums over the fleet hold: the shares in use are at most the
 //! home shares, and the tokens in buckets and in messages are at most the size of those shares.
 
+use phalanx_proto::util::small_map::SmallMap;
+
 use super::message::{BucketShare, LoanGrant, NodeNumber};
 use super::params::BucketParams;
 use crate::lb::live_nodes::MonoTime;
-use crate::util::small_map::SmallMap;
 
 /// The part of a loan's TTL for which the borrower uses it. The lender's clock may run 1 % faster.
 const BORROWER_TTL_PERCENT: u32 = 99;

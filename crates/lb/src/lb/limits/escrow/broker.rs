@@ -4,10 +4,11 @@
 use std::collections::VecDeque;
 use std::{sync::Arc, time::Duration};
 
+use phalanx_proto::util::small_map::SmallMap;
+
 use super::message::{LoanGrant, LoanGrants, LoanRequests, NodeNumber, REQUESTS_MAX};
 use super::{buckets::Buckets, shares::Allocation};
 use crate::lb::live_nodes::MonoTime;
-use crate::util::small_map::SmallMap;
 
 /// The time after which the caller reports a message as unanswered.
 pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_millis(400);

@@ -12,6 +12,7 @@ use std::hash::{BuildHasherDefault, Hasher};
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use phalanx_node::util::sync::lock;
 use serde::Serialize;
 use siphasher::sip::SipHasher13;
 
@@ -20,7 +21,6 @@ use super::params::{BucketParams, LOAN_TTL_MIN, allowed, covers, denied, is_low}
 use super::{account::Account, cold::ColdKeys, hot::HotKey, shares::Allocation};
 use crate::lb::limits::rate::{Allowance, Decision, PERIOD_MAX};
 use crate::lb::live_nodes::MonoTime;
-use crate::util::sync::lock;
 
 /// The maximum number of hot keys on up to [`SMALL_FLEET_NODES`] nodes. A larger fleet has fewer,
 /// since each key stores every peer's level and demand.

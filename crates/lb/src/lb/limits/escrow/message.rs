@@ -215,8 +215,10 @@ fn is_amount(amount: f64) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use data_encoding::HEXLOWER;
+
     use super::*;
-    use crate::{dev::hex, lb::limits::rate::LimitMode};
+    use crate::lb::limits::rate::LimitMode;
 
     #[test]
     fn the_encoding_matches_release_0_1_1() {
@@ -271,6 +273,6 @@ mod tests {
             "92c09397cb3fe0000000000000cb3ff0000000000000cb4000000000000000cb4008000000000000a744656e79696e67\
              c30492cb3fd0000000000000cb3fd0000000000000cb4018000000000000",
         ];
-        assert_eq!(sent.map(|bytes| hex(&bytes.unwrap())), released);
+        assert_eq!(sent.map(|bytes| HEXLOWER.encode(&bytes.unwrap())), released);
     }
 }

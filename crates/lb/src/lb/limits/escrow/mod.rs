@@ -30,7 +30,7 @@
 
 mod account;
 pub(super) mod broker;
-pub(super) mod buckets;
+pub(in crate::lb) mod buckets;
 mod cold;
 mod demand;
 mod hot;

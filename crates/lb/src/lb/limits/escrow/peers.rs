@@ -3,11 +3,12 @@
 
 use std::time::Duration;
 
+use phalanx_proto::util::small_map::SmallMap;
+
 use super::message::{BucketShare, Draw, NodeNumber, Position, Urgency};
 use super::params::{BucketParams, LOAN_TTL_MIN};
 use super::{account::AccountSnapshot, shares::Allocation};
 use crate::lb::live_nodes::MonoTime;
-use crate::util::small_map::SmallMap;
 
 /// The shortest delay between rounds, unless a request depends on the next.
 pub(super) const ROUND_DELAY_MIN: Duration = Duration::from_millis(4);

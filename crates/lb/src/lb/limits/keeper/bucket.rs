@@ -5,11 +5,11 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, RwLock};
 
 use hashbrown::HashTable;
+use phalanx_node::util::sync::{read, write};
 
 use super::message::{AMOUNT_MAX, BucketName};
 use crate::lb::limits::params::{BucketParams, covers};
 use crate::lb::limits::rate::{Allowance, LimitMode};
-use crate::util::sync::{read, write};
 
 /// The maximum number of buckets of a node. A limit stops growing when it has as many buckets as
 /// are still free, so a single limit gets half, and a limit with few keys always finds capacity

@@ -17,13 +17,13 @@ const OVERSIZE_FACTOR: usize = 4;
 
 /// A message to send. Its answer, or its absence, goes to `KeeperProtocol::handle_reply` with
 /// `pending`.
-pub(crate) struct KeeperCall {
-    pub(crate) message: KeeperMessage,
+pub struct KeeperCall {
+    pub message: KeeperMessage,
     pub(crate) timeout: Duration,
-    pub(crate) pending: PendingCall,
+    pub pending: PendingCall,
 }
 
-pub(crate) struct PendingCall {
+pub struct PendingCall {
     pub(crate) to: RunId,
     pub(super) sent_at: MonoTime,
     pub(super) contents: CallContents,

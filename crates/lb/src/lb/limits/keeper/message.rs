@@ -1,10 +1,10 @@
 //! The messages between nodes and keepers. Their fields are encoded by position.
 
+use phalanx_proto::wire::decoder;
 use serde::{Deserialize, Serialize};
 
 use super::hash::hash;
 use crate::lb::limits::rate::Allowance;
-use crate::wire::decoder;
 
 pub(crate) const CHANNEL: &str = "phalanx.keepers.1";
 /// The maximum number of items in one message, which then has about 100 kB.
@@ -18,7 +18,7 @@ const HALF_MAX: u8 = 2;
 
 /// The name of a bucket in the whole fleet. Keys are hashed, since they may be long or secret.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) struct BucketName {
+pub struct BucketName {
     pub(super) key: u64,
     pub(crate) limit: Allowance,
     /// Whether the bucket takes over what the key used under another limit.
@@ -80,7 +80,7 @@ pub(super) const fn slot_of(key: u64) -> usize {
 
 /// A node's request for tokens of one bucket, or its report of tokens that it has used.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(crate) struct TokenRequest {
+pub struct TokenRequest {
     pub(super) name: BucketName,
     /// The tokens that the node has used without the keeper; negative for a refund.
     pub(super) spent: f64,
@@ -98,7 +98,7 @@ impl TokenRequest {
 
 /// A keeper's answer to a [`TokenRequest`].
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-pub(crate) struct TokenReply {
+pub struct TokenReply {
     pub(super) grant: Grant,
     pub(super) used: f64,
 }
@@ -116,7 +116,7 @@ pub(crate) enum Grant {
 /// A bucket for another node: a copy for the deputy, the initial state for a new keeper, or the
 /// notification that a bucket is empty.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(crate) struct BucketSnapshot {
+pub struct BucketSnapshot {
     pub(super) name: BucketName,
     pub(super) used: f64,
     /// Whether a refund or a reset has lowered `used`, so that it replaces a higher count.
@@ -131,7 +131,7 @@ impl BucketSnapshot {
 
 /// The part of its strict limits that a slot may use while a node is silent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum StrictShare {
+pub enum StrictShare {
     #[default]
     Nothing,
     Half,
@@ -139,7 +139,7 @@ pub(crate) enum StrictShare {
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) enum KeeperMessage {
+pub enum KeeperMessage {
     #[serde(rename = "Drafts")]
     Requests(Vec<TokenRequest>),
     #[serde(rename = "Readings")]
@@ -160,11 +160,11 @@ impl KeeperMessage {
         matches!(self, Self::Snapshots { snapshots, .. } if snapshots.is_empty())
     }
 
-    pub(crate) fn encode(&self) -> Vec<u8> {
+    pub fn encode(&self) -> Vec<u8> {
         rmp_serde::to_vec(self).expect("a message has only numbers and lists")
     }
 
-    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
         decoder::from_slice(bytes).ok().filter(Self::is_valid)
     }
 
@@ -185,11 +185,11 @@ impl KeeperMessage {
 }
 
 impl TokenReply {
-    pub(crate) fn encode_all(replies: &[Self]) -> Vec<u8> {
+    pub fn encode_all(replies: &[Self]) -> Vec<u8> {
         rmp_serde::to_vec(replies).expect("a reply has only numbers")
     }
 
-    pub(crate) fn decode_all(bytes: &[u8]) -> Option<Vec<Self>> {
+    pub fn decode_all(bytes: &[u8]) -> Option<Vec<Self>> {
         let replies: Vec<Self> = decoder::from_slice(bytes).ok()?;
         let are_valid = replies.iter().all(|reply| is_amount(reply.used));
         are_valid.then_some(replies)
@@ -207,8 +207,10 @@ fn is_amount(amount: f64) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use data_encoding::HEXLOWER;
+
     use super::*;
-    use crate::{dev::hex, lb::limits::rate::LimitMode};
+    use crate::lb::limits::rate::LimitMode;
 
     const LIMIT: Allowance = Allowance {
         count: 5,
@@ -260,7 +262,7 @@ mod tests {
             "81a7496e73706563749293cf51124b847ce238b29405cd03e807a6737472696374c3c2",
             "9192a85769746868656c64cb4018000000000000",
         ];
-        assert_eq!(sent.map(|bytes| hex(&bytes)), released);
+        assert_eq!(sent.map(|bytes| HEXLOWER.encode(&bytes)), released);
     }
 
     #[test]
@@ -292,10 +294,10 @@ mod tests {
              90c0",
         ];
         for (bytes, released) in sent.iter().zip(released) {
-            assert_eq!(hex(bytes), released);
+            assert_eq!(HEXLOWER.encode(bytes), released);
 
             let decoded = KeeperMessage::decode(bytes).unwrap();
-            assert_eq!(hex(&decoded.encode()), released);
+            assert_eq!(HEXLOWER.encode(&decoded.encode()), released);
         }
     }
 
@@ -309,7 +311,7 @@ mod tests {
 
         let bytes = inspect.encode();
         assert_eq!(
-            hex(&bytes),
+            HEXLOWER.encode(&bytes),
             "81a7496e73706563749294cf51124b847ce238b09405cd03e807a6737472696374c302c2"
         );
 

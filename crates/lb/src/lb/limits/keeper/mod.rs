@@ -5,7 +5,7 @@
 //! node has a *view*: the keeper's last answer, refilled, less its own requests. A view never shows
 //! fewer tokens than the bucket has, so a denial by the view needs no message.
 //!
-//! 1. [`bucket`]: one node's copy of one bucket, whichever of these roles the node has.
+//! 1. `bucket`: one node's copy of one bucket, whichever of these roles the node has.
 //! 2. [`store`]: these copies, for the threads that serve requests. It decides what it can, and
 //!    queues the rest as tasks.
 //! 3. [`placement`]: the keeper and deputy of each slot, and the share of a strict limit that they
@@ -17,7 +17,7 @@
 //! new keeper (send it initial snapshots of its buckets), and a message can be repeated. Only a
 //! refund or a reset lowers a copy, and its snapshot is marked as lowered. That merge would lose
 //! what one side of a partition has used, so each side counts a strict key in a
-//! [half](message::BucketName::half) of its own as well.
+//! half (`BucketName::half`) of its own as well.
 
 #![expect(
     clippy::cast_precision_loss,
@@ -31,8 +31,8 @@
 pub(super) mod bucket;
 pub(crate) mod call;
 mod hash;
-pub(crate) mod message;
+pub mod message;
 mod peer;
-pub(crate) mod placement;
-pub(crate) mod protocol;
-pub(crate) mod store;
+pub mod placement;
+pub mod protocol;
+pub mod store;

@@ -12,42 +12,42 @@
 
 use std::cmp::Reverse;
 
+use phalanx_proto::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::hash::hash;
 use super::message::{SLOTS, StrictShare};
-use crate::NodeId;
 
 /// A number that names one run of a node with `Limits`.
 pub(crate) type RunId = u64;
 
 /// The part of a node's claim record that concerns keepers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Candidacy {
-    pub(crate) is_seeded: bool,
+pub struct Candidacy {
+    pub is_seeded: bool,
     /// Whether the node reaches some of its peers only through others.
-    pub(crate) is_remote: bool,
+    pub is_remote: bool,
     /// The live nodes with `Limits` that the node sees, including itself.
-    pub(crate) nodes: usize,
+    pub nodes: usize,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Candidate {
-    pub(crate) node: NodeId,
-    pub(crate) run: RunId,
-    pub(crate) zone: Option<String>,
-    pub(crate) candidacy: Candidacy,
+pub struct Candidate {
+    pub node: NodeId,
+    pub run: RunId,
+    pub zone: Option<String>,
+    pub candidacy: Candidacy,
 }
 
 /// The nodes that can keep buckets, as one member sees them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Candidates {
+pub struct Candidates {
     /// The live nodes, including this one if it has a share claim.
-    pub(crate) live: Vec<Candidate>,
+    pub live: Vec<Candidate>,
     /// The silent nodes that no other node has replaced.
-    pub(crate) silent: Vec<Candidate>,
+    pub silent: Vec<Candidate>,
     /// Whether the member is synced, and so knows all nodes.
-    pub(crate) is_complete: bool,
+    pub is_complete: bool,
 }
 
 impl Candidates {

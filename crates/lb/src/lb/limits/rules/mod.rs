@@ -15,6 +15,16 @@ use std::sync::{Arc, PoisonError};
 use std::{cmp::Reverse, collections::BTreeMap, fmt};
 
 use crossbeam_utils::sync::ShardedLock;
+use phalanx_node::{Cluster, Subscription};
+use phalanx_proto::{
+    Error,
+    internals::ValueInternals,
+    types::{
+        built_in::BuiltIn,
+        state::{StateType, SyncableState, Value},
+    },
+    util::{display, small_map::SmallMap},
+};
 use serde::{Deserialize, Serialize};
 
 pub use self::address::client_key;
@@ -23,11 +33,6 @@ use super::{Charge, rate::Rate};
 use crate::lb::list::{DecodedEntry, ListEntry, SharedList};
 use crate::lb::table::{AttachedTable, TableLogic};
 use crate::lb::{Change, ChangeStream, record_check, validate};
-use crate::util::display;
-use crate::{
-    Cluster, Error, StateType, Subscription, SyncableState, Value, types::built_in::BuiltIn,
-    util::small_map::SmallMap,
-};
 
 /// The type of the rules' records.
 pub(crate) const TYPE: StateType = BuiltIn::LimitRule.state_type();
@@ -98,6 +103,7 @@ impl From<LimitRule> for RuleRecord {
     }
 }
 
+#[doc(hidden)] // rustdoc would list it on the page of the public type
 impl TryFrom<RuleRecord> for LimitRule {
     type Error = String;
 
@@ -349,7 +355,7 @@ fn select_applying(mut matching: Vec<NamedRule>) -> Vec<NamedRule> {
 ///
 /// The table only stores rules, so a node that attaches it owns no share of any limit. Clones are
 /// cheap. The table is detached when the last clone is dropped. With
-/// [`enabled = false`](crate::Config::enabled) the rules belong to this process alone.
+/// [`enabled = false`](phalanx_node::Config::enabled) the rules belong to this process alone.
 ///
 /// # Examples
 /// ```

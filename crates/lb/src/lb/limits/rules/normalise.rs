@@ -1,10 +1,11 @@
 //! Turns the patterns and keys that operators type into the form that agents give their keys.
 
+use phalanx_proto::util::display;
+
 use super::address::{AddressBlock, CLIENT_NAME};
 use super::pattern::{joined, segments};
 #[cfg(all(feature = "control", unix))]
 pub(crate) use super::{check_name, check_pattern};
-use crate::util::display;
 
 const FORM_HINT: &str = "write DOMAIN/NAME=VALUE, as in edge/remote_address=192.0.2.0/24";
 /// The number of octets in an IPv4 address.

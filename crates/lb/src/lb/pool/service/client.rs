@@ -13,6 +13,7 @@ use http::{
 };
 use http_body::Body;
 use hyper_util::client::legacy;
+use phalanx_proto::types::members::owner_hash;
 use tokio::{sync::Semaphore, time::timeout};
 use tower_service::Service;
 
@@ -30,7 +31,6 @@ use crate::lb::pool::{
     Pool, Upstream,
     error_chain::{causes, io_kinds},
 };
-use crate::types::members::owner_hash;
 
 /// The maximum number of concurrent requests that have a dedicated client. A lost HTTP/2 connection
 /// may have had thousands of requests.

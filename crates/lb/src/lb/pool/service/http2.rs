@@ -7,12 +7,12 @@ use std::{fmt, panic::AssertUnwindSafe, pin::Pin};
 use http::{Request, Response, Uri, Version, header::HOST};
 use hyper::client::conn::{TrySendError, http2::Builder};
 use hyper::{body::Incoming, rt};
+use phalanx_node::util::sync::lock;
 use tower_service::Service;
 
 use super::http2_connection::{AdjustBuilder, Http2Connection, Http2Executor};
 use super::large_head::{SIZE_CLASSES, size_class};
 use super::{BoxError, http2_dial::Http2Dial, request_body::RequestBody};
-use crate::util::sync::lock;
 
 /// A request's reservation of a stream on a connection. It travels in the response's extensions,
 /// and the response's body then holds it.

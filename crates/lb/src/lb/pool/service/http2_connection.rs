@@ -8,11 +8,11 @@ use http::Uri;
 use hyper::client::conn::http2::{Builder, SendRequest};
 use hyper::rt;
 use hyper_util::rt::TokioTimer;
+use phalanx_node::util::sync::lock;
 use tokio::sync::watch;
 use tower_service::Service;
 
 use super::{BoxError, request_body::RequestBody};
-use crate::util::sync::lock;
 
 /// The largest window (RFC 9113, 6.9.1). With a smaller one, a few paused downloads would stop all
 /// other responses.

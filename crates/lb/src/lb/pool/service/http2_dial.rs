@@ -8,6 +8,7 @@ use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use phalanx_node::util::{clock, sync::lock};
 use tokio::sync::SetOnce;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
@@ -15,7 +16,6 @@ use tokio::time::{Instant, timeout};
 use super::BoxError;
 use super::http2_connection::{Http2Connection, NotConnected};
 use crate::lb::pool::client_cache::DIAL_TIMEOUT;
-use crate::util::{clock, sync::lock};
 
 /// The minimum time between the starts of two attempts. TCP repeats its first SYN after this time.
 const ATTEMPT_INTERVAL_MIN: Duration = Duration::from_secs(1);

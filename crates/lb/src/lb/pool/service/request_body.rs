@@ -8,10 +8,10 @@ use std::{fmt, pin::Pin};
 use bytes::Bytes;
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::{BodyExt as _, combinators::UnsyncBoxBody};
+use phalanx_node::util::{clock, sync::lock};
 use tokio::time::Instant;
 
 use super::BoxError;
-use crate::util::{clock, sync::lock};
 
 /// The maximum number of bytes buffered for one request. Pingora's buffer for retries has the same
 /// size.

@@ -6,6 +6,7 @@ use std::{
 };
 
 use futures_util::{FutureExt, StreamExt};
+use phalanx_proto::internals::ClusterEventInternals;
 
 use super::*;
 use crate::{driver::delivery::bounded_queue::DEFAULT_QUEUE_CAPACITY, util::sync::lock};

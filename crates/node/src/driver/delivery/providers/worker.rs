@@ -14,11 +14,20 @@ use std::{
     time::Duration,
 };
 
+use phalanx_proto::{
+    ClusterEvent, Error, EventData, EventKind, NodeId,
+    internals::ClusterEventInternals,
+    proto::{Protocol, store::ProviderBatch},
+    types::{
+        error::OneLine,
+        state::{StateKey, StateType, SyncableState},
+    },
+    util::small_map::SmallMap,
+    wire::limits,
+};
 use tokio::sync::mpsc;
 
 use crate::{
-    ClusterEvent, Error, EventData, EventKind, NodeId, ProviderStats, StateKey, StateProvider,
-    StateType, SyncableState,
     driver::{
         Driver,
         delivery::{
@@ -26,15 +35,13 @@ use crate::{
             threads::{ThreadJob, Threads},
         },
     },
-    proto::{Protocol, store::ProviderBatch},
-    types::error::OneLine,
+    statistics::ProviderStats,
+    types::provider::StateProvider,
     util::{
         clock,
         log_backoff::LogBackoff,
-        small_map::SmallMap,
         sync::{call_user_code, lock},
     },
-    wire::limits,
 };
 
 /// The maximum number of quarantined records per provider. Beyond it, the oldest may be delivered
@@ -119,6 +126,7 @@ impl Worker {
     pub(in crate::driver) fn start_thread(self: &Arc<Self>) {
         if let Err(error) = self.ensure_thread() {
             tracing::warn!(
+                target: "phalanx::driver::delivery::providers::worker",
                 error = %OneLine(&error),
                 state_type = %self.state_type,
                 advice = "raise TasksMax or LimitNOFILE (ulimit -u, -n), and restart the process",
@@ -414,6 +422,7 @@ impl Worker {
             ..
         } = record;
         tracing::warn!(
+            target: "phalanx::driver::delivery::providers::worker",
             %state_type,
             key,
             %source_node,
@@ -497,6 +506,7 @@ impl Worker {
             self.counters.rejected.fetch_add(refused as u64, SeqCst);
             let state_type = &self.state_type;
             tracing::debug!(
+                target: "phalanx::driver::delivery::providers::worker",
                 %state_type,
                 refused,
                 "a provider offered records of other types or nodes, or no key"
@@ -565,6 +575,7 @@ impl Worker {
 
         let state_type = &self.state_type;
         tracing::warn!(
+            target: "phalanx::driver::delivery::providers::worker",
             %state_type,
             error = %OneLine(error),
             times,

@@ -3,19 +3,17 @@
 
 use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
 
+use phalanx_proto::{NodeId, NodeStatus, proto::Protocol, util::small_map::SmallMap, wire::limits};
 use tokio::{sync::mpsc, task::JoinSet};
 
 use super::{AddressGroups, SeedOrigin, SeedOutcome, canonical, log::SeedLog};
 use crate::{
-    NodeId, NodeStatus,
     driver::{
         discovery::{routes::is_local, seed_tracker::SeedCount},
         running::{Running, admission::SeedFailure},
     },
     net::reachability,
-    proto::Protocol,
-    util::{clock, debug_log, small_map::SmallMap},
-    wire::limits,
+    util::{clock, debug_log},
 };
 
 /// How many addresses of one seed are dialled at a time.

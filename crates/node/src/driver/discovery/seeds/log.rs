@@ -6,7 +6,9 @@ use std::{
     net::SocketAddr,
 };
 
-use crate::{Error, NodeId, types::error::OneLine, util::debug_log};
+use phalanx_proto::{Error, NodeId, types::error::OneLine};
+
+use crate::util::debug_log;
 
 /// The maximum number of remembered results. Beyond that all are forgotten, and so logged once
 /// more.

@@ -25,10 +25,6 @@ const EXCHANGE_TIMEOUT: Duration = Duration::from_hours(1);
 const DATAGRAM_MAX: u16 = 4_096;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[cfg_attr(
-    not(feature = "agent"),
-    expect(dead_code, reason = "only the agent's sources prefer TCP")
-)]
 pub(super) enum DnsTransport {
     /// A datagram, and TCP if the answer is truncated.
     Datagram,

@@ -13,6 +13,7 @@ use hickory_resolver::proto::{
     op::Message,
     rr::{RData, RecordType},
 };
+use phalanx_proto::util::small_map::SmallMap;
 use tokio::task::JoinSet;
 
 use super::{
@@ -21,7 +22,6 @@ use super::{
     search::{AfterError, not_found},
 };
 use crate::util::clock;
-use crate::util::small_map::SmallMap;
 
 /// The maximum number of a service's hosts that are looked up concurrently.
 const CONCURRENT_LOOKUPS_MAX: usize = 16;

@@ -3,19 +3,21 @@
 
 use std::{path::Path, sync::Arc, thread, time::Duration};
 
+use phalanx_proto::{Error, wire::enrolment::EnrolRequest};
 use tokio::runtime;
 
 use super::enrolment_error;
 use crate::{
-    Error, Identity,
-    identity::enrolment::{
-        contacts::Contacts,
-        host_files::{EnrollingHost, NEW_TOKEN_REMEDY},
-        issuer_check::IssuerClient,
-        refusal::IssuerRefusal,
+    identity::{
+        Identity,
+        enrolment::{
+            contacts::Contacts,
+            host_files::{EnrollingHost, NEW_TOKEN_REMEDY},
+            issuer_check::IssuerClient,
+            refusal::IssuerRefusal,
+        },
     },
     net::enrolment::client::{EnrolFailure, IssuerAnswers, request_from_all},
-    wire::enrolment::EnrolRequest,
 };
 
 /// The wait for further issuers, once one has answered.

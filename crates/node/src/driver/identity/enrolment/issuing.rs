@@ -7,15 +7,23 @@ use std::{
 };
 
 use bytes::Bytes;
+use phalanx_proto::{
+    Error, NodeStatus,
+    proto::Protocol,
+    types::{
+        error::OneLine,
+        roles::{FleetRoles, Roles},
+    },
+    wire::enrolment::{EnrolAnswer, EnrolRequest},
+};
 use rustls::pki_types::CertificateDer;
 use tokio::time::timeout;
 
 use super::notice::{self, PendingHosts};
 use crate::{
-    Error, Issuer, NodeStatus, Roles,
     driver::{Driver, running::Running},
     identity::{
-        CurrentCredentials, ListOutcome, Trust,
+        CurrentCredentials, Issuer, ListOutcome, Trust,
         enrolment::{
             decision::{GrantedCertificate, IssuerError},
             issuer_check::crls_signed_by,
@@ -23,10 +31,7 @@ use crate::{
         },
     },
     net::enrolment::port::{Decide, IssuerPort},
-    proto::Protocol,
-    types::{error::OneLine, roles::FleetRoles},
     util::{clock, log_backoff::KeyedLogBackoff, sync::lock},
-    wire::enrolment::{EnrolAnswer, EnrolRequest},
 };
 
 /// The maximum wait for the node's first sync, which brings the revocations that it has missed. An
@@ -105,6 +110,7 @@ impl Driver {
 
             let info = service.issuer.info();
             tracing::info!(
+                target: "phalanx::driver::identity::enrolment::issuing",
                 issuer = info.name,
                 address = info.address,
                 "the issuer serves"
@@ -176,6 +182,7 @@ impl IssuerService {
 
         if let Some(token_serial) = token {
             tracing::info!(
+                target: "phalanx::driver::identity::enrolment::issuing",
                 %node,
                 token_serial,
                 %remote,
@@ -192,6 +199,7 @@ impl IssuerService {
             answer.chain.remove(0);
         } else {
             tracing::info!(
+                target: "phalanx::driver::identity::enrolment::issuing",
                 %node,
                 %remote,
                 "a node's certificate was renewed"
@@ -238,6 +246,7 @@ impl IssuerService {
         };
         if let Some(times) = repeats {
             tracing::warn!(
+                target: "phalanx::driver::identity::enrolment::issuing",
                 times,
                 %remote,
                 reason = %OneLine(&reason),

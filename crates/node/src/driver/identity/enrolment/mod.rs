@@ -5,7 +5,7 @@
 
 pub(crate) mod dry_run;
 mod issuing;
-pub(crate) mod notice;
+pub mod notice;
 mod renewal;
 
 use std::{
@@ -18,6 +18,13 @@ use std::{
     time::Duration,
 };
 
+use phalanx_proto::{
+    Error, NodeStatus,
+    proto::Protocol,
+    types::error::OneLine,
+    util::{backoff, display::short_list},
+    wire::enrolment::{EnrolAnswer, EnrolRequest},
+};
 use tokio::{
     runtime,
     sync::{Notify, oneshot},
@@ -26,11 +33,10 @@ use tokio::{
 };
 
 use crate::{
-    Error, Identity, NodeStatus, Token,
     config::Seed,
     driver::{Driver, discovery::seeds::SeedOrigin, running::Running},
     identity::{
-        FilePaths, Policy,
+        FilePaths, Identity, Policy, Token,
         enrolment::{
             contacts::Contacts,
             host_files::{EnrollingHost, EnrolmentAnswer, NEW_TOKEN_REMEDY, enrolled_by},
@@ -42,10 +48,7 @@ use crate::{
         close,
         enrolment::client::{EnrolFailure, request_in_sequence},
     },
-    proto::Protocol,
-    types::error::OneLine,
-    util::{backoff, clock, display::short_list, sync::lock},
-    wire::enrolment::{EnrolAnswer, EnrolRequest},
+    util::{clock, sync::lock},
 };
 
 /// The time after which no new attempt begins. It allows two handshakes to time out, and an issuer
@@ -140,7 +143,6 @@ impl Token {
 
 /// The settings that a host takes from its issuer, as lines for its `[cluster]` table. `cert` is
 /// its certificate's file.
-#[cfg(feature = "cli")]
 #[must_use]
 pub fn settings_of_issuer(cert: &Path) -> String {
     let Some(roles) = Contacts::read_beside(cert).roles else {
@@ -249,7 +251,11 @@ impl Driver {
             let host = Arc::clone(&pending.enrollee);
             let work = move || async move { enrol(&host, host.issuers(), policy).await };
             let identity = run_on_own_runtime(work).await?;
-            tracing::info!(%identity, "the node has enrolled");
+            tracing::info!(
+                target: "phalanx::driver::identity::enrolment",
+                %identity,
+                "the node has enrolled"
+            );
 
             let mut settings = lock(&self.settings);
             settings.supplied_identity = Some(identity.clone());
@@ -310,7 +316,7 @@ impl Driver {
 
     /// The reason why the node cannot get or save its next certificate.
     #[cfg(all(feature = "control", unix))]
-    pub(crate) fn renewal_error(&self) -> Option<String> {
+    pub fn renewal_error(&self) -> Option<String> {
         lock(&self.enrolment.last_error).clone()
     }
 
@@ -320,8 +326,7 @@ impl Driver {
     }
 
     /// Waits until the node does not run, or needs a new handle.
-    #[cfg(feature = "agent")]
-    pub(crate) async fn ended_or_renamed(&self) {
+    pub async fn ended_or_renamed(&self) {
         let Some(run_id) = self.run_id() else { return };
         let mut needs_restart = self.enrolment.needs_restart.subscribe();
         tokio::select! {
@@ -384,6 +389,7 @@ impl Driver {
                 && let Err(error) = new_contacts.write_beside(cert)
             {
                 tracing::debug!(
+                    target: "phalanx::driver::identity::enrolment",
                     error = %OneLine(&error),
                     "the addresses of issuers cannot be saved"
                 );
@@ -424,6 +430,7 @@ async fn warn_of_new_zone(run: Weak<Running>) {
     if !zones.is_empty() && !zones.contains(&zone) {
         let other_zones = short_list(&zones);
         tracing::warn!(
+            target: "phalanx::driver::identity::enrolment",
             zone,
             others = other_zones,
             advice =

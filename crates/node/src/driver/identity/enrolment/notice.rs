@@ -8,17 +8,24 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use phalanx_proto::{
+    NodeId, NodeStatus,
+    internals::ValueInternals,
+    proto::time::wall_ms,
+    types::{
+        built_in::BuiltIn,
+        state::{Options, Value},
+    },
+    util::small_map::SmallMap,
+};
 use rustls::pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    IssuerInfo, NodeId, NodeStatus, Options, Value,
     driver::{Driver, running::Running},
-    identity::{Trust, spiffe::zone_name_problem, validity::issuer_remedy},
-    proto::time::wall_ms,
-    types::built_in::BuiltIn,
-    util::{clock, small_map::SmallMap, sync::lock},
+    identity::{IssuerInfo, Trust, spiffe::zone_name_problem, validity::issuer_remedy},
+    util::{clock, sync::lock},
 };
 
 const KEY: &str = "notice";
@@ -39,15 +46,15 @@ const REMINDER_INTERVAL: Duration = Duration::from_hours(24);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct IssuerNotice {
+pub struct IssuerNotice {
     /// The warning of the issuer's expiry. Readers only test that it is there, since any member
     /// could have written the text.
-    pub(crate) ending: Option<String>,
+    pub ending: Option<String>,
     /// The time of that expiry, in milliseconds since 1970, and the issuer's name.
-    pub(crate) ends_at_ms: Option<u64>,
-    pub(crate) name: Option<String>,
+    pub ends_at_ms: Option<u64>,
+    pub name: Option<String>,
     /// Hosts that have enrolled, and have not joined.
-    pub(crate) absent: Vec<NodeId>,
+    pub absent: Vec<NodeId>,
 }
 
 impl IssuerNotice {
@@ -56,7 +63,7 @@ impl IssuerNotice {
         not(all(feature = "control", unix)),
         allow(dead_code, reason = "only the summary shows it")
     )]
-    pub(crate) fn remedy(&self) -> String {
+    pub fn remedy(&self) -> String {
         let name = self
             .name
             .as_deref()
@@ -160,6 +167,7 @@ pub(super) async fn announce(
             && now >= next_reminder
         {
             tracing::warn!(
+                target: "phalanx::driver::identity::enrolment::notice",
                 reason,
                 advice = "run `phalanx issuer renew` at the CA",
                 "the issuer must be renewed"
@@ -173,6 +181,7 @@ pub(super) async fn announce(
             .filter(|node| !last_notice.absent.contains(node));
         for node in newly_absent {
             tracing::warn!(
+                target: "phalanx::driver::identity::enrolment::notice",
                 %node,
                 advice = "start its agent and read its log; the cluster's UDP port must be open both ways",
                 "a host has enrolled, but has not joined"
@@ -182,6 +191,7 @@ pub(super) async fn announce(
         let is_revoked = driver.is_revoked();
         if is_revoked && !was_revoked {
             tracing::warn!(
+                target: "phalanx::driver::identity::enrolment::notice",
                 advice = "stop it, or make a new issuer for its host",
                 "the issuer's node is revoked, so it enrols and renews nobody"
             );

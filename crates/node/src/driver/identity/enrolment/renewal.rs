@@ -10,6 +10,12 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use phalanx_proto::{
+    Error, EventData, EventKind,
+    types::error::OneLine,
+    util::backoff,
+    wire::enrolment::{EnrolAnswer, EnrolRequest},
+};
 use tokio::{
     sync::Notify,
     task::spawn_blocking,
@@ -18,10 +24,10 @@ use tokio::{
 
 use super::{RETRY_DELAY, enrol, enrolment_error, jittered, run_on_own_runtime};
 use crate::{
-    Error, EventData, EventKind, Identity,
     config::Seed,
     driver::{Driver, discovery::seeds},
     identity::{
+        Identity,
         enrolment::{
             contacts::Contacts,
             host_files::{EnrollingHost, OldCertificate},
@@ -30,9 +36,7 @@ use crate::{
         file::identity_error,
     },
     net::enrolment::client::{EnrolFailure, IssuerAnswers, request_from_all},
-    types::error::OneLine,
-    util::{backoff, clock, log_backoff::LogBackoff, sync::lock},
-    wire::enrolment::{EnrolAnswer, EnrolRequest},
+    util::{clock, log_backoff::LogBackoff, sync::lock},
 };
 
 /// The maximum delay between attempts to renew.
@@ -141,6 +145,7 @@ impl Schedule {
         if let Ok(Err(error)) = saved {
             if let Some(times) = self.record_failure(driver, &error) {
                 tracing::warn!(
+                    target: "phalanx::driver::identity::enrolment::renewal",
                     times,
                     error = %OneLine(&error),
                     advice = "let the node's user write to the folder of tls.cert; until then, a restart returns to the \
@@ -181,6 +186,7 @@ impl Schedule {
 
         if let Some(times) = self.record_failure(driver, &error) {
             tracing::warn!(
+                target: "phalanx::driver::identity::enrolment::renewal",
                 times,
                 error = %OneLine(&error),
                 advice = "start an issuer, or open its UDP port; a node that it refuses needs a new token",
@@ -427,6 +433,7 @@ impl Driver {
     /// named.
     fn apply_enrolment(&self, enrolled: Identity) -> Result<(), Error> {
         tracing::info!(
+            target: "phalanx::driver::identity::enrolment::renewal",
             identity = %enrolled,
             "the node has enrolled"
         );

@@ -15,11 +15,11 @@ use std::{
 };
 
 use bytes::Bytes;
+use phalanx_proto::wire::codec::{self, Malformed, OPTIONAL_FROM, Packet};
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 
 use crate::driver::persistence::{journal::Frame, origin::StateOrigin};
-use crate::wire::codec::{self, Malformed, OPTIONAL_FROM, Packet};
 
 /// The first line names the oldest format whose readers understand the file.
 const MAGIC: &[u8] = b"phalanx state 1\n";
@@ -334,8 +334,9 @@ fn with_optional_parts(slice: &Bytes, optional: &[OptionalPart]) -> Option<Bytes
 
 #[cfg(test)]
 mod tests {
+    use phalanx_proto::wire::later_version::with_more_fields;
+
     use super::*;
-    use crate::wire::later_version::with_more_fields;
 
     fn summary() -> StateSummary {
         let peers = vec![

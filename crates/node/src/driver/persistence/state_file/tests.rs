@@ -1,16 +1,20 @@
 //! Tests of complete nodes that restart from their state files, on the in-memory network and paused
 //! time.
 
+use phalanx_proto::{
+    proto::testing::fixtures::{at, core, id},
+    types::state::WriteOptions,
+    wire::codec::Packet,
+};
 use tempfile::TempDir;
 use tokio::time::{advance, sleep};
 
 use super::*;
 use crate::{
-    Authority, Cluster, Config, Identity, WriteOptions,
+    Cluster, Config,
     driver::tests::{address, start_node, until},
+    identity::{Authority, Identity},
     net::memory::{self, LinkConditions, Network},
-    proto::testing::support::{at, core, id},
-    wire::codec::Packet,
 };
 
 const HOUR: Duration = Duration::from_hours(1);

@@ -8,7 +8,7 @@ use rcgen::{
     KeyPair, KeyUsagePurpose, SanType,
 };
 
-use crate::{Identity, util::clock};
+use crate::{identity::Identity, util::clock};
 
 /// PKCS #8 of an Ed25519 key, up to its 32 secret bytes.
 const KEY_PREFIX: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";

@@ -3,6 +3,8 @@
 //! Each has a test that expects to fail, and a clause that excuses it in random cases and scenes.
 //! Once a fault is fixed, its test fails: delete its `should_panic`, its clause and its row.
 
+use phalanx_proto::wire::path::FAR_RTT_MIN;
+
 use super::{
     case::{LOW_BANDWIDTH_KBIT, LinkCase, StartOrder},
     ms, on_paused_time,
@@ -12,7 +14,6 @@ use super::{
     score::Score,
     test_bed::TestBed,
 };
-use crate::wire::path::FAR_RTT_MIN;
 
 /// The number of sim seeds that a test tries. The test ends at the first failure, so a change that
 /// only shifts the timing of a run does not look like a fix.

@@ -24,8 +24,9 @@ mod transfers;
 
 use std::time::Duration;
 
+use phalanx_proto::{proto::testing::cases::seeds_from_env, types::state::StateType};
+
 use self::case::LinkCase;
-use crate::{StateType, dev::sim::seeds_from_env};
 
 const fn ms(count: u64) -> Duration {
     Duration::from_millis(count)

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use phalanx_proto::{proto::testing::cases::seeds_from_env, wire::path::FAR_RTT_MIN};
+
 use super::{
     case::LOW_BANDWIDTH_KBIT,
     known_faults, ms,
@@ -9,7 +11,6 @@ use super::{
     score::{Score, UPDATE_INTERVAL},
     scorecard, secs,
 };
-use crate::{dev::sim::seeds_from_env, wire::path::FAR_RTT_MIN};
 
 /// The bytes of values in a full packet.
 pub(super) const PACKET_PAYLOAD: usize = 1_200;

@@ -2,6 +2,8 @@
 
 use std::thread;
 
+use phalanx_proto::proto::testing::cases::seeds_from_env;
+
 use super::{
     case::{LinkCase, SEED_FORMS},
     ms, on_paused_time, phases,
@@ -9,7 +11,7 @@ use super::{
     score::Score,
     test_bed::TestBed,
 };
-use crate::{dev::sim::seeds_from_env, net::memory::TracedPacket};
+use crate::net::memory::TracedPacket;
 
 fn packets_of_case(case: &LinkCase) -> Vec<TracedPacket> {
     on_paused_time(async {

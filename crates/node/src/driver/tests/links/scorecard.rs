@@ -9,7 +9,7 @@ use super::{
     secs,
 };
 
-const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tools/scorecard.md");
+const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tools/scorecard.md");
 /// The number of sim seeds whose median is recorded, so that no single run's luck decides.
 const RUNS: u64 = 3;
 /// With loss, the time of a burst varies tenfold between sim seeds.

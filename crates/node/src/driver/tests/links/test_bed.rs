@@ -9,6 +9,10 @@ use std::{
 
 use fastrand::Rng;
 use futures_util::{FutureExt as _, StreamExt as _};
+use phalanx_proto::{
+    EventKind,
+    types::state::{StateType, WriteOptions},
+};
 use tempfile::NamedTempFile;
 use tokio::{
     task::JoinSet,
@@ -21,7 +25,7 @@ use super::{
     ms, routes,
 };
 use crate::{
-    Cluster, Config, EventKind, EventStream, SeedSource, StateType, WriteOptions,
+    Cluster, Config, EventStream, SeedSource,
     driver::tests::{PORT, address},
     net::memory::{self, Bottleneck, LinkConditions, Network},
     util::clock,

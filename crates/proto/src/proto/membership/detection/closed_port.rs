@@ -213,7 +213,7 @@ impl Protocol {
 
     /// Handles the answer to an `Output::ProbePort`: from a QUIC endpoint if `is_open`, else the
     /// host's refusal.
-    pub(crate) fn handle_port(&mut self, id: &NodeId, probe_number: u64, is_open: bool, now: Now) {
+    pub fn handle_port(&mut self, id: &NodeId, probe_number: u64, is_open: bool, now: Now) {
         self.enter(now);
 
         let check = self.swim.port_checks.running.get_mut(id);

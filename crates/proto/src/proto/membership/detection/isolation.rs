@@ -181,12 +181,12 @@ impl Isolation {
 }
 
 impl Protocol {
-    pub(crate) fn is_isolated(&self) -> bool {
+    pub fn is_isolated(&self) -> bool {
         self.swim.isolation.disconnection.is_some()
     }
 
     /// Whether this node considers itself connected or isolated.
-    pub(crate) fn view(&self) -> ClusterView {
+    pub fn view(&self) -> ClusterView {
         let since_ms = match self.swim.isolation.disconnection {
             Some(disconnection) => Some(disconnection.wall_ms),
             None => self.swim.lost_zones.majority_since_ms(&self.cx.members),

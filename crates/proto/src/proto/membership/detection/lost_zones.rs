@@ -106,7 +106,7 @@ impl LostZones {
 }
 
 impl Protocol {
-    pub(crate) fn lost_zones(&self) -> impl Iterator<Item = &Zone> {
+    pub fn lost_zones(&self) -> impl Iterator<Item = &Zone> {
         self.swim.lost_zones.0.keys()
     }
 

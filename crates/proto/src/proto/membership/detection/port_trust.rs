@@ -135,11 +135,7 @@ impl Protocol {
 
     /// Informs the connected peers that this node's port will be closed until the next process
     /// opens it.
-    #[cfg_attr(
-        not(unix),
-        allow(dead_code, reason = "the hand-over needs a Unix socket")
-    )]
-    pub(crate) fn announce_hand_over(&mut self, now: Now) {
+    pub fn announce_hand_over(&mut self, now: Now) {
         self.enter(now);
         self.swim.port_tests.is_handing_over = true;
 

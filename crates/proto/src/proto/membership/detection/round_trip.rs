@@ -59,7 +59,7 @@ impl Protocol {
     /// Handles the shortest round trip that the transport has seen, if it is below the known
     /// minimum. The handshake's sample includes the time for signatures, and a member's first probe
     /// may be a minute away.
-    pub(crate) fn handle_round_trip(&mut self, peer: &NodeId, min_rtt: Duration) {
+    pub fn handle_round_trip(&mut self, peer: &NodeId, min_rtt: Duration) {
         if let Some(member) = self.cx.members.get(peer)
             && let Some(rtt) = member.rtt()
             && min_rtt < rtt.min

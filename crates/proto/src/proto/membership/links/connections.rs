@@ -218,13 +218,7 @@ impl Context {
 
 impl Protocol {
     /// Handles the loss of the last connection to a peer.
-    pub(crate) fn handle_disconnected(
-        &mut self,
-        peer: &NodeId,
-        code: CloseCode,
-        by_peer: bool,
-        now: Now,
-    ) {
+    pub fn handle_disconnected(&mut self, peer: &NodeId, code: CloseCode, by_peer: bool, now: Now) {
         self.enter(now);
         self.on_member_change(peer, MemberChange::Disconnected);
 
@@ -268,12 +262,7 @@ impl Protocol {
     }
 
     /// Handles a failed dial. `close_code` is set if the remote side refused it.
-    pub(crate) fn handle_dial_failed(
-        &mut self,
-        peer: &NodeId,
-        close_code: Option<CloseCode>,
-        now: Now,
-    ) {
+    pub fn handle_dial_failed(&mut self, peer: &NodeId, close_code: Option<CloseCode>, now: Now) {
         self.enter(now);
 
         rejoin::stop_if_refused(&mut self.cx, peer, close_code);

@@ -15,7 +15,7 @@ use crate::wire::{
 
 impl Protocol {
     /// This node's part of the handshake.
-    pub(crate) fn introduction(&self, peer: Option<&NodeId>) -> Introduction {
+    pub fn introduction(&self, peer: Option<&NodeId>) -> Introduction {
         let me = self.cx.members.me();
 
         // Send the chain that signed the claim; the current one may be newer.
@@ -43,7 +43,7 @@ impl Protocol {
     }
 
     /// Decides whether to admit a peer that the transport has authenticated.
-    pub(crate) fn evaluate_admission(&self, peer: &Introduction, now: Now) -> AdmissionDecision {
+    pub fn evaluate_admission(&self, peer: &Introduction, now: Now) -> AdmissionDecision {
         let refuse = |code, reason: &str| AdmissionDecision::Refuse(code, reason.into());
 
         if peer.node_id == self.me {
@@ -124,7 +124,7 @@ impl Protocol {
 
     /// Handles a connection that both sides have admitted. `from` is the peer's source address if
     /// it dialled.
-    pub(crate) fn handle_connected(
+    pub fn handle_connected(
         &mut self,
         peer: &NodeId,
         introduction: &Introduction,
@@ -199,7 +199,7 @@ impl Protocol {
     }
 
     /// An address at which some peer sees this node, if its IP differs from the advertised one.
-    pub(crate) fn mismatched_address(&self) -> Option<SocketAddr> {
+    pub fn mismatched_address(&self) -> Option<SocketAddr> {
         let members = &self.cx.members;
         let mut peers = members.others();
         peers.find_map(|(id, _)| members.mismatched_address_at(id))

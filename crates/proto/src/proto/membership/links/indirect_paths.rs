@@ -306,7 +306,7 @@ impl Protocol {
         }
     }
 
-    #[cfg(any(test, feature = "fuzzing"))]
+    #[cfg(any(test, feature = "test-hooks"))]
     pub(in crate::proto) fn check_paths(&self) {
         let indirect_paths = &self.swim.indirect_paths;
         let members = &self.cx.members;
@@ -321,12 +321,12 @@ impl Protocol {
     }
 
     /// The helper through which this node reaches a member's zone.
-    pub(crate) fn zone_helper(&self, id: &NodeId) -> Option<&NodeId> {
+    pub fn zone_helper(&self, id: &NodeId) -> Option<&NodeId> {
         self.swim.indirect_paths.zone_helper(&self.cx.members, id)
     }
 
     /// Describes all members. Each zone's helper is looked up once, since that scans the table.
-    pub(crate) fn nodes(&self) -> BTreeMap<NodeId, NodeInfo> {
+    pub fn nodes(&self) -> BTreeMap<NodeId, NodeInfo> {
         let members = &self.cx.members;
         let indirect_paths = &self.swim.indirect_paths;
         let mut zone_helpers = BTreeMap::new();

@@ -10,4 +10,4 @@ pub(super) mod indirect_paths;
 pub(super) mod overlay;
 pub(super) mod peer_selection;
 pub(in crate::proto) mod rejoin;
-pub(crate) mod seeds;
+pub mod seeds;

@@ -148,7 +148,7 @@ impl Overlay {
 
 impl Protocol {
     /// Whether this node is part of an overlay.
-    pub(crate) fn has_overlay(&self) -> bool {
+    pub fn has_overlay(&self) -> bool {
         self.swim.overlay.is_established(&self.cx.members)
     }
 

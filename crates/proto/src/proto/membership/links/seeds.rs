@@ -29,7 +29,7 @@ const JITTER_DIVISOR: u32 = 4;
 
 /// The result of contacting a seed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum SeedAnswer {
+pub enum SeedAnswer {
     Member(NodeId),
     /// The seed resolves only to this node or to known members.
     NoNewNodes,
@@ -141,7 +141,7 @@ impl Seeds {
 
 impl Protocol {
     /// Adds a seed, which is contacted periodically until it is dropped.
-    pub(crate) fn add_seed(&mut self, number: u64, now: Now) {
+    pub fn add_seed(&mut self, number: u64, now: Now) {
         self.enter(now);
 
         let seed = Seed {
@@ -157,13 +157,13 @@ impl Protocol {
 
     /// Marks a seed as having untried addresses. This node starts no new cluster before the seed's
     /// next answer.
-    pub(crate) fn mark_seed_searching(&mut self, number: u64) {
+    pub fn mark_seed_searching(&mut self, number: u64) {
         if let Some(seed) = self.swim.seeds.0.get_mut(&number) {
             seed.is_searching = true;
         }
     }
 
-    pub(crate) fn drop_seed(&mut self, number: u64) {
+    pub fn drop_seed(&mut self, number: u64) {
         self.swim.seeds.0.remove(&number);
         self.cx.io.timers.clear(&Timer::Seed(number));
     }

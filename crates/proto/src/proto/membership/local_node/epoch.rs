@@ -9,11 +9,11 @@ use std::time::Duration;
 use crate::proto::membership::table::claims::{AHEAD_MAX_MS, is_future};
 use crate::proto::{MemberChange, Members, Now, Protocol, Ranges, Store, Time};
 use crate::util::backoff;
-use crate::{NodeId, StateType};
+use crate::{NodeId, types::state::StateType};
 
 /// The largest random step of an epoch. Two processes that abandon the same epoch draw the same
 /// step with a chance of one in this number.
-pub(crate) const EPOCH_STEP_MAX_MS: u64 = 1_024;
+pub const EPOCH_STEP_MAX_MS: u64 = 1_024;
 /// The minimum interval between raises for a rival claim. The rival may be a live process that does
 /// the same.
 const CLAIM_RAISE_INTERVAL: Duration = Duration::from_secs(30);
@@ -119,7 +119,7 @@ impl Protocol {
 
     /// Abandons an epoch with records that this process did not write: they are forged, or this
     /// node lost its state or its clock went back.
-    pub(crate) fn raise_epoch_for_records(&mut self, sender: &NodeId, used_epoch: u64) {
+    pub fn raise_epoch_for_records(&mut self, sender: &NodeId, used_epoch: u64) {
         if is_future(used_epoch, self.cx.now.wall_ms) {
             return;
         }

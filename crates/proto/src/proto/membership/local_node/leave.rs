@@ -48,7 +48,7 @@ impl Members {
 
 impl Protocol {
     /// Starts to leave the cluster. `Output::LeaveSpread` follows within two seconds.
-    pub(crate) fn leave(&mut self, now: Now) {
+    pub fn leave(&mut self, now: Now) {
         self.enter(now);
         if self.swim.leave.has_started() {
             return;
@@ -82,7 +82,7 @@ impl Protocol {
         self.swim.leave.end(&mut self.cx.io);
     }
 
-    #[cfg(any(test, feature = "fuzzing"))]
+    #[cfg(any(test, feature = "test-hooks"))]
     pub(in crate::proto) fn has_left(&self) -> bool {
         self.swim.leave.is_done
     }

@@ -95,7 +95,7 @@ impl Protocol {
 
     /// Returns the claim for the host to sign, one at a time. The host answers with
     /// `on_claim_signed`.
-    pub(crate) fn take_claim_to_sign(&mut self) -> Option<Vec<u8>> {
+    pub fn take_claim_to_sign(&mut self) -> Option<Vec<u8>> {
         if !matches!(self.swim.own_claim, ClaimSigning::NeedsSignature) {
             return None;
         }
@@ -106,7 +106,7 @@ impl Protocol {
     }
 
     /// Handles the signature for `take_claim_to_sign`; `None` if the key failed.
-    pub(crate) fn on_claim_signed(&mut self, signature: Option<Bytes>, now: Now) {
+    pub fn on_claim_signed(&mut self, signature: Option<Bytes>, now: Now) {
         self.enter(now);
         let ClaimSigning::Signing(body) = std::mem::take(&mut self.swim.own_claim) else {
             return;
@@ -122,7 +122,7 @@ impl Protocol {
     }
 
     /// Whether this node has a claim to introduce itself with.
-    pub(crate) fn has_signed_claim(&self) -> bool {
+    pub fn has_signed_claim(&self) -> bool {
         !self.cx.members.me().signed_claim.signature().is_empty()
     }
 
@@ -188,14 +188,14 @@ impl Protocol {
     }
 
     /// Stores the validity of this node's certificate.
-    pub(crate) fn set_own_validity(&mut self, validity: ChainValidity) {
+    pub fn set_own_validity(&mut self, validity: ChainValidity) {
         self.cx.members.update_local(&self.me, |member| {
             member.validity = Some(validity);
         });
     }
 
     /// Replaces this node's tags, which the caller has checked.
-    pub(crate) fn set_tags(&mut self, tags: BTreeMap<String, String>, now: Now) {
+    pub fn set_tags(&mut self, tags: BTreeMap<String, String>, now: Now) {
         self.enter(now);
         debug_assert!(limits::check_tags(&tags).is_ok());
         if self.cx.members.me().body.tags == tags {
@@ -228,7 +228,7 @@ impl Protocol {
     }
 
     /// Tells the members that this node has applied the cluster's state, and takes jobs.
-    pub(crate) fn announce_synced(&mut self, now: Now) {
+    pub fn announce_synced(&mut self, now: Now) {
         self.enter(now);
         if !self.cx.members.me().body.is_syncing || self.swim.leave.has_started() {
             return;
@@ -241,7 +241,7 @@ impl Protocol {
     }
 
     /// Advertises a new address. Existing connections stay.
-    pub(crate) fn move_to(&mut self, address: SocketAddr, now: Now) {
+    pub fn move_to(&mut self, address: SocketAddr, now: Now) {
         self.enter(now);
         if self.cx.members.me().body.address == address || self.swim.leave.has_started() {
             return;

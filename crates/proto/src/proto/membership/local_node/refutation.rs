@@ -111,7 +111,7 @@ impl Protocol {
         self.update_claim(|body| body.incarnation = body.incarnation.saturating_add(1));
     }
 
-    #[cfg(any(test, feature = "fuzzing"))]
+    #[cfg(any(test, feature = "test-hooks"))]
     pub(in crate::proto) fn pending_refutation(&self) -> Option<u64> {
         self.swim.refutation.pending_incarnation
     }

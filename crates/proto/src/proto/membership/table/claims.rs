@@ -14,7 +14,7 @@ use crate::{EventKind, NodeId, NodeStatus, util::small_map::SmallMap};
 /// How far a peer's epoch or incarnation may lie ahead of this node's wall clock. A day admits a
 /// clock that is set to the wrong time zone, and bounds how long a wrong epoch outranks correct
 /// ones.
-pub(crate) const AHEAD_MAX_MS: u64 = 24 * 3_600 * 1_000;
+pub const AHEAD_MAX_MS: u64 = 24 * 3_600 * 1_000;
 /// The minimum interval between requests for one claim. Less repeats requests whose answer is in
 /// flight.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(500);
@@ -45,7 +45,7 @@ impl ClaimRequests {
         cx.send_part(peer, kind::NEED_CLAIM, &request);
     }
 
-    #[cfg(any(test, feature = "sim", feature = "fuzzing", feature = "metrics"))]
+    #[cfg(any(test, feature = "test-hooks", feature = "metrics"))]
     pub(in crate::proto) fn len(&self) -> usize {
         self.0.len()
     }

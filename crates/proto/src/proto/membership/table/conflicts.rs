@@ -146,7 +146,7 @@ impl Protocol {
 
     /// Reports that this node found two live processes with one id. Returns whether an event was
     /// emitted.
-    pub(crate) fn report_duplicate_id(&mut self, node: &NodeId, reason: &str, now: Now) -> bool {
+    pub fn report_duplicate_id(&mut self, node: &NodeId, reason: &str, now: Now) -> bool {
         self.enter(now);
 
         let was_emitted = self.cx.emit_conflict(node, reason);

@@ -124,7 +124,7 @@ impl Protocol {
         }
     }
 
-    pub(crate) fn forget(&mut self, node: &NodeId, now: Now) -> Result<(), Error> {
+    pub fn forget(&mut self, node: &NodeId, now: Now) -> Result<(), Error> {
         self.enter(now);
 
         let Some(member) = self.cx.members.get(node) else {

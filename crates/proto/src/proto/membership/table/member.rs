@@ -8,7 +8,13 @@ use crate::proto::membership::detection::{round_trip::Rtt, suspicion::Suspicion}
 use crate::proto::{Time, crypto::ChainValidity, time::wall_time};
 use crate::types::members::{LiveMember, owner_hash};
 use crate::wire::{ClaimBody, RowStatus, Signed, SignedClaim, Solicit, Span};
-use crate::{LastProbe, NodeInfo, NodeStatus, ProbeOutcome, StateType};
+use crate::{
+    NodeInfo, NodeStatus,
+    types::{
+        node::{LastProbe, ProbeOutcome},
+        state::StateType,
+    },
+};
 
 /// A member, this node included.
 #[derive(Clone, Debug)]

@@ -56,7 +56,7 @@ impl Piggyback {
         });
     }
 
-    #[cfg(any(test, feature = "sim", feature = "fuzzing", feature = "metrics"))]
+    #[cfg(any(test, feature = "test-hooks", feature = "metrics"))]
     pub(in crate::proto) fn updates(&self) -> impl ExactSizeIterator<Item = (&NodeId, &Bytes)> {
         self.0.iter().map(|(id, (part, _))| (id, part))
     }

@@ -23,7 +23,8 @@ use crate::proto::{
 };
 use crate::wire::{Dots, Packet, RecordBatch, WireRecord, codec, kind};
 use crate::{
-    Error, NodeId, NodeStatus, ReviewedOrder, StateType, types::built_in::BuiltIn,
+    Error, NodeId, NodeStatus,
+    types::{built_in::BuiltIn, roles::ReviewedOrder, state::StateType},
     util::small_map::SmallMap,
 };
 
@@ -458,7 +459,7 @@ impl Protocol {
     }
 
     /// Adopts the disputed orders that a peer stores, whatever the vote. Returns their number.
-    pub(crate) fn adopt_from(&mut self, peer: &NodeId, now: Now) -> Result<usize, Error> {
+    pub fn adopt_from(&mut self, peer: &NodeId, now: Now) -> Result<usize, Error> {
         self.enter(now);
 
         let roles = &self.cx.config.roles;

@@ -30,8 +30,12 @@ use crate::proto::{Context, CoreCrypto, Member, Now, Protocol, Store, Timer};
 use crate::types::grants::SignerRights;
 use crate::wire::{Forget, RecordBatch, WireRecord};
 use crate::{
-    Error, NodeId, Options, ReviewedOrder, StateType, SyncableState, Value,
-    types::built_in::BuiltIn,
+    Error, NodeId,
+    types::{
+        built_in::BuiltIn,
+        roles::ReviewedOrder,
+        state::{Options, StateType, SyncableState, Value},
+    },
 };
 
 /// The maximum number of orders listed for review. The log has those that no longer fit.
@@ -81,7 +85,7 @@ impl OrderGuard {
 impl Protocol {
     /// Refuses a local write that peers would refuse because a grant is missing.
     #[inline]
-    pub(crate) fn check_grant(&self, state_type: &StateType, now: Now) -> Result<(), Error> {
+    pub fn check_grant(&self, state_type: &StateType, now: Now) -> Result<(), Error> {
         let name = state_type.as_str();
         if !self.cx.config.roles.enforces(name) || self.guard.has_grant(name, now) {
             return Ok(());
@@ -119,7 +123,7 @@ impl Protocol {
 
     /// Forgets a member at all nodes. The message `Forget` has no signature, so enforcing nodes
     /// apply a record instead.
-    pub(crate) fn order_forget(&mut self, node: &NodeId, now: Now) -> Result<(), Error> {
+    pub fn order_forget(&mut self, node: &NodeId, now: Now) -> Result<(), Error> {
         let state_type = BuiltIn::Forget.state_type();
         self.check_grant(&state_type, now)?;
         self.enter(now);

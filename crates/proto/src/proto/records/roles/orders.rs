@@ -6,7 +6,7 @@ use crate::proto::records::path::RecordPath;
 use crate::proto::records::signatures::{RecordError, read_proof};
 use crate::proto::{Now, Protocol, store::Precedence};
 use crate::wire::{Proof, RecordBatch, WireRecord};
-use crate::{NodeId, StateType};
+use crate::{NodeId, types::state::StateType};
 
 impl Protocol {
     /// Checks an order. Unless roles are enforced, an error about the signer's rights implies a

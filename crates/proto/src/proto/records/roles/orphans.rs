@@ -17,7 +17,12 @@ use crate::proto::{
 };
 use crate::wire::{Dots, RecordBatch, limits};
 use crate::{
-    NodeId, ReviewedOrder, StateType, SyncableState, types::built_in::BuiltIn,
+    NodeId,
+    types::{
+        built_in::BuiltIn,
+        roles::ReviewedOrder,
+        state::{StateType, SyncableState},
+    },
     util::small_map::SmallMap,
 };
 

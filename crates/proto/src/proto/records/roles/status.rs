@@ -8,8 +8,12 @@ use super::OrderGuard;
 use crate::proto::{Context, Member, Now, Protocol, ProtocolConfig, Store, Time, store::signer_of};
 use crate::wire::RecordBatch;
 use crate::{
-    MemberRole, NodeId, NodeStatus, Options, Roles, RolesStatus, StateType, Value,
-    types::built_in::BuiltIn,
+    NodeId, NodeStatus,
+    types::{
+        built_in::BuiltIn,
+        roles::{MemberRole, Roles, RolesStatus},
+        state::{Options, StateType, Value},
+    },
 };
 
 const SETTING_KEY: &str = "setting";
@@ -97,7 +101,7 @@ fn setting_of(store: &Store, member: &Member) -> Option<Setting> {
 impl Protocol {
     /// Builds the report for the operator. It searches for orphans first, so that an order written
     /// since the last review is not overlooked.
-    pub(crate) fn collect_roles_status(&mut self, now: Now) -> RolesStatus {
+    pub fn collect_roles_status(&mut self, now: Now) -> RolesStatus {
         self.enter(now);
         self.find_orphans();
 
@@ -145,11 +149,7 @@ impl Protocol {
 
     /// The node and the certificate's serial number that signed the record or tombstone under a
     /// key.
-    #[cfg_attr(
-        not(all(feature = "control", unix)),
-        allow(dead_code, reason = "only the control socket logs orders")
-    )]
-    pub(crate) fn certificate_of(
+    pub fn certificate_of(
         &self,
         state_type: &StateType,
         key: &str,

@@ -8,7 +8,10 @@ use super::{BlockHashes, SourceEpoch};
 use crate::proto::store::slots::{Lifetime, RecordHead, SlotRef};
 use crate::proto::store::{RECORD_OVERHEAD, dots::block_of};
 use crate::proto::time::wall_time;
-use crate::{NodeId, StateType, SyncableState, Value};
+use crate::{
+    NodeId,
+    types::state::{StateType, SyncableState, Value},
+};
 
 /// A record that is copied out of its table, without its key.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -5,10 +5,16 @@ use std::collections::BTreeSet;
 use proptest::prelude::*;
 
 use super::{merge, now_at, routes, store, sync};
-use crate::proto::store::{Effect, Store, Vector};
 use crate::proto::testing::support::id;
+use crate::proto::{
+    store::{Effect, Store, Vector},
+    testing::cases,
+};
 use crate::wire::RecordBatch;
-use crate::{NodeId, StateType, SyncableState, Value};
+use crate::{
+    NodeId,
+    types::state::{StateType, SyncableState, Value},
+};
 
 const NAMES: [&str; 4] = ["a", "b", "c", "d"];
 /// Byte limits so low that a few records are split over several batches or slices.
@@ -213,7 +219,7 @@ fn snapshot(store: &Store, state_type: &StateType) -> Snapshot {
 
 #[test]
 fn deltas_converge_in_any_order_and_with_any_losses() {
-    proptest!(crate::dev::cases::proptest(512), |(steps in steps())| {
+    proptest!(ProptestConfig::with_cases(cases::count(512)), |(steps in steps())| {
         let mut stores = run(steps);
 
         converge(&mut stores);
@@ -253,7 +259,7 @@ impl AppliedWrite {
 
 #[test]
 fn an_accepted_version_is_applied_once() {
-    proptest!(crate::dev::cases::proptest(128), |(steps in steps())| {
+    proptest!(ProptestConfig::with_cases(cases::count(128)), |(steps in steps())| {
         let stores = run(steps);
         let mut reader = store("e");
 

@@ -7,8 +7,11 @@ use proptest::prelude::*;
 
 use super::{add_dots, model::*};
 use crate::{
-    Options, Value,
-    proto::{store::*, testing::support::id},
+    proto::{
+        store::*,
+        testing::{cases, support::id},
+    },
+    types::state::{Options, Value},
     wire::message::RecordBatch,
 };
 
@@ -543,7 +546,7 @@ mod slow {
 
     #[test]
     fn each_store_keeps_the_greatest_known_record_despite_loss_and_repeats() {
-        proptest!(crate::dev::cases::proptest(1_024), |(steps in steps())| {
+        proptest!(ProptestConfig::with_cases(cases::count(1_024)), |(steps in steps())| {
             let mut world = World::new();
             for step in steps {
                 world.step(&step);

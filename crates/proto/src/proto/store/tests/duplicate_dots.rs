@@ -6,7 +6,10 @@ use proptest::prelude::*;
 
 use super::{model::*, tombstone_gc::GcWorld};
 use crate::{
-    proto::{store::*, testing::support::id},
+    proto::{
+        store::*,
+        testing::{cases, support::id},
+    },
     wire::message::{RecordBatch, TypeName, WireRecord},
 };
 
@@ -74,7 +77,7 @@ fn merge_records(store: &mut Store, state_type: &StateType, records: Vec<WireRec
 fn stores_converge_despite_duplicate_dots() {
     let batches = prop::collection::vec(malicious_batch(), 0..12);
 
-    proptest!(crate::dev::cases::proptest(512), |(batches in batches, order: u64)| {
+    proptest!(ProptestConfig::with_cases(cases::count(512)), |(batches in batches, order: u64)| {
         let mut world = GcWorld::new();
         let has_expiring = batches.iter().any(|(batch, _)| has_expiring_record(batch));
         for (batch, receiver_mask) in batches {

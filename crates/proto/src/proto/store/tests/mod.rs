@@ -11,8 +11,8 @@ mod tombstone_gc;
 
 use super::*;
 use crate::{
-    Options, Value,
     proto::{Time, testing::support::id},
+    types::state::{Options, Value},
     wire::{
         codec,
         message::{RecordBatch, WireRecord},

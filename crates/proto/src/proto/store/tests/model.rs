@@ -3,8 +3,12 @@
 use proptest::prelude::*;
 
 use crate::{
-    Value,
-    proto::{Time, store::*, testing::support::id},
+    proto::{
+        Time,
+        store::*,
+        testing::{cases, support::id},
+    },
+    types::state::Value,
     wire::message::{RecordBatch, TypeName, WireRecord},
 };
 
@@ -374,7 +378,7 @@ impl ModelStore {
 fn a_merge_keeps_the_greatest_record_of_each_key_and_knows_each_dot_once() {
     let batches = prop::collection::vec(any_batch(), 0..16);
 
-    proptest!(crate::dev::cases::proptest(1_024), |(batches in batches)| {
+    proptest!(ProptestConfig::with_cases(cases::count(1_024)), |(batches in batches)| {
         let mut store = store("a");
         let mut model = ModelStore::default();
 

@@ -6,8 +6,11 @@ use proptest::prelude::*;
 
 use super::{add_dots, model::*};
 use crate::{
-    Options,
-    proto::{store::*, testing::support::id},
+    proto::{
+        store::*,
+        testing::{cases, support::id},
+    },
+    types::state::Options,
 };
 
 /// Byte limits so low that a few records are split over several batches or slices.
@@ -381,7 +384,7 @@ mod slow {
 
     #[test]
     fn stores_converge_without_resurrection_or_loss_whenever_tombstones_are_collected() {
-        proptest!(crate::dev::cases::proptest(500), |(steps in steps(), order: u64)| {
+        proptest!(ProptestConfig::with_cases(cases::count(500)), |(steps in steps(), order: u64)| {
             let mut world = GcWorld::new();
             for step in steps {
                 world.step(&step);

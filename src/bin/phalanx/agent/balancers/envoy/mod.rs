@@ -29,8 +29,8 @@ use std::{
     sync::Arc,
 };
 
-use phalanx::for_command::files;
 use phalanx::lb::external::BalancerCondition;
+use phalanx_node::util::files;
 use serde::Deserialize;
 use tokio::time::Instant;
 

@@ -17,7 +17,7 @@ use std::{
     time::Duration,
 };
 
-use phalanx::for_command::files::FileStamp;
+use phalanx_node::util::files::FileStamp;
 
 use super::runtime_state::{AdminState, Row, ServerId};
 use crate::agent::balancers::process::HostProcess;

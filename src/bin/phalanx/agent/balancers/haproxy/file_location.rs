@@ -6,7 +6,7 @@
 
 use std::path::{Path, PathBuf};
 
-use phalanx::for_command::files::{self, hidden_sibling};
+use phalanx_node::util::files::{self, hidden_sibling};
 
 use super::{HaProxySettings, config::ConfigFiles};
 use crate::agent::balancers::file::write_blocker;

@@ -30,7 +30,7 @@ use std::{
     time::Duration,
 };
 
-use phalanx::for_command::files::read_text;
+use phalanx_node::util::files::read_text;
 use serde::{Deserialize, Serialize};
 
 use super::{

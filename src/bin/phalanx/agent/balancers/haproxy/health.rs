@@ -17,8 +17,9 @@ use std::sync::Arc;
 
 use phalanx::lb::{
     Fleet,
-    external::{Evidence, PoolMember, service_target},
+    external::{PoolMember, service_target},
 };
+use phalanx_lb::{internals::FleetInternals, lb::steering::Evidence};
 
 use super::{
     runtime_state::{AdminState, Row, RuntimeState, ServerId, Traffic},

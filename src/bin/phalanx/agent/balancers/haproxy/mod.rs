@@ -35,6 +35,7 @@ use std::{
 };
 
 use phalanx::lb::external::BalancerCondition;
+use phalanx_lb::internals::FleetInternals;
 use tokio::time::Instant;
 
 pub(super) use self::diagnose::diagnose;

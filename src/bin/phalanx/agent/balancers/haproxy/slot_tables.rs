@@ -8,7 +8,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use phalanx::{Cluster, for_command::BuiltIn, state::SyncableState};
+use phalanx::{Cluster, state::SyncableState};
+use phalanx_proto::types::built_in::BuiltIn;
 
 #[derive(Default)]
 pub(super) struct SlotTables {

@@ -7,7 +7,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use phalanx::for_command::backoff;
+use phalanx_proto::util::backoff;
 use tokio::time::Instant;
 
 /// A balancer that has not loaded a file within this timeout has rejected it.

@@ -32,8 +32,8 @@ use std::{
     time::Duration,
 };
 
-use phalanx::for_command::files::{self, hidden_sibling};
 use phalanx::lb::external::PoolMember;
+use phalanx_node::util::files::{self, hidden_sibling};
 use tokio::time::Instant;
 
 pub(in crate::agent) use self::settings::TemplateSettings;

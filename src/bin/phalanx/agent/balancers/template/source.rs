@@ -19,7 +19,7 @@ use std::{
 
 use tokio::time::Instant;
 
-use phalanx::for_command::text;
+use phalanx_node::util::text;
 
 use super::language::{BackendUsage, REVISION_PREFIX, Template, TemplateRow};
 use crate::agent::{balancers::desired_backend::DesiredBackend, clock, sync::lock};

@@ -12,8 +12,8 @@ use std::{convert::Infallible, pin::Pin, sync::Arc, time::Duration};
 
 use hyper::{body::Incoming, server::conn::http2, service::service_fn};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use phalanx::for_command::retry_seconds;
 use phalanx::lb::limits::Rate;
+use phalanx_lb::lb::limits::rate::retry_seconds;
 use tokio::net::TcpStream;
 use tonic::{
     Request, Response, Status,

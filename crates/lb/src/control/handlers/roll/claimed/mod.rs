@@ -5,6 +5,14 @@ mod review;
 
 use std::time::Duration;
 
+use phalanx_proto::{
+    NodeId,
+    util::{
+        display::{self, short_list},
+        small_map::SmallMap,
+    },
+};
+
 use super::{
     claim::WrittenClaim,
     close_timer::{self, CloseTimer},
@@ -15,7 +23,6 @@ use super::{
     plan,
 };
 use crate::{
-    NodeId,
     control::{
         Service,
         handlers::{
@@ -27,13 +34,9 @@ use crate::{
         status::journal::{OrderLine, drain_key},
     },
     lb::{
-        Drain, DrainAnswer, DrainView, Order,
+        drain::{Drain, DrainView, Order, balancer_report::DrainAnswer},
         fleet::BalancerRecords,
         roll_claim::{RollClaim, is_roll_order},
-    },
-    util::{
-        display::{self, short_list},
-        small_map::SmallMap,
     },
 };
 

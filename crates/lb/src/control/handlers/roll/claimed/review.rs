@@ -1,16 +1,15 @@
 //! Follows the backends that a roll has returned: each must come into use, and none may go down
 //! afterwards.
 
+use phalanx_proto::util::display::short_list;
+
 use super::{ClaimedRoll, StartedTurn, TurnPhase};
-use crate::{
-    control::{
-        handlers::roll::{
-            fleet_servers::{FleetServers, ResolvedTurn},
-            messages::{RollAnswer, RollTurn, RollVerdict, TurnStanding},
-        },
-        messages::refusal::Refusal,
+use crate::control::{
+    handlers::roll::{
+        fleet_servers::{FleetServers, ResolvedTurn},
+        messages::{RollAnswer, RollTurn, RollVerdict, TurnStanding},
     },
-    util::display::short_list,
+    messages::refusal::Refusal,
 };
 
 /// The maximum number of earlier backends that the client checks again after a turn, so that a

@@ -7,19 +7,21 @@
 
 use std::time::Duration;
 
+use phalanx_node::{Config, testing::TestCluster, util::clock};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::{net::UnixStream, time::sleep};
 
 use crate::{
-    Config,
     control::{
         Control, Serving, handlers::backends, messages::refusal::Refusal,
         server::connection::ControlClient,
     },
-    lb::{Balancer, BalancerView, Carried, Fleet, FleetRules, MinReady, PoolServer},
-    testing::TestCluster,
-    util::clock,
+    lb::{
+        Fleet, FleetRules, MinReady,
+        drain::balancer_report::{BalancerView, Carried, PoolServer},
+        fleet::Balancer,
+    },
 };
 
 const ROUND_TRIP: Duration = Duration::from_millis(300);
@@ -51,9 +53,9 @@ struct TestAgent {
 
 impl TwoZones {
     async fn start(near: &[&str], far: &[&str]) -> Self {
-        let in_zone = |number, config| Config {
-            zone: Some(format!("z{}", number / NODES_PER_ZONE)),
-            ..config
+        let in_zone = |number, mut config: Config| {
+            config.zone = Some(format!("z{}", number / NODES_PER_ZONE));
+            config
         };
         let nodes = TestCluster::start_with(ZONES * NODES_PER_ZONE, in_zone)
             .await

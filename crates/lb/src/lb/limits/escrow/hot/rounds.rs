@@ -4,6 +4,8 @@
 
 use std::{sync::Arc, time::Duration};
 
+use phalanx_proto::util::backoff;
+
 use super::HotKey;
 use crate::lb::limits::escrow::message::{
     BucketShare, Draw, LoanGrant, LoanRequest, NodeNumber, Position, Urgency,
@@ -12,7 +14,6 @@ use crate::lb::limits::escrow::params::{LOAN_TTL_MIN, ROUNDING_TOLERANCE, covers
 use crate::lb::limits::escrow::peers::{OpenRequest, ROUND_DELAY_MIN};
 use crate::lb::limits::escrow::{plan::LoanPlan, shares::Allocation};
 use crate::lb::live_nodes::MonoTime;
-use crate::util::backoff;
 
 /// The time after a denial for which a node withholds its fraction of a token from requests that
 /// wait at other nodes.

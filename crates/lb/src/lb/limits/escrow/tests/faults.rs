@@ -1,5 +1,7 @@
 //! The bounds hold through deaths, pauses, joins, restarts, loss and partitions.
 
+use phalanx_proto::proto::testing::cases;
+
 use super::{
     traffic::SkewedLoad,
     world::{COST, DETECTION_TIMEOUT_MS, EscrowWorld},
@@ -235,7 +237,7 @@ mod slow {
     /// `LIMIT_SEEDS` sets the number of seeds.
     #[test]
     fn strict_limits_hold_under_many_random_faults() {
-        let default_seeds = if crate::dev::cases::all() { 12 } else { 2 };
+        let default_seeds = if cases::all() { 12 } else { 2 };
         let seeds = match std::env::var("LIMIT_SEEDS") {
             Ok(seeds) => seeds.parse().unwrap(),
             Err(_) => default_seeds,

@@ -1,7 +1,7 @@
 //! Carries a node's requests and reports to their keepers, and a keeper's snapshots to its deputy
 //! and to new keepers.
 //!
-//! This file sends and receives. [`routes`] follows the membership, and [`requests`] serves the
+//! This file sends and receives. `routes` follows the membership, and `requests` serves the
 //! requests that wait.
 //!
 //! To *seed* a node is to send it initial snapshots of the buckets that it is to keep.
@@ -13,6 +13,8 @@ mod tests;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use phalanx_proto::util::small_map::SmallMap;
+
 use super::call::{CallContents, KeeperCall, PendingCall, pack_requests, pack_snapshots};
 use super::message::{
     BucketName, BucketSnapshot, Grant, KeeperMessage, SLOTS, StrictShare, TokenReply, TokenRequest,
@@ -21,7 +23,6 @@ use super::peer::KeeperPeer;
 use super::placement::{Candidates, RunId, SlotReplicas};
 use super::store::{BucketStore, KeeperTask, SlotRoute};
 use crate::lb::live_nodes::MonoTime;
-use crate::util::small_map::SmallMap;
 
 /// The time without an initial snapshot after which a new node stops waiting for a peer that
 /// answers.
@@ -62,7 +63,7 @@ impl SlotState {
     }
 }
 
-pub(crate) struct KeeperProtocol {
+pub struct KeeperProtocol {
     store: Arc<BucketStore>,
     /// `None` while the node does not run.
     local_run: Option<RunId>,
@@ -78,7 +79,7 @@ pub(crate) struct KeeperProtocol {
 }
 
 impl KeeperProtocol {
-    pub(crate) fn new(store: Arc<BucketStore>) -> Self {
+    pub fn new(store: Arc<BucketStore>) -> Self {
         Self {
             store,
             local_run: None,
@@ -177,7 +178,7 @@ impl KeeperProtocol {
     }
 
     /// Runs the tasks that are due, and returns the messages to send.
-    pub(crate) fn poll(&mut self, now: MonoTime) -> Vec<KeeperCall> {
+    pub fn poll(&mut self, now: MonoTime) -> Vec<KeeperCall> {
         self.run_tasks(now);
 
         let is_due = |deadline: Option<MonoTime>| deadline.is_some_and(|deadline| deadline <= now);
@@ -214,7 +215,7 @@ impl KeeperProtocol {
     }
 
     /// Answers a member's message. `from` is its run, if it has a share claim.
-    pub(crate) fn answer(
+    pub fn answer(
         &mut self,
         from: Option<RunId>,
         message: KeeperMessage,
@@ -283,7 +284,7 @@ impl KeeperProtocol {
     }
 
     /// Handles the answer to a message; `None` if none came.
-    pub(crate) fn handle_reply(
+    pub fn handle_reply(
         &mut self,
         pending: PendingCall,
         replies: Option<Vec<TokenReply>>,

@@ -1,15 +1,16 @@
 //! Follows the membership: the replicas of each slot, the initial snapshots that they need, and the
 //! node that decides its requests.
 
+use phalanx_proto::util::small_map::SmallMap;
+
 use super::{KeeperProtocol, SlotState};
 use crate::lb::limits::keeper::placement::{Candidates, Ranking, RunId, SlotReplicas};
 use crate::lb::limits::keeper::{peer::KeeperPeer, store::SlotRoute};
 use crate::lb::live_nodes::MonoTime;
-use crate::util::small_map::SmallMap;
 
 impl KeeperProtocol {
     /// Follows the membership, and queues initial snapshots for the nodes that get new roles.
-    pub(crate) fn set_candidates(
+    pub fn set_candidates(
         &mut self,
         local_run: Option<RunId>,
         candidates: Candidates,

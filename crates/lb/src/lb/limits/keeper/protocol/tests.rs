@@ -1,12 +1,12 @@
 //! Tests the keeper with half of a limit, and under a load that no fleet in memory reaches.
 
+use phalanx_proto::NodeId;
 use tokio::sync::oneshot::Receiver;
 
 use super::*;
-use crate::NodeId;
 use crate::lb::limits::keeper::placement::{Candidacy, Candidate};
 use crate::lb::limits::keeper::store::PendingDecision;
-use crate::lb::{Decision, Rate};
+use crate::lb::limits::{Decision, Rate};
 
 const QUOTA: Rate = Rate::per_day(10).strict();
 const LOCAL_RUN: RunId = 1;

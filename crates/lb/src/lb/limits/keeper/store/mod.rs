@@ -1,7 +1,7 @@
 //! A node's buckets, in one shard for each slot that the threads of requests lock briefly.
 //!
 //! A shard is locked before the tasks, and never with another shard.
-//! This file decides requests; [`replication`] serves the protocol.
+//! This file decides requests; `replication` serves the protocol.
 
 mod denials;
 mod replication;
@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use phalanx_node::util::sync::lock;
 use tokio::sync::oneshot;
 
 use self::denials::DeniedKeys;
@@ -19,7 +20,6 @@ use crate::lb::limits::escrow::buckets::LimitStats;
 use crate::lb::limits::params::{BucketParams, allowed, covers, denied};
 use crate::lb::limits::rate::{Allowance, Decision, LimitMode, PERIOD_MAX};
 use crate::lb::live_nodes::MonoTime;
-use crate::util::sync::lock;
 
 /// The time for which requests far from their limit are collected for one report.
 const BATCH_DELAY: Duration = Duration::from_millis(100);
@@ -100,7 +100,7 @@ struct Shard {
     denied: u64,
 }
 
-pub(crate) struct BucketStore {
+pub struct BucketStore {
     shards: Box<[Mutex<Shard>]>,
     budget: BucketBudget,
     tasks: Mutex<Vec<KeeperTask>>,
@@ -109,7 +109,7 @@ pub(crate) struct BucketStore {
 }
 
 impl BucketStore {
-    pub(crate) fn new(buckets_max: usize, secret: u64, wake: Box<dyn Fn() + Send + Sync>) -> Self {
+    pub fn new(buckets_max: usize, secret: u64, wake: Box<dyn Fn() + Send + Sync>) -> Self {
         let shards = std::iter::repeat_with(Mutex::default).take(SLOTS).collect();
         Self {
             shards,

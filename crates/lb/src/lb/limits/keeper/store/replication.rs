@@ -2,6 +2,8 @@
 
 use std::{collections::btree_map::Entry, time::Duration};
 
+use phalanx_node::util::sync::lock;
+
 use super::{BucketStore, KeeperTask, SlotRoute, SlotRouting};
 use crate::lb::limits::keeper::bucket::{BucketFlags, LocalBucket, QueuedTask};
 use crate::lb::limits::keeper::message::{
@@ -12,7 +14,6 @@ use crate::lb::limits::{
     rate::LimitMode,
 };
 use crate::lb::live_nodes::MonoTime;
-use crate::util::sync::lock;
 
 /// The time for which a node keeps tokens that were granted after their strict request had timed
 /// out: a client retries after a second.

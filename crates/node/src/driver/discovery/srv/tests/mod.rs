@@ -7,6 +7,7 @@
 
 use std::{net::Ipv4Addr, ops::RangeInclusive};
 
+use phalanx_proto::NodeId;
 use simple_dns::{
     CLASS, Name, Packet, PacketFlag, QTYPE, RCODE, ResourceRecord, TYPE,
     rdata::{RData, SRV},
@@ -18,7 +19,7 @@ use tokio::{
 };
 
 use super::*;
-use crate::{Authority, Cluster, Config, NodeId};
+use crate::{Cluster, Config, identity::Authority};
 
 const SERVICE: &str = "_phalanx._udp.test";
 const RECORD_TTL_SECS: u32 = 5;
@@ -399,9 +400,7 @@ async fn a_node_joins_through_the_service_that_its_seed_names() {
     first.stop().await.unwrap();
 }
 
-#[cfg(feature = "agent")]
 mod known_faults;
-#[cfg(feature = "agent")]
 mod sources;
 
 mod slow {

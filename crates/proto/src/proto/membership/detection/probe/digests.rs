@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use crate::proto::{Context, Member, Protocol};
 use crate::wire::Digests;
-use crate::{NodeId, StateType};
+use crate::{NodeId, types::state::StateType};
 
 /// The time for which both sides must have been unchanged before differing digests indicate a loss.
 /// With less, updates that are still being spread would start exchanges.

@@ -9,7 +9,7 @@ use crate::proto::membership::{
 };
 use crate::proto::{Context, Io, Member, PathReports, Protocol, Timer};
 use crate::wire::{Nack, Packet, PingReq, Reached, kind};
-use crate::{NodeId, ProbeOutcome};
+use crate::{NodeId, types::node::ProbeOutcome};
 
 /// The maximum number of indirect pings in flight on behalf of peers. It bounds the memory that
 /// they can use.

@@ -13,7 +13,7 @@ use std::time::Duration;
 use super::{grace::LatePing, zones::RemoteProbeSlot};
 use crate::proto::{Context, Io, Output, PathReports, Protocol, Time, Timer};
 use crate::wire::{Ping, kind};
-use crate::{NodeId, ProbeOutcome, util::small_map::SmallMap};
+use crate::{NodeId, types::node::ProbeOutcome, util::small_map::SmallMap};
 
 /// The time after which an unanswered ping is forgotten, which bounds their number. Pings that
 /// decide anything end sooner.
@@ -125,12 +125,12 @@ impl Prober {
         self.probes.remove(&seq)
     }
 
-    #[cfg(any(test, feature = "sim", feature = "fuzzing", feature = "metrics"))]
+    #[cfg(any(test, feature = "test-hooks", feature = "metrics"))]
     pub(in crate::proto) fn running_probes(&self) -> impl ExactSizeIterator<Item = &u64> {
         self.probes.keys()
     }
 
-    #[cfg(any(test, feature = "sim", feature = "fuzzing", feature = "metrics"))]
+    #[cfg(any(test, feature = "test-hooks", feature = "metrics"))]
     pub(in crate::proto) fn pending_pings(
         &self,
     ) -> impl ExactSizeIterator<Item = &u64> + DoubleEndedIterator {

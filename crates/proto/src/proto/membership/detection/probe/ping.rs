@@ -6,7 +6,7 @@ use crate::proto::{
     membership::detection::{grace::LatePing, zones},
 };
 use crate::wire::{Accusation, Ack, Packet, Ping, Reached, Solicit, kind};
-use crate::{NodeId, NodeStatus, ProbeOutcome};
+use crate::{NodeId, NodeStatus, types::node::ProbeOutcome};
 
 impl Protocol {
     pub(in crate::proto) fn ping(

@@ -177,8 +177,7 @@ impl ProbeSlots {
 impl Protocol {
     /// Schedules probes by the monotonic clock, which read `origin_ms` at the start. The wall clock
     /// stands nearly still on paused time, so each node would keep probing one target.
-    #[cfg(feature = "testing")]
-    pub(crate) fn schedule_probes_from(&mut self, origin_ms: u64) {
+    pub fn schedule_probes_from(&mut self, origin_ms: u64) {
         self.cx.schedule_origin_ms = Some(origin_ms);
     }
 

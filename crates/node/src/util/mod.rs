@@ -1,0 +1,15 @@
+//! Small utilities that are independent of the protocol: clocks, locks, files, tasks, and the
+//! parsing and formatting of human-readable text.
+
+pub mod clock;
+pub mod debug_log;
+pub mod files;
+#[cfg(feature = "test-hooks")]
+pub mod lock_probe;
+pub(crate) mod log_backoff;
+pub mod parse;
+pub(crate) mod step_lock;
+pub mod sync;
+pub mod task;
+pub mod text;
+pub mod utc;
