@@ -116,6 +116,11 @@ fn fault(page: &Path, text: &str, link: &str) -> Option<String> {
 fn every_link_of_a_page_leads_somewhere() {
     let mut faults = Vec::new();
     for page in pages(root()) {
+        // These pages are part of the API's documentation, whose links `.ci/release book` checks.
+        if page.starts_with(root().join("src/modules")) {
+            continue;
+        }
+
         let text = fs::read_to_string(&page).unwrap();
         faults.extend(
             links(&prose(&text))
@@ -180,7 +185,7 @@ fn every_page_that_a_release_names_exists() {
 
 #[test]
 fn every_page_that_code_or_a_sample_names_exists() {
-    let sources = ["src", "contrib", "examples/secured_cluster"]
+    let sources = ["src", "crates", "contrib", "examples/secured_cluster"]
         .iter()
         .flat_map(|it| files(&root().join(it)));
     for source in sources {
@@ -202,7 +207,7 @@ fn every_page_that_code_or_a_sample_names_exists() {
 fn every_test_that_the_security_page_names_exists() {
     let page = fs::read_to_string(root().join("SECURITY.md")).unwrap();
     let (_, table) = page.split_once("| promise | tests |").unwrap();
-    let sources = ["src", "tests"]
+    let sources = ["src", "crates", "tests"]
         .iter()
         .flat_map(|it| files(&root().join(it)));
     let code: String = sources
@@ -220,7 +225,7 @@ fn every_test_that_the_security_page_names_exists() {
 
 #[test]
 fn the_specified_notation_decodes_the_golden_bytes() {
-    assert_decoded("--golden", "src/wire/golden.txt");
+    assert_decoded("--golden", "crates/proto/src/wire/golden.txt");
 }
 
 #[test]

@@ -1,10 +1,10 @@
-//! Reads the sources and holds the walls that one crate has no compiler for: which way imports go,
+//! Reads the sources and holds the rules that Cargo cannot: which way imports go within a crate,
 //! where the clock is, how long a file may be, and a few more. Runs nothing of the library. Each
 //! check has a test in which it fires.
 
-mod core_access;
 mod docs;
 mod known_faults;
+mod log_targets;
 #[path = "../support/skip.rs"]
 mod skip;
 mod statements;
@@ -19,18 +19,28 @@ use std::{
 };
 
 /// The rooms that every other may use.
-const VOCABULARY: [&str; 2] = ["types", "util"];
+const VOCABULARY: [&str; 4] = ["types", "util", "internals", "share"];
+
+/// The parts that may use all that their crate can see, so that only Cargo limits them.
+const UNLIMITED: [&str; 5] = ["lib", "internals", "proto", "bin", "pages"];
+
+/// The beginnings of the paths that lead to a part.
+const CRATES: [&str; 4] = [
+    "crate::",
+    "phalanx_proto::",
+    "phalanx_node::",
+    "phalanx_lb::",
+];
 
 /// What each room may use besides itself and the vocabulary; `a::b` allows that one module of `a`.
 /// A module that is listed itself has rules of its own.
-const MAY_USE: [(&str, &[&str]); 22] = [
+const MAY_USE: [(&str, &[&str]); 20] = [
     ("util", &[]),
     ("types", &["wire::limits"]), // the bounds of a value
     ("wire", &[]),
     ("identity", &["wire::limits"]), // the length of a zone
     ("config", &["identity", "wire::limits"]),
     ("net", &["wire", "identity"]),
-    ("proto", &["wire"]),
     (
         "driver",
         &[
@@ -82,7 +92,10 @@ const MAY_USE: [(&str, &[&str]); 22] = [
         &["cluster", "driver", "map", "wire::decoder", "wire::limits"],
     ), // attached to a cluster in `table`; the bounds of keys
     // Asks a cluster and its tables, and orders.
-    ("control", &["cluster", "driver", "lb", "config"]),
+    (
+        "control",
+        &["cluster", "driver", "lb", "config", "wire::limits"],
+    ),
     (
         "testing",
         &[
@@ -93,17 +106,21 @@ const MAY_USE: [(&str, &[&str]); 22] = [
             "net",
         ],
     ),
-    ("dev", &[]),
-    ("dev::sim", &["proto", "wire", "lb"]), // its tests drive tables
+    ("sim", &["proto", "wire", "lb"]), // its tests drive tables
     (
-        "dev::fuzzing",
+        "fuzzing",
         &["proto", "net", "wire", "config", "identity", "lb::limits"],
     ),
-    ("dev::bench", &["proto", "net", "wire", "identity"]),
+    ("bench", &["proto", "net", "wire", "identity"]),
 ];
 
-/// Where time enters: the library, and the agent, which deals with other programs.
-const CLOCKS: [&str; 2] = ["src/util/clock.rs", "src/bin/phalanx/agent/clock.rs"];
+/// Where time enters: the library; the agent, which deals with other programs; and
+/// `SyncableState::new`, which no node calls.
+const CLOCKS: [&str; 3] = [
+    "crates/node/src/util/clock.rs",
+    "src/bin/phalanx/agent/clock.rs",
+    "crates/proto/src/types/state.rs",
+];
 
 /// Lines of code, without tests, comments and blank lines, over which a file is spoken of, and
 /// refused.
@@ -161,7 +178,7 @@ impl Source {
     fn new(path: &str, raw: &str) -> Self {
         let code = blank_comments_and_literals(raw);
         let is_test =
-            path.ends_with("/tests.rs") || path.contains("/tests/") || !path.starts_with("src/");
+            path.ends_with("/tests.rs") || path.contains("/tests/") || below_src(path).is_none();
         let product = if is_test {
             String::new()
         } else {
@@ -175,15 +192,24 @@ impl Source {
         }
     }
 
-    /// `net` for `src/net/tls.rs` and `src/net.rs`.
+    /// `net` for `crates/node/src/net/tls.rs` and `crates/node/src/net.rs`.
     fn part(&self) -> Option<&str> {
-        let inner = self.path.strip_prefix("src/")?;
+        let inner = below_src(&self.path)?;
         Some(
             inner
                 .split_once('/')
                 .map_or_else(|| inner.trim_end_matches(".rs"), |(part, _)| part),
         )
     }
+}
+
+/// A path below the `src` of `phalanx` or of one of its crates.
+fn below_src(path: &str) -> Option<&str> {
+    let in_crate = match path.strip_prefix("crates/") {
+        Some(rest) => rest.split_once('/')?.1,
+        None => path,
+    };
+    in_crate.strip_prefix("src/")
 }
 
 fn root() -> PathBuf {
@@ -407,10 +433,11 @@ fn expand(text: &str, prefix: &[String], paths: &mut Vec<Vec<String>>) -> usize 
     }
 }
 
-/// In which part each name lives that `lib.rs` re-exports.
-fn exports(lib: &Source) -> BTreeMap<String, String> {
+/// In which part each name lives that the root of a crate re-exports.
+fn exports(sources: &[Source]) -> BTreeMap<String, String> {
+    let roots = sources.iter().filter(|source| source.part() == Some("lib"));
     let mut exports = BTreeMap::new();
-    for (_, path) in paths_from(&lib.code, "self::") {
+    for (_, path) in roots.flat_map(|root| paths_from(&root.code, "self::")) {
         if let [part, .., name] = path.as_slice() {
             exports.insert(name.clone(), part.clone());
         }
@@ -419,14 +446,12 @@ fn exports(lib: &Source) -> BTreeMap<String, String> {
 }
 
 fn faults_in_imports(source: &Source, exports: &BTreeMap<String, String>) -> Vec<String> {
-    // A program is a crate of its own: it sees what is public, and the compiler holds that wall.
-    let Some(part) = source.part().filter(|part| !matches!(*part, "lib" | "bin")) else {
+    let Some(part) = source.part().filter(|part| !UNLIMITED.contains(part)) else {
         return Vec::new();
     };
+    let inner = below_src(&source.path).unwrap();
     let is_in = |room: &str| {
-        let rest = source
-            .path
-            .strip_prefix(&format!("src/{}", room.replace("::", "/")));
+        let rest = inner.strip_prefix(&room.replace("::", "/"));
         rest.is_some_and(|rest| rest.starts_with(['/', '.']))
     };
     let Some((_, allowed)) = MAY_USE.iter().rfind(|(room, _)| is_in(room)) else {
@@ -435,9 +460,19 @@ fn faults_in_imports(source: &Source, exports: &BTreeMap<String, String>) -> Vec
             source.path
         )];
     };
-    let is_part = |name: &str| MAY_USE.iter().any(|(part, _)| *part == name);
-    let mut paths = paths_from(&source.product, "crate::");
-    if source.path.trim_end_matches("/mod.rs").matches('/').count() == 1 {
+    let is_part = |name: &str| {
+        let mut parts = MAY_USE
+            .iter()
+            .map(|(part, _)| part)
+            .chain(&UNLIMITED)
+            .chain(&VOCABULARY);
+        parts.any(|part| *part == name)
+    };
+    let mut paths: Vec<_> = CRATES
+        .iter()
+        .flat_map(|start| paths_from(&source.product, start))
+        .collect();
+    if !inner.trim_end_matches("/mod.rs").contains('/') {
         // One step up is the crate's root, and another part from there.
         paths.extend(
             paths_from(&source.product, "super::")
@@ -465,10 +500,7 @@ fn faults_in_imports(source: &Source, exports: &BTreeMap<String, String>) -> Vec
             }
         };
         let whole = target.split("::").next().unwrap_or("");
-        // The core is deterministic: time and files reach it as arguments.
-        let is_impure = matches!(target.as_str(), "util::clock" | "util::files");
-        let is_common =
-            VOCABULARY.contains(&whole) && !(matches!(part, "proto" | "wire") && is_impure);
+        let is_common = VOCABULARY.contains(&whole);
         if whole != part && !is_common && !allowed.iter().any(|a| *a == whole || *a == target) {
             faults.push(format!(
                 "{}:{line}: {part} must not use {target} (STYLE: which way imports go)",
@@ -481,7 +513,7 @@ fn faults_in_imports(source: &Source, exports: &BTreeMap<String, String>) -> Vec
 
 /// What must not stand in code, where, and why.
 fn faults_in_words(source: &Source) -> Vec<String> {
-    let of_the_library = source.path.starts_with("src/");
+    let of_the_library = source.part().is_some();
     let mut faults = Vec::new();
     let mut refuse = |text: &str, word: &str, why: &str| {
         for (at, _) in text.match_indices(word) {
@@ -658,15 +690,19 @@ fn faults_in_api_tests(api: &str) -> Vec<String> {
 /// Warnings of the library or the agent that do not say what to do.
 fn faults_in_warnings(source: &Source) -> Vec<String> {
     // These pass on a remark about a setting or a file, which `doctor` prints too.
-    const PASSED_ON: [&str; 2] = ["\"{warning}\"", "\"{}\", OneLine(warning)"];
+    const PASSED_ON: [&str; 2] = ["\"{warning}\"", "OneLine(warning)"];
     let mut faults = Vec::new();
-    if !source.path.starts_with("src/") {
+    if source.part().is_none() {
         return faults;
     }
     for (at, _) in source.raw.match_indices("tracing::warn!(") {
         let rest = &source.raw[at..];
         let call = &rest[..rest.find(");").unwrap_or(rest.len())];
-        if !call.contains("advice =") && !PASSED_ON.iter().any(|remark| call.ends_with(remark)) {
+        if !call.contains("advice =")
+            && !PASSED_ON
+                .iter()
+                .any(|remark| call.trim_end().ends_with(remark))
+        {
             let line = line_of(&source.raw, at);
             faults.push(format!(
                 "{}:{line}: add the field `advice`, which says what to do",
@@ -699,12 +735,7 @@ fn every_long_test_exists() {
 #[test]
 fn imports_go_one_way() {
     let sources = sources();
-    let exports = exports(
-        sources
-            .iter()
-            .find(|source| source.path == "src/lib.rs")
-            .unwrap(),
-    );
+    let exports = exports(sources);
     none(
         &sources
             .iter()
@@ -790,10 +821,10 @@ mod each_check_fires {
     use super::*;
 
     fn faults_of(path: &str, raw: &str) -> Vec<String> {
-        let exports = exports(&Source::new(
-            "src/lib.rs",
+        let exports = exports(&[Source::new(
+            "crates/node/src/lib.rs",
             "pub use self::{types::error::Error, identity::{Identity, Paths as P}};",
-        ));
+        )]);
         faults_in_imports(&Source::new(path, raw), &exports)
     }
 
@@ -801,64 +832,53 @@ mod each_check_fires {
     fn on_an_import_through_a_wall() {
         for (path, raw, target) in [
             (
-                "src/proto/probe.rs",
-                "use crate::net::Transport;",
-                "proto must not use net::Transport",
-            ),
-            (
-                "src/proto/mod.rs",
-                "use crate::{Error, wire::{hello, limits as l}, config::Config};",
-                "config::Config",
-            ),
-            (
-                "src/proto/mod.rs",
-                "fn f() { crate::util::clock::wall_now(); }",
-                "util::clock",
-            ),
-            (
-                "src/proto/mod.rs",
-                "fn f(i: &super::identity::Trust) {}",
-                "identity::Trust",
-            ),
-            (
-                "src/net/tls.rs",
-                "use crate::{\n    Error,\n    proto,\n};",
+                "crates/node/src/net/tls.rs",
+                "use phalanx_proto::{\n    Error,\n    proto,\n};",
                 "net must not use proto",
             ),
             (
-                "src/net/tls.rs",
+                "crates/node/src/net/tls.rs",
                 "use crate::driver;",
                 "net must not use driver ",
             ),
             (
-                "src/wire/codec.rs",
-                "use crate::Identity;",
-                "wire must not use identity",
+                "crates/node/src/net/mod.rs",
+                "fn f(d: &super::driver::Driver) {}",
+                "driver::Driver",
             ),
             (
-                "src/util/sync.rs",
+                "crates/node/src/map/rows.rs",
+                "use crate::Identity;",
+                "map must not use identity",
+            ),
+            (
+                "crates/proto/src/util/display.rs",
                 "use crate::wire::limits;",
                 "util must not use wire::limits",
             ),
             (
-                "src/lb/health.rs",
-                "use crate::wire::codec;",
+                "crates/lb/src/lb/health.rs",
+                "use phalanx_proto::wire::codec;",
                 "lb must not use wire::codec",
             ),
-            ("src/lb/health.rs", "use crate::*;", "crate::* is neither"),
             (
-                "src/lb/health.rs",
+                "crates/lb/src/lb/health.rs",
+                "use phalanx_proto::proto::Protocol;",
+                "lb must not use proto::Protocol",
+            ),
+            (
+                "crates/lb/src/lb/health.rs",
+                "use crate::*;",
+                "crate::* is neither",
+            ),
+            (
+                "crates/lb/src/lb/health.rs",
                 "use crate::made_up::X;",
                 "crate::made_up is neither",
             ),
+            ("crates/lb/src/misc.rs", "", "misc is no part on the map"),
             (
-                "src/cluster/state.rs",
-                "use crate::lb::record_check;",
-                "cluster must not use lb::record_check",
-            ),
-            ("src/misc.rs", "", "misc is no part on the map"),
-            (
-                "src/wire/mod.rs",
+                "crates/proto/src/wire/mod.rs",
                 "#[cfg(test)]\nuse crate::sim;\nuse crate::proto;",
                 "wire must not use proto",
             ),
@@ -873,23 +893,20 @@ mod each_check_fires {
     fn but_not_on_one_that_is_allowed() {
         for (path, raw) in [
             (
-                "src/proto/probe.rs",
-                "use crate::{Error, wire::{hello::{self, Introduction}, limits}, proto::time};",
+                "crates/node/src/identity/key.rs",
+                "use phalanx_proto::{Error, types::{node::{self, NodeId}}, wire::limits};",
             ),
             (
-                "src/proto/probe.rs",
+                "crates/node/src/identity/key.rs",
                 "// crate::net\nlet x = \"crate::net\"; let y = r#\"crate::\"net\"#; macro!($crate::net);",
             ),
             (
-                "src/proto/probe.rs",
+                "crates/node/src/identity/key.rs",
                 "#[cfg(test)]\nmod tests {\n    use crate::{net, driver::clock};\n}",
             ),
-            ("src/net/mod.rs", "use crate::util::clock;"),
-            ("src/net/tests.rs", "use crate::proto;"),
-            (
-                "src/config/check.rs",
-                "use crate::{Identity, wire::limits};",
-            ),
+            ("crates/node/src/net/mod.rs", "use crate::util::clock;"),
+            ("crates/node/src/net/tests.rs", "use crate::proto;"),
+            ("crates/node/src/config/check.rs", "use crate::Identity;"),
             ("src/lib.rs", "use crate::anything;"),
             ("src/bin/phalanx/main.rs", "use crate::report;"),
         ] {
@@ -911,7 +928,7 @@ mod each_check_fires {
             concat!("// FIX", "ME"),
         ] {
             assert_eq!(
-                faults_in_words(&Source::new("src/net/x.rs", word)).len(),
+                faults_in_words(&Source::new("crates/node/src/net/x.rs", word)).len(),
                 1,
                 "{word}"
             );
@@ -921,17 +938,23 @@ mod each_check_fires {
             "\"todo!()\"",
             "let c = '\"'; let l: &'a str = \"SystemTime::now\";",
         ] {
-            assert_eq!(faults_in_words(&Source::new("src/net/x.rs", raw)), [""; 0]);
+            assert_eq!(
+                faults_in_words(&Source::new("crates/node/src/net/x.rs", raw)),
+                [""; 0]
+            );
         }
         assert_eq!(
-            faults_in_words(&Source::new("src/util/clock.rs", "Instant::now()")),
+            faults_in_words(&Source::new(
+                "crates/node/src/util/clock.rs",
+                "Instant::now()"
+            )),
             [""; 0]
         );
     }
 
     #[test]
     fn on_a_file_without_a_head_too_long_or_out_of_order() {
-        let faults = |raw: &str| faults_in_form(&Source::new("src/net/x.rs", raw));
+        let faults = |raw: &str| faults_in_form(&Source::new("crates/node/src/net/x.rs", raw));
         assert!(faults("use std::fs;")[0].contains("does not begin with //!"));
         let long = format!("//! x\n{}", "let x;\n".repeat(LINES_MAX + 1));
         assert!(faults(&long)[0].contains("801 lines of code"));

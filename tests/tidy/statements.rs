@@ -3,14 +3,14 @@
 use super::{Source, line_of, none, sources};
 
 /// The one place that replaces files, and the one that runs a shell.
-const FILES: &str = "src/util/files";
+const FILES: &str = "crates/node/src/util/files";
 /// Only tests compile this file, which writes their samples.
-const GOLDEN: &str = "src/wire/golden.rs";
+const GOLDEN: &str = "crates/proto/src/wire/golden.rs";
 /// Deletes empty files below `/proc/PID/root`, a link that belongs to the user of nginx's workers.
 const NGINX_MARKS: &str = "src/bin/phalanx/agent/balancers/template/nginx_mark.rs";
 const SHELL: &str = "src/bin/phalanx/shell.rs";
 /// The table of the built-in types of records.
-const TYPES: &str = "src/types/built_in.rs";
+const TYPES: &str = "crates/proto/src/types/built_in.rs";
 const REPLACING: [&str; 5] = [
     "fs::rename",
     " rename,",
@@ -34,7 +34,7 @@ const SHELLS: [&str; 6] = ["sh", "ash", "bash", "dash", "ksh", "zsh"];
 #[test]
 fn the_product_assigns_to_no_tuple_and_has_one_way_for_each_job() {
     let is_product = |source: &&Source| {
-        !["src/dev/", "/testing/"]
+        !["crates/sim/", "/testing/"]
             .iter()
             .any(|tools| source.path.contains(tools))
     };
@@ -79,7 +79,7 @@ fn only_their_table_names_our_types_of_records() {
     let mut found = Vec::new();
     for source in sources()
         .iter()
-        .filter(|it| it.path != TYPES && !it.path.starts_with("src/dev/"))
+        .filter(|it| it.path != TYPES && !it.path.starts_with("crates/sim/"))
     {
         for ((number, raw), code) in (1..).zip(source.raw.lines()).zip(source.product.lines()) {
             if !code.trim().is_empty() && names_a_type(raw) {
@@ -221,7 +221,7 @@ fn each_habit_is_found_and_nothing_else() {
         r#"Command::new("/bin/bash").arg(line);"#,
         r#"Command::new(program).args(["-c", line]);"#,
     ] {
-        assert_eq!(count("src/net/x.rs", raw), 1, "{raw}");
+        assert_eq!(count("crates/node/src/net/x.rs", raw), 1, "{raw}");
     }
     for raw in [
         "(self.a, self.b) = (self.b, self.a);",
@@ -230,7 +230,7 @@ fn each_habit_is_found_and_nothing_else() {
         "select! { (a, b) = next() => {} }",
         r#"files::rename(a, b); Command::new("getent");"#,
     ] {
-        assert_eq!(count("src/net/x.rs", raw), 0, "{raw}");
+        assert_eq!(count("crates/node/src/net/x.rs", raw), 0, "{raw}");
     }
     assert_eq!(
         count(FILES, "fs::rename(a, b);") + count(SHELL, r#"Command::new("sh");"#),

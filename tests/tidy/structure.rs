@@ -8,7 +8,7 @@ use std::{
     path::Path,
 };
 
-use super::{Source, none, paths_from, sources};
+use super::{Source, below_src, none, paths_from, sources};
 
 /// Openings that refer back to other text, or stand in for a noun.
 const BACK_REFERENCES: [&str; 11] = [
@@ -31,10 +31,14 @@ type Measure = fn(&[&Source]) -> Vec<String>;
 
 const MEASURES: [(&str, Measure, usize); 7] = [
     ("import circles", import_circles, 0),
-    ("entries in `src`", |sources| entries("src/", sources), 24),
     (
-        "entries in `src/proto`",
-        |sources| entries("src/proto/", sources),
+        "entries in `crates/node/src`",
+        |sources| entries("crates/node/src/", sources),
+        24,
+    ),
+    (
+        "entries in `crates/proto/src/proto`",
+        |sources| entries("crates/proto/src/proto/", sources),
         28,
     ),
     (
@@ -59,10 +63,10 @@ const MEASURES: [(&str, Measure, usize); 7] = [
 fn each_measure_is_within_its_limit() {
     let sources: Vec<_> = sources()
         .iter()
-        .filter(|source| source.path.starts_with("src/"))
+        .filter(|source| source.part().is_some())
         .collect();
     let mut faults = Vec::new();
-    println!("| in `src` | count | limit |\n|---|---|---|");
+    println!("| in the crates | count | limit |\n|---|---|---|");
     for (name, measure, limit) in MEASURES {
         let found = measure(&sources);
         println!("| {name} | {} | {limit} |", found.len());
@@ -86,9 +90,10 @@ fn import_circles(sources: &[&Source]) -> Vec<String> {
     let modules: BTreeSet<_> = product().map(|source| module_of(source)).collect();
     // The roots that offer names of their parts, each with the paths of those names.
     let roots = [
-        ("src", "src/lib.rs"),
-        ("src/proto", "src/proto/mod.rs"),
-        ("src/wire", "src/wire/mod.rs"),
+        ("crates/node/src", "crates/node/src/lib.rs"),
+        ("crates/proto/src", "crates/proto/src/lib.rs"),
+        ("crates/proto/src/proto", "crates/proto/src/proto/mod.rs"),
+        ("crates/proto/src/wire", "crates/proto/src/wire/mod.rs"),
     ];
     let mut exports = BTreeMap::new();
     for (root, file) in roots {
@@ -127,7 +132,7 @@ fn import_circles(sources: &[&Source]) -> Vec<String> {
     // neither can yield.
     circles
         .into_iter()
-        .filter(|circle| circle != "src/types/error, src/types/node")
+        .filter(|circle| circle != "crates/proto/src/types/error, crates/proto/src/types/node")
         .collect()
 }
 
@@ -151,7 +156,12 @@ fn imports_of<'a>(
     let root = if own.starts_with("src/bin/") {
         "src/bin/phalanx"
     } else {
-        "src"
+        let inner = below_src(&source.path).unwrap();
+        source
+            .path
+            .strip_suffix(inner)
+            .unwrap()
+            .trim_end_matches('/')
     };
     let parent = own.rsplit_once('/').map_or(own, |(parent, _)| parent);
     let mut imports = BTreeSet::new();
@@ -234,7 +244,7 @@ fn methods(source: &Source) -> Vec<String> {
 fn hooks(sources: &[&Source]) -> Vec<String> {
     sources
         .iter()
-        .filter(|source| source.path == "src/proto/hooks.rs")
+        .filter(|source| source.path == "crates/proto/src/proto/hooks.rs")
         .flat_map(|it| methods(it))
         .collect()
 }
@@ -243,7 +253,7 @@ fn hooks(sources: &[&Source]) -> Vec<String> {
 fn upward_calls(sources: &[&Source]) -> Vec<String> {
     let (mut above, mut found) = (BTreeSet::<String>::new(), Vec::new());
     for (room, fields) in ROOMS {
-        let folder = format!("src/proto/{room}/");
+        let folder = format!("crates/proto/src/proto/{room}/");
         let files = || {
             sources
                 .iter()
@@ -301,7 +311,9 @@ fn visible_type(line: &str) -> Option<&str> {
     let rest = [" struct ", " enum ", " trait ", " type "]
         .iter()
         .find_map(|kind| rest.strip_prefix(kind))?;
-    rest.split(|c: char| !c.is_alphanumeric()).next()
+    let name = rest.split(|c: char| !c.is_alphanumeric()).next()?;
+    // A macro leaves the name to its caller.
+    (!name.is_empty()).then_some(name)
 }
 
 fn back_references(sources: &[&Source]) -> Vec<String> {
@@ -332,29 +344,35 @@ fn begins_with_back_reference(text: &str) -> bool {
 fn each_measure_counts_its_cases_and_no_others() {
     let sources = [
         (
-            "src/proto/mod.rs",
+            "crates/proto/src/proto/mod.rs",
             "use self::a::A;\nstruct Protocol {\n    /// A part: the first.\n    a: A,\n}",
         ),
         (
-            "src/proto/a.rs",
+            "crates/proto/src/proto/a.rs",
             "use super::{Protocol, b::c};\n/// The same, again.\npub(super) struct A;\nstruct B;",
         ),
         (
-            "src/proto/b/c.rs",
+            "crates/proto/src/proto/b/c.rs",
             "use crate::proto::a;\n/// Offers.\n/// What else.\npub enum A {}\npub struct B;",
         ),
     ]
     .map(|(path, raw)| Source::new(path, raw));
     let sources = sources.each_ref();
-    assert_eq!(import_circles(&sources), ["src/proto/a, src/proto/b/c"]);
-    assert_eq!(entries("src/proto/", &sources), ["a.rs", "b", "mod.rs"]);
+    assert_eq!(
+        import_circles(&sources),
+        ["crates/proto/src/proto/a, crates/proto/src/proto/b/c"]
+    );
+    assert_eq!(
+        entries("crates/proto/src/proto/", &sources),
+        ["a.rs", "b", "mod.rs"]
+    );
     assert_eq!(
         duplicate_types(&sources),
-        [r#"A: {"src/proto/a.rs", "src/proto/b/c.rs"}"#]
+        [r#"A: {"crates/proto/src/proto/a.rs", "crates/proto/src/proto/b/c.rs"}"#]
     );
     assert_eq!(
         back_references(&sources),
-        ["src/proto/a.rs:2: /// The same, again."]
+        ["crates/proto/src/proto/a.rs:2: /// The same, again."]
     );
 }
 
@@ -362,7 +380,7 @@ fn each_measure_counts_its_cases_and_no_others() {
 fn the_measures_of_the_core_count_their_cases_and_no_others() {
     let file = |path: &str, methods: &str| {
         Source::new(
-            &format!("src/proto/{path}.rs"),
+            &format!("crates/proto/src/proto/{path}.rs"),
             &format!("impl Protocol {{\n{methods}\n}}\nfn free() {{}}"),
         )
     };
@@ -384,8 +402,8 @@ fn the_measures_of_the_core_count_their_cases_and_no_others() {
     assert_eq!(
         upward_calls(&sources),
         [
-            "src/proto/records/a.rs: high",
-            "src/proto/records/a.rs: gossip"
+            "crates/proto/src/proto/records/a.rs: high",
+            "crates/proto/src/proto/records/a.rs: gossip"
         ]
     );
     assert_eq!(hooks(&sources), ["hook"]);
@@ -394,10 +412,13 @@ fn the_measures_of_the_core_count_their_cases_and_no_others() {
 #[test]
 fn a_circle_through_an_exported_name_is_found() {
     let sources = [
-        ("src/lib.rs", "pub use self::a::A;"),
-        ("src/a.rs", "use crate::b;"),
-        ("src/b.rs", "use crate::A;"),
+        ("crates/node/src/lib.rs", "pub use self::a::A;"),
+        ("crates/node/src/a.rs", "use crate::b;"),
+        ("crates/node/src/b.rs", "use crate::A;"),
     ]
     .map(|(path, raw)| Source::new(path, raw));
-    assert_eq!(import_circles(&sources.each_ref()), ["src/a, src/b"]);
+    assert_eq!(
+        import_circles(&sources.each_ref()),
+        ["crates/node/src/a, crates/node/src/b"]
+    );
 }

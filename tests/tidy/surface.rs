@@ -1,28 +1,20 @@
-//! Keeps the public types able to grow. Programs can name every field of an exhaustive struct or
-//! variant, so its shape can never change. `frozen.txt` lists those shapes; everything else must be
-//! `#[non_exhaustive]`.
+//! Checks the items that `src/lib.rs` exports. The compiler's lints cannot tell them from the items
+//! that one internal crate offers to the next.
+//!
+//! Programs can name every field of an exhaustive struct or variant, so its shape can never change.
+//! `frozen.txt` lists those shapes; everything else must be `#[non_exhaustive]`.
 
 use std::collections::BTreeSet;
 
-use super::{Source, none, sources};
-
-/// Paths that are hidden from the library's documentation.
-const HIDDEN: [&str; 7] = [
-    "src/bin/",
-    "src/dev/bench",
-    "src/dev/fuzzing/",
-    "src/dev/sim/",
-    "src/control/messages/protocol.rs",
-    "src/lb/checks.rs",
-    "src/types/built_in.rs",
-];
+use super::{CRATES, Source, line_of, none, paths_from, sources};
 
 #[test]
 fn frozen_types_keep_their_fields_and_all_others_can_grow() {
-    let public = sources()
-        .iter()
-        .filter(|source| !HIDDEN.iter().any(|path| source.path.starts_with(path)));
-    let found: BTreeSet<_> = public.flat_map(exhaustive_shapes).collect();
+    let public = public_names();
+    let shapes = internal_sources().flat_map(exhaustive_shapes);
+    let found: BTreeSet<_> = shapes
+        .filter(|shape| public.contains(name(shape)))
+        .collect();
     let frozen: BTreeSet<_> = include_str!("frozen.txt")
         .lines()
         .map(String::from)
@@ -34,6 +26,128 @@ fn frozen_types_keep_their_fields_and_all_others_can_grow() {
         .difference(&frozen)
         .map(|shape| format!("needs #[non_exhaustive]: {shape}"));
     none(&changed.chain(new).collect::<Vec<_>>());
+}
+
+#[test]
+fn every_public_item_is_documented_with_its_errors() {
+    let public = public_names();
+    let faults = internal_sources().flat_map(|source| undocumented(source, &public));
+    none(&faults.collect::<Vec<_>>());
+}
+
+/// Users can call a hidden method or field all the same. They cannot name a trait that `phalanx`
+/// does not export, nor the internal type in an `impl` of a trait.
+#[test]
+fn only_traits_and_their_impls_are_hidden() {
+    let mut faults = Vec::new();
+    for source in sources() {
+        for (at, mark) in source.product.match_indices("#[doc(hidden)]") {
+            let item = source.product[at + mark.len()..].trim_start();
+            let head = item.lines().next().unwrap();
+            if !head.starts_with("pub trait ") && !head.contains(" for ") {
+                let line = line_of(&source.product, at);
+                faults.push(format!("{}:{line}: share it in internals.rs", source.path));
+            }
+        }
+    }
+    none(&faults);
+}
+
+fn public_names() -> BTreeSet<String> {
+    let lib = sources().iter().find(|source| source.path == "src/lib.rs");
+    let code = &lib.unwrap().code;
+    let paths = CRATES.iter().flat_map(|start| paths_from(code, start));
+    paths.filter_map(|(_, mut path)| path.pop()).collect()
+}
+
+fn internal_sources() -> impl Iterator<Item = &'static Source> {
+    let in_crates = sources()
+        .iter()
+        .filter(|source| source.path.starts_with("crates/"));
+    in_crates.filter(|source| !source.path.starts_with("crates/sim/"))
+}
+
+/// The public items, fields, variants and methods of a file that lack documentation, or the section
+/// on their errors.
+fn undocumented(source: &Source, public: &BTreeSet<String>) -> Vec<String> {
+    let raw: Vec<_> = source.raw.lines().collect();
+    let code: Vec<_> = source.product.lines().collect();
+    let mut faults = Vec::new();
+    let mut public_block = None;
+
+    for (index, line) in code.iter().enumerate() {
+        if *line == "}" {
+            public_block = None;
+        }
+
+        let is_public = if line.starts_with(char::is_alphabetic) && *line != "where" {
+            public_block = block_name(line)
+                .filter(|name| public.contains(*name))
+                .and(Some(*line));
+            public_block.is_some() && line.starts_with("pub ")
+        } else {
+            public_block.is_some_and(|head| is_public_member(head, line))
+        };
+        if !is_public {
+            continue;
+        }
+
+        let docs = docs_above(&raw[..=index]);
+        let signature = code[index..].concat();
+        let signature = signature.split(['{', ';']).next().unwrap();
+        let can_fail = line.contains("fn ") && signature.contains(") -> Result<");
+        if docs.is_empty() || can_fail && !docs.contains("# Errors") {
+            faults.push(format!(
+                "{}:{}: document it, with its errors",
+                source.path,
+                index + 1
+            ));
+        }
+    }
+    faults
+}
+
+/// The name that a `pub` item defines, or the type of an inherent `impl`.
+fn block_name(line: &str) -> Option<&str> {
+    let is_inherent = line.starts_with("impl") && !line.contains(" for ");
+    if !is_inherent && !line.starts_with("pub ") {
+        return None;
+    }
+
+    let keywords = [
+        "pub", "async", "const", "fn", "struct", "enum", "trait", "type", "impl",
+    ];
+    let rest = match line.strip_prefix("impl<") {
+        Some(generic) => generic.split_once("> ")?.1,
+        None => line,
+    };
+    rest.split(' ')
+        .find(|word| !keywords.contains(word))
+        .map(name)
+}
+
+fn is_public_member(head: &str, line: &str) -> bool {
+    let Some(member) = line.strip_prefix("    ") else {
+        return false;
+    };
+
+    let is_variant = head.starts_with("pub enum") && member.starts_with(char::is_uppercase);
+    let is_required = head.starts_with("pub trait") && member.starts_with("fn ");
+    member.starts_with("pub ") || is_variant || is_required
+}
+
+/// The doc comment of the item that begins in the last of these lines.
+fn docs_above(lines: &[&str]) -> String {
+    let (item, above) = lines.split_last().unwrap();
+    let indent = &item[..item.len() - item.trim_start().len()];
+    let is_comment_or_attribute = |line: &&&str| {
+        let rest = line.strip_prefix(indent);
+        rest.is_some_and(|rest| rest.starts_with(['/', '#', ' ']) || rest == ")]")
+    };
+
+    let head = above.iter().rev().take_while(is_comment_or_attribute);
+    head.filter_map(|line| line.trim_start().strip_prefix("///"))
+        .collect()
 }
 
 /// The public structs, enums and variants with fields that programs can match without a wildcard.
@@ -128,4 +242,36 @@ fn exhaustive_shapes_are_found_and_no_others() {
         shapes,
         ["A(a, b)", "B::Named(a)", "B::Tuple(u8)", "C(One, Two)"]
     );
+}
+
+#[test]
+fn undocumented_items_are_found_only_if_they_are_public() {
+    let public = BTreeSet::from(["A".to_owned()]);
+    for (raw, expected) in [
+        ("pub struct A;", 1),
+        ("pub struct B;\nimpl B {\n    pub fn f() {}\n}", 0),
+        (
+            "/// A.\n#[derive(Clone)]\npub struct A {\n    pub a: u8,\n    b: u8,\n}",
+            1,
+        ),
+        (
+            "/// A.\npub enum A {\n    /// One.\n    One,\n    Two,\n}",
+            1,
+        ),
+        (
+            "impl<T> A<T> {\n    pub fn f() {}\n    pub(crate) fn g() {}\n}",
+            1,
+        ),
+        (
+            "impl A {\n    /// Runs.\n    pub fn f() -> Result<(), E> {}\n}",
+            1,
+        ),
+        (
+            "impl A {\n    /// # Errors\n    pub fn f() -> Result<(), E> {}\n}",
+            0,
+        ),
+    ] {
+        let source = Source::new("crates/node/src/a.rs", raw);
+        assert_eq!(undocumented(&source, &public).len(), expected, "{raw}");
+    }
 }
