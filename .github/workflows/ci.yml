@@ -61,7 +61,7 @@ jobs:
       contents: write
     steps:
       - uses: actions/checkout@v5
-      - run: cargo package --locked
+      - run: cargo package --locked --workspace
       - run: docker build -f contrib/Dockerfile -t "phalanx:$GITHUB_REF_NAME" .
       - name: Export the image and its binary
         shell: bash
