@@ -2,7 +2,7 @@
 """Decodes wire messages, using only the notation in messages.md.
 
     decode.py packet HEX   a packet; a body without one: decode.py hello HEX, decode.py spread-head HEX
-    decode.py --golden     every message in src/wire/golden.txt
+    decode.py --golden     every message in crates/proto/src/wire/golden.txt
     decode.py --vectors    every line of vectors.txt
 """
 
@@ -224,7 +224,7 @@ def show_file(path):
 
 if __name__ == "__main__":
     if sys.argv[1:] == ["--golden"]:
-        show_file(HERE / "../../../src/wire/golden.txt")
+        show_file(HERE / "../../../crates/proto/src/wire/golden.txt")
     elif sys.argv[1:] == ["--vectors"]:
         show_file(HERE / "vectors.txt")
     elif len(sys.argv) == 3:
