@@ -454,7 +454,6 @@ fn check_record(state_type: &StateType, key: &str, value: &Value) -> Result<(), 
 }
 
 #[cfg(test)]
-#[cfg(feature = "testing")]
 mod tests {
     use phalanx_node::testing::TestCluster;
 

@@ -28,7 +28,6 @@ mod registry;
 pub(super) mod rules;
 mod service;
 #[cfg(test)]
-#[cfg(feature = "testing")]
 mod tests;
 
 use std::sync::{Arc, atomic::Ordering::Relaxed};

@@ -210,5 +210,5 @@ fn matches_any(name: &str, entry: &Backend, selectors: &[&String]) -> bool {
         .any(|server| selectors.iter().any(|selector| server.matches(selector)))
 }
 
-#[cfg(all(test, feature = "testing"))]
+#[cfg(test)]
 mod tests;
