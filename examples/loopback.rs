@@ -1,5 +1,5 @@
 //! Runs many nodes in one process, and measures the time to form a cluster and to broadcast one
-//! record at a time. `cargo run --release --example loopback -- 64` exits 0 only if every node saw
+//! record at a time. `cargo run --release -p phalanx --example loopback -- 64` exits 0 only if every node saw
 //! every other and every broadcast.
 
 #![expect(clippy::disallowed_methods, reason = "a benchmark measures real time")]

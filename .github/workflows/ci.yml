@@ -71,6 +71,6 @@ jobs:
           docker save "$image" | gzip >"phalanx-$GITHUB_REF_NAME-image.tar.gz"
           docker cp "$(docker create "$image"):/usr/local/bin/phalanx" .
           tar -czf "phalanx-$GITHUB_REF_NAME-x86_64-linux.tar.gz" phalanx LICENSE-*
-      - run: gh release create "$GITHUB_REF_NAME" --draft --notes "See CHANGELOG.md." target/package/*.crate phalanx-*.tar.gz
+      - run: gh release create "$GITHUB_REF_NAME" --draft --notes "See CHANGELOG.md." target/package/phalanx{,-lb,-node,-proto}-[0-9]*.crate phalanx-*.tar.gz
         env:
           GH_TOKEN: ${{ github.token }}

@@ -3,8 +3,14 @@
 use std::{env, error::Error, fmt::Write as _, fs, path::Path};
 
 const CRATES: &str = "../../crates";
-/// The files whose items exist only on Unix, by the beginning of their path.
-const UNIX_ONLY: [&str; 1] = ["lb/src/control/"];
+/// The files with examples that some builds lack, by the beginning of their path, and their `cfg`.
+const CONDITIONS: [(&str, &str); 5] = [
+    ("lb/src/control/", r#"all(feature = "control", unix)"#),
+    ("lb/src/lb/limits/layer", r#"feature = "tower""#),
+    ("lb/src/lb/pool/service/", r#"feature = "tower""#),
+    ("node/src/cluster/lifecycle", "unix"),
+    ("node/src/cluster/monitoring", r#"feature = "metrics""#),
+];
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed={CRATES}");
@@ -22,8 +28,10 @@ fn main() -> Result<(), Box<dyn Error>> {
 
         let name = file.strip_prefix(CRATES)?.with_extension("");
         let name = name.to_string_lossy().replace('\\', "/");
-        if UNIX_ONLY.iter().any(|start| name.starts_with(start)) {
-            writeln!(modules, "#[cfg(unix)]")?;
+        for (start, condition) in CONDITIONS {
+            if name.starts_with(start) {
+                writeln!(modules, "#[cfg({condition})]")?;
+            }
         }
 
         let module = name.replace("/src/", "/").replace('/', "_");

@@ -21,7 +21,6 @@ const ADDRESSES_MAX: usize = 4;
 
 /// The parameters of one backend's check. Its checker restarts when they change.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[allow(clippy::exhaustive_structs, reason = "the agent fills it in")]
 pub struct BackendCheck {
     /// `HOST:PORT`.
     pub address: String,

@@ -8,7 +8,11 @@ pub mod conntrack;
 mod consecutive_errors;
 pub mod counters;
 pub mod drain;
-#[cfg(all(feature = "control", unix))]
+#[cfg(any(all(feature = "control", unix), feature = "test-hooks"))]
+#[cfg_attr(
+    not(all(feature = "control", unix)),
+    allow(dead_code, reason = "the simulator uses a part")
+)]
 pub(crate) mod drain_author;
 mod failure_rate;
 pub mod fleet;
@@ -25,7 +29,11 @@ pub mod observations;
 pub mod pool;
 mod record_check;
 pub mod registers;
-#[cfg(all(feature = "control", unix))]
+#[cfg(any(all(feature = "control", unix), feature = "test-hooks"))]
+#[cfg_attr(
+    not(all(feature = "control", unix)),
+    allow(dead_code, reason = "the simulator uses a part")
+)]
 pub mod roll_claim;
 pub mod steering;
 pub mod table;

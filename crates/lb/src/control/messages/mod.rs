@@ -1,13 +1,13 @@
 //! The requests and answers of the control socket, and their form in JSON.
 
-#[allow(missing_docs, reason = "docs/control-socket.md describes the answers")]
+/// `docs/control-socket.md` describes the answers.
 pub(super) mod answers;
-#[allow(missing_docs, reason = "docs/backends.md describes the declarations")]
+/// `docs/backends.md` describes the declarations.
 pub(super) mod declarations;
-#[allow(missing_docs, reason = "docs/control-socket.md describes the events")]
+/// `docs/control-socket.md` describes the events.
 pub(super) mod events;
 pub mod json;
-#[allow(missing_docs, reason = "docs/control-socket.md describes the answers")]
+/// `docs/control-socket.md` describes the answers.
 pub(super) mod node_answers;
 pub mod protocol;
 pub(super) mod record_lines;

@@ -25,7 +25,6 @@ mod renewal;
 mod restarts;
 mod revocation_lists;
 mod roles;
-#[cfg(unix)]
 mod rolls;
 mod signatures;
 mod slow_links;

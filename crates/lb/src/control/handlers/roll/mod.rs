@@ -12,7 +12,7 @@ mod close_timer;
 mod endpoints;
 mod fleet_servers;
 mod floor_check;
-#[allow(missing_docs, reason = "docs/control-socket.md describes the requests")]
+/// `docs/control-socket.md` describes the requests.
 pub(in crate::control) mod messages;
 mod plan;
 
