@@ -36,7 +36,6 @@ pub const OPTIONS: Options = Options {
 /// A roll's claim on its pools, with its progress.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct RollClaim {
     /// The key of the record.
     pub id: String,
@@ -72,12 +71,12 @@ pub enum ClaimAttempt {
 }
 
 impl RollClaim {
-    pub(crate) fn state_type() -> StateType {
+    pub fn state_type() -> StateType {
         BuiltIn::RollClaim.state_type()
     }
 
     /// The claims among these records whose node has neither left nor restarted.
-    pub(crate) fn active_claims(
+    pub fn active_claims(
         records: Vec<SyncableState>,
         nodes: &BTreeMap<NodeId, NodeInfo>,
     ) -> Vec<Self> {
@@ -110,7 +109,7 @@ impl RollClaim {
 
     /// Decides an attempt. `holders` lists the nodes that have this claim, and `claims` must have
     /// been read after that was known.
-    pub(crate) fn evaluate_attempt(&self, holders: &Holders, claims: &[Self]) -> ClaimAttempt {
+    pub fn evaluate_attempt(&self, holders: &Holders, claims: &[Self]) -> ClaimAttempt {
         // A running rival has won only if its node is alive. Otherwise its claim may be about to
         // expire.
         let mut running_rivals = self.rivals(claims).filter(|rival| rival.is_running);
@@ -149,7 +148,7 @@ impl RollClaim {
 
     /// The rival that stops this running roll. Both can have started only while a network partition
     /// separated their nodes.
-    pub(crate) fn running_rival<'a>(&'a self, claims: &'a [Self]) -> Option<&'a Self> {
+    pub fn running_rival<'a>(&'a self, claims: &'a [Self]) -> Option<&'a Self> {
         self.rivals(claims).find(|rival| rival.is_running)
     }
 

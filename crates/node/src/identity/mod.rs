@@ -71,8 +71,8 @@ pub(crate) use self::{
     x509::format_time,
 };
 #[cfg(feature = "authority")]
+pub use self::authority::request::verified_key as requested_key;
 pub use self::{
-    authority::request::verified_key as requested_key,
     pem::{encode as encode_pem, encode_key as encode_pem_key},
     x509::unix_time,
 };

@@ -10,9 +10,8 @@ use phalanx_node::{
     internals::{ClusterInternals, IdentityInternals},
     util::{clock, utc::utc},
 };
-use phalanx_proto::internals::ValueInternals;
 #[cfg(feature = "authority")]
-use phalanx_proto::{NodeId, types::built_in::BuiltIn, util::display};
+use phalanx_proto::{NodeId, internals::ValueInternals, types::built_in::BuiltIn, util::display};
 
 use crate::control::messages::answers::SummaryLevel as Level;
 

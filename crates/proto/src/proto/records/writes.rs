@@ -237,7 +237,7 @@ impl Protocol {
         self.store.latest_and_oldest_unsent()
     }
 
-    #[cfg(any(test, feature = "metrics"))]
+    #[cfg(any(test, feature = "test-hooks", feature = "metrics"))]
     pub fn unsent_bytes(&self) -> usize {
         self.store.unsent_bytes()
     }

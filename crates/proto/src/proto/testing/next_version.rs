@@ -12,18 +12,32 @@ fn is_next(version: Option<&u8>) -> bool {
 /// Appends the marker part to a packet of the next version.
 pub(crate) fn write(packet: &mut Packet) {
     if is_next(packet.as_ref().first()) {
-        packet.push_raw(kind::NEXT, &[]);
+        push_marker(packet);
     }
 }
 
 /// Asserts that a packet of the next version ends with the marker part, and removes it.
-pub(crate) fn read(packet: &Bytes, mut parts: Vec<(u8, Bytes)>) -> Vec<(u8, Bytes)> {
+pub(crate) fn read(packet: &Bytes, parts: Vec<(u8, Bytes)>) -> Vec<(u8, Bytes)> {
     if is_next(packet.first()) {
-        assert_eq!(
-            parts.pop(),
-            Some((kind::NEXT, Bytes::new())),
-            "a packet of the next version ends with the marker part"
-        );
+        return without_marker(parts);
     }
+    parts
+}
+
+// The benchmarks are built with these hooks, so their work stays out of the callers.
+#[cold]
+#[inline(never)]
+fn push_marker(packet: &mut Packet) {
+    packet.push_raw(kind::NEXT, &[]);
+}
+
+#[cold]
+#[inline(never)]
+fn without_marker(mut parts: Vec<(u8, Bytes)>) -> Vec<(u8, Bytes)> {
+    assert_eq!(
+        parts.pop(),
+        Some((kind::NEXT, Bytes::new())),
+        "a packet of the next version ends with the marker part"
+    );
     parts
 }
