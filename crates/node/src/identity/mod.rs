@@ -45,6 +45,8 @@ use phalanx_proto::NodeId;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 #[cfg(feature = "authority")]
+pub use self::authority::request::verified_key as requested_key;
+#[cfg(feature = "authority")]
 pub use self::authority::{
     Authority, Certificate, Inspected, InspectedCertificate, InspectedKey, InspectedList,
     InspectedRequest, Issued, RequestPaths, Rotation, Shown, SigningRequest, Standing, Validity,
@@ -70,17 +72,15 @@ pub(crate) use self::{
     validity::{CertificateExpiry, ExpiryPhase},
     x509::format_time,
 };
-#[cfg(feature = "authority")]
-pub use self::authority::request::verified_key as requested_key;
-pub use self::{
-    pem::{encode as encode_pem, encode_key as encode_pem_key},
-    x509::unix_time,
-};
 pub use self::{
     key::{SignatureScheme, SigningKey},
     save::Paths,
     spiffe::SpiffeName,
     trust::{Policy, Role, Trust},
+};
+pub use self::{
+    pem::{encode as encode_pem, encode_key as encode_pem_key},
+    x509::unix_time,
 };
 
 /// The maximum number of certificates in a chain without its root: webpki follows at most six

@@ -11,6 +11,8 @@ use phalanx_node::util::clock;
 use phalanx_proto::{Error, internals::ValueInternals, types::state::Value};
 use serde::{Deserialize, Serialize};
 
+use super::later_fields::LaterFields;
+
 /// A flow's transport protocol, by its number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[expect(
@@ -276,8 +278,8 @@ pub struct Flow {
     /// The number of bytes in those packets.
     pub bytes: u64,
     /// Fields of a later version of this library, passed on unchanged.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(crate) extra: Vec<u8>,
+    #[serde(default, skip_serializing_if = "LaterFields::is_empty")]
+    pub(crate) extra: LaterFields,
 }
 
 impl Flow {
@@ -291,7 +293,7 @@ impl Flow {
             last_seen: now,
             packets: 0,
             bytes: 0,
-            extra: Vec::new(),
+            extra: LaterFields::default(),
         }
     }
 
@@ -368,7 +370,7 @@ impl Claim {
         if let Some(nat) = flow.nat {
             put_address(&mut bytes, nat);
         }
-        bytes.extend(&flow.extra);
+        bytes.extend_from_slice(&flow.extra);
 
         Value::encode(&serde_bytes::ByteBuf::from(bytes))
     }
@@ -420,7 +422,7 @@ impl Claim {
             last_seen,
             packets,
             bytes: byte_count,
-            extra: bytes.to_vec(),
+            extra: bytes.to_vec().into(),
         };
         Some(Self {
             generation,
@@ -528,7 +530,7 @@ mod tests {
         ) {
             let last_seen = from_unix_seconds(created + age).unwrap();
             let created = from_unix_seconds(created).unwrap();
-            let flow = Flow { nat, created, last_seen, packets, bytes, extra };
+            let flow = Flow { nat, created, last_seen, packets, bytes, extra: extra.into() };
             let claim = Claim { generation, closed, flow };
             prop_assert_eq!(round_trip(&claim), claim);
 

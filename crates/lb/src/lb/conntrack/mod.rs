@@ -6,6 +6,7 @@
 
 mod compact_time;
 mod flow;
+mod later_fields;
 mod leases;
 mod ownership;
 mod shards;

@@ -303,7 +303,7 @@ fn unknown_fields_of_a_flow_survive_a_takeover() {
     let extra_by_flow = [(1, vec![7, 8, 9]), (2, vec![4, 5])];
     for (number, extra) in &extra_by_flow {
         let mut claim = open_claim(0);
-        claim.flow.extra.clone_from(extra);
+        claim.flow.extra = extra.clone().into();
         table.receive(&put_claim(*number, &claim, 1, 1));
     }
 
@@ -314,7 +314,7 @@ fn unknown_fields_of_a_flow_survive_a_takeover() {
     for (number, extra) in &extra_by_flow {
         let claim = &claims[&flow_key(*number).to_key()];
         assert_eq!(claim.generation, 1);
-        assert_eq!(claim.flow.extra, *extra);
+        assert_eq!(claim.flow.extra.to_vec(), *extra);
     }
 
     // The application then replaces the data of both flows.
@@ -331,6 +331,6 @@ fn unknown_fields_of_a_flow_survive_a_takeover() {
     for (number, extra) in &extra_by_flow {
         let claim = &claims[&flow_key(*number).to_key()];
         assert_eq!(claim.flow.packets, 99);
-        assert_eq!(claim.flow.extra, *extra);
+        assert_eq!(claim.flow.extra.to_vec(), *extra);
     }
 }
