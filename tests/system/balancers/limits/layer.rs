@@ -10,7 +10,7 @@ use phalanx::{
     lb::limits::{LimitLayer, Limits, Rate},
 };
 use tokio::net::TcpListener;
-use tower_layer::Layer as _;
+use tower::Layer as _;
 
 use crate::support::balancers::request::Request;
 
