@@ -39,18 +39,29 @@ fn every_public_item_is_documented_with_its_errors() {
 /// does not export, nor the internal type in an `impl` of a trait.
 #[test]
 fn only_traits_and_their_impls_are_hidden() {
+    let sample = "#[doc(hidden)]\npub trait A {}\n#[doc(hidden)]\npub fn b() {}";
+    assert_eq!(lines_of_hidden_items(sample), [3]);
+
     let mut faults = Vec::new();
     for source in sources() {
-        for (at, mark) in source.product.match_indices("#[doc(hidden)]") {
-            let item = source.product[at + mark.len()..].trim_start();
-            let head = item.lines().next().unwrap();
-            if !head.starts_with("pub trait ") && !head.contains(" for ") {
-                let line = line_of(&source.product, at);
-                faults.push(format!("{}:{line}: share it in internals.rs", source.path));
-            }
+        for line in lines_of_hidden_items(&source.product) {
+            faults.push(format!("{}:{line}: share it in internals.rs", source.path));
         }
     }
     none(&faults);
+}
+
+/// The lines that hide anything but a trait or its `impl`.
+fn lines_of_hidden_items(code: &str) -> Vec<usize> {
+    let mut lines = Vec::new();
+    for (at, mark) in code.match_indices("#[doc(hidden)]") {
+        let item = code[at + mark.len()..].trim_start();
+        let head = item.lines().next().unwrap();
+        if !head.starts_with("pub trait ") && !head.contains(" for ") {
+            lines.push(line_of(code, at));
+        }
+    }
+    lines
 }
 
 fn public_names() -> BTreeSet<String> {
