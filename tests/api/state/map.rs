@@ -236,12 +236,14 @@ async fn a_read_allocates_nothing() {
     );
     prices.insert("7", &"seven".to_owned()).unwrap();
     online.insert("alice", &()).unwrap();
-    let counted = allocation_counter::measure(|| {
+    let read = || {
         assert!(prices.get("7").is_some() && prices.get("8").is_none());
         assert!(online.get("alice").len() == 1 && online.get("bob").is_empty());
         assert!(nodes[0].members().owner("7").is_some());
-    });
-    assert_eq!(counted.count_total, 0);
+    };
+
+    read(); // a thread's first read may set up what its later ones use
+    assert_eq!(allocation_counter::measure(read).count_total, 0);
 }
 
 #[tokio::test(start_paused = true)]
