@@ -84,7 +84,7 @@ pub mod metrics {
 pub mod testing {
     #![doc = include_str!("modules/testing.md")]
 
-    pub use phalanx_node::testing::TestCluster;
+    pub use phalanx_node::testing::{TestCluster, for_each_seed};
 }
 
 #[cfg(all(feature = "control", unix))]

@@ -40,6 +40,8 @@ mod strangers;
 mod support;
 #[cfg(feature = "testing")]
 mod tables;
+#[cfg(feature = "testing")]
+mod test_cluster;
 mod tracing;
 mod update;
 mod waiting;

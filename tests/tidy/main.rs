@@ -98,13 +98,7 @@ const MAY_USE: [(&str, &[&str]); 20] = [
     ),
     (
         "testing",
-        &[
-            "cluster",
-            "config",
-            "driver::test_clocks",
-            "identity",
-            "net",
-        ],
+        &["cluster", "config", "driver", "identity", "net"],
     ),
     ("sim", &["proto", "wire", "lb"]), // its tests drive tables
     (

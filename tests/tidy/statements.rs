@@ -47,12 +47,15 @@ fn the_product_assigns_to_no_tuple_and_has_one_way_for_each_job() {
     );
 }
 
-/// The test bed of links replays whole nodes, and tokio's choice among ready branches has no seed.
+/// A `TestCluster` replays whole nodes, and tokio's choice among ready branches has no seed.
 #[test]
-fn the_driver_and_the_transport_leave_no_choice_to_select() {
+fn nodes_and_their_tables_leave_no_choice_to_select() {
     let mut found = Vec::new();
     for source in sources() {
-        if !matches!(source.part(), Some("driver" | "net")) {
+        if !matches!(
+            source.part(),
+            Some("cluster" | "driver" | "jobs" | "lb" | "map" | "net")
+        ) {
             continue;
         }
         for (offset, opening) in source.product.match_indices("select! {") {

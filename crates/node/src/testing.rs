@@ -5,26 +5,32 @@ use std::{
     net::{Ipv4Addr, SocketAddr},
     ops::Deref,
     sync::{Arc, Mutex},
-    time::Duration,
+    time::{Duration, SystemTime},
 };
 
 use phalanx_proto::{Error, NodeId, internals::LiveMemberInternals};
 use tokio::{
-    runtime::{Handle, RuntimeFlavor},
+    runtime::{Builder, Handle, RuntimeFlavor},
+    task::{AbortHandle, JoinHandle},
     time::{Instant, sleep},
 };
 
 use crate::{
     Cluster, Config,
-    driver::test_clocks::TestClocks,
     identity::Authority,
     net::memory::{self, Bottleneck, LinkConditions, Network},
-    util::sync::lock,
+    util::{
+        clock,
+        process::Process,
+        simulation::{
+            Simulation,
+            seed::{self, SeedScope},
+        },
+        sync::lock,
+    },
 };
 
 const PORT: u16 = 7946;
-/// The seed of the random numbers that decide the network's faults.
-const NETWORK_RNG_SEED: u64 = 7;
 /// The maximum number of other nodes that a node has as its seeds.
 const SEED_COUNT: usize = 2;
 /// The partition of a node that is listed in no other.
@@ -41,28 +47,43 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(15);
 ///
 /// Needs the feature `testing`.
 ///
-/// The cluster needs a current-thread runtime, which is the default of `#[tokio::test]`. It is fast
-/// only with paused time. Network faults come from a fixed seed, but the nodes, QUIC and TLS draw
-/// their own random numbers, so two runs can differ in their timing.
+/// The cluster needs a current-thread runtime, which is the default of `#[tokio::test]`, and paused
+/// time. Until it is dropped, every node that starts on its thread is on its network, and has no
+/// real socket.
 ///
-/// Until it is dropped, every node that starts on its thread is on its network, and has no real
-/// socket.
+/// # Seeds
+/// A seed decides the network's faults, the nodes' random numbers, and the order of their tasks. A
+/// test that runs again with the same seed has the same history. The seed is 0, unless
+/// [`for_each_seed`] or the variable `PHALANX_TEST_SEED` gives another. The cluster prints it, so
+/// the output of a failed test shows it.
 ///
-/// Attach [tables](../lb/index.html) inside the test, so that they follow simulated time.
-/// Subscribers run on their own threads, so wait for them with [`until`](Self::until).
+/// The seed does not decide:
+/// - What the test draws itself. Derive that from [`seed`](Self::seed), and write `biased;` in a
+///   `tokio::select!`. The order of a `HashMap` is random too.
+/// - Real sockets, the test's own threads, and the thread of a
+///   [`SigningKey`](crate::identity::SigningKey).
+/// - Keys and the date, and so the values of versions and timestamps.
 ///
-/// The wall clock is the machine's and barely advances during a test. All nodes therefore look
-/// freshly started, and compare their state more often than they later would. They share one
-/// version clock, so the later write always wins. Probes follow paused time, so a crash is detected
-/// as quickly as in a real cluster.
+/// # Threads
+/// Subscribers and providers have their own threads, which take turns with the runtime. They run
+/// only while the test awaits something, such as [`until`](Self::until), and their calls take no
+/// simulated time. If a call blocks for three real seconds, the cluster goes on without it, and
+/// the run may not replay.
+///
+/// # Clocks
+/// The nodes' [wall clocks](Self::wall_clock) start at the machine's time, and follow paused time.
+/// The nodes share one version clock, so the later write always wins, also within a millisecond.
 pub struct TestCluster {
     network: Arc<Network>,
     authority: Authority,
-    /// Nodes that are created later find the shared clocks while these exist.
-    _clocks: Arc<TestClocks>,
+    seed: u64,
     nodes: Vec<Cluster>,
+    /// The tasks from `spawn`, by node index.
+    tasks: Mutex<BTreeMap<usize, Vec<AbortHandle>>>,
     /// The partition of each node, running or not; `DEFAULT_PARTITION` if it has no entry.
     partitions: Mutex<BTreeMap<usize, u8>>,
+    /// The last field, so that the nodes are dropped within the simulation.
+    simulation: Simulation,
 }
 
 impl TestCluster {
@@ -73,7 +94,7 @@ impl TestCluster {
     /// Fails like [`Cluster::start`].
     ///
     /// # Panics
-    /// Panics on a runtime with several threads.
+    /// Panics on a runtime with several threads, and if `PHALANX_TEST_SEED` is no number.
     pub async fn start(node_count: usize) -> Result<Self, Error> {
         Self::start_with(node_count, |_, config| config).await
     }
@@ -85,7 +106,7 @@ impl TestCluster {
     /// Fails like [`Cluster::new`] and [`Cluster::start`].
     ///
     /// # Panics
-    /// Panics on a runtime with several threads.
+    /// Panics on a runtime with several threads, and if `PHALANX_TEST_SEED` is no number.
     pub async fn start_with(
         node_count: usize,
         configure: impl Fn(usize, Config) -> Config,
@@ -97,16 +118,22 @@ impl TestCluster {
             "a test cluster needs a tokio runtime with one thread, as #[tokio::test] makes it"
         );
 
+        let seed = seed::announce();
+        let simulation = Simulation::start(seed);
+        simulation.test_process().begin_sharing_versions();
+
         let authority = Authority::generate("test")?;
-        let network = Network::new(NETWORK_RNG_SEED, LinkConditions::default());
+        let network = Network::new(clock::entropy(), LinkConditions::default());
         memory::enter(&network);
 
         let mut cluster = Self {
             network,
             authority,
-            _clocks: TestClocks::enter(),
+            seed,
             nodes: Vec::new(),
+            tasks: Mutex::default(),
             partitions: Mutex::default(),
+            simulation,
         };
 
         for index in 0..node_count {
@@ -136,11 +163,43 @@ impl TestCluster {
         let index = self.nodes.len();
         self.plug_in(index);
 
-        let config = default_config(index, &self.authority)?;
-        let node = Cluster::new(configure(config))?;
+        let config = configure(default_config(index, &self.authority)?);
+        let node = self.create_in_own_process(config)?;
         node.start().await?;
         self.nodes.push(node);
         Ok(index)
+    }
+
+    fn create_in_own_process(&self, config: Config) -> Result<Cluster, Error> {
+        let process = self.simulation.test_process().sibling();
+        process.begin_sharing_versions();
+
+        let _process = process.enter();
+        Cluster::new(config)
+    }
+
+    /// Returns the seed, from which the test can derive its own random numbers.
+    #[must_use]
+    pub fn seed(&self) -> u64 {
+        self.seed
+    }
+
+    /// Spawns a task of the program on a node. A [`pause`](Self::pause) of the node holds it, and a
+    /// [`crash`](Self::crash) aborts it.
+    ///
+    /// # Panics
+    /// Panics if there is no node with this index.
+    pub fn spawn<F>(&self, index: usize, task: F) -> JoinHandle<F::Output>
+    where
+        F: Future<Output: Send> + Send + 'static,
+    {
+        let handle = tokio::spawn(self.process(index).run(task));
+
+        let mut tasks = lock(&self.tasks);
+        let node_tasks = tasks.entry(index).or_default();
+        node_tasks.retain(|task| !task.is_finished());
+        node_tasks.push(handle.abort_handle());
+        handle
     }
 
     /// Partitions the network by node index. Nodes that are not listed form one more partition.
@@ -156,8 +215,15 @@ impl TestCluster {
         self.set_partitions(partition_by_node);
     }
 
-    /// Removes all partitions.
+    /// Drops the packets from one node to another, until [`heal`](Self::heal). Packets in the
+    /// other direction still pass.
+    pub fn cut(&self, from: usize, to: usize) {
+        self.network.cut(address(from), address(to));
+    }
+
+    /// Removes all partitions and cuts.
     pub fn heal(&self) {
+        self.network.remove_cuts();
         self.set_partitions(BTreeMap::new());
     }
 
@@ -218,10 +284,60 @@ impl TestCluster {
         self.network.set_loss(loss_fraction);
     }
 
+    /// Freezes a node like a stopped process, until [`resume`](Self::resume). Its clocks run on,
+    /// and its packets wait for it.
+    ///
+    /// The pause holds the node's tables, providers, subscribers, handlers and jobs, and the tasks
+    /// from [`spawn`](Self::spawn). It does not hold the test, whose writes on the node are sent
+    /// after the pause. A `stop` or a request waits for the end of the pause.
+    ///
+    /// # Panics
+    /// Panics if there is no node with this index.
+    pub fn pause(&self, index: usize) {
+        self.process(index).pause();
+    }
+
+    /// Ends the pause of a node, if it has one.
+    ///
+    /// # Panics
+    /// Panics if there is no node with this index.
+    pub fn resume(&self, index: usize) {
+        self.process(index).resume();
+    }
+
+    /// Reads a node's wall clock.
+    ///
+    /// # Panics
+    /// Panics if there is no node with this index.
+    #[must_use]
+    pub fn wall_clock(&self, index: usize) -> SystemTime {
+        let _process = self.process(index).enter();
+        clock::wall_now()
+    }
+
+    /// Sets a node's wall clock, which runs on from there, also through a restart. The node no
+    /// longer shares the version clock, so its writes win or lose as on a real host.
+    ///
+    /// # Panics
+    /// Panics if there is no node with this index.
+    pub fn set_wall_clock(&self, index: usize, time: SystemTime) {
+        self.process(index).set_wall_clock(time);
+    }
+
+    fn process(&self, index: usize) -> &Process {
+        self.nodes[index].driver().process()
+    }
+
     /// Stops a node as if its host had lost power, without notice to its peers.
     pub fn crash(&mut self, index: usize) {
         self.network.unplug(address(index));
         self.nodes[index].driver().crash();
+
+        let tasks = lock(&self.tasks).remove(&index);
+        for task in tasks.into_iter().flatten() {
+            task.abort();
+        }
+        self.resume(index);
     }
 
     /// Starts a crashed or stopped node, in the partition currently assigned to it. Like a new
@@ -269,7 +385,7 @@ impl TestCluster {
         label: &str,
         mut condition: impl FnMut(&[Cluster]) -> bool,
     ) -> Duration {
-        let started_at: Instant = crate::util::clock::monotonic();
+        let started_at: Instant = clock::monotonic();
         while !condition(&self.nodes) {
             assert!(
                 started_at.elapsed() < CONDITION_TIMEOUT,
@@ -283,6 +399,11 @@ impl TestCluster {
 
 impl Drop for TestCluster {
     fn drop(&mut self) {
+        // A paused node's threads could not end.
+        for index in 0..self.nodes.len() {
+            self.resume(index);
+        }
+
         memory::leave(&self.network);
     }
 }
@@ -293,6 +414,61 @@ impl Deref for TestCluster {
     fn deref(&self) -> &[Cluster] {
         &self.nodes
     }
+}
+
+/// Runs a test once for each seed, which its [`TestCluster`]s get. If `PHALANX_TEST_SEED` is set,
+/// it runs only with that seed.
+///
+/// Call it from a plain `#[test]`. Each run has a new runtime with paused time, so that it does
+/// not depend on the runs before it.
+///
+/// # Errors
+/// Returns the first error of `test`, and tries no further seed.
+///
+/// # Panics
+/// Panics inside a tokio runtime, and if `PHALANX_TEST_SEED` is no number.
+///
+/// # Examples
+/// ```
+/// use phalanx::testing::{TestCluster, for_each_seed};
+///
+/// for_each_seed(0..3, async || {
+///     let cluster = TestCluster::start(3).await?;
+///     cluster.pause(2);
+///     cluster.until("it is declared dead", |nodes| nodes[0].cluster_size() == 2).await;
+///     cluster.resume(2);
+///     cluster.until("it is back", |nodes| nodes[0].cluster_size() == 3).await;
+///     Ok::<(), phalanx::Error>(())
+/// })?;
+/// # Ok::<(), phalanx::Error>(())
+/// ```
+pub fn for_each_seed<E>(
+    seeds: impl IntoIterator<Item = u64>,
+    mut test: impl AsyncFnMut() -> Result<(), E>,
+) -> Result<(), E> {
+    assert!(
+        Handle::try_current().is_err(),
+        "for_each_seed makes its own runtimes; call it from a #[test], not a #[tokio::test]"
+    );
+
+    if let Some(seed) = seed::from_variable() {
+        return run_with_seed(seed, &mut test);
+    }
+    for seed in seeds {
+        run_with_seed(seed, &mut test)?;
+    }
+    Ok(())
+}
+
+fn run_with_seed<T>(seed: u64, test: impl AsyncFnOnce() -> T) -> T {
+    let _seed = SeedScope::enter(seed);
+    let runtime = Builder::new_current_thread()
+        .enable_all()
+        .start_paused(true)
+        .build()
+        .expect("the system has the files for a runtime");
+
+    runtime.block_on(test())
 }
 
 /// The configuration of the node with this index. The first two nodes are the seeds.
@@ -336,158 +512,4 @@ fn address(index: usize) -> SocketAddr {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn has_route(node: &Cluster, key: &str) -> bool {
-        node.get(&"routes".into(), key).is_some()
-    }
-
-    async fn until_has_route(cluster: &TestCluster, index: usize, key: &str) -> Duration {
-        let label = format!("node {index} has the route {key}");
-        cluster
-            .until(&label, |nodes| has_route(&nodes[index], key))
-            .await
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn all_nodes_are_synced_at_the_start() {
-        for size in [1, 3] {
-            for node in TestCluster::start(size).await.unwrap().iter() {
-                assert!(node.is_synced());
-            }
-        }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_node_that_starts_after_a_test_cluster_has_a_real_socket() {
-        let cluster = TestCluster::start(1).await.unwrap();
-        let config = Config {
-            bind_address: Ipv4Addr::LOCALHOST.into(),
-            bind_port: 0,
-            ..cluster[0].config()
-        };
-        drop(cluster);
-
-        let node = Cluster::new(config).unwrap();
-        let address = node.start().await.unwrap().unwrap().address;
-
-        assert_ne!(address.port(), 0);
-        assert!(std::net::UdpSocket::bind(address).is_err());
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_limited_rate_delays_a_value_only_between_zones() {
-        let cluster = TestCluster::start(3).await.unwrap();
-        let bits_per_second = 800_000;
-        cluster.limit_rate(&[&[2]], bits_per_second);
-
-        // At that rate, the value takes two seconds.
-        let value = "x".repeat(200_000);
-        cluster[0].broadcast("routes", "large", &value).unwrap();
-        let same_zone = until_has_route(&cluster, 1, "large").await;
-        let other_zone = same_zone + until_has_route(&cluster, 2, "large").await;
-
-        assert!(same_zone.as_millis() < 200, "{same_zone:?}");
-        assert!((2..10).contains(&other_zone.as_secs()), "{other_zone:?}");
-    }
-
-    /// Among three nodes, a fixed probe target can leave a survivor that gets no answer at all.
-    /// That survivor's local health score (Lifeguard) would worsen.
-    #[tokio::test(start_paused = true)]
-    async fn a_crash_is_detected_as_quickly_as_in_a_real_cluster() {
-        let run_count = 24;
-        for victim in (0..3).cycle().take(run_count) {
-            let mut cluster = TestCluster::start(3).await.unwrap();
-            let id = cluster[victim].node_id();
-            cluster.crash(victim);
-
-            let is_detected = |nodes: &[Cluster]| count_declaring_dead(nodes, &id) == 2;
-            let elapsed = cluster.until("both survivors detect it", is_detected).await;
-
-            // A period until a probe fails, three for the suspicion, and the timeouts of both.
-            assert!(elapsed < Duration::from_secs(6), "{elapsed:?}");
-        }
-    }
-
-    fn count_declaring_dead(nodes: &[Cluster], id: &NodeId) -> usize {
-        nodes.iter().filter(|node| node.is_dead(id)).count()
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_lone_node_whose_seed_is_missing_starts_unsynced() {
-        let with_missing_seed = |_, config| Config {
-            seeds: vec![address(9).to_string()],
-            ..config
-        };
-        let cluster = TestCluster::start_with(1, with_missing_seed).await.unwrap();
-
-        assert!(!cluster[0].is_synced());
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_node_restarts_in_its_partition() {
-        let mut cluster = TestCluster::start(3).await.unwrap();
-        cluster.partition(&[&[0, 1], &[2]]);
-
-        cluster.crash(1);
-        cluster.restart(1).await.unwrap();
-
-        cluster[0].broadcast("routes", "web", "backend-3").unwrap();
-        until_has_route(&cluster, 1, "web").await;
-        assert!(!has_route(&cluster[2], "web"));
-
-        cluster.crash(1);
-        cluster.heal();
-        cluster.restart(1).await.unwrap();
-
-        cluster.until("membership converges", is_converged).await;
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_handler_may_send_requests_and_one_that_never_answers_times_out() {
-        let cluster = TestCluster::start(3).await.unwrap();
-        let proxy_id = cluster[1].node_id();
-        let origin_id = cluster[2].node_id();
-        let timeout = Duration::from_secs(5);
-
-        // The proxy's handler forwards each request to the origin.
-        cluster[2]
-            .on_message("weight", |_, _| async { Ok("7") })
-            .unwrap();
-        let proxy = cluster[1].clone();
-        cluster[1]
-            .on_message("weight", move |_, _| {
-                let proxy = proxy.clone();
-                let origin_id = origin_id.clone();
-                async move { Ok(proxy.request(&origin_id, "weight", "", timeout).await?) }
-            })
-            .unwrap();
-
-        let answer = cluster[0].request(&proxy_id, "weight", "", timeout).await;
-        assert_eq!(answer.unwrap(), "7");
-
-        cluster[1]
-            .on_message("never", |_, _| std::future::pending::<Result<&str, _>>())
-            .unwrap();
-
-        let answer = cluster[0].request(&proxy_id, "never", "", timeout).await;
-        let error = answer.unwrap_err();
-        assert!(error.to_string().contains("5s"), "{error}");
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn the_first_node_rejoins_the_others_instead_of_bootstrapping_a_cluster() {
-        let mut cluster = TestCluster::start(3).await.unwrap();
-        cluster.crash(0);
-        cluster[1].broadcast("routes", "web", "backend-3").unwrap();
-        let is_dead = |nodes: &[Cluster]| nodes[1].is_dead(&nodes[0].node_id());
-        cluster.until("node 0 is declared dead", is_dead).await;
-
-        cluster.restart(0).await.unwrap();
-        let synced = cluster[0].wait_synced(CONDITION_TIMEOUT).await.unwrap();
-
-        assert!(synced.peers > 0);
-        assert!(has_route(&cluster[0], "web"));
-    }
-}
+mod tests;

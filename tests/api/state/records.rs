@@ -84,11 +84,11 @@ async fn a_plain_name_that_misses_a_per_node_type_fails_or_is_logged() {
 }
 
 mod slow {
-    use std::time::Instant;
+    use tokio::time::Instant;
 
     use super::*;
 
-    /// Waits until the frequent push-pulls of new nodes end, which goes by the wall clock.
+    /// Waits until the frequent push-pulls of new nodes end.
     async fn until_push_pulls_end(nodes: &TestCluster) {
         let deadline = Instant::now() + secs(60);
         let begun = || {

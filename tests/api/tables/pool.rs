@@ -24,9 +24,10 @@ use tokio::time::sleep;
 
 use super::{entry, fleets, list, order, secs};
 
-/// A fleet whose cluster is switched off. Picks on this thread repeat from run to run.
+/// A fleet whose cluster is switched off. Picks on this thread follow the test's seed.
 pub(super) fn alone(rules: FleetRules, zone: Option<&str>) -> (Cluster, Fleet) {
-    fastrand::seed(7);
+    let seed = std::env::var("PHALANX_TEST_SEED").map_or(7, |seed| seed.parse().unwrap());
+    fastrand::seed(seed);
     let mut config = Config::default();
     config.zone = zone.map(Into::into);
     let cluster = Cluster::new(config).unwrap();

@@ -21,7 +21,7 @@ async fn with_flow() -> Result<(TestCluster, Vec<Conntrack>), Error> {
     let cluster = TestCluster::start(3).await?;
     let flows = attached(&cluster, Conntrack::attach);
 
-    // A flow's times are those of the wall clock, which paused time does not move.
+    // The flow has been quiet for a while.
     let mut flow = Flow::new(WEB);
     flow.created -= secs(10);
     flow.last_seen = flow.created;

@@ -5,7 +5,10 @@ use std::time::Duration;
 use phalanx_proto::proto::{self, Now, Time};
 use tokio::time::Instant;
 
-use crate::util::clock::{monotonic, time_asleep, wall_now};
+use crate::util::{
+    clock::{monotonic, time_asleep, wall_now},
+    process::Process,
+};
 
 /// The clock of one run. The core's `Time` is zero at its creation.
 ///
@@ -52,14 +55,9 @@ impl CoreClock {
     }
 }
 
-/// The test runtime with paused time, if this thread's clusters use the in-memory network.
+/// The test runtime with paused time, if the caller runs in a simulation.
 pub fn paused_runtime() -> Option<tokio::runtime::Handle> {
-    #[cfg(any(test, feature = "testing"))]
-    if crate::net::memory::current().is_some() {
-        return tokio::runtime::Handle::try_current().ok();
-    }
-
-    None
+    Process::current().paused_runtime().cloned()
 }
 
 #[cfg(test)]

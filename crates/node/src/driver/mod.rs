@@ -32,8 +32,6 @@ mod results;
 mod running;
 mod table_access;
 mod table_types;
-#[cfg(feature = "testing")]
-pub(crate) mod test_clocks;
 #[cfg(test)]
 mod tests;
 mod transport_host;
@@ -105,7 +103,7 @@ use self::{
 use crate::{
     Config, Membership,
     identity::{Identity, Policy},
-    util::{clock, sync::lock},
+    util::{clock, process::Process, sync::lock},
 };
 
 /// How long `start` waits for a seed to answer.
@@ -144,8 +142,7 @@ pub struct Driver {
     lifecycle: Lifecycle,
     /// The version clock, which also ticks while the node is stopped.
     version_clock: Lamport,
-    #[cfg(feature = "testing")]
-    test_clocks: Option<Arc<test_clocks::TestClocks>>,
+    process: Process,
     created_at: SystemTime,
     #[cfg(feature = "authority")]
     enrolment: identity::enrolment::EnrolmentState,
@@ -192,15 +189,6 @@ impl Driver {
         let lifecycle = Lifecycle::default();
         lifecycle.set_enabled(&checked.node_id, config.enabled);
 
-        let version_clock = Lamport::default();
-        #[cfg(feature = "testing")]
-        let test_clocks = test_clocks::TestClocks::current();
-        #[cfg(feature = "testing")]
-        let version_clock = match &test_clocks {
-            Some(clocks) => clocks.versions(),
-            None => version_clock,
-        };
-
         Ok(Arc::new(Self {
             disabled_types: RwLock::new(lifecycle::reconfigure::disabled_types(&config)),
             seed_sources: Mutex::default(),
@@ -223,9 +211,8 @@ impl Driver {
             threads,
             settings: Mutex::new(settings),
             lifecycle,
-            version_clock,
-            #[cfg(feature = "testing")]
-            test_clocks,
+            version_clock: Lamport::default(),
+            process: Process::current(),
             created_at: clock::wall_now(),
             #[cfg(feature = "authority")]
             enrolment: identity::enrolment::EnrolmentState::default(),
@@ -260,6 +247,10 @@ impl Driver {
 
     pub fn node_id(&self) -> NodeId {
         self.node_id.clone()
+    }
+
+    pub fn process(&self) -> &Process {
+        &self.process
     }
 
     pub fn identity(&self) -> Option<Identity> {
@@ -326,21 +317,17 @@ impl Driver {
 
     /// Runs a command on the core; `None` if the node is not running.
     pub(crate) fn command<R>(&self, command: impl FnOnce(&mut Protocol, Now) -> R) -> Option<R> {
-        self.run_for_command()?.command(command)
-    }
-
-    /// Like `run`, for a command that may tick the version clock.
-    fn run_for_command(&self) -> Option<Arc<Running>> {
-        #[cfg(feature = "testing")]
-        if let Some(clocks) = &self.test_clocks {
-            clocks.advance();
-        }
-        self.run()
+        self.run()?.command(command)
     }
 
     pub(crate) fn next_version(&self) -> u64 {
+        let _process = self.process.enter();
         let wall_ms = proto::time::wall_ms(clock::wall_now());
-        self.version_clock.tick_for_application(wall_ms)
+
+        self.process.share_versions(&self.version_clock);
+        let version = self.version_clock.tick_for_application(wall_ms);
+        self.process.share_versions(&self.version_clock);
+        version
     }
 
     pub(crate) fn set_tags(&self, tags: BTreeMap<String, String>) {

@@ -26,7 +26,7 @@ use std::{
 
 use phalanx_proto::{
     NodeId,
-    proto::{Now, Protocol, ProtocolConfig, Time, revocation_lists::List},
+    proto::{Now, Protocol, ProtocolConfig, Time, revocation_lists::List, store::lamport::Lamport},
     types::state::Holders,
     util::small_map::SmallMap,
 };
@@ -50,7 +50,10 @@ use crate::{
         yielding::WorkBudget,
     },
     net::Transport,
-    util::{clock, log_backoff::LogBackoff, step_lock::StepLock, sync::lock, task::boxed},
+    util::{
+        clock, log_backoff::LogBackoff, process::Process, step_lock::StepLock, sync::lock,
+        task::boxed,
+    },
 };
 
 #[cfg(feature = "metrics")]
@@ -109,6 +112,9 @@ pub(crate) struct Running {
     pub(super) saving: SaveProgress,
     pub(super) fallback: OnceLock<Fallback>,
     pub(super) runtime: Handle,
+    pub(super) process: Process,
+    /// A handle to the clock that the core ticks.
+    version_clock: Lamport,
     /// Another process has taken over the node.
     has_retired: AtomicBool,
     /// `None` once the run has ended.
@@ -174,6 +180,7 @@ impl Running {
 
     /// Spawns a task that is aborted when the run ends.
     pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> AbortHandle {
+        let _process = self.process.enter();
         let handle = self.runtime.spawn(boxed(task)).abort_handle();
         match &mut *lock(&self.tasks) {
             Some(tasks) => {
@@ -226,6 +233,7 @@ impl Running {
         is_allowed: impl FnOnce(&Core) -> bool,
         input: impl FnOnce(&mut Core, Now) -> R,
     ) -> Option<R> {
+        let _process = self.process.enter();
         let mut slot = self.core.lock();
         let core = slot.as_mut()?;
         if !is_allowed(core) {
@@ -233,7 +241,10 @@ impl Running {
         }
 
         let now = core.advance_time(self.clock);
+        self.process.share_versions(&self.version_clock);
         let result = input(core, now);
+        self.process.share_versions(&self.version_clock);
+
         // Requests the pending signatures from the private key.
         self.submit_to_key(&mut core.protocol, now);
         let after_unlock = self.flush_outputs(core);

@@ -33,7 +33,6 @@ use crate::{
 };
 
 const PORT: u16 = 7946;
-const NETWORK_SEED: u64 = 7;
 /// The number of nodes, from `n1` on, that are the seeds of later nodes.
 const SEED_COUNT: u8 = 2;
 // Hosts in different groups of the network cannot reach each other.
@@ -58,10 +57,8 @@ struct TestEnv {
 }
 
 fn test_env(conditions: LinkConditions) -> TestEnv {
-    let network = Network::new(NETWORK_SEED, conditions);
-    memory::enter(&network);
     TestEnv {
-        network,
+        network: memory::simulate(conditions),
         authority: Authority::generate("edge").unwrap(),
     }
 }

@@ -72,7 +72,7 @@ impl Driver {
         });
 
         let timed = async move { timeout(time_limit, cancellable).await.ok() };
-        let mut task = AbortOnDrop(run.runtime.spawn(timed));
+        let mut task = AbortOnDrop(run.runtime.spawn(run.process.run(timed)));
         drop(run);
 
         let result = tokio::select! {
@@ -110,8 +110,8 @@ impl Driver {
         let run = self.run().ok_or(Error::NotRunning)?;
         let runtime = run.runtime.clone();
 
-        let joining = runtime.spawn(async move { seeds::join(&run, seeds).await });
-        let mut joining = AbortOnDrop(joining);
+        let joining = async move { seeds::join(&run, seeds).await };
+        let mut joining = AbortOnDrop(runtime.spawn(self.process.run(joining)));
         joining.join().await.map_err(|_| Error::NotRunning)
     }
 }

@@ -101,6 +101,8 @@ impl Key {
                 .into(),
             source: Some(source.into()),
         })?;
+        #[cfg(any(test, feature = "testing"))]
+        let signing_key = Arc::new(super::steady_signatures::SteadyKey(signing_key));
 
         Ok(Self {
             secret: Some(Arc::new(secret)),

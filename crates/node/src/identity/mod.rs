@@ -33,6 +33,8 @@ mod revocation_lists;
 mod save;
 mod signer;
 pub(crate) mod spiffe;
+#[cfg(any(test, feature = "testing"))]
+mod steady_signatures;
 mod subject_attributes;
 mod subject_grants;
 mod trust;

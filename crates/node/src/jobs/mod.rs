@@ -7,7 +7,7 @@ mod claim;
 mod job;
 mod worker;
 
-use std::{fmt, future::pending, pin::pin, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, fmt, future::pending, pin::pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use phalanx_proto::{Error, util::display, wire::codec};
@@ -98,26 +98,8 @@ impl Jobs {
         F: Future<Output = TaskResult> + Send + 'static,
     {
         let names = names.into_iter().map(Into::into).collect();
-        let mut worker = JobWorker::new(Arc::clone(&self.0), names, work)?;
-        let mut until = pin!(until);
-
-        tokio::select! {
-            biased;
-            () = &mut until => return Ok(()),
-            () = worker.wait_synced() => {}
-        }
-
-        let working = async {
-            worker.join().await?;
-            worker.serve_until(pending()).await
-        };
-        tokio::select! {
-            biased;
-            result = working => result?,
-            () = until => {}
-        }
-
-        worker.hand_over().await
+        let process = self.0.cluster.driver().process();
+        process.run(self.work_until(names, work, until)).await
     }
 
     /// Sends a request to the task of a job, wherever that runs, and returns its answer. While the
@@ -162,6 +144,37 @@ impl Jobs {
             limit: timeout,
             remedy: "check that the nodes are synced, and list that job in `Jobs::run`".into(),
         })
+    }
+
+    async fn work_until<F>(
+        &self,
+        names: BTreeSet<String>,
+        work: impl FnMut(Job) -> F,
+        until: impl Future<Output = ()>,
+    ) -> Result<(), Error>
+    where
+        F: Future<Output = TaskResult> + Send + 'static,
+    {
+        let mut worker = JobWorker::new(Arc::clone(&self.0), names, work)?;
+        let mut until = pin!(until);
+
+        tokio::select! {
+            biased;
+            () = &mut until => return Ok(()),
+            () = worker.wait_synced() => {}
+        }
+
+        let working = async {
+            worker.join().await?;
+            worker.serve_until(pending()).await
+        };
+        tokio::select! {
+            biased;
+            result = working => result?,
+            () = until => {}
+        }
+
+        worker.hand_over().await
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    future::poll_fn,
+    future::{pending, poll_fn},
     pin::{Pin, pin},
     sync::Arc,
     time::Duration,
@@ -25,7 +25,13 @@ use super::{
     claim::{JobBoard, JobClaim, JobHolder, WorkerStatus},
     job::{HeldClaim, Job},
 };
-use crate::{DirectMessage, DirectMessages, MapChanges, Membership, util::clock};
+use crate::{
+    DirectMessage, DirectMessages, MapChanges, Membership,
+    util::{
+        clock,
+        task::{inherit, race},
+    },
+};
 
 /// The pause after a task has ended by itself, or a claim could not be written. Without it, a
 /// lasting error would keep a core busy.
@@ -40,6 +46,20 @@ enum WorkerStage {
     Announcing,
     Working,
     Leaving,
+}
+
+enum WorkerEvent {
+    /// `None` if the cluster has been dropped.
+    Members(Option<Membership>),
+    Status {
+        set: String,
+    },
+    Claim {
+        job: String,
+    },
+    Request(DirectMessage),
+    TaskEnded(Result<(String, TaskResult), JoinError>),
+    Retry,
 }
 
 /// A job whose task is running.
@@ -63,6 +83,7 @@ pub(super) struct JobWorker<W> {
     /// The jobs that wait for `retry_at`.
     resting: BTreeSet<String>,
     retry_at: Instant,
+    rng: fastrand::Rng,
     requests: DirectMessages,
     claim_changes: MapChanges<JobClaim>,
     status_changes: MapChanges<BTreeMap<NodeId, Arc<WorkerStatus>>>,
@@ -97,12 +118,14 @@ where
             ended: BTreeMap::new(),
             resting: BTreeSet::new(),
             retry_at: clock::monotonic(),
+            rng: fastrand::Rng::with_seed(clock::entropy()),
         })
     }
 
     pub(super) async fn wait_synced(&mut self) {
         while !self.members.takes_jobs() {
             tokio::select! {
+                biased;
                 Some(members) = self.members.changed() => self.members = members,
                 // A peer may still take this node for its previous run.
                 Some(request) = next(&mut self.requests) => request.decline(),
@@ -157,26 +180,49 @@ where
     }
 
     async fn handle_next_event(&mut self) -> Result<(), Error> {
-        tokio::select! {
-            members = self.members.changed() => {
-                self.members = members.filter(Membership::takes_jobs).ok_or(Error::NotRunning)?;
+        match self.next_event().await {
+            WorkerEvent::Members(members) => {
+                self.members = members
+                    .filter(Membership::takes_jobs)
+                    .ok_or(Error::NotRunning)?;
                 self.settle_all();
             }
-            Some((set, _)) = next(&mut self.status_changes) => {
+            WorkerEvent::Status { set } => {
                 if set == self.board.name {
                     self.settle_all();
                 }
             }
-            Some((job, _)) = next(&mut self.claim_changes) => self.settle(&job),
-            Some(request) = next(&mut self.requests) => self.route(request),
-            Some(outcome) = self.tasks.join_next() => self.on_task_ended(outcome),
-            () = sleep_until(self.retry_at), if !self.resting.is_empty() => {
+            WorkerEvent::Claim { job } => self.settle(&job),
+            WorkerEvent::Request(request) => self.route(request),
+            WorkerEvent::TaskEnded(outcome) => self.on_task_ended(outcome),
+            WorkerEvent::Retry => {
                 for job in std::mem::take(&mut self.resting) {
                     self.settle(&job);
                 }
             }
         }
         Ok(())
+    }
+
+    /// Requests and claims can both arrive without end, so neither may always go first.
+    async fn next_event(&mut self) -> WorkerEvent {
+        let request = async {
+            match next(&mut self.requests).await {
+                Some(request) => WorkerEvent::Request(request),
+                None => pending().await,
+            }
+        };
+        let change = async {
+            tokio::select! {
+                biased;
+                members = self.members.changed() => WorkerEvent::Members(members),
+                Some((set, _)) = next(&mut self.status_changes) => WorkerEvent::Status { set },
+                Some(outcome) = self.tasks.join_next() => WorkerEvent::TaskEnded(outcome),
+                () = sleep_until(self.retry_at), if !self.resting.is_empty() => WorkerEvent::Retry,
+                Some((job, _)) = next(&mut self.claim_changes) => WorkerEvent::Claim { job },
+            }
+        };
+        race(&mut self.rng, request, change).await
     }
 
     fn route(&self, mut request: DirectMessage) {
@@ -314,7 +360,8 @@ where
 
         let future = (self.work)(Job { claim, requests });
         let job = job.to_owned();
-        self.tasks.spawn(async move { (job, future.await) });
+        self.tasks
+            .spawn(inherit(async move { (job, future.await) }));
         Ok(())
     }
 

@@ -7,17 +7,17 @@
 
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, OnceLock, Weak};
-use std::task::{Context, Poll, Wake, Waker};
-use std::{future::poll_fn, ops::ControlFlow, thread::Thread, time::Duration};
+use std::task::{Context, Poll, Waker};
+use std::{future::poll_fn, ops::ControlFlow, time::Duration};
 
 use phalanx_proto::Error;
-use tokio::{
-    runtime::Handle,
-    time::{Instant, timeout},
-};
+use tokio::time::{Instant, timeout};
 
-use crate::driver::{Driver, Threads, core_clock};
-use crate::util::{clock, task::boxed};
+use crate::util::clock;
+use crate::{
+    driver::{Driver, Threads},
+    util::{parking, process::Process},
+};
 
 /// Monotonic time since the follower was created.
 pub type MonoTime = Duration;
@@ -39,8 +39,7 @@ pub struct FeedLink {
     driver: Weak<Driver>,
     threads: Arc<Threads>,
     created_at: Instant,
-    /// The runtime whose paused time is the cluster's, in a test.
-    paused_runtime: Option<Handle>,
+    process: Process,
     waker: OnceLock<Waker>,
     /// The id of the feed's job, if it had to wait for its thread.
     job_id: OnceLock<u64>,
@@ -53,7 +52,7 @@ impl FeedLink {
             driver: Arc::downgrade(driver),
             threads: Arc::clone(driver.threads()),
             created_at: clock::monotonic(),
-            paused_runtime: core_clock::paused_runtime(),
+            process: driver.process().clone(),
             waker: OnceLock::new(),
             job_id: OnceLock::new(),
             is_closed: AtomicBool::new(false),
@@ -64,9 +63,12 @@ impl FeedLink {
         self.driver.upgrade()
     }
 
+    pub fn process(&self) -> &Process {
+        &self.process
+    }
+
     pub fn now(&self) -> MonoTime {
-        // A subscriber's thread has no runtime, and would read a clock that is not paused.
-        let _clock = self.paused_runtime.as_ref().map(Handle::enter);
+        let _process = self.process.enter();
         self.to_mono_time(clock::monotonic())
     }
 
@@ -81,13 +83,13 @@ impl FeedLink {
 
     /// Calls `work` in the background whenever it is due, until it returns `Break`.
     pub fn spawn(&self, thread: FeedThread, work: Box<FeedWork>) -> Result<(), Error> {
-        let is_time_paused = self.paused_runtime.is_some();
+        let is_time_paused = self.process.paused_runtime().is_some();
         let result = if let FeedThread::Dedicated(name) = thread
             && !is_time_paused
         {
             self.threads.run(name, || run_on_thread(work))
         } else {
-            self.threads.run_task(boxed(run_as_task(work)))
+            self.threads.run_task(Box::pin(run_as_task(work)))
         };
 
         let job_id = result.map_err(|source| Error::NoThread { source })?;
@@ -124,14 +126,11 @@ impl FeedLink {
 }
 
 fn run_on_thread(mut work: Box<FeedWork>) {
-    let waker = Waker::from(Arc::new(Unpark(std::thread::current())));
+    let waker = parking::waker();
     let mut cx = Context::from_waker(&waker);
 
     while let ControlFlow::Continue(delay) = work(&mut cx) {
-        match delay {
-            Some(delay) => std::thread::park_timeout(delay),
-            None => std::thread::park(),
-        }
+        parking::park(delay);
     }
 }
 
@@ -151,13 +150,5 @@ async fn run_as_task(mut work: Box<FeedWork>) {
             Some(delay) => _ = timeout(delay, woken).await,
             None => woken.await,
         }
-    }
-}
-
-struct Unpark(Thread);
-
-impl Wake for Unpark {
-    fn wake(self: Arc<Self>) {
-        self.0.unpark();
     }
 }

@@ -1,8 +1,8 @@
 //! Splits a map of names into shards, so that the request path seldom waits for a writer.
 
-use std::hash::{BuildHasher as _, RandomState};
-
 use siphasher::sip::SipHasher13;
+
+use crate::util::clock;
 
 /// At 10,000 keys each shard has about 40, so that it seldom grows during a read, and is
 /// cheap to copy.
@@ -18,10 +18,7 @@ pub struct Sharded<T, const LEN: usize = SHARDS> {
 
 impl<T: Default, const LEN: usize> Default for Sharded<T, LEN> {
     fn default() -> Self {
-        let random = RandomState::new();
-        let first_key = random.hash_one(0);
-        let second_key = random.hash_one(1);
-        let hasher = SipHasher13::new_with_keys(first_key, second_key);
+        let hasher = SipHasher13::new_with_keys(clock::entropy(), clock::entropy());
 
         Self {
             shards: std::iter::repeat_with(T::default).take(LEN).collect(),

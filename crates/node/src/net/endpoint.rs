@@ -23,7 +23,7 @@ use rustls::{
 use crate::{
     identity::{self, Identity},
     net::{congestion::CongestionFactory, initial_filter::InitialFilter, tls::Tls},
-    util::clock,
+    util::{clock, process::Process},
 };
 
 /// Long, so that keep-alives cost little even with many connections. `ack_timeout` detects dead
@@ -177,8 +177,7 @@ pub(crate) fn endpoint_config(identity: &Identity) -> EndpointConfig {
     config.min_reset_interval(RESET_INTERVAL_MIN);
 
     // quinn draws the length of a transport parameter, and the packet numbers that it skips.
-    #[cfg(test)]
-    if clock::is_replaying() {
+    if Process::current().paused_runtime().is_some() {
         let mut seed = [0; 32];
         fastrand::Rng::with_seed(clock::entropy()).fill(&mut seed);
         config.rng_seed(Some(seed));

@@ -23,13 +23,15 @@ use quinn::{
 };
 use tokio::{
     sync::{Notify, oneshot},
-    task::spawn_blocking,
     time::{error::Elapsed, timeout},
 };
 
 use crate::{
     net::{Shared, client_hello::HelloGate, far_dials::is_short_timeout},
-    util::task::BoxedTask,
+    util::{
+        process::Process,
+        task::{BoxedTask, boxed, spawn_blocking},
+    },
 };
 
 /// The outer error is a timeout; the inner one is a failure of the connection.
@@ -141,7 +143,7 @@ async fn complete(
     });
 
     // Like quinn's own task, it ends when the connection has drained.
-    TokioRuntime.spawn(Box::pin(drive(driver, handshake)));
+    TokioRuntime.spawn(boxed(drive(driver, handshake)));
     match receiver.await {
         Ok(result) => result,
         Err(_) => Ok(Err(ConnectionError::LocallyClosed)), // the task has ended without a result
@@ -209,7 +211,7 @@ impl Runtime for InterceptingRuntime {
         let mut task = Some(task);
         let _ = INTERCEPTED.try_with(|slot| slot.set(task.take()));
         if let Some(task) = task {
-            TokioRuntime.spawn(task);
+            TokioRuntime.spawn(Process::current().run_boxed(task));
         }
     }
 

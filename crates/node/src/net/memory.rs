@@ -6,9 +6,9 @@ mod bottleneck;
 use std::{
     cell::RefCell,
     cmp::Reverse,
-    collections::{BTreeMap, BinaryHeap},
-    fmt, io,
-    io::IoSliceMut,
+    collections::{BTreeMap, BTreeSet, BinaryHeap},
+    fmt,
+    io::{self, IoSliceMut},
     net::SocketAddr,
     pin::Pin,
     sync::{Arc, Mutex},
@@ -23,7 +23,11 @@ use quinn::{
 use tokio::time::{Instant, Sleep};
 
 pub(crate) use self::bottleneck::Bottleneck;
-use crate::util::{clock, sync::lock};
+use crate::util::{
+    clock,
+    simulation::{Simulation, seed},
+    sync::lock,
+};
 
 /// The bytes of IPv4 and UDP around a packet.
 const HEADERS_LEN: usize = 28;
@@ -32,11 +36,11 @@ const COPIES_MAX: u64 = 2;
 
 /// The addresses of a name, in order of priority.
 #[cfg(test)]
-type NameAnswer = Vec<std::collections::BTreeSet<SocketAddr>>;
+type NameAnswer = Vec<BTreeSet<SocketAddr>>;
 
-/// The wall time, source, destination and length of a packet.
+/// The time since the trace began, and the source, destination and length of a packet.
 #[cfg(test)]
-pub(crate) type TracedPacket = (std::time::SystemTime, SocketAddr, SocketAddr, usize);
+pub(crate) type TracedPacket = (Duration, SocketAddr, SocketAddr, usize);
 
 thread_local! {
     /// The networks that this thread has entered. Its transports bind to the last one, instead of
@@ -44,8 +48,18 @@ thread_local! {
     static ENTERED: RefCell<Vec<Arc<Network>>> = const { RefCell::new(Vec::new()) };
 }
 
+/// Starts a simulation with the test's seed, and enters a new network. For the tests that build
+/// their nodes without a `TestCluster`.
+pub fn simulate(conditions: LinkConditions) -> Arc<Network> {
+    Simulation::start_for_runtime(seed::announce());
+
+    let network = Network::new(clock::entropy(), conditions);
+    enter(&network);
+    network
+}
+
 /// Makes transports created on this thread bind to `network`.
-pub fn enter(network: &Arc<Network>) {
+pub(crate) fn enter(network: &Arc<Network>) {
     leave(network);
     ENTERED.with_borrow_mut(|entered| entered.push(Arc::clone(network)));
 }
@@ -69,6 +83,8 @@ struct State {
     sockets: BTreeMap<SocketAddr, Arc<Mutex<Inbox>>>,
     /// Addresses of different groups do not reach one another.
     groups: BTreeMap<SocketAddr, u8>,
+    /// The sources and destinations between which nothing passes in that direction.
+    cuts: BTreeSet<(SocketAddr, SocketAddr)>,
     /// The latency between pairs of addresses, where it is not that of the link conditions.
     latencies: BTreeMap<(SocketAddr, SocketAddr), Duration>,
     /// The jitter between the pairs in `latencies`, beyond that of the link conditions.
@@ -79,7 +95,7 @@ struct State {
     names: BTreeMap<String, NameAnswer>,
     /// The packets that were sent since `begin_trace`, lost ones included.
     #[cfg(test)]
-    trace: Option<Vec<TracedPacket>>,
+    trace: Option<(Instant, Vec<TracedPacket>)>,
     conditions: LinkConditions,
     sent: u64,
     lost: u64,
@@ -130,11 +146,12 @@ impl Inbox {
 }
 
 impl Network {
-    pub fn new(seed: u64, conditions: LinkConditions) -> Arc<Self> {
+    pub(crate) fn new(seed: u64, conditions: LinkConditions) -> Arc<Self> {
         Arc::new(Self(Mutex::new(State {
             rng: fastrand::Rng::with_seed(seed),
             sockets: BTreeMap::new(),
             groups: BTreeMap::new(),
+            cuts: BTreeSet::new(),
             latencies: BTreeMap::new(),
             far_jitter: Duration::ZERO,
             bottlenecks: Vec::new(),
@@ -162,6 +179,16 @@ impl Network {
 
     pub(crate) fn set_group(&self, address: SocketAddr, group: u8) {
         lock(&self.0).groups.insert(address, group);
+    }
+
+    #[cfg(feature = "testing")]
+    pub(crate) fn cut(&self, from: SocketAddr, to: SocketAddr) {
+        lock(&self.0).cuts.insert((from, to));
+    }
+
+    #[cfg(feature = "testing")]
+    pub(crate) fn remove_cuts(&self) {
+        lock(&self.0).cuts.clear();
     }
 
     pub(crate) fn set_loss(&self, loss: f64) {
@@ -214,12 +241,13 @@ impl Network {
 
     #[cfg(test)]
     pub(crate) fn begin_trace(&self) {
-        lock(&self.0).trace = Some(Vec::new());
+        lock(&self.0).trace = Some((clock::monotonic(), Vec::new()));
     }
 
     #[cfg(test)]
     pub(crate) fn take_trace(&self) -> Vec<TracedPacket> {
-        lock(&self.0).trace.take().unwrap_or_default()
+        let trace = lock(&self.0).trace.take();
+        trace.map_or_default(|(_, packets)| packets)
     }
 
     /// Disconnects the socket bound at `address` in both directions.
@@ -240,15 +268,16 @@ impl Network {
 
         state.sent += 1;
         #[cfg(test)]
-        if let Some(trace) = &mut state.trace {
-            trace.push((clock::wall_now(), from, to, bytes.len()));
+        if let Some((began_at, packets)) = &mut state.trace {
+            packets.push((began_at.elapsed(), from, to, bytes.len()));
         }
 
         let conditions = &state.conditions;
         let group = |address| state.groups.get(&address).copied().unwrap_or(0);
         let ip_packet_len = bytes.len() + HEADERS_LEN;
         let is_partitioned = group(from) != group(to);
-        let is_blocked = is_partitioned || ip_packet_len > conditions.mtu;
+        let is_cut = state.cuts.contains(&(from, to));
+        let is_blocked = is_partitioned || is_cut || ip_packet_len > conditions.mtu;
         let is_lost = is_blocked || state.rng.f64() < conditions.loss;
         if is_lost {
             state.lost += 1;

@@ -114,6 +114,7 @@ use crate::{
     util::{
         clock,
         log_backoff::{KeyedLogBackoff, LogBackoff},
+        process::Process,
         sync::lock,
     },
 };
@@ -229,6 +230,7 @@ pub(crate) struct Shared {
     tls: Arc<Tls>,
     sessions: Sessions,
     runtime: Handle,
+    process: Process,
     local_address: SocketAddr,
     /// Set to `None` when the transport stops, or quinn's own task would never end.
     endpoint: Mutex<Option<Endpoint>>,

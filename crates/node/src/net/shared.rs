@@ -42,7 +42,7 @@ use crate::{
         stream::Streams,
         tls::Tls,
     },
-    util::{clock, sync::lock, task::boxed},
+    util::{clock, process::Process, sync::lock, task::boxed},
 };
 
 impl Shared {
@@ -81,6 +81,7 @@ impl Shared {
             tls,
             sessions,
             runtime,
+            process: Process::current(),
             local_address,
             endpoint: Mutex::new(Some(endpoint.clone())),
             socket: closable_socket,
@@ -111,6 +112,7 @@ impl Shared {
             // A finished task stays in the set until it is joined.
             while tasks.try_join_next().is_some() {}
 
+            let _process = self.process.enter();
             tasks.spawn_on(boxed(task), &self.runtime);
         }
     }

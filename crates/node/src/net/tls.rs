@@ -22,6 +22,7 @@ use rustls::{
         danger::{ClientCertVerified, ClientCertVerifier},
     },
     sign::CertifiedKey,
+    time_provider::TimeProvider,
 };
 
 use crate::{
@@ -188,12 +189,13 @@ pub(super) fn base_client_config(
     alpn: &[&[u8]],
 ) -> Result<rustls::ClientConfig, Error> {
     let verifier = Arc::new(Verifier(side));
-    let mut config = rustls::ClientConfig::builder_with_provider(identity::provider())
-        .with_protocol_versions(&[&rustls::version::TLS13])
-        .map_err(unusable_identity)?
-        .dangerous()
-        .with_custom_certificate_verifier(Arc::clone(&verifier) as _)
-        .with_client_cert_resolver(verifier);
+    let mut config =
+        rustls::ClientConfig::builder_with_details(identity::provider(), Arc::new(TlsClock))
+            .with_protocol_versions(&[&rustls::version::TLS13])
+            .map_err(unusable_identity)?
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::clone(&verifier) as _)
+            .with_client_cert_resolver(verifier);
 
     config.alpn_protocols = alpn.iter().map(|name| name.to_vec()).collect();
     config.enable_sni = false;
@@ -208,16 +210,27 @@ pub(super) fn base_server_config(
     alpn: &[u8],
 ) -> Result<rustls::ServerConfig, Error> {
     let verifier = Arc::new(Verifier(side));
-    let mut config = rustls::ServerConfig::builder_with_provider(identity::provider())
-        .with_protocol_versions(&[&rustls::version::TLS13])
-        .map_err(unusable_identity)?
-        .with_client_cert_verifier(Arc::clone(&verifier) as _)
-        .with_cert_resolver(verifier);
+    let mut config =
+        rustls::ServerConfig::builder_with_details(identity::provider(), Arc::new(TlsClock))
+            .with_protocol_versions(&[&rustls::version::TLS13])
+            .map_err(unusable_identity)?
+            .with_client_cert_verifier(Arc::clone(&verifier) as _)
+            .with_cert_resolver(verifier);
 
     config.alpn_protocols = vec![alpn.to_vec()];
     config.send_tls13_tickets = 0;
     config.max_early_data_size = 0;
     Ok(config)
+}
+
+/// The clock by which a handshake checks certificates. rustls's own would ignore a simulation.
+#[derive(Debug)]
+struct TlsClock;
+
+impl TimeProvider for TlsClock {
+    fn current_time(&self) -> Option<UnixTime> {
+        Some(unix_now())
+    }
 }
 
 pub(super) fn unusable_identity(source: impl std::error::Error + Send + Sync + 'static) -> Error {

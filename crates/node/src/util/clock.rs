@@ -10,51 +10,16 @@ use std::time::{Duration, SystemTime};
 
 use tokio::time::{Instant, Sleep};
 
-#[cfg(test)]
-thread_local! {
-    /// The readings of both clocks when this thread's wall clock started to follow tokio's.
-    static WALL_ORIGIN: std::cell::Cell<Option<(SystemTime, Instant)>> = const { std::cell::Cell::new(None) };
-    /// The generator that replaces this thread's entropy during a replay.
-    static SEEDED_RNG: std::cell::RefCell<Option<fastrand::Rng>> = const { std::cell::RefCell::new(None) };
-}
+#[cfg(any(test, feature = "testing"))]
+use super::process::Process;
 
 pub fn wall_now() -> SystemTime {
-    #[cfg(test)]
-    if let Some((wall, origin)) = WALL_ORIGIN.get() {
-        return wall + origin.elapsed();
+    #[cfg(any(test, feature = "testing"))]
+    if let Some(date) = Process::current().wall_now() {
+        return date;
     }
 
     SystemTime::now()
-}
-
-/// Makes this thread's wall clock advance with paused time. Otherwise its nodes look freshly
-/// started for the whole test.
-#[cfg(all(test, feature = "testing"))]
-pub(crate) fn tie_wall_clock_to_tokio() {
-    WALL_ORIGIN.set(Some((SystemTime::now(), monotonic())));
-}
-
-/// Derives this thread's entropy and wall clock from a seed, so that a run of its nodes is
-/// reproducible.
-#[cfg(test)]
-pub(crate) fn replay(seed: u64) {
-    #[expect(clippy::duration_suboptimal_units, reason = "a Unix time")]
-    const YEAR_2026: Duration = Duration::from_secs(1_767_225_600);
-    const DAY_MS: u64 = 86_400_000;
-
-    // The wall clock decides the order of probes, so each seed starts at another time.
-    let mut rng = fastrand::Rng::with_seed(seed);
-    let time_of_day = Duration::from_millis(rng.u64(..DAY_MS));
-    let wall = SystemTime::UNIX_EPOCH + YEAR_2026 + time_of_day;
-
-    WALL_ORIGIN.set(Some((wall, monotonic())));
-    SEEDED_RNG.set(Some(rng));
-}
-
-/// Whether this thread has called [`replay`].
-#[cfg(test)]
-pub(crate) fn is_replaying() -> bool {
-    SEEDED_RNG.with_borrow(Option::is_some)
 }
 
 /// The monotonic clock, which follows tokio's paused time in tests.
@@ -123,24 +88,19 @@ pub(crate) fn move_timer(mut timer: Pin<&mut Sleep>, deadline: Instant) {
 
 /// An unpredictable number, for seeding random generators.
 pub fn entropy() -> u64 {
-    #[cfg(test)]
-    if let Some(number) = seeded_entropy() {
+    #[cfg(any(test, feature = "testing"))]
+    if let Some(number) = Process::current().draw() {
         return number;
     }
 
+    machine_entropy()
+}
+
+pub(super) fn machine_entropy() -> u64 {
     let (high, low) = uuid::Uuid::new_v4().as_u64_pair();
     // A version 4 UUID has six fixed bits. The rotation pairs each of them with a random bit of the
     // other half.
     high ^ low.rotate_left(u64::BITS / 2)
-}
-
-/// The next number of this thread's seeded generator; `None` outside a replay.
-#[cfg(test)]
-fn seeded_entropy() -> Option<u64> {
-    SEEDED_RNG.with_borrow_mut(|seeded_rng| {
-        let rng = seeded_rng.as_mut()?;
-        Some(rng.u64(..))
-    })
 }
 
 #[cfg(test)]

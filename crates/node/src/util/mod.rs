@@ -7,7 +7,11 @@ pub mod files;
 #[cfg(feature = "test-hooks")]
 pub mod lock_probe;
 pub(crate) mod log_backoff;
+pub(crate) mod parking;
 pub mod parse;
+pub mod process;
+#[cfg(any(test, feature = "testing"))]
+pub mod simulation;
 pub(crate) mod step_lock;
 pub mod sync;
 pub mod task;

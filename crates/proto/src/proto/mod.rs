@@ -155,7 +155,7 @@ impl Protocol {
         let members = Members::new(me.clone(), hash_key);
         let mut core = Self {
             cx: Context {
-                schedule_origin_ms: None,
+                schedule_origin_ms: 0,
                 io,
                 members,
                 config,

@@ -5,7 +5,7 @@ use std::{
     any::type_name,
     collections::{BTreeMap, BTreeSet},
     fmt,
-    sync::Arc,
+    sync::{Arc, OnceLock},
     time::{Duration, SystemTime},
 };
 
@@ -517,7 +517,7 @@ impl SyncableState {
             clippy::disallowed_methods,
             reason = "only programs and tests call this"
         )]
-        let timestamp = SystemTime::now();
+        let timestamp = RECORD_CLOCK.get().map_or_else(SystemTime::now, |now| now());
         Self {
             state_type: state_type.into(),
             key: key.into(),
@@ -705,4 +705,12 @@ impl From<Holders> for Spread {
             missing: holders.lacking.into_iter().chain(holders.silent).collect(),
         }
     }
+}
+
+/// The clock of `SyncableState::new`, once a simulation has run in this process.
+static RECORD_CLOCK: OnceLock<fn() -> SystemTime> = OnceLock::new();
+
+/// Makes `SyncableState::new` read a clock that knows of simulations.
+pub fn set_record_clock(now: fn() -> SystemTime) {
+    RECORD_CLOCK.get_or_init(|| now);
 }

@@ -318,6 +318,7 @@ impl Conntrack {
     #[must_use]
     pub fn route(&self, key: &FlowKey, bytes: u64) -> Option<SocketAddr> {
         let Inner { table, leases, .. } = &*self.0;
+        let _process = table.host.link.process().enter();
         let packets = 1;
         let lease = leases.count_packets(key, packets, bytes, table.host.link.now());
         if let Some(lease) = lease {
@@ -380,6 +381,7 @@ impl Conntrack {
     )]
     pub fn seen(&self, key: &FlowKey, packets: u64, bytes: u64) -> bool {
         let Inner { table, leases, .. } = &*self.0;
+        let _process = table.host.link.process().enter();
         let lease = leases.count_packets(key, packets, bytes, table.host.link.now());
         if lease.is_some() {
             return true;

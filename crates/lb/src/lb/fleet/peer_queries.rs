@@ -13,7 +13,7 @@ use phalanx_node::{
     Cluster,
     driver::{Driver, HandlerFuture, Threads},
     internals::ClusterInternals,
-    util::sync::lock,
+    util::{sync::lock, task::inherit},
 };
 use phalanx_proto::{
     DirectFault, Error, NodeId, NodeStatus, Status,
@@ -258,10 +258,10 @@ impl Fleet {
             for (node, timeout) in nodes {
                 let driver = Arc::clone(&task_driver);
                 let query = query.clone();
-                tasks.spawn(async move {
+                tasks.spawn(inherit(async move {
                     let answer = query_node(&driver, &node, channel, query, timeout).await;
                     (node, answer)
-                });
+                }));
             }
 
             tasks.join_all().await.into_iter().collect()

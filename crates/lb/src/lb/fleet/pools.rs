@@ -226,6 +226,7 @@ async fn run_resolver(fleet: Weak<Inner>, names: Names) {
 
         sleep(ADDRESS_UPDATE_INTERVAL_MIN).await;
         tokio::select! {
+            biased;
             () = lookup_needed.notified() => {}
             _ = lookups.changed() => {}
             () = sleep(ADDRESS_UPDATE_INTERVAL) => {}

@@ -19,7 +19,11 @@ use phalanx_node::{
         core_clock,
     },
     internals::StateStreamInternals,
-    util::{clock, sync::lock, task::boxed},
+    util::{
+        clock,
+        sync::lock,
+        task::{boxed, inherit, race},
+    },
 };
 use phalanx_proto::{Error, NodeId, types::error::OneLine, wire::decoder};
 use tokio::{
@@ -110,6 +114,7 @@ pub(super) struct LimitService {
 
 impl LimitService {
     pub(super) fn attach(driver: &Arc<Driver>) -> Result<Self, Error> {
+        let _process = driver.process().enter();
         let clock = LimitClock::new(core_clock::paused_runtime());
         driver.attach(&[claim_type()], ANY_RECORD)?;
         let loan_channel = read_channel_or_detach(driver, CHANNEL)?;
@@ -203,6 +208,20 @@ struct Worker {
     pending_sync: Option<LifecycleReply>,
     /// Delays the node's leave until the flush has ended, or until the deadline.
     pending_leave: Option<(LifecycleReply, MonoTime)>,
+    rng: fastrand::Rng,
+}
+
+enum LimitEvent {
+    LoanRequests(DirectMessage),
+    KeeperRequests(DirectMessage),
+    KeeperReply(PendingCall, Option<Vec<TokenReply>>),
+    LoanAnswer(NodeNumber, u64, LoanGrants),
+    Lifecycle(LifecycleRequest, LifecycleReply),
+    /// A share claim or a member has changed.
+    Changed,
+    /// Work may be due.
+    Due,
+    Closed,
 }
 
 impl Worker {
@@ -222,6 +241,7 @@ impl Worker {
             lifecycle_requests: driver.participate(),
             pending_sync: None,
             pending_leave: None,
+            rng: fastrand::Rng::with_seed(clock::entropy()),
             state,
         };
 
@@ -251,33 +271,57 @@ impl Worker {
             let next_timeout = self.run_due_work(&driver);
             drop(driver); // a service that waits must not keep the cluster alive
 
-            tokio::select! {
-                message = state.receive(LOAN_INBOX) => match message {
-                    Some(message) => self.answer_loan_requests(message),
-                    None => return,
-                },
-                message = state.receive(KEEPER_INBOX) => match message {
-                    Some(message) => self.answer_keeper(message),
-                    None => return,
-                },
-                Some(Ok((pending, replies))) = self.keeper_replies.join_next() => {
-                    self.on_keeper_reply(pending, replies);
-                }
-                change = poll_fn(|cx| self.changes.poll_input(cx)) => match change {
-                    Some(_) => self.has_changes = true,
-                    None => return,
-                },
-                Some(Ok((lender, sequence, grants))) = self.loan_answers.join_next() => {
+            match self.next_event(next_timeout).await {
+                LimitEvent::LoanRequests(message) => self.answer_loan_requests(message),
+                LimitEvent::KeeperRequests(message) => self.answer_keeper(message),
+                LimitEvent::KeeperReply(pending, replies) => self.on_keeper_reply(pending, replies),
+                LimitEvent::LoanAnswer(lender, sequence, grants) => {
                     self.broker.on_answer(lender, sequence, grants, state.now());
                     state.progress.notify_waiters();
                 }
-                Some((request, reply)) = self.lifecycle_requests.recv() => {
-                    self.on_lifecycle_request(request, reply);
-                }
-                () = state.wake.notified() => {}
-                () = sleep_until(state.clock.instant(next_timeout)) => {}
+                LimitEvent::Lifecycle(request, reply) => self.on_lifecycle_request(request, reply),
+                LimitEvent::Changed => self.has_changes = true,
+                LimitEvent::Due => {}
+                LimitEvent::Closed => return,
             }
         }
+    }
+
+    /// Both inboxes and the answers can be busy without end, so none may always go first.
+    async fn next_event(&mut self, next_timeout: MonoTime) -> LimitEvent {
+        let state = &self.state;
+        let loan_requests = async {
+            let message = state.receive(LOAN_INBOX).await;
+            message.map_or(LimitEvent::Closed, LimitEvent::LoanRequests)
+        };
+        let keeper_requests = async {
+            let message = state.receive(KEEPER_INBOX).await;
+            message.map_or(LimitEvent::Closed, LimitEvent::KeeperRequests)
+        };
+        let mut inbox_rng = self.rng.fork();
+        let requests = race(&mut inbox_rng, loan_requests, keeper_requests);
+
+        let other = async {
+            tokio::select! {
+                biased;
+                Some((request, reply)) = self.lifecycle_requests.recv() => {
+                    LimitEvent::Lifecycle(request, reply)
+                }
+                Some(Ok((pending, replies))) = self.keeper_replies.join_next() => {
+                    LimitEvent::KeeperReply(pending, replies)
+                }
+                Some(Ok((lender, sequence, grants))) = self.loan_answers.join_next() => {
+                    LimitEvent::LoanAnswer(lender, sequence, grants)
+                }
+                change = poll_fn(|cx| self.changes.poll_input(cx)) => match change {
+                    Some(_) => LimitEvent::Changed,
+                    None => LimitEvent::Closed,
+                },
+                () = state.wake.notified() => LimitEvent::Due,
+                () = sleep_until(state.clock.instant(next_timeout)) => LimitEvent::Due,
+            }
+        };
+        race(&mut self.rng, requests, other).await
     }
 
     /// Does the work that is due, and returns the time at which more is due.
@@ -466,10 +510,10 @@ impl Worker {
             .find(|candidate| candidate.run == pending.to)
             .map(|candidate| candidate.node.clone());
 
-        self.keeper_replies.spawn(async move {
+        self.keeper_replies.spawn(inherit(async move {
             let replies = request_replies(&driver, node, &message, timeout).await;
             (pending, replies)
-        });
+        }));
     }
 
     fn answer_keeper(&mut self, message: DirectMessage) {
@@ -507,10 +551,10 @@ impl Worker {
         self.state.messages.fetch_add(1, Relaxed);
 
         let node = self.registry.node_id(requests.to).cloned();
-        self.loan_answers.spawn(async move {
+        self.loan_answers.spawn(inherit(async move {
             let grants = request_grants(&driver, node, &requests).await;
             (requests.to, requests.sequence, grants.unwrap_or_default())
-        });
+        }));
     }
 
     fn answer_loan_requests(&mut self, message: DirectMessage) {

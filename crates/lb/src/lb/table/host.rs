@@ -89,6 +89,7 @@ impl<S: HostedState + ?Sized> TableHost<S> {
         &self,
         change: impl FnOnce(&mut S, MonoTime, &mut AfterUnlock<'static>) -> R,
     ) -> R {
+        let _process = self.link.process().enter();
         let mut after_unlock = AfterUnlock::default();
         let mut state = write(&self.state);
         let old_timeout = state.next_timeout();

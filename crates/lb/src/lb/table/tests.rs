@@ -18,7 +18,7 @@ use phalanx_node::{
     driver::ANY_RECORD,
     identity::Authority,
     internals::ClusterInternals,
-    net::memory::{self, LinkConditions, Network},
+    net::memory::{self, LinkConditions},
 };
 use phalanx_proto::{
     NodeId,
@@ -38,14 +38,13 @@ use crate::lb::{
 };
 
 const PORT: u16 = 7946;
-const NETWORK_RNG_SEED: u64 = 7;
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// The number of polls after which a wait fails: a minute's worth.
 const POLLS_MAX: u32 = 60_000;
 
 /// Starts connected nodes, named from `n1`.
 async fn start_nodes(size: u8) -> Vec<Cluster> {
-    memory::enter(&Network::new(NETWORK_RNG_SEED, LinkConditions::default()));
+    memory::simulate(LinkConditions::default());
     let authority = Authority::generate("edge").unwrap();
 
     let mut nodes = Vec::new();

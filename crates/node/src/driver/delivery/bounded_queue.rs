@@ -3,11 +3,14 @@
 
 use std::{
     collections::VecDeque,
-    sync::{Condvar, Mutex, PoisonError},
+    sync::Mutex,
     task::{Context, Poll, Waker},
 };
 
-use crate::{net::Peak, util::sync::lock};
+use crate::{
+    net::Peak,
+    util::{parking, sync::lock},
+};
 
 /// The default capacity.
 pub(crate) const DEFAULT_QUEUE_CAPACITY: usize = 1_024;
@@ -37,7 +40,6 @@ pub enum QueuePriority {
 pub(in crate::driver) struct BoundedQueue<T> {
     capacity: usize,
     state: Mutex<State<T>>,
-    arrived: Condvar,
     peak_len: Peak,
 }
 
@@ -67,7 +69,6 @@ impl<T> BoundedQueue<T> {
         Self {
             capacity,
             state: Mutex::new(state),
-            arrived: Condvar::new(),
             peak_len: Peak::default(),
         }
     }
@@ -95,9 +96,6 @@ impl<T> BoundedQueue<T> {
             return;
         }
 
-        // The reader only sleeps on an empty queue, and a notification has a cost even without a
-        // waiter.
-        let was_empty = state.items.is_empty();
         state.items.push_back((Item::Next(item), priority));
         state.len += 1;
         if let QueuePriority::Bulk(bytes) = priority {
@@ -108,9 +106,6 @@ impl<T> BoundedQueue<T> {
 
         let waker = state.waker.take();
         drop(state);
-        if was_empty {
-            self.arrived.notify_one();
-        }
         if let Some(waker) = waker {
             waker.wake();
         }
@@ -123,7 +118,6 @@ impl<T> BoundedQueue<T> {
         let waker = state.waker.take();
         drop(state);
 
-        self.arrived.notify_all();
         if let Some(waker) = waker {
             waker.wake();
         }
@@ -152,13 +146,7 @@ impl<T> BoundedQueue<T> {
 
     /// Waits for the next item; `None` once the queue is closed and drained.
     pub(super) fn next_blocking(&self) -> Option<Item<T>> {
-        let must_wait = |state: &mut State<T>| state.items.is_empty() && !state.is_closed;
-        let mut state = self
-            .arrived
-            .wait_while(lock(&self.state), must_wait)
-            .unwrap_or_else(PoisonError::into_inner);
-
-        state.pop()
+        parking::wait(|cx| self.poll_next(cx))
     }
 
     pub(super) fn poll_next(&self, cx: &mut Context<'_>) -> Poll<Option<Item<T>>> {

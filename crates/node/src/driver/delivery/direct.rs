@@ -395,7 +395,7 @@ impl Channels {
         let (unsubscribe, unsubscribed) = watch::channel(false);
         let panics = Arc::clone(&self.panics);
         let task = serve(messages, handler.into(), unsubscribed, panics);
-        let spawned = spawn(&self.threads, boxed(task));
+        let spawned = spawn(&self.threads, Box::pin(task));
         let deferred_id = spawned.map_err(|source| Error::System {
             action: "start a thread for a handler of messages",
             source,

@@ -19,11 +19,12 @@ use phalanx_proto::{
 
 use super::{
     bounded_queue::{BoundedQueue, DEFAULT_QUEUE_CAPACITY, Item, QueuePriority},
-    threads::{ThreadJob, Threads},
+    threads::Threads,
 };
 use crate::util::{
     clock,
     sync::{call_user_code, read, write},
+    task::ThreadJob,
 };
 
 /// An item that can be published to subscribers.

@@ -16,14 +16,15 @@ use std::{
 };
 
 use phalanx_proto::{Error, util::small_map::SmallMap};
-use tokio::{runtime::Builder, sync::mpsc, task::spawn_blocking, time::Instant};
+use tokio::{runtime::Builder, sync::mpsc, time::Instant};
 
 use crate::{
     driver::{Driver, core_clock},
     util::{
         clock,
+        process::Process,
         sync::lock,
-        task::{BoxedTask, boxed},
+        task::{BoxedTask, ThreadJob, boxed, spawn_blocking},
     },
 };
 
@@ -32,9 +33,8 @@ const SPAWN_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The number of threads for `run_blocking`: two, so that a disk that hangs delays no query.
 const BLOCKING_THREADS_MAX: usize = 2;
 
-pub(super) type ThreadJob = Box<dyn FnOnce() + Send>;
-
 pub struct Threads {
+    process: Process,
     has_started: AtomicBool,
     deferred: Mutex<DeferredJobs>,
     spawn: fn(&str, ThreadJob) -> io::Result<()>,
@@ -77,6 +77,7 @@ impl DeferredJobs {
 impl Threads {
     pub(in crate::driver) fn new(spawn: fn(&str, ThreadJob) -> io::Result<()>) -> Self {
         Self {
+            process: Process::current(),
             has_started: false.into(),
             deferred: Mutex::default(),
             spawn,
@@ -86,7 +87,7 @@ impl Threads {
     }
 
     /// Spawns a queue's thread, unless `has_thread` is set. Called after each push, so that a
-    /// failed spawn is retried.
+    /// failed spawn is retried. The job must wait only through `parking`.
     pub(super) fn ensure_thread(
         &self,
         name: &str,
@@ -111,7 +112,8 @@ impl Threads {
             return Err(io::ErrorKind::WouldBlock.into());
         }
 
-        let spawned = (self.spawn)(name, make_job());
+        let job = self.process.take_turns(make_job());
+        let spawned = (self.spawn)(name, job);
         if spawned.is_err() {
             *failed_at = Some(now);
         }
@@ -151,8 +153,9 @@ impl Threads {
     pub fn run_task(&self, task: BoxedTask) -> io::Result<Option<u64>> {
         // Paused time advances as soon as the test's runtime is idle, and would not wait for a
         // thread.
+        let _process = self.process.enter();
         if let Some(runtime) = core_clock::paused_runtime() {
-            runtime.spawn(task);
+            runtime.spawn(self.process.run_boxed(task));
             return Ok(None);
         }
 
@@ -173,9 +176,6 @@ impl Threads {
     pub async fn run_blocking<R: Send + 'static>(
         work: impl FnOnce() -> R + Send + 'static,
     ) -> Option<R> {
-        if core_clock::paused_runtime().is_some() {
-            return Some(work());
-        }
         spawn_blocking(work).await.ok()
     }
 

@@ -40,7 +40,7 @@ use crate::{
         files::FileStamp,
         log_backoff::KeyedLogBackoff,
         sync::{call_user_code, lock},
-        task::spawn_blocking,
+        task::{inherit, spawn_blocking},
     },
 };
 
@@ -551,7 +551,7 @@ async fn resolve_all(
         for seed in seeds.by_ref().take(CONCURRENT_DIALS_MAX) {
             match seed {
                 Ok(seed) => {
-                    lookups.spawn(async move { resolve(&seed, extent).await });
+                    lookups.spawn(inherit(async move { resolve(&seed, extent).await }));
                 }
                 Err(error) => errors.push(error),
             }

@@ -24,7 +24,7 @@ use hickory_resolver::proto::{
 use phalanx_proto::util::small_map::SmallMap;
 use tokio::{
     sync::Semaphore,
-    task::{JoinSet, spawn_blocking},
+    task::JoinSet,
     time::{Instant, timeout_at},
 };
 
@@ -32,8 +32,11 @@ use self::{
     query::DnsTransport,
     search::{AfterError, SearchList, not_found},
 };
-use crate::config::read_bounded;
 use crate::util::clock;
+use crate::{
+    config::read_bounded,
+    util::task::{inherit, spawn_blocking},
+};
 
 /// Time limit of a seed's query.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -158,11 +161,11 @@ impl Resolver {
         for target in select_targets(targets, count) {
             let resolver = self.clone();
             let permits = Arc::clone(&permits);
-            lookups.spawn(async move {
+            lookups.spawn(inherit(async move {
                 let _permit = permits.acquire().await;
                 let ips = resolver.addresses(&target.host).await;
                 (target.priority, target.port, ips)
-            });
+            }));
         }
 
         let mut by_priority = SmallMap::<u16, BTreeSet<_>>::new();
@@ -256,7 +259,9 @@ impl Resolver {
                 let query = Query::query(full_name.clone(), kind);
                 let server = self.servers[index];
                 let transport = self.transport;
-                queries.spawn(async move { (index, query::send(query, server, transport).await) });
+                queries.spawn(inherit(async move {
+                    (index, query::send(query, server, transport).await)
+                }));
                 reasons.insert(index, format!("name server {server} does not answer"));
                 wait_until = deadline.min(clock::monotonic() + NEXT_SERVER_DELAY);
             }

@@ -7,12 +7,12 @@
 use std::{sync::Weak, time::Duration};
 
 use phalanx_proto::Error;
-use tokio::{task::spawn_blocking, time::sleep};
+use tokio::time::sleep;
 
 use crate::{
     driver::Driver,
     identity::{FilePaths, Files, Identity, NameRule},
-    util::{clock, sync::lock},
+    util::{clock, sync::lock, task::spawn_blocking},
 };
 
 /// How long the files must be unchanged before they are loaded, so that their writer has finished.

@@ -175,6 +175,7 @@ impl Driver {
         new: Option<&Identity>,
         policy: Policy,
     ) -> Result<Option<ConfigChange>, Error> {
+        let _process = self.process.enter();
         let setup = self.setup();
         let mut settings = lock(&self.settings);
 

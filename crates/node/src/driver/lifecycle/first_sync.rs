@@ -7,11 +7,10 @@ use std::{
 };
 
 use phalanx_proto::proto::Protocol;
-use tokio::{sync::mpsc, task::spawn_blocking, time::timeout};
+use tokio::{sync::mpsc, time::timeout};
 
 use crate::driver::{
-    Driver, LifecycleRequest, TableInput, core_clock, delivery::providers::Providers,
-    running::Running,
+    Driver, LifecycleRequest, TableInput, delivery::providers::Providers, running::Running,
 };
 
 /// How long the first sync waits for providers to apply the state.
@@ -104,12 +103,13 @@ fn queue_feed_barrier(driver: &Driver) -> mpsc::Receiver<()> {
 
 /// Waits for the providers, within a timeout, and for the feeds that update maps and tables however
 /// long they take: a synced node's maps are complete.
-async fn await_readers(feed_barrier: mpsc::Receiver<()>, providers: &Providers) {
-    let (barrier, provider_barrier) = mpsc::channel(1);
+async fn await_readers(mut feed_barrier: mpsc::Receiver<()>, providers: &Providers) {
+    let (barrier, mut provider_barrier) = mpsc::channel(1);
     providers.queue_barrier(&barrier);
     drop(barrier); // the providers drop the clones
 
-    let applied = timeout(APPLY_TIMEOUT, await_barrier(provider_barrier)).await;
+    // Nothing is ever sent, so `recv` waits until all senders are dropped.
+    let applied = timeout(APPLY_TIMEOUT, provider_barrier.recv()).await;
     if applied.is_err() {
         tracing::warn!(
             target: "phalanx::driver::lifecycle::first_sync",
@@ -118,15 +118,5 @@ async fn await_readers(feed_barrier: mpsc::Receiver<()>, providers: &Providers) 
         );
     }
 
-    await_barrier(feed_barrier).await;
-}
-
-/// Waits until all senders of `barrier` are dropped. Nothing is ever sent.
-async fn await_barrier(mut barrier: mpsc::Receiver<()>) {
-    if core_clock::paused_runtime().is_some() && !barrier.is_closed() {
-        // A blocking task keeps paused time from advancing while a thread works.
-        let _ = spawn_blocking(move || barrier.blocking_recv()).await;
-    } else {
-        barrier.recv().await;
-    }
+    feed_barrier.recv().await;
 }

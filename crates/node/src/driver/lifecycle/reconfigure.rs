@@ -127,6 +127,7 @@ impl Driver {
     }
 
     pub(crate) fn update_config(self: &Arc<Self>, config: Config) -> Result<Updated, Error> {
+        let _process = self.process.enter();
         let config = config.with_default_files();
         let checked = config.check()?; // reads files: before any lock
         self.check_node_id(&config, &checked)?;

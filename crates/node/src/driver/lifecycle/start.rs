@@ -23,7 +23,7 @@ use crate::{
 impl Driver {
     pub(crate) fn start(self: &Arc<Self>) -> BoxedCall<'_, Result<Option<Started>, Error>> {
         let inherited = None;
-        Box::pin(self.start_with(inherited))
+        Box::pin(self.process.run(self.start_with(inherited)))
     }
 
     /// Starts the node. `initial` is the state that an upgrade passes on; without it, the state

@@ -1,17 +1,17 @@
 //! Ends a run, with a leave or as in a crash.
 
 use std::{
-    sync::{Arc, atomic::Ordering::SeqCst, mpsc},
+    sync::{Arc, atomic::Ordering::SeqCst},
     time::Duration,
 };
 
 use phalanx_proto::{EventData, EventKind, types::error::OneLine};
-use tokio::task::spawn_blocking;
+use tokio::sync::mpsc;
 
 use super::{participant::LifecycleRequest, stages::StopAction, transitions::Transition};
 use crate::{
-    driver::{Driver, QUIESCE_TIMEOUT, core_clock, persistence::state_file, running::Running},
-    util::sync::lock,
+    driver::{Driver, QUIESCE_TIMEOUT, persistence::state_file, running::Running},
+    util::{parking, sync::lock, task::boxed},
 };
 
 /// The time limit of a stop, which covers confirming the last writes, disseminating the leave,
@@ -76,30 +76,23 @@ impl Driver {
     /// Disseminates the leave on the run's runtime and ends the run from a thread, so that a stop
     /// completes even if its future is dropped or the runtime is gone or stalled.
     pub(in crate::driver) fn stop_gracefully(self: &Arc<Self>, run_id: u64, run: Arc<Running>) {
-        let (leave_guard, leave_finished) = mpsc::channel::<()>();
-        let (thread_guard, thread_finished) = mpsc::channel::<()>();
+        let _process = self.process.enter();
+        let (leave_guard, mut leave_finished) = mpsc::channel::<()>(1);
         let leaving_run = Arc::clone(&run);
         let file = self.state_file();
 
-        run.runtime.spawn(async move {
+        run.runtime.spawn(boxed(async move {
             leaving_run.remember_peers();
 
             // Concurrently, so that a slow disk does not delay the leave, nor the leave the file.
             tokio::join!(leaving_run.leave(), save_state(&leaving_run, file));
             drop(leaving_run);
             drop(leave_guard);
-
-            if core_clock::paused_runtime().is_some() {
-                // A blocking task keeps paused time from advancing while the thread works.
-                let _ = spawn_blocking(move || thread_finished.recv()).await;
-            }
-        });
+        }));
 
         let driver = Arc::clone(self);
-        let finish = move || {
-            driver.finish_stop(run_id, &run, &leave_finished);
-            drop(thread_guard);
-        };
+        let finish = move || driver.finish_stop(run_id, &run, &mut leave_finished);
+        let finish = self.process.take_turns(Box::new(finish));
         let spawned = std::thread::Builder::new()
             .name("phalanx-stop".into())
             .spawn(finish);
@@ -115,7 +108,7 @@ impl Driver {
     }
 
     /// Waits for a run's leave, closes the run, and ends it once its providers are idle.
-    fn finish_stop(&self, run_id: u64, run: &Running, leave_finished: &mpsc::Receiver<()>) {
+    fn finish_stop(&self, run_id: u64, run: &Running, leave_finished: &mut mpsc::Receiver<()>) {
         wait_while_saving(run, leave_finished);
 
         // A writer of the state file finishes first or finds the run ended: the file never changes
@@ -132,6 +125,7 @@ impl Driver {
 
     /// Ends a run at any stage. Anything still open is closed as in a crash.
     pub(in crate::driver) fn end(&self, run_id: u64) {
+        let _process = self.process.enter();
         let has_ended = self.lifecycle.end(run_id, |run| {
             run.kill();
             tracing::info!(target: "phalanx::node", node = %self.node_id(), "the node has stopped");
@@ -147,12 +141,12 @@ impl Driver {
 
 /// Waits until the sender is dropped, or the state file has made no progress for `STOP_TIMEOUT`.
 /// A large store may take longer than that, and a hung disk must not hold the stop up.
-fn wait_while_saving(run: &Running, leave_finished: &mpsc::Receiver<()>) {
+fn wait_while_saving(run: &Running, leave_finished: &mut mpsc::Receiver<()>) {
     loop {
         let count_before = run.saving.slice_count.load(SeqCst);
-        let outcome = leave_finished.recv_timeout(STOP_TIMEOUT);
+        let outcome = parking::wait_timeout(STOP_TIMEOUT, |cx| leave_finished.poll_recv(cx));
 
-        let has_timed_out = outcome == Err(mpsc::RecvTimeoutError::Timeout);
+        let has_timed_out = outcome.is_none();
         let has_progressed = run.saving.slice_count.load(SeqCst) != count_before;
         if !has_timed_out || !has_progressed {
             return;

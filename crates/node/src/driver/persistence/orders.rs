@@ -7,12 +7,12 @@ use std::{
 };
 
 use phalanx_proto::{NodeId, proto, types::state::StateType};
-use tokio::{task::spawn_blocking, time::timeout};
+use tokio::time::timeout;
 
 use super::state_file::{self, StateFile, is_interrupted, stopped_error};
 use crate::{
     driver::{Driver, running::Running},
-    util::{clock, sync::lock},
+    util::{clock, sync::lock, task::spawn_blocking},
 };
 
 /// The time after which an append to the journal shows that the disk hangs.

@@ -2,13 +2,14 @@
 
 use std::sync::{Arc, atomic::Ordering::SeqCst};
 
-use tokio::task::spawn_blocking;
-
 use super::{
     slow_disk::read_patiently,
     state_file::{self, StateReadError},
 };
-use crate::driver::{Driver, running::Running};
+use crate::{
+    driver::{Driver, running::Running},
+    util::task::spawn_blocking,
+};
 
 impl Driver {
     pub(in crate::driver) fn state_file(&self) -> Option<state_file::StateFile> {

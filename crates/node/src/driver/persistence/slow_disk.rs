@@ -2,12 +2,9 @@
 
 use std::{io, path::Path, pin::pin, sync::Mutex, time::Duration};
 
-use tokio::{
-    task::spawn_blocking,
-    time::{Instant, timeout},
-};
+use tokio::time::{Instant, timeout};
 
-use crate::util::{clock, sync::lock};
+use crate::util::{clock, sync::lock, task::spawn_blocking};
 
 /// The time after which a read is logged as slow.
 const SLOW_READ: Duration = Duration::from_secs(10);

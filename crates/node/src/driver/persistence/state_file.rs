@@ -26,7 +26,7 @@ use phalanx_proto::{
     },
     types::state::StateType,
 };
-use tokio::{task::spawn_blocking, time::timeout};
+use tokio::time::timeout;
 
 use self::format::{ParseError, StateSummary, StateWriter};
 pub(in crate::driver) use self::format::{SavedState, parse};
@@ -36,13 +36,14 @@ use super::{
 };
 use crate::{
     driver::{
-        Driver, core_clock,
+        Driver,
         running::{Fallback, Running},
     },
     util::{
         clock,
         files::{self, Replacement},
         sync::lock,
+        task::spawn_blocking,
     },
 };
 
@@ -586,11 +587,6 @@ fn is_outdated(written_at: Now, now: Now) -> bool {
 
 /// Whether the wall clock was set between two readings.
 fn has_clock_stepped(before: Now, now: Now) -> bool {
-    // On paused time the two clocks always differ.
-    if core_clock::paused_runtime().is_some() {
-        return false;
-    }
-
     let expected = Duration::from_millis(before.wall_ms) + now.time.since(before.time);
     let actual = Duration::from_millis(now.wall_ms);
     expected.abs_diff(actual) >= CLOCK_STEP_THRESHOLD

@@ -46,7 +46,7 @@ impl Driver {
         timeout: Duration,
         write: impl FnOnce(&mut Protocol, Now) -> Result<R, Error>,
     ) -> Result<(R, Confirmation<'_>), Error> {
-        let run = self.run_for_command().ok_or(Error::NotRunning)?;
+        let run = self.run().ok_or(Error::NotRunning)?;
 
         let accepts_commands = |core: &Core| !core.is_sealed;
         let result = run.step_if(accepts_commands, |core, now| {

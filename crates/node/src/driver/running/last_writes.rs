@@ -77,7 +77,7 @@ impl Running {
         for member in members.iter() {
             if member.status == NodeStatus::Alive && member.node_id != self.node_id {
                 let task = poll_member(transport.clone(), Arc::clone(member), poll.clone());
-                polls.spawn_on(task, &self.runtime);
+                polls.spawn_on(self.process.run(task), &self.runtime);
             }
         }
 

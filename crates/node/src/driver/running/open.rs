@@ -25,7 +25,6 @@ use super::{
 };
 #[cfg(feature = "metrics")]
 use crate::metrics::Meter;
-use crate::net::reachability;
 use crate::{
     Config,
     driver::{
@@ -43,6 +42,7 @@ use crate::{
     net::{NetConfig, Transport, TransportHost},
     util::{clock, step_lock::StepLock},
 };
+use crate::{net::reachability, util::process::Process};
 
 /// The maximum number of peers' revocation lists that wait for verification, at most 16 MiB each.
 const CRLS_WAITING_MAX: usize = 4;
@@ -139,6 +139,8 @@ impl Running {
             saving: SaveProgress::default(),
             fallback: OnceLock::new(),
             runtime,
+            process: Process::current(),
+            version_clock: driver.version_clock.share(),
             has_retired: AtomicBool::new(false),
             tasks: Mutex::new(Some(Vec::new())),
             leave_disseminated: watch::Sender::new(false),
@@ -203,9 +205,9 @@ fn prepare_core(protocol: &mut Protocol, driver: &Driver, identity: &Identity, n
     protocol.set_listeners(driver.record_listeners());
 
     protocol.set_clock(driver.version_clock.share());
-    #[cfg(feature = "testing")]
-    if let Some(clocks) = &driver.test_clocks {
-        protocol.schedule_probes_from(clocks.age_ms());
+    #[cfg(any(test, feature = "testing"))]
+    if let Some(origin) = Process::current().schedule_origin() {
+        protocol.schedule_probes_from(phalanx_proto::proto::time::wall_ms(origin));
     }
 
     protocol.set_lists(reload::crls_to_announce(identity), now);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use crate::{testing::TestCluster, util::clock};
+use crate::testing::TestCluster;
 
 const NODES: usize = 16;
 const UPDATES: usize = 100;
@@ -26,7 +26,6 @@ mod slow {
 
     #[tokio::test(start_paused = true)]
     async fn an_update_costs_each_node_under_five_packets() {
-        clock::tie_wall_clock_to_tokio();
         let nodes = TestCluster::start(NODES).await.unwrap();
         sleep(Duration::from_secs(20)).await;
 

@@ -122,15 +122,26 @@ impl NamedSigner<'_> {
         let mut fields = elements(&original).ok_or(CouldNotParseCertificate)?;
         edit(&mut fields).ok_or(CouldNotParseCertificate)?;
         let edited = encode(SEQUENCE, &fields);
-        if edited == original {
+        let has_steady_signatures = cfg!(any(test, feature = "testing"));
+        if edited == original && !has_steady_signatures {
             return Ok(der.into());
         }
 
         // A bit string begins with its number of unused bits.
         let unused_bits = vec![0];
-        let signature = self.issuer.key().sign(&edited)?;
+        let signature = self.sign(&edited)?;
         let signature_field = encode(BIT_STRING, &[unused_bits, signature]);
         Ok(encode(SEQUENCE, &[edited, algorithm, signature_field]))
+    }
+
+    /// With the feature `testing`, the signature is steady also outside a simulation: a test may
+    /// issue its certificates before it starts a cluster.
+    fn sign(&self, message: &[u8]) -> Result<Vec<u8>, rcgen::Error> {
+        let sign = || self.issuer.key().sign(message);
+        cfg_select! {
+            any(test, feature = "testing") => crate::identity::steady_signatures::sign(sign),
+            _ => sign(),
+        }
     }
 }
 

@@ -35,7 +35,7 @@ use crate::{
         enrolment::{issuer_check::IssuerClient, refusal::IssuerRefusal},
     },
     net::tls::{self, HandshakeSide},
-    util::{clock, sync::lock},
+    util::{clock, sync::lock, task::inherit},
 };
 
 /// The time between the dials of two issuers (RFC 8305 §5).
@@ -101,13 +101,13 @@ pub(crate) async fn request_from_all(
     for address in issuers.iter().cloned() {
         let applicant = Arc::clone(applicant);
         let request = request.clone();
-        requests.spawn(async move {
+        requests.spawn(inherit(async move {
             let answer = match dial_with_timeout(applicant, &address).await {
                 Ok(dialled) => send_request(dialled, &request).await,
                 Err(failure) => Err(failure),
             };
             (address, answer)
-        });
+        }));
     }
 
     let mut answers = IssuerAnswers::default();
@@ -152,11 +152,11 @@ pub(crate) async fn request_in_sequence<T>(
     let mut failures = Vec::new();
     for (index, address) in (0..).zip(issuers.iter().cloned()) {
         let applicant = Arc::clone(applicant);
-        dials.spawn(async move {
+        dials.spawn(inherit(async move {
             sleep(STAGGER_DELAY * index).await;
             let dialled = dial_with_timeout(applicant, &address).await;
             (address, dialled)
-        });
+        }));
     }
 
     while let Some(Ok((address, dialled))) = dials.join_next().await {

@@ -29,7 +29,6 @@ const REFUSED: u8 = 3;
 /// Groups of the in-memory network. Nodes of different groups do not reach each other.
 const MAIN_GROUP: u8 = 0;
 const ISOLATED_GROUP: u8 = 1;
-const NETWORK_SEED: u64 = 7;
 /// Opened streams get the odd ids and accepted streams the even ones, so that they never collide.
 const FIRST_OPENED_STREAM: u64 = 1;
 const FIRST_ACCEPTED_STREAM: u64 = 2;
@@ -212,10 +211,9 @@ struct World {
 }
 
 fn world(conditions: LinkConditions) -> World {
-    let authority = Authority::generate("edge").unwrap();
     World {
-        network: Network::new(NETWORK_SEED, conditions),
-        authority,
+        network: super::memory::simulate(conditions),
+        authority: Authority::generate("edge").unwrap(),
         next_port: std::cell::Cell::new(1),
     }
 }

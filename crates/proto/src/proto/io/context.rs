@@ -23,9 +23,8 @@ pub(in crate::proto) struct Context {
     /// The clocks at the input that is being handled. Each entry point sets it through
     /// `Protocol::enter`.
     pub(in crate::proto) now: Now,
-    /// In a `TestCluster`, the reading at `Time::ZERO` of the clock that schedules probes in place
-    /// of the wall clock.
-    pub(in crate::proto) schedule_origin_ms: Option<u64>,
+    /// The reading of the wall clock from which probe periods are counted; 0 outside a simulation.
+    pub(in crate::proto) schedule_origin_ms: u64,
 }
 
 impl Context {

@@ -8,9 +8,10 @@ use std::{
     hash::{BuildHasher as _, RandomState},
     io,
     sync::{
-        Arc, Condvar, Mutex, PoisonError, Weak,
+        Arc, Mutex, OnceLock, Weak,
         atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::SeqCst},
     },
+    task::{Context, Poll, Waker},
     time::Duration,
 };
 
@@ -30,17 +31,16 @@ use tokio::sync::mpsc;
 use crate::{
     driver::{
         Driver,
-        delivery::{
-            provider_queue::ProviderQueue,
-            threads::{ThreadJob, Threads},
-        },
+        delivery::{provider_queue::ProviderQueue, threads::Threads},
     },
     statistics::ProviderStats,
     types::provider::StateProvider,
     util::{
         clock,
         log_backoff::LogBackoff,
+        parking,
         sync::{call_user_code, lock},
+        task::ThreadJob,
     },
 };
 
@@ -61,7 +61,8 @@ pub(in crate::driver) struct Worker {
     /// The maximum number of records per call; can be reconfigured.
     batch_len: Arc<AtomicUsize>,
     queue: Mutex<WorkerQueue>,
-    changed: Condvar,
+    /// The waker of the thread, once that runs.
+    waker: OnceLock<Waker>,
     threads: Arc<Threads>,
     has_thread: AtomicBool,
     counters: Counters,
@@ -83,7 +84,7 @@ impl Worker {
             node_id: driver.node_id(),
             batch_len: Arc::clone(&driver.batch_len),
             queue: Mutex::default(),
-            changed: Condvar::new(),
+            waker: OnceLock::new(),
             threads: Arc::clone(&driver.threads),
             has_thread: AtomicBool::new(false),
             counters: Counters::default(),
@@ -110,8 +111,7 @@ impl Worker {
         }
     }
 
-    /// Returns whether the thread needs waking. It only sleeps on an empty queue, and a
-    /// notification has a cost even without a waiter.
+    /// Returns whether the thread needs waking. It only sleeps on an empty queue.
     pub(super) fn enqueue_without_waking(&self, add: impl FnOnce(&mut WorkerQueue)) -> bool {
         let mut queue = lock(&self.queue);
         let was_idle = queue.is_idle();
@@ -120,7 +120,9 @@ impl Worker {
     }
 
     pub(in crate::driver) fn wake(&self) {
-        self.changed.notify_all();
+        if let Some(waker) = self.waker.get() {
+            waker.wake_by_ref();
+        }
     }
 
     pub(in crate::driver) fn start_thread(self: &Arc<Self>) {
@@ -166,15 +168,20 @@ impl Worker {
         let mut queue = lock(&self.queue);
         queue.failed_nodes.clear();
         queue.offer = None;
+        drop(queue);
 
-        queue.is_quiescing = true;
-        let (mut queue, _) = self
-            .changed
-            .wait_timeout_while(queue, timeout, |queue| queue.is_busy)
-            .unwrap_or_else(PoisonError::into_inner);
-        queue.is_quiescing = false;
+        let outcome = parking::wait_timeout(timeout, |cx| self.poll_call_ended(cx));
+        outcome.is_some()
+    }
 
-        !queue.is_busy
+    fn poll_call_ended(&self, cx: &Context<'_>) -> Poll<()> {
+        let mut queue = lock(&self.queue);
+        if !queue.is_busy {
+            return Poll::Ready(());
+        }
+
+        queue.waiting_stop = Some(cx.waker().clone());
+        Poll::Pending
     }
 
     pub(super) fn stats(&self) -> ProviderStats {
@@ -192,10 +199,11 @@ impl Worker {
 
     /// The body of the provider's thread.
     fn serve(&self) {
+        self.waker.get_or_init(parking::waker);
         self.catch_up();
 
         let mut digest_hash = None;
-        while let Some(work) = self.next_work() {
+        while let Some(work) = parking::wait(|_| self.poll_work()) {
             self.apply(&work.batch);
 
             for node in &work.failed_nodes {
@@ -287,23 +295,20 @@ impl Worker {
         provider_version.is_none_or(|version| *version < record.version)
     }
 
-    /// Waits for work; `None` once the queue is closed.
-    fn next_work(&self) -> Option<WorkItem> {
+    /// Takes the next work; `None` once the queue is closed.
+    fn poll_work(&self) -> Poll<Option<WorkItem>> {
         let mut queue = lock(&self.queue);
         queue.is_busy = false;
-        if queue.is_quiescing {
-            self.changed.notify_all();
+        if let Some(stop) = queue.waiting_stop.take() {
+            stop.wake();
         }
 
-        while queue.is_idle() && !queue.is_closed {
-            queue.barriers.clear();
-            queue = self
-                .changed
-                .wait(queue)
-                .unwrap_or_else(PoisonError::into_inner);
-        }
         if queue.is_closed {
-            return None;
+            return Poll::Ready(None);
+        }
+        if queue.is_idle() {
+            queue.barriers.clear();
+            return Poll::Pending;
         }
 
         queue.is_busy = true;
@@ -316,12 +321,12 @@ impl Worker {
             BTreeSet::new()
         };
 
-        Some(WorkItem {
+        Poll::Ready(Some(WorkItem {
             batch,
             vanished: std::mem::take(&mut queue.vanished),
             failed_nodes,
             offer: queue.offer.take(),
-        })
+        }))
     }
 
     /// Delivers the removals of the keys that are unknown to the store. The store has delivered a
@@ -593,14 +598,18 @@ impl Worker {
                 return Some(result);
             }
 
-            let queue = lock(&self.queue);
-            let (queue, _) = self
-                .changed
-                .wait_timeout_while(queue, OFFER_RETRY_DELAY, |queue| !queue.is_closed)
-                .unwrap_or_else(PoisonError::into_inner);
-            if queue.is_closed {
+            let closing = parking::wait_timeout(OFFER_RETRY_DELAY, |_| self.poll_closed());
+            if closing.is_some() {
                 return None;
             }
+        }
+    }
+
+    fn poll_closed(&self) -> Poll<()> {
+        if lock(&self.queue).is_closed {
+            Poll::Ready(())
+        } else {
+            Poll::Pending
         }
     }
 
@@ -659,8 +668,8 @@ pub(super) struct WorkerQueue {
     /// Senders that are dropped when the queue is empty.
     pub(super) barriers: Vec<mpsc::Sender<()>>,
     is_busy: bool,
-    /// Whether a stop is waiting for the current call.
-    is_quiescing: bool,
+    /// The waker of a stop that waits for the current call.
+    waiting_stop: Option<Waker>,
     is_closed: bool,
 }
 

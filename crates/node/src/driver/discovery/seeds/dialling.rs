@@ -13,7 +13,7 @@ use crate::{
         running::{Running, admission::SeedFailure},
     },
     net::reachability,
-    util::{clock, debug_log},
+    util::{clock, debug_log, task::inherit},
 };
 
 /// How many addresses of one seed are dialled at a time.
@@ -212,7 +212,9 @@ impl SeedDialler {
             self.dial_count += 1;
             self.last_dial_to.insert(address, self.dial_count);
             let run = Arc::clone(run);
-            dials.spawn(async move { (address, run.dial_seed(address, dial_timeout).await) });
+            dials.spawn(inherit(async move {
+                (address, run.dial_seed(address, dial_timeout).await)
+            }));
         }
 
         // A dial is aborted only when the node stops.

@@ -21,7 +21,7 @@ use super::{
     query::DnsTransport,
     search::{AfterError, not_found},
 };
-use crate::util::clock;
+use crate::util::{clock, task::inherit};
 
 /// The maximum number of a service's hosts that are looked up concurrently.
 const CONCURRENT_LOOKUPS_MAX: usize = 16;
@@ -224,10 +224,10 @@ async fn look_up_service(
         {
             let resolver = host_resolver.clone();
             let additional_ips = additional.remove(&name);
-            lookups.spawn(async move {
+            lookups.spawn(inherit(async move {
                 let host_answer = look_up_target(&name, additional_ips, &resolver).await?;
                 Ok::<_, Error>((host_answer, ports))
-            });
+            }));
         }
 
         let Some(joined) = lookups.join_next().await else {

@@ -28,7 +28,6 @@ use phalanx_proto::{
 use tokio::{
     runtime,
     sync::{Notify, oneshot},
-    task::spawn_blocking,
     time::sleep,
 };
 
@@ -48,7 +47,7 @@ use crate::{
         close,
         enrolment::client::{EnrolFailure, request_in_sequence},
     },
-    util::{clock, sync::lock},
+    util::{clock, sync::lock, task::spawn_blocking},
 };
 
 /// The time after which no new attempt begins. It allows two handshakes to time out, and an issuer

@@ -18,7 +18,6 @@ use phalanx_proto::{
 };
 use tokio::{
     sync::Notify,
-    task::spawn_blocking,
     time::{Instant, sleep, timeout},
 };
 
@@ -36,7 +35,7 @@ use crate::{
         file::identity_error,
     },
     net::enrolment::client::{EnrolFailure, IssuerAnswers, request_from_all},
-    util::{clock, log_backoff::LogBackoff, sync::lock},
+    util::{clock, log_backoff::LogBackoff, sync::lock, task::spawn_blocking},
 };
 
 /// The maximum delay between attempts to renew.

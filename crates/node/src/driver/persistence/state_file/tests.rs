@@ -21,7 +21,6 @@ const HOUR: Duration = Duration::from_hours(1);
 const HOUR_MS: i64 = 3_600_000;
 const WEEKEND_MS: i64 = 60 * HOUR_MS;
 const NO_DOWNTIME_MS: i64 = 0;
-const NETWORK_SEED: u64 = 7;
 
 /// Three nodes with a state directory.
 struct TestSite {
@@ -32,10 +31,8 @@ struct TestSite {
 
 impl TestSite {
     fn new() -> Self {
-        let network = Network::new(NETWORK_SEED, LinkConditions::default());
-        memory::enter(&network);
         Self {
-            network,
+            network: memory::simulate(LinkConditions::default()),
             authority: Authority::generate("edge").unwrap(),
             dir: tempfile::tempdir().unwrap(),
         }

@@ -47,8 +47,7 @@ impl SeededAuthority {
     }
 }
 
-/// Keeps rcgen's validity of two thousand years: rustls checks it by the machine's clock, and the
-/// nodes by that of the replay.
+/// Keeps rcgen's validity of two thousand years.
 fn params_for(uri: &str) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name.push(DnType::CommonName, uri);

@@ -28,7 +28,10 @@ use crate::{
     Cluster, Config, EventStream, SeedSource,
     driver::tests::{PORT, address},
     net::memory::{self, Bottleneck, LinkConditions, Network},
-    util::clock,
+    util::{
+        clock,
+        simulation::{Simulation, seed},
+    },
 };
 
 pub(super) const SEED_HOST: &str = "lb.example";
@@ -81,8 +84,9 @@ impl SeedSource for Registry {
 impl TestBed {
     pub(super) fn new(case: LinkCase) -> Self {
         // The case itself is drawn from the sim seed, so the other generators get its inverse.
-        let mut rng = Rng::with_seed(!case.sim_seed);
-        clock::replay(rng.u64(..));
+        // The test's seed gives the same case another history.
+        let mut rng = Rng::with_seed(!case.sim_seed ^ seed::announce().reverse_bits());
+        Simulation::start_for_runtime(rng.u64(..));
         let network = Network::new(rng.u64(..), LinkConditions::default());
         memory::enter(&network);
 

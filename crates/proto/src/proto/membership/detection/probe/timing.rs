@@ -12,7 +12,6 @@ use std::time::Duration;
 
 use crate::proto::membership::detection::schedule::{self, Schedule};
 use crate::proto::membership::timeouts::Timeouts;
-use crate::proto::time::millis;
 use crate::proto::{Context, Now, Protocol, ProtocolConfig, RingPlace, Time, Timer};
 use crate::{NodeId, NodeStatus};
 
@@ -175,10 +174,10 @@ impl ProbeSlots {
 }
 
 impl Protocol {
-    /// Schedules probes by the monotonic clock, which read `origin_ms` at the start. The wall clock
-    /// stands nearly still on paused time, so each node would keep probing one target.
+    /// Counts probe periods from this reading of the wall clock, instead of from 1970. In a
+    /// simulation, the date must not decide the order of probes.
     pub fn schedule_probes_from(&mut self, origin_ms: u64) {
-        self.cx.schedule_origin_ms = Some(origin_ms);
+        self.cx.schedule_origin_ms = origin_ms;
     }
 
     /// Probes the scheduled prober if its ping has not arrived, and continues with the next period.
@@ -201,14 +200,14 @@ fn place_at(others: &[RingPlace], rank: usize, my_rank: usize) -> &RingPlace {
     &others[index]
 }
 
+/// The schedule repeats after this time: 8,900 years.
+const SCHEDULE_SPAN_MS: u64 = 1 << 48;
+
 /// The clocks by which probes are scheduled.
 fn schedule_clocks(cx: &Context) -> Now {
-    let time = cx.now.time;
-    let wall_ms = match cx.schedule_origin_ms {
-        Some(origin_ms) => origin_ms + millis(time.since(Time::ZERO)),
-        None => cx.now.wall_ms,
-    };
-    Now { time, wall_ms }
+    // A clock that is set before the origin must still count periods.
+    let wall_ms = cx.now.wall_ms.wrapping_sub(cx.schedule_origin_ms) % SCHEDULE_SPAN_MS;
+    Now { wall_ms, ..cx.now }
 }
 
 /// The number of the current period, which is equal on all nodes.
