@@ -40,7 +40,7 @@ async fn with_flows(count: u16) -> Result<(TestCluster, Vec<Conntrack>), Error> 
     let cluster = TestCluster::start(3).await?;
     let flows = attached(&cluster, Conntrack::attach);
 
-    // A flow's times are those of the wall clock, which paused time does not move.
+    // The flow has been quiet for a while.
     let mut flow = Flow::new(Some(web(1)));
     flow.created -= secs(10);
     flow.last_seen = flow.created;
@@ -111,9 +111,14 @@ async fn a_flow_over_two_nodes_costs_no_write_for_each_packet() -> Result<(), Er
         sleep(Duration::from_millis(20)).await;
     }
 
-    // The first claim, and then a claim and a removal every 6 s.
+    // A node that has yielded waits a tenth of the time to live, so 30 s have room for five
+    // takeovers. Each is a claim and a removal, and the first claim precedes them.
+    let takeovers_max = 30 / 6;
     let written: u64 = flows.iter().map(|table| table.stats().written).sum();
-    assert!(written <= 11, "{written} records in 30 s");
+    assert!(
+        written <= 1 + 2 * takeovers_max,
+        "{written} records in 30 s"
+    );
     Ok(())
 }
 

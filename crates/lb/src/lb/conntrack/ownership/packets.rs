@@ -67,7 +67,10 @@ impl Flows {
             return;
         }
 
-        let claim = highest.claim.next_generation();
+        // The owner's last record can be many seconds old, and the owner would contest its copy.
+        let mut claim = highest.claim.next_generation();
+        claim.flow.last_seen = claim.flow.last_seen.max(clock::wall_now());
+
         let owner = highest.node.clone();
         let is_expired = highest.is_expired;
         let takeover_delay = self.rules.ttl / TAKEOVER_DELAY_DIVISOR;
