@@ -17,6 +17,8 @@ pub(crate) mod mint;
 #[cfg(target_os = "linux")]
 pub(crate) mod namespaces;
 pub(crate) mod nodes;
+#[cfg(all(target_os = "linux", feature = "agent"))]
+pub(crate) mod odd_host;
 pub(crate) mod openssl;
 pub(crate) mod ports;
 pub(crate) mod process;

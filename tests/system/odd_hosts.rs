@@ -1,53 +1,21 @@
 //! Agents on hosts that sleep, whose disk hangs, or whose memory is scarce.
 
-use std::{fs, os::unix::fs::FileExt as _, process::Command};
+use std::fs;
 
 use serde_json::{Value, json};
 
 use crate::support::{
     agents::{Agent, Desk},
     balancers::{Program, host::Host},
+    odd_host::{self, ON_ODD_HOST, Oddity},
     wait::until,
 };
 
-/// Runs an agent with the library that plays its clocks and its disk.
-const ON_ODD_HOST: &[&str] = &["env", "LD_PRELOAD=./odd_host.so", "ODD_HOST=odd-host"];
 const VALUE_LEN: usize = 100_000;
-
-/// The fields of `struct host` in `odd_host.c` that these tests set, by their offsets.
-#[derive(Clone, Copy)]
-enum Oddity {
-    SecondsAsleep = 8,
-    IsDiskHung = 16,
-}
-
-fn prepare_odd_host(desk: &Desk) {
-    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/support/odd_host.c");
-    let mut compiler = Command::new("cc");
-    compiler.args([
-        "-Wall", "-Wextra", "-Werror", "-shared", "-fPIC", source, "-o",
-    ]);
-    assert!(
-        compiler
-            .arg(desk.path("odd_host.so"))
-            .status()
-            .unwrap()
-            .success()
-    );
-
-    desk.write("odd-host", [0; 24]);
-}
-
-fn set(desk: &Desk, oddity: Oddity, value: i64) {
-    let file = fs::File::options().write(true).open(desk.path("odd-host"));
-    file.unwrap()
-        .write_all_at(&value.to_ne_bytes(), oddity as u64)
-        .unwrap();
-}
 
 /// Starts a balancer on an odd host, and an operator's agent beside it.
 async fn start(host: &mut Host, listed: usize) -> Agent {
-    prepare_odd_host(&host.desk);
+    odd_host::prepare(&host.desk);
     host.agent_wrapper = ON_ODD_HOST;
     host.start(listed).await;
 
@@ -98,13 +66,13 @@ async fn a_ban_that_ends_while_its_host_sleeps_is_gone_when_it_wakes() {
     let Some(mut host) = Host::new(|desk, _| Program::nginx(desk)).await else {
         return;
     };
-    prepare_odd_host(&host.desk);
+    odd_host::prepare(&host.desk);
     host.agent_wrapper = ON_ODD_HOST;
     host.start_agent("").await;
     host.run(&["set", "bans", "ended", "ssh", "--ttl", "1h"]);
     host.run(&["set", "bans", "lasting", "ssh", "--ttl", "3h"]);
 
-    set(&host.desk, Oddity::SecondsAsleep, 7_200);
+    odd_host::set(&host.desk, Oddity::WallOffset, 7_200);
 
     until("the ban has ended", || {
         !host.run(&["get", "bans"]).contains("ended")
@@ -120,7 +88,7 @@ async fn haproxy_takes_one_drain_after_another_while_its_disk_hangs() {
         return;
     };
     let operator = start(&mut host, 0).await;
-    set(&host.desk, Oddity::IsDiskHung, 1);
+    odd_host::set(&host.desk, Oddity::IsDiskHung, 1);
 
     host.drain(&["web-1"], &[0]).await;
     host.undrain("web-1", 0).await;
@@ -131,7 +99,7 @@ async fn haproxy_takes_one_drain_after_another_while_its_disk_hangs() {
         summary().contains("its disk does not answer")
     })
     .await;
-    set(&host.desk, Oddity::IsDiskHung, 0);
+    odd_host::set(&host.desk, Oddity::IsDiskHung, 0);
     until("the disk is reported no more", || {
         !summary().contains("disk")
     })
@@ -146,7 +114,7 @@ async fn nginx_on_a_hung_disk_is_outdated_until_it_has_the_order() {
     let operator = start(&mut host, 3).await;
     let balancers = || host.desk.ok(&operator, &["balancers"]);
 
-    set(&host.desk, Oddity::IsDiskHung, 1);
+    odd_host::set(&host.desk, Oddity::IsDiskHung, 1);
     host.desk.ok(&operator, &["disable", "web-2"]);
     until("it is outdated", || balancers().contains("outdated")).await;
     until("that is an event", || {
@@ -155,7 +123,7 @@ async fn nginx_on_a_hung_disk_is_outdated_until_it_has_the_order() {
     })
     .await;
 
-    set(&host.desk, Oddity::IsDiskHung, 0);
+    odd_host::set(&host.desk, Oddity::IsDiskHung, 0);
     until("it is up to date", || balancers().contains("all answer")).await;
 }
 
