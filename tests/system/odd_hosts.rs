@@ -128,30 +128,6 @@ async fn nginx_on_a_hung_disk_is_outdated_until_it_has_the_order() {
 }
 
 #[tokio::test]
-async fn the_summary_is_not_green_while_two_of_three_hosts_are_silent() {
-    let desk = Desk::new();
-    let [one, two, three] = desk.three().await;
-    let summary = || desk.json(&one, &["backends"])["summary"].take();
-
-    // Until the agent is synced, its summary warns for that reason.
-    until("it is green", || summary()["level"] == "ok").await;
-
-    two.signal("STOP");
-    three.signal("STOP");
-
-    // Agents without a balancer are not queried, so only unanswered probes show their silence. They
-    // are then silent or suspected, depending on the order of those probes.
-    until("neither counts as alive", || {
-        let summary = summary();
-        let text = summary["text"].to_string();
-        let is_noticed = text.contains("1 of 3 nodes alive");
-        assert!(!is_noticed || summary["level"] != "ok", "{summary}");
-        is_noticed
-    })
-    .await;
-}
-
-#[tokio::test]
 async fn after_a_restart_old_orders_make_no_new_events() {
     let desk = Desk::new();
     let mut agent = desk.start("lb-1", &[]).await;

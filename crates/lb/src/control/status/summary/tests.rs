@@ -1,5 +1,8 @@
 //! Tests of the summary's text, level and headline.
 
+use phalanx_node::testing::TestCluster;
+use phalanx_proto::types::node::{LastProbe, ProbeOutcome};
+
 use super::*;
 
 /// Numbered nodes, from groups that each have a status, a size and a zone.
@@ -173,6 +176,39 @@ fn silent_nodes_are_not_counted_as_alive() {
         summary.text,
         "2 nodes silent: lb-1, lb-2; 1 of 3 nodes alive"
     );
+}
+
+/// A node's last probe of each member that it has probed.
+fn last_probes(node: &Cluster) -> Vec<LastProbe> {
+    let members = node.all_nodes().into_values();
+    members.filter_map(|member| member.last_probe).collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_summary_warns_of_a_silent_majority_before_any_suspicion() {
+    let nodes = TestCluster::start(3).await.unwrap();
+    let observer = &nodes[0];
+
+    // A probe that the cut interrupts may have heard the other peer, and would accuse its target.
+    let earlier_probes = last_probes(observer);
+    let has_probed = |_: &[Cluster]| last_probes(observer) != earlier_probes;
+    nodes.until("a probe has ended", has_probed).await;
+    assert_eq!(from_replica(observer, None).level, Level::Ok);
+
+    nodes.partition(&[&[0]]);
+    let is_unanswered = |probe: &LastProbe| probe.outcome != ProbeOutcome::Answered;
+    let are_both_unanswered = |_: &[Cluster]| {
+        let probes = last_probes(observer);
+        probes.len() == 2 && probes.iter().all(is_unanswered)
+    };
+    nodes.until("no peer answers", are_both_unanswered).await;
+
+    for (name, member) in observer.all_nodes() {
+        assert_eq!(member.status, NodeStatus::Alive, "{name}");
+    }
+    let summary = from_replica(observer, None);
+    assert_eq!(summary.text, "2 nodes silent: n1, n2; 1 of 3 nodes alive");
+    assert_eq!(summary.level, Level::Warn);
 }
 
 #[test]
