@@ -2,14 +2,12 @@
 //! and the manual say.
 //!
 //! It has two issuers, an operator, two fixed hosts and an autoscaling group. The agents keep
-//! running while the clock jumps, and a reload makes each look at its certificate, as it would
-//! within a minute.
+//! running while all their clocks jump, so records expire and are renewed by the faked time too. A
+//! reload makes each agent look at its certificate, as it would within a minute.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fs,
-    path::PathBuf,
-    process::Command,
     time::{Duration, SystemTime},
 };
 
@@ -17,9 +15,10 @@ use serde_json::json;
 
 use crate::support::{
     agents::{Agent, Desk},
+    odd_host::{self, Oddity},
     ports::reserved_udp_port,
     process::{Process, outcome},
-    skip::{faketime, require},
+    skip::require,
     wait::{Wait, until},
 };
 
@@ -31,15 +30,12 @@ const NEW_ROOT_DAY: u32 = 60 * STEP;
 /// By then every node has renewed at an issuer of the new root.
 const OLD_ROOT_DAY: u32 = NEW_ROOT_DAY + 3 * STEP;
 const ISSUERS: [&str; 2] = ["fra", "lon"];
-/// The times for which nodes remember run on the real clock.
-const SETTINGS: &str =
-    "roles = 'enforce'\npersist-state = true\ndead-node-reclaim-ms = 2000\ntombstone-ttl-ms = 2000";
+const SETTINGS: &str = "roles = 'enforce'\npersist-state = true";
 
 struct Years {
     /// By their directories. They end before the desk does.
     agents: BTreeMap<String, Agent>,
     desk: Desk,
-    faketime: PathBuf,
     day: u32,
     /// The names of the backends that the operator has listed and drained.
     orders: Vec<String>,
@@ -48,12 +44,12 @@ struct Years {
 }
 
 #[tokio::test]
-#[ignore = "keeps a core busy for two minutes; `.ci/release years` runs it"]
+#[ignore = "keeps a core busy for three minutes; `.ci/release years` runs it"]
 async fn three_years_with_a_new_root_shut_no_node_out_lose_no_order_and_leave_nothing_behind() {
-    let Some(faketime) = faketime().filter(|_| require("openssl", "version")) else {
+    if !require("openssl", "version") {
         return;
-    };
-    let mut years = Years::found(faketime).await;
+    }
+    let mut years = Years::found().await;
     while years.day < LAST_DAY {
         years.jump().await;
         years.follow_warnings().await;
@@ -89,6 +85,7 @@ async fn three_years_with_a_new_root_shut_no_node_out_lose_no_order_and_leave_no
         );
     }
     years.await_nothing_left().await;
+    years.await_known_hosts().await;
     for name in years.agents.keys() {
         let log = years.desk.log(name);
         assert!(!log.contains("PRIVATE KEY") && !log.contains("phalanx-token-1."));
@@ -104,17 +101,16 @@ async fn three_years_with_a_new_root_shut_no_node_out_lose_no_order_and_leave_no
 }
 
 impl Years {
-    async fn found(faketime: PathBuf) -> Self {
+    async fn found() -> Self {
         let desk = Desk::new();
         let mut years = Self {
             agents: BTreeMap::new(),
             desk,
-            faketime,
             day: 0,
             orders: Vec::new(),
             cures: Vec::new(),
         };
-        years.desk.write("clock", "+0d");
+        odd_host::prepare(&years.desk);
         years.ca("ca init edge");
         let ports = [reserved_udp_port(), reserved_udp_port()];
         for (name, other) in ISSUERS.into_iter().zip([ports[1], ports[0]]) {
@@ -148,21 +144,12 @@ impl Years {
         years
     }
 
-    fn on_fake_clock<'a>(&self, command: &'a mut Command) -> &'a mut Command {
-        command
-            .env("LD_PRELOAD", &self.faketime)
-            .env("FAKETIME_TIMESTAMP_FILE", self.desk.path("clock"));
-        command
-            .env("FAKETIME_NO_CACHE", "1")
-            .env("FAKETIME_DONT_FAKE_MONOTONIC", "1")
-            .env("NO_FAKE_STAT", "1")
-    }
-
     /// Runs a command at the CA.
     #[track_caller]
     fn ca(&self, line: &str) -> String {
         let mut command = self.desk.command(&line.split(' ').collect::<Vec<_>>());
-        let ran = outcome(&self.on_fake_clock(&mut command).output().unwrap());
+        odd_host::preload(&self.desk, &mut command);
+        let ran = outcome(&command.output().unwrap());
         assert_eq!(
             ran.code,
             Some(0),
@@ -180,7 +167,7 @@ impl Years {
             .create(true)
             .open(self.desk.path(&format!("{name}.log")));
         let mut command = self.desk.agent_in(name, &[], address);
-        self.on_fake_clock(&mut command).stderr(log.unwrap());
+        odd_host::preload(&self.desk, &mut command).stderr(log.unwrap());
         let spawn = || self.desk.agent(name, Process::spawn(&mut command));
         let agent = self.desk.serving(name, spawn).await;
         self.agents.insert(name.into(), agent);
@@ -237,8 +224,11 @@ impl Years {
 
     async fn jump(&mut self) {
         self.day += STEP;
-        self.desk.write("clock.new", format!("+{}d", self.day));
-        fs::rename(self.desk.path("clock.new"), self.desk.path("clock")).unwrap();
+        let seconds = (DAY * self.day).as_secs().try_into().unwrap();
+        // In the other order, an agent could take the jump for a suspend, and count it twice.
+        odd_host::set(&self.desk, Oddity::MonotonicOffset, seconds);
+        odd_host::set(&self.desk, Oddity::WallOffset, seconds);
+
         self.reload_all();
         let next_visit = SystemTime::now() + DAY * (self.day + STEP) + DAY / 2;
         for name in self.enrolled() {
@@ -417,13 +407,22 @@ impl Years {
         }
     }
 
-    /// The records of `lb-known` that name a balancer. The empty ones expire after an hour of the
-    /// real clock.
-    fn known_balancer_count(&self) -> u64 {
-        let answer = self.desk.json(&self.agents["ops"], &["get", "lb-known"]);
-        let records = answer["records"].as_array().unwrap().iter();
-        let with_balancers = records.filter(|record| record["value"]["balancers"][0].is_string());
-        with_balancers.count() as u64
+    /// Waits until `lb-known` has exactly the hosts that steer. The fixed ones have outlived the
+    /// record's time to live many times over.
+    async fn await_known_hosts(&self) {
+        let node_id = |name: &String| {
+            let answer = self.desk.json(&self.agents[name], &["info"]);
+            answer["info"]["node_id"].as_str().unwrap().to_owned()
+        };
+        let hosts: BTreeSet<_> = self.enrolled().map(node_id).collect();
+
+        until("the hosts that steer are known", || {
+            let answer = self.desk.json(&self.agents["ops"], &["get", "lb-known"]);
+            let records = answer["records"].as_array().unwrap().iter();
+            let keys = records.map(|record| record["key"].as_str().unwrap().to_owned());
+            keys.collect::<BTreeSet<_>>() == hosts
+        })
+        .await;
     }
 
     /// Waits until only the present nodes have records. Twenty others have come and gone.
@@ -438,8 +437,7 @@ impl Years {
         };
         let wait = Wait::begin();
         loop {
-            let mut records = Self::records_at(&self.agents["ops"]);
-            records.insert("lb-known".into(), self.known_balancer_count());
+            let records = Self::records_at(&self.agents["ops"]);
             if records.iter().all(|(of, records)| *records <= most(of)) {
                 return;
             }
