@@ -1,11 +1,13 @@
-//! `prefer-zone` at all six kinds of balancer, under traffic, beside an Envoy without an agent.
+//! `prefer-zone` at all six kinds of balancer, under traffic, each beside a twin without an agent.
 //!
-//! `--nocapture` prints each scene's failed requests, and those that have left the zone.
+//! `--nocapture` prints three counts for each scene and balancer: its failed requests, those of its
+//! twin in brackets, and its requests that have left the zone.
 
 mod backend;
 mod programs;
+mod twins;
 
-use std::time::Duration;
+use std::{net::SocketAddr, time::Duration};
 
 use tokio::{task::block_in_place, time::sleep};
 
@@ -22,9 +24,9 @@ use crate::support::{
 const OWN_ZONE: &str = "fra";
 /// Each balancer has two clients, so it gets up to 40 requests a second.
 const REST: Duration = Duration::from_millis(50);
-/// The failures that a balancer may have beyond the twin's when backends die: one second of its
-/// traffic, which is the longest interval of a check in the recipes.
-const MARGIN: u64 = 40;
+/// The requests that a balancer gets in a second, which is the longest interval of a check in the
+/// recipes.
+const REQUESTS_PER_CHECK: u64 = 40;
 /// Each reload of Caddy can drop a connection that arrives in that instant.
 const CADDY_RELOAD_MARGIN: u64 = 2;
 /// The time in which every balancer has noticed a death.
@@ -34,7 +36,10 @@ const SETTLING: Duration = Duration::from_secs(5);
 #[derive(Clone, Copy, PartialEq)]
 enum Cause {
     Orders,
-    Deaths,
+    /// Backends die that got one in so many of each balancer's requests.
+    Deaths {
+        one_in: u64,
+    },
 }
 
 /// Where the requests must go in a scene.
@@ -46,7 +51,9 @@ enum Requests {
 
 struct Site {
     loads: Vec<(&'static str, Load)>,
+    twin_loads: Vec<(String, Load)>,
     _programs: Vec<Program>,
+    _twins: Vec<Program>,
     agent: Agent,
     operators: [Agent; 2],
     /// Three of the own zone, and then two of each other zone.
@@ -67,7 +74,7 @@ impl Site {
         let (desk, twin_desk) = (Desk::new(), Desk::new());
         let mut programs = programs::steered(&desk)?;
         let tables: String = programs.iter().map(|program| &*program.table).collect();
-        programs.push(programs::twin(&twin_desk, &backends)?);
+        let mut twins = twins::all(&twin_desk, &backends)?;
 
         let lon = start_agent(&desk, "lon", &[], "").await;
         let ams = start_agent(&desk, "ams", &[&lon.address], "").await;
@@ -103,12 +110,22 @@ impl Site {
             fronts.push((program.name, program.front));
         }
 
+        let mut twin_loads = Vec::new();
+        for twin in &mut twins {
+            twin.start().await;
+            let name = twins::name_of(twin.name);
+            let load = start_load(&name, twin.front);
+            twin_loads.push((name, load));
+        }
+
         let loads = fronts
             .into_iter()
-            .map(|(name, front)| (name, Load::paced(REST, || Client::new(name, front))));
+            .map(|(name, front)| (name, start_load(name, front)));
         Some(Self {
             loads: loads.collect(),
+            twin_loads,
             _programs: programs,
+            _twins: twins,
             agent,
             operators: [lon, ams],
             backends,
@@ -132,11 +149,14 @@ impl Site {
             }
         }
 
-        let failures = self
-            .loads
-            .iter()
-            .map(|(name, load)| ((*name).into(), load.faults().len() as u64));
-        (failures.collect(), left)
+        let mut failed = Counts::new();
+        for (name, load) in &self.loads {
+            failed.insert((*name).into(), load.faults().len() as u64);
+        }
+        for (name, load) in &self.twin_loads {
+            failed.insert(name.clone(), load.faults().len() as u64);
+        }
+        (failed, left)
     }
 
     /// Waits until every balancer serves from its own zone alone, and starts the counts afresh.
@@ -163,20 +183,31 @@ impl Site {
         let mut faults = Vec::new();
         let mut row = format!("| {scene} |");
         for (name, _) in &self.loads {
-            let (failed_here, left_here) = (failed[*name], left.get(*name).copied().unwrap_or(0));
-            let cell = format!(" {name} {failed_here}/{left_here} |");
+            let failed_here = failed[*name];
+            let failed_alone = failed[&twins::name_of(name)];
+            let left_here = left.get(*name).copied().unwrap_or(0);
+            let cell = format!(" {name} {failed_here} ({failed_alone}) {left_here} |");
             row += &cell;
 
             let allowed = match cause {
-                Cause::Deaths => failed["twin"] + MARGIN,
+                // Chance decides whose check comes first, so the twin can be one interval ahead.
+                // Meanwhile, only the requests to the dead backends may fail.
+                Cause::Deaths { one_in } => failed_alone + REQUESTS_PER_CHECK.div_ceil(one_in),
                 Cause::Orders if *name == "caddy" => CADDY_RELOAD_MARGIN,
                 Cause::Orders => 0,
             };
-            let has_moved_wrongly = (left_here > 0) != (requests == Requests::Leave);
-            if *name != "twin"
-                && (failed_here > allowed || has_moved_wrongly || still_failing[*name] > 0)
-            {
-                faults.push(format!("{scene}: {name}"));
+            if failed_here > allowed {
+                faults.push(format!("{scene}: {name} fails over {allowed} requests"));
+            }
+            if (left_here > 0) != (requests == Requests::Leave) {
+                faults.push(format!("{scene}: {name} uses the wrong zones"));
+            }
+        }
+
+        // This covers the twins too: one that never recovers would excuse any number of failures.
+        for (name, count) in still_failing {
+            if count > 0 {
+                faults.push(format!("{scene}: {name} still fails"));
             }
         }
 
@@ -196,6 +227,10 @@ impl Site {
             backend.kill();
         }
     }
+}
+
+fn start_load(name: &str, front: SocketAddr) -> Load {
+    Load::paced(REST, || Client::new(name, front))
 }
 
 async fn start_agent(desk: &Desk, zone: &str, seeds: &[&String], tables: &str) -> Agent {
@@ -221,17 +256,18 @@ async fn requests_stay_in_their_zone_and_fail_over_at_every_balancer() {
     site.until_well().await;
     let mut faults = site.judge("all is well", Orders, Stay).await;
 
-    for (index, requests) in [Stay, Leave, Leave].into_iter().enumerate() {
+    // After the second death, the zone's last backend shares the requests with the four standbys.
+    let deaths = [(3, Stay), (2, Leave), (5, Leave)];
+    for (index, (one_in, requests)) in deaths.into_iter().enumerate() {
         site.backends[index].kill();
-        faults.extend(
-            site.judge(&format!("death {} of 3", index + 1), Deaths, requests)
-                .await,
-        );
+        let scene = format!("death {} of 3", index + 1);
+        faults.extend(site.judge(&scene, Deaths { one_in }, requests).await);
     }
     site.revive_own_zone().await;
 
+    let all_die = Deaths { one_in: 1 };
     site.kill_own_zone();
-    faults.extend(site.judge("all die at once", Deaths, Leave).await);
+    faults.extend(site.judge("all die at once", all_die, Leave).await);
     site.revive_own_zone().await;
 
     site.run(&["drain", "--zone", OWN_ZONE, "--wait", "60"]);
@@ -253,7 +289,7 @@ async fn requests_stay_in_their_zone_and_fail_over_at_every_balancer() {
     site.agent.kill();
     site.kill_own_zone();
     faults.extend(
-        site.judge("the agent dies, and then all backends", Deaths, Leave)
+        site.judge("the agent dies, and then all backends", all_die, Leave)
             .await,
     );
 

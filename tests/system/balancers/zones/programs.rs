@@ -1,4 +1,4 @@
-//! The balancers of a zone, configured by the recipes of docs/multi-datacenter.md, and their twin.
+//! The balancers of a zone, configured by the recipes of docs/multi-datacenter.md.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -9,11 +9,9 @@ use hyper_util::{
     rt::{TokioExecutor, TokioIo},
 };
 use phalanx::{Cluster, lb::Fleet};
-use serde_json::json;
 use tokio::net::{TcpListener, TcpStream};
 use tower::{BoxError, ServiceExt as _};
 
-use super::backend::MortalBackend;
 use crate::support::{
     agents::{Agent, Desk},
     balancers::{HAPROXY_CFG, Program},
@@ -40,17 +38,7 @@ fn splice(desk: &Desk, file: &str, from: &str, to: &str, text: &str) {
 
 /// The five programs that an agent steers; `None` if one is not installed.
 pub(super) fn steered(desk: &Desk) -> Option<Vec<Program>> {
-    let mut haproxy = Program::new("haproxy", "haproxy", desk.dir.path())?;
-    let (head, _) = HAPROXY_CFG.split_once("frontend front").unwrap();
-    let front = format!(
-        "frontend front\n    bind {}\n    default_backend web\n",
-        haproxy.front
-    );
-    desk.write(
-        "haproxy.cfg",
-        [&head.replace("@NAME", "haproxy"), &front, recipe("HAProxy")].concat(),
-    );
-    haproxy.arguments = "-W -f haproxy.cfg".into();
+    let mut haproxy = haproxy(desk, recipe("HAProxy"))?;
     haproxy.table = "[haproxy]\nsocket = 'haproxy.sock'\nstate-file = 'haproxy.state'\n".into();
 
     let nginx = Program::nginx(desk)?;
@@ -84,32 +72,20 @@ pub(super) fn steered(desk: &Desk) -> Option<Vec<Program>> {
     Some(vec![haproxy, Program::envoy(desk)?, nginx, traefik, caddy])
 }
 
-/// An Envoy with priorities and its own checks, and no agent. It needs a desk of its own.
-pub(super) fn twin(desk: &Desk, backends: &[MortalBackend]) -> Option<Program> {
-    let mut twin = Program::envoy(desk)?;
-    twin.name = "twin";
-
-    let locality = |backend: &MortalBackend| {
-        let address = json!({ "address": "127.0.0.1", "port_value": backend.address.port() });
-        json!({
-            "locality": { "zone": backend.name },
-            "priority": u8::from(backend.zone != super::OWN_ZONE),
-            "lb_endpoints": [{ "endpoint": { "address": { "socket_address": address } } }],
-        })
-    };
-    let assignment = json!({
-        "@type": "type.googleapis.com/envoy.config.endpoint.v3.ClusterLoadAssignment",
-        "cluster_name": "web",
-        "policy": { "overprovisioning_factor": 200 },
-        "endpoints": backends.iter().map(locality).collect::<Vec<_>>(),
-    });
-
-    std::fs::create_dir(desk.path("eds")).unwrap();
-    desk.write(
-        "eds/web.json",
-        json!({ "resources": [assignment] }).to_string(),
+/// An HAProxy that sends all requests to `backend`, which is a section with the name `web`.
+pub(super) fn haproxy(desk: &Desk, backend: &str) -> Option<Program> {
+    let mut haproxy = Program::new("haproxy", "haproxy", desk.dir.path())?;
+    let (head, _) = HAPROXY_CFG.split_once("frontend front").unwrap();
+    let front = format!(
+        "frontend front\n    bind {}\n    default_backend web\n",
+        haproxy.front
     );
-    Some(twin)
+    desk.write(
+        "haproxy.cfg",
+        [&head.replace("@NAME", "haproxy"), &front, backend].concat(),
+    );
+    haproxy.arguments = "-W -f haproxy.cfg".into();
+    Some(haproxy)
 }
 
 /// A proxy on `Pool::prefer_zone`, with a node of its own. Returns its address.
