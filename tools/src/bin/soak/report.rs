@@ -144,7 +144,13 @@ impl Report {
             return ExitCode::FAILURE;
         }
         let _ = fs::remove_dir_all(&self.logs);
-        println!("passed");
+        match self.trend.possible_leak() {
+            Some(slope) => println!(
+                "passed, but the heap is undecided: it may grow by up to {slope:.1} % an hour; \
+                 a longer run has a smaller error"
+            ),
+            None => println!("passed"),
+        }
         ExitCode::SUCCESS
     }
 }

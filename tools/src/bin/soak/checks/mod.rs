@@ -16,8 +16,10 @@ const KEYS: u16 = 1_024;
 const GRACE: Duration = Duration::from_secs(5);
 pub(crate) const WARM_UP: Duration = Duration::from_mins(30);
 /// The limit for the growth of the heap in use, in percent an hour. The heap follows the traffic,
-/// so only a slope beyond two standard errors fails.
+/// so a slope near the limit neither shows a leak nor rules one out.
 pub(crate) const HEAP_SLOPE_MAX: f64 = 0.2;
+/// The standard errors by which a slope must be above or below the limit to decide.
+const ERRORS_TO_DECIDE: f64 = 2.0;
 
 pub(crate) type Records = BTreeMap<u16, u64>;
 
@@ -236,11 +238,19 @@ impl Trend {
         Some((slope / mean_kib * 100.0, error / mean_kib * 100.0))
     }
 
+    /// The fastest growth of the heap that the samples do not rule out, in percent an hour. `None`
+    /// if that is below the limit, or if the run is too short to be judged.
+    pub(crate) fn possible_leak(&self) -> Option<f64> {
+        let (slope, error) = self.heap_slope()?;
+        let fastest = slope + ERRORS_TO_DECIDE * error;
+        (fastest >= HEAP_SLOPE_MAX).then_some(fastest)
+    }
+
     pub(crate) fn leaks(&self) -> Vec<String> {
         let mut leaks = Vec::new();
         if let Some((slope, _)) = self
             .heap_slope()
-            .filter(|(slope, error)| slope - 2.0 * error >= HEAP_SLOPE_MAX)
+            .filter(|(slope, error)| slope - ERRORS_TO_DECIDE * error >= HEAP_SLOPE_MAX)
         {
             leaks.push(format!("the heap in use grows by {slope:.3} % an hour"));
         }

@@ -146,6 +146,7 @@ fn a_heap_that_grows_after_the_warm_up_is_a_leak() {
 
     let within_the_limit = trend(120, |minute| (100_000 + minute, 9));
     assert!(within_the_limit.leaks().is_empty());
+    assert_eq!(within_the_limit.possible_leak(), None);
 
     let warming_up = trend(120, |minute| (1_000 * minute.min(30), 9));
     assert!(warming_up.leaks().is_empty());
@@ -171,6 +172,16 @@ fn a_heap_that_grows_beyond_its_noise_is_a_leak() {
         }
         assert_eq!(trend.leaks().len(), leaks);
     }
+}
+
+#[test]
+fn noise_that_could_hide_a_leak_leaves_the_heap_undecided() {
+    let quiet = trend(120, |minute| (100_000 + 10 * (minute % 2), 9));
+    assert_eq!(quiet.possible_leak(), None);
+
+    let noisy = trend(120, |minute| (100_000 + 2_000 * (minute % 2), 9));
+    assert!(noisy.leaks().is_empty());
+    assert!(noisy.possible_leak().is_some());
 }
 
 #[test]
