@@ -22,6 +22,11 @@ pub fn wall_now() -> SystemTime {
     SystemTime::now()
 }
 
+/// The time since a reading of the wall clock; zero if that is in the future.
+pub fn age_of(time: SystemTime) -> Duration {
+    wall_now().duration_since(time).unwrap_or_default()
+}
+
 /// The monotonic clock, which follows tokio's paused time in tests.
 pub fn monotonic() -> Instant {
     Instant::now()

@@ -288,8 +288,7 @@ pub(in crate::control) fn is_silent(node: &NodeInfo) -> bool {
 
     node.last_probe.is_some_and(|probe| {
         let is_unanswered = matches!(probe.outcome, ProbeOutcome::Failed | ProbeOutcome::Void);
-        let age = clock::wall_now().duration_since(probe.at);
-        let is_recent = age.unwrap_or_default() < UNANSWERED_PROBE_TTL;
+        let is_recent = clock::age_of(probe.at) < UNANSWERED_PROBE_TTL;
         is_unanswered && is_recent && node.last_seen < probe.at && !is_behind_hub(node)
     })
 }

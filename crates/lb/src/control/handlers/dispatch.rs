@@ -2,7 +2,7 @@
 
 use std::{io, pin::pin, time::Duration};
 
-use phalanx_node::{Cluster, internals::ClusterInternals};
+use phalanx_node::{Cluster, internals::ClusterInternals, util::clock};
 use phalanx_proto::{NodeId, NodeInfo, NodeStatus, types::state::Options};
 use serde_json::{Map, json};
 use tokio::time::timeout;
@@ -256,12 +256,12 @@ fn member(cluster: &Cluster, info: &NodeInfo) -> MemberPart {
     let since_seen = if member.is_self {
         Duration::ZERO
     } else {
-        info.last_seen.elapsed().unwrap_or_default()
+        clock::age_of(info.last_seen)
     };
     member.seen_ago = Some(millis(since_seen));
 
     if let Some(probe) = info.last_probe {
-        let since_probe = probe.at.elapsed().unwrap_or_default();
+        let since_probe = clock::age_of(probe.at);
         member.probed_ago = Some(millis(since_probe));
     } else {
         member.probed_ago = None;

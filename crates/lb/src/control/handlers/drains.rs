@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, io, slice, time::Duration};
 
+use phalanx_node::util::clock;
 use tokio::time::{interval, sleep};
 
 use super::{
@@ -398,7 +399,7 @@ fn expires_before(drain: &Drain, earlier: &Order) -> bool {
 /// The time until an order expires, if it has a time limit.
 fn remaining_time(order: &Order) -> Option<Duration> {
     let deadline = order.drain.deadline?;
-    let elapsed = order.given_at.elapsed().unwrap_or_default();
+    let elapsed = clock::age_of(order.given_at);
     Some(deadline.saturating_sub(elapsed))
 }
 

@@ -6,6 +6,7 @@
 
 use std::time::SystemTime;
 
+use phalanx_node::util::clock;
 use phalanx_proto::types::state::{StateChange, SyncableState};
 use serde::Serialize;
 use serde_json::Value;
@@ -34,7 +35,7 @@ impl LineBuffer {
 
     /// Adds a record with its age, according to its writer's clock.
     pub(in crate::control) fn push_record(&mut self, record: &SyncableState) {
-        let age = millis(record.timestamp.elapsed().unwrap_or_default());
+        let age = millis(clock::age_of(record.timestamp));
         self.write_field(r#"{"item":{"age":"#, &age);
         self.write_raw(",");
         self.write_record_fields(record);

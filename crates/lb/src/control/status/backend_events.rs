@@ -56,8 +56,7 @@ pub(super) fn for_change(
     }
 
     let view = new.or(old)?;
-    let is_starting =
-        !fleet.is_synced() || started_at.elapsed().unwrap_or_default() < STARTUP_DELAY;
+    let is_starting = !fleet.is_synced() || clock::age_of(started_at) < STARTUP_DELAY;
     let timestamp = if is_starting {
         time_during_start(fleet, started_at, before.state, view)?
     } else {

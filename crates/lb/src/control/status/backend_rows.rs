@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use phalanx_node::util::clock;
 use phalanx_proto::{
     NodeId,
     util::{display::short_list, small_map::SmallMap},
@@ -148,7 +149,7 @@ fn time_until_end(drain: &DrainView) -> Option<Duration> {
     } in &drain.orders
     {
         let counted_from = drain.first_order_time().unwrap_or(*given_at);
-        let age = counted_from.elapsed().unwrap_or_default();
+        let age = clock::age_of(counted_from);
         remaining = remaining.max(Some(drain.deadline?.saturating_sub(age)));
     }
     remaining
@@ -233,9 +234,7 @@ fn local_row(mut view: BackendView, listing: Listing, has_detail: bool) -> Backe
         readable_as(&brief_json(&view))
     };
 
-    row.since_ago = view
-        .since
-        .map(|since| millis(since.elapsed().unwrap_or_default()));
+    row.since_ago = view.since.map(|since| millis(clock::age_of(since)));
     row.pools = view.entry.pools().map(Into::into).collect();
     row.drain_ends_in = view.drain.as_ref().and_then(time_until_end).map(millis);
     row.authors = authors;
@@ -306,7 +305,7 @@ fn detailed_row(view: &BackendView) -> BackendRow {
         // Records store this time as a number.
         let checked_at = opinion.health.last_check;
         row_opinion.health.last_check = moment(checked_at).into();
-        row_opinion.health.checked_ago = Some(millis(checked_at.elapsed().unwrap_or_default()));
+        row_opinion.health.checked_ago = Some(millis(clock::age_of(checked_at)));
     }
 
     row

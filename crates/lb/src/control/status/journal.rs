@@ -182,7 +182,7 @@ pub(in crate::control) async fn log_orders(service: &Service) {
 
 /// Whether the node has finished receiving the orders that existed before its start.
 fn has_initial_state(service: &Service, started_at: SystemTime) -> bool {
-    let is_past_startup = started_at.elapsed().is_ok_and(|age| age >= STARTUP_DELAY);
+    let is_past_startup = clock::age_of(started_at) >= STARTUP_DELAY;
     is_past_startup && service.fleet().is_ok_and(Fleet::is_synced)
 }
 

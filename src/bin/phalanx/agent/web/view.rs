@@ -9,7 +9,7 @@ use phalanx::{
     Cluster, ClusterEvent, EventData, EventKind, EventStream, NodeId, NodeInfo, NodeStatus,
     lb::BackendState, state::SyncableState,
 };
-use phalanx_node::util::task::boxed;
+use phalanx_node::util::{clock::age_of, task::boxed};
 use phalanx_proto::types::built_in::BuiltIn;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -459,9 +459,7 @@ fn node_rows(service: &Service, nodes: &BTreeMap<NodeId, NodeInfo>) -> Vec<Value
         } else {
             None
         };
-        let probe_age = node
-            .last_probe
-            .map(|probe| probe.at.elapsed().unwrap_or_default());
+        let probe_age = node.last_probe.map(|probe| age_of(probe.at));
 
         rows.push(json!({
             "node_id": id.as_str(),
@@ -470,7 +468,7 @@ fn node_rows(service: &Service, nodes: &BTreeMap<NodeId, NodeInfo>) -> Vec<Value
             "zone": node.zone,
             "address": node.address.to_string(),
             "rtt_ms": node.rtt.map(millis),
-            "heard_ms": millis(node.last_seen.elapsed().unwrap_or_default()),
+            "heard_ms": millis(age_of(node.last_seen)),
             "probe": node.last_probe.map(|probe| probe.outcome),
             "probed_ms": probe_age.map(millis),
             "since_ms": member.as_ref().map(|member| millis(member.since)),
@@ -572,7 +570,7 @@ fn record_row(record: &SyncableState) -> Value {
         "key": record.key,
         "source": record.source_node.as_str(),
         "value": truncated,
-        "age_ms": millis(record.timestamp.elapsed().unwrap_or_default()),
+        "age_ms": millis(age_of(record.timestamp)),
     })
 }
 

@@ -117,7 +117,7 @@ impl OrderLine {
 
     /// The line for the end of a backend's `last` drain order.
     fn for_ended_drain(cluster: &Cluster, name: &str, last: &Order) -> Self {
-        let elapsed = last.given_at.elapsed().unwrap_or_default() + CLOCK_SKEW_MARGIN;
+        let elapsed = clock::age_of(last.given_at) + CLOCK_SKEW_MARGIN;
         let has_expired = last.drain.deadline.is_some_and(|ttl| elapsed >= ttl);
 
         let mut line = Self::undrain(name);

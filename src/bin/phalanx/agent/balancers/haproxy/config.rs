@@ -21,6 +21,7 @@ use phalanx_node::util::files::FileStamp;
 
 use super::runtime_state::{AdminState, Row, ServerId};
 use crate::agent::balancers::process::HostProcess;
+use crate::agent::clock::wall_now;
 
 /// The key of the latest `defaults` section, which applies to the sections that name none.
 const LATEST_DEFAULTS: &str = "";
@@ -301,7 +302,7 @@ fn config_files_at(path: &Path) -> Vec<PathBuf> {
 fn age_of(file: &Path) -> Option<Duration> {
     let metadata = fs::metadata(file).ok()?;
     let modified_at = metadata.modified().ok()?;
-    modified_at.elapsed().ok()
+    wall_now().duration_since(modified_at).ok()
 }
 
 /// The configuration files on a process's command line.
