@@ -7,7 +7,7 @@ use crate::support::{agents::Desk, nodes, wait::until};
 
 /// Whether that node works on one of many jobs. A node that is still syncing has none.
 fn has_job(members: &Membership, name: &str) -> bool {
-    let mut workers = (0..60).filter_map(|number| members.worker(&format!("job-{number}")));
+    let mut workers = (0..60).filter_map(|number| members.worker(format!("job-{number}")));
     workers.any(|worker| worker.as_str() == name)
 }
 
