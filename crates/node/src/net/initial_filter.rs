@@ -36,6 +36,14 @@ impl ServerConfig for InitialFilter {
     ) -> Result<Keys, UnsupportedVersion> {
         let mut keys = self.0.initial_keys(version, dst_cid)?;
         keys.packet.remote = Box::new(FilteringKey(keys.packet.remote));
+
+        #[cfg(any(test, feature = "testing"))]
+        if crate::util::process::Process::current()
+            .paused_runtime()
+            .is_some()
+        {
+            keys.header.remote = Box::new(super::memory::SteadyHeaderKey(keys.header.remote));
+        }
         Ok(keys)
     }
 

@@ -2,6 +2,7 @@
 //! partitions, and a `bottleneck` between zones.
 
 mod bottleneck;
+mod steady_header;
 
 use std::{
     cell::RefCell,
@@ -23,6 +24,7 @@ use quinn::{
 use tokio::time::{Instant, Sleep};
 
 pub(crate) use self::bottleneck::Bottleneck;
+pub(super) use self::steady_header::SteadyHeaderKey;
 use crate::util::{
     clock,
     simulation::{Simulation, seed},
