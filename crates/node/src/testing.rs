@@ -60,19 +60,24 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(15);
 /// The seed does not decide:
 /// - What the test draws itself. Derive that from [`seed`](Self::seed), and write `biased;` in a
 ///   `tokio::select!`. The order of a `HashMap` is random too.
+/// - The order in which the tasks of a plain `tokio::spawn` see one change. Use
+///   [`spawn`](Self::spawn).
 /// - Real sockets, the test's own threads, and the thread of a
 ///   [`SigningKey`](crate::identity::SigningKey).
-/// - Keys and the date, and so the values of versions and timestamps.
+/// - Keys and the date, and so the values of versions and timestamps. Certificates that were not
+///   made by [`Authority`] can differ in length.
 ///
 /// # Threads
 /// Subscribers and providers have their own threads, which take turns with the runtime. They run
 /// only while the test awaits something, such as [`until`](Self::until), and their calls take no
-/// simulated time. If a call blocks for three real seconds, the cluster goes on without it, and
-/// the run may not replay.
+/// simulated time. If one call takes over three real seconds, the cluster goes on without it, and
+/// the run may not replay. That also happens when a thread is busy for a minute without a break.
 ///
 /// # Clocks
 /// The nodes' [wall clocks](Self::wall_clock) start at the machine's time, and follow paused time.
 /// The nodes share one version clock, so the later write always wins, also within a millisecond.
+/// A value that the test makes itself, such as a flow or a record, has the cluster's common time.
+/// Within [`spawn`](Self::spawn) it has that of the node.
 pub struct TestCluster {
     network: Arc<Network>,
     authority: Authority,
@@ -287,9 +292,9 @@ impl TestCluster {
     /// Freezes a node like a stopped process, until [`resume`](Self::resume). Its clocks run on,
     /// and its packets wait for it.
     ///
-    /// The pause holds the node's tables, providers, subscribers, handlers and jobs, and the tasks
-    /// from [`spawn`](Self::spawn). It does not hold the test, whose writes on the node are sent
-    /// after the pause. A `stop` or a request waits for the end of the pause.
+    /// The pause holds the node's tables, health checks, providers, subscribers, handlers and jobs,
+    /// and the tasks from [`spawn`](Self::spawn). It does not hold the test, whose writes on the
+    /// node are sent after the pause. A `stop` or a request waits for the end of the pause.
     ///
     /// # Panics
     /// Panics if there is no node with this index.
@@ -318,6 +323,9 @@ impl TestCluster {
     /// Sets a node's wall clock, which runs on from there, also through a restart. The node no
     /// longer shares the version clock, so its writes win or lose as on a real host.
     ///
+    /// Derive the time from [`wall_clock`](Self::wall_clock). A fixed date does not replay, since
+    /// the other nodes start at the machine's.
+    ///
     /// # Panics
     /// Panics if there is no node with this index.
     pub fn set_wall_clock(&self, index: usize, time: SystemTime) {
@@ -328,7 +336,8 @@ impl TestCluster {
         self.nodes[index].driver().process()
     }
 
-    /// Stops a node as if its host had lost power, without notice to its peers.
+    /// Stops a node as if its host had lost power, without notice to its peers. This ends a pause.
+    /// The node's handle lives on, so its subscribers still get the events from before the crash.
     pub fn crash(&mut self, index: usize) {
         self.network.unplug(address(index));
         self.nodes[index].driver().crash();
@@ -347,6 +356,7 @@ impl TestCluster {
     /// Fails like [`Cluster::start`].
     pub async fn restart(&mut self, index: usize) -> Result<(), Error> {
         self.plug_in(index);
+        self.resume(index);
 
         let node = &self.nodes[index];
         node.driver().reset_tags();

@@ -17,7 +17,7 @@ use phalanx::{
 };
 use tokio::time::sleep;
 
-use super::{Tally, is_converged, millis, secs};
+use super::{Tally, fleet_of, is_converged, millis, secs};
 
 const HOUR: std::time::Duration = secs(3_600);
 
@@ -220,5 +220,55 @@ async fn a_certificate_that_is_issued_in_simulated_time_is_valid() -> Result<(),
     cluster
         .until("the new node is admitted", is_converged)
         .await;
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pause_holds_the_checks_of_a_pool() -> Result<(), Error> {
+    let cluster = TestCluster::start(1).await?;
+    let checks = Arc::<AtomicU64>::default();
+    let check_count = Arc::clone(&checks);
+    let check = move |_| {
+        check_count.fetch_add(1, SeqCst);
+        std::future::ready(Ok::<(), Error>(()))
+    };
+    let pool = fleet_of(&cluster[0], 2)?.pool("web");
+    tokio::spawn(pool.check_every(secs(1), check));
+    cluster
+        .until("it checks", |_| checks.load(SeqCst) > 2)
+        .await;
+
+    cluster.pause(0);
+    let before = checks.load(SeqCst);
+    sleep(secs(10)).await;
+    assert_eq!(checks.load(SeqCst), before);
+
+    cluster.resume(0);
+    cluster
+        .until("it goes on", |_| checks.load(SeqCst) > before)
+        .await;
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_restart_ends_a_pause() -> Result<(), Error> {
+    let mut cluster = TestCluster::start(2).await?;
+    cluster[1].stop().await?;
+    cluster.pause(1);
+
+    let restarting = tokio::time::timeout(secs(60), cluster.restart(1));
+    restarting.await.expect("the node starts")
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_second_cluster_goes_on_with_the_date_of_the_first() -> Result<(), Error> {
+    let first = TestCluster::start(1).await?;
+    tokio::time::advance(HOUR).await;
+    let ended_at = first.wall_clock(0);
+    drop(first);
+
+    sleep(secs(120)).await;
+    let second = TestCluster::start(1).await?;
+    assert!(second.wall_clock(0) >= ended_at + secs(120));
     Ok(())
 }

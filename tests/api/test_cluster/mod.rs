@@ -7,7 +7,8 @@ mod threads;
 use std::{sync::Mutex, time::Duration};
 
 use phalanx::{
-    Cluster, NodeId,
+    Cluster, Error, NodeId,
+    lb::{Backend, Fleet},
     state::{Applied, StateProvider, StateType, SyncableState, Value},
 };
 
@@ -23,6 +24,17 @@ fn is_converged(nodes: &[Cluster]) -> bool {
     nodes
         .iter()
         .all(|node| nodes.iter().all(|peer| node.is_alive(&peer.node_id())))
+}
+
+/// A fleet with this number of backends in the pool `web`.
+fn fleet_of(node: &Cluster, backend_count: u8) -> Result<Fleet, Error> {
+    let fleet = Fleet::attach(node)?;
+    for number in 1..=backend_count {
+        let mut backend = Backend::at(format!("192.0.2.{number}:80"));
+        backend.pool = Some("web".into());
+        fleet.backends().set(&format!("web-{number}"), backend)?;
+    }
+    Ok(fleet)
 }
 
 /// A provider that offers one more record of its own for each call that it has received.

@@ -12,7 +12,7 @@ use phalanx::{
 };
 use tokio::time::{Instant, sleep};
 
-use super::{millis, secs};
+use super::{fleet_of, millis, secs};
 
 #[tokio::test(start_paused = true)]
 async fn a_slow_subscriber_takes_no_simulated_time() -> Result<(), Error> {
@@ -93,4 +93,50 @@ fn a_node_outside_a_test_cluster_has_the_machines_clock_and_random_numbers() {
     };
 
     assert_ne!(draw_after_test_cluster(), draw_after_test_cluster());
+}
+
+#[test]
+fn the_picks_of_a_subscriber_replay() {
+    let picks_of_run = || {
+        let (sender, picks) = mpsc::channel();
+        let run = async || {
+            let cluster = TestCluster::start(1).await?;
+            let pool = fleet_of(&cluster[0], 8)?.pool("web");
+            let sender = sender.clone();
+            let _subscription = cluster[0].subscribe(move |_| {
+                let _ = sender.send(pool.pick().unwrap().name().to_owned());
+            });
+
+            for number in 0..20 {
+                cluster[0].broadcast("routes", "web", &number)?;
+            }
+            sleep(secs(1)).await;
+            Ok::<(), Error>(())
+        };
+        phalanx::testing::for_each_seed([1], run).unwrap();
+        picks.try_iter().take(20).collect::<Vec<_>>()
+    };
+
+    let picks = picks_of_run();
+    assert_eq!(picks.len(), 20);
+    assert_eq!(picks, picks_of_run());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_subscriber_with_many_short_calls_takes_no_simulated_time() -> Result<(), Error> {
+    let cluster = TestCluster::start(1).await?;
+    let (sender, finished) = mpsc::channel();
+    let _subscription = cluster[0].subscribe(move |_| {
+        thread::sleep(millis(100));
+        let _ = sender.send(());
+    });
+
+    // Together, the calls take longer than one may.
+    for number in 0..35 {
+        cluster[0].broadcast("routes", "web", &number)?;
+    }
+    sleep(millis(1)).await;
+
+    assert_eq!(finished.try_iter().count(), 35);
+    Ok(())
 }

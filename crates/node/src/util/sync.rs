@@ -41,7 +41,11 @@ static PANICS: Mutex<KeyedLogBackoff<(&str, String)>> = Mutex::new(KeyedLogBacko
 
 /// Calls user code. If the code panics, logs the panic and returns `None`.
 pub fn call_user_code<R>(label: &'static str, call: impl FnOnce() -> R) -> Option<R> {
-    match catch_unwind(AssertUnwindSafe(call)) {
+    let outcome = catch_unwind(AssertUnwindSafe(call));
+    #[cfg(any(test, feature = "testing"))]
+    super::simulation::turns::report_finished_call();
+
+    match outcome {
         Ok(result) => Some(result),
         Err(payload) => {
             log_panic(label, &*payload);

@@ -54,7 +54,7 @@ impl Fleet {
             addresses: BTreeMap::new(),
         };
 
-        async move {
+        self.process().run(async move {
             loop {
                 if counter.is_flow_table_synced() {
                     let report = counter.update_addresses_and_count();
@@ -62,7 +62,7 @@ impl Fleet {
                 }
                 sleep(COUNT_INTERVAL).await;
             }
-        }
+        })
     }
 }
 

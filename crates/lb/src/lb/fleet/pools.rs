@@ -11,7 +11,7 @@ use std::{net::SocketAddr, time::Duration};
 
 use phalanx_node::{
     driver::SubscriberStream,
-    util::{sync::lock, task::boxed},
+    util::{process::Process, sync::lock, task::boxed},
 };
 use tokio::{runtime::Handle, task::AbortHandle, time::sleep};
 
@@ -102,6 +102,10 @@ impl Fleet {
         self.0.on_request_failed(counter);
     }
 
+    pub(in crate::lb) fn process(&self) -> &Process {
+        self.0.host.link.process()
+    }
+
     /// Starts the resolver unless it runs: on the node's runtime, or else on the caller's.
     pub(in crate::lb) fn ensure_resolver_runs(&self) {
         let mut resolver = lock(&self.0.resolver);
@@ -118,6 +122,7 @@ impl Fleet {
         };
 
         if let Some(runtime) = node_runtime.or_else(|| Handle::try_current().ok()) {
+            let _process = self.process().enter();
             let resolving = run_resolver(Arc::downgrade(&self.0), Names::new(self));
             let task = runtime.spawn(boxed(resolving));
             resolver.task = Some(task.abort_handle());

@@ -287,7 +287,7 @@ impl Worker {
         }
     }
 
-    /// Both inboxes and the answers can be busy without end, so none may always go first.
+    /// Peers can keep either inbox full, so neither may always go before the other events.
     async fn next_event(&mut self, next_timeout: MonoTime) -> LimitEvent {
         let state = &self.state;
         let loan_requests = async {

@@ -285,7 +285,8 @@ impl Pool {
         });
 
         let pool = Arc::clone(self.backend_set.name());
-        checks::run(self.fleet.clone(), pool, interval, probe)
+        let checking = checks::run(self.fleet.clone(), pool, interval, probe);
+        self.fleet.process().run(checking)
     }
 }
 

@@ -17,7 +17,7 @@ pub(crate) mod seed;
 pub(crate) mod turns;
 
 use std::{
-    cell::RefCell,
+    cell::{Cell, RefCell},
     future::pending,
     sync::{Arc, Mutex},
     time::{Duration, SystemTime},
@@ -25,7 +25,10 @@ use std::{
 
 use fastrand::Rng;
 use phalanx_proto::{proto::store::lamport::Lamport, types::state::set_record_clock};
-use tokio::{runtime::Handle, time::Instant};
+use tokio::{
+    runtime::{self, Handle},
+    time::Instant,
+};
 
 pub use self::process::{Entered, Process};
 use self::scheduler::Scheduler;
@@ -38,6 +41,8 @@ thread_local! {
     /// The test's process of each simulation on this thread. The last one is current, unless the
     /// thread has entered a node's.
     static TEST_PROCESSES: RefCell<Vec<Process>> = const { RefCell::new(Vec::new()) };
+    /// The runtime of the last simulation on this thread, and its start by both clocks.
+    static LAST_START: Cell<Option<(runtime::Id, Instant, SystemTime)>> = const { Cell::new(None) };
 }
 
 /// A simulation, which governs this thread until it is dropped.
@@ -66,7 +71,7 @@ impl Simulation {
         let mut rng = Rng::with_seed(seed);
         fastrand::seed(rng.u64(..)); // pools draw from the thread's generator
 
-        let start_date = next_whole_second(clock::wall_now());
+        let start_date = choose_start_date();
         let schedule_start = SCHEDULE_START_MAX.mul_f64(rng.f64());
         let world = World {
             runtime: Handle::current(),
@@ -127,6 +132,20 @@ impl World {
     fn draw(&self) -> u64 {
         lock(&self.rng).u64(..)
     }
+}
+
+/// The machine's date, or that which an earlier simulation on this runtime has reached. Its files
+/// and certificates would otherwise come from the future.
+fn choose_start_date() -> SystemTime {
+    let runtime_id = Handle::current().id();
+    let now = match LAST_START.get() {
+        Some((id, started_at, date)) if id == runtime_id => date + started_at.elapsed(),
+        _ => clock::wall_now(),
+    };
+
+    let start_date = next_whole_second(now);
+    LAST_START.set(Some((runtime_id, clock::monotonic(), start_date)));
+    start_date
 }
 
 /// Rounds up, since certificates and times to live count whole seconds.

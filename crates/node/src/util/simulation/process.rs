@@ -130,10 +130,17 @@ impl Process {
 
         let (job, giving_turns) = turns::split(job);
         runtime.spawn(process.run(giving_turns));
-        Box::new(move || {
-            let _entered = process.enter();
-            job();
-        })
+        Box::new(process.on_thread(job))
+    }
+
+    /// Gives the work of a new thread this process's clocks and random numbers.
+    pub(super) fn on_thread<R>(self, work: impl FnOnce() -> R) -> impl FnOnce() -> R {
+        let seed = self.draw().unwrap_or_default();
+        move || {
+            fastrand::seed(seed); // pools draw from the thread's generator
+            let _entered = self.enter();
+            work()
+        }
     }
 
     /// Advances a node's version clock and the shared one to the later of them. Otherwise chance

@@ -8,6 +8,7 @@ use std::{
     panic::resume_unwind,
     sync::{
         Arc,
+        atomic::{AtomicBool, Ordering::SeqCst},
         mpsc::{self, Receiver, RecvError, RecvTimeoutError, Sender, TryRecvError},
     },
     task::{Wake, Waker},
@@ -20,9 +21,11 @@ use tokio::{sync::Notify, time::timeout};
 use super::Process;
 use crate::util::task::ThreadJob;
 
-/// The real time after which the simulation goes on without a thread. The thread may be waiting for
-/// the test.
-const TURN_MAX: Duration = Duration::from_secs(3);
+/// The real time after which the simulation goes on without a thread that has finished no call.
+/// The thread may be waiting for the test.
+const CALL_MAX: Duration = Duration::from_secs(3);
+/// Ends a turn of many calls after a minute. A subscriber may cause its own events without end.
+const WAITS_PER_TURN: usize = 20;
 
 thread_local! {
     static TURNS: RefCell<Option<ThreadTurns>> = const { RefCell::new(None) };
@@ -34,8 +37,9 @@ type ParkTimeout = Option<Duration>;
 #[derive(Default)]
 struct Signals {
     woken: Notify,
-    /// Only awaited after a turn has outlasted `TURN_MAX`.
+    /// Only awaited after the simulation has gone on without the thread.
     turn_ended: Notify,
+    has_finished_call: AtomicBool,
 }
 
 /// The thread's ends of the channels.
@@ -78,22 +82,13 @@ pub(super) fn split(job: ThreadJob) -> (ThreadJob, impl Future<Output = ()> + Se
     (Box::new(job), task)
 }
 
-async fn give_turns(starts: Sender<()>, ends: Receiver<ParkTimeout>, signals: Arc<Signals>) {
+async fn give_turns(starts: Sender<()>, mut ends: Receiver<ParkTimeout>, signals: Arc<Signals>) {
     while starts.send(()).is_ok() {
-        let park_timeout = match ends.recv_timeout(TURN_MAX) {
-            Ok(park_timeout) => park_timeout,
-            Err(RecvTimeoutError::Disconnected) => return,
-            Err(RecvTimeoutError::Timeout) => {
-                report_long_turn();
-                loop {
-                    match ends.try_recv() {
-                        Ok(park_timeout) => break park_timeout,
-                        Err(TryRecvError::Disconnected) => return,
-                        Err(TryRecvError::Empty) => signals.turn_ended.notified().await,
-                    }
-                }
-            }
+        let end = match wait_for_end(&ends, &signals) {
+            Err(RecvTimeoutError::Timeout) => await_late_end(&mut ends, &signals).await,
+            end => end.ok(),
         };
+        let Some(park_timeout) = end else { return };
 
         let woken = signals.woken.notified();
         match park_timeout {
@@ -101,6 +96,52 @@ async fn give_turns(starts: Sender<()>, ends: Receiver<ParkTimeout>, signals: Ar
             None => woken.await,
         }
     }
+}
+
+/// Blocks until the thread's turn ends, as long as the thread makes progress.
+fn wait_for_end(
+    ends: &Receiver<ParkTimeout>,
+    signals: &Signals,
+) -> Result<ParkTimeout, RecvTimeoutError> {
+    signals.has_finished_call.store(false, SeqCst);
+
+    for _ in 0..WAITS_PER_TURN {
+        let end = ends.recv_timeout(CALL_MAX);
+        if end != Err(RecvTimeoutError::Timeout) {
+            return end;
+        }
+
+        let has_progressed = signals.has_finished_call.swap(false, SeqCst);
+        if !has_progressed {
+            break;
+        }
+    }
+    Err(RecvTimeoutError::Timeout)
+}
+
+/// Lets the simulation run until the thread's turn ends; `None` if the thread has ended.
+async fn await_late_end(
+    ends: &mut Receiver<ParkTimeout>,
+    signals: &Signals,
+) -> Option<ParkTimeout> {
+    report_long_turn();
+
+    loop {
+        match ends.try_recv() {
+            Err(TryRecvError::Empty) => signals.turn_ended.notified().await,
+            end => return end.ok(),
+        }
+    }
+}
+
+/// Shows that this thread is busy, and not blocked.
+pub(crate) fn report_finished_call() {
+    // A thread that is ending has dropped `TURNS` already.
+    let _ = TURNS.try_with(|turns| {
+        if let Some(turns) = &*turns.borrow() {
+            turns.waker.signals.has_finished_call.store(true, SeqCst);
+        }
+    });
 }
 
 /// The waker of this thread, if it takes turns.
@@ -132,15 +173,14 @@ impl Wake for TurnWaker {
 pub(crate) async fn run_blocking<R: Send + 'static>(
     work: impl FnOnce() -> R + Send + 'static,
 ) -> R {
-    let process = Process::current();
+    let work = Process::current().on_thread(work);
     let (running, finished) = mpsc::channel::<()>();
     let thread = thread::spawn(move || {
         let _running = running;
-        let _process = process.enter();
         work()
     });
 
-    let outcome = finished.recv_timeout(TURN_MAX);
+    let outcome = finished.recv_timeout(CALL_MAX);
     if outcome == Err(RecvTimeoutError::Timeout) {
         report_long_turn();
         // Paused time stands still during a blocking task, but the other tasks run.
@@ -153,7 +193,7 @@ pub(crate) async fn run_blocking<R: Send + 'static>(
 #[expect(clippy::print_stderr, reason = "it belongs beside the seed")]
 fn report_long_turn() {
     eprintln!(
-        "phalanx: a callback or a disk has blocked its thread for {TURN_MAX:?}; the cluster goes on \
+        "phalanx: a callback or a disk has blocked its thread for {CALL_MAX:?}; the cluster goes on \
          without it, so the seed may not replay this run"
     );
 }
