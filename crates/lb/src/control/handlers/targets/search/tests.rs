@@ -1,10 +1,5 @@
 //! Counts the round trips of orders between two zones, on paused time.
 
-#![expect(
-    clippy::unwrap_used,
-    reason = "helpers of tests, outside test functions"
-)]
-
 use std::time::Duration;
 
 use phalanx_node::{Config, testing::TestCluster, util::clock};
