@@ -271,9 +271,19 @@ async fn backends_that_fail_while_another_succeeds_are_set_aside_however_many() 
     list(&fleet, 6);
     let pool = fleet.pool("web");
 
-    traffic(&pool, 100, &[1, 2, 3, 4, 5]).await;
-    let failed = traffic(&pool, 400, &[1, 2, 3, 4, 5]).await;
-    assert!(failed <= 5 * 2, "{failed} are more than their trials");
+    // Chance decides how long the proof takes for the two that the cap keeps in use. Until then,
+    // at least half of the requests fail.
+    let failing = [1, 2, 3, 4, 5];
+    let setting_aside = async { while traffic(&pool, 30, &failing).await > 0 {} };
+    tokio::time::timeout(secs(60), setting_aside).await.unwrap();
+
+    // Each gets a trial after about 200 requests, and the first may be due at once.
+    let trials_each = 400 / 200 + 1;
+    let failed = traffic(&pool, 400, &failing).await;
+    assert!(
+        failed <= 5 * trials_each,
+        "{failed} are more than their trials"
+    );
 }
 
 #[tokio::test(start_paused = true)]
