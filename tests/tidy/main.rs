@@ -529,8 +529,8 @@ fn faults_in_words(source: &Source) -> Vec<String> {
             "an error may have many lines: log OneLine(&error)",
         );
     }
-    // The soak and the comparison pace their writes and their polls, and others play a link or a
-    // device.
+    // The soak and the comparison pace their writes and their polls, and others play a link, a
+    // device or a slow callback.
     let pacing = [
         "tools/src/bin/soak/rounds.rs",
         "tools/src/bin/soak/workload.rs",
@@ -539,6 +539,7 @@ fn faults_in_words(source: &Source) -> Vec<String> {
         "benches/peers/src/works/store.rs",
         "benches/peers/src/zones.rs",
         "tools/src/bin/bench/slow_key.rs",
+        "tests/api/test_cluster/threads.rs",
     ];
     if !pacing.contains(&source.path.as_str()) {
         refuse(&source.code, "thread::sleep", "wait for a condition");

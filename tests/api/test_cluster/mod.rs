@@ -32,7 +32,7 @@ fn fleet_of(node: &Cluster, backend_count: u8) -> Result<Fleet, Error> {
     for number in 1..=backend_count {
         let mut backend = Backend::at(format!("192.0.2.{number}:80"));
         backend.pool = Some("web".into());
-        fleet.backends().set(&format!("web-{number}"), backend)?;
+        fleet.backends().set(format!("web-{number}"), backend)?;
     }
     Ok(fleet)
 }

@@ -1,8 +1,8 @@
 //! Converts between tokio's clock and the core's `Time`.
 
-use std::time::Duration;
+use std::{sync::atomic::Ordering::SeqCst, time::Duration};
 
-use phalanx_proto::proto::{self, Now, Time};
+use phalanx_proto::proto::{self, Now, Time, store::lamport::Lamport};
 use tokio::time::Instant;
 
 use crate::util::{
@@ -58,6 +58,16 @@ impl CoreClock {
 /// The test runtime with paused time, if the caller runs in a simulation.
 pub fn paused_runtime() -> Option<tokio::runtime::Handle> {
     Process::current().paused_runtime().cloned()
+}
+
+/// In a `TestCluster`, advances a node's version clock and the shared one to the later of them.
+/// Otherwise chance would order the writes of one millisecond, in which a test does a lot.
+#[inline]
+pub(super) fn share_versions(process: &Process, clock: &Lamport) {
+    if let Some(shared) = process.shared_version() {
+        clock.observe(shared.load(SeqCst), proto::time::wall_ms(wall_now()));
+        shared.fetch_max(clock.last(), SeqCst);
+    }
 }
 
 #[cfg(test)]

@@ -324,9 +324,9 @@ impl Driver {
         let _process = self.process.enter();
         let wall_ms = proto::time::wall_ms(clock::wall_now());
 
-        self.process.share_versions(&self.version_clock);
+        core_clock::share_versions(&self.process, &self.version_clock);
         let version = self.version_clock.tick_for_application(wall_ms);
-        self.process.share_versions(&self.version_clock);
+        core_clock::share_versions(&self.process, &self.version_clock);
         version
     }
 

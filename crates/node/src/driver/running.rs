@@ -40,7 +40,7 @@ use tokio::{
 use crate::{
     driver::{
         Driver, Presence,
-        core_clock::CoreClock,
+        core_clock::{CoreClock, share_versions},
         discovery::{known_peers::KnownPeers, routes::AddressHints, seed_tracker::SeedTracker},
         identity::crypto::IdentityCrypto,
         monitoring::{
@@ -241,9 +241,9 @@ impl Running {
         }
 
         let now = core.advance_time(self.clock);
-        self.process.share_versions(&self.version_clock);
+        share_versions(&self.process, &self.version_clock);
         let result = input(core, now);
-        self.process.share_versions(&self.version_clock);
+        share_versions(&self.process, &self.version_clock);
 
         // Requests the pending signatures from the private key.
         self.submit_to_key(&mut core.protocol, now);

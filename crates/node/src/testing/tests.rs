@@ -1,3 +1,5 @@
+//! Tests how a `TestCluster` starts, partitions and restarts its nodes.
+
 use super::*;
 
 fn has_route(node: &Cluster, key: &str) -> bool {

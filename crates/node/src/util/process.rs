@@ -2,35 +2,32 @@
 //! each task, thread and call of a node has to name its own. Outside a simulation this does nothing.
 
 #[cfg(not(any(test, feature = "testing")))]
-pub use self::real::{Entered, Process};
+pub use self::real::RealProcess as Process;
 #[cfg(any(test, feature = "testing"))]
-pub use super::simulation::{Entered, Process};
+pub use super::simulation::SimulatedProcess as Process;
 
-/// The counterparts of the simulation's types, which describe the methods.
 #[cfg(not(any(test, feature = "testing")))]
 #[expect(clippy::unused_self, reason = "the simulation's methods need it")]
 mod real {
-    use std::marker::PhantomData;
+    use std::sync::atomic::AtomicU64;
 
-    use phalanx_proto::proto::store::lamport::Lamport;
     use tokio::runtime::Handle;
 
-    use crate::util::task::{BoxedTask, ThreadJob};
-
+    /// The counterpart of `SimulatedProcess`, which describes the methods.
     #[derive(Clone, Default)]
-    pub struct Process(());
+    pub struct RealProcess(());
 
-    pub struct Entered<'a>(PhantomData<&'a Process>);
+    pub struct NothingEntered(());
 
-    impl Process {
+    impl RealProcess {
         #[inline]
         pub fn current() -> Self {
             Self(())
         }
 
         #[inline]
-        pub fn enter(&self) -> Entered<'_> {
-            Entered(PhantomData)
+        pub fn enter(&self) -> NothingEntered {
+            NothingEntered(())
         }
 
         pub fn paused_runtime(&self) -> Option<&Handle> {
@@ -41,15 +38,17 @@ mod real {
             future
         }
 
-        pub(crate) fn run_boxed(&self, task: BoxedTask) -> BoxedTask {
+        pub(crate) fn run_boxed<T>(&self, task: T) -> T {
             task
         }
 
-        pub(crate) fn take_turns(&self, job: ThreadJob) -> ThreadJob {
+        pub(crate) fn take_turns<T>(&self, job: T) -> T {
             job
         }
 
         #[inline]
-        pub(crate) fn share_versions(&self, _clock: &Lamport) {}
+        pub(crate) fn shared_version(&self) -> Option<&AtomicU64> {
+            None
+        }
     }
 }

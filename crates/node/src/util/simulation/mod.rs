@@ -19,18 +19,18 @@ pub(crate) mod turns;
 use std::{
     cell::{Cell, RefCell},
     future::pending,
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, atomic::AtomicU64},
     time::{Duration, SystemTime},
 };
 
 use fastrand::Rng;
-use phalanx_proto::{proto::store::lamport::Lamport, types::state::set_record_clock};
+use phalanx_proto::types::state::set_record_clock;
 use tokio::{
     runtime::{self, Handle},
     time::Instant,
 };
 
-pub use self::process::{Entered, Process};
+pub use self::process::SimulatedProcess;
 use self::scheduler::Scheduler;
 use super::{clock, sync::lock};
 
@@ -40,14 +40,14 @@ const SCHEDULE_START_MAX: Duration = Duration::from_hours(24);
 thread_local! {
     /// The test's process of each simulation on this thread. The last one is current, unless the
     /// thread has entered a node's.
-    static TEST_PROCESSES: RefCell<Vec<Process>> = const { RefCell::new(Vec::new()) };
+    static TEST_PROCESSES: RefCell<Vec<SimulatedProcess>> = const { RefCell::new(Vec::new()) };
     /// The runtime of the last simulation on this thread, and its start by both clocks.
     static LAST_START: Cell<Option<(runtime::Id, Instant, SystemTime)>> = const { Cell::new(None) };
 }
 
 /// A simulation, which governs this thread until it is dropped.
 pub struct Simulation {
-    test_process: Process,
+    test_process: SimulatedProcess,
 }
 
 /// The state that the processes of a simulation share.
@@ -59,8 +59,8 @@ struct World {
     /// The date from which probe periods are counted. It has a seeded distance to `start_date`.
     schedule_origin: SystemTime,
     scheduler: Scheduler,
-    /// The version clock of the processes that share one.
-    versions: Lamport,
+    /// The last version of the processes that share their version clock.
+    last_version: AtomicU64,
 }
 
 impl Simulation {
@@ -80,10 +80,10 @@ impl Simulation {
             started_at: clock::monotonic(),
             start_date,
             schedule_origin: start_date - Duration::from_secs(schedule_start.as_secs()),
-            versions: Lamport::default(),
+            last_version: AtomicU64::new(0),
         };
 
-        let test_process = Process::new(Arc::new(world));
+        let test_process = SimulatedProcess::new(Arc::new(world));
         TEST_PROCESSES.with_borrow_mut(|processes| processes.push(test_process.clone()));
         Self { test_process }
     }
@@ -99,7 +99,7 @@ impl Simulation {
 
     /// The process of the test itself, and of the nodes that have none of their own.
     #[cfg(feature = "testing")]
-    pub(crate) fn test_process(&self) -> &Process {
+    pub(crate) fn test_process(&self) -> &SimulatedProcess {
         &self.test_process
     }
 }

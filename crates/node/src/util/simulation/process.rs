@@ -4,12 +4,11 @@ use std::{
     cell::RefCell,
     future::poll_fn,
     pin::{Pin, pin},
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, atomic::AtomicU64},
     task::{Context, Poll, Waker},
     time::{Duration, SystemTime},
 };
 
-use phalanx_proto::proto::{store::lamport::Lamport, time::wall_ms};
 use tokio::runtime::{EnterGuard, Handle};
 
 use super::{TEST_PROCESSES, World, scheduler::ScheduledTask, turns};
@@ -20,15 +19,15 @@ use crate::util::{
 
 thread_local! {
     /// The process whose code this thread is running.
-    static ENTERED: RefCell<Process> = const { RefCell::new(Process(None)) };
+    static ENTERED: RefCell<SimulatedProcess> = const { RefCell::new(SimulatedProcess(None)) };
 }
 
 /// A simulated process, or else the real one. Code of the real one that runs within a simulation
 /// belongs to the current process.
 #[derive(Clone, Default)]
-pub struct Process(Option<Arc<SimulatedProcess>>);
+pub struct SimulatedProcess(Option<Arc<ProcessParts>>);
 
-struct SimulatedProcess {
+struct ProcessParts {
     world: Arc<World>,
     state: Mutex<ProcessState>,
 }
@@ -44,14 +43,14 @@ struct ProcessState {
 
 /// Makes a process the thread's current one until it is dropped.
 pub struct Entered<'a> {
-    previous: Option<Process>,
+    previous: Option<SimulatedProcess>,
     _runtime: Option<EnterGuard<'a>>,
 }
 
-impl Process {
+impl SimulatedProcess {
     pub(super) fn new(world: Arc<World>) -> Self {
         let state = Mutex::default();
-        Self(Some(Arc::new(SimulatedProcess { world, state })))
+        Self(Some(Arc::new(ProcessParts { world, state })))
     }
 
     pub fn current() -> Self {
@@ -143,18 +142,11 @@ impl Process {
         }
     }
 
-    /// Advances a node's version clock and the shared one to the later of them. Otherwise chance
-    /// would order the writes of one millisecond, in which a test does a lot.
-    pub(crate) fn share_versions(&self, clock: &Lamport) {
-        let Some(process) = &self.0 else { return };
-        if !lock(&process.state).shares_versions {
-            return;
-        }
-
-        let shared = &process.world.versions;
-        let now_ms = wall_ms(process.world.date());
-        clock.observe(shared.last(), now_ms);
-        shared.observe(clock.last(), now_ms);
+    /// The last version of the processes that share their version clock, if this is one of them.
+    pub(crate) fn shared_version(&self) -> Option<&AtomicU64> {
+        let process = self.0.as_ref()?;
+        let shares_versions = lock(&process.state).shares_versions;
+        shares_versions.then_some(&process.world.last_version)
     }
 
     /// The reading of the wall clock, if it is simulated.
@@ -196,7 +188,7 @@ impl Process {
 
 /// The faults of a `TestCluster`. They do nothing to the real process.
 #[cfg(feature = "testing")]
-impl Process {
+impl SimulatedProcess {
     /// Creates another process in the same simulation.
     pub(crate) fn sibling(&self) -> Self {
         let world = self.0.as_ref().map(|process| Arc::clone(&process.world));

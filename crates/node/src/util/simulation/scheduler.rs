@@ -80,9 +80,9 @@ async fn dispatch(queue: Arc<Mutex<WakeQueue>>, mut rng: Rng) {
         for waker in wakers {
             waker.wake();
         }
-        Poll::Pending
+        Poll::<()>::Pending
     })
-    .await
+    .await;
 }
 
 impl ScheduledTask {

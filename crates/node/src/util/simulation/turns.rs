@@ -18,7 +18,7 @@ use std::{
 
 use tokio::{sync::Notify, time::timeout};
 
-use super::Process;
+use super::SimulatedProcess;
 use crate::util::task::ThreadJob;
 
 /// The real time after which the simulation goes on without a thread that has finished no call.
@@ -173,7 +173,7 @@ impl Wake for TurnWaker {
 pub(crate) async fn run_blocking<R: Send + 'static>(
     work: impl FnOnce() -> R + Send + 'static,
 ) -> R {
-    let work = Process::current().on_thread(work);
+    let work = SimulatedProcess::current().on_thread(work);
     let (running, finished) = mpsc::channel::<()>();
     let thread = thread::spawn(move || {
         let _running = running;

@@ -71,7 +71,7 @@ pub(super) struct StoredRecord {
     expires_at: Millis,
 }
 
-pub(super) struct Simulation {
+pub(super) struct TableSimulation {
     pub(super) hosts: Vec<SimHost>,
     /// The cluster's records.
     pub(super) records: BTreeMap<RecordId, StoredRecord>,
@@ -98,7 +98,7 @@ fn node(host: usize) -> NodeId {
     NodeId::new(format!("lb-{host}")).unwrap()
 }
 
-impl Simulation {
+impl TableSimulation {
     pub(super) fn new(host_count: usize, max_keys: usize) -> Self {
         let mut simulation = Self {
             hosts: Vec::new(),

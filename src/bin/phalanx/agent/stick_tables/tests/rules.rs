@@ -1,11 +1,11 @@
 //! Tests of the rules of summing, on simulated hosts.
 //!
-//! `Simulation::sums` returns `[connections, requests, request rate]`.
+//! `TableSimulation::sums` returns `[connections, requests, request rate]`.
 //!
 //! A *summand* is one HAProxy's entry for a key. A *page* is a cluster record with some of the
 //! entries of one HAProxy's table. In a *resync*, a peer sends all entries of all its tables.
 
-use super::fleet::{ENTRY_TTL, Simulation, TICK_INTERVAL, entry, layout};
+use super::fleet::{ENTRY_TTL, TICK_INTERVAL, TableSimulation, entry, layout};
 use crate::agent::stick_tables::{
     codec::{EntryUpdate, PeerSignal},
     layout::TableLayout,
@@ -20,8 +20,8 @@ const SMALL_MAX_KEYS: usize = 10;
 const LARGE_MAX_KEYS: usize = 1_000;
 
 /// Two hosts that have counted 100 and 30 requests for [`KEY`].
-fn fleet_with_counts() -> Simulation {
-    let mut fleet = Simulation::new(2, LARGE_MAX_KEYS);
+fn fleet_with_counts() -> TableSimulation {
+    let mut fleet = TableSimulation::new(2, LARGE_MAX_KEYS);
     fleet.hosts[0].report_requests(KEY, 100);
     fleet.hosts[1].report_requests(KEY, 30);
     fleet.advance(2 * TICK_INTERVAL);
@@ -37,7 +37,7 @@ fn every_haproxy_has_the_sum_after_two_ticks() {
 
 #[test]
 fn each_summand_decays_and_expires_at_its_own_time() {
-    let mut fleet = Simulation::new(2, SMALL_MAX_KEYS);
+    let mut fleet = TableSimulation::new(2, SMALL_MAX_KEYS);
     fleet.hosts[0].report_requests(KEY, 100);
     fleet.advance(5_000);
     fleet.hosts[1].report_requests(KEY, 30);
@@ -72,7 +72,7 @@ fn a_rate_that_arrives_late_has_decayed() {
 
 #[test]
 fn open_connections_and_tables_without_expire_outlive_their_records() {
-    let mut fleet = Simulation::new(2, SMALL_MAX_KEYS);
+    let mut fleet = TableSimulation::new(2, SMALL_MAX_KEYS);
     let open_connections = 3;
     fleet.hosts[0].report_counts(KEY, open_connections, 1);
     fleet.hosts[1].reconnect(&TableLayout {
@@ -88,7 +88,7 @@ fn open_connections_and_tables_without_expire_outlive_their_records() {
 
 #[test]
 fn a_node_that_joins_does_not_count_a_connection_that_has_closed() {
-    let mut fleet = Simulation::new(2, SMALL_MAX_KEYS);
+    let mut fleet = TableSimulation::new(2, SMALL_MAX_KEYS);
     let open_connections = 1;
     fleet.hosts[0].report_counts(KEY, open_connections, 1);
     fleet.hosts[0].report_counts(OTHER_KEY, open_connections, 1); // keeps the first page in use
@@ -153,7 +153,7 @@ fn a_partial_resync_is_repeated_and_only_a_finished_one_drops_entries() {
 
 #[test]
 fn an_update_that_is_repeated_after_a_resync_keeps_its_expiry() {
-    let mut fleet = Simulation::new(1, SMALL_MAX_KEYS);
+    let mut fleet = TableSimulation::new(1, SMALL_MAX_KEYS);
     for lifetime in [Some(1_000), None] {
         let update = EntryUpdate {
             id: Some(9),
@@ -207,7 +207,7 @@ fn a_stopped_haproxys_connections_end_and_its_other_counts_stay_until_they_expir
 
 #[test]
 fn sums_neither_fall_nor_overshoot_when_records_arrive_out_of_order() {
-    let mut fleet = Simulation::new(3, LARGE_MAX_KEYS);
+    let mut fleet = TableSimulation::new(3, LARGE_MAX_KEYS);
     fleet.arrival_percent = 30;
 
     // The requests for each of 40 keys at each host, and the sums that the first host last had.
@@ -244,7 +244,7 @@ fn sums_neither_fall_nor_overshoot_when_records_arrive_out_of_order() {
 #[test]
 fn a_full_table_drops_its_oldest_entries_but_no_open_connection() {
     let max_keys = 100;
-    let mut fleet = Simulation::new(1, max_keys);
+    let mut fleet = TableSimulation::new(1, max_keys);
     for key in 0..2_000 {
         // Only the oldest entry has an open connection.
         let is_oldest = key == 0;
@@ -269,7 +269,7 @@ fn a_full_table_drops_its_oldest_entries_but_no_open_connection() {
 #[test]
 fn a_live_change_overtakes_a_resync() {
     let max_keys = 10_000;
-    let mut fleet = Simulation::new(1, max_keys);
+    let mut fleet = TableSimulation::new(1, max_keys);
     for key in 0..3_000 {
         let update = EntryUpdate {
             lifetime: Some(9_000),
@@ -290,7 +290,7 @@ mod slow {
     #[test]
     fn traffic_follows_the_changes_and_not_the_100_000_keys() {
         let key_count: u32 = 100_000;
-        let mut fleet = Simulation::new(1, key_count as usize);
+        let mut fleet = TableSimulation::new(1, key_count as usize);
         for key in 0..key_count {
             fleet.hosts[0].report_requests(key, 1);
         }
