@@ -298,8 +298,8 @@ async fn a_finished_exchange_reports_its_progress_and_ends_when_the_peer_resets_
     let local_stream = opened_stream(0);
     let remote_stream = accepted_stream(0);
     a.transport.open_stream(&id("b"), local_stream);
-    a.transport
-        .send_frame(local_stream, Bytes::from(vec![0; 1_000_000]));
+    let frame = Bytes::from(vec![0; 1_000_000]);
+    a.transport.send_frame(local_stream, frame.clone());
     a.transport.finish(local_stream);
 
     until(|| !lock(&b.host.events).is_empty()).await;
@@ -307,10 +307,11 @@ async fn a_finished_exchange_reports_its_progress_and_ends_when_the_peer_resets_
     sleep(Duration::from_secs(12)).await;
     assert!(lock(&a.host.events).contains(&(local_stream, StreamEvent::Sending)));
 
+    // Without the reset, the whole frame would be sent in this time.
     b.transport.reset(remote_stream);
     sleep(Duration::from_secs(100)).await;
     let sent = a.transport.connection_info(&id("b")).unwrap().bytes_sent;
-    assert!(sent < 700_000, "{sent} bytes");
+    assert!(sent < frame.len() as u64, "{sent} bytes");
 }
 
 #[tokio::test(start_paused = true)]
