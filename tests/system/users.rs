@@ -324,9 +324,16 @@ fn the_runner_of_ci_drops_root_and_shows_only_the_checkout_of_a_closed_folder() 
     };
     fs::create_dir_all(host.0.path("checkout/src")).unwrap();
     host.0.write("checkout/src/file", "text\n");
+
+    // The runner takes the folder above its own for the checkout.
+    let mut copying = Command::new("cp");
+    copying.args(["-r", concat!(env!("CARGO_MANIFEST_DIR"), "/.ci")]);
+    let copied = copying.arg(host.0.path("checkout")).status().unwrap();
+    assert!(copied.success());
+
     host.set_mode("checkout", 0o700);
     host.set_mode("", 0o700);
-    let mut runner = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/.ci/unprivileged"));
+    let mut runner = Command::new(host.0.path("checkout/.ci/unprivileged"));
     runner.args([
         "/bin/sh",
         "-c",
