@@ -16,7 +16,8 @@ use super::{
 };
 
 /// The number of sim seeds that a test tries. The test ends at the first failure, so a change that
-/// only shifts the timing of a run does not look like a fix.
+/// only shifts the timing of a run does not look like a fix. After such a change, let the test begin
+/// with the first seed that fails, to keep it quick.
 const SIM_SEED_COUNT: u64 = 20;
 
 /// Whether a known fault explains a violation in a random case.
@@ -37,9 +38,7 @@ pub(super) fn explains_scene_violation(scene: &Scene, violation: &SceneViolation
         SceneViolation::FalseDeath { victim, .. } => {
             let has_dead_near_hosts =
                 scene.dead_zone_size > 0 && scene.links.round_trip < FAR_RTT_MIN;
-            *victim == scene.faulty_node()
-                && kbit <= 256
-                && (has_dead_near_hosts || has_large_burst)
+            *victim == scene.faulty_node() && kbit <= 256 && has_dead_near_hosts
         }
         SceneViolation::Time {
             metric: SceneMetric::P99,
@@ -118,7 +117,6 @@ mod slow {
     }
 
     #[test]
-    #[should_panic(expected = "FalseDeath")]
     fn large_values_get_no_low_bandwidth_host_declared_dead() {
         let mut scene = with_low_bandwidth_host(&[2, 2], 20, 8_330);
         scene.links.kbit = 100_000;
@@ -131,7 +129,7 @@ mod slow {
     #[test]
     #[should_panic(expected = "P99")]
     fn a_low_bandwidth_host_on_a_lossy_network_delays_no_update_in_its_zone() {
-        let mut scene = with_low_bandwidth_host(&[1, 4], 50, 2_378);
+        let mut scene = with_low_bandwidth_host(&[1, 4], 50, 2_395);
         scene.links.kbit = 10_000;
         scene.links.value_len = 2_000;
         scene.loss = 2;
@@ -143,7 +141,7 @@ mod slow {
     #[test]
     #[should_panic(expected = "WriteBesideBurst")]
     fn a_low_bandwidth_host_delays_no_small_write_beside_a_burst() {
-        let mut scene = with_low_bandwidth_host(&[2, 2], 20, 8_350);
+        let mut scene = with_low_bandwidth_host(&[2, 2], 20, 8_351);
         scene.links.kbit = 100_000;
         scene.loss = 2;
 
@@ -154,7 +152,8 @@ mod slow {
     #[test]
     #[should_panic(expected = "WriteBesideBurst")]
     fn a_host_at_4_mbit_delays_no_small_write_beside_a_burst() {
-        let scene = Scene::random(4_234_256);
+        let mut scene = Scene::random(4_234_256);
+        scene.links.sim_seed = 4_234_267;
         assert_eq!(scene.faulty_host, Some(FaultyHost::LowBandwidth(4_000)));
 
         let bursts = scene.burst_count();
