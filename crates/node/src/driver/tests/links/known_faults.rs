@@ -53,7 +53,7 @@ pub(super) fn explains_scene_violation(scene: &Scene, violation: &SceneViolation
 }
 
 /// A scene whose second zone has a host at 256 kbit/s, and whose burst is eight values of 250 kB.
-fn with_low_bandwidth_host(zones: &[usize], round_trip_ms: u64, sim_seed: u64) -> Scene {
+pub(super) fn with_low_bandwidth_host(zones: &[usize], round_trip_ms: u64, sim_seed: u64) -> Scene {
     let mut scene = Scene::new(zones, ms(round_trip_ms));
     scene.faulty_host = Some(FaultyHost::LowBandwidth(256));
     scene.links.burst = (8, 250_000);
@@ -63,7 +63,7 @@ fn with_low_bandwidth_host(zones: &[usize], round_trip_ms: u64, sim_seed: u64) -
 
 /// Runs the updates of a scene and some bursts, and panics at the first violation of this kind. One
 /// scene can show several of the known faults.
-fn assert_no_violation(kind: &str, mut scene: Scene, bursts: usize) {
+pub(super) fn assert_no_violation(kind: &str, mut scene: Scene, bursts: usize) {
     for _ in 0..SIM_SEED_COUNT {
         let run = async { Score::measure_writes(&mut scene.bed(), &scene, bursts).await };
         let score = on_paused_time(run);
@@ -113,16 +113,6 @@ mod slow {
         scene.dead_zone_size = 12;
 
         let bursts = 0;
-        assert_no_violation("FalseDeath", scene, bursts);
-    }
-
-    #[test]
-    fn large_values_get_no_low_bandwidth_host_declared_dead() {
-        let mut scene = with_low_bandwidth_host(&[2, 2], 20, 8_330);
-        scene.links.kbit = 100_000;
-        scene.loss = 2;
-
-        let bursts = 4;
         assert_no_violation("FalseDeath", scene, bursts);
     }
 

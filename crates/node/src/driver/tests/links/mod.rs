@@ -73,6 +73,16 @@ mod slow {
     }
 
     #[test]
+    fn large_values_get_no_low_bandwidth_host_declared_dead() {
+        let mut scene = known_faults::with_low_bandwidth_host(&[2, 2], 20, 8_330);
+        scene.links.kbit = 100_000;
+        scene.loss = 2;
+
+        let bursts = 4;
+        known_faults::assert_no_violation("FalseDeath", scene, bursts);
+    }
+
+    #[test]
     fn a_near_node_behind_a_full_low_bandwidth_link_returns_after_a_partition() {
         // With sim seed 4, the peers' dials fill the link before the node's own get through.
         for sim_seed in seeds_from_env().unwrap_or(4..5) {
