@@ -534,6 +534,10 @@ pub(super) async fn greet(
         return Err(wrong_peer(expected, certified));
     }
 
+    let known_id = certificate.node.as_ref().or(expected);
+    let address = connection.remote_address();
+    let _turn = shared.hello_turns.take(known_id, address).await;
+
     // A dial without an expected id goes to a seed. If that seed is another node and is already
     // connected, its certificate is all that is needed.
     if expected.is_none()
@@ -546,7 +550,6 @@ pub(super) async fn greet(
         return Ok(node.clone());
     }
 
-    let known_id = certificate.node.as_ref().or(expected);
     let welcome_timeout = with_recovery_time(WELCOME_TIMEOUT, connection);
     let exchange = exchange_hello(shared, connection, known_id);
     let Ok(welcome) = timeout(welcome_timeout, exchange).await else {

@@ -3,8 +3,8 @@
 //!
 //! Set-up: `shared` (the state of all tasks), `socket`, `endpoint`, `tls`, `sessions`,
 //! `initial_filter` (Initial packets), `accept` (rate limits), `dial`, `handshake` and
-//! `client_hello` (keys in a device), `hello` (admission), `self_dials` (dials that reach this
-//! node), `far_dials` (dials to other sites), `reachability` (failed dials).
+//! `client_hello` (keys in a device), `hello` and `hello_turns` (admission), `self_dials` (dials that
+//! reach this node), `far_dials` (dials to other sites), `reachability` (failed dials).
 //!
 //! Connections: `conn` (one), `pool` (all), `serve` (from admission to close), `close`, `expiry`
 //! (of certificates), `own_certificate` and `renewal` (after a new one), `ack_timeout`, `path`,
@@ -34,6 +34,7 @@ mod far_dials;
 mod frame;
 mod handshake;
 mod hello;
+mod hello_turns;
 mod initial_filter;
 #[cfg(any(test, feature = "testing"))]
 pub mod memory;
@@ -90,6 +91,7 @@ use self::{
     budget::{Bans, HandshakeGate, PeerBudgets},
     conn::Conn,
     far_dials::FarDials,
+    hello_turns::HelloTurns,
     pool::ConnectionPool,
     self_dials::SelfDialDetector,
     serve::HostEvents,
@@ -241,6 +243,7 @@ pub(crate) struct Shared {
     pool: Mutex<ConnectionPool>,
     self_dials: SelfDialDetector,
     far_dials: FarDials,
+    hello_turns: HelloTurns,
     connections_max: AtomicUsize,
     events: HostEvents,
     streams: Streams,

@@ -33,7 +33,9 @@ use crate::{
         conn::{Conn, peer_chain},
         dial, endpoint,
         far_dials::FarDials,
-        handshake, port_probe,
+        handshake,
+        hello_turns::HelloTurns,
+        port_probe,
         self_dials::SelfDialDetector,
         serve::HostEvents,
         sessions::Sessions,
@@ -76,6 +78,7 @@ impl Shared {
         let shared = Arc::new(Self {
             connections_max: AtomicUsize::new(config.max_connections),
             far_dials: FarDials::new(config.has_zone),
+            hello_turns: HelloTurns::default(),
             config,
             host,
             tls,

@@ -5,6 +5,33 @@
 use super::*;
 
 #[tokio::test(start_paused = true)]
+async fn both_ends_keep_the_same_one_of_two_connections_that_one_node_has_dialled() {
+    let world = world(LinkConditions {
+        jitter: Duration::from_millis(10),
+        ..LinkConditions::default()
+    });
+    // The two ends of a connection derive the same secret, and no other connection has it.
+    let secret = |conn: Arc<Conn>| {
+        let mut secret = [0; 16];
+        let exported = conn
+            .connection
+            .export_keying_material(&mut secret, b"test", b"");
+        exported.map(|()| secret).unwrap()
+    };
+
+    for round in 0..20 {
+        let a = world.node("a");
+        let b = world.node("b");
+        a.transport.dial(&id("b"), b.address());
+        a.connect_to(&b).await;
+
+        // The surplus connection is still open by then.
+        sleep(Duration::from_millis(300)).await;
+        assert_eq!(secret(a.conn_to(&b)), secret(b.conn_to(&a)), "{round}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_live_incumbent_stays() {
     let world = world(LinkConditions::default());
     let server = world.node("server");
