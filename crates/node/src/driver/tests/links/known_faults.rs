@@ -74,29 +74,25 @@ pub(super) fn assert_no_violation(kind: &str, mut scene: Scene, bursts: usize) {
     }
 }
 
+/// Starts a new site behind 256 kbit/s, beside an old one of three nodes.
+pub(super) fn assert_new_site_gets_the_state(new_nodes: usize) {
+    for sim_seed in 16_733_746..16_733_746 + SIM_SEED_COUNT {
+        let case = LinkCase {
+            sim_seed,
+            zones: vec![3, new_nodes],
+            round_trip: ms(80),
+            kbit: 256,
+            order: StartOrder::NewSites,
+            ..LinkCase::baseline()
+        };
+
+        let violations = on_paused_time(async { phases::start(&mut TestBed::new(case)).await });
+        assert!(violations.is_empty(), "{violations:?}");
+    }
+}
+
 mod slow {
     use super::*;
-
-    fn assert_new_site_gets_the_state(new_nodes: usize) {
-        for sim_seed in 16_733_746..16_733_746 + SIM_SEED_COUNT {
-            let case = LinkCase {
-                sim_seed,
-                zones: vec![3, new_nodes],
-                round_trip: ms(80),
-                kbit: 256,
-                order: StartOrder::NewSites,
-                ..LinkCase::baseline()
-            };
-
-            let violations = on_paused_time(async { phases::start(&mut TestBed::new(case)).await });
-            assert!(violations.is_empty(), "{violations:?}");
-        }
-    }
-
-    #[test]
-    fn a_new_site_with_half_of_the_seeds_waits_for_the_state_behind_a_low_bandwidth_link() {
-        assert_new_site_gets_the_state(3);
-    }
 
     #[test]
     #[should_panic(expected = "SyncedWithoutState")]

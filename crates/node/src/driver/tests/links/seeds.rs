@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, net::SocketAddr};
 
 use super::{
     case::{LinkCase, SEED_FORMS, SeedForm, StartOrder},
-    ms, on_paused_time, phases, routes, secs,
+    known_faults, ms, on_paused_time, phases, routes, secs,
     test_bed::{TestBed, address_of, seed_name},
 };
 
@@ -41,6 +41,11 @@ async fn join_returns_at_the_first_admission_among_silent_addresses() {
 
 mod slow {
     use super::*;
+
+    #[test]
+    fn a_new_site_with_half_of_the_seeds_waits_for_the_state_behind_a_low_bandwidth_link() {
+        known_faults::assert_new_site_gets_the_state(3);
+    }
 
     #[test]
     fn the_handshakes_of_new_sites_do_not_keep_a_low_bandwidth_link_full() {
