@@ -7,12 +7,15 @@ use std::{
 };
 
 use phalanx::{
-    Cluster, Config, EventData, EventKind, SeedSource, certs::Authority, state::StateType,
+    Cluster, Config, EventData, EventKind, SeedSource,
+    certs::Authority,
+    lb::drain::{Drain, Drains},
+    state::StateType,
 };
 
 use crate::support::{
     nodes::{authority, id, node, started, text},
-    wait::until,
+    wait::{LIMIT, until},
 };
 
 fn routes() -> StateType {
@@ -36,7 +39,9 @@ async fn a_damaged_state_file_is_set_aside_and_the_node_serves() {
     cluster.broadcast(routes(), "k", "v").unwrap();
     cluster.stop().await.unwrap();
     let whole = fs::read(&file).unwrap();
-    fs::write(&file, &whole[..whole.len() - 3]).unwrap();
+    let record_at = whole.windows(6).position(|bytes| bytes == b"routes");
+    let cut = &whole[..record_at.unwrap()];
+    fs::write(&file, cut).unwrap();
 
     let faults = Arc::new(Mutex::new(Vec::new()));
     let told = Arc::clone(&faults);
@@ -56,11 +61,27 @@ async fn a_damaged_state_file_is_set_aside_and_the_node_serves() {
     })
     .await;
     assert!(cluster.get(&routes(), "k").is_none());
-    assert_eq!(
-        fs::read(dir.path().join("n0.damaged")).unwrap().len(),
-        whole.len() - 3
-    );
+    assert_eq!(fs::read(dir.path().join("n0.damaged")).unwrap(), cut);
     until("it writes a new one", || file.exists()).await;
+}
+
+#[tokio::test]
+async fn a_programs_finished_drain_is_in_its_state_file() {
+    let (authority, dir) = (authority(), tempfile::tempdir().unwrap());
+    let cluster = started(kept(&authority, "n0", dir.path(), 0)).await;
+    cluster.wait_synced(LIMIT).await.unwrap();
+
+    let drains = Drains::attach(&cluster).unwrap();
+    let order = Drain::new("web", "alice", "kernel update");
+    drains.start("web-1", order).unwrap();
+    drains.complete("web-1").unwrap();
+    drains.wait_drained("web-1", LIMIT).await.unwrap();
+
+    // A copy has what a kill would leave.
+    let copy = tempfile::tempdir().unwrap();
+    fs::copy(dir.path().join("n0.state"), copy.path().join("n0.state")).unwrap();
+    let restarted = started(kept(&authority, "n0", copy.path(), 0)).await;
+    assert_eq!(restarted.states(&StateType::DRAIN).len(), 1);
 }
 
 #[tokio::test]

@@ -352,12 +352,11 @@ mod slow {
         })
         .await;
 
-        std::fs::remove_file(desk.path("state/lb-1.journal")).unwrap();
+        std::fs::remove_file(desk.path("state/lb-1.state")).unwrap();
 
         desk.ok(&saver, &["weight", "web-1", "2"]);
-        let journal = std::fs::read(desk.path("lb-2.toml.state/lb-2.journal")).unwrap();
         let state = std::fs::read(desk.path("lb-2.toml.state/lb-2.state")).unwrap();
-        assert!(String::from_utf8_lossy(&[journal, state].concat()).contains("weight web-1"));
+        assert!(String::from_utf8_lossy(&state).contains("weight web-1"));
 
         desk.ok(&other, &["drain", "web-1", "--wait", "60"]);
         let summary = || desk.json(&other, &["top"])["summary"].take();

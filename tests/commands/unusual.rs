@@ -291,7 +291,7 @@ async fn keys_and_state_are_private_under_any_umask() {
     desk.ok(&agent, &["set", "secrets", "k", "v"]);
     agent.signal("TERM");
     assert_eq!(agent.ended().await, Some(0));
-    let modes = "stat -c %a state/lb-1.state state/lb-1.journal $(grep -rl 'PRIVATE KEY' new)";
+    let modes = "stat -c %a state/lb-1.state state/lb-1.lock $(grep -rl 'PRIVATE KEY' new)";
     let modes = desk
         .command_of("sh", &["-c", modes])
         .output()

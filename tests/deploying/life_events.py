@@ -94,7 +94,7 @@ def upgrade(event: Event) -> None:
     with fleet.holding(host):
         event.say(f"{host.name} goes back to the last release")
         shutil.copy(fleet.last_release, host.path("/tmp/next.deb"))
-        host.sh(install)
+        host.sh(f"systemctl stop phalanx-agent; cd /var/lib/phalanx; mv {host.name}.state {host.name}.kept; {install}")
         event.pause(5, 15)
 
         event.say(f"{host.name} is upgraded")

@@ -243,7 +243,15 @@ impl Desk {
     #[track_caller]
     pub(crate) fn ok(&self, agent: &Agent, arguments: &[&str]) -> String {
         let Outcome { code, out, err } = self.run(agent, arguments, "");
-        assert_eq!((code, err.as_str()), (Some(0), ""), "{arguments:?}\n{out}");
+
+        // An agent that has just restarted says so until it is synced.
+        let is_quiet = err
+            .lines()
+            .all(|line| line.contains("shows the state that it saved"));
+        assert!(
+            code == Some(0) && is_quiet,
+            "{arguments:?}: {code:?}\n{out}{err}"
+        );
         out
     }
 

@@ -15,6 +15,7 @@
 mod abuse;
 mod balancers;
 mod checks;
+mod disks;
 mod known_faults;
 mod links;
 mod lost_nodes;

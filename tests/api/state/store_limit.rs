@@ -72,6 +72,31 @@ async fn a_full_store_refuses_only_the_writes_that_make_it_grow() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn removing_small_records_makes_room_again_and_again_and_a_node_that_was_away_learns_of_it() {
+    let nodes = start(&[1, 1]).await;
+    let batch = |name| records(&nodes[0], name, 9_000, "");
+    nodes[0].broadcast_many(batch("first")).unwrap();
+    sleep(secs(5)).await;
+    assert_eq!(count(&nodes[1], "first"), 9_000);
+
+    nodes.partition(&[&[0], &[1]]);
+    for (old, new) in [("first", "second"), ("second", "third"), ("third", "last")] {
+        for key in 0..9_000 {
+            nodes[0].remove(old, key.to_string()).unwrap();
+        }
+        sleep(secs(15)).await;
+        assert_eq!(nodes[0].broadcast_many(batch(new)).unwrap(), 9_000);
+    }
+
+    nodes.heal();
+    sleep(secs(90)).await;
+    for node in nodes.iter() {
+        let counts = ["first", "second", "third", "last"].map(|name| count(node, name));
+        assert_eq!(counts, [0, 0, 0, 9_000]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_batch_without_room_is_refused_whole_and_one_that_replaces_records_is_not() {
     let nodes = start(&[1]).await;
     let node = &nodes[0];

@@ -1,6 +1,6 @@
 //! Tests that an agent with no option set saves its orders, wherever it is killed.
 
-use std::{fs, process::Stdio};
+use std::{fs, os::unix::fs::MetadataExt as _, process::Stdio};
 
 use serde_json::json;
 
@@ -11,8 +11,8 @@ use crate::support::{
 };
 
 const STATE_DIR: &str = "lb-1.toml.state";
-/// The system calls with which the agent appends to its journal, and replaces its files.
-const SAVING_CALLS: [&str; 4] = ["write", "fdatasync", "fsync", "renameat"];
+/// The system calls with which the agent appends to its state file.
+const SAVING_CALLS: [&str; 2] = ["write", "fdatasync"];
 
 async fn until_synced(desk: &Desk, agent: &Agent) {
     until("it is synced", || {
@@ -39,21 +39,59 @@ async fn an_order_writes_as_much_beside_a_large_state_as_beside_none() {
         assert_eq!(talk.ask(&set)["ok"], true);
     }
 
-    // A compaction may come in between, but not for each order.
     let file = desk.path(&format!("{STATE_DIR}/lb-1.state"));
-    let mut writes = std::collections::BTreeSet::new();
+    let last =
+        json!({ "command": "set", "state_type": "t", "key": "k", "value": 1, "wait": 60_000 });
+    assert_eq!(talk.ask(&last)["ok"], true);
+    let before = fs::metadata(&file).unwrap();
+
     for number in 0..20 {
         assert!(add(&desk, &agent, &format!("web-{number}")));
-        writes.insert(fs::metadata(&file).unwrap().modified().unwrap());
     }
 
-    let journal = fs::metadata(file.with_extension("journal")).unwrap();
-    assert!(writes.len() < 10, "{} writes", writes.len());
-    assert!(journal.len() < 20_000, "{} bytes", journal.len());
+    let after = fs::metadata(&file).unwrap();
+    assert_eq!(after.ino(), before.ino(), "the file is not replaced");
+    assert!(after.len() - before.len() < 40_000, "{after:?}");
 }
 
 #[tokio::test]
-async fn no_confirmed_order_is_lost_at_a_drawn_point_of_a_save_or_a_compaction() {
+async fn an_unsynced_agent_does_not_present_its_saved_records_as_the_fleets() {
+    let desk = Desk::new();
+    let mut seed = desk.start("lb-1", &[]).await;
+    let mut laptop = desk.start("laptop", &[&seed]).await;
+    until_synced(&desk, &laptop).await;
+    assert!(add(&desk, &laptop, "web-1"));
+    desk.ok(
+        &laptop,
+        &["set", "bans", "192.0.2.1", "old", "--wait", "60"],
+    );
+
+    laptop.kill();
+    seed.signal("STOP");
+    desk.restart(&mut laptop).await;
+
+    // Each of these waits some seconds for the sync.
+    let lines = ["get bans 192.0.2.1", "keys bans", "export", "disable web-1"];
+    std::thread::scope(|scope| {
+        for line in lines {
+            let (desk, laptop) = (&desk, &laptop);
+            scope.spawn(move || desk.fails(laptop, &line.split(' ').collect::<Vec<_>>(), 3));
+        }
+    });
+
+    let view = desk.run(&laptop, &["backends"], "");
+    assert!(view.out.contains("web-1"), "{}", view.out);
+    assert!(view.err.contains("the state that it saved"), "{}", view.err);
+    desk.ok(&laptop, &["drain", "web-1", "--force"]);
+
+    seed.signal("CONT");
+    until_synced(&desk, &laptop).await;
+    desk.ok(&laptop, &["get", "bans", "192.0.2.1"]);
+    seed.kill();
+}
+
+#[tokio::test]
+async fn no_confirmed_order_is_lost_when_the_agent_is_killed_at_a_drawn_system_call() {
     if !require("strace", "-V") {
         return;
     }
@@ -64,21 +102,14 @@ async fn no_confirmed_order_is_lost_at_a_drawn_point_of_a_save_or_a_compaction()
     let mut confirmed = Vec::new();
     let mut kills = 0;
 
-    for round in 0..24 {
-        // The first order of a run writes the state file, and so does the stop.
+    for round in 0..12 {
         let call = SAVING_CALLS[round % SAVING_CALLS.len()];
         let injection = format!("inject={call}:signal=KILL:when={}", draw.u8(1..=4));
         let pid = agent.process.id().to_string();
         let mut command = desk.command_of("strace", &["-f", "-e", &injection, "-p", &pid]);
-        for name in [
-            "lb-1.state",
-            ".lb-1.state.phalanx-new",
-            "lb-1.journal",
-            ".lb-1.journal.phalanx-new",
-            "",
-        ] {
-            command.arg("-P").arg(desk.path(STATE_DIR).join(name));
-        }
+        command
+            .arg("-P")
+            .arg(desk.path(STATE_DIR).join("lb-1.state"));
         let mut tracer = desk.logged("strace", command.stdout(Stdio::null()));
         until("strace is attached", || {
             desk.log("strace").contains(&format!("{pid} attached"))
@@ -103,6 +134,6 @@ async fn no_confirmed_order_is_lost_at_a_drawn_point_of_a_save_or_a_compaction()
         }
     }
 
-    assert!(kills > 12, "{kills} kills");
-    assert!(confirmed.len() > 24, "{confirmed:?}");
+    assert!(kills > 6, "{kills} kills");
+    assert!(confirmed.len() > 6, "{confirmed:?}");
 }

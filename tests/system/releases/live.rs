@@ -115,6 +115,30 @@ async fn replace(desk: &Desk, agent: &mut Agent, program: &OsStr) {
     );
 }
 
+/// Takes an agent back to the release by the steps of the manual. It gets its state from `peer`.
+async fn downgrade(desk: &Desk, agent: &mut Agent, release: &OsStr, peer: &str, settings: &str) {
+    agent.signal("TERM");
+    assert_eq!(agent.ended().await, Some(0));
+
+    let name = agent.name.clone();
+    let state_file = desk.path(&format!("state/{name}.state"));
+    fs::rename(&state_file, state_file.with_extension("kept")).unwrap();
+
+    let port = agent.address.parse::<SocketAddr>().unwrap().port();
+    let cluster =
+        format!("bind-port = {port}\nseeds = ['{peer}']\nstate-dir = 'state'\nsign = 'all'");
+    desk.configure(&name, &cluster, settings);
+    *agent = start_configured(desk, release, &name).await;
+    until_synced(desk, agent).await;
+}
+
+async fn until_synced(desk: &Desk, agent: &Agent) {
+    until("it is synced", || {
+        desk.json(agent, &["info"])["info"]["synced"] == true
+    })
+    .await;
+}
+
 /// Writes the record of a step, and deletes that of the step before.
 fn write(agent: &Agent, step: usize) {
     let (mut talk, key) = (agent.connect(), |step| format!("{}/{step}", agent.name));
@@ -156,7 +180,13 @@ async fn a_cluster_stays_whole_through_a_rolling_upgrade_and_back() {
             agents.iter().all(agrees)
         })
         .await;
-        replace(&desk, &mut agents[step % 3], program).await;
+
+        let peer = agents[(step + 1) % 3].address.clone();
+        if *program == old {
+            downgrade(&desk, &mut agents[step % 3], program, &peer, "").await;
+        } else {
+            replace(&desk, &mut agents[step % 3], program).await;
+        }
     }
 }
 
@@ -165,10 +195,40 @@ async fn a_lone_node_has_its_latest_state_after_each_upgrade_and_downgrade() {
     let Some([old, new]) = programs() else { return };
     let desk = Desk::new();
     let mut agent = start(&desk, &old, "lb-1", None).await;
-    for (step, program) in (1..).zip([&new, &old, &new, &old]) {
+    let orders = |agent: &Agent| {
+        let lines = ["export", "keys drain"].map(|line| line.split(' ').collect::<Vec<_>>());
+        lines.map(|line| desk.ok(agent, &line))
+    };
+
+    for step in [1, 3] {
         write(&agent, step);
-        replace(&desk, &mut agent, program).await;
+        replace(&desk, &mut agent, &new).await;
         assert_eq!(steps(&desk, &agent), [step]);
+
+        write(&agent, step + 1);
+        for line in [
+            format!("backends add web-{step} 10.0.0.{step}:80"),
+            format!("weight web-{step} 7"),
+            format!("drain web-{step} --below-floor"),
+            format!("limits set rule-{step} {step}/* 5/min"),
+        ] {
+            run(&desk, &new, &line, 0);
+        }
+        let before = orders(&agent);
+
+        // A second agent holds the state meanwhile.
+        let name = format!("helper-{step}");
+        let seeds = format!("bind-port = 0\nseeds = ['{}']\nsign = 'all'", agent.address);
+        desk.configure(&name, &seeds, "");
+        let mut helper = start_configured(&desk, &new, &name).await;
+        until_synced(&desk, &helper).await;
+
+        downgrade(&desk, &mut agent, &old, &helper.address, "").await;
+        helper.signal("TERM");
+        assert_eq!(helper.ended().await, Some(0));
+
+        assert_eq!(steps(&desk, &agent), [step + 1]);
+        assert_eq!(orders(&agent), before);
     }
 }
 

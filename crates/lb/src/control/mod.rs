@@ -3,6 +3,7 @@
 
 mod handlers;
 mod messages;
+mod saved_state;
 mod selection;
 mod server;
 mod sources;
@@ -363,13 +364,18 @@ impl Service {
         self.cluster().view() == ClusterView::Connected && self.cluster().driver().is_synced()
     }
 
-    /// Whether the records are only this node's own writes: it has neither synced nor a saved
-    /// state.
+    /// Whether the records are only this node's own writes and its saved state: it has not synced.
     fn is_missing_state(&self) -> bool {
         let cluster = self.cluster();
-        let is_synced = cluster.is_synced() || self.fleet().is_ok_and(Fleet::is_synced);
-        let has_saved_state = cluster.driver().fallback().is_some();
-        cluster.is_running() && !is_synced && !has_saved_state
+        if !cluster.is_running() || cluster.is_synced() {
+            return false;
+        }
+
+        self.saved_state_age().is_some() || !self.fleet().is_ok_and(Fleet::is_synced)
+    }
+
+    fn saved_state_age(&self) -> Option<Duration> {
+        saved_state::age(self.cluster())
     }
 
     /// Whether this node has not received its cluster's state since it started, and so cannot know

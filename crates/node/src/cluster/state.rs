@@ -128,7 +128,8 @@ impl Cluster {
 
     /// Writes a record as [`broadcast`](Self::broadcast) does, and then waits up to `timeout` for
     /// every alive node that shares the type to acknowledge the record. Returns which nodes did and
-    /// which did not. A timeout is not an error.
+    /// which did not. A timeout is not an error. With a `state-dir`, the record then survives a
+    /// kill of this process.
     ///
     /// A node that has just started and not found its cluster yet lists itself as missing: it may
     /// have peers, and a record that only it stores would be lost with it.
@@ -137,7 +138,8 @@ impl Cluster {
     /// Fails like [`broadcast`](Self::broadcast). Returns [`Error::NotRunning`] if the node is not
     /// running or stops during the wait. In the second case, the record has been written. It has
     /// also been written after [`Error::TooManyConfirmations`], which is returned immediately while
-    /// 1,024 confirmations are running.
+    /// 1,024 confirmations are running, and after [`Error::File`], which means that this node
+    /// cannot save the record and no other has confirmed it.
     ///
     /// # Examples
     /// ```
@@ -189,7 +191,8 @@ impl Cluster {
     }
 
     /// Checks whether every alive node that shares the type stores the record under `key`, until
-    /// all do or `timeout` is over. For a per-node type this means the local node's record.
+    /// all do or `timeout` is over. For a per-node type this means the local node's record. With a
+    /// `state-dir`, the record then survives a kill of this process.
     ///
     /// If the record was removed, the nodes that confirm the removal are listed in `lacking`, and
     /// the others count as silent. If this node knows nothing of the key, it sends no query. It
@@ -199,6 +202,7 @@ impl Cluster {
     /// # Errors
     /// - [`Error::NotRunning`] if the node is not running or stops during the wait.
     /// - [`Error::TooManyConfirmations`] while 1,024 confirmations are running.
+    /// - [`Error::File`] if this node cannot save the record, and no other has confirmed it.
     /// - The errors of [`remove`](Self::remove), except `Forbidden`.
     ///
     /// # Examples

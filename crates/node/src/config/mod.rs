@@ -164,9 +164,9 @@ pub struct Config {
 
     /// Whether shared records are saved in `state-dir`, if there is one. Default: `true`.
     ///
-    /// Turn it off only where records may not be stored. The file is about the size of the records. It is rewritten when the node stops, and
-    /// at most every ten seconds after changes. A large file is rewritten less often, so that
-    /// writing takes at most a thirtieth of the time.
+    /// Turn it off only where records may not be stored. Every change is on disk within 2 s, and a
+    /// confirmed write survives a kill of the process at once. The folder needs room for four times
+    /// the size of the records.
     pub persist_state: bool,
 
     /// The time between gossip rounds. Unit: whole milliseconds, 1 to a day. Default: 200 ms.
@@ -381,9 +381,10 @@ pub struct Config {
     /// [`Error::StoreFull`](phalanx_proto::Error::StoreFull). Unit: MiB, 1 to 1,048,576. Default:
     /// 1,024.
     ///
-    /// Each record and tombstone counts with its key, its value and 100 bytes. The node still
-    /// takes all records of its peers, so it needs the memory for the highest limit of any writer.
-    /// Removals, orders and the other built-in types are never refused.
+    /// Each record counts with its key, its value and 100 bytes. Tombstones may take as much again,
+    /// and beyond that are dropped early. The node still takes all records of its peers, so it
+    /// needs the memory for the highest limit of any writer. Removals, orders and the other
+    /// built-in types are never refused.
     pub max_store_mib: usize,
 
     /// The maximum number of open connections. At the limit, the least recently used one is closed.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use phalanx_proto::{
-    ClusterEvent,
+    ClusterEvent, NodeId,
     internals::StateTypeInternals,
     types::state::{StateType, SyncableState},
 };
@@ -19,6 +19,9 @@ use super::{
 /// The most changes that wait for a client. A stalled client then costs about 7 MB, beside the
 /// values.
 const CLIENT_QUEUE_CAPACITY_MAX: usize = 16_384;
+
+/// A node's last write in each type of orders: the type's name, the epoch and the sequence number.
+pub type LastOrders = Vec<(String, u64, u64)>;
 
 impl Driver {
     /// Watches a type for a client that discards its copy after `Lagged`, and lists the type again.
@@ -68,6 +71,34 @@ impl Driver {
         self.subscribers
             .stream_without_records()
             .spawn_callback(callback)
+    }
+
+    pub fn last_orders(&self) -> LastOrders {
+        let last_orders = self.read_core(|core| {
+            let (epoch, _clock) = core.epoch_and_clock();
+
+            let mut last_orders = Vec::new();
+            for state_type in core.order_types() {
+                let written = core.as_store().ranges(&state_type, &self.node_id, epoch);
+                if let Some(seq) = written.max() {
+                    last_orders.push((state_type.to_string(), epoch, seq));
+                }
+            }
+            last_orders
+        });
+        last_orders.unwrap_or_default()
+    }
+
+    /// Whether these writes of `source` have reached this node.
+    pub fn has_orders(&self, source: &NodeId, orders: &LastOrders) -> bool {
+        let has_all = self.read_core(|core| {
+            orders.iter().all(|(name, epoch, seq)| {
+                let state_type = StateType::shared(name);
+                let known = core.as_store().ranges(&state_type, source, *epoch);
+                known.contains(*seq)
+            })
+        });
+        has_all == Some(true)
     }
 
     pub fn arrivals(&self) -> &ArrivalTimes {

@@ -10,7 +10,7 @@
 //! # Lock order
 //! A lock may be taken only while holding locks of earlier lines. None is held across `.await`.
 //! 1. `updating`
-//! 2. `seed_sources`, `background`, `state_file_lock`, the slot in `transport_host`
+//! 2. `seed_sources`, `background`, the slot in `transport_host`
 //! 3. `reporting`
 //! 4. `settings`
 //! 5. `Running::core`
@@ -68,7 +68,7 @@ pub(crate) use self::{
     yielding::StreamBudget,
 };
 #[cfg(all(feature = "control", unix))]
-pub use self::{delivery::operator_writes::for_operator, persistence::orders::LastOrders};
+pub use self::{delivery::operator_writes::for_operator, for_control::LastOrders};
 pub use self::{
     delivery::{
         arrival_times::ArrivalTimes,
@@ -108,7 +108,7 @@ use crate::{
 
 /// How long `start` waits for a seed to answer.
 const FIRST_ROUND_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a stop waits for a provider's last call, and for a write of the state file.
+/// How long a stop waits for a provider's last call, and a hand-over for the state file.
 const QUIESCE_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub struct Driver {
@@ -126,8 +126,6 @@ pub struct Driver {
     disabled_types: RwLock<BTreeSet<StateType>>,
     seed_sources: Mutex<SeedSources>,
     peers: Arc<KnownPeers>,
-    /// Held while the state file is written.
-    state_file_lock: Arc<Mutex<()>>,
     tables: Mutex<BTreeMap<StateType, RecordCheck>>,
     watchers: Arc<Watchers>,
     arrivals: Arc<ArrivalTimes>,
@@ -193,7 +191,6 @@ impl Driver {
             disabled_types: RwLock::new(lifecycle::reconfigure::disabled_types(&config)),
             seed_sources: Mutex::default(),
             peers: Arc::default(),
-            state_file_lock: Arc::default(),
             node_id: checked.node_id.clone(),
             batch_len: Arc::new(AtomicUsize::new(config.max_batch_size)),
             setup: RwLock::new(Arc::new(Setup::new(config, checked))),

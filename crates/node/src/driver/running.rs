@@ -46,7 +46,7 @@ use crate::{
         monitoring::{
             decision_log::DecisionLog, link_history::LinkHistory, unverified_nodes::UnverifiedNodes,
         },
-        persistence::{journal::OrderJournal, saved_crls::UnsavedCrls, slow_disk::DiskWait},
+        persistence::progress::SaveProgress,
         yielding::WorkBudget,
     },
     net::Transport,
@@ -68,27 +68,6 @@ pub enum Fallback {
     Inherited,
     /// The process that handed the state over was synced, and all of its peers had left.
     Latest,
-}
-
-/// The status of a run's state file and saved CRLs.
-#[derive(Default)]
-pub(super) struct SaveProgress {
-    /// The saved state is loaded, so a new file would be complete.
-    pub(super) is_restored: AtomicBool,
-    /// The saved state had all of the cluster's records.
-    pub(super) was_complete: AtomicBool,
-    /// A state file exists that this run could not read.
-    pub(super) has_unreadable_file: AtomicBool,
-    pub(super) unsaved_crls: UnsavedCrls,
-    /// Locked after the driver's `state_file_lock`, and before the core.
-    pub(super) journal: Mutex<OrderJournal>,
-    /// The reason why the last write has failed.
-    pub(super) last_error: Mutex<Option<String>>,
-    pub(super) pending_file: DiskWait,
-    /// Counts the slices that have been encoded for the state file, which shows a write's progress.
-    pub(super) slice_count: AtomicU64,
-    #[cfg(all(feature = "control", unix))]
-    pub(super) pending_append: DiskWait,
 }
 
 pub(crate) struct Running {

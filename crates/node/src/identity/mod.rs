@@ -255,6 +255,19 @@ impl Identity {
         &self.roots
     }
 
+    /// The certificates of the CA file, and those between it and the node's own.
+    pub(crate) fn authorities(&self) -> impl Iterator<Item = &CertificateDer<'static>> {
+        self.roots().iter().chain(self.chain().iter().skip(1))
+    }
+
+    /// A hash of the key of each of the `authorities`. State files store these.
+    pub(crate) fn authority_hashes(&self) -> Vec<u64> {
+        self.authorities()
+            .filter_map(|der| x509::parse_certificate(der).ok())
+            .map(|certificate| siphasher::sip::SipHasher13::new().hash(&certificate.key))
+            .collect()
+    }
+
     /// The subject and the expiry of each authority at which a peer's chain may end.
     pub(crate) fn anchors(&self) -> Vec<(String, SystemTime)> {
         authorities::Authorities::new(&self.roots)

@@ -165,16 +165,18 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Map<T> {
 
     /// Writes an entry as [`insert`](Self::insert) does, and then waits up to `timeout` until every
     /// alive node has the entry in memory. Their maps show it a moment later. Returns which nodes
-    /// have confirmed it and which have not. A timeout is not an error.
+    /// have confirmed it and which have not. A timeout is not an error. With a `state-dir`, the
+    /// entry then survives a kill of this process.
     ///
     /// To confirm an entry with a time to live, call [`Cluster::holders`](crate::Cluster::holders)
     /// after the write.
     ///
     /// # Errors
-    /// Fails like [`insert`](Self::insert). After two further errors, the entry has been written:
+    /// Fails like [`insert`](Self::insert). After three further errors, the entry has been written:
     ///
     /// - [`Error::TooManyConfirmations`], immediately, while 1,024 confirmations are running.
     /// - [`Error::NotRunning`] if the node stops during the wait.
+    /// - [`Error::File`] if the node cannot save, and no other node has confirmed the change.
     pub async fn insert_confirmed(
         &self,
         key: &str,
@@ -237,13 +239,16 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Map<T> {
 
     /// Removes a key as [`remove`](Self::remove) does, and then waits up to `timeout` until every
     /// alive node has the removal in memory. Returns which nodes have confirmed it; the others may
-    /// still have the entry. A timeout is not an error.
+    /// still have the entry. A timeout is not an error. With a `state-dir`, the removal then
+    /// survives a kill of this process.
     ///
     /// # Errors
-    /// Fails like [`remove`](Self::remove). After two further errors, the removal has been written:
+    /// Fails like [`remove`](Self::remove). After three further errors, the removal has been
+    /// written:
     ///
     /// - [`Error::TooManyConfirmations`], immediately, while 1,024 confirmations are running.
     /// - [`Error::NotRunning`] if the node stops during the wait.
+    /// - [`Error::File`] if the node cannot save, and no other node has confirmed the change.
     pub async fn remove_confirmed(&self, key: &str, timeout: Duration) -> Result<Spread, Error> {
         self.remove(key)?;
         self.replica.confirm(key, timeout).await

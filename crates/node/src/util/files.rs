@@ -46,7 +46,7 @@ impl Replacement {
     /// If the draft cannot be created.
     pub fn new(path: &Path, mode: u32) -> io::Result<Self> {
         let target = SafePath::for_target(path)?;
-        let draft = target.sibling(&hidden_name(target.path(), ".phalanx-new"));
+        let draft = draft_of(&target);
 
         let _ = draft.remove(); // if an old draft remains, the next step fails
         let file = target.create_replacement(&draft, mode)?;
@@ -76,7 +76,13 @@ impl Replacement {
         })
     }
 
-    /// A handle that writes at the end of the contents, also once they are published.
+    /// Removes the draft that a crash has left after [`new`](Self::new).
+    pub(crate) fn remove_draft(path: &Path) -> io::Result<()> {
+        draft_of(&SafePath::for_target(path)?).remove()
+    }
+
+    /// A handle to the contents, also once they are published.
+    #[cfg(all(test, unix))]
     pub(crate) fn handle(&self) -> io::Result<File> {
         self.file.try_clone()
     }
@@ -137,6 +143,10 @@ impl Drop for Replacement {
     }
 }
 
+fn draft_of(target: &SafePath) -> SafePath {
+    target.sibling(&hidden_name(target.path(), ".phalanx-new"))
+}
+
 /// Replaces a file's contents as [`Replacement::new`] does, and returns its resolved path.
 ///
 /// # Errors
@@ -179,6 +189,28 @@ pub fn open(path: &Path) -> io::Result<File> {
     Ok(file)
 }
 
+/// Opens an existing file for writing at any offset.
+pub(crate) fn open_to_write(path: &Path) -> io::Result<File> {
+    SafePath::for_target(path)?.open_to_write()
+}
+
+/// Whether `path` still leads to an open file. Only Unix can tell it from a new file of that name.
+pub(crate) fn is_at(file: &File, path: &Path) -> bool {
+    let (Ok(open), Ok(named)) = (file.metadata(), fs::metadata(path)) else {
+        return false;
+    };
+
+    #[cfg(unix)]
+    {
+        use std::os::unix::fs::MetadataExt as _;
+        (open.dev(), open.ino()) == (named.dev(), named.ino())
+    }
+    #[cfg(not(unix))]
+    {
+        open.len() == named.len()
+    }
+}
+
 /// Creates an empty file that serves as a flag. An existing file is left unchanged.
 ///
 /// # Errors
@@ -196,9 +228,42 @@ pub fn create_new(path: &Path, mode: u32) -> io::Result<File> {
 }
 
 /// Opens or creates a file to take a lock on. It is never a link.
-#[cfg(all(feature = "control", unix))]
 pub fn open_lock(path: &Path) -> io::Result<File> {
     SafePath::for_name(path)?.open_or_create(0o600)
+}
+
+/// Like [`open_lock`], and gives a new file to its folder's owner. One run as root must not lock
+/// that user out.
+pub(crate) fn open_lock_of_folder_owner(path: &Path) -> io::Result<File> {
+    let Ok(file) = create_new(path, 0o600) else {
+        return open_lock(path); // it exists, or the error recurs
+    };
+
+    #[cfg(unix)]
+    if let Ok(folder) = fs::metadata(parent(path)) {
+        use std::os::unix::fs::{MetadataExt as _, fchown};
+        let _ = fchown(&file, Some(folder.uid()), None); // only root may
+    }
+    Ok(file)
+}
+
+/// The bytes that this user may still write beside a file; `None` if that is unknown.
+#[cfg_attr(not(unix), expect(unused_variables, reason = "only Unix tells"))]
+pub(crate) fn free_space(path: &Path) -> Option<u64> {
+    #[cfg(unix)]
+    if let Ok(disk) = rustix::fs::statvfs(parent(path))
+        && disk.f_blocks > 0
+    {
+        return Some(disk.f_bavail.saturating_mul(disk.f_frsize));
+    }
+
+    None
+}
+
+/// Gives a file a second name, durably.
+pub(crate) fn link(from: &Path, to: &Path) -> io::Result<()> {
+    SafePath::for_target(from)?.link_to(&SafePath::for_name(to)?)?;
+    sync_name(to)
 }
 
 /// Removes a file, or a link and not its target.

@@ -85,12 +85,13 @@ impl Protocol {
     }
 
     /// Announces a peer's batch while the store's vector does not include it yet.
-    pub(super) fn before_merge<K, B>(
+    pub(super) fn before_merge<K: AsRef<str>, B>(
         &mut self,
         from: &NodeId,
         batch: &RecordBatch<WireRecord<K, B>>,
     ) {
         self.sync.track_unconfirmed(&self.store, from, batch);
+        self.settle_contested_guesses(batch);
     }
 
     /// Announces that an entry of the version vector has grown. A local write counts as spread.

@@ -20,7 +20,7 @@
 //!
 //! Calls go down from `push_pull` through `dissemination`, `records` and `membership` to `store`;
 //! only `hooks` go up. Every part acts through the `Context` in `io`, and may read `sync_state`.
-//! The host supplies `config` (see `reconfigure`), `crypto` and `time`, and reads `snapshot`.
+//! The host supplies `config` (see `reconfigure`), `crypto` and `time`, and reads `saving`.
 //! `unknown_roots` handles data signed under a root that is not trusted. `role_rules` names the
 //! types that need a grant.
 
@@ -37,7 +37,7 @@ mod reconfigure;
 mod records;
 pub mod revocation_lists;
 pub(crate) mod role_rules;
-pub mod snapshot;
+pub mod saving;
 pub mod store;
 mod sync_state;
 #[cfg(any(test, feature = "test-hooks"))]
@@ -431,7 +431,9 @@ impl Protocol {
     /// Hashes of the member table and the store; equal on nodes that have converged.
     #[cfg(any(test, feature = "test-hooks"))]
     pub fn fingerprint(&self) -> (u64, u64) {
-        self.hashes()
+        let members_hash = self.cx.members.hash();
+        let store_hash = self.store.digest_all(&std::collections::BTreeSet::new());
+        (members_hash, store_hash)
     }
 
     /// The epoch and incarnation of each member.

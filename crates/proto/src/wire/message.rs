@@ -78,6 +78,11 @@ pub mod kind {
     /// The `Span` to which a backlog of hand-offs is in flight.
     pub(crate) const IN_TRANSIT: u8 = 173;
     pub(crate) const MORE_TYPES: u8 = 174;
+    /// Only in a state file: the `Dots` whose records in earlier slices no longer count.
+    pub(crate) const REPLACED: u8 = 175;
+    /// Only in a state file: `Dots` without ranges, which name an entry that no longer counts in
+    /// earlier slices.
+    pub(crate) const REMOVED_ENTRY: u8 = 176;
 
     /// Sent by the mock next version, and refused by the current one.
     #[cfg(any(test, feature = "test-hooks"))]

@@ -10,7 +10,7 @@ use phalanx_node::internals::ConfigInternals;
 use rustix::fs::{Access, access};
 
 /// Gives a configuration without `state-dir` systemd's state directory, or else a folder beside its
-/// file. It gets none if that cannot be written.
+/// file. It gets none if that cannot be written, unless it has saved state to read.
 pub(super) fn set_default(config: &mut Config, config_file: &Path) {
     if config.state_dir.is_some() || has_random_id(config) {
         return;
@@ -20,7 +20,7 @@ pub(super) fn set_default(config: &mut Config, config_file: &Path) {
         Some(dirs) => env::split_paths(&dirs).next(),
         None => folder_beside(config_file),
     };
-    if let Some(dir) = dir.filter(|dir| is_writable(dir)) {
+    if let Some(dir) = dir.filter(|dir| is_writable(dir) || has_saved_state(dir)) {
         config.set_default_state_dir(dir);
     }
 }
@@ -44,6 +44,15 @@ fn folder_beside(config_file: &Path) -> Option<PathBuf> {
 fn is_writable(dir: &Path) -> bool {
     let existing = dir.ancestors().find(|path| path.exists());
     existing.is_some_and(|path| access(path, Access::WRITE_OK).is_ok())
+}
+
+/// Whether a folder has a state file that this user may read. A disk that has turned read-only must
+/// not make a node forget its orders and its revocation lists.
+fn has_saved_state(dir: &Path) -> bool {
+    files_in(dir).any(|path| {
+        let is_state_file = path.extension().is_some_and(|ending| ending == "state");
+        is_state_file && access(&path, Access::READ_OK).is_ok()
+    })
 }
 
 /// Warns if the agent has no place for its records.
@@ -73,7 +82,7 @@ pub(super) fn memory_file(dir: &Path, node: &NodeId, fallback: PathBuf) -> PathB
 
     if is_in_use(&own_file) {
         own_file
-    } else if is_in_use(&unnamed_file) && !has_journal_of_another_node(dir, node) {
+    } else if is_in_use(&unnamed_file) && !is_shared_with_another_node(dir, node) {
         unnamed_file
     } else if is_in_use(&fallback) {
         fallback
@@ -89,10 +98,14 @@ fn is_in_use(memory_file: &Path) -> bool {
     files_in(dir).any(|path| path.as_os_str().as_encoded_bytes().starts_with(prefix))
 }
 
-fn has_journal_of_another_node(dir: &Path, node: &NodeId) -> bool {
+/// Whether an agent of 0.2.0 or later, which has a journal or a lock, uses `dir` for another node.
+fn is_shared_with_another_node(dir: &Path, node: &NodeId) -> bool {
     files_in(dir).any(|path| {
-        let is_journal = path.extension().is_some_and(|ending| ending == "journal");
-        is_journal && path.file_stem().is_some_and(|stem| stem != node.as_str())
+        // The control socket has a lock too, but no state file.
+        let ending = path.extension().unwrap_or_default();
+        let is_state_lock = ending == "lock" && path.with_extension("state").exists();
+        let is_sign_of_use = ending == "journal" || is_state_lock;
+        is_sign_of_use && path.file_stem().is_some_and(|stem| stem != node.as_str())
     })
 }
 

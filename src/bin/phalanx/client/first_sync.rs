@@ -7,6 +7,7 @@ use serde_json::Value;
 use tokio::time::sleep;
 
 use crate::client::connection::Agent;
+use crate::client::format::ago;
 use crate::client::protocol::{InfoAnswer, Request};
 use crate::report::Failure;
 
@@ -37,6 +38,22 @@ pub(super) async fn request_when_synced(
 
     Err(Failure::new(
         "this node has not had its cluster's state yet; check that its seeds answer, or ask another agent",
+    ))
+}
+
+/// The warning for a view of an agent that has only its saved state.
+pub(super) fn saved_state_warning(request: &Request, answer: &Value) -> Option<String> {
+    let shows_records = matches!(
+        request,
+        Request::Backends { .. } | Request::Balancers {} | Request::Limits {} | Request::Sources {}
+    );
+    if !shows_records {
+        return None;
+    }
+
+    let age = ago(Some(answer["saved_state_age"].as_number()?));
+    Some(format!(
+        "this agent has not synced with its cluster, and shows the state that it saved {age} ago"
     ))
 }
 

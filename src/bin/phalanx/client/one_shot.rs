@@ -53,7 +53,8 @@ pub(super) async fn run_once(
         return undrain_wait::wait(&mut agent, &undrained, timeout).await;
     }
 
-    let report = report(command, items, answer, None, json)?;
+    let warning = first_sync::saved_state_warning(&request, &answer);
+    let report = report(command, items, answer, None, json)?.warning(warning);
     if report.is_negative()
         && let Some(node) = node_argument(command)
     {

@@ -7,7 +7,7 @@ use std::{
 
 use serde_json::Value;
 
-use super::{NODES, programs, run, start_with};
+use super::{NODES, downgrade, programs, run, start_with};
 use crate::support::{
     agents::{Agent, Desk},
     ports::reserved_port,
@@ -58,9 +58,14 @@ async fn a_strict_limit_holds_at_each_step_of_a_rolling_upgrade_and_back() {
         let old_client = clients.next().unwrap();
         let mut used = count_allowed(&ports, old_client, 10);
 
-        agents[at].signal("TERM");
-        assert_eq!(agents[at].ended().await, Some(0));
-        agents[at] = start_with(&desk, program, name, Some(&agents[at]), &settings[at]).await;
+        if *program == old {
+            let peer = agents[(at + 1) % NODES.len()].address.clone();
+            downgrade(&desk, &mut agents[at], program, &peer, &settings[at]).await;
+        } else {
+            agents[at].signal("TERM");
+            assert_eq!(agents[at].ended().await, Some(0));
+            agents[at] = start_with(&desk, program, name, Some(&agents[at]), &settings[at]).await;
+        }
         until_keepers_settle(&desk, &agents).await;
 
         until("an old client gets the rest of its quota", || {

@@ -5,7 +5,7 @@ use std::{ffi::OsStr, path::Path};
 use serde_json::json;
 use tokio::{sync::oneshot, task::JoinHandle};
 
-use super::{programs, replace, run, start};
+use super::{downgrade, programs, replace, run, start};
 use crate::{
     releases::program,
     support::{
@@ -109,10 +109,15 @@ async fn a_program_without_a_control_socket_obeys_and_keeps_its_floor_at_each_st
     let program = Program::current(&desk);
     assert_orders_work(&desk, &agent, &new).await;
 
-    replace(&desk, &mut agent, &old).await;
+    let members = desk.json(&agent, &["members"])["members"].take();
+    let mut members = members.as_array().unwrap().iter();
+    let peer = members.find(|member| member["node_id"] == "program");
+    let peer = peer.unwrap()["address"].as_str().unwrap();
+    downgrade(&desk, &mut agent, &old, peer, "").await;
     assert_orders_work(&desk, &agent, &old).await;
 
     program.stop().await;
+    std::fs::remove_file(desk.path("program-state/program.state")).unwrap();
     let _program = Program::released(&desk, &old);
     assert_orders_work(&desk, &agent, &old).await;
 }

@@ -32,7 +32,7 @@ use crate::{
             DrainView,
             balancer_report::{BalancerCondition, BalancerStatus, DrainAnswer},
         },
-        fleet::{BalancerRecords, MemberRecord, save_known_nodes},
+        fleet::{BalancerRecords, MemberRecord},
     },
 };
 
@@ -54,9 +54,8 @@ pub(in crate::control) async fn keep_record_shared(service: &Service) {
 
     let sharing = share_on_change(service, fleet);
     let saving_drains = fleet.save_drains(service.cluster());
-    let saving_nodes = save_known_nodes(service.cluster());
     tokio::select! {
-        _ = async { tokio::join!(sharing, saving_drains, saving_nodes) } => {}
+        _ = async { tokio::join!(sharing, saving_drains) } => {}
         () = service.stopped() => {}
     }
 }

@@ -28,6 +28,7 @@ use crate::control::{
         protocol::{ApplyRequest, Request},
         refusal::{Refusal, failure, to_answer},
     },
+    saved_state,
     server::{
         access::{self, ClientAccess},
         connection::{ControlClient, success},
@@ -38,7 +39,7 @@ use crate::control::{
 };
 
 /// The time after which another node is asked to save an order that this one is still saving.
-const SLOW_SAVE: Duration = Duration::from_secs(2);
+const SLOW_SAVE: Duration = Duration::from_millis(500);
 
 /// The state that lasts from one request of a client to the next, and ends with its connection.
 #[derive(Default)]
@@ -66,6 +67,16 @@ pub(in crate::control) async fn answer(
         refusals.log_if_refused(cluster, &line);
         return client.send(&line).await;
     }
+
+    if let Err(error) = saved_state::check_request(cluster, &request).await {
+        let line = failure(&error);
+        refusals.log_if_refused(cluster, &line);
+        return client.send(&line).await;
+    }
+
+    // Read before the answer, since the first sync may end meanwhile.
+    let saved_state_age = service.saved_state_age();
+    let saved_state_age = saved_state_age.filter(|_| access::is_read(&request));
 
     let is_order = access::is_order(&request);
     let mut result = match request {
@@ -198,6 +209,10 @@ pub(in crate::control) async fn answer(
         result = Err(reason.into());
     }
 
+    if let (Ok(fields), Some(age)) = (&mut result, saved_state_age) {
+        fields["saved_state_age"] = json!(millis(age));
+    }
+
     let line = match result {
         Ok(fields) => success(fields),
         Err(refusal) => refusal.to_json(),
@@ -209,7 +224,7 @@ pub(in crate::control) async fn answer(
 /// Saves the orders at this node or, if that fails or is slow, at another.
 async fn save_orders(service: &Service) -> Result<(), String> {
     let cluster = service.cluster();
-    let mut saving = pin!(cluster.driver().save());
+    let mut saving = pin!(cluster.driver().save_orders());
     let early_result = timeout(SLOW_SAVE, &mut saving).await;
     if early_result == Ok(Ok(())) {
         return Ok(());

@@ -113,11 +113,12 @@ fn lines_under_key(
         lines.push_record(record);
     }
 
+    let may_be_saved = is_state_missing && service.saved_state_age().is_some();
     let end = ScanEnd {
         count: records.len().min(limit),
         more: records.len() > limit,
         per_node,
-        lacks_state: is_state_missing && (per_node || records.is_empty()),
+        lacks_state: may_be_saved || (is_state_missing && (per_node || records.is_empty())),
     };
     lines.push(&success(json!(end)));
     lines

@@ -64,7 +64,7 @@ pub(in crate::control) fn is_order(request: &Request) -> bool {
     }
 }
 
-pub(super) fn is_read(request: &Request) -> bool {
+pub(in crate::control) fn is_read(request: &Request) -> bool {
     matches!(Action::for_request(request), Action::Read)
 }
 

@@ -194,6 +194,9 @@ impl SummaryInput {
         input.nodes_without_roles = roles::nodes_without_roles(cluster);
         input.is_isolated = matches!(cluster.view(), ClusterView::Isolated(_));
 
+        input
+            .visibility_warnings
+            .extend(crate::control::saved_state::describe(cluster));
         if input.visibility_warnings.is_empty() && !cluster.is_synced() {
             input.visibility_warnings.push(UNSYNCED_WARNING.into());
         }

@@ -593,12 +593,13 @@ impl Drains {
     /// Waits until a target is drained, even if the order has not reached this node yet. A zero
     /// limit checks once.
     ///
-    /// It succeeds only once this node is synced, and every known balancer has confirmed.
+    /// It succeeds only once this node is synced, and every known balancer has confirmed. With a
+    /// `state-dir`, the order is then on this node's disk.
     ///
     /// # Errors
     /// [`Error::Timeout`] after `limit`, naming the pending nodes; [`Error::NotDraining`] if the
     /// orders are cancelled or expire meanwhile; [`Error::NotRunning`] if the node is or gets
-    /// stopped.
+    /// stopped; [`Error::File`] if this node cannot save the order, and no other node has it.
     ///
     /// # Examples
     /// ```
@@ -636,10 +637,13 @@ impl Drains {
 
         let waiting = self.clone().until_drained(target.clone(), changes);
         let outcome = driver.wait_with_timeout(limit, waiting).await?;
-        match outcome {
-            Some(result) => result,
-            None => Err(self.timeout_error(&target, limit)),
-        }
+        let view = outcome.unwrap_or_else(|| Err(self.timeout_error(&target, limit)))?;
+
+        let local_node = self.0.table.node();
+        let mut nodes = view.nodes.iter();
+        let has_copy = nodes.any(|(node, progress)| node != local_node && !progress.is_missing);
+        driver.save_confirmed_order(has_copy, limit).await?;
+        Ok(view)
     }
 
     /// Waits without a time limit, and reads the target's view again after each of the `changes`.

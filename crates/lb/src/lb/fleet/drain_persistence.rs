@@ -2,16 +2,15 @@
 //! the orders of one whose disk is full.
 
 use std::collections::BTreeSet;
-use std::{future::poll_fn, pin::Pin, sync::Arc, task::Poll, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use futures_core::Stream as _;
 use phalanx_node::{
     Cluster, Subscription,
     driver::{Driver, HandlerFuture, LastOrders},
     internals::ClusterInternals,
 };
-use phalanx_proto::{Error, NodeId, NodeStatus, types::known_node::KnownNode, wire::decoder};
+use phalanx_proto::{Error, NodeId, NodeStatus, wire::decoder};
 use tokio::{sync::Notify, time::sleep};
 
 use super::Fleet;
@@ -42,7 +41,7 @@ impl Drop for SavingGuard<'_> {
 }
 
 impl Fleet {
-    /// Saves the node's records whenever a new drain order arrives, for as long as this is polled.
+    /// Flushes the node's orders whenever a new drain order arrives, for as long as this is polled.
     pub(crate) async fn save_drains(&self, cluster: &Cluster) {
         let new_order = Arc::new(Notify::new());
         let notifier = Arc::clone(&new_order);
@@ -66,7 +65,7 @@ impl Fleet {
             let result = if ids.is_empty() {
                 Ok(())
             } else {
-                cluster.driver().save().await
+                cluster.driver().save_orders().await
             };
 
             // A node that cannot save holds up no drain, since the other nodes' copies suffice.
@@ -114,26 +113,6 @@ impl Fleet {
     }
 }
 
-/// Saves the node's records whenever a [`KnownNode`] changes, for as long as this is polled. After
-/// a crash of all nodes, drains then still wait for a balancer that had just joined.
-pub(crate) async fn save_known_nodes(cluster: &Cluster) {
-    let mut changes = cluster.watch(&KnownNode::TYPE);
-
-    loop {
-        poll_fn(|context| {
-            let mut outcome = Poll::Pending;
-            while let Poll::Ready(Some(_)) = Pin::new(&mut changes).poll_next(context) {
-                outcome = Poll::Ready(());
-            }
-            outcome
-        })
-        .await;
-
-        // The periodic save tries again, and reports a failure.
-        let _ = cluster.driver().save().await;
-    }
-}
-
 /// Lets other nodes ask this one to save their orders.
 pub(super) fn answer_save_requests(cluster: &Cluster) -> Result<Subscription, Error> {
     let weak_driver = Arc::downgrade(cluster.driver());
@@ -163,7 +142,7 @@ async fn save_once_received(driver: Arc<Driver>, source: NodeId, orders: LastOrd
     while !driver.has_orders(&source, &orders) {
         sleep(ARRIVAL_POLL_INTERVAL).await;
     }
-    driver.save().await.is_ok()
+    driver.save_orders().await.is_ok()
 }
 
 fn has_new_order(change: &Change<DrainView>) -> bool {

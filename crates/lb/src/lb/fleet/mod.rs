@@ -81,7 +81,6 @@ use self::running::{RequestPath, RunningFleet};
 #[cfg(all(feature = "control", unix))]
 pub(crate) use self::{
     all_records::{BalancerRecords, MemberRecord},
-    drain_persistence::save_known_nodes,
     margins::{FloorAnswers, PoolChange},
     own_record::BalancerRecord,
 };

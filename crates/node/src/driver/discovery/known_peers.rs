@@ -10,7 +10,7 @@ use phalanx_proto::util::small_map::SmallMap;
 use crate::util::sync::lock;
 
 /// The absence after which a peer is overdue.
-pub(super) const ABSENCE_TIMEOUT: Duration = Duration::from_hours(24);
+pub(in crate::driver) const ABSENCE_TIMEOUT: Duration = Duration::from_hours(24);
 /// The maximum number of addresses; those absent longest are dropped first. Any one of them leads
 /// to the cluster.
 const PEERS_MAX: usize = 4_096;

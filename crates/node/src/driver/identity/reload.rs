@@ -371,6 +371,7 @@ impl Driver {
                     if has_state_dir {
                         let supplied = settings.supplied_identity.as_ref();
                         run.saving.unsaved_crls.set(&identity, supplied);
+                        run.saving.wake_writer();
                     }
                     log.push(move || {
                         tracing::info!(

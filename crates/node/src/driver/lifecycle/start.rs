@@ -11,7 +11,7 @@ use crate::{
     driver::{
         Driver,
         identity::certificate_expiry,
-        persistence::{fallback, state_file::InitialState},
+        persistence::{fallback, restore::InitialState},
         results::Started,
         running::Running,
         transport_host,
@@ -85,7 +85,7 @@ impl Driver {
 
         let fallback = saved.fallback(is_inherited);
         run.saving.was_complete.store(fallback.is_some(), SeqCst);
-        self.restore(&run, saved, initial.read_error).await;
+        self.restore(&run, saved, initial.file).await?;
         if let Some(fallback) = fallback
             && run.had_complete_state()
         {
@@ -123,10 +123,7 @@ impl Driver {
         self.get_certificate().await?;
         self.restore_crls().await;
 
-        match inherited {
-            Some(initial) => Ok(initial),
-            None => Ok(self.initial_state().await),
-        }
+        Ok(self.initial_state(inherited).await)
     }
 
     /// Opens a run and lets it accept commands. Returns the run and its epoch.
@@ -140,8 +137,7 @@ impl Driver {
             return Err(Error::StoppedWhileStarting); // the next start may have begun already
         }
 
-        let summary = &initial.saved.summary;
-        let (identity, epoch) = self.begin_epoch(summary.epoch)?;
+        let (identity, epoch) = self.begin_epoch(initial.saved.summary.epoch)?;
 
         let advertised = initial.advertised;
         let port = initial.port;
@@ -149,8 +145,12 @@ impl Driver {
             Running::open(self, run_id, &identity, epoch, advertised, port, host)
         })?;
 
-        // Before the first write, so that the previous run's records cannot win over it.
-        run.step(|protocol, now| protocol.restore_clock(summary.clock, now));
+        // Before the first write, so that the previous run's records cannot win over it, and so
+        // that it is saved.
+        run.step(|protocol, now| {
+            protocol.restore_clock(initial.saved.clock(), now);
+            protocol.track_unsaved(initial.saved.is_continued());
+        });
 
         let is_installed = self.lifecycle.install(&run);
         if !is_installed {

@@ -10,7 +10,7 @@ use tokio::sync::mpsc;
 
 use super::{participant::LifecycleRequest, stages::StopAction, transitions::Transition};
 use crate::{
-    driver::{Driver, QUIESCE_TIMEOUT, persistence::state_file, running::Running},
+    driver::{Driver, QUIESCE_TIMEOUT, running::Running},
     util::{parking, sync::lock, task::boxed},
 };
 
@@ -79,13 +79,12 @@ impl Driver {
         let _process = self.process.enter();
         let (leave_guard, mut leave_finished) = mpsc::channel::<()>(1);
         let leaving_run = Arc::clone(&run);
-        let file = self.state_file();
 
         run.runtime.spawn(boxed(async move {
             leaving_run.remember_peers();
 
-            // Concurrently, so that a slow disk does not delay the leave, nor the leave the file.
-            tokio::join!(leaving_run.leave(), save_state(&leaving_run, file));
+            leaving_run.leave().await;
+            leaving_run.saving.close().await;
             drop(leaving_run);
             drop(leave_guard);
         }));
@@ -111,11 +110,7 @@ impl Driver {
     fn finish_stop(&self, run_id: u64, run: &Running, leave_finished: &mut mpsc::Receiver<()>) {
         wait_while_saving(run, leave_finished);
 
-        // A writer of the state file finishes first or finds the run ended: the file never changes
-        // after a stop.
-        let file_guard = state_file::lock_with_timeout(&self.state_file_lock, QUIESCE_TIMEOUT);
         run.kill();
-        drop(file_guard);
 
         let removals = self.providers.quiesce(QUIESCE_TIMEOUT);
         lock(&self.last_seen).extend(removals);
@@ -143,31 +138,14 @@ impl Driver {
 /// A large store may take longer than that, and a hung disk must not hold the stop up.
 fn wait_while_saving(run: &Running, leave_finished: &mut mpsc::Receiver<()>) {
     loop {
-        let count_before = run.saving.slice_count.load(SeqCst);
+        let count_before = run.saving.frame_count.load(SeqCst);
         let outcome = parking::wait_timeout(STOP_TIMEOUT, |cx| leave_finished.poll_recv(cx));
 
         let has_timed_out = outcome.is_none();
-        let has_progressed = run.saving.slice_count.load(SeqCst) != count_before;
+        let has_progressed = run.saving.frame_count.load(SeqCst) != count_before;
         if !has_timed_out || !has_progressed {
             return;
         }
-    }
-}
-
-/// Writes the state file of a run that stops, unless the run has not restored it yet.
-async fn save_state(run: &Arc<Running>, file: Option<state_file::StateFile>) {
-    let Some(file) = file else { return };
-    if !run.saving.is_restored.load(SeqCst) {
-        return;
-    }
-
-    if let Err(error) = state_file::write(Arc::clone(run), file.clone()).await {
-        tracing::warn!(
-            target: "phalanx::driver::lifecycle::stop",
-            fault = file.describe_write_error(&error),
-            advice = "check the free space and the permissions of state-dir",
-            "stopping without saving the state file"
-        );
     }
 }
 

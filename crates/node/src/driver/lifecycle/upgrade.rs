@@ -23,6 +23,7 @@ use std::{
         net::UnixStream,
     },
     path::{Path, PathBuf},
+    pin::pin,
     sync::{
         Arc, Weak,
         atomic::{AtomicBool, Ordering::SeqCst},
@@ -40,11 +41,14 @@ use super::runtime_check;
 use crate::{
     driver::{
         Driver, LifecycleRequest, QUIESCE_TIMEOUT, Started, Transition,
-        persistence::state_file::{self, InitialState, SavedState},
+        persistence::{
+            restore::InitialState,
+            saved_state::{SavedState, serialize_state},
+        },
         running::Running,
     },
     util::{
-        clock, files,
+        clock, files, parking,
         task::{BoxedCall, boxed},
     },
 };
@@ -107,7 +111,7 @@ impl Predecessor {
 
         let mut state = Vec::new();
         stream.by_ref().take(length).read_to_end(&mut state)?;
-        let saved = state_file::parse(io::Cursor::new(state)).map_err(io::Error::other)?;
+        let saved = SavedState::parse(io::Cursor::new(state)).map_err(io::Error::other)?;
 
         write_line(&mut stream, "ready")?;
         expect_line(&mut stream, "yours")?;
@@ -549,7 +553,7 @@ impl Driver {
     ) -> io::Result<()> {
         run.step(Protocol::announce_hand_over);
         run.seal(); // so that the state contains every accepted write
-        let state = state_file::serialize_state(run)?;
+        let state = serialize_state(run)?;
 
         let port = run.bound_address.port();
         write_line(successor, &format!("state {} {port}", state.len()))?;
@@ -557,13 +561,12 @@ impl Driver {
         drop(state);
         expect_line(successor, "ready")?;
 
-        // Wait for a write of the state file in progress: from now on the file belongs to the new
-        // process.
-        let state_file_guard =
-            state_file::lock_with_timeout(&self.state_file_lock, QUIESCE_TIMEOUT);
+        // From now on the state file belongs to the new process.
+        let mut closing = pin!(run.saving.close());
+        parking::wait_timeout(QUIESCE_TIMEOUT, |cx| closing.as_mut().poll(cx));
+
         let reuses_port = wants_old_port(requested_port, port);
         run.retire(reuses_port);
-        drop(state_file_guard);
 
         write_line(successor, "yours")?;
         expect_line(successor, "serving")?;
@@ -587,16 +590,16 @@ impl Driver {
             return;
         }
 
-        let saved = match state_file::serialize_state(run) {
-            Ok(state) => state_file::parse(io::Cursor::new(state)).unwrap_or_default(),
+        let saved = match serialize_state(run) {
+            Ok(state) => SavedState::parse(io::Cursor::new(state)).unwrap_or_default(),
             Err(_) => SavedState::default(),
         };
         let initial = InitialState {
             saved,
-            read_error: None,
             advertised: Some(run.advertised().ip()),
             port: Some(run.bound_address.port()),
             is_resuming: true,
+            ..InitialState::default()
         };
 
         self.end(run.run_id);

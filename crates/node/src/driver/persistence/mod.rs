@@ -1,11 +1,23 @@
 //! Saves records, peers and CRLs for the next run, and restores them.
+//!
+//! - `format`: the bytes of the log. `old_formats`: the readers of earlier releases' files.
+//! - `state_file`: finds, locks and reads the file. `restore` loads its `saved_state` into a run.
+//! - `writer`: the thread that decides what is written when. `log_file`: its calls to the disk.
+//! - `requests`: how callers wait for that thread, through the `progress` that they share with it.
 
 pub(super) mod fallback;
-pub(super) mod journal;
-#[cfg(all(feature = "control", unix))]
-pub(super) mod orders;
+mod format;
+mod log_file;
+mod old_formats;
 mod origin;
-mod restore;
+pub(super) mod progress;
+mod requests;
+pub(super) mod restore;
 pub(super) mod saved_crls;
-pub(super) mod slow_disk;
-pub(super) mod state_file;
+pub(super) mod saved_state;
+mod slow_disk;
+mod state_file;
+mod summary;
+#[cfg(test)]
+mod tests;
+mod writer;

@@ -1,8 +1,12 @@
 //! States whether the records of a state file are the cluster's complete state.
 
+use std::sync::atomic::Ordering::SeqCst;
+
+use phalanx_proto::proto::Protocol;
 use serde::{Deserialize, Serialize};
 
-/// The field `basis` of the header. Readers that do not know this field skip it.
+use crate::driver::running::Running;
+
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(in crate::driver) enum StateOrigin {
@@ -16,12 +20,19 @@ pub(in crate::driver) enum StateOrigin {
     Partial,
 }
 
-impl StateOrigin {
-    #[expect(
-        clippy::trivially_copy_pass_by_ref,
-        reason = "serde passes a reference"
-    )]
-    pub(super) fn is_synced(&self) -> bool {
-        *self == Self::Synced
+impl Running {
+    /// Whether the saved state that this run has restored had all of the cluster's records.
+    pub(in crate::driver) fn had_complete_state(&self) -> bool {
+        self.saving.was_complete.load(SeqCst)
+    }
+
+    pub(super) fn state_origin(&self) -> StateOrigin {
+        if self.read_core(Protocol::is_synced) == Some(true) {
+            StateOrigin::Synced
+        } else if self.had_complete_state() {
+            StateOrigin::Restored
+        } else {
+            StateOrigin::Partial
+        }
     }
 }

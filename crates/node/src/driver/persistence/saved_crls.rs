@@ -13,7 +13,6 @@ use std::{
 use bytes::Bytes;
 use phalanx_proto::wire::decoder;
 use serde::{Deserialize, Serialize};
-use tokio::sync::Notify;
 
 use super::slow_disk::read_patiently;
 use crate::{
@@ -39,7 +38,6 @@ struct SavedCrls {
 #[derive(Default)]
 pub(in crate::driver) struct UnsavedCrls {
     contents: Mutex<Option<Bytes>>,
-    changes: Arc<Notify>,
 }
 
 impl UnsavedCrls {
@@ -63,15 +61,6 @@ impl UnsavedCrls {
 
         let encoded = rmp_serde::to_vec_named(&saved).expect("byte strings can be encoded");
         *lock(&self.contents) = Some([MAGIC, &encoded].concat().into());
-        self.changes.notify_one();
-    }
-
-    pub(in crate::driver) fn changes(&self) -> Arc<Notify> {
-        Arc::clone(&self.changes)
-    }
-
-    pub(in crate::driver) fn is_empty(&self) -> bool {
-        lock(&self.contents).is_none()
     }
 
     /// Passes unsaved contents to `write`, and keeps them if that fails.

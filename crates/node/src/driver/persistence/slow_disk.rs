@@ -34,15 +34,14 @@ pub(super) async fn read_patiently<T: Send + 'static>(
 pub(in crate::driver) struct DiskWait(Mutex<Option<Instant>>);
 
 impl DiskWait {
-    /// Runs `write`. Of several at once, the first to end shows that the disk works.
+    /// Runs a call to the disk.
     pub(super) fn track<T>(&self, write: impl FnOnce() -> T) -> T {
-        lock(&self.0).get_or_insert_with(clock::monotonic);
+        *lock(&self.0) = Some(clock::monotonic());
         let result = write();
         *lock(&self.0) = None;
         result
     }
 
-    #[cfg(all(feature = "control", unix))]
     pub(super) fn is_older_than(&self, age: Duration) -> bool {
         lock(&self.0).is_some_and(|started_at| started_at.elapsed() >= age)
     }

@@ -13,7 +13,10 @@ use phalanx_proto::{
 use tokio::sync::oneshot;
 
 use super::Core;
-use crate::driver::Driver;
+use crate::{
+    driver::{Driver, persistence::progress::SaveScope},
+    util::clock,
+};
 
 /// A confirmation that has started, or was refused.
 pub struct Confirmation<'a> {
@@ -22,11 +25,14 @@ pub struct Confirmation<'a> {
     result: Result<oneshot::Receiver<Holders>, Error>,
     /// The last write to the key is a tombstone.
     is_removal: bool,
+    /// The changes that must be in the state file before the write counts as confirmed.
+    save_scope: Option<SaveScope>,
+    timeout: Duration,
 }
 
 impl Driver {
     /// Queries which nodes store the last write to a key.
-    pub(crate) fn confirm(
+    pub fn confirm(
         &self,
         state_type: &StateType,
         key: &str,
@@ -54,11 +60,19 @@ impl Driver {
 
             let is_removal = core.protocol.as_store().has_tombstone(state_type, key);
             let result = core.confirm(state_type, key, timeout, now);
+            let save_scope = if core.protocol.is_order_type(state_type) {
+                SaveScope::Orders
+            } else {
+                SaveScope::Records(state_type.clone())
+            };
+
             let confirmation = Confirmation {
                 driver: self,
                 run_id: run.run_id,
                 result,
                 is_removal,
+                save_scope: Some(save_scope),
+                timeout,
             };
             Ok((written, confirmation))
         });
@@ -90,6 +104,13 @@ impl Core {
 }
 
 impl Confirmation<'_> {
+    /// Makes this a mere query, which does not wait for this node's disk.
+    #[must_use]
+    pub fn without_saving(mut self) -> Self {
+        self.save_scope = None;
+        self
+    }
+
     /// Waits for the nodes that store the record.
     pub async fn holders_of_record(self) -> Result<Holders, Error> {
         if !self.is_removal {
@@ -109,10 +130,23 @@ impl Confirmation<'_> {
     /// Waits for the nodes that store the record or the tombstone.
     pub(crate) async fn holders_of_last_write(self) -> Result<Holders, Error> {
         let receiver = self.result?;
-        tokio::select! {
+        let driver = self.driver;
+
+        // The disk and the peers work at the same time.
+        let started_at = clock::monotonic();
+        let pending_save = self.save_scope.and_then(|scope| driver.request_save(scope));
+
+        let holders = tokio::select! {
             biased;
-            holders = receiver => holders.map_err(|_| Error::NotRunning),
-            () = self.driver.lifecycle.stopping(self.run_id) => Err(Error::NotRunning),
+            holders = receiver => holders.map_err(|_| Error::NotRunning)?,
+            () = driver.lifecycle.stopping(self.run_id) => return Err(Error::NotRunning),
+        };
+
+        if let Some(pending_save) = pending_save {
+            let has_copy = holders.confirmed.iter().any(|node| *node != driver.node_id);
+            let remaining = self.timeout.saturating_sub(started_at.elapsed());
+            pending_save.confirm(driver, has_copy, remaining).await?;
         }
+        Ok(holders)
     }
 }

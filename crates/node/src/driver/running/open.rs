@@ -20,7 +20,7 @@ use tokio::{
 };
 
 use super::{
-    Core, Running, SaveProgress,
+    Core, Running,
     timer::{RuntimeGuard, run_timer},
 };
 #[cfg(feature = "metrics")]
@@ -36,6 +36,7 @@ use crate::{
             reload,
         },
         monitoring::decision_log::DecisionLog,
+        persistence::progress::SaveProgress,
         yielding::WorkBudget,
     },
     identity::{CurrentCredentials, Identity},

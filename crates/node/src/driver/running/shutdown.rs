@@ -66,6 +66,7 @@ impl Running {
     pub(in crate::driver) fn kill(&self) {
         // First, so that `RuntimeGuard` does not mistake this for a runtime shutdown.
         let tasks = lock(&self.tasks).take();
+        self.saving.abort();
         let core = self.core.lock().take();
 
         for task in tasks.into_iter().flatten() {
@@ -87,6 +88,7 @@ impl Running {
     #[cfg(unix)]
     pub(in crate::driver) fn retire(&self, frees_port: bool) {
         self.has_retired.store(true, Relaxed);
+        self.saving.abort();
 
         let mut tasks = lock(&self.tasks);
         let aborted = tasks.take().unwrap_or_default();

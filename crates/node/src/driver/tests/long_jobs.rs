@@ -6,10 +6,7 @@ use std::{assert_matches, future::poll_fn, pin::pin, time::Duration};
 use futures_util::StreamExt as _;
 use phalanx_proto::{
     Error,
-    proto::{
-        Protocol,
-        snapshot::{Slice, SnapshotProgress},
-    },
+    proto::Protocol,
     types::state::{SyncableState, Value},
 };
 
@@ -95,12 +92,11 @@ async fn the_verification_of_a_packet_yields_after_eight_signatures() {
     let batch = records(&writer, 80);
     writer.broadcast_many_flushed(batch, TIMEOUT).await.unwrap();
 
-    let slice = writer.driver().command(|core, now| {
-        core.snapshot_slice(&"routes".into(), &mut SnapshotProgress::default(), now)
+    let packet = writer.driver().command(|core, now| {
+        let mut snapshot = core.begin_snapshot();
+        core.snapshot_slice(&mut snapshot, now)
     });
-    let Some(Slice::Last(packet)) = slice else {
-        panic!("the records must fit in one slice")
-    };
+    let packet = packet.flatten().unwrap();
 
     let node = start_signing_node(env.config("n2", 2, &[])).await;
     let run = node.driver().run().unwrap();

@@ -38,6 +38,10 @@ impl PlainPath {
         File::open(&self.0)
     }
 
+    pub(super) fn open_to_write(&self) -> io::Result<File> {
+        File::options().read(true).write(true).open(&self.0)
+    }
+
     pub(super) fn open_or_create(&self, _mode: u32) -> io::Result<File> {
         File::options()
             .write(true)

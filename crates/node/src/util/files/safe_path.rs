@@ -98,6 +98,11 @@ impl SafePath {
         self.open_with(OFlags::RDONLY, unused_mode)
     }
 
+    pub(super) fn open_to_write(&self) -> io::Result<File> {
+        let unused_mode = 0;
+        self.open_with(OFlags::RDWR, unused_mode)
+    }
+
     pub(super) fn open_or_create(&self, mode: u32) -> io::Result<File> {
         self.open_with(OFlags::WRONLY | OFlags::CREATE, mode)
     }

@@ -471,6 +471,8 @@ impl Protocol {
             self.on_reused_dot(peer, &batch);
         }
 
+        self.settle_contested_guesses(&batch);
+
         let mut effects = Vec::new();
         let now = self.cx.now;
         let repaired_count = self.store.merge_known_dots(&batch, now, &mut effects);

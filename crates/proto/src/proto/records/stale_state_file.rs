@@ -167,6 +167,23 @@ impl RestoredFile {
         }
     }
 
+    /// The time since the last record of the restored state, until the node is synced.
+    pub(in crate::proto) fn age(
+        &self,
+        store: &Store,
+        sync: &SyncState,
+        now: Now,
+    ) -> Option<Duration> {
+        if sync.is_synced() || self.written_ms.is_none() {
+            return None;
+        }
+
+        let age_ms = store
+            .cluster_time_ms(now)
+            .saturating_sub(self.period?.last_ms);
+        Some(Duration::from_millis(age_ms))
+    }
+
     /// Whether this node has ever known the cluster's state: it is synced, or has restored a state
     /// file.
     pub(in crate::proto) fn has_known_cluster_state(&self, sync: &SyncState) -> bool {

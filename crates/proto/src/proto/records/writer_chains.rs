@@ -12,7 +12,7 @@ use bytes::Bytes;
 use crate::NodeId;
 use crate::proto::{Context, CoreCrypto, Members, Store, Time, store::signer_of};
 use crate::util::small_map::SmallMap;
-use crate::wire::{Chain, NeedChain, Packet, RecordBatch, kind};
+use crate::wire::{Chain, NeedChain, Packet, RecordBatch, WireRecord, kind};
 
 /// The minimum interval between requests for one chain, or each of its records would cause one.
 const REQUEST_INTERVAL_MIN: Duration = Duration::from_millis(500);
@@ -165,34 +165,20 @@ impl WriterChains {
         }
     }
 
-    /// Adds the chains that signed a batch of the state file.
-    pub(in crate::proto) fn add_for_state_file(
-        &self,
-        cx: &Context,
-        batch: &RecordBatch,
-        sent: &mut BTreeSet<ChainKey>,
-        packet: &mut Packet,
-    ) {
-        if cx.config.signs(&batch.state_type.name) {
-            let known_chain = None;
-            self.add_unsent_chains(known_chain, &cx.members, batch, sent, packet);
-        }
-    }
-
     /// Adds the chains that signed a batch, except those already sent and one that the receiver
     /// knows.
-    pub(in crate::proto) fn add_unsent_chains(
+    pub(in crate::proto) fn add_unsent_chains<K, B: AsRef<[u8]>>(
         &self,
         known_chain: Option<u64>,
         members: &Members,
-        batch: &RecordBatch,
+        batch: &RecordBatch<WireRecord<K, B>>,
         sent: &mut BTreeSet<ChainKey>,
         packet: &mut Packet,
     ) {
         let signer_hashes = batch
             .records
             .iter()
-            .filter_map(|record| signer_of(&record.proof));
+            .filter_map(|record| signer_of(record.proof.as_ref()));
         for signer_hash in signer_hashes {
             if known_chain == Some(signer_hash) {
                 continue;

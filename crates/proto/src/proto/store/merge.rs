@@ -46,11 +46,54 @@ impl BatchMerge<'_> {
     }
 }
 
+/// Where a batch comes from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum BatchOrigin {
+    Peer,
+    StateFile,
+}
+
 impl Store {
     /// Merges a batch. Each record is accepted, superseded, known or refused; a refused dot stays
     /// unknown.
     pub fn merge<K: AsRef<str>, B: AsRef<[u8]>>(
         &mut self,
+        batch: &RecordBatch<WireRecord<K, B>>,
+        now: Now,
+        effects: &mut Vec<Effect>,
+    ) -> BatchOutcome {
+        self.merge_from(BatchOrigin::Peer, batch, now, effects)
+    }
+
+    /// Merges a batch of the state file. Its dots stay out of the vector until `cover_stored_dots`.
+    pub(crate) fn merge_restored(
+        &mut self,
+        batch: &RecordBatch<WireRecord<&str, &[u8]>>,
+        now: Now,
+        effects: &mut Vec<Effect>,
+    ) -> BatchOutcome {
+        let outcome = self.merge_from(BatchOrigin::StateFile, batch, now, effects);
+
+        let state_type = StateType::from(&batch.state_type);
+        let Some(table) = self.tables.get_mut(&state_type) else {
+            return outcome;
+        };
+        table.set_restoring(false);
+
+        // After a refusal the whole file is written again.
+        let has_losers = outcome.accepted < batch.records.len() as u64;
+        if has_losers && outcome.refused.is_empty() {
+            for record in &batch.records {
+                table.cancel_unless_stored(&batch.source, batch.epoch, record.seq);
+            }
+        }
+
+        outcome
+    }
+
+    fn merge_from<K: AsRef<str>, B: AsRef<[u8]>>(
+        &mut self,
+        origin: BatchOrigin,
         batch: &RecordBatch<WireRecord<K, B>>,
         now: Now,
         effects: &mut Vec<Effect>,
@@ -89,7 +132,12 @@ impl Store {
             }
         }
 
-        self.insert_batch_dots(&state_type, batch, &mut new_records, &mut outcome);
+        match origin {
+            BatchOrigin::Peer => {
+                self.insert_batch_dots(&state_type, batch, &mut new_records, &mut outcome);
+            }
+            BatchOrigin::StateFile => self.ensure_table(&state_type).set_restoring(true),
+        }
         outcome.new_dots = !new_records.is_empty();
 
         if batch.epoch > now.wall_ms {

@@ -16,7 +16,7 @@
 //! - `proofs`: stored signatures. `guarded`: the types that need a grant. `listeners`: which
 //!   effects have listeners.
 //! - `delivery`: records in flight to a provider or a map. `journal`: the changes for maps.
-//!   `prolonging`: sliding expiries.
+//!   `prolonging`: sliding expiries. `saving`: the state file.
 
 mod adoption;
 mod cluster_clock;
@@ -37,6 +37,7 @@ mod proofs;
 pub(super) mod ranges;
 mod retired;
 mod retirement;
+mod saving;
 mod size_limit;
 mod slots;
 mod table;
@@ -66,7 +67,8 @@ pub(crate) use self::{
     guarded::Precedence,
     proofs::{RecordMatch, SourceCursor},
     retirement::MemberPresence,
-    table::{BlockHashes, signer_of},
+    saving::SLICE_LEN,
+    table::{BlockHashes, EntryState, EntryStates, TableSlice, signer_of},
 };
 use self::{lamport::Lamport, outbox::Outbox, ranges::Ranges};
 use crate::proto::{Now, ProtocolConfig, RoleRules, Time};
@@ -174,6 +176,8 @@ pub struct Store {
     collected: SmallMap<StateType, u64>,
     /// The time until which the tombstones of removals stay, because a member was missing.
     removals_held_until: Time,
+    tracks_unsaved: bool,
+    is_restoring: bool,
 }
 
 impl Store {
@@ -193,6 +197,8 @@ impl Store {
             roles: RoleRules::default(),
             collected: SmallMap::new(),
             removals_held_until: Time::ZERO,
+            tracks_unsaved: false,
+            is_restoring: false,
         }
     }
 
@@ -240,6 +246,7 @@ impl Store {
         if self.roles.enforces(state_type.as_str()) {
             table.set_verified_only();
         }
+        table.track_unsaved(self.tracks_unsaved);
 
         // If this epoch has written the type before, the type was dropped while it was empty. Peers
         // may still know its dots, so numbering continues.
@@ -570,9 +577,15 @@ impl Store {
     pub(crate) fn set_replicated(&mut self, state_type: &StateType, is_replicated: bool) {
         if is_replicated {
             self.config.disabled.remove(state_type);
-        } else {
-            self.config.disabled.insert(state_type.clone());
-            self.retired.remove(state_type); // from now on an unknown entry proves nothing
+            return;
+        }
+
+        self.config.disabled.insert(state_type.clone());
+        self.retired.remove(state_type); // from now on an unknown entry proves nothing
+
+        let own_entry = (&self.config.local_id, self.config.epoch);
+        if let Some(table) = self.tables.get_mut(state_type) {
+            table.cancel_entries(|source, epoch| (source, epoch) != own_entry);
         }
     }
 

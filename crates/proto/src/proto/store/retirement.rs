@@ -147,8 +147,9 @@ impl Store {
         }
 
         // The tables of enforced orders exist even without entries.
-        self.tables
-            .retain(|_, table| table.entry_count() > 0 || table.is_verified_only());
+        self.tables.retain(|_, table| {
+            table.entry_count() > 0 || table.is_verified_only() || table.has_unsaved()
+        });
         self.drop_empty_types(round);
 
         dropped
@@ -173,7 +174,7 @@ impl Store {
         empty_types.sort();
 
         for (_, state_type) in empty_types.into_iter().take(excess) {
-            let Some(table) = self.tables.remove(&state_type) else {
+            let Some(table) = self.tables.get_mut(&state_type) else {
                 continue;
             };
 
@@ -181,8 +182,17 @@ impl Store {
                 .summaries()
                 .map(|entry| (entry.source.clone(), entry.epoch))
                 .collect();
-            let times = round.times_in_use(&table, &entries);
+            let times = round.times_in_use(table, &entries);
             add_times(&mut self.retired, &state_type, &times);
+
+            for (source, epoch) in entries {
+                table.remove_entry(&source, epoch);
+            }
+
+            // Otherwise the table goes in the next round, once the state file has the removals.
+            if !table.has_unsaved() {
+                self.tables.remove(&state_type);
+            }
         }
     }
 

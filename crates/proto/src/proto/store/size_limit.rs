@@ -2,10 +2,13 @@
 //!
 //! Records from peers are never refused, or the nodes would not converge. Nor are removals and the
 //! built-in types, so that a program that writes without end cannot keep an order from spreading.
+//!
+//! Tombstones do not count, so that a removal makes room. They may take as much memory again, and
+//! beyond that are collected early.
 
 use std::cmp::Reverse;
 
-use super::{Store, TypeSize};
+use super::{PAGE, RecordTable, Store};
 use crate::{
     Error,
     types::state::{StateType, SyncableState},
@@ -17,16 +20,21 @@ const RECORD_COST: usize = 100;
 const LARGEST_TYPES_NAMED: usize = 3;
 pub const MIB: usize = 1 << 20;
 
-impl TypeSize {
-    const fn cost(self) -> usize {
-        self.bytes + RECORD_COST * (self.records + self.tombstones)
+impl RecordTable {
+    fn record_cost(&self) -> usize {
+        let size = self.size();
+        size.bytes - self.tombstone_bytes() + RECORD_COST * size.records
+    }
+
+    fn tombstone_cost(&self) -> usize {
+        self.tombstone_bytes() + RECORD_COST * self.size().tombstones
     }
 }
 
 impl Store {
     /// The bytes that count against the limit.
     pub fn total_size(&self) -> usize {
-        self.tables.values().map(|table| table.size().cost()).sum()
+        self.tables.values().map(RecordTable::record_cost).sum()
     }
 
     pub const fn size_limit(&self) -> usize {
@@ -92,9 +100,37 @@ impl Store {
         }
 
         match self.stored(state_type, key, &self.config.local_id) {
-            Some(stored) => value.len().saturating_sub(stored.value().len()),
-            None => cost_of(key, value),
+            Some(stored) if !stored.is_deleted() => {
+                value.len().saturating_sub(stored.value().len())
+            }
+            _ => cost_of(key, value),
         }
+    }
+
+    /// Collects up to a page of tombstones before they are due, if they exceed the limit, and
+    /// returns their number. A node that has missed such a removal learns of it by the floor.
+    pub(super) fn collect_excess_tombstones(&mut self) -> usize {
+        // `collect_guarded` handles the types that roles guard.
+        let tables: Vec<_> = self
+            .tables
+            .iter_mut()
+            .filter(|(state_type, _)| !self.roles.guards(state_type.as_str()))
+            .map(|(_, table)| table)
+            .collect();
+
+        let total_cost: usize = tables.iter().map(|table| table.tombstone_cost()).sum();
+        let largest = tables
+            .into_iter()
+            .max_by_key(|table| table.tombstone_cost());
+        let Some(table) = largest.filter(|_| total_cost > self.config.size_limit) else {
+            return 0;
+        };
+
+        let mut count = 0;
+        while count < PAGE as usize && table.collect_first_tombstone() {
+            count += 1;
+        }
+        count
     }
 
     /// Lists the largest types with their sizes, such as `cache (980 MiB), routes (2 MiB)`.
@@ -102,7 +138,7 @@ impl Store {
         let mut sizes: Vec<_> = self
             .tables
             .iter()
-            .map(|(state_type, table)| (state_type, table.size().cost()))
+            .map(|(state_type, table)| (state_type, table.record_cost()))
             .collect();
         sizes.sort_by_key(|(_, size)| Reverse(*size));
 
@@ -122,4 +158,24 @@ impl Store {
 
 const fn cost_of(key: &str, value: &[u8]) -> usize {
     key.len() + value.len() + RECORD_COST
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::proto::testing::support::{at, core_with};
+    use crate::types::state::StateType;
+
+    #[test]
+    fn tombstones_take_no_more_memory_than_the_limit() {
+        let routes = StateType::from("routes");
+        let mut store = core_with("a", |config| config.store_size_limit = 200_000).store;
+        for key in 0..5_000 {
+            store.erase(&routes, &format!("{key:04}"), at(0), &mut Vec::new());
+        }
+
+        while store.collect_tombstones(at(0)) > 0 {}
+
+        let tombstones = store.size_of(&routes).tombstones;
+        assert!((1_400..2_000).contains(&tombstones), "{tombstones}");
+    }
 }

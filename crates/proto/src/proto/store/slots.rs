@@ -336,10 +336,14 @@ impl Slots {
 
     /// Whether all slots are free, and numerous enough to be worth releasing.
     pub(super) fn are_worth_releasing(&self) -> bool {
+        self.chunks.len() > 1 && self.free.len() == self.allocated_count()
+    }
+
+    /// The number of slots, in use or free.
+    pub(super) fn allocated_count(&self) -> usize {
         let last_chunk_len = self.chunks.last().map_or(0, Vec::len);
         let full_chunk_count = self.chunks.len().saturating_sub(1);
-        let allocated_count = full_chunk_count * SLOTS_PER_CHUNK + last_chunk_len;
-        full_chunk_count > 0 && self.free.len() == allocated_count
+        full_chunk_count * SLOTS_PER_CHUNK + last_chunk_len
     }
 
     /// Allocates a slot number.

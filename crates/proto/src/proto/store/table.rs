@@ -2,7 +2,8 @@
 //! all input.
 //!
 //! This file stores and indexes records. `record` has their forms, `vector` and `entries` the
-//! version vector, and `signers` the proofs. `verified_dots` is for enforced orders.
+//! version vector, and `signers` the proofs. `verified_dots` is for enforced orders, and `unsaved`
+//! for the state file.
 //!
 //! A *dot* identifies a write: its source, epoch and sequence number. A *slot* is the position of a
 //! record in the table.
@@ -12,6 +13,7 @@ mod check;
 mod entries;
 mod record;
 mod signers;
+mod unsaved;
 mod vector;
 mod verified_dots;
 
@@ -20,10 +22,13 @@ use std::{hash::Hasher as _, sync::OnceLock, time::Duration};
 
 use siphasher::sip::SipHasher13;
 
-pub(crate) use self::signers::signer_of;
 pub(super) use self::{
     entries::EntrySummary,
     record::{Incoming, OwnedRecord, RecordRef},
+};
+pub(crate) use self::{
+    signers::signer_of,
+    unsaved::{EntryState, EntryStates, TableSlice},
 };
 use super::slots::{Lifetime, RecordHead, SlotRef, Slots};
 use super::{StoreOutcome, dots::DotIndex, index::Index};
@@ -110,6 +115,10 @@ pub(super) struct RecordTable {
     live_count: usize,
     /// Invariant: the sum of the lengths of all keys and values.
     bytes: usize,
+    /// Invariant: the part of `bytes` that belongs to tombstones.
+    tombstone_bytes: usize,
+    /// `None` unless the node saves its records.
+    unsaved: Option<Box<unsaved::UnsavedChanges>>,
 }
 
 impl RecordTable {
@@ -133,6 +142,8 @@ impl RecordTable {
             cached_named_digest: OnceLock::new(),
             live_count: 0,
             bytes: 0,
+            tombstone_bytes: 0,
+            unsaved: None,
         }
     }
 
@@ -164,6 +175,10 @@ impl RecordTable {
 
     pub(super) fn live_count(&self) -> usize {
         self.live_count
+    }
+
+    pub(super) fn tombstone_bytes(&self) -> usize {
+        self.tombstone_bytes
     }
 
     pub(super) fn size(&self) -> TypeSize {
@@ -253,6 +268,9 @@ impl RecordTable {
         let slot = self.slots.insert(key, value, proof, entry, head);
         self.index.insert(hash, slot);
         self.add_to_indexes(slot, entry, record);
+        if let Some(unsaved) = &mut self.unsaved {
+            unsaved.on_added(slot, entry, head.seq);
+        }
 
         let outcome = StoreOutcome {
             slot,
@@ -462,10 +480,16 @@ impl RecordTable {
         let Some(&(collect_at, slot)) = self.tombstones.first() else {
             return false;
         };
-        if collect_at > now {
-            return false;
-        }
+        collect_at <= now && self.collect_tombstone(slot)
+    }
 
+    /// Removes the tombstone that is due first, even if it is not due yet.
+    pub(super) fn collect_first_tombstone(&mut self) -> bool {
+        let first = self.tombstones.first().copied();
+        first.is_some_and(|(_, slot)| self.collect_tombstone(slot))
+    }
+
+    fn collect_tombstone(&mut self, slot: u32) -> bool {
         let Some(tombstone) = self.remove(slot) else {
             return false;
         };
@@ -695,7 +719,9 @@ impl RecordTable {
         }
 
         self.bytes += record.key.len() + record.value.len();
-        if !record.is_deleted() {
+        if record.is_deleted() {
+            self.tombstone_bytes += record.key.len();
+        } else {
             self.live_count += 1;
         }
         if matches!(lifetime, Lifetime::Expires(_)) {
@@ -721,10 +747,15 @@ impl RecordTable {
         let RecordHead { seq, lifetime, .. } = stored.head();
         let (digest_term, block_term) = hash_terms(stored.hash(), lifetime);
         let signer = signer_of(stored.proof());
-        let entry_index = stored.entry() as usize;
-        self.bytes -= stored.key_bytes().len() + stored.value().len();
+        let entry_index = stored.entry();
+        let key_len = stored.key_bytes().len();
+        self.bytes -= key_len + stored.value().len();
 
-        let entry = &mut self.entries[entry_index];
+        if let Some(unsaved) = &mut self.unsaved {
+            unsaved.on_replaced(slot, entry_index, seq);
+        }
+
+        let entry = &mut self.entries[entry_index as usize];
         entry.dots.remove(seq, slot, block_term);
         entry.permanent_hash = entry.permanent_hash.wrapping_sub(digest_term);
 
@@ -740,7 +771,9 @@ impl RecordTable {
             deadlines.remove(&(deadline, slot));
         }
 
-        if !matches!(lifetime, Lifetime::Tombstone(_)) {
+        if matches!(lifetime, Lifetime::Tombstone(_)) {
+            self.tombstone_bytes -= key_len;
+        } else {
             self.live_count -= 1;
         }
         if matches!(lifetime, Lifetime::Expires(_)) {

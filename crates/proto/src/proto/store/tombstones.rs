@@ -150,6 +150,10 @@ impl Store {
     /// Removes or holds a page of each type's tombstones whose deadlines have passed, and returns
     /// their number. The dots of the removed ones stay in the vector, at or below the floor.
     pub(crate) fn collect_tombstones(&mut self, now: Now) -> usize {
+        if self.is_restoring {
+            return 0;
+        }
+
         let held_until = self.removals_held_until;
         let written_after_ms = self.tombstones_complete_since_ms(now);
 
@@ -172,7 +176,7 @@ impl Store {
             }
         }
 
-        due_count
+        due_count + self.collect_excess_tombstones()
     }
 }
 

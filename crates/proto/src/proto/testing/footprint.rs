@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::proto::snapshot::{RestoreFailures, Slice, SnapshotProgress};
+use crate::proto::saving::{Restoration, SliceAge};
 use crate::proto::{AHEAD_MAX_MS, Now, Protocol};
 use crate::wire::codec;
 
@@ -47,23 +47,12 @@ impl Protocol {
         claims.map(|claim| codec::encode(&claim).len()).sum()
     }
 
-    /// Saves all types, except one that is being purged.
     pub fn save(&self, now: Now) -> SavedSlices {
         let mut slices = Vec::new();
-        for state_type in self.replicated_types() {
-            let mut progress = SnapshotProgress::default();
-            loop {
-                match self.snapshot_slice(&state_type, &mut progress, now) {
-                    Slice::Partial(slice) => slices.push(slice),
-                    Slice::Last(slice) => {
-                        slices.push(slice);
-                        break;
-                    }
-                    Slice::Invalid => break,
-                }
-            }
+        let mut snapshot = self.begin_snapshot();
+        while !snapshot.is_finished() {
+            slices.extend(self.snapshot_slice(&mut snapshot, now));
         }
-        slices.push(self.closing_slice(now));
         let (epoch, _) = self.epoch_and_clock();
 
         SavedSlices {
@@ -82,10 +71,20 @@ impl Protocol {
             self.raise_epoch(saved.epoch);
         }
 
-        let mut failures = RestoreFailures::default();
+        let mut restoration = Restoration::default();
         for slice in &saved.slices {
-            self.restore(slice, saved.wall_ms, &mut failures, now)
-                .expect("a slice that a core saved is valid");
+            restoration.preview(slice, saved.wall_ms);
         }
+
+        for slice in saved.slices.iter().rev() {
+            self.restore(
+                slice,
+                SliceAge::of_last(saved.wall_ms),
+                &mut restoration,
+                now,
+            )
+            .expect("a slice that a core saved is valid");
+        }
+        self.finish_restore(restoration, now);
     }
 }

@@ -6,7 +6,7 @@ use super::signing_fixtures::{batches, routes, signing_core};
 use crate::{
     proto::{
         Protocol,
-        snapshot::{RestoreFailures, Slice, SnapshotProgress},
+        saving::{Restoration, SliceAge},
         testing::support::*,
     },
     types::state::{Options, Value},
@@ -29,13 +29,14 @@ fn a_slice_of_the_state_file_has_no_more_records_than_a_frame() {
     fill(&mut a, 2_000, Options::default(), 0);
 
     let now = at(0);
-    let mut progress = SnapshotProgress::default();
-    let Slice::Partial(slice) = a.snapshot_slice(&routes(), &mut progress, now) else {
-        panic!("one slice has all records");
-    };
-
-    let mut failures = RestoreFailures::default();
-    b.restore(&slice, now.wall_ms, &mut failures, now).unwrap();
+    let slice = a.snapshot_slice(&mut a.begin_snapshot(), now).unwrap();
+    b.restore(
+        &slice,
+        SliceAge::of_last(now.wall_ms),
+        &mut Restoration::default(),
+        now,
+    )
+    .unwrap();
 
     let records_per_frame_max = 820;
     assert!((1..=records_per_frame_max).contains(&b.store.len()));

@@ -163,6 +163,32 @@ fn a_cluster_that_boots_with_all_clocks_ahead_regains_its_leases_once_a_clock_is
     });
 }
 
+#[test]
+fn one_wrong_clock_at_the_boot_of_a_whole_cluster_ends_no_lease() {
+    for signed in [Signed::None, Signed::All] {
+        seeds(0..3, |world| {
+            world.settings.signed = signed.clone();
+            let nodes = start_converged(world, 2);
+            write_lease(world, &nodes[0], "lease", 3_600);
+            world.run(secs(1));
+
+            let file = world.state_file(&nodes[1]);
+            world.crash(&nodes[1]);
+            reboot_with_clock_jump(world, &nodes[0], 2 * HOUR_MS);
+            world.run(secs(6));
+            world.restart_from(&nodes[1], &file);
+            world.run(secs(20));
+
+            world.jump_clock(&nodes[0], -2 * HOUR_MS);
+            world.run(secs(30));
+            assert!(
+                world.all_read(&routes(), "lease", Some("held")),
+                "{signed:?}"
+            );
+        });
+    }
+}
+
 fn epoch_of(world: &World, node: &NodeId) -> u64 {
     world.process(node).core.local_node().epoch
 }

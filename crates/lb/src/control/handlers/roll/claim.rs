@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use phalanx_node::{Cluster, util::clock};
+use phalanx_node::{Cluster, internals::ClusterInternals, util::clock};
 use phalanx_proto::{
     Error, NodeId,
     internals::WriteOptionsInternals,
@@ -59,10 +59,11 @@ impl WrittenClaim {
     /// Waits until the live nodes have the claim, and then checks for competing claims.
     pub(super) async fn contest(&self) -> Result<ClaimAttempt, Error> {
         let state_type = RollClaim::state_type();
-        let holders = self
-            .cluster
-            .holders(state_type, &self.claim.id, CONFIRM_TIMEOUT)
-            .await?;
+        let driver = self.cluster.driver();
+        let confirmation = driver.confirm(&state_type, &self.claim.id, CONFIRM_TIMEOUT)?;
+
+        // A claim ends with its process, so it need not wait for the disk.
+        let holders = confirmation.without_saving().holders_of_record().await?;
 
         let claims = active_claims(&self.cluster);
         Ok(self.claim.evaluate_attempt(&holders, &claims))

@@ -60,6 +60,12 @@ impl RecordTable {
             .map(|(_, stored)| stored.key().len() + stored.value().len())
             .sum();
         assert_eq!(self.bytes, bytes);
+
+        let tombstones = self
+            .tombstones()
+            .filter_map(|slot| self.record_in_slot(slot));
+        let tombstone_bytes: usize = tombstones.map(|stored| stored.key().len()).sum();
+        assert_eq!(self.tombstone_bytes, tombstone_bytes, "tombstones' bytes");
         assert_eq!(lease_hash, self.lease_hash, "the hash of expiring records");
 
         // Each record was found in each index, so with as many entries as records there is nothing

@@ -81,6 +81,10 @@ impl RecordTable {
 
         if let Some(index) = self.entry_indexes.remove(&(source.clone(), epoch)) {
             self.unused_entries.push(index);
+
+            if let Some(unsaved) = &mut self.unsaved {
+                unsaved.on_entry_removed((source.clone(), epoch), index);
+            }
         }
         self.cached_entry = u32::MAX; // no entry has this index
 

@@ -1,15 +1,37 @@
 //! Tests of complete nodes that restart from their state files, on the in-memory network and paused
 //! time.
 
+#[cfg(unix)]
+mod costs;
+#[cfg(unix)]
+mod crashes;
+#[cfg(unix)]
+pub(super) mod disk;
+mod files;
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
 use phalanx_proto::{
-    proto::testing::fixtures::{at, core, id},
+    proto::{
+        Now,
+        saving::Restoration,
+        testing::fixtures::{at, core, id},
+    },
     types::state::WriteOptions,
-    wire::codec::Packet,
 };
 use tempfile::TempDir;
 use tokio::time::{advance, sleep};
 
-use super::*;
+use super::{
+    format::{self, LogEnd, LogFrame},
+    saved_state::SavedState,
+    writer::has_clock_stepped,
+};
 use crate::{
     Cluster, Config,
     driver::tests::{address, start_node, until},
@@ -17,6 +39,8 @@ use crate::{
     net::memory::{self, LinkConditions, Network},
 };
 
+/// Every change is on disk after this time.
+const SAVED_WITHIN: Duration = Duration::from_secs(2);
 const HOUR: Duration = Duration::from_hours(1);
 const HOUR_MS: i64 = 3_600_000;
 const WEEKEND_MS: i64 = 60 * HOUR_MS;
@@ -50,7 +74,7 @@ impl TestSite {
         fleet[2].broadcast("routes", "deleted", &1).unwrap();
         fleet[2].remove("routes", "deleted").unwrap();
 
-        sleep(2 * WRITE_INTERVAL).await;
+        sleep(Duration::from_secs(20)).await; // all have synced
         (site, fleet)
     }
 
@@ -72,8 +96,12 @@ impl TestSite {
     }
 
     async fn node_as(&self, identity: Identity, number: u8, seeds: &[u8]) -> Cluster {
+        start_node(self.config(identity, number, seeds)).await
+    }
+
+    fn config(&self, identity: Identity, number: u8, seeds: &[u8]) -> Config {
         let seeds = seeds.iter().map(|seed| address(*seed).to_string());
-        let config = Config {
+        Config {
             enabled: true,
             bind_address: address(number).ip(),
             seeds: seeds.collect(),
@@ -81,14 +109,13 @@ impl TestSite {
             state_dir: Some(self.dir.path().into()),
             persist_state: true,
             ..Config::default()
-        };
-        start_node(config).await
+        }
     }
 
     /// Ends all nodes without a leave, and backdates their files by `downtime_ms`.
     async fn crash_all(&self, fleet: Vec<Cluster>, downtime_ms: i64) {
         drop(fleet);
-        sleep(WRITE_INTERVAL).await;
+        sleep(SAVED_WITHIN).await;
 
         for number in 1..=3 {
             backdate(&self.path(number), downtime_ms);
@@ -97,6 +124,10 @@ impl TestSite {
 
     fn path(&self, number: u8) -> PathBuf {
         self.dir.path().join(format!("n{number}.state"))
+    }
+
+    fn file_len(&self, number: u8) -> u64 {
+        fs::metadata(self.path(number)).unwrap().len()
     }
 
     fn set_connected(&self, is_connected: bool) {
@@ -110,19 +141,36 @@ impl TestSite {
 
 /// Moves the times in a state file into the past.
 fn backdate(path: &Path, by_ms: i64) {
-    let mut saved = parse(io::Cursor::new(fs::read(path).unwrap())).unwrap();
+    let mut file = std::io::Cursor::new(fs::read(path).unwrap());
+    let scan = format::scan(&mut file, &mut Restoration::default()).unwrap();
 
-    let summary = &mut saved.summary;
-    summary.written_ms = summary.written_ms.saturating_add_signed(-by_ms);
-    for (_, last_seen_ms) in &mut summary.peers {
-        *last_seen_ms = last_seen_ms.saturating_add_signed(-by_ms);
+    let mut frames = vec![LogFrame::summary(&scan.summary.unwrap(), scan.last_stamp)];
+    for group in &scan.groups {
+        frames.extend(
+            format::read_group(&mut file, group)
+                .unwrap()
+                .into_iter()
+                .rev(),
+        );
     }
 
-    let mut writer = StateWriter::new(fs::File::create(path).unwrap()).unwrap();
-    for slice in saved.slices {
-        writer.write_slice(&slice.unwrap()).unwrap();
+    let mut end = LogEnd::new(1);
+    let mut bytes = end.header();
+    for mut frame in frames {
+        frame.stamp.written_ms = frame.stamp.written_ms.saturating_add_signed(-by_ms);
+        bytes.extend(end.append(&frame));
     }
-    writer.finish(&saved.summary, saved.origin, None).unwrap();
+    fs::write(path, bytes).unwrap();
+}
+
+/// The keys of the type `routes`, sorted.
+fn keys(node: &Cluster) -> Vec<String> {
+    let mut keys: Vec<_> = node
+        .records(&"routes".into())
+        .map(|record| record.key)
+        .collect();
+    keys.sort();
+    keys
 }
 
 async fn await_full_membership(fleet: &[Cluster]) {
@@ -137,29 +185,96 @@ fn revoked_count(node: &Cluster) -> usize {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_file_of_an_idle_node_is_refreshed_hourly() {
+async fn the_changes_of_peers_are_saved_within_two_seconds() {
+    let (site, mut fleet) = TestSite::with_records().await;
+    fleet[0].broadcast("routes", "new", &1).unwrap();
+    fleet[0].remove("routes", "kept").unwrap();
+    sleep(SAVED_WITHIN).await;
+
+    fleet.clear();
+    assert_eq!(keys(&site.node(2, &[]).await), ["lease", "new"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_confirmed_removal_survives_a_crash() {
     let site = TestSite::new();
-    let _node = site.node(1, &[]).await;
-    let path = site.path(1);
-    sleep(2 * WRITE_INTERVAL).await;
+    let node = site.node(1, &[]).await;
+    let logins = node.map::<u8>("routes").unwrap();
+    logins.insert_confirmed("alice", &1, HOUR).await.unwrap();
+    logins.insert_confirmed("bob", &1, HOUR).await.unwrap();
+    logins.remove_confirmed("alice", HOUR).await.unwrap();
 
-    fs::remove_file(&path).unwrap();
-    sleep(2 * WRITE_INTERVAL).await;
-    assert!(!path.exists(), "nothing has changed");
+    node.driver().crash();
+    assert_eq!(keys(&site.node(1, &[]).await), ["bob"]);
+}
 
-    advance(HOUR).await;
-    until("the file is written", || path.exists()).await;
+#[tokio::test(start_paused = true)]
+async fn a_write_that_expires_during_a_downtime_does_not_bring_back_the_value_before_it() {
+    // The second type's records are orders.
+    for state_type in ["routes", "backend"] {
+        let site = TestSite::new();
+        let mut fleet = site.start(&[1]).await;
+        await_full_membership(&fleet).await;
+        fleet[0].broadcast(state_type, "k", "10.0.0.1:80").unwrap();
+        sleep(SAVED_WITHIN).await;
+
+        fleet.truncate(1);
+        let options = WriteOptions::new().with_ttl(HOUR);
+        fleet[0]
+            .write(state_type, "k", "10.0.0.2:80", options)
+            .unwrap();
+        sleep(SAVED_WITHIN).await;
+        site.crash_all(fleet, 2 * HOUR_MS).await;
+
+        let fleet = site.start(&[1]).await;
+        let has_value = |node: &Cluster| node.get(&state_type.into(), "k").is_some();
+        let elapsed = until("no node has the value", || {
+            assert!(
+                !has_value(&fleet[0]),
+                "it is back at the node that replaced it"
+            );
+            !fleet.iter().any(has_value)
+        });
+        assert!(elapsed.await < Duration::from_secs(30), "{state_type}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_run_with_its_clock_ahead_ends_no_record_that_a_restart_with_the_right_clock_has() {
+    let site = TestSite::new();
+    let node = site.node(1, &[]).await;
+    let options = WriteOptions::new().with_ttl(HOUR);
+    node.write("routes", "lease", &1, options).unwrap();
+    node.stop().await.unwrap();
+
+    for (downtime_ms, expected_count) in [(2 * HOUR_MS, 0), (-2 * HOUR_MS, 1)] {
+        backdate(&site.path(1), downtime_ms);
+        let node = site.node(1, &[]).await;
+        sleep(SAVED_WITHIN).await;
+        assert_eq!(keys(&node).len(), expected_count);
+        node.stop().await.unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn persist_state_can_be_switched_while_the_node_runs() {
+    let site = TestSite::new();
+    let mut config = site.config(site.identity(1), 1, &[]);
+    let node = start_node(config.clone()).await;
+    node.broadcast("routes", "secret", &1).unwrap();
+
+    for is_on in [true, false, true] {
+        config.persist_state = is_on;
+        node.update_config(config.clone()).unwrap();
+        sleep(SAVED_WITHIN).await;
+
+        let file = fs::read(site.path(1)).unwrap();
+        assert_eq!(file.windows(6).any(|window| window == b"secret"), is_on);
+    }
 }
 
 #[test]
-fn one_slow_write_delays_the_next_by_half_a_minute_at_most() {
-    let seconds = Duration::from_secs;
-    assert_eq!(delay_after_write(Duration::ZERO), seconds(10));
-    assert_eq!(delay_after_write(seconds(4)), seconds(30));
-}
-
-#[test]
-fn the_file_is_outdated_once_the_wall_clock_is_set() {
+fn a_step_of_the_wall_clock_is_noticed() {
     for (step_ms, expected) in [
         (0, false),
         (900, false),
@@ -171,105 +286,8 @@ fn the_file_is_outdated_once_the_wall_clock_is_set() {
             wall_ms: a_minute_later.wall_ms.saturating_add_signed(step_ms),
             ..a_minute_later
         };
-        assert_eq!(is_outdated(at(0), now), expected, "{step_ms}");
+        assert_eq!(has_clock_stepped(at(0), now), expected, "{step_ms}");
     }
-}
-
-/// An agent of 0.1.0 with one peer wrote this file: a record, a lease, a tombstone, and a signed
-/// record.
-#[test]
-fn a_file_of_0_1_0_is_restored_and_unknown_optional_parts_are_skipped() {
-    let saved = parse(io::Cursor::new(include_bytes!("0.1.0.state"))).unwrap();
-    assert_eq!(saved.summary.cluster.as_str(), "edge");
-    assert_eq!(saved.summary.peers.len(), 1);
-
-    let mut node = core("a");
-    let now = Now {
-        wall_ms: saved.summary.written_ms,
-        ..at(0)
-    };
-    for slice in saved.slices.map(Result::unwrap) {
-        let unknown_optional_kind = 255;
-        let parts = &slice[1..]; // without the packet's leading byte
-
-        let mut extended = Packet::new();
-        extended.push(unknown_optional_kind, &"unknown");
-        extended.push_parts(parts);
-
-        let slice = extended.into_bytes();
-        node.restore(&slice, now.wall_ms, &mut RestoreFailures::default(), now)
-            .unwrap();
-    }
-
-    for (state_type, key, expected) in [
-        ("routes", "kept", Some("up")),
-        ("routes", "lease", Some("x")),
-        ("routes", "gone", None),
-        ("signed", "k", Some("v")),
-    ] {
-        let record = node.get(&state_type.into(), key);
-        let value = record.map(|record| record.value.decode::<String>().unwrap());
-        assert_eq!(value.as_deref(), expected);
-    }
-}
-
-#[test]
-fn a_damaged_file_or_one_of_another_cluster_is_quarantined() {
-    let dir = tempfile::tempdir().unwrap();
-    let node_id = NodeId::new("lb-1").unwrap();
-    let with_records = true;
-    let file = StateFile::new(dir.path(), &node_id, with_records, &Arc::default());
-    let (_, error) = file.read("edge");
-    assert!(error.is_none(), "a missing file is not an error");
-
-    let summary = StateSummary {
-        cluster: "core".into(),
-        ..StateSummary::default()
-    };
-    let writer = StateWriter::new(Vec::new()).unwrap();
-    let foreign_file = writer.finish(&summary, StateOrigin::Synced, None).unwrap();
-
-    for (contents, expected_text) in [
-        (&b"phalanx state 1\ntorn"[..], "damaged"),
-        (&foreign_file, "\"core\""),
-    ] {
-        fs::write(&file.path, contents).unwrap();
-        let (saved, error) = file.read("edge");
-
-        assert!(saved.slices.is_empty());
-        let Some(StateReadError::Quarantined(reason)) = error else {
-            panic!("the file was not quarantined: {error:?}");
-        };
-        assert!(reason.contains(expected_text), "{reason}");
-
-        assert_eq!(fs::read(dir.path().join("lb-1.damaged")).unwrap(), contents);
-        assert!(!file.path.exists());
-    }
-
-    assert_eq!(
-        fs::read(dir.path().join("lb-1.damaged-1")).unwrap(),
-        b"phalanx state 1\ntorn"
-    );
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_file_that_cannot_be_read_is_kept_until_it_is_removed() {
-    let site = TestSite::new();
-    // Root may read any file, but nobody can follow this link.
-    #[cfg(unix)]
-    std::os::unix::fs::symlink(site.path(1), site.path(1)).unwrap();
-    #[cfg(not(unix))]
-    fs::create_dir(site.path(1)).unwrap();
-
-    let node = site.node(1, &[]).await;
-    node.broadcast("routes", "k", &1).unwrap();
-    sleep(2 * WRITE_INTERVAL).await;
-    assert!(!fs::symlink_metadata(site.path(1)).unwrap().is_file());
-
-    fs::remove_file(site.path(1))
-        .or_else(|_| fs::remove_dir(site.path(1)))
-        .unwrap();
-    until("the file is written", || site.path(1).is_file()).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -284,18 +302,15 @@ async fn a_revocation_list_from_a_peer_applies_after_a_restart_without_peers() {
 
     let path = site.dir.path().join("n2.lists");
     let elapsed = until("the CRL is saved", || path.exists()).await;
-    assert!(
-        elapsed < WRITE_INTERVAL / 2,
-        "the CRL is saved before the next write of the state file: {elapsed:?}"
-    );
+    assert!(elapsed < Duration::from_secs(5), "{elapsed:?}");
 
     fleet.clear();
-    sleep(WRITE_INTERVAL).await;
+    sleep(SAVED_WITHIN).await;
     let node = site.node_as(without_crl.clone(), 2, &[]).await;
     assert_eq!(revoked_count(&node), 1);
     drop(node);
 
-    sleep(WRITE_INTERVAL).await;
+    sleep(SAVED_WITHIN).await;
     fs::write(&path, "phalanx lists 1\ntorn").unwrap();
     let node = site.node_as(without_crl.clone(), 2, &[]).await;
     assert_eq!(
@@ -338,18 +353,18 @@ mod slow {
 
             let mut fleet = site.start(&[]).await;
             assert!(
-                fleet[0].wait_synced(2 * WRITE_INTERVAL).await.is_err(),
+                fleet[0].wait_synced(Duration::from_secs(20)).await.is_err(),
                 "the node waits for its peers"
             );
 
             let weekend = 60 * HOUR;
             advance(weekend).await;
-            sleep(3 * WRITE_INTERVAL).await;
+            sleep(Duration::from_secs(30)).await;
             if should_restart {
                 site.crash_all(fleet, NO_DOWNTIME_MS).await;
                 fleet = site.start(&[]).await;
             }
-            fleet[0].wait_synced(2 * WRITE_INTERVAL).await.unwrap();
+            fleet[0].wait_synced(Duration::from_secs(20)).await.unwrap();
 
             site.set_connected(true);
             await_full_membership(&fleet).await;
