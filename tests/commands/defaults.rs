@@ -119,7 +119,7 @@ mod slow {
             &["drain", "web-1", "--force", "--why", "kernel update"],
         );
         let has_drain = |agent: &Agent| {
-            desk.run(agent, &["get", "drain", "--json"], "")
+            desk.run(agent, &["backends", "--json"], "")
                 .out
                 .contains("kernel update")
         };

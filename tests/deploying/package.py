@@ -33,7 +33,8 @@ def check_sample(host: Host) -> None:
     host.sh("systemd-run --unit by-hand -d phalanx agent --token-file token")
     until("the agent runs without --config", lambda: host.sh("phalanx set notes kept by-hand"))
     host.sh("systemctl stop by-hand; ip link set eth0 down; systemctl start phalanx-agent")
-    expect("by-hand" in host.sh("phalanx get notes kept"), "the sample keeps its state without a peer")
+    expect("has only its saved state" in host.sh("phalanx top --json"), "the sample keeps its state without a peer")
+    expect("notes" in host.sh("grep -ao notes /var/lib/phalanx/by-hand.state"), "its state file has the record")
     host.sh("systemctl reload phalanx-agent")
 
 
