@@ -60,7 +60,8 @@ async fn a_compaction_without_room_is_reported_once_and_repeated_when_there_is_r
     let Some(desk) = desk() else { return };
     let mount = format!("mount -t tmpfs -o size=12m none {STATE_DIR}");
     let agent = start_after(&desk, &mount).await;
-    let warnings = || desk.log("lb-1").matches("cannot be compacted").count();
+    let is_warning = |line: &&str| line.contains("WARN") && line.contains("cannot be compacted");
+    let warnings = || desk.log("lb-1").lines().filter(is_warning).count();
 
     // That leaves room for a log of 5.2 MB, which must be compacted, but not for its draft.
     fs::write(mounted(&agent, "other"), vec![0; 6_300_000]).unwrap();

@@ -5,9 +5,10 @@ use std::fs;
 use serde_json::{Value, json};
 
 use crate::support::{
-    agents::{Agent, Desk},
+    agents::{Agent, Desk, PHALANX},
     balancers::{Program, host::Host},
     odd_host::{self, ON_ODD_HOST, Oddity},
+    skip::faketime,
     wait::until,
 };
 
@@ -199,6 +200,36 @@ async fn a_restart_needs_little_more_memory_than_the_running_node() {
     desk.restart(&mut agent).await;
 
     assert!(desk.ok(&agent, &["keys"]).contains("1000"));
+    let peak = memory(&agent, "VmHWM");
+    assert!(peak * 4 <= running * 5, "{peak} kB, after {running} kB");
+}
+
+#[tokio::test]
+async fn a_restart_after_all_records_have_expired_needs_little_more_memory() {
+    let Some(faketime) = faketime() else { return };
+    let desk = Desk::new();
+    let mut agent = desk.start("lb-1", &[]).await;
+
+    let mut talk = agent.connect();
+    let value = "x".repeat(100_000);
+    for key in 0..500 {
+        let key = key.to_string();
+        let set = json!({ "command": "set", "state_type": "t", "key": key, "value": value, "ttl": 3_600_000 });
+        assert_eq!(talk.ask(&set)["ok"], true);
+    }
+    let running = memory(&agent, "VmRSS");
+    agent.signal("TERM");
+    assert_eq!(agent.ended().await, Some(0));
+
+    let mut command = desk.command_of(PHALANX, &["agent", "--config", "lb-1.toml"]);
+    command
+        .env("LD_PRELOAD", faketime)
+        .env("FAKETIME", "+2h")
+        .env("FAKETIME_DONT_FAKE_MONOTONIC", "1");
+    let start = || desk.agent("lb-1", desk.logged("lb-1", &mut command));
+    let agent = desk.serving("lb-1", start).await;
+
+    assert!(!desk.ok(&agent, &["keys"]).contains("500"));
     let peak = memory(&agent, "VmHWM");
     assert!(peak * 4 <= running * 5, "{peak} kB, after {running} kB");
 }
