@@ -10,10 +10,7 @@ use std::{
 use super::format::{LogEnd, LogFrame};
 #[cfg(all(test, unix))]
 use super::tests::disk::{DiskEvent, observe};
-use crate::util::{
-    clock,
-    files::{self, Replacement},
-};
+use crate::util::files::{self, Replacement};
 
 /// The file mode that lets only the owner read and write.
 pub(super) const FILE_MODE: u32 = 0o600;
@@ -108,8 +105,8 @@ pub(super) struct LogDraft {
 }
 
 impl LogDraft {
-    pub(super) fn create(path: &Path) -> io::Result<Self> {
-        let end = LogEnd::new(clock::entropy());
+    pub(super) fn create(path: &Path, id: u64) -> io::Result<Self> {
+        let end = LogEnd::new(id);
         let mut replacement = Replacement::new(path, FILE_MODE)?;
         replacement.write_all(&end.header())?;
 

@@ -3,7 +3,7 @@
 use std::{
     sync::{
         Mutex,
-        atomic::{AtomicBool, AtomicU64},
+        atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
     },
     task::Waker,
     time::Duration,
@@ -13,7 +13,7 @@ use phalanx_proto::types::state::StateType;
 use tokio::sync::{oneshot, watch};
 
 use super::{saved_crls::UnsavedCrls, slow_disk::DiskWait};
-use crate::util::sync::lock;
+use crate::util::{clock, sync::lock};
 
 /// A disk that has not answered one call for this long hangs.
 pub(super) const HUNG_DISK: Duration = Duration::from_secs(10);
@@ -28,11 +28,27 @@ pub(in crate::driver) struct SaveProgress {
     pub(in crate::driver) frame_count: AtomicU64,
     /// The uptime of the earlier runs that have written the log.
     pub(super) earlier_uptime_ms: AtomicU64,
+    pub(super) log_ids: LogIds,
     pub(super) disk: DiskWait,
     /// The reason why changes are not being saved.
     pub(super) last_error: Mutex<Option<String>>,
     inbox: Mutex<WriterInbox>,
     pub(super) has_writer: watch::Sender<bool>,
+}
+
+/// Numbers the logs of a run, from one random start.
+pub(super) struct LogIds(AtomicU64);
+
+impl Default for LogIds {
+    fn default() -> Self {
+        Self(clock::entropy().into())
+    }
+}
+
+impl LogIds {
+    pub(super) fn take(&self) -> u64 {
+        self.0.fetch_add(1, SeqCst)
+    }
 }
 
 #[derive(Default)]

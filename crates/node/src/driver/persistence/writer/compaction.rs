@@ -68,7 +68,7 @@ impl StateWriter {
         let summary_frame = self.summary_frame(&summary)?;
 
         let draft = self.run.saving.disk.track(|| {
-            let mut draft = LogDraft::create(&self.file.path)?;
+            let mut draft = LogDraft::create(&self.file.path, self.run.saving.log_ids.take())?;
             draft.append(&summary_frame)?;
             Ok(draft)
         });
