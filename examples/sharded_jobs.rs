@@ -8,6 +8,7 @@
 //! CERTS=certs/lb-1 LISTEN=127.0.0.1:7001 cargo run --example sharded_jobs
 //! CERTS=certs/lb-2 LISTEN=127.0.0.1:7002 SEEDS=127.0.0.1:7001 cargo run --example sharded_jobs
 //! echo feed-7 | nc 127.0.0.1 7002
+//! echo add news | nc 127.0.0.1 7001    # and later `remove news`
 //! ```
 //!
 //! A copy of this program needs the crates `phalanx`, `tracing-subscriber`, `serde` with the feature
@@ -105,6 +106,16 @@ pub(crate) async fn ask(jobs: &Jobs, feed: &str) -> Result<String, phalanx::Erro
     Ok(String::from_utf8_lossy(&answer).into_owned())
 }
 
+/// Carries out a client's line. An added feed runs beside the listed ones, until it is removed.
+pub(crate) async fn obey(jobs: &Jobs, line: &str) -> Result<String, phalanx::Error> {
+    match line.split_once(' ') {
+        Some(("add", feed)) => _ = jobs.add(feed, &Progress::default()).await?,
+        Some(("remove", feed)) => jobs.remove(feed)?,
+        _ => return ask(jobs, line).await,
+    }
+    Ok("done".into())
+}
+
 /// Serves clients until `termination`, and then finishes the requests that it has accepted.
 async fn accept_requests(jobs: Jobs, listener: TcpListener, termination: impl Future) {
     let mut termination = std::pin::pin!(termination);
@@ -125,13 +136,13 @@ async fn accept_requests(jobs: Jobs, listener: TcpListener, termination: impl Fu
     clients.join_all().await;
 }
 
-/// Reads the name of a feed, and writes the answer as one line.
+/// Reads one line, and writes the answer as another.
 async fn answer_client(jobs: Jobs, mut client: TcpStream) -> io::Result<()> {
-    let mut feed = String::new();
+    let mut line = String::new();
     let mut reader = BufReader::new((&mut client).take(REQUEST_LEN_MAX));
-    timeout(REQUEST_TIMEOUT, reader.read_line(&mut feed)).await??;
+    timeout(REQUEST_TIMEOUT, reader.read_line(&mut line)).await??;
 
-    let answer = ask(&jobs, feed.trim()).await;
+    let answer = obey(&jobs, line.trim()).await;
     let line = answer.unwrap_or_else(|error| error.to_string()) + "\n";
     client.write_all(line.as_bytes()).await
 }

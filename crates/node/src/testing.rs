@@ -511,7 +511,7 @@ fn knows_who_is_synced(nodes: &[Cluster]) -> bool {
 
     nodes.iter().all(|node| {
         let members = node.members();
-        let mut syncing = members.iter().filter(|member| member.is_syncing());
+        let mut syncing = members.iter().filter(|member| member.declines_jobs());
         !syncing.any(|member| synced_ids.contains(&member.node_id))
     })
 }

@@ -66,7 +66,7 @@ share! {
 
     pub trait LiveMemberInternals for LiveMember {
         fn is_in_unreachable_zone(self: &Self) -> bool;
-        fn is_syncing(self: &Self) -> bool;
+        fn declines_jobs(self: &Self) -> bool;
         fn can_work(self: &Self) -> bool;
         fn rendezvous_weight(self: &Self, key_hash: u64) -> u64;
     }

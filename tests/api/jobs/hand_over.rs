@@ -1,4 +1,4 @@
-//! `Jobs` with tasks that fail, are dropped, or run twice.
+//! `Jobs` with tasks that fail, hang or are dropped, and with nodes that come and go.
 
 use std::{
     assert_matches,
@@ -9,46 +9,14 @@ use std::{
 };
 
 use futures_util::future::try_join_all;
-use phalanx::{
-    Cluster, Error,
-    jobs::{Job, Jobs},
-    testing::TestCluster,
+use phalanx::{Cluster, Config, Error, jobs::Job, testing::TestCluster};
+use tokio::time::{sleep, timeout};
+
+use super::{
+    NAMES, assert_counts, count, count_and_save_late, jobs_at, millis, secs, spawn_counting,
+    spawn_working,
 };
-use tokio::{task::JoinHandle, time::sleep};
-
-use super::{millis, secs};
-
-type TaskResult = Result<(), Box<dyn std::error::Error + Send + Sync>>;
-
-const NAMES: [&str; 8] = ["a", "b", "c", "d", "e", "f", "g", "h"];
-
-/// Counts the job's requests, and answers with their number.
-async fn count(mut job: Job) -> TaskResult {
-    let mut count: u64 = job.load()?.unwrap_or_default();
-    while let Some(request) = job.next_request().await {
-        count += 1;
-        job.save(&count)?;
-        request.answer(count.to_string());
-    }
-    Ok(())
-}
-
-fn jobs_at(node: &Cluster) -> Jobs {
-    Jobs::attach(node, "counts").unwrap()
-}
-
-fn spawn_counting(node: &Cluster) -> JoinHandle<Result<(), Error>> {
-    let jobs = jobs_at(node);
-    tokio::spawn(async move { jobs.run(NAMES, count, pending()).await })
-}
-
-/// Sends each job a request from this node, and checks the count that it answers.
-async fn assert_counts(node: &Cluster, expected: u64) {
-    for name in NAMES {
-        let answer = jobs_at(node).request(name, "", secs(5)).await.unwrap();
-        assert_eq!(answer, expected.to_string(), "{name}");
-    }
-}
+use crate::support::lines::Lines;
 
 #[tokio::test(start_paused = true)]
 async fn a_member_that_does_not_run_the_jobs_gets_none_and_reaches_all() {
@@ -98,7 +66,8 @@ async fn a_state_that_does_not_decode_stays_and_its_task_is_repeated_each_second
     let other_version = |job: Job| async move {
         STARTS.fetch_add(1, SeqCst);
         let _: Option<Vec<String>> = job.load()?;
-        panic!("a number is no list")
+        job.save(&["decoded"])?;
+        Ok(())
     };
     jobs.run(["a"], other_version, sleep(millis(3_500)))
         .await
@@ -111,31 +80,8 @@ async fn a_state_that_does_not_decode_stays_and_its_task_is_repeated_each_second
 }
 
 #[tokio::test(start_paused = true)]
-async fn after_a_partition_each_job_goes_on_from_the_side_that_has_come_further() {
-    let cluster = TestCluster::start(3).await.unwrap();
-    for node in cluster.iter() {
-        spawn_counting(node);
-    }
-    assert_counts(&cluster[0], 1).await;
-    sleep(secs(1)).await;
-
-    cluster.partition(&[&[2]]);
-    let are_apart = |nodes: &[Cluster]| nodes[0].members().len() + nodes[2].members().len() == 3;
-    cluster.until("the sides are apart", are_apart).await;
-    for expected in 2..=20 {
-        assert_counts(&cluster[0], expected).await;
-    }
-    // The writes of the side that is behind are the later ones.
-    assert_counts(&cluster[2], 2).await;
-
-    cluster.heal();
-    sleep(secs(60)).await;
-    assert_counts(&cluster[2], 21).await;
-    assert_counts(&cluster[1], 22).await;
-}
-
-#[tokio::test(start_paused = true)]
 async fn no_job_runs_twice_while_all_nodes_stop_at_once() {
+    static OVERLAPS: AtomicUsize = AtomicUsize::new(0);
     let cluster = TestCluster::start(4).await.unwrap();
     cluster.delay(&[&[0, 1]], millis(150));
     let running = Arc::new(Mutex::new(BTreeSet::new()));
@@ -144,7 +90,8 @@ async fn no_job_runs_twice_while_all_nodes_stop_at_once() {
         let work = |mut job: Job| {
             let running = Arc::clone(&running);
             async move {
-                assert!(running.lock().unwrap().insert(job.name().to_owned()));
+                let is_alone = running.lock().unwrap().insert(job.name().to_owned());
+                OVERLAPS.fetch_add((!is_alone).into(), SeqCst);
                 job.next_request().await;
                 running.lock().unwrap().remove(job.name());
                 Ok(())
@@ -154,6 +101,7 @@ async fn no_job_runs_twice_while_all_nodes_stop_at_once() {
     });
 
     try_join_all(runs).await.unwrap();
+    assert_eq!(OVERLAPS.load(SeqCst), 0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -185,4 +133,152 @@ async fn a_run_ends_when_its_node_stops() {
     cluster[0].stop().await.unwrap();
 
     assert_matches!(run.await.unwrap(), Err(Error::NotRunning));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_task_that_panics_is_started_again_and_ends_no_other() {
+    let (lines, _kept) = Lines::keep();
+    let cluster = TestCluster::start(1).await.unwrap();
+    let work = |job: Job| {
+        assert_ne!(job.name(), "early", "before the future");
+        async {
+            assert_ne!(job.name(), "late", "inside the future");
+            count(job).await
+        }
+    };
+
+    let jobs = jobs_at(&cluster[0]);
+    let names = NAMES.into_iter().chain(["early", "late"]);
+    let front = async {
+        sleep(millis(2_500)).await;
+        assert_counts(&cluster[0], 1).await;
+    };
+    jobs.run(names, work, front).await.unwrap();
+
+    assert_eq!(lines.with(&["job=early", "before the future"]).len(), 3);
+    assert_eq!(lines.with(&["job=late", "inside the future"]).len(), 3);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_task_that_does_not_end_is_logged_and_keeps_only_its_own_job() {
+    let (lines, _kept) = Lines::keep();
+    let cluster = TestCluster::start(2).await.unwrap();
+    let work = async |job: Job| match job.name() {
+        "stuck" => pending().await,
+        _ => count(job).await,
+    };
+    let jobs = jobs_at(&cluster[0]);
+    let names = NAMES.into_iter().chain(["stuck"]);
+    let front = async {
+        assert_counts(&cluster[0], 1).await;
+        spawn_counting(&cluster[1]);
+        sleep(secs(1)).await;
+    };
+
+    let mut run = Box::pin(jobs.run(names, work, front));
+    timeout(secs(30), &mut run).await.unwrap_err();
+
+    assert_eq!(
+        lines.with(&["job=stuck", "has not ended 10s after"]).len(),
+        1
+    );
+    assert_eq!(jobs.node_of("stuck"), Some(cluster[0].node_id()));
+    assert_eq!(jobs.node_of("a"), Some(cluster[1].node_id()));
+    assert_counts(&cluster[1], 2).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_job_that_outlives_its_task_saves_nothing() {
+    let cluster = TestCluster::start(2).await.unwrap();
+    let leaked = Arc::new(Mutex::new(Vec::new()));
+    let leak = |job| {
+        leaked.lock().unwrap().push(job);
+        async { Ok(()) }
+    };
+    jobs_at(&cluster[0])
+        .run(NAMES, leak, sleep(millis(100)))
+        .await
+        .unwrap();
+    spawn_counting(&cluster[1]);
+    sleep(secs(1)).await;
+
+    for job in leaked.lock().unwrap().iter() {
+        job.save(&100).unwrap();
+    }
+    sleep(secs(1)).await;
+
+    assert_counts(&cluster[1], 1).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_heir_starts_no_job_before_the_last_save_has_arrived() {
+    let cluster = TestCluster::start(3).await.unwrap();
+    let work = |job| count_and_save_late(job, 200_000);
+    let front = async {
+        assert_counts(&cluster[0], 1).await;
+        cluster.limit_rate(&[&[2]], 2_000_000);
+        spawn_working(&cluster[2], work);
+        cluster
+            .until("it has joined", |_| {
+                jobs_at(&cluster[0]).node_of("a").is_some()
+            })
+            .await;
+    };
+
+    jobs_at(&cluster[0]).run(NAMES, work, front).await.unwrap();
+    cluster[0].stop().await.unwrap();
+
+    assert_counts(&cluster[2], 2).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn last_saves_beyond_the_limit_of_the_backlog_are_kept() {
+    let cluster = TestCluster::start(2).await.unwrap();
+    let names = || (0..80).map(|number| number.to_string());
+    let work = |job| count_and_save_late(job, 250_000);
+    let ask_all = async |node: &Cluster, expected: &str| {
+        for name in names() {
+            let answer = jobs_at(node).request(&name, "", secs(5)).await.unwrap();
+            assert_eq!(answer, expected);
+        }
+    };
+
+    for (node, expected) in cluster.iter().zip(["1", "2"]) {
+        jobs_at(node)
+            .run(names(), work, ask_all(node, expected))
+            .await
+            .unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_full_store_idles_no_job_and_refuses_new_ones() {
+    let small = |mut config: Config| {
+        config.max_store_mib = 1;
+        config
+    };
+    let mut cluster = TestCluster::start_with(1, |_, config| small(config))
+        .await
+        .unwrap();
+    let cache = cluster[0].map::<String>("cache").unwrap();
+    for value_len in [10_000, 0] {
+        while cache
+            .insert(&cache.len().to_string(), &"x".repeat(value_len))
+            .is_ok()
+        {}
+    }
+
+    let work = |job| count_and_save_late(job, 1_000);
+    jobs_at(&cluster[0])
+        .run(NAMES, work, assert_counts(&cluster[0], 1))
+        .await
+        .unwrap();
+    let joiner = cluster.add(small).await.unwrap();
+    spawn_working(&cluster[joiner], work);
+
+    assert_counts(&cluster[0], 2).await;
+    assert_matches!(
+        jobs_at(&cluster[0]).add("new", &0).await,
+        Err(Error::StoreFull { .. })
+    );
 }

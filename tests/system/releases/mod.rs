@@ -4,3 +4,4 @@
 mod live;
 mod program;
 mod stored;
+mod worker;

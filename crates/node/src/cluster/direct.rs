@@ -281,13 +281,6 @@ impl Cluster {
         timeout: Duration,
     ) -> Result<Bytes, Error> {
         check_channel(channel)?;
-        if message.len() > limits::DIRECT_LEN_MAX {
-            return Err(Error::TooLarge {
-                what: "length of a direct message in bytes",
-                size: message.len(),
-                limit: limits::DIRECT_LEN_MAX,
-            });
-        }
 
         let head = direct::Head {
             channel: channel.into(),

@@ -120,21 +120,22 @@ impl Cluster {
     /// Sends the pending writes, announces that the node leaves, and closes every connection.
     ///
     /// The announcement waits up to a second until every alive member's maps show this node's
-    /// writes. So the heir of a job reads them. The requests that the node has accepted get up to
-    /// 2 s for their answers, but their handlers can no longer write.
+    /// writes. So the heir of a job reads them. If no peer has them all by then, it waits for as
+    /// long as they keep arriving at one. The requests that the node has accepted get up to 2 s for
+    /// their answers, but their handlers can no longer write.
     ///
-    /// This takes at most 5 s, or as long as the saving of its records makes progress. A node
-    /// with [`Limits`](lb/limits/struct.Limits.html) first sends its peers the buckets that they
-    /// are missing. That usually adds one round trip, and at most ten seconds.
+    /// This takes at most 5 s, or as long as the sending or the saving of its records makes
+    /// progress. A node with [`Limits`](lb/limits/struct.Limits.html) first sends its peers the
+    /// buckets that they are missing. That usually adds one round trip, and at most ten seconds.
     ///
     /// This method can be called more than once, and every call returns once the node has stopped.
     /// The stop continues if the future is dropped, and can be awaited on any executor.
     ///
     /// # Errors
-    /// This method currently never fails.
+    /// [`Error::Timeout`] if peers have reported missing writes, none has them all, and no more
+    /// arrive. The node has stopped all the same. A peer that is silent, or stops too, is no error.
     pub async fn stop(&self) -> Result<(), Error> {
-        self.driver().stop().await;
-        Ok(())
+        self.driver().stop().await
     }
 
     /// Returns whether the node is running. That begins with the `ClusterStarted` event, before

@@ -383,8 +383,8 @@ pub struct Config {
     ///
     /// Each record counts with its key, its value and 100 bytes. Tombstones may take as much again,
     /// and beyond that are dropped early. The node still takes all records of its peers, so it
-    /// needs the memory for the highest limit of any writer. Removals, orders and the other
-    /// built-in types are never refused.
+    /// needs the memory for the highest limit of any writer. Removals, orders, the other built-in
+    /// types and the saves of jobs are never refused.
     pub max_store_mib: usize,
 
     /// The maximum number of open connections. At the limit, the least recently used one is closed.

@@ -16,8 +16,8 @@
 //! 5. `Running::core`
 //! 6. The transport's locks; the maps of subscribers, watchers, providers and channels; `Threads`
 //! 7. Leaves: the readers' queues, `lifecycle`, `setup`, `disabled_types`, `tables`, `peers`,
-//!    `enrolment`, `last_seen`, `transitions`, `participant`, `arrivals` and the other fields of
-//!    `Running`
+//!    `enrolment`, `last_seen`, `transitions`, `participant`, `arrivals`, `unconfirmed_run` and the
+//!    other fields of `Running`
 
 pub mod core_clock;
 mod delivery;
@@ -43,7 +43,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{
         Arc, Mutex, RwLock,
-        atomic::{AtomicBool, AtomicUsize},
+        atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst},
     },
     time::{Duration, SystemTime},
 };
@@ -62,11 +62,6 @@ use phalanx_proto::{
 };
 use tokio::time::Instant;
 
-pub(crate) use self::{
-    delivery::map_queue::{MapInput, MapQueue, MapReader, QueuedBatch},
-    running::confirmations::Confirmation,
-    yielding::StreamBudget,
-};
 #[cfg(all(feature = "control", unix))]
 pub use self::{delivery::operator_writes::for_operator, for_control::LastOrders};
 pub use self::{
@@ -95,10 +90,18 @@ use self::{
     discovery::{first_round::SeedSources, known_peers::KnownPeers},
     identity::{file_polling::PolledFiles, reload::Renewals},
     lifecycle::{
-        background::BackgroundTasks, reconfigure::Setup, stages::Lifecycle,
-        transitions::Transitions,
+        background::BackgroundTasks, hand_over_gate::HandOverGate, reconfigure::Setup,
+        stages::Lifecycle, transitions::Transitions,
     },
     running::Running,
+};
+pub(crate) use self::{
+    delivery::{
+        lanes::LanePermit,
+        map_queue::{MapInput, MapQueue, MapReader, QueuedBatch},
+    },
+    running::confirmations::Confirmation,
+    yielding::StreamBudget,
 };
 use crate::{
     Config, Membership,
@@ -135,6 +138,11 @@ pub struct Driver {
     /// The link to the service that takes part in the node's sync, leave and upgrade, and keeps its
     /// state outside the records.
     participant: Mutex<lifecycle::participant::ParticipantLink>,
+    hand_over_gate: HandOverGate,
+    /// Whether the node stays out of the jobs' workers after its sync.
+    declines_jobs: AtomicBool,
+    /// The last run whose stop gave up while no peer had its writes.
+    unconfirmed_run: Mutex<Option<u64>>,
     channels: Arc<Channels>,
     settings: Mutex<Settings>,
     lifecycle: Lifecycle,
@@ -204,6 +212,9 @@ impl Driver {
             last_seen: Mutex::default(),
             transitions: Mutex::default(),
             participant: Mutex::default(),
+            hand_over_gate: HandOverGate::default(),
+            declines_jobs: AtomicBool::new(false),
+            unconfirmed_run: Mutex::default(),
             channels: Arc::new(Channels::new(Arc::clone(&threads))),
             threads,
             settings: Mutex::new(settings),
@@ -311,6 +322,11 @@ impl Driver {
     }
 
     // Commands.
+
+    /// Keeps the node from becoming the worker of any job. Call this before the start.
+    pub fn decline_jobs(&self) {
+        self.declines_jobs.store(true, SeqCst);
+    }
 
     /// Runs a command on the core; `None` if the node is not running.
     pub(crate) fn command<R>(&self, command: impl FnOnce(&mut Protocol, Now) -> R) -> Option<R> {

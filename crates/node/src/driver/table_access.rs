@@ -233,6 +233,10 @@ impl RecordEditor<'_> {
         self.protocol.check_grant(state_type, self.now)
     }
 
+    pub(crate) fn check_room(&self, growth: usize) -> Result<(), Error> {
+        self.protocol.as_store().check_room(growth)
+    }
+
     /// The record or the tombstone under a key.
     pub fn last_write(&self, state_type: &StateType, key: &str) -> Option<SyncableState> {
         self.protocol.as_store().last_write(state_type, key)

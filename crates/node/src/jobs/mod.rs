@@ -1,24 +1,29 @@
 //! Jobs that are shared out among the nodes, and move between them with their state.
 
-// `claim` is the shared record of a job, `worker` decides which tasks run at this node, and `job`
-// is a task's handle.
+// `claim` is the shared record of a job, and `board` reads and writes those of a set. `worker`
+// decides which jobs run at this node, and `tasks` runs them. `job` is a task's handle. `request`
+// and `mailbox` are the two ends of a request.
 
+mod board;
 mod claim;
 mod job;
+mod mailbox;
+mod request;
+mod tasks;
 mod worker;
 
-use std::{collections::BTreeSet, fmt, future::pending, pin::pin, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, fmt, future::pending, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use phalanx_proto::{Error, util::display, wire::codec};
-use tokio::time::sleep;
+use phalanx_proto::{
+    Error, NodeId, Status, internals::ValueInternals, types::state::Value, wire::limits,
+};
+use serde::{Serialize, de::DeserializeOwned};
+use tokio::sync::Notify;
 
 pub use self::job::Job;
-use self::{claim::JobBoard, worker::JobWorker};
-use crate::{Cluster, util::clock};
-
-/// The pause before a request is repeated that has not reached its job. A move takes a round trip.
-const RETRY_DELAY: Duration = Duration::from_millis(10);
+use self::{board::JobBoard, request::JobRequest, worker::JobWorker};
+use crate::Cluster;
 
 type TaskResult = Result<(), Box<dyn std::error::Error + Send + Sync>>;
 
@@ -66,28 +71,32 @@ impl Jobs {
         Ok(Self(Arc::new(board)))
     }
 
-    /// Runs this node's share of the jobs in `names` until `until` ends, and then hands them over.
-    /// Call [`Cluster::stop`] afterwards.
+    /// Runs this node's share of the jobs until `until` ends, and then hands them over. Call
+    /// [`Cluster::stop`] afterwards.
     ///
-    /// The jobs are shared among the nodes that are in this call, as by
-    /// [`worker`](crate::Membership::worker). A node joins them once it is synced, so call this
-    /// when the program is ready. All nodes should list the same jobs: a job waits while its worker
-    /// does not list it.
+    /// The jobs are those in `names`, and the [added](Self::add) ones. They are shared among the
+    /// nodes that are in this call, as by [`worker`](crate::Membership::worker). A node joins them
+    /// once it is synced, so call this when the program is ready. All nodes should list the same
+    /// jobs: a job waits while its worker does not list it.
     ///
     /// `work` returns the task of one job, which is spawned. It must end once
     /// [`Job::next_request`] returns `None`, since the job's move waits for that. A task that ends
-    /// earlier is started again after a second.
+    /// earlier, fails or panics is started again after a second.
+    ///
+    /// The jobs are also handed over when another process
+    /// [takes the node over](Cluster::take_over), which waits up to 10 s for that. The call then
+    /// returns, or continues if that process fails to start.
     ///
     /// Dropping the future aborts the tasks. Their jobs then move as after a crash, but at once.
     ///
     /// # Errors
     /// - [`Error::HandlerExists`] if this node is already running the set.
     /// - [`Error::InvalidKey`] unless each name has 1 to 512 bytes.
-    /// - [`Error::NotRunning`] if the node stops, or is handed over to another process.
-    /// - The errors of [`Map::insert`](crate::Map::insert), if the node cannot announce itself.
+    /// - [`Error::NotRunning`] if the node stops.
+    /// - The errors of [`Job::save`], if the node cannot announce itself.
     ///
     /// # Panics
-    /// If a task panics, and outside a tokio runtime with timers.
+    /// Outside a tokio runtime with timers.
     pub async fn run<F>(
         &self,
         names: impl IntoIterator<Item: Into<String>>,
@@ -97,17 +106,86 @@ impl Jobs {
     where
         F: Future<Output = TaskResult> + Send + 'static,
     {
-        let names = names.into_iter().map(Into::into).collect();
-        let process = self.0.cluster.driver().process();
-        process.run(self.work_until(names, work, until)).await
+        let names: BTreeSet<String> = names.into_iter().map(Into::into).collect();
+        for name in &names {
+            limits::check_key(name)?;
+        }
+
+        // `until` may serve the program's clients, so it is polled even during a hand-over.
+        let end = Notify::new();
+        let signal_end = async {
+            until.await;
+            end.notify_one();
+            pending().await
+        };
+        let working = async {
+            tokio::select! {
+                biased;
+                never = signal_end => never,
+                result = self.work_until(&names, work, &end) => result,
+            }
+        };
+        self.0.cluster.driver().process().run(working).await
+    }
+
+    /// Adds a job with its first state, and returns whether it is new. A job that exists keeps its
+    /// state, so every node may add the same job. It runs at a node that is in
+    /// [`run`](Self::run), until it is [removed](Self::remove).
+    ///
+    /// This waits until the node is synced, since an earlier removal could otherwise undo it. Like
+    /// [`Map::insert`](crate::Map::insert), it waits for no peer.
+    ///
+    /// # Errors
+    /// Fails like [`Map::insert`](crate::Map::insert).
+    pub async fn add(&self, job: &str, state: &(impl Serialize + ?Sized)) -> Result<bool, Error> {
+        limits::check_key(job)?;
+        let state = Value::encode(state)?.into_bytes();
+
+        let cluster = &self.0.cluster;
+        let mut members = cluster.members();
+        while !members.takes_jobs() {
+            if cluster.status() != Status::Running {
+                return Err(Error::NotRunning);
+            }
+            members = members.changed().await.ok_or(Error::NotRunning)?;
+        }
+
+        self.0.add(job, &state)
+    }
+
+    /// Removes a job with its state, and tells its task to end. The task itself may call this when
+    /// its work is done. A job that [`run`](Self::run) lists starts again, without a state.
+    ///
+    /// # Errors
+    /// Fails like [`Map::remove`](crate::Map::remove).
+    pub fn remove(&self, job: &str) -> Result<(), Error> {
+        self.0.claims.remove(job)
+    }
+
+    /// Returns the jobs that have been added or started, and not removed, in the order of their
+    /// names.
+    #[must_use]
+    pub fn names(&self) -> Vec<String> {
+        self.0.claims.entries().into_keys().collect()
+    }
+
+    /// Returns the node that has a job and gets its requests, as far as this node knows. Returns
+    /// `None` if there is no such job, or it waits for a node.
+    #[must_use]
+    pub fn node_of(&self, job: &str) -> Option<NodeId> {
+        self.0.live_holder_of(job)
     }
 
     /// Sends a request to the task of a job, wherever that runs, and returns its answer. While the
     /// job moves, the request waits for its next task. It arrives at most once.
     ///
+    /// Up to 64 requests for one job are in flight, and further ones wait at this node. A job that
+    /// does not answer holds up no other, unless 128 jobs of one node do so.
+    ///
     /// # Errors
     /// - [`Error::Timeout`] if the request has reached no task within `timeout`. It is safe to
     ///   repeat.
+    /// - [`Error::InvalidKey`] unless the name has 1 to 512 bytes.
     /// - The errors of [`Cluster::request`], if the task is too slow, or its node crashes.
     ///
     /// # Panics
@@ -118,63 +196,73 @@ impl Jobs {
         message: impl Into<Bytes>,
         timeout: Duration,
     ) -> Result<Bytes, Error> {
-        let board = &self.0;
-        let message = [&codec::prefix(job.len()), job.as_bytes(), &message.into()].concat();
-        let message = Bytes::from(message);
-        let started_at = clock::monotonic();
+        let request = JobRequest::new(&self.0, job, &message.into(), timeout)?;
+        request.send().await
+    }
 
-        while let Some(time_left) = timeout.checked_sub(started_at.elapsed()) {
-            if let Some(holder) = board.live_holder_of(job) {
-                let cluster = &board.cluster;
-                let request = cluster.request(&holder, &board.channel, message.clone(), time_left);
-                match request.await {
-                    Err(Error::Direct { fault, .. }) if !fault.may_have_arrived() => {}
-                    result => return result,
-                }
-            }
-
-            sleep(RETRY_DELAY).await;
-        }
-
-        Err(Error::Timeout {
-            what: format!(
-                "the delivery of a request to the job {}",
-                display::quoted(job)
-            ),
-            limit: timeout,
-            remedy: "check that the nodes are synced, and list that job in `Jobs::run`".into(),
-        })
+    /// Serialises a value, sends it as a [`request`](Self::request), and decodes the answer. The
+    /// task uses [`value`](crate::DirectMessage::value) and
+    /// [`answer_value`](crate::DirectMessage::answer_value).
+    ///
+    /// # Errors
+    /// Fails like [`request`](Self::request) and [`Value::encode`]. Returns [`Error::Decode`] or
+    /// [`Error::MalformedValue`] if the answer is not an `A`.
+    ///
+    /// # Panics
+    /// Outside a tokio runtime with timers.
+    pub async fn request_value<A: DeserializeOwned>(
+        &self,
+        job: &str,
+        value: &(impl Serialize + ?Sized),
+        timeout: Duration,
+    ) -> Result<A, Error> {
+        let value = Value::encode(value)?.into_bytes();
+        let answer = self.request(job, value, timeout).await?;
+        Value::from_bytes(answer)?.decode()
     }
 
     async fn work_until<F>(
         &self,
-        names: BTreeSet<String>,
-        work: impl FnMut(Job) -> F,
-        until: impl Future<Output = ()>,
+        names: &BTreeSet<String>,
+        mut work: impl FnMut(Job) -> F,
+        end: &Notify,
     ) -> Result<(), Error>
     where
         F: Future<Output = TaskResult> + Send + 'static,
     {
-        let mut worker = JobWorker::new(Arc::clone(&self.0), names, work)?;
-        let mut until = pin!(until);
+        let driver = self.0.cluster.driver();
+        let gate = driver.hand_over_gate();
 
-        tokio::select! {
-            biased;
-            () = &mut until => return Ok(()),
-            () = worker.wait_synced() => {}
+        // Repeats if another process fails to take the node over.
+        loop {
+            let hold = gate.hold();
+            let mut worker = JobWorker::new(Arc::clone(&self.0), names, &mut work)?;
+            let has_ended = tokio::select! {
+                biased;
+                () = end.notified() => true,
+                () = gate.requested() => false,
+                result = worker.work() => return result,
+            };
+
+            let result = worker.hand_over().await;
+            if has_ended {
+                return result;
+            }
+
+            drop(hold);
+            tokio::select! {
+                biased;
+                () = end.notified() => return Ok(()),
+                () = gate.decided() => {}
+            }
+
+            if driver.is_handed_over() {
+                return Ok(());
+            }
+            if !driver.is_running() {
+                return Err(Error::NotRunning);
+            }
         }
-
-        let working = async {
-            worker.join().await?;
-            worker.serve_until(pending()).await
-        };
-        tokio::select! {
-            biased;
-            result = working => result?,
-            () = until => {}
-        }
-
-        worker.hand_over().await
     }
 }
 

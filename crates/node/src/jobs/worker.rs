@@ -1,4 +1,4 @@
-//! Starts and ends the tasks of this node's jobs, passes jobs on, and routes requests to the tasks.
+//! Decides which jobs run at this node, and passes the others on.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -9,28 +9,19 @@ use std::{
 };
 
 use futures_core::Stream;
-use phalanx_proto::{
-    Error, LiveMember, NodeId,
-    types::error::OneLine,
-    wire::{codec, limits},
-};
-use tokio::{
-    sync::mpsc,
-    task::{JoinError, JoinSet},
-    time::{Instant, sleep_until},
-};
+use phalanx_proto::{Error, LiveMember, NodeId, NodeStatus, types::error::OneLine};
+use tokio::time::{Instant, sleep_until};
 
 use super::{
     TaskResult,
-    claim::{JobBoard, JobClaim, JobHolder, WorkerStatus},
-    job::{HeldClaim, Job},
+    board::{JobBoard, WorkerStatus, WorkerStatuses},
+    claim::{ClaimStep, JobClaim, JobHolder},
+    job::{HeldJob, Job},
+    tasks::{EndedTask, JobTaskEvent, JobTasks, STUCK_TIMEOUT},
 };
 use crate::{
     DirectMessage, DirectMessages, MapChanges, Membership,
-    util::{
-        clock,
-        task::{inherit, race},
-    },
+    util::{clock, task::race},
 };
 
 /// The pause after a task has ended by itself, or a claim could not be written. Without it, a
@@ -52,33 +43,25 @@ enum WorkerEvent {
     /// `None` if the cluster has been dropped.
     Members(Option<Membership>),
     Status {
-        set: String,
+        key: String,
     },
     Claim {
         job: String,
     },
     Request(DirectMessage),
-    TaskEnded(Result<(String, TaskResult), JoinError>),
+    Task(JobTaskEvent),
     Retry,
 }
 
-/// A job whose task is running.
-struct JobTask {
-    claim: Arc<HeldClaim>,
-    /// `None` once the task has been told to end.
-    requests: Option<mpsc::Sender<DirectMessage>>,
-}
-
-pub(super) struct JobWorker<W> {
+pub(super) struct JobWorker<'a, W> {
     board: Arc<JobBoard>,
     node_id: NodeId,
-    names: BTreeSet<String>,
+    names: &'a BTreeSet<String>,
     work: W,
     stage: WorkerStage,
     members: Membership,
-    running: BTreeMap<String, JobTask>,
-    tasks: JoinSet<(String, TaskResult)>,
-    /// The last claim of each task that has ended, until an heir has built on it.
+    tasks: JobTasks,
+    /// The last claim of each task that has ended, while a node of 0.2.0 could still undo it.
     ended: BTreeMap<String, JobClaim>,
     /// The jobs that wait for `retry_at`.
     resting: BTreeSet<String>,
@@ -86,23 +69,19 @@ pub(super) struct JobWorker<W> {
     rng: fastrand::Rng,
     requests: DirectMessages,
     claim_changes: MapChanges<JobClaim>,
-    status_changes: MapChanges<BTreeMap<NodeId, Arc<WorkerStatus>>>,
+    status_changes: MapChanges<WorkerStatuses>,
 }
 
-impl<W, F> JobWorker<W>
+impl<'a, W, F> JobWorker<'a, W>
 where
     W: FnMut(Job) -> F,
     F: Future<Output = TaskResult> + Send + 'static,
 {
     pub(super) fn new(
         board: Arc<JobBoard>,
-        names: BTreeSet<String>,
+        names: &'a BTreeSet<String>,
         work: W,
     ) -> Result<Self, Error> {
-        for name in &names {
-            limits::check_key(name)?;
-        }
-
         Ok(Self {
             requests: board.cluster.messages(&board.channel)?,
             claim_changes: board.claims.changes(),
@@ -113,8 +92,7 @@ where
             names,
             work,
             stage: WorkerStage::Syncing,
-            running: BTreeMap::new(),
-            tasks: JoinSet::new(),
+            tasks: JobTasks::new(),
             ended: BTreeMap::new(),
             resting: BTreeSet::new(),
             retry_at: clock::monotonic(),
@@ -122,7 +100,42 @@ where
         })
     }
 
-    pub(super) async fn wait_synced(&mut self) {
+    /// Waits for the node's sync, joins the workers, and runs this node's share until an error.
+    pub(super) async fn work(&mut self) -> Result<(), Error> {
+        self.wait_synced().await;
+        self.announce(WorkerStatus::Working).await?;
+
+        self.stage = WorkerStage::Working;
+        self.settle_all();
+        self.serve_until(pending()).await
+    }
+
+    pub(super) async fn hand_over(mut self) -> Result<(), Error> {
+        if self.stage == WorkerStage::Syncing {
+            return Ok(());
+        }
+
+        // The jobs keep running until the heirs know of the leave, or those would pass them back.
+        self.announce(WorkerStatus::Leaving).await?;
+
+        self.stage = WorkerStage::Leaving;
+        self.resting.clear();
+        self.settle_all();
+        while !self.tasks.is_empty() {
+            self.handle_next_event().await?;
+        }
+
+        // The status `Stopped`, which the drop announces, must not overtake the last claims. Any
+        // worker that lacks one could start its job from an older state.
+        let statuses = self.board.all_statuses();
+        let working = statuses
+            .iter()
+            .filter(|(_, status)| ***status == WorkerStatus::Working);
+        let heirs = working.map(|(node_id, _)| node_id.clone()).collect();
+        self.serve_until_confirmed(&heirs).await
+    }
+
+    async fn wait_synced(&mut self) {
         while !self.members.takes_jobs() {
             tokio::select! {
                 biased;
@@ -133,42 +146,21 @@ where
         }
     }
 
-    pub(super) async fn join(&mut self) -> Result<(), Error> {
-        self.announce(WorkerStatus::Working).await?;
-
-        self.stage = WorkerStage::Working;
-        self.settle_all();
-        Ok(())
-    }
-
-    pub(super) async fn hand_over(mut self) -> Result<(), Error> {
-        // The jobs keep running until the heirs know of the leave, or those would pass them back.
-        self.announce(WorkerStatus::Leaving).await?;
-
-        self.stage = WorkerStage::Leaving;
-        self.resting.clear();
-        self.settle_all();
-        while !self.running.is_empty() {
-            self.handle_next_event().await?;
-        }
-
-        // The status `Stopped`, which the drop announces, must not overtake the last claims.
-        self.serve_until_confirmed().await
-    }
-
     async fn announce(&mut self, status: WorkerStatus) -> Result<(), Error> {
         self.board.announce(status)?;
         self.stage = WorkerStage::Announcing;
-        self.serve_until_confirmed().await
+        self.serve_until_confirmed(&BTreeSet::new()).await
     }
 
-    async fn serve_until_confirmed(&mut self) -> Result<(), Error> {
+    async fn serve_until_confirmed(&mut self, heirs: &BTreeSet<NodeId>) -> Result<(), Error> {
         let cluster = self.board.cluster.clone();
-        self.serve_until(cluster.driver().confirm_last_writes())
-            .await
+        let claims_type = self.board.claims_type();
+
+        let confirmed = cluster.driver().confirm_last_writes(&claims_type, heirs);
+        self.serve_until(confirmed).await
     }
 
-    pub(super) async fn serve_until(&mut self, end: impl Future<Output = ()>) -> Result<(), Error> {
+    async fn serve_until(&mut self, end: impl Future<Output = ()>) -> Result<(), Error> {
         let mut end = pin!(end);
         loop {
             tokio::select! {
@@ -187,14 +179,15 @@ where
                     .ok_or(Error::NotRunning)?;
                 self.settle_all();
             }
-            WorkerEvent::Status { set } => {
-                if set == self.board.name {
+            WorkerEvent::Status { key } => {
+                if self.board.is_status_key(&key) {
                     self.settle_all();
                 }
             }
             WorkerEvent::Claim { job } => self.settle(&job),
-            WorkerEvent::Request(request) => self.route(request),
-            WorkerEvent::TaskEnded(outcome) => self.on_task_ended(outcome),
+            WorkerEvent::Request(request) => self.tasks.route(request),
+            WorkerEvent::Task(JobTaskEvent::Ended(task)) => self.on_task_ended(task),
+            WorkerEvent::Task(JobTaskEvent::Stuck(job)) => self.warn_of_stuck_task(&job),
             WorkerEvent::Retry => {
                 for job in std::mem::take(&mut self.resting) {
                     self.settle(&job);
@@ -216,8 +209,8 @@ where
             tokio::select! {
                 biased;
                 members = self.members.changed() => WorkerEvent::Members(members),
-                Some((set, _)) = next(&mut self.status_changes) => WorkerEvent::Status { set },
-                Some(outcome) = self.tasks.join_next() => WorkerEvent::TaskEnded(outcome),
+                Some((key, _)) = next(&mut self.status_changes) => WorkerEvent::Status { key },
+                event = self.tasks.next_event() => WorkerEvent::Task(event),
                 () = sleep_until(self.retry_at), if !self.resting.is_empty() => WorkerEvent::Retry,
                 Some((job, _)) = next(&mut self.claim_changes) => WorkerEvent::Claim { job },
             }
@@ -225,50 +218,24 @@ where
         race(&mut self.rng, request, change).await
     }
 
-    fn route(&self, mut request: DirectMessage) {
-        let Ok((job, message)) = codec::head_and_rest(request.bytes()) else {
-            return request.refuse("the channel is for `Jobs::request`");
-        };
-        let task = str::from_utf8(&job)
-            .ok()
-            .and_then(|job| self.running.get(job));
-        let Some(requests) = task.and_then(|task| task.requests.as_ref()) else {
-            return request.decline();
-        };
-
-        request.set_bytes(message);
-        if let Err(error) = requests.try_send(request) {
-            error.into_inner().decline();
+    fn on_task_ended(&mut self, task: EndedTask) {
+        if let Err(error) = &task.result {
+            self.warn_of_failure(&task.job, &**error);
         }
-    }
-
-    fn on_task_ended(&mut self, outcome: Result<(String, TaskResult), JoinError>) {
-        let (job, result) = match outcome {
-            Ok(ended) => ended,
-            Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-            Err(_) => return, // the runtime is shutting down
-        };
-        let Some(task) = self.running.remove(&job) else {
-            return;
-        };
-        self.ended.insert(job.clone(), task.claim.latest());
-
-        if let Err(error) = &result {
-            self.warn_of_failure(&job, &**error);
+        if !task.was_told_to_end {
+            self.rest(&task.job);
         }
-        let was_told_to_end = task.requests.is_none();
-        if !was_told_to_end {
-            self.rest(&job);
-        }
-        self.settle(&job);
+
+        self.ended.insert(task.job.clone(), task.last_claim);
+        self.settle(&task.job);
     }
 
     fn settle_all(&mut self) {
         // A node that lists further jobs may have passed one of them to this node.
-        let mut jobs = self.names.clone();
-        jobs.extend(self.board.claims.entries().into_keys());
+        let claims = self.board.claims.entries();
+        let unlisted = claims.keys().filter(|job| !self.names.contains(*job));
 
-        for job in &jobs {
+        for job in self.names.iter().chain(unlisted) {
             self.settle(job);
         }
     }
@@ -281,44 +248,68 @@ where
             return;
         }
 
-        let worker = members.worker_where(job, |member| self.takes_jobs(member));
-        let is_leaving = self.stage == WorkerStage::Leaving;
-        let worker = worker.filter(|worker| !is_leaving || **worker != self.node_id);
+        let stored = self.board.claim_of(job);
+        let worker = self.worker_of(job, &stored, &members);
 
-        let result = if let Some(task) = self.running.get_mut(job) {
-            settle_running(task, worker == Some(&self.node_id))
-        } else {
-            self.settle_idle(job, worker, &members)
-        };
-
-        if let Err(error) = result {
+        if let Some(held) = self.tasks.get(job) {
+            let this_run = JobHolder::of(&self.node_id, &members);
+            if worker != Some(&self.node_id) || !held.is_held_by(&this_run) {
+                self.tasks.tell_to_end(job);
+            }
+        } else if let Err(error) = self.settle_idle(job, &stored, worker, &members) {
             self.warn_of_failure(job, &error);
             self.rest(job);
         }
     }
 
-    fn takes_jobs(&self, member: &LiveMember) -> bool {
-        if member.node_id == self.node_id {
-            return self.stage != WorkerStage::Leaving;
-        }
-        self.board.status_of(&member.node_id) == Some(WorkerStatus::Working)
+    fn worker_of<'m>(
+        &self,
+        job: &str,
+        claim: &JobClaim,
+        members: &'m Membership,
+    ) -> Option<&'m NodeId> {
+        let is_leaving = self.stage == WorkerStage::Leaving;
+        let statuses = self.board.all_statuses();
+        let holder = claim.holder.as_ref().map(|holder| &holder.node_id);
+
+        let is_eligible = |member: &LiveMember| {
+            if member.node_id == self.node_id {
+                return !is_leaving;
+            }
+
+            // A suspect keeps its jobs, but gets none: a joiner cannot know yet that a zone is lost.
+            let may_hold = member.status == NodeStatus::Alive || holder == Some(&member.node_id);
+            let status = statuses.get(&member.node_id).map(|status| **status);
+            let can_run = !claim.is_added || self.board.runs_added_jobs(&member.node_id);
+            may_hold && can_run && status == Some(WorkerStatus::Working)
+        };
+
+        // A node with `enabled = false` is the worker of every job, even while it leaves.
+        let worker = members.worker_where(job, is_eligible);
+        worker.filter(|worker| !is_leaving || **worker != self.node_id)
     }
 
     /// Starts a job that has no task here, or passes it on to its worker.
     fn settle_idle(
         &mut self,
         job: &str,
+        stored: &JobClaim,
         worker: Option<&NodeId>,
         members: &Membership,
     ) -> Result<(), Error> {
-        let this_run = JobHolder::of(&self.node_id, members);
-        let mut claim = self.furthest_claim(job);
-        let is_held_here = claim.holder.as_ref() == Some(&this_run);
+        let undone = self.undone_claim(job, stored);
+        let (claim, step) = match &undone {
+            Some(own) => (own, ClaimStep::Restore),
+            None => (stored, ClaimStep::Move),
+        };
 
+        let this_run = JobHolder::of(&self.node_id, members);
+        let is_held_here = claim.holder.as_ref() == Some(&this_run);
         if worker != Some(&self.node_id) {
             if is_held_here {
-                claim.holder = worker.map(|worker| JobHolder::of(worker, members));
-                self.board.claims.insert(job, &claim)?;
+                let heir = worker.map(|worker| JobHolder::of(worker, members));
+                self.board
+                    .replace(job, stored, &claim.held_by(heir), step)?;
             }
             return Ok(());
         }
@@ -326,43 +317,30 @@ where
         let holder = claim.holder.as_ref();
         let has_holder = holder.is_some_and(|holder| self.board.is_live(holder, members));
         let may_take = is_held_here || (!has_holder && self.stage == WorkerStage::Working);
-        if !may_take || !self.names.contains(job) || self.resting.contains(job) {
+        let exists = claim.is_added || self.names.contains(job);
+        if !may_take || !exists || self.resting.contains(job) {
             return Ok(());
         }
 
-        claim.holder = Some(this_run);
-        self.start(job, claim)
-    }
-
-    /// The stored claim of a job, unless that has overwritten one with which a task of this node
-    /// had come further.
-    fn furthest_claim(&mut self, job: &str) -> JobClaim {
-        let stored = self.board.claim_of(job);
-        match self.ended.get(job) {
-            Some(own) if own.progress > stored.progress => return own.clone(),
-            Some(own) if own.progress < stored.progress => drop(self.ended.remove(job)),
-            _ => {}
+        let claim = claim.held_by(Some(this_run));
+        if let Some(version) = self.board.replace(job, stored, &claim, step)? {
+            let held = HeldJob::new(Arc::clone(&self.board), job, claim, version);
+            self.tasks.spawn(job, held, &mut self.work);
         }
-        JobClaim::clone(&stored)
+        Ok(())
     }
 
-    fn start(&mut self, job: &str, claim: JobClaim) -> Result<(), Error> {
-        let claim = Arc::new(HeldClaim::new(Arc::clone(&self.board), job, claim));
-        let same_state = None;
-        claim.advance(same_state)?;
+    /// The last claim of this node's task, if a node of 0.2.0 has written a lesser one over it.
+    fn undone_claim(&mut self, job: &str, stored: &JobClaim) -> Option<JobClaim> {
+        let own = self.ended.get(job)?;
+        if stored.has_undone(own) {
+            return Some(own.clone());
+        }
 
-        let (sender, requests) = mpsc::channel(limits::DIRECT_WAITING_MAX);
-        let task = JobTask {
-            claim: Arc::clone(&claim),
-            requests: Some(sender),
-        };
-        self.running.insert(job.into(), task);
-
-        let future = (self.work)(Job { claim, requests });
-        let job = job.to_owned();
-        self.tasks
-            .spawn(inherit(async move { (job, future.await) }));
-        Ok(())
+        if stored.is_added || stored.progress != own.progress {
+            self.ended.remove(job);
+        }
+        None
     }
 
     fn rest(&mut self, job: &str) {
@@ -383,28 +361,26 @@ where
             "a job has failed, and is tried again"
         );
     }
+
+    fn warn_of_stuck_task(&self, job: &str) {
+        tracing::warn!(
+            target: "phalanx::jobs::worker",
+            node = %self.node_id,
+            set = %OneLine(&self.board.name),
+            job = %OneLine(job),
+            advice = "end the task once `next_request` returns `None`; its job waits for that",
+            "a task has not ended {STUCK_TIMEOUT:?} after it was told to"
+        );
+    }
 }
 
-impl<W> Drop for JobWorker<W> {
+impl<W> Drop for JobWorker<'_, W> {
     fn drop(&mut self) {
         if self.stage != WorkerStage::Syncing {
             // This fails if the node has stopped, which frees its jobs too.
             let _ = self.board.announce(WorkerStatus::Stopped);
         }
     }
-}
-
-/// Tells a task to end if its job belongs elsewhere, and otherwise keeps its claim in place.
-fn settle_running(task: &mut JobTask, is_worker: bool) -> Result<(), Error> {
-    if !is_worker || task.claim.is_overtaken() {
-        task.requests = None;
-    }
-
-    if task.requests.is_some() && task.claim.is_overwritten() {
-        let same_state = None;
-        return task.claim.advance(same_state);
-    }
-    Ok(())
 }
 
 async fn next<S: Stream + Unpin>(stream: &mut S) -> Option<S::Item> {

@@ -151,6 +151,12 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> NodeMap<T> {
         self.replica.remove(key)
     }
 
+    /// Lets this node write the map despite a full store or a backlog. The caller bounds the number
+    /// of its keys.
+    pub(crate) fn exempt_from_limits(&self) {
+        self.replica.exempt_from_limits();
+    }
+
     pub(crate) fn open(
         maps: &OpenMaps,
         driver: &Arc<Driver>,

@@ -254,6 +254,29 @@ impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Map<T> {
         self.replica.confirm(key, timeout).await
     }
 
+    /// Writes an entry with a chosen version, if `condition` holds for the current entry. Returns
+    /// `false` if it does not, or if the store has that or a later version.
+    pub(crate) fn insert_at(
+        &self,
+        key: &str,
+        value: &T,
+        version: u64,
+        condition: impl FnOnce(Option<Arc<T>>) -> bool,
+    ) -> Result<bool, Error> {
+        let value = Value::encode_readable(value)?;
+        let options = WriteOptions::new().base();
+        let condition = || condition(self.entries.rows().get(key));
+
+        self.replica
+            .insert_if(key, value, options, Some(version), condition)
+    }
+
+    /// Lets this node write the map despite a full store or a backlog. The caller bounds the number
+    /// of its keys.
+    pub(crate) fn exempt_from_limits(&self) {
+        self.replica.exempt_from_limits();
+    }
+
     pub(crate) fn open(
         maps: &OpenMaps,
         driver: &Arc<Driver>,

@@ -4,7 +4,7 @@
 use std::sync::{Arc, Mutex, Weak};
 
 use bytes::Bytes;
-use phalanx_proto::{util::small_map::SmallMap, wire::limits::DIRECT_OPEN_MAX};
+use phalanx_proto::util::small_map::SmallMap;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::util::sync::lock;
@@ -15,15 +15,15 @@ use crate::util::sync::lock;
 pub(crate) struct ChannelPermits(Mutex<SmallMap<Bytes, Weak<Semaphore>>>);
 
 impl ChannelPermits {
-    /// Waits for a permit of the channel with this header.
-    pub(crate) async fn acquire(&self, head: &Bytes) -> OwnedSemaphorePermit {
-        self.get_or_insert_semaphore(head)
+    /// Waits for one of the `open_max` permits of the channel with this header.
+    pub(crate) async fn acquire(&self, head: &Bytes, open_max: usize) -> OwnedSemaphorePermit {
+        self.get_or_insert_semaphore(head, open_max)
             .acquire_owned()
             .await
             .expect("a channel's semaphore is never closed")
     }
 
-    fn get_or_insert_semaphore(&self, head: &Bytes) -> Arc<Semaphore> {
+    fn get_or_insert_semaphore(&self, head: &Bytes, open_max: usize) -> Arc<Semaphore> {
         let mut semaphores = lock(&self.0);
         if let Some(semaphore) = semaphores.get(head).and_then(Weak::upgrade) {
             return semaphore;
@@ -32,7 +32,7 @@ impl ChannelPermits {
         // Forget the channels that have no message in flight.
         semaphores.retain(|_, semaphore| semaphore.strong_count() > 0);
 
-        let semaphore = Arc::new(Semaphore::new(DIRECT_OPEN_MAX as usize));
+        let semaphore = Arc::new(Semaphore::new(open_max));
         semaphores.insert(head.clone(), Arc::downgrade(&semaphore));
         semaphore
     }

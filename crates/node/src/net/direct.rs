@@ -51,6 +51,25 @@ const SEND_WINDOW_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long an unacknowledged reply keeps its reservation.
 const REPLY_ACK_TIMEOUT: Duration = FRAME_TIMEOUT;
 
+/// A direct message to be sent.
+#[derive(Clone)]
+pub(crate) struct OutgoingDirect {
+    pub(crate) head: Bytes,
+    pub(crate) body: Bytes,
+    /// The number of messages with this header that may be in flight to the peer.
+    pub(crate) open_max: usize,
+}
+
+impl OutgoingDirect {
+    pub(crate) const fn new(head: Bytes, body: Bytes) -> Self {
+        Self {
+            head,
+            body,
+            open_max: DIRECT_OPEN_MAX as usize,
+        }
+    }
+}
+
 /// An outcome byte and its payload.
 pub(crate) type Reply = (u8, Bytes);
 /// Consumes a message's body and returns the receiver of the reply. Dropping the receiver cancels
@@ -81,7 +100,7 @@ pub(crate) async fn request(
     shared: &Arc<Shared>,
     peer: &NodeId,
     address: SocketAddr,
-    message: (Bytes, Bytes),
+    message: OutgoingDirect,
     is_sent: &AtomicBool,
 ) -> Result<Reply, DirectFault> {
     let mut reply = Err(LOST);
@@ -100,9 +119,14 @@ async fn request_once(
     shared: &Arc<Shared>,
     peer: &NodeId,
     address: SocketAddr,
-    (head, body): (Bytes, Bytes),
+    message: OutgoingDirect,
     is_sent: &AtomicBool,
 ) -> Result<Reply, DirectFault> {
+    let OutgoingDirect {
+        head,
+        body,
+        open_max,
+    } = message;
     let conn = get_or_dial(shared, peer, address).await?;
 
     let directs = &conn.directs;
@@ -111,7 +135,7 @@ async fn request_once(
     let _sending = InFlight::begin(&directs.sending);
     shared.counters.directs_waiting.track(directs.sending());
 
-    let _channel_permit = directs.channel_permits.acquire(&head).await;
+    let _channel_permit = directs.channel_permits.acquire(&head, open_max).await;
     let _stream_permit = directs.stream_permits.acquire().await.map_err(|_| LOST)?;
     request_more_streams_if_exhausted(shared, &conn);
 

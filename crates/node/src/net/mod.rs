@@ -104,7 +104,7 @@ use self::{
 pub(crate) use self::{
     channel_limits::ChannelPermits,
     close::CloseCause,
-    direct::{BodyHandler, Reply},
+    direct::{BodyHandler, OutgoingDirect, Reply},
 };
 pub use self::{
     close::Closed,
@@ -456,7 +456,7 @@ impl Transport {
         &self,
         peer: NodeId,
         address: SocketAddr,
-        message: (Bytes, Bytes),
+        message: OutgoingDirect,
         is_sent: Arc<AtomicBool>,
     ) -> impl Future<Output = Result<Reply, DirectFault>> + Send + use<> {
         let shared = Arc::clone(&self.shared);

@@ -132,9 +132,9 @@ impl Membership {
     /// Returns the node that does a job, and so should get its requests; `None` if no member can.
     ///
     /// That is the job's [`owner`](Self::owner) among the members that are
-    /// [synced](crate::Cluster::is_synced), and whose zone answers. So a job stays with its worker
-    /// until a joiner is ready, and both sides of a partition do it. With `enabled = false`, the
-    /// node is its own worker.
+    /// [synced](crate::Cluster::is_synced), are no agents, and whose zone answers. So a job stays
+    /// with its worker until a joiner is ready, and both sides of a partition do it. With
+    /// `enabled = false`, the node is its own worker.
     #[must_use]
     pub fn worker(&self, job: impl AsRef<[u8]>) -> Option<&NodeId> {
         self.worker_where(job, |_| true)

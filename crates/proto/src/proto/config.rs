@@ -27,7 +27,7 @@ pub struct ProtocolConfig {
     pub address: SocketAddr,
     pub zone: Option<String>,
     pub tags: BTreeMap<String, String>,
-    /// Whether the first claim says that the node is syncing. The host must then call
+    /// Whether the first claim says that the node declines jobs. That lasts until the host calls
     /// `announce_synced`.
     pub announces_sync: bool,
     pub gossip_interval: Duration,

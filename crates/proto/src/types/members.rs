@@ -31,8 +31,8 @@ pub struct LiveMember {
     pub tags: BTreeMap<String, String>,
     /// Whether it is suspect because its whole zone does not answer, which can last for a day.
     pub(crate) is_in_unreachable_zone: bool,
-    /// Whether it still waits for the cluster's state.
-    pub(crate) is_syncing: bool,
+    /// Whether it still waits for the cluster's state, or is an agent.
+    pub(crate) declines_jobs: bool,
     /// The `owner_hash` of its id.
     pub(crate) hash: u64,
 }
@@ -45,16 +45,16 @@ impl LiveMember {
         self.is_in_unreachable_zone
     }
 
-    /// Whether the member still waits for the cluster's state.
+    /// Whether the member still waits for the cluster's state, or is an agent.
     #[inline]
-    pub(crate) fn is_syncing(&self) -> bool {
-        self.is_syncing
+    pub(crate) fn declines_jobs(&self) -> bool {
+        self.declines_jobs
     }
 
     /// Whether the member can be given jobs.
     #[inline]
     pub(crate) fn can_work(&self) -> bool {
-        !self.is_syncing && !self.is_in_unreachable_zone
+        !self.declines_jobs && !self.is_in_unreachable_zone
     }
 
     /// The member's weight for the key with this [`owner_hash`]. The heaviest member owns the key.

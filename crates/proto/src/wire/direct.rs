@@ -1,6 +1,7 @@
 //! The headers of direct messages and of their responses.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
+use serde::{Deserialize, Serialize};
 
 use crate::wire::{codec, limits::CHANNEL_LEN_MAX};
 
@@ -43,6 +44,15 @@ impl Head {
 /// Whether `name` is a valid channel name.
 pub fn is_channel(name: &str) -> bool {
     (1..=CHANNEL_LEN_MAX).contains(&name.len()) && !name.chars().any(char::is_control)
+}
+
+/// The frame of a response on the channel `phalanx.written`. Release 0.2.0 leaves it empty.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WriteReport {
+    /// The number of polled dots that the member lacks.
+    pub missing_count: u64,
+    /// Whether the member is stopping, so that its copy keeps no write.
+    pub is_leaving: bool,
 }
 
 /// The status byte of a response. A frame follows it.

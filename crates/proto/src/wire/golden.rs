@@ -140,7 +140,7 @@ fn membership_samples() -> Vec<Sample> {
         address: address(),
         zone: Some("fra".into()),
         tags: BTreeMap::from([("rack".into(), "r1".into())]),
-        is_syncing: false,
+        declines_jobs: false,
     };
     let claim = SignedClaim {
         body: codec::encode(&body).into(),
@@ -267,7 +267,7 @@ fn later_claim_samples() -> Vec<Sample> {
         address: address(),
         zone: None,
         tags: BTreeMap::new(),
-        is_syncing: false,
+        declines_jobs: false,
     };
     let claim = SignedClaim {
         body: body.encode(),
@@ -519,7 +519,7 @@ fn the_claim_of_a_syncing_node_keeps_its_bytes() {
         address: address(),
         zone: None,
         tags: BTreeMap::new(),
-        is_syncing: true,
+        declines_jobs: true,
     };
     let bytes =
         b"\xdc\0\x08\xa1a\x01\x02\xc2\x81\xa2V4\x92\x94\x0a\0\0\x01\xcd\x1f\x0a\xc0\x80\xc3";

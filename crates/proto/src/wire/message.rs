@@ -148,9 +148,9 @@ pub struct ClaimBody {
     pub address: SocketAddr,
     pub zone: Option<String>,
     pub tags: BTreeMap<String, String>,
-    /// Whether the node still waits for the cluster's state, so that its peers keep its jobs.
+    /// Whether the node is no job's worker: it still waits for the cluster's state, or is an agent.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub is_syncing: bool,
+    pub declines_jobs: bool,
 }
 
 /// A claim with its signature. Relayed unchanged, so that the signature stays valid.

@@ -81,9 +81,9 @@ prop_compose! {
         address in address(),
         zone in optional(".{0,9}"),
         tags in prop::collection::btree_map(".{0,9}", ".{0,9}", 0..4),
-        is_syncing in any::<bool>(),
+        declines_jobs in any::<bool>(),
     ) -> ClaimBody {
-        ClaimBody { node_id, epoch, incarnation, left, address, zone, tags, is_syncing }
+        ClaimBody { node_id, epoch, incarnation, left, address, zone, tags, declines_jobs }
     }
 }
 
@@ -509,7 +509,7 @@ fn a_claim_has_the_wide_array_header() {
     proptest!(|(body in claim_body())| {
         let encoded = body.encode();
 
-        prop_assert_eq!(&encoded[..3], [0xdc, 0, 7 + u8::from(body.is_syncing)]);
+        prop_assert_eq!(&encoded[..3], [0xdc, 0, 7 + u8::from(body.declines_jobs)]);
         prop_assert_eq!(codec::decode::<ClaimBody>(&encoded).unwrap(), body);
     });
 }

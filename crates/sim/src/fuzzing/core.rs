@@ -276,7 +276,7 @@ pub(super) fn introduction(name: &str, incarnation: u64) -> Introduction {
         address: ([10, 0, 0, 2], 7_000).into(),
         zone: None,
         tags: std::collections::BTreeMap::new(),
-        is_syncing: false,
+        declines_jobs: false,
     };
     let hello = CoreHello {
         claim: signed(&body),

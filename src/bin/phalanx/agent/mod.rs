@@ -193,6 +193,7 @@ async fn serve(
     let issuer = bind_issuer(settings, &config)?;
 
     let cluster = Cluster::new(config).map_err(|error| error.to_string())?;
+    cluster.driver().decline_jobs(); // an agent runs no program that could do them
     // The file in which the applied orders survive a restart.
     let memory_file = settings.memory_file(&cluster.config(), &cluster.node_id());
     let fleet = attach_fleet(&cluster, settings, &memory_file)?;
@@ -324,7 +325,10 @@ fn confirm_stop(
     let exit_action = cause.exit_action();
     cause.confirm();
 
-    stop_result?;
+    // The node has stopped even after an error, and only a new process can run it again.
+    if matches!(exit_action, ExitAction::Exit) {
+        stop_result?;
+    }
     Ok(exit_action)
 }
 

@@ -5,7 +5,7 @@ use std::{
     fmt, io,
     pin::Pin,
     sync::{
-        Arc, Mutex, RwLock, Weak,
+        Arc, RwLock, Weak,
         atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
     },
     task::{Context, Poll},
@@ -16,33 +16,36 @@ use bytes::Bytes;
 use futures_core::Stream;
 use phalanx_proto::{
     DirectFault, Error, NodeId, NodeStatus,
-    types::error::OneLine,
+    internals::ValueInternals,
+    types::{error::OneLine, state::Value},
     util::{display::one_line, small_map::SmallMap},
     wire::{
         direct::{Head, Outcome},
-        limits::{
-            DIRECT_LEN_MAX, DIRECT_RUNNING_MAX, DIRECT_WAITING_BYTES_MAX, DIRECT_WAITING_MAX,
-            DIRECT_WAITING_SHARES,
-        },
+        limits::{DIRECT_LEN_MAX, DIRECT_RUNNING_MAX, DIRECT_WAITING_MAX},
     },
 };
+use serde::{Serialize, de::DeserializeOwned};
 use tokio::{
     runtime::Builder,
-    sync::{Notify, mpsc, oneshot, watch},
+    sync::{mpsc, oneshot, watch},
     task::{JoinError, JoinSet},
     time::timeout,
 };
 use tracing::Instrument as _;
 
-use super::threads::Threads;
+use super::{
+    channel_quota::{Quota, Reservation},
+    lanes::{self, LanePermit, Lanes},
+    threads::Threads,
+};
 use crate::{
     Subscription,
     driver::{Driver, core_clock, monitoring::log},
-    net::{BodyHandler, ChannelPermits, Peak, Reply},
+    net::{BodyHandler, ChannelPermits, OutgoingDirect, Reply},
     util::{
         clock,
         log_backoff::LogBackoff,
-        sync::{drop_panic_payload, lock, read, write},
+        sync::{drop_panic_payload, read, write},
         task::{BoxedTask, boxed},
     },
 };
@@ -102,6 +105,30 @@ impl Driver {
         self.deliver(to, head, message, time_limit).await
     }
 
+    /// Waits until one more request may be in flight in a lane of a channel.
+    pub(crate) async fn enter_lane(&self, to: &NodeId, channel: &str, lane: &str) -> LanePermit {
+        self.channels.lanes.acquire(to, channel, lane).await
+    }
+
+    /// Sends a request that has [entered its lane](Self::enter_lane).
+    pub(crate) async fn request_in_lane(
+        &self,
+        permit: &LanePermit,
+        message: Bytes,
+        time_limit: Duration,
+    ) -> Result<Bytes, Error> {
+        let head = Head {
+            channel: permit.channel().into(),
+            wants_answer: true,
+        };
+        let message = OutgoingDirect {
+            open_max: lanes::OPEN_MAX,
+            ..OutgoingDirect::new(head.encode(), message)
+        };
+        self.send(permit.node_id(), head.channel, message, time_limit)
+            .await
+    }
+
     /// Sends a message and waits for its receipt or answer, for at most `time_limit`.
     pub(crate) async fn deliver(
         &self,
@@ -110,9 +137,28 @@ impl Driver {
         message: Bytes,
         time_limit: Duration,
     ) -> Result<Bytes, Error> {
+        let message = OutgoingDirect::new(head.encode(), message);
+        self.send(to, head.channel, message, time_limit).await
+    }
+
+    async fn send(
+        &self,
+        to: &NodeId,
+        channel: String,
+        message: OutgoingDirect,
+        time_limit: Duration,
+    ) -> Result<Bytes, Error> {
+        if message.body.len() > DIRECT_LEN_MAX {
+            return Err(Error::TooLarge {
+                what: "length of a direct message in bytes",
+                size: message.body.len(),
+                limit: DIRECT_LEN_MAX,
+            });
+        }
+
         let was_sent = Arc::new(AtomicBool::new(false));
         // The outer errors mean that this node is not running. The inner ones concern the message.
-        let request = self.start_request(to, &head, message, &was_sent)?;
+        let request = self.start_request(to, &channel, message, &was_sent)?;
         let answer = match request {
             Ok(pending_reply) => {
                 self.await_answer(pending_reply, time_limit, &was_sent)
@@ -123,7 +169,7 @@ impl Driver {
 
         answer.map_err(|error| Error::Direct {
             node_id: to.clone(),
-            channel: head.channel,
+            channel,
             fault: error,
         })
     }
@@ -174,15 +220,15 @@ impl Driver {
     fn start_request(
         &self,
         to: &NodeId,
-        head: &Head,
-        message: Bytes,
+        channel: &str,
+        message: OutgoingDirect,
         was_sent: &Arc<AtomicBool>,
     ) -> Result<Result<PendingReply, DirectFault>, Error> {
         // A node that is not enabled has no run, and answers its own requests all the same.
         if *to == self.node_id {
             let channels = Arc::clone(&self.channels);
             let reply =
-                channels.deliver_locally(to.clone(), head.clone(), message, Arc::clone(was_sent));
+                channels.deliver_locally(to.clone(), channel.into(), message, Arc::clone(was_sent));
             return Ok(Ok(Box::pin(reply)));
         }
 
@@ -197,8 +243,7 @@ impl Driver {
         }
 
         let transport = run.transport().ok_or(Error::NotRunning)?;
-        let request = (head.encode(), message);
-        let reply = transport.send_direct(to.clone(), peer.address, request, Arc::clone(was_sent));
+        let reply = transport.send_direct(to.clone(), peer.address, message, Arc::clone(was_sent));
 
         let span = log::message_span(&self.node_id, &peer);
         Ok(Ok(Box::pin(reply.instrument(span))))
@@ -227,6 +272,7 @@ pub(in crate::driver) struct Channels {
     threads: Arc<Threads>,
     /// The permits, per channel, for this node's messages to itself.
     local_permits: ChannelPermits,
+    lanes: Lanes,
 }
 
 struct Channel {
@@ -257,7 +303,7 @@ impl Channel {
             reply: Responder {
                 sender: answer_sender,
             },
-            _reservation: reservation,
+            reservation,
         };
 
         // The queue cannot be full: each queued message holds a reservation.
@@ -286,6 +332,7 @@ impl Channels {
             panics: Arc::default(),
             threads,
             local_permits: ChannelPermits::default(),
+            lanes: Lanes::default(),
         }
     }
 
@@ -293,15 +340,19 @@ impl Channels {
     async fn deliver_locally(
         self: Arc<Self>,
         local_id: NodeId,
-        head: Head,
-        message: Bytes,
+        channel: String,
+        message: OutgoingDirect,
         was_sent: Arc<AtomicBool>,
     ) -> Result<Reply, DirectFault> {
-        let encoded_head = head.encode();
-        let _permit = self.local_permits.acquire(&encoded_head).await;
+        let OutgoingDirect {
+            head,
+            body,
+            open_max,
+        } = message;
+        let _permit = self.local_permits.acquire(&head, open_max).await;
 
         let quota = read(&self.readers)
-            .get(&head.channel)
+            .get(&channel)
             .map(|channel| Arc::clone(&channel.quota));
         let Some(quota) = quota else {
             return Ok(no_handler());
@@ -310,8 +361,7 @@ impl Channels {
         let body_handler = loop {
             // Created before the attempt, so that space that is freed in between is not missed.
             let freed = quota.freed.notified();
-            let rejection = match self.reserve_for_message(&local_id, &encoded_head, message.len())
-            {
+            let rejection = match self.reserve_for_message(&local_id, &head, body.len()) {
                 Ok(body_handler) => break body_handler,
                 Err(rejection) => rejection,
             };
@@ -327,7 +377,7 @@ impl Channels {
         };
 
         was_sent.store(true, SeqCst);
-        let reply = body_handler(message).await;
+        let reply = body_handler(body).await;
         reply.map_err(|_| DirectFault::Lost {
             may_have_arrived: true,
         })
@@ -542,104 +592,11 @@ async fn handle_message(handler: Arc<Handler>, message: DirectMessage) {
         from,
         bytes,
         reply,
-        _reservation,
+        reservation: _reservation,
     } = message;
     match handler(from, bytes).await {
         Ok(answer) => reply.send(Outcome::Answer, answer),
         Err(error) => reply.send(Outcome::Failed, error.to_string().into()),
-    }
-}
-
-/// A channel's messages that are queued or being handled, in total and per peer.
-#[derive(Default)]
-struct Quota {
-    usage: Mutex<Usage>,
-    peak_len: Peak,
-    freed: Notify,
-}
-
-impl Quota {
-    /// The number of unfinished messages, and its peak since the last call.
-    #[cfg(feature = "metrics")]
-    fn take_lengths(&self) -> (usize, usize) {
-        (lock(&self.usage).total.messages, self.peak_len.take())
-    }
-}
-
-#[derive(Default)]
-struct Usage {
-    total: Backlog,
-    by_peer: SmallMap<NodeId, Backlog>,
-}
-
-#[derive(Clone, Copy, Default)]
-struct Backlog {
-    messages: usize,
-    bytes: usize,
-}
-
-impl Backlog {
-    /// Adds a message, if the result fits into the channel's limits divided by `shares`.
-    fn checked_add_message(self, bytes: usize, shares: usize) -> Option<Self> {
-        let backlog = Self {
-            messages: self.messages + 1,
-            bytes: self.bytes + bytes,
-        };
-
-        let fits = backlog.messages <= DIRECT_WAITING_MAX / shares
-            && backlog.bytes <= DIRECT_WAITING_BYTES_MAX / shares;
-        fits.then_some(backlog)
-    }
-
-    fn without_message(self, bytes: usize) -> Self {
-        Self {
-            messages: self.messages - 1,
-            bytes: self.bytes - bytes,
-        }
-    }
-}
-
-/// A message's share of its channel's quota, released on drop.
-struct Reservation {
-    quota: Arc<Quota>,
-    peer: NodeId,
-    bytes: usize,
-}
-
-impl Reservation {
-    fn acquire(quota: &Arc<Quota>, peer: &NodeId, bytes: usize) -> Option<Self> {
-        let mut usage = lock(&quota.usage);
-
-        let previous = usage.by_peer.get(peer).copied().unwrap_or_default();
-        let channel_shares = 1; // all peers together may use the channel's full limits
-        let total = usage.total.checked_add_message(bytes, channel_shares)?;
-        let peer_backlog = previous.checked_add_message(bytes, DIRECT_WAITING_SHARES)?;
-
-        usage.total = total;
-        quota.peak_len.track(total.messages);
-        usage.by_peer.insert(peer.clone(), peer_backlog);
-
-        Some(Self {
-            quota: Arc::clone(quota),
-            peer: peer.clone(),
-            bytes,
-        })
-    }
-}
-
-impl Drop for Reservation {
-    fn drop(&mut self) {
-        let mut usage = lock(&self.quota.usage);
-        usage.total = usage.total.without_message(self.bytes);
-
-        if let Some(peer_backlog) = usage.by_peer.get_mut(&self.peer) {
-            *peer_backlog = peer_backlog.without_message(self.bytes);
-            if peer_backlog.messages == 0 {
-                usage.by_peer.remove(&self.peer);
-            }
-        }
-
-        self.quota.freed.notify_waiters();
     }
 }
 
@@ -650,7 +607,7 @@ pub struct DirectMessage {
     from: NodeId,
     bytes: Bytes,
     reply: Responder,
-    _reservation: Reservation,
+    reservation: Reservation,
 }
 
 impl DirectMessage {
@@ -664,6 +621,15 @@ impl DirectMessage {
     #[must_use]
     pub fn bytes(&self) -> &Bytes {
         &self.bytes
+    }
+
+    /// Decodes the payload of a message that was sent as a value, such as by
+    /// [`Jobs::request_value`](crate::jobs::Jobs::request_value).
+    ///
+    /// # Errors
+    /// [`Error::Decode`] or [`Error::MalformedValue`] if it is not a `T`.
+    pub fn value<T: DeserializeOwned>(&self) -> Result<T, Error> {
+        Value::from_bytes(self.bytes.clone())?.decode()
     }
 
     /// Returns whether the sender asked for an answer and is still waiting.
@@ -682,6 +648,20 @@ impl DirectMessage {
     /// Answers with at most 1 MiB. Does nothing if the sender is not waiting.
     pub fn answer(self, answer: impl Into<Bytes>) {
         self.reply.send(Outcome::Answer, answer.into());
+    }
+
+    /// Serialises a value, and [answers](Self::answer) with it.
+    ///
+    /// # Errors
+    /// Fails like [`Value::encode`]. The sender's request then fails too.
+    pub fn answer_value(self, answer: &(impl Serialize + ?Sized)) -> Result<(), Error> {
+        self.answer(Value::encode(answer)?.into_bytes());
+        Ok(())
+    }
+
+    /// Whether the channel has little room for further messages, of all peers or of this one.
+    pub(crate) fn is_channel_crowded(&self) -> bool {
+        self.reservation.is_crowded()
     }
 
     /// Tells the sender that no handler has seen the request, so that it may be repeated.

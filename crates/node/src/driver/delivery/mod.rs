@@ -4,8 +4,10 @@
 pub(super) mod arrival_times;
 pub(super) mod bounded_queue;
 pub(super) mod change_queue;
+mod channel_quota;
 pub(super) mod direct;
 pub(super) mod events;
+pub(super) mod lanes;
 pub(super) mod map_queue;
 pub(super) mod operator_writes;
 mod provider_queue;

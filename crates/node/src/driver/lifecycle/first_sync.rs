@@ -2,7 +2,7 @@
 //! sync.
 
 use std::{
-    sync::{Arc, Weak},
+    sync::{Arc, Weak, atomic::Ordering::SeqCst},
     time::Duration,
 };
 
@@ -89,7 +89,9 @@ fn mark_run_synced(run: &Weak<Running>) {
     if let Some(run) = run.upgrade()
         && let Some(driver) = run.driver()
     {
-        run.step(Protocol::announce_synced);
+        if !driver.declines_jobs.load(SeqCst) {
+            run.step(Protocol::announce_synced);
+        }
         driver.lifecycle.mark_synced(&run);
     }
 }

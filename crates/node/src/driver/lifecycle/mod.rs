@@ -2,6 +2,7 @@
 
 pub(super) mod background;
 mod first_sync;
+pub(super) mod hand_over_gate;
 mod member_views;
 pub(super) mod participant;
 pub(super) mod reconfigure;

@@ -231,6 +231,10 @@ impl Lifecycle {
         }
     }
 
+    pub(super) fn is_handed_over(&self) -> bool {
+        *self.is_handed_over.borrow()
+    }
+
     pub(in crate::driver) fn is_synced(&self) -> bool {
         self.members().is_synced()
     }

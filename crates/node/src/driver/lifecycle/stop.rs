@@ -5,12 +5,15 @@ use std::{
     time::Duration,
 };
 
-use phalanx_proto::{EventData, EventKind, types::error::OneLine};
+use phalanx_proto::{Error, EventData, EventKind, types::error::OneLine};
 use tokio::sync::mpsc;
 
 use super::{participant::LifecycleRequest, stages::StopAction, transitions::Transition};
 use crate::{
-    driver::{Driver, QUIESCE_TIMEOUT, running::Running},
+    driver::{
+        Driver, QUIESCE_TIMEOUT,
+        running::{Running, last_writes},
+    },
     util::{parking, sync::lock, task::boxed},
 };
 
@@ -20,7 +23,7 @@ const STOP_TIMEOUT: Duration = Duration::from_millis(4_500);
 
 impl Driver {
     /// Leaves the cluster; returns once everything is closed.
-    pub(crate) async fn stop(self: &Arc<Self>) {
+    pub(crate) async fn stop(self: &Arc<Self>) -> Result<(), Error> {
         // The participant flushes first, because direct messages end with the run. The stop
         // continues even if this future is dropped meanwhile.
         let mut pending_stop = PendingStop { driver: Some(self) };
@@ -31,6 +34,11 @@ impl Driver {
 
         let run_id = self.begin_stop();
         self.lifecycle.ended(run_id).await;
+
+        if *lock(&self.unconfirmed_run) == Some(run_id) {
+            return Err(last_writes::unconfirmed_error());
+        }
+        Ok(())
     }
 
     /// Returns the id of the run that stops.
@@ -108,7 +116,7 @@ impl Driver {
 
     /// Waits for a run's leave, closes the run, and ends it once its providers are idle.
     fn finish_stop(&self, run_id: u64, run: &Running, leave_finished: &mut mpsc::Receiver<()>) {
-        wait_while_saving(run, leave_finished);
+        wait_while_advancing(run, leave_finished);
 
         run.kill();
 
@@ -134,16 +142,21 @@ impl Driver {
     }
 }
 
-/// Waits until the sender is dropped, or the state file has made no progress for `STOP_TIMEOUT`.
-/// A large store may take longer than that, and a hung disk must not hold the stop up.
-fn wait_while_saving(run: &Running, leave_finished: &mut mpsc::Receiver<()>) {
+/// Waits until the sender is dropped, or neither the last writes nor the state file have made
+/// progress for `STOP_TIMEOUT`. A slow link or a large store may take longer than that, and a hung
+/// disk must not hold the stop up.
+fn wait_while_advancing(run: &Running, leave_finished: &mut mpsc::Receiver<()>) {
+    let progress = || {
+        let frame_count = run.saving.frame_count.load(SeqCst);
+        (frame_count, run.extended_polls.load(SeqCst))
+    };
+
     loop {
-        let count_before = run.saving.frame_count.load(SeqCst);
+        let progress_before = progress();
         let outcome = parking::wait_timeout(STOP_TIMEOUT, |cx| leave_finished.poll_recv(cx));
 
         let has_timed_out = outcome.is_none();
-        let has_progressed = run.saving.frame_count.load(SeqCst) != count_before;
-        if !has_timed_out || !has_progressed {
+        if !has_timed_out || progress() == progress_before {
             return;
         }
     }

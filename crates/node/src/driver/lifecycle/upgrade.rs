@@ -37,7 +37,7 @@ use phalanx_proto::{
 };
 use tokio::{net::UnixListener, task::spawn_blocking, time::sleep};
 
-use super::runtime_check;
+use super::{hand_over_gate::GateEntry, runtime_check};
 use crate::{
     driver::{
         Driver, LifecycleRequest, QUIESCE_TIMEOUT, Started, Transition,
@@ -59,6 +59,8 @@ const IO_TIMEOUT: Duration = Duration::from_secs(30);
 /// The timeout for the participant's state. The node serves by then, so a process that hangs must
 /// not delay the application for long.
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time in which this process's jobs must end. The new process waits for `IO_TIMEOUT`.
+const GATE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a port may take to be free after its socket was closed.
 const PORT_RELEASE_TIMEOUT: Duration = Duration::from_millis(500);
 const PORT_POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -483,8 +485,8 @@ impl Driver {
             return;
         };
 
-        let port = match self.accept_request(&request, run) {
-            Ok(port) => port,
+        let (port, open_request) = match self.accept_request(&request, run) {
+            Ok(accepted) => accepted,
             Err(reason) => {
                 let _ = write_line(&mut successor, &format!("no {reason}")); // it may have exited
                 return;
@@ -512,20 +514,34 @@ impl Driver {
                     advice = "read the new process's log, and start it again",
                     "hand-over failed; this process keeps the node"
                 );
-                self.resume_after_failed_hand_over(run, socket);
+                self.resume_after_failed_hand_over(run, socket, open_request);
             }
         }
     }
 
-    /// Begins the hand-over and returns the port that the next process wants, or else the reason
-    /// for the refusal.
-    fn accept_request(&self, request: &str, run: &Running) -> Result<u16, &'static str> {
+    /// Begins the hand-over. Returns the port that the next process wants and the request at the
+    /// gate, or else the reason for the refusal.
+    fn accept_request(
+        &self,
+        request: &str,
+        run: &Running,
+    ) -> Result<(u16, GateEntry), &'static str> {
         let port = self.requested_port(request, run)?;
+
+        let open_request = self.hand_over_gate.request();
+        let mut released = pin!(self.hand_over_gate.released());
+        if parking::wait_timeout(GATE_TIMEOUT, |cx| released.as_mut().poll(cx)).is_none() {
+            tracing::warn!(
+                target: "phalanx::driver::lifecycle::upgrade",
+                advice = "end each task once `next_request` returns `None`",
+                "jobs have not ended in {GATE_TIMEOUT:?}; they continue from their last save"
+            );
+        }
         self.announce_transition(Transition::BeforeHandOver);
 
         let is_accepted = self.lifecycle.begin_hand_over(run.run_id);
         if is_accepted {
-            Ok(port)
+            Ok((port, open_request))
         } else {
             Err("the node is stopping")
         }
@@ -584,7 +600,12 @@ impl Driver {
     }
 
     /// Restarts the node from its state after a failed hand-over, unless it was stopped meanwhile.
-    fn resume_after_failed_hand_over(self: &Arc<Self>, run: &Arc<Running>, socket: PathBuf) {
+    fn resume_after_failed_hand_over(
+        self: &Arc<Self>,
+        run: &Arc<Running>,
+        socket: PathBuf,
+        open_request: GateEntry,
+    ) {
         if self.lifecycle.is_stop_waiting() && !run.has_retired() {
             self.stop_gracefully(run.run_id, Arc::clone(run)); // it can still announce a leave
             return;
@@ -614,6 +635,7 @@ impl Driver {
                     "cannot resume after a failed hand-over; the node is stopped"
                 );
             }
+            drop(open_request);
         }));
     }
 }

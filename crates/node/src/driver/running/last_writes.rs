@@ -3,16 +3,20 @@
 //! A confirmed write proves one record, and only that it is stored. The heir of a job needs all
 //! earlier records too, and needs them decoded. So this poll carries the node's entries of the
 //! version vector, and is a direct message, whose answer can wait for the maps' thread.
+//!
+//! Every alive member gets a second. `member_poll` decides whether one deserves longer.
 
-use std::{sync::Arc, time::Duration};
+mod member_poll;
+
+use std::{collections::BTreeSet, pin::pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use phalanx_proto::{
-    LiveMember, NodeStatus,
-    util::backoff,
+    Error, NodeId, NodeStatus, Status,
+    types::state::StateType,
     wire::{
         Dots, codec,
-        direct::{Head, Outcome},
+        direct::{Head, Outcome, WriteReport},
     },
 };
 use tokio::{
@@ -21,20 +25,19 @@ use tokio::{
     time::{sleep, timeout},
 };
 
+use self::member_poll::{FIRST_WAIT, MemberPoll, STALL_TIMEOUT, WriteReceipt};
 use super::Running;
 use crate::{
     driver::{Driver, TableInput},
-    net::{Reply, Transport},
+    net::Reply,
+    util::sync::lock,
 };
 
 const CHANNEL: &str = "phalanx.written";
 /// The longest poll that is answered. It has room for all 256 types.
 const POLL_LEN_MAX: usize = 128 * 1024;
-/// The time limit for all answers. A member that has died unnoticed never answers.
-const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
-/// The pause before a member that lacks a record is polled again doubles between these bounds.
-const POLL_DELAY_MIN: Duration = Duration::from_millis(2);
-const POLL_DELAY_MAX: Duration = Duration::from_millis(100);
+/// The time after which a member reports that it has the records, although its maps lag.
+const MAPS_TIMEOUT: Duration = Duration::from_millis(500);
 
 fn head() -> Bytes {
     let head = Head {
@@ -49,88 +52,155 @@ pub(in crate::driver) fn is_poll(head: &[u8], size: usize) -> bool {
     head.get(1..) == Some(CHANNEL.as_bytes()) && size <= POLL_LEN_MAX
 }
 
+/// The error of a stop that has given up on its last writes.
+pub(in crate::driver) fn unconfirmed_error() -> Error {
+    Error::Timeout {
+        what: "the arrival of this node's last writes at a peer".into(),
+        limit: STALL_TIMEOUT,
+        remedy: "the node has stopped, and no peer has all its writes; check the network, and \
+                 then start the node with its state-dir, or repeat the writes"
+            .into(),
+    }
+}
+
 impl Driver {
-    /// Waits up to a second until every alive member's maps show the program's writes so far.
-    pub(crate) async fn confirm_last_writes(&self) {
-        if let Some(run) = self.run() {
-            run.confirm_last_writes().await;
-        }
+    /// Waits up to a second until every alive member's maps show the program's writes so far. Waits
+    /// longer for each of the `heirs`, while the writes of `state_type` keep arriving there.
+    pub(crate) async fn confirm_last_writes(
+        &self,
+        state_type: &StateType,
+        heirs: &BTreeSet<NodeId>,
+    ) {
+        let Some(run) = self.run() else { return };
+        let own_dots = run.own_dots();
+
+        let is_of_type = |dots: &&Dots| StateType::from(&dots.state_type) == *state_type;
+        let of_type = own_dots.iter().find(is_of_type);
+        let for_heirs = of_type.map(|dots| Bytes::from(codec::encode(&[dots].as_slice())));
+        let extended_poll = |member: &NodeId| {
+            if heirs.contains(member) {
+                for_heirs.clone()
+            } else {
+                None
+            }
+        };
+
+        let mut polls = run.start_polls(&own_dots, extended_poll);
+        while polls.join_next().await.is_some() {}
     }
 }
 
 impl Running {
-    pub(super) async fn confirm_last_writes(&self) {
+    /// Waits up to a second for every alive member, and then until one that stays has the writes.
+    pub(super) async fn confirm_before_leave(&self) {
+        let own_dots = self.own_dots();
+        let poll = Bytes::from(codec::encode(&own_dots));
+        let mut polls = self.start_polls(&own_dots, |_| Some(poll.clone()));
+
+        let mut first_wait = pin!(sleep(FIRST_WAIT));
+        let mut best_receipt = WriteReceipt::Unknown;
+        loop {
+            tokio::select! {
+                biased;
+                () = &mut first_wait, if best_receipt == WriteReceipt::Complete => break,
+                finished = polls.join_next() => match finished {
+                    Some(Ok(receipt)) => best_receipt = best_receipt.max(receipt),
+                    Some(Err(_)) | None => break,
+                },
+            }
+        }
+
+        if best_receipt == WriteReceipt::Incomplete {
+            self.report_unconfirmed();
+        }
+    }
+
+    fn report_unconfirmed(&self) {
+        tracing::warn!(
+            target: "phalanx::driver::running::shutdown",
+            advice = "check the network; without state-dir, the missing writes are lost",
+            "stopping although no peer has all of this node's writes"
+        );
+
+        if let Some(driver) = self.driver() {
+            *lock(&driver.unconfirmed_run) = Some(self.run_id);
+        }
+    }
+
+    fn own_dots(&self) -> Vec<Dots> {
         let own_dots = self.read_core(|protocol| {
             let epoch = protocol.local_node().epoch;
             protocol.as_store().program_dots(&self.node_id, epoch)
         });
-        let Some(own_dots) = own_dots.filter(|dots| !dots.is_empty()) else {
-            return;
-        };
+        own_dots.unwrap_or_default()
+    }
+
+    /// Polls each alive member. `extended_poll` gives a member's poll after the first second, or
+    /// `None` to end it then.
+    fn start_polls(
+        &self,
+        own_dots: &[Dots],
+        extended_poll: impl Fn(&NodeId) -> Option<Bytes>,
+    ) -> JoinSet<WriteReceipt> {
+        let mut polls = JoinSet::new();
+        if own_dots.is_empty() {
+            return polls;
+        }
         let members = self.read_core(|protocol| protocol.live_members(&[]));
         let (Some(members), Some(transport)) = (members, self.transport()) else {
-            return;
+            return polls;
         };
 
         let poll = Bytes::from(codec::encode(&own_dots));
-        let mut polls = JoinSet::new();
         for member in members.iter() {
             if member.status == NodeStatus::Alive && member.node_id != self.node_id {
-                let task = poll_member(transport.clone(), Arc::clone(member), poll.clone());
+                let member_poll = MemberPoll::new(self, transport.clone(), Arc::clone(member));
+                let task = member_poll.follow(poll.clone(), extended_poll(&member.node_id));
                 polls.spawn_on(self.process.run(task), &self.runtime);
             }
         }
-
-        let all_answers = async { while polls.join_next().await.is_some() {} };
-        let _ = timeout(CONFIRM_TIMEOUT, all_answers).await; // the writes still spread
+        polls
     }
 
     /// Answers `Busy` while a record is missing, and otherwise once the maps have caught up.
     pub(in crate::driver) fn answer_poll(&self, poll: &Bytes) -> oneshot::Receiver<Reply> {
         let (sender, receiver) = oneshot::channel();
-        let reply = move |outcome: Outcome| {
-            let _ = sender.send((outcome as u8, Bytes::new())); // the peer may have given up
+        let reply = move |outcome: Outcome, report: Bytes| {
+            let _ = sender.send((outcome as u8, report)); // the peer may have given up
         };
 
         let (Ok(all_dots), Some(driver)) = (codec::decode::<Vec<Dots>>(poll), self.driver()) else {
-            reply(Outcome::Unknown);
+            reply(Outcome::Unknown, Bytes::new());
             return receiver;
         };
-        let lacks_any = self.read_core(|protocol| {
+        let missing_count = self.read_core(|protocol| {
             let store = protocol.as_store();
-            all_dots.iter().any(|dots| store.lacks_any(dots))
+            let counts = all_dots.iter().map(|dots| store.missing_count(dots));
+            counts.fold(0, u64::saturating_add)
         });
-        if lacks_any == Some(true) {
-            reply(Outcome::Busy);
+        let Some(missing_count) = missing_count else {
+            reply(Outcome::NoHandler, Bytes::new());
+            return receiver;
+        };
+
+        let report = Bytes::from(codec::encode(&WriteReport {
+            missing_count,
+            is_leaving: driver.status() == Status::Stopping,
+        }));
+        if missing_count > 0 {
+            reply(Outcome::Busy, report);
             return receiver;
         }
 
         let (barrier, mut is_passed) = mpsc::channel(1);
         driver.map_queues().notify(&TableInput::Barrier(barrier));
         self.spawn(async move {
-            is_passed.recv().await;
-            reply(Outcome::Answer);
+            match timeout(MAPS_TIMEOUT, is_passed.recv()).await {
+                Ok(_) => reply(Outcome::Answer, report),
+                Err(_) => reply(Outcome::Busy, report),
+            }
         });
         receiver
-    }
-}
-
-/// Polls until the member has the writes, or cannot answer.
-async fn poll_member(transport: Transport, member: Arc<LiveMember>, poll: Bytes) {
-    let mut delay = POLL_DELAY_MIN;
-    loop {
-        let message = (head(), poll.clone());
-        let was_sent = Arc::default();
-        let request =
-            transport.send_direct(member.node_id.clone(), member.address, message, was_sent);
-
-        let reply = request.await;
-        if !reply.is_ok_and(|(outcome, _)| Outcome::decode(outcome) == Outcome::Busy) {
-            return;
-        }
-
-        sleep(delay).await;
-        delay = backoff::doubled(delay, POLL_DELAY_MAX);
     }
 }
 
@@ -148,5 +218,15 @@ mod tests {
         assert_eq!(all_dots[0].epoch, 7);
         assert_eq!(codec::encode(&all_dots), poll);
         assert_eq!(head(), b"\x01phalanx.written"[..]);
+    }
+
+    #[test]
+    fn a_report_is_an_array_of_its_fields() {
+        let report = WriteReport {
+            missing_count: 3,
+            is_leaving: true,
+        };
+
+        assert_eq!(codec::encode(&report), b"\x92\x03\xc3");
     }
 }

@@ -25,7 +25,7 @@ impl Running {
     /// closes every connection.
     pub(in crate::driver) async fn leave(&self) {
         // The nodes that inherit this one's jobs must have its writes before they learn of that.
-        self.confirm_last_writes().await;
+        self.confirm_before_leave().await;
 
         let answers_due_at = clock::monotonic() + ANSWERS_TIMEOUT;
         let mut is_disseminated = self.leave_disseminated.subscribe();

@@ -37,6 +37,8 @@ pub(super) struct Replica {
     is_running: Arc<AtomicBool>,
     /// Whether the map has read the store once.
     is_filled: AtomicBool,
+    /// Whether neither a full store nor a backlog refuses the map's writes.
+    is_exempt: AtomicBool,
     /// This and the fields below are boxed, to keep them off the cache line of `next_expiry`.
     handles: Box<HandleCount>,
     /// Locked by the thread that applies the queue.
@@ -64,6 +66,7 @@ impl Replica {
             next_expiry: AtomicU64::new(NO_EXPIRY),
             is_running: driver.running_flag(),
             is_filled: AtomicBool::new(false),
+            is_exempt: AtomicBool::new(false),
             handles: Box::default(),
             progress: Box::default(),
             local_writes: Box::default(),

@@ -57,18 +57,39 @@ impl Replica {
         value: Value,
         options: Options,
     ) -> Result<(), Error> {
+        self.insert_if(key, value, options, None, || true).map(drop)
+    }
+
+    /// Writes with `version`, or else with the clock's. Returns `false` if `condition` is not met,
+    /// or the store has that or a later version. No local write comes between the two.
+    pub(in crate::map) fn insert_if(
+        &self,
+        key: &str,
+        value: Value,
+        options: Options,
+        version: Option<u64>,
+        condition: impl FnOnce() -> bool,
+    ) -> Result<bool, Error> {
         limits::check_key(key)?;
         let entry = self.entries.decode(value.as_bytes())?;
         let driver = self.link.driver().ok_or(Error::NotRunning)?;
 
         let mut local_writes = lock(&self.local_writes);
+        if !condition() {
+            return Ok(false);
+        }
+
         let mut lease = None;
         let (write, sequence) = if driver.is_enabled() {
             if self.state_type.is_per_node() && options.ttl.is_none() {
                 lease = Some(lease_ttl(&driver));
             }
             let ttl = options.ttl.or(lease);
-            self.write_record(&driver, key, value, Options { ttl, ..options })?
+            let options = Options { ttl, ..options };
+            let Some(written) = self.write_record(&driver, key, value, options, version)? else {
+                return Ok(false);
+            };
+            written
         } else {
             let write = LocalWrite {
                 value,
@@ -109,7 +130,7 @@ impl Replica {
         // The replaced value runs the application's `Drop`, so the lock is released first.
         drop(local_writes);
         drop(replaced);
-        Ok(())
+        Ok(true)
     }
 
     pub(in crate::map) fn remove(&self, key: &str) -> Result<(), Error> {
@@ -202,27 +223,51 @@ impl Replica {
     }
 
     /// Writes a record to the store, and returns it with the sequence number of that change.
+    /// Returns `None` if `version` loses.
     fn write_record(
         &self,
         driver: &Driver,
         key: &str,
         value: Value,
         options: Options,
-    ) -> Result<(LocalWrite, u64), Error> {
+        version: Option<u64>,
+    ) -> Result<Option<(LocalWrite, u64)>, Error> {
         let result = driver.command(|core, now| {
             check_kind(core, &self.state_type)?;
-            let broadcast = || core.broadcast(&self.state_type, key, value, options, now);
-            let (record, sequence) = self.queue.run_muted(broadcast);
-            let SyncableState { value, version, .. } = record?;
+
+            let state_type = &self.state_type;
+            let write = |core: &mut Core| match version {
+                Some(version) => core.write_at((state_type, key), (version, value), options, now),
+                None => core
+                    .broadcast(state_type, key, value, options, now)
+                    .map(Some),
+            };
+            let (record, sequence) = self.queue.run_muted(|| self.with_limits(core, write));
+            let Some(SyncableState { value, version, .. }) = record? else {
+                return Ok(None);
+            };
 
             let write = LocalWrite {
                 value,
                 epoch: core.as_store().epoch(),
                 version,
             };
-            Ok((write, sequence))
+            Ok(Some((write, sequence)))
         });
         result.ok_or(Error::NotRunning)?
+    }
+
+    /// Runs a write under the store's limits, unless the map is exempt from them.
+    fn with_limits<R>(&self, core: &mut Core, write: impl FnOnce(&mut Core) -> R) -> R {
+        if self.is_exempt.load(Relaxed) {
+            core.without_limits(write)
+        } else {
+            write(core)
+        }
+    }
+
+    pub(in crate::map) fn exempt_from_limits(&self) {
+        self.is_exempt.store(true, Relaxed);
     }
 
     /// Writes a tombstone to the store, and returns the sequence number of that change.
@@ -299,7 +344,9 @@ impl Replica {
                 }
 
                 let value = write.value.clone();
-                let delay = match core.broadcast(&self.state_type, &key, value, options, now) {
+                let renew =
+                    |core: &mut Core| core.broadcast(&self.state_type, &key, value, options, now);
+                let delay = match self.with_limits(core, renew) {
                     Ok(record) => {
                         write.version = record.version;
                         lease / RENEWALS_PER_LEASE

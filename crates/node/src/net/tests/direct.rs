@@ -11,7 +11,7 @@ async fn request(
     body: Vec<u8>,
 ) -> Result<Reply, DirectFault> {
     let is_sent = Arc::new(AtomicBool::new(false));
-    let message = (Bytes::from_static(head.as_bytes()), body.into());
+    let message = crate::net::OutgoingDirect::new(Bytes::from_static(head.as_bytes()), body.into());
     let reply = from
         .transport
         .send_direct(to.id(), to.address(), message, is_sent);

@@ -92,6 +92,15 @@ impl Protocol {
         Ok(Some(written))
     }
 
+    /// Runs writes that neither a full store nor a backlog refuses. The caller bounds the number of
+    /// their keys, and so their size in the store and in the outbox.
+    pub fn without_limits<R>(&mut self, write: impl FnOnce(&mut Self) -> R) -> R {
+        self.store.set_enforces_limits(false);
+        let result = write(self);
+        self.store.set_enforces_limits(true);
+        result
+    }
+
     /// A new version above `version`, which comes from the value of `record` and may have been
     /// produced by a wrong clock.
     pub fn version_above(&self, version: u64, record: Option<&SyncableState>, now: Now) -> u64 {

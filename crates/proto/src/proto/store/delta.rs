@@ -190,13 +190,14 @@ impl Store {
         all_dots
     }
 
-    /// Whether any of these dots is still to come.
-    pub fn lacks_any(&self, dots: &Dots) -> bool {
-        self.replicated_dots(dots)
-            .is_some_and(|(state_type, ranges)| {
-                let known = self.ranges(&state_type, &dots.source, dots.epoch);
-                !ranges.minus(known).is_empty()
-            })
+    /// The number of these dots that are still to come.
+    pub fn missing_count(&self, dots: &Dots) -> u64 {
+        let Some((state_type, ranges)) = self.replicated_dots(dots) else {
+            return 0;
+        };
+
+        let known = self.ranges(&state_type, &dots.source, dots.epoch);
+        ranges.minus(known).count()
     }
 
     pub(crate) fn knows_dot(

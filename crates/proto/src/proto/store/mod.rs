@@ -178,6 +178,8 @@ pub struct Store {
     removals_held_until: Time,
     tracks_unsaved: bool,
     is_restoring: bool,
+    /// Whether local writes are checked against the limits on the size and the backlog.
+    enforces_limits: bool,
 }
 
 impl Store {
@@ -199,6 +201,7 @@ impl Store {
             removals_held_until: Time::ZERO,
             tracks_unsaved: false,
             is_restoring: false,
+            enforces_limits: true,
         }
     }
 

@@ -47,7 +47,7 @@ impl Store {
 
     /// Refuses writes that would add `growth` bytes to a store without room for them.
     pub fn check_room(&self, growth: usize) -> Result<(), Error> {
-        if self.has_room(growth) {
+        if self.has_room(growth) || !self.enforces_limits {
             return Ok(());
         }
 
@@ -122,9 +122,10 @@ impl Store {
         let largest = tables
             .into_iter()
             .max_by_key(|table| table.tombstone_cost());
-        let Some(table) = largest.filter(|_| total_cost > self.config.size_limit) else {
+        let Some(table) = largest else { return 0 };
+        if total_cost <= self.config.size_limit {
             return 0;
-        };
+        }
 
         let mut count = 0;
         while count < PAGE as usize && table.collect_first_tombstone() {

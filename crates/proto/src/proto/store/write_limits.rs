@@ -91,6 +91,10 @@ impl Store {
         limits::TYPES_MAX.saturating_sub(user_defined.count())
     }
 
+    pub(crate) fn set_enforces_limits(&mut self, enforces_limits: bool) {
+        self.enforces_limits = enforces_limits;
+    }
+
     /// Refuses a write while too much is unsent. The limit depends on the write's lane (its
     /// priority in the outbox). Urgent records are never refused.
     pub fn check_backlog(&self, lane: SendLane) -> Result<(), Error> {
@@ -101,7 +105,7 @@ impl Store {
         };
 
         let waiting = self.unsent_bytes();
-        if waiting > limit {
+        if waiting > limit && self.enforces_limits {
             return Err(Error::Overloaded { waiting, limit });
         }
 

@@ -171,6 +171,6 @@ pub fn live_member(node_id: NodeId) -> LiveMember {
         zone: None,
         tags: BTreeMap::new(),
         is_in_unreachable_zone: false,
-        is_syncing: false,
+        declines_jobs: false,
     }
 }

@@ -69,7 +69,7 @@ impl ClaimSpec {
             address: (ip, port).into(),
             zone: None,
             tags: [("claim".to_owned(), self.tag())].into(),
-            is_syncing: false,
+            declines_jobs: false,
         };
 
         let chain = FakeCrypto(id(self.name)).chain();

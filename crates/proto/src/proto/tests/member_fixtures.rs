@@ -37,7 +37,7 @@ pub(super) fn claim(change: impl FnOnce(&mut ClaimBody), signer: &str) -> Signed
         address: b.local_node().address,
         zone: None,
         tags: [].into(),
-        is_syncing: false,
+        declines_jobs: false,
     };
     change(&mut body);
 

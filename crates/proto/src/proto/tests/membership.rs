@@ -710,7 +710,7 @@ mod slow {
             address: ([10, 0, 0, 3], 7_000).into(),
             zone: None,
             tags: [("x".to_owned(), tag.to_owned())].into(),
-            is_syncing: false,
+            declines_jobs: false,
         };
         signed(&body)
     }

@@ -37,7 +37,7 @@ fn members() -> Members {
         address: ([10, 0, 0, 1], 7_946).into(),
         zone: Some("fra".into()),
         tags: BTreeMap::from([("rack".into(), "r1".into())]),
-        is_syncing: false,
+        declines_jobs: false,
     };
 
     let encoded = codec::encode(&body).into();

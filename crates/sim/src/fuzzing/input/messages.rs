@@ -31,7 +31,7 @@ impl FuzzInput<'_> {
             address: self.address(),
             zone: self.zone(),
             tags: self.tags(),
-            is_syncing: false,
+            declines_jobs: false,
         }
     }
 

@@ -59,7 +59,7 @@ impl Forger<'_> {
             address,
             zone: self.false_zone(FALSE_ZONE_ODDS),
             tags: tags.into(),
-            is_syncing: false,
+            declines_jobs: false,
         };
         self.sign(&body)
     }

@@ -63,7 +63,7 @@ fn a_forged_claim_changes_nothing() {
             address: before.address,
             zone: None,
             tags: before.tags.clone(),
-            is_syncing: false,
+            declines_jobs: false,
         };
         let claim = SignedClaim {
             body: codec::encode(&body).into(),

@@ -47,7 +47,7 @@ impl Protocol {
             address: self.cx.config.address,
             zone: self.cx.config.zone.clone(),
             tags: self.cx.config.tags.clone(),
-            is_syncing: self.cx.config.announces_sync,
+            declines_jobs: self.cx.config.announces_sync,
         };
 
         let chain = self.crypto.chain();
@@ -230,12 +230,12 @@ impl Protocol {
     /// Tells the members that this node has applied the cluster's state, and takes jobs.
     pub fn announce_synced(&mut self, now: Now) {
         self.enter(now);
-        if !self.cx.members.me().body.is_syncing || self.swim.leave.has_started() {
+        if !self.cx.members.me().body.declines_jobs || self.swim.leave.has_started() {
             return;
         }
 
         self.update_claim(|body| {
-            body.is_syncing = false;
+            body.declines_jobs = false;
             body.incarnation = body.incarnation.saturating_add(1);
         });
     }

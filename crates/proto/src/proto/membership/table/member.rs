@@ -291,14 +291,14 @@ impl Member {
             epoch,
             zone,
             tags,
-            is_syncing,
+            declines_jobs,
             ..
         } = &self.body;
         let is_in_lost_zone = is_zone_lost && self.status == NodeStatus::Suspect;
 
         if let Some(row) = previous
             && row.is_in_unreachable_zone == is_in_lost_zone
-            && row.is_syncing == *is_syncing
+            && row.declines_jobs == *declines_jobs
             && row.status == self.status
             && row.epoch == *epoch
             && row.address == *address
@@ -316,7 +316,7 @@ impl Member {
             zone: zone.clone(),
             tags: tags.clone(),
             is_in_unreachable_zone: is_in_lost_zone,
-            is_syncing: *is_syncing,
+            declines_jobs: *declines_jobs,
             hash: owner_hash(node_id.as_str().as_bytes()),
         })
     }

@@ -1,10 +1,10 @@
 //! Takes `examples/sharded_jobs.rs` through drawn events, under requests from every node.
 //!
-//! `PHALANX_JOB_SEEDS=FIRST..END` chooses other seeds, and `--nocapture` prints the figures.
+//! `--nocapture` prints the figures.
 
-#[path = "../../../examples/sharded_jobs.rs"]
+#[path = "../../../../examples/sharded_jobs.rs"]
 #[expect(dead_code, reason = "the test replaces `main` and its sockets")]
-mod example;
+mod program;
 
 use std::{
     collections::BTreeMap,
@@ -19,8 +19,9 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use self::example::{FEED_COUNT, ITEM_INTERVAL};
-use super::{millis, secs};
+use self::program::{FEED_COUNT, ITEM_INTERVAL};
+use super::seeds;
+use crate::jobs::{millis, secs};
 
 const NODES_MIN: usize = 3;
 const NODES_MAX: usize = 12;
@@ -159,7 +160,7 @@ impl Service {
                 }
                 send_requests(jobs, observed, rng, termination).await;
             };
-            example::serve(&node, process, front).await
+            program::serve(&node, process, front).await
         });
         self.processes.insert(index, Process { sigterm, task });
     }
@@ -317,7 +318,7 @@ async fn send_requests(
         let feed = format!("feed-{}", rng.usize(..FEED_COUNT));
         let (jobs, observed) = (jobs.clone(), Arc::clone(&observed));
         requests.spawn(async move {
-            let answer = example::ask(&jobs, &feed).await;
+            let answer = program::ask(&jobs, &feed).await;
             observed.lock().unwrap().on_answer(feed, answer);
         });
 
@@ -350,11 +351,9 @@ async fn run(seed: u64) -> Vec<(Event, Figures)> {
 
 #[test]
 fn an_orderly_change_loses_nothing_and_a_crash_little() {
-    let seeds = std::env::var("PHALANX_JOB_SEEDS").unwrap_or("0..3".into());
-    let (first, end) = seeds.split_once("..").unwrap();
     let mut totals = BTreeMap::<Event, Figures>::new();
 
-    for seed in first.parse().unwrap()..end.parse().unwrap() {
+    for seed in seeds(0..3) {
         let mut builder = tokio::runtime::Builder::new_current_thread();
         let runtime = builder.enable_all().start_paused(true).build().unwrap();
 
@@ -376,4 +375,21 @@ fn an_orderly_change_loses_nothing_and_a_crash_little() {
     for (event, figures) in totals {
         println!("{event:?}: {figures:?}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_adds_and_removes_a_feed() {
+    let cluster = TestCluster::start(1).await.unwrap();
+    let client = async |jobs: Jobs| {
+        assert_eq!(program::obey(&jobs, "add news").await.unwrap(), "done");
+        let answer = program::obey(&jobs, "news").await.unwrap();
+        assert!(answer.starts_with("request 1,"), "{answer}");
+
+        assert_eq!(program::obey(&jobs, "remove news").await.unwrap(), "done");
+        program::obey(&jobs, "news").await.unwrap_err();
+    };
+
+    program::serve(&cluster[0], |_, _| {}, client)
+        .await
+        .unwrap();
 }
