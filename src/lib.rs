@@ -57,6 +57,12 @@ pub mod jobs {
     pub use phalanx_node::jobs::{Job, Jobs};
 }
 
+pub mod lease {
+    #![doc = include_str!("modules/lease.md")]
+
+    pub use phalanx_node::lease::{Lease, Voters};
+}
+
 pub mod stats {
     #![doc = include_str!("modules/stats.md")]
 

@@ -13,6 +13,8 @@ struct Balancer;
 struct RateLimits;
 #[doc = include_str!("../docs/jobs.md")]
 struct Jobs;
+#[doc = include_str!("../docs/leases.md")]
+struct Leases;
 #[doc = include_str!("../docs/sessions.md")]
 struct Sessions;
 #[cfg(feature = "testing")]

@@ -20,6 +20,8 @@ mod issuers;
 #[cfg(feature = "testing")]
 mod jobs;
 mod lb;
+#[cfg(feature = "testing")]
+mod leases;
 #[cfg(feature = "metrics")]
 mod metrics;
 mod misuse;

@@ -23,6 +23,7 @@ mod files;
 mod grants;
 mod habits;
 #[cfg(target_os = "linux")]
+mod leader;
 mod limit_rules;
 #[cfg(target_os = "linux")]
 mod limits;

@@ -34,7 +34,7 @@ const CRATES: [&str; 4] = [
 
 /// What each room may use besides itself and the vocabulary; `a::b` allows that one module of `a`.
 /// A module that is listed itself has rules of its own.
-const MAY_USE: [(&str, &[&str]); 20] = [
+const MAY_USE: [(&str, &[&str]); 21] = [
     ("util", &[]),
     ("types", &["wire::limits"]), // the bounds of a value
     ("wire", &[]),
@@ -49,6 +49,7 @@ const MAY_USE: [(&str, &[&str]); 20] = [
             "wire",
             "config",
             "identity",
+            "lease",
             "statistics",
             "metrics",
         ],
@@ -83,6 +84,7 @@ const MAY_USE: [(&str, &[&str]); 20] = [
             "driver::identity",
         ],
     ), // what a start would find, without starting
+    ("lease", &["cluster", "driver"]),
     (
         "jobs",
         &["cluster", "driver", "map", "wire::codec", "wire::limits"],

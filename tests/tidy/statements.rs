@@ -54,7 +54,7 @@ fn nodes_and_their_tables_leave_no_choice_to_select() {
     for source in sources() {
         if !matches!(
             source.part(),
-            Some("cluster" | "driver" | "jobs" | "lb" | "map" | "net")
+            Some("cluster" | "driver" | "jobs" | "lease" | "lb" | "map" | "net")
         ) {
             continue;
         }

@@ -1,6 +1,6 @@
 //! A running node of phalanx. The `driver` connects the protocol core to clocks, files and QUIC
-//! (`net`), with its `config` and `identity`. A program holds a `cluster`, on which `map` and
-//! `jobs` build.
+//! (`net`), with its `config` and `identity`. A program holds a `cluster`, on which `map`,
+//! `jobs` and `lease` build.
 //!
 //! **This crate is internal, and promises nothing.** Any item may change in any release. Programs
 //! depend on `phalanx`, which re-exports the public API.
@@ -17,6 +17,7 @@ pub mod driver;
 pub mod identity;
 pub mod internals;
 pub mod jobs;
+pub mod lease;
 pub mod map;
 #[cfg(feature = "metrics")]
 pub mod metrics;

@@ -39,6 +39,10 @@ pub struct Stats {
     pub subscriber_panics: u64,
     /// How often a handler of direct messages has panicked.
     pub handler_panics: u64,
+    /// How often this node has acquired a [lease](crate::lease::Lease).
+    pub leases_gained: u64,
+    /// How often a lease of this node has ended because no majority renewed it.
+    pub leases_lost: u64,
 }
 
 /// Member counts by status.

@@ -34,6 +34,7 @@ share! {
         fn socket(path: PathBuf, fault: String) -> Self;
         fn socket_taken(path: PathBuf) -> Self;
         fn too_many_confirmations(limit: usize) -> Self;
+        fn invalid_lease(fault: String) -> Self;
         fn unreadable(
             state_type: &StateType,
             key: &str,

@@ -1,5 +1,5 @@
-//! The protocol core of phalanx (`proto`), its wire format (`wire`), and the `types` that all
-//! crates share. The crate has no socket, file or task.
+//! The protocol core of phalanx (`proto`), its wire format (`wire`), the rules of a `lease`, and
+//! the `types` that all crates share. The crate has no socket, file or task.
 //!
 //! **This crate is internal, and promises nothing.** Any item may change in any release. Programs
 //! depend on `phalanx`, which re-exports the public API.
@@ -8,6 +8,7 @@
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 pub mod internals;
+pub mod lease;
 pub mod proto;
 pub mod types;
 pub mod util;

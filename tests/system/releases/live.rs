@@ -3,6 +3,7 @@
 //! instead.
 
 mod jobs;
+mod leases;
 mod limits;
 mod programs;
 mod templates;

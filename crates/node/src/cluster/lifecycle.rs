@@ -122,11 +122,12 @@ impl Cluster {
     /// The announcement waits up to a second until every alive member's maps show this node's
     /// writes. So the heir of a job reads them. If no peer has them all by then, it waits for as
     /// long as they keep arriving at one. The requests that the node has accepted get up to 2 s for
-    /// their answers, but their handlers can no longer write.
+    /// their answers, but their handlers cannot write.
     ///
     /// This takes at most 5 s, or as long as the sending or the saving of its records makes
     /// progress. A node with [`Limits`](lb/limits/struct.Limits.html) first sends its peers the
     /// buckets that they are missing. That usually adds one round trip, and at most ten seconds.
+    /// Releasing the node's [leases](crate::lease::Lease) adds one too, and at most two seconds.
     ///
     /// This method can be called more than once, and every call returns once the node has stopped.
     /// The stop continues if the future is dropped, and can be awaited on any executor.

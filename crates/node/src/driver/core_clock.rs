@@ -19,6 +19,7 @@ pub(crate) struct CoreClock {
     // tokio's clock, not std's: tests pause it.
     start: Instant,
     asleep_at_start: Duration,
+    started_wall_ms: u64,
 }
 
 impl CoreClock {
@@ -26,7 +27,12 @@ impl CoreClock {
         Self {
             start: monotonic(),
             asleep_at_start: time_asleep(),
+            started_wall_ms: proto::time::wall_ms(wall_now()),
         }
+    }
+
+    pub(crate) const fn started_wall_ms(self) -> u64 {
+        self.started_wall_ms
     }
 
     pub(crate) fn now(self) -> Now {

@@ -10,7 +10,7 @@
 //! # Lock order
 //! A lock may be taken only while holding locks of earlier lines. None is held across `.await`.
 //! 1. `updating`
-//! 2. `seed_sources`, `background`, the slot in `transport_host`
+//! 2. `leases`, `seed_sources`, `background`, the slot in `transport_host`
 //! 3. `reporting`
 //! 4. `settings`
 //! 5. `Running::core`
@@ -25,6 +25,7 @@ pub mod discovery;
 #[cfg(all(feature = "control", unix))]
 mod for_control;
 pub mod identity;
+mod lease_desk;
 mod lifecycle;
 mod monitoring;
 mod persistence;
@@ -57,7 +58,10 @@ pub(crate) use phalanx_proto::proto::{
 };
 use phalanx_proto::{
     ClusterEvent, Error, NodeId, NodeInfo, Status,
-    proto::{self, Now, Protocol, store::lamport::Lamport},
+    proto::{
+        self, Now, Protocol,
+        store::lamport::{self, Lamport},
+    },
     types::{error::OneLine, node::stopped_node, state::StateType},
 };
 use tokio::time::Instant;
@@ -89,9 +93,10 @@ use self::{
     },
     discovery::{first_round::SeedSources, known_peers::KnownPeers},
     identity::{file_polling::PolledFiles, reload::Renewals},
+    lease_desk::LeaseDesk,
     lifecycle::{
-        background::BackgroundTasks, hand_over_gate::HandOverGate, reconfigure::Setup,
-        stages::Lifecycle, transitions::Transitions,
+        background::BackgroundTasks, exit_gate::ExitGate, reconfigure::Setup, stages::Lifecycle,
+        transitions::Transitions,
     },
     running::Running,
 };
@@ -100,6 +105,7 @@ pub(crate) use self::{
         lanes::LanePermit,
         map_queue::{MapInput, MapQueue, MapReader, QueuedBatch},
     },
+    lifecycle::exit_gate::GateEntry,
     running::confirmations::Confirmation,
     yielding::StreamBudget,
 };
@@ -138,7 +144,8 @@ pub struct Driver {
     /// The link to the service that takes part in the node's sync, leave and upgrade, and keeps its
     /// state outside the records.
     participant: Mutex<lifecycle::participant::ParticipantLink>,
-    hand_over_gate: HandOverGate,
+    jobs_gate: ExitGate,
+    leases: LeaseDesk,
     /// Whether the node stays out of the jobs' workers after its sync.
     declines_jobs: AtomicBool,
     /// The last run whose stop gave up while no peer had its writes.
@@ -212,7 +219,8 @@ impl Driver {
             last_seen: Mutex::default(),
             transitions: Mutex::default(),
             participant: Mutex::default(),
-            hand_over_gate: HandOverGate::default(),
+            jobs_gate: ExitGate::default(),
+            leases: LeaseDesk::new(),
             declines_jobs: AtomicBool::new(false),
             unconfirmed_run: Mutex::default(),
             channels: Arc::new(Channels::new(Arc::clone(&threads))),
@@ -341,6 +349,23 @@ impl Driver {
         let version = self.version_clock.tick_for_application(wall_ms);
         core_clock::share_versions(&self.process, &self.version_clock);
         version
+    }
+
+    /// A version above those of the tombstones that are about to be collected, which some nodes
+    /// still have. It stays the same for half of a tombstone's life.
+    pub(crate) fn version_above_old_tombstones(&self) -> u64 {
+        let _process = self.process.enter();
+        let wall_ms = proto::time::wall_ms(clock::wall_now());
+
+        let period_ms = proto::time::millis(self.setup().config.tombstone_ttl / 2).max(1);
+        lamport::min_version(wall_ms - wall_ms % period_ms)
+    }
+
+    /// Makes this node's next writes win over `version`.
+    pub(crate) fn observe_version(&self, version: u64) {
+        let _process = self.process.enter();
+        let wall_ms = proto::time::wall_ms(clock::wall_now());
+        self.version_clock.observe(version, wall_ms);
     }
 
     pub(crate) fn set_tags(&self, tags: BTreeMap<String, String>) {

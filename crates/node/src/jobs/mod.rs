@@ -231,7 +231,7 @@ impl Jobs {
         F: Future<Output = TaskResult> + Send + 'static,
     {
         let driver = self.0.cluster.driver();
-        let gate = driver.hand_over_gate();
+        let gate = driver.jobs_gate();
 
         // Repeats if another process fails to take the node over.
         loop {

@@ -143,6 +143,16 @@ impl Reporter {
                 "Panics in message handlers.",
                 stats.handler_panics,
             ),
+            (
+                "phalanx_leases_gained_total",
+                "Leases that this node has acquired.",
+                stats.leases_gained,
+            ),
+            (
+                "phalanx_leases_lost_total",
+                "Leases of this node that no majority renewed in time.",
+                stats.leases_lost,
+            ),
         ];
 
         for (name, description, value) in counters {

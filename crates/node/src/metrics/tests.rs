@@ -70,6 +70,8 @@ fn distinct_stats() -> (Stats, GaugeValues) {
         net: NetStats::numbered(&mut next),
         subscriber_panics: next().into(),
         handler_panics: next().into(),
+        leases_gained: next().into(),
+        leases_lost: next().into(),
     };
 
     let record_count = usize::try_from(stats.gossip.counters.records_held).unwrap();
@@ -302,13 +304,15 @@ impl Recorder for DescriptionRecorder {
 
 /// The counters that keep their meaning. The others are diagnostic, and have only their `# HELP`
 /// lines.
-const STABLE_COUNTERS: [&str; 18] = [
+const STABLE_COUNTERS: [&str; 20] = [
     "phalanx_claims_forged_total",
     "phalanx_conflicts_total",
     "phalanx_deaths_total",
     "phalanx_identity_failed_renewals_total",
     "phalanx_impersonations_total",
     "phalanx_late_wakeups_total",
+    "phalanx_leases_gained_total",
+    "phalanx_leases_lost_total",
     "phalanx_net_refused_total",
     "phalanx_orders_refused_total",
     "phalanx_orders_tolerated_total",

@@ -344,7 +344,7 @@ pub enum Error {
         /// The configuration key.
         key: &'static str,
     },
-    /// The node's tags, or a direct message, are over a limit.
+    /// The node's tags, a direct message, or the number of leases are over a limit.
     #[error("{what}: {size} is over the limit of {limit}")]
     TooLarge {
         /// The item that is too large.
@@ -353,6 +353,13 @@ pub enum Error {
         size: usize,
         /// The limit.
         limit: usize,
+    },
+    /// A list of [voters](lease/struct.Voters.html), or the name of a lease, cannot be used.
+    #[error("{fault}")]
+    #[non_exhaustive]
+    InvalidLease {
+        /// The rule that it breaks, and the remedy.
+        fault: String,
     },
     /// A type has a provider already.
     #[error("state type {state_type} has a provider already; unregister it first")]

@@ -449,7 +449,7 @@ fn wants() -> Wants {
 }
 
 fn signed_batch() -> RecordBatch {
-    let lease = Lease {
+    let lease = SignedExpiry {
         ends_ms: 5,
         value: bytes("v"),
     };

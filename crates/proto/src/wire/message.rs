@@ -368,13 +368,13 @@ pub(crate) struct Proof {
     /// Hash of the certificate chain whose key signed.
     pub(crate) chain_hash: u64,
     /// Present if the record has a time to live.
-    pub(crate) lease: Option<Lease>,
+    pub(crate) lease: Option<SignedExpiry>,
     pub(crate) signature: Bytes,
 }
 
 /// The signed fields of an expiring record, which keep it verifiable after its value is dropped.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Lease {
+pub(crate) struct SignedExpiry {
     /// The expiry time, by the writer's clock.
     pub(crate) ends_ms: u64,
     /// The hash of its value.

@@ -356,8 +356,8 @@ prop_compose! {
 }
 
 prop_compose! {
-    fn lease()(ends_ms in number(), value in bytes()) -> Lease {
-        Lease { ends_ms, value }
+    fn lease()(ends_ms in number(), value in bytes()) -> SignedExpiry {
+        SignedExpiry { ends_ms, value }
     }
 }
 

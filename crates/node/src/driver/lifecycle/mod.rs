@@ -1,8 +1,8 @@
 //! Starts, reconfigures, upgrades and stops a node.
 
 pub(super) mod background;
+pub(super) mod exit_gate;
 mod first_sync;
-pub(super) mod hand_over_gate;
 mod member_views;
 pub(super) mod participant;
 pub(super) mod reconfigure;

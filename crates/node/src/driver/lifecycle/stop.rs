@@ -24,9 +24,13 @@ const STOP_TIMEOUT: Duration = Duration::from_millis(4_500);
 impl Driver {
     /// Leaves the cluster; returns once everything is closed.
     pub(crate) async fn stop(self: &Arc<Self>) -> Result<(), Error> {
-        // The participant flushes first, because direct messages end with the run. The stop
-        // continues even if this future is dropped meanwhile.
+        // Leases are released and the participant flushes first, because direct messages end with
+        // the run. The stop continues even if this future is dropped meanwhile.
+        let _request = self.leases.gate.request();
         let mut pending_stop = PendingStop { driver: Some(self) };
+        if self.is_enabled() {
+            self.leases.gate.released().await;
+        }
         if self.run().is_some() {
             let _ = self.request_from_participant(LifecycleRequest::Flush).await;
         }
@@ -71,6 +75,7 @@ impl Driver {
 
     /// Called when the last handle is dropped: peers see a crash, and readers' streams end.
     pub(crate) fn close_all(&self) {
+        drop(self.leases.gate.request());
         lock(&self.last_seen).close();
         self.end(self.lifecycle.run_id());
 
@@ -162,8 +167,8 @@ fn wait_while_advancing(run: &Running, leave_finished: &mut mpsc::Receiver<()>) 
     }
 }
 
-/// A stop that waits for the participant (see `participant`). Dropping it begins the stop
-/// immediately.
+/// A stop that waits for leases, or for the participant (see `participant`). Dropping it begins the
+/// stop, as soon as the leases are released.
 struct PendingStop<'a> {
     driver: Option<&'a Arc<Driver>>,
 }
@@ -177,8 +182,22 @@ impl PendingStop<'_> {
 
 impl Drop for PendingStop<'_> {
     fn drop(&mut self) {
-        if let Some(driver) = self.driver {
-            driver.begin_stop();
+        let Some(driver) = self.driver else { return };
+
+        // `Lease::while_held` drops a stop that its work has called.
+        if driver.is_enabled() && driver.leases.gate.is_held() {
+            let request = driver.leases.gate.request();
+            let stopping = Arc::clone(driver);
+            let task = boxed(async move {
+                stopping.leases.gate.released().await;
+                stopping.begin_stop();
+                drop(request);
+            });
+
+            if driver.threads.run_task(task).is_ok() {
+                return;
+            }
         }
+        driver.begin_stop();
     }
 }

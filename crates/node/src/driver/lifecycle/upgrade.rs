@@ -37,7 +37,7 @@ use phalanx_proto::{
 };
 use tokio::{net::UnixListener, task::spawn_blocking, time::sleep};
 
-use super::{hand_over_gate::GateEntry, runtime_check};
+use super::{exit_gate::GateEntry, runtime_check};
 use crate::{
     driver::{
         Driver, LifecycleRequest, QUIESCE_TIMEOUT, Started, Transition,
@@ -485,7 +485,7 @@ impl Driver {
             return;
         };
 
-        let (port, open_request) = match self.accept_request(&request, run) {
+        let (port, open_requests) = match self.accept_request(&request, run) {
             Ok(accepted) => accepted,
             Err(reason) => {
                 let _ = write_line(&mut successor, &format!("no {reason}")); // it may have exited
@@ -514,22 +514,25 @@ impl Driver {
                     advice = "read the new process's log, and start it again",
                     "hand-over failed; this process keeps the node"
                 );
-                self.resume_after_failed_hand_over(run, socket, open_request);
+                self.resume_after_failed_hand_over(run, socket, open_requests);
             }
         }
     }
 
-    /// Begins the hand-over. Returns the port that the next process wants and the request at the
-    /// gate, or else the reason for the refusal.
+    /// Begins the hand-over. Returns the port that the next process wants and the requests at the
+    /// gates, or else the reason for the refusal.
     fn accept_request(
         &self,
         request: &str,
         run: &Running,
-    ) -> Result<(u16, GateEntry), &'static str> {
+    ) -> Result<(u16, [GateEntry; 2]), &'static str> {
         let port = self.requested_port(request, run)?;
 
-        let open_request = self.hand_over_gate.request();
-        let mut released = pin!(self.hand_over_gate.released());
+        let open_requests = [self.jobs_gate.request(), self.leases.gate.request()];
+        let mut released = pin!(async {
+            self.jobs_gate.released().await;
+            self.leases.gate.released().await;
+        });
         if parking::wait_timeout(GATE_TIMEOUT, |cx| released.as_mut().poll(cx)).is_none() {
             tracing::warn!(
                 target: "phalanx::driver::lifecycle::upgrade",
@@ -541,7 +544,7 @@ impl Driver {
 
         let is_accepted = self.lifecycle.begin_hand_over(run.run_id);
         if is_accepted {
-            Ok((port, open_request))
+            Ok((port, open_requests))
         } else {
             Err("the node is stopping")
         }
@@ -604,7 +607,7 @@ impl Driver {
         self: &Arc<Self>,
         run: &Arc<Running>,
         socket: PathBuf,
-        open_request: GateEntry,
+        open_requests: [GateEntry; 2],
     ) {
         if self.lifecycle.is_stop_waiting() && !run.has_retired() {
             self.stop_gracefully(run.run_id, Arc::clone(run)); // it can still announce a leave
@@ -635,7 +638,7 @@ impl Driver {
                     "cannot resume after a failed hand-over; the node is stopped"
                 );
             }
-            drop(open_request);
+            drop(open_requests);
         }));
     }
 }

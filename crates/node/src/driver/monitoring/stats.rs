@@ -1,5 +1,6 @@
 //! Collects `Stats` from the parts of a node.
 
+use std::sync::atomic::Ordering::SeqCst;
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
@@ -70,6 +71,8 @@ impl Driver {
             net: self.net_stats().unwrap_or_default(),
             subscriber_panics: self.subscribers.panics(),
             handler_panics: self.channels.panics(),
+            leases_gained: self.leases.gained_count.load(SeqCst),
+            leases_lost: self.leases.lost_count.load(SeqCst),
         }
     }
 

@@ -9,7 +9,7 @@ use crate::proto::membership::table::stored_claim::chain_hash;
 use crate::proto::store::signer_of;
 use crate::proto::{Context, CoreCrypto, Io, Now, Protocol, ProtocolConfig, Store, Time, Timer};
 use crate::types::state::StateType;
-use crate::wire::{Lease, Proof, RecordBatch, WireRecord, codec};
+use crate::wire::{Proof, RecordBatch, SignedExpiry, WireRecord, codec};
 
 /// The wait after the key failed to sign. A shorter one recovers sooner, and loads a failing key
 /// more.
@@ -233,7 +233,7 @@ impl<'a> RecordSigningKey<'a> {
             && !record.deleted
             && let Some(ttl_ms) = record.ttl_ms
         {
-            lease = Some(Lease {
+            lease = Some(SignedExpiry {
                 ends_ms: cx.now.wall_ms.saturating_add(ttl_ms),
                 value: value_digest.clone(),
             });

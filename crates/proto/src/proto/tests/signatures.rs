@@ -22,8 +22,8 @@ use crate::{
         CloseCode, StreamEvent, StreamId,
         codec::{self, Packet},
         message::{
-            Chain, CoreHello, Lease, NeedChain, Proof, RecordBatch, Span, SpreadHead, WireRecord,
-            kind,
+            Chain, CoreHello, NeedChain, Proof, RecordBatch, SignedExpiry, Span, SpreadHead,
+            WireRecord, kind,
         },
     },
 };
@@ -77,7 +77,7 @@ fn a_signed_record_is_accepted_from_any_peer_and_an_altered_one_from_none() {
         }),
         ("signature", |batch| {
             let mut proof: Proof = codec::decode(&batch.records[0].proof).unwrap();
-            proof.lease = Some(Lease {
+            proof.lease = Some(SignedExpiry {
                 ends_ms: 1,
                 value: Bytes::new(),
             });

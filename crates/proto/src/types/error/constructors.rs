@@ -34,6 +34,10 @@ impl Error {
         Self::TooManyConfirmations { limit }
     }
 
+    pub(crate) const fn invalid_lease(fault: String) -> Self {
+        Self::InvalidLease { fault }
+    }
+
     /// Creates an [`Error::Unreadable`].
     pub(crate) fn unreadable(
         state_type: &StateType,

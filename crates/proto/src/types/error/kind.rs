@@ -48,6 +48,7 @@ impl Error {
             | Self::InvalidReport { .. }
             | Self::InvalidStateType { .. }
             | Self::InvalidChannel { .. }
+            | Self::InvalidLease { .. }
             | Self::NotSwitchable { .. }
             | Self::ValueTooLarge { .. }
             | Self::MalformedValue { .. }

@@ -1,7 +1,7 @@
-//! Lets services finish their writes before another process takes the node over.
+//! Lets a service finish while the node still runs, before a hand-over or a stop.
 //!
-//! A service holds the gate while it works. A request for the node tells it to finish, and waits
-//! until all holds are dropped.
+//! A service holds its gate while it works. A request tells it to finish, and waits until all holds
+//! are dropped.
 
 use tokio::sync::watch;
 
@@ -11,10 +11,12 @@ use crate::driver::Driver;
 struct GateCounts {
     holds: usize,
     requests: usize,
+    /// The requests that have been dropped are counted too.
+    requests_so_far: u64,
 }
 
 #[derive(Default)]
-pub(crate) struct HandOverGate(watch::Sender<GateCounts>);
+pub(crate) struct ExitGate(watch::Sender<GateCounts>);
 
 /// A hold or a request, which counts until it is dropped.
 pub(crate) struct GateEntry {
@@ -23,8 +25,9 @@ pub(crate) struct GateEntry {
 }
 
 impl Driver {
-    pub(crate) const fn hand_over_gate(&self) -> &HandOverGate {
-        &self.hand_over_gate
+    /// The gate of the jobs, which only a hand-over requests.
+    pub(crate) const fn jobs_gate(&self) -> &ExitGate {
+        &self.jobs_gate
     }
 
     /// Whether another process has taken the node over since its last start.
@@ -33,27 +36,41 @@ impl Driver {
     }
 }
 
-impl HandOverGate {
+impl ExitGate {
     pub(crate) fn hold(&self) -> GateEntry {
         self.enter(|counts| &mut counts.holds)
     }
 
-    /// Waits until another process wants the node.
+    /// Waits until the node is about to stop, or to be handed over.
     pub(crate) async fn requested(&self) {
         self.wait_for(|counts| counts.requests > 0).await;
     }
 
-    /// Waits until the node is handed over, or has resumed or stopped after a failed attempt.
+    pub(crate) fn requests_so_far(&self) -> u64 {
+        self.0.borrow().requests_so_far
+    }
+
+    /// Like `requested`, but also ends for a request that has come and gone since this count.
+    pub(crate) async fn requested_since(&self, count: u64) {
+        self.wait_for(|counts| counts.requests > 0 || counts.requests_so_far != count)
+            .await;
+    }
+
+    /// Waits until the node has stopped, is handed over, or has resumed after a failed attempt.
     pub(crate) async fn decided(&self) {
         self.wait_for(|counts| counts.requests == 0).await;
     }
 
-    #[cfg(unix)]
     pub(super) fn request(&self) -> GateEntry {
-        self.enter(|counts| &mut counts.requests)
+        let request = self.enter(|counts| &mut counts.requests);
+        self.0.send_modify(|counts| counts.requests_so_far += 1);
+        request
     }
 
-    #[cfg(unix)]
+    pub(super) fn is_held(&self) -> bool {
+        self.0.borrow().holds > 0
+    }
+
     pub(super) async fn released(&self) {
         self.wait_for(|counts| counts.holds == 0).await;
     }
@@ -67,7 +84,7 @@ impl HandOverGate {
         }
     }
 
-    async fn wait_for(&self, condition: fn(&GateCounts) -> bool) {
+    async fn wait_for(&self, condition: impl Fn(&GateCounts) -> bool) {
         let _ = self.0.subscribe().wait_for(condition).await; // `self` owns the sender
     }
 }
